@@ -1,9 +1,10 @@
-//! How long ordinary calls of the API take, in an idle cluster of three and with 1,000 services and 10,000 routes.
+//! Measures the latency of common API requests in a cluster of three agents, first empty and then with 1,000 services
+//! and 10,000 routes.
 //!
-//! `cargo bench -p netns-tests --bench api`. The goals: the list of 1,000 services in 50 ms, `arctic services list` in
-//! 150 ms with all that a process needs.
+//! Run it with `cargo bench -p netns-tests --bench api`. The goals are to list 1,000 services in 50 ms through the API,
+//! and in 150 ms with `arctic services list`, including process startup.
 
-// Real time is the subject here.
+// The benchmark measures real time, so it may use the system clock.
 #![allow(clippy::disallowed_methods)]
 
 use std::time::{Duration, Instant};
@@ -18,7 +19,7 @@ use serde_json::{Value, json};
 
 const SERVICES: usize = 1000;
 const ROUTES_EACH: usize = 10;
-/// Connections that fill the cluster.
+/// The number of parallel connections that create the services.
 const WRITERS: usize = 16;
 const SAMPLES: usize = 200;
 const WRITE_SAMPLES: usize = 50;
@@ -54,11 +55,11 @@ fn world() -> Result<World> {
     }
     let client = Client::log_in(&sites.london, ThreeSites::LONDON, &operator)?;
     let tokyo: Value = operator.json(&["peers", "get", "tokyo"])?;
-    let tokyo = tokyo["id"].as_str().context("an id")?.to_owned();
+    let tokyo = tokyo["id"].as_str().context("the peer has no id")?.to_owned();
     Ok(World { _agents: agents, operator, client, tokyo, sites })
 }
 
-/// Prints a row; the 99th percentile.
+/// Prints one row of the table, and returns its 99th percentile.
 fn row(name: &str, mut took: Vec<Duration>, goal: Option<Duration>) -> Duration {
     took.sort();
     let at = |percent: usize| took[(took.len() * percent / 100).min(took.len() - 1)];
@@ -81,12 +82,12 @@ fn times<T>(count: usize, mut work: impl FnMut(usize) -> Result<T>) -> Result<Ve
         .collect()
 }
 
-/// Every row of one state of the cluster; whether both goals are met.
+/// Measures and prints every request in the cluster's current state. Returns true if both goals are met.
 fn measure(world: &mut World, title: &str) -> Result<bool> {
     println!("{title:<46} {:>8} {:>8}", "p50 ms", "p99 ms");
     let service =
         world.client.json("POST", "/v1/services", &json!({"target_peer_id": world.tokyo, "name": "probe"}))?;
-    let path = format!("/v1/services/{}", service["id"].as_str().context("an id")?);
+    let path = format!("/v1/services/{}", service["id"].as_str().context("the service has no id")?);
     let packet = json!({"src": "10.71.11.9", "dst": "10.200.3.4", "proto": "tcp", "dport": 443});
     let reads = [
         ("GET", "/livez", Value::Null),
@@ -120,12 +121,12 @@ fn measure(world: &mut World, title: &str) -> Result<bool> {
     row("POST /v1/services/ID/routes", routes, None);
     let cli = times(CLI_SAMPLES, |_| world.operator.ok(&["services", "list"]))?;
     let cli = row("arctic services list", cli, Some(CLI_GOAL));
-    // It asks for each service by itself.
+    // `routes list` sends a separate request for each service, so it gets fewer samples.
     let all_routes = times(CLI_SAMPLES / 8, |_| world.operator.ok(&["routes", "list"]))?;
     row("arctic routes list", all_routes, None);
     let status = times(CLI_SAMPLES, |_| world.operator.ok(&["status"]).or(Ok::<_, anyhow::Error>(String::new())))?;
     row("arctic status", status, None);
-    // The agent may have closed the old connection, which was idle meanwhile.
+    // Reconnect, because the agent may have closed the idle connection.
     world.client = Client::log_in(&world.sites.london, ThreeSites::LONDON, &world.operator)?;
     world.client.json("DELETE", &path, &Value::Null)?;
     Ok(list < LIST_GOAL && cli < CLI_GOAL)
@@ -134,13 +135,14 @@ fn measure(world: &mut World, title: &str) -> Result<bool> {
 fn add_service(client: &mut Client, tokyo: &str, n: usize) -> Result<()> {
     let body = json!({"target_peer_id": tokyo, "name": format!("service-{n:04}")});
     let service = client.json("POST", "/v1/services", &body)?;
-    let path = format!("/v1/services/{}/routes", service["id"].as_str().context("an id")?);
+    let path = format!("/v1/services/{}/routes", service["id"].as_str().context("the service has no id")?);
     let route = |k: usize| json!({"dest_cidr": format!("10.{}.{}.{}/32", 100 + n / 250, n % 250, k)});
     let routes: Vec<Value> = (0..ROUTES_EACH).map(route).collect();
     client.json("POST", &path, &json!({ "routes": routes })).map(drop)
 }
 
-/// 1,000 services of london to tokyo, every one with 10 routes.
+/// Creates 1,000 services from london to tokyo, each with 10 routes, and waits until they have been applied and
+/// replicated.
 fn fill(world: &mut World) -> Result<()> {
     let began = Instant::now();
     let failed = std::thread::scope(|scope| {
@@ -158,7 +160,7 @@ fn fill(world: &mut World) -> Result<()> {
     if let Some(error) = failed {
         return Err(error);
     }
-    println!("filled in {:.1} s", began.elapsed().as_secs_f64());
+    println!("created the services in {:.1} s", began.elapsed().as_secs_f64());
     let there = format!("http://{}:{API_PORT}", ThreeSites::OSLO);
     loop {
         let known: Vec<Value> = world.operator.json(&["services", "list", "--url", &there])?;
@@ -167,18 +169,22 @@ fn fill(world: &mut World) -> Result<()> {
         if known.len() == SERVICES && applied == SERVICES {
             break;
         }
-        ensure!(began.elapsed() < SETTLED_WITHIN, "{} known in oslo, {applied} applied", known.len());
+        ensure!(
+            began.elapsed() < SETTLED_WITHIN,
+            "timed out: oslo has {} services, and london has applied {applied}",
+            known.len()
+        );
         std::thread::sleep(Duration::from_millis(500));
     }
-    println!("known and applied everywhere after {:.1} s", began.elapsed().as_secs_f64());
+    println!("all services were applied and replicated after {:.1} s", began.elapsed().as_secs_f64());
     Ok(())
 }
 
 fn main() -> Result<()> {
     let mut world = world()?;
-    let idle = measure(&mut world, "three agents, nothing in them")?;
+    let idle = measure(&mut world, "three agents, no services")?;
     fill(&mut world)?;
-    // The agent has closed the old connection, which was idle meanwhile.
+    // Reconnect, because the agent has closed the idle connection.
     world.client = Client::log_in(&world.sites.london, ThreeSites::LONDON, &world.operator)?;
     let full = measure(&mut world, "1,000 services, 10,000 routes")?;
     ensure!(idle && full, "a goal is not met");

@@ -1,9 +1,10 @@
-//! One flow over the ocean (150 ms, 0.5 % loss, 200 Mbit/s): direct, and through the engines.
+//! Measures one flow on the `ocean` profile (150 ms, 0.5 % loss, 200 Mbit/s), directly and through the data plane
+//! engines.
 //!
-//! `cargo bench -p netns-tests --bench flow`. The goal is ten times the direct cubic flow, and one round trip for a new
-//! flow's connect, request and answer.
+//! Run it with `cargo bench -p netns-tests --bench flow`. The goals are ten times the throughput of a direct CUBIC
+//! flow, and one RTT for a new flow's connect, request and response together.
 
-// Real time is the subject here.
+// The benchmark measures real time, so it may use the system clock.
 #![allow(clippy::disallowed_methods)]
 
 use std::time::{Duration, Instant};
@@ -43,8 +44,11 @@ fn main() -> Result<()> {
         })
         .collect();
     took.sort();
-    println!("new flow, first answer: median {:?}, worst {:?}", took[NEW_FLOWS / 2], took[NEW_FLOWS - 1]);
-    ensure!(through >= GOAL_FACTOR * cubic, "less than {GOAL_FACTOR} times the direct cubic flow");
+    println!("time to a new flow's first response: median {:?}, worst {:?}", took[NEW_FLOWS / 2], took[NEW_FLOWS - 1]);
+    ensure!(
+        through >= GOAL_FACTOR * cubic,
+        "the throughput is less than {GOAL_FACTOR} times that of the direct cubic flow"
+    );
     Ok(())
 }
 

@@ -1,8 +1,8 @@
-//! How exactly a large limit is kept, each direction on its own, by both transports, on a link that carries more.
+//! Measures how accurately a high bandwidth limit is enforced on a faster link, for each direction and both transports.
 //!
-//! `cargo bench -p netns-tests --bench limit [MBIT]`, 1000 by default.
+//! Run it with `cargo bench -p netns-tests --bench limit [MBIT]`. The default limit is 1000 Mbit/s.
 
-// Real time is the subject here.
+// The benchmark measures real time, so it may use the system clock.
 #![allow(clippy::disallowed_methods)]
 
 use std::net::{Ipv6Addr, SocketAddr};
@@ -20,7 +20,7 @@ const PORT: u16 = 5001;
 
 fn main() -> Result<()> {
     let limit = std::env::args().nth(1).filter(|word| word.parse::<u32>().is_ok()).unwrap_or("1000".to_owned());
-    println!("{:<10} {:<9} {:>7} {:>12} {:>8}", "transport", "direction", "limit", "second half", "of it");
+    println!("{:<10} {:<9} {:>7} {:>12} {:>8}", "transport", "direction", "limit", "second half", "of limit");
     for transport in ["tcp", "kcp"] {
         let sites = TwoSites::build(Lab::new("limit")?, Profile::CLEAN, 1)?;
         let cluster = Cluster::form(&sites, &Grant::default())?;
@@ -28,7 +28,7 @@ fn main() -> Result<()> {
         let create = ["services", "create", "--target-peer", "tokyo", "--transport", transport];
         let limited = ["--bandwidth-limit", &format!("{limit}Mbit")];
         let service: serde_json::Value = cluster.operator.json(&[&create[..], &limited].concat())?;
-        let id = service["id"].as_str().context("an id")?;
+        let id = service["id"].as_str().context("the service has no id")?;
         cluster.operator.ok(&["routes", "add", "--service", id, "--dest-cidr", SERVER_NET])?;
         wait_for_table(&sites.london, SERVER_NET)?;
         let server = at(SERVER, PORT);

@@ -1,9 +1,10 @@
-//! What it costs an agent to be watched with 1,000 services and 10,000 open connections: `cargo bench -p netns-tests --bench many`,
-//! after `cargo build --release -p arctic`.
-//! The goals: at most 30 KiB of memory for an idle connection; less than 2 % of a processor for `arctic top` or an open
-//! dashboard, answers within 100 ms, memory that stays.
+//! Measures what monitoring costs an agent that has 1,000 services and 10,000 open connections.
+//!
+//! Run it with `cargo bench -p netns-tests --bench many`, after `cargo build --release -p arctic`. An idle connection
+//! should use at most 30 KiB of memory. `arctic top` or an open dashboard should cost less than 2 % of one CPU, get
+//! responses within 100 ms, and not make the agent's memory grow.
 
-// Real time is the subject here.
+// The benchmark measures real time, so it may use the system clock.
 #![allow(clippy::disallowed_methods)]
 
 use std::collections::BTreeSet;
@@ -22,17 +23,18 @@ use netns_tests::vendor::Grant;
 use serde_json::Value;
 
 const SERVICES: usize = 1_000;
-/// Each has one of the agent's passes over all services, which come once a minute whoever watches.
+/// The duration of each measurement. It includes one of the passes over all services that the agent makes every minute,
+/// whether or not it is monitored.
 const WATCHED: Duration = Duration::from_secs(60);
-/// Of each question, one after the other, for what it costs alone.
-const IN_A_ROW: u32 = 40;
+/// How many times each request is repeated to measure its own CPU cost.
+const REPETITIONS: u32 = 40;
 
-/// A question, and every how many seconds it is asked.
-type Asked = (u64, &'static str);
-/// As `cli/top.rs` asks.
-const TOP: &[Asked] = &[(1, "/v1/traffic"), (1, "/v1/flows?busiest=true&limit=50")];
-/// As `ui/cluster.js` asks, and `flows.js` while that page is open.
-const DASHBOARD: &[Asked] = &[
+/// A polling interval in seconds, and the path that is requested.
+type Poll = (u64, &'static str);
+/// The requests that `cli/top.rs` sends.
+const TOP: &[Poll] = &[(1, "/v1/traffic"), (1, "/v1/flows?busiest=true&limit=50")];
+/// The requests that `ui/cluster.js` sends, and those of `flows.js` while the flows page is open.
+const DASHBOARD: &[Poll] = &[
     (3, "/v1/license"),
     (3, "/v1/cluster/status"),
     (3, "/v1/peers"),
@@ -40,11 +42,11 @@ const DASHBOARD: &[Asked] = &[
     (3, STATUS_OF_PEER),
     (2, "/v1/flows?limit=200"),
 ];
-const WATCHERS: [(&str, &[Asked]); 3] = [("nobody", &[]), ("arctic top", TOP), ("dashboard", DASHBOARD)];
-/// The called agent asks the other one.
+const WATCHERS: [(&str, &[Poll]); 3] = [("nobody", &[]), ("arctic top", TOP), ("dashboard", DASHBOARD)];
+/// A request that the connected agent forwards to the other peer.
 const STATUS_OF_PEER: &str = "/v1/cluster/status at the peer";
 
-/// The agent that is asked, and who else can be asked through it.
+/// Two API connections to one agent. The agent forwards the requests on `through` to the other peer.
 struct Watcher {
     api: Client,
     through: Client,
@@ -55,14 +57,14 @@ impl Watcher {
         let log_in = || Client::log_in(&sites.london, LONDON_WAN, operator);
         let mut api = log_in()?;
         let peers = api.json("GET", "/v1/peers?is_local=false", &Value::Null)?;
-        let other = peers["peers"][0]["id"].as_str().context("the other peer")?;
+        let other = peers["peers"][0]["id"].as_str().context("the agent lists no other peer")?;
         Ok(Watcher { api, through: log_in()?.for_peer(other) })
     }
 
-    fn ask(&mut self, question: &str) -> Result<()> {
-        let (api, path) = match question.split_once(' ') {
+    fn ask(&mut self, request: &str) -> Result<()> {
+        let (api, path) = match request.split_once(' ') {
             Some((path, _)) => (&mut self.through, path),
-            None => (&mut self.api, question),
+            None => (&mut self.api, request),
         };
         api.json("GET", path, &Value::Null).map(drop)
     }
@@ -80,14 +82,15 @@ fn main() -> Result<()> {
     file.push_str("services:\n");
     for n in 0..SERVICES {
         let route = if n == 0 { format!("{SERVER}/32") } else { format!("10.{}.{}.0/24", 100 + n / 250, n % 250) };
-        // Each connection by `tcp` would take two files of the agent, more than some machines let it have.
+        // Use `kcp`, because each flow over `tcp` needs two file descriptors in the agent, which exceeds the limit on
+        // some machines.
         let ends = "source_peer: london, target_peer: tokyo, transport_type: kcp";
         writeln!(file, "  - {{ name: s{n}, {ends}, routes: [{{ dest_cidr: {route} }}] }}")?;
     }
     let path = sites.lab.scratch().join("many.yaml");
     fs::write(&path, file)?;
     let began = Instant::now();
-    cluster.operator.ok(&["compose", "apply", path.to_str().context("a path")?, "--yes", "--wait"])?;
+    cluster.operator.ok(&["compose", "apply", path.to_str().context("the path is not UTF-8")?, "--yes", "--wait"])?;
     wait_for_route(&sites.london, &SERVER.to_string())?;
     println!("{SERVICES} services applied in {:.1?}", began.elapsed());
 
@@ -95,28 +98,28 @@ fn main() -> Result<()> {
     let flows = IdleFlows::open(&sites, &agents)?;
     println!("{} of {} connections are open", flows.open.len(), idle::FLOWS);
     for (end, each) in ["source", "target"].iter().zip(&flows.each_kib) {
-        println!("{end}: {each:.1} KiB for each idle connection");
+        println!("{end} peer: {each:.1} KiB per idle connection");
     }
 
     let agent = agents[0];
     let mut watcher = Watcher::new(&sites, &cluster.operator)?;
-    println!("{:<36} {:>14}", "question", "processor");
-    let questions: BTreeSet<&str> = TOP.iter().chain(DASHBOARD).map(|(_, question)| *question).collect();
-    for question in questions {
+    println!("{:<36} {:>14}", "request", "CPU time");
+    let requests: BTreeSet<&str> = TOP.iter().chain(DASHBOARD).map(|(_, request)| *request).collect();
+    for request in requests {
         let before = processor_time(&[agent])?;
-        (0..IN_A_ROW).try_for_each(|_| watcher.ask(question))?;
-        println!("{question:<36} {:>14.1?}", (processor_time(&[agent])? - before) / IN_A_ROW);
+        (0..REPETITIONS).try_for_each(|_| watcher.ask(request))?;
+        println!("{request:<36} {:>14.1?}", (processor_time(&[agent])? - before) / REPETITIONS);
     }
 
-    println!("{:<12} {:>10} {:>14} {:>10}", "watched by", "processor", "longest answer", "memory");
+    println!("{:<12} {:>10} {:>14} {:>10}", "monitor", "CPU", "max latency", "memory");
     for (who, asked) in WATCHERS {
-        // A connection that says nothing is closed.
+        // Reconnect, because the agent closes idle connections.
         let mut watcher = Watcher::new(&sites, &cluster.operator)?;
         let (before, began, mut longest) = (processor_time(&[agent])?, Instant::now(), Duration::ZERO);
         for second in 0..WATCHED.as_secs() {
-            for (_, question) in asked.iter().filter(|(every, _)| second % every == 0) {
+            for (_, request) in asked.iter().filter(|(every, _)| second % every == 0) {
                 let asked_at = Instant::now();
-                watcher.ask(question)?;
+                watcher.ask(request)?;
                 longest = longest.max(asked_at.elapsed());
             }
             let next = began + Duration::from_secs(second + 1);

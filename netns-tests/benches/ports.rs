@@ -1,6 +1,7 @@
-//! One flow over the ocean (150 ms, 0.5 % loss, 200 Mbit/s) by the ports of their own, and by the two that have to be open.
+//! Measures one flow on the `ocean` profile (150 ms, 0.5 % loss, 200 Mbit/s), first with the dedicated data port 61000
+//! open, and then with only the two required ports open.
 //!
-//! `cargo bench -p netns-tests --bench ports`. The figures should be the same.
+//! Run it with `cargo bench -p netns-tests --bench ports`. Both cases should reach the same throughput.
 
 use std::time::Duration;
 
@@ -15,11 +16,11 @@ const CLOSED: &str = "table inet closed { chain input { type filter hook input p
     ct state established,related accept; tcp dport 61000 reject with tcp reset; udp dport 61000 drop; }; }";
 
 fn main() -> Result<()> {
-    println!("{}\n{:<24} {:>12} {:>12}  Mbit/s, median of {RUNS}", Profile::OCEAN, "open", "tcp", "kcp");
-    for (name, closed) in [("61000 too", None), ("8080 and 51840 only", Some(CLOSED))] {
+    println!("{}\n{:<24} {:>12} {:>12}  Mbit/s, median of {RUNS}", Profile::OCEAN, "open ports", "tcp", "kcp");
+    for (name, closed) in [("8080, 51840 and 61000", None), ("8080 and 51840 only", Some(CLOSED))] {
         let world = World::prepared("by-ports", Profile::OCEAN, |sites| {
             for host in closed.iter().flat_map(|_| [&sites.london, &sites.tokyo]) {
-                host.sh(&format!("nft '{CLOSED}'")).expect("a firewall");
+                host.sh(&format!("nft '{CLOSED}'")).expect("the firewall rules load");
             }
         });
         world.wait_until_carried(PATIENCE);

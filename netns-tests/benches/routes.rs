@@ -1,9 +1,10 @@
-//! What 10,000 routes cost beside 10: the first packet of a connection and throughput, in one run, in turns; and how long
-//! the kernel takes to load them.
+//! Compares connection latency and throughput with 10 routes and with 10,000, alternating between the two in one run.
+//! It also measures how long the kernel takes to load 10,000 routes.
 //!
-//! `cargo bench -p netns-tests --bench routes`. The goal is 90 % with 10,000 routes of what 10 give.
+//! Run it with `cargo bench -p netns-tests --bench routes`. The goal is that 10,000 routes keep 90 % of the performance
+//! of 10.
 
-// Real time is the subject here.
+// The benchmark measures real time, so it may use the system clock.
 #![allow(clippy::disallowed_methods)]
 
 use std::net::{SocketAddr, TcpStream, UdpSocket};
@@ -33,14 +34,14 @@ const CONNECTS: usize = 500;
 const ECHOES: usize = 100;
 const DATAGRAMS: usize = 500;
 const SETTLE: Duration = Duration::from_secs(2);
-/// So that no connection waits for the processor while the one before it ends.
+/// The pause between connections, so that a new connection does not wait for the CPU while the previous one closes.
 const APART: Duration = Duration::from_millis(2);
 const WINDOW: Duration = Duration::from_secs(2);
-const PATIENCE: Duration = Duration::from_secs(5);
+const TIMEOUT: Duration = Duration::from_secs(5);
 const GOAL: f64 = 0.9;
 const LOAD_GOAL_MS: f64 = 1000.0;
 
-/// One number of each round.
+/// The results of the measurements, with one value per round.
 #[derive(Default)]
 struct Figures {
     captured_us: Vec<f64>,
@@ -50,7 +51,8 @@ struct Figures {
     mbps: Vec<f64>,
 }
 
-/// A busy machine makes things slower, never faster: the best round says most of the routes.
+/// Returns the best round's result. A busy machine can only make a round slower, so the best round shows the cost of
+/// the routes most accurately.
 fn best(of: Vec<f64>, less_is_better: bool) -> f64 {
     let better = if less_is_better { f64::min } else { f64::max };
     of.into_iter().reduce(better).unwrap_or_default()
@@ -61,7 +63,7 @@ fn median(mut of: Vec<f64>) -> f64 {
     of[of.len() / 2]
 }
 
-/// The median of so many tries, in µs.
+/// Runs `work` `count` times, and returns the median of the durations that it reports, in µs.
 fn p50_us(count: usize, mut work: impl FnMut() -> Result<Duration>) -> Result<f64> {
     let took: Result<Vec<f64>> = (0..count).map(|_| Ok(work()?.as_secs_f64() * 1e6)).collect();
     Ok(median(took?))
@@ -71,7 +73,7 @@ fn connect_us(client: &Host, dest: SocketAddr) -> Result<f64> {
     client.run(|| {
         p50_us(CONNECTS, || {
             let began = Instant::now();
-            let stream = TcpStream::connect_timeout(&dest, PATIENCE)?;
+            let stream = TcpStream::connect_timeout(&dest, TIMEOUT)?;
             let took = began.elapsed();
             drop(stream);
             thread::sleep(APART);
@@ -80,12 +82,12 @@ fn connect_us(client: &Host, dest: SocketAddr) -> Result<f64> {
     })
 }
 
-/// A word to a mirror through the tunnel, and back.
+/// Returns the median RTT of a small datagram to a mirror through the IP tunnel, in µs.
 fn datagram_us(client: &Host, mirror: SocketAddr) -> Result<f64> {
     client.run(|| {
         let socket = UdpSocket::bind("0.0.0.0:0")?;
         socket.connect(mirror)?;
-        socket.set_read_timeout(Some(PATIENCE))?;
+        socket.set_read_timeout(Some(TIMEOUT))?;
         p50_us(DATAGRAMS, || {
             let began = Instant::now();
             socket.send(b"hello")?;
@@ -96,7 +98,7 @@ fn datagram_us(client: &Host, mirror: SocketAddr) -> Result<f64> {
 }
 
 fn measure(sites: &TwoSites, figures: &mut Figures) -> Result<()> {
-    // The agents have told each other, and pools are filled.
+    // Wait until the agents have exchanged their state and filled their connection pools.
     thread::sleep(SETTLE);
     let client = &sites.client;
     figures.captured_us.push(connect_us(client, at(SERVER, 7))?);
@@ -111,14 +113,14 @@ fn measure(sites: &TwoSites, figures: &mut Figures) -> Result<()> {
     Ok(())
 }
 
-/// A service with routes of destinations that nobody uses, of several lengths.
+/// Creates a service whose routes cover unused destinations with several prefix lengths. Returns its id.
 fn add_service(api: &mut Client, tokyo: &str, n: usize, routes: usize, wait: bool) -> Result<String> {
     let route = |k: usize| {
         let (index, length) = (n * ROUTES_EACH + k, [24, 32, 28, 30][k % 4]);
         json!({"dest_cidr": format!("11.{}.{}.0/{length}", index / 256, index % 256)})
     };
     let made = api.json("POST", "/v1/services", &json!({"target_peer_id": tokyo}))?;
-    let id = made["id"].as_str().context("an id")?.to_owned();
+    let id = made["id"].as_str().context("the service has no id")?.to_owned();
     let routes: Vec<Value> = (0..routes).map(route).collect();
     let path = format!("/v1/services/{id}/routes{}", if wait { "?wait=applied" } else { "" });
     let added = api.json("POST", &path, &json!({ "routes": routes }))?;
@@ -134,10 +136,10 @@ fn row(name: &str, few: Vec<f64>, many: Vec<f64>, less_is_better: bool) -> bool 
     ratio >= GOAL
 }
 
-/// Source and destination of the n-th route.
+/// A function that returns the source and destination CIDRs of the n-th route.
 type NetsOf = fn(usize) -> (Option<String>, Option<String>);
 
-/// Whether the goal is met.
+/// Measures how long the kernel takes to load 10,000 routes. Returns true if the goal is met.
 fn load() -> Result<bool> {
     let mut lab = Lab::new("load")?;
     let host = lab.host("london")?;
@@ -158,7 +160,7 @@ fn load() -> Result<bool> {
             for (name, nets) in kinds {
                 let capture = |n: usize| {
                     let (source, dest) = nets(n);
-                    let net = |text: Option<String>| text.map(|t| t.parse().expect("a network"));
+                    let net = |text: Option<String>| text.map(|t| t.parse().expect("the CIDR is valid"));
                     let (route, mark) = (u32::try_from(n % 10 + 1).ok(), u32::try_from(n / 10 + 1).unwrap_or(1));
                     let (source, dest) = (net(source), net(dest));
                     Capture { service: services[n / 10], route, source, dest, interface: None, mark }
@@ -178,7 +180,7 @@ fn load() -> Result<bool> {
                 let began = Instant::now();
                 let intact = kernel.read_owned().await?.tables == Some(kernel.fingerprint(&ruleset));
                 let compared = began.elapsed();
-                ensure!(intact, "{name}: another content was read back");
+                ensure!(intact, "{name}: the rules read back from the kernel differ from those that were written");
                 let took = median(took);
                 println!(
                     "  {ROUTES} {name:<34} replaced in {took:>6.0} ms, compared in {:>4} ms",
@@ -191,14 +193,17 @@ fn load() -> Result<bool> {
     })
 }
 
-/// What the agent says of its last pass over all of the routes.
+/// Returns the agent's most recent log line about applying all the routes.
 fn applied_line(log: &str) -> &str {
     let wanted = format!("applied {ROUTES} capture routes");
-    log.lines().rev().find_map(|line| line.find(&wanted).map(|at| &line[at..])).unwrap_or("no pass over all routes")
+    log.lines()
+        .rev()
+        .find_map(|line| line.find(&wanted).map(|at| &line[at..]))
+        .unwrap_or("the agent did not log that it applied all routes")
 }
 
 fn main() -> Result<()> {
-    println!("both tables, one transaction, the old ones removed in it");
+    println!("replacing both nftables tables in one transaction");
     let loaded = load()?;
     let sites = TwoSites::build(Lab::new("routes")?, Profile::CLEAN, 1)?;
     let cluster = Cluster::form(&sites, &Grant::default())?;
@@ -207,7 +212,7 @@ fn main() -> Result<()> {
     let _mirror = DatagramService::udp_mirror(&sites.server, at(SERVER, 53))?;
     let mut api = Client::log_in(&sites.london, LONDON_WAN, &cluster.operator)?;
     let tokyo: Value = cluster.operator.json(&["peers", "get", "tokyo"])?;
-    let tokyo = tokyo["id"].as_str().context("an id")?;
+    let tokyo = tokyo["id"].as_str().context("the peer has no id")?;
     let served = add_service(&mut api, tokyo, 0, FEW - 2, false)?;
     let routes = json!({"routes": [{"dest_cidr": SERVER_NET}, {"dest_cidr": SERVER_NET_V6}]});
     api.json("POST", &format!("/v1/services/{served}/routes?wait=applied"), &routes)?;
@@ -215,7 +220,7 @@ fn main() -> Result<()> {
     measure(&sites, &mut Figures::default())?;
     for _ in 0..ROUNDS {
         measure(&sites, &mut few)?;
-        // The agent has closed the old connection, which was idle meanwhile.
+        // Reconnect, because the agent has closed the idle connection.
         api = Client::log_in(&sites.london, LONDON_WAN, &cluster.operator)?;
         let more = (ROUTES - FEW).div_ceil(ROUTES_EACH);
         let began = Instant::now();
@@ -228,14 +233,14 @@ fn main() -> Result<()> {
             api.json("DELETE", &format!("/v1/services/{id}?wait=applied"), &Value::Null)?;
         }
     }
-    println!("  {:<44} {:>10} {:>10}", "the best of the rounds", "10 routes", "10,000");
+    println!("  {:<44} {:>10} {:>10}", "best round", "10 routes", "10,000");
     println!("{}", applied_line(&cluster.london.log()?));
     let met = [
         loaded,
-        row("captured connect, p50, µs", few.captured_us, many.captured_us, true),
-        row("connect that no route takes, p50, µs", few.plain_us, many.plain_us, true),
-        row("connect, request and answer, p50, µs", few.first_answer_us, many.first_answer_us, true),
-        row("datagram and answer by the tunnel, p50, µs", few.datagram_us, many.datagram_us, true),
+        row("intercepted connect, p50, µs", few.captured_us, many.captured_us, true),
+        row("connect that matches no route, p50, µs", few.plain_us, many.plain_us, true),
+        row("connect, request and response, p50, µs", few.first_answer_us, many.first_answer_us, true),
+        row("datagram RTT through the IP tunnel, p50, µs", few.datagram_us, many.datagram_us, true),
         row("one TCP flow, Mbit/s", few.mbps, many.mbps, false),
     ];
     ensure!(met.iter().all(|met| *met), "a goal is not met");

@@ -1,8 +1,8 @@
-//! How much the WAN emulator carries: one TCP flow through it, beside the same flow over a veth pair.
+//! Measures the WAN emulator's own throughput, by comparing one TCP flow through it with one over a veth pair.
 //!
-//! `cargo bench -p netns-tests --bench wan`. The goal is 500 Mbit/s at MTU 1500 through the emulator.
+//! Run it with `cargo bench -p netns-tests --bench wan`. The goal is 500 Mbit/s through the emulator at an MTU of 1500.
 
-// Real time is the subject here.
+// The benchmark measures real time, so it may use the system clock.
 #![allow(clippy::disallowed_methods)]
 
 use std::time::Duration;
@@ -21,7 +21,7 @@ fn main() -> Result<()> {
     for congestion in ["cubic", "bbr"] {
         print_row("veth", congestion, &over_veth(congestion)?);
         let free = over_wan(congestion, Conditions::default())?;
-        print_row("wan, no conditions", congestion, &free);
+        print_row("wan, no delay or loss", congestion, &free);
         ensure!(free.mbps >= GOAL_MBPS, "the emulator carries less than {GOAL_MBPS} Mbit/s");
         let continent =
             Conditions { delay: Duration::from_millis(30), rate_bps: Some(500_000_000), ..Conditions::default() };

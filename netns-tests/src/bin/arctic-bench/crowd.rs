@@ -1,5 +1,5 @@
-//! 2,000 new connections a second, for half a minute. Client and server are one thread each: with a thread for each connection
-//! they would take more of the processors than what is measured.
+//! Opens 2,000 new connections per second for 30 s. The client and the server use one thread each, because a thread per
+//! connection would use more CPU than the software being measured.
 
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr, TcpListener};
@@ -15,13 +15,14 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until, timeout_at};
 use tokio_util::sync::CancellationToken;
 
-use crate::latency::{Latency, PATIENCE, WORD_BYTES};
+use crate::latency::{Latency, REQUEST_BYTES, REQUEST_TIMEOUT};
 
 const CONNECTIONS: u32 = 60_000;
-const EACH: Duration = Duration::from_micros(500);
+const INTERVAL: Duration = Duration::from_micros(500);
 const ECHO: SocketAddr = at(SERVER, 7002);
 const BACKLOG: i32 = 4096;
-/// Each connection has a port of its own at one of these, for who closes first keeps it for a minute.
+/// The client's source addresses. Every connection needs its own address and port, because the side that closes first
+/// keeps the port in TIME_WAIT for a minute.
 const CLIENTS: [Ipv4Addr; 4] = [client(101), client(102), client(103), client(104)];
 const FIRST_PORT: u16 = 20_000;
 
@@ -50,27 +51,28 @@ pub fn run(sites: &TwoSites) -> Result<Latency> {
 async fn serve(listener: TcpListener) -> io::Result<()> {
     let listener = tokio::net::TcpListener::from_std(listener)?;
     loop {
-        // Without files: who is not served counts as unanswered.
+        // Accepting fails if the process runs out of file descriptors. Clients that are not served count as unanswered.
         let Ok((mut stream, _)) = listener.accept().await else {
-            tokio::time::sleep(EACH).await;
+            tokio::time::sleep(INTERVAL).await;
             continue;
         };
         tokio::spawn(async move {
-            let mut word = [0; WORD_BYTES];
-            stream.read_exact(&mut word).await?;
-            stream.write_all(&word).await?;
-            stream.read(&mut word).await
+            let mut payload = [0; REQUEST_BYTES];
+            stream.read_exact(&mut payload).await?;
+            stream.write_all(&payload).await?;
+            stream.read(&mut payload).await
         });
     }
 }
 
-/// Open loop: each time counts from when its connection was due.
+/// Opens all connections on a fixed schedule (open loop), and returns each one's latency from its scheduled start, or
+/// `None` if it failed.
 async fn ask_all() -> Vec<Option<Duration>> {
     let (start, mut asked) = (Instant::now(), JoinSet::new());
     for n in 0..CONNECTIONS {
-        let due = start + n * EACH;
+        let due = start + n * INTERVAL;
         sleep_until(due).await;
-        asked.spawn(async move { timeout_at(due + PATIENCE, ask(n)).await.ok()?.ok().map(|()| due.elapsed()) });
+        asked.spawn(async move { timeout_at(due + REQUEST_TIMEOUT, ask(n)).await.ok()?.ok().map(|()| due.elapsed()) });
     }
     asked.join_all().await
 }
@@ -79,7 +81,7 @@ async fn ask(n: u32) -> io::Result<()> {
     let (client, nth) = (n as usize % CLIENTS.len(), n as usize / CLIENTS.len());
     let socket = TcpSocket::new_v4()?;
     socket.bind((CLIENTS[client], FIRST_PORT + nth as u16).into())?;
-    let (mut stream, mut word) = (socket.connect(ECHO).await?, [7; WORD_BYTES]);
-    stream.write_all(&word).await?;
-    stream.read_exact(&mut word).await.map(drop)
+    let (mut stream, mut payload) = (socket.connect(ECHO).await?, [7; REQUEST_BYTES]);
+    stream.write_all(&payload).await?;
+    stream.read_exact(&mut payload).await.map(drop)
 }

@@ -1,4 +1,4 @@
-//! What was found of one way.
+//! The measured results of one method.
 
 use std::collections::BTreeMap;
 
@@ -10,34 +10,34 @@ pub enum Figure {
     OneSecondHalf,
     Four,
     FourSecondHalf,
-    /// Of a flow that follows another one, from its first byte.
+    /// The throughput in the second after the first byte, for a flow that follows an earlier flow.
     FirstSecond,
     AfterRestart,
     AfterPause,
-    /// Processor time of both gateways' programs.
+    /// The CPU seconds that the programs on both gateways use per GB transferred.
     SecondsPerGb,
-    /// Bytes on the WAN a byte that arrived.
+    /// The bytes sent on the WAN per byte of payload delivered.
     Wire,
     MemoryMib,
     P50(Load),
     P99(Load),
     Unanswered(Load),
     WithoutUdpSeconds,
-    /// So many with each call of the kernel.
+    /// The UDP throughput when the sender passes this many datagrams per system call.
     Datagrams(u16),
     DatagramSecondsPerGb(u16),
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Load {
-    /// So many new connections a second.
+    /// This many new connections per second.
     New(u32),
     Kept,
-    BesideBulk,
+    UnderLoad,
 }
 
 impl Figure {
-    /// In Mbit/s; of all others less is better.
+    /// Returns true for a throughput in Mbit/s, where higher is better. For all other figures, lower is better.
     pub fn is_throughput(self) -> bool {
         use Figure::*;
         matches!(
@@ -50,9 +50,9 @@ impl Figure {
 impl Load {
     pub fn name(self) -> String {
         match self {
-            Load::New(rate) => format!("{rate} new/s"),
-            Load::Kept => "kept open".to_owned(),
-            Load::BesideBulk => "beside bulk".to_owned(),
+            Load::New(rate) => format!("{rate} new conn/s"),
+            Load::Kept => "open conn".to_owned(),
+            Load::UnderLoad => "open conn under load".to_owned(),
         }
     }
 }
@@ -68,10 +68,10 @@ impl Figures {
     pub fn add_latency(&mut self, load: Load, latency: Latency) {
         self.add(Figure::P50(load), latency.p50);
         self.add(Figure::P99(load), latency.p99);
-        self.keep_most(Figure::Unanswered(load), latency.failed as f64);
+        self.keep_max(Figure::Unanswered(load), latency.failed as f64);
     }
 
-    pub fn keep_most(&mut self, figure: Figure, value: f64) {
+    pub fn keep_max(&mut self, figure: Figure, value: f64) {
         let most = self.median(figure).map_or(value, |before| before.max(value));
         self.0.insert(figure, Runs(vec![most]));
     }
@@ -85,7 +85,7 @@ impl Figures {
     }
 }
 
-/// From the least to the most.
+/// The values that repeated runs measured, in ascending order.
 #[derive(Default)]
 pub struct Runs(Vec<f64>);
 
@@ -99,7 +99,7 @@ impl Runs {
         (self.0[(self.0.len() - 1) / 2] + self.0[self.0.len() / 2]) / 2.0
     }
 
-    /// None of a single run.
+    /// Returns the minimum and the maximum, or `None` if there was only one run.
     pub fn spread(&self) -> Option<(f64, f64)> {
         match self.0[..] {
             [least, .., most] => Some((least, most)),

@@ -1,4 +1,4 @@
-//! F4: how long a file takes after another one, where little room is for what the client's side says.
+//! Measures how long a file takes to download, after an earlier download, on an asymmetric link with a slow uplink.
 
 use std::time::Instant;
 
@@ -12,7 +12,7 @@ use crate::table;
 use crate::verdicts::Verdicts;
 
 const FILE_BYTES: u64 = 100_000_000;
-/// The loss each way, and the seconds that the file may take.
+/// Each case has a column title, the loss rate in each direction, and the longest allowed download time in seconds.
 const CASES: [(&str, f64, f64); 2] = [("100 MB without loss, s", 0.0, 3.9), ("100 MB at 1 % loss, s", 0.01, 4.5)];
 
 pub fn run(link: &Link, plan: &Plan, verdicts: &mut Verdicts) {
@@ -20,17 +20,21 @@ pub fn run(link: &Link, plan: &Plan, verdicts: &mut Verdicts) {
         return;
     }
     table::print_head(&CASES.map(|(title, ..)| title));
-    for way in plan.transports() {
-        verdicts.attempt(way.name(), |verdicts| {
-            let laboratory = Laboratory::build(link, way)?;
+    for method in plan.transports() {
+        verdicts.attempt(method.name(), |verdicts| {
+            let laboratory = Laboratory::build(link, method)?;
             let mut cells = vec![];
             for (title, loss, bound) in CASES {
                 laboratory.wan()?.change(|conditions| conditions.loss = loss);
                 let took = seconds(&laboratory, plan)?;
-                verdicts.at_most(format!("F4 {}, {title}", way.name()), Some(took.median()), bound);
+                verdicts.at_most(
+                    format!("file transfer time of {}, {title}", method.name()),
+                    Some(took.median()),
+                    bound,
+                );
                 cells.push(table::with_spread(&took));
             }
-            table::print_row(&way.name(), cells);
+            table::print_row(&method.name(), cells);
             Ok(())
         });
     }

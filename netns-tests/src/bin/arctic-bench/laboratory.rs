@@ -1,5 +1,5 @@
-//! One way over one link. Each has hosts and programs of its own, so that none inherits what another has learned of the
-//! path, left on it or taken of memory.
+//! The test setup for one method on one link. Every method gets its own hosts and programs, so that it inherits no path
+//! estimates, queued packets or memory use from another method.
 
 use std::fs;
 use std::net::{Ipv6Addr, SocketAddr};
@@ -19,17 +19,18 @@ use netns_tests::world::{BULK_PORT, ECHO_PORT};
 
 use crate::latency;
 use crate::links::Link;
-use crate::ways::Way;
+use crate::methods::Method;
 
 const READY_WITHIN: Duration = Duration::from_secs(20);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// The WAN is quiet once so long it has carried no more than this, nor more than a tenth of what it can.
+/// The WAN counts as quiet once it has carried, for this long, less than `QUIET_BYTES` and less than a tenth of its
+/// capacity.
 const QUIET_FOR: Duration = Duration::from_millis(700);
 const QUIET_BYTES: u64 = 100_000;
 const QUIET_WITHIN: Duration = Duration::from_secs(60);
 
 pub struct Laboratory {
-    pub way: Way,
+    pub method: Method,
     pub link: Link,
     agents: Vec<Agent>,
     rivals: Vec<Process>,
@@ -38,21 +39,21 @@ pub struct Laboratory {
 }
 
 impl Laboratory {
-    pub fn build(link: &Link, way: Way) -> Result<Laboratory> {
+    pub fn build(link: &Link, method: Method) -> Result<Laboratory> {
         let sites = sites(link)?;
         let any = |port| SocketAddr::from((Ipv6Addr::UNSPECIFIED, port));
         let servers = [bulk::server(&sites.server, any(BULK_PORT))?, TcpService::echo(&sites.server, any(ECHO_PORT))?];
-        let (agents, rivals) = match way {
-            Way::Direct(_) => (vec![], vec![]),
-            Way::Rival(rival) => (vec![], rival.start(&sites, link)?),
-            Way::Arctic(transport) => {
+        let (agents, rivals) = match method {
+            Method::Direct(_) => (vec![], vec![]),
+            Method::Rival(rival) => (vec![], rival.start(&sites, link)?),
+            Method::Arctic(transport) => {
                 let cluster = Cluster::form(&sites, &Grant::default())?;
                 serve_with(&cluster.operator, &["--transport", transport], &[SERVER_NET])?;
                 (vec![cluster.london, cluster.tokyo], vec![])
             }
         };
-        let laboratory = Laboratory { way, link: link.clone(), agents, rivals, _servers: servers, sites };
-        laboratory.wait_for_answer()?;
+        let laboratory = Laboratory { method, link: link.clone(), agents, rivals, _servers: servers, sites };
+        laboratory.wait_for_response()?;
         Ok(laboratory)
     }
 
@@ -63,10 +64,11 @@ impl Laboratory {
         for host in [&self.sites.tokyo, &self.sites.london] {
             self.agents.insert(0, Agent::start(host, AgentSettings::new(self.sites.lab.scratch(), host.name()))?);
         }
-        self.wait_for_answer()
+        self.wait_for_response()
     }
 
-    /// The programs that carry at both gateways; of agents, the entry's comes first.
+    /// Returns the process ids of the agents or rival programs on both gateways. The source peer's agent comes before
+    /// the target peer's.
     pub fn processes(&mut self) -> Vec<u32> {
         self.agents.iter_mut().map(|agent| agent.process().pid()).chain(self.rivals.iter().map(Process::pid)).collect()
     }
@@ -76,25 +78,26 @@ impl Laboratory {
     }
 
     pub fn echo(&self) -> SocketAddr {
-        self.way.server(ECHO_PORT)
+        self.method.server(ECHO_PORT)
     }
 
     pub fn wan(&self) -> Result<&Wan> {
-        self.sites.wan.as_ref().context("the link has no emulator")
+        self.sites.wan.as_ref().context("the link has no WAN emulator")
     }
 
     pub fn download(&self, window: Duration) -> Result<Throughput> {
-        bulk::download(self.client(), self.way.server(BULK_PORT), self.way.congestion(), window)
+        bulk::download(self.client(), self.method.server(BULK_PORT), self.method.congestion(), window)
     }
 
     pub fn download_whole(&self, bytes: u64) -> Result<()> {
-        bulk::download_whole(self.client(), self.way.server(BULK_PORT), self.way.congestion(), bytes)
+        bulk::download_whole(self.client(), self.method.server(BULK_PORT), self.method.congestion(), bytes)
     }
 
-    /// Until what was on its way to clients that hung up is gone, for it would take its part of what is measured next.
+    /// Waits until the data that was in flight to closed clients has drained, so that it takes no bandwidth from the
+    /// next measurement.
     pub fn wait_for_quiet(&self) -> Result<()> {
         let most = self.link.bytes_within(QUIET_FOR / 10).unwrap_or(QUIET_BYTES).min(QUIET_BYTES);
-        // A long queue still delivers when nobody sends.
+        // Count deliveries too, because a long queue keeps delivering after the sender has stopped.
         let delivered = || self.sites.wan.as_ref().map_or(0, |wan| wan.counters(Direction::BToA).delivered_bytes);
         let started = Instant::now();
         loop {
@@ -103,25 +106,27 @@ impl Laboratory {
             if self.sent_on_wan()? - before.0 < most && delivered() - before.1 < most {
                 return Ok(());
             }
-            ensure!(started.elapsed() < QUIET_WITHIN, "the WAN still carries what nobody waits for");
+            ensure!(started.elapsed() < QUIET_WITHIN, "the WAN is still carrying traffic from an earlier measurement");
         }
     }
 
-    /// Bytes that the exit has put on the WAN.
+    /// Returns the number of bytes that the server-side gateway has sent on the WAN.
     pub fn sent_on_wan(&self) -> Result<u64> {
         const SENT: usize = 8;
         let device = if self.link.is_clean() { "to-london" } else { "wan-london" };
         let table = self.sites.tokyo.run(|| fs::read_to_string("/proc/thread-self/net/dev"))?;
         let row = table.lines().find_map(|line| line.trim().strip_prefix(device)?.strip_prefix(':'));
-        let sent = row.and_then(|row| row.split_whitespace().nth(SENT)).context("the WAN in /proc/net/dev")?;
+        let sent = row
+            .and_then(|row| row.split_whitespace().nth(SENT))
+            .context("the WAN device is missing from /proc/net/dev")?;
         Ok(sent.parse()?)
     }
 
-    fn wait_for_answer(&self) -> Result<()> {
+    fn wait_for_response(&self) -> Result<()> {
         if !self.agents.is_empty() {
             wait_for_route(&self.sites.london, SERVER_NET)?;
         }
-        until_ready(|| latency::once(self.client(), self.echo())).context("the server does not answer")
+        until_ready(|| latency::once(self.client(), self.echo())).context("the server does not respond")
     }
 }
 
@@ -136,7 +141,7 @@ pub fn until_ready<T>(attempt: impl Fn() -> Result<T>) -> Result<()> {
 }
 
 fn sites(link: &Link) -> Result<TwoSites> {
-    // Any profile with a rate has the emulator, which is then told of the link.
+    // Any profile with a rate limit creates the WAN emulator. The link's real conditions are set below.
     let profile = if link.is_clean() { Profile::CLEAN } else { Profile::CONTINENT };
     let sites = TwoSites::build(Lab::new("bench")?, profile, 1)?;
     if let Some(wan) = &sites.wan {
@@ -144,8 +149,9 @@ fn sites(link: &Link) -> Result<TwoSites> {
         wan.set(Direction::BToA, link.down);
     }
     for gateway in [&sites.london, &sites.tokyo] {
-        gateway.sysctl("net/ipv4/tcp_congestion_control", "bbr").context("proxies are to send by BBR")?;
-        // The kernel says so up to a second late, and sing-box then ends its connections.
+        gateway.sysctl("net/ipv4/tcp_congestion_control", "bbr").context("cannot enable BBR on the gateways")?;
+        // Wait until the links are up. The kernel reports that up to a second late, and sing-box closes its connections
+        // when it does.
         until_ready(|| gateway.sh("! ip -o link show up type veth | grep -v 'state UP'"))?;
     }
     Ok(sites)

@@ -1,4 +1,4 @@
-//! How long a client waits for a short answer.
+//! Measures how long a client waits for the response to a small request.
 
 use std::io::{self, Read, Write};
 use std::net::{SocketAddr, TcpStream};
@@ -9,16 +9,16 @@ use std::time::{Duration, Instant};
 use anyhow::{Result, ensure};
 use netns_tests::lab::Host;
 
-pub const WORD_BYTES: usize = 100;
-const KEPT_ASK_EACH: Duration = Duration::from_millis(100);
-pub const PATIENCE: Duration = Duration::from_secs(15);
+pub const REQUEST_BYTES: usize = 100;
+const REQUEST_INTERVAL: Duration = Duration::from_millis(100);
+pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// Times of asking until the answer, in milliseconds.
+/// Percentiles of the time from request to response, in milliseconds.
 #[derive(Debug, Clone, Copy)]
 pub struct Latency {
     pub p50: f64,
     pub p99: f64,
-    /// Those without an answer.
+    /// The number of requests that got no response.
     pub failed: usize,
 }
 
@@ -32,19 +32,20 @@ impl Latency {
         Latency { p50, p99, failed }
     }
 
-    /// Fails if a request got no answer, because the percentiles leave those out.
+    /// Fails if any request got no response, because the percentiles leave such requests out.
     pub fn all_answered(self) -> Result<Latency> {
-        ensure!(self.failed == 0, "{} requests got no answer", self.failed);
+        ensure!(self.failed == 0, "{} requests got no response", self.failed);
         Ok(self)
     }
 }
 
-/// One new connection, until its answer.
+/// Opens one connection, and returns the time until its first response.
 pub fn once(client: &Host, echo: SocketAddr) -> Result<Duration> {
-    Ok(client.run(|| ask_anew(echo))?)
+    Ok(client.run(|| ask_on_new_connection(echo))?)
 }
 
-/// Open loop: a new one is not late because those before it are.
+/// Opens connections at the interval `each` and measures their latency. The schedule is fixed (open loop), so a slow
+/// connection does not delay later ones.
 pub fn new_connections(client: &Host, echo: SocketAddr, window: Duration, each: Duration) -> Latency {
     let (times, start) = (Mutex::new(vec![]), Instant::now());
     client.run(|| {
@@ -52,16 +53,17 @@ pub fn new_connections(client: &Host, echo: SocketAddr, window: Duration, each: 
             for n in 0..(window.as_secs_f64() / each.as_secs_f64()) as u32 {
                 thread::sleep((start + n * each).saturating_duration_since(Instant::now()));
                 scope.spawn(|| {
-                    let answered = ask_anew(echo).ok();
-                    times.lock().expect("no holder panics").push(answered);
+                    let answered = ask_on_new_connection(echo).ok();
+                    times.lock().expect("the mutex is not poisoned").push(answered);
                 });
             }
         });
     });
-    Latency::of(times.into_inner().expect("no holder panics"))
+    Latency::of(times.into_inner().expect("the mutex is not poisoned"))
 }
 
-/// The answers of connections that stay open, after `ahead`.
+/// Measures the latency of requests on `count` connections that stay open. The measurement starts after the delay
+/// `ahead`.
 pub fn kept_open(client: &Host, echo: SocketAddr, count: u32, window: Duration, ahead: Duration) -> Latency {
     let (times, start) = (Mutex::new(vec![]), Instant::now());
     client.run(|| {
@@ -69,40 +71,40 @@ pub fn kept_open(client: &Host, echo: SocketAddr, count: u32, window: Duration, 
             for n in 0..count {
                 let times = &times;
                 scope.spawn(move || {
-                    let Ok(mut stream) = TcpStream::connect_timeout(&echo, PATIENCE) else {
-                        return times.lock().expect("no holder panics").push(None);
+                    let Ok(mut stream) = TcpStream::connect_timeout(&echo, REQUEST_TIMEOUT) else {
+                        return times.lock().expect("the mutex is not poisoned").push(None);
                     };
-                    let mut next = start + ahead + n * KEPT_ASK_EACH / count;
-                    // The first answer tells of the opening too.
+                    let mut next = start + ahead + n * REQUEST_INTERVAL / count;
+                    // The first response is not measured, because it includes the connection setup.
                     let _ = ask(&mut stream);
                     while next < start + ahead + window {
                         thread::sleep(next.saturating_duration_since(Instant::now()));
                         let begun = Instant::now();
                         let answered = ask(&mut stream).is_ok().then(|| begun.elapsed());
-                        times.lock().expect("no holder panics").push(answered);
+                        times.lock().expect("the mutex is not poisoned").push(answered);
                         if answered.is_none() {
                             return;
                         }
-                        next = (next + KEPT_ASK_EACH).max(Instant::now());
+                        next = (next + REQUEST_INTERVAL).max(Instant::now());
                     }
                 });
             }
         });
     });
-    Latency::of(times.into_inner().expect("no holder panics"))
+    Latency::of(times.into_inner().expect("the mutex is not poisoned"))
 }
 
-fn ask_anew(echo: SocketAddr) -> io::Result<Duration> {
+fn ask_on_new_connection(echo: SocketAddr) -> io::Result<Duration> {
     let begun = Instant::now();
-    let mut stream = TcpStream::connect_timeout(&echo, PATIENCE)?;
+    let mut stream = TcpStream::connect_timeout(&echo, REQUEST_TIMEOUT)?;
     ask(&mut stream).map(|()| begun.elapsed())
 }
 
-/// One word there and back.
+/// Sends one small request and reads its echo.
 fn ask(stream: &mut TcpStream) -> io::Result<()> {
-    let mut word = [7; WORD_BYTES];
+    let mut payload = [7; REQUEST_BYTES];
     stream.set_nodelay(true)?;
-    stream.set_read_timeout(Some(PATIENCE))?;
-    stream.write_all(&word)?;
-    stream.read_exact(&mut word)
+    stream.set_read_timeout(Some(REQUEST_TIMEOUT))?;
+    stream.write_all(&payload)?;
+    stream.read_exact(&mut payload)
 }

@@ -1,4 +1,4 @@
-//! The WANs that can be named.
+//! The WAN profiles that can be named on the command line.
 
 use std::time::Duration;
 
@@ -6,9 +6,10 @@ use netns_tests::topology::Profile;
 use netns_tests::wan::path::Conditions;
 
 const PACKET_BYTES: u64 = 1500;
-/// A full packet's part that is payload.
+/// The fraction of a full packet that is TCP payload.
 const PAYLOAD: f64 = 1448.0 / PACKET_BYTES as f64;
-/// Calibrated to real paths (Yan et al., Pantheon, 2018): kbit/s, one-way ms, loss, packets in the queue.
+/// Profiles that are calibrated to real paths (Yan et al., Pantheon, 2018). Each has a name, a rate in kbit/s, a
+/// one-way delay in ms, a loss rate and a queue size in packets.
 const PANTHEON: [(&str, u64, u64, f64, usize); 6] = [
     ("nepal-india", 570, 28, 0.0477, 14),
     ("mexico-california", 2_640, 88, 0.0, 130),
@@ -17,9 +18,9 @@ const PANTHEON: [(&str, u64, u64, f64, usize); 6] = [
     ("korea-china", 77_720, 51, 0.0006, 94),
     ("california-mexico", 114_680, 45, 0.0, 450),
 ];
-/// With a handshake of TLS, which some ways need for each.
+/// The traffic of one new connection in Mbit, including the TLS handshake that some methods need per connection.
 const NEW_CONNECTION_MBIT: f64 = 0.016;
-/// Ten words a second, with their headers.
+/// The traffic of one open connection in Mbit/s: ten small requests per second, with their headers.
 const KEPT_CONNECTION_MBPS: f64 = 0.016;
 
 #[derive(Clone)]
@@ -27,12 +28,12 @@ pub struct Link {
     pub name: &'static str,
     pub description: String,
     pub subject: Subject,
-    /// From the server to the client, as the data goes.
+    /// The conditions from the server to the client, which is the direction of downloads.
     pub down: Conditions,
     pub up: Conditions,
 }
 
-/// What is measured over a link.
+/// The kind of measurement that runs over a link.
 #[derive(Clone, Copy)]
 pub enum Subject {
     Flows,
@@ -50,7 +51,7 @@ impl Link {
         let mut uneven =
             Link::new(Profile { name: "uneven", rate_mbps: Some(250), loss: 0.0, ..Profile::SATELLITE }, Subject::File);
         uneven.up.rate_bps = Some(3_000_000);
-        uneven.description.push_str(" down and 3 up");
+        uneven.description.push_str(" down and 3 Mbit/s up");
         let tunnel = Link::new(Profile { name: "tunnel", ..Profile::CLEAN }, Subject::Tunnel);
         flows.into_iter().map(|profile| Link::new(profile, Subject::Flows)).chain([shared, uneven, tunnel]).collect()
     }
@@ -65,7 +66,8 @@ impl Link {
                 ..Conditions::default()
             };
             let (rtt, percent, mbps) = (2 * delay_ms, loss * 100.0, kbps as f64 / 1e3);
-            let description = format!("{rtt} ms RTT, {percent:.2} % loss down, {mbps} Mbit/s, queue {packets} packets");
+            let description =
+                format!("{rtt} ms RTT, {percent:.2} % downstream loss, {mbps} Mbit/s, queue of {packets} packets");
             Link { name, description, subject: Subject::Flows, down: Conditions { loss, ..up }, up }
         });
         links.into()
@@ -76,7 +78,7 @@ impl Link {
         Link { name: profile.name, description: profile.to_string(), subject, down: both, up: both }
     }
 
-    /// A veth pair, without the emulator.
+    /// Returns true if the link is a plain veth pair without the WAN emulator.
     pub fn is_clean(&self) -> bool {
         self.down.rate_bps.is_none()
     }
@@ -93,7 +95,7 @@ impl Link {
         self.down.rate_bps.map(|bps| bps as f64 / 1e6)
     }
 
-    /// The most payload that can arrive.
+    /// Returns the highest possible payload throughput, after headers and loss.
     pub fn carries_mbps(&self) -> Option<f64> {
         Some(self.rate_mbps()? * PAYLOAD * (1.0 - self.loss()))
     }
@@ -102,13 +104,14 @@ impl Link {
         Some((self.down.rate_bps? as f64 / 8.0 * time.as_secs_f64()) as u64)
     }
 
-    /// New connections a second: 40 and 200, as far as they fit into a quarter of the link.
+    /// Returns the rates to test, in new connections per second. They are 40 and 200 if both fit into a quarter of the
+    /// link's capacity. Otherwise there is one rate, which fits and is at most 40.
     pub fn arrivals(&self) -> Vec<u32> {
         let fit = self.rate_mbps().map_or(u32::MAX, |rate| (rate / 4.0 / NEW_CONNECTION_MBIT) as u32);
         if fit >= 200 { vec![40, 200] } else { vec![fit.min(40)] }
     }
 
-    /// 20, as far as they fit into a tenth of the link.
+    /// Returns how many open connections to test: 20, or as many as fit into a tenth of the link's capacity.
     pub fn kept_connections(&self) -> u32 {
         self.rate_mbps().map_or(u32::MAX, |rate| (rate / 10.0 / KEPT_CONNECTION_MBPS) as u32).min(20)
     }

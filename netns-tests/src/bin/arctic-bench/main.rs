@@ -1,9 +1,10 @@
-//! `scripts/bench`: how fast traffic gets through Arctic, direct, and through what others use, side by side on one machine.
+//! `scripts/bench` compares Arctic with direct connections and with rival software on one machine.
 //!
-//! client - entry - WAN - exit - server, in network namespaces. Client and server are stock hosts that send by cubic; that
-//! nothing changes there is the point of all but the direct ways. Only ratios within one run mean anything.
+//! The topology is client - gateway - WAN - gateway - server, in network namespaces. The client and the server are
+//! unmodified hosts that use CUBIC, because every method except the direct ones is meant to work without changing them.
+//! Only ratios within one run are meaningful.
 
-// Real time is the subject here.
+// The benchmark measures real time, so it may use the system clock.
 #![allow(clippy::disallowed_methods)]
 
 mod check;
@@ -18,6 +19,7 @@ mod latency;
 mod links;
 mod many;
 mod measure;
+mod methods;
 mod plan;
 mod repair;
 mod rivals;
@@ -25,7 +27,6 @@ mod table;
 mod tokio_kcp_proxy;
 mod tunnel;
 mod verdicts;
-mod ways;
 mod wireguard;
 
 use std::process::ExitCode;
@@ -38,10 +39,17 @@ use plan::Plan;
 use verdicts::Verdicts;
 
 const LEGEND: &str = "\
-Throughput is in Mbit/s from connect(), that of a first second from its first byte: the median of the runs, in brackets
-the least and the most. p50 and p99 are milliseconds until an answer. s/GB is the processor time of both gateways'
-programs, MiB their most resident memory after a measurement, wire what the exit sends for each byte of a download.
-A ratio to the best rival is better above 1 for throughput, and below 1 for all else.";
+How to read the tables:
+
+- Throughput is in Mbit/s, measured from connect(). A cell shows the median of the runs, then the minimum and maximum.
+- \"second half\" is the throughput in the second half of a download, and \"first second\" in the second after its first byte.
+- p50 and p99 are percentiles of the time from a request to its response, on new or already open connections (\"conn\").
+  \"under load\" means during four bulk downloads.
+- \"CPU s/GB\" is the CPU time that the programs on both gateways use per GB transferred.
+- \"memory MiB\" is the highest resident memory of those programs after any measurement.
+- \"WAN bytes per byte\" is what the server-side gateway sends for each byte of a download.
+- BDP is the link's bandwidth-delay product.
+- A ratio to the best rival favours Arctic if it is above 1 for throughput, or below 1 for any other column.";
 
 fn main() -> ExitCode {
     let outcome = if std::env::args().nth(1).as_deref() == Some(tokio_kcp_proxy::COMMAND) {
@@ -84,6 +92,9 @@ fn run(plan: &Plan) -> Result<()> {
         verdicts.print();
         failures += verdicts.failures;
     }
-    ensure!(failures == 0, "{failures} of the measurements failed");
+    ensure!(
+        failures == 0,
+        "{failures} of the measurements could not be completed; see the lines that start with \"failed\""
+    );
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! F11: many flows at once, and many new ones.
+//! Measures how agents scale to many idle flows and to a high rate of new connections.
 
 use anyhow::Result;
 use netns_tests::idle::{FLOWS, IdleFlows};
@@ -11,14 +11,15 @@ use crate::plan::{Measure, Plan};
 use crate::verdicts::Verdicts;
 
 pub fn run(link: &Link, plan: &Plan, verdicts: &mut Verdicts) {
-    // By new agents, for memory that earlier flows have freed would hide what these take.
-    for way in plan.transports() {
-        let goal = format!("F11 {}", way.name());
+    // Each measurement starts new agents, because they would reuse memory that earlier flows freed and hide the cost of
+    // new flows.
+    for method in plan.transports() {
+        let goal = format!("scalability of {}", method.name());
         if plan.has(Measure::Idle) {
-            verdicts.attempt(&goal, |verdicts| idle(&mut Laboratory::build(link, way)?, &goal, verdicts));
+            verdicts.attempt(&goal, |verdicts| idle(&mut Laboratory::build(link, method)?, &goal, verdicts));
         }
         if plan.has(Measure::Crowd) {
-            verdicts.attempt(&goal, |verdicts| crowd(&Laboratory::build(link, way)?, &goal, verdicts));
+            verdicts.attempt(&goal, |verdicts| crowd(&Laboratory::build(link, method)?, &goal, verdicts));
         }
     }
 }
@@ -26,13 +27,13 @@ pub fn run(link: &Link, plan: &Plan, verdicts: &mut Verdicts) {
 fn idle(laboratory: &mut Laboratory, goal: &str, verdicts: &mut Verdicts) -> Result<()> {
     let agents = laboratory.processes();
     let flows = IdleFlows::open(&laboratory.sites, &agents)?;
-    for (end, kib) in ["entry", "exit"].iter().zip(&flows.each_kib) {
-        verdicts.at_most(format!("{goal}, KiB an idle flow at the {end}"), Some(*kib), 30.0);
+    for (end, kib) in ["source", "target"].iter().zip(&flows.each_kib) {
+        verdicts.at_most(format!("{goal}, KiB per idle flow at the {end} peer"), Some(*kib), 30.0);
     }
     let refused = FLOWS - flows.open.len();
-    verdicts.none(format!("{goal}, not opened of 10,000 idle flows"), Some(refused as f64));
+    verdicts.none(format!("{goal}, idle flows that failed to open, out of 10,000"), Some(refused as f64));
     if let Some(files) = getrlimit(Resource::Nofile).maximum.filter(|_| refused > 0) {
-        verdicts.remark(format!("a process may have {files} open files here"));
+        verdicts.remark(format!("this machine limits a process to {files} open files"));
     }
     Ok(())
 }
@@ -40,7 +41,10 @@ fn idle(laboratory: &mut Laboratory, goal: &str, verdicts: &mut Verdicts) -> Res
 fn crowd(laboratory: &Laboratory, goal: &str, verdicts: &mut Verdicts) -> Result<()> {
     laboratory.wait_for_quiet()?;
     let answers = crowd::run(&laboratory.sites)?;
-    verdicts.none(format!("{goal}, refused or unanswered of 2,000 new/s for 30 s"), Some(answers.failed as f64));
+    verdicts.none(
+        format!("{goal}, connections refused or unanswered at 2,000 new conn/s for 30 s"),
+        Some(answers.failed as f64),
+    );
     verdicts.remark(format!("p50 {:.1} ms, p99 {:.1} ms", answers.p50, answers.p99));
     Ok(())
 }

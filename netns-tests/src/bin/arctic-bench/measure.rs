@@ -1,4 +1,4 @@
-//! What is measured of the flows of each way.
+//! The throughput and latency measurements that run for each method.
 
 use std::io::{self, Read, Write};
 use std::net::TcpStream;
@@ -14,18 +14,18 @@ use crate::figures::{Figure, Figures, Load};
 use crate::laboratory::Laboratory;
 use crate::latency;
 use crate::links::Link;
+use crate::methods::Method;
 use crate::plan::{Measure, Plan};
 use crate::rivals::Rival;
 use crate::verdicts::Verdicts;
-use crate::ways::Way;
 
 pub const ONE_FLOW_WINDOW: Duration = Duration::from_secs(8);
 const SECOND: Duration = Duration::from_secs(1);
 const PAUSE: Duration = Duration::from_secs(600);
 const FLOWS: usize = 4;
-/// Of a download to its end, by which bytes on the WAN are counted.
+/// The largest size of the complete download that is used to count the bytes on the WAN.
 const WHOLE_MAX_BYTES: u64 = 200_000_000;
-/// Until bulk flows have found their rate.
+/// The time that bulk flows need to reach their steady rate.
 const SETTLED: Duration = Duration::from_secs(2);
 
 type Step = fn(&mut Laboratory, &Plan, &mut Figures) -> Result<()>;
@@ -42,34 +42,46 @@ const STEPS: [(Measure, Step); 10] = [
     (Measure::Blocked, without_udp),
 ];
 
-/// Over a clean link the speed of the machine decides, which changes from minute to minute: there the ways take turns, run by
-/// run. Over others each goes alone, for what it knows of the path must not grow old between its runs.
-pub fn all(link: &Link, plan: &Plan, verdicts: &mut Verdicts) -> Vec<(Way, Figures)> {
-    let ways = plan.ways(link);
+/// Measures every method on a link.
+///
+/// On a clean link the result depends on the machine's speed, which varies from minute to minute, so the methods' runs
+/// are interleaved. On other links each method does all its runs in a row, so that its path estimates do not go stale
+/// between them.
+pub fn all(link: &Link, plan: &Plan, verdicts: &mut Verdicts) -> Vec<(Method, Figures)> {
+    let methods = plan.methods(link);
     if link.is_clean() {
-        return in_turns(link, &ways, plan.runs, &plan.of_one_run(), verdicts);
+        return interleaved(link, &methods, plan.runs, &plan.of_one_run(), verdicts);
     }
-    ways.chunks(1).flat_map(|alone| in_turns(link, alone, 1, plan, verdicts)).collect()
+    methods.chunks(1).flat_map(|alone| interleaved(link, alone, 1, plan, verdicts)).collect()
 }
 
-fn in_turns(link: &Link, ways: &[Way], turns: u32, plan: &Plan, verdicts: &mut Verdicts) -> Vec<(Way, Figures)> {
-    eprintln!("measuring {}", ways.iter().map(Way::name).collect::<Vec<_>>().join(", "));
-    let is_asked = |measure, way| plan.has(measure) && applies(measure, link, way);
-    let mut found: Vec<_> = ways.iter().map(|way| (*way, Figures::default())).collect();
+fn interleaved(
+    link: &Link,
+    methods: &[Method],
+    rounds: u32,
+    plan: &Plan,
+    verdicts: &mut Verdicts,
+) -> Vec<(Method, Figures)> {
+    eprintln!("measuring {}", methods.iter().map(Method::name).collect::<Vec<_>>().join(", "));
+    let is_asked = |measure, method| plan.has(measure) && applies(measure, link, method);
+    let mut found: Vec<_> = methods.iter().map(|method| (*method, Figures::default())).collect();
     let mut measured = vec![];
-    for (way, figures) in found.iter_mut().filter(|(way, _)| STEPS.iter().any(|(measure, _)| is_asked(*measure, *way)))
+    for (method, figures) in
+        found.iter_mut().filter(|(method, _)| STEPS.iter().any(|(measure, _)| is_asked(*measure, *method)))
     {
         let mut built = None;
-        verdicts.attempt(way.name(), |_| Laboratory::build(link, *way).map(|laboratory| built = Some(laboratory)));
+        verdicts
+            .attempt(method.name(), |_| Laboratory::build(link, *method).map(|laboratory| built = Some(laboratory)));
         measured.extend(built.map(|laboratory| (laboratory, figures)));
     }
     for (measure, step) in STEPS {
-        // What blocks UDP does so for good.
-        let turns = if measure == Measure::Blocked { 1 } else { turns };
-        for _ in 0..turns {
-            for (laboratory, figures) in measured.iter_mut().filter(|(laboratory, _)| is_asked(measure, laboratory.way))
+        // This measurement blocks UDP permanently, so it can run only once.
+        let rounds = if measure == Measure::Blocked { 1 } else { rounds };
+        for _ in 0..rounds {
+            for (laboratory, figures) in
+                measured.iter_mut().filter(|(laboratory, _)| is_asked(measure, laboratory.method))
             {
-                let what = format!("{}, {measure:?}", laboratory.way.name()).to_lowercase();
+                let what = format!("{}, {measure:?}", laboratory.method.name()).to_lowercase();
                 verdicts.attempt(what, |_| step(laboratory, plan, figures).and(memory(laboratory, figures)));
             }
         }
@@ -78,18 +90,18 @@ fn in_turns(link: &Link, ways: &[Way], turns: u32, plan: &Plan, verdicts: &mut V
 }
 
 fn memory(laboratory: &mut Laboratory, found: &mut Figures) -> Result<()> {
-    if !matches!(laboratory.way, Way::Direct(_) | Way::Rival(Rival::PlainHaproxy)) {
-        found.keep_most(Figure::MemoryMib, resident_kib(&laboratory.processes())? as f64 / 1024.0);
+    if !matches!(laboratory.method, Method::Direct(_) | Method::Rival(Rival::PlainHaproxy)) {
+        found.keep_max(Figure::MemoryMib, resident_kib(&laboratory.processes())? as f64 / 1024.0);
     }
     Ok(())
 }
 
-fn applies(measure: Measure, link: &Link, way: Way) -> bool {
+fn applies(measure: Measure, link: &Link, method: Method) -> bool {
     match measure {
         Measure::First | Measure::Restart | Measure::Pause if link.is_clean() => false,
-        Measure::Restart | Measure::Pause | Measure::Blocked => way == Way::Arctic("auto"),
+        Measure::Restart | Measure::Pause | Measure::Blocked => method == Method::Arctic("auto"),
         Measure::New | Measure::Kept => true,
-        _ => way != Way::Rival(Rival::PlainHaproxy),
+        _ => method != Method::Rival(Rival::PlainHaproxy),
     }
 }
 
@@ -109,7 +121,8 @@ fn one(laboratory: &mut Laboratory, plan: &Plan, found: &mut Figures) -> Result<
     Ok(())
 }
 
-/// Of a download to its end, for what is on its way when a client hangs up has crossed the WAN for nobody.
+/// Measures the bytes on the WAN per byte delivered. It uses a complete download, because data in flight when a client
+/// closes early would count as overhead.
 fn wire(laboratory: &mut Laboratory, _: &Plan, found: &mut Figures) -> Result<()> {
     let bytes = match found.median(Figure::One) {
         Some(mbps) => (mbps * 125_000.0 * ONE_FLOW_WINDOW.as_secs_f64()) as u64,
@@ -123,7 +136,7 @@ fn wire(laboratory: &mut Laboratory, _: &Plan, found: &mut Figures) -> Result<()
 }
 
 fn first(laboratory: &mut Laboratory, plan: &Plan, found: &mut Figures) -> Result<()> {
-    // Its download is the flow that the first run follows.
+    // The first run must follow an earlier flow, and the download in `wire` provides one.
     if !plan.has(Measure::Wire) {
         wire(laboratory, plan, found)?;
     }
@@ -165,7 +178,7 @@ fn loaded(laboratory: &mut Laboratory, plan: &Plan, found: &mut Figures) -> Resu
     thread::scope(|scope| {
         let asked = scope.spawn(|| latency::kept_open(client, echo, count, plan.latency_window(), SETTLED));
         at_once(laboratory, SETTLED + plan.latency_window() + SECOND)?;
-        found.add_latency(Load::BesideBulk, asked.join().expect("a client does not panic"));
+        found.add_latency(Load::UnderLoad, asked.join().expect("a client does not panic"));
         Ok(())
     })
 }
@@ -187,7 +200,7 @@ fn after_restart(laboratory: &mut Laboratory, plan: &Plan, found: &mut Figures) 
     Ok(())
 }
 
-/// How long a new connection waits for its answer once the path lets no UDP through, as it then stays.
+/// Blocks UDP on the path permanently, and measures how long a new connection then waits for its response.
 fn without_udp(laboratory: &mut Laboratory, _: &Plan, found: &mut Figures) -> Result<()> {
     laboratory.download(SETTLED + SECOND)?;
     let blocked = "type filter hook prerouting priority -400; meta l4proto udp drop;";
@@ -206,17 +219,17 @@ fn at_once(laboratory: &Laboratory, window: Duration) -> Result<Vec<Throughput>>
     })
 }
 
-/// Mbit/s of the second after the first byte.
+/// Starts a download, and returns its Mbit/s during the second after the first byte.
 fn first_second(laboratory: &Laboratory) -> Result<f64> {
-    let server = laboratory.way.server(BULK_PORT);
-    let whole = laboratory.link.bytes_within(2 * SECOND).context("the link has no rate")?;
+    let server = laboratory.method.server(BULK_PORT);
+    let whole = laboratory.link.bytes_within(2 * SECOND).context("the link has no rate limit")?;
     laboratory.wait_for_quiet()?;
     laboratory.client().run(|| {
         let mut stream = TcpStream::connect_timeout(&server, PATIENCE)?;
         stream.set_read_timeout(Some(PATIENCE))?;
-        stream.write_all(format!("send {} 1 {whole}\n", laboratory.way.congestion()).as_bytes())?;
+        stream.write_all(format!("send {} 1 {whole}\n", laboratory.method.congestion()).as_bytes())?;
         let mut buffer = vec![0; 256 << 10];
-        ensure!(stream.read(&mut buffer)? > 0, "{server} hung up");
+        ensure!(stream.read(&mut buffer)? > 0, "{server} closed the connection");
         let (start, mut bytes) = (Instant::now(), 0);
         loop {
             let read = stream.read(&mut buffer)?;
@@ -225,7 +238,7 @@ fn first_second(laboratory: &Laboratory) -> Result<f64> {
             }
             bytes += read as u64;
         }
-        // The next run is to follow a whole download too, unless that takes long.
+        // Finish the download, unless that would take long, so that the next run also follows a complete download.
         if bytes > whole / 10 {
             io::copy(&mut stream, &mut io::sink())?;
         }

@@ -1,4 +1,4 @@
-//! The command line, and what it asks for.
+//! The command line, which selects the links, methods and measurements.
 
 use std::time::Duration;
 
@@ -7,8 +7,8 @@ use clap::{Parser, ValueEnum};
 
 use crate::check::Check;
 use crate::links::Link;
+use crate::methods::{CONGESTIONS, Method, TRANSPORTS};
 use crate::rivals::Rival;
-use crate::ways::{CONGESTIONS, TRANSPORTS, Way};
 use crate::wireguard::WireGuard;
 
 const PANTHEON: &str = "pantheon";
@@ -17,69 +17,73 @@ const QUICK_RIVALS: [Rival; 3] = [Rival::Haproxy, Rival::Hysteria, Rival::Hyster
 const QUICK_MEASURES: [Measure; 4] = [Measure::One, Measure::Four, Measure::New, Measure::Loaded];
 
 #[derive(Clone, Parser)]
-#[command(about = "Arctic beside its rivals on long, lossy paths; in network namespaces of this machine")]
+#[command(
+    about = "Compare Arctic with its rivals on long, lossy paths, emulated in network namespaces on this machine"
+)]
 pub struct Plan {
-    /// Kinds of WAN; by default all but the six that `pantheon` names
+    /// WAN profiles to measure. The default is all except the six calibrated paths that `pantheon` selects
     #[arg(value_parser = profiles())]
     profiles: Vec<String>,
-    /// Who runs beside Arctic, all by default; cubic and bbr are direct, haproxy has no TLS and runs on `clean` alone
+    /// Rivals to compare with; all by default. cubic and bbr are direct connections. haproxy has no TLS and runs only
+    /// on the `clean` profile
     #[arg(long, value_name = "RIVAL", value_delimiter = ',', num_args = 1.., value_parser = rivals())]
     with: Vec<String>,
-    /// Transports of Arctic, all by default
+    /// Arctic transports to measure; all by default
     #[arg(long, value_delimiter = ',', num_args = 1.., value_parser = TRANSPORTS)]
     transports: Vec<String>,
-    /// What is measured, by default all but `pause`; goals without figures are left out
+    /// Measurements to run; all except `pause` by default. Goals that need other measurements are not reported
     #[arg(long, value_name = "MEASURE", value_delimiter = ',', num_args = 1..)]
     only: Vec<Measure>,
-    /// 3 minutes: one short run of the main figures over `lossy`, beside the three strongest rivals
+    /// Measure the main figures once on the `lossy` profile, against the three strongest rivals (about 3 minutes)
     #[arg(long)]
     quick: bool,
-    /// Times that each throughput is measured; the median is shown, and the spread
+    /// How many times to measure each throughput. The tables show the median, minimum and maximum
     #[arg(long, default_value = "3", default_value_if("quick", "true", "1"))]
     #[arg(value_parser = clap::value_parser!(u32).range(1..))]
     pub runs: u32,
-    /// Check Arctic's claims about real speed instead of comparing it with rivals, and fail if one is missed; all by default
+    /// Check Arctic's own performance claims instead of comparing it with rivals, and fail if one is missed; all groups
+    /// by default
     #[arg(long, value_name = "GROUP", value_delimiter = ',', num_args = 0.., exclusive = true)]
     pub check: Option<Vec<Check>>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, ValueEnum)]
 pub enum Measure {
-    /// One flow, and its processor time (F1, F2, F8, F9, F12)
+    /// Throughput and CPU cost of one flow
     One,
-    /// Bytes on the WAN (F10)
+    /// Bytes sent on the WAN per byte delivered
     Wire,
-    /// The first second of a flow that follows another one (F3)
+    /// Throughput in the first second of a flow that follows an earlier flow
     First,
-    /// The same by auto after a restart of both agents (F3)
+    /// Throughput of auto in the first second after both agents restart
     Restart,
-    /// The same by auto after 10 idle minutes (F3)
+    /// Throughput of auto in the first second after 10 idle minutes
     Pause,
-    /// Four flows (F2, F12)
+    /// Total throughput of four parallel flows
     Four,
-    /// New connections (F5, F9)
+    /// Latency of new connections
     New,
-    /// Connections that are kept open (F9)
+    /// Latency of requests on open connections
     Kept,
-    /// The same beside four flows (F7)
+    /// Latency of requests on open connections during four bulk downloads
     Loaded,
-    /// new, kept and loaded
+    /// Short for new, kept and loaded
     Latency,
-    /// auto once UDP is blocked (F12)
+    /// Time that auto needs to fall back after UDP is blocked
     Blocked,
-    /// On clean: 10,000 idle flows (F11)
+    /// Memory use of 10,000 idle flows (`clean` profile)
     Idle,
-    /// On clean: 2,000 new connections a second (F11)
+    /// Failures at 2,000 new connections per second (`clean` profile)
     Crowd,
-    /// On shared: a flow beside a direct one by cubic (F6)
+    /// Fairness towards a competing direct CUBIC flow (`shared` profile)
     Fair,
-    /// On shared: two flows of Arctic (F6)
+    /// Fairness between two flows through Arctic (`shared` profile)
     Pair,
-    /// On uneven: 100 MB (F4)
+    /// Time to download 100 MB (`uneven` profile)
     File,
-    /// On tunnel: as many datagrams as it takes (F8, F9)
+    /// Peak UDP throughput and CPU cost of the IP tunnel (`tunnel` profile)
     Datagrams,
-    /// On tunnel: what stays lost of 5 %
+    /// Loss that remains after the IP tunnel's repair at 5 % packet loss (`tunnel` profile)
     Repair,
 }
 
@@ -96,16 +100,16 @@ impl Plan {
         }
     }
 
-    pub fn ways(&self, link: &Link) -> Vec<Way> {
-        let direct = CONGESTIONS.into_iter().filter(|name| self.is_with(name)).map(Way::Direct);
+    pub fn methods(&self, link: &Link) -> Vec<Method> {
+        let direct = CONGESTIONS.into_iter().filter(|name| self.is_with(name)).map(Method::Direct);
         let rivals = Rival::ALL.into_iter().filter(|rival| self.is_with(rival.name()));
         let rivals = rivals.filter(|rival| *rival != Rival::PlainHaproxy || link.is_clean());
-        direct.chain(rivals.map(Way::Rival)).chain(self.transports()).collect()
+        direct.chain(rivals.map(Method::Rival)).chain(self.transports()).collect()
     }
 
-    pub fn transports(&self) -> impl Iterator<Item = Way> {
+    pub fn transports(&self) -> impl Iterator<Item = Method> {
         let chosen = |name: &&str| self.transports.is_empty() || self.transports.iter().any(|other| other == name);
-        TRANSPORTS.into_iter().filter(chosen).map(Way::Arctic)
+        TRANSPORTS.into_iter().filter(chosen).map(Method::Arctic)
     }
 
     pub fn is_with(&self, name: &str) -> bool {

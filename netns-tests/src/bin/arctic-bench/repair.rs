@@ -1,4 +1,5 @@
-//! What the IP tunnel's parity brings back of a call's datagrams, and what that costs.
+//! Measures how many lost datagrams of a voice-like stream the IP tunnel's parity restores, and how much bandwidth the
+//! parity costs.
 
 use std::net::{SocketAddr, UdpSocket};
 use std::thread;
@@ -16,12 +17,12 @@ use crate::plan::{Measure, Plan};
 use crate::tunnel::{ARCTIC, wait_until_tunnelled};
 use crate::verdicts::Verdicts;
 
-const GOAL: &str = "tunnel, 2,000 datagrams/s over 60 ms at 5 % loss";
+const GOAL: &str = "loss repair in the IP tunnel, 2,000 datagrams/s at 60 ms and 5 % loss";
 const SINK: SocketAddr = at(SERVER, 5004);
-const EACH: Duration = Duration::from_micros(500);
+const INTERVAL: Duration = Duration::from_micros(500);
 const DATAGRAM_BYTES: usize = 160;
-/// For the agents to learn what the path loses.
-const FIRST: u32 = 4_000;
+/// The number of warm-up datagrams, from which the agents estimate the path's loss rate.
+const WARM_UP: u32 = 4_000;
 const COUNTED: u32 = 30_000;
 
 pub fn run(plan: &Plan, verdicts: &mut Verdicts) {
@@ -34,13 +35,13 @@ pub fn measure(verdicts: &mut Verdicts) -> Result<()> {
     let laboratory = Laboratory::build(&Link::new(Profile::CONTINENT, Subject::Tunnel), ARCTIC)?;
     wait_until_tunnelled(&laboratory.sites)?;
     laboratory.wait_for_quiet()?;
-    let clean = call(&laboratory, FIRST)?;
+    let clean = call(&laboratory, WARM_UP)?;
     laboratory.wan()?.change(|conditions| conditions.loss = 0.05);
-    call(&laboratory, FIRST)?;
+    call(&laboratory, WARM_UP)?;
     let lossy = call(&laboratory, COUNTED)?;
-    verdicts.at_most(format!("{GOAL}, % that stay lost"), Some(100.0 * lossy.lost), 0.1);
+    verdicts.at_most(format!("{GOAL}, % still lost"), Some(100.0 * lossy.lost), 0.1);
     let more = lossy.wire_bytes_each / clean.wire_bytes_each - 1.0;
-    verdicts.at_most(format!("{GOAL}, % more bytes on the WAN"), Some(100.0 * more), 25.0);
+    verdicts.at_most(format!("{GOAL}, % extra bytes on the WAN"), Some(100.0 * more), 25.0);
     Ok(())
 }
 
@@ -56,7 +57,7 @@ fn call(laboratory: &Laboratory, datagrams: u32) -> Result<Call> {
     let sent = || wan.counters(Direction::AToB).offered_bytes;
     let (before, began) = (sent(), Instant::now());
     for n in 0..datagrams {
-        thread::sleep((n * EACH).saturating_sub(began.elapsed()));
+        thread::sleep((n * INTERVAL).saturating_sub(began.elapsed()));
         socket.send_to(&[7; DATAGRAM_BYTES], SINK)?;
     }
     thread::sleep(SHORT);

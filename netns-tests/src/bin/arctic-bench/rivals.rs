@@ -1,4 +1,5 @@
-//! What others use between two sites: a pair of programs, and a port at the entry for each port of the server.
+//! Other software that carries TCP between two sites. Each rival is a pair of programs, and the client-side gateway has
+//! one listening port for each port of the server.
 
 use std::fs;
 use std::net::SocketAddr;
@@ -20,16 +21,16 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Rival {
-    /// Two TCP proxies with TLS between them, which send by BBR.
+    /// Two TCP proxies that use TLS and BBR between them.
     Haproxy,
-    /// Tuned by hand for the path, as its guides say.
+    /// kcptun, tuned by hand for the path as its guides recommend.
     Kcptun,
     /// The `tokio_kcp` library in its fastest mode, with a window that is tuned by hand for the path.
     TokioKcp,
     Hysteria,
-    /// Told the rate of the link, at which it sends whatever happens.
+    /// Hysteria 2 configured with the link's rate. It sends at that rate regardless of loss.
     HysteriaBrutal,
-    /// Without TLS: the least time that two proxies add to an answer.
+    /// Two TCP proxies without TLS. They show the minimum latency that a pair of proxies adds.
     PlainHaproxy,
 }
 
@@ -48,7 +49,7 @@ impl Rival {
         }
     }
 
-    /// Whether it finds out by itself what the path carries.
+    /// Returns true if the rival discovers the path's capacity without manual tuning.
     pub fn tunes_itself(self) -> bool {
         matches!(self, Rival::Haproxy | Rival::Hysteria)
     }
@@ -57,18 +58,18 @@ impl Rival {
         20_000 + 100 * self as u16
     }
 
-    /// Where a client finds the server's port.
+    /// Returns the address that a client connects to in order to reach `port` of the server.
     pub fn entry(self, port: u16) -> SocketAddr {
         at(LONDON_LAN, self.first_port() + u16::from(port == ECHO_PORT))
     }
 
-    /// Starts both ends.
+    /// Starts the rival's programs on both gateways, and waits until they accept connections.
     pub fn start(self, sites: &TwoSites, link: &Link) -> Result<Vec<Process>> {
         let scratch = sites.lab.scratch().join(self.name());
         fs::create_dir_all(&scratch)?;
         let mut processes = vec![];
         for (host, command) in self.commands(sites, link, &scratch)? {
-            let [program, arguments @ ..] = &command[..] else { bail!("no program") };
+            let [program, arguments @ ..] = &command[..] else { bail!("the rival's command is empty") };
             let mut command = host.command(program);
             let log = fs::File::create(scratch.join(format!("{host}-{}.log", processes.len())))?;
             command.args(arguments).stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
@@ -151,7 +152,7 @@ impl Rival {
                 let pem = pem.display();
                 let rate = match (self, link.rate_mbps()) {
                     (Rival::HysteriaBrutal, rate) => {
-                        // It takes whole numbers only.
+                        // sing-box accepts only whole Mbit/s.
                         let rate = rate.unwrap_or(10_000.0).round();
                         format!(r#""up_mbps":{rate},"down_mbps":{rate},"#)
                     }
@@ -190,7 +191,7 @@ fn kcp_window(link: &Link) -> u64 {
     ((2.0 * rate * rtt / 1350.0) as u64).max(least)
 }
 
-/// A throw-away certificate with its key.
+/// Creates a temporary certificate, and returns the path of a PEM file that holds it and its key.
 fn certificate(scratch: &Path) -> Result<PathBuf> {
     let pem = scratch.join("bench.pem");
     let made = std::process::Command::new("openssl")
@@ -220,6 +221,7 @@ fn certificate(scratch: &Path) -> Result<PathBuf> {
 }
 
 pub fn sing_box() -> Result<PathBuf> {
-    let path = std::env::var_os("SING_BOX").context("SING_BOX names no program: start this by scripts/bench")?;
+    let path = std::env::var_os("SING_BOX")
+        .context("SING_BOX is not set; run the benchmark with scripts/bench, which sets it")?;
     Ok(PathBuf::from(path))
 }

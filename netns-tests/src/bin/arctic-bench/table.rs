@@ -1,4 +1,4 @@
-//! The tables, in Markdown.
+//! Prints the results as Markdown tables.
 
 use anyhow::Result;
 
@@ -14,11 +14,11 @@ pub struct Row<'a> {
 pub enum Side {
     Arctic,
     Rival,
-    /// Shown, but not compared with.
+    /// A row that shows the machine's upper limit and does not count as a rival.
     Ceiling,
 }
 
-/// One line on where the figures come from.
+/// Returns one line that describes the Arctic version, the CPU and the kernel.
 pub fn machine() -> Result<String> {
     let cpus = std::fs::read_to_string("/proc/cpuinfo")?;
     let named =
@@ -30,7 +30,7 @@ pub fn machine() -> Result<String> {
     Ok(format!("arctic {release}; {cores} cores ({}), Linux {kernel}", named("model name").unwrap_or("unknown")))
 }
 
-/// The columns that have figures, and below them Arctic's ratios to the best rival of each.
+/// Prints the columns that have results, followed by Arctic's ratio to the best rival in each column.
 pub fn print(columns: &[(&str, Figure)], rows: &[Row]) {
     let has = |row: &Row, figure| row.figures.runs(figure).is_some();
     let (titles, columns): (Vec<&str>, Vec<Figure>) =
@@ -50,7 +50,7 @@ pub fn print(columns: &[(&str, Figure)], rows: &[Row]) {
     }
     line("*best rival*", &|figure| Some(best_rival(rows, figure)?.0.to_owned()));
     for row in rows.iter().filter(|row| row.side == Side::Arctic) {
-        line(&format!("*{} / best*", row.name), &|figure| {
+        line(&format!("*{} / best rival*", row.name), &|figure| {
             let ratio = row.figures.median(figure)? / best_rival(rows, figure)?.1;
             ratio.is_finite().then(|| format!("{ratio:.2}"))
         });
@@ -58,7 +58,7 @@ pub fn print(columns: &[(&str, Figure)], rows: &[Row]) {
 }
 
 pub fn print_head(titles: &[&str]) {
-    println!("\n| way | {} |\n|---|{}", titles.join(" | "), "--:|".repeat(titles.len()));
+    println!("\n| method | {} |\n|---|{}", titles.join(" | "), "--:|".repeat(titles.len()));
 }
 
 pub fn print_row(name: &str, cells: impl IntoIterator<Item = String>) {

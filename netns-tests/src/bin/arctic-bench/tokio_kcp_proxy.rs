@@ -14,7 +14,7 @@ use tokio_kcp::{KcpConfig, KcpListener, KcpNoDelayConfig, KcpStream};
 
 /// The first argument that makes the benchmark run a proxy.
 pub const COMMAND: &str = "tokio-kcp-proxy";
-/// The same as kcptun gets.
+/// The UDP socket buffer size, which is the same as kcptun's in this benchmark.
 const SOCKET_BUFFER_BYTES: usize = 16 << 20;
 const COPY_BUFFER_BYTES: usize = 64 << 10;
 /// KCP has no close message, so the far end notices a finished session only by its silence.

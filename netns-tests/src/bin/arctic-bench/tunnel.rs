@@ -1,4 +1,4 @@
-//! F8 and F9 of the IP tunnel: as many datagrams from client to server as each way takes.
+//! Measures the peak UDP throughput and the CPU cost of the IP tunnel and its rivals, from the client to the server.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -12,26 +12,26 @@ use netns_tests::world::{DNS, SHORT};
 use crate::figures::{Figure, Figures};
 use crate::laboratory::{Laboratory, until_ready};
 use crate::links::Link;
+use crate::methods::{CONGESTIONS, Method};
 use crate::plan::{Measure, Plan};
 use crate::table::{self, Row, Side};
 use crate::verdicts::Verdicts;
-use crate::ways::{CONGESTIONS, Way};
 use crate::wireguard::WireGuard;
 
-/// Datagrams take the tunnel whatever the transport is.
-pub const ARCTIC: Way = Way::Arctic("tcp");
-const DIRECT: Way = Way::Direct("cubic");
+/// The method that stands for Arctic here. Datagrams use the IP tunnel regardless of the service's transport.
+pub const ARCTIC: Method = Method::Arctic("tcp");
+const DIRECT: Method = Method::Direct("cubic");
 const SINK: SocketAddr = at(SERVER, 5001);
 const DATAGRAM_BYTES: u16 = 1200;
-/// How a sender gives datagrams to its kernel: one by one, or many at once as QUIC servers do.
-const TRAINS: [u16; 2] = [1, 32];
+/// The numbers of datagrams that the sender passes per system call: one, or a GSO batch as QUIC servers send.
+const BATCH_SIZES: [u16; 2] = [1, 32];
 const WINDOW: Duration = Duration::from_secs(5);
 const COLUMNS: [(&str, Figure); 5] = [
-    ("one datagram a call", Figure::Datagrams(TRAINS[0])),
-    ("s/GB", Figure::DatagramSecondsPerGb(TRAINS[0])),
-    ("32 a call", Figure::Datagrams(TRAINS[1])),
-    ("s/GB", Figure::DatagramSecondsPerGb(TRAINS[1])),
-    ("MiB", Figure::MemoryMib),
+    ("Mbit/s, 1 datagram per syscall", Figure::Datagrams(BATCH_SIZES[0])),
+    ("CPU s/GB", Figure::DatagramSecondsPerGb(BATCH_SIZES[0])),
+    ("Mbit/s, 32 datagrams per syscall", Figure::Datagrams(BATCH_SIZES[1])),
+    ("CPU s/GB", Figure::DatagramSecondsPerGb(BATCH_SIZES[1])),
+    ("memory MiB", Figure::MemoryMib),
 ];
 
 pub fn run(link: &Link, plan: &Plan, verdicts: &mut Verdicts) {
@@ -43,46 +43,53 @@ pub fn run(link: &Link, plan: &Plan, verdicts: &mut Verdicts) {
 pub fn wait_until_tunnelled(sites: &TwoSites) -> Result<()> {
     let _mirror = DatagramService::udp_mirror(&sites.server, at(SERVER, DNS))?;
     until_ready(|| {
-        ensure!(ask_udp(&sites.client, at(SERVER, DNS), b"?", SHORT)? == TOKYO_LAN, "datagrams take no tunnel");
+        ensure!(
+            ask_udp(&sites.client, at(SERVER, DNS), b"?", SHORT)? == TOKYO_LAN,
+            "datagrams do not go through the tunnel"
+        );
         Ok(())
     })
 }
 
 fn compare(link: &Link, plan: &Plan, verdicts: &mut Verdicts) -> Result<()> {
-    let mut carriers = vec![];
+    let mut contenders = vec![];
     if CONGESTIONS.iter().any(|name| plan.is_with(name)) {
-        carriers.push(Carrier::new("direct", Side::Ceiling, vec![], Laboratory::build(link, DIRECT)?)?);
+        contenders.push(Contender::new("direct", Side::Ceiling, vec![], Laboratory::build(link, DIRECT)?)?);
     }
     for rival in WireGuard::ALL.into_iter().filter(|rival| plan.is_with(rival.name())) {
         let laboratory = Laboratory::build(link, DIRECT)?;
-        carriers.push(Carrier::new(rival.name(), Side::Rival, rival.start(&laboratory.sites)?, laboratory)?);
+        contenders.push(Contender::new(rival.name(), Side::Rival, rival.start(&laboratory.sites)?, laboratory)?);
     }
-    carriers.push(Carrier::new("arctic", Side::Arctic, vec![], Laboratory::build(link, ARCTIC)?)?);
-    for train in TRAINS {
-        // In turns, so that what else the machine does is spread over all.
+    contenders.push(Contender::new("arctic", Side::Arctic, vec![], Laboratory::build(link, ARCTIC)?)?);
+    for batch in BATCH_SIZES {
+        // Interleave the runs, so that other load on the machine affects all methods equally.
         for _ in 0..plan.runs {
-            carriers.iter_mut().try_for_each(|carrier| carrier.measure(train))?;
+            contenders.iter_mut().try_for_each(|contender| contender.measure(batch))?;
         }
     }
 
-    let rows: Vec<Row> = carriers.iter().map(Carrier::row).collect();
+    let rows: Vec<Row> = contenders.iter().map(Contender::row).collect();
     table::print(&COLUMNS, &rows);
     let against = |figure| {
         let (rival, best) = table::best_rival(&rows, figure)?;
         Some((rival, rows.last()?.figures.median(figure)? / best))
     };
-    for train in TRAINS {
-        if let Some((rival, cost)) = against(Figure::DatagramSecondsPerGb(train)) {
-            verdicts.at_most(format!("F8 tunnel / {rival}, {train} a call, processor"), Some(cost), 0.8);
+    for batch in BATCH_SIZES {
+        if let Some((rival, cost)) = against(Figure::DatagramSecondsPerGb(batch)) {
+            verdicts.at_most(format!("CPU cost of the IP tunnel / {rival}, {batch} per syscall"), Some(cost), 0.8);
         }
-        if let Some((rival, speed)) = against(Figure::Datagrams(train)) {
-            verdicts.at_least(format!("F9 tunnel / {rival}, {train} a call"), Some(speed), 1.5);
+        if let Some((rival, speed)) = against(Figure::Datagrams(batch)) {
+            verdicts.at_least(
+                format!("peak throughput of the IP tunnel / {rival}, {batch} per syscall"),
+                Some(speed),
+                1.5,
+            );
         }
     }
     Ok(())
 }
 
-struct Carrier {
+struct Contender {
     name: &'static str,
     side: Side,
     figures: Figures,
@@ -90,26 +97,26 @@ struct Carrier {
     laboratory: Laboratory,
 }
 
-impl Carrier {
-    fn new(name: &'static str, side: Side, rivals: Vec<Process>, laboratory: Laboratory) -> Result<Carrier> {
-        let carrier = Carrier { name, side, figures: Figures::default(), rivals, laboratory };
+impl Contender {
+    fn new(name: &'static str, side: Side, rivals: Vec<Process>, laboratory: Laboratory) -> Result<Contender> {
+        let contender = Contender { name, side, figures: Figures::default(), rivals, laboratory };
         if side != Side::Ceiling {
-            wait_until_tunnelled(&carrier.laboratory.sites).map_err(|error| error.context(name))?;
+            wait_until_tunnelled(&contender.laboratory.sites).map_err(|error| error.context(name))?;
         }
-        Ok(carrier)
+        Ok(contender)
     }
 
-    fn measure(&mut self, train: u16) -> Result<()> {
+    fn measure(&mut self, batch: u16) -> Result<()> {
         let gateways: Vec<u32> = self.rivals.iter().map(Process::pid).chain(self.laboratory.processes()).collect();
         self.laboratory.wait_for_quiet()?;
         let sink = DatagramService::udp_sink(&self.laboratory.sites.server, SINK)?;
         let before = processor_time(&gateways)?;
-        let mbps = stream(self.laboratory.client(), &sink, SINK, DATAGRAM_BYTES, train, WINDOW)?.mbps;
+        let mbps = stream(self.laboratory.client(), &sink, SINK, DATAGRAM_BYTES, batch, WINDOW)?.mbps;
         let spent = processor_time(&gateways)? - before;
-        self.figures.add(Figure::Datagrams(train), mbps);
+        self.figures.add(Figure::Datagrams(batch), mbps);
         if !gateways.is_empty() {
-            self.figures.add(Figure::DatagramSecondsPerGb(train), spent.div_duration_f64(WINDOW) / (mbps / 8e3));
-            self.figures.keep_most(Figure::MemoryMib, resident_kib(&gateways)? as f64 / 1024.0);
+            self.figures.add(Figure::DatagramSecondsPerGb(batch), spent.div_duration_f64(WINDOW) / (mbps / 8e3));
+            self.figures.keep_max(Figure::MemoryMib, resident_kib(&gateways)? as f64 / 1024.0);
         }
         Ok(())
     }

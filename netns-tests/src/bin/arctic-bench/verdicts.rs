@@ -1,4 +1,4 @@
-//! The list below a profile's tables: goals met and missed, and measurements that failed.
+//! The list below a profile's tables, which shows the goals that were met or missed and the measurements that failed.
 
 use std::fmt::Display;
 
@@ -14,7 +14,8 @@ pub struct Verdicts {
 }
 
 impl Verdicts {
-    /// Here and below, a goal without a figure is left out.
+    /// Records whether `found` is at least `bound`. Like `at_most` and `none`, it records nothing if the value was not
+    /// measured.
     pub fn at_least(&mut self, goal: impl Display, found: Option<f64>, bound: f64) {
         self.lines.extend(found.map(|found| compared(found >= bound, goal, found, ">=", bound)));
     }
@@ -24,26 +25,27 @@ impl Verdicts {
     }
 
     pub fn none(&mut self, goal: impl Display, count: Option<f64>) {
-        self.lines.extend(count.map(|count| format!("{}: {goal}: {count} (none)", word(count == 0.0))));
+        self.lines.extend(count.map(|count| format!("{}: {goal}: {count} (= 0)", label(count == 0.0))));
     }
 
     pub fn equal(&mut self, goal: impl Display, found: &Value, expected: &str) {
-        self.lines.push(format!("{}: {goal}: {found} ({expected})", word(found == expected)));
+        self.lines.push(format!("{}: {goal}: {found} (= {expected})", label(found == expected)));
     }
 
-    /// The lines of the goals that were missed and of the measurements that failed.
+    /// Returns the lines for missed goals and failed measurements.
     pub fn unmet(&self) -> impl Iterator<Item = &str> {
-        self.lines.iter().map(String::as_str).filter(|line| !line.starts_with(word(true)))
+        self.lines.iter().map(String::as_str).filter(|line| !line.starts_with(label(true)))
     }
 
-    /// Adds to the latest line.
+    /// Appends a remark to the most recent line.
     pub fn remark(&mut self, text: impl Display) {
         if let Some(line) = self.lines.last_mut() {
             *line = format!("{line}; {text}");
         }
     }
 
-    /// A failure is listed and the run goes on, for it may have taken an hour so far.
+    /// Runs a measurement. If it fails, the failure is listed and the benchmark continues, because it may already have
+    /// run for an hour.
     pub fn attempt(&mut self, what: impl Display, measure: impl FnOnce(&mut Verdicts) -> Result<()>) {
         if let Err(error) = measure(self) {
             self.lines.push(format!("failed: {what}: {error:#}"));
@@ -59,11 +61,12 @@ impl Verdicts {
 }
 
 fn compared(is_met: bool, goal: impl Display, found: f64, sign: &str, bound: f64) -> String {
-    let tells = |&decimals: &usize| is_met || format!("{found:.decimals$}") != format!("{bound:.decimals$}");
-    let decimals = (2..DECIMALS_MAX).find(tells).unwrap_or(DECIMALS_MAX);
-    format!("{}: {goal}: {found:.decimals$} ({sign} {bound:.decimals$})", word(is_met))
+    let is_precise_enough =
+        |&decimals: &usize| is_met || format!("{found:.decimals$}") != format!("{bound:.decimals$}");
+    let decimals = (2..DECIMALS_MAX).find(is_precise_enough).unwrap_or(DECIMALS_MAX);
+    format!("{}: {goal}: {found:.decimals$} ({sign} {bound:.decimals$})", label(is_met))
 }
 
-fn word(is_met: bool) -> &'static str {
+fn label(is_met: bool) -> &'static str {
     if is_met { "met" } else { "missed" }
 }

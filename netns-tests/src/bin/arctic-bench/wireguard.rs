@@ -1,4 +1,4 @@
-//! The rivals of the IP tunnel: WireGuard in user space at both gateways, and masquerade at the far one.
+//! The IP tunnel's rivals: user-space WireGuard on both gateways, with masquerading on the server-side gateway.
 
 use std::fs;
 use std::net::IpAddr;
@@ -15,15 +15,17 @@ use crate::rivals::sing_box;
 
 const PORT: u16 = 51_999;
 const MTU_BYTES: u16 = 1420;
-/// More than a sender has on its way; with the usual 500 the device would drop some.
+/// The device's queue length. It exceeds the number of packets that a sender has in flight; the default of 500 would
+/// drop some.
 const QUEUE_PACKETS: u16 = 1000;
-/// Their network holds both sites: sing-box gives its device only what is for that network, and proxies the rest.
+/// The addresses of the two WireGuard devices. Their subnet covers both sites, because sing-box passes only packets for
+/// that subnet to its device and proxies the rest.
 const ADDRESSES: [&str; 2] = ["10.90.0.1/8", "10.90.0.2/8"];
 const NETWORK: &str = "10.0.0.0/8";
 
 #[derive(Clone, Copy)]
 pub enum WireGuard {
-    /// The system's wireguard-go, which may be too old for offloads.
+    /// The system's wireguard-go, which may be too old to support GSO and GRO.
     Stock,
     /// The current wireguard-go inside sing-box.
     SingBox,
@@ -56,7 +58,7 @@ struct End {
     host: Host,
     wan: IpAddr,
     address: &'static str,
-    /// Its control socket has no namespace: each needs a name of its own.
+    /// The device name. It must be unique, because the control socket is shared between network namespaces.
     device: String,
     key_file: PathBuf,
     public_key: String,
@@ -94,7 +96,7 @@ impl End {
         let file = self.key_file.with_extension("json");
         fs::write(&file, json!({ "log": { "level": "warn" }, "endpoints": [endpoint] }).to_string())?;
         let mut command = self.host.command(sing_box()?);
-        // Without a PATH it cannot tell the machine's resolver of its device.
+        // Without a PATH, sing-box cannot register its device with this machine's DNS resolver.
         command.args(["run", "-c"]).arg(file).env_clear();
         let process = self.spawn(command)?;
         until_ready(|| self.host.ip(&format!("link set {} txqueuelen {QUEUE_PACKETS}", self.device)))?;

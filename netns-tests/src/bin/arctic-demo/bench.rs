@@ -1,4 +1,4 @@
-//! The table: one flow of bulk TCP, direct and through Arctic, each row with its congestion control.
+//! Prints the demo's table, which compares one bulk TCP download over a direct connection and through Arctic.
 
 use std::collections::BTreeSet;
 use std::thread;
@@ -13,7 +13,7 @@ use crate::steps::SERVICE;
 use crate::world::World;
 
 const WINDOW: Duration = Duration::from_secs(10);
-/// What the demo promises against direct cubic on the default WAN.
+/// The speedup over a direct CUBIC flow that the demo must reach on the default WAN.
 const GOAL_FACTOR: f64 = 10.0;
 /// The data port of the tcp transport (operations.md §1).
 const TRANSPORT_PORT: u16 = 61000;
@@ -21,26 +21,29 @@ const TRANSPORT_PORT: u16 = 61000;
 pub fn run(world: &World) -> Result<()> {
     let client = world.host("client")?;
     let direct = at(SERVER_DIRECT, BULK_PORT);
-    println!("one flow of bulk TCP, server to client, {} s each", WINDOW.as_secs());
+    println!("One TCP download from the server to the client, {} s per row", WINDOW.as_secs());
     println!(
         "{:<16} {:<26} {:>8} {:>8} {:>12} {:>8}",
-        "path", "congestion control", "seconds", "Mbit/s", "second half", "factor"
+        "path", "congestion control", "seconds", "Mbit/s", "second half", "speedup"
     );
 
-    let cubic = bulk::download(client, direct, "cubic", WINDOW).context("direct, cubic")?;
+    let cubic = bulk::download(client, direct, "cubic", WINDOW).context("measuring the direct cubic download")?;
     print_row("direct", "cubic", &cubic, &cubic);
-    let bbr = bulk::download(client, direct, "bbr", WINDOW).context("direct, bbr")?;
+    let bbr = bulk::download(client, direct, "bbr", WINDOW).context("measuring the direct bbr download")?;
     print_row("direct", "bbr", &bbr, &cubic);
-    let (arctic, on_wan) = through_arctic(world).context("through arctic")?;
-    print_row("through arctic", &format!("cubic, {on_wan} on the WAN"), &arctic, &cubic);
+    let (arctic, on_wan) = through_arctic(world).context("measuring the download through Arctic")?;
+    print_row("through Arctic", &format!("cubic, {on_wan} on the WAN"), &arctic, &cubic);
 
     let factor = arctic.mbps / cubic.mbps;
-    println!("\narctic carries {factor:.1} times the direct cubic flow; client and server are stock cubic in both");
-    ensure!(factor >= GOAL_FACTOR, "that is less than {GOAL_FACTOR} times");
+    println!(
+        "\nArctic is {factor:.1} times as fast as direct cubic. The client and the server use unmodified cubic in both cases."
+    );
+    ensure!(factor >= GOAL_FACTOR, "the speedup is below the expected factor of {GOAL_FACTOR}");
     Ok(())
 }
 
-/// The flow, and what the sending agent sent by meanwhile.
+/// Measures a download through Arctic. Also returns what the sending agent used on the WAN: `kcp`, or the name of its
+/// TCP congestion control.
 fn through_arctic(world: &World) -> Result<(Throughput, String)> {
     let (client, sender, server) = (world.host("client")?, world.host("tokyo")?, at(SERVER, BULK_PORT));
     let service: serde_json::Value = world.operator("london")?.json(&["services", "get", SERVICE])?;
@@ -57,7 +60,7 @@ fn through_arctic(world: &World) -> Result<(Throughput, String)> {
     })
 }
 
-/// The names found in the output of `ss -i`.
+/// Returns the names of the congestion controls that appear in the output of `ss -i`.
 fn congestion_controls(sockets: &str) -> String {
     let known = ["bbr", "cubic", "reno"];
     let found: BTreeSet<&str> = sockets.split_whitespace().filter(|word| known.contains(word)).collect();

@@ -1,4 +1,4 @@
-//! The process that owns the world.
+//! The holder process, which owns the demo's namespaces, WAN, agents and server.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -27,34 +27,34 @@ pub const FILE_SEED: u64 = 71;
 pub const HTTP_PORT: u16 = 80;
 pub const BULK_PORT: u16 = 5001;
 
-/// What a visitor is told, as one line of JSON.
+/// The description of a running demo, which the holder sends to other commands as one line of JSON.
 #[derive(Serialize, Deserialize)]
-pub struct Deed {
+pub struct Description {
     pub pid: u32,
     pub wan: String,
-    /// Below the holder's private `/run`.
+    /// The scratch directory, which is below the holder's private `/run`.
     pub scratch: PathBuf,
-    pub hosts: BTreeMap<String, Door>,
+    pub hosts: BTreeMap<String, NamespaceRef>,
     pub logs: Vec<PathBuf>,
 }
 
 #[derive(Serialize, Deserialize)]
-pub struct Door {
+pub struct NamespaceRef {
     pub path: PathBuf,
     pub inode: u64,
 }
 
-/// Where the holder answers: an abstract name, gone with the process.
+/// Returns the address that the holder listens on. It is an abstract socket name, which disappears with the process.
 pub fn address() -> Result<SocketAddr> {
     Ok(SocketAddr::from_abstract_name("arctic-demo")?)
 }
 
-/// The name is free only when no holder lives.
+/// Returns true if a holder process is running.
 pub fn is_up() -> Result<bool> {
     Ok(UnixStream::connect_addr(&address()?).is_ok())
 }
 
-struct Holding {
+struct Resources {
     agents: Vec<Agent>,
     _services: Vec<TcpService>,
     sites: TwoSites,
@@ -65,34 +65,37 @@ enum Call {
     Stay,
 }
 
-/// Makes the world, prints its deed on stdout, and keeps it until stdin closes without a `stay` or a visitor says `down`.
+/// Builds the demo and prints its description on stdout. Keeps the demo running until stdin closes without a `stay`
+/// line, or another command sends `down`.
 pub fn run(profile: Profile, seed: u64) -> Result<()> {
-    rustix::process::setsid().context("leaving the session of the terminal")?;
-    let Ok(listener) = UnixListener::bind_addr(&address()?) else { bail!("a demo is up already: scripts/demo down") };
+    rustix::process::setsid().context("detaching from the terminal's session")?;
+    let Ok(listener) = UnixListener::bind_addr(&address()?) else {
+        bail!("a demo is already running; stop it with `scripts/demo down`")
+    };
     make_private_run()?;
 
     let (calls, inbox) = channel();
-    // From here on the maker's end closes the world, also half-made.
-    let lease = calls.clone();
-    thread::spawn(move || read_lease(&lease));
-    let holding = build(profile, seed)?;
-    let deed = serde_json::to_string(&deed(&holding))?;
-    writeln!(std::io::stdout(), "{deed}").context("telling the maker")?;
-    thread::spawn(move || receive(&listener, &deed, &calls));
+    // From here on, the demo shuts down if the parent command exits, even while it is still being built.
+    let parent_calls = calls.clone();
+    thread::spawn(move || watch_parent(&parent_calls));
+    let resources = build(profile, seed)?;
+    let description = serde_json::to_string(&description(&resources))?;
+    writeln!(std::io::stdout(), "{description}").context("sending the demo's description to the parent command")?;
+    thread::spawn(move || receive(&listener, &description, &calls));
 
     loop {
         match inbox.recv()? {
             Call::End => break,
-            Call::Stay => leave_terminal(holding.sites.lab.scratch())?,
+            Call::Stay => leave_terminal(resources.sites.lab.scratch())?,
         }
     }
-    for agent in holding.agents {
+    for agent in resources.agents {
         agent.stop()?;
     }
     Ok(())
 }
 
-fn build(profile: Profile, seed: u64) -> Result<Holding> {
+fn build(profile: Profile, seed: u64) -> Result<Resources> {
     let sites = TwoSites::build(Lab::in_directory("demo", Path::new("/run"))?, profile, seed)?;
     let files = BTreeMap::from([(FILE_NAME.to_owned(), content::Content::bytes(FILE_SEED, FILE_BYTES))]);
     let anywhere = |port| std::net::SocketAddr::from((std::net::Ipv6Addr::UNSPECIFIED, port));
@@ -106,51 +109,55 @@ fn build(profile: Profile, seed: u64) -> Result<Holding> {
         settings.api_port = API_PORT;
         agents.push(Agent::start(host, settings)?);
     }
-    Ok(Holding { agents, _services: services, sites })
+    Ok(Resources { agents, _services: services, sites })
 }
 
-fn deed(holding: &Holding) -> Deed {
-    let door = |host: &netns_tests::lab::Host| Door { path: host.namespace().path(), inode: host.namespace().inode() };
-    Deed {
+fn description(resources: &Resources) -> Description {
+    let namespace_ref =
+        |host: &netns_tests::lab::Host| NamespaceRef { path: host.namespace().path(), inode: host.namespace().inode() };
+    Description {
         pid: std::process::id(),
-        wan: holding.sites.profile.to_string(),
-        scratch: holding.sites.lab.scratch().to_owned(),
-        hosts: holding.sites.hosts().map(|host| (host.name().to_owned(), door(host))).into(),
-        logs: holding.agents.iter().map(|agent| agent.settings().log()).collect(),
+        wan: resources.sites.profile.to_string(),
+        scratch: resources.sites.lab.scratch().to_owned(),
+        hosts: resources.sites.hosts().map(|host| (host.name().to_owned(), namespace_ref(host))).into(),
+        logs: resources.agents.iter().map(|agent| agent.settings().log()).collect(),
     }
 }
 
-/// An empty `/run` of our own: it goes with the last process of the demo, whatever ends it.
+/// Mounts an empty, private `/run`. It disappears with the demo's last process, however that process ends.
 fn make_private_run() -> Result<()> {
-    // SAFETY: changes the mounts that this thread and those it starts later see; no descriptor table is split.
-    unsafe { unshare_unsafe(UnshareFlags::NEWNS) }.context("making a mount namespace (needs root)")?;
+    // SAFETY: this affects only the mounts seen by this thread and the threads it starts later. It does not unshare the
+    // descriptor table.
+    unsafe { unshare_unsafe(UnshareFlags::NEWNS) }.context("creating a mount namespace (needs root)")?;
     mount_change("/", MountPropagationFlags::PRIVATE | MountPropagationFlags::REC).context("making mounts private")?;
     mount("tmpfs", "/run", "tmpfs", MountFlags::NOSUID | MountFlags::NODEV, c"mode=0755").context("mounting /run")?;
     Ok(())
 }
 
-/// The maker holds the other end of stdin: when it goes without having said `stay`, so do we.
-fn read_lease(calls: &Sender<Call>) {
+/// Reads stdin, whose other end the parent command holds. If the parent exits without sending `stay`, the holder exits
+/// too.
+fn watch_parent(calls: &Sender<Call>) {
     let stays = std::io::stdin().lines().map_while(Result::ok).any(|line| line == "stay");
     if calls.send(if stays { Call::Stay } else { Call::End }).is_err() {
         return;
     }
     if !stays {
-        // The world may be stuck half-made, or in a slow stop.
+        // Force the exit after a while, because building or stopping the demo may hang.
         thread::sleep(Duration::from_secs(30));
         std::process::exit(1);
     }
 }
 
-fn receive(listener: &UnixListener, deed: &str, calls: &Sender<Call>) {
-    for visitor in listener.incoming().map_while(Result::ok) {
-        let (deed, calls) = (deed.to_owned(), calls.clone());
+fn receive(listener: &UnixListener, description: &str, calls: &Sender<Call>) {
+    for caller in listener.incoming().map_while(Result::ok) {
+        let (description, calls) = (description.to_owned(), calls.clone());
         thread::spawn(move || -> std::io::Result<()> {
-            writeln!(&visitor, "{deed}")?;
+            writeln!(&caller, "{description}")?;
             let mut word = String::new();
-            BufReader::new(&visitor).read_line(&mut word)?;
+            BufReader::new(&caller).read_line(&mut word)?;
             if word.trim() == "down" && calls.send(Call::End).is_ok() {
-                // Holds the visitor's connection until this process ends: its end is the answer.
+                // Keep the connection open until this process exits. The caller takes the end of the connection as
+                // confirmation.
                 loop {
                     thread::park();
                 }
@@ -160,7 +167,7 @@ fn receive(listener: &UnixListener, deed: &str, calls: &Sender<Call>) {
     }
 }
 
-/// What is said from now on would surprise whoever sits there by then.
+/// Redirects stdout and stderr to a log file, so that later output does not appear in the user's terminal.
 fn leave_terminal(scratch: &Path) -> Result<()> {
     let log = File::create(scratch.join("holder.log"))?;
     rustix::stdio::dup2_stderr(&log)?;

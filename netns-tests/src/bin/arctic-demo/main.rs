@@ -1,10 +1,11 @@
-//! `scripts/demo`: two agents, a WAN between them, and the numbers, on one machine.
+//! `scripts/demo` runs two agents with an emulated WAN between them on one machine, and measures the speedup.
 //!
-//! A holder process owns the world (namespaces, WAN, agents, server) and the world ends with it. It answers on an
-//! abstract socket, so there is no state file to go stale, and keeps its files on a tmpfs that only it and its children
-//! see, so that nothing is left behind even after `kill -9`. Until told to stay it ends with the command that made it.
+//! A holder process owns the namespaces, the WAN, the agents and the server, and they all end with it. The holder
+//! listens on an abstract socket, so there is no state file that could go stale. It keeps its files on a tmpfs that
+//! only it and its children see, so nothing is left behind even after `kill -9`. Unless it is told to stay, the holder
+//! exits with the command that started it.
 
-// Real time is the subject here.
+// The demo measures real time, so it may use the system clock.
 #![allow(clippy::disallowed_methods)]
 
 mod bench;
@@ -21,33 +22,35 @@ use netns_tests::topology::Profile;
 use world::World;
 
 #[derive(Parser)]
-#[command(about = "Two Arctic agents with an ocean between them, in network namespaces of this machine")]
+#[command(
+    about = "Run two Arctic agents with an emulated long-distance link between them, in network namespaces on this machine"
+)]
 struct Arguments {
     #[command(subcommand)]
     command: Option<Step>,
-    /// Kind of WAN: clean, continent, ocean, lossy, satellite, bursty
+    /// WAN profile: clean, continent, ocean, lossy, satellite or bursty
     #[arg(long, global = true, default_value = "ocean", value_parser = profile)]
     profile: Profile,
-    /// Seed of the WAN's losses
+    /// Random seed for the WAN's packet loss
     #[arg(long, global = true, default_value_t = 1)]
     seed: u64,
 }
 
 #[derive(Subcommand)]
 enum Step {
-    /// up, bench and down in one go (the default)
+    /// Run up, bench and down in sequence (the default)
     All,
-    /// Make the world and leave it running
+    /// Start the demo and leave it running
     Up,
-    /// Measure direct and through Arctic
+    /// Compare the throughput of a direct connection with that through Arctic
     Bench,
-    /// A shell, or one command, on a host: client, london, tokyo, server
+    /// Open a shell, or run one command, on a demo host: client, london, tokyo or server
     Shell {
         host: String,
         #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
         command: Vec<String>,
     },
-    /// End the world
+    /// Stop the demo and remove everything that it created
     Down,
     #[command(hide = true)]
     Hold,
@@ -55,7 +58,7 @@ enum Step {
 
 fn profile(name: &str) -> Result<Profile, String> {
     let names = || Profile::ALL.map(|profile| profile.name).join(", ");
-    Profile::named(name).ok_or_else(|| format!("not one of {}", names()))
+    Profile::named(name).ok_or_else(|| format!("the profile must be one of {}", names()))
 }
 
 fn main() -> ExitCode {
@@ -80,7 +83,10 @@ fn run(arguments: &Arguments) -> Result<()> {
         Step::Up => {
             let mut world = up(arguments)?;
             world.stay()?;
-            println!("next: scripts/demo bench, scripts/demo shell london     undo: scripts/demo down");
+            println!(
+                "The demo is running. Try `scripts/demo bench` or `scripts/demo shell london`, and stop it with \
+                 `scripts/demo down`."
+            );
             Ok(())
         }
         Step::Bench => bench::run(&World::find()?),
@@ -88,7 +94,7 @@ fn run(arguments: &Arguments) -> Result<()> {
         Step::Down => match World::find_if_up()? {
             Some(mut world) => world.down(),
             None => {
-                println!("no demo is up");
+                println!("No demo is running.");
                 Ok(())
             }
         },
@@ -97,7 +103,7 @@ fn run(arguments: &Arguments) -> Result<()> {
 }
 
 fn up(arguments: &Arguments) -> Result<World> {
-    ensure!(!holder::is_up()?, "a demo is up already: scripts/demo down");
+    ensure!(!holder::is_up()?, "a demo is already running; stop it with `scripts/demo down`");
     check_kernel()?;
     let world = World::make(arguments.profile, arguments.seed)?;
     steps::run(&world).inspect_err(|_| world.print_log_tails())?;
@@ -112,11 +118,11 @@ fn check_kernel() -> Result<()> {
             Err(reason) => ensure!(feature == Feature::Macvlan, "this kernel lacks {feature}: {reason:#}"),
         }
     }
-    say("kernel check", &present.join(" "));
+    print_step("kernel check", &present.join(" "));
     Ok(())
 }
 
-/// One line of progress.
-fn say(what: &str, text: &str) {
+/// Prints one line of progress.
+fn print_step(what: &str, text: &str) {
     println!("{what:<16} {text}");
 }

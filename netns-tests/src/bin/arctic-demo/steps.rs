@@ -1,4 +1,5 @@
-//! What an operator does by hand: license, bootstrap, peer, service, route; then a file through it.
+//! Sets up the cluster with the commands that an operator would use (license, bootstrap, peer, service and route), and
+//! then downloads a file through it.
 
 use std::time::Instant;
 
@@ -10,7 +11,7 @@ use netns_tests::topology::{self, SERVER_NET};
 use netns_tests::vendor::{Grant, Vendor};
 
 use crate::holder::{FILE_BYTES, FILE_NAME, FILE_SEED};
-use crate::say;
+use crate::print_step;
 use crate::world::World;
 
 pub const SERVICE: &str = "servers";
@@ -23,24 +24,24 @@ pub fn run(world: &World) -> Result<()> {
         operator.ok(&["license", "create", "--name", "demo", "--out", &out, "--key-file", &key])?;
     } else {
         Vendor::find()?.issue(&Grant::default(), &license)?;
-        say("license", "of the vendor whose key this build embeds");
+        print_step("license", "signed with the vendor key that this build trusts");
     }
     cluster::bootstrap_and_join(&operator, &world.operator("tokyo")?.shown(), &license)?;
     cluster::serve_with(&operator, &["--name", SERVICE, "--transport", "auto"], &[SERVER_NET])?;
-    say("service", &format!("london -> tokyo, route {SERVER_NET}"));
+    print_step("service", &format!("london -> tokyo, route {SERVER_NET}"));
     let table = cluster::wait_for_table(world.host("london")?, SERVER_NET)?;
     fetch(world)?;
     println!("\nlondon # nft list table inet arctic\n{table}");
     Ok(())
 }
 
-/// Fetches the file directly and through the service, and compares every byte and who the server saw.
+/// Downloads the file directly and through the service. Checks its content, and the source address that the server saw.
 fn fetch(world: &World) -> Result<()> {
     let (expected, _) = digest(&Content::bytes(FILE_SEED, FILE_BYTES)[..])?;
     let client = world.host("client")?;
     for (path, server, seen) in [
         ("direct", topology::SERVER_DIRECT, topology::CLIENT),
-        ("through arctic", topology::SERVER, topology::TOKYO_LAN),
+        ("through Arctic", topology::SERVER, topology::TOKYO_LAN),
     ] {
         let (file, head) = (world.scratch("fetched"), world.scratch("head"));
         let start = Instant::now();
@@ -51,16 +52,22 @@ fn fetch(world: &World) -> Result<()> {
         ))?;
         let seconds = start.elapsed().as_secs_f64();
         let (found, bytes) = digest(std::fs::File::open(&file)?)?;
-        ensure!(found == expected, "{path}: the file differs: {bytes} bytes, sha256 {found}, not {expected}");
+        ensure!(
+            found == expected,
+            "{path}: the downloaded file is corrupt: it has {bytes} bytes and sha256 {found} instead of {expected}"
+        );
         let head = std::fs::read_to_string(head)?.to_ascii_lowercase();
         ensure!(
             head.contains(&format!("x-seen-from: {seen}\r\n")),
-            "{path}: the server should have seen {seen}; it answered\n{head}"
+            "{path}: the server should have seen the source address {seen}, but it responded:\n{head}"
         );
         let mib = FILE_BYTES / 1024 / 1024;
-        say(
+        print_step(
             "fetch",
-            &format!("{mib} MiB {path} in {seconds:.2} s, seen from {seen}, byte-identical ({}…)", &found[..12]),
+            &format!(
+                "{mib} MiB {path} in {seconds:.2} s, server saw source {seen}, checksum matches ({}…)",
+                &found[..12]
+            ),
         );
     }
     Ok(())

@@ -1,4 +1,5 @@
-//! The world as its visitors see it: hosts opened through the holder's descriptors.
+//! Gives the demo's commands access to a running demo. They open its hosts through the holder process's file
+//! descriptors.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -18,22 +19,22 @@ use netns_tests::lab::{Host, NetNs};
 use netns_tests::topology::Profile;
 use rustix::thread::{LinkNameSpaceType, UnshareFlags, move_into_link_name_space, unshare_unsafe};
 
-use crate::holder::{self, Deed};
-use crate::say;
+use crate::holder::{self, Description};
+use crate::print_step;
 
-/// Both agents get 20 s to stop, one after the other, and the rest is quick.
+/// The timeout for stopping the demo. The two agents get 20 s each, one after the other, and the rest is quick.
 const DOWN_WITHIN: Duration = Duration::from_secs(50);
 const LOG_TAIL_LINES: usize = 15;
 
 pub struct World {
-    deed: Deed,
+    description: Description,
     hosts: BTreeMap<String, Host>,
-    /// Set in the command that made the world: the world ends with it.
+    /// The holder process, if this command started it. By default the demo then ends with this command.
     holder: Option<Child>,
 }
 
 impl World {
-    /// Starts a holder and waits until its world stands.
+    /// Starts a holder process and waits until the demo is running.
     pub fn make(profile: Profile, seed: u64) -> Result<World> {
         let start = Instant::now();
         let mut holder = Command::new(std::env::current_exe()?)
@@ -42,19 +43,22 @@ impl World {
             .stdout(Stdio::piped())
             .spawn()?;
         let mut line = String::new();
-        BufReader::new(holder.stdout.take().context("stdout of the holder")?).read_line(&mut line)?;
+        BufReader::new(holder.stdout.take().context("the holder process has no stdout")?).read_line(&mut line)?;
         if line.is_empty() {
-            bail!("the demo did not come up ({})", holder.wait()?);
+            bail!("the demo failed to start ({})", holder.wait()?);
         }
         let world = World::enter(serde_json::from_str(&line)?, Some(holder))?;
-        say("namespaces", &world.hosts.keys().map(String::as_str).collect::<Vec<_>>().join(" "));
-        say("WAN", &format!("london-tokyo {}", world.deed.wan));
-        say("agents", &format!("{}, live after {:.1} s", world.deed.logs.len(), start.elapsed().as_secs_f64()));
+        print_step("namespaces", &world.hosts.keys().map(String::as_str).collect::<Vec<_>>().join(" "));
+        print_step("WAN", &format!("london-tokyo {}", world.description.wan));
+        print_step(
+            "agents",
+            &format!("{} running after {:.1} s", world.description.logs.len(), start.elapsed().as_secs_f64()),
+        );
         Ok(world)
     }
 
     pub fn find() -> Result<World> {
-        World::find_if_up()?.context("no demo is up: scripts/demo up")
+        World::find_if_up()?.context("no demo is running; start one with `scripts/demo up`")
     }
 
     pub fn find_if_up() -> Result<Option<World>> {
@@ -66,29 +70,30 @@ impl World {
 
     pub fn host(&self, name: &str) -> Result<&Host> {
         let names = || self.hosts.keys().map(String::as_str).collect::<Vec<_>>().join(", ");
-        self.hosts.get(name).with_context(|| format!("no host {name}; there are {}", names()))
+        self.hosts.get(name).with_context(|| format!("the demo has no host named {name}; its hosts are {}", names()))
     }
 
-    /// A path in the world's private scratch directory.
+    /// Returns a path in the demo's private scratch directory.
     pub fn scratch(&self, name: &str) -> PathBuf {
-        self.deed.scratch.join(name)
+        self.description.scratch.join(name)
     }
 
-    /// The operator, sitting on `host`; the configuration is the same everywhere.
+    /// Returns a CLI that runs on `host`. All hosts share one CLI configuration.
     pub fn operator(&self, host: &str) -> Result<Cli> {
         Cli::new(self.host(host)?, &self.scratch("operator"))
     }
 
-    /// Lets the world outlive this command.
+    /// Keeps the demo running after this command exits.
     pub fn stay(&mut self) -> Result<()> {
-        let holder = self.holder.as_mut().context("only its maker can let a world stay")?;
-        writeln!(holder.stdin.as_ref().context("stdin of the holder")?, "stay")?;
+        let holder = self.holder.as_mut().context("only the command that started the demo can keep it running")?;
+        writeln!(holder.stdin.as_ref().context("the holder process has no stdin")?, "stay")?;
         Ok(())
     }
 
-    /// Ends the world and makes sure of it.
+    /// Stops the demo and verifies that all its processes are gone.
     pub fn down(&mut self) -> Result<()> {
-        let connection = UnixStream::connect_addr(&holder::address()?).context("calling the holder")?;
+        let connection =
+            UnixStream::connect_addr(&holder::address()?).context("connecting to the demo's holder process")?;
         connection.set_read_timeout(Some(DOWN_WITHIN))?;
         writeln!(&connection, "down")?;
         connection.shutdown(Shutdown::Write)?;
@@ -99,13 +104,17 @@ impl World {
             }
             holder.wait()?;
         }
-        ensure!(ended || self.holder.is_some(), "the holder, pid {}, did not end in {DOWN_WITHIN:?}", self.deed.pid);
+        ensure!(
+            ended || self.holder.is_some(),
+            "the demo's holder process (pid {}) did not exit within {DOWN_WITHIN:?}",
+            self.description.pid
+        );
         self.verify_gone()?;
-        say("down", "agents, namespaces, WAN and files are gone");
+        print_step("down", "removed the agents, namespaces, WAN and files");
         Ok(())
     }
 
-    /// Replaces this process by a shell, or by `command`, on a host.
+    /// Replaces this process with a shell, or with `command`, on one of the demo's hosts.
     pub fn shell(&self, host: &str, command: &[String]) -> Result<()> {
         self.host(host)?.namespace().enter()?;
         let shell = std::env::var("SHELL").unwrap_or_else(|_| "/bin/sh".to_owned());
@@ -113,7 +122,7 @@ impl World {
             [] => (shell.as_str(), &[][..]),
             [program, arguments @ ..] => (program.as_str(), arguments),
         };
-        let binaries = arctic_binary()?.parent().context("directory of the binaries")?.to_owned();
+        let binaries = arctic_binary()?.parent().context("the arctic binary has no parent directory")?.to_owned();
         let path = std::env::join_paths(
             [binaries].into_iter().chain(std::env::split_paths(&std::env::var_os("PATH").unwrap_or_default())),
         )?;
@@ -126,9 +135,9 @@ impl World {
         Err(error).with_context(|| format!("running {program}"))
     }
 
-    /// The ends of the agents' logs, on stderr.
+    /// Prints the last lines of the agents' logs on stderr.
     pub fn print_log_tails(&self) {
-        for path in &self.deed.logs {
+        for path in &self.description.logs {
             let log = fs::read_to_string(path).unwrap_or_else(|error| error.to_string());
             let lines: Vec<&str> = log.lines().collect();
             eprintln!("--- {}", path.display());
@@ -138,26 +147,30 @@ impl World {
         }
     }
 
-    /// Opens every host and moves this process to the holder's mounts, where its files are.
-    fn enter(deed: Deed, holder: Option<Child>) -> Result<World> {
+    /// Opens every host's network namespace, and moves this process into the holder's mount namespace, which has the
+    /// demo's files.
+    fn enter(description: Description, holder: Option<Child>) -> Result<World> {
         let mut hosts = BTreeMap::new();
-        for (name, door) in &deed.hosts {
-            let namespace = NetNs::open(&door.path).with_context(|| format!("opening {name}"))?;
+        for (name, namespace_ref) in &description.hosts {
+            let namespace = NetNs::open(&namespace_ref.path).with_context(|| format!("opening {name}"))?;
             hosts.insert(name.clone(), Host::new(name, namespace));
         }
         let working = std::env::current_dir()?;
-        let mounts = File::open(format!("/proc/{}/ns/mnt", deed.pid)).context("opening the holder's mounts")?;
-        // SAFETY: splits only the working directory from threads that are ending; the call below demands it.
+        let mounts =
+            File::open(format!("/proc/{}/ns/mnt", description.pid)).context("opening the demo's mount namespace")?;
+        // SAFETY: this unshares only the working directory, from threads that are ending. Entering a mount namespace
+        // requires it.
         unsafe { unshare_unsafe(UnshareFlags::FS) }?;
-        move_into_link_name_space(mounts.as_fd(), Some(LinkNameSpaceType::Mount)).context("entering the mounts")?;
+        move_into_link_name_space(mounts.as_fd(), Some(LinkNameSpaceType::Mount))
+            .context("entering the demo's mount namespace")?;
         if std::env::set_current_dir(&working).is_err() {
-            eprintln!("{} is not visible in the demo; working in /", working.display());
+            eprintln!("{} is not visible inside the demo, so the working directory is /", working.display());
         }
-        Ok(World { deed, hosts, holder })
+        Ok(World { description, hosts, holder })
     }
 
     fn verify_gone(&mut self) -> Result<()> {
-        let inodes: Vec<u64> = self.deed.hosts.values().map(|door| door.inode).collect();
+        let inodes: Vec<u64> = self.description.hosts.values().map(|namespace_ref| namespace_ref.inode).collect();
         let deadline = Instant::now() + Duration::from_secs(5);
         loop {
             let left: Vec<i32> = self.hosts.values().flat_map(|host| host.namespace().processes()).collect();
@@ -165,7 +178,7 @@ impl World {
                 self.hosts.clear();
                 return Ok(());
             }
-            ensure!(Instant::now() < deadline, "processes {left:?} still live in namespaces {inodes:?}");
+            ensure!(Instant::now() < deadline, "processes {left:?} are still running in the namespaces {inodes:?}");
             thread::sleep(Duration::from_millis(20));
         }
     }

@@ -1,4 +1,5 @@
-//! Bandwidth limits are accurate and fair, and interactive flows keep their latency under them (dataplane.md §9).
+//! Checks that bandwidth limits are accurate and fair, and that interactive flows keep a low latency under a limit
+//! (dataplane.md §9).
 
 use std::io::{self, Read};
 use std::net::{TcpStream, UdpSocket};
@@ -18,9 +19,9 @@ use crate::latency;
 use crate::verdicts::Verdicts;
 
 const PATH: Profile = Profile { name: "quiet", rtt: Duration::from_millis(20), rate_mbps: Some(400), ..Profile::CLEAN };
-/// The length of a transfer. Only its second half is measured.
+/// The duration of a transfer. Only its second half is measured.
 const WINDOW: Duration = Duration::from_secs(3);
-/// A changed limit acts on running flows within this time.
+/// A changed bandwidth limit must apply to running flows within this time.
 const CHANGE_WITHIN: Duration = Duration::from_secs(2);
 
 pub fn run(verdicts: &mut Verdicts) -> Result<()> {
@@ -29,12 +30,13 @@ pub fn run(verdicts: &mut Verdicts) -> Result<()> {
     verdicts.attempt("equal shares of a limit", equal_shares);
     for transport in ["tcp", "kcp"] {
         let world = limited(transport, 20)?;
-        // What a client's kernel still holds of an earlier upload would take a share of the limit, so the order matters.
+        // The order matters: data of an earlier upload that is still buffered in the client's kernel would use part of
+        // the limit.
         if transport == "kcp" {
             hang_up(&world, verdicts)?;
         }
         streams_and_datagrams(&world, transport, verdicts)?;
-        interactive_beside_bulk(&world, transport, verdicts)?;
+        interactive_under_load(&world, transport, verdicts)?;
     }
     Ok(())
 }
@@ -55,7 +57,8 @@ fn upload(world: &World, window: Duration) -> Result<f64> {
     Ok(bulk::upload(&world.sites.client, at(SERVER, BULK_PORT), "cubic", window)?.second_half_mbps)
 }
 
-/// A rate must be 95 to 101 % of the limit. One turn of the shaper more in the window adds up to 0.3 Mbit/s.
+/// Checks that a rate is 95 to 101 % of the limit. It allows another 0.3 Mbit/s, because one extra send quota of the
+/// shaper may fall into the measurement window.
 fn judge_rate(verdicts: &mut Verdicts, what: &str, mbps: f64, limit: u32) {
     let claim = format!("{what} under a limit of {limit} Mbit/s, Mbit/s");
     verdicts.at_least(&claim, Some(mbps), 0.95 * f64::from(limit));
@@ -67,11 +70,11 @@ fn accuracy(verdicts: &mut Verdicts) -> Result<()> {
     let world = limited("tcp", 1)?;
     for limit in [1, 10, 20, 100] {
         set_limit(&world, limit)?;
-        // The claim allows this long for a new limit to take effect.
+        // The specification allows this long for a new limit to take effect.
         thread::sleep(CHANGE_WITHIN - WINDOW / 2);
         let (up, down) = both(|| upload(&world, WINDOW), || download(&world, WINDOW))?;
-        judge_rate(verdicts, "an upload beside a download", up, limit);
-        judge_rate(verdicts, "a download beside an upload", down, limit);
+        judge_rate(verdicts, "an upload during a download", up, limit);
+        judge_rate(verdicts, "a download during an upload", down, limit);
     }
     Ok(())
 }
@@ -79,9 +82,13 @@ fn accuracy(verdicts: &mut Verdicts) -> Result<()> {
 fn changes(verdicts: &mut Verdicts) -> Result<()> {
     let world = limited("tcp", 20)?;
     let outside = bulk::download(&world.sites.client, at(SERVER_DIRECT, BULK_PORT), "bbr", WINDOW)?.second_half_mbps;
-    verdicts.at_least("a download outside the routes of a service with 20 Mbit/s, Mbit/s", Some(outside), 60.0);
+    verdicts.at_least(
+        "a download outside the routes of a service that is limited to 20 Mbit/s, Mbit/s",
+        Some(outside),
+        60.0,
+    );
 
-    // The measured half begins as soon as the change must have taken effect.
+    // The measured half of the download begins as soon as the new limit must have taken effect.
     let change_at = Duration::from_millis(500);
     let raise = || {
         // The limit must change while the download is running.
@@ -89,11 +96,11 @@ fn changes(verdicts: &mut Verdicts) -> Result<()> {
         set_limit(&world, 40)
     };
     let ((), raised) = both(raise, || download(&world, 2 * (change_at + CHANGE_WITHIN)))?;
-    judge_rate(verdicts, "a download that began at 20 Mbit/s, after 2 s", raised, 40);
+    judge_rate(verdicts, "2 s after a change from 20 Mbit/s, a running download", raised, 40);
 
     set_limit(&world, 20)?;
     world.cluster.operator.ok(&["peers", "update", "tokyo", "--no-qos"])?;
-    // The claim allows this long for the change to take effect.
+    // The specification allows this long for the change to take effect.
     thread::sleep(CHANGE_WITHIN);
     verdicts.at_least("a download from a peer without QoS, Mbit/s", Some(download(&world, WINDOW)?), 40.0);
     Ok(())
@@ -126,9 +133,9 @@ fn hang_up(world: &World, verdicts: &mut Verdicts) -> Result<()> {
     let started = Instant::now();
     io::copy(&mut io::repeat(7).take(50_000_000), &mut flow)
         .err()
-        .context("the client never learned of the hang-up")?;
+        .context("the client never noticed that the server closed the connection")?;
     let late = millis(started.elapsed().saturating_sub(READS_FOR));
-    verdicts.at_most("kcp: from a server's hang-up until its client's write fails, ms", Some(late), 500.0);
+    verdicts.at_most("kcp: time from the server's close until the client's write fails, ms", Some(late), 500.0);
     Ok(())
 }
 
@@ -147,8 +154,8 @@ fn streams_and_datagrams(world: &World, transport: &str, verdicts: &mut Verdicts
     Ok(())
 }
 
-/// Sends datagrams at 40 Mbit/s to an echo server until `stop` is set. Returns the Mbit/s of IP packets that arrived at the
-/// server, and that came back, in the second half of [`WINDOW`].
+/// Sends datagrams at 40 Mbit/s to an echo server until `stop` is set. Returns the Mbit/s of IP packets that reached
+/// the server, and of those that were echoed back, during the second half of [`WINDOW`].
 fn flood(world: &World, stop: &AtomicBool) -> Result<[f64; 2]> {
     const PACKET_BYTES: usize = 1200;
     const PAYLOAD_BYTES: usize = PACKET_BYTES - 28;
@@ -160,7 +167,7 @@ fn flood(world: &World, stop: &AtomicBool) -> Result<[f64; 2]> {
     let (started, mut sent, mut echoed, mut samples) = (Instant::now(), 0.0, 0, vec![]);
     while samples.len() < 2 || !stop.load(Ordering::Relaxed) {
         while sent * PACKET_MBIT < 40.0 * started.elapsed().as_secs_f64() {
-            // A datagram that the kernel refuses is as good as one that the shaper drops.
+            // A send error does not matter: it has the same effect as a drop by the shaper.
             let _ = socket.send_to(&[3; PAYLOAD_BYTES], address);
             sent += 1.0;
         }
@@ -177,8 +184,8 @@ fn flood(world: &World, stop: &AtomicBool) -> Result<[f64; 2]> {
     Ok([0, 1].map(|n| (after[n] - before[n]) as f64 * PACKET_MBIT / (until - since).as_secs_f64()))
 }
 
-fn interactive_beside_bulk(world: &World, transport: &str, verdicts: &mut Verdicts) -> Result<()> {
-    /// The handshakes of the eight bulk flows are over by then.
+fn interactive_under_load(world: &World, transport: &str, verdicts: &mut Verdicts) -> Result<()> {
+    /// The time after which the eight bulk flows have finished their handshakes.
     const SETTLED: Duration = Duration::from_millis(500);
     let ask = |server, window| {
         latency::kept_open(&world.sites.client, at(server, ECHO_PORT), 12, window, SETTLED).all_answered()
@@ -187,9 +194,10 @@ fn interactive_beside_bulk(world: &World, transport: &str, verdicts: &mut Verdic
     for (name, load) in [("downloads", download as fn(&World, Duration) -> Result<f64>), ("uploads", upload)] {
         let asking = || both(|| ask(SERVER, WINDOW - SETTLED), || ask(SERVER_DIRECT, WINDOW - SETTLED));
         let (_, (inside, outside)) = both(|| in_parallel(8, || load(world, WINDOW + SETTLED)), asking)?;
-        // Flows outside the service show the scheduling delay of the machine. Flows inside it pass twice as many programs.
+        // Flows outside the service show the machine's scheduling delay. Flows inside the service pass through twice as
+        // many programs.
         let scheduling = 2.0 * (outside.p99 - millis(PATH.rtt)).max(0.0);
-        let claim = format!("{transport}: p99 RTT of interactive flows beside eight {name}, ms");
+        let claim = format!("{transport}: p99 RTT of interactive flows during eight {name}, ms");
         verdicts.at_most(claim, Some(inside.p99), alone + 20.0 + scheduling);
     }
     Ok(())

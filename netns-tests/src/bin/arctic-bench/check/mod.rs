@@ -1,7 +1,7 @@
-//! `scripts/bench --check`: every claim about real throughput and real reaction time.
+//! `scripts/bench --check` verifies Arctic's claims about throughput and reaction time on a real clock.
 //!
-//! These claims hold only for a release build on a quiet machine, so no test asserts them. The tests prove the same
-//! algorithms in virtual time, and prove in network namespaces that they are connected to the kernel.
+//! These claims hold only for a release build on a quiet machine, so no test asserts them. The tests verify the same
+//! algorithms in virtual time, and verify in network namespaces that the algorithms are connected to the kernel.
 
 mod limits;
 mod operations;
@@ -26,7 +26,7 @@ use crate::{latency, repair, table};
 pub enum Check {
     /// Bandwidth limits are accurate and fair, and keep latency low
     Limits,
-    /// Bulk flows by tcp fill a link, keep its queue short and share it
+    /// Bulk flows over tcp fill a link, keep its queue short and share it fairly
     Pacing,
     /// A new connection over a lossy path takes one round trip
     Connections,
@@ -34,15 +34,15 @@ pub enum Check {
     Auto,
     /// The IP tunnel restores lost datagrams
     Parity,
-    /// `arctic perf` reports true rates
+    /// `arctic perf` reports accurate throughput
     Perf,
     /// Outages and recoveries are reported quickly
     Outages,
-    /// New flows move to a second target quickly
+    /// New flows fail over to a second target peer quickly
     Failover,
     /// Removing a peer resets its flows quickly
     Revocation,
-    /// Foreign changes to the kernel are repaired quickly
+    /// Kernel rules that another program changes are repaired quickly
     Drift,
     /// Changes to services and peers take effect quickly
     Changes,
@@ -52,7 +52,7 @@ pub enum Check {
     Restarts,
     /// A client learns quickly that its connection has failed
     Errors,
-    /// Commands answer quickly, and `arctic ping` reports the true RTT
+    /// Commands respond quickly, and `arctic ping` reports an accurate RTT
     Commands,
 }
 
@@ -87,7 +87,7 @@ pub fn run(chosen: &[Check]) -> Result<()> {
         println!("\n## {name}");
         let (mut verdicts, started) = (Verdicts::default(), Instant::now());
         verdicts.attempt(&name, |verdicts| {
-            // The harness panics when a wait times out. The remaining checks still run.
+            // The harness panics when a wait times out. Catch the panic so that the remaining checks still run.
             let outcome = catch_unwind(AssertUnwindSafe(|| check.run(verdicts)));
             outcome.unwrap_or_else(|_| Err(anyhow!("the check panicked with the message above")))
         });
@@ -95,17 +95,18 @@ pub fn run(chosen: &[Check]) -> Result<()> {
         println!("\nThis took {} s.", started.elapsed().as_secs());
         missed.extend(verdicts.unmet().map(str::to_owned));
     }
-    ensure!(missed.is_empty(), "not every claim holds:\n- {}", missed.join("\n- "));
+    ensure!(missed.is_empty(), "these claims were missed or could not be measured:\n- {}", missed.join("\n- "));
     println!("\nEvery claim holds.");
     Ok(())
 }
 
-/// Two sites with one service, `World::tcp`, which is changed by these flags. `SERVER_DIRECT` is outside its routes.
+/// Builds two sites with one service, `World::tcp`, and applies `flags` to it with `services update`. `SERVER_DIRECT`
+/// is outside the service's routes.
 fn one_service(profile: Profile, flags: &[&str]) -> Result<World> {
     let world = World::new("check", profile);
     world.cluster.operator.ok(&["services", "delete", &world.kcp, "--yes"])?;
     update(&world, flags)?;
-    // The first flow establishes the session or the pool at the latest.
+    // After this first flow, the kcp session or the connection pool is certain to exist.
     latency::once(&world.sites.client, at(SERVER, ECHO_PORT))?;
     Ok(world)
 }

@@ -1,4 +1,4 @@
-//! How long an operator and a client wait: for a change, for a stop or a restart, for an error and for a command.
+//! Checks how long operators and clients wait for a change, a stop, a restart, an error or a command.
 
 use std::fs;
 use std::io::{ErrorKind, Read, Write};
@@ -24,7 +24,7 @@ use serde_json::Value;
 use super::reactions::seconds_until;
 use crate::verdicts::Verdicts;
 
-/// Runs `action`, and judges the time that it took.
+/// Runs `action`, and records whether it finished within `seconds`.
 fn within<T>(verdicts: &mut Verdicts, seconds: f64, what: &str, action: impl FnOnce() -> Result<T>) -> Result<T> {
     let started = Instant::now();
     let outcome = action().with_context(|| what.to_owned())?;
@@ -32,7 +32,7 @@ fn within<T>(verdicts: &mut Verdicts, seconds: f64, what: &str, action: impl FnO
     Ok(outcome)
 }
 
-/// Waits until `attempt` succeeds, and judges the time that this took.
+/// Repeats `attempt` until it succeeds, and records whether that happened within `seconds`.
 fn until(verdicts: &mut Verdicts, seconds: f64, what: &str, attempt: impl FnMut() -> Result<()>) -> Result<()> {
     verdicts.at_most(format!("until {what}, s"), Some(seconds_until(what, attempt)?), seconds);
     Ok(())
@@ -55,7 +55,7 @@ fn connect(from: &Host, to: SocketAddr) -> std::io::Result<TcpStream> {
     Ok(flow)
 }
 
-/// A connection by `tcp` that has been used and is idle now.
+/// Opens a flow over the `tcp` transport, echoes one byte and leaves the flow idle.
 fn idle_flow(from: &Host) -> Result<TcpStream> {
     let mut flow = connect(from, at(SERVER, ECHO_PORT))?;
     flow.write_all(b"x")?;
@@ -85,27 +85,28 @@ pub fn changes(verdicts: &mut Verdicts) -> Result<()> {
     operator.ok(&["routes", "add", "--service", &world.kcp, "--dest-cidr", "10.93.0.0/16"])?;
     until(verdicts, 2.0, "a new route is in the kernel", || holds(has_route()?))?;
     operator.ok(&["services", "delete", &world.kcp, "--yes"])?;
-    until(verdicts, 2.0, "the route of a deleted service has left the kernel", || holds(!has_route()?))?;
-    until(verdicts, 3.0, "the other peer knows of the deletion", || {
+    until(verdicts, 2.0, "the route of a deleted service is removed from the kernel", || holds(!has_route()?))?;
+    until(verdicts, 3.0, "the other peer learns that the service was deleted", || {
         holds(operator.json::<Vec<Value>>(&["services", "list", "--url", &there])?.len() == 1)
     })?;
 
     let flow = idle_flow(client)?;
     operator.ok(&["peers", "delete", "london", "--yes", "--url", &there])?;
-    until(verdicts, 1.0, "the tunnel refuses a deleted peer", || {
+    until(verdicts, 1.0, "the IP tunnel rejects a deleted peer", || {
         holds(ask_udp(client, at(SERVER, DNS), b"who asks", SHORT / 5).ok() != Some(TOKYO_LAN))
     })?;
-    within(verdicts, 4.0, "from then until its tcp flow is reset", || expect_reset(Ok(flow)))?;
+    within(verdicts, 4.0, "further time until the deleted peer's tcp flow is reset", || expect_reset(Ok(flow)))?;
     within(verdicts, 5.0, "from `peers add` until both peers are healthy", || {
         operator.ok(&["peers", "add", &format!("10.71.0.1:{API_PORT}"), "--url", &there])?;
-        wait("both are healthy", PATIENCE, || {
+        wait("both peers are healthy", PATIENCE, || {
             is_healthy(operator, "london", &there).and(is_healthy(operator, "tokyo", &here))
         });
         Ok(())
     })
 }
 
-/// Changes that others make to the host, beyond the rules that the check `drift` covers.
+/// Checks recovery from changes that other programs make to the host, except the rule changes that the `drift` check
+/// covers.
 pub fn host(verdicts: &mut Verdicts) -> Result<()> {
     const ADDRESS: &str = "10.71.1.50/24";
     let world = carrying(Profile::CLEAN);
@@ -139,7 +140,7 @@ fn new_address(verdicts: &mut Verdicts, end: &str, [old, new, far]: [&str; 3]) -
     let stop = AtomicBool::new(false);
     let load = || {
         while !stop.load(Ordering::Relaxed) {
-            // The connections that are under way when the address goes are lost.
+            // Errors are expected: connections in progress are lost when the old address is removed.
             let _ = seen_from_within(client, at(SERVER, MIRROR_PORT), SHORT);
         }
     };
@@ -150,7 +151,7 @@ fn new_address(verdicts: &mut Verdicts, end: &str, [old, new, far]: [&str; 3]) -
         moving.ip(&format!("addr add {new}/32 dev to-{other}"))?;
         moving.ip(&format!("addr del {old}/30 dev to-{other}"))?;
         moving.ip(&format!("route add {far}/32 dev to-{other} src {new}"))?;
-        let what = format!("all is carried again after the {end} has a new address under load");
+        let what = format!("all traffic is carried again after the {end} peer's address changes under load");
         until(verdicts, 5.0, &what, || is_carried(client).and_then(|()| is_carried(london)))?;
         Ok(())
     })
@@ -164,17 +165,17 @@ pub fn restarts(verdicts: &mut Verdicts) -> Result<()> {
     let carried = || wait("everything is carried", PATIENCE, || is_carried(client));
 
     london.process().signal(Signal::STOP)?;
-    until(verdicts, 10.0, "traffic takes the plain route after the agent froze", || is_plain(client, SHORT / 5))?;
+    until(verdicts, 10.0, "traffic takes the normal route after the agent freezes", || is_plain(client, SHORT / 5))?;
     london.process().signal(Signal::CONT)?;
     carried();
 
     let flow = idle_flow(client)?;
     london.kill()?;
-    within(verdicts, 5.0, "from a kill until a flow is reset", || expect_reset(Ok(flow)))?;
-    until(verdicts, 10.0, "the host's own traffic takes the plain route after a kill", || {
+    within(verdicts, 5.0, "from killing the agent until a flow is reset", || expect_reset(Ok(flow)))?;
+    until(verdicts, 10.0, "the host's own traffic takes the normal route after the agent is killed", || {
         seen_from_within(&sites.london, at(SERVER, MIRROR_PORT), SHORT / 5).map(drop)
     })?;
-    london = within(verdicts, 5.0, "from the next start until the API serves", || {
+    london = within(verdicts, 5.0, "from restarting the agent until its API responds", || {
         let london = start(&sites.london)?;
         operator.ok(&["services", "list"])?;
         Ok(london)
@@ -182,24 +183,26 @@ pub fn restarts(verdicts: &mut Verdicts) -> Result<()> {
     carried();
 
     let flow = idle_flow(client)?;
-    within(verdicts, 5.0, "a stop that resets an idle flow", || tokyo.stop().and(expect_reset(Ok(flow))))?;
+    within(verdicts, 5.0, "stopping an agent and resetting its idle flow", || {
+        tokyo.stop().and(expect_reset(Ok(flow)))
+    })?;
     let tokyo = start(&sites.tokyo)?;
     until(verdicts, 5.0, "a restarted peer is healthy", || {
         is_healthy(&operator, "tokyo", &url([127, 0, 0, 1].into()))
     })?;
     carried();
 
-    // The sender finishes, and its reader takes only one byte. The unit allows a stop 20 s.
+    // The server finishes sending, but the client reads only one byte. The systemd unit allows 20 s for stopping.
     client.sysctl("net/ipv4/tcp_rmem", "4096 16384 16384")?;
     let mut stalled = connect(client, at(SERVER, BULK_PORT))?;
     writeln!(stalled, "send cubic 1 300000")?;
     stalled.read_exact(&mut [0])?;
-    within(verdicts, 20.0, "a stop that waits for a stalled reader", || london.stop())?;
+    within(verdicts, 20.0, "stopping an agent that waits for a stalled reader", || london.stop())?;
     let _london = start(&sites.london)?;
     carried();
 
     sites.london.ip("link set to-tokyo down")?;
-    within(verdicts, 2.0, "a stop while the only peer is dead", || tokyo.stop()).map(drop)
+    within(verdicts, 2.0, "stopping an agent whose only peer is unreachable", || tokyo.stop()).map(drop)
 }
 
 pub fn errors(verdicts: &mut Verdicts) -> Result<()> {
@@ -210,37 +213,39 @@ pub fn errors(verdicts: &mut Verdicts) -> Result<()> {
     world.sites.server.sh(&format!("nft 'table inet deaf {{ {deaf}; }}'"))?;
     for (transport, server) in [("tcp", SERVER), ("kcp", SERVER_DIRECT)] {
         for (what, port, seconds) in [("closed", 8, 5.0), ("silent", SILENT_PORT, 13.0)] {
-            let what = format!("until a connection by {transport} to a {what} port is reset");
+            let what = format!("until a connection over {transport} to a {what} port is reset");
             within(verdicts, seconds, &what, || expect_reset(connect(client, at(server, port))))?;
         }
         wan.cut();
-        let what = format!("until a connection by {transport} over a silent WAN is reset");
+        let what = format!("until a connection over {transport} is reset when the WAN drops all packets");
         within(verdicts, 25.0, &what, || expect_reset(connect(client, at(server, ECHO_PORT))))?;
         wan.heal();
         world.wait_until_carried(PATIENCE);
     }
     let flow = idle_flow(client)?;
     world.cluster.tokyo.kill()?;
-    within(verdicts, 5.0, "from the target's death until a tcp flow is reset", || expect_reset(Ok(flow)))
+    within(verdicts, 5.0, "from killing the target peer until a tcp flow is reset", || expect_reset(Ok(flow)))
 }
 
 pub fn commands(verdicts: &mut Verdicts) -> Result<()> {
     let mut world = carrying(Profile::CONTINENT);
     let (operator, scratch) = (&world.cluster.operator, world.sites.lab.scratch());
     for plane in operator.json::<Vec<Value>>(&["ping", "tokyo"])? {
-        let figure = |name: &str| plane[name].as_f64().with_context(|| format!("no {name} in {plane}")).map(Some);
-        let goal = format!("`ping` by {} over a 60 ms path", plane["plane"].as_str().unwrap_or_default());
+        let figure = |name: &str| {
+            plane[name].as_f64().with_context(|| format!("the output of `ping` has no {name}: {plane}")).map(Some)
+        };
+        let goal = format!("`ping` over {} on a 60 ms path", plane["plane"].as_str().unwrap_or_default());
         verdicts.at_most(format!("{goal}, average RTT, ms"), figure("rtt_avg_ms")?, 100.0);
         verdicts.none(format!("{goal}, % lost"), figure("loss")?);
     }
 
     let complete = || operator.ok(&["__complete", "--", "peers", "get", "to"]);
-    eventually("the cache is filled", PATIENCE, || complete().is_ok_and(|words| words == "tokyo\n"));
+    eventually("the completion cache is filled", PATIENCE, || complete().is_ok_and(|words| words == "tokyo\n"));
     within(verdicts, 0.1, "a shell completion", complete)?;
     let bundle = scratch.join("bundle.tar.gz").display().to_string();
     within(verdicts, 15.0, "`support bundle`", || operator.ok(&["support", "bundle", &bundle]))?;
 
-    // The system puts IPv6 first, and nothing comes back from that address.
+    // The resolver returns the IPv6 address first, and that address never responds.
     let hosts = scratch.join("hosts");
     fs::write(&hosts, format!("fd71:9::2 tokyo.test\n{TOKYO_WAN} tokyo.test\n"))?;
     world.sites.tokyo.ip("-6 route add blackhole fd71:9::/64")?;
@@ -248,12 +253,13 @@ pub fn commands(verdicts: &mut Verdicts) -> Result<()> {
     world.cluster.london.stop()?;
     let settings = AgentSettings { hosts: Some(hosts), ..AgentSettings::new(scratch, "london") };
     world.cluster.london = Agent::start(&world.sites.london, settings)?;
-    within(verdicts, 1.0, "reaching a name whose first address is dead", || {
+    within(verdicts, 1.0, "connecting to a host name whose first address is unreachable", || {
         operator.ok(&["peers", "add", "tokyo.test:8080", "--dry-run"])
     })?;
     operator.ok(&["peers", "add", &format!("{TOKYO_WAN}:{API_PORT}")])?;
 
     let closed = "chain input { type filter hook input priority 0; udp dport 51840 drop; }";
     world.sites.tokyo.sh(&format!("nft 'table inet closed {{ {closed}; }}'"))?;
-    within(verdicts, 15.0, "`ping` while the tunnel's port is closed", || operator.run(&["ping", "tokyo"])).map(drop)
+    within(verdicts, 15.0, "`ping` while the IP tunnel's port is blocked", || operator.run(&["ping", "tokyo"]))
+        .map(drop)
 }

@@ -1,4 +1,5 @@
-//! Bulk flows by `tcp` fill a link, keep its queue short, share it with other flows and do not pause (dataplane.md §2).
+//! Checks that bulk flows over `tcp` fill a link, keep its queue short, share it with other flows and never pause
+//! (dataplane.md §2).
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
@@ -17,7 +18,7 @@ use crate::verdicts::Verdicts;
 const LINK_MBPS: u64 = 100;
 const LONG: Profile =
     Profile { name: "long", rtt: Duration::from_millis(100), rate_mbps: Some(LINK_MBPS), ..Profile::CLEAN };
-/// The flows get this long to find the link's rate, and are then measured for as long again.
+/// The time that flows get to reach the link's rate. They are then measured for the same time.
 const WINDOW: Duration = Duration::from_secs(4);
 
 pub fn run(verdicts: &mut Verdicts) -> Result<()> {
@@ -34,8 +35,12 @@ fn short_queue_and_shares(verdicts: &mut Verdicts) -> Result<()> {
     let (rates, answers) = both(|| in_parallel(4, || download(SERVER, 2 * WINDOW)), ask)?;
     let sum = rates.iter().sum();
     verdicts.at_least("four downloads over a link of 100 Mbit/s, Mbit/s", Some(sum), 0.8 * LINK_MBPS as f64);
-    // Without the pacer, BBR would keep a whole round trip of packets in the queue.
-    verdicts.at_most("the median RTT beside them on a path of 100 ms, ms", Some(answers.p50), 1.3 * millis(LONG.rtt));
+    // Without the pacer, BBR would keep a full RTT's worth of packets in the queue.
+    verdicts.at_most(
+        "the median RTT during four downloads on a 100 ms path, ms",
+        Some(answers.p50),
+        1.3 * millis(LONG.rtt),
+    );
 
     let later = || {
         // This flow must start while the first one is already running.
@@ -43,13 +48,14 @@ fn short_queue_and_shares(verdicts: &mut Verdicts) -> Result<()> {
         download(SERVER, 4 * WINDOW)
     };
     let (direct, own) = both(|| download(SERVER_DIRECT, 4 * WINDOW), later)?;
-    // BBR would leave the CUBIC flow a tenth of the link.
-    let claim = "the slower of a download and a direct CUBIC flow beside it, Mbit/s";
+    // Without the pacer, BBR would leave the CUBIC flow only a tenth of the link.
+    let claim = "the slower of a download through Arctic and a competing direct CUBIC flow, Mbit/s";
     verdicts.at_least(claim, Some(f64::min(own, direct)), 0.2 * LINK_MBPS as f64);
     Ok(())
 }
 
-/// BBR by itself almost stops every 10 s, for a round trip and 200 ms, to measure the RTT.
+/// Checks that a download never pauses. Plain BBR almost stops sending every 10 s, for one RTT plus 200 ms, to measure
+/// the RTT.
 fn no_pause(verdicts: &mut Verdicts) -> Result<()> {
     let far = Profile { rtt: Duration::from_millis(300), rate_mbps: Some(10), ..LONG };
     let world = one_service(far, &["--transport", "tcp"])?;
@@ -60,11 +66,11 @@ fn no_pause(verdicts: &mut Verdicts) -> Result<()> {
     let (mut buffer, mut longest) = (vec![0; 1 << 16], Duration::ZERO);
     while began.elapsed() < watched.end {
         let asked = Instant::now();
-        ensure!(stream.read(&mut buffer)? > 0, "the download ended");
+        ensure!(stream.read(&mut buffer)? > 0, "the download ended early");
         if watched.contains(&(asked - began)) {
             longest = longest.max(asked.elapsed());
         }
     }
-    verdicts.at_most("the longest pause of a download on a path of 300 ms, ms", Some(millis(longest)), millis(far.rtt));
+    verdicts.at_most("the longest pause of a download on a 300 ms path, ms", Some(millis(longest)), millis(far.rtt));
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! `arctic perf` reports true rates and draws the right conclusion from them.
+//! Checks that `arctic perf` reports accurate throughput and draws the right conclusion from it.
 
 use anyhow::{Context, Result};
 use netns_tests::topology::Profile;
@@ -7,7 +7,7 @@ use serde_json::Value;
 
 use crate::verdicts::Verdicts;
 
-/// The payload of a full TCP segment.
+/// The payload of a full TCP segment, in Mbit.
 const SEGMENT_MBIT: f64 = 1448.0 * 8e-6;
 
 pub fn run(verdicts: &mut Verdicts) -> Result<()> {
@@ -15,9 +15,9 @@ pub fn run(verdicts: &mut Verdicts) -> Result<()> {
     clean_path(verdicts)
 }
 
-/// Two sites whose hosts use a loss-based congestion control, as most hosts do.
+/// Builds two sites whose hosts use Reno, because most real hosts use a loss-based congestion control.
 fn with_reno(profile: Profile) -> World {
-    // A listening socket keeps the algorithm that it was created with, so this must precede the agents.
+    // A listening socket keeps the congestion control that it was created with, so set it before the agents start.
     let world = World::prepared("check", profile, |sites| {
         for host in sites.hosts() {
             host.sysctl("net/ipv4/tcp_congestion_control", "reno").expect("every kernel has Reno");
@@ -31,10 +31,13 @@ fn compare(world: &World, flags: &[&str]) -> Result<Value> {
     world.cluster.operator.json(&[&["perf", "tokyo", "--compare"], flags].concat())
 }
 
-/// A figure of the first way with this name. The first direct way uses the host's congestion control.
-fn figure(path: &Value, way: &str, name: &str) -> Result<f64> {
-    let found = path["ways"].as_array().into_iter().flatten().find(|found| found["way"] == way);
-    found.and_then(|found| found[name].as_f64()).with_context(|| format!("the way {way} has no {name}: {path}"))
+/// Returns the field `name` of the first result in `arctic perf`'s output that was measured with `method`. The first
+/// `direct` result uses the host's own congestion control.
+fn figure(path: &Value, method: &str, name: &str) -> Result<f64> {
+    let found = path["ways"].as_array().into_iter().flatten().find(|found| found["way"] == method);
+    found
+        .and_then(|found| found[name].as_f64())
+        .with_context(|| format!("the result for {method} has no {name}: {path}"))
 }
 
 fn lossy_path(verdicts: &mut Verdicts) -> Result<()> {
@@ -44,11 +47,11 @@ fn lossy_path(verdicts: &mut Verdicts) -> Result<()> {
         let direct = figure(&path, "direct", "mbps")?;
         verdicts.at_least(format!("{claim}, kcp / direct Reno"), Some(figure(&path, "kcp", "mbps")? / direct), 3.0);
         verdicts.equal(format!("{claim}, the verdict"), &path["verdict"], "faster");
-        // A much smaller count would mean that the sender's kernel was asked long before the end.
+        // A much smaller segment count would mean that the sender's kernel was queried long before the transfer ended.
         let sent_mbit = figure(&path, "direct", "segments")? * SEGMENT_MBIT;
         let arrived_mbit = direct * path["seconds"].as_f64().context("the result has no seconds")?;
         verdicts.at_least(
-            format!("{claim}, reported segments / those that arrived"),
+            format!("{claim}, reported segments / received segments"),
             Some(sent_mbit / arrived_mbit),
             0.5,
         );
@@ -59,9 +62,9 @@ fn lossy_path(verdicts: &mut Verdicts) -> Result<()> {
 fn clean_path(verdicts: &mut Verdicts) -> Result<()> {
     let path = compare(&with_reno(Profile::CLEAN), &["--seconds", "1", "--max-mbps", "20"])?;
     verdicts.equal("a clean path, the verdict", &path["verdict"], "same");
-    for way in ["direct", "tcp", "kcp"] {
-        let error = (figure(&path, way, "mbps")? - 20.0).abs();
-        verdicts.at_most(format!("a clean path, {way}: the distance from --max-mbps 20, Mbit/s"), Some(error), 2.0);
+    for method in ["direct", "tcp", "kcp"] {
+        let error = (figure(&path, method, "mbps")? - 20.0).abs();
+        verdicts.at_most(format!("a clean path, {method}: deviation from --max-mbps 20, Mbit/s"), Some(error), 2.0);
     }
     Ok(())
 }

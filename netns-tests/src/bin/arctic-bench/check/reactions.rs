@@ -1,4 +1,5 @@
-//! How soon an agent reacts to an outage, to a failed target, to a removed peer and to foreign changes in the kernel.
+//! Checks how quickly an agent reacts to an outage, a failed target peer, a removed peer and other programs' changes to
+//! the kernel.
 
 use std::fmt::Write as _;
 use std::fs;
@@ -21,7 +22,8 @@ use serde_json::Value;
 use super::one_service;
 use crate::verdicts::Verdicts;
 
-/// The seconds until an attempt succeeds. Unlike the waits of the tests, this does not pause longer as time passes.
+/// Returns the seconds until `attempt` succeeds. It polls at a fixed interval, whereas the tests' wait functions back
+/// off.
 pub fn seconds_until(what: &str, mut attempt: impl FnMut() -> Result<()>) -> Result<f64> {
     let started = Instant::now();
     while let Err(error) = attempt() {
@@ -32,7 +34,7 @@ pub fn seconds_until(what: &str, mut attempt: impl FnMut() -> Result<()>) -> Res
 }
 
 pub fn outages(verdicts: &mut Verdicts) -> Result<()> {
-    /// After this time the kernel's TCP retransmits only every 13 s.
+    /// After an outage of this length, the kernel's TCP retransmits only every 13 s.
     const BACK_OFF: Duration = Duration::from_secs(12);
     let world = one_service(Profile::CLEAN, &["--transport", "tcp"])?;
     let wait_for_state = |is_active: bool| {
@@ -90,10 +92,10 @@ pub fn failover(verdicts: &mut Verdicts) -> Result<()> {
     wait_for_exit(ThreeSites::TOKYO)?;
     tokyo.kill()?;
     let took = wait_for_exit(ThreeSites::OSLO)?;
-    verdicts.at_most("from the first target's death until all traffic uses the second, s", Some(took), 2.0);
+    verdicts.at_most("from killing the first target peer until all traffic uses the second, s", Some(took), 2.0);
     let switches = || operator.ok(&["events"]).map_or(0, |events| events.matches("service.switched").count());
     eventually("both services report the switch", PATIENCE, || switches() >= 2);
-    verdicts.at_most("switches that the two services report", Some(switches() as f64), 2.0);
+    verdicts.at_most("failovers that the two services report", Some(switches() as f64), 2.0);
     Ok(())
 }
 
@@ -129,7 +131,7 @@ pub fn drift(verdicts: &mut Verdicts) -> Result<()> {
     fs::write(&path, file)?;
     cluster.operator.ok(&["compose", "apply", path.to_str().context("the path is not UTF-8")?, "--yes", "--wait"])?;
 
-    // This lists everything that the edits below change.
+    // This lists all the kernel state that the edits below change.
     let state = || {
         sites.london.sh("nft list tables | sort && nft -s list chain inet arctic output && \
             nft -s list chain inet arctic input && \

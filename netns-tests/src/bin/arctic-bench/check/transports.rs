@@ -1,4 +1,4 @@
-//! How long a new connection waits for its first answer on a bad path.
+//! Checks how long a new connection waits for its first response on a lossy or blocked path.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -17,25 +17,27 @@ const LONG: Profile = Profile { name: "long", rtt: Duration::from_millis(100), r
 // accepts: 001-31, 002-14
 pub fn new_connections(verdicts: &mut Verdicts) -> Result<()> {
     let world = one_service(LONG, &["--transport", "kcp"])?;
-    let wan = world.sites.wan.as_ref().context("the link has no emulator")?;
+    let wan = world.sites.wan.as_ref().context("the link has no WAN emulator")?;
     wan.change(|conditions| conditions.loss = 0.1);
     let (kcp, [_, direct_p90]) = both(|| percentiles(&world, SERVER), || percentiles(&world, SERVER_DIRECT))?;
     update(&world, &["--transport", "tcp"])?;
-    // These flows fill the pool and show the agents that the path loses packets.
+    // These flows fill the connection pool and let the agents detect that the path is lossy.
     percentiles(&world, SERVER)?;
     for (transport, [p50, p90]) in [("kcp", kcp), ("tcp", percentiles(&world, SERVER)?)] {
         let claim = format!("{transport}: a new connection at 100 ms and 10 % loss");
         verdicts.at_most(format!("{claim}, median ms"), Some(p50), 1.2 * millis(LONG.rtt));
-        verdicts.at_least(format!("{claim}, p90 of direct TCP / its p90"), Some(direct_p90 / p90), 1.5);
+        verdicts.at_least(format!("{claim}, p90 of direct TCP / p90 through Arctic"), Some(direct_p90 / p90), 1.5);
     }
     Ok(())
 }
 
-/// The median and the 90th percentile of the milliseconds from `connect()` to the first answer, of 72 connections.
+/// Opens 72 connections, and returns the median and 90th percentile of the time from `connect()` to the first response,
+/// in ms.
 fn percentiles(world: &World, server: IpAddr) -> Result<[f64; 2]> {
     let once = || match latency::once(&world.sites.client, at(server, ECHO_PORT)) {
-        // The kernel doubles its wait with each loss in a row, so a direct connection may time out.
-        Err(_) if server == SERVER_DIRECT => Ok(latency::PATIENCE),
+        // The kernel doubles its retransmission timeout after each consecutive loss, so a direct connection may time
+        // out.
+        Err(_) if server == SERVER_DIRECT => Ok(latency::REQUEST_TIMEOUT),
         took => took,
     };
     let mut times = in_parallel(6, || (0..12).map(|_| once()).collect::<Result<Vec<_>>>())?.concat();
@@ -54,7 +56,12 @@ pub fn fallback(verdicts: &mut Verdicts) -> Result<()> {
     ask()?;
     let chain = "chain input { type filter hook input priority 0; udp dport { 51840, 61000 } drop; }";
     world.sites.tokyo.sh(&format!("nft 'table inet closed {{ {chain}; }}'"))?;
-    // One round trip passes in vain, a short wait confirms the silence, and the second round trip uses TCP.
-    verdicts.at_most("the first answer after UDP is blocked on a path of 600 ms, ms", Some(millis(ask()?)), 2000.0);
+    // The bound covers one failed round trip over UDP, a short wait to confirm the failure, and one round trip over
+    // TCP.
+    verdicts.at_most(
+        "time to the first response after UDP is blocked on a 600 ms path, ms",
+        Some(millis(ask()?)),
+        2000.0,
+    );
     Ok(())
 }
