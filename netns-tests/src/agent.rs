@@ -1,4 +1,4 @@
-//! The real program: `arctic agent run` as a process of a host, and the real command line beside it.
+//! Runs the real `arctic` binary on a lab host, either as an agent (`arctic agent run`) or as the CLI.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -19,12 +19,14 @@ use crate::lab::{Host, Process};
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 const LOG_TAIL_LINES: usize = 20;
 
-/// The `arctic` binary: `ARCTIC_BIN`, or the one that cargo built beside the running program.
+/// Returns the path of the `arctic` binary: `ARCTIC_BIN` if it is set, or else the binary that cargo built next to the
+/// running program.
 pub fn arctic_binary() -> Result<PathBuf> {
     sibling_binary("ARCTIC_BIN", "arctic")
 }
 
-/// The `arctic-license` binary: `ARCTIC_LICENSE_BIN`, or the one beside the running program.
+/// Returns the path of the `arctic-license` binary: `ARCTIC_LICENSE_BIN` if it is set, or else the binary next to the
+/// running program.
 pub fn license_binary() -> Result<PathBuf> {
     sibling_binary("ARCTIC_LICENSE_BIN", "arctic-license")
 }
@@ -34,30 +36,30 @@ fn sibling_binary(variable: &str, name: &str) -> Result<PathBuf> {
         return fs::canonicalize(&path).with_context(|| format!("{variable}={}", path.display()));
     }
     let running = std::env::current_exe()?;
-    // A test runs from target/<profile>/deps, the demo from target/<profile>.
+    // Tests run from target/<profile>/deps, and the demo runs from target/<profile>.
     let found = running.ancestors().skip(1).take(2).map(|directory| directory.join(name)).find(|path| path.is_file());
-    found.with_context(|| format!("no {name} beside {}; build it or set {variable}", running.display()))
+    found.with_context(|| format!("cannot find {name} next to {}; build it or set {variable}", running.display()))
 }
 
-/// Settings of one agent (operations.md §1); everything it writes stays below `directory`.
+/// The settings of one agent (operations.md §1). The agent writes all its files below `directory`.
 pub struct AgentSettings {
     pub directory: PathBuf,
     pub api_port: u16,
-    /// More variables, or other values for the ones set by default.
+    /// Extra environment variables, which override the defaults.
     pub environment: BTreeMap<String, String>,
-    /// The data directory is copied to a small disk of its own that ends with the agent.
+    /// If set, the data directory is copied to a small tmpfs that exists only while the agent runs.
     pub disk: Option<SmallDisk>,
-    /// What it reads for `/etc/hosts`.
+    /// A file that the agent sees as `/etc/hosts`.
     pub hosts: Option<PathBuf>,
-    /// What it reads for `/etc/resolv.conf`.
+    /// A file that the agent sees as `/etc/resolv.conf`.
     pub resolver: Option<PathBuf>,
-    /// As in most containers, it may not set anything below `/proc/sys`.
+    /// Makes `/proc/sys` read-only for the agent, as it is in most containers.
     pub settings_are_fixed: bool,
-    /// The process of the agent from which this one takes over.
+    /// The process id of a running agent that the new agent takes over from.
     pub replaces: Option<u32>,
 }
 
-/// How a disk of [`SMALL_DISK_BYTES`] is when the agent starts.
+/// The state of the agent's small disk, of [`SMALL_DISK_BYTES`], when the agent starts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum SmallDisk {
     Roomy,
@@ -68,7 +70,7 @@ pub enum SmallDisk {
 const SMALL_DISK_BYTES: u64 = 16 << 20;
 
 impl AgentSettings {
-    /// Defaults on port 8080, files in `<scratch>/<name>`.
+    /// Returns the default settings, with the API on port 8080 and all files in `<scratch>/<name>`.
     pub fn new(scratch: &Path, name: &str) -> AgentSettings {
         AgentSettings {
             directory: scratch.join(name),
@@ -95,7 +97,7 @@ impl AgentSettings {
     }
 }
 
-/// A running agent; killed and reaped on drop.
+/// A running agent. Dropping it kills and reaps the process.
 pub struct Agent {
     host: Host,
     settings: AgentSettings,
@@ -103,10 +105,10 @@ pub struct Agent {
 }
 
 impl Agent {
-    /// Starts the agent and waits until it answers `/livez`. A log of an earlier run is continued.
+    /// Starts the agent and waits until it responds to `/livez`. The agent appends to the log of any earlier run.
     pub fn start(host: &Host, settings: AgentSettings) -> Result<Agent> {
         let data_dir = settings.data_dir();
-        fs::create_dir_all(&data_dir).with_context(|| format!("making {}", data_dir.display()))?;
+        fs::create_dir_all(&data_dir).with_context(|| format!("creating {}", data_dir.display()))?;
         let log = File::options().create(true).append(true).open(settings.log()).context("opening the agent's log")?;
         let mut command = agent_command(host, &settings)?;
         command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
@@ -137,22 +139,24 @@ impl Agent {
         &mut self.process
     }
 
-    /// Everything it has logged so far.
+    /// Returns everything that the agent has logged so far.
     pub fn log(&self) -> Result<String> {
         let path = self.settings.log();
         fs::read_to_string(&path).with_context(|| format!("reading {}", path.display()))
     }
 
-    /// SIGTERM, as systemd stops it; an error if it has not ended by the deadline.
+    /// Stops the agent with SIGTERM, as systemd does. Fails if the agent has not exited by the deadline.
     pub fn stop(mut self) -> Result<ExitStatus> {
         self.process.signal(rustix::process::Signal::TERM)?;
         match self.process.wait(PATIENCE)? {
             Some(status) => Ok(status),
-            None => bail!("agent on {} still ran {PATIENCE:?} after SIGTERM\n{}", self.host, self.log_tail()),
+            None => {
+                bail!("the agent on {} was still running {PATIENCE:?} after SIGTERM\n{}", self.host, self.log_tail())
+            }
         }
     }
 
-    /// SIGKILL.
+    /// Kills the agent with SIGKILL.
     pub fn kill(mut self) -> Result<ExitStatus> {
         self.process.kill()
     }
@@ -162,15 +166,19 @@ impl Agent {
         let deadline = Instant::now() + PATIENCE;
         loop {
             if let Some(status) = self.process.ended()? {
-                bail!("agent on {} ended at start: {status}\n{}", self.host, self.log_tail());
+                bail!("the agent on {} exited during startup: {status}\n{}", self.host, self.log_tail());
             }
             match http_get(&self.host, address, "/livez") {
                 Ok((200, _)) => return Ok(()),
                 Ok((status, body)) if Instant::now() >= deadline => {
-                    bail!("agent on {}: /livez answers {status} {body}\n{}", self.host, self.log_tail())
+                    bail!("the agent on {} responds to /livez with {status} {body}\n{}", self.host, self.log_tail())
                 }
                 Err(error) if Instant::now() >= deadline => {
-                    return Err(error.context(format!("agent on {} is not live\n{}", self.host, self.log_tail())));
+                    return Err(error.context(format!(
+                        "the agent on {} does not respond to /livez\n{}",
+                        self.host,
+                        self.log_tail()
+                    )));
                 }
                 Ok(_) | Err(_) => thread::sleep(POLL_INTERVAL),
             }
@@ -205,7 +213,7 @@ fn agent_command(host: &Host, settings: &AgentSettings) -> Result<Command> {
         command.args(settings.replaces.iter().flat_map(|pid| ["--replace".to_owned(), pid.to_string()]));
         return Ok(command);
     };
-    // The mount belongs to a namespace of the process, and so ends with it.
+    // The mount is in the agent's own mount namespace, so it disappears when the agent exits.
     let mut command = host.command("unshare");
     let becomes = match disk {
         SmallDisk::Roomy => "true",
@@ -220,7 +228,7 @@ fn agent_command(host: &Host, settings: &AgentSettings) -> Result<Command> {
     Ok(command)
 }
 
-/// A plain HTTP/1.1 GET from inside a host: status and body.
+/// Sends a plain HTTP/1.1 GET from inside a host, and returns the status and the body.
 pub fn http_get(host: &Host, address: SocketAddr, path: &str) -> Result<(u16, String)> {
     host.run(|| {
         let mut stream = TcpStream::connect_timeout(&address, PATIENCE)?;
@@ -230,12 +238,12 @@ pub fn http_get(host: &Host, address: SocketAddr, path: &str) -> Result<(u16, St
         stream.read_to_string(&mut answer)?;
         let status = answer.split(' ').nth(1).and_then(|status| status.parse().ok());
         let body = answer.split_once("\r\n\r\n").map(|(_, body)| body.to_owned());
-        status.zip(body).with_context(|| format!("{address}{path} answered {answer:?}"))
+        status.zip(body).with_context(|| format!("{address}{path} sent a malformed response: {answer:?}"))
     })
     .with_context(|| format!("GET http://{address}{path} on {host}"))
 }
 
-/// The real CLI on a host, as one operator with a home of their own.
+/// Runs the real CLI on a host, as one operator with a separate home directory.
 #[derive(Clone)]
 pub struct Cli {
     host: Host,
@@ -243,20 +251,20 @@ pub struct Cli {
     shown: bool,
 }
 
-/// What a command answered.
+/// The exit code and output of a CLI command.
 #[derive(Debug, Clone)]
 pub struct CliOutput {
     pub command: String,
-    /// 128 + signal when it was killed.
+    /// The exit code, or 128 plus the signal number if the command was killed.
     pub exit: i32,
     pub stdout: String,
     pub stderr: String,
 }
 
 impl Cli {
-    /// `home` becomes HOME; configuration and cache lie below it.
+    /// Creates a CLI that uses `home` as HOME, and keeps its configuration and cache below it.
     pub fn new(host: &Host, home: &Path) -> Result<Cli> {
-        fs::create_dir_all(home).with_context(|| format!("making {}", home.display()))?;
+        fs::create_dir_all(home).with_context(|| format!("creating {}", home.display()))?;
         Ok(Cli { host: host.clone(), home: home.to_owned(), shown: false })
     }
 
@@ -264,12 +272,12 @@ impl Cli {
         &self.host
     }
 
-    /// The same operator, who lets us see each command before it runs.
+    /// Makes the CLI print each command before running it.
     pub fn shown(self) -> Cli {
         Cli { shown: true, ..self }
     }
 
-    /// The variables that make a shell on the host this operator's.
+    /// Returns the environment variables that give a shell this operator's configuration and cache.
     pub fn environment(&self) -> [(&'static str, PathBuf); 3] {
         [
             ("HOME", self.home.clone()),
@@ -278,7 +286,7 @@ impl Cli {
         ]
     }
 
-    /// `arctic <arguments>` on the host, ready to be started.
+    /// Prepares `arctic <arguments>` to run on the host, without starting it.
     pub fn command(&self, arguments: &[&str]) -> Result<Command> {
         let mut command = self.host.command(arctic_binary()?);
         command.args(arguments).stdin(Stdio::null()).env_clear().envs(self.environment());
@@ -286,7 +294,7 @@ impl Cli {
         Ok(command)
     }
 
-    /// Runs `arctic <arguments>` to its end.
+    /// Runs `arctic <arguments>` and waits for it to exit.
     pub fn run(&self, arguments: &[&str]) -> Result<CliOutput> {
         let mut command = self.command(arguments)?;
         let shown = format!("arctic {}", arguments.join(" "));
@@ -303,12 +311,12 @@ impl Cli {
         })
     }
 
-    /// Runs a command that must succeed; its stdout.
+    /// Runs a command that must succeed, and returns its stdout.
     pub fn ok(&self, arguments: &[&str]) -> Result<String> {
         self.run(arguments)?.ok()
     }
 
-    /// Runs a command with `-j` that must succeed; its document.
+    /// Runs a command that must succeed with `-j`, and parses its JSON output.
     pub fn json<T: DeserializeOwned>(&self, arguments: &[&str]) -> Result<T> {
         let output = self.run(&[arguments, &["-j"]].concat())?;
         let command = output.command.clone();
@@ -318,7 +326,7 @@ impl Cli {
 }
 
 impl CliOutput {
-    /// Stdout, or an error that shows all when the exit was not 0.
+    /// Returns stdout if the exit code is 0, or else an error that contains all the command's output.
     pub fn ok(self) -> Result<String> {
         ensure!(self.exit == 0, "{}: exit {}\n{}{}", self.command, self.exit, self.stdout, self.stderr);
         Ok(self.stdout)

@@ -1,4 +1,4 @@
-//! The HTTP API as a program calls it: one connection, one token, no command line.
+//! A minimal client for the agent's HTTP API. It uses one connection and one token, and bypasses the CLI.
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{IpAddr, TcpStream};
@@ -10,22 +10,23 @@ use crate::agent::Cli;
 use crate::lab::Host;
 use crate::topology::{API_PORT, at};
 
-/// One connection that stays open, as a program keeps it.
+/// A keep-alive connection to an agent's API.
 pub struct Client {
     stream: BufReader<TcpStream>,
     host: String,
     token: String,
-    /// Who is to serve the calls, by way of the called agent.
+    /// The id of a peer that the connected agent should forward the requests to.
     peer: Option<String>,
 }
 
 impl Client {
-    /// With a token of the operator's credential, the first of the config file.
+    /// Connects and obtains a token, using the first credential in the operator's config file.
     pub fn log_in(host: &Host, address: IpAddr, operator: &Cli) -> Result<Client> {
         let config = std::fs::read_to_string(operator.environment()[1].1.join("arctic/config.yaml"))?;
         let value = |key: &str| {
             let line = config.lines().find_map(|line| line.trim().strip_prefix(key));
-            line.map(|value| value.trim_start_matches(':').trim().to_owned()).context("a credential in the config file")
+            line.map(|value| value.trim_start_matches(':').trim().to_owned())
+                .context("the config file has no credential")
         };
         let form = format!(
             "grant_type=client_credentials&client_id={}&client_secret={}",
@@ -34,13 +35,13 @@ impl Client {
         );
         let mut client = Client::open(host, address, "")?;
         let (status, answer) = client.call("POST", "/v1/oauth/token", &form, "application/x-www-form-urlencoded")?;
-        ensure!(status == 200, "no token: {}", String::from_utf8_lossy(&answer));
+        ensure!(status == 200, "the token request failed: {}", String::from_utf8_lossy(&answer));
         let token: Value = serde_json::from_slice(&answer)?;
-        client.token = token["access_token"].as_str().context("a token")?.to_owned();
+        client.token = token["access_token"].as_str().context("the response has no access token")?.to_owned();
         Ok(client)
     }
 
-    /// The same for another peer, by way of this one.
+    /// Directs all later requests to the peer `id`, via the connected agent.
     pub fn for_peer(self, id: &str) -> Client {
         Client { peer: Some(id.to_owned()), ..self }
     }
@@ -52,7 +53,7 @@ impl Client {
         Ok(Client { stream: BufReader::new(stream), host, token: token.to_owned(), peer: None })
     }
 
-    /// Status and body.
+    /// Sends a request, and returns the response's status and body.
     pub fn call(&mut self, method: &str, path: &str, body: &str, kind: &str) -> Result<(u16, Vec<u8>)> {
         let mut proof = match self.token.as_str() {
             "" => String::new(),
@@ -67,8 +68,11 @@ impl Client {
         self.stream.get_mut().write_all(request.as_bytes())?;
         let mut line = String::new();
         self.stream.read_line(&mut line)?;
-        let status =
-            line.split(' ').nth(1).and_then(|s| s.parse().ok()).with_context(|| format!("answered {line:?}"))?;
+        let status = line
+            .split(' ')
+            .nth(1)
+            .and_then(|s| s.parse().ok())
+            .with_context(|| format!("malformed status line {line:?}"))?;
         let mut length = 0;
         loop {
             line.clear();
@@ -84,7 +88,7 @@ impl Client {
         Ok((status, answer))
     }
 
-    /// A call that must succeed; `body` null is none.
+    /// Sends a JSON request that must succeed, and returns the parsed response. A null `body` sends no body.
     pub fn json(&mut self, method: &str, path: &str, body: &Value) -> Result<Value> {
         let body = if body.is_null() { String::new() } else { body.to_string() };
         let (status, answer) = self.call(method, path, &body, "application/json")?;

@@ -1,9 +1,13 @@
-//! Bulk TCP with a chosen congestion control, measured where the bytes arrive and counted from the first `connect()`.
+//! Bulk TCP transfers with a chosen congestion control. Throughput is measured at the receiver, starting from the first
+//! `connect()`.
 //!
-//! Protocol of [`server`], one line from the client, for a human with `nc` too:
-//! `send <congestion> <seed> <bytes>` answers with that much of [`Content`] (0 bytes: until the client hangs up);
-//! `take` reads to end of file and answers `<bytes> <sha256>`; `drain <ms>` counts what arrives within that time of
-//! the line and answers `<bytes> <its time in µs> <bytes in the second half> <its time in µs>`.
+//! The client sends [`server`] one of these lines, which also works by hand with `nc`:
+//!
+//! - `send <congestion> <seed> <bytes>`: the server sends that many bytes of [`Content`]. With 0 bytes it sends until
+//!   the client closes the connection.
+//! - `take`: the server reads to end of file and responds with `<bytes> <sha256>`.
+//! - `drain <ms>`: the server counts the bytes that arrive within that time after the line, and responds with
+//!   `<bytes> <µs> <bytes in the second half> <µs of the second half>`.
 
 use std::fmt;
 use std::io::{self, BufRead, BufReader, Read, Write};
@@ -18,22 +22,23 @@ use crate::deadline::PATIENCE;
 use crate::lab::Host;
 use crate::service::TcpService;
 
-const COMPANY: Duration = Duration::from_millis(500);
+const OVERLAP: Duration = Duration::from_millis(500);
 const BLOCK_BYTES: usize = 256 * 1024;
 const PAGE_BYTES: usize = 4096;
 const MAX_LINE_BYTES: u64 = 200;
 
-/// What arrived in a window of time.
+/// The amount and rate of data that arrived during a measurement window.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct Throughput {
     pub bytes: u64,
     pub seconds: f64,
-    /// Mean over the whole window, connection and slow start included.
+    /// The mean rate over the whole window, including connection setup and slow start.
     pub mbps: f64,
     pub second_half_mbps: f64,
 }
 
-/// What was read, and when. Each time is that of a read, which on a busy machine comes later than it should.
+/// The bytes read during a window and during its second half. The durations end at actual reads, which may be late on a
+/// busy machine.
 #[derive(Debug, Clone, Copy)]
 struct Counted {
     bytes: u64,
@@ -72,12 +77,13 @@ impl fmt::Display for Throughput {
     }
 }
 
-/// The far end of every function here.
+/// Starts the server that all the client functions in this module connect to.
 pub fn server(host: &Host, address: SocketAddr) -> Result<TcpService> {
     TcpService::start(host, address, serve)
 }
 
-/// Download for `window`: the server sends as fast as `congestion` (`cubic`, `bbr`, `reno`) lets it.
+/// Measures a download for the duration `window`. The server sends as fast as `congestion` (`cubic`, `bbr` or `reno`)
+/// allows.
 pub fn download(client: &Host, server: SocketAddr, congestion: &str, window: Duration) -> Result<Throughput> {
     client.run(|| {
         let start = Instant::now();
@@ -89,7 +95,7 @@ pub fn download(client: &Host, server: SocketAddr, congestion: &str, window: Dur
     })
 }
 
-/// Download of `bytes`, to the last one.
+/// Downloads `bytes` bytes, and fails unless all of them arrive.
 pub fn download_whole(client: &Host, server: SocketAddr, congestion: &str, bytes: u64) -> Result<()> {
     client.run(|| {
         let stream = open(server, congestion)?;
@@ -100,7 +106,8 @@ pub fn download_whole(client: &Host, server: SocketAddr, congestion: &str, bytes
     })
 }
 
-/// Upload for `window`: we send with `congestion`, the server counts from the arrival of the first line.
+/// Measures an upload that uses `congestion` for the duration `window`. The server starts counting when the request
+/// line arrives.
 pub fn upload(client: &Host, server: SocketAddr, congestion: &str, window: Duration) -> Result<Throughput> {
     client.run(|| {
         let start = Instant::now();
@@ -113,7 +120,7 @@ pub fn upload(client: &Host, server: SocketAddr, congestion: &str, window: Durat
             match (&sender).write(&block) {
                 Ok(_) => {}
                 Err(error) if is_timeout(&error) => {}
-                // The server answers and hangs up when its window ends, perhaps before ours does.
+                // The server responds and closes when its window ends, which may be before the client's window ends.
                 Err(error)
                     if error.kind() == io::ErrorKind::BrokenPipe || error.kind() == io::ErrorKind::ConnectionReset =>
                 {
@@ -122,14 +129,15 @@ pub fn upload(client: &Host, server: SocketAddr, congestion: &str, window: Durat
                 Err(error) => return Err(error).context("sending the upload"),
             }
         }
-        let answer = read_line(&stream).context("reading the count of the upload")?;
-        let counted = Counted::of_line(&answer).with_context(|| format!("the server answered {answer:?}"))?;
+        let answer = read_line(&stream).context("reading the server's byte count")?;
+        let counted =
+            Counted::of_line(&answer).with_context(|| format!("the server sent a malformed response: {answer:?}"))?;
         Ok(counted.throughput())
     })
 }
 
-/// Mbit/s of a download between two times, for several at once: it goes on for a while after the second one, so that
-/// each has the company of all the others until then.
+/// Returns the Mbit/s of a download between two instants, for measuring competing flows. The download continues briefly
+/// after `until`, so that all the flows compete for the whole measurement.
 pub fn download_between(
     client: &Host,
     server: SocketAddr,
@@ -141,9 +149,9 @@ pub fn download_between(
         let mut stream = open(server, congestion)?;
         writeln!(&stream, "send {congestion} 1 0")?;
         let (mut buffer, mut bytes, mut reads) = (vec![0; BLOCK_BYTES], 0, [None; 2]);
-        while Instant::now() < until + COMPANY {
+        while Instant::now() < until + OVERLAP {
             let read = stream.read(&mut buffer).context("reading the download")?;
-            ensure!(read > 0, "{server} hung up");
+            ensure!(read > 0, "{server} closed the connection");
             let now = Instant::now();
             bytes += read as u64;
             for (last, end) in reads.iter_mut().zip([from, until]) {
@@ -157,19 +165,20 @@ pub fn download_between(
     })
 }
 
-/// Fetches `bytes` of the content of `seed` and checks every one of them.
+/// Downloads `bytes` bytes of the content generated from `seed`, and verifies their digest.
 pub fn fetch_exactly(client: &Host, server: SocketAddr, seed: u64, bytes: u64) -> Result<()> {
     client.run(|| {
         let stream = open(server, "cubic")?;
         writeln!(&stream, "send cubic {seed} {bytes}")?;
-        let found = digest(&stream).context("reading the answer")?;
+        let found = digest(&stream).context("reading the response")?;
         let expected = digest(Content::new(seed).take(bytes))?;
-        ensure!(found == expected, "sent {expected:?}, arrived {found:?}");
+        ensure!(found == expected, "sent {expected:?}, but received {found:?}");
         Ok(())
     })
 }
 
-/// Sends `bytes` of the content of `seed`, ends the sending half, and checks what the server got.
+/// Uploads `bytes` bytes of the content generated from `seed`, half-closes the connection, and verifies the digest that
+/// the server returns.
 pub fn push_exactly(client: &Host, server: SocketAddr, seed: u64, bytes: u64) -> Result<()> {
     client.run(|| {
         let stream = open(server, "cubic")?;
@@ -178,7 +187,7 @@ pub fn push_exactly(client: &Host, server: SocketAddr, seed: u64, bytes: u64) ->
         stream.shutdown(Shutdown::Write)?;
         let found = read_line(&stream).context("reading the digest")?;
         let (hex, bytes) = digest(Content::new(seed).take(bytes))?;
-        ensure!(found == format!("{bytes} {hex}"), "sent {bytes} {hex}, arrived {found}");
+        ensure!(found == format!("{bytes} {hex}"), "sent {bytes} {hex}, but the server received {found}");
         Ok(())
     })
 }
@@ -196,10 +205,10 @@ fn open(server: SocketAddr, congestion: &str) -> Result<TcpStream> {
     Ok(stream)
 }
 
-/// Counts bytes until `window` after `start`, and those of its second half.
+/// Reads until `window` after `start`, and counts the bytes in the whole window and in its second half.
 fn count(mut stream: &TcpStream, start: Instant, window: Duration) -> io::Result<Counted> {
-    // Large memory begins 16 bytes into a page, and AMD's processors copy whole pages to such a place many times as slowly:
-    // the reader would take the processor from what is measured.
+    // Align the buffer to a page. A large allocation starts 16 bytes into a page, and AMD processors copy whole pages
+    // to such an address many times more slowly, which would take CPU time from the software being measured.
     let mut buffer = vec![0; BLOCK_BYTES + PAGE_BYTES];
     let page = buffer.as_ptr().align_offset(PAGE_BYTES);
     let (mut bytes, mut first_half_bytes, mut first_half) = (0, 0, window / 2);
@@ -239,7 +248,7 @@ fn serve(mut stream: &TcpStream) -> io::Result<()> {
         ["drain", ms] => {
             let counted = count(stream, Instant::now(), Duration::from_millis(number(ms)?))?;
             writeln!(stream, "{}", counted.to_line())?;
-            // Closing with unread bytes would reset the connection and lose the answer.
+            // Closing with unread data would reset the connection and lose the response.
             stream.shutdown(Shutdown::Write)?;
             stream.set_read_timeout(Some(PATIENCE))?;
             io::copy(&mut stream, &mut io::sink()).map(drop)
@@ -259,7 +268,7 @@ fn send(mut stream: &TcpStream, mut content: Content, mut bytes: u64) -> io::Res
     Ok(())
 }
 
-/// One line, byte by byte, because what follows it belongs to someone else.
+/// Reads one line, a byte at a time, so that the data after it stays in the socket.
 fn read_line(stream: &TcpStream) -> io::Result<String> {
     let mut line = String::new();
     BufReader::with_capacity(1, stream.take(MAX_LINE_BYTES)).read_line(&mut line)?;

@@ -1,4 +1,4 @@
-//! Wall clocks that are off or stopped, for one program. Each is a library that the program loads with `LD_PRELOAD`.
+//! Shifts or stops the wall clock for one program, with a library that the program loads through `LD_PRELOAD`.
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
@@ -30,7 +30,7 @@ impl Stoppable {
         File::create(&self.marker).map(drop).context("stopping the clock")
     }
 
-    /// Lets the clock jump to the real time and go on from there.
+    /// Makes the clock jump to the real time and run normally again.
     pub fn resume(&self) -> Result<()> {
         fs::remove_file(&self.marker).context("resuming the clock")
     }
@@ -57,6 +57,6 @@ int clock_gettime(clockid_t clock, struct timespec *now) {{
     );
     fs::write(&source, text)?;
     let made = Command::new("cc").args(["-shared", "-fPIC", "-o"]).arg(&library).arg(&source).status();
-    ensure!(made.context("running cc")?.success(), "cc does not make {}", library.display());
+    ensure!(made.context("running cc")?.success(), "cc failed to build {}", library.display());
     Ok(library)
 }

@@ -1,4 +1,4 @@
-//! Two agents made one cluster, as an operator does it by hand with the real command line.
+//! Forms clusters and creates services with the real CLI, as an operator would.
 
 use std::path::Path;
 
@@ -10,7 +10,7 @@ use crate::lab::Host;
 use crate::topology::{API_PORT, LONDON_WAN, TOKYO_WAN, TwoSites};
 use crate::vendor::{Grant, Vendor};
 
-/// Agents in london and tokyo, trusted by each other, without services; and the operator who sits in london.
+/// A cluster of two agents, london and tokyo, that has no services yet. The operator's CLI runs on london.
 pub struct Cluster {
     pub london: Agent,
     pub tokyo: Agent,
@@ -33,10 +33,10 @@ impl Cluster {
     }
 }
 
-/// Bootstraps both agents with one license, each on its own host because the answer is a secret in clear, and makes
-/// tokyo a peer of london. The operator carries one configuration to both.
+/// Bootstraps both agents with the same license, and adds tokyo as a peer of london. Each bootstrap runs on the agent's
+/// own host, because the response contains a secret in plaintext. Both CLIs share one configuration.
 pub fn bootstrap_and_join(london: &Cli, tokyo: &Cli, license: &Path) -> Result<()> {
-    let license = license.to_str().context("path of the license")?;
+    let license = license.to_str().context("the license path is not UTF-8")?;
     for (name, operator, address) in [("london", london, LONDON_WAN), ("tokyo", tokyo, TOKYO_WAN)] {
         let url = format!("http://{address}:{API_PORT}");
         operator.ok(&["bootstrap", "--url", &url, "--license-file", license, "--name", name])?;
@@ -44,60 +44,63 @@ pub fn bootstrap_and_join(london: &Cli, tokyo: &Cli, license: &Path) -> Result<(
     london.ok(&["peers", "add", &format!("{TOKYO_WAN}:{API_PORT}"), "--name", "tokyo"]).map(drop)
 }
 
-/// Makes the first host a cluster, and has the others join it by invitation, each with its name.
+/// Creates a cluster on the first host, and joins the other hosts to it by invitation, each under its given name.
 pub fn up_and_join(first: (&Cli, &str), others: &[(&Cli, &str)], license: &Path) -> Result<()> {
-    let license = license.to_str().context("path of the license")?;
+    let license = license.to_str().context("the license path is not UTF-8")?;
     first.0.ok(&["up", "--name", first.1, "--license-file", license])?;
     for (newcomer, name) in others {
         let made: serde_json::Value = first.0.json(&["peers", "invite"])?;
-        let invitation = made["invitation"].as_str().with_context(|| format!("peers invite answered {made}"))?;
+        let invitation =
+            made["invitation"].as_str().with_context(|| format!("`peers invite` returned no invitation: {made}"))?;
         newcomer.ok(&["up", "--name", name, "--join", invitation])?;
     }
     Ok(())
 }
 
-/// Makes a service from london to tokyo for the destinations (CIDR), which both ends have applied; its id.
+/// Creates a service from london to tokyo with a route for each destination CIDR. Waits until both peers have applied
+/// the routes, and returns the service's id.
 pub fn serve_through_tokyo(operator: &Cli, destinations: &[&str]) -> Result<String> {
     serve_with(operator, &[], destinations)
 }
 
-/// The same with more flags of `services create`.
+/// Works like [`serve_through_tokyo`], but passes extra flags to `services create`.
 pub fn serve_with(operator: &Cli, flags: &[&str], destinations: &[&str]) -> Result<String> {
     let create = [&["services", "create", "--target-peer", "tokyo"], flags].concat();
     let service: serde_json::Value = operator.json(&create)?;
-    let id = service["id"].as_str().with_context(|| format!("services create answered {service}"))?;
+    let id = service["id"].as_str().with_context(|| format!("`services create` returned no id: {service}"))?;
     for destination in destinations {
         operator.ok(&["routes", "add", "--service", id, "--dest-cidr", destination, "--wait"])?;
     }
     Ok(id.to_owned())
 }
 
-/// Moves the deadline of every unconfirmed change as near as the API allows. A test that applies with a long
-/// `--confirm-within` and calls this when it is ready does not race with the deadline.
+/// Shortens the deadline of every unconfirmed change to the minimum that the API allows. A test can apply a change with
+/// a long `--confirm-within` and call this when it is ready, so that it does not race with the deadline.
 pub fn shorten_confirm_deadlines(operator: &Cli) -> Result<()> {
     const PATH: &str = "/v1/cluster/pending-confirm";
     let shown: serde_json::Value = operator.json(&["api", "GET", PATH])?;
     let pending = shown["pending"].as_array().filter(|pending| !pending.is_empty());
-    for one in pending.with_context(|| format!("nothing waits for a confirmation: {shown}"))? {
-        let owner = one["peer_id"].as_str().context("the owner of a pending change")?;
+    for one in pending.with_context(|| format!("no change is waiting for confirmation: {shown}"))? {
+        let owner = one["peer_id"].as_str().context("a pending change has no peer_id")?;
         let sooner = serde_json::json!({"id": one["id"], "services": one["services"], "within_s": 5});
         operator.ok(&["api", "POST", PATH, "--data", &sooner.to_string(), "--peer", owner])?;
     }
     Ok(())
 }
 
-/// `nft list table inet arctic` of a host, once it says `text`.
+/// Waits until the output of `nft list table inet arctic` on a host contains `text`, and returns that output.
 pub fn wait_for_table(host: &Host, text: &str) -> Result<String> {
     wait_for_tables(host, &["arctic"], text)
 }
 
-/// `nft list table inet arctic` of a host, once everything there is about a route to `destination` is in its kernel, for
-/// TCP and for the IP tunnel: both tables name it. The policy of both is written before a rule that needs it.
+/// Waits until a route to `destination` is fully applied in a host's kernel, and returns the output of `nft list table
+/// inet arctic`. It is enough that the tables for TCP and for the IP tunnel both name the route, because the agent
+/// installs the routing policy before any nftables rule that needs it.
 pub fn wait_for_route(host: &Host, destination: &str) -> Result<String> {
     wait_for_tables(host, &["arctic", "arctic_iptun"], destination)
 }
 
-/// The first of the tables, once each of them says `text`.
+/// Waits until all the named nftables tables contain `text`, and returns the listing of the first table.
 fn wait_for_tables(host: &Host, names: &[&str], text: &str) -> Result<String> {
     poll(PATIENCE, || {
         let tables = names.iter().map(|name| host.sh(&format!("nft list table inet {name}")));

@@ -1,10 +1,10 @@
-//! Seeded byte streams and their digests.
+//! Generates reproducible byte streams from a seed, and computes their digests.
 
 use std::io::{self, Read};
 
 use sha2::{Digest as _, Sha256};
 
-/// Endless deterministic bytes: the same seed gives the same stream, and no part of it repeats.
+/// An endless pseudo-random byte stream. The same seed gives the same stream, and no part of the stream repeats.
 #[derive(Debug, Clone)]
 pub struct Content {
     state: u64,
@@ -17,7 +17,7 @@ impl Content {
         Content { state: seed, rest: [0; 8], rest_used: 8 }
     }
 
-    /// The next SplitMix64 word (Steele, Lea, Flood 2014).
+    /// Returns the next SplitMix64 word (Steele, Lea, Flood 2014).
     fn next_word(&mut self) -> [u8; 8] {
         self.state = self.state.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut word = self.state;
@@ -42,7 +42,7 @@ impl Content {
         }
     }
 
-    /// The first `len` bytes of the stream.
+    /// Returns the first `len` bytes of the stream for `seed`.
     pub fn bytes(seed: u64, len: usize) -> Vec<u8> {
         let mut bytes = vec![0; len];
         Content::new(seed).fill(&mut bytes);
@@ -57,7 +57,7 @@ impl Read for Content {
     }
 }
 
-/// SHA-256 of everything up to the end of `source`, in hex as `sha256sum` prints it, and the number of bytes.
+/// Reads `source` to its end. Returns its SHA-256 in hex, as `sha256sum` prints it, and its length in bytes.
 pub fn digest(mut source: impl Read) -> io::Result<(String, u64)> {
     let mut hash = Sha256::new();
     let mut buffer = vec![0; 64 * 1024];
@@ -80,7 +80,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn cutting_the_stream_differently_gives_the_same_bytes() {
+    fn stream_does_not_depend_on_the_size_of_the_reads() {
         let whole = Content::bytes(7, 1000);
         let mut content = Content::new(7);
         let mut pieces = Vec::new();

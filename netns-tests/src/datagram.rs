@@ -1,4 +1,4 @@
-//! Services of the far end that are not TCP, on plain threads, and clients that ask them.
+//! Test servers and clients for UDP and raw IP. The servers run on plain threads.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -17,18 +17,18 @@ use crate::lab::Host;
 
 /// The largest UDP payload over IPv4.
 const DATAGRAM_MAX_BYTES: usize = 65_507;
-/// How soon a service notices that it is to end.
-const LOOK_INTERVAL: Duration = Duration::from_millis(50);
+/// How often a server checks whether it should stop.
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 const V4_HEADER_BYTES: usize = 20;
 const SINK_BUFFER_BYTES: usize = 4 << 20;
-/// Datagrams between two words of a sink.
+/// A sink sends an acknowledgement after every this many datagrams.
 const ACKNOWLEDGED_EVERY: u64 = 32;
-/// Datagrams of which a sender has not heard.
+/// The most datagrams that a sender may have in flight without an acknowledgement.
 const UNACKNOWLEDGED_MAX: u64 = 768;
-/// After so much silence what is unacknowledged counts as lost.
+/// If no acknowledgement arrives for this long, the sender counts the datagrams in flight as lost.
 const LOST_AFTER: Duration = Duration::from_millis(20);
 
-/// A service that answers datagrams, on a thread of its own; ends on drop.
+/// A datagram server that runs on its own thread until it is dropped.
 pub struct DatagramService {
     stopping: Arc<AtomicBool>,
     asked: Arc<AtomicU64>,
@@ -36,7 +36,7 @@ pub struct DatagramService {
 }
 
 impl DatagramService {
-    /// Sends back each datagram that comes to one address, behind the address that it was seen from.
+    /// Starts a UDP server that echoes each datagram, prefixed with the sender's IP address and a space.
     pub fn udp_mirror(host: &Host, address: SocketAddr) -> Result<DatagramService> {
         Self::answering(host, address, |datagram, from| {
             let mut answer = format!("{from} ").into_bytes();
@@ -45,14 +45,15 @@ impl DatagramService {
         })
     }
 
-    /// Answers each UDP datagram, which was seen from the address, as `answer` says.
+    /// Starts a UDP server that calls `answer` with each datagram and its source address, and sends back the result if
+    /// there is one.
     pub fn answering(
         host: &Host,
         address: SocketAddr,
         answer: impl Fn(&[u8], IpAddr) -> Option<Vec<u8>> + Send + 'static,
     ) -> Result<DatagramService> {
         let socket = host.run(|| UdpSocket::bind(address)).with_context(|| format!("binding {address} in {host}"))?;
-        socket.set_read_timeout(Some(LOOK_INTERVAL))?;
+        socket.set_read_timeout(Some(POLL_INTERVAL))?;
         Self::start(host, move |stopping, asked| {
             let mut buffer = vec![0; DATAGRAM_MAX_BYTES];
             while !stopping.load(Ordering::Acquire) {
@@ -65,10 +66,11 @@ impl DatagramService {
         })
     }
 
-    /// Takes datagrams and says now and then how many came, by 8 bytes (big-endian) to whoever sent the latest.
+    /// Starts a UDP server that counts and discards datagrams. It periodically sends the count, as 8 big-endian bytes,
+    /// to the latest sender.
     pub fn udp_sink(host: &Host, address: SocketAddr) -> Result<DatagramService> {
         let socket = host.run(|| UdpSocket::bind(address)).with_context(|| format!("binding {address} in {host}"))?;
-        socket.set_read_timeout(Some(LOOK_INTERVAL))?;
+        socket.set_read_timeout(Some(POLL_INTERVAL))?;
         SockRef::from(&socket).set_recv_buffer_size(SINK_BUFFER_BYTES)?;
         Self::start(host, move |stopping, asked| {
             let mut buffer = vec![0; DATAGRAM_MAX_BYTES];
@@ -82,9 +84,9 @@ impl DatagramService {
         })
     }
 
-    /// The same as `udp_mirror` for a protocol of IPv4 that has no ports.
+    /// Starts a server like `udp_mirror` for an IPv4 protocol that has no ports.
     pub fn raw_mirror(host: &Host, protocol: u8) -> Result<DatagramService> {
-        let socket = host.run(|| raw(protocol)).with_context(|| format!("a raw socket in {host}"))?;
+        let socket = host.run(|| raw(protocol)).with_context(|| format!("opening a raw socket in {host}"))?;
         Self::start(host, move |stopping, asked| {
             while !stopping.load(Ordering::Acquire) {
                 let Ok((packet, from)) = receive(&socket) else { continue };
@@ -98,12 +100,12 @@ impl DatagramService {
 
     fn start(host: &Host, serve: impl FnOnce(&AtomicBool, &AtomicU64) + Send + 'static) -> Result<DatagramService> {
         let (stopping, asked) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicU64::new(0)));
-        let (told, counted) = (stopping.clone(), asked.clone());
-        let thread = host.thread(move || serve(&told, &counted))?;
+        let (stop_flag, counted) = (stopping.clone(), asked.clone());
+        let thread = host.thread(move || serve(&stop_flag, &counted))?;
         Ok(DatagramService { stopping, asked, thread: Some(thread) })
     }
 
-    /// Datagrams that came.
+    /// Returns the number of datagrams that the server has received.
     pub fn asked(&self) -> u64 {
         self.asked.load(Ordering::Acquire)
     }
@@ -118,7 +120,7 @@ impl Drop for DatagramService {
     }
 }
 
-/// Asks a UDP mirror and checks that the payload comes back; from where it was seen.
+/// Sends `payload` to a UDP mirror and checks the echo. Returns the source address that the mirror saw.
 pub fn ask_udp(host: &Host, mirror: SocketAddr, payload: &[u8], within: Duration) -> Result<IpAddr> {
     host.run(|| {
         let any = if mirror.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" };
@@ -130,48 +132,48 @@ pub fn ask_udp(host: &Host, mirror: SocketAddr, payload: &[u8], within: Duration
         let n = socket.recv(&mut buffer).context("receiving")?;
         seen_from(&buffer[..n], payload)
     })
-    .with_context(|| format!("asking {mirror} from {host}"))
+    .with_context(|| format!("sending a datagram to {mirror} from {host}"))
 }
 
-/// Datagrams sent for a while, as many as the way to the sink takes.
+/// The result of sending datagrams to a sink as fast as the path allows.
 #[derive(Debug, Clone, Copy)]
 pub struct Streamed {
-    /// Of payload that arrived.
+    /// The throughput of the payload that arrived.
     pub mbps: f64,
     pub lost_percent: f64,
 }
 
-/// Keeps datagrams of `size` bytes on their way to a sink, `train` of them with each call of the kernel (`UDP_SEGMENT`
-/// where there are several). No other sender may use the sink.
+/// Sends datagrams of `size` bytes to a sink for the duration `lasts`. Each system call sends `batch` datagrams, using
+/// `UDP_SEGMENT` if there are several. No other sender may use the sink.
 pub fn stream(
     host: &Host,
     sink: &DatagramService,
     to: SocketAddr,
     size: u16,
-    train: u16,
+    batch: u16,
     lasts: Duration,
 ) -> Result<Streamed> {
     host.run(|| {
         let socket = UdpSocket::bind(if to.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" })?;
         socket.connect(to)?;
         socket.set_read_timeout(Some(LOST_AFTER))?;
-        if train > 1 {
+        if batch > 1 {
             set_segment_bytes(&socket, size)?;
         }
-        let data = vec![7; usize::from(size) * usize::from(train)];
+        let data = vec![7; usize::from(size) * usize::from(batch)];
         let (before, began) = (sink.asked(), Instant::now());
-        let (mut sent, mut heard, mut lost, mut word) = (0, 0, 0, [0; 8]);
+        let (mut sent, mut acknowledged, mut lost, mut ack) = (0, 0, 0, [0; 8]);
         while began.elapsed() < lasts {
-            if sent - heard < UNACKNOWLEDGED_MAX {
+            if sent - acknowledged < UNACKNOWLEDGED_MAX {
                 socket.send(&data).context("sending")?;
-                sent += u64::from(train);
+                sent += u64::from(batch);
                 continue;
             }
-            match socket.recv(&mut word) {
-                Ok(_) => heard = (u64::from_be_bytes(word) - before + lost).clamp(heard, sent),
-                // What is lost is never heard of; the count goes on from what came.
+            match socket.recv(&mut ack) {
+                Ok(_) => acknowledged = (u64::from_be_bytes(ack) - before + lost).clamp(acknowledged, sent),
+                // Lost datagrams are never acknowledged, so resynchronise with the sink's own count.
                 Err(e) if e.kind() == io::ErrorKind::WouldBlock => {
-                    (heard, lost) = (sent, sent.saturating_sub(sink.asked() - before))
+                    (acknowledged, lost) = (sent, sent.saturating_sub(sink.asked() - before))
                 }
                 Err(e) => return Err(e).context("receiving"),
             }
@@ -186,7 +188,7 @@ pub fn stream(
 
 fn set_segment_bytes(socket: &UdpSocket, bytes: u16) -> io::Result<()> {
     let value = libc::c_int::from(bytes);
-    // SAFETY: the descriptor is open; `value` outlives the call and its size is given.
+    // SAFETY: the descriptor is open, `value` outlives the call, and the length passed is its size.
     let rc = unsafe {
         libc::setsockopt(
             socket.as_raw_fd(),
@@ -199,8 +201,8 @@ fn set_segment_bytes(socket: &UdpSocket, bytes: u16) -> io::Result<()> {
     if rc == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
 }
 
-/// Gives datagrams of `size` bytes, the last of which may be shorter, to the kernel in one call, and checks that a mirror
-/// sends back each of them.
+/// Sends `data` in one system call as a GSO batch of `size`-byte datagrams, the last of which may be shorter. Checks
+/// that a mirror echoes each datagram.
 pub fn ask_train(host: &Host, mirror: SocketAddr, data: &[u8], size: u16, within: Duration) -> Result<()> {
     host.run(|| {
         let socket = UdpSocket::bind(if mirror.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" })?;
@@ -212,15 +214,15 @@ pub fn ask_train(host: &Host, mirror: SocketAddr, data: &[u8], size: u16, within
         let mut buffer = vec![0; DATAGRAM_MAX_BYTES];
         while !expected.is_empty() {
             let n = socket.recv(&mut buffer).with_context(|| format!("{} datagrams are missing", expected.len()))?;
-            let space = buffer[..n].iter().position(|b| *b == b' ').context("an answer without an address")?;
-            ensure!(expected.remove(&buffer[space + 1..n]), "a datagram that was not sent, or came twice");
+            let space = buffer[..n].iter().position(|b| *b == b' ').context("the response has no address")?;
+            ensure!(expected.remove(&buffer[space + 1..n]), "received a datagram that was not sent, or a duplicate");
         }
         Ok(())
     })
-    .with_context(|| format!("asking {mirror} from {host} with a train"))
+    .with_context(|| format!("sending a GSO batch to {mirror} from {host}"))
 }
 
-/// `ask_udp` of a raw mirror.
+/// Works like `ask_udp`, but for a raw IP mirror.
 pub fn ask_raw(host: &Host, mirror: IpAddr, protocol: u8, payload: &[u8], within: Duration) -> Result<IpAddr> {
     host.run(|| {
         let socket = raw(protocol)?;
@@ -230,10 +232,10 @@ pub fn ask_raw(host: &Host, mirror: IpAddr, protocol: u8, payload: &[u8], within
         let (packet, _) = receive(&socket).context("receiving")?;
         seen_from(packet.get(V4_HEADER_BYTES..).unwrap_or_default(), payload)
     })
-    .with_context(|| format!("asking {mirror} by protocol {protocol} from {host}"))
+    .with_context(|| format!("sending IP protocol {protocol} to {mirror} from {host}"))
 }
 
-/// An IPv4 packet with a UDP datagram in it.
+/// An IPv4 packet that contains a UDP datagram.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct UdpPacket {
     packet: Vec<u8>,
@@ -243,7 +245,7 @@ impl UdpPacket {
     const UDP: u8 = 17;
     const UDP_HEADER_BYTES: usize = 8;
 
-    /// None of another protocol, or of a fragment.
+    /// Parses an IPv4 packet. Returns `None` if it is a fragment or is not UDP.
     pub fn parse(packet: &[u8]) -> Option<UdpPacket> {
         let len = usize::from(u16::from_be_bytes([*packet.get(2)?, *packet.get(3)?]));
         let packet = packet.get(..len)?.to_vec();
@@ -270,31 +272,32 @@ impl UdpPacket {
         &self.udp()[Self::UDP_HEADER_BYTES..]
     }
 
-    /// Sends it once more from a host, whoever its source is.
+    /// Replays the packet on a raw socket, with its original source address.
     pub fn send_again(&self, socket: &Socket) -> io::Result<()> {
         let mut packet = self.packet.clone();
-        // A captured checksum may be one that the device had still to finish; none is right as well.
+        // With checksum offload, a captured checksum may be incomplete. Zero means no checksum, which UDP over IPv4
+        // allows.
         let checksum = packet.len() - self.udp().len() + 6;
         packet[checksum..checksum + 2].fill(0);
         socket.send_to(&packet, &SocketAddr::new(self.dest().ip(), 0).into()).map(drop)
     }
 }
 
-/// A socket that sends whole IPv4 packets from a host.
+/// Opens a raw socket on a host for sending complete IPv4 packets.
 pub fn packet_sender(host: &Host) -> Result<Socket> {
     const IPPROTO_RAW: u8 = 255;
-    host.run(|| raw(IPPROTO_RAW)).with_context(|| format!("a raw socket in {host}"))
+    host.run(|| raw(IPPROTO_RAW)).with_context(|| format!("opening a raw socket in {host}"))
 }
 
 fn seen_from(answer: &[u8], payload: &[u8]) -> Result<IpAddr> {
-    let space = answer.iter().position(|b| *b == b' ').context("an answer without an address")?;
-    ensure!(&answer[space + 1..] == payload, "the payload came back changed");
+    let space = answer.iter().position(|b| *b == b' ').context("the response has no address")?;
+    ensure!(&answer[space + 1..] == payload, "the echoed payload differs from the one that was sent");
     Ok(std::str::from_utf8(&answer[..space])?.parse()?)
 }
 
 fn raw(protocol: u8) -> io::Result<Socket> {
     let socket = Socket::new(Domain::IPV4, Type::RAW, Some(Protocol::from(i32::from(protocol))))?;
-    socket.set_read_timeout(Some(LOOK_INTERVAL))?;
+    socket.set_read_timeout(Some(POLL_INTERVAL))?;
     Ok(socket)
 }
 

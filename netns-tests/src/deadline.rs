@@ -1,7 +1,7 @@
-//! How tests wait, so that a slow machine makes them take longer and does not make them fail.
+//! Wait functions for tests. A slow machine makes a test take longer, but does not make it fail.
 //!
-//! A test waits for a state, a counter or an event with the one deadline [`PATIENCE`]. It never asserts that something
-//! was fast: unit tests do that in virtual time, and `scripts/bench --check` does it on a quiet machine.
+//! A test waits for a state, a counter or an event, always with the deadline [`PATIENCE`]. It never asserts that
+//! something was fast: unit tests do that in virtual time, and `scripts/bench --check` does it on a quiet machine.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
@@ -9,11 +9,11 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 
-/// The deadline for everything that must happen. It costs nothing when the test passes.
+/// The deadline for everything that a test expects to happen. A long deadline costs nothing when the test passes.
 pub const PATIENCE: Duration = Duration::from_secs(60);
-/// The timeout of one TCP connection inside a [`wait`], which makes another one if this one hangs.
+/// The timeout of one TCP connection attempt inside a [`wait`], which retries if the attempt hangs.
 pub const ATTEMPT: Duration = Duration::from_secs(5);
-/// The timeout for an answer that must not come, or for a datagram that a [`wait`] sends again.
+/// The timeout for a response that must not arrive, or for a datagram that a [`wait`] will send again.
 pub const SHORT: Duration = Duration::from_millis(500);
 
 const PAUSE_MIN: Duration = Duration::from_millis(20);
@@ -52,7 +52,8 @@ pub fn eventually(what: &str, within: Duration, mut holds: impl FnMut() -> bool)
     })
 }
 
-/// Sets a flag when it is dropped. It stops the threads of a scope even if the test panics, which would hang otherwise.
+/// Sets a flag when it is dropped. A test uses the flag to stop its scoped threads, so that a panic does not hang the
+/// test.
 pub struct SetOnDrop<'a>(pub &'a AtomicBool);
 
 impl Drop for SetOnDrop<'_> {

@@ -1,5 +1,5 @@
-//! A disk under SQLite that records what is written and what is forced, and that fails on demand: as a VFS which hands
-//! everything but syncs on to the usual one. With the record, a power cut at any moment can be played.
+//! A SQLite VFS that records writes and syncs, and injects disk failures on demand. It forwards everything except syncs
+//! to the default VFS. Tests use the recording to simulate a power cut at any moment.
 
 use std::collections::BTreeMap;
 use std::ffi::{CStr, c_char, c_int, c_void};
@@ -8,15 +8,15 @@ use std::sync::{Mutex, MutexGuard, Once, OnceLock, PoisonError};
 
 use rusqlite::ffi;
 
-/// What a power cut may tear apart: a sector is written whole or not at all.
+/// The unit of atomic writes: after a power cut, a sector is either completely written or unchanged.
 const SECTOR_BYTES: usize = 512;
-/// What a disk that fails to read still gives of each file: enough to open a database.
+/// The number of bytes at the start of each file that stay readable when reads fail. It is enough to open a database.
 const READABLE_BYTES: i64 = 5 * 4096;
 
-/// What happened to the files below the recorded directory, in order.
+/// One recorded operation on a file below the watched directory.
 #[derive(Debug, Clone)]
 pub enum Event {
-    /// Made, unless it was there.
+    /// The file was opened, and created if it did not exist.
     Open {
         file: PathBuf,
     },
@@ -36,20 +36,20 @@ pub enum Event {
         file: PathBuf,
         forced: bool,
     },
-    /// Something that whoever records wants to find again.
+    /// A marker that a test inserts to find this point in the recording later.
     Mark(u64),
 }
 
-/// How the disk fails.
+/// A kind of disk failure to inject.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Failure {
-    /// ENOSPC at each write.
+    /// Every write fails with ENOSPC.
     Full,
-    /// EIO at each write.
+    /// Every write fails with EIO.
     Write,
-    /// EIO at each sync.
+    /// Every sync fails with EIO.
     Sync,
-    /// EIO at each read of the database beyond its first pages.
+    /// Every read beyond the first pages of a file fails with EIO.
     Read,
 }
 
@@ -82,7 +82,8 @@ fn state() -> MutexGuard<'static, State> {
     STATE.get_or_init(Mutex::default).lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Watches one directory; databases of this process are opened through it from the first use on. One at a time.
+/// Records the file operations in one directory. Only one `Disk` can exist at a time. After the first one is created,
+/// this process opens all databases through the recording VFS.
 pub struct Disk {
     _one: MutexGuard<'static, ()>,
 }
@@ -100,7 +101,7 @@ impl Disk {
         mark(number);
     }
 
-    /// What happened since the begin.
+    /// Removes and returns the events that have been recorded so far.
     pub fn take_events(&self) -> Vec<Event> {
         std::mem::take(&mut state().events)
     }
@@ -116,7 +117,7 @@ impl Drop for Disk {
     }
 }
 
-/// Of the disk that is watched now.
+/// Inserts a marker into the recording of the directory that is currently watched.
 pub fn mark(number: u64) {
     state().events.push(Event::Mark(number));
 }
@@ -125,7 +126,7 @@ fn watched(file: &Path) -> bool {
     state().directory.as_ref().is_some_and(|directory| file.starts_with(directory))
 }
 
-/// The files as a disk holds them: what was forced, and what was written since and may be lost.
+/// A model of the files on a disk. It separates synced data from later writes, which a power cut may lose.
 #[derive(Debug, Clone, Default)]
 pub struct Platter {
     files: BTreeMap<PathBuf, Stored>,
@@ -134,13 +135,14 @@ pub struct Platter {
 #[derive(Debug, Clone, Default)]
 struct Stored {
     forced: Vec<u8>,
-    /// Its name is in the directory for good.
+    /// True if the file's directory entry has been synced.
     named: bool,
-    /// Deleted, which is not in the directory for good.
-    gone: bool,
-    /// The next sync of it also forces the directory: SQLite does so once for each journal or log that it opens.
-    forces_names: bool,
-    loose: Vec<Event>,
+    /// True if the file has been deleted, but the deletion has not been synced.
+    deleted: bool,
+    /// True if the file's next sync also syncs the directory. SQLite does that once for each journal or WAL that it
+    /// opens.
+    syncs_directory: bool,
+    unsynced: Vec<Event>,
 }
 
 impl Platter {
@@ -148,43 +150,44 @@ impl Platter {
         match event {
             Event::Open { file } => {
                 let stored = self.files.entry(file.clone()).or_default();
-                if stored.gone {
+                if stored.deleted {
                     *stored = Stored::default();
                 }
-                stored.forces_names = ["-journal", "-wal"].iter().any(|end| file.to_string_lossy().ends_with(end));
+                stored.syncs_directory = ["-journal", "-wal"].iter().any(|end| file.to_string_lossy().ends_with(end));
             }
             Event::Write { file, .. } | Event::Truncate { file, .. } => {
-                self.files.entry(file.clone()).or_default().loose.push(event.clone());
+                self.files.entry(file.clone()).or_default().unsynced.push(event.clone());
             }
             Event::Sync { file } => {
                 let stored = self.files.entry(file.clone()).or_default();
-                for event in std::mem::take(&mut stored.loose) {
+                for event in std::mem::take(&mut stored.unsynced) {
                     write(&mut stored.forced, &event, |_| true);
                 }
-                if std::mem::take(&mut stored.forces_names) {
-                    self.files.retain(|_, stored| !stored.gone);
+                if std::mem::take(&mut stored.syncs_directory) {
+                    self.files.retain(|_, stored| !stored.deleted);
                     self.files.values_mut().for_each(|stored| stored.named = true);
                 }
             }
             Event::Delete { file, forced: true } => drop(self.files.remove(file)),
             Event::Delete { file, forced: false } => {
                 if let Some(stored) = self.files.get_mut(file) {
-                    stored.gone = true;
+                    stored.deleted = true;
                 }
             }
             Event::Mark(_) => {}
         }
     }
 
-    /// What is there after the power comes back: each loose write happened, or did not, or sector by sector.
+    /// Returns the files as they might be after a power cut. `coin` decides whether each unsynced write is lost,
+    /// complete, or torn at sector boundaries.
     pub fn after_cut(&self, mut coin: impl FnMut(u64) -> u64) -> BTreeMap<PathBuf, Vec<u8>> {
         let mut found = BTreeMap::new();
         for (path, stored) in &self.files {
-            if (!stored.named || stored.gone) && coin(2) == 0 {
+            if (!stored.named || stored.deleted) && coin(2) == 0 {
                 continue;
             }
             let mut bytes = stored.forced.clone();
-            for event in &stored.loose {
+            for event in &stored.unsynced {
                 match coin(3) {
                     0 => {}
                     1 => write(&mut bytes, event, |_| true),
@@ -197,7 +200,8 @@ impl Platter {
     }
 }
 
-/// The sectors that `stays` chooses, by their place in the write.
+/// Applies a write or a truncation to `content`. Only the sectors for whose index in the write `stays` returns true are
+/// applied.
 fn write(content: &mut Vec<u8>, event: &Event, mut stays: impl FnMut(usize) -> bool) {
     match event {
         Event::Write { offset, bytes, .. } => {
@@ -214,32 +218,32 @@ fn write(content: &mut Vec<u8>, event: &Event, mut stays: impl FnMut(usize) -> b
     }
 }
 
-/// An open file of ours; the usual VFS's file follows in the same allocation, which SQLite makes.
+/// An open file of the recording VFS. The default VFS's file follows it in the same allocation, which SQLite makes.
 #[repr(C)]
 struct Shim {
     base: ffi::sqlite3_file,
     path: *mut PathBuf,
 }
 
-struct Usual(*mut ffi::sqlite3_vfs);
-// SAFETY: SQLite's VFS objects live for ever and may be called from every thread.
-unsafe impl Send for Usual {}
-// SAFETY: as above; the pointer itself never changes.
-unsafe impl Sync for Usual {}
-static USUAL: OnceLock<Usual> = OnceLock::new();
+struct DefaultVfs(*mut ffi::sqlite3_vfs);
+// SAFETY: SQLite's VFS objects are never freed, and any thread may call them.
+unsafe impl Send for DefaultVfs {}
+// SAFETY: any thread may call a SQLite VFS, and the pointer itself never changes.
+unsafe impl Sync for DefaultVfs {}
+static DEFAULT_VFS: OnceLock<DefaultVfs> = OnceLock::new();
 
-fn usual() -> *mut ffi::sqlite3_vfs {
-    USUAL.get().expect("registered before the first file is opened").0
+fn default_vfs() -> *mut ffi::sqlite3_vfs {
+    DEFAULT_VFS.get().expect("the VFS is registered before the first file is opened").0
 }
 
 fn register() {
     static ONCE: Once = Once::new();
     ONCE.call_once(|| {
-        // SAFETY: the default VFS exists; our copy of it lives for ever, and differs only in what is set here.
+        // SAFETY: the default VFS exists. The copy is never freed, and differs from it only in the fields set here.
         unsafe {
             let real = ffi::sqlite3_vfs_find(std::ptr::null());
             assert!(!real.is_null(), "SQLite has a default VFS");
-            drop(USUAL.set(Usual(real)));
+            drop(DEFAULT_VFS.set(DefaultVfs(real)));
             let ours = Box::leak(Box::new(*real));
             ours.zName = c"recorded".as_ptr();
             ours.szOsFile += size_of::<Shim>() as c_int;
@@ -251,15 +255,15 @@ fn register() {
     });
 }
 
-/// The usual VFS's part of an open file.
+/// Returns a pointer to the default VFS's part of an open file.
 fn inner(file: *mut ffi::sqlite3_file) -> *mut ffi::sqlite3_file {
     file.cast::<u8>().wrapping_add(size_of::<Shim>()).cast()
 }
 
 /// # Safety
-/// `file` is one that `open` has filled.
+/// `file` must have been initialised by `open`.
 unsafe fn path_of<'a>(file: *mut ffi::sqlite3_file) -> &'a Path {
-    // SAFETY: `open` has put a leaked path there, which lives until `close`.
+    // SAFETY: `open` stored a leaked path in the file, and the path lives until `close`.
     unsafe { &*(*file.cast::<Shim>()).path }
 }
 
@@ -270,10 +274,11 @@ unsafe extern "C" fn open(
     flags: c_int,
     out_flags: *mut c_int,
 ) -> c_int {
-    // SAFETY: SQLite gives `szOsFile` bytes at `file`, enough for both parts, and a name that lasts; or none.
+    // SAFETY: SQLite provides `szOsFile` bytes at `file`, which is enough for both parts. `name` is null or outlives
+    // the file.
     unsafe {
         (*file).pMethods = std::ptr::null();
-        let real = usual();
+        let real = default_vfs();
         let opened = (*real).xOpen.expect("a VFS opens files")(real, name, inner(file), flags, out_flags);
         if !(*inner(file)).pMethods.is_null() {
             let path = if name.is_null() {
@@ -290,9 +295,9 @@ unsafe extern "C" fn open(
 }
 
 unsafe extern "C" fn delete(_vfs: *mut ffi::sqlite3_vfs, name: *const c_char, force: c_int) -> c_int {
-    // SAFETY: a valid name from SQLite, handed on.
+    // SAFETY: SQLite passes a valid name, which is forwarded unchanged.
     let (file, outcome) = unsafe {
-        let real = usual();
+        let real = default_vfs();
         let file = PathBuf::from(CStr::from_ptr(name).to_string_lossy().into_owned());
         (file, (*real).xDelete.expect("a VFS deletes files")(real, name, force))
     };
@@ -302,17 +307,18 @@ unsafe extern "C" fn delete(_vfs: *mut ffi::sqlite3_vfs, name: *const c_char, fo
     outcome
 }
 
-/// Methods that hand on to the usual VFS and do nothing else.
-macro_rules! hand_on {
+/// Defines I/O methods that only forward to the default VFS.
+macro_rules! forward_to_default {
     ($($name:ident = $method:ident($($arg:ident: $type:ty),*) $(-> $out:ty)?;)*) => {
         $(unsafe extern "C" fn $name(file: *mut ffi::sqlite3_file, $($arg: $type),*) $(-> $out)? {
-            // SAFETY: the arguments are SQLite's; the inner file was opened by the VFS whose method this is.
-            unsafe { (*(*inner(file)).pMethods).$method.expect("a method of the usual VFS")(inner(file), $($arg),*) }
+            // SAFETY: the arguments come from SQLite, and the inner file was opened by the VFS that this method belongs
+            // to.
+            unsafe { (*(*inner(file)).pMethods).$method.expect("the default VFS implements this method")(inner(file), $($arg),*) }
         })*
     };
 }
 
-hand_on! {
+forward_to_default! {
     real_read = xRead(to: *mut c_void, bytes: c_int, offset: ffi::sqlite3_int64) -> c_int;
     real_write = xWrite(from: *const c_void, bytes: c_int, offset: ffi::sqlite3_int64) -> c_int;
     real_truncate = xTruncate(size: ffi::sqlite3_int64) -> c_int;
@@ -330,7 +336,8 @@ hand_on! {
     shm_unmap = xShmUnmap(delete: c_int) -> c_int;
 }
 
-/// Version 2: with shared memory for the log's index, without mapped reads.
+/// The I/O methods of the recording VFS. Version 2 supports shared memory for the WAL index, but no memory-mapped
+/// reads.
 static METHODS: ffi::sqlite3_io_methods = ffi::sqlite3_io_methods {
     iVersion: 2,
     xClose: Some(close),
@@ -354,7 +361,7 @@ static METHODS: ffi::sqlite3_io_methods = ffi::sqlite3_io_methods {
 };
 
 unsafe extern "C" fn close(file: *mut ffi::sqlite3_file) -> c_int {
-    // SAFETY: `open` has made the path, and nobody uses the file after this.
+    // SAFETY: `open` allocated the path, and SQLite does not use the file after closing it.
     unsafe {
         drop(Box::from_raw((*file.cast::<Shim>()).path));
         real_close(file)
@@ -367,12 +374,12 @@ unsafe extern "C" fn failing_read(
     bytes: c_int,
     offset: ffi::sqlite3_int64,
 ) -> c_int {
-    // SAFETY: an open file of ours.
+    // SAFETY: SQLite passes only files that `open` initialised.
     let path = unsafe { path_of(file) };
     if offset >= READABLE_BYTES && failure_of(path) == Some(Failure::Read) {
         return ffi::SQLITE_IOERR_READ;
     }
-    // SAFETY: as it was given.
+    // SAFETY: SQLite's arguments are forwarded unchanged.
     unsafe { real_read(file, to, bytes, offset) }
 }
 
@@ -382,31 +389,31 @@ unsafe extern "C" fn record_write(
     bytes: c_int,
     offset: ffi::sqlite3_int64,
 ) -> c_int {
-    // SAFETY: SQLite gives so many readable bytes.
+    // SAFETY: `open` initialised the file, and SQLite guarantees that `from` points to `bytes` readable bytes.
     let (path, content) =
         unsafe { (path_of(file), std::slice::from_raw_parts(from.cast::<u8>(), bytes as usize).to_vec()) };
     if let Some(failed) = failure_of(path).map(Failure::of_write).filter(|code| *code != ffi::SQLITE_OK) {
         return failed;
     }
     record(path, |file| Event::Write { file, offset: offset as usize, bytes: content });
-    // SAFETY: as it was given.
+    // SAFETY: SQLite's arguments are forwarded unchanged.
     unsafe { real_write(file, from, bytes, offset) }
 }
 
 unsafe extern "C" fn record_truncate(file: *mut ffi::sqlite3_file, size: ffi::sqlite3_int64) -> c_int {
-    // SAFETY: an open file of ours.
+    // SAFETY: SQLite passes only files that `open` initialised.
     record(unsafe { path_of(file) }, |file| Event::Truncate { file, size: size as usize });
-    // SAFETY: as it was given.
+    // SAFETY: SQLite's arguments are forwarded unchanged.
     unsafe { real_truncate(file, size) }
 }
 
 unsafe extern "C" fn record_sync(file: *mut ffi::sqlite3_file, _flags: c_int) -> c_int {
-    // SAFETY: an open file of ours.
+    // SAFETY: SQLite passes only files that `open` initialised.
     let path = unsafe { path_of(file) };
     if let Some(failed) = failure_of(path).map(Failure::of_sync).filter(|code| *code != ffi::SQLITE_OK) {
         return failed;
     }
-    // Power cuts are played from the record, so the machine's own disk need not be waited for.
+    // Power cuts are simulated from the recording, so there is no need to wait for a real sync.
     record(path, |file| Event::Sync { file });
     ffi::SQLITE_OK
 }

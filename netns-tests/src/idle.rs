@@ -1,4 +1,4 @@
-//! Many connections that stay open and say nothing, and the memory that they take on their way.
+//! Opens many idle connections, and measures how much memory they use on the gateways.
 
 use std::io::{self, Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
@@ -13,17 +13,18 @@ use crate::lab::{Process, resident_kib};
 use crate::topology::{SERVER, TwoSites, at};
 
 pub const FLOWS: usize = 10_000;
-/// That open them side by side.
+/// The number of threads that open connections in parallel.
 const CLIENTS: usize = 20;
 const ADDRESS: SocketAddr = at(SERVER, 7001);
 /// A connection that takes longer than this to open counts as refused.
 const REFUSED_AFTER: Duration = Duration::from_secs(10);
 const IDLE_AFTER: Duration = Duration::from_secs(10);
-/// The argument of the process that has the server's end of the connections: no process may have all files.
+/// The argument that makes this program run as the server. The server is a separate process, because both ends of all
+/// connections would exceed one process's limit of open files.
 const SERVE: &str = "serve-idle-flows";
 
-/// To be called first in `main`: raises the limit of open files, and never returns in the copy of the program that
-/// [`IdleFlows::open`] starts as its server.
+/// Raises the limit of open files. Call this first in `main`: in the copy of the program that [`IdleFlows::open`]
+/// starts, it runs the server and never returns.
 pub fn prepare() -> Result<()> {
     let most = getrlimit(Resource::Nofile).maximum;
     setrlimit(Resource::Nofile, Rlimit { current: most, maximum: most })?;
@@ -31,9 +32,9 @@ pub fn prepare() -> Result<()> {
 }
 
 pub struct IdleFlows {
-    /// Fewer than [`FLOWS`] where some were refused.
+    /// The open connections. There are fewer than [`FLOWS`] if some were refused.
     pub open: Vec<TcpStream>,
-    /// What each of the gateways' processes has grown by, a connection.
+    /// The growth in resident memory of each gateway process, in KiB per connection.
     pub each_kib: Vec<f64>,
     _server: Process,
 }
@@ -43,8 +44,8 @@ impl IdleFlows {
         let mut command = sites.server.command(std::env::current_exe()?);
         command.arg(SERVE).stdout(Stdio::piped());
         let mut server = sites.server.spawn(command)?;
-        let ready = server.child().stdout.as_mut().context("what the server says")?.read(&mut [0])?;
-        ensure!(ready == 1, "the server does not begin");
+        let ready = server.child().stdout.as_mut().context("the server has no stdout")?.read(&mut [0])?;
+        ensure!(ready == 1, "the server failed to start");
 
         let memory = || gateways.iter().map(|gateway| resident_kib(&[*gateway])).collect::<Result<Vec<_>>>();
         let before = memory()?;
@@ -53,7 +54,7 @@ impl IdleFlows {
             let clients: Vec<_> = (0..CLIENTS).map(|_| scope.spawn(open_some)).collect();
             clients.into_iter().flat_map(|client| client.join().expect("a client does not panic")).collect()
         });
-        ensure!(!open.is_empty(), "{ADDRESS} takes no connection");
+        ensure!(!open.is_empty(), "{ADDRESS} accepted no connection");
         thread::sleep(IDLE_AFTER);
         let grown = memory()?.into_iter().zip(before).map(|(after, before)| after.saturating_sub(before));
         let each_kib = grown.map(|kib| kib as f64 / open.len() as f64).collect();
@@ -64,7 +65,7 @@ impl IdleFlows {
 fn connect() -> io::Result<TcpStream> {
     let mut stream = TcpStream::connect_timeout(&ADDRESS, REFUSED_AFTER)?;
     stream.set_read_timeout(Some(REFUSED_AFTER))?;
-    // Who says nothing is taken for a check of the server's health, and waits for it.
+    // Send a byte, because the agent treats a silent client as a health check and makes it wait for the server.
     stream.write_all(b"?")?;
     stream.read_exact(&mut [0])?;
     Ok(stream)

@@ -1,4 +1,4 @@
-//! Two sites with agents, for services that have an interface in london.
+//! A fixture for testing services that have their own network interface on london.
 
 use anyhow::Result;
 use serde_json::Value;
@@ -14,7 +14,7 @@ use crate::vendor::Grant;
 pub const PRODUCT: [Feature; 5] =
     [Feature::Root, Feature::Veth, Feature::Macvlan, Feature::NftTproxy, Feature::NftSocket];
 
-/// A clean WAN, a cluster of london and tokyo.
+/// A cluster of london and tokyo, connected by a clean WAN.
 pub struct World {
     pub cluster: Cluster,
     pub sites: TwoSites,
@@ -25,14 +25,14 @@ impl World {
         World::prepared(name, |_| ())
     }
 
-    /// `prepare` runs before the agents.
+    /// Builds the sites, runs `prepare` on them, and then starts the agents.
     pub fn prepared(name: &str, prepare: impl FnOnce(&TwoSites)) -> World {
         let sites = TwoSites::build(Lab::new(name).unwrap(), Profile::CLEAN, 1).unwrap();
         prepare(&sites);
         World { cluster: Cluster::form(&sites, &Grant::default()).unwrap(), sites }
     }
 
-    /// A service from london to tokyo with an interface; its id and the name of that.
+    /// Creates a service from london to tokyo that has an interface. Returns the service's id and the interface's name.
     pub fn serve(&self, more: &[&str]) -> (String, String) {
         let base = ["services", "create", "--target-peer", "tokyo", "--requires-interface"];
         let made: Value = self.cluster.operator.json(&[&base[..], more].concat()).unwrap();
@@ -46,19 +46,19 @@ impl World {
         self.cluster.operator.json(&["services", "get", id]).unwrap()
     }
 
-    /// What the network reconciler says of a service.
+    /// Returns the condition that the network reconciler reports for a service, or null if there is none.
     pub fn condition(&self, id: &str) -> Value {
         let service = self.service(id);
         let conditions = service["conditions"].as_array().unwrap().clone();
         conditions.into_iter().find(|c| c["reconciler"] == "network").unwrap_or(Value::Null)
     }
 
-    /// Lines of the agent in london, as `journalctl -u arctic | grep <word>` shows them.
+    /// Returns the log lines of london's agent that contain `word`, like `journalctl -u arctic | grep <word>`.
     pub fn journal(&self, word: &str) -> Vec<String> {
         self.cluster.london.log().unwrap().lines().filter(|l| l.contains(word)).map(str::to_owned).collect()
     }
 
-    /// Flows that london has opened for a service.
+    /// Returns the number of flows that london has opened for a service.
     pub fn opened(&self, service: &str) -> u64 {
         let (_, metrics) = http_get(&self.sites.london, at(LONDON_WAN, API_PORT), "/metrics").unwrap();
         let of_it = |line: &&str| {
@@ -82,12 +82,12 @@ pub fn wait<T>(what: &str, seen: impl Fn() -> Option<T>) -> T {
     found.expect("the wait ends only with a value")
 }
 
-/// `ip -d address show` of a link, if there is one.
+/// Returns the output of `ip -d address show` for a link, or `None` if the link does not exist.
 pub fn link(host: &Host, name: &str) -> Option<String> {
     host.ip(&format!("-d address show dev {name}")).ok()
 }
 
-/// The value of a setting of a host, by its path below `/proc/sys`.
+/// Reads a sysctl on a host. `key` is its path below `/proc/sys`.
 pub fn sysctl(host: &Host, key: &str) -> Result<String> {
     Ok(host.run(|| std::fs::read_to_string(format!("/proc/sys/{key}")))?.trim().to_owned())
 }

@@ -1,35 +1,35 @@
-//! The second harness of arctic: real processes on the real kernel, in network namespaces.
+//! The test harness that runs real Arctic processes on the real kernel, in network namespaces.
 //!
-//! | room       | gives                                                                                         |
-//! |------------|-----------------------------------------------------------------------------------------------|
-//! | `lab`      | [`lab::Lab`], [`lab::Host`]: namespaces held by file descriptor, veth pairs, processes, captures |
-//! | `wan`      | [`wan::Wan`]: a long link in user space: delay, jitter, loss, copies, rate, queue, size; `wan::path` is pure |
-//! | `topology` | [`topology::TwoSites`]: `client - london =WAN= tokyo - server`, and the named profiles        |
-//! | `deadline` | the one deadline of all tests, and the functions that wait with it                            |
-//! | `content`  | seeded byte streams and their digests, to prove byte-exactness                                |
-//! | `service`  | TCP services of the far end: echo, files over HTTP                                            |
-//! | `datagram` | services of the far end that are not TCP, and clients that ask them                             |
-//! | `dns`      | a name server that tells each asker its address, and askers                                   |
-//! | `bulk`     | bulk TCP with a chosen congestion control, measured where the bytes arrive                    |
-//! | `idle`     | 10,000 connections that say nothing, and the memory that they take                            |
-//! | `agent`    | a real `arctic agent run`, and the real CLI, inside a host                                    |
-//! | `api`      | one connection to an agent's API                                                            |
-//! | `disk`     | a disk under SQLite: records, fails on demand, plays power cuts                             |
-//! | `clock`    | a wall clock that is off or stopped, for one program                                                |
-//! | `cluster`  | two agents bootstrapped, joined and given a service by the CLI                                |
-//! | `interfaces` | the same for services with an interface, and what is seen of it              |
-//! | `lines`    | command lines of the documents and of `--help`                                             |
-//! | `observer` | which marks the kernel gives to packets that open a connection                          |
-//! | `plane`    | two engines without agents, and rules written by hand                                          |
-//! | `vendor`   | throw-away licenses                                                                           |
-//! | `world`    | two sites with agents, a service by tcp and one by kcp, and who sees whom from where           |
-//! | `probe`    | which kernel features exist; `require` says aloud what it skips                               |
+//! | module | provides |
+//! |---|---|
+//! | `lab` | [`lab::Lab`] and [`lab::Host`]: network namespaces, veth pairs, processes and packet captures |
+//! | `wan` | [`wan::Wan`]: a user-space WAN emulator with delay, jitter, loss, duplication, rate, queue and MTU |
+//! | `topology` | [`topology::TwoSites`], which is `client - london =WAN= tokyo - server`, and the named WAN profiles |
+//! | `deadline` | the deadline that all tests use, and the functions that wait with it |
+//! | `content` | reproducible byte streams and their digests, for verifying that data arrives intact |
+//! | `service` | TCP test servers: echo, source address mirror and HTTP files |
+//! | `datagram` | test servers and clients for UDP and raw IP |
+//! | `dns` | a DNS server that returns each client's own address, and clients for it |
+//! | `bulk` | bulk TCP transfers with a chosen congestion control, measured at the receiver |
+//! | `idle` | 10,000 idle connections, and a measurement of their memory use |
+//! | `agent` | the real `arctic agent run` and the real CLI, inside a host |
+//! | `api` | a minimal client for an agent's HTTP API |
+//! | `disk` | a SQLite VFS that records writes, injects failures and simulates power cuts |
+//! | `clock` | a shifted or stopped wall clock for one program |
+//! | `cluster` | functions that form a cluster and create services with the CLI |
+//! | `interfaces` | a fixture for services that have their own network interface |
+//! | `lines` | the example commands in the documents and in `--help` |
+//! | `observer` | the fwmarks that the kernel gives to SYN packets |
+//! | `plane` | two data plane engines without agents, with fixed nftables rules |
+//! | `vendor` | temporary licenses for tests |
+//! | `world` | the standard fixture: two agents, a `tcp` service, a `kcp` service and test servers |
+//! | `probe` | detection of kernel features, and `require`, which reports every skipped test |
 //!
-//! Everything ends with its owner: dropping a value ends its threads and processes, and a namespace vanishes with its
-//! last descriptor, also when a test panics or is killed. Nothing is registered in `/run/netns`, nothing is configured
-//! in the namespace the tests were started in.
+//! Dropping a value ends its threads and processes, and a namespace disappears with its last file descriptor, even if a
+//! test panics or is killed. The harness registers nothing in `/run/netns`, and changes nothing in the namespace that
+//! the tests were started in.
 
-// This harness measures the real world: real time is its subject.
+// This harness runs in real time, so it may use the system clock.
 #![allow(clippy::disallowed_methods)]
 
 pub mod agent;

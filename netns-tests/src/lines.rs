@@ -1,11 +1,12 @@
-//! Lines that somebody would type, taken mechanically from where the product is described.
+//! Extracts the example commands from the documents and from `--help`, so that tests can run them.
 
 use anyhow::{Context, Result, ensure};
 use clap::Command;
 
 use crate::agent::Cli;
 
-/// First words of what is typed; a line that begins with another word is a picture, a file or a message.
+/// The programs that an example command may start with. A line that starts with another word is taken to be a diagram,
+/// file content or output.
 const PROGRAMS: [&str; 23] = [
     "arctic",
     "arctic-license",
@@ -34,7 +35,7 @@ const PROGRAMS: [&str; 23] = [
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Line {
-    /// `README.md:48` or `arctic peers add --help`.
+    /// Where the command appears, such as `README.md:48` or `arctic peers add --help`.
     pub place: String,
     pub text: String,
 }
@@ -44,13 +45,28 @@ fn is_typed(text: &str) -> bool {
     first.starts_with("scripts/") || first.starts_with("SIM_SEED=") || PROGRAMS.contains(&first)
 }
 
-/// What a document in Markdown shows in fenced blocks (without language, or `sh`) and in code spans.
+/// Removes a prompt such as `london# `, with which the documents show the host that a command runs on.
+fn without_prompt(line: &str) -> &str {
+    let is_host = |host: &str| !host.is_empty() && host.chars().all(|c| c.is_ascii_lowercase() || c == '-');
+    let prompt =
+        line.trim_start().split_once(' ').filter(|(first, _)| first.strip_suffix(['#', '$']).is_some_and(is_host));
+    prompt.map_or(line, |(_, command)| command.trim_start())
+}
+
+/// Returns the commands in a Markdown document's code spans and in its fenced blocks that are marked `sh`, `console` or
+/// nothing.
 pub fn of_document(name: &str, text: &str) -> Vec<Line> {
     let mut lines = Vec::new();
     let mut block: Option<bool> = None;
     for (number, line) in (1..).zip(text.lines()) {
         let mut found = |text: &str, words: usize| {
-            let text = text.split(" # ").next().unwrap_or_default().split_whitespace().collect::<Vec<_>>().join(" ");
+            let text = without_prompt(text)
+                .split(" # ")
+                .next()
+                .unwrap_or_default()
+                .split_whitespace()
+                .collect::<Vec<_>>()
+                .join(" ");
             if is_typed(&text) && text.split(' ').count() >= words {
                 lines.push(Line { place: format!("{name}:{number}"), text });
             }
@@ -61,7 +77,7 @@ pub fn of_document(name: &str, text: &str) -> Vec<Line> {
             (None, Some(is_shell)) if is_shell => found(line, 1),
             (None, Some(_)) => {}
             (None, None) => {
-                // A single word in the text is a name.
+                // A code span with a single word is a name and not a command.
                 line.split('`').skip(1).step_by(2).for_each(|span| found(&span.replace("\\|", "|"), 2));
             }
         }
@@ -69,7 +85,7 @@ pub fn of_document(name: &str, text: &str) -> Vec<Line> {
     lines
 }
 
-/// The examples of `--help` of every command, as the program itself prints them.
+/// Returns the examples that the real binary prints in the `--help` of every command.
 pub fn of_help(cli: &Cli) -> Result<Vec<Line>> {
     let mut lines = Vec::new();
     walk(cli, &arctic::cli::command(), &[], &mut lines)?;
@@ -86,14 +102,14 @@ fn walk(cli: &Cli, command: &Command, words: &[&str], lines: &mut Vec<Line>) -> 
             continue;
         }
         let (_, examples) = help.split_once("\nExamples:\n").with_context(|| format!("{place} has no examples"))?;
-        let typed: Vec<&str> = examples.lines().map(str::trim).filter(|l| !l.is_empty()).collect();
+        let typed: Vec<&str> = examples.lines().map(str::trim).take_while(|l| !l.is_empty()).collect();
         ensure!(typed.iter().all(|l| is_typed(l)), "{place}: {typed:?}");
         lines.extend(typed.iter().map(|text| Line { place: place.clone(), text: (*text).to_owned() }));
     }
     Ok(())
 }
 
-/// `text` with the whole word `name` replaced.
+/// Replaces every occurrence of `name` as a whole word in `text` with `value`.
 pub fn with_word(text: &str, name: &str, value: &str) -> String {
     let is_part = |c: Option<char>| c.is_some_and(|c| c.is_alphanumeric() || c == '_');
     let mut out = String::new();
@@ -113,15 +129,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn blocks_and_spans_give_lines_and_nothing_else_does() {
-        let text = "Run `arctic peers list` or `curl -s URL \\| jq .`, not `peers list`.\n```\narctic status   # all\n\
+    fn extracts_commands_only_from_shell_blocks_and_code_spans() {
+        let text = "Run `arctic peers list` or `curl -s URL \\| jq .`, not `peers list`.\n```\nlondon# arctic status   # all\n\
                     a picture of arctic\n```\n```yaml\narctic status\n```\n`arctic`\n";
         let found: Vec<_> = of_document("doc", text).into_iter().map(|l| format!("{} {}", l.place, l.text)).collect();
         assert_eq!(found, ["doc:1 arctic peers list", "doc:1 curl -s URL | jq .", "doc:3 arctic status"]);
     }
 
     #[test]
-    fn whole_words_are_replaced() {
+    fn replaces_only_whole_words() {
         assert_eq!(with_word("N:8080 LON N", "N", "x"), "x:8080 LON x");
         assert_eq!(with_word("PEER_IP PEER", "PEER", "tokyo"), "PEER_IP tokyo");
     }

@@ -1,4 +1,4 @@
-//! What the kernel marks: an observer behind the agent's chains that notes each packet which opens a connection.
+//! Records the fwmark of each SYN packet, with an nftables table whose chains run after the agent's.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -14,8 +14,9 @@ use crate::lab::{Host, Lab};
 use crate::topology::{LONDON_WAN, Profile, TwoSites};
 use crate::vendor::Grant;
 
-/// In prerouting and output behind the agent's chains: address pair, port and mark of what opens a connection. Not of
-/// what is sent again, to the socket that the first packet made: that carries the mark of established ones.
+/// The nftables commands that record the addresses, destination port and fwmark of each SYN, in prerouting and output.
+/// Retransmitted SYNs are left out: they match the socket that the first SYN created, so they carry the mark for
+/// established connections.
 const OBSERVER: &str = "add table inet observer; \
     add set inet observer seen { type ipv4_addr . ipv4_addr . inet_service . mark; flags dynamic; size 65535; }; \
     add chain inet observer pre { type filter hook prerouting priority 300; }; \
@@ -25,21 +26,22 @@ const OBSERVER: &str = "add table inet observer; \
     add rule inet observer out meta mark & 0xfff00000 != 0xfff00000 tcp flags & (syn | ack) == syn \
         update @seen { ip saddr . ip daddr . tcp dport . meta mark }";
 
-/// Source, destination and destination port of a flow of IPv4.
+/// The source address, destination address and destination port of an IPv4 flow.
 pub type FlowKey = (IpAddr, IpAddr, u16);
 
-/// Two sites with agents, of which london's is watched.
+/// Two sites with agents, with the observer installed on london.
 pub struct Watched {
-    /// At london's agent.
+    /// A connection to the API of london's agent.
     pub api: Client,
-    /// Id of the other peer.
+    /// The peer id of tokyo.
     pub tokyo: String,
     pub cluster: Cluster,
     pub sites: TwoSites,
 }
 
 impl Watched {
-    /// The client sends from these addresses too, and no check of theirs is in the way.
+    /// Builds the sites. The client also gets the addresses `of_client`, and london's reverse path filter is disabled
+    /// so that it accepts them.
     pub fn new(name: &str, of_client: &[IpAddr]) -> Result<Watched> {
         let sites = TwoSites::build(Lab::new(name)?, Profile::CLEAN, 1)?;
         let cluster = Cluster::form(&sites, &Grant::default())?;
@@ -50,22 +52,22 @@ impl Watched {
         watch(&sites.london)?;
         let api = Client::log_in(&sites.london, LONDON_WAN, &cluster.operator)?;
         let tokyo: Value = cluster.operator.json(&["peers", "get", "tokyo"])?;
-        let tokyo = tokyo["id"].as_str().context("an id")?.to_owned();
+        let tokyo = tokyo["id"].as_str().context("the peer has no id")?.to_owned();
         Ok(Watched { api, tokyo, cluster, sites })
     }
 }
 
-/// Watches what comes over the link `to-client` and what starts on the host.
+/// Starts recording the SYNs that arrive on the link `to-client` or originate on the host.
 fn watch(host: &Host) -> Result<()> {
     host.sh(&format!("nft '{OBSERVER}'")).map(drop)
 }
 
-/// Forgets what was seen.
+/// Clears the SYNs that have been recorded on a host.
 pub fn forget(host: &Host) -> Result<()> {
     host.sh("nft flush set inet observer seen").map(drop)
 }
 
-/// Marks by flow, once a packet of each of these was seen.
+/// Waits until a SYN of each of `flows` has been recorded, and returns the fwmarks of all recorded flows.
 pub fn wait_for(host: &Host, flows: &[FlowKey]) -> Result<BTreeMap<FlowKey, BTreeSet<u64>>> {
     poll(PATIENCE, || {
         let marks = seen(host)?;
@@ -77,22 +79,34 @@ pub fn wait_for(host: &Host, flows: &[FlowKey]) -> Result<BTreeMap<FlowKey, BTre
     })
 }
 
-/// Marks by flow.
+/// Returns the fwmarks that have been recorded for each flow.
 fn seen(host: &Host) -> Result<BTreeMap<FlowKey, BTreeSet<u64>>> {
     let listed: Value = serde_json::from_str(&host.sh("nft -j list set inet observer seen")?)?;
-    let set = listed["nftables"].as_array().and_then(|all| all.iter().find_map(|o| o.get("set"))).context("the set")?;
+    let set = listed["nftables"]
+        .as_array()
+        .and_then(|all| all.iter().find_map(|o| o.get("set")))
+        .context("nft listed no set")?;
     let mut marks = BTreeMap::<_, BTreeSet<u64>>::new();
     for element in set["elem"].as_array().into_iter().flatten() {
         let parts = element.get("elem").map_or(element, |inner| &inner["val"]);
-        let parts = parts["concat"].as_array().context("an element of four parts")?;
-        let address = |n: usize| parts[n].as_str().context("an address")?.parse::<IpAddr>().context("an address");
-        let dport = u16::try_from(parts[2].as_u64().context("a port")?)?;
-        marks.entry((address(0)?, address(1)?, dport)).or_default().insert(parts[3].as_u64().context("a mark")?);
+        let parts = parts["concat"].as_array().context("a set element is not a concatenation")?;
+        let address = |n: usize| {
+            parts[n]
+                .as_str()
+                .context("a set element has no address")?
+                .parse::<IpAddr>()
+                .context("a set element has an invalid address")
+        };
+        let dport = u16::try_from(parts[2].as_u64().context("a set element has no port")?)?;
+        marks
+            .entry((address(0)?, address(1)?, dport))
+            .or_default()
+            .insert(parts[3].as_u64().context("a set element has no mark")?);
     }
     Ok(marks)
 }
 
-/// Sends the first packet of a flow. What becomes of the connection does not matter.
+/// Sends the SYN of a flow, without waiting to see whether the connection succeeds.
 pub fn open(host: &Host, (source, dest, dport): FlowKey) -> Result<Socket> {
     host.run(|| {
         let socket = Socket::new(Domain::IPV4, Type::STREAM, Some(Protocol::TCP))?;

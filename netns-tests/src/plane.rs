@@ -1,4 +1,5 @@
-//! The data plane alone, without agents around it: real capture (rules written by hand), the WAN, a real exit.
+//! Runs the data plane without agents: one engine at each end of the WAN, with fixed nftables rules that intercept the
+//! traffic.
 
 use std::collections::BTreeMap;
 use std::io::{Read, Write};
@@ -22,7 +23,7 @@ const ROUTED: [&str; 2] = [topology::SERVER_NET, topology::SERVER_NET_V6];
 
 type Snapshot = watch::Sender<Arc<Forwarding>>;
 
-/// An engine on a thread of its own inside a host.
+/// A data plane engine that runs on its own thread inside a host.
 pub struct Running {
     pub intercept: InterceptPorts,
     engine: Option<Arc<Engine>>,
@@ -32,10 +33,10 @@ pub struct Running {
 
 impl Running {
     fn start(host: &Host, id: PeerId, key: SigningKey, snapshot: &Snapshot) -> Running {
-        let (forwarding, (tell, told), (stop, stopped)) =
+        let (forwarding, (started_tx, started_rx), (stop, stopped)) =
             (snapshot.subscribe(), mpsc::channel(), oneshot::channel::<()>());
         let work = move || {
-            // One thread: only it is in the namespace.
+            // The runtime must be single-threaded, because only this thread is in the host's namespace.
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
             runtime.block_on(async {
                 let config = EngineSetup {
@@ -50,12 +51,12 @@ impl Running {
                     retired: Arc::new(Vec::new),
                 };
                 let engine = Arc::new(Engine::start(config, forwarding).await.unwrap());
-                tell.send(engine.clone()).unwrap();
+                started_tx.send(engine.clone()).unwrap();
                 let _ = stopped.await;
             });
         };
         let thread = host.thread(work).unwrap();
-        let engine: Arc<Engine> = told.recv_timeout(PATIENCE).expect("the engine starts");
+        let engine: Arc<Engine> = started_rx.recv_timeout(PATIENCE).expect("the engine starts");
         Running { intercept: engine.intercept_ports(), engine: Some(engine), stop: Some(stop), thread: Some(thread) }
     }
 
@@ -72,7 +73,7 @@ impl Drop for Running {
     }
 }
 
-/// Two sites with engines that know each other, and one service from london to tokyo.
+/// Two sites whose engines trust each other, with one service from london to tokyo.
 pub struct Plane {
     pub london: Running,
     _tokyo: Running,
@@ -94,7 +95,7 @@ pub fn plane(name: &str, profile: Profile) -> Plane {
     let tokyo = Running::start(&sites.tokyo, ids[1], tokyo_key, &snapshot);
     let london = Running::start(&sites.london, ids[0], london_key, &snapshot);
     capture(&sites.london, london.intercept);
-    // The snapshot outlives its sender.
+    // The engines keep the forwarding snapshot after its sender is dropped here.
     Plane { london, _tokyo: tokyo, target: ids[1], service, sites }
 }
 
@@ -141,7 +142,7 @@ fn forwarding(ids: [PeerId; 2], keys: &[SigningKey; 2], rng: &mut Rng) -> Forwar
     Forwarding::new(1, peers, BTreeMap::from([(service.id, forwarded)]), [&service])
 }
 
-/// What the firewall reconciler does, in the words of `nft`.
+/// Installs the interception rules with `ip` and `nft`, as the firewall reconciler would.
 fn capture(host: &Host, ports: InterceptPorts) {
     let v6 = ports.v6.expect("namespaces have IPv6");
     let [net, net6] = ROUTED;
@@ -170,12 +171,12 @@ fn capture(host: &Host, ports: InterceptPorts) {
     }
 }
 
-/// Waits until connections to the exit stand ready, as a service has them that exists for a moment.
+/// Waits until the pool has ready connections to the target peer, as it does shortly after a service is created.
 pub fn warm(plane: &Plane) {
     eventually("a connection is ready", PATIENCE, || plane.london.engine().is_warm(plane.target));
 }
 
-/// A new flow that says and hears one word; where it came from.
+/// Opens a flow to an echo server and checks one echo. Returns the flow's local address.
 pub fn echo_through(host: &Host, dest: SocketAddr) -> SocketAddr {
     host.run(|| {
         let mut stream = TcpStream::connect(dest).unwrap();

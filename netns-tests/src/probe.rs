@@ -1,4 +1,4 @@
-//! Which kernel features exist here, and a skip that nobody can mistake for a pass.
+//! Detects kernel features, and reports skipped tests so that nobody mistakes a skip for a pass.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -14,7 +14,7 @@ use crate::wan::tun;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Feature {
-    /// Effective user id 0 and the right to make network namespaces.
+    /// The process runs as root and may create network namespaces.
     Root,
     Veth,
     Macvlan,
@@ -38,10 +38,10 @@ impl Feature {
         Feature::Bbr,
     ];
 
-    /// Tries the feature in a namespace of its own.
+    /// Tests the feature in a new network namespace, and returns the reason if it is unavailable.
     pub fn probe(self) -> Result<()> {
-        ensure!(rustix::process::geteuid().is_root(), "not root");
-        let host = Host::new("probe", NetNs::create().context("making a network namespace")?);
+        ensure!(rustix::process::geteuid().is_root(), "the process is not running as root");
+        let host = Host::new("probe", NetNs::create().context("creating a network namespace")?);
         match self {
             Feature::Root => Ok(()),
             Feature::Veth => host.ip("link add left type veth peer name right").map(drop),
@@ -76,8 +76,9 @@ impl fmt::Display for Feature {
     }
 }
 
-/// True when the current test can run. Otherwise says on stderr what is missing and why, and returns false; with
-/// `NETNS_REQUIRE=1` it panics instead, so that a machine meant to run these tests cannot skip them.
+/// Returns true if all `features` are available. Otherwise it prints what is missing and why on stderr, and returns
+/// false. With `NETNS_REQUIRE=1` it panics instead, so that a machine that is meant to run these tests cannot skip
+/// them.
 ///
 /// ```no_run
 /// # use netns_tests::probe::{Feature, require};
@@ -88,7 +89,7 @@ impl fmt::Display for Feature {
 pub fn require(features: &[Feature]) -> bool {
     // A probe creates a namespace and starts programs, so a feature that was found is not probed again.
     static FOUND: Mutex<BTreeSet<Feature>> = Mutex::new(BTreeSet::new());
-    let found = || FOUND.lock().expect("no holder panics");
+    let found = || FOUND.lock().expect("the mutex is not poisoned");
     let thread = std::thread::current();
     let test = thread.name().unwrap_or("test");
     for feature in features.iter().filter(|feature| !found().contains(feature)) {
@@ -97,7 +98,7 @@ pub fn require(features: &[Feature]) -> bool {
             if std::env::var_os("NETNS_REQUIRE").is_some_and(|value| value == "1") {
                 panic!("NETNS_REQUIRE=1: {line}");
             }
-            // Past the test harness, which would swallow what `eprintln!` says in a test that returns normally.
+            // Write to stderr directly, because the test runner hides the output of `eprintln!` in a test that passes.
             let _ = writeln!(std::io::stderr(), "{line}");
             return false;
         }
@@ -111,7 +112,7 @@ fn load_rule(host: &Host, rule: &str) -> Result<()> {
     command.args(["-f", "-"]).stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::piped());
     let mut nft = command.spawn().context("running nft")?;
     let table = format!("table inet probe {{ chain c {{ type filter hook prerouting priority mangle; {rule}; }}\n}}");
-    nft.stdin.take().context("stdin of nft")?.write_all(table.as_bytes())?;
+    nft.stdin.take().context("nft has no stdin")?.write_all(table.as_bytes())?;
     let output = nft.wait_with_output()?;
     ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr).lines().next().unwrap_or_default());
     Ok(())

@@ -1,4 +1,4 @@
-//! TCP services of the far end, on plain threads: an echo, a mirror, and files over HTTP.
+//! TCP test servers that run on plain threads: an echo, a source address mirror and an HTTP file server.
 
 use std::collections::BTreeMap;
 use std::io::{self, BufRead, BufReader, Read, Write};
@@ -14,10 +14,11 @@ use socket2::SockRef;
 use crate::deadline::PATIENCE;
 use crate::lab::Host;
 
-/// An HTTP request's first line and headers together.
+/// The maximum size of an HTTP request line and its headers together.
 const MAX_REQUEST_BYTES: u64 = 16 * 1024;
 
-/// A listener inside a host, one thread a connection; on drop listener and connections are closed and joined.
+/// A TCP server inside a host, with one thread per connection. Dropping it closes the listener and all connections, and
+/// joins their threads.
 pub struct TcpService {
     address: SocketAddr,
     listener: TcpListener,
@@ -31,7 +32,7 @@ struct Connection {
 }
 
 impl TcpService {
-    /// Calls `serve` for each connection; its error ends that connection only.
+    /// Starts a server that calls `serve` for each connection. An error from `serve` ends only that connection.
     pub fn start(
         host: &Host,
         address: SocketAddr,
@@ -41,8 +42,8 @@ impl TcpService {
             host.run(|| TcpListener::bind(address)).with_context(|| format!("listening on {address} in {host}"))?;
         let address = listener.local_addr()?;
         let stopping = Arc::new(AtomicBool::new(false));
-        let (accepting, told) = (listener.try_clone()?, stopping.clone());
-        let acceptor = host.thread(move || accept(&accepting, &told, Arc::new(serve)))?;
+        let (accepting, stop_flag) = (listener.try_clone()?, stopping.clone());
+        let acceptor = host.thread(move || accept(&accepting, &stop_flag, Arc::new(serve)))?;
         Ok(TcpService { address, listener, stopping, acceptor: Some(acceptor) })
     }
 
@@ -50,7 +51,7 @@ impl TcpService {
         self.address
     }
 
-    /// Sends back what it gets, until end of file.
+    /// Starts a server that echoes everything it receives, until end of file.
     pub fn echo(host: &Host, address: SocketAddr) -> Result<TcpService> {
         TcpService::start(host, address, |stream| {
             let (mut input, mut output) = (stream, stream);
@@ -58,13 +59,14 @@ impl TcpService {
         })
     }
 
-    /// Answers each connection with one line, the address it was seen from, and closes.
+    /// Starts a server that sends each client one line with the client's source address, and then closes the
+    /// connection.
     pub fn mirror(host: &Host, address: SocketAddr) -> Result<TcpService> {
         TcpService::start(host, address, |mut stream| writeln!(stream, "{}", stream.peer_addr()?.ip().to_canonical()))
     }
 
-    /// Serves `files` (path without the leading slash) by HTTP/1.1 GET. Header `X-Seen-From` tells the client which
-    /// address the server saw.
+    /// Starts an HTTP/1.1 server for `files`, whose keys are paths without the leading slash. The response header
+    /// `X-Seen-From` gives the client's source address.
     pub fn files(host: &Host, address: SocketAddr, files: BTreeMap<String, Vec<u8>>) -> Result<TcpService> {
         TcpService::start(host, address, move |stream| serve_file(stream, &files))
     }
@@ -73,7 +75,7 @@ impl TcpService {
 impl Drop for TcpService {
     fn drop(&mut self) {
         self.stopping.store(true, Ordering::Release);
-        // Wakes the thread in accept(); Linux answers EINVAL there.
+        // Shutting the listener down wakes the accepting thread, because Linux makes accept() fail with EINVAL.
         let _ = SockRef::from(&self.listener).shutdown(Shutdown::Both);
         if self.acceptor.take().is_some_and(|acceptor| acceptor.join().is_err()) {
             eprintln!("service {}: panicked", self.address);
@@ -81,19 +83,19 @@ impl Drop for TcpService {
     }
 }
 
-/// From which address a [`TcpService::mirror`] sees `client`.
+/// Connects from `client` to a [`TcpService::mirror`], and returns the source address that the mirror saw.
 pub fn seen_from(client: &Host, mirror: SocketAddr) -> Result<IpAddr> {
     seen_from_within(client, mirror, PATIENCE)
 }
 
-/// The same for those who do not wait long, neither for the connection nor for the answer.
+/// Works like [`seen_from`], but uses `limit` as the timeout for connecting and for reading.
 pub fn seen_from_within(client: &Host, mirror: SocketAddr, limit: Duration) -> Result<IpAddr> {
     client.run(|| {
         let mut stream = TcpStream::connect_timeout(&mirror, limit).context("connecting")?;
         stream.set_read_timeout(Some(limit))?;
         let mut line = String::new();
-        stream.read_to_string(&mut line).context("reading the answer")?;
-        line.trim().parse().with_context(|| format!("the mirror {mirror} answered {line:?}"))
+        stream.read_to_string(&mut line).context("reading the response")?;
+        line.trim().parse().with_context(|| format!("the mirror {mirror} sent {line:?}, which is not an address"))
     })
 }
 
@@ -106,7 +108,7 @@ fn accept(listener: &TcpListener, stopping: &AtomicBool, serve: Arc<Serve>) {
         let Ok(handle) = stream.try_clone() else { continue };
         let serve = serve.clone();
         let thread = thread::spawn(move || {
-            // The peer may hang up whenever it likes; the test looks at the client's side.
+            // Ignore errors: the client may close at any time, and tests check the client's side.
             let _ = serve(&stream);
             let _ = stream.shutdown(Shutdown::Both);
         });

@@ -1,4 +1,4 @@
-//! The picture of the product: `client - london =WAN= tokyo - server`.
+//! The standard test topologies, chiefly `client - london =WAN= tokyo - server`, and the WAN profiles.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::Duration;
@@ -9,16 +9,17 @@ use crate::lab::{Host, Lab};
 use crate::wan::Wan;
 use crate::wan::path::{Burst, Conditions};
 
-/// A kind of WAN, the same in both directions, queue one bandwidth-delay product.
+/// A named set of WAN conditions. They are the same in both directions, and the queue holds one bandwidth-delay
+/// product.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct Profile {
     pub name: &'static str,
     pub rtt: Duration,
-    /// Loss each way.
+    /// The fraction of packets that is lost in each direction.
     pub loss: f64,
-    /// It comes in bursts of five packets on average.
+    /// True if packets are lost in bursts, of five packets on average.
     pub in_bursts: bool,
-    /// `None`: a veth pair instead of the emulator.
+    /// The link's rate. With `None`, the sites are connected by a veth pair instead of the WAN emulator.
     pub rate_mbps: Option<u64>,
 }
 
@@ -61,7 +62,7 @@ impl std::fmt::Display for Profile {
             Some(mbps) => {
                 let bursts = if self.in_bursts { " in bursts" } else { "" };
                 let (rtt, loss) = (self.rtt.as_millis(), self.loss * 100.0);
-                write!(f, "{rtt} ms RTT, {loss} % loss each way{bursts}, {mbps} Mbit/s")
+                write!(f, "{rtt} ms RTT, {loss} % loss in each direction{bursts}, {mbps} Mbit/s")
             }
         }
     }
@@ -73,7 +74,8 @@ pub const LONDON_WAN: IpAddr = v4(0, 1);
 pub const TOKYO_WAN: IpAddr = v4(0, 2);
 pub const TOKYO_LAN: IpAddr = v4(2, 1);
 pub const SERVER: IpAddr = v4(2, 2);
-/// The server's second address, in a subnet that stays out of services: direct traffic to compare with.
+/// The server's second address. Its subnet is normally not routed through a service, so it gives direct traffic for
+/// comparison.
 pub const SERVER_DIRECT: IpAddr = v4(3, 2);
 pub const SERVER_NET: &str = "10.71.2.0/24";
 
@@ -82,19 +84,19 @@ pub const SERVER_V6: IpAddr = v6(2, 2);
 pub const SERVER_DIRECT_V6: IpAddr = v6(3, 2);
 pub const SERVER_NET_V6: &str = "fd71:2::/64";
 
-/// Port of the agents' API in both sites.
+/// The API port of the agents at both sites.
 pub const API_PORT: u16 = 8080;
 
-/// Two sites and the WAN between them; direct traffic flows end to end, in both families.
+/// Two sites and the WAN between them. IPv4 and IPv6 are routed end to end even without Arctic.
 pub struct TwoSites {
     pub client: Host,
     pub london: Host,
     pub tokyo: Host,
     pub server: Host,
-    /// `None` on a clean profile.
+    /// The WAN emulator, or `None` if the profile is a plain veth pair.
     pub wan: Option<Wan>,
     pub profile: Profile,
-    // Last, so that the link is gone before left-over processes are looked for.
+    // This field is last, so that the WAN is dropped before the lab looks for leftover processes.
     pub lab: Lab,
 }
 
@@ -140,14 +142,15 @@ impl TwoSites {
     }
 }
 
-/// Three sites at one exchange; the agents' hosts only, each in a network of its own.
+/// Three agent hosts, each in its own subnet, connected through one router called the exchange. There are no separate
+/// client or server hosts.
 pub struct ThreeSites {
     pub london: Host,
     pub tokyo: Host,
     pub oslo: Host,
     pub exchange: Host,
     _wans: Vec<Wan>,
-    // Last, so that left-over processes are looked for when all else is gone.
+    // This field is last, so that everything else is dropped before the lab looks for leftover processes.
     pub lab: Lab,
 }
 
@@ -160,7 +163,7 @@ impl ThreeSites {
         ThreeSites::at_a_distance(lab, Duration::ZERO)
     }
 
-    /// Each site so far from the exchange, one way.
+    /// Builds three sites, each with a one-way latency of `delay` to the exchange.
     pub fn at_a_distance(mut lab: Lab, delay: Duration) -> Result<ThreeSites> {
         let exchange = lab.host("exchange")?;
         let mut wans = vec![];
@@ -182,7 +185,7 @@ impl ThreeSites {
     }
 }
 
-/// An address with a port.
+/// Combines an IP address and a port into a socket address.
 pub const fn at(address: IpAddr, port: u16) -> SocketAddr {
     SocketAddr::new(address, port)
 }

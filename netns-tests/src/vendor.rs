@@ -1,4 +1,5 @@
-//! The vendor's side: throw-away licenses signed by the key that `scripts/setup` made outside version control.
+//! Issues temporary licenses for tests. They are signed with the vendor key that `scripts/setup` creates outside
+//! version control.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -11,14 +12,14 @@ use crate::agent::license_binary;
 /// What a license grants.
 #[derive(Debug, Clone)]
 pub struct Grant {
-    /// `None`: a new customer.
+    /// The customer's id. With `None`, a new id is generated.
     pub customer_id: Option<String>,
     pub max_nodes: u32,
     pub max_services: u32,
     pub features: String,
-    /// From issue to expiry; not used where `expires_at` is given.
+    /// The license's validity in days from its issue date. It is ignored if `expires_at` is set.
     pub days: u32,
-    /// Instead of now.
+    /// The issue date. With `None`, it is the current time.
     pub issued_at: Option<UnixTime>,
     pub expires_at: Option<UnixTime>,
 }
@@ -37,29 +38,36 @@ impl Default for Grant {
     }
 }
 
-/// Signs with the throw-away key.
+/// Signs licenses with the temporary vendor key.
 pub struct Vendor {
     key: PathBuf,
 }
 
 impl Vendor {
-    /// The key in `ARCTIC_VENDOR_DIR`, or in `.vendor/` of the working directory or of one above it.
+    /// Finds the vendor key in `ARCTIC_VENDOR_DIR`, or else in the `.vendor/` of the working directory or one of its
+    /// ancestors.
     pub fn find() -> Result<Vendor> {
         if let Some(directory) = std::env::var_os("ARCTIC_VENDOR_DIR") {
             return Vendor::in_directory(Path::new(&directory));
         }
         let working = std::env::current_dir()?;
         let found = working.ancestors().map(|above| above.join(".vendor")).find(|vendor| vendor.is_dir());
-        Vendor::in_directory(&found.context("no .vendor directory here or above: run VENDOR_KEY=1 scripts/setup")?)
+        Vendor::in_directory(
+            &found.context(
+                "cannot find .vendor in the working directory or its ancestors; run VENDOR_KEY=1 scripts/setup",
+            )?,
+        )
     }
 
     fn in_directory(directory: &Path) -> Result<Vendor> {
         let key = directory.join("vendor.key");
-        let key = key.canonicalize().with_context(|| format!("{}: run VENDOR_KEY=1 scripts/setup", key.display()))?;
+        let key = key
+            .canonicalize()
+            .with_context(|| format!("cannot find {}; run VENDOR_KEY=1 scripts/setup", key.display()))?;
         Ok(Vendor { key })
     }
 
-    /// The file of a public key of this vendor.
+    /// Returns the path of the vendor's public key with this id.
     pub fn public_key(&self, key_id: &str) -> PathBuf {
         self.key.with_file_name(format!("{key_id}.pub"))
     }

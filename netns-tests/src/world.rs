@@ -1,5 +1,6 @@
-//! Two sites with agents, and two services from london to tokyo: `tcp` for the server's first networks, `kcp` for its
-//! second ones. What is not TCP goes by the tunnel. Servers say from where they see a client.
+//! The standard test fixture: two sites with agents, and two services from london to tokyo. The `tcp` service carries
+//! the server's first IPv4 and IPv6 subnets, and the `kcp` service carries its second pair. Traffic other than TCP uses
+//! the IP tunnel. The mirror servers report the source address that they see.
 
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 use std::time::Duration;
@@ -22,15 +23,15 @@ use crate::topology::{
 use crate::vendor::Grant;
 
 pub const PRODUCT: [Feature; 5] = [Feature::Root, Feature::Veth, Feature::Tun, Feature::NftTproxy, Feature::NftSocket];
-/// The destinations of the service by kcp.
+/// The IPv4 destination of the `kcp` service.
 pub const DIRECT_NET: &str = "10.71.3.0/24";
 pub const DIRECT_NET_V6: &str = "fd71:3::/64";
-/// The servers: who asks, echo, bulk; and who asks by UDP.
+/// The port of the TCP mirror, which reports the client's source address. The UDP mirrors listen on [`DNS`].
 pub const MIRROR_PORT: u16 = 7000;
 pub const ECHO_PORT: u16 = 7;
 pub const BULK_PORT: u16 = 5001;
 pub const DNS: u16 = 53;
-/// The server's addresses; those of the service by tcp come first.
+/// The server's addresses. The first two belong to the `tcp` service, and the last two to the `kcp` service.
 const SERVERS: [IpAddr; 4] = [SERVER, SERVER_V6, SERVER_DIRECT, SERVER_DIRECT_V6];
 
 pub struct World {
@@ -47,7 +48,7 @@ impl World {
         World::prepared(name, profile, |_| ())
     }
 
-    /// `prepare` runs before the agents.
+    /// Builds the sites, runs `prepare` on them, and then starts the agents.
     pub fn prepared(name: &str, profile: Profile, prepare: impl FnOnce(&TwoSites)) -> World {
         let sites = TwoSites::build(Lab::new(name).unwrap(), profile, 1).unwrap();
         prepare(&sites);
@@ -74,14 +75,14 @@ impl World {
         World { cluster, tcp, kcp, _servers: servers, _mirrors: mirrors, sites }
     }
 
-    /// A route of the service by tcp, once both ends have it.
+    /// Adds a route to the `tcp` service, and waits until both peers have applied it.
     pub fn route(&self, destination: &str) {
         let add = ["routes", "add", "--service", &self.tcp, "--dest-cidr", destination, "--wait"];
         self.cluster.operator.ok(&add).unwrap();
         wait_for_route(&self.sites.london, &format!("daddr {destination}")).unwrap();
     }
 
-    /// Waits until everything of the client and of london itself is carried.
+    /// Waits until Arctic carries all traffic from the client and from london itself.
     pub fn wait_until_carried(&self, within: Duration) -> Duration {
         wait("everything is carried", within, || {
             is_carried(&self.sites.client)?;
@@ -90,13 +91,13 @@ impl World {
     }
 }
 
-/// Asks each server once, by TCP and UDP, and fails if one is not reached through tokyo. Its timeouts are short, so use it
-/// inside a [`wait`].
+/// Probes each server address once over TCP and UDP, and fails if any is not reached through tokyo. The timeouts are
+/// short, so call it inside a [`wait`].
 pub fn is_carried(from: &Host) -> Result<()> {
     ask_all_servers(from, ATTEMPT, SHORT)
 }
 
-/// Asserts that every server is reached through tokyo at the first attempt, however long its answer takes.
+/// Asserts that every server address is reached through tokyo on the first attempt, even if the response is slow.
 #[track_caller]
 pub fn assert_carried(from: &Host) {
     ask_all_servers(from, PATIENCE, PATIENCE).unwrap();
@@ -105,37 +106,38 @@ pub fn assert_carried(from: &Host) {
 fn ask_all_servers(from: &Host, tcp_timeout: Duration, udp_timeout: Duration) -> Result<()> {
     SERVERS.into_iter().try_for_each(|ip| {
         let seen = seen_from_within(from, at(ip, MIRROR_PORT), tcp_timeout)
-            .with_context(|| format!("asking {ip} from {from}"))?;
+            .with_context(|| format!("connecting to {ip} from {from}"))?;
         ensure!(seen == exit_towards(ip), "{ip} was reached from {seen}");
         let seen = ask_udp(from, at(ip, DNS), b"who asks", udp_timeout)?;
-        ensure!(seen == exit_towards(ip), "{ip} was reached by UDP from {seen}");
+        ensure!(seen == exit_towards(ip), "{ip} was reached over UDP from {seen}");
         Ok(())
     })
 }
 
-/// Waits until the TCP mirror at `server` sees the connections of a host come from `expected`.
+/// Waits until the TCP mirror at `server` sees `expected` as the source address of a host's connections.
 #[track_caller]
 pub fn wait_until_seen_from(from: &Host, server: IpAddr, expected: IpAddr) {
     wait(&format!("{server} sees {from} as {expected}"), PATIENCE, || {
         let seen = seen_from_within(from, at(server, MIRROR_PORT), ATTEMPT)?;
-        ensure!(seen == expected, "it sees {seen}");
+        ensure!(seen == expected, "the server sees the source address {seen}");
         Ok(())
     });
 }
 
-/// The same for plain routing of the client's packets; each answer comes within the time.
+/// Probes each server address over TCP and UDP, and fails unless the client's packets are routed normally, without
+/// Arctic. `within` is the timeout for each response.
 pub fn is_plain(client: &Host, within: Duration) -> Result<()> {
     SERVERS.into_iter().try_for_each(|ip| {
         let own = if ip.is_ipv4() { CLIENT } else { CLIENT_V6 };
         let seen = seen_from_within(client, at(ip, MIRROR_PORT), within)?;
         ensure!(seen == own, "{ip} was reached from {seen}");
         let seen = ask_udp(client, at(ip, DNS), b"who asks", within)?;
-        ensure!(seen == own, "{ip} was reached by UDP from {seen}");
+        ensure!(seen == own, "{ip} was reached over UDP from {seen}");
         Ok(())
     })
 }
 
-/// The address under which tokyo reaches a server's address: its neighbour.
+/// Returns the source address that tokyo uses towards a server address, which is that address minus one.
 pub fn exit_towards(server: IpAddr) -> IpAddr {
     match server {
         IpAddr::V4(v4) => IpAddr::V4((v4.to_bits() - 1).into()),
@@ -143,7 +145,7 @@ pub fn exit_towards(server: IpAddr) -> IpAddr {
     }
 }
 
-/// The sum of a metric of the agent on a host, over the lines that hold all of these texts.
+/// Returns the sum of a metric of the agent on a host, over the series whose lines contain all of `texts`.
 pub fn metric(host: &Host, name: &str, texts: &[&str]) -> u64 {
     let api = SocketAddr::from(([127, 0, 0, 1], API_PORT));
     let (_, page) = http_get(host, api, "/metrics").unwrap();
@@ -151,29 +153,33 @@ pub fn metric(host: &Host, name: &str, texts: &[&str]) -> u64 {
     lines.filter_map(|l| l.rsplit(' ').next()?.parse::<f64>().ok()).sum::<f64>() as u64
 }
 
-/// Connections of all services of an agent that ended so; `opened`, or why they were refused.
+/// Returns how many connections of all an agent's services had this `result`, which is `opened` or a reason for
+/// refusal.
 pub fn connections(host: &Host, result: &str) -> u64 {
     metric(host, "arctic_service_connections_total", &[&format!("result=\"{result}\"")])
 }
 
-/// Waits until a metric is so; it is written beside what it tells of, perhaps a moment later.
+/// Waits until a metric has the expected value. The agent may update a metric shortly after the event that it counts.
 #[track_caller]
-pub fn wait_for_metric(what: &str, expected: u64, look: impl Fn() -> u64) {
+pub fn wait_for_metric(what: &str, expected: u64, read: impl Fn() -> u64) {
     wait(what, PATIENCE, || {
-        let found = look();
-        ensure!(found == expected, "{found} is not {expected}");
+        let found = read();
+        ensure!(found == expected, "the metric is {found} instead of {expected}");
         Ok(())
     });
 }
 
-/// The addresses of a host, each with the name of its link.
+/// Returns a host's IP addresses, each with the name of its link.
 pub fn addresses(host: &Host) -> Result<Vec<(IpAddr, String)>> {
     let links: Vec<Value> = serde_json::from_str(&host.sh("ip -j address")?)?;
     let mut found = vec![];
     for link in &links {
-        let name = link["ifname"].as_str().context("a link without a name")?;
+        let name = link["ifname"].as_str().context("a link has no name")?;
         for address in link["addr_info"].as_array().into_iter().flatten() {
-            found.push((address["local"].as_str().context("an address")?.parse()?, name.to_owned()));
+            found.push((
+                address["local"].as_str().context("an entry of `ip address` has no local address")?.parse()?,
+                name.to_owned(),
+            ));
         }
     }
     Ok(found)

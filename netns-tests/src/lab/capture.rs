@@ -1,4 +1,4 @@
-//! What really went over a device, as tcpdump would write it.
+//! Captures the packets that cross a network device, in tcpdump's pcap format.
 
 use std::fs;
 use std::io::ErrorKind;
@@ -18,15 +18,16 @@ use super::Host;
 use crate::deadline::PATIENCE;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
-/// What waits for a reader that gets no processor.
+/// The size of the socket's receive buffer, which holds packets while the reader thread is not scheduled.
 const QUEUE_BYTES: usize = 256 << 20;
 const FRAME_MAX_BYTES: usize = 256 << 10;
-/// Magic, version, no zone, no snapshot length to speak of, Ethernet; numbers in this machine's order.
+/// The pcap file header in native byte order: magic number, version, no time zone, no timestamp accuracy, a snapshot
+/// length that truncates nothing, and the Ethernet link type.
 const FILE_HEADER: [u32; 6] = [0xa1b2_c3d4, 2 | 4 << 16, 0, 0, FRAME_MAX_BYTES as u32, 1];
 const FILE_HEADER_BYTES: usize = 24;
 const RECORD_HEADER_BYTES: usize = 16;
 
-/// A running capture of every packet of one device (not `lo`), both ways, in full.
+/// A running capture of all packets on one device, in both directions and untruncated. The device must not be `lo`.
 pub struct Capture {
     socket: Arc<Socket>,
     is_ending: Arc<AtomicBool>,
@@ -35,7 +36,7 @@ pub struct Capture {
 }
 
 impl Capture {
-    /// The capture sees every packet from here on. The file goes to `directory`.
+    /// Starts capturing, and misses no packet after it returns. The pcap file will be written to `directory`.
     pub fn start(host: &Host, device: &str, directory: &Path) -> Result<Capture> {
         let socket = host.run(|| listen(device)).with_context(|| format!("capturing on {host} {device}"))?;
         let (socket, is_ending) = (Arc::new(socket), Arc::new(AtomicBool::new(false)));
@@ -46,26 +47,27 @@ impl Capture {
         Ok(Capture { socket, is_ending, reader, file: directory.join(format!("{host}-{device}.pcap")) })
     }
 
-    /// Ends the capture and returns its bytes, packet headers included: all packets up to this call, which are in the file
-    /// as well. Packets that the kernel had to leave out are an error, because then the capture proves nothing.
+    /// Stops the capture, writes the pcap file and returns its content, which has all packets up to this call with
+    /// their headers. Fails if the kernel dropped any packet, because an incomplete capture proves nothing.
     pub fn stop(self) -> Result<Vec<u8>> {
         self.is_ending.store(true, Ordering::Release);
         let seen = self.reader.join().map_err(|_| anyhow!("the reader of a capture panicked"))??;
         let lost = lost(&self.socket)?;
-        ensure!(lost == 0, "the capture is not complete: the kernel left out {lost} packets");
+        ensure!(lost == 0, "the capture is incomplete: the kernel dropped {lost} packets");
         fs::write(&self.file, &seen).with_context(|| format!("writing {}", self.file.display()))?;
         Ok(seen)
     }
 }
 
-/// A socket that gets what crosses a device of this namespace.
+/// Opens a packet socket that receives all traffic on a device in the current network namespace.
 fn listen(device: &str) -> Result<Socket> {
-    // Without a protocol it gets nothing until it is bound.
+    // A packet socket without a protocol receives nothing until it is bound.
     let socket = Socket::new(Domain::PACKET, Type::RAW, None)?;
     sockopt::set_socket_recv_buffer_size_force(&socket, QUEUE_BYTES)?;
     socket.set_read_timeout(Some(POLL_INTERVAL))?;
     let index = netdevice::name_to_index(&socket, device)?;
-    // SAFETY: the storage is zeroed and larger than a `sockaddr_ll`, whose fields are plain numbers; its length is told.
+    // SAFETY: the storage is zeroed and larger than a `sockaddr_ll`, whose fields are plain integers. `len` is set to
+    // that struct's size.
     let ((), address) = unsafe {
         SockAddr::try_init(|storage, len| {
             let address = storage.cast::<libc::sockaddr_ll>();
@@ -85,10 +87,10 @@ fn read(socket: &Socket, is_ending: &AtomicBool) -> Result<Vec<u8>> {
     let mut frame = vec![0; FRAME_MAX_BYTES];
     let mut deadline = None;
     loop {
-        // Looked at before the queue: what was sent until then is in it.
+        // Check the flag before reading, so that every packet sent before the flag was set is already in the queue.
         if is_ending.load(Ordering::Acquire) {
             let deadline = *deadline.get_or_insert_with(|| Instant::now() + PATIENCE);
-            ensure!(Instant::now() < deadline, "the traffic does not end");
+            ensure!(Instant::now() < deadline, "cannot stop the capture, because packets keep arriving");
         }
         match recv(socket, &mut frame[..], RecvFlags::empty()) {
             Ok((len, _)) => {
@@ -98,33 +100,35 @@ fn read(socket: &Socket, is_ending: &AtomicBool) -> Result<Vec<u8>> {
             }
             Err(e) if e.kind() == ErrorKind::WouldBlock && deadline.is_some() => return Ok(seen),
             Err(e) if matches!(e.kind(), ErrorKind::WouldBlock | ErrorKind::Interrupted) => {}
-            Err(e) => return Err(e).context("reading what crossed a device"),
+            Err(e) => return Err(e).context("reading a captured packet"),
         }
     }
 }
 
-/// Packets that found the queue full.
+/// Returns the number of packets that the kernel dropped because the socket's buffer was full.
 fn lost(socket: &Socket) -> Result<u32> {
     let mut stats = MaybeUninit::<[u32; 2]>::zeroed();
     let mut len = size_of_val(&stats) as libc::socklen_t;
-    // SAFETY: the kernel writes at most `len` bytes, the size of the storage, which is valid whatever they are.
+    // SAFETY: the kernel writes at most `len` bytes, which is the size of `stats`, and any bit pattern is valid for
+    // `stats`.
     let (done, [_met, lost]) = unsafe {
         let to = stats.as_mut_ptr().cast();
         let done = libc::getsockopt(socket.as_raw_fd(), libc::SOL_PACKET, libc::PACKET_STATISTICS, to, &mut len);
         (done, stats.assume_init())
     };
-    ensure!(done == 0, "asking what a capture lost: {}", std::io::Error::last_os_error());
+    ensure!(done == 0, "cannot read the capture's drop counter: {}", std::io::Error::last_os_error());
     Ok(lost)
 }
 
-/// Whether `needle` occurs in `haystack`; quick enough for many needles in a big capture, also in a debug build.
+/// Returns true if `needle` occurs in `haystack`. It is fast enough for many searches in a large capture, even in a
+/// debug build.
 pub fn contains(haystack: &[u8], needle: &[u8]) -> bool {
     // SAFETY: memmem only reads, within the two lengths, and both slices live across the call.
     let found = unsafe { libc::memmem(haystack.as_ptr().cast(), haystack.len(), needle.as_ptr().cast(), needle.len()) };
     !found.is_null()
 }
 
-/// The IPv4 packets of a capture of an Ethernet device, in their order.
+/// Returns the IPv4 packets in the capture of an Ethernet device, in order.
 pub fn ipv4_packets(capture: &[u8]) -> Vec<&[u8]> {
     const ETHERNET_HEADER_BYTES: usize = 14;
     let mut rest = capture.get(FILE_HEADER_BYTES..).unwrap_or_default();

@@ -1,4 +1,4 @@
-//! A host of the laboratory: run code, commands and services inside it, and configure its network.
+//! A lab host, which is a network namespace. Tests run code and commands inside it, and configure its network.
 
 use std::ffi::OsStr;
 use std::fmt;
@@ -14,7 +14,7 @@ use rustix::process::{Signal, set_parent_process_death_signal};
 use super::netns::{self, NetNs};
 use super::process::Process;
 
-/// A cheap handle: clones name the same host.
+/// A handle to a lab host. Clones are cheap and refer to the same host.
 #[derive(Clone)]
 pub struct Host(Arc<Inner>);
 
@@ -24,7 +24,7 @@ struct Inner {
 }
 
 impl Host {
-    /// A host over any namespace, also one that another process made.
+    /// Wraps an existing namespace as a host. Another process may have created the namespace.
     pub fn new(name: &str, namespace: NetNs) -> Host {
         Host(Arc::new(Inner { name: name.to_owned(), namespace }))
     }
@@ -37,43 +37,45 @@ impl Host {
         &self.0.namespace
     }
 
-    /// Runs `work` on a thread of its own inside this host and waits for it; a panic is passed on.
-    /// Sockets opened there stay in the host's namespace wherever they are used later.
+    /// Runs `work` on a new thread inside this host, waits for it, and propagates any panic. Sockets that `work` opens
+    /// stay in the host's namespace, even if another thread uses them later.
     pub fn run<R: Send>(&self, work: impl FnOnce() -> R + Send) -> R {
         thread::scope(|scope| {
             let inside = scope.spawn(|| {
-                self.0.namespace.enter().expect("entering a namespace we hold");
+                self.0.namespace.enter().expect("an open namespace can be entered");
                 work()
             });
             inside.join().unwrap_or_else(|panic| resume_unwind(panic))
         })
     }
 
-    /// Runs `work` inside this host on a thread that is joined by the caller.
+    /// Starts `work` on a new thread inside this host, and returns the handle for the caller to join.
     pub fn thread<R: Send + 'static>(
         &self,
         work: impl FnOnce() -> R + Send + 'static,
     ) -> std::io::Result<thread::JoinHandle<R>> {
         let host = self.clone();
         thread::Builder::new().name(self.name().to_owned()).spawn(move || {
-            host.0.namespace.enter().expect("entering a namespace we hold");
+            host.0.namespace.enter().expect("an open namespace can be entered");
             work()
         })
     }
 
-    /// A command that will run inside this host: in its namespace, in a process group of its own, killed by the kernel
-    /// when the thread that spawned it ends. Use [`Host::spawn`] for anything that outlives the current statement.
+    /// Prepares a command that will run in this host's namespace and in its own process group. The kernel kills the
+    /// process when the thread that spawned it ends, so use [`Host::spawn`] for anything that outlives the current
+    /// statement.
     pub fn command(&self, program: impl AsRef<OsStr>) -> Command {
         let mut command = Command::new(program);
         command.process_group(0);
         let host = self.clone();
         let parent = std::process::id();
-        // SAFETY: between fork and exec only system calls run: no allocation, no lock.
+        // SAFETY: the closure runs between fork and exec. It makes only system calls, and neither allocates nor takes a
+        // lock.
         unsafe {
             command.pre_exec(move || {
                 set_parent_process_death_signal(Some(Signal::KILL))?;
                 if std::os::unix::process::parent_id() != parent {
-                    return Err(std::io::ErrorKind::BrokenPipe.into()); // the parent died before the request above
+                    return Err(std::io::ErrorKind::BrokenPipe.into()); // the parent died before the death signal was set
                 }
                 netns::enter(host.namespace().fd())
             });
@@ -81,19 +83,21 @@ impl Host {
         command
     }
 
-    /// Starts a command made by [`Host::command`]; it ends with the returned value, or with this process.
+    /// Starts a command prepared by [`Host::command`]. The process is killed when the returned value is dropped or the
+    /// calling process exits.
     pub fn spawn(&self, command: Command) -> Result<Process> {
         Process::spawn(command).with_context(|| format!("on {self}"))
     }
 
-    /// Runs a shell line inside this host and returns its stdout; a failure carries its stderr.
+    /// Runs a shell command inside this host and returns its stdout. If the command fails, the error contains its
+    /// stderr.
     pub fn sh(&self, line: &str) -> Result<String> {
         let mut command = self.command("sh");
         command.args(["-c", line]);
         checked_output(command).with_context(|| format!("on {self}: {line}"))
     }
 
-    /// `ip <arguments>` inside this host.
+    /// Runs `ip <arguments>` inside this host and returns its stdout.
     pub fn ip(&self, arguments: &str) -> Result<String> {
         let mut command = self.command("ip");
         command.args(arguments.split_whitespace());
@@ -106,7 +110,7 @@ impl Host {
         self.run(|| std::fs::write(&path, value)).with_context(|| format!("on {self}: writing {value} to {path}"))
     }
 
-    /// Makes this host a router for both families.
+    /// Enables IPv4 and IPv6 forwarding on this host.
     pub fn forward(&self) -> Result<()> {
         self.sysctl("net/ipv4/ip_forward", "1")?;
         self.sysctl("net/ipv6/conf/all/forwarding", "1")
@@ -118,9 +122,10 @@ impl Host {
         self.ip(&format!("{family} route add {destination} via {gateway}")).map(drop)
     }
 
-    /// Gives a device its addresses and sets it up.
+    /// Assigns addresses to a device and brings it up.
     pub(crate) fn configure_device(&self, device: &str, addresses: &[&str]) -> Result<()> {
-        // The same for its link-local address, whose state would change under tests that compare.
+        // Disable duplicate address detection for the link-local address too. Its state would otherwise change while a
+        // test compares the kernel's state.
         self.sysctl(&format!("net/ipv6/conf/{device}/accept_dad"), "0")?;
         for address in addresses {
             // Duplicate address detection would leave an IPv6 address unusable for a second.
@@ -130,7 +135,8 @@ impl Host {
         self.ip(&format!("link set {device} up")).map(drop)
     }
 
-    /// Everything that an agent may change in the kernel, as text to compare: rules, policy, routes, links, addresses.
+    /// Returns all kernel state that an agent may change, as text for comparison: nftables rules, policy rules, routes,
+    /// addresses and links.
     pub fn kernel_state(&self) -> Result<String> {
         self.sh("set -e; nft list ruleset
              for family in -4 -6; do
@@ -139,7 +145,7 @@ impl Host {
              ip -o link | sed 's/ state [^ ]*//'")
     }
 
-    /// The shell words that enter this host from outside, while this process lives.
+    /// Returns a shell command that enters this host from outside. It works only while the current process is running.
     pub fn enter_hint(&self) -> String {
         format!("nsenter --net={}", self.namespace().path().display())
     }

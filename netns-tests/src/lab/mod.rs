@@ -1,4 +1,4 @@
-//! A laboratory: named hosts, each a network namespace, joined by veth pairs.
+//! A lab is a set of named hosts, each a network namespace, connected by veth pairs.
 
 mod capture;
 mod host;
@@ -19,15 +19,16 @@ pub use host::Host;
 pub use netns::NetNs;
 pub use process::{Process, processor_time, resident_kib};
 
-/// Longest host name: interfaces are named `to-<host>` and `wan-<host>`, and Linux allows 15 bytes.
+/// The maximum length of a host name. Interfaces are named `to-<host>` and `wan-<host>`, and Linux allows 15 bytes for
+/// an interface name.
 pub const MAX_HOST_NAME_BYTES: usize = 11;
-const LAST_BREATH: Duration = Duration::from_millis(200);
+const EXIT_GRACE: Duration = Duration::from_millis(200);
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
-/// Owns the hosts of one test and its scratch directory.
+/// Owns the hosts and the scratch directory of one test.
 ///
-/// On drop, every process still living in one of its namespaces is killed. The scratch directory is removed, or kept
-/// and named on stderr when the test panics or `NETNS_KEEP=1` is set.
+/// Dropping a lab kills every process that still runs in its namespaces, and removes the scratch directory. If the test
+/// panics or `NETNS_KEEP=1` is set, the directory is kept and its path is printed on stderr.
 pub struct Lab {
     name: String,
     hosts: Vec<Host>,
@@ -39,26 +40,26 @@ impl Lab {
         Lab::in_directory(name, &std::env::temp_dir())
     }
 
-    /// A laboratory whose scratch directory lies in `parent`.
+    /// Creates a lab whose scratch directory is inside `parent`.
     pub fn in_directory(name: &str, parent: &Path) -> Result<Lab> {
         let scratch = tempfile::Builder::new()
             .prefix(&format!("arctic-{name}-"))
             .tempdir_in(parent)
-            .with_context(|| format!("making a scratch directory in {}", parent.display()))?;
+            .with_context(|| format!("creating a scratch directory in {}", parent.display()))?;
         Ok(Lab { name: name.to_owned(), hosts: Vec::new(), scratch: Some(scratch) })
     }
 
-    /// Where logs, captures and databases of this laboratory go.
+    /// Returns the directory for this lab's logs, captures and databases.
     pub fn scratch(&self) -> &Path {
         self.scratch.as_ref().expect("present until drop").path()
     }
 
-    /// Adds a host: a fresh namespace with `lo` up and nothing else.
+    /// Adds a host, which is a new network namespace that has only `lo`, already up.
     pub fn host(&mut self, name: &str) -> Result<Host> {
         ensure!(name.len() <= MAX_HOST_NAME_BYTES, "host name {name:?} is longer than {MAX_HOST_NAME_BYTES} bytes");
-        ensure!(self.hosts.iter().all(|host| host.name() != name), "host {name:?} exists already");
+        ensure!(self.hosts.iter().all(|host| host.name() != name), "host {name:?} already exists");
         let namespace =
-            NetNs::create().with_context(|| format!("making a network namespace for {name} (needs root)"))?;
+            NetNs::create().with_context(|| format!("creating a network namespace for {name} (needs root)"))?;
         let host = Host::new(name, namespace);
         host.ip("link set lo up")?;
         self.hosts.push(host.clone());
@@ -69,7 +70,8 @@ impl Lab {
         &self.hosts
     }
 
-    /// Joins two hosts by a veth pair: device `to-<b>` in `a` with `addresses_a` (CIDR, IPv4 or IPv6), and the reverse.
+    /// Connects two hosts with a veth pair. Host `a` gets the device `to-<b>` with `addresses_a`, and host `b` gets
+    /// `to-<a>` with `addresses_b`. The addresses are IPv4 or IPv6 CIDRs.
     pub fn veth(&self, a: &Host, b: &Host, addresses_a: &[&str], addresses_b: &[&str]) -> Result<()> {
         let (device_a, device_b) = (format!("to-{b}"), format!("to-{a}"));
         let far = b.namespace().path();
@@ -80,9 +82,9 @@ impl Lab {
 }
 
 impl Lab {
-    /// What was killed a moment ago may need one more to be gone.
+    /// Waits briefly for the lab's processes to exit, because a process that was just killed may not be gone yet.
     fn wait_for_processes(&self) {
-        let deadline = Instant::now() + LAST_BREATH;
+        let deadline = Instant::now() + EXIT_GRACE;
         while Instant::now() < deadline && self.hosts.iter().any(|host| !host.namespace().processes().is_empty()) {
             thread::sleep(POLL_INTERVAL);
         }
@@ -94,16 +96,16 @@ impl Drop for Lab {
         self.wait_for_processes();
         for host in &self.hosts {
             for pid in host.namespace().processes() {
-                eprintln!("lab {}: process {pid} was left in {host}: killed", self.name);
+                eprintln!("lab {}: killing process {pid}, which was still running in {host}", self.name);
                 if let Some(pid) = Pid::from_raw(pid) {
-                    // It may have ended meanwhile, which is what we want.
+                    // An error means that the process has already exited.
                     let _ = kill_process(pid, Signal::KILL);
                 }
             }
         }
         assert!(
             std::thread::panicking() || null_is_a_device(),
-            "lab {}: /dev/null of this machine is no device any more: a process removed it",
+            "lab {}: a process removed this machine's /dev/null, which is no longer a device",
             self.name
         );
         let keep = std::thread::panicking() || std::env::var_os("NETNS_KEEP").is_some_and(|value| value == "1");
@@ -113,7 +115,8 @@ impl Drop for Lab {
     }
 }
 
-/// A program that is told to write to `/dev/null` as root may unlink it first; everything later on the machine suffers.
+/// Returns true if `/dev/null` is still a device. A program that runs as root and is told to write there may unlink it
+/// first, which breaks everything else on the machine.
 fn null_is_a_device() -> bool {
     std::fs::metadata("/dev/null").is_ok_and(|null| null.file_type().is_char_device())
 }

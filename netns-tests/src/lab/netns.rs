@@ -1,4 +1,5 @@
-//! A network namespace held by a file descriptor: it lives as long as the descriptor or a process inside.
+//! A network namespace that is held by a file descriptor. It exists until the descriptor is closed and no process runs
+//! inside it.
 
 use std::fs::{self, File};
 use std::io;
@@ -16,11 +17,12 @@ pub struct NetNs {
 }
 
 impl NetNs {
-    /// Makes a new, empty namespace. Needs CAP_SYS_ADMIN. The calling thread stays where it is.
+    /// Creates an empty network namespace, without moving the calling thread into it. Needs CAP_SYS_ADMIN.
     pub fn create() -> io::Result<NetNs> {
         thread::scope(|scope| {
             let birth = scope.spawn(|| {
-                // SAFETY: only the network namespace of this short-lived thread changes; no descriptor table is split.
+                // SAFETY: this changes only the network namespace of this short-lived thread. It does not unshare the
+                // descriptor table.
                 unsafe { unshare_unsafe(UnshareFlags::NEWNET) }?;
                 NetNs::open(Path::new("/proc/thread-self/ns/net"))
             });
@@ -44,17 +46,17 @@ impl NetNs {
         self.fd.as_fd()
     }
 
-    /// A path that names this namespace for other processes while this one lives.
+    /// Returns a path with which other processes can open this namespace while the current process is running.
     pub fn path(&self) -> PathBuf {
         PathBuf::from(format!("/proc/{}/fd/{}", std::process::id(), self.fd.as_raw_fd()))
     }
 
-    /// The kernel's number of the namespace, unique among the living.
+    /// Returns the namespace's inode number, which is unique among the namespaces that currently exist.
     pub fn inode(&self) -> u64 {
         self.inode
     }
 
-    /// Process ids, other than our own, whose main thread lives in the namespace.
+    /// Returns the ids of the processes whose main thread is in this namespace, except the current process.
     pub fn processes(&self) -> Vec<i32> {
         let own = std::process::id() as i32;
         let Ok(entries) = fs::read_dir("/proc") else { return Vec::new() };
@@ -66,7 +68,8 @@ impl NetNs {
     }
 }
 
-/// Moves the calling thread into the network namespace behind `fd`; one system call, fit for between fork and exec.
+/// Moves the calling thread into the network namespace `fd`. It makes only one system call, so it is safe between fork
+/// and exec.
 pub(super) fn enter(fd: BorrowedFd<'_>) -> io::Result<()> {
     Ok(move_into_link_name_space(fd, Some(LinkNameSpaceType::Network))?)
 }

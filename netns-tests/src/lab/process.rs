@@ -12,7 +12,7 @@ use rustix::process::{Pid, Signal, kill_process, kill_process_group};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
-/// A child with a process group of its own; on drop the group is killed and the child reaped.
+/// A child process in its own process group. Dropping it kills the group and reaps the child.
 pub struct Process {
     program: String,
     child: Child,
@@ -29,17 +29,17 @@ impl Process {
         self.child.id()
     }
 
-    /// The pipes that the command asked for.
+    /// Returns the underlying child, which gives access to its pipes.
     pub fn child(&mut self) -> &mut Child {
         &mut self.child
     }
 
-    /// `Some` once it has ended.
+    /// Returns the exit status, or `None` if the process is still running.
     pub fn ended(&mut self) -> Result<Option<ExitStatus>> {
         self.child.try_wait().with_context(|| format!("waiting for {}", self.program))
     }
 
-    /// Waits until it ends, at most `limit`; `None` when it still runs.
+    /// Waits at most `limit` for the process to exit. Returns `None` if it is still running.
     pub fn wait(&mut self, limit: Duration) -> Result<Option<ExitStatus>> {
         let deadline = Instant::now() + limit;
         loop {
@@ -53,7 +53,7 @@ impl Process {
         }
     }
 
-    /// Sends a signal to the process (not its group). An ended process is no error.
+    /// Sends a signal to the process, but not to its group. Does nothing if the process has exited.
     pub fn signal(&mut self, signal: Signal) -> Result<()> {
         if self.ended()?.is_none() {
             kill_process(self.raw_pid(), signal).with_context(|| format!("signalling {}", self.program))?;
@@ -61,7 +61,7 @@ impl Process {
         Ok(())
     }
 
-    /// SIGTERM, then SIGKILL when it still runs after `grace`.
+    /// Sends SIGTERM to the process, and SIGKILL if it is still running after `grace`.
     pub fn stop(&mut self, grace: Duration) -> Result<ExitStatus> {
         self.signal(Signal::TERM)?;
         match self.wait(grace)? {
@@ -70,7 +70,7 @@ impl Process {
         }
     }
 
-    /// SIGKILL to the whole group.
+    /// Sends SIGKILL to the whole process group, and reaps the child.
     pub fn kill(&mut self) -> Result<ExitStatus> {
         if let Some(status) = self.ended()? {
             return Ok(status);
@@ -98,50 +98,52 @@ impl fmt::Display for Process {
     }
 }
 
-type Order = (Command, Sender<io::Result<Child>>);
+type SpawnRequest = (Command, Sender<io::Result<Child>>);
 
-/// The kernel sends a parent-death signal when the *thread* that forked ends, so one thread that lasts as long as this
-/// process does all the forking.
+/// Spawns a command from a thread that lives as long as this process. The kernel sends the parent-death signal when the
+/// *thread* that forked exits, so a short-lived thread must not fork.
 fn spawn_on_lasting_thread(command: Command) -> io::Result<Child> {
-    static ORDERS: OnceLock<Sender<Order>> = OnceLock::new();
-    let orders = ORDERS.get_or_init(|| {
-        let (orders, inbox) = channel::<Order>();
+    static REQUESTS: OnceLock<Sender<SpawnRequest>> = OnceLock::new();
+    let requests = REQUESTS.get_or_init(|| {
+        let (requests, inbox) = channel::<SpawnRequest>();
         thread::spawn(move || {
-            for (mut command, answer) in inbox {
-                // A caller that no longer waits drops the child's handle; the death signal still bounds its life.
-                let _ = answer.send(command.spawn());
+            for (mut command, reply) in inbox {
+                // If the caller has stopped waiting, the child's handle is dropped. The parent-death signal still ends
+                // the child eventually.
+                let _ = reply.send(command.spawn());
             }
         });
-        orders
+        requests
     });
-    let (answer, result) = channel();
-    orders.send((command, answer)).map_err(|_| io::ErrorKind::BrokenPipe)?;
+    let (reply, result) = channel();
+    requests.send((command, reply)).map_err(|_| io::ErrorKind::BrokenPipe)?;
     result.recv().map_err(|_| io::ErrorKind::BrokenPipe)?
 }
 
-/// What these processes have used, threads that have ended included.
+/// Returns the total CPU time of these processes, including their threads that have exited.
 pub fn processor_time(processes: &[u32]) -> Result<Duration> {
-    /// Of `/proc`, on every Linux.
+    /// The unit of CPU times in `/proc`, which is the same on every Linux system.
     const TICK: Duration = Duration::from_millis(10);
-    /// In user mode and in the kernel, behind the name, which may hold anything.
+    /// The positions of `utime` and `stime` in `/proc/<pid>/stat`. They count from the end of the process name, which
+    /// may contain any character.
     const FIELDS: [usize; 2] = [11, 12];
     let mut spent = Duration::ZERO;
     for process in processes {
         let stat = fs::read_to_string(format!("/proc/{process}/stat"))?;
         let fields: Vec<&str> = stat.rsplit(')').next().unwrap_or_default().split_whitespace().collect();
         for field in FIELDS {
-            spent += TICK * fields.get(field).context("the time of a process")?.parse::<u32>()?;
+            spent += TICK * fields.get(field).context("the process's stat file has no CPU time")?.parse::<u32>()?;
         }
     }
     Ok(spent)
 }
 
-/// The resident memory of these processes together.
+/// Returns the total resident memory of these processes.
 pub fn resident_kib(processes: &[u32]) -> Result<u64> {
     let of = |process| -> Result<u64> {
         let status = fs::read_to_string(format!("/proc/{process}/status"))?;
         let kib = status.lines().find_map(|line| line.strip_prefix("VmRSS:")?.split_whitespace().next());
-        Ok(kib.context("the memory of a process")?.parse()?)
+        Ok(kib.context("the process's status file has no VmRSS")?.parse()?)
     };
     processes.iter().map(of).sum()
 }

@@ -1,4 +1,5 @@
-//! A long link between two hosts, emulated in user space between two TUN devices, because build machines lack netem.
+//! Emulates a WAN link between two hosts. It runs in user space between two TUN devices, because build machines lack
+//! netem.
 
 pub mod path;
 mod pump;
@@ -14,9 +15,10 @@ use rustix::event::{EventfdFlags, eventfd};
 
 use crate::lab::Host;
 use path::{Conditions, Counters};
-use pump::{Board, Pump};
+use pump::{Pump, Shared};
 
-/// Packets that the kernel keeps for the emulator to read: a whole window may arrive in one burst.
+/// The number of packets that the kernel queues for the emulator to read. A whole congestion window may arrive in one
+/// burst.
 const DEVICE_QUEUE_PACKETS: u32 = 10_000;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -25,37 +27,38 @@ pub enum Direction {
     BToA,
 }
 
-/// The link lives as long as this value; its devices are `wan-<b>` in host a and `wan-<a>` in host b, MTU 1500.
+/// An emulated link, which exists until this value is dropped. Its devices are `wan-<b>` in host a and `wan-<a>` in
+/// host b, with an MTU of 1500.
 pub struct Wan {
-    board: Arc<Mutex<Board>>,
+    shared: Arc<Mutex<Shared>>,
     wake: Arc<OwnedFd>,
     thread: Option<JoinHandle<std::io::Result<()>>>,
 }
 
 impl Wan {
-    /// Joins two hosts; both directions start with `conditions`. The decisions of the link follow from `seed`.
+    /// Connects two hosts, with `conditions` in both directions. `seed` determines the link's random decisions.
     pub fn connect(a: (&Host, &[&str]), b: (&Host, &[&str]), conditions: Conditions, seed: u64) -> Result<Wan> {
         let devices = [device(a.0, b.0, a.1)?, device(b.0, a.0, b.1)?];
-        let board = Board { conditions: [conditions; 2], conditions_changed: true, ..Board::default() };
-        let board = Arc::new(Mutex::new(board));
+        let shared = Shared { conditions: [conditions; 2], conditions_changed: true, ..Shared::default() };
+        let shared = Arc::new(Mutex::new(shared));
         let wake = Arc::new(eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK)?);
-        let pump = Pump::new(devices, seed, board.clone(), wake.clone());
+        let pump = Pump::new(devices, seed, shared.clone(), wake.clone());
         let name = format!("wan {}-{}", a.0, b.0);
         let thread = thread::Builder::new().name(name).spawn(move || pump.run())?;
-        Ok(Wan { board, wake, thread: Some(thread) })
+        Ok(Wan { shared, wake, thread: Some(thread) })
     }
 
-    /// Changes one direction; packets in flight keep their fate.
+    /// Sets the conditions of one direction. Packets already in flight are not affected.
     pub fn set(&self, direction: Direction, conditions: Conditions) {
-        self.tell(|board| board.conditions[direction as usize] = conditions);
+        self.update(|shared| shared.conditions[direction as usize] = conditions);
     }
 
-    /// Changes both directions.
+    /// Changes the conditions of both directions.
     pub fn change(&self, change: impl Fn(&mut Conditions)) {
-        self.tell(|board| board.conditions.iter_mut().for_each(&change));
+        self.update(|shared| shared.conditions.iter_mut().for_each(&change));
     }
 
-    /// A black hole in both directions.
+    /// Drops all packets in both directions until [`Wan::heal`] is called.
     pub fn cut(&self) {
         self.change(|conditions| conditions.cut = true);
     }
@@ -64,37 +67,37 @@ impl Wan {
         self.change(|conditions| conditions.cut = false);
     }
 
-    /// Delivers no packet until [`Wan::release`], and loses none.
+    /// Holds all packets back, without dropping them, until [`Wan::release`] is called.
     pub fn hold(&self) {
-        self.tell(|board| board.is_held = true);
+        self.update(|shared| shared.is_held = true);
     }
 
     pub fn release(&self) {
-        self.tell(|board| board.is_held = false);
+        self.update(|shared| shared.is_held = false);
     }
 
     pub fn conditions(&self, direction: Direction) -> Conditions {
-        self.board.lock().expect("no holder panics").conditions[direction as usize]
+        self.shared.lock().expect("the mutex is not poisoned").conditions[direction as usize]
     }
 
-    /// Up to the last wake-up of the link.
+    /// Returns the packet counters of one direction, as of the emulator thread's last wake-up.
     pub fn counters(&self, direction: Direction) -> Counters {
-        self.board.lock().expect("no holder panics").counters[direction as usize]
+        self.shared.lock().expect("the mutex is not poisoned").counters[direction as usize]
     }
 
-    fn tell(&self, change: impl FnOnce(&mut Board)) {
-        let mut board = self.board.lock().expect("no holder panics");
-        change(&mut board);
-        board.conditions_changed = true;
-        drop(board);
-        // Fails only when a wake-up is pending already.
+    fn update(&self, change: impl FnOnce(&mut Shared)) {
+        let mut shared = self.shared.lock().expect("the mutex is not poisoned");
+        change(&mut shared);
+        shared.conditions_changed = true;
+        drop(shared);
+        // The write fails only if a wake-up is already pending.
         let _ = rustix::io::write(&*self.wake, &1u64.to_ne_bytes());
     }
 }
 
 impl Drop for Wan {
     fn drop(&mut self) {
-        self.tell(|board| board.stop = true);
+        self.update(|shared| shared.stop = true);
         match self.thread.take().map(JoinHandle::join) {
             Some(Ok(Ok(()))) | None => {}
             Some(Ok(Err(error))) => eprintln!("{self:?}: stopped early: {error}"),
@@ -112,8 +115,8 @@ impl fmt::Debug for Wan {
 
 fn device(host: &Host, peer: &Host, addresses: &[&str]) -> Result<std::fs::File> {
     let name = format!("wan-{peer}");
-    let file = host.run(|| tun::open(&name)).with_context(|| format!("making device {name} in {host}"))?;
-    // No link-local address: the link carries nothing but what the hosts send.
+    let file = host.run(|| tun::open(&name)).with_context(|| format!("creating device {name} in {host}"))?;
+    // The device gets no link-local address, so that the link carries only the traffic that the hosts send on purpose.
     host.ip(&format!("link set {name} addrgenmode none txqueuelen {DEVICE_QUEUE_PACKETS} mtu 1500"))?;
     host.configure_device(&name, addresses)?;
     Ok(file)

@@ -1,62 +1,65 @@
-//! One direction of a long link, as a pure machine: no clock, no I/O; time is an argument, chance comes from a seed.
+//! Models one direction of a WAN link as a pure state machine. It does no I/O, takes the time as an argument, and gets
+//! its randomness from a seed.
 //!
-//! A packet meets, in this order: the cut, the largest size, the finite queue in front of the bottleneck, the bottleneck's rate, loss on
-//! the wire (so a lost packet has used the link), the delay and its jitter.
+//! Each packet passes these stages in order: the cut, the MTU check, the bottleneck's queue, the bottleneck's rate
+//! limit, loss on the wire, and the delay with its jitter. A packet that is lost on the wire has therefore used
+//! bandwidth.
 
 use std::collections::VecDeque;
 use std::time::Duration;
 
-/// What a direction does to packets. The default does nothing: no delay, no loss, no limit.
+/// The impairments of one direction of a link. The default has no delay, no loss and no limits.
 #[derive(Debug, Clone, Copy, PartialEq, Default)]
 pub struct Conditions {
     /// One-way propagation delay.
     pub delay: Duration,
-    /// Each packet is late by a uniform part of this, on top of `delay`.
+    /// The maximum extra delay. Each packet is delayed by a uniformly random part of it, in addition to `delay`.
     pub jitter: Duration,
-    /// Probability that a packet is lost, each on its own.
+    /// The probability that a packet is lost, independently of other packets.
     pub loss: f64,
-    /// Losses that come in bursts, on top of `loss`.
+    /// Burst losses, which apply in addition to `loss`.
     pub burst: Option<Burst>,
-    /// Bottleneck rate in bits per second of IP packets; `None` is infinite.
+    /// The bottleneck's rate in bits per second, counting whole IP packets. `None` means unlimited.
     pub rate_bps: Option<u64>,
-    /// Bytes that may wait for the bottleneck, the packet on it included; `None` is one bandwidth-delay product of a
-    /// symmetric link, at least [`MIN_QUEUE_BYTES`].
+    /// The size of the bottleneck's queue in bytes, including the packet being sent. `None` means one bandwidth-delay
+    /// product of a symmetric link, but at least [`MIN_QUEUE_BYTES`].
     pub queue_bytes: Option<u64>,
-    /// Packets that may wait there, however small.
+    /// The most packets that the bottleneck's queue may hold, regardless of their size.
     pub queue_packets: Option<usize>,
-    /// With jitter, whether a packet may overtake another.
+    /// True if jitter may reorder packets.
     pub reorder: bool,
-    /// Probability that a packet arrives once more, as late again as jitter says.
+    /// The probability that a packet is duplicated. The copy arrives after a further random jitter.
     pub duplicate: f64,
-    /// Larger packets (IP header included) vanish without an error; `None` is no bound.
+    /// The largest packet size, including the IP header. Larger packets are dropped silently. `None` means unlimited.
     pub mtu_bytes: Option<usize>,
-    /// A black hole.
+    /// True if the link drops every packet.
     pub cut: bool,
 }
 
-/// Ten full packets: below that no TCP can fill a link.
+/// The smallest default queue, which holds ten full packets. TCP cannot fill a link that has a smaller queue.
 pub const MIN_QUEUE_BYTES: u64 = 15_000;
 
-/// Two-state loss after Gilbert and Elliott: each packet first moves the state, then meets the state's loss.
+/// The two-state Gilbert-Elliott loss model. Each packet may first change the state, and is then lost with that state's
+/// probability.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct Burst {
-    /// Probability to enter the bad state, a packet.
+    /// The probability per packet of entering the bad state.
     pub enter: f64,
-    /// Probability to leave it, a packet: bursts last 1/`leave` packets on average.
+    /// The probability per packet of leaving the bad state. Bursts last 1/`leave` packets on average.
     pub leave: f64,
-    /// Loss within the bad state.
+    /// The probability that a packet is lost in the bad state.
     pub loss: f64,
 }
 
 impl Burst {
-    /// The loss this causes in the long run.
+    /// Returns the long-term loss rate that the bursts cause.
     pub fn mean_loss(&self) -> f64 {
         if self.enter == 0.0 { 0.0 } else { self.loss * self.enter / (self.enter + self.leave) }
     }
 }
 
 impl Conditions {
-    /// The bound of the queue in bytes, when there is a bottleneck.
+    /// Returns the size of the queue in bytes, or `None` if the link has no rate limit.
     pub fn queue_limit_bytes(&self) -> Option<u64> {
         let rate_bps = self.rate_bps?;
         let bdp = (rate_bps as u128 * 2 * self.delay.as_nanos() / 8 / NS_PER_S as u128) as u64;
@@ -79,13 +82,12 @@ pub enum DropReason {
     Burst,
 }
 
-/// Packets seen in one direction, and what became of them. `offered` + `copied` = `delivered` + all drops + packets in
-/// flight.
+/// The packet counters of one direction. `offered` + `copied` = `delivered` + all drops + packets in flight.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Counters {
     pub offered: u64,
     pub offered_bytes: u64,
-    /// Sent on once more by the path.
+    /// The number of duplicates that the emulator created.
     pub copied: u64,
     pub delivered: u64,
     pub delivered_bytes: u64,
@@ -94,7 +96,8 @@ pub struct Counters {
     pub dropped_queue_full: u64,
     pub dropped_random: u64,
     pub dropped_burst: u64,
-    /// No buffer left in the emulator, or the far device refused the packet: zero unless the harness itself failed.
+    /// Packets dropped because the emulator ran out of buffers or the receiving device rejected them. It is zero unless
+    /// the harness itself failed.
     pub dropped_emulator: u64,
 }
 
@@ -102,14 +105,16 @@ const NS_PER_S: u64 = 1_000_000_000;
 
 pub struct Path {
     conditions: Conditions,
-    chance: Chance,
-    /// Of its own, so that copies do not shift the luck of packets.
-    copies: Chance,
+    random: SplitMix,
+    /// A separate random generator for duplication, so that duplicates do not change the loss and jitter of other
+    /// packets.
+    copies: SplitMix,
     in_burst: bool,
-    /// When the bottleneck will have sent all it holds, and the part of a nanosecond (in 1/rate) left over.
+    /// The time when the bottleneck will have sent everything in its queue. `free_at_fraction` is the remainder, in
+    /// units of 1/rate ns.
     free_at_ns: u64,
     free_at_fraction: u64,
-    /// When each waiting packet will have left, where packets are counted.
+    /// The departure time of each queued packet. It is tracked only if the queue has a limit in packets.
     leaving_ns: VecDeque<u64>,
     latest_delivery_ns: u64,
     counters: Counters,
@@ -119,8 +124,8 @@ impl Path {
     pub fn new(conditions: Conditions, seed: u64) -> Path {
         Path {
             conditions,
-            chance: Chance(seed),
-            copies: Chance(seed.rotate_left(32)),
+            random: SplitMix(seed),
+            copies: SplitMix(seed.rotate_left(32)),
             in_burst: false,
             free_at_ns: 0,
             free_at_fraction: 0,
@@ -130,7 +135,7 @@ impl Path {
         }
     }
 
-    /// Changes the conditions for packets offered from now on. Bytes that wait stay, and leave at the new rate.
+    /// Changes the conditions for packets offered from now on. Queued bytes are kept, and are sent at the new rate.
     pub fn set(&mut self, now_ns: u64, conditions: Conditions) {
         let waiting_bytes = self.waiting_bytes(now_ns);
         self.conditions = conditions;
@@ -139,7 +144,7 @@ impl Path {
         self.serialise(now_ns, waiting_bytes);
     }
 
-    /// Decides the fate of a packet of `len` bytes that arrives now. `now_ns` never goes back.
+    /// Decides whether and when a packet of `len` bytes that arrives now is delivered. `now_ns` must never decrease.
     pub fn offer(&mut self, now_ns: u64, len: usize) -> Verdict {
         self.counters.offered += 1;
         self.counters.offered_bytes += len as u64;
@@ -155,13 +160,13 @@ impl Path {
         verdict
     }
 
-    /// When a packet that is delivered at `at_ns` arrives once more, if it does.
+    /// Decides whether to duplicate a packet that is delivered at `at_ns`. Returns the copy's delivery time if so.
     pub fn again(&mut self, at_ns: u64) -> Option<u64> {
         let lateness = self.copies.below(self.conditions.jitter.as_nanos() as u64 + 1);
         self.copies.happens(self.conditions.duplicate).then_some(at_ns + lateness)
     }
 
-    /// Bytes that wait for the bottleneck, the packet on it included.
+    /// Returns the number of bytes in the bottleneck's queue, including the packet being sent.
     pub fn waiting_bytes(&self, now_ns: u64) -> u64 {
         let Some(rate_bps) = self.conditions.rate_bps else { return 0 };
         let waiting_ns = self.free_at_ns.saturating_sub(now_ns);
@@ -177,10 +182,10 @@ impl Path {
     }
 
     fn decide(&mut self, now_ns: u64, len: u64) -> Verdict {
-        // Every packet draws the same numbers, so that one decision does not shift the luck of later packets.
-        let lost_alone = self.chance.happens(self.conditions.loss);
-        let lost_in_burst = self.burst_takes();
-        let lateness = self.chance.below(self.conditions.jitter.as_nanos() as u64 + 1);
+        // Every packet draws the same amount of random numbers, so that one decision does not affect later packets.
+        let lost_alone = self.random.happens(self.conditions.loss);
+        let lost_in_burst = self.is_lost_in_burst();
+        let lateness = self.random.below(self.conditions.jitter.as_nanos() as u64 + 1);
 
         if self.conditions.cut {
             return Verdict::Drop(DropReason::Cut);
@@ -212,7 +217,7 @@ impl Path {
         Verdict::Deliver { at_ns: at_ns.max(not_before_ns) }
     }
 
-    /// Puts `len` bytes on the bottleneck; when its last bit has left.
+    /// Queues `len` bytes at the bottleneck, and returns the time when their last bit has been sent.
     fn serialise(&mut self, now_ns: u64, len: u64) -> u64 {
         let Some(rate_bps) = self.conditions.rate_bps else { return now_ns };
         if self.free_at_ns < now_ns {
@@ -224,18 +229,18 @@ impl Path {
         self.free_at_ns
     }
 
-    fn burst_takes(&mut self) -> bool {
+    fn is_lost_in_burst(&mut self) -> bool {
         let burst = self.conditions.burst.unwrap_or(Burst { enter: 0.0, leave: 1.0, loss: 0.0 });
-        let turn = if self.in_burst { burst.leave } else { burst.enter };
-        self.in_burst ^= self.chance.happens(turn);
-        self.chance.happens(burst.loss) && self.in_burst
+        let transition = if self.in_burst { burst.leave } else { burst.enter };
+        self.in_burst ^= self.random.happens(transition);
+        self.random.happens(burst.loss) && self.in_burst
     }
 }
 
-/// SplitMix64 (Steele, Lea, Flood 2014).
-struct Chance(u64);
+/// The SplitMix64 random number generator (Steele, Lea, Flood 2014).
+struct SplitMix(u64);
 
-impl Chance {
+impl SplitMix {
     fn next(&mut self) -> u64 {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut word = self.0;
@@ -245,7 +250,7 @@ impl Chance {
     }
 
     fn happens(&mut self, probability: f64) -> bool {
-        // The upper 53 bits as a fraction of 1, exact in a double.
+        // The upper 53 bits give a fraction in [0, 1) that an f64 represents exactly.
         ((self.next() >> 11) as f64 / (1u64 << 53) as f64) < probability
     }
 
@@ -276,13 +281,13 @@ mod tests {
     }
 
     #[test]
-    fn no_conditions_deliver_at_once() {
+    fn default_conditions_deliver_packets_immediately() {
         let mut path = Path::new(Conditions::default(), 1);
         assert_eq!(path.offer(17, PACKET), Verdict::Deliver { at_ns: 17 });
     }
 
     #[test]
-    fn rate_spaces_packets_and_full_queue_drops() {
+    fn rate_limit_spaces_packets_and_a_full_queue_drops_them() {
         let conditions = Conditions { rate_bps: Some(12_000_000), queue_bytes: Some(15_000), ..Conditions::default() };
         let mut path = Path::new(conditions, 1);
         let at = deliveries(&mut path, 20, 0);
@@ -293,7 +298,7 @@ mod tests {
     }
 
     #[test]
-    fn queue_of_packets_is_filled_by_small_ones_too() {
+    fn small_packets_count_against_the_packet_limit_of_the_queue() {
         let conditions = Conditions { rate_bps: Some(800_000), queue_packets: Some(2), ..Conditions::default() };
         let mut path = Path::new(conditions, 1);
         let full = [0, 0, 0, 1_000_000, 1_000_000]
@@ -309,7 +314,7 @@ mod tests {
     }
 
     #[test]
-    fn cut_drops_all_until_healed() {
+    fn cut_link_drops_all_packets_until_it_is_restored() {
         let mut path = Path::new(Conditions { cut: true, ..Conditions::default() }, 1);
         assert_eq!(path.offer(0, PACKET), Verdict::Drop(DropReason::Cut));
         path.set(5, Conditions::default());
@@ -317,7 +322,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_too_big_vanishes() {
+    fn drops_packets_larger_than_the_mtu() {
         let mut path = Path::new(Conditions { mtu_bytes: Some(1280), ..Conditions::default() }, 1);
         assert_eq!(path.offer(0, 1281), Verdict::Drop(DropReason::TooBig));
         assert_eq!(path.offer(0, 1280), Verdict::Deliver { at_ns: 0 });
@@ -325,7 +330,7 @@ mod tests {
     }
 
     #[test]
-    fn some_packets_arrive_once_more_and_shift_the_luck_of_none() {
+    fn duplication_does_not_change_the_loss_or_delay_of_other_packets() {
         let lossy = Conditions { loss: 0.1, jitter: ms(1), ..Conditions::default() };
         let run = |duplicate| {
             let mut path = Path::new(Conditions { duplicate, ..lossy }, 5);
@@ -339,7 +344,7 @@ mod tests {
     }
 
     #[test]
-    fn waiting_bytes_survive_a_change_of_rate() {
+    fn queued_bytes_are_kept_when_the_rate_changes() {
         let slow = Conditions { rate_bps: Some(12_000_000), ..Conditions::default() };
         let mut path = Path::new(slow, 1);
         deliveries(&mut path, 10, 0);
@@ -349,14 +354,14 @@ mod tests {
     }
 
     #[test]
-    fn bursts_lose_their_mean_in_runs() {
+    fn burst_loss_has_the_expected_mean_rate_and_burst_length() {
         let burst = Burst { enter: 0.005, leave: 0.2, loss: 1.0 };
         let mut path = Path::new(Conditions { burst: Some(burst), ..Conditions::default() }, 3);
         let lost: Vec<bool> = (0..200_000).map(|n| matches!(path.offer(n, PACKET), Verdict::Drop(_))).collect();
         let losses = lost.iter().filter(|lost| **lost).count() as f64;
         let runs = lost.windows(2).filter(|pair| pair[1] && !pair[0]).count() as f64;
         assert!((losses / 200_000.0 - burst.mean_loss()).abs() < 0.003, "mean loss {}", losses / 200_000.0);
-        assert!((losses / runs - 5.0).abs() < 0.7, "mean run {}", losses / runs);
+        assert!((losses / runs - 5.0).abs() < 0.7, "mean burst length {}", losses / runs);
     }
 
     fn conditions() -> impl Strategy<Value = Conditions> {
@@ -384,7 +389,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn same_seed_same_decisions(conditions in conditions(), arrivals in arrivals(), seed: u64) {
+        fn same_seed_gives_the_same_decisions(conditions in conditions(), arrivals in arrivals(), seed: u64) {
             let run = || {
                 let (mut path, mut now) = (Path::new(conditions, seed), 0);
                 arrivals.iter().map(|(gap, len)| { now += gap; path.offer(now, *len) }).collect::<Vec<_>>()
@@ -393,13 +398,13 @@ mod tests {
         }
 
         #[test]
-        fn delay_queue_and_order_are_kept(conditions in conditions(), arrivals in arrivals(), seed: u64) {
+        fn respects_the_delay_the_queue_limit_and_the_packet_order(conditions in conditions(), arrivals in arrivals(), seed: u64) {
             let (mut path, mut now, mut latest) = (Path::new(conditions, seed), 0, 0);
             for (gap, len) in arrivals {
                 now += gap;
                 let verdict = path.offer(now, len);
                 if let Some(limit) = conditions.queue_limit_bytes() {
-                    prop_assert!(path.waiting_bytes(now) <= limit + 1, "a byte may be rounded up");
+                    prop_assert!(path.waiting_bytes(now) <= limit + 1, "the queue exceeds its limit by more than a rounding error");
                 }
                 if let Verdict::Deliver { at_ns } = verdict {
                     prop_assert!(at_ns >= now + conditions.delay.as_nanos() as u64);

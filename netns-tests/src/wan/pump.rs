@@ -1,4 +1,4 @@
-//! The I/O of the emulator: one thread moves packets between two TUN devices as the two [`Path`]s decide.
+//! The WAN emulator's I/O. One thread moves packets between two TUN devices, as the two [`Path`]s decide.
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
@@ -12,16 +12,17 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
 use super::path::{Conditions, Counters, Path, Verdict};
 
-/// Packets taken from or given to a device before the other direction has its turn.
+/// The most packets that are read from or written to a device before the other direction is served.
 const BATCH: usize = 64;
-/// Packets in flight in one direction; 600 ms at 1.3 Gbit/s. Their memory is touched only when used.
+/// The most packets in flight in one direction, which is 600 ms at 1.3 Gbit/s. Their buffers use physical memory only
+/// once they are needed.
 const MAX_IN_FLIGHT: usize = 65_536;
 const SLOT_BYTES: usize = 1536;
 const NS_PER_S: u64 = 1_000_000_000;
 
-/// What the owner and the pump tell each other.
+/// The state that the `Wan` handle shares with the emulator thread.
 #[derive(Default)]
-pub(super) struct Board {
+pub(super) struct Shared {
     pub conditions: [Conditions; 2],
     pub conditions_changed: bool,
     pub is_held: bool,
@@ -32,26 +33,27 @@ pub(super) struct Board {
 pub(super) struct Pump {
     devices: [File; 2],
     lanes: [Lane; 2],
-    board: Arc<Mutex<Board>>,
+    shared: Arc<Mutex<Shared>>,
     wake: Arc<OwnedFd>,
     start: Instant,
     is_held: bool,
 }
 
 impl Pump {
-    pub fn new(devices: [File; 2], seed: u64, board: Arc<Mutex<Board>>, wake: Arc<OwnedFd>) -> Pump {
+    pub fn new(devices: [File; 2], seed: u64, shared: Arc<Mutex<Shared>>, wake: Arc<OwnedFd>) -> Pump {
         let lanes =
             [Lane::new(Path::new(Conditions::default(), seed)), Lane::new(Path::new(Conditions::default(), !seed))];
-        Pump { devices, lanes, board, wake, start: Instant::now(), is_held: false }
+        Pump { devices, lanes, shared, wake, start: Instant::now(), is_held: false }
     }
 
-    /// Moves packets until told to stop.
+    /// Moves packets until the `Wan` is dropped.
     pub fn run(mut self) -> io::Result<()> {
         loop {
             let readable = self.sleep()?;
             let now_ns = self.now_ns();
-            // After the sleep, so that a change made before a packet was sent meets that packet.
-            if !self.read_board(now_ns) {
+            // Read the conditions after sleeping, so that a change made before a packet was sent applies to that
+            // packet.
+            if !self.read_shared(now_ns) {
                 return Ok(());
             }
             let ([a, b], [ab, ba]) = (&self.devices, &mut self.lanes);
@@ -63,7 +65,7 @@ impl Pump {
                     lane.collect(from, now_ns)?;
                 }
             }
-            self.board.lock().expect("no holder panics").counters =
+            self.shared.lock().expect("the mutex is not poisoned").counters =
                 [self.lanes[0].path.counters(), self.lanes[1].path.counters()];
         }
     }
@@ -72,7 +74,8 @@ impl Pump {
         self.start.elapsed().as_nanos() as u64
     }
 
-    /// Sleeps until a packet is due, a device has one, or the owner calls; says which devices have one.
+    /// Sleeps until a packet is due, a device is readable, or the `Wan` handle wakes the thread. Returns which devices
+    /// are readable.
     fn sleep(&self) -> io::Result<[bool; 2]> {
         let due_ns = self.lanes.iter().filter_map(Lane::due_ns).min().filter(|_| !self.is_held);
         let timeout = due_ns.map(|due_ns| timespec(due_ns.saturating_sub(self.now_ns())));
@@ -90,20 +93,20 @@ impl Pump {
         Ok([!ready[0].revents().is_empty(), !ready[1].revents().is_empty()])
     }
 
-    /// Takes over changed conditions; false when told to stop.
-    fn read_board(&mut self, now_ns: u64) -> bool {
-        let mut board = self.board.lock().expect("no holder panics");
-        if std::mem::take(&mut board.conditions_changed) {
-            for (lane, conditions) in self.lanes.iter_mut().zip(board.conditions) {
+    /// Applies any changed conditions. Returns false if the thread should stop.
+    fn read_shared(&mut self, now_ns: u64) -> bool {
+        let mut shared = self.shared.lock().expect("the mutex is not poisoned");
+        if std::mem::take(&mut shared.conditions_changed) {
+            for (lane, conditions) in self.lanes.iter_mut().zip(shared.conditions) {
                 lane.path.set(now_ns, conditions);
             }
         }
-        self.is_held = board.is_held;
-        !board.stop
+        self.is_held = shared.is_held;
+        !shared.stop
     }
 }
 
-/// One direction: its path, and the packets on their way.
+/// One direction of the link, with its path model and its packets in flight.
 struct Lane {
     path: Path,
     in_flight: BinaryHeap<Reverse<InFlight>>,
@@ -111,7 +114,7 @@ struct Lane {
     sequence: u64,
 }
 
-/// Ordered by delivery, then by arrival.
+/// A packet in flight. Packets are ordered by delivery time, and then by arrival.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct InFlight {
     at_ns: u64,
@@ -188,7 +191,8 @@ impl Lane {
     }
 }
 
-/// Packet buffers, used from the lowest so that few pages are touched. One is always left for the packet being read.
+/// A pool of packet buffers. Low slots are used first, so that few memory pages are touched. One slot is always left
+/// for the packet being read.
 struct Slots {
     memory: Vec<u8>,
     free: Vec<usize>,
@@ -200,10 +204,10 @@ impl Slots {
     }
 
     fn take(&mut self) -> usize {
-        self.free.pop().expect("the last slot is never kept")
+        self.free.pop().expect("one slot is always left free")
     }
 
-    /// A slot with the same bytes; none if the one that it leaves would be the last.
+    /// Copies a packet into a new slot. Returns `None` if that would use the last free slot.
     fn copy(&mut self, slot: usize, len: usize) -> Option<usize> {
         let copy = (self.free.len() > 1).then(|| self.take())?;
         self.memory.copy_within(slot * SLOT_BYTES..slot * SLOT_BYTES + len, copy * SLOT_BYTES);

@@ -1,12 +1,12 @@
-//! One TUN device, plain packets.
+//! Creates TUN devices that carry plain IP packets.
 
 use std::fs::{File, OpenOptions};
 use std::io;
 use std::os::fd::AsRawFd;
 use std::os::unix::fs::OpenOptionsExt;
 
-/// Makes the TUN device `name` in the namespace of the calling thread. Reads and writes carry one IP packet each,
-/// without header, and never block. The device goes when the file closes.
+/// Creates the TUN device `name` in the calling thread's namespace. Each read or write transfers one IP packet without
+/// a TUN header, and never blocks. Closing the file removes the device.
 pub fn open(name: &str) -> io::Result<File> {
     let file = OpenOptions::new().read(true).write(true).custom_flags(libc::O_NONBLOCK).open("/dev/net/tun")?;
     // SAFETY: all-zero is a valid ifreq.
