@@ -75,7 +75,7 @@ impl SimHost {
 pub struct Cluster {
     sim: turmoil::Sim<'static>,
     hosts: BTreeMap<String, SimHost>,
-    /// The host to which each gateway forwards, by gateway name.
+    /// The host to which each gateway (a simulated TCP port forwarder) sends its connections, by gateway name.
     gateways: BTreeMap<String, Rc<RefCell<String>>>,
     vendor: SigningKey,
     seed: u64,
@@ -188,7 +188,7 @@ impl Cluster {
         &self.host(host).kernel
     }
 
-    /// Returns what the rules of `host` do with a new incoming TCP connection to `dest`.
+    /// Returns what the nftables rules of `host` do with a new incoming TCP connection to `dest`.
     pub fn verdict(&self, host: &str, dest: &str) -> Verdict {
         verdict(self.kernel(host), dest)
     }

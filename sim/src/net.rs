@@ -42,7 +42,7 @@ impl BlockedAddresses {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum BadNames {
     Unknown,
-    /// Every name resolves to this host.
+    /// A wrong DNS response in which every name resolves to the given host.
     LeadTo(String),
 }
 
@@ -54,7 +54,7 @@ pub struct Names {
 }
 
 impl Names {
-    /// Sets the wrong response. `None` restores correct responses.
+    /// Makes this DNS server give a wrong response to every lookup. `None` restores correct responses.
     pub fn set(&self, bad: Option<BadNames>) {
         *self.bad.lock().unwrap_or_else(PoisonError::into_inner) = bad;
     }

@@ -9,47 +9,49 @@ thread_local! {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Bug {
-    /// A record is accepted without comparing its version with the stored one.
+    /// Planted bug: a record is accepted without comparing its version with the stored one.
     VersionCheckSkipped,
-    /// The wall-clock time of a write decides which of two versions wins.
+    /// Planted bug: the wall-clock time of a write decides which of two versions wins.
     WallClockDecidesOrder,
-    /// A node forgets its tombstones when it starts.
+    /// Planted bug: a node forgets its tombstones when it starts.
     TombstonesForgotten,
-    /// A replayed request is accepted.
+    /// Planted bug: a replayed request is accepted.
     ReplayCheckOff,
-    /// A write is acknowledged before it is on disk.
+    /// Planted bug: a write is acknowledged before it is on disk.
     AckBeforeCommit,
-    /// An unhealthy peer gets no more heartbeats.
+    /// Planted bug: an unhealthy peer gets no more heartbeats.
     UnhealthyPeersNotCalled,
-    /// Only half of a new ruleset is applied.
+    /// Planted bug: only half of a new ruleset is applied.
     HalfARulesetApplied,
-    /// The handshake does not compare the customers of the two licenses.
+    /// Planted bug: the handshake does not compare the customers of the two licenses.
     ForeignCustomerMerged,
-    /// An unknown host may open any number of handshake sessions.
+    /// Planted bug: an unknown host may open any number of handshake sessions.
     NoRateLimit,
-    /// Signature verification is not strict, so some invalid signatures pass.
+    /// Planted bug: signature verification is not strict, so some invalid signatures pass.
     LaxSignatureCheck,
-    /// Request nonces repeat.
+    /// Planted bug: request nonces repeat.
     NonceReused,
-    /// A revocation applies only if both the peer id and the key match, so it does not cover the whole identity.
+    /// Planted bug: a revocation applies only if both the peer id and the key match, so it does not cover the whole
+    /// identity.
     RevocationByBlobHash,
-    /// The handshake signature omits the responder's challenge, which is what makes it fresh.
+    /// Planted bug: the handshake signature omits the responder's challenge, which is what makes it fresh.
     FieldLeftUnsigned,
-    /// The responder does not verify the initiator's signature.
+    /// Planted bug: the responder does not verify the initiator's signature.
     HandshakeSignatureSkipped,
-    /// The responder sends its license, member list and peer record even if the callback to the initiator failed.
+    /// Planted bug: the responder sends its license, member list and peer record even if the callback to the initiator
+    /// failed.
     ToldBeforeCallBack,
-    /// The keys of an expired handshake are kept until the process ends.
+    /// Planted bug: the keys of an expired handshake are kept until the process ends.
     KeysOutliveHandshake,
-    /// A failed handshake costs the responder an extra signature verification.
+    /// Planted bug: a failed handshake costs the responder an extra signature verification.
     StrangerCostsTwice,
-    /// If two records have the same version, the one with the smaller hash wins.
+    /// Planted bug: if two records have the same version, the one with the smaller hash wins.
     SmallerHashWins,
-    /// A cluster forgets the id of a cluster that it has merged with.
+    /// Planted bug: a cluster forgets the id of a cluster that it has merged with.
     MergeForgetsId,
-    /// Operators can still write after the license's grace period has ended.
+    /// Planted bug: operators can still write after the license's grace period has ended.
     WritesPastGrace,
-    /// A node starts on a damaged database instead of setting it aside.
+    /// Planted bug: a node starts on a damaged database instead of setting it aside.
     DamageServed,
 }
 

@@ -22,14 +22,14 @@ const DRIP_PAUSE: Duration = Duration::from_millis(5);
 /// A fault that affects one connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum StreamFault {
-    /// The connection is reset after this many bytes have been received.
+    /// A fault in which the connection is reset after this many bytes have been received.
     ResetAfter(usize),
-    /// The connection ends normally after this many bytes have been received.
+    /// A fault in which the connection ends normally after this many bytes have been received.
     EndAfter(usize),
     Drip,
-    /// Everything that is sent is lost, and nothing is ever received.
+    /// A fault that leaves the connection half-open: everything that is sent is lost, and nothing is ever received.
     HalfOpen,
-    /// One bit is flipped in the sent byte at this offset.
+    /// A fault that flips one bit of the sent data, in the byte at this offset.
     FlipAt(usize),
 }
 

@@ -5,7 +5,7 @@ use sim::{AgentResponse, Cluster, Operator, Options, twin_run};
 use std::time::Duration;
 
 const SEEDS: std::ops::Range<u64> = 1..11;
-/// A generous time limit for a push and one heartbeat round.
+/// The time limit for a change to reach all peers. It allows generously for a gossip push and one heartbeat round.
 const CONVERGENCE: Duration = Duration::from_secs(60);
 
 fn three_joined(seed: u64) -> Cluster {

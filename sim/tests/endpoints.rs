@@ -5,11 +5,11 @@ use serde_json::{Value, json};
 use sim::{AgentResponse, Cluster, Operator, Options, twin_run};
 use std::time::Duration;
 
-/// Only two seeds are run, because each simulates ten minutes.
+/// The seeds of these tests. There are only two, because each simulates ten minutes.
 const SEEDS: std::ops::Range<u64> = 31..33;
 const CONVERGENCE: Duration = Duration::from_secs(60);
-/// The time limit for returning to the first endpoint. It is retried five minutes after a failover, by the next
-/// heartbeat, which takes at most 12 s more.
+/// The time limit for an agent to return to a peer's first endpoint after a failover. The agent retries that endpoint
+/// after five minutes, with its next heartbeat, which takes at most 12 s more.
 const RETURN: Duration = Duration::from_secs(315);
 
 async fn id(op: &Operator, host: &str) -> String {

@@ -51,7 +51,7 @@ fn token(taken: &Value) -> String {
     taken["lock"]["token"].as_str().expect("the holder gets the token").to_owned()
 }
 
-/// Sends an invalid write, which changes nothing and only shows whether the lock lets it through.
+/// Sends an invalid write request, which changes nothing. The response shows whether the cluster lock blocks writes.
 async fn write(op: &Operator, host: &str) -> AgentResponse {
     op.post(host, "/v1/services", json!({})).await
 }

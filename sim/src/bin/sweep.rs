@@ -27,7 +27,7 @@ use std::{
 
 /// A sweep of at least this many seeds fails if it never reaches some coverage mark or kind of fault.
 const COVERAGE_FROM_SEEDS: u64 = 1000;
-/// One seed in this many runs twice, and its two traces are compared.
+/// One seed in this many runs twice, and its two traces are compared to check that runs are deterministic.
 const TWIN_ONE_IN: u64 = 20;
 /// A planted bug must be found within this many seeds.
 const CANARY_SEEDS: u64 = 500;
@@ -226,7 +226,7 @@ fn refuse(why: &str) -> bool {
     false
 }
 
-/// What a seed runs: random faults or a named scenario.
+/// The kind of run that a sweep performs for each seed: random faults or a named scenario.
 #[derive(Clone, Copy)]
 enum RunKind {
     Chaos,

@@ -11,7 +11,8 @@ use serde_json::{Value, json};
 use std::time::Duration;
 
 const DAY: Duration = Duration::from_secs(24 * 3600);
-/// The shortest lock lease, in seconds. Leases are short so that the operator still has time to write.
+/// The shortest lease, in seconds, for which an errand takes the cluster lock. Leases are short so that the simulated
+/// operator still has time to write.
 const LOCK_MIN_S: u64 = 5;
 const LOCK_SPREAD_S: u64 = 15;
 
@@ -21,7 +22,7 @@ pub enum Errand {
     Lock { ttl_s: u64 },
     /// Uploads a license that the agent must reject.
     WrongLicense(WrongLicense),
-    /// Uploads a valid license that differs from the first one.
+    /// Uploads a valid license that differs from the license with which the cluster was bootstrapped.
     RenewLicense,
     /// Sends a write with a token whose signature was altered, or without any token.
     ForgedToken { signed: bool },
@@ -63,7 +64,7 @@ impl Errand {
     }
 }
 
-/// The license documents that errands upload.
+/// The valid and invalid license documents that errands (API requests injected as faults) upload.
 #[derive(Clone)]
 pub(super) struct Licenses {
     renewed: Value,

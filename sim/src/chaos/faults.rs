@@ -7,7 +7,7 @@ use arctic_host::kernel::Fault as KernelFault;
 use std::{fmt, iter, time::Duration};
 
 const MINUTE_MS: i64 = 60_000;
-/// The longest time that a write takes over the slowest healthy links.
+/// The longest time in milliseconds that an operator's write request takes over the slowest healthy links.
 const WRITE_MAX_MS: u64 = 250;
 /// The drift of a very bad quartz clock, in parts per million.
 const DRIFT_PPM: i64 = 500;
@@ -29,7 +29,7 @@ pub enum Fault {
         one: Vec<String>,
         other: Vec<String>,
     },
-    /// The links of these hosts are clogged one host after another, and released in a different order.
+    /// A fault in which the links of these hosts are clogged one host after another, and released in a different order.
     Swizzle(Vec<String>),
     Isolate(String),
     Slow {
@@ -37,27 +37,29 @@ pub enum Fault {
         other: String,
         latency: Duration,
     },
-    /// Messages on the link are held back, and then delivered all at once.
+    /// A fault in which the messages between two hosts are held back, and then delivered all at once.
     Clog {
         one: String,
         other: String,
     },
     Crash(String),
-    /// The host crashes this long `after` the operator has started a write there.
+    /// A fault in which the host crashes during a write. `after` is the time from the start of the operator's request
+    /// to the crash.
     CrashInWrite {
         host: String,
         after: Duration,
     },
-    /// The database is copied when the fault starts, and restored from that copy when the fault ends.
+    /// A fault that restores a host from an old backup. The database is copied when the fault starts, and restored from
+    /// that copy when the fault ends.
     OldCopy(String),
-    /// The database is deleted, but `peer.key` is kept.
+    /// A fault in which the host's database is deleted, but its identity in `peer.key` is kept.
     Wipe(String),
-    /// The host's wall clock is off by `ahead_ms`, which is never zero.
+    /// A fault in which the host's wall clock is off by `ahead_ms`, which is never zero.
     Clock {
         host: String,
         ahead_ms: i64,
     },
-    /// The host's wall clock drifts by `ppm` parts per million.
+    /// A fault in which the host's wall clock drifts by `ppm` parts per million.
     Drift {
         host: String,
         ppm: i64,
@@ -66,7 +68,7 @@ pub enum Fault {
         host: String,
         bad: BadNames,
     },
-    /// An unusual or invalid API request is sent to the host.
+    /// A fault in which an unusual or invalid API request is sent to the host.
     Errand {
         host: String,
         errand: Errand,
@@ -188,8 +190,8 @@ impl fmt::Display for Planned {
 /// The hosts and the time span that the faults of one seed may affect.
 pub(super) struct FaultScope<'a> {
     pub hosts: &'a [String],
-    /// The only host that may lose data, and it does so at most once. It is never the host that leaves the cluster, so
-    /// another host can still have a copy of what was lost.
+    /// The only host that may lose its database, which happens at most once. It is never the host that leaves the
+    /// cluster, so another host can still have a copy of what was lost.
     pub data_loss_host: &'a str,
     pub lasts: Duration,
 }

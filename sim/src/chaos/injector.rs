@@ -23,7 +23,7 @@ const DATABASE: &str = "arctic.db";
 const LOG: &str = "arctic.db-wal";
 const LOG_INDEX: &str = "arctic.db-shm";
 
-/// The state of one direction of a link.
+/// The state that the active faults give to one direction of a network link between two hosts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum LinkState {
     Open,
@@ -55,9 +55,10 @@ struct Active {
     copy: BTreeMap<&'static str, Vec<u8>>,
     /// The number of wrong DNS responses that the host had received before this fault started.
     misled: u64,
-    /// When the write started during which the host is to crash.
+    /// For a fault that crashes a host during a write, the time at which that write started.
     write_started_at: Option<Duration>,
-    /// Whether counting is finished, because the fault has had an effect or can never have one.
+    /// Whether this fault needs no further counting in the statistics of fired faults, because it has had an effect or
+    /// can never have one.
     is_settled: bool,
 }
 
@@ -182,7 +183,7 @@ impl FaultInjector {
         self.set_flows(cluster);
     }
 
-    /// Counts each active fault once, as soon as it affects a running host.
+    /// Counts each active fault as fired, once, as soon as it affects a running host.
     fn count_effective_faults(&mut self, cluster: &Cluster) {
         for at in 0..self.active.len() {
             let active = &self.active[at];

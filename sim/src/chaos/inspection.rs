@@ -30,7 +30,7 @@ pub(super) struct Inspection {
     pub data_loss_host: String,
 }
 
-/// The state that the hosts report at one moment.
+/// A snapshot of what all hosts report through their APIs, against which the invariants are checked.
 struct Seen {
     status: BTreeMap<String, Value>,
     /// The hosts that accepted a token of a deleted credential.

@@ -10,12 +10,14 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 pub(super) enum Presence {
     Must,
     MustNot,
-    /// The request that adds the object got no response. Once the object has been seen, it must stay.
+    /// The object may or may not exist yet, because the request that adds it got no response. Once the object has been
+    /// seen, it must stay.
     Adding,
-    /// The request that deletes the object got no response. Once the object has gone, it must not return.
+    /// The object may or may not still exist, because the request that deletes it got no response. Once the object has
+    /// gone, it must not return.
     Deleting,
-    /// Either state is correct. The only database that held the object was lost, or both its addition and its deletion
-    /// are uncertain.
+    /// The object may exist or not, and neither is a violation. The only database that held the object was lost, or
+    /// both its addition and its deletion are uncertain.
     Maybe,
 }
 
@@ -35,7 +37,7 @@ pub(super) struct RouteMemory {
 
 #[derive(Debug, Clone)]
 pub(super) struct ServiceMemory {
-    /// The service's id, or `None` if no response has named it.
+    /// The service's id, or `None` if no API response has contained the id yet.
     pub id: Option<String>,
     /// The host name of the source peer. `target` is a host name too.
     pub source: String,
@@ -62,13 +64,13 @@ pub(super) struct Memory {
     /// The hosts that were restored from an old copy and have not caught up yet. The operator does not write to them.
     pub recovering: BTreeSet<String>,
     pub acknowledged: u64,
-    /// The errands that have yet to run, each with its host.
+    /// The errands (API requests injected as faults) that have yet to run, each with the host to send it to.
     pub errands: VecDeque<(String, Errand)>,
-    /// The number of errands that had an effect, by fault name.
+    /// The number of errands (API requests injected as faults) that had an effect, by fault name.
     pub fired: BTreeMap<&'static str, u64>,
     /// The tokens of deleted credentials.
     pub dead_tokens: Vec<String>,
-    /// The violations that were observed while faults were active.
+    /// The invariant violations that the operator observed while faults were active.
     pub seen: Vec<String>,
     next: u32,
 }
@@ -100,7 +102,7 @@ impl Presence {
         }
     }
 
-    /// Returns whether `present` contradicts this expectation.
+    /// Returns whether the observation that the object is `present`, or is not, contradicts this expectation.
     pub fn denies(self, present: bool) -> bool {
         matches!((self, present), (Self::Must, false) | (Self::MustNot, true))
     }

@@ -30,9 +30,10 @@ use std::{
 };
 use workload::{Workload, endpoint_of};
 
-/// The name of these runs in `sim/seeds/turmoil.txt`. Harness B has no other kind of run that a sweep can take.
+/// The scenario name that stands for a run with random faults in `sim/seeds/turmoil.txt`. A sweep of harness B supports
+/// no other kind of run.
 const RUN_KIND: &str = "chaos";
-/// The number of history lines in a report. The trace file has all of them.
+/// The number of recent events that a failure report shows. The trace file has all events.
 const HISTORY_LINES: usize = 24;
 
 /// The default duration of a run's fault phase.
@@ -40,7 +41,7 @@ const CHAOS: Duration = Duration::from_secs(120);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(12);
 const JOINING_BOUND: Duration = Duration::from_secs(60);
 
-/// The result of one run.
+/// The result of running one seed with random faults in harness B.
 #[derive(Debug, Clone, Default)]
 pub struct ChaosReport {
     pub seed: u64,

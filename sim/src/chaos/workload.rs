@@ -14,7 +14,8 @@ use std::{cell::RefCell, collections::BTreeMap, rc::Rc, time::Duration};
 /// The most services that the operator creates. The license allows 100.
 const SERVICES_MAX: usize = 40;
 
-/// The operator's state: the hosts, and what has been written to them.
+/// The state of the simulated operator: the hosts that it manages, and its record of the writes that it has sent to
+/// them.
 pub(super) struct Workload {
     pub op: Operator,
     pub rng: Rng,
@@ -159,8 +160,8 @@ impl Workload {
         self.memory.borrow_mut().deleted(&name, outcome);
     }
 
-    /// Reads a host's status and services. What a service's owner lists is final, so it resolves uncertain writes. This
-    /// also checks that a wrong wall clock alone never suspends a license (L3).
+    /// Reads a host's status and services. The list on a service's owner is authoritative, so it shows whether writes
+    /// that got no response took effect. This also checks that a wrong wall clock alone never suspends a license (L3).
     async fn observe(&mut self) {
         let Some(called) = self.called() else { return };
         let response = self.op.get(&called, "/v1/cluster/status").await;

@@ -16,12 +16,12 @@ use std::{collections::VecDeque, sync::Arc, time::Duration};
 /// The time that a healthy host takes to serve one request.
 const SERVE_TIME: Duration = Duration::from_micros(500);
 
-/// How a call ended.
+/// The outcome of a simulated call from one node to another.
 pub enum CallOutcome {
     Responded(PeerReply),
-    /// No connection was made, so nothing was sent.
+    /// The call failed because no connection was made, so the request was never sent.
     Unsent(Reason),
-    /// No response arrived, but the receiver may have acted on the request.
+    /// The call got no response, but the receiver may have acted on the request.
     NoResponse,
 }
 
@@ -156,7 +156,8 @@ pub fn unconnected(world: &mut World, caller: ReplyTo, failure: Reason) {
     }
 }
 
-/// The id of the network rules that a scenario adds directly. [`World::heal`] removes them.
+/// The fault id of the partitions that a scenario creates itself, outside the list of timed faults. [`World::heal`]
+/// removes these partitions.
 pub const BY_HAND: u64 = u64::MAX;
 
 impl World {
@@ -174,7 +175,7 @@ impl World {
         self.network.rules.push(Rule { id: BY_HAND, kind: Kind::Partition, from, to, amount: 0, until });
     }
 
-    /// Removes the network rules that a scenario has added directly.
+    /// Ends the partitions that a scenario has created itself, outside the list of timed faults.
     pub fn heal(&mut self) {
         self.trace.line(self.now, format_args!("heal"));
         self.network.end(BY_HAND);

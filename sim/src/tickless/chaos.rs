@@ -153,7 +153,8 @@ impl World {
         self.end_clones(usize::MAX);
     }
 
-    /// Counts the disk fault, if any, that caused a transaction to have this fate.
+    /// Counts a disk fault as fired if it made a transaction of node `n` fail or crash. `fate` is how the transaction
+    /// ended.
     pub(super) fn fire_fate(&mut self, n: usize, fate: Fate) {
         let disk = self.nodes[n].disk_fault;
         match fate {
@@ -340,7 +341,7 @@ impl World {
         sometimes!("healthy nodes converge while one node stays faulty");
     }
 
-    /// Returns the simulated time that lies `after` the present, for scheduling a fault directly.
+    /// Returns the current simulated time plus `after`, for use as the start time of a fault.
     pub fn moment(&self, after: Duration) -> Mono {
         self.now + after
     }

@@ -13,8 +13,9 @@ macro_rules! kinds {
         }
 
         impl Kind {
-            /// The kinds that can be simulated without sockets, tasks and disk pages. Fault 38, a torn write, is left
-            /// to tests on a real disk, because a checksummed log treats it as a lost tail.
+            /// The kinds of fault that can be simulated without sockets, tasks and disk pages. Fault 38, a torn write,
+            /// is left to tests on a real disk, because a checksummed log treats a torn write like a loss of unsynced
+            /// writes.
             pub const ALL: &[Kind] = &[$(Kind::$kind),*];
 
             pub fn name(self) -> &'static str {
@@ -27,39 +28,39 @@ macro_rules! kinds {
 }
 
 kinds! {
-    /// `amount` percent of the messages are lost.
+    /// A fault in which `amount` percent of the messages are lost.
     Loss = 1, "loss";
-    /// Messages are delayed by up to `amount` milliseconds, with a heavy tail of longer delays.
+    /// A fault in which messages are delayed by up to `amount` milliseconds, with a heavy tail of longer delays.
     Latency = 2, "latency";
     Reorder = 3, "reorder";
-    /// `amount` percent of the requests arrive twice.
+    /// A fault in which `amount` percent of the requests arrive twice.
     Duplicate = 4, "duplicate";
-    /// The nodes in the bit mask `amount` are cut off from the others.
+    /// A fault in which the nodes in the bit mask `amount` are cut off from the others.
     Partition = 5, "partition";
-    /// Nothing that the nodes in the bit mask `amount` send reaches the others.
+    /// A fault in which nothing that the nodes in the bit mask `amount` send reaches the others.
     OneWay = 6, "one-way";
     Isolate = 7, "isolate";
-    /// The cluster is split into two halves, and only `node` reaches both.
+    /// A fault in which the cluster is split into two halves, and only `node` reaches both.
     Bridge = 8, "bridge";
-    /// Messages to `node` are held back, and then delivered all at once.
+    /// A fault in which messages to `node` are held back, and then delivered all at once.
     Clog = 9, "clog";
-    /// Messages to all nodes are held back, and the nodes are released in random order.
+    /// A fault in which messages to all nodes are held back, and the nodes are released in random order.
     Swizzle = 10, "swizzle-clog";
-    /// The connection is reset after the request was read.
+    /// A fault in which a connection is reset after the receiver has read the request.
     Reset = 11, "reset";
-    /// Requests are read, but responses never arrive.
+    /// A fault in which requests are read, but responses never arrive.
     HalfOpen = 12, "half-open";
-    /// Responses trickle in byte by byte, and so arrive too late.
+    /// A fault in which responses trickle in byte by byte, and so arrive too late.
     Drip = 13, "byte-drip";
     Truncate = 14, "truncate";
     BitFlip = 15, "bit-flip";
-    /// Messages larger than `amount` bytes are lost.
+    /// A fault in which messages larger than `amount` bytes are lost.
     Mtu = 16, "mtu";
-    /// `node` gets a new address, and its first address becomes unreachable.
+    /// A fault in which `node` gets a new address, and its first address becomes unreachable.
     AddressChange = 17, "address-change";
-    /// Requests from `node` come from a source address at which it cannot be reached.
+    /// A fault in which requests from `node` come from a source address at which it cannot be reached.
     NatRebind = 18, "nat-rebind";
-    /// The host name of `node` does not resolve, or resolves to another node.
+    /// A fault in which the host name of `node` does not resolve, or resolves to another node.
     BadDns = 19, "bad-dns";
     Crash = 20, "crash";
     CrashInWrite = 21, "crash-in-write";
@@ -67,32 +68,32 @@ kinds! {
     WipedDatabase = 23, "wiped-database";
     ClonedDisk = 24, "cloned-disk";
     Pause = 25, "pause";
-    /// `node` takes `amount` times as long to serve a request.
+    /// A fault in which `node` takes `amount` times as long to serve a request.
     SlowCpu = 26, "slow-cpu";
-    /// `node` reports a different minor version.
+    /// A fault in which `node` reports a different minor version of the agent than its peers.
     Minor = 27, "minor";
-    /// The task that handles a call panics, for `amount` percent of the calls.
+    /// A fault in which the task that handles a call panics, for `amount` percent of the calls.
     Panic = 28, "panic";
-    /// `node` rejects requests because its queue is full.
+    /// A fault in which `node` rejects requests because its queue is full.
     FullQueue = 29, "full-queue";
     Skew = 30, "skew";
     Back = 31, "clock-back";
     Forward = 32, "clock-forward";
     Boot1970 = 33, "boot-1970";
     Drift = 34, "drift";
-    /// Every disk write fails while the fault lasts.
+    /// A fault in which the disk is full, so that every write fails.
     NoSpace = 35, "enospc";
-    /// `amount` percent of the disk writes fail. Half of the failed writes reach the disk anyway, and can reappear
-    /// after a power cut.
+    /// A fault in which `amount` percent of the disk writes fail. Half of the failed writes reach the disk anyway, and
+    /// can reappear after a power cut.
     Eio = 36, "eio";
-    /// The power fails before a write is synced. Acknowledged writes survive.
+    /// A fault in which the power fails before a write is synced. Acknowledged writes survive.
     LostTail = 37, "lost-tail";
-    /// A database page is corrupted. The next start detects this and sets the database aside.
+    /// A fault in which a database page is corrupted. The next start detects this and sets the database aside.
     FlippedPage = 39, "flipped-page";
     Hostile = 40, "hostile";
 }
 
-/// One fault, which starts at `at` and has the duration `lasts`.
+/// One injected fault, which starts at the simulated time `at` and has the duration `lasts`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Fault {
     pub at: Mono,
@@ -165,7 +166,7 @@ fn draw_amount(rng: &mut Rng, kind: Kind, nodes: usize) -> u64 {
         Kind::SlowCpu => 10 + rng.below(91),
         Kind::Truncate | Kind::BitFlip | Kind::Reset | Kind::Panic => 5 + rng.below(30),
         Kind::Eio | Kind::LostTail => 10 + rng.below(91),
-        // The skew is half of this amount in seconds, and the amount's parity gives the sign.
+        // The clock skew in seconds is half of this amount, and the amount's parity gives the sign.
         Kind::Skew => 1 + rng.below(1200),
         Kind::Back => 60 + rng.below(30 * 24 * 3600),
         Kind::Drift => 500,

@@ -27,17 +27,17 @@ const ADDRESS: IpAddr = IpAddr::V4(Ipv4Addr::new(192, 0, 2, 66));
 /// The defect in an impersonator's handshake.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Flaw {
-    /// The signature is made with a different key.
+    /// The impersonator signs the handshake with a key other than that of the peer that it claims to be.
     Key,
     /// The signature is made with the right key, but in another signature domain.
     Domain(&'static str),
     /// The signature is made with the right key, but covers a different value in the field at this position.
     Field(u8),
-    /// The signature is random, and the license names another customer.
+    /// The impersonator sends a random signature, and a license of another customer.
     ForeignLicense,
-    /// The signature is random, and the license was altered after the vendor signed it.
+    /// The impersonator sends a random signature, and a license that was altered after the vendor signed it.
     ChangedLicense,
-    /// The first message lists more endpoints than are allowed.
+    /// The impersonator's first handshake message lists more endpoints than are allowed.
     Length,
 }
 
@@ -48,8 +48,8 @@ fn flaws() -> impl Iterator<Item = Flaw> {
 }
 
 impl World {
-    /// Makes a host near node `n` attempt handshakes in the names of other peers. None may be accepted (H1, H3), and
-    /// none may be expensive for the responder (H6).
+    /// Makes an impersonator attempt defective handshakes in the names of peers other than node `n`. No handshake may
+    /// be accepted (H1, H3), and none may be expensive for the responder (H6).
     pub(super) fn impersonate(&mut self, n: usize) {
         let nodes = self.options.nodes;
         let mut rng = Rng::from_seed(derive(self.options.seed, "impersonator", self.steps));

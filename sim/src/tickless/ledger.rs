@@ -20,7 +20,7 @@ use std::{
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Fate {
     Synced,
-    /// The transaction fails with this error and leaves nothing behind.
+    /// The transaction fails with this error, and none of its writes reach the disk.
     Fails(&'static str),
     /// The transaction fails with this error, but it reached the disk and only the sync failed. It reappears after a
     /// power cut, unless a later transaction has overwritten it.
@@ -36,7 +36,7 @@ pub enum Fate {
 pub enum NoResult {
     Refused(Refused),
     Disk(&'static str),
-    /// The node must be treated as crashed.
+    /// The power failed during the transaction, so the caller must treat the node as crashed.
     Dead,
 }
 
@@ -97,7 +97,7 @@ impl StoredRecord {
     }
 }
 
-/// The local state of a host, which is not gossiped.
+/// The state that a host stores only for itself and never gossips.
 #[derive(Debug, Clone, Default)]
 pub struct Facts {
     pub cluster: Option<ClusterFacts>,
@@ -110,7 +110,7 @@ pub struct Facts {
     pub license_clock: Option<ClockSnapshot>,
 }
 
-/// Everything that survives a restart. Cloning is cheap because the records are shared.
+/// The contents of a node's simulated disk, which survive a restart. Cloning is cheap because the records are shared.
 #[derive(Debug, Clone, Default)]
 pub struct State {
     pub records: BTreeMap<RecordKey, StoredRecord>,
@@ -141,7 +141,7 @@ pub struct Change {
     pub after: Option<StoredRecord>,
 }
 
-/// The value of one entry, which is kept to undo or redo a write.
+/// A saved copy of a record, a peer or the host's local state, which is kept to undo or redo a write.
 enum Undo {
     Record(RecordKey, Option<StoredRecord>),
     Peer(PeerId, Option<Arc<PeerRow>>),
@@ -161,7 +161,7 @@ struct Inner {
     dying: Option<Box<(State, State)>>,
 }
 
-/// The disk of one node.
+/// The simulated disk of one node, which offers atomic transactions on an in-memory store.
 #[derive(Default)]
 pub struct Disk {
     inner: RefCell<Inner>,
@@ -291,7 +291,7 @@ impl Disk {
         self.inner.borrow_mut().dying.take().map(|both| *both)
     }
 
-    /// Changes a record without updating its head, as a corrupted page would.
+    /// Changes a record without updating its stored version and hash, as a corrupted database page would.
     pub fn damage(&self, key: &RecordKey, to: impl FnOnce(&Record) -> Record) {
         let state = &mut self.inner.borrow_mut().state;
         if let Some(held) = state.records.get_mut(key) {
@@ -300,8 +300,8 @@ impl Disk {
         }
     }
 
-    /// Returns whether every record matches its stored head. A real agent checks all records at startup, but only the
-    /// corrupted one needs checking here.
+    /// Returns whether every record matches its stored version and hash. A real agent checks all records at startup,
+    /// but only the corrupted one needs checking here.
     pub fn is_sound(&self) -> bool {
         let is_whole = |held: &StoredRecord| held.record.head().is_ok_and(|head| head == held.head);
         self.read(|s| s.suspect.as_ref().and_then(|key| s.records.get(key)).is_none_or(is_whole))

@@ -25,7 +25,8 @@ use arctic_core::{
 };
 use std::time::Duration;
 
-/// The most decisions that a node may commit at one instant. More than this indicates an endless loop.
+/// The most membership decisions that a node may commit at one instant of simulated time. More than this indicates an
+/// endless loop.
 const COMMITS_AT_ONCE_MAX: usize = 10_000;
 const COMMIT_RETRY: Duration = Duration::from_secs(1);
 

@@ -6,7 +6,7 @@ use std::{collections::BTreeMap, time::Duration};
 
 /// The maximum latency of a message on a link without faults.
 const BASE_LATENCY_MAX_MS: u64 = 40;
-/// One delayed message in this many gets ten times the delay.
+/// One in this many of the messages that a latency fault delays gets ten times the delay.
 const HEAVY_TAIL_ONE_IN: u64 = 16;
 /// The combined size of the IP, TCP and HTTP headers around a message body.
 pub const HEADERS_BYTES: usize = 400;
@@ -63,7 +63,7 @@ pub struct Copy {
 pub enum Damage {
     Truncated(u64),
     Flipped(u64),
-    /// The receiver gets the request, but the sender sees only a reset connection.
+    /// The connection is reset after delivery, so the receiver gets the request but the sender gets no response.
     Reset,
 }
 

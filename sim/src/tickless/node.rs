@@ -35,7 +35,7 @@ pub const EPOCH: UnixTime = UnixTime::from_secs(1_900_000_000);
 pub struct HostClock {
     /// The offset of the wall clock from the true time, in milliseconds.
     pub skew_ms: i64,
-    /// How fast the monotonic clock runs ahead, in parts per million.
+    /// The drift of the host's monotonic clock: how much faster than simulated time it runs, in parts per million.
     pub drift_ppm: u32,
     /// The simulated time at which the process started.
     pub booted: Mono,

@@ -3,7 +3,7 @@
 use super::{runs::Plan, trace::Detail, world::World};
 use std::{fmt::Write as _, fs, path::PathBuf};
 
-/// The number of history lines in a report. The trace file has all of them.
+/// The number of recent events that a failure report shows. The trace file has all events.
 const HISTORY_LINES: usize = 24;
 
 /// The failure of one seed of a named scenario.
@@ -11,9 +11,9 @@ pub struct Report<'a> {
     pub scenario: &'a str,
     pub seed: u64,
     pub world: &'a World,
-    /// The original plan and the shrunk plan. A scripted scenario has no plan.
+    /// The run's plan of faults and operator requests, before and after shrinking. A scripted scenario has no plan.
     pub plans: Option<(&'a Plan, &'a Plan)>,
-    /// The commit, in a form such as `a1b2c3d (dirty)`.
+    /// The Git commit that was tested, in a form such as `a1b2c3d (dirty)`.
     pub commit: &'a str,
     pub reproduce: String,
 }

@@ -18,7 +18,7 @@ use std::{
     time::Duration,
 };
 
-/// The time from which faults occur, which is after the cluster has formed.
+/// The simulated time at which faults may begin, which is after the cluster has formed.
 const CHAOS_BEGIN: Mono = Mono::from_ms(12_000);
 /// The time at which all faults stop.
 pub const CHAOS_END: Mono = Mono::from_ms(150_000);
@@ -28,7 +28,7 @@ pub(super) const PANIC: &str = "panic";
 /// One seed in this many uses real Ed25519 signatures.
 const REAL_CRYPTO_ONE_IN: u64 = 10;
 
-/// The options, faults and operator requests that a seed determines.
+/// The plan of one run: the options, faults and operator requests that are drawn from its seed.
 #[derive(Debug, Clone)]
 pub struct Plan {
     pub options: Options,
@@ -44,7 +44,7 @@ pub struct Run {
     pub marks: BTreeMap<&'static str, u64>,
 }
 
-/// Draws the plan of a seed.
+/// Generates a run's options, faults and operator requests from its seed.
 pub fn plan(seed: u64) -> Plan {
     let mut rng = Rng::from_seed(derive(seed, "plan", 0));
     let nodes = 3 + rng.below(10) as usize;
@@ -74,7 +74,7 @@ pub fn plan(seed: u64) -> Plan {
     Plan { options, faults, work, outsider }
 }
 
-/// Runs the plan of a seed.
+/// Runs the simulation with the faults and operator requests that are drawn from `seed`.
 pub fn run(seed: u64, detail: Detail) -> Run {
     run_plan(&plan(seed), detail)
 }

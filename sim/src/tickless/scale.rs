@@ -12,7 +12,7 @@ use super::{
 use figures::{cpu, line};
 use std::time::Duration;
 
-/// The number of nodes that contribute records, three each. Every node stores all of these records.
+/// The number of nodes that own records in a measured cluster, three each. Every node stores all of these records.
 const NODES_WITH_RECORDS: usize = 60;
 
 /// Creates a cluster of `nodes` nodes that all trust each other, without running any handshakes.

@@ -14,11 +14,11 @@ const FNV_PRIME: u64 = 0x0000_0100_0000_01b3;
 /// How much of a run's trace is recorded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Detail {
-    /// Nothing is recorded, which suits measurements.
+    /// No trace is recorded, which suits performance measurements.
     Off,
-    /// All lines are hashed, and the most recent ones are kept.
+    /// All trace lines are hashed, but only the most recent ones are kept in memory.
     Recent,
-    /// All lines are hashed and kept.
+    /// All trace lines are hashed and kept in memory.
     Full,
 }
 

@@ -47,7 +47,7 @@ pub enum Work {
 }
 
 impl Work {
-    /// Returns the endpoint group under which the license's allow-lists classify this request.
+    /// Returns the group of API routes that this request belongs to. Each license state permits only certain groups.
     fn group(&self) -> EndpointGroup {
         match self {
             Work::Bootstrap => EndpointGroup::Unlisted,

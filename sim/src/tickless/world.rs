@@ -148,9 +148,9 @@ pub struct World {
     pub work: Vec<Op>,
     pub vendor: SigningKey,
     pub roots: TrustRoots,
-    /// The nodes that may stay faulty while the other nodes converge.
+    /// The nodes that may stay faulty while the other nodes must converge.
     pub outside: BTreeSet<usize>,
-    /// The time that the cluster took to converge, once it has.
+    /// The time that the cluster took to converge, or `None` if it has not converged yet.
     pub converged_after: Option<Duration>,
     pub(super) next_call: u64,
 }
@@ -330,7 +330,7 @@ impl World {
     }
 }
 
-/// Returns the node that must not be paused for the event to be handled.
+/// Returns the node whose process handles the event, if any. The event has to wait while that process is paused.
 fn node_of(event: &Event) -> Option<usize> {
     match event {
         Event::Wake { node, .. } | Event::LicenseTick { node, .. } => Some(*node),

@@ -77,7 +77,8 @@ impl World {
     /// the `ignored` owners do not count.
     fn disagreement(&self, a: usize, b: usize, ignored: &BTreeSet<PeerId>) -> Wrong {
         let (one, other) = (self.nodes[a].member()?, &self.nodes[b]);
-        // This is a known limit: a removed peer may continue alone and come to trust a peer that does not stay with it.
+        // Nodes that were removed or adopted a future time are not compared. This is a known limit: a removed peer may
+        // continue alone and come to trust a peer that does not stay with it.
         let is_apart = |n: usize| self.adopted_future_time(n) || self.is_removed(n);
         if is_apart(a) || is_apart(b) {
             return None;
@@ -165,7 +166,8 @@ impl World {
         is_copied && !endpoints.iter().any(|endpoint| self.network.leads_to(endpoint) == Some(b))
     }
 
-    /// Returns the heads of the records that node `n` stores in a registry, except those of the `ignored` owners.
+    /// Returns the version and hash of each record that node `n` stores in a registry, except the records of the
+    /// `ignored` owners.
     fn heads(&self, n: usize, registry: Registry, ignored: &BTreeSet<PeerId>) -> BTreeMap<RecordKey, RecordHead> {
         self.nodes[n].disk.read(|s| {
             let held = s.records.iter().filter(|(key, _)| !ignored.contains(&key.owner));

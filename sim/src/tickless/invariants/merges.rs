@@ -12,12 +12,13 @@ use arctic_core::{
 };
 use std::collections::{BTreeMap, BTreeSet};
 
-/// A peer that a node is about to store, and the node's state before it does so.
+/// A cluster merge in progress: the peer that a node is about to store after a handshake, and the node's state
+/// beforehand.
 #[derive(Debug, Clone)]
 pub(in super::super) struct Merge {
     peer: PeerId,
     key: PublicKey,
-    /// The head of the new peer's own `peer` record.
+    /// The version and hash of the new peer's own `peer` record.
     head: Option<RecordHead>,
     cluster_id: ClusterId,
     is_too_large: bool,
@@ -25,7 +26,7 @@ pub(in super::super) struct Merge {
     before: Members,
 }
 
-/// The part of a node's disk that a merge changes.
+/// The part of a node's stored state that changes when its cluster merges with another.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Members {
     cluster: Option<ClusterFacts>,

@@ -69,7 +69,7 @@ pub struct Witness {
     pub clones: BTreeMap<usize, usize>,
     /// The peers that each node trusted at the last check. A node has no entry before the first check of its disk.
     pub(super) trusted: BTreeMap<usize, Vec<PeerId>>,
-    /// The merge during which each node crashed.
+    /// For each node that crashed in the middle of a cluster merge, the merge that was interrupted.
     pub(super) merging: BTreeMap<usize, merges::Merge>,
     /// Each node's records that were on a corrupted page.
     pub(super) flipped: BTreeMap<usize, BTreeSet<RecordKey>>,
@@ -83,9 +83,10 @@ pub struct Witness {
     pub(super) sessions: BTreeSet<(usize, [u8; 16])>,
     pub(super) minted: BTreeSet<(usize, u64, [u8; 16])>,
     pub(super) nonces: BTreeSet<(usize, u64, PeerId, [u8; 16])>,
-    /// The high-water mark of each node's license clock, with the boot number at which it was seen.
+    /// The latest time that each node's license clock has reached (its high-water mark), with the boot number at which
+    /// it was seen.
     pub(super) marks: BTreeMap<usize, (u64, arctic_core::model::UnixTime)>,
-    /// The revision of each node's disk at the last check.
+    /// The revision of each node's disk when the invariants were last checked.
     pub(super) seen_revision: BTreeMap<usize, u64>,
     /// The time of each node's last start.
     pub(super) started: BTreeMap<usize, Mono>,

@@ -22,13 +22,15 @@ use std::{
     sync::Arc,
 };
 
-/// The most updates of one node that a check of G2 merges again in a different order.
+/// The most record updates of one node that are merged again in a different order, to check that the order does not
+/// matter (G2).
 const REPLAYED_MAX_UPDATES: usize = 96;
-/// G2 is checked after one commit in this many.
+/// The check that merging records does not depend on their order (G2) runs after one commit in this many.
 const COMMITS_REPLAYED_ONE_IN: u64 = 1024;
-/// G2 is not checked in simulations with more nodes than this, because they measure other things.
+/// The largest cluster in which the order independence of record merges (G2) is checked. Larger simulations measure
+/// other things.
 const REPLAYED_MAX_NODES: usize = 64;
-/// The signature of one in this many of a node's own records is verified.
+/// The invariant checker verifies the signature of one in this many of the records that a node writes.
 const WRITTEN_VERIFIED_ONE_IN: u64 = 4;
 
 /// The content hashes that exist for one version of one record.
@@ -43,11 +45,11 @@ pub(in super::super) struct Contents {
 /// The history of the record versions that owners have written and nodes have stored.
 #[derive(Debug, Default)]
 pub struct Order {
-    /// Every content that any node has stored, by record and version.
+    /// The hashes of all record contents that any node has stored, by record and version.
     contents: BTreeMap<RecordKey, BTreeMap<u64, Contents>>,
-    /// The highest version that any node has stored, by owner.
+    /// The highest record version that any node has stored, by the records' owner.
     highest: BTreeMap<PeerId, u64>,
-    /// The highest version that each node has assigned on its current disk.
+    /// The highest record version that each node has assigned since its disk was last replaced.
     given: BTreeMap<usize, u64>,
     /// The record versions that exist with more than one content, and the largest hash that each node has stored for
     /// them.
@@ -161,7 +163,8 @@ impl World {
             let what = format!("n{} lets the smaller hash win, in version {version} of {} of {owner}", n + 1, key.kind);
             self.violate("G5", what);
         }
-        // Records of these kinds may also arrive in a handshake or a rejection, where gossip does not count them.
+        // Peer records, revocations and readmissions may also arrive in a handshake or a rejection, where gossip does
+        // not count their conflicts.
         let is_gossiped = !matches!(key.kind.as_str(), kind::PEER | kind::REVOCATION | kind::READMISSION);
         if is_first_check || !is_gossiped || key.owner == self.nodes[n].id() {
             return;

@@ -24,12 +24,13 @@ use std::time::Duration;
 const FAILED_COSTS_MAX_BYTES: usize = 4 * 1024;
 const FAILED_COSTS_MAX_VERIFICATIONS: u64 = 1;
 const SESSION_LASTS: Duration = Duration::from_secs(30);
-/// The witness purges expired sessions whenever their number reaches a multiple of this value.
+/// The invariant checker forgets expired handshake sessions whenever the number of sessions that it tracks reaches a
+/// multiple of this value.
 const SESSIONS_PURGED_AT: usize = 256;
-/// The signature of one call in this many is verified.
+/// The invariant checker verifies the request signature of one in this many calls between nodes.
 const CALLS_VERIFIED_ONE_IN: u64 = 16;
 
-/// What the witness has observed of one handshake session of a responder.
+/// What the invariant checker has observed of one handshake session of a responder.
 #[derive(Debug)]
 pub(in super::super) struct Seen {
     /// When the session was opened, by the responder's monotonic clock.
@@ -39,9 +40,10 @@ pub(in super::super) struct Seen {
     verifications: u64,
     /// Whether the responder has accepted the initiator's signature.
     proven: bool,
-    /// Whether the initiator has responded to the callback.
+    /// Whether the handshake's initiator has responded to the callback, with which the responder checks the initiator's
+    /// address.
     reached: bool,
-    /// Whether the session has ended.
+    /// Whether the handshake session has ended, successfully or not.
     is_over: bool,
 }
 

@@ -28,8 +28,8 @@ impl World {
             self.check_change(n, change);
             self.check_order(n, change, seen.is_none());
         }
-        // D1 is checked only now, so that a deletion that was committed but not acknowledged before a crash already
-        // counts.
+        // Acknowledged writes (D1) are checked after the changes above, so that a deletion that was committed but not
+        // acknowledged before a crash is not mistaken for a lost write.
         if let Some(what) = self.lost_write(n).filter(|_| seen.is_none()) {
             self.violate("D1", what);
         }

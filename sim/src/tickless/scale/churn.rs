@@ -23,13 +23,13 @@ pub const MEMBERS: usize = 300;
 const CHANGES_EACH_MINUTE: u64 = 30;
 /// The time before the first member joins or leaves, during which all members exchange heartbeats.
 const SETTLED_AFTER: Duration = Duration::from_secs(60);
-/// The longest delay before the script acts on an event from a state machine.
+/// The longest delay before the churn script acts on an event from a gossip state machine.
 const STEP: Duration = Duration::from_millis(100);
 /// The number of services that are created per minute. As many are deleted.
 const SERVICES_EACH_MINUTE: u64 = 20;
 const SAMPLE_EVERY: Duration = Duration::from_secs(5);
-/// How long the views of a departed member are checked, once the others should know of its departure. Without this
-/// limit, the share of wrong views would fall by itself over time.
+/// How long the other members' opinions of a departed member's health are still checked, once they should know of its
+/// departure. Without this limit, the share of wrong opinions would fall by itself over time.
 const JUDGED_FOR: Duration = Duration::from_secs(120);
 /// The time after which an operator notices a dead host and removes it.
 const FOUND_DEAD_AFTER: Duration = Duration::from_secs(60);
@@ -44,8 +44,8 @@ const HANDSHAKE_MESSAGES: u32 = 6;
 /// The backoff before each retry of a failed handshake, in seconds (cluster.md §4).
 const HANDSHAKE_PAUSES_S: [u64; 7] = [1, 2, 10, 20, 40, 80, 160];
 
-/// How a member departs. The kinds take turns: two in five members come back, and the others are replaced by a new
-/// member.
+/// The manner in which a member departs from the cluster. The variants are used in rotation: two in five members come
+/// back, and the others are replaced by a new member.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Departure {
     Stops,
@@ -86,7 +86,8 @@ enum Due {
     },
 }
 
-/// How many views of one member by another were checked, and how many were wrong in each way.
+/// The counts of how often one member's view of another member's health was checked, and how often it was wrong, by
+/// kind of error.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Views {
     pub judged: u64,

@@ -59,8 +59,8 @@ struct Size {
     nodes: usize,
     changes: usize,
     rounds_goal: f64,
-    /// The real-time limits in seconds for the idle phase, for the changes, and for each of the two phases of the
-    /// partition.
+    /// The real-time limits in seconds for the phases of a measurement: the idle cluster, the spread of changes, and
+    /// each of the two phases of the partition.
     caps: [u64; 3],
 }
 
@@ -71,7 +71,8 @@ const SIZES: [Size; 3] = [
 ];
 /// The real-time limit in seconds for simulating half an hour of churn.
 const CHURN_SECONDS: u64 = 600;
-/// The estimated memory per pair of peers: 64 bytes for the link, plus liveness data and messages in flight.
+/// The estimated memory in bytes per pair of peers: 64 bytes for their gossip link, plus liveness data and messages in
+/// flight.
 const BYTES_PER_LINK: u64 = 96;
 
 pub fn print(whole: bool) {

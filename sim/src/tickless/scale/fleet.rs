@@ -19,8 +19,8 @@ use std::{
 
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 const LATENCY_MAX_MS: u64 = 50;
-/// The size of a request's HTTP head: the request line, host, content type, length and the four signature headers. The
-/// size of a response's head, below, counts the status line, content type, length, date and request id.
+/// The size in bytes of a request's HTTP head: the request line, host, content type, length and the four signature
+/// headers. `RESPONSE_HEAD_BYTES` counts the status line, content type, length, date and request id.
 const REQUEST_HEAD_BYTES: u64 = 342;
 const RESPONSE_HEAD_BYTES: u64 = 150;
 /// The number of events between two checks of the real-time limit.
@@ -42,11 +42,11 @@ pub struct Fleet {
     pub dead: BTreeSet<usize>,
     /// If set, a partition separates the nodes below this index from the rest.
     pub split_at: Option<usize>,
-    /// The observer, the subject and the time of each event that reported a peer as unhealthy.
+    /// Every report of an unhealthy peer, as the reporting node, the reported peer and the time.
     pub blamed: Vec<(usize, PeerId, Mono)>,
     /// For each tracked service, the number of nodes that store it and the time at which the last of them received it.
     pub reached: BTreeMap<String, (usize, Mono)>,
-    /// One message in this many is encoded to count its bytes.
+    /// To estimate the traffic, one message in this many is encoded and its bytes are counted.
     pub sample: u64,
     /// The bytes sent, including headers, as estimated from the sampled messages.
     pub bytes: u64,

@@ -37,7 +37,7 @@ use x25519_dalek::{PublicKey as DhPublic, StaticSecret};
 const NOW: UnixTime = UnixTime::from_secs(1_900_000_000);
 const YEAR: Duration = Duration::from_secs(365 * 24 * 3600);
 
-/// The verifying agent, and the identities that are needed to build messages for it.
+/// The agent whose signature checks are tested, and the identities that are needed to build messages for it.
 struct Bench {
     torsion: Torsion,
     rng: Rng,

@@ -13,14 +13,15 @@ use curve25519_dalek::{
 };
 use sha2::{Digest, Sha512};
 
-/// The number of cases per seed.
+/// The number of edge-case keys and signatures that are generated for each seed.
 pub const CASES: usize = 208;
-/// The group order, little-endian.
+/// The order L of the Ed25519 base point, in little-endian bytes.
 const L: [u8; 32] = [
     0xed, 0xd3, 0xf5, 0x5c, 0x1a, 0x63, 0x12, 0x58, 0xd6, 0x9c, 0xf7, 0xa2, 0xde, 0xf9, 0xde, 0x14, 0, 0, 0, 0, 0, 0,
     0, 0, 0, 0, 0, 0, 0, 0, 0, 0x10,
 ];
-/// The most nonces that a signer tries in order to satisfy a condition modulo 8.
+/// The most nonces that are tried when searching for a signature that satisfies a condition modulo 8, the cofactor of
+/// Ed25519.
 const GRIND_MAX: usize = 2000;
 
 /// How the signature's R and S are computed for a key and a message.
@@ -29,9 +30,9 @@ enum Forge {
     /// R = rB + nT and S = r + ka, where n is `torsion`. Values of r are tried until the cofactorless equation holds or
     /// fails, as `holds` requires.
     Ground { torsion: usize, holds: bool },
-    /// R is these bytes, and S = ka.
+    /// A signature whose point R is these bytes, and whose scalar S is the challenge k times the secret scalar a.
     WithR([u8; 32]),
-    /// A valid signature with this multiple of L added to S.
+    /// A valid signature with this multiple of the group order L added to its scalar S.
     RaisedS(u8),
     /// A valid signature with the bit at this position flipped.
     Flipped(usize),
@@ -56,7 +57,7 @@ pub struct Case {
     /// The public key in its wire encoding.
     pub key: [u8; 32],
     pub key_is_canonical: bool,
-    /// The verdict that every verifier must reach.
+    /// The verdict of strict Ed25519 verification for this case, which every verifier in the product must match.
     pub valid: bool,
     scalar: Scalar,
     torsion: usize,

@@ -22,7 +22,7 @@ use super::{
 use stage::RunConfig;
 use std::panic::catch_unwind;
 
-/// A named script that takes a seed.
+/// A scenario: a named, scripted simulation that can be run with any seed.
 #[derive(Clone, Copy)]
 pub struct Scenario {
     pub name: &'static str,

@@ -26,7 +26,7 @@ use std::{
 
 const GUESTS: usize = 1000;
 const BOUND: Duration = Duration::from_secs(60);
-/// The interval between two handshake attempts of the flood.
+/// The interval between two handshake attempts by the unknown hosts that flood the responder.
 const FLOOD_INTERVAL: Duration = Duration::from_millis(5);
 const STRANGERS: u64 = 5000;
 const LATENCY_MAX_MS: u64 = 40;

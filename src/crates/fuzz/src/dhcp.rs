@@ -10,13 +10,14 @@ use std::{net::Ipv4Addr, ops::Range};
 
 pub const TARGET: Target = Target { run, seeds };
 
-/// The step's body is an Ethernet frame.
+/// A fuzz step that gives its body to the DHCP client as an Ethernet frame.
 const FRAME: u8 = 0;
-/// The step's body is an Ethernet frame, whose IP checksum is corrected before delivery.
+/// A fuzz step that gives its body to the DHCP client as an Ethernet frame, after correcting the IP checksum.
 const CHECKSUMMED_FRAME: u8 = 1;
-/// The step's body is a DHCP message. It gets the client's current transaction id and is wrapped in a valid frame.
+/// A fuzz step that gives its body to the DHCP client as a DHCP message, with the client's current transaction id and
+/// in a valid frame.
 const MESSAGE: u8 = 2;
-/// This step advances the time to the client's next timer.
+/// A fuzz step that advances the time to the DHCP client's next timer.
 const TIMEOUT: u8 = 3;
 const WAKE: u8 = 4;
 const CONFLICT: u8 = 5;
@@ -30,7 +31,7 @@ const IP_CHECKSUM: Range<usize> = 24..26;
 const TRANSACTION_IN_MESSAGE: Range<usize> = 4..8;
 const TRANSACTION_IN_FRAME: Range<usize> = 46..50;
 
-/// Returns the number of accepted frames.
+/// Runs one fuzz input, and returns the number of frames that the DHCP client accepted.
 fn run(input: &[u8]) -> usize {
     let (mut now, mut rng) = (Mono::default(), rng(1));
     let mut client = Client::new(CLIENT_MAC, now);

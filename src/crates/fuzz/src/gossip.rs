@@ -22,17 +22,21 @@ use std::{
 
 pub const TARGET: Target = Target { run, seeds: seeds::all };
 
-/// The step's body is the JSON of a record. The record is signed with its owner's key, and a trusted peer pushes it.
+/// A fuzz step whose body is the JSON of a record. The record is signed with its owner's key, and a trusted peer pushes
+/// it.
 const RECORD: u8 = 0;
-/// The step's body is one byte that selects the gossip operation, followed by the JSON of a trusted peer's request.
+/// A fuzz step that delivers a trusted peer's gossip request. Its body is one byte that selects the operation, followed
+/// by the JSON.
 const REQUEST: u8 = 1;
-/// The step's body is one byte that selects the gossip operation, followed by the JSON of a trusted peer's reply.
+/// A fuzz step that delivers a trusted peer's gossip reply. Its body is one byte that selects the operation, followed
+/// by the JSON.
 const REPLY: u8 = 2;
-/// The step's body is an 8-bit number of seconds to wait.
+/// A fuzz step that advances the time. Its body is an 8-bit number of seconds.
 const WAIT: u8 = 3;
 const OPERATIONS: u8 = 4;
 
-/// The hosts of the test. The first three are members, and all messages come from `REMOTE`.
+/// The number of the host under test. `LOCAL`, `REMOTE` and `THIRD` are members of the cluster, and all messages come
+/// from `REMOTE`.
 const LOCAL: u8 = 0;
 const REMOTE: u8 = 1;
 const THIRD: u8 = 2;
@@ -44,7 +48,7 @@ static KEYS: LazyLock<[SigningKey; 4]> = LazyLock::new(|| [LOCAL, REMOTE, THIRD,
 static STORED: LazyLock<Vec<Arc<Record>>> =
     LazyLock::new(|| (0..17).map(|n| Arc::new(record(THIRD, kind::STATUS, &n.to_string(), json!(n)))).collect());
 
-/// Returns the number of merged records and discovered peers.
+/// Runs one fuzz input, and returns the number of merged records and discovered peers.
 fn run(input: &[u8]) -> usize {
     let mut member = Member::new(LOCAL, STORED.clone());
     steps::split(input, OPERATIONS).for_each(|(operation, body)| _ = member.step(operation, body));

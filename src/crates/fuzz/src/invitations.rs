@@ -16,17 +16,17 @@ use sha2::{Digest, Sha256};
 
 pub const TARGET: Target = Target { run, seeds };
 
-/// The step's body is text that a user has pasted.
+/// A fuzz step that parses its body as the text of an invitation that a user has pasted.
 const TEXT: u8 = 0;
-/// The step's body is the binary content of an invitation, to which a valid checksum is added.
+/// A fuzz step whose body is the binary content of an invitation, to which a valid checksum is added.
 const CONTENT: u8 = 1;
-/// The step's body is the JSON of a request to redeem an invitation.
+/// A fuzz step whose body is the JSON of a request to redeem an invitation.
 const REQUEST: u8 = 2;
-/// The step's body is the JSON of a request, which gets a valid MAC and signature.
+/// A fuzz step whose body is the JSON of a request to redeem an invitation. The request gets a valid MAC and signature.
 const AUTHENTIC_REQUEST: u8 = 3;
-/// The step's body is the JSON of a response, which gets the inviting member's signature.
+/// A fuzz step whose body is the JSON of the inviting member's response. The response gets that member's signature.
 const SIGNED_ANSWER: u8 = 4;
-/// The step's body is the plaintext of the encrypted part of a response.
+/// A fuzz step whose body is the plaintext of the encrypted part of the inviting member's response.
 const LICENSE: u8 = 5;
 const OPERATIONS: u8 = 6;
 
@@ -35,7 +35,8 @@ const NEW_HOST: u8 = 2;
 const PREFIX: &str = "inv_";
 const CHECKSUM_BYTES: usize = 4;
 
-/// Returns the number of accepted texts and messages. The steps are independent of each other.
+/// Runs one fuzz input, and returns the number of invitations and messages that were accepted. The input's steps are
+/// independent of each other.
 fn run(input: &[u8]) -> usize {
     let is_accepted = |&(operation, body): &(u8, &[u8])| match operation {
         TEXT => parse(&String::from_utf8_lossy(body)),

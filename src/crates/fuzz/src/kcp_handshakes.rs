@@ -17,20 +17,21 @@ use std::{
 
 pub const TARGET: Target = Target { run, seeds };
 
-/// The step's body is a datagram.
+/// A fuzz step that gives its body to the `kcp` endpoint as a datagram.
 const RAW: u8 = 0;
-/// The step's body is a datagram, to which a valid MAC is appended.
+/// A fuzz step that gives its body to the `kcp` endpoint as a datagram, with a valid MAC appended.
 const WITH_MAC: u8 = 1;
-/// The step's body is a 32-bit sender index, followed by the payload to encrypt in an authentic initiation.
+/// A fuzz step that delivers an authentic handshake initiation. Its body is a 32-bit sender index, followed by the
+/// payload to encrypt.
 const INITIATION: u8 = 2;
-/// The step's body is a 32-bit sender index, followed by the flags of an authentic response to the endpoint's last
-/// initiation.
+/// A fuzz step that delivers an authentic response to the endpoint's last handshake initiation. Its body is a 32-bit
+/// sender index, followed by the response's flags.
 const RESPONSE: u8 = 3;
-/// The step's body is a 64-bit packet number, followed by the payload of an authentic packet.
+/// A fuzz step that delivers an authentic `kcp` packet. Its body is a 64-bit packet number, followed by the payload.
 const PACKET: u8 = 4;
-/// This step makes the endpoint open a session.
+/// A fuzz step that makes the `kcp` endpoint open a session.
 const CONNECT: u8 = 5;
-/// The step's body is an 8-bit number of seconds to wait.
+/// A fuzz step that advances the time. Its body is an 8-bit number of seconds.
 const WAIT: u8 = 6;
 const OPERATIONS: u8 = 7;
 
@@ -43,7 +44,7 @@ const MAC_BYTES: usize = 16;
 /// A valid initiation payload: a session id, followed by the flags that the current release sends.
 const VALID_PAYLOAD: &[u8] = b"0123456789abcdef\x16";
 
-/// Returns the number of established sessions.
+/// Runs one fuzz input, and returns the number of `kcp` sessions that were established.
 fn run(input: &[u8]) -> usize {
     let mut link = Link::new();
     for (operation, mut body) in steps::split(input, OPERATIONS) {
@@ -70,7 +71,8 @@ fn run(input: &[u8]) -> usize {
             None => _ = link.transmit(),
         }
     }
-    // This check costs a key exchange, so it runs only after a rejection that also cost one.
+    // Checking that a valid handshake still works costs a key exchange, so the check runs only after a rejection that
+    // also cost one.
     if link.has_failed_handshake {
         let initiation = link.peer.initiation(1, VALID_PAYLOAD).unwrap();
         let outcome = link.endpoint.handle_datagram(link.now, REMOTE_ADDRESS, None, &initiation);

@@ -17,14 +17,17 @@ use std::time::Duration;
 
 pub const TARGET: Target = Target { run, seeds };
 
-/// The step's body is a 64-bit packet number, followed by the frames.
+/// A fuzz step that gives a decrypted packet to the `kcp` session. Its body is a 64-bit packet number, followed by the
+/// frames.
 const PACKET: u8 = 0;
-/// The step's body is a 16-bit number of milliseconds to wait.
+/// A fuzz step that advances the time. Its body is a 16-bit number of milliseconds.
 const WAIT: u8 = 1;
 const OPEN: u8 = 2;
-/// The step's body is an 8-bit stream id, followed by a 16-bit number of bytes to write.
+/// A fuzz step in which the application writes to a stream. Its body is an 8-bit stream id, followed by a 16-bit number
+/// of bytes.
 const WRITE: u8 = 3;
-/// The body of a `READ`, `FINISH` or `DETACH` step is an 8-bit stream id.
+/// A fuzz step in which the application reads from a stream. Its body is an 8-bit stream id, as is that of `FINISH` and
+/// `DETACH`.
 const READ: u8 = 4;
 const FINISH: u8 = 5;
 const DETACH: u8 = 6;
@@ -32,7 +35,8 @@ const OPERATIONS: u8 = 7;
 
 const ROLES: [Role; 2] = [Role::Source, Role::Exit];
 
-/// The first byte of the input chooses the role, and the steps follow. Returns the number of accepted packets.
+/// Runs one fuzz input, and returns the number of accepted packets. The input's first byte chooses which end of the
+/// session is tested, and the steps follow.
 fn run(input: &[u8]) -> usize {
     let Some((role, input)) = input.split_first() else { return 0 };
     let mut host = Host::new(ROLES[usize::from(role % 2)]);

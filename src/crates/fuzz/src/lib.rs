@@ -22,8 +22,8 @@ use arctic_core::model::{PeerId, Rng, SigningKey};
 use std::{env, fs, path::Path};
 
 pub struct Target {
-    /// Runs one input, and panics if the product violates a property. Returns how often the input passed all validation
-    /// in the code under test, so that the smoke test can verify that the starting inputs do.
+    /// Runs one fuzz input, and panics if the product violates a property. Returns how often the input passed all
+    /// validation in the code under test, so that the smoke test can check that the starting inputs are valid.
     pub run: fn(&[u8]) -> usize,
     /// Generates valid inputs, from which the fuzzer starts.
     pub seeds: fn() -> Vec<Vec<u8>>,

@@ -16,7 +16,8 @@ pub const TARGET: Target = Target { run, seeds };
 const TABLE: &str = "filter";
 const CHAIN: &str = "input";
 
-/// Returns the number of pairs of a chain and a sample packet that the chain drops.
+/// Runs one fuzz input, and evaluates its nftables chains against sample packets. Returns the number of cases in which
+/// a chain drops a packet.
 fn run(input: &[u8]) -> usize {
     let listed: Vec<Message> = messages(input).collect();
     listed.iter().for_each(read_alone);

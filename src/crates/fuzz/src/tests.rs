@@ -1,4 +1,4 @@
-//! Runs every target on its seeds and on a few fixed mutations of them.
+//! Runs every fuzz target on its starting inputs and on a few fixed mutations of them.
 
 use super::*;
 

@@ -5,26 +5,26 @@ use arctic_dataplane::fuzzing::{End, connect};
 
 pub const TARGET: Target = Target { run, seeds };
 
-/// The step's body is application data, which is sent as the product would send it.
+/// A fuzz step in which the TLS client sends the step's body as application data, as the product would.
 const DATA: u8 = 0;
-/// The step's body is a 16-bit count of filler bytes, followed by the rest of one record's plaintext: the content, the
-/// content type and the padding. The record is encrypted with the correct key.
+/// A fuzz step that sends one TLS record, encrypted with the correct key. Its body is a 16-bit count of filler bytes,
+/// followed by the rest of the plaintext: the content, the content type and the padding.
 const RECORD: u8 = 1;
-/// The step's body is delivered to the server unchanged.
+/// A fuzz step that delivers its body to the TLS server unchanged, without encrypting it.
 const RAW: u8 = 2;
 const KEY_UPDATE: u8 = 3;
-/// The step's body is a 16-bit size. All later bytes are delivered in pieces of that size.
+/// A fuzz step whose body is a 16-bit size. All later bytes reach the TLS server in pieces of that size.
 const PIECE_SIZE: u8 = 4;
 const OPERATIONS: u8 = 5;
 
 const ALERT: u8 = 21;
 const HANDSHAKE: u8 = 22;
 const APPLICATION_DATA: u8 = 23;
-/// The limit on filler bytes, which is slightly more than a TLS record may hold.
+/// The most filler bytes that a fuzz step can put into a TLS record, which is slightly more than a record may hold.
 const FILLER_MAX_BYTES: usize = 17_000;
 const BUFFER_BYTES: usize = 32 << 10;
 
-/// Returns the number of bytes that the server has decrypted.
+/// Runs one fuzz input, and returns the number of bytes that the TLS server decrypted.
 fn run(input: &[u8]) -> usize {
     let (mut client, server) = connect(&key(1)).expect("the handshake succeeds");
     let mut server = Receiver::new(server);

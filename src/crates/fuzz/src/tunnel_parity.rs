@@ -11,27 +11,29 @@ use std::{
 
 pub const TARGET: Target = Target { run, seeds };
 
-/// The step's body is the tail of a packet that the sender sends and the receiver gets.
+/// A fuzz step in which the sender sends a packet that reaches the receiver. The step's body becomes the end of the
+/// packet.
 const DELIVER: u8 = 0;
-/// The step's body is the tail of a packet that the sender sends and that is lost.
+/// A fuzz step in which the sender sends a packet that is lost. The step's body becomes the end of the packet.
 const LOSE: u8 = 1;
-/// The step's body is a 64-bit offset from the sender's next counter, followed by any message for the receiver.
+/// A fuzz step that gives an arbitrary message to the receiver. Its body is a 64-bit offset from the sender's next
+/// counter, followed by the message.
 const MESSAGE: u8 = 2;
-/// The step's body is any message for the sender, which expects loss reports.
+/// A fuzz step that gives its body as a message to the sender, which expects loss reports.
 const REPORT: u8 = 3;
-/// The step's body is an 8-bit number of milliseconds to wait.
+/// A fuzz step that advances the time. Its body is an 8-bit number of milliseconds.
 const WAIT: u8 = 4;
-/// This step starts the next WireGuard session, as a handshake would.
+/// A fuzz step that starts the next WireGuard session, as a handshake would.
 const REKEY: u8 = 5;
 const OPERATIONS: u8 = 6;
 
-/// The highest counter that reaches the error correction, because WireGuard rejects higher ones.
+/// The highest message counter that reaches the forward error correction, because WireGuard rejects higher ones.
 const COUNTER_MAX: u64 = u64::MAX - (1 << 13) - 1;
 const IPV4_FIRST_BYTE: u8 = 0x45;
 /// The length of the label that identifies a test packet: the first byte of an IPv4 header, and a serial number.
 const LABEL_BYTES: usize = 9;
 
-/// Returns the number of recovered packets.
+/// Runs one fuzz input, and returns the number of lost packets that were recovered from parity.
 fn run(input: &[u8]) -> usize {
     let mut link = Link::lossy();
     for (operation, mut body) in steps::split(input, OPERATIONS) {

@@ -16,25 +16,25 @@ use std::{
 
 pub const TARGET: Target = Target { run, seeds };
 
-/// The step's body is a datagram.
+/// A fuzz step that gives its body to the IP tunnel as a datagram.
 const RAW: u8 = 0;
-/// The step's body is a datagram, to which valid MACs are appended.
+/// A fuzz step that gives its body to the IP tunnel as a datagram, with valid MACs appended.
 const WITH_MACS: u8 = 1;
-/// The step's body is the 32-bit sender index and the timestamp of an authentic initiation. Any further bytes replace
-/// the second MAC.
+/// A fuzz step that delivers an authentic handshake initiation. Its body is the 32-bit sender index and the timestamp,
+/// and any further bytes replace the second MAC.
 const INITIATION: u8 = 2;
-/// The step's body is the 32-bit sender index of an authentic response to the tunnel's last initiation. Any further
-/// bytes replace the second MAC.
+/// A fuzz step that delivers an authentic response to the tunnel's last handshake initiation. Its body is the 32-bit
+/// sender index, and any further bytes replace the second MAC.
 const RESPONSE: u8 = 3;
-/// This step sends an authentic cookie reply to the tunnel's last initiation.
+/// A fuzz step that delivers an authentic cookie reply to the tunnel's last handshake initiation.
 const COOKIE: u8 = 4;
-/// The step's body is a 64-bit counter, followed by the payload of an authentic data message.
+/// A fuzz step that delivers an authentic data message. Its body is a 64-bit counter, followed by the payload.
 const DATA: u8 = 5;
-/// This step sends so many handshake messages that the tunnel starts to require cookies.
+/// A fuzz step that delivers so many handshake messages that the tunnel starts to require cookies.
 const FLOOD: u8 = 6;
-/// The step's body is a packet for the tunnel to send.
+/// A fuzz step that makes the IP tunnel send the step's body as a packet.
 const SEND: u8 = 7;
-/// The step's body is an 8-bit number of seconds to wait.
+/// A fuzz step that advances the time. Its body is an 8-bit number of seconds.
 const WAIT: u8 = 8;
 const OPERATIONS: u8 = 9;
 
@@ -48,7 +48,7 @@ const RESPONSE_BYTES: usize = 92;
 const MAC_BYTES: usize = 16;
 const FLOOD_MESSAGES: usize = 101;
 
-/// Returns the number of packets that came out of the tunnel.
+/// Runs one fuzz input, and returns the number of packets that the tunnel decrypted and delivered.
 fn run(input: &[u8]) -> usize {
     let mut link = Link::new();
     steps::split(input, OPERATIONS).for_each(|(operation, body)| _ = link.step(operation, body));
@@ -100,7 +100,7 @@ impl Link {
                 assert_eq!(self.receive(&datagram), None, "a replayed packet is delivered");
             }
             FLOOD => {
-                // A response to an unknown index is counted, but it costs no key exchange.
+                // A handshake response to an unknown index counts towards the load, but it costs no key exchange.
                 let mut message = vec![0; RESPONSE_BYTES - 2 * MAC_BYTES];
                 message[0] = RESPONSE_TYPE;
                 (0..FLOOD_MESSAGES).for_each(|_| self.receive_handshake(message.clone(), &[]));

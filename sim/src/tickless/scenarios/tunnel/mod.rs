@@ -27,17 +27,17 @@ const REPLAYED_MEANWHILE: usize = 70_000;
 const STORM: usize = 1400;
 /// The tunnel's timer interval, as in production.
 const TICK: Duration = Duration::from_millis(250);
-/// The time from which no datagram is lost or delayed. The attacker's last burst starts then.
+/// The simulated time from which no datagram is lost or delayed. The attacker's last burst of replays starts then.
 const CALM: Mono = Mono::from_ms(440_000);
 const END: Mono = Mono::from_ms(520_000);
-/// The time that the tunnel has to recover. A peer whose session the other side has lost starts a handshake after 15 s
-/// and retries after 5 s, and it tries an outdated address first.
+/// The time within which the tunnel must carry traffic again after the faults end. A peer whose session the other side
+/// has lost starts a handshake after 15 s and retries after 5 s, and it tries an outdated address first.
 const RECOVERED_WITHIN: Duration = Duration::from_secs(60);
 const ATTACKER: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(203, 0, 113, 66));
-/// The number of requests in a burst that exceeds every replay window.
+/// The number of client packets in a burst that is larger than any replay window of the tunnel.
 const FLOOD: u64 = 3000;
 
-/// A datagram that was sent.
+/// A tunnel datagram that a peer has sent, which is recorded so that the attacker can replay it.
 struct Record {
     sender: usize,
     from: SocketAddr,
@@ -52,14 +52,14 @@ enum Event {
         from: SocketAddr,
         to: SocketAddr,
     },
-    /// The clients of this peer send this many requests.
+    /// The clients behind the peer with the given index send the given number of UDP requests through the tunnel.
     Ask(usize, u64),
-    /// This peer sends a packet that its own gate would reject.
+    /// The peer with this index sends a packet that its own packet filter (`Gate`) would reject.
     Intrude(usize),
     Storm(usize),
     Move(usize),
     Rebind(usize),
-    /// The other peers learn the new address of this peer.
+    /// The other peers learn the new address of the peer with this index.
     Announce(usize),
     Stop(usize),
     Start(usize),
@@ -80,7 +80,7 @@ struct Wire {
     addresses: Vec<Vec<IpAddr>>,
     moved: u8,
     numbers: u64,
-    /// The numbers of the packets that every gate must reject.
+    /// The numbers of the test packets that every peer's packet filter (`Gate`) must reject.
     forbidden: BTreeSet<u64>,
     delivered: BTreeSet<u64>,
     /// The time at which each peer's clients last received a response.
@@ -320,7 +320,8 @@ impl Wire {
         }
     }
 
-    /// Checks a packet that peer `n` has decrypted. `passes` says whether the gate hands the packet to the kernel.
+    /// Checks a packet that peer `n` has decrypted. `passes` says whether the peer's packet filter hands the packet to
+    /// the kernel.
     fn deliver(&mut self, n: usize, packet: &[u8], passes: bool) {
         let Some((number, source, dest, ports)) = packet::read(packet) else {
             return self.stage.require("T3", false, || format!("n{} decrypted a packet that nobody sent", n + 1));

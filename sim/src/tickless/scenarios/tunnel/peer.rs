@@ -47,7 +47,8 @@ pub struct Peer {
 pub enum Taken {
     Handled,
     Refused,
-    /// An authentic packet, with the peer that sent it and the gate's verdict.
+    /// The datagram held an authentic packet. The fields are the peer that sent it, the packet, and the verdict of the
+    /// packet filter (`Gate`).
     Packet(PeerId, Vec<u8>, Result<Passed, Stop>),
 }
 
@@ -98,7 +99,7 @@ impl Peer {
         self.sessions.send(passed.peer, &packet[..passed.len], now, out).then_some(passed.peer)
     }
 
-    /// Sends a packet without passing it through this peer's own gate.
+    /// Sends a packet through the tunnel without checking it in this peer's own packet filter (`Gate`).
     pub fn force(&mut self, to: PeerId, packet: &[u8], now: Mono, out: &mut Outbox) {
         self.sessions.send(to, packet, now, out);
     }
@@ -114,7 +115,7 @@ impl Peer {
         }
     }
 
-    /// Returns the lost packets that were recovered from parity, each with its sender and the gate's verdict.
+    /// Returns the lost packets that were recovered from parity, each with its sender and the packet filter's verdict.
     pub fn take_repaired(&mut self, now: Mono) -> Vec<(PeerId, Vec<u8>, Result<Passed, Stop>)> {
         let repaired = self.sessions.take_repaired().into_iter();
         let judged = repaired.map(|(peer, mut packet)| {

@@ -97,17 +97,18 @@ pub struct Witness {
     pub owner: BTreeMap<IpAddr, usize>,
     /// The addresses that each peer was given for each other peer.
     pub announced: BTreeMap<(usize, usize), Vec<IpAddr>>,
-    /// The pairs of peers in which the first was given a new address for the second, and has not yet sent an initiation
-    /// to it.
+    /// The pairs of peers in which the first was given a new address for the second, and has not yet sent a handshake
+    /// initiation to that address.
     pub pending_moves: BTreeSet<(usize, usize)>,
     beliefs: BTreeMap<(usize, usize), Belief>,
-    /// The counters that were used, each with the sender, the sender's restart count, and the receiver's session index.
+    /// The message counters that peers have encrypted with, each with the sender, the sender's restart count, and the
+    /// receiver's session index.
     sealed: BTreeSet<(usize, u32, u32, u64)>,
     /// The ephemeral keys of all handshakes. A session key is new if it is derived from a new ephemeral key.
     ephemerals: BTreeSet<[u8; 32]>,
     opened: BTreeSet<(usize, u32, u64)>,
     highest: BTreeMap<(usize, u32), u64>,
-    /// For each session, a counter that was rejected although it had not been received before.
+    /// For each tunnel session, the counter of a data message that was rejected although it was not a replay.
     missed: BTreeMap<(usize, u32), u64>,
     /// The handshake messages that were accepted, each with the receiver and the receiver's restart count.
     accepted_handshakes: BTreeSet<(usize, u32, usize)>,
