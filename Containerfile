@@ -1,5 +1,4 @@
-# The agent for the network of a container host. It needs CAP_NET_ADMIN and CAP_NET_RAW there, CAP_NET_BIND_SERVICE for
-# servers that take clients from ports below 1024 only, and /dev/net/tun for what is not TCP:
+# Runs the Arctic agent in a container that shares the host's network.
 #
 #   docker build --file Containerfile --tag arctic .
 #   docker run --detach --name arctic --restart unless-stopped --network host --device /dev/net/tun \
@@ -8,11 +7,14 @@
 #       --volume arctic-login:/root/.config/arctic arctic
 #   docker exec arctic arctic up --name NAME
 #
-# With `unless-stopped` the container also comes back after a reboot. After `arctic remove-self`, remove it with
-# `docker rm --force arctic`, or it starts again as an agent without a cluster.
+# The agent always needs CAP_NET_ADMIN and CAP_NET_RAW. It needs CAP_NET_BIND_SERVICE to reach servers that accept only
+# source ports below 1024, and /dev/net/tun to carry traffic other than TCP. To find out whether anything is missing,
+# run `docker exec arctic arctic agent check`.
 #
-# Settings are variables (--env API_PORT=9090); agent.env is not read here.
-# `docker exec arctic arctic agent check` says what is missing.
+# Pass settings as environment variables, such as `--env API_PORT=9090`. The agent does not read agent.env here.
+#
+# The restart policy `unless-stopped` also starts the container after a reboot. After `arctic remove-self`, delete the
+# container with `docker rm --force arctic`, or it will restart as an agent without a cluster.
 FROM rust:1-slim-bookworm AS build
 WORKDIR /source
 COPY . .
