@@ -139,7 +139,7 @@ fn already_pending(other: &PendingChange) -> Refused {
     let text = format!("another change is waiting for confirmation: {} on {}", other.id, other.peer_id);
     Refused::new(Code::Conflict, text)
         .with_details(other.json.clone())
-        .with_hint("confirm that change with `arctic compose confirm`, or wait until it is rolled back")
+        .with_hint("confirm that change with `arctic compose confirm`, or wait until it is reverted")
 }
 
 /// Confirms pending changes (`DELETE`), so that they are not rolled back.

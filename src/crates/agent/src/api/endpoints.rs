@@ -137,16 +137,16 @@ pub(super) fn rows() -> Vec<(Endpoint, Handler)> {
                 [200 Json("ClearedLock")]
                 query: &["dry_run", "force"], codes: &[ClusterLocked, IdentityConflict];
             GET "/v1/cluster/pending-confirm", Read, ScopedOrForwarded(Admin), confirm::get;
-                getPendingConfirm "List the changes that will be rolled back unless they are confirmed."
+                getPendingConfirm "List the changes that will be reverted unless they are confirmed."
                 [200 Json("PendingList")]
                 query: &["local"];
             POST "/v1/cluster/pending-confirm", Administer, ScopedOrForwarded(Admin), confirm::begin;
                 beginPendingConfirm
-                "Save the state of this agent's services, and restore it unless later changes are confirmed \
-                     in time."
+                "Save the current state of this agent's services. Later changes to them are reverted unless \
+                     they are confirmed in time."
                 [201 Json("Pending")] query: DRY, request: Some("BeginConfirm"), codes: &[IdentityConflict];
             DELETE "/v1/cluster/pending-confirm", Read, ScopedOrForwarded(Admin), confirm::confirm;
-                confirm "Confirm pending changes so that they are not rolled back."
+                confirm "Confirm pending changes so that they are not reverted."
                 [200 Json("Confirmed")] query: &["dry_run", "local", "id"],
                 failover: UnlessLocal;
             GET "/v1/events", Read, Scoped(PeersRead), events::listen;

@@ -106,8 +106,8 @@ fn warnings(requests: &[RouteRequest], networks: &BTreeSet<IpNet>) -> Vec<String
     });
     let taken = Some(taken).filter(|nets| !nets.is_empty()).map(|nets| {
         format!(
-            "the source peer is attached to {nets}; addresses there that match the new routes are no longer \
-             reached directly"
+            "the source peer has the local networks {nets}; traffic to them that matches the new routes now \
+             goes through the service instead of directly"
         )
     });
     left.into_iter().chain(taken).collect()
@@ -298,7 +298,7 @@ mod tests {
         assert!(everything[0].contains("not captured: 10.70.0.0/24, 10.71.1.0/24;"), "{everything:?}");
         assert_eq!(warnings_for(r#"{"source_cidr":"10.9.0.0/16"}"#), everything);
         let named = warnings_for(r#"{"dest_cidr":"10.71.1.0/24"}"#);
-        assert!(named.len() == 1 && named[0].contains("attached to 10.71.1.0/24"), "{named:?}");
+        assert!(named.len() == 1 && named[0].contains("has the local networks 10.71.1.0/24"), "{named:?}");
         assert_eq!(warnings_for(r#"{"dest_cidr":"10.71.1.7/32"}"#), named);
         assert!(warnings_for(r#"{"dest_cidr":"10.71.2.0/24"}"#).is_empty());
     }

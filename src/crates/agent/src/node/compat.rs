@@ -8,9 +8,9 @@ use tokio::time::timeout;
 
 /// Releases 963e031 and 867fc11 cannot verify a proof of a license, so a handshake may send them the license itself.
 /// The operator gets this warning if the receiver's key was not confirmed.
-pub const LICENSE_REVEALED: &str = "the peer responded like an older release, so it was sent the license before it had proved that it has one. \
-     This was allowed because the peer is on a private network. Use --public-key to be sure which host receives \
-     the license.";
+pub const LICENSE_REVEALED: &str = "the peer appears to run an older release, so this agent sent it the secret license without proof that the \
+     peer already had one. This was allowed because the peer is on a private network. Use --public-key to be sure \
+     which host receives the license.";
 
 /// Returns whether every address of the endpoint is private or loopback. Only then may the license be sent to an agent
 /// of release 963e031 or 867fc11 whose key is not confirmed.

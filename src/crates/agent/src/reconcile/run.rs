@@ -376,8 +376,8 @@ impl<S: Source> Reconcile<S> {
         match self.kernel.delete_flows(is_stale).await {
             Ok(count) => self.reports.iptun.debug(&format!("deleted {count} stale NAT bindings")),
             Err(e) => self.reports.iptun.warn(&format!(
-                "UDP flows that are already open keep their old NAT binding until they pause ({e}); check that the \
-                 kernel module nf_conntrack_netlink is available"
+                "UDP flows that are already open keep their old NAT binding until they go idle ({e}); check \
+                     that the kernel module nf_conntrack_netlink is available"
             )),
         }
     }

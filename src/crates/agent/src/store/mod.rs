@@ -80,8 +80,8 @@ pub enum StoreError {
     #[error(transparent)]
     IdentityConflict(#[from] IdentityConflict),
     #[error(
-        "this host was restored from a backup of {saved_at} and has not caught up with a peer yet, so this \
-             change could overwrite newer changes"
+        "this host was restored from a backup taken at {saved_at} and has not caught up with a peer yet, so \
+             this change could overwrite newer changes"
     )]
     Behind { saved_at: UnixTime },
     /// The agent has not joined a cluster yet, or has left it.

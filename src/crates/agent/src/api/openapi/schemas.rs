@@ -31,7 +31,7 @@ pub(super) fn parameter(name: &str) -> Value {
             (flag(), "If true, list only services with their own interface. If false, list only those without one.")
         }
         "status" => (json!({"enum": PeerStatus::ALL}), "List only peers with this status."),
-        "source_peer_id" | "target_peer_id" => (id(), "List only services that have this peer at the named end."),
+        "source_peer_id" | "target_peer_id" => (id(), "Filter the services by their source peer or target peer."),
         "service_id" => (id(), "List only flows of this service."),
         "state" => (json!({"enum": FlowState::ALL}), "List only flows in this state."),
         "busiest" => (flag(), "List only open flows, sorted by current throughput with the highest first."),

@@ -140,8 +140,8 @@ fn find(r: &Request) -> Result<WaitingHost, Refused> {
     let mut hosts = r.node().waiting_hosts()?.into_iter().map(|(host, _)| host);
     hosts.find(|host| Some(host.peer_id) == id).ok_or_else(|| {
         not_found(format!("no host `{}` is waiting for approval at this agent", clip(r.param("id")))).with_hint(
-            "a host waits at the peer that it contacted; run `arctic peers pending --peer PEER` to check \
-                 another peer",
+            "a join request is listed only on the peer that received it; run `arctic peers pending --peer \
+                 PEER` to check another peer",
         )
     })
 }

@@ -35,7 +35,7 @@ impl ConfirmTimer {
         loop {
             revision.borrow_and_update();
             let wait = self.roll_back_if_due(&mut counted).await.unwrap_or_else(|e| {
-                tracing::error!(error = %e, "cannot check for or roll back an unconfirmed change; retrying");
+                tracing::error!(error = %e, "cannot check for or revert an unconfirmed change; retrying");
                 STORE_RETRY
             });
             tokio::select! {
@@ -85,12 +85,7 @@ impl ConfirmTimer {
         });
         if let Some(restored) = write.await? {
             let (put_back, deleted) = (restored.put_back, restored.deleted);
-            tracing::warn!(
-                confirm = id,
-                put_back,
-                deleted,
-                "rolled back a change because it was not confirmed in time"
-            );
+            tracing::warn!(confirm = id, put_back, deleted, "reverted a change because it was not confirmed in time");
         }
         Ok(())
     }

@@ -332,7 +332,7 @@ impl GossipDriver {
         match taken.await {
             Ok(()) | Err(StoreError::NotAMember) => {}
             Err(e) => {
-                tracing::error!(%peer, error = %e, "cannot store the records with which a peer rejected this agent")
+                tracing::error!(%peer, error = %e, "cannot store a peer's revocation of this agent")
             }
         }
     }

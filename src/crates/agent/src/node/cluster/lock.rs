@@ -242,9 +242,10 @@ impl ClusterLock {
     fn unanswered(&self, peers: &BTreeSet<PeerId>) -> Refused {
         let names: Vec<String> = peers.iter().map(|peer| peers::name_of(&self.store, *peer)).collect();
         let text = format!("cannot lock the cluster: no acknowledgement within 5 s from {}", names.join(", "));
-        Refused::new(Code::PeerUnreachable, text)
-            .with_details(json!({ "peers": peers }))
-            .with_hint("try again shortly; the lock ignores a peer that is down 30 s after its last heartbeat")
+        Refused::new(Code::PeerUnreachable, text).with_details(json!({ "peers": peers })).with_hint(
+            "try again shortly; a peer that is down no longer has to acknowledge the lock once its last \
+                 heartbeat is 30 s old",
+        )
     }
 
     /// Returns the error for a lease that this agent has lost, either to another active lease or because it expired or
