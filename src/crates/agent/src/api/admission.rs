@@ -1,6 +1,6 @@
-//! The checks that run before a handler, in the order of api.md §1: size, rate, license, authentication, api_access,
-//! scope, lock, body. A request that names another peer is proxied from here. Handlers check that objects exist and
-//! that limits are kept.
+//! The admission checks that run before an API handler, in the order of api.md §1: body size, rate limit, license
+//! state, authentication, `api_access`, scope, cluster lock and body format. A request that names another peer is
+//! proxied from here. The handlers themselves check that objects exist and that limits are not exceeded.
 //!
 //! The body is read only after every check that does not need it. A peer's signature covers the body, so for a signed
 //! request the headers are checked first, then the body is read, and then the signature is verified.
@@ -131,7 +131,7 @@ async fn admit_and_handle(
         r.dry_run = r.query.flag("dry_run")?.unwrap_or(false);
     }
     if r.target.is_none() && r.endpoint.query.contains(&"wait") {
-        // The peer that forwards a write does the waiting itself.
+        // For a forwarded write, the forwarding peer waits until the change is applied, so this agent does not.
         let waits = !r.dry_run && r.caller.forwarding_peer().is_none();
         r.wait = wait_of(&r.query)?.filter(|_| waits);
     }
@@ -183,7 +183,7 @@ impl Request {
         }
     }
 
-    /// Rejects a target peer on an endpoint that only makes sense between one agent and its direct caller.
+    /// Rejects a request that asks to be proxied to another peer if its API endpoint can only be called directly.
     fn check_proxied(&self) -> Result<(), Refused> {
         if self.target.is_none() || self.endpoint.is_proxied() {
             return Ok(());
@@ -268,8 +268,8 @@ impl Request {
         Ok((self.bearer()?, body))
     }
 
-    /// Authenticates the client on whose behalf a peer calls. The request must be either proxied to this agent by the
-    /// client's choice, or a write that is forwarded to the owner of the object.
+    /// Authenticates the client on whose behalf a peer calls. The peer must either be proxying the request because the
+    /// client named this agent with `--peer`, or forwarding a write because this agent owns the object.
     fn forwarded(&self, claim: Claim) -> Result<Caller, Refused> {
         let by = claim.sender;
         let client =

@@ -1,4 +1,5 @@
-//! Implements `?wait=applied` (api.md §2), and the request with which one peer waits for another to apply a change.
+//! Implements `?wait=applied` (api.md §2), which delays the response to a write until the change is in effect. Also
+//! handles the request with which one peer waits for another to apply a change.
 
 use super::{
     answer::{ApiAnswer, ApiResult, invalid},

@@ -1,4 +1,5 @@
-//! Warnings about traffic that would leave a hub unencrypted, for `routes add` and `routes explain`.
+//! Warnings for `routes add` and `routes explain` about traffic that would leave a hub unencrypted. A hub is a target
+//! peer that passes traffic on through services of its own.
 
 use super::request::Request;
 use arctic_core::{
@@ -9,8 +10,8 @@ use std::net::IpAddr;
 
 const MAX_BYPASS_WARNINGS: usize = 10;
 
-/// Returns warnings about traffic of `service` that misses the onward routes of its target peers and so leaves them
-/// unencrypted. If `dest` is given, only that address is considered.
+/// Returns warnings about traffic of `service` that matches none of its target peers' own routes, and therefore leaves
+/// those peers unencrypted. If `dest` is given, only that address is considered.
 pub(super) fn bypass_warnings(
     r: &Request,
     service: &ServiceBody,

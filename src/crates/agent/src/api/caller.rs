@@ -82,7 +82,8 @@ impl Caller {
         }
     }
 
-    /// Returns whether the caller is a client that chose this agent, either directly or with `--peer`.
+    /// Returns whether the caller is a client that addressed this agent, either directly or with `--peer`, rather than
+    /// one whose write was forwarded here.
     pub(super) fn is_operator(&self) -> bool {
         matches!(self, Self::Client { .. } | Self::Forwarded { client: OnBehalf { proxied: true, .. }, .. })
     }

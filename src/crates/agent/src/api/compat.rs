@@ -1,4 +1,5 @@
-//! API behaviour that exists only for peers that run an earlier release: the first (963e031) or the second (867fc11).
+//! API behaviour that exists only for compatibility with peers that run the first release (commit 963e031) or the
+//! second release (commit 867fc11).
 
 use super::{
     license::hide_signature,
@@ -9,9 +10,10 @@ use arctic_core::model::ScopeSet;
 use bytes::Bytes;
 use serde_json::Value;
 
-/// Removes what a caller with `scopes` may not see from another peer's response to `GET /v1/license`.
+/// Removes the license signature from another peer's response to `GET /v1/license`, unless `scopes` allow the caller to
+/// see it.
 ///
-/// Needed for 963e031 and 867fc11, which show the signature of the license to every client.
+/// Releases 963e031 and 867fc11 need this, because they show the signature to every client.
 pub(super) fn filter_proxied_license(scopes: &ScopeSet, body: Bytes) -> Bytes {
     let Ok(mut answer) = serde_json::from_slice::<Value>(&body) else { return body };
     let Some(license) = answer.get_mut(key!(LicenseState.license)) else { return body };
@@ -19,14 +21,15 @@ pub(super) fn filter_proxied_license(scopes: &ScopeSet, body: Bytes) -> Bytes {
     answer.to_string().into()
 }
 
-/// Returns the peers that admit every host with the license, regardless of the admission mode.
+/// Returns the peers that let any host with the license join, regardless of the admission mode.
 ///
-/// Needed for 963e031 and 867fc11, which have no admission mode.
+/// These peers run release 963e031 or 867fc11, which have no admission mode.
 pub(super) fn without_admission(members: &[PeerRow]) -> impl Iterator<Item = &PeerRow> {
     members.iter().filter(|peer| peer.body.as_ref().is_some_and(|body| !body.enforces_admission))
 }
 
-/// Returns a warning that names the peers from [`without_admission`], if there are any.
+/// Returns a warning that names the peers that cannot enforce the admission mode (see [`without_admission`]), if there
+/// are any.
 pub(super) fn admission_warning(members: &[PeerRow]) -> Option<String> {
     let names: Vec<String> = without_admission(members).map(PeerRow::display_name).collect();
     (!names.is_empty()).then(|| {

@@ -1,4 +1,4 @@
-//! `/v1/cluster/pending-confirm` (api.md §8): changes that are rolled back unless they are confirmed in time.
+//! `/v1/cluster/pending-confirm` (api.md §8): changes that are reverted unless they are confirmed in time.
 
 use super::{
     answer::{ApiAnswer, ApiResult, invalid},
@@ -40,8 +40,8 @@ pub(super) async fn get(r: Request) -> ApiResult {
     ApiAnswer::ok(&sorted(&PendingListView { pending, unreached }))
 }
 
-/// Returns the pending changes and the peers that did not respond. Other peers are queried unless the request is for
-/// this agent only.
+/// Returns the changes that await confirmation, and the peers that did not respond. Other peers are queried unless the
+/// request is for this agent only.
 async fn everywhere(r: &Request) -> Result<(Vec<PendingChange>, Vec<PeerId>), Refused> {
     let own_id = r.identity()?.peer_id;
     let here = r.node().store().read(|v| v.pending_confirm())?;
@@ -117,8 +117,8 @@ pub(super) async fn begin(r: Request) -> ApiResult {
     let id = id.unwrap_or_else(|| format!("cfm_{:032x}", r.api.fork_rng().u128()));
     let deadline = now.plus(Duration::from_secs(within_s));
     let pending = transaction::write(&r, move |tx| {
-        // While the agent is catching up after a restore, a rollback would overwrite newer state from peers with the
-        // backup.
+        // While the agent is catching up after a restore, a revert would overwrite newer state from peers with the
+        // state in the backup.
         tx.check_caught_up()?;
         let kept = membership::keep_services(tx, &author, &services)?;
         let mut pending = match tx.pending_confirm()? {
@@ -142,7 +142,7 @@ fn already_pending(other: &PendingChange) -> Refused {
         .with_hint("confirm that change with `arctic compose confirm`, or wait until it is reverted")
 }
 
-/// Confirms pending changes (`DELETE`), so that they are not rolled back.
+/// Confirms pending changes (`DELETE`), so that they are not reverted.
 pub(super) async fn confirm(r: Request) -> ApiResult {
     let wanted = r.query.get("id").map(str::to_owned);
     let plain = |id: &String| id.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'_');

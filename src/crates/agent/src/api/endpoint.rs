@@ -20,21 +20,23 @@ pub(super) const WAITING_DEADLINE: Duration = Duration::from_secs(DEADLINE.as_se
 /// The callers that an endpoint accepts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Access {
-    /// Anyone may call, without authentication.
+    /// Anyone may call the endpoint without authentication.
     Public,
-    /// Anyone may call to get a token, unless `api_access` rejects operator requests.
+    /// Anyone may call the endpoint to get a token, unless the `api_access` setting rejects operator requests.
     Login,
     /// Addresses that may read the metrics need no authentication. Any other caller needs a valid token.
     PublicUnlessInternal,
-    /// Any client with a valid token.
+    /// Any client with a valid access token may call the endpoint.
     Client,
-    /// A client that holds the scope.
+    /// Only a client whose token has the given scope may call the endpoint.
     Scoped(Scope),
-    /// A client that holds the scope, or a trusted peer that forwards a request for such a client (cluster.md §5).
+    /// A client whose token has the given scope may call the endpoint, either directly or via a trusted peer that
+    /// forwards the request (cluster.md §5).
     ScopedOrForwarded(Scope),
-    /// A client with any write scope, calling directly or forwarded by a trusted peer.
+    /// A client with any write scope may call the endpoint, either directly or via a trusted peer that forwards the
+    /// request.
     WriterOrForwarded,
-    /// A trusted peer that has signed the request.
+    /// Only a trusted peer that has signed the request may call the endpoint.
     Peer,
 }
 
@@ -52,7 +54,7 @@ pub(super) enum Content {
 /// Retrying is safe only if the request means the same on every agent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Failover {
-    /// The request must not fail over, because it would change whichever host receives it.
+    /// The request must not be retried on another agent, because it acts on whichever host receives it.
     Never,
     Always,
     /// The request may fail over only if its body names the source peer. Otherwise the agent that receives it would
@@ -79,7 +81,7 @@ pub(super) struct Endpoint {
     pub(super) query: &'static [&'static str],
     /// The name of the request body's schema. If it is `None`, the body is ignored.
     pub(super) request: Option<&'static str>,
-    /// The error codes that the endpoint can return in addition to those common to its kind.
+    /// The error codes that are specific to this endpoint, in addition to those that all similar endpoints can return.
     pub(super) codes: &'static [Code],
     pub(super) body_max_bytes: usize,
     pub(super) deadline: Duration,
@@ -94,7 +96,8 @@ pub(super) struct Endpoint {
     pub(super) is_read_only: bool,
     /// Whether the object that the endpoint changes has a version for `If-Match`.
     pub(super) is_versioned: bool,
-    /// The failover rule. The default is `Always` for GET and `Never` for every other method.
+    /// Whether a client may retry the request on another agent. The default is `Always` for GET and `Never` for every
+    /// other method.
     pub(super) failover: Failover,
 }
 

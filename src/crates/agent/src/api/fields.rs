@@ -88,8 +88,8 @@ impl Fields {
         self
     }
 
-    /// Parses a field with its rule. `null` is rejected unless the rule allows it, because a client must omit a field
-    /// to leave it unchanged.
+    /// Parses a JSON field with the parser in `rule`. `null` is rejected unless the rule allows it, because a client
+    /// must omit a field to leave it unchanged.
     pub(super) fn read<T>(&self, field: &str, rule: &Rule<T>) -> Result<Option<T>, Refused> {
         let Some(value) = self.map.get(field) else { return Ok(None) };
         if value.is_null() && !rule.is_nullable {

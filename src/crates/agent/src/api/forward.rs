@@ -20,7 +20,8 @@ use tokio::time::timeout;
 /// How long to wait for the owner's response. It is shorter than the deadline of this agent's own response.
 const OWNER_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// How long a response waits for gossip to bring the change to this agent, so that the caller can read its own write.
+/// How long the response to a forwarded write is delayed until gossip has brought the change to this agent, so that the
+/// caller can read its own write.
 const COPY_WAIT: Duration = Duration::from_secs(2);
 
 /// Copies the request so that it can be sent to another agent.
@@ -44,7 +45,7 @@ pub(super) async fn to_owner(r: &Request, owner: PeerId) -> ApiResult {
     to_owner_of(r, owner).await.map(|(answer, _)| answer)
 }
 
-/// Works like [`to_owner`], and also returns which record the owner wrote.
+/// Forwards the request to the object's owner like [`to_owner`], and also returns which record the owner wrote.
 pub(super) async fn to_owner_of(r: &Request, owner: PeerId) -> Result<(ApiAnswer, Option<Written>), Refused> {
     let client = r.caller.on_behalf(false)?;
     let _place = r.api.proxied.enter(client.client_id)?;

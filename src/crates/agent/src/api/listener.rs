@@ -34,8 +34,9 @@ pub(super) trait Feed: Send + Sync + 'static {
     /// Returns the retained entries after `number`. Each has its number and, if the client's filter accepts it, its
     /// text.
     fn after(&self, number: u64) -> Vec<(u64, Option<String>)>;
-    /// Returns the number after which to resume for a client that has seen every entry up to `number` of the agent run
-    /// `start`. Returns `None` if some entries that the client missed are no longer retained.
+    /// Returns the entry number after which a stream resumes, for a client that last saw entry `number`. `start`
+    /// identifies the run of the agent that sent that entry. Returns `None` if entries that the client missed are no
+    /// longer retained.
     fn place_of(&self, start: &str, number: u64) -> Option<u64>;
     /// Returns the message that tells a client that it has missed entries.
     fn lost(&self) -> &'static str;
@@ -95,7 +96,8 @@ impl<T: Feed> Listener<T> {
         let mut is_permitted = false;
         loop {
             newest.borrow_and_update();
-            // Read the flag before the entries, so that everything published before the shutdown is still sent.
+            // Read the shutdown flag before the entries, so that everything published before the shutdown is still
+            // sent.
             let is_stopping = self.api.stopping.is_cancelled();
             for (number, text) in self.feed.after(last) {
                 last = number;

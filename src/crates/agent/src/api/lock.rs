@@ -77,7 +77,7 @@ pub(super) async fn take(r: Request) -> ApiResult {
     Ok(ApiAnswer::created(&held(shown(&view, Some(&token))))?.uncached())
 }
 
-/// Returns the lock that this agent would take, for a dry run. Fails if someone else holds the lock.
+/// Returns the cluster lock as it would be if this dry run were a real request. Fails if someone else holds the lock.
 fn would_be(r: &Request, options: &LockOptions) -> Result<ClusterLockView, Refused> {
     r.node().check_lock(None)?;
     let own_id = r.identity()?.peer_id;

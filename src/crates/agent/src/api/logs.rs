@@ -13,7 +13,8 @@ struct Logs {
     recent: &'static Recent,
     level: Level,
     start: String,
-    /// Keeps the log level raised to this client's level until the stream is closed.
+    /// A guard that keeps the agent logging at the level that this client requested, until the client's log stream is
+    /// closed.
     _raised: LevelGuard,
 }
 

@@ -20,14 +20,15 @@ use std::{
 
 const MEDIA_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
 
-/// The API's own counters.
+/// The counters that the API server keeps about its own requests, for `/metrics`.
 #[derive(Debug, Default)]
 pub(super) struct Counts {
     by_status: BTreeMap<u16, u64>,
     events_dropped: u64,
 }
 
-/// The statuses that are exported as 0 before they first occur, so that Prometheus sees the first one as an increase.
+/// The HTTP status codes whose counters are exported as 0 from the start, so that Prometheus sees the first such
+/// response as an increase.
 const COUNTED_FROM_THE_START: [StatusCode; 3] =
     [StatusCode::OK, StatusCode::UNAUTHORIZED, StatusCode::INTERNAL_SERVER_ERROR];
 

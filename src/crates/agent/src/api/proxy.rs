@@ -23,7 +23,7 @@ use tokio::{
     time::timeout,
 };
 
-/// The wait for the target peer ends this long before the deadline of this agent's own response.
+/// How much earlier than its own response deadline this agent stops waiting for the peer that serves a proxied request.
 const MARGIN: Duration = Duration::from_secs(1);
 /// The maximum number of proxied requests that one credential may have in flight. Each holds a connection to a peer and
 /// possibly a relay slot, which the agent also needs for its own requests.
@@ -47,7 +47,8 @@ impl InFlight {
     }
 }
 
-/// Returns the peer that the request is addressed to, unless it names none or names `own_id`.
+/// Returns the peer that the request should be proxied to, or `None` if the request names no peer or names this agent
+/// (`own_id`).
 pub(super) fn target(headers: &HeaderMap, own_id: Option<PeerId>) -> Result<Option<PeerId>, Refused> {
     let mut values = headers.get_all(HEADER_TARGET_PEER).iter();
     let Some(value) = values.next() else { return Ok(None) };

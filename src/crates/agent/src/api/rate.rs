@@ -5,7 +5,8 @@ use arctic_cluster::handshake::SourcePrefix;
 use arctic_core::model::Mono;
 use std::{collections::BTreeMap, net::IpAddr, time::Duration};
 
-/// The maximum number of buckets. To make space, full buckets are evicted first, and then the least recently used one.
+/// The maximum number of token buckets in the rate limiter. At the limit, buckets that have refilled completely are
+/// evicted first, and then the least recently used bucket.
 const SOURCES_MAX: usize = 4096;
 
 /// The kinds of request that have separate rate limits.
@@ -18,7 +19,7 @@ pub(super) enum RateClass {
 }
 
 impl RateClass {
-    /// Returns the time that it takes to earn one request, and the burst size.
+    /// Returns this rate limit's refill interval per request, and its burst size.
     fn budget(self) -> (Duration, u32) {
         match self {
             Self::Token | Self::Bootstrap | Self::Handshake => (Duration::from_millis(100), 30),

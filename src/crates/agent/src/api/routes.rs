@@ -50,7 +50,7 @@ impl RouteRequest {
         Ok(Self { source, dest, priority: priority.unwrap_or(self.priority) })
     }
 
-    /// Returns the request that results from applying `settings` to an existing route.
+    /// Returns the CIDRs and priority that an existing route has after an update with `settings`.
     fn changing(route: &Route, settings: RouteSettings) -> Result<Self, Refused> {
         Self { source: route.source_cidr, dest: route.dest_cidr, priority: route.priority }.with(settings)
     }

@@ -34,8 +34,8 @@ use time::{OffsetDateTime, format_description::well_known::Rfc2822};
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use tower::ServiceExt;
 
-/// The connection limit. Once it is reached, a new connection evicts the oldest connection of the source address that
-/// has the most.
+/// The maximum number of open API connections. At the limit, a new connection evicts the oldest connection of the
+/// source address that has the most connections.
 pub(super) const CONNECTIONS_MAX: usize = 4096;
 const HEAD_MAX_BYTES: usize = 16 * 1024;
 const HEAD_READ_TIMEOUT: Duration = Duration::from_secs(10);

@@ -23,8 +23,8 @@ use std::net::IpAddr;
 const UNPROVEN_BODIES_MAX: usize = 16;
 const SMALL_BODY_BYTES: u64 = 64 * 1024;
 
-/// The nonces that have been seen. Requests that a peer makes for its clients are tracked separately, so that no client
-/// can crowd out the peer's own requests.
+/// The nonces of earlier signed requests, which are kept to detect replays. Requests that a peer makes for its clients
+/// are tracked separately, so that no client can crowd out the peer's own requests.
 #[derive(Debug, Default)]
 pub(super) struct Nonces {
     own: NonceMemory,

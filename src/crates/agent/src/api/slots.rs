@@ -1,4 +1,4 @@
-//! A fixed number of slots that source addresses share fairly.
+//! Limits concurrent connections or request bodies to a fixed number of slots, which source addresses share fairly.
 //!
 //! One source may use every slot while no other source needs one. When all slots are taken, a new request evicts the
 //! oldest slot of the source that holds the most. No client can therefore lock others out, not even a peer that calls
@@ -56,7 +56,8 @@ impl Slots {
 }
 
 impl Table {
-    /// Returns the oldest slot of the source that holds the most, unless that is the source's only slot.
+    /// Returns the slot to evict, which is the oldest slot of the source address that holds the most. A source's only
+    /// slot is never evicted.
     fn oldest_of_busiest(&self) -> Option<(SourcePrefix, u64)> {
         let (source, slots) = self.by_source.iter().max_by_key(|(_, slots)| slots.len())?;
         slots.keys().next().filter(|_| slots.len() > 1).map(|serial| (*source, *serial))

@@ -6,8 +6,8 @@ use arctic_host::env::Net;
 use std::{net::IpAddr, time::Duration};
 use tokio::time::timeout;
 
-/// Releases 963e031 and 867fc11 cannot verify a proof of a license, so a handshake may send them the license itself.
-/// The operator gets this warning if the receiver's key was not confirmed.
+/// The warning for an operator whose agent sent the secret license to a peer with an unconfirmed key. A handshake may
+/// send the license itself to releases 963e031 and 867fc11, because they cannot verify a proof of a license.
 pub const LICENSE_REVEALED: &str = "the peer appears to run an older release, so this agent sent it the secret license without proof that the \
      peer already had one. This was allowed because the peer is on a private network. Use --public-key to be sure \
      which host receives the license.";

@@ -57,7 +57,7 @@ use std::{
 };
 use tokio::sync::{mpsc, watch};
 
-/// Access to the agent's state and logs, and queries to the engines.
+/// Methods that access the agent's state and logs, and that query the engines.
 impl Node {
     pub fn is_contested(&self) -> bool {
         peers::is_contested(self.store())
@@ -144,7 +144,7 @@ impl Node {
     }
 }
 
-/// Requests to peers, reverse connections and relayed connections.
+/// Methods for requests to peers, reverse connections and relayed connections.
 impl Node {
     pub async fn call_peer(
         &self,
@@ -185,7 +185,7 @@ impl Node {
     }
 }
 
-/// Joining and leaving a cluster.
+/// Methods for joining and leaving a cluster.
 impl Node {
     pub async fn leave_cluster(&self) -> Result<Deactivation, Refused> {
         self.inner.cluster.membership.leave_cluster().await
@@ -212,7 +212,7 @@ impl Node {
     }
 }
 
-/// License renewal.
+/// Methods for renewing the license.
 impl Node {
     pub async fn update_license(&self, document: &Value, dry_run: bool) -> Result<Arc<Entitlement>, Refused> {
         self.inner.cluster.licensing.update_license(document, dry_run).await
@@ -229,7 +229,7 @@ impl Node {
     }
 }
 
-/// Creating and redeeming invitations.
+/// Methods for creating and redeeming invitations.
 impl Node {
     pub async fn invite(&self, called_at: Option<Endpoint>) -> Result<Invited, Refused> {
         self.inner.cluster.invites.invite(called_at).await
@@ -240,7 +240,7 @@ impl Node {
     }
 }
 
-/// Handshakes, and the approval of waiting hosts.
+/// Methods for handshakes, and for approving hosts that ask to join.
 impl Node {
     pub async fn add_peer(&self, request: AddPeer) -> Result<Added, Refused> {
         self.inner.cluster.handshakes.add_peer(request).await
@@ -284,7 +284,7 @@ impl Node {
     }
 }
 
-/// The removal of other peers.
+/// Methods for removing other peers from the cluster.
 impl Node {
     pub async fn remove_peer(&self, peer: PeerId) -> Result<(), Refused> {
         self.inner.cluster.decisions.remove_peer(peer).await
@@ -299,7 +299,7 @@ impl Node {
     }
 }
 
-/// Gossip with other peers.
+/// Methods for gossip with other peers.
 impl Node {
     pub async fn gossip_message(&self, from: PeerId, op: Op, body: &[u8]) -> Result<Vec<u8>, Refused> {
         self.inner.cluster.gossip.gossip_message(from, op, body).await
@@ -325,7 +325,7 @@ impl Node {
     }
 }
 
-/// The health of the peers.
+/// Methods that report the health of the peers.
 impl Node {
     pub fn peer_health(&self, peer: PeerId) -> PeerHealth {
         self.inner.cluster.health.peer_health(peer)
@@ -340,7 +340,7 @@ impl Node {
     }
 }
 
-/// The cluster lock.
+/// Methods for the cluster lock.
 impl Node {
     pub fn lock_view(&self) -> Result<Option<LockView>, Refused> {
         self.inner.cluster.cluster_lock.lock_view()
@@ -367,7 +367,7 @@ impl Node {
     }
 }
 
-/// Waiting until a change has been applied.
+/// Methods that wait until the reconcilers have applied a change.
 impl Node {
     pub async fn applied_here(&self, request: &AppliedRequest) -> AppliedReply {
         self.inner.apply.progress.applied_here(request).await

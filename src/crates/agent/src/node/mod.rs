@@ -83,7 +83,7 @@ use reachability::Reachability;
 use state::Shared;
 use std::sync::Arc;
 
-/// A running agent. Clones are handles to the same agent.
+/// The control plane of a running agent. A clone is another handle to the same agent.
 #[derive(Clone)]
 pub struct Node {
     inner: Arc<Inner>,

@@ -17,7 +17,7 @@ pub(super) fn stale(mask: MarkMask, tunnelled: Arc<Forwarding>) -> FlowFilter {
         if flow.protocol == TCP {
             false
         } else if flow.mark & mask.bits() == mask.carried() {
-            // After a flush, conntrack may have seen the server's packet first.
+            // Check both directions, because after a conntrack flush the first packet seen may have been the server's.
             let may_be_routed = |from, to| is_routed(from, to) || tunnelled.select_of_interfaces(from, to).is_some();
             !may_be_routed(source, dest) && !may_be_routed(dest, source)
         } else {

@@ -32,8 +32,8 @@ pub struct Desired {
     pub revision: u64,
     /// The other trusted peers whose records this agent has stored.
     pub peers: BTreeMap<PeerId, PeerPath>,
-    /// The services, each with its active target peer first. On the source peer `paths` selects that target, and on a
-    /// target peer it is this peer.
+    /// The services, each with its active target peer listed first. On a source peer, the active target is chosen from
+    /// `paths`. On a target peer, the active target is this peer itself.
     pub services: Vec<Service>,
     /// Whether traffic may be carried, which is false while the license is suspended or missing.
     pub data_plane_runs: bool,
@@ -45,7 +45,8 @@ pub struct Desired {
     pub unshaped: BTreeSet<PeerId>,
     /// The resolved addresses of the host names in peer endpoints, as far as they are known.
     pub addresses: BTreeMap<String, BTreeSet<IpAddr>>,
-    /// The local networks that a broader route covers without naming them (`network::own_networks`).
+    /// This host's local networks that fall under a broader route, such as 0.0.0.0/0, rather than a route for that
+    /// network (`network::own_networks`).
     pub own_networks: BTreeSet<IpNet>,
     /// The state of the path to each target peer of an outgoing service.
     pub paths: Paths,
@@ -105,7 +106,7 @@ impl Desired {
     }
 }
 
-/// The reason to reconcile again.
+/// The reason why the reconcilers must run another pass.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Change {
     /// The desired state may have changed since it was last read. If it has not, nothing is written.
@@ -224,15 +225,15 @@ impl Marks {
         self.by_service.iter().map(|(id, mark)| (*mark, *id)).collect()
     }
 
-    /// Sets the marks that must no longer be assigned to any service.
+    /// Sets the fwmarks that must no longer be assigned to any service.
     pub fn avoid(&mut self, marks: BTreeSet<u32>) {
         self.avoided = marks;
     }
 
-    /// Frees the marks of deleted services, and gives each new service the smallest free mark while any remain. If
-    /// another program's rule has started to match a service's mark, the service moves to a higher mark so that the
-    /// rule does not take its packets. The new mark must be higher because every mark up to the highest one in use
-    /// identifies a captured connection.
+    /// Frees the fwmarks of deleted services, and gives each new service the smallest free mark while any remain. If
+    /// another program's rule has started to match a service's mark, the service gets a new mark so that the rule does
+    /// not take its packets. The new mark must be higher, because Arctic's rules treat a connection as captured only if
+    /// its mark is at most the highest mark in use.
     pub fn assign(&mut self, mask: MarkMask, services: &BTreeSet<ServiceId>) {
         self.by_service.retain(|id, mark| services.contains(id) && mask.services().contains(mark));
         let mut taken: BTreeSet<u32> = self.by_service.values().copied().collect();
@@ -262,7 +263,7 @@ impl Marks {
 pub struct Compiled {
     pub ruleset: Ruleset,
     pub forwarding: Forwarding,
-    /// The compiled version of each service for which this peer is the source or the target.
+    /// The version number that was compiled for each service of which this peer is the source or the target.
     pub versions: BTreeMap<ServiceId, u64>,
     /// The services whose source is this peer. Only they have capture rules on this host.
     pub outgoing: BTreeSet<ServiceId>,
@@ -349,7 +350,8 @@ pub fn compile(desired: &Desired, mask: MarkMask, intercept: Intercept, marks: &
     forwarding.unreachable = targets.into_iter().filter(is_down).collect();
     let guarded = || involved.iter().copied().filter(|s| s.body.fail_closed && outgoing.contains(&s.id));
     if let Some(local) = desired.local.filter(|_| carried.iter().any(|s| !outgoing.contains(&s.id))) {
-        // Include inactive fail-closed services, so that traffic passed on to one of them is dropped by its guard.
+        // Include inactive fail-closed services, so that incoming traffic that matches their routes is dropped instead
+        // of routed normally.
         let own = carried.iter().copied().filter(|s| outgoing.contains(&s.id)).chain(guarded());
         forwarding.onward = Onward::new(local, own, &desired.services);
     }

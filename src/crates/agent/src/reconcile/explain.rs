@@ -31,7 +31,7 @@ pub enum Plane {
     Iptun,
 }
 
-/// The reason why a candidate route wins or loses.
+/// The reason why a candidate route does or does not capture the packet.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Reason {
     Wins,
@@ -40,9 +40,9 @@ pub enum Reason {
     LessPreferred(CompiledRoute, Criterion),
     /// The route's rules are not installed in the kernel, for the given reason.
     Inactive(String),
-    /// The route would win, but the packet is of a kind that is never captured.
+    /// The route is the best match, but the packet is of a kind that is never captured.
     Excluded,
-    /// The route would win, but no engine carries this kind of packet.
+    /// The route is the best match, but no engine carries this kind of packet.
     NotCarried,
 }
 

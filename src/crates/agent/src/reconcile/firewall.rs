@@ -4,19 +4,20 @@ use super::neighbours;
 use arctic_host::kernel::{Capture, Fingerprint, Kernel, KernelError, Owned, PolicyChange, PolicyRouting, Ruleset};
 use std::collections::BTreeSet;
 
-/// One step of a firewall update. Stopping after any step leaves the old rules, the new rules, or the rules that both
-/// share.
+/// One step of a firewall update. If the update stops after any step, the kernel has the old rules, the new rules, or
+/// only the rules that are in both.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum FirewallStep {
-    /// Removes the captures that the new state lacks. This runs before the engines get the new state.
+    /// Removes the capture rules that the new ruleset no longer has. This step runs before the engines get their new
+    /// configuration.
     Shrink(Ruleset),
     /// Installs the policy routing, so that marked packets have a route before any packet is marked.
     Policy(PolicyRouting),
     Tables(Ruleset),
 }
 
-/// Plans the steps from the last applied ruleset, if there is one, to `new`. Even without a change, the plan rewrites
-/// the tables and sets the policy routing, which then has nothing to add.
+/// Plans the steps that change the firewall from the last applied ruleset, if there is one, to `new`. Even if the
+/// rulesets are equal, the plan rewrites the nftables tables and reapplies the policy routing, which is idempotent.
 pub fn plan(applied: Option<&Ruleset>, new: &Ruleset) -> Vec<FirewallStep> {
     let kept = applied.map(|old| common(old, new));
     let shrink = kept.filter(|kept| Some(kept) != applied).map(FirewallStep::Shrink);
@@ -43,7 +44,7 @@ pub struct Applied {
 #[derive(Debug, Default)]
 pub struct Firewall {
     applied: Option<Ruleset>,
-    /// The fingerprint of `applied`, which is computed on first use.
+    /// The hash of the applied ruleset, which is used to detect drift. It is computed on first use.
     fingerprint: Option<Fingerprint>,
 }
 
@@ -84,14 +85,14 @@ impl Firewall {
         Ok(compare(&owned, tables, &PolicyRouting::needed_by(applied)))
     }
 
-    /// Returns whether the applied rules still suit the configuration of other software on the host.
+    /// Returns whether the applied rules are still compatible with the configuration of other software on the host.
     pub async fn fits(&self, kernel: &dyn Kernel) -> Result<bool, KernelError> {
         let Some(applied) = &self.applied else { return Ok(true) };
         Ok(neighbours::fits(applied, &kernel.read_neighbours().await?))
     }
 
-    /// Removes everything except the guards of fail-closed services (`ON_STOP=clear`). Captures are removed before the
-    /// policy rules.
+    /// Removes all firewall state except the rules that drop the traffic of fail-closed services (`ON_STOP=clear`).
+    /// Capture rules are removed before the policy rules.
     pub async fn clear(&mut self, kernel: &dyn Kernel) -> Result<(), KernelError> {
         let tables = match std::mem::take(self).applied.and_then(|applied| applied.guards_alone()) {
             Some(guards) => kernel.replace_tables(&guards).await,

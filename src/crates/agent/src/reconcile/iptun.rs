@@ -11,7 +11,8 @@ use arctic_host::{
     kernel::{Kernel, Tunnel},
 };
 
-/// Adds the tunnel to the compiled state if the license includes it, it is running, and a service needs it.
+/// Adds the IP tunnel to the compiled rules and engine configuration if the tunnel is licensed, running and needed by a
+/// service.
 pub(super) fn complete(compiled: &mut Compiled, desired: &Desired, tunnel: &TunnelState) {
     let allowed = desired.features.allows(IP_TUNNEL);
     compiled.forwarding.ip_tunnel = allowed;

@@ -12,7 +12,8 @@ use arctic_host::kernel::{
 use ipnet::IpNet;
 use std::collections::BTreeSet;
 
-/// Adapts the compiled state to what was found on the host, and returns the findings for the operator.
+/// Adapts the compiled rules to the kernel features and the other software that were found on the host, and returns the
+/// findings for the operator.
 pub(super) async fn complete(
     compiled: &mut Compiled,
     found: &Neighbours,
@@ -37,7 +38,8 @@ pub(super) async fn complete(
     Ok(findings)
 }
 
-/// Returns whether an applied ruleset still matches what was found on the host.
+/// Returns whether an applied ruleset is still compatible with the kernel features and the other software that were
+/// found on the host.
 pub(super) fn fits(ruleset: &Ruleset, found: &Neighbours) -> bool {
     let (place, _) = place_before(&found.rules, ruleset.mask);
     (ruleset.place, &ruleset.bridged, &ruleset.lacks) == (place, &found.bridged, &found.lacks)

@@ -223,7 +223,8 @@ pub struct InterfaceOutcome {
     pub repaired: Vec<String>,
     pub skipped: BTreeMap<ServiceId, Skipped>,
     pub facts: BTreeMap<ServiceId, InterfaceFacts>,
-    /// The local networks that a broader route covers without naming them.
+    /// This host's local networks that fall under a broader route, such as 0.0.0.0/0, rather than a route for that
+    /// network.
     pub own_networks: BTreeSet<IpNet>,
     pub findings: Vec<Finding>,
     /// The first error that the kernel returned.
@@ -352,8 +353,8 @@ fn own_routes(desired: &Desired) -> impl Iterator<Item = &Route> {
     desired.services.iter().filter(|s| Some(s.body.source_peer_id) == desired.local).flat_map(|s| &s.body.routes)
 }
 
-/// Returns the local networks that a broader route covers without naming them. The gateway counts as a local network if
-/// it lies outside all of the others.
+/// Returns this host's local networks that fall under a broader route, such as 0.0.0.0/0, rather than a route for that
+/// network. The gateway's address counts as a local network if it lies outside all of the others.
 fn own_networks(desired: &Desired, host: &HostFacts, gateway: Option<IpAddr>) -> BTreeSet<IpNet> {
     let mut networks = host.networks();
     networks.extend(gateway.filter(|ip| network_of(&networks, *ip).is_none()).map(IpNet::from));
@@ -361,7 +362,7 @@ fn own_networks(desired: &Desired, host: &HostFacts, gateway: Option<IpAddr>) ->
     networks.into_iter().filter(covered).collect()
 }
 
-/// Builds a probe request for each interface that should be up.
+/// Builds a request to probe for address conflicts for each service interface that should be up.
 fn requests(
     plan: &InterfacePlan,
     host: &HostFacts,

@@ -5,8 +5,8 @@ use arctic_host::kernel::LIVENESS_REFRESH;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// After a pass that a change triggered, the loop rests this many times as long as the pass took. Such passes therefore
-/// use at most a quarter of the time.
+/// After a reconciler pass that a change triggered, the loop pauses for this multiple of the pass's duration. Such
+/// passes therefore use at most a quarter of the time.
 const REST_FACTOR: u32 = 3;
 
 /// The timers of the reconciler loop (operations.md §2).
@@ -14,8 +14,9 @@ const REST_FACTOR: u32 = 3;
 pub struct Pace {
     /// How long to wait for further changes, so that a burst is handled in one pass.
     pub coalesce: Duration,
-    /// The upper limit of the rest after a pass, which is otherwise [`REST_FACTOR`] times the duration of the pass. The
-    /// rest keeps a long burst of large changes from overloading the host, while an isolated change is applied at once.
+    /// The longest pause after a reconciler pass. The pause is otherwise [`REST_FACTOR`] times the duration of the
+    /// pass. It keeps a long burst of large changes from overloading the host, while an isolated change is applied at
+    /// once.
     pub rest_longest: Duration,
     /// The minimum interval between interface checks that link changes trigger.
     pub links: Duration,
@@ -47,7 +48,7 @@ impl Pace {
     }
 }
 
-/// Whether a pass rewrites tables that are believed to be in the kernel already.
+/// Whether a pass rewrites the nftables tables even if the kernel should already have the right rules.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Rewrite {
     Always,
@@ -55,7 +56,7 @@ pub(super) enum Rewrite {
     IfChanged,
 }
 
-/// The pending change and the time at which to act on it.
+/// The change to the desired state that awaits a reconciler pass, and the time at which that pass is due.
 #[derive(Default)]
 pub(super) struct Changes {
     due: Option<(Instant, Change)>,
@@ -72,11 +73,11 @@ impl Changes {
     pub fn due_at(&self) -> Option<Instant> {
         self.due.map(|(at, _)| at)
     }
-    /// Takes the pending change, if there is one.
+    /// Removes and returns the change that awaits a reconciler pass, if there is one.
     pub fn take(&mut self) -> Option<Change> {
         self.due.take().map(|(_, change)| change)
     }
-    /// Starts the rest period after a pass that a change triggered.
+    /// Starts the pause that follows a reconciler pass that a change triggered.
     pub fn passed(&mut self, took: Duration, longest: Duration, now: Instant) {
         self.resting_until = Some(now + took.saturating_mul(REST_FACTOR).min(longest));
     }

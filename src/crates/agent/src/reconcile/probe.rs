@@ -36,7 +36,8 @@ pub struct ProbeRequest {
 pub struct ProbeResult {
     pub free: BTreeSet<IpAddr>,
     pub held: BTreeMap<IpAddr, Mac>,
-    /// The gateway's address, if the gateway responds to the parent but not to the service's interface.
+    /// The gateway's address if the gateway responds to the parent interface but not to the service's interface, which
+    /// suggests that the network allows only one MAC address.
     pub one_mac: Option<IpAddr>,
     /// The error that prevented the probe.
     pub failure: Option<KernelError>,
@@ -60,7 +61,8 @@ impl Probes {
         self.results.subscribe()
     }
 
-    /// Returns the result for exactly this request, or an empty result if there is none yet.
+    /// Returns the probe result for exactly these addresses and this interface, or an empty result if there is none
+    /// yet.
     pub fn result(&self, service: ServiceId, request: &ProbeRequest) -> ProbeResult {
         let results = self.results.borrow();
         results

@@ -15,7 +15,7 @@ macro_rules! log {
 }
 pub(super) use log;
 
-/// The status of one reconciler. It logs each failure or skipped object only when its reason changes.
+/// Tracks and logs the status of one reconciler. A failure or a skipped object is logged only when its reason changes.
 #[derive(Debug)]
 pub struct Report {
     reconciler: Reconciler,

@@ -52,15 +52,15 @@ pub struct Settings {
     /// A token that is cancelled before a reload. The loop then stops without changing the kernel state, which the new
     /// process takes over.
     pub hands_over: CancellationToken,
-    /// The place where the reconcilers report problems for `doctor`.
+    /// The collection of findings to which the reconcilers add problems for `doctor`.
     pub findings: Findings,
     /// The watch on which the reconcilers publish their status.
     pub status: Arc<watch::Sender<Status>>,
     /// The watch on which the engines get their configuration.
     pub forwarding: Publisher,
     pub tunnel: watch::Receiver<TunnelState>,
-    /// Whether the engine decides when a client gets its SYN-ACK (`Ruleset::engine_answers`). It is read when the
-    /// engine state changes.
+    /// Whether the TCP engine, rather than the kernel, decides when a client gets its SYN-ACK
+    /// (`Ruleset::engine_answers`). The value is read when the engine state changes.
     pub engine_answers: watch::Receiver<bool>,
     pub pace: Pace,
 }
@@ -105,7 +105,7 @@ pub struct Reconcile<S> {
     failures_in_a_row: u32,
     /// Whether the routes have changed since the NAT bindings were last checked against them.
     has_stale_bindings: bool,
-    /// The input of the last pass, if that pass succeeded.
+    /// The desired state that the last reconciler pass applied, if that pass succeeded.
     settled: Option<Desired>,
 }
 
@@ -189,8 +189,8 @@ impl<S: Source> Reconcile<S> {
         if self.settings.awaits_engines {
             // Publish the configuration first, so that the engines trust the right peers as soon as they listen.
             if let Ok(desired) = self.source.desired() {
-                // Use a copy, because no mark may be assigned permanently until the marks of other programs' rules are
-                // known.
+                // Use a copy of the fwmark assignment, because no mark may be assigned permanently until the marks of
+                // other programs' rules are known.
                 let mut marks = self.marks.clone();
                 let compiled = compile(&desired, self.settings.mask, EngineState::Off.intercept(), &mut marks);
                 publish(&self.settings.forwarding, &compiled.forwarding);
@@ -333,8 +333,8 @@ impl<S: Source> Reconcile<S> {
         });
     }
 
-    /// Refreshes the liveness entry in the kernel. This is needed only while something is captured, because the base
-    /// tables do not depend on it.
+    /// Refreshes the expiring nftables element that tells the rules that the agent is alive. This is needed only while
+    /// traffic is captured, because no other rule depends on the element.
     async fn feed_liveness(&mut self) -> Result<(), KernelError> {
         if self.firewall.applied().is_none_or(|ruleset| ruleset.captures.is_empty()) {
             return Ok(());
@@ -362,8 +362,8 @@ impl<S: Source> Reconcile<S> {
         }
     }
 
-    /// Deletes stale NAT bindings. This reads the whole conntrack table, so it runs at the liveness tick instead of in
-    /// every pass.
+    /// Deletes stale NAT bindings. This reads the whole conntrack table, so it runs with the periodic refresh of the
+    /// nftables liveness element instead of in every pass.
     async fn delete_stale_bindings(&mut self) {
         if std::mem::take(&mut self.has_stale_bindings) {
             let has_tunnel = self.firewall.applied().is_some_and(|ruleset| ruleset.tunnel.is_some());

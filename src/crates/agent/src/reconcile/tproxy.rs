@@ -39,7 +39,8 @@ pub(super) struct Published {
     pub removed: usize,
 }
 
-/// Publishes a new snapshot to the engines, unless only its revision has changed.
+/// Publishes a new configuration snapshot to the engines, unless it differs from the previous one only in its revision
+/// number.
 pub(super) fn publish(engines: &Publisher, new: &Forwarding) -> Option<Published> {
     let old = engines.borrow().clone();
     let mut next = new.clone();

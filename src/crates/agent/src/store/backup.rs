@@ -36,7 +36,7 @@ pub enum BackupError {
 /// The files that a backup includes from outside the data directory. Older backups have none of them.
 #[derive(Clone, Default)]
 pub struct HostFiles {
-    /// The key that renews a self-issued license. It is saved only if it signed this host's license.
+    /// The private key that renews a self-signed license. It is saved only if it signed this host's license.
     pub license_key: Option<SigningKey>,
     /// The contents of the systemd service's settings file.
     pub settings: Option<String>,
@@ -55,7 +55,7 @@ impl Backup {
     /// The first bytes of every SQLite database, and therefore of every backup.
     pub const MAGIC: &[u8] = b"SQLite format 3\0";
 
-    /// Works like [`Backup::save_with`], but includes no files from outside the data directory.
+    /// Writes a backup like [`Backup::save_with`], but includes no files from outside the data directory.
     pub fn save(database: &Path, identity: &str, now: UnixTime, to: &Path) -> Result<(), BackupError> {
         Self::save_with(database, identity, &HostFiles::default(), now, to)
     }
@@ -79,8 +79,8 @@ impl Backup {
             let owner = license_in(&copy)?.and_then(|license| license.owner_key());
             let key = files.license_key.as_ref().filter(|key| Some(key.public()) == owner);
             let seed = key.map(SigningKey::seed);
-            // Use a single table, because every version drops it on restore, so no secret is left in the restored
-            // database.
+            // Keep all secrets in the `backup` table. Every release drops that table on restore, so no secret is left
+            // in the restored database.
             copy.execute_batch(
                 "CREATE TABLE backup (identity TEXT NOT NULL, saved_at TEXT NOT NULL, license_key BLOB, settings TEXT)",
             )?;

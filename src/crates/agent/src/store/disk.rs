@@ -15,7 +15,7 @@ use std::{
     sync::{Arc, Mutex},
 };
 
-/// The name under which this module reports its findings.
+/// The source name of the findings about the database's disk.
 const FINDING_SOURCE: &str = "database";
 
 pub(super) struct Disk {

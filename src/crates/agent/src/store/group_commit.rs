@@ -35,18 +35,19 @@ pub(super) struct GroupCommit {
 #[derive(Default)]
 struct Queue {
     waiting: VecDeque<Waiting>,
-    /// Whether a submitter holds the lead. If none does, the queue is empty.
+    /// Whether a writer is currently the leader, which commits the queued writes. If there is no leader, the queue is
+    /// empty.
     is_led: bool,
 }
 
 struct Waiting {
     job: Job,
-    /// The channel that hands the lead to this write's submitter.
+    /// The channel that makes the submitter of this write the next leader of the group commit.
     lead: Option<oneshot::Sender<Lead>>,
 }
 
-/// The right and the duty to commit the queued writes. When it is dropped, it passes to the first submitter that is
-/// still waiting. If all submitters have gone, their writes are committed first.
+/// The leader role of the group commit, whose holder must commit the queued writes. When it is dropped, the role passes
+/// to the first submitter that is still waiting. If no submitter is waiting any more, their writes are committed first.
 struct Lead(Option<Arc<GroupCommit>>);
 
 impl Lead {
@@ -114,7 +115,7 @@ impl GroupCommit {
         Self { disk: Mutex::new(disk), parsed: ParsedServices::default(), queue, revision }
     }
 
-    /// Queues a write, and returns the lead if nobody holds it.
+    /// Queues a write. Returns the leader role if there is no leader, in which case the caller must commit the queue.
     fn submit(self: &Arc<Self>, job: Job, give: oneshot::Sender<Lead>) -> Option<Lead> {
         let mut queue = self.queue();
         queue.waiting.push_back(Waiting { job, lead: Some(give) });
@@ -130,13 +131,13 @@ impl GroupCommit {
             waiting.drain(..count).map(|waiting| (waiting.job, waiting.lead)).unzip()
         };
         allowed_to_block(|| self.run(&mut self.disk(), batch));
-        // Drop the lead channels only after the submitters are notified. Dropping them earlier would wake each
-        // submitter twice.
+        // Drop the channels that pass on the leader role only after the submitters are notified. Dropping them earlier
+        // would wake each submitter twice.
         drop(unled);
     }
 
-    /// Passes the lead to a waiting submitter, or releases it if the queue is empty. Returns false if writes are queued
-    /// but all of their submitters have gone.
+    /// Passes the leader role to a waiting submitter, or gives it up if the queue is empty. Returns false if writes are
+    /// queued but none of their submitters is still waiting.
     fn pass_on_lead(self: &Arc<Self>) -> bool {
         let mut queue = self.queue();
         if queue.waiting.is_empty() {
@@ -270,7 +271,7 @@ mod tests {
         Box::pin(async move { store.write(|tx| tx.set_own_version(tx.own_version()? + 1)).await })
     }
 
-    /// Leads a commit during which another write is queued, and returns that queued write.
+    /// Runs a group commit as the leader, queues another write during it, and returns that queued write.
     async fn queued_behind_a_write(store: &Store) -> Write {
         let (other, place) = (store.clone(), Arc::new(Mutex::new(None)));
         let kept = place.clone();

@@ -13,7 +13,8 @@ use rusqlite::{
 };
 use std::{io::ErrorKind, path::Path};
 
-/// The maximum number of damaged databases to keep. Each further one replaces the most recent.
+/// The maximum number of damaged database files that are kept for inspection. At the limit, a newly damaged file
+/// replaces the most recently kept one.
 const KEPT_MAX: usize = 5;
 
 /// Returns whether an SQLite error means that the file is corrupt, rather than temporarily inaccessible.

@@ -1,6 +1,6 @@
-//! Implements the membership ledger on the database: signed records, peers and the related metadata. The methods can
-//! also be called without importing the traits. The only one that differs is the inherent `services`, which caches its
-//! result.
+//! Implements the membership ledger on the database: signed records, peers and the related metadata. Each trait method
+//! also exists as an inherent method, so callers need not import the traits. Both behave the same, except that the
+//! inherent `services` caches its result.
 
 use super::{StoreError, Tx, View, meta};
 use arctic_cluster::{
@@ -179,7 +179,7 @@ impl View<'_> {
         rows.map(|row| row?).collect()
     }
 
-    /// Returns the heads of the undeleted records of one kind, ordered by id and owner.
+    /// Returns the key, version and hash of each undeleted record of one kind, ordered by id and owner.
     pub(super) fn live_heads(&self, kind: &str) -> Result<Vec<(RecordKey, RecordHead)>, StoreError> {
         let mut statement = self.connection.prepare_cached(
             "SELECT id, owner, version, hash FROM records WHERE kind = ?1 AND deleted = 0 ORDER BY id, owner",

@@ -40,8 +40,8 @@ pub(super) fn drop_foreign(path: &Path) -> Result<(), StoreError> {
     Ok(())
 }
 
-/// Checkpoints and truncates the write-ahead log, and gives the log and the database a new application id. Returns
-/// false without waiting if another connection blocks the checkpoint.
+/// Checkpoints and truncates the write-ahead log, and gives the log and the database a new SQLite application id, which
+/// ties them together. Returns false without waiting if another connection blocks the checkpoint.
 pub(super) fn empty(connection: &Connection) -> rusqlite::Result<bool> {
     connection.busy_timeout(std::time::Duration::ZERO)?;
     let emptied = checkpoint_with_new_id(connection);

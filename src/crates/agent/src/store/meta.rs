@@ -60,7 +60,7 @@ impl View<'_> {
         Ok(self.meta(LEAVING)?.unwrap_or(false))
     }
 
-    /// Returns the change that will be rolled back unless it is confirmed (compose.md §5).
+    /// Returns the change that will be reverted unless it is confirmed (compose.md §5).
     pub fn pending_confirm(&self) -> Result<Option<PendingConfirm>, StoreError> {
         Ok(self.meta::<Option<PendingConfirm>>(PENDING_CONFIRM)?.flatten())
     }

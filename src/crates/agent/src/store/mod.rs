@@ -209,8 +209,8 @@ impl Store {
         Self::open_telling(path, Findings::default())
     }
 
-    /// Works like [`Store::open`], and reports disk problems to `findings`. Reads keep working while the disk rejects
-    /// writes.
+    /// Opens the database like [`Store::open`], and reports disk problems to `findings`. Reads keep working while the
+    /// disk rejects writes.
     pub fn open_telling(path: &Path, findings: Findings) -> Result<Self, StoreError> {
         let disk = Disk::open(path, findings)?;
         Ok(Self { reader: disk.reader(), writer: Arc::new(GroupCommit::new(disk)) })
@@ -233,8 +233,9 @@ impl Store {
         self.writer.revision.subscribe()
     }
 
-    /// Works like [`Store::write`], but fails unless this agent is a member of a cluster and is not leaving it. Once
-    /// the agent is leaving, no peer would receive the write, and it must not survive into the next bootstrap.
+    /// Runs a transaction like [`Store::write`], but fails unless this agent is a member of a cluster and is not
+    /// leaving it. Once the agent is leaving, no peer would receive the write, and it must not survive into the next
+    /// bootstrap.
     pub async fn write_as_member<T, E, F>(&self, f: F) -> Result<T, E>
     where
         T: Send + 'static,

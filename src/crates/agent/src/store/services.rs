@@ -11,8 +11,8 @@ use std::{
     sync::{Arc, Mutex},
 };
 
-/// A cache of parsed services. A record is parsed again only if its head has changed, so every reader, inside or
-/// outside a transaction, sees what the database contains.
+/// A cache of parsed services. A record is parsed again whenever its version or hash has changed, so every reader,
+/// inside or outside a transaction, sees what the database contains.
 #[derive(Default)]
 pub(super) struct ParsedServices(Mutex<BTreeMap<RecordKey, Parsed>>);
 

@@ -91,8 +91,8 @@ async fn an_acknowledged_write_survives_a_reopen() {
     assert_eq!(again.read::<_, StoreError>(|v| v.cluster()).unwrap(), Some(facts(3)));
 }
 
-/// By default SQLite replans a statement when its parameters change, and reusing a cached statement counts as such a
-/// change.
+/// Guards against query replanning. By default SQLite replans a statement when its parameters change, and reusing a
+/// cached statement counts as such a change.
 #[tokio::test]
 async fn a_cached_statement_is_planned_only_once() {
     let (_dir, store) = open();

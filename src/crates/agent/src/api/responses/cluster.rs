@@ -114,7 +114,7 @@ view! {
         cleared: Option<ClusterLockView> = nullable(refer("Lock")),
     }
 
-    /// A change that one peer rolls back at the deadline unless it is confirmed.
+    /// A change that one peer reverts at the deadline unless it is confirmed.
     pub struct PendingChangeView => PendingChange {
         id: String,
         peer_id: PeerId,

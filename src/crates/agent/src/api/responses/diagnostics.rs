@@ -29,7 +29,7 @@ view! {
         planes: Vec<PlaneView>,
     }
 
-    /// The result of the probes over one transport.
+    /// The result of pinging a peer over one transport.
     pub struct PlaneView => Plane {
         plane: &'static str = one_of(["api", "tcp", "kcp", "tunnel"]),
         status: &'static str = one_of(["ok", "silent", "off"]),
@@ -86,7 +86,7 @@ view! {
         candidates_total: usize,
     }
 
-    /// A route that was compared with the packet.
+    /// A candidate route that `routes explain` evaluated for the packet.
     pub struct CandidateView => Candidate {
         service_id: ServiceId,
         service_name: Option<String>,

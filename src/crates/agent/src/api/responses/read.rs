@@ -62,7 +62,8 @@ pub trait Response: FromJson {
     fn json(&self) -> &Value;
     fn json_mut(&mut self) -> &mut Value;
 
-    /// Returns whether the agent sent a value for `key`. This matters for the few fields whose default would mislead.
+    /// Returns whether the agent's response contains a value for `key`. Use it for fields whose default could be
+    /// mistaken for a real value.
     fn has(&self, key: &str) -> bool {
         !self.json()[key].is_null()
     }

@@ -131,7 +131,8 @@ view! {
         message: String,
     }
 
-    /// The field that a response gains if the write changes something else on a host, such as IP forwarding.
+    /// The `notices` field of a response, which reports a write's side effects on a host, such as enabling IP
+    /// forwarding.
     pub struct NoticesView => Notices {
         notices: Vec<String>,
     }

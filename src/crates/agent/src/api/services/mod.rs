@@ -169,8 +169,8 @@ fn ends(r: &Request, service: &Service) -> (PeerId, PeerId) {
     (service.body.source_peer_id, used.unwrap_or(service.body.target_peer_id))
 }
 
-/// Completes the response to a write of a service that this agent owns. It waits for `?wait=applied`, and names the
-/// written record if a peer forwarded the write.
+/// Completes the response to a write of a service that this agent owns. With `?wait=applied`, it first waits until the
+/// change is applied. If a peer forwarded the write, a response header names the written record.
 pub(super) async fn finish(r: &Request, answer: ApiAnswer, service: &Service) -> ApiResult {
     let (source, target) = ends(r, service);
     let written_service = WrittenService { service: service.id, version: Some(service.version), source, target };

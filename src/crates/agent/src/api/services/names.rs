@@ -6,8 +6,8 @@ use std::{collections::BTreeSet, time::Duration};
 
 /// The maximum number of characters that each peer's name contributes to a default service name.
 const LABEL_MAX_CHARS: usize = 24;
-/// The number of ids to try before moving on to the next millisecond. An interface name includes only one random
-/// character of the id, which has 32 possible values.
+/// How many random service ids are tried per millisecond timestamp when looking for an unused interface name. An
+/// interface name includes only one random character of the id, which has 32 possible values.
 const ID_TRIES_PER_MS: u64 = 32;
 const ID_TRIES_MAX: u64 = 4096;
 
@@ -31,7 +31,8 @@ fn label(peer: &PeerRow) -> String {
     name.chars().map(allowed).take(LABEL_MAX_CHARS).collect()
 }
 
-/// Builds a label from the end of a peer id, which differs even between peers created in the same second.
+/// Builds a peer's part of a default service name from the end of its id, which differs even between peers created in
+/// the same second.
 fn id_label(id: PeerId) -> String {
     let text = id.to_string().to_ascii_lowercase();
     format!("p{}", text.get(text.len() - 6..).unwrap_or_default())

@@ -36,8 +36,8 @@ pub(in crate::api) struct ViewContext<'a> {
 }
 
 impl ViewContext<'_> {
-    /// Calls `f` with the current context. The context borrows the reconciler status, because copying that status takes
-    /// longer than serving most requests.
+    /// Calls `f` with the state that is needed to build service views. The reconciler status is borrowed, because
+    /// copying it takes longer than serving most requests.
     pub(in crate::api) fn with<T>(
         r: &Request,
         f: impl FnOnce(&ViewContext<'_>) -> Result<T, Refused>,
@@ -49,12 +49,12 @@ impl ViewContext<'_> {
         node.find_in_reconcile_status(|status| f(&ViewContext { names, entitlement, status, node, own_id, traffic }))
     }
 
-    /// Builds the view for a list, which has the number of routes instead of the routes.
+    /// Builds the summary of a service for a list response, which has the number of routes instead of the routes.
     pub(super) fn show_in_list(&self, service: &Service) -> ServiceView {
         ServiceView { route_count: Some(service.body.routes.len()), ..self.show(service) }
     }
 
-    /// Builds the full view, which includes the routes.
+    /// Builds the full API view of a service, which includes its routes.
     pub(super) fn show_whole(&self, service: &Service) -> ServiceView {
         ServiceView { routes: Some(in_order(service)), ..self.show(service) }
     }

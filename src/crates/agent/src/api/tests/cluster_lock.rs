@@ -130,7 +130,8 @@ async fn a_stuck_lock_is_cleared_with_the_recovery_token_alone() {
     assert_eq!(agent.caller.post(PATH, json!({ "token": lost })).await.refusal(), (409, "CONFLICT"));
 }
 
-/// An agent with an identity conflict may not write records, so no peer would ever learn of its lock.
+/// Tests locking on an agent with an identity conflict. Such an agent may not write records, so no peer would ever
+/// learn of its lock.
 #[tokio::test]
 async fn a_lock_that_could_not_be_published_is_not_held() {
     let agent = Agent::bootstrapped().await;
@@ -141,7 +142,8 @@ async fn a_lock_that_could_not_be_published_is_not_held() {
     assert_eq!(agent.caller.get(PATH).await.expect(200), json!({"lock": null}));
 }
 
-/// This agent runs no driver task, so its lock state machine sees neither of the direct changes to the record.
+/// This test changes the lock record directly in the store. The agent runs no driver task, so its lock state machine
+/// sees neither change.
 #[tokio::test]
 async fn renewal_and_release_apply_only_if_the_lock_record_is_unchanged() {
     let agent = Agent::bootstrapped().await;
@@ -162,7 +164,7 @@ async fn renewal_and_release_apply_only_if_the_lock_record_is_unchanged() {
     assert!(!held().deleted, "a different lease is not released");
 }
 
-/// The other peer has just died but still counts as healthy, so the lock request waits for it.
+/// In this test the other peer has just died but still counts as healthy, so the lock request waits for its grant.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn clearing_the_lock_ends_a_waiting_claim_immediately() {
     let (a, b) = (LiveAgent::bootstrapped(1, 1).await, LiveAgent::bootstrapped(2, 1).await);

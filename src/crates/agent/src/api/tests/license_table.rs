@@ -11,13 +11,13 @@ use arctic_host::env::Clock;
 use hyper::Method;
 use std::collections::BTreeSet;
 
-/// The license states in which a request is allowed, according to the allow-lists.
+/// The license states in which an API request is allowed, according to the allow-lists of licensing.md §3.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(super) enum Allowed {
     Always,
-    /// Allowed until the license is suspended, and afterwards only with the recovery token.
+    /// The request is allowed until the license is suspended, and afterwards only with the recovery token.
     UntilSuspended,
-    /// Allowed until the license is read-only, and afterwards only with the recovery token.
+    /// The request is allowed until the license is read-only, and afterwards only with the recovery token.
     UntilReadOnly,
     /// Allowed until the license is read-only, and afterwards for nobody. This covers creating and changing peers,
     /// services and routes.

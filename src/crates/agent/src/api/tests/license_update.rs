@@ -205,7 +205,7 @@ async fn creating_a_service_checks_each_licensed_feature() {
     }
 }
 
-/// Runs two complete agents, including their reconcilers and gossip.
+/// This test runs two complete agents, including their reconcilers and gossip.
 // accepts: 003-20, 003-24
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_update_is_gossiped_and_a_lost_feature_makes_its_services_inactive() {
@@ -285,7 +285,8 @@ async fn a_peer_admitted_elsewhere_is_trusted_even_over_the_node_limit() {
     assert!(license["warnings"].to_string().contains("nodes"), "{license}");
 }
 
-/// This is how `license update --all` updates each peer (api.md §2).
+/// Tests a license update that is proxied to another peer, which is how `license update --all` updates each peer
+/// (api.md §2).
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_peers_license_can_be_updated_via_another_peer() {
     let (a, b) = (LiveAgent::bootstrapped(1, 1).await, LiveAgent::bootstrapped(2, 1).await);

@@ -245,7 +245,8 @@ async fn a_write_for_another_source_peer_is_forwarded_to_that_peer() {
     a.caller.get(&format!("/v1/services/{id}")).await.expect(200);
 }
 
-/// Other records of the owner may arrive first, and they must not end the wait.
+/// After a forwarded write, the agent waits for the record that the owner wrote. Other records of the owner may arrive
+/// first, and must not end that wait.
 #[tokio::test]
 async fn a_forwarded_write_waits_for_the_exact_record_that_was_written() {
     let agent = Agent::bootstrapped().await;

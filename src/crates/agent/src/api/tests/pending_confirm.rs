@@ -1,4 +1,4 @@
-//! Tests for commit-confirm, in which the owner of a service rolls back a change that nobody confirms.
+//! Tests for commit-confirm, in which the owner of a service reverts a change that nobody confirms.
 
 use super::{
     agent::{LiveAgent, TestClock, client_of},

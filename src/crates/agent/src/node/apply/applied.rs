@@ -21,7 +21,8 @@ use tokio::{sync::watch, time::timeout};
 /// The reasons for a failed service condition that a retry cannot fix.
 const PERMANENT_REASONS: [&str; 4] =
     ["LICENSE_FEATURE_DISABLED", "MARKS_EXHAUSTED", "SAME_PEER", "TRANSPORT_UNAVAILABLE"];
-/// How much longer than the wait it requested from a peer this agent waits for the peer's response.
+/// The extra time that this agent allows for a peer's response, on top of the time that it asked the peer to wait for a
+/// change to be applied.
 const RESPONSE_MARGIN: Duration = Duration::from_secs(3);
 /// How long the creation of a service waits for a target peer to report whether IP forwarding is enabled on its host.
 const NOTICE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -64,7 +65,7 @@ impl ApplyProgress {
         let read = self.store.read::<_, Refused>(|v| Ok((v.trusted_peers()?, v.services()?)));
         let Ok((peers, services)) = read else { return vec![] };
         let ends: Vec<PeerId> = targets.into_iter().chain([own]).collect();
-        // A host that already has a service already forwards.
+        // A host that already has a service already has IP forwarding enabled, so it needs no notice.
         let is_first = |peer| ends.contains(&peer) && !services.iter().any(|service| service.body.has_end(peer));
         let request = AppliedRequest { service: ServiceId::from_bytes([0; 16]), version: None, wait_ms: 0 };
         let mut notices = vec![];
@@ -138,7 +139,7 @@ impl ApplyProgress {
         find_unapplied: impl Fn(&Status) -> Vec<Unapplied>,
     ) -> AppliedReply {
         let mut status = self.status.subscribe();
-        // After a timeout, the latest status is evaluated.
+        // Ignore a timeout, because the latest reconciler status is evaluated below either way.
         let is_settled = |now: &Status| {
             let left = find_unapplied(now);
             left.is_empty() || left.iter().any(failed_permanently)

@@ -1,4 +1,4 @@
-//! Rolls back a change that was not confirmed before its deadline, even across a restart (compose.md §5).
+//! Reverts a change that was not confirmed before its deadline, even across a restart (compose.md §5).
 
 use crate::{
     node::state::{LocalPeer, STORE_RETRY, Shared},
@@ -15,7 +15,7 @@ pub const CONFIRM_MIN: Duration = Duration::from_secs(5);
 pub const CONFIRM_MAX: Duration = Duration::from_secs(3600);
 const IDLE_WAIT: Duration = Duration::from_secs(3600);
 
-/// Rolls back a change whose deadline passes without a confirmation.
+/// Reverts a change whose deadline passes without a confirmation.
 pub struct ConfirmTimer {
     clock: Arc<dyn Clock>,
     store: Store,
@@ -27,8 +27,8 @@ impl ConfirmTimer {
         Arc::new(Self { clock: shared.env.clock.clone(), store: shared.store.clone(), local: shared.local.clone() })
     }
 
-    /// Rolls back unconfirmed changes while this agent is a member of a cluster. A deadline is converted to monotonic
-    /// time when it is first seen, so setting the wall clock does not move it.
+    /// Reverts unconfirmed changes while this agent is a member of a cluster. A deadline is converted to monotonic time
+    /// when it is first seen, so setting the wall clock does not move it.
     pub async fn drive_confirm(self: Arc<Self>, stop: CancellationToken) {
         let mut revision = self.store.revision();
         let mut counted: Option<(PendingConfirm, Mono)> = None;
@@ -49,7 +49,7 @@ impl ConfirmTimer {
         }
     }
 
-    /// Rolls back the pending change if its deadline has passed. Returns how long to wait before checking again.
+    /// Reverts the unconfirmed change if its deadline has passed. Returns how long to wait before checking again.
     async fn roll_back_if_due(&self, counted: &mut Option<(PendingConfirm, Mono)>) -> Result<Duration, StoreError> {
         let pending = self.store.read(|v| v.pending_confirm())?;
         let clock = &self.clock;
@@ -66,7 +66,7 @@ impl ConfirmTimer {
         if !wait.is_zero() {
             return Ok(wait);
         }
-        // Both a rollback and a last-moment confirmation change the store, which wakes the driver.
+        // Both a revert and a last-moment confirmation change the store, which wakes the driver.
         self.roll_back(pending.clone()).await.map(|()| IDLE_WAIT)
     }
 

@@ -56,7 +56,8 @@ pub async fn clear_kernel_state(kernel: &dyn Kernel, mask: MarkMask) -> Result<(
     tables.and(policy.map(drop)).and(interfaces).and(settings.map(drop)).and(forwarding.map(drop))
 }
 
-/// Runs the reconcilers and the engines, and cleans up after them as the lifecycle requires.
+/// Runs the reconcilers and the engines, and removes their kernel state if the reason for the agent's shutdown requires
+/// it.
 pub struct Applier {
     env: Env,
     config: Arc<Config>,
@@ -101,8 +102,8 @@ impl Applier {
     }
 
     /// Runs the reconcilers and the engines from the start of the agent, so the nftables tables exist before there is a
-    /// service or a cluster. `delivering` is dropped once the engines have delivered their remaining data in
-    /// [`Phase::Delivering`], or when this function returns.
+    /// service or a cluster. `delivering` is dropped to signal that the engines have flushed their remaining data at
+    /// shutdown ([`Phase::Delivering`]), or that this function has returned.
     pub async fn drive_kernel(
         self: Arc<Self>,
         reserved: io::Result<Box<dyn Send>>,

@@ -1,5 +1,5 @@
-//! Applies the contents of the store to the kernel and the engines, reports the progress, and rolls back changes that
-//! were not confirmed.
+//! Applies the contents of the store to the kernel and the engines, reports the progress, and reverts changes that were
+//! not confirmed.
 
 pub mod applied;
 pub mod confirm;

@@ -1,4 +1,5 @@
-//! Commits this peer's membership decisions to the store, and passes their consequences to the gossip state machine.
+//! Commits this peer's membership changes, such as removing a peer, to the store, and updates the gossip state machine
+//! to match.
 
 use crate::{
     node::state::{LocalPeer, Shared, SharedMember},
@@ -31,7 +32,8 @@ impl Decisions {
         })
     }
 
-    /// Runs a membership decision as one transaction, and then performs the follow-up steps that the decision returns.
+    /// Runs a membership change as one store transaction, and then performs the follow-up steps that the change
+    /// returns.
     pub async fn decide<E, F>(self: &Arc<Self>, decision: F) -> Result<(), E>
     where
         E: From<StoreError> + Send + 'static,
@@ -47,8 +49,8 @@ impl Decisions {
         if steps.is_empty() {
             return Ok(());
         }
-        // Take the lock before reading the store. Then, of two concurrent changes, the one that reaches the state
-        // machine last has read the newer state.
+        // Take the lock before reading the store. If two changes run concurrently, the one that updates the gossip
+        // state machine last has then read the newer state.
         let followed = self.member.with(|member, now| self.store.read(|v| member.follow(v, steps, now)));
         self.member.wake_driver();
         followed.map_or(Ok(()), |is_due| is_due.map(drop))

@@ -97,13 +97,14 @@ impl GossipDriver {
         let reply = match reply.ok_or_else(not_bootstrapped)?? {
             Ok(reply) => reply,
             Err(reject) => {
-                // Rejecting one copy of an identity may make the state machine send a request to the other copy.
+                // If two agents use one identity, rejecting one of them may make the state machine send a request to
+                // the other.
                 self.member.wake_driver();
                 if !matches!(reject, Reject::IdentityConflict) {
                     return Err(reject.into());
                 }
-                // This rejection can make the caller deactivate its services, so the caller accepts it only with a
-                // signature.
+                // An identity conflict makes the caller deactivate its services, so the caller accepts this rejection
+                // only if it is signed.
                 let signature =
                     conflict_transcript(from, body).sign(&self.local.identity().ok_or_else(not_bootstrapped)?.key);
                 return Err(Refused::from(reject).with_details(json!({ REFUSAL_SIGNATURE: signature })));
@@ -294,9 +295,9 @@ impl GossipDriver {
         (to, reply)
     }
 
-    /// Returns whether a heartbeat response can be trusted. The response decides which copy of `peer` counts as the
-    /// real one, so a forgery could get the real copy rejected. A downgraded peer no longer signs, so an unsigned
-    /// response may still confirm the copy that is already known.
+    /// Returns whether a heartbeat response is authentic enough to use. If two agents use the identity of `peer`, the
+    /// response decides which one counts as real, so a forgery could get the real agent rejected. A peer that was
+    /// downgraded no longer signs, so an unsigned response may still confirm the agent that is already known.
     pub fn believes(&self, peer: PeerId, request: &[u8], answer: &PeerAnswer, instance: &str) -> bool {
         let (Ok(Some(row)), Some(own)) = (self.store.read(|v| v.peer(peer)), self.local.identity()) else {
             return true;
@@ -326,7 +327,7 @@ impl GossipDriver {
     async fn take_unauthorized(&self, peer: PeerId, body: &[u8]) {
         let details = decode::<ErrorBody>(body).ok().and_then(|body| body.details);
         let records = details.and_then(|d| serde_json::from_value::<Vec<Record>>(d.get(REVOCATIONS)?.clone()).ok());
-        // Without a list of revocations, the peer rejected only this request, because of its timestamp or signature.
+        // A 401 response without revocation records rejects only this request, because of its timestamp or signature.
         let Some(records) = records else { return };
         let taken = self.decisions.decide(move |tx, own, _| Member::take_refusal(tx, own, peer, &records));
         match taken.await {
@@ -348,7 +349,7 @@ impl GossipDriver {
         });
     }
 
-    /// Commits the decisions of the gossip state machine to the store.
+    /// Commits the gossip state machine's output, such as merged records, to the store.
     async fn commit_events(&self) -> Result<(), StoreError> {
         // A response must not be sent while another task is still committing the records that it depends on.
         let _guard = self.member.commit_lock().await;

@@ -118,7 +118,8 @@ impl Invites {
         let inviter =
             Inviter { cluster_id: cluster.cluster_id, key: &participant.identity.key, license: license.as_value() };
         let now = self.clock.mono();
-        // A repeated request must not undo a rejection.
+        // Redeeming approves the host's key. A repeated request must not approve it again, because an operator may have
+        // rejected the host since.
         let is_repeated = self.invitations().is_repeated(&ask);
         let answer =
             self.invitations().redeem(&inviter, &ask, now, &mut self.ids.fork_rng()).map_err(invitation_refused)?;

@@ -45,7 +45,8 @@ use std::{
 use tokio::time::timeout;
 use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
 
-/// The part of [`REVERSE_BUDGET`] that resolving one host name may take.
+/// The timeout for resolving one host name during a handshake callback. It counts towards the callback's total time,
+/// [`REVERSE_BUDGET`].
 const RESOLVE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// An operator's request to add another agent to the cluster.
@@ -58,7 +59,7 @@ pub struct AddPeer {
     pub public_key: Option<PublicKey>,
 }
 
-/// A peer that was added.
+/// The result of successfully adding a peer.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Added {
     pub peer: PeerId,
@@ -66,7 +67,7 @@ pub struct Added {
     pub warnings: Vec<String>,
 }
 
-/// This agent's handshake context, cached for one revision of the store and one entitlement.
+/// This agent's own state for handshakes, cached until the store revision or the entitlement changes.
 #[derive(Clone)]
 struct CachedContext {
     revision: Revision,
@@ -80,7 +81,7 @@ impl CachedContext {
     }
 }
 
-/// Both roles of the handshake with which two agents come to trust each other.
+/// Runs handshakes, as either the initiator or the responder. A handshake makes two agents trust each other.
 pub struct Handshakes {
     clock: Arc<dyn Clock>,
     net: Arc<dyn Net>,
@@ -95,9 +96,9 @@ pub struct Handshakes {
     reachability: Arc<Reachability>,
     decisions: Arc<Decisions>,
     addresses: Arc<AddressTracker>,
-    /// The handshakes that other hosts have begun.
+    /// The handshakes in progress that other hosts have initiated.
     responder: Mutex<Responder>,
-    /// The context that the most recent handshake was checked against.
+    /// The cached copy of this agent's own handshake state, from the most recent handshake.
     context: Mutex<Option<CachedContext>>,
 }
 
@@ -146,7 +147,7 @@ impl Handshakes {
         self.responder().open_sessions()
     }
 
-    /// Drops the cached context, which holds the key and the license, when this peer leaves its cluster.
+    /// Drops the cached handshake context, which holds the key and the license, when this peer leaves its cluster.
     pub fn forget_context(&self) {
         *self.cached_context() = None;
     }
@@ -160,8 +161,8 @@ impl Handshakes {
         self.add_peer_with(request, false).await
     }
 
-    /// Works like [`Self::add_peer`]. Set `may_reveal_license` if the API client may read the license; this agent may
-    /// then also send the license to an agent of an older release (cluster.md §4).
+    /// Adds a peer like [`Self::add_peer`]. Set `may_reveal_license` if the API client may read the license; this agent
+    /// may then also send the license to an agent of an older release (cluster.md §4).
     pub async fn add_peer_with(self: &Arc<Self>, request: AddPeer, may_reveal_license: bool) -> Result<Added, Refused> {
         let target = self.target_of(&request, Purpose::Add).await?;
         // An agent without peers has not published an address change yet, so do that first.
@@ -267,7 +268,7 @@ impl Handshakes {
             }
             if let Some(call) = machine.poll_transmit() {
                 let reply = match &call.request {
-                    // If the responder's identity is known, it need not be able to dial this host, so offer it a
+                    // A responder whose identity is known is not required to reach this host directly, so offer it a
                     // reverse connection for its callback.
                     Request::Finish(finish) if machine.knows_responder() => {
                         let (this, endpoint, session) = (self.clone(), call.endpoint.clone(), finish.session);
@@ -407,7 +408,8 @@ impl Handshakes {
     pub async fn call_back(&self, pending: &PendingReverse) -> (ReverseAnswer, bool) {
         let (mut answers, mut by_reverse) = (Vec::new(), None);
         let have_failed = CancellationToken::new();
-        // The first conclusive response ends both futures. They return `Err` to make `try_join!` stop early.
+        // The first callback response that decides the handshake ends both the direct and the reverse attempt. They
+        // return `Err` to make `try_join!` stop early.
         let at_endpoints = async {
             call_back_at(&*self.net, self.reachability.client(), pending, &mut answers).await;
             if answers.last().is_some_and(|last| pending.is_decided_by(last)) {
@@ -430,7 +432,7 @@ impl Handshakes {
                 }
             }
         };
-        // After a timeout, the results collected so far decide.
+        // After a timeout, the callback results collected so far decide the handshake.
         drop(timeout(REVERSE_BUDGET, async { tokio::try_join!(at_endpoints, late) }).await);
         match by_reverse {
             Some(identity) => (ReverseAnswer { endpoint: pending.endpoints[0].clone(), result: Ok(identity) }, true),

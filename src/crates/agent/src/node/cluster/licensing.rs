@@ -1,5 +1,5 @@
-//! Holds the license and its effective time, accepts renewals, and publishes what the license allows
-//! (licensing.md §3-5).
+//! Holds the license and the time against which its expiry is checked (the effective time), accepts renewals, and
+//! publishes what the license allows (licensing.md §3-5).
 
 use crate::{
     node::state::{LocalPeer, Shared, SharedMember},
@@ -32,7 +32,7 @@ const TICK_PAUSE_MIN: Duration = Duration::from_secs(1);
 pub struct Licensed {
     document: Arc<LicenseDocument>,
     clock: EffectiveClock,
-    /// The effective time at which the license warnings were last logged.
+    /// When the license warnings were last logged, according to the license clock.
     warned_at: Option<UnixTime>,
 }
 
@@ -46,7 +46,8 @@ pub struct KeptLicensing {
 }
 
 impl Licensed {
-    /// Creates the licensing state at bootstrap, when the wall clock is trusted as it is.
+    /// Creates the licensing state at bootstrap. The license clock starts at the current wall-clock time, which is not
+    /// checked.
     pub fn new(document: Arc<LicenseDocument>, clock: EffectiveClock) -> Self {
         Self { document, clock, warned_at: None }
     }
@@ -66,7 +67,8 @@ impl Licensed {
     /// Logs the license warnings once a day, and whenever the state of the license changes.
     fn warn(&mut self, entitlement: &Entitlement, state_changed: bool) {
         let (now, warnings) = (entitlement.effective_time, entitlement.warnings());
-        // A suspect clock may have been set back from far in the future.
+        // The last warning may lie in the future if the wall clock jumped ahead and was then corrected. Warn again in
+        // that case.
         let due = self.warned_at.is_none_or(|at| now < at || now.saturating_since(at) >= WARNING_INTERVAL);
         if warnings.is_empty() || !(state_changed || due) {
             return;
@@ -179,8 +181,9 @@ impl Licensing {
         Ok(entitlement)
     }
 
-    /// Updates the effective time and the entitlement. Changes that must survive a restart are persisted immediately: a
-    /// new license state, a clock that became or stopped being suspect, and the time of the last warning.
+    /// Advances the license clock and updates the entitlement. Changes that must survive a restart are persisted
+    /// immediately: a new license state, a wall clock that is newly distrusted or trusted again, and the time of the
+    /// last warning.
     pub async fn tick_license(self: &Arc<Self>) {
         if self.tick_clock() {
             self.persist_license_clock().await;

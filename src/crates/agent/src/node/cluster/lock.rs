@@ -186,7 +186,7 @@ impl ClusterLock {
                     }
                     Some(LockReply::Refused { lease: other, held }) => {
                         let until = clock.mono() + Duration::from_secs(other.ttl_s.into());
-                        // A competing claim with a higher rank is withdrawn once its agent sees this claim.
+                        // If the competing claim ranks after this one, its agent withdraws it on seeing this claim.
                         let is_lost = held || other.rank() < lease.rank();
                         let locked = self.locked(ActiveLease { lease: other, until, is_held: held });
                         if is_lost {
@@ -277,9 +277,9 @@ impl ClusterLock {
         self.lock_view()?.filter(|view| view.lease.token == digest).ok_or_else(lease_gone)
     }
 
-    /// Ends the active lease. This agent deletes the record of its own lease, or publishes a clearing record for
-    /// another peer's lease. It then waits for the healthy peers to learn of the change, so that a following write on
-    /// another peer does not find the cluster locked.
+    /// Releases the cluster lock by ending the active lease. This agent deletes the record of its own lease, or
+    /// publishes a record that clears another peer's lease. It then waits for the healthy peers to learn of the change,
+    /// so that a following write on another peer does not find the cluster locked.
     pub async fn clear_lock(self: &Arc<Self>, view: &LockView) -> Result<(), Refused> {
         let author = self.local.identity().ok_or_else(not_bootstrapped)?;
         let (token, peers) = (view.lease.token, self.healthy_peers()?);
@@ -307,7 +307,7 @@ impl ClusterLock {
         Ok(self.refresh_lock()?)
     }
 
-    /// Ends this agent's lease if the lease still has this token.
+    /// Releases this agent's lease on the cluster lock, if the lease still has this token.
     async fn withdraw_lease(&self, token: Digest) -> Result<(), Refused> {
         let Some(author) = self.local.identity() else { return Ok(()) };
         let local = author.peer_id;
@@ -360,16 +360,16 @@ impl ClusterLock {
         }
         let (local, over) = (author.peer_id, stale.clone());
         self.store.write(move |tx| stale.iter().try_for_each(|(id, token)| withdraw(tx, &author, id, *token))).await?;
-        // Otherwise a lease of this agent that lost to another lease would become active again when the other lease
-        // ends.
+        // End these leases in the state machine too. Otherwise a lease that lost to another peer's lease would become
+        // active again when that one ends.
         let _ = self.with_lock(|lock, _| over.iter().for_each(|(_, token)| lock.end(local, *token)));
         self.refresh_lock()
     }
 
     /// Updates the lock's state machine from the records in the store.
     pub fn refresh_lock(&self) -> Result<(), StoreError> {
-        // Take the mutex before reading the store. Then, of two concurrent refreshes, the one that is applied last has
-        // read the newer state.
+        // Take the mutex before reading the store. If two refreshes run concurrently, the one that is applied last has
+        // then read the newer state.
         let mut lock = arctic_core::model::lock(&self.machine);
         let records = self.store.read(|v| v.records_of(kind::LOCK))?;
         if let Some(lock) = lock.as_mut() {

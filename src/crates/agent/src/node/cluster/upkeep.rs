@@ -19,10 +19,11 @@ use tokio_util::sync::CancellationToken;
 
 /// How long the database must go without writes before it is checkpointed.
 const IDLE_BEFORE_CHECKPOINT: Duration = Duration::from_secs(2);
-/// How often the agent retries a database that rejects writes.
+/// The interval between retries while the database rejects writes.
 const REFUSED_RETRY: Duration = Duration::from_secs(10);
 
-/// Records each start, checkpoints an idle database, and ends the restrictions after a restore.
+/// Records each start of the agent, checkpoints an idle database, and allows changes to services again once a restored
+/// database has caught up.
 pub struct StoreUpkeep {
     store: Store,
     findings: Findings,

@@ -48,12 +48,13 @@ const CLOCK_SKEW_WARN: Duration = Duration::from_secs(5);
 const CLOCK_SKEW_FAIL: Duration = Duration::from_secs(30);
 /// The free disk space below which `doctor` warns. The database's write-ahead log alone can use half of this amount.
 const FREE_MIN_BYTES: u64 = 128 << 20;
-/// The fraction of its bandwidth limit at which a service counts as saturated. Headers and pauses account for the rest.
+/// The fraction of its bandwidth limit at which a service counts as saturated. It is below 1 because headers and idle
+/// gaps use part of the limit.
 const LIMIT_REACHED: f64 = 0.9;
 /// How long a peer must leave UDP unanswered before `doctor` reports it. Occasional packet loss is not a fault.
 const UDP_SILENT: Duration = Duration::from_secs(10);
 const RESOLVE_TIMEOUT: Duration = Duration::from_secs(2);
-/// The time within which a change reaches all peers, including distant ones.
+/// The time that a change is expected to need to reach all peers by gossip, including distant ones.
 const PROPAGATION_TIME: Duration = Duration::from_secs(3);
 /// How long the convergence check waits for a peer's change that is still in transit to this agent.
 const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -214,8 +215,9 @@ impl Doctor {
         found
     }
 
-    /// Reports healthy peers whose records differ from this agent's. A peer sends its digests with each heartbeat, so a
-    /// heartbeat from before or just after this agent's last event counts only once the next heartbeat is overdue.
+    /// Reports healthy peers whose records differ from this agent's. It compares the digests in each peer's last
+    /// heartbeat. A heartbeat that may predate this agent's latest change is ignored until the next heartbeat is
+    /// overdue.
     async fn convergence_check(&self, peers: &[PeerRow]) -> Option<Check> {
         let out_of_sync = || {
             let ours = self.health.cluster_view().registries;

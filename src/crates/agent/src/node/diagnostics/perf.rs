@@ -37,9 +37,10 @@ use tokio::{
 /// How long a measurement waits for the previous one to end. The request for the next transfer can arrive just before
 /// the end of the last transfer is noticed.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(2);
-/// The timeout from the HTTP upgrade to the first byte, and from the last byte to the receiver's byte count.
+/// The timeout for two waits in a throughput measurement: for the first byte after the HTTP upgrade, and for the
+/// receiver's byte count after the last byte.
 const SILENCE_MAX: Duration = Duration::from_secs(5);
-/// How far the sender may fall behind its pacing schedule and still catch up.
+/// The largest lag behind its pacing schedule that the sender of test data makes up for by sending faster.
 const CREDIT: Duration = Duration::from_millis(20);
 const IDLE_PROBES: usize = 5;
 /// The pause between two RTT probes.
@@ -89,7 +90,7 @@ enum Over {
 
 /// Why the measurement of one transport has no result.
 enum Failure {
-    /// The whole measurement is rejected, so no other transport will have a result either.
+    /// The whole measurement was rejected, so the remaining transports cannot be measured either.
     Refused(Refused),
     Transport(String),
     /// The sender's host does not support this kind of connection.
@@ -180,7 +181,7 @@ async fn count(stream: &mut (impl AsyncRead + Unpin), seconds: u32, clock: &dyn 
     Ok((Arrived { bytes, micros }, headers.last))
 }
 
-/// Both ends of a throughput measurement.
+/// Runs throughput measurements, both those that this agent starts and those that a peer requests.
 pub struct PerfRunner {
     clock: Arc<dyn Clock>,
     data_plane: Arc<dyn Engines>,
@@ -190,7 +191,7 @@ pub struct PerfRunner {
     reachability: Arc<Reachability>,
     health: Arc<HealthView>,
     pinger: Arc<Pinger>,
-    /// Held during a measurement, so that only one runs at a time.
+    /// The lock that is held during a throughput measurement, so that only one runs at a time.
     measuring: Arc<Mutex<()>>,
 }
 

@@ -26,7 +26,7 @@ const LATE_ROUND_TRIPS: u32 = 4;
 const LATE: Duration = Duration::from_millis(300);
 /// The time limit for a whole ping. Probes that have not been sent by then are skipped.
 const PING_TIMEOUT: Duration = Duration::from_secs(20);
-/// The number of probes after which a transport that has never responded is given up.
+/// The number of unanswered probes after which a ping stops trying a transport that has never responded.
 const UNANSWERED_MAX: u32 = 2;
 
 /// The result of pinging a peer over the API, one transport or the IP tunnel.
@@ -34,7 +34,8 @@ const UNANSWERED_MAX: u32 = 2;
 pub struct Plane {
     /// What was probed: `api`, `tcp`, `kcp` or `tunnel`.
     pub plane: &'static str,
-    /// The outcome: `ok`, `silent` if no probe got a response, or `off`.
+    /// The outcome: `ok`, `silent` if no probe got a response, or `off` if the transport is not running or not
+    /// licensed.
     pub status: &'static str,
     pub asked: u32,
     pub answered: u32,

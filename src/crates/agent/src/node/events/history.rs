@@ -1,6 +1,7 @@
-//! A history that survives restarts (operations.md §1). The latest entries are kept in memory and appended to a file of
-//! JSON lines, which is rotated once so that old entries are dropped. Writes are not synced to disk. If a write fails,
-//! the entries are written later, provided that they are still in memory.
+//! A persistent list of recent entries, used for the event log and the audit log (operations.md §1). The latest entries
+//! are kept in memory and appended to a file of JSON lines. Rotation keeps one previous file and drops older entries.
+//! Writes are not synced to disk. If a write fails, the entries are written later, provided that they are still in
+//! memory.
 
 use crate::store::allowed_to_block;
 use arctic_core::model::lock;
@@ -22,7 +23,7 @@ use tokio::sync::watch;
 const HISTORY_MAX: usize = 10_000;
 /// The size at which the history file is rotated.
 const FILE_MAX_BYTES: u64 = 8 << 20;
-/// The maximum number of entries in one write.
+/// The maximum number of entries in one write to the history file.
 const BATCH_MAX: usize = 256;
 
 #[derive(Debug, Serialize, Deserialize)]

@@ -50,7 +50,7 @@ impl News {
 
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Event {
-    /// The ID of the run of the agent that recorded this event.
+    /// The ID of the agent run that recorded this event. Each start of the agent begins a new run.
     start: String,
     #[serde(rename = "type")]
     pub kind: String,
@@ -102,8 +102,9 @@ impl EventLog {
         self.history.after(number)
     }
 
-    /// Returns the sequence number after which a subscriber resumes, given that its last event was `number` of the run
-    /// `start`. Returns `None` if events that the subscriber missed are no longer kept.
+    /// Returns the sequence number after which a subscriber resumes, given that its last event was `number`. `start`
+    /// identifies the agent run that recorded that event. Returns `None` if events that the subscriber missed are no
+    /// longer kept.
     pub fn place_of(&self, start: &str, number: u64) -> Option<u64> {
         let kept = self.history.kept();
         let newest = *self.history.newest().borrow();

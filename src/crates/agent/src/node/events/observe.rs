@@ -36,8 +36,8 @@ use tokio_util::sync::CancellationToken;
 
 /// The minimum time between the first reported change of a peer's health and the next.
 const HOLD_FIRST: Duration = Duration::from_secs(30);
-/// The longest hold-down time for a flapping peer. The hold-down triples with each change, and resets after this long
-/// without a change.
+/// The longest time for which health events of a flapping peer are suppressed. This hold-down time triples with each
+/// health change, and resets after this long without a change.
 const HOLD_LONGEST: Duration = Duration::from_secs(600);
 /// How long a flapping peer must stay in one state before that state is reported.
 const STEADY: Duration = Duration::from_secs(60);
@@ -45,7 +45,7 @@ const STEADY: Duration = Duration::from_secs(60);
 /// A burst of changes then cannot monopolize the CPU, and a single change is still reported immediately.
 const PAUSE_FACTOR: u32 = 3;
 const PAUSE_LONGEST: Duration = Duration::from_millis(500);
-/// How long the observer sleeps when no health event is being held back.
+/// How long the event observer sleeps when no health event is waiting for its hold-down time to end.
 const IDLE_WAIT: Duration = Duration::from_secs(3600);
 
 /// The contents of the store that events are generated from.
@@ -264,7 +264,8 @@ fn applied_version(conditions: &[Condition]) -> Option<u64> {
 struct ReportedHealth {
     status: PeerStatus,
     at: Mono,
-    /// The number of reported health changes that were less than [`HOLD_LONGEST`] apart.
+    /// The number of the peer's reported health changes that were less than [`HOLD_LONGEST`] apart, which measures how
+    /// much it is flapping.
     flaps: u32,
     /// The status that was last observed, and when the peer entered it.
     seen: (PeerStatus, Mono),

@@ -44,7 +44,7 @@ pub enum HostBackupError {
     Unwritable { path: PathBuf, source: io::Error },
 }
 
-/// A summary of the host that a backup contains.
+/// A summary of a backup: when it was saved, and which host it was taken from.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct BackupSummary {
     pub saved_at: UnixTime,
@@ -85,7 +85,8 @@ pub fn save_with(data_dir: &Path, files: &HostFiles, now: UnixTime, to: &Path) -
     if !database.exists() && !data_dir.join(STAGED_KEY).exists() {
         return Err(nothing());
     }
-    // A running agent owns the files, and already performed both cleanup steps when it started.
+    // Skip the cleanup of an interrupted restore and of a stale write-ahead log if an agent is running. That agent owns
+    // the files, and did both when it started.
     let held = data_dir::lock_file(data_dir).ok();
     if held.is_some() {
         complete_restore(data_dir)?;
@@ -177,7 +178,7 @@ pub fn restore_from(
     let is_behind = backup.has_peers() && !allow_changes;
     backup.content.write(|tx| {
         // A change that was awaiting confirmation at the time of the backup may have been confirmed since, so it must
-        // not be rolled back.
+        // not be reverted.
         tx.set_pending_confirm(None)?;
         tx.set_restored_from(is_behind.then_some(backup.summary.saved_at))?;
         let Some((license, own)) = newer_license.as_ref().zip(tx.peer(backup.identity.peer_id)?) else { return Ok(()) };
@@ -190,7 +191,7 @@ pub fn restore_from(
     Ok(RestoreOutcome { kept, newer_license, is_behind })
 }
 
-/// Works like [`save_with`], but includes no files from outside the data directory.
+/// Writes a backup like [`save_with`], but includes no files from outside the data directory.
 pub fn save(data_dir: &Path, now: UnixTime, to: &Path) -> Result<BackupSummary, HostBackupError> {
     save_with(data_dir, &HostFiles::default(), now, to).map(|saved| saved.summary)
 }
@@ -211,8 +212,9 @@ fn stage(backup: &HostBackup, data_dir: &Path) -> Result<(), HostBackupError> {
     rename(data_dir, PARTIAL_KEY, STAGED_KEY)
 }
 
-/// The steps that finish a committed restore. Each step is idempotent, and none leaves a key next to the database of
-/// another host. An older agent that does not know these steps therefore never finds a mismatched pair either.
+/// The file operations that finish a committed restore. Each is idempotent, and none leaves an identity key next to the
+/// database of another host. Even an older agent that cannot finish the restore therefore never finds a mismatched key
+/// and database.
 const COMPLETION: [Step; 3] = [remove_replaced, place_database, place_key];
 type Step = fn(&Path) -> Result<(), HostBackupError>;
 

@@ -27,12 +27,13 @@ pub enum Phase {
     #[default]
     Starting,
     Serving,
-    /// The engines deliver the data that senders have already finished. Every driver still runs, because flows need the
-    /// kernel rules and the relays.
+    /// The agent is stopping, and the engines flush the remaining data of flows whose senders have already finished.
+    /// Every driver still runs, because flows need the kernel rules and the relays.
     Delivering(Exit),
     /// The drivers are stopping and releasing the ports.
     ShuttingDown(Exit),
-    /// The ports, the data directory and the kernel state are free. The engines still carry the open connections.
+    /// This process has released the ports, the data directory and the kernel state for a reload, and waits for the new
+    /// process. Its engines still carry the open connections.
     AwaitingSuccessor,
     /// The new process is serving, and the open connections of this process run until they end.
     Draining {
@@ -41,15 +42,15 @@ pub enum Phase {
     },
 }
 
-/// Why the agent shuts down, which decides what happens to the kernel state. If there are several reasons, the one that
-/// is listed last applies.
+/// Why the agent shuts down, which decides what happens to the kernel state. If several reasons apply, the variant that
+/// is declared last wins.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Exit {
     /// The agent was stopped, or a driver failed. `ON_STOP` decides whether the kernel state is removed.
     Stop,
     /// This peer has left its cluster. All kernel state is removed.
     Leave,
-    /// Another process takes over, and finds the kernel state unchanged.
+    /// A reload hands the kernel state to a new process unchanged.
     Handover,
 }
 
@@ -58,7 +59,7 @@ pub enum Event {
     ApiAnswers,
     /// The agent has received the stop signal. The drivers have not been cancelled yet.
     StopSignal,
-    /// The engines have nothing more to deliver, or have run out of time.
+    /// The engines have flushed their remaining data at shutdown, or the flush has timed out.
     Delivered,
     ExitRequested(Exit),
     /// The `Node` has been dropped, and the process has unlocked the data directory and the kernel state.
@@ -109,7 +110,8 @@ impl Phase {
 #[derive(Default)]
 pub struct Lifecycle {
     phase: watch::Sender<Phase>,
-    /// Cancelled when a handover begins. The reconcilers use this token because they cannot see the phase.
+    /// A token that is cancelled when the handover of a reload begins. The reconcilers use it because they cannot see
+    /// the lifecycle phase.
     retiring: CancellationToken,
 }
 
@@ -135,7 +137,8 @@ impl Lifecycle {
         *phases.wait_for(|phase| condition(*phase)).await.expect("the sender is borrowed, so it is not dropped")
     }
 
-    /// Returns a token that is cancelled as soon as [`Phase::is_retiring`] is true.
+    /// Returns a token that is cancelled as soon as this process is asked to hand over for a reload
+    /// ([`Phase::is_retiring`]).
     pub fn retiring_token(&self) -> CancellationToken {
         self.retiring.child_token()
     }

@@ -18,9 +18,9 @@ use tokio::sync::mpsc;
 pub const MAYBE_DONE_HINT: &str = "the request may have taken effect; check before you repeat it";
 
 impl Reachability {
-    /// Sends a signed request to a trusted peer, trying its endpoints in order. A fallback is tried only if the request
-    /// has not been sent yet. If there is no response, `details.sent` in the error says whether the peer may have acted
-    /// on the request.
+    /// Sends a signed request to a trusted peer, trying its endpoints in order. The next endpoint is tried only if the
+    /// request has not been sent yet. If there is no response, `details.sent` in the error says whether the peer may
+    /// have acted on the request.
     pub async fn call_peer(
         self: &Arc<Self>,
         peer: PeerId,
@@ -31,7 +31,7 @@ impl Reachability {
         self.call_member(peer, call, who).await
     }
 
-    /// Works like [`Self::call_peer`], but for a streaming response.
+    /// Sends a signed request like [`Self::call_peer`], and returns the response as a stream.
     pub async fn open_stream(
         self: &Arc<Self>,
         peer: PeerId,
@@ -52,8 +52,8 @@ impl Reachability {
         Err(refused.with_details(json!({ "sent": false })))
     }
 
-    /// Works like [`Self::call_peer`], but also reaches a peer that was just removed, as long as its last endpoint is
-    /// still known.
+    /// Sends a signed request like [`Self::call_peer`], but can also reach a peer that was just removed, as long as its
+    /// last endpoint is still known.
     pub async fn call_member(
         self: &Arc<Self>,
         peer: PeerId,

@@ -28,8 +28,8 @@ use std::{
 
 /// Knows how each peer is reached, and opens connections to it for the control plane and for the engines.
 pub struct Reachability {
-    /// A handle to this object. The methods of [`Detours`] receive only `&self`, but start tasks that need their own
-    /// handle.
+    /// A reference to this struct itself. The methods of [`Detours`] receive only `&self`, but start tasks that need an
+    /// owned handle.
     this: Weak<Self>,
     clock: Arc<dyn Clock>,
     net: Arc<dyn Net>,
@@ -105,7 +105,8 @@ impl Detours for Reachability {
     }
 }
 
-/// A weak handle to [`Detours`], which offers no indirect paths once its target has been dropped.
+/// A weak handle through which the engines use reverse connections and relays. It offers neither once the underlying
+/// [`Detours`] has been dropped.
 struct WeakDetours(Weak<dyn Detours>);
 
 impl Detours for WeakDetours {

@@ -24,10 +24,10 @@ use std::{io, sync::Mutex, time::Duration};
 use tokio::{sync::mpsc, time::timeout};
 use tokio_util::task::AbortOnDropHandle;
 
-/// The maximum size of a response from a peer, which must fit a gossip message.
+/// The maximum size of a response from a peer. It must be large enough for a gossip message.
 pub const ANSWER_MAX_BYTES: usize = 4 * 1024 * 1024;
-/// The maximum size of a response that is forwarded to an API client, which must fit the list of all services with
-/// their routes.
+/// The maximum size of a response that is forwarded to an API client. It must be large enough for the list of all
+/// services with their routes.
 const FORWARDED_ANSWER_MAX_BYTES: usize = 64 * 1024 * 1024;
 /// The maximum number of chunks of a streaming response that are buffered for forwarding.
 const STREAM_CHUNKS_MAX: usize = 16;

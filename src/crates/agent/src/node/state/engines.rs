@@ -14,7 +14,7 @@ pub struct EngineHandle {
     /// services from it.
     pub forwarding: Publisher,
     questions: Mutex<Option<Arc<dyn Questions>>>,
-    /// Engines that have released their ports and still carry connections.
+    /// The engines that are draining after a reload. They have released their ports but still carry open connections.
     retired: Mutex<Option<Box<dyn RunningEngines>>>,
 }
 

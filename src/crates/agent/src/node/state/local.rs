@@ -19,7 +19,7 @@ use std::sync::{
 };
 use tokio::sync::watch;
 
-/// How many characters of the instance ID form the start ID.
+/// The length of the ID of one agent run, which is a shortened form of the random instance ID.
 const START_ID_CHARS: usize = 8;
 
 /// The identity and the entitlement of this peer. Both are absent while it belongs to no cluster.
@@ -99,7 +99,8 @@ impl LocalPeer {
         self.is_leaving.store(is_leaving, Ordering::SeqCst);
     }
 
-    /// Serializes the operations that change the membership: a bootstrap, a license renewal, a new cluster and a departure.
+    /// Takes the lock that lets only one membership change run at a time: a bootstrap, a license renewal, a new cluster
+    /// or a departure.
     pub async fn membership_lock(&self) -> tokio::sync::MutexGuard<'_, ()> {
         self.membership_lock.lock().await
     }

@@ -8,8 +8,8 @@ fn incoming(seed: u8) -> Service {
     service(seed, peer_id(THERE), peer_id(HERE), vec![route(1, None, net("10.9.0.0/16"), 100)])
 }
 
-/// Compiles `services` with a tunnel for a host that has the neighbours `found`, and returns the result and the
-/// findings.
+/// Compiles `services` with an IP tunnel for a host whose other software and kernel features are described by `found`,
+/// and returns the result and the findings.
 async fn beside(kernel: &FakeKernel, found: Neighbours, services: Vec<Service>) -> (Compiled, Vec<Finding>) {
     kernel.set_neighbours(found.clone());
     let mut compiled = compiled(&desired(services));

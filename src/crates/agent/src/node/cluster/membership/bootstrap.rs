@@ -155,8 +155,8 @@ impl Membership {
             };
             tracing::info!(%endpoint, "cannot redeem the invitation: {reason}");
             tried.push(format!("{endpoint}: {}", reason.short()));
-            // An endpoint may lead to an agent of another cluster, which does not know the invitation. Prefer any other
-            // definite reason.
+            // An endpoint may lead to an agent of another cluster, which responds that the invitation is unknown.
+            // Report any other final rejection in preference to that one.
             if reason.is_definite() && refusal.is_none_or(|known| known == Reason::InvitationUnknown) {
                 refusal = Some(reason);
             }

@@ -51,8 +51,8 @@ impl Membership {
 
     async fn create_new_cluster(&self, author: Arc<Identity>) -> Result<(), StoreError> {
         let _guard = self.local.membership_lock().await;
-        // The old state machine's decisions concern the old cluster, so they must be committed before this point or
-        // never.
+        // Hold the commit lock, so that no gossip result from the old cluster is committed after the new cluster is
+        // created.
         let _commits = self.member.commit_lock().await;
         let now = self.env.clock.unix();
         let id = ClusterId::mint(now, &mut self.ids.fork_rng());
@@ -61,7 +61,7 @@ impl Membership {
                 let foreign = tx.all_records()?.into_iter().map(|r| r.key).filter(|k| k.owner != author.peer_id);
                 let foreign: Vec<RecordKey> = foreign.collect();
                 membership::begin_anew(tx, &author, &foreign, id, now)?;
-                // A pending rollback would restore services of the old cluster.
+                // Reverting an unconfirmed change would restore services of the old cluster.
                 tx.set_pending_confirm(None)
             })
             .await?;

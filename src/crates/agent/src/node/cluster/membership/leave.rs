@@ -87,8 +87,8 @@ impl Membership {
         let peers = self.store.read(|v| v.trusted_peers())?;
         let others: Vec<PeerId> = peers.iter().map(|p| p.peer_id).filter(|id| *id != identity.peer_id).collect();
         let hops = if others.len() > PUSH_ALL_PEERS { PUSH_HOPS_MAX } else { 0 };
-        // The announcement names no instance, so peers accept it whichever copy of this identity they consider the real
-        // one.
+        // The departure announcement has no instance ID, so peers accept it even if two agents use this identity and
+        // they consider the other one real.
         let instance = String::new();
         let push = Request::Push(PushRequest { instance, records: last_words.into(), hops, digests });
         let call = Arc::new(PeerCall::post(push.op().path(), push.encode()));

@@ -1,6 +1,6 @@
-//! A database that was restored from a backup is behind the cluster until gossip has delivered the later changes.
-//! Changing one of its services would overwrite the newer version on every peer, so the store rejects such changes
-//! until it has caught up (operations.md §6).
+//! Tracks whether a database that was restored from a backup has caught up with the cluster. Until gossip has delivered
+//! the later changes, changing one of its services would overwrite the newer version on every peer, so the store
+//! rejects such changes (operations.md §6).
 
 use super::StoreUpkeep;
 use crate::{
@@ -11,7 +11,7 @@ use arctic_cluster::membership;
 use arctic_core::model::Finding;
 use std::time::Duration;
 
-/// How often the progress of gossip is checked while the database is behind.
+/// How often the agent checks whether a restored database has caught up with the cluster.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 impl StoreUpkeep {

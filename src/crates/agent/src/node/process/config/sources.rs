@@ -1,4 +1,5 @@
-//! The client addresses that a setting allows to use an API endpoint without a credential.
+//! Parses the lists of client addresses in `BOOTSTRAP_FROM` and `METRICS_FROM`. Those clients may use the API endpoint
+//! without a credential.
 
 use ipnet::IpNet;
 use std::{net::IpAddr, str::FromStr};

@@ -31,8 +31,8 @@ impl Other {
         Ok(Box::new(connect(pid, Some(&Request::Reach))?))
     }
 
-    /// Returns whether the other process runs as root or as the same user as this process. Any user can pose as an
-    /// agent under their own process ID.
+    /// Returns whether the process at the other end of the control socket runs as root or as the same user as this
+    /// process. The check is needed because any user can open a control socket and pose as an agent.
     pub fn is_of_root_or_own_user(&self) -> bool {
         self.0.get_ref().peer_cred().is_ok_and(|other| is_root_or_own_user(other.uid()))
     }
@@ -41,8 +41,8 @@ impl Other {
         self.call(&Request::State).await
     }
 
-    /// Asks the agent to hand over, and returns once it has released its ports, its data directory and the kernel
-    /// state.
+    /// Asks the running agent to hand over for a reload, and returns once it has released its ports, its data directory
+    /// and the kernel state.
     pub async fn retire(&mut self) -> io::Result<()> {
         self.call(&Request::Retire).await
     }

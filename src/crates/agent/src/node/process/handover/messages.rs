@@ -27,19 +27,22 @@ pub const SOCKET_PREFIX: &str = "arctic/agent/";
 pub enum Request {
     /// Asks the agent for its [`State`].
     State,
-    /// Asks the agent to hand over. It responds once the ports, the data directory and the kernel state are free.
+    /// Asks the agent to hand over to the new process of a reload. The agent responds once it has released the ports,
+    /// the data directory and the kernel state.
     Retire,
-    /// Announces that, after taking over, the sender will forward the datagrams of the receiver's `kcp` sessions.
+    /// Announces that the new process will forward datagrams to the old process's `kcp` sessions after it has taken
+    /// over.
     WillReach,
-    /// Hands the rest of this connection to the engines of the two processes. There is no response.
+    /// Turns this control connection into a channel between the engines of the old and the new process. There is no
+    /// response.
     Reach,
-    /// Announces that the sender's API is now responding.
+    /// Announces that the API of the new process is now responding.
     Serves,
     /// Updates the peers and services that a draining process may keep serving. There is no response.
     Trusts(Trusted),
 }
 
-/// What an agent reports about itself.
+/// The status that an agent reports on its control socket.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct State {
     /// Whether the agent has started successfully.

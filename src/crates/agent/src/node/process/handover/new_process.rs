@@ -32,8 +32,8 @@ impl NewProcess {
         Ok(Self { predecessor, retired })
     }
 
-    /// Tells the old process that the new process is serving, and starts to send changes of trust to all draining
-    /// processes.
+    /// Tells the old process that the new process is serving, and starts to keep all draining processes informed of the
+    /// trusted peers and the services.
     pub(super) async fn complete(mut self, forwarding: &Publisher) {
         if let Err(e) = self.predecessor.call::<()>(&Request::Serves).await {
             tracing::warn!(error = %e, "the previous agent process exited during the reload, so its connections were lost");
@@ -52,7 +52,8 @@ pub async fn send_trust(mut process: Other, forwarding: Publisher) {
     let mut sent = None;
     loop {
         let current = Trusted::of(&forwarding.borrow_and_update());
-        // The table is empty before the first pass of the reconcilers. Sending it would end every connection.
+        // The forwarding table is empty before the first pass of the reconcilers. Sending it would make the draining
+        // process end every connection.
         if (sent.is_some() || !current.peers.is_empty()) && sent.as_ref() != Some(&current) {
             if process.send(&Request::Trusts(current.clone())).await.is_err() {
                 return;

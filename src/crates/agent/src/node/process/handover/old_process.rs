@@ -39,9 +39,10 @@ pub struct OldProcess {
     lifecycle: Arc<Lifecycle>,
     engines: Arc<EngineHandle>,
     predecessors: Arc<Predecessors>,
-    /// Tells the supervisor the process ID of the successor.
+    /// The function that tells systemd the process ID of the new process of a reload.
     announce_successor: fn(u32),
-    /// Counts the connections that have requested a handover. Each of them holds a receiver while it is open.
+    /// Counts the open control connections that have requested a handover. Each such connection holds a receiver of
+    /// this watch.
     requesters: watch::Sender<u64>,
 }
 
@@ -170,7 +171,7 @@ impl OldProcess {
         outcome
     }
 
-    /// Returns when no requester has been connected for [`ABANDONED_AFTER`].
+    /// Waits until no process that requested the handover has been connected for [`ABANDONED_AFTER`].
     async fn abandoned(&self) {
         loop {
             self.requesters.closed().await;
