@@ -333,7 +333,7 @@ impl GossipDriver {
         match taken.await {
             Ok(()) | Err(StoreError::NotAMember) => {}
             Err(e) => {
-                tracing::error!(%peer, error = %e, "cannot store a peer's revocation of this agent")
+                tracing::error!(%peer, error = %e, "cannot record that a peer no longer trusts this agent")
             }
         }
     }
