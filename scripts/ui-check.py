@@ -1,4 +1,4 @@
-"""What scripts/ui-check runs in a network and a mount namespace of its own: agents, a browser, and what a user does."""
+"""Tests the dashboard in a browser against three real agents. scripts/ui-check runs this file in private namespaces."""
 
 import argparse
 import json
@@ -14,13 +14,16 @@ import urllib.request
 from pathlib import Path
 
 from axe_playwright_python.sync_playwright import Axe
-from playwright.sync_api import sync_playwright
+from playwright.sync_api import expect, sync_playwright
 
 HOSTS = {"london": "10.72.0.1", "tokyo": "10.72.0.2", "oslo": "10.72.0.3"}
-# Behind tokyo.
+# The browser uses the dashboard of london.
+BASE = f"http://{HOSTS['london']}:8080"
+# The address of a server at tokyo, which london reaches only through Arctic.
 SERVER = "10.73.2.9"
+SERVICE = "london-to-tokyo"
 OPEN_FLOWS = 60
-STAY_OPEN = f"""
+IDLE_CLIENTS = f"""
 import socket
 clients = [socket.create_connection(("{SERVER}", 443)) for _ in range({OPEN_FLOWS})]
 for client in clients:
@@ -28,8 +31,10 @@ for client in clients:
 print("open", flush=True)
 input()
 """
-# A name that is an attack where somebody takes it for markup.
+# The peer name of the host oslo. It would run a script if the dashboard parsed names as HTML.
 MARKUP = "<img src=x onerror=alert(1)>"
+# The description of the credential that the browser signs in with.
+OPERATOR = "night shift"
 PAGES = [
     "overview",
     "topology",
@@ -43,22 +48,52 @@ PAGES = [
     "doctor",
 ]
 NARROW, WIDE = {"width": 390, "height": 844}, {"width": 1280, "height": 860}
-# Of a list on a narrow one.
+# The greatest height of the list of flows on a phone, in screens.
 SCREENS_MAX = 3
-FAULT_SHOWS_WITHIN_S = 10
-PATIENCE_MS = 20_000
+# The dashboard polls every 3 s and waits 4 s for a peer. On a busy machine, it polls less often.
+FAULT_SHOWS_WITHIN_S = 30
+TIMEOUT_S = 60
+# Returns the words on the page that are split across lines. A break after a hyphen, slash or colon does not count.
+BROKEN_WORDS = """() => {
+    const broken = [];
+    const texts = document.createTreeWalker(document.body, NodeFilter.SHOW_TEXT);
+    while (texts.nextNode()) {
+        const text = texts.currentNode;
+        if (text.parentElement.closest("svg, .visually-hidden")) continue;
+        for (const word of text.data.matchAll(/[\\w.]+/g)) {
+            const range = new Range();
+            range.setStart(text, word.index);
+            range.setEnd(text, word.index + word[0].length);
+            if (new Set([...range.getClientRects()].map((box) => Math.round(box.top))).size > 1) broken.push(word[0]);
+        }
+    }
+    return broken;
+}"""
 
 
 def run(*words, **options):
     return subprocess.run(words, check=True, text=True, stdout=subprocess.PIPE, **options).stdout
 
 
+def until(what, condition, within_s=TIMEOUT_S):
+    """Waits until `condition` returns a true value, and returns how many seconds that took."""
+    began = time.monotonic()
+    while True:
+        try:
+            if condition():
+                return time.monotonic() - began
+        except OSError:
+            pass
+        if time.monotonic() - began > within_s:
+            raise SystemExit(f"timed out after {within_s} s waiting until {what}")
+        time.sleep(0.1)
+
+
 class World:
-    """Three hosts at one switch, an agent on each; london has services to tokyo."""
+    """Three hosts on one switch, each with an agent. tokyo and oslo cannot reach each other, so london relays for them."""
 
     def __init__(self, binaries, work):
-        self.binaries, self.work, self.agents, self.server = binaries, work, {}, None
-        self.clients = None
+        self.binaries, self.work, self.agents, self.processes = binaries, work, {}, []
         run("mount", "--make-rprivate", "/")
         Path("/run/netns").mkdir(exist_ok=True)
         run("mount", "-t", "tmpfs", "tmpfs", "/run/netns")
@@ -78,6 +113,8 @@ class World:
             ):
                 run("ip", "-n", host, *words)
             self.start(host)
+        for host, other in (("tokyo", "oslo"), ("oslo", "tokyo")):
+            run("ip", "-n", host, "route", "add", "unreachable", HOSTS[other])
 
     def start(self, host):
         home = self.work / host
@@ -107,8 +144,12 @@ class World:
         env = {**os.environ, "XDG_CONFIG_HOME": str(self.work / host), "XDG_CACHE_HOME": str(self.work / host)}
         return run("ip", "netns", "exec", host, self.binaries / "arctic", *words, env=env, stderr=subprocess.DEVNULL)
 
+    def spawn(self, host, *words, **options):
+        """Starts a process on `host` that runs until `shut_down`."""
+        self.processes.append(subprocess.Popen(["ip", "netns", "exec", host, *words], **options))
+        return self.processes[-1]
+
     def form_cluster(self):
-        """Client id and secret of an operator."""
         license_file = self.work / "license.json"
         terms = "--max-nodes 5 --max-services 20 --features * --days 365 --key .vendor/vendor.key".split()
         run(self.binaries / "arctic-license", "issue", *terms, "--out", license_file)
@@ -117,35 +158,57 @@ class World:
             invitation = json.loads(self.cli("london", "peers", "invite", "-j"))["invitation"]
             self.cli(host, "up", "--name", name, "--join", invitation)
         self.cli("london", "routes", "add", "10.73.2.0/24", "--via", "tokyo", "--wait")
-        made = json.loads(self.cli("london", "credentials", "create", "--scopes", "admin", "-j"))
-        return made["client_id"], made["client_secret"]
+
+    def create_credential(self, scopes, description):
+        """Returns the client ID and the secret of a new credential."""
+        words = ["credentials", "create", "--scopes", scopes, "--description", description, "-j"]
+        created = json.loads(self.cli("london", *words))
+        return created["client_id"], created["client_secret"]
+
+    def make_audit_entry(self, credential):
+        """Makes a change with `credential`, so that the audit list has an entry with the credential's name."""
+        form = f"grant_type=client_credentials&client_id={credential[0]}&client_secret={credential[1]}"
+        with urllib.request.urlopen(f"{BASE}/v1/oauth/token", form.encode()) as response:
+            token = json.load(response)["access_token"]
+        headers = {"Authorization": f"Bearer {token}", "Content-Type": "application/json"}
+        body = json.dumps({"scopes": ["peers.read"], "description": "monitoring"}).encode()
+        urllib.request.urlopen(urllib.request.Request(f"{BASE}/v1/credentials", body, headers)).close()
+
+    def sign_in_link(self):
+        """Returns the link from `arctic dashboard`, with an address at which the browser can reach london."""
+        printed = self.cli("london", "dashboard", "--no-open")
+        link = re.search(r"http://\S+:8080(/ui/#token=\S+)", printed)
+        assert link, "`arctic dashboard --no-open` printed no sign-in link"
+        return BASE + link[1]
 
     def make_flows(self):
-        """Many that stay open, then one that ends and one that is refused, from london by way of tokyo."""
+        """Sends traffic from london via tokyo: many idle connections, a ping, a flow that ends and one that is refused."""
         run("ip", "-n", "tokyo", "address", "add", f"{SERVER}/32", "dev", "lo")
-        serve = ["ip", "netns", "exec", "tokyo", sys.executable, "-m", "http.server", "443", "--bind", SERVER]
         site = self.work / "site"
         site.mkdir()
-        self.server = subprocess.Popen(serve, cwd=site, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
-        at_london = ["ip", "netns", "exec", "london"]
-        ask = [*at_london, "curl", "--silent", "--max-time", "2", "--output", "/dev/null"]
-        until("the service carries", lambda: subprocess.run([*ask, f"http://{SERVER}:443/"]).returncode == 0)
-        pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
-        self.clients = subprocess.Popen([*at_london, sys.executable, "-c", STAY_OPEN], **pipes)
-        self.clients.stdout.readline()
-        # A busy server lets some in late, and they would count as the newest.
-        shown = ["flows", "--state", "open", "-j"]
-        until("all flows are open", lambda: len(json.loads(self.cli("london", *shown))) >= OPEN_FLOWS)
-        subprocess.run([*ask, f"http://{SERVER}:443/"])
-        subprocess.run([*ask, f"http://{SERVER}:444/"])
+        silent = {"stdout": subprocess.DEVNULL, "stderr": subprocess.DEVNULL}
+        self.spawn("tokyo", sys.executable, "-m", "http.server", "443", "--bind", SERVER, cwd=site, **silent)
 
-    def end(self):
-        if self.clients:
-            self.clients.kill()
-            self.clients.wait()
-        if self.server:
-            self.server.kill()
-            self.server.wait()
+        def succeeds(*words):
+            return subprocess.run(["ip", "netns", "exec", "london", *words], check=False, **silent).returncode == 0
+
+        def fetch(port):
+            return succeeds("curl", "--max-time", "10", f"http://{SERVER}:{port}/")
+
+        until("the service carries traffic", lambda: fetch(443))
+        clients = self.spawn("london", sys.executable, "-c", IDLE_CLIENTS, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
+        clients.stdout.readline()
+        # A busy server accepts some connections late, and those would be listed before the flows that follow.
+        open_flows = ["flows", "--state", "open", "-j"]
+        until("all flows are open", lambda: len(json.loads(self.cli("london", *open_flows))) >= OPEN_FLOWS)
+        until("the server responds to a ping", lambda: succeeds("ping", "-c", "1", "-W", "2", SERVER))
+        fetch(443)
+        fetch(444)
+
+    def shut_down(self):
+        for process in self.processes:
+            process.kill()
+            process.wait()
         for agent in self.agents.values():
             if agent.poll() is None:
                 agent.send_signal(signal.SIGTERM)
@@ -153,52 +216,23 @@ class World:
             agent.wait()
 
 
-def until(what, holds, within_s=20):
-    began = time.monotonic()
-    while True:
-        try:
-            if holds():
-                return time.monotonic() - began
-        except OSError:
-            pass
-        if time.monotonic() - began > within_s:
-            raise SystemExit(f"not within {within_s} s: {what}")
-        time.sleep(0.05)
-
-
-def answering(data):
-    return lambda route: route.fulfill(json=data)
-
-
 class Visitor:
-    """One who signs in with a browser of his own, and notes what must not be."""
+    """A user with a fresh browser profile. It records errors, script dialogs and requests to other hosts as problems."""
 
-    def __init__(self, browser, base, viewport, scheme):
-        self.base, self.viewport, self.wrong = base, viewport, []
+    def __init__(self, browser, viewport=WIDE, scheme="light", shots=None):
+        self.scheme, self.shots, self.problems = scheme, shots, []
         self.page = browser.new_context(viewport=viewport, color_scheme=scheme, reduced_motion="reduce").new_page()
-        self.page.set_default_timeout(PATIENCE_MS)
-        self.page.on(
-            "console", lambda message: message.type in ("error", "warning") and self.wrong.append(message.text)
-        )
-        self.page.on("pageerror", lambda error: self.wrong.append(f"exception: {error}"))
-        self.page.on("dialog", lambda dialog: self.wrong.append(f"a name ran as a script: {dialog.message}"))
-        self.page.on("request", lambda request: self.see(request.url))
-        for path, answer in self.not_offered().items():
-            self.page.route(f"**{path}*", answering(answer))
-
-    def see(self, url):
-        if not url.startswith(self.base):
-            self.wrong.append(f"a request to {url}")
-
-    def not_offered(self):
-        """Data as of an agent that has these routes, for one that has not."""
-        with urllib.request.urlopen(f"{self.base}/v1/openapi.json") as answer:
-            offered = json.load(answer)["paths"]
-        return {path: answer for path, answer in DATA.items() if path not in offered}
+        self.page.set_default_timeout(TIMEOUT_S * 1000)
+        report = self.problems.append
+        self.page.on("console", lambda message: message.type in ("error", "warning") and report(message.text))
+        self.page.on("pageerror", lambda error: report(f"exception: {error}"))
+        self.page.on("dialog", lambda dialog: report(f"a name ran as a script: {dialog.message}"))
+        self.page.on("request", lambda request: request.url.startswith(BASE) or report(f"a request to {request.url}"))
 
     def sign_in(self, client_id, secret):
-        self.page.goto(f"{self.base}/ui")
-        # It is drawn a frame after the page has loaded.
+        """Signs in with the keyboard alone."""
+        self.page.goto(f"{BASE}/ui")
+        # The form is drawn one frame after the page has loaded.
         self.page.wait_for_selector("form")
         self.page.keyboard.press("Tab")
         self.page.keyboard.type(client_id)
@@ -209,108 +243,145 @@ class Visitor:
 
     def open(self, name):
         self.page.evaluate("name => { location.hash = `#/${name}`; }", name)
-        self.page.wait_for_selector(f"nav a[href='#/{name.split('?')[0]}'][aria-current]", state="attached")
+        self.page.wait_for_selector(f"nav a[href='#/{re.match('[a-z]+', name)[0]}'][aria-current]", state="attached")
         self.page.wait_for_selector("main .waiting", state="detached")
 
-    def judge(self, name):
-        """The page as it is now."""
-        violations = Axe().run(self.page).response["violations"]
-        for one in violations:
-            self.wrong.append(f"{name}: axe {one['id']}: {one['nodes'][0]['html'][:200]}")
-        width = self.page.evaluate("document.documentElement.scrollWidth")
-        if width > self.viewport["width"]:
-            self.wrong.append(f"{name}: {width} px wide")
-        if self.page.locator("img:not([src='icon.svg']), b").count():
-            self.wrong.append(f"{name}: text has become markup")
+    def stored(self):
+        """Returns everything that the page keeps in the browser's storage and cookies, as one string."""
+        return self.page.evaluate("[...Object.values(sessionStorage), ...Object.values(localStorage), document.cookie].join('')")
+
+    def inspect(self, name):
+        """Checks the accessibility and the layout of the open page, and saves a screenshot if requested."""
+        page, width = self.page, self.page.viewport_size["width"]
+        for violation in Axe().run(page).response["violations"]:
+            self.problems.append(f"{name}: axe reports {violation['id']}: {violation['nodes'][0]['html'][:200]}")
+        if page.evaluate("[...document.querySelectorAll('html, .table')].some(e => e.scrollWidth > e.clientWidth)"):
+            self.problems.append(f"{name}: the page or a table scrolls sideways at {width} px")
+        if broken := page.evaluate(BROKEN_WORDS):
+            self.problems.append(f"{name}: words are split across lines at {width} px: {broken}")
+        if page.locator("img:not([src='icon.svg'])").count():
+            self.problems.append(f"{name}: a name was parsed as HTML")
+        if self.shots:
+            page.screenshot(path=Path(self.shots) / f"{name}-{self.scheme}-{width}.png", full_page=True)
+
+    def finish(self, expected=None):
+        """Closes the browser profile, and exits if there was a problem that does not contain the text `expected`."""
+        self.page.context.close()
+        if problems := [problem for problem in self.problems if not (expected and expected in problem)]:
+            raise SystemExit("\n".join(problems))
 
 
-FLOW = {
-    "id": "1",
-    "service_id": "svc_1",
-    "service_name": "london-to-tokyo",
-    "client": "10.72.0.1:50000",
-    "destination": f"{SERVER}:443",
-    "protocol": "tcp",
-    "carrier": "tcp",
-    "target_peer_id": "peer_1",
-    "target_peer_name": MARKUP,
-    "state": "open",
-    "bytes_to_target": 1_000_000,
-    "bytes_to_source": 2_000,
-    "bps_to_target": 80_000_000,
-    "bps_to_source": 1_000,
-    "rtt_ms": 151.2,
-    "started_at": "2026-01-01T00:00:00Z",
-    "ended_at": None,
-    "reason": None,
-}
-REFUSED = {
-    **FLOW,
-    "id": "2",
-    "destination": f"{SERVER}:444",
-    "state": "refused",
-    "rtt_ms": None,
-    "ended_at": "2026-01-01T00:00:00Z",
-    "reason": "refused by <b>it</b>",
-}
-CHECK = {
-    "id": "clock.skew",
-    "status": "warn",
-    "summary": "Clocks",
-    "cause": "tokyo is <b>7 s</b> ahead",
-    "fix": "timedatectl set-ntp true",
-}
-DATA = {
-    "/v1/flows": {"flows": [FLOW, REFUSED], "open": 1},
-    "/v1/doctor": {
-        "checks": [CHECK, {"id": "kernel.tun", "status": "pass", "summary": "Tunnels", "cause": None, "fix": None}]
-    },
-}
-
-
-def tour(browser, base, credential, viewport, scheme, shots):
-    """Every page is without error, foreign request, axe's complaint and sideways scroll."""
-    visitor = Visitor(browser, base, viewport, scheme)
-    visitor.page.goto(f"{base}/ui/")
-    visitor.page.wait_for_selector("form")
-    visitor.judge("sign in")
+def check_every_page(browser, credential, viewport, scheme, shots):
+    visitor = Visitor(browser, viewport, scheme, shots)
+    page = visitor.page
+    page.goto(f"{BASE}/ui/")
+    page.wait_for_selector("form")
+    visitor.inspect("sign-in")
     visitor.sign_in(*credential)
     for name in PAGES:
         visitor.open(name)
-        visitor.judge(name)
-        if shots:
-            file = f"{re.match('[a-z]+', name)[0]}-{scheme}-{viewport['width']}.png"
-            visitor.page.screenshot(path=Path(shots) / file, full_page=True)
+        visitor.inspect(name.split("?")[0])
+    visitor.open("services")
+    page.get_by_role("link", name=SERVICE).click()
+    expect(page.locator("main")).to_contain_text("10.73.2.0/24")
+    visitor.inspect("service")
     for name, texts in {"peers": [MARKUP], "flows": [f"{SERVER}:443", f"{SERVER}:444"]}.items():
         visitor.open(name)
-        shown = visitor.page.inner_text("main")
-        visitor.wrong += [f"{name}: {text} is not shown" for text in texts if text not in shown]
-    if viewport is NARROW:
-        high = visitor.page.evaluate("document.documentElement.scrollHeight")
-        if high > SCREENS_MAX * viewport["height"]:
-            visitor.wrong.append(f"flows: {high} px high for {OPEN_FLOWS} that are open")
-    visitor.page.context.close()
-    if visitor.wrong:
-        raise SystemExit("\n".join(visitor.wrong))
-    print(f"{len(PAGES)} pages, {scheme}, {viewport['width']} px: clean")
+        for text in texts:
+            expect(page.locator("main")).to_contain_text(text)
+    height = page.evaluate("document.documentElement.scrollHeight")
+    if viewport is NARROW and height > SCREENS_MAX * viewport["height"]:
+        visitor.problems.append(f"flows: {OPEN_FLOWS} open flows make the page {height} px high")
+    visitor.finish()
+    print(f"every page passes in the {scheme} theme at {viewport['width']} px")
 
 
-def use_keyboard(visitor):
-    """From the top of the page to its content, and by a link to the next page."""
+def check_reload_and_sign_out(browser, credential):
+    visitor = Visitor(browser)
     page = visitor.page
-    until("signing in leads to the page", lambda: page.locator("h1:focus").count())
+    page.goto(f"{BASE}/")
+    expect(page).to_have_url(f"{BASE}/ui/")
+    expect(page.locator(".command").first).to_have_text("arctic dashboard")
+    visitor.sign_in(*credential)
+    visitor.open("audit")
+    page.reload()
+    expect(page.locator("main table")).to_contain_text(OPERATOR)
+    assert visitor.stored(), "the access token is not stored"
+    assert credential[1] not in visitor.stored(), "the client secret is stored"
+    page.get_by_role("button", name="Sign out").click()
+    expect(page.locator("h1")).to_have_text("Sign in")
+    assert not visitor.stored(), "signing out left the access token in storage"
+    page.reload()
+    expect(page.locator("h1")).to_have_text("Sign in")
+    visitor.finish()
+    print("/ leads to the dashboard, a reload keeps the session, and signing out ends it")
+
+
+def check_sign_in_link(browser, world):
+    visitor = Visitor(browser)
+    page = visitor.page
+    devtools = page.context.new_cdp_session(page)
+
+    def follow(link):
+        page.goto(link)
+        page.wait_for_selector(".health")
+        assert visitor.stored() == link.split("#token=")[1], "the page does not use the token of the link"
+        history = devtools.send("Page.getNavigationHistory")["entries"]
+        assert not any("token=" in entry["url"] for entry in history), "the token is still in the tab's history"
+        assert "token=" not in page.url, "the token is still in the address bar"
+
+    follow(world.sign_in_link())
+    page.reload()
+    page.wait_for_selector(".health")
+    # The remaining links change only the fragment, so the browser does not load the page again.
+    follow(world.sign_in_link())
+    page.goto(f"{BASE}/ui/#token=truncated")
+    expect(page.get_by_role("alert")).to_contain_text("The sign-in link is incomplete.")
+    follow(world.sign_in_link())
+    visitor.finish()
+    print("the link from `arctic dashboard` signs in, also if the page is already open")
+
+
+def check_rejected_tokens(browser, world, shots):
+    visitor = Visitor(browser, shots=shots)
+    page = visitor.page
+    credential = world.create_credential("peers.read", "visitor")
+    visitor.sign_in(*credential)
+    visitor.open("audit")
+    expect(page.locator("main")).to_contain_text("This page needs the admin scope")
+
+    # A token is valid for an hour, so this stands in for the agent's response to an expired token.
+    expired = {"error": "the token has expired", "code": "TOKEN_EXPIRED"}
+    page.route("**/v1/license", lambda route: route.fulfill(status=401, json=expired))
+    page.reload()
+    expect(page.get_by_role("alert")).to_have_text("Your session has expired. Sign in again.")
+    assert not visitor.stored(), "the expired token is still stored"
+    visitor.inspect("expired")
+    page.unroute("**/v1/license")
+
+    visitor.sign_in(*credential)
+    world.cli("london", "credentials", "revoke", credential[0], "--yes")
+    expect(page.get_by_role("alert")).to_contain_text("The agent rejected your session")
+    assert not visitor.stored(), "the revoked token is still stored"
+    visitor.finish(expected="status of 401")
+    print("an expired or revoked token leads to the sign-in page")
+
+
+def check_keyboard_navigation(visitor):
+    page = visitor.page
+    expect(page.locator("h1")).to_be_focused()
     skip = page.locator(".skip")
     skip.focus()
-    assert skip.bounding_box()["x"] >= 0, "the skip link is seen where it has the focus"
+    assert skip.bounding_box()["x"] >= 0, "the skip link is hidden although it has the focus"
     page.keyboard.press("Enter")
-    until("the skip link leads to the page", lambda: page.locator("h1:focus").count())
+    expect(page.locator("h1")).to_be_focused()
     page.focus("nav a[href='#/peers']")
     page.keyboard.press("Enter")
-    until("a page that is opened has the focus", lambda: page.locator("h1:focus", has_text="Peers").count())
+    expect(page.locator("h1", has_text="Peers")).to_be_focused()
 
 
-def draw_before_the_page_hears_of_its_address(visitor):
-    """Every page, with what another one has loaded."""
+def check_redraw_before_hashchange(visitor):
+    """Redraws each page after the URL has changed but before `hashchange` fires, while another page's data is loaded."""
     for name in PAGES:
         visitor.open("flows")
         visitor.page.evaluate(
@@ -323,82 +394,138 @@ def draw_before_the_page_hears_of_its_address(visitor):
             }""",
             name,
         )
-    assert not visitor.wrong, visitor.wrong
+    assert not visitor.problems, visitor.problems
 
 
-def break_and_mend(visitor):
+def check_flows(visitor):
+    page = visitor.page
+    visitor.open("flows")
+    rows = page.locator("tbody tr")
+    names = page.locator("td[data-name=Service]").get_by_text(SERVICE, exact=True)
+    expect(names.first).to_be_visible()
+    assert names.evaluate_all("names => names.every(name => name.getClientRects().length === 1)"), "a service name wraps"
+
+    search = page.get_by_label("Search")
+    search.press_sequentially("tcp :444")
+    expect(rows).to_have_count(1)
+    expect(rows).to_contain_text("refused")
+    expect(rows.locator("[data-name=Protocol]")).to_have_text("TCP")
+    expect(search).to_be_focused()
+
+    search.fill("icmp")
+    expect(rows.first.locator("[data-name=Protocol]")).to_have_text("ICMP")
+    expect(rows.first.locator("[data-name=Client]")).to_have_text(HOSTS["london"])
+    expect(rows.first.locator("[data-name=Destination]")).to_have_text(SERVER)
+
+    search.fill("nonsense")
+    expect(page.locator("main")).to_contain_text("0 flows match")
+    search.fill("")
+    until("all flows are listed again", lambda: rows.count() > OPEN_FLOWS)
+    print("flows show their protocol, pings have no port, and the search finds both")
+
+
+def check_audit(visitor):
+    visitor.open("audit")
+    table = visitor.page.locator("main table")
+    entry = table.locator("tr", has_text="monitoring")
+    expect(entry).to_contain_text(OPERATOR)
+    expect(entry).to_contain_text("from 10.72.0.254")
+    expect(table).not_to_contain_text(re.compile(r"::ffff:|\b(cli|peer|svc)_"))
+    print("the audit list shows names and plain IPv4 addresses")
+
+
+def check_relayed_link(visitor):
+    page = visitor.page
+    visitor.open("topology")
+    expect(page.locator(".edge.relayed")).to_contain_text("via london")
+    expect(page.locator("tbody tr", has_text=f"{MARKUP} – tokyo")).to_contain_text("via relay london")
+    expect(page.locator("tbody tr", has_text="london – tokyo")).to_contain_text("direct")
+    print("the topology marks the relayed link")
+
+
+def check_speed_test(visitor):
+    page = visitor.page
+    visitor.open("perf")
+    expect(page.locator(".cli")).to_contain_text("arctic perf ")
+    page.locator("form select").first.select_option(label="tokyo")
+    page.click("form button")
+    page.wait_for_selector("main .health", timeout=2 * TIMEOUT_S * 1000)
+    assert page.locator(".bar").count() >= 3, page.inner_text("main")
+    for viewport in (NARROW, WIDE):
+        page.set_viewport_size(viewport)
+        visitor.inspect("perf-result")
+    assert not visitor.problems, visitor.problems
+    print(f"the speed test to tokyo reports: {page.inner_text('main .health').strip()}")
+
+
+def check_broken_link(visitor):
     page = visitor.page
     visitor.open("topology")
     edge = page.locator("[data-edge='london tokyo']")
-    until("the link is measured", lambda: " ms" in edge.get_attribute("data-state"))
+    expect(edge).to_have_attribute("data-state", re.compile(" ms"))
     run("ip", "link", "set", "tokyo", "down")
-    took = until(
-        "the edge shows the broken link", lambda: edge.get_attribute("data-state") == "silent", FAULT_SHOWS_WITHIN_S
+    broken = until(
+        "the map shows the broken link",
+        lambda: edge.get_attribute("data-state") == "not responding",
+        FAULT_SHOWS_WITHIN_S,
     )
     visitor.open("overview")
-    assert "tokyo does not answer" in page.inner_text(".health"), page.inner_text(".health")
+    expect(page.locator(".health")).to_contain_text("tokyo is not responding")
     run("ip", "link", "set", "tokyo", "up")
-    mended = until("the sentence is well again", lambda: "does not" not in page.inner_text(".health"), 40)
-    print(f"a broken link shows after {took:.1f} s, a mended one after {mended:.1f} s")
+    restored = until("the overview shows the restored link", lambda: " not " not in page.inner_text(".health"))
+    print(f"a broken link shows after {broken:.1f} s, and its recovery after {restored:.1f} s")
 
 
-def measure(visitor, shots):
-    """A path, from the press of a button to what Arctic does to it."""
-    page = visitor.page
-    visitor.open("perf")
-    assert "arctic perf " in page.inner_text(".same"), page.inner_text(".same")
-    page.locator("form select").first.select_option(label="tokyo")
-    page.click("form button")
-    page.wait_for_selector("main .health", timeout=60_000)
-    bars = page.locator(".bar")
-    assert bars.count() >= 3, page.inner_text("main")
-    for viewport in (NARROW, WIDE):
-        visitor.viewport = viewport
-        page.set_viewport_size(viewport)
-        visitor.judge("perf, measured")
-        if shots:
-            page.screenshot(path=Path(shots) / f"perf-measured-{viewport['width']}.png", full_page=True)
-    if visitor.wrong:
-        raise SystemExit("\n".join(visitor.wrong))
-    print(f"tokyo is measured: {page.inner_text('main .health').strip()}")
-
-
-def kill_and_restart(world, visitor):
+def check_agent_restart(visitor, world):
     badge = visitor.page.locator(".badge")
-    until("the badge is live", lambda: badge.get_attribute("data-state") == "live")
+    expect(badge).to_have_attribute("data-state", "live")
     world.kill("london")
-    lost = until("the badge says that the agent is gone", lambda: badge.get_attribute("data-state") != "live")
+    lost = until("the badge shows that the agent is gone", lambda: badge.get_attribute("data-state") != "live")
     world.start("london")
-    back = until("the badge is live again", lambda: badge.get_attribute("data-state") == "live")
+    back = until("the badge shows that the agent is back", lambda: badge.get_attribute("data-state") == "live")
     visitor.open("peers")
-    until("the page has news again", lambda: visitor.page.locator(".notice").count() == 0)
-    print(f"an agent that is killed shows after {lost:.1f} s, its restart after {back:.1f} s")
+    expect(visitor.page.locator(".notice")).to_have_count(0)
+    print(f"a killed agent shows after {lost:.1f} s, and its restart after {back:.1f} s")
 
 
 def main():
     arguments = argparse.ArgumentParser()
-    arguments.add_argument("binaries", type=Path)
-    arguments.add_argument("--shots")
+    arguments.add_argument("binaries", type=Path, help="the directory that contains arctic and arctic-license")
+    arguments.add_argument("--shots", metavar="DIR", help="save a screenshot of every page in this directory")
     options = arguments.parse_args()
-    base = f"http://{HOSTS['london']}:8080"
+    screens = [(WIDE, "light"), (NARROW, "dark")]
+    if options.shots:
+        screens += [(WIDE, "dark"), (NARROW, "light")]
+    expect.set_options(timeout=TIMEOUT_S * 1000)
     with tempfile.TemporaryDirectory() as work, sync_playwright() as driver:
         world = World(options.binaries.resolve(), Path(work))
         try:
-            credential = world.form_cluster()
+            world.form_cluster()
+            credential = world.create_credential("admin", OPERATOR)
+            world.make_audit_entry(credential)
             world.make_flows()
             browser = driver.chromium.launch(executable_path=shutil.which("chromium"), args=["--no-sandbox"])
-            tour(browser, base, credential, WIDE, "light", options.shots)
-            tour(browser, base, credential, NARROW, "dark", options.shots)
-            visitor = Visitor(browser, base, WIDE, "light")
+            for viewport, scheme in screens:
+                check_every_page(browser, credential, viewport, scheme, options.shots)
+            check_reload_and_sign_out(browser, credential)
+            check_sign_in_link(browser, world)
+            check_rejected_tokens(browser, world, options.shots)
+            visitor = Visitor(browser, shots=options.shots)
             visitor.sign_in(*credential)
-            use_keyboard(visitor)
-            draw_before_the_page_hears_of_its_address(visitor)
-            measure(visitor, options.shots)
-            break_and_mend(visitor)
-            kill_and_restart(world, visitor)
+            check_keyboard_navigation(visitor)
+            check_redraw_before_hashchange(visitor)
+            check_flows(visitor)
+            check_audit(visitor)
+            check_relayed_link(visitor)
+            check_speed_test(visitor)
+            check_broken_link(visitor)
+            check_agent_restart(visitor, world)
+            # The browser logs each request that failed while a link or an agent was down.
+            visitor.finish(expected="Failed to load resource")
             browser.close()
         finally:
-            world.end()
+            world.shut_down()
 
 
-main()
+if __name__ == "__main__":
+    main()

@@ -1,5 +1,5 @@
-//! `/ui/`: the dashboard (api.md §9). Its files hold no data, so anybody may load them; what they show they ask for
-//! with the token of whoever signs in.
+//! Serves the dashboard under `/ui/` (api.md §9). Its files contain no cluster data, so they need no authentication. The
+//! dashboard fetches all data from the API with the access token of the user who signs in.
 
 use super::{
     answer::{ApiAnswer, ApiResult, clip, not_found},
@@ -16,11 +16,12 @@ use hyper::{
 };
 use sha2::{Digest, Sha256};
 
-/// Only what this agent serves is loaded and called, and no text can become markup or script.
+/// The dashboard's Content Security Policy. The page may load from and connect to only this agent, and Trusted Types keep
+/// strings from being parsed as HTML or script.
 const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; \
     base-uri 'none'; form-action 'none'; frame-ancestors 'none'; require-trusted-types-for 'script'; trusted-types 'none'";
 const HEADERS: [(HeaderName, &str); 5] = [
-    // Another version of the agent has other files, which only fit each other.
+    // Browsers must revalidate every file, because files from different versions of the agent do not work together.
     (CACHE_CONTROL, "no-cache"),
     (CONTENT_SECURITY_POLICY, POLICY),
     (REFERRER_POLICY, "no-referrer"),
@@ -30,11 +31,11 @@ const HEADERS: [(HeaderName, &str); 5] = [
 
 pub(super) async fn serve(r: Request) -> ApiResult {
     let name = if r.params.is_empty() { INDEX } else { r.param("file") };
-    let file = ui::file(name).ok_or_else(|| not_found(format!("the dashboard has no file {}", clip(name))))?;
+    let file = ui::file(name).ok_or_else(|| not_found(format!("the dashboard has no file named {}", clip(name))))?;
     let tag = format!("\"{}\"", hex(&Sha256::digest(file.text)[..16]));
-    let known = r.headers.get(IF_NONE_MATCH).and_then(|held| held.to_str().ok());
-    let is_held = known.is_some_and(|held| held.split(',').any(|one| one.trim().trim_start_matches("W/") == tag));
-    let answer = if is_held {
+    let known = r.headers.get(IF_NONE_MATCH).and_then(|tags| tags.to_str().ok());
+    let is_cached = known.is_some_and(|tags| tags.split(',').any(|one| one.trim().trim_start_matches("W/") == tag));
+    let answer = if is_cached {
         ApiAnswer::empty(StatusCode::NOT_MODIFIED)
     } else {
         ApiAnswer::of_type(file.media_type(), file.text)
@@ -44,7 +45,9 @@ pub(super) async fn serve(r: Request) -> ApiResult {
     Ok(answer.with(ETAG, HeaderValue::try_from(tag).map_err(arctic_core::model::Refused::internal)?))
 }
 
-/// Its files name each other relative to `/ui/`.
+/// Redirects `/` and `/ui` to `/ui/`, because the dashboard's files refer to each other by relative URLs.
+///
+/// The relative location `ui/` resolves to `/ui/` from both paths, and keeps any path prefix that a reverse proxy adds.
 pub(super) async fn find(_: Request) -> ApiResult {
     Ok(ApiAnswer::empty(StatusCode::PERMANENT_REDIRECT).with(LOCATION, HeaderValue::from_static("ui/")))
 }

@@ -1,4 +1,4 @@
-// The frame around the pages: who is signed in, which page is open, and when it is drawn again.
+// The entry point of the dashboard. It signs the user in and out, maps the URL to a page, and schedules redraws.
 
 import audit from "./audit.js";
 import { Cluster } from "./cluster.js";
@@ -12,30 +12,32 @@ import { RENEW } from "./health.js";
 import { Live } from "./live.js";
 import { login } from "./login.js";
 import overview from "./overview.js";
-import { code, empty, head, mark, refusal, verdict, waiting } from "./parts.js";
+import { code, empty, errorMessage, head, mark, verdict, waiting } from "./parts.js";
 import peers from "./peers.js";
 import perf from "./perf.js";
 import services from "./services.js";
-import { ask, grants, isSignedIn, signIn, signOut } from "./session.js";
+import { callPublic, grants, isSignedIn, resumeSession, signIn, signInWithToken, signOut } from "./session.js";
 import topology from "./topology.js";
 
 const PAGES = { overview, topology, services, flows, explain, peers, perf, events, audit, doctor };
-const BADGES = { live: ["ok", "Live"], reconnecting: ["warn", "Reconnecting"], stale: ["bad", "Stale"] };
+const BADGES = { live: ["ok", "Live"], reconnecting: ["warn", "Reconnecting"], stale: ["bad", "Offline"] };
+/** The start of the URL fragment in a sign-in link from `arctic dashboard`. The access token follows. */
+const TOKEN_PREFIX = "#token=";
 
 const root = document.getElementById("app");
-const entry = { identity: null, error: null, busy: false, submit: enter };
+const loginState = { identity: null, notice: null, error: null, busy: false, submit: submitCredential };
 let cluster = null;
 let live = null;
-/** What the open page has loaded for itself, and for which place. */
-let loaded = nothing(null);
+/** The result of the open page's `load` function, and the key of the route that it was loaded for. */
+let loaded = notLoaded(null);
 let isMenuOpen = false;
 let isDrawing = false;
 
-function nothing(place) {
-    return { place, value: null, error: null };
+function notLoaded(key) {
+    return { key, value: null, error: null };
 }
 
-/** A part of an address; nothing where somebody has broken it. */
+/** Decodes one segment of a URL path. Returns an empty string if the segment is malformed. */
 function decoded(part) {
     try {
         return decodeURIComponent(part);
@@ -44,81 +46,110 @@ function decoded(part) {
     }
 }
 
-/** The page and its parameters, from `#/services/svc_…?find=x`. */
-function place() {
+/** Parses a URL fragment such as `#/services/svc_…?find=x` into the name of a page and its parameters. */
+function route() {
     const [path, query] = location.hash.replace(/^#\/?/, "").split("?");
     const parts = path.split("/").map(decoded);
     const name = Object.hasOwn(PAGES, parts[0]) ? parts[0] : "overview";
-    return { name, path: parts, query: new URLSearchParams(query), text: location.hash };
+    // The key omits the search text, so that typing a search does not discard the data that the page has loaded.
+    const others = new URLSearchParams(query);
+    others.delete("find");
+    return { name, path: parts, query: new URLSearchParams(query), key: `${path}?${others}` };
 }
 
-/** Changes parameters of the open page; empty ones go. */
+/** Changes query parameters of the open page. An empty value removes the parameter. */
 function go(changes) {
-    const { path, query, name } = place();
+    const { path, query, name } = route();
+    const isRefiningSearch = Boolean(changes.find && query.get("find"));
     for (const [key, value] of Object.entries(changes)) {
         if (value) query.set(key, value);
         else query.delete(key);
     }
     path[0] = name;
-    history.replaceState(null, "", `#/${path.map(encodeURIComponent).join("/")}${query.size ? `?${query}` : ""}`);
-    load();
+    history.replaceState(null, "", `#/${path.map(encodeURIComponent).join("/")}${String(query) && `?${query}`}`);
+    if (!isRefiningSearch) load();
     draw();
 }
 
-async function enter(id, secret) {
-    Object.assign(entry, { busy: true, error: null });
+async function submitCredential(id, secret) {
+    Object.assign(loginState, { busy: true, error: null });
     draw();
     try {
         await signIn(id, secret);
-        begin();
-        arrive();
+        startSession();
+        showPage();
     } catch (e) {
-        entry.error = e;
+        loginState.error = e;
     }
-    entry.busy = false;
+    loginState.busy = false;
     draw();
 }
 
-function begin() {
+/**
+ * Signs in with the access token in the URL fragment, and returns whether the fragment held one. The fragment is first
+ * replaced with `nextHash`, which removes the token from the address bar and from the tab's history.
+ */
+function followSignInLink(nextHash) {
+    if (!location.hash.startsWith(TOKEN_PREFIX)) return false;
+    const token = location.hash.slice(TOKEN_PREFIX.length);
+    history.replaceState(null, "", nextHash.startsWith("#/") ? nextHash : "#/");
+    if (signInWithToken(token)) startSession();
+    else endSession("The sign-in link is incomplete. Copy the whole link, or create a new one.");
+    return true;
+}
+
+function stopUpdates() {
+    live?.stop();
+    cluster?.stop();
+    [live, cluster] = [null, null];
+    loaded = notLoaded(null);
+}
+
+function startSession() {
+    stopUpdates();
+    Object.assign(loginState, { notice: null, error: null });
     cluster = new Cluster(changed);
     live = new Live({
-        event: (event) => cluster.take(event),
+        event: (event) => cluster.addEvent(event),
         changed,
-        refused: (e) => e.status === 401 && leave(e),
+        rejected: (e) => e.status === 401 && endRejectedSession(e),
     });
     live.run();
     cluster.run();
     load();
 }
 
-function leave(why = null) {
-    live?.stop();
-    cluster?.stop();
-    [live, cluster] = [null, null];
-    loaded = nothing(null);
+/** Signs out and shows the sign-in page, with `notice` as the explanation. */
+function endSession(notice = null) {
+    stopUpdates();
     signOut();
-    entry.error = why;
+    Object.assign(loginState, { notice, error: null });
     draw();
+}
+
+function endRejectedSession(error) {
+    if (error.code === "TOKEN_EXPIRED") endSession("Your session has expired. Sign in again.");
+    else endSession(`The agent rejected your session: ${error.message.replace(/\.$/, "")}. Sign in again.`);
 }
 
 function changed() {
     if (!cluster) return;
-    if (cluster.failure?.status === 401) return leave(cluster.failure);
-    if (cluster.failure?.status === 0) live.doubt();
+    if (cluster.failure?.status === 401) return endRejectedSession(cluster.failure);
+    if (cluster.failure?.status === 0) live.reconnect();
     draw();
 }
 
 const lacksScope = (page) => page.scope !== undefined && !grants(page.scope);
 
-/** Has the open page load what only it needs, now and then every so often. */
+/** Calls the open page's `load` function, and calls it again every `page.every` milliseconds. */
 async function load() {
-    const here = place();
+    const here = route();
     const page = PAGES[here.name];
-    if (loaded.place !== here.text) loaded = nothing(here.text);
+    if (loaded.key !== here.key) loaded = notLoaded(here.key);
     clearTimeout(load.next);
     if (!page.load || !cluster || lacksScope(page)) return;
-    const began = {};
-    load.last = began;
+    const attempt = {};
+    load.last = attempt;
     let [value, error] = [loaded.value, null];
     if (!document.hidden) {
         try {
@@ -127,26 +158,26 @@ async function load() {
             [value, error] = [e.status === 0 ? value : null, e];
         }
     }
-    if (load.last !== began || !cluster) return;
-    loaded = { place: here.text, value, error };
+    if (load.last !== attempt || !cluster) return;
+    loaded = { key: here.key, value, error };
     if (page.every) load.next = setTimeout(load, page.every);
     draw();
 }
 
 function badge() {
     const [level, text] = BADGES[live.state];
-    const since = live.state === "stale" ? ` since ${clock(live.heardAt)}` : "";
+    const since = live.state === "stale" ? ` since ${clock(live.receivedAt)}` : "";
     return h("p", { class: `badge ${level}`, role: "status", "data-state": live.state }, mark(level), text + since);
 }
 
 function suspended({ license }) {
     return [
         head("The license is suspended", "arctic license status"),
-        verdict("bad", `All services have stopped; since ${clock(license.state_since)} nothing is carried.`),
+        verdict("bad", `All services stopped at ${clock(license.state_since)} and carry no traffic.`),
         h(
             "p",
             null,
-            `The license expired on ${date(license.expires_at)}. A renewed one takes effect at once, without a restart:`,
+            `The license expired on ${date(license.expires_at)}. Install a renewed license, which takes effect without a restart:`,
         ),
         code(RENEW),
     ];
@@ -155,31 +186,31 @@ function suspended({ license }) {
 function content(here) {
     const page = PAGES[here.name];
     if (cluster.license?.state === "suspended") return suspended(cluster);
-    if (!cluster.status) return [head(page.title, null), cluster.failure ? refusal(cluster.failure) : waiting()];
+    if (!cluster.status) return [head(page.title, null), cluster.failure ? errorMessage(cluster.failure) : waiting()];
     if (lacksScope(page)) {
         const scopes = page.scope === "admin" ? page.scope : `peers.read,${page.scope}`;
         return [
             head(page.title, null),
             empty(
-                `This credential lacks the scope ${page.scope}. One that has it is made by`,
+                `This page needs the ${page.scope} scope, which your session does not have. Create a credential with that scope, and sign in with it:`,
                 `arctic credentials create --scopes ${scopes}`,
             ),
         ];
     }
-    // The address changes before anybody hears of it.
-    const own = loaded.place === here.text ? loaded : nothing(here.text);
+    // A redraw can run after the URL has changed but before `hashchange` fires, while `loaded` still belongs to the old page.
+    const own = loaded.key === here.key ? loaded : notLoaded(here.key);
     return page.view({ cluster, go, loaded: own, width: root.querySelector(".head")?.clientWidth ?? 600, ...here });
 }
 
 function shell() {
-    const here = place();
+    const here = route();
     const link = ([name, page]) =>
         h("li", null, h("a", { href: `#/${name}`, "aria-current": name === here.name ? "page" : null }, page.title));
     return [
         h(
             "aside",
             { class: isMenuOpen ? "open" : null },
-            h("a", { class: "skip", href: location.hash || "#/", onclick: toContent }, "Skip to the page"),
+            h("a", { class: "skip", href: location.hash || "#/", onclick: skipToContent }, "Skip to content"),
             h(
                 "p",
                 { class: "brand" },
@@ -193,7 +224,7 @@ function shell() {
                     class: "menu",
                     "aria-expanded": String(isMenuOpen),
                     "aria-controls": "pages",
-                    onclick: () => turnMenu(!isMenuOpen),
+                    onclick: () => setMenuOpen(!isMenuOpen),
                 },
                 "Menu",
             ),
@@ -201,7 +232,7 @@ function shell() {
                 "nav",
                 { id: "pages", "aria-label": "Pages" },
                 h("ul", null, Object.entries(PAGES).map(link)),
-                h("button", { class: "plain", onclick: () => leave() }, "Sign out"),
+                h("button", { class: "plain", onclick: () => endSession() }, "Sign out"),
             ),
         ),
         h(
@@ -213,25 +244,25 @@ function shell() {
                     "p",
                     { class: "notice" },
                     mark("warn"),
-                    ` The agent does not answer; this is how it was at ${clock(live.heardAt)}.`,
+                    ` The agent is not responding. This page shows data from ${clock(live.receivedAt)}.`,
                 ),
             content(here),
         ),
     ];
 }
 
-function toContent(event) {
+function skipToContent(event) {
     event.preventDefault();
     root.querySelector("h1")?.focus();
 }
 
-function turnMenu(open) {
+function setMenuOpen(open) {
     isMenuOpen = open;
     draw();
 }
 
-/** Draws another page, and begins at its top: with the keyboard too. */
-function arrive() {
+/** Draws a newly opened page, scrolls to the top, and moves the keyboard focus to the page's heading. */
+function showPage() {
     draw();
     requestAnimationFrame(() => {
         root.querySelector("h1")?.focus({ preventScroll: true });
@@ -239,21 +270,23 @@ function arrive() {
     });
 }
 
-/** Draws once a frame at most. */
+/** Schedules a redraw. Several calls within one animation frame cause only one. */
 function draw() {
     if (isDrawing) return;
     isDrawing = true;
     requestAnimationFrame(() => {
         isDrawing = false;
-        document.title = `${cluster ? `${PAGES[place().name].title} · ${cluster.own?.name ?? ""} · ` : ""}Arctic`;
-        render(root, isSignedIn() && cluster ? shell() : login(entry));
+        document.title = `${cluster ? `${PAGES[route().name].title} · ${cluster.own?.name ?? ""} · ` : ""}Arctic`;
+        const hasSession = isSignedIn() && cluster !== null;
+        root.classList.toggle("signed-in", hasSession);
+        render(root, hasSession ? shell() : login(loginState));
     });
 }
 
-addEventListener("hashchange", () => {
+addEventListener("hashchange", ({ oldURL }) => {
     isMenuOpen = false;
-    load();
-    arrive();
+    if (!followSignInLink(oldURL && new URL(oldURL).hash)) load();
+    showPage();
 });
 addEventListener("resize", draw);
 document.addEventListener("visibilitychange", () => {
@@ -261,13 +294,14 @@ document.addEventListener("visibilitychange", () => {
     cluster.wake();
     load();
 });
-// Ages and the badge change without news.
+// Relative times and the connection badge change even when no data arrives.
 setInterval(() => cluster && draw(), 1000);
 
+if (!followSignInLink("#/") && resumeSession()) startSession();
 draw();
-ask("v1/cluster/identity")
+callPublic("v1/cluster/identity")
     .then(
-        (identity) => Object.assign(entry, { identity }),
-        (error) => Object.assign(entry, { error }),
+        (identity) => Object.assign(loginState, { identity }),
+        (error) => Object.assign(loginState, { error }),
     )
     .then(draw);

@@ -1,42 +1,43 @@
-// What the page knows of the cluster: one snapshot, renewed by events and every few seconds.
+// The dashboard's snapshot of the cluster. It is refreshed every few seconds and after each event.
 
 import { call, grants, now } from "./session.js";
 
-const EVERY_MS = 3_000;
-const SOON_MS = 300;
-/** An agent that is slow to answer is asked less often. */
-const REST_FACTOR = 20;
-/** So many peers are asked themselves; of further ones counts what the called agent knows. */
-const ASKED_PEERS_MAX = 16;
-const ASKED_AT_ONCE = 3;
-const PEER_PATIENCE_MS = 4_000;
+const REFRESH_INTERVAL_MS = 3_000;
+const EARLY_REFRESH_MS = 300;
+/** The pause between refreshes is at least this multiple of the agent's response time, so a slow agent is polled less often. */
+const PAUSE_FACTOR = 20;
+/** The most peers that are polled individually. For any further peers, the dashboard shows what this agent knows. */
+const POLLED_PEERS_MAX = 16;
+const CONCURRENT_POLLS = 3;
+const PEER_TIMEOUT_MS = 4_000;
 const EVENTS_MAX = 1_000;
 const SAMPLES_MAX = 120;
 
 export class Cluster {
-    /** Answers of the called agent, by name; null until there is one. */
+    /** The latest responses from this agent. Each is null or empty until the first response arrives. */
     status = null;
     peers = [];
     services = [];
     license = null;
-    /** Peer id → what that peer says of the others (`peers` of its status). */
+    /** The peer list that each polled peer reported, by the ID of the reporting peer. */
     views = new Map();
-    /** Peer id → since when it has not answered the called agent, although the agent calls it healthy. */
-    silent = new Map();
-    /** Of the doctor, once a page has asked it. */
+    /** When each peer stopped responding, by peer ID. It holds only peers that this agent still lists as healthy. */
+    unresponsive = new Map();
+    /** The results of the doctor's checks, once a page has loaded them. */
     checks = [];
-    /** Newest first. */
+    /** Recent events, newest first. */
     events = [];
-    /** Rates of all services together, and of each that ever moved: `{at, toTarget, toSource}`. */
+    /** The total throughput of all services over time, as `{at, toTarget, toSource}` with rates in bit/s. */
     samples = [];
+    /** The throughput samples of each service that has carried traffic, by service ID. */
     samplesOf = new Map();
-    /** Why there is no snapshot. */
+    /** The error of the last refresh, or null if it succeeded. */
     failure = null;
-    /** How long the called agent took for the last snapshot. */
-    #took = 0;
-    #isAsked = false;
-    #isEnded = false;
-    #goOn = null;
+    /** How many milliseconds this agent took to respond during the last refresh. */
+    #latency = 0;
+    #isWoken = false;
+    #isStopped = false;
+    #resume = null;
 
     constructor(changed) {
         this.changed = changed;
@@ -50,97 +51,99 @@ export class Cluster {
         return this.peers.find((peer) => peer.id === id)?.name ?? id;
     }
 
-    /** Whether a member does not answer. */
-    isAway(id) {
+    /** Returns whether a peer is unhealthy, unreachable or not responding to the dashboard's requests. */
+    isDown(id) {
         return (
-            this.silent.has(id) ||
+            this.unresponsive.has(id) ||
             this.peers.some((peer) => peer.id === id && ["unhealthy", "unreachable"].includes(peer.status))
         );
     }
 
     async run() {
-        while (!this.#isEnded) {
-            this.#isAsked = false;
-            if (!document.hidden) await this.#look();
-            const pause = this.#isAsked ? Math.max(SOON_MS, this.#took) : Math.max(EVERY_MS, REST_FACTOR * this.#took);
+        while (!this.#isStopped) {
+            this.#isWoken = false;
+            if (!document.hidden) await this.#refresh();
+            const pause = this.#isWoken
+                ? Math.max(EARLY_REFRESH_MS, this.#latency)
+                : Math.max(REFRESH_INTERVAL_MS, PAUSE_FACTOR * this.#latency);
             await new Promise((resolve) => {
-                this.#goOn = resolve;
+                this.#resume = resolve;
                 setTimeout(resolve, pause);
             });
         }
     }
 
     stop() {
-        this.#isEnded = true;
-        this.#goOn?.();
+        this.#isStopped = true;
+        this.#resume?.();
     }
 
-    /** Something has changed: look soon. */
+    /** Requests an early refresh, because something has changed. */
     wake() {
-        this.#isAsked = true;
-        this.#goOn?.();
+        this.#isWoken = true;
+        this.#resume?.();
     }
 
-    take(event) {
+    addEvent(event) {
         this.wake();
         if (event.type === "events.lost") this.events = [];
         else this.events = [event, ...this.events.slice(0, EVENTS_MAX - 1)];
     }
 
-    async #look() {
+    async #refresh() {
         const began = Date.now();
         try {
-            // Served whatever state the license is in, and to every client.
+            // The license is fetched first, because the agent serves it in every license state and for every scope.
             this.license = await call("v1/license");
             const [status, { peers }, { services }] = await Promise.all([
                 call("v1/cluster/status"),
                 call("v1/peers"),
                 grants("services.read") ? call("v1/services") : { services: [] },
             ]);
-            this.#took = Date.now() - began;
+            this.#latency = Date.now() - began;
             Object.assign(this, { status, peers, failure: null });
             this.changed();
-            await this.#askPeers(services);
+            await this.#pollPeers(services);
         } catch (e) {
             this.failure = e;
         }
         this.changed();
     }
 
-    /** Measures the way to each peer that is called healthy, and has what only that peer knows. */
-    async #askPeers(services) {
-        const others = this.peers.filter((peer) => !peer.is_local).slice(0, ASKED_PEERS_MAX);
-        const asked = others.filter((peer) => peer.status === "healthy");
-        for (const id of [...this.silent.keys(), ...this.views.keys()]) {
-            if (!asked.some((peer) => peer.id === id)) {
-                this.silent.delete(id);
+    /** Polls the healthy peers to check that they respond, and to get what only they know: their paths and their services' state. */
+    async #pollPeers(services) {
+        const others = this.peers.filter((peer) => !peer.is_local).slice(0, POLLED_PEERS_MAX);
+        const polled = others.filter((peer) => peer.status === "healthy");
+        for (const id of [...this.unresponsive.keys(), ...this.views.keys()]) {
+            if (!polled.some((peer) => peer.id === id)) {
+                this.unresponsive.delete(id);
                 this.views.delete(id);
             }
         }
         const known = new Map();
-        const waiting = [...asked];
+        const waiting = [...polled];
         const worker = async () => {
             for (let peer = waiting.shift(); peer; peer = waiting.shift()) {
                 const isSource = services.some((service) => service.source_peer_id === peer.id);
-                for (const service of await this.#askPeer(peer.id, isSource)) known.set(service.id, service);
+                for (const service of await this.#pollPeer(peer.id, isSource)) known.set(service.id, service);
             }
         };
-        await Promise.all(Array.from({ length: ASKED_AT_ONCE }, worker));
-        this.services = services.map((service) => joined(service, known.get(service.id), this));
+        await Promise.all(Array.from({ length: CONCURRENT_POLLS }, worker));
+        this.services = services.map((service) => merged(service, known.get(service.id), this));
         this.#sample();
     }
 
-    async #askPeer(id, isSource) {
-        const options = { peer: id, patience: PEER_PATIENCE_MS };
+    async #pollPeer(id, isSource) {
+        const options = { peer: id, timeoutMs: PEER_TIMEOUT_MS };
         const began = now();
         try {
-            this.views.set(id, (await call("v1/cluster/status", options)).peers);
-            this.silent.delete(id);
+            this.views.set(id, (await call("v1/peers", options)).peers);
+            this.unresponsive.delete(id);
             return isSource ? (await call(`v1/services?source_peer_id=${id}`, options)).services : [];
         } catch (e) {
-            // A refusal is an answer too, but for that of the called agent, which did not get through.
+            // An error response shows that the peer is alive, except PEER_UNREACHABLE, which comes from this agent.
             if (e.status === 0 || e.code === "PEER_UNREACHABLE") {
-                if (!this.silent.has(id)) this.silent.set(id, began);
+                if (!this.unresponsive.has(id)) this.unresponsive.set(id, began);
                 this.views.delete(id);
                 this.changed();
             }
@@ -159,16 +162,17 @@ export class Cluster {
             sum.toTarget += toTarget;
             sum.toSource += toSource;
             const own = this.samplesOf.get(id) ?? [];
-            if (own.length || toTarget + toSource > 0) this.samplesOf.set(id, kept(own, { at, toTarget, toSource }));
+            if (own.length || toTarget + toSource > 0)
+                this.samplesOf.set(id, appended(own, { at, toTarget, toSource }));
         }
-        if (sum.toTarget !== null) this.samples = kept(this.samples, sum);
+        if (sum.toTarget !== null) this.samples = appended(this.samples, sum);
     }
 }
 
-const kept = (samples, newest) => [...samples.slice(1 - SAMPLES_MAX), newest];
+const appended = (samples, newest) => [...samples.slice(1 - SAMPLES_MAX), newest];
 
-/** A service as the called agent and its source know it. */
-function joined(service, atSource, cluster) {
+/** Merges this agent's view of a service with the view of the service's source peer, which takes precedence. */
+function merged(service, atSource, cluster) {
     const own = service.conditions.map((condition) => ({ ...condition, peer: cluster.own?.name }));
     const source = (atSource?.conditions ?? []).map((condition) => ({ ...condition, peer: service.source_peer_name }));
     return {
@@ -177,6 +181,6 @@ function joined(service, atSource, cluster) {
         current_target_peer_id: atSource?.current_target_peer_id ?? service.current_target_peer_id,
         traffic: atSource?.traffic ?? service.traffic ?? null,
         conditions: [...source, ...own],
-        isUnheard: cluster.isAway(service.source_peer_id),
+        isSourceDown: cluster.isDown(service.source_peer_id),
     };
 }

@@ -1,12 +1,14 @@
+// The Doctor page: the results of `arctic doctor` on one host.
+
 import { h } from "./dom.js";
 import { count } from "./format.js";
-import { headAt, instead, mark, remedy, verdict } from "./parts.js";
+import { fixAdvice, mark, peerHead, placeholder, verdict } from "./parts.js";
 import { call } from "./session.js";
 
 const GROUPS = [
     ["fail", "bad", "Failed"],
     ["warn", "warn", "Warnings"],
-    ["skip", "none", "Not checked"],
+    ["skip", "none", "Skipped"],
     ["pass", "ok", "Passed"],
 ];
 
@@ -20,7 +22,7 @@ function check(level, { id, summary, cause, fix }) {
             null,
             h("p", null, h("strong", null, summary), " ", h("code", { class: "quiet" }, id)),
             cause && h("p", null, cause),
-            fix && remedy(fix),
+            fix && fixAdvice(fix),
         ),
     );
 }
@@ -29,22 +31,27 @@ export default {
     title: "Doctor",
     every: 30_000,
     async load({ cluster, query }) {
-        const { checks } = await call("v1/doctor", { peer: query.get("peer"), patience: 30_000 });
+        const { checks } = await call("v1/doctor", { peer: query.get("peer"), timeoutMs: 30_000 });
         if (!query.get("peer")) cluster.checks = checks;
         return checks;
     },
     view(page) {
         const { value: checks, error } = page.loaded;
         const of = (status) => (checks ?? []).filter((check) => check.status === status);
-        const isWell = checks && !of("fail").length && !of("warn").length;
+        const isHealthy = checks && !of("fail").length && !of("warn").length;
         return [
-            headAt(page, "Doctor", error?.status === 404 ? null : ["doctor"]),
-            instead(page.loaded, "a doctor", "Examining the host …"),
-            isWell && verdict("ok", `${count(of("pass").length, "check")} passed: nothing to fix on this host.`, null),
+            peerHead(page, "Doctor", error?.status === 404 ? null : ["doctor"]),
+            placeholder(page.loaded, "the doctor's checks", "Running checks…"),
+            isHealthy &&
+                verdict(
+                    "ok",
+                    `${count(of("pass").length, "check")} passed. There is nothing to fix on this host.`,
+                    null,
+                ),
             GROUPS.filter(([status]) => of(status).length).map(([status, level, title]) => {
                 const list = h(
                     "ul",
-                    { class: "troubles" },
+                    { class: "issues" },
                     of(status).map((one) => check(level, one)),
                 );
                 if (status === "fail" || status === "warn")

@@ -1,26 +1,26 @@
-// Elements from data. Text is only ever set as text: nothing here reads markup.
+// A minimal virtual DOM. Strings always become text nodes and are never parsed as HTML, so names cannot inject markup.
 
 const SVG = "http://www.w3.org/2000/svg";
-/** What each element was last made from. */
-const made = new WeakMap();
+/** The description that each DOM element was last rendered from. */
+const rendered = new WeakMap();
 
-/** Describes an element. Children: descriptions, texts, numbers, lists of them; null, false and "" are left out. */
+/** Describes an element. A child is a description, a string, a number or an array of these. Null, false and "" are skipped. */
 export function h(tag, props, ...children) {
-    return { tag, props: props ?? {}, children: shown(children) };
+    return { tag, props: props ?? {}, children: flatten(children) };
 }
 
-const shown = (described) =>
+const flatten = (described) =>
     described.flat(Infinity).filter((one) => one !== null && one !== undefined && one !== false && one !== "");
 
-/** Makes the children of `parent` what is described, and keeps the elements that fit: focus and selection stay. */
+/** Updates the children of `parent` to match the descriptions. Elements are reused, which preserves focus and selection. */
 export function render(parent, ...described) {
     const byKey = new Map();
     for (const node of parent.childNodes) {
-        const key = made.get(node)?.props.key;
+        const key = rendered.get(node)?.props.key;
         if (key !== undefined) byKey.set(key, node);
     }
     let at = parent.firstChild;
-    for (const wanted of shown(described)) {
+    for (const wanted of flatten(described)) {
         const key = wanted.props?.key;
         let node = key === undefined ? at : byKey.get(key);
         byKey.delete(key);
@@ -42,13 +42,13 @@ export function render(parent, ...described) {
 
 function fits(node, wanted) {
     if (typeof wanted !== "object") return node.nodeType === Node.TEXT_NODE;
-    return node.localName === wanted.tag && made.get(node)?.props.key === wanted.props.key;
+    return node.localName === wanted.tag && rendered.get(node)?.props.key === wanted.props.key;
 }
 
 function create(wanted, namespace) {
     if (typeof wanted !== "object") return document.createTextNode(String(wanted));
-    const isDrawn = wanted.tag === "svg" || namespace === SVG;
-    const node = isDrawn ? document.createElementNS(SVG, wanted.tag) : document.createElement(wanted.tag);
+    const isSvg = wanted.tag === "svg" || namespace === SVG;
+    const node = isSvg ? document.createElementNS(SVG, wanted.tag) : document.createElement(wanted.tag);
     update(node, wanted);
     return node;
 }
@@ -58,8 +58,8 @@ function update(node, wanted) {
         if (node.data !== String(wanted)) node.data = String(wanted);
         return;
     }
-    const before = made.get(node)?.props ?? {};
-    made.set(node, wanted);
+    const before = rendered.get(node)?.props ?? {};
+    rendered.set(node, wanted);
     render(node, wanted.children);
     for (const name of Object.keys({ ...before, ...wanted.props })) {
         const value = wanted.props[name];

@@ -1,40 +1,44 @@
+// The Events page: what this agent has seen happen in the cluster.
+
 import { h } from "./dom.js";
-import { clock, count } from "./format.js";
+import { clock, count, credentialLabel } from "./format.js";
 import { choice, code, command, empty, head, mark, quiet, table } from "./parts.js";
 
 const SHOWN_MAX = 200;
 const BAD = ["peer.unhealthy", "peer.unreachable", "service.failed", "cluster.locked"];
 const GOOD = ["peer.healthy", "service.applied"];
 
-/** An event in words, names first. */
-export function happening(event, cluster) {
+/** Describes an event in one sentence that starts with the event's subject. */
+export function describeEvent(event, cluster) {
     const [kind, what] = event.type.split(".");
     const why = event.type === "service.applied" ? null : (event.message ?? event.reason);
     const subject =
         {
             peer: `Peer ${event.name}`,
             service: `Service ${event.name}`,
-            route: `Routes of ${event.name}`,
+            route: `The routes of ${event.name}`,
             license: "The license",
-            credential: `Credential ${event.description || event.client_id}`,
-            drift: "Rules in the kernel",
+            credential: `Credential ${event.description ? `“${event.description}”` : credentialLabel(event.client_id ?? "")}`,
+            drift: "Arctic's kernel configuration",
             forwarding: "IP forwarding",
             cluster: "The cluster",
-            agent: `The agent ${event.version ?? ""}`.trim(),
+            agent: `Agent ${event.version ?? ""}`.trim(),
         }[kind] ?? kind;
-    const said = {
-        "route.changed": `changed, now ${event.routes}`,
-        "license.state": `is ${String(event.state).replaceAll("_", " ")}`,
-        "service.applied": "is applied",
-        "service.switched": `now leads to ${event.current_target_peer_name ?? cluster.peerName(event.current_target_peer_id)}`,
-        "drift.repaired": `were put back (${event.reconciler})`,
+    const predicate = {
+        "route.changed": `changed (it now has ${count(event.routes ?? 0, "route")})`,
+        "license.state": `state changed to ${String(event.state).replaceAll("_", " ")}`,
+        "service.failed": "failed",
+        "service.transport": `switched to the ${event.effective_transport} transport`,
+        "service.switched": `switched to the target peer ${event.current_target_peer_name ?? cluster.peerName(event.current_target_peer_id)}`,
+        "drift.repaired": `had changed and was restored (${event.reconciler})`,
         "forwarding.enabled": `was turned on (${event.settings})`,
         "cluster.merged": `merged with ${event.alias}`,
-        "cluster.locked": `is locked${event.lock ? ` for ${event.lock.purpose}` : ""}`,
-        "agent.stopping": "stops",
+        "cluster.locked": `was locked${event.lock ? ` for ${event.lock.purpose}` : ""}`,
+        "agent.started": "started",
+        "agent.stopping": "is shutting down",
     }[event.type];
-    const verb = ["healthy", "unhealthy", "unreachable"].includes(what) ? `is ${what}` : what;
-    return `${subject} ${said ?? verb}${why ? `: ${why}` : ""}`;
+    const verb = ["healthy", "unhealthy", "unreachable"].includes(what) ? `is ${what}` : `was ${what}`;
+    return `${subject} ${predicate ?? verb}${why ? `: ${why}` : ""}`;
 }
 
 const level = (type) => (BAD.includes(type) ? "bad" : GOOD.includes(type) ? "ok" : "none");
@@ -45,33 +49,33 @@ export default {
         const family = query.get("type") ?? "";
         const families = [...new Set(cluster.events.map((event) => event.type.split(".")[0]))].sort();
         const chosen = cluster.events.filter((event) => !family || event.type.startsWith(`${family}.`));
-        const options = [["", "everything"], ...families.map((name) => [name, name])];
+        const options = [["", "all events"], ...families.map((name) => [name, name])];
         return [
             head(
                 "Events",
                 command("events", "-f", family && "--type", family && `${family}.*`),
                 choice("Show ", family, (type) => go({ type }), options),
             ),
-            chosen.length === 0 && empty("Nothing has happened yet."),
+            chosen.length === 0 && empty("There are no events yet."),
             chosen.length > 0 &&
                 table(
                     "Events, newest first",
                     [
                         { name: "Time", class: "time", cell: (event) => clock(event.at) },
                         {
-                            name: "What happened",
-                            class: "said",
-                            cell: (event) => [mark(level(event.type)), " ", happening(event, cluster)],
+                            name: "Event",
+                            class: "description",
+                            cell: (event) => [mark(level(event.type)), " ", describeEvent(event, cluster)],
                         },
-                        { name: "Type", class: "more", cell: (event) => h("code", null, event.type) },
+                        { name: "Type", class: "optional", cell: (event) => h("code", null, event.type) },
                     ],
                     chosen.slice(0, SHOWN_MAX),
                 ),
             chosen.length > SHOWN_MAX &&
                 quiet(
-                    `The newest ${SHOWN_MAX} of ${count(chosen.length, "event")}; `,
+                    `Showing the newest ${SHOWN_MAX} of ${count(chosen.length, "event")}. Run `,
                     code("arctic events"),
-                    " prints them all.",
+                    " to see all of them.",
                 ),
         ];
     },

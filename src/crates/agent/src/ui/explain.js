@@ -1,50 +1,52 @@
+// The Explain page: which route matches a packet, and why the other routes do not.
+
 import { h } from "./dom.js";
-import { rate } from "./format.js";
-import { field, headAt, instead, quiet, state, table, verdict } from "./parts.js";
+import { asSentence, rate } from "./format.js";
+import { field, peerHead, placeholder, quiet, state, table, unbroken, verdict } from "./parts.js";
 import { call } from "./session.js";
 
 const PROTOCOLS = ["tcp", "udp", "icmp", "icmpv6"];
 const RESULTS = {
-    captured: ["ok", "Arctic carries it"],
-    excluded: ["warn", "Arctic leaves it alone"],
-    not_captured: ["none", "No route takes it"],
+    captured: ["ok", "Arctic carries this packet."],
+    excluded: ["warn", "Arctic excludes this packet."],
+    not_captured: ["none", "Arctic does not carry this packet."],
 };
 const CANDIDATES_SHOWN = 100;
 
-function asked(query) {
+function packetOf(query) {
     const packet = { src: query.get("src"), dst: query.get("dst"), proto: query.get("proto") || "tcp" };
     if (query.get("dport")) packet.dport = Number(query.get("dport"));
     return packet.src && packet.dst ? packet : null;
 }
 
-function answer(found) {
+function explanation(found) {
     const [level, text] = RESULTS[found.result] ?? ["none", found.result];
-    const by =
-        found.service_name &&
-        h(
-            "p",
-            null,
-            "By ",
-            h("a", { href: `#/services/${encodeURIComponent(found.service_id)}` }, found.service_name),
-            ` to ${found.target_peer_name ?? "a removed peer"}, ${found.plane === "iptun" ? "in the encrypted tunnel" : `as ${found.transport}`}`,
-            found.limit_mbps ? `, at most ${rate(found.limit_mbps * 1e6)}` : "",
-            ".",
-        );
+    const service = found.service_name && [
+        " The service ",
+        h("a", { href: `#/services/${encodeURIComponent(found.service_id)}` }, found.service_name),
+        ` sends it to ${found.target_peer_name ?? "a removed peer"} `,
+        found.plane === "iptun" ? "through the IP tunnel" : `over the ${found.transport} transport`,
+        found.limit_mbps ? `, at up to ${rate(found.limit_mbps * 1e6)}` : "",
+        ".",
+    ];
     return h(
         "section",
         { "aria-live": "polite" },
-        verdict(level, `${text}: ${found.message}.`, null),
-        by,
+        verdict(level, text, null),
+        h("p", null, asSentence(found.message), service),
         found.candidates.length > 0 &&
             table(
-                "Routes in the order in which they are tried",
+                "Routes, in the order in which they are evaluated",
                 [
                     {
                         name: "Route",
-                        cell: (c) => `${c.service_name ?? c.service_id}${c.route_id === null ? "" : ` ${c.route_id}`}`,
+                        cell: (c) => [
+                            unbroken(c.service_name ?? c.service_id),
+                            c.route_id !== null && h("small", null, `route ${c.route_id}`),
+                        ],
                     },
-                    { name: "From", cell: (c) => c.source_cidr ?? "any source" },
-                    { name: "To", cell: (c) => c.dest_cidr ?? "any destination" },
+                    { name: "Source", cell: (c) => c.source_cidr ?? "any" },
+                    { name: "Destination", cell: (c) => c.dest_cidr ?? "any" },
                     { name: "Priority", class: "figure", cell: (c) => c.priority },
                     {
                         name: "Outcome",
@@ -59,7 +61,7 @@ function answer(found) {
                 (c) => `${c.service_id} ${c.route_id}`,
             ),
         found.candidates_total > CANDIDATES_SHOWN &&
-            quiet(`The first ${CANDIDATES_SHOWN} of ${found.candidates_total} routes.`),
+            quiet(`Showing the first ${CANDIDATES_SHOWN} of ${found.candidates_total} routes.`),
     );
 }
 
@@ -67,12 +69,12 @@ export default {
     title: "Explain",
     scope: "services.read",
     async load({ query }) {
-        const packet = asked(query);
+        const packet = packetOf(query);
         return packet && call("v1/routes/explain", { json: packet, peer: query.get("peer") });
     },
     view(page) {
         const { query, go, loaded } = page;
-        const packet = asked(query);
+        const packet = packetOf(query);
         const words = packet
             ? Object.entries(packet).flatMap(([name, value]) => [`--${name}`, String(value)])
             : ["--src", "CLIENT", "--dst", "SERVER", "--proto", "tcp"];
@@ -83,13 +85,17 @@ export default {
         const part = (name, label, props) =>
             field(label, { name, value: query.get(name) ?? "", autocomplete: "off", spellcheck: "false", ...props });
         return [
-            headAt(page, "Explain", ["routes", "explain", ...words]),
-            h("p", null, "Which service takes a packet, and why no other one does."),
+            peerHead(page, "Explain", ["routes", "explain", ...words]),
+            h(
+                "p",
+                null,
+                "Describe a packet to see which service would carry it, and why the other routes do not apply.",
+            ),
             h(
                 "form",
                 { class: "packet", onsubmit: submit },
-                part("src", "From address", { required: true, placeholder: "10.0.1.20" }),
-                part("dst", "To address", { required: true, placeholder: "10.0.2.80" }),
+                part("src", "Source address", { required: true, placeholder: "10.0.1.20" }),
+                part("dst", "Destination address", { required: true, placeholder: "10.0.2.80" }),
                 part("dport", "Port", { inputmode: "numeric", pattern: "[0-9]*", placeholder: "443", class: "short" }),
                 h(
                     "label",
@@ -103,8 +109,8 @@ export default {
                 ),
                 h("button", null, "Explain"),
             ),
-            (packet || loaded.error) && instead(loaded),
-            loaded.value && answer(loaded.value),
+            (packet || loaded.error) && placeholder(loaded),
+            loaded.value && explanation(loaded.value),
         ];
     },
 };

@@ -1,144 +1,180 @@
+// The Flows page: the connections and datagram flows that one agent carries, has carried or has refused.
+
 import { h } from "./dom.js";
-import { bytes, clock, count, lasted, rate, roundTrip } from "./format.js";
-import { address, choice, empty, headAt, instead, quiet, state, table } from "./parts.js";
+import { bytes, clock, count, duration, number, rate, roundTrip } from "./format.js";
+import { address, choice, empty, peerHead, placeholder, quiet, search, state, table, unbroken } from "./parts.js";
 import { call, now } from "./session.js";
 
-/** On a wide page, and on a narrow one, where a row takes the place of two. */
+/** The most flows that are shown on a wide screen. */
 const SHOWN = 200;
+/** The most flows that are shown on a phone. */
 const SHOWN_NARROW = 30;
-/** Where style.css stacks the cells of other tables. */
+/** The most flows that a search covers. The API cannot search, so the browser fetches the flows and filters them. */
+const SEARCHED = 2_000;
+/** Matches the screens on which style.css stacks the cells of a table. */
 const narrow = matchMedia("(max-width: 860px)");
+/** Matches the screens that are too narrow for the full set of columns. */
+const compact = matchMedia("(max-width: 1220px)");
 const BUSIEST = "busiest";
-const CHOICES = [
-    ["", "all flows"],
-    [BUSIEST, "the busiest"],
-    ...["open", "ended", "refused"].map((state) => [state, state]),
-];
+const CHOICES = [["", "all flows"], ...[BUSIEST, "open", "ended", "refused"].map((name) => [name, name])];
 
-function when(flow) {
-    const age = lasted((flow.ended_at ? Date.parse(flow.ended_at) : now()) - Date.parse(flow.started_at));
+const isIcmp = (flow) => flow.protocol.startsWith("icmp");
+const totalRate = (flow) => flow.bps_to_target + flow.bps_to_source;
+const isIdlePing = (flow) => isIcmp(flow) && totalRate(flow) === 0;
+const flowState = (flow) => state(flow.state, { open: "ok", refused: "bad" }[flow.state] ?? "none");
+
+/** Returns the address of a flow's client or destination. If the protocol has no ports, the API's 0 or ping ID is removed. */
+const endpoint = (flow, end) => flow[end].replace(isIcmp(flow) ? /:\d+$/ : /:0$/, "");
+
+function protocol(flow) {
+    if (/^\d+$/.test(flow.protocol)) return `IP ${flow.protocol}`;
+    return flow.protocol.toUpperCase().replace("V6", "v6");
+}
+
+const transport = (flow) =>
+    `${flow.carrier === "tunnel" ? "IP tunnel" : flow.carrier} to ${flow.target_peer_name ?? "a removed peer"}`;
+
+function started(flow) {
+    const age = duration((flow.ended_at ? Date.parse(flow.ended_at) : now()) - Date.parse(flow.started_at));
     return [
         clock(flow.started_at),
-        h("small", null, flow.state === "refused" ? "at once" : flow.ended_at ? `for ${age}` : `${age} old`),
+        flow.state !== "refused" && h("small", null, flow.ended_at ? `lasted ${age}` : `${age} ago`),
     ];
 }
 
-/** Where a protocol has no ports, the API gives 0 or the id of a ping, which is not shown. */
-const end = (flow, text) => address(text.replace(flow.protocol.startsWith("icmp") ? /:\d+$/ : /:0$/, ""));
-const destination = (flow) => [end(flow, flow.destination), flow.protocol !== "tcp" && ` (${flow.protocol})`];
+/** Returns the rate of an open flow above its byte count, or only the byte count of a flow that has ended. */
+function traffic(flow, bps, total) {
+    return flow.state === "open" ? [rate(bps), h("small", null, bytes(total))] : bytes(total);
+}
 
-const rateOf = (flow) => flow.bps_to_target + flow.bps_to_source;
-
-const direction = (way) => (flow) => [
-    flow.state === "open" ? rate(flow[`bps_to_${way}`]) : "",
-    h("small", null, bytes(flow[`bytes_to_${way}`])),
-];
+/** Returns whether every word of a search occurs in the flow's addresses, protocol, service, target peer, state or reason. */
+function matches(flow, words) {
+    const ends = [endpoint(flow, "client"), endpoint(flow, "destination")];
+    const fields = [...ends, protocol(flow), flow.service_name, flow.target_peer_name, flow.state, flow.reason];
+    const text = fields.join(" ").toLowerCase();
+    return words.every((word) => text.includes(word));
+}
 
 const COLUMNS = [
-    { name: "Client", cell: (flow) => end(flow, flow.client) },
-    { name: "Destination", cell: (flow) => destination(flow) },
+    { name: "Client", cell: (flow) => address(endpoint(flow, "client")) },
+    { name: "Destination", cell: (flow) => address(endpoint(flow, "destination")) },
+    { name: "Protocol", cell: (flow) => unbroken(protocol(flow)) },
     {
         name: "Service",
         cell: (flow) => [
-            flow.service_name,
-            h("small", null, `${flow.carrier} to ${flow.target_peer_name ?? "a removed peer"}`),
+            unbroken(flow.service_name ?? "a deleted service"),
+            h("small", null, unbroken(transport(flow))),
         ],
     },
-    {
-        name: "State",
-        cell: (flow) => [
-            state(flow.state, { open: "ok", refused: "bad" }[flow.state] ?? "none"),
-            flow.reason && h("small", null, flow.reason),
-        ],
-    },
-    { name: "To target", class: "figure", cell: direction("target") },
-    { name: "To source", class: "figure", cell: direction("source") },
-    {
-        name: "Round trip",
-        class: "figure",
-        cell: (flow) => (flow.rtt_ms === null ? "" : roundTrip(flow.rtt_ms)),
-    },
-    { name: "Began", class: "time", cell: when },
+    { name: "State", cell: (flow) => [flowState(flow), flow.reason && h("small", null, flow.reason)] },
+    { name: "To target", class: "figure", cell: (flow) => traffic(flow, flow.bps_to_target, flow.bytes_to_target) },
+    { name: "To source", class: "figure", cell: (flow) => traffic(flow, flow.bps_to_source, flow.bytes_to_source) },
+    { name: "RTT", class: "figure", cell: (flow) => (flow.rtt_ms === null ? "" : roundTrip(flow.rtt_ms)) },
+    { name: "Started", class: "time", cell: started },
 ];
 
-/** Two lines a flow. */
-const COMPACT = [
+/** The columns for small screens, which fit a flow into two lines. */
+const COMPACT_COLUMNS = [
     {
         name: "Flow",
         cell: (flow) => [
-            end(flow, flow.client),
+            address(endpoint(flow, "client")),
             " → ",
-            destination(flow),
+            address(endpoint(flow, "destination")),
             h(
                 "small",
                 null,
-                flow.state !== "open" && [state(flow.state, flow.state === "refused" ? "bad" : "none"), " "],
-                [flow.service_name, flow.reason].filter(Boolean).join(", "),
+                flow.state !== "open" && [flowState(flow), " · "],
+                protocol(flow),
+                flow.service_name && [" · ", unbroken(flow.service_name)],
+                flow.reason && ` · ${flow.reason}`,
             ),
         ],
     },
     {
-        name: "Rate",
+        name: "Traffic",
         class: "figure",
         cell: (flow) => [
-            flow.state === "open" ? rate(rateOf(flow)) : clock(flow.ended_at),
+            flow.state === "open" ? rate(totalRate(flow)) : clock(flow.ended_at),
             h("small", null, bytes(flow.bytes_to_target + flow.bytes_to_source)),
         ],
     },
 ];
+
+/** Returns the sentences above the table, which say how many flows are open and which of them are listed. */
+function summary({ open, flows, order, limit }, found, shown, isSearch) {
+    const isPartial = flows.length >= limit;
+    const among = isPartial ? ` among the ${order} ${number(flows.length)}` : "";
+    return [
+        `${count(open, "flow is", "flows are")} open.`,
+        isSearch && `${count(found.length, "flow matches", "flows match")} the search${among}.`,
+        (shown.length < found.length || (isPartial && !isSearch)) && `Showing the ${order} ${shown.length}.`,
+    ]
+        .filter(Boolean)
+        .join(" ");
+}
 
 export default {
     title: "Flows",
     scope: "services.read",
     every: 2_000,
     async load({ query }) {
-        const ask = (limit, chosen) => {
-            const asked = new URLSearchParams({ limit });
-            if (query.get("service")) asked.set("service_id", query.get("service"));
-            if (chosen === BUSIEST) asked.set(BUSIEST, "true");
-            else if (chosen) asked.set("state", chosen);
-            return call(`v1/flows?${asked}`, { peer: query.get("peer") });
+        const list = async (limit, filter) => {
+            const parameters = new URLSearchParams({ limit });
+            if (query.get("service")) parameters.set("service_id", query.get("service"));
+            if (filter === BUSIEST) parameters.set(BUSIEST, "true");
+            else if (filter) parameters.set("state", filter);
+            const response = await call(`v1/flows?${parameters}`, { peer: query.get("peer") });
+            return { ...response, limit, order: filter === BUSIEST ? "busiest" : "newest" };
         };
-        const chosen = query.get("state");
-        if (chosen || !narrow.matches) return ask(narrow.matches ? SHOWN_NARROW : SHOWN, chosen);
-        // The newest alone say little of many; the busiest alone nothing of those that were refused.
-        const [busiest, newest] = await Promise.all([ask(SHOWN_NARROW / 2, BUSIEST), ask(SHOWN_NARROW / 2)]);
-        const isNew = ({ id }) => !busiest.flows.some((flow) => flow.id === id);
-        return { open: busiest.open, flows: [...busiest.flows, ...newest.flows.filter(isNew)] };
+        const filter = query.get("state");
+        if (query.get("find")) return list(SEARCHED, filter);
+        if (filter || !narrow.matches) return list(narrow.matches ? SHOWN_NARROW : SHOWN, filter);
+        // A phone shows few flows. The newest would miss long transfers, and the busiest would miss refused flows.
+        const [busiest, newest] = await Promise.all([list(SHOWN_NARROW / 2, BUSIEST), list(SHOWN)]);
+        const active = busiest.flows.filter((flow) => totalRate(flow) > 0);
+        const others = newest.flows.filter(({ id }) => !active.some((flow) => flow.id === id));
+        others.sort((a, b) => isIdlePing(a) - isIdlePing(b));
+        return { ...newest, flows: [...active, ...others], order: "busiest and newest" };
     },
     view(page) {
         const { cluster, query, go, loaded } = page;
         const { value, error } = loaded;
-        const [chosen, id] = ["state", "service"].map((name) => query.get(name));
+        const [filter, id] = ["state", "service"].map((name) => query.get(name));
         const service = cluster.services.find((service) => service.id === id);
-        const words = chosen === BUSIEST ? ["top"] : ["flows", service?.name, chosen && "--state", chosen];
-        const isMixed = !chosen && narrow.matches;
-        const order = chosen === BUSIEST || isMixed ? "busiest" : "newest";
-        const isCut = value?.flows.length >= (narrow.matches ? SHOWN_NARROW / (isMixed ? 2 : 1) : SHOWN);
-        const cut = isMixed ? "the busiest and the newest" : `the ${order} ${value?.flows.length}`;
+        const line = filter === BUSIEST ? ["top"] : ["flows", service?.name, filter && "--state", filter];
+        const words = (query.get("find") ?? "").toLowerCase().split(/\s+/).filter(Boolean);
+        const found = value?.flows.filter((flow) => matches(flow, words)) ?? [];
+        const shown = found.slice(0, narrow.matches ? SHOWN_NARROW : SHOWN);
         return [
-            headAt(
+            peerHead(
                 page,
                 "Flows",
-                error?.status === 404 ? null : words,
-                value && choice("Show ", chosen, (state) => go({ state }), CHOICES),
+                error?.status === 404 ? null : line,
+                choice("Show ", filter, (state) => go({ state }), CHOICES),
+                search(page, "Address, port, service"),
             ),
             service &&
-                h("p", { class: "chosen" }, `Only those of ${service.name}. `, h("a", { href: "#/flows" }, "Show all")),
-            instead(loaded, "a list of flows"),
-            value && quiet(`${count(value.open, "flow")} open${isCut ? `, ${cut} are shown` : ""}`),
+                h(
+                    "p",
+                    { class: "filter" },
+                    `Showing only the flows of ${service.name}. `,
+                    h("a", { href: "#/flows" }, "Show all flows"),
+                ),
+            placeholder(loaded, "the list of flows"),
+            value && quiet(summary(value, found, shown, words.length > 0)),
             value?.flows.length === 0 &&
                 empty(
-                    "No flows. They begin when a client connects to a network that a route takes; this says whether one does:",
+                    "There are no flows to show. A flow starts when a client sends traffic that matches a route. To check whether a route matches, run:",
                     "arctic routes explain --src CLIENT --dst SERVER --proto tcp",
                 ),
-            value?.flows.length > 0 &&
+            shown.length > 0 &&
                 table(
-                    `Flows, ${order} first`,
-                    narrow.matches ? COMPACT : COLUMNS,
-                    value.flows,
+                    `Flows, ${value.order} first`,
+                    compact.matches ? COMPACT_COLUMNS : COLUMNS,
+                    shown,
                     (flow) => flow.id,
-                    narrow.matches ? "compact" : null,
+                    compact.matches ? "flows compact" : "flows",
                 ),
         ];
     },

@@ -1,4 +1,4 @@
-// Figures and times as people read them.
+// Formats numbers, times and names for display.
 
 const UNITS = ["", "k", "M", "G", "T", "P"];
 
@@ -23,7 +23,7 @@ export function roundTrip(ms) {
 
 export const count = (n, one, many = `${one}s`) => `${number(n)} ${n === 1 ? one : many}`;
 
-export function lasted(ms) {
+export function duration(ms) {
     const s = Math.max(0, Math.round(ms / 1000));
     if (s < 60) return `${s} s`;
     if (s < 3600) return `${Math.floor(s / 60)} min${s % 60 ? ` ${s % 60} s` : ""}`;
@@ -31,11 +31,11 @@ export function lasted(ms) {
     return count(Math.floor(s / 86400), "day");
 }
 
-export const ago = (time, now) => (time ? `${lasted(now - Date.parse(time))} ago` : "never");
+export const ago = (time, now) => (time ? `${duration(now - Date.parse(time))} ago` : "never");
 
 const pad = (n) => String(n).padStart(2, "0");
 
-/** Local time; the date too, unless it is today. */
+/** Formats a time in the browser's time zone, and includes the date unless it is today. */
 export function clock(time, now = Date.now()) {
     const at = new Date(time);
     const ofDay = `${pad(at.getHours())}:${pad(at.getMinutes())}:${pad(at.getSeconds())}`;
@@ -47,10 +47,21 @@ export function date(time) {
     return `${at.getFullYear()}-${pad(at.getMonth() + 1)}-${pad(at.getDate())}`;
 }
 
-/** A word of a command line, quoted where a shell would take it apart. */
+export const capitalized = (text) => text.charAt(0).toUpperCase() + text.slice(1);
+
+/** Capitalizes a message from the API, and ends it with a full stop. */
+export const asSentence = (text) => capitalized(/[.!?]$/.test(text) ? text : `${text}.`);
+
+/** Shortens a client ID to its last six characters, which are random and tell credentials apart. */
+export const credentialLabel = (id) => `…${id.slice(-6)}`;
+
+/** Turns an IPv4-mapped IPv6 address such as `::ffff:10.0.0.1` into the plain IPv4 address. */
+export const plainAddress = (text) => text.replace(/^\[?::ffff:(\d+\.\d+\.\d+\.\d+)\]?/i, "$1");
+
+/** Quotes a command-line argument if it contains characters that are special to a shell. */
 export const quoted = (word) => (/^[\w@%+=:,./-]+$/.test(word) ? word : `'${word.replaceAll("'", `'\\''`)}'`);
 
-/** Names between commas, with "and" before the last; of many the first ones. */
+/** Joins names as "a, b and c". A list longer than `most` is shortened to "a, b and 5 more". */
 export function names(list, most = 3) {
     const shown = list.length > most ? [...list.slice(0, most - 1), `${list.length - most + 1} more`] : list;
     return shown.length < 2 ? shown.join("") : `${shown.slice(0, -1).join(", ")} and ${shown.at(-1)}`;

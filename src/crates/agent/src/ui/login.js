@@ -1,32 +1,36 @@
-// Before there is a token: who this agent is, and the way in.
+// The sign-in page.
 
 import { h } from "./dom.js";
-import { code, field, refusal } from "./parts.js";
+import { code, errorMessage, field, mark } from "./parts.js";
 
-const LOCAL = ["localhost", "127.0.0.1", "[::1]"];
+const LOOPBACK = ["localhost", "127.0.0.1", "[::1]"];
 
-/** `identity`: null until the agent has told it. */
-export function login({ identity, error, busy, submit }) {
+/** Returns the sign-in page. `identity` is null until the agent has sent it, and `notice` says why the last session ended. */
+export function login({ identity, notice, error, busy, submit }) {
     if (identity && !identity.cluster_id) {
         return frame(
-            h("h1", null, "This agent belongs to no cluster yet"),
-            h("p", null, "Make it the first member of one, in a terminal on its host:"),
-            code("arctic up --name NAME"),
-            h("p", null, "Or have it join one, with the line that this prints on a member:"),
-            code("arctic peers invite"),
+            h("h1", null, "This agent is not in a cluster yet"),
+            step("To create a cluster, run this command on the agent's host:", "arctic up --name NAME"),
+            step(
+                "To join an existing cluster, run this command on one of its peers. Then run the command that it prints on the agent's host.",
+                "arctic peers invite",
+            ),
         );
     }
-    const isOpen = location.protocol === "http:" && !LOCAL.includes(location.hostname);
-    const sent = (event) => {
+    const isUnencrypted = location.protocol === "http:" && !LOOPBACK.includes(location.hostname);
+    const onsubmit = (event) => {
         event.preventDefault();
         const form = new FormData(event.target);
         submit(form.get("id").trim(), form.get("secret").trim());
     };
     return frame(
         h("h1", null, "Sign in"),
+        notice && h("p", { class: "notice", role: "alert" }, mark("warn"), " ", notice),
+        step("Run this command to open the dashboard already signed in:", "arctic dashboard"),
         h(
             "form",
-            { onsubmit: sent },
+            { key: "credential", onsubmit },
+            h("h2", null, "Or sign in with a credential"),
             field("Client ID", {
                 name: "id",
                 required: true,
@@ -42,29 +46,29 @@ export function login({ identity, error, busy, submit }) {
                 autocomplete: "current-password",
                 placeholder: "sec_…",
             }),
-            error && refusal(error),
-            h("button", { disabled: busy }, busy ? "Signing in …" : "Sign in"),
+            error && errorMessage(error),
+            h("button", { disabled: busy }, busy ? "Signing in…" : "Sign in"),
         ),
         h(
             "div",
             { class: "quiet" },
-            h("p", null, "A credential that may only read is made by"),
-            code("arctic credentials create --scopes peers.read,services.read"),
-            isOpen &&
-                h(
-                    "p",
-                    null,
-                    "This page comes over plain HTTP: open it in a trusted network or through an SSH tunnel only.",
-                ),
+            step(
+                "To create a read-only credential, run:",
+                "arctic credentials create --scopes peers.read,services.read",
+            ),
+            isUnencrypted &&
+                h("p", null, "This page uses plain HTTP. Open it only on a trusted network or through an SSH tunnel."),
+            identity && h("p", null, `Agent ${identity.version}`),
         ),
-        identity && h("p", { class: "quiet" }, `Agent ${identity.version}`),
     );
 }
+
+const step = (text, line) => h("div", { class: "step" }, h("p", null, text), code(line));
 
 const frame = (...children) =>
     h(
         "main",
-        { class: "door" },
+        { class: "login" },
         h("p", { class: "brand" }, h("img", { src: "icon.svg", alt: "", width: 28, height: 28 }), "Arctic"),
         children,
     );

@@ -1,12 +1,14 @@
-//! The dashboard: what a browser loads from `/ui/`, as it is served. Plain ES modules, CSS and SVG; nothing is built.
+//! The files of the dashboard, which are embedded in the program and served under `/ui/`. They are plain ES modules, CSS
+//! and SVG, and there is no build step.
 //!
-//! | file | holds |
+//! | File | Purpose |
 //! |---|---|
-//! | `app` | the frame, the way from an address to its page, when it is drawn |
-//! | `session`, `live`, `cluster` | calls with a token, the stream of events, what the page knows |
-//! | `health` | what is wrong, and the one sentence that says it |
-//! | `dom`, `format`, `parts`, `chart` | elements from data, figures as text, what several pages show |
-//! | the others | one page each |
+//! | `app` | Signs the user in and out, maps the URL to a page, and schedules redraws. |
+//! | `session` | Keeps the access token and sends API requests. |
+//! | `live`, `cluster` | Follow the agent's events, and keep a snapshot of the cluster. |
+//! | `health` | Collects the cluster's issues, and summarizes its health in one sentence. |
+//! | `dom`, `format`, `parts`, `chart` | Provide a virtual DOM, formatting, and components that several pages use. |
+//! | all other scripts | Each implements one page. |
 
 /// One file of the dashboard.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -19,13 +21,13 @@ macro_rules! files {
     ($($name:literal)*) => { &[$(File { name: $name, text: include_str!($name) }),*] };
 }
 
-/// What answers without a name.
+/// The file that is served for `/ui/` itself.
 pub const INDEX: &str = "index.html";
 
 const FILES: &[File] = files! {
     "index.html" "style.css" "icon.svg" "app.js" "audit.js" "chart.js" "cluster.js" "doctor.js" "dom.js" "events.js"
     "explain.js" "flows.js" "format.js" "health.js" "live.js" "login.js" "overview.js" "parts.js" "peers.js"
-    "perf.js"     "services.js" "session.js" "topology.js"
+    "perf.js" "services.js" "session.js" "topology.js"
 };
 
 pub fn file(name: &str) -> Option<&'static File> {
@@ -49,13 +51,13 @@ mod tests {
     use std::{collections::BTreeSet, fs, path::Path};
 
     #[test]
-    fn every_file_is_listed_and_the_browser_finds_what_it_is_told_to_load() {
+    fn every_file_is_embedded_and_every_import_resolves() {
         let listed: BTreeSet<String> = FILES.iter().map(|file| file.name.to_owned()).collect();
         let entries = fs::read_dir(Path::new(env!("CARGO_MANIFEST_DIR")).join("src/ui")).unwrap();
-        let mut there: BTreeSet<String> =
+        let mut on_disk: BTreeSet<String> =
             entries.map(|entry| entry.unwrap().file_name().into_string().unwrap()).collect();
-        assert!(there.remove("mod.rs"));
-        assert_eq!(listed, there);
+        assert!(on_disk.remove("mod.rs"));
+        assert_eq!(listed, on_disk);
         for File { name, text } in FILES {
             for before in ["from \"./", "href=\"", "src=\"", "src: \""] {
                 for after in text.split(before).skip(1) {
@@ -66,25 +68,25 @@ mod tests {
         }
     }
 
-    /// They are sent as they are, so this is what a slow line carries.
+    /// The files are served uncompressed, so their size determines how long the dashboard takes to load on a slow link.
     #[test]
-    fn all_of_it_is_below_250_kb() {
+    fn the_files_total_less_than_250_kb() {
         let bytes: usize = FILES.iter().map(|file| file.text.len()).sum();
         assert!(bytes < 250_000, "{bytes} bytes");
     }
 
     #[test]
-    fn text_never_becomes_markup() {
+    fn no_script_parses_text_as_html_or_code() {
         for File { name, text } in FILES {
             for sink in ["innerHTML", "outerHTML", "insertAdjacentHTML", "document.write", "eval(", "srcdoc"] {
-                assert!(!text.contains(sink), "{name} has {sink}");
+                assert!(!text.contains(sink), "{name} uses {sink}");
             }
         }
     }
 
-    /// Firefox 102, a long-term release that is still in use, has none of these.
+    /// The dashboard must work in Firefox 102, a long-term support release that is still in use.
     #[test]
-    fn nothing_needs_a_function_that_only_recent_browsers_have() {
+    fn no_script_uses_a_function_that_firefox_102_lacks() {
         for File { name, text } in FILES {
             for recent in ["AbortSignal.any", ".toSorted(", ".toReversed(", ".groupBy(", ".withResolvers("] {
                 assert!(!text.contains(recent), "{name} uses {recent}");

@@ -1,17 +1,19 @@
+// The Overview page: the cluster's health, its issues, its throughput and recent events.
+
 import { chart } from "./chart.js";
 import { h } from "./dom.js";
-import { happening } from "./events.js";
+import { describeEvent } from "./events.js";
 import { clock, count, date, rate } from "./format.js";
-import { sentence, troubles } from "./health.js";
-import { head, mark, quiet, remedy, section, state, verdict } from "./parts.js";
+import { headline, issues } from "./health.js";
+import { fixAdvice, head, mark, quiet, section, state, verdict } from "./parts.js";
 import { call } from "./session.js";
 
-const TROUBLES_MAX = 12;
+const ISSUES_MAX = 12;
 
 function facts(cluster) {
     const { peers, services, samples, license } = cluster;
-    const healthy = peers.filter((peer) => peer.is_local || (peer.status === "healthy" && !cluster.isAway(peer.id)));
-    const active = services.filter((service) => service.state === "active" && !service.isUnheard);
+    const healthy = peers.filter((peer) => peer.is_local || (peer.status === "healthy" && !cluster.isDown(peer.id)));
+    const active = services.filter((service) => service.state === "active" && !service.isSourceDown);
     const measured = services.filter((service) => service.traffic);
     const open = measured.reduce((sum, service) => sum + service.traffic.connections, 0);
     const last = samples.at(-1);
@@ -23,12 +25,12 @@ function facts(cluster) {
         fact("Peers", `${healthy.length} of ${peers.length}`, "healthy"),
         fact("Services", `${active.length} of ${services.length}`, "active"),
         last && fact("Throughput", rate(last.toTarget + last.toSource), count(open, "connection")),
-        license && fact("License", state(license.state), `until ${date(license.expires_at)}`),
+        license && fact("License", state(license.state), `expiry date ${date(license.expires_at)}`),
     );
 }
 
-function trouble({ level, text, fix }) {
-    return h("li", { key: text }, mark(level), h("div", null, h("p", null, text), fix && remedy(fix)));
+function issue({ level, text, fix }) {
+    return h("li", { key: text }, mark(level), h("div", null, h("p", null, text), fix && fixAdvice(fix)));
 }
 
 export default {
@@ -38,26 +40,27 @@ export default {
         cluster.checks = (await call("v1/doctor")).checks;
     },
     view({ cluster }) {
-        const found = troubles(cluster);
-        const { level, text } = sentence(cluster, found);
+        const found = issues(cluster);
+        const { level, text } = headline(cluster, found);
         return [
             head("Overview", "arctic status"),
             verdict(level, text),
             facts(cluster),
             found.length > 0 &&
                 section(
-                    "Wants attention",
-                    h("ul", { class: "troubles" }, found.slice(0, TROUBLES_MAX).map(trouble)),
-                    found.length > TROUBLES_MAX && quiet(`and ${found.length - TROUBLES_MAX} more`),
+                    "Needs attention",
+                    h("ul", { class: "issues" }, found.slice(0, ISSUES_MAX).map(issue)),
+                    found.length > ISSUES_MAX &&
+                        quiet(`${count(found.length - ISSUES_MAX, "more issue is", "more issues are")} not shown.`),
                 ),
             cluster.samples.length > 0 &&
                 section("Throughput of all services", chart("Throughput of all services", cluster.samples)),
             section(
-                "Last events",
-                cluster.events.length === 0 && quiet("Nothing has happened yet."),
+                "Recent events",
+                cluster.events.length === 0 && quiet("There are no events yet."),
                 h(
                     "ol",
-                    { class: "happenings" },
+                    { class: "recent-events" },
                     cluster.events
                         .slice(0, 6)
                         .map((event) =>
@@ -65,7 +68,7 @@ export default {
                                 "li",
                                 { key: event.id },
                                 h("time", { datetime: event.at }, clock(event.at)),
-                                h("span", null, happening(event, cluster)),
+                                h("span", null, describeEvent(event, cluster)),
                             ),
                         ),
                 ),

@@ -1,15 +1,18 @@
-// What several pages show.
+// Components that several pages use.
 
 import { h } from "./dom.js";
-import { quoted } from "./format.js";
+import { capitalized, quoted } from "./format.js";
+
+/** The longest name or word, in characters, that is kept on one line. A longer one might not fit on a phone. */
+const UNBROKEN_MAX = 32;
 
 const LEVELS = {
     ok: ["healthy", "active", "applied", "pass", "open", "valid", "wins", "ok", "captured"],
     warn: ["warn", "warning", "pending", "handshaking", "discovered", "grace_period", "excluded"],
-    bad: ["unhealthy", "unreachable", "inactive", "failed", "fail", "refused", "silent", "read_only", "suspended"],
+    bad: ["unhealthy", "unreachable", "inactive", "failed", "fail", "refused", "read_only", "suspended"],
 };
 
-/** A state as a word with a mark of its own shape, so that colour is never the only sign. */
+/** Shows a state as a word and an icon. Each level has its own icon shape, so colour is never the only indicator. */
 export function state(word, level = Object.keys(LEVELS).find((level) => LEVELS[level].includes(word)) ?? "none") {
     return h("span", { class: `state ${level}` }, mark(level), word.replaceAll("_", " "));
 }
@@ -24,35 +27,45 @@ export function mark(level) {
     return h("svg", { class: `mark ${level}`, viewBox: "0 0 12 12", "aria-hidden": "true" }, shapes[level]);
 }
 
-/** A command line of the words that there are. */
+/** Builds an `arctic` command line, and skips empty arguments. */
 export const command = (...words) => ["arctic", ...words.filter(Boolean).map(quoted)].join(" ");
 
-export const code = (text) => h("code", { class: "command" }, text);
+/** Keeps a name on one line, even if it contains hyphens. A very long name may wrap anywhere. */
+export const unbroken = (text) => h("span", { class: text.length > UNBROKEN_MAX ? "breakable" : "unbroken" }, text);
 
-/** The fix of a finding: a sentence, which starts with a capital letter, or else a command. */
-export const remedy = (fix) => (/^[A-Z]/.test(fix) ? h("p", { class: "quiet" }, fix) : code(fix));
+/** Shows a command line, which wraps only between its arguments. */
+export const code = (text) =>
+    h(
+        "code",
+        { class: "command" },
+        text.split(" ").map((word, i) => [i > 0 && " ", unbroken(word)]),
+    );
 
-/** Title, what is beside it, and the command that prints the same. */
-export function head(title, line, ...beside) {
+/** Shows how to fix a finding. A fix that starts with a capital letter is a sentence, and any other fix is a command. */
+export const fixAdvice = (fix) => (/^[A-Z]/.test(fix) ? h("p", { class: "quiet" }, fix) : code(fix));
+
+/** Returns a page header with the title, the page's controls, and the command `line` that prints the same data. */
+export function head(title, line, ...controls) {
     return h(
         "header",
         { class: "head" },
         h("h1", { tabindex: "-1" }, title),
-        ...beside,
-        line && h("p", { class: "same" }, h("span", null, "In a terminal "), code(line)),
+        ...controls,
+        line && h("p", { class: "cli" }, h("span", { class: "label" }, "CLI "), code(line)),
     );
 }
 
-/** The head of a page that each member can answer: which one does is chosen there. */
-export function headAt({ cluster, query, go }, title, words, ...beside) {
+/** Returns the header of a page that shows the data of one peer, with a menu that selects the peer. */
+export function peerHead({ cluster, query, go }, title, words, ...controls) {
     const peer = query.get("peer");
     const line = words && command(...words, peer && "--peer", peer && cluster.peerName(peer));
-    const able = cluster.peers.filter((peer) => peer.is_local || peer.status === "healthy");
-    const options = able.map((peer) => [peer.is_local ? "" : peer.id, peer.name]);
-    return head(title, line, able.length > 1 && choice("At ", peer, (id) => go({ peer: id }), options), ...beside);
+    const reachable = cluster.peers.filter((peer) => peer.is_local || peer.status === "healthy");
+    const options = reachable.map((peer) => [peer.is_local ? "" : peer.id, peer.name]);
+    const menu = reachable.length > 1 && choice("Peer ", peer, (id) => go({ peer: id }), options);
+    return head(title, line, menu, ...controls);
 }
 
-/** One of `options`, each `[value, text]`. */
+/** Returns a labelled drop-down menu. Each of the `options` is `[value, text]`. */
 export function choice(label, chosen, choose, options) {
     return h(
         "label",
@@ -66,17 +79,31 @@ export function choice(label, chosen, choose, options) {
     );
 }
 
+/** Returns a search box that keeps its text in the page's `find` parameter. */
+export function search({ query, go }, hint) {
+    const oninput = (event) => go({ find: event.target.value });
+    return h(
+        "label",
+        { key: "search", class: "choice" },
+        "Search ",
+        h("input", { type: "search", value: query.get("find") ?? "", placeholder: hint, spellcheck: "false", oninput }),
+    );
+}
+
 export const field = (label, props) => h("label", null, label, h("input", props));
 
 export const section = (title, ...content) => h("section", null, h("h2", null, title), content);
 
 export const quiet = (...words) => h("p", { class: "quiet" }, words);
 
-/** The one sentence of a page. */
+/** Shows the main result of a page as one large sentence. */
 export const verdict = (level, text, role = "status") =>
     h("p", { class: `health ${level}`, role }, mark(level), h("span", null, text));
 
-/** `columns`: `{name, class?, cell(row)}`; `key(row)`. The first cell names its row. `kind`: a class, for its style. */
+/**
+ * Returns a table. Each column is `{name, class?, cell(row)}`, and the first column holds the row headers. `key(row)`
+ * identifies a row across redraws, and `kind` is the table's CSS class. A table that is too wide scrolls sideways.
+ */
 export function table(caption, columns, rows, key = ({ id }) => id, kind = null) {
     const cell = (column, row, first) =>
         h(
@@ -84,10 +111,10 @@ export function table(caption, columns, rows, key = ({ id }) => id, kind = null)
             { class: column.class, scope: first ? "row" : null, "data-name": column.name },
             h("div", null, column.cell(row)),
         );
-    return h(
+    const element = h(
         "table",
         { class: kind },
-        h("caption", { class: "unseen" }, caption),
+        h("caption", { class: "visually-hidden" }, caption),
         h(
             "thead",
             null,
@@ -109,32 +136,33 @@ export function table(caption, columns, rows, key = ({ id }) => id, kind = null)
             ),
         ),
     );
+    return h("div", { class: "table" }, element);
 }
 
 export function empty(text, line = null) {
     return h("div", { class: "empty" }, h("p", null, text), line && code(line));
 }
 
-/** An address with its port; of IPv6 too long for a column that does not wrap. */
-export const address = (text) => h("span", { class: text.startsWith("[") ? null : "whole" }, text);
+/** Shows an IP address with an optional port. A long IPv6 address may wrap, but only before a colon. */
+export const address = (text) =>
+    text.length > 24 ? text.split(/(?=:[^:])/).map((group) => [h("wbr"), group]) : unbroken(text);
 
-export const waiting = (text = "Asking the agent …") => h("p", { class: "waiting", role: "status" }, text);
+export const waiting = (text = "Loading…") => h("p", { class: "waiting", role: "status" }, text);
 
-/** What stands in the place of what a page loads, or why it is old. */
-export const instead = ({ value, error }, offered, text) => (error ? refusal(error, offered) : !value && waiting(text));
+/** Returns the error if a page's data failed to load, a progress message while it is loading, and otherwise nothing. */
+export const placeholder = ({ value, error }, feature, text) =>
+    error ? errorMessage(error, feature) : !value && waiting(text);
 
-/** A refusal, in the words of the agent. */
-export function refusal(e, offered = null) {
-    if (e.status === 404 && offered) {
-        return empty(`This agent does not offer ${offered}. A later version does.`);
+/** Shows an error from the API. If `feature` is given, a 404 means that the agent is too old to have that feature. */
+export function errorMessage(e, feature = null) {
+    if (e.status === 404 && feature) {
+        return empty(`This agent is too old to provide ${feature}. Upgrade it to use this page.`);
     }
     return h(
         "div",
-        { class: "refusal", role: "alert" },
-        h("p", null, mark("bad"), sentenceOf(e.message)),
-        e.hint && quiet(sentenceOf(e.hint)),
+        { class: "error", role: "alert" },
+        h("p", null, mark("bad"), capitalized(e.message)),
+        e.hint && quiet(e.hint.startsWith("arctic ") ? code(e.hint) : capitalized(e.hint)),
         e.code && quiet(h("code", null, e.code)),
     );
 }
-
-const sentenceOf = (text) => text.charAt(0).toUpperCase() + text.slice(1);

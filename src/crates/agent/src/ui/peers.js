@@ -1,29 +1,41 @@
+// The Peers page: the members of the cluster, and the RTT between each pair of them.
+
 import { h } from "./dom.js";
 import { ago, clock, count, roundTrip } from "./format.js";
-import { empty, head, mark, quiet, section, state, table } from "./parts.js";
+import { address, empty, head, mark, quiet, section, state, table, unbroken } from "./parts.js";
 import { now } from "./session.js";
 
 const MATRIX_MAX = 16;
 
-/** What `from` says of `to`, or null. */
-export function seen(cluster, from, to) {
-    const list = from.is_local ? cluster.status?.peers : cluster.views.get(from.id);
+/** Returns the entry for the peer `to` in the peer list of `from`, or null if that list is not available. */
+export function viewOf(cluster, from, to) {
+    const list = from.is_local ? cluster.peers : cluster.views.get(from.id);
     return list?.find((peer) => peer.id === to.id) ?? null;
+}
+
+/** Returns the name of the relay through which a peer is reached, or null if the path has no relay. */
+export const relayOf = (peer) => peer.reached_by?.match(/^relay (.+)/s)?.[1] ?? null;
+
+/** Describes the path by which a peer is reached. */
+export function pathOf(peer) {
+    if (relayOf(peer)) return `via relay ${relayOf(peer)}`;
+    return { endpoint: "direct", reverse: "reverse connection" }[peer.reached_by] ?? peer.reached_by ?? "none";
 }
 
 function status(peer, cluster) {
     if (peer.is_local) return state("this agent", "ok");
-    if (cluster.silent.has(peer.id))
-        return [state("silent"), h("small", null, `since ${clock(cluster.silent.get(peer.id))}`)];
+    const since = cluster.unresponsive.get(peer.id);
+    if (since) return [state("not responding", "bad"), h("small", null, `since ${clock(since)}`)];
     return [state(peer.status), peer.reason && h("small", null, peer.reason)];
 }
 
 function cell(cluster, from, to) {
-    if (from.id === to.id) return h("span", { class: "quiet" }, "self");
-    const view = seen(cluster, from, to);
-    if (!view || (from.is_local && cluster.silent.has(to.id)))
-        return h("span", { class: "quiet" }, view ? "silent" : "unknown");
-    return view.status === "healthy" ? roundTrip(view.rtt_ms) : [mark("bad"), " ", view.status];
+    if (from.id === to.id) return h("span", { class: "quiet" }, "–");
+    const view = viewOf(cluster, from, to);
+    if (!view || (from.is_local && cluster.unresponsive.has(to.id)))
+        return h("span", { class: "quiet" }, view ? "not responding" : "unknown");
+    if (view.status !== "healthy") return [mark("bad"), " ", view.status];
+    return [roundTrip(view.rtt_ms), relayOf(view) && h("small", null, pathOf(view))];
 }
 
 export default {
@@ -38,17 +50,17 @@ export default {
             table(
                 "Peers",
                 [
-                    { name: "Peer", cell: (peer) => peer.name },
+                    { name: "Peer", cell: (peer) => unbroken(peer.name) },
                     { name: "Status", cell: (peer) => status(peer, cluster) },
                     {
-                        name: "Round trip",
+                        name: "RTT",
                         class: "figure",
                         cell: (peer) => (peer.is_local ? "" : roundTrip(peer.rtt_ms)),
                     },
-                    { name: "Reached", cell: (peer) => (peer.is_local ? "" : (peer.reached_by ?? "not now")) },
-                    { name: "Address", class: "long", cell: (peer) => h("code", null, peer.address) },
+                    { name: "Path", cell: (peer) => (peer.is_local ? "" : pathOf(peer)) },
+                    { name: "Address", cell: (peer) => peer.address && address(peer.address) },
                     {
-                        name: "Last heard",
+                        name: "Last seen",
                         class: "time",
                         cell: (peer) => (peer.is_local ? "" : ago(peer.last_seen, now())),
                     },
@@ -57,21 +69,23 @@ export default {
                 peers,
             ),
             license &&
-                quiet(`The license is good for ${count(license.nodes.max, "peer")}; ${license.nodes.used} are used.`),
+                quiet(
+                    `The license allows ${count(license.nodes.max, "peer")}, and the cluster has ${license.nodes.used}.`,
+                ),
             peers.length === 1 &&
                 empty(
-                    "One peer carries nothing. This prints the line by which another host joins:",
+                    "A cluster needs at least two peers to carry traffic. To invite another host, run:",
                     "arctic peers invite",
                 ),
             matrix.length > 2 &&
                 section(
-                    "Round trip from each to each",
+                    "RTT between peers",
                     table(
-                        "Round trip from each peer to each",
+                        "RTT from each peer to every other peer",
                         [
-                            { name: "From", cell: (from) => from.name },
+                            { name: "From", cell: (from) => unbroken(from.name) },
                             ...matrix.map((to) => ({
-                                name: `to ${to.name}`,
+                                name: `To ${to.name}`,
                                 class: "figure",
                                 cell: (from) => cell(cluster, from, to),
                             })),

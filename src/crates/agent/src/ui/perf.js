@@ -1,70 +1,77 @@
+// The Speed test page: the throughput to a peer with and without Arctic.
+
 import { h } from "./dom.js";
 import { rate, roundTrip } from "./format.js";
-import { command, empty, head, quiet, refusal, table, verdict, waiting } from "./parts.js";
+import { command, empty, errorMessage, head, quiet, table, verdict, waiting } from "./parts.js";
 import { call } from "./session.js";
 
-const PATIENCE_MS = 65_000;
+const TIMEOUT_MS = 65_000;
 const LEVELS = { faster: "ok", same: "none", slower: "warn" };
-/** What was measured last, of each sign-in. */
+/** The latest speed test of each session, keyed by the session's `Cluster`. */
 const runs = new WeakMap();
 
 async function measure(cluster, peer, reverse, redraw) {
     const run = { peer, reverse };
     runs.set(cluster, run);
     redraw();
-    const asked = { json: { compare: true, reverse }, patience: PATIENCE_MS };
+    const options = { json: { compare: true, reverse }, timeoutMs: TIMEOUT_MS };
     try {
-        run.found = await call(`v1/peers/${encodeURIComponent(peer)}/perf`, asked);
+        run.found = await call(`v1/peers/${encodeURIComponent(peer)}/perf`, options);
     } catch (e) {
         run.error = e;
     }
     redraw();
 }
 
-const name = ({ way, congestion }) => (way === "direct" ? `Direct, ${congestion ?? "as hosts do"}` : `Arctic, ${way}`);
+const name = ({ way, congestion }) =>
+    way === "direct" ? `Direct (${congestion ?? "host default"})` : `Arctic (${way})`;
 
-function bar(way, top) {
-    if (way.status !== "ok") return way.reason;
+function bar(result, top) {
+    if (result.status !== "ok") return result.reason;
     return h(
         "span",
         { class: "bar" },
         h(
             "svg",
             { viewBox: "0 0 100 4", preserveAspectRatio: "none", "aria-hidden": "true" },
-            h("rect", { class: way.way === "direct" ? "direct" : "part", width: (100 * way.mbps) / top, height: 4 }),
+            h("rect", {
+                class: result.way === "direct" ? "direct" : "part",
+                width: (100 * result.mbps) / top,
+                height: 4,
+            }),
         ),
-        rate(way.mbps * 1e6),
+        rate(result.mbps * 1e6),
     );
 }
 
-function answer(found) {
-    const top = Math.max(1, ...found.ways.map((way) => way.mbps ?? 0));
-    const again = ({ segments, retransmits }) =>
-        segments ? `${((100 * retransmits) / segments).toFixed(1)} %` : "not known";
+function results(found) {
+    const top = Math.max(1, ...found.ways.map((result) => result.mbps ?? 0));
+    const retransmitted = ({ segments, retransmits }) =>
+        segments ? `${((100 * retransmits) / segments).toFixed(1)} %` : "unknown";
     return [
         found.message && verdict(LEVELS[found.verdict] ?? "none", found.message),
         table(
-            "Rate by each way",
+            "Throughput of each kind of connection",
             [
-                { name: "Path", cell: name },
-                { name: "Rate", class: "wide", cell: (way) => bar(way, top) },
-                { name: "Sent again", class: "figure", cell: again },
-                { name: "Round trip under load", class: "figure", cell: (way) => roundTrip(way.rtt_loaded_ms) },
+                { name: "Connection", cell: name },
+                { name: "Throughput", class: "wide", cell: (result) => bar(result, top) },
+                { name: "Retransmits", class: "figure", cell: retransmitted },
+                { name: "RTT under load", class: "figure", cell: (result) => roundTrip(result.rtt_loaded_ms) },
             ],
             found.ways,
-            (way) => `${way.way} ${way.congestion}`,
+            (result) => `${result.way} ${result.congestion}`,
         ),
-        quiet(`Round trip of the idle path: ${roundTrip(found.rtt_idle_ms)}.`),
+        quiet(`RTT of the idle path: ${roundTrip(found.rtt_idle_ms)}.`),
     ];
 }
 
 export default {
-    title: "Before and after",
+    title: "Speed test",
     scope: "admin",
     view({ cluster, query, go }) {
         const others = cluster.peers.filter((peer) => !peer.is_local);
         if (!others.length) {
-            const text = "A path has two ends. This prints the line by which another host joins:";
+            const text = "A speed test needs a second peer. To invite another host, run:";
             return [head(this.title, null), empty(text, "arctic peers invite")];
         }
         const peer = others.find((peer) => peer.id === query.get("peer")) ?? others[0];
@@ -89,7 +96,7 @@ export default {
             );
         return [
             head(this.title, command("perf", peer.name, "--compare", reverse && "--reverse")),
-            h("p", null, "How fast the path to a peer is over a direct connection, and how fast through Arctic."),
+            h("p", null, "Compare the throughput to a peer over a direct connection and through Arctic."),
             h(
                 "form",
                 { class: "packet", onsubmit: submit },
@@ -100,14 +107,14 @@ export default {
                     others.map((peer) => [peer.id, peer.name]),
                 ),
                 choice("Direction", reverse ? "peer" : "", (to) => go({ to }), [
-                    ["", "from the peer to here"],
-                    ["peer", "from here to the peer"],
+                    ["", "Download from the peer"],
+                    ["peer", "Upload to the peer"],
                 ]),
-                h("button", { disabled: isRunning }, "Measure"),
+                h("button", { disabled: isRunning }, "Start test"),
             ),
-            isRunning && waiting("Each way is measured for 5 s, one after the other …"),
-            isShown && run.error && refusal(run.error),
-            isShown && run.found && answer(run.found),
+            isRunning && waiting("Measuring each kind of connection for 5 seconds…"),
+            isShown && run.error && errorMessage(run.error),
+            isShown && run.found && results(run.found),
         ];
     },
 };

@@ -1,32 +1,50 @@
+// The Services page: the list of services, and the details of one service.
+
 import { chart } from "./chart.js";
 import { h } from "./dom.js";
 import { bytes, clock, count, number, rate } from "./format.js";
 import { failure } from "./health.js";
-import { choice, command, empty, head, instead, mark, quiet, section, state, table, waiting } from "./parts.js";
+import {
+    choice,
+    command,
+    empty,
+    head,
+    mark,
+    placeholder,
+    quiet,
+    search,
+    section,
+    state,
+    table,
+    unbroken,
+    waiting,
+} from "./parts.js";
 import { call } from "./session.js";
 
 const SHOWN_MAX = 200;
 
-export const busy = ({ traffic }) => (traffic ? traffic.bps_to_target + traffic.bps_to_source : 0);
+export const totalRate = ({ traffic }) => (traffic ? traffic.bps_to_target + traffic.bps_to_source : 0);
 const limit = ({ bandwidth_limit_mbps: mbps }) => (mbps ? rate(mbps * 1e6) : "none");
-const link = (service) => h("a", { href: `#/services/${encodeURIComponent(service.id)}` }, service.name);
+const link = (service) => h("a", { href: `#/services/${encodeURIComponent(service.id)}` }, unbroken(service.name));
 
-/** Where its traffic goes now. */
+/** Returns the name of the peer that receives the service's traffic now, which may be a fallback peer. */
 function target(service, cluster) {
     const current = service.current_target_peer_id;
     if (!current || current === service.target_peer_id) return service.target_peer_name ?? "a removed peer";
-    return `${cluster.peerName(current)} (in place of ${service.target_peer_name})`;
+    return `${cluster.peerName(current)} (fallback for ${service.target_peer_name})`;
 }
 
 function condition(service) {
     const failed = failure(service);
     const pending = service.conditions.find((condition) => condition.status === "pending");
-    if (service.isUnheard) return [state("unknown"), h("small", null, `${service.source_peer_name} does not answer`)];
+    if (service.isSourceDown) {
+        return [state("unknown"), h("small", null, `${service.source_peer_name} is not responding`)];
+    }
     if (failed) return [state("failed"), h("small", null, failed.message)];
     return service.state !== "active" ? state(service.state) : state(pending ? "pending" : "active");
 }
 
-/** Throughput of one direction; against the limit where there is one. */
+/** Shows the throughput in one direction, with a gauge if the service has a bandwidth limit. */
 function throughput(bps, limitMbps) {
     if (!limitMbps) return rate(bps);
     const part = Math.min(1, bps / (limitMbps * 1e6));
@@ -37,7 +55,7 @@ function throughput(bps, limitMbps) {
         h(
             "svg",
             { viewBox: "0 0 100 4", preserveAspectRatio: "none", "aria-hidden": "true" },
-            h("rect", { class: "whole", width: 100, height: 4 }),
+            h("rect", { class: "track", width: 100, height: 4 }),
             h("rect", {
                 class: part > 0.95 ? "full" : "part",
                 width: Math.max(part * 100, part > 0 ? 1 : 0),
@@ -47,7 +65,8 @@ function throughput(bps, limitMbps) {
     );
 }
 
-function list({ cluster, query, go }) {
+function list(page) {
+    const { cluster, query, go } = page;
     const wanted = (query.get("find") ?? "").toLowerCase();
     const texts = (service) => [service.name, service.source_peer_name, service.target_peer_name, service.id];
     const found = cluster.services.filter((service) =>
@@ -57,40 +76,37 @@ function list({ cluster, query, go }) {
     const byRate = query.get("by") === "throughput";
     const sorted = found.sort(
         (a, b) =>
-            Boolean(failure(b)) - Boolean(failure(a)) || (byRate && busy(b) - busy(a)) || a.name.localeCompare(b.name),
+            Boolean(failure(b)) - Boolean(failure(a)) ||
+            (byRate && totalRate(b) - totalRate(a)) ||
+            a.name.localeCompare(b.name),
     );
-    const order = choice("Order by ", byRate ? "throughput" : "", (by) => go({ by }), [
+    const order = choice("Sort by ", byRate ? "throughput" : "", (by) => go({ by }), [
         ["", "name"],
         ["throughput", "throughput"],
     ]);
-    const search = h(
-        "label",
-        { class: "choice" },
-        "Find ",
-        h("input", {
-            type: "search",
-            value: query.get("find") ?? "",
-            oninput: (event) => go({ find: event.target.value }),
-        }),
-    );
     const flow = (direction) => (service) =>
         service.traffic
             ? throughput(service.traffic[`bps_to_${direction}`], service.bandwidth_limit_mbps)
             : h("span", { class: "quiet" }, "unknown");
     return [
-        head("Services", "arctic services list", cluster.services.length > 1 && [search, order]),
+        head(
+            "Services",
+            "arctic services list",
+            cluster.services.length > 1 && [order, search(page, "Service or peer")],
+        ),
         cluster.services.length === 0 &&
-            empty("No services yet. This makes one, with its route:", "arctic routes add NETWORK --via PEER"),
-        cluster.services.length > 0 &&
-            sorted.length === 0 &&
-            empty(`No service has “${query.get("find")}” in its name or peers.`),
+            empty(
+                "There are no services yet. To create a service and its first route, run:",
+                "arctic routes add NETWORK --via PEER",
+            ),
+        cluster.services.length > 0 && sorted.length === 0 && empty(`No service matches “${query.get("find")}”.`),
         sorted.length > 0 &&
             table(
                 "Services",
                 [
                     { name: "Service", cell: link },
-                    { name: "From", cell: (service) => service.source_peer_name ?? "a removed peer" },
-                    { name: "To", cell: (service) => target(service, cluster) },
+                    { name: "Source peer", cell: (service) => service.source_peer_name ?? "a removed peer" },
+                    { name: "Target peer", cell: (service) => target(service, cluster) },
                     { name: "State", cell: condition },
                     isMeasured && { name: "To target", class: "figure", cell: flow("target") },
                     isMeasured && { name: "To source", class: "figure", cell: flow("source") },
@@ -108,13 +124,15 @@ function list({ cluster, query, go }) {
             ),
         sorted.length > 0 &&
             !isMeasured &&
-            quiet("These agents do not offer the traffic of services. A later version does."),
+            quiet(
+                "No traffic statistics are available. The source peers are not responding, or are too old to report them.",
+            ),
         sorted.length > SHOWN_MAX &&
-            quiet(`The first ${SHOWN_MAX} of ${count(sorted.length, "service")}; find narrows them.`),
+            quiet(`Showing the first ${SHOWN_MAX} of ${count(sorted.length, "service")}. Search to find the others.`),
     ];
 }
 
-function one(service, { cluster, loaded }) {
+function details(service, { cluster, loaded }) {
     const { traffic } = service;
     const routes = loaded.value?.routes;
     const fact = (name, ...value) => h("div", { key: name }, h("dt", null, name), h("dd", null, value));
@@ -125,11 +143,11 @@ function one(service, { cluster, loaded }) {
             "dl",
             { class: "facts" },
             fact("State", condition(service)),
-            fact("From", service.source_peer_name ?? "a removed peer"),
-            fact("To", target(service, cluster)),
+            fact("Source peer", service.source_peer_name ?? "a removed peer"),
+            fact("Target peer", target(service, cluster)),
             fact("Transport", service.effective_transport),
             fact("Limit", limit(service)),
-            traffic && fact("Carried", bytes(traffic.bytes_to_target + traffic.bytes_to_source)),
+            traffic && fact("Transferred", bytes(traffic.bytes_to_target + traffic.bytes_to_source)),
             traffic &&
                 fact(
                     "Connections",
@@ -137,27 +155,33 @@ function one(service, { cluster, loaded }) {
                     h(
                         "small",
                         null,
-                        `${number(traffic.connections_total)} so far, ${number(traffic.refused_total)} refused`,
+                        `${number(traffic.connections_total)} opened, ${number(traffic.refused_total)} refused`,
                     ),
                 ),
         ),
         section(
             "Throughput",
-            !traffic && quiet("The agents of this service do not report its traffic."),
-            traffic && !cluster.samplesOf.has(service.id) && quiet("Nothing has moved since this page was opened."),
+            !traffic && quiet("The peers of this service do not report its traffic."),
+            traffic &&
+                !cluster.samplesOf.has(service.id) &&
+                quiet("This service has carried no traffic since you opened the dashboard."),
             cluster.samplesOf.has(service.id) &&
                 chart(`Throughput of ${service.name}`, cluster.samplesOf.get(service.id), service.bandwidth_limit_mbps),
-            h("p", null, h("a", { href: `#/flows?service=${encodeURIComponent(service.id)}` }, "Its flows")),
+            h(
+                "p",
+                null,
+                h("a", { href: `#/flows?service=${encodeURIComponent(service.id)}` }, "Flows of this service"),
+            ),
         ),
         section(
             "Conditions",
             table(
                 "Conditions",
                 [
-                    { name: "Part", cell: (c) => c.reconciler },
-                    { name: "At", cell: (c) => c.peer },
+                    { name: "Component", cell: (c) => c.reconciler },
+                    { name: "Peer", cell: (c) => c.peer },
                     { name: "State", cell: (c) => state(c.status) },
-                    { name: "What", class: "long", cell: (c) => c.message },
+                    { name: "Message", class: "long", cell: (c) => c.message },
                     { name: "Since", class: "time", cell: (c) => clock(c.at) },
                 ],
                 service.conditions,
@@ -166,10 +190,10 @@ function one(service, { cluster, loaded }) {
         ),
         section(
             "Routes",
-            instead(loaded),
+            placeholder(loaded),
             routes?.length === 0 &&
                 empty(
-                    "It carries nothing until it has routes:",
+                    "This service has no routes, so it carries no traffic. To add a route, run:",
                     command("routes", "add", "--service", service.name, "--dest-cidr", "CIDR"),
                 ),
             routes?.length > 0 &&
@@ -177,8 +201,8 @@ function one(service, { cluster, loaded }) {
                     "Routes, most preferred first",
                     [
                         { name: "Route", cell: (route) => route.id },
-                        { name: "From", cell: (route) => route.source_cidr ?? "any source" },
-                        { name: "To", cell: (route) => route.dest_cidr ?? "any destination" },
+                        { name: "Source", cell: (route) => route.source_cidr ?? "any" },
+                        { name: "Destination", cell: (route) => route.dest_cidr ?? "any" },
                         { name: "Priority", class: "figure", cell: (route) => route.priority },
                     ],
                     routes,
@@ -196,13 +220,13 @@ export default {
         const { cluster, path } = page;
         if (!path[1]) return list(page);
         const service = cluster.services.find((service) => service.id === path[1]);
-        if (service) return one(service, page);
+        if (service) return details(service, page);
         return [
             h("p", { class: "back" }, h("a", { href: "#/services" }, "All services")),
             head("Service", null),
             page.loaded.value || !page.loaded.error
                 ? waiting()
-                : h("p", null, mark("none"), " There is no such service any more."),
+                : h("p", null, mark("none"), " This service does not exist. It may have been deleted."),
         ];
     },
 };

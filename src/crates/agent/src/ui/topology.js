@@ -1,42 +1,57 @@
+// The Topology page: a map and a table of the links between peers.
+
 import { h } from "./dom.js";
 import { count, rate, roundTrip } from "./format.js";
-import { head, mark, quiet, table } from "./parts.js";
-import { seen } from "./peers.js";
-import { busy } from "./services.js";
+import { head, mark, quiet, table, unbroken } from "./parts.js";
+import { pathOf, relayOf, viewOf } from "./peers.js";
+import { totalRate } from "./services.js";
 
-/** So many peers are drawn with all their links, on a narrow page and on a wide one; of more only those of this agent. */
+/** The most peers for which every link is shown, as `[narrow page, wide page]`. Larger clusters show only this agent's links. */
 const MESH_MAX = [5, 8];
-/** So many can be told apart on the map; the table has more. */
+/** The most peers that fit on the map, as `[narrow page, wide page]`. Larger clusters show only the table. */
 const MAP_MAX = [12, 30];
 const NODES_MAX = 200;
 const NARROW = 600;
-/** About so wide is a letter of a label. */
-const LETTER = 7;
+/** The approximate width of one character of a label, in pixels. */
+const CHARACTER_WIDTH = 7;
 
-/** What both ends say of the way between them. */
-function measured(cluster, a, b) {
-    const views = [seen(cluster, a, b), seen(cluster, b, a)].filter(Boolean);
+const shortened = (name, most) => (name.length > most ? `${name.slice(0, most - 1)}…` : name);
+
+/** Combines what the peers `a` and `b` report about the link between them. */
+function linkBetween(cluster, a, b) {
+    const views = [viewOf(cluster, a, b), viewOf(cluster, b, a)].filter(Boolean);
     const services = cluster.services.filter(
         (s) => [a.id, b.id].includes(s.source_peer_id) && [a.id, b.id].includes(s.target_peer_id),
     );
-    const moved = services.reduce((sum, service) => sum + busy(service), 0);
-    const isSilent = (a.is_local && cluster.silent.has(b.id)) || (b.is_local && cluster.silent.has(a.id));
-    const lost = isSilent ? "silent" : views.find((view) => view.status !== "healthy")?.status;
+    const throughput = services.reduce((sum, service) => sum + totalRate(service), 0);
+    const isDown = (a.is_local && cluster.unresponsive.has(b.id)) || (b.is_local && cluster.unresponsive.has(a.id));
+    const lost = isDown ? "not responding" : views.find((view) => view.status !== "healthy")?.status;
+    const relayed = lost ? [] : views.filter(relayOf);
     const times = views.map((view) => view.rtt_ms).filter((ms) => ms !== null);
     const rtt = times.length ? times.reduce((sum, ms) => sum + ms, 0) / times.length : null;
+    // If only one direction uses a relay, the two RTTs belong to different paths, and their average would describe neither.
+    const isMixed = relayed.length === 1 && times.length === 2;
+    const measured = isMixed ? times.map(roundTrip).join(" / ") : roundTrip(rtt);
     return {
         key: `${a.id} ${b.id}`,
         a,
         b,
         services,
-        moved,
-        rtt,
+        throughput,
+        views: lost ? [] : views.filter((view) => view.reached_by),
+        relay: relayed.length ? relayOf(relayed[0]) : null,
         level: lost ? "bad" : views.length ? "ok" : "none",
-        text: lost ?? (views.length ? roundTrip(rtt) : "unknown"),
+        text: lost ?? (views.length ? measured : "unknown"),
     };
 }
 
-/** The picture: all links of few peers, or this agent in the middle of many. */
+/** Describes the path of a link. If the two directions use different paths, each direction gets a line. */
+function path({ a, b, views }) {
+    if (new Set(views.map(pathOf)).size < 2) return views.length ? pathOf(views[0]) : "";
+    return views.map((view) => h("div", null, `to ${view.id === a.id ? a.name : b.name}: ${pathOf(view)}`));
+}
+
+/** Draws the map: a ring with every link if `isMesh` is set, and otherwise a star with this agent in the centre. */
 function map(cluster, nodes, edges, isMesh, width) {
     const wide = Math.max(300, Math.min(width, 900));
     const high = nodes.length < 3 ? 160 : nodes.length < 6 ? 340 : 520;
@@ -50,25 +65,35 @@ function map(cluster, nodes, edges, isMesh, width) {
         const angle = Math.PI + (2 * Math.PI * i) / ring.length;
         at.set(peer.id, [middle[0] + radius[0] * Math.cos(angle), middle[1] + radius[1] * Math.sin(angle)]);
     });
-    const label = `Map of ${count(nodes.length, "peer")}; the table below says the same`;
+    const label = `Map of ${count(nodes.length, "peer")}. The table below has the same information.`;
     return h(
         "svg",
         { class: "map", viewBox: `0 0 ${wide} ${high}`, width: wide, height: high, role: "img", "aria-label": label },
         edges.map((one) => edge(one, at, isMesh)),
-        nodes.map((peer) => node(peer, at.get(peer.id), cluster, isMesh ? null : edges.find(({ b }) => b === peer))),
+        nodes.map((peer) => {
+            const position = at.get(peer.id);
+            const link = isMesh ? null : edges.find(({ b }) => b === peer);
+            // In the upper half of a ring, a name below its peer would cover the links.
+            return node(peer, position, cluster, link, isMesh && position[1] < middle[1] - 1);
+        }),
     );
 }
 
-function edge({ key, a, b, level, text, moved }, at, isMesh) {
+function edge({ key, a, b, level, text, throughput, relay }, at, isMesh) {
     const [[x1, y1], [x2, y2]] = [at.get(a.id), at.get(b.id)];
-    // Off the middle, so that the labels of crossing links do not meet.
+    // The label is off-centre, so that the labels of crossing links do not overlap.
     const [x, y] = [x1 + (x2 - x1) * 0.44, y1 + (y2 - y1) * 0.44];
-    const lines = moved > 0 ? [text, rate(moved)] : [text];
-    const wide = Math.max(...lines.map((line) => line.length)) * LETTER + 8;
+    const lines = [text, relay && `via ${shortened(relay, 12)}`, throughput > 0 && rate(throughput)].filter(Boolean);
+    const wide = Math.max(...lines.map((line) => line.length)) * CHARACTER_WIDTH + 8;
     return h(
         "g",
-        { key, class: `edge ${level}`, "data-edge": `${a.name} ${b.name}`, "data-state": text },
-        h("line", { x1, y1, x2, y2, class: moved > 0 ? "moving" : null }),
+        {
+            key,
+            class: `edge ${level}${relay ? " relayed" : ""}`,
+            "data-edge": `${a.name} ${b.name}`,
+            "data-state": text,
+        },
+        h("line", { x1, y1, x2, y2, class: throughput > 0 ? "moving" : null }),
         isMesh && [
             h("rect", { x: x - wide / 2, y: y - lines.length * 8 - 1, width: wide, height: lines.length * 16 + 2 }),
             lines.map((line, i) => h("text", { x, y: y + 4 + (i - (lines.length - 1) / 2) * 16 }, line)),
@@ -76,14 +101,14 @@ function edge({ key, a, b, level, text, moved }, at, isMesh) {
     );
 }
 
-/** `link`: the one to this agent, where its label stands at the peer. */
-function node(peer, [x, y], cluster, link) {
+/** Draws a peer. In a star, `link` is the peer's link to this agent, and the link's RTT appears below the peer's name. */
+function node(peer, [x, y], cluster, link, isNameAbove) {
     const most = link ? 10 : 16;
     return h(
         "g",
-        { key: peer.id, class: `node ${cluster.isAway(peer.id) ? "bad" : "ok"}${peer.is_local ? " own" : ""}` },
+        { key: peer.id, class: `node ${cluster.isDown(peer.id) ? "bad" : "ok"}${peer.is_local ? " own" : ""}` },
         h("circle", { cx: x, cy: y, r: 9 }),
-        h("text", { x, y: y + 25 }, peer.name.length > most ? `${peer.name.slice(0, most - 1)}…` : peer.name),
+        h("text", { x, y: isNameAbove ? y - 16 : y + 25 }, shortened(peer.name, most)),
         link && h("text", { x, y: y + 40, class: "measured" }, link.text),
         peer.name.length > most && h("title", null, peer.name),
     );
@@ -98,25 +123,27 @@ export default {
         const isWide = Number(width >= NARROW);
         const isMesh = nodes.length <= MESH_MAX[isWide];
         const pairs = nodes.flatMap((a, i) => nodes.slice(i + 1).map((b) => [a, b]));
-        const edges = pairs.filter(([a]) => isMesh || a === nodes[0]).map(([a, b]) => measured(cluster, a, b));
+        const edges = pairs.filter(([a]) => isMesh || a === nodes[0]).map(([a, b]) => linkBetween(cluster, a, b));
         const worstFirst = [...edges].sort((a, b) => (b.level === "bad") - (a.level === "bad"));
         return [
             head("Topology", "arctic cluster status"),
             nodes.length <= MAP_MAX[isWide] && map(cluster, nodes, edges, isMesh, width),
-            cluster.peers.length > NODES_MAX && quiet(`The first ${NODES_MAX} of ${cluster.peers.length} peers.`),
+            cluster.peers.length > NODES_MAX &&
+                quiet(`Showing the first ${NODES_MAX} of ${cluster.peers.length} peers.`),
             edges.length > 0 &&
                 table(
                     "Links between peers",
                     [
-                        { name: "Link", cell: ({ a, b }) => `${a.name} – ${b.name}` },
-                        { name: "Round trip", cell: ({ level, text }) => [mark(level), " ", text] },
+                        { name: "Link", cell: ({ a, b }) => [unbroken(a.name), " – ", unbroken(b.name)] },
+                        { name: "Path", cell: path },
+                        { name: "RTT", cell: ({ level, text }) => [mark(level), " ", text] },
                         { name: "Services", class: "figure", cell: ({ services }) => services.length },
                         {
                             name: "Throughput",
                             class: "figure",
-                            cell: ({ services, moved }) =>
+                            cell: ({ services, throughput }) =>
                                 services.some((s) => s.traffic)
-                                    ? rate(moved)
+                                    ? rate(throughput)
                                     : h("span", { class: "quiet" }, services.length ? "unknown" : "none"),
                         },
                     ],

@@ -1,4 +1,4 @@
-//! `/ui/`: who gets its files, and how.
+//! Tests how the agent serves the files of the dashboard.
 
 use super::agent::{Agent, Caller, LiveAgent, Reply};
 use crate::ui::file;
@@ -9,7 +9,7 @@ async fn load(caller: &Caller, path: &str) -> Reply {
 }
 
 #[tokio::test]
-async fn a_browser_gets_the_files_as_they_are_and_nothing_from_elsewhere() {
+async fn serves_the_files_unchanged_with_strict_security_headers() {
     let agent = Agent::bootstrapped().await;
     let index = load(&agent.caller, "/ui/").await;
     assert_eq!((index.status, index.text.as_str()), (200, file("index.html").unwrap().text));
@@ -33,38 +33,45 @@ async fn a_browser_gets_the_files_as_they_are_and_nothing_from_elsewhere() {
         assert_eq!(load(&agent.caller, unknown).await.refusal(), (404, "NOT_FOUND"), "{unknown}");
     }
     assert_eq!(agent.caller.post_text("/ui/", "{}").await.refusal(), (405, "METHOD_NOT_ALLOWED"));
-    let nearly = load(&agent.caller, "/ui").await;
-    assert_eq!((nearly.status, &nearly.headers["location"]), (308, &"ui/".parse().unwrap()));
 }
 
 #[tokio::test]
-async fn what_a_browser_holds_is_not_sent_again() {
+async fn redirects_the_root_and_the_path_without_a_slash_to_the_dashboard() {
+    let agent = Agent::new().await;
+    for path in ["/", "/ui"] {
+        let reply = load(&agent.caller, path).await;
+        assert_eq!((reply.status, reply.headers["location"].to_str().unwrap()), (308, "ui/"), "{path}");
+    }
+}
+
+#[tokio::test]
+async fn responds_with_304_if_the_browser_has_the_current_file() {
     let agent = Agent::new().await;
     let first = load(&agent.caller, "/ui/app.js").await;
     assert_eq!(first.headers["cache-control"], "no-cache");
     let tag = first.headers["etag"].to_str().unwrap();
-    let ask = async |held: &str| agent.caller.send(Method::GET, "/ui/app.js", &[("if-none-match", held)], "").await;
-    for held in [tag.to_owned(), format!("W/{tag}"), format!("\"other\", {tag}")] {
-        let again = ask(&held).await;
-        assert_eq!((again.status, again.text.as_str()), (304, ""), "{held}");
+    let fetch = async |tags: &str| agent.caller.send(Method::GET, "/ui/app.js", &[("if-none-match", tags)], "").await;
+    for tags in [tag.to_owned(), format!("W/{tag}"), format!("\"other\", {tag}")] {
+        let again = fetch(&tags).await;
+        assert_eq!((again.status, again.text.as_str()), (304, ""), "{tags}");
         assert_eq!(again.headers["etag"], tag);
     }
-    assert_eq!(ask("\"of another version\"").await.status, 200);
+    assert_eq!(fetch("\"another version\"").await.status, 200);
     assert_ne!(load(&agent.caller, "/ui/dom.js").await.headers["etag"], tag);
 }
 
-/// The page says what is the matter; so it is there when little else is.
+/// The dashboard explains these states to the user, so it must load even when most of the API is unavailable.
 #[tokio::test]
-async fn the_page_is_there_before_bootstrap_and_without_a_license() {
+async fn serves_the_dashboard_before_bootstrap_and_with_a_suspended_license() {
     assert_eq!(load(&Agent::new().await.caller, "/ui/").await.status, 200);
     let suspended = Agent::expired_for(45).await;
     assert_eq!(load(&suspended.caller, "/v1/openapi.json").await.refusal(), (403, "LICENSE_SUSPENDED"));
     assert_eq!(load(&suspended.caller, "/ui/").await.status, 200);
 }
 
-/// As other published pages; signing in is what it refuses.
+/// An agent with `API_ACCESS=internal` serves the dashboard like its other public pages, but issues no access tokens.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_internal_agent_serves_the_page_and_lets_nobody_sign_in() {
+async fn an_internal_agent_serves_the_dashboard_but_rejects_sign_in() {
     let agent = LiveAgent::internal(1, 1).await;
     assert_eq!(load(&agent.caller, "/ui/").await.status, 200);
     let form = super::agent::token_form("cli_x", "sec_x");
