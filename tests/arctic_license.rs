@@ -1,4 +1,4 @@
-//! The vendor's tool, run as a vendor runs it.
+//! Tests `arctic-license`, the vendor's tool, by running the real program.
 
 use serde_json::Value;
 use std::{
@@ -19,7 +19,7 @@ fn ok(dir: &Path, args: &[&str]) -> String {
     String::from_utf8(output.stdout).unwrap()
 }
 
-/// The reason on standard error; nothing may stand on standard output.
+/// Runs a command that must fail with an empty stdout, and returns its stderr.
 fn fails(dir: &Path, args: &[&str]) -> String {
     let output = run(dir, args);
     assert_eq!(output.status.code(), Some(1), "{args:?}");
@@ -31,7 +31,7 @@ fn mode(file: &Path) -> u32 {
     fs::metadata(file).unwrap().permissions().mode() & 0o777
 }
 
-/// A scratch directory with a vendor key in `keys/`, and the name of its public key file.
+/// Creates a scratch directory with a vendor key in `keys/`. Returns the directory and the path of the public key file.
 fn vendor() -> (TempDir, String) {
     let dir = tempfile::tempdir().unwrap();
     ok(dir.path(), &["keygen", "--out", "keys"]);
@@ -64,7 +64,7 @@ fn git(dir: &Path, args: &[&str]) {
 }
 
 #[test]
-fn keygen_writes_a_private_key_for_its_owner_only_and_a_public_key_named_by_its_id() {
+fn keygen_writes_an_owner_only_private_key_and_a_public_key_named_by_its_id() {
     let (dir, public) = vendor();
     let secret_file = dir.path().join("keys/vendor.key");
     assert_eq!((mode(&secret_file), mode(Path::new(&public))), (0o600, 0o644));
@@ -89,7 +89,7 @@ fn keygen_keeps_an_existing_key_unless_forced() {
 }
 
 #[test]
-fn keygen_writes_into_a_git_work_tree_only_where_git_ignores_it() {
+fn keygen_writes_into_a_git_work_tree_only_if_git_ignores_the_path() {
     let dir = tempfile::tempdir().unwrap();
     git(dir.path(), &["init", "--quiet"]);
     fs::write(dir.path().join(".gitignore"), "/.vendor\n").unwrap();
@@ -129,7 +129,7 @@ fn an_issued_license_verifies_under_its_key_and_under_no_other() {
 }
 
 #[test]
-fn issue_takes_every_field_and_mints_the_ids_that_are_missing() {
+fn issue_accepts_every_field_and_generates_missing_ids() {
     let (dir, _) = vendor();
     let first: Value = serde_json::from_str(&ok(dir.path(), &ISSUE)).unwrap();
     let second: Value = serde_json::from_str(&ok(dir.path(), &ISSUE)).unwrap();
@@ -157,7 +157,7 @@ fn issue_takes_every_field_and_mints_the_ids_that_are_missing() {
 }
 
 #[test]
-fn issue_refuses_nonsense_as_usage() {
+fn issue_rejects_invalid_arguments_as_usage_errors() {
     let (dir, _) = vendor();
     for (at, value) in [(4, "0"), (6, "-1"), (10, "0")] {
         let mut args = ISSUE;
@@ -192,7 +192,8 @@ fn issue_names_a_broken_key_file_without_quoting_it() {
         let reason = fails(dir.path(), &args);
         assert!(reason.contains(file) && !reason.contains('*'), "{reason}");
     }
-    // A public key has the size of a seed: what it signs is not trusted by anyone who trusts that key.
+    // A public key has the same size as a private seed, so it can sign a license. That license must not verify under
+    // the public key.
     let mut args = ISSUE;
     args[2] = &public;
     fs::write(dir.path().join("l.json"), ok(dir.path(), &args)).unwrap();
@@ -204,7 +205,7 @@ fn inspect_prints_the_fields_and_the_date_of_each_state_without_verifying() {
     let (dir, _) = vendor();
     let name = ["--customer-name", "Nord\u{1b}[31mwind", "--issued-at", "2026-01-01T00:00:00Z"];
     let text = ok(dir.path(), &[&ISSUE[..], &name].concat()).replace("\"max_nodes\": 3", "\"max_nodes\": 4");
-    // As Notepad saves it.
+    // Notepad saves files with a byte order mark and CRLF line ends.
     fs::write(dir.path().join("l.json"), format!("\u{feff}{}", text.replace('\n', "\r\n"))).unwrap();
     let out = ok(dir.path(), &["inspect", "l.json"]);
     for line in [

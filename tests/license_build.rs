@@ -1,4 +1,4 @@
-//! What the build takes for a license key.
+//! Tests which license key files the build script accepts.
 
 #[allow(dead_code, reason = "the build script's entry point is not called here")]
 #[path = "../build.rs"]

@@ -1,4 +1,4 @@
-//! Rules of the project that neither the compiler nor Clippy can check.
+//! Checks rules of the project that neither the compiler nor Clippy can check.
 
 use arctic::model::{OF_AGENT, OF_HOST};
 use std::{
@@ -7,22 +7,23 @@ use std::{
     path::{Path, PathBuf},
 };
 
-/// Code that does no I/O: time and randomness are its arguments.
+/// The code that must do no I/O, and receives time and randomness as arguments.
 const SANS_IO: &[&str] = &["core/", "cluster/", "transport/", "cli/src/compose/"];
-/// Modules whose children must not import each other in a cycle, and the path by which a child names them.
+/// Modules whose children must not import each other in a cycle, each with the path prefix that its children use for
+/// their siblings.
 const ACYCLIC: &[(&str, &str)] = &[("agent/src/api", "api::"), ("dataplane/src", "crate::")];
 const SECRET_WORDS: &[&str] = &["secret", "recovery_token", "sha256"];
-/// A file longer than this does not fit one reader's head.
+/// A longer file is too much for one reader to keep in mind.
 const FILE_MAX_LINES: usize = 700;
 
 struct Source {
-    /// The path below the directory that was searched.
+    /// The path relative to the directory that was searched.
     name: String,
     text: String,
 }
 
 impl Source {
-    /// The file without its test module.
+    /// Returns the text of the file without its test module.
     fn product(&self) -> &str {
         self.text.split("#[cfg(test)]\nmod tests").next().unwrap_or_default()
     }
@@ -60,7 +61,7 @@ fn sources(dir: &str) -> Vec<Source> {
         .collect()
 }
 
-/// The Rust files of the product whose paths start with `prefix`, without the files of tests.
+/// Returns the product's Rust files whose paths start with `prefix`, except test files.
 fn product(prefix: &str) -> Vec<Source> {
     let found: Vec<_> =
         sources("src/crates").into_iter().filter(|s| s.name.starts_with(prefix) && !s.is_test()).collect();
@@ -68,7 +69,7 @@ fn product(prefix: &str) -> Vec<Source> {
     found
 }
 
-/// Names that a text mentions right behind a `prefix` such as `crate::`, also within `use crate::{…}`.
+/// Returns the names that directly follow a `prefix` such as `crate::` in `text`, including those in `use crate::{…}`.
 fn imported(text: &str, prefix: &str) -> Vec<String> {
     let mut names = Vec::new();
     for after in text.split(prefix).skip(1) {
@@ -111,7 +112,8 @@ fn sibling_modules_do_not_import_each_other_in_a_cycle() {
     }
 }
 
-/// A crate can use the standard library without declaring it, and a new dependency is only one line away.
+/// The crate structure cannot enforce this rule, because the standard library is always available and a dependency is
+/// easy to add.
 #[test]
 fn sans_io_code_uses_no_runtime_clock_file_or_socket() {
     let banned = ["tokio", "rusqlite", "getrandom", "Instant", "SystemTime", "std::net::Tcp", "UdpSocket", "fs::"];
@@ -125,15 +127,15 @@ fn sans_io_code_uses_no_runtime_clock_file_or_socket() {
 }
 
 #[test]
-fn every_finding_is_a_check_and_every_check_stands_in_the_book() {
+fn every_finding_is_a_check_and_every_check_is_documented() {
     let checks: Vec<&str> = OF_AGENT.iter().chain(OF_HOST).map(|(id, ..)| *id).collect();
-    let book = fs::read_to_string(root().join("docs/spec/operations.md")).unwrap();
-    let missing: Vec<_> = checks.iter().filter(|id| !book.contains(&format!("`{id}`"))).collect();
+    let page_text = fs::read_to_string(root().join("docs/spec/operations.md")).unwrap();
+    let missing: Vec<_> = checks.iter().filter(|id| !page_text.contains(&format!("`{id}`"))).collect();
     assert!(missing.is_empty(), "operations.md §4 does not have {missing:?}");
     for source in product("") {
         for after in source.product().split("Finding::new(").skip(1) {
             let id = after.trim_start().strip_prefix('"').and_then(|rest| rest.split('"').next());
-            assert!(id.is_none_or(|id| checks.contains(&id)), "{}: {id:?} is no check", source.name);
+            assert!(id.is_none_or(|id| checks.contains(&id)), "{}: {id:?} is not a known check", source.name);
         }
     }
 }
@@ -147,7 +149,7 @@ fn reconcilers_log_under_their_names_only() {
 }
 
 #[test]
-fn select_is_never_random() {
+fn every_select_is_biased() {
     let mut wrong = Vec::new();
     for dir in ["src", "sim", "netns-tests/src"] {
         for source in sources(dir) {
@@ -162,7 +164,7 @@ fn select_is_never_random() {
 }
 
 #[test]
-fn files_fit_one_reader() {
+fn no_source_file_is_too_long() {
     let long: Vec<String> = ["src", "sim", "netns-tests"]
         .iter()
         .flat_map(|dir| sources(dir).into_iter().map(move |s| (format!("{dir}/{}", s.name), s.text.lines().count())))
@@ -188,7 +190,7 @@ fn every_migration_is_listed_once_and_reads_no_clock() {
 }
 
 #[test]
-fn every_file_of_tests_runs() {
+fn every_test_file_is_listed_in_its_main_file() {
     for dir in ["sim/tests", "netns-tests/tests"] {
         let files = sources(dir);
         let main = &files.iter().find(|file| file.name == "main.rs").unwrap().text;
@@ -215,7 +217,7 @@ fn every_scenario_has_a_twin_run() {
     }
 }
 
-/// The word before and the word after each `==` and `!=` of a line, in lower case.
+/// Returns the word before and the word after each `==` and `!=` in a line, in lower case.
 fn compared_words(line: &str) -> impl Iterator<Item = String> {
     let sides: Vec<String> = line.replace("!=", "==").split("==").map(|s| s.trim().to_lowercase()).collect();
     let inner = sides.len().saturating_sub(1);
@@ -237,7 +239,7 @@ fn secrets_are_compared_in_constant_time() {
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));
 }
 
-/// Pages by their file names: the numbers of their sections, and of the rows of their tables.
+/// Returns the numbers of the sections and table rows of each page under `docs`, by file name.
 fn pages() -> BTreeMap<String, (Vec<String>, Vec<String>)> {
     let mut found = Vec::new();
     files(&root().join("docs"), "md", &mut found);
@@ -254,7 +256,7 @@ fn pages() -> BTreeMap<String, (Vec<String>, Vec<String>)> {
 }
 
 #[test]
-fn what_comments_cite_is_in_the_tree() {
+fn every_page_section_and_row_that_a_comment_cites_exists() {
     let pages = pages();
     let mut wrong = Vec::new();
     for dir in ["src", "sim", "netns-tests"] {
@@ -268,11 +270,11 @@ fn what_comments_cite_is_in_the_tree() {
                             .strip_prefix(word)
                             .map(|rest: &str| rest.chars().take_while(char::is_ascii_digit).collect::<String>())
                     };
-                    let stands = pages.get(&name).is_some_and(|(sections, rows)| {
+                    let exists = pages.get(&name).is_some_and(|(sections, rows)| {
                         place(" §").is_none_or(|n| sections.contains(&n))
                             && place(" row ").is_none_or(|n| rows.contains(&n))
                     });
-                    if !stands && name != "README.md" {
+                    if !exists && name != "README.md" {
                         wrong.push(format!("{dir}/{}:{} cites {name}{}", source.name, i + 1, &after[3..]));
                     }
                 }

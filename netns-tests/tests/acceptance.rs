@@ -1,4 +1,5 @@
-//! Statements of the source documents about whole hosts: ports, firewalls, NAT, files, licenses, the last resort.
+//! Tests the parts of the compatibility contract that concern whole hosts: ports, firewalls, NAT, files, licenses and
+//! recovery by deleting the database.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -36,8 +37,8 @@ fn license(lab: &Lab, name: &str, customer: Option<&str>) -> PathBuf {
     path
 }
 
-/// An agent that finds no program to run: what it does to the kernel, it does itself.
-fn alone(lab: &Lab, host: &Host) -> Agent {
+/// Starts an agent with an unusable `PATH`, to prove that it configures the kernel without running other programs.
+fn start_without_path(lab: &Lab, host: &Host) -> Agent {
     let mut settings = AgentSettings::new(lab.scratch(), host.name());
     settings.environment.insert("PATH".to_owned(), "/nonexistent".to_owned());
     Agent::start(host, settings).unwrap()
@@ -53,7 +54,7 @@ fn field(file: &Path, key: &str) -> String {
     document[key].as_str().unwrap().to_owned()
 }
 
-/// A UDP probe as traceroute sends it, to a port that nobody has: the far end answers that it is closed.
+/// Sends a traceroute-style UDP probe to a closed port, and returns the error that the ICMP response causes.
 fn probe(host: &Host, to: IpAddr) -> ErrorKind {
     host.run(|| {
         let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)).unwrap();
@@ -66,7 +67,7 @@ fn probe(host: &Host, to: IpAddr) -> ErrorKind {
 
 // accepts: 000-31, 001-15, 001-52, 001-55, 001-56, 003-01, 003-17
 #[test]
-fn peers_are_added_by_one_customer_over_a_port_that_is_open_both_ways() {
+fn adding_a_peer_needs_the_same_customer_and_an_api_port_open_in_both_directions() {
     if !require(&PRODUCT) {
         return;
     }
@@ -76,7 +77,7 @@ fn peers_are_added_by_one_customer_over_a_port_that_is_open_both_ways() {
     let theirs = license(&sites.lab, "theirs.json", None);
     let hosts =
         [(&sites.london, ThreeSites::LONDON), (&sites.tokyo, ThreeSites::TOKYO), (&sites.oslo, ThreeSites::OSLO)];
-    let agents = hosts.map(|(host, _)| alone(&sites.lab, host));
+    let agents = hosts.map(|(host, _)| start_without_path(&sites.lab, host));
     let operators = hosts.map(|(host, _)| Cli::new(host, &sites.lab.scratch().join(host.name()).join("home")).unwrap());
     for ((host, address), (operator, license)) in hosts.iter().zip(operators.iter().zip([&ours, &again, &theirs])) {
         let (status, body) = http_get(host, at(LOOPBACK, API_PORT), "/v1/services").unwrap();
@@ -113,7 +114,7 @@ fn peers_are_added_by_one_customer_over_a_port_that_is_open_both_ways() {
 
     add(ThreeSites::TOKYO).ok().unwrap();
     for (operator, other) in [(london, "tokyo"), (&operators[1], "london")] {
-        eventually("each holds the other", PATIENCE, || {
+        eventually("each peer lists the other as healthy", PATIENCE, || {
             let peer: Option<Value> = operator.json(&["peers", "get", other]).ok();
             peer.is_some_and(|p| p["status"] == "healthy")
         });
@@ -127,9 +128,9 @@ fn peers_are_added_by_one_customer_over_a_port_that_is_open_both_ways() {
     });
     for agent in &agents[..2] {
         let log = agent.log().unwrap();
-        let told =
+        let is_logged =
             |line: &&str| line.contains("handshake succeeded") && ids.iter().all(|id| line.contains(id.as_str()));
-        assert!(log.lines().any(|line| told(&line)), "{log}");
+        assert!(log.lines().any(|line| is_logged(&line)), "{log}");
     }
 
     let paths = || {
@@ -143,10 +144,10 @@ fn peers_are_added_by_one_customer_over_a_port_that_is_open_both_ways() {
     assert!(before.iter().all(|(pong, hop, end)| *pong && hop.is_some() && *end == ErrorKind::ConnectionRefused));
     london.ok(&["services", "create", "--target-peer", "tokyo", "--name", "l2t"]).unwrap();
     london.ok(&["routes", "add", "--service", "l2t", "--dest-cidr", "10.91.0.0/16", "--wait"]).unwrap();
-    assert_eq!(paths(), before, "with a service between them");
+    assert_eq!(paths(), before, "a service between the hosts must not change ping or traceroute");
 }
 
-/// Everything below a directory, by path.
+/// Returns the relative paths of all files below a directory.
 fn files(directory: &Path) -> BTreeSet<String> {
     let mut found = BTreeSet::new();
     for entry in fs::read_dir(directory).unwrap() {
@@ -160,7 +161,7 @@ fn files(directory: &Path) -> BTreeSet<String> {
     found
 }
 
-/// Whether the agent's database holds a live service record with this text.
+/// Returns whether the agent's database has a live service record that contains `text`.
 fn is_stored(agent: &Agent, text: &str) -> bool {
     let path = agent.settings().data_dir().join("arctic.db");
     let database = Connection::open_with_flags(path, OpenFlags::SQLITE_OPEN_READ_ONLY).unwrap();
@@ -171,12 +172,12 @@ fn is_stored(agent: &Agent, text: &str) -> bool {
 
 // accepts: 001-02, 001-04, 001-09, 001-62, 001-67, 001-79
 #[test]
-fn a_change_is_stored_and_then_applied_by_the_agent_alone_and_without_files() {
+fn a_change_is_stored_first_and_applied_by_the_agent_without_writing_files() {
     if !require(&PRODUCT) {
         return;
     }
     let sites = TwoSites::build(Lab::new("applied").unwrap(), Profile::CLEAN, 1).unwrap();
-    // The host's own firewall, where iptables-nft keeps it.
+    // The host has its own firewall, in the table that iptables-nft uses.
     let own = "add table ip filter; add chain ip filter INPUT { type filter hook input priority 0; policy accept; }; \
                add rule ip filter INPUT tcp dport 8080 counter accept";
     sites.london.sh(&format!("nft '{own}'")).unwrap();
@@ -186,12 +187,12 @@ fn a_change_is_stored_and_then_applied_by_the_agent_alone_and_without_files() {
     };
     let before = firewall();
 
-    // Nobody can listen on the data port, so that nothing can be captured yet.
-    let thief = sites.london.run(|| TcpListener::bind((Ipv6Addr::UNSPECIFIED, DATA_PORT))).unwrap();
-    let mut london = alone(&sites.lab, &sites.london);
-    let _tokyo = alone(&sites.lab, &sites.tokyo);
+    // The test occupies the data port, so the agent cannot capture traffic yet.
+    let port_holder = sites.london.run(|| TcpListener::bind((Ipv6Addr::UNSPECIFIED, DATA_PORT))).unwrap();
+    let mut london = start_without_path(&sites.lab, &sites.london);
+    let _tokyo = start_without_path(&sites.lab, &sites.tokyo);
     let license = license(&sites.lab, "license.json", None);
-    // The operator sits on the client's host: no process but the agent is inside london.
+    // The CLI runs on the client host, so the agent is the only process in london's namespace.
     let home = sites.lab.scratch().join("operator");
     let operator = Cli::new(&sites.client, &home).unwrap();
     bootstrap_and_join(&operator, &Cli::new(&sites.tokyo, &home).unwrap(), &license).unwrap();
@@ -206,10 +207,10 @@ fn a_change_is_stored_and_then_applied_by_the_agent_alone_and_without_files() {
     fs::write(&file, text).unwrap();
     operator.ok(&["compose", "apply", file.to_str().unwrap(), "--yes"]).unwrap();
     for cidr in ["10.91.0.0/16", "10.92.0.0/16"] {
-        assert!(is_stored(&london, cidr), "{cidr} by API or compose is in the database");
-        assert!(!table().contains(cidr), "{cidr}: whoever stores it does not write to the kernel");
+        assert!(is_stored(&london, cidr), "{cidr} was added via the API or compose, but is not in the database");
+        assert!(!table().contains(cidr), "{cidr} reached the kernel before the data plane was ready");
     }
-    drop(thief);
+    drop(port_holder);
     wait_for_route(&sites.london, "10.91.0.0/16").unwrap();
 
     let written = files(&london.settings().directory);
@@ -222,32 +223,35 @@ fn a_change_is_stored_and_then_applied_by_the_agent_alone_and_without_files() {
             }
             None => drop(operator.ok(&["routes", "add", "--service", "l2t", "--dest-cidr", cidr]).unwrap()),
         }
-        eventually("it is applied", PATIENCE, || table().contains(cidr) == present);
+        eventually("the route change is applied", PATIENCE, || table().contains(cidr) == present);
     }
-    assert_eq!(files(&london.settings().directory), written, "a change makes no file");
+    assert_eq!(files(&london.settings().directory), written, "a change must not create a file");
     let database = ["data/arctic.db", "data/arctic.db-shm", "data/arctic.db-wal"];
     let history = ["data/audit.jsonl", "data/events.jsonl"];
     let others = ["agent.log", "data/agent.lock", "data/peer.key", "recovery.token"];
     let known = database.into_iter().chain(history).chain(others).map(str::to_owned).collect::<BTreeSet<_>>();
-    assert_eq!(written, known, "no configuration file, no rule file");
+    assert_eq!(written, known, "the agent must write no configuration file and no rule file");
     let marker = london.settings().data_dir().join("peer.key");
     let places = "/etc /run /var/lib /opt /usr/local";
     let rules = format!("find {places} -xdev -name '*.nft' -newer {} 2>/dev/null || true", marker.display());
     assert_eq!(sites.london.sh(&rules).unwrap(), "");
 
     let pid = london.process().pid();
-    assert_eq!(sites.london.namespace().processes(), [pid.cast_signed()], "and it is the process that was started");
-    assert_eq!(rules_at_client(), client_before, "the command line writes none");
-    assert_eq!(firewall(), before, "the host's own firewall");
+    assert_eq!(sites.london.namespace().processes(), [pid.cast_signed()], "the agent is the only process on its host");
+    assert_eq!(rules_at_client(), client_before, "the CLI must not write rules");
+    assert_eq!(firewall(), before, "the host's own firewall is unchanged");
     let hits = sites.london.sh("nft list ruleset | grep 8080").unwrap();
     let (own, ours): (Vec<&str>, Vec<&str>) = hits.lines().partition(|line| line.contains("tcp dport 8080 counter"));
     assert_eq!(own.len(), 1, "{hits}");
-    assert!(ours.iter().all(|line| line.contains("8080,") || line.contains(". 8080")), "exclusions only: {hits}");
+    assert!(
+        ours.iter().all(|line| line.contains("8080,") || line.contains(". 8080")),
+        "port 8080 may appear only in exclusions: {hits}"
+    );
 }
 
 // accepts: 001-60, 001-61
 #[test]
-fn the_last_resort_keeps_the_identity_drops_what_only_this_node_knew_and_the_members_come_back() {
+fn deleting_the_database_keeps_the_identity_and_peers_restore_the_shared_state() {
     if !require(&PRODUCT) {
         return;
     }
@@ -262,7 +266,7 @@ fn the_last_resort_keeps_the_identity_drops_what_only_this_node_knew_and_the_mem
 
     let settings = AgentSettings::new(sites.lab.scratch(), "london");
     assert!(london.stop().unwrap().success());
-    // The members are silent until we have looked at what london has without them.
+    // Freeze tokyo until the test has checked what london knows without its peers.
     tokyo.process().signal(Signal::STOP).unwrap();
     fs::remove_file(settings.data_dir().join("arctic.db")).unwrap();
     let _london = Agent::start(&sites.london, settings).unwrap();
@@ -270,18 +274,22 @@ fn the_last_resort_keeps_the_identity_drops_what_only_this_node_knew_and_the_mem
     let license = sites.lab.scratch().join("license.json");
     let line = ["bootstrap", "--url", "http://localhost:8080", "--license-file", license.to_str().unwrap()];
     fresh.ok(&line).unwrap();
-    assert_eq!(local(&peers(&fresh).unwrap()), local(&before), "the same peer");
+    assert_eq!(local(&peers(&fresh).unwrap()), local(&before), "the peer keeps its id");
     let old = operator.run(&["peers", "list", "--url", &url(LONDON_WAN)]).unwrap();
-    assert_eq!(old.exit, 5, "credentials went with the database, until the members bring them back: {old:?}");
+    assert_eq!(old.exit, 5, "the old credential must fail until a peer restores it: {old:?}");
     tokyo.process().signal(Signal::CONT).unwrap();
-    eventually("the members come back by themselves", PATIENCE, || {
+    eventually("tokyo reconnects without operator action", PATIENCE, || {
         let known = peers(&fresh).unwrap_or_default();
         known.iter().any(|p| p["status"] == "healthy" && p["self_name"] == "tokyo")
     });
     let known = peers(&fresh).unwrap();
     let tokyo_here = known.iter().find(|p| p["self_name"] == "tokyo").unwrap();
-    assert_eq!((&tokyo_here["name"], &tokyo_here["qos_enabled"]), (&json!("tokyo"), &json!(true)), "no alias, no QoS");
-    eventually("and bring its own services", PATIENCE, || {
+    assert_eq!(
+        (&tokyo_here["name"], &tokyo_here["qos_enabled"]),
+        (&json!("tokyo"), &json!(true)),
+        "the local alias and QoS setting are lost"
+    );
+    eventually("tokyo restores london's services", PATIENCE, || {
         fresh.json::<Vec<Value>>(&["services", "list"]).is_ok_and(|s| s.iter().any(|s| s["name"] == "l2t"))
     });
     drop(tokyo);
@@ -289,13 +297,13 @@ fn the_last_resort_keeps_the_identity_drops_what_only_this_node_knew_and_the_mem
 
 // accepts: 003-03, 003-04, 003-05
 #[test]
-fn a_license_is_judged_by_the_keys_in_the_binary_without_a_network_and_no_setting_adds_one() {
+fn a_license_is_verified_offline_by_embedded_keys_and_no_setting_adds_a_key() {
     if !require(&PRODUCT) {
         return;
     }
     let mut lab = Lab::new("roots").unwrap();
     let host = lab.host("london").unwrap();
-    assert_eq!(host.sh("ip -o link | wc -l").unwrap().trim(), "1", "there is no network but loopback");
+    assert_eq!(host.sh("ip -o link | wc -l").unwrap().trim(), "1", "the host has only a loopback interface");
     let genuine = license(&lab, "license.json", None);
     let other = lab.scratch().join("other");
     let tool = |arguments: &[&str]| {
@@ -310,7 +318,7 @@ fn a_license_is_judged_by_the_keys_in_the_binary_without_a_network_and_no_settin
         fs::read_dir(&other).unwrap().map(|e| e.unwrap().path()).find(|p| p.extension() == Some("pub".as_ref()));
     let public = public.unwrap();
 
-    // Every place where a setting might be looked for.
+    // Put the forged key in every place where the agent might look for one.
     let mut settings = AgentSettings::new(lab.scratch(), "london");
     for directory in [settings.data_dir(), settings.directory.clone(), lab.scratch().to_owned()] {
         fs::create_dir_all(directory.join("license-keys")).unwrap();
@@ -345,7 +353,7 @@ fn a_license_is_judged_by_the_keys_in_the_binary_without_a_network_and_no_settin
     assert!(!contains(&binary, &bytes(&public)));
 }
 
-/// london - nat - tokyo - server, where only the router's outer address is known to london.
+/// The topology london - nat - tokyo - server. London knows only the public address of the NAT router.
 struct BehindNat {
     london: Host,
     tokyo: Host,
@@ -384,28 +392,28 @@ impl BehindNat {
 
 // accepts: 001-58
 #[test]
-fn a_peer_behind_nat_is_added_by_the_public_address_and_carries_traffic_through_forwarded_ports() {
+fn a_peer_behind_nat_is_added_by_its_public_address_and_uses_forwarded_ports() {
     if !require(&PRODUCT) {
         return;
     }
     let net = BehindNat::build();
     let _mirror = TcpService::mirror(&net.server, SocketAddr::from((Ipv4Addr::UNSPECIFIED, MIRROR_PORT))).unwrap();
-    let _agents = [&net.london, &net.tokyo].map(|host| alone(&net.lab, host));
+    let _agents = [&net.london, &net.tokyo].map(|host| start_without_path(&net.lab, host));
     let license = license(&net.lab, "license.json", None);
     let [operator, there] = [&net.london, &net.tokyo]
         .map(|host| Cli::new(host, &net.lab.scratch().join(host.name()).join("home")).unwrap());
     bootstrap(&operator, LONDON_WAN, &license, "london").ok().unwrap();
-    // On its own host, where nothing tells it the public address.
+    // Tokyo is bootstrapped via loopback, so it cannot learn its public address from the request.
     bootstrap(&there, LOOPBACK, &license, "tokyo").ok().unwrap();
     let added: Value =
         operator.json(&["peers", "add", &format!("{NAT_OUTSIDE}:{API_PORT}"), "--name", "tokyo"]).unwrap();
     assert_eq!(added["endpoints"][0], format!("{NAT_OUTSIDE}:{API_PORT}"));
     for (cli, other) in [(&operator, "tokyo"), (&there, "london")] {
-        eventually("both are healthy", PATIENCE, || {
+        eventually("both peers are healthy", PATIENCE, || {
             cli.json::<Value>(&["peers", "get", other]).is_ok_and(|peer| peer["status"] == "healthy")
         });
     }
     operator.ok(&["services", "create", "--target-peer", "tokyo", "--name", "l2t"]).unwrap();
     operator.ok(&["routes", "add", "--service", "l2t", "--dest-cidr", SERVER_NET, "--wait"]).unwrap();
-    assert_eq!(seen_from(&net.london, at(SERVER, MIRROR_PORT)).unwrap(), TOKYO_LAN, "carried to the far end");
+    assert_eq!(seen_from(&net.london, at(SERVER, MIRROR_PORT)).unwrap(), TOKYO_LAN, "the flow leaves from tokyo");
 }

@@ -1,4 +1,4 @@
-//! Only hosts that were let in become members.
+//! Tests that only admitted hosts become members of the cluster.
 
 use std::net::IpAddr;
 
@@ -11,7 +11,7 @@ use serde_json::Value;
 
 const PRODUCT: [Feature; 5] = [Feature::Root, Feature::Veth, Feature::Tun, Feature::NftTproxy, Feature::NftSocket];
 
-/// Starts a cluster of one on `host`, with an operator who has a configuration of their own.
+/// Starts a single-peer cluster on `host`, and returns its agent and a CLI with a separate config file.
 fn bootstrapped(sites: &ThreeSites, host: &Host, address: IpAddr) -> (Agent, Cli) {
     let scratch = sites.lab.scratch();
     let license = scratch.join("license.json");
@@ -26,7 +26,7 @@ fn bootstrapped(sites: &ThreeSites, host: &Host, address: IpAddr) -> (Agent, Cli
 }
 
 #[test]
-fn after_peers_delete_a_host_with_the_license_joins_only_when_it_is_approved() {
+fn after_a_peer_is_deleted_a_licensed_host_needs_approval_to_join() {
     if !require(&PRODUCT) {
         return;
     }

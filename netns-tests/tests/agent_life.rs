@@ -1,6 +1,7 @@
-//! What a real agent leaves in the kernel at each turn of its life: start, clash, stop, death, return.
+//! Tests the kernel state that a real agent leaves at each stage of its life cycle: startup, conflict with another
+//! program, reload, shutdown, crash and restart.
 
-// Real time is the subject here.
+// These tests depend on real time.
 #![allow(clippy::disallowed_methods)]
 
 use std::io::{BufRead, BufReader, Read, Write};
@@ -30,7 +31,7 @@ const DATA_PORT: u16 = 61000;
 const PIECE_BYTES: usize = 100_000;
 const PIECES_AFTER_HANDOVER: u64 = 10;
 
-/// Two sites with agents and servers; the service comes with `serve`.
+/// Two sites with agents and test servers. `World::serving` also creates a service.
 struct World {
     cluster: Cluster,
     _servers: [TcpService; 2],
@@ -52,22 +53,22 @@ impl World {
     fn serving(name: &str) -> World {
         let world = World::new(name);
         serve_through_tokyo(&world.cluster.operator, &[SERVER_NET, SERVER_NET_V6]).unwrap();
-        stands(&world.sites.london);
+        wait_for_routes(&world.sites.london);
         world
     }
 }
 
-/// Everything there is about the routes is in the kernel.
-fn stands(london: &Host) {
+/// Waits until the IPv4 and IPv6 routes of the service are in the kernel.
+fn wait_for_routes(london: &Host) {
     for net in [SERVER_NET, SERVER_NET_V6] {
         wait_for_route(london, net).unwrap();
     }
 }
 
-/// The policy is `rules` again: no rule twice, none missing.
+/// Waits until the policy routing equals `rules`, with no rule missing or duplicated.
 #[track_caller]
-fn has_policy(london: &Host, rules: &str) {
-    wait("the same policy", PATIENCE, || {
+fn wait_for_policy(london: &Host, rules: &str) {
+    wait("the policy routing is as expected", PATIENCE, || {
         let found = policy(london);
         ensure!(found == rules, "{found}\nis not\n{rules}");
         Ok(())
@@ -88,7 +89,7 @@ fn policy(host: &Host) -> String {
     host.sh("ip -4 rule | sort; ip -6 rule | sort; ip -4 route show table 610; ip -6 route show table 610").unwrap()
 }
 
-/// Flows from the client and from london itself, in both families.
+/// Opens IPv4 and IPv6 flows from the client and from london itself.
 fn flows(sites: &TwoSites) -> Vec<TcpStream> {
     let open = |host: &Host, server: IpAddr| {
         let mut flow = host.run(|| TcpStream::connect_timeout(&at(server, ECHO_PORT), PATIENCE)).unwrap();
@@ -104,7 +105,7 @@ fn echo(flow: &mut TcpStream) -> std::io::Result<()> {
     flow.read_exact(&mut [0])
 }
 
-/// The flow is reset, not ended as if it were complete.
+/// Asserts that the flow ends with a reset. A FIN would make a truncated stream look complete.
 fn assert_reset(flow: &mut TcpStream) {
     let end = flow.read(&mut [0]);
     assert_eq!(end.unwrap_err().kind(), std::io::ErrorKind::ConnectionReset);
@@ -122,7 +123,7 @@ fn an_agent_that_is_not_bootstrapped_keeps_base_tables() {
     for text in ["hook prerouting priority 200", "hook output priority 200", "chain input", "fib daddr type"] {
         assert!(found.contains(text), "{text}: {found}");
     }
-    assert!(!tables(&host).contains("tproxy"), "base chains and exclusions only");
+    assert!(!tables(&host).contains("tproxy"), "the tables contain only base chains and exclusions");
     assert!(tables(&host).contains("table inet arctic_iptun"));
     let log = agent.log().unwrap();
     for line in ["component=fwmgr reconciler=firewall started", "component=tproxymgr reconciler=tproxy started"] {
@@ -133,29 +134,29 @@ fn an_agent_that_is_not_bootstrapped_keeps_base_tables() {
 }
 
 #[test]
-fn a_taken_data_port_leaves_base_tables_and_names_port_and_setting_until_it_is_free() {
+fn a_data_port_in_use_is_reported_with_its_setting_until_it_is_free() {
     if !require(&PRODUCT) {
         return;
     }
     let World { cluster: Cluster { london, tokyo: _tokyo, operator }, sites, _servers } = World::serving("port");
     assert!(london.stop().unwrap().success());
-    let thief = sites.london.run(|| TcpListener::bind((Ipv6Addr::UNSPECIFIED, DATA_PORT))).unwrap();
+    let port_holder = sites.london.run(|| TcpListener::bind((Ipv6Addr::UNSPECIFIED, DATA_PORT))).unwrap();
     let agent = Agent::start(&sites.london, settings(&sites, "london", &[])).unwrap();
     wait_for_table(&sites.london, "chain prerouting").unwrap();
     let ready = |host: &Host| http_get(host, SocketAddr::from(([127, 0, 0, 1], API_PORT)), "/readyz?verbose=true");
-    wait("the failure shows", PATIENCE, || {
+    wait("/readyz reports the port conflict", PATIENCE, || {
         let (status, body) = ready(&sites.london)?;
         let named = ["61000/tcp", "TPROXY_PORT", "in use"].iter().all(|text| body.contains(text));
         ensure!(status == 503 && named, "{status} {body}");
         Ok(())
     });
-    assert!(!tables(&sites.london).contains("tproxy"), "base chains and exclusions only");
+    assert!(!tables(&sites.london).contains("tproxy"), "the tables contain only base chains and exclusions");
     let services: Vec<serde_json::Value> = operator.json(&["services", "list"]).unwrap();
     assert!(services[0].to_string().contains("ENGINE_UNAVAILABLE"), "{services:?}");
     assert_eq!(seen_from(&sites.client, at(SERVER, MIRROR_PORT)).unwrap(), topology::CLIENT);
-    drop(thief);
+    drop(port_holder);
     wait_until_seen_from(&sites.client, SERVER, topology::TOKYO_LAN);
-    wait("it is ready", PATIENCE, || {
+    wait("the agent is ready", PATIENCE, || {
         let (status, body) = ready(&sites.london)?;
         ensure!(status == 200, "{status} {body}");
         Ok(())
@@ -164,7 +165,7 @@ fn a_taken_data_port_leaves_base_tables_and_names_port_and_setting_until_it_is_f
 }
 
 #[test]
-fn a_second_agent_on_a_host_ends_at_once_and_takes_nothing_from_the_first() {
+fn a_second_agent_on_a_host_exits_without_disturbing_the_first() {
     if !require(&PRODUCT) {
         return;
     }
@@ -173,7 +174,7 @@ fn a_second_agent_on_a_host_ends_at_once_and_takes_nothing_from_the_first() {
     let token = std::fs::read(world.cluster.london.settings().recovery_token()).unwrap();
     let mut second = settings(&world.sites, "second", &[("TPROXY_PORT", "61001")]);
     second.api_port = 9090;
-    let error = Agent::start(&world.sites.london, second).err().expect("it does not start");
+    let error = Agent::start(&world.sites.london, second).err().expect("the second agent must not start");
     assert!(format!("{error:#}").contains("another arctic agent runs on this host"), "{error:#}");
     let stable = |text: String| text.lines().filter(|l| !l.contains("expires")).map(str::to_owned).collect::<Vec<_>>();
     assert_eq!(stable(tables(&world.sites.london)), stable(before));
@@ -183,7 +184,7 @@ fn a_second_agent_on_a_host_ends_at_once_and_takes_nothing_from_the_first() {
 }
 
 #[test]
-fn a_stop_resets_idle_flows_without_waiting_for_them() {
+fn a_shutdown_resets_idle_flows_without_waiting_for_them() {
     if !require(&PRODUCT) {
         return;
     }
@@ -192,48 +193,49 @@ fn a_stop_resets_idle_flows_without_waiting_for_them() {
     let log = london.settings().log();
     assert!(london.stop().unwrap().success());
     let log = std::fs::read_to_string(log).unwrap();
-    assert!(!log.contains("undelivered") && !log.contains("did not end"), "the stop ran into a timeout:\n{log}");
+    assert!(!log.contains("undelivered") && !log.contains("did not end"), "the shutdown ran into a timeout:\n{log}");
     captured.iter_mut().for_each(assert_reset);
     assert!(!sites.london.kernel_state().unwrap().contains("arctic"));
     assert!(tokyo.stop().unwrap().success());
 }
 
 #[test]
-fn connections_go_on_while_another_agent_takes_over() {
+fn connections_survive_a_reload() {
     if !require(&PRODUCT) {
         return;
     }
     let world = World::new("over");
-    // One that is older than the service in use, and gone: what it had is free.
+    // Create an older service and delete it again. Its fwmark is then free, but the remaining service must keep its
+    // own.
     let older = serve_through_tokyo(&world.cluster.operator, &["203.0.113.0/24"]).unwrap();
     serve_through_tokyo(&world.cluster.operator, &[SERVER_NET, SERVER_NET_V6]).unwrap();
-    stands(&world.sites.london);
+    wait_for_routes(&world.sites.london);
     world.cluster.operator.ok(&["services", "delete", &older, "--yes"]).unwrap();
     let World { cluster: Cluster { london, tokyo, operator, .. }, sites, _servers } = world;
     let mark = || operator.json::<serde_json::Value>(&["services", "list"]).unwrap()[0]["fwmark"].clone();
     let marked = mark();
     let mut carried = flows(&sites);
-    let mut retired = vec![];
+    let mut draining = vec![];
     let mut agents = vec![];
     for (name, mut old) in [("london", london), ("tokyo", tokyo)] {
         let mut settings = settings(&sites, name, &[]);
         settings.replaces = Some(old.process().pid());
         let new = Agent::start(&old.host().clone(), settings).unwrap();
-        eventually("the old agent has retired", PATIENCE, || new.log().unwrap().contains("retired: "));
+        eventually("the old process is draining", PATIENCE, || new.log().unwrap().contains("retired: "));
         carried.iter_mut().for_each(|flow| echo(flow).unwrap());
         wait_until_seen_from(&sites.client, SERVER, topology::TOKYO_LAN);
         carried.extend(flows(&sites));
-        assert!(old.process().ended().unwrap().is_none(), "its connections are open");
-        retired.push(old);
+        assert!(old.process().ended().unwrap().is_none(), "the old process must run while its connections are open");
+        draining.push(old);
         agents.push(new);
     }
     carried.iter_mut().for_each(|flow| echo(flow).unwrap());
-    assert_eq!(mark(), marked, "rules of the operator find the same service");
-    // What they carry still belongs to the host.
+    assert_eq!(mark(), marked, "the fwmark must not change, because the operator's rules may match it");
+    // Deleting the service must also reset the flows of the draining processes.
     let services: serde_json::Value = operator.json(&["services", "list"]).unwrap();
     operator.ok(&["services", "delete", services[0]["id"].as_str().unwrap(), "--yes"]).unwrap();
     carried.iter_mut().for_each(assert_reset);
-    for mut old in retired {
+    for mut old in draining {
         assert!(old.process().wait(PATIENCE).unwrap().unwrap().success());
     }
     for agent in agents {
@@ -242,8 +244,8 @@ fn connections_go_on_while_another_agent_takes_over() {
     assert!(!sites.london.kernel_state().unwrap().contains("arctic"));
 }
 
-/// How many connections end with the agent if another one takes over now: what `agent upgrade --dry-run` asks.
-fn ending(agent: &mut Agent) -> u64 {
+/// Returns how many connections a reload of the agent would end now. `agent upgrade --dry-run` sends the same request.
+fn connections_lost_by_reload(agent: &mut Agent) -> u64 {
     let name = format!("arctic/agent/{}", agent.process().pid());
     let answer = agent.host().run(|| {
         let mut stream = UnixStream::connect_addr(&UnixAddr::from_abstract_name(name)?)?;
@@ -256,7 +258,7 @@ fn ending(agent: &mut Agent) -> u64 {
     state["ending"].as_u64().unwrap()
 }
 
-/// Sends bytes to an echo server and checks what comes back, during the handover and for some time after it.
+/// Sends data to an echo server and verifies the echo, during a reload and for some time after it.
 fn send_exactly(flow: &mut TcpStream, is_over: &AtomicBool) {
     let mut seed = 0;
     let mut exchange = || {
@@ -274,20 +276,20 @@ fn send_exactly(flow: &mut TcpStream, is_over: &AtomicBool) {
 }
 
 #[test]
-fn connections_by_kcp_go_on_while_another_agent_takes_over() {
+fn kcp_connections_survive_a_reload() {
     if !require(&PRODUCT) {
         return;
     }
-    connections_by_kcp_go_on("kcpover", |_| ());
+    assert_kcp_survives_reload("kcpover", |_| ());
 }
 
 #[test]
-fn connections_by_kcp_that_come_in_at_the_port_of_the_tunnel_go_on_while_another_agent_takes_over() {
+fn kcp_connections_on_the_ip_tunnel_port_survive_a_reload() {
     if !require(&PRODUCT) {
         return;
     }
-    // Nothing enters tokyo at the port of kcp, and nothing of it leaves from there.
-    connections_by_kcp_go_on("kcpbeside", |sites| {
+    // Block tokyo's kcp port in both directions.
+    assert_kcp_survives_reload("kcpbeside", |sites| {
         for (host, what) in [(&sites.tokyo, "dport"), (&sites.london, "sport")] {
             host.sh("nft add table inet closed").unwrap();
             host.sh("nft 'add chain inet closed input { type filter hook input priority 0; }'").unwrap();
@@ -296,34 +298,40 @@ fn connections_by_kcp_that_come_in_at_the_port_of_the_tunnel_go_on_while_another
     });
 }
 
-fn connections_by_kcp_go_on(name: &str, prepare: impl FnOnce(&TwoSites)) {
+fn assert_kcp_survives_reload(name: &str, prepare: impl FnOnce(&TwoSites)) {
     let world = world::World::prepared(name, Profile::CONTINENT, prepare);
     let world::World { cluster: Cluster { london, tokyo, .. }, sites, .. } = world;
     let (server, is_over) = (at(SERVER_DIRECT, ECHO_PORT), AtomicBool::new(false));
     let mut flow = sites.client.run(|| TcpStream::connect_timeout(&server, PATIENCE)).unwrap();
     flow.set_read_timeout(Some(PATIENCE)).unwrap();
     echo(&mut flow).unwrap();
-    let (mut retired, mut agents) = (vec![], vec![]);
+    let (mut draining, mut agents) = (vec![], vec![]);
     std::thread::scope(|scope| {
         let sending = scope.spawn(|| send_exactly(&mut flow, &is_over));
         let over = SetOnDrop(&is_over);
         for (name, mut old) in [("london", london), ("tokyo", tokyo)] {
-            assert_eq!(ending(&mut old), 0, "of {name}");
+            assert_eq!(connections_lost_by_reload(&mut old), 0, "connections that a reload of {name} would end");
             let mut settings = settings(&sites, name, &[]);
             settings.replaces = Some(old.process().pid());
             let new = Agent::start(&old.host().clone(), settings).unwrap();
-            eventually("the old agent has retired", PATIENCE, || new.log().unwrap().contains("retired: "));
+            eventually("the old process is draining", PATIENCE, || new.log().unwrap().contains("retired: "));
             wait_until_seen_from(&sites.client, SERVER_DIRECT, world::exit_towards(SERVER_DIRECT));
-            assert!(old.process().ended().unwrap().is_none(), "its connection is open");
-            retired.push(old);
+            assert!(old.process().ended().unwrap().is_none(), "the old process must run while its connection is open");
+            draining.push(old);
             agents.push(new);
         }
         drop(over);
         sending.join().unwrap();
     });
     drop(flow);
-    for mut old in retired {
-        assert!(old.process().wait(PATIENCE).unwrap().expect("it ends with its connection").success());
+    for mut old in draining {
+        assert!(
+            old.process()
+                .wait(PATIENCE)
+                .unwrap()
+                .expect("the old process exits when its last connection ends")
+                .success()
+        );
     }
     seen_from(&sites.client, at(SERVER_DIRECT, MIRROR_PORT)).unwrap();
     for agent in agents {
@@ -332,7 +340,7 @@ fn connections_by_kcp_go_on(name: &str, prepare: impl FnOnce(&TwoSites)) {
 }
 
 #[test]
-fn an_agent_goes_on_where_none_can_take_over() {
+fn the_agent_keeps_running_if_its_successor_cannot_start() {
     if !require(&PRODUCT) {
         return;
     }
@@ -341,7 +349,7 @@ fn an_agent_goes_on_where_none_can_take_over() {
     let mut fails = |setting| {
         let mut next = settings(&sites, "london", &[setting]);
         next.replaces = Some(london.process().pid());
-        // It is the old one that answers.
+        // `Agent::start` can succeed here, because the old agent responds to its health check.
         if let Ok(mut next) = Agent::start(&sites.london, next) {
             assert!(!next.process().wait(PATIENCE).unwrap().unwrap().success());
         }
@@ -355,23 +363,23 @@ fn an_agent_goes_on_where_none_can_take_over() {
 }
 
 #[test]
-fn a_stop_that_keeps_the_kernel_state_is_taken_over_by_the_next_start() {
+fn the_next_start_adopts_the_kernel_state_that_on_stop_keep_left() {
     if !require(&PRODUCT) {
         return;
     }
     let World { cluster: Cluster { london, tokyo: _tokyo, .. }, sites, _servers } = World::serving("keep");
     assert!(london.stop().unwrap().success());
     let keeping = Agent::start(&sites.london, settings(&sites, "london", &[("ON_STOP", "keep")])).unwrap();
-    stands(&sites.london);
+    wait_for_routes(&sites.london);
     let rules = policy(&sites.london);
     assert!(keeping.stop().unwrap().success());
     assert!(tables(&sites.london).contains("tproxy"), "kept");
     assert_eq!(policy(&sites.london), rules);
-    // Without a listener the kept rules capture nothing.
+    // The remaining rules capture nothing, because no socket is listening.
     assert_eq!(seen_from(&sites.client, at(SERVER, MIRROR_PORT)).unwrap(), topology::CLIENT);
     let agent = Agent::start(&sites.london, settings(&sites, "london", &[])).unwrap();
     wait_until_seen_from(&sites.client, SERVER, topology::TOKYO_LAN);
-    has_policy(&sites.london, &rules);
+    wait_for_policy(&sites.london, &rules);
     assert!(agent.stop().unwrap().success());
     assert!(!sites.london.kernel_state().unwrap().contains("arctic"));
 }
@@ -399,17 +407,18 @@ fn local_traffic_of_a_killed_agent_falls_back_and_a_restart_rebuilds_everything(
     let agent = Agent::start(&sites.london, settings(&sites, "london", &[])).unwrap();
     wait_until_seen_from(&sites.client, SERVER, topology::TOKYO_LAN);
     flows(&sites);
-    has_policy(&sites.london, &rules);
+    wait_for_policy(&sites.london, &rules);
     assert!(agent.stop().unwrap().success());
     assert!(!sites.london.kernel_state().unwrap().contains("arctic"));
 }
 
 #[test]
-fn a_host_with_ipv6_switched_off_still_captures_ipv4() {
+fn a_host_with_ipv6_disabled_still_captures_ipv4() {
     if !require(&PRODUCT) {
         return;
     }
-    // Everywhere; for new links alone, as in some containers; and while the agent runs, as VPN clients do.
+    // IPv6 is disabled on all interfaces, only on new ones (as in some containers), or while the agent runs (as VPN
+    // clients do).
     for (name, off, on, off_later) in [
         ("v4only", &["all", "default"][..], &[][..], &[][..]),
         ("v4links", &["all", "default"], &["lo"], &[]),
@@ -440,7 +449,7 @@ fn deleting_a_peer_closes_its_flows_at_both_ends() {
     if !require(&PRODUCT) {
         return;
     }
-    // The source removes its target, then the target its source.
+    // First the source peer deletes its target peer, and then the target peer deletes its source peer.
     for remover in ["london", "tokyo"] {
         let world = World::serving(&format!("revoke-{remover}"));
         let mut captured = flows(&world.sites);
@@ -455,7 +464,7 @@ fn deleting_a_peer_closes_its_flows_at_both_ends() {
         operator.ok(&["peers", "delete", &id, "--yes", "--url", &url]).unwrap();
         captured.iter_mut().for_each(assert_reset);
         let left: Vec<serde_json::Value> = operator.json(&["peers", "list", "--url", &url]).unwrap();
-        assert_eq!(left.len(), 1, "whoever issued the operator's credential");
+        assert_eq!(left.len(), 1, "only the local peer remains, whichever peer issued the operator's credential");
     }
 }
 
@@ -467,7 +476,7 @@ fn an_operators_session_survives_a_route_that_covers_it() {
     }
     let world = World::new("session");
     let shell = TcpService::echo(&world.sites.tokyo, SocketAddr::from((Ipv6Addr::UNSPECIFIED, 22))).unwrap();
-    // From london to tokyo, from the client to london, and from the client past both to a server.
+    // Sessions go from london to tokyo, from the client to london, and from the client and london to the server.
     let london_shell = TcpService::echo(&world.sites.london, SocketAddr::from((Ipv6Addr::UNSPECIFIED, 22))).unwrap();
     let open = |host: &Host, to| host.run(|| TcpStream::connect_timeout(&to, PATIENCE)).unwrap();
     let mut sessions = [
@@ -490,31 +499,31 @@ fn an_operators_session_survives_a_route_that_covers_it() {
 }
 
 #[test]
-fn bytes_of_a_captured_flow_do_not_go_on_in_clear_when_its_agent_is_killed() {
+fn a_captured_flow_leaks_no_plaintext_when_its_agent_is_killed() {
     if !require(&PRODUCT) {
         return;
     }
     const PATTERN: &[u8] = b"secret words of a captured flow ";
     let World { cluster: Cluster { london, tokyo: _tokyo, .. }, sites, _servers } = World::serving("clear");
-    // The client is far away: what it sends meets a host that has already reset the flow.
+    // The client drops resets to imitate a distant client, which keeps sending after the gateway has reset the flow.
     sites.client.sh("nft add table inet deaf").unwrap();
     sites.client.sh("nft 'add chain inet deaf input { type filter hook input priority 0; }'").unwrap();
     let capture = Capture::start(&sites.london, "to-tokyo", sites.lab.scratch()).unwrap();
     let mut flows = flows(&sites);
     sites.client.sh("nft 'add rule inet deaf input tcp flags rst drop'").unwrap();
     london.kill().unwrap();
-    // Those of the host itself are told.
+    // The flows that start on london itself do receive the reset.
     flows[2..].iter_mut().for_each(assert_reset);
-    let told = flows.iter_mut().map(|flow| flow.write_all(PATTERN).is_ok()).collect::<Vec<_>>();
-    assert_eq!(told, [true, true, false, false]);
-    // Nothing is awaited: this is how long a leak would have had to show.
+    let writes_succeeded = flows.iter_mut().map(|flow| flow.write_all(PATTERN).is_ok()).collect::<Vec<_>>();
+    assert_eq!(writes_succeeded, [true, true, false, false]);
+    // There is no event to wait for, so give a leak some time to appear.
     std::thread::sleep(Duration::from_millis(500));
     assert!(!contains(&capture.stop().unwrap(), PATTERN));
 }
 
 // accepts: 000-56, 000-57, 000-59, 000-60, 000-63, 000-64
 #[test]
-fn an_agent_that_leaves_its_cluster_cleans_its_host_and_comes_back_as_nobody() {
+fn an_agent_that_leaves_its_cluster_cleans_up_and_restarts_unbootstrapped() {
     if !require(&PRODUCT) {
         return;
     }
@@ -522,7 +531,7 @@ fn an_agent_that_leaves_its_cluster_cleans_its_host_and_comes_back_as_nobody() {
     assert!(london.stop().unwrap().success());
     let keeping = || settings(&sites, "london", &[("ON_STOP", "keep")]);
     let mut london = Agent::start(&sites.london, keeping()).unwrap();
-    stands(&sites.london);
+    wait_for_routes(&sites.london);
     let key = std::fs::read(london.settings().data_dir().join("peer.key")).unwrap();
 
     let unasked = operator.run(&["peers", "remove-self"]).unwrap();
@@ -530,13 +539,13 @@ fn an_agent_that_leaves_its_cluster_cleans_its_host_and_comes_back_as_nobody() {
     let said: serde_json::Value = operator.json(&["remove-self", "--yes"]).unwrap();
     let fields = ["action", "peer_id", "public_key", "cluster_id", "version", "deactivated_at", "signature"];
     assert!(said["action"] == "deactivated" && fields.iter().all(|field| !said[field].is_null()), "{said}");
-    let status = london.process().wait(PATIENCE).unwrap().expect("it ends by itself");
-    assert!(status.success(), "{status}: systemd does not start it again");
-    assert!(!sites.london.kernel_state().unwrap().contains("arctic"), "also with ON_STOP=keep");
+    let status = london.process().wait(PATIENCE).unwrap().expect("the agent exits after leaving");
+    assert!(status.success(), "{status}: the exit status must be 0 so that systemd does not restart the agent");
+    assert!(!sites.london.kernel_state().unwrap().contains("arctic"), "the rules are removed even with ON_STOP=keep");
     assert_eq!(std::fs::read(london.settings().data_dir().join("peer.key")).unwrap(), key);
     assert_eq!(seen_from(&sites.client, at(SERVER, MIRROR_PORT)).unwrap(), topology::CLIENT);
 
-    // London's credentials went with it, but not the operator's way in.
+    // The credentials that london issued are no longer valid, but the operator still has access.
     let at_tokyo = |arguments: &[&str]| operator.json::<serde_json::Value>(arguments).unwrap();
     wait("tokyo knows that london left", PATIENCE, || {
         let (peers, listed) = (at_tokyo(&["peers", "list"]), at_tokyo(&["services", "list"]));
@@ -550,8 +559,8 @@ fn an_agent_that_leaves_its_cluster_cleans_its_host_and_comes_back_as_nobody() {
 
     let london = Agent::start(&sites.london, keeping()).unwrap();
     let api = SocketAddr::from(([127, 0, 0, 1], API_PORT));
-    let (_, nobody) = http_get(&sites.london, api, "/v1/cluster/identity").unwrap();
-    assert!(nobody.contains(r#""peer_id":"""#) && nobody.contains(r#""cluster_id":"""#), "{nobody}");
+    let (_, identity) = http_get(&sites.london, api, "/v1/cluster/identity").unwrap();
+    assert!(identity.contains(r#""peer_id":"""#) && identity.contains(r#""cluster_id":"""#), "{identity}");
     let license = sites.lab.scratch().join("license.json");
     let here = format!("http://{}:{API_PORT}", topology::LONDON_WAN);
     operator.ok(&["bootstrap", "--url", &here, "--license-file", license.to_str().unwrap()]).unwrap();

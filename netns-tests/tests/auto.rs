@@ -1,6 +1,8 @@
-//! `--transport auto` on a real network: the agent chooses by the path, reports why, and avoids UDP while it is blocked.
+//! Tests `--transport auto` on a real network. The agent chooses a transport from the properties of the path, reports
+//! the reason, and avoids UDP while UDP is blocked.
 //!
-//! The unit test of `choice` proves the thresholds, and `scripts/bench --check auto` measures the delay of the fallback.
+//! The unit test of `choice` checks the thresholds, and `scripts/bench --check auto` measures how long the fallback
+//! takes.
 
 use anyhow::{Result, ensure};
 use netns_tests::agent::Cli;
@@ -13,7 +15,7 @@ use std::time::Duration;
 
 const FAR: Profile = Profile { name: "far", rtt: Duration::from_millis(20), rate_mbps: Some(50), ..Profile::CLEAN };
 
-/// Waits until the service uses this transport, for a reason that contains these words.
+/// Waits until the service uses `transport` and its reason contains `words`.
 #[track_caller]
 fn wait_for_choice(operator: &Cli, service: &str, transport: &str, words: &str) {
     wait(&format!("the service uses {transport} because {words}"), PATIENCE, || -> Result<()> {
@@ -25,20 +27,21 @@ fn wait_for_choice(operator: &Cli, service: &str, transport: &str, words: &str) 
 }
 
 #[test]
-fn a_far_target_is_reached_by_kcp_and_by_tcp_once_udp_is_blocked_one_way() {
+fn a_distant_target_uses_kcp_and_falls_back_to_tcp_if_udp_is_blocked_inbound() {
     if !require(&PRODUCT) {
         return;
     }
     let world = World::new("auto", FAR);
     let (operator, client) = (&world.cluster.operator, &world.sites.client);
     let assert_carried = || assert_eq!(seen_from_within(client, at(SERVER, MIRROR_PORT), PATIENCE).unwrap(), TOKYO_LAN);
-    // A first connection by TCP tells the source that the target accepts one stream by both transports.
+    // From a first TCP connection, the source peer learns that the target peer accepts the same stream over both
+    // transports.
     assert_carried();
     operator.ok(&["services", "update", &world.tcp, "--transport", "auto", "--wait"]).unwrap();
     wait_for_choice(operator, &world.tcp, "kcp", "the target is far");
     assert_carried();
 
-    // The datagrams that tokyo sends still arrive.
+    // Block only inbound UDP. The datagrams that tokyo sends still arrive.
     let closed = "table inet closed { chain input { type filter hook input priority 0; policy accept; \
         udp dport { 51840, 61000 } drop; }; }";
     world.sites.tokyo.sh(&format!("nft '{closed}'")).unwrap();

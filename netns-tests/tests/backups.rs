@@ -1,4 +1,4 @@
-//! A backup is enough to get a host back, and a restored host overwrites nothing newer.
+//! Tests that a backup is enough to recover a host, and that a restored host does not overwrite newer state.
 
 use std::fs::{self, File};
 use std::path::PathBuf;
@@ -19,7 +19,7 @@ use serde_json::Value;
 const CUSTOMER: &str = "cust_01KR0000000000000000000000";
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 
-/// A host, its agent, and root's command line there.
+/// A host with its agent and a CLI that runs there as root.
 struct Site {
     agent: Option<Agent>,
     cli: Cli,
@@ -56,12 +56,12 @@ impl Site {
         self.run(line).ok().unwrap()
     }
 
-    /// What a command prints with `-j`, whatever its exit status.
+    /// Returns what a command prints with `-j`, ignoring its exit status.
     fn json(&self, line: &str) -> Value {
         serde_json::from_str(&self.run(&format!("{line} -j")).stdout).unwrap_or_default()
     }
 
-    /// Runs in the scratch directory, where a file named `-` would appear.
+    /// Runs a command with the given stdin, and checks that it creates no file named `-` in its working directory.
     fn piped(&self, line: &str, stdin: impl Into<Stdio>) -> Output {
         let mut command = self.cli.command(&line.split(' ').collect::<Vec<_>>()).unwrap();
         let output = command.current_dir(&self.scratch).stdin(stdin).output().unwrap();
@@ -74,7 +74,7 @@ impl Site {
         self.scratch.join(format!("{}.backup", self.host.name()))
     }
 
-    /// The command line `backup VERB FILE` for this host's backup and data directory.
+    /// Returns the command line `backup VERB FILE` for this host's backup file and data directory.
     fn backup(&self, verb: &str) -> String {
         format!("backup {verb} {} --data-dir {}", self.backup_file().display(), self.settings().data_dir().display())
     }
@@ -83,7 +83,8 @@ impl Site {
         self.json("status")["findings"].as_array().unwrap().iter().any(|finding| finding["id"] == "database.behind")
     }
 
-    /// Asks for a round of gossip, so that the test does not wait for the next heartbeat.
+    /// Waits until the host has caught up. Triggers gossip rounds, so that the test need not wait for the next
+    /// heartbeat.
     fn catch_up(&self) {
         eventually("the host has caught up", PATIENCE, || self.run("cluster sync").exit == 0 && !self.is_behind());
     }
@@ -107,13 +108,13 @@ fn sites(name: &str) -> Option<ThreeSites> {
     require(&PRODUCT).then(|| ThreeSites::build(Lab::new(name).unwrap()).unwrap())
 }
 
-fn alone(sites: &ThreeSites) -> Site {
+fn single_peer(sites: &ThreeSites) -> Site {
     let london = Site::on(sites, &sites.london);
     up_and_join((&london.cli, "london"), &[], &license(sites, "license.json", Grant::default())).unwrap();
     london
 }
 
-/// London has the service `s` to tokyo, with one route.
+/// Starts london and tokyo, with a service `s` from london to tokyo that has one route.
 fn pair(sites: &ThreeSites) -> (Site, Site) {
     let (london, tokyo) = (Site::on(sites, &sites.london), Site::on(sites, &sites.tokyo));
     let license = license(sites, "license.json", Grant::default());
@@ -124,7 +125,7 @@ fn pair(sites: &ThreeSites) -> (Site, Site) {
 }
 
 #[test]
-fn a_restored_host_refuses_changes_until_a_peer_has_brought_the_newer_routes() {
+fn a_restored_host_rejects_changes_until_it_has_caught_up_with_a_peer() {
     let Some(sites) = sites("behind") else { return };
     let (mut london, mut tokyo) = pair(&sites);
     london.ok(&london.backup("save"));
@@ -135,7 +136,7 @@ fn a_restored_host_refuses_changes_until_a_peer_has_brought_the_newer_routes() {
     tokyo.stop();
     london.stop();
     london.ok(&london.backup("restore --yes"));
-    // A restart does not end it.
+    // The block on changes must survive a restart.
     london.start();
     london.stop();
     london.start();
@@ -150,7 +151,7 @@ fn a_restored_host_refuses_changes_until_a_peer_has_brought_the_newer_routes() {
     let doctor = london.json("doctor");
     let is_failed = |check: &Value| check["id"] == "database.behind" && check["status"] == "fail";
     assert!(doctor.as_array().unwrap().iter().any(is_failed), "{doctor}");
-    // A new credential overwrites nothing.
+    // Creating a credential is allowed, because it cannot overwrite anything.
     london.ok("credentials create --scopes peers.read");
 
     tokyo.start();
@@ -161,7 +162,7 @@ fn a_restored_host_refuses_changes_until_a_peer_has_brought_the_newer_routes() {
 }
 
 #[test]
-fn a_restored_host_that_removes_an_old_target_does_not_delete_a_service_that_has_another_one_by_now() {
+fn deleting_an_old_target_on_a_restored_host_keeps_a_service_that_has_moved() {
     let Some(sites) = sites("moved") else { return };
     let (mut london, mut tokyo) = pair(&sites);
     let mut oslo = Site::on(&sites, &sites.oslo);
@@ -180,7 +181,7 @@ fn a_restored_host_that_removes_an_old_target_does_not_delete_a_service_that_has
 }
 
 #[test]
-fn a_host_whose_peers_are_gone_is_freed_by_allow_changes_or_by_removing_them() {
+fn a_restored_host_without_peers_is_unblocked_by_allow_changes_or_deleting_them() {
     let Some(sites) = sites("gone") else { return };
     let (mut london, mut tokyo) = pair(&sites);
     london.ok(&london.backup("save"));
@@ -200,9 +201,9 @@ fn a_host_whose_peers_are_gone_is_freed_by_allow_changes_or_by_removing_them() {
 }
 
 #[test]
-fn after_a_purge_a_restore_gives_root_its_access_back_and_a_single_host_is_not_blocked() {
+fn a_restore_after_a_purge_gives_root_access_and_does_not_block_a_single_host() {
     let Some(sites) = sites("purge") else { return };
-    let mut london = alone(&sites);
+    let mut london = single_peer(&sites);
     london.ok(&london.backup("save"));
     london.stop();
     fs::remove_dir_all(london.settings().data_dir()).unwrap();
@@ -239,7 +240,7 @@ fn a_restore_keeps_a_newer_license_and_warns_of_an_expired_one() {
 }
 
 #[test]
-fn a_restore_that_fails_half_way_leaves_the_host_as_it_was_and_a_mixture_does_not_start() {
+fn a_failed_restore_changes_nothing_and_a_mismatched_key_prevents_startup() {
     let Some(sites) = sites("mixture") else { return };
     let (mut london, mut tokyo) = pair(&sites);
     london.ok(&london.backup("save"));
@@ -247,13 +248,13 @@ fn a_restore_that_fails_half_way_leaves_the_host_as_it_was_and_a_mixture_does_no
     tokyo.stop();
     let (data, file) = (tokyo.settings().data_dir(), london.backup_file());
     let before = ["arctic.db", "peer.key"].map(|name| fs::read(data.join(name)).unwrap());
-    // The key cannot be written, which ends the restore where a kill would be worst.
+    // Make writing the key fail. This interrupts the restore at the point where a crash would do the most harm.
     fs::create_dir(data.join("peer.key.new")).unwrap();
     assert_eq!(tokyo.run(&format!("backup restore {} --data-dir {} --yes", file.display(), data.display())).exit, 1);
     assert!(before == ["arctic.db", "peer.key"].map(|name| fs::read(data.join(name)).unwrap()));
 
     fs::copy(london.settings().data_dir().join("peer.key"), data.join("peer.key")).unwrap();
-    let refused = Agent::start(&tokyo.host, tokyo.settings()).err().expect("no start").to_string();
+    let refused = Agent::start(&tokyo.host, tokyo.settings()).err().expect("the agent must not start").to_string();
     assert!(refused.contains("not the peer that the database belongs to"), "{refused}");
 }
 
@@ -282,7 +283,7 @@ fn a_dash_is_stdout_or_stdin_for_backups_bundles_and_plans() {
 }
 
 #[test]
-fn a_missing_backup_file_is_called_missing() {
+fn a_missing_backup_file_is_reported_as_missing() {
     let Some(sites) = sites("missing") else { return };
     let cli = Cli::new(&sites.london, sites.lab.scratch()).unwrap();
     let refused = cli.run(&["backup", "inspect", "/nonexistent/london.backup"]).unwrap();

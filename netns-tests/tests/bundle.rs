@@ -1,4 +1,5 @@
-//! What operators show to others: the log of a living agent, and a bundle for who is to help, which holds no secret.
+//! Tests the diagnostics that operators share: the log of a running agent, and the support bundle, which must contain
+//! no secrets.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -16,27 +17,27 @@ use netns_tests::vendor::Grant;
 use netns_tests::world::{PATIENCE, PRODUCT, wait};
 use serde_json::Value;
 
-/// The files of a bundle that the operator makes now, by their names.
+/// Creates a support bundle and returns the contents of its files by name.
 fn bundle(operator: &Cli, file: &Path, agent: &AgentSettings) -> BTreeMap<String, String> {
     let mut command = operator.command(&["support", "bundle", file.to_str().unwrap(), "-j"]).unwrap();
-    // What an operator prefers changes no part.
+    // The operator's preferred output format must not affect the files.
     command.env("ARCTIC_OUTPUT", "json");
     command.env("DATA_DIR", agent.data_dir()).env("RECOVERY_TOKEN_PATH", agent.recovery_token());
     let made = command.output().unwrap();
     assert!(made.status.success(), "{}", String::from_utf8_lossy(&made.stderr));
-    let told: Value = serde_json::from_slice(&made.stdout).unwrap();
+    let summary: Value = serde_json::from_slice(&made.stdout).unwrap();
     let into = file.with_extension("d");
     fs::create_dir(&into).unwrap();
     assert!(Command::new("tar").arg("-xzf").arg(file).arg("-C").arg(&into).status().unwrap().success());
     let root = fs::read_dir(&into).unwrap().next().unwrap().unwrap().path();
     let read = |name: &str| (name.to_owned(), fs::read_to_string(root.join(name)).unwrap());
-    let parts = told["parts"].as_array().unwrap().iter().map(|part| part["name"].as_str().unwrap());
+    let parts = summary["parts"].as_array().unwrap().iter().map(|part| part["name"].as_str().unwrap());
     let files: BTreeMap<_, _> = parts.chain(["contents.txt"]).map(read).collect();
     println!("{}", files["contents.txt"]);
     files
 }
 
-/// Every word of a file that is long enough to be a secret.
+/// Returns every word in a file that is long enough to be a secret.
 fn words(path: &Path) -> Vec<String> {
     let text = fs::read_to_string(path).unwrap_or_else(|e| panic!("{}: {e}", path.display()));
     let words = text.split(|c: char| !c.is_ascii_alphanumeric() && !"-_+/=.".contains(c));
@@ -44,7 +45,7 @@ fn words(path: &Path) -> Vec<String> {
 }
 
 #[test]
-fn a_bundle_tells_what_helps_and_no_secret_with_and_without_an_agent() {
+fn a_bundle_has_diagnostics_and_no_secrets_with_or_without_a_running_agent() {
     if !require(&PRODUCT) {
         return;
     }
@@ -70,7 +71,7 @@ fn a_bundle_tells_what_helps_and_no_secret_with_and_without_an_agent() {
     assert!(secrets.len() >= 9, "{}", secrets.len());
 
     let agent = AgentSettings::new(scratch, "london");
-    let living = bundle(&operator, &scratch.join("living.tar.gz"), &agent);
+    let running = bundle(&operator, &scratch.join("living.tar.gz"), &agent);
     for (file, text) in [
         ("status.json", "\"state\": \"ready\""),
         ("doctor.json", "path.api"),
@@ -83,7 +84,7 @@ fn a_bundle_tells_what_helps_and_no_secret_with_and_without_an_agent() {
         ("host/tunnel.txt", "arctic-tun"),
         ("host/kernel.txt", "Linux"),
     ] {
-        assert!(living[file].contains(text), "{file} without {text}: {}", living[file]);
+        assert!(running[file].contains(text), "{file} does not contain {text}: {}", running[file]);
     }
     let root = Cli::new(&sites.london, &scratch.join("root")).unwrap();
     let without_credential = bundle(&root, &scratch.join("root.tar.gz"), &agent);
@@ -93,15 +94,15 @@ fn a_bundle_tells_what_helps_and_no_secret_with_and_without_an_agent() {
     let down = bundle(&operator, &scratch.join("down.tar.gz"), &agent);
     assert!(down["host/events.jsonl"].contains("service.created") && down["doctor.json"].contains("agent.answers"));
     assert!(down["host/audit.jsonl"].contains("createInvitation"));
-    for (file, text) in living.iter().chain(&without_credential).chain(&down) {
+    for (file, text) in running.iter().chain(&without_credential).chain(&down) {
         for (place, secret) in secrets.iter().enumerate() {
-            assert!(!text.contains(secret), "{file} holds secret {place}");
+            assert!(!text.contains(secret), "{file} contains secret number {place}");
         }
     }
 }
 
 #[test]
-fn a_follower_hears_more_than_the_log_holds_as_long_as_it_listens() {
+fn debug_lines_are_recorded_only_while_a_client_follows_the_log() {
     if !require(&PRODUCT) {
         return;
     }
@@ -114,16 +115,17 @@ fn a_follower_hears_more_than_the_log_holds_as_long_as_it_listens() {
     let mut follow = operator.host().spawn(follow).unwrap();
     let mut lines = BufReader::new(follow.child().stdout.take().unwrap()).lines();
     let is_request = |line: &Value| line["level"] == "debug" && line["path"] == "/v1/peers";
-    // Again and again, as nothing says when it follows.
+    // Repeat the request, because the command gives no sign of when it has started to follow.
     std::thread::scope(|scope| {
-        let heard = scope.spawn(move || lines.any(|line| is_request(&serde_json::from_str(&line.unwrap()).unwrap())));
-        while !heard.is_finished() {
+        let received =
+            scope.spawn(move || lines.any(|line| is_request(&serde_json::from_str(&line.unwrap()).unwrap())));
+        while !received.is_finished() {
             operator.ok(&["peers", "list"]).unwrap();
         }
-        assert!(heard.join().unwrap(), "the stream has ended");
+        assert!(received.join().unwrap(), "the stream has ended");
     });
     drop(follow);
-    wait("nobody hears more than the log holds", PATIENCE, || {
+    wait("debug lines are no longer recorded", PATIENCE, || {
         operator.ok(&["peers", "list"])?;
         let kept: Vec<Value> = operator.json(&["logs", "--level", "debug"])?;
         ensure!(!kept.iter().any(is_request), "{} lines", kept.len());

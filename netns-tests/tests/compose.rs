@@ -1,5 +1,5 @@
-//! A cluster from one file, on three real agents: made, made again, changed by two at once, and broken off at every
-//! step.
+//! Tests `arctic compose` on three real agents: a first apply, a repeated apply, concurrent applies, and an apply that
+//! is interrupted at each step.
 
 use std::fs;
 use std::io::{BufRead, BufReader};
@@ -22,11 +22,11 @@ use serde_json::Value;
 
 const PRODUCT: [Feature; 5] = [Feature::Root, Feature::Veth, Feature::Tun, Feature::NftTproxy, Feature::NftSocket];
 
-/// Three agents without a license, and an operator in london who reaches all of them.
+/// Three unbootstrapped agents, and a CLI on london that can reach all of them.
 struct Trio {
     operator: Cli,
     directory: PathBuf,
-    /// London, tokyo, oslo.
+    /// The agents of london, tokyo and oslo, in that order.
     agents: Vec<Agent>,
     sites: ThreeSites,
 }
@@ -36,7 +36,7 @@ impl Trio {
         Trio::start_with(name, None)
     }
 
-    /// `internal` takes no operators.
+    /// Starts the agents. The one named by `internal` runs with `API_ACCESS=internal`.
     fn start_with(name: &str, internal: Option<&str>) -> Trio {
         let sites = ThreeSites::build(Lab::new(name).unwrap()).unwrap();
         let directory = sites.lab.scratch().to_owned();
@@ -54,7 +54,7 @@ impl Trio {
         Trio { operator, directory, agents, sites }
     }
 
-    /// Writes a cluster file with these services; its path.
+    /// Writes a cluster file with the given services, and returns its path.
     fn file(&self, name: &str, services: &str) -> String {
         let peer = |name: &str, address: IpAddr| format!("  - {{ name: {name}, endpoints: [\"{address}:8080\"] }}\n");
         let peers = [("london", ThreeSites::LONDON), ("tokyo", ThreeSites::TOKYO), ("oslo", ThreeSites::OSLO)];
@@ -78,12 +78,12 @@ impl Trio {
     }
 
     #[track_caller]
-    fn is_done(&self, file: &str) {
+    fn assert_no_changes(&self, file: &str) {
         let again = self.ok(&["apply", file, "--prune", "--yes"]);
         assert!(again.ends_with("No changes\n"), "{again}");
     }
 
-    /// Services with their versions, as london knows them.
+    /// Returns the name, version and route count of each service that london knows.
     fn services(&self) -> Vec<(String, u64, usize)> {
         let services: Vec<Value> = self.operator.json(&["services", "list"]).unwrap();
         let row = |s: &Value| {
@@ -93,8 +93,9 @@ impl Trio {
         services.iter().map(row).collect()
     }
 
-    /// Starts an apply and sends `signal` as soon as it says that step `number` begins; its exit and the line.
-    fn apply_broken_off(&self, file: &str, number: usize, signal: Signal) -> Option<i32> {
+    /// Starts `compose apply` and sends it `signal` as soon as it announces step `number`. Returns the exit status, or
+    /// `None` if the plan has fewer steps.
+    fn apply_and_interrupt(&self, file: &str, number: usize, signal: Signal) -> Option<i32> {
         let arguments = ["compose", "apply", file, "--prune", "--yes"];
         let mut command = self.operator.command(&arguments).unwrap();
         let mut child = command.stdout(Stdio::null()).stderr(Stdio::piped()).spawn().unwrap();
@@ -117,7 +118,7 @@ fn service(name: &str, source: &str, target: &str, routes: &[&str]) -> String {
 
 // accepts: 000-01, 000-02
 #[test]
-fn one_file_makes_a_cluster_of_three_and_applied_again_changes_nothing() {
+fn one_file_creates_a_cluster_of_three_and_a_second_apply_changes_nothing() {
     if !require(&PRODUCT) {
         return;
     }
@@ -136,16 +137,16 @@ fn one_file_makes_a_cluster_of_three_and_applied_again_changes_nothing() {
 
     let before = trio.services();
     assert_eq!(trio.ok(&["apply", &file, "--yes"]), "No changes\n");
-    trio.is_done(&file);
+    trio.assert_no_changes(&file);
     assert_eq!(trio.run(&["diff", &file, "--exit-code"]).exit, 0);
     let exported = trio.directory.join("exported.yaml");
     trio.ok(&["export", "--file", exported.to_str().unwrap()]);
-    trio.is_done(exported.to_str().unwrap());
+    trio.assert_no_changes(exported.to_str().unwrap());
     assert_eq!(trio.services(), before, "nothing was written");
     trio.ok(&["fmt", exported.to_str().unwrap(), "--check"]);
 
-    // A route that is written otherwise takes the place of the old one. Omission keeps, prune deletes, a rollback brings
-    // back.
+    // A changed route replaces the old one. A service that the file omits is kept, `--prune` deletes it, and a rollback
+    // restores it.
     let fewer = trio.file("fewer.yaml", &service("l2t", "london", "tokyo", &["10.93.0.0/16"]));
     let kept = trio.ok(&["apply", &fewer, "--yes"]);
     assert!(kept.contains("=   service o2t:"), "{kept}");
@@ -163,14 +164,14 @@ fn one_file_makes_a_cluster_of_three_and_applied_again_changes_nothing() {
     let refused = trio.run(&["apply", stale.to_str().unwrap(), "--yes"]);
     assert_eq!((refused.exit, refused.stderr.lines().next()), (1, Some("Error: plan is stale")));
     let history: Vec<Value> = trio.operator.json(&["compose", "history"]).unwrap();
-    assert_eq!(history.len(), 2, "a backup for each change but the first, which found no cluster: {history:?}");
+    assert_eq!(history.len(), 2, "each change has a backup, except the one that created the cluster: {history:?}");
     assert_eq!(history[1]["change"], "compose apply fewer.yaml: ~ service l2t");
     trio.ok(&["rollback", "2", "--yes"]);
     let names: Vec<(String, usize)> = trio.services().into_iter().map(|(name, _, routes)| (name, routes)).collect();
     assert_eq!(names, [("l2t".to_owned(), 1), ("o2t".to_owned(), 1)]);
-    trio.is_done(&file);
+    trio.assert_no_changes(&file);
 
-    // No file removes a peer, not even with --prune; a command does.
+    // A file never removes a peer, even with `--prune`. Only `peers delete` does.
     let text = fs::read_to_string(&fewer).unwrap();
     let without: String = text.lines().filter(|l| !l.contains("name: oslo")).map(|l| format!("{l}\n")).collect();
     fs::write(&fewer, without).unwrap();
@@ -186,7 +187,7 @@ fn one_file_makes_a_cluster_of_three_and_applied_again_changes_nothing() {
 }
 
 #[test]
-fn of_two_applies_at_once_one_wins_and_the_other_names_the_holder() {
+fn a_concurrent_apply_fails_and_names_the_lock_holder() {
     if !require(&PRODUCT) {
         return;
     }
@@ -199,8 +200,8 @@ fn of_two_applies_at_once_one_wins_and_the_other_names_the_holder() {
     let mut command = trio.operator.command(&["compose", "apply", &full, "--yes"]).unwrap();
     let mut winner = command.stdout(Stdio::null()).stderr(Stdio::piped()).spawn().unwrap();
     let mut lines = BufReader::new(winner.stderr.take().unwrap()).lines().map_while(Result::ok);
-    assert!(lines.any(|line| line.starts_with("[1/")), "the first one holds the lock now");
-    // It keeps the lock while the other one runs.
+    assert!(lines.any(|line| line.starts_with("[1/")), "the first apply holds the lock");
+    // Freeze the first apply, so that it keeps the lock while the second one runs.
     let pid = Pid::from_child(&winner);
     kill_process(pid, Signal::STOP).unwrap();
     let loser = trio.run(&["apply", &full, "--yes"]);
@@ -211,11 +212,11 @@ fn of_two_applies_at_once_one_wins_and_the_other_names_the_holder() {
     for part in ["london", "compose apply full.yaml", "code: CLUSTER_LOCKED"] {
         assert!(loser.stderr.contains(part), "{part}: {}", loser.stderr);
     }
-    trio.is_done(&full);
+    trio.assert_no_changes(&full);
 }
 
 #[test]
-fn a_peer_that_does_not_answer_stops_an_apply_before_it_begins_and_no_deletion() {
+fn an_unreachable_peer_blocks_an_apply_but_not_a_service_deletion() {
     if !require(&PRODUCT) {
         return;
     }
@@ -230,9 +231,10 @@ fn a_peer_that_does_not_answer_stops_an_apply_before_it_begins_and_no_deletion()
     assert_eq!(refused.exit, 4, "{refused:?}");
     assert!(refused.stderr.contains("Error: peer oslo does not answer: "), "{}", refused.stderr);
     assert_eq!(trio.services()[0].2, 1);
-    // A peer counts for the lock while it is healthy. One that announces its stop is unhealthy without 30 s of silence.
+    // The lock needs every healthy peer. A peer that announces its shutdown becomes unhealthy at once, instead of after
+    // 30 s of silence.
     let oslo = Agent::start(&trio.sites.oslo, AgentSettings::new(&trio.directory, "oslo")).unwrap();
-    wait("oslo is heard again", PATIENCE, || trio.operator.ok(&["cluster", "sync"]).map(drop));
+    wait("oslo is reachable again", PATIENCE, || trio.operator.ok(&["cluster", "sync"]).map(drop));
     oslo.stop().unwrap();
     eventually("oslo is unhealthy", PATIENCE, || {
         trio.operator.json::<Value>(&["peers", "get", "oslo"]).unwrap()["status"] != "healthy"
@@ -244,7 +246,7 @@ fn a_peer_that_does_not_answer_stops_an_apply_before_it_begins_and_no_deletion()
 
 // accepts: 000-04, 000-18
 #[test]
-fn a_peer_bootstrapped_elsewhere_is_added_and_gets_name_and_qos_of_the_file_on_every_member() {
+fn an_already_bootstrapped_peer_joins_and_gets_the_files_name_and_qos_everywhere() {
     if !require(&PRODUCT) {
         return;
     }
@@ -263,7 +265,7 @@ fn a_peer_bootstrapped_elsewhere_is_added_and_gets_name_and_qos_of_the_file_on_e
     );
     fs::write(&file, text).unwrap();
     trio.apply(&file);
-    trio.is_done(&file);
+    trio.assert_no_changes(&file);
     for address in [ThreeSites::LONDON, ThreeSites::OSLO, ThreeSites::TOKYO] {
         let endpoints = serde_json::json!([format!("{}:8080", ThreeSites::OSLO), "oslo.example:8081"]);
         let listed = || -> Vec<Value> {
@@ -288,7 +290,7 @@ fn a_peer_bootstrapped_elsewhere_is_added_and_gets_name_and_qos_of_the_file_on_e
 
 // accepts: 000-11
 #[test]
-fn any_member_adds_a_peer() {
+fn any_member_can_add_a_peer() {
     if !require(&PRODUCT) {
         return;
     }
@@ -312,7 +314,7 @@ fn any_member_adds_a_peer() {
 }
 
 #[test]
-fn a_credential_from_a_file_is_enough_and_is_kept_with_the_cluster() {
+fn a_credentials_file_grants_access_and_is_saved_after_a_change() {
     if !require(&PRODUCT) {
         return;
     }
@@ -333,15 +335,19 @@ fn a_credential_from_a_file_is_enough_and_is_kept_with_the_cluster() {
     assert!(shared.exit == 3 && shared.stderr.contains("hint: chmod 600"), "{shared:?}");
     fs::set_permissions(&path, PermissionsExt::from_mode(0o600)).unwrap();
     assert_eq!(newcomer.ok(&with).unwrap(), "No changes\n");
-    assert_eq!(newcomer.run(&["config", "list", "-j"]).unwrap().stdout, "[]\n", "nothing was done, nothing is kept");
+    assert_eq!(
+        newcomer.run(&["config", "list", "-j"]).unwrap().stdout,
+        "[]\n",
+        "an apply without changes must not save the credential"
+    );
     trio.file("cluster.yaml", &service("l2t", "london", "tokyo", &["10.92.0.0/16"]));
     newcomer.ok(&with).unwrap();
     let peers: Vec<Value> = newcomer.json(&["peers", "list"]).unwrap();
-    assert_eq!(peers.len(), 3, "the config knows the cluster now");
+    assert_eq!(peers.len(), 3, "the config file now has the cluster");
 }
 
 #[test]
-fn a_change_by_way_of_another_member_is_undone_unless_it_is_confirmed() {
+fn a_change_via_another_peer_is_rolled_back_unless_confirmed() {
     if !require(&PRODUCT) {
         return;
     }
@@ -354,11 +360,13 @@ fn a_change_by_way_of_another_member_is_undone_unless_it_is_confirmed() {
     let refused = trio.run(&["apply", &first, "--prune", "--yes"]);
     assert!(refused.exit == 1 && refused.stderr.contains("hint: arctic compose confirm"), "{refused:?}");
     shorten_confirm_deadlines(&trio.operator).unwrap();
-    eventually("it is undone", PATIENCE, || trio.ok(&["diff", &first, "--prune"]).ends_with("No changes\n"));
+    eventually("the change is rolled back", PATIENCE, || {
+        trio.ok(&["diff", &first, "--prune"]).ends_with("No changes\n")
+    });
 }
 
 #[test]
-fn a_member_that_takes_no_operators_has_its_services_by_compose_all_the_same() {
+fn compose_manages_the_services_of_a_peer_with_internal_api_access() {
     if !require(&PRODUCT) {
         return;
     }
@@ -367,12 +375,12 @@ fn a_member_that_takes_no_operators_has_its_services_by_compose_all_the_same() {
         service("t2l", "tokyo", "london", &["10.91.0.0/16"]) + &service("o2t", "oslo", "tokyo", &["10.92.0.0/16"]);
     let file = trio.file("cluster.yaml", &services);
     trio.apply(&file);
-    trio.is_done(&file);
+    trio.assert_no_changes(&file);
     wait_for_table(&trio.sites.tokyo, "10.91.0.0/16").unwrap();
     let exported = trio.directory.join("exported.yaml");
     trio.ok(&["export", "--file", exported.to_str().unwrap()]);
     assert!(fs::read_to_string(&exported).unwrap().contains("api_access: internal"));
-    trio.is_done(exported.to_str().unwrap());
+    trio.assert_no_changes(exported.to_str().unwrap());
 }
 
 /// This runs `compose apply` about fifty times.
@@ -380,7 +388,7 @@ mod slow {
     use super::*;
 
     #[test]
-    fn an_apply_that_was_killed_or_interrupted_at_any_step_is_completed_by_the_next() {
+    fn the_next_apply_completes_one_that_was_killed_or_interrupted_at_any_step() {
         if !require(&PRODUCT) {
             return;
         }
@@ -395,20 +403,20 @@ mod slow {
             &(service("a", "tokyo", "london", &["10.91.0.0/16"])
                 + &service("c", "oslo", "london", &["10.93.0.0/16", "10.94.0.0/16"])),
         );
-        // Every peer joins by the run after the one that was killed while it joined. The exception is the first step: a credential that
-        // was given out to a process which is no more is known to nobody.
+        // If an apply is killed while a peer joins, the next apply completes the join. Step 1 is the exception, because
+        // the first credential is lost with the process that received it.
         for number in 2..=5 {
-            trio.apply_broken_off(&one, number, Signal::KILL);
+            trio.apply_and_interrupt(&one, number, Signal::KILL);
         }
         trio.apply(&one);
-        trio.is_done(&one);
+        trio.assert_no_changes(&one);
         let mut files = [(&other, &one), (&one, &other)].into_iter().cycle();
         let mut left_locked = 0;
         for signal in [Signal::KILL, Signal::INT] {
             for number in 1.. {
                 let (file, _) = files.next().unwrap();
-                let Some(exit) = trio.apply_broken_off(file, number, signal) else {
-                    trio.is_done(file);
+                let Some(exit) = trio.apply_and_interrupt(file, number, signal) else {
+                    trio.assert_no_changes(file);
                     break;
                 };
                 assert!(
@@ -416,28 +424,28 @@ mod slow {
                     "step {number}: exit {exit}"
                 );
                 let lock: Value = trio.operator.json(&["cluster", "lock", "status"]).unwrap();
-                // The last step may be over when the signal comes.
+                // The last step may already have finished when the signal arrives.
                 let is_locked = !lock["lock"].is_null();
                 assert!(!is_locked || exit == 137, "step {number}: exit {exit}: {lock}");
                 left_locked += usize::from(is_locked);
                 trio.apply(file);
-                trio.is_done(file);
+                trio.assert_no_changes(file);
             }
         }
-        assert!(left_locked > 1, "{left_locked} runs that were killed held the lock");
+        assert!(left_locked > 1, "only {left_locked} killed runs left the lock held");
 
-        // One that was killed between its question for the lock and the answer.
+        // Imitate an apply that was killed after it requested the lock and before it received the response.
         let identity: Value = trio.operator.json(&["cluster", "identity"]).unwrap();
         let home = &trio.operator.environment()[0].1;
         let note = home.join(".local/state/arctic").join(format!("lock-{}", identity["cluster_id"].as_str().unwrap()));
         let (file, _) = files.next().unwrap();
         let purpose = format!("compose apply {}", Path::new(file).file_name().unwrap().display());
-        let wish = serde_json::json!({ "purpose": purpose }).to_string();
-        trio.operator.ok(&["api", "POST", "/v1/cluster/lock", "--data", &wish]).unwrap();
+        let request = serde_json::json!({ "purpose": purpose }).to_string();
+        trio.operator.ok(&["api", "POST", "/v1/cluster/lock", "--data", &request]).unwrap();
         let refused = trio.run(&["apply", file, "--prune", "--yes"]);
         assert!(refused.exit == 1 && refused.stderr.contains("code: CLUSTER_LOCKED"), "{refused:?}");
         fs::write(&note, format!("asked for: {purpose}")).unwrap();
         trio.apply(file);
-        trio.is_done(file);
+        trio.assert_no_changes(file);
     }
 }

@@ -1,6 +1,7 @@
-//! What Arctic has acknowledged is delivered: to slow readers, before a reset, and before an agent stops.
+//! Tests that data which Arctic has acknowledged is delivered: to slow readers, before a reset, and before an agent
+//! shuts down.
 
-// Real time is the subject here.
+// These tests depend on real time.
 #![allow(clippy::disallowed_methods)]
 
 use netns_tests::agent::{Agent, AgentSettings};
@@ -18,10 +19,10 @@ use std::os::fd::AsRawFd;
 use std::thread;
 use std::time::{Duration, Instant};
 
-/// The server's addresses that are reached by `tcp` and by `kcp`.
+/// The server addresses behind the `tcp` service and the `kcp` service.
 const BY_TCP: IpAddr = SERVER;
 const BY_KCP: IpAddr = SERVER_DIRECT;
-/// A reader's own kernel takes little, so that the data waits in the gateways.
+/// The reader's receive buffer is small, so that the data waits in the gateways.
 const READER_BUFFER_BYTES: usize = 16 << 10;
 const NARROW: Profile = Profile { rtt: Duration::from_millis(100), rate_mbps: Some(5), ..Profile::CONTINENT };
 
@@ -44,22 +45,22 @@ fn connect(world: &World, server: IpAddr, is_download: bool) -> Transfer {
     Transfer { name: format!("{} {server}", if is_download { "download from" } else { "upload to" }), sender, reader }
 }
 
-/// A download and an upload by each transport.
-fn all_ways(world: &World) -> Vec<Transfer> {
-    let ways = [(BY_TCP, true), (BY_TCP, false), (BY_KCP, true), (BY_KCP, false)];
-    ways.into_iter().map(|(server, is_download)| connect(world, server, is_download)).collect()
+/// Opens one download and one upload over each transport.
+fn open_transfers(world: &World) -> Vec<Transfer> {
+    let cases = [(BY_TCP, true), (BY_TCP, false), (BY_KCP, true), (BY_KCP, false)];
+    cases.into_iter().map(|(server, is_download)| connect(world, server, is_download)).collect()
 }
 
 fn await_acknowledgement(sender: &TcpStream) {
     eventually("the gateway acknowledges everything", PATIENCE, || {
         let mut bytes: libc::c_int = 0;
-        // SAFETY: the request writes one integer, to a place that outlives the call.
+        // SAFETY: the ioctl writes one integer to a variable that outlives the call.
         assert_eq!(unsafe { libc::ioctl(sender.as_raw_fd(), libc::TIOCOUTQ, &raw mut bytes) }, 0);
         bytes == 0
     });
 }
 
-/// Reads to the end, and expects exactly this data and then this error or a FIN.
+/// Reads until the stream ends, and asserts that it delivers exactly `data`, followed by `error` or else by a FIN.
 fn expect(name: &str, mut reader: TcpStream, data: &[u8], error: Option<ErrorKind>) {
     let mut got = vec![];
     let ended = reader.read_to_end(&mut got).err().map(|e| e.kind());
@@ -67,9 +68,9 @@ fn expect(name: &str, mut reader: TcpStream, data: &[u8], error: Option<ErrorKin
     assert!(got == data, "{name}");
 }
 
-/// Senders reset their connections once everything is acknowledged, and readers begin only long after that.
+/// Makes the senders reset their connections once all data is acknowledged. The readers start only much later.
 fn reset_before_the_reader_begins(lab: &str, sends_fin: bool) {
-    // Longer than any timeout that follows a reset.
+    // The pause is longer than any timeout that starts at a reset.
     const PAUSE: Duration = Duration::from_secs(7);
     let world = World::prepared(lab, Profile::CLEAN, |sites| {
         for host in [&sites.client, &sites.server] {
@@ -78,7 +79,7 @@ fn reset_before_the_reader_begins(lab: &str, sends_fin: bool) {
     });
     let data = Content::bytes(1, 300_000);
     let mut readers = vec![];
-    for Transfer { name, mut sender, reader } in all_ways(&world) {
+    for Transfer { name, mut sender, reader } in open_transfers(&world) {
         sender.write_all(&data).unwrap();
         if sends_fin {
             sender.shutdown(Shutdown::Write).unwrap();
@@ -93,9 +94,10 @@ fn reset_before_the_reader_begins(lab: &str, sends_fin: bool) {
     }
 }
 
-/// The reset stands for a host that has forgotten its closed socket and answers the gateway's keepalive probe.
+/// The reset imitates a host that has discarded its closed socket and responds to the gateway's keepalive probe with
+/// RST.
 #[test]
-fn a_slow_reader_gets_everything_after_the_senders_host_has_forgotten_the_connection() {
+fn a_slow_reader_gets_all_data_after_the_sender_has_discarded_its_socket() {
     if require(&PRODUCT) {
         reset_before_the_reader_begins("slow-reader", true);
     }
@@ -108,10 +110,10 @@ fn a_reset_does_not_overtake_acknowledged_data() {
     }
 }
 
-fn stop_while_finished_transfers_are_under_way(lab: &str, stops_source: bool) {
+fn shut_down_during_delivery(lab: &str, stops_source: bool) {
     let world = World::new(lab, NARROW);
     let data = Content::bytes(2, 400_000);
-    let transfers = all_ways(&world);
+    let transfers = open_transfers(&world);
     let mut idle = connect(&world, BY_TCP, true);
     let agent = if stops_source { world.cluster.london } else { world.cluster.tokyo };
     let log = agent.settings().log();
@@ -127,25 +129,25 @@ fn stop_while_finished_transfers_are_under_way(lab: &str, stops_source: bool) {
     });
     assert_eq!(idle.reader.read(&mut [0]).unwrap_err().kind(), ErrorKind::ConnectionReset);
     let log = std::fs::read_to_string(log).unwrap();
-    assert!(!log.contains("undelivered"), "the stop waited for the idle connection until its timeout:\n{log}");
+    assert!(!log.contains("undelivered"), "the shutdown waited for the idle connection until it timed out:\n{log}");
 }
 
 #[test]
-fn a_source_that_stops_first_delivers_finished_transfers() {
+fn a_source_peer_delivers_finished_transfers_before_it_shuts_down() {
     if require(&PRODUCT) {
-        stop_while_finished_transfers_are_under_way("source-stops", true);
+        shut_down_during_delivery("source-stops", true);
     }
 }
 
 #[test]
-fn a_target_that_stops_first_delivers_finished_transfers() {
+fn a_target_peer_delivers_finished_transfers_before_it_shuts_down() {
     if require(&PRODUCT) {
-        stop_while_finished_transfers_are_under_way("target-stops", false);
+        shut_down_during_delivery("target-stops", false);
     }
 }
 
 #[test]
-fn a_stop_gives_up_after_15_s_and_logs_what_a_reader_did_not_take() {
+fn a_shutdown_times_out_after_15_s_and_logs_undelivered_data() {
     if !require(&PRODUCT) {
         return;
     }
@@ -164,21 +166,22 @@ fn a_stop_gives_up_after_15_s_and_logs_what_a_reader_did_not_take() {
     assert!(log.contains("not all data was delivered within 15 s"), "{log}");
 }
 
-/// What the kernel has charged to the TCP sockets of a host: their receive and send queues.
+/// Returns the bytes that the kernel has charged to the receive and send queues of all TCP sockets on a host.
 fn socket_bytes(host: &Host) -> u64 {
     let listed = host.sh("ss -tmH").unwrap();
     let fields = listed.split("skmem:(").skip(1).flat_map(|memory| memory.split([',', ')']).take(9));
     fields.filter_map(|field| field.strip_prefix(['r', 'w'])?.parse::<u64>().ok()).sum()
 }
 
-fn stall_many_readers(lab: &str, server: IpAddr, is_download: bool) {
+fn stall_many_readers(lab: &str, profile: Profile, server: IpAddr, is_download: bool) {
     const READERS: usize = 500;
-    // Several times a reader's part of the limit, and little enough that a failure does not exhaust the machine.
+    // This is several times one reader's share of the memory limit, but too little to exhaust the machine if the test
+    // fails.
     const OFFERED_BYTES: usize = 2 << 20;
     const QUIET: Duration = Duration::from_secs(2);
     let most = getrlimit(Resource::Nofile).maximum;
     setrlimit(Resource::Nofile, Rlimit { current: most, maximum: most }).unwrap();
-    let mut world = World::new(lab, Profile::CLEAN);
+    let mut world = World::new(lab, profile);
     let mut stalled: Vec<_> = (0..READERS).map(|_| (connect(&world, server, is_download), 0)).collect();
     for (transfer, _) in &stalled {
         transfer.sender.set_nonblocking(true).unwrap();
@@ -209,41 +212,55 @@ fn stall_many_readers(lab: &str, server: IpAddr, is_download: bool) {
     }
     bulk::fetch_exactly(&world.sites.client, at(server, BULK_PORT), 4, 20_000_000).unwrap();
     let (transfer, written) = stalled.last_mut().unwrap();
-    transfer.reader.read_exact(&mut vec![0; *written]).expect("a stalled reader can go on");
+    transfer.reader.read_exact(&mut vec![0; *written]).expect("a stalled reader can resume");
 }
 
-/// Each of these moves hundreds of megabytes through unoptimized agents.
+/// Each of these tests moves hundreds of megabytes through unoptimized agents.
 mod slow {
     use super::*;
 
     #[test]
-    fn five_hundred_stalled_downloads_by_tcp_take_less_than_256_mib_of_each_gateway() {
+    fn five_hundred_stalled_tcp_downloads_use_less_than_256_mib_per_gateway() {
         if require(&PRODUCT) {
-            stall_many_readers("stalled-tcp", BY_TCP, true);
+            stall_many_readers("stalled-tcp", Profile::CLEAN, BY_TCP, true);
         }
     }
 
     #[test]
-    fn five_hundred_stalled_uploads_by_kcp_take_less_than_256_mib_of_each_gateway() {
+    fn five_hundred_stalled_kcp_uploads_use_less_than_256_mib_per_gateway() {
         if require(&PRODUCT) {
-            stall_many_readers("stalled-kcp", BY_KCP, false);
+            stall_many_readers("stalled-kcp", Profile::CLEAN, BY_KCP, false);
+        }
+    }
+
+    /// On a path with a higher RTT, the target peer gives new streams larger windows. The source peer must not mistake
+    /// these windows for a fast reader.
+    #[test]
+    fn five_hundred_stalled_uploads_at_high_rtt_use_less_than_256_mib_per_gateway() {
+        if require(&PRODUCT) {
+            stall_many_readers(
+                "stalled-far",
+                Profile { rtt: Duration::from_millis(25), ..Profile::CONTINENT },
+                BY_KCP,
+                false,
+            );
         }
     }
 }
 
 #[test]
-fn a_stop_after_a_reload_lets_the_retired_process_deliver_too() {
+fn a_shutdown_after_a_reload_lets_the_draining_process_deliver_its_data() {
     if !require(&PRODUCT) {
         return;
     }
     let world = World::new("reload-stop", NARROW);
     let data = Content::bytes(3, 400_000);
-    let transfers = all_ways(&world);
+    let transfers = open_transfers(&world);
     let mut old = world.cluster.london;
     let replaces = Some(old.process().pid());
     let settings = AgentSettings { replaces, ..AgentSettings::new(world.sites.lab.scratch(), "london") };
     let new = Agent::start(&world.sites.london, settings).unwrap();
-    eventually("the new process serves", PATIENCE, || new.log().unwrap().contains("retired: "));
+    eventually("the new process has taken over", PATIENCE, || new.log().unwrap().contains("retired: "));
     thread::scope(|scope| {
         let data = &data;
         let mut senders = vec![];

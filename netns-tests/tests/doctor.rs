@@ -1,4 +1,5 @@
-//! `arctic doctor`: a real fault is named, with its fix or what to check, and gone when the fault is.
+//! Tests that `arctic doctor` reports real faults with a fix or with advice, and stops reporting them once they are
+//! fixed.
 
 use std::fs;
 use std::io::{BufRead, BufReader, Write};
@@ -19,7 +20,7 @@ use netns_tests::vendor::{Grant, Vendor};
 use netns_tests::world::{DNS, MIRROR_PORT, PATIENCE, PRODUCT, World, wait};
 use serde_json::Value;
 
-/// The checks of these ids that do not hold.
+/// Runs `doctor` and returns the checks with this id that do not pass.
 fn wrong(operator: &Cli, id: &str) -> Result<Vec<Value>> {
     let output = operator.run(&["doctor", "-j"])?;
     let checks: Vec<Value> = serde_json::from_str(&output.stdout)?;
@@ -29,20 +30,20 @@ fn wrong(operator: &Cli, id: &str) -> Result<Vec<Value>> {
     Ok(checks.into_iter().filter(|check| check["id"] == id && check["status"] != "pass").collect())
 }
 
-/// The fault is named in the words; the cure that is named with it.
+/// Waits until check `id` reports a cause that contains `words`, and returns the fix that it suggests.
 #[track_caller]
 fn found(operator: &Cli, id: &str, words: &str) -> String {
-    let mut cure = String::new();
+    let mut fix_text = String::new();
     let took = wait(id, PATIENCE, || {
         let found = wrong(operator, id)?;
         let named = found.iter().find(|check| check["cause"].as_str().is_some_and(|cause| cause.contains(words)));
         ensure!(named.is_some(), "{words:?} is not in {found:?}");
-        cure = named.map(|check| check["fix"].as_str().unwrap_or_default().to_owned()).unwrap_or_default();
+        fix_text = named.map(|check| check["fix"].as_str().unwrap_or_default().to_owned()).unwrap_or_default();
         Ok(())
     });
-    assert!(!cure.is_empty());
-    println!("{id} named after {took:?}; {cure}");
-    cure
+    assert!(!fix_text.is_empty());
+    println!("{id} reported after {took:?}; {fix_text}");
+    fix_text
 }
 
 #[track_caller]
@@ -54,21 +55,21 @@ fn wait_until_cleared(operator: &Cli, id: &str) {
     });
 }
 
-/// The fault is named in the words, with a cure; after that has been applied it is not named any more.
+/// Waits until the fault is reported, passes the suggested fix to `apply_fix`, and waits until the report disappears.
 #[track_caller]
-fn found_and_fixed(operator: &Cli, id: &str, words: &str, apply_fix: impl FnOnce(&str)) {
+fn assert_reported_until_fixed(operator: &Cli, id: &str, words: &str, apply_fix: impl FnOnce(&str)) {
     apply_fix(&found(operator, id, words));
     wait_until_cleared(operator, id);
 }
 
-/// The agent cannot know the cure, so it says what to check and offers no command to copy.
+/// Asserts that a fix says what to check instead of giving a command. The agent does this if it cannot know the fix.
 #[track_caller]
 fn assert_is_advice(fix: &str) {
     assert!(fix.starts_with("Check ") && !fix.contains("ssh "), "{fix}");
 }
 
 #[test]
-fn faults_of_host_peers_and_services_are_named_until_their_cure_was_typed() {
+fn faults_of_hosts_peers_and_services_are_reported_until_the_fix_is_applied() {
     if !require(&PRODUCT) {
         return;
     }
@@ -89,7 +90,9 @@ fn faults_of_host_peers_and_services_are_named_until_their_cure_was_typed() {
     wait_until_cleared(operator, "path.tunnel");
 
     london.sh("ip rule add priority 5 lookup 52").unwrap();
-    found_and_fixed(operator, "rule.before", "5: from all lookup 52", |cure| drop(london.sh(cure).unwrap()));
+    assert_reported_until_fixed(operator, "rule.before", "5: from all lookup 52", |fix_text| {
+        drop(london.sh(fix_text).unwrap())
+    });
 
     let strict = "table inet filter { chain input { type filter hook input priority 0; policy drop; \
         iifname lo accept; ct state { established, related } accept; tcp dport { 22, 8080 } accept; \
@@ -97,18 +100,22 @@ fn faults_of_host_peers_and_services_are_named_until_their_cure_was_typed() {
         chain forward { type filter hook forward priority 0; ct state established accept; reject; }; }";
     london.sh(&format!("nft '{strict}'")).unwrap();
     assert!(seen_from_within(&world.sites.client, at(SERVER, MIRROR_PORT), DROPPED).is_err());
-    found_and_fixed(operator, "fw.input_drop", "input of table inet filter", |cure| drop(london.sh(cure).unwrap()));
+    assert_reported_until_fixed(operator, "fw.input_drop", "input of table inet filter", |fix_text| {
+        drop(london.sh(fix_text).unwrap())
+    });
     seen_from(&world.sites.client, at(SERVER, MIRROR_PORT)).unwrap();
-    found_and_fixed(operator, "fw.forward_drop", "forward of table inet filter", |cure| drop(london.sh(cure).unwrap()));
+    assert_reported_until_fixed(operator, "fw.forward_drop", "forward of table inet filter", |fix_text| {
+        drop(london.sh(fix_text).unwrap())
+    });
     ask_udp(&world.sites.client, at(SERVER, DNS), b"who asks", PATIENCE).unwrap();
 
     operator.ok(&["services", "create", "--target-peer", "tokyo", "--name", "idle"]).unwrap();
-    found_and_fixed(operator, "service.routes", "service idle has no route", |cure| {
-        let line = cure.replace("NETWORK", SERVER_NET);
+    assert_reported_until_fixed(operator, "service.routes", "service idle has no route", |fix_text| {
+        let line = fix_text.replace("NETWORK", SERVER_NET);
         let words: Vec<&str> = line.split(' ').skip(1).collect();
         operator.ok(&words).unwrap();
     });
-    found_and_fixed(operator, "route.shadowed", "has the same networks", |advice| {
+    assert_reported_until_fixed(operator, "route.shadowed", "has the same networks", |advice| {
         assert_is_advice(advice);
         operator.ok(&["routes", "delete", "--service", "idle", "--route", "1", "--yes"]).unwrap();
     });
@@ -118,7 +125,7 @@ fn faults_of_host_peers_and_services_are_named_until_their_cure_was_typed() {
 }
 
 #[test]
-fn names_secrets_and_networks_that_are_not_in_order_are_named() {
+fn problems_with_names_secrets_and_networks_are_reported() {
     if !require(&PRODUCT) {
         return;
     }
@@ -136,37 +143,37 @@ fn names_secrets_and_networks_that_are_not_in_order_are_named() {
     let operators = [&sites.london, &sites.tokyo].map(|host| Cli::new(host, &scratch.join("operator")).unwrap());
     bootstrap_and_join(&operators[0], &operators[1], &license).unwrap();
     let operator = &operators[0];
-    let type_here = |cure: &str| drop(sites.london.sh(cure).unwrap());
+    let run_on_london = |fix_text: &str| drop(sites.london.sh(fix_text).unwrap());
 
     assert!(wrong(operator, "name.resolve").unwrap().is_empty());
     fs::write(&hosts, "").unwrap();
-    found_and_fixed(operator, "name.resolve", "tokyo.test", |advice| {
+    assert_reported_until_fixed(operator, "name.resolve", "tokyo.test", |advice| {
         assert_is_advice(advice);
         fs::write(&hosts, "10.71.0.2 tokyo.test\n").unwrap();
     });
 
-    type_here(&format!("chmod 644 {}", key.display()));
-    found_and_fixed(operator, "config.permissions", "peer.key", type_here);
+    run_on_london(&format!("chmod 644 {}", key.display()));
+    assert_reported_until_fixed(operator, "config.permissions", "peer.key", run_on_london);
 
     let service = serve_through_tokyo(operator, &[SERVER_NET]).unwrap();
     operator.ok(&["routes", "add", "--service", &service, "--dest-cidr", "10.71.1.0/24"]).unwrap();
-    found_and_fixed(operator, "route.overlap", "10.71.1.0/24", |advice| {
+    assert_reported_until_fixed(operator, "route.overlap", "10.71.1.0/24", |advice| {
         assert_is_advice(advice);
         operator.ok(&["routes", "delete", "--service", &service, "--route", "2", "--yes"]).unwrap();
     });
 
     let rotated: Value = operator.json(&["credentials", "rotate"]).unwrap();
     operator.ok(&["cache", "clear"]).unwrap();
-    found_and_fixed(operator, "credential.rotation", "with the old secret", |cure| {
+    assert_reported_until_fixed(operator, "credential.rotation", "with the old secret", |fix_text| {
         let secret = scratch.join("secret");
         fs::write(&secret, rotated["client_secret"].as_str().unwrap()).unwrap();
-        let line = cure.split('`').nth(1).unwrap().replace("FILE", secret.to_str().unwrap());
+        let line = fix_text.split('`').nth(1).unwrap().replace("FILE", secret.to_str().unwrap());
         operator.ok(&line.split(' ').skip(1).collect::<Vec<_>>()).unwrap();
     });
 }
 
 #[test]
-fn a_stopped_agent_a_full_disk_and_a_license_near_its_end_are_named() {
+fn a_stopped_agent_a_full_disk_and_an_expiring_license_are_reported() {
     if !require(&PRODUCT) {
         return;
     }
@@ -176,7 +183,7 @@ fn a_stopped_agent_a_full_disk_and_a_license_near_its_end_are_named() {
     Vendor::find().unwrap().issue(&Grant { days: 5, ..Grant::default() }, &license).unwrap();
     let operator = Cli::new(&sites.london, &scratch.join("operator")).unwrap();
 
-    // Before there is an agent, the host itself is looked at.
+    // Without an agent, `doctor` checks the host itself.
     let output = operator.run(&["doctor", "-j"]).unwrap();
     let checks: Vec<Value> = serde_json::from_str(&output.stdout).unwrap();
     assert_eq!((output.exit, &checks[0]["id"]), (4, &Value::from("agent.answers")), "{checks:?}");
@@ -192,15 +199,15 @@ fn a_stopped_agent_a_full_disk_and_a_license_near_its_end_are_named() {
 
     assert!(london.stop().unwrap().success());
     let _london = Agent::start(&sites.london, AgentSettings { disk: Some(SmallDisk::Full), ..settings() }).unwrap();
-    wait("the full disk is named", PATIENCE, || {
+    wait("the full disk is reported", PATIENCE, || {
         ensure!(!wrong(&operator, "database.disk")?.is_empty() && !wrong(&operator, "disk.free")?.is_empty());
         Ok(())
     });
 }
 
-/// Ids of the checks that do not hold where no agent runs, for `arctic doctor` with more in its environment, started by
-/// another program.
-fn unfit(operator: &Cli, by: &[&str], variables: &[(&str, &str)]) -> Vec<String> {
+/// Runs `arctic doctor` on a host without an agent, and returns the ids of the checks that do not pass. `by` is a
+/// wrapper command, and `variables` are added to the environment.
+fn failed_host_checks(operator: &Cli, by: &[&str], variables: &[(&str, &str)]) -> Vec<String> {
     let mut words = by.to_vec();
     let arctic = arctic_binary().unwrap().display().to_string();
     words.extend([arctic.as_str(), "doctor", "-j"]);
@@ -219,7 +226,7 @@ fn unfit(operator: &Cli, by: &[&str], variables: &[(&str, &str)]) -> Vec<String>
 }
 
 #[test]
-fn what_keeps_a_host_from_having_an_agent_is_named() {
+fn problems_that_would_prevent_an_agent_from_starting_are_reported() {
     if !require(&PRODUCT) {
         return;
     }
@@ -228,27 +235,27 @@ fn what_keeps_a_host_from_having_an_agent_is_named() {
     let operator = Cli::new(&host, &lab.scratch().join("operator")).unwrap();
     let data = lab.scratch().join("data").display().to_string();
     let here = ("DATA_DIR", data.as_str());
-    assert_eq!(unfit(&operator, &["env"], &[here]), [""; 0]);
+    assert_eq!(failed_host_checks(&operator, &["env"], &[here]), [""; 0]);
 
-    assert_eq!(unfit(&operator, &["env"], &[here, ("API_PORT", "eighty")]), ["config.settings"]);
-    assert_eq!(unfit(&operator, &["env"], &[("DATA_DIR", "/dev/null/data")]), ["data.writable"]);
-    assert_eq!(unfit(&operator, &["setpriv", "--bounding-set=-net_admin"], &[here]), ["caps"]);
+    assert_eq!(failed_host_checks(&operator, &["env"], &[here, ("API_PORT", "eighty")]), ["config.settings"]);
+    assert_eq!(failed_host_checks(&operator, &["env"], &[("DATA_DIR", "/dev/null/data")]), ["data.writable"]);
+    assert_eq!(failed_host_checks(&operator, &["setpriv", "--bounding-set=-net_admin"], &[here]), ["caps"]);
     let hidden = ["unshare", "--mount", "sh", "-c", "mount -t tmpfs none /dev/net && exec \"$@\"", "sh"];
-    assert_eq!(unfit(&operator, &hidden, &[here]), ["kernel.tun"]);
+    assert_eq!(failed_host_checks(&operator, &hidden, &[here]), ["kernel.tun"]);
     let decades = clock::off_by(lab.scratch(), -1_000_000_000).unwrap().display().to_string();
-    assert_eq!(unfit(&operator, &["env"], &[here, ("LD_PRELOAD", &decades)]), ["clock.host"]);
+    assert_eq!(failed_host_checks(&operator, &["env"], &[here, ("LD_PRELOAD", &decades)]), ["clock.host"]);
 
     let any = |port| at(Ipv6Addr::UNSPECIFIED.into(), port);
     let taken = host.run(|| {
         let listeners = [8080, 61000].map(|port| TcpListener::bind(any(port)).unwrap());
         (listeners, [61000, 51840].map(|port| UdpSocket::bind(any(port)).unwrap()))
     });
-    assert_eq!(unfit(&operator, &["env"], &[here]), ["port.api", "port.tproxy", "port.kcp", "port.iptun"]);
+    assert_eq!(failed_host_checks(&operator, &["env"], &[here]), ["port.api", "port.tproxy", "port.kcp", "port.iptun"]);
     drop(taken);
 }
 
 #[test]
-fn a_full_license_and_an_interface_without_a_link_are_named() {
+fn a_reached_license_limit_and_an_interface_without_a_parent_are_reported() {
     if !require(&PRODUCT) {
         return;
     }
@@ -270,7 +277,7 @@ fn a_full_license_and_an_interface_without_a_link_are_named() {
 }
 
 #[test]
-fn members_that_were_removed_copied_or_left_behind_are_named() {
+fn removed_cloned_and_lagging_peers_are_reported() {
     if !require(&PRODUCT) {
         return;
     }
@@ -286,38 +293,38 @@ fn members_that_were_removed_copied_or_left_behind_are_named() {
         .map(|host| Cli::new(host, &scratch.join(format!("operator-{}", host.name()))).unwrap());
     let [at_london, at_tokyo, at_oslo] = &operators;
     up_and_join((at_london, "london"), &[(at_tokyo, "tokyo"), (at_oslo, "oslo")], &license).unwrap();
-    let type_it = |cure: &str| drop(at_london.ok(&cure.split(' ').skip(1).collect::<Vec<_>>()).unwrap());
+    let run_fix = |fix_text: &str| drop(at_london.ok(&fix_text.split(' ').skip(1).collect::<Vec<_>>()).unwrap());
 
     let mut owner = sites.tokyo.command("nft");
     owner.arg("-i").stdin(Stdio::piped()).stdout(Stdio::null());
     let mut owner = sites.tokyo.spawn(owner).unwrap();
     let takes_it = b"delete table inet arctic; add table inet arctic { flags owner; }\n";
     owner.child().stdin.as_mut().unwrap().write_all(takes_it).unwrap();
-    found_and_fixed(at_tokyo, "reconcile.state", "firewall: ", |_| {
+    assert_reported_until_fixed(at_tokyo, "reconcile.state", "firewall: ", |_| {
         owner.kill().unwrap();
     });
 
     at_london.ok(&["services", "create", "--target-peer", "oslo", "--name", "lon-osl"]).unwrap();
     at_london.ok(&["routes", "add", "--service", "lon-osl", "--dest-cidr", SERVER_NET, "--wait"]).unwrap();
-    found_and_fixed(at_oslo, "setting.read_only", "net.ipv6.conf.all.forwarding", |cure| {
-        let (_, setting) = cure.split_once(" --sysctl ").unwrap();
+    assert_reported_until_fixed(at_oslo, "setting.read_only", "net.ipv6.conf.all.forwarding", |fix_text| {
+        let (_, setting) = fix_text.split_once(" --sysctl ").unwrap();
         sites.oslo.sh(&format!("sysctl -qw {setting}")).unwrap();
     });
 
     let database = rusqlite::Connection::open(settings("tokyo").data_dir().join("arctic.db")).unwrap();
     database.execute_batch("BEGIN IMMEDIATE").unwrap();
     at_london.ok(&["services", "update", "lon-osl", "--name", "renamed"]).unwrap();
-    found_and_fixed(at_london, "gossip.convergence", "tokyo", |advice| {
+    assert_reported_until_fixed(at_london, "gossip.convergence", "tokyo", |advice| {
         database.execute_batch("ROLLBACK").unwrap();
-        type_it(advice.split('`').nth(1).unwrap());
+        run_fix(advice.split('`').nth(1).unwrap());
     });
 
     at_london.ok(&["peers", "delete", "oslo", "--yes"]).unwrap();
-    found_and_fixed(at_oslo, "identity.removed", "another member has removed this peer", |cure| {
-        type_it(&cure.replace("MEMBER", &ThreeSites::LONDON.to_string()));
+    assert_reported_until_fixed(at_oslo, "identity.removed", "another member has removed this peer", |fix_text| {
+        run_fix(&fix_text.replace("MEMBER", &ThreeSites::LONDON.to_string()));
     });
 
-    // A clone of the virtual machine.
+    // Imitate a cloned virtual machine by copying tokyo's data directory.
     assert!(oslo.stop().unwrap().success());
     let copy = settings("copy");
     let (from, to) = (settings("tokyo").data_dir(), copy.data_dir());
@@ -331,7 +338,7 @@ fn members_that_were_removed_copied_or_left_behind_are_named() {
 }
 
 #[test]
-fn who_else_listens_to_answers_for_clients_is_named() {
+fn another_listener_on_the_nflog_group_is_reported() {
     if !require(&PRODUCT) {
         return;
     }
@@ -351,9 +358,9 @@ fn who_else_listens_to_answers_for_clients_is_named() {
     wait_until_cleared(&cluster.operator, "answers.unheard");
 }
 
-/// How long a packet that is not expected is waited for.
+/// How long a test waits for a packet that it expects to be dropped.
 const DROPPED: Duration = Duration::from_millis(200);
-/// What the agent and its operator need in any case.
+/// The firewall rules that the agent and its operator always need.
 const BASICS: &str = "iifname lo accept; iifname to-tokyo ct state established accept; \
     iifname to-tokyo tcp dport { 8080, 61000 } accept; udp dport { 51840, 61000 } accept; meta l4proto ipv6-icmp accept";
 
@@ -387,7 +394,7 @@ fn iptables(rule: &str) -> String {
 }
 
 #[test]
-fn a_firewall_fails_doctor_status_and_test_exactly_if_it_drops_clients() {
+fn doctor_status_and_test_fail_if_and_only_if_a_firewall_drops_clients() {
     use Clients::{AllDropped, OneDropped, OnePasses, Pass};
     if !require(&PRODUCT) {
         return;
@@ -398,7 +405,7 @@ fn a_firewall_fails_doctor_status_and_test_exactly_if_it_drops_clients() {
     let server = at(SERVER, MIRROR_PORT);
     let _mirror = TcpService::mirror(&sites.server, server).unwrap();
     serve_through_tokyo(operator, &[SERVER_NET]).unwrap();
-    wait("all is well", PATIENCE, || operator.ok(&["status"]).map(drop));
+    wait("status reports no problem", PATIENCE, || operator.ok(&["status"]).map(drop));
     let chain = |family: &str, flags: &str, base: &str| {
         format!("nft 'table {family} filter {{ {flags} chain c {{ type filter hook {base}; }}; }}'")
     };
@@ -440,7 +447,7 @@ fn a_firewall_fails_doctor_status_and_test_exactly_if_it_drops_clients() {
 }
 
 #[test]
-fn a_forward_chain_that_lets_the_tunnel_through_in_one_direction_and_its_replies_is_no_fault() {
+fn a_forward_chain_that_accepts_outbound_tunnel_traffic_and_replies_passes() {
     if !require(&PRODUCT) {
         return;
     }
@@ -457,7 +464,7 @@ fn a_forward_chain_that_lets_the_tunnel_through_in_one_direction_and_its_replies
 }
 
 #[test]
-fn turning_on_ip_forwarding_is_announced_and_an_open_router_is_a_warning() {
+fn enabling_ip_forwarding_is_announced_and_an_open_router_causes_a_warning() {
     if !require(&PRODUCT) {
         return;
     }
@@ -476,14 +483,14 @@ fn turning_on_ip_forwarding_is_announced_and_an_open_router_is_a_warning() {
     }
     let again = operator.run(&["services", "create", "--target-peer", "tokyo", "--name", "second"]).unwrap();
     assert!(again.exit == 0 && !again.stderr.contains("forwarding"), "{again:?}");
-    wait("the event is there", PATIENCE, || {
+    wait("the event is recorded", PATIENCE, || {
         let events = operator.ok(&["events", "--type", "forwarding.enabled"])?;
         ensure!(events.matches("net.ipv4.ip_forward=1").count() == 1, "{events}");
         Ok(())
     });
     assert!(cluster.london.log().unwrap().contains("turned on IP forwarding (net.ipv4.ip_forward=1)"));
 
-    // The setting outlasts the agent, and so does the warning.
+    // IP forwarding stays enabled after the agent stops, so the warning must survive a restart too.
     assert!(cluster.london.stop().unwrap().success());
     cluster.london = Agent::start(&sites.london, AgentSettings::new(sites.lab.scratch(), "london")).unwrap();
     found(operator, "fw.forward_open", "to-tokyo reach 10.71.1.0/24");
@@ -495,7 +502,7 @@ fn turning_on_ip_forwarding_is_announced_and_an_open_router_is_a_warning() {
 }
 
 #[test]
-fn a_new_member_can_name_its_peers_at_once_and_one_that_leaves_is_explained() {
+fn a_new_member_knows_peer_names_at_once_and_a_departed_target_is_reported() {
     if !require(&PRODUCT) {
         return;
     }
@@ -509,7 +516,7 @@ fn a_new_member_can_name_its_peers_at_once_and_one_that_leaves_is_explained() {
     up_and_join((&at_london, "london"), &[(&at_tokyo, "tokyo"), (&at_oslo, "oslo")], &license).unwrap();
     at_oslo.ok(&["routes", "add", SERVER_NET, "--via", "tokyo"]).unwrap();
 
-    // The others have not told london yet that they have this change.
+    // The other peers have not yet told london that they have this change, which must not count as a fault.
     for operator in [&at_london, &at_oslo] {
         let found = wrong(operator, "gossip.convergence").unwrap();
         assert!(found.is_empty(), "{found:?}");
@@ -519,5 +526,7 @@ fn a_new_member_can_name_its_peers_at_once_and_one_that_leaves_is_explained() {
     let fix = found(&at_oslo, "service.state", "its target has left the cluster");
     assert_eq!(at_oslo.run(&["status"]).unwrap().exit, 6);
     at_oslo.ok(&fix.split(' ').skip(1).chain(["--yes"]).collect::<Vec<_>>()).unwrap();
-    wait("all is well", PATIENCE, || at_oslo.ok(&["status"]).and(at_oslo.ok(&["doctor"])).map(drop));
+    wait("status and doctor report no problem", PATIENCE, || {
+        at_oslo.ok(&["status"]).and(at_oslo.ok(&["doctor"])).map(drop)
+    });
 }

@@ -1,4 +1,4 @@
-//! What others do to the agents' state in the kernel is repaired and reported (dataplane.md §7).
+//! Tests that the agent repairs and reports changes that other programs make to its kernel state (dataplane.md §7).
 
 use anyhow::ensure;
 use netns_tests::agent::Agent;
@@ -12,7 +12,8 @@ fn repairs(agent: &Agent) -> usize {
     agent.log().unwrap().lines().filter(|l| l.contains("\"event\":\"drift.repaired\"")).count()
 }
 
-/// Tables, policy and settings, without what changes by itself: times, indices, link-local addresses.
+/// Returns the host's nftables rules, policy routing and sysctls, without timers, interface indices and link-local
+/// addresses, which change by themselves.
 fn state(host: &Host, interface: &str) -> String {
     let settings = "ipv4/ip_forward ipv6/conf/all/forwarding ipv4/conf/to-client/arp_ignore";
     let settings: String = settings.split(' ').map(|key| format!("cat /proc/sys/net/{key} 2>/dev/null;")).collect();
@@ -26,26 +27,26 @@ fn state(host: &Host, interface: &str) -> String {
     .unwrap()
 }
 
-/// Each with a word for what it is about.
+/// Commands that damage the agent's kernel state.
 const EDITS: [&str; 18] = [
-    // Rules, by what they say.
+    // Delete single rules, found by their text.
     "nft delete rule inet arctic output handle $(nft -a list chain inet arctic output | sed -n '/daddr 10.71.2.0/s/.*handle //p')",
     "nft delete rule inet arctic prerouting handle $(nft -a list chain inet arctic prerouting | sed -n '/tproxy ip6 to/s/.*handle //p' | head -1)",
     "nft delete rule inet arctic prerouting handle $(nft -a list chain inet arctic prerouting | sed -n '/not TCP/s/.*handle //p')",
     "nft delete rule inet arctic_iptun postrouting handle $(nft -a list chain inet arctic_iptun postrouting | sed -n '/masquerade/s/.*handle //p' | head -1)",
-    // Additions of others.
+    // Add foreign rules, chains, sets and elements.
     "nft insert rule inet arctic prerouting accept",
     "nft add chain inet arctic more",
     "nft add set inet arctic_iptun more '{ type ipv4_addr; }'",
     "nft add element inet arctic peers4 '{ 192.0.2.1 . 6 . 80 }'",
-    // What holds more than a rule.
+    // Flush, change or delete whole sets, chains and tables.
     "nft flush set inet arctic not_forwarded",
     "nft flush set inet arctic_iptun dhcp",
     "nft chain inet arctic output '{ policy drop; }'",
     "nft flush chain inet arctic input && nft delete chain inet arctic input",
     "nft delete table inet arctic_iptun",
     "nft flush ruleset",
-    // Policy and routes of both families.
+    // Change the IPv4 and IPv6 policy rules and routes.
     "ip -6 rule del pref 10000 && ip rule del pref 10000",
     "ip rule add pref 10050 fwmark 7 lookup 610 protocol 97",
     "ip -6 route flush table 611 && ip -6 route flush table 610",
@@ -56,7 +57,7 @@ const FORWARDING: &str = "echo 0 > /proc/sys/net/ipv4/ip_forward; echo 0 > /proc
 
 // accepts: 002-44
 #[test]
-fn whatever_others_change_is_repaired_and_told() {
+fn external_changes_to_the_kernel_state_are_repaired_and_reported() {
     if !require(&PRODUCT) {
         return;
     }
@@ -66,7 +67,7 @@ fn whatever_others_change_is_repaired_and_told() {
         ["services", "create", "--target-peer", "tokyo", "--requires-interface", "--desired-ipv4", OWN, "--wait"];
     let made: serde_json::Value = world.cluster.operator.json(&create).unwrap();
     let name = made["interface_name"].as_str().unwrap().to_owned();
-    assert!(link(london, &name).is_some_and(|l| l.contains(OWN)), "it is applied");
+    assert!(link(london, &name).is_some_and(|l| l.contains(OWN)), "the interface has its address");
     world.wait_until_carried(PATIENCE);
 
     let of_interface = [
@@ -82,17 +83,17 @@ fn whatever_others_change_is_repaired_and_told() {
     let at_london = edits.map(|edit| (london, &world.cluster.london, edit));
     let at_tokyo = [(tokyo, &world.cluster.tokyo, FORWARDING.to_owned())];
     for (host, agent, edit) in at_london.chain(at_tokyo) {
-        let (before, told) = (state(host, &name), repairs(agent));
+        let (before, repairs_before) = (state(host, &name), repairs(agent));
         host.sh(&edit).unwrap();
         let took = wait(&edit, PATIENCE, || {
             let now = state(host, &name);
             ensure!(now == before, "{}", difference(&before, &now));
-            ensure!(repairs(agent) > told, "it was not told");
+            ensure!(repairs(agent) > repairs_before, "the repair was not logged");
             is_carried(client)
         });
         println!("{host}: {edit}: repaired in {took:?}");
     }
-    // Without its sign of life the rules capture nothing, until the next one.
+    // With the liveness set flushed, the rules capture nothing until the agent's next heartbeat refills it.
     london.sh("nft flush set inet arctic liveness").unwrap();
     wait("traffic is carried again", PATIENCE, || is_carried(client));
 }

@@ -1,4 +1,5 @@
-//! On a lossy path the agents send small TCP segments twice, so that no request or answer waits for a retransmission.
+//! Tests that agents send small TCP segments twice on a lossy path, so that no request or response waits for a
+//! retransmission.
 //!
 //! `scripts/bench --check connections` measures the gain.
 
@@ -12,16 +13,17 @@ use netns_tests::service::seen_from_within;
 use netns_tests::topology::{API_PORT, Profile, SERVER, SERVER_V6, TOKYO_LAN, at};
 use netns_tests::world::{MIRROR_PORT, PATIENCE, PRODUCT, World, eventually};
 
-/// The agents take a shorter path for a local one, whose losses they ignore.
+/// With a lower RTT, the agents would treat the path as local and ignore its losses.
 const PATH: Profile = Profile { name: "near", rtt: Duration::from_millis(20), rate_mbps: Some(200), ..Profile::CLEAN };
 const FLOWS: u64 = 10;
 
-/// Matches every other segment that begins with TLS application data, which spares gossip.
+/// Matches every second segment that begins with TLS application data, so gossip is not affected.
 const EVERY_OTHER: &str = "tcp flags psh @ih,0,8 23 numgen inc mod 2 0";
 /// Matches each segment that an agent has marked for duplication, and its retransmissions, but not the copies.
 const ORIGINALS: &str = "ip dscp cs1";
 
-/// Makes the host drop and count the small segments that match. The port of the API carries streams too.
+/// Makes the host drop and count the small segments that match `what`. This includes the API port, which also carries
+/// streams.
 fn lose(host: &Host, what: &str) {
     let lose = |end| format!("tcp {end} {{ 61000, {API_PORT} }} meta length <= 1000 {what} counter name lost drop");
     let table = [
@@ -30,7 +32,7 @@ fn lose(host: &Host, what: &str) {
         "table inet lossy {",
         "counter lost { }",
         "chain sent { type filter hook output priority 400",
-        // `dup` keeps its copies from being tracked.
+        // `dup` exempts its copies from connection tracking.
         "meta priority != 0:0 tcp flags psh ct state != untracked ip dscp set cs1",
         "}",
         "chain arrived { type filter hook prerouting priority -400",
@@ -48,7 +50,7 @@ fn lost(host: &Host) -> u64 {
 }
 
 #[test]
-fn copies_of_small_segments_carry_flows_and_handshakes_once_the_path_is_known_to_lose() {
+fn duplicated_segments_carry_flows_and_handshakes_once_loss_is_detected() {
     if !require(&PRODUCT) {
         return;
     }
@@ -64,7 +66,7 @@ fn copies_of_small_segments_carry_flows_and_handshakes_once_the_path_is_known_to
         hosts.into_iter().all(|host| lost(host) >= 2)
     });
 
-    // From here on no original arrives, however often the kernel retransmits it. Only the copies can carry a flow.
+    // From now on, every original segment and its retransmissions are dropped, so only the copies can carry a flow.
     let before = hosts.map(lost);
     for server in [SERVER, SERVER_V6] {
         (0..FLOWS / 2).for_each(|_| _ = ask(server));
@@ -73,8 +75,8 @@ fn copies_of_small_segments_carry_flows_and_handshakes_once_the_path_is_known_to
     let after = hosts.map(lost);
     assert!((0..2).all(|n| after[n] >= before[n] + FLOWS), "some flows were not duplicated: {before:?}, {after:?}");
 
-    // Flows that stay open use up the pool, so new connections are dialled. Each flow accounts for one dropped segment,
-    // and the rest belong to TLS handshakes.
+    // Flows that stay open use up the connection pool, so the agent dials new connections. Each flow accounts for one
+    // dropped segment, and the other drops belong to TLS handshakes.
     let mut held = vec![];
     eventually("the segments of handshakes are duplicated too", PATIENCE, || {
         for _ in 0..4 {

@@ -1,6 +1,6 @@
-//! A real agent that is killed under write load, and one whose disk is full: what it acknowledged stays.
+//! Tests that a real agent keeps every acknowledged write when it is killed under load or its disk is full.
 
-// Real time is the subject here.
+// These tests depend on real time.
 #![allow(clippy::disallowed_methods)]
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -32,7 +32,7 @@ fn api() -> SocketAddr {
     SocketAddr::from(([127, 0, 0, 1], API_PORT))
 }
 
-/// A call of the API on the agent's own host, with the recovery token in `token`: status and body.
+/// Sends an API request over loopback with the recovery token in the file `token`. Returns the status and the body.
 fn call(method: &str, path: &str, token: &Path, body: Option<&Value>) -> Result<(u16, Value)> {
     let token = fs::read_to_string(token).context("reading the recovery token")?;
     let mut stream = TcpStream::connect_timeout(&api(), PATIENCE)?;
@@ -46,20 +46,25 @@ fn call(method: &str, path: &str, token: &Path, body: Option<&Value>) -> Result<
         token.trim(),
         body.len()
     )?;
-    let mut answer = String::new();
-    stream.read_to_string(&mut answer)?;
-    let status = answer.split(' ').nth(1).and_then(|s| s.parse().ok()).context("no status: the answer was cut")?;
-    let (_, body) = answer.split_once("\r\n\r\n").context("the answer was cut")?;
+    let mut response = String::new();
+    stream.read_to_string(&mut response)?;
+    let status = response
+        .split(' ')
+        .nth(1)
+        .and_then(|s| s.parse().ok())
+        .context("the response is truncated before its status")?;
+    let (_, body) = response.split_once("\r\n\r\n").context("the response is truncated")?;
     Ok((status, serde_json::from_str(body).unwrap_or(Value::Null)))
 }
 
-/// What one writer knows of the routes of its service, by destination; it adds one and deletes the one before, for ever.
+/// The routes that one writer expects its service to have, by destination. A writer keeps adding a route and deleting
+/// an older one.
 #[derive(Default)]
 struct Known {
-    /// Acknowledged, with their ids.
-    there: BTreeMap<String, u64>,
-    /// Asked for, or to be deleted, without an answer.
-    perhaps: BTreeSet<String>,
+    /// The ids of the routes whose creation was acknowledged.
+    present: BTreeMap<String, u64>,
+    /// Routes whose creation or deletion was requested but not acknowledged.
+    unacknowledged: BTreeSet<String>,
     next: u32,
 }
 
@@ -71,33 +76,33 @@ struct Writer {
 }
 
 impl Writer {
-    /// Writes until the agent is gone.
+    /// Writes until the agent is gone or `stop` is set.
     fn run(&self, token: &Path, stop: &AtomicBool) {
         let mut known = self.known.lock().unwrap();
         while !stop.load(Ordering::Relaxed) && self.one_write(&mut known, token).is_ok() {}
     }
 
     fn one_write(&self, known: &mut Known, token: &Path) -> Result<()> {
-        if known.there.len() > 1 {
-            let (dest, id) = known.there.pop_first().context("one of several")?;
-            known.perhaps.insert(dest.clone());
+        if known.present.len() > 1 {
+            let (dest, id) = known.present.pop_first().context("there are several routes")?;
+            known.unacknowledged.insert(dest.clone());
             let (status, body) = call("DELETE", &format!("{}/{id}", self.path), token, None)?;
             assert_eq!(status, 204, "{body}");
-            known.perhaps.remove(&dest);
+            known.unacknowledged.remove(&dest);
         } else {
             known.next += 1;
             let dest = format!("10.{}.{}.{}/32", self.number, known.next / 256, known.next % 256);
-            known.perhaps.insert(dest.clone());
+            known.unacknowledged.insert(dest.clone());
             let (status, body) = call("POST", &self.path, token, Some(&json!({"routes": [{"dest_cidr": dest}]})))?;
             assert_eq!(status, 201, "{body}");
-            known.perhaps.remove(&dest);
-            known.there.insert(dest, body["route_ids"][0].as_u64().context("a route id")?);
+            known.unacknowledged.remove(&dest);
+            known.present.insert(dest, body["route_ids"][0].as_u64().context("a route id")?);
         }
         self.acknowledged.fetch_add(1, Ordering::Relaxed);
         Ok(())
     }
 
-    /// Compares with what the agent has; from here on that is what is known.
+    /// Compares the expected routes with the agent's routes, and then adopts the agent's routes as the expected ones.
     fn check(&self, host: &Host, token: &Path, kill: usize) {
         let (status, body) = host.run(|| call("GET", &self.path, token, None)).unwrap();
         assert_eq!(status, 200, "{body}");
@@ -105,19 +110,19 @@ impl Writer {
         let found: BTreeMap<String, u64> =
             routes.iter().filter_map(|r| Some((r["dest_cidr"].as_str()?.to_owned(), r["id"].as_u64()?))).collect();
         let mut known = self.known.lock().unwrap();
-        for dest in known.there.keys() {
+        for dest in known.present.keys() {
             assert!(found.contains_key(dest), "kill {kill}: {dest} was acknowledged and is lost");
         }
         for dest in found.keys() {
-            let may = known.there.contains_key(dest) || known.perhaps.contains(dest);
+            let may = known.present.contains_key(dest) || known.unacknowledged.contains(dest);
             assert!(may, "kill {kill}: {dest} was deleted and is back");
         }
-        (known.there, known.perhaps) = (found, BTreeSet::new());
+        (known.present, known.unacknowledged) = (found, BTreeSet::new());
     }
 }
 
 #[test]
-fn kill9_loses_no_acked_write() {
+fn sigkill_loses_no_acknowledged_write() {
     kill_under_write_load(7);
 }
 
@@ -148,7 +153,7 @@ fn kill_under_write_load(kills: usize) {
             })
             .collect();
         eventually("a write is acknowledged", PATIENCE, || acknowledged() > before);
-        // Nothing is awaited: the kill is to come at any moment of a write.
+        // The delay varies, so that the kill hits different stages of a write.
         thread::sleep(Duration::from_millis((kill as u64 * 37) % 240));
         agent.kill().unwrap();
         stop.store(true, Ordering::Relaxed);
@@ -159,7 +164,7 @@ fn kill_under_write_load(kills: usize) {
 }
 
 #[test]
-fn a_full_disk_refuses_writes_with_a_reason_and_the_agent_goes_on() {
+fn a_full_disk_rejects_writes_with_a_reason_and_the_agent_keeps_running() {
     if !require(&PRODUCT) {
         return;
     }
@@ -179,7 +184,7 @@ fn a_full_disk_refuses_writes_with_a_reason_and_the_agent_goes_on() {
         sites.london.run(|| call("POST", &routes, &token, Some(&json!({"routes": [{"dest_cidr": dest}]})))).unwrap()
     };
     assert_eq!(add().0, 201);
-    // The mount is the agent's own; this is the way to it.
+    // The small disk is mounted in the agent's own mount namespace, so the test reaches it via `/proc`.
     let inside = PathBuf::from(format!("/proc/{}/root{}", agent.process().pid(), data_dir.display()));
     let filler = inside.join("filler");
     fill(&filler);
@@ -195,15 +200,15 @@ fn a_full_disk_refuses_writes_with_a_reason_and_the_agent_goes_on() {
         assert!(body[field].as_str().unwrap_or_default().contains(part), "{body}");
     }
     assert_eq!(http_get(&sites.london, api(), "/livez").unwrap().0, 200);
-    assert_eq!(sites.london.run(|| call("GET", &routes, &token, None)).unwrap().0, 200, "reads go on");
+    assert_eq!(sites.london.run(|| call("GET", &routes, &token, None)).unwrap().0, 200, "reads still work");
     fs::remove_file(&filler).unwrap();
-    assert_eq!(add().0, 201, "space is back");
-    println!("{acknowledged} writes fitted beside the filler");
+    assert_eq!(add().0, 201, "writes work again once space is free");
+    println!("{acknowledged} writes succeeded after the disk was filled");
     assert!(agent.stop().unwrap().success());
 }
 
 #[test]
-fn an_agent_on_a_full_or_read_only_disk_starts_and_carries_what_its_database_holds() {
+fn an_agent_starts_on_a_full_or_read_only_disk_and_runs_its_stored_services() {
     if !require(&PRODUCT) {
         return;
     }
@@ -212,7 +217,7 @@ fn an_agent_on_a_full_or_read_only_disk_starts_and_carries_what_its_database_hol
     let any = SocketAddr::from((Ipv6Addr::UNSPECIFIED, MIRROR_PORT));
     let _mirror = TcpService::mirror(&sites.server, any).unwrap();
     let service = serve_through_tokyo(&operator, &[SERVER_NET]).unwrap();
-    // The recovery token lies on the same disk.
+    // Put the recovery token on the same disk as the database.
     let token = london.settings().data_dir().join("recovery.token");
     fs::copy(london.settings().recovery_token(), &token).unwrap();
     assert!(london.stop().unwrap().success());
@@ -238,7 +243,7 @@ fn an_agent_on_a_full_or_read_only_disk_starts_and_carries_what_its_database_hol
     }
 }
 
-/// Takes all the space that is left.
+/// Writes to `file` until its file system is full.
 fn fill(file: &Path) {
     let mut filler = fs::File::create(file).unwrap();
     for piece in [1 << 20, 4096, 512] {
@@ -246,12 +251,12 @@ fn fill(file: &Path) {
     }
 }
 
-/// Each kill costs a start of the agent. `ARCTIC_KILLS` asks for another number of them.
+/// Each kill requires a restart of the agent. `ARCTIC_KILLS` sets the number of kills.
 mod slow {
     use super::*;
 
     #[test]
-    fn many_kills_lose_no_acked_write() {
+    fn many_kills_lose_no_acknowledged_write() {
         kill_under_write_load(std::env::var("ARCTIC_KILLS").map_or(30, |kills| kills.parse().unwrap()));
     }
 }

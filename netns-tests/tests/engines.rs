@@ -1,4 +1,4 @@
-//! The data plane alone carries flows of both families, and refuses what it should.
+//! Tests the data plane without the control plane: it carries IPv4 and IPv6 flows and rejects invalid ones.
 
 use std::io::Read;
 use std::net::TcpStream;
@@ -19,14 +19,14 @@ use tokio::time::timeout;
 const NEEDS: [Feature; 4] = [Feature::Root, Feature::Veth, Feature::Tun, Feature::NftTproxy];
 
 #[test]
-fn captured_flows_of_both_families_and_of_the_source_itself_reach_the_server() {
+fn forwarded_and_local_flows_of_both_families_reach_the_server() {
     if !require(&NEEDS) {
         return;
     }
     let plane = plane("engines", Profile::CLEAN);
     let sites = &plane.sites;
     let tunnel = plane.london.engine().tunnel().borrow().clone();
-    assert!(matches!(tunnel, TunnelState::Ready { .. }), "started with its tunnel, but {tunnel:?}");
+    assert!(matches!(tunnel, TunnelState::Ready { .. }), "the engine started, but its tunnel is {tunnel:?}");
     let v6 = topology::SERVER_V6;
     let (echo, echo6) = (at(SERVER, 7), at(v6, 7));
     let _services = [TcpService::echo(&sites.server, echo).unwrap(), TcpService::echo(&sites.server, echo6).unwrap()];
@@ -45,18 +45,18 @@ fn captured_flows_of_both_families_and_of_the_source_itself_reach_the_server() {
     bulk::fetch_exactly(&sites.client, bulk_at, 5, 5_000_000).unwrap();
     bulk::push_exactly(&sites.client, bulk_at, 6, 5_000_000).unwrap();
 
-    // A refused port resets; a dial of the listener itself too.
+    // A connection to a closed port is reset, and so is a direct connection to the intercept listener.
     let refused = sites.client.run(|| TcpStream::connect(at(SERVER, 9)).and_then(|mut s| s.read(&mut [0])));
     assert_eq!(refused.unwrap_err().kind(), std::io::ErrorKind::ConnectionReset);
     let port = plane.london.intercept.v4;
     let dialled = sites.london.run(|| TcpStream::connect(("127.0.0.1", port)).and_then(|mut s| s.read(&mut [0])));
     assert_eq!(dialled.unwrap_err().kind(), std::io::ErrorKind::ConnectionReset);
     let refusals = || plane.london.engine().counters().refused().get(Refusal::NotCaptured.label()).copied();
-    wait_for_metric("the refusal", 1, || refusals().unwrap_or(0));
+    wait_for_metric("the rejected connection", 1, || refusals().unwrap_or(0));
 }
 
 #[test]
-fn datagrams_by_ipv6_are_cut_for_a_narrow_path_and_trains_outlive_a_source_address() {
+fn ipv6_datagrams_are_fragmented_and_gso_survives_a_lost_source_address() {
     if !require(&NEEDS) {
         return;
     }
@@ -75,7 +75,7 @@ fn datagrams_by_ipv6_are_cut_for_a_narrow_path_and_trains_outlive_a_source_addre
     let from = |local: &str| Way { remote: "[fd71:0::2]:5555".parse().unwrap(), local: Some(local.parse().unwrap()) };
     let arrived = runtime.block_on(async {
         london.send(from("fd71:0::77"), &[7; 5000], 5000).await.unwrap();
-        timeout(PATIENCE, tokyo.readable()).await.expect("it arrives").unwrap();
+        timeout(PATIENCE, tokyo.readable()).await.expect("the datagram arrives").unwrap();
         let mut lengths = vec![];
         let mut buffers = Buffers::default();
         tokyo.receive(&mut buffers).unwrap();
@@ -87,7 +87,7 @@ fn datagrams_by_ipv6_are_cut_for_a_narrow_path_and_trains_outlive_a_source_addre
     let train = london.train_max();
     assert!(train > 1);
     sites.london.ip("address del fd71:0::77/64 dev to-tokyo").unwrap();
-    // The socket looks at the addresses of the host in which it is used.
+    // The socket checks the addresses of the namespace in which it is used.
     sites.london.run(|| {
         runtime.block_on(london.send(from("fd71:0::77"), &[7; 5000], 1000)).expect_err("the address is gone");
     });
@@ -95,12 +95,12 @@ fn datagrams_by_ipv6_are_cut_for_a_narrow_path_and_trains_outlive_a_source_addre
 }
 
 #[test]
-fn datagrams_wait_for_room_and_wake_a_reader_only_while_it_watches() {
+fn a_send_waits_for_buffer_space_and_a_reader_wakes_only_while_watching() {
     if !require(&NEEDS) {
         return;
     }
     let sites = TwoSites::build(Lab::new("room").unwrap(), Profile::CLEAN, 1).unwrap();
-    // What waits for a neighbour keeps its room in the socket.
+    // Datagrams that wait for neighbour discovery keep occupying the send buffer.
     sites.london.sysctl("net/ipv6/neigh/to-tokyo/unres_qlen_bytes", "100000000").unwrap();
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     let bind = |host: &Host| host.run(|| runtime.block_on(async { Datagrams::bind(5555, 0) })).unwrap();
@@ -114,21 +114,21 @@ fn datagrams_wait_for_room_and_wake_a_reader_only_while_it_watches() {
         while let Ok(sent) = timeout(moment, send()).await {
             sent.unwrap();
             trains += 1;
-            assert!(trains < 1000, "60 MB are more than a socket holds");
+            assert!(trains < 1000, "the send buffer cannot hold 60 MB");
         }
         sites.tokyo.ip("address add fd71:0::77/64 dev to-london nodad").unwrap();
-        timeout(PATIENCE, send()).await.expect("there is room again").unwrap();
+        timeout(PATIENCE, send()).await.expect("the send buffer has space again").unwrap();
 
         assert!(timeout(moment, tokyo.readable()).await.is_err());
         tokyo.watch(true).unwrap();
-        timeout(PATIENCE, tokyo.readable()).await.expect("they came while nobody watched").unwrap();
+        timeout(PATIENCE, tokyo.readable()).await.expect("datagrams arrived while the socket was not watched").unwrap();
         tokyo.watch(false).unwrap();
-        tokyo.receive(&mut buffers).expect("nobody has to say that they are there");
+        tokyo.receive(&mut buffers).expect("receiving works without a readiness event");
     });
 }
 
 #[test]
-fn bytes_arrive_exactly_over_a_long_lossy_link() {
+fn data_arrives_intact_over_a_lossy_high_latency_link() {
     if !require(&NEEDS) {
         return;
     }

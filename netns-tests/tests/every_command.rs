@@ -1,6 +1,7 @@
-//! Every line that README, guide, specification and `--help` show is typed here, into a live cluster of three agents.
+//! Runs every command line in the README, the guide, the specification and `--help` against a live cluster of three
+//! agents.
 
-// Real time is the subject here.
+// These tests depend on real time.
 #![allow(clippy::disallowed_methods)]
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -20,26 +21,27 @@ use serde_json::Value;
 
 const PRODUCT: [Feature; 5] = [Feature::Root, Feature::Veth, Feature::Tun, Feature::NftTproxy, Feature::NftSocket];
 const LIMA: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(10, 71, 14, 2));
-/// `timeout` ends a line with this status.
+/// The exit status of `timeout` when it has ended a command.
 const CUT_OFF: i32 = 124;
-/// A line that never ends by itself is cut off after this time.
+/// How long a command that never exits by itself may run.
 const ENDLESS_FOR: Duration = Duration::from_millis(1500);
 
-/// What cannot be typed here, and why. A pattern that ends with ` *` is a beginning; `…` is anywhere in the line.
+/// Command lines that cannot run here, each with the reason. A pattern that ends with ` *` matches a prefix, and `…`
+/// matches any line that contains it.
 const EXEMPT: &[(&str, &str)] = &[
-    ("arctic <noun> <verb> [ARG] [flags]", "the grammar of all lines"),
-    ("…", "abbreviated; the whole line stands elsewhere"),
-    ("arctic bootstrap --license-file", "names a flag; the whole line stands elsewhere"),
-    ("arctic up *", "tests/first_minutes.rs types it"),
-    ("arctic routes add 10.71.2.0/24 --via tokyo", "tests/first_minutes.rs types it"),
-    ("arctic agent run", "every agent of this test was started by it"),
-    ("arctic license create *", "for builds without a vendor's keys; the demo types it"),
-    ("arctic agent check *", "looks at the host, not at a cluster: scripts/systemd-check, tests/cli/host.rs"),
+    ("arctic <noun> <verb> [ARG] [flags]", "describes the syntax of all commands"),
+    ("…", "abbreviated; the full command appears elsewhere"),
+    ("arctic bootstrap --license-file", "only names a flag; the full command appears elsewhere"),
+    ("arctic up *", "run by tests/first_minutes.rs"),
+    ("arctic routes add 10.71.2.0/24 --via tokyo", "run by tests/first_minutes.rs"),
+    ("arctic agent run", "starts every agent in this test"),
+    ("arctic license create *", "for builds without vendor keys; run by the demo"),
+    ("arctic agent check *", "checks the host, not a cluster: scripts/systemd-check, tests/cli/host.rs"),
     ("arctic agent clear", "needs a stopped agent: tests/leaks.rs"),
     ("arctic agent install *", "needs systemd: scripts/systemd-check"),
     ("arctic agent upgrade *", "needs systemd: scripts/systemd-check"),
     ("arctic agent uninstall *", "needs systemd: scripts/systemd-check"),
-    ("arctic backup *", "of the service of a host: scripts/systemd-check"),
+    ("arctic backup *", "acts on a host's installed service: scripts/systemd-check"),
     ("arctic peers approve *", "needs a waiting host: tests/admission.rs"),
     ("arctic peers reject *", "needs a waiting host: tests/admission.rs"),
     ("arctic test *", "needs a server: tests/ping.rs"),
@@ -48,27 +50,27 @@ const EXEMPT: &[(&str, &str)] = &[
     ("systemd-analyze *", "needs systemd"),
     ("arctic top *", "needs a terminal: tests/cli/top.rs"),
     ("ssh *", "needs an SSH server"),
-    ("iptables *", "a tool of the host's own firewall that need not be installed"),
-    ("firewall-cmd *", "a tool of the host's own firewall that need not be installed"),
-    ("traceroute *", "need not be installed; ping stands for it"),
-    ("mtr *", "need not be installed; ping stands for it"),
-    ("nc *", "the port of the IP tunnel comes with the data planes"),
-    ("ip link delete *", "interfaces of services come with the data planes"),
-    ("nft list table", "the beginning of two lines that stand elsewhere"),
-    ("jq *", "the end of a line that stands elsewhere"),
-    ("rm *", "part of the last resort, which a test of its own walks"),
-    ("cargo *", "tests of the sources, not of the product"),
+    ("iptables *", "a firewall tool that may not be installed"),
+    ("firewall-cmd *", "a firewall tool that may not be installed"),
+    ("traceroute *", "may not be installed; ping is run instead"),
+    ("mtr *", "may not be installed; ping is run instead"),
+    ("nc *", "the data plane tests cover the IP tunnel port"),
+    ("ip link delete *", "the data plane tests cover service interfaces"),
+    ("nft list table", "the start of two commands that appear elsewhere"),
+    ("jq *", "the end of a command that appears elsewhere"),
+    ("rm *", "part of the recovery by deleting the database, which has its own test"),
+    ("cargo *", "tests the sources, not the product"),
     ("scripts/package", "makes a release build; scripts/systemd-check installs its package"),
-    ("scripts/demo *", "builds and runs a laboratory of its own"),
+    ("scripts/demo *", "builds and runs its own lab"),
     ("scripts/test *", "would run this test again"),
-    ("source *", "bash reads it; what it reads is printed by the line of the same name"),
+    ("source *", "only loads the completion script, which another command prints"),
 ];
 
-/// Lines that go on until somebody ends them.
+/// Commands that run until they are interrupted.
 const ENDLESS: [&str; 4] = ["arctic events -f", "arctic flows -f", "arctic logs -f --level debug", "ping PEER_IP"];
 
-/// Commands that ask, and so need `--yes` where nobody can answer.
-const ASKING: [&str; 8] = [
+/// Commands that ask for confirmation, and so need `--yes` without a terminal.
+const PROMPTING: [&str; 8] = [
     "peers delete",
     "peers remove-self",
     "remove-self",
@@ -79,27 +81,27 @@ const ASKING: [&str; 8] = [
     "config delete-cluster",
 ];
 
-/// Words of lines that only read; they are typed a second time with `-j`.
+/// Words that mark a command as read-only. Such a command is run a second time with `-j`.
 const READING: [&str; 14] = [
     "doctor", "ping", "list", "get", "status", "show", "explain", "help", "version", "health", "validate", "identity",
     "history", "view",
 ];
 
-/// Words of lines that may change the cluster itself.
+/// Words that mark a command as one that may change the cluster.
 const CHANGING: [&str; 8] = ["create", "update", "delete", "add", "apply", "rollback", "PUT", "POST"];
 
-/// Where a line is typed.
+/// Who runs a command, and the state of the fourth host, lima.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Scene {
-    /// By the operator in london.
+    /// London's operator runs the command.
     Member,
-    /// The same, and lima runs an agent without a license.
+    /// London's operator runs the command, and lima has an unbootstrapped agent.
     Blank,
-    /// The same, and lima runs a cluster of one.
+    /// London's operator runs the command, and lima is a separate single-peer cluster.
     Stranger,
-    /// By the operator of lima, a cluster of one.
+    /// Lima's operator runs the command, and lima is a separate single-peer cluster.
     Alone,
-    /// By the operator of lima, a member of the cluster.
+    /// Lima's operator runs the command, and lima is a member of the cluster.
     Fourth,
 }
 
@@ -130,17 +132,17 @@ struct Newcomer {
 }
 
 struct World {
-    /// London, tokyo, oslo.
+    /// The agents of london, tokyo and oslo, in that order.
     agents: [Agent; 3],
     operator: Cli,
     license: PathBuf,
     lima: Host,
     newcomers: usize,
-    // Last, so that left-over processes are looked for when all else is gone.
+    // This field is dropped last, so that the lab checks for leftover processes after everything else is gone.
     sites: ThreeSites,
 }
 
-/// What a line did.
+/// The exit status and output of a command.
 struct Outcome {
     exit: i32,
     stdout: String,
@@ -152,8 +154,8 @@ fn url(address: IpAddr) -> String {
 }
 
 impl World {
-    /// london and tokyo are made a cluster by `first`, the lines of the README; oslo joins them.
-    fn made_by(first: &[Line]) -> World {
+    /// Forms a cluster of london and tokyo by running `first`, the commands of the README. Then adds oslo.
+    fn formed_by(first: &[Line]) -> World {
         let mut sites = ThreeSites::build(Lab::new("lines").unwrap()).unwrap();
         let lima = sites.lab.host("lima").unwrap();
         sites.lab.veth(&lima, &sites.exchange, &["10.71.14.2/24"], &["10.71.14.1/24"]).unwrap();
@@ -165,9 +167,9 @@ impl World {
         let agents = [start(&sites.london), start(&sites.tokyo), start(&sites.oslo)];
         let operator = Cli::new(&sites.london, &scratch.join("operator")).unwrap();
         let world = World { agents, operator, license, lima, newcomers: 0, sites };
-        world.lay_out_files("");
+        world.reset_files("");
         for line in first {
-            world.typed_well(&world.operator, line, &world.filled(&line.text, Scene::Member));
+            world.assert_succeeds(&world.operator, line, &world.filled(&line.text, Scene::Member));
         }
         let (oslo, license) = (url(ThreeSites::OSLO), world.license.to_str().unwrap());
         world.operator.ok(&["bootstrap", "--url", &oslo, "--license-file", license, "--name", "oslo"]).unwrap();
@@ -187,8 +189,8 @@ impl World {
         self.operator.environment()[1].1.join("arctic/config.yaml")
     }
 
-    /// The working directory holds the license, the recovery token of tokyo and a cluster file, nothing else.
-    fn lay_out_files(&self, cluster_file: &str) {
+    /// Resets the working directory to contain only the license, tokyo's recovery token and a cluster file.
+    fn reset_files(&self, cluster_file: &str) {
         let work = self.work();
         let _ = fs::remove_dir_all(&work);
         fs::create_dir_all(&work).unwrap();
@@ -197,8 +199,8 @@ impl World {
         fs::write(work.join("cluster.yaml"), cluster_file).unwrap();
     }
 
-    /// Types a line into a shell of `operator`.
-    fn typed(&self, operator: &Cli, line: &str, limit: Duration) -> Outcome {
+    /// Runs a command line in a shell with the environment of `operator`.
+    fn run_line(&self, operator: &Cli, line: &str, limit: Duration) -> Outcome {
         let mut command = operator.command(&[]).unwrap();
         let environment: Vec<_> = command.get_envs().filter_map(|(k, v)| Some((k.to_owned(), v?.to_owned()))).collect();
         command = operator.host().command("timeout");
@@ -215,16 +217,16 @@ impl World {
         }
     }
 
-    /// Types a line and looks at how it ends; the complaint, if there is one.
-    fn complaint(&self, operator: &Cli, written: &str, line: &str) -> Option<String> {
+    /// Runs a command line, and returns a description of the failure if it does not end as expected.
+    fn failure(&self, operator: &Cli, written: &str, line: &str) -> Option<String> {
         let endless = ENDLESS.contains(&written);
-        let outcome = self.typed(operator, line, if endless { ENDLESS_FOR } else { PATIENCE });
-        let asks = ASKING.iter().any(|words| written.starts_with(&format!("arctic {words}")))
+        let outcome = self.run_line(operator, line, if endless { ENDLESS_FOR } else { PATIENCE });
+        let prompts = PROMPTING.iter().any(|words| written.starts_with(&format!("arctic {words}")))
             && !["--yes", "--dry-run"].iter().any(|flag| written.contains(flag));
         let good = match outcome.exit {
             CUT_OFF => endless,
-            2 => asks && outcome.stderr.contains("--yes"),
-            exit => exit == 0 && !asks && !endless,
+            2 => prompts && outcome.stderr.contains("--yes"),
+            exit => exit == 0 && !prompts && !endless,
         };
         let shown = || format!("`{line}`: exit {}\n{}{}", outcome.exit, outcome.stdout, outcome.stderr);
         if !good {
@@ -234,24 +236,24 @@ impl World {
         if endless || pipe || outcome.exit != 0 || !written.starts_with("arctic ") || !is_reading(written) {
             return None;
         }
-        let document = self.typed(operator, &format!("{line} -j"), PATIENCE);
+        let document = self.run_line(operator, &format!("{line} -j"), PATIENCE);
         let parsed = serde_json::from_str::<Value>(&document.stdout);
         parsed.err().map(|e| format!("`{line} -j`: {e}: {}{}", document.stdout, document.stderr))
     }
 
     #[track_caller]
-    fn typed_well(&self, operator: &Cli, line: &Line, filled: &str) {
-        let complaint = self.complaint(operator, &line.text, filled);
-        assert_eq!(complaint, None, "{}", line.place);
+    fn assert_succeeds(&self, operator: &Cli, line: &Line, filled: &str) {
+        let failure = self.failure(operator, &line.text, filled);
+        assert_eq!(failure, None, "{}", line.place);
     }
 
-    /// The line with values in place of its placeholders.
+    /// Returns the command line with real values in place of its placeholders.
     fn filled(&self, line: &str, scene: Scene) -> String {
         let other = if scene == Scene::Member { ThreeSites::TOKYO } else { LIMA }.to_string();
         let sync = line.contains("/v1/cluster/sync");
         let mut line = line.replace("POST …/v1", "POST http://IP:8080/v1");
         if sync {
-            // Both documents say beside the line that it needs a token.
+            // Both documents that show this command say next to it that it needs a token.
             line = line.replace("curl ", "curl -H 'Authorization: Bearer TOKEN' ");
         }
         let hosts =
@@ -291,7 +293,7 @@ impl World {
         line
     }
 
-    /// As the document says: from id and secret of the config file.
+    /// Obtains a token as the documentation describes, with the client id and secret from the config file.
     fn token(&self) -> String {
         let config = fs::read_to_string(self.config()).unwrap();
         let value = |key: &str| {
@@ -305,7 +307,7 @@ impl World {
         );
         let line =
             format!("curl -X POST {}/v1/oauth/token -d '{form}' | jq -r '.access_token'", url(ThreeSites::LONDON));
-        self.typed(&self.operator, &line, PATIENCE).stdout.trim().to_owned()
+        self.run_line(&self.operator, &line, PATIENCE).stdout.trim().to_owned()
     }
 
     fn peers(&self) -> Vec<Value> {
@@ -322,7 +324,7 @@ impl World {
 
     fn add(&self, name: &str, address: IpAddr) {
         self.operator.ok(&["peers", "add", &format!("{address}:{API_PORT}"), "--name", name]).unwrap();
-        eventually("it is healthy", PATIENCE, || self.peer(name)["status"] == "healthy");
+        eventually("the added peer is healthy", PATIENCE, || self.peer(name)["status"] == "healthy");
     }
 
     fn healthy(&self, at: IpAddr) -> usize {
@@ -330,10 +332,10 @@ impl World {
         self.operator.json::<Vec<Value>>(&healthy).map_or(0, |peers| peers.len())
     }
 
-    /// What a line may have changed is as it was: config, peers, services, files.
-    fn put_right(&self, config: &str, cluster_file: &str, is_changed: bool) {
+    /// Restores everything that a command may have changed: the config file, peers, services and working files.
+    fn restore(&self, config: &str, cluster_file: &str, is_changed: bool) {
         fs::write(self.config(), config).unwrap();
-        self.lay_out_files(cluster_file);
+        self.reset_files(cluster_file);
         if !is_changed {
             return;
         }
@@ -362,18 +364,18 @@ impl World {
                 .unwrap();
             self.operator.ok(&["routes", "add", "--service", "lon-tyo", "--dest-cidr", "10.71.2.0/24"]).unwrap();
             self.serve_from_oslo();
-            assert_eq!(self.operator.ok(&["compose", "export"]).unwrap(), cluster_file, "all is as it was");
+            assert_eq!(self.operator.ok(&["compose", "export"]).unwrap(), cluster_file, "the cluster is restored");
         }
     }
 
-    /// So that no peer of the cluster file goes without a service.
+    /// Creates a service from oslo, so that every peer in the cluster file has a service.
     fn serve_from_oslo(&self) {
         let create = ["services", "create", "--source-peer", "oslo", "--target-peer", "london", "--name", "osl-lon"];
         self.operator.ok(&create).unwrap();
         self.operator.ok(&["routes", "add", "--service", "osl-lon", "--dest-cidr", "10.71.4.0/24"]).unwrap();
     }
 
-    /// A fresh agent on lima, as far along as the scene wants it.
+    /// Starts a fresh agent on lima, and brings it into the state that `scene` requires.
     fn newcomer(&mut self, scene: Scene) -> Newcomer {
         self.newcomers += 1;
         let scratch = self.sites.lab.scratch();
@@ -406,12 +408,12 @@ fn documents() -> Vec<Line> {
     names.iter().flat_map(|name| of_document(name, &fs::read_to_string(root.join(name)).unwrap())).collect()
 }
 
-/// This types several hundred command lines.
+/// This test runs several hundred command lines.
 mod slow {
     use super::*;
 
     #[test]
-    fn every_line_of_documents_and_help_works_as_written() {
+    fn every_command_in_the_documents_and_help_works_as_written() {
         if !require(&PRODUCT) {
             return;
         }
@@ -419,27 +421,27 @@ mod slow {
         let is_first = |line: &Line| line.place.starts_with("README.md") && exemption(&line.text).is_none();
         let (first, rest): (Vec<Line>, Vec<Line>) =
             lines.drain(..).partition(|line| is_first(line) && line.text.starts_with("arctic "));
-        assert_eq!(first.len(), 5, "a cluster in five lines: {first:?}");
-        let mut world = World::made_by(&first);
+        assert_eq!(first.len(), 5, "the README creates a cluster with five commands: {first:?}");
+        let mut world = World::formed_by(&first);
         lines = rest;
         lines.extend(of_help(&world.operator).unwrap());
 
-        // The last ones: a member that is taken back is known to the third one only some heartbeats later.
+        // Run peer deletions last, because the third peer learns of a re-added peer only some heartbeats later.
         lines.sort_by_key(|line| line.text.contains("peers delete") && line.text.contains("--yes"));
 
-        // A backup to go back to, and the file that the lines about files name.
+        // Create a backup for `compose rollback`, and the cluster file that other commands refer to.
         let add = "services:\n  - { name: more, source_peer: tokyo, target_peer: oslo, routes: [{ dest_cidr: 10.90.0.0/16 }] }\n";
         let exported = world.operator.ok(&["compose", "export"]).unwrap();
         let (peers, _) = exported.split_once("services:").unwrap();
-        world.lay_out_files(&format!("{peers}{add}"));
-        let apply = world.typed(&world.operator, "arctic compose apply --yes", PATIENCE);
+        world.reset_files(&format!("{peers}{add}"));
+        let apply = world.run_line(&world.operator, "arctic compose apply --yes", PATIENCE);
         assert_eq!(apply.exit, 0, "{}{}", apply.stdout, apply.stderr);
         let config = fs::read_to_string(world.config()).unwrap();
-        world.put_right(&config, &exported, true);
+        world.restore(&config, &exported, true);
 
         let mut seen = BTreeSet::new();
         let mut used = BTreeMap::<&str, usize>::new();
-        let mut complaints = Vec::new();
+        let mut failures = Vec::new();
         for line in lines {
             let is_sync = line.text.contains("…/v1/cluster/sync");
             if let Some(pattern) = exemption(&line.text).filter(|_| !is_sync) {
@@ -455,17 +457,17 @@ mod slow {
             let operator = foreign.map_or_else(|| world.operator.clone(), |newcomer| newcomer.operator.clone());
             let filled = world.filled(&line.text, scene);
             let began = Instant::now();
-            complaints
-                .extend(world.complaint(&operator, &line.text, &filled).map(|text| format!("{}: {text}", line.place)));
+            failures
+                .extend(world.failure(&operator, &line.text, &filled).map(|text| format!("{}: {text}", line.place)));
             if std::env::var_os("LINES_SHOWN").is_some() {
                 println!("{:>6} ms  {}: {}", began.elapsed().as_millis(), line.place, line.text);
             }
             let is_changed = line.text.split(' ').any(|word| CHANGING.contains(&word));
-            world.put_right(&config, &exported, is_changed || newcomer.is_some());
+            world.restore(&config, &exported, is_changed || newcomer.is_some());
         }
         println!("{} lines", seen.len());
         let idle: Vec<_> = EXEMPT.iter().filter(|(pattern, _)| !used.contains_key(pattern)).collect();
-        assert!(complaints.is_empty(), "{}", complaints.join("\n"));
+        assert!(failures.is_empty(), "{}", failures.join("\n"));
         assert!(idle.is_empty(), "exemptions that match nothing: {idle:?}");
     }
 }

@@ -1,7 +1,7 @@
-//! Bytes arrive exactly, whatever the WAN does to packets: lost, late, overtaken, twice, and on another path from some
-//! moment on. With `NETNS_LONG=1`, the slow test carries 1 GiB by each transport and 2,000 flows.
+//! Tests that data arrives intact although the WAN drops, delays, reorders and duplicates packets and changes its path.
+//! With `NETNS_LONG=1`, the slow test carries 1 GiB over each transport and 2,000 flows.
 
-// Real time is the subject here.
+// These tests depend on real time.
 #![allow(clippy::disallowed_methods)]
 
 use std::net::IpAddr;
@@ -17,20 +17,20 @@ use netns_tests::wan::path::Conditions;
 use netns_tests::world::{BULK_PORT, PATIENCE, PRODUCT, World, eventually};
 
 const MIB: u64 = 1 << 20;
-/// By tcp and by kcp, each in both families.
+/// The IPv4 and IPv6 servers behind the `tcp` service, followed by those behind the `kcp` service.
 const SERVERS: [IpAddr; 4] = [SERVER, SERVER_V6, SERVER_DIRECT, SERVER_DIRECT_V6];
 const HARD: Profile =
     Profile { name: "hard", rtt: Duration::from_millis(30), loss: 0.005, rate_mbps: Some(400), ..Profile::CLEAN };
 const WORKERS: u64 = 20;
 
-/// Another path: longer, slower, and narrower without a word.
-fn elsewhere(conditions: &mut Conditions) {
+/// Switches to a path with more delay, less bandwidth and a smaller MTU that no ICMP message reports.
+fn change_path(conditions: &mut Conditions) {
     conditions.delay = Duration::from_millis(35);
     conditions.rate_bps = Some(250_000_000);
     conditions.mtu_bytes = Some(1280);
 }
 
-/// Of all sizes: nothing, a few bytes, a few packets, more than a window lets out at once.
+/// Returns a transfer size in bytes: zero, a few bytes, a few packets, or more than one window.
 fn size(seed: u64) -> u64 {
     match seed % 5 {
         0 => 0,
@@ -42,7 +42,7 @@ fn size(seed: u64) -> u64 {
 
 fn transfer(client: &Host, server: IpAddr, seed: u64, bytes: u64) {
     let to = at(server, BULK_PORT);
-    // No bytes can be asked for only in this direction.
+    // An empty transfer is only possible as an upload.
     let done = if bytes == 0 || seed.is_multiple_of(2) {
         bulk::push_exactly(client, to, seed, bytes)
     } else {
@@ -52,11 +52,12 @@ fn transfer(client: &Host, server: IpAddr, seed: u64, bytes: u64) {
 }
 
 #[test]
-fn transfers_and_flows_arrive_exactly_by_both_transports_and_families() {
+fn transfers_arrive_intact_over_both_transports_and_families() {
     carry_exactly(3 * MIB, MIB, 40);
 }
 
-/// Carries one transfer of the given size for each transport and family while the path changes, and then many small flows.
+/// Runs one transfer of the given size for each transport and address family while the path changes, and then many
+/// small flows.
 fn carry_exactly(by_tcp: u64, by_kcp: u64, flows: u64) {
     if !require(&PRODUCT) {
         return;
@@ -80,7 +81,7 @@ fn carry_exactly(by_tcp: u64, by_kcp: u64, flows: u64) {
         });
         let transfers: Vec<_> = transfers.collect();
         eventually("a tenth of the bytes has crossed", PATIENCE, || delivered() - before > (by_tcp + by_kcp) / 5);
-        wan.change(elsewhere);
+        wan.change(change_path);
         transfers.into_iter().for_each(|transfer| transfer.join().unwrap());
     });
 
@@ -104,12 +105,12 @@ fn carry_exactly(by_tcp: u64, by_kcp: u64, flows: u64) {
     }
 }
 
-/// This carries 64 MiB through unoptimized agents.
+/// This test carries 64 MiB through unoptimized agents.
 mod slow {
     use super::*;
 
     #[test]
-    fn large_transfers_and_many_flows_arrive_exactly_by_both_transports_and_families() {
+    fn large_transfers_and_many_flows_arrive_intact_over_both_transports_and_families() {
         if std::env::var_os("NETNS_LONG").is_some_and(|value| value == "1") {
             carry_exactly(512 * MIB, 512 * MIB, 2000);
         } else {

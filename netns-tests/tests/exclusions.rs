@@ -1,6 +1,6 @@
-//! What no route captures, and that neither intercept nor exit is a proxy for anybody (dataplane.md §1, §8).
+//! Tests the traffic that no route captures, and that neither end of a service is an open proxy (dataplane.md §1, §8).
 
-// Real time is the subject here.
+// These tests depend on real time.
 #![allow(clippy::disallowed_methods)]
 
 use std::io::{ErrorKind, Read, Write};
@@ -25,18 +25,18 @@ use socket2::{Domain, Socket, Type};
 const TCP_PORT: u16 = 61000;
 const KCP_PORT: u16 = 61000;
 const TUNNEL_PORT: u16 = 51840;
-/// Of the server, in a network that no service has.
-const ASIDE: &str = "10.71.4.2";
-/// Nobody has them, and the default routes of both sites lead to the other one.
-const NOWHERE: [&str; 2] = ["192.0.2.1", "2001:db8::1"];
-/// What has been asked before comes to its end in this time.
+/// An address of the server, in a network that no service routes.
+const UNROUTED: &str = "10.71.4.2";
+/// Unassigned addresses. Their packets loop, because each site's default route leads to the other site.
+const UNASSIGNED: [&str; 2] = ["192.0.2.1", "2001:db8::1"];
+/// Traffic from earlier requests ends within this time.
 const QUIET_FOR: Duration = Duration::from_millis(500);
 
 fn ip(text: &str) -> IpAddr {
     text.parse().unwrap()
 }
 
-/// More addresses than hosts usually have: on loopback, second ones of a link, and a network aside.
+/// Adds extra addresses to the gateways: on loopback, as secondary addresses, and in a network that no service routes.
 fn prepare(sites: &TwoSites) {
     for (host, device, n) in [(&sites.london, "to-client", 1), (&sites.tokyo, "to-server", 2)] {
         host.ip(&format!("address add 10.99.{n}.1/32 dev lo")).unwrap();
@@ -45,8 +45,8 @@ fn prepare(sites: &TwoSites) {
         host.ip(&format!("address add fd71:{n}::9/64 dev {device} nodad preferred_lft 0")).unwrap();
     }
     sites.tokyo.ip("address add 10.71.4.1/24 dev to-server").unwrap();
-    sites.server.ip(&format!("address add {ASIDE}/24 dev to-tokyo")).unwrap();
-    // The hosts' other addresses lie behind their gateways.
+    sites.server.ip(&format!("address add {UNROUTED}/24 dev to-tokyo")).unwrap();
+    // London needs a route to tokyo's extra loopback address.
     sites.london.route("10.99.2.1/32", "10.71.0.2").unwrap();
 }
 
@@ -54,7 +54,7 @@ fn is_link_local(ip: IpAddr) -> bool {
     matches!(ip, IpAddr::V6(v6) if v6.is_unicast_link_local())
 }
 
-/// Addresses of a host that others can reach through routers.
+/// Returns the addresses of a host that other hosts can reach via routers.
 fn reachable(host: &Host) -> Vec<IpAddr> {
     let all = addresses(host).unwrap().into_iter().map(|(ip, _)| ip);
     all.filter(|ip| !ip.is_loopback() && !is_link_local(*ip) && !ip.to_string().starts_with("251.97.")).collect()
@@ -71,37 +71,38 @@ fn connect(host: &Host, to: SocketAddr, mark: Option<u32>, within: Duration) -> 
     })
 }
 
-/// Whether no connection comes about within the timeout, or one that ends without a byte.
+/// Returns whether a connection attempt fails within the timeout, or the connection ends without delivering a byte.
 fn is_denied(host: &Host, to: SocketAddr, mark: Option<u32>, timeout: Duration) -> bool {
     match connect(host, to, mark, timeout) {
         Err(_) => true,
         Ok(mut stream) => {
-            // The other side may have ended it before this.
+            // The other side may already have closed the connection.
             let _ = stream.write_all(b"CONNECT 10.71.1.2:22 HTTP/1.1\r\n\r\n");
             !matches!(stream.read(&mut [0]), Ok(1..))
         }
     }
 }
 
-/// A stranger who speaks no TLS hears an alert of it, at most, and that it is over.
-fn is_told_nothing(stranger: &Host, exit: SocketAddr) {
+/// Asserts that a client that does not speak TLS receives at most a TLS alert before the connection closes.
+fn assert_only_tls_alert(stranger: &Host, exit: SocketAddr) {
     let mut stream = connect(stranger, exit, None, PATIENCE).unwrap();
     stream.write_all(b"CONNECT 10.71.1.2:22 HTTP/1.1\r\n\r\n").unwrap();
-    let mut told = vec![];
-    // A reset is an end too.
-    let _ = stream.read_to_end(&mut told);
-    assert!(told.is_empty() || told[0] == 21 && told.len() < 20, "{told:?}");
+    let mut received = vec![];
+    // A reset also counts as closing the connection.
+    let _ = stream.read_to_end(&mut received);
+    assert!(received.is_empty() || received[0] == 21 && received.len() < 20, "{received:?}");
 }
 
-/// Everything that the services of london have carried: flows, and packets of the tunnel.
+/// Returns the number of TCP flows and of IP tunnel packets that london's services have carried.
 fn carried(world: &World) -> (u64, u64) {
     let london = &world.sites.london;
     (connections(london, "opened"), metric(london, "arctic_tunnel_packets_total", &[]))
 }
 
-/// The same once no more is added: an answer that came too late for who asked is carried too.
-fn carried_before(world: &World) -> (u64, u64) {
-    // The answers to these questions arrive behind those to all earlier ones.
+/// Returns the counts of `carried` once they stop growing. A response that arrives after its client has timed out is
+/// counted too.
+fn settled_counts(world: &World) -> (u64, u64) {
+    // The responses to these requests arrive after the responses to all earlier ones.
     assert_carried(&world.sites.client);
     let mut last = carried(world);
     wait("quiet", PATIENCE, || {
@@ -114,7 +115,7 @@ fn carried_before(world: &World) -> (u64, u64) {
 }
 
 #[test]
-fn what_is_the_hosts_own_goes_its_own_way_though_a_route_covers_everything() {
+fn local_and_control_traffic_is_not_captured_by_a_default_route() {
     if !require(&PRODUCT) {
         return;
     }
@@ -122,9 +123,9 @@ fn what_is_the_hosts_own_goes_its_own_way_though_a_route_covers_everything() {
     let (client, london, server) = (&world.sites.client, &world.sites.london, &world.sites.server);
     ["0.0.0.0/0", "::/0"].into_iter().for_each(|net| world.route(net));
     world.wait_until_carried(PATIENCE);
-    let before = carried_before(&world);
+    let before = settled_counts(&world);
 
-    // Every local address, from the host itself and from its neighbour.
+    // Connect to every local address, from the host itself and from its neighbour.
     let any = SocketAddr::from((Ipv6Addr::UNSPECIFIED, MIRROR_PORT));
     let _mirror = TcpService::mirror(london, any).unwrap();
     let _asked: Vec<_> =
@@ -142,34 +143,34 @@ fn what_is_the_hosts_own_goes_its_own_way_though_a_route_covers_everything() {
         let seen = ask_udp(london, at(address, DNS), b"hello", PATIENCE).unwrap();
         assert!(found.iter().any(|(own, _)| *own == seen), "{address}: {seen}");
     }
-    link_local_and_to_many(&world).unwrap();
+    check_link_local_and_multicast(&world).unwrap();
 
-    // DHCP through a relay, and what neighbours of the agents ask of them.
+    // Relayed DHCP and connections to an agent's own ports are not captured either.
     for (server_ip, own, port) in [(SERVER, CLIENT, 67), (SERVER_V6, CLIENT_V6, 547)] {
         let _dhcp = DatagramService::udp_mirror(server, at(server_ip, port)).unwrap();
-        // Neighbours on the WAN may have to find each other first.
+        // The hosts on the WAN may need to resolve each other's link addresses first.
         assert_eq!(ask_udp(client, at(server_ip, port), b"discover", PATIENCE).unwrap(), own);
     }
     assert_eq!(http_get(client, at(TOKYO_WAN, API_PORT), "/livez").unwrap().0, 200);
-    is_told_nothing(client, at(TOKYO_WAN, TCP_PORT));
-    assert_eq!(carried(&world), before, "nothing of this was captured");
+    assert_only_tls_alert(client, at(TOKYO_WAN, TCP_PORT));
+    assert_eq!(carried(&world), before, "none of this traffic may be captured");
     assert_carried(client);
 }
 
-/// Broadcast and multicast between client and london, both ways, and TCP by link-local addresses.
-fn link_local_and_to_many(world: &World) -> Result<()> {
+/// Checks broadcast, multicast and link-local TCP between the client and london, in both directions.
+fn check_link_local_and_multicast(world: &World) -> Result<()> {
     let (client, london) = (&world.sites.client, &world.sites.london);
     for (from, link, to, far) in
         [(client, "to-london", london, "to-client"), (london, "to-client", client, "to-london")]
     {
         let here = from.sh(&format!("ip -o link show {link} | cut -d: -f1"))?.trim().parse::<u32>()?;
         let there = to.sh(&format!("ip -o link show {far} | cut -d: -f1"))?.trim().parse::<u32>()?;
-        let heard4 = to.run(|| UdpSocket::bind("0.0.0.0:9999"))?;
-        let heard6 = to.run(|| UdpSocket::bind("[::]:9998"))?;
+        let receiver4 = to.run(|| UdpSocket::bind("0.0.0.0:9999"))?;
+        let receiver6 = to.run(|| UdpSocket::bind("[::]:9998"))?;
         let own = addresses(to)?.into_iter().find(|(ip, name)| name == far && ip.is_ipv4());
         let IpAddr::V4(own) = own.expect("an address").0 else { unreachable!("asked for IPv4") };
-        heard4.join_multicast_v4(&"239.1.2.3".parse()?, &own)?;
-        heard6.join_multicast_v6(&"ff05::123".parse()?, there)?;
+        receiver4.join_multicast_v4(&"239.1.2.3".parse()?, &own)?;
+        receiver6.join_multicast_v6(&"ff05::123".parse()?, there)?;
         let local = addresses(from)?.into_iter().find(|(ip, name)| name == link && ip.is_ipv4()).expect("an address").0;
         from.run(|| -> Result<()> {
             let v4 = Socket::new(Domain::IPV4, Type::DGRAM, None)?;
@@ -183,7 +184,7 @@ fn link_local_and_to_many(world: &World) -> Result<()> {
             v6.send_to(b"all", &SocketAddr::from((ip("ff05::123"), 9998)).into())?;
             Ok(())
         })?;
-        for (socket, times) in [(heard4, 2), (heard6, 1)] {
+        for (socket, times) in [(receiver4, 2), (receiver6, 1)] {
             socket.set_read_timeout(Some(PATIENCE))?;
             for _ in 0..times {
                 let (n, _) = socket.recv_from(&mut [0; 16])?;
@@ -197,54 +198,55 @@ fn link_local_and_to_many(world: &World) -> Result<()> {
             _service = TcpService::mirror(to, SocketAddr::from((Ipv6Addr::UNSPECIFIED, MIRROR_PORT)))?;
         }
         let seen = seen_from(from, SocketAddrV6::new(far_local, MIRROR_PORT, 0, here).into())?;
-        // Of whichever of its addresses.
+        // The sender may use any of its addresses.
         ensure!(addresses(from)?.iter().any(|(own, _)| *own == seen), "{seen}");
     }
     Ok(())
 }
 
 #[test]
-fn neither_intercept_nor_exit_is_a_proxy_for_anybody_and_nothing_goes_round() {
+fn neither_end_of_a_service_is_an_open_proxy_and_no_traffic_loops() {
     if !require(&PRODUCT) {
         return;
     }
     let world = World::prepared("noproxy", Profile::CLEAN, prepare);
     world.wait_until_carried(PATIENCE);
-    spoofed_marks_lead_nowhere(&world);
-    // The network between the sites is one of london's own, which only a route for it takes.
+    assert_forged_marks_give_no_access(&world);
+    // London is directly attached to the network between the sites, so only an explicit route captures that network.
     ["0.0.0.0/0", "::/0", "10.71.0.0/30", "fd71::/64"].into_iter().for_each(|net| world.route(net));
     world.wait_until_carried(PATIENCE);
-    listeners_take_only_what_was_captured(&world);
-    the_exit_dials_no_port_of_its_agent(&world);
-    nothing_goes_round(&world);
+    assert_listeners_accept_only_captured_flows(&world);
+    assert_agent_ports_are_forbidden(&world);
+    assert_no_loops(&world);
     assert_carried(&world.sites.client);
 }
 
-/// Marks that a neighbour's packets get by someone else's rules, and that a program of the host gives its socket.
-fn spoofed_marks_lead_nowhere(world: &World) {
+/// Checks that a forged fwmark gives no access to a service, whether foreign rules set it on forwarded packets or a
+/// local program sets it on a socket.
+fn assert_forged_marks_give_no_access(world: &World) {
     let (client, london) = (&world.sites.client, &world.sites.london);
-    let before = carried_before(world);
+    let before = settled_counts(world);
     let mask = 0xfff0_0000_u32;
     let (first_service, established, first_tunnelled) = (0x0010_0000, mask - 0x0010_0000, 0x8010_0000);
-    let aside = ip(ASIDE);
-    let _asked = DatagramService::udp_mirror(&world.sites.server, at(aside, DNS)).unwrap();
-    assert_eq!(seen_from(client, at(aside, MIRROR_PORT)).unwrap(), CLIENT);
+    let unrouted = ip(UNROUTED);
+    let _asked = DatagramService::udp_mirror(&world.sites.server, at(unrouted, DNS)).unwrap();
+    assert_eq!(seen_from(client, at(unrouted, MIRROR_PORT)).unwrap(), CLIENT);
     for mark in [first_service, established, first_tunnelled] {
         london.sh("nft add table inet spoof; nft flush table inet spoof").unwrap();
         london.sh("nft 'add chain inet spoof early { type filter hook prerouting priority -300; }'").unwrap();
         london
-            .sh(&format!("nft add rule inet spoof early ip saddr {CLIENT} ip daddr {ASIDE} meta mark set {mark}"))
+            .sh(&format!("nft add rule inet spoof early ip saddr {CLIENT} ip daddr {UNROUTED} meta mark set {mark}"))
             .unwrap();
-        assert!(is_denied(client, at(aside, MIRROR_PORT), None, SHORT), "{mark:#x}");
-        assert!(is_denied(london, at(aside, MIRROR_PORT), Some(mark), SHORT), "{mark:#x}");
+        assert!(is_denied(client, at(unrouted, MIRROR_PORT), None, SHORT), "{mark:#x}");
+        assert!(is_denied(london, at(unrouted, MIRROR_PORT), Some(mark), SHORT), "{mark:#x}");
         if mark == first_tunnelled {
-            let asked = ask_udp(client, at(aside, DNS), b"hello", SHORT);
+            let asked = ask_udp(client, at(unrouted, DNS), b"hello", SHORT);
             assert!(asked.is_err(), "{asked:?}");
         }
     }
     london.sh("nft delete table inet spoof").unwrap();
-    // Whoever may set marks may go past the agent, as the agent does; he comes no further by that.
-    let plain = connect(london, at(aside, MIRROR_PORT), Some(mask), PATIENCE).map(|mut s| s.read(&mut [0]).unwrap());
+    // A program that may set fwmarks can bypass capture as the agent does, but it then only gets normal routing.
+    let plain = connect(london, at(unrouted, MIRROR_PORT), Some(mask), PATIENCE).map(|mut s| s.read(&mut [0]).unwrap());
     assert_eq!(plain.unwrap(), 1);
     assert_eq!(carried(world), before);
 }
@@ -258,7 +260,7 @@ fn intercept_ports(host: &Host) -> Vec<SocketAddr> {
     dropped.map(|line| of(line).unwrap()).collect()
 }
 
-fn listeners_take_only_what_was_captured(world: &World) {
+fn assert_listeners_accept_only_captured_flows(world: &World) {
     let (client, london) = (&world.sites.client, &world.sites.london);
     let opened = connections(london, "opened");
     let ports = intercept_ports(london);
@@ -273,19 +275,21 @@ fn listeners_take_only_what_was_captured(world: &World) {
             }
         }
     }
-    // A host that routes loopback addresses, as some container networks make it, and a neighbour that knows that.
+    // The host routes loopback addresses, as some container networks configure it, and a neighbour tries to exploit
+    // this.
     london.sysctl("net/ipv4/conf/to-client/route_localnet", "1").unwrap();
     client.sysctl("net/ipv4/conf/all/route_localnet", "1").unwrap();
     client.sh("ip address del 127.0.0.1/8 dev lo; ip rule add pref 5 to 127.0.0.1 lookup 99; ip rule del pref 0; ip rule add pref 9 lookup local").unwrap();
     client.sh(&format!("ip route add 127.0.0.1/32 via {LONDON_LAN} src {CLIENT} table 99")).unwrap();
     let dialled = connect(client, ports[0], None, SHORT).map(drop);
-    assert_eq!(dialled.unwrap_err().kind(), ErrorKind::TimedOut, "from next door");
+    assert_eq!(dialled.unwrap_err().kind(), ErrorKind::TimedOut, "a connection from a neighbour is dropped");
     client.sh("ip rule del pref 5; ip rule add pref 0 lookup local; ip rule del pref 9; ip address add 127.0.0.1/8 dev lo").unwrap();
     assert_eq!(connections(london, "opened"), opened);
 }
 
-/// At every address of the exit's host: what its agent listens on, also for strangers who dial it without any service.
-fn the_exit_dials_no_port_of_its_agent(world: &World) {
+/// Checks that a service cannot reach the ports of the target peer's agent at any of its addresses, and that the data
+/// port rejects clients that are not peers.
+fn assert_agent_ports_are_forbidden(world: &World) {
     let (client, london, tokyo) = (&world.sites.client, &world.sites.london, &world.sites.tokyo);
     let any = SocketAddr::from((Ipv6Addr::UNSPECIFIED, MIRROR_PORT));
     let _mirror = TcpService::mirror(tokyo, any).unwrap();
@@ -296,7 +300,7 @@ fn the_exit_dials_no_port_of_its_agent(world: &World) {
     let all = reachable(tokyo);
     assert!(all.len() >= 8, "{all:?}");
     for address in &all {
-        // A neighbour of theirs is who knocks at the ports of the endpoint itself.
+        // The API and data ports at tokyo's advertised endpoint are not captured, so the loop skips them.
         for port in [API_PORT, TCP_PORT].into_iter().chain(intercept.clone()) {
             if *address == TOKYO_WAN && [API_PORT, TCP_PORT].contains(&port) {
                 continue;
@@ -310,33 +314,33 @@ fn the_exit_dials_no_port_of_its_agent(world: &World) {
     }
     wait_for_metric("forbidden", tried, forbidden);
     assert_eq!(connections(london, "opened"), opened);
-    // The known ports of the endpoint are not captured.
+    // One address is missing from the count, because the agent's ports at its advertised endpoint are not captured.
     wait_for_metric("forbidden packets", 2 * (all.len() as u64 - 1), || {
         metric(tokyo, "arctic_tunnel_drops_total", &["tunnel_forbidden_destination"])
     });
-    // Other services of the host are destinations as any.
+    // Other programs on the target host are ordinary destinations.
     for address in all {
         let seen = seen_from(client, at(address, MIRROR_PORT)).unwrap();
         assert!(reachable(tokyo).contains(&seen), "{address}: {seen}");
     }
-    is_told_nothing(&world.sites.server, at(TOKYO_LAN, TCP_PORT));
-    wait("the stranger is told of", PATIENCE, || {
+    assert_only_tls_alert(&world.sites.server, at(TOKYO_LAN, TCP_PORT));
+    wait("the failed handshake is logged", PATIENCE, || {
         ensure!(world.cluster.tokyo.log()?.contains("\"reason\":\"handshake\""), "not in the log");
         Ok(())
     });
 }
 
-fn nothing_goes_round(world: &World) {
+fn assert_no_loops(world: &World) {
     let (client, london, tokyo) = (&world.sites.client, &world.sites.london, &world.sites.tokyo);
-    for address in NOWHERE.map(ip) {
+    for address in UNASSIGNED.map(ip) {
         let (opened, looped) = (connections(london, "opened"), connections(tokyo, "exit_loop"));
         assert!(is_denied(client, at(address, MIRROR_PORT), None, PATIENCE), "{address}");
-        wait("the loop is told of", PATIENCE, || {
+        wait("the loop is counted", PATIENCE, || {
             ensure!(connections(tokyo, "exit_loop") > looped, "{address}");
             Ok(())
         });
-        assert!(connections(london, "opened") <= opened + 3, "it went round");
-        // A packet has so many hops and no more.
+        assert!(connections(london, "opened") <= opened + 3, "the flow looped");
+        // The TTL limits how often a packet can loop.
         let packets = metric(london, "arctic_tunnel_packets_total", &[]);
         assert!(ask_udp(client, at(address, DNS), b"hello", SHORT).is_err());
         assert!(metric(london, "arctic_tunnel_packets_total", &[]) <= packets + 64);

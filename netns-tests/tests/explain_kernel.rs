@@ -1,5 +1,5 @@
-//! `routes explain` and the real kernel say the same of random rules and flows: a sample, in which an observer behind
-//! the agent's chains notes the mark of each opening packet.
+//! Tests that `routes explain` agrees with the real kernel on a sample of random routes and flows. An observer chain
+//! after the agent's chains records the fwmark of each SYN.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -17,7 +17,7 @@ const FLOWS_EACH: u64 = 12;
 const SOURCES: [&str; 6] = ["", "0.0.0.0/0", "10.0.0.0/8", "10.1.0.0/16", "10.1.1.0/24", "10.1.1.1/32"];
 const DESTINATIONS: [&str; 7] =
     ["", "0.0.0.0/0", "172.16.0.0/12", "172.16.5.0/24", "172.16.5.9/32", "10.71.0.0/24", "127.0.0.0/8"];
-/// Addresses of the client, and of london itself.
+/// The source addresses of the client.
 const CLIENTS: [&str; 4] = ["10.1.1.1", "10.1.2.1", "10.9.9.9", "10.71.1.2"];
 const SERVERS: [&str; 5] = ["172.16.5.9", "172.16.5.10", "172.20.1.1", "8.8.8.8", "10.71.0.2"];
 
@@ -33,7 +33,7 @@ fn pick<'a>(rng: &mut Rng, from: &[&'a str]) -> &'a str {
     from[usize::try_from(rng.below(from.len() as u64)).unwrap()]
 }
 
-/// Two to four services with one to four routes each, no pair twice in one of them.
+/// Returns the routes of three services. Each has up to four routes, with distinct pairs of source and destination.
 fn random_services(rng: &mut Rng) -> Vec<Vec<Value>> {
     let mut service = || {
         let mut pairs = BTreeSet::new();
@@ -51,7 +51,7 @@ fn random_services(rng: &mut Rng) -> Vec<Vec<Value>> {
 
 fn random_flow(rng: &mut Rng, dport: u16) -> Flow {
     let dst: IpAddr = pick(rng, &SERVERS).parse().unwrap();
-    // Some go where the agents themselves talk.
+    // Some flows go to the ports that the agents themselves use.
     let dport = if dst == TOKYO_WAN && rng.below(2) == 0 { [8080, 61000][(dport % 2) as usize] } else { dport };
     match rng.below(4) {
         0 => Flow { src: LONDON_WAN, dst, dport, from_london: true },
@@ -65,10 +65,10 @@ fn replace_services(api: &mut Client, tokyo: &str, sets: Vec<Vec<Value>>) {
         api.json("DELETE", &format!("/v1/services/{}", service["id"].as_str().unwrap()), &Value::Null).unwrap();
     }
     let sets: Vec<Vec<Value>> = sets.into_iter().filter(|routes| !routes.is_empty()).collect();
-    let last = sets.len().checked_sub(1).expect("a route in every set of rules");
+    let last = sets.len().checked_sub(1).expect("every set of rules has a route");
     for (n, routes) in sets.into_iter().enumerate() {
         let made = api.json("POST", "/v1/services", &json!({"target_peer_id": tokyo})).unwrap();
-        // The pass that applies the last change applies those before it.
+        // The reconciler pass that applies the last change also applies all earlier ones.
         let wait = if n == last { "?wait=applied&timeout_s=120" } else { "" };
         let path = format!("/v1/services/{}/routes{wait}", made["id"].as_str().unwrap());
         let added = api.json("POST", &path, &json!({ "routes": routes })).unwrap();
@@ -77,7 +77,7 @@ fn replace_services(api: &mut Client, tokyo: &str, sets: Vec<Vec<Value>>) {
 }
 
 #[test]
-fn explain_says_of_each_flow_what_the_kernel_does_with_it() {
+fn explain_agrees_with_the_kernel_on_every_flow() {
     compare_with_the_kernel(5);
 }
 
@@ -104,10 +104,10 @@ fn compare_with_the_kernel(rule_sets: u64) {
             if !flow.from_london {
                 packet["iface"] = json!("to-client");
             }
-            let told = api.json("POST", "/v1/routes/explain", &packet).unwrap();
-            let mark = if told["result"] == "captured" { told["mark"].as_u64().unwrap() } else { 0 };
-            assert_eq!(marks[&key(flow)], BTreeSet::from([mark]), "set {set}, {flow:?}: {told}\n{services:?}");
-            *kinds.entry(told["result"].as_str().unwrap().to_owned()).or_default() += 1;
+            let explained = api.json("POST", "/v1/routes/explain", &packet).unwrap();
+            let mark = if explained["result"] == "captured" { explained["mark"].as_u64().unwrap() } else { 0 };
+            assert_eq!(marks[&key(flow)], BTreeSet::from([mark]), "set {set}, {flow:?}: {explained}\n{services:?}");
+            *kinds.entry(explained["result"].as_str().unwrap().to_owned()).or_default() += 1;
         }
         drop(sockets);
     }

@@ -1,6 +1,7 @@
-//! A service with two targets, of which the first one fails and comes back.
+//! Tests a service with two target peers while the first one fails and recovers.
 //!
-//! The unit tests of `PathMonitor` prove the delays in virtual time, and `scripts/bench --check failover` measures them.
+//! The unit tests of `PathMonitor` check the delays in virtual time, and `scripts/bench --check failover` measures
+//! them.
 
 use std::fs;
 use std::net::IpAddr;
@@ -19,9 +20,9 @@ use netns_tests::vendor::{Grant, Vendor};
 use netns_tests::world::{ATTEMPT, DNS, ECHO_PORT, MIRROR_PORT, PATIENCE, PRODUCT, SHORT, wait};
 use serde_json::{Value, json};
 
-/// A target that was down is used again after it has answered for this long.
+/// A target peer that was down is used again after it has been responding for this long.
 const HOLD_DOWN: Duration = Duration::from_secs(30);
-/// Servers at the exchange, by the transport of their service.
+/// The transport, server address and network of each service. The servers run on the exchange host.
 const SERVERS: [(&str, &str, &str); 2] =
     [("tcp", "10.71.20.1", "10.71.20.0/24"), ("kcp", "10.71.21.1", "10.71.21.0/24")];
 
@@ -75,12 +76,12 @@ impl TwoTargets {
         TwoTargets { operator, tokyo: Some(tokyo), _agents: [london, oslo], _servers: servers, sites }
     }
 
-    /// Waits until new TCP flows and datagrams of both services leave the cluster at this address.
+    /// Waits until new TCP flows and datagrams of both services leave the cluster from the address `exit`.
     fn wait_for_exit(&self, exit: IpAddr) {
         let london = &self.sites.london;
         for (transport, server, _) in SERVERS {
-            // A preferred target that answered late once is avoided for the hold-down time.
-            wait(&format!("the service by {transport} exits at {exit}"), HOLD_DOWN + PATIENCE, || {
+            // After a single late response, the preferred target is avoided for the whole hold-down time.
+            wait(&format!("the {transport} service exits at {exit}"), HOLD_DOWN + PATIENCE, || {
                 let seen = seen_from_within(london, at(ip(server), MIRROR_PORT), ATTEMPT)?;
                 ensure!(seen == exit, "TCP exits at {seen}");
                 let seen = ask_udp(london, at(ip(server), DNS), b"who asks", SHORT)?;
@@ -103,7 +104,7 @@ fn new_flows_use_the_second_target_when_the_first_one_fails() {
         return;
     }
     let mut targets = TwoTargets::new("failover");
-    change_the_list(&targets.operator, targets.sites.lab.scratch());
+    change_targets(&targets.operator, targets.sites.lab.scratch());
     targets.fail_over();
     let operator = &targets.operator;
     wait("the commands report the second target", PATIENCE, || {
@@ -141,11 +142,11 @@ mod slow {
         let open = SERVERS.map(|(_, server, _)| connect(server));
         let assert_echoed = |text: &[u8; 4]| {
             for mut stream in &open {
-                let mut heard = [0; 4];
+                let mut echoed = [0; 4];
                 stream.set_read_timeout(Some(PATIENCE)).unwrap();
                 stream.write_all(text).unwrap();
-                stream.read_exact(&mut heard).unwrap();
-                assert_eq!(&heard, text);
+                stream.read_exact(&mut echoed).unwrap();
+                assert_eq!(&echoed, text);
             }
         };
         assert_echoed(b"one.");
@@ -157,8 +158,8 @@ mod slow {
     }
 }
 
-/// Changes the list of targets on the command line and with a cluster file.
-fn change_the_list(operator: &Cli, scratch: &Path) {
+/// Changes the list of target peers, first with `services update` and then with a cluster file.
+fn change_targets(operator: &Cli, scratch: &Path) {
     let fallbacks = || {
         let service: Value = operator.json(&["services", "get", "by-tcp"]).unwrap();
         service["fallback_peer_names"].clone()

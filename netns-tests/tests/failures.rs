@@ -1,6 +1,6 @@
-//! What goes wrong between and in the hosts, and what flows see of it (dataplane.md §10).
+//! Tests how failures of hosts and of the network between them affect flows (dataplane.md §10).
 
-// Real time is the subject here.
+// These tests depend on real time.
 #![allow(clippy::disallowed_methods)]
 
 use std::io::{ErrorKind, Read, Write};
@@ -49,7 +49,7 @@ fn echo(flow: &mut TcpStream) -> std::io::Result<()> {
     flow.read_exact(&mut [0])
 }
 
-/// A flow to each of the server's addresses, in use.
+/// Opens a flow to each of the server's addresses, and exchanges one byte on it.
 fn flows(host: &Host) -> Vec<TcpStream> {
     let open = |ip| {
         let mut flow = open(host, at(ip, ECHO_PORT));
@@ -59,18 +59,18 @@ fn flows(host: &Host) -> Vec<TcpStream> {
     SERVERS.map(open).into()
 }
 
-/// How a new flow ends that says nothing, and when.
+/// Opens a flow that sends nothing, and returns the error that ends it and how long that took.
 fn end_of(host: &Host, to: SocketAddr) -> (ErrorKind, Duration) {
     let started = Instant::now();
-    // Perhaps before the client has seen that it was open.
-    let ended = dial(host, to).and_then(|mut flow| flow.read(&mut [0])).expect_err("it does not end in order");
+    // The error may arrive before the client has seen the connection open.
+    let ended = dial(host, to).and_then(|mut flow| flow.read(&mut [0])).expect_err("the flow must end with an error");
     (ended.kind(), started.elapsed())
 }
 
-/// What `systemctl reload nftables` does. Packets that go their plain way until the rules are back reach a server that
-/// knows nothing of their connection.
+/// `systemctl reload nftables` flushes all rules. Until they are restored, packets follow normal routing and reach a
+/// server that does not know their connection.
 #[test]
-fn busy_connections_outlive_a_flush_of_all_rules() {
+fn busy_connections_survive_a_flush_of_all_rules() {
     if !require(&PRODUCT) {
         return;
     }
@@ -96,12 +96,12 @@ fn busy_connections_outlive_a_flush_of_all_rules() {
         });
         let busy: Vec<_> = busy.collect();
         for n in 1..=5 {
-            // The server's resets must not arrive before the rules are back. On a real path, the RTT sees to that.
+            // The server's resets must not arrive before the rules are restored. On a real path, the RTT ensures this.
             wan.hold();
             london.sh("nft flush ruleset").unwrap();
-            eventually("the rules are back", PATIENCE, || repairs() == n);
+            eventually("the rules are restored", PATIENCE, || repairs() == n);
             wan.release();
-            // What a server says to strangers has come by then.
+            // Once this request completes, the server's resets for the stray packets have arrived.
             assert_eq!(seen_from(london, at(SERVER, MIRROR_PORT)).unwrap(), exit_towards(SERVER));
         }
         drop(stopping);
@@ -111,7 +111,7 @@ fn busy_connections_outlive_a_flush_of_all_rules() {
 }
 
 #[test]
-fn the_traffic_of_a_frozen_agents_host_falls_back_and_comes_again() {
+fn traffic_falls_back_while_the_agent_is_frozen_and_is_captured_again_afterwards() {
     if !require(&PRODUCT) {
         return;
     }
@@ -126,8 +126,8 @@ fn the_traffic_of_a_frozen_agents_host_falls_back_and_comes_again() {
         Ok(())
     });
     println!("plain routing {took:?} after the agent froze");
-    // The rules for TCP and for the tunnel expire by elements of their own, which one transaction fed one after the other.
-    wait("plain routing of all", PATIENCE, || is_plain(&world.sites.client, SHORT));
+    // The TCP rules and the tunnel rules have separate liveness elements, which expire one shortly after the other.
+    wait("all traffic uses plain routing", PATIENCE, || is_plain(&world.sites.client, SHORT));
     let seen = seen_from(&world.sites.london, at(SERVER, MIRROR_PORT)).unwrap();
     assert_ne!(seen, exit_towards(SERVER));
     let length = if is_long() { Duration::from_secs(60) } else { Duration::from_secs(11) };
@@ -137,13 +137,13 @@ fn the_traffic_of_a_frozen_agents_host_falls_back_and_comes_again() {
     }
     world.cluster.london.process().signal(Signal::CONT).unwrap();
     let took = world.wait_until_carried(PATIENCE);
-    println!("carried again {took:?} after it went on");
-    // Flows that it carried before wait for it.
+    println!("carried again {took:?} after the agent resumed");
+    // Flows that were open before the freeze have only stalled.
     old.iter_mut().for_each(|flow| echo(flow).unwrap());
 }
 
 #[test]
-fn what_the_exit_cannot_reach_is_reset_and_counted() {
+fn a_flow_that_the_target_peer_cannot_connect_is_reset_and_counted() {
     if !require(&PRODUCT) {
         return;
     }
@@ -163,20 +163,20 @@ fn what_the_exit_cannot_reach_is_reset_and_counted() {
     }
 }
 
-/// Tells of each connection the port that it came from and the bytes that it brought.
+/// Starts a server that reports the source port and the received bytes of each connection.
 fn listen(server: &Host, port: u16) -> (TcpService, mpsc::Receiver<(u16, Vec<u8>)>) {
-    let (tell, told) = mpsc::channel();
+    let (report, reports) = mpsc::channel();
     let serve = move |mut stream: &TcpStream| {
         SockRef::from(stream).set_out_of_band_inline(true)?;
         stream.write_all(b"x")?;
         let mut bytes = vec![];
         stream.read_to_end(&mut bytes)?;
-        tell.send((stream.peer_addr()?.port(), bytes)).map_err(std::io::Error::other)
+        report.send((stream.peer_addr()?.port(), bytes)).map_err(std::io::Error::other)
     };
-    (TcpService::start(server, at(Ipv6Addr::UNSPECIFIED.into(), port), serve).unwrap(), told)
+    (TcpService::start(server, at(Ipv6Addr::UNSPECIFIED.into(), port), serve).unwrap(), reports)
 }
 
-/// A connection that hears one byte, says something and ends; from a port of the client's choice, or any.
+/// Connects, reads one byte, calls `say` and closes. `from` is the source port, or 0 for any port.
 fn visit(client: &Host, from: u16, to: SocketAddr, say: impl Fn(&TcpStream) -> std::io::Result<()> + Sync) {
     let visited = client.run(|| {
         let socket = Socket::new(Domain::for_address(to), Type::STREAM, None)?;
@@ -194,7 +194,7 @@ fn visit(client: &Host, from: u16, to: SocketAddr, say: impl Fn(&TcpStream) -> s
 }
 
 #[test]
-fn a_port_is_closed_to_clients_while_it_is_closed_and_opens_with_its_server() {
+fn clients_see_a_closed_port_as_closed_until_its_server_listens() {
     if !require(&PRODUCT) {
         return;
     }
@@ -204,9 +204,9 @@ fn a_port_is_closed_to_clients_while_it_is_closed_and_opens_with_its_server() {
     let refused = |host: &Host, server| {
         assert_eq!(dial(host, at(server, 8)).map(drop).unwrap_err().kind(), ErrorKind::ConnectionRefused, "{server}");
     };
-    // Who has both families goes on to IPv4.
+    // An IPv6 client is refused at once, so a dual-stack client can fall back to IPv4.
     [SERVER_V6, SERVER_DIRECT_V6].into_iter().for_each(|server| refused(client, server));
-    // By IPv4 the first one may be told too soon.
+    // Over IPv4, the first connection may be accepted before the agent knows that the port is closed.
     for server in [SERVER, SERVER_DIRECT] {
         end_of(client, at(server, 8));
     }
@@ -214,7 +214,7 @@ fn a_port_is_closed_to_clients_while_it_is_closed_and_opens_with_its_server() {
         refused(client, server);
         refused(london, server);
     }
-    // A health check that goes without completing its connection, as those of load balancers do.
+    // Imitate a load balancer's health check, which resets its connection without completing the handshake.
     let check = |port| {
         client.run(|| {
             let socket = Socket::new(Domain::IPV4, Type::STREAM, None)?;
@@ -223,43 +223,44 @@ fn a_port_is_closed_to_clients_while_it_is_closed_and_opens_with_its_server() {
             socket.connect_timeout(&at(SERVER, port).into(), PATIENCE)
         })
     };
-    check(10).expect("the first one may be told too soon");
+    check(10).expect("the first health check is accepted before the port is known to be closed");
     wait("a health check sees a closed port", PATIENCE, || {
         let seen = check(10).map_err(|e| e.kind());
         ensure!(seen == Err(ErrorKind::ConnectionRefused), "{seen:?}");
         Ok(())
     });
-    let (_service, told) = listen(&world.sites.server, 8);
+    let (_service, reports) = listen(&world.sites.server, 8);
     for server in SERVERS {
         visit(client, 0, at(server, 8), |_| Ok(()));
-        told.recv_timeout(PATIENCE).unwrap();
+        reports.recv_timeout(PATIENCE).unwrap();
     }
-    assert!(told.try_recv().is_err(), "a server sees a client once");
+    assert!(reports.try_recv().is_err(), "the server must see each client only once");
 }
 
 #[test]
-fn the_kernel_answers_for_a_destination_in_steady_use_until_that_is_closed() {
+fn the_kernel_sends_syn_acks_for_a_busy_destination_until_its_port_closes() {
     if !require(&PRODUCT) {
         return;
     }
     let world = World::new("steady", Profile::CLEAN);
     let (client, london) = (&world.sites.client, &world.sites.london);
     world.wait_until_carried(PATIENCE);
-    // Answers of the listeners that our rules have let pass; those of the engine come of no transparent socket.
+    // Count the listeners' SYN-ACKs that the agent's rules let pass. The SYN-ACKs that the engine sends come from no
+    // transparent socket.
     let counting =
         "type filter hook output priority 300; tcp sport 8 tcp flags syn,ack / syn,ack socket transparent 1 counter;";
     london.sh(&format!("nft 'table inet count {{ chain passed {{ {counting} }}; }}'")).unwrap();
     let passed = || london.sh("nft list table inet count | grep -o 'packets [0-9]*'").unwrap();
     for server in [SERVER, SERVER_V6].map(|ip| at(ip, 8)) {
-        let (service, _told) = listen(&world.sites.server, 8);
+        let (service, _reports) = listen(&world.sites.server, 8);
         let (before, visits) = (passed(), |count| (0..count).for_each(|_| visit(client, 0, server, |_| Ok(()))));
         visits(8);
         assert_eq!(passed(), before, "{server} is not in steady use yet");
-        eventually("the kernel answers", PATIENCE, || {
+        eventually("the kernel sends the SYN-ACKs", PATIENCE, || {
             visits(20);
             passed() != before
         });
-        // As administrators keep their firewalls.
+        // Administrators save their firewall with `nft list`, so the listed table must load again.
         london.sh("(echo 'flush ruleset'; nft list table inet arctic) | unshare --net nft --check --file -").unwrap();
         drop(service);
         wait("the port is closed to clients", PATIENCE, || {
@@ -268,12 +269,16 @@ fn the_kernel_answers_for_a_destination_in_steady_use_until_that_is_closed() {
             Ok(())
         });
     }
-    assert!(!world.cluster.london.log().unwrap().contains("drift.repaired"), "what packets put into sets is no edit");
+    assert!(
+        !world.cluster.london.log().unwrap().contains("drift.repaired"),
+        "set elements added by packets must not count as drift"
+    );
 }
 
-/// By IPv6 it hears that its connection is open when the exit says so. The kernel has given the opening up by then.
+/// An IPv6 client gets its SYN-ACK only when the target peer has connected. On this path, the kernel has dropped the
+/// half-open connection by then.
 #[test]
-fn a_client_is_let_in_where_the_exit_takes_longer_than_a_second() {
+fn a_client_connects_although_the_target_peer_takes_over_a_second() {
     if !require(&PRODUCT) {
         return;
     }
@@ -286,7 +291,7 @@ fn a_client_is_let_in_where_the_exit_takes_longer_than_a_second() {
 }
 
 #[test]
-fn servers_see_reserved_ports_and_urgent_bytes_and_no_port_rests_too_long() {
+fn privileged_ports_and_urgent_data_are_preserved_and_ports_are_not_exhausted() {
     if !require(&PRODUCT) {
         return;
     }
@@ -298,35 +303,35 @@ fn servers_see_reserved_ports_and_urgent_bytes_and_no_port_rests_too_long() {
     });
     world.wait_until_carried(PATIENCE);
     let client = &world.sites.client;
-    let (_service, told) = listen(&world.sites.server, 2049);
+    let (_service, reports) = listen(&world.sites.server, 2049);
     for server in [SERVER, SERVER_DIRECT] {
         visit(client, 703, at(server, 2049), |mut stream| {
             stream.write_all(b"abc")?;
             SockRef::from(stream).send_out_of_band(b"!")?;
             stream.write_all(b"def")
         });
-        let (port, bytes) = told.recv_timeout(PATIENCE).unwrap();
+        let (port, bytes) = reports.recv_timeout(PATIENCE).unwrap();
         assert!((1..1024).contains(&port), "{port}");
         assert_eq!(bytes, b"abc!def");
     }
-    // Each leaves its port at rest for a minute, at london towards tokyo and at tokyo towards the server.
+    // Each flow leaves a port in TIME-WAIT for a minute, on london towards tokyo and on tokyo towards the server.
     for _ in 0..150 {
         visit(client, 0, at(SERVER, 2049), |_| Ok(()));
-        let (port, _) = told.recv_timeout(PATIENCE).unwrap();
+        let (port, _) = reports.recv_timeout(PATIENCE).unwrap();
         assert!(![50_033, 50_036, 50_037].contains(&port), "{port} is reserved");
     }
     assert_eq!(connections(&world.sites.london, "no_port") + connections(&world.sites.london, "exit_busy"), 0);
 }
 
 #[test]
-fn a_client_is_served_once_though_a_firewall_forgot_the_connections_that_stood_ready() {
+fn a_request_arrives_once_after_a_firewall_drops_the_pooled_connections() {
     if !require(&PRODUCT) {
         return;
     }
     let world = World::new("forgotten", QUICK);
     let (client, tokyo) = (&world.sites.client, &world.sites.tokyo);
     world.wait_until_carried(PATIENCE);
-    let (_service, told) = listen(&world.sites.server, 8);
+    let (_service, reports) = listen(&world.sites.server, 8);
     let ready = world.sites.london.sh("ss -Htn state established dport = :61000").unwrap();
     let ports: Vec<_> = ready.lines().filter_map(|l| l.split_whitespace().nth(2)?.rsplit(':').next()).collect();
     assert!(!ports.is_empty(), "{ready}");
@@ -338,13 +343,13 @@ fn a_client_is_served_once_though_a_firewall_forgot_the_connections_that_stood_r
     }
     for _ in 0..3 {
         visit(client, 0, at(SERVER, 8), |mut stream| stream.write_all(b"request"));
-        assert_eq!(told.recv_timeout(PATIENCE).unwrap().1, b"request");
+        assert_eq!(reports.recv_timeout(PATIENCE).unwrap().1, b"request");
     }
-    assert!(told.try_recv().is_err(), "no request comes twice");
+    assert!(reports.try_recv().is_err(), "no request may arrive twice");
 }
 
 #[test]
-fn a_dead_target_resets_its_flows_and_nothing_goes_around_it() {
+fn a_dead_target_peer_resets_its_flows_and_no_traffic_bypasses_it() {
     if !require(&PRODUCT) {
         return;
     }
@@ -364,15 +369,16 @@ fn a_dead_target_resets_its_flows_and_nothing_goes_around_it() {
         connected => {
             let ended = connected.and_then(|mut flow| flow.set_read_timeout(Some(PATIENCE)).and(flow.read(&mut [0])));
             assert_eq!(ended.unwrap_err().kind(), ErrorKind::ConnectionReset);
-            wait_for_metric("no target", 1, || connections(&sites.london, "target_unreachable"));
+            wait_for_metric("flows with an unreachable target", 1, || connections(&sites.london, "target_unreachable"));
         }
     }
     let asked = ask_udp(client, at(SERVER, DNS), b"who asks", SHORT);
     assert!(asked.is_err(), "{asked:?}");
     thread::scope(|scope| {
-        // A session tells of its end only when the exit is back; what had not begun begins then.
+        // A kcp session notices the crash only when the target peer is back. Flows that were still opening then
+        // connect.
         let waiting = scope.spawn(|| echo(&mut open(client, at(SERVER_DIRECT, ECHO_PORT))));
-        // This is the length of the outage. The connection must succeed wherever in it the client begins.
+        // This is the length of the outage. The connection must succeed whenever the client starts during it.
         thread::sleep(Duration::from_secs(1));
         let _tokyo = Agent::start(&sites.tokyo, AgentSettings::new(sites.lab.scratch(), "tokyo")).unwrap();
         waiting.join().unwrap().unwrap();
@@ -380,11 +386,12 @@ fn a_dead_target_resets_its_flows_and_nothing_goes_around_it() {
             assert_eq!(flow.read(&mut [0]).unwrap_err().kind(), ErrorKind::ConnectionReset);
         }
         let took = wait("everything is carried again", PATIENCE, || is_carried(client));
-        println!("carried again {took:?} after the exit came back");
+        println!("carried again {took:?} after the target peer restarted");
     });
 }
 
-/// Flows of an agent in the client's host, by way of london's host but not of its agent.
+/// Generates flows that an agent on the client host carries. They are routed via london's host, but do not use london's
+/// agent.
 fn load(client: &Host, server: IpAddr, stop: &AtomicBool, rounds: &AtomicU64) -> Result<()> {
     let mut lasting = open(client, at(server, ECHO_PORT));
     while !stop.load(Ordering::Relaxed) {
@@ -396,7 +403,7 @@ fn load(client: &Host, server: IpAddr, stop: &AtomicBool, rounds: &AtomicU64) ->
 }
 
 #[test]
-fn a_restart_under_load_costs_other_agents_no_flow_and_new_ones_work() {
+fn a_restart_does_not_disturb_flows_of_other_agents_and_new_flows_work() {
     if !require(&PRODUCT) {
         return;
     }
@@ -427,7 +434,7 @@ fn a_restart_under_load_costs_other_agents_no_flow_and_new_ones_work() {
         let loaded = scope.spawn(|| load(client, server, &stop, &rounds));
         let wait_for_a_round = || {
             let before = rounds.load(Ordering::Relaxed);
-            eventually("the load goes on", PATIENCE, || {
+            eventually("the load makes progress", PATIENCE, || {
                 loaded.is_finished() || rounds.load(Ordering::Relaxed) > before
             });
         };
@@ -436,7 +443,7 @@ fn a_restart_under_load_costs_other_agents_no_flow_and_new_ones_work() {
             let ended = if clean { london.stop() } else { london.kill() };
             assert_eq!(ended.unwrap().success(), clean);
             london = Agent::start(&sites.london, AgentSettings::new(scratch, "london")).unwrap();
-            wait("everything of london is carried again", PATIENCE, || is_carried(client));
+            wait("london's services carry traffic again", PATIENCE, || is_carried(client));
             wait_for_a_round();
         }
         drop(stopping);
@@ -444,12 +451,12 @@ fn a_restart_under_load_costs_other_agents_no_flow_and_new_ones_work() {
     });
 }
 
-/// This waits for the exit's timeout of 10 s, and then for the source's of 20 s.
+/// This test waits for the target peer's timeout of 10 s, and then for the source peer's timeout of 20 s.
 mod slow {
     use super::*;
 
     #[test]
-    fn connections_to_a_silent_server_and_over_a_silent_wan_are_given_up() {
+    fn connections_time_out_if_the_server_or_the_wan_drops_all_packets() {
         if !require(&PRODUCT) {
             return;
         }
@@ -466,12 +473,12 @@ mod slow {
             for ended in silent {
                 let (kind, took) = ended.join().unwrap();
                 assert_eq!(kind, ErrorKind::ConnectionReset);
-                assert!(took >= Duration::from_secs(9), "the exit gave up after {took:?}");
+                assert!(took >= Duration::from_secs(9), "the target peer timed out after only {took:?}");
             }
         });
-        wait_for_metric("given up", 2, || connections(london, "exit_connection_timed_out"));
+        wait_for_metric("timed-out flows", 2, || connections(london, "exit_connection_timed_out"));
 
-        // Nothing crosses any more. What is new is not sent around the exit, and is told when nobody answers.
+        // Cut the WAN. New flows must not bypass the target peer, and are reset when they time out.
         wan.cut();
         let new = thread::scope(|scope| {
             let new = [SERVER, SERVER_DIRECT].map(|server| scope.spawn(move || end_of(client, at(server, ECHO_PORT))));
@@ -480,12 +487,12 @@ mod slow {
         });
         wan.heal();
         for (kind, took) in new {
-            println!("given up after {took:?}");
+            println!("timed out after {took:?}");
             assert_eq!(kind, ErrorKind::ConnectionReset);
         }
         let took = world.wait_until_carried(PATIENCE);
         println!("carried again {took:?} after the WAN came back");
-        // Flows that were open have only waited.
+        // Flows that were open before the outage have only stalled.
         old.iter_mut().for_each(|flow| echo(flow).unwrap());
     }
 }

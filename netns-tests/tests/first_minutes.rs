@@ -1,4 +1,4 @@
-//! The first ten minutes: one line a host makes a cluster, one more sends a network by way of the other host.
+//! Tests the quick start: one command per host creates a cluster, and one more routes a network via the other host.
 
 use std::net::{Ipv6Addr, SocketAddr};
 use std::path::PathBuf;
@@ -16,7 +16,7 @@ use serde_json::Value;
 const PRODUCT: [Feature; 5] = [Feature::Root, Feature::Veth, Feature::Tun, Feature::NftTproxy, Feature::NftSocket];
 const MIRROR_PORT: u16 = 7000;
 
-/// An agent that nobody has set up, and who types on its host.
+/// An unbootstrapped agent and a CLI on the same host.
 struct Fresh {
     agent: Agent,
     operator: Cli,
@@ -29,8 +29,8 @@ impl Fresh {
         Fresh { agent, operator: Cli::new(host, &scratch.join(format!("{}-home", host.name()))).unwrap() }
     }
 
-    /// Types a line as a person does who puts a name into it.
-    fn types(&self, line: &str, name: &str) -> CliOutput {
+    /// Runs a command line, with `name` in place of `NAME`.
+    fn run_line(&self, line: &str, name: &str) -> CliOutput {
         let line = line.replace("NAME", name);
         self.operator.run(&line.split(' ').skip(1).collect::<Vec<_>>()).unwrap()
     }
@@ -41,17 +41,18 @@ impl Fresh {
     }
 }
 
-/// The three lines of the README: for the first host, the next one, and the network.
+/// Returns the README's three commands: for the first host, for the second host, and for the route.
 fn lines_of_readme() -> [String; 3] {
     let lines = of_document("README.md", include_str!("../../README.md")).into_iter().map(|line| line.text);
     let short: Vec<String> = lines.filter(|l| l.starts_with("arctic up ") || l.contains(" --via ")).collect();
     short.try_into().unwrap()
 }
 
-/// The printed line for the next host, with `--name` added, because all hosts of a lab have the same host name.
-fn line_in(printed: &str) -> String {
+/// Extracts the join command from the output of `up`. Adds `--name`, because all hosts of a lab have the same host
+/// name.
+fn join_command(printed: &str) -> String {
     let line = printed.lines().map(str::trim).find(|line| line.starts_with("arctic up --join "));
-    line.unwrap_or_else(|| panic!("no line in {printed}")).replace("--join", "--name NAME --join")
+    line.unwrap_or_else(|| panic!("no join command in {printed}")).replace("--join", "--name NAME --join")
 }
 
 fn license(sites: &TwoSites, name: &str) -> PathBuf {
@@ -67,7 +68,7 @@ fn assert_refused(output: &CliOutput, exit: i32, text: &str) {
 }
 
 #[test]
-fn one_line_a_host_and_one_for_the_network_carry_a_clients_bytes() {
+fn the_three_commands_of_the_readme_carry_a_clients_traffic() {
     if !require(&PRODUCT) {
         return;
     }
@@ -77,32 +78,32 @@ fn one_line_a_host_and_one_for_the_network_carry_a_clients_bytes() {
     let (london, tokyo) = (Fresh::on(&sites, &sites.london), Fresh::on(&sites, &sites.tokyo));
     assert!(london.agent.log().unwrap().contains("arctic up --name NAME"));
     let [first, next, network] = lines_of_readme();
-    assert_refused(&london.types(&first, ""), 2, "--license-file is required");
+    assert_refused(&london.run_line(&first, ""), 2, "--license-file is required");
 
     let license = license(&sites, "license.json");
-    let first = london.types(&format!("{first} --license-file {}", license.display()), "");
+    let first = london.run_line(&format!("{first} --license-file {}", license.display()), "");
     assert!(first.stderr.contains("--via"), "{first:?}");
-    let line = line_in(&first.ok().unwrap());
+    let line = join_command(&first.ok().unwrap());
     let invitation = line.rsplit(' ').next().unwrap();
     assert_eq!(next.replace("INVITATION", invitation), line.replace("NAME", "tokyo"));
-    let joined = tokyo.types(&line, "tokyo");
+    let joined = tokyo.run_line(&line, "tokyo");
     assert!(joined.stderr.contains("arctic routes add NETWORK --via london"), "{joined:?}");
     assert!(joined.ok().unwrap().starts_with("tokyo is a member of cluster clu_"));
 
     assert!(network.contains(SERVER_NET), "{network}");
-    let added = london.types(&format!("{network} --wait"), "");
+    let added = london.run_line(&format!("{network} --wait"), "");
     assert!(added.stderr.contains("Service london-to-tokyo created."), "{added:?}");
     assert_eq!(added.ok().unwrap(), "Route added successfully: ID=1, Priority=100\n");
     wait_for_route(&sites.london, SERVER_NET).unwrap();
     assert_eq!(seen_from(&sites.client, at(SERVER, MIRROR_PORT)).unwrap(), topology::TOKYO_LAN);
     london.operator.ok(&["routes", "add", "10.90.0.0/16", "--via", "tokyo"]).unwrap();
     let services: Vec<Value> = london.operator.json(&["services", "list"]).unwrap();
-    assert_eq!((services.len(), &services[0]["route_count"]), (1, &2.into()), "the service is found again");
+    assert_eq!((services.len(), &services[0]["route_count"]), (1, &2.into()), "the existing service is reused");
 
-    // Typed once more, nothing changes.
-    assert!(tokyo.types(&line, "tokyo").ok().unwrap().contains("already"));
-    let again = london.types("arctic up --name NAME", "other").ok().unwrap();
-    assert!(again.starts_with("london is a member of cluster") && line_in(&again) != line, "{again}");
+    // Repeating the commands changes nothing.
+    assert!(tokyo.run_line(&line, "tokyo").ok().unwrap().contains("already"));
+    let again = london.run_line("arctic up --name NAME", "other").ok().unwrap();
+    assert!(again.starts_with("london is a member of cluster") && join_command(&again) != line, "{again}");
     let peers: Vec<Value> = tokyo.operator.json(&["peers", "list"]).unwrap();
     assert_eq!(peers.iter().map(|p| &p["name"]).collect::<Vec<_>>(), ["london", "tokyo"]);
     let config: Value = tokyo.operator.json(&["config", "view"]).unwrap();
@@ -113,7 +114,7 @@ fn one_line_a_host_and_one_for_the_network_carry_a_clients_bytes() {
 }
 
 #[test]
-fn a_line_that_is_not_good_says_why_and_one_that_broke_off_goes_on() {
+fn a_bad_join_command_says_why_and_an_interrupted_join_can_be_repeated() {
     if !require(&PRODUCT) {
         return;
     }
@@ -122,20 +123,21 @@ fn a_line_that_is_not_good_says_why_and_one_that_broke_off_goes_on() {
     let (late, stranger) = (Fresh::on(&sites, &sites.server), Fresh::on(&sites, &sites.client));
     let (ours, theirs) = (license(&sites, "ours.json"), license(&sites, "theirs.json"));
     let up = |license: &PathBuf| format!("arctic up --name NAME --license-file {}", license.display());
-    let line = line_in(&london.types(&up(&ours), "london").ok().unwrap());
-    tokyo.types(&line, "tokyo").ok().unwrap();
+    let line = join_command(&london.run_line(&up(&ours), "london").ok().unwrap());
+    tokyo.run_line(&line, "tokyo").ok().unwrap();
 
-    assert_refused(&late.types(&line, "late"), 5, "used by another host");
-    let fresh = line_in(&london.operator.ok(&["peers", "invite"]).unwrap());
-    assert_refused(&late.types(&fresh[..fresh.len() - 2], "late"), 2, "not copied whole");
-    assert_refused(&london.types(&fresh, "london"), 2, "made the invitation itself");
+    assert_refused(&late.run_line(&line, "late"), 5, "used by another host");
+    let fresh = join_command(&london.operator.ok(&["peers", "invite"]).unwrap());
+    assert_refused(&late.run_line(&fresh[..fresh.len() - 2], "late"), 2, "not copied whole");
+    assert_refused(&london.run_line(&fresh, "london"), 2, "made the invitation itself");
     assert_eq!(late.state(), "unbootstrapped");
 
-    stranger.types(&up(&theirs), "stranger").ok().unwrap();
-    assert_refused(&stranger.types(&fresh, "stranger"), 8, "license mismatch");
+    stranger.run_line(&up(&theirs), "stranger").ok().unwrap();
+    assert_refused(&stranger.run_line(&fresh, "stranger"), 8, "license mismatch");
     assert_eq!(stranger.operator.json::<Vec<Value>>(&["peers", "list"]).unwrap().len(), 1);
 
-    // The license has come, and whoever typed the line has lost all else. It is typed again from another host.
+    // Imitate a join that was interrupted after the agent received the license. The command is then repeated from
+    // another host.
     let invitation = fresh.rsplit(' ').next().unwrap();
     let body = format!("{{\"invitation\":\"{invitation}\",\"name\":\"late\"}}");
     late.operator.ok(&["api", "POST", "/v1/bootstrap", "--data", &body]).unwrap();
@@ -143,7 +145,7 @@ fn a_line_that_is_not_good_says_why_and_one_that_broke_off_goes_on() {
     london.operator.ok(&["config", "add-peer", &format!("http://{TOKYO_WAN}:{API_PORT}"), "--name", "tokyo"]).unwrap();
     let before: Value = london.operator.json(&["config", "view"]).unwrap();
     let again = format!("{fresh} --url http://{SERVER}:{API_PORT} --recovery-token-file {}", token.display());
-    assert!(london.types(&again, "late").ok().unwrap().starts_with("late is a member of cluster clu_"));
+    assert!(london.run_line(&again, "late").ok().unwrap().starts_with("late is a member of cluster clu_"));
     let after: Value = london.operator.json(&["config", "view"]).unwrap();
     assert_eq!(after["current_cluster"], before["current_cluster"]);
     let [before, after] = [&before, &after].map(|config| &config["clusters"]);

@@ -1,4 +1,4 @@
-//! The whole path: client, capture at london, encrypted connection over the ocean, exit at tokyo, server.
+//! Tests the whole data path: client, capture on london, encrypted connection over the WAN, tokyo, server.
 
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 
@@ -61,7 +61,7 @@ fn routed_destinations_leave_from_tokyo_and_others_go_direct() {
 }
 
 #[test]
-fn bytes_arrive_exactly_both_ways_and_never_in_clear() {
+fn data_arrives_intact_in_both_directions_and_is_encrypted_on_the_wan() {
     if !require(&PRODUCT) {
         return;
     }
@@ -76,7 +76,7 @@ fn bytes_arrive_exactly_both_ways_and_never_in_clear() {
     assert!(seen.len() as u64 > 4 * TRANSFER_BYTES, "the transfers did cross the WAN");
     for seed in [21, 22] {
         for piece in Content::bytes(seed, TRANSFER_BYTES as usize).chunks_exact(100_000) {
-            assert!(!contains(&seen, &piece[..16]), "payload in clear");
+            assert!(!contains(&seen, &piece[..16]), "the payload crossed the WAN unencrypted");
         }
     }
 }
@@ -93,7 +93,7 @@ fn stopped_agent_leaves_the_kernel_as_it_found_it() {
     assert!(london.stop().unwrap().success());
     let after = sites.london.kernel_state().unwrap();
     assert!(!after.contains("arctic"), "{after}");
-    // A host that never had an agent, with the same job, is what a clean one looks like.
+    // The client host never ran an agent, so its policy rules show what a clean host looks like.
     let policy = |host: &netns_tests::lab::Host| host.sh("ip -4 rule; ip -6 rule").unwrap();
     assert_eq!(policy(&sites.london), policy(&sites.client));
     assert_eq!(seen_from(&sites.client, at(topology::SERVER, MIRROR_PORT)).unwrap(), topology::CLIENT);

@@ -1,6 +1,6 @@
-//! Who uses a service, and who was refused: what an operator is told, against what clients did.
+//! Tests that `arctic flows` reports open and refused flows as the clients experienced them.
 
-// Real time is the subject here.
+// These tests depend on real time.
 #![allow(clippy::disallowed_methods)]
 
 use std::io::{BufRead, BufReader, Read, Write};
@@ -19,30 +19,30 @@ use serde_json::Value;
 const CLOSED_PORT: u16 = 81;
 const SENT: usize = 1_000_000;
 const MANY: usize = 1000;
-/// Of those that ended.
+/// How many ended flows the agent remembers.
 const KEPT: usize = 1000;
-/// Headers of IPv4 and UDP, which the IP tunnel carries too.
+/// The bytes of the IPv4 and UDP headers, which the IP tunnel carries too.
 const HEADERS: u64 = 28;
 
 fn flows(operator: &Cli, flags: &[&str]) -> Vec<Value> {
     operator.json(&[&["flows"], flags].concat()).unwrap()
 }
 
-/// What the kernel counts for a connection of this host, sent and received.
+/// Returns the bytes that the kernel has counted as sent and as received for the connection from `own`.
 fn counted_by_the_kernel(host: &Host, own: SocketAddr) -> [u64; 2] {
-    let told = host.sh(&format!("ss -tinH sport = :{}", own.port())).unwrap();
+    let reported = host.sh(&format!("ss -tinH sport = :{}", own.port())).unwrap();
     ["bytes_acked:", "bytes_received:"].map(|name| {
-        let rest = told.split(name).nth(1).unwrap_or_else(|| panic!("no {name} in {told}"));
+        let rest = reported.split(name).nth(1).unwrap_or_else(|| panic!("no {name} in {reported}"));
         rest.split_whitespace().next().unwrap().parse().unwrap()
     })
 }
 
-fn is_within_1_percent(told: &Value, counted: u64) -> bool {
-    told.as_u64().unwrap().abs_diff(counted) * 100 <= counted
+fn is_within_1_percent(reported: &Value, counted: u64) -> bool {
+    reported.as_u64().unwrap().abs_diff(counted) * 100 <= counted
 }
 
 #[test]
-fn an_operator_sees_who_uses_what_and_why_a_client_was_refused() {
+fn flows_shows_clients_byte_counts_and_the_reason_for_a_refusal() {
     if !require(&PRODUCT) {
         return;
     }
@@ -58,7 +58,7 @@ fn an_operator_sees_who_uses_what_and_why_a_client_was_refused() {
         stream.write_all(&vec![7; SENT]).unwrap();
         echoed.join().unwrap().unwrap();
         let counted = counted_by_the_kernel(client, own);
-        // The agent of the source, and that of the target.
+        // Query the source peer first, and then the target peer.
         for at_peer in [&[][..], &["--peer", "tokyo"]] {
             let all = flows(operator, &[&[service.as_str(), "--state", "open"], at_peer].concat());
             let flow = all.iter().find(|flow| flow["client"] == own.to_string()).unwrap_or_else(|| panic!("{all:?}"));
@@ -69,7 +69,7 @@ fn an_operator_sees_who_uses_what_and_why_a_client_was_refused() {
             assert!(is_within_1_percent(&flow["bytes_to_source"], counted[1]), "{flow}: {counted:?}");
             println!("{carrier}: the kernel counts {counted:?}, {flow}");
         }
-        wait("the service counts this connection alone", PATIENCE, || {
+        wait("the service counts only this connection", PATIENCE, || {
             let traffic = &operator.json::<Value>(&["services", "get", service])?["traffic"];
             ensure!(
                 traffic["connections"] == 1 && traffic["bytes_to_target"].as_u64() >= Some(SENT as u64),
@@ -88,22 +88,25 @@ fn an_operator_sees_who_uses_what_and_why_a_client_was_refused() {
     let mut follow = operator.command(&["flows", "-f"]).unwrap();
     follow.stdout(Stdio::piped());
     let mut follow = operator.host().spawn(follow).unwrap();
-    let mut news = BufReader::new(follow.child().stdout.take().unwrap()).lines();
-    // Again and again, as nothing says when it follows.
-    let (refusals, told) = std::thread::scope(|scope| {
-        let told = scope.spawn(move || news.find(|line| line.as_ref().is_ok_and(|l| l.contains("refused"))));
+    let mut lines = BufReader::new(follow.child().stdout.take().unwrap()).lines();
+    // Repeat the connection, because the command gives no sign of when it has started to follow.
+    let (refusals, reported) = std::thread::scope(|scope| {
+        let reported = scope.spawn(move || lines.find(|line| line.as_ref().is_ok_and(|l| l.contains("refused"))));
         let mut refusals = 0;
-        while !told.is_finished() {
+        while !reported.is_finished() {
             let refused = client.run(|| TcpStream::connect(at(SERVER, CLOSED_PORT)));
-            // The first one looks open, and is reset.
+            // The first connection is accepted and then reset.
             refusals += usize::from(refused.is_err());
             std::thread::sleep(netns_tests::world::SHORT);
         }
-        (refusals, told.join().unwrap().unwrap().unwrap())
+        (refusals, reported.join().unwrap().unwrap().unwrap())
     });
     drop(follow);
-    println!("after {refusals} refusals: {told}");
-    assert!(told.contains(&format!("{CLIENT}:")) && told.contains("destination refused the connection"), "{told}");
+    println!("after {refusals} refusals: {reported}");
+    assert!(
+        reported.contains(&format!("{CLIENT}:")) && reported.contains("destination refused the connection"),
+        "{reported}"
+    );
     let refused = flows(operator, &["--state", "refused"]);
     assert!(refused.iter().all(|f| f["reason"] == "destination refused the connection"), "{refused:?}");
     let listed = operator.ok(&["flows", "--state", "refused"]).unwrap();
@@ -144,7 +147,7 @@ mod slow {
         assert_eq!(clients, expected);
         assert!(open.iter().all(|flow| flow["bytes_to_target"] == 1 && flow["bytes_to_source"] == 1));
         drop(opened);
-        wait("all are closed", PATIENCE, || {
+        wait("all connections are closed", PATIENCE, || {
             let service: Value = operator.json(&["services", "get", &world.tcp])?;
             ensure!(service["traffic"]["connections"] == 0, "{}", service["traffic"]);
             Ok(())

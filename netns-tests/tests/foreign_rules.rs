@@ -1,5 +1,5 @@
-//! Beside the rule sets that hosts have already: what is carried past them, what an operator must open for it, and that
-//! nobody's tables are touched (dataplane.md §7).
+//! Tests Arctic alongside common firewall rule sets: which traffic passes, what the operator must allow, and that the
+//! agent never changes foreign tables (dataplane.md §7).
 
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 
@@ -14,8 +14,8 @@ use netns_tests::topology::{
 };
 use netns_tests::world::{ATTEMPT, DNS, MIRROR_PORT, PATIENCE, PRODUCT, SHORT, World, exit_towards, is_carried, wait};
 
-/// As container engines write them by iptables: published ports, masquerade, nothing forwarded but for containers. The
-/// chain `DOCKER-USER` is the operator's.
+/// The rules that a container engine writes with iptables: published ports, masquerading, and forwarding only for
+/// containers. The chain `DOCKER-USER` has the operator's rules.
 const CONTAINERS: &str = r#"
 table ip nat {
     chain DOCKER {
@@ -59,8 +59,8 @@ table ip filter {
 }
 "#;
 
-/// As a firewall with zones writes them; the chains `..._allow` are the operator's.
-/// Where IPv6 packets come from is checked as by `IPv6_rpfilter=loose-forward`.
+/// The rules of a zone-based firewall such as firewalld. The `..._allow` chains have the operator's rules. IPv6 source
+/// addresses are checked as with `IPv6_rpfilter=loose-forward`.
 const ZONES: &str = r#"
 table inet firewalld {
     chain mangle_PREROUTING {
@@ -134,7 +134,8 @@ table inet firewalld {
 }
 "#;
 
-/// As a firewall with a default of drop writes them by iptables; the chains `ufw-user-...` are the operator's.
+/// The rules that a default-drop firewall such as ufw writes with iptables. The `ufw-user-...` chains have the
+/// operator's rules.
 const DROPPING: &str = r#"
 table ip filter {
     chain ufw-not-local {
@@ -212,21 +213,22 @@ table ip6 filter {
 }
 "#;
 
-/// Puts the rules into both agents' hosts, where there are no others.
+/// Replaces the whole rule set of both gateways with `rules`.
 fn load(sites: &TwoSites, rules: &str) {
     for host in [&sites.london, &sites.tokyo] {
         host.sh(&format!("nft -f - <<'RULES'\nflush ruleset\n{rules}\nRULES")).unwrap();
     }
 }
 
-/// All tables that are not the agent's.
+/// Returns the listing of all tables that do not belong to the agent.
 fn foreign(host: &Host) -> String {
     host.sh("nft -s list ruleset | sed '/^table inet arctic {/,/^}/d; /^table inet arctic_iptun {/,/^}/d; /^table ip6* arctic_repeats_0 {/,/^}/d'").unwrap()
 }
 
-/// The rules in both agents' hosts, then the agents, and everything carried; `opened` is what the operator opened, and
-/// `closed` looks at the world without that. The tables are the same all the time.
-fn beside(
+/// Loads `rules` on both gateways, starts the agents, waits until all traffic is carried, and calls `check`. Asserts
+/// that the agents leave the foreign tables unchanged. `prepare` may return a host, which is attached to london as a
+/// container.
+fn with_foreign_rules(
     name: &str,
     rules: &str,
     prepare: impl FnOnce(&mut Lab) -> Option<Host>,
@@ -248,16 +250,24 @@ fn beside(
     let world = World::on(sites);
     let took = world.wait_until_carried(PATIENCE);
     println!("{name}: everything was carried after {took:?}");
-    assert_eq!([&world.sites.london, &world.sites.tokyo].map(foreign), before, "while they run");
+    assert_eq!(
+        [&world.sites.london, &world.sites.tokyo].map(foreign),
+        before,
+        "foreign tables are unchanged while the agents run"
+    );
     check(&world, guest.as_ref());
     let World { cluster, sites, .. } = world;
     load(&sites, rules);
     assert!(cluster.london.stop().unwrap().success() && cluster.tokyo.stop().unwrap().success());
-    assert_eq!([&sites.london, &sites.tokyo].map(foreign), before, "after their stop");
+    assert_eq!(
+        [&sites.london, &sites.tokyo].map(foreign),
+        before,
+        "foreign tables are unchanged after the agents stop"
+    );
     assert!(!sites.london.sh("nft list tables").unwrap().contains("arctic"));
 }
 
-/// It leaves from the service's exit.
+/// Asserts that a TCP flow to `server` leaves from the target peer.
 #[track_caller]
 fn carries_tcp(from: &Host, server: IpAddr) {
     assert_eq!(seen_from(from, at(server, MIRROR_PORT)).unwrap(), exit_towards(server));
@@ -281,24 +291,26 @@ fn refuses_udp(from: &Host, server: IpAddr) {
 }
 
 #[test]
-fn beside_the_rules_of_a_container_engine() {
+fn works_alongside_the_rules_of_a_container_engine() {
     if !require(&PRODUCT) {
         return;
     }
-    beside(
+    with_foreign_rules(
         "containers",
         CONTAINERS,
         |lab| Some(lab.host("guest").unwrap()),
         |world, guest| {
             let (client, london, guest) = (&world.sites.client, &world.sites.london, guest.unwrap());
-            // The tunnel gets a container's packets with the address of the container, by which routes may name it.
+            // A container's packets enter the tunnel with the container's own address, so routes can match that
+            // address.
             let other_sources = "nft 'add table inet watch; \
                 add chain inet watch late { type filter hook postrouting priority 300; }; \
                 add rule inet watch late oifname \"arctic-tun*\" ip saddr != 172.17.0.2 drop'";
             london.sh(other_sources).unwrap();
             carries_udp(guest, SERVER);
             london.sh("nft delete table inet watch").unwrap();
-            // Of a container too, and its published port is reached though a route covers everything.
+            // A container's traffic is carried too, and its published port stays reachable although a route covers all
+            // addresses.
             world.route("0.0.0.0/0");
             for server in [SERVER, SERVER_DIRECT] {
                 carries_tcp(guest, server);
@@ -307,7 +319,8 @@ fn beside_the_rules_of_a_container_engine() {
             let _web = TcpService::mirror(guest, SocketAddr::from((Ipv6Addr::UNSPECIFIED, MIRROR_PORT))).unwrap();
             assert_eq!(seen_from(client, at(LONDON_LAN, 8081)).unwrap(), CLIENT);
 
-            // Forwarding is the operator's to allow: without it the tunnel has nothing of the client, and TCP needs none.
+            // The operator must allow forwarding. Without it, the client's packets cannot enter the tunnel, but TCP
+            // still works.
             london.sh("nft flush chain ip filter DOCKER-USER").unwrap();
             refuses_udp(client, SERVER);
             carries_udp(london, SERVER);
@@ -319,7 +332,7 @@ fn beside_the_rules_of_a_container_engine() {
     );
 }
 
-/// A link that leads nowhere, and what VPNs set up that take all traffic, or that of some networks, into them.
+/// Creates a dead-end interface, and the routing tables of a full-tunnel VPN and of a split-tunnel VPN.
 const VPN: &str = "ip link add vpn type veth peer name vpn-far; ip link set vpn up; ip link set vpn-far up; \
     for f in -4 -6; do ip $f route add default dev vpn table 51820; done; \
     ip route add 10.71.2.0/24 dev vpn table 52; ip -6 route add fd71:2::/64 dev vpn table 52";
@@ -329,14 +342,14 @@ const SOME_NETWORKS: &str = "for f in -4 -6; do ip $f rule add pref 5270 lookup 
 const OF_UPLINKS: &str = "for f in -4 -6; do ip $f rule add pref 1001 iif to-client lookup 51820; done";
 
 #[test]
-fn beside_vpns_and_rules_of_uplinks_that_come_before_or_after() {
+fn works_alongside_vpn_and_uplink_rules_added_before_or_after_it() {
     if !require(&PRODUCT) {
         return;
     }
     let checks = ["all/src_valid_mark", "all/rp_filter", "to-client/rp_filter"];
     let checks = |host: &Host| checks.map(|key| sysctl(host, &format!("net/ipv4/conf/{key}")).unwrap());
     let world = World::prepared("vpns", Profile::CLEAN, |sites| {
-        // A strict check of sources, which heeds marks for the VPN's sake.
+        // Enable strict reverse path filtering. The VPN makes this filter take fwmarks into account.
         sites.london.sh("for f in /proc/sys/net/ipv4/conf/*/rp_filter; do echo 1 > $f; done").unwrap();
         sites.london.sh(VPN).unwrap();
         sites.london.sh(ALL_TRAFFIC).unwrap();
@@ -351,11 +364,11 @@ fn beside_vpns_and_rules_of_uplinks_that_come_before_or_after() {
     }
     let World { cluster, sites, .. } = world;
     assert!(cluster.london.stop().unwrap().success() && cluster.tokyo.stop().unwrap().success());
-    assert_eq!(checks(&sites.london), ["1", "1", "1"], "as it was");
+    assert_eq!(checks(&sites.london), ["1", "1", "1"], "the sysctls are restored");
 }
 
 #[test]
-fn what_enters_by_a_bridge_that_br_netfilter_watches_goes_its_plain_way_and_is_told() {
+fn traffic_from_a_bridge_with_br_netfilter_is_not_captured_and_is_reported() {
     if !require(&PRODUCT) {
         return;
     }
@@ -376,27 +389,27 @@ fn what_enters_by_a_bridge_that_br_netfilter_watches_goes_its_plain_way_and_is_t
     watch(&sites.london, 1);
     let world = World::on(sites);
     world.wait_until_carried(PATIENCE);
-    let told = || {
+    let is_reported = || {
         let status: serde_json::Value = world.cluster.operator.json(&["status"]).unwrap();
         status["findings"].as_array().unwrap().iter().any(|finding| finding["id"] == "bridge.netfilter")
     };
-    assert!(told());
+    assert!(is_reported());
     assert_eq!(seen_from(&guest, at(SERVER, MIRROR_PORT)).unwrap(), IpAddr::from([172, 17, 0, 2]));
     carries_udp(&guest, SERVER);
     watch(&world.sites.london, 0);
     wait("containers are carried too", PATIENCE, || {
         let seen = seen_from_within(&guest, at(SERVER, MIRROR_PORT), ATTEMPT)?;
-        ensure!(seen == exit_towards(SERVER) && !told(), "seen from {seen}");
+        ensure!(seen == exit_towards(SERVER) && !is_reported(), "seen from {seen}");
         Ok(())
     });
 }
 
 #[test]
-fn beside_the_rules_of_a_firewall_with_zones() {
+fn works_alongside_a_zone_based_firewall() {
     if !require(&PRODUCT) {
         return;
     }
-    beside(
+    with_foreign_rules(
         "zones",
         ZONES,
         |_| None,
@@ -415,7 +428,8 @@ fn beside_the_rules_of_a_firewall_with_zones() {
             assert!(!counted.contains("packets 0 "), "{counted}");
             london.sh("nft flush chain inet firewalld filter_PREROUTING").unwrap();
 
-            // A captured connection is delivered here, with its own destination: the zone's input decides about it.
+            // A captured connection is delivered locally with its original destination, so the zone's input chain
+            // filters it.
             london.sh("nft flush chain inet firewalld filter_IN_internal_allow").unwrap();
             for server in [SERVER, SERVER_V6, SERVER_DIRECT, SERVER_DIRECT_V6] {
                 refuses_tcp(client, server);
@@ -429,11 +443,11 @@ fn beside_the_rules_of_a_firewall_with_zones() {
 }
 
 #[test]
-fn beside_the_rules_of_a_firewall_that_drops_what_it_does_not_know() {
+fn works_alongside_a_default_drop_firewall() {
     if !require(&PRODUCT) {
         return;
     }
-    beside(
+    with_foreign_rules(
         "dropping",
         DROPPING,
         |_| None,
@@ -442,7 +456,7 @@ fn beside_the_rules_of_a_firewall_that_drops_what_it_does_not_know() {
             london.sh("nft flush chain ip filter ufw-user-first").unwrap();
             refuses_tcp(client, SERVER);
             carries_tcp(london, SERVER);
-            // The tunnel is another way.
+            // The IP tunnel uses the forward chain, so the input chain does not affect it.
             carries_udp(client, SERVER);
             london.sh("nft flush chain ip filter ufw-user-forward").unwrap();
             refuses_udp(client, SERVER);

@@ -1,6 +1,6 @@
-//! The harness tests itself before anything is proved with it.
+//! Tests the test harness itself, on which all other tests here rely.
 
-// Real time is the subject here.
+// These tests depend on real time.
 #![allow(clippy::disallowed_methods)]
 
 use std::collections::BTreeMap;
@@ -35,7 +35,7 @@ fn wan(name: &str, conditions: Conditions) -> (Lab, Host, Host, Wan) {
 }
 
 #[test]
-fn probe_finds_what_the_kernel_has() {
+fn probe_detects_kernel_features() {
     if !require(&[Feature::Root]) {
         return;
     }
@@ -45,7 +45,7 @@ fn probe_finds_what_the_kernel_has() {
             Err(reason) => println!("{feature}: missing: {reason:#}"),
         }
     }
-    // These have been part of every kernel that can make a namespace at all.
+    // Every kernel that supports network namespaces also has veth.
     Feature::Veth.probe().unwrap();
 }
 
@@ -92,7 +92,8 @@ fn panic_leaves_no_process_and_no_namespace() {
     if !require(&LAB) {
         return;
     }
-    // Outside the lab: the kernel takes away its end of a link once the namespace at the other end is gone.
+    // The observer is outside the lab. The kernel deletes its end of the veth pair when the namespace at the other end
+    // is gone.
     let mut outside = Lab::new("outside").unwrap();
     let observer = outside.host("observer").unwrap();
     let sees_link =
@@ -106,7 +107,7 @@ fn panic_leaves_no_process_and_no_namespace() {
         let mut owned = a.command("sleep");
         owned.arg("600");
         let owned = a.spawn(owned).unwrap();
-        // A grandchild in a session of its own, which no process group reaches.
+        // Start a grandchild in its own session, which a signal to the process group does not reach.
         b.sh("setsid sleep 600 >/dev/null 2>&1 &").unwrap();
         eventually("the grandchild runs", PATIENCE, || b.namespace().processes().len() == 1);
         let grandchild = b.namespace().processes()[0];
@@ -118,13 +119,13 @@ fn panic_leaves_no_process_and_no_namespace() {
     let runs = |pid: i32| std::fs::read_to_string(format!("/proc/{pid}/stat")).is_ok_and(|stat| !stat.contains(") Z "));
     assert!(!runs(owned));
     eventually("the grandchild ends", PATIENCE, || !runs(grandchild));
-    eventually("nobody holds the namespace", PATIENCE, || !sees_link());
+    eventually("the namespace is gone", PATIENCE, || !sees_link());
     assert!(scratch.is_dir(), "the scratch directory of a failed test is kept");
     std::fs::remove_dir_all(scratch).unwrap();
 }
 
 #[test]
-fn scratch_directory_goes_with_its_lab() {
+fn scratch_directory_is_removed_with_its_lab() {
     if !require(&LAB) {
         return;
     }
@@ -149,7 +150,11 @@ fn process_outlives_the_thread_that_started_it_but_not_its_owner() {
     })
     .join()
     .unwrap();
-    assert_eq!(process.wait(Duration::from_millis(200)).unwrap(), None, "it died with its thread");
+    assert_eq!(
+        process.wait(Duration::from_millis(200)).unwrap(),
+        None,
+        "the process died with the thread that started it"
+    );
     assert_eq!(a.namespace().processes(), [process.pid() as i32]);
     process.stop(PATIENCE).unwrap();
     assert!(a.namespace().processes().is_empty());
@@ -176,7 +181,7 @@ fn wan_delays_every_packet() {
 }
 
 #[test]
-fn wan_loses_its_share_and_counts_every_packet() {
+fn wan_drops_the_configured_share_and_counts_every_packet() {
     if !require(&WAN) {
         return;
     }
@@ -190,7 +195,7 @@ fn wan_loses_its_share_and_counts_every_packet() {
             eventually("the link keeps up", PATIENCE, || wan.counters(Direction::AToB).offered >= n);
         }
     }
-    // What it has read last is on its way until the next turn.
+    // The packets that the emulator read last are delivered only in its next loop iteration.
     eventually("each packet is delivered or lost", PATIENCE, || {
         let seen = wan.counters(Direction::AToB);
         seen.delivered + seen.dropped_random == PACKETS
@@ -198,7 +203,7 @@ fn wan_loses_its_share_and_counts_every_packet() {
     let seen = wan.counters(Direction::AToB);
     assert_eq!((seen.offered, seen.offered_bytes), (PACKETS, PACKETS * 128));
     assert_eq!(seen.dropped_emulator, 0);
-    assert!((1800..2200).contains(&seen.dropped_random), "{seen:?}"); // 10 %, 4.7 sigma
+    assert!((1800..2200).contains(&seen.dropped_random), "{seen:?}"); // 10 % of the packets, within 4.7 standard deviations
     assert_eq!(wan.counters(Direction::BToA).offered, 0);
 }
 
@@ -228,7 +233,7 @@ fn cut_wan_is_a_black_hole_until_healed() {
     far.set_read_timeout(Some(PATIENCE)).unwrap();
     wan.cut();
     near.send_to(b"lost", "10.71.0.2:9000").unwrap();
-    eventually("the cut takes it", PATIENCE, || wan.counters(Direction::AToB).dropped_cut == 1);
+    eventually("the cut link drops the packet", PATIENCE, || wan.counters(Direction::AToB).dropped_cut == 1);
     wan.heal();
     near.send_to(b"kept", "10.71.0.2:9000").unwrap();
     let mut got = [0; 4];
@@ -248,7 +253,9 @@ fn held_wan_delivers_nothing_until_released_and_then_everything() {
     wan.hold();
     for n in 1..=2 {
         near.send_to(&[n], "10.71.0.2:9000").unwrap();
-        eventually("the link has it", PATIENCE, || wan.counters(Direction::AToB).offered == u64::from(n));
+        eventually("the link has queued the packet", PATIENCE, || {
+            wan.counters(Direction::AToB).offered == u64::from(n)
+        });
     }
     assert_eq!(wan.counters(Direction::AToB).delivered, 0);
     wan.release();
@@ -279,7 +286,7 @@ fn two_sites_reach_each_other_directly_in_both_families() {
 }
 
 #[test]
-fn bulk_transfers_are_byte_exact_both_ways() {
+fn bulk_transfers_arrive_intact_in_both_directions() {
     if !require(&WAN) {
         return;
     }
@@ -293,7 +300,7 @@ fn bulk_transfers_are_byte_exact_both_ways() {
 }
 
 #[test]
-fn capture_on_the_wan_shows_what_is_sent_in_clear() {
+fn capture_on_the_wan_shows_unencrypted_data() {
     if !require(&WAN) {
         return;
     }
@@ -306,7 +313,7 @@ fn capture_on_the_wan_shows_what_is_sent_in_clear() {
     let seen = capture.stop().unwrap();
     assert!(seen.len() > body.len());
     assert!(contains(&seen, b"GET /file"));
-    // A piece may be cut by the end of a packet, but not every one.
+    // Some pieces may span two packets, but not all of them.
     assert!(body.chunks(1000).step_by(50).filter(|piece| contains(&seen, &piece[..32])).count() >= 5);
     assert!(!contains(&seen, &content::Content::bytes(10, 32)));
 }

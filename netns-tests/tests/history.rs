@@ -1,4 +1,4 @@
-//! What happened on a host is still known after its agent was killed, upgraded, or had a disk that takes nothing.
+//! Tests that events and audit entries survive a crash, an upgrade, and a full or read-only disk.
 
 use anyhow::ensure;
 use netns_tests::agent::{Agent, AgentSettings, Cli, SmallDisk};
@@ -8,8 +8,8 @@ use netns_tests::vendor::{Grant, Vendor};
 use netns_tests::world::{PATIENCE, PRODUCT, wait};
 use serde_json::Value;
 
-/// An agent that is a cluster of its own, and who operates it.
-fn alone(lab: &mut Lab) -> (Agent, Cli) {
+/// Starts a single-peer cluster, and returns its agent and a CLI.
+fn single_peer(lab: &mut Lab) -> (Agent, Cli) {
     let host = lab.host("london").unwrap();
     let license = lab.scratch().join("license.json");
     Vendor::find().unwrap().issue(&Grant::default(), &license).unwrap();
@@ -25,12 +25,12 @@ fn list(operator: &Cli, command: &[&str]) -> Vec<Value> {
 }
 
 #[test]
-fn events_and_audit_outlive_a_kill_and_an_upgrade() {
+fn events_and_audit_entries_survive_a_kill_and_an_upgrade() {
     if !require(&PRODUCT) {
         return;
     }
     let mut lab = Lab::new("history").unwrap();
-    let (mut agent, operator) = alone(&mut lab);
+    let (mut agent, operator) = single_peer(&mut lab);
     let settings = |replaces| AgentSettings { replaces, ..AgentSettings::new(lab.scratch(), "london") };
     for (round, is_killed) in [true, false].into_iter().enumerate() {
         operator.ok(&["credentials", "create", "--scopes", "peers.read"]).unwrap();
@@ -45,7 +45,7 @@ fn events_and_audit_outlive_a_kill_and_an_upgrade() {
             assert!(agent.process().wait(PATIENCE).unwrap().unwrap().success());
             next
         };
-        wait("the new agent tells of its start and all before it", PATIENCE, || {
+        wait("the new agent lists the earlier events and its own start", PATIENCE, || {
             let later: Vec<Value> = operator.json(&["events"])?;
             let (before, after) = later.split_at(events.len().min(later.len()));
             ensure!(before == events && after.iter().any(|event| event["type"] == "agent.started"), "{later:?}");
@@ -56,12 +56,12 @@ fn events_and_audit_outlive_a_kill_and_an_upgrade() {
 }
 
 #[test]
-fn a_full_disk_takes_nothing_of_what_is_known() {
+fn events_survive_a_full_or_read_only_disk() {
     if !require(&PRODUCT) {
         return;
     }
     let mut lab = Lab::new("forgetful").unwrap();
-    let (agent, operator) = alone(&mut lab);
+    let (agent, operator) = single_peer(&mut lab);
     let (host, events) = (agent.host().clone(), list(&operator, &["events"]));
     agent.stop().unwrap();
     for disk in [SmallDisk::Full, SmallDisk::ReadOnly] {

@@ -1,4 +1,5 @@
-//! The IP tunnel on the real kernel: whatever is not TCP, between two agents (dataplane.md §3, §7, §10).
+//! Tests the IP tunnel, which carries all traffic except TCP, between two agents on the real kernel (dataplane.md §3,
+//! §7, §10).
 
 use std::net::{IpAddr, UdpSocket};
 use std::time::Duration;
@@ -17,12 +18,12 @@ use netns_tests::world::{PATIENCE, SHORT, eventually};
 
 const PRODUCT: [Feature; 5] = [Feature::Root, Feature::Veth, Feature::Tun, Feature::NftTproxy, Feature::NftSocket];
 const DNS: u16 = 53;
-/// For experiments (RFC 3692).
+/// An IP protocol number that is reserved for experiments (RFC 3692).
 const PROTOCOL: u8 = 253;
 const TUNNEL_PORT: u16 = 51840;
 const SECRET: &[u8] = b"nobody on the way reads this line of text";
 
-/// Two sites, a mirror at the server, and a service from london to tokyo.
+/// Two sites with a service from london to tokyo, and UDP servers that report each sender's address.
 struct World {
     cluster: Cluster,
     mirrors: Vec<DatagramService>,
@@ -46,7 +47,7 @@ impl World {
         world
     }
 
-    /// From where the server sees a datagram of the client.
+    /// Returns the source address that the server sees on a datagram from the client.
     fn seen_from(&self, server: IpAddr, within: Duration) -> anyhow::Result<IpAddr> {
         ask_udp(&self.sites.client, at(server, DNS), SECRET, within)
     }
@@ -67,22 +68,22 @@ fn ping(host: &Host, server: IpAddr) {
     host.sh(&format!("ping -c 3 -i 0.2 -W 60 {server}")).unwrap();
 }
 
-/// Whether a datagram to a port meets no port-unreachable.
+/// Returns whether a datagram to the tunnel port causes no ICMP port-unreachable message.
 fn udp_port_is_open(from: &Host, to: IpAddr) -> bool {
     from.run(|| {
         let socket = UdpSocket::bind("0.0.0.0:0").unwrap();
         socket.connect(at(to, TUNNEL_PORT)).unwrap();
-        // Over veth pairs, the kernel has answered by the time that `send` returns.
+        // Over veth pairs, the kernel has responded by the time that `send` returns.
         socket.set_read_timeout(Some(SHORT)).unwrap();
         socket.send(b"probe").unwrap();
-        let heard = socket.recv(&mut [0; 64]).unwrap_err();
-        heard.kind() != std::io::ErrorKind::ConnectionRefused
+        let error = socket.recv(&mut [0; 64]).unwrap_err();
+        error.kind() != std::io::ErrorKind::ConnectionRefused
     })
 }
 
 // accepts: 001-13, 001-19, 001-57
 #[test]
-fn whatever_is_not_tcp_leaves_from_tokyo_and_crosses_the_wan_sealed_by_51840_alone() {
+fn non_tcp_traffic_leaves_from_tokyo_and_crosses_the_wan_encrypted_on_port_51840() {
     if !require(&PRODUCT) {
         return;
     }
@@ -95,32 +96,32 @@ fn whatever_is_not_tcp_leaves_from_tokyo_and_crosses_the_wan_sealed_by_51840_alo
     for (server, masqueraded) in [(SERVER, TOKYO_LAN), (SERVER_V6, tokyo_lan_v6())] {
         ping(&sites.client, server);
         assert_eq!(world.seen_from(server, PATIENCE).unwrap(), masqueraded);
-        // In fragments both ways, inside the tunnel.
+        // This datagram is fragmented inside the tunnel, in both directions.
         let large: Vec<u8> = SECRET.iter().copied().cycle().take(9000).collect();
-        // Both ends learn by losing one that an IPv6 router does not cut.
+        // IPv6 routers do not fragment, so each end loses one datagram before it learns the path MTU.
         let asked = || ask_udp(&sites.client, at(server, DNS), &large, SHORT).is_ok_and(|ip| ip == masqueraded);
         eventually("a large datagram crosses", PATIENCE, asked);
-        // Given to the kernel as one, cut by the engine, joined again at the far end.
-        let train: Vec<u8> = (0..20 * 900 + 77u32).map(|i| (i.wrapping_mul(2_654_435_761) >> 11) as u8).collect();
-        ask_train(&sites.client, at(server, DNS), &train, 900, PATIENCE).unwrap();
-        // What starts on the source peer itself is carried too.
+        // The client sends one GSO batch. The engine splits it, and the far end coalesces it again.
+        let batch: Vec<u8> = (0..20 * 900 + 77u32).map(|i| (i.wrapping_mul(2_654_435_761) >> 11) as u8).collect();
+        ask_train(&sites.client, at(server, DNS), &batch, 900, PATIENCE).unwrap();
+        // Traffic that starts on the source peer itself is carried too.
         assert_eq!(ask_udp(&sites.london, at(server, DNS), SECRET, PATIENCE).unwrap(), masqueraded);
         ping(&sites.london, server);
     }
     assert_eq!(ask_raw(&sites.client, SERVER, PROTOCOL, SECRET, PATIENCE).unwrap(), TOKYO_LAN);
     let seen = capture.stop().unwrap();
-    assert!(!contains(&seen, SECRET), "the payload crossed the WAN in clear");
+    assert!(!contains(&seen, SECRET), "the payload crossed the WAN unencrypted");
     let count = |filter: &str| -> usize {
         let file = scratch.join("london-to-tokyo.pcap");
         let command = format!("tcpdump -n -r {} '{filter}' 2>/dev/null | wc -l", file.display());
         sites.london.sh(&command).unwrap().trim().parse().unwrap()
     };
-    // A train of datagrams counts as one here.
+    // The capture counts a GSO batch as one datagram.
     assert!(count("udp port 51840") > 30);
     let plain = format!("ip proto {PROTOCOL} or icmp or icmp6 and icmp6[0] >= 128 and icmp6[0] < 130");
     assert_eq!(count(&format!("udp and not port 51840 or {plain}")), 0);
 
-    // Both tables show the CIDRs; what no route covers goes its own way.
+    // Both tables list the CIDRs. Traffic that no route covers uses normal routing.
     for table in ["arctic", "arctic_iptun"] {
         let listed = sites.london.sh(&format!("nft list table inet {table}")).unwrap();
         assert!(listed.contains("ip daddr 10.71.2.0/24") && listed.contains("ip6 daddr fd71:2::/64"), "{listed}");
@@ -129,25 +130,25 @@ fn whatever_is_not_tcp_leaves_from_tokyo_and_crosses_the_wan_sealed_by_51840_alo
     assert_eq!(world.seen_from(SERVER_DIRECT_V6, PATIENCE).unwrap(), CLIENT_V6);
     ping(&sites.client, SERVER_DIRECT);
 
-    // Neither end forwards a packet that is larger than the tunnel takes and may not be cut.
+    // A packet that exceeds the tunnel's MTU and has the DF bit is not forwarded.
     let too_big = sites.client.sh(&format!("ping -c 2 -i 0.2 -W 1 -M do -s 1450 {SERVER}; true")).unwrap();
     assert!(too_big.contains("mtu = 1420") || too_big.contains("mtu=1420"), "{too_big}");
     let whole = format!("ping -c 1 -M do -s 1392 {SERVER}");
     sites.client.sh(&format!("{whole} -W 60")).unwrap();
-    // A narrower WAN narrows the tunnel; what may be cut is.
+    // A smaller WAN MTU lowers the tunnel's MTU. Packets without the DF bit are fragmented.
     sites.london.ip("link set to-tokyo mtu 1400").unwrap();
     sites.tokyo.ip("link set to-london mtu 1400").unwrap();
     let narrowed = || sites.client.sh(&format!("{whole} -W 1; true")).unwrap().contains("1340");
-    eventually("the tunnel is as narrow as the WAN", PATIENCE, narrowed);
-    // Each end sees its own side of the WAN, once a second.
+    eventually("the tunnel's MTU follows the WAN's", PATIENCE, narrowed);
+    // Each end checks the MTU of its own WAN interface once per second.
     let large = vec![7; 5000];
     let asked = || ask_udp(&sites.client, at(SERVER, DNS), &large, SHORT).is_ok_and(|ip| ip == TOKYO_LAN);
-    eventually("both ends are as narrow", PATIENCE, asked);
+    eventually("both ends have lowered their MTU", PATIENCE, asked);
 }
 
 // accepts: 001-12, 001-69, 001-74, 001-75, 002-61
 #[test]
-fn the_port_is_open_from_the_start_and_the_reconciler_tells_what_it_does() {
+fn the_tunnel_port_is_open_from_the_start_and_the_reconciler_logs_its_changes() {
     if !require(&PRODUCT) {
         return;
     }
@@ -155,15 +156,16 @@ fn the_port_is_open_from_the_start_and_the_reconciler_tells_what_it_does() {
     let (near, far) = (lab.host("near").unwrap(), lab.host("far").unwrap());
     lab.veth(&near, &far, &["10.71.0.1/30"], &["10.71.0.2/30"]).unwrap();
     let unbootstrapped = Agent::start(&far, AgentSettings::new(lab.scratch(), "far")).unwrap();
-    assert!(udp_port_is_open(&near, TOKYO_WAN), "before there is a cluster");
-    assert!(!udp_port_is_open(&far, LONDON_WAN), "a port without an agent");
+    assert!(udp_port_is_open(&near, TOKYO_WAN), "the port is open before bootstrap");
+    assert!(!udp_port_is_open(&far, LONDON_WAN), "the port is closed on a host without an agent");
     drop((unbootstrapped, lab));
 
     let sites = TwoSites::build(Lab::new("lines").unwrap(), Profile::CLEAN, 1).unwrap();
-    // A host that does not forward begins to for its services, and goes on: others may rely on it by then.
+    // The agent enables IP forwarding for its services and leaves it enabled, because other programs may rely on it by
+    // then.
     sites.tokyo.sysctl("net/ipv4/ip_forward", "0").unwrap();
     sites.tokyo.sysctl("net/ipv6/conf/all/forwarding", "0").unwrap();
-    // A host that is strict about where packets come from is served as well.
+    // The tunnel also works with strict reverse path filtering.
     for host in [&sites.london, &sites.tokyo] {
         host.sysctl("net/ipv4/conf/all/rp_filter", "1").unwrap();
     }
@@ -191,7 +193,7 @@ fn the_port_is_open_from_the_start_and_the_reconciler_tells_what_it_does() {
     let World { cluster: Cluster { tokyo: agent, london: _london, .. }, sites, .. } = world;
     assert!(agent.stop().unwrap().success());
     assert_eq!(forwards(&sites.tokyo), ("1\n".into(), "1\n".into()));
-    // Nothing of the device needs to be looked at: no route in the main table, no address but its own.
+    // The tunnel device stays out of the way: it has no route in the main table and only its own address.
     let own = "ip route show dev arctic-tun0; ip -o address show dev arctic-tun0 | grep -v ' 251.97.0.0/32 '; true";
     assert_eq!(sites.london.sh(own).unwrap(), "");
 }
@@ -224,8 +226,10 @@ fn the_tunnel_is_repaired_survives_a_restart_and_falls_back_when_killed() {
     assert!(tokyo.stop().unwrap().success());
     let _tokyo = Agent::start(&sites.tokyo, tokyo_settings).unwrap();
     let seen = || ask_udp(&sites.client, at(SERVER, DNS), SECRET, SHORT);
-    let took = eventually("a restarted exit", PATIENCE, || seen().is_ok_and(|ip| ip == TOKYO_LAN));
-    println!("tunnelled again {took:?} after the exit's restart");
+    let took = eventually("the tunnel works after the target peer's restart", PATIENCE, || {
+        seen().is_ok_and(|ip| ip == TOKYO_LAN)
+    });
+    println!("tunnelled again {took:?} after the target peer's restart");
 
     london.kill().unwrap();
     let took = eventually("plain routing", PATIENCE, || seen().is_ok_and(|ip| ip == CLIENT));
@@ -235,17 +239,17 @@ fn the_tunnel_is_repaired_survives_a_restart_and_falls_back_when_killed() {
 }
 
 #[test]
-fn a_route_for_everything_cuts_no_link_and_a_deleted_peer_is_served_no_more() {
+fn a_default_route_keeps_neighbour_discovery_and_a_deleted_peer_is_cut_off() {
     if !require(&PRODUCT) {
         return;
     }
     let world = World::new("untrust");
-    // A route that covers the links of the hosts cuts none of them: neighbours find each other as before.
+    // A route that covers the hosts' own links must not break neighbour discovery on them.
     let services: Vec<serde_json::Value> = world.cluster.operator.json(&["services", "list"]).unwrap();
     let id = services[0]["id"].as_str().unwrap();
     world.cluster.operator.ok(&["routes", "add", "--service", id, "--dest-cidr", "::/0"]).unwrap();
     let covers = || world.sites.london.sh("nft list table inet arctic_iptun").unwrap().contains("ip6 daddr ::/0");
-    eventually("the route is there", PATIENCE, covers);
+    eventually("the route is applied", PATIENCE, covers);
     for host in world.sites.hosts() {
         host.ip("-6 neigh flush all").unwrap();
     }
@@ -258,7 +262,7 @@ fn a_route_for_everything_cuts_no_link_and_a_deleted_peer_is_served_no_more() {
     let london = peers.iter().find(|p| p["is_local"] == false).and_then(|p| p["id"].as_str()).unwrap().to_owned();
     operator.ok(&["peers", "delete", &london, "--yes", "--url", &url]).unwrap();
     let tunnelled = || world.seen_from(SERVER, SHORT).is_ok_and(|ip| ip == TOKYO_LAN);
-    // The engine learns of a change before the rules do.
+    // The engine learns of a change before the rules are updated, so the rules show that both are done.
     let exit_rules = || world.sites.tokyo.sh("nft list table inet arctic_iptun").unwrap();
     eventually("tokyo has applied the deletion", PATIENCE, || !exit_rules().contains("masquerade"));
     assert!((0..3).all(|_| !tunnelled()), "a datagram of the client left from tokyo");

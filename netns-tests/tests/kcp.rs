@@ -1,6 +1,7 @@
-//! The kcp transport between two real agents on the real kernel.
+//! Tests the kcp transport between two real agents on the real kernel.
 //!
-//! The transport's unit tests prove its rates and latencies in virtual time, and `scripts/bench --check` measures them.
+//! The transport's unit tests check its throughput and latency in virtual time, and `scripts/bench --check` measures
+//! them.
 
 // A sleep paces the datagrams of one test.
 #![allow(clippy::disallowed_methods)]
@@ -25,7 +26,7 @@ const NEAR: Profile = Profile { name: "near", rtt: Duration::from_millis(10), ra
 const KCP_PORT: u16 = 61000;
 const TRANSFER_BYTES: u64 = 500_000;
 
-/// Opens a flow by kcp to the echo server, and waits for a first echo.
+/// Opens a flow over kcp to the echo server, and waits for a first echo.
 fn open_echo(world: &World) -> TcpStream {
     let mut stream = world.sites.client.run(|| TcpStream::connect(at(SERVER_DIRECT, ECHO_PORT))).unwrap();
     stream.set_read_timeout(Some(PATIENCE)).unwrap();
@@ -36,7 +37,7 @@ fn open_echo(world: &World) -> TcpStream {
 
 // accepts: 001-31
 #[test]
-fn flows_arrive_exactly_and_never_in_clear_over_a_path_that_loses_and_reorders() {
+fn flows_arrive_intact_and_encrypted_despite_loss_and_reordering() {
     if !require(&PRODUCT) {
         return;
     }
@@ -55,7 +56,7 @@ fn flows_arrive_exactly_and_never_in_clear_over_a_path_that_loses_and_reorders()
     assert!(seen.len() as u64 > 4 * TRANSFER_BYTES, "the capture lacks the transfers");
     for seed in [21, 22] {
         for piece in Content::bytes(seed, TRANSFER_BYTES as usize).chunks_exact(10_000) {
-            assert!(!contains(&seen, &piece[..16]), "the payload crossed the WAN in clear");
+            assert!(!contains(&seen, &piece[..16]), "the payload crossed the WAN unencrypted");
         }
     }
 
@@ -65,7 +66,7 @@ fn flows_arrive_exactly_and_never_in_clear_over_a_path_that_loses_and_reorders()
             scope.spawn(move || {
                 let server = servers[worker as usize % 2];
                 for (seed, bytes) in (1000 + 4 * worker..).zip([0, 1 + worker, 3000 + worker, 20_000 + 4999 * worker]) {
-                    // The server takes a download of 0 bytes for an endless one.
+                    // The server treats a download of 0 bytes as endless.
                     let transfer = if bytes == 0 || worker % 4 < 2 { bulk::push_exactly } else { bulk::fetch_exactly };
                     transfer(client, server, seed, bytes).unwrap();
                 }
@@ -77,7 +78,7 @@ fn flows_arrive_exactly_and_never_in_clear_over_a_path_that_loses_and_reorders()
 }
 
 #[test]
-fn a_half_closed_flow_outlives_an_outage_and_removing_the_peer_resets_an_open_one() {
+fn a_half_closed_flow_survives_an_outage_and_deleting_the_peer_resets_an_open_one() {
     if !require(&PRODUCT) {
         return;
     }
@@ -92,13 +93,13 @@ fn a_half_closed_flow_outlives_an_outage_and_removing_the_peer_resets_an_open_on
     wan.heal();
     let mut answer = vec![];
     half_closed.read_to_end(&mut answer).unwrap();
-    assert!(answer == request, "the answer differs from the request");
+    assert!(answer == request, "the response differs from the request");
 
     operator.ok(&["peers", "delete", "tokyo", "--yes"]).unwrap();
     assert_eq!(open.read(&mut [0]).unwrap_err().kind(), ErrorKind::ConnectionReset);
 }
 
-/// Whether an epoll instance of the process watches its kcp socket.
+/// Returns whether an epoll instance of the process watches its kcp socket.
 fn is_woken_by_datagrams(pid: u32) -> bool {
     let sockets = fs::read_to_string(format!("/proc/{pid}/net/udp6")).unwrap();
     let own = sockets.lines().find(|line| line.contains(&format!(":{KCP_PORT:04X} "))).unwrap();
@@ -116,8 +117,8 @@ fn many_datagrams_from_a_far_peer_make_the_agent_poll_its_socket_on_a_timer() {
     let agent = world.cluster.london.process().pid();
     let _flow = open_echo(&world);
     eventually("each datagram wakes the agent", PATIENCE, || is_woken_by_datagrams(agent));
-    // The agent counts datagrams before it decrypts them. These cost it almost nothing, so unlike a real download they
-    // reach the threshold of 2,500 a second on a slow machine too.
+    // The agent counts datagrams before it decrypts them. Invalid datagrams cost it almost nothing, so unlike a real
+    // download they reach the threshold of 2,500 per second even on a slow machine.
     let socket = world.sites.tokyo.run(|| UdpSocket::bind("0.0.0.0:0")).unwrap();
     let send = || socket.send_to(&[0; 8], at(LONDON_WAN, KCP_PORT)).unwrap();
     thread::scope(|scope| {

@@ -1,4 +1,4 @@
-//! The real kernel keeps the contract of `kernel::Kernel`. Each test runs in a network namespace of its own.
+//! Runs the contract tests of `kernel::Kernel` against the real kernel. Each test has its own network namespace.
 
 use crate::support::{Namespace, in_namespace, sh};
 use arctic::kernel::{HostSetting, Kernel, Mac, testing::contract};
@@ -7,7 +7,7 @@ use netns_tests::agent::arctic_binary;
 use rustix::thread::{UnshareFlags, unshare_unsafe};
 
 #[test]
-fn the_linux_kernel_keeps_the_contract() {
+fn the_linux_kernel_satisfies_the_contract() {
     in_namespace(|| async {
         let kernel = LinuxKernel::open().expect("netlink sockets open");
         contract::run(&kernel).await;
@@ -19,7 +19,7 @@ fn the_linux_kernel_keeps_the_contract() {
 }
 
 #[test]
-fn it_does_so_in_a_container_whose_network_is_a_macvlan_of_its_host() {
+fn the_contract_holds_in_a_container_whose_interface_is_a_macvlan() {
     let (host, container) = (Namespace::new(), Namespace::new());
     host.sh("ip link add lan0 type veth peer name lan1 && ip link set lan0 up && ip link set lan1 up");
     host.sh(&format!("ip link add link lan0 name eth0 netns {} type macvlan mode bridge", container.id));
@@ -51,19 +51,19 @@ fn a_neighbour_is_found_by_its_address_in_both_families() {
     });
 }
 
-/// From here on as in a container: `/proc/sys` is read-only for this thread and what it starts.
-fn lose_settings() {
+/// Makes `/proc/sys` read-only for this thread and its children, as it is in a container.
+fn make_sysctls_read_only() {
     // SAFETY: only mounts are unshared, on which no memory or descriptor of other threads depends.
     unsafe { unshare_unsafe(UnshareFlags::NEWNS | UnshareFlags::FS) }.expect("mounts can be unshared (root)");
     sh("mount --make-rprivate / && mount --bind /proc/sys /proc/sys && mount -o remount,ro,bind /proc/sys");
 }
 
 #[test]
-fn a_container_with_read_only_settings_has_tunnel_and_interfaces_if_they_serve() {
+fn tunnel_and_interfaces_work_with_read_only_sysctls_that_are_already_set() {
     in_namespace(|| async {
         sh("ip link add lan0 type veth peer name lan1 && ip link set lan0 up && ip link set lan1 up
             sysctl -qw net.ipv4.ip_forward=1 net.ipv4.conf.all.arp_ignore=1 net.ipv4.conf.all.arp_announce=2");
-        lose_settings();
+        make_sysctls_read_only();
         let kernel = LinuxKernel::open().expect("netlink sockets open");
         contract::run_interfaces(&kernel, "lan0").await;
         Tun::create(1420).expect("the tunnel has its device");
@@ -73,16 +73,17 @@ fn a_container_with_read_only_settings_has_tunnel_and_interfaces_if_they_serve()
     });
     in_namespace(|| async {
         sh("ip link add lan0 type veth peer name lan1 && ip link set lan0 up && sysctl -qw net.ipv4.ip_forward=0");
-        lose_settings();
+        make_sysctls_read_only();
         let kernel = LinuxKernel::open().expect("netlink sockets open");
         let refused = kernel.set_forwarding(true).await.expect_err("the host does not forward").to_string();
         assert!(refused.contains("--sysctl net.ipv4.ip_forward=1"), "{refused}");
     });
 }
 
-/// What nobody else has touched is not read again, and others may come between two writes of our own.
+/// The agent skips rereading tables that nobody else has changed. It must still notice a foreign change between two of
+/// its own writes.
 #[test]
-fn what_others_do_to_the_tables_is_seen_whenever_they_do_it() {
+fn foreign_changes_to_the_tables_are_detected_at_any_time() {
     in_namespace(|| async {
         let kernel = LinuxKernel::open().expect("netlink sockets open");
         let ruleset = contract::sample_rulesets().swap_remove(5);
@@ -92,13 +93,13 @@ fn what_others_do_to_the_tables_is_seen_whenever_they_do_it() {
             kernel.replace_tables(&ruleset).await.expect("the ruleset is accepted");
             for elsewhere in 0..3 {
                 assert_eq!(tables().await, written);
-                kernel.feed_liveness().await.expect("liveness is fed");
+                kernel.feed_liveness().await.expect("the liveness set is refreshed");
                 sh(&format!("nft add table ip others{elsewhere}"));
             }
             sh("nft add chain inet arctic foreign");
-            kernel.feed_liveness().await.expect("liveness is fed");
+            kernel.feed_liveness().await.expect("the liveness set is refreshed");
             assert_ne!(tables().await, written);
-            assert_ne!(tables().await, written, "asked again");
+            assert_ne!(tables().await, written, "a second read also sees the change");
         }
         kernel.replace_tables(&ruleset).await.expect("the ruleset is accepted");
         sh("nft flush table inet arctic_iptun");
@@ -138,7 +139,7 @@ fn nft_lists_cidrs_literally_and_comments_with_the_route() {
             let comment = format!("comment \"{capture}\"");
             assert!(list.contains(&comment), "{comment}");
             for net in capture.source.iter().chain(&capture.dest) {
-                // nft leaves out the length of a full prefix, whatever the rule holds.
+                // nft omits the length of a host prefix, however the rule stores it.
                 let shown =
                     if net.prefix_len() == net.max_prefix_len() { net.addr().to_string() } else { net.to_string() };
                 assert!(list.contains(&format!("addr {shown} ")), "{shown}");

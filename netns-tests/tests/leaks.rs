@@ -1,4 +1,4 @@
-//! Routed traffic never leaves in clear by accident (dataplane.md §6 to §8, §10).
+//! Tests that routed traffic never leaves a host unencrypted by accident (dataplane.md §6 to §8, §10).
 
 use std::fs;
 use std::io::{ErrorKind, Read, Write};
@@ -30,10 +30,10 @@ fn nft(host: &Host, rules: &str) {
     host.sh(&format!("nft -f - <<'RULES'\n{rules}\nRULES")).unwrap();
 }
 
-/// Counts the packets for the server's networks that arrive at a host from `link`, and so were not encrypted.
-struct Clear<'a>(&'a Host);
+/// Counts the unencrypted packets for the server's networks that arrive at a host on one interface.
+struct PlaintextCounter<'a>(&'a Host);
 
-impl<'a> Clear<'a> {
+impl<'a> PlaintextCounter<'a> {
     fn watch(host: &'a Host, link: &str) -> Self {
         let count = |to| format!("iifname {link} {to} counter name clear;");
         let rules = [count("ip daddr 10.71.2.0/23"), count("ip6 daddr { fd71:2::/64, fd71:3::/64 }")].concat();
@@ -48,14 +48,14 @@ impl<'a> Clear<'a> {
     }
 }
 
-/// Two sites in which everything is carried.
+/// Builds two sites with extra nftables rules on london, and waits until the services carry all traffic.
 fn carrying(name: &str, london_rules: &str) -> World {
     let world = World::prepared(name, Profile::CLEAN, |sites| nft(&sites.london, london_rules));
     world.wait_until_carried(PATIENCE);
     world
 }
 
-/// From which addresses the mirrors at `to` see a host, by TCP and by UDP.
+/// Returns the source addresses that the servers at `to` see for TCP and for UDP from a host.
 fn seen(from: &Host, to: IpAddr) -> anyhow::Result<[IpAddr; 2]> {
     Ok([seen_from(from, at(to, MIRROR_PORT))?, ask_udp(from, at(to, DNS), b"who asks", PATIENCE)?])
 }
@@ -74,7 +74,7 @@ fn pass(mut from: &TcpStream, mut to: &TcpStream) -> std::io::Result<()> {
 }
 
 #[test]
-fn what_the_source_translates_to_a_routed_address_is_carried() {
+fn traffic_that_dnat_sends_to_a_routed_address_is_carried() {
     if !require(&PRODUCT) {
         return;
     }
@@ -90,13 +90,13 @@ fn what_the_source_translates_to_a_routed_address_is_carried() {
         }}"
     );
     let world = carrying("dnat", &rules);
-    let clear = Clear::watch(&world.sites.tokyo, "to-london");
+    let plaintext = PlaintextCounter::watch(&world.sites.tokyo, "to-london");
     for from in [&world.sites.client, &world.sites.london] {
         for (to, server) in [("10.71.1.1", SERVER), ("10.96.0.10", SERVER), ("fd96::10", SERVER_V6)] {
             assert_eq!(seen(from, to.parse().unwrap()).unwrap(), [exit_towards(server); 2], "from {from} to {to}");
         }
     }
-    assert_eq!(clear.packets(), 0);
+    assert_eq!(plaintext.packets(), 0);
 }
 
 #[test]
@@ -111,20 +111,20 @@ fn rules_that_overwrite_the_whole_mark_do_not_divert_routed_traffic() {
         )
     });
     let world = carrying("marks", &format!("table inet uplinks {{\n{}}}", chains.concat()));
-    let clear = Clear::watch(&world.sites.tokyo, "to-london");
+    let plaintext = PlaintextCounter::watch(&world.sites.tokyo, "to-london");
     assert_carried(&world.sites.client);
     assert_carried(&world.sites.london);
-    assert_eq!(clear.packets(), 0);
+    assert_eq!(plaintext.packets(), 0);
 }
 
 #[test]
-fn flows_outlive_a_flush_of_conntrack_whichever_end_sends_next() {
+fn flows_survive_a_conntrack_flush_whichever_end_sends_next() {
     if !require(&PRODUCT) {
         return;
     }
     let world = carrying("flush", "");
     let TwoSites { client, london, tokyo, server, .. } = &world.sites;
-    let clear = Clear::watch(tokyo, "to-london");
+    let plaintext = PlaintextCounter::watch(tokyo, "to-london");
     let flush = || london.sh("conntrack -F").unwrap();
     let listener = server.run(|| TcpListener::bind(at(SERVER, OWN_PORT))).unwrap();
     let far_udp = server.run(|| UdpSocket::bind(at(SERVER, OWN_PORT))).unwrap();
@@ -150,12 +150,13 @@ fn flows_outlive_a_flush_of_conntrack_whichever_end_sends_next() {
             near.recv(&mut [0]).unwrap();
         }
     }
-    assert_eq!(clear.packets(), 0);
+    assert_eq!(plaintext.packets(), 0);
 }
 
-/// The bypass stands for the other gateway of a pair: conntrack and the routes see nothing of what takes it.
+/// The `notrack` rules imitate the other gateway of a redundant pair: neither conntrack nor the routes see the packets
+/// that match them.
 #[test]
-fn a_connection_first_seen_in_its_middle_is_reset_unless_it_is_the_reply_of_a_server() {
+fn a_connection_first_seen_midstream_is_reset_unless_the_packet_is_a_reply() {
     if !require(&PRODUCT) {
         return;
     }
@@ -169,9 +170,9 @@ fn a_connection_first_seen_in_its_middle_is_reset_unless_it_is_the_reply_of_a_se
     let session = connect(client, at(SERVER, ECHO_PORT));
     pass(&session, &session).unwrap();
     london.sh("nft delete table inet bypass").unwrap();
-    let clear = Clear::watch(tokyo, "to-london");
+    let plaintext = PlaintextCounter::watch(tokyo, "to-london");
     assert_eq!(pass(&session, &session).unwrap_err().kind(), ErrorKind::ConnectionReset);
-    assert_eq!(clear.packets(), 0);
+    assert_eq!(plaintext.packets(), 0);
 
     // With asymmetric routing, the gateway sees only the replies of a connection that the far site opens.
     bypass(&format!("ip saddr {SERVER}"));
@@ -181,7 +182,7 @@ fn a_connection_first_seen_in_its_middle_is_reset_unless_it_is_the_reply_of_a_se
 }
 
 #[test]
-fn a_routed_segment_that_conntrack_calls_invalid_neither_leaves_in_clear_nor_resets_its_connection() {
+fn a_segment_that_conntrack_marks_invalid_neither_leaks_nor_resets_its_flow() {
     if !require(&PRODUCT) {
         return;
     }
@@ -194,37 +195,37 @@ fn a_routed_segment_that_conntrack_calls_invalid_neither_leaves_in_clear_nor_res
     // With this setting, every segment of a connection that conntrack has not seen from its start is invalid.
     london.sysctl("net/netfilter/nf_conntrack_tcp_loose", "0").unwrap();
     london.sh("nft delete table inet bypass").unwrap();
-    let clear = Clear::watch(tokyo, "to-london");
+    let plaintext = PlaintextCounter::watch(tokyo, "to-london");
     session.write_all(b"x").unwrap();
     wait("the client retransmits", PATIENCE, || {
         ensure!(client.sh("ss -Htni dport = :7")?.contains("backoff:"));
         Ok(())
     });
-    assert_eq!(clear.packets(), 0);
+    assert_eq!(plaintext.packets(), 0);
     nft(london, untracked);
     session.read_exact(&mut [0]).unwrap();
 }
 
 #[test]
-fn a_connection_of_the_source_stays_encrypted_when_its_route_is_deleted() {
+fn a_local_connection_stays_encrypted_when_its_route_is_deleted() {
     if !require(&PRODUCT) {
         return;
     }
     let world = carrying("deleted", "");
     let session = connect(&world.sites.london, at(SERVER, ECHO_PORT));
     pass(&session, &session).unwrap();
-    let clear = Clear::watch(&world.sites.tokyo, "to-london");
+    let plaintext = PlaintextCounter::watch(&world.sites.tokyo, "to-london");
     world
         .cluster
         .operator
         .ok(&["routes", "delete", "--service", &world.tcp, "--route", "1", "--yes", "--wait"])
         .unwrap();
     pass(&session, &session).unwrap();
-    assert_eq!(clear.packets(), 0);
+    assert_eq!(plaintext.packets(), 0);
 }
 
 #[test]
-fn a_lasting_udp_flow_on_a_masquerading_gateway_follows_its_route_as_it_comes_and_goes() {
+fn a_masqueraded_udp_flow_follows_its_route_being_added_and_deleted() {
     if !require(&PRODUCT) {
         return;
     }
@@ -250,13 +251,13 @@ fn a_lasting_udp_flow_on_a_masquerading_gateway_follows_its_route_as_it_comes_an
     let add = ["routes", "add", "--service", &tcp, "--source-cidr", "10.71.1.0/24", "--dest-cidr", "10.71.4.0/24"];
     is_seen_from("before the route", LONDON_WAN);
     cluster.operator.ok(&add).unwrap();
-    is_seen_from("under the route", exit_towards(other));
+    is_seen_from("with the route", exit_towards(other));
     cluster.operator.ok(&["routes", "delete", "--service", &tcp, "--route", "3", "--yes"]).unwrap();
-    is_seen_from("after the route", LONDON_WAN);
+    is_seen_from("after the route is deleted", LONDON_WAN);
     cluster.operator.ok(&add).unwrap();
-    is_seen_from("under the route again", exit_towards(other));
+    is_seen_from("with the route again", exit_towards(other));
     assert!(cluster.london.stop().unwrap().success());
-    is_seen_from("after the agent", LONDON_WAN);
+    is_seen_from("after the agent has stopped", LONDON_WAN);
     assert!(cluster.tokyo.stop().unwrap().success());
 }
 
@@ -291,15 +292,15 @@ fn a_fail_closed_service_drops_its_traffic_while_the_agent_is_gone() {
     world.cluster.london = Agent::start(london, AgentSettings::new(world.sites.lab.scratch(), "london")).unwrap();
     world.wait_until_carried(PATIENCE);
 
-    let clear = Clear::watch(tokyo, "to-london");
+    let plaintext = PlaintextCounter::watch(tokyo, "to-london");
     world.cluster.operator.ok(&["services", "update", &world.tcp, "--no-fail-closed", "--wait"]).unwrap();
     assert!(world.cluster.london.stop().unwrap().success());
     assert_eq!(seen_from(client, at(SERVER, MIRROR_PORT)).unwrap(), CLIENT);
-    assert!(clear.packets() > 0 && !london.sh("nft list tables").unwrap().contains("arctic"));
+    assert!(plaintext.packets() > 0 && !london.sh("nft list tables").unwrap().contains("arctic"));
 }
 
 #[test]
-fn a_hub_passes_traffic_on_into_its_own_route_or_says_that_it_does_not() {
+fn a_hub_forwards_traffic_into_its_own_route_or_warns_that_it_cannot() {
     if !require(&PRODUCT) {
         return;
     }
@@ -334,11 +335,11 @@ fn a_hub_passes_traffic_on_into_its_own_route_or_says_that_it_does_not() {
         Ok(())
     });
     assert!(!route(&london, SERVER_NET, "oslo").contains("unencrypted"));
-    let clear = Clear::watch(&sites.exchange, "to-oslo");
+    let plaintext = PlaintextCounter::watch(&sites.exchange, "to-oslo");
     assert_eq!(seen_from(&sites.london, at(SERVER, MIRROR_PORT)).unwrap(), TOKYO_LAN);
     let seen = || ask_udp(&sites.london, at(SERVER, DNS), b"who asks", SHORT);
     wait("the tunnels have their keys", PATIENCE, || seen().map(|from| assert_eq!(from, TOKYO_LAN)));
-    assert_eq!(clear.packets(), 0);
+    assert_eq!(plaintext.packets(), 0);
 
     let said = "leaves oslo unencrypted";
     assert!(route(&london, "10.71.3.0/24", "oslo").contains(said));
@@ -349,7 +350,7 @@ fn a_hub_passes_traffic_on_into_its_own_route_or_says_that_it_does_not() {
     assert!(checks.iter().any(|check| check["id"] == "route.bypassed" && check["status"] == "warn"), "{examined}");
 }
 
-/// Answers every query for an IPv4 address with tokyo's.
+/// Responds to every DNS query for an IPv4 address with tokyo's address.
 fn name_tokyo(query: &[u8], _: IpAddr) -> Option<Vec<u8>> {
     let IpAddr::V4(tokyo) = TOKYO_WAN else { return None };
     let end = 12 + query.get(12..)?.iter().position(|byte| *byte == 0)? + 5;
@@ -360,7 +361,7 @@ fn name_tokyo(query: &[u8], _: IpAddr) -> Option<Vec<u8>> {
 }
 
 #[test]
-fn an_agent_finds_its_target_by_name_although_the_route_covers_its_name_server() {
+fn an_agent_resolves_its_target_although_a_route_covers_its_name_server() {
     if !require(&PRODUCT) {
         return;
     }
@@ -371,7 +372,7 @@ fn an_agent_finds_its_target_by_name_although_the_route_covers_its_name_server()
     fs::write(&resolver, format!("nameserver {SERVER}\n")).unwrap();
     let name_server = || DatagramService::answering(&sites.server, at(SERVER, DNS), name_tokyo).unwrap();
     let _mirror = TcpService::mirror(&sites.server, at(SERVER, MIRROR_PORT)).unwrap();
-    // As behind NAT, the target cannot call the source.
+    // The target peer cannot connect to the source peer, as if the source were behind NAT.
     let closed = "chain in { type filter hook input priority 0; iifname to-tokyo ct state new drop; }";
     nft(&sites.london, &format!("table inet closed {{ {closed}; }}"));
     let settings = |name| AgentSettings { resolver: Some(resolver.clone()), ..AgentSettings::new(scratch, name) };
@@ -384,7 +385,7 @@ fn an_agent_finds_its_target_by_name_although_the_route_covers_its_name_server()
     up_and_join((&tokyo, "tokyo"), &[(&london, "london")], &license).unwrap();
     london.ok(&["routes", "add", SERVER_NET, "--via", "tokyo", "--wait"]).unwrap();
 
-    // As at a boot, the name server can be reached only after the routes are in place.
+    // As during a boot, the name server becomes reachable only after the routes are in place.
     drop(first_server);
     assert!(source.stop().unwrap().success());
     let _source = Agent::start(&sites.london, settings("london")).unwrap();

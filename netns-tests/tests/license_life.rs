@@ -1,5 +1,5 @@
-//! Three real agents while the license of one grows old, runs out, and is renewed: by the real command line, with
-//! licenses of past dates, and traffic throughout.
+//! Tests three real agents while the license of one of them nears its expiry, expires and is renewed. The tests use the
+//! real CLI and backdated licenses, and traffic flows throughout.
 
 use std::io::{Read, Write};
 use std::net::{Ipv6Addr, SocketAddr, TcpStream};
@@ -26,11 +26,11 @@ const PRODUCT: [Feature; 5] = [Feature::Root, Feature::Veth, Feature::Tun, Featu
 const MIRROR_PORT: u16 = 7000;
 const ECHO_PORT: u16 = 7001;
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
-/// How far ahead the next change of a license's state lies when london's clock is stopped.
-const BORDER_AHEAD: Duration = Duration::from_secs(2);
+/// The time until the license's next change of state, at the moment when london's clock is stopped.
+const TIME_TO_NEXT_STATE: Duration = Duration::from_secs(2);
 const RENEWAL: &str = "arctic license update --license-file license.json";
 
-/// London serves a client through tokyo; oslo, beside the server, is a cluster of its own for now.
+/// London carries a client's traffic via tokyo. Oslo runs on the server host and starts as a separate cluster.
 struct World {
     london: Agent,
     /// The wall clock of london.
@@ -59,7 +59,7 @@ fn start_london(sites: &TwoSites, clock: &Stoppable) -> Agent {
 }
 
 impl World {
-    /// All three with a license of which so much is left.
+    /// Starts all three agents with a license that expires after `left`.
     fn licensed_for(name: &str, left: Duration) -> World {
         let sites = TwoSites::build(Lab::new(name).unwrap(), Profile::CLEAN, 1).unwrap();
         let grant = Grant { expires_at: Some(now().plus(left)), ..Grant::default() };
@@ -91,7 +91,7 @@ impl World {
         }
     }
 
-    /// A license of the same customer, issued long ago.
+    /// Issues a backdated license for the same customer.
     fn issue(&self, name: &str, expires_at: UnixTime) -> PathBuf {
         self.issue_for(name, expires_at, Grant::default().max_nodes)
     }
@@ -114,13 +114,13 @@ impl World {
         status["state"].as_str().unwrap().to_owned()
     }
 
-    /// `services list` of london, by name.
+    /// Returns the names of the services that london lists.
     fn service_names(&self) -> Vec<String> {
         let services: Vec<Value> = self.operator.json(&["services", "list"]).unwrap();
         services.iter().map(|s| s["name"].as_str().unwrap().to_owned()).collect()
     }
 
-    /// What tokyo says of london.
+    /// Returns london's status as tokyo sees it.
     fn status_in_tokyo(&self) -> String {
         let peer: Value = self.operator.json(&["peers", "get", "london", "--url", &url(TOKYO_WAN)]).unwrap();
         peer["status"].as_str().unwrap().to_owned()
@@ -143,12 +143,12 @@ impl World {
         (status, serde_json::from_str(&body).unwrap())
     }
 
-    /// An honest old age: the signed license that a stopped agent has, only with dates that no update would take. In
-    /// the last seconds of read-only, where the clock stays until it is resumed.
+    /// Stops london's agent and writes a validly signed license into its database, with dates that `license update`
+    /// would reject. The clock then stays in the last seconds of the read-only state until it is resumed.
     fn age_license(mut self) -> World {
         assert!(self.london.process().stop(PATIENCE).unwrap().success());
         self.clock.stop().unwrap();
-        let license = self.issue("aged.json", now().minus(44 * DAY).plus(BORDER_AHEAD));
+        let license = self.issue("aged.json", now().minus(44 * DAY).plus(TIME_TO_NEXT_STATE));
         let settings = AgentSettings::new(self.sites.lab.scratch(), "london");
         let document: Value = serde_json::from_str(&std::fs::read_to_string(&license).unwrap()).unwrap();
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
@@ -173,7 +173,7 @@ fn assert_refused(output: &CliOutput, texts: &[&str]) {
     assert!(missing.is_empty(), "{missing:?} is not in {output:?}");
 }
 
-/// Exit code and words of a license that forbids.
+/// Asserts the exit code and message of a command that the license state forbids.
 #[track_caller]
 fn assert_forbidden(output: &CliOutput, state: &str) {
     assert_eq!(output.exit, 8, "{output:?}");
@@ -188,7 +188,7 @@ fn assert_forbids_more_nodes(output: &CliOutput) {
 
 // accepts: 000-34, 000-36, 001-43, 001-49, 003-06, 003-11, 003-13, 003-14, 003-15, 003-16, 003-21, 003-22, 003-23
 #[test]
-fn a_license_goes_from_warning_to_suspension_and_a_renewal_brings_all_back() {
+fn a_license_goes_from_warning_to_suspension_and_a_renewal_restores_service() {
     if !require(&PRODUCT) {
         return;
     }
@@ -215,16 +215,16 @@ fn shows_a_warning_and_works(world: &World) {
     assert!(world.london.log().unwrap().contains("license expires at"), "the log warns too");
 }
 
-/// Installed in the last seconds of its grace.
+/// Installs a license in the last seconds of its grace period, and checks the read-only state that follows.
 fn goes_read_only(world: &World) {
     let operator = &world.operator;
     let mut flow = world.flow();
     world.clock.stop().unwrap();
-    let license = world.issue("read-only.json", now().minus(14 * DAY).plus(BORDER_AHEAD));
+    let license = world.issue("read-only.json", now().minus(14 * DAY).plus(TIME_TO_NEXT_STATE));
     let updated = operator.run(&["license", "update", "--license-file", license.to_str().unwrap()]).unwrap();
     assert_eq!(updated.exit, 0, "{updated:?}");
     assert!(updated.stdout.contains("grace_period") && updated.stderr.contains("changes are blocked"), "{updated:?}");
-    // Two agents, two licenses.
+    // The two agents now have different licenses.
     let id = |more: &[&str]| {
         let status: Value = operator.json(&[&["license", "status"], more].concat()).unwrap();
         status["license"]["license_id"].clone()
@@ -254,10 +254,10 @@ fn goes_read_only(world: &World) {
 
     let create = ["services", "create", "--target-peer", "london", "--name", "from-tokyo", "--url", &url(TOKYO_WAN)];
     operator.ok(&create).unwrap();
-    eventually("what others change is applied", PATIENCE, || world.service_names().len() == 2);
+    eventually("changes from other peers are still applied", PATIENCE, || world.service_names().len() == 2);
 }
 
-/// It starts in the last seconds of read-only.
+/// Checks the suspended state. The agent must start in the last seconds of the read-only state.
 fn is_suspended(world: &World) {
     let operator = &world.operator;
     wait_for_route(&world.sites.london, SERVER_NET).unwrap();
@@ -266,7 +266,7 @@ fn is_suspended(world: &World) {
     world.clock.resume().unwrap();
     eventually("the license is suspended", PATIENCE, || world.state() == "suspended");
     let rules = || world.sites.london.sh("nft list ruleset").unwrap();
-    eventually("no rule captures", PATIENCE, || !rules().contains("tproxy"));
+    eventually("no rule captures traffic", PATIENCE, || !rules().contains("tproxy"));
     assert!(!rules().contains(SERVER_NET), "{}", rules());
     assert_eq!(world.seen_from(), CLIENT, "plain routing");
     let cut = flow.read(&mut [0]);
@@ -285,11 +285,11 @@ fn is_suspended(world: &World) {
     let late = world.in_oslo.run(&["peers", "add", &format!("{LONDON_WAN}:{API_PORT}"), "--url", &url(SERVER)]);
     assert_refused(&late.unwrap(), &["handshake failed: license suspended"]);
 
-    eventually("the others see it unhealthy", PATIENCE, || world.status_in_tokyo() == "unhealthy");
+    eventually("tokyo sees london as unhealthy", PATIENCE, || world.status_in_tokyo() == "unhealthy");
     operator.ok(&["services", "delete", "from-tokyo", "--yes", "--url", &url(TOKYO_WAN)]).unwrap();
 }
 
-/// One command, for every peer, and no restart.
+/// Checks that one command renews the license on every peer without a restart.
 fn is_renewed(world: &mut World) {
     let pid = world.london.process().pid();
     let license = world.issue_for("renewed.json", now().plus(365 * DAY), 2);
@@ -302,9 +302,13 @@ fn is_renewed(world: &mut World) {
     wait_for_route(&world.sites.london, SERVER_NET).unwrap();
     wait_until_seen_from(&world.sites.client, SERVER, TOKYO_LAN);
     echo(&mut world.flow()).unwrap();
-    eventually("ready and valid", PATIENCE, || (world.ready().0, world.state()) == (200, "valid".to_owned()));
-    eventually("it catches up with what it missed", PATIENCE, || world.service_names() == ["london-to-tokyo"]);
-    eventually("the others see it healthy", PATIENCE, || world.status_in_tokyo() == "healthy");
+    eventually("london is ready and its license is valid", PATIENCE, || {
+        (world.ready().0, world.state()) == (200, "valid".to_owned())
+    });
+    eventually("london catches up with the changes that it missed", PATIENCE, || {
+        world.service_names() == ["london-to-tokyo"]
+    });
+    eventually("tokyo sees london as healthy", PATIENCE, || world.status_in_tokyo() == "healthy");
     let quiet = world.operator.run(&["peers", "list"]).unwrap();
     assert!(quiet.exit == 0 && !quiet.stderr.contains("license"), "{quiet:?}");
 
@@ -316,5 +320,5 @@ fn is_renewed(world: &mut World) {
     let bigger = world.issue("bigger.json", now().plus(365 * DAY));
     world.operator.ok(&["license", "update", "--license-file", bigger.to_str().unwrap()]).unwrap();
     world.operator.ok(&add).unwrap();
-    assert_eq!(world.london.process().pid(), pid, "without a restart");
+    assert_eq!(world.london.process().pid(), pid, "the agent did not restart");
 }

@@ -1,6 +1,6 @@
-//! Bandwidth limits of services on the real kernel (dataplane.md §9).
+//! Tests the bandwidth limits of services on the real kernel (dataplane.md §9).
 //!
-//! A slow machine can only lower a rate, so these tests assert upper bounds. The shaper's unit tests prove accuracy and
+//! A slow machine can only lower a rate, so these tests assert upper bounds. The shaper's unit tests check accuracy and
 //! fairness in virtual time, and `scripts/bench --check limits` measures them in real time.
 
 // An upper bound on a rate needs the real time that the transfer took.
@@ -20,7 +20,7 @@ use netns_tests::world::{BULK_PORT, PATIENCE, PRODUCT, World};
 
 const BYTES_PER_MBIT: f64 = 125_000.0;
 const LIMIT_MBPS: u32 = 2;
-/// What may pass beyond the limit: the token bucket's burst of 64 KiB, and a turn or two of each flow.
+/// The bytes that may exceed the limit: the token bucket's burst of 64 KiB, plus one or two send quotas per flow.
 const BURST_BYTES: f64 = 96.0 * 1024.0;
 const FLOWS_EACH_WAY: u64 = 2;
 const FLOW_BYTES: u64 = 150_000;
@@ -28,7 +28,8 @@ const DATAGRAM_PORT: u16 = 5004;
 const DATAGRAM_BYTES: usize = 1000;
 /// At this interval the datagrams alone would take twice the limit.
 const DATAGRAM_INTERVAL: Duration = Duration::from_millis(2);
-/// At 1 Mbit/s this takes 1.5 times [`PATIENCE`], so a transfer that ends within that time was not held to that limit.
+/// At 1 Mbit/s, a transfer of this size takes 1.5 times [`PATIENCE`]. If it ends sooner than [`PATIENCE`], it was not
+/// limited to that rate.
 const LARGE_BYTES: u64 = PATIENCE.as_secs() * 3 / 2 * BYTES_PER_MBIT as u64;
 
 fn set_limit(world: &World, service: &str, mbps: u32) {
@@ -45,7 +46,7 @@ fn assert_limit_holds(world: &World, server: IpAddr) {
     socket.set_nonblocking(true).unwrap();
     let started = Instant::now();
     let mut echoed = 0;
-    // Each direction has its own limit, so each is judged when its last stream has ended.
+    // Each direction has its own limit, so each is measured when its last stream has ended.
     let mut directions = [("upload", None), ("download", None)];
     thread::scope(|scope| {
         let streams = [bulk::push_exactly, bulk::fetch_exactly].map(|transfer| {
@@ -94,12 +95,12 @@ fn streams_and_datagrams_together_never_exceed_the_limit_in_either_direction() {
 fn assert_unlimited(what: &str, transfer_large: impl FnOnce()) {
     let started = Instant::now();
     transfer_large();
-    assert!(started.elapsed() < PATIENCE, "{what} was held to the limit: it took {:?}", started.elapsed());
+    assert!(started.elapsed() < PATIENCE, "{what} was limited: it took {:?}", started.elapsed());
 }
 
 // accepts: 002-55, 000-44
 #[test]
-fn a_limit_spares_other_traffic_can_be_raised_under_a_running_flow_and_ends_with_qos() {
+fn a_limit_spares_other_traffic_can_be_raised_mid_flow_and_needs_qos() {
     if !require(&PRODUCT) {
         return;
     }
@@ -130,7 +131,7 @@ fn a_limit_spares_other_traffic_can_be_raised_under_a_running_flow_and_ends_with
 }
 
 #[test]
-fn a_limited_upload_by_kcp_ends_when_the_server_hangs_up() {
+fn a_limited_kcp_upload_ends_when_the_server_closes() {
     if !require(&PRODUCT) {
         return;
     }

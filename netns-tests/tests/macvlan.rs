@@ -1,6 +1,6 @@
-//! Interfaces of services: made, told to neighbours, repaired, removed, and what stands in their way.
+//! Tests the MACVLAN interfaces of services: creation, announcement to neighbours, repair, removal and conflicts.
 
-// Real time is the subject here.
+// These tests depend on real time.
 #![allow(clippy::disallowed_methods)]
 
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
@@ -26,7 +26,7 @@ fn mac_of_neighbour(host: &Host, address: &str) -> Option<String> {
 
 // accepts: 001-23, 001-24, 001-64, 002-59, 002-70
 #[test]
-fn an_interface_is_made_repaired_announced_and_removed_with_its_service() {
+fn an_interface_is_created_repaired_announced_and_removed_with_its_service() {
     if !require(&PRODUCT) {
         return;
     }
@@ -38,18 +38,20 @@ fn an_interface_is_made_repaired_announced_and_removed_with_its_service() {
     assert!(shown.contains("macvlan mode bridge") && shown.contains(&format!("alias arctic:{id}")), "{shown}");
     assert!(shown.contains("10.71.1.50/24") && shown.contains(&format!("{name}@to-client")), "{shown}");
     assert!(london.ip("link show").unwrap().contains(&name) && london.ip("addr show").unwrap().contains("10.71.1.50"));
-    let mac = wait("the facts", || world.service(&id)["interface_mac"].as_str().map(str::to_owned));
+    let mac =
+        wait("the service reports its MAC address", || world.service(&id)["interface_mac"].as_str().map(str::to_owned));
     assert!(shown.contains(&format!("link/ether {mac}")), "{mac}");
     let service = world.service(&id);
     assert_eq!(
         (&service["interface_ipv4_cidr"], &service["interface_ipv6_cidr"]),
         (&"10.71.1.50/24".into(), &"fd71:1::50/64".into())
     );
-    wait("it is applied", || (world.condition(&id)["status"] == "applied").then_some(()));
+    wait("the interface is applied", || (world.condition(&id)["status"] == "applied").then_some(()));
     let answers = || client.sh("ping -c1 -W2 10.71.1.50 && ping -c1 -W2 fd71:1::50").ok();
-    wait("its addresses answer", answers);
+    wait("the interface's addresses respond", answers);
 
-    // Neighbours that knew another MAC learn ours. They send nothing to these addresses, so they never ask by themselves.
+    // Neighbours with a stale MAC address must learn the new one. They send nothing to these addresses, so only an
+    // announcement can update them.
     for (address, stale) in [("10.71.1.50", "02:00:00:00:00:99"), ("fd71:1::50", "02:00:00:00:00:98")] {
         client.ip(&format!("neigh replace {address} lladdr {stale} dev to-london nud stale")).unwrap();
     }
@@ -61,10 +63,11 @@ fn an_interface_is_made_repaired_announced_and_removed_with_its_service() {
     }
     wait("the event", || world.journal("drift.repaired").into_iter().find(|l| l.contains("reconciler=network")));
 
-    // A left-over that bears our alias goes; so does an interface that is deleted by hand together with its service.
+    // The agent removes a leftover interface that has its alias. It also does not recreate an interface that is deleted
+    // by hand together with its service.
     london.ip("link add link to-client name leftover type macvlan mode bridge").unwrap();
     london.ip("link set leftover alias arctic:svc_01ARZ3NDEKTSV4RRFFQ69G5FAV").unwrap();
-    wait("the left-over's end", || link(london, "leftover").is_none().then_some(()));
+    wait("the leftover interface is removed", || link(london, "leftover").is_none().then_some(()));
     world.cluster.operator.ok(&["services", "delete", &id, "--yes"]).unwrap();
     let _ = london.ip(&format!("link delete {name}"));
     world.cluster.operator.ok(&["cluster", "sync"]).unwrap();
@@ -72,11 +75,11 @@ fn an_interface_is_made_repaired_announced_and_removed_with_its_service() {
         let state = london.kernel_state().unwrap();
         (!state.contains(&name) && !state.contains(&id) && !state.contains("10.71.1.50")).then_some(())
     };
-    wait("nothing left", nothing);
+    wait("the service's kernel state is removed", nothing);
     std::thread::sleep(Duration::from_secs(1));
-    assert!(nothing().is_some(), "it stays away");
+    assert!(nothing().is_some(), "the interface must not be recreated");
 
-    // A clean stop removes what is left of ours.
+    // A clean shutdown removes the remaining interfaces.
     let (_, name) = world.serve(&["--desired-ipv4", "10.71.1.51/24"]);
     wait("the interface", || link(london, &name));
     let World { cluster: Cluster { london: agent, .. }, sites } = world;
@@ -86,7 +89,7 @@ fn an_interface_is_made_repaired_announced_and_removed_with_its_service() {
 
 // accepts: 001-25, 001-26, 001-28, 001-69, 002-24
 #[test]
-fn what_stands_in_the_way_is_skipped_with_its_reason_until_it_is_gone() {
+fn an_interface_that_cannot_be_created_is_skipped_with_a_reason_until_fixed() {
     if !require(&PRODUCT) {
         return;
     }
@@ -104,29 +107,29 @@ fn what_stands_in_the_way_is_skipped_with_its_reason_until_it_is_gone() {
     assert_eq!(condition["status"], "failed");
     assert!(link(london, &name).is_none());
     assert_eq!(world.service(&id)["interface_ipv4_cidr"], Value::Null);
-    let said = world.journal("reconciler=network");
-    assert!(said.iter().any(|l| l.contains(&id) && l.contains("PARENT_INTERFACE")), "{said:?}");
+    let lines = world.journal("reconciler=network");
+    assert!(lines.iter().any(|l| l.contains(&id) && l.contains("PARENT_INTERFACE")), "{lines:?}");
     for reconciler in ["network", "firewall", "tproxy", "iptun"] {
         assert!(!world.journal(&format!("reconciler={reconciler}")).is_empty(), "{reconciler}");
     }
     let (status, body) = http_get(london, at(topology::LONDON_WAN, topology::API_PORT), "/readyz").unwrap();
-    assert_eq!(status, 200, "a service that is skipped does not make the agent unready: {body}");
+    assert_eq!(status, 200, "a skipped service must not make the agent unready: {body}");
     assert!(body.contains("{\"name\":\"network\",\"status\":\"ok\""), "{body}");
 
-    // A device of somebody else with the name.
+    // Another program's device already has the interface's name.
     london.ip(&format!("link add {name} type bridge")).unwrap();
     let before = london.ip(&format!("-d link show {name}")).unwrap();
     london.route("default", "10.71.0.2").unwrap();
     wait("the name is taken", has("NAME_TAKEN"));
     assert_eq!(london.ip(&format!("-d link show {name}")).unwrap(), before);
-    let said = world.journal("netmgr");
-    assert!(said.iter().any(|l| l.contains(&id) && l.contains("another device")), "{said:?}");
+    let lines = world.journal("netmgr");
+    assert!(lines.iter().any(|l| l.contains(&id) && l.contains("another device")), "{lines:?}");
     london.ip(&format!("link delete {name}")).unwrap();
     let complete = || link(london, &name).filter(|shown| shown.contains("172.31.7.1/24"));
     let shown = wait("the interface", complete);
-    assert!(shown.contains("@to-tokyo"), "the default route's: {shown}");
+    assert!(shown.contains("@to-tokyo"), "the parent is the interface of the default route: {shown}");
 
-    // An address that the host has already, and one that another service has.
+    // Request an address that the host already has, and then one that another service has.
     for taken in ["10.71.1.1/24", "172.31.7.1/24"] {
         let (second, name) = world.serve(&["--desired-ipv4", taken]);
         let in_use = || Some(world.condition(&second)).filter(|c| c["reason"] == "ADDRESS_IN_USE");
@@ -136,7 +139,7 @@ fn what_stands_in_the_way_is_skipped_with_its_reason_until_it_is_gone() {
 }
 
 #[test]
-fn an_address_of_a_neighbour_is_left_to_it_and_a_network_for_one_mac_is_told() {
+fn a_neighbours_address_is_not_taken_and_a_single_mac_network_is_reported() {
     if !require(&PRODUCT) {
         return;
     }
@@ -165,7 +168,7 @@ fn an_address_of_a_neighbour_is_left_to_it_and_a_network_for_one_mac_is_told() {
     world.cluster.operator.ok(&["services", "update", &id, "--desired-ipv4", "10.71.1.50/24"]).unwrap();
     wait("another address", || link(london, &name).filter(|shown| shown.contains("10.71.1.50/24")));
 
-    // As a cloud does it: only the MAC of the host comes through.
+    // Imitate a cloud network, which accepts only the host's own MAC address.
     let of_london = mac_of(london, "to-tokyo");
     tokyo
         .sh(&format!(
@@ -174,11 +177,11 @@ fn an_address_of_a_neighbour_is_left_to_it_and_a_network_for_one_mac_is_told() {
         ))
         .unwrap();
     let (id, _) = world.serve(&["--desired-ipv4", "172.31.7.1/24"]);
-    wait("the network for one MAC", has(&id, "ONE_MAC_ONLY"));
+    wait("the single-MAC network is reported", has(&id, "ONE_MAC_ONLY"));
 }
 
 #[test]
-fn what_enters_by_the_interface_is_of_its_service_before_any_other() {
+fn traffic_entering_a_service_interface_belongs_to_that_service_first() {
     if !require(&PRODUCT) {
         return;
     }
@@ -188,11 +191,12 @@ fn what_enters_by_the_interface_is_of_its_service_before_any_other() {
     let _mirror = TcpService::mirror(&world.sites.server, any).unwrap();
     let (whole, name) = world.serve(&["--desired-ipv4", "10.71.1.50/24", "--desired-ipv6", "fd71:1::50/64", "--wait"]);
     let rules = || london.sh("nft list table inet arctic").ok().filter(|t| t.contains(&format!("iifname \"{name}\"")));
-    wait("its rules", rules);
+    wait("the interface's rules", rules);
     let shown = wait("the interface", || link(london, &name).filter(|l| l.contains("fd71:1::50")));
     wait("the parent's setting", || (sysctl(london, PARENT_ARP).unwrap() == "1").then_some(()));
 
-    // The server's networks lie behind the interface, its other ones behind the host.
+    // The client reaches the server's routed networks via the service interface, and its other networks via the host's
+    // address.
     client.route(SERVER_NET, "10.71.1.50").unwrap();
     client.route("fd71:2::/64", "fd71:1::50").unwrap();
     let seen = |server: IpAddr| seen_from(client, at(server, MIRROR_PORT)).unwrap();
@@ -202,9 +206,9 @@ fn what_enters_by_the_interface_is_of_its_service_before_any_other() {
     assert_eq!(seen(topology::SERVER_DIRECT_V6), topology::CLIENT_V6);
     assert_eq!(world.opened(&whole), 2);
     let neighbour = mac_of_neighbour(client, "10.71.1.50").unwrap();
-    assert!(shown.contains(&neighbour), "the parent answered for the interface: {neighbour}");
+    assert!(shown.contains(&neighbour), "the parent responded to ARP for the interface: {neighbour}");
 
-    // Another service's route names the same destinations more exactly; a third has an interface and that route too.
+    // Another service gets a more specific route to the same destination.
     let operator = &world.cluster.operator;
     let plain: Value = operator.json(&["services", "create", "--target-peer", "tokyo"]).unwrap();
     let plain = plain["id"].as_str().unwrap();
@@ -215,14 +219,14 @@ fn what_enters_by_the_interface_is_of_its_service_before_any_other() {
     };
     exact(plain);
     seen(topology::SERVER);
-    assert_eq!((world.opened(&whole), world.opened(plain)), (3, 0), "it enters by the interface");
+    assert_eq!((world.opened(&whole), world.opened(plain)), (3, 0), "the flow enters via the service interface");
     client.ip(&format!("route replace {SERVER_NET} via 10.71.1.1")).unwrap();
     seen(topology::SERVER);
-    assert_eq!((world.opened(&whole), world.opened(plain)), (3, 1), "it enters by the host");
-    let told: Value = operator
+    assert_eq!((world.opened(&whole), world.opened(plain)), (3, 1), "the flow enters via the host's address");
+    let explained: Value = operator
         .json(&["routes", "explain", "--src", "10.71.1.2", "--dst", "10.71.2.2", "--dport", "80", "--iface", &name])
         .unwrap();
-    assert_eq!(told["service_id"], whole.as_str(), "{told}");
+    assert_eq!(explained["service_id"], whole.as_str(), "{explained}");
 
     operator.ok(&["services", "delete", &whole, "--yes"]).unwrap();
     let restored = || (sysctl(london, PARENT_ARP).unwrap() == "0").then_some(());
@@ -231,7 +235,7 @@ fn what_enters_by_the_interface_is_of_its_service_before_any_other() {
 
 // accepts: 001-23
 #[test]
-fn an_address_is_leased_renewed_given_back_and_found_again_after_the_interface() {
+fn a_dhcp_address_is_leased_renewed_recovered_after_a_repair_and_released() {
     if !require(&PRODUCT) {
         return;
     }
@@ -241,10 +245,10 @@ fn an_address_is_leased_renewed_given_back_and_found_again_after_the_interface()
     let waiting = || Some(world.condition(&id)).filter(|c| c["reason"] == "NO_ADDRESS" && c["status"] == "pending");
     wait("no address", waiting);
     assert_eq!(world.service(&id)["interface_ipv4_cidr"], Value::Null);
-    assert!(link(london, &name).unwrap().contains("@to-tokyo"), "the default route's");
+    assert!(link(london, &name).unwrap().contains("@to-tokyo"), "the parent is the interface of the default route");
 
-    // A server on the parent's link, whose leases are renewed after 5 s (T1). An answer that is lost with a link is asked
-    // for again after 12 s (T2), not after half of the usual time.
+    // Start a DHCP server on the parent's link, with leases that are renewed after 5 s (T1). If a response is lost
+    // because the interface is deleted, the client retries after 12 s (T2), much sooner than by default.
     tokyo.ip("address add 10.77.0.1/24 dev to-london").unwrap();
     let scratch = world.sites.lab.scratch();
     let log = scratch.join("dnsmasq.log");
@@ -258,7 +262,7 @@ fn an_address_is_leased_renewed_given_back_and_found_again_after_the_interface()
             "--dhcp-option=59,12",
         ])
         .args(["--user=root", "--dhcp-authoritative"])
-        // Never a device: dnsmasq removes the file of that name first.
+        // The pid file must never be a device such as /dev/null, because dnsmasq first removes the file of that name.
         .arg(format!("--pid-file={}", scratch.join("dnsmasq.pid").display()))
         .arg(format!("--dhcp-leasefile={}", scratch.join("leases").display()))
         .arg(format!("--log-facility={}", log.display()));
@@ -271,17 +275,19 @@ fn an_address_is_leased_renewed_given_back_and_found_again_after_the_interface()
     };
     let address = wait("the lease", leased);
     assert!(address.ends_with("/24"));
-    wait("its report", || (world.service(&id)["interface_ipv4_cidr"] == *address).then_some(()));
-    wait("it is applied", || (world.condition(&id)["status"] == "applied").then_some(()));
+    wait("the service reports the leased address", || {
+        (world.service(&id)["interface_ipv4_cidr"] == *address).then_some(())
+    });
+    wait("the interface is applied", || (world.condition(&id)["status"] == "applied").then_some(()));
     let acks = times("DHCPACK");
     wait("the renewal", || (times("DHCPACK") > acks).then_some(()));
 
     london.ip(&format!("link delete {name}")).unwrap();
     wait("the repair", || leased().filter(|again| *again == address));
     let acks = times("DHCPACK");
-    wait("a renewal by the new link", || (times("DHCPACK") > acks).then_some(()));
+    wait("a renewal via the recreated interface", || (times("DHCPACK") > acks).then_some(()));
 
     world.cluster.operator.ok(&["services", "delete", &id, "--yes"]).unwrap();
     wait("the release", || (times("DHCPRELEASE") == 1).then_some(()));
-    wait("the interface's end", || link(london, &name).is_none().then_some(()));
+    wait("the interface is removed", || link(london, &name).is_none().then_some(()));
 }

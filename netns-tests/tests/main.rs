@@ -1,5 +1,5 @@
-//! Every test on the real kernel, in one program: built once, and those that wait do so side by side.
-//! docs/internals/testing.md says how to run one file alone.
+//! All tests that need the real kernel. They form one program, so that it is built once and tests that wait run in
+//! parallel. docs/internals/testing.md explains how to run a single file.
 
 mod acceptance;
 mod admission;

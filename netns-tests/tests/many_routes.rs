@@ -1,5 +1,5 @@
-//! Thousands of routes on the real kernel: what is captured, what `nft` shows, and that as many as 10,000 load at once.
-//! `cargo bench -p netns-tests --bench routes` tells how long that takes.
+//! Tests thousands of routes on the real kernel: which flows are captured, what `nft` lists, and that 10,000 routes
+//! load in one transaction. `cargo bench -p netns-tests --bench routes` measures the loading time.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
@@ -18,11 +18,11 @@ const SERVICES: u64 = 5;
 const FLOWS: u64 = 120;
 const LOAD_ROUTES: u32 = 10_000;
 const FEW_ROUTES: u32 = 1000;
-/// Addresses of the client; no source of a route is near the last.
+/// The client's addresses. No route's source network is derived from the last one.
 const CLIENTS: [Ipv4Addr; 4] =
     [Ipv4Addr::new(10, 1, 1, 1), Ipv4Addr::new(10, 1, 2, 1), Ipv4Addr::new(10, 9, 9, 9), Ipv4Addr::new(10, 71, 1, 2)];
 
-/// A network of some length that holds an address near one of the clients, or a server of 172.16.0.0/12.
+/// Returns a random network that contains an address near one of the clients, or else a server in 172.16.0.0/12.
 fn network(rng: &mut Rng, of_clients: bool) -> String {
     let lengths: &[u8] = if of_clients { &[14, 16, 24, 32] } else { &[12, 16, 20, 24, 28, 32] };
     let length = lengths[usize::try_from(rng.below(lengths.len() as u64)).unwrap()];
@@ -36,7 +36,7 @@ fn network(rng: &mut Rng, of_clients: bool) -> String {
     format!("{}/{length}", Ipv4Addr::from_bits(address & mask))
 }
 
-/// Few enough that most lie in several networks.
+/// Returns a random server address, from a range so small that most addresses are in several networks.
 fn server(rng: &mut Rng) -> Ipv4Addr {
     let part = |rng: &mut Rng, n| u8::try_from(rng.below(n)).unwrap();
     Ipv4Addr::new(172, 16 + part(rng, 3), part(rng, 40), part(rng, 64))
@@ -62,7 +62,7 @@ fn routes(rng: &mut Rng, count: usize) -> Vec<Value> {
 
 // accepts: 002-44
 #[test]
-fn of_hundreds_of_routes_the_kernel_takes_the_one_that_explain_names() {
+fn the_kernel_agrees_with_explain_on_hundreds_of_routes() {
     // More than 100 routes are compiled into maps instead of a list of rules.
     compare_with_explain(50);
 }
@@ -83,7 +83,7 @@ fn compare_with_explain(routes_each: usize) {
     }
     let mut flow = |n: u64| -> FlowKey {
         let source = CLIENTS[usize::try_from(rng.below(4)).unwrap()];
-        // Some lie outside of all networks of servers.
+        // Some destinations are outside all server networks.
         let dest = if rng.below(8) == 0 { Ipv4Addr::new(8, 8, 8, 8) } else { server(&mut rng) };
         (IpAddr::V4(source), IpAddr::V4(dest), 20_000 + u16::try_from(n).unwrap())
     };
@@ -93,13 +93,13 @@ fn compare_with_explain(routes_each: usize) {
     let mut kinds = BTreeMap::<(String, bool), u32>::new();
     for key @ (source, dest, dport) in &flows {
         let packet = json!({"src": source, "dst": dest, "proto": "tcp", "dport": dport, "iface": "to-client"});
-        let told = api.json("POST", "/v1/routes/explain", &packet).unwrap();
-        let captured = told["result"] == "captured";
-        let mark = if captured { told["mark"].as_u64().unwrap() } else { 0 };
-        let first = &told["candidates"][0];
-        assert_eq!(marks[key], BTreeSet::from([mark]), "{key:?}: {} {first}", told["result"]);
+        let explained = api.json("POST", "/v1/routes/explain", &packet).unwrap();
+        let captured = explained["result"] == "captured";
+        let mark = if captured { explained["mark"].as_u64().unwrap() } else { 0 };
+        let first = &explained["candidates"][0];
+        assert_eq!(marks[key], BTreeSet::from([mark]), "{key:?}: {} {first}", explained["result"]);
         let of_both = captured && !first["source_cidr"].is_null() && !first["dest_cidr"].is_null();
-        *kinds.entry((told["result"].as_str().unwrap().to_owned(), of_both)).or_default() += 1;
+        *kinds.entry((explained["result"].as_str().unwrap().to_owned(), of_both)).or_default() += 1;
     }
     drop(sockets);
     println!("{kinds:?}");
@@ -120,7 +120,7 @@ fn maps_show_cidrs_literally_and_comments_with_the_route() {
             let list = sh(&format!("nft list table inet {table}"));
             assert!(list.contains(maps), "{list}");
             for capture in &ruleset.captures {
-                // nft leaves out the length of a full prefix.
+                // nft omits the length of a host prefix.
                 let both = capture.source.iter().chain(&capture.dest);
                 let full = both.clone().map(|net| net.prefix_len() == net.max_prefix_len());
                 let shown =
@@ -170,7 +170,7 @@ mod slow {
             };
             kernel.replace_tables(&ruleset).await.expect("the ruleset is accepted");
             let ruleset = Ruleset { captures: (0..LOAD_ROUTES).map(capture).collect(), ..ruleset };
-            // The second time as many old ones go in the same transaction.
+            // The second replacement also deletes 10,000 old routes in the same transaction.
             for _ in 0..2 {
                 kernel.replace_tables(&ruleset).await.expect("the ruleset is accepted");
             }
@@ -182,13 +182,13 @@ mod slow {
             );
             sh("nft add element inet arctic intercept_dest4_24 '{ * : drop }'");
             let owned = kernel.read_owned().await.expect("own state can be read");
-            assert_ne!(owned.tables, Some(kernel.fingerprint(&ruleset)), "an element that catches all is seen");
+            assert_ne!(owned.tables, Some(kernel.fingerprint(&ruleset)), "a foreign catch-all element is detected");
         });
     }
 
     // accepts: 002-44
     #[test]
-    fn of_thousands_of_routes_the_kernel_takes_the_one_that_explain_names() {
+    fn the_kernel_agrees_with_explain_on_thousands_of_routes() {
         compare_with_explain(900);
     }
 }

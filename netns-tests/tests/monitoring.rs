@@ -1,4 +1,4 @@
-//! What `docs/monitoring` asks of Prometheus has an answer in a cluster that carries traffic.
+//! Tests that every Prometheus query in `docs/monitoring` returns data in a cluster that carries traffic.
 
 use std::fs;
 use std::io::Write;
@@ -20,12 +20,12 @@ fn documents() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/monitoring")
 }
 
-/// Of the directory that `PROMETHEUS` names.
+/// Returns the path of a program in the directory that the variable `PROMETHEUS` names.
 fn program(name: &str) -> PathBuf {
     Path::new(&std::env::var("PROMETHEUS").expect("scripts/monitoring-check runs this")).join(name)
 }
 
-/// What an alert compares. The alert itself has no data while all is well.
+/// Returns the left side of an alert's comparison. The whole expression returns no data while the cluster is healthy.
 fn compared(alert: &str) -> &str {
     let operators = [" == ", " > ", " < "];
     let end = operators.iter().filter_map(|operator| alert.rfind(operator)).max();
@@ -55,7 +55,7 @@ fn ask(host: &Host, query: &str) -> Result<()> {
 
 #[test]
 #[ignore = "needs Prometheus: scripts/monitoring-check"]
-fn every_query_has_data_and_the_names_are_as_prometheus_wants_them() {
+fn every_query_has_data_and_metric_names_pass_promtool() {
     if !require(&PRODUCT) {
         return;
     }
@@ -90,7 +90,7 @@ fn every_query_has_data_and_the_names_are_as_prometheus_wants_them() {
     for query in &queries {
         wait(query, PATIENCE, || {
             world.wait_until_carried(PATIENCE);
-            // Refused, or reset the first time.
+            // The connection is refused, or reset on the first attempt.
             let _ = world.sites.client.run(|| TcpStream::connect(at(SERVER, CLOSED_PORT)));
             ask(london, query)
         });

@@ -1,4 +1,5 @@
-//! What else a user sees of the data planes: names, UDP beside transparent TCP, ports between sites, marks.
+//! Tests further visible behaviour of the data plane: DNS, UDP in a transparent service, the ports between sites, and
+//! fwmarks.
 
 use std::cell::Cell;
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
@@ -30,7 +31,8 @@ fn any(port: u16) -> SocketAddr {
     (Ipv6Addr::UNSPECIFIED, port).into()
 }
 
-/// Two sites on which `prepare` ran before the agents, and the id of a service for the server's networks.
+/// Builds two sites, runs `prepare` before the agents start, and creates a service for the server's networks. The
+/// string in the result is the service id.
 fn serve(name: &str, prepare: impl FnOnce(&TwoSites)) -> (Cluster, String, TwoSites) {
     let sites = TwoSites::build(Lab::new(name).unwrap(), Profile::CLEAN, 1).unwrap();
     prepare(&sites);
@@ -39,12 +41,13 @@ fn serve(name: &str, prepare: impl FnOnce(&TwoSites)) -> (Cluster, String, TwoSi
     (cluster, service, sites)
 }
 
-/// From where the server sees a datagram, if at all; for those who ask again.
+/// Returns the source address that the server sees on a datagram, or `None` after a short timeout. Callers are expected
+/// to retry.
 fn seen_by_mirror(from: &Host, server: IpAddr) -> Option<IpAddr> {
     ask_udp(from, at(server, MIRROR_PORT), b"from where", SHORT).ok()
 }
 
-/// The same for an answer that has to come.
+/// Returns the source address that the server sees on a datagram, and panics if no response arrives.
 #[track_caller]
 fn is_seen(from: &Host, server: IpAddr) -> IpAddr {
     ask_udp(from, at(server, MIRROR_PORT), b"from where", PATIENCE).unwrap()
@@ -52,7 +55,7 @@ fn is_seen(from: &Host, server: IpAddr) -> IpAddr {
 
 // accepts: 001-29
 #[test]
-fn names_are_asked_through_the_service_only_where_a_route_covers_the_resolver() {
+fn dns_queries_use_the_service_only_if_a_route_covers_the_resolver() {
     if !may_run() {
         return;
     }
@@ -64,7 +67,7 @@ fn names_are_asked_through_the_service_only_where_a_route_covers_the_resolver() 
     for (resolver, by_tokyo) in covered {
         let by =
             || dns::seen_from(&sites.client, at(resolver, DNS), false, SHORT).ok().filter(|seen| *seen == by_tokyo);
-        wait("a name asked through the tunnel", by);
+        wait("a DNS query via the tunnel", by);
     }
     for (resolver, asker) in covered.into_iter().chain(direct) {
         for tcp in [false, true] {
@@ -78,7 +81,7 @@ fn names_are_asked_through_the_service_only_where_a_route_covers_the_resolver() 
             assert_eq!(seen, asker, "{resolver}");
         }
     }
-    // On the source peer itself as well.
+    // The same applies to queries from the source peer itself.
     for (resolver, by_tokyo) in covered {
         assert_eq!(dns::seen_from(&sites.london, at(resolver, DNS), false, PATIENCE).unwrap(), by_tokyo);
     }
@@ -87,7 +90,7 @@ fn names_are_asked_through_the_service_only_where_a_route_covers_the_resolver() 
 
 // accepts: 002-12
 #[test]
-fn of_a_transparent_service_only_tcp_keeps_the_address_of_the_client() {
+fn a_transparent_service_keeps_the_client_address_only_for_tcp() {
     if !may_run() {
         return;
     }
@@ -109,11 +112,12 @@ fn of_a_transparent_service_only_tcp_keeps_the_address_of_the_client() {
             (world.opened(&id) > before).then_some(seen)
         };
         assert_eq!(wait("a connection of the service", transparent), client);
-        assert_eq!(is_seen(&sites.client, server), tokyo, "beside it");
+        assert_eq!(is_seen(&sites.client, server), tokyo, "UDP is still masqueraded");
     }
 }
 
-/// Lets nothing cross the WAN but what is for the two ports, or is their answer; and less, as `closed` says.
+/// Installs a firewall that accepts only the API port, its replies and the tunnel port from the WAN. Ports in the set
+/// `closed` are blocked as well.
 fn guard(host: &Host, device: &str) {
     let rules = format!(
         "table inet site {{
@@ -144,7 +148,7 @@ fn open(host: &Host) {
 
 // accepts: 001-14
 #[test]
-fn two_ports_suffice_for_cluster_and_tunnel_and_the_tunnel_needs_its_own_in_both_directions() {
+fn two_ports_suffice_and_the_tunnel_port_must_be_open_in_both_directions() {
     if !may_run() {
         return;
     }
@@ -160,8 +164,9 @@ fn two_ports_suffice_for_cluster_and_tunnel_and_the_tunnel_needs_its_own_in_both
     let of_tokyo: serde_json::Value = in_tokyo.json(&create).unwrap();
     let of_tokyo = of_tokyo["id"].as_str().unwrap();
     let known = || cluster.operator.run(&["services", "get", of_tokyo]).unwrap().exit == 0;
-    wait("the service of tokyo in london", || known().then_some(()));
-    // Whether each of the two agents reaches the other, which alone may change a service of its own.
+    wait("london knows tokyo's service", || known().then_some(()));
+    // Only its owner may change a service, so changing the other peer's service shows whether each agent reaches the
+    // other.
     let limit = Cell::new(100);
     let reached = || {
         limit.set(limit.get() + 1);
@@ -177,20 +182,20 @@ fn two_ports_suffice_for_cluster_and_tunnel_and_the_tunnel_needs_its_own_in_both
     let each_reaches_the_other = || (reached() == (true, true)).then_some(());
     for host in [&sites.tokyo, &sites.london] {
         close(host, "udp . 51840");
-        assert!(!tunnelled() && !tunnelled(), "{host} hears nothing on 51840");
+        assert!(!tunnelled() && !tunnelled(), "the tunnel must fail while {host} blocks port 51840");
         assert_eq!(reached(), (true, true));
         open(host);
         wait("the tunnel again", || tunnelled().then_some(()));
         close(host, &format!("tcp . {API_PORT}"));
-        wait("connections that the closed side opens", each_reaches_the_other);
-        wait("the tunnel, which needs none of it", || tunnelled().then_some(()));
+        wait("the peers communicate over a reverse connection", each_reaches_the_other);
+        wait("the tunnel works without the API port", || tunnelled().then_some(()));
         open(host);
-        wait("the way of before", each_reaches_the_other);
+        wait("the peers communicate after the port is reopened", each_reaches_the_other);
     }
 }
 
-/// Packets that a rule of the operator has met.
-fn met(host: &Host, counter: &str) -> u64 {
+/// Returns the packet count of a counter in the operator's table.
+fn packet_count(host: &Host, counter: &str) -> u64 {
     let listed = host.sh(&format!("nft list counter inet watch {counter}")).unwrap();
     let mut words = listed.split_whitespace().skip_while(|word| *word != "packets");
     words.nth(1).unwrap().parse().unwrap()
@@ -198,7 +203,7 @@ fn met(host: &Host, counter: &str) -> u64 {
 
 // accepts: 002-52
 #[test]
-fn rules_of_the_operator_tell_the_packets_of_a_service_by_its_mark() {
+fn an_operators_rules_can_match_the_packets_of_a_service_by_its_fwmark() {
     if !may_run() {
         return;
     }
@@ -211,7 +216,7 @@ fn rules_of_the_operator_tell_the_packets_of_a_service_by_its_mark() {
     let (mask, top) = (0xfff0_0000u32, 0x8000_0000u32);
     assert!(mark != 0 && mark & !mask == 0 && mark & top == 0, "{mark:#x}");
     let tunnel = mark | top;
-    // Behind the rules of the agent, in a table that is none of its own.
+    // The operator's rules are in a separate table and run after the agent's rules.
     let rules = format!(
         "table inet watch {{
             counter opening {{ }}
@@ -237,16 +242,16 @@ fn rules_of_the_operator_tell_the_packets_of_a_service_by_its_mark() {
     for _ in 0..ROUNDS {
         assert_eq!(seen_from(&sites.client, at(SERVER, MIRROR_PORT)).unwrap(), TOKYO_LAN);
         assert_eq!(is_seen(&sites.client, SERVER), TOKYO_LAN);
-        // Outside the routes nothing is marked.
+        // Traffic that no route covers gets no fwmark.
         assert_eq!(seen_from(&sites.client, at(SERVER_DIRECT, MIRROR_PORT)).unwrap(), CLIENT);
     }
-    assert!(met(&sites.london, "opening") >= ROUNDS, "each SYN has the mark, and a retransmitted one may too");
-    assert_eq!((met(&sites.london, "datagram"), met(&sites.london, "outside")), (ROUNDS, 0));
-    // Opening, acknowledgements and end of each; what the server said and its end. The last ones are on their way still.
-    wait("packets there", || (met(&sites.london, "there") >= 3 * ROUNDS).then_some(()));
-    wait("packets back", || (met(&sites.london, "back") >= 2 * ROUNDS).then_some(()));
+    assert!(packet_count(&sites.london, "opening") >= ROUNDS, "each SYN has the mark, and a retransmitted one may too");
+    assert_eq!((packet_count(&sites.london, "datagram"), packet_count(&sites.london, "outside")), (ROUNDS, 0));
+    // Each flow sends a SYN, ACKs and a FIN, and receives data and a FIN. The last packets may still be in flight.
+    wait("packets to the server", || (packet_count(&sites.london, "there") >= 3 * ROUNDS).then_some(()));
+    wait("packets to the client", || (packet_count(&sites.london, "back") >= 2 * ROUNDS).then_some(()));
 
-    // The agent's own sockets are told from all services.
+    // The agent's own sockets have an fwmark that differs from that of every service.
     let established = || {
         let shown = sites.london.sh("ss -Htn -e state established '( sport = :61000 or dport = :61000 )'").unwrap();
         (!shown.is_empty()).then_some(shown)

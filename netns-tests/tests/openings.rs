@@ -1,6 +1,6 @@
-//! New connections while a target is down or the agent is paused: they are delayed, and nothing that they send is lost.
+//! Tests that new connections are delayed and lose no data while a target peer is down or the agent is paused.
 
-// Real time is the subject here.
+// These tests depend on real time.
 #![allow(clippy::disallowed_methods)]
 
 use std::io::{self, ErrorKind, Read, Write};
@@ -26,26 +26,26 @@ const INBOX_PORT: u16 = 514;
 /// Long enough for a client to retransmit its SYN.
 const TWO_SYNS: Duration = Duration::from_millis(1500);
 
-/// Reports each connection: where it came from, and what it brought or how it failed.
+/// Receives the source address of each connection, with the text that it sent or the error that ended it.
 type Inbox = mpsc::Receiver<(IpAddr, String)>;
 
 fn inbox(server: &Host) -> (TcpService, Inbox) {
-    let (tell, told) = mpsc::channel();
+    let (report, reports) = mpsc::channel();
     let serve = move |mut stream: &TcpStream| {
         let (from, mut text) = (stream.peer_addr()?.ip().to_canonical(), String::new());
         let text = stream.read_to_string(&mut text).map_or_else(|e| e.to_string(), |_| text);
-        tell.send((from, text)).map_err(io::Error::other)
+        report.send((from, text)).map_err(io::Error::other)
     };
-    (TcpService::start(server, at(Ipv6Addr::UNSPECIFIED.into(), INBOX_PORT), serve).unwrap(), told)
+    (TcpService::start(server, at(Ipv6Addr::UNSPECIFIED.into(), INBOX_PORT), serve).unwrap(), reports)
 }
 
-/// Sends the server's address as a message and closes, without waiting for an answer.
+/// Sends the server's address as a message and closes, without waiting for a response.
 fn post(client: &Host, server: IpAddr, limit: Duration) -> io::Result<()> {
     let to = SocketAddr::new(server, INBOX_PORT);
     client.run(|| TcpStream::connect_timeout(&to, limit))?.write_all(server.to_string().as_bytes())
 }
 
-/// The inbox gets one message for each of these servers and nothing else. Returns where they came from.
+/// Asserts that the inbox gets exactly one message for each of the servers, and returns their source addresses.
 #[track_caller]
 fn assert_delivered(inbox: &Inbox, servers: &[IpAddr]) -> Vec<IpAddr> {
     let received = servers.iter().map(|_| inbox.recv_timeout(PATIENCE).expect("a message arrives"));
@@ -70,7 +70,7 @@ fn wait_until_down(operator: &Cli) {
 }
 
 #[test]
-fn a_client_is_not_accepted_while_the_target_is_down_and_connects_when_it_is_back() {
+fn a_client_is_not_accepted_until_the_target_peer_is_back() {
     if !require(&PRODUCT) {
         return;
     }
@@ -93,7 +93,7 @@ fn a_client_is_not_accepted_while_the_target_is_down_and_connects_when_it_is_bac
 }
 
 #[test]
-fn clients_are_served_while_only_the_probes_of_the_path_are_blocked() {
+fn clients_are_served_if_only_the_path_probes_are_blocked() {
     if !require(&PRODUCT) {
         return;
     }
@@ -107,7 +107,7 @@ fn clients_are_served_while_only_the_probes_of_the_path_are_blocked() {
 }
 
 #[test]
-fn a_connection_that_is_being_opened_moves_on_to_the_next_target() {
+fn an_opening_connection_fails_over_to_the_next_target() {
     if !require(&PRODUCT) {
         return;
     }
@@ -133,7 +133,7 @@ fn a_connection_that_is_being_opened_moves_on_to_the_next_target() {
     post_all();
     assert_eq!(assert_delivered(&inbox, &servers), [ThreeSites::TOKYO; 3]);
 
-    // Bytes that tokyo still sends on a reused connection would count as a sign that it has the next stream.
+    // Data that tokyo is still sending on a reused connection would look like its confirmation of the next stream.
     wait("the first connections have ended", PATIENCE, || {
         ensure!(metric(&sites.london, "arctic_service_connections{", &[]) == 0);
         Ok(())
@@ -162,7 +162,7 @@ fn a_pause_of_the_agent_delays_new_connections_and_does_not_reset_them() {
     });
     thread::scope(|scope| {
         let waiting = SERVERS.map(|server| scope.spawn(move || post(client, server, PATIENCE)));
-        // The length of the pause is the subject: the kernel forgets a half-open connection after a second.
+        // The pause must exceed one second, after which the kernel drops a half-open connection.
         thread::sleep(Duration::from_millis(2500));
         agent.signal(Signal::CONT).unwrap();
         waiting.into_iter().for_each(|ended| ended.join().unwrap().unwrap());

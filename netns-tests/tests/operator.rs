@@ -1,4 +1,4 @@
-//! A walk through the command line against real agents: what works, what is refused and how, what the host shows.
+//! Tests the CLI against real agents: what succeeds, how errors are reported, and what standard tools show on the host.
 
 use std::net::{Ipv6Addr, SocketAddr};
 use std::path::{Path, PathBuf};
@@ -22,7 +22,7 @@ fn sites(name: &str) -> TwoSites {
     TwoSites::build(Lab::new(name).unwrap(), Profile::CLEAN, 1).unwrap()
 }
 
-/// A license of a new customer.
+/// Issues a license for a new customer.
 fn license(sites: &TwoSites, name: &str) -> PathBuf {
     let path = sites.lab.scratch().join(name);
     Vendor::find().unwrap().issue(&Grant::default(), &path).unwrap();
@@ -34,7 +34,7 @@ fn bootstrap(operator: &Cli, host: std::net::IpAddr, license: &Path, name: &str)
     operator.run(&["bootstrap", "--url", &url, "--license-file", license.to_str().unwrap(), "--name", name]).unwrap()
 }
 
-/// The command failed in words that an operator can act on, and not by a crash.
+/// Asserts that the command failed with an error message that contains all of `texts`, and did not crash.
 fn assert_refused(output: &CliOutput, texts: &[&str]) {
     assert!((1..=8).contains(&output.exit), "{output:?}");
     let missing: Vec<_> = ["Error: "].iter().chain(texts).filter(|text| !output.stderr.contains(**text)).collect();
@@ -43,7 +43,7 @@ fn assert_refused(output: &CliOutput, texts: &[&str]) {
 
 // accepts: 000-32, 000-33, 001-39, 001-41, 001-42
 #[test]
-fn peers_that_cannot_be_added_are_named_with_the_reason() {
+fn a_failed_peers_add_reports_the_reason() {
     if !require(&PRODUCT) {
         return;
     }
@@ -56,7 +56,7 @@ fn peers_that_cannot_be_added_are_named_with_the_reason() {
     let tokyo = Cli::new(&sites.tokyo, &scratch.join("stranger")).unwrap();
     let (ours, theirs) = (license(&sites, "ours.json"), license(&sites, "theirs.json"));
 
-    // The agent on tokyo belongs to nobody yet.
+    // The agent on tokyo is still unbootstrapped.
     bootstrap(&london, LONDON_WAN, &ours, "london").ok().unwrap();
     assert_refused(&bootstrap(&london, LONDON_WAN, &ours, "london"), &["bootstrap"]);
     assert_refused(&london.run(&["peers", "add", &format!("{TOKYO_WAN}:{API_PORT}")]).unwrap(), &[]);
@@ -100,7 +100,11 @@ fn services_and_routes_from_creation_to_deletion() {
     let service: Value = operator.json(&["services", "create", "--target-peer", "tokyo"]).unwrap();
     let id = service["id"].as_str().unwrap();
     assert_eq!((&service["transport_type"], count(&["services", "list"])), (&Value::from("tcp"), 1));
-    assert_eq!(seen_from(&sites.client, at(SERVER, MIRROR_PORT)).unwrap(), topology::CLIENT, "no route, no capture");
+    assert_eq!(
+        seen_from(&sites.client, at(SERVER, MIRROR_PORT)).unwrap(),
+        topology::CLIENT,
+        "a service without routes captures nothing"
+    );
 
     let add = |more: &[&str]| operator.run(&[&["routes", "add", "--service", id], more].concat()).unwrap();
     assert_refused(&add(&["--dest-cidr", "10.1.2.3/8"]), &["host bits"]);
@@ -121,7 +125,9 @@ fn services_and_routes_from_creation_to_deletion() {
 
     operator.ok(&["services", "delete", id, "--yes"]).unwrap();
     assert_eq!(count(&["services", "list"]), 0);
-    eventually("its rules are gone", PATIENCE, || !sites.london.sh("nft list ruleset").unwrap().contains(id));
+    eventually("the service's rules are removed", PATIENCE, || {
+        !sites.london.sh("nft list ruleset").unwrap().contains(id)
+    });
     assert_eq!(seen_from(&sites.client, at(SERVER, MIRROR_PORT)).unwrap(), topology::CLIENT);
     assert_refused(&operator.run(&["services", "get", id]).unwrap(), &["not found"]);
     assert_refused(&operator.run(&["routes", "list", "--service", id]).unwrap(), &["not found"]);
@@ -131,19 +137,19 @@ fn services_and_routes_from_creation_to_deletion() {
     assert_eq!((count(&["peers", "list"]), count(&["services", "list"])), (1, 0));
     let (url, token) = (format!("http://{TOKYO_WAN}:{API_PORT}"), cluster.tokyo.settings().recovery_token());
     let there = ["status", "--url", &url, "--recovery-token-file", token.to_str().unwrap()];
-    let is_told = || operator.run(&there).unwrap().stdout.contains("has removed this peer from the cluster");
-    eventually("tokyo says that it is no member any more", PATIENCE, is_told);
+    let is_reported = || operator.run(&there).unwrap().stdout.contains("has removed this peer from the cluster");
+    eventually("tokyo reports that it was removed from the cluster", PATIENCE, is_reported);
 }
 
 // accepts: 001-01, 001-03, 001-05, 001-08, 001-20, 001-73, 001-78
 #[test]
-fn the_host_shows_what_the_troubleshooting_contract_names() {
+fn standard_tools_show_what_the_troubleshooting_contract_promises() {
     if !require(&PRODUCT) {
         return;
     }
     let sites = sites("contract");
     let main_table = || sites.london.sh("ip -4 route show; ip -6 route show").unwrap();
-    // The kernel makes the routes of a link when it has a carrier.
+    // The kernel adds the routes of an interface only when it has a carrier.
     eventually("both links are up", PATIENCE, || main_table().matches("fe80::/64").count() == 2);
     let before_agents = main_table();
     let mut cluster = Cluster::form(&sites, &Grant::default()).unwrap();
@@ -155,12 +161,15 @@ fn the_host_shows_what_the_troubleshooting_contract_names() {
     assert!(words[5].starts_with("users:((\"arctic\""), "{listeners}");
     let pid = cluster.london.process().pid();
     let all = sites.london.sh("ss -tlnp | grep -v State").unwrap();
-    assert!(all.lines().all(|line| line.contains(&format!("pid={pid}"))), "only the agent: {all}");
+    assert!(all.lines().all(|line| line.contains(&format!("pid={pid}"))), "only the agent may listen: {all}");
     assert!(!sites.london.sh("ip -d link").unwrap().contains("wireguard"));
 
-    assert_eq!(main_table(), before_agents, "ip route show");
+    assert_eq!(main_table(), before_agents, "the main routing table is unchanged");
     let hits = sites.london.sh("nft list ruleset | grep 8080").unwrap();
-    assert!(hits.lines().all(|line| line.contains("8080,") || line.contains(". 8080")), "exclusions only: {hits}");
+    assert!(
+        hits.lines().all(|line| line.contains("8080,") || line.contains(". 8080")),
+        "port 8080 may appear only in exclusions: {hits}"
+    );
     let log = cluster.london.log().unwrap();
     for reconciler in ["component=fwmgr reconciler=firewall", "component=tproxymgr reconciler=tproxy"] {
         assert!(log.contains(&format!("{reconciler} started")), "{reconciler}: {log}");
@@ -174,15 +183,15 @@ fn the_host_shows_what_the_troubleshooting_contract_names() {
     assert_refused(&alone, &["127.0.0.1:8080"]);
     let _london = Agent::start(&sites.london, AgentSettings::new(sites.lab.scratch(), "london")).unwrap();
     wait_for_route(&sites.london, SERVER_NET).unwrap();
-    wait("a restart makes the same kernel state", PATIENCE, || {
+    wait("a restart recreates the same kernel state", PATIENCE, || {
         let now = comparable(&sites.london);
         ensure!(now == before, "{now}\nis not\n{before}");
         Ok(())
     });
 }
 
-/// The kernel state without what differs from moment to moment, and without the ports of the intercept listeners, which
-/// are others after each start.
+/// Returns the kernel state without timers and without the ports of the intercept listeners, which differ after each
+/// start.
 fn comparable(host: &Host) -> String {
     let listeners = host.sh("ss -Htln").unwrap();
     let local = listeners.split_whitespace().filter_map(|word| {
@@ -191,7 +200,7 @@ fn comparable(host: &Host) -> String {
     });
     let state = host.kernel_state().unwrap();
     let state = local.fold(state, |state, port| state.replace(&port.to_string(), "PORT"));
-    // The device of the tunnel has another index after each start.
+    // The tunnel device gets a new index after each start.
     let plain = |line: &str| match line.split_once(": ") {
         Some((_, device)) if device.starts_with("arctic-tun") => format!("{device}\n"),
         _ => format!("{line}\n"),

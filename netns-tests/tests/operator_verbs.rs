@@ -1,4 +1,4 @@
-//! The verbs of the command line against two real agents: what they change, what they show, what they leave alone.
+//! Tests the CLI's commands against two real agents: what they change, what they show and what they leave unchanged.
 
 use std::fs;
 
@@ -28,7 +28,7 @@ fn first_error(output: &CliOutput) -> &str {
 
 // accepts: 000-39, 000-40, 000-42, 000-43, 000-46, 000-47
 #[test]
-fn a_peers_name_and_qos_change_here_and_in_the_config_and_nowhere_else() {
+fn a_peers_name_and_qos_change_only_on_this_agent_and_in_the_config() {
     if !require(&PRODUCT) {
         return;
     }
@@ -76,7 +76,7 @@ fn services_and_routes_change_field_by_field() {
     let explain =
         |src: &str, dst: &str| object(operator, &["routes", "explain", "--src", src, "--dst", dst, "--dport", "80"]);
     for (src, dst) in [("10.9.9.9", "192.168.100.7"), ("172.31.0.1", "10.71.2.2"), ("10.71.1.2", "8.8.8.8")] {
-        assert_eq!(explain(src, dst)["result"], "captured", "{src} to {dst}: any other side matches");
+        assert_eq!(explain(src, dst)["result"], "captured", "{src} to {dst}: an omitted CIDR matches any address");
     }
     let whole = object(operator, &["services", "get", &id]);
     for mbps in ["100", "1000", "10000", "500"] {
@@ -138,7 +138,7 @@ fn services_and_routes_change_field_by_field() {
 
 // accepts: 000-09
 #[test]
-fn credentials_live_and_die_at_once_and_a_rotated_secret_reaches_the_config() {
+fn credential_changes_apply_at_once_and_a_rotated_secret_is_saved() {
     if !require(&PRODUCT) {
         return;
     }
@@ -184,7 +184,7 @@ fn credentials_live_and_die_at_once_and_a_rotated_secret_reaches_the_config() {
 }
 
 #[test]
-fn what_happened_is_told_by_status_events_and_audit() {
+fn status_events_and_audit_report_changes() {
     if !require(&PRODUCT) {
         return;
     }
@@ -194,17 +194,17 @@ fn what_happened_is_told_by_status_events_and_audit() {
     eventually("ready", PATIENCE, || operator.run(&["status"]).unwrap().exit == 0);
     let status = operator.ok(&["status"]).unwrap();
     assert!(status.contains("State     ready") && status.contains("Services  1 of 1 active"), "{status}");
-    let told = |wanted| {
+    let wait_for_event = |wanted| {
         eventually(wanted, PATIENCE, || {
             let events = object(operator, &["events"]);
             events.as_array().unwrap().iter().any(|event| event["type"] == wanted)
         });
     };
-    told("peer.added");
-    told("service.created");
-    // The first route may have come within the same look.
+    wait_for_event("peer.added");
+    wait_for_event("service.created");
+    // The first route may have been reported together with the service, so add a second one.
     operator.ok(&["routes", "add", "--service", &service, "--dest-cidr", "10.90.0.0/16"]).unwrap();
-    told("route.changed");
+    wait_for_event("route.changed");
     let audit = object(operator, &["audit", "list"]);
     assert!(
         audit.as_array().unwrap().iter().any(|e| e["object"].as_str().is_some_and(|o| o.contains("/routes"))),
@@ -217,7 +217,7 @@ fn what_happened_is_told_by_status_events_and_audit() {
 }
 
 #[test]
-fn changes_that_nobody_confirms_are_undone_and_confirmed_ones_stay() {
+fn unconfirmed_changes_are_rolled_back_and_confirmed_ones_stay() {
     if !require(&PRODUCT) {
         return;
     }
@@ -239,7 +239,7 @@ fn changes_that_nobody_confirms_are_undone_and_confirmed_ones_stay() {
     operator.ok(&["compose", "apply", &second, "--prune", "--yes", "--confirm-within", "3600s"]).unwrap();
     assert!(is(&second));
     shorten_confirm_deadlines(operator).unwrap();
-    eventually("it is undone everywhere", PATIENCE, || is(&first));
+    eventually("the change is rolled back on every peer", PATIENCE, || is(&first));
     operator.ok(&["compose", "apply", &second, "--prune", "--yes", "--confirm-within", "3600s"]).unwrap();
     let confirmed = operator.ok(&["compose", "confirm"]).unwrap();
     assert_eq!(confirmed, "Confirmed: the changes of 2 peers stay\n");
@@ -249,7 +249,7 @@ fn changes_that_nobody_confirms_are_undone_and_confirmed_ones_stay() {
 
 // accepts: 000-12, 001-47, 001-50, 001-51
 #[test]
-fn a_peer_is_deleted_and_added_again_under_an_alias_and_every_step_can_be_watched() {
+fn a_deleted_peer_is_added_again_under_an_alias_with_debug_and_trace_output() {
     if !require(&PRODUCT) {
         return;
     }
@@ -274,7 +274,7 @@ fn a_peer_is_deleted_and_added_again_under_an_alias_and_every_step_can_be_watche
 
 // accepts: 002-05, 002-06, 002-07, 002-08, 002-09, 002-13, 002-41
 #[test]
-fn a_service_is_created_by_flags_as_by_json() {
+fn flags_and_json_create_the_same_service() {
     if !require(&PRODUCT) {
         return;
     }
@@ -304,7 +304,7 @@ fn a_service_is_created_by_flags_as_by_json() {
         }
         operator.ok(&["services", "delete", "--all", "--target-peer", "tokyo", "--yes"]).unwrap();
     }
-    // 1 Gbit/s in other words; 0 is no limit.
+    // `1G` means 1000 Mbit/s, and 0 means no limit.
     let create =
         |limit: &str| object(operator, &["services", "create", "--target-peer", "tokyo", "--bandwidth-limit", limit]);
     assert_eq!(create("1G")["bandwidth_limit_mbps"], 1000);
@@ -329,7 +329,7 @@ fn a_service_is_created_by_flags_as_by_json() {
 
 // accepts: 001-21, 001-81, 002-62, 002-67
 #[test]
-fn a_sync_tells_the_others_at_once_and_a_deletion_gets_there_by_itself() {
+fn a_sync_spreads_changes_at_once_and_a_deletion_spreads_without_one() {
     if !require(&PRODUCT) {
         return;
     }
@@ -345,7 +345,7 @@ fn a_sync_tells_the_others_at_once_and_a_deletion_gets_there_by_itself() {
     let before = peers();
     let id = serve_through_tokyo(operator, &[SERVER_NET]).unwrap();
     assert_eq!(operator.ok(&["cluster", "sync"]).unwrap(), "Cluster sync triggered\n");
-    assert_eq!(listed(), 1, "no heartbeat is waited for");
+    assert_eq!(listed(), 1, "the sync must not wait for a heartbeat");
     for n in 0..3 {
         operator.ok(&["api", "POST", "/v1/cluster/lock", "--data", r#"{"purpose": "test"}"#]).unwrap();
         operator.ok(&["cluster", "lock", "clear"]).unwrap();
@@ -356,5 +356,5 @@ fn a_sync_tells_the_others_at_once_and_a_deletion_gets_there_by_itself() {
     }
     operator.ok(&["services", "delete", &id, "--yes"]).unwrap();
     eventually("the deletion is known in tokyo", PATIENCE, || listed() == 0);
-    assert_eq!(peers(), before, "both peers are as they were");
+    assert_eq!(peers(), before, "both peers are unchanged");
 }

@@ -1,6 +1,7 @@
-//! The pacer of bulk flows by `tcp` controls the kernel's sockets (dataplane.md §2).
+//! Tests that the pacer for bulk `tcp` flows configures the kernel's sockets (dataplane.md §2).
 //!
-//! The pacer's unit tests prove its decisions in virtual time, and `scripts/bench --check pacing` measures their effect.
+//! The pacer's unit tests check its decisions in virtual time, and `scripts/bench --check pacing` measures their
+//! effect.
 
 use std::io::{self, Write};
 use std::net::{Shutdown, TcpStream};
@@ -18,16 +19,16 @@ use netns_tests::vendor::Grant;
 use netns_tests::world::{BULK_PORT, PATIENCE, PRODUCT, wait};
 
 const LINK: Profile = Profile { name: "narrow", rate_mbps: Some(20), ..Profile::CLEAN };
-/// The pacer follows only flows that write at least once in three round trips. On so long a path, a flow that a busy machine
-/// holds to a fifth of the link's rate still does.
+/// The one-way delay. The pacer tracks only flows that write at least once in three RTTs. With this delay, a flow still
+/// does so if a busy machine slows it to a fifth of the link rate.
 const ONE_WAY: Duration = Duration::from_millis(100);
 
-/// Whether a line of `ss` shows `SO_MAX_PACING_RATE`, which it prints as `pacing_rate CURRENT/MAXIMUM`.
+/// Returns whether a line of `ss` shows `SO_MAX_PACING_RATE`, which it prints as `pacing_rate CURRENT/MAXIMUM`.
 fn has_rate_cap(socket: &str) -> bool {
     socket.split("pacing_rate ").nth(1).and_then(|rest| rest.split(' ').next()).is_some_and(|rate| rate.contains('/'))
 }
 
-/// An endless download through a service by `tcp`.
+/// An endless download via a `tcp` service.
 struct Download {
     stream: TcpStream,
     reader: Option<JoinHandle<io::Result<u64>>>,
@@ -39,7 +40,7 @@ struct Download {
 impl Download {
     fn start(name: &str) -> Download {
         let sites = TwoSites::build(Lab::new(name).unwrap(), LINK, 1).unwrap();
-        // Sockets that the agent leaves alone then use neither of the algorithms that it chooses.
+        // With Reno as the default, BBR or CUBIC on a socket proves that the agent chose it.
         sites.tokyo.sysctl("net/ipv4/tcp_congestion_control", "reno").unwrap();
         let cluster = Cluster::form(&sites, &Grant::default()).unwrap();
         // The pacer does not change to CUBIC on a path that seems to lose packets at random, so the queue must not overflow.
@@ -54,7 +55,7 @@ impl Download {
         Download { stream, reader: Some(reader), _server: server, _cluster: cluster, sites }
     }
 
-    /// Waits until `ss` describes one of the exit's connections to the source in this way.
+    /// Waits until the `ss` line of one of the target peer's connections to the source peer satisfies `is_so`.
     #[track_caller]
     fn wait_for_sender(&self, what: &str, within: Duration, is_so: fn(&str) -> bool) {
         wait(what, within, || {
@@ -72,7 +73,7 @@ impl Download {
 
 impl Drop for Download {
     fn drop(&mut self) {
-        // The download has no orderly end, so the results say nothing.
+        // The download never ends cleanly, so the results are ignored.
         let _ = self.stream.shutdown(Shutdown::Both);
         let _ = self.reader.take().map(JoinHandle::join);
     }
@@ -97,7 +98,7 @@ mod slow {
         download.wait_for_rate_cap();
         // To the sender, a longer path looks like a queue that other flows keep full however much it holds back.
         download.sites.wan.as_ref().unwrap().change(|conditions| conditions.delay = ONE_WAY * 3 / 2);
-        // The pacer needs some 40 round trips to decide, and begins again if the flow stalls.
+        // The pacer needs about 40 RTTs to decide, and starts again if the flow stalls.
         download.wait_for_sender("the sender uses CUBIC", 2 * PATIENCE, |socket| socket.contains(" cubic "));
     }
 }

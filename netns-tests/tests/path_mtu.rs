@@ -1,4 +1,4 @@
-//! A path that silently drops large packets, which defeats path MTU discovery.
+//! Tests a path that silently drops large packets, which defeats path MTU discovery.
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
@@ -14,7 +14,7 @@ use netns_tests::wan::Direction;
 use netns_tests::world::{BULK_PORT, DNS, ECHO_PORT, PATIENCE, PRODUCT, World, exit_towards};
 
 const PATH: Profile = Profile { name: "quick", rtt: Duration::from_millis(10), rate_mbps: Some(200), ..Profile::CLEAN };
-/// The least that an IPv6 path must carry.
+/// The minimum MTU of IPv6.
 const NARROW_MTU_BYTES: usize = 1280;
 const TRANSFER_BYTES: usize = 200_000;
 
@@ -31,7 +31,7 @@ fn assert_echoes(mut stream: &TcpStream, seed: u64) {
 }
 
 #[test]
-fn both_transports_the_tunnel_and_the_api_survive_a_path_that_silently_drops_large_packets() {
+fn both_transports_the_tunnel_and_the_api_survive_an_mtu_black_hole() {
     if !require(&PRODUCT) {
         return;
     }
@@ -39,7 +39,8 @@ fn both_transports_the_tunnel_and_the_api_survive_a_path_that_silently_drops_lar
     let (client, wan) = (&world.sites.client, world.sites.wan.as_ref().unwrap());
     world.wait_until_carried(PATIENCE);
 
-    // The path narrows under one open flow of each transport, after both have sent full packets in both directions.
+    // The path MTU drops while one flow of each transport is open, after both have sent full-size packets in both
+    // directions.
     let flows = [SERVER, SERVER_DIRECT].map(|server| client.run(|| TcpStream::connect(at(server, ECHO_PORT))).unwrap());
     flows.iter().for_each(|flow| assert_echoes(flow, 70));
     wan.change(|conditions| conditions.mtu_bytes = Some(NARROW_MTU_BYTES));

@@ -1,7 +1,7 @@
-//! What a source reports about the path to a target.
+//! Tests what a source peer reports about the path to a target peer.
 //!
-//! The unit tests of `PathMonitor` prove in virtual time when silence counts as an outage, and
-//! `scripts/bench --check outages` measures how soon an outage and its end are reported.
+//! The unit tests of `PathMonitor` check in virtual time when silence counts as an outage, and `scripts/bench --check
+//! outages` measures how soon an outage and its end are reported.
 
 // The slow tests let outages last in real time.
 #![allow(clippy::disallowed_methods)]
@@ -40,8 +40,8 @@ fn with_one_service(name: &str, profile: Profile) -> (TwoSites, Cluster) {
     (sites, cluster)
 }
 
-/// Makes tokyo drop all further packets of london's present connections to its API. The kernel retransmits ever more
-/// rarely during an outage, so the agent must not depend on those connections to notice that the outage has ended.
+/// Makes tokyo drop all further packets of london's current connections to its API. TCP's retransmit backoff grows
+/// during an outage, so the agent must not depend on these connections to notice that the outage has ended.
 fn silence_present_connections(sites: &TwoSites) {
     let sockets = sites.london.sh(&format!("ss -Htn state connected dport = {API_PORT}")).unwrap();
     let ports = sockets.lines().map(|line| line.split_whitespace().nth(3).unwrap().rsplit_once(':').unwrap().1);
@@ -49,7 +49,8 @@ fn silence_present_connections(sites: &TwoSites) {
     sites.tokyo.sh(&format!("nft -f - <<'END'\n{}END", rules.collect::<String>())).unwrap();
 }
 
-/// Breaks the path in two ways, each time for `outage` longer than the source needs to notice it.
+/// Breaks the path with a firewall rule and then by taking the link down. Each outage continues for `outage` after the
+/// source peer has noticed it.
 fn assert_outages_are_reported(name: &str, outage: Duration) {
     let (sites, cluster) = with_one_service(name, Profile::CLEAN);
     wait("the path works", PATIENCE, || reports(&cluster.operator, true));

@@ -1,4 +1,5 @@
-//! `arctic perf` on a real network: it measures each way, reads the kernel's counters and keeps to its rate limit.
+//! Tests that `arctic perf` on a real network measures each transport, reads the kernel's counters and keeps to its
+//! rate limit.
 //!
 //! `scripts/bench --check perf` checks the rates that it reports, and its verdicts.
 
@@ -19,7 +20,7 @@ const MAX_MBPS: u64 = 4;
 /// Headers, retransmissions and the parity of kcp add less than this factor to the payload on the WAN.
 const OVERHEAD: f64 = 1.5;
 
-/// Two sites with a lossy path between them, whose hosts use Reno unless a socket asks for something else.
+/// Builds two sites with a lossy path between them. Their hosts use Reno unless a socket selects another algorithm.
 fn lossy_world(name: &str) -> World {
     let world = World::prepared(name, PATH, |sites| {
         for host in sites.hosts() {
@@ -34,7 +35,7 @@ fn offered_bytes(world: &World, direction: Direction) -> u64 {
     world.sites.wan.as_ref().unwrap().counters(direction).offered_bytes
 }
 
-/// Runs `arctic perf` with these flags, and checks that it sent data in this direction and not too fast.
+/// Runs `arctic perf` with `flags`, and checks that it sent data in `direction` without exceeding its rate limit.
 fn perf(world: &World, direction: Direction, flags: &[&str]) -> String {
     let reverse: &[&str] = if direction == Direction::AToB { &["--reverse"] } else { &[] };
     let max_mbps = MAX_MBPS.to_string();
@@ -61,7 +62,7 @@ fn assert_compares_every_way(world: &World, direction: Direction) {
 }
 
 #[test]
-fn a_comparison_measures_every_way_while_services_change_and_excludes_a_second_measurement() {
+fn a_comparison_survives_service_changes_and_blocks_a_second_measurement() {
     if !require(&PRODUCT) {
         return;
     }
@@ -76,7 +77,7 @@ fn a_comparison_measures_every_way_while_services_change_and_excludes_a_second_m
             offered_bytes(&world, Direction::BToA) > idle_bytes + 200_000 || first.is_finished()
         });
         let second = operator.run(&["perf", "tokyo", "--seconds", "1", "--max-mbps", "1"]).unwrap();
-        // A slow machine may start the second one so late that it rightly runs after the first.
+        // On a slow machine, the second measurement may start after the first has ended, and is then allowed.
         let was_refused = second.exit == 1 && second.stderr.contains("being measured");
         assert!(was_refused || first.is_finished(), "{second:?}");
         for limit in ["100", "200"].into_iter().cycle().take_while(|_| !first.is_finished()) {
@@ -89,7 +90,7 @@ mod slow {
     use super::*;
 
     #[test]
-    fn a_reverse_comparison_measures_every_way_and_a_plain_measurement_prints_a_rate() {
+    fn a_reverse_comparison_covers_every_transport_and_a_plain_run_prints_a_rate() {
         if !require(&PRODUCT) {
             return;
         }

@@ -1,6 +1,6 @@
-//! `arctic ping` and `arctic test` on a real network: what works is measured, and what does not is named.
+//! Tests that `arctic ping` and `arctic test` on a real network measure what works and identify what fails.
 
-// Real time is the subject here.
+// These tests depend on real time.
 #![allow(clippy::disallowed_methods)]
 
 use std::time::Instant;
@@ -12,7 +12,7 @@ use netns_tests::topology::{Profile, SERVER, SERVER_DIRECT, at};
 use netns_tests::world::{BULK_PORT, MIRROR_PORT, PATIENCE, PRODUCT, World, wait};
 use serde_json::Value;
 
-/// Of the profile.
+/// The RTT of `Profile::CONTINENT`.
 const ROUND_TRIP_MS: f64 = 60.0;
 
 fn ping(operator: &Cli, more: &[&str]) -> (CliOutput, Vec<Value>) {
@@ -26,7 +26,7 @@ fn by<'a>(planes: &'a [Value], plane: &str) -> &'a Value {
 }
 
 #[test]
-fn every_way_to_a_peer_is_measured_and_a_closed_one_is_named() {
+fn ping_measures_every_transport_and_identifies_a_blocked_one() {
     if !require(&PRODUCT) {
         return;
     }
@@ -40,7 +40,7 @@ fn every_way_to_a_peer_is_measured_and_a_closed_one_is_named() {
         let found = by(&planes, plane);
         let average = found["rtt_avg_ms"].as_f64().unwrap();
         assert!((ROUND_TRIP_MS..whole_ms).contains(&average), "{found}");
-        // An answer that a busy machine delays counts as lost.
+        // On a busy machine, a delayed response counts as lost, so the loss may have any value.
         assert!(found["asked"] == 5 && found["status"] == "ok" && found["loss"].is_number(), "{found}");
         assert!(found["endpoint"].as_str().unwrap().starts_with("10.71.0.2:"), "{found}");
     }
@@ -54,7 +54,7 @@ fn every_way_to_a_peer_is_measured_and_a_closed_one_is_named() {
     close("udp dport 51840");
     let (output, planes) = ping(operator, &[]);
     assert_eq!(output.exit, 6, "{output:?}");
-    assert_eq!(by(&planes, "tunnel")["asked"], 2, "a silent way is given up after two questions");
+    assert_eq!(by(&planes, "tunnel")["asked"], 2, "ping gives up after two unanswered probes");
     let silent: Vec<&str> = planes
         .iter()
         .filter(|plane| plane["status"] == "silent")
@@ -68,7 +68,7 @@ fn every_way_to_a_peer_is_measured_and_a_closed_one_is_named() {
 }
 
 #[test]
-fn a_connection_is_tried_as_a_client_would_and_who_refused_it_is_named() {
+fn test_connects_like_a_client_and_reports_who_refused() {
     if !require(&PRODUCT) {
         return;
     }
@@ -103,7 +103,7 @@ fn a_connection_is_tried_as_a_client_would_and_who_refused_it_is_named() {
 }
 
 #[test]
-fn kcp_finds_the_largest_datagrams_that_cross_a_path_in_one_piece() {
+fn kcp_discovers_the_path_mtu_without_fragmentation() {
     if !require(&PRODUCT) {
         return;
     }
@@ -112,7 +112,7 @@ fn kcp_finds_the_largest_datagrams_that_cross_a_path_in_one_piece() {
     world.wait_until_carried(PATIENCE);
     for (link, expected) in [(1500, 1500), (1492, 1480), (1420, 1378)] {
         sites.london.ip(&format!("link set to-tokyo mtu {link}")).unwrap();
-        wait("kcp has the size", PATIENCE, || {
+        wait("kcp has discovered the path MTU", PATIENCE, || {
             bulk::push_exactly(&sites.client, at(SERVER_DIRECT, BULK_PORT), 1, 1_000_000).unwrap();
             let planes: Vec<Value> = world.cluster.operator.json(&["ping", "tokyo", "--count", "1"])?;
             anyhow::ensure!(

@@ -1,4 +1,5 @@
-//! What was acknowledged is on the disk: power cuts at many moments of one recorded life, and a disk that fails.
+//! Tests that acknowledged writes are durable. The tests simulate power cuts at many points of one recorded run, and a
+//! failing disk.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -18,7 +19,7 @@ fn author() -> Author {
     Author { peer_id, key: SigningKey::from_seed([1; 32]) }
 }
 
-/// Two records in one transaction.
+/// Writes two records in one transaction.
 async fn write_pair(store: &Store, author: &Author, number: u64) -> Result<(), StoreError> {
     let author = author.clone();
     let write = store.write(move |tx| -> Result<(), StoreError> {
@@ -30,19 +31,19 @@ async fn write_pair(store: &Store, author: &Author, number: u64) -> Result<(), S
     write.await
 }
 
-/// Numbers of the pairs that are whole; panics when one is not.
+/// Returns the numbers of the stored pairs, and panics if a pair is incomplete.
 fn pairs(store: &Store) -> BTreeSet<u64> {
     let (records, version) = store.read::<_, StoreError>(|v| Ok((v.records_of(KIND)?, v.own_version()?))).unwrap();
-    assert_eq!(records.len() as u64, version, "the counter and the records are of one transaction");
+    assert_eq!(records.len() as u64, version, "the counter and the records are written in one transaction");
     let half = |name: &str| -> BTreeSet<u64> {
         records.iter().filter_map(|r| r.key.id.strip_prefix(name)?.parse().ok()).collect()
     };
     let (one, other) = (half("a"), half("b"));
-    assert_eq!(one, other, "a transaction is whole");
+    assert_eq!(one, other, "a transaction is atomic");
     one
 }
 
-fn recorded_life(directory: &Path, disk: &Disk) -> Vec<Event> {
+fn record_run(directory: &Path, disk: &Disk) -> Vec<Event> {
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(4).enable_all().build().unwrap();
     runtime.block_on(async {
         let (store, author) = (Store::open(&directory.join(DATABASE)).unwrap(), author());
@@ -69,11 +70,11 @@ fn a_power_cut_at_any_moment_loses_nothing_that_was_acknowledged() {
 }
 
 fn cut_the_power(moments: usize) {
-    let (life, after) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
-    let disk = Disk::watch(life.path());
-    let events = recorded_life(life.path(), &disk);
+    let (original, after) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let disk = Disk::watch(original.path());
+    let events = record_run(original.path(), &disk);
     let syncs = events.iter().filter(|e| matches!(e, Event::Sync { .. })).count();
-    assert!(syncs > 50, "{syncs} syncs: the record sees what SQLite does");
+    assert!(syncs > 50, "only {syncs} syncs were recorded, so the recorder misses SQLite's calls");
     let mut rng = Rng::from_seed([3; 32]);
     let cuts: BTreeSet<usize> = (0..moments).map(|_| rng.below(events.len() as u64 + 1) as usize).collect();
     let (mut platter, mut acknowledged) = (Platter::default(), BTreeSet::new());
@@ -107,11 +108,12 @@ fn cut_the_power(moments: usize) {
 }
 
 #[test]
-fn without_its_syncs_the_same_life_would_lose_acknowledged_writes() {
-    let (life, after) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
-    let disk = Disk::watch(life.path());
-    let events = recorded_life(life.path(), &disk);
-    // The log is never forced: what the test would say of an acknowledgement before the commit is on the disk.
+fn the_same_run_without_syncs_loses_acknowledged_writes() {
+    let (original, after) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let disk = Disk::watch(original.path());
+    let events = record_run(original.path(), &disk);
+    // Leave out the syncs of the WAL. This shows that the test detects an acknowledgement that comes before the commit
+    // is on disk.
     let log = |e: &&Event| !matches!(e, Event::Sync { file } if file.to_string_lossy().ends_with("-wal"));
     let mut platter = Platter::default();
     events.iter().take(events.len() / 2).filter(log).for_each(|event| platter.apply(event));
@@ -121,11 +123,11 @@ fn without_its_syncs_the_same_life_would_lose_acknowledged_writes() {
     }
     let acknowledged = events.iter().take(events.len() / 2).filter(|e| matches!(e, Event::Mark(_))).count();
     let found = Store::open(&after.path().join(DATABASE)).map(|store| pairs(&store).len()).unwrap_or_default();
-    assert!(found < acknowledged, "{found} of {acknowledged} are there: the cut tears nothing");
+    assert!(found < acknowledged, "{found} of {acknowledged} writes survived, so the simulated cut loses nothing");
 }
 
 #[test]
-fn a_disk_that_is_full_or_fails_refuses_the_write_and_nothing_else() {
+fn a_full_or_failing_disk_fails_only_the_current_write() {
     let directory = tempfile::tempdir().unwrap();
     let disk = Disk::watch(directory.path());
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
@@ -143,7 +145,7 @@ fn a_disk_that_is_full_or_fails_refuses_the_write_and_nothing_else() {
             let refused = Refused::from(error);
             assert_eq!(refused.code.http_status(), 500);
             assert!(refused.text.contains("not saved") && refused.hint.is_some(), "{refused:?}");
-            assert_eq!(pairs(&store), expected, "reads go on, and show what was acknowledged");
+            assert_eq!(pairs(&store), expected, "reads still work and show what was acknowledged");
             disk.fail(None);
         }
         write_pair(&store, &author, 1000).await.unwrap();
@@ -154,7 +156,7 @@ fn a_disk_that_is_full_or_fails_refuses_the_write_and_nothing_else() {
 }
 
 #[test]
-fn a_database_that_cannot_be_read_now_is_not_taken_for_a_damaged_one() {
+fn a_temporarily_unreadable_database_is_not_treated_as_corrupt() {
     let directory = tempfile::tempdir().unwrap();
     let disk = Disk::watch(directory.path());
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
@@ -166,9 +168,9 @@ fn a_database_that_cannot_be_read_now_is_not_taken_for_a_damaged_one() {
         }
         drop(store);
         disk.fail(Some(Failure::Read));
-        let error = Store::open(&path).err().expect("half of it cannot be read");
+        let error = Store::open(&path).err().expect("the database cannot be read");
         assert!(matches!(error, StoreError::Open { .. }), "{error:?}");
-        assert!(path.exists(), "it stays where it is");
+        assert!(path.exists(), "the database must not be moved away");
         disk.fail(None);
         assert_eq!(pairs(&Store::open(&path).unwrap()).len(), 50);
     });

@@ -1,4 +1,4 @@
-//! How two hosts reach each other: the ports that a firewall has to let in.
+//! Tests how peers reach each other through firewalls and NAT, by name, and after an address change.
 
 use std::fs;
 use std::io::{Read, Write};
@@ -26,12 +26,12 @@ use netns_tests::world::{
 use serde_json::Value;
 
 const TO_EXCHANGE: Duration = Duration::from_millis(10);
-/// Drops what comes from the other site, but for answers and the two ports.
-const WALL: &str = "table inet wall { chain input { type filter hook input priority 0; policy accept; \
+/// A firewall that drops everything from the other site except replies, ICMP, the API port and the tunnel port.
+const FIREWALL: &str = "table inet wall { chain input { type filter hook input priority 0; policy accept; \
     iifname { lo, to-client, to-server } accept; ct state established,related accept; meta l4proto { icmp, ipv6-icmp } accept; \
     tcp dport 8080 accept; udp dport 51840 accept; drop; }; }";
 
-/// As a router with one address for many hosts: it lets in answers only, and packets leave by ports of its own.
+/// Imitates a NAT router in front of the host: only replies get in, and outgoing packets get random source ports.
 fn put_behind_nat(host: &Host, wan: &str) {
     let rules = format!(
         "table inet nat {{ chain input {{ type filter hook input priority 0; \
@@ -43,7 +43,7 @@ fn put_behind_nat(host: &Host, wan: &str) {
 }
 
 #[test]
-fn a_host_that_lets_nothing_in_joins_and_is_source_and_target() {
+fn a_host_behind_nat_joins_and_works_as_source_and_target() {
     if !require(&PRODUCT) {
         return;
     }
@@ -64,21 +64,21 @@ fn a_host_that_lets_nothing_in_joins_and_is_source_and_target() {
     london.ok(&["routes", "add", SERVER_NET, "--via", "tokyo", "--wait"]).unwrap();
     tokyo.ok(&["routes", "add", "10.71.1.0/24", "--via", "london", "--wait"]).unwrap();
     serve_with(&london, &["--transport", "kcp"], &[DIRECT_NET]).unwrap();
-    let took = wait("carried by kcp", PATIENCE, || {
+    let took = wait("kcp carries traffic", PATIENCE, || {
         seen_from_within(&sites.client, at(SERVER_DIRECT, MIRROR_PORT), ATTEMPT).map(drop)
     });
-    println!("carried by kcp after {took:?}");
+    println!("kcp carries traffic after {took:?}");
     for (from, to, exit) in [(&sites.client, SERVER, TOKYO_LAN), (&sites.server, CLIENT, LONDON_LAN)] {
         let took = wait("carried", PATIENCE, || {
             let seen = seen_from_within(from, at(to, MIRROR_PORT), ATTEMPT)?;
-            ensure!(seen == exit, "TCP by {seen}");
+            ensure!(seen == exit, "TCP exits at {seen}");
             let seen = ask_udp(from, at(to, DNS), b"who asks", SHORT)?;
-            ensure!(seen == exit, "UDP by {seen}");
+            ensure!(seen == exit, "UDP exits at {seen}");
             Ok(())
         });
         println!("{from} is carried to {to} after {took:?}");
     }
-    // What the closed host owns is changed by way of the open one.
+    // A service of the host behind NAT can be changed via the reachable host.
     let services: Vec<serde_json::Value> = london.json(&["services", "list"]).unwrap();
     let of_tokyo = services.iter().find(|service| service["name"] == "tokyo-to-london").unwrap();
     let id = of_tokyo["id"].as_str().unwrap();
@@ -88,7 +88,7 @@ fn a_host_that_lets_nothing_in_joins_and_is_source_and_target() {
 }
 
 #[test]
-fn two_hosts_that_let_nothing_in_reach_each_other_through_a_third() {
+fn two_hosts_behind_nat_reach_each_other_via_a_relay() {
     if !require(&PRODUCT) {
         return;
     }
@@ -131,13 +131,13 @@ fn two_hosts_that_let_nothing_in_reach_each_other_through_a_third() {
         wait("datagrams are carried", PATIENCE, || ask_udp(&sites.london, datagrams, b"who asks", SHORT).map(drop));
     println!("datagrams are carried after {took:?}");
     serve_with(&london, &["--transport", "kcp"], &["10.71.12.2/32"]).unwrap();
-    let took = wait("carried by kcp", PATIENCE, || {
+    let took = wait("kcp carries traffic", PATIENCE, || {
         seen_from_within(&sites.london, server, ATTEMPT)?;
         let tokyo: serde_json::Value = london.json(&["peers", "get", "tokyo"])?;
         ensure!(tokyo["services_at"].to_string().contains("kcp 127.0.0.1"), "{tokyo}");
         Ok(())
     });
-    println!("carried by kcp after {took:?}");
+    println!("kcp carries traffic after {took:?}");
 }
 
 #[test]
@@ -147,17 +147,17 @@ fn two_open_ports_are_enough() {
     }
     let world = World::prepared("ports", Profile::CLEAN, |sites| {
         for host in [&sites.london, &sites.tokyo] {
-            host.sh(&format!("nft '{WALL}'")).unwrap();
+            host.sh(&format!("nft '{FIREWALL}'")).unwrap();
         }
     });
     let took = world.wait_until_carried(PATIENCE);
-    println!("carried {took:?} after the routes stood");
+    println!("carried {took:?} after the routes were applied");
     let tokyo: serde_json::Value = world.cluster.operator.json(&["peers", "get", "tokyo"]).unwrap();
     assert_eq!(tokyo["services_at"], serde_json::json!(["tcp 10.71.0.2:8080", "kcp 10.71.0.2:51840"]));
 }
 
 #[test]
-fn a_peer_with_a_name_is_found_at_its_new_address() {
+fn a_peer_with_a_dns_name_is_found_at_its_new_address() {
     if !require(&PRODUCT) {
         return;
     }
@@ -212,33 +212,34 @@ fn hosts_that_start_at_other_addresses_find_each_other_again() {
     sites.london.ip("route replace default dev to-tokyo").unwrap();
     renumber(&sites.tokyo, "to-london", "10.71.0.2/30", "10.71.9.2");
     let tokyo = start(&sites.tokyo, "tokyo", 8090);
-    let took = wait("tokyo is called where it is now", PATIENCE, || sees("http://10.71.0.1:8080", "10.71.9.2:8090"));
-    println!("called at the new address after {took:?}");
+    let took =
+        wait("london reaches tokyo at its new address", PATIENCE, || sees("http://10.71.0.1:8080", "10.71.9.2:8090"));
+    println!("reached at the new address after {took:?}");
 
-    // Nobody is left who could tell one where the other is.
+    // Both hosts move at the same time, so no peer can tell either of them the other's new address.
     assert!(tokyo.stop().unwrap().success() && london.stop().unwrap().success());
     renumber(&sites.tokyo, "to-london", "10.71.9.2/32", "10.71.8.2");
     renumber(&sites.london, "to-tokyo", "10.71.0.1/30", "10.71.8.1");
     let _agents = [start(&sites.tokyo, "tokyo", 8090), start(&sites.london, "london", 8080)];
     operator.ok(&["peers", "add", "10.71.8.2:8090", "--url", "http://10.71.8.1:8080"]).unwrap();
     for (at, endpoint) in [("10.71.8.1:8080", "10.71.8.2:8090"), ("10.71.8.2:8090", "10.71.8.1:8080")] {
-        wait("both know where the other is", PATIENCE, || sees(&format!("http://{at}"), endpoint));
+        wait("each peer knows the other's new address", PATIENCE, || sees(&format!("http://{at}"), endpoint));
     }
 }
 
-/// What a command prints on a host that reads this file for `/etc/hosts`.
-fn sh_knowing(host: &Host, hosts: &Path, command: &str) -> Result<String> {
+/// Runs a shell command with the file `hosts` mounted over `/etc/hosts`, and returns its output.
+fn sh_with_hosts(host: &Host, hosts: &Path, command: &str) -> Result<String> {
     host.sh(&format!("unshare --mount sh -c 'mount --bind {} /etc/hosts && {command}'", hosts.display()))
 }
 
-/// `arctic` as the operator types it, for such a command.
+/// Returns the shell words that run `arctic` with the operator's environment.
 fn arctic_of(operator: &Cli) -> String {
     let home = operator.environment().map(|(name, path)| format!("{name}={}", path.display()));
     format!("{} {}", home.join(" "), arctic_binary().unwrap().display())
 }
 
 #[test]
-fn a_name_whose_first_address_is_dead_connects_by_the_second() {
+fn a_name_whose_first_address_is_dead_connects_to_the_second() {
     if !require(&PRODUCT) {
         return;
     }
@@ -246,10 +247,10 @@ fn a_name_whose_first_address_is_dead_connects_by_the_second() {
     let scratch = sites.lab.scratch();
     let (license, hosts) = (scratch.join("license.json"), scratch.join("hosts"));
     Vendor::find().unwrap().issue(&Grant::default(), &license).unwrap();
-    // The system puts IPv6 first, and nothing comes back from there.
+    // The resolver returns the IPv6 address first, and that address never responds.
     fs::write(&hosts, "fd71:9::2 tokyo.test\n10.71.0.2 tokyo.test\n").unwrap();
     sites.tokyo.ip("-6 route add blackhole fd71:9::/64").unwrap();
-    assert!(sh_knowing(&sites.london, &hosts, "getent ahosts tokyo.test").unwrap().starts_with("fd71:9::2"));
+    assert!(sh_with_hosts(&sites.london, &hosts, "getent ahosts tokyo.test").unwrap().starts_with("fd71:9::2"));
     let mut london = AgentSettings::new(scratch, "london");
     london.hosts = Some(hosts.clone());
     let tokyo = AgentSettings::new(scratch, "tokyo");
@@ -262,12 +263,12 @@ fn a_name_whose_first_address_is_dead_connects_by_the_second() {
     // One timeout covers all addresses of a name, so these commands fail unless the second address overtakes the first.
     let command = format!("{} api GET /v1/cluster/identity --url http://tokyo.test:8080", arctic_of(&operator));
     operator.ok(&["peers", "add", "tokyo.test:8080", "--dry-run"]).unwrap();
-    sh_knowing(&sites.london, &hosts, &command).unwrap();
+    sh_with_hosts(&sites.london, &hosts, &command).unwrap();
     operator.ok(&["peers", "add", "tokyo.test:8080"]).unwrap();
 }
 
 #[test]
-fn an_agent_whose_name_only_its_own_host_knows_joins_and_is_reached() {
+fn an_agent_whose_name_resolves_only_locally_joins_and_is_reachable() {
     if !require(&PRODUCT) {
         return;
     }
@@ -275,7 +276,7 @@ fn an_agent_whose_name_only_its_own_host_knows_joins_and_is_reached() {
     let scratch = sites.lab.scratch();
     let (license, hosts) = (scratch.join("license.json"), scratch.join("hosts"));
     Vendor::find().unwrap().issue(&Grant::default(), &license).unwrap();
-    // As Debian writes it.
+    // Debian maps the host's own name to 127.0.1.1.
     fs::write(&hosts, "127.0.0.1 localhost\n127.0.1.1 london\n").unwrap();
     let mut london = AgentSettings::new(scratch, "london");
     london.hosts = Some(hosts.clone());
@@ -289,7 +290,7 @@ fn an_agent_whose_name_only_its_own_host_knows_joins_and_is_reached() {
         format!("{arctic} peers add 10.71.0.2:8080 --url http://london:8080"),
     ];
     for command in &typed {
-        sh_knowing(&sites.london, &hosts, command).unwrap();
+        sh_with_hosts(&sites.london, &hosts, command).unwrap();
     }
     let at_tokyo = ["cluster", "status", "--url", "http://10.71.0.2:8080"];
     wait("london is reached from tokyo", PATIENCE, || {
@@ -302,7 +303,7 @@ fn an_agent_whose_name_only_its_own_host_knows_joins_and_is_reached() {
 }
 
 #[test]
-fn a_closed_port_of_the_tunnel_is_named_until_it_opens() {
+fn a_blocked_tunnel_port_is_reported_until_it_opens() {
     if !require(&PRODUCT) {
         return;
     }
@@ -312,22 +313,22 @@ fn a_closed_port_of_the_tunnel_is_named_until_it_opens() {
     sites.tokyo.sh(&format!("nft '{closed}'")).unwrap();
     let Cluster { london: _london, tokyo: _tokyo, operator } = Cluster::form(&sites, &Grant::default()).unwrap();
     let service = serve_through_tokyo(&operator, &[SERVER_NET]).unwrap();
-    let told = "no answer from 10.71.0.2:51840/udp";
+    let message = "no answer from 10.71.0.2:51840/udp";
     let took = wait("named", PATIENCE, || {
         let status = operator.run(&["status"])?;
-        ensure!(status.exit == 6 && status.stdout.contains(told), "{}", status.stdout);
+        ensure!(status.exit == 6 && status.stdout.contains(message), "{}", status.stdout);
         Ok(())
     });
-    println!("named after {took:?}");
-    // Both hosts have done what is theirs, so nobody waits for it.
+    println!("reported after {took:?}");
+    // Both peers have applied the change, so `--wait` must not wait for the blocked port.
     operator.ok(&["routes", "add", "--service", &service, "--dest-cidr", "10.71.3.0/24", "--wait"]).unwrap();
     sites.tokyo.sh("nft delete table inet closed").unwrap();
-    let took = wait("open again", PATIENCE, || operator.ok(&["status"]).map(drop));
-    println!("well {took:?} after it opened");
+    let took = wait("status reports no problem", PATIENCE, || operator.ok(&["status"]).map(drop));
+    println!("healthy {took:?} after the port opened");
 }
 
 #[test]
-fn all_is_carried_again_after_a_new_address_under_load() {
+fn traffic_recovers_after_an_address_change_under_load() {
     if !require(&PRODUCT) {
         return;
     }
@@ -341,7 +342,7 @@ fn all_is_carried_again_after_a_new_address_under_load() {
         let (stop, client) = (AtomicBool::new(false), &world.sites.client);
         let busy = || {
             while !stop.load(Ordering::Relaxed) {
-                // Those on their way when the address goes are lost.
+                // Requests that are in flight when the address is removed are lost.
                 let _ = seen_from_within(client, at(SERVER, MIRROR_PORT), SHORT);
             }
         };
@@ -353,7 +354,7 @@ fn all_is_carried_again_after_a_new_address_under_load() {
             moving.ip(&format!("addr del {old}/30 dev to-{other}")).unwrap();
             moving.ip(&format!("route add {far}/32 dev to-{other} src {new}")).unwrap();
             let took = world.wait_until_carried(PATIENCE);
-            println!("carried again {took:?} after the {name} has a new address");
+            println!("carried again {took:?} after the {name} got a new address");
         });
     }
 }

@@ -1,4 +1,4 @@
-//! The reconcilers apply, repair and remove rules on the real kernel.
+//! Tests that the reconcilers apply, repair and remove rules on the real kernel.
 //!
 //! `scripts/bench --check drift` measures how long a repair takes.
 
@@ -33,7 +33,7 @@ impl Source for TestSource {
     }
 }
 
-/// `count` services of this host to one other, two routes each.
+/// Returns a desired state with `count` services from this host to one peer, each with two routes.
 fn desired(revision: u64, count: u64) -> Desired {
     let mut rng = Rng::from_seed([4; 32]);
     let at = UnixTime::from_secs(1);
@@ -65,7 +65,7 @@ fn desired(revision: u64, count: u64) -> Desired {
 
 async fn wait(status: &mut watch::Receiver<Status>, what: &str, good: impl Fn(&Status) -> bool) {
     let waited = tokio::time::timeout(PATIENCE, status.wait_for(good)).await;
-    waited.unwrap_or_else(|_| panic!("never in {PATIENCE:?}: {what}")).expect("the loop runs");
+    waited.unwrap_or_else(|_| panic!("timed out after {PATIENCE:?}: {what}")).expect("the loop runs");
 }
 
 // accepts: 002-44
@@ -87,7 +87,7 @@ fn a_thousand_services_are_applied_repaired_and_removed() {
         let stop = CancellationToken::new();
         let task = tokio::spawn(reconcile.run(watch::channel(EngineState::Ready(intercept)).1, stop.clone()));
         wait(&mut status, "the base state is applied", |s| s.applied_revision == 1).await;
-        assert!(!sh("nft list table inet arctic").contains("tproxy"), "base state");
+        assert!(!sh("nft list table inet arctic").contains("tproxy"), "the base state captures nothing");
 
         let assert_repaired = async |status: &mut watch::Receiver<Status>, edit: &str| {
             let before = kernel.read_owned().await.expect("own state can be read");

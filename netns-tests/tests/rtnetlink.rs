@@ -1,5 +1,5 @@
-//! Links, addresses, routes and rules on the real kernel, in the cases that the `rtnetlink` library does not handle by
-//! itself. Each test runs in a network namespace of its own.
+//! Tests links, addresses, routes and rules on the real kernel, in the cases that the `rtnetlink` library does not
+//! handle by itself. Each test has its own network namespace.
 
 use crate::support::{Namespace, in_namespace, sh};
 use arctic::kernel::{
@@ -11,7 +11,7 @@ use std::{collections::BTreeSet, io::ErrorKind, time::Duration};
 const DEADLINE: Duration = Duration::from_secs(120);
 const LAN: &str = "ip link add lan0 type veth peer name lan1 && ip link set lan0 up && ip link set lan1 up
                    ip address add 192.0.2.1/24 dev lan0";
-/// A shell word for a name that is not UTF-8, and the text that the agent makes of it.
+/// A shell word for a name that is not valid UTF-8. `LATIN1_TEXT` is how the agent displays this name.
 const LATIN1: &str = r#""$(printf 'caf\351')""#;
 const LATIN1_TEXT: &str = "caf\u{fffd}";
 
@@ -162,7 +162,7 @@ fn removing_a_multicast_address_leaves_the_other_addresses_of_an_interface() {
 }
 
 #[test]
-fn the_kernel_stays_in_its_namespace_and_outlives_the_runtime_that_opened_it() {
+fn the_kernel_handle_stays_in_its_namespace_and_outlives_its_runtime() {
     let runtime = || tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
     let (opened, used) = (Namespace::new(), Namespace::new());
     let kernel = opened.run(move || runtime().block_on(async { open() }));

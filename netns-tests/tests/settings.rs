@@ -1,4 +1,4 @@
-//! Settings and reloads do what they say, and only those who are entitled to can bootstrap a fresh agent.
+//! Tests that settings and reloads work as documented, and that only authorized clients can bootstrap a fresh agent.
 
 use std::fs::{self, File};
 use std::io::{BufRead, BufReader, Write};
@@ -60,14 +60,15 @@ impl Site {
         (agent, operator)
     }
 
-    /// A file of the gateway. Its `/etc` is an overlay and its `/opt` is empty, so the real system stays as it is.
+    /// Returns the real path of one of the gateway's files. The gateway's `/etc` is an overlay and its `/opt` is empty,
+    /// so the real system is not changed.
     fn file(&self, path: &str) -> PathBuf {
         let file = self.lab.scratch().join(path.trim_start_matches('/'));
         fs::create_dir_all(file.parent().unwrap()).unwrap();
         file
     }
 
-    /// A shell line on the gateway, in which `$0` is the program and the files are those of [`Site::file`].
+    /// Builds a shell command for the gateway, in which `$0` is `arctic` and the files are those of [`Site::file`].
     fn shell(&self, line: &str) -> Command {
         let work = tempfile::tempdir_in(self.lab.scratch()).unwrap().keep();
         for directory in ["/etc", "/opt"] {
@@ -84,18 +85,18 @@ impl Site {
         command
     }
 
-    /// Runs such a line as root, and returns whether it succeeded and all that it printed.
+    /// Runs a line with [`Site::shell`] as root, and returns whether it succeeded and all of its output.
     fn run(&self, line: &str) -> (bool, String) {
         let output = self.shell(line).output().unwrap();
         (output.status.success(), String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned())
     }
 
-    /// Starts an agent with these variables, and waits until it answers at `address`.
+    /// Starts an agent with the given environment variables, and waits until it responds at `address`.
     fn start(&self, variables: &str, address: &str) -> Process {
         let mut command = self.shell(&format!("{variables} exec $0 agent run"));
         command.stdout(File::create(self.file("/agent.log")).unwrap());
         let process = self.gateway.spawn(command).unwrap();
-        wait("the agent answers", PATIENCE, || http_get(&self.gateway, address.parse()?, "/livez").map(drop));
+        wait("the agent responds", PATIENCE, || http_get(&self.gateway, address.parse()?, "/livez").map(drop));
         process
     }
 
@@ -115,7 +116,7 @@ impl Site {
         ))
     }
 
-    /// A shell script that [`Site::install_package`] finds in `/usr/local/bin`.
+    /// Creates a shell script that [`Site::install_package`] finds in `/usr/local/bin`.
     fn local_program(&self, name: &str, script: &str) {
         let file = self.file(&format!("/local/{name}"));
         fs::write(&file, format!("#!/bin/sh\n{script}\n")).unwrap();
@@ -133,7 +134,7 @@ fn local(port: u16) -> SocketAddr {
     SocketAddr::from(([127, 0, 0, 1], port))
 }
 
-/// Runs a command with the settings of an agent and one more, as its unit would.
+/// Builds a command with the agent's settings and one extra setting, as the systemd unit would run it.
 fn with_setting(agent: &Agent, operator: &Cli, arguments: &[&str], (name, value): (&str, &str)) -> Command {
     let mut command = operator.command(arguments).unwrap();
     command.env("DATA_DIR", agent.settings().data_dir()).env("RECOVERY_TOKEN_PATH", agent.settings().recovery_token());
@@ -141,7 +142,8 @@ fn with_setting(agent: &Agent, operator: &Cli, arguments: &[&str], (name, value)
     command
 }
 
-/// Checks that both ways to replace the agent fail with `reason`, and that the agent has not retired.
+/// Asserts that `agent run --replace` and `agent reload` both fail with `reason`, and that the agent does not start to
+/// drain.
 #[track_caller]
 fn assert_not_replaced(agent: &mut Agent, operator: &Cli, setting: (&str, &str), reason: &str) {
     let pid = agent.process().pid().to_string();
@@ -149,8 +151,8 @@ fn assert_not_replaced(agent: &mut Agent, operator: &Cli, setting: (&str, &str),
         let errors = agent.settings().directory.join("errors");
         let mut command = with_setting(agent, operator, arguments, setting);
         command.env("MAINPID", &pid).stderr(File::create(&errors).unwrap());
-        let status = agent.host().spawn(command).unwrap().wait(PATIENCE).unwrap().expect("the successor gives up");
-        assert!(!agent.log().unwrap().contains("retired"), "the agent retired for {setting:?}");
+        let status = agent.host().spawn(command).unwrap().wait(PATIENCE).unwrap().expect("the new process exits");
+        assert!(!agent.log().unwrap().contains("retired"), "the agent started to drain for {setting:?}");
         let said = fs::read_to_string(errors).unwrap();
         assert!(status.code() == Some(1) && said.contains(reason), "{setting:?}: {status}: {said}");
     }
@@ -178,7 +180,7 @@ fn a_reload_with_settings_that_cannot_work_leaves_the_agent_running() {
         assert_not_replaced(&mut agent, &operator, setting, reason);
     }
 
-    // The port is in use, but by the agent that hands it over.
+    // The API port is in use, but by the agent that is being replaced, so this reload succeeds.
     let pid = agent.process().pid().to_string();
     let mut next = with_setting(&agent, &operator, &["agent", "run", "--replace", &pid], ("API_BIND", "127.0.0.1"));
     next.stdout(Stdio::null());
@@ -188,13 +190,13 @@ fn a_reload_with_settings_that_cannot_work_leaves_the_agent_running() {
 }
 
 #[test]
-fn a_program_that_refuses_the_stored_license_does_not_replace_the_agent() {
+fn a_build_that_rejects_the_stored_license_does_not_replace_the_agent() {
     if !require(&PRODUCT) {
         return;
     }
     let site = Site::new("refused");
     let (mut agent, operator) = site.member(&[]);
-    // This is how a license looks to a build without the key of its vendor.
+    // Change the key id, so that the license looks as it would to a build without its vendor's key.
     let key_id = serde_json::from_slice::<Value>(&fs::read(&site.license).unwrap()).unwrap()["key_id"].clone();
     let database = rusqlite::Connection::open(agent.settings().data_dir().join("arctic.db")).unwrap();
     let change = "UPDATE meta SET value = replace(value, ?1, '0123456789abcdef') WHERE key = 'license'";
@@ -207,7 +209,7 @@ fn a_program_that_refuses_the_stored_license_does_not_replace_the_agent() {
 }
 
 #[test]
-fn an_agent_whose_successor_dies_after_the_handover_began_starts_again() {
+fn an_agent_restarts_if_its_successor_dies_during_a_reload() {
     if !require(&PRODUCT) {
         return;
     }
@@ -226,7 +228,7 @@ fn an_agent_whose_successor_dies_after_the_handover_began_starts_again() {
 }
 
 #[test]
-fn agent_check_tells_the_ports_of_the_agent_from_those_of_other_programs() {
+fn agent_check_distinguishes_the_agents_ports_from_those_of_other_programs() {
     if !require(&PRODUCT) {
         return;
     }
@@ -246,7 +248,7 @@ fn agent_check_tells_the_ports_of_the_agent_from_those_of_other_programs() {
 }
 
 #[test]
-fn a_line_without_effect_is_named_everywhere_and_does_not_stop_the_agent() {
+fn an_ineffective_settings_line_is_reported_and_does_not_stop_the_agent() {
     if !require(&PRODUCT) {
         return;
     }
@@ -262,7 +264,7 @@ fn a_line_without_effect_is_named_everywhere_and_does_not_stop_the_agent() {
         assert_eq!(succeeded, succeeds, "{command}: {said}");
         named(&said);
     }
-    // The unit runs the agent as this user, with the environment that systemd makes of the file.
+    // The unit runs the agent as this user, with the environment that systemd reads from the file.
     let user = "setpriv --reuid arctic --regid arctic --clear-groups";
     assert!(site.run(&format!("{user} test -r /etc/arctic/agent.env -a ! -w /etc/arctic/agent.env")).0);
     let _agent = site.start("API_PROT=9 LOG_LEVEL=info", "127.0.0.1:8080");
@@ -282,7 +284,7 @@ fn a_line_without_effect_is_named_everywhere_and_does_not_stop_the_agent() {
 }
 
 #[test]
-fn variables_of_the_shell_are_no_settings_of_an_installed_service() {
+fn shell_variables_do_not_override_the_settings_of_an_installed_service() {
     if !require(&PRODUCT) {
         return;
     }
@@ -349,7 +351,7 @@ fn up_and_login_find_the_agent_of_their_host_whatever_its_settings_are() {
 }
 
 #[test]
-fn up_makes_a_cluster_of_internal_agents() {
+fn up_creates_a_cluster_of_agents_with_internal_api_access() {
     if !require(&PRODUCT) {
         return;
     }

@@ -1,15 +1,15 @@
-//! Network namespaces, each on a thread of its own, and shell commands inside them.
+//! Helpers that run closures and shell commands in network namespaces, each of which has its own thread.
 
 use rustix::thread::{UnshareFlags, gettid, unshare_unsafe};
 use std::{future::Future, process::Command, sync::mpsc, thread::JoinHandle};
 
 type Job = Box<dyn FnOnce() + Send>;
 
-/// A thread in a network namespace of its own, with loopback up. Dropping it ends both. Needs root.
+/// A thread in a new network namespace with loopback up. Dropping it ends the thread and the namespace. Requires root.
 pub struct Namespace {
     jobs: Option<mpsc::Sender<Job>>,
     thread: Option<JoinHandle<()>>,
-    /// The id of the thread: `ip link set … netns <id>` moves a link here.
+    /// The thread id. `ip link set … netns <id>` moves a link into this namespace.
     pub id: i32,
 }
 
@@ -22,18 +22,18 @@ impl Namespace {
             ready.send(gettid().as_raw_nonzero().get()).expect("the creator waits");
             queue.iter().for_each(|job| job());
         });
-        let id = id.recv().expect("a network namespace can be made (root)");
+        let id = id.recv().expect("a network namespace can be created (needs root)");
         Self { jobs: Some(jobs), thread: Some(thread), id }
     }
 
-    /// Runs `job` in the namespace; panics where it panics.
+    /// Runs `job` in the namespace, and panics if `job` panics.
     pub fn run<T: Send + 'static>(&self, job: impl FnOnce() -> T + Send + 'static) -> T {
         let (send, result) = mpsc::channel();
         let job = Box::new(move || {
             let _ = send.send(std::panic::catch_unwind(std::panic::AssertUnwindSafe(job)));
         });
         self.jobs.as_ref().expect("set until drop").send(job).expect("the thread runs until drop");
-        result.recv().expect("the job answers").unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+        result.recv().expect("the job returns a result").unwrap_or_else(|panic| std::panic::resume_unwind(panic))
     }
 
     /// Starts a thread in the namespace.
@@ -68,12 +68,12 @@ pub fn in_namespace<F: Future<Output = ()>>(test: impl FnOnce() -> F + Send + 's
 
 fn enter_new_namespace() {
     // SAFETY: only the network namespace is unshared, which no memory or descriptor of other threads depends on.
-    unsafe { unshare_unsafe(UnshareFlags::NEWNET) }.expect("a network namespace can be made (root)");
+    unsafe { unshare_unsafe(UnshareFlags::NEWNET) }.expect("a network namespace can be created (needs root)");
     // Without duplicate address detection a new link-local address can be used at once.
     sh("sysctl -qw net.ipv6.conf.default.accept_dad=0 && ip link set lo up");
 }
 
-/// Runs a shell command in the namespace of this thread; its output.
+/// Runs a shell command in this thread's namespace, and returns its output.
 pub fn sh(command: &str) -> String {
     let output = Command::new("sh").args(["-c", command]).output().expect("sh runs");
     let text = String::from_utf8_lossy(&output.stdout).into_owned();

@@ -1,4 +1,5 @@
-//! Ten faults, and for each one command of `arctic` that names its cause to somebody who knows nothing else.
+//! Causes ten faults, and checks for each that one `arctic` command identifies the cause to a user with no other
+//! information.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -12,9 +13,10 @@ use netns_tests::vendor::{Grant, Vendor};
 use netns_tests::world::{BULK_PORT, DIRECT_NET, PATIENCE, PRODUCT, SetOnDrop, wait};
 use netns_tests::{bulk, clock};
 
-/// The command says the words; so long as it takes an agent to notice.
+/// Repeats a command until its output contains all of `words`, because the agent needs time to notice a fault. Returns
+/// the output.
 #[track_caller]
-fn names(operator: &Cli, fault: &str, command: &str, words: &[&str]) -> String {
+fn assert_identifies(operator: &Cli, fault: &str, command: &str, words: &[&str]) -> String {
     let arguments: Vec<&str> = command.split(' ').collect();
     let mut screen = String::new();
     let took = wait(&format!("{fault}: arctic {command}"), PATIENCE, || -> Result<()> {
@@ -24,12 +26,12 @@ fn names(operator: &Cli, fault: &str, command: &str, words: &[&str]) -> String {
         ensure!(missing.is_empty(), "{missing:?} not in:\n{screen}");
         Ok(())
     });
-    println!("== {fault}, named after {took:.1?}\n$ arctic {command}\n{screen}");
+    println!("== {fault}, reported after {took:.1?}\n$ arctic {command}\n{screen}");
     screen
 }
 
-/// Repeats a transfer for as long as `look` runs.
-fn under_load(transfer: impl Fn() -> Result<()> + Sync, look: impl FnOnce()) {
+/// Repeats a transfer for as long as `check` runs.
+fn under_load(transfer: impl Fn() -> Result<()> + Sync, check: impl FnOnce()) {
     let stop = AtomicBool::new(false);
     std::thread::scope(|scope| {
         let _stopping = SetOnDrop(&stop);
@@ -38,16 +40,16 @@ fn under_load(transfer: impl Fn() -> Result<()> + Sync, look: impl FnOnce()) {
                 transfer().unwrap();
             }
         });
-        look();
+        check();
     });
 }
 
-/// The faults come one after the other, and several take ten seconds or more to show.
+/// The faults are caused one after the other, and several take ten seconds or more to be detected.
 mod slow {
     use super::*;
 
     #[test]
-    fn each_of_ten_faults_is_named_by_one_command() {
+    fn each_of_ten_faults_is_identified_by_one_command() {
         if !require(&PRODUCT) {
             return;
         }
@@ -68,21 +70,21 @@ mod slow {
         serve_with(&operator, &["--name", "lon-tyo"], &[DIRECT_NET]).unwrap();
         let _bulk = bulk::server(&sites.server, at(SERVER_DIRECT, BULK_PORT)).unwrap();
 
-        names(&operator, "a license near its end", "status", &["license expires at"]);
-        names(&operator, "a wrong clock", "doctor", &["clock.skew", "the clock of oslo"]);
+        assert_identifies(&operator, "an expiring license", "status", &["license expires at"]);
+        assert_identifies(&operator, "a wrong clock", "doctor", &["clock.skew", "the clock of oslo"]);
 
         let closed = format!("test {}", at(SERVER_DIRECT, 9));
-        names(&operator, "a closed port", &closed, &["the server at 10.71.3.2:9 refused it"]);
+        assert_identifies(&operator, "a closed port", &closed, &["the server at 10.71.3.2:9 refused it"]);
 
         operator.ok(&["services", "create", "--target-peer", "oslo", "--name", "lon-osl"]).unwrap();
         let wrong = ["routes", "add", "--service", "lon-osl", "--dest-cidr", "10.71.3.2/32", "--wait"];
         operator.ok(&wrong).unwrap();
         let explain = format!("routes explain --src {CLIENT} --dst {SERVER_DIRECT}");
-        names(&operator, "a route to the wrong target", &explain, &["lon-osl", "oslo"]);
+        assert_identifies(&operator, "a route to the wrong target", &explain, &["lon-osl", "oslo"]);
         operator.ok(&["services", "delete", "lon-osl", "--yes"]).unwrap();
 
         sites.london.sh("ip rule add priority 5 lookup 52").unwrap();
-        names(&operator, "the rule of a VPN", "doctor", &["rule.before", "5: from all lookup 52"]);
+        assert_identifies(&operator, "the rule of a VPN", "doctor", &["rule.before", "5: from all lookup 52"]);
         sites.london.sh("ip rule delete priority 5").unwrap();
 
         // The limit is so low that the slowest machine reaches it.
@@ -90,16 +92,23 @@ mod slow {
         let server = at(SERVER_DIRECT, BULK_PORT);
         under_load(
             || bulk::download_whole(&sites.client, server, "cubic", 2_000_000),
-            || drop(names(&operator, "a limit that is reached", "doctor", &["service.limit", "may carry 2"])),
+            || {
+                drop(assert_identifies(
+                    &operator,
+                    "a limit that is reached",
+                    "doctor",
+                    &["service.limit", "may carry 2"],
+                ))
+            },
         );
 
         wan.change(|conditions| conditions.loss = 0.05);
-        let screen = names(&operator, "a path that loses packets", "ping tokyo --count 100", &["LOSS"]);
+        let screen = assert_identifies(&operator, "a path that loses packets", "ping tokyo --count 100", &["LOSS"]);
         let words: Vec<&str> = screen.split_whitespace().collect();
         let losses = words.windows(2).filter(|pair| pair[1] == "%").filter_map(|pair| pair[0].parse::<f64>().ok());
         let loss = losses.fold(0.0, f64::max);
-        // Late answers count as lost, so a slow machine can only raise the figure.
-        assert!((2.0..100.0).contains(&loss), "5 % each way, and {loss} % is shown");
+        // Late responses count as lost, so a slow machine can only raise the figure.
+        assert!((2.0..100.0).contains(&loss), "the loss is 5 % in each direction, but ping shows {loss} %");
         wan.change(|conditions| conditions.loss = 0.0);
 
         operator
@@ -110,7 +119,7 @@ mod slow {
         under_load(
             || bulk::push_exactly(&sites.client, server, 1, 1_000_000),
             || {
-                wait("ping tells how large packets may be", PATIENCE, || {
+                wait("ping reports the path MTU", PATIENCE, || {
                     let planes: Vec<serde_json::Value> = operator.json(&["ping", "tokyo", "--count", "1"])?;
                     let kcp = planes.iter().find(|plane| plane["plane"] == "kcp");
                     let mtu = kcp.and_then(|plane| plane["mtu"].as_u64()).filter(|mtu| *mtu <= 1300);
@@ -120,19 +129,27 @@ mod slow {
                 });
             },
         );
-        names(&operator, "a path that swallows large packets", "ping tokyo", &["MTU", &largest]);
+        assert_identifies(&operator, "a path that drops large packets", "ping tokyo", &["MTU", &largest]);
         wan.change(|conditions| conditions.mtu_bytes = None);
 
         let block = "table inet closed { chain input { type filter hook input priority 0; policy accept; \
             udp dport 51840 drop; }; }";
         sites.tokyo.sh(&format!("nft '{block}'")).unwrap();
-        names(&operator, "one plane blocked", "ping tokyo", &["tunnel", "silent", "does not answer by 1 of"]);
+        assert_identifies(
+            &operator,
+            "a blocked tunnel port",
+            "ping tokyo",
+            &["tunnel", "silent", "does not answer by 1 of"],
+        );
         sites.tokyo.sh("nft delete table inet closed").unwrap();
 
         assert!(london.stop().unwrap().success());
         let full = AgentSettings { disk: Some(SmallDisk::Full), ..settings("london") };
         let _london = Agent::start(&sites.london, full).unwrap();
-        let screen = names(&operator, "a full disk", "doctor", &["disk.free", "MB left on its disk"]);
-        assert!(!screen.contains("path.api"), "an agent that has just started blames nobody:\n{screen}");
+        let screen = assert_identifies(&operator, "a full disk", "doctor", &["disk.free", "MB left on its disk"]);
+        assert!(
+            !screen.contains("path.api"),
+            "an agent that has just started must not report its peers as unreachable:\n{screen}"
+        );
     }
 }

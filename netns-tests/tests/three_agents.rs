@@ -1,4 +1,4 @@
-//! Three real agents on the real kernel, run by the real command line: who joins, who is removed, who comes back.
+//! Tests joining, deletion and rejoining with three real agents and the real CLI.
 
 use std::net::IpAddr;
 
@@ -14,7 +14,7 @@ use serde_json::Value;
 
 const PRODUCT: [Feature; 5] = [Feature::Root, Feature::Veth, Feature::Tun, Feature::NftTproxy, Feature::NftSocket];
 
-/// Three agents of one customer, each a cluster of one, and an operator on each host with one configuration for all.
+/// Three single-peer clusters of one customer. Each host has a CLI, and all CLIs share one config file.
 struct Trio {
     london: (Agent, Cli),
     tokyo: (Agent, Cli),
@@ -49,7 +49,7 @@ fn url(address: IpAddr) -> String {
     format!("http://{address}:{API_PORT}")
 }
 
-/// Names of the healthy peers that the agent at `address` lists, in order.
+/// Returns the sorted names of the healthy peers that the agent at `address` lists.
 fn healthy(operator: &Cli, address: IpAddr) -> Vec<String> {
     let peers: Vec<Value> = operator.json(&["peers", "list", "--url", &url(address)]).unwrap_or_default();
     let names = peers.iter().filter(|peer| peer["status"] == "healthy").filter_map(|peer| peer["self_name"].as_str());
@@ -59,9 +59,9 @@ fn healthy(operator: &Cli, address: IpAddr) -> Vec<String> {
 }
 
 #[track_caller]
-fn eventually<T: PartialEq + std::fmt::Debug>(what: &str, expected: T, look: impl Fn() -> T) {
+fn eventually<T: PartialEq + std::fmt::Debug>(what: &str, expected: T, read: impl Fn() -> T) {
     wait(what, PATIENCE, || {
-        let seen = look();
+        let seen = read();
         ensure!(seen == expected, "{seen:?} is not {expected:?}");
         Ok(())
     });
@@ -69,7 +69,7 @@ fn eventually<T: PartialEq + std::fmt::Debug>(what: &str, expected: T, look: imp
 
 // accepts: 000-05
 #[test]
-fn the_third_learns_the_others_by_voucher_is_deleted_and_comes_back_by_the_operator_alone() {
+fn a_third_peer_joins_by_voucher_and_after_deletion_only_an_operator_re_adds_it() {
     if !require(&PRODUCT) {
         return;
     }
@@ -80,10 +80,10 @@ fn the_third_learns_the_others_by_voucher_is_deleted_and_comes_back_by_the_opera
         operator.ok(&["peers", "add", &format!("{address}:{API_PORT}"), "--name", name]).unwrap();
     }
     for (host, address) in [(&trio.tokyo.1, ThreeSites::TOKYO), (&trio.oslo.1, ThreeSites::OSLO)] {
-        eventually("nobody introduced tokyo and oslo but london", everyone.clone(), || healthy(host, address));
+        eventually("tokyo and oslo learn of each other via london", everyone.clone(), || healthy(host, address));
     }
 
-    // Written in london, owned and carried by oslo.
+    // The service is created via london, but oslo owns it and carries its traffic.
     let create = ["services", "create", "--source-peer", "oslo", "--target-peer", "tokyo", "--name", "osl-tyo"];
     operator.ok(&create).unwrap();
     operator.ok(&["routes", "add", "--service", "osl-tyo", "--dest-cidr", "10.99.0.0/16"]).unwrap();
@@ -98,7 +98,7 @@ fn the_third_learns_the_others_by_voucher_is_deleted_and_comes_back_by_the_opera
     let others = vec!["london".to_owned(), "tokyo".to_owned()];
     for (host, address) in [(operator, ThreeSites::LONDON), (&trio.tokyo.1, ThreeSites::TOKYO)] {
         eventually("oslo is gone", others.clone(), || healthy(host, address));
-        eventually("and so is its service", Vec::<String>::new(), || states(host, address));
+        eventually("oslo's service is gone", Vec::<String>::new(), || states(host, address));
     }
     eventually("oslo captures nothing any more", false, || {
         trio.sites.oslo.sh("nft list ruleset").unwrap().contains("10.99.0.0/16")
@@ -106,19 +106,19 @@ fn the_third_learns_the_others_by_voucher_is_deleted_and_comes_back_by_the_opera
 
     operator.ok(&["peers", "add", &format!("{}:{API_PORT}", ThreeSites::OSLO), "--name", "oslo"]).unwrap();
     for (host, address) in [(operator, ThreeSites::LONDON), (&trio.tokyo.1, ThreeSites::TOKYO)] {
-        eventually("the operator took oslo back", everyone.clone(), || healthy(host, address));
-        eventually("with its service", vec!["active".to_owned()], || states(host, address));
+        eventually("oslo is a member again", everyone.clone(), || healthy(host, address));
+        eventually("oslo's service is active again", vec!["active".to_owned()], || states(host, address));
     }
 
     trio.oslo.1.ok(&["remove-self", "--yes", "--url", &url(ThreeSites::OSLO)]).unwrap();
-    let status = trio.oslo.0.process().wait(PATIENCE).unwrap().expect("oslo ends by itself");
+    let status = trio.oslo.0.process().wait(PATIENCE).unwrap().expect("oslo's agent exits after leaving");
     assert!(status.success(), "{status}");
     for (host, address) in [(&trio.london.1, ThreeSites::LONDON), (&trio.tokyo.1, ThreeSites::TOKYO)] {
         eventually("oslo left", others.clone(), || healthy(host, address));
-        eventually("and its service stays listed", vec!["inactive".to_owned()], || states(host, address));
+        eventually("oslo's service stays listed as inactive", vec!["inactive".to_owned()], || states(host, address));
     }
     trio.london.1.ok(&["services", "delete", "osl-tyo", "--yes"]).unwrap();
     for (host, address) in [(&trio.london.1, ThreeSites::LONDON), (&trio.tokyo.1, ThreeSites::TOKYO)] {
-        eventually("until it is deleted by hand", Vec::<String>::new(), || states(host, address));
+        eventually("the inactive service is deleted", Vec::<String>::new(), || states(host, address));
     }
 }

@@ -1,4 +1,5 @@
-//! The rules do on packets what they say: client, router (the agent's host) and server, each in its namespace.
+//! Tests the capture rules with real packets. The client, the router (the agent's host) and the server each have their
+//! own namespace.
 
 use crate::support::{Namespace, sh};
 use arctic::{
@@ -29,7 +30,7 @@ struct Lab {
     runtime: tokio::runtime::Runtime,
     kernel: LinuxKernel,
     listeners: [SocketAddr; 2],
-    /// What captured connections said: original source, original destination.
+    /// Receives the original source and destination of each captured connection.
     captured: mpsc::Receiver<(SocketAddr, SocketAddr)>,
     stop: Arc<AtomicBool>,
 }
@@ -95,22 +96,22 @@ impl Lab {
     }
 
     fn feed_liveness(&self) {
-        self.runtime.block_on(self.kernel.feed_liveness()).expect("liveness is fed");
+        self.runtime.block_on(self.kernel.feed_liveness()).expect("the liveness set is refreshed");
     }
 
-    /// The set of liveness elements, as `nft -j` lists it.
+    /// Returns the liveness set as `nft -j` lists it.
     fn liveness(&self) -> Value {
         let mut listed: Value = serde_json::from_str(&self.router.sh("nft -j list set inet arctic liveness")).unwrap();
         listed["nftables"][1]["set"].take()
     }
 
-    /// What the router's transparent listener saw last.
+    /// Returns the source and destination of the next connection that the router's transparent listener accepted.
     fn captured(&self) -> Option<(SocketAddr, SocketAddr)> {
         self.captured.recv_timeout(PATIENCE).ok()
     }
 
-    /// Ends the listeners, as the death of their agent does.
-    fn deafen(&self) {
+    /// Closes the listeners, as a crash of the agent would.
+    fn close_listeners(&self) {
         self.stop.store(true, Ordering::Relaxed);
         eventually("the listeners are closed", PATIENCE, || !self.router.sh("ss -Htln").contains("127.0.0.1:"));
     }
@@ -130,8 +131,7 @@ fn as_v6(a: SocketAddr) -> Option<std::net::SocketAddrV6> {
     if let SocketAddr::V6(a) = a { Some(a) } else { None }
 }
 
-/// Waits for something that must happen.
-/// A transparent listener as the engine has it: sockets with the agent's own mark.
+/// Starts a transparent listener like the engine's, whose sockets have the agent's own fwmark. Returns its address.
 fn intercept(
     address: &str,
     mask: MarkMask,
@@ -167,7 +167,7 @@ fn set_transparent(socket: &Socket, ip: IpAddr) {
     set.expect("IP_TRANSPARENT (root)");
 }
 
-/// Listens when it returns.
+/// Starts a server that responds with `word`. The server is listening when this function returns.
 fn serve(host: &Namespace, port: u16, word: &'static str) {
     let listener = host.run(move || TcpListener::bind(("::", port))).expect("the port is free");
     host.spawn(move || answer(listener, word));
@@ -179,7 +179,7 @@ fn answer(listener: TcpListener, word: &'static str) {
     }
 }
 
-/// Says the word for every byte received, and ends the connection at a full stop.
+/// Responds to every received byte with `word`, and closes the connection when it receives a `.`.
 fn talk(mut stream: TcpStream, word: &str) {
     let mut byte = [0];
     while stream.read_exact(&mut byte).is_ok() && byte != *b"." {
@@ -189,8 +189,8 @@ fn talk(mut stream: TcpStream, word: &str) {
     }
 }
 
-/// Connects from the namespace of this thread and returns who answers.
-fn who_answers(to: SocketAddr, mark: Option<u32>) -> io::Result<String> {
+/// Connects from this thread's namespace, and returns the word with which the server identifies itself.
+fn responder(to: SocketAddr, mark: Option<u32>) -> io::Result<String> {
     ask(&mut connect(to, mark, PATIENCE)?)
 }
 
@@ -225,25 +225,25 @@ fn says(word: &str) -> Option<String> {
 fn forwarded_and_local_tcp_is_captured_in_both_families() {
     let lab = Lab::new();
     for server in SERVER {
-        let plain = lab.client.run(move || who_answers(at(server, PORT), None).ok());
+        let plain = lab.client.run(move || responder(at(server, PORT), None).ok());
         assert_eq!(plain, says("plain"), "before the rules, to {server}");
     }
     lab.apply(&["10.2.0.0/24", "fd02::/64"]);
     for (server, client) in SERVER.into_iter().zip(CLIENT) {
-        let word = lab.client.run(move || who_answers(at(server, PORT), None).ok());
+        let word = lab.client.run(move || responder(at(server, PORT), None).ok());
         assert_eq!(word, says("captured"), "forwarded to {server}");
-        let (from, to) = lab.captured().expect("the listener saw it");
+        let (from, to) = lab.captured().expect("the listener accepted the connection");
         assert_eq!((from.ip(), to), (at(client, 0).ip(), at(server, PORT)));
     }
     for server in SERVER {
-        let word = lab.router.run(move || who_answers(at(server, PORT), None).map_err(|e| e.to_string()));
+        let word = lab.router.run(move || responder(at(server, PORT), None).map_err(|e| e.to_string()));
         assert_eq!(word.as_deref(), Ok("captured"), "local to {server}");
-        let (_, to) = lab.captured().expect("the listener saw it");
+        let (_, to) = lab.captured().expect("the listener accepted the connection");
         assert_eq!(to, at(server, PORT));
     }
     let own = MarkMask::default().own();
     for server in SERVER {
-        let word = lab.router.run(move || who_answers(at(server, PORT), Some(own)).ok());
+        let word = lab.router.run(move || responder(at(server, PORT), Some(own)).ok());
         assert_eq!(word, says("plain"), "a socket of the agent to {server}");
     }
     let unmatched = lab.server.run(|| connect(at(CLIENT[0], PORT), None, PATIENCE).map(drop).map_err(|e| e.kind()));
@@ -251,7 +251,7 @@ fn forwarded_and_local_tcp_is_captured_in_both_families() {
 }
 
 #[test]
-fn direct_dials_of_the_listener_are_dropped() {
+fn direct_connections_to_the_listener_are_dropped() {
     let lab = Lab::new();
     lab.apply(&["10.2.0.0/24", "fd02::/64"]);
     for listener in lab.listeners {
@@ -266,42 +266,42 @@ fn sessions_to_the_host_survive_a_route_that_covers_their_client() {
     serve(&lab.router, 22, "shell");
     lab.apply(&["10.0.0.0/8", "fd00::/8", "0.0.0.0/0", "::/0"]);
     for router in ROUTER_TO_CLIENT {
-        let word = lab.client.run(move || who_answers(at(router, 22), None).map_err(|e| e.to_string()));
+        let word = lab.client.run(move || responder(at(router, 22), None).map_err(|e| e.to_string()));
         assert_eq!(word.as_deref(), Ok("shell"));
     }
 }
 
 #[test]
-fn without_a_listener_forwarded_traffic_is_plain_and_without_liveness_all_traffic_is() {
+fn forwarded_traffic_falls_back_without_a_listener_and_all_traffic_on_expiry() {
     let lab = Lab::new();
     lab.apply(&["10.2.0.0/24", "fd02::/64"]);
-    lab.deafen();
+    lab.close_listeners();
     for server in SERVER {
-        let word = lab.client.run(move || who_answers(at(server, PORT), None).ok());
+        let word = lab.client.run(move || responder(at(server, PORT), None).ok());
         assert_eq!(word, says("plain"), "the listener is gone: forwarded to {server}");
         lab.feed_liveness();
         assert!(
             lab.router.run(move || connect(at(server, PORT), None, SHORT).is_err()),
-            "local waits for the liveness element"
+            "local traffic is blocked until the liveness element expires"
         );
     }
     assert_eq!(lab.liveness()["timeout"], 9, "traffic must fall back within 10 s of the agent's death");
     eventually("the liveness elements expire", PATIENCE, || lab.liveness()["elem"].is_null());
     for server in SERVER {
-        let word = lab.router.run(move || who_answers(at(server, PORT), None).ok());
+        let word = lab.router.run(move || responder(at(server, PORT), None).ok());
         assert_eq!(word, says("plain"), "liveness has expired: local to {server}");
     }
 }
 
 #[test]
-fn liveness_is_kept_by_feeding() {
+fn refreshing_the_liveness_set_keeps_traffic_captured() {
     let lab = Lab::new();
     lab.apply(&["10.2.0.0/24"]);
     let seconds_left = || {
         let set = lab.liveness();
         [0, 1].map(|family| set["elem"][family]["elem"]["expires"].as_u64().unwrap_or(0))
     };
-    eventually("a feed extends both elements before they expire", PATIENCE, || {
+    eventually("a refresh extends both elements before they expire", PATIENCE, || {
         let before = seconds_left();
         if before.iter().any(|left| *left + 2 >= LIVENESS_TIMEOUT.as_secs()) {
             return false;
@@ -309,26 +309,26 @@ fn liveness_is_kept_by_feeding() {
         lab.feed_liveness();
         before.into_iter().zip(seconds_left()).all(|(before, after)| 0 < before && before < after)
     });
-    let word = lab.client.run(|| who_answers(at(SERVER[0], PORT), None).ok());
+    let word = lab.client.run(|| responder(at(SERVER[0], PORT), None).ok());
     assert_eq!(word, says("captured"));
 }
 
 #[test]
-fn replacing_leaves_no_gap_and_cuts_no_flow() {
+fn replacing_the_tables_leaves_no_gap_and_breaks_no_flow() {
     let lab = Lab::new();
     lab.apply(&["10.2.0.0/24", "fd02::/64"]);
     let stream = lab.client.run(|| connect(at(SERVER[0], PORT), None, PATIENCE)).expect("connected");
     let local = lab.router.run(|| connect(at(SERVER[1], PORT), None, PATIENCE)).expect("connected");
     let stop = Arc::new(AtomicBool::new(false));
-    let (stopped, (tell, answers)) = (stop.clone(), mpsc::channel());
+    let (stopped, (report, answers)) = (stop.clone(), mpsc::channel());
     lab.client.spawn(move || {
-        let ask = || who_answers(at(SERVER[0], PORT), None).unwrap_or_else(|e| e.to_string());
-        while !stopped.load(Ordering::Relaxed) && tell.send(ask()).is_ok() {}
+        let ask = || responder(at(SERVER[0], PORT), None).unwrap_or_else(|e| e.to_string());
+        while !stopped.load(Ordering::Relaxed) && report.send(ask()).is_ok() {}
     });
     for n in 0..100 {
-        // Waiting for an answer in each round keeps the client's connections among the replacements.
+        // Waiting for a response in each round interleaves the client's connections with the replacements.
         assert_eq!(answers.recv_timeout(PATIENCE).as_deref(), Ok("captured"), "round {n}");
-        // Another route, then the same again; both take the server.
+        // Alternate between two sets of routes that both cover the server.
         lab.apply(if n % 2 == 0 { &["10.2.0.0/16", "fd02::/48"] } else { &["10.2.0.0/24", "fd02::/64"] });
         lab.feed_liveness();
     }
@@ -340,8 +340,8 @@ fn replacing_leaves_no_gap_and_cuts_no_flow() {
     }
 }
 
-/// Asks a few times, with the given connections, in the namespace where they live.
-fn say_still(flows: &mut [(TcpStream, &str)], what: &str) {
+/// Sends a few requests on each connection, and asserts that the expected server still responds.
+fn assert_still_served(flows: &mut [(TcpStream, &str)], what: &str) {
     for _ in 0..3 {
         for (flow, word) in flows.iter_mut() {
             let peer = flow.peer_addr();
@@ -351,9 +351,10 @@ fn say_still(flows: &mut [(TcpStream, &str)], what: &str) {
 }
 
 #[test]
-fn connections_that_were_open_before_a_route_go_on_plainly_and_captured_ones_stay_captured() {
+fn existing_connections_stay_uncaptured_and_captured_ones_stay_captured() {
     let lab = Lab::new();
-    // Opened before there is any table, so before conntrack looks at the namespace: it meets them in their middle.
+    // These flows open before any table exists, and so before conntrack is active in the namespace. It first sees them
+    // midstream.
     let mut flows = vec![];
     let open = |host: &Namespace, to: [&'static str; 2]| {
         to.map(|ip| host.run(move || connect(at(ip, PORT), None, PATIENCE)).unwrap_or_else(|e| panic!("{ip}: {e}")))
@@ -364,31 +365,31 @@ fn connections_that_were_open_before_a_route_go_on_plainly_and_captured_ones_sta
     for host in [&lab.client, &lab.router] {
         flows.extend(open(host, SERVER).map(|flow| (flow, "plain")));
     }
-    // The base tables of an agent without services.
+    // Apply the base tables of an agent without services.
     lab.apply(&[]);
-    say_still(&mut flows, "base tables");
+    assert_still_served(&mut flows, "base tables");
     for host in [&lab.client, &lab.router] {
         flows.extend(open(host, SERVER).map(|flow| (flow, "plain")));
     }
-    say_still(&mut flows[4..], "opened under the base tables");
+    assert_still_served(&mut flows[4..], "opened under the base tables");
     lab.apply(&["10.0.0.0/8", "fd00::/8"]);
-    say_still(&mut flows, "a route covers it");
-    say_still(&mut sessions, "a route covers the client of a session");
+    assert_still_served(&mut flows, "a route covers the flow");
+    assert_still_served(&mut sessions, "a route covers the client of a session");
     for host in [&lab.client, &lab.router] {
         flows.extend(open(host, SERVER).map(|flow| (flow, "captured")));
     }
-    say_still(&mut flows, "new ones are captured");
+    assert_still_served(&mut flows, "new flows are captured");
     for dests in [&["10.2.0.0/16", "fd02::/48"], &["10.0.0.0/8", "fd00::/8"]] {
         lab.apply(dests);
-        say_still(&mut flows, "tables were replaced");
+        assert_still_served(&mut flows, "tables were replaced");
     }
 }
 
 #[test]
-fn a_connection_from_the_port_of_one_that_has_just_ended_is_captured_too() {
+fn a_connection_that_reuses_the_port_of_a_closed_one_is_captured() {
     let lab = Lab::new();
     lab.apply(&["10.2.0.0/24", "fd02::/64"]);
-    // Whoever listens there on the router itself must not get it.
+    // A server on the same port of the router itself must not get the connection.
     serve(&lab.router, PORT, "router");
     for (client, server) in CLIENT.into_iter().zip(SERVER) {
         for round in 0..3 {
@@ -399,13 +400,13 @@ fn a_connection_from_the_port_of_one_that_has_just_ended_is_captured_too() {
                 socket.connect_timeout(&at(server, PORT).into(), PATIENCE)?;
                 let mut stream = TcpStream::from(socket);
                 let word = ask(&mut stream)?;
-                // The router's end closes first, and rests.
+                // The router's end closes first, and so enters TIME-WAIT.
                 stream.write_all(b".")?;
                 stream.read_to_end(&mut vec![])?;
                 io::Result::Ok(word)
             });
             assert_eq!(word.map_err(|e| e.to_string()).as_deref(), Ok("captured"), "{server}, round {round}");
-            // Until then the client's own kernel refuses the port.
+            // The client's kernel refuses to reuse the port until the old socket is gone.
             let left = || lab.client.sh("ss -Htan sport = :40000");
             eventually("the client's end is gone", PATIENCE, || left().is_empty());
         }
@@ -413,10 +414,10 @@ fn a_connection_from_the_port_of_one_that_has_just_ended_is_captured_too() {
 }
 
 #[test]
-fn what_others_mark_goes_its_own_way() {
+fn traffic_with_foreign_fwmarks_is_not_captured() {
     let lab = Lab::new();
     lab.apply(&["192.0.2.0/24", "2001:db8::/32"]);
-    // Bits of our mask too, on packets and connections: none of them is the mark of a service.
+    // These packet and connection marks have bits inside the agent's mask, but none is the fwmark of a service.
     let foreign = [0x6d6f_6c65, 0x1000_0000, 0x8040_0000, 0x0040_0000];
     for mark in foreign {
         lab.router.sh(&format!(
@@ -432,14 +433,14 @@ fn what_others_mark_goes_its_own_way() {
                 (0..3).map(|_| ask(&mut stream)).collect::<io::Result<Vec<_>>>()
             });
             assert_eq!(word.map_err(|e| e.to_string()), Ok(vec!["plain".to_owned(); 3]), "{mark:#x}, forwarded");
-            let word = lab.router.run(move || who_answers(at(server, PORT), Some(mark)).map_err(|e| e.to_string()));
+            let word = lab.router.run(move || responder(at(server, PORT), Some(mark)).map_err(|e| e.to_string()));
             assert_eq!(word.as_deref(), Ok("plain"), "{mark:#x}, from a socket of the router");
         }
     }
 }
 
 #[test]
-fn what_is_exempt_from_connection_tracking_is_left_alone() {
+fn untracked_traffic_is_not_captured() {
     let lab = Lab::new();
     lab.router.sh(&format!(
         "nft 'add table inet others;
@@ -457,7 +458,7 @@ fn what_is_exempt_from_connection_tracking_is_left_alone() {
     lab.apply(&["10.0.0.0/8", "fd00::/8"]);
     flows.extend(ROUTER_TO_CLIENT.map(|ip| (open(at(ip, 22)), "shell")));
     flows.extend(SERVER.map(|ip| (open(at(ip, PORT)), "plain")));
-    say_still(&mut flows, "a route covers it");
+    assert_still_served(&mut flows, "a route covers the flow");
 }
 
 #[test]
@@ -487,14 +488,14 @@ NFT
 }
 
 #[test]
-fn changes_by_others_are_hinted_and_seen() {
+fn foreign_changes_cause_a_hint_and_show_in_the_state() {
     let lab = Lab::new();
     lab.apply(&["10.2.0.0/24"]);
     let expected = lab.kernel.fingerprint(&lab.ruleset(&["10.2.0.0/24"]));
     let owned = || lab.runtime.block_on(lab.kernel.read_owned()).expect("own state can be read");
     assert_eq!(owned().tables, Some(expected));
     let changes = lab.kernel.changes();
-    // Those of our own writes.
+    // Waits until the hints that the test's own writes caused have stopped.
     let settled = || {
         let mut last = *changes.borrow();
         eventually("no more hints", PATIENCE, || {

@@ -1,4 +1,5 @@
-//! Transparent mode: the server sees the client's own address, and the host is afterwards as it was.
+//! Tests transparent mode: the server sees the client's own address, and the target host's settings are restored
+//! afterwards.
 
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 
@@ -14,7 +15,8 @@ const MIRROR_PORT: u16 = 7000;
 const FORWARDING: &str = "net/ipv4/ip_forward";
 const STRICT: &str = "net/ipv4/conf/to-server/rp_filter";
 
-/// The exit forwards nothing and checks strictly where packets come from, until it must do otherwise.
+/// Disables IP forwarding and enables strict reverse path filtering on the target host, so that the agent must change
+/// both.
 fn strict(sites: &TwoSites) {
     sites.tokyo.sysctl(FORWARDING, "0").unwrap();
     sites.tokyo.sysctl(STRICT, "1").unwrap();
@@ -28,7 +30,7 @@ fn are(forwarding: &str, strict: &str) -> (String, String) {
     (forwarding.to_owned(), strict.to_owned())
 }
 
-/// A transparent service for both of the server's networks; its id.
+/// Creates a transparent service for both of the server's networks, and returns its id.
 fn serve(world: &World) -> String {
     let (id, name) = world.serve(&["--fully-transparent", "--desired-ipv4", "10.71.1.50/24"]);
     for net in [SERVER_NET, SERVER_NET_V6] {
@@ -42,7 +44,7 @@ fn serve(world: &World) -> String {
 
 // accepts: 002-10
 #[test]
-fn the_server_sees_the_client_and_the_exit_is_put_back_as_it_was() {
+fn the_server_sees_the_client_address_and_the_target_host_is_restored() {
     if !require(&PRODUCT) {
         return;
     }
@@ -52,26 +54,26 @@ fn the_server_sees_the_client_and_the_exit_is_put_back_as_it_was() {
     let _mirror = TcpService::mirror(&world.sites.server, any).unwrap();
     let seen = |server: IpAddr| seen_from(client, at(server, MIRROR_PORT)).unwrap();
     let id = serve(&world);
-    // Several flows at once would need several ports of the client; here they follow each other.
+    // The flows run one after the other, because concurrent flows would need several client ports.
     for (n, (server, own)) in [(topology::SERVER, topology::CLIENT), (topology::SERVER_V6, topology::CLIENT_V6)]
         .repeat(2)
         .into_iter()
         .enumerate()
     {
         assert_eq!(seen(server), own);
-        assert_eq!(world.opened(&id), n as u64 + 1, "it went by the service");
+        assert_eq!(world.opened(&id), n as u64 + 1, "the flow used the service");
     }
-    // By the interface too.
+    // The client's address is also kept for flows that enter via the service interface.
     client.route(SERVER_NET, "10.71.1.50").unwrap();
     assert_eq!(seen(topology::SERVER), topology::CLIENT);
     assert_eq!(world.opened(&id), 5);
 
     world.cluster.operator.ok(&["services", "delete", &id, "--yes"]).unwrap();
-    // That it forwards others may have found by now, and rely on.
+    // IP forwarding stays enabled, because other programs may rely on it by now.
     let back = || (settings(tokyo) == are("1", "1")).then_some(());
-    wait("the settings as they were", back);
+    wait("the settings are restored", back);
 
-    // An agent that was killed knows what was before it; one that stops puts it back.
+    // After a crash, the agent still knows the original setting, and restores it at the next clean shutdown.
     serve(&world);
     let World { cluster: Cluster { tokyo: agent, london: _london, .. }, sites } = world;
     let files = netns_tests::agent::AgentSettings::new(sites.lab.scratch(), "tokyo");

@@ -1,7 +1,8 @@
-//! Parity restores datagrams that the IP tunnel loses, and a clean path has none (dataplane.md §3).
+//! Tests that parity packets restore datagrams that the IP tunnel loses, and that none are sent on a loss-free path
+//! (dataplane.md §3).
 //!
-//! The transport's unit tests prove in virtual time how many stay lost and what the parity costs, and
-//! `scripts/bench --check parity` measures both.
+//! The transport's unit tests check the remaining loss and the overhead in virtual time, and `scripts/bench --check
+//! parity` measures both.
 
 use std::collections::BTreeSet;
 use std::net::UdpSocket;
@@ -16,11 +17,11 @@ use netns_tests::world::{PATIENCE, PRODUCT, World, eventually, metric};
 const PATH: Profile = Profile { name: "calls", rtt: Duration::from_millis(10), rate_mbps: Some(200), ..Profile::CLEAN };
 const PORT: u16 = 5004;
 const DATAGRAM_BYTES: usize = 160;
-/// So few datagrams at a time overflow no socket buffer, however late the agents read them.
+/// A batch of this size cannot overflow a socket buffer, however late the agents read it.
 const BATCH: usize = 32;
 
 #[test]
-fn a_clean_path_has_no_parity_and_on_a_lossy_one_it_restores_datagrams_once() {
+fn parity_is_sent_only_on_a_lossy_path_and_restores_each_datagram_once() {
     if !require(&PRODUCT) {
         return;
     }
@@ -51,7 +52,7 @@ fn a_clean_path_has_no_parity_and_on_a_lossy_one_it_restores_datagrams_once() {
         send_batch();
         (0..BATCH).for_each(|_| record(arrivals.recv_timeout(PATIENCE).unwrap()));
     }
-    assert_eq!((parity_bytes(), repaired()), (0, 0), "a clean path has parity");
+    assert_eq!((parity_bytes(), repaired()), (0, 0), "parity was sent on a loss-free path");
 
     sites.wan.as_ref().unwrap().change(|conditions| conditions.loss = 0.1);
     eventually("parity restores datagrams", PATIENCE, || {

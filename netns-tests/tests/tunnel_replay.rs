@@ -1,5 +1,5 @@
-//! The IP tunnel on the real kernel against whoever has recorded it, across a restart, and when a host moves
-//! (dataplane.md §3; `tunnel_replay_and_roaming` of the simulation plan).
+//! Tests the IP tunnel on the real kernel against replayed packets, across a restart, and when a host changes its
+//! address (dataplane.md §3). The simulator's counterpart is `tunnel_replay_and_roaming`.
 
 use std::collections::BTreeMap;
 use std::net::UdpSocket;
@@ -16,14 +16,15 @@ use netns_tests::vendor::Grant;
 use netns_tests::world::{DNS, PATIENCE, PRODUCT, SHORT, eventually, wait};
 
 const TUNNEL_PORT: u16 = 51840;
-const QUESTIONS: u32 = 300;
-/// How often everything is played again, before the restart and after it.
+const REQUESTS: u32 = 300;
+/// How often the recording is replayed, both before and after the restart.
 const ROUNDS: u32 = 5;
 
 type Counts = Arc<Mutex<BTreeMap<u32, u32>>>;
 
-/// A client that asks a server by numbered datagrams; how often each number came to the server, and back to the client.
-struct Talk {
+/// A client that sends numbered datagrams to an echo server. Counts how often each number reaches the server and
+/// returns to the client.
+struct Echo {
     client: UdpSocket,
     asked: Counts,
     answered: BTreeMap<u32, u32>,
@@ -31,19 +32,19 @@ struct Talk {
     _server: DatagramService,
 }
 
-impl Talk {
-    fn new(sites: &TwoSites) -> Talk {
+impl Echo {
+    fn new(sites: &TwoSites) -> Echo {
         let asked = Counts::default();
         let counts = asked.clone();
-        let server = DatagramService::answering(&sites.server, at(SERVER, DNS), move |question, _| {
-            *counts.lock().unwrap().entry(number(question)).or_default() += 1;
-            Some(question.to_vec())
+        let server = DatagramService::answering(&sites.server, at(SERVER, DNS), move |request, _| {
+            *counts.lock().unwrap().entry(number(request)).or_default() += 1;
+            Some(request.to_vec())
         });
         let client = sites.client.run(|| UdpSocket::bind("0.0.0.0:0")).unwrap();
-        Talk { client, asked, answered: BTreeMap::new(), next: 0, _server: server.unwrap() }
+        Echo { client, asked, answered: BTreeMap::new(), next: 0, _server: server.unwrap() }
     }
 
-    /// Asks once, and returns whether this very question was answered within the timeout.
+    /// Sends one request, and returns whether its response arrived within the timeout.
     fn ask(&mut self, timeout: Duration) -> bool {
         self.next += 1;
         self.client.send_to(&self.next.to_be_bytes(), at(SERVER, DNS)).unwrap();
@@ -65,15 +66,21 @@ impl Talk {
 
     #[track_caller]
     fn ask_until_answered(&mut self) {
-        eventually("an answer", PATIENCE, || self.ask(SHORT));
+        eventually("a response", PATIENCE, || self.ask(SHORT));
     }
 
     #[track_caller]
-    fn nothing_came_twice(&mut self) {
+    fn assert_no_duplicates(&mut self) {
         while self.listen(SHORT) {}
         let asked = self.asked.lock().unwrap();
         let twice = |counts: &BTreeMap<u32, u32>| counts.iter().filter(|(_, n)| **n > 1).count();
-        assert_eq!((twice(&asked), twice(&self.answered)), (0, 0), "of {} and {}", asked.len(), self.answered.len());
+        assert_eq!(
+            (twice(&asked), twice(&self.answered)),
+            (0, 0),
+            "duplicates among {} requests and {} responses",
+            asked.len(),
+            self.answered.len()
+        );
     }
 }
 
@@ -81,14 +88,15 @@ fn number(datagram: &[u8]) -> u32 {
     u32::from_be_bytes(datagram.try_into().unwrap())
 }
 
-/// Someone on the way who has recorded everything: he plays it again as it was, and from an address of his own.
-struct Thief<'a> {
+/// An on-path attacker who has recorded all tunnel packets, and replays them both unchanged and from the attacker's own
+/// address.
+struct Attacker<'a> {
     sites: &'a TwoSites,
     recorded: Vec<UdpPacket>,
     own: UdpSocket,
 }
 
-impl Thief<'_> {
+impl Attacker<'_> {
     fn play(&self) {
         let [at_london, at_tokyo] = [&self.sites.london, &self.sites.tokyo].map(|host| packet_sender(host).unwrap());
         for packet in &self.recorded {
@@ -100,8 +108,8 @@ impl Thief<'_> {
         }
     }
 
-    /// What was sent to his own address.
-    fn heard(&self) -> Vec<Vec<u8>> {
+    /// Returns the datagrams that were sent to the attacker's own address.
+    fn received(&self) -> Vec<Vec<u8>> {
         let mut buffer = [0; 2048];
         std::iter::from_fn(|| self.own.recv(&mut buffer).ok().map(|n| buffer[..n].to_vec())).collect()
     }
@@ -111,10 +119,10 @@ fn is_to_tokyo(packet: &UdpPacket) -> bool {
     packet.dest().ip() == netns_tests::topology::TOKYO_WAN
 }
 
-/// Datagrams that the sockets of a host have read, or have dropped because their reader fell behind.
-fn met(host: &Host) -> u64 {
+/// Returns how many datagrams the sockets of a host have read, or have dropped because their reader fell behind.
+fn datagrams_received(host: &Host) -> u64 {
     let counters = host.sh("cat /proc/net/snmp").unwrap();
-    // Names, then numbers.
+    // The first `Udp:` line has the names of the counters, and the second has their values.
     let line = counters.lines().filter(|line| line.starts_with("Udp: ")).nth(1).unwrap();
     let (in_datagrams, in_errors) = (1, 3);
     [in_datagrams, in_errors].map(|at| line.split_whitespace().nth(at).unwrap().parse::<u64>().unwrap()).iter().sum()
@@ -122,7 +130,7 @@ fn met(host: &Host) -> u64 {
 
 // accepts: 001-13
 #[test]
-fn recorded_datagrams_deliver_nothing_across_a_restart_and_a_host_that_moves_is_heard() {
+fn replayed_packets_deliver_nothing_across_a_restart_and_a_peer_can_roam() {
     if !require(&PRODUCT) {
         return;
     }
@@ -132,58 +140,58 @@ fn recorded_datagrams_deliver_nothing_across_a_restart_and_a_host_that_moves_is_
     let capture = Capture::start(&sites.london, "to-tokyo", scratch).unwrap();
     serve_through_tokyo(&operator, &[SERVER_NET]).unwrap();
     wait_for_route(&sites.london, SERVER_NET).unwrap();
-    let mut talk = Talk::new(&sites);
-    talk.ask_until_answered();
-    for _ in 0..QUESTIONS {
-        assert!(talk.ask(PATIENCE));
+    let mut echo = Echo::new(&sites);
+    echo.ask_until_answered();
+    for _ in 0..REQUESTS {
+        assert!(echo.ask(PATIENCE));
     }
     let capture = capture.stop().unwrap();
     let of_tunnel = |p: &UdpPacket| p.source().port() == TUNNEL_PORT && p.dest().port() == TUNNEL_PORT;
     let udp = ipv4_packets(&capture).into_iter().filter_map(UdpPacket::parse);
     let recorded: Vec<_> = udp.filter(of_tunnel).collect();
     let to_tokyo = recorded.iter().filter(|p| is_to_tokyo(p)).count() as u64;
-    assert!(to_tokyo > u64::from(QUESTIONS) && recorded.len() as u64 - to_tokyo > u64::from(QUESTIONS));
+    assert!(to_tokyo > u64::from(REQUESTS) && recorded.len() as u64 - to_tokyo > u64::from(REQUESTS));
 
     let own = sites.london.run(|| UdpSocket::bind("0.0.0.0:0")).unwrap();
     own.set_read_timeout(Some(Duration::from_millis(50))).unwrap();
-    let thief = Thief { sites: &sites, recorded, own };
-    // The agents have read all of them.
+    let attacker = Attacker { sites: &sites, recorded, own };
+    // Replays the recording, and waits until the agents have read all of it.
     let play = || {
-        let before = [met(&sites.london), met(&sites.tokyo)];
-        let all = [thief.recorded.len() as u64 - to_tokyo, 2 * to_tokyo];
-        thief.play();
-        wait("all were met", PATIENCE, || {
-            let met = [met(&sites.london) - before[0], met(&sites.tokyo) - before[1]];
-            anyhow::ensure!(met.iter().zip(all).all(|(met, all)| *met >= all), "{met:?} of {all:?}");
+        let before = [datagrams_received(&sites.london), datagrams_received(&sites.tokyo)];
+        let all = [attacker.recorded.len() as u64 - to_tokyo, 2 * to_tokyo];
+        attacker.play();
+        wait("all replayed datagrams were received", PATIENCE, || {
+            let counts = [datagrams_received(&sites.london) - before[0], datagrams_received(&sites.tokyo) - before[1]];
+            anyhow::ensure!(counts.iter().zip(all).all(|(counts, all)| *counts >= all), "{counts:?} of {all:?}");
             Ok(())
         });
     };
     for _ in 0..ROUNDS {
         play();
     }
-    assert_eq!(thief.heard(), Vec::<Vec<u8>>::new(), "whoever is no peer gets no answer");
-    assert!(talk.ask(PATIENCE), "the tunnel carries on");
-    talk.nothing_came_twice();
+    assert_eq!(attacker.received(), Vec::<Vec<u8>>::new(), "a sender that is not a peer gets no response");
+    assert!(echo.ask(PATIENCE), "the tunnel still works");
+    echo.assert_no_duplicates();
 
     assert!(tokyo.stop().unwrap().success());
     let _tokyo = Agent::start(&sites.tokyo, AgentSettings::new(scratch, "tokyo")).unwrap();
-    talk.ask_until_answered();
+    echo.ask_until_answered();
     for _ in 0..ROUNDS {
         play();
     }
-    let heard = thief.heard();
-    assert!(heard.iter().all(|datagram| datagram[0] != 4 && datagram.len() <= 148), "{heard:?}");
-    talk.ask_until_answered();
-    talk.nothing_came_twice();
-    println!("{} datagrams played again", 2 * ROUNDS as usize * (thief.recorded.len() + to_tokyo as usize));
+    let received = attacker.received();
+    assert!(received.iter().all(|datagram| datagram[0] != 4 && datagram.len() <= 148), "{received:?}");
+    echo.ask_until_answered();
+    echo.assert_no_duplicates();
+    println!("{} datagrams replayed", 2 * ROUNDS as usize * (attacker.recorded.len() + to_tokyo as usize));
 
-    // london loses its address and has another: its next packet goes out by that, and tokyo answers there.
+    // London changes its address. Its next packet comes from the new address, and tokyo responds to that address.
     sites.london.ip("address add 10.71.4.1/24 dev to-tokyo").unwrap();
     sites.tokyo.ip("address add 10.71.4.2/24 dev to-london").unwrap();
     sites.london.ip("address del 10.71.0.1/30 dev to-tokyo").unwrap();
     sites.london.ip("route replace 10.71.0.2/32 dev to-tokyo src 10.71.4.1").unwrap();
-    talk.ask_until_answered();
-    thief.play();
-    talk.ask_until_answered();
-    talk.nothing_came_twice();
+    echo.ask_until_answered();
+    attacker.play();
+    echo.ask_until_answered();
+    echo.assert_no_duplicates();
 }

@@ -1,4 +1,4 @@
-//! Two real agents with an ocean between them, run by the real command line.
+//! Tests two real agents on opposite ends of a WAN, controlled by the real CLI.
 
 use anyhow::ensure;
 use netns_tests::agent::{Agent, AgentSettings};
@@ -11,7 +11,7 @@ use netns_tests::world::{PATIENCE, PRODUCT, wait};
 use serde_json::{Value, json};
 
 #[test]
-fn agents_join_over_the_wan_and_no_secret_crosses_it_in_clear() {
+fn agents_join_over_the_wan_and_no_secret_crosses_it_unencrypted() {
     if !require(&PRODUCT) {
         return;
     }
@@ -25,12 +25,12 @@ fn agents_join_over_the_wan_and_no_secret_crosses_it_in_clear() {
     assert_eq!(names, ["london", "tokyo"]);
     assert!(contains(&seen, b"/v1/"), "the capture shows the handshake's HTTP");
     for secret in secrets(&sites, &cluster) {
-        assert!(!contains(&seen, secret.as_bytes()), "{}... crossed the WAN in clear", &secret[..8]);
+        assert!(!contains(&seen, secret.as_bytes()), "{}... crossed the WAN unencrypted", &secret[..8]);
     }
 }
 
 #[test]
-fn a_peer_that_stops_says_so_at_once_and_stops_although_its_peer_is_dead() {
+fn a_peer_announces_its_shutdown_and_does_not_wait_for_an_unreachable_peer() {
     if !require(&PRODUCT) {
         return;
     }
@@ -62,11 +62,11 @@ fn a_peer_that_stops_says_so_at_once_and_stops_although_its_peer_is_dead() {
     let log = tokyo.settings().log();
     assert!(tokyo.stop().unwrap().success());
     let log = std::fs::read_to_string(log).unwrap();
-    assert!(!log.contains("did not end"), "the stop ran into its timeout:\n{log}");
+    assert!(!log.contains("did not end"), "the shutdown ran into its timeout:\n{log}");
     drop(london);
 }
 
-/// Client secrets of the operator's configuration, and both recovery tokens.
+/// Returns the client secrets in the operator's config file, and both recovery tokens.
 fn secrets(sites: &TwoSites, cluster: &Cluster) -> Vec<String> {
     let read = |path| std::fs::read_to_string(path).unwrap();
     let config = read(sites.lab.scratch().join("operator/.config/arctic/config.yaml"));

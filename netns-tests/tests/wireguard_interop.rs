@@ -1,4 +1,5 @@
-//! The tunnel speaks WireGuard: with a stock implementation at the other end, whoever begins (dataplane.md §3).
+//! Tests that the IP tunnel interoperates with a stock WireGuard implementation, whichever side initiates the handshake
+//! (dataplane.md §3).
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -23,7 +24,7 @@ use tokio::sync::{oneshot, watch};
 
 const NEAR_WAN: &str = "10.71.0.1";
 const STOCK_WAN: &str = "10.71.0.2";
-/// Behind the engine, and behind the stock implementation.
+/// The addresses behind the engine. `STOCK` has those behind the stock implementation.
 const NEAR: [&str; 2] = ["10.87.0.1", "fd87::1"];
 const STOCK: [&str; 2] = ["10.88.0.2", "fd88::2"];
 const NEAR_NETS: [&str; 2] = ["10.87.0.0/24", "fd87::/64"];
@@ -32,7 +33,7 @@ const OWN_MARK: u32 = 0xfff0_0000;
 
 type Snapshot = watch::Sender<Arc<Forwarding>>;
 
-/// `wireguard-go` with one peer, the engine; ends on drop.
+/// A `wireguard-go` process whose only peer is the engine. Dropping it ends the process.
 struct Stock {
     _process: Process,
     key: X25519Public,
@@ -40,7 +41,8 @@ struct Stock {
 }
 
 impl Stock {
-    /// Its control socket is the machine's, whatever the namespace; so the process's number is part of the name.
+    /// Starts `wireguard-go`. Its control socket is shared by all network namespaces, so the device name includes this
+    /// process's id.
     fn start(host: &Host, lab: &Lab, number: u32, engine: X25519Public, endpoint: Option<&str>) -> Stock {
         let name = format!("wg{}-{number}", std::process::id());
         let private = lab.scratch().join(format!("{name}.key"));
@@ -69,14 +71,14 @@ impl Stock {
     }
 
     fn handshakes(&self, host: &Host) -> bool {
-        let told = host.sh(&format!("wg show {} latest-handshakes", self.name)).unwrap();
-        told.split_whitespace().last().is_some_and(|at| at != "0")
+        let listed = host.sh(&format!("wg show {} latest-handshakes", self.name)).unwrap();
+        listed.split_whitespace().last().is_some_and(|at| at != "0")
     }
 }
 
 impl Drop for Stock {
     fn drop(&mut self) {
-        // Whoever is killed leaves it.
+        // A killed `wireguard-go` leaves its control socket behind.
         let _ = std::fs::remove_file(format!("/var/run/wireguard/{}.sock", self.name));
     }
 }
@@ -87,11 +89,11 @@ struct Near {
 }
 
 impl Near {
-    /// The engine with the rules that its reconcilers would write.
+    /// Starts the engine, and installs the rules that its reconcilers would write.
     fn start(host: &Host, id: PeerId, key: SigningKey, service: ServiceId, snapshot: &Snapshot) -> Near {
         let (forwarding, (stop, mut stopped)) = (snapshot.subscribe(), oneshot::channel::<()>());
         let thread = host.thread(move || {
-            // One thread: only it is in the namespace.
+            // The runtime has a single thread, because only this thread is in the namespace.
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
             runtime.block_on(async {
                 let (ports, forbidden_ports) = (DataPorts::default(), vec![8080]);
@@ -153,7 +155,7 @@ impl Drop for Near {
     }
 }
 
-/// The engine's view: one peer with this key, reached there, and a service each way.
+/// Returns the engine's forwarding state: one peer with the given key and endpoint, and one service in each direction.
 fn forwarding(
     ids: [PeerId; 2],
     key: X25519Public,
@@ -200,7 +202,7 @@ fn ping(host: &Host, from: &str, to: &str) {
     host.sh(&format!("ping -c 3 -i 0.2 -W 60 -I {from} {to}")).unwrap();
 }
 
-/// Both ways, both families, ICMP and UDP.
+/// Checks that ICMP and UDP cross the tunnel in both directions, over IPv4 and IPv6.
 fn everything_crosses(near: &Host, stock: &Host) {
     for family in [0, 1] {
         ping(stock, STOCK[family], NEAR[family]);
@@ -213,7 +215,7 @@ fn everything_crosses(near: &Host, stock: &Host) {
 
 // accepts: 001-13
 #[test]
-fn a_stock_wireguard_is_understood_as_initiator_and_as_responder() {
+fn interoperates_with_stock_wireguard_as_initiator_and_as_responder() {
     if !require(&[Feature::Root, Feature::Veth, Feature::Tun, Feature::NftTproxy, Feature::NftSocket]) {
         return;
     }
@@ -223,7 +225,7 @@ fn a_stock_wireguard_is_understood_as_initiator_and_as_responder() {
     lab.veth(&near, &stock, &[&format!("{NEAR_WAN}/30")], &[&format!("{STOCK_WAN}/30")]).unwrap();
     near.ip(&format!("address add {}/32 dev lo", NEAR[0])).unwrap();
     near.ip(&format!("address add {}/128 dev lo nodad", NEAR[1])).unwrap();
-    // Packets need a way before rules may give them another.
+    // Packets need a default route before policy rules can redirect them.
     near.route("default", STOCK_WAN).unwrap();
     near.ip(&format!("-6 route add default dev to-{stock}")).unwrap();
     near.forward().unwrap();
@@ -236,17 +238,17 @@ fn a_stock_wireguard_is_understood_as_initiator_and_as_responder() {
     let key = SigningKey::from_seed([1; 32]);
     let own = key.x25519_public();
 
-    // The engine knows no address of the other end: that one has to begin.
+    // The engine has no usable address for the other end, so `wireguard-go` must initiate the handshake.
     let first = Stock::start(&stock, &lab, 1, own, Some(NEAR_WAN));
     let snapshot = Snapshot::new(Arc::new(forwarding(ids, first.key, "127.0.0.1", &services, 1)));
     let _near = Near::start(&near, ids[0], key, services[0], &snapshot);
     let find_rules = format!("nft list table inet arctic_iptun | grep -q {}", STOCK_NETS[0]);
-    wait("the rules are there", PATIENCE, || near.sh(&find_rules).map(drop));
+    wait("the rules are installed", PATIENCE, || near.sh(&find_rules).map(drop));
     everything_crosses(&near, &stock);
     assert!(first.handshakes(&stock));
     drop(first);
 
-    // The other end, with a new key, knows no address of the engine: that one has to begin.
+    // The new `wireguard-go` has a new key and no address for the engine, so the engine must initiate the handshake.
     let second = Stock::start(&stock, &lab, 2, own, None);
     assert!(!second.handshakes(&stock));
     snapshot.send_replace(Arc::new(forwarding(ids, second.key, STOCK_WAN, &services, 2)));

@@ -1,11 +1,12 @@
-//! The operator's own credential: stored by `login`, replaced when it leaked, kept when its issuer goes.
+//! Tests the operator's own credential: `login` stores it, `credentials replace` replaces it, and access is kept when
+//! its issuer leaves.
 
 use crate::fake::{CLUSTER, FakeAgent, LONDON, SECRET, TOKYO, Workstation, mode};
 use serde_json::{Value, json};
 
 const MADE: &str = "cli_01FFFFFFFFFFFFFFFFFFFFFFFF";
 
-/// London makes credentials, and the stored one was issued by `issuer`.
+/// Starts a fake london that issues credentials. The credential in the config file was issued by `issuer`.
 fn lab(issuer: &str) -> (FakeAgent, Workstation) {
     let agent = FakeAgent::start();
     let made = json!({"client_id":MADE,"client_secret":format!("{SECRET}2"),"scopes":["admin"]});
@@ -31,7 +32,7 @@ fn order(agent: &FakeAgent, lines: [&str; 2]) -> [usize; 2] {
 }
 
 #[test]
-fn login_stores_a_credential_made_with_the_recovery_token() {
+fn login_stores_a_credential_created_with_the_recovery_token() {
     let (agent, _) = lab(LONDON);
     let station = Workstation::new();
     let url = agent.url();
@@ -48,14 +49,14 @@ fn login_stores_a_credential_made_with_the_recovery_token() {
 }
 
 #[test]
-fn login_takes_a_given_credential_only_if_it_works_and_keeps_the_rest_of_the_entry() {
+fn login_stores_a_given_credential_only_if_it_works_and_keeps_other_fields() {
     let (agent, station) = lab(LONDON);
     station.run("peers list").ok();
     let before = station.config_text();
     let wrong = station.file("wrong", "sec_wrong");
     let login = |file: &str| station.args(&["login", "--client-id", "cli_1", "--client-secret-file", file]);
     login(&wrong).fails(5, "Error: bad credentials");
-    assert_eq!(station.config_text(), before, "a token of an earlier secret proves nothing");
+    assert_eq!(station.config_text(), before, "a cached token of the old secret must not validate the new one");
     let right = station.file("right", &format!("{SECRET}3\n"));
     login(&right).ok();
     let entry = entry(&station);
@@ -64,7 +65,7 @@ fn login_takes_a_given_credential_only_if_it_works_and_keeps_the_rest_of_the_ent
 }
 
 #[test]
-fn a_leaked_credential_is_replaced_and_then_ended() {
+fn a_leaked_credential_is_replaced_and_then_revoked() {
     let (agent, station) = lab(LONDON);
     agent.on("DELETE /v1/credentials/cli_1", 200, json!({"deleted":true}));
     let ran = station.run("credentials replace --yes").ok();
@@ -72,11 +73,15 @@ fn a_leaked_credential_is_replaced_and_then_ended() {
     assert_eq!(entry(&station)["client_id"], MADE);
     let [made, ended] = order(&agent, ["POST /v1/credentials", "DELETE /v1/credentials/cli_1"]);
     assert!(made < ended);
-    assert_eq!(agent.one("DELETE /v1/credentials/cli_1").headers["authorization"], "Bearer token-2", "by the new one");
+    assert_eq!(
+        agent.one("DELETE /v1/credentials/cli_1").headers["authorization"],
+        "Bearer token-2",
+        "the new credential revokes the old one"
+    );
 }
 
 #[test]
-fn before_the_issuer_of_the_own_credential_is_deleted_another_one_is_stored() {
+fn a_new_credential_is_stored_before_the_issuer_of_the_current_one_is_deleted() {
     let (agent, station) = lab(TOKYO);
     let request = format!("DELETE /v1/peers/{TOKYO}");
     let asked = station.at_terminal("peers delete tokyo", "n\n").out;
@@ -98,7 +103,7 @@ fn before_the_issuer_of_the_own_credential_is_deleted_another_one_is_stored() {
 }
 
 #[test]
-fn an_agent_that_leaves_has_a_credential_of_another_peer_stored_first_or_stays() {
+fn an_agent_leaves_only_after_a_credential_from_another_peer_is_stored() {
     let (agent, station) = lab(LONDON);
     let refused = json!({"error":"peer tokyo cannot be reached","code":"PEER_UNREACHABLE"});
     agent.on(&format!("POST /v1/credentials @{TOKYO}"), 422, refused);
@@ -117,7 +122,7 @@ fn an_agent_that_leaves_has_a_credential_of_another_peer_stored_first_or_stays()
 }
 
 #[test]
-fn a_peer_that_has_not_heard_of_the_credential_yet_is_asked_again() {
+fn a_request_is_retried_while_the_peer_does_not_know_the_credential_yet() {
     let (agent, station) = lab(LONDON);
     let line = format!("POST /v1/credentials @{TOKYO}");
     agent.on(&line, 401, json!({"error":"credential cli_1 is not known here","code":"UNAUTHORIZED"}));
@@ -140,7 +145,7 @@ fn a_credential_of_another_issuer_is_left_alone() {
 }
 
 #[test]
-fn an_agent_that_becomes_a_cluster_of_its_own_is_called_there_with_a_credential_that_still_counts() {
+fn a_forced_init_switches_to_the_new_cluster_with_a_valid_credential() {
     let (agent, station) = lab(TOKYO);
     let new = "clu_01AAAAAAAAAAAAAAAAAAAAAAAA";
     agent.on("POST /v1/cluster/init", 200, json!({"cluster_id":new,"was_created":true,"message":"created"}));
@@ -149,5 +154,5 @@ fn an_agent_that_becomes_a_cluster_of_its_own_is_called_there_with_a_credential_
     let entry = &config["clusters"][new];
     assert_eq!((&config["current_cluster"], &entry["client_id"]), (&json!(new), &json!(MADE)));
     assert_eq!((entry["peers"].as_array().unwrap().len(), &entry["peers"][0]["peer_id"]), (1, &json!(LONDON)));
-    assert_eq!(config["clusters"][CLUSTER]["client_id"], "cli_1", "the others still know it");
+    assert_eq!(config["clusters"][CLUSTER]["client_id"], "cli_1", "the old cluster's entry keeps its credential");
 }

@@ -1,9 +1,9 @@
-//! Which agent a command acts on: the one that was meant, another one that says so, or none.
+//! Tests which agent a command uses if the first one is unreachable: another agent with a warning, or none.
 
 use crate::fake::{FakeAgent, LONDON, SVC, TOKYO, Workstation, closed_port};
 use serde_json::json;
 
-/// Tokyo is asked first and does not answer; london does.
+/// Creates a config in which tokyo comes first and is unreachable, while london responds. Also returns tokyo's port.
 fn lab() -> (FakeAgent, Workstation, u16) {
     let (agent, away) = (FakeAgent::start(), closed_port());
     let station = Workstation::with_cluster(&[(TOKYO, away), (LONDON, agent.port)]);
@@ -11,7 +11,7 @@ fn lab() -> (FakeAgent, Workstation, u16) {
 }
 
 #[test]
-fn a_write_that_is_about_the_called_agent_acts_on_no_other_one() {
+fn a_write_that_concerns_one_agent_never_falls_back_to_another() {
     let (agent, station, away) = lab();
     let license = station.file("license.json", "{}");
     for line in [
@@ -39,9 +39,9 @@ fn a_write_that_is_about_the_called_agent_acts_on_no_other_one() {
 }
 
 #[test]
-fn what_means_the_same_everywhere_goes_on_to_another_agent_and_says_so() {
+fn a_cluster_wide_command_falls_back_to_another_agent_with_a_warning() {
     let (agent, station, away) = lab();
-    let told =
+    let warning =
         format!("Warning: agent at 127.0.0.1:{away} does not answer: 127.0.0.1:{} does in its place", agent.port);
     for line in [
         "peers list".to_owned(),
@@ -52,12 +52,12 @@ fn what_means_the_same_everywhere_goes_on_to_another_agent_and_says_so() {
         format!("peers delete {TOKYO} --yes"),
     ] {
         let err = station.run(&line).ok().err;
-        assert_eq!(err.matches(&told).count(), 1, "{line}: {err}");
+        assert_eq!(err.matches(&warning).count(), 1, "{line}: {err}");
     }
 }
 
 #[test]
-fn another_address_of_the_same_agent_is_no_other_agent() {
+fn a_second_address_of_the_same_agent_is_used_without_a_warning() {
     let (agent, station, away) = lab();
     let text = station.config_text();
     let both = format!("endpoints: ['http://127.0.0.1:{away}', '{}']", agent.url());
@@ -67,7 +67,7 @@ fn another_address_of_the_same_agent_is_no_other_agent() {
 }
 
 #[test]
-fn status_names_the_agent_that_did_not_answer() {
+fn status_names_the_unreachable_agent() {
     let (agent, station, away) = lab();
     agent.on("GET /readyz", 200, json!({"status":"ok","checks":[]})).on(
         "GET /v1/license",
@@ -81,16 +81,16 @@ fn status_names_the_agent_that_did_not_answer() {
 }
 
 #[test]
-fn a_recovery_token_is_shown_to_one_host_only() {
+fn a_recovery_token_is_sent_to_only_one_host() {
     let (agent, station, _) = lab();
     assert_eq!(station.run("peers list --recovery-token rescue").code, 4);
     assert_eq!(agent.seen().len(), 0);
 }
 
 #[test]
-fn from_another_host_an_agent_that_leaves_its_cluster_is_named() {
+fn leaving_a_cluster_from_another_host_requires_naming_the_agent() {
     let station = Workstation::with_cluster(&[]);
-    // Addresses of no host.
+    // These addresses are reserved for documentation, so no host has them.
     let peer = |id: &str, n: u8| format!("      - {{peer_id: {id}, endpoints: ['http://192.0.2.{n}:8080']}}\n");
     station.write_config(&format!("{}{}{}", station.config_text(), peer(LONDON, 1), peer(TOKYO, 2)), 0o600);
     for line in ["remove-self", "cluster init --force"] {

@@ -1,4 +1,4 @@
-//! `arctic compose apply` on a cluster of two agents of canned answers: whom it asks for what.
+//! Tests which requests `arctic compose apply` sends to which agent, in a cluster of two fake agents.
 
 use crate::fake::{CLUSTER, FakeAgent, LONDON, Ran, SVC, SVC2, TOKYO, Workstation, whole};
 use serde_json::{Value, json};
@@ -9,7 +9,7 @@ const NEW_SERVICE: &str =
 const ANOTHER: &str =
     "  - { name: back, source_peer: tokyo, target_peer: london, routes: [{ dest_cidr: 10.8.0.0/16 }] }\n";
 
-/// London and tokyo with one service, and an operator whose config lists both.
+/// Fake agents for london and tokyo with one service, and a workstation whose config lists both.
 struct Pair {
     london: FakeAgent,
     tokyo: FakeAgent,
@@ -51,12 +51,12 @@ impl Pair {
         json!({"peers":[row(LONDON, "london", &self.london), row(TOKYO, "tokyo", &self.tokyo)]})
     }
 
-    /// A line of a cluster file.
+    /// Returns a peer's line for a cluster file.
     fn peer(name: &str, agent: &FakeAgent) -> String {
         format!("  - {{ name: {name}, endpoints: [\"127.0.0.1:{}\"] }}\n", agent.port)
     }
 
-    /// A cluster file with the service there is, and more.
+    /// Writes a cluster file with the existing service and the services in `more`, and returns its path.
     fn file(&self, more: &str) -> String {
         let peers = Self::peer("london", &self.london) + &Self::peer("tokyo", &self.tokyo);
         self.file_of(&peers, more)
@@ -74,7 +74,7 @@ impl Pair {
 }
 
 #[test]
-fn the_agent_of_url_passes_on_what_is_for_the_first_listed_peer() {
+fn the_agent_at_url_forwards_requests_for_the_first_listed_peer() {
     let pair = Pair::start();
     let file = pair.file(NEW_SERVICE);
     let text = std::fs::read_to_string(&file).unwrap().replace("name: tokyo,", "name: tokyo, qos_enabled: false,");
@@ -84,12 +84,17 @@ fn the_agent_of_url_passes_on_what_is_for_the_first_listed_peer() {
         let seen = pair.tokyo.one(&line);
         assert_eq!(seen.headers.get("x-arctic-target-peer").map(String::as_str), Some(LONDON), "{line}");
     }
-    assert_eq!(pair.tokyo.count(&format!("DELETE {CONFIRM}?id=cfm_1")), 0, "it waits for the operator");
+    assert_eq!(
+        pair.tokyo.count(&format!("DELETE {CONFIRM}?id=cfm_1")),
+        0,
+        "the change must wait for the operator's confirmation"
+    );
 }
 
 #[test]
-fn a_way_back_that_nothing_needs_is_not_left_to_undo_later_work() {
-    // The second owner cannot keep its own; or all do, and then every change is refused.
+fn a_failed_apply_cancels_its_rollback_timer() {
+    // Either the second service owner cannot arm its rollback timer, or all timers are armed and every change is
+    // rejected.
     let refusal = json!({"error":"no","code":"CONFLICT"});
     for refused in [format!("POST {CONFIRM} @{TOKYO}"), "POST /v1/services".to_owned()] {
         let pair = Pair::start();
@@ -115,7 +120,7 @@ fn nothing_is_applied_while_an_earlier_change_waits_for_its_confirmation() {
 }
 
 #[test]
-fn a_listed_member_that_takes_no_operators_is_left_as_it_is_with_a_warning() {
+fn a_peer_with_internal_api_access_is_left_unchanged_with_a_warning() {
     let refusal = json!({"error":"this agent takes no operator requests","code":"API_ACCESS_INTERNAL"});
     let pair = Pair::start();
     pair.london.on(&format!("GET /v1/peers @{TOKYO}"), 403, refusal.clone());
@@ -123,7 +128,7 @@ fn a_listed_member_that_takes_no_operators_is_left_as_it_is_with_a_warning() {
     let ran = pair.station.args(&["compose", "diff", &pair.file("")]).ok();
     assert_eq!(ran.out, "No changes\n");
     ran.says("peer tokyo takes no operator requests");
-    // Also where it is the first that could be called.
+    // The apply also works if the internal peer is the first one in the file.
     let peers = Pair::peer("tokyo", &pair.tokyo) + &Pair::peer("london", &pair.london);
     let file = pair.file_of(&peers, &format!("{NEW_SERVICE}{ANOTHER}"));
     pair.apply(&file, &[]).ok();
@@ -131,7 +136,7 @@ fn a_listed_member_that_takes_no_operators_is_left_as_it_is_with_a_warning() {
 }
 
 #[test]
-fn a_newcomer_whose_join_failed_is_not_taken_for_the_cluster() {
+fn a_new_peer_whose_join_failed_is_not_mistaken_for_the_cluster() {
     const NEWCOMER: &str = "peer_01FFFFFFFFFFFFFFFFFFFFFFFF";
     const OTHER_CLUSTER: &str = "clu_01GGGGGGGGGGGGGGGGGGGGGGGG";
     for (current, members) in [(CLUSTER, 1), (OTHER_CLUSTER, 2)] {
@@ -159,12 +164,15 @@ fn a_newcomer_whose_join_failed_is_not_taken_for_the_cluster() {
             "--url",
             &newcomer.url(),
         ]);
-        assert!(newcomer.one("POST /v1/oauth/token").body.contains("client_id=cli_2"), "unless it is the one to call");
+        assert!(
+            newcomer.one("POST /v1/oauth/token").body.contains("client_id=cli_2"),
+            "--url selects the new peer's own credential"
+        );
     }
 }
 
 #[test]
-fn a_refused_apply_leaves_nothing_by_which_the_next_one_ends_the_lock_of_another() {
+fn a_rejected_apply_does_not_let_the_next_one_clear_a_foreign_lock() {
     let pair = Pair::start();
     let file = pair.file(NEW_SERVICE);
     pair.london.on("POST /v1/cluster/lock", 403, json!({"error":"read-only","code":"LICENSE_READ_ONLY"}));
@@ -176,7 +184,7 @@ fn a_refused_apply_leaves_nothing_by_which_the_next_one_ends_the_lock_of_another
     );
     let ran = pair.apply(&file, &[]);
     assert!(ran.code == 1 && ran.err.contains("CLUSTER_LOCKED"), "{}", ran.err);
-    assert_eq!(pair.london.count("DELETE /v1/cluster/lock"), 0, "that is the lock of a run elsewhere");
+    assert_eq!(pair.london.count("DELETE /v1/cluster/lock"), 0, "the lock belongs to an apply on another host");
 }
 
 #[test]
@@ -190,12 +198,12 @@ fn the_lock_outlasts_the_longest_wait_of_a_step() {
     );
     pair.apply(&pair.file(NEW_SERVICE), &["--wait", "--wait-timeout", "120s"]).ok();
     let ttl_s = pair.london.one("POST /v1/cluster/lock").json()["ttl_s"].as_u64().unwrap();
-    // It may be 20 s old when a step begins, whose answer may come 10 s after the wait.
+    // The lock may be 20 s old when a step begins, and the step's response may arrive 10 s after its wait ends.
     assert!((151..=600).contains(&ttl_s), "{ttl_s}");
 }
 
 #[test]
-fn a_route_that_was_live_already_when_the_file_was_applied_goes_when_it_is_corrected() {
+fn a_route_that_existed_before_the_first_apply_is_deleted_when_corrected() {
     let pair = Pair::start();
     let file = pair.file("");
     assert_eq!(pair.apply(&file, &["--dry-run"]).ok().out, "No changes\n");

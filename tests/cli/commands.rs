@@ -1,4 +1,4 @@
-//! What each command sends and prints.
+//! Tests what each command sends and prints.
 
 use crate::fake::{CLUSTER, FakeAgent, LONDON, Ran, SVC, SVC2, TOKYO, Workstation, whole};
 use serde_json::{Value, json};
@@ -87,7 +87,7 @@ fn peers_add_sends_ordered_endpoints_and_the_name() {
 }
 
 #[test]
-fn deletions_need_yes_where_nobody_can_be_asked() {
+fn deletions_need_yes_without_a_terminal() {
     let (agent, station) = lab();
     let service = &format!("Name of {SVC}: l2t");
     let lines = [
@@ -109,7 +109,7 @@ fn deletions_need_yes_where_nobody_can_be_asked() {
 
 // accepts: 000-50, 002-64, 002-39
 #[test]
-fn deletions_ask_at_a_terminal_and_name_what_goes_and_yes_does_not_ask() {
+fn deletions_prompt_at_a_terminal_with_what_is_deleted_unless_yes_is_given() {
     let (agent, station) = lab();
     let cases = [
         ("peers delete tokyo", format!("DELETE /v1/peers/{TOKYO}"), "service l2t"),
@@ -131,7 +131,7 @@ fn deletions_ask_at_a_terminal_and_name_what_goes_and_yes_does_not_ask() {
 
 // accepts: 000-56, 000-57
 #[test]
-fn leaving_asks_names_what_goes_and_has_two_spellings() {
+fn remove_self_prompts_with_what_is_lost_and_has_two_spellings() {
     let (agent, station) = lab();
     let announcement = json!({"action":"deactivated","peer_id":LONDON,"version":7,"signature":"x"});
     agent.on("DELETE /v1/peers/self", 200, announcement.clone());
@@ -151,7 +151,7 @@ fn leaving_asks_names_what_goes_and_has_two_spellings() {
 }
 
 #[test]
-fn the_state_of_the_license_is_told_once_with_a_new_token_and_with_a_kept_one() {
+fn the_license_warning_is_printed_once_with_a_new_or_a_cached_token() {
     let (agent, station) = lab();
     agent.warn_of_license("grace_period");
     for _ in 0..2 {
@@ -259,9 +259,9 @@ fn routes_are_listed_in_evaluation_order() {
     assert_eq!(all.json()[1]["service_id"], SVC2);
 }
 
-/// A released agent lists services without their routes, whatever is preferred.
+/// An agent of an earlier release ignores the `Prefer` header and lists services without their routes.
 #[test]
-fn all_routes_come_in_one_answer_where_the_agent_gives_them() {
+fn all_routes_are_fetched_in_one_request_if_the_agent_supports_it() {
     let (agent, station) = lab();
     let listed = station.run("routes list").ok().out;
     let asked = |agent: &FakeAgent| agent.seen().iter().filter(|s| s.line.starts_with("GET /v1/services")).count();
@@ -273,16 +273,16 @@ fn all_routes_come_in_one_answer_where_the_agent_gives_them() {
     assert_eq!((station.run("routes list").ok().out, asked(&agent)), (listed, 4));
 }
 
-/// A released agent has no `/v1/doctor`.
+/// An agent of an earlier release has no `/v1/doctor`.
 #[test]
-fn an_agent_that_cannot_examine_itself_is_named_until_it_is_upgraded() {
+fn doctor_warns_about_an_agent_without_the_doctor_endpoint() {
     let (agent, station) = lab();
     agent.on("GET /v1/doctor", 404, json!({"error":"no endpoint /v1/doctor","code":"NOT_FOUND"}));
-    let told = station.run("doctor -j").ok().json();
-    let (id, cause) = (&told[0]["id"], told[0]["cause"].as_str().unwrap());
-    assert_eq!((id, &told[0]["status"]), (&json!("agent.version"), &json!("warn")));
+    let checks = station.run("doctor -j").ok().json();
+    let (id, cause) = (&checks[0]["id"], checks[0]["cause"].as_str().unwrap());
+    assert_eq!((id, &checks[0]["status"]), (&json!("agent.version"), &json!("warn")));
     assert_eq!(cause, format!("the agent at {} is too old to examine itself (v9.9.9)", agent.url()));
-    assert_eq!(told[0]["fix"], "arctic agent upgrade --from ./arctic");
+    assert_eq!(checks[0]["fix"], "arctic agent upgrade --from ./arctic");
     agent.on(
         "GET /v1/doctor",
         200,
@@ -357,7 +357,7 @@ fn licensed(state: &str, warnings: &[&str]) -> Value {
 
 // accepts: 003-22
 #[test]
-fn license_update_sends_the_file_as_it_is_and_tells_what_counts_now() {
+fn license_update_sends_the_file_unchanged_and_prints_the_new_state() {
     let (agent, station) = lab();
     agent.on("PUT /v1/license", 200, licensed("grace_period", &["changes are blocked from tomorrow"]));
     let text = "{\"b\":1.0,\n \"signature\" : \"s\", \"a\":[1e2]}";
@@ -376,7 +376,7 @@ fn license_update_sends_the_file_as_it_is_and_tells_what_counts_now() {
 }
 
 #[test]
-fn license_update_all_goes_to_every_member_through_the_first() {
+fn license_update_all_reaches_every_peer_via_the_first() {
     let (agent, station) = lab();
     let stranger = json!({"id":SVC,"name":"stranger","self_name":null,"is_local":false,"status":"unreachable"});
     let member = |mut peer: Value| {
@@ -408,7 +408,7 @@ fn license_update_all_goes_to_every_member_through_the_first() {
 }
 
 #[test]
-fn health_tells_live_ready_and_not_ready_apart() {
+fn health_distinguishes_live_ready_and_not_ready() {
     let (agent, station) = lab();
     assert_eq!(station.run("health").ok().out, "ok\n");
     assert_eq!(station.run("health -j").ok().json()["status"], "ok");
@@ -434,7 +434,7 @@ fn version_lists_the_license_keys_that_the_build_embeds() {
 }
 
 #[test]
-fn version_is_known_with_and_without_an_agent() {
+fn version_works_with_and_without_an_agent() {
     let (_agent, station) = lab();
     let ran = station.run("version").ok();
     assert!(ran.out.starts_with(&format!("CLI    {}\nAgent  v9.9.9 (http://127.0.0.1:", arctic::model::VERSION)));
@@ -470,7 +470,7 @@ fn the_cluster_lock_is_shown_and_cleared() {
 }
 
 #[test]
-fn a_forced_init_lists_what_goes_and_asks() {
+fn a_forced_init_lists_what_is_lost_and_prompts() {
     let agent = FakeAgent::start();
     let station = Workstation::with_cluster(&[(LONDON, agent.port)]);
     let message = |text: &str| json!({"cluster_id":CLUSTER,"was_created":false,"message":text});

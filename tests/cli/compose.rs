@@ -1,4 +1,4 @@
-//! `arctic compose` without a cluster: the file alone, and what is refused before anything is changed.
+//! Tests `arctic compose` without a cluster: commands that only read the file, and errors that occur before any change.
 
 use crate::fake::{FakeAgent, LONDON, SECRET, SVC, TOKYO, Workstation, closed_port, ran};
 use serde_json::{Value, json};
@@ -88,7 +88,7 @@ fn variables_come_from_the_env_file_or_the_environment() {
 }
 
 #[test]
-fn nothing_is_asked_of_anyone_when_a_listed_peer_does_not_answer() {
+fn nothing_is_changed_if_a_listed_peer_is_unreachable() {
     let agent = FakeAgent::start();
     let station = Workstation::new();
     let text = GOOD
@@ -107,7 +107,7 @@ fn nothing_is_asked_of_anyone_when_a_listed_peer_does_not_answer() {
 }
 
 #[test]
-fn a_peer_that_is_away_is_not_taken_for_the_one_that_has_its_old_address() {
+fn an_unreachable_peer_is_not_mistaken_for_the_peer_at_its_old_address() {
     let agent = FakeAgent::start();
     let there = format!("127.0.0.1:{}", agent.port);
     let text = GOOD
@@ -121,7 +121,7 @@ fn a_peer_that_is_away_is_not_taken_for_the_one_that_has_its_old_address() {
 }
 
 #[test]
-fn credentials_of_peers_bootstrapped_elsewhere_may_come_by_stdin() {
+fn credentials_of_already_bootstrapped_peers_can_be_read_from_stdin() {
     let agent = FakeAgent::start();
     let station = Workstation::new();
     let peer = format!("{{ name: london, endpoints: [\"127.0.0.1:{}\"] }}", agent.port);
@@ -134,7 +134,7 @@ fn credentials_of_peers_bootstrapped_elsewhere_may_come_by_stdin() {
 }
 
 #[test]
-fn a_rollback_that_was_agreed_to_is_carried_out_though_peers_see_each_other_under_other_names() {
+fn a_confirmed_rollback_works_if_peers_use_different_names_for_each_other() {
     let agent = FakeAgent::start();
     let station = Workstation::with_cluster(&[(LONDON, agent.port)]);
     let peers = |names: [&str; 2], local: &str| {
@@ -153,7 +153,7 @@ fn a_rollback_that_was_agreed_to_is_carried_out_though_peers_see_each_other_unde
         .on("GET /v1/license", 200, json!({"services":{"used":1,"max":9}}))
         .on("POST /v1/cluster/lock", 201, json!({"lock":{"token":"t"}}))
         .on("DELETE /v1/cluster/lock", 200, json!({"cleared":null}));
-    // As released versions wrote it: without ids.
+    // Earlier releases wrote backups without ids.
     let backup = station.file(
         "backup.yaml",
         "# State of clu_1 at 2026-01-01T00:00:00Z, before a change.\n\nversion: v1\n\npeers:\n  - { name: london, endpoints: [\"london:1\"] }\n  \

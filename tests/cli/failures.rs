@@ -1,4 +1,4 @@
-//! Errors: exact first lines, exit codes, what is shown and what is not.
+//! Tests errors: their exact first lines, their exit codes, and what they show and hide.
 
 use crate::fake::{CLUSTER, FakeAgent, LONDON, SECRET, SVC, TOKYO, Workstation, closed_port, ran};
 use serde_json::{Value, json};
@@ -53,7 +53,7 @@ fn routes_add_names_what_is_missing_wrong_or_unknown() {
     station.run("routes add --service l2t --dest-cidr 10.1.2.3/8").fails(2, text);
     let text = "Error: invalid CIDR notation: `10.0.0.0` has no prefix length (did you mean 10.0.0.0/32?)";
     station.run("routes add --service l2t --source-cidr 10.0.0.0").fails(2, text);
-    assert_eq!(agent.seen().len(), 0, "nothing of this needs the agent");
+    assert_eq!(agent.seen().len(), 0, "these errors must not need a request to the agent");
     station.run("routes add --service nobody --dest-cidr 10.0.0.0/8").fails(1, "Error: service not found");
     let unknown = SVC.replace('C', "9");
     station.args(&["routes", "add", "--service", &unknown, "--dest-cidr", "::/0"]).fails(1, "Error: service not found");
@@ -75,7 +75,7 @@ fn services_create_names_what_is_missing_or_unknown() {
 }
 
 #[test]
-fn bootstrap_names_what_is_missing_or_refused() {
+fn bootstrap_names_what_is_missing_or_rejected() {
     let agent = FakeAgent::start();
     let station = Workstation::new();
     let license = station.file("license.json", r#"{"customer_id":"cust_1"}"#);
@@ -97,7 +97,7 @@ fn bootstrap_names_what_is_missing_or_refused() {
 
 // accepts: 001-05
 #[test]
-fn an_agent_that_does_not_answer_is_named_with_host_and_port() {
+fn an_unreachable_agent_is_named_with_host_and_port() {
     let port = closed_port();
     let station = Workstation::with_cluster(&[(LONDON, port)]);
     let text = format!("Error: cannot connect to agent at 127.0.0.1:{port}: connection refused");
@@ -111,7 +111,7 @@ fn an_agent_that_does_not_answer_is_named_with_host_and_port() {
 }
 
 #[test]
-fn an_agent_that_accepts_but_never_answers_ends_in_a_timeout() {
+fn an_agent_that_accepts_but_never_responds_causes_a_timeout() {
     let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let port = silent.local_addr().unwrap().port();
     let station = Workstation::with_cluster(&[(LONDON, port)]);
@@ -120,7 +120,7 @@ fn an_agent_that_accepts_but_never_answers_ends_in_a_timeout() {
 }
 
 #[test]
-fn a_silent_agent_is_passed_over_for_the_next_one() {
+fn an_unreachable_agent_is_skipped_for_the_next_one() {
     let agent = FakeAgent::start();
     let station = Workstation::with_cluster(&[(TOKYO, closed_port()), (LONDON, agent.port)]);
     assert_eq!(station.run("peers list -j").ok().json().as_array().unwrap().len(), 2);
@@ -130,7 +130,7 @@ fn a_silent_agent_is_passed_over_for_the_next_one() {
 }
 
 #[test]
-fn a_refused_credential_or_scope_is_exit_5() {
+fn a_rejected_credential_or_scope_is_exit_5() {
     let (agent, station) = lab();
     let wrong = station.config_text().replace(SECRET, "sec_wrong");
     station.write_config(&wrong, 0o600);
@@ -160,7 +160,7 @@ fn a_typo_gets_a_suggestion_and_usage_errors_are_exit_2() {
 }
 
 #[test]
-fn without_config_the_missing_cluster_is_the_error() {
+fn a_missing_cluster_or_config_file_is_exit_3() {
     let station = Workstation::new();
     station.write_config("clusters: {clu_1: {cluster_id: clu_1}}\n", 0o600);
     station.run("peers list").fails(3, "Error: no current cluster set");

@@ -1,4 +1,4 @@
-//! An agent of canned answers on loopback, and a workstation to run the real `arctic` program on.
+//! A fake agent that serves canned responses on loopback, and a workstation that runs the real `arctic` program.
 
 use bytes::Bytes;
 use http_body_util::{BodyExt, Full};
@@ -24,7 +24,7 @@ pub const SVC2: &str = "svc_01DDDDDDDDDDDDDDDDDDDDDDDD";
 pub const CLUSTER: &str = "clu_01EEEEEEEEEEEEEEEEEEEEEEEE";
 pub const SECRET: &str = "sec_verysecretverysecret";
 
-/// What the agent was sent.
+/// A request that the fake agent received.
 #[derive(Clone, Debug)]
 pub struct Seen {
     pub line: String,
@@ -41,14 +41,14 @@ impl Seen {
 #[derive(Default)]
 struct State {
     seen: Vec<Seen>,
-    answers: BTreeMap<String, (u16, String)>,
+    responses: BTreeMap<String, (u16, String)>,
     tokens_given: u32,
     is_first_expired: bool,
-    /// Told with every answer that needed a credential.
+    /// The license state that is reported in a header of every authenticated response.
     license_state: Option<String>,
 }
 
-/// Accepts only the token it gave out last: `token-N`.
+/// A fake agent. It accepts only the token that it issued last, `token-N`.
 #[derive(Clone)]
 pub struct FakeAgent {
     pub port: u16,
@@ -73,12 +73,12 @@ impl FakeAgent {
         let listener = tokio::net::TcpListener::from_std(listener).unwrap();
         while let Ok((stream, _)) = listener.accept().await {
             let agent = self.clone();
-            let service = service_fn(move |request| agent.clone().answer(request));
+            let service = service_fn(move |request| agent.clone().respond(request));
             tokio::spawn(http1::Builder::new().serve_connection(TokioIo::new(stream), service));
         }
     }
 
-    async fn answer(self, request: Request<Incoming>) -> Result<Response<Full<Bytes>>, Infallible> {
+    async fn respond(self, request: Request<Incoming>) -> Result<Response<Full<Bytes>>, Infallible> {
         let line = format!("{} {}", request.method(), request.uri());
         let text = |v: &hyper::header::HeaderValue| v.to_str().unwrap_or_default().to_owned();
         let headers: BTreeMap<String, String> =
@@ -96,21 +96,21 @@ impl FakeAgent {
         Ok(response.body(Full::new(Bytes::from(body))).unwrap())
     }
 
-    /// From now on this request (`METHOD PATH`, or `METHOD PATH @PEER` for a peer behind this agent) is answered so,
-    /// without asking for a token.
+    /// Sets the response to a request, which then needs no token. `line` is `METHOD PATH`, or `METHOD PATH @PEER` for a
+    /// request that is forwarded to a peer.
     pub fn on(&self, line: &str, status: u16, body: Value) -> &Self {
         let body = if body.is_null() { String::new() } else { body.to_string() };
-        self.state.lock().unwrap().answers.insert(line.to_owned(), (status, body));
+        self.state.lock().unwrap().responses.insert(line.to_owned(), (status, body));
         self
     }
 
-    /// As `on`, with a body that is no JSON.
+    /// Sets the response to a request like `on`, but with a plain-text body.
     pub fn on_text(&self, line: &str, body: &str) -> &Self {
-        self.state.lock().unwrap().answers.insert(line.to_owned(), (200, body.to_owned()));
+        self.state.lock().unwrap().responses.insert(line.to_owned(), (200, body.to_owned()));
         self
     }
 
-    /// Every authenticated answer warns of the license from now on.
+    /// Adds a license warning to every later authenticated response.
     pub fn warn_of_license(&self, state: &str) -> &Self {
         self.state.lock().unwrap().license_state = Some(state.to_owned());
         self
@@ -124,7 +124,7 @@ impl FakeAgent {
         self.state.lock().unwrap().seen.clone()
     }
 
-    /// The only request of this kind.
+    /// Returns the request that matches `line`, and panics unless there is exactly one.
     pub fn one(&self, line: &str) -> Seen {
         let mut found = self.seen().into_iter().filter(|s| s.line == line).collect::<Vec<_>>();
         assert_eq!(found.len(), 1, "{line} in {:?}", self.seen().iter().map(|s| &s.line).collect::<Vec<_>>());
@@ -135,12 +135,12 @@ impl FakeAgent {
         self.seen().iter().filter(|s| s.line == line).count()
     }
 
-    /// The first token is over its time when it is used.
+    /// Makes the agent reject its first token as expired.
     pub fn expire_first_token(&self) {
         self.state.lock().unwrap().is_first_expired = true;
     }
 
-    /// Every token given out so far is refused from now on.
+    /// Makes the agent reject every token that it has issued so far.
     pub fn forget_tokens(&self) {
         self.state.lock().unwrap().tokens_given += 1;
     }
@@ -149,8 +149,8 @@ impl FakeAgent {
 impl State {
     fn decide(&mut self, seen: &Seen) -> (u16, String) {
         let target = seen.headers.get("x-arctic-target-peer");
-        let for_target = target.and_then(|t| self.answers.get(&format!("{} @{t}", seen.line)));
-        if let Some((status, body)) = for_target.or_else(|| self.answers.get(&seen.line)) {
+        let for_target = target.and_then(|t| self.responses.get(&format!("{} @{t}", seen.line)));
+        if let Some((status, body)) = for_target.or_else(|| self.responses.get(&seen.line)) {
             return (*status, body.clone());
         }
         let (status, body) = self.decide_json(seen);
@@ -232,7 +232,7 @@ pub fn whole(id: &str, name: &str, routes: &[Value]) -> Value {
     service
 }
 
-/// A port where nothing listens, and nobody else will: it stays bound until the tests end.
+/// Returns a port on which nothing listens. It stays bound until the tests end, so no other program can take it.
 pub fn closed_port() -> u16 {
     let socket = Socket::new(Domain::IPV4, Type::STREAM, None).unwrap();
     socket.bind(&SocketAddr::from(([127, 0, 0, 1], 0)).into()).unwrap();
@@ -241,7 +241,7 @@ pub fn closed_port() -> u16 {
     port
 }
 
-/// A home directory of an operator.
+/// An operator's home directory.
 pub struct Workstation {
     home: tempfile::TempDir,
 }
@@ -281,7 +281,7 @@ impl Workstation {
         Self { home: tempfile::tempdir().unwrap() }
     }
 
-    /// With a config whose current cluster lists these peers.
+    /// Creates a workstation with a config whose current cluster lists the given peers.
     pub fn with_cluster(peers: &[(&str, u16)]) -> Self {
         let station = Self::new();
         let mut text = format!(
@@ -329,7 +329,7 @@ impl Workstation {
         self.args(&line.split_whitespace().collect::<Vec<_>>())
     }
 
-    /// Runs on a pseudo-terminal (by util-linux `script`) where `typed` is typed. Stderr is part of `out`.
+    /// Runs a command on a pseudo-terminal (via util-linux `script`) with `typed` as its input. `out` includes stderr.
     pub fn at_terminal(&self, line: &str, typed: &str) -> Ran {
         let shell_line = format!("'{}' {line}", env!("CARGO_BIN_EXE_arctic"));
         let mut script = Command::new("script");

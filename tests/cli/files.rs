@@ -1,4 +1,4 @@
-//! What the CLI keeps: config, credentials, tokens; and which of them a call uses.
+//! Tests the config file, credentials and tokens that the CLI stores, and which of them a request uses.
 
 use crate::fake::{CLUSTER, FakeAgent, LONDON, SECRET, TOKYO, Workstation, mode};
 use serde_json::{Value, json};
@@ -38,7 +38,7 @@ fn bootstrap_prints_the_credential_once_and_saves_it_for_the_owner_only() {
 }
 
 #[test]
-fn bootstrapping_a_newcomer_keeps_the_current_cluster_and_prints_how_to_join() {
+fn bootstrapping_a_new_peer_keeps_the_current_cluster_and_prints_how_to_join() {
     let (current, newcomer) = (FakeAgent::start(), FakeAgent::start());
     newcomer.on("POST /v1/bootstrap", 201, bootstrapped(TOKYO, NEW_CLUSTER));
     let station = Workstation::with_cluster(&[(LONDON, current.port)]);
@@ -73,7 +73,7 @@ fn after_peers_add_both_peers_are_listed_under_the_surviving_cluster() {
 }
 
 #[test]
-fn the_newcomers_credential_is_taken_when_its_cluster_wins_and_it_already_works() {
+fn the_new_peers_credential_is_used_if_its_cluster_wins_and_it_already_works() {
     let (london, tokyo) = (FakeAgent::start(), FakeAgent::start());
     let station = Workstation::with_cluster(&[(LONDON, london.port)]);
     let winner = "clu_01AAAAAAAAAAAAAAAAAAAAAAAA";
@@ -98,7 +98,7 @@ fn the_newcomers_credential_is_taken_when_its_cluster_wins_and_it_already_works(
 }
 
 #[test]
-fn a_config_readable_by_others_is_refused() {
+fn a_config_readable_by_others_is_rejected() {
     let agent = FakeAgent::start();
     let station = Workstation::with_cluster(&[(LONDON, agent.port)]);
     station.write_config(&station.config_text(), 0o644);
@@ -108,7 +108,7 @@ fn a_config_readable_by_others_is_refused() {
 }
 
 #[test]
-fn tokens_are_cached_privately_and_a_refused_one_is_replaced_once() {
+fn tokens_are_cached_privately_and_a_rejected_one_is_replaced_once() {
     let agent = FakeAgent::start();
     let station = Workstation::with_cluster(&[(LONDON, agent.port)]);
     let fetched = || agent.count("POST /v1/oauth/token");
@@ -121,7 +121,7 @@ fn tokens_are_cached_privately_and_a_refused_one_is_replaced_once() {
     assert_eq!(fetched(), 2);
     agent.on("GET /v1/peers", 401, json!({"error":"never","code":"UNAUTHORIZED"}));
     station.run("peers list").fails(5, "Error: never");
-    assert_eq!(fetched(), 3, "once, not for ever");
+    assert_eq!(fetched(), 3, "a rejected token is replaced only once");
 }
 
 #[test]
@@ -182,7 +182,7 @@ fn url_uses_the_credential_of_the_cluster_that_lists_it() {
 }
 
 #[test]
-fn peer_names_the_agent_that_handles_the_call() {
+fn the_peer_flag_selects_the_agent_that_handles_the_request() {
     let agent = FakeAgent::start();
     let station = Workstation::with_cluster(&[(LONDON, agent.port)]);
     station.run("services list --peer tokyo").ok();
@@ -192,12 +192,15 @@ fn peer_names_the_agent_that_handles_the_call() {
 }
 
 #[test]
-fn what_the_named_peer_refuses_is_the_error_of_the_command() {
+fn an_error_from_the_selected_peer_is_the_error_of_the_command() {
     let agent = FakeAgent::start();
     let station = Workstation::with_cluster(&[(LONDON, agent.port)]);
     station.run("health --peer tokyo").ok();
     assert_eq!(agent.one("GET /livez").headers["x-arctic-target-peer"], TOKYO);
-    assert!(agent.one("GET /livez").headers.contains_key("authorization"), "it is the operator who asks for it");
+    assert!(
+        agent.one("GET /livez").headers.contains_key("authorization"),
+        "a forwarded request needs the operator's token"
+    );
     for (status, code, exit) in
         [(422, "PEER_UNREACHABLE", 4), (403, "API_ACCESS_INTERNAL", 5), (404, "NOT_FOUND", 1), (409, "CONFLICT", 1)]
     {

@@ -1,4 +1,4 @@
-//! Values as people type and paste them.
+//! Tests that the CLI handles values as people type and paste them.
 
 use crate::fake::{CLUSTER, FakeAgent, LONDON, SVC, SVC2, TOKYO, Workstation, whole};
 use arctic::model::{Invitation, Rng, SigningKey};
@@ -15,7 +15,7 @@ fn route(id: u32, source: Option<&str>, dest: &str) -> Value {
 }
 
 #[test]
-fn a_blank_behind_a_comma_does_not_matter() {
+fn a_space_after_a_comma_is_ignored() {
     let (agent, station) = lab();
     let listed = station.args(&["peers", "list", "--columns", "name, status", "-o", "csv"]).ok();
     assert_eq!(listed.out, "name,status\nlondon,healthy\ntokyo,healthy\n");
@@ -45,7 +45,7 @@ fn the_totals_of_the_grafana_board_count_each_service_once() {
 }
 
 #[test]
-fn an_endpoint_of_the_config_file_that_cannot_be_used_is_named() {
+fn an_unusable_endpoint_in_the_config_file_is_reported() {
     let (agent, station) = lab();
     let (config, secure) = (station.config_text(), agent.url().replace("http:", "https:"));
     let text = format!(
@@ -59,16 +59,16 @@ fn an_endpoint_of_the_config_file_that_cannot_be_used_is_named() {
 }
 
 #[test]
-fn a_mistyped_address_is_not_called() {
+fn a_mistyped_address_is_rejected_without_connecting() {
     let (agent, station) = lab();
-    // The resolver would read it as 127.0.0.1.
+    // The resolver would read this address as 127.0.0.1.
     let url = format!("127.0.1:{}", agent.port);
     station.args(&["peers", "list", "--url", &url]).fails(2, &format!("Error: invalid --url `{url}`")).says("four");
     assert!(agent.seen().is_empty());
 }
 
 #[test]
-fn an_invitation_that_blanks_have_split_is_joined_and_never_repeated() {
+fn an_invitation_split_by_spaces_is_rejoined_and_never_echoed() {
     let (agent, station) = lab();
     let unbootstrapped = json!({"peer_id":"","public_key":"","license_id":"","cluster_id":"","version":"v0.1.0"});
     agent.on("GET /v1/cluster/identity", 200, unbootstrapped);
@@ -85,7 +85,7 @@ fn an_invitation_that_blanks_have_split_is_joined_and_never_repeated() {
 }
 
 #[test]
-fn a_refused_route_by_way_of_a_peer_leaves_no_service() {
+fn a_rejected_route_via_a_peer_leaves_no_service() {
     let (agent, station) = lab();
     let (get, delete) = (format!("GET /v1/services/{SVC}"), format!("DELETE /v1/services/{SVC}"));
     agent.on("GET /v1/services", 200, json!({"services":[]})).on(&get, 200, whole(SVC, "l2t", &[]));

@@ -1,4 +1,4 @@
-//! `arctic license create`: the key and license of an open build.
+//! Tests `arctic license create`, which creates the key and license for a build without vendor keys.
 
 use crate::fake::{CLUSTER, Ran, Workstation, mode, ran};
 use arctic::{
@@ -9,7 +9,7 @@ use arctic::{
 use serde_json::json;
 use std::{fs, os::unix::fs::PermissionsExt, path::Path, process::Command};
 
-/// Runs a line in the home directory, where relative names lie.
+/// Runs a command in the home directory, so that relative paths refer to files there.
 fn at_home(station: &Workstation, line: &str) -> Ran {
     ran(station.command(&line.split(' ').collect::<Vec<_>>()).current_dir(station.path("")).output().unwrap())
 }
@@ -19,7 +19,7 @@ fn license_in(file: &Path) -> LicenseDocument {
 }
 
 #[test]
-fn a_license_of_ones_own_is_made_once_and_renewed_for_the_same_hosts() {
+fn a_self_signed_license_is_created_once_and_renewed_for_the_same_customer() {
     let station = Workstation::new();
     let (license, key) = (station.path("license.json"), station.config().with_file_name("license.key"));
     let read = || {
@@ -60,7 +60,7 @@ fn a_renewal_never_replaces_the_license_of_another_key() {
 }
 
 #[test]
-fn the_advised_renewal_prints_a_license_with_the_same_limits_and_updates_the_copy_beside_the_key() {
+fn the_suggested_renewal_keeps_the_limits_and_updates_the_copy_next_to_the_key() {
     let station = Workstation::new();
     let copy = station.config().with_file_name("license.json");
     at_home(&station, &format!("license create --max-nodes 7 --out {}", copy.display())).ok();
@@ -113,7 +113,7 @@ async fn a_restore_brings_the_license_key_back_and_overwrites_no_other() {
     drop(store);
     assert_eq!(at_home(&old, "backup save london.backup --data-dir data -j").ok().json()["has_license_key"], true);
 
-    // Somebody has already made another license on the new machine.
+    // Another license has already been created on the new machine.
     let new = Workstation::new();
     at_home(&new, "license create --out other.json").ok();
     let key_file = new.config().with_file_name("license.key");
@@ -126,7 +126,7 @@ async fn a_restore_brings_the_license_key_back_and_overwrites_no_other() {
 }
 
 #[test]
-fn a_cluster_file_may_name_a_self_made_license_that_expired_long_ago() {
+fn a_cluster_file_may_name_a_self_signed_license_that_expired_long_ago() {
     let station = Workstation::new();
     let terms = Terms {
         license_id: LicenseId::from_bytes([1; 16]),

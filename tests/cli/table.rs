@@ -1,4 +1,4 @@
-//! Every command of the tree, as a script calls it: one JSON document on stdout, whatever else there is to say.
+//! Runs every command as a script would, and tests that stdout is exactly one JSON document even if there are warnings.
 
 use crate::fake::{CLUSTER, FakeAgent, LONDON, SECRET, SVC, TOKYO, Workstation};
 use arctic::cli::Cli;
@@ -8,7 +8,8 @@ use std::collections::BTreeSet;
 
 const CREDENTIAL: &str = "cli_01AAAAAAAAAAAAAAAAAAAAAAAA";
 
-/// A line for each command that ends with exit 0, below `-j`; FILE, LICENSE, OUT, URL and the like are put in.
+/// One command line for each command, which exits with 0 under `-j`. `line_of` replaces placeholders such as FILE,
+/// LICENSE, OUT and URL.
 const LINES: &[&str] = &[
     "up --url URL",
     "bootstrap --url URL --license-file LICENSE",
@@ -208,17 +209,17 @@ fn leaves(command: &clap::Command, path: &str, found: &mut BTreeSet<String>) {
 fn the_table_has_a_line_for_every_command() {
     let mut commands = BTreeSet::new();
     leaves(&Cli::command(), "", &mut commands);
-    // Of the host that they are run on, or of files: no agent is called. `top` wants a terminal.
+    // These commands act on the local host or on files and send no request to an agent. `top` needs a terminal.
     commands.retain(|c| !["agent ", "backup ", "license create", "top"].iter().any(|local| c.starts_with(local)));
     let begins = |command: &String| LINES.iter().any(|line| format!("{line} ").starts_with(&format!("{command} ")));
     let missing: Vec<&String> = commands.iter().filter(|c| !begins(c)).collect();
     assert!(missing.is_empty(), "{missing:?}");
 }
 
-/// `noun a|b C` of the specification as paths: `noun a`, `noun b`.
+/// Expands a table cell of the specification, such as `noun a|b C`, into the command paths `noun a` and `noun b`.
 fn paths_of(cell: &str) -> Vec<String> {
     let cell = cell.replace("\\|", "|");
-    // What is in brackets is about the command.
+    // Text in brackets is not part of the command path.
     let cell: String = cell.split('[').map(|part| part.rsplit(']').next().unwrap_or_default()).collect();
     let spans = cell.split('`').skip(1).step_by(2);
     spans
@@ -235,7 +236,7 @@ fn paths_of(cell: &str) -> Vec<String> {
 }
 
 #[test]
-fn every_command_of_the_specification_is_there() {
+fn every_command_of_the_specification_exists() {
     let spec = include_str!("../../docs/spec/cli.md");
     let table = spec.split("## 3. Commands").nth(1).unwrap().split("## 4.").next().unwrap();
     let mut checked = 0;
@@ -245,8 +246,8 @@ fn every_command_of_the_specification_is_there() {
             for word in path.split(' ') {
                 match command.find_subcommand(word) {
                     Some(inner) => command = inner.clone(),
-                    // The rest are values of a command without subcommands.
-                    None => assert!(!command.has_subcommands(), "{path}: {word} is no command"),
+                    // The remaining words are arguments of a command without subcommands.
+                    None => assert!(!command.has_subcommands(), "{path}: {word} is not a command"),
                 }
             }
             checked += 1;
@@ -256,7 +257,7 @@ fn every_command_of_the_specification_is_there() {
 }
 
 #[test]
-fn stdout_is_one_json_document_for_every_command_also_while_warnings_are_active() {
+fn stdout_is_one_json_document_for_every_command_even_with_warnings() {
     for warned in [false, true] {
         for line in LINES {
             let (agent, station) = lab();
@@ -304,13 +305,13 @@ fn an_unreachable_agent_is_one_error_object_and_no_output() {
 }
 
 #[test]
-fn every_verb_ends_without_a_terminal_and_names_the_flag_it_needs() {
+fn without_a_terminal_a_command_that_prompts_exits_and_asks_for_yes() {
     for line in LINES.iter().filter(|l| l.ends_with("--yes")) {
         let (agent, station) = lab();
         let words = line_of(line.trim_end_matches(" --yes"), &agent, &station);
         let ran = station.args(&words.iter().map(String::as_str).collect::<Vec<_>>());
         if line.starts_with("compose ") {
-            assert_eq!(ran.code, 0, "{line}, where there is nothing to do: {}", ran.err);
+            assert_eq!(ran.code, 0, "{line} has nothing to change, so it must not prompt: {}", ran.err);
             continue;
         }
         assert_eq!(ran.code, 2, "{line}: {}", ran.err);
@@ -320,7 +321,7 @@ fn every_verb_ends_without_a_terminal_and_names_the_flag_it_needs() {
 }
 
 #[test]
-fn a_dry_run_says_so_to_the_agent_with_every_write() {
+fn a_dry_run_sends_the_dry_run_parameter_with_every_write() {
     let writes = LINES.iter().filter(|l| {
         let noun = l.split(' ').next().unwrap();
         ["peers", "remove-self", "services", "routes", "credentials", "license"].contains(&noun)
@@ -339,7 +340,7 @@ fn a_dry_run_says_so_to_the_agent_with_every_write() {
 }
 
 #[test]
-fn typos_of_every_command_and_long_flag_are_understood() {
+fn typos_in_commands_and_long_flags_get_a_suggestion() {
     fn check(command: &mut clap::Command, path: &[String], station: &Workstation) {
         let names: Vec<String> =
             command.get_subcommands().filter(|c| !c.is_hide_set()).map(|c| c.get_name().to_owned()).collect();

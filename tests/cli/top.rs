@@ -1,4 +1,4 @@
-//! `arctic top` on a pseudo-terminal (by util-linux `script`).
+//! Tests `arctic top` on a pseudo-terminal (via util-linux `script`).
 
 use crate::fake::{FakeAgent, LONDON, Workstation, london};
 use serde_json::json;
@@ -7,10 +7,11 @@ use std::{
     process::{Command, Stdio},
 };
 
-/// Gives the screen of before back, with its cursor.
+/// The escape sequence that restores the previous screen and the cursor.
 const LEAVE: &str = "\x1b[?7h\x1b[?25h\x1b[?1049l";
 
-/// Agents of earlier releases list traffic with their services only.
+/// Starts a fake agent. With `is_earlier`, it imitates an earlier release, which reports traffic only in its list of
+/// services.
 fn lab(is_earlier: bool) -> (FakeAgent, Workstation) {
     let agent = FakeAgent::start();
     let traffic = json!({"bps_to_target": 8_100_000, "bps_to_source": 0, "bytes_to_target": 9, "bytes_to_source": 1,
@@ -32,7 +33,7 @@ fn lab(is_earlier: bool) -> (FakeAgent, Workstation) {
 }
 
 #[test]
-fn without_a_terminal_the_list_is_named() {
+fn without_a_terminal_top_suggests_arctic_flows() {
     let (_agent, station) = lab(false);
     let ran = station.run("top");
     ran.says("hint: arctic flows");
@@ -40,14 +41,14 @@ fn without_a_terminal_the_list_is_named() {
 }
 
 #[test]
-fn the_terminal_is_as_before_however_it_ends() {
+fn the_terminal_is_restored_however_top_ends() {
     for (typed, signal, status) in
         [("sspq", None, 0), ("\x03", None, 130), ("\x1c", None, 131), ("", Some("TERM"), 143), ("", Some("HUP"), 129)]
     {
         let (_agent, station) = lab(signal.is_some());
         let pid = station.path("pid");
         let top = format!("echo $$ > '{}'; exec '{}' top", pid.display(), env!("CARGO_BIN_EXE_arctic"));
-        // Says what the terminal is set to, before and after.
+        // `stty` prints the terminal settings before and after the command.
         let line =
             format!("trap : INT QUIT; stty; sh '{}'; status=$?; stty; exit $status", station.file("top.sh", &top));
         let mut script = Command::new("script");
@@ -64,7 +65,7 @@ fn the_terminal_is_as_before_however_it_ends() {
             assert!(read(&mut seen), "{seen}");
         }
         assert!(seen.contains("8.1Mbit") && seen.contains("10.71.1.2:40000"), "{seen}");
-        assert!(!seen.contains("\x1b[K"), "erasing behind a full line removes its last character: {seen}");
+        assert!(!seen.contains("\x1b[K"), "erasing after a full line removes its last character: {seen}");
         let mut keys = child.stdin.take().unwrap();
         keys.write_all(typed.as_bytes()).unwrap();
         if let Some(signal) = signal {
@@ -75,6 +76,6 @@ fn the_terminal_is_as_before_however_it_ends() {
         assert_eq!(child.wait().unwrap().code(), Some(status), "{seen}");
         let (before, rest) = seen.split_once("\x1b[?1049h").unwrap();
         let (_, after) = rest.split_once(LEAVE).unwrap_or_else(|| panic!("{rest}"));
-        assert_eq!(before, after, "what the terminal is set to");
+        assert_eq!(before, after, "the terminal settings are restored");
     }
 }

@@ -1,4 +1,4 @@
-//! `up` at an agent that is a member, `peers invite`, and routes by way of a peer.
+//! Tests `up` on an agent that is already a member of a cluster, `peers invite`, and `routes add --via`.
 
 use crate::fake::{CLUSTER, FakeAgent, LONDON, SVC, TOKYO, Workstation};
 use arctic::model::{Invitation, Rng, SigningKey};
@@ -13,7 +13,7 @@ fn lab() -> (FakeAgent, Workstation) {
 }
 
 #[test]
-fn up_at_a_member_changes_nothing_and_prints_a_fresh_line() {
+fn up_on_a_member_changes_nothing_and_prints_a_new_join_command() {
     let (agent, station) = lab();
     let before = station.config_text();
     let up = station.args(&["up", "--name", "other", "--url", &agent.url(), "--trace"]).ok();
@@ -28,7 +28,7 @@ fn up_at_a_member_changes_nothing_and_prints_a_fresh_line() {
 }
 
 #[test]
-fn what_an_older_agent_does_not_know_is_named() {
+fn an_older_agent_without_invitations_is_reported() {
     let (agent, station) = lab();
     agent.on("POST /v1/invitations", 404, json!({"error":"no endpoint /v1/invitations","code":"NOT_FOUND"}));
     let text = "Error: this agent is of an older version, which knows no invitations";
@@ -48,7 +48,7 @@ fn what_an_older_agent_does_not_know_is_named() {
 }
 
 #[test]
-fn bad_lines_are_refused_before_any_agent_is_called() {
+fn invalid_arguments_are_rejected_before_any_request() {
     let (agent, station) = lab();
     let up = |more: &[&str]| station.args(&[&["up", "--url", &agent.url()], more].concat());
     up(&["--join", "inv_hidden"]).fails(2, "Error: --join cannot be read: it was not copied whole");
@@ -59,7 +59,7 @@ fn bad_lines_are_refused_before_any_agent_is_called() {
 }
 
 #[test]
-fn a_route_by_way_of_a_peer_finds_the_service_or_makes_it() {
+fn a_route_via_a_peer_reuses_or_creates_the_service() {
     let (agent, station) = lab();
     let found = station.run("routes add 10.9.0.0/16 --via tokyo").ok();
     assert_eq!(found.out, "Route added successfully: ID=6, Priority=100\n");
@@ -81,12 +81,12 @@ fn a_route_by_way_of_a_peer_finds_the_service_or_makes_it() {
     assert_eq!(
         agent.seen().last().unwrap().json()["transport_type"],
         "tcp",
-        "as an agent of an earlier release has it"
+        "an agent of an earlier release supports tcp but not auto"
     );
 }
 
 #[test]
-fn a_route_by_way_of_a_peer_names_what_it_cannot_choose() {
+fn a_route_via_a_peer_reports_ambiguous_or_invalid_arguments() {
     let (agent, station) = lab();
     let service = |id: &str, name: &str| json!({"id":id,"name":name,"source_peer_id":LONDON,"target_peer_id":TOKYO});
     let two: Vec<Value> = vec![service(SVC, "slow"), service("svc_2", "fast")];

@@ -1,4 +1,4 @@
-//! The verbs around the nouns: updates, credentials, config, cache, completion, help, events.
+//! Tests the remaining commands: updates, credentials, config, cache, completion, help and events.
 
 use crate::fake::{CLUSTER, FakeAgent, LONDON, SECRET, SVC, TOKYO, Workstation, mode, ran, tokyo};
 use arctic::env::{Clock, SystemClock};
@@ -86,7 +86,7 @@ fn routes_update_changes_priority_or_networks() {
 }
 
 #[test]
-fn waiting_in_vain_is_exit_7_and_names_peer_and_reconciler() {
+fn a_wait_timeout_is_exit_7_and_names_peer_and_reconciler() {
     let (agent, station) = lab();
     let request = format!("PUT /v1/services/{SVC}?wait=applied&timeout_s=2");
     let open = json!({"peer_id":TOKYO,"peer_name":"tokyo","reconciler":"firewall","status":"failed","reason":"NO_NFT","message":"no nftables"});
@@ -135,7 +135,7 @@ fn a_rotated_secret_reaches_the_config_only_when_asked() {
 
 // accepts: 000-65
 #[test]
-fn config_peers_are_forgotten_by_id_or_name() {
+fn config_peers_are_deleted_by_id_or_name() {
     for wanted in [TOKYO, "tokyo", &TOKYO["peer_".len()..]] {
         let station = Workstation::with_cluster(&[(LONDON, 1)]);
         station.write_config(
@@ -162,7 +162,7 @@ fn the_config_is_shown_without_secrets_and_changed_key_by_key() {
     assert_eq!(station.run("config list -o name").ok().out, "prod\n");
     station.run("config set timeout 7").ok();
     station.run("config set output_format yaml").ok();
-    assert!(station.run("peers list").ok().out.starts_with("- "), "the preference counts");
+    assert!(station.run("peers list").ok().out.starts_with("- "), "the preferred output format is used");
     station.run("config set color maybe").fails(2, "Error: color is true or false, not `maybe`");
     station.run("config set timout 5").fails(2, "Error: unknown key `timout`").says("did you mean timeout?");
     let mut origins = station.command(&["config", "view", "--show-origin", "-j"]);
@@ -182,7 +182,7 @@ fn the_config_is_shown_without_secrets_and_changed_key_by_key() {
 }
 
 #[test]
-fn a_flag_is_the_origin_also_where_its_variable_is_set() {
+fn a_flag_is_shown_as_the_origin_even_if_its_variable_is_set() {
     let variables = [
         ("ARCTIC_URL", "http://a"),
         ("ARCTIC_CLUSTER", CLUSTER),
@@ -205,7 +205,7 @@ fn a_flag_is_the_origin_also_where_its_variable_is_set() {
     let before = ["--url", "http://b", "--cluster", CLUSTER, "--peer", "x"];
     let flags = [&before[..], &["--recovery-token", "r2", "-o", "csv", "--timeout", "9s"]].concat();
     assert_eq!(origins(&flags), ["flag"; 6]);
-    // `-j` is `-o json`.
+    // `-j` is short for `-o json`.
     let mut view = station.command(&["config", "view", "--show-origin", "-j"]);
     let rows = ran(view.envs(variables).output().unwrap()).ok().json();
     let format = rows.as_array().unwrap().iter().find(|row| row["setting"] == "output_format").unwrap();
@@ -221,7 +221,7 @@ fn completions_come_from_the_cache_alone() {
     let asked = agent.seen().len();
     let ran = station.args(&["__complete", "--", "peers", "get", "to"]).ok();
     assert_eq!((ran.out.as_str(), ran.err.as_str()), ("tokyo\n", ""));
-    assert_eq!(agent.seen().len(), asked, "no agent is asked");
+    assert_eq!(agent.seen().len(), asked, "completion must not send a request");
     assert_eq!(station.args(&["__complete", "--", "services", "get", ""]).ok().out, "l2t\nt2l\n");
     std::fs::write(station.path(".cache/arctic/completion.json"), "{broken").unwrap();
     let broken = station.args(&["__complete", "--", "peers", "get", ""]).ok();
@@ -232,16 +232,16 @@ fn completions_come_from_the_cache_alone() {
     );
 }
 
-/// Filled behind the first completion, without a command of its own.
+/// Waits until the cache is filled. The first completion fills it in the background, without a separate command.
 fn fill_cache(station: &Workstation) {
     let clock = SystemClock::new();
     let first = clock.mono();
     while station.args(&["__complete", "--", "peers", "get", "to"]).ok().out != "tokyo\n" {
-        assert!(clock.mono() - first < Duration::from_secs(60), "never filled");
+        assert!(clock.mono() - first < Duration::from_secs(60), "the cache was never filled");
     }
 }
 
-/// What bash puts on the line for each of these lines.
+/// Returns the completions that bash offers for each of the given command lines.
 fn completed_by_bash(station: &Workstation, lines: &[&str]) -> String {
     let binary = std::path::Path::new(env!("CARGO_BIN_EXE_arctic")).parent().unwrap().display().to_string();
     let script = "source <(arctic completion bash); COMP_WORDBREAKS=$' \\t\\n\"\\'><=;|&(:'\n\
@@ -255,7 +255,7 @@ fn completed_by_bash(station: &Workstation, lines: &[&str]) -> String {
 }
 
 #[test]
-fn the_script_of_bash_fills_in_names_as_text() {
+fn bash_completion_inserts_names_as_literal_text() {
     let (_agent, station) = lab();
     station.run("cache refresh").ok();
     assert_eq!(completed_by_bash(&station, &["arctic peers get lo", "arctic --output=js"]), "london\njson\njsonl\n");
@@ -273,7 +273,7 @@ fn the_script_of_bash_fills_in_names_as_text() {
 }
 
 #[test]
-fn an_empty_variable_is_not_set() {
+fn an_empty_variable_counts_as_unset() {
     let (_agent, station) = lab();
     let mut command = station.command(&["peers", "list", "-o", "name"]);
     for name in ["ARCTIC_URL", "ARCTIC_CONFIG", "ARCTIC_OUTPUT", "ARCTIC_TIMEOUT", "ARCTIC_PEER", "ARCTIC_CLUSTER"] {
@@ -358,8 +358,9 @@ fn events_are_listed_and_filtered_by_time() {
     }
 }
 
-/// An agent that gives these streams of events, one after the other, and is gone. Between the parts of a stream it is
-/// silent for a while, unless the listener hangs up. Returns its address and the `Last-Event-ID` of each call.
+/// Starts a fake agent that serves the given event streams, one per connection, and then exits. It pauses between the
+/// parts of a stream, unless the client disconnects. Returns its URL and a thread that yields the `Last-Event-ID` of
+/// each request.
 fn streams(parts: &'static [&'static [&'static str]]) -> (String, std::thread::JoinHandle<Vec<String>>) {
     let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let url = format!("http://{}", listener.local_addr().unwrap());
@@ -381,7 +382,7 @@ fn streams(parts: &'static [&'static [&'static str]]) -> (String, std::thread::J
 }
 
 #[test]
-fn kept_events_are_listed_to_the_last_on_a_slow_path_and_a_broken_list_is_an_error() {
+fn all_stored_events_are_listed_on_a_slow_path_and_a_truncated_list_is_an_error() {
     let station = Workstation::new();
     let slow: &[&[&str]] = &[&[": backlog\n\ndata: {\"type\":\"a\"}\n\n", "data: {\"type\":\"b\"}\n\n: live\n\n"]];
     let (url, _) = streams(slow);
@@ -393,7 +394,7 @@ fn kept_events_are_listed_to_the_last_on_a_slow_path_and_a_broken_list_is_an_err
 }
 
 #[test]
-fn a_quiet_stream_that_ends_is_followed_on_where_it_was_until_the_agent_is_gone() {
+fn following_events_resumes_at_the_last_id_until_the_agent_is_gone() {
     let (url, calls) = streams(&[
         &[": backlog\n\nid: s-4\n: live\n\nid: s-5\n: live\n\n"],
         &[": backlog\n\nid: s-6\ndata: {\"type\":\"b\"}\n\nid: s-6\n: live\n\n"],
