@@ -50,9 +50,9 @@ pub enum DaemonError {
     Kernel(#[from] KernelError),
     #[error("cannot take over from the agent with process id {pid}; stop it first")]
     Predecessor { pid: u32, source: std::io::Error },
-    #[error("the new agent cannot start, so the running one continues")]
+    #[error("the new agent cannot start, so the running agent continues")]
     Preflight(#[from] preflight::Obstacle),
-    #[error("no new agent took over during the reload, and this agent failed to restart")]
+    #[error("no new agent took over during the reload, and this agent cannot restart itself")]
     NoSuccessor(#[source] std::io::Error),
     #[error(transparent)]
     DataDir(#[from] DataDirError),

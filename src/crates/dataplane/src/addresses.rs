@@ -13,8 +13,8 @@ use std::{
 };
 use tokio::{task::JoinSet, time::sleep};
 
-/// If one address of a peer has not responded within this time, the next address is tried in parallel (RFC 8305). It is
-/// longer than an RTT.
+/// The delay after which a peer's next address is tried in parallel if the previous address has not responded (RFC
+/// 8305). It is longer than an RTT.
 pub(crate) const HEAD_START: Duration = Duration::from_secs(1);
 /// The maximum number of addresses tried for one connection to a peer.
 const MAX_DIAL_ADDRESSES: usize = 16;

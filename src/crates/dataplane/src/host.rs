@@ -1,4 +1,4 @@
-//! Facts about the host on which the engine runs.
+//! What the engine needs to know about its host: the agent's fwmark and ports, the local addresses, and AES support.
 
 use arctic_core::model::PeerId;
 use arctic_linux::sockets;

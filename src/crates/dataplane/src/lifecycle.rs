@@ -17,24 +17,25 @@ use tokio_util::{future::FutureExt, sync::CancellationToken, task::TaskTracker};
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Phase {
     Running(Duty),
-    /// A clean shutdown is delivering the data of senders that have finished.
+    /// The phase of a clean shutdown, in which the engine flushes the flows whose sender has finished.
     Stopping {
         duty: Duty,
         accepts_flows: bool,
     },
-    /// All tasks are cancelled.
+    /// The engine's final phase, in which all tasks are cancelled.
     Stopped,
 }
 
-/// How much of its work an engine has handed over to its successor.
+/// The stage of a reload, which tells how much of its work an engine has handed over to the new process.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Duty {
     Serving,
-    /// The engine has released its ports to a successor. Open flows and connections continue.
+    /// The reload stage in which the engine has released its ports to the new process. Open flows and connections
+    /// continue.
     Retired,
-    /// The successor is serving, so peers open their new streams there.
+    /// The reload stage in which the new process is serving, so peers open their new streams there.
     Draining,
-    /// The kcp sessions are closed. Only flows over TCP remain.
+    /// The reload stage in which the kcp sessions are closed and only flows over TCP remain.
     DrainingTcp,
 }
 
@@ -74,11 +75,12 @@ impl Phase {
     }
 }
 
-/// Watches the phase, and spawns tasks so that the engine can wait for them.
+/// A handle through which a part of the engine watches the engine's phase and spawns tasks that the engine can wait
+/// for.
 #[derive(Clone)]
 pub(crate) struct Lifecycle {
     phase: watch::Receiver<Phase>,
-    /// Cancels the tasks of flows when the phase becomes `Stopped`.
+    /// The token that cancels the tasks of flows when the engine's phase becomes `Stopped`.
     cancellation: CancellationToken,
     services: TaskTracker,
     acceptors: TaskTracker,
@@ -91,7 +93,7 @@ impl Lifecycle {
         *self.phase.borrow()
     }
 
-    /// Waits until the phase meets the condition, which must also hold for all later phases.
+    /// Waits until the engine's phase meets the condition, which must also hold for all later phases.
     pub async fn reached(&self, condition: fn(Phase) -> bool) {
         let mut phase = self.phase.clone();
         // A busy task must notice the change even if it uses up tokio's cooperative budget in every poll. An error
@@ -133,7 +135,7 @@ impl Lifecycle {
     }
 }
 
-/// Changes the phase and waits for tasks. Dropping it stops the engine.
+/// The engine's handle for changing its phase and waiting for its tasks. Dropping the handle stops the engine.
 pub(crate) struct Control {
     phase: watch::Sender<Phase>,
     lifecycle: Lifecycle,

@@ -1,4 +1,4 @@
-//! Limits how many of something exist at once, for each key and in total.
+//! A concurrency limit that applies both per key, such as a peer or an address, and in total.
 
 use arctic_core::model::lock;
 use std::{

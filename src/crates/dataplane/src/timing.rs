@@ -17,8 +17,8 @@ pub(crate) struct Timing {
     /// How long the source peer waits for the target peer's reply. This covers the connection to the destination and
     /// the path's delay.
     pub reply: Duration,
-    /// The source peer renews an idle pooled connection at age `warm`. The target peer closes it at age `unused`, which
-    /// is much later.
+    /// The lifetimes of an idle pooled connection. The source peer replaces it at age `warm`, and the target peer
+    /// closes it at age `unused`, which is much later.
     pub warm: Duration,
     pub unused: Duration,
     /// How long a refusal, or the abort of a stream that holds no data, may take to reach the other peer.
@@ -26,14 +26,16 @@ pub(crate) struct Timing {
     /// How long a clean shutdown keeps delivering data. The systemd unit's `TimeoutStopSec` is 20 s, and the rest of
     /// the shutdown needs time too.
     pub stop: Duration,
-    /// A stream is also sent over another connection if nothing is acknowledged for this long, plus a few RTTs.
+    /// The time without an acknowledgement, in addition to a few RTTs, after which a new stream is also sent over
+    /// another connection.
     pub silence: Duration,
     /// How long the source peer still waits for the target peer's reply after the client has disconnected.
     pub after_client: Duration,
-    /// The other peer must confirm an aborted stream within this time, plus a few RTTs, or the connection is reset.
+    /// The time, in addition to a few RTTs, within which the other peer must confirm an aborted stream. Otherwise the
+    /// connection is reset.
     pub cut_reply: Duration,
-    /// A restarting agent listens again within this time, even if it checks its database first. A port that refuses
-    /// connections for longer belongs to an agent that has stopped.
+    /// The longest time that a restarting agent needs to listen again, even if it checks its database first. A port
+    /// that refuses connections for longer belongs to an agent that has stopped.
     pub replacement: Duration,
     /// How long a new engine waits for a draining process to list its kcp sessions.
     pub greeting: Duration,

@@ -12,18 +12,21 @@ use std::sync::{Arc, Mutex};
 
 /// The budget is the memory of the host or cgroup divided by this number.
 const MEMORY_DIVISOR: u64 = 3;
-/// Earned memory may use half of the budget, and each pool of advances may use an eighth.
+/// The divisors that split the memory budget. Buffers that grow with a reader's measured speed (earned memory) may use
+/// half of it, and each pool of initial buffers (advances) may use an eighth.
 const EARNED_DIVISOR: usize = 2;
 const POOL_DIVISOR: usize = 8;
-/// One advance takes at most an eighth of what is left in its pool, so that later flows also get an advance.
+/// The divisor that limits a flow's initial buffer memory (its advance) to an eighth of what is left in the pool, so
+/// that later flows also get some.
 const ADVANCE_DIVISOR: usize = 8;
 
 /// The pool from which a flow borrows its initial buffer memory (its advance).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Pool {
-    /// Kernel socket buffers. A flow takes its advance when a transfer starts.
+    /// The pool for the initial size of kernel socket buffers. A flow borrows from it when a transfer starts.
     Sockets,
-    /// Receive windows of kcp streams. Idle streams keep theirs, because a window cannot be taken back.
+    /// The pool for the initial receive windows of kcp streams. Idle streams keep what they borrowed, because an
+    /// advertised window cannot be taken back.
     Streams,
 }
 
@@ -89,7 +92,7 @@ impl Share {
         self.advance + self.earned
     }
 
-    /// Borrows memory from the share's pool until the share has `wanted` bytes, as far as the pool allows.
+    /// Borrows initial buffer memory for this flow until it has `wanted` bytes, as far as the pool allows.
     pub fn advance(&mut self, wanted: usize) {
         let limit = self.pool.max_bytes().min(self.budget.total_bytes / POOL_DIVISOR);
         let taken = &mut lock(&self.budget.taken).advances[self.pool as usize];
@@ -98,14 +101,16 @@ impl Share {
         self.advance += more;
     }
 
-    /// Raises the earned memory to `wanted` bytes, but to no more than half of what other flows have left unused. Newly
-    /// earned memory repays the advance first.
+    /// Grows the buffer memory that the flow's measured read rate justifies (earned memory) to `wanted` bytes, but to
+    /// no more than half of what other flows have left unused. The new memory first replaces what the flow borrowed at
+    /// its start.
     pub fn earn(&mut self, wanted: usize) {
         self.raise_earned(wanted, self.advance);
     }
 
-    /// Raises the share to `wanted` bytes in total, for a window size that an earlier flow has earned. The advance is
-    /// not repaid, so that the pool still limits how many unproven readers can have such a window.
+    /// Grows the flow's memory to `wanted` bytes in total, to match a window size that an earlier flow reached. The
+    /// flow keeps its borrowed initial memory, so that the pool still limits how many readers of unknown speed can have
+    /// such a window.
     pub fn inherit(&mut self, wanted: usize) {
         self.raise_earned(wanted.saturating_sub(self.advance), 0);
     }

@@ -267,7 +267,7 @@ fn cannot_list(e: &CliError) -> bool {
 }
 
 fn locked_out(reason: &str) -> CliError {
-    let text = "this would lock you out: your credential becomes invalid when the peer that issued it is removed";
+    let text = "refusing to remove this peer: it issued your credential, which would become invalid and lock you out";
     CliError::new(Exit::General, "CONFLICT", text).with_fact("reason", reason).with_hint(
         "run `arctic login --url URL` against a peer that stays in the cluster, or repeat this command with \
              --recovery-token-file FILE",

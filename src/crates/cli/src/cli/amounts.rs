@@ -37,7 +37,7 @@ pub fn traffic_text(traffic: &Traffic) -> String {
     let direction = |bytes, bps| format!("{} at {}", bytes_text(bytes), rate_text(bps));
     let repaired = Some(traffic.repaired_total).filter(|n| *n > 0).map(|n| format!("; {n} lost datagrams recovered"));
     format!(
-        "{} to the target, {} back; connections: {} open, {} total, {} refused{}",
+        "{} to the target, {} from it; connections: {} open, {} total, {} refused{}",
         direction(traffic.bytes_to_target, traffic.bps_to_target),
         direction(traffic.bytes_to_source, traffic.bps_to_source),
         traffic.connections,

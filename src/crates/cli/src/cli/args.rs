@@ -127,7 +127,7 @@ pub enum Command {
     Top,
     /// Show the history of peers, services and the cluster
     Events(EventsArgs),
-    /// Show who changed what
+    /// Show the audit log of who changed what
     #[command(subcommand)]
     Audit(AuditCommand),
     /// Show the agent's log
@@ -153,7 +153,7 @@ pub enum Command {
     /// Manage the cache of names for shell completion
     #[command(subcommand)]
     Cache(CacheCommand),
-    /// Describe a field of the API, the cluster file or the config file
+    /// Describe a field of the API, the compose file or the config file
     Explain {
         /// The field, for example bandwidth_limit_mbps, service.state or peer
         #[arg(value_name = "FIELD")]
@@ -240,7 +240,7 @@ pub struct PeerArgument {
 
 #[derive(Args)]
 pub struct PeersListArgs {
-    /// Leave out the agent you are connected to
+    /// Omit the agent you are connected to from the list
     #[arg(long, conflicts_with = "local")]
     pub remote: bool,
     /// List only the agent you are connected to
@@ -337,7 +337,7 @@ pub struct ServiceFields {
     /// Unique name of the service [default for a new service: SOURCE-to-TARGET]
     #[arg(long, value_name = "NAME")]
     pub name: Option<String>,
-    /// Fallback target, used while the targets before it are unreachable; may be repeated
+    /// Fallback target peer, used while all earlier target peers are unreachable; may be repeated
     #[arg(long = "or", value_name = "PEER")]
     pub fallbacks: Vec<String>,
     /// tcp, kcp, or auto to choose the better one for the path [default for a new service: tcp]
@@ -487,7 +487,7 @@ pub enum ClusterCommand {
     Admission(AdmissionArgs),
     /// Start a new cluster that contains only the connected agent
     Init {
-        /// Proceed although the agent is in a cluster: it gets a new cluster id and forgets all other peers
+        /// Proceed even if the agent is in a cluster: it gets a new cluster id and forgets all other peers
         #[arg(long)]
         force: bool,
     },
@@ -501,9 +501,9 @@ pub enum LockCommand {
     /// Show who holds the lock, why, and until when
     #[command(visible_alias = "show")]
     Status,
-    /// Release your own lock
+    /// Release the cluster lock if you hold it
     Clear {
-        /// Release the lock whoever holds it (needs the admin scope or the recovery token)
+        /// Release the lock even if someone else holds it (needs the admin scope or the recovery token)
         #[arg(long)]
         force: bool,
     },
@@ -523,7 +523,8 @@ pub enum LicenseCommand {
     Create(LicenseCreateArgs),
 }
 
-/// A hundred years, because older agents stop their services after the end date of a self-made license.
+/// The default validity of a self-signed license in days. It is a hundred years, because older agents stop their
+/// services once such a license has expired.
 pub const LICENSE_DAYS: u32 = 36500;
 
 #[derive(Args)]

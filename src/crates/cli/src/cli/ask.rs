@@ -125,7 +125,9 @@ pub async fn test(globals: &Globals, args: &TestArgs) -> Result<(), CliError> {
         }
         (_, Some("firewall")) => {
             error(Exit::General, format!("the firewall on the agent's host drops connections from {source} to {dest}"))
-                .with_hint("allow these connections in the chain named above; `arctic doctor` checks the whole route")
+                .with_hint(
+                    "allow these connections in the firewall chain named above; `arctic doctor` checks the whole route",
+                )
         }
         (_, Some("path")) => error(Exit::Unreachable, format!("the target peer {target} is unreachable")),
         (_, Some("server")) => error(Exit::General, format!("the server at {dest} refused the connection")),

@@ -108,7 +108,7 @@ pub(super) fn read_license(file: &Path) -> Result<Box<RawValue>, CliError> {
 }
 
 pub(super) fn unreadable(file: &Path, reason: &str) -> CliError {
-    CliError::new(Exit::General, "INVALID_REQUEST", "failed to read license file")
+    CliError::new(Exit::General, "INVALID_REQUEST", "cannot read license file")
         .with_fact("file", file.display().to_string())
         .with_fact("reason", reason)
 }

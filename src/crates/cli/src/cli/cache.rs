@@ -61,8 +61,8 @@ impl Cache {
         self.age_s(now).is_none_or(|age| age > preferences.cache_ttl.unwrap_or(TTL_DEFAULT_S))
     }
 
-    /// Returns the cache unchanged. If it is stale, starts a background process that refreshes it for the next
-    /// completion.
+    /// Returns the current content of the completion cache. If it is stale, also starts a background process that
+    /// refreshes it for the next completion.
     pub fn refreshed_behind(self) -> Self {
         let Some(asked) = path().map(|path| path.with_file_name("completion.asked")) else { return self };
         let config = config::path_or_default(None).and_then(|path| Config::read(&path));

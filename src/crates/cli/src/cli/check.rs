@@ -30,8 +30,8 @@ use serde_json::{Value, json};
 use std::{collections::BTreeSet, fs, io, net::SocketAddr, time::Duration};
 
 const CAPABILITIES: [(u32, &str); 2] = [(capability::NET_ADMIN, "CAP_NET_ADMIN"), (capability::NET_RAW, "CAP_NET_RAW")];
-/// How far the clock may be behind the binary's modification time. That time comes from the build machine, whose clock
-/// may be slightly ahead.
+/// How far the system clock may be behind the binary's modification time before the clock check fails. That time comes
+/// from the build machine, whose clock may be slightly ahead.
 const CLOCK_TOLERANCE: Duration = Duration::from_secs(24 * 60 * 60);
 
 const NOUN: Noun = Noun {
@@ -44,7 +44,7 @@ const NOUN: Noun = Noun {
     ],
 };
 
-/// The result of one check.
+/// The result of one host check of `arctic agent check`.
 struct Line {
     check: &'static str,
     text: String,

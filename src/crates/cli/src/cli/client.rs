@@ -56,8 +56,8 @@ pub struct ApiCall {
     /// Whether failover to another agent is forbidden, even though the request is a read.
     no_failover: bool,
     if_match: Option<u64>,
-    /// Whether a list should contain full objects, as if each had been requested individually. Older agents ignore this
-    /// preference.
+    /// Whether a list response should contain full objects, as if each had been requested individually. Older agents
+    /// ignore this preference.
     whole: bool,
     /// Whether `--wait` applies to this request (api.md §2).
     pub waits: bool,
@@ -117,7 +117,8 @@ impl ApiCall {
         self.at = Some(peer);
         self
     }
-    /// Disables failover for a read whose result is used in a write to the intended agent.
+    /// Disables failover to another agent for this read request, because its result will be used in a write to the same
+    /// agent.
     pub fn no_failover(mut self) -> Self {
         self.no_failover = true;
         self
@@ -151,8 +152,8 @@ impl ApiCall {
 pub struct Client {
     /// The agent addresses, in the order in which they are tried.
     agents: Vec<Endpoint>,
-    /// The number of leading entries in `agents` that belong to the intended agent. The rest are other agents, for
-    /// failover.
+    /// The number of leading entries in `agents` that are addresses of the agent that the operator selected. The rest
+    /// belong to other agents, for failover.
     intended: usize,
     /// The index of the address that responded last. Later requests try it first.
     last_used: Cell<usize>,
@@ -216,12 +217,13 @@ impl Client {
         self.agents.get(self.last_used.get())
     }
 
-    /// Returns whether the client knows any agent other than the intended one.
+    /// Returns whether the client knows another agent to fail over to.
     pub fn lists_others(&self) -> bool {
         self.agents.len() > self.intended
     }
 
-    /// After a failover, returns the address of the intended agent and that of the agent that responded instead.
+    /// After a failover, returns the address of the agent that the operator selected and the address of the agent that
+    /// responded instead.
     pub fn failover(&self) -> Option<(&Endpoint, &Endpoint)> {
         let other = self.agent().filter(|_| self.last_used.get() >= self.intended)?;
         self.agents.first().map(|intended| (intended, other))
@@ -347,7 +349,7 @@ impl Client {
         self.fetch_token(self.intended).await.map(drop)
     }
 
-    /// Returns an agent that responds, and an access token for it with its full lifetime ahead.
+    /// Returns an agent that responds, and a newly issued access token for it.
     pub async fn token_for_browser(&self) -> Result<(Endpoint, String), CliError> {
         let token = match &self.auth {
             Auth::Credential { .. } => self.fetch_token(self.agents.len()).await?,

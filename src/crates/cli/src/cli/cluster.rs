@@ -59,7 +59,7 @@ async fn lock_clear(globals: &Globals, session: &CliSession, force: bool) -> Res
         let held: LockState = session.call(ApiCall::get("/v1/cluster/lock")).await?;
         if let Some(lock) = &held.lock {
             let text = format!("the lock held by {}", lock_text(lock));
-            confirm("Clear the cluster lock? Its holder may be in the middle of a change.", &[text])?;
+            confirm("Clear the cluster lock? Its holder may still be applying changes.", &[text])?;
         }
     }
     let path = if force { "/v1/cluster/lock?force=true" } else { "/v1/cluster/lock" };

@@ -18,9 +18,9 @@ use std::time::Duration;
 /// The number of services that are fetched concurrently.
 const CALLS_AT_ONCE: usize = 16;
 
-/// The time without data after which the CLI assumes that it has received all stored events.
+/// If an event stream is silent for this long, the CLI assumes that it has received all past events.
 ///
-/// Needed for 963e031, which does not mark the start and the end of the stored events in its stream.
+/// Needed for release 963e031, which does not mark the start and the end of the past events in its stream.
 pub const BACKLOG_SILENCE: Duration = Duration::from_millis(500);
 
 /// Fetches each service that was listed without its routes, and drops services that have been deleted in the meantime.

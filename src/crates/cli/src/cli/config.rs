@@ -59,7 +59,7 @@ pub struct PeerEntry {
     pub name: String,
     #[serde(deserialize_with = "null_as_default")]
     pub endpoints: Vec<String>,
-    /// A single endpoint in the legacy format.
+    /// The peer's only endpoint, in the legacy format of the config file.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub url: String,
     #[serde(flatten)]
@@ -312,7 +312,7 @@ impl Config {
         self.current_cluster = Some(key);
     }
 
-    /// Returns the entry, other than `caller`, whose only peer is `peer_id`.
+    /// Returns the cluster entry of the config file, other than `caller`, whose only peer is `peer_id`.
     pub fn newcomer(&self, caller: &str, peer_id: &str) -> Option<&ClusterEntry> {
         let is_it = |c: &ClusterEntry| matches!(c.peers.as_slice(), [only] if only.peer_id == peer_id);
         self.clusters.iter().find(|(key, c)| key.as_str() != caller && is_it(c)).map(|(_, c)| c)

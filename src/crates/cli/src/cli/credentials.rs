@@ -138,8 +138,8 @@ async fn rotate(globals: &Globals, update_config: bool) -> Result<(), CliError> 
         session.log.hint(&format!("Configuration saved to {}", path.display()));
         if before != id && !before.is_empty() {
             let text = format!(
-                "the credential that was stored before is still valid; to revoke it, run: arctic credentials \
-                     revoke {before}"
+                "the credential that the config file held before is still valid; to revoke it, run: arctic \
+                     credentials revoke {before}"
             );
             session.log.warn(&text);
         }

@@ -17,7 +17,7 @@ pub async fn run(globals: &Globals, no_open: bool) -> Result<(), CliError> {
     // A browser sends the fragment of a link to no server.
     let link = format!("{}/ui/#token={token}", agent_url(&agent));
     session.print_result(&link, json!({ "url": link }))?;
-    session.log.hint("Anyone who has this link can use your access for up to an hour.");
+    session.log.hint("Anyone who has this link can act with your permissions for up to an hour.");
     match browser().filter(|_| !no_open) {
         Some(browser) => {
             if let Err(e) = open(&browser, &link) {

@@ -16,7 +16,7 @@ use std::{
 };
 use tokio::{net::TcpStream, time::timeout};
 
-/// An agent that does not accept the TCP connection within this time is skipped.
+/// The TCP connect timeout. The CLI skips an agent that does not accept the connection within this time.
 pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// The largest response body that is accepted. A list of 10 000 services takes about 8 MiB.
 const RESPONSE_MAX_BYTES: usize = 64 << 20;
@@ -37,7 +37,7 @@ pub struct HttpResponse {
     pub status: u16,
     pub headers: HeaderMap,
     pub body: Bytes,
-    /// The body of a streaming response, for which `body` is empty.
+    /// The incoming body of a streaming response. The field `body` is empty for such a response.
     pub stream: Option<Incoming>,
 }
 
@@ -90,8 +90,8 @@ async fn connect(agent: &Endpoint, limit: Duration) -> Result<TcpStream, Exchang
     connected.map_err(|e| ExchangeError { agent: agent.clone(), reason: connect_reason(&e), was_sent: false })
 }
 
-/// Returns whether an agent's address belongs to this host, which is the case if the route to it has the same address
-/// as its source. No packet is sent.
+/// Returns whether an agent's address belongs to this host, which is the case if the kernel would choose that same
+/// address as the source for reaching it. No packet is sent.
 pub async fn is_of_this_host(agent: &Endpoint) -> bool {
     let begins_there = |to: IpAddr| {
         let any = if to.is_ipv4() { IpAddr::from(Ipv4Addr::UNSPECIFIED) } else { Ipv6Addr::UNSPECIFIED.into() };

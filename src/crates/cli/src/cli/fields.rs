@@ -1,4 +1,4 @@
-//! `arctic explain FIELD`: describes a field of the API, the cluster file or the config file.
+//! `arctic explain FIELD`: describes a field of the API, the compose file or the config file.
 
 use super::{
     args::Globals,

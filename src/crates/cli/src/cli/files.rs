@@ -12,9 +12,9 @@ use std::{
 
 /// The size limit in MiB for licenses, credentials, settings and request bodies. An agent accepts nothing larger.
 const INPUT_MAX_MIB: u64 = 1;
-/// The size limit in MiB for cluster files, saved plans, exports and compose backups.
+/// The size limit in MiB for compose files, saved plans, exports and compose backups.
 const CLUSTER_FILE_MAX_MIB: u64 = 256;
-/// Every cluster file and every saved plan contains one of these strings.
+/// The strings by which a compose file or a saved plan is recognized. Every such file contains one of them.
 const CLUSTER_FILE_MARKERS: [&[u8]; 2] = [b"version", b"arctic-plan"];
 
 fn base(xdg: &str, below_home: &str) -> Option<PathBuf> {
@@ -117,7 +117,7 @@ pub fn read_input(path: &Path) -> io::Result<String> {
     read_text(path, INPUT_MAX_MIB)
 }
 
-/// Reads a cluster file or saved plan like [`read_input`], but with a higher size limit. Reading stops after the first
+/// Reads a compose file or saved plan like [`read_input`], but with a higher size limit. Reading stops after the first
 /// MiB if that does not look like such a file, as with a log, an image or a device.
 pub fn read_cluster_file(path: &Path) -> io::Result<String> {
     read_text(path, CLUSTER_FILE_MAX_MIB)
@@ -143,7 +143,7 @@ fn read_text(path: &Path, max_mib: u64) -> io::Result<String> {
         let text: Vec<u8> = bytes.iter().copied().filter(|byte| *byte != 0).collect();
         if !CLUSTER_FILE_MARKERS.iter().any(|sign| text.windows(sign.len()).any(|word| word == *sign)) {
             return too_large(format!(
-                "not a cluster file: it is larger than {INPUT_MAX_MIB} MiB and has no `version` key near its start"
+                "not a compose file: it is larger than {INPUT_MAX_MIB} MiB and has no `version` key near its start"
             ));
         }
         if read_to(max_mib, &mut bytes)? {
@@ -268,7 +268,7 @@ mod tests {
         fs::write(&path, &large).unwrap();
         assert_eq!(read_input(&path).unwrap_err().to_string(), "larger than 1 MiB");
         let refused = read_cluster_file(&path).unwrap_err().to_string();
-        assert_eq!(refused, "not a cluster file: it is larger than 1 MiB and has no `version` key near its start");
+        assert_eq!(refused, "not a compose file: it is larger than 1 MiB and has no `version` key near its start");
         let large = format!("version: v1\n{large}");
         fs::write(&path, &large).unwrap();
         assert_eq!(read_cluster_file(&path).unwrap(), large);

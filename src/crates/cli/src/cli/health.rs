@@ -14,7 +14,8 @@ use arctic_core::model::{VERSION, build};
 use serde_json::{Value, json};
 use std::time::Duration;
 
-/// A short default timeout, so that `arctic version` returns quickly when the agent is down.
+/// The default request timeout of `arctic version`. It is short, so that the command returns quickly when the agent is
+/// down.
 const VERSION_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Runs `arctic health`. Exits with 0 if the agent is healthy, 4 if it is unreachable, and 6 if it reports a failure.

@@ -38,7 +38,7 @@ pub struct Settings {
     pub file: SettingsFile,
     /// The parsed configuration, in which each invalid setting has its default value.
     pub config: Config,
-    /// The invalid settings. An agent does not start while there are any.
+    /// The problems with invalid settings. The agent refuses to start while there are any.
     pub invalid: Vec<ConfigError>,
 }
 
@@ -77,7 +77,7 @@ pub fn install(globals: &Globals, env: &[String]) -> Result<(), CliError> {
                 }
             }
             systemctl(&["daemon-reload"])?;
-            return Err(e.with_text("the new agent cannot start, so the running one continues with the old settings"));
+            return Err(e.with_text("the new agent cannot start, so the running agent continues with the old settings"));
         }
     }
     let port = settings.config.api_bind.port();
@@ -149,7 +149,7 @@ pub async fn upgrade(globals: &Globals, from: Option<&Path>) -> Result<(), CliEr
         copy.restore()?;
         running.begin()?;
         return Err(
-            e.with_text(&format!("{new} failed to start, so {old} was restored with its data and is running again"))
+            e.with_text(&format!("{new} could not start, so {old} was restored with its data and is running again"))
         );
     }
     copy.remove();

@@ -35,8 +35,8 @@ pub fn good_for(made: &NewInvitation) -> String {
     )
 }
 
-/// Joins an invitation that whitespace has split into several arguments, so that no usage error prints a part of the
-/// secret. A valid invitation is also converted to its canonical form, which agents of every release accept.
+/// Reassembles an invitation that whitespace has split into several arguments, so that no usage error prints a part of
+/// the secret. A valid invitation is also converted to its canonical form, which agents of every release accept.
 pub fn rejoin(mut args: Vec<OsString>) -> Vec<OsString> {
     let is_flag = |arg: &OsString| arg.to_str().is_some_and(|arg| arg == "--join" || arg.starts_with("--join="));
     let Some(flag) = args.iter().position(is_flag) else { return args };

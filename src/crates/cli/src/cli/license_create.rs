@@ -161,7 +161,7 @@ pub fn read_key(file: &Path) -> Result<SigningKey, CliError> {
 fn lost_key(error: CliError) -> CliError {
     error.with_hint(
         "renew on the host that created the license, or pass its key with --key-file; a backup of that host \
-             contains the key. A self-made license keeps working without a renewal",
+             contains the key. A self-signed license keeps working without a renewal",
     )
 }
 

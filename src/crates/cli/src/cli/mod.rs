@@ -108,7 +108,7 @@ pub fn parse(args: impl IntoIterator<Item = OsString>) -> Result<Cli, ExitCode> 
     })
 }
 
-/// Runs a command. `trust_roots` are the license keys of the program.
+/// Runs a command. `trust_roots` are the public keys that this build accepts as signers of licenses.
 pub fn run(cli: &Cli, trust_roots: TrustRoots) -> ExitCode {
     let runtime = match tokio::runtime::Builder::new_current_thread().enable_all().build() {
         Ok(runtime) => runtime,

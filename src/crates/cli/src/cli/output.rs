@@ -52,7 +52,7 @@ pub struct Noun<T: 'static = Value> {
     pub columns: &'static [Column<T>],
 }
 
-/// Displays any object with whatever keys it has.
+/// A display layout for any JSON object, which shows whatever keys the object has.
 pub const OBJECT: Noun = Noun { keys: &[], columns: &[] };
 
 /// The output options that the operator chose.

@@ -89,7 +89,7 @@ async fn check_successor(config: &Config, state: &State, roots: &TrustRoots) -> 
 /// Builds the error for a failed reload. It must not be a usage error, because [`Running::begin`] restarts the service
 /// after one.
 fn cannot_take_over(reason: &dyn std::error::Error) -> CliError {
-    let text = format!("the new agent cannot start, so the running one continues: {}", with_causes(reason));
+    let text = format!("the new agent cannot start, so the running agent continues: {}", with_causes(reason));
     CliError::new(Exit::General, "HOST_UNFIT", text).with_hint("arctic agent check")
 }
 

@@ -33,7 +33,7 @@ pub struct Screen {
 pub enum Input {
     Keys(String),
     Resized,
-    /// A signal asked the command to exit. The value is the matching exit code (cli.md §2).
+    /// The input event for a signal that ends the command. The value is the matching exit code (cli.md §2).
     Ended(i32),
 }
 

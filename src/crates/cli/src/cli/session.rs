@@ -35,7 +35,7 @@ use std::{
     time::Duration,
 };
 
-/// The time within which a newly added peer learns a credential, if it learns it at all.
+/// How long an unauthorized request is retried while a newly added peer may still be learning the credential.
 const KNOWN_WITHIN: Duration = Duration::from_secs(15);
 const POLL_INTERVAL: Duration = Duration::from_millis(300);
 /// Paths whose existence shows that an agent is installed on this host (operations.md §5).
@@ -300,8 +300,8 @@ impl CliSession {
         Ok(found.unwrap_or_else(|| Service { id: id.to_owned(), ..Service::default() }))
     }
 
-    /// Returns the id and name of the intended agent's own peer. A suspended agent does not report its name, so the
-    /// name then comes from the config file.
+    /// Returns the peer id and name of the agent that the operator selected. A suspended agent does not report its
+    /// name, so the name then comes from the config file.
     pub async fn own_peer(&self) -> Result<Peer, CliError> {
         let Identity { peer_id: id, .. } = self.call(ApiCall::identity().no_failover()).await?;
         let listed = self.entry().and_then(|c| c.peers.iter().find(|p| p.peer_id == id && !p.name.is_empty()));
@@ -415,8 +415,8 @@ pub fn print_result(view: &View, text: &str, object: Value) -> Result<(), CliErr
     Ok(())
 }
 
-/// Prints text that is not cluster data. Only an explicit `-j` wraps it in an object, because `ARCTIC_OUTPUT` must not
-/// change what a shell reads from `arctic completion`.
+/// Prints plain text, such as a completion script. Only an explicit `-j` wraps it in a JSON object, because
+/// `ARCTIC_OUTPUT` must not change what a shell reads from `arctic completion`.
 pub fn print_text(globals: &Globals, text: &str) -> Result<(), CliError> {
     if globals.json {
         print(&output::pretty(&json!({ "text": text })));
@@ -472,7 +472,7 @@ fn operator_auth(globals: &Globals) -> Result<Option<Auth>, CliError> {
 
 pub fn secret_in(file: &Path, what: &str) -> Result<String, CliError> {
     let failed = |e: io::Error| {
-        CliError::new(Exit::General, "INVALID_REQUEST", format!("failed to read {what}"))
+        CliError::new(Exit::General, "INVALID_REQUEST", format!("cannot read {what}"))
             .with_fact(&file.display().to_string(), e.to_string())
     };
     files::read_input(file).map(|text| text.trim().to_owned()).map_err(failed)

@@ -1,4 +1,5 @@
-//! Reads an agent's server-sent events (api.md §8): either all stored entries, or new entries as they arrive.
+//! Reads an agent's stream of events or log lines (api.md §8): either the past entries that it has stored, or new
+//! entries as they arrive.
 
 use super::{
     client::{ApiCall, read},
@@ -15,11 +16,11 @@ use serde_json::Value;
 use std::time::Duration;
 use tokio::time::timeout;
 
-/// The `Last-Event-ID` value that requests all stored entries.
+/// The `Last-Event-ID` value that requests all past events or log lines that the agent has stored.
 const ALL: &str = "0";
-/// The time without data after which a stream counts as dead. The agent sends a heartbeat every 15 s (api.md §8).
+/// The idle timeout of an event stream. The agent sends a heartbeat every 15 s (api.md §8).
 const SILENCE_MAX: Duration = Duration::from_secs(45);
-/// The longest line that is buffered. Real events are far smaller.
+/// The longest line of an event stream that is buffered. Real events are far smaller.
 const LINE_MAX_BYTES: usize = 1 << 20;
 
 /// A request for an agent's events or log lines.
@@ -31,7 +32,7 @@ pub struct Subscription<T: 'static> {
     pub noun: &'static Noun<T>,
     /// The JSON key of each entry's timestamp.
     pub at: &'static str,
-    /// Entries older than this time are skipped.
+    /// The cutoff time from `--since`. Older events or log lines are skipped.
     pub since: Option<UnixTime>,
 }
 
@@ -98,20 +99,23 @@ impl<T: Response> Subscription<T> {
     }
 }
 
-/// How the CLI detects the end of the stored entries in a stream.
+/// How the CLI detects the end of the backlog, which is the past entries that an event stream starts with.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum BacklogEnd {
-    /// No line has been received yet.
+    /// The state before the first line of the event stream, when it is unknown whether the agent marks the end of the
+    /// backlog.
     Unknown,
-    /// The agent marks the end of the stored entries.
+    /// The state of an event stream in which the agent marks the end of the backlog of past entries.
     Marked,
-    /// The agent does not mark the end, so the CLI assumes it after [`BACKLOG_SILENCE`] without data.
+    /// The state of an event stream in which the agent does not mark the end of the backlog. The CLI assumes the end
+    /// after [`BACKLOG_SILENCE`] without data.
     Guessed,
 }
 
 enum Next {
     Object(Value),
-    /// All stored entries have been received.
+    /// The marker that the backlog of past entries is complete, so that the event stream delivers only new entries from
+    /// here on.
     Live,
     End,
 }
@@ -122,7 +126,7 @@ struct Stream {
     buffer: Vec<u8>,
     end: BacklogEnd,
     last_id: Option<String>,
-    /// The number of comment lines received, which serve as heartbeats.
+    /// The number of comment lines received on the event stream. The agent sends them as heartbeats.
     heartbeats: usize,
 }
 

@@ -33,13 +33,14 @@ use tokio::{
     time::timeout,
 };
 
-/// A command that runs longer than this is killed, and the bundle records the timeout.
+/// The timeout for each command whose output goes into the support bundle. A slower command is killed, and the bundle
+/// records the timeout.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(10);
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(3);
-/// The size limit of one part. Only the end of longer output is kept.
+/// The size limit of one file in the support bundle. Only the end of longer output is kept.
 const PART_MAX_BYTES: usize = 16 << 20;
 
-/// The parts that come from the agent: each file name with the `arctic` command that produces it.
+/// The support bundle's files that come from the agent: each file name with the `arctic` command that produces it.
 const OF_AGENT: &[(&str, &str)] = &[
     ("versions.json", "version -o json"),
     ("status.json", "status -o json"),
@@ -56,8 +57,8 @@ const OF_AGENT: &[(&str, &str)] = &[
     ("metrics.txt", "api GET /metrics"),
     ("config.txt", "config view"),
 ];
-/// The parts that can be collected only on the agent's host: the agent's kernel state, its systemd service and its
-/// journal.
+/// The support bundle's files that can be collected only on the agent's host: the agent's kernel state, its systemd
+/// service and its journal.
 const OF_HOST: &[(&str, &str)] = &[
     ("host/kernel.txt", "uname -a"),
     ("host/system.txt", "cat /etc/os-release"),
@@ -81,7 +82,7 @@ struct Part {
     /// The command or file that the content came from.
     source: String,
     text: Vec<u8>,
-    /// Why the content is missing or incomplete. The string is empty if there was no problem.
+    /// Why this file of the support bundle is missing or incomplete. The string is empty if there was no problem.
     problem: String,
 }
 
@@ -246,7 +247,7 @@ fn error_line(errors: &str) -> String {
     text.or(errors.lines().next()).unwrap_or_default().trim_start_matches("Error: ").to_owned()
 }
 
-/// Returns the agent's settings file as a part, without the lines that are not agent settings.
+/// Returns the agent's settings file for the support bundle, without the lines that are not agent settings.
 fn settings() -> Part {
     let (text, problem) = match settings_shown() {
         Ok(text) => (text, String::new()),
@@ -273,8 +274,8 @@ impl Part {
         json!({"name": self.name, "source": self.source, "bytes": self.text.len(), "trouble": self.problem})
     }
 
-    /// Masks the `known` secrets and anything that looks like a secret. This is a precaution, because no part should
-    /// contain one.
+    /// Masks the `known` secrets and anything that looks like a secret. This is a precaution, because no file of the
+    /// support bundle should contain a secret.
     fn hide(&mut self, known: &[&str]) {
         let hidden = |text: &str| known.iter().fold(mask_secrets(text), |text, secret| text.replace(secret, "***"));
         self.text = hidden(&String::from_utf8_lossy(&self.text)).into();

@@ -1,4 +1,4 @@
-//! Checks that the command line, the cluster file and the API accept the same values, and reject the others with the
+//! Checks that the command line, the compose file and the API accept the same values, and reject the others with the
 //! same message.
 
 use super::{
@@ -49,7 +49,7 @@ fn by_cli(line: &[&str]) -> Verdict {
     by_api(operation, &body)
 }
 
-/// Validates a cluster file in which the line `key` has the value `value`.
+/// Validates a compose file in which the line `key` has the value `value`.
 fn by_file(key: &str, value: &str) -> Verdict {
     let file = "version: v1
 peers:
@@ -92,8 +92,8 @@ fn scalar(text: &str) -> String {
     text_scalar(&text.replace("${", "$${"))
 }
 
-/// Asserts that all three accept the value, or that all reject it with the reason that the API gives after the field
-/// name.
+/// Asserts that the command line, the compose file and the API all accept the value, or that all reject it with the
+/// reason that the API gives after the field name.
 fn agree(value: &str, api: Verdict, others: [Verdict; 2]) -> Result<(), TestCaseError> {
     let words = api.err().map(|text| {
         let behind = text

@@ -10,8 +10,8 @@ pub struct Typed {
     pub text: String,
     /// The quote character that is still open at the end of the word.
     quote: Option<char>,
-    /// The number of leading characters of `text` that bash keeps. Bash replaces everything after the last word break
-    /// or quote.
+    /// The number of leading characters of `text` that bash keeps when it inserts a completion. Bash replaces
+    /// everything after the last word break or quote.
     kept: usize,
 }
 

@@ -182,11 +182,12 @@ async fn join(session: &CliSession, invitation: &Invitation) -> Result<(), CliEr
 
 /// How the connected agent relates to the cluster that issued an invitation.
 enum Membership {
-    /// The agent has no other peers, so it can join.
+    /// The case in which the agent has no other peers, so it can join the inviting cluster.
     Alone,
-    /// The agent is already in a cluster with the given peer, which created the invitation.
+    /// The case in which the agent already shares a cluster with the given peer, which created the invitation.
     WithInviter(Box<Peer>),
-    /// The agent is already in the inviting cluster, but does not know the peer that created the invitation.
+    /// The case in which the agent is already in the inviting cluster, but does not know the peer that created the
+    /// invitation.
     WithOthers,
 }
 

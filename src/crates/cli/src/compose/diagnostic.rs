@@ -1,4 +1,4 @@
-//! Errors and warnings about a cluster file, with their positions.
+//! Errors and warnings about a compose file, with their positions.
 
 use serde::Serialize;
 use std::fmt::Write;
@@ -23,7 +23,7 @@ pub enum Severity {
     Warning,
 }
 
-/// One error or warning about a cluster file.
+/// One error or warning about a compose file.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Diagnostic {
     pub severity: Severity,

@@ -1,4 +1,4 @@
-//! Exports the live state as a cluster file. Applying the exported file changes nothing.
+//! Exports the live state as a compose file. Applying the exported file changes nothing.
 
 use super::{
     layout::format,
@@ -13,7 +13,7 @@ use std::{collections::BTreeMap, fmt::Write};
 /// The comment that makes an editor validate the file against the schema from `arctic compose schema`.
 pub const SCHEMA_LINE: &str = "# yaml-language-server: $schema=cluster.schema.json";
 
-/// An exported cluster file, with warnings about what it could not represent.
+/// An exported compose file, with warnings about what it could not represent.
 pub struct Export {
     pub text: String,
     pub warnings: Vec<String>,

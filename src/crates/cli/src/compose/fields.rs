@@ -1,4 +1,4 @@
-//! Defines the fields of a cluster file (compose.md §1) once for the reader, the formatter and the schema.
+//! Defines the fields of a compose file (compose.md §1) once for the reader, the formatter and the schema.
 
 /// The type of a field's value.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -6,7 +6,7 @@ pub enum Kind {
     Version,
     Text,
     Name,
-    /// One name or a list of names.
+    /// The type of a field that accepts either one name or a list of names.
     Names,
     Endpoints,
     Flag,
@@ -72,7 +72,11 @@ const PEER: &[Field] = &[
         Kind::Endpoints,
         "The addresses of the peer's API as host:port, in the order in which they are tried",
     ),
-    optional("address", Kind::Text, "A single endpoint in the legacy format. It is ignored if endpoints is set"),
+    optional(
+        "address",
+        Kind::Text,
+        "The peer's only endpoint, in the legacy format. It is ignored if endpoints is set",
+    ),
     optional("qos_enabled", Kind::Flag, "Whether traffic to this peer is shaped. The default is true"),
     optional(
         "api_access",
@@ -135,8 +139,8 @@ const ROUTE: &[Field] = &[
 impl Table {
     pub const ALL: [Table; 6] = [Table::Root, Table::Peer, Table::Service, Table::Interface, Table::Qos, Table::Route];
 
-    /// Returns the table's key, its name in error messages (`unknown key … in a peer`), and its fields in canonical
-    /// order.
+    /// Returns this kind of YAML map's key, its name in error messages (`unknown key … in a peer`), and its fields in
+    /// canonical order.
     fn described(self) -> (&'static str, &'static str, &'static [Field]) {
         match self {
             Table::Root => ("file", "the file", ROOT),

@@ -1,4 +1,4 @@
-//! Renders the topology of a cluster file for Graphviz and Mermaid.
+//! Renders the topology of a compose file for Graphviz and Mermaid.
 
 use super::model::{ClusterFile, Service};
 use std::fmt::Write;

@@ -1,4 +1,4 @@
-//! Formats a cluster file in the canonical order and layout, preserving its comments (`compose fmt`).
+//! Formats a compose file in the canonical order and layout, preserving its comments (`compose fmt`).
 //!
 //! Keys follow the order of [`Table::fields`], and unknown keys come last in their original order. A file with anchors
 //! keeps its order, because an alias must follow its anchor. Small maps and lists of scalars are written on one line if

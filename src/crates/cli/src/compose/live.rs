@@ -24,7 +24,7 @@ pub struct LivePeer {
     pub endpoints: Vec<Endpoint>,
     pub qos_enabled: bool,
     pub api_access: Option<ApiAccess>,
-    /// The name and QoS flag that each queried peer has for this peer.
+    /// The name and QoS flag that each other queried peer has stored for this peer.
     pub views: BTreeMap<PeerId, View>,
 }
 

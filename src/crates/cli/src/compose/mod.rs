@@ -1,4 +1,4 @@
-//! Parses and formats the cluster file (compose.md), computes what has to change, and orders the changes. This module
+//! Parses and formats the compose file (compose.md), computes what has to change, and orders the changes. This module
 //! does no I/O.
 //!
 //! ```text

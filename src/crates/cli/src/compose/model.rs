@@ -1,4 +1,4 @@
-//! The content of a cluster file, with all defaults filled in.
+//! The content of a compose file, with all defaults filled in.
 
 use arctic_core::model::{ApiAccess, Endpoint, ServiceSettings, Transport};
 use ipnet::IpNet;
@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClusterFile {
-    /// The path of the license file, as written in the cluster file.
+    /// The path of the license file, as written in the compose file.
     pub license: Option<String>,
     pub peers: Vec<Peer>,
     pub services: Vec<Service>,

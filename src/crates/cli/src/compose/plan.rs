@@ -18,7 +18,7 @@ use std::collections::BTreeSet;
 /// not have joined yet.
 pub const FALLBACKS: &str = "fallback_peer_ids";
 
-/// The cluster file's field for the target peers of a service.
+/// The compose file's field for the target peers of a service.
 const TARGET: &str = "target_peer";
 /// The number of changes that [`Plan::in_brief`] names.
 const BRIEF: usize = 3;
@@ -54,7 +54,7 @@ pub struct Change {
     pub peers: Vec<String>,
     /// Whether the change closes connections that run through the service.
     pub cuts_flows: bool,
-    /// The command that removes an object that compose itself never removes.
+    /// The command with which the operator can remove the object, if compose itself never removes it.
     pub command: Option<String>,
     /// The steps that execute this change. The function `steps` orders the steps of all changes.
     #[serde(skip)]
@@ -256,7 +256,8 @@ impl Planning<'_> {
         }
     }
 
-    /// Returns the listed peers that reported their view of the other peers, in the file's order.
+    /// Returns the peers of the compose file that reported their names and QoS flags for the other peers, in the file's
+    /// order.
     fn viewers(&self) -> Vec<&LivePeer> {
         let reached = self.matched.iter().zip(self.contacts).filter(|(_, c)| matches!(c, Contact::Bootstrapped(_)));
         reached.filter_map(|(live, _)| *live).filter(|live| live.views.contains_key(&live.id)).collect()
@@ -449,7 +450,7 @@ fn targets_of(service: &Service) -> Value {
     one_or_all(service.targets().cloned().collect())
 }
 
-/// Returns the names as a cluster file writes them: a string for one name, and a list otherwise.
+/// Returns the names as a compose file writes them: a string for one name, and a list otherwise.
 pub fn one_or_all(names: Vec<String>) -> Value {
     if let [name] = &names[..] { json!(name) } else { json!(names) }
 }

@@ -22,17 +22,17 @@ const NODES_MAX: usize = 1_000_000;
 /// The most services that one host can be the source peer of with the default `FWMARK_MASK`.
 pub(super) const SERVICES_PER_SOURCE: usize = 2045;
 
-/// How strictly a cluster file is validated.
+/// How strictly a compose file is validated.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum Rules {
     #[default]
     Full,
-    /// The rules for a backup, which may contain live state that an ordinary file cannot, such as unusual peer names or
-    /// a service without routes or an interface. Variables are not substituted.
+    /// The relaxed validation for a backup, which may contain live state that an ordinary compose file cannot, such as
+    /// unusual peer names or a service without routes or an interface. Variables are not substituted.
     Backup,
 }
 
-/// Reads a cluster file from its YAML tree, and returns it with its warnings. `variable` returns the value of
+/// Reads a compose file from its YAML tree, and returns it with its warnings. `variable` returns the value of
 /// `${NAME}`.
 ///
 /// # Errors

@@ -14,7 +14,7 @@ const FORMAT: &str = "arctic-plan/v1";
 #[serde(deny_unknown_fields)]
 pub struct SavedPlan {
     format: String,
-    /// The directory against which the cluster file's license path is resolved.
+    /// The directory against which the compose file's license path is resolved.
     pub directory: String,
     pub file: ClusterFile,
     pub prune: bool,
@@ -35,7 +35,7 @@ impl SavedPlan {
         }
     }
 
-    /// Returns whether `text` looks like a saved plan rather than a cluster file.
+    /// Returns whether `text` looks like a saved plan rather than a compose file.
     pub fn is_one(text: &str) -> bool {
         text.trim_start().starts_with('{') && text.contains("\"arctic-plan/")
     }

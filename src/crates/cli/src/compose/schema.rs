@@ -1,4 +1,4 @@
-//! Generates the JSON Schema (2020-12) of a cluster file for editors, from the same field table that the reader uses.
+//! Generates the JSON Schema (2020-12) of a compose file for editors, from the same field table that the reader uses.
 
 use super::fields::{Field, Kind, Table};
 use arctic_core::model::{BANDWIDTH_MAX_MBPS, ENDPOINTS_MAX, NAME_MAX_CHARS, TARGETS_PER_SERVICE_MAX};
@@ -11,7 +11,7 @@ pub fn schema() -> Value {
         Table::ALL.into_iter().filter(|t| *t != Table::Root).map(|t| (t.key().to_owned(), object(t))).collect();
     let mut root = object(Table::Root);
     root["$schema"] = json!("https://json-schema.org/draft/2020-12/schema");
-    root["title"] = json!("Arctic cluster file");
+    root["title"] = json!("Arctic compose file");
     root["$defs"] = Value::Object(definitions);
     root["patternProperties"] = json!({"^x-": true});
     root

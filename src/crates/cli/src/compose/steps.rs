@@ -16,15 +16,16 @@ pub struct Step {
     /// The description shown to the operator, such as `create service syd-to-fra`.
     pub title: String,
     pub work: Work,
-    /// The conditions that earlier steps must have met.
+    /// The prerequisites of this step, which earlier steps must have fulfilled.
     pub needs: Vec<Need>,
-    /// The condition that this step meets if it succeeds.
+    /// The prerequisite of later steps that this step fulfils if it succeeds.
     pub makes: Option<Need>,
-    /// The stage and the lane of a step on a service.
+    /// The indices that schedule a step on a service: its stage (stages run in sequence) and its lane (the lanes of a
+    /// stage run concurrently).
     position: (usize, usize),
 }
 
-/// The steps on one service, which run in order.
+/// The steps of a plan that change one service, which run in order.
 pub type Lane = Vec<Step>;
 
 impl Step {
@@ -36,13 +37,13 @@ impl Step {
 
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Need {
-    /// The named peer is a member of the cluster.
+    /// The prerequisite that the named peer is a member of the cluster.
     Peer(String),
-    /// The named peer is bootstrapped with a license.
+    /// The prerequisite that the named peer is bootstrapped with a license.
     License(String),
-    /// The named service from the file exists, and any service that it replaces is gone.
+    /// The prerequisite that the named service from the file exists, and that any service that it replaces is gone.
     Service(String),
-    /// The old service with this name has been deleted.
+    /// The prerequisite that the old service with this name has been deleted.
     Gone(String),
 }
 
@@ -124,9 +125,9 @@ pub fn steps(file: &ClusterFile, plan: &Plan, spare_services: Option<u64>) -> Ve
     steps
 }
 
-/// Groups the steps on services into stages of lanes. The lanes of one stage are independent and may run concurrently.
-/// A stage starts only after the previous one has finished, because it may need the names, service slots or replacement
-/// services that the previous stage provides.
+/// Groups the steps on services into stages, each with one list of steps (a lane) per service. The lanes of one stage
+/// are independent and may run concurrently. A stage starts only after the previous one has finished, because it may
+/// need the names, licensed capacity or replacement services that the previous stage provides.
 pub fn stages(steps: Vec<Step>) -> Vec<Vec<Lane>> {
     let mut stages: BTreeMap<usize, BTreeMap<usize, Lane>> = BTreeMap::new();
     for step in steps {

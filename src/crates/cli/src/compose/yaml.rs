@@ -29,7 +29,7 @@ pub enum Content {
     Scalar(Scalar),
     List(Collection),
     Map(Collection),
-    /// An alias, with the anchor's name and the value that it refers to.
+    /// A YAML alias, with the anchor's name and the value that it refers to.
     Alias(String, Rc<Node>),
 }
 
@@ -47,7 +47,7 @@ pub struct Collection {
     pub flow: bool,
     /// The number of columns before the collection's keys, or before the dashes of a list.
     pub indent: usize,
-    /// The comments after the last entry.
+    /// The comments after the last entry of a YAML map or list.
     pub foot: Vec<String>,
 }
 
@@ -167,7 +167,7 @@ fn parse_tree(text: &str) -> Result<Document, Diagnostic> {
     Ok(Document { head, root })
 }
 
-/// A collection whose end has not been parsed yet.
+/// A YAML map or list whose end has not been parsed yet.
 struct Open {
     node: Node,
     anchor_id: usize,
@@ -198,7 +198,7 @@ impl<'t> Builder<'t> {
             Event::DocumentStart(..) => {
                 self.documents += 1;
                 if self.documents > 1 {
-                    return Err(Diagnostic::error(place, "a cluster file must contain only one YAML document"));
+                    return Err(Diagnostic::error(place, "a compose file must contain only one YAML document"));
                 }
             }
             Event::Comment(..) => self.comments.extend(self.comment(&span)),
@@ -321,7 +321,7 @@ const SCALAR_TAGS: [&str; 6] = ["str", "int", "float", "bool", "null", "merge"];
 fn standard_tag(tag: &Tag, known: &[&'static str], place: TextSpan) -> Result<&'static str, Diagnostic> {
     let name = tag.suffix_in_namespace("tag:yaml.org,2002:");
     let known = known.iter().find(|known| name.as_deref() == Some(**known));
-    known.copied().ok_or_else(|| Diagnostic::error(place, "custom tags are not allowed in a cluster file"))
+    known.copied().ok_or_else(|| Diagnostic::error(place, "custom tags are not allowed in a compose file"))
 }
 
 fn node(span: &Span, content: Content) -> Node {
@@ -363,9 +363,9 @@ mod tests {
     fn rejects_duplicate_keys_custom_tags_and_multiple_documents() {
         let wrong = |text: &str| parse(text).err().map(|d| (d.place.line, d.place.column, d.message)).unwrap();
         assert_eq!(wrong("a: 1\nb: 2\na: 3\n"), (3, 1, "duplicate key `a`".to_owned()));
-        assert_eq!(wrong("a: !x 1\n").2, "custom tags are not allowed in a cluster file");
-        assert_eq!(wrong("a: !x [1]\n").2, "custom tags are not allowed in a cluster file");
-        assert_eq!(wrong("a: 1\n---\nb: 1\n").2, "a cluster file must contain only one YAML document");
+        assert_eq!(wrong("a: !x 1\n").2, "custom tags are not allowed in a compose file");
+        assert_eq!(wrong("a: !x [1]\n").2, "custom tags are not allowed in a compose file");
+        assert_eq!(wrong("a: 1\n---\nb: 1\n").2, "a compose file must contain only one YAML document");
         assert_eq!(wrong("? [a]\n: 1\n").2, "a key must be a string");
         assert_eq!(wrong("").2, "the file is empty");
         let (line, column, text) = wrong("a: [1\nb: 2\n");
@@ -408,7 +408,7 @@ mod tests {
         );
     }
 
-    /// A quadratic algorithm would take hours for this input.
+    /// Guards against quadratic parsing time, which would make this input take hours.
     #[test]
     fn rejects_a_long_deeply_nested_line_in_linear_time() {
         let text = format!("a: {}{}\n", "[".repeat(1_000_000), "]".repeat(1_000_000));

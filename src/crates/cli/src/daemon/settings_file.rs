@@ -199,7 +199,7 @@ fn not_a_setting(name: &str) -> String {
         return "systemd ignores a line that begins with `export`; remove that word".to_owned();
     }
     if !name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_') {
-        return "the text before the equals sign is not a name, so the line is ignored".to_owned();
+        return "the text before the equals sign is not a valid variable name, so the line is ignored".to_owned();
     }
     match nearest(name, SETTINGS.map(|(known, ..)| known)) {
         Some(meant) => format!("the agent has no setting {name}; did you mean {meant}?"),

@@ -31,7 +31,8 @@ pub struct Called {
 }
 
 impl Called {
-    /// Wraps a carrier. `arrived` holds the bytes that were already read from it.
+    /// Creates an API call from a stream to another peer. `arrived` holds the bytes that were already read from the
+    /// stream.
     pub(crate) fn new(
         mut carrier: impl Carrier,
         tcp: Option<Arc<TcpStream>>,

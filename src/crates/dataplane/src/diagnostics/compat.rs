@@ -1,5 +1,5 @@
-//! Probes and calls to a target peer that treats their headers like those of ordinary streams. Release 963e031 needs
-//! this module.
+//! Compatibility with release 963e031, whose target peers mistake the header of a probe or an API call for that of an
+//! ordinary stream.
 
 use arctic_core::{
     model::{PeerId, ServiceId},
@@ -15,12 +15,13 @@ pub(super) fn probe_service(forwarding: &Forwarding, local: PeerId, peer: PeerId
     shared.map_or(ServiceId::from_bytes([0; 16]), |(id, _)| *id)
 }
 
-/// Fails with `TooOld` if the reply to a probe shows that the peer looked up the service.
+/// Fails with `TooOld` if the reply to a probe shows that the peer treated it as an ordinary stream, as old releases
+/// do.
 pub(super) fn check_probe_reply(reply: StreamReply) -> Result<(), EchoError> {
     if reply == Err(StreamRefusal::UnknownService) { Err(EchoError::TooOld) } else { Ok(()) }
 }
 
-/// Fails with `TooOld` if the peer refused a call, which a current peer never does.
+/// Fails with `TooOld` if the peer refused a stream to its API, which only old releases do.
 pub(super) fn check_call_reply(reply: StreamReply) -> Result<(), EchoError> {
     reply.map_err(|_| EchoError::TooOld)
 }

@@ -103,7 +103,7 @@ impl Prober {
 }
 
 fn path_to(forwarding: &Forwarding, peer: PeerId) -> Result<&PeerPath, EchoError> {
-    forwarding.peers.get(&peer).ok_or_else(|| EchoError::Silent("the peer is not trusted".to_owned()))
+    forwarding.peers.get(&peer).ok_or_else(|| EchoError::Silent("this agent does not trust the peer".to_owned()))
 }
 
 async fn lead_to_api<S: Carrier>(

@@ -1,4 +1,4 @@
-//! Starts the parts of an engine, connects them, and takes them through a reload or a shutdown.
+//! Starts and connects the parts of the data plane engine, and coordinates their reload or shutdown.
 
 pub(crate) mod linux;
 mod queries;
@@ -37,7 +37,8 @@ use tokio::{
     time::timeout,
 };
 
-/// During a reload, peers have this long to move to the new process before the old process closes their kcp sessions.
+/// The time that peers have during a reload to switch to the new process, before the old process closes their kcp
+/// sessions.
 const LEAVE_WITHIN: Duration = Duration::from_secs(3);
 
 #[derive(Debug, thiserror::Error)]
@@ -71,7 +72,8 @@ pub struct Engine {
 }
 
 impl Engine {
-    /// Opens the listeners and starts following the forwarding snapshots. The transparent listeners need CAP_NET_ADMIN.
+    /// Starts the engine: opens its listeners and begins to apply each new forwarding snapshot. The transparent
+    /// listeners need CAP_NET_ADMIN.
     pub async fn start(
         config: EngineSetup,
         forwarding: watch::Receiver<Arc<Forwarding>>,
@@ -258,14 +260,14 @@ impl Engine {
         }
     }
 
-    /// Delivers the data of finished senders for a limited time, and logs what remains undelivered. No new flows are
-    /// accepted afterwards.
+    /// Flushes, for a limited time, the buffered data of flows whose sender has finished, and logs what remains
+    /// undelivered. No new flows are accepted afterwards.
     pub async fn finish_deliveries(&self) {
         self.source.copier.deliveries.finish(&self.control, self.source.timing.stop).await;
     }
 
-    /// Delivers the data of finished senders, resets all other flows, closes the listeners, and waits for all tasks to
-    /// end.
+    /// Shuts the engine down: flushes the flows whose sender has finished, resets all other flows, closes the
+    /// listeners, and waits for all tasks to end.
     pub async fn shutdown(self) {
         self.finish_deliveries().await;
         self.control.stop();

@@ -18,7 +18,8 @@ use std::{
 };
 use tokio::time::Instant;
 
-/// A query handle that does not keep the engine alive. Queries return empty results once the engine has stopped.
+/// A handle for querying the engine's status, which does not keep the engine alive. Queries return empty results once
+/// the engine has stopped.
 pub(super) struct Queries {
     pub source: Weak<Source>,
     pub prober: Weak<Prober>,

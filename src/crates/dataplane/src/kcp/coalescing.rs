@@ -4,11 +4,13 @@
 use arctic_core::model::Mono;
 use std::time::Duration;
 
-/// The delay before the next poll. Tokio's timers round it up to the next millisecond tick.
+/// The delay between two polls of the socket while receives are coalesced. Tokio's timers round it up to the next
+/// millisecond tick.
 pub(super) const COALESCE_DELAY: Duration = Duration::from_micros(100);
 /// The lowest RTT at which receives are coalesced. A one-millisecond tick adds at most 1 % to this RTT.
 const FAR: Duration = Duration::from_millis(100);
-/// Datagrams are counted over `COUNTED_FOR`. Traffic is bulk if it averages at least one datagram per `BULK_EVERY`.
+/// The constants for detecting a bulk transfer. Datagrams are counted over `COUNTED_FOR`, and traffic is bulk if it
+/// averages at least one datagram per `BULK_EVERY`.
 const COUNTED_FOR: Duration = Duration::from_millis(8);
 const BULK_EVERY: Duration = Duration::from_micros(400);
 

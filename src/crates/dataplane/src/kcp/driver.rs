@@ -32,7 +32,7 @@ pub(super) struct Driver<A> {
 }
 
 struct Iteration {
-    /// The number of datagrams received.
+    /// The number of datagrams received in one iteration of the driver.
     received: u32,
     /// Whether more datagrams can be received or sent immediately.
     has_more: bool,
@@ -41,8 +41,8 @@ struct Iteration {
 }
 
 impl<A: Fn(KcpStream, PeerId) + Send + Sync + 'static> Driver<A> {
-    /// Moves datagrams until a reload or shutdown begins. The sessions then drain on a port that the new process can
-    /// also bind.
+    /// Sends and receives kcp datagrams until a reload or shutdown begins. The sessions then drain on a port that the
+    /// new process can also bind.
     pub async fn run(mut self, lifecycle: Lifecycle) {
         self.move_until(&lifecycle, Phase::is_retired).await;
         self.socket.ports.truncate(1);
@@ -55,7 +55,7 @@ impl<A: Fn(KcpStream, PeerId) + Send + Sync + 'static> Driver<A> {
         lifecycle.spawn_session(self.drain(lifecycle.clone()));
     }
 
-    /// Moves datagrams until no session is needed any more, and then closes the sessions.
+    /// Sends and receives kcp datagrams until no session is needed any more, and then closes the sessions.
     async fn drain(mut self, lifecycle: Lifecycle) {
         self.move_until(&lifecycle, Phase::has_closed_sessions).await;
         self.shared.run_as_driver(|state| state.endpoint.close());

@@ -20,7 +20,8 @@ use tokio::{
 /// The capacity of the queues between processes, in inbound batches or outbound datagrams. Any excess is dropped, like
 /// packet loss.
 const WAITING_MAX: usize = 1024;
-/// The new process starts its engine within this time after it begins serving.
+/// How long the old process waits during a reload for the new process to start its engine, counted from when that
+/// process begins serving.
 const BEGINS_WITHIN: Duration = Duration::from_secs(10);
 
 /// After the new process disconnects, the old process waits this long for a reconnect or for another successor.
@@ -45,7 +46,8 @@ pub(crate) async fn greet(streams: Vec<BoxStream>, limit: Duration) -> Vec<Retir
 }
 
 impl Kcp {
-    /// Forwards the datagrams of a draining process's sessions to that process, for as long as it runs.
+    /// Forwards the datagrams that belong to a draining agent process's kcp sessions to that process, for as long as it
+    /// runs.
     pub fn forward(&self, Retired { stream, served }: Retired) {
         let (process, waiting) = mpsc::channel(WAITING_MAX);
         let shared = self.shared.clone();
@@ -110,7 +112,8 @@ impl Kcp {
         });
     }
 
-    /// Waits for the new process to connect for forwarding, and returns whether it did so in time.
+    /// Waits during a reload for the new agent process to connect and start forwarding kcp datagrams. Returns whether
+    /// it did so in time.
     pub async fn is_followed(&self) -> bool {
         let next = self.shared.until(|state| state.others.next.keys().next().copied());
         timeout(BEGINS_WITHIN, next).await.is_ok()

@@ -1,4 +1,4 @@
-//! The queues that lead to the other agent processes of this host during a reload, and the messages in them.
+//! The message queues between the old and new agent processes of this host during a reload, and the messages in them.
 
 use arctic_transport::kcp::{connection::NetworkPath, handshake::SessionId};
 use std::{
@@ -16,9 +16,10 @@ const SERVED: u8 = 1;
 
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Message {
-    /// The sessions that the draining process serves.
+    /// The message that lists the kcp sessions that the draining agent process still serves.
     Served(BTreeSet<SessionId>),
-    /// A received datagram if sent to the draining process, or a datagram to transmit if sent by the draining process.
+    /// The message that carries a kcp datagram. The new process sends it to forward a received datagram, and the
+    /// draining process sends it to have a datagram transmitted.
     Datagram(NetworkPath, Vec<u8>),
 }
 
@@ -26,7 +27,7 @@ pub(super) enum Message {
 #[derive(Default)]
 pub(super) struct Others {
     pub retired: BTreeMap<u64, mpsc::Sender<Vec<u8>>>,
-    /// The queues to newer processes. The newest process owns the ports.
+    /// The message queues to newer agent processes on this host. The newest process owns the ports.
     pub next: BTreeMap<u64, mpsc::Sender<Vec<u8>>>,
     known: u64,
     handed: Vec<u8>,
@@ -34,7 +35,7 @@ pub(super) struct Others {
 }
 
 impl Others {
-    /// Buffers a datagram that may belong to a draining process.
+    /// Buffers a received kcp datagram for forwarding, because it may belong to a draining agent process.
     pub fn keep(&mut self, path: NetworkPath, datagram: &[u8]) {
         if !self.retired.is_empty() {
             put_datagram(&mut self.handed, path, datagram);
@@ -49,7 +50,7 @@ impl Others {
         }
     }
 
-    /// Asks the newest process to transmit a datagram.
+    /// Asks the newest agent process, which owns the ports, to transmit a datagram for this process.
     pub fn send(&self, path: NetworkPath, datagram: &[u8]) {
         let mut message = vec![];
         put_datagram(&mut message, path, datagram);

@@ -1,4 +1,4 @@
-//! Keeps the sessions that the services need, and opens streams in them.
+//! Maintains the kcp sessions that the services need, and opens streams in them.
 
 use super::{driver::Driver, known_paths, shared::Shared, socket::Socket, stream::KcpStream};
 use crate::{
@@ -88,7 +88,8 @@ impl Kcp {
         Ok(())
     }
 
-    /// Keeps the session with a peer for as long as the permit exists, even if no service needs it.
+    /// Returns a permit that keeps the kcp session with a peer open until the permit is dropped, even if no service
+    /// needs the session.
     pub fn keep_session(&self, peer: PeerId) -> Option<Permit<PeerId>> {
         self.called.take(peer)
     }

@@ -33,7 +33,7 @@ pub(super) struct State {
     pub opened: Vec<(Handle, StreamId)>,
     /// The addresses of peers at which kcp shares the port with the IP tunnel.
     pub on_tunnel_port: BTreeSet<SocketAddr>,
-    /// The local addresses that lead to peers via a relay.
+    /// For each peer that is reached via a relay, the local address to which its kcp datagrams are sent.
     pub detours: BTreeMap<PeerId, SocketAddr>,
     pub others: Others,
 }
@@ -118,7 +118,8 @@ impl Shared {
 }
 
 impl State {
-    /// Returns the relay addresses, which stop working when this process's control plane stops.
+    /// Returns the local addresses through which peers are reached via a relay. They stop working when this process's
+    /// control plane stops.
     pub fn relay_addresses(&self) -> BTreeSet<SocketAddr> {
         self.detours.values().copied().collect()
     }

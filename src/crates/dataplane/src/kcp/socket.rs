@@ -14,7 +14,8 @@ pub(super) const BATCH_MAX: usize = 44;
 /// The fourth byte of a kcp datagram on the IP tunnel's port. The kernel uses it to tell kcp from WireGuard packets.
 const TAG: u8 = 1;
 
-/// Toggles the tag byte. A received datagram that had no tag becomes malformed and is rejected.
+/// Toggles the byte that marks a kcp datagram on the IP tunnel's port. A received datagram without the marker becomes
+/// malformed and is rejected.
 pub(super) fn switch_tag(datagram: &mut [u8]) {
     if let Some(tag) = datagram.get_mut(3) {
         *tag ^= TAG;
@@ -22,7 +23,7 @@ pub(super) fn switch_tag(datagram: &mut [u8]) {
 }
 
 pub(super) struct Socket {
-    /// The sockets, with the transport's own port first.
+    /// The UDP sockets of the kcp transport. The first is on its own port, and any other shares the IP tunnel's port.
     pub ports: Vec<Datagrams>,
     pub buffers: Buffers,
     out: Vec<u8>,

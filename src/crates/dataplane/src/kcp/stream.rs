@@ -175,7 +175,8 @@ impl Carrier for KcpStream {
         Box::new(move || view.with_session(|session| session.round_trip()))
     }
 
-    /// Does nothing, because a kcp stream's window grows only when its reader is fast.
+    /// Does nothing for kcp, because a kcp stream sizes its own receive window, which grows only when its reader is
+    /// fast.
     fn expect_reads_at(&mut self, _bytes_per_s: u64) {}
 }
 

@@ -115,7 +115,7 @@ impl Stream {
     }
 }
 
-/// The transport connections of an attempt, indexed by [`Leg`].
+/// The transport connections on which one attempt has sent its stream, indexed by [`Leg`].
 #[derive(Default)]
 struct Legs([Option<(Stream, Progress)>; 3]);
 
@@ -141,7 +141,8 @@ pub(super) struct Attempt<'a> {
     /// The client's connection, or `None` while its SYN-ACK is held back.
     pub client: Option<&'a TcpStream>,
     pub opening: &'a mut Opening,
-    /// Present if the service has another target to which the stream could move.
+    /// The record of whether the target peer has acknowledged any of the stream. It is present only if the service has
+    /// another target peer to fail over to.
     pub receipts: Option<&'a Mutex<Receipts>>,
 }
 

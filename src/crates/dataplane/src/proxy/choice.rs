@@ -9,7 +9,8 @@ use std::time::Duration;
 
 /// Below this RTT, `auto` uses TCP, because TCP then recovers from loss too quickly for users to notice.
 const NEAR: Duration = Duration::from_millis(8);
-/// UDP counts as blocked once the peer has not responded for `SILENT` plus `SILENT_ROUND_TRIPS` RTTs.
+/// The timeout after which the `auto` transport treats UDP as blocked: no response from the peer for `SILENT` plus
+/// `SILENT_ROUND_TRIPS` RTTs.
 const SILENT: Duration = Duration::from_millis(500);
 const SILENT_ROUND_TRIPS: u32 = 3;
 

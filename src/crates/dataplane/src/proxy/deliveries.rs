@@ -16,7 +16,7 @@ use tokio::time::{Instant, sleep};
 
 /// How often the engine checks the progress of its flows during a shutdown.
 const CHECK_INTERVAL: Duration = Duration::from_millis(20);
-/// New connections are accepted for at most this many fifths of the shutdown timeout.
+/// The part of the shutdown timeout, in fifths, during which new connections are still accepted.
 const ACCEPTING_FIFTHS: u32 = 4;
 /// The maximum number of flows with undelivered data that are logged individually.
 const LOGGED_FLOWS_MAX: usize = 100;

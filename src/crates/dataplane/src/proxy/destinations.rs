@@ -7,22 +7,24 @@ use arctic_transport::recent::Recent;
 use std::{collections::BTreeMap, net::SocketAddr, sync::Mutex, time::Duration};
 use tokio::time::Instant;
 
-/// A client that has received its SYN-ACK completes the handshake within this time, unless it has abandoned the
-/// connection.
+/// The time within which a client is expected to complete the TCP handshake after its SYN-ACK, unless it has abandoned
+/// the connection.
 pub(super) const CLIENT_WITHIN: Duration = Duration::from_secs(1);
 /// The maximum number of destinations that are remembered as reachable or unreachable.
 const MAX_EXCEPTIONS: usize = 32_768;
-/// A destination is in steady use once it has accepted this many consecutive connections, each within `VOUCHED_FOR` of
-/// the previous one.
+/// The number of consecutive connections, each within `VOUCHED_FOR` of the previous one, that a destination must accept
+/// to count as being in steady use.
 const STEADY_FROM: u32 = 8;
 const MAX_STEADY: usize = 4096;
 
 pub(crate) struct Destinations {
-    /// The destinations, by service mark, that differ from their address family's default: IPv4 destinations that did
-    /// not accept a connection, and IPv6 destinations that did.
+    /// The destinations, by service fwmark, whose last result was unexpected. IPv4 destinations are assumed to be
+    /// reachable and IPv6 destinations are not, so this holds IPv4 destinations that did not accept a connection and
+    /// IPv6 destinations that did.
     exceptions: Mutex<Recent<(u32, SocketAddr)>>,
-    /// When each destination got its first early SYN-ACK that no completed connection has followed. Many health checks
-    /// never complete the handshake, so the target peer would otherwise never test the destination.
+    /// For each destination, when a client first got a SYN-ACK for it without any client completing the handshake
+    /// since. Many health checks never complete the handshake, so the target peer would otherwise never test the
+    /// destination.
     early_synacks: Mutex<BTreeMap<(u32, SocketAddr), Instant>>,
     /// The number of consecutive connections that each destination has accepted, and the time of the last one.
     taken: Mutex<BTreeMap<(u32, SocketAddr), (u32, Instant)>>,

@@ -60,7 +60,7 @@ pub(super) const ACCEPT_RETRY: Duration = Duration::from_millis(100);
 /// tracked.
 type Dialled = (SocketAddr, SocketAddr);
 
-/// The permits that a connection to a server holds.
+/// The permits that are held for as long as a connection to a destination server is open.
 type Taken = (Option<Permit<Dialled>>, OwnedSemaphorePermit);
 
 /// Serves the streams that peers open: checks each stream, connects to its destination and forwards its data.
@@ -80,9 +80,9 @@ pub(crate) struct Exit {
 
 /// The limits and history with which the target peer admits connections and streams on all of its ports.
 pub(crate) struct Admission {
-    /// Connections in their TLS handshake.
+    /// The permits that limit concurrent TLS handshakes, by source address.
     handshakes: Arc<Permits<IpAddr>>,
-    /// Connections that wait for a stream header.
+    /// The permits that limit the connections waiting for a stream header, by peer.
     idle: Arc<Permits<PeerId>>,
     dialled: Arc<Permits<Dialled>>,
     seen_tickets: Mutex<Recent<(PeerId, u64)>>,

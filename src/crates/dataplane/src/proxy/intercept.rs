@@ -14,7 +14,7 @@ use std::{
 };
 use tokio::{net::TcpListener, time::sleep};
 
-/// A transparent listener cannot be opened at this address.
+/// The error for a TProxy listener that cannot be opened at this address.
 pub(crate) struct ListenError {
     pub addr: SocketAddr,
     pub source: io::Error,

@@ -47,8 +47,8 @@ impl Opening {
         Self { counters, quota, header, header_bytes: 0, held: vec![], client_was_reset: false, client_ended: false }
     }
 
-    /// Writes the stream header for a new connection. All connections that hold the stream at the same time use a
-    /// ticket, so the header never changes for an earlier connection.
+    /// Writes the stream header for a new connection to the target peer. If a stream is sent on several connections at
+    /// once, all of them carry its deduplication ticket, so the header of an earlier connection never changes.
     pub fn begin(&mut self, with_ticket: bool) {
         let header = StreamHeader { ticket: self.header.ticket.filter(|_| with_ticket), ..self.header }.encode();
         let length = header.len();
@@ -121,7 +121,7 @@ impl Opening {
 }
 
 impl Progress {
-    /// Sends `held`, and returns `Ready` once the carrier has accepted all of it.
+    /// Sends the buffered header and client data, and returns `Ready` once the transport has accepted all of it.
     fn poll_send<S: Carrier>(&mut self, cx: &mut Context<'_>, carrier: &mut S, held: &[u8]) -> Poll<io::Result<()>> {
         while self.sent < held.len() {
             self.sent += ready!(carrier.poll_send(cx, &held[self.sent..]))?;

@@ -1,8 +1,8 @@
 //! Keeps clients from being accepted for a target peer that is down.
 //!
-//! A target peer is in doubt while its path is down, and after a stream has failed to reach it. Neither proves that it
-//! is down, because the path is probed at the API port and the data ports may still work. So a client's SYN starts a
-//! probe over the service's own transport. All clients share that probe, and no server sees it.
+//! A target peer may be down if its path is down, or if a stream could not reach it. Neither is proof, because the path
+//! is probed at the API port and the data ports may still work. So a client's SYN starts a probe over the service's own
+//! transport. All clients share that probe, and no server sees it.
 
 use super::choice::transport_of;
 use crate::{diagnostics::Prober, kcp::Kcp, lifecycle::Lifecycle, snapshots::Snapshots};
@@ -21,7 +21,7 @@ use tokio::{
     time::{Instant, timeout},
 };
 
-/// A probe that gets no response ends after this time, and the next SYN starts another probe.
+/// The timeout of a reachability probe to a target peer. After it, the next client SYN starts another probe.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a successful probe stays valid. On a slow path, this must cover the client's next SYN retransmission.
 const PROBE_VALID_FOR: Duration = Duration::from_secs(5);
@@ -41,7 +41,7 @@ pub(crate) struct Reachability {
     probes: Mutex<BTreeMap<Path, watch::Receiver<Option<Instant>>>>,
 }
 
-/// Returns the outgoing service that has this mark.
+/// Returns the outgoing service that has this fwmark.
 pub(super) fn service_with_mark(
     forwarding: &Forwarding,
     local: PeerId,
@@ -65,7 +65,7 @@ impl Reachability {
         lock(&self.probes).retain(|path, probe| *path != path_of(service) || probe.borrow().is_none());
     }
 
-    /// Returns whether the target peer of the service with this mark may be down.
+    /// Returns whether the target peer of the service with this fwmark may be down.
     pub fn is_in_doubt(&self, mark: u32) -> bool {
         let forwarding = self.forwarding.borrow();
         if forwarding.unreachable.is_empty() && lock(&self.failed).is_empty() {

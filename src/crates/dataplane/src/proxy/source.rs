@@ -59,8 +59,8 @@ pub(crate) struct Source {
     pub copier: Arc<Copier>,
     pub reachability: Arc<Reachability>,
     pub destinations: Destinations,
-    /// The next stream ticket. Each engine starts at a random number, so that its tickets differ from those of the
-    /// previous process.
+    /// The next stream ticket, which is the number by which a target peer detects a stream that was sent twice. Each
+    /// engine starts at a random number, so that its tickets differ from those of the previous process.
     pub next_ticket: AtomicU64,
 }
 

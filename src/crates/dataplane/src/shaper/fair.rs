@@ -20,7 +20,7 @@ const NS_PER_S: u128 = 1_000_000_000;
 /// Once this many flows are tracked, the idle flows are removed.
 const FLOWS_KEPT: usize = 4096;
 
-/// Identifies a flow within one lane.
+/// Identifies a flow within the rate limiter of one direction of a service.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct FlowId(pub u64);
 
@@ -49,10 +49,11 @@ struct Account {
 
 pub struct FairQueue<T> {
     bytes_per_s: u64,
-    /// The tokens in billionths of a byte, so that rounding loses nothing. It can be negative after a charge.
+    /// The token bucket's balance in billionths of a byte, so that rounding loses nothing. It is negative after more
+    /// was sent than granted.
     credit: i128,
     filled_at: Mono,
-    /// The virtual time: the latest start time of any served request.
+    /// The virtual clock of fair queueing: the latest virtual start time of any served request.
     time: u64,
     waiting: BTreeMap<QueuePosition, Demand<T>>,
     flows: BTreeMap<FlowId, Account>,
@@ -94,7 +95,8 @@ impl<T> FairQueue<T> {
         self.queued_bytes
     }
 
-    /// Queues a stream's request, which stays until it is served or withdrawn. A flow has one such request at a time.
+    /// Queues a stream's request for send quota, which stays until it is served or withdrawn. A flow has one such
+    /// request at a time.
     pub fn ask(&mut self, flow: FlowId, bytes: u64, what: T) -> QueuePosition {
         self.insert(Demand { flow, bytes, is_queued: false, what })
     }
@@ -122,7 +124,7 @@ impl<T> FairQueue<T> {
         place
     }
 
-    /// Removes and returns the next request, if tokens are available.
+    /// Removes and returns the next request for send quota, if the token bucket allows it.
     pub fn serve(&mut self, now: Mono) -> Option<T> {
         self.fill(now);
         if self.credit <= 0 {

@@ -18,10 +18,11 @@ use tokio_util::sync::DropGuard;
 
 /// The number of bytes per second in 1 Mbit/s.
 pub(super) const EXACT: u64 = 125_000;
-/// 1 Mbit/s plus 0.5 %, in bytes per second. It applies to traffic that the other peer has already shaped, so that no
-/// standing queue builds up here.
+/// The bytes per second allowed for each Mbit/s of a limit, with 0.5 % of headroom. It applies to traffic that the
+/// other peer has already shaped, so that no standing queue builds up here.
 pub(super) const WITH_HEADROOM: u64 = EXACT + EXACT / 200;
-/// A lane queues 100 ms of packets at its rate, but at least `WAITING_MIN_BYTES` so that several large packets fit.
+/// The queue capacity of a rate limiter: 100 ms of packets at its rate, but at least `WAITING_MIN_BYTES` so that
+/// several large packets fit.
 const WAITING_PER_S: u64 = 10;
 const WAITING_MIN_BYTES: u64 = 128 << 10;
 
@@ -42,7 +43,7 @@ impl Grant {
     }
 }
 
-/// The slot through which a waiting stream receives its grant and is woken.
+/// The shared slot through which a waiting stream receives its send quota and is woken.
 #[derive(Default)]
 struct GrantSlot {
     granted: AtomicU64,
@@ -102,7 +103,7 @@ impl Lane {
         self.bytes_per_s.load(Relaxed) > 0
     }
 
-    /// Issues grants as tokens become available. Never returns.
+    /// Grants send quota to waiting flows as the token bucket refills. Never returns.
     pub(super) async fn drive(self: Arc<Self>) {
         loop {
             let changed = self.changed.notified();
@@ -117,7 +118,7 @@ impl Lane {
         }
     }
 
-    /// Issues the grants that are due. Returns the time until the next grant, if any request is waiting.
+    /// Grants the send quota that is due. Returns the time until the next grant, if any request is waiting.
     pub(super) fn issue_grants(&self) -> Option<Duration> {
         let now = self.now();
         let mut fair = self.fair();
@@ -133,7 +134,7 @@ impl Lane {
         wait
     }
 
-    /// Issues the grants that are due now, and wakes the lane's task if requests remain.
+    /// Grants the send quota that is due now, and wakes the rate limiter's task if requests remain.
     fn schedule(&self) {
         if self.issue_grants().is_some() {
             self.changed.notify_one();
@@ -162,14 +163,14 @@ impl Lane {
     }
 }
 
-/// A stream's send quota in a lane, which tells how many bytes the stream may send now.
+/// A stream's send quota under its service's bandwidth limit, which tells how many bytes the stream may send now.
 pub(crate) struct SendQuota {
     lane: Arc<Lane>,
     flow: FlowId,
     /// The number of granted bytes that have not been sent yet.
     quota: u64,
     asked: Option<(QueuePosition, Arc<GrantSlot>)>,
-    /// Keeps the lane's task running while the stream exists.
+    /// A reference that keeps the rate limiter's task running while the stream exists.
     _driven: Option<Arc<DropGuard>>,
 }
 
@@ -179,7 +180,7 @@ impl SendQuota {
         Self { lane, flow, quota: 0, asked: None, _driven: driven }
     }
 
-    /// Returns the lane's limit for all flows together in bytes per second, or 0 for no limit.
+    /// Returns the bandwidth limit for all flows in this direction together, in bytes per second, or 0 for no limit.
     pub fn rate(&self) -> u64 {
         self.lane.bytes_per_s.load(Relaxed)
     }

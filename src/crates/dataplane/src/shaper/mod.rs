@@ -26,7 +26,8 @@ use std::{
 };
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-/// The two lanes of one service. Their tasks run as long as a clone of this value or a flow that uses them exists.
+/// The rate limiters (lanes) for the two directions of one service. Their tasks run as long as a clone of this value or
+/// a flow that uses them exists.
 #[derive(Clone)]
 pub(crate) struct Lanes {
     pub to_target: Arc<Lane>,
@@ -45,7 +46,7 @@ impl Lanes {
     }
 }
 
-/// The lanes of all services that have carried traffic.
+/// The rate limiters of all services that have carried traffic.
 pub(crate) struct Shaper {
     local: PeerId,
     forwarding: Snapshots,
@@ -58,7 +59,7 @@ impl Shaper {
         Self { local, forwarding, lifecycle, lanes: Mutex::default() }
     }
 
-    /// Returns the lanes of a service, and creates them if necessary.
+    /// Returns the two rate limiters of a service, and creates them if necessary.
     pub fn lanes(&self, service: ServiceId) -> Lanes {
         let mut all = self.all();
         if self.lifecycle.phase().is_retired() && !all.contains_key(&service) {
@@ -67,12 +68,12 @@ impl Shaper {
         all.entry(service).or_insert_with(|| self.open(service)).clone()
     }
 
-    /// Releases all lanes during a reload. A lane keeps running as long as a flow uses it.
+    /// Releases all rate limiters during a reload. Each keeps running as long as a flow uses it.
     pub fn forget(&self) {
         self.all().clear();
     }
 
-    /// Releases the lanes of removed services.
+    /// Releases the rate limiters of removed services.
     pub fn prune(&self, forwarding: &Forwarding) {
         self.all().retain(|id, _| forwarding.services.contains_key(id));
     }

@@ -153,7 +153,7 @@ fn drops_packets_from_the_flow_with_the_longest_queue() {
     assert_eq!((fair.queued_bytes(), fair.drop_from_longest_queue()), (10_000, Some(8)));
 }
 
-/// A lane with a manually advanced clock.
+/// A rate limiter with a manually advanced clock.
 struct World {
     now_ms: Arc<AtomicU64>,
     lane: Arc<Lane>,

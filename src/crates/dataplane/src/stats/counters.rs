@@ -23,7 +23,7 @@ use tokio::time::{Instant, MissedTickBehavior, interval};
 pub struct Counters {
     services: Mutex<BTreeMap<ServiceId, Arc<ServiceCounters>>>,
     pub(crate) flows: Arc<FlowTable>,
-    /// Refusals that belong to no known service.
+    /// The counts of refused connections and packets that belong to no known service.
     other: Refusals,
 }
 

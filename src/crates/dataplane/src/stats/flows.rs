@@ -27,7 +27,7 @@ pub(crate) struct FlowTable {
 
 #[derive(Default)]
 struct Listed {
-    /// The number of flow starts and ends so far.
+    /// The number of times that a flow has started or ended, which serves as the sequence number of state changes.
     changes: u64,
     open: BTreeMap<u64, Arc<Entry>>,
     ended: VecDeque<Past>,

@@ -16,7 +16,8 @@ pub(crate) const SAMPLE_INTERVAL: Duration = Duration::from_secs(2);
 /// Rates are averaged over at least this long, so that a new flow does not show a spike.
 const RATE_OVER_MIN: Duration = Duration::from_secs(1);
 
-/// Counts bytes with a single atomic addition. Sampling and reading compute the rates.
+/// The byte counters of a flow or service. Counting is a single atomic addition, and rates are computed only when the
+/// counters are sampled or read.
 pub(crate) struct Meter {
     to_target: AtomicU64,
     to_source: AtomicU64,

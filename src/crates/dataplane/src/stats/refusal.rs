@@ -1,4 +1,4 @@
-//! The reasons for which an engine refuses something, and their counts.
+//! The reasons for which an engine refuses a flow, connection, stream or packet, and their counts.
 
 use arctic_core::{model::lock, wire::stream::StreamRefusal};
 use arctic_transport::iptun::TunnelRefusal;
@@ -52,7 +52,7 @@ impl Refusal {
             Self::NotCaptured => ("not_captured", "a client connected directly to the proxy's internal port"),
             Self::NoRoute => ("no_route", "no route matches the flow"),
             Self::UnknownTarget => ("unknown_target", "the target peer is not trusted"),
-            Self::TransportUnavailable => ("transport_unavailable", "transport not available"),
+            Self::TransportUnavailable => ("transport_unavailable", "the service's transport cannot carry the flow"),
             Self::Busy => ("busy", "reached a limit on concurrent connections"),
             Self::NoPort => ("no_port", "no free local port is left (see net.ipv4.ip_local_port_range)"),
             Self::TargetUnreachable => ("target_unreachable", "cannot connect to the target peer"),

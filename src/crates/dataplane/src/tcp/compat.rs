@@ -8,11 +8,13 @@ use arctic_core::wire::stream::{LAST_WORDS_PROTOCOL, STREAMS_PROTOCOL, TICKETS_P
 /// A variant of the stream protocol. Each variant has the features of those before it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Protocol {
-    /// A connection carries one stream. The peer does not use ALPN.
+    /// The oldest protocol variant, in which a connection carries one stream and the peer does not use ALPN.
     Plain,
-    /// The target peer recognises a stream that arrives twice by its ticket, and opens it only once.
+    /// The protocol variant that adds tickets, by which the target peer recognises a stream that arrives twice and
+    /// opens it only once.
     Tickets,
-    /// Consecutive streams share a connection by means of frames. An aborted stream ends the connection.
+    /// The protocol variant that adds framing, so that consecutive streams share a connection. An aborted stream ends
+    /// the connection.
     Frames,
     /// The current variant. Each side ends a stream with a final frame (`DONE` or `CUT`), so the connection survives an
     /// aborted stream.

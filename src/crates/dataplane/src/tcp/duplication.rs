@@ -14,8 +14,8 @@ use std::{
 };
 use tokio::{net::TcpStream, time::Instant};
 
-/// A path counts as lossy if it has lost at least `LOST_MIN` segments, and at least one in `LOST_PART`, since the count
-/// began.
+/// The sender's thresholds for a lossy path: at least `LOST_MIN` lost segments, and at least one in `LOST_PART`, since
+/// the count began.
 const LOST_MIN: u64 = 2;
 const LOST_PART: u64 = 500;
 /// A receiver detects loss from out-of-order segments, because one loss puts a whole RTT of segments out of order. A
@@ -23,7 +23,7 @@ const LOST_PART: u64 = 500;
 /// second RTT.
 const READ_MIN: u32 = 1000;
 const READ_EARLY_PART: u32 = 2;
-/// The loss count restarts after this many sent segments.
+/// The number of sent TCP segments after which the loss count restarts.
 const COUNTED_MAX: u64 = 5000;
 /// How long a path counts as lossy. Duplication hides losses, so it is switched off after this time to measure again.
 const LOSES_FOR: Duration = Duration::from_secs(600);
@@ -84,7 +84,7 @@ impl Duplication {
         }
     }
 
-    /// Counts the segments of a stream that has ended.
+    /// Adds the TCP segment counts of a finished stream to the loss statistics of its path.
     pub fn record(&self, peer: PeerId, segments: &DataSegments) {
         self.lock().entry(peer).or_default().count(Instant::now(), segments);
     }

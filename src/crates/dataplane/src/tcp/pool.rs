@@ -43,8 +43,8 @@ const WARM_MIN: usize = 2;
 /// its connection for two RTTs, so this serves 40 new flows per second.
 const RTT_PER_WARM: Duration = Duration::from_micros(12_500);
 const WARM_BY_RTT_MAX: usize = 16;
-/// The pool also keeps this many idle connections for each flow that arrived within the last connection setup time (two
-/// RTTs), so that a burst of flows need not wait.
+/// The number of extra idle connections that the pool keeps for each flow that arrived within the last connection setup
+/// time (two RTTs), so that a burst of flows need not wait.
 const WARM_PER_ARRIVAL: usize = 6;
 const WARM_MAX: usize = 96;
 /// The limit on idle connections, including those that flows have returned. Together with flows whose header is in
@@ -55,10 +55,10 @@ const MAX_DIALS_PER_TARGET: u32 = 448;
 /// Connection attempts are throttled to `DIALS_MIN` at a time, plus one for each `DIAL_EVERY` of the RTT.
 const DIALS_MIN: u32 = 16;
 const DIAL_EVERY: Duration = Duration::from_micros(50);
-/// A throttled connection attempt waits at most this long, and then proceeds anyway.
+/// The longest delay of a throttled connection attempt, after which it proceeds anyway.
 const DIAL_SLOT_TIMEOUT: Duration = Duration::from_millis(250);
-/// An unused connection that closes sooner than this counts as a failed attempt. In TLS 1.3, a client learns that its
-/// key was rejected only after its handshake has finished.
+/// The time that an unused pooled connection must stay open to count as successful. In TLS 1.3, a client learns that
+/// its key was rejected only after its handshake has finished.
 const WARM_PROVEN: Duration = Duration::from_secs(10);
 /// The TCP user timeout until the target peer replies. That peer reads immediately, so unacknowledged data means a dead
 /// path.
@@ -168,7 +168,7 @@ impl Wake for Alarm {
     }
 }
 
-/// A connection for a flow.
+/// A connection to the target peer that the pool hands to a flow: either reused or newly opened.
 pub(crate) enum Given {
     /// A connection that was idle or was returned by another flow. It may have failed silently.
     Ready(TlsStream),
@@ -183,7 +183,7 @@ pub(crate) struct Pools {
     detours: Arc<dyn Detours>,
     tuning: Arc<Tuning>,
     lifecycle: Lifecycle,
-    /// Dropping a guard ends the task that fills the pool.
+    /// The pool of each target peer, with a guard whose drop ends the task that fills that pool.
     targets: Mutex<BTreeMap<PeerId, (Arc<Target>, DropGuard)>>,
 }
 

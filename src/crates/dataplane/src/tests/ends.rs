@@ -261,7 +261,8 @@ async fn consecutive_flows_reuse_existing_connections() {
     }
 }
 
-/// A closed port or a client that disconnects early must not waste a connection's grown window.
+/// Checks that a pooled connection, with its grown congestion window, survives a closed destination port or a client
+/// that disconnects early.
 #[tokio::test]
 async fn a_failed_flow_returns_its_connection_to_the_pool() {
     let pair = Pair::new();
@@ -297,7 +298,8 @@ async fn await_proven(pair: &Pair, bytes: usize) {
     .await;
 }
 
-/// In a short exchange, each segment costs both ends about as much CPU time as all other processing.
+/// Counts the TCP segments of a short exchange, because each costs both ends about as much CPU time as all other
+/// processing.
 #[tokio::test]
 async fn the_final_frame_shares_a_segment_with_the_end_of_the_stream() {
     let pair = Pair::new();
@@ -318,7 +320,7 @@ async fn the_final_frame_shares_a_segment_with_the_end_of_the_stream() {
     assert!(received[1] - received[0] <= 3, "expected only the reply, the response and the end: {received:?}");
 }
 
-/// After an aborted download, the next flow benefits from the connection's grown window.
+/// Checks that after an aborted download, the next flow reuses the connection and its grown congestion window.
 #[tokio::test]
 async fn an_aborted_flow_returns_its_connection_to_the_pool() {
     const BYTES: usize = 3_000_000;

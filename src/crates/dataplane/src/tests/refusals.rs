@@ -140,7 +140,7 @@ async fn a_kcp_service_never_falls_back_to_tcp() {
     pair.forwarded.transparent = true;
     pair.publish_a(|_| {});
     assert_refused(&pair, "198.18.0.9:80", Refusal::TransportUnavailable).await;
-    assert_eq!(Refusal::TransportUnavailable.to_string(), "transport not available");
+    assert_eq!(Refusal::TransportUnavailable.to_string(), "the service's transport cannot carry the flow");
 }
 
 #[tokio::test]

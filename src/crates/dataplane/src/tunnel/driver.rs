@@ -89,16 +89,16 @@ pub(super) struct TunnelDriver {
     trains: Trains,
     frame: Box<[u8]>,
     packet: Box<[u8]>,
-    /// The latest run of packets of one flow that has not been counted yet: the number of packets, and their total size
-    /// in `len`.
+    /// The latest consecutive packets of one flow that have not been added to the statistics yet: their number, and
+    /// their total size in `len`.
     uncounted: Option<(u64, Passed)>,
     services: BTreeMap<ServiceId, Arc<ServiceCounters>>,
     /// The service of the last packet sent to a peer. Parity bytes are counted towards that service.
     sent_last: Option<ServiceId>,
     /// The flows of local clients.
     exchanges: Exchanges,
-    /// Packets that their service's bandwidth limit has released. The channel is unbounded because the lanes limit how
-    /// many packets wait.
+    /// The channel of packets that their service's bandwidth limit has released. It is unbounded because the rate
+    /// limiters bound how many packets wait.
     released: mpsc::UnboundedReceiver<QueuedPacket>,
     release: mpsc::UnboundedSender<QueuedPacket>,
     probes: mpsc::Receiver<TunnelProbe>,
@@ -375,7 +375,7 @@ impl TunnelDriver {
         Ok(())
     }
 
-    /// Handles a decrypted packet from a peer. Returns its service if the gate lets it pass.
+    /// Handles a decrypted packet from a peer. Returns its service if the tunnel's packet filter lets it pass.
     fn take_from_peer(
         &mut self,
         tunnel: &Tunnel,

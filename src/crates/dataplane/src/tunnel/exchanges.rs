@@ -7,7 +7,7 @@ use arctic_host::env::FlowEnds;
 use arctic_transport::iptun::{flows::FlowKey, gate::Passed};
 use std::{collections::BTreeMap, net::SocketAddr, sync::Arc};
 
-/// A flow ends after this many seconds without a packet.
+/// The idle timeout of a flow in the IP tunnel, in seconds.
 const IDLE_SECONDS_MAX: u32 = 60;
 /// The maximum number of listed flows. Traffic of further flows is counted only for its service.
 const EXCHANGES_MAX: usize = 16_384;

@@ -8,7 +8,8 @@ use std::{
     time::Duration,
 };
 
-/// An idle flow expires after one to two times this duration. Conntrack uses the same timeout for unknown protocols.
+/// The length of one generation of the flow table. An idle flow expires after one to two times this duration. Conntrack
+/// uses the same timeout for unknown protocols.
 pub(super) const FLOW_IDLE: Duration = Duration::from_secs(600);
 /// The capacity of a flow table. Local clients share one table, and each source peer has another. A full table drops
 /// its less recently used half.
@@ -16,10 +17,11 @@ pub(super) const MAX_FLOWS: usize = 65_536;
 /// The number of client addresses that a target peer tracks for one source peer. At the limit, the least recently used
 /// address is evicted.
 pub(super) const MAX_ALIASES_PER_PEER: usize = 4096;
-/// The number of client aliases for all peers together. The first and last address of the alias network stay unused,
-/// and each alias has a twin in `kernel::onward_network`.
+/// The number of aliases, which are the addresses that represent remote clients on a target peer, for all peers
+/// together. The first and last address of the alias network stay unused, and each alias has a counterpart in
+/// `kernel::onward_network`.
 pub(super) const MAX_ALIASES: u32 = 32_766;
-/// The address bit that distinguishes an alias from its twin in `kernel::onward_network`.
+/// The address bit that distinguishes a client's alias address from its counterpart in `kernel::onward_network`.
 const ONWARD_BIT: u16 = 0x8000;
 
 /// Identifies a flow by its addresses, protocol and ports, in the direction from client to server.
@@ -166,8 +168,8 @@ impl Aliases {
     }
 }
 
-/// Returns the plain alias or, if `is_onward`, its twin. The twin tells the kernel to forward the packet into this
-/// host's own Arctic routes.
+/// Returns a client's alias address or, if `is_onward`, its counterpart in `kernel::onward_network`. That address tells
+/// the kernel to forward the packet into this host's own Arctic routes.
 pub(super) fn with_onward(alias: IpAddr, is_onward: bool) -> IpAddr {
     let bit = if is_onward { ONWARD_BIT } else { 0 };
     match alias {

@@ -33,7 +33,7 @@ words! {
         Tcp, "tunnel_tcp", "the IP tunnel does not carry TCP";
         NoRoute, "tunnel_no_route", "no route matches the packet";
         UnknownTarget, "tunnel_unknown_target", "the target peer is not trusted";
-        UnknownService, "tunnel_unknown_service", "the sending peer has no service to this peer";
+        UnknownService, "tunnel_unknown_service", "the sending peer has no service whose target is this peer";
         OutsideRoutes, "tunnel_outside_routes", "packet matches no route of the sending peer's services";
         ForbiddenDestination, "tunnel_forbidden_destination", "the destination is not allowed through the IP tunnel";
         ForbiddenSource, "tunnel_forbidden_source", "the source address is not a valid client address";
@@ -46,7 +46,7 @@ words! {
     }
 }
 
-/// The verdict for a packet that the gate does not forward.
+/// The verdict for a packet that the tunnel's packet filter does not forward.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Stop {
     /// The kernel's own link-local or multicast traffic on the TUN device.
@@ -63,7 +63,7 @@ impl From<TunnelRefusal> for Stop {
     }
 }
 
-/// The verdict for a packet that the gate forwards.
+/// The verdict for a packet that the tunnel's packet filter forwards.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Passed {
     pub peer: PeerId,
@@ -95,7 +95,7 @@ pub struct Gate {
     last: Option<CachedVerdict>,
 }
 
-/// Every input to the gate's verdict on a packet that is not an ICMP error.
+/// The cache key for the packet filter's verdict: every input that decides about a packet that is not an ICMP error.
 #[derive(Clone, Copy, PartialEq, Eq)]
 struct CacheKey {
     role: Role,

@@ -12,10 +12,11 @@ use std::{
     time::Duration,
 };
 
-/// How many message counters back a parity message covers, and a receiver tries to recover. This is 15 ms at 2,000
-/// packets per second.
+/// The size of the error correction window in messages: how far back a parity message covers, and a receiver tries to
+/// recover. This is 15 ms at 2,000 packets per second.
 pub(super) const COVERAGE: u64 = 30;
-/// Parity does not cover packets older than this. At low packet rates, they would be recovered too late to be useful.
+/// The maximum age of a packet that parity covers. At low packet rates, older packets would be recovered too late to be
+/// useful.
 const COVERAGE_TIME: Duration = Duration::from_millis(50);
 const HEADER_BYTES: usize = 9;
 
@@ -211,7 +212,8 @@ impl Equation {
 struct Arrived(Vec<(Option<u64>, Chunks)>);
 
 impl Arrived {
-    /// Enough slots that a parity message still finds its packets when it arrives `COVERAGE` messages late.
+    /// The capacity of the buffer of received packets. It is large enough that a parity message still finds its packets
+    /// when it arrives `COVERAGE` messages late.
     const SLOTS: u64 = 2 * COVERAGE + 1;
 
     fn get(&self, number: u64) -> Option<&Chunks> {

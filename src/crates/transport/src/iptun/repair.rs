@@ -35,7 +35,7 @@ const PARITY_HEADERS_BYTES: usize = HEADERS_BYTES + 10;
 /// Packets up to this size get separate parity. A parity message is as long as the longest packet that it covers, so
 /// this keeps parity for a voice call cheap during a download.
 const SMALL_MAX_BYTES: usize = 512;
-/// A missing message counts as lost once this many later messages have arrived.
+/// The reordering threshold: a missing tunnel message counts as lost once this many later messages have arrived.
 const REORDERED_MAX: u64 = 64;
 /// The loss estimate restarts if at least `CHANGED_AT` recent messages are lost at over three times the estimated rate.
 /// That rate is measured over at least `CHANGED_AMONG` messages.
@@ -43,7 +43,7 @@ const CHANGED_AT: f64 = 4.0;
 const CHANGED_AMONG: f64 = 64.0;
 const LOSS_WINDOW: f64 = 128.0;
 const LOSS_MEMORY: f64 = 2048.0;
-/// A path that recently lost fewer than this many messages counts as loss-free.
+/// The number of recently lost messages below which a path counts as loss-free.
 const CLEAN_MAX_LOST: f64 = 2.0;
 /// The limits of duplicate detection for recovered packets. WireGuard accepts late messages among the last 8,192 of
 /// each keypair. The limits are doubled because `Recent` guarantees to hold only half of its capacity.

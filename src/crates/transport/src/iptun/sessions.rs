@@ -29,7 +29,8 @@ const V4_OVERHEAD_BYTES: u32 = 20 + 8 + 16 + 16;
 const V6_OVERHEAD_BYTES: u32 = 40 + 8 + 16 + 16;
 /// The minimum MTU that IPv6 requires of every link.
 const INNER_MTU_MIN: u16 = 1280;
-/// A peer counts as silent once it has not responded to initiations for this many ticks (10 s).
+/// The number of timer ticks (10 s in total) without a response to handshake initiations after which a peer counts as
+/// unresponsive.
 pub(super) const SILENT_TICKS: u32 = 40;
 /// Values of mac2, the last field of a handshake message. A receiver checks mac2 only after it has demanded a cookie
 /// (WireGuard whitepaper §5.4.4), so agents use the field to advertise support for error correction.
@@ -59,8 +60,8 @@ struct Session {
     unanswered: u32,
     /// Where to send datagrams while none of the peer's own addresses works.
     fallback_address: Option<SocketAddr>,
-    /// The number of ticks for which the peer has not responded. Counting initiations would not work: an initiation
-    /// from the peer stops ours, even if our responses never reach the peer.
+    /// The number of timer ticks for which the peer has not responded. Counting handshake initiations would not work:
+    /// an initiation from the peer stops ours, even if our responses never reach the peer.
     silent_ticks: u32,
     /// The path on which the last authentic datagram arrived.
     last_path: Option<Way>,
@@ -82,8 +83,8 @@ impl Session {
         (self.unanswered, self.silent_ticks) = (0, 0);
     }
 
-    /// Reads from a handshake message whether the peer supports error correction. A message with a cookie does not
-    /// tell.
+    /// Updates, from a handshake message, whether the peer supports error correction. A message with a cookie does not
+    /// carry that information.
     fn read_capabilities(&mut self, handshake: &[u8]) {
         match (handshake.last_chunk(), &mut self.repair) {
             (Some(&REPAIRS), repair) => repair.get_or_insert_default().peer_supports = true,
@@ -319,7 +320,7 @@ impl Sessions {
         self.parity_due
     }
 
-    /// Sends parity for packets that no further packets followed in time.
+    /// Sends the parity whose timer has expired, which covers the last packets of a burst.
     pub fn repair(&mut self, now: Mono, out: &mut Outbox) {
         if self.parity_due.is_none_or(|due| due > now) {
             return;

@@ -33,12 +33,12 @@ pub struct Connection {
 }
 
 pub enum State {
-    /// The source peer has not completed its first handshake.
+    /// The state of a kcp connection before the source peer has completed its first handshake.
     Connecting(Dialling),
-    /// The session has keys. `renewing` is set while the source peer rekeys, because the keys are old or the peer is
-    /// silent.
+    /// The state of a kcp connection that has session keys. `renewing` is set while the source peer rekeys, because the
+    /// keys are old or the peer does not respond.
     Established { secured: Secured, renewing: Option<Dialling> },
-    /// This end has closed the connection, which is removed after its last close packet is sent.
+    /// The state of a kcp connection that this end has closed. It is removed after its last close packet is sent.
     Closing(Secured),
 }
 

@@ -21,7 +21,8 @@ use std::{
 use succession::find;
 use x25519_dalek::StaticSecret;
 
-/// Every second handshake attempt uses the path on which the peer's own session arrived.
+/// The interval, in handshake attempts, at which an attempt uses the path on which the peer's own inbound session
+/// arrived.
 const KNOWN_PATH_EACH: usize = 2;
 
 /// Identifies a session and is never reused within an endpoint. A restarted session gets a new handle.
@@ -54,9 +55,9 @@ pub enum Reject {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Event {
-    /// The session can carry streams.
+    /// The event that a kcp session is established and can carry streams.
     Established(Handle),
-    /// The session has ended and its streams are reset. A source peer tries to reconnect.
+    /// The event that a kcp session has ended and its streams are reset. A source peer tries to reconnect.
     Lost(Handle),
     Stream(Handle, StreamEvent),
 }

@@ -13,8 +13,8 @@ const GROUP_MAX: usize = 20;
 const PARITY_MAX: usize = 6;
 const LONG_GROUP_MAX: usize = 160;
 const LONG_PARITY_MAX: usize = 48;
-/// The loss rate is unknown until this many packets have been acknowledged or lost. Until then, short groups get the
-/// specification's 3 parity packets for every 10.
+/// The number of packets that must be acknowledged or lost before the loss rate counts as known. Until then, short
+/// parity groups get the specification's 3 parity packets for every 10 data packets.
 const LOSS_KNOWN_AFTER: u64 = 256;
 const LOSS_WINDOW: u64 = 128;
 const LASTING_WINDOWS: u64 = 32;
@@ -34,7 +34,7 @@ const FIRST_KEPT: u64 = 4096;
 
 /// The weight of each new loss burst in the moving average of the burst length.
 const BURSTS_FADE: f64 = 1.0 / 32.0;
-/// Longer loss bursts count as this many packets, so that a single outage does not distort the average.
+/// The cap on the length of a loss burst in packets, so that a single outage does not distort the average.
 const BURST_MAX: u64 = 16;
 
 /// The sender's estimate of the packet loss rate, based on acknowledgements.

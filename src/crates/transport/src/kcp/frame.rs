@@ -10,9 +10,9 @@ pub(super) type AckRanges = SmallVec<[(u64, u64); 4]>;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum FrameError {
-    #[error("frame is truncated")]
+    #[error("a frame in the kcp packet is truncated")]
     Short,
-    #[error("frame contains a number that is out of range")]
+    #[error("a frame in the kcp packet contains a number that is out of range")]
     Number,
     #[error("unknown frame type {0}")]
     Kind(u8),
@@ -40,7 +40,7 @@ pub(super) struct Ack {
 pub(super) enum Frame<'a> {
     Ping,
     Ack(Ack),
-    /// Ends both directions of the stream immediately.
+    /// A reset frame, which aborts both directions of the stream immediately.
     ResetStream {
         stream: StreamId,
     },
@@ -57,7 +57,7 @@ pub(super) enum Frame<'a> {
         index: u8,
         shard: &'a [u8],
     },
-    /// The sender has ended the session.
+    /// A close frame, which tells the peer that the sender has ended the session.
     ConnectionClose,
     Stream {
         stream: StreamId,

@@ -81,8 +81,8 @@ const WINDOW_INITIAL_BYTES: u64 = 256 << 10;
 /// The receive window of a stream that gets nothing from the memory budget.
 const WINDOW_MIN_BYTES: u64 = 96 << 10;
 const WINDOW_MAX_BYTES: u64 = 64 << 20;
-/// Socket buffers absorb this many bytes of a stream even if the application never reads, so these bytes do not earn a
-/// larger window.
+/// The number of a stream's first bytes that do not count towards growing its receive window, because socket buffers
+/// absorb them even if the application never reads.
 const WINDOW_UNPROVEN_BYTES: u64 = 384 << 10;
 /// The shortest interval over which a reader's speed is measured.
 const WINDOW_SPAN_MIN: Duration = Duration::from_millis(4);
@@ -124,7 +124,7 @@ const REKEY_AFTER: Duration = Duration::from_secs(120);
 const REJECT_AFTER: Duration = Duration::from_secs(180);
 /// The initiator sends a keepalive after a session has been idle for this long.
 const KEEPALIVE: Duration = Duration::from_secs(20);
-/// If no acknowledgement arrives for this long, the initiator starts a handshake to learn whether the peer still has
+/// The time without an acknowledgement after which the initiator starts a handshake to learn whether the peer still has
 /// the session.
 const UNANSWERED: Duration = Duration::from_secs(2);
 /// A session that no service needs is closed after this long without a stream. The delay allows for flows that have

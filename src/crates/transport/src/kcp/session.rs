@@ -74,7 +74,8 @@ enum Lifetime {
     Closed,
 }
 
-/// A close frame is not acknowledged, so it is sent this many times. A process that is exiting sends it only once.
+/// The number of times that a close frame is sent, because it is never acknowledged. A process that is exiting sends it
+/// only once.
 const CLOSE_FRAME_COUNT: u32 = 3;
 /// The number of newest gaps in the received packet numbers that may be due to reordering rather than loss.
 const GAPS_UNSETTLED: usize = 8;
@@ -93,8 +94,8 @@ pub struct Session {
     recovered_reported: u64,
     loss: LossRate,
     encoder: ParityEncoder,
-    /// The highest urgency in the open parity group. `paused` lists the streams that ran out of data in that group,
-    /// with their offsets.
+    /// The highest latency sensitivity of any packet in the open parity group. `paused` lists the streams that ran out
+    /// of data in that group, with their offsets.
     group_urgency: Urgency,
     paused: Vec<(StreamId, u64)>,
     parity: VecDeque<Parity>,

@@ -229,7 +229,7 @@ impl Sending {
 pub(super) struct Receiving {
     /// The data from the first unread byte to the highest received byte. Gaps are filled with zeros.
     buffer: VecDeque<u8>,
-    /// The ranges that arrived out of order.
+    /// The byte ranges of the stream that arrived out of order.
     pieces: RangeSet,
     /// The stream offsets of the first missing byte and of the first unread byte.
     next: u64,

@@ -6,7 +6,7 @@ use std::{path::PathBuf, time::Duration};
 
 #[derive(Subcommand)]
 pub enum ComposeCommand {
-    /// Write a commented cluster file to start from, based on the current cluster if there is one
+    /// Write a commented compose file as a starting point, based on the current cluster if there is one
     Init {
         /// File to write, or - for stdout
         #[arg(long, value_name = "FILE", default_value = "cluster.yaml")]
@@ -15,24 +15,24 @@ pub enum ComposeCommand {
         #[arg(long)]
         force: bool,
     },
-    /// Print the cluster's current state as a cluster file
+    /// Print the cluster's current state as a compose file
     Export {
         /// Write to this file instead of stdout
         #[arg(long, value_name = "FILE")]
         file: Option<PathBuf>,
     },
-    /// Print a cluster file in canonical order and layout, keeping its comments
+    /// Print a compose file in canonical order and layout, keeping its comments
     Fmt {
         #[command(flatten)]
         file: FileArg,
         /// Rewrite the file in place
         #[arg(long)]
         write: bool,
-        /// Print nothing, and exit with 1 if the file is not formatted
+        /// Print nothing, and exit with code 1 if the file is not formatted
         #[arg(long, conflicts_with = "write")]
         check: bool,
     },
-    /// Check a cluster file without contacting an agent
+    /// Check a compose file without contacting an agent
     Validate {
         #[command(flatten)]
         file: FileArg,
@@ -42,41 +42,41 @@ pub enum ComposeCommand {
         #[command(flatten)]
         env: EnvArg,
     },
-    /// Show what apply would change
+    /// Show what `compose apply` would change
     Diff(DiffArgs),
-    /// Change the cluster to match a cluster file
+    /// Change the cluster to match a compose file
     Apply(ApplyArgs),
-    /// Print the JSON Schema of the cluster file, for editors
+    /// Print the JSON Schema of the compose file, for editors
     Schema,
-    /// Print a cluster file's topology for Mermaid, or with -o dot for Graphviz
+    /// Print a compose file's topology for Mermaid, or with -o dot for Graphviz
     Graph {
         #[command(flatten)]
         file: FileArg,
         #[command(flatten)]
         env: EnvArg,
     },
-    /// List the states saved before each apply, newest first
+    /// List the backups of the cluster state that were saved before each apply, newest first
     History,
-    /// Return the cluster to a saved state, removing everything that it does not list
+    /// Roll the cluster back to a backup, and delete the services and routes that the backup does not list
     Rollback {
-        /// A number from `compose history`, or a file [default: 1, the newest]
+        /// Backup to restore: a number from `compose history`, or a file [default: 1, the newest]
         #[arg(value_name = "N|FILE")]
         backup: Option<String>,
     },
-    /// Keep the changes made by `compose apply --confirm-within`
+    /// Confirm the changes made by `compose apply --confirm-within`, so that they are not reverted
     Confirm,
 }
 
 #[derive(Args)]
 pub struct FileArg {
-    /// Cluster file, or - for stdin
+    /// Compose file, or - for stdin
     #[arg(value_name = "FILE", default_value = "cluster.yaml")]
     pub path: PathBuf,
 }
 
 #[derive(Args, Default)]
 pub struct EnvArg {
-    /// File of NAME=VALUE lines for ${NAME} in the cluster file; other values come from the environment
+    /// File of NAME=VALUE lines for ${NAME} in the compose file; other values come from the environment
     #[arg(long, value_name = "FILE")]
     pub env_file: Option<PathBuf>,
 }
@@ -87,7 +87,7 @@ pub struct ReachArgs {
     /// Delete services and routes that the file does not list
     #[arg(long)]
     pub prune: bool,
-    /// Skip peers that do not respond, and exit with 6
+    /// Skip peers that do not respond, and exit with code 6 if any were skipped
     #[arg(long)]
     pub ignore_unreachable: bool,
     /// JSON file with the credentials of peers bootstrapped elsewhere: {"PEER": {"client_id", "client_secret"}}
@@ -103,7 +103,7 @@ pub struct DiffArgs {
     pub file: FileArg,
     #[command(flatten)]
     pub reach: ReachArgs,
-    /// Exit with 10 if there are changes to apply
+    /// Exit with code 10 if there are changes to apply
     #[arg(long)]
     pub exit_code: bool,
     /// Save the plan to this file, to apply it later
@@ -113,25 +113,25 @@ pub struct DiffArgs {
 
 #[derive(Args)]
 pub struct ApplyArgs {
-    /// Cluster file or a plan saved by `compose diff --out`, or - for stdin
+    /// Compose file or a plan saved by `compose diff --out`, or - for stdin
     #[arg(value_name = "FILE|PLAN", default_value = "cluster.yaml")]
     pub path: PathBuf,
     #[command(flatten)]
     pub reach: ReachArgs,
-    /// License for new peers, instead of the one that the cluster file names
+    /// License for new peers, instead of the one that the compose file names
     #[arg(long, value_name = "FILE")]
     pub license_file: Option<PathBuf>,
     /// Save the peers and the credential in the config file; --save-config=false turns this off
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true)]
     #[arg(default_value = "true", default_missing_value = "true", action = clap::ArgAction::Set)]
     pub save_config: bool,
-    /// Do not show warnings about the cluster file
+    /// Do not show warnings about the compose file
     #[arg(long, conflicts_with = "strict")]
     pub skip_validate: bool,
-    /// Refuse a cluster file that has warnings
+    /// Refuse a compose file that has warnings
     #[arg(long)]
     pub strict: bool,
-    /// Undo the changes unless you run `compose confirm` within this time (5s to 1h)
+    /// Revert the changes unless you run `compose confirm` within this time (5s to 1h)
     #[arg(long, value_name = "TIME", value_parser = parse_confirm_within)]
     pub confirm_within: Option<Duration>,
 }

@@ -8,7 +8,7 @@ use std::{ffi::OsString, path::PathBuf, time::Duration};
 #[derive(Args, Default, Clone)]
 #[command(next_help_heading = "Global options")]
 pub struct Globals {
-    /// The keys that may sign licenses. They come from the program, not from the command line.
+    /// The public keys that may sign licenses. They are built into the program and are not a command-line option.
     #[arg(skip)]
     pub trust_roots: TrustRoots,
     /// Agent to connect to, for example http://10.0.0.1:8080

@@ -71,7 +71,8 @@ pub struct BackupRestoreArgs {
     /// Backup file, or - for stdin
     #[arg(value_name = "FILE")]
     pub file: PathBuf,
-    /// Accept changes before any peer has been reached; they overwrite what changed in a service since the backup
+    /// Let the restored agent accept changes before it has synced with another peer; this can overwrite edits made to a
+    /// service since the backup
     #[arg(long)]
     pub allow_changes: bool,
     /// The agent's data directory [default: DATA_DIR of the installed agent]

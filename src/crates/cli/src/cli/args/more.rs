@@ -23,14 +23,14 @@ pub enum CredentialsCommand {
         #[arg(long, value_name = "TEXT")]
         description: Option<String>,
     },
-    /// Revoke a credential and all of its tokens immediately
+    /// Revoke a credential and all of its access tokens immediately
     #[command(visible_aliases = ["rm", "delete"])]
     Revoke {
         /// Client id of the credential
         #[arg(value_name = "ID")]
         id: String,
     },
-    /// Give the cluster's shared credential a new secret; the old one works for 24 more hours
+    /// Give the cluster's shared credential a new secret; the old secret stays valid for 24 hours
     Rotate {
         /// Write the new secret to the config file
         #[arg(long)]
@@ -126,7 +126,7 @@ pub enum CacheCommand {
     Refresh,
     /// Show the location and age of the cache
     Status,
-    /// Remove the cache and the cached tokens
+    /// Delete the completion cache and the cached access tokens
     Clear,
 }
 
@@ -151,7 +151,7 @@ pub struct LogsArgs {
     /// Show only lines since this time, such as 30m, 1d, 2026-01-31 (UTC) or 2026-01-31T08:00:00Z
     #[arg(long, value_name = "TIME", value_parser = parse_since)]
     pub since: Option<UnixTime>,
-    /// Lowest level to show; with -f, this may be more detailed than the agent's own log level
+    /// Lowest log level to show; with -f, this may be more detailed than the agent's own log level
     #[arg(long, value_name = "LEVEL", ignore_case = true, value_parser = ["error", "warn", "info", "debug", "trace"])]
     pub level: Option<String>,
 }
@@ -197,7 +197,7 @@ pub struct PerfArgs {
 
 #[derive(Args)]
 pub struct TestArgs {
-    /// Server to connect to, as its clients address it
+    /// Server to connect to, given by the address that its clients use
     #[arg(value_name = "HOST:PORT")]
     pub dest: String,
     /// Client address to test with [default: the address of the connected agent's host]
@@ -216,17 +216,17 @@ pub struct FlowsArgs {
     /// List only flows in this state
     #[arg(long, value_name = "STATE", ignore_case = true, value_parser = PossibleValuesParser::new(FlowState::ALL.iter().map(|s| s.text())))]
     pub state: Option<String>,
-    /// Maximum number of flows to list; the newest are kept
+    /// Maximum number of flows to list; if there are more, the newest are shown
     #[arg(long, value_name = "N", default_value_t = 1000, value_parser = clap::value_parser!(u32).range(1..=10_000))]
     pub limit: u32,
 }
 
 #[derive(Subcommand)]
 pub enum AuditCommand {
-    /// List the requested changes with their time, author and result
+    /// List the change requests that the agent has received, with their time, author and result
     #[command(visible_alias = "ls")]
     List {
-        /// Maximum number of entries to list; the newest are kept
+        /// Maximum number of entries to list; if there are more, the newest are shown
         #[arg(long, value_name = "N", default_value_t = 1000, value_parser = clap::value_parser!(u32).range(1..=10_000))]
         limit: u32,
     },
@@ -289,13 +289,13 @@ pub struct RoutesDeleteArgs {
     /// Destination network of the route; the same as --dest-cidr
     #[arg(value_name = "NETWORK", conflicts_with_all = ["dest_cidr", "route"])]
     pub network: Option<String>,
-    /// Service that has the route [default with a network: any service whose source is the connected agent]
+    /// Service that has the route [default if a network is given: any service whose source is the connected agent]
     #[arg(long, value_name = "SERVICE")]
     pub service: Option<String>,
     /// Id of the route within its service
     #[arg(long, value_name = "ID")]
     pub route: Option<u32>,
-    /// Target peer of the route, instead of its service
+    /// Select the route by its target peer instead of by its service
     #[arg(long, value_name = "PEER", conflicts_with_all = ["service", "route"])]
     pub via: Option<String>,
     /// Source network of the route, if it has one

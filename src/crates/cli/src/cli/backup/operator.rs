@@ -1,4 +1,4 @@
-//! Saves and restores what a host needs outside its data directory: the key of a self-made license, the agent's
+//! Saves and restores what a host needs outside its data directory: the key of a self-signed license, the agent's
 //! settings, and a credential in the operator's config file.
 
 use super::failed;

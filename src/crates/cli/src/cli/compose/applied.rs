@@ -12,7 +12,7 @@ use std::{
     path::PathBuf,
 };
 
-/// The applied routes, keyed by the service name in lower case.
+/// The routes that the last `compose apply` on this machine requested, keyed by the service name in lower case.
 type Applied = BTreeMap<String, BTreeSet<Covers>>;
 
 /// The source and destination networks of a route.
@@ -27,7 +27,7 @@ fn read(cluster_id: &str) -> Applied {
     text.and_then(|text| serde_json::from_str(&text).ok()).unwrap_or_default()
 }
 
-/// Marks the routes in `live` that an apply on this machine requested.
+/// Marks the routes in the live cluster state that an earlier `compose apply` on this machine requested.
 pub fn mark(live: &mut Live) {
     let Some(applied) = live.cluster_id.as_deref().map(read) else { return };
     for service in &mut live.services {

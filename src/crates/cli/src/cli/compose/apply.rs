@@ -170,7 +170,7 @@ fn license_path(args: &ApplyArgs, wanted: &Loaded) -> Result<PathBuf, CliError> 
     args.license_file.clone().or(listed).ok_or_else(|| {
         let text = "a license is required, because some peers in the file are not bootstrapped yet";
         CliError::new(Exit::General, "MISSING_FIELD", text)
-            .with_hint("add `license: FILE` to the cluster file, or pass --license-file FILE")
+            .with_hint("add `license: FILE` to the compose file, or pass --license-file FILE")
     })
 }
 
@@ -278,7 +278,7 @@ async fn refuse_unconfirmed(session: &CliSession) -> Result<(), CliError> {
     // Ignore errors: an agent that lacks this endpoint, or denies it to this caller, must not block the apply.
     let response: PendingList = session.call(ApiCall::get(PENDING_CONFIRM)).await.unwrap_or_default();
     let Some(pending) = response.pending.first() else { return Ok(()) };
-    let text = "an earlier change has not been confirmed yet";
+    let text = "cannot make changes while an earlier change is waiting for confirmation";
     let error = CliError::new(Exit::General, "CONFLICT", text);
     let error = error.with_fact("undone at", &pending.deadline);
     Err(error.with_hint("run `arctic compose confirm`, or wait until the earlier change is reverted"))

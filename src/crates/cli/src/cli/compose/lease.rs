@@ -13,16 +13,17 @@ use arctic_host::env::{Clock, SystemClock};
 use serde_json::{Value, json};
 use std::{cell::Cell, fs, path::PathBuf, time::Duration};
 
-/// The lock's lifetime in seconds. It exceeds the longest step without `--wait`, which is adding a peer (65 s).
+/// The lifetime of the cluster lock in seconds. It exceeds the longest step without `--wait`, which is adding a peer
+/// (65 s).
 const TTL_S: u64 = 120;
 const RENEW_AFTER: Duration = Duration::from_secs(20);
-/// The time within which every healthy peer learns that the lock was released.
+/// The longest expected time until every healthy peer has learned that the cluster lock was released.
 const RELEASED_WITHIN: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 const LOCKED: &str = "CLUSTER_LOCKED";
 const NO_RESPONSE: &str = "AGENT_UNREACHABLE";
-/// The prefix of the lock file's content while the lock is being requested. The lock's purpose follows it. Once the
-/// lock is granted, the token replaces the content.
+/// The prefix that the local token file contains while the cluster lock is being requested, followed by the lock's
+/// purpose. Once the lock is granted, its token replaces this content.
 const ASKED: &str = "asked for: ";
 
 pub struct Lease {
@@ -113,7 +114,8 @@ async fn claim(session: &CliSession, body: &Value) -> Result<LockState, CliError
     }
 }
 
-/// Writes `text` to the lock file for the next run on this machine, or removes the file if `text` is `None`.
+/// Writes `text` to the local record of the cluster lock, which the next run on this machine reads. Removes that file
+/// if `text` is `None`.
 fn keep(session: &CliSession, note: Option<&Note>, text: Option<&str>) {
     let Some(note) = note else { return };
     let kept = match text {

@@ -1,4 +1,4 @@
-//! Loads a cluster file: reads its text, substitutes variables, and reports every problem in it.
+//! Loads a compose file: reads its text, substitutes variables, and reports every problem in it.
 
 use crate::{
     cli::{
@@ -46,7 +46,7 @@ pub fn document(globals: &Globals, path: &Path, text: &str) -> Result<Document, 
     parse(text).map_err(|found| invalid(globals, &name_of(path), text, &[found]))
 }
 
-/// Reads and validates a cluster file and substitutes its variables. If the file is invalid, prints the diagnostics and
+/// Reads and validates a compose file and substitutes its variables. If the file is invalid, prints the diagnostics and
 /// returns an error that counts them.
 pub fn load(globals: &Globals, path: &Path, env: &EnvArg, rules: Rules) -> Result<Loaded, CliError> {
     let text = read_text(path)?;
@@ -89,7 +89,7 @@ pub fn invalid(globals: &Globals, name: &str, text: &str, found: &[Diagnostic]) 
     error
 }
 
-/// Reads the license that a cluster file names, without changing its bytes. The signature is not checked, because only
+/// Reads the license that a compose file names, without changing its bytes. The signature is not checked, because only
 /// an agent can verify it.
 pub fn read_license(file: &Path) -> Result<Box<RawValue>, CliError> {
     let license = bootstrap::read_license(file)?;

@@ -1,4 +1,4 @@
-//! `arctic compose …` (compose.md): compares a cluster file with running agents and applies it.
+//! `arctic compose …` (compose.md): compares a compose file with running agents and applies it.
 //!
 //! | module | job |
 //! |---|---|

@@ -41,7 +41,7 @@ services:
       - { source_cidr: 10.0.0.0/8, dest_cidr: 192.168.100.0/24, priority: 100 }
 ";
 
-/// Writes a cluster file that describes the current cluster, or an example file if no agent responds.
+/// Writes a compose file that describes the current cluster, or an example file if no agent responds.
 pub async fn init(globals: &Globals, path: &Path, force: bool) -> Result<(), CliError> {
     let to_stdout = path.as_os_str() == "-";
     if !to_stdout && !force && path.exists() {
@@ -120,7 +120,7 @@ pub fn validate(globals: &Globals, path: &Path, strict: bool, env: &EnvArg) -> R
         if fs::metadata(&place).is_err() {
             let text = format!("the license file {} does not exist", place.display());
             let error = CliError::new(Exit::General, "FILE_INVALID", text);
-            return Err(error.with_hint("the license path is relative to the directory of the cluster file"));
+            return Err(error.with_hint("the license path is relative to the directory of the compose file"));
         }
         match load::read_license(&place) {
             // An expired license is only a warning, because peers that are already bootstrapped do not need this file.
@@ -140,7 +140,7 @@ pub fn validate(globals: &Globals, path: &Path, strict: bool, env: &EnvArg) -> R
     session::print_result(&view, &text, object)
 }
 
-/// Prints the JSON Schema of a cluster file. The output is JSON regardless of `--output`.
+/// Prints the JSON Schema of a compose file. The output is JSON regardless of `--output`.
 pub fn schema() -> Result<(), CliError> {
     print(&output::pretty(&compose::schema()));
     Ok(())

@@ -36,9 +36,9 @@ use std::{
 };
 use tokio::signal::unix::{SignalKind, signal};
 
-/// The time within which every peer learns about a new peer.
+/// The longest time to wait for every peer to learn about a new peer.
 const INTRODUCED_WITHIN: Duration = Duration::from_secs(60);
-/// The time within which every peer learns about a write.
+/// The longest time to wait for a write to reach the other peers.
 const PROPAGATED_WITHIN: Duration = Duration::from_secs(20);
 const POLL_INTERVAL: Duration = Duration::from_millis(300);
 /// The number of services that are written concurrently. Agents commit concurrent writes to disk in one batch.
@@ -49,7 +49,7 @@ pub struct Job {
     pub purpose: String,
     /// Whether a recomputed plan may be executed without the operator reviewing it.
     pub may_replan: bool,
-    /// Whether only services are changed. Peers then stay unchanged and need not respond.
+    /// Whether the run changes only services. If so, peers stay unchanged and need not respond.
     pub only_services: bool,
     pub file: ClusterFile,
     pub plan: Plan,
@@ -84,7 +84,8 @@ pub struct RunSummary {
     pub not_applied: Option<CliError>,
 }
 
-/// A revert that the source peers of the changed services execute unless the operator confirms in time.
+/// A scheduled revert of an unconfirmed apply. The source peers of the changed services execute it unless the operator
+/// confirms the changes in time.
 struct PendingRevert {
     id: String,
     owners: Vec<PeerId>,
@@ -145,7 +146,7 @@ pub struct Run<'a> {
     interrupts: Interrupts,
     interrupted: Cell<Option<Exit>>,
     lock_lost: RefCell<Option<CliError>>,
-    /// The total number of steps. `reached` counts those that have been started or skipped.
+    /// The total number of steps in the plan. `reached` counts the steps that have been started or skipped.
     total: usize,
     reached: Cell<usize>,
     unmet: BTreeSet<Need>,
@@ -361,8 +362,8 @@ impl<'a> Run<'a> {
         Ok(response)
     }
 
-    /// Sends a write that may need a name or a service slot freed by this run, and retries until the agent sees the
-    /// deletion.
+    /// Sends a write that may depend on a service deletion earlier in this run, because it reuses the name or the
+    /// licensed capacity. Retries until the agent sees the deletion.
     async fn write_once_free<T: Response>(&self, call: impl Fn() -> ApiCall) -> Result<T, CliError> {
         let is_taken = |code: &str| matches!(code, "ALREADY_EXISTS" | "SERVICE_LIMIT_EXCEEDED");
         self.write_once_propagated(call, |code| self.deleted_any.get() && is_taken(code)).await
@@ -396,7 +397,7 @@ impl<'a> Run<'a> {
     }
 
     fn peer(&self, name: &str) -> Result<&'a Peer, CliError> {
-        let unknown = || CliError::not_found(format!("peer {name} is not listed in the cluster file"));
+        let unknown = || CliError::not_found(format!("peer {name} is not listed in the compose file"));
         self.job.file.peers.iter().find(|p| p.name == name).ok_or_else(unknown)
     }
 

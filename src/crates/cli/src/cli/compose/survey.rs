@@ -1,4 +1,4 @@
-//! Finds the agents at the endpoints listed in a cluster file and reads the cluster state (compose.md §4, step 2).
+//! Finds the agents at the endpoints listed in a compose file and reads the cluster state (compose.md §4, step 2).
 
 use super::{applied, id_of};
 use crate::{
@@ -27,7 +27,7 @@ pub const API_ACCESS_INTERNAL: &str = "API_ACCESS_INTERNAL";
 pub struct Survey {
     pub session: CliSession,
     pub live: Live,
-    /// What was found at the endpoints of each peer in the file, in the file's order.
+    /// The result of contacting each peer of the compose file, in the file's order.
     pub contacts: Vec<Contact>,
     /// The name of each peer that did not respond, with the reason.
     pub unreached: Vec<(String, String)>,
@@ -61,7 +61,7 @@ pub async fn survey(globals: &Globals, file: &ClusterFile, reach: &ReachArgs) ->
         return Err(CliError::new(
             Exit::Unreachable,
             "PEER_UNREACHABLE",
-            "none of the peers in the cluster file responds",
+            "none of the peers in the compose file responds",
         ));
     }
     let credentials = reach.credentials_file.as_deref().map(credentials_of).transpose()?.unwrap_or_default();
@@ -127,7 +127,8 @@ async fn connect_to(
     of_session(session).await
 }
 
-/// Returns the peer from which `live` was read. The result is valid only until the views of other peers are added.
+/// Returns the peer from which the cluster state `live` was read. The result is valid only until the peer lists of
+/// other peers are merged into `live`.
 pub fn connected_peer(live: &Live) -> Option<PeerId> {
     live.peers.iter().find(|p| p.views.contains_key(&p.id)).map(|p| p.id)
 }
@@ -228,7 +229,7 @@ struct GivenCredential {
     client_secret: String,
 }
 
-/// Reads the credentials file, whose keys are peer names from the cluster file or peer ids.
+/// Reads the credentials file, whose keys are peer names from the compose file or peer ids.
 fn credentials_of(path: &Path) -> Result<BTreeMap<String, GivenCredential>, CliError> {
     let wrong = |reason: String| {
         let error = CliError::new(Exit::Config, "CONFIG_INVALID", "cannot read the credentials file");
@@ -267,7 +268,7 @@ async fn identify_all(session: &CliSession, peers: &[Peer]) -> Vec<Result<Identi
             other != n && found.is_some_and(|(found, place)| found == id && place <= at)
         };
         if found.iter().enumerate().any(is_of_another) {
-            let text = "a different peer from the cluster file responds at its endpoints";
+            let text = "a different peer from the compose file responds at its endpoints";
             *response = Err(CliError::new(Exit::Unreachable, "PEER_UNREACHABLE", text));
         }
     }

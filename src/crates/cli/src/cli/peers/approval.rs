@@ -37,7 +37,7 @@ pub async fn mode(session: &CliSession, mode: Option<&str>) -> Result<(), CliErr
     let response = response.map_err(compat::explain_missing_admission)?;
     session.log.warn_all(&response.warnings);
     let meaning = match response.mode.as_str() {
-        "approval" => "a host that has only the license waits until an operator approves it",
+        "approval" => "a host that has the license but no invitation cannot join until an operator approves it",
         _ => "every host that has the license can join",
     };
     let mode = format!("{} ({meaning})", response.mode);
@@ -103,8 +103,10 @@ async fn find(session: &CliSession, wanted: &str) -> Result<String, CliError> {
     let ids: Vec<String> = hosts(session).await?.into_iter().filter(is_meant).map(|host| host.id).collect();
     match ids.as_slice() {
         [id] => Ok(id.clone()),
-        [] => Err(CliError::not_found(format!("no host `{wanted}` is waiting for approval at this agent"))
-            .with_hint("a host waits at the peer that it contacted; check with: arctic peers pending --peer PEER")),
+        [] => Err(CliError::not_found(format!("no host `{wanted}` is waiting for approval at this agent")).with_hint(
+            "a join request is listed only on the peer that received it; to check another peer, run: arctic \
+                 peers pending --peer PEER",
+        )),
         _ => Err(CliError::usage(format!("several waiting hosts are named `{wanted}`"))
             .with_fact("ids", ids.join(", "))
             .with_hint("compare the public keys in `arctic peers pending`, and pass the id of the right host")),

@@ -10,9 +10,9 @@ use arctic_core::model::{PeerId, UnixTime};
 use arctic_host::env::{Clock, SystemClock};
 use std::time::Duration;
 
-/// The time within which an agent retries a handshake that it attempted too early.
+/// How long to wait for an agent to retry a peer handshake that it attempted too early.
 const HANDSHAKE_WITHIN: Duration = Duration::from_secs(30);
-/// The time within which the first round of gossip with a new peer completes.
+/// How long to wait for the first round of gossip with a new peer to complete.
 const GOSSIP_WITHIN: Duration = Duration::from_secs(5);
 
 /// Returns the id of the peer that `argument` names. Waits for the peer to appear if the agent's peer list is still

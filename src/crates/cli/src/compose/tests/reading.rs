@@ -1,4 +1,4 @@
-//! Checks that all problems in a cluster file are reported together, each with its position.
+//! Checks that all problems in a compose file are reported together, each with its position.
 
 use crate::compose::{ClusterFile, Diagnostic, Live, Rules, export, parse, read, schema};
 use arctic_core::model::Transport;

@@ -7,7 +7,8 @@ use proptest::prelude::*;
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(300))]
 
-    /// Runs the lanes of each stage in reverse order, and interleaves them one step at a time.
+    /// Simulates concurrent execution: within each stage of a plan, interleaves the services' steps one at a time, with
+    /// the services in reverse order.
     #[test]
     fn lanes_of_a_stage_can_run_in_any_order(from in live_state(), to in live_state(), prune in any::<bool>(), full in any::<bool>()) {
         let file = file_of(&export(&to, &[], false).text);

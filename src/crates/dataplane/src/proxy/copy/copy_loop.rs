@@ -40,17 +40,17 @@ const STOP_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 // A FIN is not visible while it is queued behind data in the sender's kernel or in the other gateway. So a shutdown
 // also waits for flows whose sender may have finished.
 
-/// A shutdown waits this long plus two RTTs for every flow, because data may be in flight.
+/// The minimum time, in addition to two RTTs, that a shutdown waits for every flow, because data may be in flight.
 const STOP_GRACE: Duration = Duration::from_millis(100);
-/// A shutdown also waits for a flow that has moved `ONE_WAY_BYTES` in one direction without a response, until the flow
-/// has been idle for `ONE_WAY_SILENCE`.
+/// The thresholds by which a shutdown detects a one-way transfer. It waits for a flow that has carried `ONE_WAY_BYTES`
+/// without a response, until the flow has been idle for `ONE_WAY_SILENCE`.
 const ONE_WAY_BYTES: u64 = 4 << 10;
 const ONE_WAY_SILENCE: Duration = Duration::from_secs(2);
-/// If a flow moves this many bytes during a shutdown, its sender had not finished, because the buffers along the path
-/// hold less.
+/// An upper bound on the bytes that all buffers along a flow's path can hold. If a flow carries this many during a
+/// shutdown, its sender had not finished.
 const BUFFERED_MAX_BYTES: u64 = 64 << 20;
 
-/// A flow's quotas under the bandwidth limit of its service.
+/// A flow's send quotas in both directions, which enforce the bandwidth limit of its service.
 pub(crate) struct Shape {
     /// The quota for data read from the client or server.
     pub outward: SendQuota,
@@ -70,22 +70,25 @@ pub(crate) struct Start {
     /// Bytes that were already read from the other peer.
     pub to_edge: Vec<u8>,
     pub shape: Option<Shape>,
-    /// Whether a read has already returned the edge socket's error. The kernel reports an error only once, and a clean
-    /// end of stream after that.
+    /// Whether a read has already returned the error of the socket to the client or server. The kernel reports an error
+    /// only once, and a clean end of stream after that.
     pub edge_was_reset: bool,
 }
 
 /// How a stream ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum End {
-    /// Both directions ended cleanly. The two sockets may still hold unacknowledged data.
+    /// The outcome in which both directions of the flow ended cleanly. The two sockets may still hold unacknowledged
+    /// data.
     Closed,
-    /// The connection to the local client or server failed. The other peer has received all of its data, or has lost
-    /// its own edge connection too.
+    /// The outcome in which the connection to the local client or server failed. The other peer has received all of
+    /// that connection's data, or has lost the connection to its own client or server too.
     EdgeReset,
-    /// The other peer aborted the stream, or the transport failed. All received data was written to the edge socket.
+    /// The outcome in which the other peer aborted the stream, or the transport failed. All received data was written
+    /// to the local client or server.
     CarrierReset,
-    /// One end has closed, and the other end keeps writing without reading its remaining data.
+    /// The outcome in which one end of the flow has closed, and the other end keeps writing without reading its
+    /// remaining data.
     WriterBlocked,
 }
 
@@ -98,11 +101,11 @@ impl End {
             (Self::EdgeReset, Role::Exit) => "reset by the destination",
             (Self::CarrierReset, Role::Source) => "reset by the destination, the target peer or the network",
             (Self::CarrierReset, Role::Exit) => "reset by the client, the source peer or the network",
-            (Self::WriterBlocked, _) => "reset by one end while the other kept writing without reading",
+            (Self::WriterBlocked, _) => "reset because one end closed while the other kept writing without reading",
         }
     }
 
-    /// Returns whether the edge socket must stay open until the client or server has received all data.
+    /// Returns whether the socket to the client or server must stay open until that application has received all data.
     pub(super) fn leaves_data_for_edge(self) -> bool {
         matches!(self, Self::Closed | Self::CarrierReset)
     }
@@ -127,7 +130,8 @@ struct Direction {
     sizing: Sizing,
     /// Whether the last read found no data.
     is_caught_up: bool,
-    /// The total number of bytes read, now and at the last periodic check.
+    /// The total number of bytes read in this direction of the flow. `bytes_at_check` is the value at the last periodic
+    /// check.
     bytes: u64,
     bytes_at_check: u64,
     /// The number of bytes read since the opposite direction last carried data.
@@ -183,7 +187,8 @@ pub(super) struct CopyLoop<S, E> {
     delivery: Delivery,
     shape: Option<Shape>,
     pace: Option<Pace>,
-    /// The read rate in bytes per second that was last passed to `Carrier::expect_reads_at`.
+    /// The expected read rate in bytes per second that was last given to `Carrier::expect_reads_at`, which sizes the
+    /// receive window.
     expected_rate: u64,
     /// The direction from the local client or server to the other peer.
     outward: Direction,
@@ -191,8 +196,8 @@ pub(super) struct CopyLoop<S, E> {
     inward: Direction,
     edge_failed: bool,
     carrier_failed: bool,
-    /// Whether another call has consumed the edge socket's error, so that a read reports a false FIN after the last
-    /// byte.
+    /// Whether another call has consumed the error of the socket to the client or server, so that a read reports a
+    /// false FIN after the last byte.
     edge_error_taken: bool,
     is_keepalive_postponed: bool,
     discard: Discard,
@@ -310,7 +315,8 @@ impl<S: Carrier, E: Edge> CopyLoop<S, E> {
         (is_peer_gone || self.carrier_failed || is_delivered).then_some(End::EdgeReset)
     }
 
-    /// Moves data from the edge socket to the carrier. Returns `Ready` if it stopped only to yield to other tasks.
+    /// Copies data from the local client or server to the other peer. Returns `Ready` if it stopped only to yield to
+    /// other tasks.
     fn poll_outward(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         for _ in 0..ROUNDS {
             if self.carrier_failed {
@@ -327,7 +333,8 @@ impl<S: Carrier, E: Edge> CopyLoop<S, E> {
         Poll::Ready(())
     }
 
-    /// Performs one step of the outward direction. An error means that the carrier has failed.
+    /// Performs one step of copying from the local client or server to the other peer. An error means that the stream
+    /// to that peer has failed.
     fn poll_outward_step(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         while !self.outward.held.rest().is_empty() {
             let sent = ready!(self.carrier.poll_send(cx, self.outward.held.rest()))?;
@@ -413,7 +420,8 @@ impl<S: Carrier, E: Edge> CopyLoop<S, E> {
         }
     }
 
-    /// Moves data from the carrier to the edge socket. Returns `Ready` if it stopped only to yield to other tasks.
+    /// Copies data from the other peer to the local client or server. Returns `Ready` if it stopped only to yield to
+    /// other tasks.
     fn poll_inward(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         for _ in 0..ROUNDS {
             let mut held = std::mem::take(&mut self.inward.held);
@@ -435,8 +443,8 @@ impl<S: Carrier, E: Edge> CopyLoop<S, E> {
         Poll::Ready(())
     }
 
-    /// Writes to the edge socket and returns the number of bytes written. If the socket has failed, all of `data` is
-    /// discarded and counts as written.
+    /// Writes to the local client or server and returns the number of bytes written. If the socket has failed, all of
+    /// `data` is discarded and counts as written.
     fn write_edge(&mut self, cx: &mut Context<'_>, data: &[u8]) -> usize {
         let mut written = 0;
         while written < data.len() && !self.edge_failed {

@@ -13,11 +13,11 @@ use std::{
 };
 use tokio::time::Instant;
 
-/// After the other end has closed, an application may send this many bytes between two of its reads. They are
-/// discarded.
+/// The most bytes that are discarded between two reads of an application that keeps sending after the other end of its
+/// flow has closed.
 const DISCARD_MAX_BYTES: usize = 256 << 10;
-/// An application that has sent `DISCARD_MAX_BYTES` and reads nothing for this long is blocked in a write, and must be
-/// reset.
+/// The timeout for detecting an application that is blocked in a write: it has sent `DISCARD_MAX_BYTES` to a closed
+/// flow and reads nothing for this long. Its connection is then reset.
 const BLOCKED_WRITER_TIMEOUT: Duration = Duration::from_secs(30);
 const BACKOFF_MIN: Duration = Duration::from_millis(10);
 const BACKOFF_MAX: Duration = Duration::from_millis(250);
@@ -63,8 +63,8 @@ impl Discard {
         self.bytes += bytes;
     }
 
-    /// Reads and discards data from the edge socket, up to `DISCARD_MAX_BYTES`. Returns `Ready` when the application
-    /// has stopped sending.
+    /// Reads and discards data from the local client or server, up to `DISCARD_MAX_BYTES`. Returns `Ready` when that
+    /// application has stopped sending.
     pub fn poll_edge(&mut self, cx: &mut Context<'_>, edge: &impl Edge) -> Poll<()> {
         with_plain(|plain| {
             while self.has_room() {

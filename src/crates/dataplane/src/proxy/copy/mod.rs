@@ -48,7 +48,8 @@ use tokio::{
 pub(super) const MAX_FLOWS: usize = 65_536;
 /// How often [`Copier::cut`] checks whether all data has been delivered.
 const DELIVERY_POLL_INTERVAL: Duration = Duration::from_millis(10);
-/// The other peer has this many RTTs to confirm an aborted stream, in addition to [`Timing::cut_reply`].
+/// The number of RTTs, in addition to [`Timing::cut_reply`], within which the other peer must confirm that a stream was
+/// aborted.
 const CUT_ROUND_TRIPS: u32 = 4;
 
 /// Returns the maximum number of open flows. Each flow uses two file descriptors. A quarter of the descriptors, but at
@@ -63,7 +64,7 @@ pub(super) fn flows_max() -> usize {
 pub(crate) struct Copier {
     pub budget: Arc<Budget>,
     pub deliveries: Arc<Deliveries>,
-    /// One permit for each flow.
+    /// The semaphore that limits the number of open flows. Each flow holds one permit.
     pub permits: Arc<Semaphore>,
     counters: Arc<Counters>,
     tuning: Arc<Tuning>,
@@ -172,8 +173,8 @@ impl Copier {
         (end, copying.into_parts())
     }
 
-    /// Spawns a task that delivers the remaining data to the edge socket, so that the carrier is free for the next
-    /// stream.
+    /// Spawns a task that delivers the remaining data to the local client or server, so that the connection to the
+    /// other peer is free for the next stream.
     fn linger(&self, edge: Arc<TcpStream>, delivery: Delivery) {
         // The socket counts against the limit on flows. It stays open even at the limit, because its data was acknowledged.
         let permit = self.take_permit();
@@ -189,7 +190,8 @@ impl Copier {
         });
     }
 
-    /// Aborts a stream that holds no data that anyone is waiting for. Returns the carrier if it can be reused.
+    /// Aborts a stream whose buffered data is no longer needed. Returns the connection to the other peer if it can be
+    /// reused.
     async fn cut<S: ProxyCarrier>(&self, mut carrier: S) -> Option<S> {
         let reply_timeout = self.timing.cut_reply + CUT_ROUND_TRIPS * carrier.round_trip()().unwrap_or_default();
         // Data sent before the reset must arrive before the abort signal. That signal is a `CUT` marker, a FIN without
@@ -215,8 +217,8 @@ impl Copier {
     }
 }
 
-/// Gives an edge socket the smallest window before anything is read from it. The kernel's autotuning would grow the
-/// window outside the budget.
+/// Sets the receive window of a client's or server's socket to the minimum before the first read. The kernel's
+/// autotuning would otherwise grow the window outside the memory budget.
 pub(super) fn start_small(edge: &TcpStream) -> io::Result<()> {
     sockets::set_receive_buffer(edge, WINDOW_MIN_BYTES)
 }

@@ -68,8 +68,8 @@ impl Gateway {
         Self { copying, linger: None, closed: None, has_seen_error: [false; 2], budget, woken }
     }
 
-    /// Polls the gateway if it has a reason to run, and returns whether it had one. `errors` tells whether the edge
-    /// socket and the carrier report an error.
+    /// Polls the simulated gateway if it was woken or its timer is due, and returns whether it was polled. `errors`
+    /// tells whether the edge socket and the carrier report an error.
     fn run(&mut self, now: Instant, errors: [bool; 2]) -> bool {
         let timer =
             self.copying.as_ref().and_then(CopyLoop::next_check).or(self.linger.as_ref().map(Linger::next_check));
@@ -165,12 +165,12 @@ enum Event {
     Write(usize, usize),
     Read(usize, usize),
     HalfClose(usize),
-    /// The application reads what has arrived and closes its socket.
+    /// The test event in which the application reads what has arrived and closes its socket.
     Close(usize),
     Reset(usize),
-    /// A link stalls or resumes. The WAN is link 1.
+    /// The test event in which a link stalls or resumes. The WAN is link 1.
     Stall(usize, bool),
-    /// Seconds pass, and the timers of kernels and gateways expire.
+    /// The test event in which seconds pass, so that the timers of kernels and gateways expire.
     Wait(u64),
 }
 

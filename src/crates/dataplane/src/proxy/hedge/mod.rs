@@ -31,11 +31,11 @@ use smallvec::SmallVec;
 use std::{fmt, io, time::Duration};
 use tokio::time::Instant;
 
-/// How long data that was acknowledged to a client waits for a target peer to become reachable. Linux retransmits for
-/// about as long.
+/// How long a flow waits for a target peer to become reachable if the client's data has already been acknowledged.
+/// Linux retransmits for about as long.
 pub(super) const OUTAGE_MAX: Duration = Duration::from_secs(900);
-/// The reply timeout is checked in this many steps. Each step is shorter than a connection's TCP user timeout, which
-/// may have to be removed before it expires.
+/// The number of intervals into which the wait for the target peer's reply is divided. Each interval is shorter than a
+/// connection's TCP user timeout, which may have to be removed before it expires.
 const REPLY_CHECKS: u32 = 4;
 
 /// The transports that an attempt may use.
@@ -73,26 +73,27 @@ pub(super) enum Connect {
 pub(super) enum Action {
     /// Get a connection, and call [`HedgedAttempt::handle_connected`] or [`HedgedAttempt::handle_connect_failure`].
     Connect(Connect),
-    /// Start sending the stream on a new leg, from its first byte.
+    /// The action that starts sending the stream, from its first byte, on another connection to the target peer.
     Send { leg: Leg, with_ticket: bool },
     /// Keep sending, and call [`HedgedAttempt::handle_reply`] or, at `until`, [`HedgedAttempt::handle_timeout`].
     Wait { leg: Leg, until: Instant, reads_client: bool },
-    /// Read the leg's status and pass it to [`HedgedAttempt::handle_status`].
+    /// The action that reads a connection's acknowledgement status and passes it to [`HedgedAttempt::handle_status`].
     Inspect(Leg),
-    /// Let the kernel retransmit on this TCP connection for as long as an outage lasts.
+    /// The action that removes a TCP connection's user timeout, so that the kernel retransmits for as long as an outage
+    /// lasts.
     LiftUserTimeout(Leg),
-    /// Drop the leg's connection or stream, which resets it.
+    /// The action that drops one of the attempt's TCP connections or kcp streams, which resets it.
     Close(Leg),
-    /// Abort the stream and return its connection, which is intact, to the pool.
+    /// The action that aborts the stream and returns its connection, which is intact, to the pool.
     Release(Leg),
     /// Replace all idle connections in the pool, because they have been idle for as long as the connection that did not
     /// respond.
     DiscardIdle,
-    /// The attempt is over. All legs except the opened one are dropped.
+    /// The action that ends the attempt. All connections are dropped, except the one on which the stream was opened.
     Finish(Outcome),
 }
 
-/// The result of an attempt.
+/// The result of an attempt to open a stream at the target peer.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Outcome {
     Opened(Leg),
@@ -139,7 +140,7 @@ pub(super) struct Connected {
     pub round_trip: Duration,
 }
 
-/// The event that ended the wait for a reply on a leg.
+/// The event that ended the wait for the target peer's reply on one connection.
 #[derive(Debug)]
 pub(super) enum Reply {
     Accepted,
@@ -151,7 +152,7 @@ pub(super) enum Reply {
     ClientLeft,
 }
 
-/// The state of a leg on which no reply has arrived yet.
+/// The status of a connection on which the target peer has not replied yet.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Status {
     /// For TCP, whether all sent data is acknowledged. For kcp, whether any byte of the stream is acknowledged.
@@ -166,7 +167,8 @@ pub(super) struct Status {
 enum State {
     Connecting(Connect),
     Waiting(Wait),
-    /// A hedge on a fresh connection has failed, and the pooled connection's status decides which leg to return to.
+    /// The state after a parallel attempt on a fresh connection has failed. The pooled connection's status decides on
+    /// which earlier connection to keep waiting.
     Inspecting,
     Finished,
 }
@@ -175,7 +177,8 @@ enum State {
 struct Wait {
     since: Instant,
     next_check: Instant,
-    /// How long after `since` to check whether the leg is unresponsive. Each leg is checked at most once.
+    /// How long after `since` to check whether the connection to the target peer is unresponsive. Each connection is
+    /// checked at most once.
     silence: Option<Duration>,
     /// Whether the client has disconnected, in which case the wait ends at `next_check`.
     has_client_left: bool,
@@ -192,7 +195,7 @@ pub(super) struct HedgedAttempt<'a> {
     target: PeerId,
     timing: &'a Timing,
     state: State,
-    /// The legs that hold the stream, with the newest one last.
+    /// The connections on which the stream has been sent, with the newest one last.
     legs: SmallVec<[Sent; 3]>,
     has_retried_kcp: bool,
     actions: SmallVec<[Action; 3]>,
@@ -328,7 +331,7 @@ impl<'a> HedgedAttempt<'a> {
         }
     }
 
-    /// Returns to an earlier leg after a hedge has failed.
+    /// Resumes waiting on an earlier connection after a parallel attempt on a later connection has failed.
     fn fall_back(&mut self, now: Instant) {
         if self.is_hedging() {
             self.state = State::Inspecting;
@@ -338,8 +341,8 @@ impl<'a> HedgedAttempt<'a> {
         }
     }
 
-    /// Lets the newest leg wait out an outage if that is safe, and returns whether it is. The kernel has already
-    /// acknowledged the client's data, so giving up would lose that data.
+    /// Lets the newest connection keep retransmitting through an outage if that is safe, and returns whether it is. The
+    /// kernel has already acknowledged the client's data, so giving up would lose that data.
     fn outlast_outage(&mut self, status: Status) -> bool {
         let Sent { leg, with_ticket } = self.newest();
         if leg == Leg::Kcp {
@@ -369,7 +372,7 @@ impl<'a> HedgedAttempt<'a> {
         self.actions.push(Action::Wait { leg: self.newest().leg, until, reads_client: !wait.has_client_left });
     }
 
-    /// Ends the attempt with a failure that happened on the newest leg.
+    /// Ends the attempt to open the stream with a failure that happened on the newest connection.
     fn fail(&mut self, why: NotOpened) {
         if self.newest().leg == Leg::Pooled && !self.is_hedging() && why.leaves_connection() {
             self.actions.push(Action::Release(Leg::Pooled));
@@ -390,7 +393,7 @@ impl<'a> HedgedAttempt<'a> {
         *self.legs.last().expect("a leg holds the stream while the attempt waits")
     }
 
-    /// Returns whether the stream has been sent on more than one leg.
+    /// Returns whether the stream has been sent on more than one connection.
     fn is_hedging(&self) -> bool {
         self.legs.len() > 1
     }

@@ -35,7 +35,8 @@ fn send(leg: Leg) -> Action {
     Send { leg, with_ticket: true }
 }
 
-/// An attempt and its clock. Each method reports one result and returns the actions that follow.
+/// A test harness for one connection attempt, with a virtual clock. Each method reports one result and returns the
+/// actions that follow.
 struct World {
     attempt: HedgedAttempt<'static>,
     start: Instant,
@@ -57,7 +58,7 @@ impl World {
         }
     }
 
-    /// Creates an attempt whose stream was sent on its first leg at time zero.
+    /// Creates a connection attempt whose stream was sent on its first connection at time zero.
     fn sent_on(plan: Plan, leg: Leg, supports_tickets: bool) -> Self {
         let mut world = Self::new(plan);
         world.actions();
@@ -319,7 +320,7 @@ fn a_duplicate_stream_is_awaited_on_the_leg_that_delivered_it_first() {
 proptest! {
     #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), ..ProptestConfig::default() })]
 
-    /// The driver relies on this property when it looks up a leg's connection.
+    /// Checks that actions name only open connections, which the driver relies on when it looks them up.
     #[test]
     fn actions_name_only_open_legs_and_every_hedged_copy_has_a_ticket(
         plan in prop::sample::select(vec![Plan::Tcp, Plan::Kcp, Plan::KcpThenTcp]),

@@ -42,7 +42,7 @@ use tokio::{
 /// The client and destination address of a connection.
 type Ends = (SocketAddr, SocketAddr);
 
-/// Within this time, a client that got no SYN-ACK has retransmitted its SYN twice.
+/// A wait that is long enough for a client that got no SYN-ACK to retransmit its SYN twice.
 const SYN_RETRANSMIT_WAIT: Duration = Duration::from_secs(4);
 
 /// Opens the queue of held SYN-ACKs, and reports a finding on failure. Without the queue, every client gets its SYN-ACK
@@ -91,7 +91,7 @@ struct HeldConnection {
     opened: Option<Box<Opened>>,
     /// The kernel's latest SYN-ACK for the connection, and when it was generated.
     answer: (SynAck, Instant),
-    /// Dropping this sender signals that the entry was removed.
+    /// A sender whose drop signals that this waiting client's entry was removed.
     _held: oneshot::Sender<Infallible>,
 }
 

@@ -50,7 +50,8 @@ fn ahead_bytes(bytes_per_s: u64, round_trip: Duration) -> usize {
     (AHEAD_MIN_BYTES + bytes as usize).min(sockets::WAN_BUFFER_BYTES)
 }
 
-/// The target peer can pass on this many bytes of a stream even if its server does not read.
+/// The number of a stream's bytes that the target peer can write to its destination's socket even if the server does
+/// not read.
 const HANDED_ON_BYTES: u64 = 16 << 10;
 
 pub(crate) struct TlsStream {
@@ -82,11 +83,11 @@ pub(crate) struct TlsStream {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Closing {
     Open,
-    /// The peer has been told that the sending direction has ended.
+    /// The state in which the peer has been told that this end's sending direction has ended.
     Notified,
-    /// The stream's final frame has been sent.
+    /// The state in which this end has sent the stream's final frame (`DONE` or `CUT`).
     FinalFrameSent,
-    /// A FIN has been sent, so the connection can send nothing more.
+    /// The state in which this end has sent a FIN, so the connection can send nothing more.
     Finished,
 }
 
@@ -128,7 +129,8 @@ impl TlsStream {
         &self.tcp
     }
 
-    /// Returns whether the target peer opens a stream with a ticket only once, however often it arrives.
+    /// Returns whether the target peer detects duplicate streams by their tickets, so that it opens a stream only once
+    /// even if it is sent twice.
     pub fn supports_tickets(&self) -> bool {
         self.supports_tickets
     }

@@ -151,7 +151,7 @@ macro_rules! raw_ed25519_keys {
     };
 }
 
-/// Accepts exactly the keys of the peers trusted at this moment.
+/// A TLS verifier that accepts only the keys of the currently trusted peers.
 #[derive(Debug)]
 struct TrustedPeers {
     forwarding: watch::Receiver<Arc<Forwarding>>,
@@ -174,7 +174,7 @@ impl ClientCertVerifier for TrustedPeers {
     raw_ed25519_keys!();
 }
 
-/// Accepts exactly one key.
+/// A TLS verifier that accepts only the public key of one expected peer.
 #[derive(Debug)]
 struct PinnedPeer {
     pinned: PublicKey,

@@ -61,9 +61,9 @@ impl Direction {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Arrivals {
     Open,
-    /// A close_notify alert has arrived.
+    /// The state of a TLS connection after a close_notify alert has arrived.
     Closed,
-    /// An invalid record or an error alert has arrived.
+    /// The state of a TLS connection after an invalid TLS record or an error alert has arrived.
     Broken,
 }
 
@@ -74,7 +74,7 @@ pub(crate) struct Records {
     /// The sequence number at which the sending key must be updated.
     rekey_at: u64,
     arrivals: Arrivals,
-    /// The received part of an incomplete record.
+    /// The bytes received so far of an incomplete TLS record.
     begun: Vec<u8>,
 }
 

@@ -21,9 +21,10 @@ const REKEY_ATTEMPT_TIME: Duration = Duration::from_secs(90);
 const REKEY_TIMEOUT: Duration = Duration::from_secs(5);
 const REKEY_JITTER_MS: u64 = 333;
 const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(10);
-/// A peer that has the keys responds to data within this time, at least with a keepalive.
+/// The time within which a peer with valid session keys responds to data, at least with a keepalive.
 const ANSWER_TIMEOUT: Duration = KEEPALIVE_TIMEOUT.saturating_add(REKEY_TIMEOUT);
-/// Either end renews active keys at this age, because both ends may be responders after simultaneous handshakes.
+/// The age at which either end renews session keys that are in use. Both ends do so, because both may be responders
+/// after simultaneous handshakes.
 const REKEY_AT_THE_LATEST: Duration = REJECT_AFTER.saturating_sub(ANSWER_TIMEOUT);
 /// The age at which the initiator's keys count as old. It is lower than the responder's, so that the same end starts
 /// the next handshake: a firewall may block initiations from the other end.
@@ -89,7 +90,8 @@ pub struct Peer {
     own_timestamp: Duration,
     /// Whether an ageing keypair was used, so that a rekey is due.
     wants_keys: bool,
-    /// Since when sent data has had no reply, and since when received data has had no reply.
+    /// The start times of two waits: since sent data has had no reply from the peer, and since received data has had no
+    /// reply from this end.
     unanswered_since: Option<Mono>,
     reply_due_since: Option<Mono>,
 }

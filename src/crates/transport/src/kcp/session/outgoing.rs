@@ -11,14 +11,15 @@ use crate::kcp::{
 use arctic_core::model::Mono;
 use std::time::Duration;
 
-/// The first part of a transfer, up to this duration, counts as latency-sensitive and gets parity.
+/// The duration at the start of a transfer during which its packets count as latency-sensitive and get parity.
 const FIRST_TIME: Duration = Duration::from_millis(1500);
 /// If a path carries fewer bytes than this in `FIRST_TIME`, the start of a transfer gets no extra parity. The groups
 /// would be so small that parity would cost more time than it saves.
 const FIRST_MIN_BYTES: u64 = 1 << 20;
-/// A stream with more than this many bytes in flight counts as a bulk transfer.
+/// The number of bytes in flight above which a stream counts as a bulk transfer.
 const LONG_BYTES: u64 = 64 << 10;
-/// From this RTT on, retransmissions get parity, because losing data twice would stall the stream for another RTT.
+/// The lowest RTT at which retransmissions get parity, because losing data twice would stall the stream for another
+/// RTT.
 pub(super) const LONG_ROUND_TRIP: Duration = Duration::from_millis(300);
 /// On a high-RTT path, lost data waits for the RTT divided by this number, so that retransmissions are batched and need
 /// less parity.
@@ -43,13 +44,14 @@ pub(super) struct Copies {
 /// How much latency the loss of a packet would cause, which decides whether the packet gets parity.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Urgency {
-    /// The packet is from the middle of a bulk transfer, where a retransmission costs no extra time.
+    /// The urgency of a packet within a bulk transfer, where a retransmission adds no latency.
     Low,
-    /// The packet retransmits lost data. `more` tells whether further retransmissions follow.
+    /// The urgency of a packet that retransmits lost data. `more` tells whether further retransmissions follow.
     Retransmission { more: bool },
-    /// The packet starts or ends a burst of stream data, so an application is probably waiting for it.
+    /// The urgency of a packet that starts or ends a burst of stream data, which an application is probably waiting
+    /// for.
     High,
-    /// The packet holds all the data that its stream has to send.
+    /// The urgency of a packet that holds all the data that its stream has to send.
     Message,
 }
 

@@ -25,7 +25,7 @@ use x25519_dalek::StaticSecret;
 #[derive(Debug, Clone)]
 pub(super) struct Link {
     pub delay: Duration,
-    /// Each datagram gets a random extra delay of up to this duration, which causes reordering.
+    /// The maximum random extra delay of each datagram, which causes reordering.
     pub jitter: Duration,
     pub loss: f64,
     /// The average number of consecutive datagrams in a loss burst.
@@ -37,7 +37,7 @@ pub(super) struct Link {
     /// The size of the link's queue in full-size packets. It overrides `queue`.
     pub queue_packets: Option<u32>,
     pub cut: bool,
-    /// The link silently drops larger datagrams.
+    /// The MTU of the simulated link, which silently drops larger datagrams.
     pub mtu_bytes: usize,
 }
 

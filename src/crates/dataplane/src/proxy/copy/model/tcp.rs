@@ -13,7 +13,7 @@ use std::{
     time::Duration,
 };
 
-/// A byte, or one of the two markers with which a carrier ends a stream.
+/// One unit of data in the TCP model: a byte, or one of the two markers that end a stream between peers.
 type Symbol = u16;
 const END: Symbol = 256;
 const CUT: Symbol = 257;
@@ -128,7 +128,7 @@ impl Connection {
         if side == 0 { work(first, second) } else { work(second, first) }
     }
 
-    /// Lets one side send. Returns whether anything happened.
+    /// Lets one side of the modelled connection send its pending data. Returns whether anything happened.
     pub fn transmit(&self, side: usize, most: usize) -> bool {
         self.with(side, |from, to| from.transmit(to, most))
     }

@@ -15,7 +15,7 @@ use tokio::sync::watch;
 /// An upper bound on the bytes that headers, tags and a key update add to the data of one call.
 const OVERHEAD_BYTES: usize = 1024;
 
-/// The record layer of one end.
+/// The TLS record layer of one end of the connection.
 pub struct End(Records);
 
 /// Returns a client and a server that have completed a handshake. Both use `key` as their identity.
