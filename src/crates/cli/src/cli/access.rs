@@ -308,11 +308,20 @@ pub fn move_to_new_cluster(
     Config::update(path, |config| config.log_in(entry))
 }
 
+/// Returns the description for a credential that the CLI creates for its user, such as `root@london`. The audit log shows
+/// it as the author of a change.
+pub(super) fn own_description() -> String {
+    let user = std::env::var("USER").ok().filter(|user| !user.is_empty()).unwrap_or_else(|| "operator".to_owned());
+    match std::fs::read_to_string("/proc/sys/kernel/hostname") {
+        Ok(host) => format!("{user}@{}", host.trim()),
+        Err(_) => user,
+    }
+}
+
 /// Requests a new credential with the caller's scopes from the peer `at`, or from the connected agent if `at` is
 /// `None`.
 async fn issue(session: &CliSession, at: Option<PeerId>) -> Result<IssuedCredential, CliError> {
-    let user = std::env::var("USER").map_or(String::new(), |user| format!(" of {user}"));
-    let body = json!({ "description": format!("arctic{user}") });
+    let body = json!({ "description": own_description() });
     let call = || at.into_iter().fold(ApiCall::post("/v1/credentials", &body), ApiCall::at);
     let made: NewCredential = match session.write(call()).await {
         Err(e) if e.code == "UNAUTHORIZED" && at.is_some() => {

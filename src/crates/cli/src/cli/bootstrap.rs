@@ -30,6 +30,9 @@ pub struct BootstrapRequest<'a> {
     pub name: Option<&'a str>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub endpoints: Option<&'a [Endpoint]>,
+    /// The description of the first credential.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub description: Option<String>,
 }
 
 impl BootstrapRequest<'_> {
@@ -84,7 +87,12 @@ pub async fn run(globals: &Globals, args: &BootstrapArgs) -> Result<(), CliError
         check_name(name, check_peer_name)?;
     }
     let license = read_license(file)?;
-    let request = BootstrapRequest { license: Some(&license), name: given(&args.name), ..Default::default() };
+    let request = BootstrapRequest {
+        license: Some(&license),
+        name: given(&args.name),
+        description: Some(super::access::own_description()),
+        ..Default::default()
+    };
     // Check the config file first, because the agent returns the client secret only once.
     let session = CliSession::for_bootstrap(globals, agent.clone())?;
     let token = given_recovery_token(globals)?;

@@ -88,7 +88,8 @@ async fn bootstrap(new: &CliSession, globals: &Globals, args: &UpArgs) -> Result
         }
     };
     let (license, invitation) = (license.as_deref(), args.join.as_deref().map(str::trim));
-    let request = BootstrapRequest { license, invitation, name: given(&args.name), endpoints: None };
+    let description = Some(super::access::own_description());
+    let request = BootstrapRequest { license, invitation, name: given(&args.name), endpoints: None, description };
     let made = bootstrap::send(&new.client, || request.call().min_timeout(BOOTSTRAP_TIMEOUT), token).await;
     made.map_err(compat::explain_failed_join)
 }
@@ -302,7 +303,7 @@ mod tests {
         let refused = read_invitation("inv_c2VjcmV0").err().unwrap();
         assert_eq!(
             (refused.exit, refused.text.as_str()),
-            (Exit::Usage, "the invitation after --join is not valid: it was not copied whole")
+            (Exit::Usage, "the invitation after --join is not valid: the invitation is incomplete or damaged")
         );
         assert!(!refused.render_text(false).contains("c2VjcmV0"));
     }
