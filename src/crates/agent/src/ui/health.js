@@ -35,7 +35,7 @@ export function issues(cluster) {
     const isShown = (text) => /^peer .* is (unhealthy|unreachable)/.test(text) || license?.warnings.includes(text);
     for (const text of status?.warnings ?? []) if (!isShown(text) && isNew(text)) add("warn", text);
     if (license?.license.public_key && license.state !== "valid") {
-        const text = `The expiry date of your self-issued license is ${date(license.expires_at)}`;
+        const text = `The expiry date of your self-signed license is ${date(license.expires_at)}`;
         add("warn", `${text}, but this agent keeps working after that date`, RENEW_SELF_ISSUED);
     } else if (license && license.state !== "valid") {
         const ends = {

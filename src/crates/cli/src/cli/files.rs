@@ -262,7 +262,7 @@ mod tests {
         fs::write(&path, "\u{feff}# a\r\nb\rc\n").unwrap();
         assert_eq!(read_input(&path).unwrap(), "# a\nb\nc\n");
         fs::write(&path, "a\nZ\u{fc}rich".chars().map(|c| c as u8).collect::<Vec<u8>>()).unwrap();
-        assert_eq!(read_input(&path).unwrap_err().to_string(), "line 2 is not UTF-8: save it as UTF-8");
+        assert_eq!(read_input(&path).unwrap_err().to_string(), "line 2 is not UTF-8: save the file as UTF-8");
         // The size limit falls in the middle of a two-byte character.
         let large = format!("{}\u{fc}", "#".repeat((1 << 20) - 1));
         fs::write(&path, &large).unwrap();

@@ -68,7 +68,7 @@ async fn a_refused_flow_is_listed_with_its_reason() {
     assert_reset(&mut client).await;
     for flow in newest(&pair, FlowState::Refused).await {
         assert_eq!((flow.ends.client, flow.ends.destination), (from, closed));
-        assert_eq!(flow.reason.as_deref(), Some("destination refused the connection"));
+        assert_eq!(flow.reason.as_deref(), Some("the destination refused the connection"));
     }
 }
 

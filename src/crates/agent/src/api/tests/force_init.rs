@@ -79,7 +79,7 @@ async fn uncommitted_gossip_records_do_not_reach_the_new_cluster() {
 }
 
 #[tokio::test]
-async fn a_new_cluster_discards_a_pending_rollback() {
+async fn a_new_cluster_discards_a_pending_revert() {
     let mut agent = Agent::bootstrapped().await;
     let other = add_peer_to_store(&agent, 9, true).await;
     agent.caller.post("/v1/services", json!({"target_peer_id": other, "name": "kept"})).await.expect(201);

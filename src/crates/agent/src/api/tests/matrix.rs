@@ -84,7 +84,7 @@ enum Verdict {
 /// which one is enough.
 const ACCESS_RULES: &[(&str, &[&str])] = &[
     ("anyone", &["GET /livez", "GET /readyz", "GET /v1/cluster/identity", "GET /metrics", "GET /v1/openapi.json"]),
-    ("anyone", &["GET /ui", "GET /ui/", "GET /ui/{file}"]),
+    ("anyone", &["GET /", "GET /ui", "GET /ui/", "GET /ui/{file}"]),
     ("anyone", &["POST /v1/bootstrap", "POST /v1/oauth/token", "POST /v1/handshake/init", "POST /v1/handshake/finish"]),
     ("anyone", &["GET /.well-known/openid-configuration", "GET /.well-known/jwks.json"]),
     ("anyone", &["GET /.well-known/oauth-authorization-server"]),
@@ -120,7 +120,7 @@ const ACCESS_RULES: &[(&str, &[&str])] = &[
 fn expected(endpoint: &Endpoint, caller: &Caller) -> Verdict {
     let name = format!("{} {}", endpoint.method, endpoint.path);
     let row = ACCESS_RULES.iter().find(|(_, endpoints)| endpoints.contains(&name.as_str()));
-    let (rule, _) = row.unwrap_or_else(|| panic!("{name} has no row in ASKED"));
+    let (rule, _) = row.unwrap_or_else(|| panic!("{name} has no row in ACCESS_RULES"));
     let wanted: Vec<Scope> = match *rule {
         "anyone" => return Verdict::Allowed,
         "peer" => return Verdict::Unauthenticated,

@@ -62,7 +62,7 @@ fn each_error_points_at_the_invalid_value() {
         (with(", endpoints: [\"203.0.113.10:8080\"]", ""), "4:7 a peer must have `endpoints` or `address`"),
         (with("[\"203.0.113.10:8080\"]", "[]"), "4:29 endpoints must have 1 to 16 entries"),
         (with("[\"203.0.113.10:8080\"]", "x:y"), "4:29 endpoints must be a list, such as [\"HOST:PORT\"]"),
-        (with("203.0.113.10:8080", "a:0"), "4:30 invalid endpoint `a`: port 0 cannot be dialled"),
+        (with("203.0.113.10:8080", "a:0"), "4:30 invalid endpoint `a`: the port must not be 0"),
         (with("198.51.100.7:8080", "203.0.113.10"), "5:13 endpoint 203.0.113.10:8080 is also listed for peer syd"),
         (with("source_peer: syd", "source_peer: sid"), "8:18 unknown peer `sid`"),
         (with("target_peer: fra", "target_peer: syd"), "9:18 source_peer and target_peer are the same"),
