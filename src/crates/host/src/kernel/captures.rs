@@ -15,9 +15,10 @@ use std::collections::{BTreeMap, BTreeSet};
 /// The thresholds above which captures are compiled into maps instead of rules.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Shape {
-    /// A chain with at most this many captures uses only rules.
+    /// The number of routes up to which an nftables chain uses one rule per route and no maps.
     pub list_max_rules: usize,
-    /// In a larger chain, a tier with at most this many captures still uses rules.
+    /// In a chain that uses maps, a group of routes with the same prefix lengths still uses one rule per route if it
+    /// has at most this many routes.
     pub tier_max_rules: usize,
 }
 
@@ -27,19 +28,19 @@ impl Default for Shape {
     }
 }
 
-/// The extra matches and the action for a packet whose addresses match a capture.
+/// The further nftables matches, and the action, for a packet whose addresses match a route.
 pub(super) struct Take {
     pub matches: Vec<Match>,
     pub action: Action,
 }
 
-/// The rules, chains and maps that implement a list of captures.
+/// The nftables rules, chains and maps that implement a list of routes.
 #[derive(Debug, Default)]
 pub(super) struct Captured {
     /// The rules for packets that arrive on service interfaces. They come before the other rules.
     pub by_interface: Vec<Rule>,
     pub rules: Vec<Rule>,
-    /// The chains to which the maps jump.
+    /// The nftables chains to which the verdict maps jump.
     pub chains: Vec<Chain>,
     pub maps: Vec<Set>,
 }
@@ -71,7 +72,7 @@ pub(super) fn compile<'a>(
     compiler.captured
 }
 
-/// A capture, restricted to one address family.
+/// The part of a captured route that applies to one address family.
 struct Part<'a> {
     capture: &'a Capture,
     family: Family,
@@ -92,12 +93,14 @@ impl Part<'_> {
         Rule { matches, action: self.take.action.clone(), comment: self.capture.to_string() }
     }
 
-    /// Returns the source and destination prefix lengths, which all captures in one tier share.
+    /// Returns the route's source and destination prefix lengths. Routes with the same lengths can share one nftables
+    /// map.
     fn lengths(&self) -> (Option<u8>, Option<u8>) {
         (self.capture.source.map(|n| n.prefix_len()), self.capture.dest.map(|n| n.prefix_len()))
     }
 
-    /// Returns the capture's entry in the map of its tier, or `None` if it covers all packets of its family.
+    /// Returns what the route matches as an nftables map entry, or `None` if it matches all packets of its address
+    /// family.
     fn place(&self) -> Option<(Key, Covers)> {
         Some(match (self.capture.source, self.capture.dest) {
             (Some(source), Some(dest)) => (Key::SourceAndDest(self.family), Covers::Nets(source, dest)),
@@ -138,8 +141,8 @@ impl Compiler<'_> {
         vec![self.map("interfaces", Key::Interface, jumps)]
     }
 
-    /// Builds a map or a few rules for each tier, in order. `infix` distinguishes the names of the maps from those of
-    /// other chains.
+    /// Builds an nftables map or a few rules for each group of routes with the same prefix lengths, most preferred
+    /// first. `infix` distinguishes the names of the maps from those of other chains.
     fn tiers(&mut self, infix: &str, parts: &[Part<'_>]) -> Vec<Rule> {
         let mut rules = Vec::new();
         for tier in parts.chunk_by(|a, b| a.lengths() == b.lengths()) {
@@ -178,7 +181,7 @@ impl Compiler<'_> {
         vec![self.map(&format!("{infix}{what}{lengths}"), key, jumps.into_values().collect())]
     }
 
-    /// Adds a map, and returns the rule that looks packets up in it.
+    /// Adds an nftables verdict map, and returns the rule that looks packets up in it.
     fn map(&mut self, name: &str, key: Key, jumps: Vec<Jump>) -> Rule {
         let base = format!("{}{name}", self.prefix);
         let is_taken = |name: &String| self.captured.maps.iter().any(|map| map.name == *name);
@@ -189,7 +192,11 @@ impl Compiler<'_> {
             Key::Interface => vec![],
             Key::Source(family, _) | Key::Dest(family, _) | Key::SourceAndDest(family) => vec![Match::Family(family)],
         };
-        Rule { matches, action: Action::JumpBy { map, key }, comment: "routes".to_owned() }
+        Rule {
+            matches,
+            action: Action::JumpBy { map, key },
+            comment: "look up the route for the packet in a map".to_owned(),
+        }
     }
 
     /// Returns the name of the chain that handles packets for a capture's service, and creates the chain if necessary.

@@ -17,35 +17,54 @@ use arctic_core::wire::ip::TCP;
 const FIRST_USER_PORT: u16 = 1024;
 /// The lowest ephemeral port that Linux, Windows and macOS assign to clients.
 const FIRST_EPHEMERAL_PORT: u16 = 32_768;
-/// NFS clients connect to this port from a port below `FIRST_USER_PORT`.
+/// The NFS server port. NFS clients connect to it from a privileged source port, so their packets must not be mistaken
+/// for a server's replies.
 const NFS_PORT: u16 = 2049;
 
-/// Returns the rule that marks a connection of one of the engine's sockets that conntrack first sees midstream, in
-/// either direction.
+/// Returns the rule that marks a connection as captured again if conntrack first sees it midstream, in either
+/// direction, and the proxy has a socket for it.
 pub(super) fn adopt(mask: MarkMask) -> Rule {
     let own = Match::SocketMark { value: mask.own(), mask: mask.bits() };
     let matches = [Match::FirstSeen, Match::NotOpening, Match::TransparentSocket, own];
     let action = Action::MarkConnection { value: mask.carried(), mask: mask.bits() };
-    Rule::new(matches, action, "connection of the engine that conntrack has lost")
+    Rule::new(
+        matches,
+        action,
+        "mark a connection as captured again if conntrack has lost it and the proxy still has its socket",
+    )
 }
 
-/// Returns the rule that delivers the segments of a connection that `adopt` has marked to this host.
+/// Returns the rule that delivers packets to the local proxy if `adopt` has marked their connection as captured again.
 pub(super) fn deliver_adopted(mask: MarkMask) -> Rule {
     let matches = [Match::ConnectionMark { value: mask.carried(), mask: mask.bits() }, Match::NotOpening];
-    Rule::new(matches, deliver_here(mask), "captured connection that conntrack had lost")
+    Rule::new(
+        matches,
+        deliver_here(mask),
+        "deliver to the proxy the packets of a captured connection that conntrack had lost",
+    )
 }
 
-/// Returns the rule that delivers this host's segments on a captured connection whose route has been deleted.
+/// Returns the rule that keeps sending locally generated packets of a captured connection to the proxy after the
+/// connection's route has been deleted.
 pub(super) fn deliver_without_route(mask: MarkMask) -> Rule {
     let matches = [Match::NotOpening, Match::Captured { mask: mask.bits() }];
-    Rule::new(matches, deliver_here(mask), "captured connection without its route")
+    Rule::new(
+        matches,
+        deliver_here(mask),
+        "keep delivering a captured connection to the proxy after its route was deleted",
+    )
 }
 
-/// Returns the rule that keeps invalid segments away from the listener. Such a segment may be a late retransmit on an
-/// uncaptured connection, which a reset would end.
+/// Returns the rule that drops captured TCP segments which conntrack considers invalid, so that the proxy's listener
+/// does not respond with a reset. Such a segment may be a late retransmit on an uncaptured connection, which a reset
+/// would end.
 pub(super) fn drop_invalid(mask: MarkMask) -> Rule {
     let matches = [Match::Invalid, Match::MarkOfService { mask: mask.bits() }, Match::Protocol(TCP), Match::NotOpening];
-    Rule::new(matches, Action::Drop, "routed segment that fits no connection")
+    Rule::new(
+        matches,
+        Action::Drop,
+        "discard captured segments that conntrack considers invalid, so that they cause no reset",
+    )
 }
 
 fn deliver_here(mask: MarkMask) -> Action {
@@ -61,18 +80,22 @@ pub(super) fn uncaptured(mask: MarkMask) -> [Rule; 6] {
     };
     let from_below =
         |port| [Match::FirstSeen, Match::NotOpening, Match::SourcePortBelow(port), Match::DestPortFrom(port)];
-    let from_server = "reply of a server, first seen in the middle";
+    let from_server = "do not capture midstream segments whose ports suggest a reply from a server";
     [
-        Rule::new([Match::Reply], Action::Accept, "reply of an uncaptured connection"),
-        Rule::new([Match::Untracked], Action::Accept, "exempt from connection tracking"),
+        Rule::new([Match::Reply], Action::Accept, "do not capture replies on a connection that was not captured"),
+        Rule::new(
+            [Match::Untracked],
+            Action::Accept,
+            "do not capture packets that are exempt from connection tracking",
+        ),
         // A new route must not cut a connection that has used plain routing so far.
         accept(
             &[Match::NotOpening, Match::Established, Match::NotCaptured { mask: mask.bits() }],
-            "connection that was not captured",
+            "do not capture an established connection that began without being captured",
         ),
         // With asymmetric routing, only the replies of a connection pass this host. Conntrack does not track the
         // connection from its SYN-ACK, so only the ports show that the later segments are replies.
-        accept(&[Match::Answering], "SYN-ACK of a connection that took another path"),
+        accept(&[Match::Answering], "do not capture a SYN-ACK whose SYN took another path"),
         accept(&from_below(FIRST_EPHEMERAL_PORT), from_server),
         accept(&[&from_below(FIRST_USER_PORT)[..], &[Match::DestPortIsNot(NFS_PORT)]].concat(), from_server),
     ]

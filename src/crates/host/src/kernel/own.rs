@@ -15,12 +15,13 @@ use std::{
 
 pub(super) struct OwnNetworks<'a> {
     pub networks: &'a BTreeSet<IpNet>,
-    /// The final rules for a packet that no capture matches.
+    /// The nftables rules to apply last, to a packet for a local network that matches no route.
     pub last: Vec<Rule>,
 }
 
 impl OwnNetworks<'_> {
-    /// Works like `captures::compile`, and adds the chains for the host's local networks.
+    /// Compiles routes into nftables rules like `captures::compile`, and adds the chains that exempt the host's local
+    /// networks from wider routes.
     pub fn compile<'a>(
         &self,
         prefix: &str,
@@ -48,7 +49,11 @@ impl OwnNetworks<'_> {
             let naming = captures.iter().copied().filter(names_one);
             let mut inner = compile(&format!("{name}_"), naming, take_of, shape);
             inner.rules.extend(self.last.iter().cloned());
-            inner.rules.push(Rule::new([], Action::Accept, "network of this host"));
+            inner.rules.push(Rule::new(
+                [],
+                Action::Accept,
+                "do not capture traffic to a local network unless a route names that network",
+            ));
             let jump = |network: &IpNet| Jump { covers: Covers::Net(*network), chain: name.clone(), comment: None };
             let (key, jumps) = (Key::Dest(family, length), networks.iter().map(jump).collect());
             all.maps.append(&mut inner.maps);
@@ -56,7 +61,12 @@ impl OwnNetworks<'_> {
             all.chains.append(&mut inner.chains);
             let matches = vec![Match::Family(family)];
             let action = Action::JumpBy { map: name.clone(), key };
-            apart.push(Rule { matches, action, comment: "networks of this host".to_owned() });
+            apart.push(Rule {
+                matches,
+                action,
+                comment: "send traffic for a local network to a chain that has only the routes for that network"
+                    .to_owned(),
+            });
             all.chains.push(Chain { name, base: None, rules: inner.rules });
         }
         apart.append(&mut all.rules);

@@ -30,11 +30,11 @@ pub const TABLE_TUNNEL: &str = "arctic_iptun";
 pub const NEIGHBOUR_DISCOVERY: std::ops::RangeInclusive<u16> = 133..=137;
 /// The nflog group that receives the SYN-ACKs of captured connections.
 pub const ANSWERS_GROUP: u16 = 61_000;
-/// The socket priority with which the engine releases a SYN-ACK and enables the SYN-ACK fast path for its destination.
-/// The upper 16 bits match no queueing discipline in common use.
+/// The socket priority that the proxy sets on a SYN-ACK to enable the SYN-ACK fast path for its destination, so that
+/// later SYN-ACKs no longer wait for the proxy. The upper 16 bits match no queueing discipline in common use.
 pub const VOUCHING_PRIORITY: u32 = 0xa7c6_0000;
-/// How long the SYN-ACK fast path stays enabled for a destination. It is a whole number of ticks in every kernel, so
-/// that it reads back exactly as it was written.
+/// How long the SYN-ACK fast path stays enabled for a destination. It is a whole number of jiffies at every kernel tick
+/// rate, so that it reads back exactly as it was written.
 pub const VOUCHED_FOR: Duration = Duration::from_millis(200);
 /// The hook priority of Arctic's chains, which run after the standard priorities. They must see the destination after
 /// NAT has changed it (at -100), and they must set the fwmark after the rules of other software, which often overwrite
@@ -111,7 +111,8 @@ pub struct Capture {
     /// The source network. If the destination is set too, both have the same address family.
     pub source: Option<IpNet>,
     pub dest: Option<IpNet>,
-    /// If this is set, only traffic that arrives on this interface is captured.
+    /// The service interface to which the route is bound. If it is set, only traffic that arrives on that interface is
+    /// captured.
     pub interface: Option<String>,
     /// The service's mark number, which is within `MarkMask::services`.
     pub mark: u32,
@@ -154,7 +155,7 @@ pub struct Ruleset {
     pub mask: MarkMask,
     pub intercept: Intercept,
     pub peers: BTreeSet<PeerSocket>,
-    /// The captures, most preferred first (dataplane.md §6).
+    /// The routes whose traffic the kernel captures, most preferred first (dataplane.md §6).
     pub captures: Vec<Capture>,
     /// The routes of all fail-closed services, active or not, most preferred first. Traffic that they match is dropped
     /// if it is about to leave by plain routing. Their marks are not used.
@@ -168,13 +169,14 @@ pub struct Ruleset {
     /// The mark numbers that other programs' policy rules match (`Neighbours::marks`). Packets with such a mark are
     /// left to those rules unless a service uses the mark.
     pub foreign_marks: BTreeSet<u32>,
-    /// The address families that br_netfilter affects (`Neighbours::bridged`).
+    /// The address families for which br_netfilter passes bridged frames to the IP hooks (`Neighbours::bridged`).
     pub bridged: BTreeSet<Family>,
-    /// The expressions that the kernel lacks (`Neighbours::lacks`). Rules that need them are omitted.
+    /// The nftables expressions that the kernel lacks (`Neighbours::lacks`). Rules that need them are omitted.
     pub lacks: BTreeSet<Expression>,
     /// Whether IPv6 is disabled on the host (`Neighbours::is_v6_off`).
     pub is_v6_off: bool,
-    /// Whether the engine decides when a client receives the SYN-ACK of its captured connection (dataplane.md §1).
+    /// Whether the SYN-ACK of a captured connection is held back until the proxy releases it to the client
+    /// (dataplane.md §1).
     pub engine_answers: bool,
 }
 
@@ -204,7 +206,8 @@ impl Ruleset {
         self.tables_in(Shape::default())
     }
 
-    /// Compiles the ruleset with the given thresholds for maps. The thresholds do not change what happens to packets.
+    /// Compiles the ruleset into both nftables tables. `shape` sets how many routes it takes before maps replace single
+    /// rules, which does not change what happens to packets.
     pub fn tables_in(&self, shape: Shape) -> [Table; 2] {
         [self.tcp_table(shape), self.tunnel_table(shape)]
     }
@@ -245,7 +248,11 @@ impl Ruleset {
     }
 
     fn tcp_table(&self, shape: Shape) -> Table {
-        let other = Rule::new([Match::ProtocolIsNot(TCP)], Action::Accept, "not TCP");
+        let other = Rule::new(
+            [Match::ProtocolIsNot(TCP)],
+            Action::Accept,
+            "leave packets that are not TCP to the rules of the IP tunnel",
+        );
         let captures = if self.tcp_lacks().is_none() { &self.captures[..] } else { &[] };
         let (mut prerouting, mut output) = (vec![other.clone()], vec![other.clone()]);
         if !captures.is_empty() {
@@ -263,7 +270,11 @@ impl Ruleset {
             prerouting.push(self.divert());
         }
         prerouting.extend(self.bridged.iter().map(|family| {
-            Rule::new([Match::Family(*family), Match::EnteredByBridge], Action::Accept, "frame of a bridge")
+            Rule::new(
+                [Match::Family(*family), Match::EnteredByBridge],
+                Action::Accept,
+                "do not capture bridged frames, because the proxy cannot receive them",
+            )
         }));
         // These rules follow the divert rule, because replies to a transparent connection are also in the reply
         // direction, and belong to the engine's socket.
@@ -298,7 +309,11 @@ impl Ruleset {
             let keeping = Family::BOTH.map(|family| {
                 let captured = Match::Captured { mask: self.mask.bits() };
                 let matches = [Match::Family(family), Match::LeavesBy(LOOPBACK.to_owned()), captured];
-                Rule::new(matches, Action::KeepSource(family), "to the engine")
+                Rule::new(
+                    matches,
+                    Action::KeepSource(family),
+                    "keep the client address on packets to the proxy, whatever other NAT rules say",
+                )
             });
             chains.push(Chain::base("source", ChainKind::Nat, Hook::Postrouting, PRIORITY_SRCNAT - 1, keeping.into()));
         }
@@ -317,12 +332,20 @@ impl Ruleset {
     fn tunnel_table(&self, shape: Shape) -> Table {
         let mut exempt = self.tunnel.iter().flat_map(out_of_the_tunnel).collect::<Vec<_>>();
         let from_tunnel = exempt.len();
-        exempt.push(Rule::new([Match::Protocol(TCP)], Action::Accept, "TCP"));
+        exempt.push(Rule::new([Match::Protocol(TCP)], Action::Accept, "leave TCP to the rules of the proxy"));
         exempt.extend(self.exclusions());
-        exempt.push(Rule::new([Match::Protocol(UDP), Match::DestPortIn(sets::DHCP)], Action::Accept, "DHCP"));
+        exempt.push(Rule::new(
+            [Match::Protocol(UDP), Match::DestPortIn(sets::DHCP)],
+            Action::Accept,
+            "do not capture DHCP",
+        ));
         if self.routed_destinations().any(|net| net.addr().is_ipv6()) {
             // A route that covers one of this host's links must not break neighbour discovery on it.
-            exempt.push(Rule::new([Match::NeighbourDiscovery], Action::Accept, "neighbour discovery"));
+            exempt.push(Rule::new(
+                [Match::NeighbourDiscovery],
+                Action::Accept,
+                "do not capture IPv6 neighbour discovery",
+            ));
         }
         exempt.push(self.plain_reply());
         let (mut marking, mut output) = (exempt.clone(), exempt[from_tunnel..].to_vec());
@@ -341,17 +364,33 @@ impl Ruleset {
             let (entered, leaves) = (Match::EnteredBy(tunnel.device.clone()), Match::LeavesBy(tunnel.device.clone()));
             // NAT chains see only the first packet of a flow, so marking the flow there adds no cost to later packets.
             let carried = Action::MarkConnection { value: self.mask.carried(), mask: self.mask.bits() };
-            keeping.push(Rule::new([leaves.clone()], carried.clone(), "flow of the tunnel"));
+            keeping.push(Rule::new(
+                [leaves.clone()],
+                carried.clone(),
+                "mark the connection as carried by the IP tunnel",
+            ));
             for family in Family::BOTH {
                 // Masquerade only packets from an alias address. Replies that come out of the tunnel keep their source.
                 let matches = [entered.clone(), Match::Source(alias_network(family))];
-                postrouting.push(Rule::new(matches, Action::Masquerade, "tunnel exit"));
+                postrouting.push(Rule::new(
+                    matches,
+                    Action::Masquerade,
+                    "give packets from the IP tunnel a source address of this host",
+                ));
                 // Another program's rule that masquerades all outgoing traffic would hide the client's address from its
                 // route.
                 let matches = [leaves.clone(), Match::SourceOutside(onward_network(family))];
-                keeping.push(Rule::new(matches, Action::KeepSource(family), "into the tunnel"));
+                keeping.push(Rule::new(
+                    matches,
+                    Action::KeepSource(family),
+                    "keep the client address on packets into the IP tunnel, whatever other NAT rules say",
+                ));
                 let matches = [entered.clone(), Match::SourceOutside(alias_network(family))];
-                returning.push(Rule::new(matches, carried.clone(), "flow of the tunnel that conntrack has lost"));
+                returning.push(Rule::new(
+                    matches,
+                    carried.clone(),
+                    "mark a flow as carried by the IP tunnel again if conntrack has lost it",
+                ));
             }
         }
         let mut chains = vec![
@@ -372,15 +411,21 @@ impl Ruleset {
         self.guarded(Table { name: TABLE_TUNNEL, sets, chains }, exempt, shape)
     }
 
-    /// Adds the chain that drops the traffic of fail-closed services, unless it is `exempt`. The chain runs after
-    /// routing, so it needs neither marks nor a running agent: any packet that is not going to an engine is about to
-    /// leave unencrypted.
+    /// Adds the nftables chain that drops the traffic of fail-closed services, except traffic that matches `exempt`.
+    /// The chain runs after routing, so it needs neither marks nor a running agent: any packet that is not going to the
+    /// proxy or the IP tunnel is about to leave unencrypted.
     fn guarded(&self, mut table: Table, exempt: Vec<Rule>, shape: Shape) -> Table {
         if self.guards.is_empty() {
             return table;
         }
         let engines = [LOOPBACK].into_iter().chain(self.tunnel.as_ref().map(|tunnel| tunnel.device.as_str()));
-        let carried = engines.map(|link| Rule::new([Match::LeavesBy(link.to_owned())], Action::Accept, "to an engine"));
+        let carried = engines.map(|link| {
+            Rule::new(
+                [Match::LeavesBy(link.to_owned())],
+                Action::Accept,
+                "fail closed: allow traffic that goes to the proxy or into the IP tunnel",
+            )
+        });
         let own = OwnNetworks { networks: &self.own_networks, last: vec![] };
         let drops =
             own.compile("guard_", &self.guards, &|_, _| Some(Take { matches: vec![], action: Action::Drop }), shape);
@@ -410,17 +455,29 @@ impl Ruleset {
     fn exclusions(&self) -> Vec<Rule> {
         let own = Match::Mark { value: self.mask.own(), mask: self.mask.bits() };
         let mut rules = vec![
-            Rule::new([own], Action::Accept, "socket of the agent"),
-            Rule::new([Match::DestNotForwarded], Action::Accept, "local, broadcast or multicast"),
+            Rule::new([own], Action::Accept, "do not capture packets that the agent sends"),
+            Rule::new(
+                [Match::DestNotForwarded],
+                Action::Accept,
+                "do not capture packets to local, broadcast or multicast addresses",
+            ),
         ];
         for (special, what) in special_networks() {
             if self.routed_destinations().any(|net| net.contains(&special) || special.contains(&net)) {
-                rules.push(Rule::new([Match::Dest(special)], Action::Accept, what));
+                rules.push(Rule::new(
+                    [Match::Dest(special)],
+                    Action::Accept,
+                    &format!("do not capture packets to {what} addresses"),
+                ));
             }
         }
         for family in Family::BOTH {
             if self.routed_destinations().any(|net| Family::of(net.addr()) == family && self.has_peer_in(net)) {
-                rules.push(Rule::new([Match::PeerSocket(family)], Action::Accept, "port of a peer"));
+                rules.push(Rule::new(
+                    [Match::PeerSocket(family)],
+                    Action::Accept,
+                    "do not capture packets to the API port or a data port of a peer",
+                ));
             }
         }
         rules
@@ -438,45 +495,64 @@ impl Ruleset {
         self.peers.range(first..).next().is_some_and(|peer| net.contains(&peer.ip))
     }
 
-    /// Returns the rule that recognizes the agent's own packets even after other software has overwritten their fwmark.
+    /// Returns the rule that exempts the agent's own packets from capture by their socket's mark, which works even if
+    /// other software has overwritten the packet's fwmark.
     fn own_socket(&self) -> Option<Rule> {
         let own = Match::SocketMark { value: self.mask.own(), mask: self.mask.bits() };
-        (!self.lacks.contains(&Expression::Socket)).then(|| Rule::new([own], Action::Accept, "socket of the agent"))
+        (!self.lacks.contains(&Expression::Socket)).then(|| {
+            Rule::new(
+                [own],
+                Action::Accept,
+                "do not capture packets that the agent sends, even if their fwmark was overwritten",
+            )
+        })
     }
 
-    /// Returns the rule that exempts replies, except those of carried flows. If conntrack picks up a carried flow from
-    /// a server's packet, it treats the client's packets as replies.
+    /// Returns the rule that exempts reply packets from capture, unless Arctic carries their flow. The exception is
+    /// needed because conntrack treats the client's packets as replies if it first saw the flow in a server's packet.
     fn plain_reply(&self) -> Rule {
         let plain = Match::ConnectionMarkIsNot { value: self.mask.carried(), mask: self.mask.bits() };
-        Rule::new([Match::Reply, plain], Action::Accept, "reply of an uncaptured connection")
+        Rule::new([Match::Reply, plain], Action::Accept, "do not capture replies on a connection that was not captured")
     }
 
-    /// Returns the rule that drops outside replies to a captured connection. While Arctic's rules were missing, as
-    /// after `nft flush ruleset`, a packet may have reached the destination directly, and the destination's reset must
-    /// not reach the client.
+    /// Returns the rule that drops replies on a captured connection that come from the network instead of the proxy.
+    /// While Arctic's rules were missing, as after `nft flush ruleset`, a packet may have reached the destination
+    /// directly, and the destination's reset must not reach the client.
     fn drop_outside_replies(&self) -> Rule {
         let captured = Match::Captured { mask: self.mask.bits() };
         let matches = [Match::Reply, captured, Match::EnteredFromOutside, Match::Alive];
-        Rule::new(matches, Action::Drop, "answer to a captured connection, not by the engine")
+        Rule::new(matches, Action::Drop, "discard replies on a captured connection that do not come from the proxy")
     }
 
-    /// Returns the rule that drops the segments of a captured connection whose engine is gone, so that they do not
-    /// leave unencrypted before the client notices.
+    /// Returns the rule that drops the segments of a captured connection that the proxy no longer handles, so that they
+    /// do not leave unencrypted before the client notices.
     fn ended(&self) -> Rule {
         let matches = [Match::Protocol(TCP), Match::NotOpening, Match::Captured { mask: self.mask.bits() }];
-        Rule::new(matches, Action::Drop, "captured connection without its engine")
+        Rule::new(
+            matches,
+            Action::Drop,
+            "discard packets of a captured connection that the proxy no longer handles, so that none leave unencrypted",
+        )
     }
 
-    /// Returns the rules that divert the listeners' SYN-ACKs to the engine. The engine releases them through a socket
-    /// that is not transparent.
+    /// Returns the rules that intercept the kernel's SYN-ACKs for captured connections and pass them to the proxy. The
+    /// proxy later sends them to the client through a socket that these rules do not match.
     fn answers(&self) -> Vec<Rule> {
         let captured = Match::Captured { mask: self.mask.bits() };
         let of = |family| {
             let held = [Match::Answering, captured.clone(), Match::NotVouched(family), Match::TransparentSocket];
             let vouching = [Match::Answering, Match::Priority(VOUCHING_PRIORITY), Match::Family(family)];
             [
-                Rule::new(held, Action::HandOver { group: ANSWERS_GROUP }, "answer to a captured opening"),
-                Rule::new(vouching, Action::Vouch(family), "answer for a destination in steady use"),
+                Rule::new(
+                    held,
+                    Action::HandOver { group: ANSWERS_GROUP },
+                    "pass the SYN-ACK of a captured connection to the proxy, which decides when the client gets it",
+                ),
+                Rule::new(
+                    vouching,
+                    Action::Vouch(family),
+                    "enable the SYN-ACK fast path for a destination that keeps accepting connections",
+                ),
             ]
         };
         Family::BOTH.into_iter().filter(|_| self.engine_answers).flat_map(of).collect()
@@ -486,11 +562,15 @@ impl Ruleset {
         let action = Action::SetMark { value: self.mask.established(), mask: self.mask.bits() };
         // Exclude a SYN that reuses the addresses and ports of an old socket, because tproxy must pass that SYN to the
         // listener.
-        Rule::new([Match::NotOpening, Match::TransparentSocket], action, "established")
+        Rule::new(
+            [Match::NotOpening, Match::TransparentSocket],
+            action,
+            "deliver the packets of an established connection to its transparent socket",
+        )
     }
 
-    /// Returns the divert rule for captured connections. It runs before the exclusions, which such a connection already
-    /// passed when it was opened.
+    /// Returns the rule that delivers the packets of an already captured connection to the proxy's socket. It runs
+    /// before the exclusions, which such a connection already passed when it was opened.
     fn divert_captured(&self) -> Rule {
         let mut rule = self.divert();
         rule.matches.insert(1, Match::Captured { mask: self.mask.bits() });
@@ -525,23 +605,27 @@ impl Ruleset {
                 let address =
                     if to.ip().is_unspecified() { Match::DestNotForwarded } else { Match::Dest(IpNet::from(to.ip())) };
                 let matches = [Match::Family(family), address, Match::Protocol(TCP), Match::DestPort(to.port())];
-                Rule::new(matches, Action::Drop, "not captured")
+                Rule::new(matches, Action::Drop, "discard direct connections to the proxy listener")
             })
             .collect()
     }
 }
 
-/// Returns the rules that exempt packets from the IP tunnel from capture, unless the engine gave them an onward source
-/// address for chaining.
+/// Returns the rules that exempt packets that come out of the IP tunnel from capture. Packets that must continue
+/// through another service are not exempt, and are recognized by the source address that the tunnel gave them.
 fn out_of_the_tunnel(tunnel: &Tunnel) -> [Rule; 2] {
     Family::BOTH.map(|family| {
         let matches = [Match::EnteredBy(tunnel.device.clone()), Match::SourceOutside(onward_network(family))];
-        Rule::new(matches, Action::Accept, "out of the tunnel")
+        Rule::new(
+            matches,
+            Action::Accept,
+            "do not capture packets from the IP tunnel, unless they continue through another service",
+        )
     })
 }
 
 fn not_alive() -> Rule {
-    Rule::new([Match::NotAlive], Action::Accept, "agent is gone")
+    Rule::new([Match::NotAlive], Action::Accept, "do not capture new traffic while the agent is not running")
 }
 
 #[cfg(test)]
