@@ -6,8 +6,8 @@ use arctic_core::wire::handshake::{ErrorBody, Init, MessageError, REFUSAL_SIGNAT
 use serde_json::{Value, json};
 
 words! {
-    /// The reason why a handshake failed, with its API error text. Agents of all releases sign and compare these texts,
-    /// so the texts must not change.
+    /// The reason why a handshake failed, with the error text that is sent to the other agent. Agents of all releases
+    /// sign and compare these texts, so the texts must not change. Users see [`Reason::message`] instead.
     pub enum Reason {
         /// The endpoint's port is closed.
         ConnectionRefused, "handshake failed: connection refused";
@@ -15,18 +15,20 @@ words! {
         ConnectionTimeout, "handshake failed: connection timeout";
         /// The host name does not resolve.
         NameNotFound, "handshake failed: host name not found";
-        /// The address belongs to the caller's own host or to no single host, so no connection was attempted.
+        /// The endpoint's address is local to the calling agent or is not a unicast address, so no connection was
+        /// attempted.
         NotAnotherHost, "handshake failed: the endpoint leads to the agent's own host or to none";
         /// The connection was reset, had no route, or failed with another socket error.
         ConnectionFailed, "handshake failed: connection failed";
-        /// The response has no documented form. It may come from another service, a proxy or a later protocol version.
+        /// The response is not a valid handshake message or API error. It may come from another service, a proxy or a
+        /// later protocol version.
         UnexpectedAnswer, "handshake failed: unexpected answer";
         /// A different peer than the expected one responded at the endpoint.
         UnexpectedPeer, "handshake failed: another peer answers at the endpoint";
         NotBootstrapped, "handshake failed: peer is not bootstrapped";
         /// All handshake sessions are in use, or the source address has exceeded its rate limit.
         Busy, "handshake failed: peer is busy";
-        /// The session is unknown, already used, or older than 30 s.
+        /// The handshake session is unknown, already used, or older than 30 s.
         SessionExpired, "handshake failed: session expired";
         MalformedMessage, "handshake failed: malformed message";
         /// This agent's encrypted part of the handshake exceeds the message size limit.
@@ -46,7 +48,8 @@ words! {
         Revoked, "handshake failed: peer has been removed from the cluster";
         AwaitingApproval, "handshake failed: this host is waiting for approval by an operator of the other cluster";
         Rejected, "handshake failed: an operator of the other cluster has rejected this host";
-        /// The responder does not support license proofs, and nothing shows that it may be sent the license itself.
+        /// The responder runs an older release that accepts only the secret license itself instead of a proof, and this
+        /// agent refuses to send the license to an unverified host.
         OlderRelease, "handshake failed: the peer runs an older release, which must be sent the secret license first";
         InvitationUnknown, "the invitation is unknown: it is of another cluster, or the member was restarted since";
         InvitationUsed, "the invitation was used by another host: each is good for one";
@@ -55,9 +58,29 @@ words! {
 }
 
 impl Reason {
-    /// Returns the error text without the prefix `handshake failed: `, for use in lists of reasons.
+    /// Returns the error message for users. It differs from [`Reason::text`] if the text on the wire is hard to
+    /// understand, and must never be signed or sent to another agent.
+    pub fn message(self) -> &'static str {
+        match self {
+            Reason::NotAnotherHost => "handshake failed: the endpoint is not the address of another host",
+            Reason::UnexpectedAnswer => "handshake failed: the endpoint sent an unexpected response",
+            Reason::UnexpectedPeer => "handshake failed: the endpoint belongs to a different peer than expected",
+            Reason::OlderRelease => {
+                "handshake failed: the peer runs an older release that requires the secret license, and this agent \
+                 refuses to send the license to an unverified host"
+            }
+            Reason::InvitationUnknown => {
+                "the invitation is unknown: it belongs to another cluster, or the agent that created it has restarted"
+            }
+            Reason::InvitationUsed => "the invitation was used by another host, and is valid for only one host",
+            Reason::InvitationExpired => "the invitation has expired: invitations are valid for 1 hour",
+            _ => self.text(),
+        }
+    }
+
+    /// Returns the user's message without the prefix `handshake failed: `, for use in lists of reasons.
     pub fn short(self) -> &'static str {
-        self.text().trim_start_matches("handshake failed: ")
+        self.message().trim_start_matches("handshake failed: ")
     }
 
     /// Returns the API error code (api.md §1, §4).
@@ -159,7 +182,7 @@ impl Reason {
 }
 
 words! {
-    /// Which connection failed: the initiator's request, or the responder's callback.
+    /// Which connection of a handshake failed: the initiator's request, or the responder's callback to the initiator.
     pub enum Direction {
         Forward, "forward";
         Reverse, "reverse";
@@ -176,8 +199,8 @@ pub struct Refusal {
     pub endpoint: Option<Endpoint>,
     /// Details for the local log. They are never sent to the peer.
     pub cause: Option<String>,
-    /// The responder's signature over the refusal. It is absent if the responder cannot tell which handshake it is
-    /// refusing.
+    /// The responder's signature over this rejection. It is absent if the responder cannot tell which handshake it is
+    /// rejecting.
     pub signature: Option<Box<Signature>>,
 }
 
@@ -246,11 +269,12 @@ fn endpoint_details(endpoint: Option<&Endpoint>, direction: Direction) -> Value 
 /// The failure of a handshake at one endpoint.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Tried {
-    /// The endpoint that was called: the target's, or this agent's if the callback failed.
+    /// The endpoint at which the handshake failed: the other peer's, or this agent's own if the peer could not call it
+    /// back.
     pub endpoint: Endpoint,
     pub direction: Direction,
     pub reason: Reason,
-    /// Details for the local log.
+    /// Details of the handshake failure, which are written only to the local log.
     pub cause: Option<String>,
     /// Whether the reason comes from a message that the peer signed or encrypted. Anybody on the network path can cause
     /// the other failures.
@@ -284,7 +308,8 @@ impl Tried {
         }
     }
 
-    /// Ranks how informative the failure is. A response says more than a failed connection.
+    /// Ranks a handshake failure by how much it tells the operator. An error response ranks higher than a failed
+    /// connection.
     fn weight(&self) -> u8 {
         if self.reason.is_definite() {
             2
@@ -296,15 +321,15 @@ impl Tried {
 
 /// The outcome of a failed handshake that this agent initiated.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("{reason}")]
+#[error("{}", .reason.message())]
 pub struct Failure {
     pub reason: Reason,
     /// The endpoint of the most informative failure. It is `None` only if there was no endpoint to try.
     pub endpoint: Option<Endpoint>,
     pub direction: Direction,
-    /// The number of attempts made, from 1 to 3.
+    /// The number of handshake attempts that were made, from 1 to 3.
     pub attempts: usize,
-    /// The failure at each endpoint in the last attempt.
+    /// Why the handshake failed at each endpoint in the last attempt.
     pub tried: Vec<Tried>,
 }
 
@@ -324,8 +349,9 @@ impl Failure {
     /// Returns whether this failure ends trust in the peer, because the peer itself has stated that it does not trust
     /// this agent.
     ///
-    /// `was_heard` is true if the peer has already sent gossip as a member. In that case a full cluster, a different
-    /// license or a missing approval says nothing about its existing trust.
+    /// `was_heard` is true if the peer has already sent gossip as a member. In that case, a rejection because of the
+    /// node limit, a different license or a missing approval does not mean that the peer has stopped trusting this
+    /// agent.
     pub fn ends_trust(&self, was_heard: bool) -> bool {
         self.tried.iter().any(|tried| tried.is_authentic && tried.reason.ends_trust(was_heard))
     }
@@ -348,7 +374,7 @@ impl From<&Failure> for Refused {
     fn from(f: &Failure) -> Self {
         // The peer is busy, but the operator who called this agent has not hit a rate limit.
         let code = if f.reason == Reason::Busy { Code::HandshakeFailed } else { f.reason.code() };
-        let refused = Refused::new(code, f.reason.text()).with_details(f.details());
+        let refused = Refused::new(code, f.reason.message()).with_details(f.details());
         Refused { hint: f.reason.hint().map(str::to_owned), ..refused }
     }
 }
@@ -394,6 +420,17 @@ mod tests {
             assert_eq!((tried.reason, tried.direction), (expected, Direction::Reverse));
             assert_eq!(tried.endpoint, endpoint("10.0.0.1:81"));
         }
+    }
+
+    #[test]
+    fn users_see_the_plain_message_and_agents_get_the_fixed_text() {
+        let reason = Reason::UnexpectedPeer;
+        let failure = Failure::of_attempt(1, vec![Tried::forward(endpoint("n2"), reason.into())]);
+        assert_eq!(failure.to_string(), reason.message());
+        assert_eq!(Refused::from(&failure).text, reason.message());
+        let on_the_wire = "handshake failed: another peer answers at the endpoint";
+        assert_eq!(Refusal::from(reason).to_body().error, on_the_wire);
+        assert_eq!(Refused::from(Refusal::from(reason)).text, on_the_wire);
     }
 
     #[test]
