@@ -23,7 +23,7 @@ use tracing_subscriber::{
 
 /// The maximum size of the buffered log lines. Further lines are dropped and counted.
 const WAITING_MAX_BYTES: usize = 1 << 20;
-/// How long the process delays its exit for a log reader that is not reading.
+/// The longest time that the process waits at exit for its buffered log lines to be read.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A log writer that buffers lines and writes them from its own thread.

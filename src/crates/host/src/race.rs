@@ -36,8 +36,8 @@ pub fn plain_socket(to: SocketAddr) -> io::Result<TcpSocket> {
     if to.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }
 }
 
-/// Races the candidates, starting each one `head_start` after the previous one, or immediately when one fails. Returns
-/// the first success, else the last failure, or `None` if there are no candidates.
+/// Runs connection attempts concurrently, starting each one `head_start` after the previous one, or immediately when
+/// one fails. Returns the first success, else the last failure, or `None` if there are no candidates.
 pub async fn first<C, T, E, F>(
     candidates: impl IntoIterator<Item = C>,
     head_start: Duration,

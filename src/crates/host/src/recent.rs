@@ -61,7 +61,7 @@ struct Ring {
     bytes: usize,
 }
 
-/// Keeps a more verbose log level enabled until it is dropped.
+/// A guard that keeps a more verbose log level enabled until it is dropped.
 pub struct LevelGuard(&'static Recent, usize);
 
 pub fn recent() -> &'static Recent {
@@ -129,7 +129,8 @@ impl Recent {
         self.newest.send_replace(number);
     }
 
-    /// Recomputes the recorded level from the configured level and all active guards.
+    /// Recomputes which log level is kept in memory, from the configured level and the levels that subscribers have
+    /// requested.
     fn update_recorded_level(&self) {
         let mut kept = self.kept();
         let most = kept.raised.iter().copied().fold(kept.own, usize::max);
@@ -163,7 +164,8 @@ impl Drop for LevelGuard {
 struct RecordedLevel(&'static Recent);
 
 impl RecordedLevel {
-    /// Returns whether an event is recorded. As in the main log, other crates contribute only warnings and errors.
+    /// Returns whether a log event is kept in memory. As in the main log, third-party crates contribute only warnings
+    /// and errors.
     fn takes(&self, of: &Metadata<'_>) -> bool {
         let level = LEVELS[self.0.taken.load(Relaxed)];
         *of.level() <= if of.target().starts_with("arctic") { level } else { level.min(Level::WARN) }

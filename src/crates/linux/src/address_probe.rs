@@ -13,8 +13,8 @@ use std::{
 };
 use tokio::time::timeout;
 
-/// The number of probes. A neighbour on a modern LAN responds within milliseconds, so the probes are sent faster than
-/// the RFC's 1 to 2 s apart.
+/// The number of ARP or neighbour discovery probes sent for one address. A neighbour on a modern LAN responds within
+/// milliseconds, so the probes are sent faster than the RFC's 1 to 2 s apart.
 const PROBES: u32 = 3;
 const PROBE_TIMEOUT: Duration = Duration::from_millis(300);
 const SOLICITATION: u8 = 135;
@@ -54,8 +54,8 @@ fn probe(mac: Mac, address: IpAddr) -> Vec<u8> {
     }
 }
 
-/// Returns the sender of a frame that shows it using or about to use `address`. If two hosts probe at the same time,
-/// the lower MAC address wins.
+/// Returns the MAC address of the frame's sender if the frame shows that the sender uses `address` or is probing for
+/// it. If two hosts probe at the same time, the lower MAC address wins.
 fn holder(frame: &[u8], own: Mac, address: IpAddr) -> Option<Mac> {
     let mac = |at: usize| frame.get(at..at + 6)?.try_into().ok().map(Mac);
     let from = match address {

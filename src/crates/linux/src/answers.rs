@@ -80,7 +80,7 @@ impl SynAck {
     }
 }
 
-/// The result of reading the queue of intercepted SYN-ACKs.
+/// One result of reading from the nflog queue of intercepted SYN-ACKs.
 pub enum Received {
     Answers(Vec<SynAck>),
     Empty,

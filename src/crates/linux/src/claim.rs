@@ -15,12 +15,14 @@ const NAME: &[u8] = b"arctic/kernel-state";
 /// This process's exclusive claim to Arctic's kernel state in its network namespace. The claim lasts until it is
 /// dropped or the process exits for any reason.
 pub struct HostClaim {
-    /// The socket that holds the claim, or `None` if a process that is not an agent has bound its name.
+    /// The abstract Unix socket that acts as the lock on Arctic's kernel state, or `None` if a process that is not an
+    /// agent has bound its name.
     _socket: Option<UnixListener>,
 }
 
 impl HostClaim {
-    /// Takes the claim. Fails with `AddrInUse` while another agent runs in this network namespace.
+    /// Takes the exclusive lock on Arctic's kernel state. Fails with `AddrInUse` while another agent runs in this
+    /// network namespace.
     pub fn take() -> io::Result<Self> {
         // Abstract socket names are scoped to a network namespace, just like the kernel state.
         let name = SocketAddr::from_abstract_name(NAME)?;
@@ -41,9 +43,9 @@ impl HostClaim {
     }
 }
 
-/// Describes the process that has bound the name, unless it is an agent. A process is not an agent if it does not
-/// listen or may not configure the network. Inside the systemd unit's sandbox, only root and the agent's own user can
-/// be recognized.
+/// Describes the process that has bound the name of the lock socket, unless that process is an agent. It is not an
+/// agent if it does not listen or may not configure the network. Inside the systemd unit's sandbox, only root and the
+/// agent's own user can be recognized.
 fn foreign_holder(name: &SocketAddr) -> Option<String> {
     let stream = match UnixStream::connect_addr(name) {
         Err(e) if e.kind() == io::ErrorKind::ConnectionRefused => return Some("another program".to_owned()),

@@ -50,7 +50,7 @@ impl Datagrams {
         Ok(datagrams)
     }
 
-    /// Sets whether arriving datagrams wake the task, which they do initially. If they do not, `readable` never
+    /// Sets whether arriving datagrams wake the receiving task, which is the default. If this is off, `readable` never
     /// completes and every `receive` makes a system call.
     pub fn watch(&mut self, watches: bool) -> io::Result<()> {
         if watches != self.watched.is_some() {
@@ -195,7 +195,7 @@ pub fn path_mtu(remote: SocketAddr, mark: u32) -> io::Result<u32> {
     sockets::read_option(&socket, level, option).map(|([mtu], _)| mtu)
 }
 
-/// The receive buffers for one batch, which hold the most recently received datagrams.
+/// The buffers into which one batch of UDP datagrams is received. They hold the datagrams until the next call.
 pub struct Buffers {
     bytes: Box<[u8]>,
     metas: [RecvMeta; BATCH_SIZE],

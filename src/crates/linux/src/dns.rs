@@ -13,7 +13,7 @@ use std::{
 };
 use tokio::{net::UdpSocket, task::JoinSet, time::timeout};
 
-/// The system's file, and the files in which local caches list their upstream servers.
+/// The `resolv.conf` files to read: the system's own, and those in which local DNS caches list their upstream servers.
 const RESOLVER_FILES: [&str; 4] = [
     "/etc/resolv.conf",
     "/run/systemd/resolve/resolv.conf",
@@ -49,7 +49,8 @@ impl ResolverConfig {
         }
     }
 
-    /// Returns the names to query for `host`, in the order that libc uses by default.
+    /// Returns the names to query for `host`, with and without the DNS search domains, in the order that libc uses by
+    /// default.
     fn candidates(&self, host: &str) -> Vec<String> {
         let mut names: Vec<String> = self.search_domains.iter().map(|domain| format!("{host}.{domain}")).collect();
         names.insert(if host.contains('.') { 0 } else { names.len() }, host.to_owned());

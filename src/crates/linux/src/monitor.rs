@@ -33,7 +33,8 @@ pub struct Monitor {
 }
 
 impl Monitor {
-    /// Starts listening. Notifications caused by `sockets` are the agent's own changes and are ignored.
+    /// Starts listening for netlink notifications about kernel changes. Notifications caused by `sockets` are the
+    /// agent's own changes and are ignored.
     pub fn start(sockets: &Arc<Mutex<Sockets>>) -> io::Result<Self> {
         let (netfilter_port, route_port) = {
             let sockets = lock(sockets);

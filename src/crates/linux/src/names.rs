@@ -19,9 +19,10 @@ use tokio::{
 /// How long a cached result is used before it is refreshed.
 const CACHE_TTL: Duration = Duration::from_secs(15);
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long the system's resolver may take before the DNS servers are also queried directly.
+/// How long to wait for the system's resolver before also querying the DNS servers directly.
 const DIRECT_QUERY_DELAY: Duration = Duration::from_secs(1);
-/// The limit on cached names. It is needed because other peers supply endpoints too.
+/// The limit on host names in the DNS cache. It is needed because other peers can make this agent look up names,
+/// through their endpoints.
 const KNOWN_MAX: usize = 16_384;
 
 /// The result of a lookup, or `None` while the lookup is in progress.
@@ -31,7 +32,8 @@ type Resolution = Option<Result<Vec<IpAddr>, String>>;
 static IN_PROGRESS: Mutex<BTreeMap<String, watch::Receiver<Resolution>>> = Mutex::new(BTreeMap::new());
 static KNOWN: Mutex<BTreeMap<String, Known>> = Mutex::new(BTreeMap::new());
 
-/// The fwmark of the agent's sockets. Only the agent sets it, so the CLI uses only the system's resolver.
+/// The fwmark for direct DNS queries. Only the agent sets it; in the CLI it is unset, so the CLI uses only the system's
+/// resolver.
 static OWN_MARK: OnceLock<u32> = OnceLock::new();
 
 /// Lets this process query DNS servers directly, bypassing Arctic's routes, when the system's resolver fails.

@@ -36,8 +36,8 @@ pub struct TokioNet {
 }
 
 impl TokioNet {
-    /// `own_mark` is the fwmark of the agent's own sockets. Tests pass `None` for agents that share a host, which then
-    /// need no privileges and may connect to local addresses.
+    /// Creates the control plane's network interface. `own_mark` is the fwmark of the agent's own sockets. Tests pass
+    /// `None` for agents that share a host, which then need no privileges and may connect to local addresses.
     pub fn new(own_mark: Option<u32>) -> Self {
         own_mark.into_iter().for_each(bypass_routes);
         Self { own_mark, engines: None }

@@ -29,7 +29,7 @@ pub struct Message {
     pub kind: u16,
     pub flags: u16,
     pub sequence: u32,
-    /// The netlink port of the socket that caused the message.
+    /// The netlink port ID of the socket whose request caused this message.
     pub port: u32,
     pub payload: Vec<u8>,
 }

@@ -15,7 +15,7 @@ const SEND_BUFFER_BYTES: usize = 64 << 20;
 const RECEIVE_BUFFER_BYTES: usize = 64 << 20;
 /// The size of the buffer for one received datagram. The kernel splits dumps at 32 KiB.
 const DATAGRAM_BYTES: usize = 64 << 10;
-/// How often a dump is attempted while concurrent changes interrupt it.
+/// The maximum number of attempts to read a netlink dump that concurrent changes keep interrupting.
 const DUMP_TRIES: u32 = 8;
 /// The attribute of an extended ACK in which the kernel explains an error.
 pub const NLMSGERR_ATTR_MSG: u16 = 1;

@@ -62,12 +62,12 @@ pub struct Port {
 }
 
 impl Port {
-    /// Opens a port that receives the responses of DHCP servers.
+    /// Opens a raw socket that receives the responses of DHCP servers.
     pub fn of_dhcp(index: u32) -> io::Result<Self> {
         Self::open(index, ETHERTYPE_IPV4, &TO_DHCP_CLIENT)
     }
 
-    /// Opens a port that receives ARP packets for IPv4, or neighbour advertisements for IPv6.
+    /// Opens a raw socket that receives ARP packets for IPv4, or neighbour advertisements for IPv6.
     pub fn of_neighbours(index: u32, family: Family) -> io::Result<Self> {
         match family {
             Family::V4 => Self::open(index, ETHERTYPE_ARP, &[step(0x06, 0, 0, u32::MAX)]),

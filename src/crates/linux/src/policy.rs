@@ -5,8 +5,8 @@ use arctic_host::kernel::{Family, KernelError, PolicyChange, PolicyItem, PolicyR
 use rtnetlink::packet_route::{route::RouteMessage, rule::RuleMessage};
 use std::collections::BTreeSet;
 
-/// Arctic's routes and rules as the kernel listed them. Several objects can map to the same item, such as
-/// `UnknownRoute`.
+/// Arctic's routes and policy rules as the kernel listed them, each with the `PolicyItem` that describes it. Several
+/// kernel objects can have the same description, such as `UnknownRoute`.
 #[derive(Default)]
 pub struct Installed {
     routes: Vec<(PolicyItem, RouteMessage)>,
@@ -27,7 +27,8 @@ impl Installed {
         self.routes.iter().map(|(item, _)| *item).chain(self.rules.iter().map(|(item, _)| *item)).collect()
     }
 
-    /// Deletes every kernel object that maps to `item`. It is not an error if another program has already deleted one.
+    /// Deletes every route or policy rule in the kernel that `item` describes. It is not an error if another program
+    /// has already deleted one.
     fn delete(&mut self, rtnl: &Rtnl, item: &PolicyItem) -> Result<(), KernelError> {
         let routes = self.routes.extract_if(.., |(i, _)| i == item).map(|(_, found)| route::delete(rtnl, item, &found));
         let rules = self.rules.extract_if(.., |(i, _)| i == item).map(|(_, found)| rule::delete(rtnl, item, &found));

@@ -117,7 +117,7 @@ pub async fn connect_like<T>(
     connect(open, dest, begun).await
 }
 
-/// Connects from the first of `ports` that is free for the destination.
+/// Connects to the destination from the first source port in `ports` that is available.
 async fn connect_from<T>(
     ports: impl Iterator<Item = u16>,
     open: impl Fn() -> io::Result<Socket>,

@@ -64,7 +64,7 @@ pub fn add_default(rtnl: &Rtnl, family: Family, table: u32, device: Option<u32>)
     rtnl.change(attempted, |handle| handle.route().add(route).execute())
 }
 
-/// Deletes exactly the route that was read.
+/// Deletes a route from the kernel, identifying it by the netlink message in which the kernel listed it.
 pub fn delete(rtnl: &Rtnl, item: &PolicyItem, route: &RouteMessage) -> Result<(), KernelError> {
     rtnl.change(format!("deleting route {item:?}"), |handle| handle.route().del(route.clone()).execute())
 }

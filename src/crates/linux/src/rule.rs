@@ -79,7 +79,7 @@ pub fn add(rtnl: &Rtnl, family: Family, priority: u32, rule: PolicyRule) -> Resu
     })
 }
 
-/// Deletes exactly the rule that was read.
+/// Deletes a policy rule from the kernel, identifying it by the netlink message in which the kernel listed it.
 pub fn delete(rtnl: &Rtnl, item: &PolicyItem, rule: &RuleMessage) -> Result<(), KernelError> {
     rtnl.change(format!("deleting policy rule {item:?}"), |handle| handle.rule().del(rule.clone()).execute())
 }
@@ -149,8 +149,8 @@ impl Listed {
             || [FRA_IIFNAME, FRA_OIFNAME].into_iter().any(|kind| self.interface(kind).is_some())
     }
 
-    /// Classifies one of Arctic's rules. It is `Unknown`, and therefore drift, unless it has one of the forms that
-    /// `add` writes.
+    /// Converts one of Arctic's policy rules from the kernel's form into a `PolicyRule`. A rule that does not have a
+    /// form that `add` writes becomes `Unknown`, which makes the reconciler delete it.
     fn policy(&self) -> PolicyRule {
         match (self.table().filter(|_| !self.has_extra_condition()), self.mark(), self.dest()) {
             (Some(table), Some((value, mask)), None) => PolicyRule::Lookup { value, mask, table },

@@ -114,11 +114,12 @@ pub fn wan_listener(port: u16, mark: u32) -> io::Result<TcpListener> {
     })
 }
 
-/// Which other socket may bind the same port as a UDP socket.
+/// Says which other socket, if any, is allowed to share the port of a UDP socket.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Shared {
     Nobody,
-    /// The socket of a previous process, which has shared its port with [`super::datagram::Datagrams::share_port`].
+    /// The port is shared with the socket of the previous agent process, which has called
+    /// [`super::datagram::Datagrams::share_port`] for a reload.
     Before,
     /// The IP tunnel's socket and the kcp socket share the port.
     Tunnel,
@@ -284,8 +285,8 @@ pub fn set_receive_buffer(socket: &impl AsFd, bytes: usize) -> io::Result<()> {
     Ok(())
 }
 
-/// Reads like `try_read`, but treats a short read as having emptied the socket, which saves a system call. Do not use
-/// it on edge sockets, where a read also stops at an urgent byte.
+/// Reads from a TCP socket like `try_read`, but assumes after a short read that no data is left, which saves a system
+/// call. Do not use it on sockets that face clients or servers, because TCP urgent data also causes a short read there.
 pub fn try_read_wan(stream: &TcpStream, into: &mut [u8]) -> io::Result<usize> {
     let mut read = None;
     let tried = stream.try_io(Interest::READABLE, || {
@@ -396,9 +397,9 @@ pub struct Bbr {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum BbrPhase {
-    /// BBR is trying to double its sending rate every RTT.
+    /// Whether BBR is in its startup phase, in which it tries to double the sending rate every RTT.
     Startup,
-    /// BBR is sending almost nothing, to measure the minimum RTT.
+    /// Whether BBR is in its ProbeRTT phase, in which it sends almost nothing in order to measure the minimum RTT.
     ProbeRtt,
     Other,
 }

@@ -25,8 +25,8 @@ pub fn set(key: &str, value: u32) -> Result<(), KernelError> {
     if read(key)? == value { Ok(()) } else { write(key, value) }
 }
 
-/// Applies settings that Arctic's own interfaces require. A setting that may not be written is no error if its current
-/// value is good enough.
+/// Applies the sysctl settings that Arctic's own interfaces require. A read-only setting causes no error if its current
+/// value already meets the requirement.
 pub fn require(settings: &[(HostSetting, u32)]) -> Result<(), KernelError> {
     let mut lacking = vec![];
     let mut refusal = None;
@@ -44,7 +44,8 @@ pub fn require(settings: &[(HostSetting, u32)]) -> Result<(), KernelError> {
     refusal.map_or(Ok(()), |e| Err(with_container_hint(e, &lacking)))
 }
 
-/// Extends a permission error with the `--sysctl` options that give a container the settings that it may not write.
+/// Extends a permission error with advice: the `--sysctl` options with which to start the container so that the
+/// read-only settings have the required values.
 pub fn with_container_hint(e: KernelError, lacking: &[&HostSetting]) -> KernelError {
     if !e.is_forbidden() {
         return e;
@@ -119,7 +120,7 @@ struct Changed {
 #[derive(Debug, Default)]
 pub struct Sysctls {
     file: Option<PathBuf>,
-    /// The cookie that identifies the network namespace.
+    /// The kernel's unique ID (`SO_NETNS_COOKIE`) of the network namespace in which the settings were changed.
     place: Option<u64>,
     changed: BTreeMap<String, Changed>,
     needed: BTreeMap<NeededBy, BTreeSet<HostSetting>>,
@@ -190,7 +191,8 @@ impl Sysctls {
         self.set_all(&wanted, &mut change).map(|()| change)
     }
 
-    /// Returns all required settings, plus those that keep a required setting from disrupting other traffic.
+    /// Returns the required sysctl settings, plus the additional settings that prevent their side effects from
+    /// disrupting other traffic.
     fn wanted(&self) -> BTreeSet<HostSetting> {
         let mut wanted: BTreeSet<HostSetting> = self.needed.values().flatten().cloned().collect();
         let unmarked = HostSetting::UnmarkedReversePath;

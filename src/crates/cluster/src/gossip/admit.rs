@@ -19,19 +19,19 @@ use std::{
     sync::Arc,
 };
 
-/// The most that is stored for one owner, tombstones included. If a peer exceeds this limit, only that peer's further
-/// records are rejected.
+/// The limit on the records and bytes stored for one owner, including tombstones. If a peer exceeds it, further records
+/// of that peer are rejected, and other peers are unaffected.
 const PER_OWNER_MAX: Load = Load { records: 65_536, bytes: 64 * 1024 * 1024 };
-/// The most that is stored for an owner that was removed. Such an owner keeps its revocations and, if it left
-/// voluntarily, its services and their tombstones.
+/// The limit on the records and bytes stored for a peer that is no longer in the cluster. Such a peer keeps its
+/// revocations and, if it left voluntarily, its services and their tombstones.
 const PER_REMOVED_OWNER_MAX: Load = Load { records: 8192, ..PER_OWNER_MAX };
-/// The most that is stored for all untrusted owners together. Their records are revocations that outlive their issuer,
-/// and the services of peers that left.
+/// The limit on the records and bytes stored for all untrusted owners together. These records are revocations whose
+/// issuer is gone, and the services of peers that left.
 const UNTRUSTED_LOAD_MAX: Load = Load { records: 131_072, bytes: 128 * 1024 * 1024 };
 /// The limit on the number of record owners in the index. Beyond it, only trusted peers can become new owners.
 const OWNERS_MAX: usize = 16_384;
-/// The limit on remembered untrusted peers. A peer that does not fit is reported again each time its `peer` record
-/// arrives.
+/// The limit on untrusted peers that are remembered as already discovered. Beyond it, a peer is reported as discovered
+/// again each time its `peer` record arrives.
 const DISCOVERED_MAX_PEERS: usize = 1024;
 
 /// The reason why a received record was rejected.
@@ -54,8 +54,8 @@ pub enum Refusal {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Drops {
     refused: BTreeMap<Refusal, u64>,
-    /// How often two different bodies were seen with the same key and version. This is not a rejection: the body with
-    /// the larger hash wins.
+    /// The number of conflicts, in which two records had the same key and version but different bodies. A conflict is
+    /// not a rejection: the body with the larger hash wins.
     pub equivocations: u64,
 }
 
@@ -76,8 +76,8 @@ impl Drops {
 /// The keys that may sign a given record.
 enum Authority {
     Key(PublicKey),
-    /// Any of these keys may sign. This applies to a removed owner, of which only revocations and listed services
-    /// remain.
+    /// The record may be signed by any of these keys. This applies if its owner was removed from the cluster, so that
+    /// only its revocations and its still-listed services are stored.
     AnyOf(Vec<PublicKey>),
     /// The owner is not trusted. Only its `peer` record is used, to discover its endpoints.
     Untrusted,
@@ -194,9 +194,10 @@ impl Gossip {
         Ok(is_taken)
     }
 
-    /// Returns whether the local version of a record must be rewritten above `back`, a copy that this agent wrote
-    /// before it lost its database. That is the case if this process has since written different content. It returns
-    /// true only once per record, because two agents with one identity would otherwise overwrite each other forever.
+    /// Returns whether this agent must rewrite one of its records with a version above that of `back`, a copy that a
+    /// peer returned from before the database was lost. This is needed if this process has since written different
+    /// content. It returns true only once per record, because two agents with one identity would otherwise overwrite
+    /// each other forever.
     fn should_rewrite(&mut self, back: &Record) -> bool {
         let is_other = self.record(&back.key).is_some_and(|held| !held.deleted && held.body != back.body);
         let was_rewritten = self.written.get_mut(&back.key).filter(|_| is_other);
@@ -211,8 +212,8 @@ impl Gossip {
         Err(Refusal::BadSignature)
     }
 
-    /// Charges the sender for one record of an untrusted owner. Anybody can invent such owners, so the cost cannot be
-    /// charged to the owner.
+    /// Counts a record with an untrusted owner against the rate limit of the peer that sent it. Anybody can invent such
+    /// owners, so a limit per owner would be useless.
     fn charge_untrusted(&mut self, sender: PeerId) -> Result<(), Refusal> {
         if self.quotas.charge_untrusted(sender, self.now) { Ok(()) } else { Err(Refusal::OverQuota) }
     }
@@ -373,8 +374,8 @@ impl Gossip {
         self.revocations.standing(peer, self.links.get(&peer).map(|link| &link.key))
     }
 
-    /// Drops the records of a peer that lost trust without being removed, because no other peer would accept them from
-    /// this agent. Revocations stay, and so do the records of a peer that left voluntarily.
+    /// Drops the records of a peer that this agent no longer trusts but that was not removed, because no other peer
+    /// would accept them from this agent. Revocations are kept, and so are the records of a peer that left voluntarily.
     pub(super) fn forget_untrusted(&mut self, owner: PeerId) {
         let is_removed = self.locally_revoked || self.revocations.standing(owner, None) != RevocationStatus::Clear;
         if is_removed || self.revocations.left_at(owner).is_some() {
@@ -408,8 +409,8 @@ impl Gossip {
     }
 }
 
-/// Rejects malformed records. A live record needs a body, or its head would equal that of a tombstone. A revocation
-/// cannot be deleted.
+/// Rejects malformed records. A live record must have a body, or it could not be told apart from a tombstone. A
+/// revocation must not be a tombstone.
 fn check_form(entry: &Entry) -> Result<(), Refusal> {
     let record = &entry.record;
     let is_sound = record.deleted == record.body.is_null() || record.deleted_by().is_some();

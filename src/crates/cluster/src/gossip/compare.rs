@@ -22,24 +22,27 @@ use std::{
     time::Duration,
 };
 
-/// The limit on request steps in one comparison. Comparing 100,000 records takes a few hundred steps.
+/// The limit on requests in one gossip comparison. Comparing 100,000 records takes a few hundred requests.
 const STEPS_MAX: u32 = 4096;
-/// The limit on consecutive steps that transfer no record. An honest descent needs half as many steps as a trie path
-/// has digits.
+/// The limit on consecutive requests of a gossip comparison that transfer no record. With an honest peer, reaching a
+/// leaf takes at most half as many requests as a trie path has digits.
 const IDLE_STEPS_MAX: u32 = 64;
-/// The number of idle steps that a step counts as if all its records were rejected. A peer that floods this agent with
-/// such records can therefore prolong a comparison by only a few messages.
+/// The penalty for a comparison step whose records were all rejected: it counts as this many steps without progress. A
+/// peer that sends only unacceptable records can therefore prolong a comparison by only a few messages.
 const REFUSED_STEP_COST: u32 = 16;
-/// The limit on ranges that wait to be compared. Further ranges are left to the next comparison.
+/// The limit on record ranges that are queued in one gossip comparison. Further ranges are left to the next comparison.
 const TODO_MAX_RANGES: usize = 65_536;
 /// A comparison that makes no progress for this long no longer blocks other comparisons. Normally only one runs at a
 /// time, so that a peer that joins a large cluster does not download every record from every peer.
 const STALLED_AFTER: Duration = Duration::from_secs(2);
-/// The limit on peers that are queued for a comparison. Other peers must wait for their next heartbeat.
+/// The limit on peers that are queued for a gossip comparison. A peer that does not fit is considered again at its next
+/// heartbeat.
 const WAITING_MAX_PEERS: usize = 64;
-/// The most heartbeats for which comparisons with a peer are skipped after several comparisons transferred nothing.
+/// The maximum backoff, counted in heartbeats, before the next gossip comparison with a peer whose recent comparisons
+/// transferred no records.
 const SKIP_MAX_HEARTBEATS: u32 = 3;
-/// The limit on remembered heads of records that were rejected because of their owner.
+/// The limit on records that are remembered as rejected because of their owner, so that comparisons do not fetch them
+/// again.
 const DECLINED_MAX_RECORDS: usize = 16_384;
 
 /// The progress of one comparison that this agent started with a peer.
@@ -47,7 +50,8 @@ const DECLINED_MAX_RECORDS: usize = 16_384;
 pub(super) struct Comparison {
     registries: VecDeque<Registry>,
     salt: Salt,
-    /// The stack of ranges that differ. The last range is compared next.
+    /// The record ranges that differ and still have to be compared. The list is a stack, so the last range is compared
+    /// next.
     todo: Vec<Prefix>,
     wants: BTreeMap<Prefix, Vec<Short>>,
     /// The keys of the records that the peer lacks and that are still to be sent.
@@ -57,11 +61,12 @@ pub(super) struct Comparison {
     moved: bool,
 }
 
-/// The ranges of a pending comparison request. The response may cover only these ranges.
+/// The record ranges in the comparison request that is waiting for its response. The response may cover only these
+/// ranges.
 #[derive(Debug, Clone)]
 pub(super) struct Step {
     registry: Registry,
-    /// The requested ranges, sorted by prefix.
+    /// The requested record ranges, sorted by their trie prefix.
     asked: Vec<(Prefix, Asked)>,
 }
 
@@ -97,7 +102,7 @@ impl Step {
     }
 }
 
-/// The state of all comparisons, including what limits their number and size.
+/// The gossip comparisons that are running or queued, and the state that limits how many run and how much they fetch.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Comparisons {
     /// The comparisons that this agent started, with the time of their last progress.
@@ -105,8 +110,8 @@ pub(super) struct Comparisons {
     waiting: VecDeque<PeerId>,
     /// The comparisons that peers started, with the time of their last request.
     served: BTreeMap<PeerId, Mono>,
-    /// The heads of records that were rejected because of their owner. They are remembered so that comparisons do not
-    /// fetch them again.
+    /// The versions and content hashes of records that were rejected because of their owner. They are remembered so
+    /// that comparisons do not fetch them again.
     declined: BTreeMap<(Registry, TriePath), RecordHead>,
     /// Whether a comparison with any peer has completed, or found no difference, since this process started.
     has_completed: bool,
@@ -146,7 +151,7 @@ impl Comparisons {
     }
 }
 
-/// Collects records up to the size and count limits of one message.
+/// A batch of records for one gossip message, which stops growing at the message's size and count limits.
 #[derive(Default)]
 pub(super) struct RecordBatch {
     bytes: usize,
@@ -276,8 +281,8 @@ impl Gossip {
         Some(Transmit { to: peer, request: Request::Reconcile(request) })
     }
 
-    /// Responds to a comparison request. The response carries the records that are newer here, requests those that are
-    /// newer at the peer, and marks ranges that do not fit as open.
+    /// Responds to a peer's comparison request. The response carries the records that are newer here, requests those
+    /// that are newer at the peer, and marks the ranges for which it has no room as unfinished.
     pub(super) fn serve_step(&mut self, from: PeerId, request: &ReconcileRequest) -> ReconcileReply {
         self.merge_received(from, &request.records, self.now);
         let now = self.now;
@@ -345,8 +350,8 @@ impl Gossip {
         }
     }
 
-    /// Compares one range with the peer's heads. Passes each record that the peer lacks to `give` until that returns
-    /// false, and returns the ids of the records that are newer at the peer.
+    /// Compares the local records in one range with the peer's summaries of its records. Passes each record that the
+    /// peer lacks to `give` until that returns false, and returns the ids of the records that are newer at the peer.
     fn difference(
         &self,
         registry: Registry,
@@ -383,7 +388,7 @@ impl Gossip {
         if is_sound {
             Ok(())
         } else {
-            Err(Reject::Malformed(Malformed("the response covers ranges that were not requested")))
+            Err(Reject::Malformed(Malformed("the comparison response covers record ranges that were not requested")))
         }
     }
 
@@ -469,7 +474,7 @@ fn differing(prefix: &Prefix, ours: &[Short; FANOUT], theirs: &[Short; FANOUT]) 
     differ.into_iter().filter_map(move |digit| prefix.child(digit))
 }
 
-/// Returns the ranges from `leaf` to the end of `whole`, in order.
+/// Returns, in order, the record ranges that make up the rest of the range `whole`, starting at its subrange `leaf`.
 fn rest_of(whole: &Prefix, leaf: &Prefix) -> Vec<Prefix> {
     if leaf.digits() <= whole.digits() {
         return vec![*whole];

@@ -13,7 +13,7 @@ use arctic_core::{
 };
 use std::sync::Arc;
 
-/// Builds the final push to a removed peer, which contains the peer's revocation.
+/// Builds the last gossip message to a removed peer, which sends the peer its own revocation.
 pub(super) fn removal_notice(to: PeerId, revocation: Arc<Record>, instance: String, digests: Digests) -> Transmit {
     let records = Records::shared(vec![revocation]);
     Transmit { to, request: Request::Push(PushRequest { instance, records, hops: 0, digests }) }

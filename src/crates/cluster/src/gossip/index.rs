@@ -17,7 +17,7 @@ use std::{
     sync::Arc,
 };
 
-/// A record with the values that are derived from it.
+/// An entry of the gossip index: a record, with cached values that are computed from it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Entry {
     /// The record, shared with the messages that carry it.
@@ -29,7 +29,7 @@ pub(super) struct Entry {
 }
 
 impl Entry {
-    /// Returns `None` if the record's body cannot be converted to canonical JSON.
+    /// Creates the index entry for a record. Returns `None` if the record's body cannot be converted to canonical JSON.
     pub fn new(record: impl Into<Arc<Record>>) -> Option<Self> {
         let record = record.into();
         let canonical = arctic_core::wire::canonical::to_canonical(&record.body).ok()?;
@@ -51,8 +51,8 @@ pub struct RegistryState {
     pub digest: Digest,
 }
 
-/// All stored records. The index is a join semilattice: [`Index::offer`] keeps the larger head for each key, so the
-/// order in which records arrive does not matter.
+/// The in-memory index of all stored records. For each key, [`Index::offer`] keeps the record with the higher version,
+/// or else the larger content hash, so the order in which records arrive does not matter.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Index {
     tries: [Trie; Registry::ALL.len()],
@@ -77,7 +77,8 @@ impl Load {
         Self { records: self.records - less.records, bytes: self.bytes.saturating_sub(less.bytes) }
     }
 
-    /// Returns whether adding `more` stays within `max`. A count that does not grow is not checked.
+    /// Returns whether the record count and byte count stay within `max` after adding `more`. A count that does not
+    /// grow passes even if it is already over the limit.
     pub fn has_capacity(self, more: Self, max: Self) -> bool {
         let all = self.with(more);
         (more.records == 0 || all.records <= max.records) && (more.bytes == 0 || all.bytes <= max.bytes)
@@ -101,7 +102,7 @@ impl Index {
         self.get(key).map(|entry| entry.head)
     }
 
-    /// Stores `entry` if its head is larger than the stored head, and returns whether it did.
+    /// Stores `entry` if it supersedes the stored record with the same key, and returns whether it was stored.
     pub fn offer(&mut self, entry: Entry) -> bool {
         let owner = entry.record.key.owner;
         let trie = self.trie_mut(Registry::of(&entry.record.key.kind));
@@ -142,8 +143,8 @@ impl Index {
         self.trie(registry).iter()
     }
 
-    /// Describes a range for a comparison: by its record heads if it has few records, and otherwise by the digests of
-    /// its subranges.
+    /// Describes a range of records for a gossip comparison: by a summary of each record if there are few, and
+    /// otherwise by the digests of its subranges.
     pub fn part(&self, registry: Registry, prefix: Prefix, salt: &Salt) -> Part {
         match self.trie(registry).view(&prefix) {
             View::Branch(digests) => Part::Branch(prefix, Box::new(digests.map(|digest| salt.short(&digest)))),
@@ -184,7 +185,8 @@ impl Index {
         *self.shared_digests()
     }
 
-    /// Returns the registry digests behind an `Arc`, so that the links of all peers in sync can share one copy.
+    /// Returns the registry digests behind an `Arc`, so that the per-peer state of all peers that are in sync can share
+    /// one copy.
     pub fn shared_digests(&self) -> Arc<Digests> {
         self.digests.clone().unwrap_or_else(|| Arc::new(self.compute_digests()))
     }

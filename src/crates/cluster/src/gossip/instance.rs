@@ -11,22 +11,24 @@ use arctic_core::{
 };
 use std::{collections::BTreeMap, time::Duration};
 
-/// How long the accepted instance must be silent before an instance without a higher start counter replaces it. Such an
-/// instance runs on an older copy of the database.
+/// How long a peer's accepted process must be silent before another process with the same identity replaces it, if the
+/// newcomer's start counter is not higher. Such a newcomer runs on an older copy of the database.
 const OLDER_COPY_AFTER: Duration = Duration::from_secs(300);
-/// A second instance of a peer is no longer reported once it has been silent for this long.
+/// How long a second agent with a peer's identity must be silent before the conflict is no longer reported.
 const RIVAL_FORGOTTEN_AFTER: Duration = Duration::from_secs(60);
-/// A peer's rejections of this agent's identity count only once they span this long. Shorter spans can be caused by a
-/// restart.
+/// How long a peer must keep rejecting this agent as a duplicate identity before that counts as a conflict. A normal
+/// restart can cause rejections for a shorter time.
 const REFUSAL_PERSISTENT_AFTER: Duration = Duration::from_secs(5);
 
-/// The state of identity conflicts. The accepted instance of each peer is not stored here but in its link's `heard`.
+/// The state for detecting two running agents that use one identity. Which of them is accepted for each peer is stored
+/// separately, in `heard` of the peer's link.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Copies {
     rivals: BTreeMap<PeerId, Rival>,
-    /// The peers that reject this instance of the agent, with the times of their first and last rejection.
+    /// The peers that reject this agent because they accept another agent with the same identity, with the times of
+    /// their first and last rejection.
     refusals: BTreeMap<PeerId, (Mono, Mono)>,
-    /// The last value reported to the driver in `Event::Contested`.
+    /// Whether peers reject this agent as a duplicate identity, as last reported in `Event::Contested`.
     contested: bool,
 }
 
@@ -35,7 +37,8 @@ struct Rival {
     instance: String,
     since: Mono,
     last: Mono,
-    /// Whether the accepted instance was heard after this rival appeared, which proves that both are running.
+    /// Whether a message arrived from the peer's accepted process after a second process with the same identity
+    /// appeared, which proves that both are running.
     is_second: bool,
 }
 
@@ -44,7 +47,8 @@ impl Copies {
         self.rivals.get(&peer).is_some_and(|r| r.is_second && now - r.last < RIVAL_FORGOTTEN_AFTER)
     }
 
-    /// Returns whether `peer` rejects this instance, which also shows that the peer receives its messages.
+    /// Returns whether `peer` rejects this agent as a duplicate identity. Such a rejection also shows that the peer is
+    /// reachable.
     pub fn is_refused_by(&self, peer: PeerId) -> bool {
         self.refusals.contains_key(&peer)
     }
@@ -60,8 +64,8 @@ impl Copies {
 }
 
 impl Gossip {
-    /// Rejects a request unless it comes from the accepted instance of the peer. An unknown instance triggers a
-    /// heartbeat to the peer's endpoint, to find out which instance is running.
+    /// Rejects a request unless it comes from the agent process that is accepted for the peer's identity. A request
+    /// from an unknown process triggers a heartbeat to the peer's endpoint, to find out which process runs there.
     pub(super) fn check_instance(&mut self, from: PeerId, request: &Request, now: Mono) -> Result<(), Reject> {
         let Some(instance) = request.instance() else { return Ok(()) };
         let starts = if let Request::Heartbeat(heartbeat) = request { Some(heartbeat.facts.starts) } else { None };
@@ -99,8 +103,8 @@ impl Gossip {
         }
     }
 
-    /// Records that the accepted instance of `peer` is running. Any rival that appeared earlier is therefore a
-    /// duplicate, not a restart.
+    /// Records that the accepted agent process of `peer` is still running. Any other process that used the same
+    /// identity before now is therefore a duplicate, not a restart.
     fn accepted_is_alive(&mut self, peer: PeerId) {
         if let Some(rival) = self.copies.rivals.get_mut(&peer).filter(|rival| !rival.is_second) {
             rival.is_second = true;
@@ -108,7 +112,8 @@ impl Gossip {
         }
     }
 
-    /// Accepts the instance that responded at the peer's endpoint to the heartbeat that was sent at `sent_at`.
+    /// Accepts an agent process as the holder of a peer's identity, because it responded at the peer's endpoint to the
+    /// heartbeat that was sent at `sent_at`.
     pub(super) fn confirm_instance(&mut self, from: PeerId, heartbeat: &Heartbeat, sent_at: Option<Mono>, now: Mono) {
         let accepted = self.links.get(&from).and_then(|link| link.heard());
         let is_accepted = accepted.is_none_or(|heard| heard.facts.instance == heartbeat.facts.instance);
@@ -138,16 +143,16 @@ impl Gossip {
         self.drive(now);
     }
 
-    /// Clears a peer's rejection of this instance after the peer has responded to a request that carried the instance
-    /// id.
+    /// Forgets that a peer rejected this agent as a duplicate identity, because the peer has now accepted a request
+    /// that carried this agent's instance id.
     pub(super) fn was_accepted(&mut self, by: PeerId, op: Op) {
         if op != Op::Reconcile {
             self.copies.refusals.remove(&by);
         }
     }
 
-    /// Marks this instance as contested while more peers reject it than accept it, so that no single peer can disable
-    /// it.
+    /// Decides whether this agent is in an identity conflict. It is only while more peers reject it than accept it, so
+    /// that no single peer can disable it.
     pub(super) fn update_contested(&mut self) {
         if self.copies.refusals.is_empty() && !self.copies.contested {
             return;

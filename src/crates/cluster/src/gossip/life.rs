@@ -14,14 +14,15 @@ use std::{collections::VecDeque, time::Duration};
 /// A forwarded liveness update is used only if it is at least this much newer than the known one. Smaller improvements
 /// would only add noise.
 const UPDATE_GAIN_MIN: Duration = Duration::from_secs(2);
-/// Each hop adds this to the age of a liveness update, so that network latency does not make the update look newer than
-/// it is.
+/// The delay that each forwarding hop adds to the age of a liveness update, so that network latency does not make the
+/// update look newer than it is.
 const RELAY_DELAY: Duration = Duration::from_millis(300);
 /// The number of messages in which one liveness update is forwarded.
 const SENDS_PER_UPDATE: u8 = 6;
 /// The limit on peers whose liveness updates wait to be forwarded. Beyond it, the oldest update is dropped.
 const LIVENESS_QUEUE_MAX_PEERS: usize = 1024;
-/// In a large cluster, one in this many received liveness updates is new to the receiver.
+/// The assumed redundancy of liveness updates in a large cluster: only one in this many received updates tells the
+/// receiver something new.
 const REDUNDANCY: u32 = 4;
 
 /// The queue of peers whose liveness updates wait to be forwarded, each with the number of times it has been sent.
@@ -40,16 +41,16 @@ impl Gossip {
         if self.is_large() { SILENCE_LIMIT.max(3 * self.propagation_delay()) } else { SILENCE_LIMIT }
     }
 
-    /// Returns the expected time for a peer's liveness update to arrive. That is one heartbeat round for forwarding,
-    /// plus the time in which as many new updates arrive as there are peers. Each heartbeat sent or received brings up
-    /// to [`LIVES_MAX`] updates.
+    /// Returns the expected time for a liveness update about a peer to reach this agent. It is one heartbeat interval
+    /// plus the time needed to receive one new update per peer, given that each heartbeat exchange carries up to
+    /// [`LIVES_MAX`] updates.
     fn propagation_delay(&self) -> Duration {
         let a_round = 2 * HEARTBEAT_FANOUT_PEERS as u32 * LIVES_MAX as u32;
         HEARTBEAT_INTERVAL + HEARTBEAT_INTERVAL * self.links.len() as u32 * REDUNDANCY / a_round
     }
 
-    /// Records a message that came directly from `peer`. After an instance has announced its shutdown, its messages
-    /// that were still in flight are ignored.
+    /// Records that `peer` is alive, because a message came directly from it. Late messages from an agent process that
+    /// has announced its shutdown are ignored.
     pub(super) fn saw(&mut self, peer: PeerId, instance: Option<&str>, now: Mono) {
         let Some(link) = self.links.get(&peer) else { return };
         let is_another = || instance.is_some() && instance != link.heard().map(|heard| heard.facts.instance.as_str());

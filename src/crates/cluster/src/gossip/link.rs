@@ -13,23 +13,24 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 /// The limit on record keys that wait to be pushed to one peer. The next comparison finds the records that do not fit.
 pub(super) const PENDING_MAX_KEYS: usize = 4096;
-/// A request counts as failed if the driver reports no outcome within this time.
+/// The timeout of a gossip request. The request counts as failed if no outcome is reported within this time.
 pub(super) const CALL_LOST_AFTER: Duration = Duration::from_secs(60);
-/// After this many consecutive failed pushes, the pending records are left to the next comparison.
+/// The number of consecutive failed pushes to a peer after which its queued records are no longer pushed. The next
+/// gossip comparison delivers them instead.
 const PUSH_FAILURES_MAX: u32 = 2;
 const PUSH_RETRY_AFTER: Duration = Duration::from_secs(1);
 
-/// The facts from a peer's most recent heartbeat.
+/// What a peer reported about itself in its most recent heartbeat.
 #[derive(Debug, Clone)]
 pub(super) struct Heard {
     pub facts: Facts,
-    /// When that heartbeat arrived.
+    /// When the peer's most recent heartbeat arrived.
     pub facts_at: Mono,
-    /// When the last direct message from this instance of the peer arrived.
+    /// When the last direct message arrived from the peer's currently accepted agent process.
     pub at: Mono,
 }
 
-/// A request that is waiting for its response.
+/// A gossip request that is waiting for its response.
 #[derive(Debug, Clone)]
 pub(super) struct PendingCall<T> {
     pub sent_at: Mono,
@@ -46,7 +47,8 @@ pub(super) struct Link {
 
 const _: () = assert!(size_of::<Link>() <= 64, "idle links are compact");
 
-/// The parts of a link that are allocated only once the peer has been heard or has pending work.
+/// The part of a peer's gossip state that is allocated only once a message has arrived from the peer or there is
+/// something to send to it.
 #[derive(Debug, Clone, Default)]
 struct Rest {
     heard: Option<Heard>,
@@ -76,8 +78,8 @@ impl Liveness {
 /// The pending requests and timers for one peer.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Work {
-    /// When the next heartbeat to this peer is due. In a large cluster it is `None` until the peer is drawn for a
-    /// heartbeat.
+    /// When the next heartbeat to this peer is due. In a large cluster it is `None` until the peer is randomly selected
+    /// for a heartbeat.
     pub heartbeat_at: Option<Mono>,
     pub heartbeat: Option<PendingCall<()>>,
     pub comparison: Option<Box<Comparison>>,
@@ -92,7 +94,7 @@ pub(super) struct Work {
     /// before the next comparison.
     pub empty_comparisons: u32,
     pub skip: u32,
-    /// The deadline under which this link is currently listed in the timer queue.
+    /// The deadline under which this peer is currently listed in the gossip timer queue.
     pub queued: Option<Mono>,
 }
 
@@ -196,7 +198,7 @@ impl Link {
         self.rest_mut().work.get_or_insert_default()
     }
 
-    /// Returns the pending work for the peer, if there is any, without allocating it.
+    /// Returns the peer's pending gossip requests and timers, or `None` if that state has not been allocated.
     pub fn busy_mut(&mut self) -> Option<&mut Work> {
         self.rest.as_mut()?.work.as_deref_mut()
     }
@@ -240,7 +242,7 @@ impl Work {
         }
     }
 
-    /// Returns when the pending request of this kind was sent, if there is one.
+    /// Returns when the pending gossip request of this kind was sent to the peer, if there is one.
     pub fn sent_at(&self, op: Op) -> Option<Mono> {
         match op {
             Op::Heartbeat => self.heartbeat.as_ref().map(|call| call.sent_at),
@@ -258,7 +260,7 @@ impl Work {
         Op::ALL.into_iter().find(|op| self.sent_at(*op).is_some_and(|at| now >= at + CALL_LOST_AFTER))
     }
 
-    /// Returns the next time at which this link must send a request or time one out.
+    /// Returns the next time at which a gossip request to this peer is due or a pending request times out.
     pub fn deadline(&self) -> Option<Mono> {
         let due = |op| match (op, self.sent_at(op)) {
             (_, Some(sent_at)) => Some(sent_at + CALL_LOST_AFTER),
@@ -270,16 +272,17 @@ impl Work {
     }
 }
 
-/// All links, sorted by the random tail of the peer id. They are stored in a dense list, because a map would need 50 %
-/// more memory.
+/// The gossip state of all trusted peers, sorted by the last 48 bits of the peer id, which are random. It is a sorted
+/// list because a map would need 50 % more memory.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Links {
     list: Vec<Link>,
-    /// The list index at which each bucket of tails begins. A lookup reads one bucket and one or two links.
+    /// The position in the peer list at which each bucket begins. Peers are put into buckets by the random end of their
+    /// id, so a lookup examines only one or two peers.
     starts: Vec<u32>,
 }
 
-/// The average number of links in one bucket of tails.
+/// The average number of peers in one bucket of the lookup table.
 const LINKS_PER_BUCKET: usize = 2;
 
 type Rank = (Tail, PeerId);
@@ -298,7 +301,7 @@ impl Links {
         links
     }
 
-    /// Rebuilds the buckets for the current number of links.
+    /// Rebuilds the lookup buckets to suit the current number of peers.
     fn divide(&mut self) {
         let parts = self.list.len() / LINKS_PER_BUCKET + 1;
         self.starts = vec![0; parts + 1];
@@ -324,8 +327,8 @@ impl Links {
         found.map(|i| i + low).map_err(|i| i + low)
     }
 
-    /// Adjusts the buckets after a link was inserted or removed. Later buckets shift by one, or all buckets are rebuilt
-    /// if their number no longer suits the number of links.
+    /// Updates the lookup buckets after a peer was inserted or removed. Later buckets shift by one position, or all
+    /// buckets are rebuilt if their number no longer suits the number of peers.
     fn shift(&mut self, tail: Tail, came: bool) {
         let wanted = self.list.len() / LINKS_PER_BUCKET + 1;
         let parts = self.starts.len().saturating_sub(1);
@@ -350,8 +353,8 @@ impl Links {
         self.get(peer).is_some()
     }
 
-    /// Returns the link of the first peer whose id ends in `tail`. Collisions are rare enough to ignore, because the
-    /// second peer is still heard directly.
+    /// Returns the gossip state of the first peer whose id ends in `tail`. Two ids rarely share a tail, and if they do,
+    /// the second peer's own heartbeats still show that it is alive.
     pub fn of_tail(&mut self, tail: Tail) -> Option<&mut Link> {
         let (Ok(at) | Err(at)) = self.position(&(tail, PeerId::from_bytes([0; 16])));
         self.list.get_mut(at).filter(|link| Tail::of(link.peer) == tail)

@@ -58,27 +58,30 @@ use timers::Timers;
 
 /// The time between two heartbeats to one peer, with a jitter of ± 20 %.
 pub const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(10);
-/// With up to this many trusted peers, every peer gets a heartbeat in each interval.
+/// The largest number of trusted peers for which every peer gets a heartbeat in each interval.
 pub const HEARTBEAT_ALL_PEERS: usize = 50;
-/// In a large cluster, this many random peers get a heartbeat in each interval, and liveness updates are forwarded.
+/// The number of random peers that get a heartbeat in each interval in a large cluster. The other peers rely on
+/// forwarded liveness updates.
 pub const HEARTBEAT_FANOUT_PEERS: usize = 16;
 /// A peer is unhealthy after being silent for this long. Large clusters allow more time; see [`Gossip::silence_limit`].
 pub const SILENCE_LIMIT: Duration = Duration::from_secs(30);
-/// A local change is pushed once no further change has been made for this long.
+/// The debounce time for local changes: they are pushed to peers once no further change has been made for this long.
 pub const PUSH_QUIET: Duration = Duration::from_millis(100);
 /// The longest time for which further changes can delay the push of a local change.
 const PUSH_DELAY_MAX: Duration = Duration::from_secs(1);
-/// Clusters of up to this many peers push each change to every peer.
+/// The largest cluster size, in peers, for which each change is pushed directly to every peer.
 pub const PUSH_ALL_PEERS: usize = 16;
-/// In larger clusters, a change is pushed to this many peers. Each peer to which it is new forwards it to this many
-/// others.
+/// The fanout in a large cluster: each change is pushed to this many peers, and each peer that did not have the change
+/// yet forwards it to as many others.
 pub const PUSH_FANOUT_PEERS: usize = 4;
-/// How long to wait for a readmission when the driver trusts a revoked peer. The readmission is committed together with
-/// the trust, but may reach the state machine slightly later. After this time, the peer is reported as revoked.
+/// How long gossip waits for a readmission record after it is told to trust a revoked peer. The record is committed
+/// together with the trust, but may reach the state machine slightly later. After this time, the peer is reported as
+/// revoked.
 const TRUST_GRACE: Duration = Duration::from_secs(5);
 /// The first heartbeats after a start are spread over this many milliseconds.
 const START_SPREAD_MS: u64 = 1000;
-/// The limit on queued events. Once it is reached, requests are rejected until the driver catches up.
+/// The limit on gossip events that wait to be committed to the store. While it is reached, requests from peers are
+/// rejected.
 pub const EVENTS_MAX: usize = 4096;
 /// The limit on queued messages that notify removed peers of their revocation.
 const REMOVAL_NOTICES_MAX: usize = 64;
@@ -90,7 +93,8 @@ pub struct Local {
     pub public_key: PublicKey,
 }
 
-/// A request for the driver to send, either to a trusted peer or, once, to a peer that was just removed.
+/// A gossip request for the caller to send. It goes to a trusted peer, except for the one message that tells a peer of
+/// its removal.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Transmit {
     pub to: PeerId,
@@ -117,8 +121,8 @@ pub enum Event {
         peer: PeerId,
         status: PeerStatus,
     },
-    /// A peer returned a record of this agent with a version above the local counter, which means that the database was
-    /// lost. The counter must continue from this version.
+    /// A peer returned one of this agent's own records with a version above the local version counter, which means that
+    /// the local database was lost. The counter must continue from this version.
     AdoptOwnVersion(u64),
     /// The driver must rewrite this record of the local peer with a new version, to supersede outdated content that a
     /// peer returned.
@@ -131,7 +135,7 @@ pub enum Event {
     /// The driver must delete these records without leaving tombstones, unless the stored version is higher than the
     /// given one.
     Forgotten(Vec<(RecordKey, u64)>),
-    /// Whether peers now reject this agent because another running agent uses the same identity.
+    /// Reports whether peers now reject this agent because another running agent uses the same identity.
     Contested(bool),
     /// Two running agents use this peer's identity.
     TwoCopies(PeerId),
@@ -193,13 +197,14 @@ pub struct Gossip {
     withheld: BTreeMap<PeerId, (PublicKey, Mono)>,
     discovered: BTreeMap<PeerId, RecordHead>,
     own_version: u64,
-    /// The highest version of a local record that the driver has passed to the state machine.
+    /// The highest version among this peer's own records that the gossip state machine has received from the store.
     told_version: u64,
     /// The keys of the local `peer` record and of the records that this process wrote. The value says whether the
     /// record was already rewritten once to supersede an outdated copy.
     written: BTreeMap<RecordKey, bool>,
     quotas: Quotas,
-    /// The total size of the records of untrusted owners. Between recounts it can be too high, but never too low.
+    /// The total size of the records whose owners are not trusted. It is recomputed only when trust changes, so it can
+    /// be too high but never too low.
     untrusted_load: Load,
     copies: Copies,
     /// The total number of records that were accepted from peers.
@@ -421,7 +426,7 @@ impl Gossip {
         hearing.map(|link| Transmit { to: link.peer(), request: Request::Heartbeat(last.clone()) }).collect()
     }
 
-    /// Replaces the facts about this agent that future heartbeats carry.
+    /// Sets the information about this agent, such as its version and license state, that future heartbeats carry.
     pub fn handle_facts(&mut self, facts: Facts, now: Mono) {
         self.facts = facts;
         self.facts_at = now;
@@ -456,7 +461,7 @@ impl Gossip {
         self.events.pop_front()
     }
 
-    /// Returns when [`Gossip::handle_timeout`] must be called next, and why.
+    /// Returns when [`Gossip::handle_timeout`] must be called next, and a description of the timer that is due then.
     pub fn poll_timeout(&self) -> Option<(Mono, &'static str)> {
         if !self.transmits.is_empty() || !self.events.is_empty() {
             return Some((self.now, "output queued"));
@@ -504,7 +509,8 @@ impl Gossip {
         self.transmits.is_empty() && self.links.values().all(Link::is_idle)
     }
 
-    /// Returns the version up to which the state machine knows the local peer's stored records.
+    /// Returns the highest version among this peer's own records that the gossip state machine has received from the
+    /// store.
     pub fn told_version(&self) -> u64 {
         self.told_version
     }
@@ -533,8 +539,8 @@ impl Gossip {
         self.index.offer(entry).then_some(key)
     }
 
-    /// Sends each local revocation among `keys` to the revoked peer, once and without a retry. Other peers may no
-    /// longer contact the revoked peer to tell it.
+    /// Sends each revocation among `keys` that this agent wrote to the peer that it revokes, once and without a retry.
+    /// The other peers stop contacting a revoked peer, so it might not learn of its removal otherwise.
     fn notify_removed(&mut self, keys: &[RecordKey]) {
         let digests = self.index.digests();
         for key in keys.iter().filter(|key| key.kind == kind::REVOCATION && key.owner == self.local.peer_id) {
@@ -562,7 +568,8 @@ impl Gossip {
         self.events.push_back(self.status_event(peer));
     }
 
-    /// Links the withheld peers that have been readmitted, and reports those whose deadline has passed as revoked.
+    /// Handles the revoked peers that the driver has marked as trusted. Starts gossip with those whose readmission has
+    /// arrived, and reports those whose deadline has passed as revoked.
     fn resolve_withheld(&mut self, now: Mono) {
         for (peer, (key, until)) in self.withheld.clone() {
             if self.revocations.standing(peer, Some(&key)) == RevocationStatus::Clear {
@@ -575,7 +582,7 @@ impl Gossip {
         }
     }
 
-    /// Drops a peer's link and all pending work for it. Returns whether the link existed.
+    /// Drops the gossip state and all pending requests of a peer. Returns whether there was any state for the peer.
     fn unlink(&mut self, peer: PeerId) -> bool {
         self.transmits.retain(|transmit| transmit.to != peer);
         self.unqueue(peer);

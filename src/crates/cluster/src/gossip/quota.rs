@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 /// The parameters of a token bucket: its burst size and refill rate.
 #[derive(Debug, Clone, Copy)]
 struct Limit {
-    /// The index of this limit in each peer's array of meters.
+    /// The position of this rate limit's token bucket in each peer's array of buckets.
     meter: usize,
     burst: u64,
     per_second: u64,
@@ -22,14 +22,14 @@ const OWNER_RECORDS: Limit = Limit { meter: 0, burst: 16_384, per_second: 100 };
 const OWNER_BYTES: Limit = Limit { meter: 1, burst: 32 * 1024 * 1024, per_second: 512 * 1024 };
 /// The rate limit on records with a bad signature from one sender. Honest peers never forward such records.
 const FORGERIES: Limit = Limit { meter: 2, burst: 256, per_second: 5 };
-/// The rate limit on records of untrusted owners from one sender, whether or not their signatures are valid. These are
-/// the `peer` records of new hosts and the remaining records of departed or removed peers. The burst allows for joins
-/// and cluster merges.
+/// The rate limit, per sending peer, on records whose owner is not trusted, whether or not their signatures are valid.
+/// These are the `peer` records of new hosts and the remaining records of departed or removed peers. The burst allows
+/// for joins and cluster merges.
 const UNTRUSTED_RECORDS: Limit = Limit { meter: 3, burst: 16_384, per_second: 100 };
-/// The rate limit on the request bytes of one sender.
+/// The rate limit on the bytes of gossip requests from one peer.
 const RECEIVED_BYTES: Limit = Limit { meter: 4, burst: 32 * 1024 * 1024, per_second: 1024 * 1024 };
 const LIMITS: [Limit; 5] = [OWNER_RECORDS, OWNER_BYTES, FORGERIES, UNTRUSTED_RECORDS, RECEIVED_BYTES];
-/// Once this many peers have meters, peers whose buckets have fully refilled are pruned.
+/// The number of peers with token buckets at which the peers whose buckets have fully refilled are pruned.
 const METERS_KEPT: usize = 256;
 
 /// The state of one token bucket: how much had been consumed at time `at`.
@@ -59,11 +59,11 @@ impl Meter {
     }
 }
 
-/// The token buckets of every peer that was charged recently.
+/// The token buckets of every peer that has recently used part of a gossip rate limit.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Quotas {
     members: BTreeMap<PeerId, [Meter; LIMITS.len()]>,
-    /// The number of entries in `members` at which they are pruned next.
+    /// The size of `members` at which the peers with fully refilled buckets are pruned next.
     prune_at: usize,
 }
 
@@ -81,7 +81,7 @@ impl Quotas {
         }
     }
 
-    /// Consumes `cost` if the limit allows it, and returns whether it did.
+    /// Takes `cost` tokens from a peer's token bucket if the rate limit allows it, and returns whether it did.
     fn take(&mut self, member: PeerId, cost: u64, limit: Limit, now: Mono) -> bool {
         let has_capacity = self.allows(member, cost, limit, now);
         if has_capacity {
@@ -97,7 +97,7 @@ impl Quotas {
             && self.allows(owner, bytes as u64, OWNER_BYTES, now)
     }
 
-    /// Charges `owner` for an accepted record of `bytes` bytes.
+    /// Counts an accepted record of `bytes` bytes against the rate limit of its owner.
     pub fn charge(&mut self, owner: PeerId, bytes: usize, now: Mono) {
         self.use_up(owner, 1, OWNER_RECORDS, now);
         self.use_up(owner, bytes as u64, OWNER_BYTES, now);
@@ -107,15 +107,16 @@ impl Quotas {
         self.use_up(sender, 1, FORGERIES, now);
     }
 
-    /// Charges `sender` for one record of an untrusted owner. Returns false if the sender is over its limit.
+    /// Counts one record with an untrusted owner against the rate limit of `sender`. Returns false if the sender is
+    /// over that limit.
     pub fn charge_untrusted(&mut self, sender: PeerId, now: Mono) -> bool {
         self.take(sender, 1, UNTRUSTED_RECORDS, now)
     }
 }
 
 impl Gossip {
-    /// Charges the sender for a request of `bytes` bytes before the body is read. Fails if the sender is untrusted or
-    /// over its rate limit.
+    /// Counts a gossip request of `bytes` bytes against the sender's rate limit before the body is read. Fails if the
+    /// sender is untrusted or over the limit.
     pub fn handle_arrival(&mut self, from: PeerId, bytes: usize, now: Mono) -> Result<(), Reject> {
         if !self.links.contains_key(&from) {
             return Err(Reject::NotTrusted);

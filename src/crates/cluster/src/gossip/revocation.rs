@@ -19,8 +19,8 @@ struct Revocation {
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Readmission {
     body: ReadmissionBody,
-    /// Whether the readmission is in effect. It is not while its issuer is revoked, because a removed peer cannot
-    /// readmit anyone.
+    /// Whether the readmission is in effect. It has no effect while the peer that issued it is revoked, because a
+    /// removed peer cannot readmit anyone.
     valid: bool,
 }
 
@@ -36,7 +36,7 @@ pub struct Revocations {
     readmissions: BySubject<Readmission>,
 }
 
-/// Whether a peer is revoked, and how.
+/// Whether a peer is revoked, and if so, whether it was removed or left voluntarily.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RevocationStatus {
     Clear,
@@ -46,8 +46,8 @@ pub enum RevocationStatus {
 }
 
 impl RevocationStatus {
-    /// Returns whether a peer with this status keeps its records of this kind. Revocations outlive their issuer, so if
-    /// two peers revoke each other, both are revoked.
+    /// Returns whether records of this kind stay stored when their owner has this revocation status. Revocations stay
+    /// even after their issuer is revoked, so if two peers revoke each other, both are revoked.
     pub fn keeps(self, record_kind: &str) -> bool {
         match self {
             RevocationStatus::Clear => true,
@@ -66,7 +66,8 @@ impl Revocations {
         all
     }
 
-    /// Adds a record, replacing its issuer's earlier record about the same peer. Call [`Self::validate`] afterwards.
+    /// Adds a revocation or readmission, which replaces its issuer's earlier record about the same peer. Call
+    /// [`Self::validate`] afterwards.
     pub(super) fn take(&mut self, record: &Record) {
         let issuer = record.key.owner;
         if let Ok(RevocationBody { peer_id: Some(subject), public_key: Some(key), reason, .. }) = record.body_as()

@@ -8,7 +8,8 @@ use arctic_core::{
 };
 use std::{collections::BTreeSet, time::Duration};
 
-/// The number of random draws for a peer with the wanted health status, after which any peer is used.
+/// How many random peers are tried when looking for a healthy or an unhealthy heartbeat recipient. After that, the last
+/// peer is used whatever its health.
 const DRAWS_MAX: u32 = 8;
 /// In a large cluster, one in this many heartbeats goes to a peer that appears dead, if there is one. These probes
 /// never stop, so a network partition heals without intervention.
@@ -17,7 +18,8 @@ const PROBE_EVERY_BEATS: u64 = 8;
 #[derive(Debug, Clone, Default)]
 pub(super) struct Timers {
     queue: BTreeSet<(Mono, PeerId)>,
-    /// When the next random peer is drawn for a heartbeat. It is `None` in a small cluster.
+    /// When the next heartbeat to a random peer is due. It is `None` in a small cluster, in which every peer has its
+    /// own heartbeat timer.
     pub beat_at: Option<Mono>,
     beats: u64,
 }
@@ -35,7 +37,8 @@ impl Timers {
 }
 
 impl Gossip {
-    /// Moves a link to its current deadline in the timer queue. Call it after every change to the link's pending work.
+    /// Reschedules a peer in the gossip timer queue at its current deadline. Call it after every change to the peer's
+    /// pending requests or timers.
     pub(super) fn touch(&mut self, peer: PeerId) {
         let Some(link) = self.links.get_mut(&peer) else { return };
         let Some(work) = link.busy_mut() else { return };
@@ -54,7 +57,7 @@ impl Gossip {
         }
     }
 
-    /// Removes a link from the timer queue before the link is dropped.
+    /// Removes a peer from the gossip timer queue. Call it before the peer's gossip state is dropped.
     pub(super) fn unqueue(&mut self, peer: PeerId) {
         let queued = self.links.get(&peer).and_then(|link| link.work()?.queued);
         if let Some(at) = queued {
@@ -108,8 +111,8 @@ impl Gossip {
         self.silence_at = Some(now);
     }
 
-    /// Draws the next heartbeat recipient in a large cluster. The heartbeats are spread over the interval, so that
-    /// liveness updates can propagate between them.
+    /// Selects a random peer for the next heartbeat in a large cluster. The heartbeats are spread over the interval, so
+    /// that liveness updates can propagate between them.
     fn draw_heartbeats(&mut self, now: Mono) {
         if self.timers.beat_at.is_none_or(|at| now < at) {
             return;
@@ -122,8 +125,8 @@ impl Gossip {
         }
     }
 
-    /// Draws a random peer that is healthy or unhealthy, as requested. After `DRAWS_MAX` misses, it returns the last
-    /// peer drawn.
+    /// Selects a random peer that is healthy or unhealthy, as requested. After `DRAWS_MAX` tries without a match, it
+    /// returns the last peer tried.
     fn draw_at_random(&mut self, wants_healthy: bool) -> Option<PeerId> {
         let mut drawn = None;
         for _ in 0..DRAWS_MAX {

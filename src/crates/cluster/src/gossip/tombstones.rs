@@ -19,15 +19,16 @@ pub(super) fn floor_of(record: &Record) -> Option<u64> {
     (is_about_owner && body.version() < record.version).then(|| body.version())
 }
 
-/// Returns whether `record` is a tombstone that this floor drops. Floors never apply to revocations, readmissions, or
-/// tombstones that other peers signed for a departed owner.
+/// Returns whether `record` is a tombstone that is garbage-collected by this floor version. Floors never apply to
+/// revocations, readmissions, or tombstones that other peers signed for a departed owner.
 fn is_dropped_by_floor(floor: u64, record: &Record) -> bool {
     let is_about_removal = Registry::of(&record.key.kind) == Registry::Revocations;
     record.deleted && record.version <= floor && !is_about_removal && record.deleted_by().is_none()
 }
 
 impl Gossip {
-    /// Returns whether `record` is a tombstone that its owner's floor has already dropped.
+    /// Returns whether `record` is a tombstone that its owner has already garbage-collected, according to the owner's
+    /// `floor` record.
     pub(super) fn is_below_floor(&self, record: &Record) -> bool {
         let owner = record.key.owner;
         let floor = RecordKey { kind: kind::FLOOR.into(), id: owner.to_string(), owner };

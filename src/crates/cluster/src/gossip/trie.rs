@@ -15,7 +15,7 @@ use sha2::{Digest as _, Sha256};
 /// The hash prefix that distinguishes the digest of a leaf from that of an inner node.
 const LEAF_MARK: [u8; 1] = [0];
 const INNER_MARK: [u8; 1] = [1];
-/// The digest of an empty range.
+/// The digest of a trie range that contains no records.
 const EMPTY: Digest = Digest([0; 32]);
 
 #[derive(Debug, Clone, Default)]
@@ -46,7 +46,7 @@ struct Inner {
 
 /// The contents of the trie under one prefix.
 pub(super) enum View<'a> {
-    /// The digests of the range's sixteen subranges.
+    /// The digests of the sixteen subranges of this trie range.
     Branch(Box<[Digest; FANOUT]>),
     Leaf(&'a [Entry]),
 }
@@ -110,7 +110,7 @@ impl Trie {
         }
     }
 
-    /// Returns the prefix of the leaf that contains `path`.
+    /// Returns the trie prefix of the leaf in which a record with this `path` belongs.
     pub fn leaf_prefix(&self, path: &TriePath) -> Prefix {
         let (mut node, mut prefix) = (&self.root, Prefix::ROOT);
         while let Node::Inner(inner) = node {

@@ -14,7 +14,7 @@ use std::{
     num::NonZeroU16,
 };
 
-/// The claims of a verified license document.
+/// The fields of a verified license that a handshake needs.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PeerLicense {
     pub license_id: LicenseId,
@@ -26,21 +26,22 @@ pub struct PeerLicense {
 pub trait LicenseCheck {
     /// Returns the claims of a valid license document, or the reason why it is invalid.
     fn verify(&self, document: &Value) -> Result<PeerLicense, String>;
-    /// Returns the document with its signature replaced by a proof, bound to `challenge`, that the caller knows the
-    /// signature.
+    /// Returns the license document with its secret signature replaced by a proof that the caller knows the signature.
+    /// The proof is valid only for `challenge`.
     fn prove(&self, document: &Value, challenge: &[u8]) -> Result<Value, String>;
     /// Verifies a proof that [`Self::prove`] made for `challenge`. Returns the license's claims, or the reason why the
     /// proof is invalid.
     fn verify_proof(&self, proof: &Value, challenge: &[u8]) -> Result<PeerLicense, String>;
 }
 
-/// Binds a license proof to the handshake that `session` describes, so that the receiver cannot reuse the proof.
+/// Returns the challenge that ties a license proof to the handshake that `session` describes, so that the receiver
+/// cannot reuse the proof elsewhere.
 pub(super) fn proof_challenge(session: &Transcript) -> Transcript {
     Transcript::new(Domain::LicenseProof).field(session.as_bytes())
 }
 
 words! {
-    /// The reason why a host was admitted to the cluster, with the verb of its audit entry.
+    /// The reason why a host was admitted to the cluster. Each variant's text is the action name in the audit log.
     pub enum Ground {
         /// The host presented the license while the admission mode was `license`.
         License, "joinByLicense";
@@ -53,12 +54,13 @@ words! {
     }
 }
 
-/// What this agent presents in a handshake. It does not implement `Debug` because it contains the private key.
+/// This agent's identity, license and endpoints, as it presents them in a handshake. It does not implement `Debug`
+/// because it contains the private key.
 #[derive(Clone)]
 pub struct Local {
     pub peer_id: PeerId,
     pub key: SigningKey,
-    /// The license document, unchanged.
+    /// This agent's license document, exactly as it was issued.
     pub license: Value,
     pub license_id: LicenseId,
     pub customer_id: CustomerId,
@@ -130,7 +132,7 @@ impl KnownPeers {
         self.revoked_keys.insert(key);
     }
 
-    /// Records that the admission mode is `approval`.
+    /// Records that the admission mode is `approval`, so that a license alone does not let a host join.
     pub fn require_approval(&mut self) {
         self.requires_approval = true;
     }
@@ -140,8 +142,8 @@ impl KnownPeers {
         self.approved.insert(key, ground);
     }
 
-    /// Returns the reason to admit a host other than its license, if there is one. A voucher counts only for the key
-    /// that it names.
+    /// Returns the grounds on which a host may join in `approval` mode (an invitation, an approval or a voucher), if
+    /// there are any. A voucher counts only for the key that it names.
     pub fn ground_for(&self, peer: &PeerId, key: &PublicKey) -> Option<Ground> {
         let is_vouched = self.vouched.contains(peer) && self.key_of(peer) == Some(key);
         self.approved.get(key).copied().or(is_vouched.then_some(Ground::Voucher))
@@ -215,12 +217,13 @@ pub fn is_let_in(here: Here<'_>, peer: &PeerId, key: &PublicKey) -> bool {
     !held.requires_approval || is_removed || held.trusts(peer) || held.ground_for(peer, key).is_some()
 }
 
-/// Rejects a new peer early if the local license has no room for even one more.
+/// Rejects a new peer early in the handshake if the cluster has already reached the node limit of the local license.
 pub(super) fn check_capacity(here: Here<'_>, peer: PeerId, prior: PriorTrust) -> Result<(), Reason> {
     node_limit(here, peer, prior, &[], u32::MAX)
 }
 
-/// Checks that the union of both member lists fits both licenses (cluster.md §3).
+/// Checks that the merged cluster, which is the union of both peers' member lists, stays within the node limits of both
+/// licenses (cluster.md §3).
 ///
 /// The check is skipped if the peer is already trusted, is vouched for, or already lists this agent as a member. The
 /// limit was checked when that peer was first admitted, and checking it again could leave peers with permanently
@@ -258,7 +261,8 @@ pub(super) struct Claim {
 }
 
 impl Claim {
-    /// Returns `None` if the agent that sent `identity` is not bootstrapped.
+    /// Extracts the claimed peer id and key from an agent's identity response. Returns `None` if that agent is not
+    /// bootstrapped.
     pub fn of(identity: &Identity) -> Option<Self> {
         Some(Self {
             peer_id: identity.peer_id?,

@@ -28,8 +28,8 @@ const LAST_CALL_AFTER: Duration = Duration::from_secs(50);
 /// The reason why this agent starts a handshake.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Purpose {
-    /// An operator ran `peers add`. A revoked peer is readmitted, and an already trusted peer is an error unless it
-    /// [has moved](Initiator::with_moved).
+    /// An operator ran `peers add`. The handshake readmits a revoked peer, and fails for an already trusted peer unless
+    /// that peer [has a new endpoint](Initiator::with_moved).
     Add,
     /// An operator ran `peers add --dry-run`. It behaves like `Add` up to the point where the handshake would begin,
     /// and does not retry.
@@ -85,14 +85,14 @@ impl Request {
     }
 }
 
-/// The decoded response to a handshake request.
+/// The decoded HTTP response to a handshake request.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Reply {
     Identity(Identity),
     Init(InitResponse),
     Finish(FinishResponse),
     Refused(ErrorBody),
-    /// The response has no documented form.
+    /// The response is neither a valid handshake message nor an API error.
     Unreadable,
 }
 
@@ -167,8 +167,8 @@ impl Initiator {
         initiator
     }
 
-    /// Sets the trusted peers that are not yet known at the target's endpoints. Adding such a peer is not an error, but
-    /// announces its new endpoint.
+    /// Sets the trusted peers for which the endpoints being added are new. For such a peer, `peers add` updates its
+    /// endpoints instead of failing because it already exists.
     pub fn with_moved(mut self, peers: BTreeSet<PeerId>) -> Self {
         self.moved = peers;
         self
@@ -265,7 +265,8 @@ impl Initiator {
         self.outbox = Some(HandshakeCall { endpoint, request });
     }
 
-    /// Records a failure, then tries the next endpoint, schedules the next attempt, or ends the handshake.
+    /// Records that the handshake failed at one endpoint. Then tries the next endpoint, schedules the next attempt, or
+    /// gives up.
     fn fail(&mut self, tried: Tried, now: Mono) {
         let ends = tried.reason.is_definite() || now >= self.started + LAST_CALL_AFTER;
         let is_dry_run = self.target.purpose == Purpose::Look;
@@ -290,8 +291,9 @@ impl Initiator {
         }
     }
 
-    /// Turns an endpoint that leads to this host into an immediate error if an operator entered it. An endpoint from
-    /// gossip, or one that a peer advertised, may be valid on that peer's network, so it is only skipped.
+    /// Returns the reason to report for a failed connection. An endpoint that points to this host is a permanent error
+    /// if an operator entered it. If it came from gossip or from a peer, it may be valid on that peer's network, so it
+    /// is only skipped.
     fn dial_reason(&self, failure: Reason) -> Reason {
         match failure {
             Reason::NotAnotherHost if self.is_operator_request() && self.target.pinned_key.is_none() => Reason::OwnId,
@@ -304,8 +306,8 @@ impl Initiator {
         self.target.purpose != Purpose::Join
     }
 
-    /// Handles the response to step 0. Checks that the responder is the intended peer and may be trusted, then sends
-    /// step 1.
+    /// Handles the responder's identity (step 0 of the handshake). Checks that the responder is the intended peer and
+    /// may be trusted, then sends the `init` request.
     fn take_identity(&mut self, here: Here<'_>, identity: &Identity, rng: &mut Rng) -> Result<(), Refusal> {
         let claim = Claim::of(identity).ok_or(Reason::NotBootstrapped)?;
         let Claim { peer_id, public_key, .. } = claim;
@@ -351,8 +353,8 @@ impl Initiator {
         Ok(())
     }
 
-    /// Handles step 1r, in which the responder proves its key. Then sends step 2, which proves this agent's key and
-    /// carries its license in encrypted form.
+    /// Handles the response to the `init` request, in which the responder proves its key. Then sends the `finish`
+    /// request, which proves this agent's key and carries its license in encrypted form.
     fn take_init(
         &mut self,
         here: Here<'_>,
@@ -393,7 +395,8 @@ impl Initiator {
         Ok(())
     }
 
-    /// Checks the decrypted step 2r: the responder's license, member list, record and voucher.
+    /// Checks the decrypted response to the `finish` request: the responder's license, member list, `peer` record and
+    /// voucher.
     fn take_finish(&mut self, here: Here<'_>, claim: Claim, plain: &[u8]) -> Result<(), Refusal> {
         let ResponderPart { common, voucher } = decode(plain)?;
         let prior = admission::identity(here, &claim.peer_id, &claim.public_key, self.is_operator_request())?;

@@ -25,8 +25,8 @@ pub const INVITATIONS_MAX: usize = 64;
 mod compat {
     use arctic_core::model::Invitation;
 
-    /// The mark replaces the last bytes of the secret, so that release 867fc11 can still parse the invitation. It leaves
-    /// 96 random bits.
+    /// The marker in an invitation that says that its creator accepts signed requests. It replaces the last bytes of
+    /// the secret, so that release 867fc11 can still parse the invitation. The secret keeps 96 random bits.
     const SIGNED_REQUESTS_MARK: &[u8] = b"sig1";
 
     pub(super) fn mark_for_signed_requests(invitation: &mut Invitation) {
@@ -59,7 +59,7 @@ struct IssuedInvitation {
 pub struct Invitations(BTreeMap<InvitationId, IssuedInvitation>);
 
 impl Invitations {
-    /// Marks the invitation as accepting signed requests, and remembers it.
+    /// Stores a new invitation, and adds the marker which tells its recipient that this agent accepts signed requests.
     pub fn add(&mut self, invitation: &mut Invitation, now: Mono) {
         compat::mark_for_signed_requests(invitation);
         while self.0.len() >= INVITATIONS_MAX {
@@ -116,7 +116,7 @@ impl Invitations {
     }
 }
 
-/// The new host's side of redeeming an invitation.
+/// The state of a new host's request to exchange an invitation for the cluster's license.
 pub struct Asking<'a> {
     invitation: &'a Invitation,
     pub ask: Redeem,
@@ -170,7 +170,8 @@ fn mac_of(proof: &[u8; 32], ask: &Redeem) -> InvitationId {
     InvitationId(mac)
 }
 
-/// Derives the key material that proves knowledge of the invitation's secret. It is never sent.
+/// Derives secret key material from an invitation, with which both sides prove that they know the invitation. It is
+/// never sent.
 fn proof_of(invitation: &Invitation) -> Zeroizing<[u8; 32]> {
     digest(invitation, b"arctic/invitation/proof/v1")
 }

@@ -38,7 +38,7 @@ pub use waiting::{WaitingHost, WaitingHosts};
 use arctic_core::model::{ClusterId, Endpoint, LicenseId, PeerId, PublicKey};
 use arctic_core::wire::record::{Record, Voucher};
 
-/// The local state against which a handshake is checked.
+/// This agent's identity, license and known peers, against which the other side of a handshake is checked.
 #[derive(Clone, Copy)]
 pub struct Here<'a> {
     pub local: &'a Local,
@@ -62,8 +62,8 @@ pub struct Accepted {
     pub license_id: LicenseId,
     /// The node limit of the peer's license.
     pub max_nodes: u32,
-    /// Whether the two agents have different licenses of the same customer. This causes a warning in the log and in the
-    /// response.
+    /// Whether the two agents have different licenses that were issued to the same customer. This causes a warning in
+    /// the log and in the API response.
     pub license_differs: bool,
     /// The id of the peer's cluster. The smaller of the two cluster ids wins (cluster.md §3).
     pub cluster_id: ClusterId,

@@ -13,8 +13,8 @@ use arctic_core::wire::handshake::{
 use arctic_core::wire::{record::PeerBody, sign::Transcript};
 use std::{net::IpAddr, time::Duration};
 
-/// The time allowed for the responder's callback across all endpoints. The initiator waits only 5 s for the response to
-/// step 2.
+/// The total time in which the responder must reach the initiator at one of its endpoints. It is short because the
+/// initiator waits only 5 s for the response to its `finish` request.
 pub const REVERSE_BUDGET: Duration = Duration::from_secs(4);
 
 /// A verified initiator that the responder must now call back at its endpoints with `GET /v1/cluster/identity`.
@@ -49,8 +49,8 @@ impl PendingReverse {
         self.endpoints.get(answers.len()).or_else(seen_at)
     }
 
-    /// Returns the result that decides the callback: the response of the right peer, or else the last result at an
-    /// endpoint that the initiator listed.
+    /// Returns the overall result of calling the initiator back: the response of the expected peer if there was one, or
+    /// else the last failure at an endpoint that the initiator listed.
     pub fn decisive(&self, mut answers: Vec<ReverseAnswer>) -> ReverseAnswer {
         if !answers.last().is_some_and(|last| self.is_decided_by(last)) {
             answers.truncate(self.endpoints.len());
@@ -70,7 +70,7 @@ impl PendingReverse {
     }
 }
 
-/// The result of the responder's callback at one endpoint.
+/// The result of the responder's attempt to call the initiator back at one endpoint.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ReverseAnswer {
     pub endpoint: Endpoint,
@@ -78,14 +78,14 @@ pub struct ReverseAnswer {
 }
 
 pub(super) enum Phase {
-    /// Step 1r has been sent, and the responder is waiting for step 2.
+    /// The responder has responded to the `init` request of the handshake, and is waiting for the `finish` request.
     Opened { keys: SessionKeys, transcript: Transcript },
-    /// The initiator has been verified, and the callback is in progress.
+    /// The initiator has been verified, and the responder is calling it back to check that it is reachable.
     Reversing { reply_key: DirectionKey, initiator: Box<Licensed> },
 }
 
 impl Responder {
-    /// Handles step 1 and opens a session. The response reveals only ids and keys.
+    /// Handles the `init` request of a handshake, and opens a session. The response reveals only ids and public keys.
     pub fn handle_init(
         &mut self,
         here: Here<'_>,
@@ -127,8 +127,8 @@ impl Responder {
         Ok(response)
     }
 
-    /// Handles step 2. Only a sender that has the session's keys can consume the session; any other request leaves it
-    /// unchanged.
+    /// Handles the `finish` request of a handshake. Only a sender that has the session's keys can use up the session;
+    /// any other request leaves it unchanged.
     pub fn handle_finish(&mut self, here: Here<'_>, finish: &Finish, now: Mono) -> Result<PendingReverse, Refusal> {
         self.handle_timeout(now);
         finish.check()?;
@@ -168,8 +168,8 @@ impl Responder {
         Ok(pending)
     }
 
-    /// Builds step 2r after the callback. It repeats the checks whose inputs may have changed in the meantime. The
-    /// session ends whether or not they pass.
+    /// Builds the final handshake response after the initiator has been called back. It repeats the checks whose inputs
+    /// may have changed in the meantime. The session ends whether or not they pass.
     pub fn confirm_reverse(
         &mut self,
         here: Here<'_>,
@@ -246,8 +246,8 @@ fn seen_at(init: &Init, source: IpAddr) -> Result<Endpoint, Refusal> {
     seen.map_err(|_| Reason::MalformedMessage.into())
 }
 
-/// Returns the associated data for the encryption of step 2, which ties the ciphertext to one session and one
-/// signature.
+/// Returns the associated data for encrypting the handshake's `finish` request, which ties the ciphertext to one
+/// session and one signature.
 pub(super) fn bound_to_finish(session: &SessionId, signature: &Signature) -> Vec<u8> {
     [&session.0[..], signature.as_bytes()].concat()
 }

@@ -13,13 +13,14 @@ use std::{
 pub const SESSION_LIFETIME: Duration = Duration::from_secs(30);
 pub const SESSIONS_MAX: usize = 64;
 pub const SESSIONS_PER_SOURCE_MAX: usize = 4;
-/// The number of sessions that are reserved for initiators that claim a trusted peer id.
+/// The number of handshake sessions that are reserved for initiators that claim the id of a trusted peer.
 pub const RESERVED_SESSIONS: usize = 16;
-/// The limit on remembered challenges of used sessions. Each is kept for one session lifetime, and the oldest is
-/// dropped first.
+/// The limit on the challenges of finished handshakes that are remembered to detect replays. Each is kept for one
+/// session lifetime, and the oldest is dropped first.
 pub const SPENT_CHALLENGES_MAX: usize = 1024;
 
-/// The unit for per-source limits: an IPv4 address or an IPv6 /64. IPv4-mapped IPv6 addresses count as IPv4.
+/// The source by which handshake sessions are counted for their per-source limit: an IPv4 address or an IPv6 /64.
+/// IPv4-mapped IPv6 addresses count as IPv4.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct SourcePrefix(IpAddr);
 
@@ -37,8 +38,8 @@ pub(super) struct OpenHandshake {
     pub opened: Mono,
     /// The initiator's source address.
     pub address: IpAddr,
-    /// Whether the initiator claims a trusted peer id. The claim is unverified, so it gives access to the reserved
-    /// sessions rather than a privilege over other peers.
+    /// Whether the initiator claims the id of a trusted peer. The claim is not verified yet, so it only lets the
+    /// initiator use the reserved sessions, and gives it no priority over other peers.
     pub trusted: bool,
     pub init: Init,
     pub phase: Phase,
@@ -61,7 +62,7 @@ impl OpenHandshake {
 pub struct Responder {
     pub(super) open: BTreeMap<SessionId, OpenHandshake>,
     spent: BTreeMap<Challenge, Mono>,
-    /// The hosts that were refused because they need approval.
+    /// The hosts whose handshake was rejected because an operator must approve them first.
     pub waiting: WaitingHosts,
 }
 
@@ -127,7 +128,8 @@ impl Responder {
         self.open.iter().filter(move |(_, s)| !s.is_proven() && (by_trusted || !s.trusted))
     }
 
-    /// Returns the source with the most evictable sessions. The source with the oldest session wins a tie.
+    /// Returns the source address that has the most evictable handshake sessions. The source with the oldest session
+    /// wins a tie.
     fn busiest(&self, by_trusted: bool) -> Option<SourcePrefix> {
         let mut sources: BTreeMap<SourcePrefix, (usize, Mono)> = BTreeMap::new();
         for (_, session) in self.evictable(by_trusted) {

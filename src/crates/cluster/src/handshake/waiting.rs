@@ -4,11 +4,11 @@ use super::SourcePrefix;
 use arctic_core::model::{Endpoint, Mono, PeerId, PublicKey};
 use std::{collections::BTreeMap, net::IpAddr, time::Duration};
 
-/// A waiting host is forgotten this long after its last attempt to join.
+/// How long a host stays on the list of hosts waiting for approval after its last attempt to join.
 pub const WAITING_LIFETIME: Duration = Duration::from_secs(24 * 60 * 60);
 pub const WAITING_MAX: usize = 64;
-/// The limit on waiting hosts per source. One source can create any number of identities, and must not push other hosts
-/// off the list with them.
+/// The limit on hosts from one source address that are waiting for approval. One source can create any number of
+/// identities, and must not push other hosts off the list with them.
 pub const WAITING_PER_SOURCE_MAX: usize = 8;
 
 /// A host that has proved its key and its license, and is waiting for an operator's approval.
@@ -26,12 +26,13 @@ pub struct WaitingHost {
     pub is_rejected: bool,
 }
 
-/// The hosts that are waiting for approval at this agent. The list is kept in memory only.
+/// The hosts that tried to join through this agent and are waiting for an operator's approval. The list is kept in
+/// memory only.
 #[derive(Debug, Default)]
 pub struct WaitingHosts(BTreeMap<PeerId, WaitingHost>);
 
 impl WaitingHosts {
-    /// Records an attempt to join, and returns whether an operator has rejected the host.
+    /// Adds or refreshes a host's pending request to join, and returns whether an operator has rejected the host.
     pub(super) fn handle_call(&mut self, mut host: WaitingHost) -> bool {
         self.0.retain(|_, known| known.is_current(host.last_call));
         match self.0.get(&host.peer_id) {
@@ -56,7 +57,7 @@ impl WaitingHosts {
         }
     }
 
-    /// Returns the waiting hosts that have not expired, ordered by peer id.
+    /// Returns the hosts that are waiting for approval and whose requests have not expired, ordered by peer id.
     pub fn list(&self, now: Mono) -> Vec<WaitingHost> {
         self.0.values().filter(|host| host.is_current(now)).cloned().collect()
     }

@@ -3,19 +3,20 @@ use arctic_core::model::{Code, Refused};
 
 /// The command that installs a vendor's renewed license on every peer, which lifts all restrictions.
 pub const RENEWAL_COMMAND: &str = "arctic license update --license-file license.json --all";
-/// The command that renews a self-made license on every peer. It works in any directory on the host that has
+/// The command that renews a self-signed license on every peer. It works in any directory on the host that has
 /// `license.key`.
 pub const OWN_RENEWAL_COMMAND: &str =
     "arctic license create --renew --out - | arctic license update --license-file - --all";
 
-/// A class of requests, matching one row of the allow-lists in licensing.md §3.
+/// A group of API requests that are allowed or blocked together in each license state. Each group is one row of the
+/// tables in licensing.md §3.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum EndpointGroup {
     /// The health and identity endpoints: `/livez`, `/readyz` and `/v1/cluster/identity`.
     Probe,
     /// The dashboard's static files under `/ui/`. The data that they display belongs to other groups.
     Dashboard,
-    /// The published documents: `/metrics`, `/v1/openapi.json` and `/.well-known/*`.
+    /// The requests for `/metrics`, `/v1/openapi.json` and `/.well-known/*`.
     Published,
     /// Requesting an access token with `POST /v1/oauth/token`.
     Token,
@@ -23,9 +24,11 @@ pub enum EndpointGroup {
     License,
     /// Leaving the cluster with `DELETE /v1/peers/self`.
     LeaveCluster,
-    /// Every other `GET` request, plus `routes/explain`, diagnostics, `cluster/sync` and the cluster lock.
+    /// Every `GET` request that belongs to no other group, plus `routes/explain`, diagnostics, `cluster/sync` and the
+    /// cluster lock.
     Read,
-    /// Creating or updating peers, services and routes. The recovery token does not unblock these requests.
+    /// Requests that create or update peers, services and routes. If the license state blocks them, even the recovery
+    /// token does not override that.
     CreateOrUpdate,
     /// Deleting peers, services and routes, managing and rotating credentials, and `cluster/init`.
     Administer,
@@ -35,7 +38,7 @@ pub enum EndpointGroup {
     HandshakeKnownPeer,
     /// A handshake that would add a peer.
     HandshakeNewPeer,
-    /// Any request that belongs to no other group.
+    /// Any API request that belongs to none of the other groups for license checks.
     Unlisted,
 }
 
@@ -65,8 +68,8 @@ impl EndpointGroup {
         }
     }
 
-    /// Returns whether a valid recovery token unblocks this group in every license state. Messages between peers carry
-    /// no such token.
+    /// Returns whether a valid recovery token allows requests of this group whatever the license state is. Messages
+    /// between peers never carry a recovery token.
     fn opens_to_recovery(self) -> bool {
         !matches!(self, Self::CreateOrUpdate | Self::Gossip | Self::HandshakeKnownPeer | Self::HandshakeNewPeer)
     }

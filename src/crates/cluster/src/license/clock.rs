@@ -8,9 +8,10 @@ pub const TICK_INTERVAL: Duration = Duration::from_secs(60);
 /// How often the driver saves the clock snapshot. It also saves it at shutdown and when `is_suspect` changes
 /// (licensing.md §4).
 pub const MARK_PERSIST_INTERVAL: Duration = Duration::from_secs(60 * 60);
-/// How far the wall clock may run ahead of monotonic time before it is considered suspect.
+/// How much the wall clock may gain on the monotonic clock before license checks suspect that it is wrong.
 const LEAD_ALLOWED: Duration = Duration::from_secs(24 * 60 * 60);
-/// How much uptime a suspect jump of the wall clock must last before it is accepted without confirmation by peers.
+/// How long, in uptime, a suspicious forward jump of the wall clock must persist before license checks accept it
+/// without confirmation by peers.
 const LEAD_ACCEPTED_AFTER: Duration = Duration::from_secs(24 * 60 * 60);
 const PEERS_AGREE_WITHIN: Duration = Duration::from_secs(5 * 60);
 
@@ -41,13 +42,13 @@ pub struct ClockSnapshot {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Lead {
     uptime_ms: u64,
-    /// The wall-clock time implied by the smallest lead seen, advanced by the uptime. Only this much of the jump has
-    /// persisted throughout.
+    /// The wall-clock time that results from the smallest forward offset seen since the clock jumped, advanced by the
+    /// uptime. Only this much of the jump has persisted the whole time.
     lasting: UnixTime,
 }
 
 impl EffectiveClock {
-    /// Creates the clock of an agent that has no snapshot yet. Bootstrap trusts the wall clock.
+    /// Creates the license clock of an agent that has no saved clock state. At bootstrap, the wall clock is trusted.
     pub fn start(now: UnixTime, mono: Mono) -> Self {
         Self { wall: now, mono, mark: now, anchor: now, anchor_mono: mono, lead: None }
     }
@@ -97,7 +98,8 @@ impl EffectiveClock {
         }
     }
 
-    /// Returns the later of the wall clock and the high-water mark, which is the time T of licensing.md §4.
+    /// Returns the effective time for license checks, which is the later of the wall clock and the latest time
+    /// confirmed so far (T in licensing.md §4).
     pub fn effective_time(&self) -> UnixTime {
         self.wall.max(self.mark)
     }
@@ -112,7 +114,7 @@ impl EffectiveClock {
         self.lead.is_some()
     }
 
-    /// Returns the high-water mark of the time, which never decreases.
+    /// Returns the license clock's high-water mark, which is the latest time confirmed so far. It never decreases.
     pub fn mark(&self) -> UnixTime {
         self.mark
     }

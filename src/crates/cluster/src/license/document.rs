@@ -19,7 +19,7 @@ use std::str::FromStr;
 pub const LICENSE_MAX_BYTES: usize = 64 * 1024;
 const KEY_ID_HEX_CHARS: usize = 16;
 const SIGNATURE: &str = "signature";
-/// The field of a self-made license that holds its owner's public key.
+/// The field of a self-signed license that holds its owner's public key.
 const OWNER_KEY: &str = "public_key";
 
 /// The reason why a document is not a valid license. All variants have the API code `LICENSE_INVALID`.
@@ -47,10 +47,10 @@ pub enum LicenseError {
     ExpiresBeforeIssue { issued_at: UnixTime, expires_at: UnixTime },
     #[error("license {license_id} is signed by key {key_id}, which this build of Arctic does not trust")]
     UnknownKey { license_id: LicenseId, key_id: String },
-    #[error("license {0} is self-made, but this build of Arctic accepts only licenses from its vendor")]
+    #[error("license {0} is self-signed, but this build of Arctic accepts only licenses from its vendor")]
     NotOfVendor(LicenseId),
     #[error(
-        "license {0} was issued by a vendor, but this build of Arctic accepts only self-made licenses; \
+        "license {0} was issued by a vendor, but this build of Arctic accepts only self-signed licenses; \
              create one with `arctic license create`"
     )]
     NotOfOwner(LicenseId),
@@ -137,7 +137,7 @@ impl LicenseDocument {
         Ok(Self { value: value.clone(), terms, key_id, signature })
     }
 
-    /// Creates a self-made license for builds without vendor keys. The customer id is derived from `key`, so nobody
+    /// Creates a self-signed license for builds without vendor keys. The customer id is derived from `key`, so nobody
     /// else can create a license for that customer.
     pub fn certify(key: &SigningKey, terms: Terms) -> Result<Self, LicenseError> {
         let owner = key.public();
@@ -204,7 +204,8 @@ impl LicenseDocument {
         transcript(self.value.as_object().ok_or(LicenseError::NotAnObject)?)
     }
 
-    /// Returns the owner's key from a self-made license, after checking that it matches the key id and the customer id.
+    /// Returns the owner's key from a self-signed license, after checking that it matches the key id and the customer
+    /// id.
     fn owner(&self, fields: &Fields<'_>) -> Result<PublicKey, LicenseError> {
         let (license_id, customer_id) = (self.license_id(), self.customer_id());
         let owner: PublicKey = fields.text(OWNER_KEY, "a base64-encoded Ed25519 key", |text| text.parse().ok())?;
@@ -222,12 +223,12 @@ impl LicenseDocument {
         self.owner_key().is_some()
     }
 
-    /// Returns the public key that can renew a self-made license, or `None` for a vendor's license.
+    /// Returns the public half of the key that can renew a self-signed license, or `None` for a vendor's license.
     pub fn owner_key(&self) -> Option<PublicKey> {
         self.owner(&Fields(self.value.as_object()?)).ok()
     }
 
-    /// Returns the final state of the license if it is never renewed. The grace period of a self-made license never
+    /// Returns the final state of the license if it is never renewed. The grace period of a self-signed license never
     /// ends, so that losing its key cannot stop a cluster (licensing.md §3).
     pub fn last_state(&self) -> State {
         if self.is_self_made() { State::GracePeriod } else { State::Suspended }
@@ -271,7 +272,7 @@ impl LicenseDocument {
     }
 }
 
-/// Derives the customer id of a self-made license from its owner's key. Nobody can use this id without the key.
+/// Derives the customer id of a self-signed license from its owner's key. Nobody can use this id without the key.
 fn customer_of(owner: &PublicKey) -> CustomerId {
     let digest: [u8; 32] = Sha256::digest(owner.as_bytes()).into();
     let (_, id) = digest.split_last_chunk().expect("a 32-byte digest contains 16 bytes");

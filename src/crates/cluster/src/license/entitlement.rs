@@ -80,7 +80,8 @@ impl Entitlement {
     pub fn read_only_ends_at(&self) -> UnixTime {
         read_only_ends_at(self.enforced_expiry())
     }
-    /// Returns the date from which the license's restrictions are counted. A self-made license never reaches it.
+    /// Returns the expiry date from which the license's restrictions are counted. For a self-signed license it is the
+    /// latest possible time, so the restrictions never begin.
     fn enforced_expiry(&self) -> UnixTime {
         if self.document.is_self_made() { UnixTime::MAX } else { self.document.expires_at() }
     }
@@ -89,7 +90,7 @@ impl Entitlement {
         if self.document.is_self_made() { OWN_RENEWAL_COMMAND } else { RENEWAL_COMMAND }
     }
     /// Returns the command that raises a license limit. `flag` is the option of `arctic license create` that sets the
-    /// limit in a self-made license.
+    /// limit in a self-signed license.
     pub fn command_to_raise(&self, flag: &str) -> String {
         self.renewal_command().replace("--renew", &format!("--renew {flag} N"))
     }
@@ -110,8 +111,8 @@ impl Entitlement {
         let state = match self.state {
             State::Valid => None,
             _ if self.document.is_self_made() => Some(format!(
-                "the end date of the self-made license is {expires_at}; this agent keeps working after that \
-                     date, but agents of older releases do not"
+                "the end date of the self-signed license is {expires_at}; this agent keeps working after \
+                     that date, but agents of older releases do not"
             )),
             State::Warning => Some(format!("license expires at {expires_at}")),
             State::GracePeriod => Some(format!(

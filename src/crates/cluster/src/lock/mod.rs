@@ -19,20 +19,20 @@ use arctic_core::{
 };
 use std::{collections::BTreeMap, time::Duration};
 
-/// How long a granted claim stays valid without its lease record. Gossip repairs a lost push within one heartbeat
-/// interval, which is at most 12 s.
+/// How long a peer honours a claim to the cluster lock that it has granted, while the claimant's lease record has not
+/// arrived. Gossip repairs a lost push within one heartbeat interval, which is at most 12 s.
 pub const ASKED_LIFETIME: Duration = Duration::from_secs(20);
-/// The minimum time for which the record that clears a lease is kept. It is also kept while the cleared lease's record
-/// exists.
+/// The minimum time to keep the record that says that an operator forcibly released a lease. It is also kept for as
+/// long as that lease's own record exists.
 pub const CLEARING_MEMORY: Duration = Duration::from_secs(60);
 
-/// A lease that is currently held or claimed.
+/// A lease on the cluster lock that is currently held, or that a peer is trying to acquire.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ActiveLease {
     pub lease: Lease,
     /// When the lease expires unless it is renewed.
     pub until: Mono,
-    /// Whether the lease is held, rather than only claimed.
+    /// Whether the lease has been granted by all healthy peers. Otherwise it is still being acquired.
     pub is_held: bool,
 }
 
@@ -51,7 +51,8 @@ pub struct Lock {
     leases: BTreeMap<PeerId, ActiveLease>,
     /// The newest version of each peer's lease record, tombstones included. Older versions are ignored.
     versions: BTreeMap<PeerId, u64>,
-    /// The tokens of cleared leases, with the time at which this agent learned of each clearing.
+    /// The tokens of the leases that an operator forcibly released, each with the time at which this agent learned of
+    /// that.
     cleared: BTreeMap<Digest, Mono>,
 }
 
@@ -100,7 +101,8 @@ impl Lock {
         });
     }
 
-    /// Returns the lease that currently has the lock. Held leases come before claims, and then the smaller rank wins.
+    /// Returns the lease that currently has the cluster lock. A held lease takes precedence over one that is still
+    /// being acquired, and otherwise the smaller rank wins.
     pub fn standing(&self, now: Mono) -> Option<&ActiveLease> {
         let live = self.leases.values().filter(|known| known.until > now);
         live.min_by_key(|known| (!known.is_held, known.lease.rank()))
@@ -132,8 +134,8 @@ impl Lock {
         Ok(())
     }
 
-    /// Returns this agent's lease with `token`, so that writing its record can renew it. If the lease has been lost, it
-    /// fails with the competing lease, if any.
+    /// Returns this agent's lease with `token`, so that the caller can renew it by rewriting its record. If the lease
+    /// has been lost, this fails and returns the competing lease, if any.
     pub fn renewable(&self, token: Digest, now: Mono) -> Result<Lease, Option<Box<ActiveLease>>> {
         match self.standing(now) {
             Some(s) if s.lease.token == token && s.lease.holder_peer == self.local => Ok(s.lease.clone()),
@@ -141,7 +143,8 @@ impl Lock {
         }
     }
 
-    /// Handles a peer's claim or withdrawal. The caller must have verified the request's signature.
+    /// Handles a peer's request to claim the cluster lock or to withdraw its claim. The caller must have verified the
+    /// request's signature.
     pub fn handle_request(&mut self, from: PeerId, request: &LockRequest, now: Mono) -> Result<LockReply, Unsound> {
         let is_cleared = |lease: &Lease| self.cleared.contains_key(&lease.token);
         let lease = match request {
@@ -179,8 +182,8 @@ impl Lock {
         }
     }
 
-    /// Returns the id and lease token of each local lock record that should be deleted: a lease that no longer has the
-    /// lock, or a clearing that is no longer needed.
+    /// Returns the id and lease token of each of this peer's `lock` records that should be deleted: a lease that no
+    /// longer has the lock, or the record of a forced release that is no longer needed.
     pub fn stale(&self, records: &[Record], now: Mono) -> Vec<(&'static str, Digest)> {
         let standing = self.standing(now).map(|standing| standing.lease.token);
         let is_published = |token| records.iter().filter_map(lease_of).any(|lease| lease.token == token);
@@ -191,7 +194,8 @@ impl Lock {
         leases.map(|token| (LEASE_ID, token)).chain(clearings.map(|token| (CLEARING_ID, token))).collect()
     }
 
-    /// Returns the next time at which a lease expires or a clearing may no longer be needed.
+    /// Returns the next time at which a lease on the cluster lock expires, or the record of a forced release may become
+    /// obsolete.
     pub fn poll_timeout(&self, now: Mono) -> Option<Mono> {
         let leases = self.leases.values().map(|known| known.until);
         let clearings = self.cleared.values().map(|since| *since + CLEARING_MEMORY);

@@ -12,7 +12,7 @@ use arctic_core::{
 };
 use std::{collections::BTreeSet, time::Duration};
 
-/// How often an agent looks for its own vouchers that are past half their lifetime.
+/// How often an agent checks whether the vouchers that it issued are past half their lifetime and need renewal.
 pub const VOUCHER_CHECK_INTERVAL: Duration = Duration::from_secs(60 * 60);
 /// The limit on vouchers renewed in one check. The rest wait for the next check; half a voucher's lifetime spans 84
 /// checks.
@@ -117,8 +117,8 @@ fn is_fresh(voucher: &Voucher, now: UnixTime) -> bool {
 /// Renews this agent's vouchers for trusted peers once they are past half their lifetime, and returns how many it
 /// renewed. Peers can therefore still introduce new members to each other after a long partition.
 ///
-/// It renews at most [`RENEWED_AT_ONCE_MAX`] vouchers, lowest peer ids first, and none while this agent's identity is
-/// contested.
+/// It renews at most [`RENEWED_AT_ONCE_MAX`] vouchers, lowest peer ids first, and none while peers reject this agent as
+/// a duplicate identity.
 pub fn renew_vouchers<L: Ledger>(ledger: &L, own: Own<'_>, now: UnixTime) -> Result<usize, L::Error> {
     let Some(context) = handshake_context(ledger, own)? else { return Ok(0) };
     if ledger.is_contested()? {
@@ -180,8 +180,8 @@ pub(super) fn list_endpoints<L: Ledger>(
     ledger.put_own(author, kind::PEER, &author.peer_id.to_string(), &body).map(drop)
 }
 
-/// Stores the subject of a voucher as a candidate, and returns its id and the endpoints for a handshake. Returns `None`
-/// if the voucher is invalid or no handshake is needed.
+/// Stores the peer that a voucher names as a candidate, which is known but not trusted yet. Returns its id and the
+/// endpoints for a handshake, or `None` if the voucher is invalid or no handshake is needed.
 pub fn discovered<L: Ledger>(
     ledger: &L,
     own: Own<'_>,

@@ -6,7 +6,8 @@ use arctic_core::{model::Endpoint, wire::handshake::bounded_endpoints};
 use serde::{Deserialize, Serialize};
 use std::{collections::BTreeSet, net::IpAddr, num::NonZeroU16};
 
-/// The limit on stale endpoints that stay listed. Each costs a peer that looks for this agent one connection attempt.
+/// The limit on former addresses that stay among this agent's advertised endpoints. Each one can cost other peers a
+/// failed connection attempt.
 const STALE_ENDPOINTS_MAX: usize = 2;
 
 /// The saved state about this host's addresses.
@@ -15,7 +16,7 @@ const STALE_ENDPOINTS_MAX: usize = 2;
 pub struct Places {
     /// The host's current addresses, plus former addresses that an endpoint still lists.
     addresses: BTreeSet<IpAddr>,
-    /// The API port for which the `peer` record was written.
+    /// The API port that the agent used when it last wrote its `peer` record.
     api_port: Option<NonZeroU16>,
 }
 
@@ -37,8 +38,8 @@ impl Whereabouts {
 }
 
 impl Places {
-    /// Returns whether the host's API port has changed, or it has lost an address that is listed ahead of one that it
-    /// still has.
+    /// Returns whether the advertised endpoints are out of date: the API port has changed, or the host has lost an
+    /// address that comes before its last still-valid address in the list.
     pub fn has_moved(&self, listed: &[Endpoint], host: &Whereabouts) -> bool {
         let last = listed.iter().rposition(|endpoint| host.has(endpoint)).unwrap_or(listed.len());
         self.api_port.is_some_and(|port| port != host.api_port) || listed[..last].iter().any(|e| self.has_lost(e, host))

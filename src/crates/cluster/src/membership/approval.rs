@@ -14,10 +14,10 @@ use std::time::Duration;
 
 /// How long an invited or approved host has to join the cluster.
 pub const APPROVAL_LIFETIME: Duration = Duration::from_secs(24 * 60 * 60);
-/// The id of every `admission` record.
+/// The record id that all `admission` records share. They differ only by their owner.
 const MODE_ID: &str = "mode";
 
-/// The change of the admission mode that is currently in effect.
+/// The most recent effective change of the cluster's admission mode, which determines the current mode.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ModeChange {
     pub by: PeerId,

@@ -20,10 +20,11 @@ pub const RENEWAL_PAUSE_MAX: Duration = Duration::from_secs(300);
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct PeerSchedule {
     attempt: Attempt,
-    /// The current backoff: the time from the end of an attempt until a failure or contact from the peer may trigger
-    /// another.
+    /// The current backoff for handshakes with this peer. After an attempt ends, neither its failure nor a message from
+    /// the peer triggers another attempt for this long.
     pause: Duration,
-    /// Whether the current attempt only retries a failure, with no new information since.
+    /// Whether the current handshake is only a retry of a failed one, rather than being triggered by new information
+    /// about the peer.
     is_repetition: bool,
 }
 
@@ -32,7 +33,7 @@ impl PeerSchedule {
         Self { attempt, pause: RENEWAL_PAUSE, is_repetition: false }
     }
 
-    /// Schedules another attempt if the backoff has elapsed, and returns whether it did.
+    /// Schedules another handshake with the peer if the backoff has elapsed, and returns whether it did.
     fn renew(&mut self, endpoints: Vec<Endpoint>, now: Mono) -> bool {
         let Attempt::Ended { at, .. } = &self.attempt else { return false };
         let rested = now - *at;
@@ -105,7 +106,7 @@ impl Attempts {
     }
 
     /// Adds the endpoints that a known but untrusted peer announced through gossip. They are unverified, so they are
-    /// tried first but replace no known endpoint. Returns whether they make a handshake due.
+    /// tried first but replace no known endpoint. Returns whether a handshake should now be started.
     pub fn handle_endpoints(&mut self, row: &PeerRow, told: &[Endpoint]) -> bool {
         let Some(schedule) = self.by_peer.get_mut(&row.peer_id).filter(|_| !row.trusted) else { return false };
         let (Attempt::Due(called) | Attempt::Running { called, .. } | Attempt::Ended { called, .. }) =
@@ -135,7 +136,8 @@ impl Attempts {
         row.trusted && self.renew(row, now)
     }
 
-    /// Handles contact from a peer whose last handshake failed. Returns whether another handshake is now due.
+    /// Handles an incoming request from a peer with which the last handshake failed. Returns whether another handshake
+    /// should now be started.
     pub fn handle_contact(&mut self, row: &PeerRow, now: Mono) -> bool {
         let attempt = self.by_peer.get(&row.peer_id).map(|schedule| &schedule.attempt);
         let has_failed = attempt.is_some_and(Attempt::has_failed);
@@ -151,7 +153,7 @@ impl Attempts {
     }
 
     /// Cancels any scheduled handshake with `peer` after one has succeeded, whichever side initiated it. The backoff
-    /// also covers the moment in which the peer has not stored the result yet and still rejects this agent.
+    /// still applies, because the peer may reject this agent briefly until it has stored the result.
     pub fn handle_trusted(&mut self, peer: PeerId, now: Mono) {
         let ended = Attempt::Ended { called: Vec::new(), failed: false, at: now };
         let schedule = self.by_peer.entry(peer).or_insert_with(|| PeerSchedule::new(ended.clone()));

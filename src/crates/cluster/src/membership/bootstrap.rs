@@ -7,7 +7,7 @@ use arctic_core::{
     wire::record::{ClusterBody, CredentialBody, PeerBody, SecretDigest, kind},
 };
 
-/// The names that the operator supplies at bootstrap, or their generated defaults.
+/// The peer name and credential description for a bootstrap. The operator supplies them, or they are generated.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct FirstWords {
     /// The name that the peer gives itself.

@@ -13,10 +13,11 @@ use arctic_core::{
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 
-/// The limit on stored aliases of the cluster id. Further aliases are ignored.
+/// The limit on stored aliases, which are the ids of clusters that were merged into this one. Further aliases are
+/// ignored.
 pub const ALIASES_MAX: usize = 16_384;
-/// The limit on later cluster ids in a peer's own `cluster` record. The newest are kept, because tokens issued under
-/// earlier ids have long expired.
+/// The limit on the cluster ids, adopted through merges, that a peer lists in its own `cluster` record. The newest are
+/// kept, because tokens issued under earlier ids have long expired.
 pub const LATER_IDS_MAX: usize = 64;
 
 /// The cluster that this peer belongs to. It exists if and only if the peer is bootstrapped.
@@ -64,7 +65,7 @@ pub(super) fn take_ids<L: Ledger>(ledger: &L, author: &Author, met: &BTreeSet<Cl
 }
 
 /// Appends the current cluster id to this agent's newest `cluster` record, unless it is already there. This is
-/// postponed while the agent's identity is contested.
+/// postponed while peers reject this agent as a duplicate identity.
 pub(super) fn publish_id<L: Ledger>(ledger: &L, author: &Author) -> Result<(), L::Error> {
     let Some(ClusterFacts { cluster_id: winner, .. }) = ledger.cluster()? else { return Ok(()) };
     if ledger.is_contested()? {

@@ -1,5 +1,5 @@
-//! Commit-confirm (compose.md §5). A peer saves the state of its services before they are changed, and rolls them back
-//! unless the change is confirmed in time.
+//! Commit-confirm (compose.md §5). A peer saves the state of its services before they are changed, and reverts the
+//! change unless it is confirmed in time.
 
 use super::{Author, Ledger, LedgerView};
 use crate::gossip::RevocationStatus;
@@ -9,14 +9,14 @@ use arctic_core::{
 };
 use serde::{Deserialize, Serialize};
 
-/// How many route ids are skipped when a rollback restores a deleted service. There is no record of the ids that it
-/// assigned before its deletion.
+/// How many route ids are skipped when reverting a change restores a deleted service. This avoids reusing ids, because
+/// there is no record of those that the service assigned before its deletion.
 const ROUTE_IDS_SKIPPED: u32 = 1000;
 
-/// An unconfirmed change, with the state to roll back to at its deadline.
+/// An unconfirmed change to services, with the saved state that is restored if its deadline passes.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PendingConfirm {
-    /// The id of the change, which is the same on every peer that it affects.
+    /// The id of the unconfirmed change, which is the same on every peer that the change affects.
     pub id: String,
     /// The credential that made the change, or `None` for the recovery token.
     pub client_id: Option<ClientId>,
@@ -25,12 +25,12 @@ pub struct PendingConfirm {
     pub kept: Vec<Kept>,
 }
 
-/// The state of one service before the change.
+/// The state of one service before an unconfirmed change, which is saved so that the change can be reverted.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Kept {
     /// The id or name by which the request referred to the service.
     pub named: String,
-    /// The service before the change, or `None` if no service had this name.
+    /// The service as it was before the unconfirmed change, or `None` if no service had this name.
     pub was: Option<KeptService>,
 }
 
@@ -40,7 +40,7 @@ pub struct KeptService {
     pub body: ServiceBody,
 }
 
-/// The numbers of services that a rollback restored and deleted.
+/// How many services were restored and how many were deleted when an unconfirmed change was reverted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Restored {
     pub put_back: usize,
@@ -48,7 +48,8 @@ pub struct Restored {
 }
 
 impl PendingConfirm {
-    /// Adds the saved state of further services. A service that is already saved keeps its earlier state.
+    /// Adds the saved state of further services to this unconfirmed change. A service that is already saved keeps its
+    /// earlier state.
     pub fn add(&mut self, more: Vec<Kept>) {
         let id_of = |kept: &Kept| kept.was.as_ref().map(|was| was.id);
         for new in more {
@@ -60,7 +61,8 @@ impl PendingConfirm {
     }
 }
 
-/// Returns the current state of this peer's services with these ids or names. An unused name is recorded as unused.
+/// Returns the current state of this peer's services with these ids or names, so that a change to them can be reverted.
+/// For a name that no service has, the result records that the service did not exist.
 pub fn keep_services<L: LedgerView>(ledger: &L, author: &Author, named: &[String]) -> Result<Vec<Kept>, Refused> {
     let services = ledger.services().map_err(Into::into)?;
     named.iter().map(|name| keep(&services, author, name)).collect()
@@ -75,7 +77,10 @@ fn keep(services: &[Service], author: &Author, named: &str) -> Result<Kept, Refu
             let service =
                 service.ok_or_else(|| Refused::new(Code::NotFound, format!("service `{named}` not found")))?;
             if !own(&service) {
-                let text = format!("cannot save service `{named}` for rollback here, because another peer owns it");
+                let text = format!(
+                    "this agent cannot make a change to service `{named}` revertible, because another peer owns \
+                     the service"
+                );
                 return Err(Refused::new(Code::Conflict, text)
                     .with_hint("send the request to the service's source peer with the X-Arctic-Target-Peer header"));
             }
@@ -88,11 +93,11 @@ fn keep(services: &[Service], author: &Author, named: &str) -> Result<Kept, Refu
     Ok(Kept { named: named.to_owned(), was })
 }
 
-/// Rolls back an unconfirmed change. Changed or deleted services return to their saved state. Services that were
-/// created since under one of the saved names are deleted, whether the name was unused or its service was replaced.
+/// Reverts an unconfirmed change. Changed or deleted services return to their saved state. Services that were created
+/// since under one of the saved names are deleted, whether the name was unused or its service was replaced.
 ///
-/// Targets that were removed from the cluster in the meantime are not restored, nor is a service that has no other
-/// target. Route ids are never reused.
+/// Target peers that were removed from the cluster in the meantime are not restored, nor is a service that has no other
+/// target peer. Route ids are never reused.
 pub fn restore_services<L: Ledger>(
     ledger: &L,
     author: &Author,
@@ -165,14 +170,15 @@ mod tests {
         PendingConfirm { id: "cfm_1".into(), client_id: None, created_at: NOW, deadline: LATER, kept }
     }
 
-    /// Returns the services by id, without the fields that a rollback may advance.
+    /// Returns the services by id, without the fields that reverting a change may advance.
     fn state(ledger: &MemoryLedger) -> BTreeMap<ServiceId, ServiceBody> {
         let plain = |body: ServiceBody| ServiceBody { next_route_id: 0, updated_at: BEFORE, ..body };
         ledger.services().unwrap().into_iter().map(|s| (s.id, plain(s.body))).collect()
     }
 
     proptest! {
-        /// A rollback restores the named services whatever was done to them, and a second rollback changes nothing.
+        /// Reverting restores the named services whatever was done to them, and reverting a second time changes
+        /// nothing.
         #[test]
         fn a_rollback_restores_the_named_services_after_any_changes(seed in any::<[u8; 32]>()) {
             let (ledger, author, _) = owner();

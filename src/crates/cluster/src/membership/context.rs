@@ -12,7 +12,7 @@ use arctic_core::{
 use serde_json::{Value, json};
 use std::num::NonZeroU16;
 
-/// The facts about this agent that are not stored in the ledger.
+/// The information about this agent that membership decisions need and that is not stored in the ledger.
 #[derive(Clone, Copy)]
 pub struct Own<'a> {
     pub author: &'a Author,

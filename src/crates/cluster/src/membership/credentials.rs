@@ -79,8 +79,8 @@ pub fn revoked_clients<L: LedgerView>(ledger: &L) -> Result<BTreeSet<ClientId>, 
     Ok(records.iter().filter_map(|r| r.body_as::<RevocationBody>().ok()?.client_id).collect())
 }
 
-/// Writes tombstones for this peer's credentials that other peers have revoked. This is postponed while the agent's
-/// identity is contested; the revocations apply regardless.
+/// Writes tombstones for this peer's credentials that other peers have revoked. This is postponed while peers reject
+/// this agent as a duplicate identity; the revocations apply regardless.
 pub fn retire_revoked_credentials<L: Ledger>(ledger: &L, author: &Author) -> Result<(), L::Error> {
     if ledger.is_contested()? {
         return Ok(());

@@ -33,7 +33,7 @@ pub struct Author {
     pub key: SigningKey,
 }
 
-/// Where a stored record came from.
+/// Whether a stored record was written by this agent or received from a peer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Origin {
     /// This agent wrote the record.
@@ -46,7 +46,7 @@ pub enum Origin {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Put {
     Stored,
-    /// The stored version of the record is the same or newer.
+    /// The received record was not stored, because the stored version is the same or newer.
     Superseded,
 }
 
@@ -58,8 +58,8 @@ pub struct PeerRow {
     pub public_key: PublicKey,
     /// Whether a handshake with the peer has succeeded and the peer is not revoked.
     pub trusted: bool,
-    /// The endpoints at which the peer was reached or reported, in order. Those in the peer's own record take
-    /// precedence.
+    /// The endpoints at which this agent reached the peer, or that others reported for it, in order. The endpoints in
+    /// the peer's own `peer` record take precedence.
     pub endpoints: Vec<Endpoint>,
     /// The license that the peer presented in a handshake, or `None` if it is known only from a voucher.
     pub license_id: Option<LicenseId>,
@@ -92,7 +92,7 @@ impl PeerRow {
         !self.trusted && self.license_id.is_none()
     }
 
-    /// Returns the key of the peer's `peer` record.
+    /// Returns the record key (kind, id and owner) under which the peer's `peer` record is stored.
     pub fn record_key(&self) -> RecordKey {
         RecordKey { kind: kind::PEER.into(), id: self.peer_id.to_string(), owner: self.peer_id }
     }
@@ -143,8 +143,8 @@ pub trait LedgerView {
     fn cluster(&self) -> Result<Option<ClusterFacts>, Self::Error>;
     /// Returns the highest version that this peer has assigned to one of its records.
     fn own_version(&self) -> Result<u64, Self::Error>;
-    /// Returns whether peers reject this agent because another running agent uses its identity. A contested agent
-    /// writes no records (cluster.md §7).
+    /// Returns whether peers reject this agent because another running agent uses its identity. While they do, this
+    /// agent writes no records (cluster.md §7).
     fn is_contested(&self) -> Result<bool, Self::Error>;
     /// Returns the keys of the records of `owner` that were received from peers. For the local peer, these were written
     /// with an earlier database.
@@ -152,9 +152,9 @@ pub trait LedgerView {
     /// Returns how many times an agent has started with this ledger.
     fn starts(&self) -> Result<u64, Self::Error>;
 
-    /// Returns whether the ledger was restored from a backup and has not caught up yet. Peers may then have newer
-    /// versions of this peer's services, so the agent leaves those services alone (operations.md §6). Only a ledger on
-    /// disk can be restored.
+    /// Returns whether the ledger was restored from a backup and has not caught up with the cluster yet. Peers may then
+    /// have newer versions of this peer's services, so the agent does not modify those services (operations.md §6).
+    /// Only a ledger on disk can be restored.
     fn is_behind(&self) -> Result<bool, Self::Error> {
         Ok(false)
     }
@@ -203,7 +203,8 @@ pub trait LedgerView {
         Ok(records.iter().filter_map(read_service).collect())
     }
 
-    /// Returns the owners whose services count, which are the trusted peers and the peers that left voluntarily.
+    /// Returns the peers whose service records are valid, which are the trusted peers and the peers that left
+    /// voluntarily.
     fn owners_that_count(&self, owners: impl Iterator<Item = PeerId>) -> Result<BTreeSet<PeerId>, Self::Error> {
         let trusted: BTreeSet<PeerId> = self.trusted_peers()?.into_iter().map(|p| p.peer_id).collect();
         let (mut counted, others): (BTreeSet<_>, BTreeSet<_>) = owners.partition(|owner| trusted.contains(owner));
@@ -234,7 +235,7 @@ pub trait Ledger: LedgerView {
     fn set_own_version(&self, version: u64) -> Result<(), Self::Error>;
     fn set_contested(&self, contested: bool) -> Result<(), Self::Error>;
 
-    /// Signs `body` with the author's next version and stores it.
+    /// Signs `body` as a record of this peer, with the next version number, and stores it.
     fn put_own(&self, author: &Author, kind: &str, id: &str, body: &impl Serialize) -> Result<Record, Self::Error> {
         let body = serde_json::to_value(body).map_err(|source| RecordError::Body { kind: kind.into(), source })?;
         let record = Record::sign(&author.key, author.peer_id, kind, id, self.next_own_version()?, body)?;

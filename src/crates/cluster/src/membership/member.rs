@@ -28,8 +28,8 @@ use std::{collections::BTreeSet, sync::Arc};
 /// A follow-up action to run after a membership decision has been committed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Then {
-    /// The set of trusted peers may have changed. These records bypassed the gossip state machine, which must receive
-    /// them first because trust may depend on them.
+    /// The set of trusted peers may have changed. The listed records were stored without passing through gossip, and
+    /// must be given to the gossip state machine before the new set, because trust may depend on them.
     Trust(Vec<Record>),
     /// A handshake with the peer succeeded, whichever side initiated it.
     Accepted(PeerId),
@@ -41,11 +41,12 @@ pub enum Then {
     Contacted(PeerId),
     /// The trusted peer no longer knows this agent, which means that it has lost its database (cluster.md §4).
     Unknown(PeerId),
-    /// Some peers may have been deleted from the ledger, so their handshake attempts must be dropped.
+    /// Some peers may have been deleted from the ledger, so any handshakes that are scheduled with them must be
+    /// cancelled.
     Forgotten,
 }
 
-/// The in-memory state of a running member of a cluster.
+/// The in-memory membership state of a bootstrapped agent: its gossip state machine and its scheduled handshakes.
 #[derive(Debug)]
 pub struct Member {
     pub gossip: Gossip,
@@ -55,7 +56,7 @@ pub struct Member {
     uncommitted: Option<Arc<Event>>,
 }
 
-/// Membership decisions. Each must run in one transaction.
+/// The membership operations that change the ledger. Each must run in one transaction.
 impl Member {
     /// Handles a gossip event that does not change the ledger, and returns its follow-up actions. Returns `None` if the
     /// event must be committed instead.
@@ -224,7 +225,7 @@ impl Member {
         self.uncommitted.is_some()
     }
 
-    /// Runs the follow-up actions of a committed decision. Returns whether they make a handshake due.
+    /// Runs the follow-up actions of a committed membership change. Returns whether a handshake should now be started.
     pub fn follow<L: LedgerView>(&mut self, ledger: &L, steps: Vec<Then>, now: Mono) -> Result<bool, L::Error> {
         let mut is_due = false;
         for step in steps {
@@ -272,9 +273,9 @@ impl Member {
         Ok(())
     }
 
-    /// Passes all newly written local records to the gossip state machine, so that its view of local versions has no
-    /// gaps. Call it before handling input from a peer, because old local records that peers return are compared with
-    /// these writes.
+    /// Passes all of this peer's newly written records to the gossip state machine, so that it misses no version. Call
+    /// it before handling input from a peer, because peers may return old copies of this peer's records, which are
+    /// compared with these writes.
     pub fn tell_own_changes<L: LedgerView>(&mut self, ledger: &L, now: Mono) -> Result<(), L::Error> {
         let told = self.gossip.told_version();
         if ledger.own_version()? > told {
@@ -297,7 +298,7 @@ impl Member {
     }
 }
 
-/// Returns the facts about this agent that its heartbeats carry.
+/// Returns the information about this agent, such as its version and license state, that its heartbeats carry.
 pub fn facts<L: LedgerView>(ledger: &L, own: Own<'_>, instance: &str, now: UnixTime) -> Result<Facts, L::Error> {
     let row = ledger.peer(own.author.peer_id)?;
     Ok(Facts {

@@ -1,6 +1,6 @@
 //! Maintains this peer's own records: those that peers return after the database was lost, and the tombstones of
-//! deleted records (cluster.md §5, §7). While the agent's identity is contested, all writes are postponed until peers
-//! accept it again.
+//! deleted records (cluster.md §5, §7). While peers reject this agent as a duplicate identity, all writes are
+//! postponed.
 
 use super::{
     Author, Ledger,
@@ -10,11 +10,11 @@ use super::{
 };
 use arctic_core::wire::record::{FloorBody, Record, RecordKey, kind};
 
-/// When this peer has more tombstones than this, the older half is garbage-collected.
+/// The limit on this peer's own tombstones. Beyond it, the older half is garbage-collected.
 const TOMBSTONES_MAX: usize = 4096;
 
-/// Makes the changes to this peer's records that were postponed while its identity was contested, or while its restored
-/// ledger was behind the cluster.
+/// Makes the changes to this peer's records that were postponed, either because peers rejected this agent as a
+/// duplicate identity or because its restored database had not caught up with the cluster.
 pub fn resume_writing<L: Ledger>(ledger: &L, author: &Author) -> Result<(), L::Error> {
     publish_id(ledger, author)?;
     retire_revoked_credentials(ledger, author)?;
@@ -49,7 +49,8 @@ pub(super) fn was_deleted_here<L: Ledger>(ledger: &L, author: &Author, record: &
         return Ok(false);
     }
     match ledger.record(&record.key)? {
-        // A rollback restores a deleted service under its old id, which a backup from before the rollback cannot know.
+        // Reverting an unconfirmed change restores a deleted service under its old id, which an earlier backup cannot
+        // know.
         Some(_) if record.key.kind == kind::SERVICE && ledger.is_behind()? => Ok(false),
         Some(held) => Ok(held.deleted),
         None => {
@@ -58,8 +59,8 @@ pub(super) fn was_deleted_here<L: Ledger>(ledger: &L, author: &Author, record: &
     }
 }
 
-/// Returns this peer's floor, and whether the current database wrote it. A floor from an earlier database does not show
-/// that a missing record was deleted.
+/// Returns the version up to which this peer has garbage-collected its tombstones, and whether the current database
+/// wrote that `floor` record. A floor from an earlier database does not show that a missing record was deleted.
 fn own_floor<L: Ledger>(ledger: &L, author: &Author) -> Result<Option<(FloorBody, bool)>, L::Error> {
     let key = RecordKey { kind: kind::FLOOR.into(), id: author.peer_id.to_string(), owner: author.peer_id };
     let Some(floor) = ledger.record(&key)?.and_then(|held| held.body_as().ok()) else { return Ok(None) };

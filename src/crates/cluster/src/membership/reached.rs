@@ -4,9 +4,9 @@
 use arctic_core::model::{Endpoint, Mono, PeerId};
 use std::{collections::BTreeMap, time::Duration};
 
-/// After this long on a fallback endpoint, the peer's first endpoint is tried again.
+/// How long requests go to a peer's fallback endpoint before its first endpoint is tried again.
 const RETURN_TO_FIRST: Duration = Duration::from_secs(300);
-/// After this long on a reverse connection or relay, the peer's endpoints are tried again.
+/// How long requests go over a reverse connection or via a relay before the peer's own endpoints are tried again.
 const RETURN_TO_ENDPOINTS: Duration = Duration::from_secs(60);
 
 /// The indirect path to a peer that responds at none of its endpoints.
@@ -26,11 +26,11 @@ struct ReachedEndpoint {
     round_trip: Duration,
 }
 
-/// The state of a peer that responded at none of its endpoints.
+/// What is known about reaching a peer that responded at none of its endpoints.
 #[derive(Debug, Clone)]
 struct Silence {
     tried: Mono,
-    /// The indirect path that worked instead, with its RTT once that is known.
+    /// The reverse connection or relay over which the peer responded, with the RTT once that is known.
     detour: Option<(Detour, Option<Duration>)>,
 }
 

@@ -11,7 +11,8 @@ use arctic_core::{
 };
 use std::collections::BTreeSet;
 
-/// The limit on revocations that are sent to a rejected peer, and on those that it accepts.
+/// The limit on the revocation records that are sent to a rejected peer to explain its removal. The receiver accepts no
+/// more than this either.
 const GROUNDS_MAX: usize = 8;
 
 /// The records and announcement that a peer produces when it leaves the cluster.
@@ -20,8 +21,8 @@ pub struct Departure {
     pub announcement: Deactivation,
     /// The peer's revocation of itself, which carries the announcement to the other peers.
     pub revocation: Record,
-    /// The records of the final message to the other peers: the revocation, then as many of this peer's services as
-    /// fit, live and newest first. The services stay listed, and nobody can request them later.
+    /// The records that a leaving peer sends in its last message: its revocation, then as many of its services as fit,
+    /// live and newest first. The other peers keep listing these services, and cannot fetch them from this peer later.
     pub last_words: Vec<Record>,
 }
 
@@ -118,7 +119,7 @@ pub fn withdraw_trust<L: Ledger>(ledger: &L, author: &Author, peer: PeerId) -> R
     Ok(true)
 }
 
-/// Deletes this agent's voucher for `peer`. This is postponed while the agent's identity is contested.
+/// Deletes this agent's voucher for `peer`. This is postponed while peers reject this agent as a duplicate identity.
 fn withdraw_voucher<L: Ledger>(ledger: &L, author: &Author, peer: PeerId) -> Result<(), L::Error> {
     let voucher = RecordKey { kind: kind::VOUCHER.into(), id: peer.to_string(), owner: author.peer_id };
     if !ledger.is_contested()? && ledger.record(&voucher)?.is_some_and(|held| !held.deleted) {
@@ -218,8 +219,8 @@ pub(super) fn clean_up_after_removed<L: Ledger>(
     Ok(())
 }
 
-/// Returns the targets of one of this peer's services, or the subject of a revocation or of one of this peer's
-/// vouchers.
+/// Returns the peers that a record refers to: the target peers of one of this peer's services, or the peer that a
+/// revocation or one of this peer's vouchers names.
 fn referenced_peers(record: &Record, own: PeerId) -> Vec<PeerId> {
     match (record.key.kind.as_str(), record.key.owner == own) {
         (kind::SERVICE, true) => read_service(record).map(|s| s.body.targets().collect()).unwrap_or_default(),
@@ -228,8 +229,8 @@ fn referenced_peers(record: &Record, own: PeerId) -> Vec<PeerId> {
     }
 }
 
-/// Returns the revocations that explain to `peer` why it is not trusted: its own, and those of the peers that
-/// readmitted it since. They are signed, so the peer can verify who issued them.
+/// Returns the revocations that explain to `peer` why it is not trusted: those that revoke it, and those that revoke
+/// the peers that readmitted it since. They are signed, so the peer can verify who issued them.
 pub fn grounds<L: LedgerView>(ledger: &L, peer: PeerId) -> Result<Vec<Record>, L::Error> {
     let mut subjects = vec![peer];
     let mut told = Vec::new();

@@ -7,7 +7,7 @@ pub fn encode(answer: &ServerMessage) -> Vec<u8> {
     message::encoded(answer)
 }
 
-/// Puts any bytes into a valid Ethernet frame from a DHCP server to its clients.
+/// Wraps an arbitrary payload in a valid Ethernet frame that is addressed from a DHCP server to its clients.
 pub fn frame(server_mac: [u8; 6], message: &[u8]) -> Vec<u8> {
     frame::answered(server_mac, message)
 }

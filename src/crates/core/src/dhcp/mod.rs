@@ -74,7 +74,7 @@ pub enum Reject {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum State {
-    /// The client is waiting for an offer from any server.
+    /// The DHCP client is waiting for an offer from any server.
     Selecting,
     Requesting {
         address: Ipv4Addr,
@@ -83,7 +83,7 @@ enum State {
     Bound(Lease),
     /// The client is asking the server that granted the lease to extend it.
     Renewing(Lease),
-    /// The client is asking any server to extend the lease.
+    /// The DHCP client is rebinding: it broadcasts requests so that any server can extend the lease.
     Rebinding(Lease),
     /// The client has released its lease and sends nothing more.
     Released,
@@ -95,18 +95,18 @@ pub struct Client {
     mac: [u8; 6],
     state: State,
     transaction: u32,
-    /// When the current discovery or renewal began.
+    /// When the DHCP client began its current attempt to acquire or renew a lease.
     began: Mono,
     /// The `secs` value of the last DHCPDISCOVER, which the DHCPREQUEST must repeat (RFC 2131 §4.4.1).
     seconds: u16,
-    /// The number of unanswered messages in the current exchange.
+    /// The number of DHCP messages that were sent without a response in the current exchange.
     attempts: u32,
     due: Mono,
     frames: VecDeque<Vec<u8>>,
 }
 
 impl Client {
-    /// Creates a client whose first timeout is due immediately and starts discovery.
+    /// Creates a DHCP client. Its first timeout is due immediately, and makes it send a DHCPDISCOVER.
     pub fn new(mac: [u8; 6], now: Mono) -> Self {
         let (state, frames) = (State::Selecting, VecDeque::new());
         Self { mac, state, transaction: 0, began: now, seconds: 0, attempts: 0, due: now, frames }
@@ -216,8 +216,8 @@ impl Client {
         self.due = now + DECLINED_PAUSE;
     }
 
-    /// Handles a resume from suspend. The length of the sleep is uncertain, so the client immediately asks whether its
-    /// lease is still valid.
+    /// Handles the host's resume from suspend. The time spent suspended is uncertain, so the client immediately asks
+    /// whether its DHCP lease is still valid.
     pub fn handle_wake(&mut self, now: Mono, rng: &mut Rng) {
         if let Some(lease) = self.lease().copied() {
             self.begin(now);

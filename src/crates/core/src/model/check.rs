@@ -3,7 +3,7 @@
 use super::Finding;
 use serde::Serialize;
 
-/// The outcome of a check, ordered from worst to best.
+/// The outcome of a `doctor` check, ordered from worst to best.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Verdict {
@@ -74,7 +74,7 @@ pub const OF_AGENT: &[(&str, Verdict, &str)] = &[
     ("credential.rotation", Warn, "no client logs in with an old secret that is about to expire"),
 ];
 
-/// The checks of a host on which no agent responds.
+/// The checks that `arctic doctor` runs on a host whose agent does not respond.
 pub const OF_HOST: &[(&str, Verdict, &str)] = &[
     ("agent.answers", Fail, "an agent responds"),
     ("agent.member", Fail, "the agent belongs to a cluster"),
@@ -104,7 +104,7 @@ impl Check {
         Self { status: Verdict::Skip, cause: Some(why.into()), ..Self::passed(id) }
     }
 
-    /// Overrides the check's default verdict.
+    /// Replaces the verdict of this result, which otherwise is the default verdict for a failure of its check.
     pub fn as_bad_as(self, status: Verdict) -> Self {
         Self { status, ..self }
     }

@@ -63,7 +63,8 @@ pub fn special_networks() -> impl Iterator<Item = (IpNet, &'static str)> {
     .into_iter()
 }
 
-/// Returns a description of `dest` if no route can capture it.
+/// Returns a description of the destination network `dest`, such as "loopback", if routes can never capture its
+/// traffic.
 pub fn never_captured(dest: IpNet) -> Option<&'static str> {
     let mapped = IpNet::new_assert(IpAddr::from([0, 0, 0, 0, 0, 0xffff, 0, 0]), 96);
     let special = special_networks().chain([(mapped, "an IPv4-mapped IPv6 network")]);

@@ -1,4 +1,4 @@
-//! The parts of the model that only release 963e031 needs.
+//! The parts of the data model that exist only for compatibility with the old release 963e031.
 
 /// Release 963e031 does not know the transport `auto`. Records therefore store it as `tcp` with the flag `any_transport`,
 /// and an agent of that release carries such a service over TCP.

@@ -63,7 +63,7 @@ impl Endpoint {
     pub fn of_peer(text: &str) -> Result<Self, EndpointError> {
         Self::typed(text)?.of_one_host()
     }
-    /// Rejects the unspecified, multicast and broadcast addresses.
+    /// Fails if the endpoint's address is unspecified, multicast or broadcast.
     pub(super) fn of_one_host(self) -> Result<Self, EndpointError> {
         let is_everybody = |ip: IpAddr| matches!(ip, IpAddr::V4(v4) if v4.is_broadcast());
         match self.ip() {

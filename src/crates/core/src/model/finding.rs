@@ -28,13 +28,15 @@ impl Finding {
         !fix.starts_with(char::is_uppercase)
     }
 
-    /// Formats a fix for display. A command gets the label "Fix:", and a sentence is unchanged.
+    /// Formats the suggested fix of a finding for display. A command gets the prefix "Fix:", and a sentence is returned
+    /// unchanged.
     pub fn labelled(fix: &str) -> String {
         if Self::is_command(fix) { format!("Fix: {fix}") } else { fix.to_owned() }
     }
 }
 
-/// The current findings, grouped by the component that reported them. Clones share the same set.
+/// The problems that the agent has currently detected, grouped by the component that reported them. Clones of this
+/// value share the same findings.
 #[derive(Debug, Clone, Default)]
 pub struct Findings(Arc<Mutex<BTreeMap<&'static str, Vec<Finding>>>>);
 

@@ -82,7 +82,7 @@ fn parse_ulid(s: &str, prefix: &str) -> Option<Ulid> {
     (upper && bare.as_bytes()[0] <= b'7').then(|| Ulid::from_string(bare).ok()).flatten()
 }
 
-/// Returns whether a name could be mistaken for an ID, which is not allowed (cli.md).
+/// Returns whether a name could be mistaken for an ID. Peers and services must not have such names (cli.md).
 pub fn looks_like_id(s: &str) -> bool {
     let prefixes = ["peer_", "clu_", "svc_", "cli_", "sec_", "lic_", "cust_", "req_"];
     prefixes.iter().any(|p| s.to_ascii_lowercase().starts_with(p)) || parse_ulid(s, PeerId::PREFIX).is_some()

@@ -110,8 +110,8 @@ impl PublicKey {
     }
 }
 
-/// Returns whether the y coordinate is below 2^255 - 19. Otherwise the same point has a second encoding, and one peer
-/// could have two keys.
+/// Returns whether an Ed25519 public key is canonically encoded, which means that its y coordinate is below 2^255 - 19.
+/// Without this check, one peer could present the same key in two encodings.
 fn is_reduced(bytes: &[u8; 32]) -> bool {
     bytes[31] & 0x7f != 0x7f || bytes[1..31].iter().any(|b| *b != 0xff) || bytes[0] < 0xed
 }
@@ -183,7 +183,8 @@ impl SigningKey {
     }
 }
 
-/// Cheap stub signatures that anyone could forge. A simulation that forges none runs ten times as fast with them.
+/// Fast, insecure stand-ins for Ed25519 signatures. They make a simulation ten times as fast, and suit only simulations
+/// that do not test forgery.
 #[cfg(feature = "simulation")]
 pub mod stub {
     use super::Signature;
@@ -214,7 +215,8 @@ pub mod stub {
         ON.get()
     }
 
-    /// Returns a stub signature, which depends on the key and the message. The message begins with its domain.
+    /// Returns an insecure stand-in for a signature, which is a hash of the key and the message. The message already
+    /// includes the signature domain.
     pub(super) fn signature(public: &[u8; 32], message: &[u8]) -> Signature {
         let half: [u8; 32] = Sha256::new().chain_update(public).chain_update(message).finalize().into();
         let mut bytes = [0; 64];

@@ -4,7 +4,8 @@ use super::text::{json_words, settings};
 use serde::{Deserialize, Serialize};
 
 json_words! {
-    /// Who may call the operator endpoints of a peer (cluster.md §10).
+    /// Who may call a peer's management API, as opposed to the routes that agents use among themselves
+    /// (cluster.md §10).
     #[derive(Default)]
     pub enum ApiAccess {
         #[default]
@@ -42,7 +43,7 @@ json_words! {
 }
 
 settings! {
-    /// The settings that an agent may change in its own view of a peer.
+    /// The settings of a peer that an operator can change on this agent. They are stored locally and are not gossiped.
     pub struct PeerSettings {
         name: String,
         qos_enabled: bool,

@@ -9,29 +9,31 @@ pub struct Rng(Source);
 #[derive(Debug, Clone)]
 #[allow(clippy::large_enum_variant, reason = "the data planes use the large variant, and must not allocate for it")]
 enum Source {
-    /// ChaCha20 keyed by a 32-byte seed. It is cryptographically strong when the seed is.
+    /// A random number generator, which is ChaCha20 keyed by a 32-byte seed. It is cryptographically strong if the seed
+    /// is unpredictable.
     Seeded(ChaCha20Rng),
     External(fn(&mut [u8])),
 }
 
 impl Rng {
-    /// Creates a deterministic stream: the same seed always gives the same bytes.
+    /// Creates a deterministic random number generator: the same seed always gives the same bytes.
     pub fn from_seed(seed: [u8; 32]) -> Self {
         Self(Source::Seeded(ChaCha20Rng::from_seed(seed)))
     }
-    /// Creates a stream that gets every byte from `fill`. It keeps no state from which its output could be
-    /// reconstructed.
+    /// Creates a random number generator that gets every byte from `fill`. It keeps no state from which its output
+    /// could be reconstructed.
     pub fn from_source(fill: fn(&mut [u8])) -> Self {
         Self(Source::External(fill))
     }
-    /// Returns a new stream that is independent of this stream's later output.
+    /// Returns a new random number generator whose output is independent of this generator's later output.
     pub fn fork(&mut self) -> Self {
         match self.0 {
             Source::Seeded(_) => Self::from_seed(self.bytes()),
             Source::External(fill) => Self::from_source(fill),
         }
     }
-    /// Returns 32 bytes for a key, and reseeds the stream so that the key cannot be reconstructed from its later state.
+    /// Returns 32 random bytes for a key, and reseeds the generator so that the key cannot be reconstructed from its
+    /// later state.
     pub fn secret(&mut self) -> [u8; 32] {
         let secret = self.bytes();
         *self = self.fork();

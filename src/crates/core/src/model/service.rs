@@ -20,7 +20,8 @@ json_words! {
         #[default]
         Tcp, "tcp";
         Kcp, "kcp";
-        /// The source peer chooses, for each flow, the transport that suits the path best.
+        /// The transport `auto`: for each new flow, the source peer chooses whichever of `tcp` and `kcp` suits the path
+        /// best.
         Auto, "auto";
     }
 }
@@ -69,7 +70,8 @@ pub struct ServiceBody {
     pub name: String,
     pub source_peer_id: PeerId,
     pub target_peer_id: PeerId,
-    /// The peers that replace the target peer while it does not respond. The first one that responds is used.
+    /// The fallback target peers, in order of preference. While the primary target peer does not respond, the first
+    /// fallback that responds is used.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub fallback_peer_ids: Vec<PeerId>,
     #[serde(flatten, with = "super::compat::recorded_transport")]
@@ -84,7 +86,7 @@ pub struct ServiceBody {
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub fail_closed: bool,
     pub routes: Vec<Route>,
-    /// The ID that the next new route gets.
+    /// The ID to assign to the next route that is added to this service.
     pub next_route_id: RouteId,
     pub created_at: UnixTime,
     pub updated_at: UnixTime,
@@ -210,7 +212,7 @@ impl ServiceSettings {
         }
     }
 
-    /// Returns the conflicts between these settings, if they were used for a new service.
+    /// Returns the invalid combinations in these service settings, assuming that absent fields have their defaults.
     pub fn contradictions(&self) -> impl Iterator<Item = Contradiction> + use<> {
         let has_interface = self.requires_interface.unwrap_or_default();
         let is_transparent = self.fully_transparent.unwrap_or_default();

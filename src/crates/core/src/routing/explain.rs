@@ -17,7 +17,8 @@ words! {
 }
 
 words! {
-    /// The criterion by which one route takes precedence over another that matches the same packet (dataplane.md §6).
+    /// The criterion by which one route takes precedence over another route that matches the same packet. The texts
+    /// describe the winning route, and cite the numbered rules of dataplane.md §6.
     pub enum Criterion {
         Interface, "it belongs to the interface on which the packet arrives (rule 1)";
         Cidrs, "a route with both CIDRs beats one with only a source, which beats one with only a destination (rule 2)";

@@ -33,7 +33,7 @@ pub struct ForwardedService {
     pub source: PeerId,
     /// The target peer that is currently in use.
     pub target: PeerId,
-    /// The service's other target peers. Flows that are already open to them continue.
+    /// The service's target peers that are not currently selected. Flows that are already open to them continue.
     pub other_targets: Vec<PeerId>,
     pub transport: Transport,
     pub transparent: bool,
@@ -66,9 +66,10 @@ pub struct Forwarding {
     /// The host's local networks that a wider route covers. Only a route for such a network, or for a part of it,
     /// captures its traffic.
     pub own_networks: BTreeSet<IpNet>,
-    /// The target peers of outgoing services whose path is down.
+    /// The target peers that this agent, as a source peer, currently cannot reach.
     pub unreachable: BTreeSet<PeerId>,
-    /// This peer's routes into which it forwards traffic that it receives from other peers.
+    /// This peer's own routes, as used for chaining: traffic that arrives from another peer and matches one of them
+    /// continues through that route's service.
     pub onward: Onward,
     /// The routes of the services whose source peer is this agent, most preferred first.
     routes: Vec<CompiledRoute>,
@@ -111,7 +112,7 @@ impl Forwarding {
         outgoing.flat_map(ForwardedService::targets).filter(|target| self.peers.contains_key(target)).collect()
     }
 
-    /// Returns whether any route depends on the interface on which a packet arrives.
+    /// Returns whether any route applies only to packets that arrive on a service interface.
     pub fn has_interfaces(&self) -> bool {
         // Routes that are bound to an interface sort first.
         self.routes.first().is_some_and(|route| route.interface.is_some())
@@ -125,7 +126,8 @@ impl Forwarding {
         self.routes.get(at)
     }
 
-    /// Returns the most preferred interface-bound route for a packet that arrived on an unknown service interface.
+    /// Returns the most preferred route that is bound to a service interface, for a packet that arrived on such an
+    /// interface when it is not known which one.
     pub fn select_of_interfaces(&self, source: IpAddr, dest: IpAddr) -> Option<&CompiledRoute> {
         let at = self.index.first(source.to_canonical(), dest.to_canonical(), Entered::Unknown, 0)?;
         self.routes.get(at)

@@ -5,15 +5,16 @@ use super::CompiledRoute;
 use ipnet::IpNet;
 use std::{collections::BTreeMap, net::IpAddr};
 
-/// An index of positions in a list of routes that is sorted most preferred first.
+/// A lookup index over a list of routes that is sorted most preferred first. It maps a packet's addresses to the
+/// position of the matching route.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(super) struct RouteIndex(Vec<Tier>);
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Tier {
     kind: Kind,
-    /// The position of the first route for each key. A tier of interface-bound routes also lists each pair of networks
-    /// without an interface, for lookups on any interface.
+    /// Maps each combination of networks and interface to the list position of its most preferred route. An
+    /// interface-bound route is also entered without its interface, for lookups that accept any interface.
     places: BTreeMap<RouteKey, usize>,
 }
 
@@ -82,7 +83,7 @@ impl RouteIndex {
     }
 }
 
-/// Truncates an address to a tier's prefix length. Returns `None` if the length is invalid for the address family.
+/// Truncates an address to the given prefix length. Returns `None` if the length is invalid for the address family.
 fn net(ip: IpAddr, length: Option<u8>) -> Option<Option<IpNet>> {
     match length {
         Some(length) => IpNet::new(ip, length).ok().map(|net| Some(net.trunc())),

@@ -9,17 +9,19 @@ use crate::model::{PeerId, Route, Service, ServiceBody};
 use ipnet::IpNet;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The routes of one peer into which it can forward traffic from other peers.
+/// The routes that one peer can use for chaining, which means forwarding traffic from another peer through one of its
+/// own services.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Onward {
-    /// Each destination, and whether routes for the same destination lead from its target peer back to this peer.
+    /// The destination network of each route, with a flag that is set if following the routes for that network from
+    /// peer to peer would loop back to this peer.
     destinations: BTreeMap<IpNet, bool>,
     prefix_lengths: BTreeSet<u8>,
 }
 
 impl Onward {
-    /// Collects the onward routes of `peer`. `own` are its outgoing services that may be used, and `cluster` are all
-    /// services.
+    /// Collects the routes that `peer` can use to forward traffic from other peers. `own` are its usable outgoing
+    /// services, and `cluster` are all services of the cluster.
     pub fn new<'a>(peer: PeerId, own: impl IntoIterator<Item = &'a Service>, cluster: &[Service]) -> Self {
         let mut hops: BTreeMap<IpNet, Vec<&ServiceBody>> =
             own.into_iter().flat_map(|service| open_destinations(&service.body)).map(|net| (net, vec![])).collect();
@@ -34,13 +36,14 @@ impl Onward {
         }
     }
 
-    /// Returns whether some route covers all of `dest`. This is cheap enough to call for each packet.
+    /// Returns whether any route that is available for chaining covers the whole network `dest`. This is cheap enough
+    /// to call for each packet.
     pub fn covers(&self, dest: IpNet) -> bool {
         self.longest_match(dest).is_some()
     }
 
-    /// Returns whether traffic for `dest` is forwarded onward, given that it arrived via a route with the prefix length
-    /// `arrived_by`.
+    /// Returns whether this peer forwards traffic for `dest` through one of its own services. `arrived_by` is the
+    /// destination prefix length of the route that brought the traffic here.
     pub fn passes(&self, dest: IpNet, arrived_by: u8) -> bool {
         self.longest_match(dest).is_some_and(|(length, loops)| length > arrived_by || length == arrived_by && !loops)
     }
@@ -76,12 +79,12 @@ fn leads_back(start: PeerId, hops: &[&ServiceBody]) -> bool {
     reached.contains(&start)
 }
 
-/// Traffic that a target peer does not forward into its own route, although that route covers the traffic's
-/// destination.
+/// A gap in a chain of services: a target peer has its own route for the destination of incoming traffic, but does not
+/// forward the traffic through that route.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Bypass {
     pub exit: PeerId,
-    /// The destinations that both the incoming and the outgoing route cover.
+    /// The destination network that both the incoming service's route and the target peer's own route cover.
     pub network: IpNet,
     incoming: String,
     outgoing: String,
@@ -97,7 +100,8 @@ enum BypassCause {
 }
 
 impl Bypass {
-    /// Describes what happens to the bypassing traffic, and why.
+    /// Returns a message that says what happens to the traffic that the target peer does not forward through its own
+    /// route, and why.
     pub fn effect(&self, exit: &str) -> String {
         let Self { network, incoming, outgoing, cause, .. } = self;
         let why = match cause {
@@ -118,7 +122,8 @@ impl Bypass {
         )
     }
 
-    /// Describes what the operator can do if the network is not at the target peer's own site.
+    /// Returns advice on how to make the target peer forward this traffic, for the case that the destination network is
+    /// not at that peer's own site.
     pub fn advice(&self, exit: &str) -> String {
         let Self { network, incoming, outgoing, cause, .. } = self;
         let action = match cause {

@@ -3,14 +3,15 @@
 use crate::model::{PeerId, Route, RouteId, Service, ServiceId, interface_name};
 use ipnet::IpNet;
 
-/// One route of a service, ready to be matched.
+/// One route of a service, in the form that is matched against packets.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CompiledRoute {
     pub service: ServiceId,
     pub target: PeerId,
     /// The route's ID, or `None` for a service that captures everything that arrives on its interface.
     pub route: Option<RouteId>,
-    /// If this is set, only traffic that arrives on this interface matches.
+    /// The service interface to which the route is bound. If it is set, the route matches only traffic that arrives on
+    /// that interface.
     pub interface: Option<String>,
     pub source: Option<IpNet>,
     pub dest: Option<IpNet>,

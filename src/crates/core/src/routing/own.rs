@@ -4,8 +4,8 @@
 use ipnet::IpNet;
 use std::{collections::BTreeSet, net::IpAddr};
 
-/// Returns whether a route with these CIDRs covers `network` only implicitly, instead of naming the network or a part
-/// of it.
+/// Returns whether a route with these CIDRs covers the local network `network` only as part of a wider prefix, rather
+/// than naming that network or a subnet of it.
 pub fn covers_among_others(source: Option<IpNet>, dest: Option<IpNet>, network: IpNet) -> bool {
     match dest {
         Some(dest) => dest.prefix_len() < network.prefix_len() && dest.contains(&network),

@@ -3,16 +3,17 @@
 use crate::model::{Mono, PeerId};
 use std::{collections::BTreeMap, time::Duration};
 
-/// A path is down after this long without a response, plus `SILENCE_ROUND_TRIPS` RTTs. The probes use TCP, which
-/// retransmits lost packets.
+/// The base timeout for a path to a target peer. The path is down after this time plus `SILENCE_ROUND_TRIPS` RTTs
+/// without a probe response. The probes use TCP, which retransmits lost packets.
 const SILENCE_MIN: Duration = Duration::from_millis(1500);
 const SILENCE_ROUND_TRIPS: u32 = 4;
-/// The longest timeout for a path, which also applies while its RTT is unknown.
+/// The longest time without a probe response before a path counts as down. This value is also used while the path's RTT
+/// is unknown.
 const SILENCE_MAX: Duration = Duration::from_secs(4);
-/// How long a path that was down must work before it is preferred again.
+/// How long a path must work after an outage before traffic fails back to its target peer.
 const RECOVERY: Duration = Duration::from_secs(30);
-/// The divisor of the RTT average. A higher sample gets a weight of one over this value, and a lower sample replaces
-/// the average, so that a busy host is not mistaken for a long path.
+/// The smoothing factor of a path's RTT estimate. A sample above the estimate gets a weight of 1 divided by this value.
+/// A lower sample replaces the estimate, so that a busy host is not mistaken for a high-latency path.
 const RTT_AVERAGE_DIVISOR: u32 = 8;
 
 /// The state of the path to each target peer of an outgoing service.
@@ -27,9 +28,9 @@ pub fn choose(targets: impl Iterator<Item = PeerId> + Clone, paths: &Paths) -> O
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum PathState {
-    /// The path works, or nothing is known about it yet.
+    /// The path to the target peer works, or has not been probed yet.
     Up,
-    /// The path works, but was down recently.
+    /// The path to the target peer works again, but its outage is too recent for traffic to fail back to it.
     Recovering,
     Down,
 }
@@ -38,9 +39,9 @@ pub enum PathState {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PathMonitor {
     state: PathState,
-    /// When the last response arrived, or when monitoring began.
+    /// When the last probe response arrived on this path, or when probing began if there was none.
     last_response_at: Mono,
-    /// When the path last started to work.
+    /// When the path to the target peer last changed from down to working.
     since: Mono,
     round_trip: Option<Duration>,
 }
@@ -84,8 +85,9 @@ impl PathMonitor {
         }
     }
 
-    /// Updates the state when a timeout is due. `is_heard` says that the peer's heartbeats arrive over another path.
-    /// They count only if no probe has ever succeeded, as behind a firewall that allows only service traffic.
+    /// Updates the path's state when its timer expires. `is_heard` is true if the peer's heartbeats arrive over another
+    /// path. Heartbeats keep this path up only if no probe has ever succeeded, as behind a firewall that allows only
+    /// service traffic.
     pub fn handle_timeout(&mut self, is_heard: bool, now: Mono) {
         if self.state != PathState::Down && now >= self.last_response_at + self.patience() {
             if self.round_trip.is_none() && is_heard {

@@ -13,13 +13,14 @@ pub const WAIT_MAX_S: u64 = 120;
 #[serde(deny_unknown_fields)]
 pub struct AppliedRequest {
     pub service: ServiceId,
-    /// The minimum version to wait for, or `None` to wait for the removal of the service.
+    /// The minimum version of the service that must be applied, or `None` to wait for the removal of the service.
     pub version: Option<u64>,
     /// The longest wait in milliseconds. The response is sent earlier if the service has been applied.
     pub wait_ms: u64,
 }
 
-/// What each reconciler has not applied yet. An empty list means that everything is applied.
+/// The parts of the service that the peer's reconcilers have not applied yet. An empty list means that the service is
+/// fully applied.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct AppliedReply {
     pub waiting_for: Vec<Unapplied>,
@@ -28,12 +29,12 @@ pub struct AppliedReply {
     pub forwarding_to_turn_on: Vec<String>,
 }
 
-/// A condition of a service that is not applied yet.
+/// A reconciler's report that it has not applied a service yet, with the reason.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Unapplied {
     /// The reconciler that reports the condition, or `None` if the peer did not respond.
     pub reconciler: Option<String>,
-    /// The state of the condition: `pending` or `failed`.
+    /// Whether applying the service is still `pending` or has `failed`.
     pub status: String,
     pub reason: String,
     pub message: String,

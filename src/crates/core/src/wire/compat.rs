@@ -1,4 +1,4 @@
-//! The parts of the wire format that only release 963e031 needs.
+//! The parts of the wire format that exist only for compatibility with the old release 963e031.
 
 use super::record::FloorBody;
 use serde_json::Value;
@@ -12,8 +12,8 @@ pub(super) fn unwrap_record_list(value: Value) -> Value {
 }
 
 impl FloorBody {
-    /// Returns whether release 963e031 wrote this floor. Agents of that release also reject live records up to such a
-    /// floor, so its owner replaces it with a floor in the current format.
+    /// Returns whether this `floor` record has the format of release 963e031. Agents of that release reject even live
+    /// records with versions up to such a floor, so the owner rewrites the record in the current format.
     pub fn has_old_format(&self) -> bool {
         *self != Self::at(self.version())
     }

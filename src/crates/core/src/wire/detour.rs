@@ -5,19 +5,22 @@ use super::handshake::{Message, SessionId};
 use crate::model::PeerId;
 use serde::{Deserialize, Serialize};
 
-/// Opens a reverse connection, over which the receiving agent sends its own requests to the caller.
+/// The HTTP path that turns a connection into a reverse connection, over which the receiving agent sends its own
+/// requests to the caller.
 pub const REVERSE_PATH: &str = "/v1/gossip/reverse";
-/// Opens a reverse connection for the callback of a handshake, before the two agents trust each other.
+/// The HTTP path that opens a reverse connection before the two agents trust each other, so that the responder of a
+/// handshake can call the initiator back.
 pub const HANDSHAKE_REVERSE_PATH: &str = "/v1/handshake/reverse";
-/// Asks the receiving agent to relay the connection to another peer.
+/// The HTTP path that asks the receiving agent to relay the connection to another peer.
 pub const RELAY_PATH: &str = "/v1/gossip/relay";
-/// Upgrades the connection to carry datagrams to and from the receiving agent's data plane.
+/// The HTTP path that upgrades a connection to carry datagrams to and from the receiving agent's data plane.
 pub const DATAGRAMS_PATH: &str = "/v1/gossip/datagrams";
 /// A response header that asks a peer whose endpoints are unreachable to open reverse connections to this agent.
 pub const HEADER_CALL_BACK: &str = "x-arctic-call-back";
 /// A header in a relay request that marks the connection as a request between agents instead of a client's flow.
 pub const HEADER_FOR_CALL: &str = "x-arctic-for-call";
-/// The byte that follows the HTTP upgrade. After it, the other end is the first to send.
+/// The marker byte that is sent right after the HTTP upgrade of a connection. Its sender then waits for the other end
+/// to send data first.
 pub const READY: u8 = b'\n';
 
 const MESSAGE_MAX_BYTES: usize = 1024;

@@ -21,12 +21,12 @@ use std::{fmt, sync::Arc};
 
 /// The maximum size of a gossip request or response (api.md, limits).
 pub const MESSAGE_MAX_BYTES: usize = 4 * 1024 * 1024;
-/// The maximum number of ranges in one reconcile request.
+/// The maximum number of record ranges in one request of a gossip comparison.
 pub const ASKED_MAX_PARTS: usize = 1024;
-/// The maximum number of ranges in a reconcile request that are sent as digests. Each may produce sixteen ranges in the
-/// response.
+/// The maximum number of record ranges that one gossip comparison request describes by their digests. Each may expand
+/// into sixteen ranges in the response.
 pub const ASKED_MAX_BRANCHES: usize = 64;
-/// The maximum number of ranges in one reconcile response. The largest range takes 0.4 KiB of JSON.
+/// The maximum number of record ranges in one response of a gossip comparison. The largest range takes 0.4 KiB of JSON.
 pub const ANSWER_MAX_PARTS: usize = 4096;
 /// Records are added to a gossip message until they reach this size, so the last record may exceed it.
 pub const RECORDS_MAX_BYTES: usize = 1024 * 1024;
@@ -55,7 +55,7 @@ pub enum GossipError {
     Malformed(#[from] Malformed),
 }
 
-/// A gossip message violates a limit or an ordering rule, which the text names.
+/// The error for a gossip message that violates a size limit or an ordering rule. The text says which one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub struct Malformed(pub &'static str);
@@ -135,7 +135,8 @@ impl Registry {
         }
     }
 
-    /// Returns the kind of record whose live records this registry counts.
+    /// Returns this registry's main kind of record. Only live records of that kind are included in the registry's
+    /// record count.
     pub fn main_kind(self) -> &'static str {
         match self {
             Registry::Peers => kind::PEER,
@@ -190,7 +191,7 @@ pub struct Facts {
     /// same identity (cluster.md §7).
     pub instance: String,
     pub starts: u64,
-    /// The sender's wall-clock time. It is never used for ordering.
+    /// The sender's wall-clock time. It is never used to order records or messages.
     pub time: UnixTime,
     /// The sender's software version.
     pub version: String,
@@ -239,13 +240,14 @@ impl Content for Heartbeat {
     }
 }
 
-/// One step of comparing a registry: the ranges that the sender believes to differ, and records that the receiver
-/// lacks.
+/// A request in a gossip comparison of one registry. It lists the record ranges that may differ between the two peers,
+/// and carries records that the receiver lacks.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReconcileRequest {
     pub registry: Registry,
     pub salt: Salt,
-    /// The ranges to compare, which are sorted and disjoint. None of them is `Open`.
+    /// The record ranges to compare, which are sorted and do not overlap. The variant `Open` is not allowed in a
+    /// request.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub parts: Vec<Part>,
     #[serde(default, skip_serializing_if = "Records::is_empty")]
@@ -254,10 +256,16 @@ pub struct ReconcileRequest {
 
 impl Content for ReconcileRequest {
     fn check(&self) -> Result<(), Malformed> {
-        bound(self.parts.len() <= ASKED_MAX_PARTS, "too many ranges")?;
+        bound(self.parts.len() <= ASKED_MAX_PARTS, "the comparison request has too many record ranges")?;
         let branches = self.parts.iter().filter(|part| matches!(part, Part::Branch(..))).count();
-        bound(branches <= ASKED_MAX_BRANCHES, "too many ranges are sent as digests")?;
-        bound(!self.parts.iter().any(|part| matches!(part, Part::Open(_))), "a request contains an open range")?;
+        bound(
+            branches <= ASKED_MAX_BRANCHES,
+            "the comparison request describes too many record ranges by their digests",
+        )?;
+        bound(
+            !self.parts.iter().any(|part| matches!(part, Part::Open(_))),
+            "the comparison request marks a record range as unfinished, which only a response may do",
+        )?;
         self.parts.iter().try_for_each(Part::check)?;
         range::check_disjoint(&self.parts)?;
         self.records.check()
@@ -266,14 +274,15 @@ impl Content for ReconcileRequest {
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReconcileReply {
-    /// The result for the requested ranges: the sub-ranges that differ, the records that the responder lacks, and the
-    /// ranges that remain open.
+    /// The response in a gossip comparison. It lists the subranges of records that differ, the records that the
+    /// responder lacks, and the ranges that did not fit into this response.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub parts: Vec<Part>,
     /// The records in the requested ranges that the requesting peer lacks or has in an older version.
     #[serde(default, skip_serializing_if = "Records::is_empty")]
     pub records: Records,
-    /// The responder's digest of the registry, if no range remains open.
+    /// The responder's digest of the whole registry. It is present only if the response covers every requested range
+    /// completely.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub digest: Option<Digest>,
 }
@@ -281,7 +290,7 @@ pub struct ReconcileReply {
 impl Content for ReconcileReply {
     fn check(&self) -> Result<(), Malformed> {
         self.records.check()?;
-        bound(self.parts.len() <= ANSWER_MAX_PARTS, "too many ranges")?;
+        bound(self.parts.len() <= ANSWER_MAX_PARTS, "the comparison response has too many record ranges")?;
         self.parts.iter().try_for_each(Part::check)?;
         range::check_disjoint(&self.parts)
     }
@@ -289,12 +298,12 @@ impl Content for ReconcileReply {
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PushRequest {
-    /// The sender's instance ID, as in its heartbeats.
+    /// The random ID of the sender's current run, which its heartbeats also carry.
     #[serde(default)]
     pub instance: String,
     pub records: Records,
-    /// The remaining hop count. Unless it is 0, the receiver forwards the records that were new to it with one hop
-    /// less. Values above [`PUSH_HOPS_MAX`] are clamped.
+    /// How many more times the pushed records may be forwarded. Unless this is 0, the receiver forwards those that were
+    /// new to it, with the count reduced by one. Values above [`PUSH_HOPS_MAX`] are clamped.
     #[serde(default)]
     pub hops: u8,
     /// The sender's registry digests, which include the pushed records.
@@ -373,7 +382,7 @@ impl<'de> Deserialize<'de> for Records {
 
 /// The body of a gossip request or response.
 pub trait Content: Serialize + DeserializeOwned {
-    /// Checks the limits that the types do not enforce.
+    /// Checks the limits on list lengths and field values that deserialization does not enforce.
     fn check(&self) -> Result<(), Malformed> {
         Ok(())
     }

@@ -52,7 +52,8 @@ pub trait Message: DeserializeOwned {
     /// The maximum size of the encoded message, in bytes.
     const MAX_BYTES: usize = BODY_MAX_BYTES;
 
-    /// Checks the limits, other than the total size, that the types do not enforce.
+    /// Checks the limits on list lengths and field values that deserialization does not enforce. The total size is
+    /// checked separately.
     fn check(&self) -> Result<(), MessageError> {
         Ok(())
     }
@@ -73,13 +74,14 @@ pub fn decode<M: Message>(bytes: &[u8]) -> Result<M, MessageError> {
 }
 
 base64_bytes!(
-    /// 32 random bytes that a signature must cover.
+    /// A challenge of 32 random bytes, which the other agent must include in what it signs so that its signature cannot
+    /// be replayed.
     Challenge, 32);
 base64_bytes!(
     /// The ID of an open handshake session at the responder.
     SessionId, 16);
 base64_bytes!(
-    /// An ID that identifies an invitation to anyone who knows its secret.
+    /// The ID of an invitation, which is derived from the invitation's secret.
     InvitationId, 32);
 
 /// The nonce and the ciphertext of an encrypted message part. In JSON it is base64.
@@ -105,8 +107,8 @@ impl<'de> Deserialize<'de> for Sealed {
     }
 }
 
-/// The response to `GET /v1/cluster/identity`, which is step 0 of the handshake and also its callback. IDs that do not
-/// exist yet are `""`.
+/// The response to `GET /v1/cluster/identity`. The initiator of a handshake requests it first (step 0), and the
+/// responder requests it when it calls the initiator back. IDs that do not exist yet are `""`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Identity {
     #[serde(with = "empty_is_none")]
@@ -169,7 +171,7 @@ pub fn default_api_port() -> NonZeroU16 {
     const { NonZeroU16::new(DEFAULT_API_PORT).expect("8080 is not 0") }
 }
 
-/// Step 1r of the handshake, which is the response to [`Init`].
+/// The responder's first handshake message (step 1r), which is the response to [`Init`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct InitResponse {
     pub session: SessionId,
@@ -200,8 +202,8 @@ pub struct FinishResponse {
 /// The encrypted part of the initiator's handshake message.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct InitiatorPart {
-    /// The license document. If the responder has not proved that it may see the license, a proof replaces the
-    /// signature.
+    /// The initiator's license document. The license's signature is secret, so it is replaced by a proof of knowledge
+    /// unless the responder is known to be allowed to see it.
     pub license: Value,
     /// The peers that the sender trusts, including itself.
     pub members: Vec<PeerId>,
@@ -214,7 +216,8 @@ pub struct InitiatorPart {
 pub struct ResponderPart {
     #[serde(flatten)]
     pub common: InitiatorPart,
-    /// The responder's voucher for the initiator.
+    /// The responder's signed statement of the initiator's key and endpoints, which introduces the initiator to other
+    /// peers.
     pub voucher: Voucher,
 }
 
@@ -297,12 +300,12 @@ impl Message for ResponderPart {
     }
 }
 
-/// Returns the transcript that the responder signs, which excludes `response.signature`.
+/// Returns the handshake transcript that the responder signs. It excludes `response.signature`.
 pub fn responder_transcript(init: &Init, response: &InitResponse) -> Transcript {
     transcript(Domain::HandshakeResponder, response.license_id, init, response)
 }
 
-/// Returns the transcript that the initiator signs.
+/// Returns the handshake transcript that the initiator signs.
 pub fn initiator_transcript(init: &Init, response: &InitResponse) -> Transcript {
     transcript(Domain::HandshakeInitiator, init.license_id, init, response)
 }
@@ -338,8 +341,8 @@ pub fn heartbeat_answer_transcript(caller: PeerId, request: &[u8], answer: &[u8]
     transcript.field(Sha256::digest(request)).field(Sha256::digest(answer))
 }
 
-/// Returns the SHA-256 of the canonical JSON of step 1 followed by that of step 1r. Only the fields that these types
-/// define are included.
+/// Returns the SHA-256 of the canonical JSON of the first handshake request followed by that of its response. Fields
+/// that this release does not know are not included.
 pub fn exchange_digest(init: &Init, response: &InitResponse) -> [u8; 32] {
     let mut hash = Sha256::new();
     hash.update(canonical_bytes(init));

@@ -11,8 +11,8 @@ pub const REDEEM_PATH: &str = "/v1/handshake/invitation";
 /// A new host's request to redeem an invitation.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Redeem {
-    /// In a signed request, a MAC over the two public keys, keyed with the invitation's secret. Otherwise, the fixed ID
-    /// of the invitation.
+    /// Identifies the invitation that is being redeemed. A signed request carries a MAC over its two public keys, keyed
+    /// with the invitation's secret. An unsigned request carries the invitation's fixed ID.
     pub invitation: InvitationId,
     /// The new host's public key. An invitation is valid for only one key.
     pub public_key: PublicKey,
@@ -32,7 +32,7 @@ pub struct Redeemed {
 
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct LicensePart {
-    /// The license document, unchanged.
+    /// The cluster's license document, exactly as it was issued.
     pub license: Value,
 }
 
@@ -48,7 +48,7 @@ impl Message for Redeemed {
 
 impl Message for LicensePart {}
 
-/// Returns the transcript that the new host signs.
+/// Returns the bytes that a new host signs in its request to redeem an invitation.
 pub fn request_transcript(ask: &Redeem) -> Transcript {
     Transcript::new(Domain::InvitationRequest)
         .field(ask.invitation.0)
@@ -56,7 +56,7 @@ pub fn request_transcript(ask: &Redeem) -> Transcript {
         .field(ask.ephemeral.as_bytes())
 }
 
-/// Returns the transcript that the inviting peer signs.
+/// Returns the bytes that the inviting peer signs in its response when an invitation is redeemed.
 pub fn transcript(ask: &Redeem, cluster_id: ClusterId, ephemeral: &X25519Public, sealed: &Sealed) -> Transcript {
     Transcript::new(Domain::Invitation)
         .field(ask.invitation.0)

@@ -7,13 +7,14 @@ use serde::{Deserialize, Serialize};
 
 /// The HTTP path to which lock requests are posted.
 pub const PATH: &str = "/v1/gossip/lock";
-/// The maximum length of a lock's purpose, in characters.
+/// The maximum length, in characters, of the text that says why the cluster lock was taken.
 pub const PURPOSE_MAX_CHARS: usize = 200;
 /// The minimum, default and maximum lifetime of a lease without renewal, in seconds.
 pub const TTL_MIN_S: u32 = 5;
 pub const TTL_DEFAULT_S: u32 = 60;
 pub const TTL_MAX_S: u32 = 600;
-/// The IDs of the two `lock` records that a peer may own.
+/// The record IDs of the two `lock` records that a peer may own: one for its lease, and one for clearing a lease by
+/// force.
 pub const LEASE_ID: &str = "lease";
 pub const CLEARING_ID: &str = "clearing";
 
@@ -32,7 +33,8 @@ pub struct Lease {
 }
 
 impl Lease {
-    /// Returns the lease's rank. Of two competing leases, the one with the smaller rank wins.
+    /// Returns the sort key that decides between competing leases on the cluster lock. The lease with the smaller key
+    /// wins.
     pub fn rank(&self) -> (UnixTime, Digest) {
         (self.acquired_at, self.token)
     }
@@ -42,7 +44,7 @@ impl Lease {
     }
 }
 
-/// Returns whether `text` is valid as the purpose of a lock.
+/// Returns whether `text` is valid as the stated reason for taking the cluster lock.
 pub fn is_purpose(text: &str) -> bool {
     !text.trim().is_empty() && text.chars().count() <= PURPOSE_MAX_CHARS && !text.chars().any(char::is_control)
 }
@@ -53,7 +55,8 @@ pub fn is_purpose(text: &str) -> bool {
 pub enum LockBody {
     /// An active lease, which is stored under [`LEASE_ID`].
     Lease(Lease),
-    /// An operator cleared the lease whose token has this digest. This is stored under [`CLEARING_ID`].
+    /// An operator has forcibly released the lease whose token has this digest. This record is stored under
+    /// [`CLEARING_ID`].
     Clearing { cleared: Digest },
 }
 
@@ -68,9 +71,9 @@ pub enum LockRequest {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum LockReply {
-    /// The peer grants the claim, or acknowledges a `Withdraw`.
+    /// The peer grants the claim to the cluster lock, or acknowledges that a claim was withdrawn.
     Granted,
-    /// The peer has granted or knows of another lease. That lease is active if `held` is set, and is otherwise also
-    /// only a claim.
+    /// The peer rejects the claim to the cluster lock because of a competing lease. `held` says whether that lease
+    /// already has the lock or is still only being claimed.
     Refused { lease: Lease, held: bool },
 }

@@ -23,7 +23,8 @@ pub fn mint_nonce(rng: &mut Rng) -> [u8; NONCE_BYTES] {
 pub enum NonceRefusal {
     #[error("this signed request was seen before")]
     Seen,
-    /// So many requests have arrived since this one was signed that it can no longer be distinguished from a replay.
+    /// The request may be a replay: so many requests have arrived since it was signed that its nonce may have been
+    /// evicted from the cache.
     #[error("too many signed requests")]
     TooMany,
 }
@@ -37,15 +38,15 @@ pub struct NonceMemory {
 #[derive(Debug, Default)]
 struct Seen {
     nonces: BTreeSet<[u8; NONCE_BYTES]>,
-    /// When each request arrived, when it was signed, and its nonce.
+    /// The arrival time, signing time and nonce of each remembered request.
     by_age: VecDeque<(Mono, UnixTime, [u8; NONCE_BYTES])>,
     /// The latest arrival time and the latest signing time among the requests whose nonces were evicted early.
     forgotten: Option<(Mono, UnixTime)>,
 }
 
 impl NonceMemory {
-    /// Works like [`Self::take_signed`], but without the signing time. A full memory then rejects every request until
-    /// its entries expire.
+    /// Checks and remembers a nonce like [`Self::take_signed`], for a request without a signing time. Once the cache is
+    /// full, every request is rejected until entries expire.
     pub fn take(&mut self, sender: PeerId, nonce: [u8; NONCE_BYTES], now: Mono) -> Result<(), NonceRefusal> {
         self.take_signed(sender, nonce, UnixTime::MAX, now)
     }

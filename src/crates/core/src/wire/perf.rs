@@ -17,8 +17,8 @@ const MESSAGE_MAX_BYTES: usize = 1024;
 pub struct Perf {
     /// Whether the agent that receives this request sends the test data. Otherwise it counts the bytes that arrive.
     pub sends: bool,
-    /// Whether the sender uses BBR instead of its host's default congestion control. This applies only to a plain
-    /// connection.
+    /// Whether the sender of the test data uses BBR instead of its host's default congestion control. This applies only
+    /// to a plain TCP connection, not to one over a transport.
     pub bbr: bool,
     /// The duration of the measurement in seconds, after a warm-up of [`Perf::START_MS`].
     pub seconds: u32,
@@ -26,7 +26,8 @@ pub struct Perf {
 }
 
 impl Perf {
-    /// The warm-up in milliseconds, during which a connection finds the rate of its path.
+    /// The warm-up time in milliseconds before a throughput measurement starts counting, which lets congestion control
+    /// ramp up.
     pub const START_MS: u64 = 2000;
 }
 
@@ -39,7 +40,7 @@ impl Message for Perf {
     }
 }
 
-/// The number of bytes that the receiver counted, and the time in microseconds that they took.
+/// The result of a throughput measurement at the receiver: the bytes received, and the elapsed time in microseconds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Arrived {
     pub bytes: u64,
@@ -71,7 +72,8 @@ impl Sent {
         out
     }
 
-    /// Decodes the statistics. Any bytes are accepted, because the values are only displayed.
+    /// Decodes the sender's kernel statistics from a block of test data. The values are not validated, because they are
+    /// only displayed.
     pub fn decode(bytes: &[u8; Self::BYTES]) -> Self {
         let number = |at: usize| u32::from_be_bytes([bytes[at], bytes[at + 1], bytes[at + 2], bytes[at + 3]]);
         let name = bytes[8..].iter().take_while(|b| b.is_ascii_alphanumeric() || **b == b'_' || **b == b'-');

@@ -14,7 +14,8 @@ pub const RECORD_MAX_BYTES: usize = 256 * 1024;
 pub const KIND_MAX_BYTES: usize = 32;
 pub const ID_MAX_BYTES: usize = 64;
 
-/// The only field in the body of a tombstone that was signed by a peer other than the record's owner.
+/// The JSON key that names the signer of a tombstone, if that signer is not the record's owner. It is the only field in
+/// such a tombstone's body.
 const DELETED_BY: &str = "deleted_by";
 
 /// The kinds of record that this build understands. Records of other kinds are stored and forwarded.
@@ -39,7 +40,7 @@ pub enum RecordError {
     Canonical(#[from] CanonicalError),
     #[error("record of {bytes} bytes exceeds the limit of {RECORD_MAX_BYTES} bytes")]
     TooLarge { bytes: usize },
-    #[error("record {0} is too long")]
+    #[error("the record's {0} is too long")]
     FieldTooLong(&'static str),
     #[error("record is not signed by its owner")]
     BadSignature,
@@ -71,7 +72,8 @@ impl RecordHead {
     }
 }
 
-/// A record whose format has been checked. Its signature has been checked only if a function says so.
+/// A signed unit of cluster state. A value of this type is well formed, but its signature has not necessarily been
+/// verified.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Record {
     #[serde(flatten)]
@@ -95,7 +97,7 @@ impl Record {
         Self::sign_either(key, RecordKey { kind: kind.into(), id: id.into(), owner }, version, false, body)
     }
 
-    /// Signs the tombstone that follows the record `key`.
+    /// Creates and signs a tombstone, which marks the record `key` as deleted.
     pub fn sign_tombstone(signer: &SigningKey, key: RecordKey, version: u64) -> Result<Self, RecordError> {
         Self::sign_either(signer, key, version, true, Value::Null)
     }
@@ -204,7 +206,8 @@ pub struct CredentialBody {
     pub description: String,
     pub license_id: LicenseId,
     pub created_at: UnixTime,
-    /// The client that requested the last rotation. It is also absent if the recovery token was used.
+    /// The API client that last rotated the credential's secret. It is absent if the secret was never rotated, or was
+    /// rotated with the recovery token.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub rotated_by: Option<ClientId>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -252,17 +255,18 @@ pub struct ClusterBody {
     pub created_at: UnixTime,
     /// The credential that all peers of the cluster share (cluster.md §3).
     pub client_id: ClientId,
-    /// The IDs that the creator's cluster used later, in order.
+    /// The cluster IDs that the record's owner has adopted since it created this cluster, as a result of merges, in
+    /// order.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub aliases: Vec<ClusterId>,
 }
 
 json_words! {
-    /// What a host that asks to join needs in order to become a member of the cluster (cluster.md §13).
+    /// The admission mode, which says what a host needs in order to join the cluster (cluster.md §13).
     pub enum AdmissionMode {
-        /// A license of the cluster's customer is enough.
+        /// Any host that has a license of the cluster's customer may join.
         License, "license";
-        /// The host also needs an invitation, a voucher or an operator's approval.
+        /// To join, a host needs an invitation, a voucher or an operator's approval in addition to the license.
         Approval, "approval";
     }
 }
@@ -271,7 +275,7 @@ json_words! {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AdmissionBody {
     pub mode: AdmissionMode,
-    /// The name of the peer whose deletion caused the change.
+    /// The name of the deleted peer, if deleting a peer is what changed the admission mode.
     pub removed_peer: Option<String>,
     pub changed_at: UnixTime,
     /// The `admission` records of other peers that this record overrides.
@@ -300,8 +304,8 @@ pub struct ApprovalBody {
 pub struct FloorBody {
     #[serde(default)]
     tombstones: u64,
-    /// Release 963e031 stores its floor here, and cannot read a body that lacks this field or the next two. Later releases
-    /// write 0 and empty strings.
+    /// The floor version as release 963e031 stores it. That release cannot read a `floor` record that lacks this field
+    /// or the next two, so later releases write 0 and empty strings.
     through: u64,
     lineage: String,
     instance: String,
@@ -350,7 +354,7 @@ impl Voucher {
 /// revocation record.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Deactivation {
-    /// The action, which is always `deactivated`.
+    /// The action that the leaving peer announces, which is always `deactivated`.
     pub action: String,
     pub peer_id: PeerId,
     pub public_key: PublicKey,
@@ -376,8 +380,8 @@ impl Deactivation {
         announcement
     }
 
-    /// Returns whether the announcement is signed with the key that it contains. The caller must compare that key with
-    /// the stored one.
+    /// Returns whether a peer's announcement that it is leaving is signed with the key that it contains. The caller
+    /// must compare that key with the peer's stored key.
     pub fn verify(&self) -> bool {
         self.transcript().verify(&self.public_key, &self.signature)
     }

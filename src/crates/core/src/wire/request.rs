@@ -9,8 +9,8 @@ use sha2::{Digest, Sha256};
 use std::time::Duration;
 
 pub const HEADER_PEER: &str = "x-arctic-peer";
-/// The key in the details of a 401 response that lists the records which removed the sender, so that the sender learns
-/// of its removal.
+/// The JSON key, in the details of a 401 response, of the revocation records that removed the calling peer from the
+/// cluster. They tell the caller that it was removed.
 pub const REVOCATIONS: &str = "revocations";
 pub const HEADER_TIMESTAMP: &str = "x-arctic-timestamp";
 pub const HEADER_NONCE: &str = "x-arctic-nonce";
@@ -21,7 +21,7 @@ pub const HEADER_ON_BEHALF: &str = "x-arctic-on-behalf";
 pub const CLOCK_WINDOW: Duration = Duration::from_secs(60);
 /// How long a nonce is remembered, which is twice the allowed clock skew.
 pub const NONCE_MEMORY: Duration = Duration::from_secs(120);
-/// Marks a forwarded request that the operator explicitly addressed to the receiving peer.
+/// The header suffix that marks a forwarded request which the operator explicitly addressed to the receiving peer.
 const PROXIED: &str = "proxied";
 
 /// A request was rejected because the sender's and the receiver's clocks are too far apart.
@@ -98,7 +98,7 @@ impl Written {
     }
 }
 
-/// The signed fields of one request. `path` includes the query string.
+/// The parts of an HTTP request between peers that the signature covers. `path` includes the query string.
 #[derive(Debug, Clone)]
 pub struct SignedRequest<'a> {
     pub method: &'a str,

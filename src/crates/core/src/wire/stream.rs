@@ -18,12 +18,14 @@ const FLAG_LIMITED: u8 = 2;
 const FLAG_TICKET: u8 = 4;
 /// The placeholder port in a stream header that stands for the target peer's API, whichever port the API really uses.
 const CALL_PORT: u16 = 1;
-/// The ALPN protocol of a target peer that supports stream tickets. Other peers reject the ticket flag.
+/// The ALPN protocol name by which a target peer shows that it supports tickets, the IDs that detect a duplicate
+/// stream. Peers without this support reject a header that has a ticket.
 pub const TICKETS_PROTOCOL: &[u8] = b"tickets";
-/// The ALPN protocol of a target peer that supports tickets, and also accepts consecutive streams on one connection.
+/// The ALPN protocol name by which a target peer shows that it supports stream tickets and can carry several streams,
+/// one after another, on one connection.
 pub const STREAMS_PROTOCOL: &[u8] = b"streams";
-/// The ALPN protocol of a target peer that also ends each stream with a close frame, and can reuse a connection after
-/// an aborted stream.
+/// The ALPN protocol name by which a target peer shows that it supports stream tickets and connection reuse, ends each
+/// stream with a close frame, and can reuse a connection even after an aborted stream.
 pub const LAST_WORDS_PROTOCOL: &[u8] = b"streams-2";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -56,8 +58,8 @@ pub struct StreamHeader {
 }
 
 impl StreamHeader {
-    /// Returns a header that only elicits a reply. The target peer rejects its destination, and no release ever
-    /// connects to it.
+    /// Returns a stream header for probing a target peer. Every release rejects the header's destination without
+    /// connecting to it, and that rejection shows that the peer is reachable.
     pub fn echo(service: ServiceId) -> Self {
         let nowhere = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
         Self { service, source: nowhere, dest: nowhere, transparent: false, limited: false, ticket: None }
@@ -67,8 +69,8 @@ impl StreamHeader {
         *self == Self::echo(self.service)
     }
 
-    /// Returns a header that connects the stream to the target peer's API. Earlier releases reject it like an unknown
-    /// route.
+    /// Returns a stream header that connects the stream to the target peer's API. Earlier releases reject it as a
+    /// destination outside the service's routes.
     pub fn call() -> Self {
         let api = SocketAddr::from((Ipv4Addr::LOCALHOST, CALL_PORT));
         Self { source: api, dest: api, ..Self::echo(ServiceId::from_bytes([0; 16])) }
@@ -120,7 +122,7 @@ impl StreamHeader {
         if body.is_empty() {
             Ok(Some((header, LENGTH_BYTES + length)))
         } else {
-            Err(StreamError::Malformed("bytes after the last field"))
+            Err(StreamError::Malformed("there are extra bytes after the last field"))
         }
     }
 }
@@ -153,7 +155,7 @@ fn take_addr(body: &mut &[u8]) -> Result<SocketAddr, StreamError> {
     };
     // Allow only one encoding of each address, so that every address list is checked against the same form.
     if ip.to_canonical() != ip {
-        return Err(StreamError::Malformed("IPv4 address written as IPv6"));
+        return Err(StreamError::Malformed("an IPv4 address is encoded as an IPv4-mapped IPv6 address"));
     }
     Ok(SocketAddr::new(ip, u16::from_be_bytes(take(body)?)))
 }

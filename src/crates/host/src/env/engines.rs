@@ -8,7 +8,7 @@ use arctic_core::{
 use std::{borrow::Cow, collections::BTreeMap, io, net::SocketAddr, path::PathBuf, sync::Arc, time::Duration};
 use tokio::sync::watch;
 
-/// Indirect paths to peers, which are reverse connections and relays.
+/// The interface through which the data plane uses indirect paths to peers, which are reverse connections and relays.
 pub trait Detours: Send + Sync + 'static {
     /// Returns whether the peer responds at none of its endpoints and is reached over an indirect path.
     fn serves(&self, _peer: PeerId) -> bool {
@@ -29,7 +29,7 @@ pub trait Detours: Send + Sync + 'static {
     fn take_call(&self, _stream: BoxStream) {}
 }
 
-/// The unit type offers no indirect paths.
+/// An implementation for `()` that provides no reverse connections or relays.
 impl Detours for () {}
 
 /// The configuration that the data plane needs when it starts.
@@ -44,12 +44,13 @@ pub struct EngineSetup {
     /// The agent's own ports, to which flows must never connect at any address of this host. The engines add the ports
     /// that they listen on.
     pub forbidden_ports: Vec<u16>,
-    /// The set in which the engines report problems.
+    /// The shared list of findings to which the data plane reports the problems that it detects.
     pub findings: Findings,
     pub detours: Arc<dyn Detours>,
     /// The file in which the engines save the measured capacity of paths for their next start.
     pub known_paths: Option<PathBuf>,
-    /// Opens one stream to the engines of each process on this host that is still draining after a reload.
+    /// Opens a stream to the data plane of each earlier agent process on this host that is still draining its flows
+    /// after a reload.
     pub retired: ReachRetired,
 }
 
@@ -75,15 +76,15 @@ pub enum TunnelState {
     Ready {
         device: String,
         index: u32,
-        /// The peers that do not respond over the IP tunnel, with the address that was tried.
+        /// The peers that do not respond over the IP tunnel, each with the address that was tried.
         silent: BTreeMap<PeerId, SocketAddr>,
     },
 }
 
-/// Starts the data plane of one host.
+/// A factory that starts the data plane of one host.
 pub trait Engines: Send + Sync + 'static {
-    /// Keeps the IP tunnel's port open until the engines start, so that a path probe finds the port open from the start
-    /// of the agent (dataplane.md §3). The returned guard is dropped just before `start`.
+    /// Binds the IP tunnel's UDP port until the data plane starts, so that another peer's probe finds the port open as
+    /// soon as the agent runs (dataplane.md §3). The returned guard is dropped just before `start`.
     fn reserve(&self, _ports: DataPorts, _own_mark: u32) -> io::Result<Box<dyn Send>> {
         Ok(Box::new(()))
     }
@@ -110,7 +111,7 @@ pub struct MeasuredStream {
     pub counters: Box<dyn Fn() -> Sent + Send + Sync>,
 }
 
-/// The payload bytes and rates in both directions.
+/// The number of payload bytes carried and the current throughput, for each direction.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Carried {
     pub bytes_to_target: u64,
@@ -130,7 +131,8 @@ pub struct ServiceTraffic {
     pub active: u64,
     /// The number of packets that the IP tunnel carried. `tunnel_drops` counts the dropped packets by reason.
     pub tunnel_packets: u64,
-    /// The lost packets that this agent recovered from parity, and the parity bytes that it sent.
+    /// The number of lost IP tunnel packets that this agent recovered by forward error correction, and the parity bytes
+    /// that it sent.
     pub tunnel_repaired: u64,
     pub tunnel_parity_bytes: u64,
     pub tunnel_drops: BTreeMap<&'static str, u64>,
@@ -153,10 +155,11 @@ pub struct FlowEnds {
     pub destination: SocketAddr,
 }
 
-/// One TCP connection or one exchange of datagrams.
+/// A flow that the data plane reports, which is one TCP connection or the datagrams between one client and one
+/// destination.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Flow {
-    /// A number that is unique among the flows since the engines started.
+    /// The flow's ID, which is unique among all flows since the data plane started.
     pub number: u64,
     pub ends: FlowEnds,
     pub state: FlowState,
@@ -182,7 +185,7 @@ pub struct FlowFilter {
 
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Flows {
-    /// The selected flows, starting with the one that began or ended most recently.
+    /// The flows that match the filter, starting with the flow that began or ended most recently.
     pub flows: Vec<Flow>,
     /// The number of open flows, counting only the selected service if the filter names one.
     pub open: usize,
@@ -193,7 +196,7 @@ pub struct Flows {
 pub struct Choice {
     pub transport: Transport,
     pub reason: String,
-    /// How long the peer has left UDP packets unanswered.
+    /// How long the peer has not responded to UDP packets.
     pub unanswered: Duration,
 }
 
@@ -214,14 +217,17 @@ pub struct Echo {
 pub enum EchoError {
     #[error("{0}")]
     Silent(String),
-    #[error("the peer's agent is too old to respond unless a service leads to it: upgrade that agent")]
+    #[error(
+        "the peer runs an older release, which responds to this probe only if it is the target peer of a service \
+         from this agent; upgrade the peer"
+    )]
     TooOld,
     /// The transport or tunnel is not available, for the given reason.
     #[error("{0}")]
     Off(&'static str),
 }
 
-/// The result of a test connection that was opened as if for a client.
+/// The result of a test connection that the agent opened through a service, in the same way as for a real client.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Dialled {
     pub took: Duration,
@@ -233,13 +239,13 @@ pub struct Dialled {
 pub struct NotOpened {
     /// Where the connection failed: `agent` (this agent), `path`, `target` (the target peer) or `server`.
     pub by: &'static str,
-    /// The reason as it is labelled in the metrics.
+    /// The reason why the test connection failed, as the label value that the metrics use.
     pub reason: &'static str,
     pub message: String,
 }
 
-/// Queries to the engines, which remain valid after the engines have stopped. Probes to peers use the same sockets and
-/// sessions as services.
+/// An interface for querying the data plane and probing peers. It can still be called after the data plane has stopped.
+/// Its probes use the same sockets and sessions as services.
 pub trait Questions: Send + Sync + 'static {
     fn traffic(&self) -> Traffic;
     fn flows(&self, filter: &FlowFilter) -> Flows;
@@ -248,7 +254,8 @@ pub trait Questions: Send + Sync + 'static {
     fn choice(&self, peer: PeerId) -> Option<Choice>;
     /// Returns the number of connections that would not survive a reload.
     fn ending(&self) -> u64;
-    /// Gives draining engines the stream over which the new process's engines reach them.
+    /// Gives a draining data plane the stream that connects it to the data plane of the new agent process after a
+    /// reload.
     fn take_next(&self, stream: BoxStream);
     /// Probes a peer over the transport `by`, or over the IP tunnel if `by` is `None`.
     fn echo(&self, peer: PeerId, by: Option<Transport>) -> BoxFuture<'_, Result<Echo, EchoError>>;
@@ -270,18 +277,18 @@ pub trait RunningEngines: Send + Sync + 'static {
     fn tunnel(&self) -> watch::Receiver<TunnelState> {
         watch::Sender::default().subscribe()
     }
-    /// Starts draining for a reload: releases all ports to the new engines and accepts no new flows. Open flows
+    /// Starts draining for a reload: releases all ports to the new process and accepts no new flows. Open flows
     /// continue if they can.
     fn retire(&self) -> BoxFuture<'_, ()>;
-    /// Waits until these draining engines carry no more flows. Call this once the new engines are serving. `reached`
-    /// says whether the new engines forward the datagrams that arrive for these engines over a stream.
+    /// Waits until this draining data plane carries no more flows. Call this once the new process is serving. `reached`
+    /// says whether the new process forwards the datagrams of the draining flows to this process over a stream.
     fn finished(&self, reached: bool) -> BoxFuture<'_, ()>;
-    /// Returns the query interface, or `None` if there is no real network.
+    /// Returns the interface for querying the data plane, or `None` if there is no real network, as in a simulation.
     fn questions(&self) -> Option<Arc<dyn Questions>> {
         None
     }
-    /// Delivers the data that senders have already finished writing, before a clean shutdown. This needs the kernel
-    /// rules, and has its own timeout.
+    /// Before a clean shutdown, delivers the buffered data of flows whose senders have already finished writing.
+    /// Arctic's kernel rules must still be in place. The method has its own timeout.
     fn finish_deliveries(&self) -> BoxFuture<'_, ()> {
         Box::pin(async {})
     }

@@ -21,7 +21,7 @@ use sha2::Sha256;
 use std::sync::Arc;
 use zeroize::Zeroizing;
 
-/// One agent's access to the outside world.
+/// The interfaces through which one agent uses the network, the kernel, the clock and randomness.
 #[derive(Clone)]
 pub struct Env {
     pub net: Arc<dyn Net>,
@@ -31,13 +31,13 @@ pub struct Env {
     randomness: Randomness,
 }
 
-/// The source of an agent's random streams.
+/// The source from which an agent's random number generators get their bytes.
 #[derive(Clone)]
 pub enum Randomness {
     /// The operating system supplies every byte, so the memory of the process holds nothing from which an earlier key,
     /// token or secret could be derived. A real agent uses this.
     System,
-    /// Every stream is derived from this seed, so a simulation or a test replays exactly.
+    /// Every random number generator is derived from this seed, so a simulation or a test replays exactly.
     Seeded(Arc<Zeroizing<[u8; 32]>>),
 }
 
@@ -79,8 +79,8 @@ impl Env {
         Self { net, kernel, clock, engines, randomness: randomness.into() }
     }
 
-    /// Returns a random stream for one of the agent's state machines. With a seeded source, each label gives a
-    /// different stream.
+    /// Returns a random number generator for one of the agent's state machines. With a seeded source, each label gives
+    /// a different sequence.
     pub fn rng(&self, label: &str) -> Rng {
         self.randomness.rng(label)
     }

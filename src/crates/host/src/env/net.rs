@@ -26,7 +26,8 @@ pub trait Listener: Send + 'static {
 }
 pub type BoxListener = Box<dyn Listener>;
 
-/// TCP for the control plane, which is the API, handshakes and gossip. The data plane owns its sockets (`dataplane`).
+/// The TCP and DNS operations that the control plane (the API, handshakes and gossip) needs. The data plane opens its
+/// own sockets (`dataplane`).
 pub trait Net: Send + Sync + 'static {
     fn listen(&self, addr: SocketAddr) -> BoxFuture<'_, io::Result<BoxListener>>;
     /// Resolves a host name to all of its addresses.
@@ -48,8 +49,8 @@ pub trait Net: Send + Sync + 'static {
     fn connect_plainly<'a>(&'a self, to: &'a Endpoint) -> BoxFuture<'a, io::Result<BoxStream>> {
         self.connect(to)
     }
-    /// Waits until the remote end of an outgoing connection sends its first bytes, and then returns the connection as
-    /// if it had been accepted.
+    /// Converts an outgoing connection into an incoming one: waits until the remote end sends its first bytes, and then
+    /// returns the connection as if it had been accepted.
     fn turn_around(&self, stream: BoxStream) -> BoxFuture<'_, io::Result<(BoxStream, SocketAddr)>> {
         Box::pin(async {
             let mut stream = BufReader::new(stream);

@@ -6,9 +6,10 @@ use std::net::IpAddr;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct TrackedFlow {
     pub protocol: u8,
-    /// The sender of the first packet, before source NAT.
+    /// The source address of the flow's first packet, before source NAT.
     pub source: IpAddr,
-    /// The receiver of the first packet, after destination NAT. This is the address that routes see.
+    /// The destination address of the flow's first packet, after destination NAT. Routes are matched against this
+    /// address.
     pub dest: IpAddr,
     /// Whether source NAT changes the sender's address.
     pub is_masqueraded: bool,

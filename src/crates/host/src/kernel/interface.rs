@@ -67,13 +67,13 @@ impl Interface {
     }
 }
 
-/// The change that `set_interface` made.
+/// What `set_interface` had to do to bring a service's interface into the desired state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum InterfaceChange {
     #[default]
     None,
     Changed,
-    /// The interface was created, because it was missing or was on another parent.
+    /// The MACVLAN was created, because it did not exist or was attached to the wrong parent link.
     Created,
 }
 
@@ -100,7 +100,7 @@ pub struct Link {
     /// Whether the link is a Wi-Fi station, to which the network delivers frames for only one MAC.
     pub wireless: bool,
     pub up: bool,
-    /// Whether the link has a carrier from its cable or its underlying link.
+    /// Whether the link is operationally up, which means that its cable or underlying link has a signal.
     pub connected: bool,
     pub mtu: u32,
     pub addresses: BTreeSet<IpNet>,

@@ -47,7 +47,8 @@ impl MarkMask {
     pub const fn tunnel(self, n: u32) -> u32 {
         self.service(n) | self.tunnel_bit()
     }
-    /// Returns the service's mark number in an fwmark for TCP or non-TCP traffic, or 0 if none of Arctic's bits is set.
+    /// Extracts the service's mark number from the fwmark of a captured packet, TCP or not. Returns 0 if none of
+    /// Arctic's bits is set.
     pub const fn number(self, mark: u32) -> u32 {
         (mark & self.0 & !self.tunnel_bit()) >> self.0.trailing_zeros()
     }
@@ -63,7 +64,8 @@ impl MarkMask {
         }
         blocks
     }
-    /// Returns the bit that is set in the fwmarks of IP tunnel traffic, and also in the two reserved values.
+    /// Returns the fwmark bit that marks traffic for the IP tunnel. It is also set in the two reserved fwmarks, for
+    /// established connections and for the agent's own sockets.
     pub const fn tunnel_bit(self) -> u32 {
         ((self.max() >> 1) + 1) << self.0.trailing_zeros()
     }
@@ -71,8 +73,8 @@ impl MarkMask {
     pub const fn established(self) -> u32 {
         self.service(self.max() - 1)
     }
-    /// Returns the connection mark of a flow that Arctic carries, in whichever direction conntrack picked the flow up.
-    /// It is never used as an fwmark and no policy rule matches it, because some firewalls copy connection marks to
+    /// Returns the conntrack mark that identifies a flow as carried by Arctic, whichever direction conntrack saw first.
+    /// It is never used as an fwmark and no policy rule matches it, because some firewalls copy conntrack marks to
     /// packets.
     pub const fn carried(self) -> u32 {
         self.service((self.max() >> 1) - 1)

@@ -61,9 +61,11 @@ use tokio::sync::watch;
 
 pub type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
 
-/// How long the nftables liveness element lasts after its last refresh (dataplane.md §7).
+/// How long the nftables liveness element lasts after its last refresh. The rules capture traffic only while this
+/// element exists, so they stop if the agent dies (dataplane.md §7).
 pub const LIVENESS_TIMEOUT: Duration = Duration::from_secs(9);
-/// How often the reconciler refreshes the nftables liveness element.
+/// How often the agent refreshes the nftables liveness element, which tells the capture rules that the agent is
+/// running.
 pub const LIVENESS_REFRESH: Duration = Duration::from_secs(3);
 
 /// Access to the kernel state that Arctic owns on one host. Every method is idempotent and leaves the objects of other
@@ -85,8 +87,8 @@ pub trait Kernel: Send + Sync + 'static {
     /// so call it again.
     fn set_policy<'a>(&'a self, policy: &'a PolicyRouting) -> BoxFuture<'a, Result<PolicyChange, KernelError>>;
 
-    /// Starts or stops enforcing IP forwarding for both address families. Stopping leaves forwarding enabled, because
-    /// other programs may rely on it by now (dataplane.md §3). Returns whether anything changed.
+    /// Starts or stops keeping IP forwarding enabled for both address families. Stopping leaves forwarding enabled,
+    /// because other programs may rely on it by now (dataplane.md §3). Returns whether anything changed.
     fn set_forwarding(&self, on: bool) -> BoxFuture<'_, Result<bool, KernelError>>;
 
     /// Creates or updates a service's link so that it matches `interface` exactly. A new link or address is announced
@@ -126,18 +128,20 @@ pub trait Kernel: Send + Sync + 'static {
     /// Reads the policy rules of other programs and the kernel limitations that affect Arctic's rules.
     fn read_neighbours(&self) -> BoxFuture<'_, Result<Neighbours, KernelError>>;
 
-    /// Reads whether the host forwards IP packets. Without a real kernel there is nothing to enable.
+    /// Reads whether the host forwards IP packets. The default implementation, for simulated kernels, reports that
+    /// nothing needs to be enabled.
     fn read_ip_forwarding(&self) -> BoxFuture<'_, Result<IpForwarding, KernelError>> {
         Box::pin(async { Ok(IpForwarding::default()) })
     }
 
-    /// Returns the chains of the host's firewall that are certain to drop these packets. There are none without a real
-    /// kernel.
+    /// Returns the chains of the host's firewall that are certain to drop these sample packets. The default
+    /// implementation, for simulated kernels, returns none.
     fn read_barriers<'a>(&'a self, _taken: &'a Taken) -> BoxFuture<'a, Result<Vec<Barrier>, KernelError>> {
         Box::pin(async { Ok(vec![]) })
     }
 
-    /// Deletes the selected entries of the connection tracking table, and returns their number. Only a real kernel has any.
+    /// Deletes the selected entries of the connection tracking table, and returns how many it deleted. A simulated
+    /// kernel has no entries.
     fn delete_flows(&self, _is_selected: FlowFilter) -> BoxFuture<'_, Result<usize, KernelError>> {
         Box::pin(async { Ok(0) })
     }
@@ -148,8 +152,8 @@ pub trait Kernel: Send + Sync + 'static {
     /// Returns the fingerprint that `read_owned` reports as `tables` while exactly `ruleset` is applied.
     fn fingerprint(&self, ruleset: &Ruleset) -> Fingerprint;
 
-    /// Returns a watch that changes when the kernel state should be read again. Arctic's own writes are not counted,
-    /// and a lost notification counts as every kind of change.
+    /// Returns a watch channel that signals when another program has changed the kernel state. Arctic's own writes are
+    /// not signalled, and a lost kernel notification is treated as a change to everything.
     fn changes(&self) -> watch::Receiver<Hints>;
 }
 
@@ -172,7 +176,7 @@ impl fmt::Debug for Fingerprint {
     }
 }
 
-/// Arctic's current state in the kernel.
+/// The nftables tables and policy routing of Arctic, as they currently exist in the kernel.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Owned {
     /// The fingerprint of the nftables tables, or `None` if neither table exists.
@@ -208,7 +212,7 @@ pub struct HostView {
     pub bridges: BTreeSet<String>,
     pub listener_v4: bool,
     pub listener_v6: bool,
-    /// Whether the liveness element has not expired.
+    /// Whether the nftables liveness element still exists, so that the rules treat the agent as running.
     pub alive: bool,
 }
 
@@ -217,8 +221,8 @@ pub struct HostView {
 pub struct Hints {
     /// The number of changes to Arctic's two nftables tables.
     pub tables: u64,
-    /// How often both tables were rewritten immediately after one of them was deleted. Each such case also counts in
-    /// `tables`.
+    /// How many times Arctic restored both nftables tables immediately after another program deleted one. Each case is
+    /// also counted in `tables`.
     pub put_back: u64,
     /// The number of changes to policy rules and to the routes in Arctic's routing tables.
     pub policy: u64,
@@ -230,7 +234,7 @@ pub struct Hints {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{attempted}: {reason}")]
 pub struct KernelError {
-    /// The operation that was attempted, and its object.
+    /// A description of the kernel operation that failed, including the object that it was applied to.
     pub attempted: String,
     pub reason: String,
     /// The Linux error number, if there is one.

@@ -11,10 +11,11 @@ const TABLE_LOCAL: u32 = 255;
 pub struct Neighbours {
     /// The policy rules of other programs, except those of VRFs.
     pub rules: Vec<ForeignRule>,
-    /// The address families for which br_netfilter passes bridged frames to the IP hooks. The rules then see a packet
-    /// for this host only once, while it is still a frame, and a socket that they assign to it at that point is lost.
+    /// The address families for which br_netfilter passes bridged frames to the IP hooks. Arctic's rules then see a
+    /// packet only while it is still on the bridge, and the kernel discards a TProxy socket assignment that is made at
+    /// that point.
     pub bridged: BTreeSet<Family>,
-    /// The nftables expressions that the kernel lacks, even after their modules were requested.
+    /// The nftables expressions that the kernel does not support, even after an attempt to load their modules.
     pub lacks: BTreeSet<Expression>,
     /// Whether IPv6 is disabled. VPN clients may disable it while the agent runs.
     pub is_v6_off: bool,
@@ -94,7 +95,7 @@ pub struct SamplePacket {
     pub leaves_by: Vec<(u32, String)>,
 }
 
-/// The sample packets for evaluating the host's firewall.
+/// A set of sample packets that stand for Arctic's traffic, for checking whether the host's firewall would drop it.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Taken {
     pub packets: Vec<SamplePacket>,
@@ -107,7 +108,7 @@ pub struct Barrier {
     pub table: String,
     pub chain: String,
     pub hook: BarrierHook,
-    /// The index of the packet in `Taken::packets`.
+    /// The position of the dropped sample packet in `Taken::packets`.
     pub packet: usize,
 }
 
@@ -119,8 +120,8 @@ pub enum BarrierHook {
 }
 
 words! {
-    /// The nf_tables expressions that minimal kernels may lack, under the kernel's names. Each is a separate kernel
-    /// module.
+    /// The nftables expressions that Arctic uses and that a minimal kernel may lack, with the names that the kernel
+    /// uses for them. Each is a separate kernel module.
     pub enum Expression {
         Socket, "socket";
         Tproxy, "tproxy";

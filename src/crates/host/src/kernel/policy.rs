@@ -5,12 +5,13 @@ use ipnet::IpNet;
 use std::{collections::BTreeSet, ops::RangeInclusive};
 
 /// The priorities that Arctic's policy rules may use. They must come before the rules of other programs that would
-/// divert Arctic's packets (dataplane.md §7). A rule that is added without a priority goes before all others, and below
-/// 8 there would be too few priorities for such rules to keep their order.
+/// divert Arctic's packets (dataplane.md §7). They are at least 8, because the kernel puts a rule that is added without
+/// a priority before all others, and needs free priorities to keep such rules in order.
 pub const POLICY_PLACES: RangeInclusive<u32> = 8..=10_000;
 /// The numbers of Arctic's routing tables.
 pub const POLICY_TABLES: RangeInclusive<u32> = 610..=619;
-/// The protocol number of Arctic's rules and routes. An object without it belongs to another program.
+/// The routing protocol number with which Arctic tags its policy rules and routes. A rule or route without it belongs
+/// to another program.
 pub const POLICY_PROTOCOL: u8 = 97;
 /// The routing table that delivers every packet to the local host.
 pub const TABLE_CAPTURE: u32 = 610;
@@ -25,7 +26,8 @@ pub enum PolicyRule {
     Lookup { value: u32, mask: u32, table: u32 },
     /// The rule `to <net> lookup <table>`.
     LookupDest { net: IpNet, table: u32 },
-    /// A rule with Arctic's protocol number that fits no other variant. Such a rule is only read and then deleted.
+    /// A policy rule that has Arctic's protocol number but not a form that Arctic writes. The reconciler deletes such a
+    /// rule.
     Unknown,
 }
 
@@ -42,7 +44,8 @@ pub enum PolicyItem {
         table: u32,
         device: u32,
     },
-    /// A route with Arctic's protocol number that fits no other variant. Such a route is only read and then deleted.
+    /// A route that has Arctic's protocol number but not a form that Arctic writes. The reconciler deletes such a
+    /// route.
     UnknownRoute {
         family: Family,
         table: u32,
@@ -65,7 +68,7 @@ impl PolicyItem {
     }
 }
 
-/// The policy routing that should exist.
+/// The policy rules and routes that Arctic wants to exist in the kernel.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct PolicyRouting {
     pub items: BTreeSet<PolicyItem>,

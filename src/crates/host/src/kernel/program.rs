@@ -25,7 +25,8 @@ impl Set {
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Elements {
-    /// One element for each address family, which expires `LIVENESS_TIMEOUT` after its last refresh.
+    /// The liveness set, which tells the rules that the agent is running. It has one element per address family, which
+    /// expires `LIVENESS_TIMEOUT` after its last refresh.
     Liveness,
     /// The destination types that are never forwarded: local, broadcast and multicast.
     NotForwarded,
@@ -34,8 +35,9 @@ pub enum Elements {
     Ports(Vec<u16>),
     /// The connection marks of captured connections.
     Marks(Vec<u32>),
-    /// The destinations whose SYN-ACKs the kernel sends without waiting for the engine, keyed by address, port and
-    /// connection mark. Packets add the elements, and each lasts for `VOUCHED_FOR`.
+    /// The set of destinations on the SYN-ACK fast path, for which the kernel sends SYN-ACKs without waiting for the
+    /// proxy. It is keyed by address, port and connection mark. An nftables rule adds the elements, and each lasts for
+    /// `VOUCHED_FOR`.
     Vouched(Family),
     /// A verdict map that jumps to chains of the same table. No two entries match the same packet.
     Jumps {
@@ -59,7 +61,8 @@ pub enum Key {
 pub struct Jump {
     pub covers: Covers,
     pub chain: String,
-    /// The comment of the route that this map entry represents, if it represents one.
+    /// The nftables comment of this map entry, which names its service and route. It is `None` if the entry does not
+    /// represent a route.
     pub comment: Option<String>,
 }
 
@@ -74,7 +77,7 @@ pub enum Covers {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ChainKind {
     Filter,
-    /// A chain that reroutes a packet if its fwmark changes.
+    /// An nftables chain of type `route`, which makes the kernel route a packet again if the chain changes its fwmark.
     Route,
     Nat,
 }
@@ -161,7 +164,8 @@ pub enum Match {
     DestPortIn(&'static str),
     /// The destination is local to the host, broadcast or multicast.
     DestNotForwarded,
-    /// The destination address, protocol and port are in the set of peer sockets for this address family.
+    /// The packet goes to an API port or data port of a known peer, according to the nftables set for this address
+    /// family.
     PeerSocket(Family),
     EnteredBy(String),
     EnteredByBridge,
@@ -176,7 +180,8 @@ pub enum Match {
     NotOpening,
     /// The packet is a SYN-ACK, which has SYN and ACK set and RST and FIN clear.
     Answering,
-    /// The sender of a SYN-ACK is not in `Elements::Vouched`.
+    /// The SYN-ACK is for a destination that is not on the SYN-ACK fast path (`Elements::Vouched`), so it must wait for
+    /// the proxy.
     NotVouched(Family),
     /// The socket that sent the packet has this priority.
     Priority(u32),
@@ -189,8 +194,8 @@ pub enum Match {
     Captured {
         mask: u32,
     },
-    /// The host's rules exempt the packet from connection tracking. Matches on its connection then fail, and so do
-    /// their negations.
+    /// The host's firewall exempts the packet from connection tracking. For such a packet every conntrack match fails,
+    /// even a negated one.
     Untracked,
     /// Conntrack cannot assign the packet to any connection.
     Invalid,
@@ -200,13 +205,14 @@ pub enum Match {
     },
     /// Conntrack has seen both directions of the packet's connection.
     Established,
-    /// Conntrack has seen no reply on the packet's connection, or cannot assign the packet to any connection.
+    /// The packet is possibly the first that conntrack sees of its connection: conntrack has seen no reply on the
+    /// connection, or cannot assign the packet to any connection.
     FirstSeen,
     /// The packet belongs to an established transparent socket.
     TransparentSocket,
     /// The liveness element exists, which means that the agent is running.
     Alive,
-    /// The liveness element has expired.
+    /// The nftables liveness element has expired, which means that the agent is no longer running.
     NotAlive,
 }
 
@@ -231,8 +237,8 @@ pub enum Action {
         value: u32,
         mask: u32,
     },
-    /// Redirects the packet to the transparent listener, and then marks it like `Capture`. Without a listener, the
-    /// packet is not marked and continues with the next rule.
+    /// Redirects the packet to the proxy's transparent listener with TProxy, and then sets its fwmark and connection
+    /// mark. If nothing is listening, the packet is not marked and continues with the next rule.
     Intercept {
         to: SocketAddr,
         value: u32,
@@ -245,7 +251,7 @@ pub enum Action {
     HandOver {
         group: u16,
     },
-    /// Adds the sender of a SYN-ACK to `Elements::Vouched`.
+    /// Enables the SYN-ACK fast path for a destination, by adding the source of this SYN-ACK to `Elements::Vouched`.
     Vouch(Family),
     /// Jumps to the chain that the map lists for the packet. If there is none, or that chain ends without a verdict,
     /// the packet continues with the next rule.

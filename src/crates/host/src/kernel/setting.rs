@@ -6,7 +6,8 @@ use std::collections::BTreeSet;
 /// A sysctl that Arctic needs. A setting whose value is already adequate is left unchanged.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum HostSetting {
-    /// The link answers ARP only for its own addresses. Otherwise the parent of a MACVLAN would answer for the MACVLAN.
+    /// Makes the link respond to ARP requests only for its own addresses. Otherwise the parent of a MACVLAN would
+    /// respond for the MACVLAN's address too.
     OwnArpOnly { link: String },
     /// IPv4 forwarding is enabled.
     Forwarding,
@@ -17,8 +18,9 @@ pub enum HostSetting {
     ForwardingV6,
     /// A link with strict reverse path filtering is switched to loose filtering.
     LooseReversePath { link: String },
-    /// Reverse path filtering ignores the fwmark, which routes captured packets to this host. A program that enabled
-    /// `src_valid_mark` needs it for strict filtering, so every link is switched to loose filtering first.
+    /// Makes reverse path filtering ignore the fwmark, because the fwmark routes captured packets to this host. A
+    /// program that enabled `src_valid_mark` needs it for strict filtering, so every link is switched to loose
+    /// filtering first.
     UnmarkedReversePath,
     /// The link uses only its own addresses as the source of ARP requests. Otherwise neighbours would learn other
     /// addresses at its MAC.
@@ -34,8 +36,8 @@ impl HostSetting {
         }
     }
 
-    /// Returns the setting's directory under `/proc/sys`, its file name, the value to write, and a test of whether an
-    /// effective value is adequate.
+    /// Returns the sysctl's directory under `/proc/sys`, its file name, the value to write, and a function that says
+    /// whether an existing value already meets Arctic's needs.
     fn facts(&self) -> (String, &'static str, u32, fn(u32) -> bool) {
         let ipv4 = |link: &str| format!("net/ipv4/conf/{link}");
         let ipv6 = |link: &str| format!("net/ipv6/conf/{link}");
@@ -56,7 +58,8 @@ impl HostSetting {
         format!("{folder}/{name}")
     }
 
-    /// Returns the path of the corresponding setting for all links, if the kernel uses the larger of the two values.
+    /// Returns the path of the matching sysctl under `conf/all`, if the kernel applies the larger of that value and the
+    /// link's own value.
     pub fn key_of_all(&self) -> Option<String> {
         use HostSetting::{LooseReversePath, OwnArpOnly, OwnSourceOnly};
         let of_a_link = matches!(self, OwnArpOnly { .. } | LooseReversePath { .. } | OwnSourceOnly { .. });
@@ -68,7 +71,8 @@ impl HostSetting {
         self.facts().2
     }
 
-    /// Returns whether the effective value `value` is already adequate.
+    /// Returns whether the sysctl's effective value `value` already meets Arctic's needs, so that it need not be
+    /// changed.
     pub fn is_served_by(&self, value: u32) -> bool {
         (self.facts().3)(value)
     }
@@ -79,7 +83,8 @@ impl HostSetting {
         key == Self::Forwarding.key() || key == Self::ForwardingV6.key() || key.ends_with("/accept_ra")
     }
 
-    /// Formats the setting as a `sysctl` assignment, for all links if that is sufficient.
+    /// Formats the setting as a `sysctl` assignment. It uses the `all` variant of a per-link setting if that has the
+    /// required effect.
     pub fn assignment(&self) -> String {
         let swapped = |c| match c {
             '/' => '.',
@@ -98,11 +103,11 @@ pub struct IpForwarding {
     pub off: BTreeSet<Family>,
     /// The families that the host forwards because an agent turned forwarding on since the last boot.
     pub turned_on: BTreeSet<Family>,
-    /// How often this process has turned forwarding on.
+    /// How many times this process has turned IP forwarding on.
     pub changes: u64,
 }
 
-/// The sysctl changes that were made or could not be made.
+/// The result of applying sysctl settings: those that were changed, and those that could not be written.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct SettingsChange {
     /// The settings that were changed, each as `key = value`.

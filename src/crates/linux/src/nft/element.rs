@@ -116,7 +116,8 @@ fn address_type(family: Family) -> (u32, u32) {
     }
 }
 
-/// Returns whether any jump covers more than one pair of addresses. If none does, the map can be a hash map.
+/// Returns whether any entry of a verdict map matches an address range rather than a single pair of addresses. If none
+/// does, the map can be a hash map.
 fn has_intervals(jumps: &[Jump]) -> bool {
     let wide = |net: &IpNet| net.prefix_len() < net.max_prefix_len();
     jumps.iter().any(|jump| matches!(&jump.covers, Covers::Nets(source, dest) if wide(source) || wide(dest)))

@@ -111,7 +111,8 @@ impl Batch {
     }
 }
 
-/// Returns the required expressions that the kernel does not support, even after trying to load their modules.
+/// Returns the nftables expressions that Arctic needs and the kernel does not support, even after trying to load their
+/// modules.
 pub fn lacks(netlink: &Netlink) -> Result<BTreeSet<Expression>, KernelError> {
     let mut lacking = BTreeSet::new();
     if !supports(netlink, &Expression::ALL)? {
@@ -177,8 +178,9 @@ fn remove(netlink: &Netlink) -> Result<(), KernelError> {
     batch.commit(netlink, "removing tables arctic and arctic_iptun")
 }
 
-/// Resets the timeout of the liveness elements. Adding an existing element does not reset its timer, so each is deleted
-/// and added again in one transaction. The first message ensures that there is an element to delete.
+/// Resets the timeout of the liveness elements, which tell the nftables rules that the agent is running. Adding an
+/// existing element does not reset its timer, so each is deleted and added again in one transaction. The first message
+/// ensures that there is an element to delete.
 fn feed_liveness(netlink: &Netlink) -> Result<(), KernelError> {
     let mut batch = Batch::new();
     let set = Set::new(sets::LIVENESS, Elements::Liveness);

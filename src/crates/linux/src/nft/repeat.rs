@@ -15,7 +15,8 @@ use std::{io, os::fd::AsRawFd};
 const OWNER: u32 = 0x2;
 /// The chain priority, which places duplication after all chains that modify packets.
 const LAST: i32 = 300;
-/// The size of the largest packet that is duplicated. It covers requests, responses and the flights of a TLS handshake.
+/// The size in bytes of the largest TCP packet that is sent twice. It covers typical requests, responses and the
+/// flights of a TLS handshake.
 const LARGEST_BYTES: u16 = 1000;
 /// The limit on duplicated segments per second. Further small segments are sent only once.
 const PER_SECOND: u32 = 10_000;

@@ -11,7 +11,7 @@ use arctic_host::kernel::{Fingerprint, KernelError, Table};
 pub struct Written {
     /// The tables that were last written. It is `None` before the first write and after their removal.
     tables: Option<[Table; 2]>,
-    /// The nftables generation at which the tables were known to be as written.
+    /// The value of the kernel's nftables commit counter at which Arctic's tables were last known to be unmodified.
     generation: u32,
     /// The fingerprint of the written tables, once they have been read back.
     reads_as: Option<Fingerprint>,

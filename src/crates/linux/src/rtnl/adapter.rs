@@ -17,7 +17,7 @@ use std::{
 /// Selects objects by the payload of their message, which starts with the header of the link, address, route or rule.
 pub type Filter = fn(&[u8]) -> bool;
 
-/// What has happened on the socket since the last request was sent.
+/// The traffic and errors that were observed on the netlink socket since the last request was sent.
 #[derive(Default)]
 pub struct Observed {
     /// Whether a datagram was sent or received.
@@ -99,7 +99,8 @@ impl AsyncSocket for Adapter<'_> {
         sent
     }
 
-    /// Ignores the address, because the library addresses every request to the kernel.
+    /// Sends a netlink request to the kernel. The address argument is ignored, because the library sends to no other
+    /// address.
     fn poll_send_to(&self, cx: &mut Context<'_>, request: &[u8], _: &SocketAddr) -> Poll<io::Result<usize>> {
         self.poll_send(cx, request)
     }

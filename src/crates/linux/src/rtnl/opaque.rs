@@ -24,14 +24,17 @@ use rtnetlink::{
     },
 };
 
-/// A bit of the attribute type that the kernel does not use.
+/// A bit of the netlink attribute type that the kernel does not use. Setting it makes the `rtnetlink` library treat the
+/// attribute as unknown, and keep its raw bytes.
 const OPAQUE: u16 = 0x2000;
-/// The attributes that this crate reads. Links and routes have many others, whose large decoders never run.
+/// The netlink attributes that this crate needs decoded. Links and routes have many others, which are kept as raw
+/// bytes.
 const LINK_ATTRIBUTES: [u16; 7] =
     [IFLA_ADDRESS, IFLA_IFALIAS, IFLA_IFNAME, IFLA_LINK, IFLA_LINK_NETNSID, IFLA_LINKINFO, IFLA_MTU];
 const ROUTE_ATTRIBUTES: [u16; 5] = [RTA_GATEWAY, RTA_MULTIPATH, RTA_OIF, RTA_PRIORITY, RTA_TABLE];
 
-/// Marks the attributes of a received message that the library cannot decode or does not need to.
+/// Sets the `OPAQUE` bit on each attribute of a received netlink message that the library cannot decode or does not
+/// need to decode.
 pub(super) fn mark(message: &mut [u8]) {
     let Some((object, header, attributes)) = split(message) else { return };
     for_each(attributes, |bytes| {
@@ -44,7 +47,7 @@ pub(super) fn mark(message: &mut [u8]) {
     });
 }
 
-/// Restores the types of the marked attributes in a request.
+/// Clears the `OPAQUE` bit on the attributes of a netlink request, so that the kernel sees their original types.
 pub(super) fn unmark(message: &mut [u8]) {
     if let Some((_, _, attributes)) = split(message) {
         for_each(attributes, |bytes| set_opaque(bytes, false));

@@ -21,8 +21,8 @@ pub fn unacknowledged_bytes(stream: &TcpStream) -> io::Result<usize> {
     if rc == 0 { Ok(usize::try_from(bytes).unwrap_or(0)) } else { Err(io::Error::last_os_error()) }
 }
 
-/// Returns the number of unacknowledged bytes that are worth waiting for. A failed connection has none. A sent FIN does
-/// not count, because the kernel retransmits it even after the socket is closed.
+/// Returns the number of unacknowledged bytes for which the caller should wait before closing the socket. It is 0 for a
+/// failed connection. A sent FIN does not count, because the kernel retransmits it even after the socket is closed.
 pub fn undelivered_bytes(stream: &TcpStream) -> usize {
     let Ok(bytes @ 1..) = unacknowledged_bytes(stream) else { return 0 };
     let Ok(info) = info(stream) else { return 0 };
@@ -52,8 +52,7 @@ pub fn set_window(stream: &TcpStream, bytes: usize) -> io::Result<()> {
     set_option(stream, libc::IPPROTO_TCP, libc::TCP_WINDOW_CLAMP, 2 * bytes as i32)
 }
 
-/// Limits how far the other end may send ahead of a reader that reads at a fixed rate.
-/// `None` lifts the limit.
+/// Limits a connection's receive window, for a reader that reads at a fixed rate. `None` lifts the limit.
 pub fn bound_arrivals(stream: &TcpStream, bytes: impl Into<Option<usize>>) -> io::Result<()> {
     let Some(bytes) = bytes.into() else { return set_window(stream, super::WAN_BUFFER_BYTES) };
     set_receive_buffer(stream, bytes)?;

@@ -7,24 +7,27 @@ use arctic_core::model::PublicKey;
 
 #[derive(Default)]
 pub(super) struct LicenseFallback {
-    /// Whether the operator may read the license, and may therefore decide who receives it.
+    /// Whether the operator who started the handshake may read the license, and may therefore have it sent to an agent
+    /// of an older release.
     may_reveal_license: bool,
-    /// Whether the current endpoint is on a private network.
+    /// Whether the endpoint that the handshake is currently trying is on a private network.
     is_private_network: bool,
-    /// The key of the responder that does not support proofs and is sent the license itself.
+    /// The public key of the older agent to which this handshake sends the license itself, because that agent does not
+    /// support license proofs.
     reveals_to: Option<PublicKey>,
     revealed_blindly: bool,
 }
 
-/// Returns the responder if its refusal looks like that of an older agent, which treats the proof as a malformed
-/// license and does not sign refusals.
+/// Returns the responder's identity if its rejection suggests that it runs an older release. Such an agent treats a
+/// license proof as a malformed license, and does not sign its rejections.
 pub(super) fn refused_proof<'a>(step: &'a Step, tried: &Tried) -> Option<&'a Claim> {
     let Step::Finish { claim, sent_proof: true, .. } = step else { return None };
     (tried.reason == Reason::LicenseInvalid && !tried.is_authentic).then_some(claim)
 }
 
 impl LicenseFallback {
-    /// Returns whether the handshake may be repeated with the license in place of the proof.
+    /// Decides whether to retry the handshake with the secret license itself in place of the proof, and returns true if
+    /// so.
     pub(super) fn begin(&mut self, here: Here<'_>, responder: &Claim, is_key_pinned: bool) -> bool {
         let was_member = here.held.revocation_names(&responder.peer_id, &responder.public_key);
         let is_confirmed = is_key_pinned || self.is_private_network;
@@ -55,7 +58,8 @@ impl Initiator {
         self.fallback.is_private_network = is_private;
     }
 
-    /// Returns whether the license was sent to a responder whose key nobody had confirmed.
+    /// Returns whether the secret license was sent to an older agent whose public key was neither pinned by the
+    /// operator nor known from an earlier membership.
     pub fn has_revealed_license_blindly(&self) -> bool {
         self.fallback.revealed_blindly
     }

@@ -38,7 +38,7 @@ fn a_license_is_accepted_only_with_the_signature_of_a_known_key() {
 #[test]
 fn a_self_made_license_restricts_nothing_however_long_ago_it_expired() {
     use arctic_core::model::Mono;
-    // Earlier releases issued self-made licenses for ten years.
+    // Earlier releases issued self-signed licenses for ten years.
     let terms = Terms { expires_at: ISSUED.plus(days(3650)), ..terms(2) };
     let own = LicenseDocument::certify(&SigningKey::from_seed([7; 32]), terms.clone()).unwrap();
     let of_vendor = LicenseDocument::issue(&vendor(), terms).unwrap();
@@ -51,7 +51,7 @@ fn a_self_made_license_restricts_nothing_however_long_ago_it_expired() {
         assert_eq!((entitlement.grace_ends_at(), entitlement.read_only_ends_at()), (UnixTime::MAX, UnixTime::MAX));
         assert_eq!(entitlement.findings()[0].fix, OWN_RENEWAL_COMMAND);
         assert!(entitlement.command_to_raise("--max-nodes").contains("create --renew --max-nodes N --out -"));
-        // New hosts can still be bootstrapped with the expired self-made license.
+        // New hosts can still be bootstrapped with the expired self-signed license.
         check_admission(&own, &TrustRoots::default(), None, &clock).unwrap();
 
         assert!(Entitlement::new(of_vendor.clone().into(), &clock).state > State::GracePeriod);

@@ -14,10 +14,12 @@ const HALF: usize = SIGNATURE_BYTES / 2;
 const NONCE_DOMAIN: &[u8] = b"arctic/signature-proof/nonce/v1";
 
 super::base64_bytes!(
-    /// `R`, the first half of an Ed25519 signature. It is useless without the second half.
+    /// `R`, the first half of an Ed25519 signature. It can be revealed, because the signature cannot be rebuilt without
+    /// the second half.
     Commitment, HALF);
 
-/// A proof that the prover knows a signature. It is valid for one challenge only.
+/// A proof that the sender knows an Ed25519 signature, which does not reveal that signature. The proof is valid for one
+/// challenge only.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SignatureProof {
     commitment: Commitment,

@@ -8,8 +8,8 @@ use std::time::Duration;
 
 /// The maximum number of liveness updates in one message.
 pub const LIVES_MAX: usize = 128;
-/// The maximum number of hops of a liveness update, including the first. This bounds the error that the hops add to its
-/// age.
+/// The maximum number of hops over which a liveness update is forwarded, including the first. Each hop makes the
+/// update's age less accurate, so this bounds that error.
 pub const HOPS_MAX: u8 = 15;
 /// The maximum age of a liveness update that is still forwarded.
 pub const AGE_MAX: Duration = Duration::from_millis(TICK_MS * AGE_MAX_TICKS);
@@ -34,7 +34,7 @@ pub struct Life {
     pub of: Tail,
     /// How long ago the peer was alive, rounded up to 0.1 s and at most [`AGE_MAX`].
     pub age: Duration,
-    /// The number of hops including this message, from 1 to [`HOPS_MAX`].
+    /// The number of hops that the liveness update has travelled, including this message, from 1 to [`HOPS_MAX`].
     pub hops: u8,
 }
 

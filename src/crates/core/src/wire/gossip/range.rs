@@ -11,7 +11,8 @@ use std::fmt;
 
 /// The number of children of an inner trie node, one for each hex digit.
 pub const FANOUT: usize = 16;
-/// The maximum number of records in a leaf. A larger range is split by its next digit.
+/// The maximum number of records in a leaf of the Merkle trie. A range with more records is split by the next hex digit
+/// of their paths.
 pub const LEAF_MAX_RECORDS: usize = 16;
 /// The number of hex digits in a complete trie path.
 pub const PATH_DIGITS: usize = 32;
@@ -36,7 +37,7 @@ impl TriePath {
         Self(clipped(hasher))
     }
 
-    /// Returns the hex digit at `depth`, counting from 0.
+    /// Returns the hex digit of this trie path at position `depth`, counting from 0.
     pub fn digit(&self, depth: usize) -> usize {
         let byte = self.0[depth / 2];
         usize::from(if depth.is_multiple_of(2) { byte >> 4 } else { byte & 15 })
@@ -77,7 +78,7 @@ impl Prefix {
         (0..self.digits()).all(|at| path.digit(at) == self.path.digit(at))
     }
 
-    /// Returns whether `inner` is this range or lies within it.
+    /// Returns whether the record range `inner` is equal to this range or is a subrange of it.
     pub fn contains(&self, inner: &Prefix) -> bool {
         self.digits <= inner.digits && self.holds(&inner.path)
     }
@@ -102,7 +103,7 @@ impl fmt::Debug for Prefix {
     }
 }
 
-/// A random salt that is chosen for each comparison.
+/// A random salt for the short digests and IDs of one gossip comparison. Each comparison uses a new salt.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Salt(pub [u8; 8]);
 
@@ -140,8 +141,8 @@ fn clipped<const N: usize>(hasher: Sha256) -> [u8; N] {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
 pub struct Short(pub [u8; SHORT_BYTES]);
 
-/// A summary of one record: its short ID, its version and a tag of its content. If only the tags differ, the contents
-/// differ.
+/// The summary of one record in a gossip comparison: its short ID, its version and a short hash of its content. The
+/// hash reveals two different bodies with the same version.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ShortHead {
     pub id: Short,
@@ -149,15 +150,15 @@ pub struct ShortHead {
     pub tag: [u8; TAG_BYTES],
 }
 
-/// One peer's statement about a range. In JSON it is a string: `b` prefix `:` 16 short digests, `l` prefix `:` heads,
-/// `o` prefix, or `w` prefix `:` short IDs. The binary parts are base64.
+/// What a gossip comparison message says about one range of records. In JSON it is a string: `b` prefix `:` 16 short
+/// digests, `l` prefix `:` record summaries, `o` prefix, or `w` prefix `:` short IDs. The binary parts are base64.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Part {
-    /// The digests of the range's sixteen children.
+    /// The digests of the sixteen subranges of this record range.
     Branch(Prefix, Box<[Short; FANOUT]>),
-    /// The heads of all records that the sender has in the range.
+    /// A summary (ID, version and content hash) of each record that the sender has in this range.
     Leaf(Prefix, Vec<ShortHead>),
-    /// The responder has not finished this range, so the requester must ask again.
+    /// The response had no room to cover this record range completely, so the requesting peer must request it again.
     Open(Prefix),
     /// The short IDs of the records that the sender wants to receive.
     Wants(Prefix, Vec<Short>),
@@ -247,7 +248,7 @@ impl Serialize for Part {
 impl<'de> Deserialize<'de> for Part {
     fn deserialize<D: Deserializer<'de>>(d: D) -> Result<Self, D::Error> {
         let text = std::borrow::Cow::<str>::deserialize(d)?;
-        Part::parse(&text).ok_or_else(|| D::Error::custom("not a valid range of a reconcile message"))
+        Part::parse(&text).ok_or_else(|| D::Error::custom("not a valid record range of a gossip comparison"))
     }
 }
 
@@ -265,8 +266,9 @@ impl<'de> Deserialize<'de> for Salt {
     }
 }
 
-/// Checks that the ranges are sorted and that none contains another, so that no record is in two of them.
+/// Checks that the record ranges of a message are sorted and that none contains another, so that no record is in two of
+/// them.
 pub(super) fn check_disjoint(parts: &[Part]) -> Result<(), Malformed> {
     let apart = |pair: &[Part]| pair[0].prefix() < pair[1].prefix() && !pair[0].prefix().contains(pair[1].prefix());
-    bound(parts.windows(2).all(apart), "ranges are out of order or overlap")
+    bound(parts.windows(2).all(apart), "the record ranges of the comparison are not sorted, or they overlap")
 }

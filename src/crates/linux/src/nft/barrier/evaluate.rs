@@ -23,7 +23,8 @@ const STATE_ESTABLISHED: u32 = 2;
 const STATE_NEW: u32 = 8;
 const STATUS_DEST_NAT: u32 = 0x20;
 pub(super) const ROUTE_UNICAST: u32 = 1;
-/// In the prerouting hook, chains up to this priority may run before conntrack and before Arctic's marks are set.
+/// The highest prerouting priority at which a firewall chain may still run before conntrack, and before Arctic has
+/// marked the packet.
 const PRIORITY_MARKED: i32 = -149;
 const REGISTER_BYTES: usize = 80;
 const INTERFACE_NAME_BYTES: usize = 16;

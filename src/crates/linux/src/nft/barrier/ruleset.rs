@@ -16,7 +16,7 @@ use std::{
 
 const TABLE_DORMANT: u32 = 1;
 const SET_INTERVAL: u32 = 0x04;
-/// The flag of a set to which rules add elements as packets pass.
+/// The nftables flag of a dynamic set, to which rules add elements at run time.
 const SET_DYNAMIC: u32 = 0x20;
 const SET_CONCATENATED_RANGES: u32 = 0x80;
 const ELEMENT_INTERVAL_END: u32 = 1;
