@@ -176,7 +176,7 @@ proptest! {
                 },
                 None => Verdict::Plain,
             };
-            let left_alone = Verdict::Excluded("network of this host".to_owned());
+            let left_alone = Verdict::Excluded("do not capture traffic to a local network unless a route names that network".to_owned());
             let done = classify(&compiled.ruleset.tables(), &packet, &view());
             prop_assert_eq!(if done == left_alone { Verdict::Plain } else { done }, expected);
         }

@@ -70,19 +70,23 @@ fn exclusions_win_over_every_route() {
 
 #[test]
 fn an_exclusion_has_a_rule_only_if_a_route_covers_it() {
-    let (peer, discovery) = ("port of a peer", "neighbour discovery");
-    let of_v4 = ["loopback", "link-local", "multicast", "broadcast", peer];
+    let peer = "do not capture packets to the API port or a data port of a peer";
+    let discovery = "do not capture IPv6 neighbour discovery";
+    let comments = ["loopback", "link-local", "multicast", "broadcast"]
+        .map(|kind| format!("do not capture packets to {kind} addresses"));
+    let [loopback, link_local, multicast, broadcast] = comments.each_ref().map(String::as_str);
+    let of_v4 = [loopback, link_local, multicast, broadcast, peer];
     for (source, dest, expected) in [
         (None, net("10.0.0.0/8"), &[][..]),
-        (None, net("169.0.0.0/8"), &["link-local"]),
-        (None, net("169.254.169.254/32"), &["link-local"]),
+        (None, net("169.0.0.0/8"), &[link_local]),
+        (None, net("169.254.169.254/32"), &[link_local]),
         (None, net("192.0.2.2/32"), &[peer]),
         (None, net("192.0.2.0/31"), &[]),
         (None, net("192.0.2.3/32"), &[]),
-        (None, net("192.0.0.0/2"), &["multicast", "broadcast", peer]),
+        (None, net("192.0.0.0/2"), &[multicast, broadcast, peer]),
         (net("10.0.0.0/8"), None, &of_v4),
         (None, net("2001:db8::/32"), &[discovery]),
-        (net("2001:db8::/32"), None, &["loopback", "link-local", "multicast", discovery]),
+        (net("2001:db8::/32"), None, &[loopback, link_local, multicast, discovery]),
     ] {
         let service = service(10, peer_id(HERE), peer_id(THERE), vec![route(1, source, dest, 1)]);
         let [_, tunnel] = compiled(&desired(vec![service])).ruleset.tables();

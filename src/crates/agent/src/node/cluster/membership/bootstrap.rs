@@ -162,7 +162,7 @@ impl Membership {
             }
         }
         let refused = match refusal {
-            Some(reason) => invitation_refused(reason),
+            Some(reason) => Refused { text: reason.message().into(), ..invitation_refused(reason) },
             None => Refused::new(Code::PeerUnreachable, "cannot reach the peer that created the invitation").with_hint(
                 "allow this host to reach that peer's API port, or set ADVERTISE_ENDPOINTS on that peer and \
                      create a new invitation",
