@@ -12,8 +12,8 @@ use arctic_cluster::{
     handshake::Responder,
     license::{EffectiveClock, Entitlement, LicenseDocument, TICK_INTERVAL, check_admission},
     membership::{
-        self, Author, Birth, FirstWords, Ledger, LedgerView, OwnSettings, VOUCHER_CHECK_INTERVAL, publish_settings,
-        resume_writing,
+        self, Author, BootstrapNames, BootstrapRecords, Ledger, LedgerView, OwnSettings, VOUCHER_CHECK_INTERVAL,
+        publish_settings, resume_writing,
     },
 };
 use arctic_core::model::{ApiAccess, Code, DataPorts, Endpoint, Mono, PeerId, Refused, Rng, Secret, SigningKey};
@@ -211,8 +211,8 @@ impl World {
         check_admission(&license, &self.roots, None, &clock).map_err(NoResult::Refused)?;
         let secret = Secret::mint(&mut rng);
         let settings = settings_of(node);
-        let words = FirstWords { name: node.name(), description: String::new() };
-        let birth = Birth::new(&node.author, words, settings, &license, &secret, wall, &mut rng);
+        let words = BootstrapNames { name: node.name(), description: String::new() };
+        let birth = BootstrapRecords::new(&node.author, words, settings, &license, &secret, wall, &mut rng);
         let (author, fate) = (node.author.clone(), node.next_fate());
         let written = node.disk.transaction(fate, |tx| {
             birth.write(tx, &author).map_err(|e: DiskError| Refused::from(e))?;

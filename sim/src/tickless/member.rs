@@ -15,7 +15,7 @@ use arctic_cluster::{
     handshake::{self, Here, Initiator, Target},
     license::{Entitlement, MARK_PERSIST_INTERVAL, State, TICK_INTERVAL, TrustRoots},
     membership::{
-        self, Acceptance, Author, By, HandshakeContext, JOINS_AT_ONCE_MAX, LedgerView, Member, Own, Then,
+        self, Acceptance, Author, By, FollowUp, HandshakeContext, JOINS_AT_ONCE_MAX, LedgerView, Member, Own,
         VOUCHER_CHECK_INTERVAL,
     },
 };
@@ -167,13 +167,13 @@ impl World {
     pub(super) fn decide(
         &mut self,
         n: usize,
-        decision: impl FnOnce(&super::ledger::Disk, Own<'_>) -> Result<Vec<Then>, WriteError>,
+        decision: impl FnOnce(&super::ledger::Disk, Own<'_>) -> Result<Vec<FollowUp>, WriteError>,
     ) -> Result<bool, NoResult> {
         let steps = self.write(n, decision)?;
         Ok(self.follow(n, steps))
     }
 
-    pub(super) fn follow(&mut self, n: usize, steps: Vec<Then>) -> bool {
+    pub(super) fn follow(&mut self, n: usize, steps: Vec<FollowUp>) -> bool {
         let node = &mut self.nodes[n];
         let mono = node.clock.mono(self.now);
         let member = node.process.as_mut().and_then(|process| process.member.as_mut());
@@ -315,7 +315,10 @@ impl World {
     fn take_unauthorized(&mut self, n: usize, peer: PeerId, revocations: &[Record]) {
         let taken = self.decide(n, |tx, own| {
             let steps = Member::take_refusal(tx, own, peer, revocations)?;
-            sometimes!(matches!(steps[..], [Then::Trust(_)]), "a removed peer learns of its removal from a rejection");
+            sometimes!(
+                matches!(steps[..], [FollowUp::Trust(_)]),
+                "a removed peer learns of its removal from a rejection"
+            );
             Ok(steps)
         });
         match taken {

@@ -13,7 +13,7 @@ use super::{
 use crate::sometimes;
 use arctic_cluster::{
     handshake::{Failure, REVERSE_BUDGET, Reason, Refusal, ReverseAnswer},
-    membership::{self, By, Then},
+    membership::{self, By, FollowUp},
 };
 use arctic_core::{
     model::{Code, Endpoint, PeerId, Refused, Signature},
@@ -92,7 +92,7 @@ impl World {
         let response = process.responder.handle_init(here(&context, &self.roots), source, &init, mono, &mut rng);
         self.witness_session(n, &init, response.as_ref().ok(), verifications() - before);
         if response.is_ok() {
-            self.follow(n, vec![Then::Contacted(init.peer_id)]);
+            self.follow(n, vec![FollowUp::Contacted(init.peer_id)]);
         }
         self.settle(n);
         Ok(PeerReply::Init(Box::new(response?)))

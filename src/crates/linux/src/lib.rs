@@ -27,7 +27,7 @@ mod sysctl;
 pub mod tun;
 
 pub use claim::HostClaim;
-pub use nft::Repeater;
+pub use nft::Duplicator;
 #[cfg(feature = "fuzzing")]
 pub use nft::fuzzing;
 
@@ -273,3 +273,6 @@ pub fn open_files_max() -> u64 {
 pub fn since_boot() -> Duration {
     clock_gettime(ClockId::Boottime).try_into().unwrap_or_default()
 }
+
+#[deprecated(since = "0.2.0", note = "renamed to `Duplicator`")]
+pub type Repeater = Duplicator;

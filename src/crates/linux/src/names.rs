@@ -67,7 +67,7 @@ pub async fn look_up(host: &str) -> io::Result<Vec<IpAddr>> {
         None => (vec![], true),
     };
     if addresses.is_empty() {
-        return look_up_anew(host).await;
+        return look_up_uncached(host).await;
     }
     if is_due {
         start_lookup(host);
@@ -76,7 +76,7 @@ pub async fn look_up(host: &str) -> io::Result<Vec<IpAddr>> {
 }
 
 /// Returns all addresses of a host from a fresh lookup, ignoring the cache.
-pub async fn look_up_anew(host: &str) -> io::Result<Vec<IpAddr>> {
+pub async fn look_up_uncached(host: &str) -> io::Result<Vec<IpAddr>> {
     let mut answer = start_lookup(host);
     let answered = timeout(LOOKUP_TIMEOUT, answer.wait_for(Option::is_some)).await;
     match answered.ok().and_then(|answer| answer.ok()?.clone()) {
@@ -153,6 +153,11 @@ async fn lookup_host(host: (&str, u16)) -> io::Result<impl Iterator<Item = std::
     tokio::net::lookup_host(host).await.map(|found| found.collect::<Vec<_>>().into_iter())
 }
 
+#[deprecated(since = "0.2.0", note = "renamed to `look_up_uncached`")]
+pub async fn look_up_anew(host: &str) -> io::Result<Vec<IpAddr>> {
+    look_up_uncached(host).await
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -165,7 +170,7 @@ mod tests {
         let asked = Instant::now().checked_sub(CACHE_TTL * 2).unwrap();
         known().insert(host.to_owned(), Known { addresses: addresses.clone(), asked });
         assert_eq!(look_up(host).await.unwrap(), addresses);
-        assert!(look_up_anew(host).await.is_err());
+        assert!(look_up_uncached(host).await.is_err());
         assert_eq!(look_up(host).await.unwrap(), addresses);
     }
     #[tokio::test]

@@ -111,7 +111,7 @@ impl Net for TokioNet {
     }
 
     fn resolve_uncached<'a>(&'a self, host: &'a str) -> BoxFuture<'a, io::Result<Vec<IpAddr>>> {
-        Box::pin(crate::names::look_up_anew(host))
+        Box::pin(crate::names::look_up_uncached(host))
     }
 
     fn own_address_towards<'a>(&'a self, to: &'a Endpoint) -> BoxFuture<'a, Option<IpAddr>> {

@@ -455,7 +455,7 @@ impl SendingTime {
 
 /// Restarts the congestion control of a WAN socket, so that it probes for its rate again. The congestion window is
 /// kept.
-pub fn find_rate_anew(stream: &impl AsFd) -> io::Result<()> {
+pub fn restart_congestion_control(stream: &impl AsFd) -> io::Result<()> {
     yield_to_loss(stream, true)?;
     yield_to_loss(stream, false)
 }
@@ -599,6 +599,11 @@ pub fn local_addresses() -> io::Result<BTreeSet<IpAddr>> {
     Ok(found.map(|(_, net)| net.addr().to_canonical()).collect())
 }
 
+#[deprecated(since = "0.2.0", note = "renamed to `restart_congestion_control`")]
+pub fn find_rate_anew(stream: &impl AsFd) -> io::Result<()> {
+    restart_congestion_control(stream)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -671,7 +676,7 @@ mod tests {
             .await
             .expect("the sender must become limited by the receive window, because nothing reads");
         let wanted = congestion(&sender).unwrap();
-        find_rate_anew(&sender).unwrap();
+        restart_congestion_control(&sender).unwrap();
         assert_eq!(congestion(&sender).unwrap(), wanted);
         assert_eq!(Bbr::of(&sender).map(|bbr| bbr.phase), (wanted == "bbr").then_some(BbrPhase::Startup));
     }

@@ -50,7 +50,7 @@ pub use diagnostics::{
 pub use events::{
     audit::AuditEntry,
     history::{History, Numbered},
-    log::{EVENT_TYPES, Event, EventLog, News},
+    log::{EVENT_TYPES, Event, EventLog, NewEvent},
 };
 #[cfg(test)]
 pub(crate) use process::identity::mint as mint_identity;
@@ -122,3 +122,6 @@ impl Node {
         Ok(Self { inner: Arc::new(inner) })
     }
 }
+
+#[deprecated(since = "0.2.0", note = "renamed to `NewEvent`")]
+pub type News = NewEvent;

@@ -3,7 +3,7 @@
 
 use super::{
     Inner, Node,
-    events::log::News,
+    events::log::NewEvent,
     process::{
         handover::{Handover, NewProcess},
         lifecycle::{Event, Exit},
@@ -52,7 +52,7 @@ impl Node {
         let listener = env.net.listen(addr).await.map_err(|source| RunError::Bind { addr, source })?;
         let listener = self.inner.reachability.listen_both_ways(listener);
         tracing::info!(%addr, version = arctic_core::model::VERSION, "agent started");
-        events.record([News::new("agent.started", json!({"version": arctic_core::model::VERSION}))]);
+        events.record([NewEvent::new("agent.started", json!({"version": arctic_core::model::VERSION}))]);
 
         // The IP tunnel's port must be open by the time that the API responds.
         let reserved = env.engines.reserve(config.data_ports, config.fwmark_mask.own());
@@ -78,7 +78,7 @@ impl Node {
             _ = lifecycle.wait_for(|phase| phase.exit().is_some()) => None,
             ended = drivers.join_next() => ended,
         };
-        events.record([News::new("agent.stopping", json!({"version": arctic_core::model::VERSION}))]);
+        events.record([NewEvent::new("agent.stopping", json!({"version": arctic_core::model::VERSION}))]);
         if stop.is_cancelled() {
             lifecycle.handle(Event::StopSignal);
             let _ = tokio::join!(delivered, timeout(RETIRED_STOP_TIMEOUT, self.inner.predecessors.exited()));

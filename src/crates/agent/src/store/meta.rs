@@ -1,7 +1,7 @@
 //! This host's own metadata, such as its cluster, its license and its counters.
 
 use super::{StoreError, Tx, View};
-use arctic_cluster::membership::{PendingConfirm, Places};
+use arctic_cluster::membership::{AddressHistory, PendingConfirm};
 use arctic_core::model::{ServiceId, UnixTime};
 use rusqlite::OptionalExtension;
 use serde::{Serialize, de::DeserializeOwned};
@@ -78,7 +78,7 @@ impl View<'_> {
     }
 
     /// Returns what is known about the current and previous addresses of this host.
-    pub fn places(&self) -> Result<Places, StoreError> {
+    pub fn places(&self) -> Result<AddressHistory, StoreError> {
         Ok(self.meta(PLACES)?.unwrap_or_default())
     }
 
@@ -147,7 +147,7 @@ impl Tx<'_> {
         self.set_meta(RESTORED_FROM, &saved_at)
     }
 
-    pub fn set_places(&self, places: &Places) -> Result<(), StoreError> {
+    pub fn set_places(&self, places: &AddressHistory) -> Result<(), StoreError> {
         self.set_meta(PLACES, places)
     }
 

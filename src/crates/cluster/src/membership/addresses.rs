@@ -13,7 +13,7 @@ const STALE_ENDPOINTS_MAX: usize = 2;
 /// The saved state about this host's addresses.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Places {
+pub struct AddressHistory {
     /// The host's current addresses, plus former addresses that an endpoint still lists.
     addresses: BTreeSet<IpAddr>,
     /// The API port that the agent used when it last wrote its `peer` record.
@@ -22,7 +22,7 @@ pub struct Places {
 
 /// The host's current addresses and API port.
 #[derive(Debug, Clone)]
-pub struct Whereabouts {
+pub struct HostAddresses {
     /// The host's addresses that other hosts may be able to reach.
     pub addresses: BTreeSet<IpAddr>,
     pub api_port: NonZeroU16,
@@ -31,21 +31,21 @@ pub struct Whereabouts {
     pub towards_peers: Vec<IpAddr>,
 }
 
-impl Whereabouts {
+impl HostAddresses {
     fn has(&self, endpoint: &Endpoint) -> bool {
         endpoint.ip().is_some_and(|ip| self.addresses.contains(&ip))
     }
 }
 
-impl Places {
+impl AddressHistory {
     /// Returns whether the advertised endpoints are out of date: the API port has changed, or the host has lost an
     /// address that comes before its last still-valid address in the list.
-    pub fn has_moved(&self, listed: &[Endpoint], host: &Whereabouts) -> bool {
+    pub fn has_moved(&self, listed: &[Endpoint], host: &HostAddresses) -> bool {
         let last = listed.iter().rposition(|endpoint| host.has(endpoint)).unwrap_or(listed.len());
         self.api_port.is_some_and(|port| port != host.api_port) || listed[..last].iter().any(|e| self.has_lost(e, host))
     }
 
-    fn has_lost(&self, endpoint: &Endpoint, host: &Whereabouts) -> bool {
+    fn has_lost(&self, endpoint: &Endpoint, host: &HostAddresses) -> bool {
         !host.has(endpoint) && self.knows(endpoint)
     }
 
@@ -60,7 +60,7 @@ impl Places {
     /// Stale endpoints move to the end rather than being dropped, because peers that know them would report them again,
     /// and the address may come back. Names and a router's external address stay in place, because they may still lead
     /// to this host.
-    pub fn follow(&mut self, listed: &[Endpoint], host: &Whereabouts) -> Vec<Endpoint> {
+    pub fn follow(&mut self, listed: &[Endpoint], host: &HostAddresses) -> Vec<Endpoint> {
         let old_port = self.api_port.unwrap_or(host.api_port);
         let mut endpoints = listed.to_vec();
         if self.has_moved(listed, host) && !host.towards_peers.is_empty() {
@@ -89,9 +89,9 @@ impl Places {
 pub fn follow_host<L: Ledger>(
     ledger: &L,
     own: Own<'_>,
-    mut places: Places,
-    host: &Whereabouts,
-) -> Result<Places, L::Error> {
+    mut places: AddressHistory,
+    host: &HostAddresses,
+) -> Result<AddressHistory, L::Error> {
     let Some(row) = ledger.peer(own.author.peer_id)? else { return Ok(places) };
     let listed = row.all_endpoints();
     let endpoints = places.follow(&listed, host);

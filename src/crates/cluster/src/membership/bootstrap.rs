@@ -9,7 +9,7 @@ use arctic_core::{
 
 /// The peer name and credential description for a bootstrap. The operator supplies them, or they are generated.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct FirstWords {
+pub struct BootstrapNames {
     /// The name that the peer gives itself.
     pub name: String,
     /// The description of the first credential.
@@ -27,18 +27,18 @@ pub struct OwnSettings {
 
 /// The initial records of a newly bootstrapped cluster of one peer.
 #[derive(Debug, Clone)]
-pub struct Birth {
+pub struct BootstrapRecords {
     pub peer: PeerBody,
     pub cluster: ClusterBody,
     pub credential: CredentialBody,
 }
 
-impl Birth {
+impl BootstrapRecords {
     /// Builds the initial records with a new cluster id and client id. `secret` is the client secret that the operator
     /// is shown.
     pub fn new(
         author: &Author,
-        words: FirstWords,
+        words: BootstrapNames,
         settings: OwnSettings,
         license: &LicenseDocument,
         secret: &Secret,

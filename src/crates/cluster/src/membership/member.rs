@@ -11,7 +11,7 @@
 use super::{
     Acceptance, Attempts, Author, By, IDENTITY_CONFLICT_HINT, Ledger, LedgerView, Own, accept, approval, discovered,
     forget, forget_unvouched, merge_records, peer_was_revoked, remove_peer, renew_vouchers, resume_writing,
-    retire_revoked_credentials, take_grounds, trim_tombstones, withdraw_trust, write_anew,
+    retire_revoked_credentials, rewrite_record, take_grounds, trim_tombstones, withdraw_trust,
 };
 use crate::{
     gossip::{Event, Facts, Gossip, Local, Reject},
@@ -27,7 +27,7 @@ use std::{collections::BTreeSet, sync::Arc};
 
 /// A follow-up action to run after a membership decision has been committed.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Then {
+pub enum FollowUp {
     /// The set of trusted peers may have changed. The listed records were stored without passing through gossip, and
     /// must be given to the gossip state machine before the new set, because trust may depend on them.
     Trust(Vec<Record>),
@@ -60,19 +60,24 @@ pub struct Member {
 impl Member {
     /// Handles a gossip event that does not change the ledger, and returns its follow-up actions. Returns `None` if the
     /// event must be committed instead.
-    pub fn note(event: &Event) -> Option<Vec<Then>> {
+    pub fn note(event: &Event) -> Option<Vec<FollowUp>> {
         match event {
             Event::PeerStatus { peer, status } => tracing::info!(%peer, ?status, "peer status changed"),
             Event::TwoCopies(peer) => {
                 tracing::warn!(%peer, "two running agents use this peer's identity; rejecting the second agent");
             }
-            Event::Moved(peer, endpoints) => return Some(vec![Then::Moved(*peer, endpoints.clone())]),
+            Event::Moved(peer, endpoints) => return Some(vec![FollowUp::Moved(*peer, endpoints.clone())]),
             _ => return None,
         }
         Some(Vec::new())
     }
 
-    pub fn commit<L: Ledger>(ledger: &L, own: Own<'_>, event: &Event, now: UnixTime) -> Result<Vec<Then>, L::Error> {
+    pub fn commit<L: Ledger>(
+        ledger: &L,
+        own: Own<'_>,
+        event: &Event,
+        now: UnixTime,
+    ) -> Result<Vec<FollowUp>, L::Error> {
         let author = own.author;
         match event {
             Event::Merge(records) => {
@@ -94,7 +99,7 @@ impl Member {
             }
             Event::Vouched(voucher) => {
                 let met = discovered(ledger, own, voucher, now)?;
-                return Ok(met.map(|(peer, endpoints)| Then::Vouched(peer, endpoints)).into_iter().collect());
+                return Ok(met.map(|(peer, endpoints)| FollowUp::Vouched(peer, endpoints)).into_iter().collect());
             }
             Event::AdoptOwnVersion(version) => {
                 tracing::warn!(
@@ -104,7 +109,7 @@ impl Member {
                 );
                 ledger.set_own_version((*version).max(ledger.own_version()?))?;
             }
-            Event::WriteAnew(key) => write_anew(ledger, author, key)?,
+            Event::WriteAnew(key) => rewrite_record(ledger, author, key)?,
             Event::Forgotten(gone) => forget(ledger, gone)?,
             Event::Contested(true) => {
                 tracing::warn!(
@@ -125,14 +130,14 @@ impl Member {
     }
 
     /// Stores a peer that has passed a handshake.
-    pub fn accept<L: Ledger>(ledger: &L, own: Own<'_>, acceptance: &Acceptance) -> Result<Vec<Then>, Refused> {
+    pub fn accept<L: Ledger>(ledger: &L, own: Own<'_>, acceptance: &Acceptance) -> Result<Vec<FollowUp>, Refused> {
         let peer = acceptance.accepted.peer_id;
         if acceptance.begun == By::Agent && ledger.peer(peer).map_err(Into::into)?.is_none() {
             // The voucher for the peer's key was withdrawn or expired while the handshake was running.
             return Err(Refused::new(Code::HandshakeFailed, format!("no trusted peer vouches for {peer} any longer")));
         }
         let brought = accept(ledger, own, acceptance)?;
-        Ok(vec![Then::Accepted(peer), Then::Trust(brought)])
+        Ok(vec![FollowUp::Accepted(peer), FollowUp::Trust(brought)])
     }
 
     /// Removes a remote peer for `peers delete`. Returns `None` if the peer is unknown. The removed host still has the
@@ -142,7 +147,7 @@ impl Member {
         own: Own<'_>,
         peer: PeerId,
         now: UnixTime,
-    ) -> Result<Option<Vec<Then>>, L::Error> {
+    ) -> Result<Option<Vec<FollowUp>>, L::Error> {
         let name = ledger.peer(peer)?.map(|row| clip(&row.display_name()));
         if remove_peer(ledger, own.author, peer, now)?.is_none() {
             return Ok(None);
@@ -157,7 +162,7 @@ impl Member {
         own: Own<'_>,
         peer: PeerId,
         now: UnixTime,
-    ) -> Result<Vec<Then>, L::Error> {
+    ) -> Result<Vec<FollowUp>, L::Error> {
         if withdraw_trust(ledger, own.author, peer)? {
             tracing::warn!(%peer, "peer does not accept this agent, so this agent no longer trusts the peer; add the peer again to \
                  restore trust");
@@ -172,15 +177,15 @@ impl Member {
         own: Own<'_>,
         peer: PeerId,
         grounds: &[Record],
-    ) -> Result<Vec<Then>, L::Error> {
+    ) -> Result<Vec<FollowUp>, L::Error> {
         let revocations = take_grounds(ledger, own.author, grounds)?;
-        Ok(vec![if revocations.is_empty() { Then::Unknown(peer) } else { Then::Trust(revocations) }])
+        Ok(vec![if revocations.is_empty() { FollowUp::Unknown(peer) } else { FollowUp::Trust(revocations) }])
     }
 
     /// Runs periodic maintenance: renews this agent's vouchers, drops expired approvals and candidates without a
     /// voucher (cluster.md §4), and trims tombstones. Call it every
     /// [`VOUCHER_CHECK_INTERVAL`](super::VOUCHER_CHECK_INTERVAL).
-    pub fn tend_records<L: Ledger>(ledger: &L, own: Own<'_>, now: UnixTime) -> Result<Vec<Then>, L::Error> {
+    pub fn tend_records<L: Ledger>(ledger: &L, own: Own<'_>, now: UnixTime) -> Result<Vec<FollowUp>, L::Error> {
         let count = renew_vouchers(ledger, own, now)?;
         if count > 0 {
             tracing::debug!(count, "renewed vouchers for trusted peers");
@@ -226,35 +231,35 @@ impl Member {
     }
 
     /// Runs the follow-up actions of a committed membership change. Returns whether a handshake should now be started.
-    pub fn follow<L: LedgerView>(&mut self, ledger: &L, steps: Vec<Then>, now: Mono) -> Result<bool, L::Error> {
+    pub fn follow<L: LedgerView>(&mut self, ledger: &L, steps: Vec<FollowUp>, now: Mono) -> Result<bool, L::Error> {
         let mut is_due = false;
         for step in steps {
             let attempts = &mut self.attempts;
             is_due |= match step {
-                Then::Trust(brought) => {
+                FollowUp::Trust(brought) => {
                     self.sync_trust(ledger, brought, now)?;
                     false
                 }
-                Then::Accepted(peer) => {
+                FollowUp::Accepted(peer) => {
                     attempts.handle_trusted(peer, now);
                     false
                 }
-                Then::Vouched(peer, endpoints) => {
+                FollowUp::Vouched(peer, endpoints) => {
                     attempts.handle_voucher(peer, endpoints);
                     true
                 }
-                Then::Moved(peer, endpoints) => {
+                FollowUp::Moved(peer, endpoints) => {
                     ledger.peer(peer)?.is_some_and(|row| attempts.handle_endpoints(&row, &endpoints))
                 }
-                Then::Contacted(peer) => ledger.peer(peer)?.is_some_and(|row| attempts.handle_contact(&row, now)),
-                Then::Unknown(peer) => {
+                FollowUp::Contacted(peer) => ledger.peer(peer)?.is_some_and(|row| attempts.handle_contact(&row, now)),
+                FollowUp::Unknown(peer) => {
                     let is_due = ledger.peer(peer)?.is_some_and(|row| attempts.handle_unknown_there(&row, now));
                     if is_due {
                         tracing::info!(%peer, "peer no longer knows this agent; starting a new handshake");
                     }
                     is_due
                 }
-                Then::Forgotten => {
+                FollowUp::Forgotten => {
                     let known: BTreeSet<PeerId> = ledger.peers()?.into_iter().map(|row| row.peer_id).collect();
                     attempts.retain(|peer| known.contains(&peer));
                     false
@@ -326,17 +331,17 @@ impl From<Reject> for Refused {
     }
 }
 
-fn end_of_trust<L: Ledger>(ledger: &L, own: Own<'_>, now: UnixTime) -> Result<Vec<Then>, L::Error> {
+fn end_of_trust<L: Ledger>(ledger: &L, own: Own<'_>, now: UnixTime) -> Result<Vec<FollowUp>, L::Error> {
     let mut steps = forget_unvouched_candidates(ledger, own, now)?;
-    steps.insert(0, Then::Trust(Vec::new()));
+    steps.insert(0, FollowUp::Trust(Vec::new()));
     Ok(steps)
 }
 
 /// Forgets the candidates that no trusted peer vouches for any longer, and returns the follow-up actions.
-fn forget_unvouched_candidates<L: Ledger>(ledger: &L, own: Own<'_>, now: UnixTime) -> Result<Vec<Then>, L::Error> {
+fn forget_unvouched_candidates<L: Ledger>(ledger: &L, own: Own<'_>, now: UnixTime) -> Result<Vec<FollowUp>, L::Error> {
     let met = forget_unvouched(ledger, own, now)?;
-    let met = met.into_iter().map(|(peer, endpoints)| Then::Vouched(peer, endpoints));
-    Ok(std::iter::once(Then::Forgotten).chain(met).collect())
+    let met = met.into_iter().map(|(peer, endpoints)| FollowUp::Vouched(peer, endpoints));
+    Ok(std::iter::once(FollowUp::Forgotten).chain(met).collect())
 }
 
 fn revokes_client(record: &Record) -> bool {

@@ -25,18 +25,19 @@ mod new_cluster;
 mod own_records;
 mod reached;
 mod removal;
+mod renamed;
 #[cfg(test)]
 mod tests;
 
 pub use accept::{
     Acceptance, By, VOUCHER_CHECK_INTERVAL, accept, discovered, forget_unvouched, learn_own_endpoints, renew_vouchers,
 };
-pub use addresses::{Places, Whereabouts, follow_host};
+pub use addresses::{AddressHistory, HostAddresses, follow_host};
 pub use approval::{
     APPROVAL_LIFETIME, ModeChange, admission_mode, approve_key, end_approval, mode_change, set_admission_mode,
 };
 pub use attempts::{Attempts, JOINS_AT_ONCE_MAX, RENEWAL_PAUSE, RENEWAL_PAUSE_MAX};
-pub use bootstrap::{Birth, FirstWords, OwnSettings, publish_settings};
+pub use bootstrap::{BootstrapNames, BootstrapRecords, OwnSettings, publish_settings};
 pub use cluster::{ClusterFacts, merge_records};
 pub use confirm::{Kept, KeptService, PendingConfirm, Restored, keep_services, restore_services};
 pub use context::{HandshakeContext, Own, handshake_context};
@@ -47,10 +48,11 @@ pub use credentials::{
 pub use ledger::{
     Author, IDENTITY_CONFLICT_HINT, IdentityConflict, Ledger, LedgerView, Origin, PeerRow, Put, read_service,
 };
-pub use member::{Member, Then, facts};
-pub use new_cluster::{begin_anew, creator_of};
-pub use own_records::{forget, resume_writing, trim_tombstones, write_anew};
+pub use member::{FollowUp, Member, facts};
+pub use new_cluster::{creator_of, start_new_cluster};
+pub use own_records::{forget, resume_writing, rewrite_record, trim_tombstones};
 pub use reached::{Detour, Reached};
 pub use removal::{
     Departure, delete_service_of_departed, grounds, leave, peer_was_revoked, remove_peer, take_grounds, withdraw_trust,
 };
+pub use renamed::*;

@@ -15,7 +15,7 @@ pub fn creator_of(records: &[Record], id: ClusterId) -> Option<PeerId> {
 /// Starts a new cluster with the given id. It deletes all other peers, all their records and all of this peer's
 /// services, but keeps this peer's credentials and revocations. `foreign` must list the keys of all records that other
 /// peers own.
-pub fn begin_anew<L: Ledger>(
+pub fn start_new_cluster<L: Ledger>(
     ledger: &L,
     author: &Author,
     foreign: &[RecordKey],

@@ -25,7 +25,7 @@ pub fn resume_writing<L: Ledger>(ledger: &L, author: &Author) -> Result<(), L::E
 }
 
 /// Rewrites one of this peer's records with a new version, to supersede outdated content that peers still have.
-pub fn write_anew<L: Ledger>(ledger: &L, author: &Author, key: &RecordKey) -> Result<(), L::Error> {
+pub fn rewrite_record<L: Ledger>(ledger: &L, author: &Author, key: &RecordKey) -> Result<(), L::Error> {
     match ledger.record(key)?.filter(|held| !held.deleted) {
         Some(held) if !ledger.is_contested()? => ledger.put_own(author, &key.kind, &key.id, &held.body).map(drop),
         _ => Ok(()),

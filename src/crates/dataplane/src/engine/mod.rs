@@ -21,7 +21,7 @@ use arctic_core::{
     routing::Forwarding,
 };
 use arctic_host::env::{EngineSetup, InterceptPorts, TunnelState, system_seed};
-use arctic_linux::{Repeater, sockets};
+use arctic_linux::{Duplicator, sockets};
 use arctic_transport::budget::Budget;
 use queries::Queries;
 use std::{
@@ -121,7 +121,7 @@ impl Engine {
         own_ports.extend(ports.iter().flat_map(|p| [Some(p.v4), p.v6]).flatten());
         let host = Arc::new(Host { id: config.local, own_mark: config.own_mark, own_ports });
         let repeater = ports.and_then(|_| {
-            let made = Repeater::new();
+            let made = Duplicator::new();
             made.inspect_err(|e| {
                 tracing::info!("cannot enable duplication of small TCP segments, so lossy paths will be slower: {e}")
             })
@@ -293,7 +293,7 @@ fn assemble(
     forwarding: &Snapshots,
     timing: Timing,
     control: &Control,
-    repeater: Option<Repeater>,
+    repeater: Option<Duplicator>,
     tunnel: mpsc::Sender<TunnelProbe>,
 ) -> Result<Parts, EngineError> {
     let (local, lifecycle, snapshots) = (host.id, || control.lifecycle().clone(), || forwarding.clone());

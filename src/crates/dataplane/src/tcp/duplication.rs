@@ -6,7 +6,7 @@ use arctic_core::{
     model::{PeerId, lock},
     routing::Forwarding,
 };
-use arctic_linux::{Repeater, sockets::DataSegments};
+use arctic_linux::{Duplicator, sockets::DataSegments};
 use std::{
     collections::BTreeMap,
     sync::{Mutex, MutexGuard},
@@ -61,12 +61,12 @@ impl PathLoss {
 
 pub(crate) struct Duplication {
     /// The kernel facility that duplicates segments, or `None` without privileges or kernel support.
-    repeater: Option<Repeater>,
+    repeater: Option<Duplicator>,
     paths: Mutex<BTreeMap<PeerId, PathLoss>>,
 }
 
 impl Duplication {
-    pub fn new(repeater: Option<Repeater>) -> Self {
+    pub fn new(repeater: Option<Duplicator>) -> Self {
         Self { repeater, paths: Mutex::default() }
     }
 

@@ -6,7 +6,7 @@ use super::{
     stream::TlsStream,
 };
 use arctic_core::{model::PeerId, routing::Forwarding};
-use arctic_linux::Repeater;
+use arctic_linux::Duplicator;
 use tokio::net::TcpStream;
 
 pub(crate) struct Tuning {
@@ -16,7 +16,7 @@ pub(crate) struct Tuning {
 
 impl Tuning {
     /// Creates the tuning state. Without a `repeater`, no segments are duplicated.
-    pub fn new(repeater: Option<Repeater>) -> Self {
+    pub fn new(repeater: Option<Duplicator>) -> Self {
         Self { pacing: Pacing::default(), duplication: Duplication::new(repeater) }
     }
 

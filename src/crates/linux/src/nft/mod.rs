@@ -14,7 +14,7 @@ mod written;
 
 pub use barrier::find as find_barriers;
 pub use content::{concerns_us, expected, is_deletion_of_our_table};
-pub use repeat::Repeater;
+pub use repeat::Duplicator;
 pub use written::Written;
 
 use super::failed;

@@ -28,12 +28,12 @@ const PRIORITY: u32 = 0xa7c7_0000;
 /// after a reload.
 const PROCESSES_MAX: u32 = 16;
 
-pub struct Repeater {
+pub struct Duplicator {
     priority: u32,
     _owner: Netlink,
 }
 
-impl Repeater {
+impl Duplicator {
     pub fn new() -> Result<Self, KernelError> {
         let mut number = 0;
         loop {

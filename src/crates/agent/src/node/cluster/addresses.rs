@@ -6,7 +6,7 @@ use crate::{
     node::state::{LocalPeer, Shared},
     store::{PeerRow, Store, StoreError, Tx},
 };
-use arctic_cluster::membership::{self, Own, Whereabouts};
+use arctic_cluster::membership::{self, HostAddresses, Own};
 use arctic_core::model::{Endpoint, UnixTime};
 use arctic_host::{
     env::Net,
@@ -83,7 +83,7 @@ impl AddressTracker {
         let (own, places) = self.store.read::<_, StoreError>(|v| Ok((v.peer(own_id)?, v.places()?)))?;
         let Some(own) = own else { return Ok(true) };
         let listed = own.all_endpoints();
-        let mut host = Whereabouts {
+        let mut host = HostAddresses {
             addresses: host.addresses().filter(|ip| is_advertisable(*ip)).collect(),
             api_port: self.local.own(&participant).api_port,
             towards_peers: vec![],

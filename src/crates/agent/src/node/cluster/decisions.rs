@@ -5,7 +5,7 @@ use crate::{
     node::state::{LocalPeer, Shared, SharedMember},
     store::{Store, StoreError, Tx},
 };
-use arctic_cluster::membership::{self, Member, Own, Then, VOUCHER_CHECK_INTERVAL};
+use arctic_cluster::membership::{self, FollowUp, Member, Own, VOUCHER_CHECK_INTERVAL};
 use arctic_core::{
     model::{Code, PeerId, Refused, UnixTime},
     wire::record::Record,
@@ -37,7 +37,7 @@ impl Decisions {
     pub async fn decide<E, F>(self: &Arc<Self>, decision: F) -> Result<(), E>
     where
         E: From<StoreError> + Send + 'static,
-        F: FnOnce(&Tx<'_>, Own<'_>, UnixTime) -> Result<Vec<Then>, E> + Send + 'static,
+        F: FnOnce(&Tx<'_>, Own<'_>, UnixTime) -> Result<Vec<FollowUp>, E> + Send + 'static,
     {
         let (this, participant, now) = (self.clone(), self.local.participant()?, self.clock.unix());
         let steps = self.store.write_as_member(move |tx| decision(tx, this.local.own(&participant), now)).await?;
@@ -45,7 +45,7 @@ impl Decisions {
     }
 
     /// Performs the follow-up steps of a membership decision that has been committed.
-    pub fn follow(&self, steps: Vec<Then>) -> Result<(), StoreError> {
+    pub fn follow(&self, steps: Vec<FollowUp>) -> Result<(), StoreError> {
         if steps.is_empty() {
             return Ok(());
         }
@@ -79,7 +79,7 @@ impl Decisions {
     /// Gossips the tombstone of a service whose owner has left the cluster. [`membership::delete_service_of_departed`]
     /// writes such tombstones.
     pub fn tell_of_tombstone(&self, tombstone: &Record) -> Result<(), Refused> {
-        Ok(self.follow(vec![Then::Trust(vec![tombstone.clone()])])?)
+        Ok(self.follow(vec![FollowUp::Trust(vec![tombstone.clone()])])?)
     }
 
     /// Periodically maintains this agent's vouchers for its peers, and the stored vouchers for agents that it does not

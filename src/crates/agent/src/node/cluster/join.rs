@@ -24,7 +24,7 @@ use arctic_cluster::{
         Responder, ReverseAnswer, Target,
     },
     license::Entitlement,
-    membership::{self, Acceptance, By, HandshakeContext, Member, Then},
+    membership::{self, Acceptance, By, FollowUp, HandshakeContext, Member},
 };
 use arctic_core::{
     model::{Code, Endpoint, Mono, PeerId, PublicKey, Refused, Rng, lock},
@@ -363,7 +363,7 @@ impl Handshakes {
         })?;
         // The gossip driver must erase the session's keys when the session expires.
         self.member.wake_driver();
-        self.decisions.follow(vec![Then::Contacted(init.peer_id)])?;
+        self.decisions.follow(vec![FollowUp::Contacted(init.peer_id)])?;
         serde_json::to_value(response).map_err(Refused::internal)
     }
 

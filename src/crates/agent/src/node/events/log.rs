@@ -37,12 +37,12 @@ pub const EVENT_TYPES: [&str; 24] = [
 
 /// The type and the data of an event that has not been recorded yet.
 #[derive(Debug, Clone, PartialEq)]
-pub struct News {
+pub struct NewEvent {
     pub kind: &'static str,
     pub data: Value,
 }
 
-impl News {
+impl NewEvent {
     pub fn new(kind: &'static str, data: Value) -> Self {
         Self { kind, data }
     }
@@ -80,8 +80,8 @@ impl EventLog {
         Self { start: start.to_owned(), history: History::open(data_dir.join("events.jsonl")) }
     }
 
-    pub fn record(&self, news: impl IntoIterator<Item = News>, at: UnixTime) {
-        self.history.record(news.into_iter().map(|News { kind, data }| {
+    pub fn record(&self, news: impl IntoIterator<Item = NewEvent>, at: UnixTime) {
+        self.history.record(news.into_iter().map(|NewEvent { kind, data }| {
             debug_assert!(EVENT_TYPES.contains(&kind), "{kind} is not an event type");
             let data = serde_json::value::to_raw_value(&data).expect("a JSON value always serializes");
             Event { start: self.start.clone(), kind: kind.to_owned(), at, data }
@@ -126,7 +126,7 @@ mod tests {
 
     fn log(directory: &Path, start: &str, count: usize) -> EventLog {
         let log = EventLog::open(directory, start);
-        log.record((0..count).map(|n| News::new("peer.added", json!({ "n": n }))), UnixTime::from_secs(1));
+        log.record((0..count).map(|n| NewEvent::new("peer.added", json!({ "n": n }))), UnixTime::from_secs(1));
         log
     }
 

@@ -6,7 +6,7 @@ pub mod log;
 pub mod observe;
 
 use arctic_host::env::Clock;
-use log::{EventLog, News};
+use log::{EventLog, NewEvent};
 use std::{path::Path, sync::Arc};
 use tokio::sync::Notify;
 
@@ -27,7 +27,7 @@ impl Events {
         &self.log
     }
 
-    pub fn record(&self, news: impl IntoIterator<Item = News>) {
+    pub fn record(&self, news: impl IntoIterator<Item = NewEvent>) {
         self.log.record(news, self.clock.unix());
     }
 

@@ -1,7 +1,7 @@
 //! Generates events by comparing snapshots of the agent's state whenever the state may have changed. It therefore does
 //! not matter whether a change came from the API, gossip, a handshake or a timer.
 
-use super::{Events, log::News};
+use super::{Events, log::NewEvent};
 use crate::{
     node::{
         cluster::{
@@ -85,14 +85,14 @@ struct Snapshot {
 
 impl Snapshot {
     /// Returns the events for the changes since the snapshot `before`.
-    fn events_since(&self, before: &Snapshot) -> Vec<News> {
+    fn events_since(&self, before: &Snapshot) -> Vec<NewEvent> {
         let mut news = Vec::new();
         if !Arc::ptr_eq(&self.held, &before.held) {
             news.extend(self.held.events_since(&before.held));
         }
         if self.lock.as_ref().map(|(token, _)| token) != before.lock.as_ref().map(|(token, _)| token) {
             let reported = |kind, lock: &Option<(Digest, Value)>| {
-                lock.as_ref().map(|(_, shown)| News::new(kind, json!({ "lock": shown })))
+                lock.as_ref().map(|(_, shown)| NewEvent::new(kind, json!({ "lock": shown })))
             };
             news.extend(reported("cluster.unlocked", &before.lock));
             news.extend(reported("cluster.locked", &self.lock));
@@ -100,7 +100,7 @@ impl Snapshot {
         if let Some((state, since)) = self.license
             && before.license.map(|(state, _)| state) != Some(state)
         {
-            news.push(News::new("license.state", json!({"state": state, "since": since})));
+            news.push(NewEvent::new("license.state", json!({"state": state, "since": since})));
         }
         for (id, conditions) in &self.conditions {
             let old = before.conditions.get(id).map_or(&[][..], Vec::as_slice);
@@ -113,7 +113,7 @@ impl Snapshot {
                 let mut data = self.held.subject(service);
                 data["current_target_peer_id"] = json!(target);
                 data["current_target_peer_name"] = json!(self.held.name_of(*target));
-                news.push(News::new("service.switched", data));
+                news.push(NewEvent::new("service.switched", data));
             }
         }
         for (id, choice) in &self.choices {
@@ -123,12 +123,12 @@ impl Snapshot {
                 let mut data = self.held.subject(service);
                 data["effective_transport"] = json!(choice.transport);
                 data["reason"] = json!(choice.reason);
-                news.push(News::new("service.transport", data));
+                news.push(NewEvent::new("service.transport", data));
             }
         }
         for (reconciler, repairs) in &self.drift_repairs {
             for _ in before.drift_repairs.get(reconciler).copied().unwrap_or(0)..*repairs {
-                news.push(News::new("drift.repaired", json!({"reconciler": reconciler})));
+                news.push(NewEvent::new("drift.repaired", json!({"reconciler": reconciler})));
             }
         }
         news
@@ -136,16 +136,16 @@ impl Snapshot {
 
     /// Returns an event if this process has enabled IP forwarding since the last report. `reported` is the number of
     /// changes that were already reported.
-    fn forwarding_event(&self, reported: u64) -> Option<News> {
+    fn forwarding_event(&self, reported: u64) -> Option<NewEvent> {
         let IpForwarding { turned_on, changes, .. } = &self.ip_forwarding;
         (*changes > reported).then(|| {
             let settings: Vec<_> =
                 turned_on.iter().map(|family| HostSetting::forwarding(*family).assignment()).collect();
-            News::new("forwarding.enabled", json!({ "settings": settings.join(" ") }))
+            NewEvent::new("forwarding.enabled", json!({ "settings": settings.join(" ") }))
         })
     }
 
-    fn condition_events(&self, id: ServiceId, old: &[Condition], new: &[Condition]) -> Vec<News> {
+    fn condition_events(&self, id: ServiceId, old: &[Condition], new: &[Condition]) -> Vec<NewEvent> {
         let about = |service: &Service| self.held.subject(service);
         let Some(mut data) = self.held.services.get(&id).map(about) else { return Vec::new() };
         let mut news = Vec::new();
@@ -156,7 +156,7 @@ impl Snapshot {
                 data["reconciler"] = json!(failed.reconciler);
                 data["reason"] = json!(failed.reason);
                 data["message"] = json!(failed.message);
-                news.push(News::new("service.failed", data.clone()));
+                news.push(NewEvent::new("service.failed", data.clone()));
             }
         }
         if let Some(version) = applied_version(new)
@@ -166,37 +166,37 @@ impl Snapshot {
             data["reconciler"] = Value::Null;
             data["reason"] = json!("APPLIED");
             data["message"] = json!("every reconciler on this host has applied the service");
-            news.push(News::new("service.applied", data));
+            news.push(NewEvent::new("service.applied", data));
         }
         news
     }
 }
 
 impl StoreSnapshot {
-    fn events_since(&self, before: &StoreSnapshot) -> Vec<News> {
+    fn events_since(&self, before: &StoreSnapshot) -> Vec<NewEvent> {
         let mut news = Vec::new();
         for id in self.aliases.difference(&before.aliases) {
-            news.push(News::new("cluster.merged", json!({"cluster_id": self.cluster, "alias": id})));
+            news.push(NewEvent::new("cluster.merged", json!({"cluster_id": self.cluster, "alias": id})));
         }
-        let peer = |kind, id: &PeerId, name: &String| News::new(kind, json!({"peer_id": id, "name": name}));
+        let peer = |kind, id: &PeerId, name: &String| NewEvent::new(kind, json!({"peer_id": id, "name": name}));
         let added = self.peers.iter().filter(|(id, _)| !before.peers.contains_key(id));
         news.extend(added.map(|(id, name)| peer("peer.added", id, name)));
         let removed = before.peers.iter().filter(|(id, _)| !self.peers.contains_key(id));
         news.extend(removed.map(|(id, name)| peer("peer.removed", id, name)));
         for (id, service) in &self.services {
             match before.services.get(id) {
-                None => news.push(News::new("service.created", self.subject(service))),
+                None => news.push(NewEvent::new("service.created", self.subject(service))),
                 Some(old) if old.version != service.version => news.extend(self.change_of_service(old, service)),
                 Some(_) => {}
             }
         }
         let deleted = before.services.iter().filter(|(id, _)| !self.services.contains_key(id));
-        news.extend(deleted.map(|(_, service)| News::new("service.deleted", before.subject(service))));
+        news.extend(deleted.map(|(_, service)| NewEvent::new("service.deleted", before.subject(service))));
         let credential = |kind, id: &ClientId, CredentialSnapshot { issuer, description, .. }: &CredentialSnapshot| {
             let issuer_name = self.name_of(*issuer).or_else(|| before.name_of(*issuer));
             let data = json!({"client_id": id, "description": description,
                 "issuer_peer_id": issuer, "issuer_peer_name": issuer_name});
-            News::new(kind, data)
+            NewEvent::new(kind, data)
         };
         for (id, held) in &self.credentials {
             match before.credentials.get(id) {
@@ -213,18 +213,18 @@ impl StoreSnapshot {
     }
 
     /// Returns the events for a new version of a service, whose fields, routes or both have changed.
-    fn change_of_service(&self, old: &Service, new: &Service) -> Vec<News> {
+    fn change_of_service(&self, old: &Service, new: &Service) -> Vec<NewEvent> {
         let mut news = Vec::new();
         let mut without_routes = new.body.clone();
         without_routes.routes.clone_from(&old.body.routes);
         (without_routes.next_route_id, without_routes.updated_at) = (old.body.next_route_id, old.body.updated_at);
         if without_routes != old.body {
-            news.push(News::new("service.updated", self.subject(new)));
+            news.push(NewEvent::new("service.updated", self.subject(new)));
         }
         if old.body.routes != new.body.routes {
             let (name, routes) = (&new.body.name, new.body.routes.len());
             let data = json!({"service_id": new.id, "name": name, "version": new.version, "routes": routes});
-            news.push(News::new("route.changed", data));
+            news.push(NewEvent::new("route.changed", data));
         }
         news
     }
@@ -299,7 +299,7 @@ struct HealthReports(BTreeMap<PeerId, ReportedHealth>);
 
 impl HealthReports {
     /// Returns the health events that are due now, and the time at which the next held-back event is due.
-    fn news(&mut self, now: Mono, current: &BTreeMap<PeerId, Health>) -> (Vec<News>, Option<Mono>) {
+    fn news(&mut self, now: Mono, current: &BTreeMap<PeerId, Health>) -> (Vec<NewEvent>, Option<Mono>) {
         self.0.retain(|peer, _| current.contains_key(peer));
         let (mut news, mut next) = (Vec::new(), None::<Mono>);
         for (peer, Health { name, status, reason }) in current {
@@ -329,7 +329,7 @@ impl HealthReports {
             if let Some(reason) = reason {
                 about["reason"] = json!(reason);
             }
-            news.push(News::new(kind, about));
+            news.push(NewEvent::new(kind, about));
         }
         (news, next)
     }
@@ -496,7 +496,7 @@ mod tests {
     use super::*;
     use arctic_core::model::{Rng, Route, ServiceBody};
 
-    fn kinds(news: &[News]) -> Vec<&'static str> {
+    fn kinds(news: &[NewEvent]) -> Vec<&'static str> {
         news.iter().map(|n| n.kind).collect()
     }
 

@@ -87,9 +87,10 @@ fn a_departed_peer_needs_an_operator_to_return_and_writes_higher_versions() {
         data_ports: DataPorts::default(),
         api_access: ApiAccess::Public,
     };
-    let words = FirstWords { name: "n0".into(), description: String::new() };
+    let words = BootstrapNames { name: "n0".into(), description: String::new() };
     let secret = Secret::mint(&mut rng);
-    let birth = Birth::new(&zero.author, words, settings, &zero.entitlement.document, &secret, NOW, &mut rng);
+    let birth =
+        BootstrapRecords::new(&zero.author, words, settings, &zero.entitlement.document, &secret, NOW, &mut rng);
     birth.write(&zero.ledger, &zero.author).unwrap();
     assert_eq!(world.prove(0, 1, Purpose::Add).err(), Some(Reason::Revoked));
     let Proven { initiated, answered } = world.prove(1, 0, Purpose::Add).unwrap();

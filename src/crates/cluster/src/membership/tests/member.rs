@@ -12,7 +12,7 @@ fn start(agent: &Agent) -> Member {
     Member::start(&agent.ledger, &agent.author, facts, Rng::from_seed([3; 32]), MONO).unwrap()
 }
 
-fn commit(agent: &Agent, event: &Event) -> Vec<Then> {
+fn commit(agent: &Agent, event: &Event) -> Vec<FollowUp> {
     Member::commit(&agent.ledger, agent.own(), event, NOW).unwrap()
 }
 
@@ -25,7 +25,7 @@ fn a_gossip_event_stays_at_the_head_of_the_queue_until_it_is_committed() {
     remove_peer(&one.ledger, &one.author, zero.id(), NOW).unwrap().unwrap();
     let removal = one.ledger.records_of(kind::REVOCATION).unwrap();
     let steps = Member::take_refusal(&zero.ledger, zero.own(), one.id(), &removal).unwrap();
-    assert_eq!(steps, [Then::Trust(removal)]);
+    assert_eq!(steps, [FollowUp::Trust(removal)]);
     member.follow(&zero.ledger, steps, MONO).unwrap();
     let event = member.next_event().unwrap();
     assert!(matches!(&*event, Event::Revoked { peer, .. } if *peer == zero.id()), "{event:?}");
@@ -72,7 +72,7 @@ fn withdrawing_the_last_voucher_drops_the_candidate_and_its_handshake() {
     let mut member = start(zero);
     assert_eq!(commit(zero, &Event::Merge(vec![record.clone()])), []);
     let steps = commit(zero, &Event::Vouched(Box::new(record.body_as().unwrap())));
-    assert!(matches!(&steps[..], [Then::Vouched(peer, _)] if *peer == two.id()));
+    assert!(matches!(&steps[..], [FollowUp::Vouched(peer, _)] if *peer == two.id()));
     assert!(member.follow(&zero.ledger, steps, MONO).unwrap());
     let proven = world.prove(0, 2, Purpose::Join).unwrap().initiated;
     let withdrawn = one.ledger.delete_own(&one.author, kind::VOUCHER, &word.id).unwrap();

@@ -132,10 +132,12 @@ impl World {
             data_ports: DataPorts::default(),
             api_access: ApiAccess::Public,
         };
-        let words = FirstWords { name: format!("n{n}"), description: String::new() };
+        let words = BootstrapNames { name: format!("n{n}"), description: String::new() };
         let secret = Secret::mint(rng);
         let ledger = MemoryLedger::default();
-        Birth::new(&author, words, settings, &license, &secret, born_at, rng).write(&ledger, &author).unwrap();
+        BootstrapRecords::new(&author, words, settings, &license, &secret, born_at, rng)
+            .write(&ledger, &author)
+            .unwrap();
         Agent {
             author,
             entitlement: Entitlement::new(license, &EffectiveClock::start(NOW, MONO)),

@@ -80,7 +80,7 @@ impl Pace {
         let mut restart = lock(&self.restart);
         let is_due = restart.look(now, &sending, Bbr::of(&*self.connection));
         self.bound(rate.map(|rate| rate as u64).into_iter().chain(restart.held()).min());
-        if is_due && let Err(e) = sockets::find_rate_anew(&*self.connection) {
+        if is_due && let Err(e) = sockets::restart_congestion_control(&*self.connection) {
             tracing::debug!("cannot restart congestion control on a connection: {e}");
         }
     }

@@ -263,7 +263,7 @@ impl TlsStream {
         let busy = SendingTime::of(&*self.tcp).ok()?;
         if busy.since(std::mem::replace(&mut self.busy_before, busy)).waited_for_reader() {
             // BBR mistakes a slow reader's rate for the link's rate, and would take long to find more bandwidth.
-            sockets::find_rate_anew(&*self.tcp).ok()?;
+            sockets::restart_congestion_control(&*self.tcp).ok()?;
             self.restart = Arc::default();
         }
         self.frames.as_mut()?.next_stream();

@@ -12,7 +12,7 @@ use crate::{
 use arctic_cluster::{
     handshake::{Asking, Reason},
     license::{EffectiveClock, LicenseDocument, check_admission},
-    membership::{Birth, FirstWords, OwnSettings},
+    membership::{BootstrapNames, BootstrapRecords, OwnSettings},
 };
 use arctic_core::{
     model::{ClientId, ClusterId, Code, Endpoint, Invitation, LicenseId, PeerId, PublicKey, Refused, Secret, UnixTime},
@@ -61,12 +61,12 @@ impl Membership {
         let identity = self.identity_or_mint(now)?;
         let mut rng = self.ids.fork_rng();
         let secret = Secret::mint(&mut rng);
-        let words = FirstWords {
+        let words = BootstrapNames {
             name: request.name.clone().unwrap_or_else(|| self.config.default_name.clone()),
             description: request.description.clone().unwrap_or_default(),
         };
         let settings = OwnSettings { endpoints: self.first_endpoints(&request), ..self.local.own_settings() };
-        let birth = Birth::new(&identity, words, settings, &license, &secret, now, &mut rng);
+        let birth = BootstrapRecords::new(&identity, words, settings, &license, &secret, now, &mut rng);
         let answer = Bootstrapped {
             peer_id: identity.peer_id,
             peer_public_key: identity.key.public(),

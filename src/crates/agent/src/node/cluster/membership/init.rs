@@ -60,7 +60,7 @@ impl Membership {
             .write_as_member(move |tx| -> Result<(), StoreError> {
                 let foreign = tx.all_records()?.into_iter().map(|r| r.key).filter(|k| k.owner != author.peer_id);
                 let foreign: Vec<RecordKey> = foreign.collect();
-                membership::begin_anew(tx, &author, &foreign, id, now)?;
+                membership::start_new_cluster(tx, &author, &foreign, id, now)?;
                 // Reverting an unconfirmed change would restore services of the old cluster.
                 tx.set_pending_confirm(None)
             })
