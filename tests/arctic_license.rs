@@ -114,7 +114,7 @@ fn an_issued_license_verifies_under_its_key_and_under_no_other() {
     assert!(out.contains(license["license_id"].as_str().unwrap()));
 
     let (_other_dir, other) = vendor();
-    assert!(fails(dir.path(), &["verify", "license.json", "--pub", &other]).contains("does not know"));
+    assert!(fails(dir.path(), &["verify", "license.json", "--pub", &other]).contains("does not trust"));
 
     fs::write(dir.path().join("changed.json"), text.replace("\"max_nodes\": 3", "\"max_nodes\": 4")).unwrap();
     let reason = fails(dir.path(), &["verify", "changed.json", "--pub", &public]);

@@ -175,7 +175,7 @@ fn a_second_agent_on_a_host_exits_without_disturbing_the_first() {
     let mut second = settings(&world.sites, "second", &[("TPROXY_PORT", "61001")]);
     second.api_port = 9090;
     let error = Agent::start(&world.sites.london, second).err().expect("the second agent must not start");
-    assert!(format!("{error:#}").contains("another arctic agent runs on this host"), "{error:#}");
+    assert!(format!("{error:#}").contains("another arctic agent is already running"), "{error:#}");
     let stable = |text: String| text.lines().filter(|l| !l.contains("expires")).map(str::to_owned).collect::<Vec<_>>();
     assert_eq!(stable(tables(&world.sites.london)), stable(before));
     assert_eq!(policy(&world.sites.london), rules);
@@ -193,7 +193,10 @@ fn a_shutdown_resets_idle_flows_without_waiting_for_them() {
     let log = london.settings().log();
     assert!(london.stop().unwrap().success());
     let log = std::fs::read_to_string(log).unwrap();
-    assert!(!log.contains("undelivered") && !log.contains("did not end"), "the shutdown ran into a timeout:\n{log}");
+    assert!(
+        !log.contains("undelivered") && !log.contains("did not stop within"),
+        "the shutdown ran into a timeout:\n{log}"
+    );
     captured.iter_mut().for_each(assert_reset);
     assert!(!sites.london.kernel_state().unwrap().contains("arctic"));
     assert!(tokyo.stop().unwrap().success());
@@ -221,7 +224,7 @@ fn connections_survive_a_reload() {
         let mut settings = settings(&sites, name, &[]);
         settings.replaces = Some(old.process().pid());
         let new = Agent::start(&old.host().clone(), settings).unwrap();
-        eventually("the old process is draining", PATIENCE, || new.log().unwrap().contains("retired: "));
+        eventually("the old process is draining", PATIENCE, || new.log().unwrap().contains("draining: "));
         carried.iter_mut().for_each(|flow| echo(flow).unwrap());
         wait_until_seen_from(&sites.client, SERVER, topology::TOKYO_LAN);
         carried.extend(flows(&sites));
@@ -314,7 +317,7 @@ fn assert_kcp_survives_reload(name: &str, prepare: impl FnOnce(&TwoSites)) {
             let mut settings = settings(&sites, name, &[]);
             settings.replaces = Some(old.process().pid());
             let new = Agent::start(&old.host().clone(), settings).unwrap();
-            eventually("the old process is draining", PATIENCE, || new.log().unwrap().contains("retired: "));
+            eventually("the old process is draining", PATIENCE, || new.log().unwrap().contains("draining: "));
             wait_until_seen_from(&sites.client, SERVER_DIRECT, world::exit_towards(SERVER_DIRECT));
             assert!(old.process().ended().unwrap().is_none(), "the old process must run while its connection is open");
             draining.push(old);

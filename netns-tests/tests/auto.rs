@@ -38,7 +38,7 @@ fn a_distant_target_uses_kcp_and_falls_back_to_tcp_if_udp_is_blocked_inbound() {
     // transports.
     assert_carried();
     operator.ok(&["services", "update", &world.tcp, "--transport", "auto", "--wait"]).unwrap();
-    wait_for_choice(operator, &world.tcp, "kcp", "the target is far");
+    wait_for_choice(operator, &world.tcp, "kcp", "the RTT to the target peer is high");
     assert_carried();
 
     // Block only inbound UDP. The datagrams that tokyo sends still arrive.
@@ -46,9 +46,9 @@ fn a_distant_target_uses_kcp_and_falls_back_to_tcp_if_udp_is_blocked_inbound() {
         udp dport { 51840, 61000 } drop; }; }";
     world.sites.tokyo.sh(&format!("nft '{closed}'")).unwrap();
     assert_carried();
-    wait_for_choice(operator, &world.tcp, "tcp", "does not answer by UDP");
+    wait_for_choice(operator, &world.tcp, "tcp", "does not respond over UDP");
     assert_carried();
 
     world.sites.tokyo.sh("nft delete table inet closed").unwrap();
-    wait_for_choice(operator, &world.tcp, "kcp", "the target is far");
+    wait_for_choice(operator, &world.tcp, "kcp", "the RTT to the target peer is high");
 }

@@ -255,7 +255,7 @@ fn a_failed_restore_changes_nothing_and_a_mismatched_key_prevents_startup() {
 
     fs::copy(london.settings().data_dir().join("peer.key"), data.join("peer.key")).unwrap();
     let refused = Agent::start(&tokyo.host, tokyo.settings()).err().expect("the agent must not start").to_string();
-    assert!(refused.contains("not the peer that the database belongs to"), "{refused}");
+    assert!(refused.contains("the database belongs to another peer"), "{refused}");
 }
 
 #[test]

@@ -128,7 +128,10 @@ fn one_file_creates_a_cluster_of_three_and_a_second_apply_changes_nothing() {
     let file = trio.file("cluster.yaml", &services);
     assert_eq!(trio.run(&["diff", &file, "--exit-code"]).exit, 10);
     let refused = trio.run(&["apply", &file]);
-    assert_eq!((refused.exit, refused.stderr.lines().next()), (2, Some("Error: confirmation needed: pass --yes")));
+    assert_eq!(
+        (refused.exit, refused.stderr.lines().next()),
+        (2, Some("Error: this command requires confirmation: pass --yes"))
+    );
     let first = trio.ok(&["apply", &file, "--yes"]);
     assert!(first.contains("Plan: 5 to add, 0 to change, 0 to delete"), "{first}");
     wait_for_table(&trio.sites.oslo, "10.92.0.0/16").unwrap();
@@ -162,7 +165,10 @@ fn one_file_creates_a_cluster_of_three_and_a_second_apply_changes_nothing() {
         [("l2t", 1)]
     );
     let refused = trio.run(&["apply", stale.to_str().unwrap(), "--yes"]);
-    assert_eq!((refused.exit, refused.stderr.lines().next()), (1, Some("Error: plan is stale")));
+    assert_eq!(
+        (refused.exit, refused.stderr.lines().next()),
+        (1, Some("Error: the plan is stale: the cluster has changed since it was created"))
+    );
     let history: Vec<Value> = trio.operator.json(&["compose", "history"]).unwrap();
     assert_eq!(history.len(), 2, "each change has a backup, except the one that created the cluster: {history:?}");
     assert_eq!(history[1]["change"], "compose apply fewer.yaml: ~ service l2t");
@@ -229,7 +235,7 @@ fn an_unreachable_peer_blocks_an_apply_but_not_a_service_deletion() {
     let more = trio.file("more.yaml", &(two + &to_oslo));
     let refused = trio.run(&["apply", &more, "--yes"]);
     assert_eq!(refused.exit, 4, "{refused:?}");
-    assert!(refused.stderr.contains("Error: peer oslo does not answer: "), "{}", refused.stderr);
+    assert!(refused.stderr.contains("Error: peer oslo does not respond: "), "{}", refused.stderr);
     assert_eq!(trio.services()[0].2, 1);
     // The lock needs every healthy peer. A peer that announces its shutdown becomes unhealthy at once, instead of after
     // 30 s of silence.
@@ -329,7 +335,7 @@ fn a_credentials_file_grants_access_and_is_saved_after_a_change() {
     let newcomer = Cli::new(&trio.sites.oslo, &trio.directory.join("newcomer")).unwrap();
     let refused = newcomer.run(&["compose", "diff", &file]).unwrap();
     assert_eq!(refused.exit, 5, "{refused:?}");
-    assert!(refused.stderr.contains("hint: --credentials-file FILE"), "{}", refused.stderr);
+    assert!(refused.stderr.contains("hint: pass --credentials-file FILE"), "{}", refused.stderr);
     let with = ["compose", "apply", &file, "--yes", "--credentials-file", path.to_str().unwrap()];
     let shared = newcomer.run(&with).unwrap();
     assert!(shared.exit == 3 && shared.stderr.contains("hint: chmod 600"), "{shared:?}");
@@ -358,7 +364,7 @@ fn a_change_via_another_peer_is_rolled_back_unless_confirmed() {
     let url = format!("http://{}:8080", ThreeSites::TOKYO);
     trio.ok(&["apply", &second, "--prune", "--yes", "--url", &url, "--confirm-within", "3600s"]);
     let refused = trio.run(&["apply", &first, "--prune", "--yes"]);
-    assert!(refused.exit == 1 && refused.stderr.contains("hint: arctic compose confirm"), "{refused:?}");
+    assert!(refused.exit == 1 && refused.stderr.contains("hint: run `arctic compose confirm`"), "{refused:?}");
     shorten_confirm_deadlines(&trio.operator).unwrap();
     eventually("the change is rolled back", PATIENCE, || {
         trio.ok(&["diff", &first, "--prune"]).ends_with("No changes\n")

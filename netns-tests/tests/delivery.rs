@@ -260,7 +260,7 @@ fn a_shutdown_after_a_reload_lets_the_draining_process_deliver_its_data() {
     let replaces = Some(old.process().pid());
     let settings = AgentSettings { replaces, ..AgentSettings::new(world.sites.lab.scratch(), "london") };
     let new = Agent::start(&world.sites.london, settings).unwrap();
-    eventually("the new process has taken over", PATIENCE, || new.log().unwrap().contains("retired: "));
+    eventually("the new process has taken over", PATIENCE, || new.log().unwrap().contains("draining: "));
     thread::scope(|scope| {
         let data = &data;
         let mut senders = vec![];

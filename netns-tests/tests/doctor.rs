@@ -62,10 +62,10 @@ fn assert_reported_until_fixed(operator: &Cli, id: &str, words: &str, apply_fix:
     wait_until_cleared(operator, id);
 }
 
-/// Asserts that a fix says what to check instead of giving a command. The agent does this if it cannot know the fix.
+/// Asserts that a fix is a sentence of advice, not a command to run. The agent does this if it cannot know the fix.
 #[track_caller]
 fn assert_is_advice(fix: &str) {
-    assert!(fix.starts_with("Check ") && !fix.contains("ssh "), "{fix}");
+    assert!(fix.starts_with(char::is_uppercase) && !fix.contains("ssh "), "{fix}");
 }
 
 #[test]
@@ -80,7 +80,7 @@ fn faults_of_hosts_peers_and_services_are_reported_until_the_fix_is_applied() {
     });
     let (operator, london, tokyo) = (&world.cluster.operator, &world.sites.london, &world.sites.tokyo);
 
-    for (id, words) in [("path.kcp", "does not answer over UDP"), ("path.tunnel", "10.71.0.2:51840/udp")] {
+    for (id, words) in [("path.kcp", "does not respond over UDP"), ("path.tunnel", "10.71.0.2:51840/udp")] {
         let advice = found(operator, id, words);
         assert_is_advice(&advice);
         assert!(advice.contains("UDP port 51840"), "{advice}");
@@ -269,7 +269,7 @@ fn a_reached_license_limit_and_an_interface_without_a_parent_are_reported() {
             Ok(())
         })
     };
-    found("license.limits", "2 peers exist, and the license allows 2");
+    found("license.limits", "no more peers can be added: the cluster has 2, and the license allows 2");
 
     sites.london.sh("ip route delete default; ip -6 route delete default").unwrap();
     operator.ok(&["services", "create", "--target-peer", "tokyo", "--name", "lan", "--requires-interface"]).unwrap();
@@ -320,8 +320,8 @@ fn removed_cloned_and_lagging_peers_are_reported() {
     });
 
     at_london.ok(&["peers", "delete", "oslo", "--yes"]).unwrap();
-    assert_reported_until_fixed(at_oslo, "identity.removed", "another member has removed this peer", |fix_text| {
-        run_fix(&fix_text.replace("MEMBER", &ThreeSites::LONDON.to_string()));
+    assert_reported_until_fixed(at_oslo, "identity.removed", "another peer has removed this host", |fix_text| {
+        run_fix(&fix_text.replace("PEER", &ThreeSites::LONDON.to_string()));
     });
 
     // Imitate a cloned virtual machine by copying tokyo's data directory.
@@ -330,9 +330,9 @@ fn removed_cloned_and_lagging_peers_are_reported() {
     let (from, to) = (settings("tokyo").data_dir(), copy.data_dir());
     sites.oslo.sh(&format!("mkdir -p {0} && cp -a {1}/. {0}", to.display(), from.display())).unwrap();
     let copy = Agent::start(&sites.oslo, copy).unwrap();
-    assert_is_advice(&found(at_london, "identity.duplicate", "two live copies of peer tokyo"));
+    assert_is_advice(&found(at_london, "identity.duplicate", "two running agents use the identity of peer tokyo"));
     let clone = Cli::new(&sites.oslo, &scratch.join("operator-tokyo")).unwrap();
-    found(&clone, "identity.duplicate", "another live copy of this peer's identity");
+    found(&clone, "identity.duplicate", "another running agent uses this agent's identity");
     assert!(copy.stop().unwrap().success());
     wait_until_cleared(at_london, "identity.duplicate");
 }
@@ -349,7 +349,7 @@ fn another_listener_on_the_nflog_group_is_reported() {
     let mut said = String::new();
     BufReader::new(listener.child().stderr.take().unwrap()).read_line(&mut said).unwrap();
     let mut cluster = Cluster::form(&sites, &Grant::default()).unwrap();
-    let process = format!("process {} listens to nflog group 61000", listener.pid());
+    let process = format!("process {} is already listening on nflog group 61000", listener.pid());
     assert_is_advice(&found(&cluster.operator, "answers.unheard", &process));
     listener.kill().unwrap();
     let settings = AgentSettings::new(sites.lab.scratch(), "london");
@@ -523,7 +523,7 @@ fn a_new_member_knows_peer_names_at_once_and_a_departed_target_is_reported() {
     }
 
     at_tokyo.ok(&["peers", "remove-self", "--yes"]).unwrap();
-    let fix = found(&at_oslo, "service.state", "its target has left the cluster");
+    let fix = found(&at_oslo, "service.state", "its target peer has left the cluster");
     assert_eq!(at_oslo.run(&["status"]).unwrap().exit, 6);
     at_oslo.ok(&fix.split(' ').skip(1).chain(["--yes"]).collect::<Vec<_>>()).unwrap();
     wait("status and doctor report no problem", PATIENCE, || {

@@ -78,7 +78,7 @@ fn busy_connections_survive_a_flush_of_all_rules() {
     world.wait_until_carried(PATIENCE);
     let (client, london) = (&world.sites.client, &world.sites.london);
     let wan = world.sites.wan.as_ref().unwrap();
-    let repairs = || world.cluster.london.log().unwrap().matches("tables are gone").count();
+    let repairs = || world.cluster.london.log().unwrap().matches("the nftables tables were deleted").count();
     let stop = AtomicBool::new(false);
     thread::scope(|scope| {
         let stopping = SetOnDrop(&stop);

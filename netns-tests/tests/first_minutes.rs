@@ -128,8 +128,8 @@ fn a_bad_join_command_says_why_and_an_interrupted_join_can_be_repeated() {
 
     assert_refused(&late.run_line(&line, "late"), 5, "used by another host");
     let fresh = join_command(&london.operator.ok(&["peers", "invite"]).unwrap());
-    assert_refused(&late.run_line(&fresh[..fresh.len() - 2], "late"), 2, "not copied whole");
-    assert_refused(&london.run_line(&fresh, "london"), 2, "made the invitation itself");
+    assert_refused(&late.run_line(&fresh[..fresh.len() - 2], "late"), 2, "the invitation is incomplete or damaged");
+    assert_refused(&london.run_line(&fresh, "london"), 2, "this agent created the invitation");
     assert_eq!(late.state(), "unbootstrapped");
 
     stranger.run_line(&up(&theirs), "stranger").ok().unwrap();

@@ -104,14 +104,14 @@ fn flows_shows_clients_byte_counts_and_the_reason_for_a_refusal() {
     drop(follow);
     println!("after {refusals} refusals: {reported}");
     assert!(
-        reported.contains(&format!("{CLIENT}:")) && reported.contains("destination refused the connection"),
+        reported.contains(&format!("{CLIENT}:")) && reported.contains("the destination refused the connection"),
         "{reported}"
     );
     let refused = flows(operator, &["--state", "refused"]);
-    assert!(refused.iter().all(|f| f["reason"] == "destination refused the connection"), "{refused:?}");
+    assert!(refused.iter().all(|f| f["reason"] == "the destination refused the connection"), "{refused:?}");
     let listed = operator.ok(&["flows", "--state", "refused"]).unwrap();
     println!("{listed}");
-    assert!(listed.lines().nth(1).unwrap().ends_with("destination refused the connection  tcp"), "{listed}");
+    assert!(listed.lines().nth(1).unwrap().ends_with("the destination refused the connection  tcp"), "{listed}");
 }
 
 /// A thousand TLS handshakes are expensive for unoptimized agents.

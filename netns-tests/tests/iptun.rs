@@ -178,7 +178,7 @@ fn the_tunnel_port_is_open_from_the_start_and_the_reconciler_logs_its_changes() 
     assert_eq!(forwards(&world.sites.tokyo), ("1\n".into(), "1\n".into()));
     let log = world.cluster.london.log().unwrap();
     let line = |part: &str| log.lines().any(|l| l.contains("component=iptunmgr reconciler=iptun") && l.contains(part));
-    assert!(line("started") && line("applied tunnel config: 1 services, 1 peers, by arctic-tun0"), "{log}");
+    assert!(line("started") && line("applied tunnel config: 1 services, 1 peers, via arctic-tun0"), "{log}");
 
     let services: Vec<serde_json::Value> = world.cluster.operator.json(&["services", "list"]).unwrap();
     let id = services[0]["id"].as_str().unwrap().to_owned();

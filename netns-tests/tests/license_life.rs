@@ -205,7 +205,7 @@ fn shows_a_warning_and_works(world: &World) {
     let traced = operator.run(&["peers", "list", "--trace"]).unwrap();
     assert_eq!(traced.exit, 0, "{traced:?}");
     assert!(traced.stderr.contains("x-arctic-license-state: warning"), "{traced:?}");
-    assert!(traced.stderr.contains("Warning: the license is in state warning"), "{traced:?}");
+    assert!(traced.stderr.contains("Warning: the license state is warning"), "{traced:?}");
     let status = operator.run(&["license", "status"]).unwrap();
     assert!(status.stdout.lines().any(|l| l.starts_with("State ") && l.ends_with("warning")), "{status:?}");
     assert!(status.stderr.contains("Warning: license expires at") && status.stderr.contains(RENEWAL), "{status:?}");
@@ -246,7 +246,7 @@ fn goes_read_only(world: &World) {
     let late = world.in_oslo.run(&["peers", "add", &format!("{LONDON_WAN}:{API_PORT}"), "--url", &url(SERVER)]);
     assert_refused(&late.unwrap(), &["handshake failed: license read-only"]);
     let listed = operator.run(&["peers", "list"]).unwrap();
-    assert!(listed.exit == 0 && listed.stderr.contains("Warning: the license is in state read_only"), "{listed:?}");
+    assert!(listed.exit == 0 && listed.stderr.contains("Warning: the license state is read_only"), "{listed:?}");
     assert_eq!(world.service_names(), ["london-to-tokyo"]);
     assert_eq!(world.ready().0, 200);
     echo(&mut flow).unwrap();
@@ -280,7 +280,7 @@ fn is_suspended(world: &World) {
         assert_forbidden(&operator.run(refused).unwrap(), "suspended");
     }
     let shown = operator.run(&["license", "status"]).unwrap();
-    assert!(shown.exit == 0 && shown.stderr.contains("license is suspended since"), "{shown:?}");
+    assert!(shown.exit == 0 && shown.stderr.contains("license has been suspended since"), "{shown:?}");
     operator.ok(&["cluster", "identity"]).unwrap();
     let late = world.in_oslo.run(&["peers", "add", &format!("{LONDON_WAN}:{API_PORT}"), "--url", &url(SERVER)]);
     assert_refused(&late.unwrap(), &["handshake failed: license suspended"]);
@@ -316,7 +316,7 @@ fn is_renewed(world: &mut World) {
     let add = ["peers", "add", &oslo, "--name", "oslo"];
     assert_forbids_more_nodes(&world.operator.run(&add).unwrap());
     let status = world.operator.ok(&["license", "status"]).unwrap();
-    assert!(status.lines().any(|l| l.starts_with("Nodes ") && l.ends_with("2 of 2")), "{status}");
+    assert!(status.lines().any(|l| l.starts_with("Peers ") && l.ends_with("2 of 2")), "{status}");
     let bigger = world.issue("bigger.json", now().plus(365 * DAY));
     world.operator.ok(&["license", "update", "--license-file", bigger.to_str().unwrap()]).unwrap();
     world.operator.ok(&add).unwrap();

@@ -137,7 +137,7 @@ fn services_and_routes_from_creation_to_deletion() {
     assert_eq!((count(&["peers", "list"]), count(&["services", "list"])), (1, 0));
     let (url, token) = (format!("http://{TOKYO_WAN}:{API_PORT}"), cluster.tokyo.settings().recovery_token());
     let there = ["status", "--url", &url, "--recovery-token-file", token.to_str().unwrap()];
-    let is_reported = || operator.run(&there).unwrap().stdout.contains("has removed this peer from the cluster");
+    let is_reported = || operator.run(&there).unwrap().stdout.contains("has removed this host from the cluster");
     eventually("tokyo reports that it was removed from the cluster", PATIENCE, is_reported);
 }
 

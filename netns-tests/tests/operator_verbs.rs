@@ -242,9 +242,9 @@ fn unconfirmed_changes_are_rolled_back_and_confirmed_ones_stay() {
     eventually("the change is rolled back on every peer", PATIENCE, || is(&first));
     operator.ok(&["compose", "apply", &second, "--prune", "--yes", "--confirm-within", "3600s"]).unwrap();
     let confirmed = operator.ok(&["compose", "confirm"]).unwrap();
-    assert_eq!(confirmed, "Confirmed: the changes of 2 peers stay\n");
+    assert_eq!(confirmed, "Confirmed the changes on 2 peers\n");
     assert!(is(&second));
-    assert_eq!(operator.ok(&["compose", "confirm"]).unwrap(), "Nothing waits for a confirmation\n");
+    assert_eq!(operator.ok(&["compose", "confirm"]).unwrap(), "No changes are waiting for confirmation\n");
 }
 
 // accepts: 000-12, 001-47, 001-50, 001-51

@@ -19,7 +19,7 @@ use netns_tests::vendor::Grant;
 use netns_tests::world::{PATIENCE, PRODUCT, wait};
 use serde_json::Value;
 
-const SILENCE: &str = "the target does not answer";
+const SILENCE: &str = "the target peer is not responding";
 
 /// Succeeds if `status`, `services list` and `routes explain` agree that the path to tokyo works, or that it does not.
 pub fn reports(operator: &Cli, works: bool) -> Result<()> {

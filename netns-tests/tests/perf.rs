@@ -78,7 +78,7 @@ fn a_comparison_survives_service_changes_and_blocks_a_second_measurement() {
         });
         let second = operator.run(&["perf", "tokyo", "--seconds", "1", "--max-mbps", "1"]).unwrap();
         // On a slow machine, the second measurement may start after the first has ended, and is then allowed.
-        let was_refused = second.exit == 1 && second.stderr.contains("being measured");
+        let was_refused = second.exit == 1 && second.stderr.contains("measurement is already running");
         assert!(was_refused || first.is_finished(), "{second:?}");
         for limit in ["100", "200"].into_iter().cycle().take_while(|_| !first.is_finished()) {
             operator.ok(&["services", "update", &world.tcp, "--bandwidth-limit", limit, "--wait"]).unwrap();

@@ -313,7 +313,7 @@ fn a_blocked_tunnel_port_is_reported_until_it_opens() {
     sites.tokyo.sh(&format!("nft '{closed}'")).unwrap();
     let Cluster { london: _london, tokyo: _tokyo, operator } = Cluster::form(&sites, &Grant::default()).unwrap();
     let service = serve_through_tokyo(&operator, &[SERVER_NET]).unwrap();
-    let message = "no answer from 10.71.0.2:51840/udp";
+    let message = "no response from 10.71.0.2:51840/udp";
     let took = wait("named", PATIENCE, || {
         let status = operator.run(&["status"])?;
         ensure!(status.exit == 6 && status.stdout.contains(message), "{}", status.stdout);

@@ -152,7 +152,7 @@ fn assert_not_replaced(agent: &mut Agent, operator: &Cli, setting: (&str, &str),
         let mut command = with_setting(agent, operator, arguments, setting);
         command.env("MAINPID", &pid).stderr(File::create(&errors).unwrap());
         let status = agent.host().spawn(command).unwrap().wait(PATIENCE).unwrap().expect("the new process exits");
-        assert!(!agent.log().unwrap().contains("retired"), "the agent started to drain for {setting:?}");
+        assert!(!agent.log().unwrap().contains("draining"), "the agent started to drain for {setting:?}");
         let said = fs::read_to_string(errors).unwrap();
         assert!(status.code() == Some(1) && said.contains(reason), "{setting:?}: {status}: {said}");
     }
@@ -170,11 +170,11 @@ fn a_reload_with_settings_that_cannot_work_leaves_the_agent_running() {
         site.gateway.run(|| (TcpListener::bind("0.0.0.0:9090").unwrap(), UdpSocket::bind("[::]:9090").unwrap()));
     let empty = site.file("/empty").display().to_string();
     for (setting, reason) in [
-        (("API_PORT", "9090"), "tcp port 9090 cannot be bound"),
-        (("KCP_PORT", "9090"), "udp port 9090 cannot be bound"),
+        (("API_PORT", "9090"), "cannot bind tcp port 9090"),
+        (("KCP_PORT", "9090"), "cannot bind udp port 9090"),
         (("API_BIND", "10.70.0.9"), "API_BIND=10.70.0.9 is not an address of this host"),
-        (("DATA_DIR", "/dev/null/data"), "cannot be used"),
-        (("DATA_DIR", empty.as_str()), "holds none"),
+        (("DATA_DIR", "/dev/null/data"), "cannot use data directory"),
+        (("DATA_DIR", empty.as_str()), "contains no cluster data"),
         (("LOG_LEVEL", "warning"), "LOG_LEVEL=warning"),
     ] {
         assert_not_replaced(&mut agent, &operator, setting, reason);
@@ -240,7 +240,7 @@ fn agent_check_distinguishes_the_agents_ports_from_those_of_other_programs() {
         let lines: Vec<Value> = serde_json::from_slice(&output.stdout).unwrap();
         lines.into_iter().find(|line| line["check"] == "API_PORT").unwrap()
     };
-    assert_eq!(api_line(("API_PORT", "8080"))["text"], "port 8080/tcp is held by the agent that runs");
+    assert_eq!(api_line(("API_PORT", "8080"))["text"], "port 8080/tcp is in use by the running agent");
     let taken = api_line(("API_PORT", "9090"));
     assert!(taken["ok"] == false && taken["fix"].as_str().unwrap().contains("API_PORT=9091"), "{taken}");
     let foreign = api_line(("API_BIND", "10.70.0.9"));

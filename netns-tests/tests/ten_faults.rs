@@ -74,7 +74,7 @@ mod slow {
         assert_identifies(&operator, "a wrong clock", "doctor", &["clock.skew", "the clock of oslo"]);
 
         let closed = format!("test {}", at(SERVER_DIRECT, 9));
-        assert_identifies(&operator, "a closed port", &closed, &["the server at 10.71.3.2:9 refused it"]);
+        assert_identifies(&operator, "a closed port", &closed, &["the server at 10.71.3.2:9 refused the connection"]);
 
         operator.ok(&["services", "create", "--target-peer", "oslo", "--name", "lon-osl"]).unwrap();
         let wrong = ["routes", "add", "--service", "lon-osl", "--dest-cidr", "10.71.3.2/32", "--wait"];
@@ -97,7 +97,7 @@ mod slow {
                     &operator,
                     "a limit that is reached",
                     "doctor",
-                    &["service.limit", "may carry 2"],
+                    &["service.limit", "is limited to 2 Mbit/s"],
                 ))
             },
         );
@@ -139,14 +139,14 @@ mod slow {
             &operator,
             "a blocked tunnel port",
             "ping tokyo",
-            &["tunnel", "silent", "does not answer by 1 of"],
+            &["tunnel", "silent", "does not respond to 1 of"],
         );
         sites.tokyo.sh("nft delete table inet closed").unwrap();
 
         assert!(london.stop().unwrap().success());
         let full = AgentSettings { disk: Some(SmallDisk::Full), ..settings("london") };
         let _london = Agent::start(&sites.london, full).unwrap();
-        let screen = assert_identifies(&operator, "a full disk", "doctor", &["disk.free", "MB left on its disk"]);
+        let screen = assert_identifies(&operator, "a full disk", "doctor", &["disk.free", "MB free"]);
         assert!(
             !screen.contains("path.api"),
             "an agent that has just started must not report its peers as unreachable:\n{screen}"

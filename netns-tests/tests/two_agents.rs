@@ -62,7 +62,7 @@ fn a_peer_announces_its_shutdown_and_does_not_wait_for_an_unreachable_peer() {
     let log = tokyo.settings().log();
     assert!(tokyo.stop().unwrap().success());
     let log = std::fs::read_to_string(log).unwrap();
-    assert!(!log.contains("did not end"), "the shutdown ran into its timeout:\n{log}");
+    assert!(!log.contains("did not stop within"), "the shutdown ran into its timeout:\n{log}");
     drop(london);
 }
 

@@ -36,7 +36,10 @@ fn login_stores_a_credential_created_with_the_recovery_token() {
     let (agent, _) = lab(LONDON);
     let station = Workstation::new();
     let url = agent.url();
-    station.args(&["login", "--url", &url]).fails(2, "Error: nothing says who logs in").says("--recovery-token-file");
+    station
+        .args(&["login", "--url", &url])
+        .fails(2, "Error: cannot log in without a credential or a recovery token")
+        .says("--recovery-token-file");
     let token = station.file("token", "rescue\n");
     let ran = station.args(&["login", "--url", &url, "--recovery-token-file", &token]).ok();
     assert!(ran.out.starts_with(&format!("Logged in to {CLUSTER} at london ({LONDON})\n")), "{}", ran.out);
@@ -69,7 +72,7 @@ fn a_leaked_credential_is_replaced_and_then_revoked() {
     let (agent, station) = lab(LONDON);
     agent.on("DELETE /v1/credentials/cli_1", 200, json!({"deleted":true}));
     let ran = station.run("credentials replace --yes").ok();
-    assert_eq!(ran.out, format!("Credential cli_1 ended; {MADE} is in the config file\n"));
+    assert_eq!(ran.out, format!("Credential cli_1 was revoked. Its replacement {MADE} is stored in the config file\n"));
     assert_eq!(entry(&station)["client_id"], MADE);
     let [made, ended] = order(&agent, ["POST /v1/credentials", "DELETE /v1/credentials/cli_1"]);
     assert!(made < ended);
@@ -85,9 +88,10 @@ fn a_new_credential_is_stored_before_the_issuer_of_the_current_one_is_deleted() 
     let (agent, station) = lab(TOKYO);
     let request = format!("DELETE /v1/peers/{TOKYO}");
     let asked = station.at_terminal("peers delete tokyo", "n\n").out;
-    for goes in
-        ["credential cli_1 (admin): yours, another one is stored first", "credential cli_2 (peers.read, monitoring)"]
-    {
+    for goes in [
+        "credential cli_1 (admin): this is yours, and a replacement is stored first",
+        "credential cli_2 (peers.read, monitoring)",
+    ] {
         assert!(asked.contains(goes), "{goes}: {asked}");
     }
     assert_eq!((agent.count("POST /v1/credentials"), agent.count(&request)), (0, 0));
@@ -108,14 +112,16 @@ fn an_agent_leaves_only_after_a_credential_from_another_peer_is_stored() {
     let refused = json!({"error":"peer tokyo cannot be reached","code":"PEER_UNREACHABLE"});
     agent.on(&format!("POST /v1/credentials @{TOKYO}"), 422, refused);
     let stays = station.run("remove-self --yes");
-    let stays =
-        stays.fails(1, "Error: this would end your own access: your credential goes with the peer that issued it");
+    let stays = stays.fails(
+        1,
+        "Error: refusing to remove this peer: it issued your credential, which would become invalid and lock you out",
+    );
     stays.says("peer tokyo cannot be reached");
     assert_eq!(agent.count("DELETE /v1/peers/self"), 0);
     let made = json!({"client_id":MADE,"client_secret":format!("{SECRET}2"),"scopes":["admin"]});
     agent.on(&format!("POST /v1/credentials @{TOKYO}"), 201, made);
     let leaves = station.run("remove-self --yes").ok();
-    assert_eq!(leaves.out, format!("Peer {LONDON} left the cluster; its agent stops\n"));
+    assert_eq!(leaves.out, format!("Peer {LONDON} left the cluster, and its agent is shutting down\n"));
     leaves.says(&format!("Name of {LONDON}: london"));
     let entry = entry(&station);
     assert_eq!((&entry["client_id"], &entry["peers"][0]["peer_id"]), (&json!(MADE), &json!(TOKYO)));

@@ -41,8 +41,10 @@ fn a_write_that_concerns_one_agent_never_falls_back_to_another() {
 #[test]
 fn a_cluster_wide_command_falls_back_to_another_agent_with_a_warning() {
     let (agent, station, away) = lab();
-    let warning =
-        format!("Warning: agent at 127.0.0.1:{away} does not answer: 127.0.0.1:{} does in its place", agent.port);
+    let warning = format!(
+        "Warning: the agent at 127.0.0.1:{away} does not respond; using the agent at 127.0.0.1:{} instead",
+        agent.port
+    );
     for line in [
         "peers list".to_owned(),
         "services list -q".to_owned(),
@@ -76,7 +78,7 @@ fn status_names_the_unreachable_agent() {
     );
     agent.on("GET /v1/cluster/status", 200, json!({"converged":true,"warnings":[]}));
     let status = station.run("status").ok();
-    assert!(status.out.contains(&format!("agent at 127.0.0.1:{away} does not answer")), "{}", status.out);
+    assert!(status.out.contains(&format!("agent at 127.0.0.1:{away} does not respond")), "{}", status.out);
     assert_eq!(status.err, "");
 }
 

@@ -102,7 +102,7 @@ fn a_failed_apply_cancels_its_rollback_timer() {
         let ran = pair.apply(&pair.file(&format!("{NEW_SERVICE}{ANOTHER}")), &["--confirm-within", "2m"]);
         assert_ne!(ran.code, 0, "{refused}");
         assert_eq!(pair.london.count(&format!("DELETE {CONFIRM}?id=cfm_1")), 1, "{refused}: {}", ran.err);
-        assert!(!ran.err.contains("Unless confirmed"), "{}", ran.err);
+        assert!(!ran.err.contains("will be reverted in"), "{}", ran.err);
     }
 }
 
@@ -113,9 +113,9 @@ fn nothing_is_applied_while_an_earlier_change_waits_for_its_confirmation() {
     pair.london.on(&format!("GET {CONFIRM}"), 200, json!({"pending":[pending],"unreached":[]}));
     let ran = pair.apply(&pair.file(NEW_SERVICE), &[]);
     assert_eq!(ran.code, 1, "{}", ran.err);
-    ran.says("Error: an earlier change waits for its confirmation\n");
+    ran.says("Error: cannot make changes while an earlier change is waiting for confirmation\n");
     ran.says("2026-01-01T00:10:00Z");
-    ran.says("hint: arctic compose confirm");
+    ran.says("hint: run `arctic compose confirm`");
     assert_eq!((pair.london.count("POST /v1/services"), pair.london.count("DELETE /v1/cluster/lock")), (0, 1));
 }
 
@@ -127,7 +127,7 @@ fn a_peer_with_internal_api_access_is_left_unchanged_with_a_warning() {
     pair.tokyo.on("GET /v1/peers", 403, refusal);
     let ran = pair.station.args(&["compose", "diff", &pair.file("")]).ok();
     assert_eq!(ran.out, "No changes\n");
-    ran.says("peer tokyo takes no operator requests");
+    ran.says("peer tokyo does not accept operator requests");
     // The apply also works if the internal peer is the first one in the file.
     let peers = Pair::peer("tokyo", &pair.tokyo) + &Pair::peer("london", &pair.london);
     let file = pair.file_of(&peers, &format!("{NEW_SERVICE}{ANOTHER}"));

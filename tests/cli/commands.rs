@@ -96,7 +96,7 @@ fn deletions_need_yes_without_a_terminal() {
         ("routes delete --service l2t --route 2".to_owned(), format!("DELETE /v1/services/{SVC}/routes/2"), service),
     ];
     for (line, request, named) in lines {
-        let refused = station.run(&line).fails(2, "Error: confirmation needed: pass --yes");
+        let refused = station.run(&line).fails(2, "Error: this command requires confirmation: pass --yes");
         assert!(refused.err.contains("code: CONFIRMATION_REQUIRED"));
         assert_eq!(agent.count(&request), 0);
         let done = station.run(&format!("{line} --yes")).ok();
@@ -138,9 +138,9 @@ fn remove_self_prompts_with_what_is_lost_and_has_two_spellings() {
     let request = "DELETE /v1/peers/self";
     for (done, line) in ["peers remove-self", "remove-self"].into_iter().enumerate() {
         let sent = done * 2;
-        station.run(line).fails(2, "Error: confirmation needed: pass --yes");
+        station.run(line).fails(2, "Error: this command requires confirmation: pass --yes");
         let refused = station.at_terminal(line, "n\n");
-        for part in [&format!("london ({LONDON})"), "peer.key stays", "traffic of service l2t", "[y/N]"] {
+        for part in [&format!("london ({LONDON})"), "peer.key is kept", "traffic of service l2t", "[y/N]"] {
             assert!(refused.out.contains(part), "{part}: {}", refused.out);
         }
         assert_eq!((refused.code, agent.count(request)), (1, sent));
@@ -156,7 +156,7 @@ fn the_license_warning_is_printed_once_with_a_new_or_a_cached_token() {
     agent.warn_of_license("grace_period");
     for _ in 0..2 {
         let said = station.run("peers get tokyo").ok().err;
-        assert_eq!(said.matches("Warning: the license is in state grace_period").count(), 1, "{said}");
+        assert_eq!(said.matches("Warning: the license state is grace_period").count(), 1, "{said}");
     }
     assert_eq!(agent.count("POST /v1/oauth/token"), 1);
 }
@@ -193,7 +193,7 @@ fn services_are_listed_and_filtered_by_peer() {
     let table = station.run("services list").ok();
     assert!(table.out.starts_with("ID                              NAME  SOURCE  TARGET  TRANSPORT  FLAGS  STATE\n"));
     assert!(table.out.contains(&format!("{SVC}  l2t   london  tokyo   tcp        Q      active\n")), "{}", table.out);
-    assert!(table.err.contains("Flags: I own interface"));
+    assert!(table.err.contains("Flags: I = own interface"));
     assert_eq!(ids(&station.run("services list --target-peer tokyo -j").ok()), [SVC]);
     assert_eq!(ids(&station.args(&["services", "list", "--source-peer", TOKYO, "-j"]).ok()), [SVC2]);
     assert_eq!(ids(&station.run("svc ls --requires-interface -j").ok()), Vec::<Value>::new());
@@ -281,7 +281,7 @@ fn doctor_warns_about_an_agent_without_the_doctor_endpoint() {
     let checks = station.run("doctor -j").ok().json();
     let (id, cause) = (&checks[0]["id"], checks[0]["cause"].as_str().unwrap());
     assert_eq!((id, &checks[0]["status"]), (&json!("agent.version"), &json!("warn")));
-    assert_eq!(cause, format!("the agent at {} is too old to examine itself (v9.9.9)", agent.url()));
+    assert_eq!(cause, format!("the agent at {} is too old to run diagnostics (version v9.9.9)", agent.url()));
     assert_eq!(checks[0]["fix"], "arctic agent upgrade --from ./arctic");
     agent.on(
         "GET /v1/doctor",
@@ -300,7 +300,7 @@ fn cluster_commands_show_identity_and_trigger_a_sync() {
     assert!(station.run("cluster identity").ok().out.contains("version     v9.9.9"));
     let sync = station.run("cluster sync").ok();
     assert_eq!(sync.out, "Cluster sync triggered\n");
-    assert!(sync.err.contains("1 of 2 peers reached"));
+    assert!(sync.err.contains("only 1 of 2 peers were reached"));
     assert_eq!(station.run("cluster sync -j").ok().json(), json!({"triggered":true,"peers":2,"reached":1}));
     agent.on(
         "GET /v1/cluster/status",
@@ -330,7 +330,7 @@ fn license_status_shows_state_expiry_and_use() {
     );
     let status = station.run("license status").ok();
     for line in
-        ["State        warning", "Expires      2027-01-01T00:00:00Z", "Nodes        2 of 3", "Features     kcp qos"]
+        ["State        warning", "Expires      2027-01-01T00:00:00Z", "Peers        2 of 3", "Features     kcp qos"]
     {
         assert!(status.out.lines().any(|l| l == line), "{line}: {}", status.out);
     }
@@ -363,7 +363,7 @@ fn license_update_sends_the_file_unchanged_and_prints_the_new_state() {
     let text = "{\"b\":1.0,\n \"signature\" : \"s\", \"a\":[1e2]}";
     let file = station.file("license.json", text);
     station.run("license update").fails(2, "Error: --license-file is required");
-    station.args(&["license", "update", "--license-file", "/no/file"]).fails(1, "Error: failed to read license file");
+    station.args(&["license", "update", "--license-file", "/no/file"]).fails(1, "Error: cannot read license file");
     assert_eq!(agent.count("PUT /v1/license"), 0);
     let ran = station.args(&["license", "update", "--license-file", &file]).ok();
     assert_eq!(ran.out, "License lic_2 installed: grace_period, expires 2028-01-01T00:00:00Z\n");
@@ -397,14 +397,14 @@ fn license_update_all_reaches_every_peer_via_the_first() {
     assert_eq!(shown, [(&"london".into(), &yes), (&"oslo".into(), &no), (&"tokyo".into(), &yes)]);
     assert_eq!(rows[1]["code"], "PEER_UNREACHABLE");
     assert_ne!(ran.code, 0);
-    ran.says("the license was updated on 2 of 3 peers");
+    ran.says("the license was updated on only 2 of 3 peers");
     ran.says("peer oslo cannot be reached");
     let puts: Vec<_> = agent.seen().into_iter().filter(|s| s.line == "PUT /v1/license").collect();
     let targets: Vec<_> = puts.iter().map(|s| s.headers.get("x-arctic-target-peer").map(String::as_str)).collect();
     assert_eq!(targets, [None, Some("peer_01FFFFFFFFFFFFFFFFFFFFFFFF"), Some(TOKYO)]);
     station
         .args(&["license", "update", "--license-file", &file, "--all", "--peer", TOKYO])
-        .fails(2, "Error: --all is for every peer: it cannot be used with --peer");
+        .fails(2, "Error: --all updates every peer, so it cannot be combined with --peer");
 }
 
 #[test]
@@ -438,7 +438,7 @@ fn version_works_with_and_without_an_agent() {
     let (_agent, station) = lab();
     let ran = station.run("version").ok();
     assert!(ran.out.starts_with(&format!("CLI    {}\nAgent  v9.9.9 (http://127.0.0.1:", arctic::model::VERSION)));
-    assert!(ran.err.starts_with("Warning: the agent is v9.9.9"));
+    assert!(ran.err.starts_with("Warning: version mismatch: the agent runs v9.9.9"));
     assert_eq!(station.run("version -j").ok().json()["agent"], "v9.9.9");
     let alone = Workstation::new().run("version --url http://127.0.0.1:1").ok();
     assert!(alone.out.contains("Agent  not reachable (cannot connect to agent at 127.0.0.1:1: connection refused)"));
@@ -451,7 +451,7 @@ fn the_cluster_lock_is_shown_and_cleared() {
     let agent = FakeAgent::start();
     let station = Workstation::with_cluster(&[(LONDON, agent.port)]);
     agent.on("GET /v1/cluster/lock", 200, json!({"lock": null}));
-    assert_eq!(station.run("cluster lock status").ok().out, "No lock is held\n");
+    assert_eq!(station.run("cluster lock status").ok().out, "The cluster is not locked\n");
     let lock = json!({"holder_peer":TOKYO,"holder_name":"tokyo","client_id":"cli_2","purpose":"compose apply",
         "acquired_at":"2026-01-01T00:00:00Z","ttl_s":60,"expires_at":"2026-01-01T00:01:00Z"});
     agent.on("GET /v1/cluster/lock", 200, json!({ "lock": lock }));
@@ -463,7 +463,7 @@ fn the_cluster_lock_is_shown_and_cleared() {
     agent.on("DELETE /v1/cluster/lock", 409, held);
     station.run("cluster lock clear").fails(1, "Error: the cluster lock is held by tokyo for `compose apply`");
     agent.on("DELETE /v1/cluster/lock?force=true", 200, json!({ "cleared": lock }));
-    station.run("cluster lock clear --force").fails(2, "Error: confirmation needed: pass --yes");
+    station.run("cluster lock clear --force").fails(2, "Error: this command requires confirmation: pass --yes");
     let cleared = station.run("cluster lock clear --force --yes --recovery-token rescue").ok();
     assert!(cleared.out.starts_with("Cluster lock cleared: tokyo (compose apply)"), "{}", cleared.out);
     assert_eq!(agent.one("DELETE /v1/cluster/lock?force=true").headers["x-arctic-recovery"], "rescue");
@@ -479,9 +479,9 @@ fn a_forced_init_lists_what_is_lost_and_prompts() {
     let own = json!({"client_id":"cli_1","issuer_peer_id":LONDON});
     agent.on("GET /v1/credentials", 200, json!({ "credentials": [own] }));
     assert_eq!(station.run("cluster init").ok().out, "Cluster clu_1 exists already\n");
-    station.run("cluster init --force").fails(2, "Error: confirmation needed: pass --yes");
+    station.run("cluster init --force").fails(2, "Error: this command requires confirmation: pass --yes");
     let refused = station.at_terminal("cluster init --force", "n\n");
-    for goes in [CLUSTER, "peer tokyo", "service l2t", "credentials that other peers issued"] {
+    for goes in [CLUSTER, "peer tokyo", "service l2t", "credentials issued by other peers"] {
         assert!(refused.out.contains(goes), "{goes}: {}", refused.out);
     }
     assert_eq!((refused.code, agent.count("POST /v1/cluster/init")), (1, 1));

@@ -17,10 +17,10 @@ fn a_valid_file_is_ok_and_findings_have_line_column_caret_and_suggestion() {
     assert_eq!(
         ran.err.lines().take(4).collect::<Vec<_>>()[..],
         [
-            format!("{bad}:7:5: error: `target_peer` of a service is missing").as_str(),
+            format!("{bad}:7:5: error: a service must have the key `target_peer`").as_str(),
             "    7 |   - name: s2f",
             "      |     ^^^^",
-            format!("{bad}:9:5: error: unknown key `target_per` of a service").as_str(),
+            format!("{bad}:9:5: error: unknown key `target_per` in a service").as_str(),
         ]
     );
     assert!(
@@ -46,7 +46,7 @@ fn fmt_prints_writes_or_checks() {
     let loose = station.file("loose.yaml", "peers: # all\n- {endpoints: [a], name: x}\nversion: v1\n");
     let canonical = "version: v1\n\npeers:  # all\n  - { name: x, endpoints: [a] }\n";
     assert_eq!(station.args(&["compose", "fmt", &loose]).ok().out, canonical);
-    station.args(&["compose", "fmt", &loose, "--check"]).fails(1, &format!("Error: {loose} is laid out otherwise"));
+    station.args(&["compose", "fmt", &loose, "--check"]).fails(1, &format!("Error: {loose} is not formatted"));
     assert_eq!(station.args(&["compose", "fmt", &loose, "--write"]).ok().out, "");
     assert_eq!(std::fs::read_to_string(&loose).unwrap(), canonical);
     assert_eq!(station.args(&["compose", "fmt", &loose, "--check"]).ok().out, "");
@@ -61,7 +61,7 @@ fn init_writes_a_valid_starter_once() {
     station.args(&["compose", "fmt", &path, "--check"]).ok();
     let text = std::fs::read_to_string(&path).unwrap();
     assert!(text.starts_with("# yaml-language-server: $schema="), "{text}");
-    station.args(&["compose", "init", "--file", &path]).fails(1, &format!("Error: {path} exists already"));
+    station.args(&["compose", "init", "--file", &path]).fails(1, &format!("Error: {path} already exists"));
     station.args(&["compose", "init", "--file", &path, "--force"]).ok();
 }
 
@@ -73,7 +73,7 @@ fn schema_and_graph_need_no_agent() {
     let file = station.file("cluster.yaml", GOOD);
     assert!(station.args(&["compose", "graph", &file]).ok().out.starts_with("graph LR\n"));
     assert!(station.args(&["compose", "graph", &file, "-o", "dot"]).ok().out.starts_with("digraph cluster {\n"));
-    station.run("peers list -o dot").fails(2, "Error: -o dot and -o mermaid are for `arctic compose graph`");
+    station.run("peers list -o dot").fails(2, "Error: -o dot and -o mermaid work only with `arctic compose graph`");
 }
 
 #[test]
@@ -81,7 +81,7 @@ fn variables_come_from_the_env_file_or_the_environment() {
     let station = Workstation::new();
     let file = station.file("cluster.yaml", &GOOD.replace("203.0.113.10:8080", "${SYD}"));
     let ran = station.args(&["compose", "validate", &file]);
-    assert!(ran.err.contains(":3:30: error: ${SYD} is not set"), "{}", ran.err);
+    assert!(ran.err.contains(":3:30: error: the variable ${SYD} is not set"), "{}", ran.err);
     let env = station.file("env", "SYD=203.0.113.10\n");
     station.args(&["compose", "validate", &file, "--env-file", &env]).ok();
     assert!(station.command(&["compose", "validate", &file]).env("SYD", "a").output().unwrap().status.success());
@@ -97,12 +97,12 @@ fn nothing_is_changed_if_a_listed_peer_is_unreachable() {
     let file = station.file("cluster.yaml", &text);
     let ran = station.args(&["compose", "apply", &file, "--yes"]);
     assert_eq!(ran.code, 4, "{}", ran.err);
-    assert!(ran.err.contains("\nError: peer fra does not answer: cannot connect"), "{}", ran.err);
+    assert!(ran.err.contains("\nError: peer fra does not respond: cannot connect"), "{}", ran.err);
     assert_eq!(agent.seen().iter().map(|s| s.line.as_str()).collect::<Vec<_>>(), ["GET /v1/cluster/identity"]);
     let station = Workstation::with_cluster(&[]);
     station
         .args(&["compose", "diff", &file, "--peer", "x"])
-        .fails(2, "Error: compose acts on every listed peer: leave --peer out");
+        .fails(2, "Error: compose does not support --peer: it acts on every peer in the file");
     station.run("compose apply /no/such/file --yes").fails(1, "Error: cannot read /no/such/file");
 }
 
@@ -116,7 +116,7 @@ fn an_unreachable_peer_is_not_mistaken_for_the_peer_at_its_old_address() {
     let station = Workstation::new();
     let ran = station.args(&["compose", "diff", &station.file("cluster.yaml", &text)]);
     assert_eq!(ran.code, 4, "{}", ran.err);
-    let why = "\nError: peer fra does not answer: another listed peer answers at its endpoints";
+    let why = "\nError: peer fra does not respond: a different peer from the compose file responds at its endpoints";
     assert!(ran.err.contains(why), "{}", ran.err);
 }
 

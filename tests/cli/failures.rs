@@ -84,9 +84,9 @@ fn bootstrap_names_what_is_missing_or_rejected() {
     let url = agent.url();
     station
         .args(&["bootstrap", "--url", &url, "--license-file", "/no/file"])
-        .fails(1, "Error: failed to read license file");
+        .fails(1, "Error: cannot read license file");
     let text = station.file("text", "hello");
-    station.args(&["bootstrap", "--url", &url, "--license-file", &text]).fails(1, "Error: failed to read license file");
+    station.args(&["bootstrap", "--url", &url, "--license-file", &text]).fails(1, "Error: cannot read license file");
     let line = ["bootstrap", "--url", &url, "--license-file", &license];
     agent.on("POST /v1/bootstrap", 422, json!({"error":"expired on 2026-01-01","code":"LICENSE_EXPIRED"}));
     station.args(&line).fails(8, "Error: license has expired");
@@ -106,7 +106,7 @@ fn an_unreachable_agent_is_named_with_host_and_port() {
     assert_eq!((object.code, object.out.as_str()), (4, ""));
     assert_eq!(serde_json::from_str::<Value>(&object.err).unwrap()["code"], "AGENT_UNREACHABLE");
     let station = Workstation::with_cluster(&[(LONDON, port), (TOKYO, closed_port())]);
-    let all = station.run("peers list").fails(4, "Error: no agent of the cluster answers");
+    let all = station.run("peers list").fails(4, "Error: none of the cluster's agents responds");
     assert_eq!(all.err.matches("connection refused").count(), 2);
 }
 
@@ -115,7 +115,7 @@ fn an_agent_that_accepts_but_never_responds_causes_a_timeout() {
     let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let port = silent.local_addr().unwrap().port();
     let station = Workstation::with_cluster(&[(LONDON, port)]);
-    let text = format!("Error: no answer from agent at 127.0.0.1:{port}: timeout after 0.2 s");
+    let text = format!("Error: no response from agent at 127.0.0.1:{port}: timeout after 0.2 s");
     station.run("cluster identity --timeout 200ms").fails(4, &text);
 }
 

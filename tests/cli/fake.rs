@@ -359,3 +359,8 @@ pub fn mode(path: &Path) -> u32 {
     use std::os::unix::fs::PermissionsExt;
     fs::metadata(path).unwrap().permissions().mode() & 0o777
 }
+
+/// Returns the description that the CLI gives to a credential for its user. `Workstation::command` leaves `USER` unset.
+pub fn own_description() -> String {
+    format!("operator@{}", fs::read_to_string("/proc/sys/kernel/hostname").unwrap().trim())
+}

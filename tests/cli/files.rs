@@ -20,13 +20,14 @@ fn bootstrap_prints_the_credential_once_and_saves_it_for_the_owner_only() {
         station.args(&["bootstrap", "--url", &agent.url(), "--license-file", &license, "--name", "new-agent"]).ok();
     let expected = format!(
         "Peer ID:        {LONDON}\nCluster ID:     {CLUSTER}\nClient ID:      cli_new\nClient Secret:  sec_new\n\
-         License ID:     lic_1\nExpires:        2027-01-01T00:00:00Z\nMax Nodes:      3\nMax Services:   9\n\
+         License ID:     lic_1\nExpires:        2027-01-01T00:00:00Z\nMax Peers:      3\nMax Services:   9\n\
          Configuration saved to {}\n",
         station.config().display()
     );
     assert_eq!(ran.out, expected);
     let sent = agent.one("POST /v1/bootstrap");
-    assert_eq!(sent.body, "{\"license\":{\"customer_id\": \"cust_1\",\n \"max_nodes\":3},\"name\":\"new-agent\"}");
+    let start = "{\"license\":{\"customer_id\": \"cust_1\",\n \"max_nodes\":3},\"name\":\"new-agent\"";
+    assert_eq!(sent.body, format!("{start},\"description\":\"{}\"}}", crate::fake::own_description()));
     assert_eq!(sent.headers.get("authorization"), None);
     assert_eq!((mode(&station.config()), mode(station.config().parent().unwrap())), (0o600, 0o700));
     let config: Value = serde_saphyr::from_str(&station.config_text()).unwrap();
@@ -102,7 +103,8 @@ fn a_config_readable_by_others_is_rejected() {
     let agent = FakeAgent::start();
     let station = Workstation::with_cluster(&[(LONDON, agent.port)]);
     station.write_config(&station.config_text(), 0o644);
-    let refused = station.run("peers list").fails(3, "Error: config file with secrets is readable by others");
+    let refused =
+        station.run("peers list").fails(3, "Error: the config file contains secrets but is readable by other users");
     assert!(refused.err.contains(&format!("hint: chmod 600 {}", station.config().display())));
     assert_eq!(agent.seen().len(), 0);
 }
@@ -210,7 +212,7 @@ fn an_error_from_the_selected_peer_is_the_error_of_the_command() {
     station.run("services list --peer nobody").fails(1, "Error: peer not found");
     let license = station.file("license.json", "{}");
     let bootstrap = format!("bootstrap --url {} --license-file {license} --peer tokyo", agent.url());
-    station.run(&bootstrap).fails(2, "Error: bootstrap acts on the called agent: leave --peer out");
+    station.run(&bootstrap).fails(2, "Error: bootstrap does not support --peer: it acts on the agent at --url");
 }
 
 #[test]

@@ -49,7 +49,7 @@ fn an_unusable_endpoint_in_the_config_file_is_reported() {
     let (agent, station) = lab();
     let (config, secure) = (station.config_text(), agent.url().replace("http:", "https:"));
     let text = format!(
-        "the endpoint `{secure}` in the config file cannot be used: agents speak plain HTTP: write http:// or leave it out"
+        "the endpoint `{secure}` in the config file is invalid: agents use plain HTTP: write http:// or omit the scheme"
     );
     station.write_config(&config.replace("endpoints: [", &format!("endpoints: ['{secure}', ")), 0o600);
     station.run("peers list").ok().says(&text);
@@ -77,11 +77,15 @@ fn an_invitation_split_by_spaces_is_rejoined_and_never_echoed() {
     let (head, tail) = invitation.split_at(45);
 
     let damaged = station.args(&["up", "--join", head, &tail[1..], "--url", &agent.url()]);
-    let damaged = damaged.fails(2, "Error: --join cannot be read: it was not copied whole");
+    let damaged =
+        damaged.fails(2, "Error: the invitation after --join is not valid: the invitation is incomplete or damaged");
     assert!(!damaged.err.contains(&tail[1..20]), "{}", damaged.err);
 
     station.args(&["up", "--join", &format!("“{head}"), &format!("{tail}”."), "--url", &agent.url()]);
-    assert_eq!(agent.one("POST /v1/bootstrap").json(), json!({ "invitation": *invitation }));
+    assert_eq!(
+        agent.one("POST /v1/bootstrap").json(),
+        json!({ "invitation": *invitation, "description": crate::fake::own_description() })
+    );
 }
 
 #[test]
@@ -90,11 +94,13 @@ fn a_rejected_route_via_a_peer_leaves_no_service() {
     let (get, delete) = (format!("GET /v1/services/{SVC}"), format!("DELETE /v1/services/{SVC}"));
     agent.on("GET /v1/services", 200, json!({"services":[]})).on(&get, 200, whole(SVC, "l2t", &[]));
     let mixed = station.run("routes add 10.9.0.0/24 --source-cidr fd00::/64 --via tokyo");
-    mixed.fails(2, "Error: fd00::/64 and 10.9.0.0/24 are of different families");
+    mixed.fails(2, "Error: fd00::/64 and 10.9.0.0/24 belong to different address families");
     assert_eq!(agent.count("POST /v1/services"), 0);
 
     agent.on(&format!("POST /v1/services/{SVC}/routes"), 400, json!({"error":"no","code":"INVALID_CIDR"}));
-    station.run("routes add 10.9.0.0/24 --via tokyo").says("the new service was deleted again");
+    station
+        .run("routes add 10.9.0.0/24 --via tokyo")
+        .says("the service that was created for this route has been deleted");
     assert_eq!((agent.count("POST /v1/services"), agent.count(&delete)), (1, 1));
 
     agent.on(&get, 200, whole(SVC, "l2t", &[route(1, None, "10.9.0.0/24")]));
@@ -122,7 +128,7 @@ fn a_route_is_deleted_by_its_network() {
     let second = json!({"id":"svc_2","name":"fast","source_peer_id":LONDON,"target_peer_id":TOKYO,
         "routes":[route(1, None, net)]});
     agent.on("GET /v1/services", 200, json!({ "services": [ours, second] }));
-    let text = format!("Error: 2 routes lead from any to {net}: name one of them");
+    let text = format!("Error: 2 routes match any to {net}; select one of them");
     station.run(&format!("routes delete {net} --yes")).fails(2, &text).says("--service fast --route 1");
     assert_eq!(agent.seen().iter().filter(|seen| seen.line.starts_with("DELETE")).count(), 4);
 }

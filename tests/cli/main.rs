@@ -1,10 +1,11 @@
-//! The real `arctic` program against an agent of canned answers: every command, its output, exit codes and files.
+//! Runs the real `arctic` program against a fake agent, and tests every command's output, exit codes and files.
 
 mod access;
 mod agents;
 mod applying;
 mod commands;
 mod compose;
+mod dashboard;
 mod failures;
 mod fake;
 mod files;

@@ -30,14 +30,14 @@ fn a_self_signed_license_is_created_once_and_renewed_for_the_same_customer() {
     let create = format!("license create --out {}", license.display());
     station.run(&format!("{create} --dry-run")).ok();
     assert!(!license.exists() && !key.exists());
-    station.run(&format!("{create} --renew")).fails(1, &format!("Error: {} cannot be used", key.display()));
+    station.run(&format!("{create} --renew")).fails(1, &format!("Error: cannot use {}", key.display()));
 
     let made = station.run(&format!("{create} --name Nordwind --max-nodes 7 -j")).ok();
     let first = read();
     assert_eq!(made.json()["customer_id"], first.customer_id().to_string());
     assert_eq!((mode(&key), first.customer_name(), first.max_nodes()), (0o600, Some("Nordwind"), 7));
     let secret = std::fs::read(&key).unwrap();
-    station.run(&create).fails(1, &format!("Error: {} exists", key.display())).says("--renew");
+    station.run(&create).fails(1, &format!("Error: {} already exists", key.display())).says("--renew");
 
     station.run(&format!("{create} --renew --days 30")).ok().says("license update");
     let second = read();
@@ -56,7 +56,7 @@ fn a_renewal_never_replaces_the_license_of_another_key() {
         .fails(1, "Error: license.json was not signed with this key, so it is not replaced")
         .says("--key-file");
     assert_eq!(fs::read(station.path("license.json")).unwrap(), foreign);
-    at_home(&station, "license create --renew --key-file lost.key").says("a backup of that host holds the key");
+    at_home(&station, "license create --renew --key-file lost.key").says("a backup of that host contains the key");
 }
 
 #[test]
@@ -172,6 +172,6 @@ fn a_config_file_from_stdin_is_not_written_back_to_a_file_named_dash() {
     let station = Workstation::with_cluster(&[]);
     let mut command = station.command(&["config", "use-cluster", CLUSTER, "--config", "-"]);
     command.current_dir(station.path("")).stdin(fs::File::open(station.config()).unwrap());
-    ran(command.output().unwrap()).says("- is stdin, which cannot be changed");
+    ran(command.output().unwrap()).says("`-` means stdin, which cannot be modified");
     assert!(!station.path("-").exists() && !station.path("-.lock").exists());
 }

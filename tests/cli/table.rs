@@ -76,6 +76,7 @@ const LINES: &[&str] = &[
     "cache clear",
     "status",
     "doctor",
+    "dashboard --no-open",
     "ping tokyo",
     "perf tokyo",
     "test 10.0.0.9:443",
@@ -315,7 +316,7 @@ fn without_a_terminal_a_command_that_prompts_exits_and_asks_for_yes() {
             continue;
         }
         assert_eq!(ran.code, 2, "{line}: {}", ran.err);
-        assert!(ran.err.contains("Error: confirmation needed: pass --yes"), "{line}: {}", ran.err);
+        assert!(ran.err.contains("Error: this command requires confirmation: pass --yes"), "{line}: {}", ran.err);
         assert!(!agent.seen().iter().any(|s| s.line.starts_with("DELETE")), "{line}");
     }
 }

@@ -36,7 +36,7 @@ fn lab(is_earlier: bool) -> (FakeAgent, Workstation) {
 fn without_a_terminal_top_suggests_arctic_flows() {
     let (_agent, station) = lab(false);
     let ran = station.run("top");
-    ran.says("hint: arctic flows");
+    ran.says("hint: use `arctic flows`");
     ran.fails(2, "Error: arctic top needs a terminal");
 }
 

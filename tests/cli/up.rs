@@ -31,7 +31,7 @@ fn up_on_a_member_changes_nothing_and_prints_a_new_join_command() {
 fn an_older_agent_without_invitations_is_reported() {
     let (agent, station) = lab();
     agent.on("POST /v1/invitations", 404, json!({"error":"no endpoint /v1/invitations","code":"NOT_FOUND"}));
-    let text = "Error: this agent is of an older version, which knows no invitations";
+    let text = "Error: this agent runs an older version that does not support invitations";
     station.run("peers invite").fails(1, text).says("arctic peers add");
     station.args(&["up", "--name", "n", "--url", &agent.url()]).fails(1, text);
 
@@ -43,18 +43,26 @@ fn an_older_agent_without_invitations_is_reported() {
     let key = SigningKey::from_seed([2; 32]).public();
     let at = vec!["10.0.0.1".parse().unwrap()];
     let invitation = Invitation::mint(CLUSTER.parse().unwrap(), key, at, &mut rng).reveal();
-    station.args(&["up", "--url", &agent.url(), "--join", &invitation]).fails(1, text).says("upgrade it");
-    assert_eq!(agent.one("POST /v1/bootstrap").json(), json!({ "invitation": *invitation }));
+    station.args(&["up", "--url", &agent.url(), "--join", &invitation]).fails(1, text).says("upgrade the agent");
+    assert_eq!(
+        agent.one("POST /v1/bootstrap").json(),
+        json!({ "invitation": *invitation, "description": crate::fake::own_description() })
+    );
 }
 
 #[test]
 fn invalid_arguments_are_rejected_before_any_request() {
     let (agent, station) = lab();
     let up = |more: &[&str]| station.args(&[&["up", "--url", &agent.url()], more].concat());
-    up(&["--join", "inv_hidden"]).fails(2, "Error: --join cannot be read: it was not copied whole");
-    up(&["--join", "london"]).fails(2, "Error: --join cannot be read: it is no invitation, which begins with inv_");
+    up(&["--join", "inv_hidden"])
+        .fails(2, "Error: the invitation after --join is not valid: the invitation is incomplete or damaged");
+    up(&["--join", "london"]).fails(
+        2,
+        "Error: the invitation after --join is not valid: the text is not an invitation; invitations begin with inv_",
+    );
     assert_eq!(up(&["--join", "inv_hidden", "--license-file", "l.json"]).code, 2);
-    up(&["--dry-run"]).fails(2, "Error: up is at the agent of one host and changes it: no --peer, no --dry-run");
+    up(&["--dry-run"])
+        .fails(2, "Error: up does not support --peer or --dry-run: it sets up the local agent, or the agent at --url");
     assert!(agent.seen().is_empty());
 }
 
@@ -92,7 +100,7 @@ fn a_route_via_a_peer_reports_ambiguous_or_invalid_arguments() {
     let two: Vec<Value> = vec![service(SVC, "slow"), service("svc_2", "fast")];
     agent.on("GET /v1/services", 200, json!({ "services": two }));
     let refused = station.run("routes add 10.9.0.0/16 --via tokyo");
-    refused.fails(2, "Error: 2 services go to that peer: name one of them").says("slow, fast");
+    refused.fails(2, "Error: 2 services lead to this peer; select one with --service").says("slow, fast");
     station.run("routes add --via tokyo").fails(2, "Error: --source-cidr or --dest-cidr is required");
     station.run("routes add 10.9.1.1/16 --via tokyo").says("did you mean 10.9.0.0/16?");
     station.run("routes add 10.9.0.0/16 --via paris").fails(1, "Error: peer not found");

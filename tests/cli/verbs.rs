@@ -62,7 +62,7 @@ fn services_update_changes_only_what_is_given() {
     );
     assert_eq!(station.args(&["services", "update", "l2t", "--desired-ipv4", ""]).ok().code, 0);
     assert_eq!(agent.seen().last().unwrap().json(), json!({"desired_ipv4_cidr":null}));
-    station.run("services update l2t").fails(2, "Error: nothing to change: give at least one field");
+    station.run("services update l2t").fails(2, "Error: nothing to update: pass at least one option to change");
     assert_eq!(station.run("services update l2t --target-peer tokyo").code, 2);
 }
 
@@ -95,7 +95,7 @@ fn a_wait_timeout_is_exit_7_and_names_peer_and_reconciler() {
     let ran = station.run(line);
     assert_eq!(ran.code, 7, "{}", ran.err);
     assert!(
-        ran.err.contains("Error: not applied within 2 s")
+        ran.err.contains("Error: the change was saved but not applied within 2 s")
             && ran.err.contains("tokyo  firewall failed NO_NFT no nftables"),
         "{}",
         ran.err
@@ -105,7 +105,7 @@ fn a_wait_timeout_is_exit_7_and_names_peer_and_reconciler() {
     station.run(line).ok();
     station
         .run("services update l2t --bandwidth-limit 5 --wait --wait-timeout 5m")
-        .fails(2, "Error: --wait-timeout is at most 120s");
+        .fails(2, "Error: --wait-timeout must be at most 120s");
 }
 
 #[test]
@@ -118,7 +118,7 @@ fn a_rotated_secret_reaches_the_config_only_when_asked() {
     );
     let ran = station.run("credentials rotate").ok();
     assert!(ran.out.contains("Client Secret:") && ran.out.contains("sec_new"), "{}", ran.out);
-    assert!(ran.err.contains("Warning: the client secret is shown this once"), "{}", ran.err);
+    assert!(ran.err.contains("Warning: save the client secret now; it will not be shown again"), "{}", ran.err);
     assert!(station.config_text().contains(SECRET));
     station.run("credentials rotate --update-config").ok();
     assert!(station.config_text().contains("client_secret: sec_new") && !station.config_text().contains(SECRET));
@@ -163,7 +163,7 @@ fn the_config_is_shown_without_secrets_and_changed_key_by_key() {
     station.run("config set timeout 7").ok();
     station.run("config set output_format yaml").ok();
     assert!(station.run("peers list").ok().out.starts_with("- "), "the preferred output format is used");
-    station.run("config set color maybe").fails(2, "Error: color is true or false, not `maybe`");
+    station.run("config set color maybe").fails(2, "Error: color must be true or false, not `maybe`");
     station.run("config set timout 5").fails(2, "Error: unknown key `timout`").says("did you mean timeout?");
     let mut origins = station.command(&["config", "view", "--show-origin", "-j"]);
     origins.env("ARCTIC_PEER", TOKYO).env("ARCTIC_TOKEN", "secret").env("NO_COLOR", "1");
@@ -285,14 +285,17 @@ fn an_empty_variable_counts_as_unset() {
 #[test]
 fn help_knows_commands_topics_and_codes() {
     let station = Workstation::new();
-    assert!(station.run("help exit-codes").ok().out.contains("7    --wait not met in time"));
+    assert!(station.run("help exit-codes").ok().out.contains("7    --wait timed out before the change was applied"));
     assert!(station.run("help LICENSE_MISMATCH").ok().out.contains("arctic license status"));
     assert!(station.run("help compose apply").ok().out.contains("--confirm-within"));
-    station.run("help exit-cods").fails(2, "Error: no help about `exit-cods`").says("did you mean exit-codes?");
+    station.run("help exit-cods").fails(2, "Error: unknown help topic `exit-cods`").says("did you mean exit-codes?");
     assert!(station.run("man").ok().out.starts_with(".TH ARCTIC 1"));
     let explained = station.run("explain service.bandwidth_limit_mbps").ok().out;
-    assert!(explained.contains("Limit in Mbit/s, 0 is unlimited"), "{explained}");
-    station.run("explain bandwith_limit_mbps").fails(1, "Error: no field is called `bandwith_limit_mbps`");
+    assert!(
+        explained.contains("The bandwidth limit in Mbit/s. The default is 0, which means unlimited"),
+        "{explained}"
+    );
+    station.run("explain bandwith_limit_mbps").fails(1, "Error: unknown field `bandwith_limit_mbps`");
 }
 
 #[test]
@@ -330,8 +333,8 @@ fn any_request_can_be_made_with_the_stored_credential() {
     assert_eq!(station.run("api get /v1/peers").ok().json()["peers"].as_array().unwrap().len(), 2);
     station.args(&["api", "POST", "/v1/services", "--data", r#"{"target_peer_id":"x"}"#]).ok();
     assert_eq!(agent.one("POST /v1/services").json(), json!({"target_peer_id":"x"}));
-    station.run("api GET v1/peers").fails(2, "Error: a path begins with / and has no blanks");
-    station.run("api FETCH /v1/peers").fails(2, "Error: method `FETCH` is not GET, POST, PUT or DELETE");
+    station.run("api GET v1/peers").fails(2, "Error: the path must start with / and must not contain spaces");
+    station.run("api FETCH /v1/peers").fails(2, "Error: the method must be GET, POST, PUT or DELETE, not `FETCH`");
     station.args(&["api", "GET", "/v1/nothing"]).fails(1, "Error: not found");
     agent.on_text("GET /metrics", "arctic_up 1\n");
     assert_eq!(station.run("api GET /metrics").ok().out, "arctic_up 1\n");
@@ -390,7 +393,7 @@ fn all_stored_events_are_listed_on_a_slow_path_and_a_truncated_list_is_an_error(
     assert_eq!(ran.json().as_array().unwrap().len(), 2);
     let (url, _) = streams(&[&[": backlog\n\ndata: {\"type\":\"a\"}\n\n"]]);
     let ran = station.args(&["events", "--url", &url, "--token", "x"]);
-    ran.fails(4, "Error: the agent ended the stream of events");
+    ran.fails(4, "Error: the agent closed the stream of events");
 }
 
 #[test]
