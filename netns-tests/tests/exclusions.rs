@@ -253,7 +253,7 @@ fn assert_forged_marks_give_no_access(world: &World) {
 
 fn intercept_ports(host: &Host) -> Vec<SocketAddr> {
     let table = host.sh("nft list table inet arctic").unwrap();
-    let dropped = table.lines().filter(|l| l.contains("\"not captured\""));
+    let dropped = table.lines().filter(|l| l.contains("discard direct connections to the proxy listener"));
     let port = |line: &str| line.split("dport ").nth(1)?.split(' ').next()?.parse().ok();
     let of =
         |line: &str| Some(SocketAddr::new(ip(if line.contains("::1") { "::1" } else { "127.0.0.1" }), port(line)?));
