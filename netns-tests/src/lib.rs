@@ -11,6 +11,7 @@
 //! | `datagram` | test servers and clients for UDP and raw IP |
 //! | `dns` | a DNS server that returns each client's own address, and clients for it |
 //! | `bulk` | bulk TCP transfers with a chosen congestion control, measured at the receiver |
+//! | `transfer` | connections with both ends in hand, and the memory use of stalled readers |
 //! | `idle` | 10,000 idle connections, and a measurement of their memory use |
 //! | `agent` | the real `arctic agent run` and the real CLI, inside a host |
 //! | `api` | a minimal client for an agent's HTTP API |
@@ -51,6 +52,7 @@ pub mod plane;
 pub mod probe;
 pub mod service;
 pub mod topology;
+pub mod transfer;
 pub mod vendor;
 pub mod wan;
 pub mod world;

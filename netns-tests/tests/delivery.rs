@@ -7,17 +7,16 @@
 use netns_tests::agent::{Agent, AgentSettings};
 use netns_tests::bulk;
 use netns_tests::content::Content;
-use netns_tests::lab::{Host, resident_kib};
 use netns_tests::probe::require;
 use netns_tests::topology::{Profile, SERVER, SERVER_DIRECT, at};
-use netns_tests::world::{BULK_PORT, PATIENCE, PRODUCT, World, eventually, metric};
-use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+use netns_tests::transfer::{Transfer, connect, gateway_memory_mib, stall_readers};
+use netns_tests::world::{BULK_PORT, PATIENCE, PRODUCT, World, eventually};
 use socket2::SockRef;
 use std::io::{ErrorKind, Read, Write};
-use std::net::{IpAddr, Shutdown, TcpListener, TcpStream};
+use std::net::{IpAddr, Shutdown, TcpStream};
 use std::os::fd::AsRawFd;
 use std::thread;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 /// The server addresses behind the `tcp` service and the `kcp` service.
 const BY_TCP: IpAddr = SERVER;
@@ -25,25 +24,6 @@ const BY_KCP: IpAddr = SERVER_DIRECT;
 /// The reader's receive buffer is small, so that the data waits in the gateways.
 const READER_BUFFER_BYTES: usize = 16 << 10;
 const NARROW: Profile = Profile { rtt: Duration::from_millis(100), rate_mbps: Some(5), ..Profile::CONTINENT };
-
-struct Transfer {
-    name: String,
-    sender: TcpStream,
-    reader: TcpStream,
-}
-
-fn connect(world: &World, server: IpAddr, is_download: bool) -> Transfer {
-    let listener = world.sites.server.run(|| TcpListener::bind(at(server, 0))).unwrap();
-    let address = listener.local_addr().unwrap();
-    let client = world.sites.client.run(|| TcpStream::connect_timeout(&address, PATIENCE)).unwrap();
-    SockRef::from(&listener).set_read_timeout(Some(PATIENCE)).unwrap();
-    let (accepted, from) = listener.accept().unwrap();
-    assert_ne!(from.ip(), client.local_addr().unwrap().ip(), "the connection is carried");
-    let (sender, reader) = if is_download { (accepted, client) } else { (client, accepted) };
-    sender.set_write_timeout(Some(PATIENCE)).unwrap();
-    reader.set_read_timeout(Some(PATIENCE)).unwrap();
-    Transfer { name: format!("{} {server}", if is_download { "download from" } else { "upload to" }), sender, reader }
-}
 
 /// Opens one download and one upload over each transport.
 fn open_transfers(world: &World) -> Vec<Transfer> {
@@ -166,84 +146,36 @@ fn a_shutdown_times_out_after_15_s_and_logs_undelivered_data() {
     assert!(log.contains("not all data was delivered within 15 s"), "{log}");
 }
 
-/// Returns the bytes that the kernel has charged to the receive and send queues of all TCP sockets on a host.
-fn socket_bytes(host: &Host) -> u64 {
-    let listed = host.sh("ss -tmH").unwrap();
-    let fields = listed.split("skmem:(").skip(1).flat_map(|memory| memory.split([',', ')']).take(9));
-    fields.filter_map(|field| field.strip_prefix(['r', 'w'])?.parse::<u64>().ok()).sum()
-}
-
-fn stall_many_readers(lab: &str, profile: Profile, server: IpAddr, is_download: bool) {
-    const READERS: usize = 500;
-    // This is several times one reader's share of the memory limit, but too little to exhaust the machine if the test
-    // fails.
-    const OFFERED_BYTES: usize = 2 << 20;
-    const QUIET: Duration = Duration::from_secs(2);
-    let most = getrlimit(Resource::Nofile).maximum;
-    setrlimit(Resource::Nofile, Rlimit { current: most, maximum: most }).unwrap();
-    let mut world = World::new(lab, profile);
-    let mut stalled: Vec<_> = (0..READERS).map(|_| (connect(&world, server, is_download), 0)).collect();
-    for (transfer, _) in &stalled {
-        transfer.sender.set_nonblocking(true).unwrap();
-        SockRef::from(&transfer.sender).set_send_buffer_size(64 << 10).unwrap();
-    }
-    let (mut before, mut last_change) = ([0; 3], Instant::now());
-    eventually("all buffers are full", 4 * PATIENCE, || {
-        for (transfer, written) in &mut stalled {
-            while *written < OFFERED_BYTES
-                && let Ok(bytes) = transfer.sender.write(&[7; 64 << 10])
-            {
-                *written += bytes;
-            }
-        }
-        let carried = |host| metric(host, "arctic_service_bytes_total", &[]);
-        let written = stalled.iter().map(|(_, written)| *written as u64).sum();
-        let now = [written, carried(&world.sites.london), carried(&world.sites.tokyo)];
-        if std::mem::replace(&mut before, now) != now {
-            last_change = Instant::now();
-        }
-        last_change.elapsed() > QUIET && now.iter().all(|bytes| *bytes > READERS as u64 * (64 << 10))
-    });
-    for agent in [&mut world.cluster.london, &mut world.cluster.tokyo] {
-        let (resident, sockets) =
-            (resident_kib(&[agent.process().pid()]).unwrap() >> 10, socket_bytes(agent.host()) >> 20);
-        println!("{lab}, {}: {resident} MiB resident, {sockets} MiB in sockets", agent.host());
-        assert!(resident + sockets < 256, "{}: {resident} MiB resident, {sockets} MiB in sockets", agent.host());
-    }
-    bulk::fetch_exactly(&world.sites.client, at(server, BULK_PORT), 4, 20_000_000).unwrap();
-    let (transfer, written) = stalled.last_mut().unwrap();
-    transfer.reader.read_exact(&mut vec![0; *written]).expect("a stalled reader can resume");
-}
-
 /// Each of these tests moves hundreds of megabytes through unoptimized agents.
 mod slow {
     use super::*;
 
+    /// The senders offer twice this much. A busy machine raises the measured RTT and with it the initial windows, so this
+    /// bound is the one for long paths. `scripts/bench --check memory` asserts the lower one for short paths.
+    const BOUND_MIB: u64 = 512;
+
+    fn assert_bounded(lab: &str, server: IpAddr, is_download: bool) {
+        let mut world = World::new(lab, Profile::CLEAN);
+        let mut stalled = stall_readers(&world, server, is_download);
+        for (host, mib) in gateway_memory_mib(&mut world) {
+            assert!(mib < BOUND_MIB, "{host} uses {mib} MiB");
+        }
+        bulk::fetch_exactly(&world.sites.client, at(server, BULK_PORT), 4, 20_000_000).unwrap();
+        let (transfer, written) = stalled.last_mut().unwrap();
+        transfer.reader.read_exact(&mut vec![0; *written]).expect("a stalled reader can resume");
+    }
+
     #[test]
-    fn five_hundred_stalled_tcp_downloads_use_less_than_256_mib_per_gateway() {
+    fn five_hundred_stalled_tcp_downloads_use_bounded_memory() {
         if require(&PRODUCT) {
-            stall_many_readers("stalled-tcp", Profile::CLEAN, BY_TCP, true);
+            assert_bounded("stalled-tcp", BY_TCP, true);
         }
     }
 
     #[test]
-    fn five_hundred_stalled_kcp_uploads_use_less_than_256_mib_per_gateway() {
+    fn five_hundred_stalled_kcp_uploads_use_bounded_memory() {
         if require(&PRODUCT) {
-            stall_many_readers("stalled-kcp", Profile::CLEAN, BY_KCP, false);
-        }
-    }
-
-    /// On a path with a higher RTT, the target peer gives new streams larger windows. The source peer must not mistake
-    /// these windows for a fast reader.
-    #[test]
-    fn five_hundred_stalled_uploads_at_high_rtt_use_less_than_256_mib_per_gateway() {
-        if require(&PRODUCT) {
-            stall_many_readers(
-                "stalled-far",
-                Profile { rtt: Duration::from_millis(25), ..Profile::CONTINENT },
-                BY_KCP,
-                false,
-            );
+            assert_bounded("stalled-kcp", BY_KCP, false);
         }
     }
 }

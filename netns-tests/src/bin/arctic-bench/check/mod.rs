@@ -4,6 +4,7 @@
 //! algorithms in virtual time, and verify in network namespaces that the algorithms are connected to the kernel.
 
 mod limits;
+mod memory;
 mod operations;
 mod pacing;
 mod perf;
@@ -54,6 +55,8 @@ pub enum Check {
     Errors,
     /// Commands respond quickly, and `arctic ping` reports an accurate RTT
     Commands,
+    /// Readers that never read use little memory
+    Memory,
 }
 
 impl Check {
@@ -73,6 +76,7 @@ impl Check {
             Check::Host => operations::host(verdicts),
             Check::Restarts => operations::restarts(verdicts),
             Check::Errors => operations::errors(verdicts),
+            Check::Memory => memory::run(verdicts),
             Check::Commands => operations::commands(verdicts),
         }
     }
