@@ -209,7 +209,7 @@ fn inspect_prints_the_fields_and_the_date_of_each_state_without_verifying() {
     fs::write(dir.path().join("l.json"), format!("\u{feff}{}", text.replace('\n', "\r\n"))).unwrap();
     let out = ok(dir.path(), &["inspect", "l.json"]);
     for line in [
-        "Max Nodes:     4",
+        "Max Peers:     4",
         "Max Services:  9",
         "Features:      kcp, qos",
         "Issued:        2026-01-01T00:00:00Z",

@@ -8,7 +8,7 @@ use std::time::Duration;
 use anyhow::Result;
 use netns_tests::bulk;
 use netns_tests::topology::{Profile, SERVER, SERVER_DIRECT, at};
-use netns_tests::world::{BULK_PORT, PATIENCE, World};
+use netns_tests::world::{BULK_PORT, DEADLINE, World};
 
 const WINDOW: Duration = Duration::from_secs(10);
 const RUNS: usize = 3;
@@ -23,7 +23,7 @@ fn main() -> Result<()> {
                 host.sh(&format!("nft '{CLOSED}'")).expect("the firewall rules load");
             }
         });
-        world.wait_until_carried(PATIENCE);
+        world.wait_until_carried(DEADLINE);
         let flow = |ip| -> Result<f64> {
             let runs = (0..RUNS).map(|_| bulk::download(&world.sites.client, at(ip, BULK_PORT), "cubic", WINDOW));
             let mut found: Vec<f64> = runs.map(|run| Ok(run?.mbps)).collect::<Result<_>>()?;

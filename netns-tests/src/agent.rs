@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, bail, ensure};
 use serde::de::DeserializeOwned;
 
-use crate::deadline::PATIENCE;
+use crate::deadline::DEADLINE;
 use crate::lab::{Host, Process};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -54,7 +54,7 @@ pub struct AgentSettings {
     /// A file that the agent sees as `/etc/resolv.conf`.
     pub resolver: Option<PathBuf>,
     /// Makes `/proc/sys` read-only for the agent, as it is in most containers.
-    pub settings_are_fixed: bool,
+    pub read_only_sysctls: bool,
     /// The process id of a running agent that the new agent takes over from.
     pub replaces: Option<u32>,
 }
@@ -79,7 +79,7 @@ impl AgentSettings {
             disk: None,
             hosts: None,
             resolver: None,
-            settings_are_fixed: false,
+            read_only_sysctls: false,
             replaces: None,
         }
     }
@@ -148,10 +148,10 @@ impl Agent {
     /// Stops the agent with SIGTERM, as systemd does. Fails if the agent has not exited by the deadline.
     pub fn stop(mut self) -> Result<ExitStatus> {
         self.process.signal(rustix::process::Signal::TERM)?;
-        match self.process.wait(PATIENCE)? {
+        match self.process.wait(DEADLINE)? {
             Some(status) => Ok(status),
             None => {
-                bail!("the agent on {} was still running {PATIENCE:?} after SIGTERM\n{}", self.host, self.log_tail())
+                bail!("the agent on {} was still running {DEADLINE:?} after SIGTERM\n{}", self.host, self.log_tail())
             }
         }
     }
@@ -163,7 +163,7 @@ impl Agent {
 
     fn wait_until_live(&mut self) -> Result<()> {
         let address = SocketAddr::from(([127, 0, 0, 1], self.settings.api_port));
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + DEADLINE;
         loop {
             if let Some(status) = self.process.ended()? {
                 bail!("the agent on {} exited during startup: {status}\n{}", self.host, self.log_tail());
@@ -201,7 +201,7 @@ fn agent_command(host: &Host, settings: &AgentSettings) -> Result<Command> {
         command.args(["--mount", "sh", "-c", script]).arg(binary).arg(file).arg(place);
         return Ok(command);
     }
-    if settings.settings_are_fixed {
+    if settings.read_only_sysctls {
         let mut command = host.command("unshare");
         let script = "mount --bind /proc/sys /proc/sys && mount -o remount,ro,bind /proc/sys && exec \"$0\" agent run";
         command.args(["--mount", "sh", "-c", script]).arg(binary);
@@ -231,8 +231,8 @@ fn agent_command(host: &Host, settings: &AgentSettings) -> Result<Command> {
 /// Sends a plain HTTP/1.1 GET from inside a host, and returns the status and the body.
 pub fn http_get(host: &Host, address: SocketAddr, path: &str) -> Result<(u16, String)> {
     host.run(|| {
-        let mut stream = TcpStream::connect_timeout(&address, PATIENCE)?;
-        stream.set_read_timeout(Some(PATIENCE))?;
+        let mut stream = TcpStream::connect_timeout(&address, DEADLINE)?;
+        stream.set_read_timeout(Some(DEADLINE))?;
         write!(stream, "GET {path} HTTP/1.1\r\nHost: {address}\r\nConnection: close\r\n\r\n")?;
         let mut answer = String::new();
         stream.read_to_string(&mut answer)?;

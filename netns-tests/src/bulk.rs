@@ -18,7 +18,7 @@ use anyhow::{Context, Result, bail, ensure};
 use socket2::SockRef;
 
 use crate::content::{Content, digest};
-use crate::deadline::PATIENCE;
+use crate::deadline::DEADLINE;
 use crate::lab::Host;
 use crate::service::TcpService;
 
@@ -198,10 +198,10 @@ pub fn set_congestion(stream: &TcpStream, congestion: &str) -> io::Result<()> {
 }
 
 fn open(server: SocketAddr, congestion: &str) -> Result<TcpStream> {
-    let stream = TcpStream::connect_timeout(&server, PATIENCE).with_context(|| format!("connecting to {server}"))?;
+    let stream = TcpStream::connect_timeout(&server, DEADLINE).with_context(|| format!("connecting to {server}"))?;
     set_congestion(&stream, congestion).with_context(|| format!("setting congestion control {congestion}"))?;
-    stream.set_read_timeout(Some(PATIENCE))?;
-    stream.set_write_timeout(Some(PATIENCE))?;
+    stream.set_read_timeout(Some(DEADLINE))?;
+    stream.set_write_timeout(Some(DEADLINE))?;
     Ok(stream)
 }
 
@@ -250,7 +250,7 @@ fn serve(mut stream: &TcpStream) -> io::Result<()> {
             writeln!(stream, "{}", counted.to_line())?;
             // Closing with unread data would reset the connection and lose the response.
             stream.shutdown(Shutdown::Write)?;
-            stream.set_read_timeout(Some(PATIENCE))?;
+            stream.set_read_timeout(Some(DEADLINE))?;
             io::copy(&mut stream, &mut io::sink()).map(drop)
         }
         _ => Err(io::Error::new(io::ErrorKind::InvalidInput, line)),

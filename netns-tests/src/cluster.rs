@@ -5,7 +5,7 @@ use std::path::Path;
 use anyhow::{Context, Result, ensure};
 
 use crate::agent::{Agent, AgentSettings, Cli};
-use crate::deadline::{PATIENCE, poll};
+use crate::deadline::{DEADLINE, poll};
 use crate::lab::Host;
 use crate::topology::{API_PORT, LONDON_WAN, TOKYO_WAN, TwoSites};
 use crate::vendor::{Grant, Vendor};
@@ -102,7 +102,7 @@ pub fn wait_for_route(host: &Host, destination: &str) -> Result<String> {
 
 /// Waits until all the named nftables tables contain `text`, and returns the listing of the first table.
 fn wait_for_tables(host: &Host, names: &[&str], text: &str) -> Result<String> {
-    poll(PATIENCE, || {
+    poll(DEADLINE, || {
         let tables = names.iter().map(|name| host.sh(&format!("nft list table inet {name}")));
         let mut tables = tables.collect::<Result<Vec<_>>>()?;
         for table in &tables {

@@ -203,7 +203,7 @@ fn set_segment_bytes(socket: &UdpSocket, bytes: u16) -> io::Result<()> {
 
 /// Sends `data` in one system call as a GSO batch of `size`-byte datagrams, the last of which may be shorter. Checks
 /// that a mirror echoes each datagram.
-pub fn ask_train(host: &Host, mirror: SocketAddr, data: &[u8], size: u16, within: Duration) -> Result<()> {
+pub fn echo_batch(host: &Host, mirror: SocketAddr, data: &[u8], size: u16, within: Duration) -> Result<()> {
     host.run(|| {
         let socket = UdpSocket::bind(if mirror.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" })?;
         socket.connect(mirror)?;

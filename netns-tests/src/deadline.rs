@@ -1,6 +1,6 @@
 //! Wait functions for tests. A slow machine makes a test take longer, but does not make it fail.
 //!
-//! A test waits for a state, a counter or an event, always with the deadline [`PATIENCE`]. It never asserts that
+//! A test waits for a state, a counter or an event, always with the deadline [`DEADLINE`]. It never asserts that
 //! something was fast: unit tests do that in virtual time, and `scripts/bench --check` does it on a quiet machine.
 
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 
 /// The deadline for everything that a test expects to happen. A long deadline costs nothing when the test passes.
-pub const PATIENCE: Duration = Duration::from_secs(60);
+pub const DEADLINE: Duration = Duration::from_secs(60);
 /// The timeout of one TCP connection attempt inside a [`wait`], which retries if the attempt hangs.
 pub const ATTEMPT: Duration = Duration::from_secs(5);
 /// The timeout for a response that must not arrive, or for a datagram that a [`wait`] will send again.

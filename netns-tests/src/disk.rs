@@ -128,7 +128,7 @@ fn watched(file: &Path) -> bool {
 
 /// A model of the files on a disk. It separates synced data from later writes, which a power cut may lose.
 #[derive(Debug, Clone, Default)]
-pub struct Platter {
+pub struct DiskModel {
     files: BTreeMap<PathBuf, Stored>,
 }
 
@@ -145,7 +145,7 @@ struct Stored {
     unsynced: Vec<Event>,
 }
 
-impl Platter {
+impl DiskModel {
     pub fn apply(&mut self, event: &Event) {
         match event {
             Event::Open { file } => {

@@ -7,7 +7,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 
 use crate::datagram::DatagramService;
-use crate::deadline::PATIENCE;
+use crate::deadline::DEADLINE;
 use crate::lab::Host;
 use crate::service::TcpService;
 
@@ -27,7 +27,7 @@ pub struct NameServer {
 impl NameServer {
     pub fn start(host: &Host, address: SocketAddr) -> Result<NameServer> {
         let tcp = TcpService::start(host, address, |mut stream| {
-            stream.set_read_timeout(Some(PATIENCE))?;
+            stream.set_read_timeout(Some(DEADLINE))?;
             let client = stream.peer_addr()?.ip().to_canonical();
             let answer = answer(&read_message(stream)?, client).ok_or(io::ErrorKind::InvalidData)?;
             stream.write_all(&with_length(&answer))
@@ -67,7 +67,7 @@ pub fn seen_from(host: &Host, server: SocketAddr, tcp: bool, timeout: Duration) 
 /// Queries the DNS server with `dig` and with `nslookup`, and returns the address that each program prints.
 pub fn seen_by_programs(host: &Host, server: IpAddr) -> Result<Vec<IpAddr>> {
     let kind = if server.is_ipv4() { "A" } else { "AAAA" };
-    let seconds = PATIENCE.as_secs();
+    let seconds = DEADLINE.as_secs();
     let lines = [
         format!("dig +short +tries=1 +time={seconds} -t {kind} {NAME} @{server}"),
         format!("nslookup -timeout={seconds} -type={kind} {NAME} {server} | sed -n 's/^Address: *//p' | tail -n 1"),

@@ -5,7 +5,7 @@ use serde_json::Value;
 
 use crate::agent::http_get;
 use crate::cluster::Cluster;
-use crate::deadline::{PATIENCE, eventually};
+use crate::deadline::{DEADLINE, eventually};
 use crate::lab::{Host, Lab};
 use crate::probe::Feature;
 use crate::topology::{API_PORT, LONDON_WAN, Profile, TwoSites, at};
@@ -75,7 +75,7 @@ impl World {
 #[track_caller]
 pub fn wait<T>(what: &str, seen: impl Fn() -> Option<T>) -> T {
     let mut found = None;
-    eventually(what, PATIENCE, || {
+    eventually(what, DEADLINE, || {
         found = seen();
         found.is_some()
     });

@@ -9,7 +9,7 @@ use socket2::{Domain, Protocol, Socket, Type};
 
 use crate::api::Client;
 use crate::cluster::Cluster;
-use crate::deadline::{PATIENCE, poll};
+use crate::deadline::{DEADLINE, poll};
 use crate::lab::{Host, Lab};
 use crate::topology::{LONDON_WAN, Profile, TwoSites};
 use crate::vendor::Grant;
@@ -69,7 +69,7 @@ pub fn forget(host: &Host) -> Result<()> {
 
 /// Waits until a SYN of each of `flows` has been recorded, and returns the fwmarks of all recorded flows.
 pub fn wait_for(host: &Host, flows: &[FlowKey]) -> Result<BTreeMap<FlowKey, BTreeSet<u64>>> {
-    poll(PATIENCE, || {
+    poll(DEADLINE, || {
         let marks = seen(host)?;
         ensure!(
             flows.iter().all(|flow| marks.contains_key(flow)),

@@ -14,7 +14,7 @@ use arctic::model::{
 use arctic::routing::{ForwardedService, Forwarding, PeerPath};
 use tokio::sync::{oneshot, watch};
 
-use crate::deadline::{PATIENCE, eventually};
+use crate::deadline::{DEADLINE, eventually};
 use crate::lab::{Host, Lab};
 use crate::topology::{self, LONDON_WAN, Profile, TOKYO_WAN, TwoSites};
 
@@ -56,7 +56,7 @@ impl Running {
             });
         };
         let thread = host.thread(work).unwrap();
-        let engine: Arc<Engine> = started_rx.recv_timeout(PATIENCE).expect("the engine starts");
+        let engine: Arc<Engine> = started_rx.recv_timeout(DEADLINE).expect("the engine starts");
         Running { intercept: engine.intercept_ports(), engine: Some(engine), stop: Some(stop), thread: Some(thread) }
     }
 
@@ -173,14 +173,14 @@ fn capture(host: &Host, ports: InterceptPorts) {
 
 /// Waits until the pool has ready connections to the target peer, as it does shortly after a service is created.
 pub fn warm(plane: &Plane) {
-    eventually("a connection is ready", PATIENCE, || plane.london.engine().is_warm(plane.target));
+    eventually("a connection is ready", DEADLINE, || plane.london.engine().is_warm(plane.target));
 }
 
 /// Opens a flow to an echo server and checks one echo. Returns the flow's local address.
 pub fn echo_through(host: &Host, dest: SocketAddr) -> SocketAddr {
     host.run(|| {
         let mut stream = TcpStream::connect(dest).unwrap();
-        stream.set_read_timeout(Some(PATIENCE)).unwrap();
+        stream.set_read_timeout(Some(DEADLINE)).unwrap();
         stream.write_all(b"hello").unwrap();
         let mut five = [0; 5];
         stream.read_exact(&mut five).unwrap();

@@ -11,7 +11,7 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use socket2::SockRef;
 
-use crate::deadline::PATIENCE;
+use crate::deadline::DEADLINE;
 use crate::lab::Host;
 
 /// The maximum size of an HTTP request line and its headers together.
@@ -85,7 +85,7 @@ impl Drop for TcpService {
 
 /// Connects from `client` to a [`TcpService::mirror`], and returns the source address that the mirror saw.
 pub fn seen_from(client: &Host, mirror: SocketAddr) -> Result<IpAddr> {
-    seen_from_within(client, mirror, PATIENCE)
+    seen_from_within(client, mirror, DEADLINE)
 }
 
 /// Works like [`seen_from`], but uses `limit` as the timeout for connecting and for reading.

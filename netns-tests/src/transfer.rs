@@ -9,7 +9,7 @@ use socket2::SockRef;
 
 use crate::lab::{Host, resident_kib};
 use crate::topology::at;
-use crate::world::{PATIENCE, World, eventually, metric};
+use crate::world::{DEADLINE, World, eventually, metric};
 
 /// Both ends of one connection through Arctic.
 pub struct Transfer {
@@ -22,13 +22,13 @@ pub struct Transfer {
 pub fn connect(world: &World, server: IpAddr, is_download: bool) -> Transfer {
     let listener = world.sites.server.run(|| TcpListener::bind(at(server, 0))).unwrap();
     let address = listener.local_addr().unwrap();
-    let client = world.sites.client.run(|| TcpStream::connect_timeout(&address, PATIENCE)).unwrap();
-    SockRef::from(&listener).set_read_timeout(Some(PATIENCE)).unwrap();
+    let client = world.sites.client.run(|| TcpStream::connect_timeout(&address, DEADLINE)).unwrap();
+    SockRef::from(&listener).set_read_timeout(Some(DEADLINE)).unwrap();
     let (accepted, from) = listener.accept().unwrap();
     assert_ne!(from.ip(), client.local_addr().unwrap().ip(), "the connection is carried");
     let (sender, reader) = if is_download { (accepted, client) } else { (client, accepted) };
-    sender.set_write_timeout(Some(PATIENCE)).unwrap();
-    reader.set_read_timeout(Some(PATIENCE)).unwrap();
+    sender.set_write_timeout(Some(DEADLINE)).unwrap();
+    reader.set_read_timeout(Some(DEADLINE)).unwrap();
     Transfer { name: format!("{} {server}", if is_download { "download from" } else { "upload to" }), sender, reader }
 }
 
@@ -47,7 +47,7 @@ pub fn stall_readers(world: &World, server: IpAddr, is_download: bool) -> Vec<(T
         SockRef::from(&transfer.sender).set_send_buffer_size(64 << 10).unwrap();
     }
     let (mut before, mut last_change) = ([0; 3], Instant::now());
-    eventually("all buffers are full", 4 * PATIENCE, || {
+    eventually("all buffers are full", 4 * DEADLINE, || {
         for (transfer, written) in &mut stalled {
             while *written < OFFERED_BYTES
                 && let Ok(bytes) = transfer.sender.write(&[7; 64 << 10])

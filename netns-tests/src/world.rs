@@ -12,7 +12,7 @@ use crate::agent::http_get;
 use crate::bulk;
 use crate::cluster::{Cluster, serve_with, wait_for_route};
 use crate::datagram::{DatagramService, ask_udp};
-pub use crate::deadline::{ATTEMPT, PATIENCE, SHORT, SetOnDrop, eventually, wait};
+pub use crate::deadline::{ATTEMPT, DEADLINE, SHORT, SetOnDrop, eventually, wait};
 use crate::lab::{Host, Lab};
 use crate::probe::Feature;
 use crate::service::{TcpService, seen_from_within};
@@ -100,7 +100,7 @@ pub fn is_carried(from: &Host) -> Result<()> {
 /// Asserts that every server address is reached through tokyo on the first attempt, even if the response is slow.
 #[track_caller]
 pub fn assert_carried(from: &Host) {
-    ask_all_servers(from, PATIENCE, PATIENCE).unwrap();
+    ask_all_servers(from, DEADLINE, DEADLINE).unwrap();
 }
 
 fn ask_all_servers(from: &Host, tcp_timeout: Duration, udp_timeout: Duration) -> Result<()> {
@@ -117,7 +117,7 @@ fn ask_all_servers(from: &Host, tcp_timeout: Duration, udp_timeout: Duration) ->
 /// Waits until the TCP mirror at `server` sees `expected` as the source address of a host's connections.
 #[track_caller]
 pub fn wait_until_seen_from(from: &Host, server: IpAddr, expected: IpAddr) {
-    wait(&format!("{server} sees {from} as {expected}"), PATIENCE, || {
+    wait(&format!("{server} sees {from} as {expected}"), DEADLINE, || {
         let seen = seen_from_within(from, at(server, MIRROR_PORT), ATTEMPT)?;
         ensure!(seen == expected, "the server sees the source address {seen}");
         Ok(())
@@ -162,7 +162,7 @@ pub fn connections(host: &Host, result: &str) -> u64 {
 /// Waits until a metric has the expected value. The agent may update a metric shortly after the event that it counts.
 #[track_caller]
 pub fn wait_for_metric(what: &str, expected: u64, read: impl Fn() -> u64) {
-    wait(what, PATIENCE, || {
+    wait(what, DEADLINE, || {
         let found = read();
         ensure!(found == expected, "the metric is {found} instead of {expected}");
         Ok(())

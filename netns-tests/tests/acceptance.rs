@@ -16,7 +16,7 @@ use netns_tests::probe::{Feature, require};
 use netns_tests::service::{TcpService, seen_from};
 use netns_tests::topology::{API_PORT, LONDON_WAN, Profile, SERVER, SERVER_NET, TOKYO_LAN, ThreeSites, TwoSites, at};
 use netns_tests::vendor::{Grant, Vendor};
-use netns_tests::world::{PATIENCE, eventually};
+use netns_tests::world::{DEADLINE, eventually};
 use rusqlite::{Connection, OpenFlags};
 use rustix::process::Signal;
 use serde_json::{Value, json};
@@ -58,7 +58,7 @@ fn field(file: &Path, key: &str) -> String {
 fn probe(host: &Host, to: IpAddr) -> ErrorKind {
     host.run(|| {
         let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)).unwrap();
-        socket.set_read_timeout(Some(PATIENCE)).unwrap();
+        socket.set_read_timeout(Some(DEADLINE)).unwrap();
         socket.connect((to, 33434)).unwrap();
         socket.send(b"probe").unwrap();
         socket.recv(&mut [0; 8]).unwrap_err().kind()
@@ -114,7 +114,7 @@ fn adding_a_peer_needs_the_same_customer_and_an_api_port_open_in_both_directions
 
     add(ThreeSites::TOKYO).ok().unwrap();
     for (operator, other) in [(london, "tokyo"), (&operators[1], "london")] {
-        eventually("each peer lists the other as healthy", PATIENCE, || {
+        eventually("each peer lists the other as healthy", DEADLINE, || {
             let peer: Option<Value> = operator.json(&["peers", "get", other]).ok();
             peer.is_some_and(|p| p["status"] == "healthy")
         });
@@ -223,7 +223,7 @@ fn a_change_is_stored_first_and_applied_by_the_agent_without_writing_files() {
             }
             None => drop(operator.ok(&["routes", "add", "--service", "l2t", "--dest-cidr", cidr]).unwrap()),
         }
-        eventually("the route change is applied", PATIENCE, || table().contains(cidr) == present);
+        eventually("the route change is applied", DEADLINE, || table().contains(cidr) == present);
     }
     assert_eq!(files(&london.settings().directory), written, "a change must not create a file");
     let database = ["data/arctic.db", "data/arctic.db-shm", "data/arctic.db-wal"];
@@ -278,7 +278,7 @@ fn deleting_the_database_keeps_the_identity_and_peers_restore_the_shared_state()
     let old = operator.run(&["peers", "list", "--url", &url(LONDON_WAN)]).unwrap();
     assert_eq!(old.exit, 5, "the old credential must fail until a peer restores it: {old:?}");
     tokyo.process().signal(Signal::CONT).unwrap();
-    eventually("tokyo reconnects without operator action", PATIENCE, || {
+    eventually("tokyo reconnects without operator action", DEADLINE, || {
         let known = peers(&fresh).unwrap_or_default();
         known.iter().any(|p| p["status"] == "healthy" && p["self_name"] == "tokyo")
     });
@@ -289,7 +289,7 @@ fn deleting_the_database_keeps_the_identity_and_peers_restore_the_shared_state()
         (&json!("tokyo"), &json!(true)),
         "the local alias and QoS setting are lost"
     );
-    eventually("tokyo restores london's services", PATIENCE, || {
+    eventually("tokyo restores london's services", DEADLINE, || {
         fresh.json::<Vec<Value>>(&["services", "list"]).is_ok_and(|s| s.iter().any(|s| s["name"] == "l2t"))
     });
     drop(tokyo);
@@ -409,7 +409,7 @@ fn a_peer_behind_nat_is_added_by_its_public_address_and_uses_forwarded_ports() {
         operator.json(&["peers", "add", &format!("{NAT_OUTSIDE}:{API_PORT}"), "--name", "tokyo"]).unwrap();
     assert_eq!(added["endpoints"][0], format!("{NAT_OUTSIDE}:{API_PORT}"));
     for (cli, other) in [(&operator, "tokyo"), (&there, "london")] {
-        eventually("both peers are healthy", PATIENCE, || {
+        eventually("both peers are healthy", DEADLINE, || {
             cli.json::<Value>(&["peers", "get", other]).is_ok_and(|peer| peer["status"] == "healthy")
         });
     }

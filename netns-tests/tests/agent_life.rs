@@ -22,7 +22,7 @@ use netns_tests::topology::{
     self, API_PORT, Profile, SERVER, SERVER_DIRECT, SERVER_NET, SERVER_NET_V6, SERVER_V6, TwoSites, at,
 };
 use netns_tests::vendor::Grant;
-use netns_tests::world::{self, PATIENCE, SHORT, SetOnDrop, eventually, wait, wait_until_seen_from};
+use netns_tests::world::{self, DEADLINE, SHORT, SetOnDrop, eventually, wait, wait_until_seen_from};
 
 const PRODUCT: [Feature; 5] = [Feature::Root, Feature::Veth, Feature::Tun, Feature::NftTproxy, Feature::NftSocket];
 const MIRROR_PORT: u16 = 7000;
@@ -68,7 +68,7 @@ fn wait_for_routes(london: &Host) {
 /// Waits until the policy routing equals `rules`, with no rule missing or duplicated.
 #[track_caller]
 fn wait_for_policy(london: &Host, rules: &str) {
-    wait("the policy routing is as expected", PATIENCE, || {
+    wait("the policy routing is as expected", DEADLINE, || {
         let found = policy(london);
         ensure!(found == rules, "{found}\nis not\n{rules}");
         Ok(())
@@ -92,8 +92,8 @@ fn policy(host: &Host) -> String {
 /// Opens IPv4 and IPv6 flows from the client and from london itself.
 fn flows(sites: &TwoSites) -> Vec<TcpStream> {
     let open = |host: &Host, server: IpAddr| {
-        let mut flow = host.run(|| TcpStream::connect_timeout(&at(server, ECHO_PORT), PATIENCE)).unwrap();
-        flow.set_read_timeout(Some(PATIENCE)).unwrap();
+        let mut flow = host.run(|| TcpStream::connect_timeout(&at(server, ECHO_PORT), DEADLINE)).unwrap();
+        flow.set_read_timeout(Some(DEADLINE)).unwrap();
         echo(&mut flow).unwrap();
         flow
     };
@@ -144,7 +144,7 @@ fn a_data_port_in_use_is_reported_with_its_setting_until_it_is_free() {
     let agent = Agent::start(&sites.london, settings(&sites, "london", &[])).unwrap();
     wait_for_table(&sites.london, "chain prerouting").unwrap();
     let ready = |host: &Host| http_get(host, SocketAddr::from(([127, 0, 0, 1], API_PORT)), "/readyz?verbose=true");
-    wait("/readyz reports the port conflict", PATIENCE, || {
+    wait("/readyz reports the port conflict", DEADLINE, || {
         let (status, body) = ready(&sites.london)?;
         let named = ["61000/tcp", "TPROXY_PORT", "in use"].iter().all(|text| body.contains(text));
         ensure!(status == 503 && named, "{status} {body}");
@@ -156,7 +156,7 @@ fn a_data_port_in_use_is_reported_with_its_setting_until_it_is_free() {
     assert_eq!(seen_from(&sites.client, at(SERVER, MIRROR_PORT)).unwrap(), topology::CLIENT);
     drop(port_holder);
     wait_until_seen_from(&sites.client, SERVER, topology::TOKYO_LAN);
-    wait("the agent is ready", PATIENCE, || {
+    wait("the agent is ready", DEADLINE, || {
         let (status, body) = ready(&sites.london)?;
         ensure!(status == 200, "{status} {body}");
         Ok(())
@@ -224,7 +224,7 @@ fn connections_survive_a_reload() {
         let mut settings = settings(&sites, name, &[]);
         settings.replaces = Some(old.process().pid());
         let new = Agent::start(&old.host().clone(), settings).unwrap();
-        eventually("the old process is draining", PATIENCE, || new.log().unwrap().contains("draining: "));
+        eventually("the old process is draining", DEADLINE, || new.log().unwrap().contains("draining: "));
         carried.iter_mut().for_each(|flow| echo(flow).unwrap());
         wait_until_seen_from(&sites.client, SERVER, topology::TOKYO_LAN);
         carried.extend(flows(&sites));
@@ -239,7 +239,7 @@ fn connections_survive_a_reload() {
     operator.ok(&["services", "delete", services[0]["id"].as_str().unwrap(), "--yes"]).unwrap();
     carried.iter_mut().for_each(assert_reset);
     for mut old in draining {
-        assert!(old.process().wait(PATIENCE).unwrap().unwrap().success());
+        assert!(old.process().wait(DEADLINE).unwrap().unwrap().success());
     }
     for agent in agents {
         assert!(agent.stop().unwrap().success());
@@ -305,8 +305,8 @@ fn assert_kcp_survives_reload(name: &str, prepare: impl FnOnce(&TwoSites)) {
     let world = world::World::prepared(name, Profile::CONTINENT, prepare);
     let world::World { cluster: Cluster { london, tokyo, .. }, sites, .. } = world;
     let (server, is_over) = (at(SERVER_DIRECT, ECHO_PORT), AtomicBool::new(false));
-    let mut flow = sites.client.run(|| TcpStream::connect_timeout(&server, PATIENCE)).unwrap();
-    flow.set_read_timeout(Some(PATIENCE)).unwrap();
+    let mut flow = sites.client.run(|| TcpStream::connect_timeout(&server, DEADLINE)).unwrap();
+    flow.set_read_timeout(Some(DEADLINE)).unwrap();
     echo(&mut flow).unwrap();
     let (mut draining, mut agents) = (vec![], vec![]);
     std::thread::scope(|scope| {
@@ -317,7 +317,7 @@ fn assert_kcp_survives_reload(name: &str, prepare: impl FnOnce(&TwoSites)) {
             let mut settings = settings(&sites, name, &[]);
             settings.replaces = Some(old.process().pid());
             let new = Agent::start(&old.host().clone(), settings).unwrap();
-            eventually("the old process is draining", PATIENCE, || new.log().unwrap().contains("draining: "));
+            eventually("the old process is draining", DEADLINE, || new.log().unwrap().contains("draining: "));
             wait_until_seen_from(&sites.client, SERVER_DIRECT, world::exit_towards(SERVER_DIRECT));
             assert!(old.process().ended().unwrap().is_none(), "the old process must run while its connection is open");
             draining.push(old);
@@ -330,7 +330,7 @@ fn assert_kcp_survives_reload(name: &str, prepare: impl FnOnce(&TwoSites)) {
     for mut old in draining {
         assert!(
             old.process()
-                .wait(PATIENCE)
+                .wait(DEADLINE)
                 .unwrap()
                 .expect("the old process exits when its last connection ends")
                 .success()
@@ -354,7 +354,7 @@ fn the_agent_keeps_running_if_its_successor_cannot_start() {
         next.replaces = Some(london.process().pid());
         // `Agent::start` can succeed here, because the old agent responds to its health check.
         if let Ok(mut next) = Agent::start(&sites.london, next) {
-            assert!(!next.process().wait(PATIENCE).unwrap().unwrap().success());
+            assert!(!next.process().wait(DEADLINE).unwrap().unwrap().success());
         }
     };
     for setting in [("FWMARK_MASK", "0x1"), ("DATA_DIR", "/dev/null")] {
@@ -400,7 +400,7 @@ fn local_traffic_of_a_killed_agent_falls_back_and_a_restart_rebuilds_everything(
     captured.iter_mut().for_each(assert_reset);
     let plain = [(SERVER, topology::LONDON_WAN), (SERVER_V6, "fd71::1".parse().unwrap())];
     for (server, source) in plain {
-        wait("plain routing", PATIENCE, || {
+        wait("plain routing", DEADLINE, || {
             let seen = seen_from_within(&sites.london, at(server, MIRROR_PORT), SHORT)?;
             ensure!(seen == source, "{seen}");
             Ok(())
@@ -481,7 +481,7 @@ fn an_operators_session_survives_a_route_that_covers_it() {
     let shell = TcpService::echo(&world.sites.tokyo, SocketAddr::from((Ipv6Addr::UNSPECIFIED, 22))).unwrap();
     // Sessions go from london to tokyo, from the client to london, and from the client and london to the server.
     let london_shell = TcpService::echo(&world.sites.london, SocketAddr::from((Ipv6Addr::UNSPECIFIED, 22))).unwrap();
-    let open = |host: &Host, to| host.run(|| TcpStream::connect_timeout(&to, PATIENCE)).unwrap();
+    let open = |host: &Host, to| host.run(|| TcpStream::connect_timeout(&to, DEADLINE)).unwrap();
     let mut sessions = [
         open(&world.sites.london, at(topology::TOKYO_WAN, 22)),
         open(&world.sites.client, at(topology::LONDON_LAN, 22)),
@@ -542,7 +542,7 @@ fn an_agent_that_leaves_its_cluster_cleans_up_and_restarts_unbootstrapped() {
     let said: serde_json::Value = operator.json(&["remove-self", "--yes"]).unwrap();
     let fields = ["action", "peer_id", "public_key", "cluster_id", "version", "deactivated_at", "signature"];
     assert!(said["action"] == "deactivated" && fields.iter().all(|field| !said[field].is_null()), "{said}");
-    let status = london.process().wait(PATIENCE).unwrap().expect("the agent exits after leaving");
+    let status = london.process().wait(DEADLINE).unwrap().expect("the agent exits after leaving");
     assert!(status.success(), "{status}: the exit status must be 0 so that systemd does not restart the agent");
     assert!(!sites.london.kernel_state().unwrap().contains("arctic"), "the rules are removed even with ON_STOP=keep");
     assert_eq!(std::fs::read(london.settings().data_dir().join("peer.key")).unwrap(), key);
@@ -550,7 +550,7 @@ fn an_agent_that_leaves_its_cluster_cleans_up_and_restarts_unbootstrapped() {
 
     // The credentials that london issued are no longer valid, but the operator still has access.
     let at_tokyo = |arguments: &[&str]| operator.json::<serde_json::Value>(arguments).unwrap();
-    wait("tokyo knows that london left", PATIENCE, || {
+    wait("tokyo knows that london left", DEADLINE, || {
         let (peers, listed) = (at_tokyo(&["peers", "list"]), at_tokyo(&["services", "list"]));
         ensure!(peers.as_array().is_some_and(|all| all.len() == 1), "{peers}");
         ensure!(listed.as_array().is_some_and(|all| all.len() == 1 && all[0]["state"] == "inactive"), "{listed}");
@@ -569,7 +569,7 @@ fn an_agent_that_leaves_its_cluster_cleans_up_and_restarts_unbootstrapped() {
     operator.ok(&["bootstrap", "--url", &here, "--license-file", license.to_str().unwrap()]).unwrap();
     let back = at_tokyo(&["peers", "add", &format!("{}:{API_PORT}", topology::LONDON_WAN)]);
     assert_eq!(back["id"], said["peer_id"]);
-    wait("london is a member again", PATIENCE, || {
+    wait("london is a member again", DEADLINE, || {
         let peers = at_tokyo(&["peers", "list", "--status", "healthy"]);
         ensure!(peers.as_array().is_some_and(|all| all.len() == 2), "{peers}");
         Ok(())

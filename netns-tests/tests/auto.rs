@@ -9,7 +9,7 @@ use netns_tests::agent::Cli;
 use netns_tests::probe::require;
 use netns_tests::service::seen_from_within;
 use netns_tests::topology::{Profile, SERVER, TOKYO_LAN, at};
-use netns_tests::world::{MIRROR_PORT, PATIENCE, PRODUCT, World, wait};
+use netns_tests::world::{DEADLINE, MIRROR_PORT, PRODUCT, World, wait};
 use serde_json::Value;
 use std::time::Duration;
 
@@ -18,7 +18,7 @@ const FAR: Profile = Profile { name: "far", rtt: Duration::from_millis(20), rate
 /// Waits until the service uses `transport` and its reason contains `words`.
 #[track_caller]
 fn wait_for_choice(operator: &Cli, service: &str, transport: &str, words: &str) {
-    wait(&format!("the service uses {transport} because {words}"), PATIENCE, || -> Result<()> {
+    wait(&format!("the service uses {transport} because {words}"), DEADLINE, || -> Result<()> {
         let found: Value = operator.json(&["services", "get", service])?;
         let reason = found["transport_reason"].as_str().unwrap_or_default();
         ensure!(found["effective_transport"] == transport && reason.contains(words), "{found}");
@@ -33,7 +33,7 @@ fn a_distant_target_uses_kcp_and_falls_back_to_tcp_if_udp_is_blocked_inbound() {
     }
     let world = World::new("auto", FAR);
     let (operator, client) = (&world.cluster.operator, &world.sites.client);
-    let assert_carried = || assert_eq!(seen_from_within(client, at(SERVER, MIRROR_PORT), PATIENCE).unwrap(), TOKYO_LAN);
+    let assert_carried = || assert_eq!(seen_from_within(client, at(SERVER, MIRROR_PORT), DEADLINE).unwrap(), TOKYO_LAN);
     // From a first TCP connection, the source peer learns that the target peer accepts the same stream over both
     // transports.
     assert_carried();

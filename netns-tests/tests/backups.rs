@@ -13,7 +13,7 @@ use netns_tests::lab::{Host, Lab};
 use netns_tests::probe::require;
 use netns_tests::topology::ThreeSites;
 use netns_tests::vendor::{Grant, Vendor};
-use netns_tests::world::{PATIENCE, PRODUCT, eventually};
+use netns_tests::world::{DEADLINE, PRODUCT, eventually};
 use serde_json::Value;
 
 const CUSTOMER: &str = "cust_01KR0000000000000000000000";
@@ -86,7 +86,7 @@ impl Site {
     /// Waits until the host has caught up. Triggers gossip rounds, so that the test need not wait for the next
     /// heartbeat.
     fn catch_up(&self) {
-        eventually("the host has caught up", PATIENCE, || self.run("cluster sync").exit == 0 && !self.is_behind());
+        eventually("the host has caught up", DEADLINE, || self.run("cluster sync").exit == 0 && !self.is_behind());
     }
 
     fn routes(&self) -> usize {
@@ -132,7 +132,7 @@ fn a_restored_host_rejects_changes_until_it_has_caught_up_with_a_peer() {
     for n in 2..=4 {
         london.ok(&format!("routes add --service s --dest-cidr 10.{n}.0.0/24"));
     }
-    eventually("tokyo has all routes", PATIENCE, || tokyo.routes() == 4);
+    eventually("tokyo has all routes", DEADLINE, || tokyo.routes() == 4);
     tokyo.stop();
     london.stop();
     london.ok(&london.backup("restore --yes"));
@@ -157,7 +157,7 @@ fn a_restored_host_rejects_changes_until_it_has_caught_up_with_a_peer() {
     tokyo.start();
     london.catch_up();
     london.ok(update);
-    eventually("tokyo has the limit", PATIENCE, || tokyo.service()["bandwidth_limit_mbps"] == 50);
+    eventually("tokyo has the limit", DEADLINE, || tokyo.service()["bandwidth_limit_mbps"] == 50);
     assert_eq!(tokyo.routes(), 4);
 }
 
@@ -169,7 +169,7 @@ fn deleting_an_old_target_on_a_restored_host_keeps_a_service_that_has_moved() {
     oslo.ok(&format!("up --name oslo --join {}", london.json("peers invite")["invitation"].as_str().unwrap()));
     london.ok(&london.backup("save"));
     london.ok("services update s --or oslo");
-    eventually("oslo has the change", PATIENCE, || oslo.service()["version"] == london.service()["version"]);
+    eventually("oslo has the change", DEADLINE, || oslo.service()["version"] == london.service()["version"]);
     [&mut tokyo, &mut oslo, &mut london].into_iter().for_each(Site::stop);
     london.ok(&london.backup("restore --yes"));
     london.start();
@@ -196,7 +196,7 @@ fn a_restored_host_without_peers_is_unblocked_by_allow_changes_or_deleting_them(
     london.start();
     assert!(london.is_behind());
     london.ok("peers delete tokyo --yes");
-    eventually("london is not behind", PATIENCE, || !london.is_behind());
+    eventually("london is not behind", DEADLINE, || !london.is_behind());
     assert_eq!(london.json("services list"), serde_json::json!([]));
 }
 

@@ -14,7 +14,7 @@ use netns_tests::lab::Lab;
 use netns_tests::probe::require;
 use netns_tests::topology::{Profile, SERVER_NET, TwoSites};
 use netns_tests::vendor::Grant;
-use netns_tests::world::{PATIENCE, PRODUCT, wait};
+use netns_tests::world::{DEADLINE, PRODUCT, wait};
 use serde_json::Value;
 
 /// Creates a support bundle and returns the contents of its files by name.
@@ -125,7 +125,7 @@ fn debug_lines_are_recorded_only_while_a_client_follows_the_log() {
         assert!(received.join().unwrap(), "the stream has ended");
     });
     drop(follow);
-    wait("debug lines are no longer recorded", PATIENCE, || {
+    wait("debug lines are no longer recorded", DEADLINE, || {
         operator.ok(&["peers", "list"])?;
         let kept: Vec<Value> = operator.json(&["logs", "--level", "debug"])?;
         ensure!(!kept.iter().any(is_request), "{} lines", kept.len());

@@ -16,7 +16,7 @@ use netns_tests::lab::{Host, Lab};
 use netns_tests::probe::{Feature, require};
 use netns_tests::topology::ThreeSites;
 use netns_tests::vendor::{Grant, Vendor};
-use netns_tests::world::{PATIENCE, eventually, wait};
+use netns_tests::world::{DEADLINE, eventually, wait};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 
@@ -54,7 +54,7 @@ impl Trio {
         Trio { operator, directory, agents, sites }
     }
 
-    /// Writes a cluster file with the given services, and returns its path.
+    /// Writes a compose file with the given services, and returns its path.
     fn file(&self, name: &str, services: &str) -> String {
         let peer = |name: &str, address: IpAddr| format!("  - {{ name: {name}, endpoints: [\"{address}:8080\"] }}\n");
         let peers = [("london", ThreeSites::LONDON), ("tokyo", ThreeSites::TOKYO), ("oslo", ThreeSites::OSLO)];
@@ -240,9 +240,9 @@ fn an_unreachable_peer_blocks_an_apply_but_not_a_service_deletion() {
     // The lock needs every healthy peer. A peer that announces its shutdown becomes unhealthy at once, instead of after
     // 30 s of silence.
     let oslo = Agent::start(&trio.sites.oslo, AgentSettings::new(&trio.directory, "oslo")).unwrap();
-    wait("oslo is reachable again", PATIENCE, || trio.operator.ok(&["cluster", "sync"]).map(drop));
+    wait("oslo is reachable again", DEADLINE, || trio.operator.ok(&["cluster", "sync"]).map(drop));
     oslo.stop().unwrap();
-    eventually("oslo is unhealthy", PATIENCE, || {
+    eventually("oslo is unhealthy", DEADLINE, || {
         trio.operator.json::<Value>(&["peers", "get", "oslo"]).unwrap()["status"] != "healthy"
     });
     let without = trio.run(&["apply", &more, "--yes", "--ignore-unreachable"]);
@@ -277,7 +277,7 @@ fn an_already_bootstrapped_peer_joins_and_gets_the_files_name_and_qos_everywhere
         let listed = || -> Vec<Value> {
             trio.operator.json(&["peers", "list", "--url", &format!("http://{address}:8080")]).unwrap()
         };
-        wait(&format!("{address} knows oslo's addresses"), PATIENCE, || {
+        wait(&format!("{address} knows oslo's addresses"), DEADLINE, || {
             let peers = listed();
             ensure!(peers.iter().any(|peer| peer["name"] == "oslo" && peer["endpoints"] == endpoints), "{peers:?}");
             Ok(())
@@ -316,7 +316,7 @@ fn any_member_can_add_a_peer() {
         let peers: Vec<Value> = trio.operator.json(&["peers", "list", "--url", &url(ThreeSites::LONDON)]).unwrap();
         peers.iter().filter(|p| p["status"] == "healthy").count()
     };
-    eventually("london knows oslo", PATIENCE, || healthy() == 3);
+    eventually("london knows oslo", DEADLINE, || healthy() == 3);
 }
 
 #[test]
@@ -366,7 +366,7 @@ fn a_change_via_another_peer_is_rolled_back_unless_confirmed() {
     let refused = trio.run(&["apply", &first, "--prune", "--yes"]);
     assert!(refused.exit == 1 && refused.stderr.contains("hint: run `arctic compose confirm`"), "{refused:?}");
     shorten_confirm_deadlines(&trio.operator).unwrap();
-    eventually("the change is rolled back", PATIENCE, || {
+    eventually("the change is rolled back", DEADLINE, || {
         trio.ok(&["diff", &first, "--prune"]).ends_with("No changes\n")
     });
 }

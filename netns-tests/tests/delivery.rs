@@ -10,7 +10,7 @@ use netns_tests::content::Content;
 use netns_tests::probe::require;
 use netns_tests::topology::{Profile, SERVER, SERVER_DIRECT, at};
 use netns_tests::transfer::{Transfer, connect, gateway_memory_mib, stall_readers};
-use netns_tests::world::{BULK_PORT, PATIENCE, PRODUCT, World, eventually};
+use netns_tests::world::{BULK_PORT, DEADLINE, PRODUCT, World, eventually};
 use socket2::SockRef;
 use std::io::{ErrorKind, Read, Write};
 use std::net::{IpAddr, Shutdown, TcpStream};
@@ -32,7 +32,7 @@ fn open_transfers(world: &World) -> Vec<Transfer> {
 }
 
 fn await_acknowledgement(sender: &TcpStream) {
-    eventually("the gateway acknowledges everything", PATIENCE, || {
+    eventually("the gateway acknowledges everything", DEADLINE, || {
         let mut bytes: libc::c_int = 0;
         // SAFETY: the ioctl writes one integer to a variable that outlives the call.
         assert_eq!(unsafe { libc::ioctl(sender.as_raw_fd(), libc::TIOCOUTQ, &raw mut bytes) }, 0);
@@ -192,7 +192,7 @@ fn a_shutdown_after_a_reload_lets_the_draining_process_deliver_its_data() {
     let replaces = Some(old.process().pid());
     let settings = AgentSettings { replaces, ..AgentSettings::new(world.sites.lab.scratch(), "london") };
     let new = Agent::start(&world.sites.london, settings).unwrap();
-    eventually("the new process has taken over", PATIENCE, || new.log().unwrap().contains("draining: "));
+    eventually("the new process has taken over", DEADLINE, || new.log().unwrap().contains("draining: "));
     thread::scope(|scope| {
         let data = &data;
         let mut senders = vec![];

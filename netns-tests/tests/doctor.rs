@@ -17,7 +17,7 @@ use netns_tests::probe::require;
 use netns_tests::service::{TcpService, seen_from, seen_from_within};
 use netns_tests::topology::{CLIENT, Profile, SERVER, SERVER_NET, ThreeSites, TwoSites, at};
 use netns_tests::vendor::{Grant, Vendor};
-use netns_tests::world::{DNS, MIRROR_PORT, PATIENCE, PRODUCT, World, wait};
+use netns_tests::world::{DEADLINE, DNS, MIRROR_PORT, PRODUCT, World, wait};
 use serde_json::Value;
 
 /// Runs `doctor` and returns the checks with this id that do not pass.
@@ -34,7 +34,7 @@ fn wrong(operator: &Cli, id: &str) -> Result<Vec<Value>> {
 #[track_caller]
 fn found(operator: &Cli, id: &str, words: &str) -> String {
     let mut fix_text = String::new();
-    let took = wait(id, PATIENCE, || {
+    let took = wait(id, DEADLINE, || {
         let found = wrong(operator, id)?;
         let named = found.iter().find(|check| check["cause"].as_str().is_some_and(|cause| cause.contains(words)));
         ensure!(named.is_some(), "{words:?} is not in {found:?}");
@@ -48,7 +48,7 @@ fn found(operator: &Cli, id: &str, words: &str) -> String {
 
 #[track_caller]
 fn wait_until_cleared(operator: &Cli, id: &str) {
-    wait(&format!("{id} is no longer reported"), PATIENCE, || {
+    wait(&format!("{id} is no longer reported"), DEADLINE, || {
         let found = wrong(operator, id)?;
         ensure!(found.is_empty(), "{found:?}");
         Ok(())
@@ -107,7 +107,7 @@ fn faults_of_hosts_peers_and_services_are_reported_until_the_fix_is_applied() {
     assert_reported_until_fixed(operator, "fw.forward_drop", "forward of table inet filter", |fix_text| {
         drop(london.sh(fix_text).unwrap())
     });
-    ask_udp(&world.sites.client, at(SERVER, DNS), b"who asks", PATIENCE).unwrap();
+    ask_udp(&world.sites.client, at(SERVER, DNS), b"who asks", DEADLINE).unwrap();
 
     operator.ok(&["services", "create", "--target-peer", "tokyo", "--name", "idle"]).unwrap();
     assert_reported_until_fixed(operator, "service.routes", "service idle has no route", |fix_text| {
@@ -199,7 +199,7 @@ fn a_stopped_agent_a_full_disk_and_an_expiring_license_are_reported() {
 
     assert!(london.stop().unwrap().success());
     let _london = Agent::start(&sites.london, AgentSettings { disk: Some(SmallDisk::Full), ..settings() }).unwrap();
-    wait("the full disk is reported", PATIENCE, || {
+    wait("the full disk is reported", DEADLINE, || {
         ensure!(!wrong(&operator, "database.disk")?.is_empty() && !wrong(&operator, "disk.free")?.is_empty());
         Ok(())
     });
@@ -263,7 +263,7 @@ fn a_reached_license_limit_and_an_interface_without_a_parent_are_reported() {
     let cluster = Cluster::form(&sites, &Grant { max_nodes: 2, max_services: 2, ..Grant::default() }).unwrap();
     let operator = &cluster.operator;
     let found = |id: &str, words: &str| {
-        wait(id, PATIENCE, || {
+        wait(id, DEADLINE, || {
             let found = wrong(operator, id)?;
             ensure!(found.iter().any(|check| check["cause"].as_str().is_some_and(|c| c.contains(words))), "{found:?}");
             Ok(())
@@ -288,7 +288,7 @@ fn removed_cloned_and_lagging_peers_are_reported() {
     let settings = |name: &str| AgentSettings::new(scratch, name);
     let _agents = [&sites.london, &sites.tokyo].map(|host| Agent::start(host, settings(host.name())).unwrap());
     sites.oslo.sysctl("net/ipv4/ip_forward", "1").unwrap();
-    let oslo = Agent::start(&sites.oslo, AgentSettings { settings_are_fixed: true, ..settings("oslo") }).unwrap();
+    let oslo = Agent::start(&sites.oslo, AgentSettings { read_only_sysctls: true, ..settings("oslo") }).unwrap();
     let operators = [&sites.london, &sites.tokyo, &sites.oslo]
         .map(|host| Cli::new(host, &scratch.join(format!("operator-{}", host.name()))).unwrap());
     let [at_london, at_tokyo, at_oslo] = &operators;
@@ -405,7 +405,7 @@ fn doctor_status_and_test_fail_if_and_only_if_a_firewall_drops_clients() {
     let server = at(SERVER, MIRROR_PORT);
     let _mirror = TcpService::mirror(&sites.server, server).unwrap();
     serve_through_tokyo(operator, &[SERVER_NET]).unwrap();
-    wait("status reports no problem", PATIENCE, || operator.ok(&["status"]).map(drop));
+    wait("status reports no problem", DEADLINE, || operator.ok(&["status"]).map(drop));
     let chain = |family: &str, flags: &str, base: &str| {
         format!("nft 'table {family} filter {{ {flags} chain c {{ type filter hook {base}; }}; }}'")
     };
@@ -429,7 +429,7 @@ fn doctor_status_and_test_fail_if_and_only_if_a_firewall_drops_clients() {
     ] {
         sites.london.sh(&firewall).unwrap();
         let (this_passes, route_passes) = (matches!(clients, Pass | OnePasses), matches!(clients, Pass | OneDropped));
-        let seen = seen_from_within(&sites.client, server, if this_passes { PATIENCE } else { DROPPED });
+        let seen = seen_from_within(&sites.client, server, if this_passes { DEADLINE } else { DROPPED });
         assert_eq!(seen.is_ok(), this_passes, "{firewall}: {seen:?}");
         let tested = operator.run(&["test", &server.to_string(), "--src", &CLIENT.to_string()]).unwrap();
         assert_eq!(tested.exit, i32::from(!this_passes), "{firewall}: {tested:?}");
@@ -452,14 +452,14 @@ fn a_forward_chain_that_accepts_outbound_tunnel_traffic_and_replies_passes() {
         return;
     }
     let world = World::new("oneway", Profile::CLEAN);
-    world.wait_until_carried(PATIENCE);
+    world.wait_until_carried(DEADLINE);
     let operator = &world.cluster.operator;
     let chain = "chain forward { type filter hook forward priority 0; policy drop; oifname \"arctic-tun*\" accept; }";
     world.sites.london.sh(&format!("nft 'table inet filter {{ {chain}; }}'")).unwrap();
     assert!(ask_udp(&world.sites.client, at(SERVER, DNS), b"who asks", DROPPED).is_err());
     assert_eq!(wrong(operator, "fw.forward_drop").unwrap()[0]["status"], "fail");
     world.sites.london.sh("nft add rule inet filter forward ct state established accept").unwrap();
-    ask_udp(&world.sites.client, at(SERVER, DNS), b"who asks", PATIENCE).unwrap();
+    ask_udp(&world.sites.client, at(SERVER, DNS), b"who asks", DEADLINE).unwrap();
     assert!(wrong(operator, "fw.forward_drop").unwrap().is_empty());
 }
 
@@ -483,7 +483,7 @@ fn enabling_ip_forwarding_is_announced_and_an_open_router_causes_a_warning() {
     }
     let again = operator.run(&["services", "create", "--target-peer", "tokyo", "--name", "second"]).unwrap();
     assert!(again.exit == 0 && !again.stderr.contains("forwarding"), "{again:?}");
-    wait("the event is recorded", PATIENCE, || {
+    wait("the event is recorded", DEADLINE, || {
         let events = operator.ok(&["events", "--type", "forwarding.enabled"])?;
         ensure!(events.matches("net.ipv4.ip_forward=1").count() == 1, "{events}");
         Ok(())
@@ -526,7 +526,7 @@ fn a_new_member_knows_peer_names_at_once_and_a_departed_target_is_reported() {
     let fix = found(&at_oslo, "service.state", "its target peer has left the cluster");
     assert_eq!(at_oslo.run(&["status"]).unwrap().exit, 6);
     at_oslo.ok(&fix.split(' ').skip(1).chain(["--yes"]).collect::<Vec<_>>()).unwrap();
-    wait("status and doctor report no problem", PATIENCE, || {
+    wait("status and doctor report no problem", DEADLINE, || {
         at_oslo.ok(&["status"]).and(at_oslo.ok(&["doctor"])).map(drop)
     });
 }

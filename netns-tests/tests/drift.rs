@@ -6,7 +6,7 @@ use netns_tests::interfaces::{PRODUCT, link};
 use netns_tests::lab::Host;
 use netns_tests::probe::require;
 use netns_tests::topology::Profile;
-use netns_tests::world::{PATIENCE, World, is_carried, wait};
+use netns_tests::world::{DEADLINE, World, is_carried, wait};
 
 fn repairs(agent: &Agent) -> usize {
     agent.log().unwrap().lines().filter(|l| l.contains("\"event\":\"drift.repaired\"")).count()
@@ -68,7 +68,7 @@ fn external_changes_to_the_kernel_state_are_repaired_and_reported() {
     let made: serde_json::Value = world.cluster.operator.json(&create).unwrap();
     let name = made["interface_name"].as_str().unwrap().to_owned();
     assert!(link(london, &name).is_some_and(|l| l.contains(OWN)), "the interface has its address");
-    world.wait_until_carried(PATIENCE);
+    world.wait_until_carried(DEADLINE);
 
     let of_interface = [
         format!("ip link set {name} down"),
@@ -85,7 +85,7 @@ fn external_changes_to_the_kernel_state_are_repaired_and_reported() {
     for (host, agent, edit) in at_london.chain(at_tokyo) {
         let (before, repairs_before) = (state(host, &name), repairs(agent));
         host.sh(&edit).unwrap();
-        let took = wait(&edit, PATIENCE, || {
+        let took = wait(&edit, DEADLINE, || {
             let now = state(host, &name);
             ensure!(now == before, "{}", difference(&before, &now));
             ensure!(repairs(agent) > repairs_before, "the repair was not logged");
@@ -95,7 +95,7 @@ fn external_changes_to_the_kernel_state_are_repaired_and_reported() {
     }
     // With the liveness set flushed, the rules capture nothing until the agent's next heartbeat refills it.
     london.sh("nft flush set inet arctic liveness").unwrap();
-    wait("traffic is carried again", PATIENCE, || is_carried(client));
+    wait("traffic is carried again", DEADLINE, || is_carried(client));
 }
 
 fn difference(before: &str, now: &str) -> String {

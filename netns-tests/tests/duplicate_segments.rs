@@ -11,7 +11,7 @@ use netns_tests::lab::Host;
 use netns_tests::probe::require;
 use netns_tests::service::seen_from_within;
 use netns_tests::topology::{API_PORT, Profile, SERVER, SERVER_V6, TOKYO_LAN, at};
-use netns_tests::world::{MIRROR_PORT, PATIENCE, PRODUCT, World, eventually};
+use netns_tests::world::{DEADLINE, MIRROR_PORT, PRODUCT, World, eventually};
 
 /// With a lower RTT, the agents would treat the path as local and ignore its losses.
 const PATH: Profile = Profile { name: "near", rtt: Duration::from_millis(20), rate_mbps: Some(200), ..Profile::CLEAN };
@@ -57,8 +57,8 @@ fn duplicated_segments_carry_flows_and_handshakes_once_loss_is_detected() {
     let world = World::new("duplicates", PATH);
     let (client, tokyo) = (&world.sites.client, &world.sites.tokyo);
     let hosts = [&world.sites.london, tokyo];
-    let ask = |server| seen_from_within(client, at(server, MIRROR_PORT), PATIENCE).unwrap();
-    eventually("both agents duplicate their segments", PATIENCE, || {
+    let ask = |server| seen_from_within(client, at(server, MIRROR_PORT), DEADLINE).unwrap();
+    eventually("both agents duplicate their segments", DEADLINE, || {
         hosts.iter().for_each(|host| lose(host, EVERY_OTHER));
         (0..3).for_each(|_| _ = ask(SERVER));
         hosts.iter().for_each(|host| lose(host, ORIGINALS));
@@ -78,10 +78,10 @@ fn duplicated_segments_carry_flows_and_handshakes_once_loss_is_detected() {
     // Flows that stay open use up the connection pool, so the agent dials new connections. Each flow accounts for one
     // dropped segment, and the other drops belong to TLS handshakes.
     let mut held = vec![];
-    eventually("the segments of handshakes are duplicated too", PATIENCE, || {
+    eventually("the segments of handshakes are duplicated too", DEADLINE, || {
         for _ in 0..4 {
             let mut stream = client.run(|| TcpStream::connect(at(SERVER, MIRROR_PORT))).unwrap();
-            stream.set_read_timeout(Some(PATIENCE)).unwrap();
+            stream.set_read_timeout(Some(DEADLINE)).unwrap();
             assert!(stream.read(&mut [0; 64]).unwrap() > 0);
             held.push(stream);
         }

@@ -21,7 +21,7 @@ use netns_tests::probe::{Feature, require};
 use netns_tests::service::{TcpService, seen_from};
 use netns_tests::topology::{API_PORT, Profile, SERVER, SERVER_NET, TOKYO_LAN, TwoSites, at};
 use netns_tests::vendor::Grant;
-use netns_tests::world::{PATIENCE, eventually, wait};
+use netns_tests::world::{DEADLINE, eventually, wait};
 use serde_json::{Value, json};
 
 const PRODUCT: [Feature; 5] = [Feature::Root, Feature::Veth, Feature::Tun, Feature::NftTproxy, Feature::NftSocket];
@@ -35,8 +35,8 @@ fn api() -> SocketAddr {
 /// Sends an API request over loopback with the recovery token in the file `token`. Returns the status and the body.
 fn call(method: &str, path: &str, token: &Path, body: Option<&Value>) -> Result<(u16, Value)> {
     let token = fs::read_to_string(token).context("reading the recovery token")?;
-    let mut stream = TcpStream::connect_timeout(&api(), PATIENCE)?;
-    stream.set_read_timeout(Some(PATIENCE))?;
+    let mut stream = TcpStream::connect_timeout(&api(), DEADLINE)?;
+    stream.set_read_timeout(Some(DEADLINE))?;
     let body = body.map(Value::to_string).unwrap_or_default();
     write!(
         stream,
@@ -152,7 +152,7 @@ fn kill_under_write_load(kills: usize) {
                 thread::spawn(move || host.run(|| writer.run(&token, &stop)))
             })
             .collect();
-        eventually("a write is acknowledged", PATIENCE, || acknowledged() > before);
+        eventually("a write is acknowledged", DEADLINE, || acknowledged() > before);
         // The delay varies, so that the kill hits different stages of a write.
         thread::sleep(Duration::from_millis((kill as u64 * 37) % 240));
         agent.kill().unwrap();
@@ -228,7 +228,7 @@ fn an_agent_starts_on_a_full_or_read_only_disk_and_runs_its_stored_services() {
         let agent = Agent::start(&sites.london, settings).unwrap();
         wait_for_route(&sites.london, SERVER_NET).unwrap();
         assert_eq!(seen_from(&sites.client, at(SERVER, MIRROR_PORT)).unwrap(), TOKYO_LAN, "{disk:?}");
-        wait(&format!("the agent is ready with a {disk:?} disk"), PATIENCE, || {
+        wait(&format!("the agent is ready with a {disk:?} disk"), DEADLINE, || {
             let (status, why) = http_get(&sites.london, api(), "/readyz")?;
             ensure!(status == 200, "{why}");
             Ok(())

@@ -13,7 +13,7 @@ use netns_tests::plane::{echo_through, plane};
 use netns_tests::probe::{Feature, require};
 use netns_tests::service::TcpService;
 use netns_tests::topology::{self, Profile, SERVER, TwoSites, at};
-use netns_tests::world::{PATIENCE, wait_for_metric};
+use netns_tests::world::{DEADLINE, wait_for_metric};
 use tokio::time::timeout;
 
 const NEEDS: [Feature; 4] = [Feature::Root, Feature::Veth, Feature::Tun, Feature::NftTproxy];
@@ -75,7 +75,7 @@ fn ipv6_datagrams_are_fragmented_and_gso_survives_a_lost_source_address() {
     let from = |local: &str| Way { remote: "[fd71:0::2]:5555".parse().unwrap(), local: Some(local.parse().unwrap()) };
     let arrived = runtime.block_on(async {
         london.send(from("fd71:0::77"), &[7; 5000], 5000).await.unwrap();
-        timeout(PATIENCE, tokyo.readable()).await.expect("the datagram arrives").unwrap();
+        timeout(DEADLINE, tokyo.readable()).await.expect("the datagram arrives").unwrap();
         let mut lengths = vec![];
         let mut buffers = Buffers::default();
         tokyo.receive(&mut buffers).unwrap();
@@ -117,11 +117,11 @@ fn a_send_waits_for_buffer_space_and_a_reader_wakes_only_while_watching() {
             assert!(trains < 1000, "the send buffer cannot hold 60 MB");
         }
         sites.tokyo.ip("address add fd71:0::77/64 dev to-london nodad").unwrap();
-        timeout(PATIENCE, send()).await.expect("the send buffer has space again").unwrap();
+        timeout(DEADLINE, send()).await.expect("the send buffer has space again").unwrap();
 
         assert!(timeout(moment, tokyo.readable()).await.is_err());
         tokyo.watch(true).unwrap();
-        timeout(PATIENCE, tokyo.readable()).await.expect("datagrams arrived while the socket was not watched").unwrap();
+        timeout(DEADLINE, tokyo.readable()).await.expect("datagrams arrived while the socket was not watched").unwrap();
         tokyo.watch(false).unwrap();
         tokyo.receive(&mut buffers).expect("receiving works without a readiness event");
     });

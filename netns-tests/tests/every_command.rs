@@ -16,7 +16,7 @@ use netns_tests::lines::{Line, of_document, of_help, with_word};
 use netns_tests::probe::{Feature, require};
 use netns_tests::topology::{API_PORT, ThreeSites};
 use netns_tests::vendor::{Grant, Vendor};
-use netns_tests::world::{PATIENCE, eventually};
+use netns_tests::world::{DEADLINE, eventually};
 use serde_json::Value;
 
 const PRODUCT: [Feature; 5] = [Feature::Root, Feature::Veth, Feature::Tun, Feature::NftTproxy, Feature::NftSocket];
@@ -177,7 +177,7 @@ impl World {
         world.operator.ok(&["bootstrap", "--url", &oslo, "--license-file", license, "--name", "oslo"]).unwrap();
         world.add("oslo", ThreeSites::OSLO);
         for at in [ThreeSites::LONDON, ThreeSites::TOKYO, ThreeSites::OSLO] {
-            eventually("all three are healthy everywhere", PATIENCE, || world.healthy(at) == 3);
+            eventually("all three are healthy everywhere", DEADLINE, || world.healthy(at) == 3);
         }
         world.serve_from_oslo();
         world
@@ -191,7 +191,7 @@ impl World {
         self.operator.environment()[1].1.join("arctic/config.yaml")
     }
 
-    /// Resets the working directory to contain only the license, tokyo's recovery token and a cluster file.
+    /// Resets the working directory to contain only the license, tokyo's recovery token and a compose file.
     fn reset_files(&self, cluster_file: &str) {
         let work = self.work();
         let _ = fs::remove_dir_all(&work);
@@ -222,7 +222,7 @@ impl World {
     /// Runs a command line, and returns a description of the failure if it does not end as expected.
     fn failure(&self, operator: &Cli, written: &str, line: &str) -> Option<String> {
         let endless = ENDLESS.contains(&written);
-        let outcome = self.run_line(operator, line, if endless { ENDLESS_FOR } else { PATIENCE });
+        let outcome = self.run_line(operator, line, if endless { ENDLESS_FOR } else { DEADLINE });
         let prompts = PROMPTING.iter().any(|words| written.starts_with(&format!("arctic {words}")))
             && !["--yes", "--dry-run"].iter().any(|flag| written.contains(flag));
         let good = match outcome.exit {
@@ -238,7 +238,7 @@ impl World {
         if endless || pipe || outcome.exit != 0 || !written.starts_with("arctic ") || !is_reading(written) {
             return None;
         }
-        let document = self.run_line(operator, &format!("{line} -j"), PATIENCE);
+        let document = self.run_line(operator, &format!("{line} -j"), DEADLINE);
         let parsed = serde_json::from_str::<Value>(&document.stdout);
         parsed.err().map(|e| format!("`{line} -j`: {e}: {}{}", document.stdout, document.stderr))
     }
@@ -309,7 +309,7 @@ impl World {
         );
         let line =
             format!("curl -X POST {}/v1/oauth/token -d '{form}' | jq -r '.access_token'", url(ThreeSites::LONDON));
-        self.run_line(&self.operator, &line, PATIENCE).stdout.trim().to_owned()
+        self.run_line(&self.operator, &line, DEADLINE).stdout.trim().to_owned()
     }
 
     fn peers(&self) -> Vec<Value> {
@@ -326,7 +326,7 @@ impl World {
 
     fn add(&self, name: &str, address: IpAddr) {
         self.operator.ok(&["peers", "add", &format!("{address}:{API_PORT}"), "--name", name]).unwrap();
-        eventually("the added peer is healthy", PATIENCE, || self.peer(name)["status"] == "healthy");
+        eventually("the added peer is healthy", DEADLINE, || self.peer(name)["status"] == "healthy");
     }
 
     fn healthy(&self, at: IpAddr) -> usize {
@@ -370,7 +370,7 @@ impl World {
         }
     }
 
-    /// Creates a service from oslo, so that every peer in the cluster file has a service.
+    /// Creates a service from oslo, so that every peer in the compose file has a service.
     fn serve_from_oslo(&self) {
         let create = ["services", "create", "--source-peer", "oslo", "--target-peer", "london", "--name", "osl-lon"];
         self.operator.ok(&create).unwrap();
@@ -431,12 +431,12 @@ mod slow {
         // Run peer deletions last, because the third peer learns of a re-added peer only some heartbeats later.
         lines.sort_by_key(|line| line.text.contains("peers delete") && line.text.contains("--yes"));
 
-        // Create a backup for `compose rollback`, and the cluster file that other commands refer to.
+        // Create a backup for `compose rollback`, and the compose file that other commands refer to.
         let add = "services:\n  - { name: more, source_peer: tokyo, target_peer: oslo, routes: [{ dest_cidr: 10.90.0.0/16 }] }\n";
         let exported = world.operator.ok(&["compose", "export"]).unwrap();
         let (peers, _) = exported.split_once("services:").unwrap();
         world.reset_files(&format!("{peers}{add}"));
-        let apply = world.run_line(&world.operator, "arctic compose apply --yes", PATIENCE);
+        let apply = world.run_line(&world.operator, "arctic compose apply --yes", DEADLINE);
         assert_eq!(apply.exit, 0, "{}{}", apply.stdout, apply.stderr);
         let config = fs::read_to_string(world.config()).unwrap();
         world.restore(&config, &exported, true);

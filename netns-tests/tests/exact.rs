@@ -14,7 +14,7 @@ use netns_tests::probe::require;
 use netns_tests::topology::{Profile, SERVER, SERVER_DIRECT, SERVER_DIRECT_V6, SERVER_V6, at};
 use netns_tests::wan::Direction;
 use netns_tests::wan::path::Conditions;
-use netns_tests::world::{BULK_PORT, PATIENCE, PRODUCT, World, eventually};
+use netns_tests::world::{BULK_PORT, DEADLINE, PRODUCT, World, eventually};
 
 const MIB: u64 = 1 << 20;
 /// The IPv4 and IPv6 servers behind the `tcp` service, followed by those behind the `kcp` service.
@@ -64,7 +64,7 @@ fn carry_exactly(by_tcp: u64, by_kcp: u64, flows: u64) {
     }
     let world = World::new("exact", HARD);
     let (client, wan) = (&world.sites.client, world.sites.wan.as_ref().unwrap());
-    world.wait_until_carried(PATIENCE);
+    world.wait_until_carried(DEADLINE);
     wan.change(|conditions| {
         (conditions.jitter, conditions.reorder, conditions.duplicate) = (Duration::from_millis(5), true, 0.02);
     });
@@ -80,7 +80,7 @@ fn carry_exactly(by_tcp: u64, by_kcp: u64, flows: u64) {
             })
         });
         let transfers: Vec<_> = transfers.collect();
-        eventually("a tenth of the bytes has crossed", PATIENCE, || delivered() - before > (by_tcp + by_kcp) / 5);
+        eventually("a tenth of the bytes has crossed", DEADLINE, || delivered() - before > (by_tcp + by_kcp) / 5);
         wan.change(change_path);
         transfers.into_iter().for_each(|transfer| transfer.join().unwrap());
     });

@@ -17,7 +17,7 @@ use netns_tests::topology::{
     API_PORT, CLIENT, CLIENT_V6, LONDON_LAN, Profile, SERVER, SERVER_V6, TOKYO_LAN, TOKYO_WAN, TwoSites, at,
 };
 use netns_tests::world::{
-    DNS, MIRROR_PORT, PATIENCE, PRODUCT, SHORT, World, addresses, assert_carried, connections, metric, wait,
+    DEADLINE, DNS, MIRROR_PORT, PRODUCT, SHORT, World, addresses, assert_carried, connections, metric, wait,
     wait_for_metric,
 };
 use socket2::{Domain, Socket, Type};
@@ -85,7 +85,7 @@ fn is_denied(host: &Host, to: SocketAddr, mark: Option<u32>, timeout: Duration) 
 
 /// Asserts that a client that does not speak TLS receives at most a TLS alert before the connection closes.
 fn assert_only_tls_alert(stranger: &Host, exit: SocketAddr) {
-    let mut stream = connect(stranger, exit, None, PATIENCE).unwrap();
+    let mut stream = connect(stranger, exit, None, DEADLINE).unwrap();
     stream.write_all(b"CONNECT 10.71.1.2:22 HTTP/1.1\r\n\r\n").unwrap();
     let mut received = vec![];
     // A reset also counts as closing the connection.
@@ -105,7 +105,7 @@ fn settled_counts(world: &World) -> (u64, u64) {
     // The responses to these requests arrive after the responses to all earlier ones.
     assert_carried(&world.sites.client);
     let mut last = carried(world);
-    wait("quiet", PATIENCE, || {
+    wait("quiet", DEADLINE, || {
         std::thread::sleep(QUIET_FOR);
         let before = std::mem::replace(&mut last, carried(world));
         ensure!(last == before, "{before:?}, then {last:?}");
@@ -122,7 +122,7 @@ fn local_and_control_traffic_is_not_captured_by_a_default_route() {
     let world = World::prepared("exclusions", Profile::CLEAN, prepare);
     let (client, london, server) = (&world.sites.client, &world.sites.london, &world.sites.server);
     ["0.0.0.0/0", "::/0"].into_iter().for_each(|net| world.route(net));
-    world.wait_until_carried(PATIENCE);
+    world.wait_until_carried(DEADLINE);
     let before = settled_counts(&world);
 
     // Connect to every local address, from the host itself and from its neighbour.
@@ -139,8 +139,8 @@ fn local_and_control_traffic_is_not_captured_by_a_default_route() {
     for address in reachable(london) {
         let own = if address.is_ipv4() { CLIENT } else { CLIENT_V6 };
         assert_eq!(seen_from(client, at(address, MIRROR_PORT)).unwrap(), own, "{address}");
-        assert_eq!(ask_udp(client, at(address, DNS), b"hello", PATIENCE).unwrap(), own, "{address}");
-        let seen = ask_udp(london, at(address, DNS), b"hello", PATIENCE).unwrap();
+        assert_eq!(ask_udp(client, at(address, DNS), b"hello", DEADLINE).unwrap(), own, "{address}");
+        let seen = ask_udp(london, at(address, DNS), b"hello", DEADLINE).unwrap();
         assert!(found.iter().any(|(own, _)| *own == seen), "{address}: {seen}");
     }
     check_link_local_and_multicast(&world).unwrap();
@@ -149,7 +149,7 @@ fn local_and_control_traffic_is_not_captured_by_a_default_route() {
     for (server_ip, own, port) in [(SERVER, CLIENT, 67), (SERVER_V6, CLIENT_V6, 547)] {
         let _dhcp = DatagramService::udp_mirror(server, at(server_ip, port)).unwrap();
         // The hosts on the WAN may need to resolve each other's link addresses first.
-        assert_eq!(ask_udp(client, at(server_ip, port), b"discover", PATIENCE).unwrap(), own);
+        assert_eq!(ask_udp(client, at(server_ip, port), b"discover", DEADLINE).unwrap(), own);
     }
     assert_eq!(http_get(client, at(TOKYO_WAN, API_PORT), "/livez").unwrap().0, 200);
     assert_only_tls_alert(client, at(TOKYO_WAN, TCP_PORT));
@@ -185,7 +185,7 @@ fn check_link_local_and_multicast(world: &World) -> Result<()> {
             Ok(())
         })?;
         for (socket, times) in [(receiver4, 2), (receiver6, 1)] {
-            socket.set_read_timeout(Some(PATIENCE))?;
+            socket.set_read_timeout(Some(DEADLINE))?;
             for _ in 0..times {
                 let (n, _) = socket.recv_from(&mut [0; 16])?;
                 ensure!(n == 3, "{n} bytes");
@@ -210,11 +210,11 @@ fn neither_end_of_a_service_is_an_open_proxy_and_no_traffic_loops() {
         return;
     }
     let world = World::prepared("noproxy", Profile::CLEAN, prepare);
-    world.wait_until_carried(PATIENCE);
+    world.wait_until_carried(DEADLINE);
     assert_forged_marks_give_no_access(&world);
     // London is directly attached to the network between the sites, so only an explicit route captures that network.
     ["0.0.0.0/0", "::/0", "10.71.0.0/30", "fd71::/64"].into_iter().for_each(|net| world.route(net));
-    world.wait_until_carried(PATIENCE);
+    world.wait_until_carried(DEADLINE);
     assert_listeners_accept_only_captured_flows(&world);
     assert_agent_ports_are_forbidden(&world);
     assert_no_loops(&world);
@@ -246,7 +246,7 @@ fn assert_forged_marks_give_no_access(world: &World) {
     }
     london.sh("nft delete table inet spoof").unwrap();
     // A program that may set fwmarks can bypass capture as the agent does, but it then only gets normal routing.
-    let plain = connect(london, at(unrouted, MIRROR_PORT), Some(mask), PATIENCE).map(|mut s| s.read(&mut [0]).unwrap());
+    let plain = connect(london, at(unrouted, MIRROR_PORT), Some(mask), DEADLINE).map(|mut s| s.read(&mut [0]).unwrap());
     assert_eq!(plain.unwrap(), 1);
     assert_eq!(carried(world), before);
 }
@@ -270,7 +270,7 @@ fn assert_listeners_accept_only_captured_flows(world: &World) {
         assert_eq!(dialled.unwrap_err().kind(), ErrorKind::TimedOut, "{listener}: dropped");
         for address in reachable(london) {
             for host in [client, london] {
-                let dialled = connect(host, at(address, listener.port()), None, PATIENCE).map(drop);
+                let dialled = connect(host, at(address, listener.port()), None, DEADLINE).map(drop);
                 assert_eq!(dialled.unwrap_err().kind(), ErrorKind::ConnectionRefused, "{address}");
             }
         }
@@ -305,7 +305,7 @@ fn assert_agent_ports_are_forbidden(world: &World) {
             if *address == TOKYO_WAN && [API_PORT, TCP_PORT].contains(&port) {
                 continue;
             }
-            assert!(is_denied(client, at(*address, port), None, PATIENCE), "{address} {port}");
+            assert!(is_denied(client, at(*address, port), None, DEADLINE), "{address} {port}");
             tried += 1;
         }
         for port in [KCP_PORT, TUNNEL_PORT] {
@@ -324,7 +324,7 @@ fn assert_agent_ports_are_forbidden(world: &World) {
         assert!(reachable(tokyo).contains(&seen), "{address}: {seen}");
     }
     assert_only_tls_alert(&world.sites.server, at(TOKYO_LAN, TCP_PORT));
-    wait("the failed handshake is logged", PATIENCE, || {
+    wait("the failed handshake is logged", DEADLINE, || {
         ensure!(world.cluster.tokyo.log()?.contains("\"reason\":\"handshake\""), "not in the log");
         Ok(())
     });
@@ -334,8 +334,8 @@ fn assert_no_loops(world: &World) {
     let (client, london, tokyo) = (&world.sites.client, &world.sites.london, &world.sites.tokyo);
     for address in UNASSIGNED.map(ip) {
         let (opened, looped) = (connections(london, "opened"), connections(tokyo, "exit_loop"));
-        assert!(is_denied(client, at(address, MIRROR_PORT), None, PATIENCE), "{address}");
-        wait("the loop is counted", PATIENCE, || {
+        assert!(is_denied(client, at(address, MIRROR_PORT), None, DEADLINE), "{address}");
+        wait("the loop is counted", DEADLINE, || {
             ensure!(connections(tokyo, "exit_loop") > looped, "{address}");
             Ok(())
         });

@@ -17,7 +17,7 @@ use netns_tests::probe::require;
 use netns_tests::service::{TcpService, seen_from_within};
 use netns_tests::topology::{API_PORT, ThreeSites, at};
 use netns_tests::vendor::{Grant, Vendor};
-use netns_tests::world::{ATTEMPT, DNS, ECHO_PORT, MIRROR_PORT, PATIENCE, PRODUCT, SHORT, wait};
+use netns_tests::world::{ATTEMPT, DEADLINE, DNS, ECHO_PORT, MIRROR_PORT, PRODUCT, SHORT, wait};
 use serde_json::{Value, json};
 
 /// A target peer that was down is used again after it has been responding for this long.
@@ -81,7 +81,7 @@ impl TwoTargets {
         let london = &self.sites.london;
         for (transport, server, _) in SERVERS {
             // After a single late response, the preferred target is avoided for the whole hold-down time.
-            wait(&format!("the {transport} service exits at {exit}"), HOLD_DOWN + PATIENCE, || {
+            wait(&format!("the {transport} service exits at {exit}"), HOLD_DOWN + DEADLINE, || {
                 let seen = seen_from_within(london, at(ip(server), MIRROR_PORT), ATTEMPT)?;
                 ensure!(seen == exit, "TCP exits at {seen}");
                 let seen = ask_udp(london, at(ip(server), DNS), b"who asks", SHORT)?;
@@ -107,7 +107,7 @@ fn new_flows_use_the_second_target_when_the_first_one_fails() {
     change_targets(&targets.operator, targets.sites.lab.scratch());
     targets.fail_over();
     let operator = &targets.operator;
-    wait("the commands report the second target", PATIENCE, || {
+    wait("the commands report the second target", DEADLINE, || {
         let listed = operator.ok(&["services", "list"])?;
         ensure!(listed.matches("tokyo, oslo*").count() == 2, "{listed}");
         let explain = ["routes", "explain", "--src", "10.71.11.2", "--dst", "10.71.20.1", "--proto", "tcp"];
@@ -143,7 +143,7 @@ mod slow {
         let assert_echoed = |text: &[u8; 4]| {
             for mut stream in &open {
                 let mut echoed = [0; 4];
-                stream.set_read_timeout(Some(PATIENCE)).unwrap();
+                stream.set_read_timeout(Some(DEADLINE)).unwrap();
                 stream.write_all(text).unwrap();
                 stream.read_exact(&mut echoed).unwrap();
                 assert_eq!(&echoed, text);
@@ -158,7 +158,7 @@ mod slow {
     }
 }
 
-/// Changes the list of target peers, first with `services update` and then with a cluster file.
+/// Changes the list of target peers, first with `services update` and then with a compose file.
 fn change_targets(operator: &Cli, scratch: &Path) {
     let fallbacks = || {
         let service: Value = operator.json(&["services", "get", "by-tcp"]).unwrap();

@@ -20,7 +20,7 @@ use netns_tests::probe::require;
 use netns_tests::service::{TcpService, seen_from, seen_from_within};
 use netns_tests::topology::{API_PORT, CLIENT, Profile, SERVER, SERVER_DIRECT, SERVER_DIRECT_V6, SERVER_V6, at};
 use netns_tests::world::{
-    ATTEMPT, BULK_PORT, DNS, ECHO_PORT, MIRROR_PORT, PATIENCE, PRODUCT, SHORT, SetOnDrop, World, connections,
+    ATTEMPT, BULK_PORT, DEADLINE, DNS, ECHO_PORT, MIRROR_PORT, PRODUCT, SHORT, SetOnDrop, World, connections,
     eventually, exit_towards, is_carried, is_plain, wait, wait_for_metric, wait_until_seen_from,
 };
 use rustix::process::Signal;
@@ -35,8 +35,8 @@ fn is_long() -> bool {
 }
 
 fn dial(host: &Host, to: SocketAddr) -> std::io::Result<TcpStream> {
-    let stream = host.run(|| TcpStream::connect_timeout(&to, PATIENCE))?;
-    stream.set_read_timeout(Some(PATIENCE))?;
+    let stream = host.run(|| TcpStream::connect_timeout(&to, DEADLINE))?;
+    stream.set_read_timeout(Some(DEADLINE))?;
     Ok(stream)
 }
 
@@ -75,7 +75,7 @@ fn busy_connections_survive_a_flush_of_all_rules() {
         return;
     }
     let world = World::new("flush", QUICK);
-    world.wait_until_carried(PATIENCE);
+    world.wait_until_carried(DEADLINE);
     let (client, london) = (&world.sites.client, &world.sites.london);
     let wan = world.sites.wan.as_ref().unwrap();
     let repairs = || world.cluster.london.log().unwrap().matches("the nftables tables were deleted").count();
@@ -99,7 +99,7 @@ fn busy_connections_survive_a_flush_of_all_rules() {
             // The server's resets must not arrive before the rules are restored. On a real path, the RTT ensures this.
             wan.hold();
             london.sh("nft flush ruleset").unwrap();
-            eventually("the rules are restored", PATIENCE, || repairs() == n);
+            eventually("the rules are restored", DEADLINE, || repairs() == n);
             wan.release();
             // Once this request completes, the server's resets for the stray packets have arrived.
             assert_eq!(seen_from(london, at(SERVER, MIRROR_PORT)).unwrap(), exit_towards(SERVER));
@@ -116,27 +116,27 @@ fn traffic_falls_back_while_the_agent_is_frozen_and_is_captured_again_afterwards
         return;
     }
     let mut world = World::new("frozen", Profile::CLEAN);
-    world.wait_until_carried(PATIENCE);
+    world.wait_until_carried(DEADLINE);
     let mut old = flows(&world.sites.client);
     world.cluster.london.process().signal(Signal::STOP).unwrap();
     let frozen = Instant::now();
-    let took = wait("plain routing", PATIENCE, || {
+    let took = wait("plain routing", DEADLINE, || {
         let seen = seen_from_within(&world.sites.client, at(SERVER, MIRROR_PORT), SHORT)?;
         ensure!(seen == CLIENT, "{seen}");
         Ok(())
     });
     println!("plain routing {took:?} after the agent froze");
     // The TCP rules and the tunnel rules have separate liveness elements, which expire one shortly after the other.
-    wait("all traffic uses plain routing", PATIENCE, || is_plain(&world.sites.client, SHORT));
+    wait("all traffic uses plain routing", DEADLINE, || is_plain(&world.sites.client, SHORT));
     let seen = seen_from(&world.sites.london, at(SERVER, MIRROR_PORT)).unwrap();
     assert_ne!(seen, exit_towards(SERVER));
     let length = if is_long() { Duration::from_secs(60) } else { Duration::from_secs(11) };
     while frozen.elapsed() < length {
-        is_plain(&world.sites.client, PATIENCE).unwrap();
+        is_plain(&world.sites.client, DEADLINE).unwrap();
         thread::sleep(Duration::from_millis(200));
     }
     world.cluster.london.process().signal(Signal::CONT).unwrap();
-    let took = world.wait_until_carried(PATIENCE);
+    let took = world.wait_until_carried(DEADLINE);
     println!("carried again {took:?} after the agent resumed");
     // Flows that were open before the freeze have only stalled.
     old.iter_mut().for_each(|flow| echo(flow).unwrap());
@@ -151,7 +151,7 @@ fn a_flow_that_the_target_peer_cannot_connect_is_reset_and_counted() {
         sites.tokyo.ip("route add unreachable 10.71.2.77/32").unwrap();
     });
     let (client, london) = (&world.sites.client, &world.sites.london);
-    world.wait_until_carried(PATIENCE);
+    world.wait_until_carried(DEADLINE);
     for (to, reason) in [
         (at(SERVER, 8), "exit_connection_refused"),
         (at(SERVER_DIRECT, 8), "exit_connection_refused"),
@@ -184,9 +184,9 @@ fn visit(client: &Host, from: u16, to: SocketAddr, say: impl Fn(&TcpStream) -> s
             socket.set_reuse_address(true)?;
             socket.bind(&at(Ipv4Addr::UNSPECIFIED.into(), from).into())?;
         }
-        socket.connect_timeout(&to.into(), PATIENCE)?;
+        socket.connect_timeout(&to.into(), DEADLINE)?;
         let mut stream = TcpStream::from(socket);
-        stream.set_read_timeout(Some(PATIENCE))?;
+        stream.set_read_timeout(Some(DEADLINE))?;
         stream.read_exact(&mut [0])?;
         say(&stream)
     });
@@ -200,7 +200,7 @@ fn clients_see_a_closed_port_as_closed_until_its_server_listens() {
     }
     let world = World::new("closed", QUICK);
     let (client, london) = (&world.sites.client, &world.sites.london);
-    world.wait_until_carried(PATIENCE);
+    world.wait_until_carried(DEADLINE);
     let refused = |host: &Host, server| {
         assert_eq!(dial(host, at(server, 8)).map(drop).unwrap_err().kind(), ErrorKind::ConnectionRefused, "{server}");
     };
@@ -220,11 +220,11 @@ fn clients_see_a_closed_port_as_closed_until_its_server_listens() {
             let socket = Socket::new(Domain::IPV4, Type::STREAM, None)?;
             socket.set_tcp_quickack(false)?;
             socket.set_linger(Some(Duration::ZERO))?;
-            socket.connect_timeout(&at(SERVER, port).into(), PATIENCE)
+            socket.connect_timeout(&at(SERVER, port).into(), DEADLINE)
         })
     };
     check(10).expect("the first health check is accepted before the port is known to be closed");
-    wait("a health check sees a closed port", PATIENCE, || {
+    wait("a health check sees a closed port", DEADLINE, || {
         let seen = check(10).map_err(|e| e.kind());
         ensure!(seen == Err(ErrorKind::ConnectionRefused), "{seen:?}");
         Ok(())
@@ -232,7 +232,7 @@ fn clients_see_a_closed_port_as_closed_until_its_server_listens() {
     let (_service, reports) = listen(&world.sites.server, 8);
     for server in SERVERS {
         visit(client, 0, at(server, 8), |_| Ok(()));
-        reports.recv_timeout(PATIENCE).unwrap();
+        reports.recv_timeout(DEADLINE).unwrap();
     }
     assert!(reports.try_recv().is_err(), "the server must see each client only once");
 }
@@ -244,7 +244,7 @@ fn the_kernel_sends_syn_acks_for_a_busy_destination_until_its_port_closes() {
     }
     let world = World::new("steady", Profile::CLEAN);
     let (client, london) = (&world.sites.client, &world.sites.london);
-    world.wait_until_carried(PATIENCE);
+    world.wait_until_carried(DEADLINE);
     // Count the listeners' SYN-ACKs that the agent's rules let pass. The SYN-ACKs that the engine sends come from no
     // transparent socket.
     let counting =
@@ -256,14 +256,14 @@ fn the_kernel_sends_syn_acks_for_a_busy_destination_until_its_port_closes() {
         let (before, visits) = (passed(), |count| (0..count).for_each(|_| visit(client, 0, server, |_| Ok(()))));
         visits(8);
         assert_eq!(passed(), before, "{server} is not in steady use yet");
-        eventually("the kernel sends the SYN-ACKs", PATIENCE, || {
+        eventually("the kernel sends the SYN-ACKs", DEADLINE, || {
             visits(20);
             passed() != before
         });
         // Administrators save their firewall with `nft list`, so the listed table must load again.
         london.sh("(echo 'flush ruleset'; nft list table inet arctic) | unshare --net nft --check --file -").unwrap();
         drop(service);
-        wait("the port is closed to clients", PATIENCE, || {
+        wait("the port is closed to clients", DEADLINE, || {
             let seen = dial(client, server).map(drop).map_err(|e| e.kind());
             ensure!(seen == Err(ErrorKind::ConnectionRefused), "{seen:?}");
             Ok(())
@@ -283,7 +283,7 @@ fn a_client_connects_although_the_target_peer_takes_over_a_second() {
         return;
     }
     let world = World::new("slow", QUICK);
-    world.wait_until_carried(PATIENCE);
+    world.wait_until_carried(DEADLINE);
     world.sites.wan.as_ref().unwrap().change(|conditions| conditions.delay = Duration::from_millis(530));
     for server in [SERVER_V6, SERVER_DIRECT_V6] {
         echo(&mut open(&world.sites.client, at(server, ECHO_PORT))).unwrap();
@@ -301,7 +301,7 @@ fn privileged_ports_and_urgent_data_are_preserved_and_ports_are_not_exhausted() 
             host.sysctl("net/ipv4/ip_local_reserved_ports", "50033,50036-50037").unwrap();
         }
     });
-    world.wait_until_carried(PATIENCE);
+    world.wait_until_carried(DEADLINE);
     let client = &world.sites.client;
     let (_service, reports) = listen(&world.sites.server, 2049);
     for server in [SERVER, SERVER_DIRECT] {
@@ -310,14 +310,14 @@ fn privileged_ports_and_urgent_data_are_preserved_and_ports_are_not_exhausted() 
             SockRef::from(stream).send_out_of_band(b"!")?;
             stream.write_all(b"def")
         });
-        let (port, bytes) = reports.recv_timeout(PATIENCE).unwrap();
+        let (port, bytes) = reports.recv_timeout(DEADLINE).unwrap();
         assert!((1..1024).contains(&port), "{port}");
         assert_eq!(bytes, b"abc!def");
     }
     // Each flow leaves a port in TIME-WAIT for a minute, on london towards tokyo and on tokyo towards the server.
     for _ in 0..150 {
         visit(client, 0, at(SERVER, 2049), |_| Ok(()));
-        let (port, _) = reports.recv_timeout(PATIENCE).unwrap();
+        let (port, _) = reports.recv_timeout(DEADLINE).unwrap();
         assert!(![50_033, 50_036, 50_037].contains(&port), "{port} is reserved");
     }
     assert_eq!(connections(&world.sites.london, "no_port") + connections(&world.sites.london, "exit_busy"), 0);
@@ -330,7 +330,7 @@ fn a_request_arrives_once_after_a_firewall_drops_the_pooled_connections() {
     }
     let world = World::new("forgotten", QUICK);
     let (client, tokyo) = (&world.sites.client, &world.sites.tokyo);
-    world.wait_until_carried(PATIENCE);
+    world.wait_until_carried(DEADLINE);
     let (_service, reports) = listen(&world.sites.server, 8);
     let ready = world.sites.london.sh("ss -Htn state established dport = :61000").unwrap();
     let ports: Vec<_> = ready.lines().filter_map(|l| l.split_whitespace().nth(2)?.rsplit(':').next()).collect();
@@ -343,7 +343,7 @@ fn a_request_arrives_once_after_a_firewall_drops_the_pooled_connections() {
     }
     for _ in 0..3 {
         visit(client, 0, at(SERVER, 8), |mut stream| stream.write_all(b"request"));
-        assert_eq!(reports.recv_timeout(PATIENCE).unwrap().1, b"request");
+        assert_eq!(reports.recv_timeout(DEADLINE).unwrap().1, b"request");
     }
     assert!(reports.try_recv().is_err(), "no request may arrive twice");
 }
@@ -354,7 +354,7 @@ fn a_dead_target_peer_resets_its_flows_and_no_traffic_bypasses_it() {
         return;
     }
     let world = World::new("dead", Profile::CLEAN);
-    world.wait_until_carried(PATIENCE);
+    world.wait_until_carried(DEADLINE);
     let mut old = flows(&world.sites.client);
     let (by_tcp, by_kcp) = old.split_at_mut(2);
     let World { sites, cluster: Cluster { london: _london, tokyo, operator: _operator }, .. } = world;
@@ -367,7 +367,7 @@ fn a_dead_target_peer_resets_its_flows_and_no_traffic_bypasses_it() {
         // London already knows that the target is down, and so does not accept the client.
         Err(error) if error.kind() == ErrorKind::TimedOut => {}
         connected => {
-            let ended = connected.and_then(|mut flow| flow.set_read_timeout(Some(PATIENCE)).and(flow.read(&mut [0])));
+            let ended = connected.and_then(|mut flow| flow.set_read_timeout(Some(DEADLINE)).and(flow.read(&mut [0])));
             assert_eq!(ended.unwrap_err().kind(), ErrorKind::ConnectionReset);
             wait_for_metric("flows with an unreachable target", 1, || connections(&sites.london, "target_unreachable"));
         }
@@ -385,7 +385,7 @@ fn a_dead_target_peer_resets_its_flows_and_no_traffic_bypasses_it() {
         for flow in by_kcp {
             assert_eq!(flow.read(&mut [0]).unwrap_err().kind(), ErrorKind::ConnectionReset);
         }
-        let took = wait("everything is carried again", PATIENCE, || is_carried(client));
+        let took = wait("everything is carried again", DEADLINE, || is_carried(client));
         println!("carried again {took:?} after the target peer restarted");
     });
 }
@@ -412,7 +412,7 @@ fn a_restart_does_not_disturb_flows_of_other_agents_and_new_flows_work() {
         sites.tokyo.ip("address add 10.71.4.1/24 dev to-server").unwrap();
         sites.server.ip(&format!("address add {server}/24 dev to-tokyo")).unwrap();
     });
-    world.wait_until_carried(PATIENCE);
+    world.wait_until_carried(DEADLINE);
     let World { sites, cluster: Cluster { mut london, tokyo: _tokyo, operator }, .. } = world;
     let (client, scratch) = (&sites.client, sites.lab.scratch());
     let _paris = Agent::start(client, AgentSettings::new(scratch, "paris")).unwrap();
@@ -422,7 +422,7 @@ fn a_restart_does_not_disturb_flows_of_other_agents_and_new_flows_work() {
     let there = |arguments: &[&str]| in_paris.ok(&[arguments, &["--url", &url]].concat());
     there(&["bootstrap", "--license-file", license.to_str().unwrap(), "--name", "paris"]).unwrap();
     operator.ok(&["peers", "add", &paris, "--name", "paris"]).unwrap();
-    wait("paris knows tokyo", PATIENCE, || there(&["peers", "get", "tokyo"]).map(drop));
+    wait("paris knows tokyo", DEADLINE, || there(&["peers", "get", "tokyo"]).map(drop));
     there(&["services", "create", "--target-peer", "tokyo", "--name", "of-paris"]).unwrap();
     there(&["routes", "add", "--service", "of-paris", "--dest-cidr", "10.71.4.0/24"]).unwrap();
     wait_for_route(client, "10.71.4.0/24").unwrap();
@@ -434,7 +434,7 @@ fn a_restart_does_not_disturb_flows_of_other_agents_and_new_flows_work() {
         let loaded = scope.spawn(|| load(client, server, &stop, &rounds));
         let wait_for_a_round = || {
             let before = rounds.load(Ordering::Relaxed);
-            eventually("the load makes progress", PATIENCE, || {
+            eventually("the load makes progress", DEADLINE, || {
                 loaded.is_finished() || rounds.load(Ordering::Relaxed) > before
             });
         };
@@ -443,7 +443,7 @@ fn a_restart_does_not_disturb_flows_of_other_agents_and_new_flows_work() {
             let ended = if clean { london.stop() } else { london.kill() };
             assert_eq!(ended.unwrap().success(), clean);
             london = Agent::start(&sites.london, AgentSettings::new(scratch, "london")).unwrap();
-            wait("london's services carry traffic again", PATIENCE, || is_carried(client));
+            wait("london's services carry traffic again", DEADLINE, || is_carried(client));
             wait_for_a_round();
         }
         drop(stopping);
@@ -466,7 +466,7 @@ mod slow {
             sites.server.sh("nft add rule inet deaf input tcp dport 9 drop").unwrap();
         });
         let (client, london, wan) = (&world.sites.client, &world.sites.london, world.sites.wan.as_ref().unwrap());
-        world.wait_until_carried(PATIENCE);
+        world.wait_until_carried(DEADLINE);
         let mut old = flows(client);
         thread::scope(|scope| {
             let silent = [SERVER, SERVER_DIRECT].map(|server| scope.spawn(move || end_of(client, at(server, 9))));
@@ -490,7 +490,7 @@ mod slow {
             println!("timed out after {took:?}");
             assert_eq!(kind, ErrorKind::ConnectionReset);
         }
-        let took = world.wait_until_carried(PATIENCE);
+        let took = world.wait_until_carried(DEADLINE);
         println!("carried again {took:?} after the WAN came back");
         // Flows that were open before the outage have only stalled.
         old.iter_mut().for_each(|flow| echo(flow).unwrap());

@@ -13,7 +13,7 @@ use netns_tests::datagram::ask_udp;
 use netns_tests::lab::Host;
 use netns_tests::probe::require;
 use netns_tests::topology::{CLIENT, Profile, SERVER, SERVER_DIRECT, at};
-use netns_tests::world::{DNS, ECHO_PORT, PATIENCE, PRODUCT, World, wait};
+use netns_tests::world::{DEADLINE, DNS, ECHO_PORT, PRODUCT, World, wait};
 use serde_json::Value;
 
 const CLOSED_PORT: u16 = 81;
@@ -48,7 +48,7 @@ fn flows_shows_clients_byte_counts_and_the_reason_for_a_refusal() {
     }
     let world = World::new("flows", Profile::CLEAN);
     let (client, operator) = (&world.sites.client, &world.cluster.operator);
-    world.wait_until_carried(PATIENCE);
+    world.wait_until_carried(DEADLINE);
     for (server, service, carrier) in [(SERVER, &world.tcp, "tcp"), (SERVER_DIRECT, &world.kcp, "kcp")] {
         let echo = at(server, ECHO_PORT);
         let mut stream = client.run(|| TcpStream::connect(echo)).unwrap();
@@ -69,7 +69,7 @@ fn flows_shows_clients_byte_counts_and_the_reason_for_a_refusal() {
             assert!(is_within_1_percent(&flow["bytes_to_source"], counted[1]), "{flow}: {counted:?}");
             println!("{carrier}: the kernel counts {counted:?}, {flow}");
         }
-        wait("the service counts only this connection", PATIENCE, || {
+        wait("the service counts only this connection", DEADLINE, || {
             let traffic = &operator.json::<Value>(&["services", "get", service])?["traffic"];
             ensure!(
                 traffic["connections"] == 1 && traffic["bytes_to_target"].as_u64() >= Some(SENT as u64),
@@ -79,7 +79,7 @@ fn flows_shows_clients_byte_counts_and_the_reason_for_a_refusal() {
         });
     }
 
-    ask_udp(client, at(SERVER, DNS), b"who asks", PATIENCE).unwrap();
+    ask_udp(client, at(SERVER, DNS), b"who asks", DEADLINE).unwrap();
     let asked = flows(operator, &["--filter", "carrier=tunnel"]);
     let asked = asked.iter().find(|f| f["client"].as_str().unwrap().starts_with(&format!("{CLIENT}:"))).unwrap();
     assert_eq!((&asked["destination"], &asked["protocol"]), (&at(SERVER, DNS).to_string().into(), &"udp".into()));
@@ -125,7 +125,7 @@ mod slow {
         }
         let world = World::new("many-flows", Profile::CLEAN);
         let (client, operator) = (&world.sites.client, &world.cluster.operator);
-        world.wait_until_carried(PATIENCE);
+        world.wait_until_carried(DEADLINE);
         let opened: Vec<TcpStream> = client
             .run(|| -> Result<Vec<TcpStream>> {
                 (0..MANY)
@@ -147,7 +147,7 @@ mod slow {
         assert_eq!(clients, expected);
         assert!(open.iter().all(|flow| flow["bytes_to_target"] == 1 && flow["bytes_to_source"] == 1));
         drop(opened);
-        wait("all connections are closed", PATIENCE, || {
+        wait("all connections are closed", DEADLINE, || {
             let service: Value = operator.json(&["services", "get", &world.tcp])?;
             ensure!(service["traffic"]["connections"] == 0, "{}", service["traffic"]);
             Ok(())

@@ -12,7 +12,7 @@ use netns_tests::service::{TcpService, seen_from, seen_from_within};
 use netns_tests::topology::{
     CLIENT, LONDON_LAN, Profile, SERVER, SERVER_DIRECT, SERVER_DIRECT_V6, SERVER_V6, TwoSites, at,
 };
-use netns_tests::world::{ATTEMPT, DNS, MIRROR_PORT, PATIENCE, PRODUCT, SHORT, World, exit_towards, is_carried, wait};
+use netns_tests::world::{ATTEMPT, DEADLINE, DNS, MIRROR_PORT, PRODUCT, SHORT, World, exit_towards, is_carried, wait};
 
 /// The rules that a container engine writes with iptables: published ports, masquerading, and forwarding only for
 /// containers. The chain `DOCKER-USER` has the operator's rules.
@@ -248,7 +248,7 @@ fn with_foreign_rules(
     let before = [&sites.london, &sites.tokyo].map(foreign);
     assert!(before[0].contains("hook prerouting") || before[0].contains("hook input"), "{}", before[0]);
     let world = World::on(sites);
-    let took = world.wait_until_carried(PATIENCE);
+    let took = world.wait_until_carried(DEADLINE);
     println!("{name}: everything was carried after {took:?}");
     assert_eq!(
         [&world.sites.london, &world.sites.tokyo].map(foreign),
@@ -275,7 +275,7 @@ fn carries_tcp(from: &Host, server: IpAddr) {
 
 #[track_caller]
 fn carries_udp(from: &Host, server: IpAddr) {
-    assert_eq!(ask_udp(from, at(server, DNS), b"who asks", PATIENCE).unwrap(), exit_towards(server));
+    assert_eq!(ask_udp(from, at(server, DNS), b"who asks", DEADLINE).unwrap(), exit_towards(server));
 }
 
 #[track_caller]
@@ -355,11 +355,11 @@ fn works_alongside_vpn_and_uplink_rules_added_before_or_after_it() {
         sites.london.sh(ALL_TRAFFIC).unwrap();
     });
     let (client, london) = (&world.sites.client, &world.sites.london);
-    world.wait_until_carried(PATIENCE);
+    world.wait_until_carried(DEADLINE);
     assert_eq!(checks(london), ["0", "2", "1"]);
     for (n, rules) in [SOME_NETWORKS, OF_UPLINKS, ALL_TRAFFIC, ALL_TRAFFIC].into_iter().enumerate() {
         london.sh(rules).unwrap();
-        let took = wait("everything is carried", PATIENCE, || is_carried(client).and(is_carried(london)));
+        let took = wait("everything is carried", DEADLINE, || is_carried(client).and(is_carried(london)));
         println!("rules {n}: carried after {took:?}");
     }
     let World { cluster, sites, .. } = world;
@@ -388,7 +388,7 @@ fn traffic_from_a_bridge_with_br_netfilter_is_not_captured_and_is_reported() {
     };
     watch(&sites.london, 1);
     let world = World::on(sites);
-    world.wait_until_carried(PATIENCE);
+    world.wait_until_carried(DEADLINE);
     let is_reported = || {
         let status: serde_json::Value = world.cluster.operator.json(&["status"]).unwrap();
         status["findings"].as_array().unwrap().iter().any(|finding| finding["id"] == "bridge.netfilter")
@@ -397,7 +397,7 @@ fn traffic_from_a_bridge_with_br_netfilter_is_not_captured_and_is_reported() {
     assert_eq!(seen_from(&guest, at(SERVER, MIRROR_PORT)).unwrap(), IpAddr::from([172, 17, 0, 2]));
     carries_udp(&guest, SERVER);
     watch(&world.sites.london, 0);
-    wait("containers are carried too", PATIENCE, || {
+    wait("containers are carried too", DEADLINE, || {
         let seen = seen_from_within(&guest, at(SERVER, MIRROR_PORT), ATTEMPT)?;
         ensure!(seen == exit_towards(SERVER) && !is_reported(), "seen from {seen}");
         Ok(())

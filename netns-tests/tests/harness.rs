@@ -16,7 +16,7 @@ use netns_tests::service::TcpService;
 use netns_tests::topology::{self, Profile, TwoSites, at};
 use netns_tests::wan::path::Conditions;
 use netns_tests::wan::{Direction, Wan};
-use netns_tests::world::{PATIENCE, eventually};
+use netns_tests::world::{DEADLINE, eventually};
 use netns_tests::{bulk, content};
 
 const LAB: [Feature; 2] = [Feature::Root, Feature::Veth];
@@ -109,7 +109,7 @@ fn panic_leaves_no_process_and_no_namespace() {
         let owned = a.spawn(owned).unwrap();
         // Start a grandchild in its own session, which a signal to the process group does not reach.
         b.sh("setsid sleep 600 >/dev/null 2>&1 &").unwrap();
-        eventually("the grandchild runs", PATIENCE, || b.namespace().processes().len() == 1);
+        eventually("the grandchild runs", DEADLINE, || b.namespace().processes().len() == 1);
         let grandchild = b.namespace().processes()[0];
         left = Some((owned.pid() as i32, grandchild, lab.scratch().to_owned()));
         panic!("a test fails (this panic is part of the test)");
@@ -118,8 +118,8 @@ fn panic_leaves_no_process_and_no_namespace() {
     let (owned, grandchild, scratch) = left.unwrap();
     let runs = |pid: i32| std::fs::read_to_string(format!("/proc/{pid}/stat")).is_ok_and(|stat| !stat.contains(") Z "));
     assert!(!runs(owned));
-    eventually("the grandchild ends", PATIENCE, || !runs(grandchild));
-    eventually("the namespace is gone", PATIENCE, || !sees_link());
+    eventually("the grandchild ends", DEADLINE, || !runs(grandchild));
+    eventually("the namespace is gone", DEADLINE, || !sees_link());
     assert!(scratch.is_dir(), "the scratch directory of a failed test is kept");
     std::fs::remove_dir_all(scratch).unwrap();
 }
@@ -156,7 +156,7 @@ fn process_outlives_the_thread_that_started_it_but_not_its_owner() {
         "the process died with the thread that started it"
     );
     assert_eq!(a.namespace().processes(), [process.pid() as i32]);
-    process.stop(PATIENCE).unwrap();
+    process.stop(DEADLINE).unwrap();
     assert!(a.namespace().processes().is_empty());
 }
 
@@ -169,7 +169,7 @@ fn wan_delays_every_packet() {
     let (_lab, a, b, _wan) = wan("delay", Conditions { delay, ..Conditions::default() });
     let near = a.run(|| UdpSocket::bind("10.71.0.1:9000")).unwrap();
     let far = b.run(|| UdpSocket::bind("10.71.0.2:9000")).unwrap();
-    far.set_read_timeout(Some(PATIENCE)).unwrap();
+    far.set_read_timeout(Some(DEADLINE)).unwrap();
     for n in 0..10u8 {
         let sent = Instant::now();
         near.send_to(&[n], "10.71.0.2:9000").unwrap();
@@ -192,11 +192,11 @@ fn wan_drops_the_configured_share_and_counts_every_packet() {
     for n in 0..PACKETS {
         near.send_to(&[0; 100], "10.71.0.2:9000").unwrap();
         if n % 500 == 0 {
-            eventually("the link keeps up", PATIENCE, || wan.counters(Direction::AToB).offered >= n);
+            eventually("the link keeps up", DEADLINE, || wan.counters(Direction::AToB).offered >= n);
         }
     }
     // The packets that the emulator read last are delivered only in its next loop iteration.
-    eventually("each packet is delivered or lost", PATIENCE, || {
+    eventually("each packet is delivered or lost", DEADLINE, || {
         let seen = wan.counters(Direction::AToB);
         seen.delivered + seen.dropped_random == PACKETS
     });
@@ -230,10 +230,10 @@ fn cut_wan_is_a_black_hole_until_healed() {
     let (_lab, a, b, wan) = wan("cut", Conditions::default());
     let near = a.run(|| UdpSocket::bind("10.71.0.1:9000")).unwrap();
     let far = b.run(|| UdpSocket::bind("10.71.0.2:9000")).unwrap();
-    far.set_read_timeout(Some(PATIENCE)).unwrap();
+    far.set_read_timeout(Some(DEADLINE)).unwrap();
     wan.cut();
     near.send_to(b"lost", "10.71.0.2:9000").unwrap();
-    eventually("the cut link drops the packet", PATIENCE, || wan.counters(Direction::AToB).dropped_cut == 1);
+    eventually("the cut link drops the packet", DEADLINE, || wan.counters(Direction::AToB).dropped_cut == 1);
     wan.heal();
     near.send_to(b"kept", "10.71.0.2:9000").unwrap();
     let mut got = [0; 4];
@@ -249,11 +249,11 @@ fn held_wan_delivers_nothing_until_released_and_then_everything() {
     let (_lab, a, b, wan) = wan("hold", Conditions::default());
     let near = a.run(|| UdpSocket::bind("10.71.0.1:9000")).unwrap();
     let far = b.run(|| UdpSocket::bind("10.71.0.2:9000")).unwrap();
-    far.set_read_timeout(Some(PATIENCE)).unwrap();
+    far.set_read_timeout(Some(DEADLINE)).unwrap();
     wan.hold();
     for n in 1..=2 {
         near.send_to(&[n], "10.71.0.2:9000").unwrap();
-        eventually("the link has queued the packet", PATIENCE, || {
+        eventually("the link has queued the packet", DEADLINE, || {
             wan.counters(Direction::AToB).offered == u64::from(n)
         });
     }

@@ -5,7 +5,7 @@ use netns_tests::agent::{Agent, AgentSettings, Cli, SmallDisk};
 use netns_tests::lab::Lab;
 use netns_tests::probe::require;
 use netns_tests::vendor::{Grant, Vendor};
-use netns_tests::world::{PATIENCE, PRODUCT, wait};
+use netns_tests::world::{DEADLINE, PRODUCT, wait};
 use serde_json::Value;
 
 /// Starts a single-peer cluster, and returns its agent and a CLI.
@@ -42,10 +42,10 @@ fn events_and_audit_entries_survive_a_kill_and_an_upgrade() {
             Agent::start(&host, settings(None)).unwrap()
         } else {
             let next = Agent::start(&host, settings(Some(agent.process().pid()))).unwrap();
-            assert!(agent.process().wait(PATIENCE).unwrap().unwrap().success());
+            assert!(agent.process().wait(DEADLINE).unwrap().unwrap().success());
             next
         };
-        wait("the new agent lists the earlier events and its own start", PATIENCE, || {
+        wait("the new agent lists the earlier events and its own start", DEADLINE, || {
             let later: Vec<Value> = operator.json(&["events"])?;
             let (before, after) = later.split_at(events.len().min(later.len()));
             ensure!(before == events && after.iter().any(|event| event["type"] == "agent.started"), "{later:?}");

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use netns_tests::agent::{Agent, AgentSettings, Cli};
 use netns_tests::cluster::{Cluster, serve_through_tokyo};
-use netns_tests::datagram::{DatagramService, ask_raw, ask_train, ask_udp};
+use netns_tests::datagram::{DatagramService, ask_raw, ask_udp, echo_batch};
 use netns_tests::lab::{Capture, Host, Lab, contains};
 use netns_tests::probe::{Feature, require};
 use netns_tests::topology::{
@@ -14,7 +14,7 @@ use netns_tests::topology::{
     SERVER_NET_V6, SERVER_V6, TOKYO_LAN, TOKYO_WAN, TwoSites, at,
 };
 use netns_tests::vendor::Grant;
-use netns_tests::world::{PATIENCE, SHORT, eventually};
+use netns_tests::world::{DEADLINE, SHORT, eventually};
 
 const PRODUCT: [Feature; 5] = [Feature::Root, Feature::Veth, Feature::Tun, Feature::NftTproxy, Feature::NftSocket];
 const DNS: u16 = 53;
@@ -53,7 +53,7 @@ impl World {
     }
 
     fn wait_until_tunnelled(&self) {
-        eventually("the tunnel carries both families", PATIENCE, || {
+        eventually("the tunnel carries both families", DEADLINE, || {
             self.seen_from(SERVER, SHORT).is_ok_and(|ip| ip == TOKYO_LAN)
                 && self.seen_from(SERVER_V6, SHORT).is_ok_and(|ip| ip == tokyo_lan_v6())
         });
@@ -95,20 +95,20 @@ fn non_tcp_traffic_leaves_from_tokyo_and_crosses_the_wan_encrypted_on_port_51840
 
     for (server, masqueraded) in [(SERVER, TOKYO_LAN), (SERVER_V6, tokyo_lan_v6())] {
         ping(&sites.client, server);
-        assert_eq!(world.seen_from(server, PATIENCE).unwrap(), masqueraded);
+        assert_eq!(world.seen_from(server, DEADLINE).unwrap(), masqueraded);
         // This datagram is fragmented inside the tunnel, in both directions.
         let large: Vec<u8> = SECRET.iter().copied().cycle().take(9000).collect();
         // IPv6 routers do not fragment, so each end loses one datagram before it learns the path MTU.
         let asked = || ask_udp(&sites.client, at(server, DNS), &large, SHORT).is_ok_and(|ip| ip == masqueraded);
-        eventually("a large datagram crosses", PATIENCE, asked);
+        eventually("a large datagram crosses", DEADLINE, asked);
         // The client sends one GSO batch. The engine splits it, and the far end coalesces it again.
         let batch: Vec<u8> = (0..20 * 900 + 77u32).map(|i| (i.wrapping_mul(2_654_435_761) >> 11) as u8).collect();
-        ask_train(&sites.client, at(server, DNS), &batch, 900, PATIENCE).unwrap();
+        echo_batch(&sites.client, at(server, DNS), &batch, 900, DEADLINE).unwrap();
         // Traffic that starts on the source peer itself is carried too.
-        assert_eq!(ask_udp(&sites.london, at(server, DNS), SECRET, PATIENCE).unwrap(), masqueraded);
+        assert_eq!(ask_udp(&sites.london, at(server, DNS), SECRET, DEADLINE).unwrap(), masqueraded);
         ping(&sites.london, server);
     }
-    assert_eq!(ask_raw(&sites.client, SERVER, PROTOCOL, SECRET, PATIENCE).unwrap(), TOKYO_LAN);
+    assert_eq!(ask_raw(&sites.client, SERVER, PROTOCOL, SECRET, DEADLINE).unwrap(), TOKYO_LAN);
     let seen = capture.stop().unwrap();
     assert!(!contains(&seen, SECRET), "the payload crossed the WAN unencrypted");
     let count = |filter: &str| -> usize {
@@ -126,8 +126,8 @@ fn non_tcp_traffic_leaves_from_tokyo_and_crosses_the_wan_encrypted_on_port_51840
         let listed = sites.london.sh(&format!("nft list table inet {table}")).unwrap();
         assert!(listed.contains("ip daddr 10.71.2.0/24") && listed.contains("ip6 daddr fd71:2::/64"), "{listed}");
     }
-    assert_eq!(world.seen_from(SERVER_DIRECT, PATIENCE).unwrap(), CLIENT);
-    assert_eq!(world.seen_from(SERVER_DIRECT_V6, PATIENCE).unwrap(), CLIENT_V6);
+    assert_eq!(world.seen_from(SERVER_DIRECT, DEADLINE).unwrap(), CLIENT);
+    assert_eq!(world.seen_from(SERVER_DIRECT_V6, DEADLINE).unwrap(), CLIENT_V6);
     ping(&sites.client, SERVER_DIRECT);
 
     // A packet that exceeds the tunnel's MTU and has the DF bit is not forwarded.
@@ -139,11 +139,11 @@ fn non_tcp_traffic_leaves_from_tokyo_and_crosses_the_wan_encrypted_on_port_51840
     sites.london.ip("link set to-tokyo mtu 1400").unwrap();
     sites.tokyo.ip("link set to-london mtu 1400").unwrap();
     let narrowed = || sites.client.sh(&format!("{whole} -W 1; true")).unwrap().contains("1340");
-    eventually("the tunnel's MTU follows the WAN's", PATIENCE, narrowed);
+    eventually("the tunnel's MTU follows the WAN's", DEADLINE, narrowed);
     // Each end checks the MTU of its own WAN interface once per second.
     let large = vec![7; 5000];
     let asked = || ask_udp(&sites.client, at(SERVER, DNS), &large, SHORT).is_ok_and(|ip| ip == TOKYO_LAN);
-    eventually("both ends have lowered their MTU", PATIENCE, asked);
+    eventually("both ends have lowered their MTU", DEADLINE, asked);
 }
 
 // accepts: 001-12, 001-69, 001-74, 001-75, 002-61
@@ -183,7 +183,7 @@ fn the_tunnel_port_is_open_from_the_start_and_the_reconciler_logs_its_changes() 
     let services: Vec<serde_json::Value> = world.cluster.operator.json(&["services", "list"]).unwrap();
     let id = services[0]["id"].as_str().unwrap().to_owned();
     world.cluster.operator.ok(&["services", "delete", &id, "--yes"]).unwrap();
-    eventually("the service is gone from the tunnel", PATIENCE, || {
+    eventually("the service is gone from the tunnel", DEADLINE, || {
         world.seen_from(SERVER, SHORT).is_ok_and(|ip| ip == CLIENT) && {
             let table = |host: &Host| host.sh("nft list table inet arctic_iptun").unwrap();
             let is_gone = !table(&world.sites.tokyo).contains("masquerade");
@@ -217,7 +217,7 @@ fn the_tunnel_is_repaired_survives_a_restart_and_falls_back_when_killed() {
             let log = world.cluster.london.log().unwrap();
             log.lines().filter(|l| l.contains("drift.repaired")).count() >= n && tunnelled()
         };
-        let took = eventually(edit, PATIENCE, repaired);
+        let took = eventually(edit, DEADLINE, repaired);
         println!("{edit}: repaired in {took:?}");
     }
 
@@ -226,13 +226,13 @@ fn the_tunnel_is_repaired_survives_a_restart_and_falls_back_when_killed() {
     assert!(tokyo.stop().unwrap().success());
     let _tokyo = Agent::start(&sites.tokyo, tokyo_settings).unwrap();
     let seen = || ask_udp(&sites.client, at(SERVER, DNS), SECRET, SHORT);
-    let took = eventually("the tunnel works after the target peer's restart", PATIENCE, || {
+    let took = eventually("the tunnel works after the target peer's restart", DEADLINE, || {
         seen().is_ok_and(|ip| ip == TOKYO_LAN)
     });
     println!("tunnelled again {took:?} after the target peer's restart");
 
     london.kill().unwrap();
-    let took = eventually("plain routing", PATIENCE, || seen().is_ok_and(|ip| ip == CLIENT));
+    let took = eventually("plain routing", DEADLINE, || seen().is_ok_and(|ip| ip == CLIENT));
     println!("plain routing {took:?} after the kill");
     assert!(mirrors[0].asked() > 0);
     drop(operator);
@@ -249,12 +249,12 @@ fn a_default_route_keeps_neighbour_discovery_and_a_deleted_peer_is_cut_off() {
     let id = services[0]["id"].as_str().unwrap();
     world.cluster.operator.ok(&["routes", "add", "--service", id, "--dest-cidr", "::/0"]).unwrap();
     let covers = || world.sites.london.sh("nft list table inet arctic_iptun").unwrap().contains("ip6 daddr ::/0");
-    eventually("the route is applied", PATIENCE, covers);
+    eventually("the route is applied", DEADLINE, covers);
     for host in world.sites.hosts() {
         host.ip("-6 neigh flush all").unwrap();
     }
     ping(&world.sites.client, "fd71:1::1".parse().unwrap());
-    assert_eq!(world.seen_from(SERVER_V6, PATIENCE).unwrap(), tokyo_lan_v6());
+    assert_eq!(world.seen_from(SERVER_V6, DEADLINE).unwrap(), tokyo_lan_v6());
 
     let operator = Cli::new(&world.sites.tokyo, &world.sites.lab.scratch().join("operator")).unwrap();
     let url = format!("http://127.0.0.1:{API_PORT}");
@@ -264,6 +264,6 @@ fn a_default_route_keeps_neighbour_discovery_and_a_deleted_peer_is_cut_off() {
     let tunnelled = || world.seen_from(SERVER, SHORT).is_ok_and(|ip| ip == TOKYO_LAN);
     // The engine learns of a change before the rules are updated, so the rules show that both are done.
     let exit_rules = || world.sites.tokyo.sh("nft list table inet arctic_iptun").unwrap();
-    eventually("tokyo has applied the deletion", PATIENCE, || !exit_rules().contains("masquerade"));
+    eventually("tokyo has applied the deletion", DEADLINE, || !exit_rules().contains("masquerade"));
     assert!((0..3).all(|_| !tunnelled()), "a datagram of the client left from tokyo");
 }

@@ -18,7 +18,7 @@ use netns_tests::lab::{Capture, contains};
 use netns_tests::probe::require;
 use netns_tests::topology::{LONDON_WAN, Profile, SERVER_DIRECT, SERVER_DIRECT_V6, at};
 use netns_tests::wan::Direction;
-use netns_tests::world::{BULK_PORT, ECHO_PORT, PATIENCE, PRODUCT, World, eventually, wait};
+use netns_tests::world::{BULK_PORT, DEADLINE, ECHO_PORT, PRODUCT, World, eventually, wait};
 
 use crate::paths::reports;
 
@@ -29,7 +29,7 @@ const TRANSFER_BYTES: u64 = 500_000;
 /// Opens a flow over kcp to the echo server, and waits for a first echo.
 fn open_echo(world: &World) -> TcpStream {
     let mut stream = world.sites.client.run(|| TcpStream::connect(at(SERVER_DIRECT, ECHO_PORT))).unwrap();
-    stream.set_read_timeout(Some(PATIENCE)).unwrap();
+    stream.set_read_timeout(Some(DEADLINE)).unwrap();
     stream.write_all(b"hello").unwrap();
     stream.read_exact(&mut [0; 5]).unwrap();
     stream
@@ -89,7 +89,7 @@ fn a_half_closed_flow_survives_an_outage_and_deleting_the_peer_resets_an_open_on
     wan.cut();
     half_closed.write_all(&request).unwrap();
     half_closed.shutdown(Shutdown::Write).unwrap();
-    wait("the source notices the outage", PATIENCE, || reports(operator, false));
+    wait("the source notices the outage", DEADLINE, || reports(operator, false));
     wan.heal();
     let mut answer = vec![];
     half_closed.read_to_end(&mut answer).unwrap();
@@ -116,17 +116,17 @@ fn many_datagrams_from_a_far_peer_make_the_agent_poll_its_socket_on_a_timer() {
     let mut world = World::new("kcp-polling", Profile { rtt: Duration::from_millis(110), ..NEAR });
     let agent = world.cluster.london.process().pid();
     let _flow = open_echo(&world);
-    eventually("each datagram wakes the agent", PATIENCE, || is_woken_by_datagrams(agent));
+    eventually("each datagram wakes the agent", DEADLINE, || is_woken_by_datagrams(agent));
     // The agent counts datagrams before it decrypts them. Invalid datagrams cost it almost nothing, so unlike a real
     // download they reach the threshold of 2,500 per second even on a slow machine.
     let socket = world.sites.tokyo.run(|| UdpSocket::bind("0.0.0.0:0")).unwrap();
     let send = || socket.send_to(&[0; 8], at(LONDON_WAN, KCP_PORT)).unwrap();
     thread::scope(|scope| {
-        let watching = scope.spawn(|| eventually("the agent polls", PATIENCE, || !is_woken_by_datagrams(agent)));
+        let watching = scope.spawn(|| eventually("the agent polls", DEADLINE, || !is_woken_by_datagrams(agent)));
         while !watching.is_finished() {
             (0..20).for_each(|_| _ = send());
             thread::sleep(Duration::from_millis(1));
         }
     });
-    eventually("each datagram wakes the agent again", PATIENCE, || is_woken_by_datagrams(agent));
+    eventually("each datagram wakes the agent again", DEADLINE, || is_woken_by_datagrams(agent));
 }

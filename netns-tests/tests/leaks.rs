@@ -17,7 +17,7 @@ use netns_tests::topology::{
 };
 use netns_tests::vendor::{Grant, Vendor};
 use netns_tests::world::{
-    DNS, ECHO_PORT, MIRROR_PORT, PATIENCE, PRODUCT, SHORT, World, assert_carried, exit_towards, wait,
+    DEADLINE, DNS, ECHO_PORT, MIRROR_PORT, PRODUCT, SHORT, World, assert_carried, exit_towards, wait,
 };
 use serde_json::Value;
 
@@ -51,24 +51,24 @@ impl<'a> PlaintextCounter<'a> {
 /// Builds two sites with extra nftables rules on london, and waits until the services carry all traffic.
 fn carrying(name: &str, london_rules: &str) -> World {
     let world = World::prepared(name, Profile::CLEAN, |sites| nft(&sites.london, london_rules));
-    world.wait_until_carried(PATIENCE);
+    world.wait_until_carried(DEADLINE);
     world
 }
 
 /// Returns the source addresses that the servers at `to` see for TCP and for UDP from a host.
 fn seen(from: &Host, to: IpAddr) -> anyhow::Result<[IpAddr; 2]> {
-    Ok([seen_from(from, at(to, MIRROR_PORT))?, ask_udp(from, at(to, DNS), b"who asks", PATIENCE)?])
+    Ok([seen_from(from, at(to, MIRROR_PORT))?, ask_udp(from, at(to, DNS), b"who asks", DEADLINE)?])
 }
 
 fn connect(from: &Host, to: SocketAddr) -> TcpStream {
-    let stream = from.run(|| TcpStream::connect_timeout(&to, PATIENCE)).unwrap();
-    stream.set_read_timeout(Some(PATIENCE)).unwrap();
+    let stream = from.run(|| TcpStream::connect_timeout(&to, DEADLINE)).unwrap();
+    stream.set_read_timeout(Some(DEADLINE)).unwrap();
     stream
 }
 
 /// Sends one byte from one end of a connection to the other.
 fn pass(mut from: &TcpStream, mut to: &TcpStream) -> std::io::Result<()> {
-    to.set_read_timeout(Some(PATIENCE))?;
+    to.set_read_timeout(Some(DEADLINE))?;
     from.write_all(b"x")?;
     to.read_exact(&mut [0])
 }
@@ -128,7 +128,7 @@ fn flows_survive_a_conntrack_flush_whichever_end_sends_next() {
     let flush = || london.sh("conntrack -F").unwrap();
     let listener = server.run(|| TcpListener::bind(at(SERVER, OWN_PORT))).unwrap();
     let far_udp = server.run(|| UdpSocket::bind(at(SERVER, OWN_PORT))).unwrap();
-    far_udp.set_read_timeout(Some(PATIENCE)).unwrap();
+    far_udp.set_read_timeout(Some(DEADLINE)).unwrap();
     for from in [client, london] {
         let (near, far) = (connect(from, at(SERVER, OWN_PORT)), listener.accept().unwrap().0);
         for (first, second) in [(&near, &far), (&far, &near)] {
@@ -140,7 +140,7 @@ fn flows_survive_a_conntrack_flush_whichever_end_sends_next() {
         assert_eq!((&far).read(&mut [0]).unwrap(), 0, "the FIN from {from} is carried");
 
         let near = from.run(|| UdpSocket::bind("0.0.0.0:0")).unwrap();
-        near.set_read_timeout(Some(PATIENCE)).unwrap();
+        near.set_read_timeout(Some(DEADLINE)).unwrap();
         for _ in 0..2 {
             near.send_to(b"x", at(SERVER, OWN_PORT)).unwrap();
             let (_, sender) = far_udp.recv_from(&mut [0]).unwrap();
@@ -197,7 +197,7 @@ fn a_segment_that_conntrack_marks_invalid_neither_leaks_nor_resets_its_flow() {
     london.sh("nft delete table inet bypass").unwrap();
     let plaintext = PlaintextCounter::watch(tokyo, "to-london");
     session.write_all(b"x").unwrap();
-    wait("the client retransmits", PATIENCE, || {
+    wait("the client retransmits", DEADLINE, || {
         ensure!(client.sh("ss -Htni dport = :7")?.contains("backoff:"));
         Ok(())
     });
@@ -238,7 +238,7 @@ fn a_masqueraded_udp_flow_follows_its_route_being_added_and_deleted() {
     let phone = sites.client.run(|| UdpSocket::bind("0.0.0.0:5060")).unwrap();
     phone.set_read_timeout(Some(SHORT)).unwrap();
     let is_seen_from = |what: &str, expected: IpAddr| {
-        wait(what, PATIENCE, || {
+        wait(what, DEADLINE, || {
             let mut answer = [0; 64];
             phone.send_to(b"x", at(other, OWN_PORT))?;
             let length = phone.recv(&mut answer)?;
@@ -274,7 +274,7 @@ fn a_fail_closed_service_drops_its_traffic_while_the_agent_is_gone() {
     let _local = TcpService::mirror(client, at(CLIENT, MIRROR_PORT)).unwrap();
     for end in [Agent::stop, Agent::kill] {
         end(world.cluster.london).unwrap();
-        wait("the other service uses plain routing", PATIENCE, || {
+        wait("the other service uses plain routing", DEADLINE, || {
             ensure!(seen_from_within(london, at(SERVER_DIRECT, MIRROR_PORT), SHORT)? == LONDON_WAN);
             Ok(())
         });
@@ -284,13 +284,13 @@ fn a_fail_closed_service_drops_its_traffic_while_the_agent_is_gone() {
             assert!(ask_udp(from, at(to, DNS), b"secret", SHORT).is_err(), "UDP from {from} to {to}");
         }
         world.cluster.london = Agent::start(london, AgentSettings::new(world.sites.lab.scratch(), "london")).unwrap();
-        world.wait_until_carried(PATIENCE);
+        world.wait_until_carried(DEADLINE);
     }
     assert!(world.cluster.london.stop().unwrap().success());
     world.cluster.operator.ok(&["agent", "clear"]).unwrap();
     assert_eq!(seen_from(client, at(SERVER, MIRROR_PORT)).unwrap(), CLIENT);
     world.cluster.london = Agent::start(london, AgentSettings::new(world.sites.lab.scratch(), "london")).unwrap();
-    world.wait_until_carried(PATIENCE);
+    world.wait_until_carried(DEADLINE);
 
     let plaintext = PlaintextCounter::watch(tokyo, "to-london");
     world.cluster.operator.ok(&["services", "update", &world.tcp, "--no-fail-closed", "--wait"]).unwrap();
@@ -329,7 +329,7 @@ fn a_hub_forwards_traffic_into_its_own_route_or_warns_that_it_cannot() {
     route(&hub, "10.71.2.0/23", "tokyo");
     // A spoke's summary route must not send its own network back to the hub.
     route(&tokyo, "10.0.0.0/8", "oslo");
-    wait("london knows the routes of the hub", PATIENCE, || {
+    wait("london knows the routes of the hub", DEADLINE, || {
         let services: Vec<Value> = london.json(&["services", "list"])?;
         ensure!(services.iter().any(|service| service["route_count"] == 2));
         Ok(())
@@ -338,7 +338,7 @@ fn a_hub_forwards_traffic_into_its_own_route_or_warns_that_it_cannot() {
     let plaintext = PlaintextCounter::watch(&sites.exchange, "to-oslo");
     assert_eq!(seen_from(&sites.london, at(SERVER, MIRROR_PORT)).unwrap(), TOKYO_LAN);
     let seen = || ask_udp(&sites.london, at(SERVER, DNS), b"who asks", SHORT);
-    wait("the tunnels have their keys", PATIENCE, || seen().map(|from| assert_eq!(from, TOKYO_LAN)));
+    wait("the tunnels have their keys", DEADLINE, || seen().map(|from| assert_eq!(from, TOKYO_LAN)));
     assert_eq!(plaintext.packets(), 0);
 
     let said = "leaves oslo unencrypted";
@@ -391,7 +391,7 @@ fn an_agent_resolves_its_target_although_a_route_covers_its_name_server() {
     let _source = Agent::start(&sites.london, settings("london")).unwrap();
     wait_for_route(&sites.london, SERVER_NET).unwrap();
     let _server = name_server();
-    wait("the target is found", PATIENCE, || {
+    wait("the target is found", DEADLINE, || {
         ensure!(seen_from_within(&sites.client, at(SERVER, MIRROR_PORT), SHORT)? == TOKYO_LAN);
         Ok(())
     });

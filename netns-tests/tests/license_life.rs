@@ -19,7 +19,7 @@ use netns_tests::topology::{
     API_PORT, CLIENT, LONDON_WAN, Profile, SERVER, SERVER_NET, TOKYO_LAN, TOKYO_WAN, TwoSites, at,
 };
 use netns_tests::vendor::{Grant, Vendor};
-use netns_tests::world::{PATIENCE, eventually, wait_until_seen_from};
+use netns_tests::world::{DEADLINE, eventually, wait_until_seen_from};
 use serde_json::Value;
 
 const PRODUCT: [Feature; 5] = [Feature::Root, Feature::Veth, Feature::Tun, Feature::NftTproxy, Feature::NftSocket];
@@ -128,8 +128,8 @@ impl World {
 
     fn flow(&self) -> TcpStream {
         let server = at(SERVER, ECHO_PORT);
-        let mut flow = self.sites.client.run(|| TcpStream::connect_timeout(&server, PATIENCE)).unwrap();
-        flow.set_read_timeout(Some(PATIENCE)).unwrap();
+        let mut flow = self.sites.client.run(|| TcpStream::connect_timeout(&server, DEADLINE)).unwrap();
+        flow.set_read_timeout(Some(DEADLINE)).unwrap();
         echo(&mut flow).unwrap();
         flow
     }
@@ -146,7 +146,7 @@ impl World {
     /// Stops london's agent and writes a validly signed license into its database, with dates that `license update`
     /// would reject. The clock then stays in the last seconds of the read-only state until it is resumed.
     fn age_license(mut self) -> World {
-        assert!(self.london.process().stop(PATIENCE).unwrap().success());
+        assert!(self.london.process().stop(DEADLINE).unwrap().success());
         self.clock.stop().unwrap();
         let license = self.issue("aged.json", now().minus(44 * DAY).plus(TIME_TO_NEXT_STATE));
         let settings = AgentSettings::new(self.sites.lab.scratch(), "london");
@@ -232,7 +232,7 @@ fn goes_read_only(world: &World) {
     assert_ne!(id(&[]), id(&["--url", &url(TOKYO_WAN)]));
     echo(&mut flow).unwrap();
     world.clock.resume().unwrap();
-    eventually("the license is read-only", PATIENCE, || world.state() == "read_only");
+    eventually("the license is read-only", DEADLINE, || world.state() == "read_only");
 
     for write in [
         &["services", "create", "--target-peer", "tokyo", "--name", "late"][..],
@@ -254,7 +254,7 @@ fn goes_read_only(world: &World) {
 
     let create = ["services", "create", "--target-peer", "london", "--name", "from-tokyo", "--url", &url(TOKYO_WAN)];
     operator.ok(&create).unwrap();
-    eventually("changes from other peers are still applied", PATIENCE, || world.service_names().len() == 2);
+    eventually("changes from other peers are still applied", DEADLINE, || world.service_names().len() == 2);
 }
 
 /// Checks the suspended state. The agent must start in the last seconds of the read-only state.
@@ -264,9 +264,9 @@ fn is_suspended(world: &World) {
     assert_eq!(world.state(), "read_only");
     let mut flow = world.flow();
     world.clock.resume().unwrap();
-    eventually("the license is suspended", PATIENCE, || world.state() == "suspended");
+    eventually("the license is suspended", DEADLINE, || world.state() == "suspended");
     let rules = || world.sites.london.sh("nft list ruleset").unwrap();
-    eventually("no rule captures traffic", PATIENCE, || !rules().contains("tproxy"));
+    eventually("no rule captures traffic", DEADLINE, || !rules().contains("tproxy"));
     assert!(!rules().contains(SERVER_NET), "{}", rules());
     assert_eq!(world.seen_from(), CLIENT, "plain routing");
     let cut = flow.read(&mut [0]);
@@ -285,7 +285,7 @@ fn is_suspended(world: &World) {
     let late = world.in_oslo.run(&["peers", "add", &format!("{LONDON_WAN}:{API_PORT}"), "--url", &url(SERVER)]);
     assert_refused(&late.unwrap(), &["handshake failed: license suspended"]);
 
-    eventually("tokyo sees london as unhealthy", PATIENCE, || world.status_in_tokyo() == "unhealthy");
+    eventually("tokyo sees london as unhealthy", DEADLINE, || world.status_in_tokyo() == "unhealthy");
     operator.ok(&["services", "delete", "from-tokyo", "--yes", "--url", &url(TOKYO_WAN)]).unwrap();
 }
 
@@ -302,13 +302,13 @@ fn is_renewed(world: &mut World) {
     wait_for_route(&world.sites.london, SERVER_NET).unwrap();
     wait_until_seen_from(&world.sites.client, SERVER, TOKYO_LAN);
     echo(&mut world.flow()).unwrap();
-    eventually("london is ready and its license is valid", PATIENCE, || {
+    eventually("london is ready and its license is valid", DEADLINE, || {
         (world.ready().0, world.state()) == (200, "valid".to_owned())
     });
-    eventually("london catches up with the changes that it missed", PATIENCE, || {
+    eventually("london catches up with the changes that it missed", DEADLINE, || {
         world.service_names() == ["london-to-tokyo"]
     });
-    eventually("tokyo sees london as healthy", PATIENCE, || world.status_in_tokyo() == "healthy");
+    eventually("tokyo sees london as healthy", DEADLINE, || world.status_in_tokyo() == "healthy");
     let quiet = world.operator.run(&["peers", "list"]).unwrap();
     assert!(quiet.exit == 0 && !quiet.stderr.contains("license"), "{quiet:?}");
 

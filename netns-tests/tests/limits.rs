@@ -16,7 +16,7 @@ use netns_tests::datagram::DatagramService;
 use netns_tests::probe::require;
 use netns_tests::service::TcpService;
 use netns_tests::topology::{Profile, SERVER, SERVER_DIRECT, TOKYO_WAN, at};
-use netns_tests::world::{BULK_PORT, PATIENCE, PRODUCT, World};
+use netns_tests::world::{BULK_PORT, DEADLINE, PRODUCT, World};
 
 const BYTES_PER_MBIT: f64 = 125_000.0;
 const LIMIT_MBPS: u32 = 2;
@@ -28,9 +28,9 @@ const DATAGRAM_PORT: u16 = 5004;
 const DATAGRAM_BYTES: usize = 1000;
 /// At this interval the datagrams alone would take twice the limit.
 const DATAGRAM_INTERVAL: Duration = Duration::from_millis(2);
-/// At 1 Mbit/s, a transfer of this size takes 1.5 times [`PATIENCE`]. If it ends sooner than [`PATIENCE`], it was not
+/// At 1 Mbit/s, a transfer of this size takes 1.5 times [`DEADLINE`]. If it ends sooner than [`DEADLINE`], it was not
 /// limited to that rate.
-const LARGE_BYTES: u64 = PATIENCE.as_secs() * 3 / 2 * BYTES_PER_MBIT as u64;
+const LARGE_BYTES: u64 = DEADLINE.as_secs() * 3 / 2 * BYTES_PER_MBIT as u64;
 
 fn set_limit(world: &World, service: &str, mbps: u32) {
     let update = ["services", "update", service, "--bandwidth-limit", &mbps.to_string(), "--wait"];
@@ -54,7 +54,7 @@ fn assert_limit_holds(world: &World, server: IpAddr) {
             (0..FLOWS_EACH_WAY).map(start).collect::<Vec<_>>()
         });
         while directions.iter().any(|(_, result)| result.is_none()) || echoed == 0 {
-            assert!(started.elapsed() < PATIENCE, "{server}: {directions:?}, and {echoed} datagrams were echoed");
+            assert!(started.elapsed() < DEADLINE, "{server}: {directions:?}, and {echoed} datagrams were echoed");
             socket.send_to(&[3; DATAGRAM_BYTES], at(server, DATAGRAM_PORT)).unwrap();
             thread::sleep(DATAGRAM_INTERVAL);
             while socket.recv(&mut [0; DATAGRAM_BYTES]).is_ok() {
@@ -95,7 +95,7 @@ fn streams_and_datagrams_together_never_exceed_the_limit_in_either_direction() {
 fn assert_unlimited(what: &str, transfer_large: impl FnOnce()) {
     let started = Instant::now();
     transfer_large();
-    assert!(started.elapsed() < PATIENCE, "{what} was limited: it took {:?}", started.elapsed());
+    assert!(started.elapsed() < DEADLINE, "{what} was limited: it took {:?}", started.elapsed());
 }
 
 // accepts: 002-55, 000-44
@@ -108,7 +108,7 @@ fn a_limit_spares_other_traffic_can_be_raised_mid_flow_and_needs_qos() {
     let sites = &world.sites;
     set_limit(&world, &world.tcp, 1);
     let mut running = sites.client.run(|| TcpStream::connect(at(SERVER, BULK_PORT))).unwrap();
-    running.set_read_timeout(Some(PATIENCE)).unwrap();
+    running.set_read_timeout(Some(DEADLINE)).unwrap();
     writeln!(running, "send cubic 1 0").unwrap();
     running.read_exact(&mut [0]).unwrap();
 
@@ -141,7 +141,7 @@ fn a_limited_kcp_upload_ends_when_the_server_closes() {
     let _server =
         TcpService::start(&world.sites.server, address, |mut stream| stream.read_exact(&mut [0; 4096])).unwrap();
     let mut upload = world.sites.client.run(|| TcpStream::connect(address)).unwrap();
-    upload.set_write_timeout(Some(PATIENCE)).unwrap();
+    upload.set_write_timeout(Some(DEADLINE)).unwrap();
     let error = io::copy(&mut io::repeat(7).take(2 * LARGE_BYTES), &mut upload).unwrap_err();
     assert!(matches!(error.kind(), ErrorKind::ConnectionReset | ErrorKind::BrokenPipe), "{error}");
 }

@@ -11,7 +11,7 @@ use netns_tests::agent::http_get;
 use netns_tests::lab::Host;
 use netns_tests::probe::require;
 use netns_tests::topology::{API_PORT, LONDON_WAN, Profile, SERVER, TOKYO_WAN, at};
-use netns_tests::world::{PATIENCE, PRODUCT, World, wait};
+use netns_tests::world::{DEADLINE, PRODUCT, World, wait};
 use serde_json::Value;
 
 const CLOSED_PORT: u16 = 81;
@@ -62,7 +62,7 @@ fn every_query_has_data_and_metric_names_pass_promtool() {
     let world = World::new("monitoring", Profile::CLEAN);
     let (london, operator) = (&world.sites.london, &world.cluster.operator);
     operator.ok(&["services", "update", &world.tcp, "--bandwidth-limit", "100"]).unwrap();
-    world.wait_until_carried(PATIENCE);
+    world.wait_until_carried(DEADLINE);
 
     let (_, page) = http_get(london, at(LONDON_WAN, API_PORT), "/metrics").unwrap();
     let mut lint = london.command(program("promtool"));
@@ -88,8 +88,8 @@ fn every_query_has_data_and_metric_names_pass_promtool() {
     let _prometheus = london.spawn(prometheus).unwrap();
     let queries = queries();
     for query in &queries {
-        wait(query, PATIENCE, || {
-            world.wait_until_carried(PATIENCE);
+        wait(query, DEADLINE, || {
+            world.wait_until_carried(DEADLINE);
             // The connection is refused, or reset on the first attempt.
             let _ = world.sites.client.run(|| TcpStream::connect(at(SERVER, CLOSED_PORT)));
             ask(london, query)
@@ -97,5 +97,5 @@ fn every_query_has_data_and_metric_names_pass_promtool() {
     }
     println!("{} queries have data", queries.len());
     world.cluster.tokyo.stop().unwrap();
-    wait("an alert", PATIENCE, || ask(london, "ALERTS{alertname=\"ArcticAgentDown\"}"));
+    wait("an alert", DEADLINE, || ask(london, "ALERTS{alertname=\"ArcticAgentDown\"}"));
 }

@@ -17,7 +17,7 @@ use netns_tests::topology::{
     SERVER_NET_V6, SERVER_V6, TOKYO_LAN, TwoSites, at,
 };
 use netns_tests::vendor::Grant;
-use netns_tests::world::{ATTEMPT, PATIENCE, SHORT};
+use netns_tests::world::{ATTEMPT, DEADLINE, SHORT};
 
 const DNS: u16 = 53;
 const MIRROR_PORT: u16 = 7000;
@@ -50,7 +50,7 @@ fn seen_by_mirror(from: &Host, server: IpAddr) -> Option<IpAddr> {
 /// Returns the source address that the server sees on a datagram, and panics if no response arrives.
 #[track_caller]
 fn is_seen(from: &Host, server: IpAddr) -> IpAddr {
-    ask_udp(from, at(server, MIRROR_PORT), b"from where", PATIENCE).unwrap()
+    ask_udp(from, at(server, MIRROR_PORT), b"from where", DEADLINE).unwrap()
 }
 
 // accepts: 001-29
@@ -72,7 +72,7 @@ fn dns_queries_use_the_service_only_if_a_route_covers_the_resolver() {
     for (resolver, asker) in covered.into_iter().chain(direct) {
         for tcp in [false, true] {
             assert_eq!(
-                dns::seen_from(&sites.client, at(resolver, DNS), tcp, PATIENCE).unwrap(),
+                dns::seen_from(&sites.client, at(resolver, DNS), tcp, DEADLINE).unwrap(),
                 asker,
                 "{resolver}, TCP: {tcp}"
             );
@@ -83,9 +83,9 @@ fn dns_queries_use_the_service_only_if_a_route_covers_the_resolver() {
     }
     // The same applies to queries from the source peer itself.
     for (resolver, by_tokyo) in covered {
-        assert_eq!(dns::seen_from(&sites.london, at(resolver, DNS), false, PATIENCE).unwrap(), by_tokyo);
+        assert_eq!(dns::seen_from(&sites.london, at(resolver, DNS), false, DEADLINE).unwrap(), by_tokyo);
     }
-    assert_eq!(dns::seen_from(&sites.london, at(SERVER_DIRECT, DNS), false, PATIENCE).unwrap(), LONDON_WAN);
+    assert_eq!(dns::seen_from(&sites.london, at(SERVER_DIRECT, DNS), false, DEADLINE).unwrap(), LONDON_WAN);
 }
 
 // accepts: 002-12

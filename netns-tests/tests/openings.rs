@@ -17,7 +17,7 @@ use netns_tests::probe::require;
 use netns_tests::service::{TcpService, seen_from};
 use netns_tests::topology::{Profile, SERVER, SERVER_DIRECT, ThreeSites, at};
 use netns_tests::vendor::{Grant, Vendor};
-use netns_tests::world::{MIRROR_PORT, PATIENCE, PRODUCT, World, exit_towards, metric, wait};
+use netns_tests::world::{DEADLINE, MIRROR_PORT, PRODUCT, World, exit_towards, metric, wait};
 use rustix::process::Signal;
 
 /// The servers behind the services with the transports `tcp` and `kcp`.
@@ -48,7 +48,7 @@ fn post(client: &Host, server: IpAddr, limit: Duration) -> io::Result<()> {
 /// Asserts that the inbox gets exactly one message for each of the servers, and returns their source addresses.
 #[track_caller]
 fn assert_delivered(inbox: &Inbox, servers: &[IpAddr]) -> Vec<IpAddr> {
-    let received = servers.iter().map(|_| inbox.recv_timeout(PATIENCE).expect("a message arrives"));
+    let received = servers.iter().map(|_| inbox.recv_timeout(DEADLINE).expect("a message arrives"));
     let (exits, mut texts): (Vec<IpAddr>, Vec<String>) = received.unzip();
     texts.sort();
     assert_eq!(texts, servers.iter().map(IpAddr::to_string).collect::<Vec<_>>());
@@ -62,7 +62,7 @@ fn drop_input(host: &Host, matching: &str) {
 }
 
 fn wait_until_down(operator: &Cli) {
-    wait("the target is known to be down", PATIENCE, || {
+    wait("the target is known to be down", DEADLINE, || {
         let services = operator.ok(&["services", "list", "-j"])?;
         ensure!(services.matches("TARGET_UNREACHABLE").count() == 2, "{services}");
         Ok(())
@@ -76,12 +76,12 @@ fn a_client_is_not_accepted_until_the_target_peer_is_back() {
     }
     let world = World::new("outage", Profile::CLEAN);
     let client = &world.sites.client;
-    world.wait_until_carried(PATIENCE);
+    world.wait_until_carried(DEADLINE);
     let (_service, inbox) = inbox(&world.sites.server);
     drop_input(&world.sites.tokyo, "");
     wait_until_down(&world.cluster.operator);
     thread::scope(|scope| {
-        let patient = SERVERS.map(|server| scope.spawn(move || post(client, server, PATIENCE)));
+        let patient = SERVERS.map(|server| scope.spawn(move || post(client, server, DEADLINE)));
         let impatient = SERVERS.map(|server| scope.spawn(move || post(client, server, TWO_SYNS)));
         for ended in impatient {
             assert_eq!(ended.join().unwrap().map_err(|e| e.kind()), Err(ErrorKind::TimedOut));
@@ -98,7 +98,7 @@ fn clients_are_served_if_only_the_path_probes_are_blocked() {
         return;
     }
     let world = World::new("probes", Profile::CLEAN);
-    world.wait_until_carried(PATIENCE);
+    world.wait_until_carried(DEADLINE);
     drop_input(&world.sites.tokyo, "tcp dport 8080");
     wait_until_down(&world.cluster.operator);
     for server in SERVERS {
@@ -129,12 +129,12 @@ fn an_opening_connection_fails_over_to_the_next_target() {
             .unwrap();
         server.parse::<IpAddr>().unwrap()
     });
-    let post_all = || servers.into_iter().for_each(|server| post(&sites.london, server, PATIENCE).unwrap());
+    let post_all = || servers.into_iter().for_each(|server| post(&sites.london, server, DEADLINE).unwrap());
     post_all();
     assert_eq!(assert_delivered(&inbox, &servers), [ThreeSites::TOKYO; 3]);
 
     // Data that tokyo is still sending on a reused connection would look like its confirmation of the next stream.
-    wait("the first connections have ended", PATIENCE, || {
+    wait("the first connections have ended", DEADLINE, || {
         ensure!(metric(&sites.london, "arctic_service_connections{", &[]) == 0);
         Ok(())
     });
@@ -149,19 +149,19 @@ fn a_pause_of_the_agent_delays_new_connections_and_does_not_reset_them() {
         return;
     }
     let mut world = World::new("paused", Profile::CLEAN);
-    world.wait_until_carried(PATIENCE);
+    world.wait_until_carried(DEADLINE);
     let (_service, inbox) = inbox(&world.sites.server);
     let (client, agent) = (&world.sites.client, world.cluster.london.process());
     agent.signal(Signal::STOP).unwrap();
     // The signal takes a moment. A thread that stops between checking a SYN-ACK and sending it would send it too late.
-    wait("every thread has stopped", PATIENCE, || {
+    wait("every thread has stopped", DEADLINE, || {
         for task in std::fs::read_dir(format!("/proc/{}/task", agent.pid()))? {
             ensure!(std::fs::read_to_string(task?.path().join("status"))?.contains("State:\tT"));
         }
         Ok(())
     });
     thread::scope(|scope| {
-        let waiting = SERVERS.map(|server| scope.spawn(move || post(client, server, PATIENCE)));
+        let waiting = SERVERS.map(|server| scope.spawn(move || post(client, server, DEADLINE)));
         // The pause must exceed one second, after which the kernel drops a half-open connection.
         thread::sleep(Duration::from_millis(2500));
         agent.signal(Signal::CONT).unwrap();

@@ -11,7 +11,7 @@ use netns_tests::probe::{Feature, require};
 use netns_tests::service::{TcpService, seen_from};
 use netns_tests::topology::{self, API_PORT, LONDON_WAN, Profile, SERVER, SERVER_NET, TOKYO_WAN, TwoSites, at};
 use netns_tests::vendor::{Grant, Vendor};
-use netns_tests::world::{PATIENCE, eventually, wait};
+use netns_tests::world::{DEADLINE, eventually, wait};
 use serde_json::Value;
 
 const PRODUCT: [Feature; 5] = [Feature::Root, Feature::Veth, Feature::Tun, Feature::NftTproxy, Feature::NftSocket];
@@ -125,7 +125,7 @@ fn services_and_routes_from_creation_to_deletion() {
 
     operator.ok(&["services", "delete", id, "--yes"]).unwrap();
     assert_eq!(count(&["services", "list"]), 0);
-    eventually("the service's rules are removed", PATIENCE, || {
+    eventually("the service's rules are removed", DEADLINE, || {
         !sites.london.sh("nft list ruleset").unwrap().contains(id)
     });
     assert_eq!(seen_from(&sites.client, at(SERVER, MIRROR_PORT)).unwrap(), topology::CLIENT);
@@ -138,7 +138,7 @@ fn services_and_routes_from_creation_to_deletion() {
     let (url, token) = (format!("http://{TOKYO_WAN}:{API_PORT}"), cluster.tokyo.settings().recovery_token());
     let there = ["status", "--url", &url, "--recovery-token-file", token.to_str().unwrap()];
     let is_reported = || operator.run(&there).unwrap().stdout.contains("has removed this host from the cluster");
-    eventually("tokyo reports that it was removed from the cluster", PATIENCE, is_reported);
+    eventually("tokyo reports that it was removed from the cluster", DEADLINE, is_reported);
 }
 
 // accepts: 001-01, 001-03, 001-05, 001-08, 001-20, 001-73, 001-78
@@ -150,7 +150,7 @@ fn standard_tools_show_what_the_troubleshooting_contract_promises() {
     let sites = sites("contract");
     let main_table = || sites.london.sh("ip -4 route show; ip -6 route show").unwrap();
     // The kernel adds the routes of an interface only when it has a carrier.
-    eventually("both links are up", PATIENCE, || main_table().matches("fe80::/64").count() == 2);
+    eventually("both links are up", DEADLINE, || main_table().matches("fe80::/64").count() == 2);
     let before_agents = main_table();
     let mut cluster = Cluster::form(&sites, &Grant::default()).unwrap();
     serve_through_tokyo(&cluster.operator, &[SERVER_NET]).unwrap();
@@ -183,7 +183,7 @@ fn standard_tools_show_what_the_troubleshooting_contract_promises() {
     assert_refused(&alone, &["127.0.0.1:8080"]);
     let _london = Agent::start(&sites.london, AgentSettings::new(sites.lab.scratch(), "london")).unwrap();
     wait_for_route(&sites.london, SERVER_NET).unwrap();
-    wait("a restart recreates the same kernel state", PATIENCE, || {
+    wait("a restart recreates the same kernel state", DEADLINE, || {
         let now = comparable(&sites.london);
         ensure!(now == before, "{now}\nis not\n{before}");
         Ok(())

@@ -8,7 +8,7 @@ use netns_tests::lab::Lab;
 use netns_tests::probe::{Feature, require};
 use netns_tests::topology::{API_PORT, LONDON_WAN, Profile, SERVER_NET, TOKYO_WAN, TwoSites};
 use netns_tests::vendor::Grant;
-use netns_tests::world::{PATIENCE, eventually};
+use netns_tests::world::{DEADLINE, eventually};
 use serde_json::{Value, json};
 
 const PRODUCT: [Feature; 5] = [Feature::Root, Feature::Veth, Feature::Tun, Feature::NftTproxy, Feature::NftSocket];
@@ -191,11 +191,11 @@ fn status_events_and_audit_report_changes() {
     let (cluster, _sites) = cluster("told");
     let operator = &cluster.operator;
     let service = serve_through_tokyo(operator, &[SERVER_NET]).unwrap();
-    eventually("ready", PATIENCE, || operator.run(&["status"]).unwrap().exit == 0);
+    eventually("ready", DEADLINE, || operator.run(&["status"]).unwrap().exit == 0);
     let status = operator.ok(&["status"]).unwrap();
     assert!(status.contains("State     ready") && status.contains("Services  1 of 1 active"), "{status}");
     let wait_for_event = |wanted| {
-        eventually(wanted, PATIENCE, || {
+        eventually(wanted, DEADLINE, || {
             let events = object(operator, &["events"]);
             events.as_array().unwrap().iter().any(|event| event["type"] == wanted)
         });
@@ -239,7 +239,7 @@ fn unconfirmed_changes_are_rolled_back_and_confirmed_ones_stay() {
     operator.ok(&["compose", "apply", &second, "--prune", "--yes", "--confirm-within", "3600s"]).unwrap();
     assert!(is(&second));
     shorten_confirm_deadlines(operator).unwrap();
-    eventually("the change is rolled back on every peer", PATIENCE, || is(&first));
+    eventually("the change is rolled back on every peer", DEADLINE, || is(&first));
     operator.ok(&["compose", "apply", &second, "--prune", "--yes", "--confirm-within", "3600s"]).unwrap();
     let confirmed = operator.ok(&["compose", "confirm"]).unwrap();
     assert_eq!(confirmed, "Confirmed the changes on 2 peers\n");
@@ -341,7 +341,7 @@ fn a_sync_spreads_changes_at_once_and_a_deletion_spreads_without_one() {
         let peers: Vec<Value> = operator.json(&["peers", "list"]).unwrap();
         peers.iter().map(|p| (p["id"].clone(), p["status"].clone())).collect::<Vec<_>>()
     };
-    eventually("both are healthy", PATIENCE, || peers().iter().all(|(_, status)| status == "healthy"));
+    eventually("both are healthy", DEADLINE, || peers().iter().all(|(_, status)| status == "healthy"));
     let before = peers();
     let id = serve_through_tokyo(operator, &[SERVER_NET]).unwrap();
     assert_eq!(operator.ok(&["cluster", "sync"]).unwrap(), "Cluster sync triggered\n");
@@ -355,6 +355,6 @@ fn a_sync_spreads_changes_at_once_and_a_deletion_spreads_without_one() {
         operator.ok(&["services", "delete", &name, "--yes", "--url", &there]).unwrap();
     }
     operator.ok(&["services", "delete", &id, "--yes"]).unwrap();
-    eventually("the deletion is known in tokyo", PATIENCE, || listed() == 0);
+    eventually("the deletion is known in tokyo", DEADLINE, || listed() == 0);
     assert_eq!(peers(), before, "both peers are unchanged");
 }

@@ -16,7 +16,7 @@ use netns_tests::probe::require;
 use netns_tests::service::TcpService;
 use netns_tests::topology::{LONDON_WAN, Profile, SERVER, SERVER_NET, TwoSites, at};
 use netns_tests::vendor::Grant;
-use netns_tests::world::{BULK_PORT, PATIENCE, PRODUCT, wait};
+use netns_tests::world::{BULK_PORT, DEADLINE, PRODUCT, wait};
 
 const LINK: Profile = Profile { name: "narrow", rate_mbps: Some(20), ..Profile::CLEAN };
 /// The one-way delay. The pacer tracks only flows that write at least once in three RTTs. With this delay, a flow still
@@ -67,7 +67,7 @@ impl Download {
 
     fn wait_for_rate_cap(&self) {
         let is_capped = |socket: &str| socket.contains(" bbr ") && has_rate_cap(socket);
-        self.wait_for_sender("the sender uses BBR with a rate cap", PATIENCE, is_capped);
+        self.wait_for_sender("the sender uses BBR with a rate cap", DEADLINE, is_capped);
     }
 }
 
@@ -99,6 +99,6 @@ mod slow {
         // To the sender, a longer path looks like a queue that other flows keep full however much it holds back.
         download.sites.wan.as_ref().unwrap().change(|conditions| conditions.delay = ONE_WAY * 3 / 2);
         // The pacer needs about 40 RTTs to decide, and starts again if the flow stalls.
-        download.wait_for_sender("the sender uses CUBIC", 2 * PATIENCE, |socket| socket.contains(" cubic "));
+        download.wait_for_sender("the sender uses CUBIC", 2 * DEADLINE, |socket| socket.contains(" cubic "));
     }
 }

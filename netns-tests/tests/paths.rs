@@ -16,7 +16,7 @@ use netns_tests::lab::Lab;
 use netns_tests::probe::require;
 use netns_tests::topology::{API_PORT, Profile, SERVER_NET, TwoSites};
 use netns_tests::vendor::Grant;
-use netns_tests::world::{PATIENCE, PRODUCT, wait};
+use netns_tests::world::{DEADLINE, PRODUCT, wait};
 use serde_json::Value;
 
 const SILENCE: &str = "the target peer is not responding";
@@ -53,7 +53,7 @@ fn silence_present_connections(sites: &TwoSites) {
 /// source peer has noticed it.
 fn assert_outages_are_reported(name: &str, outage: Duration) {
     let (sites, cluster) = with_one_service(name, Profile::CLEAN);
-    wait("the path works", PATIENCE, || reports(&cluster.operator, true));
+    wait("the path works", DEADLINE, || reports(&cluster.operator, true));
     let chains = ["cut", "stale"].map(|name| format!("chain {name} {{ type filter hook input priority -300; }};"));
     sites.tokyo.sh(&format!("nft 'table inet outage {{ {} }}'", chains.join(" "))).unwrap();
     for (cut, restore) in [
@@ -61,11 +61,11 @@ fn assert_outages_are_reported(name: &str, outage: Duration) {
         ("ip link set to-london down", "ip link set to-london up"),
     ] {
         sites.tokyo.sh(cut).unwrap();
-        wait(&format!("the outage is reported after `{cut}`"), PATIENCE, || reports(&cluster.operator, false));
+        wait(&format!("the outage is reported after `{cut}`"), DEADLINE, || reports(&cluster.operator, false));
         thread::sleep(outage);
         silence_present_connections(&sites);
         sites.tokyo.sh(restore).unwrap();
-        wait(&format!("the recovery is reported after `{restore}`"), PATIENCE, || reports(&cluster.operator, true));
+        wait(&format!("the recovery is reported after `{restore}`"), DEADLINE, || reports(&cluster.operator, true));
     }
 }
 

@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use netns_tests::probe::require;
 use netns_tests::topology::Profile;
 use netns_tests::wan::Direction;
-use netns_tests::world::{PATIENCE, PRODUCT, World, eventually};
+use netns_tests::world::{DEADLINE, PRODUCT, World, eventually};
 use serde_json::Value;
 
 const PATH: Profile = Profile { name: "near", rtt: Duration::from_millis(10), rate_mbps: Some(200), ..Profile::CLEAN };
@@ -73,7 +73,7 @@ fn a_comparison_survives_service_changes_and_blocks_a_second_measurement() {
     let idle_bytes = offered_bytes(&world, Direction::BToA);
     thread::scope(|scope| {
         let first = scope.spawn(|| assert_compares_every_way(&world, Direction::BToA));
-        eventually("the measurement begins", PATIENCE, || {
+        eventually("the measurement begins", DEADLINE, || {
             offered_bytes(&world, Direction::BToA) > idle_bytes + 200_000 || first.is_finished()
         });
         let second = operator.run(&["perf", "tokyo", "--seconds", "1", "--max-mbps", "1"]).unwrap();

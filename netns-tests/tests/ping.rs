@@ -9,7 +9,7 @@ use netns_tests::agent::{Cli, CliOutput};
 use netns_tests::bulk;
 use netns_tests::probe::require;
 use netns_tests::topology::{Profile, SERVER, SERVER_DIRECT, at};
-use netns_tests::world::{BULK_PORT, MIRROR_PORT, PATIENCE, PRODUCT, World, wait};
+use netns_tests::world::{BULK_PORT, DEADLINE, MIRROR_PORT, PRODUCT, World, wait};
 use serde_json::Value;
 
 /// The RTT of `Profile::CONTINENT`.
@@ -73,7 +73,7 @@ fn test_connects_like_a_client_and_reports_who_refused() {
         return;
     }
     let world = World::new("test", Profile::CLEAN);
-    world.wait_until_carried(PATIENCE);
+    world.wait_until_carried(DEADLINE);
     let operator = &world.cluster.operator;
     let test = |dest: &str| {
         let output = operator.run(&["test", dest, "-j"]).unwrap();
@@ -109,10 +109,10 @@ fn kcp_discovers_the_path_mtu_without_fragmentation() {
     }
     let world = World::new("kcp-mtu", Profile::CLEAN);
     let sites = &world.sites;
-    world.wait_until_carried(PATIENCE);
+    world.wait_until_carried(DEADLINE);
     for (link, expected) in [(1500, 1500), (1492, 1480), (1420, 1378)] {
         sites.london.ip(&format!("link set to-tokyo mtu {link}")).unwrap();
-        wait("kcp has discovered the path MTU", PATIENCE, || {
+        wait("kcp has discovered the path MTU", DEADLINE, || {
             bulk::push_exactly(&sites.client, at(SERVER_DIRECT, BULK_PORT), 1, 1_000_000).unwrap();
             let planes: Vec<Value> = world.cluster.operator.json(&["ping", "tokyo", "--count", "1"])?;
             anyhow::ensure!(

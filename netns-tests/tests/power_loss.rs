@@ -6,7 +6,7 @@ use std::path::Path;
 
 use arctic::model::{PeerId, Refused, Rng, SigningKey, UnixTime};
 use arctic::store::{Author, Store, StoreError};
-use netns_tests::disk::{Disk, Event, Failure, Platter, mark};
+use netns_tests::disk::{Disk, DiskModel, Event, Failure, mark};
 use serde_json::json;
 
 const DATABASE: &str = "arctic.db";
@@ -77,7 +77,7 @@ fn cut_the_power(moments: usize) {
     assert!(syncs > 50, "only {syncs} syncs were recorded, so the recorder misses SQLite's calls");
     let mut rng = Rng::from_seed([3; 32]);
     let cuts: BTreeSet<usize> = (0..moments).map(|_| rng.below(events.len() as u64 + 1) as usize).collect();
-    let (mut platter, mut acknowledged) = (Platter::default(), BTreeSet::new());
+    let (mut platter, mut acknowledged) = (DiskModel::default(), BTreeSet::new());
     let (mut checked, mut unacknowledged) = (0, 0);
     for at in 0..=events.len() {
         if cuts.contains(&at) {
@@ -115,7 +115,7 @@ fn the_same_run_without_syncs_loses_acknowledged_writes() {
     // Leave out the syncs of the WAL. This shows that the test detects an acknowledgement that comes before the commit
     // is on disk.
     let log = |e: &&Event| !matches!(e, Event::Sync { file } if file.to_string_lossy().ends_with("-wal"));
-    let mut platter = Platter::default();
+    let mut platter = DiskModel::default();
     events.iter().take(events.len() / 2).filter(log).for_each(|event| platter.apply(event));
     let mut rng = Rng::from_seed([4; 32]);
     for (file, bytes) in platter.after_cut(|bound| rng.below(bound)) {

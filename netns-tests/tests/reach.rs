@@ -20,7 +20,7 @@ use netns_tests::topology::{
 };
 use netns_tests::vendor::{Grant, Vendor};
 use netns_tests::world::{
-    ATTEMPT, DIRECT_NET, DNS, ECHO_PORT, MIRROR_PORT, PATIENCE, PRODUCT, SHORT, SetOnDrop, World, wait,
+    ATTEMPT, DEADLINE, DIRECT_NET, DNS, ECHO_PORT, MIRROR_PORT, PRODUCT, SHORT, SetOnDrop, World, wait,
     wait_until_seen_from,
 };
 use serde_json::Value;
@@ -64,12 +64,12 @@ fn a_host_behind_nat_joins_and_works_as_source_and_target() {
     london.ok(&["routes", "add", SERVER_NET, "--via", "tokyo", "--wait"]).unwrap();
     tokyo.ok(&["routes", "add", "10.71.1.0/24", "--via", "london", "--wait"]).unwrap();
     serve_with(&london, &["--transport", "kcp"], &[DIRECT_NET]).unwrap();
-    let took = wait("kcp carries traffic", PATIENCE, || {
+    let took = wait("kcp carries traffic", DEADLINE, || {
         seen_from_within(&sites.client, at(SERVER_DIRECT, MIRROR_PORT), ATTEMPT).map(drop)
     });
     println!("kcp carries traffic after {took:?}");
     for (from, to, exit) in [(&sites.client, SERVER, TOKYO_LAN), (&sites.server, CLIENT, LONDON_LAN)] {
-        let took = wait("carried", PATIENCE, || {
+        let took = wait("carried", DEADLINE, || {
             let seen = seen_from_within(from, at(to, MIRROR_PORT), ATTEMPT)?;
             ensure!(seen == exit, "TCP exits at {seen}");
             let seen = ask_udp(from, at(to, DNS), b"who asks", SHORT)?;
@@ -104,7 +104,7 @@ fn two_hosts_behind_nat_reach_each_other_via_a_relay() {
     let [oslo, london, tokyo] =
         hosts.map(|host| Cli::new(host, &scratch.join(format!("{}-home", host.name()))).unwrap());
     up_and_join((&oslo, "oslo"), &[(&london, "london"), (&tokyo, "tokyo")], &license).unwrap();
-    let took = wait("london trusts tokyo", PATIENCE, || {
+    let took = wait("london trusts tokyo", DEADLINE, || {
         let tokyo: serde_json::Value = london.json(&["peers", "get", "tokyo"])?;
         ensure!(tokyo["status"] == "healthy" && tokyo["reached_by"] == "relay oslo", "{tokyo}");
         Ok(())
@@ -115,12 +115,12 @@ fn two_hosts_behind_nat_reach_each_other_via_a_relay() {
     let _server = TcpService::mirror(&sites.tokyo, server).unwrap();
     seen_from_within(&sites.london, server, SHORT).unwrap_err();
     london.ok(&["routes", "add", "10.71.12.0/24", "--via", "tokyo", "--wait"]).unwrap();
-    let took = wait("carried", PATIENCE, || seen_from_within(&sites.london, server, ATTEMPT).map(drop));
+    let took = wait("carried", DEADLINE, || seen_from_within(&sites.london, server, ATTEMPT).map(drop));
     println!("carried after {took:?}");
 
     let _echo = TcpService::echo(&sites.tokyo, at(ThreeSites::TOKYO, ECHO_PORT)).unwrap();
     let mut flow = sites.london.run(|| TcpStream::connect(at(ThreeSites::TOKYO, ECHO_PORT))).unwrap();
-    flow.set_read_timeout(Some(PATIENCE)).unwrap();
+    flow.set_read_timeout(Some(DEADLINE)).unwrap();
     for _ in 0..3 {
         flow.write_all(b"x").and_then(|()| flow.read_exact(&mut [0])).unwrap();
     }
@@ -128,10 +128,10 @@ fn two_hosts_behind_nat_reach_each_other_via_a_relay() {
     let datagrams = at(ThreeSites::TOKYO, DNS);
     let _datagrams = DatagramService::udp_mirror(&sites.tokyo, datagrams).unwrap();
     let took =
-        wait("datagrams are carried", PATIENCE, || ask_udp(&sites.london, datagrams, b"who asks", SHORT).map(drop));
+        wait("datagrams are carried", DEADLINE, || ask_udp(&sites.london, datagrams, b"who asks", SHORT).map(drop));
     println!("datagrams are carried after {took:?}");
     serve_with(&london, &["--transport", "kcp"], &["10.71.12.2/32"]).unwrap();
-    let took = wait("kcp carries traffic", PATIENCE, || {
+    let took = wait("kcp carries traffic", DEADLINE, || {
         seen_from_within(&sites.london, server, ATTEMPT)?;
         let tokyo: serde_json::Value = london.json(&["peers", "get", "tokyo"])?;
         ensure!(tokyo["services_at"].to_string().contains("kcp 127.0.0.1"), "{tokyo}");
@@ -150,7 +150,7 @@ fn two_open_ports_are_enough() {
             host.sh(&format!("nft '{FIREWALL}'")).unwrap();
         }
     });
-    let took = world.wait_until_carried(PATIENCE);
+    let took = world.wait_until_carried(DEADLINE);
     println!("carried {took:?} after the routes were applied");
     let tokyo: serde_json::Value = world.cluster.operator.json(&["peers", "get", "tokyo"]).unwrap();
     assert_eq!(tokyo["services_at"], serde_json::json!(["tcp 10.71.0.2:8080", "kcp 10.71.0.2:51840"]));
@@ -213,7 +213,7 @@ fn hosts_that_start_at_other_addresses_find_each_other_again() {
     renumber(&sites.tokyo, "to-london", "10.71.0.2/30", "10.71.9.2");
     let tokyo = start(&sites.tokyo, "tokyo", 8090);
     let took =
-        wait("london reaches tokyo at its new address", PATIENCE, || sees("http://10.71.0.1:8080", "10.71.9.2:8090"));
+        wait("london reaches tokyo at its new address", DEADLINE, || sees("http://10.71.0.1:8080", "10.71.9.2:8090"));
     println!("reached at the new address after {took:?}");
 
     // Both hosts move at the same time, so no peer can tell either of them the other's new address.
@@ -223,7 +223,7 @@ fn hosts_that_start_at_other_addresses_find_each_other_again() {
     let _agents = [start(&sites.tokyo, "tokyo", 8090), start(&sites.london, "london", 8080)];
     operator.ok(&["peers", "add", "10.71.8.2:8090", "--url", "http://10.71.8.1:8080"]).unwrap();
     for (at, endpoint) in [("10.71.8.1:8080", "10.71.8.2:8090"), ("10.71.8.2:8090", "10.71.8.1:8080")] {
-        wait("each peer knows the other's new address", PATIENCE, || sees(&format!("http://{at}"), endpoint));
+        wait("each peer knows the other's new address", DEADLINE, || sees(&format!("http://{at}"), endpoint));
     }
 }
 
@@ -293,7 +293,7 @@ fn an_agent_whose_name_resolves_only_locally_joins_and_is_reachable() {
         sh_with_hosts(&sites.london, &hosts, command).unwrap();
     }
     let at_tokyo = ["cluster", "status", "--url", "http://10.71.0.2:8080"];
-    wait("london is reached from tokyo", PATIENCE, || {
+    wait("london is reached from tokyo", DEADLINE, || {
         let status: Value = operator.json(&at_tokyo)?;
         let reached =
             status["peers"].as_array().is_some_and(|peers| peers.iter().any(|p| p["endpoint"] == "10.71.0.1:8080"));
@@ -314,7 +314,7 @@ fn a_blocked_tunnel_port_is_reported_until_it_opens() {
     let Cluster { london: _london, tokyo: _tokyo, operator } = Cluster::form(&sites, &Grant::default()).unwrap();
     let service = serve_through_tokyo(&operator, &[SERVER_NET]).unwrap();
     let message = "no response from 10.71.0.2:51840/udp";
-    let took = wait("named", PATIENCE, || {
+    let took = wait("named", DEADLINE, || {
         let status = operator.run(&["status"])?;
         ensure!(status.exit == 6 && status.stdout.contains(message), "{}", status.stdout);
         Ok(())
@@ -323,7 +323,7 @@ fn a_blocked_tunnel_port_is_reported_until_it_opens() {
     // Both peers have applied the change, so `--wait` must not wait for the blocked port.
     operator.ok(&["routes", "add", "--service", &service, "--dest-cidr", "10.71.3.0/24", "--wait"]).unwrap();
     sites.tokyo.sh("nft delete table inet closed").unwrap();
-    let took = wait("status reports no problem", PATIENCE, || operator.ok(&["status"]).map(drop));
+    let took = wait("status reports no problem", DEADLINE, || operator.ok(&["status"]).map(drop));
     println!("healthy {took:?} after the port opened");
 }
 
@@ -336,7 +336,7 @@ fn traffic_recovers_after_an_address_change_under_load() {
         [("source", "10.71.0.1", "10.71.9.1", "10.71.0.2"), ("target", "10.71.0.2", "10.71.9.2", "10.71.0.1")]
     {
         let world = World::new(name, Profile::CLEAN);
-        world.wait_until_carried(PATIENCE);
+        world.wait_until_carried(DEADLINE);
         let (london, tokyo) = (&world.sites.london, &world.sites.tokyo);
         let (moving, other) = if name == "source" { (london, tokyo) } else { (tokyo, london) };
         let (stop, client) = (AtomicBool::new(false), &world.sites.client);
@@ -353,7 +353,7 @@ fn traffic_recovers_after_an_address_change_under_load() {
             moving.ip(&format!("addr add {new}/32 dev to-{other}")).unwrap();
             moving.ip(&format!("addr del {old}/30 dev to-{other}")).unwrap();
             moving.ip(&format!("route add {far}/32 dev to-{other} src {new}")).unwrap();
-            let took = world.wait_until_carried(PATIENCE);
+            let took = world.wait_until_carried(DEADLINE);
             println!("carried again {took:?} after the {name} got a new address");
         });
     }

@@ -12,7 +12,7 @@ use arctic::{
     routing::PeerPath,
     store::StoreError,
 };
-use netns_tests::world::PATIENCE;
+use netns_tests::world::DEADLINE;
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -64,8 +64,8 @@ fn desired(revision: u64, count: u64) -> Desired {
 }
 
 async fn wait(status: &mut watch::Receiver<Status>, what: &str, good: impl Fn(&Status) -> bool) {
-    let waited = tokio::time::timeout(PATIENCE, status.wait_for(good)).await;
-    waited.unwrap_or_else(|_| panic!("timed out after {PATIENCE:?}: {what}")).expect("the loop runs");
+    let waited = tokio::time::timeout(DEADLINE, status.wait_for(good)).await;
+    waited.unwrap_or_else(|_| panic!("timed out after {DEADLINE:?}: {what}")).expect("the loop runs");
 }
 
 // accepts: 002-44
@@ -94,7 +94,7 @@ fn a_thousand_services_are_applied_repaired_and_removed() {
             sh(edit);
             // The reconcilers publish their status after each repair.
             while kernel.read_owned().await.as_ref() != Ok(&before) {
-                let published = tokio::time::timeout(PATIENCE, status.changed()).await;
+                let published = tokio::time::timeout(DEADLINE, status.changed()).await;
                 published.unwrap_or_else(|_| panic!("`{edit}` was not repaired")).expect("the loop runs");
             }
         };

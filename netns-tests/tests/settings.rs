@@ -14,7 +14,7 @@ use netns_tests::agent::{Agent, AgentSettings, Cli, arctic_binary, http_get};
 use netns_tests::lab::{Host, Lab, Process};
 use netns_tests::probe::{Feature, require};
 use netns_tests::vendor::{Grant, Vendor};
-use netns_tests::world::{PATIENCE, wait};
+use netns_tests::world::{DEADLINE, wait};
 use serde_json::Value;
 
 const PRODUCT: [Feature; 5] = [Feature::Root, Feature::Veth, Feature::Tun, Feature::NftTproxy, Feature::NftSocket];
@@ -96,7 +96,7 @@ impl Site {
         let mut command = self.shell(&format!("{variables} exec $0 agent run"));
         command.stdout(File::create(self.file("/agent.log")).unwrap());
         let process = self.gateway.spawn(command).unwrap();
-        wait("the agent responds", PATIENCE, || http_get(&self.gateway, address.parse()?, "/livez").map(drop));
+        wait("the agent responds", DEADLINE, || http_get(&self.gateway, address.parse()?, "/livez").map(drop));
         process
     }
 
@@ -151,7 +151,7 @@ fn assert_not_replaced(agent: &mut Agent, operator: &Cli, setting: (&str, &str),
         let errors = agent.settings().directory.join("errors");
         let mut command = with_setting(agent, operator, arguments, setting);
         command.env("MAINPID", &pid).stderr(File::create(&errors).unwrap());
-        let status = agent.host().spawn(command).unwrap().wait(PATIENCE).unwrap().expect("the new process exits");
+        let status = agent.host().spawn(command).unwrap().wait(DEADLINE).unwrap().expect("the new process exits");
         assert!(!agent.log().unwrap().contains("draining"), "the agent started to drain for {setting:?}");
         let said = fs::read_to_string(errors).unwrap();
         assert!(status.code() == Some(1) && said.contains(reason), "{setting:?}: {status}: {said}");
@@ -185,7 +185,7 @@ fn a_reload_with_settings_that_cannot_work_leaves_the_agent_running() {
     let mut next = with_setting(&agent, &operator, &["agent", "run", "--replace", &pid], ("API_BIND", "127.0.0.1"));
     next.stdout(Stdio::null());
     let _next = site.gateway.spawn(next).unwrap();
-    assert!(agent.process().wait(PATIENCE).unwrap().expect("the old agent ends").success());
+    assert!(agent.process().wait(DEADLINE).unwrap().expect("the old agent ends").success());
     operator.ok(&["peers", "list"]).unwrap();
 }
 
@@ -221,7 +221,7 @@ fn an_agent_restarts_if_its_successor_dies_during_a_reload() {
     successor.write_all(b"\"retire\"\n").unwrap();
     BufReader::new(successor).read_line(&mut String::new()).unwrap();
 
-    wait("the agent serves again", PATIENCE, || operator.ok(&["peers", "list"]).map(drop));
+    wait("the agent serves again", DEADLINE, || operator.ok(&["peers", "list"]).map(drop));
     assert!(agent.process().ended().unwrap().is_none());
     assert_eq!(fs::read_to_string(format!("/proc/{pid}/comm")).unwrap(), "arctic\n");
     assert!(agent.stop().unwrap().success());
@@ -276,7 +276,7 @@ fn an_ineffective_settings_line_is_reported_and_does_not_stop_the_agent() {
     named(&fs::read_to_string(site.file("/agent.log")).unwrap());
 
     site.install(b"API_PORT=9090\n");
-    wait("doctor sees the edit", PATIENCE, || {
+    wait("doctor sees the edit", DEADLINE, || {
         let (_, said) = site.run("$0 doctor");
         ensure!(said.contains("line 1: API_PORT is not in effect") && !said.contains("API_PROT"), "{said}");
         Ok(())

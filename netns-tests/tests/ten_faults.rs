@@ -10,7 +10,7 @@ use netns_tests::lab::Lab;
 use netns_tests::probe::require;
 use netns_tests::topology::{CLIENT, Profile, SERVER_DIRECT, TwoSites, at};
 use netns_tests::vendor::{Grant, Vendor};
-use netns_tests::world::{BULK_PORT, DIRECT_NET, PATIENCE, PRODUCT, SetOnDrop, wait};
+use netns_tests::world::{BULK_PORT, DEADLINE, DIRECT_NET, PRODUCT, SetOnDrop, wait};
 use netns_tests::{bulk, clock};
 
 /// Repeats a command until its output contains all of `words`, because the agent needs time to notice a fault. Returns
@@ -19,7 +19,7 @@ use netns_tests::{bulk, clock};
 fn assert_identifies(operator: &Cli, fault: &str, command: &str, words: &[&str]) -> String {
     let arguments: Vec<&str> = command.split(' ').collect();
     let mut screen = String::new();
-    let took = wait(&format!("{fault}: arctic {command}"), PATIENCE, || -> Result<()> {
+    let took = wait(&format!("{fault}: arctic {command}"), DEADLINE, || -> Result<()> {
         let output = operator.run(&arguments)?;
         screen = format!("{}{}", output.stdout, output.stderr);
         let missing: Vec<_> = words.iter().filter(|word| !screen.contains(**word)).collect();
@@ -119,7 +119,7 @@ mod slow {
         under_load(
             || bulk::push_exactly(&sites.client, server, 1, 1_000_000),
             || {
-                wait("ping reports the path MTU", PATIENCE, || {
+                wait("ping reports the path MTU", DEADLINE, || {
                     let planes: Vec<serde_json::Value> = operator.json(&["ping", "tokyo", "--count", "1"])?;
                     let kcp = planes.iter().find(|plane| plane["plane"] == "kcp");
                     let mtu = kcp.and_then(|plane| plane["mtu"].as_u64()).filter(|mtu| *mtu <= 1300);

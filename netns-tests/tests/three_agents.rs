@@ -9,7 +9,7 @@ use netns_tests::lab::{Host, Lab};
 use netns_tests::probe::{Feature, require};
 use netns_tests::topology::{API_PORT, ThreeSites};
 use netns_tests::vendor::{Grant, Vendor};
-use netns_tests::world::{PATIENCE, wait};
+use netns_tests::world::{DEADLINE, wait};
 use serde_json::Value;
 
 const PRODUCT: [Feature; 5] = [Feature::Root, Feature::Veth, Feature::Tun, Feature::NftTproxy, Feature::NftSocket];
@@ -60,7 +60,7 @@ fn healthy(operator: &Cli, address: IpAddr) -> Vec<String> {
 
 #[track_caller]
 fn eventually<T: PartialEq + std::fmt::Debug>(what: &str, expected: T, read: impl Fn() -> T) {
-    wait(what, PATIENCE, || {
+    wait(what, DEADLINE, || {
         let seen = read();
         ensure!(seen == expected, "{seen:?} is not {expected:?}");
         Ok(())
@@ -111,7 +111,7 @@ fn a_third_peer_joins_by_voucher_and_after_deletion_only_an_operator_re_adds_it(
     }
 
     trio.oslo.1.ok(&["remove-self", "--yes", "--url", &url(ThreeSites::OSLO)]).unwrap();
-    let status = trio.oslo.0.process().wait(PATIENCE).unwrap().expect("oslo's agent exits after leaving");
+    let status = trio.oslo.0.process().wait(DEADLINE).unwrap().expect("oslo's agent exits after leaving");
     assert!(status.success(), "{status}");
     for (host, address) in [(&trio.london.1, ThreeSites::LONDON), (&trio.tokyo.1, ThreeSites::TOKYO)] {
         eventually("oslo left", others.clone(), || healthy(host, address));

@@ -7,7 +7,7 @@ use arctic::{
     model::{Rng, ServiceId, UnixTime},
     os::LinuxKernel,
 };
-use netns_tests::world::{PATIENCE, SHORT, eventually};
+use netns_tests::world::{DEADLINE, SHORT, eventually};
 use serde_json::Value;
 use socket2::{Domain, Protocol, SockAddr, Socket, Type};
 use std::{
@@ -107,13 +107,13 @@ impl Lab {
 
     /// Returns the source and destination of the next connection that the router's transparent listener accepted.
     fn captured(&self) -> Option<(SocketAddr, SocketAddr)> {
-        self.captured.recv_timeout(PATIENCE).ok()
+        self.captured.recv_timeout(DEADLINE).ok()
     }
 
     /// Closes the listeners, as a crash of the agent would.
     fn close_listeners(&self) {
         self.stop.store(true, Ordering::Relaxed);
-        eventually("the listeners are closed", PATIENCE, || !self.router.sh("ss -Htln").contains("127.0.0.1:"));
+        eventually("the listeners are closed", DEADLINE, || !self.router.sh("ss -Htln").contains("127.0.0.1:"));
     }
 }
 
@@ -191,7 +191,7 @@ fn talk(mut stream: TcpStream, word: &str) {
 
 /// Connects from this thread's namespace, and returns the word with which the server identifies itself.
 fn responder(to: SocketAddr, mark: Option<u32>) -> io::Result<String> {
-    ask(&mut connect(to, mark, PATIENCE)?)
+    ask(&mut connect(to, mark, DEADLINE)?)
 }
 
 fn connect(to: SocketAddr, mark: Option<u32>, within: Duration) -> io::Result<TcpStream> {
@@ -246,7 +246,7 @@ fn forwarded_and_local_tcp_is_captured_in_both_families() {
         let word = lab.router.run(move || responder(at(server, PORT), Some(own)).ok());
         assert_eq!(word, says("plain"), "a socket of the agent to {server}");
     }
-    let unmatched = lab.server.run(|| connect(at(CLIENT[0], PORT), None, PATIENCE).map(drop).map_err(|e| e.kind()));
+    let unmatched = lab.server.run(|| connect(at(CLIENT[0], PORT), None, DEADLINE).map(drop).map_err(|e| e.kind()));
     assert_eq!(unmatched, Err(io::ErrorKind::ConnectionRefused), "the other direction is not captured");
 }
 
@@ -286,7 +286,7 @@ fn forwarded_traffic_falls_back_without_a_listener_and_all_traffic_on_expiry() {
         );
     }
     assert_eq!(lab.liveness()["timeout"], 9, "traffic must fall back within 10 s of the agent's death");
-    eventually("the liveness elements expire", PATIENCE, || lab.liveness()["elem"].is_null());
+    eventually("the liveness elements expire", DEADLINE, || lab.liveness()["elem"].is_null());
     for server in SERVER {
         let word = lab.router.run(move || responder(at(server, PORT), None).ok());
         assert_eq!(word, says("plain"), "liveness has expired: local to {server}");
@@ -301,7 +301,7 @@ fn refreshing_the_liveness_set_keeps_traffic_captured() {
         let set = lab.liveness();
         [0, 1].map(|family| set["elem"][family]["elem"]["expires"].as_u64().unwrap_or(0))
     };
-    eventually("a refresh extends both elements before they expire", PATIENCE, || {
+    eventually("a refresh extends both elements before they expire", DEADLINE, || {
         let before = seconds_left();
         if before.iter().any(|left| *left + 2 >= LIVENESS_TIMEOUT.as_secs()) {
             return false;
@@ -317,8 +317,8 @@ fn refreshing_the_liveness_set_keeps_traffic_captured() {
 fn replacing_the_tables_leaves_no_gap_and_breaks_no_flow() {
     let lab = Lab::new();
     lab.apply(&["10.2.0.0/24", "fd02::/64"]);
-    let stream = lab.client.run(|| connect(at(SERVER[0], PORT), None, PATIENCE)).expect("connected");
-    let local = lab.router.run(|| connect(at(SERVER[1], PORT), None, PATIENCE)).expect("connected");
+    let stream = lab.client.run(|| connect(at(SERVER[0], PORT), None, DEADLINE)).expect("connected");
+    let local = lab.router.run(|| connect(at(SERVER[1], PORT), None, DEADLINE)).expect("connected");
     let stop = Arc::new(AtomicBool::new(false));
     let (stopped, (report, answers)) = (stop.clone(), mpsc::channel());
     lab.client.spawn(move || {
@@ -327,7 +327,7 @@ fn replacing_the_tables_leaves_no_gap_and_breaks_no_flow() {
     });
     for n in 0..100 {
         // Waiting for a response in each round interleaves the client's connections with the replacements.
-        assert_eq!(answers.recv_timeout(PATIENCE).as_deref(), Ok("captured"), "round {n}");
+        assert_eq!(answers.recv_timeout(DEADLINE).as_deref(), Ok("captured"), "round {n}");
         // Alternate between two sets of routes that both cover the server.
         lab.apply(if n % 2 == 0 { &["10.2.0.0/16", "fd02::/48"] } else { &["10.2.0.0/24", "fd02::/64"] });
         lab.feed_liveness();
@@ -357,11 +357,11 @@ fn existing_connections_stay_uncaptured_and_captured_ones_stay_captured() {
     // midstream.
     let mut flows = vec![];
     let open = |host: &Namespace, to: [&'static str; 2]| {
-        to.map(|ip| host.run(move || connect(at(ip, PORT), None, PATIENCE)).unwrap_or_else(|e| panic!("{ip}: {e}")))
+        to.map(|ip| host.run(move || connect(at(ip, PORT), None, DEADLINE)).unwrap_or_else(|e| panic!("{ip}: {e}")))
     };
     serve(&lab.router, 22, "shell");
     let mut sessions = ROUTER_TO_CLIENT
-        .map(|ip| (lab.client.run(move || connect(at(ip, 22), None, PATIENCE)).expect("connected"), "shell"));
+        .map(|ip| (lab.client.run(move || connect(at(ip, 22), None, DEADLINE)).expect("connected"), "shell"));
     for host in [&lab.client, &lab.router] {
         flows.extend(open(host, SERVER).map(|flow| (flow, "plain")));
     }
@@ -397,7 +397,7 @@ fn a_connection_that_reuses_the_port_of_a_closed_one_is_captured() {
                 let socket = Socket::new(Domain::for_address(at(client, 0)), Type::STREAM, Some(Protocol::TCP))?;
                 socket.set_reuse_address(true)?;
                 socket.bind(&at(client, 40_000).into())?;
-                socket.connect_timeout(&at(server, PORT).into(), PATIENCE)?;
+                socket.connect_timeout(&at(server, PORT).into(), DEADLINE)?;
                 let mut stream = TcpStream::from(socket);
                 let word = ask(&mut stream)?;
                 // The router's end closes first, and so enters TIME-WAIT.
@@ -408,7 +408,7 @@ fn a_connection_that_reuses_the_port_of_a_closed_one_is_captured() {
             assert_eq!(word.map_err(|e| e.to_string()).as_deref(), Ok("captured"), "{server}, round {round}");
             // The client's kernel refuses to reuse the port until the old socket is gone.
             let left = || lab.client.sh("ss -Htan sport = :40000");
-            eventually("the client's end is gone", PATIENCE, || left().is_empty());
+            eventually("the client's end is gone", DEADLINE, || left().is_empty());
         }
     }
 }
@@ -429,7 +429,7 @@ fn traffic_with_foreign_fwmarks_is_not_captured() {
         ));
         for server in SERVER {
             let word = lab.client.run(move || {
-                let mut stream = connect(at(server, PORT), None, PATIENCE)?;
+                let mut stream = connect(at(server, PORT), None, DEADLINE)?;
                 (0..3).map(|_| ask(&mut stream)).collect::<io::Result<Vec<_>>>()
             });
             assert_eq!(word.map_err(|e| e.to_string()), Ok(vec!["plain".to_owned(); 3]), "{mark:#x}, forwarded");
@@ -453,7 +453,7 @@ fn untracked_traffic_is_not_captured() {
     lab.apply(&[]);
     let mut flows: Vec<_> = SERVER.into_iter().map(|ip| (at(ip, PORT), "plain")).collect();
     flows.extend(ROUTER_TO_CLIENT.map(|ip| (at(ip, 22), "shell")));
-    let open = |to| lab.client.run(move || connect(to, None, PATIENCE)).expect("connected");
+    let open = |to| lab.client.run(move || connect(to, None, DEADLINE)).expect("connected");
     let mut flows: Vec<_> = flows.into_iter().map(|(to, word)| (open(to), word)).collect();
     lab.apply(&["10.0.0.0/8", "fd00::/8"]);
     flows.extend(ROUTER_TO_CLIENT.map(|ip| (open(at(ip, 22)), "shell")));
@@ -498,7 +498,7 @@ fn foreign_changes_cause_a_hint_and_show_in_the_state() {
     // Waits until the hints that the test's own writes caused have stopped.
     let settled = || {
         let mut last = *changes.borrow();
-        eventually("no more hints", PATIENCE, || {
+        eventually("no more hints", DEADLINE, || {
             std::thread::park_timeout(Duration::from_millis(100));
             std::mem::replace(&mut last, *changes.borrow()) == last
         });
@@ -514,13 +514,13 @@ fn foreign_changes_cause_a_hint_and_show_in_the_state() {
         let before = settled();
         lab.router.sh(edit);
         assert_ne!(owned().tables, Some(expected), "{edit}");
-        eventually(edit, PATIENCE, || changes.borrow().tables > before.tables);
+        eventually(edit, DEADLINE, || changes.borrow().tables > before.tables);
     }
     for deletion in ["nft delete table inet arctic_iptun", "nft flush ruleset"] {
         lab.apply(&["10.2.0.0/24"]);
         let before = settled();
         lab.router.sh(deletion);
-        eventually(deletion, PATIENCE, || changes.borrow().put_back > before.put_back);
+        eventually(deletion, DEADLINE, || changes.borrow().put_back > before.put_back);
         assert_eq!(owned().tables, Some(expected), "{deletion}");
     }
     for edit in ["ip rule del pref 10000", "ip -6 rule del pref 10000", "ip route flush table 610"] {
@@ -528,7 +528,7 @@ fn foreign_changes_cause_a_hint_and_show_in_the_state() {
         let (whole, before) = (owned().policy, settled());
         lab.router.sh(edit);
         assert_ne!(owned().policy, whole, "{edit}");
-        eventually(edit, PATIENCE, || changes.borrow().policy > before.policy);
+        eventually(edit, DEADLINE, || changes.borrow().policy > before.policy);
     }
     for edit in [
         "ip link add more type veth peer name more-far",
@@ -539,6 +539,6 @@ fn foreign_changes_cause_a_hint_and_show_in_the_state() {
     ] {
         let before = settled();
         lab.router.sh(edit);
-        eventually(edit, PATIENCE, || changes.borrow().links > before.links);
+        eventually(edit, DEADLINE, || changes.borrow().links > before.links);
     }
 }

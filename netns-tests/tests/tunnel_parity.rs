@@ -12,7 +12,7 @@ use std::time::Duration;
 use netns_tests::datagram::DatagramService;
 use netns_tests::probe::require;
 use netns_tests::topology::{Profile, SERVER, at};
-use netns_tests::world::{PATIENCE, PRODUCT, World, eventually, metric};
+use netns_tests::world::{DEADLINE, PRODUCT, World, eventually, metric};
 
 const PATH: Profile = Profile { name: "calls", rtt: Duration::from_millis(10), rate_mbps: Some(200), ..Profile::CLEAN };
 const PORT: u16 = 5004;
@@ -26,7 +26,7 @@ fn parity_is_sent_only_on_a_lossy_path_and_restores_each_datagram_once() {
         return;
     }
     let world = World::new("parity", PATH);
-    world.wait_until_carried(PATIENCE);
+    world.wait_until_carried(DEADLINE);
     let sites = &world.sites;
     let (arrive, arrivals) = mpsc::channel();
     let server = DatagramService::answering(&sites.server, at(SERVER, PORT), move |datagram, _| {
@@ -50,12 +50,12 @@ fn parity_is_sent_only_on_a_lossy_path_and_restores_each_datagram_once() {
 
     for _ in 0..16 {
         send_batch();
-        (0..BATCH).for_each(|_| record(arrivals.recv_timeout(PATIENCE).unwrap()));
+        (0..BATCH).for_each(|_| record(arrivals.recv_timeout(DEADLINE).unwrap()));
     }
     assert_eq!((parity_bytes(), repaired()), (0, 0), "parity was sent on a loss-free path");
 
     sites.wan.as_ref().unwrap().change(|conditions| conditions.loss = 0.1);
-    eventually("parity restores datagrams", PATIENCE, || {
+    eventually("parity restores datagrams", DEADLINE, || {
         send_batch();
         parity_bytes() > 0 && repaired() >= 10
     });

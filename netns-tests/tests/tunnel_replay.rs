@@ -13,7 +13,7 @@ use netns_tests::lab::{Capture, Host, Lab, ipv4_packets};
 use netns_tests::probe::require;
 use netns_tests::topology::{Profile, SERVER, SERVER_NET, TwoSites, at};
 use netns_tests::vendor::Grant;
-use netns_tests::world::{DNS, PATIENCE, PRODUCT, SHORT, eventually, wait};
+use netns_tests::world::{DEADLINE, DNS, PRODUCT, SHORT, eventually, wait};
 
 const TUNNEL_PORT: u16 = 51840;
 const REQUESTS: u32 = 300;
@@ -66,7 +66,7 @@ impl Echo {
 
     #[track_caller]
     fn ask_until_answered(&mut self) {
-        eventually("a response", PATIENCE, || self.ask(SHORT));
+        eventually("a response", DEADLINE, || self.ask(SHORT));
     }
 
     #[track_caller]
@@ -143,7 +143,7 @@ fn replayed_packets_deliver_nothing_across_a_restart_and_a_peer_can_roam() {
     let mut echo = Echo::new(&sites);
     echo.ask_until_answered();
     for _ in 0..REQUESTS {
-        assert!(echo.ask(PATIENCE));
+        assert!(echo.ask(DEADLINE));
     }
     let capture = capture.stop().unwrap();
     let of_tunnel = |p: &UdpPacket| p.source().port() == TUNNEL_PORT && p.dest().port() == TUNNEL_PORT;
@@ -160,7 +160,7 @@ fn replayed_packets_deliver_nothing_across_a_restart_and_a_peer_can_roam() {
         let before = [datagrams_received(&sites.london), datagrams_received(&sites.tokyo)];
         let all = [attacker.recorded.len() as u64 - to_tokyo, 2 * to_tokyo];
         attacker.play();
-        wait("all replayed datagrams were received", PATIENCE, || {
+        wait("all replayed datagrams were received", DEADLINE, || {
             let counts = [datagrams_received(&sites.london) - before[0], datagrams_received(&sites.tokyo) - before[1]];
             anyhow::ensure!(counts.iter().zip(all).all(|(counts, all)| *counts >= all), "{counts:?} of {all:?}");
             Ok(())
@@ -170,7 +170,7 @@ fn replayed_packets_deliver_nothing_across_a_restart_and_a_peer_can_roam() {
         play();
     }
     assert_eq!(attacker.received(), Vec::<Vec<u8>>::new(), "a sender that is not a peer gets no response");
-    assert!(echo.ask(PATIENCE), "the tunnel still works");
+    assert!(echo.ask(DEADLINE), "the tunnel still works");
     echo.assert_no_duplicates();
 
     assert!(tokyo.stop().unwrap().success());

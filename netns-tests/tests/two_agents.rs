@@ -7,7 +7,7 @@ use netns_tests::lab::{Capture, Lab, contains};
 use netns_tests::probe::require;
 use netns_tests::topology::{Profile, TwoSites};
 use netns_tests::vendor::Grant;
-use netns_tests::world::{PATIENCE, PRODUCT, wait};
+use netns_tests::world::{DEADLINE, PRODUCT, wait};
 use serde_json::{Value, json};
 
 #[test]
@@ -45,13 +45,13 @@ fn a_peer_announces_its_shutdown_and_does_not_wait_for_an_unreachable_peer() {
     tokyo.stop().unwrap();
     let warning = json!(["peer tokyo is unhealthy: stopped"]);
     assert_eq!(tokyo_at_london(), (json!("unhealthy"), json!("stopped"), warning));
-    wait("an event that names the reason", PATIENCE, || {
+    wait("an event that names the reason", DEADLINE, || {
         let events = operator.ok(&["events", "--type", "peer.unhealthy"])?;
         ensure!(events.contains("reason=stopped"), "{events}");
         Ok(())
     });
     let tokyo = Agent::start(&sites.tokyo, AgentSettings::new(sites.lab.scratch(), "tokyo")).unwrap();
-    let took = wait("healthy again", PATIENCE, || {
+    let took = wait("healthy again", DEADLINE, || {
         let (status, reason, _) = tokyo_at_london();
         ensure!(status == "healthy" && reason.is_null(), "{status}: {reason}");
         Ok(())

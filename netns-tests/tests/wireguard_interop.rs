@@ -19,7 +19,7 @@ use netns_tests::datagram::{DatagramService, ask_udp};
 use netns_tests::lab::{Host, Lab, Process};
 use netns_tests::probe::{Feature, require};
 use netns_tests::topology::at;
-use netns_tests::world::{PATIENCE, wait};
+use netns_tests::world::{DEADLINE, wait};
 use tokio::sync::{oneshot, watch};
 
 const NEAR_WAN: &str = "10.71.0.1";
@@ -51,7 +51,7 @@ impl Stock {
         command.args(["-f", &name]).env("LOG_LEVEL", "error");
         command.stdin(std::process::Stdio::null()).stdout(std::process::Stdio::null());
         let process = host.spawn(command).unwrap();
-        wait("wireguard-go starts", PATIENCE, || host.sh(&format!("wg show {name}")).map(drop));
+        wait("wireguard-go starts", DEADLINE, || host.sh(&format!("wg show {name}")).map(drop));
         let engine = serde_json::to_value(engine).unwrap();
         let endpoint = endpoint.map(|e| format!("endpoint {e}:51840")).unwrap_or_default();
         host.sh(&format!(
@@ -209,7 +209,7 @@ fn everything_crosses(near: &Host, stock: &Host) {
         ping(near, NEAR[family], STOCK[family]);
         let ip = |text: &str| text.parse::<IpAddr>().unwrap();
         let text = [7; 4000];
-        ask_udp(stock, at(ip(NEAR[family]), 53), &text, PATIENCE).unwrap();
+        ask_udp(stock, at(ip(NEAR[family]), 53), &text, DEADLINE).unwrap();
     }
 }
 
@@ -243,7 +243,7 @@ fn interoperates_with_stock_wireguard_as_initiator_and_as_responder() {
     let snapshot = Snapshot::new(Arc::new(forwarding(ids, first.key, "127.0.0.1", &services, 1)));
     let _near = Near::start(&near, ids[0], key, services[0], &snapshot);
     let find_rules = format!("nft list table inet arctic_iptun | grep -q {}", STOCK_NETS[0]);
-    wait("the rules are installed", PATIENCE, || near.sh(&find_rules).map(drop));
+    wait("the rules are installed", DEADLINE, || near.sh(&find_rules).map(drop));
     everything_crosses(&near, &stock);
     assert!(first.handshakes(&stock));
     drop(first);
@@ -254,7 +254,7 @@ fn interoperates_with_stock_wireguard_as_initiator_and_as_responder() {
     snapshot.send_replace(Arc::new(forwarding(ids, second.key, STOCK_WAN, &services, 2)));
     // Packets are lost until the engine has read the new key.
     let one_ping = format!("ping -c 1 -W 1 -I {} {}", NEAR[0], STOCK[0]);
-    wait("the engine begins a handshake", PATIENCE, || near.sh(&one_ping).map(drop));
+    wait("the engine begins a handshake", DEADLINE, || near.sh(&one_ping).map(drop));
     everything_crosses(&near, &stock);
     assert!(second.handshakes(&stock));
 }

@@ -222,7 +222,7 @@ fn inspect(file: &Path) -> Result<()> {
         ("Customer Name", license.customer_name().map_or("-".into(), shown)),
         ("Issued", license.issued_at().to_string()),
         ("Expires", expires_at.to_string()),
-        ("Max Nodes", license.max_nodes().to_string()),
+        ("Max Peers", license.max_nodes().to_string()),
         ("Max Services", license.max_services().to_string()),
         ("Features", if features.is_empty() { "-".into() } else { features.join(", ") }),
         ("Key ID", license.key_id().to_string()),

@@ -51,12 +51,12 @@ impl Pair {
         json!({"peers":[row(LONDON, "london", &self.london), row(TOKYO, "tokyo", &self.tokyo)]})
     }
 
-    /// Returns a peer's line for a cluster file.
+    /// Returns a peer's line for a compose file.
     fn peer(name: &str, agent: &FakeAgent) -> String {
         format!("  - {{ name: {name}, endpoints: [\"127.0.0.1:{}\"] }}\n", agent.port)
     }
 
-    /// Writes a cluster file with the existing service and the services in `more`, and returns its path.
+    /// Writes a compose file with the existing service and the services in `more`, and returns its path.
     fn file(&self, more: &str) -> String {
         let peers = Self::peer("london", &self.london) + &Self::peer("tokyo", &self.tokyo);
         self.file_of(&peers, more)

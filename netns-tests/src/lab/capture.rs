@@ -15,7 +15,7 @@ use rustix::net::{RecvFlags, netdevice, recv, sockopt};
 use socket2::{Domain, SockAddr, Socket, Type};
 
 use super::Host;
-use crate::deadline::PATIENCE;
+use crate::deadline::DEADLINE;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// The size of the socket's receive buffer, which holds packets while the reader thread is not scheduled.
@@ -89,7 +89,7 @@ fn read(socket: &Socket, is_ending: &AtomicBool) -> Result<Vec<u8>> {
     loop {
         // Check the flag before reading, so that every packet sent before the flag was set is already in the queue.
         if is_ending.load(Ordering::Acquire) {
-            let deadline = *deadline.get_or_insert_with(|| Instant::now() + PATIENCE);
+            let deadline = *deadline.get_or_insert_with(|| Instant::now() + DEADLINE);
             ensure!(Instant::now() < deadline, "cannot stop the capture, because packets keep arriving");
         }
         match recv(socket, &mut frame[..], RecvFlags::empty()) {

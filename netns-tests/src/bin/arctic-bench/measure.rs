@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use netns_tests::bulk::Throughput;
 use netns_tests::lab::{processor_time, resident_kib};
-use netns_tests::world::{BULK_PORT, PATIENCE};
+use netns_tests::world::{BULK_PORT, DEADLINE};
 
 use crate::figures::{Figure, Figures, Load};
 use crate::laboratory::Laboratory;
@@ -225,8 +225,8 @@ fn first_second(laboratory: &Laboratory) -> Result<f64> {
     let whole = laboratory.link.bytes_within(2 * SECOND).context("the link has no rate limit")?;
     laboratory.wait_for_quiet()?;
     laboratory.client().run(|| {
-        let mut stream = TcpStream::connect_timeout(&server, PATIENCE)?;
-        stream.set_read_timeout(Some(PATIENCE))?;
+        let mut stream = TcpStream::connect_timeout(&server, DEADLINE)?;
+        stream.set_read_timeout(Some(DEADLINE))?;
         stream.write_all(format!("send {} 1 {whole}\n", laboratory.method.congestion()).as_bytes())?;
         let mut buffer = vec![0; 256 << 10];
         ensure!(stream.read(&mut buffer)? > 0, "{server} closed the connection");

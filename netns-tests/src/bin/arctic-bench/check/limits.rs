@@ -12,7 +12,7 @@ use netns_tests::bulk;
 use netns_tests::datagram::DatagramService;
 use netns_tests::service::TcpService;
 use netns_tests::topology::{Profile, SERVER, SERVER_DIRECT, at};
-use netns_tests::world::{BULK_PORT, ECHO_PORT, PATIENCE, World};
+use netns_tests::world::{BULK_PORT, DEADLINE, ECHO_PORT, World};
 
 use super::{both, in_parallel, millis, one_service, update};
 use crate::latency;
@@ -129,7 +129,7 @@ fn hang_up(world: &World, verdicts: &mut Verdicts) -> Result<()> {
         Ok(())
     })?;
     let mut flow = world.sites.client.run(|| TcpStream::connect(address))?;
-    flow.set_write_timeout(Some(PATIENCE))?;
+    flow.set_write_timeout(Some(DEADLINE))?;
     let started = Instant::now();
     io::copy(&mut io::repeat(7).take(50_000_000), &mut flow)
         .err()

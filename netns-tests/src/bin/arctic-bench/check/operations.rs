@@ -16,7 +16,7 @@ use netns_tests::lab::Host;
 use netns_tests::service::seen_from_within;
 use netns_tests::topology::{API_PORT, Profile, SERVER, SERVER_DIRECT, TOKYO_LAN, TOKYO_WAN, at};
 use netns_tests::world::{
-    BULK_PORT, DNS, ECHO_PORT, MIRROR_PORT, PATIENCE, SHORT, SetOnDrop, World, eventually, is_carried, is_plain, wait,
+    BULK_PORT, DEADLINE, DNS, ECHO_PORT, MIRROR_PORT, SHORT, SetOnDrop, World, eventually, is_carried, is_plain, wait,
 };
 use rustix::process::Signal;
 use serde_json::Value;
@@ -45,13 +45,13 @@ fn holds(condition: bool) -> Result<()> {
 
 fn carrying(profile: Profile) -> World {
     let world = World::new("check", profile);
-    world.wait_until_carried(PATIENCE);
+    world.wait_until_carried(DEADLINE);
     world
 }
 
 fn connect(from: &Host, to: SocketAddr) -> std::io::Result<TcpStream> {
-    let flow = from.run(|| TcpStream::connect_timeout(&to, PATIENCE))?;
-    flow.set_read_timeout(Some(PATIENCE))?;
+    let flow = from.run(|| TcpStream::connect_timeout(&to, DEADLINE))?;
+    flow.set_read_timeout(Some(DEADLINE))?;
     Ok(flow)
 }
 
@@ -98,7 +98,7 @@ pub fn changes(verdicts: &mut Verdicts) -> Result<()> {
     within(verdicts, 4.0, "further time until the deleted peer's tcp flow is reset", || expect_reset(Ok(flow)))?;
     within(verdicts, 5.0, "from `peers add` until both peers are healthy", || {
         operator.ok(&["peers", "add", &format!("10.71.0.1:{API_PORT}"), "--url", &there])?;
-        wait("both peers are healthy", PATIENCE, || {
+        wait("both peers are healthy", DEADLINE, || {
             is_healthy(operator, "london", &there).and(is_healthy(operator, "tokyo", &here))
         });
         Ok(())
@@ -162,7 +162,7 @@ pub fn restarts(verdicts: &mut Verdicts) -> Result<()> {
     let World { cluster: Cluster { mut london, tokyo, operator }, ref sites, .. } = world;
     let client = &sites.client;
     let start = |host: &Host| Agent::start(host, AgentSettings::new(sites.lab.scratch(), host.name()));
-    let carried = || wait("everything is carried", PATIENCE, || is_carried(client));
+    let carried = || wait("everything is carried", DEADLINE, || is_carried(client));
 
     london.process().signal(Signal::STOP)?;
     until(verdicts, 10.0, "traffic takes the normal route after the agent freezes", || is_plain(client, SHORT / 5))?;
@@ -220,7 +220,7 @@ pub fn errors(verdicts: &mut Verdicts) -> Result<()> {
         let what = format!("until a connection over {transport} is reset when the WAN drops all packets");
         within(verdicts, 25.0, &what, || expect_reset(connect(client, at(server, ECHO_PORT))))?;
         wan.heal();
-        world.wait_until_carried(PATIENCE);
+        world.wait_until_carried(DEADLINE);
     }
     let flow = idle_flow(client)?;
     world.cluster.tokyo.kill()?;
@@ -240,7 +240,7 @@ pub fn commands(verdicts: &mut Verdicts) -> Result<()> {
     }
 
     let complete = || operator.ok(&["__complete", "--", "peers", "get", "to"]);
-    eventually("the completion cache is filled", PATIENCE, || complete().is_ok_and(|words| words == "tokyo\n"));
+    eventually("the completion cache is filled", DEADLINE, || complete().is_ok_and(|words| words == "tokyo\n"));
     within(verdicts, 0.1, "a shell completion", complete)?;
     let bundle = scratch.join("bundle.tar.gz").display().to_string();
     within(verdicts, 15.0, "`support bundle`", || operator.ok(&["support", "bundle", &bundle]))?;

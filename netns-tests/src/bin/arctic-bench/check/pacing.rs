@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Result, ensure};
 use netns_tests::bulk;
 use netns_tests::topology::{Profile, SERVER, SERVER_DIRECT, at};
-use netns_tests::world::{BULK_PORT, ECHO_PORT, PATIENCE};
+use netns_tests::world::{BULK_PORT, DEADLINE, ECHO_PORT};
 
 use super::{both, in_parallel, millis, one_service};
 use crate::latency;
@@ -61,7 +61,7 @@ fn no_pause(verdicts: &mut Verdicts) -> Result<()> {
     let world = one_service(far, &["--transport", "tcp"])?;
     let watched = Duration::from_secs(5)..Duration::from_secs(16);
     let (began, mut stream) = (Instant::now(), world.sites.client.run(|| TcpStream::connect(at(SERVER, BULK_PORT)))?);
-    stream.set_read_timeout(Some(PATIENCE))?;
+    stream.set_read_timeout(Some(DEADLINE))?;
     stream.write_all(b"send cubic 1 0\n")?;
     let (mut buffer, mut longest) = (vec![0; 1 << 16], Duration::ZERO);
     while began.elapsed() < watched.end {

@@ -2,7 +2,7 @@
 
 use anyhow::{Context, Result};
 use netns_tests::topology::Profile;
-use netns_tests::world::{PATIENCE, World};
+use netns_tests::world::{DEADLINE, World};
 use serde_json::Value;
 
 use crate::verdicts::Verdicts;
@@ -23,7 +23,7 @@ fn with_reno(profile: Profile) -> World {
             host.sysctl("net/ipv4/tcp_congestion_control", "reno").expect("every kernel has Reno");
         }
     });
-    world.wait_until_carried(PATIENCE);
+    world.wait_until_carried(DEADLINE);
     world
 }
 

@@ -16,7 +16,7 @@ use netns_tests::lab::Lab;
 use netns_tests::service::{TcpService, seen_from_within};
 use netns_tests::topology::{API_PORT, LONDON_WAN, Profile, SERVER, TOKYO_WAN, ThreeSites, TwoSites, at};
 use netns_tests::vendor::{Grant, Vendor};
-use netns_tests::world::{DNS, ECHO_PORT, MIRROR_PORT, PATIENCE, SHORT, eventually};
+use netns_tests::world::{DEADLINE, DNS, ECHO_PORT, MIRROR_PORT, SHORT, eventually};
 use serde_json::Value;
 
 use super::one_service;
@@ -27,7 +27,7 @@ use crate::verdicts::Verdicts;
 pub fn seconds_until(what: &str, mut attempt: impl FnMut() -> Result<()>) -> Result<f64> {
     let started = Instant::now();
     while let Err(error) = attempt() {
-        ensure!(started.elapsed() < PATIENCE, "gave up waiting until {what}: {error:#}");
+        ensure!(started.elapsed() < DEADLINE, "gave up waiting until {what}: {error:#}");
         thread::sleep(Duration::from_millis(20));
     }
     Ok(started.elapsed().as_secs_f64())
@@ -94,7 +94,7 @@ pub fn failover(verdicts: &mut Verdicts) -> Result<()> {
     let took = wait_for_exit(ThreeSites::OSLO)?;
     verdicts.at_most("from killing the first target peer until all traffic uses the second, s", Some(took), 2.0);
     let switches = || operator.ok(&["events"]).map_or(0, |events| events.matches("service.switched").count());
-    eventually("both services report the switch", PATIENCE, || switches() >= 2);
+    eventually("both services report the switch", DEADLINE, || switches() >= 2);
     verdicts.at_most("failovers that the two services report", Some(switches() as f64), 2.0);
     Ok(())
 }
@@ -102,7 +102,7 @@ pub fn failover(verdicts: &mut Verdicts) -> Result<()> {
 pub fn revocation(verdicts: &mut Verdicts) -> Result<()> {
     let world = one_service(Profile::CONTINENT, &["--transport", "kcp"])?;
     let mut stream = world.sites.client.run(|| TcpStream::connect(at(SERVER, ECHO_PORT)))?;
-    stream.set_read_timeout(Some(PATIENCE))?;
+    stream.set_read_timeout(Some(DEADLINE))?;
     stream.write_all(b"hello")?;
     stream.read_exact(&mut [0; 5])?;
     world.cluster.operator.ok(&["peers", "delete", "tokyo", "--yes"])?;

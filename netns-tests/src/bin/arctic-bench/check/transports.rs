@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use netns_tests::topology::{Profile, SERVER, SERVER_DIRECT, at};
-use netns_tests::world::{ECHO_PORT, PATIENCE, World, wait};
+use netns_tests::world::{DEADLINE, ECHO_PORT, World, wait};
 use serde_json::Value;
 
 use super::{both, in_parallel, millis, one_service, update};
@@ -47,7 +47,7 @@ fn percentiles(world: &World, server: IpAddr) -> Result<[f64; 2]> {
 
 pub fn fallback(verdicts: &mut Verdicts) -> Result<()> {
     let world = one_service(Profile { loss: 0.0, ..Profile::SATELLITE }, &["--transport", "auto"])?;
-    wait("the service uses kcp", PATIENCE, || {
+    wait("the service uses kcp", DEADLINE, || {
         let service: Value = world.cluster.operator.json(&["services", "get", &world.tcp])?;
         ensure!(service["effective_transport"] == "kcp", "{service}");
         Ok(())
