@@ -192,8 +192,8 @@ fn issue_names_a_broken_key_file_without_quoting_it() {
         let reason = fails(dir.path(), &args);
         assert!(reason.contains(file) && !reason.contains('*'), "{reason}");
     }
-    // A public key has the same size as a private seed, so it can sign a license. That license must not verify under
-    // the public key.
+    // A public key has the same size as a private key, so the tool can be made to sign a license with it. That license
+    // must not verify under the public key.
     let mut args = ISSUE;
     args[2] = &public;
     fs::write(dir.path().join("l.json"), ok(dir.path(), &args)).unwrap();

@@ -7,17 +7,17 @@ use std::{
     path::{Path, PathBuf},
 };
 
-/// The code that must do no I/O, and receives time and randomness as arguments.
+/// The path prefixes of the sans-I/O code, which must do no I/O and receives time and randomness as arguments.
 const SANS_IO: &[&str] = &["core/", "cluster/", "transport/", "cli/src/compose/"];
 /// Modules whose children must not import each other in a cycle, each with the path prefix that its children use for
 /// their siblings.
 const ACYCLIC: &[(&str, &str)] = &[("agent/src/api", "api::"), ("dataplane/src", "crate::")];
 const SECRET_WORDS: &[&str] = &["secret", "recovery_token", "sha256"];
-/// A longer file is too much for one reader to keep in mind.
+/// The most lines that a Rust file may have. A longer file is too much for one reader to keep in mind.
 const FILE_MAX_LINES: usize = 700;
 
 struct Source {
-    /// The path relative to the directory that was searched.
+    /// The source file's path, relative to the directory that was searched.
     name: String,
     text: String,
 }
@@ -112,8 +112,8 @@ fn sibling_modules_do_not_import_each_other_in_a_cycle() {
     }
 }
 
-/// The crate structure cannot enforce this rule, because the standard library is always available and a dependency is
-/// easy to add.
+/// Checks that sans-I/O code uses no async runtime, clock, file or socket. Crate boundaries cannot enforce that,
+/// because the standard library is always available and a dependency is easy to add.
 #[test]
 fn sans_io_code_uses_no_runtime_clock_file_or_socket() {
     let banned = ["tokio", "rusqlite", "getrandom", "Instant", "SystemTime", "std::net::Tcp", "UdpSocket", "fs::"];

@@ -59,7 +59,7 @@ fn world() -> Result<World> {
     Ok(World { _agents: agents, operator, client, tokyo, sites })
 }
 
-/// Prints one row of the table, and returns its 99th percentile.
+/// Prints the latencies of one kind of request as a table row, and returns their 99th percentile.
 fn row(name: &str, mut took: Vec<Duration>, goal: Option<Duration>) -> Duration {
     took.sort();
     let at = |percent: usize| took[(took.len() * percent / 100).min(took.len() - 1)];

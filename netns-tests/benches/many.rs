@@ -23,17 +23,17 @@ use netns_tests::vendor::Grant;
 use serde_json::Value;
 
 const SERVICES: usize = 1_000;
-/// The duration of each measurement. It includes one of the passes over all services that the agent makes every minute,
-/// whether or not it is monitored.
+/// The duration of each measurement. It is long enough to include the pass over all services that the agent makes every
+/// minute, even when nobody monitors it.
 const WATCHED: Duration = Duration::from_secs(60);
 /// How many times each request is repeated to measure its own CPU cost.
 const REPETITIONS: u32 = 40;
 
-/// A polling interval in seconds, and the path that is requested.
+/// A request that a monitoring client repeats: the interval in seconds, and the API path.
 type Poll = (u64, &'static str);
-/// The requests that `cli/top.rs` sends.
+/// The requests that `arctic top` repeats (see `cli/top.rs`).
 const TOP: &[Poll] = &[(1, "/v1/traffic"), (1, "/v1/flows?busiest=true&limit=50")];
-/// The requests that `ui/cluster.js` sends, and those of `flows.js` while the flows page is open.
+/// The requests that the dashboard repeats while its flows page is open (see `ui/cluster.js` and `flows.js`).
 const DASHBOARD: &[Poll] = &[
     (3, "/v1/license"),
     (3, "/v1/cluster/status"),
@@ -43,7 +43,7 @@ const DASHBOARD: &[Poll] = &[
     (2, "/v1/flows?limit=200"),
 ];
 const WATCHERS: [(&str, &[Poll]); 3] = [("nobody", &[]), ("arctic top", TOP), ("dashboard", DASHBOARD)];
-/// A request that the connected agent forwards to the other peer.
+/// The label for a `/v1/cluster/status` request that the connected agent forwards to the other peer.
 const STATUS_OF_PEER: &str = "/v1/cluster/status at the peer";
 
 /// Two API connections to one agent. The agent forwards the requests on `through` to the other peer.

@@ -41,7 +41,7 @@ const TIMEOUT: Duration = Duration::from_secs(5);
 const GOAL: f64 = 0.9;
 const LOAD_GOAL_MS: f64 = 1000.0;
 
-/// The results of the measurements, with one value per round.
+/// The latencies and throughputs measured with one number of routes, with one value per round of the benchmark.
 #[derive(Default)]
 struct Figures {
     captured_us: Vec<f64>,

@@ -45,7 +45,7 @@ fn sibling_binary(variable: &str, name: &str) -> Result<PathBuf> {
 pub struct AgentSettings {
     pub directory: PathBuf,
     pub api_port: u16,
-    /// Extra environment variables, which override the defaults.
+    /// Extra environment variables for the agent. They override those that the harness sets by default.
     pub environment: BTreeMap<String, String>,
     /// If set, the data directory is copied to a small tmpfs that exists only while the agent runs.
     pub disk: Option<SmallDisk>,
@@ -59,7 +59,8 @@ pub struct AgentSettings {
     pub replaces: Option<u32>,
 }
 
-/// The state of the agent's small disk, of [`SMALL_DISK_BYTES`], when the agent starts.
+/// The state in which an agent finds its data directory at startup, when the directory is on a tmpfs of
+/// [`SMALL_DISK_BYTES`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum SmallDisk {
     Roomy,
@@ -243,7 +244,7 @@ pub fn http_get(host: &Host, address: SocketAddr, path: &str) -> Result<(u16, St
     .with_context(|| format!("GET http://{address}{path} on {host}"))
 }
 
-/// Runs the real CLI on a host, as one operator with a separate home directory.
+/// A runner for the real CLI on a lab host. It acts as one operator, who has a separate home directory.
 #[derive(Clone)]
 pub struct Cli {
     host: Host,

@@ -37,8 +37,8 @@ pub struct Throughput {
     pub second_half_mbps: f64,
 }
 
-/// The bytes read during a window and during its second half. The durations end at actual reads, which may be late on a
-/// busy machine.
+/// The bytes read during a measurement window and during its second half, each with its duration. A duration ends when
+/// the last read returns, which may be late on a busy machine.
 #[derive(Debug, Clone, Copy)]
 struct Counted {
     bytes: u64,

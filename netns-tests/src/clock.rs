@@ -11,11 +11,11 @@ pub fn off_by(directory: &Path, seconds: i64) -> Result<PathBuf> {
     build(directory, &format!("clock{seconds}"), &format!("now->tv_sec += {seconds};"))
 }
 
-/// A wall clock that a test can stop, so that a date does not pass before the test is ready for it. Peers refuse the
-/// requests of an agent whose clock has been stopped for more than a minute.
+/// A fake wall clock that a test can stop, so that a date is not reached before the test is ready for it. Peers reject
+/// the requests of an agent whose clock has been stopped for more than a minute.
 pub struct Stoppable {
     pub library: PathBuf,
-    /// While this file exists, its modification time is the time of the clock.
+    /// The file that stops the fake clock: while it exists, the clock reports the file's modification time.
     marker: PathBuf,
 }
 

@@ -17,11 +17,11 @@ use crate::lab::Host;
 
 /// The largest UDP payload over IPv4.
 const DATAGRAM_MAX_BYTES: usize = 65_507;
-/// How often a server checks whether it should stop.
+/// How often a datagram server's thread checks whether it should stop.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 const V4_HEADER_BYTES: usize = 20;
 const SINK_BUFFER_BYTES: usize = 4 << 20;
-/// A sink sends an acknowledgement after every this many datagrams.
+/// The number of datagrams that a UDP sink (a server that only counts them) receives between two acknowledgements.
 const ACKNOWLEDGED_EVERY: u64 = 32;
 /// The most datagrams that a sender may have in flight without an acknowledgement.
 const UNACKNOWLEDGED_MAX: u64 = 768;
@@ -120,7 +120,8 @@ impl Drop for DatagramService {
     }
 }
 
-/// Sends `payload` to a UDP mirror and checks the echo. Returns the source address that the mirror saw.
+/// Sends `payload` to a UDP mirror (a server that echoes it with the sender's address) and checks the echo. Returns the
+/// source address that the mirror saw.
 pub fn ask_udp(host: &Host, mirror: SocketAddr, payload: &[u8], within: Duration) -> Result<IpAddr> {
     host.run(|| {
         let any = if mirror.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" };
@@ -135,7 +136,7 @@ pub fn ask_udp(host: &Host, mirror: SocketAddr, payload: &[u8], within: Duration
     .with_context(|| format!("sending a datagram to {mirror} from {host}"))
 }
 
-/// The result of sending datagrams to a sink as fast as the path allows.
+/// The result of sending datagrams, as fast as the path allows, to a server that counts them.
 #[derive(Debug, Clone, Copy)]
 pub struct Streamed {
     /// The throughput of the payload that arrived.
@@ -222,7 +223,7 @@ pub fn echo_batch(host: &Host, mirror: SocketAddr, data: &[u8], size: u16, withi
     .with_context(|| format!("sending a GSO batch to {mirror} from {host}"))
 }
 
-/// Works like `ask_udp`, but for a raw IP mirror.
+/// Sends a raw IP packet to a mirror server and checks the echo. Returns the source address that the mirror saw.
 pub fn ask_raw(host: &Host, mirror: IpAddr, protocol: u8, payload: &[u8], within: Duration) -> Result<IpAddr> {
     host.run(|| {
         let socket = raw(protocol)?;

@@ -10,7 +10,8 @@ use rusqlite::ffi;
 
 /// The unit of atomic writes: after a power cut, a sector is either completely written or unchanged.
 const SECTOR_BYTES: usize = 512;
-/// The number of bytes at the start of each file that stay readable when reads fail. It is enough to open a database.
+/// The number of bytes at the start of each file that stay readable while read failures are injected. SQLite needs no
+/// more to open a database.
 const READABLE_BYTES: i64 = 5 * 4096;
 
 /// One recorded operation on a file below the watched directory.
@@ -82,8 +83,8 @@ fn state() -> MutexGuard<'static, State> {
     STATE.get_or_init(Mutex::default).lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Records the file operations in one directory. Only one `Disk` can exist at a time. After the first one is created,
-/// this process opens all databases through the recording VFS.
+/// A recorder of SQLite's file operations in one directory. Only one `Disk` can exist at a time. After the first one is
+/// created, this process opens all databases through the recording VFS.
 pub struct Disk {
     _one: MutexGuard<'static, ()>,
 }
@@ -200,8 +201,8 @@ impl DiskModel {
     }
 }
 
-/// Applies a write or a truncation to `content`. Only the sectors for whose index in the write `stays` returns true are
-/// applied.
+/// Applies a write or a truncation to `content`. To simulate a torn write, the n-th sector of a write is applied only
+/// if `stays(n)` returns true.
 fn write(content: &mut Vec<u8>, event: &Event, mut stays: impl FnMut(usize) -> bool) {
     match event {
         Event::Write { offset, bytes, .. } => {
@@ -218,7 +219,8 @@ fn write(content: &mut Vec<u8>, event: &Event, mut stays: impl FnMut(usize) -> b
     }
 }
 
-/// An open file of the recording VFS. The default VFS's file follows it in the same allocation, which SQLite makes.
+/// A file that was opened through the recording VFS. SQLite allocates one block for it, in which the default VFS's file
+/// structure follows this one.
 #[repr(C)]
 struct Shim {
     base: ffi::sqlite3_file,

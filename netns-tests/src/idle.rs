@@ -34,7 +34,8 @@ pub fn prepare() -> Result<()> {
 pub struct IdleFlows {
     /// The open connections. There are fewer than [`FLOWS`] if some were refused.
     pub open: Vec<TcpStream>,
-    /// The growth in resident memory of each gateway process, in KiB per connection.
+    /// How much the resident memory of each gateway process grew when the idle connections were opened, in KiB per
+    /// connection.
     pub each_kib: Vec<f64>,
     _server: Process,
 }

@@ -14,7 +14,7 @@ use crate::vendor::Grant;
 pub const PRODUCT: [Feature; 5] =
     [Feature::Root, Feature::Veth, Feature::Macvlan, Feature::NftTproxy, Feature::NftSocket];
 
-/// A cluster of london and tokyo, connected by a clean WAN.
+/// A test cluster of the hosts london and tokyo, connected by a link without delay or loss.
 pub struct World {
     pub cluster: Cluster,
     pub sites: TwoSites,
@@ -71,7 +71,7 @@ impl World {
     }
 }
 
-/// Waits until `seen` returns a value.
+/// Calls `seen` repeatedly until it returns `Some`, and returns the value inside.
 #[track_caller]
 pub fn wait<T>(what: &str, seen: impl Fn() -> Option<T>) -> T {
     let mut found = None;

@@ -29,7 +29,7 @@ const OBSERVER: &str = "add table inet observer; \
 /// The source address, destination address and destination port of an IPv4 flow.
 pub type FlowKey = (IpAddr, IpAddr, u16);
 
-/// Two sites with agents, with the observer installed on london.
+/// A test fixture of two sites with agents, in which an nftables table on london records the fwmark of each SYN.
 pub struct Watched {
     /// A connection to the API of london's agent.
     pub api: Client,

@@ -73,7 +73,8 @@ impl Drop for Running {
     }
 }
 
-/// Two sites whose engines trust each other, with one service from london to tokyo.
+/// A test fixture of two sites that run data plane engines without agents. The engines trust each other and carry one
+/// service from london to tokyo.
 pub struct Plane {
     pub london: Running,
     _tokyo: Running,
@@ -95,7 +96,7 @@ pub fn plane(name: &str, profile: Profile) -> Plane {
     let tokyo = Running::start(&sites.tokyo, ids[1], tokyo_key, &snapshot);
     let london = Running::start(&sites.london, ids[0], london_key, &snapshot);
     capture(&sites.london, london.intercept);
-    // The engines keep the forwarding snapshot after its sender is dropped here.
+    // The engines keep the last forwarding snapshot, although the channel that published it closes here.
     Plane { london, _tokyo: tokyo, target: ids[1], service, sites }
 }
 
@@ -171,7 +172,8 @@ fn capture(host: &Host, ports: InterceptPorts) {
     }
 }
 
-/// Waits until the pool has ready connections to the target peer, as it does shortly after a service is created.
+/// Waits until the connection pool has idle connections to the target peer, as it does shortly after a service is
+/// created.
 pub fn warm(plane: &Plane) {
     eventually("a connection is ready", DEADLINE, || plane.london.engine().is_warm(plane.target));
 }

@@ -38,7 +38,7 @@ impl Feature {
         Feature::Bbr,
     ];
 
-    /// Tests the feature in a new network namespace, and returns the reason if it is unavailable.
+    /// Tests the kernel feature in a new network namespace, and returns the reason if it is unavailable.
     pub fn probe(self) -> Result<()> {
         ensure!(rustix::process::geteuid().is_root(), "the process is not running as root");
         let host = Host::new("probe", NetNs::create().context("creating a network namespace")?);

@@ -1,4 +1,5 @@
-//! Connections whose two ends the caller holds, and the memory that the gateways use when their readers stall.
+//! Test connections for which the caller has both the client's and the server's socket. They are used to measure the
+//! gateways' memory when receivers stop reading.
 
 use std::io::Write;
 use std::net::{IpAddr, TcpListener, TcpStream};
@@ -11,7 +12,7 @@ use crate::lab::{Host, resident_kib};
 use crate::topology::at;
 use crate::world::{DEADLINE, World, eventually, metric};
 
-/// Both ends of one connection through Arctic.
+/// The sending and the receiving socket of one connection through Arctic.
 pub struct Transfer {
     pub name: String,
     pub sender: TcpStream,
@@ -36,7 +37,8 @@ pub fn connect(world: &World, server: IpAddr, is_download: bool) -> Transfer {
 /// number of bytes written to it.
 pub fn stall_readers(world: &World, server: IpAddr, is_download: bool) -> Vec<(Transfer, usize)> {
     const READERS: usize = 500;
-    // This is several times one reader's share of the memory limit, but too little to exhaust the machine.
+    // The most bytes to write to each connection: several times one connection's share of the memory limit, but too
+    // little to exhaust the machine's memory.
     const OFFERED_BYTES: usize = 2 << 20;
     const QUIET: Duration = Duration::from_secs(2);
     let most = getrlimit(Resource::Nofile).maximum;

@@ -9,7 +9,7 @@ use arctic::model::UnixTime;
 
 use crate::agent::license_binary;
 
-/// What a license grants.
+/// The terms of a test license: its customer, limits, features and validity.
 #[derive(Debug, Clone)]
 pub struct Grant {
     /// The customer's id. With `None`, a new id is generated.
@@ -19,7 +19,7 @@ pub struct Grant {
     pub features: String,
     /// The license's validity in days from its issue date. It is ignored if `expires_at` is set.
     pub days: u32,
-    /// The issue date. With `None`, it is the current time.
+    /// The license's issue date. With `None`, it is the current time.
     pub issued_at: Option<UnixTime>,
     pub expires_at: Option<UnixTime>,
 }

@@ -23,7 +23,7 @@ use crate::topology::{
 use crate::vendor::Grant;
 
 pub const PRODUCT: [Feature; 5] = [Feature::Root, Feature::Veth, Feature::Tun, Feature::NftTproxy, Feature::NftSocket];
-/// The IPv4 destination of the `kcp` service.
+/// The IPv4 subnet that the fixture routes through its `kcp` service.
 pub const DIRECT_NET: &str = "10.71.3.0/24";
 pub const DIRECT_NET_V6: &str = "fd71:3::/64";
 /// The port of the TCP mirror, which reports the client's source address. The UDP mirrors listen on [`DNS`].
@@ -137,7 +137,8 @@ pub fn is_plain(client: &Host, within: Duration) -> Result<()> {
     })
 }
 
-/// Returns the source address that tokyo uses towards a server address, which is that address minus one.
+/// Returns the source address with which the target peer, tokyo, connects to `server`. In this topology it is the
+/// server's address minus one.
 pub fn exit_towards(server: IpAddr) -> IpAddr {
     match server {
         IpAddr::V4(v4) => IpAddr::V4((v4.to_bits() - 1).into()),

@@ -1,4 +1,5 @@
-//! Tests which agent a command uses if the first one is unreachable: another agent with a warning, or none.
+//! Tests what a command does if the first agent in the config file is unreachable: it either uses another agent and
+//! warns, or fails.
 
 use crate::fake::{FakeAgent, LONDON, SVC, TOKYO, Workstation, closed_port};
 use serde_json::json;

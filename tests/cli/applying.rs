@@ -93,8 +93,8 @@ fn the_agent_at_url_forwards_requests_for_the_first_listed_peer() {
 
 #[test]
 fn a_failed_apply_cancels_its_rollback_timer() {
-    // Either the second service owner cannot arm its rollback timer, or all timers are armed and every change is
-    // rejected.
+    // Two failures are tested: the owner of the second service cannot start its timer for reverting the change, or all
+    // timers start and every change is rejected.
     let refusal = json!({"error":"no","code":"CONFLICT"});
     for refused in [format!("POST {CONFIRM} @{TOKYO}"), "POST /v1/services".to_owned()] {
         let pair = Pair::start();
@@ -198,7 +198,8 @@ fn the_lock_outlasts_the_longest_wait_of_a_step() {
     );
     pair.apply(&pair.file(NEW_SERVICE), &["--wait", "--wait-timeout", "120s"]).ok();
     let ttl_s = pair.london.one("POST /v1/cluster/lock").json()["ttl_s"].as_u64().unwrap();
-    // The lock may be 20 s old when a step begins, and the step's response may arrive 10 s after its wait ends.
+    // The cluster lock must outlast the 120 s wait by more than 30 s: it may be 20 s old when a step begins, and the
+    // step's response may arrive 10 s after the wait ends.
     assert!((151..=600).contains(&ttl_s), "{ttl_s}");
 }
 

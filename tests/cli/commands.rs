@@ -259,7 +259,8 @@ fn routes_are_listed_in_evaluation_order() {
     assert_eq!(all.json()[1]["service_id"], SVC2);
 }
 
-/// An agent of an earlier release ignores the `Prefer` header and lists services without their routes.
+/// Tests `routes list` against a current agent and against one of an earlier release, which ignores the `Prefer` header
+/// and lists services without their routes.
 #[test]
 fn all_routes_are_fetched_in_one_request_if_the_agent_supports_it() {
     let (agent, station) = lab();
@@ -273,7 +274,7 @@ fn all_routes_are_fetched_in_one_request_if_the_agent_supports_it() {
     assert_eq!((station.run("routes list").ok().out, asked(&agent)), (listed, 4));
 }
 
-/// An agent of an earlier release has no `/v1/doctor`.
+/// Tests `arctic doctor` against an agent of an earlier release, which has no `/v1/doctor` endpoint.
 #[test]
 fn doctor_warns_about_an_agent_without_the_doctor_endpoint() {
     let (agent, station) = lab();

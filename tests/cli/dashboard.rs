@@ -1,4 +1,5 @@
-//! `arctic dashboard` prints a link with a new access token, and keeps the token out of the browser's arguments.
+//! Tests that `arctic dashboard` prints a link with a new access token, and keeps the token out of the browser's
+//! command line.
 
 use crate::fake::{FakeAgent, LONDON, Workstation, mode, ran};
 use std::fs;
@@ -20,7 +21,8 @@ fn the_browser_gets_a_private_file_instead_of_the_token() {
 
     with_browser("/bin/false", &["dashboard", "--no-open"]);
     assert!(!page.exists());
-    // This stand-in for a browser complains about its argument on stderr, which shows what it was given.
+    // The program that stands in for the browser prints an error that contains its argument, so stderr shows what the
+    // CLI passed to it.
     let opened = with_browser("/bin/rmdir", &["dashboard"]);
     assert!(opened.err.contains(page.to_str().unwrap()) && !opened.err.contains("token-"), "{}", opened.err);
     assert!(fs::read_to_string(&page).unwrap().contains(opened.out.trim_end()));

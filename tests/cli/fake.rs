@@ -96,15 +96,15 @@ impl FakeAgent {
         Ok(response.body(Full::new(Bytes::from(body))).unwrap())
     }
 
-    /// Sets the response to a request, which then needs no token. `line` is `METHOD PATH`, or `METHOD PATH @PEER` for a
-    /// request that is forwarded to a peer.
+    /// Makes the fake agent return a canned response to matching requests, without checking their token. `line` is
+    /// `METHOD PATH`, or `METHOD PATH @PEER` for a request that is forwarded to a peer.
     pub fn on(&self, line: &str, status: u16, body: Value) -> &Self {
         let body = if body.is_null() { String::new() } else { body.to_string() };
         self.state.lock().unwrap().responses.insert(line.to_owned(), (status, body));
         self
     }
 
-    /// Sets the response to a request like `on`, but with a plain-text body.
+    /// Makes the fake agent respond to requests that match `line` with status 200 and a plain-text body.
     pub fn on_text(&self, line: &str, body: &str) -> &Self {
         self.state.lock().unwrap().responses.insert(line.to_owned(), (200, body.to_owned()));
         self
@@ -241,7 +241,7 @@ pub fn closed_port() -> u16 {
     port
 }
 
-/// An operator's home directory.
+/// An operator's machine in a test: a temporary home directory, in which the real CLI runs and keeps its files.
 pub struct Workstation {
     home: tempfile::TempDir,
 }
@@ -360,7 +360,8 @@ pub fn mode(path: &Path) -> u32 {
     fs::metadata(path).unwrap().permissions().mode() & 0o777
 }
 
-/// Returns the description that the CLI gives to a credential for its user. `Workstation::command` leaves `USER` unset.
+/// Returns the description, `operator@<hostname>`, that the CLI gives to a credential that it creates for its own user.
+/// The name is `operator` because `Workstation::command` leaves `USER` unset.
 pub fn own_description() -> String {
     format!("operator@{}", fs::read_to_string("/proc/sys/kernel/hostname").unwrap().trim())
 }

@@ -33,7 +33,8 @@ fn a_level_and_a_state_may_be_in_capitals() {
     assert!(agent.seen().iter().any(|seen| seen.line.starts_with("GET /v1/logs?level=WARN")), "{}", logs.err);
 }
 
-/// Both ends of a service export the same connections and bytes.
+/// Checks that the Grafana totals do not count traffic twice, although both peers of a service export metrics for the
+/// same connections and bytes.
 #[test]
 fn the_totals_of_the_grafana_board_count_each_service_once() {
     let board: Value = serde_json::from_str(include_str!("../../docs/monitoring/arctic-dashboard.json")).unwrap();

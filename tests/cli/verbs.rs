@@ -1,4 +1,4 @@
-//! Tests the remaining commands: updates, credentials, config, cache, completion, help and events.
+//! Tests the `update` commands, and the commands for credentials, config, cache, completion, help and events.
 
 use crate::fake::{CLUSTER, FakeAgent, LONDON, SECRET, SVC, TOKYO, Workstation, mode, ran, tokyo};
 use arctic::env::{Clock, SystemClock};
@@ -232,7 +232,8 @@ fn completions_come_from_the_cache_alone() {
     );
 }
 
-/// Waits until the cache is filled. The first completion fills it in the background, without a separate command.
+/// Waits until the cache for shell completion is filled. The first completion fills it in the background, without a
+/// separate command.
 fn fill_cache(station: &Workstation) {
     let clock = SystemClock::new();
     let first = clock.mono();

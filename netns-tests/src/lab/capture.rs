@@ -36,7 +36,8 @@ pub struct Capture {
 }
 
 impl Capture {
-    /// Starts capturing, and misses no packet after it returns. The pcap file will be written to `directory`.
+    /// Starts a packet capture, which includes every packet that crosses the device after this call returns. The pcap
+    /// file will be written to `directory`.
     pub fn start(host: &Host, device: &str, directory: &Path) -> Result<Capture> {
         let socket = host.run(|| listen(device)).with_context(|| format!("capturing on {host} {device}"))?;
         let (socket, is_ending) = (Arc::new(socket), Arc::new(AtomicBool::new(false)));
@@ -87,7 +88,8 @@ fn read(socket: &Socket, is_ending: &AtomicBool) -> Result<Vec<u8>> {
     let mut frame = vec![0; FRAME_MAX_BYTES];
     let mut deadline = None;
     loop {
-        // Check the flag before reading, so that every packet sent before the flag was set is already in the queue.
+        // Check the stop flag before reading, so that every packet sent before the flag was set is already in the
+        // socket's queue.
         if is_ending.load(Ordering::Acquire) {
             let deadline = *deadline.get_or_insert_with(|| Instant::now() + DEADLINE);
             ensure!(Instant::now() < deadline, "cannot stop the capture, because packets keep arriving");

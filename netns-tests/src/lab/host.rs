@@ -14,7 +14,7 @@ use rustix::process::{Signal, set_parent_process_death_signal};
 use super::netns::{self, NetNs};
 use super::process::Process;
 
-/// A handle to a lab host. Clones are cheap and refer to the same host.
+/// A simulated machine in a test, implemented as a network namespace. Clones are cheap and refer to the same namespace.
 #[derive(Clone)]
 pub struct Host(Arc<Inner>);
 

@@ -29,7 +29,7 @@ impl Process {
         self.child.id()
     }
 
-    /// Returns the underlying child, which gives access to its pipes.
+    /// Returns the underlying `Child`, which gives access to the process's stdin, stdout and stderr pipes.
     pub fn child(&mut self) -> &mut Child {
         &mut self.child
     }

@@ -67,7 +67,7 @@ impl Wan {
         self.change(|conditions| conditions.cut = false);
     }
 
-    /// Holds all packets back, without dropping them, until [`Wan::release`] is called.
+    /// Makes the link buffer all packets instead of delivering them, until [`Wan::release`] is called.
     pub fn hold(&self) {
         self.update(|shared| shared.is_held = true);
     }

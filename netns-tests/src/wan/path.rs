@@ -1,9 +1,9 @@
 //! Models one direction of a WAN link as a pure state machine. It does no I/O, takes the time as an argument, and gets
 //! its randomness from a seed.
 //!
-//! Each packet passes these stages in order: the cut, the MTU check, the bottleneck's queue, the bottleneck's rate
-//! limit, loss on the wire, and the delay with its jitter. A packet that is lost on the wire has therefore used
-//! bandwidth.
+//! Each packet passes these stages in order: the check for a total outage, the MTU check, the bottleneck's queue, the
+//! bottleneck's rate limit, loss on the wire, and the delay with its jitter. A packet that is lost on the wire has
+//! therefore used bandwidth.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -110,8 +110,8 @@ pub struct Path {
     /// packets.
     copies: SplitMix,
     in_burst: bool,
-    /// The time when the bottleneck will have sent everything in its queue. `free_at_fraction` is the remainder, in
-    /// units of 1/rate ns.
+    /// The time when the bottleneck will have sent everything in its queue, in whole nanoseconds. `free_at_fraction`
+    /// holds the fraction of a nanosecond, in units of 1/rate ns.
     free_at_ns: u64,
     free_at_fraction: u64,
     /// The departure time of each queued packet. It is tracked only if the queue has a limit in packets.
@@ -182,7 +182,8 @@ impl Path {
     }
 
     fn decide(&mut self, now_ns: u64, len: u64) -> Verdict {
-        // Every packet draws the same amount of random numbers, so that one decision does not affect later packets.
+        // Every packet consumes the same number of random values, so that the fate of one packet does not change that
+        // of later packets.
         let lost_alone = self.random.happens(self.conditions.loss);
         let lost_in_burst = self.is_lost_in_burst();
         let lateness = self.random.below(self.conditions.jitter.as_nanos() as u64 + 1);

@@ -93,7 +93,8 @@ impl Pump {
         Ok([!ready[0].revents().is_empty(), !ready[1].revents().is_empty()])
     }
 
-    /// Applies any changed conditions. Returns false if the thread should stop.
+    /// Applies the link conditions that the `Wan` handle has changed, if any. Returns false if the emulator thread
+    /// should stop.
     fn read_shared(&mut self, now_ns: u64) -> bool {
         let mut shared = self.shared.lock().expect("the mutex is not poisoned");
         if std::mem::take(&mut shared.conditions_changed) {
@@ -191,8 +192,8 @@ impl Lane {
     }
 }
 
-/// A pool of packet buffers. Low slots are used first, so that few memory pages are touched. One slot is always left
-/// for the packet being read.
+/// A pool of packet buffers, called slots. Slots with low indexes are used first, so that few memory pages are touched.
+/// One slot always stays free for the packet being read.
 struct Slots {
     memory: Vec<u8>,
     free: Vec<usize>,

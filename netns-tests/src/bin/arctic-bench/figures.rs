@@ -1,4 +1,4 @@
-//! The measured results of one method.
+//! The benchmark's results for one method, which is a direct connection, an Arctic transport or a rival program.
 
 use std::collections::BTreeMap;
 
@@ -30,7 +30,7 @@ pub enum Figure {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Load {
-    /// This many new connections per second.
+    /// A load of new connections, opened at the given rate per second.
     New(u32),
     Kept,
     UnderLoad,

@@ -1,5 +1,5 @@
-//! The test setup for one method on one link. Every method gets its own hosts and programs, so that it inherits no path
-//! estimates, queued packets or memory use from another method.
+//! The hosts and programs that benchmark one method (a direct connection, an Arctic transport or a rival) on one link.
+//! Every method gets its own, so that it inherits no path estimates, queued packets or memory use from another method.
 
 use std::fs;
 use std::net::{Ipv6Addr, SocketAddr};
@@ -23,8 +23,8 @@ use crate::methods::Method;
 
 const READY_WITHIN: Duration = Duration::from_secs(20);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// The WAN counts as quiet once it has carried, for this long, less than `QUIET_BYTES` and less than a tenth of its
-/// capacity.
+/// The length of the interval in which the WAN must carry less than `QUIET_BYTES`, and less than a tenth of its
+/// capacity, to count as idle.
 const QUIET_FOR: Duration = Duration::from_millis(700);
 const QUIET_BYTES: u64 = 100_000;
 const QUIET_WITHIN: Duration = Duration::from_secs(60);

@@ -44,8 +44,8 @@ pub fn once(client: &Host, echo: SocketAddr) -> Result<Duration> {
     Ok(client.run(|| ask_on_new_connection(echo))?)
 }
 
-/// Opens connections at the interval `each` and measures their latency. The schedule is fixed (open loop), so a slow
-/// connection does not delay later ones.
+/// Opens a new connection every `each`, and measures the time until each one gets its first response. The schedule is
+/// fixed (open loop), so a slow connection does not delay later ones.
 pub fn new_connections(client: &Host, echo: SocketAddr, window: Duration, each: Duration) -> Latency {
     let (times, start) = (Mutex::new(vec![]), Instant::now());
     client.run(|| {

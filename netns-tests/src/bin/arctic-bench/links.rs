@@ -28,12 +28,12 @@ pub struct Link {
     pub name: &'static str,
     pub description: String,
     pub subject: Subject,
-    /// The conditions from the server to the client, which is the direction of downloads.
+    /// The WAN conditions in the direction of downloads, from the server to the client.
     pub down: Conditions,
     pub up: Conditions,
 }
 
-/// The kind of measurement that runs over a link.
+/// The set of measurements that the benchmark runs on a WAN profile.
 #[derive(Clone, Copy)]
 pub enum Subject {
     Flows,
@@ -104,8 +104,9 @@ impl Link {
         Some((self.down.rate_bps? as f64 / 8.0 * time.as_secs_f64()) as u64)
     }
 
-    /// Returns the rates to test, in new connections per second. They are 40 and 200 if both fit into a quarter of the
-    /// link's capacity. Otherwise there is one rate, which fits and is at most 40.
+    /// Returns the rates of new connections per second at which to measure latency: 40 and 200, if each needs at most a
+    /// quarter of the link's capacity. Otherwise it returns a single rate that stays within that quarter and is at most
+    /// 40.
     pub fn arrivals(&self) -> Vec<u32> {
         let fit = self.rate_mbps().map_or(u32::MAX, |rate| (rate / 4.0 / NEW_CONNECTION_MBIT) as u32);
         if fit >= 200 { vec![40, 200] } else { vec![fit.min(40)] }

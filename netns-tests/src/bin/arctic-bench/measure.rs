@@ -1,4 +1,4 @@
-//! The throughput and latency measurements that run for each method.
+//! The throughput and latency measurements that the benchmark runs for direct connections, Arctic and each rival.
 
 use std::io::{self, Read, Write};
 use std::net::TcpStream;
@@ -23,7 +23,7 @@ pub const ONE_FLOW_WINDOW: Duration = Duration::from_secs(8);
 const SECOND: Duration = Duration::from_secs(1);
 const PAUSE: Duration = Duration::from_secs(600);
 const FLOWS: usize = 4;
-/// The largest size of the complete download that is used to count the bytes on the WAN.
+/// The maximum size of the download that measures the WAN overhead (bytes sent per byte delivered).
 const WHOLE_MAX_BYTES: u64 = 200_000_000;
 /// The time that bulk flows need to reach their steady rate.
 const SETTLED: Duration = Duration::from_secs(2);
@@ -136,7 +136,8 @@ fn wire(laboratory: &mut Laboratory, _: &Plan, found: &mut Figures) -> Result<()
 }
 
 fn first(laboratory: &mut Laboratory, plan: &Plan, found: &mut Figures) -> Result<()> {
-    // The first run must follow an earlier flow, and the download in `wire` provides one.
+    // Every run of this measurement must follow an earlier flow. Before the first run, the download in `wire` provides
+    // that flow.
     if !plan.has(Measure::Wire) {
         wire(laboratory, plan, found)?;
     }

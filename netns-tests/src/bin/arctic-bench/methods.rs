@@ -11,10 +11,10 @@ pub const TRANSPORTS: [&str; 3] = ["tcp", "kcp", "auto"];
 
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub enum Method {
-    /// A direct connection, on which the server uses this congestion control.
+    /// A direct connection, on which the server uses the named TCP congestion control.
     Direct(&'static str),
     Rival(Rival),
-    /// An Arctic service with this transport.
+    /// An Arctic service with the named transport.
     Arctic(&'static str),
 }
 

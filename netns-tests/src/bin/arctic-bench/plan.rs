@@ -1,4 +1,4 @@
-//! The command line, which selects the links, methods and measurements.
+//! The benchmark's command line, which selects the WAN profiles, rivals, transports and measurements.
 
 use std::time::Duration;
 
@@ -67,7 +67,7 @@ pub enum Measure {
     Kept,
     /// Latency of requests on open connections during four bulk downloads
     Loaded,
-    /// Short for new, kept and loaded
+    /// All three latency measurements: `new`, `kept` and `loaded`
     Latency,
     /// Time that auto needs to fall back after UDP is blocked
     Blocked,

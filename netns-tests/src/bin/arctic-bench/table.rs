@@ -14,7 +14,8 @@ pub struct Row<'a> {
 pub enum Side {
     Arctic,
     Rival,
-    /// A row that shows the machine's upper limit and does not count as a rival.
+    /// A row of the results table that shows the best that the machine can do. Arctic's ratio to the best rival ignores
+    /// this row.
     Ceiling,
 }
 

@@ -12,12 +12,13 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream, UdpSocket};
 use tokio_kcp::{KcpConfig, KcpListener, KcpNoDelayConfig, KcpStream};
 
-/// The first argument that makes the benchmark run a proxy.
+/// The first command-line argument that makes `arctic-bench` run as a `tokio_kcp` proxy instead of as the benchmark.
 pub const COMMAND: &str = "tokio-kcp-proxy";
 /// The UDP socket buffer size, which is the same as kcptun's in this benchmark.
 const SOCKET_BUFFER_BYTES: usize = 16 << 20;
 const COPY_BUFFER_BYTES: usize = 64 << 10;
-/// KCP has no close message, so the far end notices a finished session only by its silence.
+/// The idle time after which a proxy ends a KCP session. KCP has no close message, so silence is the only sign that a
+/// session has finished.
 const SESSION_EXPIRY: Duration = Duration::from_secs(3);
 
 #[derive(Parser)]

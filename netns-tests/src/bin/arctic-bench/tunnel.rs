@@ -18,7 +18,8 @@ use crate::table::{self, Row, Side};
 use crate::verdicts::Verdicts;
 use crate::wireguard::WireGuard;
 
-/// The method that stands for Arctic here. Datagrams use the IP tunnel regardless of the service's transport.
+/// The Arctic service through which the IP tunnel is measured. Its transport does not matter, because datagrams always
+/// use the IP tunnel.
 pub const ARCTIC: Method = Method::Arctic("tcp");
 const DIRECT: Method = Method::Direct("cubic");
 const SINK: SocketAddr = at(SERVER, 5001);

@@ -37,7 +37,7 @@ impl Verdicts {
         self.lines.iter().map(String::as_str).filter(|line| !line.starts_with(label(true)))
     }
 
-    /// Appends a remark to the most recent line.
+    /// Appends a remark to the line of the most recently recorded goal or failure.
     pub fn remark(&mut self, text: impl Display) {
         if let Some(line) = self.lines.last_mut() {
             *line = format!("{line}; {text}");

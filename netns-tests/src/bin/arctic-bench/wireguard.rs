@@ -15,8 +15,8 @@ use crate::rivals::sing_box;
 
 const PORT: u16 = 51_999;
 const MTU_BYTES: u16 = 1420;
-/// The device's queue length. It exceeds the number of packets that a sender has in flight; the default of 500 would
-/// drop some.
+/// The transmit queue length of a WireGuard device. It exceeds the number of packets that a sender has in flight; the
+/// default of 500 would drop some.
 const QUEUE_PACKETS: u16 = 1000;
 /// The addresses of the two WireGuard devices. Their subnet covers both sites, because sing-box passes only packets for
 /// that subnet to its device and proxies the rest.
@@ -58,7 +58,8 @@ struct End {
     host: Host,
     wan: IpAddr,
     address: &'static str,
-    /// The device name. It must be unique, because the control socket is shared between network namespaces.
+    /// The name of the WireGuard device. It must be unique on the machine, because all network namespaces share the
+    /// device's control socket.
     device: String,
     key_file: PathBuf,
     public_key: String,

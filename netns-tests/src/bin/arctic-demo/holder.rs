@@ -1,4 +1,4 @@
-//! The holder process, which owns the demo's namespaces, WAN, agents and server.
+//! The demo's background process, called the holder, which owns the namespaces, the WAN, the agents and the server.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -20,7 +20,7 @@ use rustix::mount::{MountFlags, MountPropagationFlags, mount, mount_change};
 use rustix::thread::{UnshareFlags, unshare_unsafe};
 use serde::{Deserialize, Serialize};
 
-/// The file that the demo fetches.
+/// The name of the file that the demo downloads from its HTTP server.
 pub const FILE_NAME: &str = "report.bin";
 pub const FILE_BYTES: usize = 4 * 1024 * 1024;
 pub const FILE_SEED: u64 = 71;
@@ -49,7 +49,7 @@ pub fn address() -> Result<SocketAddr> {
     Ok(SocketAddr::from_abstract_name("arctic-demo")?)
 }
 
-/// Returns true if a holder process is running.
+/// Returns true if the holder, the background process that owns a demo, is running.
 pub fn is_up() -> Result<bool> {
     Ok(UnixStream::connect_addr(&address()?).is_ok())
 }

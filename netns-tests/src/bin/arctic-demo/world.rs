@@ -29,12 +29,13 @@ const LOG_TAIL_LINES: usize = 15;
 pub struct World {
     description: Description,
     hosts: BTreeMap<String, Host>,
-    /// The holder process, if this command started it. By default the demo then ends with this command.
+    /// The demo's background process (the holder), if this command started it. By default the demo then ends when this
+    /// command exits.
     holder: Option<Child>,
 }
 
 impl World {
-    /// Starts a holder process and waits until the demo is running.
+    /// Starts the demo's background process (the holder), and waits until the demo is running.
     pub fn make(profile: Profile, seed: u64) -> Result<World> {
         let start = Instant::now();
         let mut holder = Command::new(std::env::current_exe()?)
@@ -158,8 +159,8 @@ impl World {
         let working = std::env::current_dir()?;
         let mounts =
             File::open(format!("/proc/{}/ns/mnt", description.pid)).context("opening the demo's mount namespace")?;
-        // SAFETY: this unshares only the working directory, from threads that are ending. Entering a mount namespace
-        // requires it.
+        // SAFETY: this call only stops sharing the working directory with other threads, which are ending. Entering a
+        // mount namespace requires that.
         unsafe { unshare_unsafe(UnshareFlags::FS) }?;
         move_into_link_name_space(mounts.as_fd(), Some(LinkNameSpaceType::Mount))
             .context("entering the demo's mount namespace")?;

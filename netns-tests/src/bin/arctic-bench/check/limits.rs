@@ -19,7 +19,7 @@ use crate::latency;
 use crate::verdicts::Verdicts;
 
 const PATH: Profile = Profile { name: "quiet", rtt: Duration::from_millis(20), rate_mbps: Some(400), ..Profile::CLEAN };
-/// The duration of a transfer. Only its second half is measured.
+/// The duration of each upload or download under a bandwidth limit. Only its second half is measured.
 const WINDOW: Duration = Duration::from_secs(3);
 /// A changed bandwidth limit must apply to running flows within this time.
 const CHANGE_WITHIN: Duration = Duration::from_secs(2);
@@ -57,8 +57,8 @@ fn upload(world: &World, window: Duration) -> Result<f64> {
     Ok(bulk::upload(&world.sites.client, at(SERVER, BULK_PORT), "cubic", window)?.second_half_mbps)
 }
 
-/// Checks that a rate is 95 to 101 % of the limit. It allows another 0.3 Mbit/s, because one extra send quota of the
-/// shaper may fall into the measurement window.
+/// Checks that a measured rate is 95 to 101 % of the bandwidth limit. The check allows another 0.3 Mbit/s, because the
+/// shaper may release one extra batch of bytes within the measurement window.
 fn judge_rate(verdicts: &mut Verdicts, what: &str, mbps: f64, limit: u32) {
     let claim = format!("{what} under a limit of {limit} Mbit/s, Mbit/s");
     verdicts.at_least(&claim, Some(mbps), 0.95 * f64::from(limit));
@@ -70,7 +70,7 @@ fn accuracy(verdicts: &mut Verdicts) -> Result<()> {
     let world = limited("tcp", 1)?;
     for limit in [1, 10, 20, 100] {
         set_limit(&world, limit)?;
-        // The specification allows this long for a new limit to take effect.
+        // Wait so that the measured half of the transfers begins when the new limit must have taken effect.
         thread::sleep(CHANGE_WITHIN - WINDOW / 2);
         let (up, down) = both(|| upload(&world, WINDOW), || download(&world, WINDOW))?;
         judge_rate(verdicts, "an upload during a download", up, limit);
@@ -100,7 +100,7 @@ fn changes(verdicts: &mut Verdicts) -> Result<()> {
 
     set_limit(&world, 20)?;
     world.cluster.operator.ok(&["peers", "update", "tokyo", "--no-qos"])?;
-    // The specification allows this long for the change to take effect.
+    // Wait as long as the specification allows for disabling QoS to take effect.
     thread::sleep(CHANGE_WITHIN);
     verdicts.at_least("a download from a peer without QoS, Mbit/s", Some(download(&world, WINDOW)?), 40.0);
     Ok(())
@@ -177,7 +177,7 @@ fn flood(world: &World, stop: &AtomicBool) -> Result<[f64; 2]> {
         if [WINDOW / 2, WINDOW].get(samples.len()).is_some_and(|due| started.elapsed() >= *due) {
             samples.push(([echo.asked(), echoed], Instant::now()));
         }
-        // This is the sampling interval.
+        // Check every millisecond whether the next sample is due.
         thread::sleep(Duration::from_millis(1));
     }
     let ((before, since), (after, until)) = (samples[0], samples[1]);
@@ -194,8 +194,8 @@ fn interactive_under_load(world: &World, transport: &str, verdicts: &mut Verdict
     for (name, load) in [("downloads", download as fn(&World, Duration) -> Result<f64>), ("uploads", upload)] {
         let asking = || both(|| ask(SERVER, WINDOW - SETTLED), || ask(SERVER_DIRECT, WINDOW - SETTLED));
         let (_, (inside, outside)) = both(|| in_parallel(8, || load(world, WINDOW + SETTLED)), asking)?;
-        // Flows outside the service show the machine's scheduling delay. Flows inside the service pass through twice as
-        // many programs.
+        // The extra RTT of flows outside the service measures the machine's scheduling delay. Allow twice that delay
+        // for flows inside the service, because they pass through twice as many programs.
         let scheduling = 2.0 * (outside.p99 - millis(PATH.rtt)).max(0.0);
         let claim = format!("{transport}: p99 RTT of interactive flows during eight {name}, ms");
         verdicts.at_most(claim, Some(inside.p99), alone + 20.0 + scheduling);

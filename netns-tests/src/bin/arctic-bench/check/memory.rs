@@ -1,4 +1,4 @@
-//! Checks the memory that 500 stalled readers take on each gateway.
+//! Checks how much memory each gateway uses for 500 connections whose receivers have stopped reading.
 
 use anyhow::Result;
 use netns_tests::topology::{Profile, SERVER, SERVER_DIRECT};

@@ -22,7 +22,7 @@ use netns_tests::world::{ECHO_PORT, World};
 use crate::verdicts::Verdicts;
 use crate::{latency, repair, table};
 
-/// A group of claims that can be checked alone.
+/// A group of performance claims that `scripts/bench --check` can verify separately from the other groups.
 #[derive(Debug, Clone, Copy, PartialEq, ValueEnum)]
 pub enum Check {
     /// Bandwidth limits are accurate and fair, and keep latency low
@@ -55,7 +55,7 @@ pub enum Check {
     Errors,
     /// Commands respond quickly, and `arctic ping` reports an accurate RTT
     Commands,
-    /// Readers that never read use little memory
+    /// Connections whose receivers never read use little memory
     Memory,
 }
 

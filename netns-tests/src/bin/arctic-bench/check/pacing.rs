@@ -18,7 +18,7 @@ use crate::verdicts::Verdicts;
 const LINK_MBPS: u64 = 100;
 const LONG: Profile =
     Profile { name: "long", rtt: Duration::from_millis(100), rate_mbps: Some(LINK_MBPS), ..Profile::CLEAN };
-/// The time that flows get to reach the link's rate. They are then measured for the same time.
+/// The time that bulk flows are given to reach the link's rate. The measurement that follows lasts equally long.
 const WINDOW: Duration = Duration::from_secs(4);
 
 pub fn run(verdicts: &mut Verdicts) -> Result<()> {
@@ -43,7 +43,7 @@ fn short_queue_and_shares(verdicts: &mut Verdicts) -> Result<()> {
     );
 
     let later = || {
-        // This flow must start while the first one is already running.
+        // The download through Arctic must start while the direct download is already running.
         thread::sleep(WINDOW / 2);
         download(SERVER, 4 * WINDOW)
     };

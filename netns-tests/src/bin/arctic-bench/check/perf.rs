@@ -1,4 +1,4 @@
-//! Checks that `arctic perf` reports accurate throughput and draws the right conclusion from it.
+//! Checks that `arctic perf` reports accurate throughput, and that its verdict on the path is correct.
 
 use anyhow::{Context, Result};
 use netns_tests::topology::Profile;

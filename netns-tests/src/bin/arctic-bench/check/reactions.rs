@@ -34,7 +34,7 @@ pub fn seconds_until(what: &str, mut attempt: impl FnMut() -> Result<()>) -> Res
 }
 
 pub fn outages(verdicts: &mut Verdicts) -> Result<()> {
-    /// After an outage of this length, the kernel's TCP retransmits only every 13 s.
+    /// How long the outage must last for the kernel's TCP to back off to one retransmission every 13 s.
     const BACK_OFF: Duration = Duration::from_secs(12);
     let world = one_service(Profile::CLEAN, &["--transport", "tcp"])?;
     let wait_for_state = |is_active: bool| {

@@ -56,8 +56,8 @@ pub fn fallback(verdicts: &mut Verdicts) -> Result<()> {
     ask()?;
     let chain = "chain input { type filter hook input priority 0; udp dport { 51840, 61000 } drop; }";
     world.sites.tokyo.sh(&format!("nft 'table inet closed {{ {chain}; }}'"))?;
-    // The bound covers one failed round trip over UDP, a short wait to confirm the failure, and one round trip over
-    // TCP.
+    // The time limit allows for one failed round trip over UDP, a short wait to confirm the failure, and one round trip
+    // over TCP.
     verdicts.at_most(
         "time to the first response after UDP is blocked on a 600 ms path, ms",
         Some(millis(ask()?)),
