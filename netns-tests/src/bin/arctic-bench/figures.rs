@@ -33,7 +33,7 @@ pub enum Load {
     /// A load of new connections, opened at the given rate per second.
     New(u32),
     Kept,
-    UnderLoad,
+    BesideBulk,
 }
 
 impl Figure {
@@ -52,7 +52,7 @@ impl Load {
         match self {
             Load::New(rate) => format!("{rate} new conn/s"),
             Load::Kept => "open conn".to_owned(),
-            Load::UnderLoad => "open conn under load".to_owned(),
+            Load::BesideBulk => "open conn under load".to_owned(),
         }
     }
 }

@@ -32,7 +32,7 @@ pub fn run(link: &Link, plan: &Plan, verdicts: &mut Verdicts) {
         found.iter().map(|(method, figures)| Row { name: method.name(), side: side(method), figures }).collect();
     table::print(&BULK, &rows);
 
-    let loads = link.arrivals().into_iter().map(Load::New).chain([Load::Kept, Load::UnderLoad]);
+    let loads = link.arrivals().into_iter().map(Load::New).chain([Load::Kept, Load::BesideBulk]);
     let titles: Vec<_> = loads.map(|load| (format!("{}, p50 ms", load.name()), load)).collect();
     let columns =
         titles.iter().flat_map(|(title, load)| [(&title[..], Figure::P50(*load)), ("p99 ms", Figure::P99(*load))]);

@@ -92,7 +92,7 @@ impl Run<'_> {
             verdicts.none(format!("{goal}, refused or unanswered"), own(Figure::Unanswered(load)));
         }
 
-        let (goal, load) = (format!("latency of {name} on open connections under load"), Load::UnderLoad);
+        let (goal, load) = (format!("latency of {name} on open connections under load"), Load::BesideBulk);
         verdicts.at_most(format!("{goal}, p50 / RTT"), ratio(own(Figure::P50(load)), rtt), 1.05);
         verdicts.at_most(format!("{goal}, p99 / RTT"), ratio(own(Figure::P99(load)), rtt), 1.3);
         verdicts.none(format!("{goal}, unanswered"), own(Figure::Unanswered(load)).filter(|count| *count > 0.0));

@@ -179,7 +179,7 @@ fn loaded(laboratory: &mut Laboratory, plan: &Plan, found: &mut Figures) -> Resu
     thread::scope(|scope| {
         let asked = scope.spawn(|| latency::kept_open(client, echo, count, plan.latency_window(), SETTLED));
         at_once(laboratory, SETTLED + plan.latency_window() + SECOND)?;
-        found.add_latency(Load::UnderLoad, asked.join().expect("a client does not panic"));
+        found.add_latency(Load::BesideBulk, asked.join().expect("a client does not panic"));
         Ok(())
     })
 }

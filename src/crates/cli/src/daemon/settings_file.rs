@@ -291,7 +291,7 @@ mod tests {
             (b"api_access=internal", "did you mean API_ACCESS?"),
             (b"PASSWORD=hunter2", "no setting PASSWORD"),
             (b"PASSWORD: hunter2", "no equals sign"),
-            (b"PASSWORD: hunter2=", "not a name"),
+            (b"PASSWORD: hunter2=", "not a valid variable name"),
             (b"DATA_DIR=/opt/tillered # as before", "the comment becomes part"),
             (b"DATA_DIR=~/arctic", "absolute path"),
             (b"DATA_DIR=/srv/Z\xfcrich", "ignores the whole file"),

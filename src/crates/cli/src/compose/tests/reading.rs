@@ -67,7 +67,7 @@ fn each_error_points_at_the_invalid_value() {
         (with("source_peer: syd", "source_peer: sid"), "8:18 unknown peer `sid`"),
         (with("target_peer: fra", "target_peer: syd"), "9:18 source_peer and target_peer are the same"),
         (with("target_peer: fra", "target_peer: [fra, syd]"), "9:19 source_peer and target_peer are the same"),
-        (with("target_peer: fra", "target_peer: [fra, FRA]"), "9:19 a target is listed twice"),
+        (with("target_peer: fra", "target_peer: [fra, FRA]"), "9:19 a target peer is listed twice"),
         (with("target_peer: fra", "target_peer: []"), "9:18 target_peer must not be empty"),
         (with("name: syd-to-fra", "name: a b"), "7:11 a service name is 1 to 63 of A-Z a-z 0-9 . _ -"),
         (
