@@ -38,7 +38,7 @@ use tracing::Instrument;
 
 const WRITE_SCOPES: [Scope; 3] = [Scope::PeersWrite, Scope::ServicesWrite, Scope::CredentialsWrite];
 
-/// Checks and serves one request. A rejection is turned into an error response.
+/// Checks and serves one API request. A rejection is turned into an error response.
 pub(super) async fn serve(
     api: Arc<Api>,
     endpoint: Arc<Endpoint>,
@@ -98,8 +98,8 @@ pub(super) async fn serve(
     response
 }
 
-/// Runs the checks and then the handler. Sets `caller` as soon as the request is authenticated. If the handler runs in
-/// its own task, that task takes `audit_context` and writes the audit entry.
+/// Runs an API request's admission checks and then its handler. Sets `caller` as soon as the request is authenticated.
+/// If the handler runs in its own task, that task takes `audit_context` and writes the audit entry.
 async fn admit_and_handle(
     handler: Handler,
     mut r: Request,
@@ -145,8 +145,8 @@ async fn admit_and_handle(
     }
 }
 
-/// Runs a handler in its own task, so that it finishes even if the client disconnects. Otherwise the steps that must
-/// follow a commit could be skipped.
+/// Runs an API handler in its own task, so that it finishes even if the client disconnects. Otherwise the steps that
+/// must follow a commit could be skipped.
 async fn run_to_completion(
     handler: Handler,
     request: Request,
@@ -234,7 +234,8 @@ impl Request {
         }
     }
 
-    /// Identifies the caller. Also returns the body, because verifying a peer's signature has to read it.
+    /// Identifies the caller of an API request. Also returns the request body, because verifying a peer's signature has
+    /// to read it.
     async fn authenticate(&self, recovery: bool, body: Body) -> Result<(Caller, Body), Refused> {
         let is_open = match self.endpoint.access {
             Access::Login => true,
@@ -243,7 +244,7 @@ impl Request {
             Access::Peer => {
                 return match self.signed(body).await? {
                     (Claim { sender, on_behalf: None, .. }, body) => Ok((Caller::Peer(sender), body)),
-                    _ => Err(unauthorized("a peer cannot call this endpoint on behalf of a client")),
+                    _ => Err(unauthorized("a peer cannot call this API endpoint on behalf of a client")),
                 };
             }
             Access::Client | Access::Scoped(_) | Access::ScopedOrForwarded(_) | Access::WriterOrForwarded => false,
@@ -272,17 +273,21 @@ impl Request {
     /// client named this agent with `--peer`, or forwarding a write because this agent owns the object.
     fn forwarded(&self, claim: Claim) -> Result<Caller, Refused> {
         let by = claim.sender;
-        let client =
-            claim.on_behalf.ok_or_else(|| unauthorized("a peer can call this endpoint only on behalf of a client"))?;
+        let client = claim
+            .on_behalf
+            .ok_or_else(|| unauthorized("a peer can call this API endpoint only on behalf of a client"))?;
         let has_owner = matches!(self.endpoint.access, Access::ScopedOrForwarded(_) | Access::WriterOrForwarded);
         if !client.proxied && !has_owner {
-            return Err(unauthorized("this endpoint accepts proxied requests from peers, but not forwarded writes"));
+            return Err(unauthorized(
+                "this API endpoint accepts proxied requests from peers, but not forwarded writes",
+            ));
         }
         check_credential(&self.api, client.client_id, &client.scopes)?;
         Ok(Caller::Forwarded { by, client })
     }
 
-    /// Verifies a signed request from a trusted peer, cheapest checks first, and returns its claim and body.
+    /// Verifies a signed request from a trusted peer, cheapest checks first, and returns its parsed signature headers
+    /// and its body.
     async fn signed(&self, body: Body) -> Result<(Claim, Body), Refused> {
         let claim = Claim::read(&self.headers)?;
         let key = self.trusted_key(claim.sender)?;
@@ -359,8 +364,8 @@ impl Request {
         }
     }
 
-    /// Rejects a write while someone else holds the cluster lock. A proxied request is checked by the peer that serves
-    /// it.
+    /// Rejects an API write request while someone else holds the cluster lock. A proxied request is checked by the peer
+    /// that serves it.
     fn check_lock(&self) -> Result<(), Refused> {
         if !self.endpoint.is_blocked_by_lock() || self.target.is_some() {
             return Ok(());
@@ -368,7 +373,8 @@ impl Request {
         self.node().check_lock(lock::token_of(&self.headers)?.as_ref())
     }
 
-    /// Rejects `If-Match` on a write that has no version to compare, instead of silently ignoring the condition.
+    /// Rejects `If-Match` on an API write request whose object has no version to compare, instead of silently ignoring
+    /// the condition.
     fn check_precondition(&self) -> Result<(), Refused> {
         let is_write = self.endpoint.is_for_operators() && self.endpoint.method != Method::GET;
         if is_write && !self.endpoint.is_versioned && self.headers.contains_key(IF_MATCH) {

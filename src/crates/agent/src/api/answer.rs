@@ -21,22 +21,22 @@ use std::{
 };
 use tokio::sync::mpsc;
 
-/// The key in `details` that becomes the `Retry-After` header.
+/// The key in an API error's `details` object whose value becomes the `Retry-After` header.
 pub(super) const RETRY_AFTER_S: &str = "retry_after_s";
 /// The `WWW-Authenticate` challenge for a request that fails authentication.
 const CHALLENGE: &str = "Bearer realm=\"arctic\"";
 
 pub(super) type ApiResult = Result<ApiAnswer, Refused>;
 
-/// The response that a handler returns.
+/// The HTTP response that an API handler returns.
 #[derive(Debug)]
 pub(super) struct ApiAnswer {
     status: StatusCode,
     headers: Vec<(HeaderName, HeaderValue)>,
     body: Bytes,
-    /// The chunks of a streamed body. If this is set, `body` is not sent.
+    /// The chunks of a streamed HTTP response body. If this is set, `body` is not sent.
     chunks: Option<mpsc::Receiver<Bytes>>,
-    /// The id of the object that a write created, for the audit log.
+    /// The id of the object that an API write request created, for the audit log.
     object: Option<String>,
 }
 
@@ -83,7 +83,7 @@ impl ApiAnswer {
         let answer = Self { body: body.into(), ..Self::empty(StatusCode::OK) };
         answer.with(CONTENT_TYPE, HeaderValue::from_static(media_type))
     }
-    /// Replaces the body with a stream of chunks.
+    /// Replaces the HTTP response body with a stream of chunks.
     pub(super) fn streaming(self, chunks: mpsc::Receiver<Bytes>) -> Self {
         Self { chunks: Some(chunks), ..self }
     }
@@ -123,8 +123,8 @@ impl ApiAnswer {
     pub(super) fn uncached(self) -> Self {
         self.with(CACHE_CONTROL, HeaderValue::from_static("no-store"))
     }
-    /// Adds fields to the JSON body of a successful response. A 204 response stays empty if the change was applied, and
-    /// otherwise becomes a 200 response with the fields.
+    /// Adds fields to the JSON body of a successful response. A 204 response stays empty if the requested change has
+    /// been applied, and otherwise becomes a 200 response with the fields.
     pub(super) fn with_fields(mut self, fields: Value) -> Self {
         let nothing = self.status == StatusCode::NO_CONTENT;
         if self.is_error() || (nothing && fields[key!(Applied.applied)] == true) {
@@ -168,7 +168,7 @@ fn error_body(refused: &Refused, request_id: RequestId) -> ErrorView {
     }
 }
 
-/// Returns the error body as a JSON object, so that the caller can add fields.
+/// Returns the body of an API error response as a JSON object, so that the caller can add fields.
 pub(super) fn error_object(refused: &Refused, request_id: RequestId) -> Result<Map<String, Value>, Refused> {
     let body = serde_json::to_value(error_body(refused, request_id)).map_err(Refused::internal)?;
     Ok(body.as_object().cloned().unwrap_or_default())
@@ -191,7 +191,7 @@ pub(super) fn refusal(refused: &Refused, request_id: RequestId) -> Response {
     response
 }
 
-/// Adds the RFC 6750 §3.1 error to the challenge, which tells a client why its token was rejected.
+/// Adds the RFC 6750 §3.1 error to the `WWW-Authenticate` header, which tells a client why its token was rejected.
 pub(super) fn with_token_error(mut response: Response, code: Code) -> Response {
     let word = match code {
         Code::Unauthorized | Code::TokenExpired => "invalid_token",

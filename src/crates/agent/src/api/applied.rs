@@ -1,5 +1,5 @@
-//! Implements `?wait=applied` (api.md §2), which delays the response to a write until the change is in effect. Also
-//! handles the request with which one peer waits for another to apply a change.
+//! Implements `?wait=applied` (api.md §2), which delays the response to an API write request until the change is in
+//! effect. Also handles the request with which one peer waits for another to apply a change.
 
 use super::{
     answer::{ApiAnswer, ApiResult, invalid},
@@ -13,7 +13,7 @@ use arctic_core::{
 use serde_json::Value;
 use tokio::task::JoinSet;
 
-/// The state of a service after a write, which `?wait=applied` waits for.
+/// The state of a service after an API write request, which `?wait=applied` waits for.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct WrittenService {
     pub(super) service: ServiceId,
@@ -23,8 +23,8 @@ pub(super) struct WrittenService {
     pub(super) target: PeerId,
 }
 
-/// Delays the response to a write until the source peer and the target peer have applied it, if the client asked to
-/// wait.
+/// Delays the response to an API write request until the source peer and the target peer have applied it, if the client
+/// asked to wait.
 pub(super) async fn wait_until_applied(r: &Request, answer: ApiAnswer, written_service: WrittenService) -> ApiResult {
     let Some(within) = r.wait else { return Ok(answer) };
     let own_id = r.identity()?.peer_id;
@@ -53,7 +53,8 @@ pub(super) async fn wait_until_applied(r: &Request, answer: ApiAnswer, written_s
     Ok(answer.with_fields(outcome(waiting_for)))
 }
 
-/// Delays the response until this agent has applied a change that affects no other peer, if the client asked to wait.
+/// Delays the API response until this agent has applied a change that affects no other peer, if the client asked to
+/// wait.
 pub(super) async fn wait_until_applied_locally(r: &Request, answer: ApiAnswer) -> ApiResult {
     let Some(within) = r.wait else { return Ok(answer) };
     let own_id = r.identity()?.peer_id;

@@ -18,13 +18,14 @@ use std::net::IpAddr;
 
 const SHOWN_DEFAULT: usize = 1000;
 
-/// The facts for an audit entry that are collected before the request is served.
+/// The facts for an audit entry that are collected before the API request is served.
 pub(super) struct AuditContext {
     pub(super) source: IpAddr,
     pub(super) request_id: RequestId,
     /// The request path without the query string.
     pub(super) path: String,
-    /// The name of the object before the request, because a deleted object has no name afterwards.
+    /// The name of the object that an API request changes, as it was before the request, because a deleted object has
+    /// no name afterwards.
     pub(super) object_name: Option<String>,
     pub(super) is_dry_run: bool,
 }
@@ -37,8 +38,8 @@ pub(super) fn name_in(node: &Node, path: &str) -> Option<String> {
     Some(name + &route.unwrap_or_default())
 }
 
-/// Looks up the name for an id. An id without its prefix may be a service, a peer or a credential, so all three are
-/// tried.
+/// Looks up the name of the object that an id in a request path refers to. An id without its prefix may be a service, a
+/// peer or a credential, so all three are tried.
 fn name_of(node: &Node, id: &str) -> Option<String> {
     let found = node.store().read::<_, StoreError>(|v| {
         let service = id.parse().map_or(Ok(None), |id| v.service(id))?.map(|service| service.body.name);
@@ -62,7 +63,7 @@ fn name_of_caller(node: &Node, caller: &Caller) -> Option<String> {
     }
 }
 
-/// Writes an audit entry for an authenticated write or a successful bootstrap. Dry runs are not recorded.
+/// Writes an audit entry for an authenticated API write request or a successful bootstrap. Dry runs are not recorded.
 pub(super) fn note(api: &Api, endpoint: &Endpoint, audit_context: AuditContext, caller: &Caller, outcome: &ApiResult) {
     let first = endpoint.is_bootstrap() && outcome.is_ok();
     if audit_context.is_dry_run || !(first || (endpoint.is_write() && caller.is_authenticated())) {
@@ -88,7 +89,7 @@ pub(super) fn note(api: &Api, endpoint: &Endpoint, audit_context: AuditContext, 
     });
 }
 
-/// Shortens a path and removes its control characters before it is stored.
+/// Shortens a request path and removes its control characters before it is stored in the audit log.
 fn clip_path(path: &str) -> String {
     const PATH_MAX_CHARS: usize = 256;
     path.chars().filter(|c| !c.is_control()).take(PATH_MAX_CHARS).collect()

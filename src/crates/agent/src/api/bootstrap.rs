@@ -76,7 +76,8 @@ fn check_caller(r: &Request) -> Result<(), Refused> {
         )))
 }
 
-/// Parses the body, which is either a bare license document or an object that contains a license or an invitation.
+/// Parses the body of a bootstrap request, which is either a bare license document or an object that contains a license
+/// or an invitation.
 fn read(body: &[u8]) -> Result<(BootstrapRequest, Option<Invitation>), Refused> {
     let fields = Fields::parse(body)?;
     let none = BootstrapRequest {
@@ -110,7 +111,7 @@ fn read(body: &[u8]) -> Result<(BootstrapRequest, Option<Invitation>), Refused> 
     Ok((request, invitation))
 }
 
-/// Returns the `license` field. It must be a JSON object, but its content is not validated here.
+/// Returns the `license` field of a bootstrap request. It must be a JSON object, but its content is not validated here.
 pub(super) fn license_of(fields: &Fields) -> Result<serde_json::Value, Refused> {
     let license = fields.value("license").ok_or_else(|| fields.missing("license"))?;
     if license.is_object() {

@@ -83,7 +83,7 @@ impl Caller {
     }
 
     /// Returns whether the caller is a client that addressed this agent, either directly or with `--peer`, rather than
-    /// one whose write was forwarded here.
+    /// one whose write request was forwarded to this agent by another peer.
     pub(super) fn is_operator(&self) -> bool {
         matches!(self, Self::Client { .. } | Self::Forwarded { client: OnBehalf { proxied: true, .. }, .. })
     }

@@ -1,4 +1,4 @@
-//! `/v1/cluster/pending-confirm` (api.md §8): changes that are reverted unless they are confirmed in time.
+//! `/v1/cluster/pending-confirm` (api.md §8): changes to services that are reverted unless they are confirmed in time.
 
 use super::{
     answer::{ApiAnswer, ApiResult, invalid},
@@ -40,8 +40,8 @@ pub(super) async fn get(r: Request) -> ApiResult {
     ApiAnswer::ok(&sorted(&PendingListView { pending, unreached }))
 }
 
-/// Returns the changes that await confirmation, and the peers that did not respond. Other peers are queried unless the
-/// request is for this agent only.
+/// Returns the service changes that are reverted unless they are confirmed, and the peers that did not respond. Other
+/// peers are queried unless the request is for this agent only.
 async fn everywhere(r: &Request) -> Result<(Vec<PendingChange>, Vec<PeerId>), Refused> {
     let own_id = r.identity()?.peer_id;
     let here = r.node().store().read(|v| v.pending_confirm())?;
@@ -55,13 +55,14 @@ async fn everywhere(r: &Request) -> Result<(Vec<PendingChange>, Vec<PeerId>), Re
     Ok((pending, unreached))
 }
 
-/// Returns whether the request is for this agent only, which is always the case if a peer forwarded it.
+/// Returns whether a pending-confirm API request is for this agent only, which is always the case if a peer forwarded
+/// it.
 fn is_local(r: &Request) -> Result<bool, Refused> {
     Ok(r.caller.forwarding_peer().is_some() || r.query.flag("local")?.unwrap_or(false))
 }
 
-/// Sends the request to every other trusted peer, and returns the responses and the peers that did not respond. It sets
-/// `local=true` so that they do not pass the request on.
+/// Sends a pending-confirm API request to every other trusted peer, and returns the responses and the peers that did
+/// not respond. It sets `local=true` so that they do not pass the request on.
 async fn call_other_peers<T: FromJson>(
     r: &Request,
     method: Method,
@@ -142,7 +143,7 @@ fn already_pending(other: &PendingChange) -> Refused {
         .with_hint("confirm that change with `arctic compose confirm`, or wait until it is reverted")
 }
 
-/// Confirms pending changes (`DELETE`), so that they are not reverted.
+/// Confirms pending changes to services (`DELETE`), so that they are not reverted.
 pub(super) async fn confirm(r: Request) -> ApiResult {
     let wanted = r.query.get("id").map(str::to_owned);
     let plain = |id: &String| id.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'_');

@@ -17,36 +17,38 @@ const DEADLINE: Duration = Duration::from_secs(30);
 pub(super) const LONG_DEADLINE: Duration = Duration::from_secs(60);
 pub(super) const WAITING_DEADLINE: Duration = Duration::from_secs(DEADLINE.as_secs() + WAIT_MAX_S);
 
-/// The callers that an endpoint accepts.
+/// The callers that an API endpoint accepts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Access {
-    /// Anyone may call the endpoint without authentication.
+    /// Anyone may call the API endpoint without authentication.
     Public,
-    /// Anyone may call the endpoint to get a token, unless the `api_access` setting rejects operator requests.
+    /// Anyone may call the API endpoint to get an access token, unless the `api_access` setting rejects operator
+    /// requests.
     Login,
-    /// Addresses that may read the metrics need no authentication. Any other caller needs a valid token.
+    /// Client addresses that the `METRICS_FROM` setting allows may call the API endpoint without authentication. Any
+    /// other caller needs a valid access token.
     PublicUnlessInternal,
-    /// Any client with a valid access token may call the endpoint.
+    /// Any client with a valid access token may call the API endpoint.
     Client,
-    /// Only a client whose token has the given scope may call the endpoint.
+    /// Only a client whose token has the given scope may call the API endpoint.
     Scoped(Scope),
-    /// A client whose token has the given scope may call the endpoint, either directly or via a trusted peer that
+    /// A client whose token has the given scope may call the API endpoint, either directly or via a trusted peer that
     /// forwards the request (cluster.md §5).
     ScopedOrForwarded(Scope),
-    /// A client with any write scope may call the endpoint, either directly or via a trusted peer that forwards the
+    /// A client with any write scope may call the API endpoint, either directly or via a trusted peer that forwards the
     /// request.
     WriterOrForwarded,
-    /// Only a trusted peer that has signed the request may call the endpoint.
+    /// Only a trusted peer that has signed the request may call the API endpoint.
     Peer,
 }
 
-/// The content of a response body.
+/// The content of an API endpoint's response body.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Content {
     Nothing,
-    /// JSON that follows the named schema.
+    /// A JSON response body that follows the named OpenAPI schema.
     Json(&'static str),
-    /// Text with one of the listed media types.
+    /// A text response body with one of the listed media types.
     Text(&'static [&'static str]),
 }
 
@@ -57,19 +59,20 @@ pub(super) enum Failover {
     /// The request must not be retried on another agent, because it acts on whichever host receives it.
     Never,
     Always,
-    /// The request may fail over only if its body names the source peer. Otherwise the agent that receives it would
-    /// become the source peer.
+    /// The request may be retried on another agent only if its body names the source peer. Otherwise the agent that
+    /// receives it would become the source peer.
     WithSourcePeer,
-    /// The request may fail over unless the `local` parameter restricts it to the agent that receives it.
+    /// The request may be retried on another agent unless the `local` parameter restricts it to the agent that receives
+    /// it.
     UnlessLocal,
 }
 
-/// One row of the endpoint table, without its handler.
+/// One row of the API endpoint table, without its handler.
 #[derive(Clone)]
 pub(super) struct Endpoint {
     pub(super) method: Method,
     pub(super) path: &'static str,
-    /// The group that decides in which license states the endpoint is allowed (licensing.md §3).
+    /// The license group, which decides in which license states the API endpoint is allowed (licensing.md §3).
     pub(super) group: EndpointGroup,
     pub(super) access: Access,
     /// The OpenAPI operation id, which is also the verb in the audit log.
@@ -81,20 +84,21 @@ pub(super) struct Endpoint {
     pub(super) query: &'static [&'static str],
     /// The name of the request body's schema. If it is `None`, the body is ignored.
     pub(super) request: Option<&'static str>,
-    /// The error codes that are specific to this endpoint, in addition to those that all similar endpoints can return.
+    /// The error codes that are specific to this API endpoint, in addition to those that all similar endpoints can
+    /// return.
     pub(super) codes: &'static [Code],
     pub(super) body_max_bytes: usize,
     pub(super) deadline: Duration,
     pub(super) rate: Option<RateClass>,
     pub(super) before_bootstrap: bool,
-    /// Whether the response is a stream, which may never end.
+    /// Whether the API endpoint's response is a stream, which may never end.
     pub(super) streams: bool,
-    /// Whether the handler is cancelled when the client disconnects or the deadline passes. Other handlers run to
-    /// completion, so that no change is left half done.
+    /// Whether the API endpoint's handler is cancelled when the client disconnects or the deadline passes. Other
+    /// handlers run to completion, so that no change is left half done.
     pub(super) cancel_on_disconnect: bool,
-    /// Whether the endpoint changes nothing and uses POST only because it needs a body.
+    /// Whether the API endpoint changes nothing and uses POST only because it needs a body.
     pub(super) is_read_only: bool,
-    /// Whether the object that the endpoint changes has a version for `If-Match`.
+    /// Whether the object that the API endpoint changes has a version for `If-Match`.
     pub(super) is_versioned: bool,
     /// Whether a client may retry the request on another agent. The default is `Always` for GET and `Never` for every
     /// other method.
@@ -102,7 +106,7 @@ pub(super) struct Endpoint {
 }
 
 impl Endpoint {
-    /// Creates an endpoint with the defaults for its method and group. Peer messages get a generic schema, because
+    /// Creates an API endpoint with the defaults for its method and group. Peer messages get a generic schema, because
     /// `wire` defines their format.
     pub(super) fn new(method: Method, path: &'static str, group: EndpointGroup, access: Access) -> Self {
         use EndpointGroup::{Gossip, HandshakeKnownPeer, HandshakeNewPeer};
@@ -130,29 +134,30 @@ impl Endpoint {
             is_versioned: false,
         }
     }
-    /// Returns the media type of the request body, if the endpoint takes a body.
+    /// Returns the media type of the request body, if the API endpoint takes a body.
     pub(super) fn media_type(&self) -> Option<&'static str> {
         // RFC 6749 requires a form body for the token endpoint.
         let is_form = self.access == Access::Login;
         self.request.map(|_| if is_form { "application/x-www-form-urlencoded" } else { "application/json" })
     }
-    /// Returns whether an operator may have another peer serve this endpoint (api.md §2).
+    /// Returns whether an operator may have another peer serve this API endpoint (api.md §2).
     pub(super) fn is_proxied(&self) -> bool {
         self.is_for_operators() || (self.access == Access::Public && self.group == EndpointGroup::Probe)
     }
-    /// Returns whether this is an operator endpoint, which a client calls with its token or, if allowed, via a peer.
+    /// Returns whether this is an operator API endpoint, which a client calls with its token or, if allowed, via a
+    /// peer.
     pub(super) fn is_for_operators(&self) -> bool {
         !matches!(self.access, Access::Public | Access::PublicUnlessInternal | Access::Login | Access::Peer)
     }
-    /// Returns whether the endpoint is blocked while someone else holds the cluster lock (cluster.md §9).
+    /// Returns whether the API endpoint is blocked while someone else holds the cluster lock (cluster.md §9).
     pub(super) fn is_blocked_by_lock(&self) -> bool {
         matches!(self.group, EndpointGroup::CreateOrUpdate | EndpointGroup::Administer)
     }
-    /// Returns whether this is the bootstrap endpoint, which turns an agent into a peer.
+    /// Returns whether this is the bootstrap API endpoint, which turns an agent into a peer.
     pub(super) fn is_bootstrap(&self) -> bool {
         self.group == EndpointGroup::Unlisted
     }
-    /// Returns whether this is an operator endpoint that changes state.
+    /// Returns whether this is an operator API endpoint that changes state.
     pub(super) fn is_write(&self) -> bool {
         self.is_for_operators() && self.method != Method::GET && !self.is_read_only
     }

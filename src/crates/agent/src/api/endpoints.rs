@@ -1,4 +1,4 @@
-//! The endpoint table, from which the router, the request checks and the OpenAPI document are all built.
+//! The API endpoint table, from which the router, the request checks and the OpenAPI document are all built.
 
 use super::{
     answer::{ApiAnswer, ApiResult},
@@ -42,7 +42,7 @@ const HANDSHAKE_CODES: &[Code] =
     &[HandshakeFailed, LicenseMismatch, LicenseInvalid, NodeLimitExceeded, AlreadyExists, Forbidden, IdentityConflict];
 const GOSSIP_CODES: &[Code] = &[IdentityConflict, Conflict];
 
-/// Builds the endpoint table. Each row starts with what the router and the checks need: method, path, license group
+/// Builds the API endpoint table. Each row starts with what the router and the checks need: method, path, license group
 /// (licensing.md §3), access rule and handler. Next come the OpenAPI operation id, summary and responses, and last any
 /// fields that differ from the defaults.
 macro_rules! table {
@@ -65,13 +65,13 @@ pub(super) fn endpoints() -> Vec<Endpoint> {
     rows().into_iter().map(|(endpoint, _)| endpoint).collect()
 }
 
-/// Handles `GET /v1/openapi.json` by generating the document from the endpoint table.
+/// Handles `GET /v1/openapi.json` by generating the document from the API endpoint table.
 async fn document(r: Request) -> ApiResult {
     r.query.only(&[])?;
     ApiAnswer::ok(&openapi::document(&endpoints()))
 }
 
-/// Returns every endpoint together with its handler.
+/// Returns every API endpoint together with its handler.
 pub(super) fn rows() -> Vec<(Endpoint, Handler)> {
     table! {
         "health" {
@@ -128,7 +128,7 @@ pub(super) fn rows() -> Vec<(Endpoint, Handler)> {
                 getLock "Get the current holder of the cluster lock." [200 Json("LockState")];
             // This handler can be cancelled, because it releases the lock itself if the client has gone.
             POST "/v1/cluster/lock", Read, WriterOrForwarded, lock::take;
-                takeLock "Acquire the cluster lock, or renew it with its token."
+                takeLock "Acquire the cluster lock, or renew it with its lock token."
                 [200 Json("LockState"), 201 Json("LockState")]
                 cancel_on_disconnect: true, query: DRY, request: Some("TakeLock"),
                 codes: &[ClusterLocked, IdentityConflict];
@@ -137,7 +137,7 @@ pub(super) fn rows() -> Vec<(Endpoint, Handler)> {
                 [200 Json("ClearedLock")]
                 query: &["dry_run", "force"], codes: &[ClusterLocked, IdentityConflict];
             GET "/v1/cluster/pending-confirm", Read, ScopedOrForwarded(Admin), confirm::get;
-                getPendingConfirm "List the changes that will be reverted unless they are confirmed."
+                getPendingConfirm "List the changes to services that will be reverted unless they are confirmed."
                 [200 Json("PendingList")]
                 query: &["local"];
             POST "/v1/cluster/pending-confirm", Administer, ScopedOrForwarded(Admin), confirm::begin;
@@ -146,7 +146,7 @@ pub(super) fn rows() -> Vec<(Endpoint, Handler)> {
                      they are confirmed in time."
                 [201 Json("Pending")] query: DRY, request: Some("BeginConfirm"), codes: &[IdentityConflict];
             DELETE "/v1/cluster/pending-confirm", Read, ScopedOrForwarded(Admin), confirm::confirm;
-                confirm "Confirm pending changes so that they are not reverted."
+                confirm "Confirm pending changes to services so that they are not reverted."
                 [200 Json("Confirmed")] query: &["dry_run", "local", "id"],
                 failover: UnlessLocal;
             GET "/v1/events", Read, Scoped(PeersRead), events::listen;
@@ -203,13 +203,15 @@ pub(super) fn rows() -> Vec<(Endpoint, Handler)> {
                 [200 Json("Anything")]
                 rate: Some(RateClass::Handshake), codes: &[Forbidden, HandshakeFailed, NodeLimitExceeded];
             POST "/v1/gossip/heartbeat", Gossip, Peer, gossip::heartbeat;
-                gossipHeartbeat "Exchange heartbeats, which include the registry digests." [200 Json("Anything")]
+                gossipHeartbeat "Exchange heartbeats, which include a digest of each group of cluster records."
+                [200 Json("Anything")]
                 body_max_bytes: GOSSIP_BODY_MAX_BYTES, codes: GOSSIP_CODES;
             POST "/v1/gossip/reconcile", Gossip, Peer, gossip::reconcile;
-                gossipReconcile "Run one step of comparing the registries of two peers." [200 Json("Anything")]
+                gossipReconcile "Run one step of the gossip exchange in which two peers compare their cluster records."
+                [200 Json("Anything")]
                 body_max_bytes: GOSSIP_BODY_MAX_BYTES, codes: GOSSIP_CODES;
             POST "/v1/gossip/push", Gossip, Peer, gossip::push;
-                gossipPush "Push new or changed records to this agent." [200 Json("Anything")]
+                gossipPush "Push new or changed cluster records to this agent." [200 Json("Anything")]
                 body_max_bytes: GOSSIP_BODY_MAX_BYTES, codes: GOSSIP_CODES;
             POST REVERSE_PATH, Gossip, Peer, gossip::reverse;
                 gossipReverse "Open a reverse connection, over which this agent sends its requests to the caller."

@@ -15,7 +15,7 @@ use arctic_core::{
 use serde_json::Value;
 use std::{collections::BTreeMap, net::IpAddr};
 
-/// The maximum number of candidate routes in a response. Matching routes are listed first.
+/// The maximum number of candidate routes in a `routes explain` response. Matching routes are listed first.
 const CANDIDATES_MAX: usize = 1000;
 const INTERFACE_NAME_MAX_BYTES: usize = 15;
 pub(super) const PROTOCOLS: [(&str, u8); 4] = [("icmp", 1), ("tcp", 6), ("udp", 17), ("icmpv6", 58)];
@@ -118,8 +118,8 @@ fn protocol(fields: &Fields) -> Result<u8, Refused> {
     number.ok_or_else(|| fields.wrong("proto", expected))
 }
 
-/// Returns at most [`CANDIDATES_MAX`] candidates: first the routes that match the packet and then the others, each
-/// group in evaluation order.
+/// Returns at most [`CANDIDATES_MAX`] candidate routes for `routes explain`: first the routes that match the packet and
+/// then the others, each group in evaluation order.
 fn chosen(all: &[Candidate]) -> impl Iterator<Item = &Candidate> {
     let matches = |c: &&Candidate| !matches!(c.reason, Reason::Mismatch(_));
     let matching = all.iter().filter(matches);

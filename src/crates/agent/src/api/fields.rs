@@ -6,7 +6,8 @@ use arctic_cluster::license::{JsonError, parse_strict_json};
 use arctic_core::model::{Code, Refused, nearest, whole_number};
 use serde_json::{Map, Value, json};
 
-/// The parser and schema of one field's value. The text of a parse error is appended to the field's name.
+/// The parser and schema of one field in a JSON request body. The text of a parse error is appended to the field's
+/// name.
 pub(super) struct Rule<T: 'static> {
     pub(super) read: fn(&Value) -> Result<T, Refused>,
     pub(super) schema: fn() -> Value,
@@ -45,7 +46,7 @@ pub(super) struct Fields {
 }
 
 impl Fields {
-    /// Parses a body that must be one JSON object. Unknown fields are rejected later, by `only`.
+    /// Parses a request body that must be one JSON object. Unknown fields are rejected later, by `only`.
     pub(super) fn parse(body: &[u8]) -> Result<Self, Refused> {
         if body.trim_ascii().is_empty() {
             return Err(invalid("the body is empty: expected a JSON object"));
@@ -82,7 +83,7 @@ impl Fields {
         }
     }
 
-    /// Drops the `null` fields. When an object is created, `null` means the same as an omitted field.
+    /// Drops the `null` fields of a request body. When an object is created, `null` means the same as an omitted field.
     pub(super) fn without_nulls(mut self) -> Self {
         self.map.retain(|_, value| !value.is_null());
         self
@@ -103,7 +104,7 @@ impl Fields {
         })
     }
 
-    /// Prefixes an error with the name of the field.
+    /// Prefixes a parse error with the name of the JSON field that caused it.
     fn about(&self, field: &str, refused: Refused) -> Refused {
         Refused { text: format!("field `{}{field}`{}", self.path, refused.text), ..refused }
     }
@@ -116,12 +117,12 @@ impl Fields {
         self.about(field, not(expected))
     }
 
-    /// Returns the value of a field, treating `null` as absent.
+    /// Returns the value of a JSON request field, treating `null` as absent.
     pub(super) fn value(&self, field: &str) -> Option<&Value> {
         self.map.get(field).filter(|v| !v.is_null())
     }
 
-    /// Parses a field with `read`, if the field is present.
+    /// Parses a JSON request field with `read`, if the field is present.
     fn given<'a, T>(
         &'a self,
         field: &str,
@@ -142,17 +143,17 @@ impl Fields {
         self.given(field, boolean)
     }
 
-    /// Parses an integer from 0 to `max`.
+    /// Parses a JSON request field as an integer from 0 to `max`.
     pub(super) fn integer<T: TryFrom<u64>>(&self, field: &str, max: u64) -> Result<Option<T>, Refused> {
         self.given(field, |value| number(value, max))
     }
 
-    /// Parses a list of at most `max` strings.
+    /// Parses a JSON request field as a list of at most `max` strings.
     pub(super) fn texts(&self, field: &str, max: usize) -> Result<Option<Vec<&str>>, Refused> {
         self.given(field, |value| strings(value, max))
     }
 
-    /// Parses a list of 1 to `max` objects.
+    /// Parses a JSON request field as a list of 1 to `max` objects.
     pub(super) fn objects(&self, field: &str, max: usize) -> Result<Vec<Fields>, Refused> {
         let value = self.value(field).ok_or_else(|| self.missing(field))?;
         let list = value.as_array().ok_or_else(|| self.wrong(field, "a list"))?;

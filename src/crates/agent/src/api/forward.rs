@@ -1,4 +1,4 @@
-//! Forwards a write to the peer that owns the object, on behalf of the caller (cluster.md §5).
+//! Forwards an API write request to the peer that owns the object, on behalf of the caller (cluster.md §5).
 
 use super::{
     answer::{ApiAnswer, ApiResult},
@@ -17,14 +17,15 @@ use hyper::header::{CONTENT_TYPE, ETAG, HeaderName, HeaderValue, IF_MATCH, RETRY
 use std::time::Duration;
 use tokio::time::timeout;
 
-/// How long to wait for the owner's response. It is shorter than the deadline of this agent's own response.
+/// How long to wait for the response of the peer to which a write request was forwarded. The timeout is shorter than
+/// the deadline of this agent's own response.
 const OWNER_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// How long the response to a forwarded write is delayed until gossip has brought the change to this agent, so that the
-/// caller can read its own write.
+/// How long the response to a forwarded API write request is delayed until gossip has brought the change to this agent,
+/// so that the caller can read its own write.
 const COPY_WAIT: Duration = Duration::from_secs(2);
 
-/// Copies the request so that it can be sent to another agent.
+/// Copies an API request so that it can be sent to another agent.
 pub(super) fn call(r: &Request, answer_timeout: Duration) -> PeerCall {
     let passed_on = [IF_MATCH, PREFER, HEADER_LOCK, HEADER_LAST_EVENT_ID].into_iter().filter_map(|name| {
         let value = r.headers.get(&name)?.clone();
@@ -39,13 +40,15 @@ pub(super) fn call(r: &Request, answer_timeout: Duration) -> PeerCall {
     }
 }
 
-/// Forwards the request to `owner` and returns its response. An error response gets this agent's request id. If the
-/// owner does not respond, the result is PEER_UNREACHABLE, and nothing has changed unless `details.sent` is set.
+/// Forwards an API write request to the peer `owner` and returns its response. An error response gets this agent's
+/// request id. If the owner does not respond, the result is PEER_UNREACHABLE, and nothing has changed unless
+/// `details.sent` is set.
 pub(super) async fn to_owner(r: &Request, owner: PeerId) -> ApiResult {
     to_owner_of(r, owner).await.map(|(answer, _)| answer)
 }
 
-/// Forwards the request to the object's owner like [`to_owner`], and also returns which record the owner wrote.
+/// Forwards an API write request to the object's owner like [`to_owner`], and also returns which record the owner
+/// wrote.
 pub(super) async fn to_owner_of(r: &Request, owner: PeerId) -> Result<(ApiAnswer, Option<Written>), Refused> {
     let client = r.caller.on_behalf(false)?;
     let _place = r.api.proxied.enter(client.client_id)?;
@@ -60,7 +63,8 @@ pub(super) async fn to_owner_of(r: &Request, owner: PeerId) -> Result<(ApiAnswer
     Ok((if answer.is_error() { answer.under(r.request_id) } else { answer }, written))
 }
 
-/// If a peer forwarded this write, pushes the written record to that peer and names the record in a response header.
+/// If a peer forwarded this API write request, pushes the written record to that peer and names the record in a
+/// response header.
 pub(super) fn name_written(r: &Request, answer: ApiAnswer, kind: &str, id: &str) -> ApiResult {
     let Some(by) = r.caller.forwarding_peer() else { return Ok(answer) };
     if r.dry_run {

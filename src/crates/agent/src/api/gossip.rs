@@ -1,4 +1,5 @@
-//! The handshake and gossip endpoints that agents call on each other (cluster.md §4, §6). `Node` interprets the bodies.
+//! The handshake and gossip API endpoints that agents call on each other (cluster.md §4, §6). `Node` interprets the
+//! bodies.
 
 use super::{
     answer::{ApiAnswer, ApiResult, invalid},
@@ -76,7 +77,7 @@ pub(super) async fn datagrams(mut r: Request) -> ApiResult {
 }
 
 pub(super) fn switch(r: &mut Request) -> Result<OnUpgrade, Refused> {
-    r.switch.take().ok_or_else(|| invalid("this endpoint switches protocols: send `Connection: upgrade`"))
+    r.switch.take().ok_or_else(|| invalid("this API endpoint switches protocols: send `Connection: upgrade`"))
 }
 
 pub(super) fn malformed(e: MessageError) -> Refused {

@@ -57,15 +57,16 @@ fn shown(r: &Request, e: &Entitlement) -> ApiResult {
     Ok(answer.uncached())
 }
 
-/// Removes the signature unless the caller has the admin scope, because a signed license lets any host join the cluster
-/// (cluster.md §13).
+/// Removes the license signature from an API response unless the caller has the admin scope, because a signed license
+/// lets any host join the cluster (cluster.md §13).
 pub(super) fn hide_signature(scopes: &ScopeSet, license: &mut Value) {
     if let Some(fields) = license.as_object_mut().filter(|_| !scopes.grants(Scope::Admin)) {
         fields.remove("signature");
     }
 }
 
-/// Returns a warning if usage exceeds a limit, which can happen after a license update lowers the limit.
+/// Returns a warning if the cluster's usage exceeds a license limit, which can happen after a license update lowers the
+/// limit.
 fn over_limit(noun: &str, used: usize, max: u32) -> Option<String> {
     (used > max as usize).then(|| {
         format!(

@@ -17,32 +17,32 @@ use tokio::{
     time::{Instant, sleep_until, timeout},
 };
 
-/// The maximum number of streams that are open at the same time.
+/// The maximum number of event and log streams that are open at the same time.
 pub(super) const STREAMS_MAX: usize = 64;
-/// The interval between keepalive messages on a stream.
+/// The interval between keepalive messages on an event or log stream.
 const KEEPALIVE: Duration = Duration::from_secs(15);
-/// The maximum lifetime of a stream, which equals that of an access token.
+/// The maximum lifetime of an event or log stream, which equals that of an access token.
 const LIFETIME: Duration = Duration::from_secs(3600);
-/// A stream is closed if its client reads nothing for this long.
+/// An event or log stream is closed if its client reads nothing for this long.
 const SEND_TIMEOUT: Duration = Duration::from_secs(30);
 const CHUNKS_MAX: usize = 16;
 
-/// A source of numbered entries for a stream: either events or log lines.
+/// A source of numbered entries for a server-sent event stream: either events or log lines.
 pub(super) trait Feed: Send + Sync + 'static {
-    /// Returns a watch on the number of the newest entry.
+    /// Returns a watch on the sequence number of the newest event or log line.
     fn newest(&self) -> watch::Receiver<u64>;
-    /// Returns the retained entries after `number`. Each has its number and, if the client's filter accepts it, its
-    /// text.
+    /// Returns the retained events or log lines after the sequence number `number`. Each has its number and, if the
+    /// client's filter accepts it, its text.
     fn after(&self, number: u64) -> Vec<(u64, Option<String>)>;
-    /// Returns the entry number after which a stream resumes, for a client that last saw entry `number`. `start`
-    /// identifies the run of the agent that sent that entry. Returns `None` if entries that the client missed are no
-    /// longer retained.
+    /// Returns the entry number after which an event or log stream resumes, for a client that last saw entry `number`.
+    /// `start` identifies the run of the agent that sent that entry. Returns `None` if entries that the client missed
+    /// are no longer retained.
     fn place_of(&self, start: &str, number: u64) -> Option<u64>;
-    /// Returns the message that tells a client that it has missed entries.
+    /// Returns the message that tells a client that it has missed events or log lines.
     fn lost(&self) -> &'static str;
 }
 
-/// Responds with a stream of the entries of `feed`.
+/// Responds with a server-sent event stream of the entries of `feed`.
 pub(super) fn listen(r: &Request, feed: impl Feed) -> ApiResult {
     let last = r.headers.get(&HEADER_LAST_EVENT_ID).map(|v| v.to_str().unwrap_or(""));
     let from = begin(&feed, last.or(r.query.get("since")))?;
@@ -60,8 +60,8 @@ pub(super) fn listen(r: &Request, feed: impl Feed) -> ApiResult {
     Ok(answer.with(CACHE_CONTROL, HeaderValue::from_static("no-store")))
 }
 
-/// Returns the number after which a stream starts, given the id of the `last` entry that the client has seen. Returns
-/// `None` if the client has missed entries that are no longer retained.
+/// Returns the sequence number after which an event or log stream starts, given the id of the `last` entry that the
+/// client has seen. Returns `None` if the client has missed entries that are no longer retained.
 fn begin(feed: &impl Feed, last: Option<&str>) -> Result<Option<u64>, Refused> {
     let Some(last) = last.map(str::trim) else { return Ok(Some(*feed.newest().borrow())) };
     if last == "0" {
@@ -131,7 +131,7 @@ impl<T: Feed> Listener<T> {
         }
     }
 
-    /// Returns whether the client's credential and the license still allow this stream.
+    /// Returns whether the client's credential and the license still allow this event or log stream.
     fn is_allowed(&self) -> bool {
         let licensed =
             self.api.node.entitlement().is_some_and(|entitlement| {
@@ -155,7 +155,8 @@ impl<T: Feed> Listener<T> {
     }
 }
 
-/// Formats a keepalive message. It carries no event, only the current position from which a client can resume.
+/// Formats a keepalive message for an event or log stream. It carries no event, only the current position from which a
+/// client can resume.
 fn live(start: &str, last: u64) -> String {
     format!("id: {start}-{last}\n: live\n\n")
 }

@@ -1,5 +1,5 @@
-//! The cluster lock endpoints (api.md §8, cluster.md §9), including the request that a peer sends to the others before
-//! it takes the lock.
+//! The cluster lock API endpoints (api.md §8, cluster.md §9), including the request that a peer sends to the others
+//! before it takes the lock.
 
 use super::{
     answer::{ApiAnswer, ApiResult, invalid},
@@ -21,7 +21,7 @@ use hyper::HeaderMap;
 use serde_json::Value;
 use std::time::Duration;
 
-/// Returns the lock token from the request headers, if there is one.
+/// Returns the cluster lock's token from the request headers, if there is one.
 pub(super) fn token_of(headers: &HeaderMap) -> Result<Option<Secret>, Refused> {
     let Some(value) = headers.get(HEADER_LOCK) else { return Ok(None) };
     let text =
@@ -29,7 +29,7 @@ pub(super) fn token_of(headers: &HeaderMap) -> Result<Option<Secret>, Refused> {
     Ok(Some(Secret::from_input(text.trim())))
 }
 
-/// Builds the view of the lock for a response. Pass `token` only if the caller holds the lock.
+/// Builds the description of the cluster lock for an API response. Pass `token` only if the caller holds the lock.
 pub(super) fn shown(view: &LockView, token: Option<&Secret>) -> ClusterLockView {
     ClusterLockView {
         holder_peer: view.lease.holder_peer,
@@ -95,7 +95,8 @@ fn would_be(r: &Request, options: &LockOptions) -> Result<ClusterLockView, Refus
     })
 }
 
-/// Renews the lock. The request is forwarded to the agent that took the lock, because that agent owns the lock record.
+/// Renews the cluster lock. The request is forwarded to the agent that took the lock, because that agent owns the lock
+/// record.
 async fn renew(r: &Request, token: &Secret, ttl_s: Option<u32>) -> ApiResult {
     let own_id = r.identity()?.peer_id;
     let standing = r.node().lock_view()?.filter(|view| view.lease.token == Digest(token.digest()));
@@ -141,7 +142,7 @@ pub(super) async fn clear(r: Request) -> ApiResult {
     forward::name_written(&r, answer, kind::LOCK, LEASE_ID)
 }
 
-/// Returns whether the caller is the client that took the lock, or presents the lock's token.
+/// Returns whether the caller is the client that took the cluster lock, or presents the lock's token.
 fn is_holder(r: &Request, view: &LockView) -> Result<bool, Refused> {
     let by_token = token_of(&r.headers)?.is_some_and(|token| token.matches(&view.lease.token.0));
     let same_client = match (r.caller.client_id(), view.lease.client_id) {

@@ -45,7 +45,7 @@ impl Counts {
 #[derive(Default)]
 struct Page(String);
 
-/// The labels and the value of one sample.
+/// The labels and the value of one Prometheus sample.
 type Sample<'a> = (Vec<(&'static str, &'a str)>, f64);
 
 impl Page {

@@ -85,7 +85,7 @@ use tokio_util::sync::CancellationToken;
 /// The HTTP API of one agent.
 pub struct Api {
     node: Node,
-    /// The token that authenticates an operator who has access to this host.
+    /// The recovery token, which authenticates an operator who has access to this host.
     recovery: Option<RecoveryToken>,
     ids: Mutex<Rng>,
     rates: Mutex<rate::RateTable>,
@@ -93,7 +93,7 @@ pub struct Api {
     /// The time at which this agent last saw each credential in use.
     used: Mutex<credentials::LastUses>,
     old_secrets: Mutex<credentials::OldSecrets>,
-    /// Limits how many large bodies are buffered before their signatures are verified.
+    /// Limits how many large request bodies are buffered before their peer signatures are verified.
     unproven_bodies: signed::UnprovenBodies,
     proxied: proxy::InFlight,
     /// Limits the number of open event and log streams.

@@ -24,10 +24,10 @@ use std::net::Ipv6Addr;
 use subtle::ConstantTimeEq;
 
 const GRANT: &str = "client_credentials";
-/// The header in which a reverse proxy reports the scheme that the client used.
+/// The header in which a reverse proxy reports the URL scheme (http or https) that the client used.
 const FORWARDED_PROTO: HeaderName = HeaderName::from_static("x-forwarded-proto");
 
-/// An error together with its RFC 6749 §5.2 error code.
+/// An error of an OAuth token request, together with its RFC 6749 §5.2 error code.
 #[derive(Debug)]
 struct Denied(&'static str, Refused);
 
@@ -96,7 +96,7 @@ fn missing(field: &str) -> Refused {
     Refused::new(Code::MissingField, format!("field `{field}` is missing"))
 }
 
-/// Reads the client id and secret from either HTTP Basic authentication or the form. Using both is an error.
+/// Reads the OAuth client id and secret from either HTTP Basic authentication or the form body. Using both is an error.
 fn offered(headers: &HeaderMap, form: &Query) -> Result<(String, Secret), Refused> {
     let Some(header) = headers.get(AUTHORIZATION) else {
         let id = form.get("client_id").ok_or_else(|| missing("client_id"))?;

@@ -1,4 +1,4 @@
-//! The peer endpoints (api.md §4).
+//! The peer API endpoints (api.md §4).
 
 pub(super) mod approval;
 
@@ -127,7 +127,7 @@ fn find(r: &Request) -> Result<PeerRow, Refused> {
     r.node().store().read(|v| v.peer(id))?.ok_or_else(unknown)
 }
 
-/// Finds the peer that the path names, and fails if that peer is this agent.
+/// Finds the peer that the request path names, and fails if that peer is this agent.
 pub(super) fn find_other(r: &Request) -> Result<PeerRow, Refused> {
     let peer = find(r)?;
     let is_own = r.identity()?.peer_id == peer.peer_id;

@@ -16,9 +16,9 @@ use arctic_core::wire::{
 
 const SECONDS_DEFAULT: u32 = 3;
 const MBPS_DEFAULT: u32 = 250;
-/// Two rates count as equal if their ratio is at most this factor.
+/// Two throughput test results count as equal if their ratio is at most this factor.
 const SAME: f64 = 1.1;
-/// A rate of at least this fraction of the test's cap counts as limited by the cap.
+/// A measured throughput of at least this fraction of the test's rate cap (`--max-mbps`) counts as limited by that cap.
 const LIMITED: f64 = 0.93;
 
 pub(super) async fn measure(r: Request) -> ApiResult {
@@ -63,8 +63,8 @@ pub(super) async fn serve_peer(mut r: Request) -> ApiResult {
     Ok(ApiAnswer::switching())
 }
 
-/// Compares Arctic with a direct connection, and returns a one-word verdict and an explanation. Returns `None` if
-/// either measurement is missing.
+/// Compares the throughput through Arctic with that of a direct connection, and returns a one-word verdict and an
+/// explanation. Returns `None` if either measurement is missing.
 fn judge(path: &PathPerf, max_mbps: u32) -> Option<(&'static str, String)> {
     let is_direct = |way: &&Measured| way.way == "direct";
     let rate = |way: &Measured| way.mbps.unwrap_or(0.0);

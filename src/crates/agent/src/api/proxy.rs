@@ -1,5 +1,5 @@
-//! Proxies a request that names a target peer to that peer, for one hop only, and returns its response unchanged
-//! (api.md §2).
+//! Proxies an API request to the peer that the client named (`--peer`), for one hop only, and returns its response
+//! unchanged (api.md §2).
 
 use super::{
     answer::{ApiAnswer, ApiResult, RETRY_AFTER_S, clip, invalid, not_found},
@@ -92,7 +92,7 @@ pub(super) async fn to_target(r: &Request, target: PeerId, deadline: Duration) -
     Ok(ApiAnswer::relayed(answer, is_end_to_end)?.with(HEADER_VIA, via))
 }
 
-/// Returns whether a header describes the response itself rather than the connection that delivered it.
+/// Returns whether an HTTP header describes the response itself rather than the connection that delivered it.
 fn is_end_to_end(name: &HeaderName) -> bool {
     ![CONNECTION, TRANSFER_ENCODING, CONTENT_LENGTH, DATE].contains(name) && name.as_str() != "keep-alive"
 }

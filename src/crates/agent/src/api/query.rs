@@ -3,10 +3,10 @@
 use super::{answer::invalid, fields::suggestion};
 use arctic_core::model::Refused;
 
-/// The largest value of the `limit` parameter.
+/// The largest value of the `limit` query parameter, which caps the length of a list response.
 pub(super) const LIMIT_MAX: usize = 10_000;
 
-/// Decoded key and value pairs in their original order. The keys are unique.
+/// The decoded parameters of a query string or form body, in their original order. The keys are unique.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Query(Vec<(String, String)>);
 
@@ -31,7 +31,7 @@ impl Query {
         self.0.iter().find(|(k, _)| k == key).map(|(_, v)| v.as_str())
     }
 
-    /// Rejects any parameter that is not in `known`.
+    /// Rejects any query or form parameter that is not in `known`.
     pub(super) fn only(&self, known: &[&str]) -> Result<(), Refused> {
         match self.0.iter().find(|(k, _)| !known.contains(&k.as_str())) {
             Some((key, _)) => {
@@ -41,7 +41,7 @@ impl Query {
         }
     }
 
-    /// Parses a boolean parameter. A parameter without a value counts as true.
+    /// Parses a boolean query parameter. A parameter without a value counts as true.
     pub(super) fn flag(&self, key: &str) -> Result<Option<bool>, Refused> {
         match self.get(key) {
             None => Ok(None),
@@ -51,7 +51,7 @@ impl Query {
         }
     }
 
-    /// Parses the `limit` parameter, which must be between 1 and [`LIMIT_MAX`].
+    /// Parses the `limit` query parameter, which must be between 1 and [`LIMIT_MAX`].
     pub(super) fn limit(&self, default: usize) -> Result<usize, Refused> {
         let Some(text) = self.get("limit") else { return Ok(default) };
         text.parse().ok().filter(|n| (1..=LIMIT_MAX).contains(n)).ok_or_else(|| {

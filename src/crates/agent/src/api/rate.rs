@@ -1,4 +1,4 @@
-//! Rate limits per source address (api.md §2), as token buckets in a bounded table. It does no I/O, and time is an
+//! API rate limits per source address (api.md §2), as token buckets in a bounded table. It does no I/O, and time is an
 //! argument.
 
 use arctic_cluster::handshake::SourcePrefix;
@@ -9,7 +9,7 @@ use std::{collections::BTreeMap, net::IpAddr, time::Duration};
 /// evicted first, and then the least recently used bucket.
 const SOURCES_MAX: usize = 4096;
 
-/// The kinds of request that have separate rate limits.
+/// The kinds of API request that have separate rate limits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum RateClass {
     Token,
@@ -49,7 +49,8 @@ pub(super) struct RateTable {
 }
 
 impl RateTable {
-    /// Charges one request to `source`. If its bucket is empty, returns the time until the next request is allowed.
+    /// Charges one request to the rate limit of the address `source`. If its token bucket is empty, returns the time
+    /// until the next request is allowed.
     pub(super) fn take(&mut self, class: RateClass, source: IpAddr, now: Mono) -> Result<(), Duration> {
         let wait = self.wait(class, source, now);
         if wait > Duration::ZERO {
@@ -65,7 +66,8 @@ impl RateTable {
         Ok(())
     }
 
-    /// Returns how long `source` must wait before its next request, or zero if it need not wait.
+    /// Returns how long the address `source` must wait before the rate limit allows its next request, or zero if it
+    /// need not wait.
     pub(super) fn wait(&self, class: RateClass, source: IpAddr, now: Mono) -> Duration {
         let (interval, burst) = class.budget();
         let Some(bucket) = self.buckets.get(&(class, SourcePrefix::from(source))) else { return Duration::ZERO };

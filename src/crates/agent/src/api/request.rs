@@ -1,4 +1,4 @@
-//! The request that handlers receive, and the names of the API's HTTP headers.
+//! The request type that API handlers receive, and the names of the API's HTTP headers.
 
 use super::{
     Api,
@@ -44,11 +44,11 @@ pub(super) fn connected(request: &hyper::Request<Body>) -> Connected {
 
 pub(super) type Handler = fn(Request) -> Pin<Box<dyn Future<Output = ApiResult> + Send>>;
 
-/// A request that has passed every check and is ready for its handler.
+/// An API request that has passed every admission check and is ready for its handler.
 pub(super) struct Request {
     pub(super) api: Arc<Api>,
     pub(super) endpoint: Arc<Endpoint>,
-    /// The id that this agent puts in its response.
+    /// The request id that this agent puts in its response.
     pub(super) request_id: RequestId,
     pub(super) caller: Caller,
     pub(super) source: IpAddr,
@@ -58,9 +58,9 @@ pub(super) struct Request {
     pub(super) uri: Uri,
     pub(super) params: Vec<(String, String)>,
     pub(super) query: Query,
-    /// Whether the caller only wants to know what a write would do.
+    /// Whether the caller requested a dry run, which only reports what an API write request would do.
     pub(super) dry_run: bool,
-    /// How long the response to a write may wait for the change to be applied.
+    /// How long the response to an API write request may wait for the reconcilers to apply the change.
     pub(super) wait: Option<Duration>,
     pub(super) headers: HeaderMap,
     pub(super) body: Bytes,
@@ -78,18 +78,18 @@ impl Request {
     pub(super) fn path_and_query(&self) -> &str {
         self.uri.path_and_query().map_or("", |p| p.as_str())
     }
-    /// Returns the named path parameter, or "" if the endpoint has no such parameter.
+    /// Returns the named path parameter, or "" if the API endpoint has no such parameter.
     pub(super) fn param(&self, name: &str) -> &str {
         self.params.iter().find(|(k, _)| k == name).map_or("", |(_, v)| v.as_str())
     }
     pub(super) fn identity(&self) -> Result<Arc<Identity>, Refused> {
         self.node().identity().ok_or_else(not_bootstrapped)
     }
-    /// Returns the calling peer, for an endpoint that only peers may call.
+    /// Returns the calling peer, for an API endpoint that only peers may call.
     pub(super) fn peer(&self) -> Result<PeerId, Refused> {
         match self.caller {
             Caller::Peer(id) => Ok(id),
-            _ => Err(unauthorized("only peers can call the gossip endpoints")),
+            _ => Err(unauthorized("only peers can call the gossip endpoints of the API")),
         }
     }
     pub(super) fn entitlement(&self) -> Result<Arc<Entitlement>, Refused> {
@@ -100,7 +100,7 @@ impl Request {
     }
 }
 
-/// Parses `?wait=applied&timeout_s=…` and returns how long to wait for the reconcilers to apply a write.
+/// Parses `?wait=applied&timeout_s=…` and returns how long to wait for the reconcilers to apply the request's change.
 pub(super) fn wait_of(query: &Query) -> Result<Option<Duration>, Refused> {
     match query.get("wait") {
         None if query.get("timeout_s").is_some() => Err(invalid("parameter `timeout_s` needs `wait=applied`")),

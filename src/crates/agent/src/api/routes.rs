@@ -1,4 +1,5 @@
-//! The route endpoints (api.md §6). Routes are part of their service's record, so only the service's owner writes them.
+//! The route API endpoints (api.md §6). Routes are part of their service's record, so only the service's owner writes
+//! them.
 
 use super::{
     answer::{ApiAnswer, ApiResult, clip, invalid, not_found},
@@ -38,7 +39,7 @@ impl RouteRequest {
         routes.into_iter().map(read).collect()
     }
 
-    /// Applies the fields that `settings` contains, keeps the others, and validates the result.
+    /// Sets the route fields that `settings` contains, keeps the others, and validates the result.
     fn with(self, settings: RouteSettings) -> Result<Self, Refused> {
         let RouteSettings { source_cidr, dest_cidr, priority } = settings;
         let source = source_cidr.unwrap_or(self.source);
@@ -124,8 +125,8 @@ fn already_there(same: &Route) -> Refused {
     Refused::new(Code::AlreadyExists, text)
 }
 
-/// Appends the requested routes. After an error, the caller must discard `body`, so that either all routes are added or
-/// none. `version` is the version that the service record will have.
+/// Appends the requested routes to the service `body`. After an error, the caller must discard `body`, so that either
+/// all routes are added or none. `version` is the version that the service record will have.
 fn append(
     body: &mut ServiceBody,
     requests: &[RouteRequest],

@@ -1,5 +1,5 @@
-//! The accept loop, which serves HTTP/1.1 over `env::Net`. It limits the number of connections, the size of the headers
-//! and the time to send them (api.md §2, security.md row 15).
+//! The API server's accept loop, which serves HTTP/1.1 over `env::Net`. It limits the number of connections, the size
+//! of the headers and the time to send them (api.md §2, security.md row 15).
 
 use super::{
     Api, admission,
@@ -39,7 +39,7 @@ use tower::ServiceExt;
 pub(super) const CONNECTIONS_MAX: usize = 4096;
 const HEAD_MAX_BYTES: usize = 16 * 1024;
 const HEAD_READ_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long running requests may take to finish at shutdown.
+/// How long running API requests may take to finish at shutdown.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 /// The pause after a failed accept, which indicates that the process has run out of file descriptors.
 const ACCEPT_RETRY: Duration = Duration::from_millis(100);

@@ -19,7 +19,7 @@ use hyper::HeaderMap;
 use serde_json::json;
 use std::net::IpAddr;
 
-/// The maximum number of large bodies that are read concurrently before their signatures can be verified.
+/// The maximum number of large request bodies that are read concurrently before their signatures can be verified.
 const UNPROVEN_BODIES_MAX: usize = 16;
 const SMALL_BODY_BYTES: u64 = 64 * 1024;
 
@@ -31,8 +31,8 @@ pub(super) struct Nonces {
     on_behalf: NonceMemory,
 }
 
-/// Limits the memory used by large bodies whose signatures are not verified yet. Peer ids are public, so anyone can
-/// claim to be a peer.
+/// Limits the memory used by large request bodies whose peer signatures are not verified yet. Peer ids are public, so
+/// anyone can claim to be a peer.
 pub(super) struct UnprovenBodies(Slots);
 
 impl Default for UnprovenBodies {
@@ -59,7 +59,7 @@ impl UnprovenBodies {
     }
 }
 
-/// The signature headers of a request, parsed but not yet verified.
+/// The peer signature headers of an API request, parsed but not yet verified.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Claim {
     pub(super) sender: PeerId,
@@ -121,7 +121,8 @@ impl Claim {
         }
     }
 
-    /// Rejects a replayed request. The caller must have verified the signature first.
+    /// Rejects a peer-signed request whose nonce has been used before. The caller must have verified the signature
+    /// first.
     pub(super) fn check_nonce(&self, nonces: &mut Nonces, now: Mono) -> Result<(), Refused> {
         let memory = if self.on_behalf.is_some() { &mut nonces.on_behalf } else { &mut nonces.own };
         memory.take_signed(self.sender, self.nonce, self.timestamp, now).map_err(|refusal| match refusal {

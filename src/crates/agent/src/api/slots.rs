@@ -1,4 +1,4 @@
-//! Limits concurrent connections or request bodies to a fixed number of slots, which source addresses share fairly.
+//! Limits concurrent API connections or request bodies to a fixed number of slots, which source addresses share fairly.
 //!
 //! One source may use every slot while no other source needs one. When all slots are taken, a new request evicts the
 //! oldest slot of the source that holds the most. No client can therefore lock others out, not even a peer that calls
@@ -20,13 +20,14 @@ pub(super) struct Slots {
 
 #[derive(Default)]
 struct Table {
-    /// The slots of each source, keyed by serial number so that the oldest comes first.
+    /// The connection or request body slots that each source address holds, keyed by serial number so that the oldest
+    /// comes first.
     by_source: BTreeMap<SourcePrefix, BTreeMap<u64, CancellationToken>>,
     taken: usize,
     last_serial: u64,
 }
 
-/// One occupied slot, which is freed when it is dropped.
+/// One occupied slot for an API connection or a request body, which is freed when it is dropped.
 pub(super) struct Slot {
     table: Arc<Mutex<Table>>,
     source: SourcePrefix,
@@ -39,8 +40,8 @@ impl Slots {
         Self { capacity, table: Arc::default() }
     }
 
-    /// Takes a slot for `source`, evicting another if necessary. Returns `None` only if every slot belongs to a
-    /// different source.
+    /// Takes a connection or request body slot for the address `source`, evicting another if necessary. Returns `None`
+    /// only if every slot belongs to a different source.
     pub(super) fn take(&self, source: IpAddr) -> Option<Slot> {
         let mut table = lock(&self.table);
         if table.taken >= self.capacity {
@@ -56,8 +57,8 @@ impl Slots {
 }
 
 impl Table {
-    /// Returns the slot to evict, which is the oldest slot of the source address that holds the most. A source's only
-    /// slot is never evicted.
+    /// Returns the connection or request body slot to evict, which is the oldest slot of the source address that holds
+    /// the most. A source's only slot is never evicted.
     fn oldest_of_busiest(&self) -> Option<(SourcePrefix, u64)> {
         let (source, slots) = self.by_source.iter().max_by_key(|(_, slots)| slots.len())?;
         slots.keys().next().filter(|_| slots.len() > 1).map(|serial| (*source, *serial))
@@ -75,7 +76,8 @@ impl Table {
 }
 
 impl Slot {
-    /// Runs `work` in this slot. If the slot is evicted first, drops the work and returns `None`.
+    /// Runs `work` while holding this connection or request body slot. If the slot is evicted first, drops the work and
+    /// returns `None`.
     pub(super) async fn run<T>(self, work: impl Future<Output = T>) -> Option<T> {
         self.evicted.run_until_cancelled(work).await
     }

@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use std::time::Duration;
 
 pub(super) const TOKEN_LIFETIME: Duration = Duration::from_secs(3600);
-/// How long a token is still accepted after it expires, to allow for clock skew.
+/// How long an access token is still accepted after it expires, to allow for clock skew.
 const LEEWAY: Duration = Duration::from_secs(30);
 const TOKEN_MAX_BYTES: usize = 4096;
 const TOKEN_TYPE: &str = "JWT";
@@ -28,7 +28,7 @@ struct Claims {
     jti: String,
 }
 
-/// Signs a token for `client_id` that is valid for `TOKEN_LIFETIME`.
+/// Signs an access token for `client_id` that is valid for `TOKEN_LIFETIME`.
 pub(super) fn issue(
     author: &Author,
     cluster: ClusterId,
@@ -52,7 +52,8 @@ pub(super) fn issue(
     jsonwebtoken::encode(&header, &claims, &key).map_err(Refused::internal)
 }
 
-/// Verifies a token and returns its client id and scopes. The caller must still check that the credential exists.
+/// Verifies an access token and returns its client id and scopes. The caller must still check that the credential
+/// exists.
 ///
 /// `key_of` returns the stored key of a trusted peer, and `None` for any other peer. `audiences` are the cluster's ids.
 pub(super) fn verify(
@@ -104,7 +105,7 @@ fn issuer_of(header: &Header) -> Option<PeerId> {
     plain.then(|| canonical(header.kid.as_deref()?)).flatten()
 }
 
-/// Parses an id, and accepts only its canonical spelling.
+/// Parses an id from an access token, and accepts only its canonical spelling.
 fn canonical<I: std::str::FromStr + ToString>(text: &str) -> Option<I> {
     text.parse().ok().filter(|id: &I| id.to_string() == text)
 }
@@ -146,7 +147,7 @@ pub(super) mod tests {
                    "iat": self.now.as_secs(), "exp": self.now.as_secs() + 3600, "jti": "x"})
         }
 
-        /// Returns at least 40 forged tokens, all of which must be rejected.
+        /// Returns at least 40 forged access tokens, all of which must be rejected.
         pub(in crate::api) fn corpus(&self) -> Vec<(&'static str, String)> {
             let set = |mut v: Value, k: &str, to: Value| {
                 v[k] = to;

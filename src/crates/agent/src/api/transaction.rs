@@ -4,7 +4,7 @@ use super::request::Request;
 use crate::store::{StoreError, Tx};
 use arctic_core::model::Refused;
 
-/// The reason why a transaction was rolled back.
+/// The reason why an API request's database transaction was rolled back.
 enum Ended<T> {
     Refused(Refused),
     DryRun(T),
@@ -16,8 +16,8 @@ impl<T> From<StoreError> for Ended<T> {
     }
 }
 
-/// Runs `f` in a transaction and commits it. In a dry run, the transaction is rolled back but the result of `f` is
-/// still returned.
+/// Runs `f` in a database transaction and commits it. In a dry run, the transaction is rolled back but the result of
+/// `f` is still returned.
 pub(super) async fn write<T, F>(r: &Request, f: F) -> Result<T, Refused>
 where
     T: Send + 'static,

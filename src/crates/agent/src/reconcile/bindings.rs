@@ -9,7 +9,7 @@ use arctic_core::{routing::Forwarding, wire::ip::TCP};
 use arctic_host::kernel::{Family, FlowFilter, MarkMask, TrackedFlow, alias_network};
 use std::sync::Arc;
 
-/// Returns a filter for the flows whose NAT binding contradicts the routes in `tunnelled`.
+/// Returns a filter for the flows whose NAT binding (conntrack entry) contradicts the routes in `tunnelled`.
 pub(super) fn stale(mask: MarkMask, tunnelled: Arc<Forwarding>) -> FlowFilter {
     Box::new(move |flow: &TrackedFlow| {
         let TrackedFlow { source, dest, .. } = *flow;
@@ -26,7 +26,8 @@ pub(super) fn stale(mask: MarkMask, tunnelled: Arc<Forwarding>) -> FlowFilter {
     })
 }
 
-/// Returns a filter for every flow that is bound to the IP tunnel, for use when the rules are removed.
+/// Returns a filter for the conntrack entry of every flow that uses the IP tunnel, for use when Arctic's firewall rules
+/// are removed.
 pub fn bound_to_tunnel(mask: MarkMask) -> FlowFilter {
     stale(mask, Arc::default())
 }

@@ -24,7 +24,7 @@ use tokio::sync::watch;
 /// responds.
 pub const TARGET_UNREACHABLE: &str = "TARGET_UNREACHABLE";
 
-/// The input of one pass: everything that determines the state of the kernel and the engines.
+/// The input of one reconciler pass: everything that determines the state of the kernel and the engines.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Desired {
     /// This peer's id, or `None` while the host is not in a cluster.
@@ -32,8 +32,8 @@ pub struct Desired {
     pub revision: u64,
     /// The other trusted peers whose records this agent has stored.
     pub peers: BTreeMap<PeerId, PeerPath>,
-    /// The services, each with its active target peer listed first. On a source peer, the active target is chosen from
-    /// `paths`. On a target peer, the active target is this peer itself.
+    /// The services, each with its active target peer listed first. On a source peer, the active target is chosen by
+    /// the state of the path to each target peer (`paths`). On a target peer, the active target is this peer itself.
     pub services: Vec<Service>,
     /// Whether traffic may be carried, which is false while the license is suspended or missing.
     pub data_plane_runs: bool,
@@ -41,14 +41,14 @@ pub struct Desired {
     pub features: Features,
     /// Whether peers reject this host because another running agent uses the same identity (cluster.md §7).
     pub contested: bool,
-    /// The peers to which traffic is not shaped (dataplane.md §9).
+    /// The peers to which this agent applies no bandwidth limits, because their QoS setting is off (dataplane.md §9).
     pub unshaped: BTreeSet<PeerId>,
     /// The resolved addresses of the host names in peer endpoints, as far as they are known.
     pub addresses: BTreeMap<String, BTreeSet<IpAddr>>,
-    /// This host's local networks that fall under a broader route, such as 0.0.0.0/0, rather than a route for that
-    /// network (`network::own_networks`).
+    /// This host's local networks that match only a broader service route, such as 0.0.0.0/0, and no route that names
+    /// them (`network::own_networks`).
     pub own_networks: BTreeSet<IpNet>,
-    /// The state of the path to each target peer of an outgoing service.
+    /// The state of the path to each target peer of a service whose source is this peer.
     pub paths: Paths,
 }
 
@@ -109,13 +109,14 @@ impl Desired {
 /// The reason why the reconcilers must run another pass.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Change {
-    /// The desired state may have changed since it was last read. If it has not, nothing is written.
+    /// The desired state may have changed since it was last read. If it has not, the reconcilers write nothing to the
+    /// kernel.
     State,
-    /// A full pass was requested, whether or not the desired state has changed.
+    /// A full reconciler pass was requested, whether or not the desired state has changed.
     Asked,
 }
 
-/// A provider of the desired state.
+/// A provider of the desired state that the reconcilers apply.
 pub trait Source: Send + 'static {
     fn desired(&mut self) -> Result<Desired, StoreError>;
     /// Waits until the desired state should be read again.
@@ -129,7 +130,7 @@ pub trait Source: Send + 'static {
     }
 }
 
-/// A `Source` that reads this host's store and license.
+/// A provider of the desired state that reads it from this host's store and license.
 pub struct StoreSource {
     store: Store,
     local: watch::Receiver<Option<PeerId>>,
@@ -140,8 +141,9 @@ pub struct StoreSource {
 }
 
 impl StoreSource {
-    /// Creates the source. `local` holds this peer's id, and the other inputs are ignored while it is `None`.
-    /// `addresses` holds the resolved host names of peer endpoints, and each update of it requests a full pass.
+    /// Creates a provider of the desired state that reads the store. `local` holds this peer's id, and the other inputs
+    /// are ignored while it is `None`. `addresses` holds the resolved host names of peer endpoints, and each update of
+    /// it requests a full pass.
     pub fn new(
         store: Store,
         local: watch::Receiver<Option<PeerId>>,
@@ -207,7 +209,8 @@ pub(super) async fn change_of<T>(receiver: &mut watch::Receiver<T>) {
     }
 }
 
-/// The fwmarks of outgoing services. A service keeps its mark for as long as it exists, even across agent restarts.
+/// The fwmarks of the services whose source is this peer. A service keeps its mark for as long as it exists, even
+/// across agent restarts.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Marks {
     by_service: BTreeMap<ServiceId, u32>,
@@ -215,12 +218,13 @@ pub struct Marks {
 }
 
 impl Marks {
-    /// Restores a saved assignment of marks.
+    /// Restores a saved assignment of fwmarks to services.
     pub(super) fn given(by_mark: BTreeMap<u32, ServiceId>) -> Self {
         Self { by_service: by_mark.into_iter().map(|(mark, id)| (id, mark)).collect(), avoided: BTreeSet::new() }
     }
 
-    /// Returns the assignment keyed by mark, so that the saved form cannot give one mark to two services.
+    /// Returns the assignment of fwmarks to services, keyed by mark, so that the saved form cannot give one mark to two
+    /// services.
     pub(super) fn by_mark(&self) -> BTreeMap<u32, ServiceId> {
         self.by_service.iter().map(|(id, mark)| (*mark, *id)).collect()
     }

@@ -12,11 +12,11 @@ use arctic_host::kernel::{DHCP_PORTS, Family, HostFacts, HostView, Ruleset};
 use ipnet::IpNet;
 use std::net::IpAddr;
 
-/// The first packet of a connection.
+/// The first packet of the connection that `routes explain` is asked about.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct FirstPacket {
     pub source: IpAddr,
-    /// The destination address, which has the same family as `source`.
+    /// The packet's destination address, which has the same address family as `source`.
     pub dest: IpAddr,
     pub protocol: u8,
     pub dest_port: Option<u16>,
@@ -36,9 +36,9 @@ pub enum Plane {
 pub enum Reason {
     Wins,
     Mismatch(Mismatch),
-    /// The given route also matches, and takes precedence by the given criterion.
+    /// The given route also matches the packet, and takes precedence over the candidate route by the given criterion.
     LessPreferred(CompiledRoute, Criterion),
-    /// The route's rules are not installed in the kernel, for the given reason.
+    /// The route's nftables rules are not installed in the kernel, for the given reason.
     Inactive(String),
     /// The route is the best match, but the packet is of a kind that is never captured.
     Excluded,
@@ -54,7 +54,8 @@ pub struct Candidate {
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum CaptureVerdict {
-    /// The candidate with [`Reason::Wins`] captures the packet. `mark` is already shifted into the fwmark mask.
+    /// The candidate route with [`Reason::Wins`] captures the packet. `mark` is the packet's fwmark, already shifted
+    /// into the fwmark mask.
     Captured {
         plane: Plane,
         mark: u32,
@@ -67,7 +68,7 @@ pub enum CaptureVerdict {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Explanation {
     pub outcome: CaptureVerdict,
-    /// The candidate routes in evaluation order.
+    /// The routes that `routes explain` considered for the packet, in evaluation order.
     pub candidates: Vec<Candidate>,
     /// A problem that would keep the captured packet from reaching its destination.
     pub trouble: Option<String>,
@@ -79,7 +80,7 @@ impl Explanation {
     }
 }
 
-/// Explains what this host does with `flow`, given its outgoing `services`.
+/// Explains what this host does with `flow`, given the `services` whose source is this peer.
 pub fn explain(services: &[Service], status: &Status, host: &HostFacts, flow: &FirstPacket) -> Explanation {
     let counted = services.iter().flat_map(|s| CompiledRoute::of(s).into_iter().filter(|r| counts(r, s, flow)));
     let mut routes: Vec<CompiledRoute> = counted.collect();
@@ -205,8 +206,8 @@ fn exclusion(ruleset: &Ruleset, host: &HostView, flow: &FirstPacket) -> Option<S
     (flow.protocol == UDP && DHCP_PORTS.contains(&port)).then(|| "DHCP is never captured".to_owned())
 }
 
-/// Collects the host facts that the rules depend on. Packets to the host's own addresses and to the broadcast addresses
-/// of its networks are not forwarded.
+/// Collects the host facts that the capture rules depend on. Packets to the host's own addresses and to the broadcast
+/// addresses of its networks are not forwarded.
 fn view(host: &HostFacts) -> HostView {
     let nets = host.links.values().flat_map(|link| link.addresses.iter());
     let broadcast = |net: &IpNet| match net {
@@ -218,7 +219,7 @@ fn view(host: &HostFacts) -> HostView {
     HostView { not_forwarded, bridges, ..HostView::default() }
 }
 
-/// Uses a service's conditions to describe why its rules are not installed.
+/// Uses a service's conditions to describe why its firewall rules are not installed.
 fn inactive(status: &Status, service: ServiceId) -> String {
     let conditions = status.conditions.get(&service).map_or(&[][..], Vec::as_slice);
     let obstacle = conditions.iter().find(|c| c.status != super::ConditionStatus::Applied);

@@ -25,7 +25,7 @@ pub fn plan(applied: Option<&Ruleset>, new: &Ruleset) -> Vec<FirewallStep> {
     shrink.into_iter().chain(rest).collect()
 }
 
-/// Returns the old ruleset without the captures that the new one lacks.
+/// Returns the old firewall ruleset without the capture rules that the new one lacks.
 fn common(old: &Ruleset, new: &Ruleset) -> Ruleset {
     let key = |c: &Capture| (c.service, c.route, c.source, c.dest, c.interface.clone(), c.mark);
     let wanted: BTreeSet<_> = new.captures.iter().map(key).collect();
@@ -33,7 +33,7 @@ fn common(old: &Ruleset, new: &Ruleset) -> Ruleset {
     Ruleset { captures, ..old.clone() }
 }
 
-/// A summary of the changes in one pass, for the log.
+/// A summary of the firewall changes in one reconciler pass, for the log.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Applied {
     pub policy: PolicyChange,
@@ -44,7 +44,7 @@ pub struct Applied {
 #[derive(Debug, Default)]
 pub struct Firewall {
     applied: Option<Ruleset>,
-    /// The hash of the applied ruleset, which is used to detect drift. It is computed on first use.
+    /// The hash of the applied firewall ruleset, which is used to detect drift. It is computed on first use.
     fingerprint: Option<Fingerprint>,
 }
 
@@ -53,7 +53,7 @@ impl Firewall {
         self.applied.as_ref()
     }
 
-    /// Applies one step. After an error, the kernel keeps the result of the earlier steps.
+    /// Applies one step of a firewall update. After an error, the kernel keeps the result of the earlier steps.
     pub async fn apply(
         &mut self,
         kernel: &dyn Kernel,
@@ -85,7 +85,8 @@ impl Firewall {
         Ok(compare(&owned, tables, &PolicyRouting::needed_by(applied)))
     }
 
-    /// Returns whether the applied rules are still compatible with the configuration of other software on the host.
+    /// Returns whether the applied firewall rules are still compatible with the configuration of other software on the
+    /// host.
     pub async fn fits(&self, kernel: &dyn Kernel) -> Result<bool, KernelError> {
         let Some(applied) = &self.applied else { return Ok(true) };
         Ok(neighbours::fits(applied, &kernel.read_neighbours().await?))

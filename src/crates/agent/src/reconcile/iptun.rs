@@ -1,5 +1,5 @@
-//! The `iptun` reconciler, which adds the IP tunnel to the rules and the policy routing, and enables IP forwarding for
-//! it.
+//! The `iptun` reconciler, which adds the IP tunnel to the firewall rules and the policy routing, and enables IP
+//! forwarding for it.
 
 use super::{
     desired::{Compiled, Desired, Skipped},
@@ -11,8 +11,8 @@ use arctic_host::{
     kernel::{Kernel, Tunnel},
 };
 
-/// Adds the IP tunnel to the compiled rules and engine configuration if the tunnel is licensed, running and needed by a
-/// service.
+/// Adds the IP tunnel to the compiled firewall rules and engine configuration if the tunnel is licensed, running and
+/// needed by a service.
 pub(super) fn complete(compiled: &mut Compiled, desired: &Desired, tunnel: &TunnelState) {
     let allowed = desired.features.allows(IP_TUNNEL);
     compiled.forwarding.ip_tunnel = allowed;
@@ -38,25 +38,25 @@ pub(super) fn complete(compiled: &mut Compiled, desired: &Desired, tunnel: &Tunn
     }
 }
 
-/// The tunnel state after the last pass.
+/// The state of the IP tunnel after the last reconciler pass.
 #[derive(Debug, Default)]
 pub(super) struct IpTunnel {
     applied: Option<Tunnel>,
-    /// The previous tunnel device, which is remembered while the tunnel is unexpectedly down.
+    /// The IP tunnel's previous network device, which is remembered while the tunnel is unexpectedly down.
     lost: Option<Tunnel>,
 }
 
-/// How a pass changed the tunnel, for the log.
+/// How a reconciler pass changed the IP tunnel, for the log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum TunnelChange {
     Unchanged,
     Applied,
-    /// Something else removed the tunnel device, and a new one has replaced it.
+    /// Something else removed the IP tunnel's device, and a new one has replaced it.
     Repaired,
 }
 
 impl IpTunnel {
-    /// Keeps IP forwarding enabled while the tunnel exists or is being recreated.
+    /// Keeps IP forwarding enabled while the IP tunnel exists or is being recreated.
     pub async fn apply(
         &mut self,
         kernel: &dyn Kernel,

@@ -24,19 +24,19 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 
-/// The delay before retrying a link on which no packet socket could be opened.
+/// The delay before a DHCP client retries an interface on which no packet socket could be opened.
 const PORT_RETRY: Duration = Duration::from_secs(1);
 /// The interval at which the wall clock is compared with the monotonic clock. Timers stop while a machine is suspended,
 /// so a difference of more than `SLEPT_MIN` reveals a suspend.
 const WAKE_CHECK: Duration = Duration::from_secs(60);
 const SLEPT_MIN: Duration = Duration::from_secs(30);
-/// How long to wait for a client to release its lease.
+/// How long to wait for a DHCP client to release its lease.
 const RELEASE_MAX: Duration = Duration::from_secs(1);
 
-/// The leased address of each service.
+/// The address that each service's interface has leased via DHCP.
 pub type Leased = BTreeMap<ServiceId, Ipv4Net>;
 
-/// The running DHCP clients.
+/// The running DHCP clients of service interfaces.
 pub struct Leases {
     kernel: Arc<dyn Kernel>,
     clock: Arc<dyn Clock>,
@@ -48,7 +48,7 @@ pub struct Leases {
 struct Running {
     stop: CancellationToken,
     task: JoinHandle<()>,
-    /// A leased address that another device turned out to be using.
+    /// An address leased via DHCP that another device turned out to be using.
     declined: watch::Sender<Option<Ipv4Addr>>,
 }
 
@@ -57,7 +57,7 @@ impl Leases {
         Self { kernel, clock, rng, leased: watch::Sender::default(), running: BTreeMap::new() }
     }
 
-    /// Returns a watch that changes whenever an address is leased or lost.
+    /// Returns a watch that changes whenever a service interface gains or loses a DHCP lease.
     pub fn watch(&self) -> watch::Receiver<Leased> {
         self.leased.subscribe()
     }
@@ -66,7 +66,7 @@ impl Leases {
         self.leased.borrow().get(&service).copied().map(IpNet::V4)
     }
 
-    /// Releases the leases of all services except `wanted`. Call it while their interfaces still exist.
+    /// Releases the DHCP leases of all services except `wanted`. Call it while their interfaces still exist.
     pub async fn keep(&mut self, wanted: &BTreeSet<ServiceId>) {
         let ended: Vec<ServiceId> = self.running.keys().filter(|id| !wanted.contains(id)).copied().collect();
         for service in ended {
@@ -122,7 +122,7 @@ struct LeaseTask {
 
 enum Event {
     Frame(std::io::Result<Vec<u8>>),
-    /// Another device is using the leased address.
+    /// Another device is using the address that the DHCP client has leased.
     Conflict,
     Time,
 }
@@ -196,7 +196,7 @@ async fn receive(port: &mut Option<Box<dyn FramePort>>) -> std::io::Result<Vec<u
     }
 }
 
-/// Sends the client's pending frames, and returns whether all of them were sent.
+/// Sends the DHCP client's pending frames, and returns whether all of them were sent.
 fn send(client: &mut Client, port: &mut Option<Box<dyn FramePort>>) -> bool {
     let mut all = true;
     while let Some(frame) = client.poll_frame() {

@@ -1,4 +1,4 @@
-//! Adapts the rules to the kernel's features and to other software on the host, and reports any conflicts.
+//! Adapts the firewall rules to the kernel's features and to other software on the host, and reports any conflicts.
 
 use super::{
     desired::{Compiled, Skipped, without_listener},
@@ -12,8 +12,8 @@ use arctic_host::kernel::{
 use ipnet::IpNet;
 use std::collections::BTreeSet;
 
-/// Adapts the compiled rules to the kernel features and the other software that were found on the host, and returns the
-/// findings for the operator.
+/// Adapts the compiled firewall rules to the kernel features and the other software that were found on the host, and
+/// returns the findings for the operator.
 pub(super) async fn complete(
     compiled: &mut Compiled,
     found: &Neighbours,
@@ -38,8 +38,8 @@ pub(super) async fn complete(
     Ok(findings)
 }
 
-/// Returns whether an applied ruleset is still compatible with the kernel features and the other software that were
-/// found on the host.
+/// Returns whether an applied firewall ruleset is still compatible with the kernel features and the other software that
+/// were found on the host.
 pub(super) fn fits(ruleset: &Ruleset, found: &Neighbours) -> bool {
     let (place, _) = place_before(&found.rules, ruleset.mask);
     (ruleset.place, &ruleset.bridged, &ruleset.lacks) == (place, &found.bridged, &found.lacks)
@@ -57,7 +57,7 @@ fn preempting_rule(compiled: &mut Compiled, rule: &ForeignRule) -> Finding {
     Finding::new("rule.before", cause, fix)
 }
 
-/// Returns the finding that describes what does not work on a kernel that lacks `expression`.
+/// Returns the finding that describes what does not work on a kernel that lacks the nftables expression `expression`.
 pub fn lacking(expression: Expression) -> Finding {
     let loss = match expression {
         Expression::Socket | Expression::Tproxy => "TCP is not captured",

@@ -24,15 +24,15 @@ use std::{
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct InterfaceSpec {
     pub service: ServiceId,
-    /// Whether the interface should be up. While no traffic may be carried, the interface is kept but is down.
+    /// Whether the service interface should be up. While no traffic may be carried, the interface is kept but is down.
     pub up: bool,
     pub addresses: BTreeSet<IpNet>,
-    /// Whether the interface gets its address from DHCP.
+    /// Whether the service interface gets its address from DHCP.
     pub leases: bool,
 }
 
 impl InterfaceSpec {
-    /// Returns a pending condition if the interface is not ready yet although nothing has failed.
+    /// Returns a pending condition if the service interface is not ready yet although nothing has failed.
     pub(super) fn shortfall(&self, worked: &InterfaceOutcome) -> Option<Skipped> {
         let (reason, message) = match worked.facts.get(&self.service) {
             None => ("NOT_CREATED", "the service's interface has not been created yet"),
@@ -54,10 +54,11 @@ impl InterfaceSpec {
     }
 }
 
-/// One step of an interface plan. Steps run in order, and each concerns one interface.
+/// One step of the plan that brings the service interfaces to their desired state. Steps run in order, and each
+/// concerns one interface.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum InterfaceStep {
-    /// Removes the interface with this name.
+    /// Removes the service interface with this name.
     Remove(String),
     Set(Interface),
 }
@@ -65,12 +66,12 @@ pub enum InterfaceStep {
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct InterfacePlan {
     pub steps: Vec<InterfaceStep>,
-    /// The interfaces that the host should have after all steps have run.
+    /// The service interfaces that the host should have after all steps of the plan have run.
     pub wanted: BTreeMap<ServiceId, Interface>,
     pub skipped: BTreeMap<ServiceId, Skipped>,
 }
 
-/// Returns the interfaces that `desired` requires, and the services whose interface the license does not allow.
+/// Returns the service interfaces that `desired` requires, and the services whose interface the license does not allow.
 pub fn interface_specs(desired: &Desired) -> (Vec<InterfaceSpec>, BTreeMap<ServiceId, Skipped>) {
     let here = |s: &&Service| s.body.requires_interface && Some(s.body.source_peer_id) == desired.local;
     let here = desired.services.iter().filter(here);
@@ -88,8 +89,8 @@ pub fn interface_specs(desired: &Desired) -> (Vec<InterfaceSpec>, BTreeMap<Servi
     (here.map(spec).collect(), BTreeMap::new())
 }
 
-/// Plans the steps that change the interfaces of `host` to match `specs`. `parent` is the `PARENT_INTERFACE` setting,
-/// and `default_link` is the index of the link that has the default route.
+/// Plans the steps that change the service interfaces of `host` to match `specs`. `parent` is the `PARENT_INTERFACE`
+/// setting, and `default_link` is the index of the link that has the default route.
 pub fn plan_interfaces(
     specs: &[InterfaceSpec],
     host: &HostFacts,
@@ -214,31 +215,32 @@ fn nets(spec: &InterfaceSpec) -> String {
     if nets.is_empty() { "the service".to_owned() } else { nets.join(" or ") }
 }
 
-/// The outcome of one reconciliation of the interfaces.
+/// The outcome of one reconciliation of the service interfaces.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct InterfaceOutcome {
-    /// One log line for each change that was made.
+    /// One log line for each change that the `network` reconciler made.
     pub lines: Vec<String>,
-    /// The interfaces that were restored after something else had changed them.
+    /// The service interfaces that were restored after something else had changed them.
     pub repaired: Vec<String>,
     pub skipped: BTreeMap<ServiceId, Skipped>,
     pub facts: BTreeMap<ServiceId, InterfaceFacts>,
-    /// This host's local networks that fall under a broader route, such as 0.0.0.0/0, rather than a route for that
-    /// network.
+    /// This host's local networks that match only a broader service route, such as 0.0.0.0/0, and no route that names
+    /// them.
     pub own_networks: BTreeSet<IpNet>,
     pub findings: Vec<Finding>,
-    /// The first error that the kernel returned.
+    /// The first error that the kernel returned while the service interfaces were reconciled.
     pub failure: Option<String>,
 }
 
-/// The interfaces that this agent last applied.
+/// The service interfaces that this agent last applied.
 #[derive(Debug, Default)]
 pub struct Network {
     applied: BTreeMap<ServiceId, Interface>,
 }
 
 impl Network {
-    /// Brings the interfaces to their desired state. A kernel error for one interface does not block the others.
+    /// Brings the service interfaces to their desired state. A kernel error for one interface does not block the
+    /// others.
     pub async fn work(
         &mut self,
         kernel: &dyn Kernel,
@@ -353,8 +355,8 @@ fn own_routes(desired: &Desired) -> impl Iterator<Item = &Route> {
     desired.services.iter().filter(|s| Some(s.body.source_peer_id) == desired.local).flat_map(|s| &s.body.routes)
 }
 
-/// Returns this host's local networks that fall under a broader route, such as 0.0.0.0/0, rather than a route for that
-/// network. The gateway's address counts as a local network if it lies outside all of the others.
+/// Returns this host's local networks that match only a broader service route, such as 0.0.0.0/0, and no route that
+/// names them. The gateway's address counts as a local network if it lies outside all of the others.
 fn own_networks(desired: &Desired, host: &HostFacts, gateway: Option<IpAddr>) -> BTreeSet<IpNet> {
     let mut networks = host.networks();
     networks.extend(gateway.filter(|ip| network_of(&networks, *ip).is_none()).map(IpNet::from));
@@ -378,8 +380,8 @@ fn requests(
     up.filter_map(|(service, wanted)| Some((*service, request(wanted)?))).collect()
 }
 
-/// Removes addresses from the plan until a probe has found them free. An interface keeps an address that it already
-/// has, unless a probe finds a conflict.
+/// Removes addresses from the planned service interfaces until an address conflict probe has found them free. An
+/// interface keeps an address that it already has, unless a probe finds a conflict.
 fn hold_back(plan: &mut InterfacePlan, host: &HostFacts, probe_results: &BTreeMap<ServiceId, ProbeResult>) {
     for (service, wanted) in plan.wanted.iter_mut().filter(|(_, wanted)| wanted.up) {
         let link = host.links.values().find(|link| link.is_of(*service) && link.parent == wanted.carrier);
@@ -393,7 +395,8 @@ fn hold_back(plan: &mut InterfacePlan, host: &HostFacts, probe_results: &BTreeMa
     plan.steps = steps(&plan.wanted, host);
 }
 
-/// Converts a probe result that blocks a service's traffic into a condition and, unless it is only pending, a finding.
+/// Converts an address probe result that blocks a service's traffic into a condition and, unless it is only pending, a
+/// finding.
 fn obstacle(
     service: ServiceId,
     probe_result: &ProbeResult,

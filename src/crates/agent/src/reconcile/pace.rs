@@ -12,15 +12,16 @@ const REST_FACTOR: u32 = 3;
 /// The timers of the reconciler loop (operations.md §2).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Pace {
-    /// How long to wait for further changes, so that a burst is handled in one pass.
+    /// How long the reconciler loop waits for further changes to the desired state, so that a burst is handled in one
+    /// pass.
     pub coalesce: Duration,
     /// The longest pause after a reconciler pass. The pause is otherwise [`REST_FACTOR`] times the duration of the
     /// pass. It keeps a long burst of large changes from overloading the host, while an isolated change is applied at
     /// once.
     pub rest_longest: Duration,
-    /// The minimum interval between interface checks that link changes trigger.
+    /// The minimum interval between the checks of service interfaces that kernel link changes trigger.
     pub links: Duration,
-    /// The interval between full passes when nothing changes.
+    /// The interval between full reconciler passes when nothing changes.
     pub resync: Duration,
     pub liveness: Duration,
     pub retry_first: Duration,
@@ -48,11 +49,11 @@ impl Pace {
     }
 }
 
-/// Whether a pass rewrites the nftables tables even if the kernel should already have the right rules.
+/// Whether a reconciler pass rewrites the nftables tables even if the kernel should already have the right rules.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Rewrite {
     Always,
-    /// Rewrites the tables only if the rules have changed or the kernel is known to differ.
+    /// Rewrites the nftables tables only if the rules have changed or the kernel is known to differ.
     IfChanged,
 }
 
@@ -83,8 +84,8 @@ impl Changes {
     }
 }
 
-/// Schedules interface checks after link changes. The checks are prompt but rate-limited, because the agent's own work
-/// also changes links.
+/// Schedules checks of the service interfaces after kernel link changes. The checks are prompt but rate-limited,
+/// because the agent's own work also changes links.
 #[derive(Default)]
 pub(super) struct LinkChecks {
     last: Option<Instant>,

@@ -16,12 +16,12 @@ use tokio::{
     time::sleep,
 };
 
-/// The delay before probing again after a conflict was found.
+/// The delay before probing again after an address conflict was found.
 const REPROBE_INTERVAL: Duration = Duration::from_secs(30);
-/// The delay before probing again after a probe could not be sent.
+/// The delay before probing again after an address conflict probe could not be sent.
 const RETRY: Duration = Duration::from_secs(1);
 
-/// The addresses and the gateway to probe for one interface.
+/// The addresses and the gateway to probe for one service interface.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ProbeRequest {
     /// The name of the service's interface.
@@ -39,7 +39,7 @@ pub struct ProbeResult {
     /// The gateway's address if the gateway responds to the parent interface but not to the service's interface, which
     /// suggests that the network allows only one MAC address.
     pub one_mac: Option<IpAddr>,
-    /// The error that prevented the probe.
+    /// The error that prevented the address conflict probe.
     pub failure: Option<KernelError>,
 }
 
@@ -56,13 +56,13 @@ impl Probes {
         Self { kernel, results: watch::Sender::default(), running: BTreeMap::new() }
     }
 
-    /// Returns a watch that changes with every new probe result.
+    /// Returns a watch that changes with every new result of an address conflict probe.
     pub fn watch(&self) -> watch::Receiver<ProbeResults> {
         self.results.subscribe()
     }
 
-    /// Returns the probe result for exactly these addresses and this interface, or an empty result if there is none
-    /// yet.
+    /// Returns the address conflict probe's result for exactly these addresses and this interface, or an empty result
+    /// if there is none yet.
     pub fn result(&self, service: ServiceId, request: &ProbeRequest) -> ProbeResult {
         let results = self.results.borrow();
         results
@@ -72,7 +72,7 @@ impl Probes {
             .unwrap_or_default()
     }
 
-    /// Starts the given probes and cancels all others.
+    /// Starts the given address conflict probes and cancels all others.
     pub fn ask(&mut self, requests: BTreeMap<ServiceId, ProbeRequest>) {
         self.running.retain(|service, (running, task)| {
             let goes_on = requests.get(service) == Some(running);
@@ -99,7 +99,7 @@ impl Drop for Probes {
     }
 }
 
-/// Probes repeatedly and publishes each result, until no conflict or error remains.
+/// Probes a service interface's addresses repeatedly and publishes each result, until no conflict or error remains.
 async fn ask(kernel: Arc<dyn Kernel>, service: ServiceId, request: ProbeRequest, results: watch::Sender<ProbeResults>) {
     let mut result = ProbeResult::default();
     loop {
@@ -118,8 +118,8 @@ async fn ask(kernel: Arc<dyn Kernel>, service: ServiceId, request: ProbeRequest,
     }
 }
 
-/// Probes the addresses concurrently. An address that was once found free belongs to the service and is not probed
-/// again.
+/// Probes a service interface's addresses for conflicts, all at the same time. An address that was once found free
+/// belongs to the service and is not probed again.
 async fn probe_addresses(
     kernel: &Arc<dyn Kernel>,
     request: &ProbeRequest,

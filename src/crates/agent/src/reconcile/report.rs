@@ -40,7 +40,7 @@ impl Report {
         log!(warn, self.reconciler, text);
     }
 
-    /// Counts and logs the repair of state that something else had changed.
+    /// Counts and logs the repair of kernel state that something else had changed.
     pub fn repaired(&mut self, text: &str) {
         self.status.drift_repairs += 1;
         let event = "drift.repaired";
@@ -54,7 +54,7 @@ impl Report {
         }
     }
 
-    /// Records the outcome of a finished pass.
+    /// Records the outcome of a finished reconciler pass.
     pub fn passed(&mut self, outcome: Result<(), &str>, at: UnixTime, took_ms: u64) {
         self.status.passes += 1;
         self.status.last_pass_ms = took_ms;
@@ -68,7 +68,7 @@ impl Report {
         }
     }
 
-    /// Replaces the set of skipped objects and their reasons, and logs the differences.
+    /// Replaces the set of objects that this reconciler skips and the reasons for that, and logs the differences.
     pub fn skipped(&mut self, now: BTreeMap<String, String>) {
         for (object, reason) in &now {
             if self.skipped.get(object) != Some(reason) {

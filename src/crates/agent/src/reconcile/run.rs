@@ -40,17 +40,17 @@ const MARKS_KEPT_WITHIN: Duration = Duration::from_secs(1);
 #[derive(Debug, Clone)]
 pub struct Settings {
     pub mask: MarkMask,
-    /// The `PARENT_INTERFACE` setting.
+    /// The `PARENT_INTERFACE` setting, which names the parent of the services' MACVLAN interfaces.
     pub parent_interface: Option<String>,
     /// The random number generator for the DHCP clients.
     pub lease_rng: Rng,
-    /// Whether a clean shutdown removes the tables, rules and routes (`ON_STOP=clear`).
+    /// Whether a clean shutdown removes Arctic's nftables tables, policy rules and kernel routes (`ON_STOP=clear`).
     pub clear_on_stop: bool,
     /// Whether the engines are about to start. If so, the kernel state of the previous agent process stays until they
     /// have started or failed, because open connections still depend on its rules.
     pub awaits_engines: bool,
-    /// A token that is cancelled before a reload. The loop then stops without changing the kernel state, which the new
-    /// process takes over.
+    /// A token that is cancelled before a reload. The reconciler loop then stops without changing the kernel state,
+    /// which the new process takes over.
     pub hands_over: CancellationToken,
     /// The collection of findings to which the reconcilers add problems for `doctor`.
     pub findings: Findings,
@@ -59,7 +59,7 @@ pub struct Settings {
     /// The watch on which the engines get their configuration.
     pub forwarding: Publisher,
     pub tunnel: watch::Receiver<TunnelState>,
-    /// Whether the TCP engine, rather than the kernel, decides when a client gets its SYN-ACK
+    /// Whether Arctic's TCP proxy, rather than the kernel, decides when a client gets its SYN-ACK
     /// (`Ruleset::engine_answers`). The value is read when the engine state changes.
     pub engine_answers: watch::Receiver<bool>,
     pub pace: Pace,
@@ -103,7 +103,8 @@ pub struct Reconcile<S> {
     tunnel: IpTunnel,
     reports: Reports,
     failures_in_a_row: u32,
-    /// Whether the routes have changed since the NAT bindings were last checked against them.
+    /// Whether the service routes have changed since the kernel's NAT bindings (conntrack entries) were last checked
+    /// against them.
     has_stale_bindings: bool,
     /// The desired state that the last reconciler pass applied, if that pass succeeded.
     settled: Option<Desired>,
@@ -129,12 +130,12 @@ enum Wake {
     Links,
     Engines,
     Changed(Change),
-    /// The pending changes are due to be applied.
+    /// The reconcilers are due to apply the pending changes to the desired state.
     Act,
     Hint,
 }
 
-/// The deadlines of the loop's timers.
+/// The deadlines of the reconciler loop's timers.
 struct Due {
     pass: Instant,
     liveness: Instant,
@@ -179,8 +180,8 @@ impl<S: Source> Reconcile<S> {
         self.settings.forwarding.subscribe()
     }
 
-    /// Runs the loop until `stop` is cancelled, and then removes or keeps the kernel state according to the settings.
-    /// Dropping the future instead is not cancel-safe.
+    /// Runs the reconciler loop until `stop` is cancelled, and then removes or keeps the kernel state according to the
+    /// settings. Dropping the future instead is not cancel-safe.
     pub async fn run(mut self, mut engines: watch::Receiver<EngineState>, stop: CancellationToken) {
         self.reports.network.info("started");
         self.reports.tproxy.info("started");
@@ -292,8 +293,8 @@ impl<S: Source> Reconcile<S> {
         }
     }
 
-    /// Returns whether the last pass succeeded with the current input, apart from the revision number. Most commits
-    /// concern unrelated data, such as the status of peers.
+    /// Returns whether the last reconciler pass succeeded with the current input, apart from the store's revision
+    /// number. Most commits concern unrelated data, such as the status of peers.
     fn is_settled(&mut self) -> bool {
         let (Ok(now), Some(settled)) = (self.source.desired(), &self.settled) else { return false };
         let revision = now.revision;
@@ -333,8 +334,8 @@ impl<S: Source> Reconcile<S> {
         });
     }
 
-    /// Refreshes the expiring nftables element that tells the rules that the agent is alive. This is needed only while
-    /// traffic is captured, because no other rule depends on the element.
+    /// Refreshes the expiring nftables element that tells the firewall rules that the agent is alive. This is needed
+    /// only while traffic is captured, because no other rule depends on the element.
     async fn feed_liveness(&mut self) -> Result<(), KernelError> {
         if self.firewall.applied().is_none_or(|ruleset| ruleset.captures.is_empty()) {
             return Ok(());
@@ -362,8 +363,8 @@ impl<S: Source> Reconcile<S> {
         }
     }
 
-    /// Deletes stale NAT bindings. This reads the whole conntrack table, so it runs with the periodic refresh of the
-    /// nftables liveness element instead of in every pass.
+    /// Deletes the NAT bindings (conntrack entries) that no longer match the service routes. This reads the whole
+    /// conntrack table, so it runs with the periodic refresh of the nftables liveness element instead of in every pass.
     async fn delete_stale_bindings(&mut self) {
         if std::mem::take(&mut self.has_stale_bindings) {
             let has_tunnel = self.firewall.applied().is_some_and(|ruleset| ruleset.tunnel.is_some());

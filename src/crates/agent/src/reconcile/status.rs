@@ -41,7 +41,7 @@ json_words! {
 pub struct Condition {
     pub reconciler: Reconciler,
     pub status: ConditionStatus,
-    /// A machine-readable reason, such as `APPLIED` or `TRANSPORT_UNAVAILABLE`.
+    /// The machine-readable reason for a service's condition, such as `APPLIED` or `TRANSPORT_UNAVAILABLE`.
     pub reason: String,
     pub message: String,
     /// The version of the service that this condition describes.
@@ -62,9 +62,9 @@ impl Condition {
 
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct ReconcilerStatus {
-    /// The time of the last successful pass, or `None` if no pass has succeeded yet.
+    /// The time of a reconciler's last successful pass, or `None` if no pass has succeeded yet.
     pub last_success: Option<UnixTime>,
-    /// The reason why the last pass failed, or `None` if it succeeded.
+    /// The reason why a reconciler's last pass failed, or `None` if it succeeded.
     pub failure: Option<String>,
     pub passes: u64,
     pub failures: u64,
@@ -77,7 +77,7 @@ pub struct ReconcilerStatus {
 pub struct InterfaceFacts {
     pub mac: Mac,
     pub up: bool,
-    /// The interface's first IPv4 address.
+    /// The service interface's first IPv4 address.
     pub ipv4: Option<IpNet>,
     pub ipv6: Option<IpNet>,
 }
@@ -90,17 +90,17 @@ pub struct Status {
     pub iptun: ReconcilerStatus,
     /// The conditions of each service for which this peer is the source or the target.
     pub conditions: BTreeMap<ServiceId, Vec<Condition>>,
-    /// The existing interfaces of outgoing services.
+    /// The existing interfaces of the services whose source is this peer.
     pub interfaces: BTreeMap<ServiceId, InterfaceFacts>,
-    /// The fwmarks of outgoing services, shifted into the mask.
+    /// The fwmarks of the services whose source is this peer, shifted into the bits of `FWMARK_MASK`.
     pub fwmarks: BTreeMap<ServiceId, u32>,
-    /// The active target peer of each outgoing service.
+    /// The active target peer of each service whose source is this peer.
     pub targets: BTreeMap<ServiceId, PeerId>,
     /// The store revision of the last pass that succeeded in every reconciler.
     pub applied_revision: u64,
     /// The ruleset that is currently installed in the nftables tables.
     pub ruleset: Arc<Ruleset>,
-    /// The host's IP forwarding settings after the last pass.
+    /// The host's IP forwarding settings after the last reconciler pass.
     pub ip_forwarding: IpForwarding,
 }
 

@@ -1,4 +1,5 @@
-//! Tests that the rules agree with the routes, and that the loop behaves correctly when the kernel fails.
+//! Tests that the firewall rules agree with the service routes, and that the reconciler loop behaves correctly when the
+//! kernel fails.
 //!
 //! The loop runs on a paused clock, so every duration in these tests is virtual time.
 

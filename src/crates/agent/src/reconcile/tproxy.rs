@@ -31,7 +31,7 @@ impl EngineState {
 /// The sender of the configuration snapshot that the engines watch. It outlives the reconcilers if the engines do.
 pub type Publisher = Arc<watch::Sender<Arc<Forwarding>>>;
 
-/// The numbers of services that a new snapshot added, changed and removed, for the log.
+/// The numbers of services that a new engine configuration added, changed and removed, for the log.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Published {
     pub added: usize,

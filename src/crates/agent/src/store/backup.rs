@@ -145,12 +145,12 @@ impl Backup {
         license_in(&self.content)
     }
 
-    /// Changes the in-memory copy of the backup. The backup file is not modified.
+    /// Runs `f` to change the in-memory copy of the backup's database. The backup file is not modified.
     pub fn write<T>(&self, f: impl FnOnce(&Tx<'_>) -> Result<T, StoreError>) -> Result<T, StoreError> {
         f(&Tx { view: View { connection: &self.content, parsed: &ParsedServices::default(), kept: None } })
     }
 
-    /// Writes the database, without the identity and host files, to `path` and syncs it to disk.
+    /// Writes the backup's database, without the identity and host files, to `path` and syncs it to disk.
     pub fn write_database(&self, path: &Path) -> Result<(), StoreError> {
         remove_if_present(path)?;
         remove_if_present(&with_suffix(path, "-journal"))?;

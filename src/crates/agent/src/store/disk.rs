@@ -15,13 +15,13 @@ use std::{
     sync::{Arc, Mutex},
 };
 
-/// The source name of the findings about the database's disk.
+/// The source label under which `doctor` findings about the database's disk are filed.
 const FINDING_SOURCE: &str = "database";
 
 pub(super) struct Disk {
     path: PathBuf,
-    /// The write connection, or `None` while the database cannot be opened for writing. Every write tries to open it
-    /// again.
+    /// The SQLite write connection, or `None` while the database cannot be opened for writing. Every write tries to
+    /// open it again.
     writer: Option<Connection>,
     reader: Arc<Mutex<Reader>>,
     findings: Findings,
@@ -73,7 +73,8 @@ impl Disk {
         self.refuses
     }
 
-    /// Runs a write and returns whether it changed anything. The outcome also updates the findings about the disk.
+    /// Runs a database write and returns whether it changed anything. The outcome also updates the findings about the
+    /// disk.
     pub fn write(&mut self, f: impl FnOnce(&mut Connection) -> rusqlite::Result<bool>) -> Result<bool, StoreError> {
         let written = match self.writer() {
             Ok(writer) => f(writer).map_err(|e| {
@@ -102,7 +103,7 @@ impl Disk {
         }
     }
 
-    /// Closes the connections and serves reads from a copy in memory. A connection that has once found the disk
+    /// Closes the SQLite connections and serves reads from a copy in memory. A connection that has once found the disk
     /// read-only never recovers.
     fn fall_back_to_memory(&mut self) {
         if let Ok(copy) = read_into_memory(&self.path) {
@@ -111,7 +112,7 @@ impl Disk {
         }
     }
 
-    /// Returns the write connection, and opens it first if necessary.
+    /// Returns the SQLite write connection, and opens it first if necessary.
     fn writer(&mut self) -> Result<&mut Connection, StoreError> {
         let opened = match self.writer.take() {
             Some(writer) => writer,

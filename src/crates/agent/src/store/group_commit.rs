@@ -1,4 +1,4 @@
-//! Group commit, which lets concurrent writes share one sync to disk.
+//! Group commit, which lets concurrent database writes share one sync to disk.
 //!
 //! Every write is submitted to a queue. One submitter at a time is the leader. It runs the queued writes, each in its
 //! own savepoint, commits once, notifies their submitters, and passes the lead to the first submitter that is still
@@ -15,14 +15,14 @@ use std::{
 };
 use tokio::sync::{oneshot, watch};
 
-/// The maximum number of writes in one commit. The rest wait for the next commit, which bounds the latency of the
-/// first.
+/// The maximum number of database writes in one group commit. The rest wait for the next commit, which bounds the
+/// latency of the first.
 const BATCH_MAX_WRITES: usize = 256;
 
-/// A callback that reports the result of the commit to a submitter.
+/// A callback that reports the result of a group commit to the caller that submitted a write.
 type Notify = Box<dyn FnOnce(Result<(), Arc<StoreError>>) + Send>;
-/// A queued write. It runs in a savepoint, or is skipped if it is given no transaction. It returns whether to keep its
-/// changes, and the callback that notifies its submitter.
+/// A database write that is queued for the next group commit. It runs in a savepoint, or is skipped if it is given no
+/// transaction. It returns whether to keep its changes, and the callback that notifies its submitter.
 type Job = Box<dyn FnOnce(Option<&Tx<'_>>) -> (bool, Notify) + Send>;
 
 pub(super) struct GroupCommit {
@@ -35,8 +35,8 @@ pub(super) struct GroupCommit {
 #[derive(Default)]
 struct Queue {
     waiting: VecDeque<Waiting>,
-    /// Whether a writer is currently the leader, which commits the queued writes. If there is no leader, the queue is
-    /// empty.
+    /// Whether a writer is currently the group commit's leader, which commits the queued database writes. If there is
+    /// no leader, the queue is empty.
     is_led: bool,
 }
 
@@ -69,8 +69,8 @@ impl Drop for Lead {
 }
 
 impl Store {
-    /// Runs `f` in a transaction that is durable when this function returns. If `f` returns an error, its changes are
-    /// rolled back. Writes that arrive during a commit share the next commit.
+    /// Runs `f` in a database transaction that is durable when this function returns. If `f` returns an error, its
+    /// changes are rolled back. Writes that arrive during a commit share the next commit.
     pub async fn write<T, E, F>(&self, f: F) -> Result<T, E>
     where
         T: Send + 'static,
@@ -86,7 +86,7 @@ impl Store {
                     (Some(Err(e)), _) => Err(e),
                     (Some(Ok(value)), Ok(())) => Ok(value),
                     (_, Err(error)) => Err(error.for_each_writer().into()),
-                    (None, Ok(())) => Err(StoreError::Commit("the write was not run".into()).into()),
+                    (None, Ok(())) => Err(StoreError::Commit("the database write was not run".into()).into()),
                 };
                 // The send fails if the caller has gone, and then nobody needs the result.
                 drop(notify.send(outcome));
@@ -115,7 +115,8 @@ impl GroupCommit {
         Self { disk: Mutex::new(disk), parsed: ParsedServices::default(), queue, revision }
     }
 
-    /// Queues a write. Returns the leader role if there is no leader, in which case the caller must commit the queue.
+    /// Queues a database write for the group commit. Returns the leader role if there is no leader, in which case the
+    /// caller must commit the queue.
     fn submit(self: &Arc<Self>, job: Job, give: oneshot::Sender<Lead>) -> Option<Lead> {
         let mut queue = self.queue();
         queue.waiting.push_back(Waiting { job, lead: Some(give) });
@@ -123,7 +124,7 @@ impl GroupCommit {
         (!is_led).then(|| Lead(Some(self.clone())))
     }
 
-    /// Commits one batch from the front of the queue.
+    /// Commits one batch of database writes from the front of the group commit queue.
     fn commit_batch(&self) {
         let (batch, unled): (Vec<Job>, Vec<_>) = {
             let waiting = &mut self.queue().waiting;
@@ -136,8 +137,8 @@ impl GroupCommit {
         drop(unled);
     }
 
-    /// Passes the leader role to a waiting submitter, or gives it up if the queue is empty. Returns false if writes are
-    /// queued but none of their submitters is still waiting.
+    /// Passes the group commit's leader role to a caller whose write is queued, or gives it up if the queue is empty.
+    /// Returns false if writes are queued but none of their callers is still waiting.
     fn pass_on_lead(self: &Arc<Self>) -> bool {
         let mut queue = self.queue();
         if queue.waiting.is_empty() {
@@ -153,7 +154,7 @@ impl GroupCommit {
         false
     }
 
-    /// Runs one batch of writes, commits it and notifies the submitters.
+    /// Runs one batch of database writes, commits it and notifies the callers that submitted them.
     fn run(&self, disk: &mut Disk, batch: Vec<Job>) {
         let mut notifiers = Vec::with_capacity(batch.len());
         let mut jobs = batch.into_iter();
@@ -229,8 +230,8 @@ mod tests {
 
     const LOAD: u64 = 300;
 
-    /// Starts a chain of writes in which each queues the next before it finishes. Returns how many writes had run when
-    /// the first one returned.
+    /// Starts a chain of database writes in which each queues the next before it finishes. Returns how many writes had
+    /// run when the first one returned.
     fn one_after_another(store: Store, ran: Arc<AtomicU64>) -> Pin<Box<dyn Future<Output = u64> + Send>> {
         Box::pin(async move {
             let (next, counted) = (store.clone(), ran.clone());

@@ -18,7 +18,8 @@ use std::collections::BTreeSet;
 
 const COLUMNS: &str = "kind, id, owner, version, deleted, body, signature";
 
-/// Implements `LedgerView`, so that `View` and `Tx` share the same read methods.
+/// Implements `LedgerView`, so that the store's read snapshot (`View`) and write transaction (`Tx`) share the same read
+/// methods.
 macro_rules! reads {
     ($reader:ty) => {
         #[inherent]

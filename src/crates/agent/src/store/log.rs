@@ -80,7 +80,7 @@ fn u32_at(bytes: &[u8], at: usize) -> u32 {
     bytes[at..at + 4].iter().fold(0, |number, byte| number << 8 | u32::from(*byte))
 }
 
-/// Returns every application id that appears in the log's copies of the first page.
+/// Returns every SQLite application id that appears in the write-ahead log's copies of the database's first page.
 fn numbers_in(log: &Path) -> io::Result<Vec<u32>> {
     let mut log = BufReader::new(File::open(log)?);
     let mut header = [0; HEADER_BYTES];

@@ -50,7 +50,7 @@ impl View<'_> {
         self.meta(LICENSE)
     }
 
-    /// Returns the persisted state of the license clock.
+    /// Returns the persisted state of the clock by which license expiry is judged.
     pub fn license_clock<T: DeserializeOwned>(&self) -> Result<Option<T>, StoreError> {
         self.meta(LICENSE_CLOCK)
     }
@@ -60,7 +60,7 @@ impl View<'_> {
         Ok(self.meta(LEAVING)?.unwrap_or(false))
     }
 
-    /// Returns the change that will be reverted unless it is confirmed (compose.md §5).
+    /// Returns the change to services that will be reverted unless it is confirmed (compose.md §5).
     pub fn pending_confirm(&self) -> Result<Option<PendingConfirm>, StoreError> {
         Ok(self.meta::<Option<PendingConfirm>>(PENDING_CONFIRM)?.flatten())
     }

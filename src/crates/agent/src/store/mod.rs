@@ -125,7 +125,7 @@ impl StoreError {
         }
     }
 
-    /// Copies a commit error, so that every write in the failed batch can return it.
+    /// Copies the error of a failed group commit, so that every write in the failed batch can return it.
     fn for_each_writer(&self) -> Self {
         match self.disk_refused() {
             Some(reason) => Self::Disk(reason),
@@ -171,7 +171,7 @@ pub struct Store {
     reader: Arc<Mutex<Reader>>,
 }
 
-/// The read-only connection and its cache.
+/// The read-only SQLite connection and its cache of loaded lists.
 struct Reader {
     connection: Connection,
     kept: ReadCache,
@@ -191,7 +191,7 @@ pub struct View<'a> {
     kept: Option<&'a ReadCache>,
 }
 
-/// Write access within one transaction. Reads see the transaction's earlier writes.
+/// Write access to the store within one transaction. Reads see the transaction's earlier writes.
 pub struct Tx<'a> {
     view: View<'a>,
 }
@@ -223,12 +223,14 @@ impl Store {
         allowed_to_block(|| self.writer.disk().settle())
     }
 
-    /// Returns whether the last write failed because of the disk or because another program locked the database.
+    /// Returns whether the last database write failed because of the disk or because another program locked the
+    /// database.
     pub fn is_refused(&self) -> bool {
         allowed_to_block(|| self.writer.disk().refuses())
     }
 
-    /// Returns a watch that changes after every commit that changed something, before the writers get their results.
+    /// Returns a watch that changes after every database commit that changed something, before the writers get their
+    /// results.
     pub fn revision(&self) -> watch::Receiver<Revision> {
         self.writer.revision.subscribe()
     }
@@ -251,7 +253,7 @@ impl Store {
         write.await
     }
 
-    /// Runs `f` on the most recently committed state.
+    /// Runs `f` on the most recently committed state of the store.
     pub fn read<T, E: From<StoreError>>(&self, f: impl FnOnce(&View<'_>) -> Result<T, E>) -> Result<T, E> {
         let reader = lock(&self.reader);
         // Use one transaction so that everything that `f` reads comes from the same snapshot.

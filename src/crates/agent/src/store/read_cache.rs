@@ -1,4 +1,5 @@
-//! A cache of the lists that the read connection has loaded. It serves repeated reads until the next commit.
+//! A cache of the query results that the store's read connection has loaded. It serves repeated reads until the next
+//! commit.
 
 use super::{StoreError, View};
 use arctic_cluster::membership::PeerRow;
@@ -16,7 +17,7 @@ pub(super) struct Lists {
 }
 
 impl View<'_> {
-    /// Returns the cached list at `slot`, or calls `read` if it has not been loaded since the last commit.
+    /// Returns the cached list at `slot`, or calls `read` if it has not been loaded since the last database commit.
     pub(super) fn cached_or_read<T>(
         &self,
         slot: impl Fn(&mut Lists) -> &mut Option<Arc<[T]>>,

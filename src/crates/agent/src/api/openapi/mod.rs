@@ -1,4 +1,4 @@
-//! Generates the document for `GET /v1/openapi.json` from the endpoint table and `schemas`.
+//! Generates the document for `GET /v1/openapi.json` from the API endpoint table and `schemas`.
 
 mod schemas;
 
@@ -78,7 +78,7 @@ fn parameters(endpoint: &Endpoint) -> Vec<Value> {
         parameters.push(header("If-Match", json!({"type": "string", "pattern": "^(\"?[0-9]{1,18}\"?|\\*)$"}), text));
     }
     if endpoint.is_blocked_by_lock() {
-        let text = "The token of the cluster lock. It is required while the lock is held.";
+        let text = "The token of the cluster lock. A write request must carry it while the lock is held.";
         parameters.push(header("X-Arctic-Lock", json!({"type": "string"}), text));
     }
     if endpoint.is_proxied() {
@@ -152,7 +152,7 @@ fn description(status: u16) -> &'static str {
     }
 }
 
-/// Returns every error code that an endpoint can respond with.
+/// Returns every error code that an API endpoint can respond with.
 fn codes(endpoint: &Endpoint) -> BTreeSet<Code> {
     // Every endpoint rejects a wrong recovery token and an oversized body.
     let mut codes = BTreeSet::from([

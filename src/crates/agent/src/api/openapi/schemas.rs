@@ -49,7 +49,7 @@ pub(super) fn parameter(name: &str) -> Value {
         ),
         "limit" => (whole(1, 10_000), "The maximum number of entries to return."),
         "count" => (whole(1, 100), "The number of probes to send over each transport. The default is 5."),
-        "verbose" => (flag(), "This parameter has no effect, because every check is always shown."),
+        "verbose" => (flag(), "This parameter has no effect, because the response always lists every readiness check."),
         "exclude" => (text_of(256), "A comma-separated list of checks to skip."),
         _ => (text(), ""),
     };
@@ -69,7 +69,7 @@ fn request(required: &[&str], fields: impl IntoIterator<Item = (impl Into<String
     json!({"type": "object", "required": required, "properties": properties, "additionalProperties": false})
 }
 
-/// Adds the fields of `More` to a schema as optional fields.
+/// Adds the fields of the type `More` to a JSON schema as optional fields.
 fn extended<More: Schema>(mut schema: Value) -> Value {
     for (name, field) in More::schema()["properties"].as_object().into_iter().flatten() {
         schema["properties"][name] = field.clone();
@@ -79,7 +79,7 @@ fn extended<More: Schema>(mut schema: Value) -> Value {
 
 type Schemas = Vec<(&'static str, Value)>;
 
-/// Returns all schemas, keyed by name.
+/// Returns all JSON schemas of the OpenAPI document, keyed by name.
 pub(super) fn all() -> Value {
     let all = [any(), health(), peers(), services(), routes(), credentials(), cluster(), confirm(), license()];
     all.into_iter().flatten().collect()

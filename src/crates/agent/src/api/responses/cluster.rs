@@ -102,7 +102,7 @@ view! {
         ttl_s: u32,
         expires_at: UnixTime,
         ;
-        /// The lock token, which is sent only to the holder and is null in a dry run
+        /// The cluster lock's token, which is sent only to the holder and is null in a dry run
         token: Option<String>,
     }
 
@@ -114,7 +114,7 @@ view! {
         cleared: Option<ClusterLockView> = nullable(refer("Lock")),
     }
 
-    /// A change that one peer reverts at the deadline unless it is confirmed.
+    /// A change to services that their source peer reverts at a deadline unless it is confirmed.
     pub struct PendingChangeView => PendingChange {
         id: String,
         peer_id: PeerId,

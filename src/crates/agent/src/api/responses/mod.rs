@@ -31,7 +31,8 @@ pub use services::*;
 use serde::Serialize;
 use serde_json::{Value, json};
 
-/// Returns the JSON key of a field, as in `key!(Service.name)`. It does not compile if the response has no such field.
+/// Returns the JSON key of an API response field, as in `key!(Service.name)`. It does not compile if the response has
+/// no such field.
 #[doc(hidden)]
 #[macro_export]
 macro_rules! response_key {
@@ -43,18 +44,18 @@ macro_rules! response_key {
 #[doc(inline)]
 pub use response_key as key;
 
-/// Serializes a view with its keys in alphabetical order, which is how most endpoints send them. A view that is
-/// serialized directly has its keys in the order of its definition.
+/// Serializes a view (the agent's struct for an API response) with its keys in alphabetical order, which is how most
+/// API endpoints send them. A view that is serialized directly has its keys in the order of its definition.
 pub(super) fn sorted(view: &impl Serialize) -> Value {
     json!(view)
 }
 
-/// Converts a view to the response type that a client would read from it.
+/// Converts a view (the agent's struct for an API response) to the response type that a client would read from it.
 pub(super) fn received<V: Serialize + Field>(view: &V) -> V::Read {
     FromJson::read(&sorted(view)).expect("a view serializes each field as the type that its response reads")
 }
 
-/// Expands to a field's explicit schema if it has one, and otherwise to the schema of its type.
+/// Expands to a response field's explicit JSON schema if it has one, and otherwise to the schema of its type.
 macro_rules! schema_of {
     ($type:ty) => {
         <$type as $crate::api::schema::Schema>::schema()
@@ -64,9 +65,11 @@ macro_rules! schema_of {
     };
 }
 
-/// Defines a view and its response as `pub struct View => Response { fields }`.
+/// Defines the agent's struct for an API response (the view) and the client's struct for it as `pub struct View =>
+/// Response { fields }`.
 ///
-/// A field may give its own schema after `=`. The fields after `;` are optional: they are left out when they are `None`.
+/// A field may give its own schema after `=`. The fields after `;` are optional: they are left out when they are
+/// `None`.
 macro_rules! view {
     ($($(#[$meta:meta])* pub struct $view:ident => $response:ident {
         $($(#[doc = $about:literal])? $field:ident: $type:ty $(= $schema:expr)?,)*
@@ -82,14 +85,14 @@ macro_rules! view {
         #[doc = concat!("A [`", stringify!($view), "`] as a client has received it.")]
         #[derive(Clone, Default)]
         pub struct $response {
-            /// The whole object, including the fields that this version does not know.
+            /// The whole JSON object as it was received, including the fields that this version does not know.
             pub json: serde_json::Value,
             $($(#[doc = $about])? pub $field: <$type as super::Field>::Read,)*
             $($($(#[doc = $more_about])? pub $more: Option<<$more_type as super::Field>::Read>,)*)?
         }
 
         impl $view {
-            /// The keys of the fields that are always present, in the order of their definition.
+            /// The JSON keys of the response fields that are always present, in the order of their definition.
             pub const KEYS: &'static [&'static str] = &[$(super::json_key(stringify!($field))),*];
             /// The description of each field, for `arctic explain`.
             pub const ABOUT: &'static [(&'static str, &'static str)] = &[

@@ -1,4 +1,4 @@
-//! Reads responses from JSON. The rules are described in the parent module.
+//! Reads API responses from JSON. The rules are described in the parent module.
 
 use crate::reconcile::{ConditionStatus, Reconciler};
 use arctic_cluster::license::State;
@@ -20,7 +20,8 @@ use std::{
 /// The error for a response that contains a value of the wrong JSON type.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Malformed {
-    /// The path to the value, such as `.services[1].name`. It is empty for the body itself.
+    /// The path to the JSON value that has the wrong type, such as `.services[1].name`. It is empty for the body
+    /// itself.
     path: String,
     expected: &'static str,
 }
@@ -48,10 +49,10 @@ impl std::error::Error for Malformed {}
 
 /// A type that can be read from JSON: a response or the value of one of its fields.
 pub trait FromJson: Default {
-    /// Reads a value that is not null.
+    /// Reads a JSON value of an API response that is not null.
     fn from_json(json: &Value) -> Result<Self, Malformed>;
 
-    /// Reads a value, and returns the default if it is null.
+    /// Reads a JSON value of an API response, and returns the type's default if it is null.
     fn read(json: &Value) -> Result<Self, Malformed> {
         if json.is_null() { Ok(Self::default()) } else { Self::from_json(json) }
     }
@@ -69,7 +70,7 @@ pub trait Response: FromJson {
     }
 }
 
-/// A type that can be a field of a view.
+/// A type that can be a field of a view, which is the agent's struct for an API response.
 pub trait Field {
     /// The type of the corresponding field in the client's response struct.
     type Read: FromJson;

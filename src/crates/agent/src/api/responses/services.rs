@@ -1,4 +1,4 @@
-//! The response types for services, routes and flows, and the extra fields of a response to a write.
+//! The response types for services, routes and flows, and the extra fields of a response to an API write request.
 
 use super::view;
 use crate::{
@@ -115,13 +115,13 @@ view! {
         warnings: Vec<String>,
     }
 
-    /// The fields that `?wait=applied` adds to the response to a write.
+    /// The fields that `?wait=applied` adds to the response to an API write request.
     pub struct AppliedView => Applied {
         applied: bool,
         waiting_for: Vec<UnappliedView>,
     }
 
-    /// A reconciler that has not applied a change yet.
+    /// A reconciler that has not applied a change yet, as listed in the response to a `?wait=applied` request.
     pub struct UnappliedView => Unapplied {
         peer_id: PeerId,
         peer_name: String,
@@ -131,8 +131,8 @@ view! {
         message: String,
     }
 
-    /// The `notices` field of a response, which reports a write's side effects on a host, such as enabling IP
-    /// forwarding.
+    /// The `notices` field of a response, which reports an API write request's side effects on a host, such as enabling
+    /// IP forwarding.
     pub struct NoticesView => Notices {
         notices: Vec<String>,
     }

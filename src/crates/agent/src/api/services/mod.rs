@@ -1,5 +1,5 @@
-//! The service endpoints (api.md §5). Reads use the local copy, and writes are forwarded to the owner, which is the
-//! source peer.
+//! The service API endpoints (api.md §5). Read requests use this agent's copy of a service, and write requests are
+//! forwarded to the owner, which is the source peer.
 
 mod names;
 mod request;
@@ -169,8 +169,8 @@ fn ends(r: &Request, service: &Service) -> (PeerId, PeerId) {
     (service.body.source_peer_id, used.unwrap_or(service.body.target_peer_id))
 }
 
-/// Completes the response to a write of a service that this agent owns. With `?wait=applied`, it first waits until the
-/// change is applied. If a peer forwarded the write, a response header names the written record.
+/// Completes the response to an API request that changes a service that this agent owns. With `?wait=applied`, it first
+/// waits until the change is applied. If a peer forwarded the write, a response header names the written record.
 pub(super) async fn finish(r: &Request, answer: ApiAnswer, service: &Service) -> ApiResult {
     let (source, target) = ends(r, service);
     let written_service = WrittenService { service: service.id, version: Some(service.version), source, target };
@@ -178,7 +178,7 @@ pub(super) async fn finish(r: &Request, answer: ApiAnswer, service: &Service) ->
     forward::name_written(r, answer, kind::SERVICE, &service.id.to_string())
 }
 
-/// Forwards a write of a service or its routes to the source peer, and returns that peer's response.
+/// Forwards an API request that changes a service or its routes to the source peer, and returns that peer's response.
 pub(super) async fn to_source(r: &Request, service: &Service) -> ApiResult {
     let (source, target) = ends(r, service);
     if !r.node().store().read(|v| v.peer(source))?.is_some_and(|p| p.trusted) {
@@ -219,8 +219,8 @@ fn check_targets(view: &View<'_>, body: &ServiceBody) -> Result<(), Refused> {
     targets.iter().try_for_each(|target| trusted(view, &target.to_string(), "target").map(drop))
 }
 
-/// Finds the peer for one end of a service, which must be trusted and not merely discovered. `end` is "source" or
-/// "target", for the error message.
+/// Finds the source peer or the target peer for a service. The peer must be trusted and not merely discovered. `end` is
+/// "source" or "target", for the error message.
 fn trusted(view: &View<'_>, text: &str, end: &str) -> Result<PeerRow, Refused> {
     let unknown = || not_found(format!("{end} peer not found: `{}`", clip(text)));
     let id: PeerId = text.parse().map_err(|_| unknown())?;

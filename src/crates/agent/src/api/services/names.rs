@@ -11,7 +11,7 @@ const LABEL_MAX_CHARS: usize = 24;
 const ID_TRIES_PER_MS: u64 = 32;
 const ID_TRIES_MAX: u64 = 4096;
 
-/// Returns `<source>-to-<target>`, with a number appended if that name is taken.
+/// Returns the default service name `<source>-to-<target>`, with a number appended if that name is taken.
 pub(super) fn default_name(tx: &Tx<'_>, source: PeerId, target: &PeerRow) -> Result<String, Refused> {
     let source_label = tx.peer(source)?.map_or_else(|| id_label(source), |row| label(&row));
     let base = format!("{source_label}-to-{}", label(target));

@@ -24,7 +24,7 @@ pub(in crate::api) fn in_order(service: &Service) -> Vec<RouteView> {
     compiled.iter().filter_map(|c| by_id.get(&c.route?).copied().map(RouteView::of)).collect()
 }
 
-/// The state, besides the service itself, that is needed to build a service's view.
+/// The state, besides the service itself, that is needed to build a service's API representation.
 pub(in crate::api) struct ViewContext<'a> {
     /// The names of the trusted peers.
     names: BTreeMap<PeerId, String>,
@@ -36,8 +36,8 @@ pub(in crate::api) struct ViewContext<'a> {
 }
 
 impl ViewContext<'_> {
-    /// Calls `f` with the state that is needed to build service views. The reconciler status is borrowed, because
-    /// copying it takes longer than serving most requests.
+    /// Calls `f` with the state that is needed to build the API representation of services. The reconciler status is
+    /// borrowed, because copying it takes longer than serving most requests.
     pub(in crate::api) fn with<T>(
         r: &Request,
         f: impl FnOnce(&ViewContext<'_>) -> Result<T, Refused>,

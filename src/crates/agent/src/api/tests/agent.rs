@@ -38,7 +38,7 @@ use tokio_util::sync::CancellationToken;
 
 pub(super) const START: UnixTime = UnixTime::from_secs(1_800_000_000);
 pub(super) const DAY: Duration = Duration::from_secs(86_400);
-/// The deadline for everything that must happen. It is generous, so that a slow machine does not fail a test.
+/// How long a test waits for any expected event. It is generous, so that a slow machine does not fail a test.
 pub(super) const DEADLINE: Duration = Duration::from_secs(60);
 pub(super) const RECOVERY: &str = "recovery-token-of-a-test";
 
@@ -328,7 +328,7 @@ pub(super) struct Reply {
     pub(super) status: u16,
     pub(super) headers: HeaderMap,
     pub(super) text: String,
-    /// The parsed body, which is null if the text is not JSON.
+    /// The parsed response body, which is null if the text is not JSON.
     pub(super) body: Value,
 }
 
@@ -347,7 +347,7 @@ impl Reply {
     }
 }
 
-/// An HTTP client for one agent, which sends the token if it has one.
+/// An HTTP client for one agent, which sends an access token if it has one.
 #[derive(Debug, Clone)]
 pub(super) struct Caller {
     pub(super) addr: SocketAddr,

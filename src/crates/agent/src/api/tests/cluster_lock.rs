@@ -142,8 +142,8 @@ async fn a_lock_that_could_not_be_published_is_not_held() {
     assert_eq!(agent.caller.get(PATH).await.expect(200), json!({"lock": null}));
 }
 
-/// This test changes the lock record directly in the store. The agent runs no driver task, so its lock state machine
-/// sees neither change.
+/// This test changes the cluster lock's record directly in the store. The agent runs no driver task, so its lock state
+/// machine does not see these changes.
 #[tokio::test]
 async fn renewal_and_release_apply_only_if_the_lock_record_is_unchanged() {
     let agent = Agent::bootstrapped().await;
@@ -164,7 +164,8 @@ async fn renewal_and_release_apply_only_if_the_lock_record_is_unchanged() {
     assert!(!held().deleted, "a different lease is not released");
 }
 
-/// In this test the other peer has just died but still counts as healthy, so the lock request waits for its grant.
+/// In this test the other peer has just died but still counts as healthy, so a request for the cluster lock waits for
+/// that peer to grant it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn clearing_the_lock_ends_a_waiting_claim_immediately() {
     let (a, b) = (LiveAgent::bootstrapped(1, 1).await, LiveAgent::bootstrapped(2, 1).await);
@@ -182,7 +183,7 @@ async fn clearing_the_lock_ends_a_waiting_claim_immediately() {
     assert_eq!(a.caller.get(PATH).await.expect(200), json!({"lock": null}));
 }
 
-/// `cluster/init` is tested with the lock because both affect the whole cluster.
+/// `cluster/init` is tested with the cluster lock because both affect the whole cluster.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn init_creates_a_new_cluster_only_with_force_and_without_other_peers() {
     let (a, b) = (LiveAgent::bootstrapped(1, 1).await, LiveAgent::bootstrapped(2, 1).await);

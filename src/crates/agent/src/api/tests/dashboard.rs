@@ -60,7 +60,8 @@ async fn responds_with_304_if_the_browser_has_the_current_file() {
     assert_ne!(load(&agent.caller, "/ui/dom.js").await.headers["etag"], tag);
 }
 
-/// The dashboard explains these states to the user, so it must load even when most of the API is unavailable.
+/// The dashboard explains a missing bootstrap and a suspended license to the user, so it must load even when most of
+/// the API is unavailable.
 #[tokio::test]
 async fn serves_the_dashboard_before_bootstrap_and_with_a_suspended_license() {
     assert_eq!(load(&Agent::new().await.caller, "/ui/").await.status, 200);

@@ -1,4 +1,4 @@
-//! Tests that a write runs to completion even if its client disconnects or its deadline passes.
+//! Tests that an API write request runs to completion even if its client disconnects or its deadline passes.
 
 use super::{
     agent::{Agent, DEADLINE, RECOVERY, license, terms},
@@ -35,7 +35,7 @@ use tokio::{
 
 const BOOTSTRAP: &str = "/v1/bootstrap";
 
-/// Blocks all commits of `agent` until the returned sender is dropped.
+/// Blocks all database commits of `agent` until the returned sender is dropped.
 async fn hold_the_store(agent: &Agent) -> mpsc::Sender<()> {
     let (release, released) = mpsc::channel::<()>();
     let (enter, entered) = oneshot::channel();

@@ -1,5 +1,5 @@
-//! Tests every field with bad input that is derived from the OpenAPI schemas. The request must get a clear error and
-//! change nothing.
+//! Tests every API request field with bad input that is derived from the OpenAPI schemas. The request must get a clear
+//! error and change nothing.
 
 use super::{
     agent::{Agent, DEADLINE, license, terms},
@@ -36,7 +36,7 @@ async fn agent() -> (Agent, Map<String, Value>) {
     (agent, right)
 }
 
-/// Returns the method, path and body schema of every operator endpoint that takes a body.
+/// Returns the method, path and body schema of every operator API endpoint that takes a body.
 fn writes(right: &Map<String, Value>) -> Vec<(Method, String, Value)> {
     let document = document(&endpoints());
     let mut found = Vec::new();

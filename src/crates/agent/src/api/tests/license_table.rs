@@ -1,4 +1,4 @@
-//! Checks every endpoint, in every license state and for every caller, against an independently written table
+//! Checks every API endpoint, in every license state and for every caller, against an independently written table
 //! (licensing.md §3).
 
 use super::{
@@ -19,14 +19,14 @@ pub(super) enum Allowed {
     UntilSuspended,
     /// The request is allowed until the license is read-only, and afterwards only with the recovery token.
     UntilReadOnly,
-    /// Allowed until the license is read-only, and afterwards for nobody. This covers creating and changing peers,
-    /// services and routes.
+    /// The request is allowed until the license is read-only, and afterwards for nobody. This covers creating and
+    /// changing peers, services and routes.
     UntilReadOnlyForAll,
-    /// Allowed until the license is suspended, and afterwards for nobody, because messages between peers carry no
-    /// token. `HandshakesUntilSuspended` differs only in the text of the error.
+    /// The request is allowed until the license is suspended, and afterwards for nobody, because messages between peers
+    /// carry no token. `HandshakesUntilSuspended` differs only in the text of the error.
     PeersUntilSuspended,
     HandshakesUntilSuspended,
-    /// Like `HandshakesUntilSuspended`, but rejected as soon as the license is read-only.
+    /// The handshake request is allowed until the license is read-only, and afterwards for nobody.
     HandshakesUntilReadOnly,
 }
 
@@ -35,7 +35,7 @@ use Allowed::{
     UntilSuspended,
 };
 
-/// A harmless request to one endpoint, and the statuses that it gets if the license allows it.
+/// A harmless request to one API endpoint, and the statuses that it gets if the license allows it.
 struct Row {
     method: &'static str,
     path: &'static str,
@@ -43,7 +43,7 @@ struct Row {
     /// The query string to append to the path.
     query: &'static str,
     body: &'static str,
-    /// The expected status without a token, with an admin token, and with the recovery token.
+    /// The expected HTTP status without a token, with an admin token, and with the recovery token.
     answers: [u16; 3],
 }
 
@@ -61,7 +61,8 @@ const LICENSE: &str = "/v1/license";
 const SERVICES: &str = "/v1/services";
 const ROUTES: &str = "/v1/services/{sid}/routes";
 
-/// Every endpoint needs a row here. Copy its `allowed` column from licensing.md §3, not from `endpoints.rs`.
+/// The expected license rules, with one row for every API endpoint. Copy each row's `allowed` column from
+/// licensing.md §3, not from `endpoints.rs`.
 const ROWS: &[Row] = &[
     row("GET", "/livez", Always, [200; 3]),
     Row { query: "?exclude=license,network,firewall,tproxy,iptun", ..row("GET", "/readyz", Always, [200; 3]) },
@@ -205,7 +206,7 @@ impl Row {
     }
 }
 
-/// Returns the license states in which an endpoint is allowed.
+/// Returns the license states in which an API endpoint is allowed.
 pub(super) fn allowed(method: &Method, path: &str) -> Allowed {
     let row = ROWS.iter().find(|r| r.method == method.as_str() && r.path == path);
     row.unwrap_or_else(|| panic!("{method} {path} has no row")).allowed

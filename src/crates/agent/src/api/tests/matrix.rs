@@ -1,4 +1,4 @@
-//! Checks every endpoint of the endpoint table for every kind of caller in every license state.
+//! Checks every API endpoint of the endpoint table for every kind of caller in every license state.
 
 use super::{
     agent::{Agent, RECOVERY, client_of},
@@ -80,8 +80,8 @@ enum Verdict {
     Allowed,
 }
 
-/// The access rule of each endpoint according to api.md. A rule is `anyone`, `peer`, `client`, or a list of scopes of
-/// which one is enough.
+/// The access rule of each API endpoint according to api.md. A rule is `anyone`, `peer`, `client`, or a list of scopes
+/// of which one is enough.
 const ACCESS_RULES: &[(&str, &[&str])] = &[
     ("anyone", &["GET /livez", "GET /readyz", "GET /v1/cluster/identity", "GET /metrics", "GET /v1/openapi.json"]),
     ("anyone", &["GET /", "GET /ui", "GET /ui/", "GET /ui/{file}"]),

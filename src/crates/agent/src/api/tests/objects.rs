@@ -1,4 +1,4 @@
-//! Tests for the peer, service, route, cluster and license endpoints of a single agent.
+//! Tests for the peer, service, route, cluster and license API endpoints of a single agent.
 
 use super::agent::{Agent, Reply, license, terms};
 use crate::store::{PeerRow, StoreError};

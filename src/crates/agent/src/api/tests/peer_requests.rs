@@ -245,8 +245,8 @@ async fn a_write_for_another_source_peer_is_forwarded_to_that_peer() {
     a.caller.get(&format!("/v1/services/{id}")).await.expect(200);
 }
 
-/// After a forwarded write, the agent waits for the record that the owner wrote. Other records of the owner may arrive
-/// first, and must not end that wait.
+/// After a forwarded API write request, the agent waits for the record that the owner wrote. Other records of the owner
+/// may arrive first, and must not end that wait.
 #[tokio::test]
 async fn a_forwarded_write_waits_for_the_exact_record_that_was_written() {
     let agent = Agent::bootstrapped().await;
@@ -288,7 +288,7 @@ impl Clock for Stoppable {
     }
 }
 
-/// The owner normally gossips a write only after a quiet period, which never ends while its clock is stopped.
+/// A record's owner normally gossips a change only after a quiet period, which never ends while its clock is stopped.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_forwarded_write_is_readable_at_once_on_the_forwarding_agent() {
     let clock = Arc::new(Stoppable::default());
@@ -332,7 +332,7 @@ async fn handshakes_again_with_a_peer_that_has_forgotten_this_agent() {
     until(|| b.node.store().read(|v| v.peer(a_id)).unwrap().is_some_and(|p| p.trusted)).await;
 }
 
-/// Polls until the condition holds, and panics at the deadline.
+/// Polls until the condition holds, and panics at the test's deadline.
 pub(super) async fn until(mut done: impl FnMut() -> bool) {
     let waited = async {
         while !done() {

@@ -113,7 +113,7 @@ async fn a_request_is_proxied_for_one_hop_and_only_if_authorized() {
     assert_eq!(get(&b_id, &[]).await.refusal(), (422, "PEER_UNREACHABLE"));
 }
 
-/// Returns the path of an endpoint with its parameters replaced by plausible but unknown ids.
+/// Returns the path of an API endpoint with its parameters replaced by plausible but unknown ids.
 pub(super) fn path_of(endpoint: &Endpoint) -> String {
     endpoint.path.replace("{id}", "peer_x").replace("{sid}", "svc_x").replace("{rid}", "1").replace("{cid}", "cli_x")
 }
@@ -138,7 +138,7 @@ async fn only_operator_endpoints_and_probes_are_proxied() {
     }
 }
 
-/// Checks cluster.md §10 for every endpoint, called directly, via a proxy and with the recovery token.
+/// Checks cluster.md §10 for every API endpoint, called directly, via a proxy and with the recovery token.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_internal_agent_serves_peers_but_rejects_direct_and_proxied_operators() {
     let (a, b) = joined(LiveAgent::bootstrapped(1, 1).await, LiveAgent::internal(2, 1).await).await;

@@ -17,7 +17,7 @@ use std::{collections::BTreeMap, sync::Arc};
 use tokio::{sync::watch, time::Instant};
 
 impl<S: Source> Reconcile<S> {
-    /// Runs one pass, which also repairs any drift, and returns the time at which the next pass is due.
+    /// Runs one reconciler pass, which also repairs any drift, and returns the time at which the next pass is due.
     pub(super) async fn repairing_pass(
         &mut self,
         engines: &watch::Receiver<EngineState>,
@@ -38,8 +38,8 @@ impl<S: Source> Reconcile<S> {
         Instant::now() + if succeeded { pace.resync } else { pace.retry(self.failures_in_a_row) }
     }
 
-    /// Runs one pass and returns whether it succeeded. `intact` means that the kernel is not known to differ from the
-    /// last applied state.
+    /// Runs one reconciler pass and returns whether it succeeded. `intact` means that the kernel is not known to differ
+    /// from the last applied state.
     async fn pass(&mut self, engines: &EngineState, intact: bool, rewrite: Rewrite) -> bool {
         let started = self.clock.mono();
         self.settled = None;
@@ -113,7 +113,7 @@ impl<S: Source> Reconcile<S> {
         succeeded
     }
 
-    /// Reconciles only the interfaces after a link change, and returns whether that succeeded.
+    /// Reconciles only the service interfaces after a link change, and returns whether that succeeded.
     pub(super) async fn check_links(&mut self) -> bool {
         let started = self.clock.mono();
         let Some(desired) = self.settled.clone() else { return true };
@@ -204,7 +204,7 @@ impl<S: Source> Reconcile<S> {
         ));
     }
 
-    /// Records and publishes the result of a pass. `outcomes` has one entry per reconciler, in start order.
+    /// Records and publishes the result of a reconciler pass. `outcomes` has one entry per reconciler, in start order.
     fn finish(&mut self, started: Mono, compiled: Option<&Compiled>, outcomes: [Result<(), &str>; 4], intact: bool) {
         let (at, took_ms) = (self.clock.unix(), self.took_ms(started));
         for (report, outcome) in self.reports.all().into_iter().zip(outcomes) {

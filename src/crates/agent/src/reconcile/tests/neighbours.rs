@@ -1,4 +1,4 @@
-//! Tests for how other software on the host and missing kernel features restrict the rules.
+//! Tests for how other software on the host and missing kernel features restrict the firewall rules.
 
 use super::{super::neighbours::complete, *};
 use arctic_core::model::Finding;

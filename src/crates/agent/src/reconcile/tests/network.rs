@@ -1,4 +1,4 @@
-//! Tests for service interfaces: the choice of parent, conflicts, and repairs by the loop.
+//! Tests for service interfaces: the choice of parent interface, conflicts, and repairs by the reconciler loop.
 
 use super::*;
 use arctic_host::kernel::{DefaultRoute, HostFacts, Interface, Link, MACVLAN, Mac};
@@ -314,7 +314,8 @@ async fn applies_a_state_change_that_coincides_with_a_link_change() {
 }
 
 proptest! {
-    /// Checks rule 1 of dataplane.md §6.
+    /// Checks that traffic that enters through a service's interface matches that service's routes first
+    /// (dataplane.md §6).
     #[test]
     fn traffic_from_a_service_interface_matches_that_service_first(
         services in any_services(),

@@ -1,5 +1,5 @@
-//! Tests for how quickly the loop reacts with the timers of a real agent. The limits are far below the resync interval,
-//! so a test fails if the loop reacts to that timer instead of the event.
+//! Tests for how quickly the reconciler loop reacts with the timers of a real agent. The limits are far below the
+//! resync interval, so a test fails if the loop reacts to that timer instead of the event.
 
 use super::{
     neighbours::rule,
@@ -10,10 +10,11 @@ use arctic_core::model::interface_name;
 use arctic_host::kernel::{LIVENESS_REFRESH, Neighbours};
 use tokio::time::Instant;
 
-/// The time limit for an immediate reaction. It allows for the 50 ms during which the loop coalesces changes.
+/// The time limit for an immediate reaction of the reconciler loop. It allows for the 50 ms during which the loop
+/// coalesces changes.
 const AT_ONCE: Duration = Duration::from_millis(60);
 
-/// Starts a loop with the default timers, and waits until it has applied `first` and is idle.
+/// Starts a reconciler loop with the default timers, and waits until it has applied `first` and is idle.
 async fn settled(first: Desired) -> Running {
     let mut running = Running::at_pace(first.clone(), Pace::default(), true, KeptMarks::default());
     running.kernel.set_link(2, Some(ethernet("eth0", &["192.0.2.2/24"])));
