@@ -29,7 +29,7 @@ impl Skew {
         *self.drift.lock().unwrap_or_else(PoisonError::into_inner) = Some((ppm, since));
     }
 
-    /// Ends the drift and discards the error that it has accumulated.
+    /// Ends the drift of the host's wall clock, and discards the error that the drift has accumulated.
     pub fn end_drift(&self) {
         *self.drift.lock().unwrap_or_else(PoisonError::into_inner) = None;
     }

@@ -29,7 +29,7 @@ use tempfile::TempDir;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-/// The parameters of a run of harness B.
+/// The parameters of a simulation run with complete production nodes (harness B).
 #[derive(Debug, Clone)]
 pub struct Options {
     pub seed: u64,
@@ -37,7 +37,7 @@ pub struct Options {
     pub nodes: usize,
     pub max_latency: Duration,
     pub duration: Duration,
-    /// How long the operator waits for a response.
+    /// How long the simulated operator waits for an API response.
     pub timeout: Duration,
 }
 
@@ -170,7 +170,7 @@ impl Cluster {
         });
     }
 
-    /// Makes the gateway forward new connections to another host.
+    /// Makes a gateway (a simulated TCP port forwarder) send new connections to another host.
     pub fn redirect(&mut self, gateway: &str, to: &str) {
         crate::record(format_args!("redirect {gateway} to {to}"));
         to.clone_into(&mut self.gateways[gateway].borrow_mut());
@@ -212,7 +212,8 @@ impl Cluster {
         self.act_while(script, |_| {});
     }
 
-    /// Runs a script as `act` does, and calls `before_step` before each 5 ms step of the simulation.
+    /// Runs an operator's script to its end, as `act` does, and calls `before_step` before each 5 ms step of the
+    /// simulation.
     pub fn act_while<F, Fut>(&mut self, script: F, mut before_step: impl FnMut(&mut Self))
     where
         F: FnOnce(Operator) -> Fut,

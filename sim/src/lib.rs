@@ -73,7 +73,7 @@ pub fn chosen_seeds(own: Range<u64>) -> Range<u64> {
     }
 }
 
-/// Runs a scenario twice with each seed from `chosen_seeds`, and panics if the two traces differ.
+/// Runs a scenario twice with each seed from `chosen_seeds`, and panics if the traces of the two runs differ.
 pub fn twin_run(scenario: &str, seeds: Range<u64>, run: impl Fn(u64)) {
     chosen_seeds(seeds).for_each(|seed| twin_run_with(seed, scenario, &run));
 }

@@ -26,14 +26,14 @@ impl AgentResponse {
     }
 }
 
-/// How long the operator uses a token before requesting a new one.
+/// How long the simulated operator uses an access token before requesting a new one.
 const TOKEN_USE: Duration = Duration::from_secs(30);
 
 /// An API client that remembers the credential from each host's bootstrap.
 #[derive(Clone)]
 pub struct Operator {
     credentials: Rc<RefCell<BTreeMap<String, (String, String)>>>,
-    /// The cached token for each host, with the time at which it was issued.
+    /// The cached access token for each host, with the time at which it was issued.
     tokens: Rc<RefCell<BTreeMap<String, (Duration, String)>>>,
     timeout: Duration,
     /// The token of the cluster lock, which is sent in the `X-Arctic-Lock` header.
@@ -96,13 +96,13 @@ impl Operator {
         Some(token)
     }
 
-    /// Requests a token from `host` with the credential that the bootstrap of `issued_by` returned.
+    /// Requests an access token from `host` with the credential that the bootstrap of the host `issued_by` returned.
     pub async fn token(&self, host: &str, issued_by: &str) -> Option<String> {
         let (id, secret) = self.credentials.borrow().get(issued_by).cloned()?;
         self.token_of(host, &id, &secret).await
     }
 
-    /// Requests a token from `host` with the given client id and secret.
+    /// Requests an access token from `host` with the given client id and secret.
     pub async fn token_of(&self, host: &str, id: &str, secret: &str) -> Option<String> {
         let form = format!("grant_type=client_credentials&client_id={id}&client_secret={secret}");
         let response = self
@@ -111,7 +111,7 @@ impl Operator {
         response.body["access_token"].as_str().map(str::to_owned)
     }
 
-    /// Sends a POST request with the given token, or without a token.
+    /// Sends a POST request with the given access token, or without a token.
     pub async fn post_with(&self, host: &str, path: &str, body: Value, token: Option<&str>) -> AgentResponse {
         self.call(host, Method::POST, path, Some(body), token.map(str::to_owned)).await
     }
@@ -124,7 +124,7 @@ impl Operator {
         self.authorized(host, Method::GET, path, None).await
     }
 
-    /// Sends a GET request with the given token, which may come from another agent.
+    /// Sends a GET request with the given access token, which may come from another agent.
     pub async fn get_with(&self, host: &str, path: &str, token: &str) -> AgentResponse {
         self.call(host, Method::GET, path, None, Some(token.to_owned())).await
     }
@@ -137,7 +137,7 @@ impl Operator {
         self.authorized(host, Method::DELETE, path, None).await
     }
 
-    /// Sends a request with the cached token. After a 401 response, it gets a new token and retries once.
+    /// Sends an API request with the cached access token. After a 401 response, it gets a new token and retries once.
     async fn authorized(&self, host: &str, method: Method, path: &str, body: Option<Value>) -> AgentResponse {
         let token = self.own_token(host).await;
         let response = self.call(host, method.clone(), path, body.clone(), token).await;

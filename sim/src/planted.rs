@@ -15,13 +15,13 @@ pub enum Bug {
     WallClockDecidesOrder,
     /// Planted bug: a node forgets its tombstones when it starts.
     TombstonesForgotten,
-    /// Planted bug: a replayed request is accepted.
+    /// Planted bug: a signed request from a peer is accepted again when it is replayed.
     ReplayCheckOff,
     /// Planted bug: a write is acknowledged before it is on disk.
     AckBeforeCommit,
     /// Planted bug: an unhealthy peer gets no more heartbeats.
     UnhealthyPeersNotCalled,
-    /// Planted bug: only half of a new ruleset is applied.
+    /// Planted bug: only half of a new nftables ruleset is applied.
     HalfARulesetApplied,
     /// Planted bug: the handshake does not compare the customers of the two licenses.
     ForeignCustomerMerged,
@@ -29,17 +29,17 @@ pub enum Bug {
     NoRateLimit,
     /// Planted bug: signature verification is not strict, so some invalid signatures pass.
     LaxSignatureCheck,
-    /// Planted bug: request nonces repeat.
+    /// Planted bug: the nonces of signed requests between peers repeat.
     NonceReused,
     /// Planted bug: a revocation applies only if both the peer id and the key match, so it does not cover the whole
     /// identity.
     RevocationByBlobHash,
     /// Planted bug: the handshake signature omits the responder's challenge, which is what makes it fresh.
     FieldLeftUnsigned,
-    /// Planted bug: the responder does not verify the initiator's signature.
+    /// Planted bug: the responder in a handshake does not verify the initiator's signature.
     HandshakeSignatureSkipped,
-    /// Planted bug: the responder sends its license, member list and peer record even if the callback to the initiator
-    /// failed.
+    /// Planted bug: the responder in a handshake sends its license, member list and peer record even if it could not
+    /// reach the initiator at the initiator's address.
     ToldBeforeCallBack,
     /// Planted bug: the keys of an expired handshake are kept until the process ends.
     KeysOutliveHandshake,
@@ -80,7 +80,7 @@ impl Bug {
         Bug::DamageServed,
     ];
 
-    /// Returns whether this bug is enabled on the current thread.
+    /// Returns whether this planted bug is enabled on the current thread.
     pub fn is_planted(self) -> bool {
         PLANTED.get() & (1 << self as u32) != 0
     }
@@ -113,7 +113,7 @@ impl Bug {
     }
 }
 
-/// Enables exactly these bugs on the current thread.
+/// Enables the given planted bugs on the current thread, and disables all others.
 pub fn plant(bugs: &[Bug]) {
     PLANTED.set(bugs.iter().fold(0, |set, bug| set | 1 << *bug as u32));
 }

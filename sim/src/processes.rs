@@ -7,7 +7,8 @@ use std::{
     process::{Child, Command, Stdio},
 };
 
-/// The environment variable that tells a child process to print its digests.
+/// The environment variable that tells a child process to print the digest of each seed's run, so that two processes
+/// can be compared.
 const CHILD: &str = "SIM_PRINT_DIGESTS";
 const LINE: &str = "sim-digest";
 

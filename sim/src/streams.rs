@@ -15,7 +15,8 @@ use tokio::{
 };
 use turmoil::net::TcpStream;
 
-/// The number of bytes that a slow connection passes at a time. `DRIP_PAUSE` follows each piece.
+/// The number of bytes that a connection slowed by a fault passes at a time. A pause of `DRIP_PAUSE` follows each
+/// piece.
 const DRIP_BYTES: usize = 16;
 const DRIP_PAUSE: Duration = Duration::from_millis(5);
 
@@ -110,7 +111,7 @@ impl FaultyStream {
         Poll::Ready(())
     }
 
-    /// Reads at most `limit` bytes.
+    /// Reads at most `limit` bytes from the underlying simulated connection.
     fn poll_some(&mut self, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>, limit: usize) -> Poll<io::Result<()>> {
         let mut piece = vec![0; limit.min(buf.remaining())];
         let mut part = ReadBuf::new(&mut piece);

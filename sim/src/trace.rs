@@ -25,7 +25,7 @@ impl Trace {
         &self.lines
     }
 
-    /// Returns the SHA-256 hash of the lines, in hexadecimal.
+    /// Returns the SHA-256 hash of the trace's lines, in hexadecimal.
     pub fn digest(&self) -> String {
         let hash = self.lines.iter().fold(Sha256::new(), |hash, line| hash.chain_update(line).chain_update(b"\n"));
         hash.finalize().iter().map(|byte| format!("{byte:02x}")).collect()
@@ -117,8 +117,8 @@ fn push(line: String) {
     });
 }
 
-/// Installs one global subscriber for the life of the process. `tracing` caches call sites globally, so a subscriber
-/// per test would lose lines.
+/// Installs one global `tracing` subscriber for the life of the process. `tracing` caches call sites globally, so a
+/// subscriber per test would lose lines.
 fn install() {
     static ONCE: Once = Once::new();
     ONCE.call_once(|| {

@@ -5,7 +5,7 @@ use serde_json::{Value, json};
 use sim::{AgentResponse, Cluster, Operator, Options, twin_run};
 use std::time::Duration;
 
-/// The seeds of these tests. There are only two, because each simulates ten minutes.
+/// The random seeds of the endpoint failover tests. There are only two, because each simulates ten minutes.
 const SEEDS: std::ops::Range<u64> = 31..33;
 const CONVERGENCE: Duration = Duration::from_secs(60);
 /// The time limit for an agent to return to a peer's first endpoint after a failover. The agent retries that endpoint
@@ -16,7 +16,7 @@ async fn id(op: &Operator, host: &str) -> String {
     op.get(host, "/v1/cluster/identity").await.expect(200)["peer_id"].as_str().expect("an id").to_owned()
 }
 
-/// Joins three agents, of which n2 has these endpoints in this order.
+/// Joins three agents into a cluster, in which the agent n2 has the given endpoints in the given order.
 fn three_with(cluster: &mut Cluster, endpoints: &'static [&'static str]) {
     let license = cluster.license(1, 10);
     cluster.act(move |op| async move {

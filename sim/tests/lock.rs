@@ -8,8 +8,8 @@ use std::time::Duration;
 const SEEDS: std::ops::Range<u64> = 41..44;
 const CONVERGENCE: Duration = Duration::from_secs(60);
 const PATH: &str = "/v1/cluster/lock";
-/// The time after which a lock has expired everywhere: its lease, plus the time that its last renewal may have been in
-/// flight.
+/// The time after which the cluster lock has expired on every peer: its lease, plus the time that its last renewal may
+/// have been in flight.
 const GONE: Duration = Duration::from_secs(60 + 5);
 
 /// Joins three agents whose clocks differ by up to 50 s, which is as much as signed requests allow.
@@ -37,7 +37,7 @@ fn healthy(response: &AgentResponse) -> usize {
     peers.iter().filter(|p| p["status"] == "healthy").count()
 }
 
-/// Requests the lock after a delay of `ms` milliseconds.
+/// Requests the cluster lock after a delay of `ms` milliseconds.
 async fn take_late(op: &Operator, host: &str, ms: u64) -> AgentResponse {
     tokio::time::sleep(Duration::from_millis(ms)).await;
     take(op, host).await

@@ -5,7 +5,7 @@ use sim::{AgentResponse, Cluster, Operator, Options, twin_run};
 use std::time::Duration;
 
 const SEEDS: std::ops::Range<u64> = 11..21;
-/// The seeds for tests that simulate several minutes.
+/// The random seeds for the membership tests that simulate several minutes.
 const FEW_SEEDS: std::ops::Range<u64> = 11..14;
 const CONVERGENCE: Duration = Duration::from_secs(60);
 

@@ -1,4 +1,4 @@
-//! The named scenarios that need real HTTP and a real store.
+//! The named simulation scenarios (simulation.md §8) that need real HTTP and a real SQLite store.
 
 use arctic_core::{
     model::{ClusterId, LicenseId, PeerId, Rng, SigningKey, X25519Public},
@@ -8,7 +8,8 @@ use serde_json::{Value, json};
 use sim::{AgentResponse, Cluster, EPOCH, Operator, Options, twin_run};
 use std::{cell::Cell, rc::Rc, time::Duration};
 
-/// The time that a cluster has to converge: 6 heartbeat rounds plus twice the silence limit of 30 s.
+/// The time that a cluster has to converge: 6 heartbeat rounds plus twice the 30 s after which a silent peer is
+/// unhealthy.
 const CONVERGENCE: Duration = sim::chaos::CONVERGENCE_BOUND;
 
 fn joined(options: &Options) -> Cluster {

@@ -25,30 +25,31 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// A sweep of at least this many seeds fails if it never reaches some coverage mark or kind of fault.
+/// A sweep of at least this many seeds fails if some coverage mark (a rare situation marked in the simulator) or kind
+/// of fault never occurs.
 const COVERAGE_FROM_SEEDS: u64 = 1000;
 /// One seed in this many runs twice, and its two traces are compared to check that runs are deterministic.
 const TWIN_ONE_IN: u64 = 20;
-/// A planted bug must be found within this many seeds.
+/// The simulator must find a bug that was planted on purpose within this many seeds.
 const CANARY_SEEDS: u64 = 500;
 const CHAOS: &str = "chaos";
 /// The default number of seeds for a sweep. `SCENARIO_SEEDS` is the default for each scenario.
 const SEEDS: u64 = 1000;
 const SCENARIO_SEEDS: u64 = 100;
 
-/// The harness to run (simulation.md §1).
+/// The simulation harness to run: A for state machines only, or B for complete nodes (simulation.md §1).
 #[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
 enum Tier {
-    /// Only the state machines, without an async runtime; fast enough for many seeds
+    /// Simulate only the state machines, without an async runtime; fast enough for many seeds
     A,
-    /// Complete production nodes with HTTP and SQLite; suited to a few seeds
+    /// Simulate complete production nodes with HTTP and SQLite; suited to a few seeds
     B,
 }
 
 /// Simulate clusters under faults and check the invariants
 #[derive(Parser)]
 struct Args {
-    /// Which harness to run
+    /// Which simulation harness to run: state machines only (a) or complete nodes (b)
     #[arg(long, value_enum, ignore_case = true, default_value = "a")]
     tier: Tier,
     /// Number of seeds to run (default: 1000, or 100 per scenario with --scenarios)
@@ -57,7 +58,7 @@ struct Args {
     /// Stop after this many minutes, even if seeds remain
     #[arg(long)]
     minutes: Option<u64>,
-    /// First seed to run
+    /// First random seed to simulate
     #[arg(long, default_value_t = 1)]
     from: u64,
     /// Replay one seed and print its result
@@ -75,28 +76,29 @@ struct Args {
     /// Plant each named bug in turn (default: all bugs) and check that the simulator finds it
     #[arg(long, num_args = 0.., value_name = "BUG")]
     canaries: Option<Vec<String>>,
-    /// Plant the bug with this name
+    /// Enable the deliberately planted bug with this name
     #[arg(long)]
     plant: Option<String>,
-    /// Measure large clusters (N1-N8 in simulation.md §7)
+    /// Measure gossip traffic, convergence time and memory in large simulated clusters (N1-N8 in simulation.md §7)
     #[arg(long)]
     scale: bool,
-    /// With --scale, run the long measurements (24 h for N5, 30 min for N7) to the end, without a real-time limit
+    /// With --scale, run the long measurements (24 h of health checks, 30 min of churn) to the end, without a real-time
+    /// limit
     #[arg(long, requires = "scale")]
     whole: bool,
-    /// Measure the simulator itself (S1-S12 in simulation.md §7)
+    /// Measure the speed and coverage of the simulator itself (S1-S12 in simulation.md §7)
     #[arg(long)]
     bench: bool,
     /// Print the trace hash of each seed, to compare it with another process
     #[arg(long)]
     hashes: bool,
-    /// Time limit for shrinking a failure, in seconds
+    /// Time limit in seconds for reducing a failed run to the faults that cause the failure
     #[arg(long, default_value_t = 120)]
     shrink_seconds: u64,
     /// Print the full trace of a replayed seed (in tier A, only if the seed passes)
     #[arg(long)]
     trace: bool,
-    /// Continue after a failure
+    /// Continue with the remaining seeds after a seed fails
     #[arg(long)]
     keep_going: bool,
 }
@@ -197,7 +199,8 @@ fn whole_nodes(args: &Args) -> bool {
     summary.is_green()
 }
 
-/// Replays one seed of harness B. `SIM_FAULTS` can select a subset of the seed's faults.
+/// Replays one seed with complete production nodes (harness B). The environment variable `SIM_FAULTS` can select a
+/// subset of the seed's faults.
 fn whole_nodes_replayed(seed: u64, is_traced: bool) -> bool {
     let outcome = if is_traced {
         let (outcome, trace) = chaos::run_traced(seed, Shape::default());
@@ -391,7 +394,7 @@ fn on_threads(args: &Args, seeds: &[u64], work: impl Fn(u64) -> bool + Sync) {
     });
 }
 
-/// Returns the regression seeds of harness A, oldest first.
+/// Returns the seeds that once failed in the state-machine simulator (harness A), oldest first.
 fn known_seeds() -> Result<Vec<(RunKind, u64)>, String> {
     let run_kind = |name: &str| {
         RunKind::of(Some(name)).ok_or_else(|| format!("sim/seeds/tickless.txt: unknown scenario {name:?}"))
@@ -583,8 +586,8 @@ fn found_by_machines(args: &Args, bug: Bug) -> Found {
     found.into_inner().unwrap_or_else(|p| p.into_inner())
 }
 
-/// Searches for a seed of harness B in which the bug loses an acknowledged write (D1). The bug is planted after the
-/// nodes have joined, because a cluster that cannot even form would prove nothing.
+/// Searches for a seed of harness B in which the planted bug loses an acknowledged write (invariant D1). The bug is
+/// planted after the nodes have joined, because a cluster that cannot even form would prove nothing.
 fn found_by_nodes(args: &Args, bug: Bug) -> Found {
     let found = Mutex::new(None);
     let seeds: Vec<u64> = (args.from..args.from + CANARY_SEEDS).collect();

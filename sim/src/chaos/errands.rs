@@ -11,8 +11,8 @@ use serde_json::{Value, json};
 use std::time::Duration;
 
 const DAY: Duration = Duration::from_secs(24 * 3600);
-/// The shortest lease, in seconds, for which an errand takes the cluster lock. Leases are short so that the simulated
-/// operator still has time to write.
+/// The shortest lease, in seconds, for which an errand (an API request injected as a fault) takes the cluster lock.
+/// Leases are short so that the simulated operator still has time to write.
 const LOCK_MIN_S: u64 = 5;
 const LOCK_SPREAD_S: u64 = 15;
 
@@ -24,7 +24,7 @@ pub enum Errand {
     WrongLicense(WrongLicense),
     /// Uploads a valid license that differs from the license with which the cluster was bootstrapped.
     RenewLicense,
-    /// Sends a write with a token whose signature was altered, or without any token.
+    /// Sends an API write request with an access token whose signature was altered, or without any token.
     ForgedToken { signed: bool },
     /// Creates a credential, deletes it, and then uses its token.
     DeadCredential,
@@ -52,7 +52,7 @@ impl Errand {
         }
     }
 
-    /// Returns the errand's name in `FAULT_NAMES`.
+    /// Returns the name under which this injected API request is listed in `FAULT_NAMES`.
     pub const fn name(&self) -> &'static str {
         match self {
             Self::Lock { .. } => "abandoned lock",
@@ -145,7 +145,8 @@ impl Workload {
         response.status == 401
     }
 
-    /// Tries to create a service with `token`. If the write succeeds, the final inspection also finds the service.
+    /// Tries to create a service with the access token `token`. If that succeeds, the invariant checks at the end of
+    /// the run also find the service.
     async fn write_with(&self, host: &str, token: Option<&str>) -> AgentResponse {
         let body = json!({
             "name": "forged", "source_peer_id": self.peer_ids[host], "target_peer_id": self.peer_ids[host]
@@ -153,7 +154,7 @@ impl Workload {
         self.op.post_with(host, "/v1/services", body, token).await
     }
 
-    /// Returns a real token with one character of its signature changed, or `None` if `signed` is false.
+    /// Returns a real access token with one character of its signature changed, or `None` if `signed` is false.
     async fn forged(&self, host: &str, signed: bool) -> Option<String> {
         let mut token = self.op.token(host, host).await.filter(|_| signed)?;
         let last_of_claims = token.rfind('.')?;

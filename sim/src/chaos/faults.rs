@@ -1,4 +1,5 @@
-//! The faults of harness B. Each seed draws a list of faults, each with a start time and a duration.
+//! The faults that are injected into complete production nodes (harness B). Each seed draws a list of faults, each with
+//! a start time and a duration.
 
 use super::errands::Errand;
 use crate::{BadNames, StreamFault};
@@ -29,7 +30,8 @@ pub enum Fault {
         one: Vec<String>,
         other: Vec<String>,
     },
-    /// A fault in which the links of these hosts are clogged one host after another, and released in a different order.
+    /// A fault in which the messages of these hosts are held back, starting with one host after another, and released
+    /// in a different order.
     Swizzle(Vec<String>),
     Isolate(String),
     Slow {
@@ -87,7 +89,7 @@ pub enum Fault {
     ForeignPolicyFlush(String),
 }
 
-/// The name of every kind of fault. A sweep checks that each has fired.
+/// The name of every kind of fault. A sweep over many seeds checks that each kind has had an effect.
 pub const FAULT_NAMES: [&str; 36] = [
     "partition",
     "one-way partition",
@@ -222,7 +224,8 @@ pub(super) fn draw(seed: u64, scope: &FaultScope<'_>, rng: &mut Rng) -> Vec<Plan
     list
 }
 
-/// Draws the weight of a kind of fault. On average a third of the kinds get zero.
+/// Draws a random weight, which decides how often one kind of fault is chosen in a run. On average a third of the kinds
+/// get zero.
 fn weight(rng: &mut Rng) -> u64 {
     if rng.below(3) == 0 { 0 } else { 1 + rng.below(9) }
 }

@@ -37,7 +37,8 @@ pub(super) struct FaultInjector {
     active: Vec<Active>,
     begun: Duration,
     hosts: Vec<String>,
-    /// The state of each link direction. A missing entry means that the direction is open.
+    /// The state of each direction of each network link between hosts. A missing entry means that the direction is
+    /// open.
     flows: BTreeMap<(String, String), LinkState>,
     down: BTreeSet<String>,
     memory: Rc<RefCell<Memory>>,
@@ -104,7 +105,7 @@ impl FaultInjector {
         }
     }
 
-    /// Ends all faults, and returns how often each kind fired.
+    /// Ends all faults, and returns how often each kind of fault had an effect.
     pub fn stop_faults(mut self, cluster: &mut Cluster) -> BTreeMap<&'static str, u64> {
         for fault in std::mem::take(&mut self.active) {
             self.end(cluster, fault);
@@ -246,7 +247,7 @@ impl FaultInjector {
         self.set_flows(cluster);
     }
 
-    /// Triggers the crashes that were waiting for a write to be in flight.
+    /// Triggers the host crashes that were waiting for an operator's API write request to be in flight.
     fn crash_during_writes(&mut self, cluster: &mut Cluster, now: Duration) {
         let called = self.memory.borrow().in_flight.clone();
         let mut due = Vec::new();
@@ -308,8 +309,9 @@ impl FaultInjector {
         [LinkState::Cut, LinkState::Held].into_iter().find(|f| flows.contains(f)).unwrap_or(LinkState::Open)
     }
 
-    /// Returns whether a swizzle fault clogs `host` now. Hosts are clogged in `order` during the first half of the
-    /// fault. They are released during the second half, starting with the second host and ending with the first.
+    /// Returns whether a swizzle fault, which holds back the messages of one host after another, holds those of `host`
+    /// now. Hosts are clogged in `order` during the first half of the fault. They are released during the second half,
+    /// starting with the second host and ending with the first.
     fn is_swizzled(&self, active: &Active, order: &[String], host: &str) -> bool {
         let Some(at) = order.iter().position(|h| h == host) else { return false };
         let (count, step) = (order.len() as u32, active.planned.lasts / (2 * order.len() as u32));
@@ -359,7 +361,7 @@ impl FaultInjector {
     }
 }
 
-/// Applies another program's edit to the kernel, and returns whether the edit changed anything.
+/// Simulates another program's edit to the state of the fake kernel, and returns whether the edit changed anything.
 fn changes(kernel: &FakeKernel, edit: impl FnOnce(&FakeKernel)) -> bool {
     let state = || (kernel.tables(), kernel.alive());
     let before = state();

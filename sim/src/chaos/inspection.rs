@@ -15,8 +15,8 @@ use std::{
     time::Duration,
 };
 
-/// The time that a cluster has to converge: 6 heartbeat rounds of at most 12 s, plus twice the silence limit of 30 s
-/// (S10).
+/// The time that a cluster has to converge: 6 heartbeat rounds of at most 12 s, plus twice the 30 s after which a
+/// silent peer is unhealthy (S10 in simulation.md §7).
 pub const CONVERGENCE_BOUND: Duration = Duration::from_secs(6 * 12 + 2 * 30);
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 
@@ -110,7 +110,7 @@ impl Inspection {
         self.memory.borrow().is_member(host) == Some(true)
     }
 
-    /// Returns the hosts that the operator knows to be members.
+    /// Returns the hosts that the simulated operator knows to be members of the cluster.
     fn members(&self) -> Vec<String> {
         self.peer_ids.keys().filter(|h| self.member(h)).cloned().collect()
     }

@@ -1,27 +1,29 @@
-//! Remembers the responses that the operator received, and derives from them what must exist at the end of a run.
+//! Remembers the API responses that the simulated operator received, and derives from them which services, routes and
+//! peers must exist at the end of a run.
 
 use super::{errands::Errand, inspection::destinations};
 use arctic_core::wire::record::{RecordKey, kind};
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-/// Whether an object is expected to exist. A request that got no response may take effect at any later time.
+/// Whether a service, route or peer is expected to exist. An API request that got no response may take effect at any
+/// later time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Presence {
     Must,
     MustNot,
-    /// The object may or may not exist yet, because the request that adds it got no response. Once the object has been
-    /// seen, it must stay.
+    /// The service, route or peer may or may not exist yet, because the API request that adds it got no response. Once
+    /// it has been seen, it must stay.
     Adding,
-    /// The object may or may not still exist, because the request that deletes it got no response. Once the object has
-    /// gone, it must not return.
+    /// The service, route or peer may or may not still exist, because the API request that deletes it got no response.
+    /// Once it has gone, it must not return.
     Deleting,
-    /// The object may exist or not, and neither is a violation. The only database that held the object was lost, or
-    /// both its addition and its deletion are uncertain.
+    /// The service, route or peer may exist or not, and neither violates an invariant. The only database that held it
+    /// was lost, or both its addition and its deletion are uncertain.
     Maybe,
 }
 
-/// The outcome of a write, as far as the operator can know it.
+/// The outcome of an API write request, as far as the simulated operator can know it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum WriteOutcome {
     Acknowledged,
@@ -53,9 +55,10 @@ pub(super) struct Memory {
     pub services: BTreeMap<String, ServiceMemory>,
     /// The host that the operator removed and may have readmitted, and whether it is expected to be a member.
     pub removed: Option<(String, Presence)>,
-    /// The services from or to the removed host, with their expected presence before the removal.
+    /// The services from or to the host that was removed from the cluster, each with whether it was expected to exist
+    /// before the removal.
     before_removal: BTreeMap<String, Presence>,
-    /// The host to which a write is in flight.
+    /// The host to which the simulated operator's current API write request is in flight.
     pub in_flight: Option<String>,
     /// The number of times that a host has lost its most recent writes.
     pub losses: u32,
@@ -93,7 +96,7 @@ impl Presence {
         }
     }
 
-    /// Returns the expected presence after the object's owner has reported whether the object is `present`.
+    /// Returns whether a service or route is expected to exist, after its owner has reported whether it is `present`.
     fn after_observation(self, present: bool) -> Self {
         match (self, present) {
             (Self::Adding, true) => Self::Must,
@@ -102,7 +105,8 @@ impl Presence {
         }
     }
 
-    /// Returns whether the observation that the object is `present`, or is not, contradicts this expectation.
+    /// Returns whether observing that a service, route or peer is `present`, or is absent, contradicts what the
+    /// simulated operator expects.
     pub fn denies(self, present: bool) -> bool {
         matches!((self, present), (Self::Must, false) | (Self::MustNot, true))
     }
@@ -181,8 +185,8 @@ impl Memory {
         }
     }
 
-    /// Updates the expectations from the services that `owner` lists, by name. The list of a removed peer is ignored,
-    /// because no other peer holds what is in it.
+    /// Updates which services are expected to exist, from the services that the peer `owner` lists, by name. The list
+    /// of a removed peer is ignored, because no other peer holds what is in it.
     pub fn seen_at(&mut self, owner: &str, listed: &BTreeMap<String, Value>) {
         if self.is_member(owner) != Some(true) {
             return;
@@ -198,7 +202,7 @@ impl Memory {
         }
     }
 
-    /// Notes that a host lost the only copy of `record`, so the object may or may not exist.
+    /// Notes that a host lost the only copy of `record`, so what the record describes may or may not exist from now on.
     pub fn lost(&mut self, record: &RecordKey) {
         if let Some((_, presence)) = self.removed.as_mut().filter(|_| is_about_membership(&record.kind)) {
             *presence = Presence::Maybe;
@@ -210,7 +214,7 @@ impl Memory {
         }
     }
 
-    /// Returns whether the host is a member, or `None` if the operator cannot know.
+    /// Returns whether the host is a member of the cluster, or `None` if the simulated operator cannot know.
     pub fn is_member(&self, host: &str) -> Option<bool> {
         match &self.removed {
             Some((removed, presence)) if removed == host => match presence {

@@ -51,9 +51,9 @@ pub struct ChaosReport {
     pub faults: Vec<String>,
     /// The positions in `faults` of the faults that the run injected.
     pub kept: Vec<usize>,
-    /// The names of the bugs that were planted in the run.
+    /// The names of the bugs that were enabled on purpose in the run, to check that the simulator finds them.
     pub planted: Vec<&'static str>,
-    /// How often each kind of fault fired, by name.
+    /// How often each kind of fault had an effect, by name.
     pub fired: BTreeMap<&'static str, u64>,
     pub acknowledged: u64,
     pub simulated: Duration,
@@ -93,7 +93,7 @@ pub fn run_from_joined(seed: u64, joined: impl Fn()) -> ChaosReport {
     run_with(seed, Shape::default(), |_| true, joined)
 }
 
-/// Runs one seed with only those faults whose position in the list `keep` accepts.
+/// Simulates one seed, injecting only those of its faults whose list position the predicate `keep` accepts.
 pub fn run_part(seed: u64, shape: Shape, keep: impl Fn(usize) -> bool) -> ChaosReport {
     run_with(seed, shape, keep, || {})
 }
@@ -108,7 +108,8 @@ fn run_with(seed: u64, shape: Shape, keep: impl Fn(usize) -> bool, joined: impl 
     outcome
 }
 
-/// Returns the regression seeds of harness B, or an error that says what is wrong with their file.
+/// Returns the seeds that once failed with complete production nodes (harness B), or an error that says what is wrong
+/// with their file.
 pub fn known_seeds() -> Result<Vec<u64>, String> {
     let known = crate::known_seeds("turmoil")?;
     match known.iter().find(|k| k.run_kind != RUN_KIND) {
@@ -124,14 +125,16 @@ pub fn run_chosen(seed: u64, shape: Shape) -> ChaosReport {
     run_part(seed, shape, |n| chosen.as_ref().is_none_or(|kept| kept.contains(&n)))
 }
 
-/// Runs one seed as `run_chosen` does, and also returns the trace.
+/// Simulates one seed with the faults that `SIM_FAULTS` selects, as `run_chosen` does, and also returns the run's
+/// trace.
 pub fn run_traced(seed: u64, shape: Shape) -> (ChaosReport, Trace) {
     let mut outcome = ChaosReport::default();
     let trace = trace::recorded("chaos", seed, || outcome = run_chosen(seed, shape));
     (outcome, trace)
 }
 
-/// Repeats a failed run with only the `needed` faults, saves its trace to a file, and returns a report with history.
+/// Repeats a failed run with only the `needed` faults, saves its trace to a file, and returns a report that includes
+/// the last faults and operator actions.
 pub fn rerun_with_history(failed: &ChaosReport, shape: Shape, needed: &[usize]) -> ChaosReport {
     let mut outcome = ChaosReport::default();
     let trace = trace::recorded(RUN_KIND, failed.seed, || {

@@ -1,4 +1,4 @@
-//! Runs many seeds of harness B and summarizes their results.
+//! Simulates complete production nodes (harness B) with many seeds, and summarizes the results.
 
 use super::{ChaosReport, FAULT_NAMES, Shape, run_part};
 use std::{
@@ -12,7 +12,7 @@ use std::{
 /// A sweep of at least this many seeds fails if some kind of fault never fired.
 const COVERAGE_FROM_SEEDS: u64 = 50;
 
-/// The combined results of a sweep.
+/// The combined results of a sweep, which runs the simulation with many seeds.
 #[derive(Debug, Clone, Default)]
 pub struct Summary {
     pub seeds: u64,

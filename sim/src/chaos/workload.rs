@@ -53,7 +53,7 @@ impl Workload {
         }
     }
 
-    /// Draws a time between `from` and `to` percent of the fault phase.
+    /// Draws a random time between `from` and `to` percent of the period in which faults are injected.
     fn moment(&mut self, started: Duration, from: u64, to: u64) -> Duration {
         let percent = from + self.rng.below(to - from);
         started + self.ends_at * u32::try_from(percent).unwrap_or(100) / 100
@@ -74,7 +74,8 @@ impl Workload {
         from.get(at).cloned()
     }
 
-    /// Picks a host for the next request: a member that is not known to lag behind.
+    /// Picks a host for the operator's next API request: a cluster member whose database is not known to be out of
+    /// date.
     fn called(&mut self) -> Option<String> {
         let memory = self.memory.borrow();
         let usable = |h: &&String| memory.is_member(h) == Some(true) && !memory.recovering.contains(*h);
@@ -221,8 +222,9 @@ pub(super) fn endpoint_of(host: &str) -> Value {
     json!({"endpoints": [format!("{host}:8080")]})
 }
 
-/// Classifies the response to a write. The outcome is unknown if the owner received a forwarded request but did not
-/// respond, or if a handshake failed, because the other side may still have acted.
+/// Classifies the response to an API write request by whether the write took effect. The outcome is unknown if the
+/// owner received a forwarded request but did not respond, or if a handshake failed, because the other side may still
+/// have acted.
 pub(super) fn outcome_of(response: &AgentResponse) -> WriteOutcome {
     let may_be_done = match response.body["code"].as_str() {
         Some("PEER_UNREACHABLE") => response.body["details"]["sent"] != false,

@@ -25,7 +25,8 @@ pub enum CallOutcome {
     NoResponse,
 }
 
-/// Starts a call. The endpoints are tried in order until one accepts the connection.
+/// Starts a simulated request from one node to another. The receiver's endpoints are tried in order until one accepts
+/// the connection.
 pub fn begin(
     world: &mut World,
     node: usize,
@@ -175,7 +176,8 @@ impl World {
         self.network.rules.push(Rule { id: BY_HAND, kind: Kind::Partition, from, to, amount: 0, until });
     }
 
-    /// Ends the partitions that a scenario has created itself, outside the list of timed faults.
+    /// Ends the network partitions that a scenario's script has created, as opposed to those in the list of timed
+    /// faults.
     pub fn heal(&mut self) {
         self.trace.line(self.now, format_args!("heal"));
         self.network.end(BY_HAND);

@@ -1,4 +1,4 @@
-//! Starts and ends the faults of harness A.
+//! Starts and ends the faults that the state-machine simulator (harness A) injects.
 
 use super::{
     faults::{Fault, Kind},
@@ -239,7 +239,8 @@ impl World {
         }
     }
 
-    /// Makes the node rebuild its heartbeat contents after a change that did not touch its disk.
+    /// Makes the node rebuild the contents of its heartbeat messages, after a change to them that did not involve a
+    /// disk write.
     fn refresh_facts(&mut self, n: usize) {
         if let Some(member) = self.nodes[n].member_mut() {
             member.revision = u64::MAX;
@@ -323,7 +324,8 @@ impl World {
         self.nodes[index].is_clone_of = Some(n);
     }
 
-    /// Permanently stops the clones of node `n`, or all clones if `n` is `usize::MAX`.
+    /// Permanently stops the clones of node `n` (hosts that run on a copy of its disk and key), or all clones if `n` is
+    /// `usize::MAX`.
     fn end_clones(&mut self, n: usize) {
         for index in 0..self.nodes.len() {
             if self.nodes[index].is_clone_of.is_some_and(|of| of == n || n == usize::MAX) {

@@ -1,5 +1,5 @@
 //! The kinds of fault in simulation.md §3, and the list of timed faults that a seed draws. The faults form a list so
-//! that a failing run can be shrunk.
+//! that a failing run can be reduced to the faults that cause the failure.
 
 use arctic_core::model::{Mono, Rng};
 use std::{fmt, time::Duration};
@@ -122,7 +122,8 @@ pub fn names(mask: u64) -> String {
     of.collect::<Vec<_>>().join(",")
 }
 
-/// Draws the weight of each kind of fault for one seed. About half of the kinds get zero, and a few are frequent.
+/// Draws a random weight for each kind of fault, which decides how often one seed's run chooses it. About half of the
+/// kinds get zero, and a few are frequent.
 pub fn draw_weights(rng: &mut Rng) -> Vec<(Kind, u64)> {
     let weight = |rng: &mut Rng| match rng.below(10) {
         0..5 => 0,

@@ -18,11 +18,11 @@ use arctic_core::{
 };
 use serde_json::json;
 
-/// The number of messages in one attack.
+/// The number of messages that a simulated hostile cluster member sends in one attack.
 const SHOTS: u64 = 6;
 
 impl World {
-    /// Makes node `n` push crafted records to its peers.
+    /// Makes the hostile node `n` push crafted records, such as forged or oversize ones, to its peers.
     pub(super) fn attack(&mut self, n: usize, how: Hostility, round: u64) {
         let own = self.nodes[n].id();
         let Some(member) = self.nodes[n].member() else { return };

@@ -29,9 +29,11 @@ const ADDRESS: IpAddr = IpAddr::V4(Ipv4Addr::new(192, 0, 2, 66));
 enum Flaw {
     /// The impersonator signs the handshake with a key other than that of the peer that it claims to be.
     Key,
-    /// The signature is made with the right key, but in another signature domain.
+    /// The impersonator's handshake signature is made with the right key, but with the domain separation string of
+    /// another kind of message.
     Domain(&'static str),
-    /// The signature is made with the right key, but covers a different value in the field at this position.
+    /// The impersonator's handshake signature is made with the right key, but covers a different value in the signed
+    /// field at this position.
     Field(u8),
     /// The impersonator sends a random signature, and a license of another customer.
     ForeignLicense,
@@ -158,7 +160,7 @@ impl World {
     }
 }
 
-/// Replaces the signed field at position `field` with a random value.
+/// Replaces the field at position `field`, among those that a handshake initiator signs, with a random value.
 fn alter(field: u8, init: &mut Init, response: &mut InitResponse, rng: &mut Rng) {
     let wall = UnixTime::from_secs(1);
     match field {

@@ -1,5 +1,5 @@
-//! The in-memory store of a simulated node, which holds records, peers and local facts and simulates disk faults.
-//! Transactions are atomic, and a crash loses whatever was not synced.
+//! The in-memory store of a simulated node, which holds records, peers and the host's own unshared state, and simulates
+//! disk faults. Transactions are atomic, and a crash loses whatever was not synced.
 
 use crate::planted::Bug;
 use arctic_cluster::{
@@ -25,9 +25,9 @@ pub enum Fate {
     /// The transaction fails with this error, but it reached the disk and only the sync failed. It reappears after a
     /// power cut, unless a later transaction has overwritten it.
     FailsUnsurely(&'static str),
-    /// The power fails before the sync, so the transaction is lost and the node is down.
+    /// The power fails before the transaction is synced to disk, so the transaction is lost and the node is down.
     DiesBefore,
-    /// The power fails after the sync, but before the caller learns the result.
+    /// The power fails after the transaction is synced to disk, but before the caller learns the result.
     DiesAfter,
 }
 
@@ -84,7 +84,7 @@ impl From<DiskError> for Refused {
 pub struct StoredRecord {
     pub record: Arc<Record>,
     pub head: RecordHead,
-    /// The parsed body, if this is a live `peer` record.
+    /// The record's parsed body, if the record is a `peer` record and not a tombstone.
     pub peer: Option<Arc<PeerBody>>,
     pub origin: Origin,
 }
@@ -104,7 +104,7 @@ pub struct Facts {
     pub own_version: u64,
     pub starts: u64,
     pub contested: bool,
-    /// Whether the node has written its departure record but has not yet cleared its data.
+    /// Whether the node has written the record that says that it leaves the cluster, but has not yet cleared its data.
     pub leaving: bool,
     pub license: Option<Arc<LicenseDocument>>,
     pub license_clock: Option<ClockSnapshot>,
@@ -116,7 +116,7 @@ pub struct State {
     pub records: BTreeMap<RecordKey, StoredRecord>,
     pub peers: BTreeMap<PeerId, Arc<PeerRow>>,
     pub facts: Facts,
-    /// The key of a record that is on a corrupted page.
+    /// The key of a record that is on a corrupted database page.
     pub suspect: Option<RecordKey>,
 }
 
@@ -126,7 +126,7 @@ impl State {
         self.records.range(first..).take_while(move |(key, _)| key.kind == kind).map(|(_, held)| &*held.record)
     }
 
-    /// Returns whether both states have the same records, peers, cluster and version counter.
+    /// Returns whether two states of a simulated disk have the same records, peers, cluster and version counter.
     pub fn holds_the_same(&self, other: &State) -> bool {
         let facts = |s: &State| (s.facts.cluster.clone(), s.facts.own_version);
         self.records == other.records && self.peers == other.peers && facts(self) == facts(other)
@@ -157,7 +157,7 @@ struct Inner {
     unsure: Vec<Undo>,
     changes: Vec<Change>,
     revision: u64,
-    /// The states before and after the transaction during which the process crashed.
+    /// The disk contents before and after the transaction during which the process crashed.
     dying: Option<Box<(State, State)>>,
 }
 
@@ -228,7 +228,8 @@ impl Inner {
 }
 
 impl Disk {
-    /// Runs `f` in a transaction that ends as `fate` says.
+    /// Runs `f` in a transaction on the simulated disk. `fate` decides whether the transaction commits, fails or is hit
+    /// by a power cut.
     pub fn transaction<T>(&self, fate: Fate, f: impl FnOnce(&Disk) -> Result<T, Refused>) -> Result<T, NoResult> {
         let (before, changes) = {
             let inner = self.inner.borrow();
@@ -286,7 +287,8 @@ impl Disk {
         *self.inner.borrow_mut() = Inner { state, ..Inner::default() };
     }
 
-    /// Takes the states before and after the transaction during which the process has just crashed.
+    /// Returns and clears the saved disk contents from before and after the transaction during which the process has
+    /// just crashed.
     pub fn take_dying(&self) -> Option<(State, State)> {
         self.inner.borrow_mut().dying.take().map(|both| *both)
     }

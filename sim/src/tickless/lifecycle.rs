@@ -92,7 +92,7 @@ impl World {
         self.start(index);
     }
 
-    /// Starts the process of a node on its disk.
+    /// Starts the simulated agent process of a node, with the state that is stored on the node's disk.
     pub fn start(&mut self, index: usize) {
         let (seed, now) = (self.options.seed, self.now);
         let node = &mut self.nodes[index];

@@ -6,7 +6,8 @@ thread_local! {
     static HITS: RefCell<BTreeMap<&'static str, u64>> = const { RefCell::new(BTreeMap::new()) };
 }
 
-/// All coverage marks. A sweep of 1,000 seeds fails if it misses one.
+/// All coverage marks, which name rare situations that the simulation must reach. A sweep of 1,000 seeds fails if it
+/// misses one.
 pub const ALL: &[&str] = &[
     "a bootstrap is retried after the faults end",
     "a call fails over to the next endpoint",
@@ -86,18 +87,19 @@ pub const ALL: &[&str] = &[
     "updates are merged again in a different order",
 ];
 
-/// Counts a hit of `mark`, which must be listed in [`ALL`].
+/// Counts that the simulation has reached the coverage mark `mark`, which must be listed in [`ALL`].
 pub fn hit(mark: &'static str) {
     debug_assert!(ALL.contains(&mark), "mark {mark:?} is not listed in marks.rs");
     HITS.with_borrow_mut(|hits| *hits.entry(mark).or_default() += 1);
 }
 
-/// Returns the hits on this thread since the last call.
+/// Returns how often each coverage mark was reached on this thread since the last call, and resets the counts.
 pub fn take() -> BTreeMap<&'static str, u64> {
     HITS.take()
 }
 
-/// Marks a place in the code, optionally with a condition, that a sweep must reach.
+/// Declares a coverage mark: a place in the code, optionally with a condition, that at least one seed of a sweep must
+/// reach.
 #[macro_export]
 macro_rules! sometimes {
     ($mark:literal) => {

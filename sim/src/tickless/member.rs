@@ -1,5 +1,5 @@
-//! The simulated counterpart of the drivers in `node`. They commit the state machine's decisions, send its messages,
-//! and then wait for its next deadline.
+//! The simulated counterpart of the tasks in the agent's `node` module that drive the membership state machine. They
+//! commit its decisions, send its messages, and then wait for its next deadline.
 
 use super::{
     calls::{self, ANSWER_TIMEOUT, CallOutcome},
@@ -59,7 +59,7 @@ impl World {
         self.schedule_wake(n);
     }
 
-    /// Commits the state machine's pending decisions to disk. Returns false if a commit failed.
+    /// Commits the membership state machine's pending decisions to disk. Returns false if a commit failed.
     pub(super) fn commit_events(&mut self, n: usize) -> bool {
         for _ in 0..COMMITS_AT_ONCE_MAX {
             let now = self.now;
@@ -148,7 +148,7 @@ impl World {
         }
     }
 
-    /// Runs `f` in one transaction on the disk of node `n`, which must be a member.
+    /// Runs `f` in one transaction on the disk of node `n`, which must be a member of a cluster.
     pub(super) fn write<T>(
         &mut self,
         n: usize,
@@ -457,7 +457,7 @@ impl World {
         Ok(())
     }
 
-    /// Handles the timer of node `n`.
+    /// Runs the work of node `n`'s state machines that is due when the node's timer fires.
     pub(super) fn wake(&mut self, n: usize, boot: u64) {
         let now = self.now;
         let node = &mut self.nodes[n];
@@ -555,7 +555,7 @@ impl World {
         self.settle(n);
     }
 
-    /// Renews the node's vouchers once an hour, as the real driver does.
+    /// Renews the vouchers that the node has issued once an hour, as a real agent does.
     fn renew_vouchers(&mut self, n: usize) {
         let now = self.now;
         let node = &mut self.nodes[n];
@@ -573,7 +573,7 @@ impl World {
         }
     }
 
-    /// Gives a host an additional address, which its agent then announces to its peers, as the real driver does.
+    /// Gives a host an additional address, which its agent then announces to its peers, as a real agent does.
     pub(super) fn take_address(&mut self, n: usize, host: &str) {
         self.network.name_host(host, n);
         if self.nodes[n].paused_until > self.now {

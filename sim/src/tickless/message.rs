@@ -1,5 +1,5 @@
-//! The messages between simulated nodes. Fast runs pass them as values. Other runs use the real wire encoding, so that
-//! faults can corrupt the bytes.
+//! The messages between simulated nodes. Fast runs pass them as Rust values without serializing them. Other runs use
+//! the real wire encoding, so that faults can corrupt the bytes.
 
 use super::network::Damage;
 use arctic_cluster::handshake;
@@ -13,14 +13,14 @@ use arctic_core::{
     },
 };
 
-/// Whether a run passes messages as values or as encoded bytes.
+/// Whether a run passes messages between nodes as unserialized Rust values or as encoded bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Encoding {
     Values,
     Bytes,
 }
 
-/// The headers of a peer-signed request.
+/// The HTTP headers that authenticate a request signed by a peer.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Auth {
     pub sender: PeerId,
@@ -30,7 +30,7 @@ pub struct Auth {
 }
 
 impl Auth {
-    /// Signs a POST request to `path`. Runs that pass messages as values sign an empty body.
+    /// Signs a peer's POST request to `path`. Runs that do not serialize their messages sign an empty body.
     pub fn sign(
         key: &SigningKey,
         sender: PeerId,
@@ -111,12 +111,13 @@ impl Message {
         Self { path, auth: None, body }
     }
 
-    /// Returns the size of the body in bytes, or 0 if the message is passed as a value.
+    /// Returns the size of the message's body in bytes, or 0 if the run does not serialize its messages.
     pub fn size(&self) -> usize {
         if let Body::Bytes(bytes) = &self.body { bytes.len() } else { 0 }
     }
 
-    /// Returns the message as it arrives after `damage`, or `None` if none of it can be read.
+    /// Returns the message as it arrives after the network has corrupted it with `damage`, or `None` if none of it can
+    /// be read.
     pub fn damaged(&self, damage: Damage) -> Option<Self> {
         let mut message = self.clone();
         match &mut message.body {
@@ -173,7 +174,7 @@ impl PeerReply {
         PeerReply::Refused { status: refused.code.http_status(), body }
     }
 
-    /// Converts the response to the given encoding.
+    /// Converts a peer's response to the given encoding: an unserialized Rust value, or wire bytes.
     pub fn encoded(self, encoding: Encoding) -> Self {
         if encoding == Encoding::Values {
             return self;

@@ -42,13 +42,13 @@ impl Nodes {
 /// The effect of one active fault on the messages from one set of nodes to another.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Rule {
-    /// The id of the fault that created the rule.
+    /// The id of the injected fault that created this rule for the simulated network.
     pub id: u64,
     pub kind: Kind,
     pub from: Nodes,
     pub to: Nodes,
     pub amount: u64,
-    /// The time at which a clogged link is released.
+    /// The time at which a link that holds back its messages delivers them.
     pub until: Mono,
 }
 

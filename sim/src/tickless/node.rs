@@ -71,7 +71,8 @@ pub struct DiskFault {
     pub die_at_next_write: bool,
 }
 
-/// The behaviour of a hostile member. [`super::faults::Fault::amount`] selects it as an index into `ALL`.
+/// The way in which a hostile cluster member misbehaves. [`super::faults::Fault::amount`] selects it as an index into
+/// `ALL`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Hostility {
     Equivocates,
@@ -140,12 +141,14 @@ pub struct Process {
     pub member: Option<Member>,
     pub wake_at: Option<Mono>,
     pub reached: Reached,
-    /// A cache of the peers' endpoints, which is valid for the disk revision `known_at`.
+    /// A cache of the peers' endpoints, which is valid while the revision (commit count) of the node's disk equals
+    /// `known_at`.
     pub known: BTreeMap<PeerId, Vec<Endpoint>>,
     pub known_at: u64,
 }
 
-/// The state that exists once a node is bootstrapped: the product's `membership::Member`, and the state of its drivers.
+/// The state that exists once a node is bootstrapped: the product's `membership::Member`, and the state of the
+/// simulated code that drives it.
 pub struct Member {
     pub inner: membership::Member,
     pub license: Arc<LicenseDocument>,
@@ -171,7 +174,7 @@ impl DerefMut for Member {
     }
 }
 
-/// A call that is in flight.
+/// A request from this node to another that is still waiting for its response.
 pub struct Pending {
     pub purpose: Purpose,
     pub current: Endpoint,
@@ -207,11 +210,12 @@ pub struct Handshake {
 pub enum Why {
     /// The agent started the handshake by itself, to join this peer.
     Join(PeerId),
-    /// An operator started the handshake with this operation.
+    /// The handshake was started by this request of an operator, who is adding a peer.
     Add(Work),
 }
 
-/// The callback that a responder makes to the initiator before it responds to handshake step 2.
+/// The request with which a handshake's responder checks that it can reach the initiator, before it responds to
+/// handshake step 2.
 pub struct Reverse {
     pub pending: PendingReverse,
     pub answers: Vec<ReverseAnswer>,
@@ -253,7 +257,8 @@ impl Node {
         self.process.as_mut()?.member.as_mut()
     }
 
-    /// Draws what the disk does with the next transaction, given the active disk faults.
+    /// Randomly decides whether the next transaction commits, fails or is hit by a power cut, given the active disk
+    /// faults.
     pub fn next_fate(&mut self) -> Fate {
         let fault = self.disk_fault;
         if fault == DiskFault::default() {

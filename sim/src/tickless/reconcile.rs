@@ -31,7 +31,7 @@ impl World {
     }
 }
 
-/// Compiles the desired ruleset from the node's disk.
+/// Compiles the desired nftables ruleset from the services stored on the node's disk.
 pub fn compiled(node: &mut Node) -> Compiled {
     let desired = desired(node);
     compile(&desired, Node::mask(), Node::intercept(), &mut node.marks)

@@ -11,7 +11,8 @@ pub struct Report<'a> {
     pub scenario: &'a str,
     pub seed: u64,
     pub world: &'a World,
-    /// The run's plan of faults and operator requests, before and after shrinking. A scripted scenario has no plan.
+    /// The run's plan of faults and operator requests, before and after it was reduced to those that cause the failure.
+    /// A scripted scenario has no plan.
     pub plans: Option<(&'a Plan, &'a Plan)>,
     /// The Git commit that was tested, in a form such as `a1b2c3d (dirty)`.
     pub commit: &'a str,
@@ -19,7 +20,8 @@ pub struct Report<'a> {
 }
 
 impl Report<'_> {
-    /// Saves the trace, the plan and the node states to files, and returns the text of the report.
+    /// Saves a failed run's trace, its plan of faults and operator requests, and the node states to files, and returns
+    /// the text of the failure report.
     pub fn write(&self) -> String {
         let dir = self.directory();
         let saved = self.save(&dir);

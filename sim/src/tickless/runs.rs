@@ -23,7 +23,7 @@ const CHAOS_BEGIN: Mono = Mono::from_ms(12_000);
 /// The time at which all faults stop.
 pub const CHAOS_END: Mono = Mono::from_ms(150_000);
 const DAY: Duration = Duration::from_secs(24 * 3600);
-/// The invariant id under which a panic is reported.
+/// The id that a failure report shows in place of an invariant's id if the run panicked.
 pub(super) const PANIC: &str = "panic";
 /// One seed in this many uses real Ed25519 signatures.
 const REAL_CRYPTO_ONE_IN: u64 = 10;
@@ -38,7 +38,7 @@ pub struct Plan {
     pub outsider: Option<usize>,
 }
 
-/// The result of a run: the final state, and the coverage marks that were hit.
+/// The result of a simulation run: the final state, and the coverage marks (rare situations) that the run reached.
 pub struct Run {
     pub world: World,
     pub marks: BTreeMap<&'static str, u64>,
@@ -79,7 +79,7 @@ pub fn run(seed: u64, detail: Detail) -> Run {
     run_plan(&plan(seed), detail)
 }
 
-/// Runs a plan, which may be a seed's full plan or a shrunk one.
+/// Simulates a plan of faults and operator requests, which may be a seed's full plan or a reduced one.
 pub fn run_plan(plan: &Plan, detail: Detail) -> Run {
     drop(marks::take());
     let mut world = World::new(Options { detail, ..plan.options.clone() });

@@ -55,12 +55,13 @@ const MEASURE: Duration = Duration::from_secs(5);
 /// The speed measurements of harness B. Each has a number of nodes, a duration in simulated seconds, and the goal in
 /// simulated seconds per second.
 const NODE_SPEEDS: &[(usize, u64, f64)] = &[(3, 60, 100.0), (5, 60, 100.0), (10, 30, 40.0), (30, 10, 8.0)];
-/// The real time after which the benchmark starts no further measurement.
+/// The real time after which the simulator's benchmark starts no further measurement.
 const BENCH: Duration = Duration::from_secs(240);
-/// The number of seeds in the benchmark's short sweep. `SHORT_SWEEP` limits its real time.
+/// The number of seeds that the simulator's benchmark runs with random faults. `SHORT_SWEEP` limits their real time.
 const SHORT_SWEEP_SEEDS: u64 = 60;
 const SHORT_SWEEP: Duration = Duration::from_secs(40);
-/// The goal for convergence: six heartbeat rounds of at most 12 s, plus twice the silence limit.
+/// The target time for a cluster to converge: six heartbeat rounds of at most 12 s, plus twice the time after which a
+/// silent peer is unhealthy.
 const CONVERGENCE_GOAL: Duration = Duration::from_secs(6 * 12 + 2 * 30);
 
 #[allow(clippy::disallowed_methods, reason = "this measures the simulator's speed; no simulated node reads this clock")]
@@ -68,8 +69,9 @@ fn wall() -> std::time::Instant {
     std::time::Instant::now()
 }
 
-/// Prints S1-S12 next to their goals. Speeds are per second of real time and, in brackets, per second of CPU time. On a
-/// busy host, only the second value says anything about the simulator.
+/// Prints the measurements of the simulator itself (S1-S12 in simulation.md §7) next to their goals. Speeds are per
+/// second of real time and, in brackets, per second of CPU time. On a busy host, only the second value says anything
+/// about the simulator.
 pub fn print_bench() {
     let began = wall();
     let is_over = || began.elapsed() >= BENCH;
@@ -143,7 +145,8 @@ fn speed(nodes: usize, real_crypto: bool) -> (String, f64) {
     (text, speed)
 }
 
-/// Prints S4, S5, S10 and S11, based on a few seeds with random faults on one thread.
+/// Runs a few seeds with random faults on one thread, and prints the sweep's throughput and the convergence time (rows
+/// S4, S5, S10 and S11 in simulation.md §7).
 fn print_short_sweep(is_over: &dyn Fn() -> bool) {
     let started = wall();
     let (mut seeds, mut failed, mut lived, mut worst) = (0, 0, Duration::ZERO, Duration::ZERO);
@@ -173,7 +176,8 @@ fn print_short_sweep(is_over: &dyn Fn() -> bool) {
     line("S11", "shrinking", "needs a failing seed: scripts/sweep --plant", "<= 10 faults in 5 min", None);
 }
 
-/// Prints N1-N8 next to their goals. With `whole`, the long measurements ignore their real-time limits.
+/// Prints the measurements of large clusters (N1-N8 in simulation.md §7) next to their goals. With `whole`, the long
+/// measurements ignore their real-time limits.
 pub fn print_scale(whole: bool) {
     super::use_crypto(false);
     figures::print(whole);

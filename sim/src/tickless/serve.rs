@@ -98,8 +98,8 @@ impl World {
         Ok(PeerReply::Init(Box::new(response?)))
     }
 
-    /// Handles handshake step 2 by starting the callback. Unless the request is rejected, the response is sent when the
-    /// callback ends.
+    /// Handles handshake step 2 by calling the initiator back to check its address. Unless the request is rejected, the
+    /// response is sent when that callback ends.
     pub(super) fn serve_finish(
         &mut self,
         n: usize,
@@ -152,7 +152,7 @@ impl World {
         }
     }
 
-    /// Calls the initiator back at its next endpoint, or ends the callback if no endpoint or time remains.
+    /// Calls a handshake's initiator back at its next endpoint, or ends the callback if no endpoint or time remains.
     fn call_back(&mut self, n: usize, id: u64) {
         let now = self.now;
         let Some(reverse) = self.nodes[n].process.as_mut().and_then(|p| p.reverses.get_mut(&id)) else { return };
@@ -302,7 +302,7 @@ impl World {
     }
 }
 
-/// Returns a step 2 message for `session` from a sender that has none of the session's keys.
+/// Returns a handshake step 2 message for `session` from a sender that has none of the session's keys.
 fn replay_of(session: SessionId) -> Finish {
     Finish { session, signature: Signature([0; 64]), sealed: Sealed(vec![0; 64]) }
 }

@@ -1,12 +1,12 @@
-//! Shrinks a failing plan to the faults and operator requests that the failure needs.
+//! Reduces the plan of a failed simulation run to the faults and operator requests that the failure needs.
 
 use super::{
     runs::{Plan, run_plan},
     trace::Detail,
 };
 
-/// Removes the entries that are not needed to violate the same invariant. It tries halves, then quarters, and finally
-/// single entries (delta debugging), for as long as `more` allows another run.
+/// Removes the faults and operator requests that a failed run does not need to violate the same invariant. It tries
+/// halves, then quarters, and finally single entries (delta debugging), for as long as `more` allows another run.
 pub fn shrink(plan: &Plan, invariant: &'static str, mut more: impl FnMut() -> bool) -> Plan {
     let mut best = plan.clone();
     let fails =

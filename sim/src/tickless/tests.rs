@@ -1,4 +1,5 @@
-//! Tests of harness A itself, with a few fixed seeds. The sweep runs thousands of seeds.
+//! Tests of the state-machine simulator (harness A) itself, with a few fixed seeds. `scripts/sweep` runs thousands of
+//! seeds.
 
 use super::{
     CONVERGENCE_BOUND, Options, World,

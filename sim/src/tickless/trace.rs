@@ -6,7 +6,7 @@ use std::{
     fmt::{Arguments, Write as _},
 };
 
-/// The number of recent lines that are kept for the report of a failed run.
+/// The number of recent trace lines that are kept for the report of a failed run.
 const RECENT_MAX_LINES: usize = 400;
 const FNV_OFFSET: u64 = 0xcbf2_9ce4_8422_2325;
 const FNV_PRIME: u64 = 0x0000_0100_0000_01b3;
@@ -53,12 +53,12 @@ impl Trace {
         self.lines.push_back(self.buffer.clone());
     }
 
-    /// Returns the hash of all lines so far.
+    /// Returns the hash of all trace lines so far.
     pub fn hash(&self) -> u64 {
         self.hash
     }
 
-    /// Returns the number of lines so far, including those that were not kept.
+    /// Returns the number of trace lines so far, including those that were not kept in memory.
     pub fn len(&self) -> u64 {
         self.count
     }

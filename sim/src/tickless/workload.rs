@@ -20,7 +20,7 @@ use arctic_core::{
 };
 use std::{fmt, time::Duration};
 
-/// How long a departing peer waits for its announcement to reach the other peers.
+/// How long a peer that leaves the cluster waits for the announcement of its departure to reach the other peers.
 const ANNOUNCE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// An operator's request to one node.
@@ -47,7 +47,8 @@ pub enum Work {
 }
 
 impl Work {
-    /// Returns the group of API routes that this request belongs to. Each license state permits only certain groups.
+    /// Returns the group of API endpoints that this operator request belongs to. Each license state permits only
+    /// certain groups.
     fn group(&self) -> EndpointGroup {
         match self {
             Work::Bootstrap => EndpointGroup::Unlisted,
@@ -290,7 +291,8 @@ impl World {
         Ok(())
     }
 
-    /// Clears the disk of a node that has left the cluster. Only its version and start counters remain.
+    /// Clears the disk of a node that has left the cluster. Only its record version counter and its count of starts
+    /// remain.
     pub(super) fn clear_membership(&mut self, n: usize) {
         let (own_version, starts) = self.nodes[n].disk.read(|s| (s.facts.own_version, s.facts.starts));
         let facts = super::ledger::Facts { own_version, starts, ..Default::default() };

@@ -23,7 +23,7 @@ use std::{
 
 pub use super::workload::Work;
 
-/// The parameters of a run of harness A.
+/// The parameters of a run of the state-machine simulator (harness A).
 #[derive(Debug, Clone)]
 pub struct Options {
     pub seed: u64,
@@ -80,7 +80,7 @@ pub enum Event {
         to: ReplyTo,
         response: Box<PeerReply>,
     },
-    /// A connection attempt has failed.
+    /// An event in which one node's attempt to connect to another has failed.
     Unconnected {
         caller: ReplyTo,
         failure: arctic_cluster::handshake::Reason,
@@ -271,8 +271,8 @@ impl World {
         self.failure.is_none() && done(self)
     }
 
-    /// Suspends every host for `span`. The clocks keep running, and all events that became due happen immediately
-    /// afterwards.
+    /// Suspends every host for `span`, like a system sleep. The clocks keep running, and all events that became due
+    /// happen immediately afterwards.
     pub fn leap(&mut self, span: Duration) {
         self.trace.line(self.now, format_args!("all sleep for {span:?}"));
         self.now = self.now + span;

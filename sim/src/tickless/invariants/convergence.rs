@@ -18,8 +18,8 @@ use std::{
     time::Duration,
 };
 
-/// The time that a cluster has to converge: six heartbeat rounds plus twice the silence limit (S10 in
-/// simulation.md §7).
+/// The time that a cluster has to converge: six heartbeat rounds plus twice the time after which a silent peer is
+/// unhealthy (S10 in simulation.md §7).
 pub const CONVERGENCE_BOUND: Duration =
     Duration::from_secs(6 * HEARTBEAT_INTERVAL.as_secs() + 2 * SILENCE_LIMIT.as_secs());
 
@@ -27,14 +27,16 @@ pub const CONVERGENCE_BOUND: Duration =
 /// direction, with their responses.
 const MESSAGES_A_PAIR_MAX: u64 = 20;
 
-/// The time allowed for a change to spread. It reaches every node within 2 s (N1), but one push may need a retry.
+/// The time allowed for a changed record to spread by gossip. It reaches every node within 2 s (N1 in
+/// simulation.md §7), but one push may need a retry.
 const CHANGE_TRAVELS: Duration = Duration::from_secs(5);
 
 /// The id of a violated invariant and a description, or `None` if there is no violation.
 type Wrong = Option<(&'static str, String)>;
 
 impl World {
-    /// Returns the nodes that must converge: all except clones and permanently cut-off nodes.
+    /// Returns the nodes that must agree on the cluster state in the end: all except clones (copies of another node)
+    /// and permanently cut-off nodes.
     pub fn core(&self) -> Vec<usize> {
         (0..self.nodes.len()).filter(|n| self.nodes[*n].is_clone_of.is_none() && !self.outside.contains(n)).collect()
     }
@@ -50,8 +52,8 @@ impl World {
         self.find_divergence_among(&core, &BTreeSet::new())
     }
 
-    /// Returns the first convergence invariant that does not hold among the nodes in `core`. Differences in the records
-    /// of the `ignored` owners do not count.
+    /// Returns the first convergence invariant that does not hold among the nodes in `core`, which are those that must
+    /// agree. Differences in the records of the `ignored` owners do not count.
     fn find_divergence_among(&self, core: &[usize], ignored: &BTreeSet<PeerId>) -> Wrong {
         let pairs = core.iter().flat_map(|a| core.iter().map(move |b| (*a, *b))).filter(|(a, b)| a != b);
         for (a, b) in pairs.filter(|(a, b)| self.trusts(*a, *b)) {
@@ -158,7 +160,8 @@ impl World {
         self.witness.wiped.contains(&b) && !self.trusts(b, a) && requires_it()
     }
 
-    /// Returns whether every endpoint that node `a` knows for node `b` belongs to a clone of `b`.
+    /// Returns whether every endpoint that node `a` knows for node `b` belongs to a clone of `b`, which is another host
+    /// with a copy of its identity.
     fn knows_only_a_copy(&self, a: usize, b: usize) -> bool {
         let row = self.nodes[a].disk.peer(self.nodes[b].id()).ok().flatten();
         let endpoints = row.map(|row| row.all_endpoints()).unwrap_or_default();

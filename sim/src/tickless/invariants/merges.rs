@@ -43,7 +43,8 @@ impl World {
         Members { cluster, trusted: disk.trusted_keys(), own_version, records }
     }
 
-    /// Records the state of node `n` just before it stores a peer that has completed a handshake.
+    /// Saves the state of node `n` just before it stores a peer that has completed a handshake, to check later that the
+    /// cluster merge was atomic.
     pub(in super::super) fn witness_merge(&self, n: usize, accepted: &Accepted) -> Merge {
         Merge {
             peer: accepted.peer_id,
@@ -69,8 +70,8 @@ impl World {
         !is_counted && members.len() > own_max.min(accepted.max_nodes) as usize
     }
 
-    /// Checks C3: a successful merge is stored completely, and a failed merge changes nothing. If the node crashed
-    /// during the merge, the check waits until the node is down.
+    /// Checks C3: a successful merge of two clusters is stored completely, and a failed merge changes nothing. If the
+    /// node crashed during the merge, the check waits until the node is down.
     pub(in super::super) fn check_merge(&mut self, n: usize, merge: Merge, ending: Result<(), &NoResult>) {
         match ending {
             Err(NoResult::Dead) => drop(self.witness.merging.insert(n, merge)),
@@ -89,7 +90,8 @@ impl World {
         }
     }
 
-    /// Checks C3 for a node that crashed during a merge and is now down.
+    /// Checks that a node that crashed during a cluster merge, and is now down, has stored all of the merge or none of
+    /// it (invariant C3).
     pub(super) fn check_torn_merge(&mut self, n: usize, merge: &Merge) {
         let is_stored = self.nodes[n].disk.trusted_key(merge.peer).is_some();
         sometimes!(is_stored, "a node dies after it has stored a merge");
@@ -116,7 +118,7 @@ impl World {
         }
     }
 
-    /// Returns the first part of a complete merge that is missing from the disk of node `n`.
+    /// Returns the first part of a completed cluster merge that is missing from the disk of node `n`.
     fn missing_of(&self, n: usize, merge: &Merge) -> Option<&'static str> {
         let (disk, own) = (&self.nodes[n].disk, self.nodes[n].id());
         if disk.trusted_key(merge.peer) != Some(merge.key) {

@@ -47,7 +47,7 @@ pub struct Witness {
     pub tombstones: BTreeMap<RecordKey, u64>,
     /// The services that their owners deleted and that no operator has written since.
     pub deleted: BTreeSet<RecordKey>,
-    /// Pairs of a node and a service whose tombstone the node has stored on its current disk.
+    /// Pairs of a node and a deleted service, where the node has stored the service's tombstone on its current disk.
     pub knew_deleted: BTreeSet<(usize, RecordKey)>,
     /// Pairs of nodes that have trusted each other, with the lower index first. A removal, or a data loss on both
     /// sides, deletes the pair.
@@ -58,33 +58,35 @@ pub struct Witness {
     pub readmitted: BTreeMap<PeerId, Mono>,
     /// Pairs of a node and a peer whose revocation the node has stored on its current disk.
     pub knew: BTreeSet<(usize, PeerId)>,
-    /// The members that were hostile at any time in the run.
+    /// The cluster members that a fault made misbehave, for example by forging records, at any time in the run.
     pub hostile: BTreeSet<PeerId>,
     /// The nodes that lost their disk or were restored from an older one. A node that cleared its disk by leaving the
     /// cluster is not included.
     pub wiped: BTreeSet<usize>,
     /// The nodes that have removed themselves from the cluster.
     pub left: BTreeSet<usize>,
-    /// The index of the original node for each clone.
+    /// For each clone (a host that runs on a copy of another node's disk), the index of the original node.
     pub clones: BTreeMap<usize, usize>,
-    /// The peers that each node trusted at the last check. A node has no entry before the first check of its disk.
+    /// The peers that each node trusted when the invariants were last checked. A node has no entry before the first
+    /// check of its disk.
     pub(super) trusted: BTreeMap<usize, Vec<PeerId>>,
     /// For each node that crashed in the middle of a cluster merge, the merge that was interrupted.
     pub(super) merging: BTreeMap<usize, merges::Merge>,
-    /// Each node's records that were on a corrupted page.
+    /// For each node, the records that were on a database page that a fault corrupted.
     pub(super) flipped: BTreeMap<usize, BTreeSet<RecordKey>>,
     /// The first message of each handshake and the node that sent it, by the message's challenge.
     pub(super) offers: BTreeMap<[u8; 32], (usize, Init)>,
-    /// The responder's handshake sessions, by node and boot number.
+    /// The handshake sessions that nodes have opened as responders, by node and the number of times that it has
+    /// started.
     pub(super) handshakes: BTreeMap<(usize, u64), BTreeMap<[u8; 16], proofs::Seen>>,
-    /// The handshake session that each step 2 request continues, by responder and call id.
+    /// The handshake session that each second request of a handshake continues, by responder and call id.
     pub(super) finishing: BTreeMap<(usize, u64), [u8; 16]>,
     pub(super) challenges: BTreeSet<(usize, u64, [u8; 32])>,
     pub(super) sessions: BTreeSet<(usize, [u8; 16])>,
     pub(super) minted: BTreeSet<(usize, u64, [u8; 16])>,
     pub(super) nonces: BTreeSet<(usize, u64, PeerId, [u8; 16])>,
-    /// The latest time that each node's license clock has reached (its high-water mark), with the boot number at which
-    /// it was seen.
+    /// The latest time that each node has used for its license checks (its high-water mark), with the node's start
+    /// count when that time was seen.
     pub(super) marks: BTreeMap<usize, (u64, arctic_core::model::UnixTime)>,
     /// The revision of each node's disk when the invariants were last checked.
     pub(super) seen_revision: BTreeMap<usize, u64>,

@@ -54,15 +54,16 @@ pub struct Order {
     /// The record versions that exist with more than one content, and the largest hash that each node has stored for
     /// them.
     conflicts: BTreeMap<(RecordKey, u64), BTreeMap<usize, [u8; 32]>>,
-    /// How often a record was replaced by another content of the same version, by node and boot number.
+    /// How often a record was replaced by different content with the same version, by node and the number of times that
+    /// it has started.
     replaced: BTreeMap<(usize, u64), u64>,
-    /// Every update that each node has received or written on its current disk, by record.
+    /// Every record update that each node has received or written on its current disk, by record.
     updates: BTreeMap<usize, BTreeMap<RecordKey, Vec<Arc<Record>>>>,
     commits: u64,
 }
 
 impl Order {
-    /// Forgets the history of node `n`, whose disk was replaced.
+    /// Forgets which record versions node `n` has written and stored, because its disk was replaced.
     pub(super) fn forget(&mut self, n: usize) {
         self.given.remove(&n);
         self.updates.remove(&n);
@@ -93,7 +94,8 @@ impl Order {
 }
 
 impl World {
-    /// Checks G5, G8 and H3 for one changed record of node `n`. The first check after a start skips the conflict
+    /// Checks one changed record of node `n`: the larger hash wins between equal versions (G5), its version does not
+    /// depend on a clock (G8), and its signature is valid (H3). The first check after a start skips the conflict
     /// counter, because the change may come from the previous process.
     pub(super) fn check_order(&mut self, n: usize, change: &Change, is_first_check: bool) {
         let Some(after) = &change.after else {
@@ -124,7 +126,7 @@ impl World {
         }
     }
 
-    /// Checks G8: a version counts the writes of its owner, so it does not depend on any clock.
+    /// Checks G8: a record's version counts the writes of its owner, so it does not depend on any clock.
     fn check_given(&mut self, n: usize, after: &StoredRecord) {
         let (version, owner) = (after.head.version, after.record.key.owner);
         let before = self.witness.order.given.insert(n, version);
@@ -223,7 +225,8 @@ impl World {
         }
     }
 
-    /// Counts a commit of node `n`, and checks G2 after a sample of the commits.
+    /// Counts a commit of node `n`. After a sample of the commits, it checks that merging records does not depend on
+    /// their order (invariant G2).
     pub(super) fn sample_merge(&mut self, n: usize) {
         self.witness.order.commits += 1;
         if self.witness.order.commits.is_multiple_of(COMMITS_REPLAYED_ONE_IN) {
@@ -231,8 +234,8 @@ impl World {
         }
     }
 
-    /// Checks G2: merging a node's updates in a different order, with some of them repeated, gives the state that the
-    /// node stores.
+    /// Checks G2: merging a node's record updates in a different order, with some of them repeated, gives the state
+    /// that the node stores.
     pub(in super::super) fn check_merge_order(&mut self, n: usize) {
         let mut rng = Rng::from_seed(derive(self.options.seed, "order", self.steps));
         let updates = self.some_updates(n, &mut rng);
@@ -290,7 +293,7 @@ impl World {
         chosen
     }
 
-    /// Returns the digests of a new gossip state machine that is given the records in this order.
+    /// Returns the registry digests of a new gossip state machine that is given the records in the listed order.
     fn digests_of(&self, n: usize, records: &[Arc<Record>]) -> Option<Digests> {
         let node = &self.nodes[n];
         let local = Local { peer_id: node.id(), public_key: node.author.key.public() };

@@ -34,7 +34,8 @@ impl World {
         self.check_disk_is_sound(n);
     }
 
-    /// Checks D1, and describes any acknowledged record of its own that the disk of node `n` has lost.
+    /// Checks that acknowledged writes survive (invariant D1), and describes any acknowledged record of its own that
+    /// the disk of node `n` has lost.
     pub(super) fn lost_write(&self, n: usize) -> Option<String> {
         let acked = self.witness.acked.get(&n)?;
         // After a data loss, a peer may return an earlier version of a record that was written since.
@@ -48,7 +49,7 @@ impl World {
         })
     }
 
-    /// Checks D1 when node `n` drops one of its own records, which must not have been acknowledged.
+    /// Checks that a record of its own that node `n` drops was never acknowledged to an operator (invariant D1).
     pub(super) fn check_own_forgotten(&mut self, n: usize, key: &RecordKey, head: RecordHead) {
         if !self.witness.wiped.contains(&n) && self.witness.acked.get(&n).is_some_and(|acked| acked.contains_key(key)) {
             let (version, kind) = (head.version, &key.kind);
@@ -114,8 +115,8 @@ impl World {
         is_honest && self.witness.deleted.contains(key) && self.witness.knew_deleted.contains(&(n, key.clone()))
     }
 
-    /// Checks R1 after convergence, and describes any deleted service that node `n` still stores although it and the
-    /// owner trust each other.
+    /// Checks after convergence that deleted services stay deleted (invariant R1), and describes any that node `n`
+    /// still stores although it and the owner trust each other.
     pub(super) fn returned_service(&self, n: usize) -> Option<String> {
         // Three kinds of node cannot be expected to agree. A removed peer continues alone, perhaps with a peer that
         // lost the removal. A permanently cut-off node sends nothing. A node whose license expired because most of its

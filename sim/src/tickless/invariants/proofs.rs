@@ -20,7 +20,8 @@ use arctic_core::{
 };
 use std::time::Duration;
 
-/// The most bytes that a responder may store for an unauthenticated initiator, or send to it in a rejection.
+/// The most bytes that the responder in a handshake may store for an unauthenticated initiator, or send to it in a
+/// rejection.
 const FAILED_COSTS_MAX_BYTES: usize = 4 * 1024;
 const FAILED_COSTS_MAX_VERIFICATIONS: u64 = 1;
 const SESSION_LASTS: Duration = Duration::from_secs(30);
@@ -33,12 +34,12 @@ const CALLS_VERIFIED_ONE_IN: u64 = 16;
 /// What the invariant checker has observed of one handshake session of a responder.
 #[derive(Debug)]
 pub(in super::super) struct Seen {
-    /// When the session was opened, by the responder's monotonic clock.
+    /// When the handshake session was opened, by the responder's monotonic clock.
     opened: Mono,
     init: Init,
     response: InitResponse,
     verifications: u64,
-    /// Whether the responder has accepted the initiator's signature.
+    /// Whether the responder in the handshake has accepted the initiator's signature.
     proven: bool,
     /// Whether the handshake's initiator has responded to the callback, with which the responder checks the initiator's
     /// address.
@@ -161,7 +162,8 @@ impl World {
         }
     }
 
-    /// Notes the result of the responder's callback to one endpoint of the initiator.
+    /// Notes whether the responder in a handshake reached the initiator when it called back one of the initiator's
+    /// endpoints.
     pub(in super::super) fn witness_called_back(&mut self, n: usize, session: &SessionId, answered: Option<&Identity>) {
         let key = self.session_key(n);
         let seen = self.witness.handshakes.get_mut(&key).and_then(|open| open.get_mut(&session.0));
@@ -171,9 +173,9 @@ impl World {
         }
     }
 
-    /// Notes that a session has ended, successfully or not, and checks that its keys are gone (H5). `replayed` is the
-    /// responder's reason for rejecting a second step 2. A responder that still had the keys would report a decryption
-    /// failure instead of an expired session.
+    /// Notes that a handshake session has ended, successfully or not, and checks that its keys are gone (H5).
+    /// `replayed` is the responder's reason for rejecting a second step 2. A responder that still had the keys would
+    /// report a decryption failure instead of an expired session.
     pub(in super::super) fn witness_over(&mut self, n: usize, session: &SessionId, replayed: Option<Reason>) {
         let key = self.session_key(n);
         if let Some(seen) = self.witness.handshakes.get_mut(&key).and_then(|open| open.get_mut(&session.0)) {
@@ -184,7 +186,7 @@ impl World {
         }
     }
 
-    /// Checks H5: the responder keeps keys only for sessions that have neither ended nor expired.
+    /// Checks H5: a responder keeps keys only for handshake sessions that have neither ended nor expired.
     pub(super) fn check_sessions(&mut self, n: usize) {
         let now = self.now;
         let node = &self.nodes[n];
@@ -206,8 +208,8 @@ impl World {
         }
     }
 
-    /// Checks a response. Until the initiator has signed and been called back, the responder discloses nothing about
-    /// other peers (H4). A rejection is also limited in size (H6).
+    /// Checks a node's response to a handshake request. Until the initiator has signed and been called back, the
+    /// responder discloses nothing about other peers (H4). A rejection is also limited in size (H6).
     pub(in super::super) fn witness_response(&mut self, from: usize, to: ReplyTo, answer: &PeerReply) {
         match answer {
             PeerReply::Finish(_) => self.check_disclosure(from, to),
@@ -267,7 +269,8 @@ impl World {
         self.check_served(n, EndpointGroup::Gossip, "responds to gossip");
     }
 
-    /// Checks a request that node `n` is about to send.
+    /// Checks a request that node `n` is about to send to a peer, for example that its license permits the request and
+    /// that it is signed correctly.
     pub(in super::super) fn witness_request(&mut self, n: usize, call: u64, purpose: Purpose, message: &Message) {
         match message.path {
             PeerOp::Identity | PeerOp::Finish => {}

@@ -1,4 +1,5 @@
-//! Checks records, removal and durability: what a node's disk may gain, and what it may lose.
+//! Checks which records a node may store or drop: versions never fall, removed peers stay removed, and acknowledged
+//! writes survive.
 
 use super::super::{ledger::Change, world::World};
 use arctic_cluster::{gossip::RevocationStatus, license::State, membership::LedgerView};
@@ -11,8 +12,9 @@ use arctic_core::{
 };
 
 impl World {
-    /// Checks G3, G4, C1 and R1 after an event at node `n`. Only the records that its transactions changed are
-    /// examined.
+    /// Checks the records of node `n` after an event: no version falls (G3), only owners raise versions (G4), none
+    /// belongs to another customer (C1), and nothing deleted returns (R1). Only the records that its transactions
+    /// changed are examined.
     pub(in super::super) fn check_node(&mut self, n: usize) {
         let revision = self.nodes[n].disk.revision();
         let seen = self.witness.seen_revision.insert(n, revision);
@@ -104,8 +106,8 @@ impl World {
         }
     }
 
-    /// Checks R1: node `n` neither trusts a removed peer nor stores its records. It also notes the known removals for
-    /// R4.
+    /// Checks R1: node `n` neither trusts a removed peer nor stores its records. It also notes the known removals, to
+    /// check later that only an operator undoes them (R4).
     fn check_removal(&mut self, n: usize, revoking: bool) {
         let has_any = self.nodes[n].disk.read(|s| s.records.keys().any(|k| k.kind == kind::REVOCATION));
         if !has_any {
@@ -187,7 +189,7 @@ impl World {
         }
     }
 
-    /// Checks G7: no message exceeds the size limit.
+    /// Checks G7: no message between peers exceeds the size limit.
     pub(in super::super) fn check_frame(&mut self, n: usize, bytes: usize) {
         if bytes > MESSAGE_MAX_BYTES {
             self.violate("G7", format!("n{} sends {bytes} bytes", n + 1));

@@ -27,14 +27,15 @@ impl World {
         }
     }
 
-    /// Checks H2 at the last handshake step: a session is used only once.
+    /// Checks at the last step of a handshake that the handshake's session is used only once (invariant H2).
     pub(in super::super) fn witness_confirmed(&mut self, n: usize, session: &SessionId, peer: PeerId) {
         if !self.witness.sessions.insert((n, session.0)) {
             self.violate("H2", format!("n{} uses a session of {} twice", n + 1, self.peer_name(peer)));
         }
     }
 
-    /// Checks that a process never generates the same nonce twice. A violation is reported as C4.
+    /// Checks that a process never generates the same nonce for two signed requests. A violation is reported as
+    /// invariant C4.
     pub(in super::super) fn witness_minted(&mut self, n: usize, nonce: [u8; 16]) {
         let boot = self.nodes[n].boots;
         if !self.witness.minted.insert((n, boot, nonce)) {
@@ -42,7 +43,8 @@ impl World {
         }
     }
 
-    /// Checks that a process never accepts the same nonce twice. A violation is reported as C4.
+    /// Checks that a process never accepts two signed requests with the same nonce. A violation is reported as
+    /// invariant C4.
     pub(in super::super) fn witness_nonce(&mut self, n: usize, sender: PeerId, nonce: [u8; 16]) {
         let boot = self.nodes[n].boots;
         if !self.witness.nonces.insert((n, boot, sender, nonce)) {

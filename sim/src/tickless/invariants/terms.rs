@@ -1,4 +1,5 @@
-//! Checks the license state, the license clock, and their effect on the data plane.
+//! Checks each node's license state, the time that the node uses for license checks, and their effect on the data
+//! plane.
 
 use super::super::world::World;
 use crate::sometimes;
@@ -24,7 +25,7 @@ fn state_by_spec(expires_at: UnixTime, at: UnixTime) -> State {
     }
 }
 
-/// Returns whether a license state permits a group of endpoints. This is an independent implementation of the
+/// Returns whether a license state permits a group of API endpoints. This is an independent implementation of the
 /// allow-lists in licensing.md §3.
 pub(super) fn is_served_by_spec(state: State, group: EndpointGroup, has_recovery_token: bool) -> bool {
     use EndpointGroup::*;
@@ -38,7 +39,8 @@ pub(super) fn is_served_by_spec(state: State, group: EndpointGroup, has_recovery
 }
 
 impl World {
-    /// Checks L5 after a license tick, for every endpoint group with and without a recovery token.
+    /// Checks after each periodic license evaluation that the license state permits exactly its allowed groups of API
+    /// endpoints, with and without a recovery token (invariant L5).
     fn check_allow_list(&mut self, n: usize) {
         let Some(member) = self.nodes[n].member() else { return };
         let (entitlement, state) = (&member.entitlement, member.entitlement.state);
@@ -64,7 +66,8 @@ impl World {
         }
     }
 
-    /// Checks L1 to L3 after a license tick.
+    /// Checks after each periodic license evaluation that the license state follows from the expiry date (L1), that
+    /// setting the clock back gains no time (L2), and that a forward jump alone suspends nothing (L3).
     pub(in super::super) fn check_license(&mut self, n: usize) {
         let now = self.now;
         let node = &self.nodes[n];

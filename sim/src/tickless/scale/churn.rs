@@ -23,7 +23,7 @@ pub const MEMBERS: usize = 300;
 const CHANGES_EACH_MINUTE: u64 = 30;
 /// The time before the first member joins or leaves, during which all members exchange heartbeats.
 const SETTLED_AFTER: Duration = Duration::from_secs(60);
-/// The longest delay before the churn script acts on an event from a gossip state machine.
+/// The longest delay before the script that simulates joins and removals acts on an event from a gossip state machine.
 const STEP: Duration = Duration::from_millis(100);
 /// The number of services that are created per minute. As many are deleted.
 const SERVICES_EACH_MINUTE: u64 = 20;
@@ -39,7 +39,7 @@ const STOPPED_UP_TO_MS: u64 = 80_000;
 /// The number of members that vouch for each peer. In production every member that has met the peer does, but n²
 /// records are too many to simulate for half an hour. One voucher is too few, because its issuer may leave at once.
 const VOUCHED_BY: usize = 3;
-/// The messages of a handshake: two calls to the responder and one callback, each with a response.
+/// The number of messages in a handshake: two calls to the responder and one callback, each with a response.
 const HANDSHAKE_MESSAGES: u32 = 6;
 /// The backoff before each retry of a failed handshake, in seconds (cluster.md §4).
 const HANDSHAKE_PAUSES_S: [u64; 7] = [1, 2, 10, 20, 40, 80, 160];
@@ -164,8 +164,8 @@ impl Churn {
         }
     }
 
-    /// Runs with churn for `span` of simulated time, or until `more` returns false because the real-time limit is
-    /// reached. Returns how long the churn lasted.
+    /// Simulates members leaving and joining for `span` of simulated time, or until `more` returns false because the
+    /// real-time limit is reached. Returns how long this churn lasted.
     pub fn live(&mut self, span: Duration, more: &dyn Fn() -> bool) -> Duration {
         let began = Mono::default() + SETTLED_AFTER;
         let each = |per_minute: u64| Duration::from_millis(60_000 / per_minute);
@@ -282,7 +282,7 @@ impl Churn {
         revocation
     }
 
-    /// Creates a new host, which an operator adds on a random member.
+    /// Creates a new host, which an operator joins to the cluster via a random member.
     fn add_member(&mut self) {
         let seed = self.members.len() as u64;
         let mut rng = Rng::from_seed(std::array::from_fn(|i| seed.to_be_bytes()[i % 8] ^ i as u8));
@@ -371,8 +371,8 @@ impl Churn {
         }
     }
 
-    /// Does the work of the real drivers: handles rejected calls, the events of the state machines, and the scheduled
-    /// actions.
+    /// Does the work that a real agent does around its gossip state machine: handles rejected calls, the events of the
+    /// state machines, and the scheduled actions.
     fn act(&mut self) {
         for (caller, called) in std::mem::take(&mut self.fleet.refused) {
             self.send_revocation(caller, called);

@@ -1,4 +1,5 @@
-//! Measures N1-N8 of simulation.md §7. Each measurement has its own real-time limit.
+//! Measures gossip traffic, convergence time and memory in large clusters (N1-N8 in simulation.md §7). Each measurement
+//! has its own real-time limit.
 
 use super::{
     churn::{Churn, MEMBERS},
@@ -10,7 +11,7 @@ use arctic_core::model::{Mono, PeerId, PublicKey, Rng, SigningKey, UnixTime};
 use std::{collections::BTreeMap, time::Duration};
 
 const KIB: u64 = 1024;
-/// The prefix of the goal text for a measurement that has no goal.
+/// The text with which the goal column of the printed results starts if a measurement has no goal.
 const NO_GOAL: &str = "none";
 const PAGE_BYTES: u64 = 4096;
 

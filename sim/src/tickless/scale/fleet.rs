@@ -23,7 +23,7 @@ const LATENCY_MAX_MS: u64 = 50;
 /// headers. `RESPONSE_HEAD_BYTES` counts the status line, content type, length, date and request id.
 const REQUEST_HEAD_BYTES: u64 = 342;
 const RESPONSE_HEAD_BYTES: u64 = 150;
-/// The number of events between two checks of the real-time limit.
+/// The number of simulated events between two checks of whether a measurement has used up its real-time limit.
 const CLOCK_CHECK_EVERY: u64 = 4096;
 
 enum Arrival {
@@ -52,8 +52,8 @@ pub struct Fleet {
     pub bytes: u64,
     pub messages: u64,
     pub steps: u64,
-    /// The state machines' events that the fleet does not handle itself. They are collected only if this is `Some`, as
-    /// the churn script needs.
+    /// The events of the gossip state machines that this gossip-only simulation does not handle itself. They are
+    /// collected only if this is `Some`, for the script that simulates joins and removals.
     pub unhandled: Option<Vec<(usize, Event)>>,
     /// The caller and the receiver of each call that was rejected as untrusted. They are collected only if `unhandled`
     /// is `Some`.
@@ -145,7 +145,7 @@ impl Fleet {
         self.apply_local(index, &records);
     }
 
-    /// Returns a version above every version assigned so far, so that no node's version counter ever falls.
+    /// Returns a record version above every version assigned so far, so that no node's version counter ever falls.
     pub fn next_version(&mut self) -> u64 {
         self.version += 1;
         self.version
@@ -162,7 +162,7 @@ impl Fleet {
         self.flush(index);
     }
 
-    /// Starts a state machine for a new node, or for a node that was down. Returns the node's index.
+    /// Starts a gossip state machine for a new node, or for a node that was down. Returns the node's index.
     pub fn start(&mut self, id: PeerId, key: SigningKey, machine: Gossip) -> usize {
         let index = match self.indices.get(&id) {
             Some(index) => *index as usize,
@@ -188,7 +188,7 @@ impl Fleet {
         self.indices.get(&id).map(|index| *index as usize)
     }
 
-    /// Writes one service, and tracks its spread in `reached`.
+    /// Writes one service record, and tracks in `reached` how many nodes have received it.
     pub fn write_followed(&mut self, index: usize, name: &str) {
         self.reached.insert(name.to_owned(), (1, self.now));
         self.write(index, &[name.to_owned()]);
@@ -304,7 +304,8 @@ impl Fleet {
         }
     }
 
-    /// Sends a request, which may come from a state machine or from the churn script.
+    /// Sends a gossip request, which may come from a state machine or from the script that simulates joins and
+    /// removals.
     pub fn post(&mut self, from: usize, to: u32, request: Request) {
         let from = from as u32;
         self.count(REQUEST_HEAD_BYTES, || request.encode().len());

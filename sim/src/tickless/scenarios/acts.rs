@@ -26,7 +26,7 @@ impl World {
     }
 
     /// Sends only step 1 of a handshake to node `n` from an unknown host at each of the addresses. Returns the number
-    /// of sessions that are open afterwards.
+    /// of handshake sessions that are open afterwards.
     pub(super) fn open_sessions_from(&mut self, n: usize, sources: impl IntoIterator<Item = IpAddr>) -> usize {
         let mut rng: Rng = self.rng.fork();
         for source in sources {

@@ -1,4 +1,4 @@
-//! Scenarios with wrong clocks.
+//! Simulation scenarios in which the wall clocks of hosts are wrong.
 
 use super::{
     super::{node::EPOCH, workload::Work, world::World},

@@ -63,7 +63,8 @@ impl LicenseCheck for Genuine {
     }
 }
 
-/// Runs the scenario. It always uses real Ed25519 signatures, even in a sweep with stub signatures.
+/// Runs the scenario that tests edge-case keys and signatures. It always uses real Ed25519 signatures, even in a sweep
+/// with stub signatures.
 pub fn crafted_signature_has_one_verdict(config: RunConfig) -> World {
     let mut stage = Stage::empty(RunConfig { real_crypto: true, ..config }, 0, |_| {});
     match run(config.seed) {
@@ -73,8 +74,8 @@ pub fn crafted_signature_has_one_verdict(config: RunConfig) -> World {
     stage.world
 }
 
-/// Runs the cases of `seed` and returns their verdicts. The first wrong verdict gives an error that names the case and
-/// the verifier.
+/// Verifies the edge-case keys and signatures generated from `seed`, and returns whether each was accepted. The first
+/// wrong verdict gives an error that names the case and the verifier.
 fn run(seed: u64) -> Result<String, String> {
     let mut rng = Rng::from_seed(Sha256::digest(seed.to_be_bytes()).into());
     let (torsion, cases) = cases(&mut rng);
@@ -248,8 +249,8 @@ impl Bench {
         announcement.verify()
     }
 
-    /// Responds to the product's initiator with the crafted key, and returns whether the initiator goes on to send its
-    /// license.
+    /// Responds to the product's handshake initiator with an edge-case key and signature, and returns whether the
+    /// initiator goes on to send its license.
     fn as_initiator(&mut self, case: &Case, key: PublicKey) -> bool {
         let peer = self.id();
         let local = self.local.clone();
@@ -286,8 +287,8 @@ impl Bench {
         machine.poll_transmit().is_some_and(|call| matches!(call.request, Request::Finish(_)))
     }
 
-    /// Sends step 2 to the product's responder with the crafted key, and returns whether the responder goes on to the
-    /// callback.
+    /// Sends handshake step 2 with an edge-case key and signature to the product's responder, and returns whether the
+    /// responder goes on to call the initiator back.
     fn as_responder(&mut self, case: &Case, key: PublicKey) -> bool {
         let peer = self.id();
         let local = self.local.clone();

@@ -26,7 +26,8 @@ use std::panic::catch_unwind;
 #[derive(Clone, Copy)]
 pub struct Scenario {
     pub name: &'static str,
-    /// The highest seed with which the search for a planted bug runs this scenario.
+    /// The highest seed with which this scenario is run when the simulator searches for a bug that was planted on
+    /// purpose.
     pub seeds: u64,
     pub run: fn(seed: u64, real_crypto: bool, detail: Detail) -> World,
 }

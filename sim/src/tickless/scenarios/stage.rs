@@ -45,7 +45,7 @@ impl Stage {
         Self::founded_with_guests(config, nodes, 0, tune)
     }
 
-    /// Creates a cluster as `founded` does, followed by `guests` additional nodes that are not bootstrapped.
+    /// Creates a converged cluster as `founded` does, followed by `guests` additional nodes that are not bootstrapped.
     pub fn founded_with_guests(
         config: RunConfig,
         nodes: usize,

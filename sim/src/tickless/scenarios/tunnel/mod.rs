@@ -20,12 +20,13 @@ use std::{
 };
 use witness::{Arrival, Kind, Sent, Witness};
 
-/// The number of datagrams that are replayed in a run.
+/// The number of recorded IP tunnel datagrams that the simulated attacker replays in a run.
 const REPLAYED: usize = 100_000;
-/// The number of datagrams that are replayed while faults are active. The rest follow when the faults stop.
+/// The number of IP tunnel datagrams that the simulated attacker replays while faults are active. The rest follow when
+/// the faults stop.
 const REPLAYED_MEANWHILE: usize = 70_000;
 const STORM: usize = 1400;
-/// The tunnel's timer interval, as in production.
+/// The interval at which the IP tunnel's timers are run, which is the same as in production.
 const TICK: Duration = Duration::from_millis(250);
 /// The simulated time from which no datagram is lost or delayed. The attacker's last burst of replays starts then.
 const CALM: Mono = Mono::from_ms(440_000);
@@ -386,7 +387,7 @@ impl Wire {
         self.send(n, out, None);
     }
 
-    /// Makes the attacker replay `count` recorded datagrams.
+    /// Makes the simulated attacker replay `count` recorded IP tunnel datagrams.
     fn storm(&mut self, count: usize) {
         let (order, held) = (self.stage.rng.below(4), self.records.len());
         if held == 0 {

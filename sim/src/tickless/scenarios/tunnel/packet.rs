@@ -38,7 +38,7 @@ pub fn packet(source: IpAddr, dest: IpAddr, ports: (u16, u16), number: u64, size
     packet
 }
 
-/// Returns a packet's number, source address, destination address and ports.
+/// Returns a test packet's unique number, source address, destination address and ports.
 pub fn read(packet: &[u8]) -> Option<(u64, IpAddr, IpAddr, (u16, u16))> {
     let v4 = packet.first()? >> 4 == 4;
     let ip = |at: usize| -> Option<IpAddr> {
@@ -68,5 +68,5 @@ pub fn server(v6: bool) -> IpAddr {
     if v6 { IpAddr::from([0xfd09, 0, 0, 0, 0, 0, 0, 2]) } else { [10, 9, 0, 2].into() }
 }
 
-/// The source and destination ports of a request. A response has them swapped.
+/// The UDP source and destination ports of a simulated client's request. A response has them swapped.
 pub const REQUEST_PORTS: (u16, u16) = (5000, PORT);

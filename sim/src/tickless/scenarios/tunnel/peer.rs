@@ -1,4 +1,5 @@
-//! One peer of the IP tunnel. It drives the production `Gate` and `Sessions` as `dataplane::iptun` does.
+//! One simulated peer of the IP tunnel. It drives the production packet filter (`Gate`) and encryption sessions
+//! (`Sessions`) as `dataplane::iptun` does.
 
 use super::super::super::world::derive;
 use arctic_core::{
@@ -43,7 +44,7 @@ pub struct Peer {
     pub nat_port: u16,
 }
 
-/// The result of giving a datagram to a peer.
+/// The result of delivering an IP tunnel datagram to a simulated peer.
 pub enum Taken {
     Handled,
     Refused,
@@ -68,7 +69,8 @@ impl Peer {
         SocketAddr::new(self.host, self.nat_port)
     }
 
-    /// Starts a new process, which knows only its keys and the contents of its store.
+    /// Simulates the start of a new agent process on this peer, which knows only its keys and the contents of its
+    /// store.
     pub fn start(&mut self, seed: u64, known: &[Vec<IpAddr>], now: Mono, out: &mut Outbox) {
         let snapshot = snapshot(seed, self.index);
         self.sessions = Sessions::new(&self.key, INNER_MTU, self.rng.fork(), now, wall(now));
@@ -125,8 +127,8 @@ impl Peer {
         judged.collect()
     }
 
-    /// Reports that the kernel cannot send from an address that the host no longer has. Returns the path to use
-    /// instead.
+    /// Tells the tunnel sessions that the kernel cannot send from an address that the host no longer has. Returns the
+    /// path to use instead.
     pub fn cannot_send(&mut self, way: Way) -> Way {
         self.sessions.leave(way)
     }
@@ -160,7 +162,8 @@ fn clients(index: usize) -> [String; 2] {
     [format!("10.{}.0.0/16", 1 + index), format!("fd{:02}::/16", 1 + index)]
 }
 
-/// Returns the forwarding snapshot of the peer `local` for two services, one from peer 0 and one from peer 2.
+/// Returns the IP tunnel's forwarding configuration on the peer `local` for two services, one from peer 0 and one from
+/// peer 2.
 fn snapshot(seed: u64, local: usize) -> Forwarding {
     let now = UnixTime::from_ms(1);
     let (mut services, mut own) = (BTreeMap::new(), Vec::new());

@@ -1,5 +1,6 @@
-//! Checks the tunnel's invariants, T1-T4 in simulation.md §4. It observes only which datagrams were sent, which
-//! arrived, and whether they were accepted.
+//! Checks that the IP tunnel accepts no replay, reuses no nonce, and neither accepts nor amplifies unauthenticated
+//! datagrams (T1-T4 in simulation.md §4). It observes only which datagrams were sent, which arrived, and whether they
+//! were accepted.
 
 use super::peer::{PEERS, PORT};
 use std::{
@@ -7,16 +8,17 @@ use std::{
     net::{IpAddr, SocketAddr},
 };
 
-/// The minimum size of the replay window, in counters below the highest one received (T1).
+/// The minimum size of the IP tunnel's replay window, in message counters below the highest one received (invariant
+/// T1).
 const WINDOW_MIN: u64 = 2048;
 
-/// The type of a datagram, according to its header.
+/// The type of an IP tunnel datagram, according to its header.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Kind {
     Initiation,
     Response,
     Cookie,
-    /// A data message, with the receiver's session index and the counter.
+    /// An IP tunnel data message, with the receiver's session index and the message counter.
     Data(u32, u64),
     Other,
 }
@@ -43,7 +45,7 @@ impl Kind {
         datagram.get(at..at + 32)?.try_into().ok()
     }
 
-    /// Returns the name of the type in the trace.
+    /// Returns the name under which this type of datagram appears in the simulation's trace.
     pub fn word(self) -> &'static str {
         match self {
             Self::Initiation => "initiation",
@@ -110,10 +112,10 @@ pub struct Witness {
     highest: BTreeMap<(usize, u32), u64>,
     /// For each tunnel session, the counter of a data message that was rejected although it was not a replay.
     missed: BTreeMap<(usize, u32), u64>,
-    /// The handshake messages that were accepted, each with the receiver and the receiver's restart count.
+    /// The IP tunnel handshake messages that were accepted, each with the receiver and the receiver's restart count.
     accepted_handshakes: BTreeSet<(usize, u32, usize)>,
     lives: [u32; PEERS],
-    /// The indices of the datagrams that were accepted.
+    /// The tunnel datagrams that a peer has accepted, as indices into the list of all datagrams that were sent.
     pub taken: BTreeSet<usize>,
     pub handshakes: u64,
     pub refused: u64,
@@ -121,13 +123,14 @@ pub struct Witness {
 }
 
 impl Witness {
-    /// Notes that a peer has restarted and lost its sessions.
+    /// Notes that a peer has restarted and lost its IP tunnel sessions.
     pub fn restarted(&mut self, at: usize) {
         self.lives[at] += 1;
         self.beliefs.retain(|(who, _), _| *who != at);
     }
 
-    /// Checks a datagram that has arrived. `out` holds everything that the peer sent in response.
+    /// Checks the IP tunnel's invariants for a datagram that has arrived at a peer. `out` holds everything that the
+    /// peer sent in response.
     pub fn arrival(&mut self, arrival: Arrival, out: &[Sent]) -> Broken {
         let Arrival { at, from, kind, .. } = arrival;
         let talks = out.iter().any(|sent| matches!(sent.kind, Kind::Data(..)));
@@ -197,7 +200,8 @@ impl Witness {
         require("T1", is_new, || format!("n{} accepted the same {:?} twice", arrival.at + 1, arrival.kind))
     }
 
-    /// Checks a datagram that a peer has sent. `answers` is the source address of the datagram that caused it, if any.
+    /// Checks that a tunnel datagram that a peer has sent reuses no key or counter and goes to the right address.
+    /// `answers` is the source address of the datagram that caused it, if any.
     pub fn sent(&mut self, from: usize, sent: Sent, datagram: &[u8], answers: Option<SocketAddr>) -> Broken {
         let to = sent.to;
         if let Some(ephemeral) = sent.kind.ephemeral(datagram) {
