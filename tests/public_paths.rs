@@ -1,4 +1,5 @@
-//! The public paths of the library that programs may rely on. This file fails to compile if one of them is lost.
+//! The public Rust import paths of the library that programs may rely on. This file fails to compile if one of them is
+//! lost.
 
 #![allow(unused_imports, deprecated)]
 

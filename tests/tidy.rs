@@ -17,7 +17,7 @@ const SECRET_WORDS: &[&str] = &["secret", "recovery_token", "sha256"];
 const FILE_MAX_LINES: usize = 700;
 
 struct Source {
-    /// The source file's path, relative to the directory that was searched.
+    /// The path of a source file that the project's rules are checked on, relative to the directory that was searched.
     name: String,
     text: String,
 }

@@ -19,7 +19,7 @@ use serde_json::{Value, json};
 
 const SERVICES: usize = 1000;
 const ROUTES_EACH: usize = 10;
-/// The number of parallel connections that create the services.
+/// The number of parallel API connections that create the benchmark's services.
 const WRITERS: usize = 16;
 const SAMPLES: usize = 200;
 const WRITE_SAMPLES: usize = 50;
@@ -82,7 +82,8 @@ fn times<T>(count: usize, mut work: impl FnMut(usize) -> Result<T>) -> Result<Ve
         .collect()
 }
 
-/// Measures and prints every request in the cluster's current state. Returns true if both goals are met.
+/// Measures and prints the latency of each API request and CLI command in the cluster's current state. Returns true if
+/// listing the services meets its latency goal both through the API and with the CLI.
 fn measure(world: &mut World, title: &str) -> Result<bool> {
     println!("{title:<46} {:>8} {:>8}", "p50 ms", "p99 ms");
     let service =

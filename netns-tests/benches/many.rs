@@ -26,12 +26,12 @@ const SERVICES: usize = 1_000;
 /// The duration of each measurement. It is long enough to include the pass over all services that the agent makes every
 /// minute, even when nobody monitors it.
 const WATCHED: Duration = Duration::from_secs(60);
-/// How many times each request is repeated to measure its own CPU cost.
+/// How many times each monitoring API request is repeated to measure the CPU time that it costs the agent.
 const REPETITIONS: u32 = 40;
 
 /// A request that a monitoring client repeats: the interval in seconds, and the API path.
 type Poll = (u64, &'static str);
-/// The requests that `arctic top` repeats (see `cli/top.rs`).
+/// The API requests that `arctic top` repeats to refresh its screen (see `cli/top.rs`).
 const TOP: &[Poll] = &[(1, "/v1/traffic"), (1, "/v1/flows?busiest=true&limit=50")];
 /// The requests that the dashboard repeats while its flows page is open (see `ui/cluster.js` and `flows.js`).
 const DASHBOARD: &[Poll] = &[

@@ -51,8 +51,8 @@ struct Figures {
     mbps: Vec<f64>,
 }
 
-/// Returns the best round's result. A busy machine can only make a round slower, so the best round shows the cost of
-/// the routes most accurately.
+/// Returns the result of the benchmark's best round. A busy machine can only make a round slower, so the best round
+/// shows the cost of the routes most accurately.
 fn best(of: Vec<f64>, less_is_better: bool) -> f64 {
     let better = if less_is_better { f64::min } else { f64::max };
     of.into_iter().reduce(better).unwrap_or_default()
@@ -82,7 +82,7 @@ fn connect_us(client: &Host, dest: SocketAddr) -> Result<f64> {
     })
 }
 
-/// Returns the median RTT of a small datagram to a mirror through the IP tunnel, in µs.
+/// Returns the median RTT of a small datagram to a UDP echo server through the IP tunnel, in µs.
 fn datagram_us(client: &Host, mirror: SocketAddr) -> Result<f64> {
     client.run(|| {
         let socket = UdpSocket::bind("0.0.0.0:0")?;
@@ -139,7 +139,8 @@ fn row(name: &str, few: Vec<f64>, many: Vec<f64>, less_is_better: bool) -> bool 
 /// A function that returns the source and destination CIDRs of the n-th route.
 type NetsOf = fn(usize) -> (Option<String>, Option<String>);
 
-/// Measures how long the kernel takes to load 10,000 routes. Returns true if the goal is met.
+/// Measures how long the kernel takes to load the nftables rules of 10,000 routes. Returns true if that time meets the
+/// benchmark's goal.
 fn load() -> Result<bool> {
     let mut lab = Lab::new("load")?;
     let host = lab.host("london")?;

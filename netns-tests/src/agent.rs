@@ -55,7 +55,7 @@ pub struct AgentSettings {
     pub resolver: Option<PathBuf>,
     /// Makes `/proc/sys` read-only for the agent, as it is in most containers.
     pub read_only_sysctls: bool,
-    /// The process id of a running agent that the new agent takes over from.
+    /// The process id of a running agent that the new agent takes over from in a reload.
     pub replaces: Option<u32>,
 }
 
@@ -71,7 +71,7 @@ pub enum SmallDisk {
 const SMALL_DISK_BYTES: u64 = 16 << 20;
 
 impl AgentSettings {
-    /// Returns the default settings, with the API on port 8080 and all files in `<scratch>/<name>`.
+    /// Returns the default settings of a test agent, with the API on port 8080 and all files in `<scratch>/<name>`.
     pub fn new(scratch: &Path, name: &str) -> AgentSettings {
         AgentSettings {
             directory: scratch.join(name),

@@ -20,7 +20,8 @@ pub struct Client {
 }
 
 impl Client {
-    /// Connects and obtains a token, using the first credential in the operator's config file.
+    /// Connects to an agent's API and obtains an access token, using the first credential in the operator's config
+    /// file.
     pub fn log_in(host: &Host, address: IpAddr, operator: &Cli) -> Result<Client> {
         let config = std::fs::read_to_string(operator.environment()[1].1.join("arctic/config.yaml"))?;
         let value = |key: &str| {
@@ -53,7 +54,7 @@ impl Client {
         Ok(Client { stream: BufReader::new(stream), host, token: token.to_owned(), peer: None })
     }
 
-    /// Sends a request, and returns the response's status and body.
+    /// Sends an HTTP request to the agent's API, and returns the response's status and body.
     pub fn call(&mut self, method: &str, path: &str, body: &str, kind: &str) -> Result<(u16, Vec<u8>)> {
         let mut proof = match self.token.as_str() {
             "" => String::new(),

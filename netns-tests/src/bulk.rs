@@ -32,7 +32,7 @@ const MAX_LINE_BYTES: u64 = 200;
 pub struct Throughput {
     pub bytes: u64,
     pub seconds: f64,
-    /// The mean rate over the whole window, including connection setup and slow start.
+    /// The mean throughput over the whole measurement window, including connection setup and slow start.
     pub mbps: f64,
     pub second_half_mbps: f64,
 }
@@ -77,7 +77,7 @@ impl fmt::Display for Throughput {
     }
 }
 
-/// Starts the server that all the client functions in this module connect to.
+/// Starts the TCP server for bulk transfers, which the download and upload measurements connect to.
 pub fn server(host: &Host, address: SocketAddr) -> Result<TcpService> {
     TcpService::start(host, address, serve)
 }
@@ -165,7 +165,7 @@ pub fn download_between(
     })
 }
 
-/// Downloads `bytes` bytes of the content generated from `seed`, and verifies their digest.
+/// Downloads `bytes` bytes of the pseudo-random stream generated from `seed`, and verifies their SHA-256 digest.
 pub fn fetch_exactly(client: &Host, server: SocketAddr, seed: u64, bytes: u64) -> Result<()> {
     client.run(|| {
         let stream = open(server, "cubic")?;

@@ -6,7 +6,7 @@ use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
 
-/// Builds a library that adds `seconds` to the wall clock.
+/// Builds an `LD_PRELOAD` library that adds `seconds` to the wall clock of the program that loads it.
 pub fn off_by(directory: &Path, seconds: i64) -> Result<PathBuf> {
     build(directory, &format!("clock{seconds}"), &format!("now->tv_sec += {seconds};"))
 }
@@ -30,7 +30,7 @@ impl Stoppable {
         File::create(&self.marker).map(drop).context("stopping the clock")
     }
 
-    /// Makes the clock jump to the real time and run normally again.
+    /// Makes the stopped fake clock jump to the real time and run normally again.
     pub fn resume(&self) -> Result<()> {
         fs::remove_file(&self.marker).context("resuming the clock")
     }

@@ -63,7 +63,8 @@ pub fn serve_through_tokyo(operator: &Cli, destinations: &[&str]) -> Result<Stri
     serve_with(operator, &[], destinations)
 }
 
-/// Works like [`serve_through_tokyo`], but passes extra flags to `services create`.
+/// Creates a service from london to tokyo and its routes, like [`serve_through_tokyo`], but passes extra flags to
+/// `services create`.
 pub fn serve_with(operator: &Cli, flags: &[&str], destinations: &[&str]) -> Result<String> {
     let create = [&["services", "create", "--target-peer", "tokyo"], flags].concat();
     let service: serde_json::Value = operator.json(&create)?;
@@ -74,8 +75,8 @@ pub fn serve_with(operator: &Cli, flags: &[&str], destinations: &[&str]) -> Resu
     Ok(id.to_owned())
 }
 
-/// Shortens the deadline of every unconfirmed change to the minimum that the API allows. A test can apply a change with
-/// a long `--confirm-within` and call this when it is ready, so that it does not race with the deadline.
+/// Shortens the time until every unconfirmed change is rolled back to the minimum that the API allows. A test can apply
+/// a change with a long `--confirm-within` and call this when it is ready, so that it does not race with the deadline.
 pub fn shorten_confirm_deadlines(operator: &Cli) -> Result<()> {
     const PATH: &str = "/v1/cluster/pending-confirm";
     let shown: serde_json::Value = operator.json(&["api", "GET", PATH])?;

@@ -17,7 +17,7 @@ impl Content {
         Content { state: seed, rest: [0; 8], rest_used: 8 }
     }
 
-    /// Returns the next SplitMix64 word (Steele, Lea, Flood 2014).
+    /// Returns the next 64 pseudo-random bits from the SplitMix64 generator (Steele, Lea, Flood 2014).
     fn next_word(&mut self) -> [u8; 8] {
         self.state = self.state.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut word = self.state;
@@ -42,7 +42,7 @@ impl Content {
         }
     }
 
-    /// Returns the first `len` bytes of the stream for `seed`.
+    /// Returns the first `len` bytes of the pseudo-random stream that `seed` generates.
     pub fn bytes(seed: u64, len: usize) -> Vec<u8> {
         let mut bytes = vec![0; len];
         Content::new(seed).fill(&mut bytes);

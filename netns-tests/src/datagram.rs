@@ -84,7 +84,8 @@ impl DatagramService {
         })
     }
 
-    /// Starts a server like `udp_mirror` for an IPv4 protocol that has no ports.
+    /// Starts a server for an IPv4 protocol that has no ports. Like `udp_mirror`, it echoes each packet with the
+    /// sender's address.
     pub fn raw_mirror(host: &Host, protocol: u8) -> Result<DatagramService> {
         let socket = host.run(|| raw(protocol)).with_context(|| format!("opening a raw socket in {host}"))?;
         Self::start(host, move |stopping, asked| {
@@ -139,13 +140,13 @@ pub fn ask_udp(host: &Host, mirror: SocketAddr, payload: &[u8], within: Duration
 /// The result of sending datagrams, as fast as the path allows, to a server that counts them.
 #[derive(Debug, Clone, Copy)]
 pub struct Streamed {
-    /// The throughput of the payload that arrived.
+    /// The throughput of the UDP payload that arrived at the counting server.
     pub mbps: f64,
     pub lost_percent: f64,
 }
 
-/// Sends datagrams of `size` bytes to a sink for the duration `lasts`. Each system call sends `batch` datagrams, using
-/// `UDP_SEGMENT` if there are several. No other sender may use the sink.
+/// Sends datagrams of `size` bytes to a sink (a UDP server that counts them) for the duration `lasts`. Each system call
+/// sends `batch` datagrams, using `UDP_SEGMENT` if there are several. No other sender may use the sink.
 pub fn stream(
     host: &Host,
     sink: &DatagramService,
@@ -203,7 +204,7 @@ fn set_segment_bytes(socket: &UdpSocket, bytes: u16) -> io::Result<()> {
 }
 
 /// Sends `data` in one system call as a GSO batch of `size`-byte datagrams, the last of which may be shorter. Checks
-/// that a mirror echoes each datagram.
+/// that the UDP test server echoes each datagram.
 pub fn echo_batch(host: &Host, mirror: SocketAddr, data: &[u8], size: u16, within: Duration) -> Result<()> {
     host.run(|| {
         let socket = UdpSocket::bind(if mirror.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" })?;
@@ -223,7 +224,8 @@ pub fn echo_batch(host: &Host, mirror: SocketAddr, data: &[u8], size: u16, withi
     .with_context(|| format!("sending a GSO batch to {mirror} from {host}"))
 }
 
-/// Sends a raw IP packet to a mirror server and checks the echo. Returns the source address that the mirror saw.
+/// Sends a raw IP packet to a mirror (a server that echoes it with the sender's address) and checks the echo. Returns
+/// the source address that the mirror saw.
 pub fn ask_raw(host: &Host, mirror: IpAddr, protocol: u8, payload: &[u8], within: Duration) -> Result<IpAddr> {
     host.run(|| {
         let socket = raw(protocol)?;
@@ -273,7 +275,7 @@ impl UdpPacket {
         &self.udp()[Self::UDP_HEADER_BYTES..]
     }
 
-    /// Replays the packet on a raw socket, with its original source address.
+    /// Replays the captured IPv4 packet on a raw socket, with its original source address.
     pub fn send_again(&self, socket: &Socket) -> io::Result<()> {
         let mut packet = self.packet.clone();
         // With checksum offload, a captured checksum may be incomplete. Zero means no checksum, which UDP over IPv4

@@ -14,10 +14,10 @@ const SECTOR_BYTES: usize = 512;
 /// more to open a database.
 const READABLE_BYTES: i64 = 5 * 4096;
 
-/// One recorded operation on a file below the watched directory.
+/// One recorded SQLite operation on a file below the directory that the test watches.
 #[derive(Debug, Clone)]
 pub enum Event {
-    /// The file was opened, and created if it did not exist.
+    /// The recorded event that SQLite opened a file, and created it if it did not exist.
     Open {
         file: PathBuf,
     },
@@ -37,20 +37,20 @@ pub enum Event {
         file: PathBuf,
         forced: bool,
     },
-    /// A marker that a test inserts to find this point in the recording later.
+    /// A marker that a test inserts into the recording of SQLite's file operations, to find that moment later.
     Mark(u64),
 }
 
 /// A kind of disk failure to inject.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Failure {
-    /// Every write fails with ENOSPC.
+    /// An injected disk failure in which every write fails with ENOSPC.
     Full,
-    /// Every write fails with EIO.
+    /// An injected disk failure in which every write fails with EIO.
     Write,
-    /// Every sync fails with EIO.
+    /// An injected disk failure in which every fsync fails with EIO.
     Sync,
-    /// Every read beyond the first pages of a file fails with EIO.
+    /// An injected disk failure in which every read beyond the first pages of a file fails with EIO.
     Read,
 }
 
@@ -102,7 +102,7 @@ impl Disk {
         mark(number);
     }
 
-    /// Removes and returns the events that have been recorded so far.
+    /// Removes and returns the SQLite file operations and markers that have been recorded so far.
     pub fn take_events(&self) -> Vec<Event> {
         std::mem::take(&mut state().events)
     }
@@ -118,7 +118,7 @@ impl Drop for Disk {
     }
 }
 
-/// Inserts a marker into the recording of the directory that is currently watched.
+/// Inserts a marker into the current recording of SQLite's file operations, so that a test can find this moment later.
 pub fn mark(number: u64) {
     state().events.push(Event::Mark(number));
 }
@@ -257,7 +257,8 @@ fn register() {
     });
 }
 
-/// Returns a pointer to the default VFS's part of an open file.
+/// Returns a pointer to the file structure of SQLite's default VFS, which is embedded in a file that the recording VFS
+/// opened.
 fn inner(file: *mut ffi::sqlite3_file) -> *mut ffi::sqlite3_file {
     file.cast::<u8>().wrapping_add(size_of::<Shim>()).cast()
 }
@@ -309,7 +310,7 @@ unsafe extern "C" fn delete(_vfs: *mut ffi::sqlite3_vfs, name: *const c_char, fo
     outcome
 }
 
-/// Defines I/O methods that only forward to the default VFS.
+/// Defines SQLite I/O methods that only forward each call to SQLite's default VFS.
 macro_rules! forward_to_default {
     ($($name:ident = $method:ident($($arg:ident: $type:ty),*) $(-> $out:ty)?;)*) => {
         $(unsafe extern "C" fn $name(file: *mut ffi::sqlite3_file, $($arg: $type),*) $(-> $out)? {

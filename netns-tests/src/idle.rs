@@ -19,8 +19,8 @@ const ADDRESS: SocketAddr = at(SERVER, 7001);
 /// A connection that takes longer than this to open counts as refused.
 const REFUSED_AFTER: Duration = Duration::from_secs(10);
 const IDLE_AFTER: Duration = Duration::from_secs(10);
-/// The argument that makes this program run as the server. The server is a separate process, because both ends of all
-/// connections would exceed one process's limit of open files.
+/// The command-line argument that makes the benchmark program run as the server for idle connections. The server is a
+/// separate process, because both ends of all connections would exceed one process's limit of open files.
 const SERVE: &str = "serve-idle-flows";
 
 /// Raises the limit of open files. Call this first in `main`: in the copy of the program that [`IdleFlows::open`]
@@ -32,7 +32,7 @@ pub fn prepare() -> Result<()> {
 }
 
 pub struct IdleFlows {
-    /// The open connections. There are fewer than [`FLOWS`] if some were refused.
+    /// The idle connections that the benchmark holds open. There are fewer than [`FLOWS`] if some were refused.
     pub open: Vec<TcpStream>,
     /// How much the resident memory of each gateway process grew when the idle connections were opened, in KiB per
     /// connection.

@@ -25,7 +25,7 @@ impl World {
         World::prepared(name, |_| ())
     }
 
-    /// Builds the sites, runs `prepare` on them, and then starts the agents.
+    /// Builds the two test sites, lets `prepare` configure their hosts, and then starts the agents.
     pub fn prepared(name: &str, prepare: impl FnOnce(&TwoSites)) -> World {
         let sites = TwoSites::build(Lab::new(name).unwrap(), Profile::CLEAN, 1).unwrap();
         prepare(&sites);

@@ -35,7 +35,7 @@ const PROGRAMS: [&str; 23] = [
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Line {
-    /// Where the command appears, such as `README.md:48` or `arctic peers add --help`.
+    /// Where an example command appears in the documentation, such as `README.md:48` or `arctic peers add --help`.
     pub place: String,
     pub text: String,
 }

@@ -40,8 +40,8 @@ pub struct Watched {
 }
 
 impl Watched {
-    /// Builds the sites. The client also gets the addresses `of_client`, and london's reverse path filter is disabled
-    /// so that it accepts them.
+    /// Builds the two test sites. The client host also gets the IP addresses `of_client`, and london's reverse path
+    /// filter is disabled so that it accepts packets from them.
     pub fn new(name: &str, of_client: &[IpAddr]) -> Result<Watched> {
         let sites = TwoSites::build(Lab::new(name)?, Profile::CLEAN, 1)?;
         let cluster = Cluster::form(&sites, &Grant::default())?;
@@ -79,7 +79,7 @@ pub fn wait_for(host: &Host, flows: &[FlowKey]) -> Result<BTreeMap<FlowKey, BTre
     })
 }
 
-/// Returns the fwmarks that have been recorded for each flow.
+/// Returns, for each flow, the fwmarks that the test's nftables table has recorded on its SYN packets.
 fn seen(host: &Host) -> Result<BTreeMap<FlowKey, BTreeSet<u64>>> {
     let listed: Value = serde_json::from_str(&host.sh("nft -j list set inet observer seen")?)?;
     let set = listed["nftables"]

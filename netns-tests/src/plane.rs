@@ -143,7 +143,7 @@ fn forwarding(ids: [PeerId; 2], keys: &[SigningKey; 2], rng: &mut Rng) -> Forwar
     Forwarding::new(1, peers, BTreeMap::from([(service.id, forwarded)]), [&service])
 }
 
-/// Installs the interception rules with `ip` and `nft`, as the firewall reconciler would.
+/// Installs the TProxy interception rules with `ip` and `nft`, as an agent's firewall reconciler would.
 fn capture(host: &Host, ports: InterceptPorts) {
     let v6 = ports.v6.expect("namespaces have IPv6");
     let [net, net6] = ROUTED;

@@ -14,7 +14,7 @@ use crate::wan::tun;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Feature {
-    /// The process runs as root and may create network namespaces.
+    /// A test's requirement that the process runs as root and may create network namespaces.
     Root,
     Veth,
     Macvlan,

@@ -88,8 +88,8 @@ pub fn seen_from(client: &Host, mirror: SocketAddr) -> Result<IpAddr> {
     seen_from_within(client, mirror, DEADLINE)
 }
 
-/// Returns the source address that a mirror server sees, like [`seen_from`], but with `limit` as the timeout for
-/// connecting and for reading.
+/// Returns the client's source address as a mirror (a TCP server that reports it) sees it, like [`seen_from`], but with
+/// `limit` as the timeout for connecting and for reading.
 pub fn seen_from_within(client: &Host, mirror: SocketAddr, limit: Duration) -> Result<IpAddr> {
     client.run(|| {
         let mut stream = TcpStream::connect_timeout(&mirror, limit).context("connecting")?;

@@ -93,7 +93,7 @@ pub struct TwoSites {
     pub london: Host,
     pub tokyo: Host,
     pub server: Host,
-    /// The WAN emulator, or `None` if the profile is a plain veth pair.
+    /// The WAN emulator between the two sites, or `None` if the WAN profile connects them with a plain veth pair.
     pub wan: Option<Wan>,
     pub profile: Profile,
     // This field is last, so that the WAN is dropped before the lab looks for leftover processes.
@@ -163,7 +163,8 @@ impl ThreeSites {
         ThreeSites::at_a_distance(lab, Duration::ZERO)
     }
 
-    /// Builds three sites, each with a one-way latency of `delay` to the exchange.
+    /// Builds three sites, each with a one-way latency of `delay` to the exchange, which is the router that connects
+    /// them.
     pub fn at_a_distance(mut lab: Lab, delay: Duration) -> Result<ThreeSites> {
         let exchange = lab.host("exchange")?;
         let mut wans = vec![];

@@ -33,8 +33,8 @@ pub fn connect(world: &World, server: IpAddr, is_download: bool) -> Transfer {
     Transfer { name: format!("{} {server}", if is_download { "download from" } else { "upload to" }), sender, reader }
 }
 
-/// Opens 500 transfers whose readers never read, and writes until all buffers are full. Returns each transfer with the
-/// number of bytes written to it.
+/// Opens 500 TCP connections whose receivers never read, and writes until all buffers are full. Returns each
+/// connection's sockets with the number of bytes written to it.
 pub fn stall_readers(world: &World, server: IpAddr, is_download: bool) -> Vec<(Transfer, usize)> {
     const READERS: usize = 500;
     // The most bytes to write to each connection: several times one connection's share of the memory limit, but too

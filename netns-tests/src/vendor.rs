@@ -12,7 +12,7 @@ use crate::agent::license_binary;
 /// The terms of a test license: its customer, limits, features and validity.
 #[derive(Debug, Clone)]
 pub struct Grant {
-    /// The customer's id. With `None`, a new id is generated.
+    /// The customer id in the test license. With `None`, a new id is generated.
     pub customer_id: Option<String>,
     pub max_nodes: u32,
     pub max_services: u32,
@@ -67,7 +67,7 @@ impl Vendor {
         Ok(Vendor { key })
     }
 
-    /// Returns the path of the vendor's public key with this id.
+    /// Returns the path of the file that holds the license vendor's public key with the given key id.
     pub fn public_key(&self, key_id: &str) -> PathBuf {
         self.key.with_file_name(format!("{key_id}.pub"))
     }

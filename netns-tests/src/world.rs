@@ -26,12 +26,14 @@ pub const PRODUCT: [Feature; 5] = [Feature::Root, Feature::Veth, Feature::Tun, F
 /// The IPv4 subnet that the fixture routes through its `kcp` service.
 pub const DIRECT_NET: &str = "10.71.3.0/24";
 pub const DIRECT_NET_V6: &str = "fd71:3::/64";
-/// The port of the TCP mirror, which reports the client's source address. The UDP mirrors listen on [`DNS`].
+/// The port of the TCP mirror, a test server that reports the client's source address. The UDP mirrors listen on the
+/// port [`DNS`].
 pub const MIRROR_PORT: u16 = 7000;
 pub const ECHO_PORT: u16 = 7;
 pub const BULK_PORT: u16 = 5001;
 pub const DNS: u16 = 53;
-/// The server's addresses. The first two belong to the `tcp` service, and the last two to the `kcp` service.
+/// The test server's IP addresses. The first two are routed through the `tcp` service, and the last two through the
+/// `kcp` service.
 const SERVERS: [IpAddr; 4] = [SERVER, SERVER_V6, SERVER_DIRECT, SERVER_DIRECT_V6];
 
 pub struct World {
@@ -48,7 +50,7 @@ impl World {
         World::prepared(name, profile, |_| ())
     }
 
-    /// Builds the sites, runs `prepare` on them, and then starts the agents.
+    /// Builds the two test sites, lets `prepare` configure their hosts, and then starts the agents.
     pub fn prepared(name: &str, profile: Profile, prepare: impl FnOnce(&TwoSites)) -> World {
         let sites = TwoSites::build(Lab::new(name).unwrap(), profile, 1).unwrap();
         prepare(&sites);
@@ -97,7 +99,8 @@ pub fn is_carried(from: &Host) -> Result<()> {
     ask_all_servers(from, ATTEMPT, SHORT)
 }
 
-/// Asserts that every server address is reached through tokyo on the first attempt, even if the response is slow.
+/// Asserts that every server address is reached through the target peer, tokyo, on the first attempt, even if the
+/// response is slow.
 #[track_caller]
 pub fn assert_carried(from: &Host) {
     ask_all_servers(from, DEADLINE, DEADLINE).unwrap();
@@ -114,7 +117,8 @@ fn ask_all_servers(from: &Host, tcp_timeout: Duration, udp_timeout: Duration) ->
     })
 }
 
-/// Waits until the TCP mirror at `server` sees `expected` as the source address of a host's connections.
+/// Waits until the TCP mirror (a test server that reports each client's address) at `server` sees `expected` as the
+/// source address of a host's connections.
 #[track_caller]
 pub fn wait_until_seen_from(from: &Host, server: IpAddr, expected: IpAddr) {
     wait(&format!("{server} sees {from} as {expected}"), DEADLINE, || {

@@ -161,7 +161,7 @@ fn files(directory: &Path) -> BTreeSet<String> {
     found
 }
 
-/// Returns whether the agent's database has a live service record that contains `text`.
+/// Returns whether the agent's database has a service record that is not deleted and contains `text`.
 fn is_stored(agent: &Agent, text: &str) -> bool {
     let path = agent.settings().data_dir().join("arctic.db");
     let database = Connection::open_with_flags(path, OpenFlags::SQLITE_OPEN_READ_ONLY).unwrap();
@@ -353,7 +353,8 @@ fn a_license_is_verified_offline_by_embedded_keys_and_no_setting_adds_a_key() {
     assert!(!contains(&binary, &bytes(&public)));
 }
 
-/// The topology london - nat - tokyo - server. London knows only the public address of the NAT router.
+/// A test topology of four hosts in a row: london, a NAT router, tokyo and the server. London knows only the public
+/// address of the NAT router.
 struct BehindNat {
     london: Host,
     tokyo: Host,

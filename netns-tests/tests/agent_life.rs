@@ -65,7 +65,7 @@ fn wait_for_routes(london: &Host) {
     }
 }
 
-/// Waits until the policy routing equals `rules`, with no rule missing or duplicated.
+/// Waits until the host's policy routing rules equal `rules`, with no rule missing or duplicated.
 #[track_caller]
 fn wait_for_policy(london: &Host, rules: &str) {
     wait("the policy routing is as expected", DEADLINE, || {

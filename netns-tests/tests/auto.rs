@@ -15,7 +15,8 @@ use std::time::Duration;
 
 const FAR: Profile = Profile { name: "far", rtt: Duration::from_millis(20), rate_mbps: Some(50), ..Profile::CLEAN };
 
-/// Waits until the service uses `transport` and its reason contains `words`.
+/// Waits until the `auto` service has chosen `transport`, and the reason that it reports for the choice contains
+/// `words`.
 #[track_caller]
 fn wait_for_choice(operator: &Cli, service: &str, transport: &str, words: &str) {
     wait(&format!("the service uses {transport} because {words}"), DEADLINE, || -> Result<()> {

@@ -56,7 +56,7 @@ impl Site {
         self.run(line).ok().unwrap()
     }
 
-    /// Returns what a command prints with `-j`, ignoring its exit status.
+    /// Returns the JSON that an `arctic` command prints with `-j`, ignoring its exit status.
     fn json(&self, line: &str) -> Value {
         serde_json::from_str(&self.run(&format!("{line} -j")).stdout).unwrap_or_default()
     }
@@ -83,8 +83,8 @@ impl Site {
         self.json("status")["findings"].as_array().unwrap().iter().any(|finding| finding["id"] == "database.behind")
     }
 
-    /// Waits until the host has caught up. Triggers gossip rounds, so that the test need not wait for the next
-    /// heartbeat.
+    /// Waits until the host's cluster state is no longer behind that of its peers. Triggers gossip rounds, so that the
+    /// test need not wait for the next heartbeat.
     fn catch_up(&self) {
         eventually("the host has caught up", DEADLINE, || self.run("cluster sync").exit == 0 && !self.is_behind());
     }

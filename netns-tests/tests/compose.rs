@@ -36,7 +36,7 @@ impl Trio {
         Trio::start_with(name, None)
     }
 
-    /// Starts the agents. The one named by `internal` runs with `API_ACCESS=internal`.
+    /// Starts the three agents of the compose tests. The agent named by `internal` runs with `API_ACCESS=internal`.
     fn start_with(name: &str, internal: Option<&str>) -> Trio {
         let sites = ThreeSites::build(Lab::new(name).unwrap()).unwrap();
         let directory = sites.lab.scratch().to_owned();
@@ -389,7 +389,7 @@ fn compose_manages_the_services_of_a_peer_with_internal_api_access() {
     trio.assert_no_changes(exported.to_str().unwrap());
 }
 
-/// This runs `compose apply` about fifty times.
+/// Tests that are slow because they run `compose apply` about fifty times.
 mod slow {
     use super::*;
 

@@ -21,7 +21,7 @@ use std::time::Duration;
 /// The server addresses behind the `tcp` service and the `kcp` service.
 const BY_TCP: IpAddr = SERVER;
 const BY_KCP: IpAddr = SERVER_DIRECT;
-/// The reader's receive buffer is small, so that the data waits in the gateways.
+/// The size of the slow reader's socket receive buffer. It is small, so that the unread data waits in the gateways.
 const READER_BUFFER_BYTES: usize = 16 << 10;
 const NARROW: Profile = Profile { rtt: Duration::from_millis(100), rate_mbps: Some(5), ..Profile::CONTINENT };
 
@@ -48,7 +48,8 @@ fn expect(name: &str, mut reader: TcpStream, data: &[u8], error: Option<ErrorKin
     assert!(got == data, "{name}");
 }
 
-/// Makes the senders reset their connections once all data is acknowledged. The readers start only much later.
+/// Makes the sending ends of the test's TCP connections reset them once all data is acknowledged. The receiving ends
+/// start to read only much later.
 fn reset_before_the_reader_begins(lab: &str, sends_fin: bool) {
     // The pause is longer than any timeout that starts at a reset.
     const PAUSE: Duration = Duration::from_secs(7);
@@ -74,8 +75,8 @@ fn reset_before_the_reader_begins(lab: &str, sends_fin: bool) {
     }
 }
 
-/// The reset imitates a host that has discarded its closed socket and responds to the gateway's keepalive probe with
-/// RST.
+/// The sender's TCP reset in this test imitates a host that has discarded its closed socket and responds to the
+/// gateway's keepalive probe with RST.
 #[test]
 fn a_slow_reader_gets_all_data_after_the_sender_has_discarded_its_socket() {
     if require(&PRODUCT) {
@@ -146,12 +147,13 @@ fn a_shutdown_times_out_after_15_s_and_logs_undelivered_data() {
     assert!(log.contains("not all data was delivered within 15 s"), "{log}");
 }
 
-/// Each of these tests moves hundreds of megabytes through unoptimized agents.
+/// Tests that are slow because each moves hundreds of megabytes through debug builds of the agent.
 mod slow {
     use super::*;
 
-    /// The senders offer twice this much. A busy machine raises the measured RTT and with it the initial windows, so this
-    /// bound is the one for long paths. `scripts/bench --check memory` asserts the lower one for short paths.
+    /// The most memory that a gateway may use for connections whose receivers do not read. The senders offer twice this
+    /// much. A busy machine raises the measured RTT and with it the initial windows, so this bound is the one for long
+    /// paths. `scripts/bench --check memory` asserts the lower one for short paths.
     const BOUND_MIB: u64 = 512;
 
     fn assert_bounded(lab: &str, server: IpAddr, is_download: bool) {

@@ -20,7 +20,7 @@ use netns_tests::vendor::{Grant, Vendor};
 use netns_tests::world::{DEADLINE, DNS, MIRROR_PORT, PRODUCT, World, wait};
 use serde_json::Value;
 
-/// Runs `doctor` and returns the checks with this id that do not pass.
+/// Runs `arctic doctor`, and returns its results for the given check id that do not pass.
 fn wrong(operator: &Cli, id: &str) -> Result<Vec<Value>> {
     let output = operator.run(&["doctor", "-j"])?;
     let checks: Vec<Value> = serde_json::from_str(&output.stdout)?;
@@ -30,7 +30,8 @@ fn wrong(operator: &Cli, id: &str) -> Result<Vec<Value>> {
     Ok(checks.into_iter().filter(|check| check["id"] == id && check["status"] != "pass").collect())
 }
 
-/// Waits until check `id` reports a cause that contains `words`, and returns the fix that it suggests.
+/// Waits until the `arctic doctor` check `id` reports a cause that contains `words`, and returns the fix that it
+/// suggests.
 #[track_caller]
 fn found(operator: &Cli, id: &str, words: &str) -> String {
     let mut fix_text = String::new();
@@ -55,14 +56,16 @@ fn wait_until_cleared(operator: &Cli, id: &str) {
     });
 }
 
-/// Waits until the fault is reported, passes the suggested fix to `apply_fix`, and waits until the report disappears.
+/// Waits until `arctic doctor` reports the fault, passes the suggested fix to `apply_fix`, and waits until the report
+/// disappears.
 #[track_caller]
 fn assert_reported_until_fixed(operator: &Cli, id: &str, words: &str, apply_fix: impl FnOnce(&str)) {
     apply_fix(&found(operator, id, words));
     wait_until_cleared(operator, id);
 }
 
-/// Asserts that a fix is a sentence of advice, not a command to run. The agent does this if it cannot know the fix.
+/// Asserts that a fix that `arctic doctor` suggests is a sentence of advice, not a command to run. The agent gives
+/// advice if it cannot know the right command.
 #[track_caller]
 fn assert_is_advice(fix: &str) {
     assert!(fix.starts_with(char::is_uppercase) && !fix.contains("ssh "), "{fix}");
@@ -364,14 +367,14 @@ const DROPPED: Duration = Duration::from_millis(200);
 const BASICS: &str = "iifname lo accept; iifname to-tokyo ct state established accept; \
     iifname to-tokyo tcp dport { 8080, 61000 } accept; udp dport { 51840, 61000 } accept; meta l4proto ipv6-icmp accept";
 
-/// What a firewall does to the clients of a route.
+/// Which connections a test's firewall rules drop, among those of the clients that a route selects.
 #[derive(Debug, Clone, Copy, PartialEq)]
 enum Clients {
     Pass,
     AllDropped,
-    /// Only the tested connection passes.
+    /// The firewall lets the tested connection pass, and drops those of the route's other clients.
     OnePasses,
-    /// Only the tested connection is dropped.
+    /// The firewall drops the tested connection, and lets those of the route's other clients pass.
     OneDropped,
 }
 

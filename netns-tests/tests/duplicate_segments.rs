@@ -13,17 +13,19 @@ use netns_tests::service::seen_from_within;
 use netns_tests::topology::{API_PORT, Profile, SERVER, SERVER_V6, TOKYO_LAN, at};
 use netns_tests::world::{DEADLINE, MIRROR_PORT, PRODUCT, World, eventually};
 
-/// With a lower RTT, the agents would treat the path as local and ignore its losses.
+/// The test's WAN profile, with an RTT of 20 ms. With a lower RTT, the agents would treat the path as local and ignore
+/// its losses.
 const PATH: Profile = Profile { name: "near", rtt: Duration::from_millis(20), rate_mbps: Some(200), ..Profile::CLEAN };
 const FLOWS: u64 = 10;
 
-/// Matches every second segment that begins with TLS application data, so gossip is not affected.
+/// An nftables match for every second TCP segment that begins with TLS application data. It does not affect gossip.
 const EVERY_OTHER: &str = "tcp flags psh @ih,0,8 23 numgen inc mod 2 0";
-/// Matches each segment that an agent has marked for duplication, and its retransmissions, but not the copies.
+/// An nftables match for each TCP segment that an agent has marked to be sent twice, and for its retransmissions, but
+/// not for the second copies.
 const ORIGINALS: &str = "ip dscp cs1";
 
-/// Makes the host drop and count the small segments that match `what`. This includes the API port, which also carries
-/// streams.
+/// Makes the host drop and count the small TCP segments that the nftables expression `what` matches. The rule also
+/// covers the API port, which also carries streams.
 fn lose(host: &Host, what: &str) {
     let lose = |end| format!("tcp {end} {{ 61000, {API_PORT} }} meta length <= 1000 {what} counter name lost drop");
     let table = [

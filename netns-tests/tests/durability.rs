@@ -1,4 +1,5 @@
-//! Tests that a real agent keeps every acknowledged write when it is killed under load or its disk is full.
+//! Tests that a real agent keeps every change that its API has acknowledged, when it is killed under load or its disk
+//! is full.
 
 // These tests depend on real time.
 #![allow(clippy::disallowed_methods)]
@@ -57,11 +58,11 @@ fn call(method: &str, path: &str, token: &Path, body: Option<&Value>) -> Result<
     Ok((status, serde_json::from_str(body).unwrap_or(Value::Null)))
 }
 
-/// The routes that one writer expects its service to have, by destination. A writer keeps adding a route and deleting
-/// an older one.
+/// The routes that one writer (a test client of the API) expects its service to have, by destination. A writer keeps
+/// adding a route and deleting an older one.
 #[derive(Default)]
 struct Known {
-    /// The ids of the routes whose creation was acknowledged.
+    /// The ids of the routes whose creation the agent's API has acknowledged.
     present: BTreeMap<String, u64>,
     /// Routes whose creation or deletion was requested but not acknowledged.
     unacknowledged: BTreeSet<String>,
@@ -76,7 +77,7 @@ struct Writer {
 }
 
 impl Writer {
-    /// Writes until the agent is gone or `stop` is set.
+    /// Adds and deletes routes through the API until the agent is gone or `stop` is set.
     fn run(&self, token: &Path, stop: &AtomicBool) {
         let mut known = self.known.lock().unwrap();
         while !stop.load(Ordering::Relaxed) && self.one_write(&mut known, token).is_ok() {}
@@ -251,7 +252,7 @@ fn fill(file: &Path) {
     }
 }
 
-/// Each kill requires a restart of the agent. `ARCTIC_KILLS` sets the number of kills.
+/// Tests that are slow because they kill and restart the agent repeatedly. `ARCTIC_KILLS` sets the number of kills.
 mod slow {
     use super::*;
 

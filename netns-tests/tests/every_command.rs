@@ -26,8 +26,8 @@ const CUT_OFF: i32 = 124;
 /// How long a command that never exits by itself may run.
 const ENDLESS_FOR: Duration = Duration::from_millis(1500);
 
-/// Command lines that cannot run here, each with the reason. A pattern that ends with ` *` matches a prefix, and `…`
-/// matches any line that contains it.
+/// Example commands from the documentation that the test cannot run, each with the reason. A pattern that ends with `
+/// *` matches a prefix, and `…` matches any line that contains it.
 const EXEMPT: &[(&str, &str)] = &[
     ("arctic <noun> <verb> [ARG] [flags]", "describes the syntax of all commands"),
     ("…", "abbreviated; the full command appears elsewhere"),
@@ -92,18 +92,20 @@ const READING: [&str; 14] = [
 /// Words that mark a command as one that may change the cluster.
 const CHANGING: [&str; 8] = ["create", "update", "delete", "add", "apply", "rollback", "PUT", "POST"];
 
-/// Who runs a command, and the state of the fourth host, lima.
+/// The setup for one example command from the documentation: which host's operator runs it, and the state of the fourth
+/// test host, lima.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Scene {
-    /// London's operator runs the command.
+    /// The operator of the test host london runs the example command.
     Member,
-    /// London's operator runs the command, and lima has an unbootstrapped agent.
+    /// The operator of the test host london runs the example command, and the host lima has an unbootstrapped agent.
     Blank,
-    /// London's operator runs the command, and lima is a separate single-peer cluster.
+    /// The operator of the test host london runs the example command, and the host lima is a separate single-peer
+    /// cluster.
     Stranger,
-    /// Lima's operator runs the command, and lima is a separate single-peer cluster.
+    /// The operator of the test host lima runs the example command, and lima is a separate single-peer cluster.
     Alone,
-    /// Lima's operator runs the command, and lima is a member of the cluster.
+    /// The operator of the test host lima runs the example command, and lima is a member of the cluster.
     Fourth,
 }
 
@@ -295,7 +297,7 @@ impl World {
         line
     }
 
-    /// Obtains a token as the documentation describes, with the client id and secret from the config file.
+    /// Obtains an API access token as the documentation describes, with the client id and secret from the config file.
     fn token(&self) -> String {
         let config = fs::read_to_string(self.config()).unwrap();
         let value = |key: &str| {
@@ -370,7 +372,7 @@ impl World {
         }
     }
 
-    /// Creates a service from oslo, so that every peer in the compose file has a service.
+    /// Creates a service whose source peer is oslo, so that every peer in the compose file has a service.
     fn serve_from_oslo(&self) {
         let create = ["services", "create", "--source-peer", "oslo", "--target-peer", "london", "--name", "osl-lon"];
         self.operator.ok(&create).unwrap();
@@ -410,7 +412,7 @@ fn documents() -> Vec<Line> {
     names.iter().flat_map(|name| of_document(name, &fs::read_to_string(root.join(name)).unwrap())).collect()
 }
 
-/// This test runs several hundred command lines.
+/// A test that is slow because it runs several hundred example commands from the documentation.
 mod slow {
     use super::*;
 

@@ -23,7 +23,7 @@ const HARD: Profile =
     Profile { name: "hard", rtt: Duration::from_millis(30), loss: 0.005, rate_mbps: Some(400), ..Profile::CLEAN };
 const WORKERS: u64 = 20;
 
-/// Switches to a path with more delay, less bandwidth and a smaller MTU that no ICMP message reports.
+/// Changes the emulated WAN to have more delay, less bandwidth and a smaller MTU that no ICMP message reports.
 fn change_path(conditions: &mut Conditions) {
     conditions.delay = Duration::from_millis(35);
     conditions.rate_bps = Some(250_000_000);
@@ -105,7 +105,7 @@ fn carry_exactly(by_tcp: u64, by_kcp: u64, flows: u64) {
     }
 }
 
-/// This test carries 64 MiB through unoptimized agents.
+/// A test that is slow because it carries 64 MiB through debug builds of the agent.
 mod slow {
     use super::*;
 

@@ -25,11 +25,12 @@ use socket2::{Domain, Socket, Type};
 const TCP_PORT: u16 = 61000;
 const KCP_PORT: u16 = 61000;
 const TUNNEL_PORT: u16 = 51840;
-/// An address of the server, in a network that no service routes.
+/// An address of the test server, in a network that no route of any service covers.
 const UNROUTED: &str = "10.71.4.2";
-/// Unassigned addresses. Their packets loop, because each site's default route leads to the other site.
+/// IP addresses that no test host has. Packets to them loop, because each site's default route leads to the other site.
 const UNASSIGNED: [&str; 2] = ["192.0.2.1", "2001:db8::1"];
-/// Traffic from earlier requests ends within this time.
+/// How long the traffic counters must stay unchanged before the test assumes that traffic from its earlier requests has
+/// ended.
 const QUIET_FOR: Duration = Duration::from_millis(500);
 
 fn ip(text: &str) -> IpAddr {
@@ -99,8 +100,8 @@ fn carried(world: &World) -> (u64, u64) {
     (connections(london, "opened"), metric(london, "arctic_tunnel_packets_total", &[]))
 }
 
-/// Returns the counts of `carried` once they stop growing. A response that arrives after its client has timed out is
-/// counted too.
+/// Returns the numbers of TCP flows and of IP tunnel packets that london's services have carried, once they stop
+/// growing. A response that arrives after its client has timed out is counted too.
 fn settled_counts(world: &World) -> (u64, u64) {
     // The responses to these requests arrive after the responses to all earlier ones.
     assert_carried(&world.sites.client);

@@ -115,7 +115,7 @@ fn compare_with_the_kernel(rule_sets: u64) {
     assert!(["captured", "excluded", "not_captured"].iter().all(|kind| kinds.contains_key(*kind)), "{kinds:?}");
 }
 
-/// Each set of rules costs several passes of the reconcilers on both agents.
+/// Tests that are slow because each set of routes costs several passes of the reconcilers on both agents.
 mod slow {
     use super::*;
 

@@ -22,7 +22,8 @@ use serde_json::{Value, json};
 
 /// A target peer that was down is used again after it has been responding for this long.
 const HOLD_DOWN: Duration = Duration::from_secs(30);
-/// The transport, server address and network of each service. The servers run on the exchange host.
+/// The transport, server address and routed network of each test service. The servers run on the exchange, which is the
+/// router between the three sites.
 const SERVERS: [(&str, &str, &str); 2] =
     [("tcp", "10.71.20.1", "10.71.20.0/24"), ("kcp", "10.71.21.1", "10.71.21.0/24")];
 
@@ -158,7 +159,7 @@ mod slow {
     }
 }
 
-/// Changes the list of target peers, first with `services update` and then with a compose file.
+/// Changes a service's list of target peers, first with `services update` and then with a compose file.
 fn change_targets(operator: &Cli, scratch: &Path) {
     let fallbacks = || {
         let service: Value = operator.json(&["services", "get", "by-tcp"]).unwrap();

@@ -275,8 +275,8 @@ fn the_kernel_sends_syn_acks_for_a_busy_destination_until_its_port_closes() {
     );
 }
 
-/// An IPv6 client gets its SYN-ACK only when the target peer has connected. On this path, the kernel has dropped the
-/// half-open connection by then.
+/// An IPv6 client gets its SYN-ACK only when the target peer has connected to the server. In this test that takes over
+/// a second, and by then the source peer's kernel has dropped the half-open connection.
 #[test]
 fn a_client_connects_although_the_target_peer_takes_over_a_second() {
     if !require(&PRODUCT) {
@@ -451,7 +451,8 @@ fn a_restart_does_not_disturb_flows_of_other_agents_and_new_flows_work() {
     });
 }
 
-/// This test waits for the target peer's timeout of 10 s, and then for the source peer's timeout of 20 s.
+/// A test that is slow because it waits for the target peer's timeout of 10 s, and then for the source peer's timeout
+/// of 20 s.
 mod slow {
     use super::*;
 

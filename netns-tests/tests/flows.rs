@@ -19,7 +19,7 @@ use serde_json::Value;
 const CLOSED_PORT: u16 = 81;
 const SENT: usize = 1_000_000;
 const MANY: usize = 1000;
-/// How many ended flows the agent remembers.
+/// How many ended flows the agent remembers for `arctic flows`.
 const KEPT: usize = 1000;
 /// The bytes of the IPv4 and UDP headers, which the IP tunnel carries too.
 const HEADERS: u64 = 28;
@@ -114,7 +114,7 @@ fn flows_shows_clients_byte_counts_and_the_reason_for_a_refusal() {
     assert!(listed.lines().nth(1).unwrap().ends_with("the destination refused the connection  tcp"), "{listed}");
 }
 
-/// A thousand TLS handshakes are expensive for unoptimized agents.
+/// Tests that are slow because debug builds of the agent need a long time for a thousand TLS handshakes.
 mod slow {
     use super::*;
 

@@ -220,7 +220,7 @@ fn load(sites: &TwoSites, rules: &str) {
     }
 }
 
-/// Returns the listing of all tables that do not belong to the agent.
+/// Returns the listing of all nftables tables that do not belong to the agent.
 fn foreign(host: &Host) -> String {
     host.sh("nft -s list ruleset | sed '/^table inet arctic {/,/^}/d; /^table inet arctic_iptun {/,/^}/d; /^table ip6* arctic_repeats_0 {/,/^}/d'").unwrap()
 }
@@ -267,7 +267,7 @@ fn with_foreign_rules(
     assert!(!sites.london.sh("nft list tables").unwrap().contains("arctic"));
 }
 
-/// Asserts that a TCP flow to `server` leaves from the target peer.
+/// Asserts that Arctic carries a TCP flow to `server`, so that the flow reaches the server from the target peer.
 #[track_caller]
 fn carries_tcp(from: &Host, server: IpAddr) {
     assert_eq!(seen_from(from, at(server, MIRROR_PORT)).unwrap(), exit_towards(server));

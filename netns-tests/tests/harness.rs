@@ -1,4 +1,4 @@
-//! Tests the test harness itself, on which all other tests here rely.
+//! Tests the test harness itself, on which all other tests in network namespaces rely.
 
 // These tests depend on real time.
 #![allow(clippy::disallowed_methods)]

@@ -80,8 +80,8 @@ fn tunnel_and_interfaces_work_with_read_only_sysctls_that_are_already_set() {
     });
 }
 
-/// The agent skips rereading tables that nobody else has changed. It must still notice a foreign change between two of
-/// its own writes.
+/// The agent does not reread its nftables tables if no other program has changed them. It must still notice another
+/// program's change between two of its own updates.
 #[test]
 fn foreign_changes_to_the_tables_are_detected_at_any_time() {
     in_namespace(|| async {

@@ -21,7 +21,7 @@ use netns_tests::world::{
 };
 use serde_json::Value;
 
-/// A port of the server that the tests open themselves.
+/// A port on the server host on which individual tests open their own listener.
 const OWN_PORT: u16 = 7100;
 const MASQUERADE: &str = "table inet wan { chain out { type nat hook postrouting priority srcnat; \
                           oifname to-tokyo masquerade; }; }";
@@ -153,8 +153,8 @@ fn flows_survive_a_conntrack_flush_whichever_end_sends_next() {
     assert_eq!(plaintext.packets(), 0);
 }
 
-/// The `notrack` rules imitate the other gateway of a redundant pair: neither conntrack nor the routes see the packets
-/// that match them.
+/// This test's nftables `notrack` rules imitate traffic that passed through the other gateway of a redundant pair:
+/// neither conntrack nor Arctic's routes see the packets that match them.
 #[test]
 fn a_connection_first_seen_midstream_is_reset_unless_the_packet_is_a_reply() {
     if !require(&PRODUCT) {

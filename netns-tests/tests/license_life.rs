@@ -26,14 +26,16 @@ const PRODUCT: [Feature; 5] = [Feature::Root, Feature::Veth, Feature::Tun, Featu
 const MIRROR_PORT: u16 = 7000;
 const ECHO_PORT: u16 = 7001;
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
-/// The time until the license's next change of state, at the moment when london's clock is stopped.
+/// How long before the license enters its next state, such as read-only or suspended, the test stops the wall clock of
+/// london's agent.
 const TIME_TO_NEXT_STATE: Duration = Duration::from_secs(2);
 const RENEWAL: &str = "arctic license update --license-file license.json";
 
-/// London carries a client's traffic via tokyo. Oslo runs on the server host and starts as a separate cluster.
+/// The three agents of the license tests. London carries a client's traffic via tokyo. Oslo runs on the server host and
+/// starts as a separate cluster.
 struct World {
     london: Agent,
-    /// The wall clock of london.
+    /// The fake wall clock of the agent on the test host london, which the test can stop.
     clock: Stoppable,
     _tokyo: Agent,
     _oslo: Agent,
@@ -173,7 +175,7 @@ fn assert_refused(output: &CliOutput, texts: &[&str]) {
     assert!(missing.is_empty(), "{missing:?} is not in {output:?}");
 }
 
-/// Asserts the exit code and message of a command that the license state forbids.
+/// Asserts the exit code and error message of a CLI command that is forbidden because of the license's current state.
 #[track_caller]
 fn assert_forbidden(output: &CliOutput, state: &str) {
     assert_eq!(output.exit, 8, "{output:?}");
@@ -257,7 +259,8 @@ fn goes_read_only(world: &World) {
     eventually("changes from other peers are still applied", DEADLINE, || world.service_names().len() == 2);
 }
 
-/// Checks the suspended state. The agent must start in the last seconds of the read-only state.
+/// Checks the agent's behaviour once its expired license is suspended. The agent must start in the last seconds of the
+/// license's preceding state, read-only.
 fn is_suspended(world: &World) {
     let operator = &world.operator;
     wait_for_route(&world.sites.london, SERVER_NET).unwrap();

@@ -20,13 +20,14 @@ use netns_tests::world::{BULK_PORT, DEADLINE, PRODUCT, World};
 
 const BYTES_PER_MBIT: f64 = 125_000.0;
 const LIMIT_MBPS: u32 = 2;
-/// The bytes that may exceed the limit: the token bucket's burst of 64 KiB, plus one or two send quotas per flow.
+/// The bytes by which a transfer may exceed the bandwidth limit: the token bucket's burst of 64 KiB, plus one or two
+/// send quotas per flow.
 const BURST_BYTES: f64 = 96.0 * 1024.0;
 const FLOWS_EACH_WAY: u64 = 2;
 const FLOW_BYTES: u64 = 150_000;
 const DATAGRAM_PORT: u16 = 5004;
 const DATAGRAM_BYTES: usize = 1000;
-/// At this interval the datagrams alone would take twice the limit.
+/// The interval between the test's datagrams. At this interval the datagrams alone would use twice the bandwidth limit.
 const DATAGRAM_INTERVAL: Duration = Duration::from_millis(2);
 /// At 1 Mbit/s, a transfer of this size takes 1.5 times [`DEADLINE`]. If it ends sooner than [`DEADLINE`], it was not
 /// limited to that rate.
@@ -37,7 +38,8 @@ fn set_limit(world: &World, service: &str, mbps: u32) {
     world.cluster.operator.ok(&update).unwrap();
 }
 
-/// Runs uploads, downloads and echoed datagrams through one service at once, and checks the sum in each direction.
+/// Runs uploads, downloads and echoed datagrams through one service at once, and checks their total in each direction
+/// against the bandwidth limit.
 fn assert_limit_holds(world: &World, server: IpAddr) {
     let (client, bulk_server) = (&world.sites.client, at(server, BULK_PORT));
     let echo = |datagram: &[u8], _| Some(datagram.to_vec());

@@ -18,11 +18,13 @@ const SERVICES: u64 = 5;
 const FLOWS: u64 = 120;
 const LOAD_ROUTES: u32 = 10_000;
 const FEW_ROUTES: u32 = 1000;
-/// The client's addresses. No route's source network is derived from the last one.
+/// The test client's source addresses. The source CIDRs of the random routes are derived from all of them except the
+/// last.
 const CLIENTS: [Ipv4Addr; 4] =
     [Ipv4Addr::new(10, 1, 1, 1), Ipv4Addr::new(10, 1, 2, 1), Ipv4Addr::new(10, 9, 9, 9), Ipv4Addr::new(10, 71, 1, 2)];
 
-/// Returns a random network that contains an address near one of the clients, or else a server in 172.16.0.0/12.
+/// Returns a random CIDR for a route. With `of_clients` it contains an address near one of the clients, and otherwise a
+/// server address in 172.16.0.0/12.
 fn network(rng: &mut Rng, of_clients: bool) -> String {
     let lengths: &[u8] = if of_clients { &[14, 16, 24, 32] } else { &[12, 16, 20, 24, 28, 32] };
     let length = lengths[usize::try_from(rng.below(lengths.len() as u64)).unwrap()];
@@ -36,7 +38,8 @@ fn network(rng: &mut Rng, of_clients: bool) -> String {
     format!("{}/{length}", Ipv4Addr::from_bits(address & mask))
 }
 
-/// Returns a random server address, from a range so small that most addresses are in several networks.
+/// Returns a random server address, from a range so small that most addresses match the destination CIDRs of several
+/// routes.
 fn server(rng: &mut Rng) -> Ipv4Addr {
     let part = |rng: &mut Rng, n| u8::try_from(rng.below(n)).unwrap();
     Ipv4Addr::new(172, 16 + part(rng, 3), part(rng, 40), part(rng, 64))
@@ -141,7 +144,7 @@ fn maps_show_cidrs_literally_and_comments_with_the_route() {
     });
 }
 
-/// Unoptimized code needs many seconds to compile this many routes.
+/// Tests that are slow because a debug build needs many seconds to turn thousands of routes into nftables rules.
 mod slow {
     use super::*;
 

@@ -20,12 +20,13 @@ fn documents() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/monitoring")
 }
 
-/// Returns the path of a program in the directory that the variable `PROMETHEUS` names.
+/// Returns the path of a program in the directory that the environment variable `PROMETHEUS` names.
 fn program(name: &str) -> PathBuf {
     Path::new(&std::env::var("PROMETHEUS").expect("scripts/monitoring-check runs this")).join(name)
 }
 
-/// Returns the left side of an alert's comparison. The whole expression returns no data while the cluster is healthy.
+/// Returns the left side of the comparison in a Prometheus alert expression. The whole expression returns no data while
+/// the cluster is healthy.
 fn compared(alert: &str) -> &str {
     let operators = [" == ", " > ", " < "];
     let end = operators.iter().filter_map(|operator| alert.rfind(operator)).max();

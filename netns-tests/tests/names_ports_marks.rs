@@ -194,7 +194,7 @@ fn two_ports_suffice_and_the_tunnel_port_must_be_open_in_both_directions() {
     }
 }
 
-/// Returns the packet count of a counter in the operator's table.
+/// Returns the packet count of a counter in the nftables table that the test installs in the role of the operator.
 fn packet_count(host: &Host, counter: &str) -> u64 {
     let listed = host.sh(&format!("nft list counter inet watch {counter}")).unwrap();
     let mut words = listed.split_whitespace().skip_while(|word| *word != "packets");

@@ -23,10 +23,11 @@ use rustix::process::Signal;
 /// The servers behind the services with the transports `tcp` and `kcp`.
 const SERVERS: [IpAddr; 2] = [SERVER, SERVER_DIRECT];
 const INBOX_PORT: u16 = 514;
-/// Long enough for a client to retransmit its SYN.
+/// A wait that is long enough for a TCP client to retransmit its SYN.
 const TWO_SYNS: Duration = Duration::from_millis(1500);
 
-/// Receives the source address of each connection, with the text that it sent or the error that ended it.
+/// A channel on which the test servers report the source address of each connection, with the text that it sent or the
+/// error that ended it.
 type Inbox = mpsc::Receiver<(IpAddr, String)>;
 
 fn inbox(server: &Host) -> (TcpService, Inbox) {
@@ -39,13 +40,15 @@ fn inbox(server: &Host) -> (TcpService, Inbox) {
     (TcpService::start(server, at(Ipv6Addr::UNSPECIFIED.into(), INBOX_PORT), serve).unwrap(), reports)
 }
 
-/// Sends the server's address as a message and closes, without waiting for a response.
+/// Connects to a test server, sends the server's address as a message, and closes the connection without waiting for a
+/// response.
 fn post(client: &Host, server: IpAddr, limit: Duration) -> io::Result<()> {
     let to = SocketAddr::new(server, INBOX_PORT);
     client.run(|| TcpStream::connect_timeout(&to, limit))?.write_all(server.to_string().as_bytes())
 }
 
-/// Asserts that the inbox gets exactly one message for each of the servers, and returns their source addresses.
+/// Asserts that each of the test servers reports exactly one received message, and returns the source addresses of the
+/// messages.
 #[track_caller]
 fn assert_delivered(inbox: &Inbox, servers: &[IpAddr]) -> Vec<IpAddr> {
     let received = servers.iter().map(|_| inbox.recv_timeout(DEADLINE).expect("a message arrives"));

@@ -190,8 +190,8 @@ fn standard_tools_show_what_the_troubleshooting_contract_promises() {
     });
 }
 
-/// Returns the kernel state without timers and without the ports of the intercept listeners, which differ after each
-/// start.
+/// Returns a host's kernel network state as text, without timers and without the ports of the agent's TProxy listeners,
+/// which differ after each start.
 fn comparable(host: &Host) -> String {
     let listeners = host.sh("ss -Htln").unwrap();
     let local = listeners.split_whitespace().filter_map(|word| {

@@ -17,7 +17,8 @@ use serde_json::Value;
 
 const PATH: Profile = Profile { name: "near", rtt: Duration::from_millis(10), rate_mbps: Some(200), ..Profile::CLEAN };
 const MAX_MBPS: u64 = 4;
-/// Headers, retransmissions and the parity of kcp add less than this factor to the payload on the WAN.
+/// The largest allowed ratio of bytes on the WAN to payload bytes. It covers headers, retransmissions and the parity of
+/// `kcp`.
 const OVERHEAD: f64 = 1.5;
 
 /// Builds two sites with a lossy path between them. Their hosts use Reno unless a socket selects another algorithm.

@@ -1,5 +1,5 @@
-//! Tests that acknowledged writes are durable. The tests simulate power cuts at many points of one recorded run, and a
-//! failing disk.
+//! Tests that acknowledged database writes are durable. The tests record SQLite's file operations once and simulate
+//! power cuts at many points of the recording. They also simulate a failing disk.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -19,7 +19,7 @@ fn author() -> Author {
     Author { peer_id, key: SigningKey::from_seed([1; 32]) }
 }
 
-/// Writes two records in one transaction.
+/// Writes a numbered pair of records to the database in one transaction.
 async fn write_pair(store: &Store, author: &Author, number: u64) -> Result<(), StoreError> {
     let author = author.clone();
     let write = store.write(move |tx| -> Result<(), StoreError> {
@@ -31,7 +31,8 @@ async fn write_pair(store: &Store, author: &Author, number: u64) -> Result<(), S
     write.await
 }
 
-/// Returns the numbers of the stored pairs, and panics if a pair is incomplete.
+/// Returns the numbers of the record pairs in the database, and panics if one record of a pair is missing. Each pair
+/// was written in one transaction.
 fn pairs(store: &Store) -> BTreeSet<u64> {
     let (records, version) = store.read::<_, StoreError>(|v| Ok((v.records_of(KIND)?, v.own_version()?))).unwrap();
     assert_eq!(records.len() as u64, version, "the counter and the records are written in one transaction");
@@ -176,7 +177,7 @@ fn a_temporarily_unreadable_database_is_not_treated_as_corrupt() {
     });
 }
 
-/// Each cut costs a recovery and an integrity check of the database.
+/// Tests that are slow because each simulated power cut costs a recovery and an integrity check of the database.
 mod slow {
     use super::*;
 

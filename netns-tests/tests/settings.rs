@@ -18,12 +18,13 @@ use netns_tests::world::{DEADLINE, wait};
 use serde_json::Value;
 
 const PRODUCT: [Feature; 5] = [Feature::Root, Feature::Veth, Feature::Tun, Feature::NftTproxy, Feature::NftSocket];
-/// The addresses of the gateway. The first is not private, and exists only in the namespaces of a test.
+/// The gateway host's public address, which is outside the private ranges but exists only in the network namespaces of
+/// a test. `PRIVATE` is the gateway's other address.
 const PUBLIC: &str = "198.18.0.1";
 const PRIVATE: &str = "10.70.0.1";
 const INTERNAL: (&str, &str) = ("API_ACCESS", "internal");
 
-/// A gateway, and a workstation that reaches it at both of its addresses.
+/// Two test hosts: a gateway, and a workstation that reaches the gateway at both its public and its private address.
 struct Site {
     gateway: Host,
     workstation: Host,
@@ -85,7 +86,8 @@ impl Site {
         command
     }
 
-    /// Runs a line with [`Site::shell`] as root, and returns whether it succeeded and all of its output.
+    /// Runs a shell command line as root on the gateway host with [`Site::shell`], and returns whether it succeeded and
+    /// all of its output.
     fn run(&self, line: &str) -> (bool, String) {
         let output = self.shell(line).output().unwrap();
         (output.status.success(), String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned())
@@ -123,7 +125,7 @@ impl Site {
         fs::set_permissions(file, fs::Permissions::from_mode(0o755)).unwrap();
     }
 
-    /// Makes the gateway look like a host with the service installed.
+    /// Makes the test's gateway host look like a host on which Arctic's systemd service is installed.
     fn install(&self, settings: &[u8]) {
         fs::write(self.file("/etc/systemd/system/arctic.service"), "").unwrap();
         fs::write(self.file("/etc/arctic/agent.env"), settings).unwrap();

@@ -44,7 +44,8 @@ fn under_load(transfer: impl Fn() -> Result<()> + Sync, check: impl FnOnce()) {
     });
 }
 
-/// The faults are caused one after the other, and several take ten seconds or more to be detected.
+/// A test that is slow because it causes ten faults one after the other, and the agent needs ten seconds or more to
+/// detect several of them.
 mod slow {
     use super::*;
 

@@ -30,7 +30,7 @@ struct Lab {
     runtime: tokio::runtime::Runtime,
     kernel: LinuxKernel,
     listeners: [SocketAddr; 2],
-    /// Receives the original source and destination of each captured connection.
+    /// A channel that receives the original source and destination address of each connection that TProxy captured.
     captured: mpsc::Receiver<(SocketAddr, SocketAddr)>,
     stop: Arc<AtomicBool>,
 }
@@ -99,7 +99,8 @@ impl Lab {
         self.runtime.block_on(self.kernel.feed_liveness()).expect("the liveness set is refreshed");
     }
 
-    /// Returns the liveness set as `nft -j` lists it.
+    /// Returns the nftables set `liveness`, which keeps the capture rules active only while the agent runs, as `nft -j`
+    /// lists it.
     fn liveness(&self) -> Value {
         let mut listed: Value = serde_json::from_str(&self.router.sh("nft -j list set inet arctic liveness")).unwrap();
         listed["nftables"][1]["set"].take()
@@ -110,7 +111,7 @@ impl Lab {
         self.captured.recv_timeout(DEADLINE).ok()
     }
 
-    /// Closes the listeners, as a crash of the agent would.
+    /// Closes the transparent listeners that accept captured connections, as a crash of the agent would.
     fn close_listeners(&self) {
         self.stop.store(true, Ordering::Relaxed);
         eventually("the listeners are closed", DEADLINE, || !self.router.sh("ss -Htln").contains("127.0.0.1:"));
@@ -131,7 +132,8 @@ fn as_v6(a: SocketAddr) -> Option<std::net::SocketAddrV6> {
     if let SocketAddr::V6(a) = a { Some(a) } else { None }
 }
 
-/// Starts a transparent listener like the engine's, whose sockets have the agent's own fwmark. Returns its address.
+/// Starts a transparent listener like that of Arctic's TCP proxy, whose sockets have the agent's own fwmark. Returns
+/// its address.
 fn intercept(
     address: &str,
     mask: MarkMask,

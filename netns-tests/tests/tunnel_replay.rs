@@ -17,7 +17,7 @@ use netns_tests::world::{DEADLINE, DNS, PRODUCT, SHORT, eventually, wait};
 
 const TUNNEL_PORT: u16 = 51840;
 const REQUESTS: u32 = 300;
-/// How often the recording is replayed, both before and after the restart.
+/// How many times the recorded IP tunnel packets are replayed, both before and after the agent's restart.
 const ROUNDS: u32 = 5;
 
 type Counts = Arc<Mutex<BTreeMap<u32, u32>>>;
@@ -44,7 +44,7 @@ impl Echo {
         Echo { client, asked, answered: BTreeMap::new(), next: 0, _server: server.unwrap() }
     }
 
-    /// Sends one request, and returns whether its response arrived within the timeout.
+    /// Sends one numbered datagram to the echo server, and returns whether its echo arrived within the timeout.
     fn ask(&mut self, timeout: Duration) -> bool {
         self.next += 1;
         self.client.send_to(&self.next.to_be_bytes(), at(SERVER, DNS)).unwrap();

@@ -24,7 +24,7 @@ use tokio::sync::{oneshot, watch};
 
 const NEAR_WAN: &str = "10.71.0.1";
 const STOCK_WAN: &str = "10.71.0.2";
-/// The addresses behind the engine. `STOCK` has those behind the stock implementation.
+/// The inner IP addresses at Arctic's end of the tunnel. `STOCK` has those at the end that runs `wireguard-go`.
 const NEAR: [&str; 2] = ["10.87.0.1", "fd87::1"];
 const STOCK: [&str; 2] = ["10.88.0.2", "fd88::2"];
 const NEAR_NETS: [&str; 2] = ["10.87.0.0/24", "fd87::/64"];
@@ -33,7 +33,7 @@ const OWN_MARK: u32 = 0xfff0_0000;
 
 type Snapshot = watch::Sender<Arc<Forwarding>>;
 
-/// A `wireguard-go` process whose only peer is the engine. Dropping it ends the process.
+/// A `wireguard-go` process whose only WireGuard peer is Arctic's IP tunnel engine. Dropping it ends the process.
 struct Stock {
     _process: Process,
     key: X25519Public,
@@ -89,7 +89,7 @@ struct Near {
 }
 
 impl Near {
-    /// Starts the engine, and installs the rules that its reconcilers would write.
+    /// Starts Arctic's IP tunnel engine, and installs the kernel rules that an agent's reconcilers would write.
     fn start(host: &Host, id: PeerId, key: SigningKey, service: ServiceId, snapshot: &Snapshot) -> Near {
         let (forwarding, (stop, mut stopped)) = (snapshot.subscribe(), oneshot::channel::<()>());
         let thread = host.thread(move || {
@@ -155,7 +155,8 @@ impl Drop for Near {
     }
 }
 
-/// Returns the engine's forwarding state: one peer with the given key and endpoint, and one service in each direction.
+/// Returns the IP tunnel engine's forwarding state: one peer with the given key and endpoint, and one service in each
+/// direction.
 fn forwarding(
     ids: [PeerId; 2],
     key: X25519Public,

@@ -6,7 +6,8 @@ use serde_json::{Value, json};
 
 const MADE: &str = "cli_01FFFFFFFFFFFFFFFFFFFFFFFF";
 
-/// Starts a fake london that issues credentials. The credential in the config file was issued by `issuer`.
+/// Starts a fake agent, named london, that issues credentials. The credential in the config file was issued by
+/// `issuer`.
 fn lab(issuer: &str) -> (FakeAgent, Workstation) {
     let agent = FakeAgent::start();
     let made = json!({"client_id":MADE,"client_secret":format!("{SECRET}2"),"scopes":["admin"]});

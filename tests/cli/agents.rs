@@ -4,7 +4,8 @@
 use crate::fake::{FakeAgent, LONDON, SVC, TOKYO, Workstation, closed_port};
 use serde_json::json;
 
-/// Creates a config in which tokyo comes first and is unreachable, while london responds. Also returns tokyo's port.
+/// Creates a CLI config file with two agents: tokyo comes first and is unreachable, while london responds. Also returns
+/// tokyo's port.
 fn lab() -> (FakeAgent, Workstation, u16) {
     let (agent, away) = (FakeAgent::start(), closed_port());
     let station = Workstation::with_cluster(&[(TOKYO, away), (LONDON, agent.port)]);

@@ -9,7 +9,7 @@ const NEW_SERVICE: &str =
 const ANOTHER: &str =
     "  - { name: back, source_peer: tokyo, target_peer: london, routes: [{ dest_cidr: 10.8.0.0/16 }] }\n";
 
-/// Fake agents for london and tokyo with one service, and a workstation whose config lists both.
+/// Fake agents for london and tokyo with one service, and a workstation whose CLI config file lists both.
 struct Pair {
     london: FakeAgent,
     tokyo: FakeAgent,
@@ -51,7 +51,7 @@ impl Pair {
         json!({"peers":[row(LONDON, "london", &self.london), row(TOKYO, "tokyo", &self.tokyo)]})
     }
 
-    /// Returns a peer's line for a compose file.
+    /// Returns the line of YAML that declares a peer in a compose file.
     fn peer(name: &str, agent: &FakeAgent) -> String {
         format!("  - {{ name: {name}, endpoints: [\"127.0.0.1:{}\"] }}\n", agent.port)
     }

@@ -1,4 +1,4 @@
-//! Tests what each command sends and prints.
+//! Tests which API requests each CLI command sends, and what it prints.
 
 use crate::fake::{CLUSTER, FakeAgent, LONDON, Ran, SVC, SVC2, TOKYO, Workstation, whole};
 use serde_json::{Value, json};
@@ -274,7 +274,7 @@ fn all_routes_are_fetched_in_one_request_if_the_agent_supports_it() {
     assert_eq!((station.run("routes list").ok().out, asked(&agent)), (listed, 4));
 }
 
-/// Tests `arctic doctor` against an agent of an earlier release, which has no `/v1/doctor` endpoint.
+/// Tests `arctic doctor` against an agent of an earlier release, which lacks the API endpoint `/v1/doctor`.
 #[test]
 fn doctor_warns_about_an_agent_without_the_doctor_endpoint() {
     let (agent, station) = lab();

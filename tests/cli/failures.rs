@@ -1,4 +1,4 @@
-//! Tests errors: their exact first lines, their exit codes, and what they show and hide.
+//! Tests the CLI's error messages: their exact first lines, their exit codes, and what they show and hide.
 
 use crate::fake::{CLUSTER, FakeAgent, LONDON, SECRET, SVC, TOKYO, Workstation, closed_port, ran};
 use serde_json::{Value, json};

@@ -48,7 +48,7 @@ struct State {
     license_state: Option<String>,
 }
 
-/// A fake agent. It accepts only the token that it issued last, `token-N`.
+/// A fake agent for CLI tests. It accepts only the access token that it issued last, `token-N`.
 #[derive(Clone)]
 pub struct FakeAgent {
     pub port: u16,
@@ -124,7 +124,8 @@ impl FakeAgent {
         self.state.lock().unwrap().seen.clone()
     }
 
-    /// Returns the request that matches `line`, and panics unless there is exactly one.
+    /// Returns the request that the fake agent received and that matches `line`, which gives the HTTP method and path.
+    /// Panics unless there is exactly one.
     pub fn one(&self, line: &str) -> Seen {
         let mut found = self.seen().into_iter().filter(|s| s.line == line).collect::<Vec<_>>();
         assert_eq!(found.len(), 1, "{line} in {:?}", self.seen().iter().map(|s| &s.line).collect::<Vec<_>>());
@@ -135,12 +136,12 @@ impl FakeAgent {
         self.seen().iter().filter(|s| s.line == line).count()
     }
 
-    /// Makes the agent reject its first token as expired.
+    /// Makes the fake agent reject the first access token that it issued as expired.
     pub fn expire_first_token(&self) {
         self.state.lock().unwrap().is_first_expired = true;
     }
 
-    /// Makes the agent reject every token that it has issued so far.
+    /// Makes the fake agent reject every access token that it has issued so far.
     pub fn forget_tokens(&self) {
         self.state.lock().unwrap().tokens_given += 1;
     }
@@ -281,7 +282,7 @@ impl Workstation {
         Self { home: tempfile::tempdir().unwrap() }
     }
 
-    /// Creates a workstation with a config whose current cluster lists the given peers.
+    /// Creates a test workstation with a CLI config file whose current cluster lists the given peers.
     pub fn with_cluster(peers: &[(&str, u16)]) -> Self {
         let station = Self::new();
         let mut text = format!(

@@ -8,8 +8,8 @@ use std::collections::BTreeSet;
 
 const CREDENTIAL: &str = "cli_01AAAAAAAAAAAAAAAAAAAAAAAA";
 
-/// One command line for each command, which exits with 0 under `-j`. `line_of` replaces placeholders such as FILE,
-/// LICENSE, OUT and URL.
+/// One sample command line for each CLI command. Each must exit with 0 when run with `-j`. `line_of` replaces
+/// placeholders such as FILE, LICENSE, OUT and URL.
 const LINES: &[&str] = &[
     "up --url URL",
     "bootstrap --url URL --license-file LICENSE",

@@ -7,7 +7,7 @@ use std::{
     process::{Command, Stdio},
 };
 
-/// The escape sequence that restores the previous screen and the cursor.
+/// The terminal escape sequence with which `arctic top` restores the previous screen and the cursor.
 const LEAVE: &str = "\x1b[?7h\x1b[?25h\x1b[?1049l";
 
 /// Starts a fake agent. With `is_earlier`, it imitates an earlier release, which reports traffic only in its list of

@@ -18,7 +18,8 @@ use super::Host;
 use crate::deadline::DEADLINE;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
-/// The size of the socket's receive buffer, which holds packets while the reader thread is not scheduled.
+/// The size of the packet capture socket's receive buffer, which holds packets while the reader thread is not
+/// scheduled.
 const QUEUE_BYTES: usize = 256 << 20;
 const FRAME_MAX_BYTES: usize = 256 << 10;
 /// The pcap file header in native byte order: magic number, version, no time zone, no timestamp accuracy, a snapshot
@@ -107,7 +108,7 @@ fn read(socket: &Socket, is_ending: &AtomicBool) -> Result<Vec<u8>> {
     }
 }
 
-/// Returns the number of packets that the kernel dropped because the socket's buffer was full.
+/// Returns the number of packets that the kernel dropped because the packet capture socket's buffer was full.
 fn lost(socket: &Socket) -> Result<u32> {
     let mut stats = MaybeUninit::<[u32; 2]>::zeroed();
     let mut len = size_of_val(&stats) as libc::socklen_t;

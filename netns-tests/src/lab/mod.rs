@@ -49,7 +49,7 @@ impl Lab {
         Ok(Lab { name: name.to_owned(), hosts: Vec::new(), scratch: Some(scratch) })
     }
 
-    /// Returns the directory for this lab's logs, captures and databases.
+    /// Returns the scratch directory for one test's logs, packet captures and databases.
     pub fn scratch(&self) -> &Path {
         self.scratch.as_ref().expect("present until drop").path()
     }
@@ -82,7 +82,8 @@ impl Lab {
 }
 
 impl Lab {
-    /// Waits briefly for the lab's processes to exit, because a process that was just killed may not be gone yet.
+    /// Waits briefly for the processes in the test's network namespaces to exit, because a process that was just killed
+    /// may not be gone yet.
     fn wait_for_processes(&self) {
         let deadline = Instant::now() + EXIT_GRACE;
         while Instant::now() < deadline && self.hosts.iter().any(|host| !host.namespace().processes().is_empty()) {

@@ -17,8 +17,8 @@ use crate::lab::Host;
 use path::{Conditions, Counters};
 use pump::{Pump, Shared};
 
-/// The number of packets that the kernel queues for the emulator to read. A whole congestion window may arrive in one
-/// burst.
+/// The number of packets that the kernel queues for the WAN emulator to read. A whole congestion window may arrive in
+/// one burst.
 const DEVICE_QUEUE_PACKETS: u32 = 10_000;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -36,7 +36,8 @@ pub struct Wan {
 }
 
 impl Wan {
-    /// Connects two hosts, with `conditions` in both directions. `seed` determines the link's random decisions.
+    /// Connects two hosts with an emulated WAN link that has `conditions` in both directions. `seed` determines the
+    /// link's random decisions.
     pub fn connect(a: (&Host, &[&str]), b: (&Host, &[&str]), conditions: Conditions, seed: u64) -> Result<Wan> {
         let devices = [device(a.0, b.0, a.1)?, device(b.0, a.0, b.1)?];
         let shared = Shared { conditions: [conditions; 2], conditions_changed: true, ..Shared::default() };
@@ -48,12 +49,13 @@ impl Wan {
         Ok(Wan { shared, wake, thread: Some(thread) })
     }
 
-    /// Sets the conditions of one direction. Packets already in flight are not affected.
+    /// Sets the conditions, such as delay, loss and rate, of one direction of the emulated link. Packets already in
+    /// flight are not affected.
     pub fn set(&self, direction: Direction, conditions: Conditions) {
         self.update(|shared| shared.conditions[direction as usize] = conditions);
     }
 
-    /// Changes the conditions of both directions.
+    /// Changes the conditions, such as delay, loss and rate, of both directions of the emulated link.
     pub fn change(&self, change: impl Fn(&mut Conditions)) {
         self.update(|shared| shared.conditions.iter_mut().for_each(&change));
     }
@@ -80,7 +82,7 @@ impl Wan {
         self.shared.lock().expect("the mutex is not poisoned").conditions[direction as usize]
     }
 
-    /// Returns the packet counters of one direction, as of the emulator thread's last wake-up.
+    /// Returns the packet counters of one direction of the emulated link, as of the emulator thread's last wake-up.
     pub fn counters(&self, direction: Direction) -> Counters {
         self.shared.lock().expect("the mutex is not poisoned").counters[direction as usize]
     }

@@ -17,7 +17,7 @@ pub struct Conditions {
     pub jitter: Duration,
     /// The probability that a packet is lost, independently of other packets.
     pub loss: f64,
-    /// Burst losses, which apply in addition to `loss`.
+    /// The emulated link's losses in bursts, which apply in addition to the independent random losses of `loss`.
     pub burst: Option<Burst>,
     /// The bottleneck's rate in bits per second, counting whole IP packets. `None` means unlimited.
     pub rate_bps: Option<u64>,
@@ -43,11 +43,12 @@ pub const MIN_QUEUE_BYTES: u64 = 15_000;
 /// probability.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct Burst {
-    /// The probability per packet of entering the bad state.
+    /// The probability per packet that the Gilbert-Elliott loss model enters its bad state, which starts a loss burst.
     pub enter: f64,
-    /// The probability per packet of leaving the bad state. Bursts last 1/`leave` packets on average.
+    /// The probability per packet that the Gilbert-Elliott loss model leaves its bad state. Loss bursts last 1/`leave`
+    /// packets on average.
     pub leave: f64,
-    /// The probability that a packet is lost in the bad state.
+    /// The probability that a packet is lost while the Gilbert-Elliott loss model is in its bad state.
     pub loss: f64,
 }
 
@@ -59,7 +60,7 @@ impl Burst {
 }
 
 impl Conditions {
-    /// Returns the size of the queue in bytes, or `None` if the link has no rate limit.
+    /// Returns the size of the emulated bottleneck's queue in bytes, or `None` if the link has no rate limit.
     pub fn queue_limit_bytes(&self) -> Option<u64> {
         let rate_bps = self.rate_bps?;
         let bdp = (rate_bps as u128 * 2 * self.delay.as_nanos() / 8 / NS_PER_S as u128) as u64;
@@ -82,12 +83,13 @@ pub enum DropReason {
     Burst,
 }
 
-/// The packet counters of one direction. `offered` + `copied` = `delivered` + all drops + packets in flight.
+/// The packet counters of one direction of an emulated link. `offered` + `copied` = `delivered` + all drops + packets
+/// in flight.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Counters {
     pub offered: u64,
     pub offered_bytes: u64,
-    /// The number of duplicates that the emulator created.
+    /// The number of duplicate packets that the WAN emulator created.
     pub copied: u64,
     pub delivered: u64,
     pub delivered_bytes: u64,
@@ -135,7 +137,8 @@ impl Path {
         }
     }
 
-    /// Changes the conditions for packets offered from now on. Queued bytes are kept, and are sent at the new rate.
+    /// Changes the emulated link's delay, loss and other conditions for packets that enter it from now on. Queued bytes
+    /// are kept, and are sent at the new rate.
     pub fn set(&mut self, now_ns: u64, conditions: Conditions) {
         let waiting_bytes = self.waiting_bytes(now_ns);
         self.conditions = conditions;

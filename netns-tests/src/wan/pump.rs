@@ -12,10 +12,10 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
 use super::path::{Conditions, Counters, Path, Verdict};
 
-/// The most packets that are read from or written to a device before the other direction is served.
+/// The most packets that the WAN emulator reads from or writes to a TUN device before it serves the other direction.
 const BATCH: usize = 64;
-/// The most packets in flight in one direction, which is 600 ms at 1.3 Gbit/s. Their buffers use physical memory only
-/// once they are needed.
+/// The most packets that the WAN emulator holds in flight in one direction, which is 600 ms at 1.3 Gbit/s. Their
+/// buffers use physical memory only once they are needed.
 const MAX_IN_FLIGHT: usize = 65_536;
 const SLOT_BYTES: usize = 1536;
 const NS_PER_S: u64 = 1_000_000_000;
@@ -46,7 +46,7 @@ impl Pump {
         Pump { devices, lanes, shared, wake, start: Instant::now(), is_held: false }
     }
 
-    /// Moves packets until the `Wan` is dropped.
+    /// Moves packets between the WAN emulator's two TUN devices until the `Wan` handle is dropped.
     pub fn run(mut self) -> io::Result<()> {
         loop {
             let readable = self.sleep()?;
@@ -107,7 +107,7 @@ impl Pump {
     }
 }
 
-/// One direction of the link, with its path model and its packets in flight.
+/// One direction of the emulated WAN link, with its model of delay, loss and rate, and its packets in flight.
 struct Lane {
     path: Path,
     in_flight: BinaryHeap<Reverse<InFlight>>,
@@ -208,7 +208,8 @@ impl Slots {
         self.free.pop().expect("one slot is always left free")
     }
 
-    /// Copies a packet into a new slot. Returns `None` if that would use the last free slot.
+    /// Copies a packet into a free buffer (slot) of the WAN emulator's pool. Returns `None` if that would use the last
+    /// free slot.
     fn copy(&mut self, slot: usize, len: usize) -> Option<usize> {
         let copy = (self.free.len() > 1).then(|| self.take())?;
         self.memory.copy_within(slot * SLOT_BYTES..slot * SLOT_BYTES + len, copy * SLOT_BYTES);

@@ -30,14 +30,15 @@ pub enum Figure {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Load {
-    /// A load of new connections, opened at the given rate per second.
+    /// The latency of new connections that are opened at the given rate per second.
     New(u32),
     Kept,
     BesideBulk,
 }
 
 impl Figure {
-    /// Returns true for a throughput in Mbit/s, where higher is better. For all other figures, lower is better.
+    /// Returns true if this benchmark figure is a throughput in Mbit/s, where higher is better. For all other figures,
+    /// lower is better.
     pub fn is_throughput(self) -> bool {
         use Figure::*;
         matches!(
@@ -85,7 +86,7 @@ impl Figures {
     }
 }
 
-/// The values that repeated runs measured, in ascending order.
+/// The values that repeated benchmark runs measured for one figure, in ascending order.
 #[derive(Default)]
 pub struct Runs(Vec<f64>);
 
@@ -99,7 +100,7 @@ impl Runs {
         (self.0[(self.0.len() - 1) / 2] + self.0[self.0.len() / 2]) / 2.0
     }
 
-    /// Returns the minimum and the maximum, or `None` if there was only one run.
+    /// Returns the lowest and the highest value that the benchmark runs measured, or `None` if there was only one run.
     pub fn spread(&self) -> Option<(f64, f64)> {
         match self.0[..] {
             [least, .., most] => Some((least, most)),

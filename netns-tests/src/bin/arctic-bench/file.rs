@@ -12,7 +12,8 @@ use crate::table;
 use crate::verdicts::Verdicts;
 
 const FILE_BYTES: u64 = 100_000_000;
-/// Each case has a column title, the loss rate in each direction, and the longest allowed download time in seconds.
+/// The cases of the file download benchmark. Each has a column title, the loss rate in each direction, and the longest
+/// allowed download time in seconds.
 const CASES: [(&str, f64, f64); 2] = [("100 MB without loss, s", 0.0, 3.9), ("100 MB at 1 % loss, s", 0.01, 4.5)];
 
 pub fn run(link: &Link, plan: &Plan, verdicts: &mut Verdicts) {

@@ -1,4 +1,4 @@
-//! Compares the throughput and latency of all methods on one link.
+//! Compares the throughput and latency of direct connections, Arctic's transports and rival programs on one link.
 
 use crate::figures::{Figure, Load};
 use crate::links::Link;

@@ -10,7 +10,7 @@ use crate::verdicts::Verdicts;
 const TCP: Method = Method::Arctic("tcp");
 const KCP: Method = Method::Arctic("kcp");
 const AUTO: Method = Method::Arctic("auto");
-/// The factor by which Arctic's throughput should exceed that of the best self-tuning rival.
+/// The factor by which Arctic's throughput should exceed that of the best rival program that needs no manual tuning.
 const LEAD: f64 = 1.15;
 
 pub fn judge(link: &Link, found: &[(Method, Figures)], verdicts: &mut Verdicts) {

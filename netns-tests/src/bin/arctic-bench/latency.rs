@@ -32,7 +32,8 @@ impl Latency {
         Latency { p50, p99, failed }
     }
 
-    /// Fails if any request got no response, because the percentiles leave such requests out.
+    /// Fails if any request of the latency measurement got no response, because the percentiles leave such requests
+    /// out.
     pub fn all_answered(self) -> Result<Latency> {
         ensure!(self.failed == 0, "{} requests got no response", self.failed);
         Ok(self)

@@ -18,7 +18,8 @@ const PANTHEON: [(&str, u64, u64, f64, usize); 6] = [
     ("korea-china", 77_720, 51, 0.0006, 94),
     ("california-mexico", 114_680, 45, 0.0, 450),
 ];
-/// The traffic of one new connection in Mbit, including the TLS handshake that some methods need per connection.
+/// The traffic of one new connection in Mbit, including the TLS handshake that some of the compared programs need per
+/// connection.
 const NEW_CONNECTION_MBIT: f64 = 0.016;
 /// The traffic of one open connection in Mbit/s: ten small requests per second, with their headers.
 const KEPT_CONNECTION_MBPS: f64 = 0.016;
@@ -112,7 +113,8 @@ impl Link {
         if fit >= 200 { vec![40, 200] } else { vec![fit.min(40)] }
     }
 
-    /// Returns how many open connections to test: 20, or as many as fit into a tenth of the link's capacity.
+    /// Returns how many open connections the latency measurement uses: 20, or as many as fit into a tenth of the link's
+    /// capacity.
     pub fn kept_connections(&self) -> u32 {
         self.rate_mbps().map_or(u32::MAX, |rate| (rate / 10.0 / KEPT_CONNECTION_MBPS) as u32).min(20)
     }

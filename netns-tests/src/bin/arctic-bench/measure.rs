@@ -42,7 +42,7 @@ const STEPS: [(Measure, Step); 10] = [
     (Measure::Blocked, without_udp),
 ];
 
-/// Measures every method on a link.
+/// Measures every method (direct connection, Arctic transport or rival program) on a link.
 ///
 /// On a clean link the result depends on the machine's speed, which varies from minute to minute, so the methods' runs
 /// are interleaved. On other links each method does all its runs in a row, so that its path estimates do not go stale

@@ -27,7 +27,7 @@ impl Method {
         }
     }
 
-    /// Returns the congestion control that the server uses.
+    /// Returns the TCP congestion control that the benchmark's server uses for its downloads.
     pub fn congestion(&self) -> &'static str {
         match self {
             Method::Direct(congestion) => congestion,

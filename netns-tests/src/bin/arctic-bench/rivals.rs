@@ -21,7 +21,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Rival {
-    /// Two TCP proxies that use TLS and BBR between them.
+    /// A rival of Arctic in the benchmark: two TCP proxies that use TLS and BBR between them.
     Haproxy,
     /// kcptun, tuned by hand for the path as its guides recommend.
     Kcptun,
@@ -49,7 +49,7 @@ impl Rival {
         }
     }
 
-    /// Returns true if the rival discovers the path's capacity without manual tuning.
+    /// Returns true if the rival program discovers the path's capacity without manual tuning.
     pub fn tunes_itself(self) -> bool {
         matches!(self, Rival::Haproxy | Rival::Hysteria)
     }
@@ -58,7 +58,7 @@ impl Rival {
         20_000 + 100 * self as u16
     }
 
-    /// Returns the address that a client connects to in order to reach `port` of the server.
+    /// Returns the address of the rival proxy that a client connects to in order to reach `port` of the server.
     pub fn entry(self, port: u16) -> SocketAddr {
         at(LONDON_LAN, self.first_port() + u16::from(port == ECHO_PORT))
     }
@@ -183,7 +183,7 @@ impl Rival {
     }
 }
 
-/// Returns a KCP window, in packets, of twice the link's bandwidth-delay product.
+/// Returns the window for the rival KCP implementations, in packets: twice the link's bandwidth-delay product.
 fn kcp_window(link: &Link) -> u64 {
     let rate = link.rate_mbps().unwrap_or(1_000.0) * 125_000.0;
     let rtt = link.rtt().as_secs_f64().max(0.002);

@@ -1,4 +1,4 @@
-//! Prints the results as Markdown tables.
+//! Prints the benchmark's results as Markdown tables.
 
 use anyhow::Result;
 
@@ -31,7 +31,8 @@ pub fn machine() -> Result<String> {
     Ok(format!("arctic {release}; {cores} cores ({}), Linux {kernel}", named("model name").unwrap_or("unknown")))
 }
 
-/// Prints the columns that have results, followed by Arctic's ratio to the best rival in each column.
+/// Prints the benchmark's results table without its empty columns, followed by Arctic's ratio to the best rival program
+/// in each column.
 pub fn print(columns: &[(&str, Figure)], rows: &[Row]) {
     let has = |row: &Row, figure| row.figures.runs(figure).is_some();
     let (titles, columns): (Vec<&str>, Vec<Figure>) =

@@ -14,7 +14,7 @@ use tokio_kcp::{KcpConfig, KcpListener, KcpNoDelayConfig, KcpStream};
 
 /// The first command-line argument that makes `arctic-bench` run as a `tokio_kcp` proxy instead of as the benchmark.
 pub const COMMAND: &str = "tokio-kcp-proxy";
-/// The UDP socket buffer size, which is the same as kcptun's in this benchmark.
+/// The UDP socket buffer size of the `tokio_kcp` proxy. The benchmark gives kcptun the same size.
 const SOCKET_BUFFER_BYTES: usize = 16 << 20;
 const COPY_BUFFER_BYTES: usize = 64 << 10;
 /// The idle time after which a proxy ends a KCP session. KCP has no close message, so silence is the only sign that a

@@ -1,4 +1,5 @@
-//! The list below a profile's tables, which shows the goals that were met or missed and the measurements that failed.
+//! The list that the benchmark prints below a WAN profile's tables. It shows the performance goals that were met or
+//! missed and the measurements that failed.
 
 use std::fmt::Display;
 
@@ -14,8 +15,8 @@ pub struct Verdicts {
 }
 
 impl Verdicts {
-    /// Records whether `found` is at least `bound`. Like `at_most` and `none`, it records nothing if the value was not
-    /// measured.
+    /// Records a performance goal as met if the measured value `found` is at least `bound`, and as missed otherwise.
+    /// Like `at_most` and `none`, it records nothing if the value was not measured.
     pub fn at_least(&mut self, goal: impl Display, found: Option<f64>, bound: f64) {
         self.lines.extend(found.map(|found| compared(found >= bound, goal, found, ">=", bound)));
     }
@@ -32,12 +33,13 @@ impl Verdicts {
         self.lines.push(format!("{}: {goal}: {found} (= {expected})", label(found == expected)));
     }
 
-    /// Returns the lines for missed goals and failed measurements.
+    /// Returns the lines of the benchmark's report that list missed performance goals and failed measurements.
     pub fn unmet(&self) -> impl Iterator<Item = &str> {
         self.lines.iter().map(String::as_str).filter(|line| !line.starts_with(label(true)))
     }
 
-    /// Appends a remark to the line of the most recently recorded goal or failure.
+    /// Appends a remark to the latest line of the benchmark's report, which describes a performance goal or a failed
+    /// measurement.
     pub fn remark(&mut self, text: impl Display) {
         if let Some(line) = self.lines.last_mut() {
             *line = format!("{line}; {text}");

@@ -27,7 +27,7 @@ const NETWORK: &str = "10.0.0.0/8";
 pub enum WireGuard {
     /// The system's wireguard-go, which may be too old to support GSO and GRO.
     Stock,
-    /// The current wireguard-go inside sing-box.
+    /// The current version of wireguard-go, which is built into the proxy program sing-box.
     SingBox,
 }
 

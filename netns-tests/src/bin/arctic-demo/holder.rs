@@ -27,12 +27,13 @@ pub const FILE_SEED: u64 = 71;
 pub const HTTP_PORT: u16 = 80;
 pub const BULK_PORT: u16 = 5001;
 
-/// The description of a running demo, which the holder sends to other commands as one line of JSON.
+/// The description of a running demo, which the demo's background process (the holder) sends to other demo commands as
+/// one line of JSON.
 #[derive(Serialize, Deserialize)]
 pub struct Description {
     pub pid: u32,
     pub wan: String,
-    /// The scratch directory, which is below the holder's private `/run`.
+    /// The demo's scratch directory, which is below the private `/run` of the demo's background process.
     pub scratch: PathBuf,
     pub hosts: BTreeMap<String, NamespaceRef>,
     pub logs: Vec<PathBuf>,
@@ -44,7 +45,8 @@ pub struct NamespaceRef {
     pub inode: u64,
 }
 
-/// Returns the address that the holder listens on. It is an abstract socket name, which disappears with the process.
+/// Returns the address that the demo's background process listens on. It is an abstract Unix socket name, which
+/// disappears with the process.
 pub fn address() -> Result<SocketAddr> {
     Ok(SocketAddr::from_abstract_name("arctic-demo")?)
 }
@@ -134,8 +136,8 @@ fn make_private_run() -> Result<()> {
     Ok(())
 }
 
-/// Reads stdin, whose other end the parent command holds. If the parent exits without sending `stay`, the holder exits
-/// too.
+/// Reads stdin, whose other end belongs to the command that started the demo. If that command exits without sending the
+/// line `stay`, the demo's background process exits too.
 fn watch_parent(calls: &Sender<Call>) {
     let stays = std::io::stdin().lines().map_while(Result::ok).any(|line| line == "stay");
     if calls.send(if stays { Call::Stay } else { Call::End }).is_err() {

@@ -35,7 +35,8 @@ pub fn run(world: &World) -> Result<()> {
     Ok(())
 }
 
-/// Downloads the file directly and through the service. Checks its content, and the source address that the server saw.
+/// Downloads the demo's file directly and through the Arctic service. Checks its content, and the source address that
+/// the server saw.
 fn fetch(world: &World) -> Result<()> {
     let (expected, _) = digest(&Content::bytes(FILE_SEED, FILE_BYTES)[..])?;
     let client = world.host("client")?;

@@ -1,5 +1,5 @@
-//! Gives the demo's commands access to a running demo. They open its hosts through the holder process's file
-//! descriptors.
+//! Gives the demo's commands access to a running demo. They open its hosts' network namespaces through the file
+//! descriptors of the demo's background process (the holder).
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -148,8 +148,8 @@ impl World {
         }
     }
 
-    /// Opens every host's network namespace, and moves this process into the holder's mount namespace, which has the
-    /// demo's files.
+    /// Opens every demo host's network namespace, and moves this process into the mount namespace of the demo's
+    /// background process, which has the demo's files.
     fn enter(description: Description, holder: Option<Child>) -> Result<World> {
         let mut hosts = BTreeMap::new();
         for (name, namespace_ref) in &description.hosts {

@@ -185,7 +185,7 @@ fn flood(world: &World, stop: &AtomicBool) -> Result<[f64; 2]> {
 }
 
 fn interactive_under_load(world: &World, transport: &str, verdicts: &mut Verdicts) -> Result<()> {
-    /// The time after which the eight bulk flows have finished their handshakes.
+    /// The time that the latency check gives its eight bulk flows to finish their connection handshakes.
     const SETTLED: Duration = Duration::from_millis(500);
     let ask = |server, window| {
         latency::kept_open(&world.sites.client, at(server, ECHO_PORT), 12, window, SETTLED).all_answered()

@@ -82,7 +82,8 @@ impl Check {
     }
 }
 
-/// Runs the chosen checks, or all if none is chosen, one at a time. The error names every claim that was missed.
+/// Runs the chosen groups of performance checks, or all if none is chosen, one at a time. The error names every
+/// performance claim that was missed.
 pub fn run(chosen: &[Check]) -> Result<()> {
     println!("{}", table::machine()?);
     let mut missed = vec![];

@@ -105,8 +105,8 @@ pub fn changes(verdicts: &mut Verdicts) -> Result<()> {
     })
 }
 
-/// Checks recovery from changes that other programs make to the host, except the rule changes that the `drift` check
-/// covers.
+/// Checks how quickly traffic recovers when other programs change the host's links, settings or addresses.
+/// `scripts/bench --check drift` covers changes to the agent's own kernel rules.
 pub fn host(verdicts: &mut Verdicts) -> Result<()> {
     const ADDRESS: &str = "10.71.1.50/24";
     let world = carrying(Profile::CLEAN);

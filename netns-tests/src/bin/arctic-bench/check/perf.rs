@@ -15,7 +15,7 @@ pub fn run(verdicts: &mut Verdicts) -> Result<()> {
     clean_path(verdicts)
 }
 
-/// Builds two sites whose hosts use Reno, because most real hosts use a loss-based congestion control.
+/// Builds two sites whose hosts use TCP Reno, because most real hosts use a loss-based congestion control.
 fn with_reno(profile: Profile) -> World {
     // A listening socket keeps the congestion control that it was created with, so set it before the agents start.
     let world = World::prepared("check", profile, |sites| {
