@@ -1,5 +1,5 @@
-//! Admission of received records. Each record's owner, key and signature are checked before the record enters the
-//! index.
+//! Verifies the records that arrive through gossip. Each record's owner, key and signature are checked before the
+//! record enters the in-memory index.
 
 use super::{
     Event, Gossip,
@@ -28,9 +28,9 @@ const PER_REMOVED_OWNER_MAX: Load = Load { records: 8192, ..PER_OWNER_MAX };
 /// The limit on the records and bytes stored for all untrusted owners together. These records are revocations whose
 /// issuer is gone, and the services of peers that left.
 const UNTRUSTED_LOAD_MAX: Load = Load { records: 131_072, bytes: 128 * 1024 * 1024 };
-/// The limit on the number of record owners in the index. Beyond it, only trusted peers can become new owners.
+/// The limit on the number of record owners in the gossip index. Beyond it, only trusted peers can become new owners.
 const OWNERS_MAX: usize = 16_384;
-/// The limit on untrusted peers that are remembered as already discovered. Beyond it, a peer is reported as discovered
+/// The limit on untrusted peers that gossip remembers having reported as discovered. Beyond it, a peer is reported
 /// again each time its `peer` record arrives.
 const DISCOVERED_MAX_PEERS: usize = 1024;
 
@@ -40,7 +40,8 @@ pub enum Refusal {
     Malformed,
     Oversize,
     BadSignature,
-    /// No handshake with the record's owner has completed yet. This is normal while a cluster grows.
+    /// The record was rejected because this agent has not completed a handshake with its owner yet. This is normal
+    /// while a cluster grows.
     UntrustedOwner,
     RevokedOwner,
     OverOwnerLimit,
@@ -79,14 +80,14 @@ enum Authority {
     /// The record may be signed by any of these keys. This applies if its owner was removed from the cluster, so that
     /// only its revocations and its still-listed services are stored.
     AnyOf(Vec<PublicKey>),
-    /// The owner is not trusted. Only its `peer` record is used, to discover its endpoints.
+    /// The record's owner is not trusted, so only its `peer` record is used, to discover the owner's endpoints.
     Untrusted,
     Revoked,
 }
 
 impl Gossip {
-    /// Merges the records that pass verification and queues the resulting events. Returns the number of rejected
-    /// records and the keys of the records that were new.
+    /// Merges the received records that pass verification into the gossip index, and queues the resulting events.
+    /// Returns the number of rejected records and the keys of the records that were new.
     pub(super) fn merge_received(&mut self, from: PeerId, records: &Records, now: Mono) -> (u32, Vec<RecordKey>) {
         let refused_before = self.drops.all_refused();
         self.drops.count(Refusal::Malformed, records.unreadable.into());
@@ -194,10 +195,10 @@ impl Gossip {
         Ok(is_taken)
     }
 
-    /// Returns whether this agent must rewrite one of its records with a version above that of `back`, a copy that a
-    /// peer returned from before the database was lost. This is needed if this process has since written different
-    /// content. It returns true only once per record, because two agents with one identity would otherwise overwrite
-    /// each other forever.
+    /// Returns whether this agent must rewrite one of its records to supersede `back`, an old copy that a peer has
+    /// returned. The copy dates from before this agent lost its database, and must be superseded if this process has
+    /// since written different content. The result is true only once per record, because two agents with one identity
+    /// would otherwise overwrite each other forever.
     fn should_rewrite(&mut self, back: &Record) -> bool {
         let is_other = self.record(&back.key).is_some_and(|held| !held.deleted && held.body != back.body);
         let was_rewritten = self.written.get_mut(&back.key).filter(|_| is_other);
@@ -267,7 +268,8 @@ impl Gossip {
         local.into_iter().chain(held).chain(self.revocations.keys_of(by).copied()).collect()
     }
 
-    /// Reports the endpoints in the self-signed `peer` record of an untrusted owner. The record itself is not stored.
+    /// Emits a gossip event with the endpoints in the self-signed `peer` record of an untrusted peer. The record itself
+    /// is not stored.
     fn discover_untrusted(&mut self, sender: PeerId, entry: &Entry) -> Result<(), Refusal> {
         let record = &entry.record;
         let peer = record.key.owner;
@@ -290,7 +292,8 @@ impl Gossip {
         Ok(())
     }
 
-    /// Returns an event if `record` is a trusted peer's valid voucher for a peer that is not trusted yet.
+    /// Returns the gossip event that proposes a handshake, if `record` is a trusted peer's valid voucher for a peer
+    /// that is not trusted yet.
     fn vouched(&self, record: &Record) -> Option<Event> {
         if record.key.kind != kind::VOUCHER || record.deleted {
             return None;
@@ -315,8 +318,8 @@ impl Gossip {
         }
     }
 
-    /// Rechecks the stored vouchers that `is_meant` selects, because a handshake with their subjects may be possible
-    /// now.
+    /// Rechecks the stored vouchers that the filter `is_meant` selects, because a handshake with the peers that they
+    /// vouch for may be possible now.
     pub(super) fn recheck_vouchers(&mut self, is_meant: impl Fn(&RecordKey) -> bool) {
         let held = self.index.of_registry(Registry::Peers).map(|entry| &entry.record);
         let vouchers = held.filter(|r| r.key.kind == kind::VOUCHER && is_meant(&r.key));

@@ -1,4 +1,5 @@
-//! Range-based comparison of registries (cluster.md §6).
+//! Gossip comparisons, in which two peers find and exchange the records that differ by comparing the digests of ranges
+//! of records (cluster.md §6).
 //!
 //! The initiator keeps a list of the key ranges that differ. Each request carries the digests or record heads of some
 //! ranges, and the response goes one digit deeper, so each round trip descends two levels of the trie. The responder
@@ -24,16 +25,18 @@ use std::{
 
 /// The limit on requests in one gossip comparison. Comparing 100,000 records takes a few hundred requests.
 const STEPS_MAX: u32 = 4096;
-/// The limit on consecutive requests of a gossip comparison that transfer no record. With an honest peer, reaching a
-/// leaf takes at most half as many requests as a trie path has digits.
+/// The limit on consecutive requests of a gossip comparison that transfer no record. An honest peer needs few such
+/// requests, because each one descends two levels of the Merkle trie of records.
 const IDLE_STEPS_MAX: u32 = 64;
-/// The penalty for a comparison step whose records were all rejected: it counts as this many steps without progress. A
-/// peer that sends only unacceptable records can therefore prolong a comparison by only a few messages.
+/// The penalty for a request of a gossip comparison whose returned records were all rejected: it counts as this many
+/// requests without progress. A peer that sends only unacceptable records can therefore prolong a comparison by only a
+/// few messages.
 const REFUSED_STEP_COST: u32 = 16;
-/// The limit on record ranges that are queued in one gossip comparison. Further ranges are left to the next comparison.
+/// The limit on record ranges (subtrees of a registry's Merkle trie) that are queued in one gossip comparison. Further
+/// ranges are left to the next comparison.
 const TODO_MAX_RANGES: usize = 65_536;
-/// A comparison that makes no progress for this long no longer blocks other comparisons. Normally only one runs at a
-/// time, so that a peer that joins a large cluster does not download every record from every peer.
+/// A gossip comparison that makes no progress for this long no longer blocks comparisons with other peers. Normally
+/// only one runs at a time, so that a peer that joins a large cluster does not download every record from every peer.
 const STALLED_AFTER: Duration = Duration::from_secs(2);
 /// The limit on peers that are queued for a gossip comparison. A peer that does not fit is considered again at its next
 /// heartbeat.
@@ -41,17 +44,18 @@ const WAITING_MAX_PEERS: usize = 64;
 /// The maximum backoff, counted in heartbeats, before the next gossip comparison with a peer whose recent comparisons
 /// transferred no records.
 const SKIP_MAX_HEARTBEATS: u32 = 3;
-/// The limit on records that are remembered as rejected because of their owner, so that comparisons do not fetch them
-/// again.
+/// The limit on records that are remembered as rejected because of their owner, so that gossip comparisons do not fetch
+/// them again.
 const DECLINED_MAX_RECORDS: usize = 16_384;
 
-/// The progress of one comparison that this agent started with a peer.
+/// The progress of one gossip comparison, which this agent started to find the records that differ between itself and a
+/// peer.
 #[derive(Debug, Clone)]
 pub(super) struct Comparison {
     registries: VecDeque<Registry>,
     salt: Salt,
-    /// The record ranges that differ and still have to be compared. The list is a stack, so the last range is compared
-    /// next.
+    /// The record ranges (subtrees of a registry's Merkle trie) that differ from the peer's and still have to be
+    /// compared. The list is a stack, so the last range is compared next.
     todo: Vec<Prefix>,
     wants: BTreeMap<Prefix, Vec<Short>>,
     /// The keys of the records that the peer lacks and that are still to be sent.
@@ -61,12 +65,12 @@ pub(super) struct Comparison {
     moved: bool,
 }
 
-/// The record ranges in the comparison request that is waiting for its response. The response may cover only these
-/// ranges.
+/// The record ranges (subtrees of a registry's Merkle trie) that the pending request of this gossip comparison asks
+/// about. The response may cover only these ranges.
 #[derive(Debug, Clone)]
 pub(super) struct Step {
     registry: Registry,
-    /// The requested record ranges, sorted by their trie prefix.
+    /// The record ranges that a request of a gossip comparison asked about, sorted by their prefix in the Merkle trie.
     asked: Vec<(Prefix, Asked)>,
 }
 
@@ -105,15 +109,16 @@ impl Step {
 /// The gossip comparisons that are running or queued, and the state that limits how many run and how much they fetch.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Comparisons {
-    /// The comparisons that this agent started, with the time of their last progress.
+    /// The gossip comparisons that this agent started, each with the time of its last progress.
     running: BTreeMap<PeerId, Mono>,
     waiting: VecDeque<PeerId>,
-    /// The comparisons that peers started, with the time of their last request.
+    /// The gossip comparisons that peers started, each with the time of its last request.
     served: BTreeMap<PeerId, Mono>,
     /// The versions and content hashes of records that were rejected because of their owner. They are remembered so
-    /// that comparisons do not fetch them again.
+    /// that gossip comparisons do not fetch them again.
     declined: BTreeMap<(Registry, TriePath), RecordHead>,
-    /// Whether a comparison with any peer has completed, or found no difference, since this process started.
+    /// Whether a gossip comparison of records with any peer has completed, or found no difference, since this process
+    /// started.
     has_completed: bool,
 }
 
@@ -134,7 +139,8 @@ impl Comparisons {
         }
     }
 
-    /// Forgets the rejected records, because their owners may be trusted now.
+    /// Forgets which records were rejected because of their owner, so that gossip fetches them again. Their owners may
+    /// be trusted now.
     pub fn reconsider(&mut self) {
         self.declined.clear();
     }
@@ -176,8 +182,8 @@ impl Gossip {
         self.comparisons.has_completed || self.links.values().any(|link| link.digests() == Some(&ours))
     }
 
-    /// Starts or queues a comparison with `peer` if the digests in its heartbeat response differ from the local
-    /// digests.
+    /// Starts or queues a gossip comparison of records with `peer` if the registry digests in its heartbeat response
+    /// differ from the local digests.
     pub(super) fn begin_comparison(&mut self, peer: PeerId, theirs: &Digests, now: Mono) {
         let differing = self.index.digests().differing(theirs);
         let Some(link) = self.links.get_mut(&peer) else { return };
@@ -233,7 +239,7 @@ impl Gossip {
         }
     }
 
-    /// Builds the next request of the running comparison with `peer`, unless a request is already pending.
+    /// Builds the next request of the running gossip comparison with `peer`, unless a request is already pending.
     pub(super) fn due_step(&mut self, peer: PeerId, now: Mono) -> Option<Transmit> {
         let (index, comparisons) = (&self.index, &self.comparisons);
         let work = self.links.get_mut(&peer)?.busy_mut().filter(|work| work.step.is_none())?;
@@ -281,8 +287,9 @@ impl Gossip {
         Some(Transmit { to: peer, request: Request::Reconcile(request) })
     }
 
-    /// Responds to a peer's comparison request. The response carries the records that are newer here, requests those
-    /// that are newer at the peer, and marks the ranges for which it has no room as unfinished.
+    /// Responds to a peer's request in a gossip comparison of records. The response carries the records that are newer
+    /// on this agent, requests those that are newer at the peer, and marks the record ranges for which it has no room
+    /// as unfinished.
     pub(super) fn serve_step(&mut self, from: PeerId, request: &ReconcileRequest) -> ReconcileReply {
         self.merge_received(from, &request.records, self.now);
         let now = self.now;
@@ -350,8 +357,9 @@ impl Gossip {
         }
     }
 
-    /// Compares the local records in one range with the peer's summaries of its records. Passes each record that the
-    /// peer lacks to `give` until that returns false, and returns the ids of the records that are newer at the peer.
+    /// Compares the local records in one subtree of the Merkle trie with the peer's summaries of its records. Passes
+    /// each record that the peer lacks to `give` until that returns false, and returns the ids of the records that are
+    /// newer at the peer.
     fn difference(
         &self,
         registry: Registry,
@@ -379,7 +387,7 @@ impl Gossip {
         newer_there
     }
 
-    /// Rejects a comparison response that covers ranges other than the requested ones.
+    /// Rejects a response in a gossip comparison if it covers record ranges other than the requested ones.
     pub(super) fn check_step(&self, from: PeerId, reply: &ReconcileReply) -> Result<(), Reject> {
         let step = self.links.get(&from).and_then(|link| link.work()?.step.as_ref());
         let Some(PendingCall { what: step, .. }) = step else { return Err(Reject::Unexpected) };
@@ -433,7 +441,8 @@ impl Gossip {
         }
     }
 
-    /// Updates the comparison's pending ranges and records from one part of a response.
+    /// Updates, from one part of a peer's response, which record ranges a gossip comparison must still compare and
+    /// which records it must still send.
     fn follow(&self, registry: Registry, part: &Part, comparison: &mut Comparison) {
         match part {
             Part::Branch(prefix, theirs) => match self.index.part(registry, *prefix, &comparison.salt) {
@@ -474,7 +483,7 @@ fn differing(prefix: &Prefix, ours: &[Short; FANOUT], theirs: &[Short; FANOUT]) 
     differ.into_iter().filter_map(move |digit| prefix.child(digit))
 }
 
-/// Returns, in order, the record ranges that make up the rest of the range `whole`, starting at its subrange `leaf`.
+/// Returns, in order, the subtrees of the Merkle trie that cover the rest of the subtree `whole`, starting at `leaf`.
 fn rest_of(whole: &Prefix, leaf: &Prefix) -> Vec<Prefix> {
     if leaf.digits() <= whole.digits() {
         return vec![*whole];

@@ -1,4 +1,4 @@
-//! Builds heartbeats and pushes, and handles the responses to them.
+//! Builds gossip heartbeats and the messages that push changed records to peers, and handles the responses to both.
 
 use super::{Gossip, PUSH_ALL_PEERS, PUSH_FANOUT_PEERS, Transmit, compare::RecordBatch, link::PendingCall};
 use arctic_core::{
@@ -88,8 +88,8 @@ impl Gossip {
         self.touch(peer);
     }
 
-    /// Returns the peers to push a change to, and the number of hops for which they forward it. A small cluster pushes
-    /// to every peer. A large cluster pushes to a few random peers, and each forwards the change if it was new.
+    /// Returns the peers to push a changed record to, and the number of hops for which they forward it. A small cluster
+    /// pushes to every peer. A large cluster pushes to a few random peers, and each forwards the change if it was new.
     pub(super) fn push_targets(&mut self, except: Option<PeerId>) -> (Vec<PeerId>, u8) {
         if self.links.len() < PUSH_ALL_PEERS {
             return (self.links.keys().filter(|peer| Some(*peer) != except).collect(), 0);

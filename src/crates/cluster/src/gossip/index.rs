@@ -43,8 +43,8 @@ impl Entry {
     }
 }
 
-/// A summary of one registry: the number of live records of its main kind, and a digest of all its records and
-/// tombstones.
+/// A summary of one gossip registry: the number of live records of its main kind, such as services, and a digest of all
+/// its records and tombstones.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RegistryState {
     pub count: usize,
@@ -57,7 +57,7 @@ pub struct RegistryState {
 pub(super) struct Index {
     tries: [Trie; Registry::ALL.len()],
     owners: BTreeMap<PeerId, Load>,
-    /// The cached registry digests, or `None` if a change has invalidated them.
+    /// The cached digest of each gossip registry, or `None` if a changed record has invalidated the cache.
     digests: Option<Arc<Digests>>,
 }
 
@@ -102,7 +102,8 @@ impl Index {
         self.get(key).map(|entry| entry.head)
     }
 
-    /// Stores `entry` if it supersedes the stored record with the same key, and returns whether it was stored.
+    /// Stores `entry` in the gossip index if it supersedes the stored record with the same key, and returns whether it
+    /// was stored.
     pub fn offer(&mut self, entry: Entry) -> bool {
         let owner = entry.record.key.owner;
         let trie = self.trie_mut(Registry::of(&entry.record.key.kind));
@@ -138,7 +139,7 @@ impl Index {
         self.owners.iter().map(|(owner, owned)| (*owner, *owned))
     }
 
-    /// Returns the entries of a registry, ordered by trie path.
+    /// Returns the records of a gossip registry, ordered by their position in its Merkle trie.
     pub fn of_registry(&self, registry: Registry) -> impl Iterator<Item = &Entry> {
         self.trie(registry).iter()
     }
@@ -160,8 +161,8 @@ impl Index {
         self.records().map(|record| &record.key).filter(|key| owners.contains(&key.owner)).cloned().collect()
     }
 
-    /// Recomputes and caches the digests that changes have invalidated. Call it after each change, or every use will
-    /// recompute them.
+    /// Recomputes and caches the registry digests that changed records have invalidated. Call it after each change, or
+    /// every use will recompute them.
     pub fn refresh_digests(&mut self) {
         if self.digests.is_none() {
             for trie in &mut self.tries {

@@ -20,8 +20,8 @@ const RIVAL_FORGOTTEN_AFTER: Duration = Duration::from_secs(60);
 /// restart can cause rejections for a shorter time.
 const REFUSAL_PERSISTENT_AFTER: Duration = Duration::from_secs(5);
 
-/// The state for detecting two running agents that use one identity. Which of them is accepted for each peer is stored
-/// separately, in `heard` of the peer's link.
+/// The state for detecting two running agents that use one identity. The agent that is accepted for each identity is
+/// stored separately, in the field `heard` of that peer's gossip state.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Copies {
     rivals: BTreeMap<PeerId, Rival>,
@@ -127,14 +127,15 @@ impl Gossip {
         }
     }
 
-    /// Returns whether `instance` is the accepted instance of `peer` and no other instance claims the same identity.
+    /// Returns whether `instance` is the agent process that this agent accepts as `peer`, and no other process claims
+    /// the same identity.
     pub fn is_only_copy(&self, peer: PeerId, instance: &str) -> bool {
         let accepted = self.links.get(&peer).and_then(|link| link.heard());
         accepted.is_some_and(|heard| heard.facts.instance == instance) && !self.copies.rivals.contains_key(&peer)
     }
 
-    /// Records that a peer rejected this instance with IDENTITY_CONFLICT. The driver must also report the request as
-    /// failed.
+    /// Records that a peer rejected this agent with IDENTITY_CONFLICT, because it accepts another agent with the same
+    /// identity. The caller must also report the gossip request as failed.
     pub fn handle_identity_refusal(&mut self, from: PeerId, now: Mono) {
         self.now = now;
         if self.links.contains_key(&from) {
@@ -151,8 +152,8 @@ impl Gossip {
         }
     }
 
-    /// Decides whether this agent is in an identity conflict. It is only while more peers reject it than accept it, so
-    /// that no single peer can disable it.
+    /// Decides whether this agent counts as a duplicate of another running agent with the same identity. It does only
+    /// while more peers reject it than accept it, so that no single peer can disable it.
     pub(super) fn update_contested(&mut self) {
         if self.copies.refusals.is_empty() && !self.copies.contested {
             return;

@@ -11,13 +11,13 @@ use arctic_core::{
 };
 use std::{collections::VecDeque, time::Duration};
 
-/// A forwarded liveness update is used only if it is at least this much newer than the known one. Smaller improvements
-/// would only add noise.
+/// A forwarded report that a peer is alive is used only if it is at least this much newer than the peer's known
+/// last-seen time. Smaller improvements would only add noise.
 const UPDATE_GAIN_MIN: Duration = Duration::from_secs(2);
 /// The delay that each forwarding hop adds to the age of a liveness update, so that network latency does not make the
 /// update look newer than it is.
 const RELAY_DELAY: Duration = Duration::from_millis(300);
-/// The number of messages in which one liveness update is forwarded.
+/// The number of gossip messages in which this agent forwards one report that a peer is alive.
 const SENDS_PER_UPDATE: u8 = 6;
 /// The limit on peers whose liveness updates wait to be forwarded. Beyond it, the oldest update is dropped.
 const LIVENESS_QUEUE_MAX_PEERS: usize = 1024;
@@ -69,7 +69,7 @@ impl Gossip {
         }
     }
 
-    /// Applies the liveness updates that `from` forwarded, if they are newer than what is known.
+    /// Updates the last-seen times of other peers from the liveness updates that `from` forwarded, if those are newer.
     pub(super) fn take_lives(&mut self, from: PeerId, lives: &Lives, now: Mono) {
         if !self.is_large() {
             return;

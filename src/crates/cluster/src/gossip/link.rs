@@ -11,7 +11,8 @@ use arctic_core::{
 };
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
-/// The limit on record keys that wait to be pushed to one peer. The next comparison finds the records that do not fit.
+/// The limit on records that gossip queues to push to one peer. Records that do not fit are delivered by the next
+/// gossip comparison with that peer.
 pub(super) const PENDING_MAX_KEYS: usize = 4096;
 /// The timeout of a gossip request. The request counts as failed if no outcome is reported within this time.
 pub(super) const CALL_LOST_AFTER: Duration = Duration::from_secs(60);
@@ -75,7 +76,7 @@ impl Liveness {
     }
 }
 
-/// The pending requests and timers for one peer.
+/// The pending gossip requests and timers for one peer.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Work {
     /// When the next heartbeat to this peer is due. In a large cluster it is `None` until the peer is randomly selected
@@ -84,14 +85,15 @@ pub(super) struct Work {
     pub heartbeat: Option<PendingCall<()>>,
     pub comparison: Option<Box<Comparison>>,
     pub step: Option<PendingCall<Box<Step>>>,
-    /// The records that wait to be pushed, each with the number of hops for which receivers forward it.
+    /// The records that gossip has yet to push to this peer, each with the number of hops for which receivers forward
+    /// it.
     pub pending: BTreeMap<RecordKey, u8>,
     pub push_at: Mono,
     pub pending_since: Mono,
     pub push: Option<PendingCall<Vec<(RecordKey, u8)>>>,
     pub push_failures: u32,
-    /// The number of consecutive comparisons that transferred no record. `skip` is the number of heartbeats to wait
-    /// before the next comparison.
+    /// The number of consecutive gossip comparisons with this peer that transferred no record. `skip` is the number of
+    /// heartbeats to wait before the next comparison.
     pub empty_comparisons: u32,
     pub skip: u32,
     /// The deadline under which this peer is currently listed in the gossip timer queue.
@@ -130,7 +132,7 @@ impl Link {
         self.life.set(Liveness::STOPPED, false);
     }
 
-    /// Returns whether the peer announced its shutdown and no new instance of it has been heard since.
+    /// Returns whether the peer announced its shutdown and no restarted agent of that peer has sent a message since.
     pub fn has_stopped(&self) -> bool {
         self.life.0 & Liveness::STOPPED != 0
     }
@@ -142,7 +144,7 @@ impl Link {
         self.life.set(Liveness::STOPPED, true);
     }
 
-    /// Returns whether the peer's latest liveness update is waiting to be forwarded.
+    /// Returns whether the latest report that this peer is alive is waiting to be forwarded to other peers.
     pub fn is_queued_for_forwarding(&self) -> bool {
         self.life.0 & Liveness::QUEUED != 0
     }
@@ -151,7 +153,7 @@ impl Link {
         self.life.set(Liveness::QUEUED, is_queued);
     }
 
-    /// Returns how many times the peer's latest liveness update was forwarded before it arrived here.
+    /// Returns how many times the latest report that this peer is alive was forwarded before it reached this agent.
     pub fn hops(&self) -> u8 {
         (self.life.0 >> Liveness::HOPS_SHIFT) as u8
     }
@@ -179,7 +181,8 @@ impl Link {
         self.rest.as_ref()?.digests.as_ref()
     }
 
-    /// Stores the peer's digests. If they equal the local digests `ours`, that allocation is shared.
+    /// Stores the registry digests that the peer reported. If they equal the local digests `ours`, that allocation is
+    /// shared to save memory.
     pub fn set_digests(&mut self, digests: &Digests, ours: &Arc<Digests>) {
         let shared = if **ours == *digests { ours.clone() } else { Arc::new(*digests) };
         self.rest_mut().digests = Some(shared);
@@ -218,7 +221,7 @@ impl Link {
 }
 
 impl Work {
-    /// Queues a record to be pushed, and sets the time of the next push to `at`.
+    /// Queues a record for gossip to push to this peer, and sets the time of the next push to `at`.
     pub fn enqueue(&mut self, key: RecordKey, hops: u8, at: Mono, now: Mono) {
         if self.pending.is_empty() {
             self.pending_since = now;
@@ -229,8 +232,8 @@ impl Work {
         self.push_at = at;
     }
 
-    /// Queues the records of a failed push for one retry after a delay. If the retry also fails, the records are left
-    /// to the next comparison.
+    /// Queues the records of a failed gossip push to this peer for one retry after a delay. If the retry also fails,
+    /// the records are left to the next gossip comparison.
     pub fn push_failed(&mut self, unsent: Vec<(RecordKey, u8)>, now: Mono) {
         self.push_failures = self.push_failures.saturating_add(1);
         if self.push_failures >= PUSH_FAILURES_MAX {
@@ -255,7 +258,7 @@ impl Work {
         self.comparison.is_none() && self.pending.is_empty() && Op::ALL.into_iter().all(|op| self.sent_at(op).is_none())
     }
 
-    /// Returns the kind of a pending request that has timed out at `now`, if there is one.
+    /// Returns the kind of a pending gossip request to this peer that has timed out at `now`, if there is one.
     pub fn lost_call(&self, now: Mono) -> Option<Op> {
         Op::ALL.into_iter().find(|op| self.sent_at(*op).is_some_and(|at| now >= at + CALL_LOST_AFTER))
     }
@@ -282,7 +285,7 @@ pub(super) struct Links {
     starts: Vec<u32>,
 }
 
-/// The average number of peers in one bucket of the lookup table.
+/// The average number of peers in one bucket of the table that finds a peer's gossip state by its id.
 const LINKS_PER_BUCKET: usize = 2;
 
 type Rank = (Tail, PeerId);
@@ -301,7 +304,8 @@ impl Links {
         links
     }
 
-    /// Rebuilds the lookup buckets to suit the current number of peers.
+    /// Rebuilds the buckets of the table that finds a peer's gossip state by its id, to suit the current number of
+    /// peers.
     fn divide(&mut self) {
         let parts = self.list.len() / LINKS_PER_BUCKET + 1;
         self.starts = vec![0; parts + 1];
@@ -327,8 +331,8 @@ impl Links {
         found.map(|i| i + low).map_err(|i| i + low)
     }
 
-    /// Updates the lookup buckets after a peer was inserted or removed. Later buckets shift by one position, or all
-    /// buckets are rebuilt if their number no longer suits the number of peers.
+    /// Updates the table that finds a peer's gossip state by its id, after a peer was inserted or removed. Later
+    /// buckets shift by one position, or all buckets are rebuilt if their number no longer suits the number of peers.
     fn shift(&mut self, tail: Tail, came: bool) {
         let wanted = self.list.len() / LINKS_PER_BUCKET + 1;
         let parts = self.starts.len().saturating_sub(1);

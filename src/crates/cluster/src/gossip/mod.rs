@@ -65,11 +65,12 @@ pub const HEARTBEAT_ALL_PEERS: usize = 50;
 pub const HEARTBEAT_FANOUT_PEERS: usize = 16;
 /// A peer is unhealthy after being silent for this long. Large clusters allow more time; see [`Gossip::silence_limit`].
 pub const SILENCE_LIMIT: Duration = Duration::from_secs(30);
-/// The debounce time for local changes: they are pushed to peers once no further change has been made for this long.
+/// The debounce time for changes to this peer's records: gossip pushes them to other peers once no further change has
+/// been made for this long.
 pub const PUSH_QUIET: Duration = Duration::from_millis(100);
-/// The longest time for which further changes can delay the push of a local change.
+/// The longest time for which further changes can delay the gossip push of a locally changed record.
 const PUSH_DELAY_MAX: Duration = Duration::from_secs(1);
-/// The largest cluster size, in peers, for which each change is pushed directly to every peer.
+/// The largest cluster size, in peers, for which gossip pushes each changed record directly to every peer.
 pub const PUSH_ALL_PEERS: usize = 16;
 /// The fanout in a large cluster: each change is pushed to this many peers, and each peer that did not have the change
 /// yet forwards it to as many others.
@@ -109,10 +110,11 @@ pub struct CallFailed {
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Event {
-    /// The driver must commit these verified records to the store, in order.
+    /// These received records have been verified, and the caller of the gossip state machine must commit them to the
+    /// store, in order.
     Merge(Vec<Record>),
-    /// The driver must stop trusting `peer` and delete the records in `void`. If `peer` is the local peer, the driver
-    /// must stop trusting all other peers.
+    /// `peer` was revoked, so the caller of the gossip state machine must stop trusting it and delete the records in
+    /// `void`. If `peer` is the local peer, the caller must stop trusting all other peers.
     Revoked {
         peer: PeerId,
         void: Vec<RecordKey>,
@@ -124,16 +126,16 @@ pub enum Event {
     /// A peer returned one of this agent's own records with a version above the local version counter, which means that
     /// the local database was lost. The counter must continue from this version.
     AdoptOwnVersion(u64),
-    /// The driver must rewrite this record of the local peer with a new version, to supersede outdated content that a
-    /// peer returned.
+    /// The caller of the gossip state machine must rewrite this record of the local peer with a new version, to
+    /// supersede outdated content that another peer returned.
     WriteAnew(RecordKey),
     /// A trusted peer vouches for an untrusted peer, so a handshake may be worthwhile. The voucher's signature has been
     /// verified, but its expiry and customer have not.
     Vouched(Box<Voucher>),
     /// An untrusted peer has announced its endpoints.
     Moved(PeerId, Vec<Endpoint>),
-    /// The driver must delete these records without leaving tombstones, unless the stored version is higher than the
-    /// given one.
+    /// The caller of the gossip state machine must delete these records from the store without leaving tombstones,
+    /// unless the stored version is higher than the given one.
     Forgotten(Vec<(RecordKey, u64)>),
     /// Reports whether peers now reject this agent because another running agent uses the same identity.
     Contested(bool),
@@ -171,7 +173,8 @@ pub struct PeerView {
     pub last_seen: Option<Mono>,
     /// The registry digests that the peer last reported.
     pub registries: Option<Digests>,
-    /// The facts from the peer's most recent heartbeat.
+    /// What the peer reported about itself in its most recent heartbeat, such as its version, endpoints and license
+    /// state.
     pub heard: Option<Facts>,
     /// Whether a second running agent uses the peer's identity.
     pub has_two_copies: bool,
@@ -189,11 +192,12 @@ pub struct Gossip {
     locally_revoked: bool,
     links: Links,
     timers: Timers,
-    /// The earliest time at which a healthy peer can time out.
+    /// The earliest time at which a healthy peer can become unhealthy because it has been silent for too long.
     silence_at: Option<Mono>,
     liveness_queue: LivenessQueue,
     comparisons: Comparisons,
-    /// Peers that the driver trusts although they are revoked, each with its key and the deadline for its readmission.
+    /// The revoked peers that gossip was told to trust, each with its key and the deadline by which the record that
+    /// cancels its revocation must arrive.
     withheld: BTreeMap<PeerId, (PublicKey, Mono)>,
     discovered: BTreeMap<PeerId, RecordHead>,
     own_version: u64,
@@ -217,8 +221,8 @@ pub struct Gossip {
 }
 
 impl Gossip {
-    /// Creates the state machine. `records` are all records in the store, which were verified when they arrived, and
-    /// `peers` are the trusted peers with their keys. Several machines in one process can share the records.
+    /// Creates the gossip state machine. `records` are all records in the store, which were verified when they arrived,
+    /// and `peers` are the trusted peers with their keys. Several machines in one process can share the records.
     pub fn new(
         local: Local,
         facts: Facts,
@@ -273,7 +277,7 @@ impl Gossip {
         gossip
     }
 
-    /// Handles a request from peer `from`. The caller must have verified the request's signature.
+    /// Handles a gossip request from peer `from`. The caller must have verified the request's signature.
     pub fn handle_request(&mut self, from: PeerId, request: &Request, now: Mono) -> Result<Reply, Reject> {
         if !self.links.contains_key(&from) {
             return Err(Reject::NotTrusted);
@@ -305,8 +309,8 @@ impl Gossip {
         Ok(reply)
     }
 
-    /// Handles the response to a [`Transmit`], or its failure. Returns `NotTrusted` if the peer was removed in the
-    /// meantime.
+    /// Handles the response to a gossip request (a [`Transmit`]), or the request's failure. Returns `NotTrusted` if the
+    /// peer was removed in the meantime.
     pub fn handle_reply(&mut self, from: PeerId, reply: Result<&Reply, CallFailed>, now: Mono) -> Result<(), Reject> {
         let link = self.links.get(&from).ok_or(Reject::NotTrusted)?;
         let op = reply.map_or_else(|failed| failed.op, Reply::op);
@@ -333,8 +337,8 @@ impl Gossip {
         Ok(())
     }
 
-    /// Indexes and pushes records that were just committed to the store, either written locally or received in a
-    /// handshake.
+    /// Adds records that were just committed to the store to the gossip index, and pushes them to peers. They were
+    /// either written locally or received in a handshake.
     pub fn handle_local_change(&mut self, records: &[Record], now: Mono) {
         self.now = now;
         let (revoking, others): (Vec<_>, Vec<_>) =
@@ -366,8 +370,8 @@ impl Gossip {
         self.drive(now);
     }
 
-    /// Indexes committed records and returns the keys of those that were new. It skips the records of a revoked peer,
-    /// even if the revocation has not been committed yet.
+    /// Adds committed records to the gossip index, and returns the keys of those that were new. It skips the records of
+    /// a revoked peer, even if the revocation has not been committed yet.
     fn index_all_committed(&mut self, records: &[&Record]) -> Vec<RecordKey> {
         let mut keys = Vec::new();
         for record in records {
@@ -498,13 +502,14 @@ impl Gossip {
         healthy.filter_map(Link::heard).map(move |heard| heard.facts.time.plus(now - heard.facts_at))
     }
 
-    /// Returns whether every healthy trusted peer last reported the same digests as this agent has.
+    /// Returns whether the cluster state is in sync, which means that every healthy trusted peer last reported the same
+    /// registry digests as this agent has.
     pub fn converged(&self) -> bool {
         let ours = self.index.shared_digests();
         self.links.values().filter(|link| link.is_healthy()).all(|link| link.digests() == Some(&ours))
     }
 
-    /// Returns whether no request is pending and nothing is waiting to be sent.
+    /// Returns whether no gossip request is pending and no gossip message is waiting to be sent.
     pub fn is_idle(&self) -> bool {
         self.transmits.is_empty() && self.links.values().all(Link::is_idle)
     }
@@ -524,7 +529,8 @@ impl Gossip {
         self.index.get(key).map(|entry| entry.record.as_ref())
     }
 
-    /// Indexes a record from the store without verifying it again. Returns its key if the record was new.
+    /// Adds a record from the store to the gossip index without verifying it again. Returns its key if the record was
+    /// new.
     fn index_committed(&mut self, record: impl Into<Arc<Record>>) -> Option<RecordKey> {
         let record = record.into();
         let key = record.key.clone();
@@ -568,8 +574,8 @@ impl Gossip {
         self.events.push_back(self.status_event(peer));
     }
 
-    /// Handles the revoked peers that the driver has marked as trusted. Starts gossip with those whose readmission has
-    /// arrived, and reports those whose deadline has passed as revoked.
+    /// Handles the revoked peers that gossip was told to trust. Starts gossip with those whose revocation has since
+    /// been cancelled by a readmission record, and reports those whose deadline has passed as revoked.
     fn resolve_withheld(&mut self, now: Mono) {
         for (peer, (key, until)) in self.withheld.clone() {
             if self.revocations.standing(peer, Some(&key)) == RevocationStatus::Clear {

@@ -29,7 +29,8 @@ const UNTRUSTED_RECORDS: Limit = Limit { meter: 3, burst: 16_384, per_second: 10
 /// The rate limit on the bytes of gossip requests from one peer.
 const RECEIVED_BYTES: Limit = Limit { meter: 4, burst: 32 * 1024 * 1024, per_second: 1024 * 1024 };
 const LIMITS: [Limit; 5] = [OWNER_RECORDS, OWNER_BYTES, FORGERIES, UNTRUSTED_RECORDS, RECEIVED_BYTES];
-/// The number of peers with token buckets at which the peers whose buckets have fully refilled are pruned.
+/// The number of peers with rate-limit state at which gossip drops the state of those whose token buckets have fully
+/// refilled.
 const METERS_KEPT: usize = 256;
 
 /// The state of one token bucket: how much had been consumed at time `at`.
@@ -63,7 +64,8 @@ impl Meter {
 #[derive(Debug, Clone, Default)]
 pub(super) struct Quotas {
     members: BTreeMap<PeerId, [Meter; LIMITS.len()]>,
-    /// The size of `members` at which the peers with fully refilled buckets are pruned next.
+    /// The number of peers in `members` at which the rate limiter next drops those whose token buckets have fully
+    /// refilled.
     prune_at: usize,
 }
 

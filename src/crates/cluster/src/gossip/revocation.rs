@@ -19,12 +19,12 @@ struct Revocation {
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Readmission {
     body: ReadmissionBody,
-    /// Whether the readmission is in effect. It has no effect while the peer that issued it is revoked, because a
-    /// removed peer cannot readmit anyone.
+    /// Whether this readmission, a record that cancels a peer's revocations, is in effect. It has no effect while the
+    /// peer that issued it is revoked, because a removed peer cannot readmit anyone.
     valid: bool,
 }
 
-/// A map keyed by the peer that a record is about, and then by the record's issuer.
+/// A map of revocations or readmissions, keyed by the peer that each is about, and then by the peer that issued it.
 type BySubject<T> = BTreeMap<PeerId, BTreeMap<PeerId, T>>;
 
 /// All revocations of peers, and the readmissions that cancel them.
@@ -87,7 +87,7 @@ impl Revocations {
         }
     }
 
-    /// Removes all readmissions that `issuer` wrote.
+    /// Removes all readmissions (records that cancel revocations) that the peer `issuer` wrote.
     pub(super) fn void_readmissions(&mut self, issuer: PeerId) {
         self.readmissions.retain(|_, by| {
             by.remove(&issuer);
@@ -95,8 +95,8 @@ impl Revocations {
         });
     }
 
-    /// Computes which readmissions are valid, as a least fixpoint. Each round activates the readmissions of issuers
-    /// that are not revoked so far, until nothing changes.
+    /// Computes which readmissions (records that cancel revocations) are valid, as a least fixpoint. Each round
+    /// activates the readmissions of issuers that are not revoked so far, until nothing changes.
     pub(super) fn validate(&mut self) {
         let mut open = BTreeMap::<PeerId, Vec<PeerId>>::new();
         for (subject, by) in &mut self.readmissions {
@@ -145,8 +145,8 @@ impl Revocations {
         standing
     }
 
-    /// Returns every revocation of this id or key, including those already cancelled. A new readmission must list them
-    /// all, because it replaces its issuer's earlier readmission.
+    /// Returns every revocation of this peer id or public key, including those already cancelled. A new readmission
+    /// must list them all, because it replaces its issuer's earlier readmission.
     pub fn against(&self, id: PeerId, key: &PublicKey) -> Vec<AnsweredRevocation> {
         let others = self.about_key(key).filter(|r| r.subject != id);
         self.about_id(id).chain(others).map(|r| r.this.clone()).collect()
@@ -173,15 +173,15 @@ impl Revocations {
         own.filter(|r| r.reason == RevocationReason::Deactivated).map(|r| r.this.version)
     }
 
-    /// Returns the keys that revocations list for peer `id`. The remaining records of a revoked owner are verified with
-    /// these keys.
+    /// Returns the public keys that revocations list for peer `id`. The remaining records of a revoked owner are
+    /// verified with these keys.
     pub fn keys_of(&self, id: PeerId) -> impl Iterator<Item = &PublicKey> {
         self.about_id(id).map(|r| &r.key)
     }
 }
 
-/// Returns whether the subject of a revocation or readmission matches the record's id. Without this check, a newer
-/// version with another subject could cancel a revocation.
+/// Returns whether the peer that a revocation or readmission is about matches the record's id. Without this check, a
+/// newer version about another peer could cancel a revocation.
 pub(super) fn is_about_its_id(key: &RecordKey, entry: &Entry) -> bool {
     if key.kind == kind::READMISSION {
         return entry.record.body_as::<ReadmissionBody>().is_ok_and(|body| body.peer_id.to_string() == key.id);

@@ -1,5 +1,5 @@
-//! The timers of the gossip state machine. Only links with pending work are in the timer queue, so the cost of an event
-//! depends on the links that it affects, not on the cluster size.
+//! The timers of the gossip state machine. Only peers with pending gossip work are in the timer queue, so the cost of
+//! an event depends on the peers that it affects, not on the cluster size.
 
 use super::{Gossip, HEARTBEAT_FANOUT_PEERS, HEARTBEAT_INTERVAL, Transmit};
 use arctic_core::{
@@ -65,7 +65,7 @@ impl Gossip {
         }
     }
 
-    /// Queues the requests that are due and marks silent peers as unhealthy.
+    /// Queues the gossip requests that are due and marks silent peers as unhealthy.
     pub(super) fn drive(&mut self, now: Mono) {
         self.resolve_withheld(now);
         self.update_schedule(now);
@@ -90,8 +90,8 @@ impl Gossip {
         self.touch(peer);
     }
 
-    /// Switches the heartbeat schedule when the cluster size crosses the threshold. A small cluster has one timer per
-    /// peer, and a large cluster draws peers at random.
+    /// Switches the heartbeat schedule when the cluster becomes, or stops being, too large for heartbeats to every
+    /// peer. A small cluster has one timer per peer, and a large cluster draws peers at random.
     fn update_schedule(&mut self, now: Mono) {
         if self.is_large() == self.timers.beat_at.is_some() {
             return;

@@ -1,6 +1,7 @@
-//! A Merkle radix trie over record paths (cluster.md §6). Its shape depends only on its contents: a range of up to
-//! [`LEAF_MAX_RECORDS`] records is a leaf, and a larger range splits by its next digit. Equal contents therefore give
-//! equal digests in any insertion order, and one change recomputes only the digests along one path.
+//! The Merkle radix trie with which gossip finds the records that differ between two peers (cluster.md §6). Its shape
+//! depends only on its contents: a range of up to [`LEAF_MAX_RECORDS`] records is a leaf, and a larger range splits by
+//! the next digit of the records' paths. Equal contents therefore give equal digests in any insertion order, and one
+//! change recomputes only the digests along one path.
 
 use super::index::Entry;
 use arctic_core::wire::{
@@ -15,7 +16,7 @@ use sha2::{Digest as _, Sha256};
 /// The hash prefix that distinguishes the digest of a leaf from that of an inner node.
 const LEAF_MARK: [u8; 1] = [0];
 const INNER_MARK: [u8; 1] = [1];
-/// The digest of a trie range that contains no records.
+/// The digest of a subtree of the Merkle trie that contains no records.
 const EMPTY: Digest = Digest([0; 32]);
 
 #[derive(Debug, Clone, Default)]
@@ -31,9 +32,9 @@ enum Node {
 
 #[derive(Debug, Clone, Default)]
 struct Leaf {
-    /// The leaf's entries, sorted by path and then by key.
+    /// The records in this leaf of the Merkle trie, sorted by their trie path and then by key.
     entries: Vec<Entry>,
-    /// The cached digest, or `None` if a change has invalidated it.
+    /// The cached digest of this node of the Merkle trie, or `None` if a changed record has invalidated it.
     digest: Option<Digest>,
 }
 
@@ -44,9 +45,9 @@ struct Inner {
     digest: Option<Digest>,
 }
 
-/// The contents of the trie under one prefix.
+/// The part of the Merkle trie of records that lies under one path prefix.
 pub(super) enum View<'a> {
-    /// The digests of the sixteen subranges of this trie range.
+    /// The digests of the sixteen children of this node of the Merkle trie.
     Branch(Box<[Digest; FANOUT]>),
     Leaf(&'a [Entry]),
 }
@@ -70,7 +71,8 @@ impl Trie {
         None
     }
 
-    /// Inserts `entry` and returns the entry with the same key that it replaced, if any.
+    /// Inserts the record `entry` into the Merkle trie, and returns the entry with the same key that it replaced, if
+    /// any.
     pub fn insert(&mut self, entry: Entry) -> Option<Entry> {
         self.root.insert(entry, 0)
     }
@@ -79,7 +81,8 @@ impl Trie {
         self.root.remove(&TriePath::of(key), key, 0)
     }
 
-    /// Recomputes and caches the digests that changes have invalidated, and returns the root digest.
+    /// Recomputes and caches the digests in the Merkle trie that changed records have invalidated, and returns the root
+    /// digest.
     pub fn settle(&mut self) -> Digest {
         self.root.settle()
     }
@@ -92,7 +95,7 @@ impl Trie {
         Iter { stack: vec![&self.root], rest: [].iter() }
     }
 
-    /// Returns all entries under `prefix`, ordered by path.
+    /// Returns all records under `prefix` in the Merkle trie, ordered by their trie path.
     pub fn under(&self, prefix: &Prefix) -> impl Iterator<Item = &Entry> {
         let node = self.node(prefix);
         let prefix = *prefix;
@@ -121,7 +124,7 @@ impl Trie {
         prefix
     }
 
-    /// Returns the node at `prefix`, or the leaf that contains the prefix.
+    /// Returns the node of the Merkle trie at `prefix`, or the leaf that contains the prefix.
     fn node(&self, prefix: &Prefix) -> &Node {
         let mut node = &self.root;
         for depth in 0..prefix.digits() {

@@ -22,15 +22,15 @@ pub struct PeerLicense {
     pub max_nodes: u32,
 }
 
-/// Verifies license documents against the trust roots of this build.
+/// Verifies license documents against the signing keys that this build of Arctic trusts.
 pub trait LicenseCheck {
     /// Returns the claims of a valid license document, or the reason why it is invalid.
     fn verify(&self, document: &Value) -> Result<PeerLicense, String>;
     /// Returns the license document with its secret signature replaced by a proof that the caller knows the signature.
     /// The proof is valid only for `challenge`.
     fn prove(&self, document: &Value, challenge: &[u8]) -> Result<Value, String>;
-    /// Verifies a proof that [`Self::prove`] made for `challenge`. Returns the license's claims, or the reason why the
-    /// proof is invalid.
+    /// Verifies a peer's proof that it has a license, which [`Self::prove`] made for `challenge`. Returns the license's
+    /// claims, or the reason why the proof is invalid.
     fn verify_proof(&self, proof: &Value, challenge: &[u8]) -> Result<PeerLicense, String>;
 }
 
@@ -49,7 +49,7 @@ words! {
         Approval, "joinByApproval";
         /// Another peer had already admitted the host and vouches for it.
         Voucher, "joinByVoucher";
-        /// An operator of this agent added the host.
+        /// The host was admitted because an operator of this agent added it as a peer.
         Operator, "joinByOperator";
     }
 }
@@ -68,7 +68,8 @@ pub struct Local {
     pub cluster_id: ClusterId,
     /// This agent's endpoints in order of preference. The list is empty if none is known.
     pub endpoints: Vec<Endpoint>,
-    /// The port of this agent's API, for peers that call back to the source address that they saw.
+    /// The port of this agent's API. During a handshake, a peer may call this port back at the source address that it
+    /// saw.
     pub api_port: NonZeroU16,
     /// This agent's signed `peer` record.
     pub record: Record,
@@ -251,7 +252,7 @@ pub fn judge_again(here: Here<'_>, accepted: &Accepted) -> Result<(), Reason> {
     node_limit(here, accepted.peer_id, prior, &accepted.members, accepted.max_nodes)
 }
 
-/// The identity that a peer claims before the encrypted part of the handshake is read.
+/// The identity that a peer claims in a handshake, before the encrypted part of its message is read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Claim {
     pub peer_id: PeerId,

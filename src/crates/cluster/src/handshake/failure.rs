@@ -11,9 +11,9 @@ words! {
     pub enum Reason {
         /// The endpoint's port is closed.
         ConnectionRefused, "handshake failed: connection refused";
-        /// The connection was not established within 3 s, or no response arrived within 5 s.
+        /// The handshake's connection was not established within 3 s, or no response arrived within 5 s.
         ConnectionTimeout, "handshake failed: connection timeout";
-        /// The host name does not resolve.
+        /// The handshake failed because the endpoint's host name does not resolve.
         NameNotFound, "handshake failed: host name not found";
         /// The endpoint's address is local to the calling agent or is not a unicast address, so no connection was
         /// attempted.
@@ -23,7 +23,7 @@ words! {
         /// The response is not a valid handshake message or API error. It may come from another service, a proxy or a
         /// later protocol version.
         UnexpectedAnswer, "handshake failed: unexpected answer";
-        /// A different peer than the expected one responded at the endpoint.
+        /// The handshake failed because a different peer than the expected one responded at the endpoint.
         UnexpectedPeer, "handshake failed: another peer answers at the endpoint";
         NotBootstrapped, "handshake failed: peer is not bootstrapped";
         /// All handshake sessions are in use, or the source address has exceeded its rate limit.
@@ -78,12 +78,13 @@ impl Reason {
         }
     }
 
-    /// Returns the user's message without the prefix `handshake failed: `, for use in lists of reasons.
+    /// Returns the user's message for this handshake failure without the prefix `handshake failed: `, for use in lists
+    /// of reasons.
     pub fn short(self) -> &'static str {
         self.message().trim_start_matches("handshake failed: ")
     }
 
-    /// Returns the API error code (api.md §1, §4).
+    /// Returns the API error code for this handshake failure (api.md §1, §4).
     pub fn code(self) -> Code {
         match self {
             Reason::LicenseMismatch => Code::LicenseMismatch,
@@ -96,7 +97,7 @@ impl Reason {
         }
     }
 
-    /// Returns whether a signed refusal with this reason ends trust in the peer that sent it. See
+    /// Returns whether this agent stops trusting a peer that signs a handshake rejection with this reason. See
     /// [`Failure::ends_trust`].
     pub fn ends_trust(self, was_heard: bool) -> bool {
         match self {
@@ -126,7 +127,7 @@ impl Reason {
         }
     }
 
-    /// Returns whether the failure is permanent, so that neither a retry nor another endpoint would help.
+    /// Returns whether the handshake failure is permanent, so that neither a retry nor another endpoint would help.
     pub fn is_definite(self) -> bool {
         !self.is_dial_failure()
             && !matches!(
@@ -151,12 +152,13 @@ impl Reason {
         )
     }
 
-    /// Returns the reason in an error response from another agent.
+    /// Returns the reason for a handshake failure that another agent gave in its error response.
     pub fn of_answer(body: &ErrorBody) -> Reason {
         Self::from_remote(body, Direction::Forward)
     }
 
-    /// Maps another agent's error response to a local reason. The remote text only selects a reason and is never shown.
+    /// Maps another agent's error response in a handshake to a local failure reason. The remote text only selects a
+    /// reason and is never shown.
     fn from_remote(body: &ErrorBody, direction: Direction) -> Reason {
         let named = Reason::ALL.into_iter().find(|r| body.error.eq_ignore_ascii_case(r.text()));
         match named {
@@ -195,12 +197,12 @@ words! {
 pub struct Refusal {
     pub reason: Reason,
     pub direction: Direction,
-    /// The endpoint at which the responder's callback failed.
+    /// The initiator's endpoint that the responder failed to call back during the handshake.
     pub endpoint: Option<Endpoint>,
-    /// Details for the local log. They are never sent to the peer.
+    /// Details of why the handshake was aborted, for the local log. They are never sent to the peer.
     pub cause: Option<String>,
-    /// The responder's signature over this rejection. It is absent if the responder cannot tell which handshake it is
-    /// rejecting.
+    /// The responder's signature over its rejection of a handshake. It is absent if the responder cannot tell which
+    /// handshake it is rejecting.
     pub signature: Option<Box<Signature>>,
 }
 
@@ -226,7 +228,7 @@ impl Refusal {
         details
     }
 
-    /// Returns the body of the error response. The HTTP status follows from the error code.
+    /// Returns the body of the error response that rejects a handshake. The HTTP status follows from the error code.
     pub fn to_body(&self) -> ErrorBody {
         ErrorBody {
             error: self.reason.text().into(),
@@ -248,7 +250,7 @@ impl From<Reason> for Refusal {
     }
 }
 
-/// Builds the refusal for a request whose body cannot be read.
+/// Builds the rejection of a handshake request whose body cannot be read.
 impl From<MessageError> for Refusal {
     fn from(error: MessageError) -> Self {
         let reason = match error {
@@ -276,8 +278,8 @@ pub struct Tried {
     pub reason: Reason,
     /// Details of the handshake failure, which are written only to the local log.
     pub cause: Option<String>,
-    /// Whether the reason comes from a message that the peer signed or encrypted. Anybody on the network path can cause
-    /// the other failures.
+    /// Whether the reason for the handshake failure comes from a message that the peer signed or encrypted. Anybody on
+    /// the network path can cause the other failures.
     pub is_authentic: bool,
 }
 
@@ -292,8 +294,8 @@ impl Tried {
         }
     }
 
-    /// Reads a refusal from the peer at endpoint `called`. An endpoint named in the refusal is kept only if it is
-    /// valid.
+    /// Converts a handshake rejection from the peer at endpoint `called` into a failure. An endpoint named in the
+    /// rejection is kept only if it is valid.
     pub(super) fn remote(called: Endpoint, body: &ErrorBody) -> Self {
         let detail = |name: &str| body.details.as_ref()?.get(name)?.as_str();
         let reverse = detail("direction") == Some(Direction::Reverse.text());
@@ -324,7 +326,8 @@ impl Tried {
 #[error("{}", .reason.message())]
 pub struct Failure {
     pub reason: Reason,
-    /// The endpoint of the most informative failure. It is `None` only if there was no endpoint to try.
+    /// The endpoint whose handshake failure tells the operator the most. It is `None` only if there was no endpoint to
+    /// try.
     pub endpoint: Option<Endpoint>,
     pub direction: Direction,
     /// The number of handshake attempts that were made, from 1 to 3.
@@ -334,7 +337,8 @@ pub struct Failure {
 }
 
 impl Failure {
-    /// Summarizes the last attempt by its most informative failure. The earlier endpoint wins a tie.
+    /// Summarizes the last handshake attempt by the failure that tells the operator the most. The earlier endpoint wins
+    /// a tie.
     pub(super) fn of_attempt(attempts: usize, tried: Vec<Tried>) -> Self {
         let best = tried.iter().rev().max_by_key(|t| t.weight());
         Self {
@@ -356,8 +360,8 @@ impl Failure {
         self.tried.iter().any(|tried| tried.is_authentic && tried.reason.ends_trust(was_heard))
     }
 
-    /// Returns the `details` of the API error: the endpoint, the direction, and the failure at each endpoint in the
-    /// last attempt.
+    /// Returns the `details` of the API error for a failed handshake: the endpoint, which side could not connect, and
+    /// the failure at each endpoint in the last attempt.
     pub fn details(&self) -> Value {
         let mut details = endpoint_details(self.endpoint.as_ref(), self.direction);
         details["attempts"] = json!(self.attempts);

@@ -42,16 +42,18 @@ pub enum Purpose {
 /// The peer to start a handshake with.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Target {
-    /// The endpoints to try, in order. Only the first 16 are used, because a message holds no more.
+    /// The peer's endpoints to try for the handshake, in order. Only the first 16 are used, because a handshake message
+    /// holds no more.
     pub endpoints: Vec<Endpoint>,
     /// The key that the peer must have, from `peers add --public-key`.
     pub pinned_key: Option<PublicKey>,
-    /// The peer that must respond, or `None` to accept any peer at the endpoints.
+    /// The id of the peer that must respond to the handshake, or `None` to accept any peer at the endpoints.
     pub expected_peer: Option<PeerId>,
     pub purpose: Purpose,
 }
 
-/// An HTTP request for the driver to send. The driver passes the outcome to [`Initiator::handle_reply`].
+/// An HTTP request of a handshake, which the caller must send. The caller passes the outcome to
+/// [`Initiator::handle_reply`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct HandshakeCall {
     pub endpoint: Endpoint,
@@ -74,7 +76,7 @@ impl Request {
         }
     }
 
-    /// Returns the JSON body of the request, which is empty for a GET.
+    /// Returns the JSON body of the handshake request, which is empty for a GET.
     pub fn body(&self) -> Vec<u8> {
         let json = match self {
             Request::Identity => return Vec::new(),
@@ -119,7 +121,7 @@ pub enum Event {
     Failed(Failure),
 }
 
-/// What the initiator is waiting for: the next attempt, or the response to a request.
+/// What the initiator of a handshake is waiting for: the next attempt, or the response to a request.
 enum Step {
     Waiting { due: Mono },
     Identity,
@@ -146,7 +148,7 @@ pub struct Initiator {
 }
 
 impl Initiator {
-    /// Creates the state machine and queues its first request.
+    /// Creates the state machine that initiates a handshake, and queues its first request.
     pub fn new(mut target: Target, now: Mono) -> Self {
         target.endpoints = bounded_endpoints(&target.endpoints);
         let mut initiator = Self {
@@ -167,8 +169,8 @@ impl Initiator {
         initiator
     }
 
-    /// Sets the trusted peers for which the endpoints being added are new. For such a peer, `peers add` updates its
-    /// endpoints instead of failing because it already exists.
+    /// Sets the trusted peers that are not yet known at the endpoints given to `peers add`. For such a peer, `peers
+    /// add` updates its endpoints instead of failing because it already exists.
     pub fn with_moved(mut self, peers: BTreeSet<PeerId>) -> Self {
         self.moved = peers;
         self
@@ -187,7 +189,7 @@ impl Initiator {
         self.event.take()
     }
 
-    /// Returns when the next attempt is due. The driver is responsible for the timeouts of a pending request.
+    /// Returns when the next handshake attempt is due. The caller is responsible for the timeouts of a pending request.
     pub fn poll_timeout(&self) -> Option<(Mono, &'static str)> {
         if self.outbox.is_some() || self.event.is_some() {
             return Some((self.last_now, "output is queued"));
@@ -207,7 +209,7 @@ impl Initiator {
         }
     }
 
-    /// Handles the outcome of the pending request. It does nothing if no request is pending.
+    /// Handles the response to the pending handshake request, or its failure. It does nothing if no request is pending.
     pub fn handle_reply(&mut self, here: Here<'_>, reply: Result<Reply, Reason>, now: Mono, rng: &mut Rng) {
         self.last_now = now;
         if matches!(self.step, Step::Waiting { .. } | Step::Finished) || self.outbox.is_some() {
@@ -291,9 +293,9 @@ impl Initiator {
         }
     }
 
-    /// Returns the reason to report for a failed connection. An endpoint that points to this host is a permanent error
-    /// if an operator entered it. If it came from gossip or from a peer, it may be valid on that peer's network, so it
-    /// is only skipped.
+    /// Returns the reason to report when a handshake cannot connect. An endpoint that points to this host is a
+    /// permanent error if an operator entered it. If it came from gossip or from a peer, it may be valid on that peer's
+    /// network, so it is only skipped.
     fn dial_reason(&self, failure: Reason) -> Reason {
         match failure {
             Reason::NotAnotherHost if self.is_operator_request() && self.target.pinned_key.is_none() => Reason::OwnId,
@@ -353,8 +355,8 @@ impl Initiator {
         Ok(())
     }
 
-    /// Handles the response to the `init` request, in which the responder proves its key. Then sends the `finish`
-    /// request, which proves this agent's key and carries its license in encrypted form.
+    /// Handles the response to the handshake's `init` request, in which the responder proves its key. Then sends the
+    /// `finish` request, which proves this agent's key and carries its license in encrypted form.
     fn take_init(
         &mut self,
         here: Here<'_>,
@@ -395,8 +397,8 @@ impl Initiator {
         Ok(())
     }
 
-    /// Checks the decrypted response to the `finish` request: the responder's license, member list, `peer` record and
-    /// voucher.
+    /// Checks the decrypted response to the handshake's `finish` request: the responder's license, member list, `peer`
+    /// record and voucher.
     fn take_finish(&mut self, here: Here<'_>, claim: Claim, plain: &[u8]) -> Result<(), Refusal> {
         let ResponderPart { common, voucher } = decode(plain)?;
         let prior = admission::identity(here, &claim.peer_id, &claim.public_key, self.is_operator_request())?;

@@ -25,8 +25,9 @@ pub const INVITATIONS_MAX: usize = 64;
 mod compat {
     use arctic_core::model::Invitation;
 
-    /// The marker in an invitation that says that its creator accepts signed requests. It replaces the last bytes of
-    /// the secret, so that release 867fc11 can still parse the invitation. The secret keeps 96 random bits.
+    /// The marker in an invitation that says that its creator accepts signed requests to redeem it. It replaces the
+    /// last bytes of the secret, so that the older release 867fc11 can still parse the invitation. The secret keeps 96
+    /// random bits.
     const SIGNED_REQUESTS_MARK: &[u8] = b"sig1";
 
     pub(super) fn mark_for_signed_requests(invitation: &mut Invitation) {
@@ -54,7 +55,8 @@ struct IssuedInvitation {
     redeemed_by: Option<PublicKey>,
 }
 
-/// The invitations that this process created. It keeps two values derived from each secret, in memory only.
+/// The invitations that this agent process created. For each, two values derived from its secret are kept, in memory
+/// only.
 #[derive(Default)]
 pub struct Invitations(BTreeMap<InvitationId, IssuedInvitation>);
 
@@ -141,8 +143,8 @@ impl<'a> Asking<'a> {
         Self { invitation, ask, ephemeral }
     }
 
-    /// Decrypts the license in the response. Returns `None` unless the response comes from the agent that created the
-    /// invitation.
+    /// Decrypts the license in the response to a redeemed invitation. Returns `None` unless the response comes from the
+    /// agent that created the invitation.
     pub fn license_in(self, answer: &Redeemed) -> Option<Value> {
         let Self { invitation, ask, ephemeral } = self;
         let signed = transcript(&ask, invitation.cluster_id, &answer.ephemeral, &answer.sealed);
@@ -228,7 +230,7 @@ mod tests {
         Asking::new(invitation, &SigningKey::from_seed([seed; 32]), &mut Rng::from_seed([seed; 32]))
     }
 
-    /// Returns the same host as `host` does, but running an older release.
+    /// Returns a test host that holds an invitation, like the function `host`, but that runs an older release.
     fn older_host(seed: u8, invitation: &Invitation) -> Asking<'_> {
         let mut asking = host(seed, invitation);
         (asking.ask.invitation, asking.ask.signature) = (id_of(invitation), None);

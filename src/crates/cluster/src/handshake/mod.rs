@@ -65,7 +65,8 @@ pub struct Accepted {
     /// Whether the two agents have different licenses that were issued to the same customer. This causes a warning in
     /// the log and in the API response.
     pub license_differs: bool,
-    /// The id of the peer's cluster. The smaller of the two cluster ids wins (cluster.md §3).
+    /// The id of the peer's cluster. When a handshake merges two clusters, the smaller id becomes the id of both
+    /// (cluster.md §3).
     pub cluster_id: ClusterId,
     /// The responder's voucher for the initiator, which this agent either issued or received.
     pub voucher: Voucher,

@@ -1,4 +1,4 @@
-//! The responder of a handshake.
+//! The responder of a handshake, which is the agent that receives the handshake requests.
 
 use super::admission::{self, Licensed};
 use super::failure::{Reason, Refusal};
@@ -13,28 +13,30 @@ use arctic_core::wire::handshake::{
 use arctic_core::wire::{record::PeerBody, sign::Transcript};
 use std::{net::IpAddr, time::Duration};
 
-/// The total time in which the responder must reach the initiator at one of its endpoints. It is short because the
-/// initiator waits only 5 s for the response to its `finish` request.
+/// The total time in which the responder of a handshake must reach the initiator at one of its endpoints. It is short
+/// because the initiator waits only 5 s for the response to its `finish` request.
 pub const REVERSE_BUDGET: Duration = Duration::from_secs(4);
 
-/// A verified initiator that the responder must now call back at its endpoints with `GET /v1/cluster/identity`.
+/// The verified initiator of a handshake, which the responder must now call back at its endpoints with `GET
+/// /v1/cluster/identity`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PendingReverse {
     pub session: SessionId,
     pub peer_id: PeerId,
     pub public_key: PublicKey,
-    /// The endpoints to try in order, all within [`REVERSE_BUDGET`]. The list is never empty.
+    /// The endpoints at which to call the handshake's initiator back, in order and all within the time
+    /// [`REVERSE_BUDGET`]. The list is never empty.
     pub endpoints: Vec<Endpoint>,
-    /// The initiator's source address, combined with the port of its API.
+    /// The source address of the handshake's initiator, combined with the port of its API.
     pub seen_at: Endpoint,
 }
 
 impl PendingReverse {
-    /// Returns the next endpoint for the callback given the results so far, or `None` once the right peer has
-    /// responded.
+    /// Returns the next endpoint at which to call the handshake's initiator back, given the results so far, or `None`
+    /// once the right peer has responded.
     ///
-    /// The initiator's endpoints are tried in order. If all of them are names that do not resolve to another host here,
-    /// such as names known only on the operator's machine, the initiator's source address is tried last.
+    /// The initiator's endpoints are tried in order. If all of them are names that this host cannot resolve to another
+    /// host, such as names known only on the operator's machine, the initiator's source address is tried last.
     pub fn next(&self, answers: &[ReverseAnswer]) -> Option<&Endpoint> {
         if answers.last().is_some_and(|last| self.is_decided_by(last)) {
             return None;
@@ -64,7 +66,7 @@ impl PendingReverse {
         answer.result.as_ref().is_ok_and(|identity| self.is_answered_by(identity))
     }
 
-    /// Returns whether `identity` has the initiator's peer id and key.
+    /// Returns whether `identity` has the peer id and key of the handshake's initiator.
     pub fn is_answered_by(&self, identity: &Identity) -> bool {
         identity.peer_id == Some(self.peer_id) && identity.public_key == Some(self.public_key)
     }
@@ -203,8 +205,8 @@ impl Responder {
     }
 }
 
-/// Checks the initiator's license, the node limits, its signature and its record. This order means that an unlicensed
-/// host costs only one signature verification.
+/// Checks the license of a handshake's initiator, the node limits, its signature and its `peer` record. This order
+/// means that an unlicensed host costs only one signature verification.
 fn prove(
     here: Here<'_>,
     init: &Init,
@@ -230,8 +232,8 @@ fn check_answer(init: &Init, answer: &ReverseAnswer) -> Result<(), Reason> {
     if identity.public_key != Some(init.public_key) { Err(Reason::KeyChanged) } else { Ok(()) }
 }
 
-/// Returns the endpoints for the callback (cluster.md §2). They are the initiator's list without unspecified and
-/// multicast addresses or, if none remain, its source address with the port of its API.
+/// Returns the endpoints at which to call a handshake's initiator back (cluster.md §2). They are the initiator's list
+/// without unspecified and multicast addresses or, if none remain, its source address with the port of its API.
 fn dial_back(init: &Init, source: IpAddr) -> Result<Vec<Endpoint>, Refusal> {
     let is_host = |e: &&Endpoint| !e.ip().is_some_and(|ip| ip.is_unspecified() || ip.is_multicast());
     let named: Vec<Endpoint> = init.endpoints.iter().filter(is_host).cloned().collect();
@@ -252,7 +254,7 @@ pub(super) fn bound_to_finish(session: &SessionId, signature: &Signature) -> Vec
     [&session.0[..], signature.as_bytes()].concat()
 }
 
-/// Returns how many bytes of memory an open session for `init` uses.
+/// Returns how many bytes of memory the handshake session that the request `init` opens will use.
 #[cfg(test)]
 pub(super) fn kept_bytes(init: &Init) -> usize {
     const TRANSCRIPT_BYTES: usize = 512;

@@ -17,7 +17,7 @@ use zeroize::{Zeroize, Zeroizing};
 const NONCE_BYTES: usize = 24;
 const TAG_BYTES: usize = 16;
 
-/// The X25519 key pair of one session. The private key is zeroed on drop.
+/// The X25519 key pair of one handshake session. The private key is zeroed on drop.
 pub(super) struct Ephemeral(StaticSecret);
 
 impl Ephemeral {
@@ -38,7 +38,8 @@ impl Ephemeral {
         Some(self.0.diffie_hellman(&PublicKey::from(other.0))).filter(SharedSecret::was_contributory)
     }
 
-    /// Derives the session keys. Returns `None` if the other public key has small order.
+    /// Derives the encryption keys of a handshake session. Returns `None` if the other side's X25519 public key has
+    /// small order.
     pub fn agree(self, other: &X25519Public, init: &Init, response: &InitResponse) -> Option<SessionKeys> {
         let shared = self.shared(other)?;
         let mut okm = Zeroizing::new([0; 64]);
@@ -73,7 +74,7 @@ impl DirectionKey {
         Self(key)
     }
 
-    /// Encrypts `part`, with `bound` as authenticated associated data.
+    /// Encrypts `part` of a handshake message, with `bound` as authenticated associated data.
     pub fn seal(&self, part: &(impl Message + Serialize), bound: &[u8], rng: &mut Rng) -> Result<Sealed, Reason> {
         part.check().map_err(|_| Reason::TooLarge)?;
         let plain = Zeroizing::new(serde_json::to_vec(part).map_err(|_| Reason::TooLarge)?);
@@ -88,8 +89,8 @@ impl DirectionKey {
         Ok(Sealed([&nonce[..], &sealed].concat()))
     }
 
-    /// Decrypts `sealed` without parsing it. Returns `None` unless it was encrypted with this key and the associated
-    /// data `bound`.
+    /// Decrypts the encrypted part `sealed` of a handshake message without parsing it. Returns `None` unless it was
+    /// encrypted with this key and the associated data `bound`.
     pub fn open(&self, sealed: &Sealed, bound: &[u8]) -> Option<Zeroizing<Vec<u8>>> {
         let (nonce, text) = sealed.0.split_first_chunk::<NONCE_BYTES>()?;
         let plain = self.cipher().decrypt(&XNonce::from(*nonce), Payload { msg: text, aad: bound }).ok()?;
@@ -101,7 +102,7 @@ impl DirectionKey {
     }
 }
 
-/// Returns whether both sides derived the same keys, and the keys of the two directions differ.
+/// Returns whether both sides of a handshake derived the same session keys, and the keys of the two directions differ.
 #[cfg(test)]
 pub(super) fn keys_agree(a: &SessionKeys, b: &SessionKeys) -> bool {
     let differ = a.to_responder.0 != a.to_initiator.0;

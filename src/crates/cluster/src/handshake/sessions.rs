@@ -1,5 +1,5 @@
-//! The responder's open sessions, and which session is evicted when there are too many (cluster.md §4, §6;
-//! security.md §2).
+//! The open sessions of handshakes that other agents initiated, and which session is evicted when there are too many
+//! (cluster.md §4, §6; security.md §2).
 
 use super::{WaitingHosts, responder::Phase};
 use arctic_core::model::Mono;
@@ -33,20 +33,21 @@ impl From<IpAddr> for SourcePrefix {
     }
 }
 
-/// The responder's state for one open session.
+/// The responder's state for one open handshake session.
 pub(super) struct OpenHandshake {
     pub opened: Mono,
-    /// The initiator's source address.
+    /// The IP address from which the initiator opened this handshake session.
     pub address: IpAddr,
-    /// Whether the initiator claims the id of a trusted peer. The claim is not verified yet, so it only lets the
-    /// initiator use the reserved sessions, and gives it no priority over other peers.
+    /// Whether the handshake's initiator claims the id of a trusted peer. The claim is not verified yet, so it only
+    /// lets the initiator use the sessions reserved for trusted peers, and gives it no priority over other peers.
     pub trusted: bool,
     pub init: Init,
     pub phase: Phase,
 }
 
 impl OpenHandshake {
-    /// Returns whether the initiator has proved its key and license. Such a session is never evicted.
+    /// Returns whether the initiator of this handshake session has proved its key and license. Such a session is never
+    /// evicted.
     pub fn is_proven(&self) -> bool {
         matches!(self.phase, Phase::Reversing { .. })
     }
@@ -56,8 +57,8 @@ impl OpenHandshake {
     }
 }
 
-/// The responder's state machine. It holds at most 64 sessions that other agents have opened, and each can be used
-/// once.
+/// The state machine that responds to handshakes. It holds at most 64 sessions that other agents have opened, and each
+/// can be used once.
 #[derive(Default)]
 pub struct Responder {
     pub(super) open: BTreeMap<SessionId, OpenHandshake>,
@@ -71,7 +72,7 @@ impl Responder {
         self.open.contains_key(session)
     }
 
-    /// Returns the number of open sessions.
+    /// Returns the number of open handshake sessions.
     pub fn open_sessions(&self) -> usize {
         self.open.len()
     }
@@ -86,13 +87,13 @@ impl Responder {
         ends.min().map(|end| (end, "handshake session expires"))
     }
 
-    /// Returns whether the challenge belongs to a session that is open or was used within the last 30 s.
+    /// Returns whether the challenge belongs to a handshake session that is open or was used within the last 30 s.
     pub(super) fn is_repeated(&self, challenge: &Challenge) -> bool {
         self.spent.contains_key(challenge) || self.open.values().any(|s| s.init.challenge == *challenge)
     }
 
-    /// Evicts a session if necessary so that `source` can open another. Returns false, without changing anything, if no
-    /// session can be evicted.
+    /// Evicts a handshake session if necessary so that the address `source` can open another. Returns false, without
+    /// changing anything, if no session can be evicted.
     pub(super) fn make_room(&mut self, source: SourcePrefix, trusted: bool) -> bool {
         let strangers = self.open.values().filter(|s| !s.trusted).count();
         let full = self.open.len() >= SESSIONS_MAX || (!trusted && strangers >= SESSIONS_MAX - RESERVED_SESSIONS);
@@ -106,7 +107,7 @@ impl Responder {
         victim.is_some_and(|id| self.open.remove(&id).is_some())
     }
 
-    /// Removes a session and remembers its challenge, so that the session cannot be used again.
+    /// Removes a handshake session and remembers its challenge, so that the session cannot be replayed.
     pub(super) fn take(&mut self, id: &SessionId, now: Mono) -> Option<OpenHandshake> {
         let session = self.open.remove(id)?;
         if self.spent.len() >= SPENT_CHALLENGES_MAX
@@ -122,8 +123,8 @@ impl Responder {
         self.open.values().filter(|s| s.source() == source).count()
     }
 
-    /// Returns the sessions that a new initiator may evict. An untrusted initiator may evict only other untrusted
-    /// initiators.
+    /// Returns the handshake sessions that may be evicted to make room for a new initiator. An untrusted initiator may
+    /// evict only other untrusted initiators.
     fn evictable(&self, by_trusted: bool) -> impl Iterator<Item = (&SessionId, &OpenHandshake)> {
         self.open.iter().filter(move |(_, s)| !s.is_proven() && (by_trusted || !s.trusted))
     }
@@ -140,7 +141,7 @@ impl Responder {
         sources.into_iter().max_by_key(|(_, load)| order(*load)).map(|(source, _)| source)
     }
 
-    /// Returns the oldest evictable session of a source, preferring those of untrusted initiators.
+    /// Returns the oldest evictable handshake session of a source address, preferring those of untrusted initiators.
     fn oldest_of(&self, source: SourcePrefix, by_trusted: bool) -> Option<SessionId> {
         self.evictable(by_trusted)
             .filter(|(_, s)| s.source() == source)

@@ -16,7 +16,7 @@ pub const WAITING_PER_SOURCE_MAX: usize = 8;
 pub struct WaitingHost {
     pub peer_id: PeerId,
     pub public_key: PublicKey,
-    /// The name that the host gave itself, if the name is valid.
+    /// The name that the host waiting for approval gave itself, if the name is valid.
     pub name: Option<String>,
     /// The source address of the host's last attempt to join.
     pub source: IpAddr,

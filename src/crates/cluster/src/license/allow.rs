@@ -12,9 +12,10 @@ pub const OWN_RENEWAL_COMMAND: &str =
 /// tables in licensing.md §3.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum EndpointGroup {
-    /// The health and identity endpoints: `/livez`, `/readyz` and `/v1/cluster/identity`.
+    /// The API endpoints for health and identity: `/livez`, `/readyz` and `/v1/cluster/identity`.
     Probe,
-    /// The dashboard's static files under `/ui/`. The data that they display belongs to other groups.
+    /// The requests for the dashboard's static files under `/ui/`. The license check treats the API requests for the
+    /// dashboard's data separately.
     Dashboard,
     /// The requests for `/metrics`, `/v1/openapi.json` and `/.well-known/*`.
     Published,
@@ -24,13 +25,13 @@ pub enum EndpointGroup {
     License,
     /// Leaving the cluster with `DELETE /v1/peers/self`.
     LeaveCluster,
-    /// Every `GET` request that belongs to no other group, plus `routes/explain`, diagnostics, `cluster/sync` and the
-    /// cluster lock.
+    /// For license checks, every `GET` request that belongs to no other group, plus `routes/explain`, diagnostics,
+    /// `cluster/sync` and the cluster lock.
     Read,
     /// Requests that create or update peers, services and routes. If the license state blocks them, even the recovery
     /// token does not override that.
     CreateOrUpdate,
-    /// Deleting peers, services and routes, managing and rotating credentials, and `cluster/init`.
+    /// The API requests that delete peers, services and routes or manage and rotate credentials, and `cluster/init`.
     Administer,
     /// Gossip between trusted peers.
     Gossip,
@@ -59,7 +60,7 @@ impl EndpointGroup {
         EndpointGroup::Unlisted,
     ];
 
-    /// Returns the most restricted license state in which requests of this group are still served.
+    /// Returns the most restricted license state in which this group of API requests is still served.
     fn served_until(self) -> State {
         match self {
             Self::Probe | Self::Dashboard | Self::Token | Self::License | Self::LeaveCluster => State::Suspended,
@@ -76,7 +77,7 @@ impl EndpointGroup {
 }
 
 impl Entitlement {
-    /// Rejects a request of `group` unless the current license state allows it. `recovery` is true if the request
+    /// Rejects an API request of `group` unless the current license state allows it. `recovery` is true if the request
     /// carries a valid recovery token.
     pub fn check(&self, group: EndpointGroup, recovery: bool) -> Result<(), Refused> {
         if self.state <= group.served_until() || (recovery && group.opens_to_recovery()) {

@@ -3,10 +3,10 @@ use arctic_core::model::{Mono, UnixTime};
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
 
-/// How often the driver updates the license clock (licensing.md §3).
+/// How often the agent updates the clock that license checks use (licensing.md §3).
 pub const TICK_INTERVAL: Duration = Duration::from_secs(60);
-/// How often the driver saves the clock snapshot. It also saves it at shutdown and when `is_suspect` changes
-/// (licensing.md §4).
+/// How often the agent saves the state of the clock that license checks use. It also saves it at shutdown and when
+/// `is_suspect` changes (licensing.md §4).
 pub const MARK_PERSIST_INTERVAL: Duration = Duration::from_secs(60 * 60);
 /// How much the wall clock may gain on the monotonic clock before license checks suspect that it is wrong.
 const LEAD_ALLOWED: Duration = Duration::from_secs(24 * 60 * 60);
@@ -15,8 +15,8 @@ const LEAD_ALLOWED: Duration = Duration::from_secs(24 * 60 * 60);
 const LEAD_ACCEPTED_AFTER: Duration = Duration::from_secs(24 * 60 * 60);
 const PEERS_AGREE_WITHIN: Duration = Duration::from_secs(5 * 60);
 
-/// The clock that license checks use. Its time is the later of the wall clock and a high-water mark, and the mark does
-/// not follow sudden forward jumps (licensing.md §4).
+/// The clock that license checks use. Its time is the later of the wall clock and a high-water mark, which is the
+/// latest confirmed time and does not follow sudden forward jumps (licensing.md §4).
 ///
 /// The anchor is the last confirmed pair of wall-clock and monotonic time. It is set at startup, when peers agree with
 /// the wall clock, and when a jump has lasted long enough. Between confirmations, the wall clock may gain
@@ -42,8 +42,8 @@ pub struct ClockSnapshot {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Lead {
     uptime_ms: u64,
-    /// The wall-clock time that results from the smallest forward offset seen since the clock jumped, advanced by the
-    /// uptime. Only this much of the jump has persisted the whole time.
+    /// The time that the wall clock would show if it had jumped only by the smallest forward offset seen since its
+    /// suspect jump. Only this much of the jump has persisted the whole time.
     lasting: UnixTime,
 }
 
@@ -53,8 +53,8 @@ impl EffectiveClock {
         Self { wall: now, mono, mark: now, anchor: now, anchor_mono: mono, lead: None }
     }
 
-    /// Restores the clock after a restart. The downtime is unknown, so the saved high-water mark is the last confirmed
-    /// time.
+    /// Restores the clock for license checks after a restart. The downtime is unknown, so the saved high-water mark is
+    /// the last confirmed time.
     pub fn resume(snapshot: &ClockSnapshot, now: UnixTime, mono: Mono) -> Self {
         let ClockSnapshot { mark, lead } = *snapshot;
         let mut clock = Self { wall: now, mono, mark, anchor: mark, anchor_mono: mono, lead };
@@ -66,8 +66,8 @@ impl EffectiveClock {
         ClockSnapshot { mark: self.mark, lead: self.lead }
     }
 
-    /// Advances the clock to the current wall-clock and monotonic time. `peers_median` is the median time of the
-    /// healthy peers, if there are any.
+    /// Advances the clock for license checks to the current wall-clock and monotonic time. `peers_median` is the median
+    /// time of the healthy peers, if there are any.
     pub fn handle_tick(&mut self, now: UnixTime, mono: Mono, peers_median: Option<UnixTime>) {
         let elapsed = mono - self.mono;
         (self.wall, self.mono) = (now, self.mono.max(mono));
@@ -104,8 +104,9 @@ impl EffectiveClock {
         self.wall.max(self.mark)
     }
 
-    /// Returns a time that has certainly been reached: the effective time, or the high-water mark while the wall clock
-    /// is suspect. Renewals are checked against it, so that a wrong clock cannot make every license look expired.
+    /// Returns a time that has certainly been reached: the time that license checks use or, after a suspect forward
+    /// jump of the wall clock, the latest confirmed time. Renewals are checked against it, so that a wrong clock cannot
+    /// make every license look expired.
     pub fn trusted_time(&self) -> UnixTime {
         if self.is_suspect() { self.mark } else { self.effective_time() }
     }
@@ -119,8 +120,8 @@ impl EffectiveClock {
         self.mark
     }
 
-    /// Returns the state of a license at the effective time. A suspect clock alone cannot make the state worse than
-    /// `read_only`.
+    /// Returns the state of a license, such as valid or suspended, at the time that license checks use. A suspect
+    /// forward jump of the wall clock alone cannot make the state worse than `read_only`.
     pub fn state(&self, expires_at: UnixTime) -> State {
         let state = state_at(expires_at, self.effective_time());
         if self.is_suspect() { state.min(state_at(expires_at, self.mark).max(State::ReadOnly)) } else { state }

@@ -174,7 +174,8 @@ impl LicenseDocument {
         Self::from_value(&Value::Object(value))
     }
 
-    /// Verifies the Ed25519 signature strictly against the trust roots. It needs no network access.
+    /// Verifies the license's Ed25519 signature strictly against the keys that this build trusts. It needs no network
+    /// access.
     pub fn verify(&self, roots: &TrustRoots) -> Result<(), LicenseError> {
         let (license_id, key_id) = (self.license_id(), self.key_id.clone());
         let fields = self.value.as_object().ok_or(LicenseError::NotAnObject)?;
@@ -186,7 +187,7 @@ impl LicenseDocument {
         }
     }
 
-    /// Returns the key that must have signed the document for this build to accept it.
+    /// Returns the key that must have signed the license for this build to accept it.
     pub fn issuer(&self, roots: &TrustRoots) -> Result<PublicKey, LicenseError> {
         let license_id = self.license_id();
         let fields = self.value.as_object().ok_or(LicenseError::NotAnObject)?;
@@ -266,7 +267,7 @@ impl LicenseDocument {
     pub fn features(&self) -> &Features {
         &self.terms.features
     }
-    /// Returns the id of the key that the document names as its signer, as 16 lower-case hex digits.
+    /// Returns the id of the key that the license names as its signer, as 16 lower-case hex digits.
     pub fn key_id(&self) -> &str {
         &self.key_id
     }
@@ -279,8 +280,8 @@ fn customer_of(owner: &PublicKey) -> CustomerId {
     CustomerId::from_bytes(*id)
 }
 
-/// Builds the signed message: `arctic/license/v1`, a zero byte, and the canonical JSON of all fields except the
-/// signature.
+/// Builds the message that a license's signature covers: `arctic/license/v1`, a zero byte, and the canonical JSON of
+/// all fields except the signature.
 fn transcript(fields: &Map<String, Value>) -> Result<Transcript, LicenseError> {
     let mut signed = fields.clone();
     signed.remove(SIGNATURE);
@@ -295,7 +296,7 @@ impl Fields<'_> {
         self.0.get(field).ok_or(LicenseError::MissingField(field))
     }
 
-    /// Parses a string field with `read`. `expected` describes the valid format for the error message.
+    /// Parses a string field of a license with `read`. `expected` describes the valid format for the error message.
     fn text<T>(
         &self,
         field: &'static str,
@@ -316,7 +317,7 @@ impl Fields<'_> {
         self.text(field, "16 lower-case hex digits", |text| Some(text).filter(is_one).map(str::to_owned))
     }
 
-    /// Parses an id field. Only the canonical spelling, with its prefix and in upper case, is accepted.
+    /// Parses an id field of a license. Only the canonical spelling, with its prefix and in upper case, is accepted.
     fn id<T: FromStr + ToString>(&self, field: &'static str, expected: &'static str) -> Result<T, LicenseError> {
         self.text(field, expected, |text| text.parse::<T>().ok().filter(|id| id.to_string() == text))
     }

@@ -44,13 +44,13 @@ fn is_issued_in_future(document: &LicenseDocument, clock: &EffectiveClock) -> bo
     document.issued_at() > clock.effective_time().plus(ISSUED_AHEAD_ALLOWED)
 }
 
-/// An immutable snapshot of what the license currently allows. It is rebuilt at every tick and renewal, and published
-/// to all code that enforces the license.
+/// An immutable snapshot of what the license currently allows. It is rebuilt at every periodic license check and
+/// renewal, and published to all code that enforces the license.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Entitlement {
     pub document: Arc<LicenseDocument>,
     pub state: State,
-    /// When the license entered `state`.
+    /// When the license entered its current state, such as read-only.
     pub state_since: UnixTime,
     pub effective_time: UnixTime,
     pub clock_suspect: bool,

@@ -2,7 +2,8 @@ use arctic_core::model::{ServiceBody, Transport};
 use serde::{Serialize, Serializer};
 use std::collections::BTreeSet;
 
-/// The feature names that this version knows (licensing.md §1). A license may list other names, which are ignored.
+/// The license features that this version of Arctic knows (licensing.md §1). A license may list other names, which are
+/// ignored.
 pub const KNOWN_FEATURES: [&str; 5] = [KCP, IP_TUNNEL, "transparent_mode", "macvlan", "qos"];
 /// The license feature for the `kcp` transport. Without it, `auto` always uses `tcp`.
 pub const KCP: &str = "kcp";

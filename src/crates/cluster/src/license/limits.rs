@@ -1,14 +1,15 @@
 use super::{LicenseDocument, features_of};
 use arctic_core::model::{Code, Refused, ServiceBody};
 
-/// Checks of whether a request is within the terms of the license (licensing.md §5).
+/// Checks of whether an API request is within the limits and features of the license (licensing.md §5).
 impl LicenseDocument {
-    /// Checks the node limit. `used_after` is the number of trusted peers, including the local peer, if the request is
-    /// granted.
+    /// Checks the license's limit on peers. `used_after` is the number of trusted peers, including the local peer, if
+    /// the request is granted.
     pub fn check_nodes(&self, used_after: usize) -> Result<(), Refused> {
         check_limit("node", self.max_nodes(), used_after, Code::NodeLimitExceeded)
     }
-    /// Checks the service limit. `used_after` is the number of services in the cluster if the request is granted.
+    /// Checks the license's limit on services. `used_after` is the number of services in the cluster if the request is
+    /// granted.
     pub fn check_services(&self, used_after: usize) -> Result<(), Refused> {
         check_limit("service", self.max_services(), used_after, Code::ServiceLimitExceeded)
     }

@@ -17,7 +17,7 @@ impl TrustRoots {
     pub fn from_keys(keys: impl IntoIterator<Item = PublicKey>) -> Self {
         Self(keys.into_iter().map(|k| (key_id(&k), k)).collect())
     }
-    /// Returns the ids of the trusted keys, sorted.
+    /// Returns the ids of the vendor keys that may sign licenses, sorted.
     pub fn key_ids(&self) -> Vec<String> {
         self.0.keys().cloned().collect()
     }

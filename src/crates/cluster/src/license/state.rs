@@ -19,7 +19,7 @@ json_words! {
 }
 
 impl State {
-    /// Returns the state as it is written in a sentence, such as `read-only` in `license read-only`.
+    /// Returns the license state as it is written in a sentence, such as `read-only` in `license read-only`.
     pub fn spoken(self) -> &'static str {
         match self {
             State::GracePeriod => "in its grace period",
@@ -60,7 +60,8 @@ pub fn read_only_ends_at(expires_at: UnixTime) -> UnixTime {
     expires_at.plus(READ_ONLY_UNTIL_AFTER)
 }
 
-/// Returns the number of whole days until expiry, rounded down. The result is negative once the license has expired.
+/// Returns the number of whole days until the license expires, rounded down. The result is negative once the license
+/// has expired.
 pub fn days_left(expires_at: UnixTime, at: UnixTime) -> i64 {
     let day_ms = DAY.as_millis() as i64;
     (expires_at.as_ms() as i64 - at.as_ms() as i64).div_euclid(day_ms)

@@ -22,17 +22,18 @@ use std::{collections::BTreeMap, time::Duration};
 /// How long a peer honours a claim to the cluster lock that it has granted, while the claimant's lease record has not
 /// arrived. Gossip repairs a lost push within one heartbeat interval, which is at most 12 s.
 pub const ASKED_LIFETIME: Duration = Duration::from_secs(20);
-/// The minimum time to keep the record that says that an operator forcibly released a lease. It is also kept for as
-/// long as that lease's own record exists.
+/// The minimum time to keep the record that says that an operator forcibly released a lease on the cluster lock. It is
+/// also kept for as long as that lease's own record exists.
 pub const CLEARING_MEMORY: Duration = Duration::from_secs(60);
 
 /// A lease on the cluster lock that is currently held, or that a peer is trying to acquire.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ActiveLease {
     pub lease: Lease,
-    /// When the lease expires unless it is renewed.
+    /// When the lease on the cluster lock expires unless it is renewed.
     pub until: Mono,
-    /// Whether the lease has been granted by all healthy peers. Otherwise it is still being acquired.
+    /// Whether the lease on the cluster lock has been granted by all healthy peers. Otherwise it is still being
+    /// acquired.
     pub is_held: bool,
 }
 
@@ -47,12 +48,13 @@ pub struct Unsound;
 #[derive(Debug, Clone)]
 pub struct Lock {
     local: PeerId,
-    /// The lease that each peer holds or has claimed.
+    /// The lease on the cluster lock that each peer holds or is trying to acquire.
     leases: BTreeMap<PeerId, ActiveLease>,
-    /// The newest version of each peer's lease record, tombstones included. Older versions are ignored.
+    /// The newest version of each peer's record of its lease on the cluster lock, tombstones included. Older versions
+    /// are ignored.
     versions: BTreeMap<PeerId, u64>,
-    /// The tokens of the leases that an operator forcibly released, each with the time at which this agent learned of
-    /// that.
+    /// The tokens of the cluster lock leases that an operator forcibly released, each with the time at which this agent
+    /// learned of the release.
     cleared: BTreeMap<Digest, Mono>,
 }
 
@@ -61,8 +63,8 @@ impl Lock {
         Self { local, leases: BTreeMap::new(), versions: BTreeMap::new(), cleared: BTreeMap::new() }
     }
 
-    /// Updates the view from all `lock` records in the store, tombstones included. A new version of a lease record
-    /// restarts the lease's TTL.
+    /// Updates this agent's view of the cluster lock from all `lock` records in the store, tombstones included. A new
+    /// version of a lease record restarts the lease's TTL.
     pub fn handle_records(&mut self, records: &[Record], now: Mono) {
         let clearings = records.iter().filter_map(cleared_by);
         self.cleared = clearings.map(|token| (token, self.cleared.get(&token).copied().unwrap_or(now))).collect();
@@ -108,8 +110,8 @@ impl Lock {
         live.min_by_key(|known| (!known.is_held, known.lease.rank()))
     }
 
-    /// Allows a write if nobody has the lock or `token` is the holder's. Otherwise returns the lease that blocks the
-    /// write.
+    /// Allows an API write request if nobody has the cluster lock or `token` is the holder's lock token. Otherwise
+    /// returns the lease that blocks the request.
     pub fn check_write(&self, token: Option<Digest>, now: Mono) -> Result<(), Box<ActiveLease>> {
         match self.standing(now) {
             Some(standing) if Some(standing.lease.token) != token => Err(standing.clone().into()),
@@ -117,15 +119,16 @@ impl Lock {
         }
     }
 
-    /// Registers this agent's claim to the lock, which the driver must then send to every healthy peer.
+    /// Registers this agent's attempt to acquire the cluster lock. The caller must then send this claim to every
+    /// healthy peer.
     pub fn ask(&mut self, lease: Lease, now: Mono) -> Result<(), Box<ActiveLease>> {
         self.check_write(None, now)?;
         self.leases.insert(self.local, ActiveLease { lease, until: now + ASKED_LIFETIME, is_held: false });
         Ok(())
     }
 
-    /// Marks the claim with `token` as held after every healthy peer has granted it. If the claim has been lost, it
-    /// fails with the competing lease, if any.
+    /// Marks this agent's claim to the cluster lock with `token` as held, after every healthy peer has granted it. If
+    /// the claim has been lost, it fails with the competing lease, if any.
     pub fn hold(&mut self, token: Digest, now: Mono) -> Result<(), Option<Box<ActiveLease>>> {
         self.renewable(token, now)?;
         if let Some(own) = self.leases.get_mut(&self.local) {
@@ -134,8 +137,8 @@ impl Lock {
         Ok(())
     }
 
-    /// Returns this agent's lease with `token`, so that the caller can renew it by rewriting its record. If the lease
-    /// has been lost, this fails and returns the competing lease, if any.
+    /// Returns this agent's lease on the cluster lock with `token`, so that the caller can renew it by rewriting its
+    /// record. If the lease has been lost, this fails and returns the competing lease, if any.
     pub fn renewable(&self, token: Digest, now: Mono) -> Result<Lease, Option<Box<ActiveLease>>> {
         match self.standing(now) {
             Some(s) if s.lease.token == token && s.lease.holder_peer == self.local => Ok(s.lease.clone()),
@@ -175,7 +178,8 @@ impl Lock {
         Ok(LockReply::Granted)
     }
 
-    /// Ends the lease or claim that `holder` has under `token`, whatever its record says.
+    /// Ends the lease or pending claim on the cluster lock that peer `holder` has under `token`, whatever its `lock`
+    /// record says.
     pub fn end(&mut self, holder: PeerId, token: Digest) {
         if self.leases.get(&holder).is_some_and(|known| known.lease.token == token) {
             self.leases.remove(&holder);
@@ -203,7 +207,7 @@ impl Lock {
     }
 }
 
-/// Returns the lease in a record, if the lease is valid and belongs to the record's owner.
+/// Returns the cluster lock lease in a record, if the lease is valid and belongs to the record's owner.
 fn lease_of(record: &Record) -> Option<Lease> {
     match record.body_as().ok().filter(|_| !record.deleted && record.key.id == LEASE_ID)? {
         LockBody::Lease(lease) if lease.holder_peer == record.key.owner && lease.is_sound() => Some(lease),

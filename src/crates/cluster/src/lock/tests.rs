@@ -105,7 +105,8 @@ fn the_smaller_rank_wins_between_simultaneous_claims_in_any_order() {
     }
 }
 
-/// Such a claim can come from an agent that was offline, has a slow clock and does not know about the lease.
+/// A held cluster lock is not lost to a claim that would otherwise take precedence. Such a claim can come from an agent
+/// that was offline, has a slow clock and does not know about the lease.
 #[test]
 fn a_held_lease_beats_a_claim_of_smaller_rank() {
     let (mut holder, mut third) = (Lock::new(peer(1)), Lock::new(peer(3)));
@@ -174,7 +175,8 @@ fn a_restart_ends_the_agents_own_lease_and_keeps_other_leases() {
     assert_eq!(a.standing(at(60_000)), None);
 }
 
-/// The state of the lease's record does not matter. If the record is written afterwards, it is deleted again.
+/// Ending this agent's lease on the cluster lock takes effect whatever the lease's record says. If the record is
+/// written afterwards, it is deleted again.
 #[test]
 fn ending_a_local_claim_or_lease_takes_effect_immediately() {
     let mut a = Lock::new(peer(1));
@@ -219,7 +221,8 @@ fn invalid_claims_change_nothing() {
     assert!(a.check_write(None, at(20_000)).is_ok(), "a claim without a record expires");
 }
 
-/// The two claimants can reach only the third peer, because their clocks are too far apart for signed requests.
+/// The two agents that claim the cluster lock can reach only the third peer, because their clocks are too far apart for
+/// signed requests.
 #[test]
 fn a_common_third_peer_grants_one_lease_at_a_time() {
     let mut third = Lock::new(peer(3));
@@ -266,7 +269,7 @@ fn a_renewal_written_after_expiry_has_no_effect() {
 /// round.
 const OVERLAP_AFTER_HEALING: Duration = Duration::from_secs(15);
 const ROUND: Duration = Duration::from_secs(10);
-/// These timings mirror those in `node/cluster/lock.rs`.
+/// The timings of the cluster lock in this simulation. They mirror those in `node/cluster/lock.rs`.
 const RETRY: Duration = Duration::from_millis(200);
 const CLAIM_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -283,7 +286,7 @@ enum Action {
         nth: usize,
     },
     Round(usize),
-    /// Resends the agent's claim to the peers that have not granted it.
+    /// Resends the agent's claim to the cluster lock to the peers that have not granted it.
     Pump(usize),
     Renew(usize),
     Claim(usize),
@@ -301,9 +304,9 @@ struct Agent {
     skew: Duration,
     /// When this agent last heard from each other agent.
     heard: Vec<Mono>,
-    /// The agent's pending claim, the peers that have granted it, and its deadline.
+    /// The agent's pending claim to the cluster lock, the peers that have granted it, and its deadline.
     claim: Option<(Lease, BTreeSet<PeerId>, Mono)>,
-    /// The token of the lease that the agent's client believes it holds, and the number of renewals left.
+    /// The token of the cluster lock lease that the agent's client believes it holds, and the number of renewals left.
     client: Option<(Digest, u32)>,
 }
 
@@ -544,7 +547,7 @@ impl World {
         }
     }
 
-    /// Makes the client renew its lease, release it, or disappear.
+    /// Makes the simulated client renew its lease on the cluster lock, release it, or disappear.
     fn renew(&mut self, n: usize) {
         let Some((token, left)) = self.agents[n].client else { return };
         match (self.agents[n].machine.renewable(token, self.now), left) {

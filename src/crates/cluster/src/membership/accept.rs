@@ -14,8 +14,8 @@ use std::{collections::BTreeSet, time::Duration};
 
 /// How often an agent checks whether the vouchers that it issued are past half their lifetime and need renewal.
 pub const VOUCHER_CHECK_INTERVAL: Duration = Duration::from_secs(60 * 60);
-/// The limit on vouchers renewed in one check. The rest wait for the next check; half a voucher's lifetime spans 84
-/// checks.
+/// The limit on vouchers that an agent renews in one periodic check. The rest wait for the next check; half a voucher's
+/// lifetime spans 84 checks.
 const RENEWED_AT_ONCE_MAX: usize = 64;
 
 /// A peer that has passed a handshake and is ready to be stored.
@@ -207,9 +207,9 @@ pub fn discovered<L: Ledger>(
     Ok(Some((peer, endpoints)))
 }
 
-/// Forgets candidates whose vouchers have all been withdrawn, have expired, or come from peers that are no longer
-/// trusted. If other peers vouch for the same id with a different key, that key now applies. Returns the peers and
-/// endpoints to try a handshake with, as [`discovered`] does.
+/// Forgets the peers that are known only from vouchers, if those have all been withdrawn, have expired, or come from
+/// peers that are no longer trusted. If other peers vouch for the same id with a different key, that key now applies.
+/// Returns the peers and endpoints to try a handshake with, as [`discovered`] does.
 pub fn forget_unvouched<L: Ledger>(
     ledger: &L,
     own: Own<'_>,

@@ -10,11 +10,12 @@ use std::{collections::BTreeSet, net::IpAddr, num::NonZeroU16};
 /// failed connection attempt.
 const STALE_ENDPOINTS_MAX: usize = 2;
 
-/// The saved state about this host's addresses.
+/// This host's current and former IP addresses and its API port, which are saved to detect an address change across a
+/// restart.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct AddressHistory {
-    /// The host's current addresses, plus former addresses that an endpoint still lists.
+    /// The host's current addresses, plus former addresses that are still among this agent's advertised endpoints.
     addresses: BTreeSet<IpAddr>,
     /// The API port that the agent used when it last wrote its `peer` record.
     api_port: Option<NonZeroU16>,
@@ -26,8 +27,8 @@ pub struct HostAddresses {
     /// The host's addresses that other hosts may be able to reach.
     pub addresses: BTreeSet<IpAddr>,
     pub api_port: NonZeroU16,
-    /// The source addresses that the host uses to reach its peers. They are needed only if it [has
-    /// moved](Places::has_moved).
+    /// The source addresses that the host uses to reach its peers. They are needed only if its advertised endpoints
+    /// [are out of date](Places::has_moved).
     pub towards_peers: Vec<IpAddr>,
 }
 
@@ -85,7 +86,8 @@ impl AddressHistory {
     }
 }
 
-/// Updates this agent's `peer` record to the host's current addresses, and returns the state to save.
+/// Updates the endpoints in this agent's `peer` record to the host's current addresses, and returns the address history
+/// that the caller must save.
 pub fn follow_host<L: Ledger>(
     ledger: &L,
     own: Own<'_>,

@@ -89,7 +89,8 @@ pub fn approve_key<L: Ledger>(
     ledger.put_own(author, kind::APPROVAL, &key.to_string(), &body).map(drop)
 }
 
-/// Deletes the approval of `key`, if there is one, because it was used or withdrawn.
+/// Deletes the approval that lets the host with the public key `key` join, if there is one, because it was used or
+/// withdrawn.
 pub fn end_approval<L: Ledger>(ledger: &L, author: &Author, key: PublicKey) -> Result<(), L::Error> {
     let record = RecordKey { kind: kind::APPROVAL.into(), id: key.to_string(), owner: author.peer_id };
     if ledger.record(&record)?.is_some_and(|held| !held.deleted) {
@@ -107,7 +108,7 @@ pub(super) fn expire_approvals<L: Ledger>(ledger: &L, author: &Author, now: Unix
     expired.try_for_each(|approval| end_approval(ledger, author, approval.public_key))
 }
 
-/// Returns the keys that this agent has approved to join, each with the reason.
+/// Returns the public keys of the hosts that this agent has approved to join the cluster, each with the reason.
 pub(super) fn approved_keys<L: LedgerView>(ledger: &L, own: PeerId) -> Result<Vec<(PublicKey, Ground)>, L::Error> {
     let ground = |approval: &ApprovalBody| if approval.is_invited { Ground::Invitation } else { Ground::Approval };
     Ok(own_approvals(ledger, own)?.iter().map(|approval| (approval.public_key, ground(approval))).collect())

@@ -47,8 +47,8 @@ impl PeerSchedule {
         true
     }
 
-    /// Retries a failed attempt once the backoff has elapsed. Otherwise a long fault, or a record that reached the
-    /// other peer late, could keep two peers from ever trusting each other.
+    /// Retries a failed automatic handshake once the backoff has elapsed. Otherwise a long fault, or a record that
+    /// reached the other peer late, could keep two peers from ever trusting each other.
     fn try_again(&mut self, now: Mono) {
         if let Attempt::Ended { failed: true, called, .. } = &self.attempt {
             let called = called.clone();
@@ -214,7 +214,7 @@ impl Attempts {
         };
     }
 
-    /// Drops the state of peers that are no longer known.
+    /// Drops the handshake schedule and backoff of peers that are no longer known.
     pub fn retain(&mut self, is_known: impl Fn(PeerId) -> bool) {
         self.by_peer.retain(|peer, _| is_known(*peer));
     }

@@ -12,14 +12,15 @@ use arctic_core::{
 pub struct BootstrapNames {
     /// The name that the peer gives itself.
     pub name: String,
-    /// The description of the first credential.
+    /// The description of the first credential, which the bootstrap creates.
     pub description: String,
 }
 
 /// The settings that a peer publishes in its `peer` record.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct OwnSettings {
-    /// The configured endpoints in order of preference. The list is empty if none is configured.
+    /// The endpoints that this agent is configured to advertise, in order of preference. The list is empty if none is
+    /// configured.
     pub endpoints: Vec<Endpoint>,
     pub data_ports: DataPorts,
     pub api_access: ApiAccess,
@@ -34,8 +35,8 @@ pub struct BootstrapRecords {
 }
 
 impl BootstrapRecords {
-    /// Builds the initial records with a new cluster id and client id. `secret` is the client secret that the operator
-    /// is shown.
+    /// Builds a peer's initial records at bootstrap, with a new cluster id and client id. `secret` is the client secret
+    /// that the operator is shown.
     pub fn new(
         author: &Author,
         words: BootstrapNames,
@@ -78,7 +79,8 @@ impl BootstrapRecords {
         }
     }
 
-    /// Writes the initial records to the ledger. The caller must have checked that no cluster exists yet.
+    /// Writes a peer's initial records to the ledger at bootstrap. The caller must have checked that no cluster exists
+    /// yet.
     pub fn write<L: Ledger>(&self, ledger: &L, author: &Author) -> Result<(), L::Error> {
         let (peer, cluster) = (&self.peer, &self.cluster);
         ledger.set_cluster(&ClusterFacts {

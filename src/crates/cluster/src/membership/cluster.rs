@@ -25,7 +25,7 @@ pub const LATER_IDS_MAX: usize = 64;
 pub struct ClusterFacts {
     pub cluster_id: ClusterId,
     pub created_at: UnixTime,
-    /// The ids of clusters that were merged into this cluster. Tokens issued under them still work.
+    /// The ids of clusters that were merged into this cluster. Access tokens issued under them still work.
     pub aliases: Vec<ClusterId>,
 }
 
@@ -43,7 +43,8 @@ pub fn merge_records<L: Ledger>(ledger: &L, author: &Author, records: &[Record])
     take_ids(ledger, author, &met)
 }
 
-/// Adds `met` to the ids of the local cluster. The smallest id becomes the cluster id, and the others become aliases.
+/// Merges the cluster id `met` into the ids of the local cluster. The smallest id becomes the cluster id, and the
+/// others become aliases.
 pub(super) fn take_ids<L: Ledger>(ledger: &L, author: &Author, met: &BTreeSet<ClusterId>) -> Result<(), L::Error> {
     let Some(facts) = ledger.cluster()? else { return Ok(()) };
     let winner = met.first().map_or(facts.cluster_id, |smallest| facts.cluster_id.min(*smallest));

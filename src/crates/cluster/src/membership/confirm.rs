@@ -13,12 +13,14 @@ use serde::{Deserialize, Serialize};
 /// there is no record of those that the service assigned before its deletion.
 const ROUTE_IDS_SKIPPED: u32 = 1000;
 
-/// An unconfirmed change to services, with the saved state that is restored if its deadline passes.
+/// A change to services that is reverted unless the operator confirms it by a deadline, with the saved state to
+/// restore.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PendingConfirm {
-    /// The id of the unconfirmed change, which is the same on every peer that the change affects.
+    /// The id of a change to services that is reverted unless it is confirmed. The id is the same on every peer that
+    /// the change affects.
     pub id: String,
-    /// The credential that made the change, or `None` for the recovery token.
+    /// The credential that made the unconfirmed change to services, or `None` if the recovery token was used.
     pub client_id: Option<ClientId>,
     pub created_at: UnixTime,
     pub deadline: UnixTime,
@@ -28,7 +30,7 @@ pub struct PendingConfirm {
 /// The state of one service before an unconfirmed change, which is saved so that the change can be reverted.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Kept {
-    /// The id or name by which the request referred to the service.
+    /// The service id or name that the request for the unconfirmed change used.
     pub named: String,
     /// The service as it was before the unconfirmed change, or `None` if no service had this name.
     pub was: Option<KeptService>,

@@ -25,7 +25,7 @@ pub struct Own<'a> {
     pub endpoints_are_set: bool,
 }
 
-/// The local agent's state for a handshake.
+/// This agent's identity, license and known peers, against which a handshake is checked.
 pub struct HandshakeContext {
     pub local: Local,
     pub held: KnownPeers,
@@ -74,7 +74,8 @@ fn claims(document: &LicenseDocument) -> PeerLicense {
     }
 }
 
-/// Reads the local state for a handshake from the ledger. Returns `None` before bootstrap.
+/// Reads from the ledger what a handshake needs to know about this agent and its known peers. Returns `None` before
+/// bootstrap.
 pub fn handshake_context<L: LedgerView>(ledger: &L, own: Own<'_>) -> Result<Option<HandshakeContext>, L::Error> {
     let Own { author, entitlement, api_port, .. } = own;
     let key = RecordKey { kind: kind::PEER.into(), id: author.peer_id.to_string(), owner: author.peer_id };

@@ -54,7 +54,7 @@ pub enum Put {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PeerRow {
     pub peer_id: PeerId,
-    /// The peer's key, as learned from a handshake or a voucher.
+    /// The peer's public key, as learned from a handshake or a voucher.
     pub public_key: PublicKey,
     /// Whether a handshake with the peer has succeeded and the peer is not revoked.
     pub trusted: bool,
@@ -72,7 +72,7 @@ pub struct PeerRow {
 }
 
 impl PeerRow {
-    /// Creates the row of a peer that has just completed a handshake.
+    /// Creates the ledger's entry for a peer that has just completed a handshake.
     pub fn trusted(peer_id: PeerId, public_key: PublicKey, endpoints: Vec<Endpoint>, created_at: UnixTime) -> Self {
         Self {
             peer_id,
@@ -97,7 +97,8 @@ impl PeerRow {
         RecordKey { kind: kind::PEER.into(), id: self.peer_id.to_string(), owner: self.peer_id }
     }
 
-    /// Sets `body` from the peer's `peer` record, if a live record is given.
+    /// Copies the body of the peer's signed `peer` record into its ledger entry, if the given record is not a
+    /// tombstone.
     pub fn with_record(mut self, record: Option<&Record>) -> Self {
         self.body = record.filter(|r| !r.deleted).and_then(|r| r.body_as().ok());
         self
@@ -137,7 +138,7 @@ pub trait LedgerView {
     }
     /// Returns every record, including tombstones.
     fn all_records(&self) -> Result<Vec<Record>, Self::Error>;
-    /// Returns the records of `owner` with a version above `version`, including tombstones, oldest first.
+    /// Returns the records of peer `owner` with a version above `version`, including tombstones, oldest first.
     fn records_since(&self, owner: PeerId, version: u64) -> Result<Vec<Record>, Self::Error>;
     /// Returns the cluster that this peer belongs to, or `None` before bootstrap.
     fn cluster(&self) -> Result<Option<ClusterFacts>, Self::Error>;
@@ -196,7 +197,7 @@ pub trait LedgerView {
         self.services_among(self.records_of(kind::SERVICE)?)
     }
 
-    /// Returns the live services among `records`, in the same order.
+    /// Returns the services in `records` that have not been deleted, in the same order.
     fn services_among(&self, mut records: Vec<Record>) -> Result<Vec<Service>, Self::Error> {
         let counted = self.owners_that_count(records.iter().map(|r| r.key.owner))?;
         records.retain(|r| counted.contains(&r.key.owner));
@@ -222,9 +223,10 @@ pub trait LedgerView {
 
 /// Write access to the ledger within one transaction. Reads see earlier writes, and an error rolls back all writes.
 pub trait Ledger: LedgerView {
-    /// Inserts or replaces a peer's row. A known peer keeps its local name and QoS setting.
+    /// Inserts or replaces a peer's entry in the ledger. A known peer keeps its local name and its QoS setting, which
+    /// says whether bandwidth limits apply to traffic with it.
     fn put_peer(&self, row: &PeerRow) -> Result<(), Self::Error>;
-    /// Deletes a peer's row, including its trust, key and local name.
+    /// Deletes a peer's entry from the ledger, including its trust, public key and local name.
     fn forget_peer(&self, id: PeerId) -> Result<(), Self::Error>;
     /// Stores a record, overwriting any record with the same key regardless of version.
     fn put_record(&self, record: &Record, origin: Origin) -> Result<(), Self::Error>;

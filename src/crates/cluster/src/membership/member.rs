@@ -182,8 +182,8 @@ impl Member {
         Ok(vec![if revocations.is_empty() { FollowUp::Unknown(peer) } else { FollowUp::Trust(revocations) }])
     }
 
-    /// Runs periodic maintenance: renews this agent's vouchers, drops expired approvals and candidates without a
-    /// voucher (cluster.md §4), and trims tombstones. Call it every
+    /// Runs periodic maintenance: renews this agent's vouchers, drops expired approvals to join and untrusted peers
+    /// that no longer have a voucher (cluster.md §4), and garbage-collects tombstones. Call it every
     /// [`VOUCHER_CHECK_INTERVAL`](super::VOUCHER_CHECK_INTERVAL).
     pub fn tend_records<L: Ledger>(ledger: &L, own: Own<'_>, now: UnixTime) -> Result<Vec<FollowUp>, L::Error> {
         let count = renew_vouchers(ledger, own, now)?;
@@ -197,7 +197,8 @@ impl Member {
 }
 
 impl Member {
-    /// Builds the in-memory state from the ledger. The argument `facts` comes from the function [`facts`].
+    /// Builds the gossip state machine and the handshake schedule from the ledger. The argument `facts` is what this
+    /// agent's heartbeats say about it, and comes from the function [`facts`].
     pub fn start<L: LedgerView>(
         ledger: &L,
         author: &Author,
@@ -337,7 +338,8 @@ fn end_of_trust<L: Ledger>(ledger: &L, own: Own<'_>, now: UnixTime) -> Result<Ve
     Ok(steps)
 }
 
-/// Forgets the candidates that no trusted peer vouches for any longer, and returns the follow-up actions.
+/// Forgets the untrusted peers that no trusted peer vouches for any longer, and returns the actions to run after the
+/// commit.
 fn forget_unvouched_candidates<L: Ledger>(ledger: &L, own: Own<'_>, now: UnixTime) -> Result<Vec<FollowUp>, L::Error> {
     let met = forget_unvouched(ledger, own, now)?;
     let met = met.into_iter().map(|(peer, endpoints)| FollowUp::Vouched(peer, endpoints));

@@ -67,7 +67,7 @@ fn own_floor<L: Ledger>(ledger: &L, author: &Author) -> Result<Option<(FloorBody
     Ok(Some((floor, !ledger.taken_of(author.peer_id)?.contains(&key))))
 }
 
-/// Raises this peer's floor to garbage-collect its oldest tombstones if it has too many.
+/// Garbage-collects this peer's oldest tombstones if it has too many, by raising the version in its `floor` record.
 pub fn trim_tombstones<L: Ledger>(ledger: &L, author: &Author) -> Result<(), L::Error> {
     if ledger.is_contested()? {
         return Ok(());

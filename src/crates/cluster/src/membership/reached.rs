@@ -21,7 +21,7 @@ pub enum Detour {
 #[derive(Debug, Clone)]
 struct ReachedEndpoint {
     endpoint: Endpoint,
-    /// When the peer started responding at this endpoint.
+    /// When the peer started responding at the endpoint that currently works.
     since: Mono,
     round_trip: Duration,
 }
@@ -99,7 +99,7 @@ impl Reached {
         }
     }
 
-    /// Drops all state about a peer that was removed.
+    /// Forgets at which endpoint or over which indirect path a removed peer responded.
     pub fn forget(&mut self, peer: PeerId) {
         self.by_peer.remove(&peer);
         self.silent.remove(&peer);

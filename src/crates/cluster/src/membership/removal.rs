@@ -19,7 +19,7 @@ const GROUNDS_MAX: usize = 8;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Departure {
     pub announcement: Deactivation,
-    /// The peer's revocation of itself, which carries the announcement to the other peers.
+    /// The record in which a leaving peer revokes itself. It announces the departure to the other peers.
     pub revocation: Record,
     /// The records that a leaving peer sends in its last message: its revocation, then as many of its services as fit,
     /// live and newest first. The other peers keep listing these services, and cannot fetch them from this peer later.
@@ -191,8 +191,8 @@ fn drop_target<L: Ledger>(
     Ok(())
 }
 
-/// Cleans up after removed or departed peers that `records` refer to: drops them as targets, withdraws this agent's
-/// vouchers for them, and forgets them.
+/// Cleans up after removed or departed peers that `records` refer to: drops them as target peers of this agent's
+/// services, withdraws this agent's vouchers for them, and forgets them.
 ///
 /// This is needed because services and vouchers from a lost database can return after the removal is already known.
 /// Trusted peers are left to [`peer_was_revoked`]; the gossip state machine emits no event for an untrusted peer.

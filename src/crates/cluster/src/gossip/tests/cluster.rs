@@ -12,7 +12,8 @@ use arctic_core::{
 use serde_json::json;
 use std::time::Duration;
 
-/// The time allowed for convergence: six heartbeat rounds plus twice the silence limit (simulation.md S10).
+/// The time allowed for all simulated peers to reach the same state: six heartbeat rounds plus twice the time after
+/// which a silent peer is unhealthy (simulation.md S10).
 const CONVERGENCE_BOUND: Duration = Duration::from_secs(6 * HEARTBEAT_INTERVAL.as_secs() + 2 * SILENCE_LIMIT.as_secs());
 
 /// Runs two minutes of random writes and partitions, then stops all faults.

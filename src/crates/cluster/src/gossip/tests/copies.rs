@@ -27,7 +27,7 @@ struct Scene {
 }
 
 impl Scene {
-    /// Creates a scene in which the local peer has accepted the instance "old" of the other peer.
+    /// Creates a test setup in which the local peer has accepted the agent instance "old" as the other peer.
     fn new() -> Self {
         let [local, peer] = [1, 2].map(Identity::numbered);
         let gossip = machine(&local, vec![], &[&peer]);
@@ -47,7 +47,8 @@ impl Scene {
         self.gossip.handle_request(self.peer.id, &Request::Heartbeat(heartbeat), self.now)
     }
 
-    /// Responds to the pending heartbeat as this instance. Returns false if no heartbeat is pending.
+    /// Responds to the pending heartbeat as the given agent instance of the other peer. Returns false if no heartbeat
+    /// is pending.
     fn answer(&mut self, instance: &str, starts: u64) -> bool {
         let calls: Vec<_> = std::iter::from_fn(|| self.gossip.poll_transmit()).collect();
         let is_out = calls.iter().any(|t| t.request.op() == Op::Heartbeat);
@@ -58,7 +59,7 @@ impl Scene {
         is_out
     }
 
-    /// Sends the shutdown notice of this instance.
+    /// Sends the heartbeat with which the given agent instance announces its shutdown.
     fn say_stopping(&mut self, instance: &str, starts: u64) -> Result<Reply, Reject> {
         let heartbeat = beat(&self.peer, copy(instance, starts), &self.gossip, &self.local);
         let last = Request::Heartbeat(Heartbeat { stopping: true, ..heartbeat });
@@ -91,7 +92,7 @@ fn accepts_a_restarted_peer_after_one_heartbeat() {
     assert!(!scene.gossip.peer_view(scene.peer.id).unwrap().has_two_copies);
 }
 
-/// Covers invariant C4 and simulation scenario 18.
+/// Two running agents with one identity are reported (invariant C4 and scenario 18 of simulation.md).
 #[test]
 fn rejects_and_reports_a_second_instance_and_keeps_the_first() {
     let mut scene = Scene::new();

@@ -31,7 +31,7 @@ struct Fleet {
     loss_percent: u64,
     latency_ms: u64,
     dead: BTreeSet<usize>,
-    /// The index at which the peers are partitioned into two groups.
+    /// The position in the list of simulated peers at which a network partition splits them into two groups.
     split_at: Option<usize>,
     /// Each time that a peer was marked unhealthy, as (observer, subject, time).
     marked_unhealthy: Vec<(usize, PeerId, Mono)>,
@@ -235,7 +235,8 @@ fn forwarded_liveness_detects_a_dead_peer_everywhere_without_false_alarms() {
     );
 }
 
-/// Checks simulation.md N2 in a cluster that is too large for heartbeats to every peer.
+/// A network partition heals in time (simulation.md N2), even in a cluster that is too large for heartbeats to every
+/// peer.
 #[test]
 fn a_partition_of_a_large_cluster_heals_automatically() {
     let mut fleet = Fleet::new(60, 3);

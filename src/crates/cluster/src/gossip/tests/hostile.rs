@@ -12,7 +12,7 @@ use arctic_core::{
 use serde_json::json;
 use std::time::Duration;
 
-/// These limits mirror the constants in `quota.rs`.
+/// The gossip rate limits that these tests expect. They mirror the constants in `quota.rs`.
 const OWNER_BURST: u64 = 16_384;
 const OWNER_PER_SECOND: usize = 100;
 const FORGERIES_BURST: usize = 256;
@@ -28,7 +28,7 @@ fn give(gossip: &mut Gossip, from: &Identity, records: Vec<Record>, now: Mono) -
     dropped
 }
 
-/// Covers invariant N8 of simulation.md.
+/// A peer that floods the cluster with records does not delay the records of other peers (simulation.md N8).
 #[test]
 fn rate_limits_a_flooding_owner_without_delaying_other_owners() {
     let [local, hostile, honest] = [1, 2, 3].map(Identity::numbered);

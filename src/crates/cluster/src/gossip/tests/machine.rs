@@ -1,5 +1,6 @@
-//! Runs random histories against a model of what each peer knows. It checks invariants G2-G5, R1 and R4 after each
-//! step, and convergence at the end.
+//! A model test of gossip, which runs random histories against a model of what each peer knows. After each step, it
+//! checks that records merge correctly and that deleted records and removed peers stay gone (invariants G2-G5, R1 and
+//! R4). At the end, it checks convergence.
 
 use super::network::{Faults, Network, Node, Snapshot};
 use crate::gossip::{HEARTBEAT_INTERVAL, RevocationStatus, Revocations};
@@ -248,7 +249,8 @@ impl World {
         self.network.nodes.iter().filter(is_self_excluded).map(|n| n.who.id).collect()
     }
 
-    /// Returns, for each node that was not removed, the record heads on which all such nodes must finally agree.
+    /// Returns, for each node that was not removed, the version and content hash of each record on which all such nodes
+    /// must finally agree.
     fn shared(&self) -> Vec<(PeerId, BTreeMap<RecordKey, RecordHead>)> {
         let apart = self.self_excluded();
         let of = |node: &Node| {

@@ -76,8 +76,8 @@ proptest! {
         prop_assert_eq!(joined(ab.clone(), &b).digests(), ab.digests());
     }
 
-    /// This includes removals: a removed owner's records are dropped whether they arrive before or after its
-    /// revocation.
+    /// The arrival order of records does not matter even if a peer is removed: its records are dropped whether they
+    /// arrive before or after its revocation.
     #[test]
     fn the_arrival_order_of_records_does_not_affect_the_result(
         records in prop::collection::vec(any_record_or_revocation(), 1..14),

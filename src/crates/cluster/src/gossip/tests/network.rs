@@ -118,7 +118,7 @@ enum Arrival {
 pub struct Node {
     pub who: Identity,
     pub gossip: Gossip,
-    /// The records that the driver has committed, as the real store would hold them.
+    /// The records that a simulated node has committed, as the real store would hold them.
     pub store: BTreeMap<RecordKey, Record>,
     pub trusted: BTreeMap<PeerId, PublicKey>,
     pub version: u64,
@@ -397,7 +397,7 @@ impl Network {
         }
     }
 
-    /// Acts as the driver of one node: commits its events and sends its requests.
+    /// Commits the gossip events of one simulated node and sends its requests, as the real agent would.
     fn flush(&mut self, node: usize) {
         while let Some(event) = self.nodes[node].gossip.poll_event() {
             self.trace.push(format!("{:?} {node} {event:?}", self.now));

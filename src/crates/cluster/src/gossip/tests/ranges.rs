@@ -1,4 +1,5 @@
-//! Tests that digest tries and range comparisons converge, and how much traffic they need.
+//! Tests that gossip's Merkle tries and comparisons of record ranges bring two peers into sync, and how much traffic
+//! they need.
 
 use super::network::{Identity, facts, machine};
 use crate::gossip::{
@@ -18,7 +19,7 @@ use proptest::prelude::*;
 use serde_json::json;
 use std::time::Duration;
 
-/// The number of requests and bytes in one exchange.
+/// The number of requests and bytes in one gossip exchange between two peers.
 #[derive(Debug, Default, Clone, Copy)]
 struct Tally {
     calls: usize,
@@ -108,7 +109,8 @@ fn services(count: u64) -> Vec<Record> {
     (0..count).map(record).collect()
 }
 
-/// Covers invariant N3 of simulation.md.
+/// Checks the bytes of a gossip exchange in which no record differs, and in which one record differs (simulation.md
+/// N3).
 #[test]
 fn an_in_sync_exchange_has_constant_cost_and_one_difference_adds_little() {
     let extra_record = Identity::numbered(3).service("news", 900_000);
@@ -133,7 +135,8 @@ fn an_in_sync_exchange_has_constant_cost_and_one_difference_adds_little() {
     assert_eq!(costs[0], costs[1]);
 }
 
-/// Covers invariant N4 of simulation.md at a small scale, because every record's signature is verified.
+/// Checks the bytes that a new peer needs to receive all records (simulation.md N4). The scale is small, because every
+/// record's signature is verified.
 #[test]
 fn an_empty_peer_receives_all_records_with_little_overhead() {
     let owner = Identity::numbered(3);

@@ -85,7 +85,8 @@ fn drops_and_counts_bad_records_and_keeps_the_rest_of_the_message() {
     assert!(gossip.record(&good.key).is_some());
 }
 
-/// Other peers receive the record after the usual delay, and in a large cluster through forwarding.
+/// A record that a client waits for is pushed to that client's peer immediately. Other peers receive it after the usual
+/// delay, and in a large cluster through forwarding.
 #[test]
 fn pushes_an_awaited_record_to_the_waiting_peer_immediately() {
     let c = cast();
@@ -117,7 +118,7 @@ fn an_unreadable_record_does_not_invalidate_its_message() {
     assert!(gossip.record(&good.key).is_some());
 }
 
-/// Covers invariants G3 and G4.
+/// A record's version never decreases, and only its owner can raise it (invariants G3 and G4).
 #[test]
 fn only_the_owner_can_raise_a_records_version_and_it_never_decreases() {
     let c = cast();
@@ -135,7 +136,7 @@ fn only_the_owner_can_raise_a_records_version_and_it_never_decreases() {
     assert_eq!(give(&mut gossip, &c.a, vec![held]), (0, vec![]), "an older record does not replace a tombstone");
 }
 
-/// Covers invariant G5.
+/// Of two records with the same version, the one with the larger hash wins (invariant G5).
 #[test]
 fn the_larger_hash_wins_between_equal_versions_and_the_conflict_is_counted() {
     let c = cast();
@@ -218,7 +219,7 @@ fn unknown_kinds_are_kept_and_relayed() {
     assert_eq!(records, vec![record].into());
 }
 
-/// Covers invariant R4.
+/// Only an operator's readmission brings back a removed peer (invariant R4).
 #[test]
 fn a_revocation_ends_trust_and_drops_records_until_a_readmission_cancels_it() {
     let c = cast();
@@ -459,7 +460,8 @@ fn hostile_request() -> impl Strategy<Value = (bool, Request)> {
     ]
 }
 
-/// Returns a state machine that has a pending request to compare services with peer `a`. The request is a single leaf.
+/// Returns a gossip state machine that has a pending request to compare service records with peer `a`. The request
+/// covers a single leaf of the Merkle trie.
 fn comparing(c: &Cast) -> Gossip {
     let mut gossip = c.machine();
     gossip.handle_timeout(Mono::from_ms(1000));
@@ -501,7 +503,7 @@ fn rejects_a_response_about_other_ranges_without_changing_state() {
     assert!(gossip.record(&service.key).is_some());
 }
 
-/// A comparison terminates whatever the other peer responds.
+/// A gossip comparison of records terminates whatever the other peer responds.
 #[test]
 fn abandons_a_comparison_that_makes_no_progress() {
     let c = cast();

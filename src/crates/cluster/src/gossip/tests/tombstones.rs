@@ -49,7 +49,7 @@ impl Network {
     }
 }
 
-/// Covers invariant R1.
+/// A deleted record never reappears, even if a peer was offline for years (invariant R1).
 #[test]
 fn a_peer_that_returns_after_years_does_not_resurrect_deleted_records() {
     for seed in 0..4 {
@@ -81,7 +81,8 @@ fn a_peer_that_returns_after_years_does_not_resurrect_deleted_records() {
     }
 }
 
-/// Covers simulation faults 22 and 23.
+/// A peer that lost its database gets its records back from other peers, except those that it had deleted (faults 22
+/// and 23 of simulation.md).
 #[test]
 fn an_owner_that_lost_its_database_recovers_its_records_except_deleted_ones() {
     for (seed, is_wiped) in [(0, false), (0, true), (1, false), (1, true)] {

@@ -46,14 +46,15 @@ impl LicenseFallback {
 }
 
 impl Initiator {
-    /// Allows sending the license to an agent of an older release whose key is pinned or which is on a private network.
+    /// Lets the handshake send the secret license itself to an agent of an older release, if the operator pinned that
+    /// agent's key or the agent is on a private network.
     pub fn with_license_fallback(mut self, is_allowed: bool) -> Self {
         self.fallback.may_reveal_license = is_allowed;
         self
     }
 
-    /// Sets whether the endpoint of the pending request is on a private network. The driver must report this, because
-    /// only it can resolve names.
+    /// Sets whether the endpoint of the pending handshake request is on a private network. The caller must report this,
+    /// because only it can resolve names.
     pub fn set_private_network(&mut self, is_private: bool) {
         self.fallback.is_private_network = is_private;
     }

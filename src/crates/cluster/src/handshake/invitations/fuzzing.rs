@@ -2,8 +2,8 @@
 
 use super::{Invitation, Redeem, SigningKey, id_of, mac_of, proof_of, request_transcript};
 
-/// Makes a request pass authentication. A signed request is signed again with `key`, and an unsigned request stays
-/// unsigned.
+/// Makes a fuzzed request to redeem an invitation pass authentication. A signed request is signed again with `key`, and
+/// an unsigned request stays unsigned.
 pub fn authenticate(ask: &mut Redeem, invitation: &Invitation, key: &SigningKey) {
     if ask.signature.is_some() {
         ask.public_key = key.public();

@@ -7,7 +7,7 @@ use arctic_core::wire::handshake::{Challenge, ENDPOINTS_MAX, InitResponse};
 use proptest::prelude::*;
 use std::net::{Ipv4Addr, Ipv6Addr};
 
-/// Builds step 1 for an untrusted host. Nothing in the message is expensive to generate.
+/// Builds the handshake's `init` request for an untrusted host. Nothing in the message is expensive to generate.
 fn stranger_init(world: &World, rng: &mut Rng) -> Init {
     Init {
         protocol: handshake::PROTOCOL,
@@ -145,7 +145,8 @@ fn untrusted_hosts_cannot_evict_the_session_of_a_trusted_id() {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(24))]
 
-    /// A trusted peer succeeds on its first attempt, whatever untrusted hosts send before and between its two requests.
+    /// A trusted peer's handshake succeeds on its first attempt, whatever untrusted hosts send before and between its
+    /// two requests.
     #[test]
     fn a_trusted_peer_gets_through_any_flood_from_untrusted_hosts(
         seed in any::<[u8; 32]>(),

@@ -7,7 +7,7 @@ use arctic_core::wire::record::RecordKey;
 use proptest::prelude::*;
 use std::{cell::RefCell, rc::Rc};
 
-/// Runs a handshake from agent 0 to agent 1 until step 2 has been built, without delivering that step.
+/// Runs a handshake from agent 0 to agent 1 until the `finish` request has been built, without delivering that request.
 pub fn exchange(world: &mut World) -> (Init, InitResponse, Finish, Initiator) {
     let mut machine = Initiator::new(world.target(1), world.now);
     let mut init = None;
@@ -120,7 +120,7 @@ fn the_table_of_fields_is_complete() {
 }
 
 /// Runs a handshake in which one field of one message is changed, and fails if that leads to trust. The responder may
-/// store the initiator only if the change is in step 2r, which follows its consent.
+/// store the initiator only if the change is in the final response, which it sends after accepting the initiator.
 fn run_mutated(leg: Leg, field: &'static str, change: impl Fn(&mut Value) -> bool + 'static) -> Result<(), String> {
     let mut world = World::of(2);
     world.agents[0].local.endpoints.insert(0, endpoint("alias"));
@@ -196,7 +196,7 @@ proptest! {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(600))]
 
-    /// A modified step 2 does not consume the session, so the genuine step 2 still works.
+    /// A modified `finish` request does not consume the handshake session, so the genuine request still works.
     #[test]
     fn a_modified_finish_does_not_consume_the_session(pick in 0usize..3, how in any::<u32>()) {
         let mut world = World::of(2);
@@ -210,7 +210,7 @@ proptest! {
         prop_assert!(finish_reason(&mut world, &finish).is_ok());
     }
 
-    /// Random bytes in any binary field never cause a panic and never lead to trust.
+    /// Random bytes in any binary field of a handshake message never cause a panic and never lead to trust.
     #[test]
     fn garbage_never_panics(
         session in any::<[u8; 16]>(),
@@ -387,7 +387,7 @@ fn the_session_keys_depend_on_every_field_of_steps_1_and_1r() {
     }
 }
 
-/// An attacker that has its own key and has opened its own session.
+/// An attacker that has its own key and has opened its own handshake session.
 struct Stranger {
     init: Init,
     response: InitResponse,

@@ -7,8 +7,8 @@ use arctic_core::model::Rng;
 use arctic_core::wire::handshake::{Finish, FinishResponse, InitResponse, initiator_transcript, responder_transcript};
 use proptest::{prelude::*, strategy::ValueTree, test_runner::TestRunner};
 
-/// The number of agents. Three share a customer, one has another customer, one uses the first agent's id with its own
-/// key, and one has a forged license.
+/// The number of agents in the handshake model test. Three share a customer, one has another customer, one uses the
+/// first agent's id with its own key, and one has a forged license.
 const AGENTS: usize = 6;
 const OTHER_CUSTOMER: usize = 3;
 const IMPOSTOR: usize = 4;
@@ -28,7 +28,7 @@ enum Step {
     Deliver(usize),
     Lose(usize),
     Duplicate(usize),
-    /// Replays an earlier request at any agent.
+    /// Replays an earlier handshake request at any agent.
     Replay(usize, usize),
     Damage(usize, u32),
     Pass {
@@ -74,7 +74,7 @@ fn step() -> impl Strategy<Value = Step> {
     ]
 }
 
-/// A message in flight.
+/// A handshake message in flight on the simulated network.
 #[derive(Debug, Clone)]
 enum Flight {
     /// A handshake request. `dial` is `None` if no initiator is waiting for the response.
@@ -88,7 +88,7 @@ enum Flight {
         status: u16,
         body: Vec<u8>,
     },
-    /// The callback of responder `at`.
+    /// The request with which the responder `at` calls the handshake's initiator back.
     Reverse {
         at: usize,
         dial: Option<usize>,
@@ -100,7 +100,7 @@ struct Dial {
     from: usize,
     machine: Initiator,
     target: Target,
-    /// The initiator's pending request.
+    /// The handshake request for which the initiator is awaiting a response.
     request: Option<Request>,
 }
 
@@ -132,7 +132,7 @@ impl PeerModel {
     }
 }
 
-/// A session as the responder opened it.
+/// What the model remembers about a handshake session that a responder opened.
 struct Opened {
     at: Mono,
     responder: usize,
@@ -156,9 +156,10 @@ struct Network {
     flights: Vec<Flight>,
     sent: Vec<Request>,
     opened: BTreeMap<handshake::SessionId, Opened>,
-    /// The sessions in which an honest initiator built step 2, with that agent's index and the message.
+    /// The handshake sessions in which an honest initiator built the `finish` request, with that agent's index and the
+    /// request.
     finished: BTreeMap<handshake::SessionId, (usize, Finish)>,
-    /// The sessions in which the responder accepted the initiator.
+    /// The handshake sessions in which the responder accepted the initiator.
     consented: BTreeSet<handshake::SessionId>,
     served: BTreeSet<handshake::Challenge>,
     seen: Seen,
@@ -325,7 +326,7 @@ impl Network {
         }
     }
 
-    /// Passes a response to an initiator, and checks that it verifies at most one license (H6).
+    /// Passes a response to a handshake's initiator, and checks that it verifies at most one license (invariant H6).
     fn answer(&mut self, dial: usize, reply: Result<Reply, Reason>) -> Result<(), TestCaseError> {
         let Dial { from, machine, request, .. } = &mut self.dials[dial];
         if request.take().is_none() {
@@ -424,7 +425,8 @@ impl Network {
         Ok(answer)
     }
 
-    /// Queues a response, and checks that the responder reveals only ids and keys before step 2r (H4).
+    /// Queues a handshake response, and checks that the responder reveals only ids and keys before its final response
+    /// (invariant H4).
     fn reply(&mut self, at: usize, dial: Option<usize>, status: u16, body: Vec<u8>) -> Result<(), TestCaseError> {
         let text = String::from_utf8_lossy(&body);
         let local = &self.world.agents[at].local;
@@ -438,8 +440,9 @@ impl Network {
         Ok(())
     }
 
-    /// Runs step 2r. It checks that a session is used only once and within 30 s, that a challenge is used only once
-    /// (H2), and that the callback succeeded first (H1, H4).
+    /// Lets the responder build the final response of a handshake. It checks that a session is used only once and
+    /// within 30 s, that a challenge is used only once (invariant H2), and that the callback to the initiator succeeded
+    /// first (H1, H4).
     fn confirm(
         &mut self,
         at: usize,
@@ -502,7 +505,8 @@ impl Network {
         Ok(())
     }
 
-    /// Checks invariant H1 at the moment a peer becomes trusted, then stores the peer.
+    /// Checks that a newly trusted peer has proved its key and a license of the same customer (invariant H1), then
+    /// stores the peer.
     fn trust(&mut self, at: usize, accepted: &Accepted) -> Result<(), TestCaseError> {
         let Accepted { peer_id: peer, public_key: key, .. } = *accepted;
         let local = &self.world.agents[at].local;
@@ -539,7 +543,7 @@ impl Network {
         Ok(())
     }
 
-    /// Checks the invariants that must hold after every step.
+    /// Checks the handshake invariants that must hold after every step of the model test.
     fn check(&self) -> Result<(), TestCaseError> {
         for agent in &self.world.agents {
             prop_assert!(agent.responder.open_sessions() <= SESSIONS_MAX, "H2: more than 64 sessions");
@@ -547,7 +551,8 @@ impl Network {
         Ok(())
     }
 
-    /// Checks that no session is left at the end, and that no recorded step 2 is accepted any longer (H5).
+    /// Checks that no handshake session is left at the end of the test, and that no recorded `finish` request is
+    /// accepted any longer (invariant H5).
     fn finish(mut self) -> Result<Seen, TestCaseError> {
         self.world.now = self.world.now + SESSION_LIFETIME;
         for n in 0..AGENTS {

@@ -144,7 +144,7 @@ impl Agent {
     }
 }
 
-/// What a connection to an endpoint finds.
+/// What a simulated connection to an endpoint finds there.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Site {
     Agent(usize),
@@ -175,7 +175,8 @@ struct World {
     agents: Vec<Agent>,
     sites: BTreeMap<Endpoint, Site>,
     now: Mono,
-    /// The loss to apply to each of the initiator's requests, in order. `None` delivers the request.
+    /// How the simulated network loses each of the initiator's handshake requests, in order. `None` delivers the
+    /// request.
     losses: Vec<Option<Loss>>,
     tamper: Tamper,
     /// The time, endpoint and path of each request that an initiator sent.
@@ -265,7 +266,7 @@ impl World {
         }
     }
 
-    /// Sends one request or waits for one timeout. Returns the outcome once the handshake has ended.
+    /// Sends one handshake request or waits for one timeout. Returns the outcome once the handshake has ended.
     fn step(&mut self, from: usize, machine: &mut Initiator) -> Option<Event> {
         if let Some(call) = machine.poll_transmit() {
             let reply = self.deliver(from, &call);

@@ -1,4 +1,5 @@
-//! Tests every documented refusal: its text, whether it is retried, and that no peer is trusted afterwards.
+//! Tests every documented rejection of a handshake: its text, whether it is retried, and that no peer is trusted
+//! afterwards.
 
 use super::*;
 

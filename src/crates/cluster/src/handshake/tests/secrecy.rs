@@ -1,4 +1,4 @@
-//! Tests which responders are sent the license, and which refusals end trust in a peer.
+//! Tests which responders of a handshake are sent the secret license, and which rejections end trust in a peer.
 
 use super::*;
 use arctic_core::model::Signature;

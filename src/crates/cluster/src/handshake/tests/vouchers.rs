@@ -34,7 +34,7 @@ fn rejects_an_invalid_voucher_for_the_initiator() {
     assert_eq!(done(machine.poll_event().unwrap()).peer_id, response.peer_id);
 }
 
-/// Runs a handshake against a mock responder that sends whatever `part` returns in step 2r.
+/// Runs a handshake against a mock responder whose final response contains whatever `part` returns.
 fn run_with_mock_responder(world: &mut World, part: impl Fn(&Local) -> handshake::ResponderPart) -> Failure {
     let mut machine = Initiator::new(world.target(1), world.now);
     let mut rng = Rng::from_seed([45; 32]);

@@ -21,7 +21,7 @@ impl Host {
         self.wall = wall;
         self.clock.handle_tick(wall, self.mono, None);
     }
-    /// Advances time by `d`, with a tick every minute.
+    /// Advances the simulated time by `d`, and updates the license clock every minute.
     fn run(&mut self, d: Duration) {
         let mut left = d;
         while !left.is_zero() {
@@ -199,7 +199,7 @@ fn apply(host: &mut Host, step: &Step) {
 }
 
 proptest! {
-    /// Covers invariant L2.
+    /// Setting the wall clock back gains no license time (invariant L2).
     #[test]
     fn turning_the_clock_back_does_not_extend_a_license(steps in prop::collection::vec(step(), 1..60)) {
         let mut host = Host::at(EXPIRES.minus(days(60)));
@@ -216,7 +216,8 @@ proptest! {
         }
     }
 
-    /// Covers invariant L3 for a host that starts before the license expires.
+    /// A forward jump of the wall clock alone cannot suspend the license of a host that starts before the license
+    /// expires (invariant L3).
     #[test]
     fn a_forward_jump_alone_causes_at_worst_read_only_and_is_reversible(
         start_before_expiry_days in 0..400u32,

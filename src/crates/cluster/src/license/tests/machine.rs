@@ -16,7 +16,7 @@ const BOUNDARY_DAYS: [i64; 4] = [-30, 0, 14, 44];
 
 #[derive(Debug, Clone)]
 enum Step {
-    /// Advances both clocks, then ticks.
+    /// Advances the wall clock and the monotonic clock, then updates the license clock.
     Run {
         secs: u64,
     },
@@ -42,7 +42,8 @@ enum Step {
     },
     /// Makes the healthy peers report the real time.
     HonestPeers,
-    /// Installs a license that expires `days` after the trusted time or, with `after_wall`, after the effective time.
+    /// Installs a license that expires `days` after the latest time that has certainly been reached or, with
+    /// `after_wall`, after the time that license checks use.
     Renew {
         days: u32,
         after_wall: bool,
@@ -67,14 +68,15 @@ fn step() -> impl Strategy<Value = Step> {
     ]
 }
 
-/// A minimal reference implementation of licensing.md §4, in whole milliseconds.
+/// A minimal reference implementation of the license clock (licensing.md §4), in whole milliseconds.
 #[derive(Debug, Clone)]
 struct Reference {
     wall: u64,
     mark: u64,
     /// The latest wall-clock time that is not suspect: the last confirmed time, plus the uptime since then, plus 24 h.
     followed_to: u64,
-    /// For a suspect jump: the uptime for which it has lasted, and the wall-clock time that has persisted throughout.
+    /// For a suspect forward jump of the wall clock: the uptime for which it has lasted, and the wall-clock time that
+    /// has persisted throughout.
     doubt: Option<(u64, u64)>,
 }
 
@@ -147,7 +149,8 @@ struct World {
     /// suspect flag changes (licensing.md §4).
     kept: (ClockSnapshot, Reference),
     kept_at: u64,
-    /// Whether no wrong time has ever been confirmed, so that the high-water mark is not ahead of the real time.
+    /// Whether the license clock has never confirmed a wrong time, so that its high-water mark is not ahead of the real
+    /// time.
     honest: bool,
 }
 
@@ -279,8 +282,8 @@ fn state_follows_from_the_times(world: &World) -> Result<(), TestCaseError> {
     Ok(())
 }
 
-/// Checks that only a renewal improves a confirmed state, and that a crash loses at most an hour and no state change
-/// (L2).
+/// Checks that only a renewal improves a confirmed license state, and that a crash loses at most an hour of license
+/// time and no state change (invariant L2).
 fn nothing_is_gained(before: &Past, world: &World, step: &Step) -> Result<(), TestCaseError> {
     let crashed = matches!(step, Step::Reboot { stopped: false, .. });
     if !crashed {
@@ -294,8 +297,8 @@ fn nothing_is_gained(before: &Past, world: &World, step: &Step) -> Result<(), Te
     Ok(())
 }
 
-/// Checks invariant L3. A forward jump alone causes at worst read-only and does not move the high-water mark.
-/// Correcting the clock restores the state, and a renewal lifts all restrictions.
+/// Checks that a forward jump of the wall clock alone makes the license at worst read-only, and does not move the
+/// latest confirmed time (invariant L3). Correcting the clock restores the state, and a renewal lifts all restrictions.
 fn no_jump_locks_out(before: &Past, world: &World, step: &Step) -> Result<(), TestCaseError> {
     let suspect = world.clock.is_suspect();
     if suspect {

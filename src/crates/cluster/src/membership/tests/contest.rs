@@ -1,5 +1,5 @@
-//! Tests an agent whose identity is contested. It accepts records from gossip, but postpones its own writes until peers
-//! accept it again.
+//! Tests an agent that peers reject because another running agent uses its identity. It accepts records from gossip,
+//! but postpones its own writes until peers accept it again.
 
 use super::*;
 use arctic_core::{

@@ -5,8 +5,8 @@ use arctic_core::{
     wire::record::DepartureBody,
 };
 
-/// A cluster that n0 has left. Its announcement has reached n1, and there is one service in each direction between
-/// them.
+/// A test cluster that the agent n0 has left. Its announcement has reached the agent n1, and there is one service in
+/// each direction between them.
 struct Left {
     world: World,
     departure: Departure,

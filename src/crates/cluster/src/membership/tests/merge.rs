@@ -207,8 +207,8 @@ fn garbage_collects_the_older_half_of_too_many_tombstones() {
     assert_eq!(floor(), trimmed, "once");
 }
 
-/// The first release rejects live records below its floors. It must be able to read the rewritten floor without
-/// applying it.
+/// Arctic's first release rejects every live record whose version is below its owner's floor. That release must be able
+/// to read a rewritten `floor` record without applying it.
 #[test]
 fn rewrites_a_floor_of_the_first_release_so_that_that_release_ignores_it() {
     let world = World::of(1);
