@@ -9,7 +9,8 @@ pub(crate) const READ_BYTES: usize = 128 << 10;
 /// encryption.
 const SCRATCH_BYTES: usize = READ_BYTES + (20 << 10);
 const PAGE_BYTES: usize = 4096;
-/// The receive buffer size that a flow's sockets have without using the memory budget.
+/// The receive buffer size in bytes that a flow's sockets get without drawing on the memory budget that all flows
+/// share.
 pub(crate) const WINDOW_MIN_BYTES: usize = 64 << 10;
 
 thread_local! {

@@ -33,7 +33,7 @@ pub(crate) enum Duty {
     /// The reload stage in which the engine has released its ports to the new process. Open flows and connections
     /// continue.
     Retired,
-    /// The reload stage in which the new process is serving, so peers open their new streams there.
+    /// The reload stage in which the new agent process is serving, so peers open their new streams with that process.
     Draining,
     /// The reload stage in which the kcp sessions are closed and only flows over TCP remain.
     DrainingTcp,
@@ -114,7 +114,8 @@ impl Lifecycle {
         .await
     }
 
-    /// Spawns a listener or maintenance task. The task must end by itself once the phase is `Retired` or later.
+    /// Spawns a listener or maintenance task. The task must end by itself once a reload or shutdown has begun (phase
+    /// `Retired` or later).
     pub fn spawn_service(&self, task: impl Future<Output = ()> + Send + 'static) {
         self.services.spawn(task);
     }
@@ -205,7 +206,7 @@ impl Control {
         !self.lifecycle.flows.is_empty()
     }
 
-    /// Applies a phase transition, and returns whether the phase has changed.
+    /// Applies a transition of the engine's lifecycle phase, and returns whether the phase has changed.
     fn change(&self, next: impl FnOnce(Phase) -> Phase) -> bool {
         self.phase.send_if_modified(|phase| {
             let next = next(*phase);

@@ -8,7 +8,7 @@ use std::{
 
 /// A counting semaphore with a limit for each key and a total limit. Dropping a permit returns it.
 pub(crate) struct Permits<K: Ord + Copy> {
-    /// The number of permits taken, in total and for each key.
+    /// The number of semaphore permits in use, in total and for each key, such as a peer or an address.
     taken: Mutex<(usize, BTreeMap<K, usize>)>,
     limit_each: usize,
     limit_all: usize,

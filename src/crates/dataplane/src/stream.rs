@@ -35,14 +35,15 @@ pub(crate) trait Carrier: Send + 'static {
             Poll::Ready(Ok(if bytes == 0 { Received::Closed } else { Received::Bytes }))
         })
     }
-    /// Accepts part or all of `data`. Bytes that cannot be sent immediately are buffered.
+    /// Sends part or all of `data` to the other peer, and returns the number of bytes accepted. Accepted bytes that
+    /// cannot be sent immediately are buffered.
     fn poll_send(&mut self, cx: &mut Context<'_>, data: &[u8]) -> Poll<io::Result<usize>>;
     /// Returns `Ready` when the carrier can accept more data.
     fn poll_flush(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>>;
     /// Cleanly ends the sending direction after all data sent so far.
     fn poll_close(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>>;
-    /// Like `poll_close`, for when the peer's direction has ended and all of its data was passed on. The stream's final
-    /// frame can then share the packet.
+    /// Cleanly ends the sending direction like `poll_close`, when the peer's direction has already ended and all of its
+    /// data was passed on. The frame that confirms the end of the stream can then share the same packet.
     fn poll_close_last(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         self.poll_close(cx)
     }
@@ -54,14 +55,15 @@ pub(crate) trait Carrier: Send + 'static {
     }
     /// Returns the number of sent bytes that the peer has not acknowledged.
     fn undelivered_bytes(&self) -> usize;
-    /// Limits the bytes that wait to be sent for the first time.
+    /// Limits the number of bytes that may be queued in the stream without having been transmitted yet.
     fn set_unsent_max(&mut self, bytes: usize);
     /// Returns the size of the receive buffer in bytes, or `None` for a carrier that sizes its own window.
     fn window(&self) -> Option<usize> {
         None
     }
     fn set_window(&mut self, _bytes: usize) {}
-    /// Marks the stream as idle. A carrier that sizes its own receive window returns that memory to the budget.
+    /// Marks the stream as idle. A carrier that sizes its own receive window returns the window's memory to the budget
+    /// that all flows share.
     fn release_window(&mut self) {}
     /// Reads and discards data until the peer ends or resets the stream.
     fn poll_discard(&mut self, cx: &mut Context<'_>) -> Poll<()>;
@@ -81,7 +83,7 @@ pub(crate) trait Carrier: Send + 'static {
     fn expect_reads_at(&mut self, bytes_per_s: u64);
 }
 
-/// Appends the next bytes that arrive to `into`.
+/// Appends the next bytes that arrive on a stream from the other peer to `into`.
 pub(crate) async fn receive<S: Carrier>(carrier: &mut S, into: &mut Vec<u8>) -> io::Result<Received> {
     poll_fn(|cx| carrier.poll_append(cx, into)).await
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Timing {
     pub handshake: Duration,
-    /// The time allowed from the first byte of a stream header to its last.
+    /// The time that the target peer allows between receiving the first and the last byte of a stream header.
     pub header: Duration,
     /// The timeout for connecting to one address of a peer.
     pub peer_connect: Duration,
@@ -37,7 +37,7 @@ pub(crate) struct Timing {
     /// The longest time that a restarting agent needs to listen again, even if it checks its database first. A port
     /// that refuses connections for longer belongs to an agent that has stopped.
     pub replacement: Duration,
-    /// How long a new engine waits for a draining process to list its kcp sessions.
+    /// How long a new engine waits during a reload for the old, draining agent process to list its kcp sessions.
     pub greeting: Duration,
 }
 

@@ -35,8 +35,8 @@ const REPLY: u8 = 2;
 const WAIT: u8 = 3;
 const OPERATIONS: u8 = 4;
 
-/// The number of the host under test. `LOCAL`, `REMOTE` and `THIRD` are members of the cluster, and all messages come
-/// from `REMOTE`.
+/// The index of the simulated host whose gossip is fuzzed (`LOCAL`). `LOCAL`, `REMOTE` and `THIRD` are members of the
+/// cluster, and all messages come from `REMOTE`.
 const LOCAL: u8 = 0;
 const REMOTE: u8 = 1;
 const THIRD: u8 = 2;
@@ -44,11 +44,12 @@ const STRANGER: u8 = 3;
 const START: UnixTime = UnixTime::from_secs(1_800_000_000);
 
 static KEYS: LazyLock<[SigningKey; 4]> = LazyLock::new(|| [LOCAL, REMOTE, THIRD, STRANGER].map(key));
-/// The records that the member starts with. They are too many to fit into one leaf of the Merkle trie.
+/// The records that the fuzzed cluster member starts with. They are too many to fit into one leaf of the Merkle trie
+/// that gossip compares.
 static STORED: LazyLock<Vec<Arc<Record>>> =
     LazyLock::new(|| (0..17).map(|n| Arc::new(record(THIRD, kind::STATUS, &n.to_string(), json!(n)))).collect());
 
-/// Runs one fuzz input, and returns the number of merged records and discovered peers.
+/// Runs one fuzz input against gossip, and returns the number of merged records and discovered peers.
 fn run(input: &[u8]) -> usize {
     let mut member = Member::new(LOCAL, STORED.clone());
     steps::split(input, OPERATIONS).for_each(|(operation, body)| _ = member.step(operation, body));
@@ -58,13 +59,13 @@ fn run(input: &[u8]) -> usize {
 struct Member {
     gossip: Gossip,
     now: Mono,
-    /// The requests that the member has sent.
+    /// The gossip requests that the fuzzed cluster member has sent.
     sent: Vec<Transmit>,
     learned: usize,
 }
 
 impl Member {
-    /// Creates a member that has just sent a heartbeat to each of its peers.
+    /// Creates the cluster member to fuzz, which has just sent a heartbeat to each of its peers.
     fn new(host: u8, records: Vec<Arc<Record>>) -> Self {
         let public_key = |host: u8| KEYS[usize::from(host)].public();
         let facts = Facts {
@@ -85,7 +86,8 @@ impl Member {
         member
     }
 
-    /// Returns the member's reply if the step is a request that it has accepted.
+    /// Runs one fuzz step, and returns the cluster member's reply if the step is a gossip request that the member has
+    /// accepted.
     fn step(&mut self, operation: u8, mut body: &[u8]) -> Option<Reply> {
         let op = |body: &mut &[u8]| Op::ALL[usize::from(steps::take::<1>(body)[0]) % Op::ALL.len()];
         let request = match operation {
@@ -138,7 +140,7 @@ impl Member {
     }
 }
 
-/// Checks that a message that a member accepts or sends can be decoded by another member.
+/// Checks that a gossip message that a cluster member accepts or sends can be decoded by another member.
 fn check_encoding<Reconcile: Content, Push: Content>(message: &Exchange<Reconcile, Push>) {
     Exchange::<Reconcile, Push>::decode(message.op(), &message.encode()).expect("the message can be decoded again");
 }
@@ -167,7 +169,8 @@ fn check_body(record: &Record) {
     }
 }
 
-/// Returns the key that must sign a record. All unknown peers share the key of `STRANGER`.
+/// Returns the test key of a record's owner, which must sign the record. All unknown peers share the key of the test
+/// host `STRANGER`.
 fn signer(record: &Record) -> &'static SigningKey {
     let peer: PeerId = record.deleted_by().unwrap_or(record.key.owner);
     &KEYS[usize::from((LOCAL..STRANGER).find(|host| peer_id(*host) == peer).unwrap_or(STRANGER))]

@@ -24,9 +24,11 @@ const CONTENT: u8 = 1;
 const REQUEST: u8 = 2;
 /// A fuzz step whose body is the JSON of a request to redeem an invitation. The request gets a valid MAC and signature.
 const AUTHENTIC_REQUEST: u8 = 3;
-/// A fuzz step whose body is the JSON of the inviting member's response. The response gets that member's signature.
+/// A fuzz step whose body is the JSON of the inviting peer's response to a request to redeem an invitation. The
+/// response gets that peer's signature.
 const SIGNED_ANSWER: u8 = 4;
-/// A fuzz step whose body is the plaintext of the encrypted part of the inviting member's response.
+/// A fuzz step whose body is the plaintext of the encrypted part of the inviting peer's response to a request to redeem
+/// an invitation.
 const LICENSE: u8 = 5;
 const OPERATIONS: u8 = 6;
 

@@ -1,4 +1,4 @@
-//! Fuzzes a `kcp` endpoint that both accepts and opens sessions, with handshake messages and packet headers.
+//! Fuzzes the `kcp` state machine, which both accepts and opens sessions, with handshake messages and packet headers.
 
 use crate::{Target, key, peer_id, rng, steps};
 use arctic_core::model::Mono;
@@ -17,19 +17,19 @@ use std::{
 
 pub const TARGET: Target = Target { run, seeds };
 
-/// A fuzz step that gives its body to the `kcp` endpoint as a datagram.
+/// A fuzz step that gives its body to the `kcp` state machine as a datagram.
 const RAW: u8 = 0;
-/// A fuzz step that gives its body to the `kcp` endpoint as a datagram, with a valid MAC appended.
+/// A fuzz step that gives its body to the `kcp` state machine as a datagram, with a valid MAC appended.
 const WITH_MAC: u8 = 1;
 /// A fuzz step that delivers an authentic handshake initiation. Its body is a 32-bit sender index, followed by the
 /// payload to encrypt.
 const INITIATION: u8 = 2;
-/// A fuzz step that delivers an authentic response to the endpoint's last handshake initiation. Its body is a 32-bit
-/// sender index, followed by the response's flags.
+/// A fuzz step that delivers an authentic response to the `kcp` state machine's last handshake initiation. Its body is
+/// a 32-bit sender index, followed by the response's flags.
 const RESPONSE: u8 = 3;
 /// A fuzz step that delivers an authentic `kcp` packet. Its body is a 64-bit packet number, followed by the payload.
 const PACKET: u8 = 4;
-/// A fuzz step that makes the `kcp` endpoint open a session.
+/// A fuzz step that makes the `kcp` state machine open a session.
 const CONNECT: u8 = 5;
 /// A fuzz step that advances the time. Its body is an 8-bit number of seconds.
 const WAIT: u8 = 6;
@@ -41,7 +41,7 @@ const REMOTE_ADDRESS: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::new(192,
 const INITIATION_TYPE: u8 = 1;
 const RESPONSE_TYPE: u8 = 2;
 const MAC_BYTES: usize = 16;
-/// A valid initiation payload: a session id, followed by the flags that the current release sends.
+/// A valid payload of a `kcp` handshake initiation: a session id, followed by the flags that the current release sends.
 const VALID_PAYLOAD: &[u8] = b"0123456789abcdef\x16";
 
 /// Runs one fuzz input, and returns the number of `kcp` sessions that were established.
@@ -118,7 +118,8 @@ impl Link {
         }
     }
 
-    /// Passes everything that the endpoint sends to the peer, and returns the total size in bytes.
+    /// Passes all datagrams that the fuzzed `kcp` state machine sends to its simulated peer, and returns their total
+    /// size in bytes.
     fn transmit(&mut self) -> usize {
         let (mut datagram, mut bytes) = (vec![], 0);
         while self.endpoint.poll_transmit(self.now, &mut datagram).is_some() {

@@ -26,8 +26,8 @@ const OPEN: u8 = 2;
 /// A fuzz step in which the application writes to a stream. Its body is an 8-bit stream id, followed by a 16-bit number
 /// of bytes.
 const WRITE: u8 = 3;
-/// A fuzz step in which the application reads from a stream. Its body is an 8-bit stream id, as is that of `FINISH` and
-/// `DETACH`.
+/// A fuzz step in which the application reads from a `kcp` stream. Its body is an 8-bit stream id, as is the body of
+/// the steps `FINISH` and `DETACH`.
 const READ: u8 = 4;
 const FINISH: u8 = 5;
 const DETACH: u8 = 6;
@@ -59,7 +59,8 @@ impl Host {
         Self { role, session, now, accepted: 0 }
     }
 
-    /// Runs one step, and returns the packets that the session then sends, each encoded as the body of a `PACKET` step.
+    /// Runs one fuzz step, and returns the packets that the `kcp` session then sends, each encoded as the body of a
+    /// `PACKET` step.
     fn step(&mut self, operation: u8, mut body: &[u8]) -> Vec<Vec<u8>> {
         let stream = |body: &mut &[u8]| u64::from(u8::from_be_bytes(steps::take(body)));
         let amount = |body: &mut &[u8]| u16::from_be_bytes(steps::take(body));
@@ -105,7 +106,8 @@ impl Host {
     }
 }
 
-/// Records what each end of a real exchange does and receives, with and without a lost packet.
+/// Builds starting inputs for the fuzzer by recording what each end of a real `kcp` exchange does and receives, with
+/// and without a lost packet.
 fn seeds() -> Vec<Vec<u8>> {
     let mut seeds = vec![];
     for lost_packet in [None, Some(1), Some(2), Some(3)] {

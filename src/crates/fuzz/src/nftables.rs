@@ -62,8 +62,8 @@ fn sample_packets() -> Taken {
     Taken { packets: vec![captured, forwarded] }
 }
 
-/// Returns the starting inputs. Each is a table of the host's firewall with an additional chain that rejects
-/// everything.
+/// Returns the starting inputs for the nftables fuzzer. Each is a table of the host's firewall with an additional chain
+/// that rejects everything.
 fn seeds() -> Vec<Vec<u8>> {
     let input_chain = |name: &str, rules| {
         let base = Some(Base { kind: ChainKind::Filter, hook: Hook::Input, priority: 0 });

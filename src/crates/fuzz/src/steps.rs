@@ -1,13 +1,13 @@
-//! The input format of the targets that drive a state machine: a list of steps, each an operation code and a body.
+//! The input format of the fuzz targets that drive a state machine: a list of steps, each an operation code and a body.
 //!
 //! A marker separates the steps. With length prefixes, every byte that the fuzzer inserts would corrupt all later
 //! steps.
 
 const SEPARATOR: &[u8] = b"\xf5\xf5>>";
-/// The most steps that are read from one input. Ignoring later steps bounds the time that an input takes.
+/// The most steps that are read from one fuzz input. Ignoring later steps bounds the time that an input takes.
 const STEPS_MAX: usize = 48;
 
-/// Splits an input into steps. Operation codes are reduced to `0..operations`.
+/// Splits a fuzz input into steps, each an operation code and a body. Operation codes are reduced to `0..operations`.
 pub fn split(input: &[u8], operations: u8) -> impl Iterator<Item = (u8, &[u8])> {
     let mut rest = Some(input);
     let pieces = std::iter::from_fn(move || {
@@ -19,13 +19,13 @@ pub fn split(input: &[u8], operations: u8) -> impl Iterator<Item = (u8, &[u8])> 
     pieces.filter_map(<[u8]>::split_first).map(move |(code, body)| (code % operations, body)).take(STEPS_MAX)
 }
 
-/// Encodes these steps as one input.
+/// Encodes a list of steps, each an operation code and a body, as one fuzz input.
 pub fn join<B: AsRef<[u8]>>(steps: impl IntoIterator<Item = (u8, B)>) -> Vec<u8> {
     let steps: Vec<_> = steps.into_iter().map(|(code, body)| [&[code], body.as_ref()].concat()).collect();
     steps.join(SEPARATOR)
 }
 
-/// Removes and returns `N` bytes from the front of a step's body. Missing bytes read as zero.
+/// Removes and returns `N` bytes from the front of a fuzz step's body. Missing bytes read as zero.
 pub fn take<const N: usize>(body: &mut &[u8]) -> [u8; N] {
     let (head, rest) = body.split_at(N.min(body.len()));
     let mut bytes = [0; N];
@@ -34,7 +34,7 @@ pub fn take<const N: usize>(body: &mut &[u8]) -> [u8; N] {
     bytes
 }
 
-/// Returns a step body that consists of a 64-bit number followed by `bytes`.
+/// Returns the body of a fuzz step that consists of a 64-bit number followed by `bytes`.
 pub fn numbered(number: u64, bytes: &[u8]) -> Vec<u8> {
     [&number.to_be_bytes(), bytes].concat()
 }

@@ -16,10 +16,11 @@ pub const TARGET: Target = Target { run, seeds };
 const DELIVER: u8 = 0;
 /// A fuzz step in which the sender sends a packet that is lost. The step's body becomes the end of the packet.
 const LOSE: u8 = 1;
-/// A fuzz step that gives an arbitrary message to the receiver. Its body is a 64-bit offset from the sender's next
-/// counter, followed by the message.
+/// A fuzz step that gives an arbitrary message to the receiving end of the IP tunnel's forward error correction. Its
+/// body is a 64-bit offset from the sender's next message counter, followed by the message.
 const MESSAGE: u8 = 2;
-/// A fuzz step that gives its body as a message to the sender, which expects loss reports.
+/// A fuzz step that gives its body as a message to the sending end of the IP tunnel's forward error correction, which
+/// expects loss reports.
 const REPORT: u8 = 3;
 /// A fuzz step that advances the time. Its body is an 8-bit number of milliseconds.
 const WAIT: u8 = 4;
@@ -65,15 +66,17 @@ struct Link {
     receiver: RepairEnd,
     now: Mono,
     session: u32,
-    /// The counter of the next message to the receiver. `report_counter` is the counter for the other direction.
+    /// The WireGuard counter of the next message from the simulated sender to the receiver. `report_counter` is the
+    /// counter for the loss reports in the other direction.
     counter: u64,
     report_counter: u64,
-    /// The sessions and counters that were received, which replace WireGuard's replay protection here.
+    /// The session and counter of each message received so far. The fuzz target uses them in place of WireGuard's
+    /// replay protection.
     seen: BTreeSet<(u32, u64)>,
     packets: u64,
     /// The packets that were lost and have not been recovered, by their labels.
     lost: BTreeMap<Vec<u8>, Vec<u8>>,
-    /// Whether all messages to the receiver came from the real sender.
+    /// Whether all messages to the receiver came from the simulated sender, and none was forged by the fuzzer.
     is_honest: bool,
     recovered: usize,
 }

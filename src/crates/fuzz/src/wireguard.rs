@@ -76,7 +76,8 @@ impl Link {
         Self { tunnel, peer, now, out, last_initiation: vec![], delivered: 0 }
     }
 
-    /// Runs one step. Returns `None` if the peer cannot build the message in its current state.
+    /// Runs one fuzz step against the IP tunnel. Returns `None` if the simulated peer cannot build the step's message
+    /// in its current state.
     fn step(&mut self, operation: u8, mut body: &[u8]) -> Option<()> {
         let index = |body: &mut &[u8]| u32::from_be_bytes(steps::take(body));
         match operation {
@@ -146,7 +147,7 @@ impl Link {
         packet
     }
 
-    /// Passes everything that the tunnel has sent to the peer.
+    /// Passes all datagrams that the fuzzed IP tunnel has sent to its simulated peer.
     fn transmit(&mut self) {
         for (_, datagram) in self.out.datagrams() {
             match datagram[0] {

@@ -22,7 +22,7 @@ use tokio::{
 /// Either end of an API call over a service transport. The stream is reset if it is dropped before it has ended.
 pub struct Called {
     carrier: Box<dyn Carrier>,
-    /// The underlying connection, if the transport is TCP.
+    /// The TCP connection that carries the API call, or `None` over kcp.
     tcp: Option<Arc<TcpStream>>,
     arrived: Vec<u8>,
     taken: usize,

@@ -29,7 +29,7 @@ pub(crate) struct Prober {
     pub pools: Arc<Pools>,
     pub kcp: Arc<Kcp>,
     pub tunnel: mpsc::Sender<TunnelProbe>,
-    /// How long a kcp session or the IP tunnel may take to reach a peer.
+    /// How long a probe or an API call waits for a kcp session or the IP tunnel to reach the peer.
     pub connect_timeout: Duration,
 }
 
@@ -116,7 +116,8 @@ async fn lead_to_api<S: Carrier>(
     Ok(Box::new(Called::new(carrier, tcp, arrived, session)))
 }
 
-/// Measures how long the peer takes to reply to a probe. The expected reply is a refusal of the probe's destination.
+/// Measures how long the peer takes to reply to a probe. A probe is a stream header with a destination that the peer is
+/// expected to refuse.
 async fn exchange<S: Carrier>(carrier: &mut S, header: &[u8]) -> Result<Duration, EchoError> {
     let asked_at = Instant::now();
     let (reply, _) = ask(carrier, header).await?;

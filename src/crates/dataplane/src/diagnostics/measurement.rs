@@ -1,4 +1,4 @@
-//! Prepares connections for `arctic perf`.
+//! Prepares connections between peers for the throughput measurements of `arctic perf`.
 
 use super::call::Called;
 use arctic_core::wire::perf::{BLOCK_BYTES, Sent};

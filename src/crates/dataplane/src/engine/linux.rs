@@ -13,7 +13,8 @@ use arctic_linux::{datagram::Datagrams, net::EngineStream, sockets};
 use std::{io, sync::Arc};
 use tokio::sync::{mpsc, watch};
 
-/// Checks whether a new engine could hold back SYN-ACKs, and returns a finding if it could not.
+/// Checks whether a new engine could delay the SYN-ACKs of captured connections until the destination has responded,
+/// and returns a finding if it could not.
 pub fn examine_answers(own_mark: u32) -> Option<Finding> {
     let findings = Findings::default();
     drop(synack::listen(own_mark, &findings));
@@ -22,7 +23,8 @@ pub fn examine_answers(own_mark: u32) -> Option<Finding> {
 
 /// Starts data plane engines on a real Linux host.
 pub struct LinuxEngines {
-    /// The stream connections that peers made to the API port. Whichever engine is running accepts them.
+    /// The `tcp` transport connections that peers made to this agent's API port. Whichever engine is running accepts
+    /// them.
     streams: Arc<tokio::sync::Mutex<mpsc::Receiver<EngineStream>>>,
 }
 

@@ -218,20 +218,22 @@ impl Engine {
         }
     }
 
-    /// Returns whether the connection pool for a target peer is full.
+    /// Returns whether the pool of idle TLS connections to a target peer is full.
     pub fn is_warm(&self, target: PeerId) -> bool {
         self.source.pools.existing(target).is_some_and(|target| target.missing() == 0)
     }
 
-    /// Releases all ports to the next engine and accepts nothing new. Existing flows continue.
+    /// Releases all listening ports during a reload, so that the new process's engine can bind them. Existing flows
+    /// continue.
     pub async fn retire(&self) {
         self.control.hand_over(Duty::Retired);
         self.source.shaper.forget();
         self.control.services_ended().await;
     }
 
-    /// Directs peers to the new engine for new streams, and waits until all flows have ended. `reached` tells whether
-    /// the new engine has connected to this one. If it has not, kcp flows are ended.
+    /// Drains the engine during a reload: directs peers to the new engine for new streams, and waits until all flows
+    /// have ended. `reached` tells whether the new engine has connected to the old engine. If it has not, kcp flows are
+    /// ended.
     pub async fn finished(&self, reached: bool) {
         let (control, kcp) = (&self.control, &self.source.kcp);
         control.hand_over(Duty::Draining);
@@ -249,7 +251,7 @@ impl Engine {
         control.flows_ended().await;
     }
 
-    /// Waits until no flows are left, and peers have moved to the new engine or have had time to.
+    /// Waits during a reload until no flows are left, and peers have moved to the new engine or have had time to do so.
     async fn emptied(&self) {
         loop {
             self.control.flows_ended().await;
@@ -349,8 +351,8 @@ fn seed() -> Result<[u8; 32], EngineError> {
     system_seed().map_err(|e| EngineError::Randomness(e.to_string()))
 }
 
-/// Applies each snapshot to the state for peers and services, and samples the traffic rates, until a reload or
-/// shutdown.
+/// Applies each forwarding snapshot to the engine's state for peers and services, and samples the traffic rates, until
+/// a reload or shutdown.
 async fn maintain(source: Arc<Source>) {
     let Source { forwarding, lifecycle, counters, shaper, pools, tuning, .. } = &*source;
     let follow = |snapshot: Arc<Forwarding>| {

@@ -9,8 +9,8 @@ use std::time::Duration;
 pub(super) const COALESCE_DELAY: Duration = Duration::from_micros(100);
 /// The lowest RTT at which receives are coalesced. A one-millisecond tick adds at most 1 % to this RTT.
 const FAR: Duration = Duration::from_millis(100);
-/// The constants for detecting a bulk transfer. Datagrams are counted over `COUNTED_FOR`, and traffic is bulk if it
-/// averages at least one datagram per `BULK_EVERY`.
+/// The constants for detecting a bulk transfer over kcp. Received datagrams are counted for the period `COUNTED_FOR`,
+/// and traffic is bulk if it averages at least one datagram per interval `BULK_EVERY`.
 const COUNTED_FOR: Duration = Duration::from_millis(8);
 const BULK_EVERY: Duration = Duration::from_micros(400);
 
@@ -22,8 +22,9 @@ pub(super) struct Coalescing {
 }
 
 impl Coalescing {
-    /// Records the number of datagrams received, which may be zero, and returns whether to coalesce. `round_trip`
-    /// returns the lowest RTT among the sessions that coalescing would delay.
+    /// Records the number of kcp datagrams received, which may be zero, and returns whether to poll the socket on a
+    /// timer instead of waking for each datagram. `round_trip` returns the lowest RTT among the sessions that such
+    /// polling would delay.
     pub fn fetched(&mut self, now: Mono, datagrams: u32, round_trip: impl FnOnce() -> Option<Duration>) -> bool {
         self.datagrams += datagrams;
         let counted = now - self.since;
@@ -39,7 +40,8 @@ impl Coalescing {
 mod tests {
     use super::*;
 
-    /// Feeds in one datagram count per millisecond, and returns whether coalescing is on after each.
+    /// Feeds one datagram count per millisecond to the detector of bulk transfers, and returns whether receive
+    /// coalescing is on after each count.
     fn coalesces(round_trip_ms: Option<u64>, datagrams: impl IntoIterator<Item = u32>) -> Vec<bool> {
         let (mut coalescing, round_trip) = (Coalescing::default(), || round_trip_ms.map(Duration::from_millis));
         (1..).zip(datagrams).map(|(ms, count)| coalescing.fetched(Mono::from_ms(ms), count, round_trip)).collect()

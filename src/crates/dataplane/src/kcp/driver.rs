@@ -1,4 +1,5 @@
-//! The task that moves datagrams between the sockets and the endpoint, and runs the endpoint's timers.
+//! The kcp driver: the task that moves datagrams between the UDP sockets and the kcp state machine, and runs that state
+//! machine's timers.
 
 use super::{
     coalescing::{COALESCE_DELAY, Coalescing},
@@ -18,25 +19,25 @@ use arctic_transport::{
 use std::{net::SocketAddr, pin::pin, sync::Arc};
 use tokio::{task::yield_now, time::sleep_until};
 
-/// The most datagrams that are sent before the socket is read again.
+/// The most kcp datagrams that are sent before the UDP socket is read again.
 const SENT_IN_A_ROW: usize = 4 * BATCH_MAX;
-/// The most batches that are read from the socket before the driver sends again.
+/// The most batches of kcp datagrams that are read from the UDP socket before sending resumes.
 const RECEIVED_IN_A_ROW: usize = 4;
 
 pub(super) struct Driver<A> {
     pub shared: Arc<Shared>,
     pub socket: Socket,
     pub counters: Arc<Counters>,
-    /// The callback for each stream that a peer opens.
+    /// The callback for each kcp stream that a peer opens.
     pub accept: A,
 }
 
 struct Iteration {
-    /// The number of datagrams received in one iteration of the driver.
+    /// The number of kcp datagrams received in one iteration of the send and receive loop.
     received: u32,
     /// Whether more datagrams can be received or sent immediately.
     has_more: bool,
-    /// When the endpoint's next timer expires.
+    /// When the next timer of the kcp state machine expires.
     due: Option<Mono>,
 }
 
@@ -93,7 +94,7 @@ impl<A: Fn(KcpStream, PeerId) + Send + Sync + 'static> Driver<A> {
         }
     }
 
-    /// Runs one iteration: receives datagrams, handles timers and sends datagrams.
+    /// Runs one iteration of the kcp driver's loop: receives datagrams, handles timers and sends datagrams.
     async fn iterate(&mut self) -> Iteration {
         let (mut received, mut batches) = (0, 0);
         while batches < RECEIVED_IN_A_ROW
@@ -115,7 +116,7 @@ impl<A: Fn(KcpStream, PeerId) + Send + Sync + 'static> Driver<A> {
         Iteration { received, has_more: batches == RECEIVED_IN_A_ROW || sent >= SENT_IN_A_ROW, due: state.next_wakeup }
     }
 
-    /// Receives one batch and returns the number of datagrams in it, or `None` if nothing is waiting.
+    /// Receives one batch of kcp datagrams and returns their number, or `None` if no datagram is waiting.
     fn receive(&mut self) -> Option<u32> {
         let Self { shared, socket, counters, .. } = self;
         let port = socket.receive()?;

@@ -17,14 +17,15 @@ use tokio::{
     time::timeout,
 };
 
-/// The capacity of the queues between processes, in inbound batches or outbound datagrams. Any excess is dropped, like
-/// packet loss.
+/// The capacity of the queues that pass kcp datagrams between the old and the new agent process during a reload, in
+/// inbound batches or outbound datagrams. Any excess is dropped, like packet loss.
 const WAITING_MAX: usize = 1024;
 /// How long the old process waits during a reload for the new process to start its engine, counted from when that
 /// process begins serving.
 const BEGINS_WITHIN: Duration = Duration::from_secs(10);
 
-/// After the new process disconnects, the old process waits this long for a reconnect or for another successor.
+/// How long a draining agent process waits, after the new process of a reload has disconnected, for that process to
+/// reconnect or for another successor.
 const ABANDONED_AFTER: Duration = Duration::from_secs(2);
 
 /// An older process that is still draining its kcp sessions.
@@ -33,7 +34,8 @@ pub(crate) struct Retired {
     served: BTreeSet<SessionId>,
 }
 
-/// Asks the draining processes which sessions they serve. Call this before the first datagram is received.
+/// Asks the older agent processes that are still draining which kcp sessions they serve. Call this before the first
+/// datagram is received.
 pub(crate) async fn greet(streams: Vec<BoxStream>, limit: Duration) -> Vec<Retired> {
     let mut found = vec![];
     for mut stream in streams {
@@ -76,7 +78,8 @@ impl Kcp {
         });
     }
 
-    /// Accepts the datagrams that the new process forwards for this process's sessions.
+    /// Accepts, during a reload, the kcp datagrams that the new agent process forwards for this draining process's
+    /// sessions.
     pub fn take_from_next(&self, stream: BoxStream) {
         if !self.lifecycle.phase().is_retired() {
             return;
@@ -119,7 +122,7 @@ impl Kcp {
         timeout(BEGINS_WITHIN, next).await.is_ok()
     }
 
-    /// Waits until no newer process forwards datagrams to this process any more.
+    /// Waits until no newer agent process forwards kcp datagrams to this draining process any more.
     pub async fn abandoned(&self) {
         loop {
             self.shared.until(|state| state.others.next.is_empty().then_some(())).await;
@@ -130,12 +133,12 @@ impl Kcp {
         }
     }
 
-    /// Tells peers to open new streams on the new process.
+    /// Tells peers during a reload to open new kcp streams with the new agent process.
     pub fn leave(&self) {
         self.shared.run(|state| state.endpoint.leave());
     }
 
-    /// Waits until all peers have closed their sessions with this process.
+    /// Waits until all peers have closed their kcp sessions with this draining agent process.
     pub async fn left(&self) {
         self.shared.until(|state| state.endpoint.served().is_empty().then_some(())).await;
     }
@@ -146,7 +149,8 @@ impl Kcp {
     }
 }
 
-/// Sends the list of this process's inbound sessions to the new process, and again whenever it changes.
+/// Sends the list of this draining process's inbound kcp sessions to the new agent process, and again whenever the list
+/// changes.
 async fn publish_served(shared: &Shared, process: mpsc::Sender<Vec<u8>>) {
     let mut published = None;
     loop {
@@ -159,7 +163,8 @@ async fn publish_served(shared: &Shared, process: mpsc::Sender<Vec<u8>>) {
     }
 }
 
-/// Exchanges messages with another process until either end closes.
+/// Exchanges kcp handover messages with another agent process on this host during a reload, until either end closes the
+/// connection.
 async fn carry(
     stream: BoxStream,
     mut waiting: mpsc::Receiver<Vec<u8>>,

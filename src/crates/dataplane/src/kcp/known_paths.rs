@@ -16,8 +16,8 @@ struct KnownPath {
     carried: Carried,
 }
 
-/// Loads the saved bandwidth estimates. Returns none if the file is missing or damaged, and the paths are then measured
-/// again.
+/// Loads the saved bandwidth estimates of the kcp paths to peers. Returns no estimates if the file is missing or
+/// damaged, and the paths are then measured again.
 pub(super) fn load(file: &Path) -> KnownPaths {
     let read = fs::read(file).and_then(|text| Ok(serde_json::from_slice::<Vec<KnownPath>>(&text)?));
     let known = read.unwrap_or_else(|e| {

@@ -23,7 +23,8 @@ pub(super) enum Message {
     Datagram(NetworkPath, Vec<u8>),
 }
 
-/// The queues to the other agent processes on this host, by a local sequence number.
+/// The message queues to the other agent processes that run on this host during a reload, keyed by a local sequence
+/// number.
 #[derive(Default)]
 pub(super) struct Others {
     pub retired: BTreeMap<u64, mpsc::Sender<Vec<u8>>>,
@@ -42,7 +43,7 @@ impl Others {
         }
     }
 
-    /// Forwards the buffered datagrams to every draining process.
+    /// Forwards the buffered kcp datagrams to every older agent process that is still draining.
     pub fn forward(&mut self) {
         if !self.handed.is_empty() {
             let handed = std::mem::take(&mut self.handed);

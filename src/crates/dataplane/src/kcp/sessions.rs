@@ -33,14 +33,14 @@ use tokio::time::{sleep, timeout};
 
 /// How often the host names of endpoints are resolved again.
 const RESOLVE_INTERVAL: Duration = Duration::from_secs(20);
-/// How often bandwidth estimates are saved. If the agent is killed, newer estimates are lost.
+/// How often the bandwidth estimates of kcp paths are saved to disk. If the agent is killed, newer estimates are lost.
 const SAVE_INTERVAL: Duration = Duration::from_secs(300);
 
 /// The health of the UDP path to a peer, as measured by its kcp session.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct UdpPath {
     pub round_trip: Duration,
-    /// How long the session has been waiting for a response from the peer.
+    /// How long the kcp session has been waiting for a response from the peer.
     pub unanswered: Duration,
 }
 
@@ -56,7 +56,7 @@ pub(crate) struct Kcp {
 }
 
 impl Kcp {
-    /// Creates the transport. `seed` must be cryptographically secure, because keys are derived from it.
+    /// Creates the kcp transport. The random `seed` must be cryptographically secure, because keys are derived from it.
     pub fn new(setup: &EngineSetup, seed: [u8; 32], budget: Arc<Budget>, lifecycle: Lifecycle) -> Self {
         let known = setup.known_paths.as_deref().map(known_paths::load).unwrap_or_default();
         let endpoint = Endpoint::with_budget(setup.key.x25519_secret(), has_aes(), Rng::from_seed(seed), known, budget);
@@ -94,7 +94,7 @@ impl Kcp {
         self.called.take(peer)
     }
 
-    /// Returns the health of the path to a peer, if a session is established.
+    /// Returns the health of the UDP path to a peer, if a kcp session with that peer is established.
     pub fn health(&self, key: &StaticKey) -> Option<UdpPath> {
         let (state, now) = (self.shared.lock(), self.shared.now());
         let connection = state.endpoint.connection(key)?;
@@ -102,7 +102,8 @@ impl Kcp {
         Some(UdpPath { round_trip, unanswered: connection.unanswered(now) })
     }
 
-    /// Returns how long the session has been waiting for a response from the peer, or zero if no response is expected.
+    /// Returns how long the kcp session has been waiting for a response from the peer, or zero if no response is
+    /// expected.
     pub fn unanswered(&self, key: &StaticKey) -> Duration {
         let (state, now) = (self.shared.lock(), self.shared.now());
         state.endpoint.connection(key).map_or(Duration::ZERO, |connection| connection.unanswered(now))
@@ -115,7 +116,8 @@ impl Kcp {
         Some((path.remote, u32::try_from(session.datagram_max()).ok()?))
     }
 
-    /// Starts a session with any peer, even one that is not a target. The session ends soon unless a service needs it.
+    /// Starts a kcp session with any peer, even one that is not a target peer. The session ends soon unless a service
+    /// needs it.
     pub async fn connect(&self, peer: PeerId, path: &PeerPath) {
         if self.path(&path.x25519_key.0).is_none() {
             let found = addresses::resolve(&path.endpoints).await;
@@ -135,8 +137,8 @@ impl Kcp {
         Ok(KcpStream::new(self.shared.clone(), handle, stream.ok_or((Refusal::Busy, full))?))
     }
 
-    /// Updates the trusted peers and the sessions from each snapshot. Sessions with peers that are no longer trusted
-    /// end immediately.
+    /// Updates the trusted peers and the kcp sessions from each forwarding snapshot. Sessions with peers that are no
+    /// longer trusted end immediately.
     async fn follow(self: Arc<Self>, forwarding: Snapshots) {
         let trust = |snapshot: &Forwarding| {
             let trusted = snapshot.peers.iter().map(|(id, path)| (path.x25519_key.0, *id)).collect();
@@ -161,7 +163,8 @@ impl Kcp {
         snapshots::for_each(forwarding, self.lifecycle.reached(Phase::has_closed_sessions), keep).await;
     }
 
-    /// Saves the bandwidth estimates for the next start, periodically and at a reload or shutdown.
+    /// Saves the bandwidth estimates of kcp paths to a file for the agent's next start, periodically and at a reload or
+    /// shutdown.
     async fn save_estimates(self: Arc<Self>) {
         let Some(file) = self.known_paths.clone() else { return };
         let mut written = self.shared.lock().endpoint.known_paths();
@@ -182,8 +185,8 @@ impl Kcp {
         }
     }
 
-    /// Keeps a session to each target peer of an active `kcp` or `auto` service, to each source peer that cannot start
-    /// one, and to each peer with a call in progress. Closes the sessions to all other peers.
+    /// Keeps a kcp session to each target peer of an active `kcp` or `auto` service, to each source peer that cannot
+    /// start a session, and to each peer with an API call in progress. Closes the sessions to all other peers.
     async fn connect_all(&self, snapshot: &Forwarding) {
         let others = snapshot.services.values().filter(|s| s.transport != Transport::Tcp).flat_map(|s| {
             if s.source == self.local {

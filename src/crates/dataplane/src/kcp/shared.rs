@@ -1,4 +1,5 @@
-//! The [`Endpoint`] behind its lock, which the driver and the tasks of all streams share.
+//! The kcp state machine ([`Endpoint`]) behind its lock. The task that drives the UDP sockets shares it with the tasks
+//! of all streams.
 
 use super::processes::Others;
 use arctic_core::model::{Mono, PeerId, lock};
@@ -18,9 +19,10 @@ use tokio::{sync::Notify, time::Instant};
 
 pub(super) struct Shared {
     state: Mutex<State>,
-    /// Wakes the driver when there may be something to send.
+    /// Wakes the task that drives the kcp sockets when there may be datagrams to send.
     pub wake: Notify,
-    /// Signals that a session was established or lost, or that another process connected or disconnected.
+    /// Signals that a kcp session was established or lost, or that another agent process connected or disconnected
+    /// during a reload.
     pub changed: Notify,
     pub start: Instant,
 }
@@ -28,7 +30,7 @@ pub(super) struct Shared {
 pub(super) struct State {
     pub endpoint: Endpoint,
     pub wakers: BTreeMap<(Handle, StreamId), Wakers>,
-    /// When the driver will next wake up without being notified.
+    /// When the task that drives the kcp sockets will next wake up without being notified.
     pub next_wakeup: Option<Mono>,
     pub opened: Vec<(Handle, StreamId)>,
     /// The addresses of peers at which kcp shares the port with the IP tunnel.
@@ -68,15 +70,15 @@ impl Shared {
         lock(&self.state)
     }
 
-    /// Runs `work` on the locked state, then wakes the affected stream tasks and the driver.
+    /// Runs `work` on the locked kcp state, then wakes the affected stream tasks and the task that drives the sockets.
     pub fn run<T>(&self, work: impl FnOnce(&mut State) -> T) -> T {
         let result = self.run_as_driver(work);
         self.wake.notify_one();
         result
     }
 
-    /// Like [`Self::run`], but wakes the driver only if the given session now has work that is due before the driver's
-    /// next wakeup.
+    /// Runs `work` on the locked kcp state like [`Self::run`], but wakes the task that drives the sockets only if the
+    /// given session now has work that is due before that task's next wakeup.
     pub fn run_for<T>(&self, handle: Handle, work: impl FnOnce(&mut State) -> T) -> T {
         let (result, is_due) = self.run_as_driver(|state| {
             let result = work(state);
@@ -89,8 +91,8 @@ impl Shared {
         result
     }
 
-    /// Waits until `check` returns a value. It is called again whenever a session or another process appears or
-    /// disappears.
+    /// Waits until `check` returns a value. `check` is called again whenever a kcp session or another agent process
+    /// appears or disappears.
     pub async fn until<T>(&self, mut check: impl FnMut(&mut State) -> Option<T>) -> T {
         loop {
             let changed = self.changed.notified();

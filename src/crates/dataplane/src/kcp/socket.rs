@@ -1,4 +1,4 @@
-//! The UDP sockets of the transport, which send and receive datagrams in batches.
+//! The UDP sockets of the kcp transport, which send and receive datagrams in batches.
 
 use super::shared::Shared;
 use arctic_linux::datagram::{Buffers, Datagrams};
@@ -40,8 +40,8 @@ impl Socket {
         })
     }
 
-    /// Sets whether arriving datagrams wake the driver, and returns whether they now do. If not, the driver must poll
-    /// on a timer.
+    /// Sets whether arriving kcp datagrams wake the task that reads the sockets, and returns whether they now do. If
+    /// not, that task must poll on a timer.
     pub fn watch(&mut self, watches: bool) -> bool {
         self.ports.iter_mut().try_for_each(|port| port.watch(watches)).is_ok() && watches
     }
@@ -57,7 +57,8 @@ impl Socket {
         };
     }
 
-    /// Receives a batch and returns the local port on which it arrived, or `None` if nothing is waiting.
+    /// Receives a batch of kcp datagrams and returns the local port on which it arrived, or `None` if no datagram is
+    /// waiting.
     pub fn receive(&mut self) -> Option<u16> {
         self.ports.iter().find_map(|port| match port.receive(&mut self.buffers) {
             Ok(()) => Some(port.port()),
@@ -70,13 +71,13 @@ impl Socket {
         })
     }
 
-    /// Returns the socket from which to send on a path.
+    /// Returns the local UDP socket from which to send kcp datagrams on a path to a peer.
     fn port(&self, path: &NetworkPath) -> &Datagrams {
         let known = path.local.and_then(|local| self.ports.iter().find(|port| port.port() == local.port()));
         known.unwrap_or(&self.ports[0])
     }
 
-    /// Collects the next outgoing datagrams from the endpoint, and returns whether there are any.
+    /// Collects the next outgoing datagrams from the kcp state machine, and returns whether there are any.
     pub fn fill(&mut self, shared: &Shared) -> bool {
         self.out.clear();
         self.parts.clear();

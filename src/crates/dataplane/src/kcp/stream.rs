@@ -42,7 +42,8 @@ impl View {
         self.shared.run_for(self.session, |state| state.endpoint.session(self.session).map(work))
     }
 
-    /// Runs a stream operation. If it is blocked, stores the task's waker in the field that `slot` selects.
+    /// Runs an operation on a kcp stream. If the operation would block, stores the task's waker in the field that
+    /// `slot` selects.
     fn with(
         &self,
         cx: &mut Context<'_>,
@@ -92,8 +93,8 @@ impl View {
 }
 
 impl KcpStream {
-    /// Returns a function that tells whether the target peer has acknowledged any of the stream. The function returns
-    /// true if the session no longer knows.
+    /// Returns a function that tells whether the target peer has acknowledged any byte of the kcp stream. The function
+    /// also returns true if the session no longer has that information.
     pub fn acknowledgement_check(&self) -> impl Fn() -> bool + Send + 'static {
         let view = self.0.clone();
         move || view.with_session(|session| session.is_untouched(view.stream)) != Some(true)

@@ -1,4 +1,5 @@
-//! Drives a [`HedgedAttempt`] with real sockets and the clock.
+//! Drives a [`HedgedAttempt`], the state machine that opens a stream over one or more connections to a target peer,
+//! with real sockets and the clock.
 
 use super::{
     copy::Copier,
@@ -28,7 +29,8 @@ use tokio::{
 #[derive(Default)]
 pub(super) struct Receipts {
     is_acknowledged: bool,
-    /// One acknowledgement check for each transport connection on which the stream was sent.
+    /// For each transport connection on which the stream was sent, a function that tells whether the target peer has
+    /// acknowledged any of the stream.
     checks: Vec<(Transport, Box<dyn Fn() -> bool + Send>)>,
 }
 
@@ -45,8 +47,8 @@ impl Receipts {
         self.checks.push((Transport::Tcp, Box::new(check)));
     }
 
-    /// Records whether a failed connection had acknowledged anything. Call this before dropping the connection, because
-    /// it cannot be queried afterwards.
+    /// Records whether the target peer had acknowledged any of the stream on a connection that has failed. Call this
+    /// before dropping the connection, because it cannot be queried afterwards.
     fn handle_failure(&mut self, transport: Transport) {
         self.is_acknowledged();
         if transport == Transport::Kcp {
@@ -58,7 +60,7 @@ impl Receipts {
 /// The transport that carries a service's flows to its target peer.
 pub(super) enum Via {
     Tcp(Arc<Target>),
-    /// The kcp session with the peer that has these keys.
+    /// The kcp session with the target peer, which is identified by its Ed25519 and X25519 public keys.
     Kcp {
         public_key: PublicKey,
         x25519_key: X25519Public,
@@ -115,7 +117,8 @@ impl Stream {
     }
 }
 
-/// The transport connections on which one attempt has sent its stream, indexed by [`Leg`].
+/// The transport connections on which one attempt to open a stream has sent that stream, indexed by the kind of
+/// connection ([`Leg`]).
 #[derive(Default)]
 struct Legs([Option<(Stream, Progress)>; 3]);
 
@@ -190,7 +193,8 @@ impl Attempt<'_> {
         self.via.pool().expect("only a plan with TCP uses the pool")
     }
 
-    /// Gets a transport connection. Returns `None` if `how` allows only a pooled connection and the pool is empty.
+    /// Gets a TCP connection or a kcp stream to the target peer. Returns `None` if `how` allows only a pooled
+    /// connection and the pool is empty.
     async fn connect(&mut self, how: Connect) -> Result<Option<(Leg, Stream)>, NotOpened> {
         let unreachable = |e: DialError| refused(e.refusal(), e);
         let given = match how {

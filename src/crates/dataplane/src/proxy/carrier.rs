@@ -1,5 +1,5 @@
-//! The operations that the proxy needs from a [`Carrier`] in addition to moving bytes. Only TCP connections are reused
-//! and tuned, because a kcp session opens new streams at no cost and has its own congestion control.
+//! The operations that Arctic's TCP proxy needs from a [`Carrier`] in addition to moving bytes. Only TCP connections
+//! are reused and tuned, because a kcp session opens new streams at no cost and has its own congestion control.
 
 use crate::{kcp::KcpStream, stream::Carrier, tcp::TlsStream};
 use std::task::{Context, Poll};
@@ -10,17 +10,19 @@ pub(crate) trait ProxyCarrier: Carrier + Sized {
     /// Returns the connection if it can carry another stream.
     fn reuse(self) -> Option<Self>;
 
-    /// See [`TlsStream::is_over`].
+    /// Returns whether the other peer has sent its final frame for the stream. See [`TlsStream::is_over`].
     fn is_over(&self) -> bool {
         self.as_tcp().is_some_and(TlsStream::is_over)
     }
 
-    /// See [`TlsStream::poll_done`].
+    /// Confirms to the other peer that the stream has ended cleanly, and waits for its confirmation. See
+    /// [`TlsStream::poll_done`].
     fn poll_done(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         self.as_tcp_mut().map_or(Poll::Ready(()), |stream| stream.poll_done(cx))
     }
 
-    /// See [`TlsStream::disable_reset_on_drop`].
+    /// Makes dropping the connection close it normally instead of resetting it. See
+    /// [`TlsStream::disable_reset_on_drop`].
     fn disable_reset_on_drop(&self) {
         self.as_tcp().into_iter().for_each(TlsStream::disable_reset_on_drop);
     }

@@ -18,7 +18,7 @@ use tokio::time::{Instant, sleep};
 const CHECK_INTERVAL: Duration = Duration::from_millis(20);
 /// The part of the shutdown timeout, in fifths, during which new connections are still accepted.
 const ACCEPTING_FIFTHS: u32 = 4;
-/// The maximum number of flows with undelivered data that are logged individually.
+/// The maximum number of flows that are logged individually when a shutdown times out before their data is delivered.
 const LOGGED_FLOWS_MAX: usize = 100;
 
 #[derive(Default)]
@@ -37,7 +37,7 @@ struct Flows {
 struct Awaited {
     client: SocketAddr,
     destination: SocketAddr,
-    /// The flow's undelivered bytes at its last report.
+    /// The number of undelivered bytes that the flow last reported during a shutdown.
     bytes: usize,
 }
 
@@ -109,7 +109,7 @@ impl Delivery {
         };
     }
 
-    /// Returns a second guard for the same flow, which may outlive this guard.
+    /// Returns a second guard that makes a shutdown wait for the same flow. The second guard may outlive the first.
     pub fn split(&self) -> Self {
         self.deliveries.track(self.ends.0, self.ends.1)
     }

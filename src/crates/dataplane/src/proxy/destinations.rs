@@ -12,8 +12,9 @@ use tokio::time::Instant;
 pub(super) const CLIENT_WITHIN: Duration = Duration::from_secs(1);
 /// The maximum number of destinations that are remembered as reachable or unreachable.
 const MAX_EXCEPTIONS: usize = 32_768;
-/// The number of consecutive connections, each within `VOUCHED_FOR` of the previous one, that a destination must accept
-/// to count as being in steady use.
+/// The number of consecutive connections that a destination must accept to count as being in steady use, so that
+/// clients get their SYN-ACKs directly from the kernel. Each connection must follow the previous one within
+/// `VOUCHED_FOR`.
 const STEADY_FROM: u32 = 8;
 const MAX_STEADY: usize = 4096;
 
@@ -22,8 +23,8 @@ pub(crate) struct Destinations {
     /// reachable and IPv6 destinations are not, so this holds IPv4 destinations that did not accept a connection and
     /// IPv6 destinations that did.
     exceptions: Mutex<Recent<(u32, SocketAddr)>>,
-    /// For each destination, when a client first got a SYN-ACK for it without any client completing the handshake
-    /// since. Many health checks never complete the handshake, so the target peer would otherwise never test the
+    /// For each destination, the time of the first SYN-ACK since a client last completed a TCP handshake with it. Many
+    /// health checks never complete the handshake, so without this time the target peer would never test the
     /// destination.
     early_synacks: Mutex<BTreeMap<(u32, SocketAddr), Instant>>,
     /// The number of consecutive connections that each destination has accepted, and the time of the last one.

@@ -1,5 +1,5 @@
-//! The target peer's side of the proxy. It accepts connections from other peers, checks their stream headers, and
-//! connects to the destinations.
+//! The target peer's side of Arctic's TCP proxy. It accepts connections from other peers, checks their stream headers,
+//! and connects to the destinations.
 
 use super::{
     carrier::ProxyCarrier,
@@ -50,17 +50,18 @@ const MAX_HANDSHAKES_PER_ADDRESS: usize = 512;
 /// The limit on one peer's connections that are waiting for a stream header. These are its pooled connections and flows
 /// whose header is still in flight.
 pub(crate) const MAX_IDLE_PER_PEER: usize = 256;
-/// The number of stream tickets remembered, so that a stream that is sent twice is opened only once. The source peer
-/// abandons an unresponsive connection after 15 s.
+/// The number of stream tickets (IDs for detecting duplicates) that the target peer remembers, so that a stream that is
+/// sent twice is opened only once. The source peer abandons an unresponsive connection after 15 s.
 const MAX_TICKETS: usize = 131_072;
 /// How long an accept loop pauses after an error, such as running out of file descriptors.
 pub(super) const ACCEPT_RETRY: Duration = Duration::from_millis(100);
 
-/// The local and destination address of a connection to a server. Connections that use the client's address are not
-/// tracked.
+/// The local and destination address of the target peer's connection to a server, tracked to detect forwarding loops.
+/// Connections that use the client's address are not tracked.
 type Dialled = (SocketAddr, SocketAddr);
 
-/// The permits that are held for as long as a connection to a destination server is open.
+/// The permits that a connection to a destination server holds while it is open: its entry for loop detection, and its
+/// share of the limit on flows.
 type Taken = (Option<Permit<Dialled>>, OwnedSemaphorePermit);
 
 /// Serves the streams that peers open: checks each stream, connects to its destination and forwards its data.
@@ -78,7 +79,8 @@ pub(crate) struct Exit {
     pub admission: Admission,
 }
 
-/// The limits and history with which the target peer admits connections and streams on all of its ports.
+/// The concurrency limits and recently seen stream IDs (tickets) by which the target peer admits connections and
+/// streams on all of its ports.
 pub(crate) struct Admission {
     /// The permits that limit concurrent TLS handshakes, by source address.
     handshakes: Arc<Permits<IpAddr>>,
@@ -138,7 +140,8 @@ impl Exit {
         }
     }
 
-    /// Accepts the stream connections that peers make to the API port, until a reload or shutdown closes the listeners.
+    /// Accepts the `tcp` transport connections that peers make to the API port, until a reload or shutdown closes the
+    /// listeners.
     pub async fn serve_api_port(self: Arc<Self>, streams: Arc<tokio::sync::Mutex<mpsc::Receiver<EngineStream>>>) {
         let taken = async {
             while let Some((tcp, from)) = streams.lock().await.recv().await {
@@ -190,8 +193,8 @@ impl Exit {
         Ok((TlsStream::new(tcp, secured), *peer, key))
     }
 
-    /// Serves one stream from an authenticated peer, and holds the `idle` permit until the header has arrived. Returns
-    /// the carrier if it can be reused.
+    /// Serves one stream from an authenticated peer. Until the stream header has arrived, the `idle` permit counts the
+    /// connection against that peer's limit on idle connections. Returns the connection if it can be reused.
     async fn serve_stream<S: ProxyCarrier>(
         &self,
         mut carrier: S,
@@ -245,8 +248,8 @@ impl Exit {
         timeout(self.timing.header, rest).await.unwrap_or(Err(HeaderError::TooSlow)).map(Some)
     }
 
-    /// Sends a refusal and drains the stream briefly, so that client data still in flight does not cause a reset that
-    /// discards the refusal.
+    /// Sends the source peer a refusal of its stream, and then discards incoming data briefly, so that client data
+    /// still in flight does not cause a reset that loses the refusal.
     async fn refuse<S: ProxyCarrier>(&self, mut carrier: S, refusal: StreamRefusal) -> Option<S> {
         let answer = async {
             send(&mut carrier, &encode_reply(Err(refusal))).await?;
@@ -372,8 +375,8 @@ impl Exit {
         Ok((server, (dialled, permit)))
     }
 
-    /// Returns the snapshot that permits the stream. If the stream's service or route is not known yet, first waits
-    /// briefly for gossip to deliver it.
+    /// Returns the forwarding snapshot whose service and route permit an incoming stream. If the service or route is
+    /// not known yet, first waits briefly for gossip to deliver it.
     async fn permitting(&self, peer: PeerId, header: &StreamHeader) -> Result<Arc<Forwarding>, StreamRefusal> {
         let check = |f: &Forwarding| {
             f.check_exit(peer, header.service, header.dest)?;

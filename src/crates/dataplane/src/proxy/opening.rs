@@ -22,12 +22,13 @@ use tokio::net::TcpStream;
 /// It exceeds what a fresh connection can send in one RTT.
 const HELD_MAX_BYTES: usize = 256 << 10;
 
-/// The progress of an opening stream on one connection.
+/// The progress, on one connection, of a stream that is waiting for the target peer's reply.
 #[derive(Default)]
 pub(super) struct Progress {
-    /// The number of bytes of the header and client data that the connection has accepted.
+    /// The number of bytes of the stream header and client data that have been written to this connection to the target
+    /// peer.
     pub sent: usize,
-    /// The target peer's reply, followed by the server's first bytes.
+    /// The bytes received so far: the target peer's reply to the stream header, followed by the server's first bytes.
     pub arrived: Vec<u8>,
 }
 
@@ -37,7 +38,8 @@ pub(super) struct Opening {
     pub header: StreamHeader,
     pub header_bytes: usize,
     pub held: Vec<u8>,
-    /// The client reset its connection after it had sent data. Reading the socket again would show a clean end.
+    /// Whether the client reset its connection after it had sent data. The reset is remembered because reading the
+    /// socket again would show a clean end.
     pub client_was_reset: bool,
     client_ended: bool,
 }

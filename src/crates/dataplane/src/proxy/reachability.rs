@@ -23,10 +23,11 @@ use tokio::{
 
 /// The timeout of a reachability probe to a target peer. After it, the next client SYN starts another probe.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long a successful probe stays valid. On a slow path, this must cover the client's next SYN retransmission.
+/// How long a successful reachability probe of a target peer stays valid. On a slow path, this time must cover the
+/// client's next SYN retransmission.
 const PROBE_VALID_FOR: Duration = Duration::from_secs(5);
 
-/// A target peer, and the transport that a service is configured to use.
+/// The key under which reachability is tracked: a target peer, and the transport that a service is configured to use.
 type Path = (PeerId, Transport);
 
 pub(crate) struct Reachability {
@@ -37,7 +38,8 @@ pub(crate) struct Reachability {
     lifecycle: Lifecycle,
     /// The paths on which a stream has failed and no probe has succeeded since.
     failed: Mutex<BTreeSet<Path>>,
-    /// The last probe of each path, with the time of its response. The channel closes when the probe ends.
+    /// The last reachability probe for each target peer and transport, as a channel that gives the time of the
+    /// response. The channel closes when the probe ends.
     probes: Mutex<BTreeMap<Path, watch::Receiver<Option<Instant>>>>,
 }
 
@@ -85,7 +87,8 @@ impl Reachability {
         timeout(limit, probe.wait_for(Option::is_some)).await.is_ok_and(|answered| answered.is_ok())
     }
 
-    /// Returns the probe that is running or has just succeeded, or else starts a new probe.
+    /// Returns the reachability probe of a target peer that is running or has just succeeded, or else starts a new
+    /// probe.
     fn probe(self: &Arc<Self>, service: &ForwardedService) -> watch::Receiver<Option<Instant>> {
         let (path, transport) = (path_of(service), transport_of(service, &self.forwarding, &self.kcp));
         let mut probes = lock(&self.probes);

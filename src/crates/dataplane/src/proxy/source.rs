@@ -45,7 +45,8 @@ use tokio::{
 /// The pause before an unreachable target peer is tried again.
 const RETRY_PAUSE: Duration = Duration::from_millis(500);
 
-/// Opens a stream for each captured connection, and forwards its data.
+/// The source peer's side of Arctic's TCP proxy, which opens a stream to the target peer for each captured connection
+/// and forwards its data.
 pub(crate) struct Source {
     pub local: PeerId,
     pub forwarding: Snapshots,
@@ -77,7 +78,7 @@ pub(super) struct Opened {
 /// The result of opening a stream for a client whose SYN-ACK is held back.
 pub(super) enum Ahead {
     Opened(Box<Opened>),
-    /// The client's connection must be refused.
+    /// The stream could not be opened, so the client's connection must be refused.
     Refused,
     /// The target peer did not respond, so the client gets no response either and retransmits its SYN.
     Unanswered,
@@ -180,7 +181,7 @@ impl Source {
         }
     }
 
-    /// Opens a stream for a client whose SYN-ACK is held back, using the service with this mark.
+    /// Opens a stream for a client whose SYN-ACK is held back, using the service with this fwmark.
     ///
     /// If the target peer may be down, first waits for a probe for at most `probe_limit`.
     pub(super) async fn open_ahead(
@@ -305,7 +306,8 @@ impl Source {
         }
     }
 
-    /// Records what an attempt has shown about the path to the target peer and about the destination.
+    /// Records what an attempt to open a stream has shown: whether the target peer is reachable, and whether the
+    /// destination accepts connections.
     fn learn(&self, known: &ForwardedService, dest: SocketAddr, failure: Option<&NotOpened>) {
         let answers = match failure {
             None => true,

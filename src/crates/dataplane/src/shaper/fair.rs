@@ -12,37 +12,40 @@ use std::{collections::BTreeMap, time::Duration};
 /// (dataplane.md §9).
 const BURST: Duration = Duration::from_millis(50);
 const BURST_MIN_BYTES: u64 = 64 << 10;
-/// The size of one grant to a flow: this much time at the configured rate, within the byte limits below.
+/// The size of one grant of send quota to a flow: the bytes that the bandwidth limit allows in this time, between
+/// `QUANTUM_MIN_BYTES` and `QUANTUM_MAX_BYTES`.
 const QUANTUM: Duration = Duration::from_millis(2);
 const QUANTUM_MIN_BYTES: u64 = 1500;
 const QUANTUM_MAX_BYTES: u64 = 64 << 10;
 const NS_PER_S: u128 = 1_000_000_000;
-/// Once this many flows are tracked, the idle flows are removed.
+/// The number of flows in a rate limiter's fair queue at which its idle flows are removed.
 const FLOWS_KEPT: usize = 4096;
 
 /// Identifies a flow within the rate limiter of one direction of a service.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct FlowId(pub u64);
 
-/// Identifies a waiting request and orders it in the queue.
+/// Identifies a flow's waiting request for send quota, and orders it in the rate limiter's fair queue.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct QueuePosition {
     start: u64,
-    /// The arrival order, which breaks ties between equal start times.
+    /// The arrival order of a request for send quota, which breaks ties between equal virtual start times in fair
+    /// queueing.
     number: u64,
 }
 
 struct Demand<T> {
     flow: FlowId,
     bytes: u64,
-    /// Whether this is a buffered packet, which counts towards the queue length and may be dropped.
+    /// Whether the request for send quota stands for a buffered packet, which counts towards the queue length and may
+    /// be dropped.
     is_queued: bool,
     what: T,
 }
 
 #[derive(Default)]
 struct Account {
-    /// The virtual time at which the flow's last request ends.
+    /// The virtual finish time, in fair queueing, of the flow's last request for send quota.
     end: u64,
     queued_bytes: u64,
 }
@@ -62,7 +65,7 @@ pub struct FairQueue<T> {
 }
 
 impl<T> FairQueue<T> {
-    /// Creates a queue with a full token bucket.
+    /// Creates a rate limiter's fair queue with a full token bucket.
     pub fn new(bytes_per_s: u64, now: Mono) -> Self {
         let mut fair = Self {
             bytes_per_s,
@@ -78,19 +81,20 @@ impl<T> FairQueue<T> {
         fair
     }
 
-    /// Changes the rate. Existing tokens or debt are kept, up to the new bucket size.
+    /// Changes the token bucket's rate. Existing tokens or debt are kept, up to the new bucket size.
     pub fn set_rate(&mut self, bytes_per_s: u64, now: Mono) {
         self.fill(now);
         self.bytes_per_s = bytes_per_s;
         self.credit = self.credit.min(self.burst());
     }
 
-    /// Returns the number of bytes that a flow should request at once, which is about 2 ms at the configured rate.
+    /// Returns the number of bytes of send quota that a flow should request at once, which is about 2 ms of traffic at
+    /// the bandwidth limit.
     pub fn quantum_bytes(&self) -> u64 {
         per(self.bytes_per_s, QUANTUM).clamp(QUANTUM_MIN_BYTES, QUANTUM_MAX_BYTES)
     }
 
-    /// Returns the total size in bytes of the buffered packets.
+    /// Returns the total size in bytes of the packets that are queued by the bandwidth limit.
     pub fn queued_bytes(&self) -> u64 {
         self.queued_bytes
     }
@@ -137,7 +141,8 @@ impl<T> FairQueue<T> {
         Some(demand.what)
     }
 
-    /// Returns the time until the next request can be served, or `None` if no request is waiting.
+    /// Returns the time until the token bucket allows the next request for send quota, or `None` if no request is
+    /// waiting.
     pub fn wait(&self) -> Option<Duration> {
         self.waiting.first_key_value()?;
         // Serving needs a positive balance.
@@ -146,7 +151,7 @@ impl<T> FairQueue<T> {
         Some(Duration::from_nanos(u64::try_from(ns).unwrap_or(u64::MAX)))
     }
 
-    /// Cancels the request of a flow that has ended.
+    /// Cancels the waiting request for send quota of a flow that has ended.
     pub fn withdraw(&mut self, place: QueuePosition) -> Option<T> {
         self.remove(place).map(|demand| demand.what)
     }
@@ -162,19 +167,21 @@ impl<T> FairQueue<T> {
         Some(demand.what)
     }
 
-    /// Charges for bytes that were sent without a request. The debt delays this flow and the shared bucket.
+    /// Charges the token bucket for bytes that a flow sent without requesting quota. The debt delays that flow and all
+    /// others that share the bucket.
     pub fn charge(&mut self, flow: FlowId, bytes: u64) {
         let account = self.flows.entry(flow).or_default();
         account.end = account.end.max(self.time) + bytes;
         self.credit -= i128::from(bytes) * NS_PER_S as i128;
     }
 
-    /// Refunds bytes that were granted but not sent.
+    /// Returns to the token bucket the send quota that a flow was granted but did not use.
     pub fn give_back(&mut self, bytes: u64) {
         self.credit = (self.credit + i128::from(bytes) * NS_PER_S as i128).min(self.burst());
     }
 
-    /// Removes and returns all waiting requests in order. This is used when the limit is removed.
+    /// Removes and returns all waiting requests for send quota, in order. This is used when the bandwidth limit is
+    /// removed.
     pub fn drain(&mut self) -> Vec<T> {
         self.flows.clear();
         self.queued_bytes = 0;

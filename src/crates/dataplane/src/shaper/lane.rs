@@ -18,15 +18,15 @@ use tokio_util::sync::DropGuard;
 
 /// The number of bytes per second in 1 Mbit/s.
 pub(super) const EXACT: u64 = 125_000;
-/// The bytes per second allowed for each Mbit/s of a limit, with 0.5 % of headroom. It applies to traffic that the
-/// other peer has already shaped, so that no standing queue builds up here.
+/// The bytes per second allowed for each Mbit/s of a bandwidth limit, with 0.5 % of headroom. This rate applies to
+/// traffic that the other peer has already shaped, so that no standing queue builds up in this peer's rate limiter.
 pub(super) const WITH_HEADROOM: u64 = EXACT + EXACT / 200;
 /// The queue capacity of a rate limiter: 100 ms of packets at its rate, but at least `WAITING_MIN_BYTES` so that
 /// several large packets fit.
 const WAITING_PER_S: u64 = 10;
 const WAITING_MIN_BYTES: u64 = 128 << 10;
 
-/// The callback that sends a queued packet once the limit allows it.
+/// The callback that sends a queued packet once the service's bandwidth limit allows it.
 type Release = Box<dyn FnOnce() + Send>;
 
 enum Grant {
@@ -64,7 +64,7 @@ type Clock = Box<dyn Fn() -> Mono + Send + Sync>;
 pub(crate) struct Lane {
     clock: Clock,
     bytes_per_mbit: u64,
-    /// The rate limit, or 0 for no limit. It is read without the lock.
+    /// The bandwidth limit in bytes per second, or 0 for no limit. It is read without taking the rate limiter's lock.
     bytes_per_s: AtomicU64,
     fair: Mutex<FairQueue<Grant>>,
     changed: Notify,
@@ -141,8 +141,8 @@ impl Lane {
         }
     }
 
-    /// Queues a packet, and calls `release` when the limit allows it. Returns false if the queue was full, so that this
-    /// packet or another was dropped.
+    /// Queues a packet, and calls `release` when the service's bandwidth limit allows it. Returns false if the queue
+    /// was full, so that this packet or another was dropped.
     pub fn pass(&self, flow: FlowId, bytes: usize, release: impl FnOnce() + Send + 'static) -> bool {
         let limit = (self.bytes_per_s.load(Relaxed) / WAITING_PER_S).max(WAITING_MIN_BYTES);
         let mut fair = self.fair();
@@ -167,7 +167,7 @@ impl Lane {
 pub(crate) struct SendQuota {
     lane: Arc<Lane>,
     flow: FlowId,
-    /// The number of granted bytes that have not been sent yet.
+    /// The number of bytes that the rate limiter has granted to the stream and that have not been sent yet.
     quota: u64,
     asked: Option<(QueuePosition, Arc<GrantSlot>)>,
     /// A reference that keeps the rate limiter's task running while the stream exists.
@@ -185,7 +185,8 @@ impl SendQuota {
         self.lane.bytes_per_s.load(Relaxed)
     }
 
-    /// Waits for quota and returns how many bytes may be sent now, which is at least one.
+    /// Waits until the service's bandwidth limit lets the stream send, and returns how many bytes it may send now,
+    /// which is at least one.
     pub fn poll_quota(&mut self, cx: &mut Context<'_>) -> Poll<usize> {
         if !self.lane.is_limited() {
             self.asked = None;
@@ -214,7 +215,8 @@ impl SendQuota {
         }
     }
 
-    /// Records that `bytes` were sent. Bytes beyond the quota are charged as debt.
+    /// Deducts sent bytes from the stream's quota under the bandwidth limit. Bytes beyond the quota are charged as
+    /// debt, which delays later sends.
     pub fn consume(&mut self, bytes: usize) {
         if !self.lane.is_limited() {
             return;

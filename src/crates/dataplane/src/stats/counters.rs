@@ -37,7 +37,8 @@ impl Counters {
         self.other.counts(false)
     }
 
-    /// Returns a service's counters. Call this only for known services, which keeps the map bounded.
+    /// Returns a service's traffic counters. Call this only for known services, so that the number of stored counters
+    /// stays bounded.
     pub(crate) fn service(&self, id: ServiceId) -> Arc<ServiceCounters> {
         self.lock().entry(id).or_default().clone()
     }

@@ -12,7 +12,7 @@ use std::{
 };
 use tokio::time::Instant;
 
-/// The number of ended flows that are kept, and separately the number of refused flows.
+/// The number of ended flows that the flow table keeps for `arctic flows`. It keeps as many refused flows in addition.
 const PAST_MAX: usize = 1000;
 /// The end reason of a flow whose task was cancelled because its service or peer was removed, or the peer is no longer
 /// trusted.
@@ -174,12 +174,13 @@ impl OpenFlow {
         }
     }
 
-    /// Adds bytes that were sent before the flow was listed. The service's counters already include them.
+    /// Adds to a flow's byte counts the bytes that were sent before it entered the flow table. The service's counters
+    /// already include those bytes.
     pub fn has_sent(&self, bytes: usize) {
         self.entry.meter.count(true, bytes as u64);
     }
 
-    /// Sets the end reason that is recorded when the flow is dropped.
+    /// Sets the reason for the flow's end, which the flow table records when the flow is dropped.
     pub fn ends(&mut self, reason: &'static str) {
         self.reason = reason;
     }

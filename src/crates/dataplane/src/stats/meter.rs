@@ -11,7 +11,8 @@ use std::{
 };
 use tokio::time::Instant;
 
-/// How often the counters are sampled. A rate is averaged over the time since the second most recent sample.
+/// How often the byte counters of flows and services are sampled. A rate is averaged over the time since the second
+/// most recent sample.
 pub(crate) const SAMPLE_INTERVAL: Duration = Duration::from_secs(2);
 /// Rates are averaged over at least this long, so that a new flow does not show a spike.
 const RATE_OVER_MIN: Duration = Duration::from_secs(1);
@@ -21,7 +22,7 @@ const RATE_OVER_MIN: Duration = Duration::from_secs(1);
 pub(crate) struct Meter {
     to_target: AtomicU64,
     to_source: AtomicU64,
-    /// The two most recent samples, oldest first.
+    /// The two most recent samples of the byte counters, oldest first.
     samples: Mutex<[Sample; 2]>,
 }
 

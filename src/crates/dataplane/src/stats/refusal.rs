@@ -49,11 +49,14 @@ impl Refusal {
 
     fn words(self) -> (&'static str, &'static str) {
         match self {
-            Self::NotCaptured => ("not_captured", "a client connected directly to the proxy's internal port"),
+            Self::NotCaptured => (
+                "not_captured",
+                "a client connected directly to the TCP proxy's internal port, which accepts only captured connections",
+            ),
             Self::NoRoute => ("no_route", "no route matches the flow"),
             Self::UnknownTarget => ("unknown_target", "the target peer is not trusted"),
             Self::TransportUnavailable => ("transport_unavailable", "the service's transport cannot carry the flow"),
-            Self::Busy => ("busy", "reached a limit on concurrent connections"),
+            Self::Busy => ("busy", "the agent has reached a limit on concurrent connections"),
             Self::NoPort => ("no_port", "no free local port is left (see net.ipv4.ip_local_port_range)"),
             Self::TargetUnreachable => ("target_unreachable", "cannot connect to the target peer"),
             Self::NoReply => ("no_reply", "the target peer did not reply"),
@@ -88,7 +91,8 @@ impl Refusals {
         due
     }
 
-    /// Returns the counts by label: of IP tunnel drops if `of_tunnel` is set, and otherwise of all other refusals.
+    /// Returns refusal counts by metric label: the counts of IP tunnel drops if `of_tunnel` is set, and otherwise those
+    /// of all other refusals.
     pub fn counts(&self, of_tunnel: bool) -> BTreeMap<&'static str, u64> {
         let refusals = lock(&self.0);
         let wanted = refusals.iter().filter(|(refusal, _)| matches!(refusal, Refusal::Tunnel(_)) == of_tunnel);

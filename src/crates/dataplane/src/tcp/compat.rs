@@ -10,18 +10,18 @@ use arctic_core::wire::stream::{LAST_WORDS_PROTOCOL, STREAMS_PROTOCOL, TICKETS_P
 pub(super) enum Protocol {
     /// The oldest protocol variant, in which a connection carries one stream and the peer does not use ALPN.
     Plain,
-    /// The protocol variant that adds tickets, by which the target peer recognises a stream that arrives twice and
-    /// opens it only once.
+    /// The variant of the stream protocol that adds tickets: IDs by which the target peer recognises a stream that
+    /// arrives twice and opens it only once.
     Tickets,
     /// The protocol variant that adds framing, so that consecutive streams share a connection. An aborted stream ends
     /// the connection.
     Frames,
-    /// The current variant. Each side ends a stream with a final frame (`DONE` or `CUT`), so the connection survives an
-    /// aborted stream.
+    /// The current variant of the stream protocol. Each side ends a stream with a final frame (`DONE` if it ended
+    /// cleanly, `CUT` if it was aborted), so the connection survives an aborted stream.
     FinalFrames,
 }
 
-/// The ALPN names, in order of preference.
+/// The ALPN names of the stream protocol's variants, in order of preference.
 const NAMES: [(&[u8], Protocol); 3] = [
     (LAST_WORDS_PROTOCOL, Protocol::FinalFrames),
     (STREAMS_PROTOCOL, Protocol::Frames),

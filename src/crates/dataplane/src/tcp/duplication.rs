@@ -14,8 +14,8 @@ use std::{
 };
 use tokio::{net::TcpStream, time::Instant};
 
-/// The sender's thresholds for a lossy path: at least `LOST_MIN` lost segments, and at least one in `LOST_PART`, since
-/// the count began.
+/// The thresholds at which a sender treats a path as lossy and duplicates small TCP segments: at least `LOST_MIN` lost
+/// segments, and a loss rate of at least one in `LOST_PART`, since the loss count last restarted.
 const LOST_MIN: u64 = 2;
 const LOST_PART: u64 = 500;
 /// A receiver detects loss from out-of-order segments, because one loss puts a whole RTT of segments out of order. A
@@ -25,7 +25,8 @@ const READ_MIN: u32 = 1000;
 const READ_EARLY_PART: u32 = 2;
 /// The number of sent TCP segments after which the loss count restarts.
 const COUNTED_MAX: u64 = 5000;
-/// How long a path counts as lossy. Duplication hides losses, so it is switched off after this time to measure again.
+/// How long a path counts as lossy, so that small TCP segments are sent twice. Duplication hides losses, so it is
+/// switched off after this time to measure again.
 const LOSES_FOR: Duration = Duration::from_secs(600);
 
 #[derive(Default)]

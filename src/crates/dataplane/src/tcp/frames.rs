@@ -5,26 +5,29 @@
 use super::tls::CONTENT_MAX_BYTES;
 
 pub(crate) const HEAD_BYTES: usize = 2;
-/// The largest frame: the most full TLS records whose total size fits in the length field.
+/// The maximum size in bytes of a data frame of the `tcp` transport: as many full TLS records as the frame's 16-bit
+/// length field can cover.
 pub(crate) const FRAME_MAX_BYTES: usize = 3 * CONTENT_MAX_BYTES;
 pub(crate) const END: [u8; HEAD_BYTES] = [0; HEAD_BYTES];
-/// The final frame that follows `END` and confirms that all received data was passed on.
+/// The frame that finishes a stream cleanly. It follows the end-of-data frame (`END`), and confirms that all received
+/// data was passed on to the client or server.
 pub(crate) const DONE: [u8; HEAD_BYTES] = [0xff, 0xfe];
-/// The final frame of an aborted stream. It replaces or follows `END`.
+/// The frame that finishes an aborted stream. It replaces or follows the end-of-data frame (`END`).
 pub(crate) const CUT: [u8; HEAD_BYTES] = [0xff, 0xff];
 
 /// Parses received bytes into frames and streams.
 #[derive(Default)]
 pub(crate) struct Frames {
-    /// Whether the peer sends final frames. If it does not, a stream is finished at its `END` frame.
+    /// Whether the peer finishes each stream with a final frame (`DONE` or `CUT`). If it does not, a stream is finished
+    /// at its end-of-data frame (`END`).
     has_final_frames: bool,
-    /// The first byte of a length field whose second byte has not arrived yet.
+    /// The first byte of a frame's two-byte length field, while the second byte has not arrived yet.
     half_length: Option<u8>,
     /// The number of bytes of the current frame that have not arrived yet.
     left: usize,
     ended: bool,
     saw_final_frame: bool,
-    /// Whether the previous stream's final frame has not arrived yet.
+    /// Whether the frame that finishes the previous stream on this connection (`DONE` or `CUT`) has not arrived yet.
     is_owed: bool,
     /// Bytes that arrived after the current stream and belong to the next stream.
     ahead: Vec<u8>,
@@ -65,7 +68,8 @@ impl Frames {
         (self.ended, self.saw_final_frame) = (false, false);
     }
 
-    /// Writes the current stream's data that arrived early to `out`, and returns the number of bytes.
+    /// Writes to `out` the current stream's data that was received together with the end of the previous stream.
+    /// Returns the number of bytes written.
     pub fn take_ahead(&mut self, out: &mut [u8]) -> usize {
         if self.is_over() {
             return 0;

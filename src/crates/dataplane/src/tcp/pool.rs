@@ -39,20 +39,22 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 
 /// The minimum number of idle connections for each target peer (dataplane.md §2).
 const WARM_MIN: usize = 2;
-/// Once flows arrive, the pool keeps one idle connection per 12.5 ms of RTT, if that exceeds `WARM_MIN`. A flow holds
-/// its connection for two RTTs, so this serves 40 new flows per second.
+/// The RTT for which the pool keeps one idle connection to a target peer. Once flows arrive, the pool keeps one
+/// connection per 12.5 ms of RTT, if that exceeds the minimum (`WARM_MIN`). A flow holds its connection for two RTTs,
+/// so this serves 40 new flows per second.
 const RTT_PER_WARM: Duration = Duration::from_micros(12_500);
 const WARM_BY_RTT_MAX: usize = 16;
 /// The number of extra idle connections that the pool keeps for each flow that arrived within the last connection setup
 /// time (two RTTs), so that a burst of flows need not wait.
 const WARM_PER_ARRIVAL: usize = 6;
 const WARM_MAX: usize = 96;
-/// The limit on idle connections, including those that flows have returned. Together with flows whose header is in
-/// flight, this stays below the target peer's limit on idle connections.
+/// The limit on idle connections in the pool for one target peer, including those that flows have returned. Together
+/// with flows whose header is in flight, this stays below the target peer's limit on idle connections.
 const READY_MAX: usize = 192;
 /// The limit on concurrent connection attempts by the flows to one target peer.
 const MAX_DIALS_PER_TARGET: u32 = 448;
-/// Connection attempts are throttled to `DIALS_MIN` at a time, plus one for each `DIAL_EVERY` of the RTT.
+/// The throttle for connection attempts to a target peer: `DIALS_MIN` concurrent attempts, plus one for each interval
+/// `DIAL_EVERY` in the RTT.
 const DIALS_MIN: u32 = 16;
 const DIAL_EVERY: Duration = Duration::from_micros(50);
 /// The longest delay of a throttled connection attempt, after which it proceeds anyway.
@@ -106,11 +108,13 @@ pub(crate) struct Target {
     alarm: Arc<Alarm>,
     /// Wakes the flow that has waited longest when a connection becomes available.
     arrived: Notify,
-    /// Whether the target peer detects duplicate streams by their tickets, according to the last TLS handshake.
+    /// Whether the target peer detects duplicate streams by the IDs (tickets) in their headers, according to the last
+    /// TLS handshake.
     supports_tickets: AtomicBool,
     /// Set when a flow's own connection attempt succeeds, which ends the pool's backoff.
     answered: AtomicBool,
-    /// The address that last worked, and since when it has been refusing connections, if it has.
+    /// The target peer's address that last accepted a connection, and the time since which that address has been
+    /// refusing connections, if it has.
     last_good: Mutex<Option<(SocketAddr, Option<Instant>)>>,
     detours: Arc<dyn Detours>,
     tuning: Arc<Tuning>,
@@ -123,7 +127,7 @@ struct Ready {
     /// The idle connections, oldest first.
     streams: VecDeque<Idle>,
     wanted: usize,
-    /// The number of flows that have arrived since the given time.
+    /// The number of flows that have recently asked the pool for a connection, and the time at which that count began.
     arrivals: (usize, Instant),
     /// The RTT of the most recently opened connection.
     round_trip: Option<Duration>,
@@ -151,8 +155,8 @@ struct Idle {
 }
 
 impl Idle {
-    /// Ranks the connection by the largest stream that it has carried. Each rank is a factor of eight, so that small
-    /// differences do not outweigh recent use.
+    /// Ranks an idle pooled connection by the largest stream that it has carried, which indicates its congestion
+    /// window. Each rank is a factor of eight, so that small differences do not outweigh recent use.
     fn proven(&self) -> u32 {
         self.stream.most_carried().max(1).ilog2() / 3
     }
@@ -199,7 +203,7 @@ impl Pools {
         Self { host, identity, timing, detours, tuning, lifecycle, targets: Mutex::default() }
     }
 
-    /// Keeps pools for exactly the targets of active outgoing services.
+    /// Keeps a connection pool for each target peer of an active outgoing service, and closes all other pools.
     pub fn follow(&self, forwarding: &Forwarding) {
         let wanted: BTreeSet<PeerId> = forwarding
             .services
@@ -247,8 +251,8 @@ impl Pools {
         Some(target)
     }
 
-    /// Returns a pool for probing any peer. If the peer is not a target, the pool is temporary and keeps no idle
-    /// connections.
+    /// Returns a connection pool through which to probe a peer. If the peer is not a target peer, the pool is temporary
+    /// and keeps no idle connections.
     pub fn for_probe(&self, peer: PeerId, path: &PeerPath) -> Option<Arc<Target>> {
         self.existing(peer).or_else(|| Target::new(self, peer, path).ok().map(Arc::new))
     }
@@ -368,8 +372,8 @@ impl Target {
         self.add(stream);
     }
 
-    /// Replaces all idle connections. Call this when one of them did not respond, because the others have been idle for
-    /// as long.
+    /// Replaces all idle connections in the pool. Call this when one of them did not respond, because the others have
+    /// been idle for as long and may be dead too.
     pub fn discard_idle(&self) {
         lock(&self.ready).streams.clear();
         self.taken.notify_one();
@@ -536,8 +540,8 @@ impl Target {
         }
     }
 
-    /// Drops the idle connections that have closed. Returns `None` if there were none, and otherwise whether any closed
-    /// unused within `WARM_PROVEN`.
+    /// Drops the pool's idle connections that have closed. Returns `None` if there were none, and otherwise whether any
+    /// closed unused so soon after its handshake (`WARM_PROVEN`) that it counts as a failed attempt.
     fn drop_dead(&self) -> Option<bool> {
         let now = Instant::now();
         let waker = Waker::from(self.alarm.clone());

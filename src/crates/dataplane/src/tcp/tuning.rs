@@ -15,7 +15,8 @@ pub(crate) struct Tuning {
 }
 
 impl Tuning {
-    /// Creates the tuning state. Without a `repeater`, no segments are duplicated.
+    /// Creates the state for tuning TCP connections between peers. `repeater` is the kernel facility that sends small
+    /// segments twice; without it, no segments are duplicated.
     pub fn new(repeater: Option<Duplicator>) -> Self {
         Self { pacing: Pacing::default(), duplication: Duplication::new(repeater) }
     }
@@ -26,7 +27,8 @@ impl Tuning {
         self.duplication.prune(forwarding);
     }
 
-    /// Turns the duplication of small segments on or off. Call this before a handshake and before each stream.
+    /// Turns the duplication of small TCP segments on a connection on or off, depending on whether its path loses
+    /// packets. Call this before a handshake and before each stream.
     pub fn prepare(&self, peer: PeerId, tcp: &TcpStream) {
         self.duplication.apply(peer, tcp);
     }
@@ -36,7 +38,7 @@ impl Tuning {
         self.pacing.begin(peer, stream.tcp().clone(), stream.restart().clone())
     }
 
-    /// Counts the losses of a stream that has ended.
+    /// Adds the lost TCP segments of a stream that has ended to the loss statistics of its path.
     pub fn record_losses(&self, peer: PeerId, stream: &mut TlsStream) {
         self.duplication.record(peer, &stream.take_segments());
     }

@@ -355,7 +355,8 @@ async fn an_aborted_flow_returns_its_connection_to_the_pool() {
     }
 }
 
-/// The server half-closes and does not read for a while. Meanwhile the client sends all of its data and disconnects.
+/// Tests a flow in which the server half-closes and does not read for a while. Meanwhile the client sends all of its
+/// data and disconnects.
 #[tokio::test]
 async fn data_that_a_server_has_not_read_is_kept_and_delays_no_other_flow() {
     let pair = Pair::new();

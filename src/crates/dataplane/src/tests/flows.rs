@@ -13,7 +13,7 @@ fn listed(peer: &Peer, filter: FlowFilter) -> Flows {
     RunningEngines::questions(peer.engine()).unwrap().flows(&filter)
 }
 
-/// Waits until the newest flow of each engine is in this state, and returns both flows.
+/// Waits until the newest flow in each of the two test engines is in the given state, and returns both flows.
 async fn newest(pair: &Pair, state: FlowState) -> [Flow; 2] {
     let of = |peer| listed(peer, ALL).flows.into_iter().next().filter(|flow| flow.state == state);
     let mut found = vec![];

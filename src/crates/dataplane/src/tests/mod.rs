@@ -203,7 +203,7 @@ impl Pair {
         pair
     }
 
-    /// Returns the default snapshot, modified by `change`.
+    /// Returns the tests' default forwarding snapshot, modified by `change`.
     pub fn snapshot(&self, change: impl FnOnce(&mut Forwarding)) -> Arc<Forwarding> {
         let routes = self.forwarded.routes.iter().zip(1..).map(|((source_cidr, dest_cidr), id)| Route {
             id,
@@ -259,7 +259,7 @@ impl Pair {
         (client, server.accept().await)
     }
 
-    /// Returns the connection pool that `a` keeps for `b`.
+    /// Returns the connection pool that the test's source peer `a` keeps for its target peer `b`.
     pub fn pool(&self) -> Arc<Target> {
         self.a.engine().source.pools.existing(self.b.id).unwrap()
     }

@@ -114,7 +114,7 @@ async fn is_carried_by_the_next_agent(mut pair: Pair, port: u16) {
     exchange(&mut client, &mut server).await;
 }
 
-/// The restarting target peer also has an address at which another program listens.
+/// Tests a restarting target peer that also has a second address, at which another program listens.
 #[tokio::test]
 async fn a_flow_waits_for_a_restart_even_if_another_address_fails_differently() {
     let (mut pair, port) = (Pair::unpublished(), lasting_port());

@@ -1,4 +1,4 @@
-//! Tests of peer authentication, and of which flows a new snapshot ends.
+//! Tests of peer authentication, and of which flows end when a new forwarding snapshot changes the peers or services.
 
 use super::*;
 use tokio_rustls::TlsConnector;

@@ -48,8 +48,8 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// How often the host names of endpoints are resolved again.
 const RESOLVE_INTERVAL: Duration = Duration::from_secs(20);
 const MAX_ADDRESSES_PER_PEER: usize = 16;
-/// The number of packets processed in one direction before flushing and switching to the other direction. The last GSO
-/// frame may exceed it.
+/// The number of packets that the IP tunnel processes in one direction before flushing and switching to the other
+/// direction. The last GSO frame may exceed this number.
 const BATCH_PACKETS: usize = 64;
 /// The size of the largest packet that the TUN device delivers.
 const PACKET_MAX_BYTES: usize = 65_535;
@@ -84,7 +84,8 @@ pub(super) struct TunnelDriver {
     wall: SystemClock,
     gate: Gate,
     sessions: Sessions,
-    /// The datagrams to send to the socket at the next flush. `trains` holds the packets for the TUN device.
+    /// The IP tunnel's datagrams to send on the UDP socket at the next flush. The field `trains` holds the packets to
+    /// write to the TUN device.
     out: Outbox,
     trains: Trains,
     frame: Box<[u8]>,
@@ -95,14 +96,14 @@ pub(super) struct TunnelDriver {
     services: BTreeMap<ServiceId, Arc<ServiceCounters>>,
     /// The service of the last packet sent to a peer. Parity bytes are counted towards that service.
     sent_last: Option<ServiceId>,
-    /// The flows of local clients.
+    /// The IP tunnel's flows from local clients, which `arctic flows` lists.
     exchanges: Exchanges,
     /// The channel of packets that their service's bandwidth limit has released. It is unbounded because the rate
     /// limiters bound how many packets wait.
     released: mpsc::UnboundedReceiver<QueuedPacket>,
     release: mpsc::UnboundedSender<QueuedPacket>,
     probes: mpsc::Receiver<TunnelProbe>,
-    /// The probes that are waiting for a response, each with its start time.
+    /// The probes over the IP tunnel that are waiting for a peer's response, each with its start time.
     probed: Vec<(TunnelProbe, Instant)>,
 }
 
@@ -137,7 +138,7 @@ impl TunnelDriver {
         }
     }
 
-    /// Returns the peers that do not respond to handshakes, each with its first address.
+    /// Returns the peers that do not respond to the IP tunnel's handshakes, each with its first address.
     pub fn silent(&self) -> BTreeMap<PeerId, SocketAddr> {
         self.sessions.silent().collect()
     }
@@ -221,7 +222,8 @@ impl TunnelDriver {
         self.sent_last = self.sent_last.filter(|id| snapshot.services.contains_key(id));
     }
 
-    /// Updates the peers' addresses in endpoint order, skipping this host's own addresses.
+    /// Updates the addresses at which the IP tunnel reaches each peer, in the order of the peer's endpoints, skipping
+    /// this host's own addresses.
     fn locate(&mut self, tunnel: &Tunnel, found: impl Iterator<Item = (PeerId, Vec<addresses::Found>)>) {
         let local = sockets::local_addresses().unwrap_or_default();
         let mut located = BTreeSet::new();
@@ -235,7 +237,8 @@ impl TunnelDriver {
         self.greet(tunnel, &located);
     }
 
-    /// Starts handshakes with the peers in `located` that share a service with this peer.
+    /// Starts IP tunnel handshakes with the peers whose addresses were just resolved (`located`) and that share a
+    /// service with this peer.
     fn greet(&mut self, tunnel: &Tunnel, located: &BTreeSet<PeerId>) {
         let snapshot = self.gate.snapshot().clone();
         let sources = snapshot.services.values().map(|s| s.source).filter(|source| *source != tunnel.host.id);
@@ -252,7 +255,8 @@ impl TunnelDriver {
         self.sessions.greet(others.into_iter(), now(), &mut self.out);
     }
 
-    /// Probes a peer with a handshake, to which every peer responds. The probe is dropped if the peer has no address.
+    /// Probes a peer with an IP tunnel handshake, to which every peer responds. The probe is dropped if the peer has no
+    /// address.
     fn start_probe(&mut self, probe: TunnelProbe) {
         self.probed.retain(|((_, answer), _)| !answer.is_closed());
         if self.sessions.rekey(probe.0, now(), &mut self.out) {

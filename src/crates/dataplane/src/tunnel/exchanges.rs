@@ -9,7 +9,8 @@ use std::{collections::BTreeMap, net::SocketAddr, sync::Arc};
 
 /// The idle timeout of a flow in the IP tunnel, in seconds.
 const IDLE_SECONDS_MAX: u32 = 60;
-/// The maximum number of listed flows. Traffic of further flows is counted only for its service.
+/// The maximum number of IP tunnel flows that `arctic flows` lists. The traffic of further flows is counted only in
+/// their service's totals.
 const EXCHANGES_MAX: usize = 16_384;
 
 /// The protocol, client address and server address of a flow.

@@ -1,4 +1,5 @@
-//! The starting inputs of the gossip target: valid records of each kind, and a recorded exchange between two members.
+//! The starting inputs of the gossip fuzz target: valid records of each kind, and a recorded exchange between two
+//! cluster members.
 
 use super::{KEYS, LOCAL, Member, RECORD, REMOTE, REPLY, REQUEST, START, STORED, STRANGER, THIRD, WAIT, record};
 use crate::{peer_id, steps};
@@ -23,7 +24,7 @@ pub fn all() -> Vec<Vec<u8>> {
     seeds
 }
 
-/// Returns short sequences of related records.
+/// Returns short sequences of related cluster records, as starting inputs for the gossip fuzzer.
 fn records() -> Vec<Vec<Record>> {
     let key = |host: u8| &KEYS[usize::from(host)];
     let (cluster_id, client_id) = (ClusterId::from_bytes([1; 16]), ClientId::from_bytes([2; 16]));

@@ -31,9 +31,10 @@ use std::{
 };
 use tokio::time::Instant;
 
-/// The number of reads in one direction before the loop yields to other tasks.
+/// The number of reads in one direction of a flow before the loop that copies its bytes yields to other tasks.
 const ROUNDS: usize = 8;
-/// How often an active flow checks its buffers, normally and during a shutdown.
+/// How often an active flow checks how full its buffers are. One interval applies normally, and the other during a
+/// shutdown.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const STOP_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 
@@ -52,9 +53,9 @@ const BUFFERED_MAX_BYTES: u64 = 64 << 20;
 
 /// A flow's send quotas in both directions, which enforce the bandwidth limit of its service.
 pub(crate) struct Shape {
-    /// The quota for data read from the client or server.
+    /// The quota, under the service's bandwidth limit, for data read from the client or server.
     pub outward: SendQuota,
-    /// The quota for data read from the other peer.
+    /// The quota, under the service's bandwidth limit, for data read from the other peer.
     pub inward: Option<SendQuota>,
 }
 
@@ -65,9 +66,10 @@ pub(crate) struct Start {
     pub peer: PeerId,
     pub flow: OpenFlow,
     pub delivery: Delivery,
-    /// Bytes that were already read from the client or server, and already counted.
+    /// Bytes that were read from the client or server while the stream was being opened. The traffic statistics already
+    /// include them.
     pub to_carrier: Vec<u8>,
-    /// Bytes that were already read from the other peer.
+    /// Bytes that were read from the other peer while the stream was being opened.
     pub to_edge: Vec<u8>,
     pub shape: Option<Shape>,
     /// Whether a read has already returned the error of the socket to the client or server. The kernel reports an error
@@ -93,7 +95,7 @@ pub(super) enum End {
 }
 
 impl End {
-    /// Returns the end reason that `arctic flows` shows.
+    /// Returns the text with which `arctic flows` explains why the flow ended.
     pub(super) fn reason(self, role: Role) -> &'static str {
         match (self, role) {
             (Self::Closed, _) => "closed",
@@ -128,7 +130,7 @@ struct Direction {
     /// Bytes that were read but that the receiving socket has not accepted yet.
     held: Buffered,
     sizing: Sizing,
-    /// Whether the last read found no data.
+    /// Whether the last read in this direction of the flow found no data.
     is_caught_up: bool,
     /// The total number of bytes read in this direction of the flow. `bytes_at_check` is the value at the last periodic
     /// check.
@@ -144,7 +146,8 @@ impl Direction {
         Self { state: State::Open, held, sizing, is_caught_up: true, bytes, bytes_at_check: 0, unanswered_bytes: bytes }
     }
 
-    /// Counts bytes that were read, and returns whether the buffers are due to be resized.
+    /// Counts bytes that were read in one direction of a flow, and returns whether its socket buffers are due to be
+    /// resized.
     fn count(&mut self, now: Instant, bytes: usize) -> bool {
         self.is_caught_up = false;
         self.bytes += bytes as u64;
@@ -160,7 +163,8 @@ impl Direction {
         self.bytes == self.bytes_at_check && !self.has_backlog()
     }
 
-    /// Reports the buffered bytes to the memory budget. Returns whether a transfer has ended.
+    /// Reports the bytes buffered in one direction of a flow to the memory budget that all flows share. Returns whether
+    /// a bulk transfer in that direction has ended.
     fn check_buffers(&mut self) -> bool {
         // A flow that was fast once and now only trickles must not keep its memory.
         let is_idle = self.bytes - self.bytes_at_check < TRANSFER_BYTES;
@@ -175,7 +179,7 @@ impl Direction {
 
 struct Stopping {
     grace_until: Instant,
-    /// The total bytes that both directions had read when the shutdown began.
+    /// The total bytes that both directions of the flow had read when the engine's shutdown began.
     bytes_before: u64,
 }
 
@@ -203,7 +207,7 @@ pub(super) struct CopyLoop<S, E> {
     discard: Discard,
     backoff: Backoff,
     stopping: Option<Stopping>,
-    /// The time of the current poll.
+    /// The time at which the flow's current poll began.
     now: Instant,
     last_byte: Instant,
     next_check: Option<Instant>,
@@ -255,7 +259,7 @@ impl<S: Carrier, E: Edge> CopyLoop<S, E> {
         (self.carrier, self.edge, self.flow, self.delivery)
     }
 
-    /// Returns when to poll again even if nothing wakes the task. An idle flow has no timer.
+    /// Returns when the flow must be polled again even if nothing wakes its task. An idle flow has no timer.
     pub fn next_check(&self) -> Option<Instant> {
         self.next_check
     }
@@ -460,7 +464,8 @@ impl<S: Carrier, E: Edge> CopyLoop<S, E> {
         data.len()
     }
 
-    /// Reads from the carrier and records the end of its data. Returns the number of bytes written to `plain`.
+    /// Reads a flow's data from the other peer, and records it if the stream has ended. Returns the number of bytes
+    /// written to `plain`.
     fn poll_carrier(&mut self, cx: &mut Context<'_>, wanted: usize, plain: &mut [u8]) -> Poll<usize> {
         self.inward.is_caught_up = true;
         match ready!(self.carrier.poll_receive(cx, wanted, plain)) {
@@ -554,7 +559,8 @@ impl<S: Carrier, E: Edge> CopyLoop<S, E> {
         }
     }
 
-    /// Does a flow's periodic work. Returns whether another check is needed even if no I/O happens.
+    /// Runs a flow's periodic check of its buffers and of a shutdown in progress. Returns whether another check is
+    /// needed even if no I/O happens.
     fn check(&mut self) -> bool {
         let has_failed = self.edge_failed || self.carrier_failed;
         if let Some(stopping) = &self.stopping {

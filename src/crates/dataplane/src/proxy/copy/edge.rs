@@ -27,7 +27,8 @@ pub(super) trait Edge {
     fn round_trip(&self) -> Option<Duration>;
     fn set_window(&self, bytes: usize);
     fn set_unsent_max(&self, bytes: usize);
-    /// Delays TCP keepalive probes to the application's host until `HALF_CLOSED_KEEPALIVE`.
+    /// Delays TCP keepalive probes to a client or server that has half-closed its connection, until the connection has
+    /// been idle for `HALF_CLOSED_KEEPALIVE`.
     fn postpone_keepalive(&self);
 }
 

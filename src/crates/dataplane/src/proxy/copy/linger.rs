@@ -13,8 +13,8 @@ use std::{
 };
 use tokio::time::Instant;
 
-/// The most bytes that are discarded between two reads of an application that keeps sending after the other end of its
-/// flow has closed.
+/// The most bytes that are discarded from a client or server that keeps sending after the other end of its flow has
+/// closed. The count restarts whenever that application reads.
 const DISCARD_MAX_BYTES: usize = 256 << 10;
 /// The timeout for detecting an application that is blocked in a write: it has sent `DISCARD_MAX_BYTES` to a closed
 /// flow and reads nothing for this long. Its connection is then reset.
@@ -22,8 +22,8 @@ const BLOCKED_WRITER_TIMEOUT: Duration = Duration::from_secs(30);
 const BACKOFF_MIN: Duration = Duration::from_millis(10);
 const BACKOFF_MAX: Duration = Duration::from_millis(250);
 
-/// The backoff between polls for an acknowledgement. Polling is needed because the kernel has no event for
-/// acknowledgements.
+/// The backoff between checks of whether a client or server has acknowledged the last data of its flow. Polling is
+/// needed because the kernel has no event for acknowledgements.
 pub(super) struct Backoff(Duration);
 
 impl Backoff {
@@ -44,8 +44,8 @@ impl Backoff {
 /// in a write, it would wait forever, whereas a direct connection would fail the write.
 pub(super) struct Discard {
     bytes: usize,
-    /// The bytes written to the application and the bytes unacknowledged at the last check. `since` is when either last
-    /// changed.
+    /// The number of bytes written to the client or server, and the number of bytes that it had not acknowledged at the
+    /// last check. `since` is when either number last changed.
     position: (u64, usize),
     since: Instant,
 }
@@ -107,7 +107,8 @@ impl<E: Edge> Linger<E> {
         self.next_check
     }
 
-    /// Returns `Ready` when the socket may be dropped.
+    /// Returns `Ready` when the socket to the client or server may be dropped: all data is delivered, or that
+    /// application is blocked in a write.
     pub fn poll(&mut self, cx: &mut Context<'_>, now: Instant) -> Poll<()> {
         if now >= self.next_check {
             let undelivered = self.edge.undelivered_bytes();

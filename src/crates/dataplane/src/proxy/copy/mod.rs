@@ -46,7 +46,8 @@ use tokio::{
 };
 
 pub(super) const MAX_FLOWS: usize = 65_536;
-/// How often [`Copier::cut`] checks whether all data has been delivered.
+/// How often an aborted stream checks whether the data sent before the abort has reached the other peer (see
+/// [`Copier::cut`]).
 const DELIVERY_POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// The number of RTTs, in addition to [`Timing::cut_reply`], within which the other peer must confirm that a stream was
 /// aborted.
@@ -60,7 +61,8 @@ pub(super) fn flows_max() -> usize {
     usize::try_from(left / 2).unwrap_or(MAX_FLOWS).min(MAX_FLOWS)
 }
 
-/// Forwards the flows of both the source and the target role, within their shared limits.
+/// Forwards this agent's flows, both as a source peer and as a target peer, within shared limits on the number of flows
+/// and their memory.
 pub(crate) struct Copier {
     pub budget: Arc<Budget>,
     pub deliveries: Arc<Deliveries>,
@@ -99,7 +101,8 @@ impl Copier {
         });
     }
 
-    /// Returns whether the memory budget allows another flow. If not, counts and logs the refusal.
+    /// Returns whether the memory budget for connection buffers allows another flow. If not, counts and logs the
+    /// refusal.
     pub(super) fn has_memory(&self, source: SocketAddr, dest: SocketAddr) -> bool {
         if !self.budget.is_spent() {
             return true;
@@ -136,7 +139,8 @@ impl Copier {
         if end == End::EdgeReset || carrier.is_over() { self.cut(carrier).await } else { None }
     }
 
-    /// Runs the copy loop, and feeds it the time, socket failures and the engine's shutdown.
+    /// Runs the loop that copies a flow's bytes in both directions, and tells the loop about the time, socket failures
+    /// and the engine's shutdown.
     async fn copy<S: ProxyCarrier>(
         &self,
         carrier: S,
@@ -238,7 +242,7 @@ async fn close<S: ProxyCarrier>(mut carrier: S, delivery: Delivery) -> Option<S>
     carrier.reuse()
 }
 
-/// Polls a one-time event. Returns true only on the poll in which the event happens.
+/// Polls a future that signals a one-time event. Returns true only on the poll in which the event happens.
 fn happened(mut event: Pin<&mut Option<impl Future>>, cx: &mut Context<'_>) -> bool {
     let is_ready = event.as_mut().as_pin_mut().is_some_and(|event| event.poll(cx).is_ready());
     if is_ready {

@@ -39,8 +39,8 @@ impl Wake for Woken {
     }
 }
 
-/// A model of `Copier::carry` with the shortest possible timeouts: it resets a carrier as soon as an abort is
-/// delivered.
+/// A simulated gateway (source or target peer) that forwards one flow like `Copier::carry`, but with the shortest
+/// possible timeouts: it resets the connection between the peers as soon as an abort is delivered.
 struct Gateway {
     copying: Option<CopyLoop<Framed, Socket>>,
     linger: Option<Linger<Socket>>,
@@ -108,7 +108,7 @@ enum Ending {
     Reset,
 }
 
-/// A client or a server.
+/// A simulated application at one end of a flow: a client or a server.
 struct Application {
     socket: Option<Socket>,
     written: usize,
@@ -168,7 +168,7 @@ enum Event {
     /// The test event in which the application reads what has arrived and closes its socket.
     Close(usize),
     Reset(usize),
-    /// The test event in which a link stalls or resumes. The WAN is link 1.
+    /// The test event in which a simulated network link stalls or resumes. The WAN link has index 1.
     Stall(usize, bool),
     /// The test event in which seconds pass, so that the timers of kernels and gateways expire.
     Wait(u64),
@@ -181,7 +181,7 @@ struct World {
     links: Vec<Connection>,
     stalled: [bool; 3],
     gateways: Vec<Gateway>,
-    /// The number of bytes that a link carries before the gateways run.
+    /// The number of bytes that a simulated link carries in one step, before the simulated gateways run.
     burst: usize,
 }
 
@@ -213,12 +213,13 @@ impl World {
         Self { now, applications, links: vec![near, wan, far], stalled: [false; 3], gateways, burst: setup.burst }
     }
 
-    /// Returns the link on which an application has its socket. The application's index is also its side of that link.
+    /// Returns the simulated link on which the client or server has its socket. That application's index also tells at
+    /// which end of the link it is.
     fn link_of(&self, application: usize) -> &Connection {
         &self.links[application * (self.links.len() - 1)]
     }
 
-    /// Runs links and gateways until nothing more happens at this time.
+    /// Runs the simulated links and gateways until nothing more happens at the current virtual time.
     fn settle(&mut self) {
         for _ in 0..1_000_000 {
             let mut has_moved = false;
@@ -281,7 +282,8 @@ impl World {
         }
     }
 
-    /// Checks TCP's guarantees to each reader that still has its socket.
+    /// Checks that each simulated client or server whose socket is still open has read all acknowledged bytes and has
+    /// seen the correct end of the stream.
     fn check_promises(&self) {
         for (who, reader) in self.applications.iter().enumerate().filter(|(_, reader)| reader.socket.is_some()) {
             let sender = &self.applications[1 - who];
@@ -361,7 +363,8 @@ proptest! {
         }
     }
 
-    /// In this test, senders also fill the gateways' buffers, and the LANs also stall.
+    /// Covers the cases in which senders also fill the buffers of the simulated gateways, and the simulated LAN links
+    /// also stall.
     #[test]
     fn data_that_a_gateway_has_acknowledged_is_delivered(setup in setup(), events in events(0..3usize)) {
         let mut world = World::through_gateways(setup);

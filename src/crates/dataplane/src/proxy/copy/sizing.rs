@@ -10,48 +10,54 @@ use arctic_transport::budget::Share;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// The number of unsent bytes that a socket may hold without using the memory budget.
+/// The number of unsent bytes that a flow's socket may hold without drawing on the memory budget that all flows share.
 const UNSENT_MIN_BYTES: usize = 32 << 10;
 const UNSENT_MAX_BYTES: usize = WAN_UNSENT_BYTES as usize;
 /// The largest receive window of an edge socket. It is close to the kernel's own default limit.
 const EDGE_WINDOW_MAX_BYTES: usize = 4 << 20;
-/// Once a direction has moved this many bytes, it counts as a transfer and gets an advance from the memory budget.
+/// The number of bytes after which one direction of a flow counts as a bulk transfer. It then gets an advance: initial
+/// buffer memory from the budget that all flows share.
 pub(super) const TRANSFER_BYTES: u64 = 16 << 10;
-/// The path rate in bytes per second for which a transfer's initial buffers (its advance) are sized.
+/// The path rate in bytes per second for which the initial socket buffers of a bulk transfer are sized.
 const ASSUMED_RATE: f64 = 30e6;
-/// An advance of fewer bytes than this shows that the pool of advances is exhausted.
+/// The smallest normal advance, which is the initial buffer memory of a bulk transfer. A grant of fewer bytes shows
+/// that the memory set aside for advances is exhausted.
 const ADVANCE_MIN_BYTES: usize = 128 << 10;
-/// The buffers between a gateway and its reader absorb this many bytes even if the reader never reads. Only bytes
-/// beyond this amount earn memory.
+/// The number of bytes that the buffers between the agent and a receiving application absorb even if that application
+/// never reads. A flow earns more buffer memory only for bytes beyond this amount.
 const UNPROVEN_TO_EDGE_BYTES: u64 = 256 << 10;
 const UNPROVEN_TO_CARRIER_BYTES: u64 = 512 << 10;
-/// A receive window holds this many RTTs of data. Loss recovery needs several RTTs, and slow start triples the rate in
-/// each.
+/// The number of RTTs of data that a flow's receive window holds. Loss recovery needs several RTTs, and slow start
+/// triples the rate in each RTT.
 const WINDOW_ROUND_TRIPS: f64 = 8.0;
 /// For a reader that keeps up, the receive window holds at least this many RTTs of data at `ASSUMED_RATE`.
 const ASSUMED_ROUND_TRIPS: f64 = 2.0;
 const UNSENT_ROUND_TRIPS: f64 = 2.0;
-/// The lowest RTT used for sizing. On shorter paths, the agent's scheduling delay matters more than the RTT.
+/// The lowest RTT that is used to size a flow's socket buffers. On shorter paths, the agent's scheduling delay matters
+/// more than the RTT.
 const ROUND_TRIP_MIN: Duration = Duration::from_millis(4);
-/// The kernel exceeds the limit on unsent bytes by up to one packet of this size.
+/// The size in bytes of the one packet by which the kernel may exceed a socket's limit on unsent bytes.
 const PACKET_MAX_BYTES: usize = 64 << 10;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Sizes {
-    /// The source socket's receive buffer in bytes. The kernel uses up to twice as much memory.
+    /// The receive buffer size in bytes of the socket from which one direction of a flow reads. The kernel uses up to
+    /// twice as much memory.
     pub window: usize,
-    /// The limit on unsent bytes in the sink socket.
+    /// The limit on unsent bytes in the socket to which one direction of a flow writes.
     pub unsent: usize,
 }
 
-/// The measurements from the two sockets of a direction.
+/// The RTTs and buffer levels of the two sockets between which one direction of a flow copies data.
 pub(super) struct Observed {
     pub source_round_trip: Option<Duration>,
     pub sink_round_trip: Option<Duration>,
-    /// The sink socket's unacknowledged bytes. `just_read` is the bytes that are about to be written to it.
+    /// The number of unacknowledged bytes in the socket to which one direction of a flow writes. `just_read` counts the
+    /// bytes that are about to be written to that socket.
     pub undelivered: usize,
     pub just_read: usize,
-    /// The source's current receive window, or `None` if the source sizes its own window.
+    /// The current receive window of the socket from which one direction of a flow reads, or `None` if that socket or
+    /// stream sizes its own window.
     pub window: Option<usize>,
 }
 
@@ -59,7 +65,7 @@ struct Sample {
     at: Instant,
     moved: u64,
     delivered: u64,
-    /// The earliest time for the next sample.
+    /// The earliest time at which the flow's rate is sampled again to size its buffers.
     next: Instant,
 }
 
@@ -68,11 +74,14 @@ pub(super) struct Sizing {
     sizes: Sizes,
     window_max: usize,
     unproven_bytes: u64,
-    /// Whether the source is an edge socket and the flow's reader has not yet shown that it consumes data.
+    /// Whether this direction of the flow reads from an edge socket, and the application at the far end has not yet
+    /// shown that it consumes data.
     is_unproven_edge: bool,
-    /// Whether the source's RTT may include the time for which the agent held back the SYN-ACK.
+    /// Whether the RTT of the socket being read may include the time for which the agent held back the client's
+    /// SYN-ACK.
     has_inflated_rtt: bool,
-    /// The bytes moved in the current transfer, which ends when the direction becomes idle.
+    /// The bytes that one direction of a flow has moved in its current transfer, which ends when that direction becomes
+    /// idle.
     moved: u64,
     sample: Option<Sample>,
 }
@@ -109,12 +118,14 @@ impl Sizing {
         self.sizes.window
     }
 
-    /// Returns the maximum size of one read. Any bytes that the sink does not accept stay in the agent's memory.
+    /// Returns the maximum size in bytes of one read in this direction of a flow. Any bytes that the outgoing socket
+    /// does not accept stay in the agent's memory.
     pub fn read_max(&self) -> usize {
         self.sizes.unsent.min(READ_BYTES)
     }
 
-    /// Counts bytes that were read. Returns whether it is time to call [`Sizing::resize`].
+    /// Counts bytes that were read in one direction of a flow. Returns whether it is time to recompute the buffer sizes
+    /// with [`Sizing::resize`].
     pub fn count(&mut self, now: Instant, bytes: usize) -> bool {
         self.moved += bytes as u64;
         match &self.sample {
@@ -123,7 +134,8 @@ impl Sizing {
         }
     }
 
-    /// Returns the new sizes if they have to be applied to the sockets.
+    /// Recomputes the buffer sizes for one direction of a flow, and returns them if they have to be applied to the
+    /// sockets.
     pub fn resize(&mut self, now: Instant, observed: &Observed) -> Option<Sizes> {
         let [source, sink] = [observed.source_round_trip, observed.sink_round_trip]
             .map(|round_trip| round_trip.unwrap_or_default().max(ROUND_TRIP_MIN));
@@ -174,7 +186,8 @@ impl Sizing {
         self.sizes = self.affordable(window.is_some());
     }
 
-    /// Returns the memory in bytes for a receive window and its matching unsent queue.
+    /// Returns the memory in bytes that one direction of a flow needs for a receive window and the matching queue of
+    /// unsent data.
     fn cost_of(&self, window: usize) -> usize {
         2 * window.min(self.window_max) + window.min(UNSENT_MAX_BYTES)
     }
@@ -188,12 +201,13 @@ impl Sizing {
         }
     }
 
-    /// Records that the buffers are full because the sink does not keep up.
+    /// Records that a flow's buffers are full because the socket to which it writes does not keep up.
     pub fn on_backlog(&mut self) {
         self.share.set_backlog(2 * self.sizes.window + self.sizes.unsent + PACKET_MAX_BYTES + self.read_max());
     }
 
-    /// Records that the buffers are empty because the source has no data. Returns whether a transfer has ended.
+    /// Records that a flow's buffers are empty because the socket from which it reads has no data. Returns whether a
+    /// bulk transfer has ended.
     pub fn on_caught_up(&mut self, is_idle: bool) -> bool {
         self.share.set_backlog(0);
         if is_idle || self.moved > self.unproven_bytes {

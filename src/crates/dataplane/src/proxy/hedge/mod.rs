@@ -38,7 +38,7 @@ pub(super) const OUTAGE_MAX: Duration = Duration::from_secs(900);
 /// connection's TCP user timeout, which may have to be removed before it expires.
 const REPLY_CHECKS: u32 = 4;
 
-/// The transports that an attempt may use.
+/// The transports that an attempt to open a stream at a target peer may use.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Plan {
     Tcp,
@@ -57,25 +57,29 @@ pub(super) enum Leg {
     Fresh,
 }
 
-/// How the driver should get a connection to the target peer.
+/// How to get a connection to the target peer for a new stream: over kcp, from the TCP pool, or by dialling.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Connect {
     /// Open a stream in the kcp session, and wait this long for the session to be established.
     Session(Duration),
-    /// Take a connection from the pool. If the pool is empty, connect and use whichever connection is ready first.
+    /// Take a TCP connection to the target peer from the pool. If the pool is empty, connect and use whichever
+    /// connection is ready first.
     PoolOrDial,
-    /// Take a connection from the pool, or else call [`HedgedAttempt::handle_empty_pool`].
+    /// Take a TCP connection to the target peer from the pool, or report an empty pool to
+    /// [`HedgedAttempt::handle_empty_pool`].
     Pool,
     Dial,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Action {
-    /// Get a connection, and call [`HedgedAttempt::handle_connected`] or [`HedgedAttempt::handle_connect_failure`].
+    /// The action that gets a connection to the target peer, and reports the result to
+    /// [`HedgedAttempt::handle_connected`] or [`HedgedAttempt::handle_connect_failure`].
     Connect(Connect),
     /// The action that starts sending the stream, from its first byte, on another connection to the target peer.
     Send { leg: Leg, with_ticket: bool },
-    /// Keep sending, and call [`HedgedAttempt::handle_reply`] or, at `until`, [`HedgedAttempt::handle_timeout`].
+    /// The action that keeps sending the stream and waits for the target peer's reply. The reply goes to
+    /// [`HedgedAttempt::handle_reply`]. If none has arrived by `until`, [`HedgedAttempt::handle_timeout`] is called.
     Wait { leg: Leg, until: Instant, reads_client: bool },
     /// The action that reads a connection's acknowledgement status and passes it to [`HedgedAttempt::handle_status`].
     Inspect(Leg),
@@ -89,7 +93,8 @@ pub(super) enum Action {
     /// Replace all idle connections in the pool, because they have been idle for as long as the connection that did not
     /// respond.
     DiscardIdle,
-    /// The action that ends the attempt. All connections are dropped, except the one on which the stream was opened.
+    /// The action that ends the attempt to open a stream. All connections are dropped, except the one on which the
+    /// stream was opened.
     Finish(Outcome),
 }
 
@@ -111,7 +116,7 @@ pub(super) enum NotOpened {
     ClientLeft {
         answers: bool,
     },
-    /// The flow's service or target peer was removed during the attempt.
+    /// The flow's service or target peer was removed while its stream was being opened.
     Cut,
 }
 
@@ -131,11 +136,11 @@ pub(super) fn refused(refusal: Refusal, detail: impl fmt::Display) -> NotOpened 
     NotOpened::Refused { refusal, detail: detail.to_string() }
 }
 
-/// A connection that the driver has obtained.
+/// A connection to the target peer that has been obtained for opening a stream.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Connected {
     pub leg: Leg,
-    /// Whether the target peer is known to detect duplicate streams by their tickets.
+    /// Whether the target peer is known to detect a stream that is sent twice, by the ID (ticket) in its header.
     pub supports_tickets: bool,
     pub round_trip: Duration,
 }
@@ -155,7 +160,7 @@ pub(super) enum Reply {
 /// The status of a connection on which the target peer has not replied yet.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Status {
-    /// For TCP, whether all sent data is acknowledged. For kcp, whether any byte of the stream is acknowledged.
+    /// Whether the target peer has acknowledged the stream: all sent data for TCP, or any byte for kcp.
     pub is_acknowledged: bool,
     /// The time since the last acknowledgement on a TCP connection.
     pub last_ack: Option<Duration>,
@@ -167,8 +172,8 @@ pub(super) struct Status {
 enum State {
     Connecting(Connect),
     Waiting(Wait),
-    /// The state after a parallel attempt on a fresh connection has failed. The pooled connection's status decides on
-    /// which earlier connection to keep waiting.
+    /// The state of opening a stream after a parallel try on a fresh TCP connection has failed. The pooled TCP
+    /// connection's acknowledgement status decides whether to keep waiting for the reply on that connection or on kcp.
     Inspecting,
     Finished,
 }
@@ -177,10 +182,10 @@ enum State {
 struct Wait {
     since: Instant,
     next_check: Instant,
-    /// How long after `since` to check whether the connection to the target peer is unresponsive. Each connection is
-    /// checked at most once.
+    /// How long after the start of the wait for the target peer's reply (`since`) to check whether the connection is
+    /// unresponsive. Each connection is checked at most once.
     silence: Option<Duration>,
-    /// Whether the client has disconnected, in which case the wait ends at `next_check`.
+    /// Whether the client has disconnected, in which case the wait for the target peer's reply ends at `next_check`.
     has_client_left: bool,
 }
 
@@ -212,8 +217,8 @@ impl<'a> HedgedAttempt<'a> {
         Self { plan, target, timing, state, legs: SmallVec::new(), has_retried_kcp: false, actions }
     }
 
-    /// Returns the next action. Returns `None` only while an action's result is outstanding, or after the attempt has
-    /// finished.
+    /// Returns the next I/O action that is needed to open the stream. Returns `None` only while an action's result is
+    /// outstanding, or after the attempt has finished.
     pub fn poll_action(&mut self) -> Option<Action> {
         (!self.actions.is_empty()).then(|| self.actions.remove(0))
     }
@@ -275,7 +280,8 @@ impl<'a> HedgedAttempt<'a> {
         }
     }
 
-    /// Handles the expiry of a wait. `owes_delivery` tells whether the client has sent data that it expects to arrive.
+    /// Handles a timeout while waiting for the target peer's reply. `owes_delivery` tells whether the client has sent
+    /// data that it expects to arrive.
     pub fn handle_timeout(&mut self, now: Instant, status: Status, owes_delivery: impl Fn() -> bool) {
         let State::Waiting(mut wait) = self.state else { return };
         if now >= wait.next_check {
@@ -284,7 +290,7 @@ impl<'a> HedgedAttempt<'a> {
             }
             let limit = if owes_delivery() && self.outlast_outage(status) { OUTAGE_MAX } else { self.timing.reply };
             if now - wait.since >= limit {
-                return self.fail(refused(Refusal::NoReply, "timed out waiting for the reply"));
+                return self.fail(refused(Refusal::NoReply, "timed out waiting for the reply from the target peer"));
             }
             wait.next_check = now + self.timing.reply / REPLY_CHECKS;
         }
@@ -341,8 +347,8 @@ impl<'a> HedgedAttempt<'a> {
         }
     }
 
-    /// Lets the newest connection keep retransmitting through an outage if that is safe, and returns whether it is. The
-    /// kernel has already acknowledged the client's data, so giving up would lose that data.
+    /// Lets the newest connection to the target peer keep retransmitting through an outage if that is safe, and returns
+    /// whether it is safe. The kernel has already acknowledged the client's data, so giving up would lose that data.
     fn outlast_outage(&mut self, status: Status) -> bool {
         let Sent { leg, with_ticket } = self.newest();
         if leg == Leg::Kcp {

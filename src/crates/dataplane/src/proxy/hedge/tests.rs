@@ -1,5 +1,5 @@
-//! Tests the hedging state machine in virtual time, with the production timeouts. Each test lists every action, so
-//! times are exact.
+//! Tests the state machine that opens a stream over parallel connections (hedging), in virtual time and with the
+//! production timeouts. Each test lists every action, so times are exact.
 
 use super::{
     Action::{Close, DiscardIdle, Finish, Inspect, LiftUserTimeout, Release, Send},
@@ -24,7 +24,7 @@ fn failed(refusal: Refusal, detail: impl fmt::Display) -> Action {
 }
 
 fn no_reply() -> Action {
-    failed(Refusal::NoReply, "timed out waiting for the reply")
+    failed(Refusal::NoReply, "timed out waiting for the reply from the target peer")
 }
 
 fn opened(leg: Leg) -> Action {
@@ -41,7 +41,7 @@ struct World {
     attempt: HedgedAttempt<'static>,
     start: Instant,
     now: Instant,
-    /// The end of the current wait.
+    /// The virtual time at which the current wait for the target peer's reply ends.
     until: Instant,
     has_client_data: bool,
 }
@@ -128,8 +128,8 @@ impl World {
         self.actions()
     }
 
-    /// Lets every wait time out. Returns the milliseconds until the attempt gave up, and whether it removed a TCP user
-    /// timeout.
+    /// Lets every wait for the target peer's reply time out. Returns the milliseconds until the connection attempt gave
+    /// up, and whether it removed a TCP user timeout.
     fn starve(&mut self, status: Status) -> (u128, bool) {
         let mut has_lifted = false;
         loop {
@@ -320,7 +320,8 @@ fn a_duplicate_stream_is_awaited_on_the_leg_that_delivered_it_first() {
 proptest! {
     #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), ..ProptestConfig::default() })]
 
-    /// Checks that actions name only open connections, which the driver relies on when it looks them up.
+    /// Checks that the state machine's actions refer only to open connections, because the code that performs an action
+    /// panics otherwise.
     #[test]
     fn actions_name_only_open_legs_and_every_hedged_copy_has_a_ticket(
         plan in prop::sample::select(vec![Plan::Tcp, Plan::Kcp, Plan::KcpThenTcp]),

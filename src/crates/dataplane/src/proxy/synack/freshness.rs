@@ -1,8 +1,9 @@
-//! Decides whether the kernel still knows the connection of a held SYN-ACK.
+//! Decides whether the kernel still knows the half-open connection of a SYN-ACK that the agent has held back.
 //!
-//! The kernel retransmits a SYN-ACK after one second. Our rule drops that packet too, and the kernel then forgets the
-//! half-open connection. A client that gets the SYN-ACK after this point completes its handshake and is reset. A client
-//! that gets nothing sends its SYN again and is only delayed, so old SYN-ACKs and retransmissions are discarded.
+//! The kernel retransmits a SYN-ACK after one second. Arctic's nftables rule drops that packet too, and the kernel then
+//! forgets the half-open connection. A client that gets the SYN-ACK after this point completes its handshake and is
+//! reset. A client that gets nothing sends its SYN again and is only delayed, so old SYN-ACKs and retransmissions are
+//! discarded.
 //!
 //! The kernel gives held packets no timestamp. Their age is bounded by the last time at which the queue was empty.
 
@@ -14,7 +15,8 @@ use tokio::time::Instant;
 /// The maximum age at which a held SYN-ACK may be released. The rest of the kernel's one-second timeout is left for the
 /// client's ACK.
 pub(super) const SYNACK_LIFETIME: Duration = Duration::from_millis(800);
-/// How often an empty SYN-ACK queue is polled. This distinguishes an idle agent from one that was not scheduled.
+/// How often the queue of held SYN-ACKs is polled while it is empty. The polls bound the age of the next SYN-ACK,
+/// because they show that the agent was idle rather than waiting for the CPU.
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// The time after which the kernel retransmits a SYN-ACK, allowing for timer slack.
 const RETRANSMITTED_AFTER: Range<Duration> = Duration::from_millis(950)..Duration::from_millis(1150);

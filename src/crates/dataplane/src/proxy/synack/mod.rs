@@ -91,7 +91,8 @@ struct HeldConnection {
     opened: Option<Box<Opened>>,
     /// The kernel's latest SYN-ACK for the connection, and when it was generated.
     answer: (SynAck, Instant),
-    /// A sender whose drop signals that this waiting client's entry was removed.
+    /// A channel sender that is dropped, and so notifies its receiver, when the client is removed from the table of
+    /// clients that wait for their SYN-ACK.
     _held: oneshot::Sender<Infallible>,
 }
 
@@ -103,7 +104,8 @@ impl Waiting {
             && !lock(&self.0).iter().any(|((_, of), held)| *of == dest && held.opened.is_none())
     }
 
-    /// Removes a client's entry, and returns the stream that was opened for it, if any.
+    /// Removes a client from the table of clients whose SYN-ACK was held back, and returns the stream that was opened
+    /// for it, if any.
     fn take(&self, client: SocketAddr, dest: SocketAddr) -> Option<Box<Opened>> {
         lock(&self.0).remove(&(client, dest))?.opened
     }
@@ -117,8 +119,8 @@ impl Waiting {
         Some(known.opened.is_some())
     }
 
-    /// Adds an entry for a client, and returns a channel that closes when the entry is removed. Returns `None` if the
-    /// client already has an entry.
+    /// Adds a client to the table of clients whose SYN-ACK is held back, and returns a channel that closes when the
+    /// client is removed. Returns `None` if the client is already in the table.
     fn begin(&self, answer: &SynAck, now: Instant) -> Option<oneshot::Receiver<Infallible>> {
         let mut connections = lock(&self.0);
         let ends = (answer.client, answer.dest);
@@ -151,7 +153,8 @@ impl SynAckGate {
         self.source.spawn(client, from, dest, self.waiting.take(from, dest));
     }
 
-    /// Processes held SYN-ACKs until a reload or shutdown.
+    /// Reads the SYN-ACKs that nftables has held back, and decides when each is released to its client, until a reload
+    /// or shutdown.
     pub async fn serve(self: Arc<Self>, answers: Answers, own_mark: u32) {
         let Some(mask) = MarkMask::new(own_mark) else { return };
         let answers = Arc::new(answers);
@@ -210,7 +213,8 @@ impl SynAckGate {
         }
     }
 
-    /// Connects to the destination first, and then accepts or refuses the client as the destination did.
+    /// Has the target peer connect to the destination while the client's SYN-ACK is held back, and then accepts or
+    /// refuses the client as the destination did.
     async fn connect_first(self: Arc<Self>, answers: Arc<Answers>, answer: SynAck, mark: u32, made_at: Instant) {
         let ends = (answer.client, answer.dest);
         let Some(free) = self.waiting.begin(&answer, made_at) else { return };

@@ -1,4 +1,5 @@
-//! How a stream ends in the older variants of the protocol, in which ending the stream also ends the connection.
+//! How a stream ends in the older variants of the `tcp` transport's protocol, in which ending the stream also ends the
+//! connection.
 //!
 //! Release 963e031 needs this module, because it supports neither frames nor final frames.
 

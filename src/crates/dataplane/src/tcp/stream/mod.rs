@@ -34,12 +34,12 @@ const FIRST_WINDOW_BYTES: usize = 512 << 10;
 /// the agent has resized it, and slow start ends quickly anyway.
 const FIRST_WINDOW_FROM_RTT: Duration = Duration::from_millis(20);
 
-/// A frame of up to this size shares one TLS record with its length field. A longer frame gets its own records, so that
-/// neither end has to copy it.
+/// The maximum size in bytes of a stream frame that shares one TLS record with its length field. A longer frame gets
+/// its own records, so that neither end has to copy it.
 const JOINED_MAX_BYTES: usize = 2 << 10;
 
-/// A rate-limited reader's window holds two RTTs of data, so that the reader never waits, plus `AHEAD_MIN_BYTES` for a
-/// few grants.
+/// The receive window of a stream that is read under a bandwidth limit: two RTTs of data, so that the reader never
+/// waits, plus `AHEAD_MIN_BYTES` for a few grants of the rate limiter.
 const AHEAD_ROUND_TRIPS: u32 = 2;
 const AHEAD_MIN_BYTES: usize = 64 << 10;
 /// The RTT to assume if the kernel has not measured one yet.
@@ -63,8 +63,8 @@ pub(crate) struct TlsStream {
     frames: Option<Frames>,
     supports_tickets: bool,
     closing: Closing,
-    /// The receive buffer size in bytes that the memory budget allows. It outlives each stream, as the advertised
-    /// window does.
+    /// The connection's receive buffer size in bytes, as granted by the memory budget that all flows share. The size
+    /// outlives each stream, as the advertised window does.
     window: usize,
     /// How many bytes the peer may send ahead of a reader that has a bandwidth limit.
     ahead: Option<usize>,
@@ -76,7 +76,8 @@ pub(crate) struct TlsStream {
     most_carried: u64,
     busy_before: SendingTime,
     restart: Arc<Mutex<Restart>>,
-    /// The kernel's segment counters at the last call of `take_segments`.
+    /// The kernel's TCP segment counters for the connection when `take_segments` last read them for the loss
+    /// statistics.
     segments_before: DataSegments,
 }
 
@@ -129,8 +130,8 @@ impl TlsStream {
         &self.tcp
     }
 
-    /// Returns whether the target peer detects duplicate streams by their tickets, so that it opens a stream only once
-    /// even if it is sent twice.
+    /// Returns whether the target peer detects duplicate streams by the IDs (tickets) in their headers, so that it
+    /// opens a stream only once even if it is sent twice.
     pub fn supports_tickets(&self) -> bool {
         self.supports_tickets
     }
@@ -212,12 +213,14 @@ impl TlsStream {
         with_plain(|plain| self.poll_receive(cx, READ_BYTES, plain).map(drop))
     }
 
-    /// Returns whether the peer has sent its final frame for the stream, and so expects this end's final frame.
+    /// Returns whether the peer has sent the frame that finishes the stream (`DONE` or `CUT`), and so expects such a
+    /// frame from this end.
     pub fn is_over(&self) -> bool {
         self.has_final_frames() && self.frames.as_ref().is_some_and(Frames::is_over)
     }
 
-    /// Sends the `DONE` frame and waits for the peer's final frame. Call this after both directions have ended cleanly.
+    /// Confirms the end of a stream with the `DONE` frame, and waits for the peer's final frame (`DONE` or `CUT`). Call
+    /// this after both directions have ended cleanly.
     pub fn poll_done(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         if !self.has_final_frames() || ready!(self.poll_final_frame(cx, DONE)).is_err() {
             return Poll::Ready(());
@@ -230,7 +233,7 @@ impl TlsStream {
         &self.restart
     }
 
-    /// Returns the segment counts since the last call.
+    /// Returns the connection's TCP segment counts since the last call, for the loss statistics of its path.
     pub(super) fn take_segments(&mut self) -> DataSegments {
         let now = DataSegments::of(&**self.tcp()).unwrap_or(self.segments_before);
         now.since(std::mem::replace(&mut self.segments_before, now))

@@ -14,8 +14,8 @@ use tokio::{
     net::TcpStream,
 };
 
-/// The limit on all handshake data from the other end. With raw public keys, a handshake needs only a few hundred
-/// bytes.
+/// The limit in bytes on all TLS handshake data from the other end. With raw public keys, a handshake needs only a few
+/// hundred bytes.
 const HANDSHAKE_MAX_BYTES: usize = 16 << 10;
 
 /// The result of a TLS handshake.

@@ -123,7 +123,7 @@ fn refused() -> Error {
     Error::InvalidCertificate(CertificateError::ApplicationVerificationFailure)
 }
 
-/// The methods that the client's and the server's verifier share.
+/// The methods that the TLS client's and the TLS server's verifiers of peer keys have in common.
 macro_rules! raw_ed25519_keys {
     () => {
         fn verify_tls12_signature(

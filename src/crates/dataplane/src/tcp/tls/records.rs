@@ -16,8 +16,8 @@ use std::{error::Error, io};
 pub(super) const HEADER_BYTES: usize = 5;
 pub(crate) const CONTENT_MAX_BYTES: usize = 1 << 14;
 const SEALED_MAX_BYTES: usize = CONTENT_MAX_BYTES + 256;
-/// The number of records after which the key is updated. This is at most 2^36 bytes (dataplane.md §2), and a quarter of
-/// what RFC 8446 §5.5 allows for AES-GCM.
+/// The number of TLS records after which the sending key is updated. These records hold at most 2^36 bytes
+/// (dataplane.md §2), a quarter of what RFC 8446 §5.5 allows for AES-GCM.
 const REKEY_RECORDS: u64 = 1 << 22;
 
 /// The TLS content types. The outer header of every encrypted record says `DATA`.
@@ -37,7 +37,7 @@ pub(super) enum Secrets {
 struct Direction {
     key: LessSafeKey,
     iv: cipher::Iv,
-    /// The sequence number of the next record.
+    /// The sequence number of the next TLS record.
     number: u64,
 }
 
@@ -140,7 +140,8 @@ impl Records {
         }
     }
 
-    /// Consumes at most one record from `input`. Returns the number of plaintext bytes written to the start of `out`.
+    /// Decrypts at most one TLS record from `input`, and consumes its bytes. Returns the number of plaintext bytes
+    /// written to the start of `out`.
     pub fn open(&mut self, input: &mut &[u8], out: &mut [u8]) -> io::Result<usize> {
         match self.arrivals {
             Arrivals::Open => self.take(input, out).inspect_err(|_| self.arrivals = Arrivals::Broken),
@@ -206,7 +207,7 @@ impl Records {
     }
 }
 
-/// Returns the total size of the record at the start of `begun`, or `None` if its header is incomplete.
+/// Returns the total size in bytes of the TLS record at the start of `begun`, or `None` if its header is incomplete.
 fn record_bytes(begun: &[u8]) -> io::Result<Option<usize>> {
     let Some(&[kind, _, _, high, low]) = begun.first_chunk() else { return Ok(None) };
     let length = usize::from(u16::from_be_bytes([high, low]));

@@ -78,7 +78,8 @@ impl Kernel {
         wake(&mut self.writer);
     }
 
-    /// Sends at most `most` symbols, or a FIN or a reset. Returns whether anything happened.
+    /// Sends at most `most` units of data (bytes or end markers), or a FIN or a reset, on the simulated TCP connection.
+    /// Returns whether anything happened.
     fn transmit(&mut self, to: &mut Self, most: usize) -> bool {
         if std::mem::take(&mut self.reset_queued) {
             to.on_reset();
@@ -143,7 +144,8 @@ impl Connection {
         });
     }
 
-    /// Returns how many of one side's bytes were acknowledged, and whether its FIN was.
+    /// Returns how many bytes from one side of the simulated TCP connection were acknowledged, and whether that side's
+    /// FIN was acknowledged.
     pub fn acknowledged(&self, side: usize) -> (usize, bool) {
         self.with(side, |own, _| (own.acknowledged, own.fin_acknowledged))
     }
@@ -157,7 +159,7 @@ impl Connection {
 pub struct Socket {
     connection: Connection,
     side: usize,
-    /// Whether `SO_LINGER` is off.
+    /// Whether `SO_LINGER` is off, so that closing the simulated socket sends a FIN instead of a reset.
     is_orderly: Mutex<bool>,
 }
 
@@ -198,7 +200,8 @@ impl Socket {
         })
     }
 
-    /// Reads the bytes up to the next end marker, or returns that marker.
+    /// Reads from the simulated connection up to the next end-of-stream marker, or returns that marker if it comes
+    /// first.
     fn poll_read(&self, cx: &mut Context<'_>, into: &mut [u8]) -> Poll<io::Result<Result<usize, Symbol>>> {
         self.with(|own| {
             if let Some(mark) = own.unread.pop_front_if(|symbol| *symbol >= END) {

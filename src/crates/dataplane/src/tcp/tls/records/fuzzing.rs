@@ -12,7 +12,8 @@ use rustls::{client::UnbufferedClientConnection, pki_types::ServerName, server::
 use std::{error::Error, io, net::Ipv4Addr, sync::Arc};
 use tokio::sync::watch;
 
-/// An upper bound on the bytes that headers, tags and a key update add to the data of one call.
+/// An upper bound on the bytes that TLS record headers, authentication tags and a key update add to the data that one
+/// call encrypts.
 const OVERHEAD_BYTES: usize = 1024;
 
 /// The TLS record layer of one end of the connection.
@@ -55,7 +56,7 @@ impl End {
         written(0, |out| self.0.rekey(out))
     }
 
-    /// Consumes at most one record of `input`, and returns how many bytes of data it has written to `out`.
+    /// Decrypts at most one TLS record of `input`, and returns how many bytes of plaintext it has written to `out`.
     pub fn open(&mut self, input: &mut &[u8], out: &mut [u8]) -> io::Result<usize> {
         self.0.open(input, out)
     }

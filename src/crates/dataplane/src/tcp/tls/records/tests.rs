@@ -1,4 +1,4 @@
-//! Tests our record layer against that of rustls, and against itself.
+//! Tests Arctic's TLS record layer against that of rustls, and against itself.
 
 use super::*;
 use crate::{
