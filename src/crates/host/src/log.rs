@@ -30,7 +30,7 @@ const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 #[derive(Clone, Default)]
 pub struct Output {
     shared: Arc<Shared>,
-    /// Whether the reader is the systemd journal, which takes each line's priority from a prefix (sd-daemon(3)).
+    /// Whether the log goes to the systemd journal, which takes each line's priority from a prefix (sd-daemon(3)).
     is_journal: bool,
 }
 

@@ -31,10 +31,10 @@ static RECENT: LazyLock<Recent> = LazyLock::new(Recent::default);
 
 #[derive(Debug)]
 pub struct Line {
-    /// The line's sequence number, which starts at 1 in each process.
+    /// The log line's sequence number, which starts at 1 in each process.
     pub number: u64,
     pub level: Level,
-    /// The line as a JSON object.
+    /// The log line as a JSON object.
     pub text: String,
 }
 
@@ -42,7 +42,7 @@ pub struct Line {
 pub struct Recent {
     kept: Mutex<Kept>,
     newest: watch::Sender<u64>,
-    /// The index in [`LEVELS`] of the most verbose level that is currently recorded.
+    /// The index in [`LEVELS`] of the most verbose log level that is currently kept in memory.
     taken: AtomicUsize,
 }
 
@@ -84,7 +84,7 @@ fn place(level: Level) -> usize {
 }
 
 impl Recent {
-    /// Returns a watch on the sequence number of the latest line.
+    /// Returns a watch channel with the sequence number of the latest log line.
     pub fn newest(&self) -> watch::Receiver<u64> {
         self.newest.subscribe()
     }
@@ -94,7 +94,7 @@ impl Recent {
         LEVELS[self.kept().own]
     }
 
-    /// Returns the retained lines after line `number` that are no more verbose than `level`.
+    /// Returns the log lines in memory that follow line `number` and are no more verbose than `level`.
     pub fn after(&self, number: u64, level: Level) -> Vec<Arc<Line>> {
         let kept = self.kept();
         let rings = [&kept.lines, &kept.beyond].into_iter().flat_map(|ring| {

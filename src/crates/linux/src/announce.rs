@@ -12,12 +12,13 @@ const BROADCAST: Mac = Mac([0xff; 6]);
 /// The multicast MAC address of the all-nodes group `ff02::1`.
 const ALL_NODES: Mac = Mac([0x33, 0x33, 0, 0, 0, 1]);
 const NEIGHBOUR_ADVERTISEMENT: u8 = 136;
-/// The flag that makes neighbours replace their cached MAC address.
+/// The Override flag of an IPv6 neighbour advertisement, which makes neighbours replace their cached MAC address.
 const FLAG_OVERRIDE: u8 = 0x20;
 const OPTION_TARGET_MAC: u8 = 2;
 
-/// Announces `addresses` on an interface. A failure is only logged: an interface that is not running needs no
-/// announcement, and its addresses are announced again when it comes up.
+/// Announces `addresses` to an interface's neighbours with gratuitous ARP or neighbour advertisements. A failure is
+/// only logged: an interface that is not running needs no announcement, and its addresses are announced again when it
+/// comes up.
 pub fn send(index: u32, mac: Mac, addresses: &[IpAddr]) {
     if addresses.is_empty() {
         return;

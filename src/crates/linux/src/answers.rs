@@ -22,8 +22,8 @@ const PACKET: u16 = 0;
 const CONFIGURE: u16 = 1;
 const BIND: u8 = 1;
 const COPY_PACKET: u8 = 2;
-/// How many bytes of each packet are copied. A SYN-ACK has at most 40 bytes of TCP options and 40 bytes of IPv4
-/// options.
+/// How many bytes of each intercepted SYN-ACK nflog copies to the agent. A SYN-ACK has at most 40 bytes of TCP options
+/// and 40 bytes of IPv4 options.
 const COPY_BYTES: u32 = 160;
 const MESSAGE_BYTES: u32 = 512;
 const NFGENMSG_BYTES: usize = 4;
@@ -73,8 +73,8 @@ impl SynAck {
         self.sequence_number() == earlier.sequence_number()
     }
 
-    /// Returns the acknowledgement number. A reset must carry it for the client to accept the reset as the response to
-    /// its SYN.
+    /// Returns the SYN-ACK's acknowledgement number. A reset must carry it for the client to accept the reset as the
+    /// response to its SYN.
     fn acknowledged(&self) -> [u8; 4] {
         [self.segment[8], self.segment[9], self.segment[10], self.segment[11]]
     }
@@ -84,7 +84,7 @@ impl SynAck {
 pub enum Received {
     Answers(Vec<SynAck>),
     Empty,
-    /// The queue overflowed, and the kernel discarded some SYN-ACKs.
+    /// The nflog queue overflowed, and the kernel discarded some intercepted SYN-ACKs.
     Overflow,
 }
 
@@ -112,7 +112,7 @@ pub struct Answers {
 }
 
 impl Answers {
-    /// Opens the sockets in the network namespace of the calling thread.
+    /// Opens the sockets that receive and forward intercepted SYN-ACKs, in the network namespace of the calling thread.
     pub fn open(mask: MarkMask) -> io::Result<Self> {
         let netlink = Netlink::open(NETLINK_NETFILTER)?;
         let handing_over = Ruleset { engine_answers: true, ..Ruleset::default() };
@@ -178,8 +178,8 @@ impl Answers {
         self.vouching.send(answer.dest, answer.client, answer.segment.clone())
     }
 
-    /// Rejects the connection. The client gets a reset as if the port were closed, and the kernel gets a reset that
-    /// discards the half-open connection.
+    /// Rejects the connection of an intercepted SYN-ACK. The client gets a reset as if the port were closed, and the
+    /// kernel gets a reset that discards the half-open connection.
     pub fn deny(&self, answer: &SynAck) -> io::Result<()> {
         let acknowledged = answer.acknowledged();
         let left = segment(answer.client, answer.dest, acknowledged, [0; 4], TCP_RST);

@@ -43,9 +43,9 @@ impl HostClaim {
     }
 }
 
-/// Describes the process that has bound the name of the lock socket, unless that process is an agent. It is not an
-/// agent if it does not listen or may not configure the network. Inside the systemd unit's sandbox, only root and the
-/// agent's own user can be recognized.
+/// Describes the process that has bound the abstract Unix socket which locks Arctic's kernel state, unless that process
+/// is an agent. It is not an agent if it does not listen or may not configure the network. Inside the systemd unit's
+/// sandbox, only root and the agent's own user can be recognized.
 fn foreign_holder(name: &SocketAddr) -> Option<String> {
     let stream = match UnixStream::connect_addr(name) {
         Err(e) if e.kind() == io::ErrorKind::ConnectionRefused => return Some("another program".to_owned()),

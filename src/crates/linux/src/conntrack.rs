@@ -16,11 +16,11 @@ const ZONE: u16 = 18;
 const TUPLE_ADDRESSES: u16 = 1;
 const TUPLE_PROTOCOL: u16 = 2;
 const PROTOCOL_NUMBER: u16 = 1;
-/// The attribute types of the source address, for IPv4 and for IPv6.
+/// The netlink attribute types of a conntrack entry's source address, for IPv4 and for IPv6.
 const SOURCE: [u16; 2] = [1, 3];
 const DEST: [u16; 2] = [2, 4];
 
-/// Deletes the selected entries, and returns how many there were.
+/// Deletes the selected conntrack entries, and returns how many there were.
 pub fn delete(netlink: &Netlink, is_selected: &FlowFilter) -> Result<usize, KernelError> {
     let keep = |message: &Message| parse(message).is_some_and(|flow| is_selected(&flow));
     let all_families = [0; HEADER_BYTES];

@@ -63,8 +63,8 @@ impl Datagrams {
         self.bound.port()
     }
 
-    /// Lets another socket take over the port with [`sockets::wan_datagrams_after`]. This socket can still send
-    /// afterwards.
+    /// Lets the new agent process bind this UDP port during a reload, with [`sockets::wan_datagrams_after`]. This
+    /// socket can still send afterwards.
     pub fn share_port(&self) -> io::Result<()> {
         SockRef::from(&self.socket).set_reuse_address(true)
     }

@@ -58,7 +58,7 @@ impl ResolverConfig {
     }
 }
 
-/// Returns the addresses of a host, or `None` if no upstream server returns any.
+/// Queries the upstream DNS servers for the addresses of a host name. Returns `None` if no server returns any.
 pub async fn resolve(host: &str, mark: u32) -> Option<Vec<IpAddr>> {
     let mut config = ResolverConfig::default();
     for file in RESOLVER_FILES {

@@ -87,7 +87,8 @@ impl LinuxKernel {
         Ok(Self { sockets, sysctls: Arc::default(), monitor })
     }
 
-    /// Saves the original values of changed sysctl settings in `file`.
+    /// Sets `file` as the place where the original values of changed sysctls are saved, so that they can be restored
+    /// later.
     pub fn remembering(self, file: PathBuf) -> Self {
         Self { sysctls: Arc::new(Mutex::new(sysctl::Sysctls::saved_in(file))), ..self }
     }

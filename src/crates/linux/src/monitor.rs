@@ -121,7 +121,7 @@ async fn watch_routing(rtnl: AsyncFd<Rtnl>, own_port: u32, hints: watch::Sender<
     }
 }
 
-/// Restores both tables as they were last written, and returns whether that succeeded.
+/// Restores both of Arctic's nftables tables as they were last written, and returns whether that succeeded.
 ///
 /// This is urgent. Without the tables, packets of captured connections reach their real destinations, which do not know
 /// those connections and reset them.
@@ -138,7 +138,7 @@ async fn put_back(sockets: Arc<Mutex<Sockets>>) -> bool {
     put_back.await.unwrap_or(false)
 }
 
-/// Marks everything as possibly changed after notifications were lost (`ENOBUFS`).
+/// Marks every part of the kernel state as possibly changed, after netlink notifications were lost (`ENOBUFS`).
 fn note_loss(hints: &mut Hints) {
     hints.tables += 1;
     hints.policy += 1;
@@ -152,8 +152,8 @@ fn note_table(message: &Message, hints: &mut Hints) -> bool {
     noted
 }
 
-/// Counts a notification if it concerns policy rules, Arctic's routing tables, links or addresses, and returns whether
-/// it does.
+/// Counts an rtnetlink notification as a change if it concerns policy rules, Arctic's routing tables, links or
+/// addresses, and returns whether it does.
 fn note_routing(message: &NetlinkMessage<RouteNetlinkMessage>, hints: &mut Hints) -> bool {
     use RouteNetlinkMessage::{DelAddress, DelLink, DelRoute, DelRule, NewAddress, NewLink, NewRoute, NewRule};
     let NetlinkPayload::InnerMessage(change) = &message.payload else { return false };

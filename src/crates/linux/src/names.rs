@@ -16,7 +16,7 @@ use tokio::{
     time::{Instant, sleep, timeout},
 };
 
-/// How long a cached result is used before it is refreshed.
+/// How long a cached DNS result is used before it is refreshed.
 const CACHE_TTL: Duration = Duration::from_secs(15);
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long to wait for the system's resolver before also querying the DNS servers directly.
@@ -25,10 +25,10 @@ const DIRECT_QUERY_DELAY: Duration = Duration::from_secs(1);
 /// through their endpoints.
 const KNOWN_MAX: usize = 16_384;
 
-/// The result of a lookup, or `None` while the lookup is in progress.
+/// The result of a DNS lookup, or `None` while the lookup is in progress.
 type Resolution = Option<Result<Vec<IpAddr>, String>>;
 
-/// The lookups that are in progress, by host name.
+/// The DNS lookups that are in progress, by host name.
 static IN_PROGRESS: Mutex<BTreeMap<String, watch::Receiver<Resolution>>> = Mutex::new(BTreeMap::new());
 static KNOWN: Mutex<BTreeMap<String, Known>> = Mutex::new(BTreeMap::new());
 
@@ -86,7 +86,7 @@ pub async fn look_up_uncached(host: &str) -> io::Result<Vec<IpAddr>> {
     }
 }
 
-/// Starts a lookup unless one for the same host is in progress. Each lookup occupies a blocking thread until the
+/// Starts a DNS lookup unless one for the same host is in progress. Each lookup occupies a blocking thread until the
 /// resolver gives up, even if nobody is waiting, and kernel configuration needs those threads too.
 fn start_lookup(host: &str) -> watch::Receiver<Resolution> {
     let mut asked = lock(&IN_PROGRESS);

@@ -192,7 +192,8 @@ impl Listener for TokioListener {
 struct Accepted {
     tcp: Option<TcpStream>,
     from: SocketAddr,
-    /// The channel to the data plane. It is cleared once the first byte has been inspected.
+    /// The channel that hands a TLS connection from the API port to the data plane. It is cleared once the connection's
+    /// first byte has been inspected.
     engines: Option<mpsc::Sender<EngineStream>>,
 }
 
@@ -256,7 +257,8 @@ mod tests {
         assert_eq!(refused.kind(), io::ErrorKind::NotFound);
     }
 
-    /// Checks security.md row 17 against a table of addresses, including their IPv4-mapped forms.
+    /// Checks which addresses count as another host's, including their IPv4-mapped forms, so that no endpoint can make
+    /// the agent connect to its own host (security.md row 17).
     #[test]
     fn connects_only_to_addresses_of_other_hosts() {
         let ip = |text: &str| text.parse::<IpAddr>().unwrap();

@@ -37,15 +37,16 @@ pub struct Message {
 /// The kernel's error response to a netlink message.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Refusal {
-    /// The zero-based index of the rejected message in its batch.
+    /// The zero-based index of the netlink message that the kernel rejected, within its batch.
     pub message: u32,
     pub errno: i32,
-    /// The kernel's explanation from the extended ACK, if there is one.
+    /// The kernel's explanation of a netlink error from the extended ACK, if there is one.
     pub detail: Option<String>,
 }
 
 impl Refusal {
-    /// Converts the response into a `KernelError` for the operation `attempted`, including the kernel's explanation.
+    /// Converts a netlink error response into a `KernelError` for the operation `attempted`, including the kernel's
+    /// explanation.
     pub fn of(self, attempted: String) -> KernelError {
         refused(attempted, self.errno, self.detail)
     }
@@ -58,7 +59,7 @@ pub struct Writer {
 }
 
 impl Writer {
-    /// Appends one message. The kernel echoes `sequence` in its response.
+    /// Appends one netlink message to the buffer. The kernel echoes `sequence` in its response.
     pub fn message(&mut self, kind: u16, flags: u16, sequence: u32, body: impl FnOnce(&mut Self)) {
         let start = self.bytes.len();
         self.bytes.extend_from_slice(&[0; 4]);
@@ -80,7 +81,7 @@ impl Writer {
         self.nested(kind, |w| w.bytes.extend_from_slice(value));
     }
 
-    /// Appends a NUL-terminated string attribute.
+    /// Appends a netlink attribute that holds a NUL-terminated string.
     pub fn string(&mut self, kind: u16, value: &str) {
         self.nested(kind, |w| {
             w.bytes.extend_from_slice(value.as_bytes());
@@ -114,7 +115,7 @@ impl Writer {
     }
 }
 
-/// Returns the type, without flags, and the value of each attribute in `bytes`. It stops at the first malformed
+/// Returns the type, without flags, and the value of each netlink attribute in `bytes`. It stops at the first malformed
 /// attribute.
 pub fn attributes(mut bytes: &[u8]) -> impl Iterator<Item = (u16, &[u8])> {
     std::iter::from_fn(move || {
@@ -159,7 +160,7 @@ impl Netlink {
         Self::open_listening(protocol, &[])
     }
 
-    /// Opens a socket that also receives the notifications of these multicast groups.
+    /// Opens a netlink socket that also receives the notifications of the given multicast groups.
     pub fn open_listening(protocol: isize, groups: &[u32]) -> io::Result<Self> {
         Ok(Self { socket: NetlinkSocket::open_listening(protocol, groups)? })
     }
@@ -169,13 +170,14 @@ impl Netlink {
         self.socket.port()
     }
 
-    /// Returns the next datagram, if there is one. The error `ENOBUFS` means that notifications were lost.
+    /// Returns the next datagram from the netlink socket, if there is one. The error `ENOBUFS` means that notifications
+    /// were lost.
     pub fn receive(&self) -> io::Result<Option<Vec<u8>>> {
         self.socket.receive()
     }
 
-    /// Sends a batch of messages, of which at least the last must request an acknowledgement. `Ok(Err(_))` holds the
-    /// kernel's first error response.
+    /// Sends a batch of netlink messages, of which at least the last must request an acknowledgement. `Ok(Err(_))`
+    /// holds the kernel's first error response.
     pub fn request(&self, bytes: &[u8]) -> io::Result<Result<(), Refusal>> {
         self.socket.send(bytes)?;
         let mut acknowledged = false;
@@ -196,7 +198,7 @@ impl Netlink {
         }
     }
 
-    /// Sends one message and waits for its acknowledgement.
+    /// Sends one netlink message and waits for the kernel's acknowledgement.
     pub fn change(
         &self,
         kind: u16,
@@ -212,8 +214,8 @@ impl Netlink {
         }
     }
 
-    /// Sends one request and returns the messages of its response. The list is empty if the requested table, set or
-    /// address family does not exist.
+    /// Sends one netlink request and returns the messages of its response. The list is empty if the requested table,
+    /// set or address family does not exist.
     pub fn list(
         &self,
         kind: u16,
@@ -224,7 +226,7 @@ impl Netlink {
         self.list_where(kind, flags, attempted, body, |_| true)
     }
 
-    /// Works like `list`, but keeps only the messages that `keep` selects in memory.
+    /// Sends a netlink request like `list`, but keeps in memory only the response messages that `keep` selects.
     pub fn list_where(
         &self,
         kind: u16,

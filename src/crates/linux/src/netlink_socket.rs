@@ -9,11 +9,12 @@ use std::{
     os::fd::{AsRawFd, RawFd},
 };
 
-/// The size of the send buffer. A whole ruleset must fit into one datagram.
+/// The size of a netlink socket's send buffer. A whole nftables ruleset must fit into one datagram.
 const SEND_BUFFER_BYTES: usize = 64 << 20;
-/// The size of the receive buffer. It must hold the notifications of a large commit; 10,000 routes cause about 60,000.
+/// The size of a netlink socket's receive buffer. It must hold the notifications of a large nftables commit; 10,000
+/// routes cause about 60,000.
 const RECEIVE_BUFFER_BYTES: usize = 64 << 20;
-/// The size of the buffer for one received datagram. The kernel splits dumps at 32 KiB.
+/// The size of the buffer for one received netlink datagram. The kernel splits dumps at 32 KiB.
 const DATAGRAM_BYTES: usize = 64 << 10;
 /// The maximum number of attempts to read a netlink dump that concurrent changes keep interrupting.
 const DUMP_TRIES: u32 = 8;
@@ -43,7 +44,7 @@ impl NetlinkSocket {
         Ok(Self { socket, port })
     }
 
-    /// Opens a socket that also receives the notifications of these multicast groups.
+    /// Opens a netlink socket that also receives the notifications of the given multicast groups.
     pub fn open_listening(protocol: isize, groups: &[u32]) -> io::Result<Self> {
         let opened = Self::open(protocol)?;
         for group in groups {
@@ -57,7 +58,8 @@ impl NetlinkSocket {
         self.port
     }
 
-    /// Returns the next datagram, if there is one. The error `ENOBUFS` means that notifications were lost.
+    /// Returns the next datagram from the netlink socket, if there is one. The error `ENOBUFS` means that notifications
+    /// were lost.
     pub fn receive(&self) -> io::Result<Option<Vec<u8>>> {
         let mut bytes = Vec::with_capacity(DATAGRAM_BYTES);
         match self.socket.recv_from(&mut bytes, libc::MSG_TRUNC) {
@@ -95,7 +97,7 @@ impl AsRawFd for NetlinkSocket {
     }
 }
 
-/// The outcome of one attempt to dump objects.
+/// The outcome of one attempt to list kernel objects with a netlink dump.
 pub enum Dump<T> {
     Complete(Vec<T>),
     /// The objects changed during the dump (`NLM_F_DUMP_INTR`), so some may be missing or repeated.
@@ -104,7 +106,8 @@ pub enum Dump<T> {
     Refused(i32),
 }
 
-/// Repeats a dump until no change interrupts it. A table, set or address family that does not exist has no objects.
+/// Repeats a netlink dump until no concurrent change interrupts it. A table, set or address family that does not exist
+/// has no objects.
 pub fn consistent_dump<T>(
     attempted: &str,
     mut dump: impl FnMut() -> io::Result<Dump<T>>,

@@ -76,7 +76,8 @@ pub async fn connect<T>(
     }
 }
 
-/// The numbers of connections that were started in the current and the previous TIME_WAIT period.
+/// The numbers of outgoing connections that were started in the current and the previous period, each of which is as
+/// long as TIME_WAIT.
 struct Recent {
     period: u64,
     count: usize,
@@ -84,7 +85,8 @@ struct Recent {
 }
 
 impl Recent {
-    /// Counts one more connection, and returns the total for the current and the previous period.
+    /// Counts one more outgoing connection, and returns the total for the current and the previous period, each of
+    /// which is as long as TIME_WAIT.
     fn add(&mut self, period: u64) -> usize {
         if period != self.period {
             self.before = if period == self.period + 1 { self.count } else { 0 };

@@ -14,7 +14,8 @@ const TABLE_MAIN: u32 = 254;
 /// The index of the loopback interface, which is the same in every network namespace.
 const LOOPBACK_INDEX: u32 = 1;
 
-/// Returns Arctic's routes of one family from all its tables, each with the message that `delete` needs.
+/// Returns the kernel routes of one address family from all of Arctic's routing tables, each with the netlink message
+/// that `delete` needs.
 pub fn read(rtnl: &Rtnl, family: Family) -> Result<Vec<(PolicyItem, RouteMessage)>, KernelError> {
     let is_ours = |route: &[u8]| RouteHeader::parse(route).is_ok_and(|h| u8::from(h.protocol) == POLICY_PROTOCOL);
     let mut found = vec![];

@@ -21,14 +21,14 @@ const FRA_FLOWLABEL: u16 = 26;
 /// The priorities at which earlier releases installed rules that select no routing table.
 const FORMER_PRIORITIES: RangeInclusive<u32> = 10_000..=10_099;
 
-/// Returns Arctic's rules of one family, each with the message that `delete` needs.
+/// Returns Arctic's policy rules of one address family, each with the netlink message that `delete` needs.
 pub fn read(rtnl: &Rtnl, family: Family) -> Result<Vec<(PolicyItem, RuleMessage)>, KernelError> {
     let ours = list(rtnl, family)?.into_iter().filter(Listed::is_ours);
     Ok(ours.map(|rule| (PolicyItem::Rule { family, priority: rule.priority(), rule: rule.policy() }, rule.0)).collect())
 }
 
-/// Returns the rules of other programs. It omits rules that do nothing, and the VRF rule, which matches only traffic of
-/// a VRF.
+/// Returns the policy rules of other programs. It omits rules that do nothing, and the VRF rule, which matches only
+/// traffic of a VRF.
 pub fn read_foreign(rtnl: &Rtnl, family: Family) -> Result<Vec<ForeignRule>, KernelError> {
     let is_relevant = |rule: &Listed| {
         let is_for_vrfs = attribute!(rule.0.attributes, RuleAttribute::L3MDev) == Some(&true);
@@ -129,8 +129,8 @@ impl Listed {
         self.protocol() == POLICY_PROTOCOL && (leads_to_us || FORMER_PRIORITIES.contains(&self.priority()))
     }
 
-    /// Returns whether the rule has a condition that `add` never writes. Unknown attributes are not counted, because a
-    /// newer kernel may attach one to every rule.
+    /// Returns whether a policy rule has a condition that Arctic never writes. Unknown attributes are not counted,
+    /// because a newer kernel may attach one to every rule.
     fn has_extra_condition(&self) -> bool {
         let is_condition = |attribute: &RuleAttribute| match attribute {
             RuleAttribute::Source(_)

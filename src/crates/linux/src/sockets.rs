@@ -34,8 +34,8 @@ use tokio::{
 /// for sending and 6 MiB for receiving, overhead included. A fixed size disables autotuning, and with it those limits.
 /// Only queued bytes use memory.
 pub const WAN_BUFFER_BYTES: usize = 16 << 20;
-/// The limit on unsent bytes in a WAN socket, beyond those that the window allows in flight. It bounds the queue in
-/// front of the link.
+/// The limit on unsent bytes in a TCP socket between peers, beyond those that the window allows in flight. It bounds
+/// the queue in front of the link.
 pub const WAN_UNSENT_BYTES: u32 = 512 << 10;
 /// The TCP maximum segment size between agents. Its packets fit every path, because the minimum IPv6 MTU is 1280 bytes
 /// (RFC 8200 §5), of which 60 are headers.
@@ -130,8 +130,8 @@ pub fn wan_datagrams(port: u16, mark: u32) -> io::Result<UdpSocket> {
     wan_datagrams_with(port, mark, Shared::Nobody)
 }
 
-/// Opens the UDP socket for peers while a draining process still has the port. The kernel delivers datagrams to the
-/// socket that was bound last.
+/// Opens the UDP socket for data plane traffic from peers during a reload, while the old, draining process still has
+/// the port. The kernel delivers datagrams to the socket that was bound last.
 pub fn wan_datagrams_after(port: u16, mark: u32) -> io::Result<UdpSocket> {
     let socket = wan_datagrams_with(port, mark, Shared::Before)?;
     SockRef::from(&socket).set_reuse_address(false)?;
@@ -425,7 +425,8 @@ pub fn set_rate_max(stream: &impl AsRawFd, bytes_per_s: Option<u64>) -> io::Resu
     set_option(stream, libc::SOL_SOCKET, libc::SO_MAX_PACING_RATE, bytes_per_s.unwrap_or(u64::MAX))
 }
 
-/// Switches a WAN socket to CUBIC, which treats every loss as congestion as most senders do, or back to BBR.
+/// Switches a TCP socket between peers to CUBIC, which treats every loss as congestion as most senders do, or back to
+/// BBR.
 pub fn yield_to_loss(stream: &impl AsFd, yields: bool) -> io::Result<()> {
     SockRef::from(stream).set_tcp_congestion(if yields { CONGESTION_LOSS_BASED } else { CONGESTION })
 }
@@ -453,8 +454,8 @@ impl SendingTime {
     }
 }
 
-/// Restarts the congestion control of a WAN socket, so that it probes for its rate again. The congestion window is
-/// kept.
+/// Restarts the congestion control of a TCP socket between peers, so that it probes for its rate again. The congestion
+/// window is kept.
 pub fn restart_congestion_control(stream: &impl AsFd) -> io::Result<()> {
     yield_to_loss(stream, true)?;
     yield_to_loss(stream, false)

@@ -54,7 +54,7 @@ pub fn with_container_hint(e: KernelError, lacking: &[&HostSetting]) -> KernelEr
     KernelError { reason: format!("{}; start the container with{options}", e.reason), ..e }
 }
 
-/// Applies an optional setting, and only logs a failure.
+/// Writes an optional sysctl setting, and only logs a failure.
 pub fn set_optional(key: &str, value: u32) {
     if let Err(e) = set(key, value) {
         tracing::debug!(error = %e, "cannot change an optional sysctl setting; continuing without it");
@@ -159,8 +159,8 @@ impl Sysctls {
         Self { file: Some(file), place, changed, turned_on, ..Self::default() }
     }
 
-    /// Applies the settings that `by` needs, and restores those that are no longer needed. This implements
-    /// `kernel::Kernel::set_host_settings`.
+    /// Applies the sysctl settings that the part of the agent named in `by` needs, and restores those that are no
+    /// longer needed. This implements `kernel::Kernel::set_host_settings`.
     pub fn set(&mut self, by: NeededBy, wanted: BTreeSet<HostSetting>) -> Result<SettingsChange, KernelError> {
         self.needed.insert(by, wanted);
         let wanted = self.wanted();
@@ -183,7 +183,7 @@ impl Sysctls {
         result.map(|()| change)
     }
 
-    /// Reapplies the required settings in case another program changed them. This implements
+    /// Reapplies the required sysctl settings in case another program changed them. This implements
     /// `kernel::Kernel::hold_host_settings`.
     pub fn hold(&mut self) -> Result<SettingsChange, KernelError> {
         let wanted = self.wanted();
@@ -277,7 +277,7 @@ impl Sysctls {
         Ok(Some(format!("{key} = {ours}")))
     }
 
-    /// Restores the original value of a setting, unless another program has changed it since. Forwarding settings are
+    /// Restores the original value of a sysctl, unless another program has changed it since. Forwarding settings are
     /// never restored.
     fn restore(&self, key: &str) -> Result<Option<String>, KernelError> {
         let Some(Changed { was, ours }) = self.changed.get(key).copied() else { return Ok(None) };
@@ -296,8 +296,8 @@ impl Sysctls {
         Ok(Some(format!("{key} = {was}")))
     }
 
-    /// Saves the original values to the file. A failure is only logged, because the file matters only if the agent is
-    /// killed, and a full disk must not stop traffic.
+    /// Saves the original values of the changed sysctls to their file. A failure is only logged, because the file
+    /// matters only if the agent is killed, and a full disk must not stop traffic.
     fn save(&self) {
         let Some(file) = &self.file else { return };
         let (changed, turned_on) = (self.changed.clone(), self.turned_on.clone());

@@ -63,8 +63,8 @@ impl Tun {
         self.joins_datagrams
     }
 
-    /// Fails if another program has removed the device, set it down or removed its address, so that the routes into it
-    /// are gone.
+    /// Checks the TUN device, and fails if another program has removed it, set it down or removed its address, so that
+    /// the routes into it are gone.
     pub fn check(&self) -> io::Result<()> {
         if !read_link(&self.rtnl, &self.name)?.flags.contains(LinkFlags::Up) {
             return Err(io::ErrorKind::NetworkDown.into());
@@ -82,17 +82,18 @@ impl Tun {
         Ok(())
     }
 
-    /// Waits until there may be a frame to read.
+    /// Waits until there may be a frame to read from the TUN device.
     pub async fn readable(&self) -> io::Result<()> {
         self.file.readable().await.map(|mut guard| guard.retain_ready())
     }
 
-    /// Reads one frame. Fails with `WouldBlock` if there is none, after which `readable` waits for the next.
+    /// Reads one frame from the TUN device. Fails with `WouldBlock` if there is none, after which `readable` waits for
+    /// the next.
     pub fn try_read(&self, frame: &mut [u8]) -> io::Result<usize> {
         self.file.try_io(tokio::io::Interest::READABLE, |mut file| file.read(frame))
     }
 
-    /// Writes one frame to the kernel, which accepts or drops it immediately.
+    /// Writes one frame to the TUN device. The kernel accepts or drops it immediately.
     pub fn write(&self, frame: &[u8]) -> io::Result<()> {
         self.file.get_ref().write(frame).map(drop)
     }
@@ -141,7 +142,8 @@ fn set_up(rtnl: &Rtnl, index: u32, name: &str, mtu: u16) -> io::Result<()> {
     })
 }
 
-/// Gives the device an IPv4 address: the first address of the alias network, which no client uses.
+/// Gives the TUN device an IPv4 address: the first address of the network whose addresses (aliases) represent remote
+/// clients. No client uses that address.
 ///
 /// If `rp_filter` is enabled on any interface, the kernel applies a strict reverse path check to packets from a device
 /// without an IPv4 address (`fib_validate_source`). Replies from the tunnel would fail that check.

@@ -10,7 +10,7 @@
 use arctic_core::model::lock;
 use std::sync::{Arc, Mutex};
 
-/// The budget is the memory of the host or cgroup divided by this number.
+/// The memory budget for the buffers of all flows is the memory of the host or cgroup divided by this number.
 const MEMORY_DIVISOR: u64 = 3;
 /// The divisors that split the memory budget. Buffers that grow with a reader's measured speed (earned memory) may use
 /// half of it, and each pool of initial buffers (advances) may use an eighth.
@@ -52,7 +52,7 @@ struct Taken {
 }
 
 impl Budget {
-    /// The budget for a host or cgroup with this much memory.
+    /// Creates the memory budget for the buffers of all flows, on a host or cgroup with the given amount of memory.
     pub fn for_memory(memory_bytes: u64) -> Arc<Self> {
         let total_bytes = usize::try_from(memory_bytes / MEMORY_DIVISOR).unwrap_or(usize::MAX);
         Arc::new(Self { total_bytes, taken: Mutex::default() })
@@ -92,7 +92,7 @@ impl Share {
         self.advance + self.earned
     }
 
-    /// Borrows initial buffer memory for this flow until it has `wanted` bytes, as far as the pool allows.
+    /// Borrows initial buffer memory from a shared pool until the flow has `wanted` bytes, as far as the pool allows.
     pub fn advance(&mut self, wanted: usize) {
         let limit = self.pool.max_bytes().min(self.budget.total_bytes / POOL_DIVISOR);
         let taken = &mut lock(&self.budget.taken).advances[self.pool as usize];

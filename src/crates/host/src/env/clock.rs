@@ -1,8 +1,8 @@
 use arctic_core::model::{Mono, UnixTime};
 use std::time::{Instant, SystemTime};
 
-/// The monotonic clock and the wall clock of an agent. Only drivers and the API read them; state machines take times as
-/// arguments.
+/// The monotonic clock and the wall clock of an agent. Only the API and the tasks that do I/O read them; state machines
+/// take times as arguments.
 pub trait Clock: Send + Sync + 'static {
     fn mono(&self) -> Mono;
     fn unix(&self) -> UnixTime;

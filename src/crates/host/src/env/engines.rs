@@ -29,7 +29,7 @@ pub trait Detours: Send + Sync + 'static {
     fn take_call(&self, _stream: BoxStream) {}
 }
 
-/// An implementation for `()` that provides no reverse connections or relays.
+/// An implementation of the interface for indirect paths that provides no reverse connections or relays.
 impl Detours for () {}
 
 /// The configuration that the data plane needs when it starts.
@@ -37,7 +37,7 @@ impl Detours for () {}
 pub struct EngineSetup {
     pub local: PeerId,
     pub key: SigningKey,
-    /// The ports to listen on. Tests use port 0 to get any free port.
+    /// The ports on which the data plane listens for peers. Tests use port 0 to get any free port.
     pub ports: DataPorts,
     /// The fwmark of the agent's own sockets. Tests without CAP_NET_ADMIN use 0 for no mark.
     pub own_mark: u32,
@@ -56,11 +56,11 @@ pub struct EngineSetup {
 
 pub type ReachRetired = Arc<dyn Fn() -> Vec<BoxStream> + Send + Sync>;
 
-/// The loopback ports of the listeners to which captured connections are redirected.
+/// The loopback ports of the TCP proxy's listeners, to which captured connections are redirected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct InterceptPorts {
     pub v4: u16,
-    /// The IPv6 port, or `None` if the host has no IPv6.
+    /// The port of the TCP proxy's IPv6 listener, or `None` if the host has no IPv6.
     pub v6: Option<u16>,
 }
 
@@ -72,7 +72,7 @@ pub enum TunnelState {
     Off,
     /// The IP tunnel is not running, for the given reason.
     Failed(String),
-    /// The IP tunnel is running, and its packets pass through this device.
+    /// The IP tunnel is running, and its packets pass through the given TUN device.
     Ready {
         device: String,
         index: u32,
@@ -107,7 +107,8 @@ pub trait Engines: Send + Sync + 'static {
 /// A connection whose throughput is measured.
 pub struct MeasuredStream {
     pub stream: BoxStream,
-    /// Reads the kernel's counters for the connection. They are zero for `kcp`, which has no socket of its own.
+    /// Reads the kernel's TCP counters for a connection whose throughput is measured. They are zero for `kcp`, which
+    /// has no socket of its own.
     pub counters: Box<dyn Fn() -> Sent + Send + Sync>,
 }
 
@@ -116,7 +117,7 @@ pub struct MeasuredStream {
 pub struct Carried {
     pub bytes_to_target: u64,
     pub bytes_to_source: u64,
-    /// The rate in bits per second, averaged over the last few seconds.
+    /// The current throughput in bits per second, averaged over the last few seconds.
     pub bps_to_target: u64,
     pub bps_to_source: u64,
 }
@@ -126,7 +127,7 @@ pub struct Carried {
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct ServiceTraffic {
     pub carried: Carried,
-    /// The total number of streams that were opened, and the number that are open now.
+    /// The total number of streams that were opened for a service, and the number that are open now.
     pub opened: u64,
     pub active: u64,
     /// The number of packets that the IP tunnel carried. `tunnel_drops` counts the dropped packets by reason.
@@ -204,7 +205,7 @@ pub struct Choice {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Echo {
     pub round_trip: Duration,
-    /// The address at which the peer was reached.
+    /// The address at which a probe reached the peer.
     pub at: Option<SocketAddr>,
     /// The size in bytes of the largest packet that fits the path to the peer.
     pub mtu: Option<u32>,
@@ -222,7 +223,7 @@ pub enum EchoError {
          from this agent; upgrade the peer"
     )]
     TooOld,
-    /// The transport or tunnel is not available, for the given reason.
+    /// The probe could not run, because the transport or the IP tunnel is not available for the given reason.
     #[error("{0}")]
     Off(&'static str),
 }
@@ -231,13 +232,14 @@ pub enum EchoError {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Dialled {
     pub took: Duration,
-    /// Why the connection was not opened, or `None` if the server accepted it.
+    /// Why the test connection through a service was not opened, or `None` if the server accepted it.
     pub refused: Option<NotOpened>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NotOpened {
-    /// Where the connection failed: `agent` (this agent), `path`, `target` (the target peer) or `server`.
+    /// Where the test connection through a service failed: `agent` (this agent), `path`, `target` (the target peer) or
+    /// `server`.
     pub by: &'static str,
     /// The reason why the test connection failed, as the label value that the metrics use.
     pub reason: &'static str,

@@ -12,7 +12,7 @@ use super::{
 };
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The thresholds above which captures are compiled into maps instead of rules.
+/// The numbers of routes above which captured routes are compiled into nftables maps instead of one rule each.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Shape {
     /// The number of routes up to which an nftables chain uses one rule per route and no maps.
@@ -47,8 +47,9 @@ pub(super) struct Captured {
 
 type TakeOf<'a> = &'a dyn Fn(&Capture, Family) -> Option<Take>;
 
-/// Compiles `captures`, which are sorted most preferred first. `prefix` starts the names of chains and maps. `take_of`
-/// returns `None` if a capture does not apply to an address family.
+/// Compiles the routes in `captures`, which are sorted most preferred first, into nftables rules, chains and maps.
+/// `prefix` starts the names of chains and maps. `take_of` returns `None` if a capture does not apply to an address
+/// family.
 pub(super) fn compile<'a>(
     prefix: &str,
     captures: impl IntoIterator<Item = &'a Capture>,
@@ -115,13 +116,13 @@ struct Compiler<'a> {
     prefix: &'a str,
     take_of: TakeOf<'a>,
     shape: Shape,
-    /// The names of the service chains that have already been created.
+    /// The names of the per-service nftables chains that have already been created.
     services: BTreeSet<String>,
     captured: Captured,
 }
 
 impl Compiler<'_> {
-    /// Builds a map from interfaces to chains, each of which holds the captures of one interface.
+    /// Builds an nftables map from service interfaces to chains, each of which holds the routes of one interface.
     fn by_interface(&mut self, parts: Vec<Part<'_>>) -> Vec<Rule> {
         let mut interfaces = BTreeMap::<&str, Vec<Part<'_>>>::new();
         for part in parts {
@@ -199,7 +200,8 @@ impl Compiler<'_> {
         }
     }
 
-    /// Returns the name of the chain that handles packets for a capture's service, and creates the chain if necessary.
+    /// Returns the name of the nftables chain that handles packets for a captured route's service, and creates the
+    /// chain if necessary.
     fn chain_of(&mut self, capture: &Capture) -> String {
         let name = format!("{}{}", self.prefix, capture.service);
         if self.services.insert(name.clone()) {

@@ -16,5 +16,6 @@ pub struct TrackedFlow {
     pub mark: u32,
 }
 
-/// A predicate that selects conntrack entries. It runs on another thread, once for each entry of the table.
+/// A predicate that selects the conntrack entries to delete. It runs on another thread, once for each entry of the
+/// table.
 pub type FlowFilter = Box<dyn Fn(&TrackedFlow) -> bool + Send>;

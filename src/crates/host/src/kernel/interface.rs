@@ -5,7 +5,7 @@ use ipnet::IpNet;
 use sha2::{Digest, Sha256};
 use std::{collections::BTreeSet, fmt, net::IpAddr};
 
-/// The prefix of the alias of every link that Arctic creates.
+/// The prefix of the interface alias (`ip link ... alias`) that identifies the links that Arctic creates.
 const ALIAS_PREFIX: &str = "arctic:";
 /// The `IFLA_INFO_KIND` of the links that Arctic creates.
 pub const MACVLAN: &str = "macvlan";
@@ -45,9 +45,9 @@ pub struct Interface {
     pub service: ServiceId,
     /// The index of the link on which the MACVLAN is created.
     pub parent: u32,
-    /// The index that the kernel will report as the MACVLAN's parent; see `Link::carrier`.
+    /// The interface index that the kernel will report as the MACVLAN's parent; see `Link::carrier`.
     pub carrier: Option<u32>,
-    /// The MTU, which is that of the parent link.
+    /// The MTU of a service interface, which is that of its parent link.
     pub mtu: u32,
     pub up: bool,
     /// The interface's addresses with their prefix lengths, excluding the kernel's own link-local IPv6 addresses. They
@@ -80,7 +80,7 @@ pub enum InterfaceChange {
 /// The default route of the main routing table.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct DefaultRoute {
-    /// The index of the outgoing link.
+    /// The index of the default route's outgoing interface.
     pub link: u32,
     pub gateway: Option<IpAddr>,
 }
@@ -138,7 +138,7 @@ impl Link {
         self.addresses.iter().copied().filter(move |net| !automatic(net))
     }
 
-    /// Returns whether this link already matches `wanted`.
+    /// Returns whether this link already matches `wanted`, the desired state of a service interface.
     pub fn holds(&self, wanted: &Interface) -> bool {
         self.is_of(wanted.service)
             && self.alias.is_some()

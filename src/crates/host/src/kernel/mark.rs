@@ -34,7 +34,7 @@ impl MarkMask {
     const fn max(self) -> u32 {
         self.0 >> self.0.trailing_zeros()
     }
-    /// Returns the range of mark numbers that can be assigned to services.
+    /// Returns the range of mark numbers, which identify services within the fwmark, that can be assigned.
     pub const fn services(self) -> RangeInclusive<u32> {
         // With the tunnel bit set, the two largest numbers would become max − 1 and max, which are reserved.
         1..=(self.max() >> 1) - 2

@@ -21,8 +21,8 @@ const FIRST_EPHEMERAL_PORT: u16 = 32_768;
 /// for a server's replies.
 const NFS_PORT: u16 = 2049;
 
-/// Returns the rule that marks a connection as captured again if conntrack first sees it midstream, in either
-/// direction, and the proxy has a socket for it.
+/// Returns the nftables rule that marks a connection as captured again if conntrack first sees it midstream, in either
+/// direction, and Arctic's TCP proxy has a socket for it.
 pub(super) fn adopt(mask: MarkMask) -> Rule {
     let own = Match::SocketMark { value: mask.own(), mask: mask.bits() };
     let matches = [Match::FirstSeen, Match::NotOpening, Match::TransparentSocket, own];
@@ -34,7 +34,8 @@ pub(super) fn adopt(mask: MarkMask) -> Rule {
     )
 }
 
-/// Returns the rule that delivers packets to the local proxy if `adopt` has marked their connection as captured again.
+/// Returns the nftables rule that delivers packets to Arctic's TCP proxy if conntrack had lost their connection and the
+/// `adopt` rule has marked it as captured again.
 pub(super) fn deliver_adopted(mask: MarkMask) -> Rule {
     let matches = [Match::ConnectionMark { value: mask.carried(), mask: mask.bits() }, Match::NotOpening];
     Rule::new(
@@ -44,8 +45,8 @@ pub(super) fn deliver_adopted(mask: MarkMask) -> Rule {
     )
 }
 
-/// Returns the rule that keeps sending locally generated packets of a captured connection to the proxy after the
-/// connection's route has been deleted.
+/// Returns the nftables rule that keeps sending locally generated packets of a captured connection to Arctic's TCP
+/// proxy after the connection's route has been deleted.
 pub(super) fn deliver_without_route(mask: MarkMask) -> Rule {
     let matches = [Match::NotOpening, Match::Captured { mask: mask.bits() }];
     Rule::new(
@@ -55,9 +56,9 @@ pub(super) fn deliver_without_route(mask: MarkMask) -> Rule {
     )
 }
 
-/// Returns the rule that drops captured TCP segments which conntrack considers invalid, so that the proxy's listener
-/// does not respond with a reset. Such a segment may be a late retransmit on an uncaptured connection, which a reset
-/// would end.
+/// Returns the nftables rule that drops captured TCP segments which conntrack considers invalid, so that the listener
+/// of Arctic's TCP proxy does not respond with a reset. Such a segment may be a late retransmit on an uncaptured
+/// connection, which a reset would end.
 pub(super) fn drop_invalid(mask: MarkMask) -> Rule {
     let matches = [Match::Invalid, Match::MarkOfService { mask: mask.bits() }, Match::Protocol(TCP), Match::NotOpening];
     Rule::new(
@@ -71,7 +72,8 @@ fn deliver_here(mask: MarkMask) -> Action {
     Action::SetMark { value: mask.established(), mask: mask.bits() }
 }
 
-/// Returns the rules that exempt the segments of uncaptured connections, and replies, from the routes.
+/// Returns the nftables rules that prevent the capture of replies, and of TCP segments whose connection was not
+/// captured when it opened.
 pub(super) fn uncaptured(mask: MarkMask) -> [Rule; 6] {
     let accept = |matches: &[Match], comment: &str| Rule {
         matches: [&[Match::Protocol(TCP)], matches].concat(),

@@ -71,15 +71,15 @@ pub const LIVENESS_REFRESH: Duration = Duration::from_secs(3);
 /// Access to the kernel state that Arctic owns on one host. Every method is idempotent and leaves the objects of other
 /// programs alone. After an error the tables are unchanged, but policy items are applied one by one; see `set_policy`.
 pub trait Kernel: Send + Sync + 'static {
-    /// Replaces both nftables tables in one transaction, so that every packet sees either the old or the new rules. The
-    /// same transaction refreshes the liveness element.
+    /// Replaces both of Arctic's nftables tables in one transaction, so that every packet sees either the old or the
+    /// new rules. The same transaction refreshes the liveness element, which tells the rules that the agent is running.
     fn replace_tables<'a>(&'a self, ruleset: &'a Ruleset) -> BoxFuture<'a, Result<(), KernelError>>;
 
-    /// Resets the liveness element's timeout to `LIVENESS_TIMEOUT`. If the tables do not exist, the error satisfies
-    /// `KernelError::is_missing`.
+    /// Resets the timeout of the nftables liveness element, which tells the rules that the agent is running, to
+    /// `LIVENESS_TIMEOUT`. If the tables do not exist, the error satisfies `KernelError::is_missing`.
     fn feed_liveness(&self) -> BoxFuture<'_, Result<(), KernelError>>;
 
-    /// Removes both nftables tables. This also succeeds if they do not exist.
+    /// Removes both of Arctic's nftables tables. This also succeeds if they do not exist.
     fn remove_tables(&self) -> BoxFuture<'_, Result<(), KernelError>>;
 
     /// Makes Arctic's policy rules and routes equal `policy`. It adds missing items, routes first, and then deletes
@@ -122,7 +122,7 @@ pub trait Kernel: Send + Sync + 'static {
     /// Reapplies the wanted sysctls that other programs have changed since they were set.
     fn hold_host_settings(&self) -> BoxFuture<'_, Result<SettingsChange, KernelError>>;
 
-    /// Reads Arctic's current tables and policy routing. `read_host` reports the interfaces.
+    /// Reads Arctic's current nftables tables and policy routing from the kernel. `read_host` reports the interfaces.
     fn read_owned(&self) -> BoxFuture<'_, Result<Owned, KernelError>>;
 
     /// Reads the policy rules of other programs and the kernel limitations that affect Arctic's rules.
@@ -149,7 +149,8 @@ pub trait Kernel: Send + Sync + 'static {
     /// Reads the host's links and their addresses.
     fn read_host(&self) -> BoxFuture<'_, Result<HostFacts, KernelError>>;
 
-    /// Returns the fingerprint that `read_owned` reports as `tables` while exactly `ruleset` is applied.
+    /// Returns the fingerprint (hash) that Arctic's nftables tables have while exactly `ruleset` is applied.
+    /// `read_owned` reports it as `tables`.
     fn fingerprint(&self, ruleset: &Ruleset) -> Fingerprint;
 
     /// Returns a watch channel that signals when another program has changed the kernel state. Arctic's own writes are
@@ -219,14 +220,14 @@ pub struct HostView {
 /// Counts the kernel's notifications about changes that other programs made to each part of the kernel state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Hints {
-    /// The number of changes to Arctic's two nftables tables.
+    /// The number of changes that other programs made to Arctic's two nftables tables.
     pub tables: u64,
     /// How many times Arctic restored both nftables tables immediately after another program deleted one. Each case is
     /// also counted in `tables`.
     pub put_back: u64,
-    /// The number of changes to policy rules and to the routes in Arctic's routing tables.
+    /// The number of changes that other programs made to policy rules and to the routes in Arctic's routing tables.
     pub policy: u64,
-    /// The number of changes to links and addresses.
+    /// The number of changes that other programs made to the host's links and addresses.
     pub links: u64,
 }
 
@@ -254,11 +255,11 @@ impl KernelError {
         let reason = std::io::Error::from_raw_os_error(errno).to_string();
         Self { attempted: attempted.into(), reason, errno: Some(errno) }
     }
-    /// Returns whether the object that should have been changed does not exist.
+    /// Returns whether a kernel request failed because the object that it should have changed does not exist.
     pub fn is_missing(&self) -> bool {
         self.errno == Some(ENOENT)
     }
-    /// Returns whether the host or container does not permit the operation.
+    /// Returns whether a kernel request failed because the host or container does not permit the operation.
     pub fn is_forbidden(&self) -> bool {
         self.errno.is_some_and(|errno| [EPERM, EACCES, EROFS].contains(&errno))
     }

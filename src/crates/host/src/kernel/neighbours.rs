@@ -1,4 +1,5 @@
-//! The rules of other programs, and the kernel limitations, that affect Arctic's rules.
+//! The policy routing rules of other programs, and the kernel limitations, that affect Arctic's nftables and policy
+//! rules.
 
 use super::{Family, MarkMask};
 use arctic_core::model::words;
@@ -34,7 +35,7 @@ impl Neighbours {
 pub struct ForeignRule {
     pub family: Family,
     pub priority: u32,
-    /// The value and mask of the fwmark that the rule matches. Both are 0 if it matches any mark.
+    /// The value and mask of the fwmark that another program's policy rule matches. Both are 0 if it matches any mark.
     pub mark: (u32, u32),
     /// Whether the rule is inverted, so that it applies to the packets that do not match.
     pub inverted: bool,
@@ -42,7 +43,7 @@ pub struct ForeignRule {
     pub table: Option<u32>,
     /// The `RTPROT_*` number of the program that created the rule.
     pub protocol: u8,
-    /// The rule as `ip rule` shows it after the priority.
+    /// The text of a policy rule as `ip rule` shows it after the priority.
     pub text: String,
 }
 
@@ -55,7 +56,7 @@ impl ForeignRule {
         self.table != Some(TABLE_LOCAL) && !wants_none
     }
 
-    /// Guesses from the rule's table, mark and protocol which program created it.
+    /// Guesses from a policy rule's table, mark and protocol which program created it.
     pub fn owner(&self) -> &'static str {
         match (self.table, self.mark, self.protocol) {
             (Some(52), ..) => "Tailscale",
@@ -79,7 +80,8 @@ impl fmt::Display for ForeignRule {
 /// known.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SamplePacket {
-    /// `Input` for a packet that is delivered to the agent, `Forward` for one that is routed.
+    /// The netfilter hook of a sample packet in the firewall check: `Input` if the packet is delivered to the agent,
+    /// `Forward` if it is routed.
     pub hook: BarrierHook,
     pub protocol: u8,
     pub source: IpNet,
@@ -108,7 +110,7 @@ pub struct Barrier {
     pub table: String,
     pub chain: String,
     pub hook: BarrierHook,
-    /// The position of the dropped sample packet in `Taken::packets`.
+    /// The position in `Taken::packets` of the sample packet that the host's firewall would drop.
     pub packet: usize,
 }
 

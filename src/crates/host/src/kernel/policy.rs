@@ -114,7 +114,7 @@ pub fn place_before(rules: &[ForeignRule], mask: MarkMask) -> (u32, Option<&Fore
     (place, first.filter(|rule| rule.priority <= place))
 }
 
-/// The changes that `set_policy` made.
+/// The changes that `set_policy` made to Arctic's policy rules and routes.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct PolicyChange {
     pub added: Vec<PolicyItem>,
@@ -122,8 +122,8 @@ pub struct PolicyChange {
 }
 
 impl PolicyChange {
-    /// Returns the changes from `have` to `want` in a safe order: a route is added before the rule that uses it, and
-    /// deleted after that rule. This works because `PolicyItem` sorts routes before rules.
+    /// Returns the policy routing changes that turn `have` into `want`, in a safe order: a route is added before the
+    /// rule that uses it, and deleted after that rule. This works because `PolicyItem` sorts routes before rules.
     pub fn between(have: &BTreeSet<PolicyItem>, want: &BTreeSet<PolicyItem>) -> Self {
         let added = want.difference(have).copied().collect();
         let mut deleted: Vec<_> = have.difference(want).copied().collect();
@@ -148,7 +148,7 @@ mod tests {
         ruleset
     }
 
-    /// Returns the table in which a packet with `mark` is looked up before the main table.
+    /// Returns the routing table in which a packet with the fwmark `mark` is looked up before the main table.
     fn table_for(policy: &PolicyRouting, family: Family, mark: u32) -> Option<u32> {
         policy.items.iter().filter(|item| item.family() == family).find_map(|item| match *item {
             PolicyItem::Rule { rule: PolicyRule::Lookup { value, mask, table }, .. } if mark & mask == value => {

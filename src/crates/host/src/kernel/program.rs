@@ -28,16 +28,16 @@ pub enum Elements {
     /// The liveness set, which tells the rules that the agent is running. It has one element per address family, which
     /// expires `LIVENESS_TIMEOUT` after its last refresh.
     Liveness,
-    /// The destination types that are never forwarded: local, broadcast and multicast.
+    /// The nftables set of the destination address types that are never forwarded: local, broadcast and multicast.
     NotForwarded,
     PeersV4(Vec<PeerSocket>),
     PeersV6(Vec<PeerSocket>),
     Ports(Vec<u16>),
-    /// The connection marks of captured connections.
+    /// The nftables set of the conntrack marks that captured connections have.
     Marks(Vec<u32>),
-    /// The set of destinations on the SYN-ACK fast path, for which the kernel sends SYN-ACKs without waiting for the
-    /// proxy. It is keyed by address, port and connection mark. An nftables rule adds the elements, and each lasts for
-    /// `VOUCHED_FOR`.
+    /// The nftables set of destinations on the SYN-ACK fast path, for which the kernel sends SYN-ACKs without waiting
+    /// for Arctic's TCP proxy. It is keyed by address, port and connection mark. An nftables rule adds the elements,
+    /// and each lasts for `VOUCHED_FOR`.
     Vouched(Family),
     /// A verdict map that jumps to chains of the same table. No two entries match the same packet.
     Jumps {
@@ -46,12 +46,13 @@ pub enum Elements {
     },
 }
 
-/// The part of a packet that is looked up in a map.
+/// The part of a packet that is looked up in an nftables verdict map.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Key {
     /// The interface on which the packet arrived.
     Interface,
-    /// The source address, truncated to this prefix length, which all networks in the map share.
+    /// A key of an nftables map: the packet's source address, truncated to the prefix length that all networks in the
+    /// map share.
     Source(Family, u8),
     Dest(Family, u8),
     SourceAndDest(Family),
@@ -66,7 +67,7 @@ pub struct Jump {
     pub comment: Option<String>,
 }
 
-/// The packets that a map entry matches, expressed in terms of the map's key.
+/// The packets that an entry of an nftables verdict map matches, expressed in terms of the map's key.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Covers {
     Interface(String),
@@ -152,15 +153,15 @@ pub enum Match {
         mask: u32,
     },
     Source(IpNet),
-    /// The source address has the network's family, but is outside the network.
+    /// Matches a packet whose source address is outside the given network, but of the same address family.
     SourceOutside(IpNet),
     Dest(IpNet),
     SourcePortBelow(u16),
     DestPort(u16),
     DestPortIsNot(u16),
-    /// The destination port is at least this number.
+    /// Matches a packet whose destination port is at least the given number.
     DestPortFrom(u16),
-    /// The destination port is in the named set of this table.
+    /// Matches a packet whose destination port is in the named nftables set of the rule's table.
     DestPortIn(&'static str),
     /// The destination is local to the host, broadcast or multicast.
     DestNotForwarded,
@@ -180,10 +181,10 @@ pub enum Match {
     NotOpening,
     /// The packet is a SYN-ACK, which has SYN and ACK set and RST and FIN clear.
     Answering,
-    /// The SYN-ACK is for a destination that is not on the SYN-ACK fast path (`Elements::Vouched`), so it must wait for
-    /// the proxy.
+    /// Matches a SYN-ACK that must wait for Arctic's TCP proxy, because its destination is not among those whose
+    /// SYN-ACKs the kernel sends immediately (`Elements::Vouched`).
     NotVouched(Family),
-    /// The socket that sent the packet has this priority.
+    /// Matches a packet whose sending socket has the given priority (`SO_PRIORITY`).
     Priority(u32),
     /// Arctic's bits of the connection mark belong to no service, so the connection was not captured when it was
     /// opened.
@@ -210,7 +211,7 @@ pub enum Match {
     FirstSeen,
     /// The packet belongs to an established transparent socket.
     TransparentSocket,
-    /// The liveness element exists, which means that the agent is running.
+    /// Matches while the nftables liveness element exists. The agent keeps refreshing that element while it runs.
     Alive,
     /// The nftables liveness element has expired, which means that the agent is no longer running.
     NotAlive,
@@ -237,8 +238,8 @@ pub enum Action {
         value: u32,
         mask: u32,
     },
-    /// Redirects the packet to the proxy's transparent listener with TProxy, and then sets its fwmark and connection
-    /// mark. If nothing is listening, the packet is not marked and continues with the next rule.
+    /// Redirects the packet to the transparent listener of Arctic's TCP proxy with TProxy, and then sets its fwmark and
+    /// connection mark. If nothing is listening, the packet is not marked and continues with the next rule.
     Intercept {
         to: SocketAddr,
         value: u32,
@@ -251,10 +252,11 @@ pub enum Action {
     HandOver {
         group: u16,
     },
-    /// Enables the SYN-ACK fast path for a destination, by adding the source of this SYN-ACK to `Elements::Vouched`.
+    /// Adds the source of a SYN-ACK to the nftables set `Elements::Vouched`, so that the kernel sends later SYN-ACKs
+    /// for that destination without waiting for Arctic's TCP proxy.
     Vouch(Family),
-    /// Jumps to the chain that the map lists for the packet. If there is none, or that chain ends without a verdict,
-    /// the packet continues with the next rule.
+    /// Jumps to the chain that an nftables verdict map lists for the packet. If there is none, or that chain ends
+    /// without a verdict, the packet continues with the next rule.
     JumpBy {
         map: String,
         key: Key,

@@ -30,11 +30,11 @@ pub const TABLE_TUNNEL: &str = "arctic_iptun";
 pub const NEIGHBOUR_DISCOVERY: std::ops::RangeInclusive<u16> = 133..=137;
 /// The nflog group that receives the SYN-ACKs of captured connections.
 pub const ANSWERS_GROUP: u16 = 61_000;
-/// The socket priority that the proxy sets on a SYN-ACK to enable the SYN-ACK fast path for its destination, so that
-/// later SYN-ACKs no longer wait for the proxy. The upper 16 bits match no queueing discipline in common use.
+/// The socket priority that Arctic's TCP proxy sets on a SYN-ACK to enable the SYN-ACK fast path for its destination,
+/// so that later SYN-ACKs no longer wait for the proxy. The upper 16 bits match no queueing discipline in common use.
 pub const VOUCHING_PRIORITY: u32 = 0xa7c6_0000;
-/// How long the SYN-ACK fast path stays enabled for a destination. It is a whole number of jiffies at every kernel tick
-/// rate, so that it reads back exactly as it was written.
+/// How long the kernel sends a destination's SYN-ACKs without waiting for Arctic's TCP proxy (the SYN-ACK fast path).
+/// It is a whole number of jiffies at every kernel tick rate, so that it reads back exactly as it was written.
 pub const VOUCHED_FOR: Duration = Duration::from_millis(200);
 /// The hook priority of Arctic's chains, which run after the standard priorities. They must see the destination after
 /// NAT has changed it (at -100), and they must set the fwmark after the rules of other software, which often overwrite
@@ -65,8 +65,8 @@ pub mod sets {
     }
 }
 
-/// The loopback addresses on which the engine listens with transparent sockets. An address family without a listener is
-/// not captured.
+/// The loopback addresses on which Arctic's TCP proxy listens with transparent sockets. An address family without a
+/// listener is not captured.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Intercept {
     pub v4: Option<SocketAddrV4>,
@@ -108,13 +108,13 @@ pub struct Capture {
     pub service: ServiceId,
     /// The route's ID, or `None` for a service that captures everything that arrives on its interface.
     pub route: Option<RouteId>,
-    /// The source network. If the destination is set too, both have the same address family.
+    /// The source CIDR of a captured route. If the destination is set too, both have the same address family.
     pub source: Option<IpNet>,
     pub dest: Option<IpNet>,
     /// The service interface to which the route is bound. If it is set, only traffic that arrives on that interface is
     /// captured.
     pub interface: Option<String>,
-    /// The service's mark number, which is within `MarkMask::services`.
+    /// The number that identifies the service within the fwmark. It is in the range `MarkMask::services`.
     pub mark: u32,
 }
 
@@ -175,7 +175,7 @@ pub struct Ruleset {
     pub lacks: BTreeSet<Expression>,
     /// Whether IPv6 is disabled on the host (`Neighbours::is_v6_off`).
     pub is_v6_off: bool,
-    /// Whether the SYN-ACK of a captured connection is held back until the proxy releases it to the client
+    /// Whether the SYN-ACK of a captured connection is held back until Arctic's TCP proxy releases it to the client
     /// (dataplane.md §1).
     pub engine_answers: bool,
 }
@@ -223,7 +223,7 @@ impl Ruleset {
         })
     }
 
-    /// Returns the highest mark number that any capture uses.
+    /// Returns the highest of the numbers that identify the captured routes' services within the fwmark.
     fn last_mark(&self) -> u32 {
         self.captures.iter().map(|capture| capture.mark).max().unwrap_or(0)
     }
@@ -515,17 +515,17 @@ impl Ruleset {
         Rule::new([Match::Reply, plain], Action::Accept, "do not capture replies on a connection that was not captured")
     }
 
-    /// Returns the rule that drops replies on a captured connection that come from the network instead of the proxy.
-    /// While Arctic's rules were missing, as after `nft flush ruleset`, a packet may have reached the destination
-    /// directly, and the destination's reset must not reach the client.
+    /// Returns the nftables rule that drops replies on a captured connection that come from the network instead of
+    /// Arctic's TCP proxy. While Arctic's rules were missing, as after `nft flush ruleset`, a packet may have reached
+    /// the destination directly, and the destination's reset must not reach the client.
     fn drop_outside_replies(&self) -> Rule {
         let captured = Match::Captured { mask: self.mask.bits() };
         let matches = [Match::Reply, captured, Match::EnteredFromOutside, Match::Alive];
         Rule::new(matches, Action::Drop, "discard replies on a captured connection that do not come from the proxy")
     }
 
-    /// Returns the rule that drops the segments of a captured connection that the proxy no longer handles, so that they
-    /// do not leave unencrypted before the client notices.
+    /// Returns the nftables rule that drops the segments of a captured connection that Arctic's TCP proxy no longer
+    /// handles, so that they do not leave unencrypted before the client notices.
     fn ended(&self) -> Rule {
         let matches = [Match::Protocol(TCP), Match::NotOpening, Match::Captured { mask: self.mask.bits() }];
         Rule::new(
@@ -535,8 +535,8 @@ impl Ruleset {
         )
     }
 
-    /// Returns the rules that intercept the kernel's SYN-ACKs for captured connections and pass them to the proxy. The
-    /// proxy later sends them to the client through a socket that these rules do not match.
+    /// Returns the nftables rules that intercept the kernel's SYN-ACKs for captured connections and pass them to
+    /// Arctic's TCP proxy. The proxy later sends them to the client through a socket that these rules do not match.
     fn answers(&self) -> Vec<Rule> {
         let captured = Match::Captured { mask: self.mask.bits() };
         let of = |family| {
@@ -569,16 +569,17 @@ impl Ruleset {
         )
     }
 
-    /// Returns the rule that delivers the packets of an already captured connection to the proxy's socket. It runs
-    /// before the exclusions, which such a connection already passed when it was opened.
+    /// Returns the nftables rule that delivers the packets of an already captured connection to its socket in Arctic's
+    /// TCP proxy. It runs before the rules that exempt traffic from capture, which such a connection already passed
+    /// when it was opened.
     fn divert_captured(&self) -> Rule {
         let mut rule = self.divert();
         rule.matches.insert(1, Match::Captured { mask: self.mask.bits() });
         rule
     }
 
-    /// Returns the action that redirects a capture's TCP to the listener, or `None` if the address family has no
-    /// listener.
+    /// Returns the nftables action that redirects a route's TCP packets to the listener of Arctic's TCP proxy, or
+    /// `None` if the address family has no listener.
     fn intercept(&self, capture: &Capture, family: Family) -> Option<Take> {
         let to = self.intercept.of(family)?;
         let action = Action::Intercept { to, value: self.mask.service(capture.mark), mask: self.mask.bits() };
@@ -596,8 +597,9 @@ impl Ruleset {
         Some(Take { matches: vec![], action })
     }
 
-    /// Returns the rules that drop direct connections to the listeners, which would otherwise be proxied to themselves.
-    /// Captured packets are unaffected, because they keep their original destination.
+    /// Returns the nftables rules that drop direct connections to the listeners of Arctic's TCP proxy, which would
+    /// otherwise be proxied to themselves. Captured packets are unaffected, because they keep their original
+    /// destination.
     fn direct_dials(&self) -> Vec<Rule> {
         let listeners = Family::BOTH.into_iter().filter_map(|family| Some((family, self.intercept.of(family)?)));
         listeners
@@ -632,7 +634,7 @@ fn not_alive() -> Rule {
 mod tests {
     use super::{super::sample_rulesets, *};
 
-    /// Formats a table with one line for each set and rule.
+    /// Formats an nftables table as text, with one line for each set and rule.
     fn written(table: &Table) -> String {
         let sets = table.sets.iter().map(|set| format!("  set {} {:?}\n", set.name, set.elements));
         let chains = table.chains.iter().map(|chain| {

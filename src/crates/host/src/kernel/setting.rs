@@ -66,7 +66,7 @@ impl HostSetting {
         of_a_link.then(|| format!("net/ipv4/conf/all/{}", self.facts().1))
     }
 
-    /// Returns the value that Arctic writes for this setting.
+    /// Returns the value that Arctic writes to this sysctl.
     pub fn value(&self) -> u32 {
         self.facts().2
     }
@@ -110,7 +110,7 @@ pub struct IpForwarding {
 /// The result of applying sysctl settings: those that were changed, and those that could not be written.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct SettingsChange {
-    /// The settings that were changed, each as `key = value`.
+    /// The sysctls that were changed, each as `key = value`.
     pub set: Vec<String>,
     pub restored: Vec<String>,
     /// The settings that are needed but cannot be written, because `/proc/sys` is read-only in most containers.

@@ -20,8 +20,8 @@ const HOOK_PREROUTING: u32 = 0;
 const HOOK_INPUT: u32 = 1;
 const HOOK_FORWARD: u32 = 2;
 
-/// A function that performs a dump request. Its arguments are the message type, the address family, and the attributes
-/// that select objects.
+/// A function that lists nftables objects with a netlink dump request. Its arguments are the message type, the address
+/// family, and the attributes that select objects.
 type Dump<'a> = &'a dyn Fn(u16, u8, &[u8]) -> Result<Vec<Message>, KernelError>;
 
 /// Returns the firewall chains that are certain to drop each sample packet. Fails if it finds none but iptables-legacy
@@ -58,7 +58,8 @@ pub(super) fn find_in(dump: Dump<'_>, taken: &Taken) -> Result<Vec<Barrier>, Ker
     Ok(found)
 }
 
-/// Returns the hook at which the packet traverses this base chain, or `None` if it does not.
+/// Returns the netfilter hook at which a sample packet traverses a base chain of the host's firewall, or `None` if it
+/// does not.
 fn hook_for(packet: &SamplePacket, family: u8, base: Base) -> Option<BarrierHook> {
     let hook = match (base.hook, packet.hook) {
         (HOOK_PREROUTING, _) => BarrierHook::Prerouting,
@@ -68,7 +69,8 @@ fn hook_for(packet: &SamplePacket, family: u8, base: Base) -> Option<BarrierHook
     [FAMILY_INET, evaluate::family_of(packet)].contains(&family).then_some(hook)
 }
 
-/// Returns each of the interfaces, or a single `None` for an unknown interface if the list is empty.
+/// Returns each interface that a sample packet of the firewall check may use, or a single `None` for an unknown
+/// interface if the list is empty.
 fn choices(interfaces: &[(u32, String)]) -> impl Iterator<Item = Option<&(u32, String)>> {
     interfaces.iter().map(Some).chain(interfaces.is_empty().then_some(None))
 }

@@ -10,17 +10,19 @@ use sha2::{Digest as _, Sha256};
 use std::hash::{Hash, Hasher};
 
 const READING: &str = "reading tables arctic and arctic_iptun";
-/// The sets whose elements expire on their own, and are therefore left out of the fingerprint.
+/// The nftables sets whose elements expire on their own, and are therefore left out of the hash (fingerprint) of
+/// Arctic's tables.
 const EXPIRING: [&str; 3] = [sets::LIVENESS, sets::VOUCHED_V4, sets::VOUCHED_V6];
 
-/// Returns the fingerprint that `read` returns after these tables have been written.
+/// Computes the hash (fingerprint) that `read` will return once the given nftables tables have been written to the
+/// kernel.
 pub fn expected(tables: &[Table]) -> Fingerprint {
     let mut batch = Batch::new();
     tables.iter().for_each(|table| add_table(&mut batch, table));
     fingerprint(&messages(&batch.writer.bytes).collect::<Vec<_>>())
 }
 
-/// Returns the fingerprint of both tables in the kernel, or `None` if neither exists.
+/// Returns the hash (fingerprint) of Arctic's two nftables tables in the kernel, or `None` if neither exists.
 pub fn read(netlink: &Netlink) -> Result<Option<Fingerprint>, KernelError> {
     let mut listed = vec![];
     for table in [TABLE_TCP, TABLE_TUNNEL] {
@@ -42,8 +44,8 @@ pub fn read(netlink: &Netlink) -> Result<Option<Fingerprint>, KernelError> {
 /// Hashes the attributes that distinguish table contents. It works on both the messages that create objects and the
 /// messages that list them, which have the same form. Order matters only for rules.
 pub(super) fn fingerprint(messages: &[Message]) -> Fingerprint {
-    /// Returns the values of these attributes, treating zero as absent. The kernel lists some zero attributes that were
-    /// not sent, and omits others that were.
+    /// Returns the values of the given netlink attributes, treating zero as absent. The kernel lists some zero
+    /// attributes that were not sent, and omits others that were.
     fn values<'a>(of: &'a [u8], kinds: &[u16]) -> Vec<Option<&'a [u8]>> {
         let value = |kind: &u16| attribute(of, *kind).filter(|value| value.iter().any(|byte| *byte != 0));
         kinds.iter().map(value).collect()
@@ -103,7 +105,7 @@ pub(super) fn dump(
     })
 }
 
-/// Returns whether a notification is about one of Arctic's tables.
+/// Returns whether a netlink notification is about one of Arctic's nftables tables.
 pub fn concerns_us(message: &Message) -> bool {
     let ours = |name: &[u8]| [TABLE_TCP, TABLE_TUNNEL].contains(&text(name).as_str());
     message.kind >> 8 == SUBSYSTEM && field(message, 1).is_some_and(ours)

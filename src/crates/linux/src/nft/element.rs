@@ -36,7 +36,7 @@ pub struct SetShape {
     flags: u32,
     timeout_ms: u64,
     host_order: bool,
-    /// The length in bytes of each field of a key that concatenates intervals.
+    /// The length in bytes of each field of an nftables set key that concatenates several ranges.
     fields: Vec<u32>,
 }
 
@@ -84,7 +84,7 @@ impl SetShape {
         }
     }
 
-    /// Writes the attributes of the message that creates the set.
+    /// Writes the attributes of the netlink message that creates an nftables set.
     pub fn write(&self, w: &mut Writer, table: &str, name: &str, id: u32) {
         w.string(1, table);
         w.string(2, name);
@@ -127,7 +127,7 @@ fn has_intervals(jumps: &[Jump]) -> bool {
 #[derive(Default)]
 pub struct Element {
     key: Vec<u8>,
-    /// The end of the key range, for a key that concatenates intervals.
+    /// The end of an nftables set element's key range, if the key concatenates several ranges.
     key_end: Vec<u8>,
     /// The chain to which a map element jumps. It is empty for an element of a plain set.
     chain: String,

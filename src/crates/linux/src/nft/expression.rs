@@ -51,10 +51,10 @@ const NAT_SOURCE: u32 = 0;
 const NAT_MAP_ADDRESS: u32 = 1;
 const IFNAME_BYTES: usize = 16;
 const IPV6_HEADER_BYTES: u16 = 40;
-/// The type of a comment in the user data of a rule or element.
+/// The type number that marks a comment in the user data of an nftables rule or set element.
 const USERDATA_COMMENT: u8 = 0;
 
-/// Encodes a comment as the user data of a rule or element.
+/// Encodes a comment as the user data of an nftables rule or set element.
 pub fn comment(text: &str) -> Vec<u8> {
     // The length field is one byte. Service and route ids take 53 bytes, and a network in front of them takes at most
     // 44.
@@ -93,7 +93,7 @@ struct Expressions {
     family: Option<Family>,
 }
 
-/// Encodes a rule as the content of its expression list attribute.
+/// Encodes an nftables rule as the content of its netlink expression list attribute.
 pub fn expressions(rule: &Rule) -> Vec<u8> {
     let mut e = Expressions::default();
     for m in &rule.matches {
@@ -395,7 +395,8 @@ impl Expressions {
         self.lookup(set, false);
     }
 
-    /// Loads the key of `Elements::Vouched` from a SYN-ACK: its source address, source port and connection mark.
+    /// Loads a SYN-ACK's source address, source port and connection mark into nftables registers, as the key of the set
+    /// of destinations whose SYN-ACKs are not held back (`Elements::Vouched`).
     fn answering_for(&mut self, family: Family) {
         let [port, mark] = self.key_address(family, SOURCE);
         self.payload(port, TRANSPORT_HEADER, 0, 2);
@@ -408,7 +409,7 @@ impl Expressions {
         self.write_mark();
     }
 
-    /// Sets the packet's fwmark from register 1.
+    /// Adds the nftables expression that sets the packet's fwmark from register 1.
     fn write_mark(&mut self) {
         self.expression("meta", |w| {
             w.be32(2, META_MARK);

@@ -6,20 +6,21 @@ use super::{Batch, NFGENMSG_BYTES, add_table, barrier, content};
 use crate::netlink::parse_error;
 use arctic_host::kernel::{Barrier, Fingerprint, Table, Taken};
 
-/// Returns the messages that create a table. The kernel lists the table with messages of the same form.
+/// Returns the netlink messages that create an nftables table. The kernel lists the table with messages of the same
+/// form.
 pub fn encode(table: &Table) -> Vec<u8> {
     let mut batch = Batch::new();
     add_table(&mut batch, table);
     batch.writer.bytes
 }
 
-/// Parses a message both as an error and as a notification.
+/// Parses a fuzzed netlink message both as an error and as a notification.
 pub fn read_alone(message: &Message) {
     let _ = parse_error(message).map(|refusal| refusal.of(String::new()));
     let _ = (content::concerns_us(message), content::is_deletion_of_our_table(message));
 }
 
-/// Returns the fingerprint of the tables that these messages list.
+/// Returns the hash (fingerprint) of the nftables tables that the given netlink messages list.
 pub fn fingerprint(listed: &[Message]) -> Fingerprint {
     content::fingerprint(listed)
 }

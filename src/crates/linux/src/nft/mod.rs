@@ -61,7 +61,7 @@ const ELEMENTS_PER_MESSAGE: usize = 200;
 
 /// The messages of one nftables transaction, each with a description for error messages.
 struct Batch {
-    /// The address family of the messages that are added next.
+    /// The address family of the nftables messages that are added to the batch next.
     family: u8,
     writer: Writer,
     subjects: Vec<String>,
@@ -85,8 +85,8 @@ impl Batch {
         u32::try_from(self.subjects.len() - 1).expect("a batch has fewer than 2^32 messages")
     }
 
-    /// Appends a message. Only the last message of a batch needs `NLM_F_ACK`, because its acknowledgement confirms all
-    /// of them.
+    /// Appends a netlink message to an nftables batch. Only the last message of a batch needs `NLM_F_ACK`, because its
+    /// acknowledgement confirms all of them.
     fn add(&mut self, kind: u16, flags: u16, subject: impl Into<String>, body: impl FnOnce(&mut Writer)) {
         let (sequence, family) = (self.next(subject.into()), self.family);
         self.writer.message((SUBSYSTEM << 8) | kind, NLM_F_REQUEST | flags, sequence, |w| {
@@ -100,7 +100,8 @@ impl Batch {
         self.send(netlink, attempted)
     }
 
-    /// Sends the batch. If it has no end marker, the kernel validates it and then discards it.
+    /// Sends a batch of nftables messages to the kernel. If it has no end marker, the kernel validates it and then
+    /// discards it.
     fn send(self, netlink: &Netlink, attempted: &str) -> Result<(), KernelError> {
         let answer = netlink.request(&self.writer.bytes).map_err(|e| failed(attempted, &e))?;
         answer.map_err(|refusal| {
@@ -148,12 +149,13 @@ fn supports(netlink: &Netlink, tried: &[Expression]) -> Result<bool, KernelError
     }
 }
 
-/// Replaces both tables in one transaction.
+/// Replaces both of Arctic's nftables tables in one transaction.
 fn replace(netlink: &Netlink, tables: &[Table]) -> Result<(), KernelError> {
     replacing(tables).commit(netlink, "replacing tables arctic and arctic_iptun")
 }
 
-/// Checks whether `replace` would succeed, without changing anything.
+/// Checks whether the kernel would accept the replacement of Arctic's nftables tables (`replace`), without changing
+/// anything.
 pub fn check(netlink: &Netlink, tables: &[Table]) -> Result<(), KernelError> {
     replacing(tables).send(netlink, "checking tables arctic and arctic_iptun")
 }
@@ -169,7 +171,7 @@ fn replacing(tables: &[Table]) -> Batch {
     batch
 }
 
-/// Removes both tables, whether they exist or not.
+/// Removes both of Arctic's nftables tables, and also succeeds if they do not exist.
 fn remove(netlink: &Netlink) -> Result<(), KernelError> {
     let mut batch = Batch::new();
     remove_table(&mut batch, TABLE_TCP);
@@ -192,7 +194,7 @@ fn feed_liveness(netlink: &Netlink) -> Result<(), KernelError> {
     batch.commit(netlink, "refreshing the agent's liveness entry in nftables")
 }
 
-/// Adds messages that delete a table whether or not it exists.
+/// Adds netlink messages to the batch that delete an nftables table whether or not it exists.
 fn remove_table(batch: &mut Batch, name: &str) {
     batch.add(NEWTABLE, NLM_F_CREATE, name, |w| w.string(1, name));
     batch.add(DELTABLE, 0, name, |w| w.string(1, name));

@@ -24,8 +24,8 @@ const PER_SECOND: u32 = 10_000;
 /// nobody uses. The lower 16 bits number the agent processes of a host in steps of 16, because the lowest 4 bits act as
 /// an ordinary priority.
 const PRIORITY: u32 = 0xa7c7_0000;
-/// The limit on agent processes with their own duplication tables. Earlier processes may still be draining their flows
-/// after a reload.
+/// The limit on agent processes that have their own nftables tables for duplicating small TCP segments. Earlier
+/// processes may still be draining their flows after a reload.
 const PROCESSES_MAX: u32 = 16;
 
 pub struct Duplicator {
@@ -70,7 +70,7 @@ impl Duplicator {
         Ok(Self { priority, _owner: owner })
     }
 
-    /// Enables or disables duplication of a connection's small segments.
+    /// Sets whether a connection's small TCP segments are sent twice, which protects them against packet loss.
     pub fn set(&self, connection: &impl AsRawFd, twice: bool) -> io::Result<()> {
         sockets::set_priority(connection, if twice { self.priority } else { 0 })
     }

@@ -9,11 +9,12 @@ use arctic_host::kernel::{Fingerprint, KernelError, Table};
 
 #[derive(Default)]
 pub struct Written {
-    /// The tables that were last written. It is `None` before the first write and after their removal.
+    /// The nftables tables that the agent last wrote. It is `None` before the first write and after their removal.
     tables: Option<[Table; 2]>,
     /// The value of the kernel's nftables commit counter at which Arctic's tables were last known to be unmodified.
     generation: u32,
-    /// The fingerprint of the written tables, once they have been read back.
+    /// The hash (fingerprint) of the nftables tables that the agent wrote, once they have been read back from the
+    /// kernel.
     reads_as: Option<Fingerprint>,
 }
 
@@ -29,7 +30,7 @@ impl Written {
         Ok(())
     }
 
-    /// Restores the tables as they were last written, and returns whether that succeeded.
+    /// Restores Arctic's nftables tables as they were last written, and returns whether that succeeded.
     pub fn put_back(&self, netlink: &Netlink) -> bool {
         self.tables.as_ref().is_some_and(|tables| super::replace(netlink, tables).is_ok())
     }
@@ -45,7 +46,7 @@ impl Written {
         super::remove(netlink)
     }
 
-    /// Returns the fingerprint of both tables in the kernel, or `None` if neither exists.
+    /// Returns the hash (fingerprint) of Arctic's two nftables tables in the kernel, or `None` if neither exists.
     pub fn read(&mut self, netlink: &Netlink) -> Result<Option<Fingerprint>, KernelError> {
         let before = generation(netlink)?;
         let is_ours = self.tables.is_some() && self.generation == before;

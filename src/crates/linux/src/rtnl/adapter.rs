@@ -14,27 +14,30 @@ use std::{
     task::{Context, Poll},
 };
 
-/// Selects objects by the payload of their message, which starts with the header of the link, address, route or rule.
+/// A filter for the objects in a netlink dump. It gets the payload of each message, which starts with the header of the
+/// link, address, route or rule.
 pub type Filter = fn(&[u8]) -> bool;
 
 /// The traffic and errors that were observed on the netlink socket since the last request was sent.
 #[derive(Default)]
 pub struct Observed {
-    /// Whether a datagram was sent or received.
+    /// Whether a datagram was sent or received on the netlink socket.
     pub is_active: bool,
-    /// The number of links, addresses, routes and rules that were passed to the library.
+    /// The number of links, addresses, routes and rules that were passed to the `rtnetlink` library for decoding.
     pub objects: usize,
-    /// Whether a message had the flag `NLM_F_DUMP_INTR`.
+    /// Whether a netlink message had the flag `NLM_F_DUMP_INTR`, which means that a concurrent change interrupted the
+    /// dump.
     pub is_interrupted: bool,
     /// The error with which `NLMSG_DONE` ended a dump.
     pub dump_errno: Option<i32>,
-    /// A socket error that is hidden from the library. The library would close the connection, which makes pending
-    /// requests report success.
+    /// A socket error that is hidden from the `rtnetlink` library. The library would close the connection, which makes
+    /// pending requests report success.
     pub error: Option<io::Error>,
 }
 
 impl Observed {
-    /// Records the messages of a received datagram, and returns those that the library should decode.
+    /// Inspects a received netlink datagram for errors and interrupted dumps, and returns the messages that the
+    /// `rtnetlink` library should decode.
     fn receive(&mut self, mut datagram: &[u8], keep: Filter) -> Vec<u8> {
         self.is_active = true;
         let mut passed = vec![];
@@ -58,8 +61,8 @@ impl Observed {
     }
 }
 
-/// Lends the long-lived netlink socket to one connection of the library. It registers no waker: `Pending` means that
-/// there is nothing more to read, or that `Observed::error` is set.
+/// Lends the long-lived netlink socket to one connection of the `rtnetlink` library. It registers no waker: `Pending`
+/// means that there is nothing more to read, or that `Observed::error` is set.
 pub struct Adapter<'a> {
     socket: &'a mut NetlinkSocket,
     keep: Filter,

@@ -52,7 +52,7 @@ impl Rtnl {
         Self::open_listening(&[])
     }
 
-    /// Enables strict checking, without which the kernel ignores the filters in a dump request.
+    /// Enables strict checking on the netlink socket, without which the kernel ignores the filters in a dump request.
     pub fn open_strict() -> io::Result<Self> {
         let rtnl = Self::open()?;
         lock(&rtnl.socket).socket.set_netlink_get_strict_chk(true)?;
@@ -71,7 +71,7 @@ impl Rtnl {
         lock(&self.socket).port()
     }
 
-    /// Runs a request that adds, changes or deletes an object.
+    /// Runs a netlink request that adds, changes or deletes a link, address, route or policy rule.
     pub fn change<F: Future<Output = Result<(), Error>>>(
         &self,
         attempted: String,
@@ -85,7 +85,7 @@ impl Rtnl {
         }
     }
 
-    /// Runs a request that reads objects, and repeats it if a concurrent change interrupts it.
+    /// Runs a netlink request that lists kernel objects, and repeats it if a concurrent change interrupts it.
     pub fn list<T, S: Stream<Item = Result<T, Error>>>(
         &self,
         attempted: &str,
@@ -94,7 +94,7 @@ impl Rtnl {
         self.list_where(attempted, |_| true, request)
     }
 
-    /// Works like `list`, but decodes and keeps only the objects that `keep` selects.
+    /// Lists kernel objects over netlink like `list`, but decodes and keeps only the objects that `keep` selects.
     pub fn list_where<T, S: Stream<Item = Result<T, Error>>>(
         &self,
         attempted: &str,
@@ -113,8 +113,8 @@ impl Rtnl {
         })
     }
 
-    /// Returns the next notifications, or `None` if the socket is empty. An error such as `ENOBUFS` means that some
-    /// were lost.
+    /// Returns the next netlink notifications about kernel changes, or `None` if the socket is empty. An error such as
+    /// `ENOBUFS` means that some were lost.
     pub fn notifications(&self) -> io::Result<Option<Vec<NetlinkMessage<RouteNetlinkMessage>>>> {
         let mut socket = lock(&self.socket);
         let adapter = Adapter::new(&mut socket, |_| true, NOTIFICATIONS_MAX);
@@ -128,7 +128,8 @@ impl Rtnl {
         observed.is_active.then(|| all_decoded(messages, observed)).transpose()
     }
 
-    /// Polls a request and its connection alternately, until the request completes or the socket has no more data.
+    /// Polls an `rtnetlink` request and the library's connection task alternately, until the request completes or the
+    /// socket has no more data.
     fn run<F: Future>(&self, keep: Filter, request: impl FnOnce(Handle) -> F) -> io::Result<(F::Output, Observed)> {
         let mut socket = lock(&self.socket);
         let (mut connection, handle, _unsolicited) =
@@ -156,7 +157,8 @@ impl AsRawFd for Rtnl {
     }
 }
 
-/// Fails if the library dropped a message, because an incomplete list must not be mistaken for the kernel's state.
+/// Fails if the `rtnetlink` library dropped a message that it could not decode, because an incomplete list must not be
+/// mistaken for the kernel's state.
 fn all_decoded<T>(decoded: Vec<T>, observed: &Observed) -> io::Result<Vec<T>> {
     if decoded.len() == observed.objects {
         return Ok(decoded);

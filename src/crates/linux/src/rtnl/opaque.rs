@@ -54,8 +54,8 @@ pub(super) fn unmark(message: &mut [u8]) {
     }
 }
 
-/// Returns the text of a string attribute of type `kind` that was marked because it is not UTF-8. Invalid bytes are
-/// replaced.
+/// Returns the text of a netlink string attribute of type `kind` that was kept as raw bytes because it is not UTF-8.
+/// Invalid bytes are replaced.
 pub fn text(attribute: &DefaultNla, kind: u16) -> Option<String> {
     (attribute.kind() == kind | OPAQUE).then(|| {
         let mut value = vec![0; attribute.value_len()];
@@ -135,7 +135,8 @@ mod tests {
         w.bytes
     }
 
-    /// Decodes a message that the library would drop if it were not marked.
+    /// Decodes a netlink message that the `rtnetlink` library would drop unless its unusual attributes are marked to
+    /// stay raw bytes.
     fn decode(mut bytes: Vec<u8>) -> NetlinkMessage<RouteNetlinkMessage> {
         assert!(NetlinkMessage::<RouteNetlinkMessage>::deserialize(&bytes).is_err());
         mark(&mut bytes);

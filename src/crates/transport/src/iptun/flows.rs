@@ -8,11 +8,11 @@ use std::{
     time::Duration,
 };
 
-/// The length of one generation of the flow table. An idle flow expires after one to two times this duration. Conntrack
-/// uses the same timeout for unknown protocols.
+/// The interval at which the IP tunnel's flow table starts a new generation and drops its oldest one. An idle flow
+/// expires after one to two times this duration. Conntrack uses the same timeout for unknown protocols.
 pub(super) const FLOW_IDLE: Duration = Duration::from_secs(600);
-/// The capacity of a flow table. Local clients share one table, and each source peer has another. A full table drops
-/// its less recently used half.
+/// The capacity of one of the IP tunnel's flow tables. Local clients share one table, and each source peer has another.
+/// A full table drops its less recently used half.
 pub(super) const MAX_FLOWS: usize = 65_536;
 /// The number of client addresses that a target peer tracks for one source peer. At the limit, the least recently used
 /// address is evicted.
@@ -21,7 +21,8 @@ pub(super) const MAX_ALIASES_PER_PEER: usize = 4096;
 /// together. The first and last address of the alias network stay unused, and each alias has a counterpart in
 /// `kernel::onward_network`.
 pub(super) const MAX_ALIASES: u32 = 32_766;
-/// The address bit that distinguishes a client's alias address from its counterpart in `kernel::onward_network`.
+/// The address bit that distinguishes a remote client's alias (its address on the target peer) from the counterpart in
+/// `kernel::onward_network`, which is used for packets that continue through another service.
 const ONWARD_BIT: u16 = 0x8000;
 
 /// Identifies a flow by its addresses, protocol and ports, in the direction from client to server.
@@ -47,12 +48,12 @@ pub(super) struct Flow {
     pub service: ServiceId,
     /// The client's real address. On the target peer, the flow key holds the client's alias instead.
     pub client: IpAddr,
-    /// The number of the forwarding snapshot that admitted the flow.
+    /// The version of the services and routes (the forwarding snapshot) under which the IP tunnel admitted the flow.
     pub snapshot: u64,
 }
 
-/// A bounded flow table with two generations. A flow that sees no packet for a whole generation is dropped at the next
-/// rotation.
+/// A bounded table of the IP tunnel's flows, which keeps a current and a previous generation of entries. A flow that
+/// sees no packet for a whole generation is dropped when the next one starts.
 #[derive(Debug, Default)]
 pub(super) struct Flows {
     young: BTreeMap<FlowKey, Flow>,
@@ -105,12 +106,13 @@ struct Alias {
 pub(super) struct Aliases {
     by_client: BTreeMap<(PeerId, IpAddr), Alias>,
     clients: BTreeMap<IpAddr, (PeerId, IpAddr)>,
-    /// The host number of the most recently assigned alias within its network.
+    /// The host number, within its network, of the address (alias) that was most recently assigned to a remote client.
     last: u32,
 }
 
 impl Aliases {
-    /// Returns the alias of a peer's client, and assigns one if necessary. Returns `None` if all aliases are in use.
+    /// Returns the address (alias) that represents a remote client on this target peer, and assigns one if necessary.
+    /// Returns `None` if all aliases are in use.
     pub fn of(&mut self, peer: PeerId, client: IpAddr, now: Mono) -> Option<IpAddr> {
         if let Some(alias) = self.by_client.get_mut(&(peer, client)) {
             alias.used = now;
@@ -127,12 +129,12 @@ impl Aliases {
         Some(address)
     }
 
-    /// Returns the alias of a peer's client without assigning one.
+    /// Returns the address (alias) that represents a remote client on this target peer, without assigning one.
     pub fn existing(&self, peer: PeerId, client: IpAddr) -> Option<IpAddr> {
         self.by_client.get(&(peer, client)).map(|alias| alias.address)
     }
 
-    /// Returns the peer and client address that an alias represents.
+    /// Returns the source peer and the real address of the remote client that an alias address represents.
     pub fn client(&self, alias: IpAddr) -> Option<(PeerId, IpAddr)> {
         self.clients.get(&with_onward(alias, false)).copied()
     }
@@ -154,7 +156,8 @@ impl Aliases {
         }
     }
 
-    /// Finds an unused alias. Aliases are assigned round-robin, so that a released address is not reused immediately.
+    /// Finds an unused address (alias) to represent a remote client. Aliases are assigned round-robin, so that a
+    /// released address is not reused immediately.
     fn free(&mut self, family: Family) -> Option<IpAddr> {
         let network = alias_network(family).network();
         (0..MAX_ALIASES).find_map(|_| {
@@ -178,7 +181,7 @@ pub(super) fn with_onward(alias: IpAddr, is_onward: bool) -> IpAddr {
     }
 }
 
-/// Returns whether an address lies in the network of client aliases.
+/// Returns whether an address lies in the network of aliases, which represent remote clients on a target peer.
 pub(super) fn is_alias(ip: IpAddr) -> bool {
     alias_network(Family::of(ip)).contains(&ip)
 }

@@ -23,7 +23,7 @@ impl RepairEnd {
         self.0.sent(now, MessageId { index, number }, packet)
     }
 
-    /// Returns the parity messages whose timers have expired.
+    /// Builds and returns the parity messages whose timers have expired, and clears those timers.
     pub fn due(&mut self, now: Mono) -> Vec<Vec<u8>> {
         self.0.due(now)
     }
@@ -40,7 +40,7 @@ impl RepairEnd {
         recovered
     }
 
-    /// Returns the loss report for the other end, if one is due.
+    /// Builds the report of the measured packet loss rate for the other end of the tunnel, if one is due.
     pub fn report(&mut self, now: Mono) -> Option<[u8; 3]> {
         self.0.report(now)
     }

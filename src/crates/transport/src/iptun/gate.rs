@@ -49,7 +49,8 @@ words! {
 /// The verdict for a packet that the tunnel's packet filter does not forward.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Stop {
-    /// The kernel's own link-local or multicast traffic on the TUN device.
+    /// The packet is the kernel's own link-local or multicast traffic on the TUN device, which the IP tunnel does not
+    /// forward.
     Ignored,
     Refused {
         reason: TunnelRefusal,
@@ -72,7 +73,7 @@ pub struct Passed {
     pub flow: Option<FlowKey>,
     pub to_target: bool,
     pub len: usize,
-    /// The destination address before translation.
+    /// The packet's destination address before the IP tunnel's address translation.
     pub was_for: IpAddr,
 }
 
@@ -84,9 +85,10 @@ pub struct Gate {
     /// Returns whether a destination is one of the agent's own ports.
     forbids: Forbids,
     forwarding: Arc<Forwarding>,
-    /// The number of forwarding snapshots so far. A flow is checked against the routes once for each snapshot.
+    /// The number of versions of the services and routes (forwarding snapshots) that the IP tunnel has been given. A
+    /// flow is checked against the routes once for each version.
     snapshots: u64,
-    /// The flows of local clients.
+    /// The IP tunnel flows of local clients, for which this agent is the source peer.
     local_flows: Flows,
     /// The flows for which this is the target peer. Each source peer has its own table, so it cannot evict another
     /// peer's flows.
@@ -105,12 +107,12 @@ struct CacheKey {
     now: Mono,
 }
 
-/// The verdict on the last packet, if it passed. With this cache, the packets of a GSO or GRO batch are checked only
-/// once.
+/// The packet filter's verdict on the last packet, if it passed. With this cache, the packets of a GSO or GRO batch are
+/// checked only once.
 struct CachedVerdict {
     cache_key: CacheKey,
     passed: Passed,
-    /// The address that translation wrote into the packet.
+    /// The address that the IP tunnel's address translation wrote into the last packet.
     changed: Option<(End, IpAddr)>,
 }
 
@@ -128,7 +130,8 @@ impl Gate {
         }
     }
 
-    /// Switches to a new forwarding snapshot. The flows of removed peers end immediately.
+    /// Switches the IP tunnel's packet filter to a new version of the peers, services and routes. The flows of removed
+    /// peers end immediately.
     pub fn follow(&mut self, forwarding: Arc<Forwarding>) {
         let gone: Vec<_> =
             self.peer_flows.keys().filter(|peer| !forwarding.peers.contains_key(peer)).copied().collect();
@@ -187,7 +190,7 @@ impl Gate {
         if is_alias(header.dest) { self.server_reply(packet, &header, now) } else { self.request(packet, &header, now) }
     }
 
-    /// Handles a local client's packet on the source peer.
+    /// Checks, on the source peer, a local client's packet that is to enter the IP tunnel, and selects its service.
     fn request(&mut self, packet: &[u8], header: &Header, now: Mono) -> Result<Passed, Stop> {
         let forwarding = self.forwarding.clone();
         let role = header.role(packet)?;
@@ -211,8 +214,8 @@ impl Gate {
         Ok(Passed { peer, service, flow: key, to_target: true, len: header.len, was_for: header.dest })
     }
 
-    /// Handles a server's reply on the target peer. The kernel has already restored the client's alias as the
-    /// destination.
+    /// Checks and translates, on the target peer, a server's reply that is to enter the IP tunnel. The kernel has
+    /// already restored the client's alias address as the destination.
     fn server_reply(&mut self, packet: &mut [u8], header: &Header, now: Mono) -> Result<Passed, Stop> {
         let alias = header.dest;
         let (peer, client) = self.aliases.client(alias).ok_or(TunnelRefusal::NoFlow)?;
@@ -254,7 +257,8 @@ impl Gate {
         }
     }
 
-    /// Handles a remote client's packet on the target peer.
+    /// Checks, on the target peer, a remote client's packet from the IP tunnel, and translates its source to the
+    /// client's alias address.
     fn peer_request(&mut self, peer: PeerId, packet: &mut [u8], header: &Header, now: Mono) -> Result<Passed, Stop> {
         let forwarding = self.forwarding.clone();
         let role = header.role(packet)?;

@@ -42,7 +42,7 @@ pub struct Header {
     pub len: usize,
 }
 
-/// How a packet relates to its flow.
+/// How an IP packet identifies its flow: by its own ports, or by the packet that it quotes as an ICMP error.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Role {
     /// An ordinary packet in either direction, with its source and destination ports. ICMP echo uses its identifier as
@@ -136,7 +136,8 @@ impl Header {
         })
     }
 
-    /// Returns how the packet relates to its flow, or `None` for a non-first fragment, which has no ports.
+    /// Returns what identifies the packet's flow: its ports, or the packet that it quotes as an ICMP error. Returns
+    /// `None` for a non-first fragment, which has no ports.
     pub fn role(&self, packet: &[u8]) -> Result<Option<Role>, TunnelRefusal> {
         if self.part == Part::Later {
             return Ok(None);

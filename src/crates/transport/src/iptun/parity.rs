@@ -20,8 +20,8 @@ pub(super) const COVERAGE: u64 = 30;
 const COVERAGE_TIME: Duration = Duration::from_millis(50);
 const HEADER_BYTES: usize = 9;
 
-/// 32 two-byte field elements. The first half holds the first byte of each element, and the second half holds the
-/// second byte.
+/// A 64-byte chunk of a packet, treated as 32 two-byte Galois field elements for computing parity. The first half holds
+/// the first byte of each element, and the second half holds the second byte.
 type Chunk = [u8; 64];
 type Chunks = Vec<Chunk>;
 
@@ -29,7 +29,7 @@ fn chunks_of(bytes: &[u8]) -> Chunks {
     chunks_in(vec![], bytes)
 }
 
-/// Converts bytes to chunks, reusing the allocation of `chunks`.
+/// Splits a packet's bytes into the chunks on which parity is computed, reusing the allocation of `chunks`.
 fn chunks_in(mut chunks: Chunks, bytes: &[u8]) -> Chunks {
     chunks.clear();
     chunks.resize(bytes.len().div_ceil(64), [0; 64]);
@@ -63,7 +63,7 @@ impl Adder {
         Self { engine: DefaultEngine::new(), scaled: vec![] }
     }
 
-    /// Adds `packet` times `factor` to `sum`. `factor` must not be 0.
+    /// Adds `packet` times `factor` to the parity in `sum`, using Galois field arithmetic. `factor` must not be 0.
     fn add(&mut self, sum: &mut Chunks, packet: &[Chunk], factor: GfElement) {
         self.scaled.clear();
         self.scaled.extend_from_slice(packet);
@@ -99,7 +99,8 @@ fn factor(row: u8, number: u64) -> GfElement {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Parity {
     row: u8,
-    /// The counter of the newest covered packet. Bit n of `covered` is set if packet `newest - n` is covered.
+    /// The WireGuard counter of the newest packet that a parity message covers. Bit n of `covered` is set if packet
+    /// `newest - n` is covered.
     newest: u64,
     covered: u32,
     sum: Vec<u8>,
@@ -141,7 +142,7 @@ struct Sent {
 #[derive(Default)]
 pub(super) struct Window {
     packets: VecDeque<Sent>,
-    /// The buffers of packets that have left the window, kept for reuse.
+    /// The buffers of packets that are too old for parity to cover, kept for reuse.
     spare: Vec<Chunks>,
 }
 
@@ -155,13 +156,13 @@ impl Window {
         self.packets.push_back(Sent { number, at: now, len: packet.len(), chunks });
     }
 
-    /// Returns the length in bytes of the longest packet in the window.
+    /// Returns the length in bytes of the longest packet that the next parity message covers.
     pub fn longest(&self) -> usize {
         self.packets.iter().map(|p| p.len).max().unwrap_or(0)
     }
 
-    /// Computes a parity message over the window. `latest` is the counter of the last message sent to the peer, which
-    /// may have carried a packet from another window.
+    /// Computes a parity message over the window of recently sent packets. `latest` is the counter of the last message
+    /// sent to the peer, which may have carried a packet from another window.
     pub fn sum(&self, row: u8, latest: u64) -> Option<Parity> {
         let newest = self.packets.back()?.number;
         let (mut adder, mut sum, mut covered, mut longest) = (Adder::new(), vec![], 0, 0);
@@ -179,7 +180,8 @@ impl Window {
     }
 }
 
-/// A linear equation over missing packets. `factors` maps each missing packet's counter to its coefficient.
+/// A linear equation over missing packets, derived from parity and solved to recover them. `factors` maps each missing
+/// packet's counter to its coefficient.
 struct Equation {
     factors: BTreeMap<u64, GfElement>,
     sum: Chunks,
@@ -239,7 +241,8 @@ pub(super) struct Solver {
 }
 
 impl Solver {
-    /// Drops the equations that are too old to be useful. `newest` is the highest message counter received.
+    /// Drops the equations from received parity that are too old to recover a useful packet. `newest` is the highest
+    /// message counter received.
     pub fn forget(&mut self, newest: u64) {
         self.equations.retain(|e| e.factors.first_key_value().is_some_and(|(first, _)| first + COVERAGE >= newest));
     }

@@ -15,10 +15,12 @@ use std::time::Duration;
 
 const PARITY: u8 = 1;
 const LOSS: u8 = 2;
-/// How often the receiver reports its loss rate, and how long the sender acts on a report.
+/// How often the receiving end of the IP tunnel reports its packet loss rate, and how long the sender bases its amount
+/// of parity on a report.
 const REPORT_INTERVAL: Duration = Duration::from_millis(250);
 const REPORT_LIFETIME: Duration = Duration::from_secs(2);
-/// The longest time that a packet waits for parity. This covers the tail of a burst and isolated packets.
+/// The longest delay between sending a packet and sending the parity that covers it. This protects the tail of a burst
+/// and isolated packets.
 const PARITY_DELAY: Duration = Duration::from_millis(10);
 const LOSS_UNIT: f64 = 65_535.0;
 /// The ratio of parity bytes to packet bytes is `2 * loss + PARITY_MARGIN * sqrt(loss)`. The second term allows for
@@ -116,7 +118,7 @@ impl Seen {
     }
 }
 
-/// The receiver's state for one WireGuard session.
+/// The receiver's error correction state for one WireGuard session.
 struct Arrivals {
     session: u32,
     seen: Seen,
@@ -130,14 +132,15 @@ struct Sender {
     /// The ratio of parity bytes to packet bytes that the peer's last loss report calls for. It applies until `until`.
     parity_ratio: f64,
     until: Mono,
-    /// When the last loss report arrived. `packets` counts the packets sent since then.
+    /// When the peer's last report of its packet loss rate arrived. `packets` counts the packets sent since then.
     last_report_at: Mono,
     packets: u64,
     flows: [SizeClass; 2],
     row: u8,
 }
 
-/// The parity state for either the small or the large packets.
+/// The sender's parity state for one size class. The IP tunnel computes parity separately for small and for large
+/// packets.
 #[derive(Default)]
 struct SizeClass {
     window: Window,
@@ -181,7 +184,7 @@ impl Sender {
 pub(super) struct Repair {
     pub peer_supports: bool,
     sender: Sender,
-    /// The receiver's state for each session, newest first.
+    /// The receiver's error correction state for each WireGuard session, newest first.
     arrivals: Vec<Arrivals>,
     loss: LossRate,
     reported_at: Option<Mono>,
@@ -237,7 +240,8 @@ impl Repair {
         self.sender.flows.iter().filter_map(|flow| flow.since).min().map(|since| since + PARITY_DELAY)
     }
 
-    /// Returns the parity messages whose timers have expired.
+    /// Builds and returns the parity messages for packets that have waited too long for parity, and clears their
+    /// timers.
     pub fn due(&mut self, now: Mono) -> Vec<Vec<u8>> {
         let is_due = |flow: &SizeClass| flow.since.is_some_and(|since| since + PARITY_DELAY <= now);
         let due: Vec<usize> = (0..self.sender.flows.len()).filter(|at| is_due(&self.sender.flows[*at])).collect();
@@ -288,7 +292,8 @@ impl Repair {
         message[0] != PARITY || !self.peer_supports
     }
 
-    /// Returns the loss report to send to the peer, if one is due. Call this after receiving a packet.
+    /// Builds the report of the measured packet loss rate to send to the peer, if one is due. Call this after receiving
+    /// a packet.
     pub fn report(&mut self, now: Mono) -> Option<[u8; 3]> {
         let rate = self.loss.rate();
         if !self.peer_supports || rate == 0.0 || self.reported_at.is_some_and(|at| now - at < REPORT_INTERVAL) {

@@ -17,8 +17,8 @@ use std::{
     time::Duration,
 };
 
-/// The limit on handshake initiations from all addresses between two ticks. Each initiation costs two Diffie-Hellman
-/// operations before its sender is known.
+/// The limit on WireGuard handshake initiations that are processed between two timer ticks, from all addresses
+/// together. Each initiation costs two Diffie-Hellman operations before its sender is known.
 pub(super) const MAX_INITIATIONS_PER_TICK: u32 = 200;
 /// The number of packets that may wait for the handshake with one peer. Further packets are dropped.
 const WAITING_MAX: usize = 256;
@@ -54,11 +54,11 @@ struct Session {
     /// The peer's addresses in the order in which they are tried.
     addresses: Vec<IpAddr>,
     port: u16,
-    /// The index in `addresses` of the address that is being tried.
+    /// The index in `addresses` of the peer's address that the IP tunnel is currently trying.
     address_index: usize,
-    /// The number of initiations sent since the last authentic datagram from the peer.
+    /// The number of WireGuard handshake initiations sent since the last authentic datagram from the peer.
     unanswered: u32,
-    /// Where to send datagrams while none of the peer's own addresses works.
+    /// The fallback address to which the IP tunnel sends datagrams while none of the peer's own addresses works.
     fallback_address: Option<SocketAddr>,
     /// The number of timer ticks for which the peer has not responded. Counting handshake initiations would not work:
     /// an initiation from the peer stops ours, even if our responses never reach the peer.
@@ -66,7 +66,7 @@ struct Session {
     /// The path on which the last authentic datagram arrived.
     last_path: Option<Way>,
     mtu: u16,
-    /// The error correction state, or `None` if the peer has never advertised support.
+    /// The state of forward error correction with the peer, or `None` if the peer has never advertised support for it.
     repair: Option<Box<Repair>>,
 }
 
@@ -93,8 +93,8 @@ impl Session {
         }
     }
 
-    /// Records an initiation. If the previous one got no response, falls back from the last working path to the address
-    /// list, and after that moves to the next address.
+    /// Records that a WireGuard handshake initiation is being sent. If the previous one got no response, falls back
+    /// from the last working path to the peer's address list, and after that moves to the next address.
     fn initiating(&mut self) {
         if self.unanswered > 0 && !self.addresses.is_empty() && self.last_path.take().is_none() {
             self.address_index = (self.address_index + 1) % self.addresses.len();
@@ -149,7 +149,7 @@ pub struct Sessions {
 }
 
 impl Sessions {
-    /// Creates the session table. `rng` must be cryptographically secure, because it generates keys.
+    /// Creates the table of WireGuard sessions. `rng` must be cryptographically secure, because it generates keys.
     pub fn new(key: &SigningKey, mtu: u16, rng: Rng, now: Mono, wall: UnixTime) -> Self {
         Self {
             identity: Identity::new(key.x25519_secret()),
@@ -168,7 +168,8 @@ impl Sessions {
         }
     }
 
-    /// Switches to a new list of peers. A session ends immediately if its peer was removed or has a new key.
+    /// Gives the IP tunnel a new list of peers. A WireGuard session ends immediately if its peer was removed or has a
+    /// new key.
     pub fn follow(&mut self, peers: &BTreeMap<PeerId, PeerPath>) {
         let is_same = |id: &PeerId, s: &Session| peers.get(id).is_some_and(|path| path.x25519_key.0 == s.peer.key);
         self.peers.retain(|id, session| is_same(id, session));
@@ -315,7 +316,7 @@ impl Sessions {
         true
     }
 
-    /// Returns when [`Self::repair`] must be called next.
+    /// Returns when the IP tunnel's next parity timer expires, at which time [`Self::repair`] must be called.
     pub fn parity_due(&self) -> Option<Mono> {
         self.parity_due
     }
@@ -387,8 +388,8 @@ impl Sessions {
         handled.map_or(Received::Refused, |()| Received::Handled)
     }
 
-    /// Responds to an initiation at its source address. The session's path does not change, because after a restart the
-    /// agent cannot detect a replayed initiation.
+    /// Responds to a WireGuard handshake initiation at its source address. The session's path does not change, because
+    /// after a restart the agent cannot detect a replayed initiation.
     fn on_initiation(&mut self, way: Way, sender: u32, datagram: &[u8], now: Mono, out: &mut Outbox) -> Option<()> {
         if self.initiations >= MAX_INITIATIONS_PER_TICK {
             return None;

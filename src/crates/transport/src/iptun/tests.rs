@@ -57,7 +57,7 @@ fn wall(now: Mono) -> UnixTime {
     UnixTime::from_secs(1_800_000_000).plus(now.since_start())
 }
 
-/// Returns the sessions of peer `own`, which knows peer `other` and its address.
+/// Creates the WireGuard session table of test peer `own`, which knows peer `other` and its address.
 fn sessions(own: u8, other: u8, now: Mono, wall: UnixTime) -> Sessions {
     let mut seed = [own; 32];
     seed[..8].copy_from_slice(&wall.as_ms().to_be_bytes());
@@ -152,7 +152,7 @@ fn gate(local: u8, forwarding: Forwarding) -> Gate {
     gate
 }
 
-/// The gates of source peers 1 and 2, and of target peer 3.
+/// The IP tunnel's packet filters on three test peers: source peers 1 and 2, and target peer 3.
 struct Three {
     one: Gate,
     two: Gate,

@@ -23,7 +23,8 @@ const DONT_FRAGMENT: [u8; 2] = [0x40, 0];
 const MAY_FRAGMENT: [u8; 2] = [0, 0];
 /// The most segments that the kernel accepts in one frame (`UDP_MAX_SEGMENTS`).
 const JOINED_MAX: usize = 64;
-/// The number of most recent frames that are searched for a datagram's flow.
+/// The number of most recent GRO frames that are searched for one of the same flow, to which a datagram can be
+/// appended.
 const OPEN_MAX: usize = 8;
 
 /// Splits one frame from the TUN device into its packets.
@@ -31,13 +32,13 @@ pub struct Pieces<'a> {
     packet: &'a mut [u8],
     /// The offset of the UDP header and the payload size of each segment, or `None` if the frame is a single packet.
     cut: Option<(usize, usize)>,
-    /// The offset of the next segment's payload, or the packet's length after the last segment.
+    /// The offset of the next segment's payload in a GSO frame, or the packet's length after the last segment.
     at: usize,
     number: u16,
 }
 
 impl<'a> Pieces<'a> {
-    /// Parses a frame, and completes the checksum if the kernel offloaded it.
+    /// Parses a frame from the TUN device, and completes the checksum if the kernel offloaded it.
     pub fn of(frame: &'a mut [u8]) -> Result<Self, TunnelRefusal> {
         let (header, packet) = frame.split_first_chunk_mut::<FRAME_HEADER_BYTES>().ok_or(Malformed)?;
         let [flags, kind, _, _, size @ .., s0, s1, o0, o1] = *header;
@@ -64,7 +65,8 @@ impl<'a> Pieces<'a> {
         Ok(Self { packet, cut, at, number: 0 })
     }
 
-    /// Writes the next packet to the start of `to` and returns its length. Returns `None` after the last packet.
+    /// Writes the next packet of a GSO frame to the start of `to` and returns its length. Returns `None` after the last
+    /// packet.
     pub fn next_into(&mut self, to: &mut [u8]) -> Option<usize> {
         let rest = self.packet.get(self.at..).filter(|rest| !rest.is_empty())?;
         let Some((udp, size)) = self.cut else {
@@ -188,7 +190,7 @@ struct Frame {
 }
 
 struct Joined {
-    /// The first datagram, which sets the segment size. Only the last datagram may be shorter.
+    /// The first datagram of a coalesced frame, which sets the segment size. Only the last datagram may be shorter.
     first: Datagram,
     count: usize,
     is_closed: bool,
@@ -218,7 +220,7 @@ impl Frame {
         true
     }
 
-    /// Completes the frame's headers and returns the bytes to write.
+    /// Completes the headers of a coalesced frame and returns the bytes to write to the TUN device.
     fn sealed(&mut self) -> &[u8] {
         if let Some(Joined { first: Datagram { udp, data_len, .. }, count: 2.., .. }) = self.joined {
             let (header, packet) = self.bytes.split_at_mut(FRAME_HEADER_BYTES);
@@ -238,7 +240,8 @@ impl Frame {
 /// Coalesces packets into frames for the TUN device. The packets of each flow stay in order.
 #[derive(Default)]
 pub struct Trains {
-    /// The first `used` frames hold packets. The others are kept for their allocations.
+    /// The frames for the TUN device, of which the first `used` hold packets. The others are kept for their
+    /// allocations.
     frames: Vec<Frame>,
     used: usize,
     /// The index after the last packet that could not be coalesced. No later packet may join a frame before this index.
@@ -246,7 +249,8 @@ pub struct Trains {
 }
 
 impl Trains {
-    /// Adds a packet. `joins` tells whether the device accepts frames with several datagrams.
+    /// Queues a packet for the TUN device, coalescing it with earlier datagrams of its flow if possible. `joins` tells
+    /// whether the device accepts frames with several datagrams.
     pub fn push(&mut self, packet: &[u8], joins: bool) {
         let datagram = if joins { Datagram::of(packet) } else { None };
         if let Some(datagram) = &datagram {
@@ -268,7 +272,7 @@ impl Trains {
         }
     }
 
-    /// Passes every frame to `write` and empties the queue.
+    /// Passes every frame that is queued for the TUN device to `write`, and empties the queue.
     pub fn drain(&mut self, mut write: impl FnMut(&[u8])) {
         self.frames[..self.used].iter_mut().for_each(|frame| write(frame.sealed()));
         (self.used, self.barrier) = (0, 0);

@@ -92,8 +92,8 @@ pub struct Dialling {
     pub attempts: VecDeque<Attempt>,
     pub next: Mono,
     pub wait: Duration,
-    /// The number of attempts so far, which selects the next address. The first attempt uses `last_path`, the last path
-    /// that worked.
+    /// The number of kcp handshake attempts so far, which selects the peer's address to try next. The first attempt
+    /// uses `last_path`, the last path that worked.
     pub turn: usize,
     pub last_path: Option<NetworkPath>,
 }

@@ -21,14 +21,15 @@ use std::{
 use succession::find;
 use x25519_dalek::StaticSecret;
 
-/// The interval, in handshake attempts, at which an attempt uses the path on which the peer's own inbound session
-/// arrived.
+/// The interval, counted in kcp handshake attempts, at which an attempt goes to the address from which the peer's own
+/// inbound session arrived.
 const KNOWN_PATH_EACH: usize = 2;
 
-/// Identifies a session and is never reused within an endpoint. A restarted session gets a new handle.
+/// Identifies a kcp session, and is never reused among the sessions of one UDP socket. A restarted session gets a new
+/// handle.
 pub type Handle = u64;
 
-/// The reason why a datagram was dropped without a response.
+/// The reason why kcp dropped a received datagram without a response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum Reject {
     #[error("datagram is not a valid kcp packet")]
@@ -75,7 +76,7 @@ pub struct Endpoint {
     rng: Rng,
     trusted: BTreeMap<StaticKey, PeerId>,
     connections: BTreeMap<Handle, Connection>,
-    /// Ended sessions, which are kept until the owners of their streams have released them.
+    /// Ended kcp sessions, which are kept until the code that uses their streams has released them.
     lost: BTreeMap<Handle, Session>,
     /// The saved bandwidth estimates of the paths to peers, which new sessions start from.
     known_paths: KnownPaths,
@@ -92,8 +93,8 @@ pub struct Endpoint {
     unneeded: BTreeMap<Handle, Mono>,
     /// Maps the local index in a received datagram to the connection that owns those keys or that pending handshake.
     indices: BTreeMap<u32, Handle>,
-    /// Handshakes that have been responded to but not confirmed, by the index that the initiator's first packet will
-    /// carry.
+    /// Inbound kcp handshakes that have been responded to but not yet confirmed by a data packet, by the key index that
+    /// the initiator's first packet will carry.
     pending: BTreeMap<u32, Pending>,
     /// The ephemeral keys of recently accepted initiations, for replay detection.
     ephemerals: Recent<[u8; 32]>,
@@ -110,7 +111,7 @@ pub struct Endpoint {
 }
 
 impl Endpoint {
-    /// Creates an endpoint. `aes` tells whether the CPU has AES instructions.
+    /// Creates the state of all kcp sessions on one UDP socket. `aes` tells whether the CPU has AES instructions.
     pub fn with_budget(
         secret: StaticSecret,
         aes: bool,
@@ -145,7 +146,8 @@ impl Endpoint {
         }
     }
 
-    /// Creates an endpoint for a host with plenty of memory.
+    /// Creates the state of all kcp sessions on one UDP socket, with the memory budget of a host that has plenty of
+    /// memory.
     #[cfg(test)]
     pub fn new(secret: StaticSecret, aes: bool, rng: Rng, known_paths: KnownPaths) -> Self {
         Self::with_budget(secret, aes, rng, known_paths, Budget::for_memory(4 << 30))
@@ -161,7 +163,7 @@ impl Endpoint {
         self.pending.retain(|_, pending| self.trusted.contains_key(&pending.answered.peer));
     }
 
-    /// Returns the session to a peer, and starts one if there is none. The addresses are tried in order.
+    /// Returns the kcp session to a peer, and starts one if there is none. The peer's addresses are tried in order.
     pub fn connect(&mut self, now: Mono, key: StaticKey, addresses: &[SocketAddr]) -> Option<Handle> {
         let peer = *self.trusted.get(&key).filter(|_| !self.is_replaced)?;
         if let Some(handle) = self.by_peer.get(&(key, Role::Source)).copied() {
@@ -225,7 +227,7 @@ impl Endpoint {
         self.connections.insert(handle, Connection { state, ..connection });
     }
 
-    /// Returns a session, which gives access to its streams.
+    /// Returns the kcp session with the given handle, which gives access to its streams.
     pub fn session(&mut self, handle: Handle) -> Option<&mut Session> {
         match self.connections.get_mut(&handle) {
             Some(connection) => connection.secured_mut().map(|secured| &mut secured.session),
@@ -260,7 +262,7 @@ impl Endpoint {
         handle
     }
 
-    /// Removes a connection from all maps, and saves its bandwidth estimate.
+    /// Removes a kcp connection from all lookup tables, and saves the bandwidth estimate of its path.
     fn take(&mut self, handle: Handle) -> Option<Connection> {
         self.by_peer.retain(|_, other| *other != handle);
         self.draining.remove(&handle);
@@ -486,7 +488,8 @@ impl Endpoint {
         self.on_packet(now, path, handle, header, sealed)
     }
 
-    /// Registers the index of a connection's new keys, and removes the indices of its discarded keys.
+    /// Registers the index by which packet headers name a kcp connection's new keys, and removes the indices of its
+    /// discarded keys.
     fn add_index(&mut self, index: u32, handle: Handle) {
         self.indices.insert(index, handle);
         if let Some(secured) = self.connections.get(&handle).and_then(Connection::secured) {

@@ -7,8 +7,8 @@ use arctic_core::model::Mono;
 use reed_solomon_simd::ReedSolomonEncoder;
 use std::collections::BTreeMap;
 
-/// The maximum numbers of data packets and parity packets in a group. The long limits apply to peers that support long
-/// groups, which need less parity for the same protection.
+/// The maximum numbers of data packets and parity packets in a kcp parity group. The long limits apply to peers that
+/// support long groups, which need less parity for the same protection.
 const GROUP_MAX: usize = 20;
 const PARITY_MAX: usize = 6;
 const LONG_GROUP_MAX: usize = 160;
@@ -24,12 +24,14 @@ const CLEAN: f64 = 0.0005;
 /// groups.
 const NOT_REBUILT: f64 = 0.02;
 const LONG_NOT_REBUILT: f64 = 0.0005;
-/// How many recent packets the receiver keeps for recovery, and how many incomplete groups.
+/// How many recent packets a kcp receiver keeps for recovering lost ones from parity, and how many incomplete parity
+/// groups.
 const KEPT_PACKETS: u64 = 512;
 const KEPT_GROUPS: usize = 64;
 /// After this many packets without parity, the receiver stops storing payloads for recovery.
 const SILENT_AFTER: u64 = 4096;
-/// The packet number at which the receiver starts counting towards `SILENT_AFTER` if the sender has never sent parity.
+/// The initial packet number from which a kcp receiver counts packets without parity. At `SILENT_AFTER` such packets,
+/// it stops storing payloads for recovery.
 const FIRST_KEPT: u64 = 4096;
 
 /// The weight of each new loss burst in the moving average of the burst length.
@@ -82,7 +84,7 @@ impl LossRate {
         self.lost += count.min(self.window);
     }
 
-    /// Returns the fraction of packets that are lost, or 0 while there are too few samples.
+    /// Returns the estimated fraction of sent packets that are lost, or 0 while there are too few samples.
     pub fn rate(&self) -> f64 {
         if self.packets < LOSS_KNOWN_AFTER { 0.0 } else { self.fraction }
     }
@@ -130,7 +132,7 @@ pub(super) struct ParityEncoder {
     /// The number of `payloads` entries in use. The other entries are kept for their allocations.
     packets: usize,
     payloads: Vec<Vec<u8>>,
-    /// The maximum number of data packets in a group.
+    /// The maximum number of data packets in a parity group.
     packets_max: usize,
     encoder: Option<ReedSolomonEncoder>,
 }
@@ -153,12 +155,13 @@ impl ParityEncoder {
         self.is_open().then(|| self.since + delay)
     }
 
-    /// Returns whether a packet sent now should start or continue a group.
+    /// Returns whether a kcp packet that is sent now should start or continue a group of packets that parity protects.
     pub fn wants(&self, loss: &LossRate, is_urgent: bool) -> bool {
         self.is_open() || (is_urgent && loss.parity_for(1) > 0)
     }
 
-    /// Adds a packet to the group and returns whether the group is full. Packet numbers must be consecutive.
+    /// Adds a sent packet to the open parity group and returns whether the group is full. Packet numbers must be
+    /// consecutive.
     pub fn add(&mut self, now: Mono, number: u64, payload: &[u8]) -> bool {
         if !self.is_open() {
             (self.base, self.since) = (number, now);
@@ -170,8 +173,8 @@ impl ParityEncoder {
         self.packets >= self.packets_max
     }
 
-    /// Closes the group and returns its first packet number, its packet count and its parity. Parity is computed only
-    /// if `is_awaited`, meaning that the data is latency-sensitive.
+    /// Closes the open parity group and returns its first packet number, its packet count and its parity. Parity is
+    /// computed only if `is_awaited`, meaning that the data is latency-sensitive.
     pub fn close(&mut self, loss: &LossRate, is_awaited: bool) -> (u64, u64, Vec<Parity>) {
         let count = if is_awaited { loss.parity_for(self.packets) } else { 0 };
         let parity = self.encode(count).unwrap_or_default();
@@ -210,7 +213,8 @@ impl ParityEncoder {
     }
 }
 
-/// Appends a payload as a shard of `size` bytes. Returns `None` if the payload does not fit.
+/// Appends a packet's payload as a Reed-Solomon shard, padded to `size` bytes. Returns `None` if the payload does not
+/// fit.
 fn put_shard(payload: &[u8], size: usize, out: &mut Vec<u8>) -> Option<()> {
     let zeros = size.checked_sub(2 + payload.len())?;
     out.extend((payload.len() as u16).to_be_bytes());

@@ -76,7 +76,7 @@ const CONNECTION_CLOSE: u8 = 6;
 const STREAM: u8 = 8;
 const STREAM_FINISHED: u8 = 9;
 const STREAM_CUT: u8 = 10;
-/// The largest integer in a frame. The sum of two such integers cannot overflow.
+/// The largest integer that a kcp frame may contain. The sum of two such integers cannot overflow.
 pub(super) const NUMBER_MAX: u64 = (1 << 62) - 1;
 /// The maximum size of a STREAM frame's header: type, stream ID, offset and length.
 pub(super) const STREAM_OVERHEAD_BYTES: usize = 1 + 9 + 9 + 2;
@@ -115,7 +115,7 @@ pub(super) fn stream_overhead(stream: StreamId, offset: u64) -> usize {
     1 + bytes(stream) + bytes(offset) + 2
 }
 
-/// Appends a STREAM frame whose data is split across two slices.
+/// Appends a kcp STREAM frame to a packet, copying its data from two slices.
 pub(super) fn put_stream(out: &mut Vec<u8>, stream: StreamId, offset: u64, end: Option<End>, data: [&[u8]; 2]) {
     let kind = match end {
         None => STREAM,
@@ -126,7 +126,7 @@ pub(super) fn put_stream(out: &mut Vec<u8>, stream: StreamId, offset: u64, end: 
     data.into_iter().for_each(|piece| out.extend_from_slice(piece));
 }
 
-/// Decodes all frames of a payload. Fails if any frame is invalid.
+/// Decodes all frames in the payload of a kcp packet. Fails if any frame is invalid.
 pub(super) fn decode(mut payload: &[u8]) -> Result<Frames<'_>, FrameError> {
     let input = &mut payload;
     let mut frames = Frames::new();

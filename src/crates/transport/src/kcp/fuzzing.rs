@@ -32,13 +32,13 @@ pub fn is_fresh(session: &Session, number: u64) -> bool {
     session.replay.is_fresh(number)
 }
 
-/// A peer that holds valid keys and authenticates whatever it is given.
+/// A kcp peer for the fuzz target. It holds valid keys and authenticates whatever it is given.
 pub struct Peer {
     identity: Identity,
     remote: StaticKey,
     rng: Rng,
     initiated: Option<HandshakeState>,
-    /// The keys of the last handshake, and the index by which the remote endpoint knows them.
+    /// The keys of the last kcp handshake, and the index by which the remote end knows them.
     keys: Option<(u32, Keys)>,
 }
 
@@ -47,7 +47,7 @@ impl Peer {
         Self { identity: Identity::new(key.x25519_secret(), true), remote, rng, initiated: None, keys: None }
     }
 
-    /// Appends the MAC that the remote endpoint checks before it reads a handshake message.
+    /// Appends the MAC that the remote end checks before it reads a kcp handshake message.
     pub fn with_mac(&self, mut message: Vec<u8>) -> Vec<u8> {
         handshake::seal_mac(&self.remote, &mut message);
         message
@@ -62,7 +62,7 @@ impl Peer {
         Some(self.with_mac([&[INITIATION, 0, 0, 0], &index.to_be_bytes(), &noise[..]].concat()))
     }
 
-    /// Builds a response with these flags, if the datagram is an initiation.
+    /// Builds a kcp handshake response with the given flags, if the datagram is a handshake initiation.
     pub fn response(&mut self, initiation: &[u8], index: u32, flags: u8) -> Option<Vec<u8>> {
         let mut state = self.identity.builder(&mut self.rng).build_responder().ok()?;
         state.read_message(initiation.get(8..8 + handshake::NOISE_INITIATION_BYTES)?, &mut [0; 32]).ok()?;

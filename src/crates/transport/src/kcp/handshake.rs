@@ -30,15 +30,17 @@ pub(super) const INITIATION: u8 = 1;
 pub(super) const RESPONSE: u8 = 2;
 pub(super) const DATA: u8 = 4;
 
-/// A response flag: the responder already has this session.
+/// A flag of a kcp handshake response: the responder already has the session that the initiation names.
 const KNOWN: u8 = 1;
 /// A flag of both handshake messages that selects AES-256-GCM. Receivers ignore flags that they do not know.
 pub(super) const AES: u8 = 2;
 /// A flag of both handshake messages: the sender can keep sessions with two processes of one host during a reload.
 const KEEPS_BOTH: u8 = 4;
-/// A flag of both handshake messages: the sender can recover packets from long parity groups.
+/// A flag of both kcp handshake messages: the sender can recover lost packets from long parity groups, which cover more
+/// packets with less parity.
 const LONG_GROUPS: u8 = 16;
-/// An initiation flag: sessions with older processes on the initiator's host must stay open.
+/// A flag of a kcp handshake initiation: sessions with older agent processes on the initiator's host, which are
+/// draining after a reload, must stay open.
 const KEEP_PREVIOUS: u8 = 8;
 
 /// A handshake that is waiting for its response.
@@ -56,11 +58,12 @@ pub(super) struct Identity {
     aes: bool,
 }
 
-/// The decrypted payload of an initiation.
+/// The decrypted payload of a kcp handshake initiation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Hello {
     pub session: SessionId,
-    /// Whether sessions with older processes on the initiator's host must stay open.
+    /// Whether kcp sessions with older agent processes on the initiator's host, which are draining after a reload, must
+    /// stay open.
     pub keep_previous: bool,
     /// Whether the initiator can keep sessions with two processes of the responder's host during a reload.
     pub keeps_both: bool,
@@ -76,7 +79,7 @@ pub struct Found {
     pub long_groups: bool,
 }
 
-/// An initiation that has been responded to, with the resulting keys.
+/// A kcp handshake initiation that has been responded to, with the resulting session keys.
 pub(super) struct Answered {
     pub peer: StaticKey,
     pub hello: Hello,
@@ -156,7 +159,7 @@ impl Identity {
 }
 
 impl Initiated {
-    /// Reads a response and returns its flags. An invalid response leaves the state unchanged.
+    /// Reads a kcp handshake response and returns its flags. An invalid response leaves the state unchanged.
     pub fn finish(&mut self, response: &[u8]) -> Option<Found> {
         let mut flags = [0];
         let read = self.state.read_message(response.get(12..12 + NOISE_RESPONSE_BYTES)?, &mut flags).ok()?;

@@ -14,7 +14,7 @@ const SHORT_NUMBERS: u64 = 1 << 23;
 
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Header {
-    /// The index that identifies the keys at the receiver.
+    /// The index in a kcp packet header that tells the receiver which session keys decrypt the packet.
     pub index: u32,
     number: u64,
     is_short: bool,

@@ -66,7 +66,7 @@ pub(super) struct AckReport {
 }
 
 impl AckReport {
-    /// Empties the report but keeps its allocations.
+    /// Empties the report of delivered and lost packets, but keeps its allocations.
     pub fn clear(&mut self) {
         let Self { mut acked, mut lost, .. } = std::mem::take(self);
         acked.clear();

@@ -57,7 +57,8 @@ use crate::{
 };
 use std::{collections::BTreeMap, time::Duration};
 
-/// The saved bandwidth estimate of each path, by the peer's key and this end's role.
+/// The saved bandwidth estimate of each kcp path, by the peer's key and by whether this end is the source peer or the
+/// target peer.
 pub type KnownPaths = BTreeMap<(StaticKey, Role), Carried>;
 
 /// The largest UDP payload (dataplane.md §2), which fills an Ethernet frame with IPv4.
@@ -72,8 +73,8 @@ const PAYLOAD_MAX_BYTES: usize = MTU_BYTES - header::SHORT_BYTES - TAG_BYTES;
 /// for the length and 12 for its header.
 const SOURCE_MAX_BYTES: usize = PAYLOAD_MAX_BYTES - PARITY_OVERHEAD_BYTES;
 const PARITY_OVERHEAD_BYTES: usize = 14;
-/// The limit on open streams in one session, including lingering streams, and how far a new stream ID may be ahead of
-/// the lowest unopened ID.
+/// The limit on open streams in one kcp session, including closed streams that still await acknowledgements. It also
+/// limits how far a new stream ID may be ahead of the lowest unopened ID.
 const MAX_STREAMS_PER_SESSION: usize = 16_384;
 const STREAM_AHEAD_MAX: u64 = 65_536;
 /// The number of bytes that may be sent on a new stream before the first window update.
@@ -84,7 +85,7 @@ const WINDOW_MAX_BYTES: u64 = 64 << 20;
 /// The number of a stream's first bytes that do not count towards growing its receive window, because socket buffers
 /// absorb them even if the application never reads.
 const WINDOW_UNPROVEN_BYTES: u64 = 384 << 10;
-/// The shortest interval over which a reader's speed is measured.
+/// The shortest interval over which kcp measures how fast a stream is read, in order to size its receive window.
 const WINDOW_SPAN_MIN: Duration = Duration::from_millis(4);
 /// The path rate in bytes per second that sizes a new session's receive windows before any stream has been measured,
 /// and the cap on such a window.
@@ -116,7 +117,8 @@ const PTO_MAX: Duration = Duration::from_secs(3);
 const RTT_INITIAL: Duration = Duration::from_millis(300);
 /// The time after which an incomplete parity group is closed and its parity is sent.
 const GROUP_DELAY: Duration = Duration::from_millis(10);
-/// The initial and maximum handshake retransmission timeouts. The timeout doubles between them.
+/// The initial and maximum retransmission timeouts of a kcp handshake. The timeout doubles from the first up to the
+/// second.
 const HANDSHAKE_RETRY: Duration = Duration::from_secs(1);
 const HANDSHAKE_RETRY_MAX: Duration = Duration::from_secs(16);
 /// The initiator renews keys at `REKEY_AFTER`, and keys expire at `REJECT_AFTER` (dataplane.md §2).
@@ -130,7 +132,8 @@ const UNANSWERED: Duration = Duration::from_secs(2);
 /// A session that no service needs is closed after this long without a stream. The delay allows for flows that have
 /// already chosen the session.
 const UNNEEDED_AGE: Duration = Duration::from_secs(10);
-/// The limits on handshakes that await the initiator's first packet: in total, for each peer, and in age.
+/// The limits on inbound kcp handshakes that await the initiator's first data packet: in total, for each peer, and in
+/// age.
 const PENDING_MAX: usize = 1024;
 const PENDING_MAX_PER_PEER: usize = 8;
 const PENDING_AGE: Duration = Duration::from_secs(10);

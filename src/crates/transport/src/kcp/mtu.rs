@@ -26,13 +26,13 @@ const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 const PROBE_INTERVAL_MAX: Duration = Duration::from_secs(600);
 
 pub(super) struct MtuDiscovery {
-    /// Indices into `PAYLOADS`: the largest confirmed size, and the size to probe next.
+    /// The largest payload size that MTU probing has confirmed, and the size to probe next, as indices into `PAYLOADS`.
     known: usize,
     probed: usize,
     probe_at: Mono,
     wait: Duration,
-    /// The number of large datagrams lost, and the size of the largest. Both reset when a datagram of at least that
-    /// size is acknowledged.
+    /// The number of large datagrams lost, and the size of the largest, for detecting an MTU black hole. Both reset
+    /// when a datagram of at least that size is acknowledged.
     lost: u64,
     lost_bytes: u64,
 }
@@ -90,7 +90,8 @@ impl MtuDiscovery {
         }
     }
 
-    /// Handles a probe timeout. `timeouts` is the number of consecutive timeouts.
+    /// Handles a probe timeout (PTO), and reduces the MTU if the timeouts indicate a black hole. `timeouts` is the
+    /// number of consecutive timeouts.
     pub fn on_timeout(&mut self, now: Mono, timeouts: u32) {
         if timeouts >= TIMEOUTS_MAX && self.known > 0 {
             *self = Self::new(now + PROBE_INTERVAL);

@@ -11,11 +11,13 @@ use reed_solomon_simd::{
 };
 use std::collections::BTreeMap;
 
-/// 32 two-byte field elements. The first half holds their low bytes, and the second half holds their high bytes.
+/// A 64-byte chunk of a Reed-Solomon shard, treated as 32 two-byte Galois field elements. The first half holds their
+/// low bytes, and the second half holds their high bytes.
 type Chunk = [u8; 64];
 
-/// Returns the index and content of each lost shard. `shards` holds the concatenated data shards, with zeros at the
-/// `lost` indices. `parity` holds the received parity shards by index, out of `count` that were sent.
+/// Recovers the lost Reed-Solomon shards of a parity group, and returns the index and content of each. `shards` holds
+/// the concatenated data shards, with zeros at the `lost` indices. `parity` holds the received parity shards by index,
+/// out of `count` that were sent.
 pub(super) fn restore(
     shards: &[u8],
     lost: Vec<usize>,
@@ -50,7 +52,8 @@ fn encode(shards: &[u8], count: usize, size: usize) -> Option<Vec<Vec<u8>>> {
     Some(encoder.encode().ok()?.recovery_iter().map(<[u8]>::to_vec).collect())
 }
 
-/// Returns the coefficient of each lost shard in each used parity shard.
+/// Returns the coefficients of the equations that recover lost Reed-Solomon shards: one for each lost shard in each
+/// parity shard that is used.
 fn coefficients(
     shards: usize,
     lost: &[usize],
@@ -72,7 +75,8 @@ fn coefficients(
     used.iter().map(|(n, _)| parity.get(*n).map(row)).collect()
 }
 
-/// Solves the equations by Gauss-Jordan elimination, and leaves the solution in `right`.
+/// Solves the linear equations for the lost Reed-Solomon shards by Gauss-Jordan elimination, and leaves the solution in
+/// `right`.
 fn solve(left: &mut [Vec<GfElement>], right: &mut [Vec<Chunk>]) -> Option<()> {
     let (engine, field) = (DefaultEngine::new(), tables::get_exp_log());
     let times = |x: GfElement, log: GfElement| tables::mul(x, log, &field.exp, &field.log);
@@ -98,7 +102,8 @@ fn solve(left: &mut [Vec<GfElement>], right: &mut [Vec<Chunk>]) -> Option<()> {
     Some(())
 }
 
-/// Splits a shard into chunks. A partial last chunk has equally many low and high bytes.
+/// Splits a Reed-Solomon shard into chunks of two-byte field elements. A partial last chunk has equally many low and
+/// high bytes.
 fn to_chunks(bytes: &[u8]) -> Vec<Chunk> {
     let (whole, tail) = bytes.as_chunks::<64>();
     let mut chunks = whole.to_vec();

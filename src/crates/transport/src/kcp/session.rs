@@ -40,7 +40,7 @@ pub enum Violation {
     Pieces,
 }
 
-/// A readiness event for the owner of a stream.
+/// An event that reports that a kcp stream has been opened, or has become readable or writable.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum StreamEvent {
     Opened(StreamId),
@@ -94,8 +94,8 @@ pub struct Session {
     recovered_reported: u64,
     loss: LossRate,
     encoder: ParityEncoder,
-    /// The highest latency sensitivity of any packet in the open parity group. `paused` lists the streams that ran out
-    /// of data in that group, with their offsets.
+    /// How latency-sensitive the most urgent packet in the open kcp parity group is, which decides whether the group
+    /// gets parity. `paused` lists the streams that ran out of data in that group, with their offsets.
     group_urgency: Urgency,
     paused: Vec<(StreamId, u64)>,
     parity: VecDeque<Parity>,
@@ -106,7 +106,7 @@ pub struct Session {
     retransmit_at: Mono,
     sent_packets: SentPackets,
     congestion: CongestionController,
-    /// The last ACK report, kept to reuse its allocations.
+    /// The last report of which packets an ACK showed to be delivered or lost, kept to reuse its allocations.
     report: AckReport,
     mtu: MtuDiscovery,
     streams: BTreeMap<StreamId, Stream>,
@@ -129,7 +129,7 @@ pub struct Session {
     pub last_heard: Mono,
     /// Since when this end has been waiting for an acknowledgement.
     pub unanswered_since: Option<Mono>,
-    /// Whether the target peer has asked for new streams to be opened in another session.
+    /// Whether the target peer has asked, because of a reload, for new streams to be opened in another kcp session.
     pub is_left: bool,
     events: VecDeque<StreamEvent>,
 }
@@ -185,7 +185,7 @@ impl Session {
         self.lifetime != Lifetime::Open
     }
 
-    /// Sets whether the peer supports long parity groups.
+    /// Sets whether the peer supports long parity groups, which cover more packets with less parity.
     pub fn set_long_groups(&mut self, known: bool) {
         self.encoder.set_long(known);
     }
@@ -304,7 +304,7 @@ impl Session {
         self.streams.get(&id).is_none_or(Stream::is_reset)
     }
 
-    /// Releases a stream on behalf of its owner. A stream that has not ended in both directions is reset.
+    /// Releases a kcp stream that the caller no longer uses. A stream that has not ended in both directions is reset.
     pub fn detach(&mut self, id: StreamId) {
         let Some(stream) = self.streams.get_mut(&id) else { return };
         if stream.is_reset() {

@@ -88,7 +88,8 @@ impl Sending {
         self.next
     }
 
-    /// Returns the number of bytes sent from the first unacknowledged byte on.
+    /// Returns the number of a stream's bytes in flight, counted from the first unacknowledged byte to the last byte
+    /// sent.
     pub fn in_flight(&self) -> u64 {
         self.next - self.base
     }
@@ -144,7 +145,7 @@ impl Sending {
         self.next < self.written().min(self.max_data) && self.lost.first().is_some_and(|(start, _)| start >= from)
     }
 
-    /// Returns whether the next frame would carry `room` bytes of new data, with more data left over.
+    /// Returns whether the next STREAM frame would be filled with `room` bytes of new data, with more data left over.
     pub fn fills(&self, held_from: u64, room: usize) -> bool {
         (self.lost.is_empty() || self.holds(held_from)) && self.next + (room as u64) < self.written().min(self.max_data)
     }
@@ -227,7 +228,8 @@ impl Sending {
 }
 
 pub(super) struct Receiving {
-    /// The data from the first unread byte to the highest received byte. Gaps are filled with zeros.
+    /// The receive buffer of a kcp stream, from the first unread byte to the highest received byte. Gaps are filled
+    /// with zeros.
     buffer: VecDeque<u8>,
     /// The byte ranges of the stream that arrived out of order.
     pieces: RangeSet,
@@ -237,7 +239,8 @@ pub(super) struct Receiving {
     end: Option<(u64, End)>,
     pub max_data: u64,
     pub share: Share,
-    /// The time and read offset at the last measurement of the reader's speed.
+    /// The time and the read offset at the last measurement of how fast the stream is read, which sizes its receive
+    /// window.
     was: (Mono, u64),
 }
 
@@ -304,7 +307,8 @@ impl Receiving {
         before != (self.next, self.is_at_end())
     }
 
-    /// Copies bytes into the buffer. They must lie within a single gap or after all buffered data.
+    /// Copies received bytes into a stream's reassembly buffer. They must lie within a single gap or after all buffered
+    /// data.
     fn put(&mut self, offset: u64, data: &[u8]) {
         let at = (offset - self.read) as usize;
         if at >= self.buffer.len() {
@@ -373,7 +377,8 @@ pub(super) enum StreamState {
     Open,
     /// Either end has reset the stream, so neither end sends any more. Data that has already arrived can still be read.
     Reset,
-    /// The owner has released the stream after both directions ended. It is kept until the peer acknowledges all data.
+    /// The code that used the kcp stream has released it after both directions ended. The stream is kept until the peer
+    /// acknowledges all data.
     Detached,
 }
 
@@ -387,7 +392,7 @@ pub(super) struct Stream {
     pub max_data_due: bool,
     /// Whether a write was blocked by a full send buffer.
     pub writer_blocked: bool,
-    /// The limit on unsent bytes that the stream's owner has set.
+    /// The limit on unsent bytes that was set for this one kcp stream, in addition to the session's limit.
     pub unsent_max: usize,
 }
 

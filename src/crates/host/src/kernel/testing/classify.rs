@@ -16,7 +16,7 @@ pub enum Arrival {
     Local,
 }
 
-/// The attributes of a packet that the rules examine.
+/// The attributes of a test packet that Arctic's nftables rules examine.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Packet {
     pub arrival: Arrival,
@@ -37,17 +37,18 @@ pub struct Packet {
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Verdict {
-    /// The rule with this comment captured the packet, and gave it this fwmark.
+    /// The verdict that a test packet was captured, with the comment of the matching nftables rule and the fwmark that
+    /// it set.
     Captured {
         mark: u32,
         comment: String,
     },
     /// The packet is delivered to its transparent socket.
     Diverted,
-    /// The exclusion rule with this comment accepted the packet.
+    /// The verdict that a test packet is exempt from capture, with the comment of the nftables rule that accepted it.
     Excluded(String),
     Dropped,
-    /// No rule matched.
+    /// The verdict that no nftables rule matched a test packet.
     Plain,
 }
 
@@ -98,8 +99,8 @@ fn covers(key: Key, covers: &Covers, packet: &Packet) -> bool {
     }
 }
 
-/// Evaluates a chain, and returns `None` if the packet reaches its end. `route` is the comment of the map entry that
-/// jumped here.
+/// Evaluates an nftables chain for a test packet, and returns `None` if the packet reaches its end. `route` is the
+/// comment of the map entry that jumped to the chain.
 fn run_chain(table: &Table, chain: &Chain, packet: &Packet, host: &HostView, route: Option<&str>) -> Option<Verdict> {
     chain.rules.iter().find_map(|rule| run_rule(table, rule, packet, host, route))
 }

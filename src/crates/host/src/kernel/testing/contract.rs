@@ -9,10 +9,10 @@ use crate::kernel::{
 use arctic_core::model::{Rng, ServiceId, UnixTime};
 use std::{collections::BTreeSet, net::IpAddr, time::Duration};
 
-/// How long a change notification may take to arrive.
+/// How long a test waits for the notification of a kernel change.
 const SETTLE: Duration = Duration::from_millis(200);
 
-/// Runs every check in order.
+/// Runs the contract tests for a `Kernel` implementation in order.
 pub async fn run(kernel: &dyn Kernel) {
     a_clean_kernel_has_no_arctic_state(kernel).await;
     an_applied_ruleset_reads_back_unchanged(kernel).await;
@@ -25,7 +25,8 @@ pub async fn run(kernel: &dyn Kernel) {
     own_rules_are_not_reported_as_foreign(kernel).await;
 }
 
-/// Runs the interface checks. The Ethernet link `parent` must be up and have no service interface.
+/// Runs the `Kernel` contract tests for service interfaces. The Ethernet link `parent` must be up and have no service
+/// interface.
 pub async fn run_interfaces(kernel: &dyn Kernel, parent: &str) {
     let (index, link) = link(kernel, parent).await.expect("the parent exists");
     let addresses = |of: [&str; 2]| of.map(|net| net.parse().expect("a network")).into();

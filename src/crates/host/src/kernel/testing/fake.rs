@@ -22,16 +22,19 @@ const NO_DEVICE: i32 = 19;
 /// A fault that affects the next write to the fake kernel.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Fault {
-    /// The write fails and changes nothing, except that half of a policy change is applied.
+    /// An injected fault: the next write to the fake kernel fails and changes nothing, except that half of a policy
+    /// routing change is applied.
     Exists,
     Busy,
     NoBuffers,
     Interrupted,
-    /// Another program deletes a rule and a policy item just before the write, and a notification is sent.
+    /// An injected fault: another program deletes an nftables rule and a policy rule or route just before the next
+    /// write to the fake kernel, and a notification is sent.
     ForeignEdit,
-    /// Works like `ForeignEdit`, but no notification is sent.
+    /// An injected fault like `ForeignEdit`, in which another program deletes some of Arctic's rules, but no change
+    /// notification is sent.
     LostNotification,
-    /// Both tables are deleted just before the write.
+    /// An injected fault: both of Arctic's nftables tables are deleted just before the next write to the fake kernel.
     Vanished,
 }
 
@@ -79,7 +82,8 @@ struct State {
     ports_opened: u32,
 }
 
-/// The kernel of a simulated host. It has no clock, so tests call `expire_liveness` to expire the liveness element.
+/// The kernel of a simulated host. It has no clock, so tests call `expire_liveness` to expire the nftables element that
+/// shows that the agent is running.
 pub struct FakeKernel {
     state: Mutex<State>,
     hints: watch::Sender<Hints>,
@@ -118,12 +122,12 @@ impl FakeKernel {
         lock(&self.state)
     }
 
-    /// Queues a fault. Each write consumes one fault, in order.
+    /// Queues a fault to inject. Each write to the fake kernel consumes one fault, in order.
     pub fn push_fault(&self, fault: Fault) {
         self.state().faults.push_back(fault);
     }
 
-    /// Removes and returns the faults that no write has consumed yet.
+    /// Removes and returns the injected faults that no write to the fake kernel has consumed yet.
     pub fn take_faults(&self) -> Vec<Fault> {
         self.state().faults.drain(..).collect()
     }
@@ -133,7 +137,7 @@ impl FakeKernel {
         self.state().tables.clone()
     }
 
-    /// Returns the writes since the last call, in order.
+    /// Returns the writes to the fake kernel since the last call, in order.
     pub fn take_operations(&self) -> Vec<Operation> {
         std::mem::take(&mut self.state().operations)
     }
@@ -142,7 +146,8 @@ impl FakeKernel {
         self.state().alive
     }
 
-    /// Simulates that `LIVENESS_TIMEOUT` has passed without a refresh.
+    /// Simulates that the agent has not refreshed the nftables liveness element for `LIVENESS_TIMEOUT`, so that the
+    /// rules treat the agent as stopped.
     pub fn expire_liveness(&self) {
         self.state().alive = false;
     }
@@ -243,7 +248,8 @@ impl FakeKernel {
         });
     }
 
-    /// Consumes the next fault, and either applies its edit or returns its error.
+    /// Consumes the next injected fault, and either changes the fake kernel's state as the fault describes or returns
+    /// its error.
     fn fault(&self, attempted: &str) -> Result<(), KernelError> {
         let mut state = self.state();
         let Some(fault) = state.faults.pop_front() else { return Ok(()) };

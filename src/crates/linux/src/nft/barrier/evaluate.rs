@@ -1,4 +1,5 @@
-//! Evaluates one base chain for one sample packet. The constants come from `linux/netfilter/nf_tables.h`.
+//! Evaluates whether one base chain of the host's firewall would drop a sample of Arctic's traffic. The constants come
+//! from `linux/netfilter/nf_tables.h`.
 
 use super::{
     iptables::{self, Seen},
@@ -54,8 +55,8 @@ impl Registers {
         Self([Byte::default(); REGISTER_BYTES])
     }
 
-    /// Returns the byte offset of a register. Registers 1 to 4 have 16 bytes each, and registers from 8 on address the
-    /// same memory in units of 4 bytes.
+    /// Returns the byte offset of an nftables register. Registers 1 to 4 have 16 bytes each, and registers from 8 on
+    /// address the same memory in units of 4 bytes.
     fn offset(register: u32) -> usize {
         if register <= 4 { register as usize * 16 } else { (register as usize - 4) * 4 }
     }
@@ -138,7 +139,8 @@ impl<'a> Evaluation<'a> {
         ends
     }
 
-    /// Evaluates one rule. Returns whether its conditions hold, and the verdicts that it may then give.
+    /// Evaluates one rule of the host's firewall for a sample packet. Returns whether its conditions hold, and the
+    /// verdicts that it may then give.
     fn run(&mut self, rule: &[u8]) -> (Holds, Vec<Verdict>) {
         let (mut holds, mut verdicts, mut registers) = (Holds::Yes, vec![], Registers::new());
         let plain = |code| vec![(code, String::new())];

@@ -20,7 +20,7 @@ const SET_INTERVAL: u32 = 0x04;
 const SET_DYNAMIC: u32 = 0x20;
 const SET_CONCATENATED_RANGES: u32 = 0x80;
 const ELEMENT_INTERVAL_END: u32 = 1;
-/// The longest key that the kernel allows (`NFT_DATA_VALUE_MAXLEN`).
+/// The longest nftables set key that the kernel allows (`NFT_DATA_VALUE_MAXLEN`).
 const KEY_MAX_BYTES: usize = 64;
 
 /// The family, table and name that identify a chain or a set.
@@ -37,7 +37,7 @@ impl Id {
         Self { family: message.payload.first().copied().unwrap_or(FAMILY_ALL), table, name }
     }
 
-    /// Returns the id of another object in the same table.
+    /// Returns the identifier of another chain or set in the same nftables table.
     pub fn sibling(&self, name: String) -> Self {
         Self { family: self.family, table: self.table.clone(), name }
     }
@@ -76,7 +76,7 @@ impl Set {
 pub(super) struct ForeignRules<'a> {
     dump: Dump<'a>,
     bases: BTreeMap<Id, Base>,
-    /// The expressions of each rule of each chain.
+    /// The nftables expressions of each rule, for each chain of the host's firewall.
     rules: BTreeMap<Id, Vec<Vec<u8>>>,
     sets: BTreeMap<Id, Set>,
 }
@@ -129,7 +129,8 @@ impl<'a> ForeignRules<'a> {
         self.sets.get(id)
     }
 
-    /// Returns a set's elements, or `None` if they cannot be read or do not determine whether a key is in the set.
+    /// Returns an nftables set's elements, or `None` if they cannot be read or do not determine whether a key is in the
+    /// set.
     pub fn elements(&self, id: &Id) -> Option<&[Element]> {
         let set = self.sets.get(id).filter(|set| set.flags & (SET_DYNAMIC | SET_CONCATENATED_RANGES) == 0)?;
         set.elements.get_or_init(|| self.read_elements(id)).as_deref()

@@ -1,4 +1,5 @@
-//! Bytes of which only some bits are known, and comparisons of them.
+//! Bytes of which only some bits are known, and comparisons of them. The firewall check uses them for the header fields
+//! of its sample packets.
 
 use ipnet::IpNet;
 use std::ops::Not;

@@ -1,4 +1,5 @@
-//! The CPU time and allocations of a packet between the two TUN devices.
+//! Measures the CPU time and allocations that a packet costs in the IP tunnel, from one peer's TUN device to the
+//! other's.
 
 use super::{wire::Wire, *};
 use crate::iptun::train::{FRAME_HEADER_BYTES, Pieces, Trains};

@@ -26,7 +26,7 @@ struct Outcome {
     sent: usize,
     lost: usize,
     repaired: usize,
-    /// The longest extra delay of a recovered packet.
+    /// The longest extra delay of a packet that was lost and recovered from parity.
     latest: Duration,
     sent_bytes: usize,
     plain_bytes: usize,

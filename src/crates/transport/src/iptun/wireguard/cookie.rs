@@ -26,7 +26,7 @@ pub const MAC_BYTES: usize = 16;
 const UNPROVEN_MAX: u32 = 100;
 const COUNTED_FOR: Duration = Duration::from_secs(1);
 const COUNTED_MAX: usize = 4096;
-/// The lifetime of a cookie, and of the secret from which cookies are derived.
+/// The lifetime of a WireGuard cookie, and of the secret from which cookies are derived.
 const COOKIE_AGE_MAX: Duration = Duration::from_secs(120);
 
 type Mac = [u8; MAC_BYTES];
@@ -36,7 +36,8 @@ fn mac(key: &[u8], covered: &[u8]) -> Mac {
     mac.chain_update(covered).finalize().into_bytes().into()
 }
 
-/// The keys that both ends derive from the static public key of a message's receiver.
+/// The keys for WireGuard's mac1 and cookie replies, which both ends derive from the static public key of a message's
+/// receiver.
 struct ReceiverKeys {
     mac1: [u8; 32],
     cookie: XChaCha20Poly1305,
@@ -50,7 +51,7 @@ impl ReceiverKeys {
     }
 }
 
-/// The sender's cookie state for one peer.
+/// The WireGuard cookie state for the handshake messages that are sent to one peer.
 pub(super) struct CookieJar {
     keys: ReceiverKeys,
     /// The mac1 of the last message sent. A cookie reply is accepted only for that message.
@@ -81,7 +82,7 @@ impl CookieJar {
     }
 }
 
-/// The receiver's cookie state, shared by all senders.
+/// The WireGuard cookie state for checking received handshake messages, shared by all senders.
 pub struct CookieChecker {
     keys: ReceiverKeys,
     secret: Option<([u8; 32], Mono)>,
@@ -92,7 +93,7 @@ pub struct CookieChecker {
 /// The verdict on a handshake message with a valid mac1.
 pub enum Checked {
     Passes,
-    /// The sender must prove its address first, and gets only this cookie reply.
+    /// The sender of a WireGuard handshake message must prove its address first, and gets only the given cookie reply.
     Unproven(Vec<u8>),
 }
 

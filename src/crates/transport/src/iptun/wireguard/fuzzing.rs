@@ -32,14 +32,14 @@ impl WireGuardPeer {
         message
     }
 
-    /// Builds an initiation without its MACs.
+    /// Builds a WireGuard handshake initiation without its MACs.
     pub fn initiation(&mut self, index: u32, timestamp: [u8; 12]) -> Option<Vec<u8>> {
         let (initiated, message) = self.identity.initiate(&self.remote, index, timestamp, &mut self.rng)?;
         self.initiated = Some(initiated);
         Some(message)
     }
 
-    /// Builds a response without its MACs, if the datagram is an initiation.
+    /// Builds a WireGuard handshake response without its MACs, if the datagram is an initiation.
     pub fn response(&mut self, initiation: &[u8], index: u32) -> Option<Vec<u8>> {
         let Message::Initiation { sender } = Message::read(initiation)? else { return None };
         let (keys, message) = self.identity.read_initiation(initiation, &mut self.rng)?.respond(index, sender)?;
@@ -57,7 +57,7 @@ impl WireGuardPeer {
         })
     }
 
-    /// Takes a response to the last initiation, or a cookie reply.
+    /// Processes a response to the last WireGuard handshake initiation, or a cookie reply.
     pub fn take_answer(&mut self, now: Mono, datagram: &[u8]) -> Option<()> {
         match Message::read(datagram)? {
             Message::Response { sender, .. } => {

@@ -16,7 +16,7 @@ const NO_PSK: [u8; KEY_BYTES] = [0; KEY_BYTES];
 /// agent's first initiations as older than those of the previous release.
 const TAI64_EPOCH: u64 = (1 << 62) + 37;
 
-/// The creation time of an initiation in TAI64N. Later timestamps compare as greater.
+/// The creation time of a WireGuard handshake initiation in TAI64N. Later timestamps compare as greater.
 pub(super) type Timestamp = [u8; 12];
 
 pub(super) fn timestamp(since_1970: Duration) -> Timestamp {
@@ -29,10 +29,10 @@ pub(super) fn timestamp(since_1970: Duration) -> Timestamp {
 /// This peer's static private key.
 pub struct Identity(StaticSecret);
 
-/// A sent initiation that is waiting for its response.
+/// A WireGuard handshake initiation that was sent and is waiting for its response.
 pub(super) struct Initiated(HandshakeState);
 
-/// An authenticated initiation from another peer. It may still be a replay.
+/// An authenticated WireGuard handshake initiation from another peer. It may still be a replay.
 pub struct Initiation {
     state: HandshakeState,
     pub peer: StaticKey,

@@ -53,7 +53,7 @@ impl Message {
     }
 }
 
-/// Appends the type and index with which every message starts.
+/// Appends the message type and the session index with which every WireGuard message starts.
 pub(super) fn begin(kind: u8, index: u32, out: &mut Vec<u8>) {
     out.extend_from_slice(&[kind, 0, 0, 0]);
     out.extend_from_slice(&index.to_le_bytes());

@@ -12,8 +12,8 @@ use crate::{
 use arctic_core::model::{Mono, Rng};
 use std::{collections::VecDeque, time::Duration};
 
-/// The protocol constants of §6.1. Rekey-After-Messages is omitted, because no keypair can carry 2^60 messages in its
-/// lifetime.
+/// The protocol constants of §6.1 of the WireGuard paper. Rekey-After-Messages is omitted, because no keypair can carry
+/// 2^60 messages in its lifetime.
 const REKEY_AFTER: Duration = Duration::from_secs(120);
 const REJECT_AFTER: Duration = Duration::from_secs(180);
 const REJECT_AFTER_MESSAGES: u64 = u64::MAX - (1 << 13);
@@ -32,7 +32,8 @@ const YOUNG_AT_INITIATOR: Duration = Duration::from_secs(90);
 /// The limit on keypairs for one peer. It covers the current keypair, older ones with packets in flight, and
 /// unconfirmed ones.
 pub const KEYPAIRS_MAX: usize = 8;
-/// The number of initiations kept pending, because a response may arrive after the next initiation was sent.
+/// The number of WireGuard handshake initiations kept pending, because a response may arrive after the next initiation
+/// was sent.
 const ATTEMPTS_MAX: usize = 2;
 
 struct Keypair {
@@ -71,7 +72,7 @@ struct Retries {
     next: Mono,
 }
 
-/// A message that a timer requires to be sent.
+/// A WireGuard message that must be sent because a timer has expired.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Due {
     Initiation,
@@ -81,11 +82,11 @@ pub enum Due {
 pub struct Peer {
     pub key: StaticKey,
     cookies: CookieJar,
-    /// The keypairs, oldest first.
+    /// The WireGuard session keypairs for one peer, oldest first.
     keypairs: VecDeque<Keypair>,
     attempts: VecDeque<Attempt>,
     retries: Option<Retries>,
-    /// The timestamps of the peer's last initiation and of our last initiation.
+    /// The timestamps in the last WireGuard handshake initiation from the peer, and in the last one from this end.
     remote_timestamp: Timestamp,
     own_timestamp: Duration,
     /// Whether an ageing keypair was used, so that a rekey is due.
@@ -112,7 +113,7 @@ impl Peer {
         }
     }
 
-    /// Returns whether a keypair or a pending handshake still uses this local index.
+    /// Returns whether a keypair or a pending handshake still uses the given local WireGuard session index.
     pub fn has_index(&self, index: u32) -> bool {
         self.keypairs.iter().any(|pair| pair.index == index)
             || self.attempts.iter().any(|attempt| attempt.index == index)
@@ -122,7 +123,7 @@ impl Peer {
         self.retries.is_some()
     }
 
-    /// Returns whether there are sending keys that will not need a handshake soon.
+    /// Returns whether there are WireGuard session keys for sending that will not need to be renewed soon.
     pub fn has_young_keys(&self, now: Mono) -> bool {
         let pair = self.current(now).map(|at| &self.keypairs[at]);
         pair.is_some_and(|pair| now - pair.since < if pair.is_initiator { YOUNG_AT_INITIATOR } else { REKEY_AFTER })
@@ -140,7 +141,7 @@ impl Peer {
         self.keypairs.push_back(keypair);
     }
 
-    /// Builds the next handshake initiation. `index` must be unused.
+    /// Builds the next WireGuard handshake initiation. `index` is its local session index, which must be unused.
     pub fn initiate(
         &mut self,
         now: Mono,

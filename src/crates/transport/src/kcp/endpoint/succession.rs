@@ -28,21 +28,22 @@ impl Connection {
 impl Endpoint {
     // ---- in the draining process
 
-    /// Stops starting sessions, and closes the sessions that cannot coexist with those of the new process.
+    /// Prepares the old process of a reload to drain: stops starting kcp sessions, and closes the sessions that cannot
+    /// coexist with those of the new process.
     pub fn retire(&mut self, ways: &BTreeSet<SocketAddr>) {
         self.is_replaced = true;
         let ended = self.connections.iter().filter(|(_, connection)| !connection.outlives(ways));
         ended.map(|(handle, _)| *handle).collect::<Vec<_>>().into_iter().for_each(|handle| self.close_one(handle));
     }
 
-    /// Returns the number of streams that [`Self::retire`] would end.
+    /// Returns the number of kcp streams that would not survive a reload, because [`Self::retire`] would end them.
     pub fn ending(&self, ways: &BTreeSet<SocketAddr>) -> usize {
         let ended = self.connections.values().filter(|connection| !connection.outlives(ways));
         ended.filter_map(Connection::secured).map(|secured| secured.session.stream_count()).sum()
     }
 
-    /// Tells source peers to open new streams on the new process, which is now ready. Each outbound session then closes
-    /// after its last stream.
+    /// Tells source peers during a reload to open new kcp streams on the new process, which is now ready. Each outbound
+    /// session then closes after its last stream.
     pub fn leave(&mut self) {
         for (handle, connection) in &mut self.connections {
             match (connection.role, connection.secured_mut()) {
@@ -53,7 +54,7 @@ impl Endpoint {
         }
     }
 
-    /// Returns the IDs of the inbound sessions.
+    /// Returns the IDs of the kcp sessions that other peers have opened to this process.
     pub fn served(&self) -> BTreeSet<SessionId> {
         let served = self.connections.values().filter(|c| c.serves(&c.key));
         served.map(|connection| connection.id).collect()
@@ -61,7 +62,8 @@ impl Endpoint {
 
     // ---- in the new process
 
-    /// Records which sessions the draining process with this number serves. `None` means that the process has exited.
+    /// Records which kcp sessions an old process, identified by its number, still serves while it drains after a
+    /// reload. `None` means that the process has exited.
     pub fn set_elsewhere(&mut self, process: u64, served: Option<BTreeSet<SessionId>>) {
         match served {
             Some(served) => drop(self.elsewhere.insert(process, served)),
@@ -69,7 +71,7 @@ impl Endpoint {
         }
     }
 
-    /// Returns whether another process on this host also has sessions.
+    /// Returns whether another agent process on this host also has kcp sessions, as happens during a reload.
     pub(super) fn has_other_processes(&self) -> bool {
         self.is_replaced || !self.elsewhere.is_empty()
     }
@@ -93,7 +95,7 @@ impl Endpoint {
         self.connections.get(&self.handle(key)?)
     }
 
-    /// Starts the replacement for a session that the target peer is draining.
+    /// Starts a new kcp session to replace one that the target peer is draining because of a reload.
     pub(super) fn follow(&mut self, now: Mono, handle: Handle) {
         if self.is_replaced || self.draining.contains(&handle) {
             return;

@@ -13,8 +13,8 @@ use std::time::Duration;
 
 /// The duration at the start of a transfer during which its packets count as latency-sensitive and get parity.
 const FIRST_TIME: Duration = Duration::from_millis(1500);
-/// If a path carries fewer bytes than this in `FIRST_TIME`, the start of a transfer gets no extra parity. The groups
-/// would be so small that parity would cost more time than it saves.
+/// The fewest bytes that a path must carry in the first moments of a transfer (`FIRST_TIME`) for those packets to get
+/// extra parity. Below this, the parity groups would be so small that parity would cost more time than it saves.
 const FIRST_MIN_BYTES: u64 = 1 << 20;
 /// The number of bytes in flight above which a stream counts as a bulk transfer.
 const LONG_BYTES: u64 = 64 << 10;
@@ -31,7 +31,8 @@ const COPIES: u32 = 8;
 const COPY_PAUSE: Duration = Duration::from_millis(2);
 const COPIED_PACKETS_MAX: u64 = 4;
 const COPIES_PART: u64 = 8;
-/// The limit on queued parity copies while the path's bandwidth is still unknown.
+/// The limit on queued repeats of parity packets, which protect against loss bursts, while the path's bandwidth is
+/// still unknown.
 const COPIES_FIRST_BYTES: u64 = 8 << 10;
 
 /// A parity shard that is scheduled to be sent repeatedly.
@@ -44,14 +45,15 @@ pub(super) struct Copies {
 /// How much latency the loss of a packet would cause, which decides whether the packet gets parity.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Urgency {
-    /// The urgency of a packet within a bulk transfer, where a retransmission adds no latency.
+    /// The urgency (need for parity) of a kcp packet within a bulk transfer, where a retransmission adds no latency.
     Low,
-    /// The urgency of a packet that retransmits lost data. `more` tells whether further retransmissions follow.
+    /// The urgency (need for parity) of a kcp packet that retransmits lost data. `more` tells whether further
+    /// retransmissions follow.
     Retransmission { more: bool },
-    /// The urgency of a packet that starts or ends a burst of stream data, which an application is probably waiting
-    /// for.
+    /// The urgency (need for parity) of a kcp packet that starts or ends a burst of stream data, which an application
+    /// is probably waiting for.
     High,
-    /// The urgency of a packet that holds all the data that its stream has to send.
+    /// The urgency (need for parity) of a kcp packet that holds all the data that its stream has to send.
     Message,
 }
 
@@ -288,7 +290,8 @@ impl Session {
         }
     }
 
-    /// Returns the next parity copy that is due, and skips groups that are fully acknowledged.
+    /// Returns the next repeat of a parity packet that is due to be sent, and skips parity groups that are fully
+    /// acknowledged.
     fn poll_copy(&mut self, now: Mono) -> Option<Parity> {
         while let Some(mut copies) = self.copies.pop_front_if(|copies| copies.next <= now) {
             let Parity { base, data, .. } = copies.parity;

@@ -1,4 +1,5 @@
-//! Two kcp endpoints on a simulated link, in virtual time. `a` is the source peer and `b` is the target peer.
+//! The two ends of a kcp session on a simulated link, in virtual time. `a` is the source peer and `b` is the target
+//! peer.
 
 mod allocations;
 mod costs;
@@ -82,7 +83,7 @@ pub(super) struct Work {
     ended: bool,
     pub got: Vec<u8>,
     pub end: Option<Progress>,
-    /// The total number of bytes to read. A test can raise it later.
+    /// The total number of bytes that the simulated application reads from its stream. A test can raise it later.
     pub read_max: usize,
     /// Keeps the stream open after `send`, because more data will follow.
     pub open: bool,
@@ -99,9 +100,10 @@ impl Work {
 
 pub(super) struct World {
     pub now: Mono,
-    /// The endpoints of `a` and `b`, followed by any draining endpoints.
+    /// The kcp state of the simulated source peer `a` and target peer `b`, followed by that of any processes that drain
+    /// after a reload.
     pub ends: Vec<Endpoint>,
-    /// The side of the link that each endpoint is on.
+    /// The side of the simulated link that each kcp process is on.
     sides: Vec<usize>,
     pub keys: [StaticKey; 2],
     pub peers: [PeerId; 2],
@@ -112,17 +114,17 @@ pub(super) struct World {
     free_at: [Mono; 2],
     /// Whether the last datagram from each side was lost.
     in_burst: [bool; 2],
-    /// A competing CUBIC flow from `b`'s side to `a`'s side.
+    /// A competing CUBIC flow on the simulated link, from the target peer's side to the source peer's side.
     other: Option<fairness::Cubic>,
     pub work: [BTreeMap<(Handle, StreamId), Work>; ENDS_MAX],
-    /// The response that `b` sends on each stream.
+    /// The response that the simulated target peer `b` sends on each stream.
     pub answers: BTreeMap<StreamId, Vec<u8>>,
     pub established: [Vec<Handle>; ENDS_MAX],
     pub lost: [Vec<Handle>; ENDS_MAX],
     pub recorded: Option<Vec<Datagram>>,
     pub rejected: Vec<Reject>,
     pub wire_bytes: u64,
-    /// The number of upcoming datagrams from `a` to drop, regardless of the link's settings.
+    /// The number of upcoming datagrams from the simulated source peer `a` to drop, regardless of the link's settings.
     pub lose_next: usize,
     trace: Sha256,
 }
@@ -193,7 +195,7 @@ impl World {
         self.ends[0].connect(self.now, self.keys[1], &[address(1)]).unwrap()
     }
 
-    /// Restarts `b` with no state except these saved bandwidth estimates.
+    /// Restarts the simulated target peer `b` with no state except the given saved bandwidth estimates.
     pub fn restart_b(&mut self, known_paths: KnownPaths) {
         let rng = self.rng.fork();
         self.ends[1] = Endpoint::new(StaticSecret::from([2; 32]), true, rng, known_paths);
@@ -202,7 +204,7 @@ impl World {
         self.established[1].clear();
     }
 
-    /// Simulates a reload on one side. Returns the index of the old, draining endpoint.
+    /// Simulates a reload on one side of the link. Returns the index of the old, draining process.
     pub fn succeed(&mut self, side: usize) -> usize {
         let (rng, known) = (self.rng.fork(), self.ends[side].known_paths());
         let mut next = Endpoint::new(StaticSecret::from([side as u8 + 1; 32]), true, rng, known);
