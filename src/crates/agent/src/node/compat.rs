@@ -1,4 +1,4 @@
-//! Behaviour that exists only because a peer may run release 963e031 or 867fc11.
+//! Behaviour that exists only because a peer may run one of the older Arctic releases 963e031 and 867fc11.
 
 use crate::store::PeerRow;
 use arctic_core::model::{Code, Endpoint, Refused};

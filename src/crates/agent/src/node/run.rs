@@ -21,7 +21,7 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 
-/// How long the drivers may take to stop during a shutdown.
+/// How long the agent's background tasks may take to stop during a shutdown.
 const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a shutdown waits for the processes that are still draining after a reload. systemd stops them together with
 /// this process.
@@ -103,8 +103,8 @@ impl Node {
         outcome
     }
 
-    /// Waits until this agent is a member of a cluster, and then runs the drivers that need a membership. The drivers
-    /// retry when the store fails, so a driver ends only if it panics or is stopped.
+    /// Waits until this agent is a member of a cluster, and then runs the background tasks that need a membership, such
+    /// as gossip. These tasks retry when the store fails, so a task ends only if it panics or is stopped.
     async fn run_as_member(self, stop: CancellationToken) -> Result<(), RunError> {
         let Inner { shared, reachability, cluster, apply, observer, .. } = &*self.inner;
         let mut identity = shared.local.identity_watch();

@@ -7,7 +7,7 @@ const REPLY: u8 = 2;
 const ETHERNET: u8 = 1;
 const MAC_BYTES: u8 = 6;
 const MAC_AT: usize = 28;
-/// The offsets of the `sname` and `file` fields, which may hold further options instead of names.
+/// The offsets of the `sname` and `file` fields in a DHCP message, which may hold further options instead of names.
 const SERVER_NAME: std::ops::Range<usize> = 44..108;
 const BOOT_FILE: std::ops::Range<usize> = 108..236;
 const COOKIE_AT: usize = 236;
@@ -51,10 +51,10 @@ impl Asking {
 pub struct Question {
     pub kind: Asking,
     pub transaction: u32,
-    /// The seconds since the client began to acquire or renew its lease.
+    /// The seconds since the DHCP client began to acquire or renew its lease.
     pub seconds: u16,
     pub mac: [u8; 6],
-    /// The client's current address (`ciaddr`), or the unspecified address if it has none.
+    /// The DHCP client's current address (`ciaddr`), or the unspecified address if it has none.
     pub from: Ipv4Addr,
     pub requested: Option<Ipv4Addr>,
     pub server: Option<Ipv4Addr>,

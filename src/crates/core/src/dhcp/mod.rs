@@ -29,13 +29,13 @@ const REFUSED_PAUSE: Duration = Duration::from_secs(1);
 const DECLINED_PAUSE: Duration = Duration::from_secs(10);
 /// The delay before a DHCP message that could not be sent is retried.
 const UNSENT_PAUSE: Duration = Duration::from_secs(1);
-/// The minimum lease time. Shorter leases are rounded up, so that a server cannot make the client send requests
+/// The minimum DHCP lease time. Shorter leases are rounded up, so that a server cannot make the client send requests
 /// constantly.
 const LEASE_MIN: Duration = Duration::from_secs(20);
 const RENEWAL_MIN: Duration = Duration::from_secs(5);
-/// The maximum lease time and timeout, which also stands in for an infinite lease.
+/// The upper limit for DHCP lease times and timeouts, which also stands in for an infinite lease.
 const LEASE_MAX: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
-/// The minimum interval between two requests to renew a lease.
+/// The minimum interval between two requests to renew a DHCP lease.
 const RENEWAL_PAUSE_MIN: Duration = Duration::from_secs(60);
 
 /// A DHCP lease of one address.
@@ -44,7 +44,7 @@ pub struct Lease {
     /// The leased address with its prefix length.
     pub address: Ipv4Net,
     pub server: Ipv4Addr,
-    /// The MAC from which the lease was received, and to which renewal requests are sent.
+    /// The MAC address from which the DHCP lease was received, and to which renewal requests are sent.
     server_mac: [u8; 6],
     renew_at: Mono,
     rebind_at: Mono,
@@ -81,11 +81,11 @@ enum State {
         server: Ipv4Addr,
     },
     Bound(Lease),
-    /// The client is asking the server that granted the lease to extend it.
+    /// The DHCP client is renewing: it asks the server that granted the lease to extend it.
     Renewing(Lease),
     /// The DHCP client is rebinding: it broadcasts requests so that any server can extend the lease.
     Rebinding(Lease),
-    /// The client has released its lease and sends nothing more.
+    /// The DHCP client has released its lease and sends nothing more.
     Released,
 }
 
@@ -112,7 +112,7 @@ impl Client {
         Self { mac, state, transaction: 0, began: now, seconds: 0, attempts: 0, due: now, frames }
     }
 
-    /// Returns the lease that the interface may currently use.
+    /// Returns the DHCP lease that the interface may currently use.
     pub fn lease(&self) -> Option<&Lease> {
         match &self.state {
             State::Bound(lease) | State::Renewing(lease) | State::Rebinding(lease) => Some(lease),
@@ -120,12 +120,12 @@ impl Client {
         }
     }
 
-    /// Returns the next Ethernet frame to send.
+    /// Returns the next Ethernet frame that the DHCP client wants to send.
     pub fn poll_frame(&mut self) -> Option<Vec<u8>> {
         self.frames.pop_front()
     }
 
-    /// Returns when `handle_timeout` must be called next.
+    /// Returns when the DHCP client's `handle_timeout` must be called next.
     pub fn poll_timeout(&self) -> Mono {
         self.due
     }
@@ -157,14 +157,14 @@ impl Client {
         }
     }
 
-    /// Handles a frame that could not be sent because the link was down, by retransmitting soon.
+    /// Schedules an early retransmit of a DHCP message that could not be sent because the link was down.
     pub fn handle_unsent(&mut self, now: Mono) {
         if self.attempts > 0 {
             self.due = self.due.min(now + UNSENT_PAUSE);
         }
     }
 
-    /// Handles a received Ethernet frame. A rejected frame leaves the state unchanged.
+    /// Passes a received Ethernet frame to the DHCP client. A rejected frame leaves the client's state unchanged.
     pub fn handle_frame(&mut self, now: Mono, frame: &[u8], rng: &mut Rng) -> Result<(), Reject> {
         let (from, bytes) = frame::unwrap(frame).ok_or(Reject::Frame)?;
         let answer = ServerMessage::decode(bytes)?;
@@ -205,7 +205,7 @@ impl Client {
         Ok(())
     }
 
-    /// Handles an address conflict by declining the address and restarting discovery after a delay.
+    /// Declines the leased address because another host uses it, and restarts DHCP discovery after a delay.
     pub fn handle_conflict(&mut self, address: Ipv4Addr, now: Mono, rng: &mut Rng) {
         let Some(lease) = self.lease().copied().filter(|lease| lease.address.addr() == address) else { return };
         self.begin(now);
@@ -226,7 +226,7 @@ impl Client {
         }
     }
 
-    /// Releases the lease, and queues a DHCPRELEASE as the last frame.
+    /// Releases the DHCP lease, and queues a DHCPRELEASE as the last frame to send.
     pub fn handle_release(&mut self, now: Mono, rng: &mut Rng) {
         if let Some(lease) = self.lease().copied() {
             self.transaction = new_transaction(rng);
@@ -242,7 +242,7 @@ impl Client {
         self.due = now + LEASE_MAX;
     }
 
-    /// Resets the client to the start of discovery, as if it had never had a lease.
+    /// Resets the DHCP client to the start of discovery, as if it had never had a lease.
     fn begin(&mut self, now: Mono) {
         (self.state, self.began, self.attempts, self.due) = (State::Selecting, now, 0, now);
     }
@@ -310,7 +310,8 @@ fn pause(attempts: u32, rng: &mut Rng) -> Duration {
     doubled - JITTER + Duration::from_millis(rng.below(jitter))
 }
 
-/// Returns the delay before a renewal request is retransmitted (RFC 2131 §4.4.5), limited by the time until `end`.
+/// Returns the delay before a request to renew a DHCP lease is retransmitted (RFC 2131 §4.4.5), limited by the time
+/// until `end`.
 fn renewal_retry_delay(now: Mono, end: Mono) -> Duration {
     let rest = end.saturating_since(now);
     (rest / 2).max(RENEWAL_PAUSE_MIN).min(rest.max(JITTER))

@@ -9,7 +9,7 @@ use serde::Serialize;
 pub enum Verdict {
     Fail,
     Warn,
-    /// The check could not be run.
+    /// The `doctor` check could not be run.
     Skip,
     Pass,
 }
@@ -19,18 +19,19 @@ pub enum Verdict {
 pub struct Check {
     pub id: &'static str,
     pub status: Verdict,
-    /// The condition that the check verifies.
+    /// A description of what the `doctor` check verifies.
     pub summary: &'static str,
-    /// Why the check did not pass.
+    /// Why the `doctor` check did not pass.
     pub cause: Option<String>,
-    /// The command that fixes the problem, or a sentence that says what to check (`Finding::fix`).
+    /// The command that fixes the problem that a `doctor` check found, or a sentence that says what to look at
+    /// (`Finding::fix`).
     pub fix: Option<String>,
 }
 
 use Verdict::{Fail, Pass, Warn};
 
-/// The checks of a running agent, starting with those that matter most when traffic does not flow. Each entry has the
-/// check's ID, its verdict if it does not pass, and the condition that it verifies.
+/// The `doctor` checks of a running agent, starting with those that matter most when traffic does not flow. Each entry
+/// has the check's ID, its verdict if it does not pass, and a description of what it verifies.
 pub const OF_AGENT: &[(&str, Verdict, &str)] = &[
     ("path.api", Fail, "every peer responds"),
     ("path.tunnel", Fail, "the IP tunnel reaches its peers"),
@@ -99,12 +100,13 @@ impl Check {
         Self { id, status: Pass, summary, cause: None, fix: None }
     }
 
-    /// Returns the result of a check that could not be run, with the reason.
+    /// Returns the result of a `doctor` check that could not be run, with the reason.
     pub fn skipped(id: &'static str, why: impl Into<String>) -> Self {
         Self { status: Verdict::Skip, cause: Some(why.into()), ..Self::passed(id) }
     }
 
-    /// Replaces the verdict of this result, which otherwise is the default verdict for a failure of its check.
+    /// Overrides the verdict of a `doctor` check's result. Without an override, a check that did not pass gets its
+    /// default verdict.
     pub fn as_bad_as(self, status: Verdict) -> Self {
         Self { status, ..self }
     }
@@ -117,7 +119,8 @@ impl From<Finding> for Check {
     }
 }
 
-/// Adds a passing result for each agent check that is not in `found`, and sorts the results worst first.
+/// Adds a passing result for each `doctor` check of a running agent that has no result in `found`, and sorts the
+/// results worst first.
 pub fn examined(mut found: Vec<Check>) -> Vec<Check> {
     let holds = |id: &str| !found.iter().any(|check| check.id == id);
     let passed: Vec<Check> = OF_AGENT.iter().filter(|(id, ..)| holds(id)).map(|(id, ..)| Check::passed(id)).collect();

@@ -1,4 +1,4 @@
-//! Parses CIDR input, with the errors of api.md §6.
+//! Parses CIDRs that users enter, and rejects invalid ones with the error messages that api.md §6 specifies.
 
 use super::text::clip;
 use ipnet::IpNet;

@@ -96,18 +96,18 @@ impl Secret {
     pub fn from_input(text: &str) -> Self {
         Self(Zeroizing::new(text.to_owned()))
     }
-    /// Returns the secret in plain text, so that it can be shown to the user once.
+    /// Returns the client secret in plain text, so that it can be shown to the user once.
     pub fn reveal(&self) -> &str {
         &self.0
     }
-    /// Returns the SHA-256 of the secret. Only this digest is stored and replicated.
+    /// Returns the SHA-256 of the client secret. Only this digest is stored and replicated.
     pub fn digest(&self) -> [u8; 32] {
         Sha256::digest(self.0.as_bytes()).into()
     }
     pub fn digest_hex(&self) -> String {
         hex(&self.digest())
     }
-    /// Compares the secret with a stored digest in constant time.
+    /// Compares the client secret with a stored SHA-256 digest in constant time.
     pub fn matches(&self, digest: &[u8; 32]) -> bool {
         self.digest().ct_eq(digest).into()
     }

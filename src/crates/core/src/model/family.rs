@@ -43,8 +43,9 @@ pub fn alias_network(family: Family) -> IpNet {
     }
 }
 
-/// Returns the upper half of the alias network. A target peer gives an IP tunnel packet a source address from this half
-/// if the packet must continue through one of that peer's own services.
+/// Returns the upper half of the reserved network from which a target peer gives alias addresses to the clients of the
+/// IP tunnel. The target peer gives a packet a source address from this half if the packet must continue through one of
+/// that peer's own services.
 pub fn onward_network(family: Family) -> IpNet {
     match family {
         Family::V4 => IpNet::new_assert(IpAddr::from([251, 97, 128, 0]), 17),

@@ -10,12 +10,12 @@ use std::{
 
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 pub struct Finding {
-    /// A stable, machine-readable ID, such as `rule.before` or `setting.read_only` (operations.md §4).
+    /// The stable, machine-readable ID of a finding, such as `rule.before` or `setting.read_only` (operations.md §4).
     pub id: &'static str,
-    /// One line that says what is wrong, which program is responsible, and what the effect is.
+    /// The cause of a finding: one line that says what is wrong, which program is responsible, and what the effect is.
     pub cause: String,
-    /// A command that is known to fix the cause, or else a full sentence that says what to check or do. A sentence
-    /// starts with a capital letter, and a command never does.
+    /// A command that is known to fix the cause of a finding, or else a full sentence that says what to check or do. A
+    /// sentence starts with a capital letter, and a command never does.
     pub fix: String,
 }
 

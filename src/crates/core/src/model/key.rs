@@ -96,8 +96,8 @@ impl PublicKey {
     pub fn as_bytes(&self) -> &[u8; 32] {
         &self.0
     }
-    /// Verifies a signature strictly: S must be canonical, and neither R nor the key may have small order (RFC 8032
-    /// with the checks of cluster.md §1).
+    /// Verifies an Ed25519 signature `(R, S)` strictly: S must be canonical, and neither R nor the key may have small
+    /// order (RFC 8032 with the checks of cluster.md §1).
     pub fn verify(&self, message: &[u8], signature: &Signature) -> bool {
         #[cfg(feature = "simulation")]
         stub::count();
@@ -162,7 +162,7 @@ impl SigningKey {
         }
         Signature(self.inner.sign(message).to_bytes())
     }
-    /// Returns the key in PKCS#8 DER, the form that TLS and JWT libraries accept.
+    /// Returns the Ed25519 private key in PKCS#8 DER, the form that TLS and JWT libraries accept.
     pub fn to_pkcs8_der(&self) -> Zeroizing<Vec<u8>> {
         // RFC 8410 §7: version 0, algorithm 1.3.101.112, an OCTET STRING within an OCTET STRING.
         const PREFIX: [u8; 16] =

@@ -55,7 +55,8 @@ pub use way::Way;
 /// The version of this build, with its leading `v` (spec README: `vMAJOR.MINOR.PATCH`).
 pub const VERSION: &str = concat!("v", env!("CARGO_PKG_VERSION"));
 
-/// Whether this build has the stub signatures of the simulator. The `arctic` program refuses to be built with them.
+/// Whether this build includes the simulator's fast, insecure stand-ins for Ed25519 signatures. The `arctic` program
+/// refuses to be built with them.
 pub const HAS_STUB_SIGNATURES: bool = cfg!(feature = "simulation");
 
 /// Locks a mutex and ignores poisoning. No holder of these locks leaves its data half updated, so the data is still

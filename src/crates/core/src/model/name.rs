@@ -37,8 +37,8 @@ pub fn check_service_name(name: &str) -> Result<(), NameError> {
     check_peer_name(name)
 }
 
-/// Returns the normalized form in which names are compared. It ignores case, and whether a letter such as ü is one code
-/// point or two, as macOS writes it. Names are stored and shown as they were given.
+/// Returns the normalized form in which the names of peers and services are compared. It ignores case, and whether a
+/// letter such as ü is one code point or two, as macOS writes it. Names are stored and shown as they were given.
 pub fn name_key(name: &str) -> String {
     name.to_lowercase().nfc().collect()
 }

@@ -4,7 +4,7 @@ use super::text::{json_words, settings};
 use serde::{Deserialize, Serialize};
 
 json_words! {
-    /// Who may call a peer's management API, as opposed to the routes that agents use among themselves
+    /// Who may call a peer's management API, as opposed to the API endpoints that agents use among themselves
     /// (cluster.md §10).
     #[derive(Default)]
     pub enum ApiAccess {

@@ -70,8 +70,8 @@ pub struct ServiceBody {
     pub name: String,
     pub source_peer_id: PeerId,
     pub target_peer_id: PeerId,
-    /// The fallback target peers, in order of preference. While the primary target peer does not respond, the first
-    /// fallback that responds is used.
+    /// The service's fallback target peers, in order of preference. While the primary target peer does not respond, the
+    /// first fallback that responds is used.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub fallback_peer_ids: Vec<PeerId>,
     #[serde(flatten, with = "super::compat::recorded_transport")]
@@ -124,7 +124,7 @@ impl ServiceBody {
         self.source_peer_id == peer || self.targets().any(|target| target == peer)
     }
 
-    /// Makes `target` the service's primary target peer, and the others its fallbacks.
+    /// Makes `target` the service's primary target peer, and makes the service's other target peers its fallbacks.
     pub fn lead_to(&mut self, target: PeerId) {
         let others = self.targets().filter(|peer| *peer != target).collect();
         (self.target_peer_id, self.fallback_peer_ids) = (target, others);
@@ -138,8 +138,8 @@ impl ServiceBody {
         Some(self)
     }
 
-    /// Returns the effective bandwidth limit in Mbit/s, which is 0 (unlimited) unless traffic to the target peer is
-    /// shaped.
+    /// Returns the service's effective bandwidth limit in Mbit/s. It is 0 (unlimited) unless the QoS setting of the
+    /// target peer applies limits to traffic with that peer.
     pub fn limit_towards(&self, is_shaped: bool) -> u32 {
         if is_shaped { self.bandwidth_limit_mbps } else { 0 }
     }

@@ -45,7 +45,8 @@ macro_rules! words {
         $crate::model::words! { $(#[$enum])* $vis enum $name { $($(#[$of])* $variant $(= $code)?, $text;)* } }
 
         impl $name {
-            /// Returns the machine-readable label, which is used in metrics and as a code in API responses.
+            /// Returns the machine-readable label of this enum variant, which is used in metrics and as a code in API
+            /// responses.
             pub fn label(self) -> &'static str {
                 match self { $(Self::$variant => $label,)* }
             }
@@ -74,7 +75,8 @@ macro_rules! words {
     };
 }
 
-/// Defines an enum like `words!`, whose texts are also its JSON values.
+/// Defines an enum whose variants each have a text, as the macro `words!` does, and also uses those texts as the enum's
+/// JSON values.
 #[doc(hidden)]
 #[macro_export]
 macro_rules! json_words {

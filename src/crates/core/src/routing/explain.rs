@@ -18,14 +18,15 @@ words! {
 
 words! {
     /// The criterion by which one route takes precedence over another route that matches the same packet. The texts
-    /// describe the winning route, and cite the numbered rules of dataplane.md §6.
+    /// describe the winning route, and cite the numbered precedence rules of dataplane.md §6.
     pub enum Criterion {
-        Interface, "it belongs to the interface on which the packet arrives (rule 1)";
-        Cidrs, "a route with both CIDRs beats one with only a source, which beats one with only a destination (rule 2)";
-        SourceLength, "its source prefix is longer (rule 3)";
-        DestLength, "its destination prefix is longer (rule 4)";
-        Priority, "its priority is higher (rule 5)";
-        Ids, "the routes are otherwise equal, and its ids sort first (rule 6)";
+        Interface, "it belongs to the interface on which the packet arrives (route precedence rule 1)";
+        Cidrs, "a route with both CIDRs beats one with only a source, which beats one with only a destination \
+             (route precedence rule 2)";
+        SourceLength, "its source prefix is longer (route precedence rule 3)";
+        DestLength, "its destination prefix is longer (route precedence rule 4)";
+        Priority, "its priority is higher (route precedence rule 5)";
+        Ids, "the routes are otherwise equal, and its service id and route id sort first (route precedence rule 6)";
     }
 }
 

@@ -31,17 +31,18 @@ pub struct PeerPath {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ForwardedService {
     pub source: PeerId,
-    /// The target peer that is currently in use.
+    /// The target peer that the service currently uses for new flows.
     pub target: PeerId,
     /// The service's target peers that are not currently selected. Flows that are already open to them continue.
     pub other_targets: Vec<PeerId>,
     pub transport: Transport,
     pub transparent: bool,
-    /// The bandwidth limit in Mbit/s for each direction, or 0 for unlimited.
+    /// The service's bandwidth limit in Mbit/s for each direction, or 0 for unlimited.
     pub limit_mbps: u32,
-    /// The service's fwmark number within the mask, in the range of `MarkMask::services`. It is set only on the source peer.
+    /// The number that identifies the service within Arctic's fwmark bits, in the range of `MarkMask::services`. It is
+    /// set only on the source peer.
     pub mark: Option<u32>,
-    /// The source and destination CIDR of each route.
+    /// The source and destination CIDR of each of the service's routes.
     pub routes: Vec<(Option<IpNet>, Option<IpNet>)>,
     /// Whether the service has an interface but no routes, so that it carries all traffic that arrives on the
     /// interface.
@@ -63,8 +64,8 @@ pub struct Forwarding {
     pub services: BTreeMap<ServiceId, ForwardedService>,
     /// Whether the IP tunnel is enabled to carry non-TCP traffic.
     pub ip_tunnel: bool,
-    /// The host's local networks that a wider route covers. Only a route for such a network, or for a part of it,
-    /// captures its traffic.
+    /// The host's local networks that lie inside the shorter prefix of a route. That route does not capture their
+    /// traffic; only a route for such a network itself, or for a part of it, does.
     pub own_networks: BTreeSet<IpNet>,
     /// The target peers that this agent, as a source peer, currently cannot reach.
     pub unreachable: BTreeSet<PeerId>,
@@ -126,8 +127,8 @@ impl Forwarding {
         self.routes.get(at)
     }
 
-    /// Returns the most preferred route that is bound to a service interface, for a packet that arrived on such an
-    /// interface when it is not known which one.
+    /// Returns the most preferred matching route among those bound to a service interface, for a packet that arrived on
+    /// an unidentified service interface.
     pub fn select_of_interfaces(&self, source: IpAddr, dest: IpAddr) -> Option<&CompiledRoute> {
         let at = self.index.first(source.to_canonical(), dest.to_canonical(), Entered::Unknown, 0)?;
         self.routes.get(at)
@@ -211,7 +212,8 @@ impl Forwarding {
     }
 }
 
-/// Returns a key that orders routes of different services by specificity (dataplane.md §6, rules 2 to 4).
+/// Returns a sort key that orders routes of different services by specificity: by which CIDRs they have, then by source
+/// prefix length, then by destination prefix length (dataplane.md §6).
 fn specificity((source, dest): &(Option<IpNet>, Option<IpNet>)) -> impl Ord + use<> {
     let length = |net: &Option<IpNet>| net.map(|n| n.prefix_len());
     (source.is_some() && dest.is_some(), source.is_some(), length(source), length(dest))

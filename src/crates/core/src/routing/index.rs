@@ -13,8 +13,9 @@ pub(super) struct RouteIndex(Vec<Tier>);
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Tier {
     kind: Kind,
-    /// Maps each combination of networks and interface to the list position of its most preferred route. An
-    /// interface-bound route is also entered without its interface, for lookups that accept any interface.
+    /// Maps each combination of source network, destination network and interface to the position of its most preferred
+    /// route in the route list. An interface-bound route is also entered without its interface, for lookups that accept
+    /// any interface.
     places: BTreeMap<RouteKey, usize>,
 }
 
@@ -62,8 +63,8 @@ impl RouteIndex {
         Self(tiers)
     }
 
-    /// Returns the position of the first route that matches a packet. A route without an interface must have a
-    /// destination prefix of at least `dest_min` bits.
+    /// Returns the position in the route list of the first route that matches a packet. A route without an interface
+    /// must have a destination prefix of at least `dest_min` bits.
     pub fn first(&self, source: IpAddr, dest: IpAddr, entered: Entered<'_>, dest_min: u8) -> Option<usize> {
         self.0.iter().find_map(|tier| {
             if !tier.kind.of_interface && tier.kind.dest.unwrap_or(0) < dest_min {

@@ -36,14 +36,14 @@ impl Onward {
         }
     }
 
-    /// Returns whether any route that is available for chaining covers the whole network `dest`. This is cheap enough
-    /// to call for each packet.
+    /// Returns whether the whole network `dest` is covered by a route through which this peer can forward traffic from
+    /// other peers. This is cheap enough to call for each packet.
     pub fn covers(&self, dest: IpNet) -> bool {
         self.longest_match(dest).is_some()
     }
 
-    /// Returns whether this peer forwards traffic for `dest` through one of its own services. `arrived_by` is the
-    /// destination prefix length of the route that brought the traffic here.
+    /// Returns whether this peer forwards another peer's traffic for `dest` through one of its own services.
+    /// `arrived_by` is the destination prefix length of the route that brought the traffic to this peer.
     pub fn passes(&self, dest: IpNet, arrived_by: u8) -> bool {
         self.longest_match(dest).is_some_and(|(length, loops)| length > arrived_by || length == arrived_by && !loops)
     }
@@ -122,8 +122,8 @@ impl Bypass {
         )
     }
 
-    /// Returns advice on how to make the target peer forward this traffic, for the case that the destination network is
-    /// not at that peer's own site.
+    /// Returns advice on how to make a target peer forward incoming traffic through its own route instead of plain
+    /// routing, for the case that the destination network is not at that peer's own site.
     pub fn advice(&self, exit: &str) -> String {
         let Self { network, incoming, outgoing, cause, .. } = self;
         let action = match cause {

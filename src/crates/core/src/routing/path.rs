@@ -35,7 +35,7 @@ pub enum PathState {
     Down,
 }
 
-/// Derives the state of one path from the responses to periodic probes.
+/// Decides whether the path to one target peer is up, down or recovering, from the responses to periodic probes.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PathMonitor {
     state: PathState,
@@ -69,13 +69,14 @@ impl PathMonitor {
         }
     }
 
-    /// Restarts the timeout after this agent was paused. It sent no probes during the pause, so the missing responses
-    /// say nothing about the path.
+    /// Restarts the timeout of the path to a target peer after this agent's process was paused. The agent sent no
+    /// probes during the pause, so the missing responses say nothing about the path.
     pub fn handle_pause(&mut self, now: Mono) {
         self.last_response_at = now;
     }
 
-    /// Returns when the state changes next, either because the path times out or because it has recovered.
+    /// Returns when the state of the path to a target peer changes next, either because the path times out or because
+    /// it has recovered.
     pub fn poll_timeout(&self) -> Option<Mono> {
         let silent = self.last_response_at + self.patience();
         match self.state {

@@ -15,7 +15,8 @@ pub struct AppliedRequest {
     pub service: ServiceId,
     /// The minimum version of the service that must be applied, or `None` to wait for the removal of the service.
     pub version: Option<u64>,
-    /// The longest wait in milliseconds. The response is sent earlier if the service has been applied.
+    /// The longest time, in milliseconds, to wait for the service to be applied. The response is sent as soon as the
+    /// service has been applied.
     pub wait_ms: u64,
 }
 

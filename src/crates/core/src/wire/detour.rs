@@ -19,8 +19,8 @@ pub const DATAGRAMS_PATH: &str = "/v1/gossip/datagrams";
 pub const HEADER_CALL_BACK: &str = "x-arctic-call-back";
 /// A header in a relay request that marks the connection as a request between agents instead of a client's flow.
 pub const HEADER_FOR_CALL: &str = "x-arctic-for-call";
-/// The marker byte that is sent right after the HTTP upgrade of a connection. Its sender then waits for the other end
-/// to send data first.
+/// The marker byte that is sent right after an HTTP connection between two agents has been upgraded to a raw
+/// connection. Its sender then waits for the other end to send data first.
 pub const READY: u8 = b'\n';
 
 const MESSAGE_MAX_BYTES: usize = 1024;

@@ -21,14 +21,17 @@ use std::{fmt, sync::Arc};
 
 /// The maximum size of a gossip request or response (api.md, limits).
 pub const MESSAGE_MAX_BYTES: usize = 4 * 1024 * 1024;
-/// The maximum number of record ranges in one request of a gossip comparison.
+/// The maximum number of record ranges (subsets of a registry, selected by hash prefix) in one gossip request that
+/// compares a registry between two peers.
 pub const ASKED_MAX_PARTS: usize = 1024;
-/// The maximum number of record ranges that one gossip comparison request describes by their digests. Each may expand
-/// into sixteen ranges in the response.
+/// The maximum number of record ranges (subsets of a registry, selected by hash prefix) that one gossip comparison
+/// request describes by their digests. Each may expand into sixteen ranges in the response.
 pub const ASKED_MAX_BRANCHES: usize = 64;
-/// The maximum number of record ranges in one response of a gossip comparison. The largest range takes 0.4 KiB of JSON.
+/// The maximum number of record ranges (subsets of a registry, selected by hash prefix) in one response of a gossip
+/// comparison. The largest range takes 0.4 KiB of JSON.
 pub const ANSWER_MAX_PARTS: usize = 4096;
-/// Records are added to a gossip message until they reach this size, so the last record may exceed it.
+/// The size in bytes up to which records are added to a gossip message. The last record may take the message beyond
+/// this size.
 pub const RECORDS_MAX_BYTES: usize = 1024 * 1024;
 /// The maximum number of records in one gossip message.
 pub const RECORDS_MAX_COUNT: usize = 4096;
@@ -36,7 +39,7 @@ pub const RECORDS_MAX_COUNT: usize = 4096;
 pub const ENVELOPE_MAX_BYTES: usize = 1024;
 /// The highest version that a record may have.
 pub const VERSION_MAX: u64 = MAX_SAFE_INTEGER;
-/// The maximum number of times that a pushed record is forwarded.
+/// The maximum number of times that a record in a gossip push is forwarded from peer to peer.
 pub const PUSH_HOPS_MAX: u8 = 12;
 const TEXT_MAX_BYTES: usize = 64;
 
@@ -61,7 +64,7 @@ pub enum GossipError {
 pub struct Malformed(pub &'static str);
 
 words! {
-    /// The three kinds of gossip exchange.
+    /// The three kinds of gossip exchange: a heartbeat, a comparison of a registry, and a push of new records.
     pub enum Op {
         Heartbeat, "heartbeat";
         Reconcile, "reconcile";
@@ -70,7 +73,7 @@ words! {
 }
 
 impl Op {
-    /// Returns the HTTP path to which this kind of request is posted.
+    /// Returns the HTTP path to which this kind of gossip request is posted.
     pub fn path(self) -> &'static str {
         match self {
             Op::Heartbeat => "/v1/gossip/heartbeat",
@@ -187,13 +190,13 @@ impl Digests {
 /// The information that an agent reports about itself in a heartbeat.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Facts {
-    /// A random ID that is chosen at each start. Together with `starts`, it distinguishes two running agents with the
-    /// same identity (cluster.md §7).
+    /// The sender's instance ID, which is chosen at random at each start. Together with the start counter `starts`, it
+    /// distinguishes two running agents with the same identity (cluster.md §7).
     pub instance: String,
     pub starts: u64,
-    /// The sender's wall-clock time. It is never used to order records or messages.
+    /// The wall-clock time of the heartbeat's sender. It is never used to order records or messages.
     pub time: UnixTime,
-    /// The sender's software version.
+    /// The software version of the heartbeat's sender.
     pub version: String,
     pub endpoints: Vec<Endpoint>,
     /// The state of the sender's license, which is omitted while it is `valid`.
@@ -207,7 +210,8 @@ pub struct Heartbeat {
     #[serde(flatten)]
     pub facts: Facts,
     pub digests: Digests,
-    /// Liveness updates about other peers. They are sent only in clusters that are too large for all-to-all heartbeats.
+    /// The heartbeat's reports of how long ago other peers were alive. They are sent only in clusters that are too
+    /// large for all-to-all heartbeats.
     #[serde(default, skip_serializing_if = "Lives::is_empty")]
     pub lives: Lives,
     /// Whether this is the sender's last heartbeat before it shuts down.
@@ -240,14 +244,14 @@ impl Content for Heartbeat {
     }
 }
 
-/// A request in a gossip comparison of one registry. It lists the record ranges that may differ between the two peers,
-/// and carries records that the receiver lacks.
+/// A gossip request that compares one registry between two peers. It lists the record ranges (subsets selected by hash
+/// prefix) that may differ, and carries records that the receiver lacks.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReconcileRequest {
     pub registry: Registry,
     pub salt: Salt,
-    /// The record ranges to compare, which are sorted and do not overlap. The variant `Open` is not allowed in a
-    /// request.
+    /// The record ranges (subsets of a registry, selected by hash prefix) that a gossip request compares. They are
+    /// sorted and do not overlap. The variant `Open`, which marks a range as unfinished, is not allowed in a request.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub parts: Vec<Part>,
     #[serde(default, skip_serializing_if = "Records::is_empty")]
@@ -274,15 +278,16 @@ impl Content for ReconcileRequest {
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReconcileReply {
-    /// The response in a gossip comparison. It lists the subranges of records that differ, the records that the
-    /// responder lacks, and the ranges that did not fit into this response.
+    /// The response to a gossip request that compares a registry. It lists the record ranges (subsets selected by hash
+    /// prefix) that differ, the records that the responder lacks, and the ranges that did not fit into this response.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub parts: Vec<Part>,
-    /// The records in the requested ranges that the requesting peer lacks or has in an older version.
+    /// The records, in the compared parts of the registry, that the peer which sent the gossip request lacks or has in
+    /// an older version.
     #[serde(default, skip_serializing_if = "Records::is_empty")]
     pub records: Records,
-    /// The responder's digest of the whole registry. It is present only if the response covers every requested range
-    /// completely.
+    /// The responder's digest of the whole registry in a gossip comparison. It is present only if the response
+    /// completely covers every part of the registry that was requested.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub digest: Option<Digest>,
 }
@@ -302,11 +307,11 @@ pub struct PushRequest {
     #[serde(default)]
     pub instance: String,
     pub records: Records,
-    /// How many more times the pushed records may be forwarded. Unless this is 0, the receiver forwards those that were
-    /// new to it, with the count reduced by one. Values above [`PUSH_HOPS_MAX`] are clamped.
+    /// How many more times the records in this gossip push may be forwarded. Unless this is 0, the receiver forwards
+    /// those that were new to it, with the count reduced by one. Values above [`PUSH_HOPS_MAX`] are clamped.
     #[serde(default)]
     pub hops: u8,
-    /// The sender's registry digests, which include the pushed records.
+    /// The registry digests of the sender of a gossip push, which already include the pushed records.
     pub digests: Digests,
 }
 
@@ -323,9 +328,9 @@ impl Content for PushRequest {
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PushReply {
-    /// The number of pushed records that were rejected.
+    /// The number of records in a gossip push that the receiver rejected.
     pub dropped: u32,
-    /// The responder's registry digests after this push.
+    /// The registry digests of the receiver of a gossip push, after it has merged the pushed records.
     pub digests: Digests,
 }
 
@@ -339,7 +344,8 @@ pub struct Records {
 }
 
 impl Records {
-    /// Wraps records that are shared with the index, without copying them.
+    /// Wraps records for a gossip message without copying them, because they are shared with the in-memory index of
+    /// records.
     pub fn shared(list: Vec<Arc<Record>>) -> Self {
         Self { list, ..Self::default() }
     }
@@ -382,18 +388,19 @@ impl<'de> Deserialize<'de> for Records {
 
 /// The body of a gossip request or response.
 pub trait Content: Serialize + DeserializeOwned {
-    /// Checks the limits on list lengths and field values that deserialization does not enforce.
+    /// Checks a gossip message against the limits on list lengths and field values that deserialization does not
+    /// enforce.
     fn check(&self) -> Result<(), Malformed> {
         Ok(())
     }
 
-    /// Returns the sender's instance ID, if the message has one.
+    /// Returns the sender's instance ID, if the gossip message has one.
     fn instance(&self) -> Option<&str> {
         None
     }
 }
 
-/// A request or a response of one of the three gossip exchanges.
+/// A gossip request or response: a heartbeat, a comparison of a registry, or a push of new records.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 #[serde(untagged)]
 #[expect(
@@ -417,7 +424,7 @@ impl<Reconcile: Content, Push: Content> Exchange<Reconcile, Push> {
             Self::Push(_) => Op::Push,
         }
     }
-    /// Encodes the message as the body of an HTTP request or response.
+    /// Encodes the gossip message as the body of an HTTP request or response.
     pub fn encode(&self) -> Vec<u8> {
         serde_json::to_vec(self).expect("messages have string keys and no fallible parts")
     }

@@ -19,15 +19,16 @@ use std::{fmt, num::NonZeroU16, str::FromStr};
 pub const PROTOCOL: u32 = 1;
 /// The maximum size of a handshake request or response body (api.md §2).
 pub const BODY_MAX_BYTES: usize = 64 * 1024;
-/// The maximum size of step 1 of the handshake, which also roughly bounds the memory that an unauthenticated caller can
-/// make the responder use (simulation.md H6).
+/// The maximum size of the first handshake request, which also roughly bounds the memory that an unauthenticated caller
+/// can make the responder use.
 pub const INIT_MAX_BYTES: usize = 4 * 1024;
-/// The maximum size of an encrypted handshake part. Its base64 form and the other fields fit into [`BODY_MAX_BYTES`].
+/// The maximum size of the encrypted part of a handshake message. Its base64 form and the other fields fit into
+/// [`BODY_MAX_BYTES`].
 pub const SEALED_MAX_BYTES: usize = 47 * 1024;
-/// The maximum total text length of one list of endpoints.
+/// The maximum total text length of one list of endpoints in a handshake message.
 pub const ENDPOINTS_TEXT_MAX_BYTES: usize = 768;
-/// The maximum number of peers listed in an encrypted handshake part. Their IDs fill about three quarters of its size
-/// limit.
+/// The maximum number of peers listed in the encrypted part of a handshake message. Their IDs fill about three quarters
+/// of its size limit.
 pub const MEMBERS_MAX: usize = 1024;
 const VERSION_MAX_BYTES: usize = 32;
 
@@ -52,8 +53,8 @@ pub trait Message: DeserializeOwned {
     /// The maximum size of the encoded message, in bytes.
     const MAX_BYTES: usize = BODY_MAX_BYTES;
 
-    /// Checks the limits on list lengths and field values that deserialization does not enforce. The total size is
-    /// checked separately.
+    /// Checks a message between agents against the limits on list lengths and field values that deserialization does
+    /// not enforce. The total size is checked separately.
     fn check(&self) -> Result<(), MessageError> {
         Ok(())
     }
@@ -63,7 +64,7 @@ pub(super) fn bound(holds: bool, field: &'static str) -> Result<(), MessageError
     if holds { Ok(()) } else { Err(MessageError::FieldTooLarge(field)) }
 }
 
-/// Parses a message from JSON. The size is checked before anything is parsed.
+/// Parses a message from another agent as JSON. The size is checked before anything is parsed.
 pub fn decode<M: Message>(bytes: &[u8]) -> Result<M, MessageError> {
     if bytes.len() > M::MAX_BYTES {
         return Err(MessageError::TooLarge { bytes: bytes.len(), limit: M::MAX_BYTES });
@@ -74,8 +75,8 @@ pub fn decode<M: Message>(bytes: &[u8]) -> Result<M, MessageError> {
 }
 
 base64_bytes!(
-    /// A challenge of 32 random bytes, which the other agent must include in what it signs so that its signature cannot
-    /// be replayed.
+    /// A handshake challenge of 32 random bytes, which the other agent must include in what it signs so that its
+    /// signature cannot be replayed.
     Challenge, 32);
 base64_bytes!(
     /// The ID of an open handshake session at the responder.
@@ -155,13 +156,14 @@ pub struct Init {
     pub ephemeral: X25519Public,
     pub license_id: LicenseId,
     pub cluster_id: ClusterId,
-    /// The initiator's endpoints in order of preference. The list is empty if the initiator does not know them.
+    /// The endpoints of the handshake's initiator, in order of preference. The list is empty if the initiator does not
+    /// know them.
     pub endpoints: Vec<Endpoint>,
-    /// The endpoints at which the initiator believes the responder to be reachable, in order.
+    /// The endpoints at which the initiator of a handshake believes the responder to be reachable, in order.
     #[serde(default)]
     pub target_endpoints: Vec<Endpoint>,
-    /// The initiator's API port. If the initiator lists no endpoint, the callback goes to this port at its source
-    /// address.
+    /// The API port of the handshake's initiator. If the initiator lists no endpoint, the responder calls it back on
+    /// this port at its source address.
     #[serde(default = "default_api_port")]
     pub api_port: NonZeroU16,
 }
@@ -171,7 +173,7 @@ pub fn default_api_port() -> NonZeroU16 {
     const { NonZeroU16::new(DEFAULT_API_PORT).expect("8080 is not 0") }
 }
 
-/// The responder's first handshake message (step 1r), which is the response to [`Init`].
+/// The responder's first handshake message, which is the response to the initiator's first request, [`Init`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct InitResponse {
     pub session: SessionId,
@@ -193,7 +195,8 @@ pub struct Finish {
     pub sealed: Sealed,
 }
 
-/// Step 2r of the handshake, which is the response to [`Finish`]. It contains an encrypted [`ResponderPart`].
+/// The responder's final handshake message, which is the response to the initiator's second request, [`Finish`]. It
+/// contains an encrypted [`ResponderPart`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FinishResponse {
     pub sealed: Sealed,
@@ -202,12 +205,12 @@ pub struct FinishResponse {
 /// The encrypted part of the initiator's handshake message.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct InitiatorPart {
-    /// The initiator's license document. The license's signature is secret, so it is replaced by a proof of knowledge
-    /// unless the responder is known to be allowed to see it.
+    /// The license document of the handshake's initiator. The license's signature is secret, so it is replaced by a
+    /// proof that the initiator knows the signature, unless the responder is known to be allowed to see it.
     pub license: Value,
-    /// The peers that the sender trusts, including itself.
+    /// The peers that the sender of the handshake message trusts, including itself.
     pub members: Vec<PeerId>,
-    /// The sender's own `peer` record.
+    /// The `peer` record that describes the sender of the handshake message.
     pub record: Record,
 }
 
@@ -216,8 +219,8 @@ pub struct InitiatorPart {
 pub struct ResponderPart {
     #[serde(flatten)]
     pub common: InitiatorPart,
-    /// The responder's signed statement of the initiator's key and endpoints, which introduces the initiator to other
-    /// peers.
+    /// The voucher that the responder of a handshake signs for the initiator's key and endpoints, which introduces the
+    /// initiator to other peers.
     pub voucher: Voucher,
 }
 
@@ -323,14 +326,14 @@ fn transcript(domain: Domain, license_id: LicenseId, init: &Init, response: &Ini
         .field(response.ephemeral.as_bytes())
 }
 
-/// Returns the transcript that a responder signs to reject the handshake that `init` began. It covers all of step 1, so
-/// the rejection is valid for no other handshake.
+/// Returns the transcript that a responder signs to reject the handshake that the request `init` began. It covers that
+/// whole request, so the rejection is valid for no other handshake.
 pub fn refusal_transcript(init: &Init, error: &str) -> Transcript {
     Transcript::new(Domain::HandshakeRefusal).field(canonical_bytes(init)).field(error)
 }
 
 /// Returns the transcript that an agent signs to reject a gossip `request` because another agent also uses the identity
-/// of `refused` (cluster.md §7).
+/// of the peer `refused` (cluster.md §7).
 pub fn conflict_transcript(refused: PeerId, request: &[u8]) -> Transcript {
     Transcript::new(Domain::IdentityConflict).field(refused.to_string()).field(Sha256::digest(request))
 }

@@ -17,7 +17,8 @@ pub struct Redeem {
     /// The new host's public key. An invitation is valid for only one key.
     pub public_key: PublicKey,
     pub ephemeral: X25519Public,
-    /// The signature by `public_key` over [`request_transcript`]. Older releases neither send nor read it.
+    /// The new host's signature, by its `public_key`, over its request to redeem an invitation
+    /// ([`request_transcript`]). Older releases neither send nor read it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub signature: Option<Signature>,
 }

@@ -5,29 +5,31 @@ use super::gossip::Digest;
 use crate::model::{ClientId, PeerId, UnixTime};
 use serde::{Deserialize, Serialize};
 
-/// The HTTP path to which lock requests are posted.
+/// The HTTP path to which a peer posts its requests for the cluster lock.
 pub const PATH: &str = "/v1/gossip/lock";
 /// The maximum length, in characters, of the text that says why the cluster lock was taken.
 pub const PURPOSE_MAX_CHARS: usize = 200;
-/// The minimum, default and maximum lifetime of a lease without renewal, in seconds.
+/// The minimum, default and maximum lifetime of a lease on the cluster lock without renewal, in seconds.
 pub const TTL_MIN_S: u32 = 5;
 pub const TTL_DEFAULT_S: u32 = 60;
 pub const TTL_MAX_S: u32 = 600;
-/// The record IDs of the two `lock` records that a peer may own: one for its lease, and one for clearing a lease by
-/// force.
+/// The record IDs of the two cluster lock records that a peer may own: one for its lease, and one for clearing a lease
+/// by force.
 pub const LEASE_ID: &str = "lease";
 pub const CLEARING_ID: &str = "clearing";
 
-/// The public description of a lease on the cluster lock. Only the holder knows the token itself.
+/// The public description of a lease on the cluster lock. Only the holder knows the lease's secret token.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Lease {
     pub holder_peer: PeerId,
-    /// The client that holds the lock, or `None` for an operator who used the holding peer's recovery token.
+    /// The API client that holds the cluster lock, or `None` for an operator who used the holding peer's recovery
+    /// token.
     pub client_id: Option<ClientId>,
     pub purpose: String,
-    /// The SHA-256 of the lock token.
+    /// The SHA-256 of the secret token that proves who holds the cluster lock.
     pub token: Digest,
-    /// When the lease was acquired, by the holder's clock. It is used only to order competing leases.
+    /// When the lease on the cluster lock was acquired, by the holder's clock. It is used only to order competing
+    /// leases.
     pub acquired_at: UnixTime,
     pub ttl_s: u32,
 }
@@ -49,14 +51,14 @@ pub fn is_purpose(text: &str) -> bool {
     !text.trim().is_empty() && text.chars().count() <= PURPOSE_MAX_CHARS && !text.chars().any(char::is_control)
 }
 
-/// The body of a `lock` record.
+/// The body of a `lock` record, which publishes or forcibly releases a lease on the cluster lock.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(untagged)]
 pub enum LockBody {
-    /// An active lease, which is stored under [`LEASE_ID`].
+    /// An active lease on the cluster lock, which is stored under the record ID [`LEASE_ID`].
     Lease(Lease),
-    /// An operator has forcibly released the lease whose token has this digest. This record is stored under
-    /// [`CLEARING_ID`].
+    /// An operator has forcibly released the lease on the cluster lock whose token has this digest. This record is
+    /// stored under the ID [`CLEARING_ID`].
     Clearing { cleared: Digest },
 }
 

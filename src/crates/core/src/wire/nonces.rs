@@ -10,15 +10,15 @@ use crate::model::{Mono, PeerId, Rng, UnixTime};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 pub const NONCE_BYTES: usize = 16;
-/// The maximum number of nonces that are remembered for one peer.
+/// The maximum number of nonces of one peer's signed requests that are remembered to detect replays.
 pub const NONCES_PER_PEER_MAX: usize = 8192;
 
-/// Creates the nonce for one request.
+/// Creates the nonce that protects one peer-signed request against replay.
 pub fn mint_nonce(rng: &mut Rng) -> [u8; NONCE_BYTES] {
     rng.bytes()
 }
 
-/// Why a request was rejected as a possible replay.
+/// Why a peer-signed request was rejected as a possible replay.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum NonceRefusal {
     #[error("this signed request was seen before")]
@@ -29,7 +29,8 @@ pub enum NonceRefusal {
     TooMany,
 }
 
-/// The nonces of authenticated requests. The limit is per peer, so that no peer can evict the nonces of others.
+/// The cache of the nonces of authenticated requests from peers, which detects replays. Its size limit is per peer, so
+/// that no peer can evict the nonces of others.
 #[derive(Debug, Default)]
 pub struct NonceMemory {
     seen: BTreeMap<PeerId, Seen>,
@@ -38,9 +39,10 @@ pub struct NonceMemory {
 #[derive(Debug, Default)]
 struct Seen {
     nonces: BTreeSet<[u8; NONCE_BYTES]>,
-    /// The arrival time, signing time and nonce of each remembered request.
+    /// The arrival time, signing time and nonce of each peer-signed request that is remembered to detect replays.
     by_age: VecDeque<(Mono, UnixTime, [u8; NONCE_BYTES])>,
-    /// The latest arrival time and the latest signing time among the requests whose nonces were evicted early.
+    /// The latest arrival time and the latest signing time among the requests whose nonces were evicted early from the
+    /// full replay cache.
     forgotten: Option<(Mono, UnixTime)>,
 }
 
@@ -51,8 +53,8 @@ impl NonceMemory {
         self.take_signed(sender, nonce, UnixTime::MAX, now)
     }
 
-    /// Checks a nonce and remembers it in one step. The caller must have verified the signature, which covers
-    /// `signed_at`.
+    /// Rejects a peer-signed request whose nonce may have been seen before, and otherwise remembers the nonce. The
+    /// caller must have verified the signature, which covers `signed_at`.
     pub fn take_signed(
         &mut self,
         sender: PeerId,

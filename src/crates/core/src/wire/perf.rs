@@ -5,22 +5,23 @@ use super::handshake::{Message, MessageError, bound};
 use serde::{Deserialize, Serialize};
 
 pub const PERF_PATH: &str = "/v1/gossip/perf";
-/// The size of a block of test data. Each block starts with a [`Sent`] header.
+/// The size in bytes of a block of test data in a throughput measurement. Each block starts with a [`Sent`] header.
 pub const BLOCK_BYTES: usize = 64 << 10;
 pub const SECONDS_MAX: u32 = 8;
 pub const MBPS_MAX: u32 = 100_000;
 const CONGESTION_BYTES: usize = 16;
 const MESSAGE_MAX_BYTES: usize = 1024;
 
-/// The parameters of the measurement that runs on the connection after the HTTP upgrade.
+/// The parameters of a throughput measurement, which runs on the connection after the HTTP upgrade.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Perf {
-    /// Whether the agent that receives this request sends the test data. Otherwise it counts the bytes that arrive.
+    /// Whether the agent that receives the request for a throughput measurement sends the test data. Otherwise it
+    /// counts the bytes that arrive.
     pub sends: bool,
     /// Whether the sender of the test data uses BBR instead of its host's default congestion control. This applies only
     /// to a plain TCP connection, not to one over a transport.
     pub bbr: bool,
-    /// The duration of the measurement in seconds, after a warm-up of [`Perf::START_MS`].
+    /// The duration of the throughput measurement in seconds, after a warm-up of [`Perf::START_MS`].
     pub seconds: u32,
     pub max_mbps: u32,
 }
@@ -51,7 +52,8 @@ impl Message for Arrived {
     const MAX_BYTES: usize = MESSAGE_MAX_BYTES;
 }
 
-/// The sender's kernel statistics for the connection. They are empty if the connection is not kernel TCP.
+/// The sender's kernel TCP statistics for the connection of a throughput measurement. They are empty if the connection
+/// is not kernel TCP.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Sent {
     pub segments: u32,

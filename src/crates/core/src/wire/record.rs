@@ -66,7 +66,7 @@ pub struct RecordHead {
 }
 
 impl RecordHead {
-    /// Returns whether a record with this head supersedes the stored record, whose head is `held`.
+    /// Returns whether this version and content hash of a record supersede those of the stored copy, `held`.
     pub fn is_news(self, held: Option<RecordHead>) -> bool {
         held.is_none_or(|held| self > held)
     }
@@ -189,10 +189,10 @@ pub struct PeerBody {
     pub enforces_admission: bool,
 }
 
-/// The digest of a client secret, and the time at which the secret expires.
+/// The digest of a credential's client secret, and the time at which the secret expires.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SecretDigest {
-    /// The SHA-256 of the secret's text, in hexadecimal.
+    /// The SHA-256 of the client secret's text, in hexadecimal.
     pub sha256: String,
     pub not_after: Option<UnixTime>,
 }
@@ -232,12 +232,13 @@ pub enum RevocationReason {
     Revoked,
 }
 
-/// The body of a `readmission` record, whose ID is that of the readmitted peer.
+/// The body of a `readmission` record, which cancels the revocations of a peer. The record's ID is that peer's ID.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReadmissionBody {
     pub peer_id: PeerId,
     pub public_key: PublicKey,
-    /// The owner and the version of each revocation that this readmission cancels.
+    /// The owner and the version of each revocation record that this `readmission` record cancels, so that the removed
+    /// peer can join again.
     pub answers: Vec<AnsweredRevocation>,
     pub readmitted_at: UnixTime,
 }
@@ -255,8 +256,8 @@ pub struct ClusterBody {
     pub created_at: UnixTime,
     /// The credential that all peers of the cluster share (cluster.md §3).
     pub client_id: ClientId,
-    /// The cluster IDs that the record's owner has adopted since it created this cluster, as a result of merges, in
-    /// order.
+    /// The IDs of the other clusters that the owner of this `cluster` record has merged into since it created the
+    /// cluster, in order.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub aliases: Vec<ClusterId>,
 }
@@ -304,8 +305,8 @@ pub struct ApprovalBody {
 pub struct FloorBody {
     #[serde(default)]
     tombstones: u64,
-    /// The floor version as release 963e031 stores it. That release cannot read a `floor` record that lacks this field
-    /// or the next two, so later releases write 0 and empty strings.
+    /// The floor version as the old release 963e031 stores it. That release cannot read a `floor` record that lacks
+    /// `through`, `lineage` or `instance`, so later releases write 0 and empty strings.
     through: u64,
     lineage: String,
     instance: String,
@@ -335,8 +336,8 @@ pub struct Voucher {
 }
 
 impl Voucher {
-    /// Returns the bytes that the issuer signs: every field except the signature, in order, with the endpoints joined
-    /// by commas.
+    /// Returns the bytes that the issuer of a voucher signs: every field except the signature, in order, with the
+    /// endpoints joined by commas.
     pub fn transcript(&self) -> Transcript {
         let endpoints: Vec<String> = self.subject_endpoints.iter().map(Endpoint::to_string).collect();
         Transcript::new(Domain::Voucher)
@@ -359,7 +360,8 @@ pub struct Deactivation {
     pub peer_id: PeerId,
     pub public_key: PublicKey,
     pub cluster_id: ClusterId,
-    /// The version of the revocation record. No earlier record of the peer has a higher version.
+    /// The version of the revocation record with which a peer leaves the cluster. No earlier record of the peer has a
+    /// higher version.
     pub version: u64,
     pub deactivated_at: UnixTime,
     pub signature: Signature,

@@ -19,9 +19,10 @@ pub const HEADER_ON_BEHALF: &str = "x-arctic-on-behalf";
 
 /// The maximum clock skew between two peers.
 pub const CLOCK_WINDOW: Duration = Duration::from_secs(60);
-/// How long a nonce is remembered, which is twice the allowed clock skew.
+/// How long the nonce of a peer-signed request is remembered to detect replays. It is twice the allowed clock skew.
 pub const NONCE_MEMORY: Duration = Duration::from_secs(120);
-/// The header suffix that marks a forwarded request which the operator explicitly addressed to the receiving peer.
+/// The suffix of an HTTP header value that marks a forwarded API request which the operator explicitly addressed to the
+/// receiving peer.
 const PROXIED: &str = "proxied";
 
 /// A request was rejected because the sender's and the receiver's clocks are too far apart.
@@ -48,13 +49,14 @@ pub fn check_clock(sender: PeerId, signed_at: UnixTime, now: UnixTime) -> Result
 pub struct OnBehalf {
     pub client_id: ClientId,
     pub scopes: ScopeSet,
-    /// Whether the operator chose the receiving peer with `X-Arctic-Target-Peer`. Otherwise the request was forwarded
-    /// because the receiver owns the object.
+    /// Whether the operator chose the peer that receives a forwarded API request, with the header
+    /// `X-Arctic-Target-Peer`. Otherwise the request was forwarded because the receiver owns the object.
     pub proxied: bool,
 }
 
 impl OnBehalf {
-    /// Formats the header value as `cli_…;scope,scope`, followed by `;proxied` for a proxied request.
+    /// Formats the HTTP header value that names the client of a forwarded API request. It is `cli_…;scope,scope`,
+    /// followed by `;proxied` if the operator chose the receiving peer.
     pub fn header(&self) -> String {
         let scopes = self.scopes.to_string().replace(' ', ",");
         if self.proxied {
@@ -75,10 +77,12 @@ impl OnBehalf {
     }
 }
 
-/// The response header of a forwarded write, which names the record that the owner wrote.
+/// The HTTP response header with which a record's owner names the record that it wrote for an API write request that
+/// another peer forwarded.
 pub const HEADER_WRITTEN: &str = "x-arctic-written";
 
-/// The record that a forwarded write produced at its owner: version `version` of the record `kind`/`id`.
+/// The record that its owner wrote for an API write request that another peer forwarded: version `version` of the
+/// record `kind`/`id`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Written {
     pub kind: String,
@@ -87,7 +91,7 @@ pub struct Written {
 }
 
 impl Written {
-    /// Formats the header value as `kind/id;version`.
+    /// Formats the HTTP header value that names the record written for a forwarded API request, as `kind/id;version`.
     pub fn header(&self) -> String {
         format!("{}/{};{}", self.kind, self.id, self.version)
     }
@@ -126,7 +130,7 @@ impl SignedRequest<'_> {
         if who.proxied { transcript.field(PROXIED) } else { transcript }
     }
 
-    /// Signs the request, and returns the headers to send with it.
+    /// Signs an HTTP request to a peer, and returns the signature headers to send with it.
     pub fn headers(&self, key: &SigningKey) -> Vec<(&'static str, String)> {
         let mut headers = vec![
             (HEADER_PEER, self.sender.to_string()),

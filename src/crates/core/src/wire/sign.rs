@@ -43,8 +43,8 @@ impl Transcript {
         self.field(n.to_be_bytes())
     }
 
-    /// Appends bytes to the message without a length prefix. Only license signatures use this, because their single
-    /// field is the rest of the message (licensing.md §1).
+    /// Appends bytes without a length prefix to the message that will be signed. Only license signatures use this,
+    /// because their single field is the rest of the message (licensing.md §1).
     pub fn rest(mut self, bytes: &[u8]) -> Self {
         self.0.extend_from_slice(bytes);
         self

@@ -21,11 +21,12 @@ const CALL_PORT: u16 = 1;
 /// The ALPN protocol name by which a target peer shows that it supports tickets, the IDs that detect a duplicate
 /// stream. Peers without this support reject a header that has a ticket.
 pub const TICKETS_PROTOCOL: &[u8] = b"tickets";
-/// The ALPN protocol name by which a target peer shows that it supports stream tickets and can carry several streams,
-/// one after another, on one connection.
+/// The ALPN protocol name by which a target peer shows that it supports stream tickets (IDs that detect a duplicate
+/// stream) and can carry several streams, one after another, on one connection.
 pub const STREAMS_PROTOCOL: &[u8] = b"streams";
-/// The ALPN protocol name by which a target peer shows that it supports stream tickets and connection reuse, ends each
-/// stream with a close frame, and can reuse a connection even after an aborted stream.
+/// The ALPN protocol name by which a target peer shows that it supports stream tickets (IDs that detect a duplicate
+/// stream) and connection reuse, ends each stream with a close frame, and can reuse a connection even after an aborted
+/// stream.
 pub const LAST_WORDS_PROTOCOL: &[u8] = b"streams-2";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -47,13 +48,14 @@ pub struct StreamHeader {
     pub service: ServiceId,
     pub source: SocketAddr,
     pub dest: SocketAddr,
-    /// Whether the target peer must connect from the client's address (dataplane.md §4).
+    /// Whether the flow uses transparent mode, in which the target peer must connect to the destination from the
+    /// client's address (dataplane.md §4).
     pub transparent: bool,
     /// Whether the source peer enforces the service's bandwidth limit, so that the target peer must not send faster
     /// either (dataplane.md §9).
     pub limited: bool,
-    /// An ID for deduplication. A stream that arrives on another connection with the same ticket is the same stream,
-    /// and is carried only once.
+    /// The stream's ticket, which is an ID for deduplication. A stream that arrives on another connection with the same
+    /// ticket is the same stream, and is carried only once.
     pub ticket: Option<u64>,
 }
 
@@ -94,8 +96,8 @@ impl StreamHeader {
         out
     }
 
-    /// Parses a header at the start of `input`. Returns the header and its length in bytes, or `None` if `input` is
-    /// still too short.
+    /// Parses a stream header at the start of `input`. Returns the header and its length in bytes, or `None` if `input`
+    /// is still too short.
     pub fn decode(input: &[u8]) -> Result<Option<(Self, usize)>, StreamError> {
         let Some((length, rest)) = input.split_first_chunk::<LENGTH_BYTES>() else { return Ok(None) };
         let length = usize::from(u16::from_be_bytes(*length));
@@ -161,7 +163,7 @@ fn take_addr(body: &mut &[u8]) -> Result<SocketAddr, StreamError> {
 }
 
 words! {
-    /// Why a target peer did not open a stream. The discriminant is the code on the wire.
+    /// Why a target peer did not open a stream. The enum's discriminant is the code in the target peer's reply.
     #[repr(u8)]
     pub enum StreamRefusal {
         UnknownService = 1, "exit_unknown_service", "the service is unknown or inactive at the target peer";

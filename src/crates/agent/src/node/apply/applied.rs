@@ -27,7 +27,7 @@ const RESPONSE_MARGIN: Duration = Duration::from_secs(3);
 /// How long the creation of a service waits for a target peer to report whether IP forwarding is enabled on its host.
 const NOTICE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Reports which changes this agent or a peer has not applied yet.
+/// Reports which changes to services the reconcilers of this agent or of a peer have not applied yet.
 pub struct ApplyProgress {
     kernel: Arc<dyn Kernel>,
     store: Store,
@@ -98,7 +98,8 @@ impl ApplyProgress {
         off.into_iter().map(|family| HostSetting::forwarding(family).assignment()).collect()
     }
 
-    /// Waits at most `within` until this agent's reconcilers have applied the current revision of the store.
+    /// Waits for at most the duration `within` until this agent's reconcilers have applied the current revision of the
+    /// store.
     pub async fn applied_all_here(&self, within: Duration) -> AppliedReply {
         let Revision(wanted) = *self.store.revision().borrow();
         let late = |status: &Status| {
@@ -132,7 +133,8 @@ impl ApplyProgress {
         service.ok().flatten().is_some_and(|s| Some(s.body.source_peer_id) == own)
     }
 
-    /// Waits until `find_unapplied` reports nothing unapplied or a permanent failure, or until `within` has passed.
+    /// Waits for the reconcilers until `find_unapplied` reports no unapplied change or a permanent failure, or until
+    /// the timeout `within` has passed.
     async fn wait_for_status(
         &self,
         within: Duration,
@@ -150,8 +152,8 @@ impl ApplyProgress {
     }
 }
 
-/// Returns whether a retry cannot help, so that only a change to the service, the license or the host fixes the
-/// failure.
+/// Returns whether a failure to apply a service is permanent: a retry cannot help, and only a change to the service,
+/// the license or the host fixes it.
 fn failed_permanently(unapplied: &Unapplied) -> bool {
     unapplied.status == "failed" && PERMANENT_REASONS.contains(&unapplied.reason.as_str())
 }

@@ -1,4 +1,5 @@
-//! Reverts a change that was not confirmed before its deadline, even across a restart (compose.md §5).
+//! Reverts a configuration change that the operator did not confirm before its deadline, even if the agent restarts in
+//! between (compose.md §5).
 
 use crate::{
     node::state::{LocalPeer, STORE_RETRY, Shared},
@@ -10,12 +11,13 @@ use arctic_host::env::Clock;
 use std::{sync::Arc, time::Duration};
 use tokio_util::sync::CancellationToken;
 
-/// The shortest and the longest time that a client may request for confirming a change.
+/// The shortest and the longest time that an API client may request for confirming a configuration change before the
+/// agent reverts it.
 pub const CONFIRM_MIN: Duration = Duration::from_secs(5);
 pub const CONFIRM_MAX: Duration = Duration::from_secs(3600);
 const IDLE_WAIT: Duration = Duration::from_secs(3600);
 
-/// Reverts a change whose deadline passes without a confirmation.
+/// Reverts a configuration change if the operator does not confirm it before its deadline.
 pub struct ConfirmTimer {
     clock: Arc<dyn Clock>,
     store: Store,
@@ -49,7 +51,8 @@ impl ConfirmTimer {
         }
     }
 
-    /// Reverts the unconfirmed change if its deadline has passed. Returns how long to wait before checking again.
+    /// Reverts the configuration change that awaits the operator's confirmation, if its deadline has passed. Returns
+    /// how long to wait before checking again.
     async fn roll_back_if_due(&self, counted: &mut Option<(PendingConfirm, Mono)>) -> Result<Duration, StoreError> {
         let pending = self.store.read(|v| v.pending_confirm())?;
         let clock = &self.clock;

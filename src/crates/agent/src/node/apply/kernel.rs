@@ -96,7 +96,7 @@ impl Applier {
         })
     }
 
-    /// Resolves the host names in endpoints again, and wakes all reconcilers.
+    /// Resolves the host names in the endpoints of peers again, and wakes all reconcilers.
     pub fn reconcile_now(&self) {
         self.wake.notify_waiters();
     }

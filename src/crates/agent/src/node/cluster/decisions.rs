@@ -14,7 +14,8 @@ use arctic_host::env::Clock;
 use std::sync::Arc;
 use tokio_util::sync::CancellationToken;
 
-/// Changes the membership records of this peer, one transaction for each decision.
+/// Commits this peer's decisions about cluster membership, such as removing a peer, to the store. Each decision is one
+/// transaction.
 pub struct Decisions {
     clock: Arc<dyn Clock>,
     store: Store,
@@ -32,8 +33,8 @@ impl Decisions {
         })
     }
 
-    /// Runs a membership change as one store transaction, and then performs the follow-up steps that the change
-    /// returns.
+    /// Runs a change to the cluster membership as one store transaction, and then performs the follow-up steps that the
+    /// change returns, such as updating the gossip state machine.
     pub async fn decide<E, F>(self: &Arc<Self>, decision: F) -> Result<(), E>
     where
         E: From<StoreError> + Send + 'static,
@@ -44,7 +45,8 @@ impl Decisions {
         Ok(self.follow(steps)?)
     }
 
-    /// Performs the follow-up steps of a membership decision that has been committed.
+    /// Performs the follow-up steps, such as updating the gossip state machine, of a change to the cluster membership
+    /// that has been committed.
     pub fn follow(&self, steps: Vec<FollowUp>) -> Result<(), StoreError> {
         if steps.is_empty() {
             return Ok(());

@@ -36,15 +36,15 @@ use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
 
 /// How long the gossip driver sleeps when the state machine has no deadline.
 const IDLE_WAIT: Duration = Duration::from_secs(3600);
-/// How long a forced gossip round may take, and how often its progress is polled.
+/// The timeout of a gossip round that is run on demand, and the interval at which its progress is polled.
 const SYNC_TIMEOUT: Duration = Duration::from_secs(10);
 const SYNC_POLL: Duration = Duration::from_millis(20);
-/// The total time allowed for sending shutdown notices, even if some peers are down, and the maximum number of notices
-/// in flight.
+/// The total time allowed for notifying the peers that this agent is shutting down, even if some peers are down, and
+/// the maximum number of such notices in flight.
 const SHUTDOWN_NOTICE_TIMEOUT: Duration = Duration::from_secs(1);
 const SHUTDOWN_NOTICES_IN_FLIGHT_MAX: usize = 64;
 
-/// How many peers a forced gossip round addressed, and how many of them it reached.
+/// How many peers a gossip round that was run on demand tried to contact, and how many of them it reached.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct SyncOutcome {
     pub peers: usize,
@@ -250,8 +250,8 @@ impl GossipDriver {
         polled.unwrap_or_default()
     }
 
-    /// Sends a gossip request and always returns an outcome, even if the task panics, because the state machine waits
-    /// for one.
+    /// Sends a gossip request and always returns an outcome, even if the sending task panics, because the gossip state
+    /// machine waits for the outcome of every request.
     async fn transmit_to_end(self: &Arc<Self>, transmit: Transmit) -> (PeerId, Result<Reply, CallFailed>) {
         let (this, to, op) = (self.clone(), transmit.to, transmit.request.op());
         let call = AbortOnDropHandle::new(tokio::spawn(async move { this.transmit(transmit).await }));
@@ -387,8 +387,8 @@ impl GossipDriver {
         SyncOutcome { peers: peers.len(), reached }
     }
 
-    /// Runs a gossip round immediately, and waits until all of `peers` have been heard from or `within` has passed.
-    /// Returns how many were heard from.
+    /// Runs a gossip round immediately, and waits until all of `peers` have been heard from or the timeout `within` has
+    /// passed. Returns how many of them were heard from.
     pub async fn gossip_round(&self, peers: &[PeerId], within: Duration) -> usize {
         let started = self.env.clock.mono();
         // Include the changes that were just written.

@@ -104,7 +104,7 @@ impl Invites {
         Ok(endpoints)
     }
 
-    /// Handles `POST /v1/handshake/invitation`.
+    /// Handles `POST /v1/handshake/invitation`, with which a new host redeems an invitation for the cluster's license.
     pub async fn redeem(&self, body: &[u8]) -> Result<Value, Refused> {
         let ask: Redeem = decode(body).map_err(malformed)?;
         let participant = self.local.participant()?;

@@ -45,17 +45,17 @@ use std::{
 use tokio::time::timeout;
 use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
 
-/// The timeout for resolving one host name during a handshake callback. It counts towards the callback's total time,
-/// [`REVERSE_BUDGET`].
+/// The timeout for resolving one host name while the responder of a handshake calls the initiator back. It counts
+/// towards the callback's total time, [`REVERSE_BUDGET`].
 const RESOLVE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// An operator's request to add another agent to the cluster.
 #[derive(Debug, Clone)]
 pub struct AddPeer {
-    /// The endpoints of the other agent, which are tried in order.
+    /// The endpoints of the agent to add to the cluster, which are tried in order.
     pub endpoints: Vec<Endpoint>,
     pub name: Option<String>,
-    /// The public key that the other agent must present at first contact.
+    /// The public key that the agent to be added must present in the handshake.
     pub public_key: Option<PublicKey>,
 }
 
@@ -67,7 +67,8 @@ pub struct Added {
     pub warnings: Vec<String>,
 }
 
-/// This agent's own state for handshakes, cached until the store revision or the entitlement changes.
+/// The data about this agent that a handshake needs, such as its key and license, cached until the store revision or
+/// the entitlement changes.
 #[derive(Clone)]
 struct CachedContext {
     revision: Revision,
@@ -98,7 +99,8 @@ pub struct Handshakes {
     addresses: Arc<AddressTracker>,
     /// The handshakes in progress that other hosts have initiated.
     responder: Mutex<Responder>,
-    /// The cached copy of this agent's own handshake state, from the most recent handshake.
+    /// The data about this agent that a handshake needs, such as its key and license, cached from the most recent
+    /// handshake.
     context: Mutex<Option<CachedContext>>,
 }
 
@@ -135,7 +137,8 @@ impl Handshakes {
         responder.poll_timeout().map(|(due, _)| due)
     }
 
-    /// Handles `POST /v1/handshake/reverse` by keeping the connection for the callback of a handshake in progress.
+    /// Handles `POST /v1/handshake/reverse` by keeping the connection, so that this agent can call the initiator of a
+    /// handshake in progress back over it.
     pub fn hold_call_back(&self, session: SessionId, switched: OnUpgrade) -> Result<(), Refused> {
         let responder = self.responder();
         self.reachability.hold_call_back(session, switched, |session| responder.knows(session))
@@ -170,7 +173,8 @@ impl Handshakes {
         self.handshake(target, request.name, may_reveal_license).await
     }
 
-    /// Converts an operator's request into a handshake target. Fails if an endpoint belongs to this agent.
+    /// Converts an operator's request to add a peer into the description of the agent to run a handshake with. Fails if
+    /// one of the requested endpoints belongs to this agent.
     pub async fn target_of(&self, request: &AddPeer, purpose: Purpose) -> Result<Target, Refused> {
         let context = self.handshake_context(&self.local.participant()?)?;
         let places = self.store.read(|v| v.places())?;
@@ -320,7 +324,8 @@ impl Handshakes {
         own.map(text).into_iter().collect()
     }
 
-    /// Connects to `endpoint`. If `meant` names the peer, a reverse connection or a relay may be used instead.
+    /// Connects to another agent at `endpoint` for a handshake. If the argument `meant` identifies the intended peer, a
+    /// reverse connection or a relay may be used instead.
     async fn connect_for_handshake(&self, endpoint: &Endpoint, meant: Option<PeerId>) -> Result<Connection, CallError> {
         let Some(peer) = meant else { return self.reachability.client().connect(endpoint).await };
         let clock = &self.clock;
@@ -348,7 +353,8 @@ impl Handshakes {
         Ok(Reply::decode(&call.request, answer.status, &answer.body))
     }
 
-    /// Handles `POST /v1/handshake/init`. `source` is the caller's address.
+    /// Handles `POST /v1/handshake/init`, the first step of a handshake that another agent begins. `source` is the
+    /// caller's address.
     pub async fn handshake_init(&self, source: IpAddr, body: &[u8]) -> Result<Value, Refused> {
         let init: Init = decode(body).map_err(malformed)?;
         let participant = self.local.participant()?;
@@ -403,8 +409,8 @@ impl Handshakes {
         serde_json::to_value(response).map_err(Refused::internal)
     }
 
-    /// Calls a verified initiator back at its endpoints, and falls back to a reverse connection that the initiator
-    /// opens. Returns the result, and whether the reverse connection was used.
+    /// Calls the verified initiator of a handshake back at its endpoints, and falls back to a reverse connection that
+    /// the initiator opens. Returns the result, and whether the reverse connection was used.
     pub async fn call_back(&self, pending: &PendingReverse) -> (ReverseAnswer, bool) {
         let (mut answers, mut by_reverse) = (Vec::new(), None);
         let have_failed = CancellationToken::new();
@@ -445,8 +451,8 @@ impl Handshakes {
         Some(identity_in(self.reachability.client().call_over(connection, &PeerCall::get(IDENTITY_PATH)).await))
     }
 
-    /// Returns the handshake context. It is cached until the store or the license changes, because unauthenticated
-    /// callers can trigger this function.
+    /// Returns the data about this agent that a handshake needs, such as its key and license. The data is cached until
+    /// the store or the license changes, because unauthenticated callers can trigger this function.
     fn handshake_context(&self, participant: &Participant) -> Result<Arc<HandshakeContext>, StoreError> {
         // Read the revision before the store, so that a commit in between invalidates the cache.
         let revision = *self.store.revision().borrow();

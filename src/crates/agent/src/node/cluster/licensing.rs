@@ -28,15 +28,17 @@ const WARNING_INTERVAL: Duration = Duration::from_secs(24 * 60 * 60);
 /// change.
 const TICK_PAUSE_MIN: Duration = Duration::from_secs(1);
 
-/// This agent's license, and the clock that determines the state of the license.
+/// This agent's license, and the license clock, which is the time against which the license's expiry is checked.
 pub struct Licensed {
     document: Arc<LicenseDocument>,
     clock: EffectiveClock,
-    /// When the license warnings were last logged, according to the license clock.
+    /// When the warnings about license renewal were last logged, according to the clock against which the license's
+    /// expiry is checked.
     warned_at: Option<UnixTime>,
 }
 
-/// The licensing state that is persisted across restarts.
+/// The licensing state that is persisted across restarts: the clock against which expiry is checked, and the time of
+/// the last renewal warning.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct KeptLicensing {
     #[serde(flatten)]
@@ -80,7 +82,7 @@ impl Licensed {
     }
 }
 
-/// Owns the license and its clock, and publishes the entitlement in [`LocalPeer`].
+/// Owns the license and the clock against which its expiry is checked, and publishes the entitlement in [`LocalPeer`].
 pub struct Licensing {
     clock: Arc<dyn Clock>,
     store: Store,
@@ -112,7 +114,7 @@ impl Licensing {
         }
     }
 
-    /// Puts the license into force when the membership begins.
+    /// Puts the license into force when this agent becomes a member of a cluster or resumes its membership.
     pub fn begin_license(&self, licensed: Licensed) {
         let entitlement = licensed.entitlement();
         tracing::info!(license = %entitlement.document.license_id(), state = %entitlement.state,
@@ -181,16 +183,17 @@ impl Licensing {
         Ok(entitlement)
     }
 
-    /// Advances the license clock and updates the entitlement. Changes that must survive a restart are persisted
-    /// immediately: a new license state, a wall clock that is newly distrusted or trusted again, and the time of the
-    /// last warning.
+    /// Advances the clock against which the license's expiry is checked, and updates the entitlement. Changes that must
+    /// survive a restart are persisted immediately: a new license state, a wall clock that is newly distrusted or
+    /// trusted again, and the time of the last warning.
     pub async fn tick_license(self: &Arc<Self>) {
         if self.tick_clock() {
             self.persist_license_clock().await;
         }
     }
 
-    /// Advances the license clock, and returns whether anything must be persisted.
+    /// Advances the clock against which the license's expiry is checked, and returns whether the licensing state must
+    /// be saved to the database.
     fn tick_clock(&self) -> bool {
         let (now, mono) = (self.clock.unix(), self.clock.mono());
         let median = self.member.lock().as_ref().and_then(|member| member.median_peer_time(mono));

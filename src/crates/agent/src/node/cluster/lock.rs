@@ -33,22 +33,23 @@ use std::{
 use tokio::{sync::oneshot, task::JoinSet};
 use tokio_util::sync::CancellationToken;
 
-/// How long the peers may take to grant the lock.
+/// How long this agent waits for the healthy peers to grant its request for the cluster lock.
 const CLAIM_TIMEOUT: Duration = Duration::from_secs(5);
-/// The delay before a lock request is repeated to the peers that have not granted the lock.
+/// The delay before a request for the cluster lock is repeated to the peers that have not granted it.
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
-/// How long this agent waits for the response to one lock request.
+/// How long this agent waits for a peer's response to one request for the cluster lock.
 const GRANT_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long clearing the lock waits for the healthy peers to learn of it. Slower peers learn of it through normal
-/// gossip.
+/// How long this agent waits, after clearing the cluster lock, for the healthy peers to learn of the change. Slower
+/// peers learn of it through normal gossip.
 const CLEAR_NOTICE_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long the lock driver sleeps when no lease or grant is due to expire.
+/// How long the task that maintains the cluster lock sleeps when no lease, and no grant to another peer, is due to
+/// expire.
 const IDLE_WAIT: Duration = Duration::from_secs(3600);
 
-/// A client's request for the cluster lock.
+/// An API client's request to acquire the cluster lock.
 #[derive(Debug, Clone)]
 pub struct LockOptions {
-    /// The client that requests the lock, or `None` for an operator who uses the recovery token.
+    /// The API client that requests the cluster lock, or `None` for an operator who uses the recovery token.
     pub client_id: Option<ClientId>,
     pub purpose: String,
     pub ttl_s: u32,
@@ -59,12 +60,12 @@ pub struct LockOptions {
 pub struct LockView {
     pub lease: Lease,
     pub holder_name: String,
-    /// When the lease expires unless it is renewed, according to this agent's clock.
+    /// When the lease on the cluster lock expires unless it is renewed, according to this agent's clock.
     pub expires_at: UnixTime,
 }
 
 impl LockView {
-    /// Returns who holds the lock, for what purpose and since when, as JSON for API responses and events.
+    /// Returns who holds the cluster lock, for what purpose and since when, as JSON for API responses and events.
     pub fn holding(&self) -> Value {
         json!({
             "holder_peer": self.lease.holder_peer,
@@ -86,7 +87,7 @@ pub struct ClusterLock {
     events: Arc<Events>,
     reachability: Arc<Reachability>,
     gossip: Arc<GossipDriver>,
-    /// The lock's state machine, or `None` while this agent belongs to no cluster.
+    /// The state machine of the cluster lock, or `None` while this agent belongs to no cluster.
     machine: Mutex<Option<Lock>>,
 }
 
@@ -105,7 +106,7 @@ impl ClusterLock {
         })
     }
 
-    /// Returns the lease that is currently active, if there is one.
+    /// Returns the active lease on the cluster lock, if there is one.
     pub fn lock_view(&self) -> Result<Option<LockView>, Refused> {
         let active = self.with_lock(|lock, now| lock.standing(now).cloned()).ok().flatten();
         active.map(|active| self.shown(active)).transpose()
@@ -166,8 +167,8 @@ impl ClusterLock {
         Ok((won?, token))
     }
 
-    /// Publishes a lease once every healthy peer has granted it. Peers that become healthy during the attempt are asked
-    /// too, because they may know of another lease.
+    /// Publishes a lease on the cluster lock once every healthy peer has granted it. Peers that become healthy during
+    /// the attempt are asked too, because they may know of another lease.
     async fn win(self: &Arc<Self>, author: Arc<Identity>, lease: &Lease) -> Result<LockView, Refused> {
         let clock = &self.clock;
         let deadline = clock.mono() + CLAIM_TIMEOUT;
@@ -214,8 +215,8 @@ impl ClusterLock {
         self.lock_view()?.filter(|view| view.lease.token == lease.token).ok_or_else(|| self.lost(None))
     }
 
-    /// Sends a lock request to each peer. Returns each peer's response, or `None` if no valid response arrived before
-    /// the timeout.
+    /// Sends a request about the cluster lock to each peer. Returns each peer's response, or `None` if no valid
+    /// response arrived before the timeout.
     async fn ask_all(
         self: &Arc<Self>,
         peers: BTreeSet<PeerId>,
@@ -248,13 +249,13 @@ impl ClusterLock {
         )
     }
 
-    /// Returns the error for a lease that this agent has lost, either to another active lease or because it expired or
-    /// was cleared.
+    /// Returns the error for a lease on the cluster lock that this agent has lost, either to another active lease or
+    /// because it expired or was cleared.
     fn lost(&self, other: Option<Box<ActiveLease>>) -> Refused {
         other.map_or_else(lease_gone, |active| self.locked(*active))
     }
 
-    /// Renews this agent's lease that `token` identifies.
+    /// Renews this agent's lease on the cluster lock, which `token` identifies.
     pub async fn renew_lock(self: &Arc<Self>, token: &Secret, ttl_s: Option<u32>) -> Result<LockView, Refused> {
         let author = self.local.identity().ok_or_else(not_bootstrapped)?;
         let (local, digest) = (author.peer_id, Digest(token.digest()));
@@ -316,7 +317,8 @@ impl ClusterLock {
         Ok(self.refresh_lock()?)
     }
 
-    /// Handles `POST /v1/gossip/lock`. The request's signature has already proved that `from` sent it.
+    /// Handles `POST /v1/gossip/lock`, with which a peer claims the cluster lock or withdraws its claim. The request's
+    /// signature has already proved that the peer `from` sent it.
     pub fn lock_message(&self, from: PeerId, body: &[u8]) -> Result<LockReply, Refused> {
         let invalid = |text: String| Refused::new(Code::InvalidRequest, text);
         let request: LockRequest =
@@ -347,8 +349,8 @@ impl ClusterLock {
         }
     }
 
-    /// Refreshes the lock from the store, and deletes this agent's obsolete lock records. While peers reject this agent
-    /// as a duplicate identity, the records are left in place.
+    /// Refreshes the state of the cluster lock from the store, and deletes this agent's obsolete lock records. While
+    /// peers reject this agent as a duplicate identity, the records are left in place.
     async fn delete_obsolete_lock_records(&self) -> Result<(), StoreError> {
         self.refresh_lock()?;
         let Some(author) = self.local.identity() else { return Ok(()) };
@@ -366,7 +368,7 @@ impl ClusterLock {
         self.refresh_lock()
     }
 
-    /// Updates the lock's state machine from the records in the store.
+    /// Updates the state machine of the cluster lock from the `lock` records in the store.
     pub fn refresh_lock(&self) -> Result<(), StoreError> {
         // Take the mutex before reading the store. If two refreshes run concurrently, the one that is applied last has
         // then read the newer state.
@@ -402,8 +404,8 @@ impl ClusterLock {
     }
 }
 
-/// Deletes this agent's lock record `id` if it still refers to the lease with `token`. Another lease may have replaced
-/// it since the caller read the record.
+/// Deletes this agent's cluster lock record `id` if it still refers to the lease with `token`. Another lease may have
+/// replaced it since the caller read the record.
 fn withdraw(tx: &Tx<'_>, author: &Author, id: &str, token: Digest) -> Result<(), StoreError> {
     if is_published(tx, author, id, token)? { tx.delete_own(author, kind::LOCK, id).map(drop) } else { Ok(()) }
 }
@@ -413,7 +415,7 @@ fn is_published(tx: &Tx<'_>, author: &Author, id: &str, token: Digest) -> Result
     Ok(tx.record(&key)?.as_ref().and_then(token_of) == Some(token))
 }
 
-/// Returns the token of the lease that a lock record publishes or clears.
+/// Returns the token that identifies the lease which a cluster lock record publishes or clears.
 fn token_of(record: &Record) -> Option<Digest> {
     match record.body_as().ok().filter(|_| !record.deleted)? {
         LockBody::Lease(lease) => Some(lease.token),

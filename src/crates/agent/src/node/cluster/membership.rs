@@ -110,15 +110,16 @@ impl Membership {
         Ok(())
     }
 
-    /// Activates the membership. The identity is published last, because the cluster's drivers start as soon as they
-    /// see it.
+    /// Activates this agent's membership in a cluster. The identity is published last, because the background tasks of
+    /// the cluster protocols start as soon as they see it.
     fn begin_membership(&self, identity: Arc<Identity>, licensed: Licensed) {
         self.licensing.begin_license(licensed);
         self.cluster_lock.begin_lock(identity.peer_id);
         self.local.set_identity(Some(identity));
     }
 
-    /// Clears the state in memory after the database has been emptied.
+    /// Clears the cluster state that this agent holds in memory, after it has left its cluster and its database has
+    /// been emptied.
     fn end_membership(&self) {
         self.handshakes.forget_context();
         self.cluster_lock.end_lock();

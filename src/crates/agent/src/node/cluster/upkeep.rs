@@ -29,7 +29,7 @@ pub struct StoreUpkeep {
     findings: Findings,
     local: Arc<LocalPeer>,
     member: Arc<SharedMember>,
-    /// Whether the write that records this start of the agent failed and must be repeated.
+    /// Whether the database write that records the current start of the agent failed and must be repeated.
     is_start_unwritten: AtomicBool,
 }
 
@@ -44,8 +44,9 @@ impl StoreUpkeep {
         })
     }
 
-    /// Increments the start counter and publishes the agent's current settings. After a transient disk error the write
-    /// is retried later, so that the agent can still run the stored services.
+    /// Increments the count of the agent's starts in the database, and publishes the agent's current settings in its
+    /// peer record. After a transient disk error the write is retried later, so that the agent can still run the stored
+    /// services.
     pub async fn write_start(&self, author: &Arc<Author>, license: LicenseId) -> Result<(), StoreError> {
         let (author, settings) = (author.clone(), self.local.own_settings());
         let write = self.store.write(move |tx| -> Result<(), StoreError> {

@@ -130,7 +130,8 @@ impl HealthView {
         known.insert(peer, (signed_at, now, self.clock.mono()));
     }
 
-    /// Returns the peer's time and this host's time at the peer's last request, if that request was recent.
+    /// Returns the readings of the peer's clock and of this host's clock at the peer's last signed request, if that
+    /// request was recent. They reveal clock skew.
     pub fn clocks(&self, peer: PeerId) -> Option<(UnixTime, UnixTime)> {
         let known = lock(&self.clocks);
         let (signed_at, now, at) = *known.get(&peer)?;

@@ -43,7 +43,8 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-/// The clock skew that causes a warning, and the skew that fails the check because peers will soon reject requests.
+/// The clock skew between peers at which `doctor` warns, and the skew at which its check fails because peers will soon
+/// reject requests.
 const CLOCK_SKEW_WARN: Duration = Duration::from_secs(5);
 const CLOCK_SKEW_FAIL: Duration = Duration::from_secs(30);
 /// The free disk space below which `doctor` warns. The database's write-ahead log alone can use half of this amount.
@@ -51,12 +52,13 @@ const FREE_MIN_BYTES: u64 = 128 << 20;
 /// The fraction of its bandwidth limit at which a service counts as saturated. It is below 1 because headers and idle
 /// gaps use part of the limit.
 const LIMIT_REACHED: f64 = 0.9;
-/// How long a peer must leave UDP unanswered before `doctor` reports it. Occasional packet loss is not a fault.
+/// How long a peer must fail to respond over UDP before `doctor` reports it. Occasional packet loss is not a fault.
 const UDP_SILENT: Duration = Duration::from_secs(10);
 const RESOLVE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The time that a change is expected to need to reach all peers by gossip, including distant ones.
 const PROPAGATION_TIME: Duration = Duration::from_secs(3);
-/// How long the convergence check waits for a peer's change that is still in transit to this agent.
+/// How long the `doctor` check that all peers are in sync waits for a peer's change that is still in transit to this
+/// agent.
 const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(1);
 const CONVERGENCE_POLL: Duration = Duration::from_millis(50);
 const DUPLICATE_ADVICE: &str =
@@ -96,8 +98,8 @@ impl Doctor {
         })
     }
 
-    /// Returns the result of every check, worst first, including the API's own findings in `seen`. It uses only what
-    /// the agent already knows, and contacts no other host except DNS servers.
+    /// Returns the result of every `doctor` check, worst first, including the findings that the API server passes in
+    /// `seen`. It uses only what the agent already knows, and contacts no other host except DNS servers.
     pub async fn examine(&self, seen: Vec<Finding>) -> Result<Vec<Check>, Refused> {
         let (peers, services) = self.store.read::<_, Refused>(|v| Ok((v.peers()?, v.services()?)))?;
         let own = self.local.identity().map(|identity| identity.peer_id);
@@ -470,7 +472,7 @@ fn is_reported(found: &[Check], message: &str) -> bool {
     found.iter().any(|check| check.cause.as_ref().is_some_and(|cause| cause.ends_with(message)))
 }
 
-/// Turns the failed conditions that the reconcilers report for services into checks.
+/// Turns the failed conditions that the reconcilers report for services into failed `doctor` checks.
 struct Conditions<'a> {
     health: &'a HealthView,
     status: &'a Status,

@@ -34,16 +34,17 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-/// How long a measurement waits for the previous one to end. The request for the next transfer can arrive just before
-/// the end of the last transfer is noticed.
+/// How long a throughput measurement waits for the previous one to end. The request for the next transfer can arrive
+/// just before the end of the last transfer is noticed.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(2);
 /// The timeout for two waits in a throughput measurement: for the first byte after the HTTP upgrade, and for the
 /// receiver's byte count after the last byte.
 const SILENCE_MAX: Duration = Duration::from_secs(5);
-/// The largest lag behind its pacing schedule that the sender of test data makes up for by sending faster.
+/// The largest lag behind its pacing schedule that the sender in a throughput measurement makes up for by sending
+/// faster.
 const CREDIT: Duration = Duration::from_millis(20);
 const IDLE_PROBES: usize = 5;
-/// The pause between two RTT probes.
+/// The pause between two RTT probes of `arctic perf`.
 const PAUSE: Duration = Duration::from_millis(100);
 
 /// The operator's options for a throughput measurement.
@@ -52,18 +53,18 @@ pub struct PerfOptions {
     /// Whether to measure every transport and a plain TCP connection, instead of only the transport that services would
     /// use.
     pub compare: bool,
-    /// Whether this agent sends to the peer. By default, the peer sends.
+    /// Whether this agent sends the test data of the throughput measurement. By default, the peer sends it.
     pub reverse: bool,
     pub seconds: u32,
     pub max_mbps: u32,
 }
 
-/// The result of measuring one transport or a direct connection.
+/// The result of measuring the throughput of one transport or of a plain TCP connection.
 #[derive(Debug, Clone, PartialEq, Default, Serialize)]
 pub struct Measured {
-    /// What was measured: `direct`, `tcp` or `kcp`.
+    /// What the throughput was measured over: `direct` (a plain TCP connection), `tcp` or `kcp`.
     pub way: &'static str,
-    /// The outcome of the measurement: `ok` or `failed`.
+    /// The outcome of the throughput measurement: `ok` or `failed`.
     pub status: &'static str,
     /// The congestion control algorithm of the sender's kernel, or `None` for `kcp`.
     pub congestion: Option<String>,
@@ -72,7 +73,7 @@ pub struct Measured {
     pub segments: Option<u32>,
     pub retransmits: Option<u32>,
     pub rtt_loaded_ms: Option<f64>,
-    /// Why the measurement failed.
+    /// Why the throughput measurement failed.
     pub reason: Option<String>,
 }
 
@@ -88,16 +89,17 @@ enum Over {
     Carrier(Transport),
 }
 
-/// Why the measurement of one transport has no result.
+/// Why the throughput measurement of one transport has no result.
 enum Failure {
-    /// The whole measurement was rejected, so the remaining transports cannot be measured either.
+    /// The whole throughput measurement was rejected, so the remaining transports cannot be measured either.
     Refused(Refused),
     Transport(String),
-    /// The sender's host does not support this kind of connection.
+    /// The host that sends the test data does not support the kind of connection that was to be measured.
     Absent,
 }
 
-/// Sends test data at no more than `max_mbps` until the receiver closes the connection.
+/// Sends the test data of a throughput measurement at no more than `max_mbps` Mbit/s until the receiver closes the
+/// connection.
 async fn send(
     stream: &mut (impl AsyncWrite + Unpin),
     counters: &(dyn Fn() -> Sent + Send + Sync),
@@ -123,7 +125,7 @@ async fn send(
     }
 }
 
-/// Extracts the sender's counters from the header of each block of test data.
+/// Extracts the sender's kernel TCP statistics from the header of each block of test data in a throughput measurement.
 struct HeaderReader {
     at: usize,
     head: [u8; Sent::BYTES],
@@ -147,7 +149,7 @@ impl HeaderReader {
     }
 }
 
-/// Counts the bytes that arrive during `seconds`, after a warm-up.
+/// Counts the bytes of test data that arrive during the `seconds` of a throughput measurement, after a warm-up.
 async fn count(stream: &mut (impl AsyncRead + Unpin), seconds: u32, clock: &dyn Clock) -> io::Result<(Arrived, Sent)> {
     let mut headers = HeaderReader { at: 0, head: [0; Sent::BYTES], last: Sent::default() };
     let mut buffer = vec![0; BLOCK_BYTES];
@@ -223,8 +225,8 @@ impl PerfRunner {
         })
     }
 
-    /// Handles `POST /v1/gossip/perf` by sending or receiving test data on the upgraded connection, as the peer
-    /// requests.
+    /// Handles `POST /v1/gossip/perf`, a peer's request for a throughput measurement, by sending or receiving test data
+    /// on the upgraded HTTP connection.
     pub async fn serve_perf(self: &Arc<Self>, from: PeerId, asked: Perf, switched: OnUpgrade) -> Result<(), Refused> {
         if asked.bbr && !self.data_plane.offers_bbr() {
             return Err(Refused::new(Code::InvalidRequest, "BBR congestion control is not available on this host"));

@@ -16,15 +16,15 @@ use serde::Serialize;
 use std::{io, sync::Arc, time::Duration};
 use tokio::time::{sleep, timeout};
 
-/// The pause between two probes over the same transport.
+/// The pause between two probes of `arctic ping` over the same transport.
 const PAUSE: Duration = Duration::from_millis(100);
-/// The timeout for one probe.
+/// The timeout for one probe of `arctic ping`.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
-/// The IP tunnel does not retransmit, so a tunnel probe counts as lost after this many times the longest RTT so far,
-/// plus `LATE`.
+/// The factor for the timeout of a ping probe over the IP tunnel, which does not retransmit. The probe counts as lost
+/// after this many times the longest RTT so far, plus the margin `LATE`.
 const LATE_ROUND_TRIPS: u32 = 4;
 const LATE: Duration = Duration::from_millis(300);
-/// The time limit for a whole ping. Probes that have not been sent by then are skipped.
+/// The time limit for a whole run of `arctic ping`. Probes that have not been sent by then are skipped.
 const PING_TIMEOUT: Duration = Duration::from_secs(20);
 /// The number of unanswered probes after which a ping stops trying a transport that has never responded.
 const UNANSWERED_MAX: u32 = 2;
@@ -32,10 +32,10 @@ const UNANSWERED_MAX: u32 = 2;
 /// The result of pinging a peer over the API, one transport or the IP tunnel.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 pub struct Plane {
-    /// What was probed: `api`, `tcp`, `kcp` or `tunnel`.
+    /// What the ping probes were sent over: `api`, `tcp`, `kcp` or `tunnel`.
     pub plane: &'static str,
-    /// The outcome: `ok`, `silent` if no probe got a response, or `off` if the transport is not running or not
-    /// licensed.
+    /// The outcome of the ping: `ok`, `silent` if no probe got a response, or `off` if the transport is not running or
+    /// not licensed.
     pub status: &'static str,
     pub asked: u32,
     pub answered: u32,
@@ -48,7 +48,7 @@ pub struct Plane {
     /// The largest packet in bytes: the packet on the wire for `tcp`, the datagram for `kcp`, and the inner packet for
     /// the IP tunnel.
     pub mtu: Option<u32>,
-    /// Why the peer did not respond.
+    /// Why the peer did not respond to the ping probes.
     pub reason: Option<String>,
 }
 
@@ -92,7 +92,8 @@ impl ProbeResults {
         }
     }
 
-    /// Records the result of one probe and the endpoint that responded. Returns whether another probe is worthwhile.
+    /// Records the result of one ping probe and the endpoint that responded. Returns whether another probe is
+    /// worthwhile.
     fn take(&mut self, answer: Result<(Echo, Option<String>), EchoError>) -> bool {
         self.asked += 1;
         match answer {
@@ -119,7 +120,7 @@ pub struct Prober<'a> {
     pinger: &'a Pinger,
     peer: PeerId,
     by: By,
-    /// The open connection to the peer's API, which later probes reuse.
+    /// The open connection to the peer's API, which later ping probes reuse.
     line: Option<Line>,
 }
 

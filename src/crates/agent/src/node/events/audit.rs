@@ -8,21 +8,24 @@ use std::{
     sync::OnceLock,
 };
 
-/// An audit record of one requested write, or of one host that became a trusted peer.
+/// An audit log entry for one API write request, or for one host that became a trusted peer.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct AuditEntry {
     pub time: UnixTime,
-    /// Who acted: a client ID, `recovery`, `anonymous` for the first bootstrap, or the ID of the peer that joined.
+    /// Who performed the audited action: a client ID, `recovery` for the recovery token, `anonymous` for the first
+    /// bootstrap, or the ID of the peer that joined.
     pub actor: String,
-    /// The description of the actor's credential or the name of the peer, or null if there is none.
+    /// The description of the credential, or the name of the peer, that performed the audited action. It is null if
+    /// there is none.
     pub actor_name: Option<String>,
-    /// The caller's address. If this agent called the peer that joined, this is the host that it called.
+    /// The address from which the audited request came. For a peer that joined because this agent called it, this is
+    /// the host that was called.
     pub source: String,
     pub verb: String,
     pub object: String,
-    /// The name that the changed object had at the time of the change.
+    /// The name that the object of an audited change, such as a service or a peer, had at the time of the change.
     pub object_name: Option<String>,
-    /// The outcome: `ok`, or the error code with which the request was rejected.
+    /// The outcome of the audited API request: `ok`, or the error code with which it was rejected.
     pub result: String,
     pub request_id: RequestId,
 }
@@ -37,8 +40,8 @@ impl AuditLog {
         Self { path: data_dir.join("audit.jsonl"), history: OnceLock::new() }
     }
 
-    /// Returns the audit entries, including those from before this start. The file is read on first use, because during
-    /// a reload the old process still appends to it while the new process starts.
+    /// Returns the entries of the audit log, including those from earlier runs of the agent. The file is read on first
+    /// use, because during a reload the old process still appends to it while the new process starts.
     pub fn history(&self) -> &History<AuditEntry> {
         self.history.get_or_init(|| History::open(self.path.clone()))
     }

@@ -19,16 +19,18 @@ use std::{
 };
 use tokio::sync::watch;
 
-/// The number of entries that are kept in memory. At least as many are kept on disk if they have a typical size.
+/// The number of entries of the event log or the audit log that are kept in memory. At least as many are kept on disk
+/// if they have a typical size.
 const HISTORY_MAX: usize = 10_000;
-/// The size at which the history file is rotated.
+/// The size in bytes at which the file of the event log or the audit log is rotated.
 const FILE_MAX_BYTES: u64 = 8 << 20;
-/// The maximum number of entries in one write to the history file.
+/// The maximum number of entries in one write to the file of the event log or the audit log.
 const BATCH_MAX: usize = 256;
 
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Numbered<T> {
-    /// The sequence number of the entry, which increases by one for each entry, even across restarts.
+    /// The sequence number of an entry in the event log or the audit log. It increases by one for each entry, even
+    /// across restarts.
     pub number: u64,
     pub entry: T,
 }
@@ -37,31 +39,32 @@ pub struct History<T> {
     kept: Mutex<VecDeque<Arc<Numbered<T>>>>,
     newest: watch::Sender<u64>,
     files: Mutex<Files>,
-    /// Whether some entries may not have been written to the file yet.
+    /// Whether some entries of the event log or the audit log may not have been written to its file yet.
     is_dirty: AtomicBool,
 }
 
 struct Files {
     current: PathBuf,
-    /// The number of lines in the current file.
+    /// The number of lines in the current file of the event log or the audit log.
     lines: usize,
-    /// The sequence number of the last entry that was written.
+    /// The sequence number of the last entry that was written to the log file.
     written: u64,
-    /// Whether the current file may end in the middle of a line.
+    /// Whether the current log file may end in the middle of a line.
     is_torn: bool,
     is_refused: bool,
 }
 
 impl<T: Serialize + DeserializeOwned> History<T> {
-    /// Loads the entries from earlier runs. Unreadable lines are skipped, because a power failure can damage the last
-    /// lines.
+    /// Loads the event or audit log entries that earlier runs of the agent wrote. Unreadable lines are skipped, because
+    /// a power failure can damage the last lines.
     pub fn open(path: PathBuf) -> Self {
         let mut files = Files { current: path, lines: 0, written: 0, is_torn: false, is_refused: false };
         let mut kept = VecDeque::new();
         for path in [files.older(), files.current.clone()] {
             let text = fs::read(&path).unwrap_or_else(|error| {
                 if error.kind() != io::ErrorKind::NotFound {
-                    tracing::warn!(path = %path.display(), %error, "cannot read the history file, so its entries from before this start are unavailable");
+                    tracing::warn!(path = %path.display(), %error, "cannot read the history file of the event log or audit log, so its entries from before \
+                         the agent started are unavailable");
                 }
                 Vec::new()
             });
@@ -100,8 +103,8 @@ impl<T: Serialize + DeserializeOwned> History<T> {
         self.write();
     }
 
-    /// Writes the pending entries. Only one thread waits for the disk, and it also writes the entries that other
-    /// threads record in the meantime.
+    /// Appends the unwritten entries of the event log or the audit log to its file. Only one thread waits for the disk,
+    /// and it also writes the entries that other threads record in the meantime.
     fn write(&self) {
         while self.is_dirty.load(SeqCst) {
             let mut files = match self.files.try_lock() {
@@ -123,12 +126,12 @@ impl<T: Serialize + DeserializeOwned> History<T> {
         }
     }
 
-    /// Returns a watch on the sequence number of the latest entry.
+    /// Returns a watch channel with the sequence number of the latest entry in the event log or the audit log.
     pub fn newest(&self) -> watch::Receiver<u64> {
         self.newest.subscribe()
     }
 
-    /// Returns the retained entries that follow entry `number`, oldest first.
+    /// Returns the retained event or audit log entries whose sequence number is above `number`, oldest first.
     pub fn after(&self, number: u64) -> Vec<Arc<Numbered<T>>> {
         after(&self.kept(), number).cloned().collect()
     }
@@ -173,14 +176,17 @@ impl Files {
         File::options().append(true).create(true).mode(0o600).open(&self.current)
     }
 
-    /// Logs when writes to the history file start to fail and when they recover.
+    /// Logs when writes to the file of the event log or the audit log start to fail, and when they recover.
     fn log_outcome(&mut self, outcome: io::Result<()>) {
         let path = self.current.display();
         match &outcome {
             Err(error) if !self.is_refused => {
-                tracing::warn!(%path, %error, "cannot write the history file; new entries are kept in memory until it can be written");
+                tracing::warn!(%path, %error, "cannot write the history file of the event log or audit log; new entries are kept in memory \
+                     until it can be written");
             }
-            Ok(()) if self.is_refused => tracing::info!(%path, "the history file can be written again"),
+            Ok(()) if self.is_refused => {
+                tracing::info!(%path, "the history file can be written again, so new event or audit log entries are saved to disk")
+            }
             _ => {}
         }
         self.is_refused = outcome.is_err();

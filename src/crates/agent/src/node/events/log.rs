@@ -7,7 +7,7 @@ use serde_json::{Map, Value, value::RawValue};
 use std::{path::Path, sync::Arc};
 use tokio::sync::watch;
 
-/// All event types.
+/// All types of event that the agent's event log can contain.
 pub const EVENT_TYPES: [&str; 24] = [
     "peer.added",
     "peer.removed",
@@ -35,7 +35,7 @@ pub const EVENT_TYPES: [&str; 24] = [
     "agent.stopping",
 ];
 
-/// The type and the data of an event that has not been recorded yet.
+/// The type and the data of an event that has not been added to the event log yet.
 #[derive(Debug, Clone, PartialEq)]
 pub struct NewEvent {
     pub kind: &'static str,

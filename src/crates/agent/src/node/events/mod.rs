@@ -10,7 +10,7 @@ use log::{EventLog, NewEvent};
 use std::{path::Path, sync::Arc};
 use tokio::sync::Notify;
 
-/// The event log, and the signal that wakes the observer.
+/// The event log, and the signal that wakes the task that detects new events.
 pub struct Events {
     clock: Arc<dyn Clock>,
     log: EventLog,
@@ -31,8 +31,8 @@ impl Events {
         self.log.record(news, self.clock.unix());
     }
 
-    /// Wakes the observer. Call this after a change that no watch channel reports, such as a change to a peer's health
-    /// or to the cluster lock.
+    /// Wakes the task that compares the agent's state to detect new events. Call this after a change that no watch
+    /// channel reports, such as a change to a peer's health or to the cluster lock.
     pub fn wake_observer(&self) {
         self.wake.notify_one();
     }

@@ -34,18 +34,19 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 
-/// The minimum time between the first reported change of a peer's health and the next.
+/// The minimum time between the first event about a change in a peer's health and the next such event.
 const HOLD_FIRST: Duration = Duration::from_secs(30);
 /// The longest time for which health events of a flapping peer are suppressed. This hold-down time triples with each
 /// health change, and resets after this long without a change.
 const HOLD_LONGEST: Duration = Duration::from_secs(600);
 /// How long a flapping peer must stay in one state before that state is reported.
 const STEADY: Duration = Duration::from_secs(60);
-/// After reading the store, the observer pauses for this multiple of the time that the read took, up to `PAUSE_LONGEST`.
-/// A burst of changes then cannot monopolize the CPU, and a single change is still reported immediately.
+/// The task that detects events pauses after reading the store, for this multiple of the time that the read took, up to
+/// `PAUSE_LONGEST`. A burst of changes then cannot monopolize the CPU, and a single change is still reported
+/// immediately.
 const PAUSE_FACTOR: u32 = 3;
 const PAUSE_LONGEST: Duration = Duration::from_millis(500);
-/// How long the event observer sleeps when no health event is waiting for its hold-down time to end.
+/// How long the task that detects events sleeps when no event about a flapping peer's health is being held back.
 const IDLE_WAIT: Duration = Duration::from_secs(3600);
 
 /// The contents of the store that events are generated from.
@@ -84,7 +85,7 @@ struct Snapshot {
 }
 
 impl Snapshot {
-    /// Returns the events for the changes since the snapshot `before`.
+    /// Returns the event log entries that describe how the agent's state has changed since the snapshot `before`.
     fn events_since(&self, before: &Snapshot) -> Vec<NewEvent> {
         let mut news = Vec::new();
         if !Arc::ptr_eq(&self.held, &before.held) {
@@ -267,12 +268,12 @@ struct ReportedHealth {
     /// The number of the peer's reported health changes that were less than [`HOLD_LONGEST`] apart, which measures how
     /// much it is flapping.
     flaps: u32,
-    /// The status that was last observed, and when the peer entered it.
+    /// The health status of the peer that was last observed, and when the peer entered that status.
     seen: (PeerStatus, Mono),
 }
 
 impl ReportedHealth {
-    /// Returns the earliest time at which the next health change may be reported.
+    /// Returns the earliest time at which an event may report the next change in the peer's health.
     fn due(self) -> Mono {
         match self.flaps {
             0 => self.at,
@@ -298,7 +299,8 @@ struct Health {
 struct HealthReports(BTreeMap<PeerId, ReportedHealth>);
 
 impl HealthReports {
-    /// Returns the health events that are due now, and the time at which the next held-back event is due.
+    /// Returns the events about peer health that are due now, and when the next event that is held back because a peer
+    /// is flapping becomes due.
     fn news(&mut self, now: Mono, current: &BTreeMap<PeerId, Health>) -> (Vec<NewEvent>, Option<Mono>) {
         self.0.retain(|peer, _| current.contains_key(peer));
         let (mut news, mut next) = (Vec::new(), None::<Mono>);
@@ -406,8 +408,9 @@ impl Observer {
         }
     }
 
-    /// Records the differences from the snapshot `seen` as events, and replaces the snapshot. Returns the time until a
-    /// held-back event is due. `is_stale` says whether the store has changed since the snapshot.
+    /// Records as events how the agent's state differs from the snapshot `seen`, and replaces the snapshot. Returns the
+    /// time until a delayed event about peer health is due. `is_stale` says whether the store has changed since the
+    /// snapshot.
     fn record_changes(
         &self,
         seen: &mut Option<Snapshot>,

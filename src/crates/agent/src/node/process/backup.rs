@@ -50,7 +50,7 @@ pub struct BackupSummary {
     pub saved_at: UnixTime,
     pub peer_id: PeerId,
     pub name: String,
-    /// The ID of the cluster, or `None` if the agent was not bootstrapped.
+    /// The cluster ID in the backup, or `None` if the agent was not bootstrapped.
     pub cluster_id: Option<ClusterId>,
     pub peers: usize,
     pub services: usize,
@@ -59,9 +59,9 @@ pub struct BackupSummary {
 /// A backup that was read into memory and found valid.
 pub struct HostBackup {
     pub summary: BackupSummary,
-    /// The saved license, or `None` if the agent was not bootstrapped.
+    /// The license in the backup, or `None` if the agent was not bootstrapped.
     pub license: Option<LicenseDocument>,
-    /// The trusted peers, including the host that was backed up.
+    /// The trusted peers in the backup, including the host that was backed up.
     pub members: Vec<PeerRow>,
     content: Backup,
     identity: Identity,
@@ -70,11 +70,12 @@ pub struct HostBackup {
 /// The result of restoring a backup.
 #[derive(Debug, Clone, PartialEq)]
 pub struct RestoreOutcome {
-    /// The directory with the files that were replaced, if there were any.
+    /// The directory with copies of the files that restoring the backup replaced, if there were any.
     pub kept: Option<PathBuf>,
     /// The host's existing license, if it was kept because the license in the backup is older.
     pub newer_license: Option<LicenseDocument>,
-    /// Whether the agent will reject changes to its services until it has caught up with a peer.
+    /// Whether the restored agent will reject changes to its services until it has received the cluster's newer state
+    /// from a peer.
     pub is_behind: bool,
 }
 
@@ -119,7 +120,7 @@ impl HostBackup {
         self.content.files()
     }
 
-    /// Returns whether the restored agent will accept this credential.
+    /// Returns whether the backup contains the credential `client_id`, so that the restored agent will accept it.
     pub fn accepts(&self, client_id: ClientId) -> Result<bool, HostBackupError> {
         Ok(self.content.read(|view| view.credential(client_id))?.is_some())
     }
@@ -157,7 +158,7 @@ impl HostBackup {
         (is_renewal && present.verify(roots).is_ok()).then_some(present)
     }
 
-    /// Returns whether the saved host has peers, which may hold newer versions of its records.
+    /// Returns whether the host in the backup has peers, which may hold newer versions of its records.
     pub fn has_peers(&self) -> bool {
         self.members.iter().any(|peer| peer.peer_id != self.identity.peer_id)
     }
@@ -212,13 +213,14 @@ fn stage(backup: &HostBackup, data_dir: &Path) -> Result<(), HostBackupError> {
     rename(data_dir, PARTIAL_KEY, STAGED_KEY)
 }
 
-/// The file operations that finish a committed restore. Each is idempotent, and none leaves an identity key next to the
-/// database of another host. Even an older agent that cannot finish the restore therefore never finds a mismatched key
-/// and database.
+/// The file operations that finish restoring a backup once its database and key are staged. Each is idempotent, and
+/// none leaves an identity key next to the database of another host. Even an older agent that cannot finish the restore
+/// therefore never finds a mismatched key and database.
 const COMPLETION: [Step; 3] = [remove_replaced, place_database, place_key];
 type Step = fn(&Path) -> Result<(), HostBackupError>;
 
-/// Finishes a committed restore, if there is one. The caller must hold the lock on the data directory.
+/// Finishes restoring a backup whose database and key are already staged in the data directory, if there is one. The
+/// caller must hold the lock on the data directory.
 pub(in crate::node) fn complete_restore(data_dir: &Path) -> Result<(), HostBackupError> {
     if !data_dir.join(STAGED_KEY).exists() {
         return Ok(());

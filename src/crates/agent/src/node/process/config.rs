@@ -27,11 +27,11 @@ pub const SETTINGS: [(&str, &str, &str); 16] = [
     ("DATA_DIR", "/opt/tillered", "directory for the database and the identity"),
     ("LOG_FORMAT", "json; text on a terminal", "log format: json or text"),
     ("LOG_LEVEL", "info", "log level: error, warn, info, debug or trace"),
-    ("TPROXY_PORT", "61000", "TCP port for the tcp transport; need not be open"),
-    ("KCP_PORT", "61000", "UDP port for the kcp transport; need not be open"),
+    ("TPROXY_PORT", "61000", "TCP port for the tcp transport; firewalls may block it"),
+    ("KCP_PORT", "61000", "UDP port for the kcp transport; firewalls may block it"),
     ("IPTUN_PORT", "51840", "UDP port of the IP tunnel, for non-TCP traffic"),
-    ("RECOVERY_TOKEN_PATH", "/etc/arctic/recovery.token", "token file with which root on this host logs in"),
-    ("PARENT_INTERFACE", "default route's interface", "parent interface for the interfaces of services"),
+    ("RECOVERY_TOKEN_PATH", "/etc/arctic/recovery.token", "file to which the agent writes its recovery token"),
+    ("PARENT_INTERFACE", "default route's interface", "parent of the MACVLAN interfaces of services"),
     ("API_ACCESS", "public", "public, or internal to reject remote operators"),
     ("BOOTSTRAP_FROM", "private; none if internal", "networks that may bootstrap without the recovery token"),
     ("METRICS_FROM", "any; none if internal", "networks that may read /metrics without a token"),
@@ -52,18 +52,18 @@ pub struct Config {
     pub api_bind: SocketAddr,
     pub advertise_endpoints: Vec<Endpoint>,
     pub data_dir: PathBuf,
-    /// The log format. `None` selects text on a terminal and JSON otherwise.
+    /// The log format. `None` selects text if the log goes to a terminal, and JSON otherwise.
     pub log_format: Option<LogFormat>,
     pub log_level: tracing::Level,
     pub data_ports: DataPorts,
     pub recovery_token_path: PathBuf,
     pub parent_interface: Option<String>,
     pub api_access: ApiAccess,
-    /// The clients that may bootstrap without the recovery token. If this is unset, `api_access` decides; see
-    /// [`Config::may_bootstrap`].
+    /// The client addresses that may bootstrap this agent without the recovery token. If this is unset, the setting
+    /// `api_access` decides; see [`Config::may_bootstrap`].
     pub bootstrap_from: Option<Sources>,
-    /// The clients that may read `/metrics` without a token. If this is unset, `api_access` decides; see
-    /// [`Config::may_read_metrics`].
+    /// The client addresses that may read `/metrics` without an access token. If this is unset, the setting
+    /// `api_access` decides; see [`Config::may_read_metrics`].
     pub metrics_from: Option<Sources>,
     pub fwmark_mask: MarkMask,
     pub on_stop: OnStop,
@@ -99,8 +99,9 @@ impl Default for Config {
 }
 
 impl Config {
-    /// Reads the settings through `get`, which is the environment in production. An empty value counts as unset.
-    /// Surrounding quotes are removed, because some readers of environment files leave them in.
+    /// Reads the agent's settings with the lookup function `get`, which reads environment variables in production. An
+    /// empty value counts as unset. Surrounding quotes are removed, because some readers of environment files leave
+    /// them in.
     pub fn read(get: impl Fn(&str) -> Option<String>) -> Result<Self, ConfigError> {
         let mut config = Self::default();
         let set = |variable: &'static str| {

@@ -38,7 +38,7 @@ pub fn lock_file(path: &Path) -> Result<File, DataDirError> {
     }
 }
 
-/// Creates the directory if it is missing, and locks it for this agent until the returned file is dropped.
+/// Creates the data directory if it is missing, and locks it for this agent until the returned file is dropped.
 pub fn lock_data_dir(path: &Path) -> Result<File, DataDirError> {
     create(path)?;
     lock_file(path)

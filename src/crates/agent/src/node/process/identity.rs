@@ -41,12 +41,12 @@ struct KeyFile {
     seed: Zeroizing<String>,
 }
 
-/// Loads the identity from `data_dir`, if there is one.
+/// Loads this agent's peer ID and signing key from `peer.key` in `data_dir`, if that file exists.
 pub fn load(data_dir: &Path) -> Result<Option<Identity>, IdentityError> {
     read_text(data_dir)?.map(|text| parse(&data_dir.join(FILE_NAME), &text)).transpose()
 }
 
-/// Returns the unparsed contents of the key file, if there is one.
+/// Returns the unparsed contents of the identity file `peer.key`, if it exists.
 pub fn read_text(data_dir: &Path) -> Result<Option<Zeroizing<String>>, IdentityError> {
     let path = data_dir.join(FILE_NAME);
     let unreadable = |source| IdentityError::Unreadable { path: path.clone(), source };
@@ -68,7 +68,7 @@ pub fn read_text(data_dir: &Path) -> Result<Option<Zeroizing<String>>, IdentityE
     Ok(Some(Zeroizing::new(fs::read_to_string(&path).map_err(unreadable)?)))
 }
 
-/// Parses the contents of a key file. `path` is used only in error messages.
+/// Parses the contents of the identity file `peer.key`. `path` is used only in error messages.
 pub fn parse(path: &Path, text: &str) -> Result<Identity, IdentityError> {
     let malformed = |reason: String| IdentityError::Malformed { path: path.to_owned(), reason };
     let file: KeyFile = serde_json::from_str(text).map_err(|e| malformed(e.to_string()))?;
@@ -78,12 +78,16 @@ pub fn parse(path: &Path, text: &str) -> Result<Identity, IdentityError> {
             file.v
         )));
     }
-    let seed = Zeroizing::new(BASE64.decode(file.seed.as_bytes()).map_err(|_| malformed("seed is not base64".into()))?);
-    let seed = <[u8; 32]>::try_from(seed.as_slice()).map_err(|_| malformed("seed is not 32 bytes".into()))?;
+    let seed = Zeroizing::new(
+        BASE64.decode(file.seed.as_bytes()).map_err(|_| malformed("the private key's seed is not base64".into()))?,
+    );
+    let seed = <[u8; 32]>::try_from(seed.as_slice())
+        .map_err(|_| malformed("the private key's seed is not 32 bytes".into()))?;
     Ok(Identity { peer_id: file.peer_id, key: SigningKey::from_seed(seed) })
 }
 
-/// Creates a new identity, and writes it to `data_dir` with mode 0600 before returning it.
+/// Creates a new peer ID and signing key, and writes them to `peer.key` in `data_dir` with mode 0600 before returning
+/// them.
 pub fn mint(data_dir: &Path, now: UnixTime, rng: &mut Rng) -> Result<Identity, IdentityError> {
     let unwritable = |source| IdentityError::Unwritable { path: data_dir.join(FILE_NAME), source };
     let identity = Identity { peer_id: PeerId::mint(now, rng), key: SigningKey::from_seed(rng.bytes()) };
@@ -94,7 +98,7 @@ pub fn mint(data_dir: &Path, now: UnixTime, rng: &mut Rng) -> Result<Identity, I
     Ok(identity)
 }
 
-/// Atomically replaces the key file with one that only its owner can read.
+/// Atomically replaces the identity file `peer.key` with one that only its owner can read.
 pub fn write_text(data_dir: &Path, text: &str) -> Result<(), IdentityError> {
     let path = data_dir.join(FILE_NAME);
     let partial = data_dir.join("peer.key.new");

@@ -30,14 +30,15 @@ pub enum Phase {
     /// The agent is stopping, and the engines flush the remaining data of flows whose senders have already finished.
     /// Every driver still runs, because flows need the kernel rules and the relays.
     Delivering(Exit),
-    /// The drivers are stopping and releasing the ports.
+    /// The agent's background tasks are stopping and releasing its ports.
     ShuttingDown(Exit),
     /// This process has released the ports, the data directory and the kernel state for a reload, and waits for the new
     /// process. Its engines still carry the open connections.
     AwaitingSuccessor,
-    /// The new process is serving, and the open connections of this process run until they end.
+    /// The new process of a reload is serving, and the open connections of this old process run until they end.
     Draining {
-        /// Whether the new process forwards the datagrams that arrive for the `kcp` sessions of this process.
+        /// Whether the new process of a reload forwards the datagrams that arrive for the `kcp` sessions of this old
+        /// process.
         forwards_udp: bool,
     },
 }
@@ -46,7 +47,8 @@ pub enum Phase {
 /// is declared last wins.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Exit {
-    /// The agent was stopped, or a driver failed. `ON_STOP` decides whether the kernel state is removed.
+    /// The agent was stopped, or one of its background tasks failed. The setting `ON_STOP` decides whether the kernel
+    /// state is removed.
     Stop,
     /// This peer has left its cluster. All kernel state is removed.
     Leave,
@@ -57,7 +59,7 @@ pub enum Exit {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Event {
     ApiAnswers,
-    /// The agent has received the stop signal. The drivers have not been cancelled yet.
+    /// The agent has received the signal to stop. Its background tasks have not been cancelled yet.
     StopSignal,
     /// The engines have flushed their remaining data at shutdown, or the flush has timed out.
     Delivered,
@@ -70,7 +72,8 @@ pub enum Event {
 }
 
 impl Phase {
-    /// Returns the phase that follows `event`. An event that does not apply to a phase leaves it unchanged.
+    /// Returns the lifecycle phase of the agent's process that follows `event`. An event that does not apply to a phase
+    /// leaves it unchanged.
     fn after(self, event: Event) -> Self {
         match (self, event) {
             (Self::Starting, Event::ApiAnswers) => Self::Serving,
@@ -96,12 +99,13 @@ impl Phase {
         }
     }
 
-    /// Returns whether this process has been asked to hand over to a new process.
+    /// Returns whether this process has been asked to hand over to the new process of a reload.
     pub fn is_retiring(self) -> bool {
         self.exit() == Some(Exit::Handover)
     }
 
-    /// Returns whether a new process can take the ports, the data directory and the kernel state.
+    /// Returns whether this process has released the ports, the data directory and the kernel state, so that the new
+    /// process of a reload can take them.
     pub fn has_released(self) -> bool {
         matches!(self, Self::AwaitingSuccessor | Self::Draining { .. })
     }
@@ -130,8 +134,9 @@ impl Lifecycle {
         });
     }
 
-    /// Waits for a phase that satisfies `condition`, and returns it. A phase that ends before the waiting task runs
-    /// is not seen, so the condition must stay true until the caller has acted on it.
+    /// Waits until the agent's process is in a lifecycle phase that satisfies `condition`, and returns that phase. A
+    /// phase that ends before the waiting task runs is not seen, so the condition must stay true until the caller has
+    /// acted on it.
     pub async fn wait_for(&self, condition: impl Fn(Phase) -> bool) -> Phase {
         let mut phases = self.phase.subscribe();
         *phases.wait_for(|phase| condition(*phase)).await.expect("the sender is borrowed, so it is not dropped")
@@ -161,7 +166,7 @@ mod tests {
         SuccessorServes { forwards_udp: true },
     ];
 
-    /// Applies the events in order, and returns the phase after each one.
+    /// Applies the lifecycle events in order, and returns the phase of the process after each one.
     fn phases<const N: usize>(events: [Event; N]) -> [Phase; N] {
         let lifecycle = Lifecycle::default();
         events.map(|event| {
@@ -170,7 +175,7 @@ mod tests {
         })
     }
 
-    /// Returns every transition that some sequence of events can reach.
+    /// Returns every transition between lifecycle phases that some sequence of events can reach.
     fn transitions() -> Vec<(Phase, Event, Phase)> {
         let (mut reached, mut found) = (vec![Starting], vec![]);
         let mut next = 0;

@@ -15,13 +15,14 @@ use zeroize::Zeroizing;
 
 const TOKEN_CHARS: usize = 43;
 
-/// A token that grants admin access for one request without a credential. It implements neither `Debug` nor
-/// `Serialize`, and is zeroed on drop.
+/// The recovery token, which grants admin access without a credential to an API request that presents it. It implements
+/// neither `Debug` nor `Serialize`, and is zeroed on drop.
 pub struct RecoveryToken(Zeroizing<String>);
 
 impl RecoveryToken {
-    /// Creates a new token and writes it with mode 0600, which invalidates the previous token. If the file cannot be
-    /// written, the previous token stays valid, so that an operator can still log in to a host whose disk is full.
+    /// Creates a new recovery token and writes it to its file with mode 0600, which invalidates the previous token. If
+    /// the file cannot be written, the previous token stays valid, so that an operator can still log in to a host whose
+    /// disk is full.
     pub fn renew(path: &Path, rng: &mut Rng) -> Result<Self, Finding> {
         let token = Zeroizing::new(URL_SAFE_NO_PAD.encode(rng.bytes::<32>()));
         let Err(e) = write(path, &token) else { return Ok(Self(token)) };
@@ -84,7 +85,7 @@ pub fn is_private(path: &Path) -> bool {
     fs::metadata(path).is_ok_and(|found| found.permissions().mode() & FOREIGN_BITS == 0)
 }
 
-/// Reads the existing token, provided that no other user can have read its file.
+/// Reads the existing recovery token from its file, provided that no other user can have read that file.
 fn read(path: &Path) -> Option<RecoveryToken> {
     let text = Zeroizing::new(fs::read_to_string(path).ok()?);
     let token = text.trim();

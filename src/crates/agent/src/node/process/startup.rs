@@ -50,8 +50,9 @@ pub fn verified_license(document: &Value, roots: &TrustRoots) -> Result<LicenseD
     Ok(license)
 }
 
-/// Returns whether the data directory holds a cluster membership, or `None` if its database cannot be read now. Fails
-/// if this program would refuse to start with the key, the schema or the license that is stored there.
+/// Returns whether the data directory belongs to a member of a cluster, or `None` if its database cannot be read now.
+/// Fails if this build of the agent would refuse to start with the key, the database schema or the license in that
+/// directory.
 pub fn stored_membership(data_dir: &Path, roots: &TrustRoots) -> Result<Option<bool>, StartError> {
     let identity = identity::load(data_dir)?;
     let database = data_dir.join("arctic.db");

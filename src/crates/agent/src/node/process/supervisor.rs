@@ -12,13 +12,14 @@ use tokio::{
 };
 
 const LIVEZ_REQUEST: &[u8] = b"GET /livez HTTP/1.0\r\nHost: localhost\r\n\r\n";
-/// The expected status code in the response. The HTTP version before it is the server's choice and is not checked.
+/// The HTTP status code that the agent expects when it polls its own API for systemd's readiness and watchdog
+/// notifications. The HTTP version before the code is the server's choice and is not checked.
 const STATUS_OK: &[u8] = b" 200";
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
-/// How often the API is polled until it responds for the first time.
+/// How often a starting agent polls its own API until the API responds for the first time.
 const START_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Waits until the API, which is bound to `bound`, has responded to a request.
+/// Waits until this agent's own API, which listens on the address `bound`, has responded to a request.
 pub async fn wait_for_api(bound: SocketAddr) {
     while !is_responding(address_of(bound)).await {
         sleep(START_INTERVAL).await;
@@ -40,7 +41,7 @@ pub async fn notify_ready_and_alive(bound: SocketAddr) {
     }
 }
 
-/// Tells systemd that the process `pid` is the agent from now on.
+/// Tells systemd that the process `pid`, the new process of a reload, is the agent's main process from now on.
 pub fn notify_main_pid(pid: u32) {
     notify(NotifyState::MainPid(pid));
 }

@@ -14,7 +14,7 @@ use serde_json::json;
 use std::sync::Arc;
 use tokio::sync::mpsc;
 
-/// The hint for a request that was sent but got no response.
+/// The hint in the error for a request to a peer that was sent but got no response.
 pub const MAYBE_DONE_HINT: &str = "the request may have taken effect; check before you repeat it";
 
 impl Reachability {
@@ -65,8 +65,8 @@ impl Reachability {
         self.ask_member(peer, true, ask).await.map(|(answer, ())| answer)
     }
 
-    /// Sends a request over the first path that reaches the peer. The request may be sent more than once only if
-    /// `changes` is false.
+    /// Sends a request to a peer over the first path that reaches it. The request may be sent more than once only if it
+    /// changes nothing (`changes` is false).
     async fn ask_member<T, F>(
         self: &Arc<Self>,
         peer: PeerId,

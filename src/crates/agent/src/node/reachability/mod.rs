@@ -28,8 +28,9 @@ use std::{
 
 /// Knows how each peer is reached, and opens connections to it for the control plane and for the engines.
 pub struct Reachability {
-    /// A reference to this struct itself. The methods of [`Detours`] receive only `&self`, but start tasks that need an
-    /// owned handle.
+    /// A reference to the struct that connects to peers, held by that struct itself. The methods of [`Detours`], which
+    /// offer reverse connections and relays to the engines, receive only `&self` but start tasks that need an owned
+    /// handle.
     this: Weak<Self>,
     clock: Arc<dyn Clock>,
     net: Arc<dyn Net>,

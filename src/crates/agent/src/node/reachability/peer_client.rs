@@ -26,10 +26,10 @@ use tokio_util::task::AbortOnDropHandle;
 
 /// The maximum size of a response from a peer. It must be large enough for a gossip message.
 pub const ANSWER_MAX_BYTES: usize = 4 * 1024 * 1024;
-/// The maximum size of a response that is forwarded to an API client. It must be large enough for the list of all
-/// services with their routes.
+/// The maximum size of a peer's response that this agent forwards to an API client. It must be large enough for the
+/// list of all services with their routes.
 const FORWARDED_ANSWER_MAX_BYTES: usize = 64 * 1024 * 1024;
-/// The maximum number of chunks of a streaming response that are buffered for forwarding.
+/// The maximum number of chunks of a peer's streaming HTTP response that are buffered for forwarding to an API client.
 const STREAM_CHUNKS_MAX: usize = 16;
 /// The protocol name in the HTTP `Upgrade` header, which is used for reverse connections and relayed connections.
 pub const SWITCHED_PROTOCOL: &str = "arctic";
@@ -40,10 +40,10 @@ const UNPROVEN_ANSWER_MAX_BYTES: usize = 64 * 1024;
 pub enum CallError {
     #[error("connection refused")]
     Refused,
-    /// The connection was not established within [`CONNECT_TIMEOUT`].
+    /// The connection to the other agent was not established within [`CONNECT_TIMEOUT`].
     #[error("connection timeout")]
     Timeout,
-    /// The connection was established, but the response timed out. The peer may have acted on the request.
+    /// The connection to the peer was established, but its response timed out. The peer may have acted on the request.
     #[error("timed out waiting for a response")]
     NoAnswer,
     #[error("host name not found")]
@@ -57,7 +57,8 @@ pub enum CallError {
     /// The other agent rejected the request with an HTTP error.
     #[error("HTTP status {status}: {text}")]
     Denied { status: u16, text: String },
-    /// A different peer responded. It cannot have acted on the request, which was signed for the intended peer.
+    /// A peer other than the intended one responded at the endpoint. It cannot have acted on the request, which was
+    /// signed for the intended peer.
     #[error("a different peer responded at the endpoint")]
     OtherPeer,
 }
@@ -88,7 +89,7 @@ pub struct PeerCall {
     pub path: String,
     pub body: Bytes,
     pub answer_timeout: Duration,
-    /// The headers that are forwarded from an operator's original request.
+    /// The HTTP headers that are copied from an operator's API request when that request is forwarded to a peer.
     pub passed_on: Vec<(HeaderName, HeaderValue)>,
 }
 
@@ -120,7 +121,8 @@ impl Connection {
         Ok(Self { stream, host: endpoint.to_string() })
     }
 
-    /// Wraps a stream that reaches `peer` without using one of its endpoints.
+    /// Wraps a stream that reaches `peer` without using one of its endpoints, such as a reverse or relayed connection,
+    /// so that it can carry an HTTP request.
     pub fn to(peer: PeerId, stream: BoxStream) -> Self {
         Self { stream, host: peer.to_string() }
     }
@@ -152,7 +154,7 @@ impl PeerClient {
         Connection::once(self.env.net.connect_plainly(endpoint), endpoint).await
     }
 
-    /// Sends an unsigned request, as used for the identity query and the handshake.
+    /// Sends an unsigned HTTP request to another agent, as used for querying its identity and for the handshake.
     pub async fn call(&self, endpoint: &Endpoint, call: &PeerCall) -> Result<PeerAnswer, CallError> {
         self.call_over(self.connect(endpoint).await?, call).await
     }
@@ -161,7 +163,7 @@ impl PeerClient {
         self.exchange(connection, call, Vec::new(), UNPROVEN_ANSWER_MAX_BYTES).await
     }
 
-    /// Sends a request to `target` that is signed by this peer.
+    /// Signs an HTTP request as this peer, and sends it to the peer `target`.
     pub async fn call_signed(
         &self,
         author: &Author,
@@ -176,8 +178,8 @@ impl PeerClient {
         if is_of(&answer.headers, target) { Ok(answer) } else { Err(CallError::OtherPeer) }
     }
 
-    /// Sends a signed request whose response is a stream. Returns the response head, and a channel that delivers the
-    /// body as it arrives.
+    /// Sends a signed HTTP request to a peer whose response is a stream. Returns the response's status and headers, and
+    /// a channel that delivers the body as it arrives.
     pub async fn open_signed(
         &self,
         author: &Author,
@@ -273,8 +275,8 @@ impl PeerClient {
         timeout(call.answer_timeout, answer).await.map_err(|_| CallError::NoAnswer)?
     }
 
-    /// Sends a request. Returns the response, the time until its headers arrived, and the handle that keeps the
-    /// connection open for the body.
+    /// Sends an HTTP request to another agent. Returns the response, the time until its headers arrived, and the handle
+    /// that keeps the connection open for the body.
     async fn ask(
         &self,
         Connection { stream, host }: Connection,
@@ -326,7 +328,8 @@ fn request_of(
     request.body(Full::new(call.body.clone())).map_err(|e| CallError::Protocol(e.to_string()))
 }
 
-/// Forwards a response body as it arrives, until the body ends or the receiver is dropped.
+/// Forwards the body of another agent's HTTP response into a channel as it arrives, until the body ends or the
+/// channel's receiver is dropped.
 async fn pass_on(mut body: Incoming, chunks: mpsc::Sender<Bytes>) {
     let passing = async {
         while let Some(frame) = body.frame().await {

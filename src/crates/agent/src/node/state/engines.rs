@@ -47,7 +47,7 @@ impl EngineHandle {
         self.questions().map(|engines| engines.flows(filter)).unwrap_or_default()
     }
 
-    /// Returns the address at which each transport has reached the peer.
+    /// Returns the address at which each transport has reached the given peer.
     pub fn arrivals_of(&self, peer: PeerId) -> Vec<(Transport, SocketAddr)> {
         self.questions().map(|engines| engines.arrivals(peer)).unwrap_or_default()
     }
@@ -57,7 +57,8 @@ impl EngineHandle {
         self.questions()?.choice(target)
     }
 
-    /// Opens and closes a connection to `dest` as `client` would. Returns `None` if no route matches the connection.
+    /// Tests a route by opening and closing a connection to `dest` as if it came from the address `client`. Returns
+    /// `None` if no route matches the connection.
     pub async fn dial_as_client(&self, client: SocketAddr, dest: SocketAddr) -> Option<Dialled> {
         self.questions()?.dial(client, dest).await
     }

@@ -112,7 +112,8 @@ impl LocalPeer {
         both.map(|(identity, entitlement)| Participant { identity, entitlement }).ok_or(StoreError::NotAMember)
     }
 
-    /// Describes this peer in the form that the rules in `arctic_cluster::membership` expect.
+    /// Returns this peer's identity, entitlement and other data in the form that the membership rules in
+    /// `arctic_cluster::membership` expect.
     pub fn own<'a>(&'a self, participant: &'a Participant) -> Own<'a> {
         Own {
             author: &participant.identity,

@@ -27,13 +27,13 @@ impl SharedMember {
         lock(&self.member)
     }
 
-    /// Calls `f` with the state machine and the current time. Returns `None` if there is no state machine.
+    /// Calls `f` with the gossip state machine and the current time. Returns `None` if gossip is not running.
     pub fn with<T>(&self, f: impl FnOnce(&mut Member, Mono) -> T) -> Option<T> {
         let now = self.clock.mono();
         self.lock().as_mut().map(|member| f(member, now))
     }
 
-    /// Makes the gossip driver poll the state machine again.
+    /// Wakes the gossip task, so that it polls the gossip state machine again.
     pub fn wake_driver(&self) {
         self.wake.notify_one();
     }

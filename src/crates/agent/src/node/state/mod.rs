@@ -20,7 +20,7 @@ use arctic_host::env::Env;
 use std::{sync::Arc, time::Duration};
 use tokio::sync::watch;
 
-/// How long a driver waits before it retries a failed read or write of the store.
+/// How long a background task of the agent waits before it retries a failed read or write of the store.
 pub const STORE_RETRY: Duration = Duration::from_secs(1);
 
 /// The shared state from which the agent's components are built. Each constructor clones only the fields that its type

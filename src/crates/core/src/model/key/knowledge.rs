@@ -27,7 +27,8 @@ pub struct SignatureProof {
 }
 
 impl Signature {
-    /// Returns a proof for `challenge` that only a holder of this signature can produce.
+    /// Returns a proof, valid only for `challenge`, that the caller knows this Ed25519 signature. The proof does not
+    /// reveal the signature.
     pub fn prove_knowledge(&self, challenge: &[u8]) -> SignatureProof {
         let half = |start: usize| -> [u8; HALF] { std::array::from_fn(|i| self.0[start + i]) };
         let commitment = Commitment(half(0));
@@ -54,7 +55,8 @@ impl PublicKey {
         self.derived_key(message, proof.commitment.as_bytes()).is_some_and(|key| key.verify(challenge, &proof.proof))
     }
 
-    /// Returns `R + H(R, A, M)·A`, the public key against which a proof is verified.
+    /// Returns the public key against which a proof of knowing an Ed25519 signature is verified. It is `R + H(R, A,
+    /// M)·A`, for the signature's first half `R`, the signer's key `A` and the message `M`.
     fn derived_key(&self, message: &[u8], commitment: &[u8; HALF]) -> Option<PublicKey> {
         #[cfg(feature = "simulation")]
         if super::stub::is_on() {

@@ -1,4 +1,5 @@
-//! Liveness updates that peers relay about each other (cluster.md §6). Each takes eight bytes, in base64 in JSON.
+//! Liveness updates, with which peers tell each other by gossip how long ago a third peer was alive (cluster.md §6).
+//! Each takes eight bytes, in base64 in JSON.
 
 use super::{Malformed, bound};
 use crate::model::PeerId;
@@ -6,12 +7,12 @@ use base64::{Engine, engine::general_purpose::STANDARD_NO_PAD as BASE64};
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de::Error as _};
 use std::time::Duration;
 
-/// The maximum number of liveness updates in one message.
+/// The maximum number of liveness updates (reports of how long ago another peer was alive) in one gossip message.
 pub const LIVES_MAX: usize = 128;
-/// The maximum number of hops over which a liveness update is forwarded, including the first. Each hop makes the
-/// update's age less accurate, so this bounds that error.
+/// The maximum number of gossip hops over which a report that a peer was alive is forwarded, including the first. Each
+/// hop makes the report's age less accurate, so this bounds that error.
 pub const HOPS_MAX: u8 = 15;
-/// The maximum age of a liveness update that is still forwarded.
+/// The maximum age up to which gossip still forwards a report that a peer was alive.
 pub const AGE_MAX: Duration = Duration::from_millis(TICK_MS * AGE_MAX_TICKS);
 const TICK_MS: u64 = 100;
 const AGE_MAX_TICKS: u64 = (1 << 12) - 1;
@@ -34,7 +35,8 @@ pub struct Life {
     pub of: Tail,
     /// How long ago the peer was alive, rounded up to 0.1 s and at most [`AGE_MAX`].
     pub age: Duration,
-    /// The number of hops that the liveness update has travelled, including this message, from 1 to [`HOPS_MAX`].
+    /// The number of gossip hops that this report of a peer being alive has travelled, including the current message,
+    /// from 1 to [`HOPS_MAX`].
     pub hops: u8,
 }
 
@@ -51,7 +53,7 @@ impl Life {
     }
 }
 
-/// A list of at most [`LIVES_MAX`] liveness updates.
+/// A list of at most [`LIVES_MAX`] gossiped reports of how long ago other peers were alive.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Lives(pub Vec<Life>);
 

@@ -1,6 +1,6 @@
-//! The ranges in which two peers compare a registry (cluster.md §6). A range is the set of records whose trie path
-//! begins with given hex digits, and is summarized by short salted digests. Each comparison uses a fresh salt, so
-//! nobody can prepare two states with colliding digests.
+//! The ranges in which two peers compare a registry by gossip (cluster.md §6). A range is the set of records whose path
+//! in the registry's Merkle trie, a hash of the record's key, begins with given hex digits. It is summarized by short
+//! salted digests. Each comparison uses a fresh salt, so nobody can prepare two states with colliding digests.
 
 use super::{Malformed, VERSION_MAX, bound};
 use crate::wire::record::{RecordHead, RecordKey};
@@ -9,12 +9,12 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer, de::Error as _};
 use sha2::{Digest as _, Sha256};
 use std::fmt;
 
-/// The number of children of an inner trie node, one for each hex digit.
+/// The number of children of an inner node in a registry's Merkle trie, one for each hex digit.
 pub const FANOUT: usize = 16;
-/// The maximum number of records in a leaf of the Merkle trie. A range with more records is split by the next hex digit
-/// of their paths.
+/// The maximum number of records in a leaf of a registry's Merkle trie. A leaf with more records is split by the next
+/// hex digit of the hashes of their keys.
 pub const LEAF_MAX_RECORDS: usize = 16;
-/// The number of hex digits in a complete trie path.
+/// The number of hex digits in a record's complete path through the Merkle trie of its registry.
 pub const PATH_DIGITS: usize = 32;
 const PATH_BYTES: usize = PATH_DIGITS / 2;
 const SHORT_BYTES: usize = 6;
@@ -22,8 +22,8 @@ const VERSION_BYTES: usize = 7;
 const TAG_BYTES: usize = 3;
 const HEAD_BYTES: usize = SHORT_BYTES + VERSION_BYTES + TAG_BYTES;
 
-/// A record's position in the trie: the first 128 bits of the SHA-256 of its kind, ID and owner, each preceded by its
-/// length (8 bytes, big-endian).
+/// A record's position in the Merkle trie of its registry: the first 128 bits of the SHA-256 of its kind, ID and owner,
+/// each preceded by its length (8 bytes, big-endian).
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct TriePath(pub [u8; PATH_BYTES]);
 
@@ -37,23 +37,24 @@ impl TriePath {
         Self(clipped(hasher))
     }
 
-    /// Returns the hex digit of this trie path at position `depth`, counting from 0.
+    /// Returns the hex digit at position `depth`, counting from 0, of a record's path through the Merkle trie.
     pub fn digit(&self, depth: usize) -> usize {
         let byte = self.0[depth / 2];
         usize::from(if depth.is_multiple_of(2) { byte >> 4 } else { byte & 15 })
     }
 }
 
-/// The leading hex digits of trie paths, which identify a range. In JSON it is a string of those digits.
+/// A prefix of paths in a registry's Merkle trie, which identifies the range of records below it. In JSON it is a
+/// string of hex digits.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Prefix {
-    /// The digits of the prefix, padded with zeros.
+    /// The hex digits of a path prefix in the Merkle trie, padded with zeros.
     path: TriePath,
     digits: u8,
 }
 
 impl Prefix {
-    /// The empty prefix, which covers a whole registry.
+    /// The empty path prefix in the Merkle trie, which covers a whole registry.
     pub const ROOT: Prefix = Prefix { path: TriePath([0; PATH_BYTES]), digits: 0 };
 
     pub fn digits(&self) -> usize {
@@ -64,7 +65,8 @@ impl Prefix {
         &self.path
     }
 
-    /// Appends a digit to the prefix. Returns `None` if the prefix is already a complete path or the digit is above 15.
+    /// Appends a hex digit to a path prefix in the Merkle trie. Returns `None` if the prefix is already a complete path
+    /// or the digit is above 15.
     pub fn child(&self, digit: usize) -> Option<Prefix> {
         let nibble = u8::try_from(digit).ok().filter(|d| *d < 16)?;
         let mut child = *self;
@@ -78,7 +80,8 @@ impl Prefix {
         (0..self.digits()).all(|at| path.digit(at) == self.path.digit(at))
     }
 
-    /// Returns whether the record range `inner` is equal to this range or is a subrange of it.
+    /// Returns whether the Merkle trie prefix `inner` begins with this prefix, so that its records are a subset of this
+    /// prefix's records.
     pub fn contains(&self, inner: &Prefix) -> bool {
         self.digits <= inner.digits && self.holds(&inner.path)
     }
@@ -108,7 +111,8 @@ impl fmt::Debug for Prefix {
 pub struct Salt(pub [u8; 8]);
 
 impl Salt {
-    /// Returns the short salted digest of a child range, which is zero for an empty range.
+    /// Returns the short salted digest with which gossip compares one subtree of a registry's Merkle trie. It is zero
+    /// for an empty subtree.
     pub fn short(&self, digest: &super::Digest) -> Short {
         if digest.0 == [0; 32] {
             return Short::default();
@@ -118,7 +122,7 @@ impl Salt {
         Short(clipped(hasher))
     }
 
-    /// Returns the short salted ID of the record at `path`.
+    /// Returns the short salted ID with which a gossip comparison names the record at `path` in the Merkle trie.
     pub fn id(&self, path: &TriePath) -> Short {
         let mut hasher = Sha256::new_with_prefix(self.0);
         hasher.update(path.0);
@@ -150,17 +154,20 @@ pub struct ShortHead {
     pub tag: [u8; TAG_BYTES],
 }
 
-/// What a gossip comparison message says about one range of records. In JSON it is a string: `b` prefix `:` 16 short
-/// digests, `l` prefix `:` record summaries, `o` prefix, or `w` prefix `:` short IDs. The binary parts are base64.
+/// What a gossip comparison message says about one range of records, which is a subtree of the registry's Merkle trie.
+/// In JSON it is a string: `b` prefix `:` 16 short digests, `l` prefix `:` record summaries, `o` prefix, or `w` prefix
+/// `:` short IDs. The binary parts are base64.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Part {
-    /// The digests of the sixteen subranges of this record range.
+    /// The digests of the sixteen children of one node in a registry's Merkle trie.
     Branch(Prefix, Box<[Short; FANOUT]>),
-    /// A summary (ID, version and content hash) of each record that the sender has in this range.
+    /// A summary (ID, version and content hash) of each record that the sender has in one subtree of a registry's
+    /// Merkle trie.
     Leaf(Prefix, Vec<ShortHead>),
-    /// The response had no room to cover this record range completely, so the requesting peer must request it again.
+    /// The gossip response had no room to cover this subtree of the registry's Merkle trie completely, so the
+    /// requesting peer must request it again.
     Open(Prefix),
-    /// The short IDs of the records that the sender wants to receive.
+    /// The short salted IDs of the records that the sender of a gossip comparison message wants to receive.
     Wants(Prefix, Vec<Short>),
 }
 
@@ -266,8 +273,8 @@ impl<'de> Deserialize<'de> for Salt {
     }
 }
 
-/// Checks that the record ranges of a message are sorted and that none contains another, so that no record is in two of
-/// them.
+/// Checks that the record ranges (subtrees of the Merkle trie) in a gossip comparison message are sorted and that none
+/// contains another, so that no record is in two of them.
 pub(super) fn check_disjoint(parts: &[Part]) -> Result<(), Malformed> {
     let apart = |pair: &[Part]| pair[0].prefix() < pair[1].prefix() && !pair[0].prefix().contains(pair[1].prefix());
     bound(parts.windows(2).all(apart), "the record ranges of the comparison are not sorted, or they overlap")

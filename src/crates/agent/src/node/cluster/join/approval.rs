@@ -26,8 +26,8 @@ impl Handshakes {
         Ok(hosts.into_iter().filter_map(with_approval).collect())
     }
 
-    /// Approves a waiting host and starts a handshake with it. An inner error says why the host has not joined yet; the
-    /// approval remains valid in that case.
+    /// Approves a host that is waiting to join the cluster, and starts a handshake with it. The inner `Result` says why
+    /// the host has not joined yet, if it has not; the approval remains valid in that case.
     pub async fn approve_host(self: &Arc<Self>, host: &WaitingHost) -> Result<Result<(), Refused>, Refused> {
         let key = host.public_key;
         self.decisions
@@ -40,7 +40,7 @@ impl Handshakes {
         Ok(if peers::is_trusted(&self.store, host.peer_id) { Ok(()) } else { added.map(drop) })
     }
 
-    /// Rejects a waiting host, and withdraws any approval that the host has not used.
+    /// Rejects a host that is waiting to join the cluster, and withdraws any approval that the host has not used.
     pub async fn reject_host(&self, host: &WaitingHost) -> Result<(), Refused> {
         let (peer, key) = (host.peer_id, host.public_key);
         self.decisions

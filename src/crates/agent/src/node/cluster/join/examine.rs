@@ -1,4 +1,4 @@
-//! The dry run of `peers add`, which queries the other agent and changes nothing on either host.
+//! The dry run of `peers add`, which queries the agent to be added and changes nothing on either host.
 
 use super::{AddPeer, Handshakes};
 use arctic_cluster::handshake::{Event, Purpose, Reason, Refusal, Reply, Request};
@@ -14,7 +14,7 @@ pub struct Examined {
     pub public_key: PublicKey,
     pub license_id: Option<LicenseId>,
     pub version: String,
-    /// The endpoint at which the agent responded.
+    /// The endpoint at which the agent to be added responded during a dry run of `peers add`.
     pub endpoint: Endpoint,
     pub warnings: Vec<String>,
 }

@@ -31,8 +31,8 @@ pub struct BootstrapRequest {
     pub name: Option<String>,
     pub description: Option<String>,
     pub endpoints: Vec<Endpoint>,
-    /// The address to which the operator sent the request. It becomes this peer's endpoint if no other is given and it
-    /// is not a loopback address.
+    /// The address to which the operator sent the bootstrap request. It becomes this peer's endpoint if no other is
+    /// given and it is not a loopback address.
     pub called_at: Option<Endpoint>,
 }
 

@@ -1,4 +1,5 @@
-//! Handles `POST /v1/cluster/init` (api.md §8).
+//! Handles `POST /v1/cluster/init`, which returns the current cluster or, if forced, replaces it with a new one
+//! (api.md §8).
 
 use super::Membership;
 use crate::{

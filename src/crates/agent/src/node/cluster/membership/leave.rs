@@ -26,7 +26,7 @@ use arctic_core::{
 use std::{sync::Arc, time::Duration};
 use tokio::task::JoinSet;
 
-/// How long this peer waits for the other peers to acknowledge its departure.
+/// How long this peer waits for the other peers to acknowledge that it is leaving the cluster.
 const ANNOUNCE_TIMEOUT: Duration = Duration::from_secs(3);
 /// The delay between the response to `peers remove-self` and the shutdown of the agent.
 const STOP_DELAY: Duration = Duration::from_secs(1);

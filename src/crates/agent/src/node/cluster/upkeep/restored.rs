@@ -11,11 +11,12 @@ use arctic_cluster::membership;
 use arctic_core::model::Finding;
 use std::time::Duration;
 
-/// How often the agent checks whether a restored database has caught up with the cluster.
+/// How often the agent checks whether a database that was restored from a backup has caught up with the cluster.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 impl StoreUpkeep {
-    /// Returns whether the restored database is still behind the cluster, and shows that in `status` and `doctor`.
+    /// Returns whether a database that was restored from a backup is still behind the cluster, and shows that in
+    /// `status` and `doctor`.
     pub fn report_behind(&self) -> Result<bool, StoreError> {
         let restored_from = self.store.read(|v| v.restored_from())?;
         let finding = restored_from.map(|saved_at| {

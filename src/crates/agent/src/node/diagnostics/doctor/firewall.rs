@@ -16,23 +16,26 @@ use std::{
     net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
 };
 
-/// The ports of the sample packets. No firewall is likely to name them, so rules for specific ports do not affect the
-/// result.
+/// The ports of the sample packets against which `doctor` evaluates the host's firewall rules. No firewall is likely to
+/// name them, so rules for specific ports do not affect the result.
 const SOURCE_PORT: u16 = 54_317;
 const DEST_PORT: u16 = 47_113;
-/// The number of routes that the firewall check samples, so that it stays fast.
+/// The maximum number of routes for which the firewall check of `doctor` evaluates sample packets, so that it stays
+/// fast.
 const ROUTES_MAX: usize = 64;
-/// If a sample packet could use more interfaces than this, its interface is treated as unknown.
+/// The maximum number of candidate interfaces for a sample packet in the firewall check of `doctor`. With more
+/// candidates, the packet's interface is treated as unknown.
 const INTERFACES_MAX: usize = 16;
-/// The source addresses of sample packets from an outsider. They are reserved for documentation, so no firewall has a
-/// reason to trust them.
+/// The source addresses of the sample packets with which the firewall check of `doctor` imitates an outsider. They are
+/// reserved for documentation, so no firewall has a reason to trust them.
 const STRANGER_V4: Ipv4Addr = Ipv4Addr::new(198, 51, 100, 77);
 const STRANGER_V6: Ipv6Addr = Ipv6Addr::new(0x2001, 0xdb8, 0x77, 0, 0, 0, 0, 0x77);
 
 type Interfaces = Vec<(u32, String)>;
 
 impl Doctor {
-    /// Runs the firewall checks. `incoming` are the services for which this agent is a target peer.
+    /// Runs the `doctor` checks of the host's firewall. `incoming` are the services for which this agent is a target
+    /// peer.
     pub async fn firewall_checks(&self, status: &Status, incoming: &[&Service]) -> Vec<Check> {
         let checked = async {
             let host = self.kernel.read_host().await?;
@@ -95,7 +98,7 @@ impl Doctor {
     }
 }
 
-/// Returns the interfaces that lead to other hosts.
+/// Returns this host's network interfaces that lead to other hosts.
 fn outer_links(host: &HostFacts) -> impl Iterator<Item = (u32, &Link)> {
     let is_outer = |link: &Link| link.up && link.name != LOOPBACK && !link.name.starts_with("arctic-tun");
     host.links.iter().filter(move |(_, link)| is_outer(link)).map(|(index, link)| (*index, link))
@@ -129,8 +132,8 @@ fn forwarded(source: IpNet, dest: IpNet, enters_by: Interfaces, leaves_by: Inter
     }
 }
 
-/// Returns a sample SYN of a captured connection. A connection that starts on this host re-enters through the loopback
-/// interface.
+/// Returns a sample SYN of a captured connection, against which the host's firewall rules are evaluated. A connection
+/// that starts on this host re-enters through the loopback interface.
 fn captured(source: IpNet, dest: IpNet, mark: u32, host: &HostFacts) -> SamplePacket {
     let enters_by =
         if is_own_address(source, host) { vec![(1, LOOPBACK.to_owned())] } else { interfaces_towards(source, host) };
@@ -183,8 +186,8 @@ fn packets_of_services(status: &Status, incoming: &[&Service], host: &HostFacts)
     packets
 }
 
-/// Returns sample connections from the uplink to the host's other networks. Without a default route, any interface may
-/// be the uplink.
+/// Returns sample connections from the uplink to the host's other networks, for checking whether the firewall lets
+/// outsiders route through the host. Without a default route, any interface may be the uplink.
 fn packets_of_strangers(families: &BTreeSet<Family>, uplink: Option<u32>, host: &HostFacts) -> Vec<SamplePacket> {
     let named = |(index, link): (u32, &Link)| vec![(index, link.name.clone())];
     let mut packets = vec![];

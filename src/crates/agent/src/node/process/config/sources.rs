@@ -1,5 +1,5 @@
-//! Parses the lists of client addresses in `BOOTSTRAP_FROM` and `METRICS_FROM`. Those clients may use the API endpoint
-//! without a credential.
+//! Parses the settings `BOOTSTRAP_FROM` and `METRICS_FROM`, which list the client addresses that may bootstrap the
+//! agent or read `/metrics` without a credential.
 
 use ipnet::IpNet;
 use std::{net::IpAddr, str::FromStr};

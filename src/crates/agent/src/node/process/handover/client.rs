@@ -1,4 +1,5 @@
-//! The client for an agent's control socket. The new process of a reload uses it, and so do CLI commands.
+//! The client for an agent's control socket, the local Unix socket through which the new process of a reload and CLI
+//! commands reach a running agent.
 
 use super::messages::{Request, SOCKET_PREFIX, State, line_of, read_message, socket_of, write_message};
 use arctic_host::env::BoxStream;
@@ -14,19 +15,20 @@ use tokio::{
     time::timeout,
 };
 
-/// The timeout for a response on the control socket, which is longer than an agent takes to shut down.
+/// The timeout for a response on an agent's local control socket. It is longer than an agent takes to shut down.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// A connection to another agent process on this host.
 pub struct Other(pub(super) BufStream<UnixStream>);
 
 impl Other {
-    /// Connects to the agent that runs as process `pid`. This fails for release 963e031, which has no such socket.
+    /// Connects to the control socket of the agent that runs as process `pid`. This fails for the old release 963e031,
+    /// which has no control socket.
     pub fn reach(pid: u32) -> io::Result<Self> {
         Ok(Self(BufStream::new(connect(pid, None)?)))
     }
 
-    /// Connects to the engines of a draining process.
+    /// Connects to the engines of an old agent process that is draining after a reload.
     pub(super) fn reach_engines(pid: u32) -> io::Result<BoxStream> {
         Ok(Box::new(connect(pid, Some(&Request::Reach))?))
     }
@@ -47,13 +49,13 @@ impl Other {
         self.call(&Request::Retire).await
     }
 
-    /// Waits until the process has exited.
+    /// Waits until the agent process at the other end of the control socket has exited.
     pub(super) async fn exited(mut self) {
         // An agent sends nothing unless it is asked, so this returns when the connection closes.
         let _ = self.0.fill_buf().await;
     }
 
-    /// Sends a request that has no response.
+    /// Sends a request that has no response to another agent process over its control socket.
     pub(super) async fn send(&mut self, request: &Request) -> io::Result<()> {
         write_message(&mut self.0, request).await
     }
@@ -71,7 +73,8 @@ pub fn is_root_or_own_user(uid: u32) -> bool {
     [0, arctic_host::system::own_user()].contains(&uid)
 }
 
-/// Connects to the agent that runs as process `pid`, and sends `first` if it is given.
+/// Connects to the control socket of the agent that runs as process `pid`, and sends the request `first` if it is
+/// given.
 fn connect(pid: u32, first: Option<&Request>) -> io::Result<UnixStream> {
     let mut stream = std::os::unix::net::UnixStream::connect_addr(&socket_of(pid)?)?;
     if let Some(first) = first {

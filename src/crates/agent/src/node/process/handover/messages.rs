@@ -1,5 +1,5 @@
-//! The messages on an agent's control socket. Release 867fc11 sends and reads them too, so their serialized form must
-//! not change.
+//! The messages on an agent's local control socket, which is used for reloads. The older release 867fc11 sends and
+//! reads them too, so their serialized form must not change.
 
 use arctic_core::{
     model::{DataPorts, PeerId, PublicKey, ServiceId},
@@ -21,22 +21,22 @@ use tokio::{
 /// The name of an agent's abstract Unix socket is this prefix followed by the agent's process ID.
 pub const SOCKET_PREFIX: &str = "arctic/agent/";
 
-/// A request on the control socket. The response is `null` unless the variant says otherwise.
+/// A request on an agent's local control socket. The response is JSON `null` unless the variant says otherwise.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Request {
-    /// Asks the agent for its [`State`].
+    /// Asks the running agent for its status ([`State`]) over the control socket.
     State,
     /// Asks the agent to hand over to the new process of a reload. The agent responds once it has released the ports,
     /// the data directory and the kernel state.
     Retire,
-    /// Announces that the new process will forward datagrams to the old process's `kcp` sessions after it has taken
-    /// over.
+    /// Announces that the new process of a reload will forward datagrams to the old process's `kcp` sessions after it
+    /// has taken over.
     WillReach,
-    /// Turns this control connection into a channel between the engines of the old and the new process. There is no
-    /// response.
+    /// Turns this connection to the control socket into a channel between the engines of the old and the new process of
+    /// a reload. There is no response.
     Reach,
-    /// Announces that the API of the new process is now responding.
+    /// Tells the old process of a reload that the API of the new process is now responding.
     Serves,
     /// Updates the peers and services that a draining process may keep serving. There is no response.
     Trusts(Trusted),
@@ -47,15 +47,16 @@ pub enum Request {
 pub struct State {
     /// Whether the agent has started successfully.
     pub serves: bool,
-    /// The number of connections that would not survive a reload.
+    /// The number of connections that the agent carries and that would not survive a reload.
     pub ending: u64,
-    /// The environment variables that the agent got from systemd, and that its successor needs.
+    /// The environment variables that the agent got from systemd, and that the new process of a reload needs.
     pub of_systemd: BTreeMap<String, String>,
     /// The processes from earlier reloads that are still draining. An agent that omits this field does not accept
     /// [`Request::WillReach`].
     #[serde(default)]
     pub(super) retired_before: Option<Vec<u32>>,
-    /// Details of the running agent. Release 867fc11 does not report them.
+    /// The running agent's API address, ports and other details that a reload needs. The older release 867fc11 does not
+    /// report them.
     #[serde(default)]
     pub running: Option<Running>,
 }

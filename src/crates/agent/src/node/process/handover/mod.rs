@@ -67,8 +67,8 @@ pub struct Handover {
 }
 
 impl Handover {
-    /// Opens the control socket and starts reporting to systemd. `takeover` is present if this process replaces another
-    /// one.
+    /// Opens the agent's local control socket and starts reporting to systemd. `takeover` is present if this process
+    /// replaces another one in a reload.
     pub(in crate::node) fn start(
         shared: &Shared,
         predecessors: &Arc<Predecessors>,
@@ -94,13 +94,14 @@ impl Handover {
         Self { process, _reporting: AbortOnDropHandle::new(reporting) }
     }
 
-    /// Returns whether this process has been asked to hand over to a new process.
+    /// Returns whether this process has been asked to hand over to the new process of a reload.
     pub fn is_retiring(&self) -> bool {
         self.process.phase().is_retiring()
     }
 
-    /// Lets the new process start, and carries the open connections until they have ended or `stop` is cancelled. Call
-    /// this after the `Node` has stopped and the locks on the data directory and the kernel state have been released.
+    /// Lets the new process of a reload start, and carries this process's open connections until they have ended or
+    /// `stop` is cancelled. Call this after the `Node` has stopped and the locks on the data directory and the kernel
+    /// state have been released.
     pub async fn drain(&self, stop: CancellationToken) -> Result<(), Abandoned> {
         self.process.drain(stop).await
     }

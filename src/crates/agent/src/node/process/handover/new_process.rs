@@ -16,12 +16,14 @@ use std::{
 /// responds.
 pub struct NewProcess {
     predecessor: Other,
-    /// The IDs of the draining processes whose engines can be reached. The direct predecessor comes first.
+    /// The process IDs of the old agent processes that are still draining after a reload and whose engines can be
+    /// reached. The most recently replaced process comes first.
     retired: Vec<u32>,
 }
 
 impl NewProcess {
-    /// Asks `predecessor`, which runs as process `pid`, to hand over. Returns once this process can start its `Node`.
+    /// Asks the old agent process `predecessor`, whose process ID is `pid`, to hand over for a reload. Returns once
+    /// this process can start its `Node`.
     pub async fn take_over(mut predecessor: Other, pid: u32) -> io::Result<Self> {
         let earlier = predecessor.state().await?.retired_before;
         if earlier.is_some() {
@@ -32,8 +34,8 @@ impl NewProcess {
         Ok(Self { predecessor, retired })
     }
 
-    /// Tells the old process that the new process is serving, and starts to keep all draining processes informed of the
-    /// trusted peers and the services.
+    /// Tells the old process of a reload that the new process is serving, and starts to keep all draining processes
+    /// informed of the trusted peers and the services.
     pub(super) async fn complete(mut self, forwarding: &Publisher) {
         if let Err(e) = self.predecessor.call::<()>(&Request::Serves).await {
             tracing::warn!(error = %e, "the previous agent process exited during the reload, so its connections were lost");
@@ -66,7 +68,8 @@ pub async fn send_trust(mut process: Other, forwarding: Publisher) {
     }
 }
 
-/// The processes that were draining when this process started. There are none unless it was started by a reload.
+/// The old agent processes that were draining when this process started. There are none unless it was started by a
+/// reload.
 #[derive(Default)]
 pub struct Predecessors(OnceLock<Vec<u32>>);
 
@@ -83,7 +86,8 @@ impl Predecessors {
         self.pids().filter(|pid| Other::reach(*pid).is_ok()).collect()
     }
 
-    /// Waits until all draining processes have exited. They need this agent's kernel rules to deliver their data.
+    /// Waits until all old agent processes that are draining after a reload have exited. They need this agent's kernel
+    /// rules to deliver their data.
     pub async fn exited(&self) {
         for process in self.pids().filter_map(|pid| Other::reach(pid).ok()) {
             process.exited().await;

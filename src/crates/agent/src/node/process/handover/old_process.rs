@@ -26,7 +26,7 @@ use tokio_util::sync::CancellationToken;
 /// disconnected.
 pub const ABANDONED_AFTER: Duration = Duration::from_secs(2);
 const ACCEPT_RETRY: Duration = Duration::from_secs(1);
-/// The environment variables that systemd sets for the agent, and that its successor needs.
+/// The environment variables that systemd sets for the agent, and that the new process of a reload needs.
 const SYSTEMD_VARIABLES: [&str; 2] = ["NOTIFY_SOCKET", "WATCHDOG_USEC"];
 
 /// The old process released its resources for a reload, but no new process took over.
@@ -41,8 +41,8 @@ pub struct OldProcess {
     predecessors: Arc<Predecessors>,
     /// The function that tells systemd the process ID of the new process of a reload.
     announce_successor: fn(u32),
-    /// Counts the open control connections that have requested a handover. Each such connection holds a receiver of
-    /// this watch.
+    /// Counts the open connections to the control socket that have asked this process to hand over for a reload. Each
+    /// such connection holds a receiver of this watch channel.
     requesters: watch::Sender<u64>,
 }
 
@@ -171,7 +171,8 @@ impl OldProcess {
         outcome
     }
 
-    /// Waits until no process that requested the handover has been connected for [`ABANDONED_AFTER`].
+    /// Waits until a reload has been abandoned, which means that no process that requested the handover has been
+    /// connected to the control socket for [`ABANDONED_AFTER`].
     async fn abandoned(&self) {
         loop {
             self.requesters.closed().await;
