@@ -40,21 +40,21 @@ struct Cli {
 enum Action {
     /// Create a vendor key pair: DIR/vendor.key (secret) and DIR/<key_id>.pub
     Keygen {
-        /// Directory to write the two files to
+        /// Directory to write vendor.key and the public key file to
         #[arg(long, value_name = "DIR")]
         out: PathBuf,
         /// Replace an existing vendor.key, and allow writing into a git work tree
         #[arg(long)]
         force: bool,
     },
-    /// Sign a license
+    /// Create a license and sign it with a vendor key
     Issue(Box<Issue>),
-    /// Print a license's fields and the dates of its states, without verifying it
+    /// Print a license's fields and the dates at which its state changes, without verifying its signature
     Inspect { file: PathBuf },
     /// Verify a license's signature; exit with 1 and the reason if it is invalid
     Verify {
         file: PathBuf,
-        /// Public key file
+        /// File with the vendor's public key to verify the license against
         #[arg(long = "pub", value_name = "K")]
         public_key: PathBuf,
     },
@@ -62,7 +62,7 @@ enum Action {
 
 #[derive(Args)]
 struct Issue {
-    /// The vendor.key to sign with
+    /// File to read the secret vendor key from (vendor.key), which signs the license
     #[arg(long, value_name = "F")]
     key: PathBuf,
     /// Id of the customer, which must stay the same across renewals [default: a new id]
@@ -71,10 +71,10 @@ struct Issue {
     /// Name of the customer
     #[arg(long)]
     customer_name: Option<String>,
-    /// Maximum number of peers in a cluster
+    /// Maximum number of peers that the license allows in a cluster
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     max_nodes: u32,
-    /// Maximum number of services in a cluster
+    /// Maximum number of services that the license allows in a cluster
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     max_services: u32,
     /// Licensed features: any of kcp, ip_tunnel, transparent_mode, macvlan and qos, or `*` for all, or empty for none
@@ -87,13 +87,13 @@ struct Issue {
     /// Id of the license [default: a new id]
     #[arg(long)]
     license_id: Option<LicenseId>,
-    /// Issue time in RFC 3339 format [default: now]
+    /// Issue time of the license in RFC 3339 format [default: now]
     #[arg(long, value_name = "TIME", value_parser = UnixTime::parse_rfc3339)]
     issued_at: Option<UnixTime>,
-    /// Expiry time in RFC 3339 format, instead of --days
+    /// Expiry time of the license in RFC 3339 format, instead of --days
     #[arg(long, value_name = "TIME", value_parser = UnixTime::parse_rfc3339)]
     expires_at: Option<UnixTime>,
-    /// File to write [default: stdout]
+    /// File to write the signed license to [default: stdout]
     #[arg(long, value_name = "F")]
     out: Option<PathBuf>,
 }

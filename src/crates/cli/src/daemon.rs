@@ -179,7 +179,7 @@ pub async fn clear_kernel_of(config: &Config) -> Result<(), DaemonError> {
     Ok(clear_kernel_state(&kernel, config.fwmark_mask).await?)
 }
 
-/// Takes the host lock, which ensures that only one process at a time changes the agent's kernel state.
+/// Takes the host lock, which ensures that only one process at a time changes Arctic's kernel state on this host.
 pub fn claim() -> Result<HostClaim, DaemonError> {
     HostClaim::take().map_err(|e| match e.kind() {
         std::io::ErrorKind::AddrInUse => DaemonError::SecondAgent,

@@ -67,8 +67,8 @@ pub struct IssuedCredential {
 }
 
 impl IssuedCredential {
-    /// Builds the credential from the two fields of an API response. They are absent only in a dry run, which stores
-    /// nothing.
+    /// Builds a credential from the client id and secret in an API response. They are absent only in a dry run, which
+    /// stores nothing.
     pub fn new(client_id: Option<String>, client_secret: Option<String>) -> Self {
         Self { client_id: client_id.unwrap_or_default(), client_secret: client_secret.unwrap_or_default() }
     }
@@ -175,7 +175,7 @@ pub async fn replace(globals: &Globals) -> Result<(), CliError> {
     session.print_result(&text, json!({ "client_id": client_id, "ended": old }))
 }
 
-/// The credentials that become invalid when the peer that issued them is removed.
+/// The credentials that one peer issued, which become invalid when that peer is removed from the cluster.
 pub struct IssuerCredentials {
     issuer: String,
     credentials: Vec<Credential>,
@@ -197,7 +197,7 @@ impl IssuerCredentials {
         Ok(IssuerCredentials { issuer: issuer.to_owned(), credentials })
     }
 
-    /// Returns one line per credential for the confirmation prompt.
+    /// Returns one line for each credential that a peer's removal invalidates, for the confirmation prompt.
     pub fn words(&self, session: &CliSession) -> Vec<String> {
         let own = own_client(session);
         let words = |c: &Credential| {

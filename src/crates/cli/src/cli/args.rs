@@ -65,9 +65,9 @@ pub fn command() -> clap::Command {
 pub enum Command {
     /// Create a cluster on this host, or join one with --join
     Up(UpArgs),
-    /// Give a new agent its license and save its credential
+    /// Give a new agent its license, and save the credential that it returns
     Bootstrap(BootstrapArgs),
-    /// Save a credential for an existing cluster
+    /// Save a credential for an existing cluster in the config file
     Login(LoginArgs),
     /// List, add and remove the peers of the cluster
     #[command(subcommand, visible_alias = "peer")]
@@ -92,7 +92,7 @@ pub enum Command {
     License(LicenseCommand),
     /// Permanently remove the connected agent from its cluster
     ///
-    /// This is the same as `arctic peers remove-self`.
+    /// The agent deletes its database and shuts down. This is the same as `arctic peers remove-self`.
     RemoveSelf,
     /// Show a summary of the agent and its cluster
     ///
@@ -102,7 +102,7 @@ pub enum Command {
     ///
     /// The link that this command prints contains an access token, which is valid for one hour.
     Dashboard {
-        /// Only print the link, without starting a browser
+        /// Only print the dashboard's sign-in link, without starting a browser
         #[arg(long)]
         no_open: bool,
     },
@@ -113,9 +113,9 @@ pub enum Command {
     Doctor,
     /// Ping a peer over the API, TCP, kcp and the IP tunnel
     ///
-    /// The exit code is 4 if none of them responds, and 6 if only some do.
+    /// The exit code is 4 if the peer responds over none of them, and 6 if it responds over only some.
     Ping(PingArgs),
-    /// Measure throughput to a peer, optionally against a direct connection
+    /// Measure the throughput from or to a peer
     Perf(PerfArgs),
     /// Open a test connection as a client would, and show where it fails
     Test(TestArgs),
@@ -125,7 +125,7 @@ pub enum Command {
     ///
     /// Press q to quit, s to change the sort order and p to pause.
     Top,
-    /// Show the history of peers, services and the cluster
+    /// Show past events of peers, services and the cluster
     Events(EventsArgs),
     /// Show the audit log of who changed what
     #[command(subcommand)]
@@ -143,7 +143,7 @@ pub enum Command {
         #[arg(long)]
         readyz: bool,
     },
-    /// Show the versions and builds of the CLI and the agent
+    /// Show the versions of the CLI, the agent and its peers
     ///
     /// With -v, it also lists the license keys that this build trusts.
     Version,
@@ -155,7 +155,7 @@ pub enum Command {
     Cache(CacheCommand),
     /// Describe a field of the API, the compose file or the config file
     Explain {
-        /// The field, for example bandwidth_limit_mbps, service.state or peer
+        /// Field or object to describe, for example bandwidth_limit_mbps, service.state or peer
         #[arg(value_name = "FIELD")]
         field: String,
     },
@@ -163,13 +163,13 @@ pub enum Command {
     Api(ApiArgs),
     /// Print the completion script for a shell
     Completion {
-        /// Shell to print the script for
+        /// Shell to print the completion script for
         #[arg(value_enum, value_name = "SHELL")]
         shell: Shell,
     },
     /// Print the manual page
     Man {
-        /// Write one page per command into this directory, instead of printing the main page
+        /// Write one manual page per command into this directory, instead of printing the main page
         #[arg(long, value_name = "DIR")]
         dir: Option<PathBuf>,
     },
@@ -191,7 +191,7 @@ pub enum Command {
 
 #[derive(Args)]
 pub struct BootstrapArgs {
-    /// License file, or - for stdin
+    /// File to read the license from, or - for stdin
     #[arg(long, value_name = "FILE")]
     pub license_file: Option<PathBuf>,
     /// Name to give the agent
@@ -214,20 +214,21 @@ pub enum PeersCommand {
     Get(PeerArgument),
     /// Add a bootstrapped agent to the cluster
     Add(PeersAddArgs),
-    /// Print the command with which another host can join; it is valid for one hour
+    /// Create an invitation, valid for one host and one hour, and print the command that joins with it
     Invite,
     /// List the hosts that contacted this agent and are waiting for approval
     Pending,
-    /// Let a waiting host join the cluster
+    /// Approve a host that is waiting to join, and add it to the cluster
     Approve(WaitingHostArgument),
-    /// Refuse to let a waiting host join the cluster
+    /// Reject a host that is waiting for approval to join the cluster
     Reject(WaitingHostArgument),
     /// Change a peer's name or QoS setting on the connected agent
     Update(PeersUpdateArgs),
-    /// Remove a peer with its services and routes, and set the admission mode to approval
+    /// Remove a peer with its services, routes and the credentials that it issued, and set the admission mode to
+    /// approval
     #[command(visible_alias = "rm")]
     Delete(PeerArgument),
-    /// Permanently remove the connected agent from its cluster
+    /// Permanently remove the connected agent from its cluster; the agent deletes its database and shuts down
     RemoveSelf,
 }
 
@@ -256,10 +257,10 @@ pub struct PeersAddArgs {
     /// Addresses of the new agent, tried in this order; the default port is 8080
     #[arg(required = true, value_name = "HOST[:PORT]")]
     pub endpoints: Vec<String>,
-    /// Name for the peer on the agent you are connected to
+    /// Name under which the agent you are connected to lists the new peer
     #[arg(long, value_name = "NAME")]
     pub name: Option<String>,
-    /// Add the agent only if it has this public key
+    /// Add the new agent only if it has this public key
     #[arg(long, value_name = "BASE64")]
     pub public_key: Option<PublicKey>,
 }
@@ -268,7 +269,7 @@ pub struct PeersAddArgs {
 pub struct PeersUpdateArgs {
     #[command(flatten)]
     pub argument: PeerArgument,
-    /// New name for the peer on the agent you are connected to
+    /// New name under which the agent you are connected to lists the peer
     #[arg(long, value_name = "NAME")]
     pub name: Option<String>,
     #[command(flatten)]
@@ -279,8 +280,8 @@ pub struct PeersUpdateArgs {
 pub enum ServicesCommand {
     /// List the services
     ///
-    /// In the FLAGS column, I means that the service has its own interface, T that it is fully transparent, and Q that
-    /// it has a bandwidth limit.
+    /// In the FLAGS column, I means that the service has its own interface, T that it is fully transparent, Q that it
+    /// has a bandwidth limit, and C that it fails closed.
     #[command(visible_alias = "ls")]
     List(ServicesListArgs),
     /// Show the details and routes of one service
@@ -312,10 +313,10 @@ pub struct ServicesListArgs {
 
 #[derive(Args)]
 pub struct ServicesCreateArgs {
-    /// Peer that delivers the traffic to its destination
+    /// Peer that delivers the service's traffic to its destination
     #[arg(long, value_name = "PEER")]
     pub target_peer: Option<String>,
-    /// Peer that intercepts the traffic [default: the agent you are connected to]
+    /// Peer that captures the clients' traffic for the service [default: the agent you are connected to]
     #[arg(long, value_name = "PEER")]
     pub source_peer: Option<String>,
     #[command(flatten)]
@@ -337,10 +338,12 @@ pub struct ServiceFields {
     /// Unique name of the service [default for a new service: SOURCE-to-TARGET]
     #[arg(long, value_name = "NAME")]
     pub name: Option<String>,
-    /// Fallback target peer, used while all earlier target peers are unreachable; may be repeated
+    /// Fallback target peer, used while all earlier target peers are unreachable; may be repeated. An update replaces
+    /// all fallbacks, and "" removes them
     #[arg(long = "or", value_name = "PEER")]
     pub fallbacks: Vec<String>,
-    /// tcp, kcp, or auto to choose the better one for the path [default for a new service: tcp]
+    /// Transport for the service's TCP traffic: tcp, kcp, or auto to choose the better one for the path [default for a
+    /// new service: tcp]
     #[arg(long, value_name = "TRANSPORT")]
     pub transport: Option<Transport>,
     #[command(flatten)]
@@ -355,7 +358,7 @@ pub struct ServiceFields {
     /// IPv6 address of the service's interface
     #[arg(long, value_name = "CIDR")]
     pub desired_ipv6: Option<String>,
-    /// Bandwidth limit in Mbit/s, or with a unit such as 500Mbit or 1.5G; 0 means unlimited
+    /// Bandwidth limit of the service in Mbit/s, or with a unit such as 500Mbit or 1.5G; 0 means unlimited
     #[arg(long, value_name = "RATE", value_parser = parse_rate_mbps)]
     pub bandwidth_limit: Option<u32>,
 }
@@ -381,7 +384,7 @@ macro_rules! switch {
     };
 }
 
-switch!(Qos, qos, no_qos, "Apply traffic shaping to this peer; --no-qos turns it off");
+switch!(Qos, qos, no_qos, "Apply the services' bandwidth limits to traffic with this peer; --no-qos turns that off");
 switch!(
     RequiresInterface,
     requires_interface,
@@ -425,30 +428,30 @@ pub enum RoutesCommand {
     },
     /// Add a route to a service
     Add(RoutesAddArgs),
-    /// Change a route
+    /// Change the networks or the priority of a route
     Update(RoutesUpdateArgs),
     /// Show which service would carry a packet, and why
     Explain(RoutesExplainArgs),
-    /// Delete a route by its network or its id
+    /// Delete a route, selected by the networks that it matches or by its id
     #[command(visible_alias = "rm")]
     Delete(RoutesDeleteArgs),
 }
 
 #[derive(Args)]
 pub struct RoutesAddArgs {
-    /// Destination network to match; the same as --dest-cidr
+    /// Destination network that the route matches; the same as --dest-cidr
     #[arg(value_name = "NETWORK", conflicts_with = "dest_cidr")]
     pub network: Option<String>,
-    /// Service that carries the matching traffic
+    /// Service to add the route to, which then carries the matching traffic
     #[arg(long, value_name = "SERVICE")]
     pub service: Option<String>,
-    /// Send the traffic via this peer, and create a service for it if there is none
+    /// Add the route to the service from the connected agent to this peer, and create that service if there is none
     #[arg(long, value_name = "PEER", conflicts_with = "service")]
     pub via: Option<String>,
-    /// Source network to match [default: any source]
+    /// Source network that the route matches [default: any source]
     #[arg(long, value_name = "CIDR")]
     pub source_cidr: Option<String>,
-    /// Destination network to match [default: any destination]
+    /// Destination network that the route matches [default: any destination]
     #[arg(long, value_name = "CIDR")]
     pub dest_cidr: Option<String>,
     /// Priority among equally specific routes; the higher value wins
@@ -458,16 +461,16 @@ pub struct RoutesAddArgs {
 
 #[derive(Args)]
 pub struct RoutesUpdateArgs {
-    /// Service that has the route
+    /// Service whose route is changed
     #[arg(long, value_name = "SERVICE")]
     pub service: Option<String>,
     /// Id of the route within its service
     #[arg(long, value_name = "ID")]
     pub route: Option<u32>,
-    /// Source network to match, or "" for any source
+    /// New source network of the route, or "" for any source
     #[arg(long, value_name = "CIDR")]
     pub source_cidr: Option<String>,
-    /// Destination network to match, or "" for any destination
+    /// New destination network of the route, or "" for any destination
     #[arg(long, value_name = "CIDR")]
     pub dest_cidr: Option<String>,
     /// Priority among equally specific routes; the higher value wins
@@ -477,17 +480,18 @@ pub struct RoutesUpdateArgs {
 
 #[derive(Subcommand)]
 pub enum ClusterCommand {
-    /// Show the agent's ids, public key and version; this needs no credential
+    /// Show the agent's peer, cluster and license ids, public key and version; this needs no credential
     Identity,
-    /// Show the peers and whether they are in sync
+    /// Show the peers and whether their copies of the cluster state are in sync
     Status,
-    /// Synchronize with every peer now, and apply the configuration again
+    /// Sync the cluster state with every peer now, and make the agent apply its services to its host again
     Sync,
     /// Show or set whether a host that has the license can join without approval
     Admission(AdmissionArgs),
     /// Start a new cluster that contains only the connected agent
     Init {
-        /// Proceed even if the agent is in a cluster: it gets a new cluster id and forgets all other peers
+        /// Proceed even if the agent is in a cluster: it gets a new cluster id, and deletes its copy of the services,
+        /// the other peers and the credentials that they issued
         #[arg(long)]
         force: bool,
     },
@@ -498,12 +502,12 @@ pub enum ClusterCommand {
 
 #[derive(Subcommand)]
 pub enum LockCommand {
-    /// Show who holds the lock, why, and until when
+    /// Show who holds the cluster lock, why, and until when
     #[command(visible_alias = "show")]
     Status,
     /// Release the cluster lock if you hold it
     Clear {
-        /// Release the lock even if someone else holds it (needs the admin scope or the recovery token)
+        /// Release the cluster lock even if someone else holds it (needs the admin scope or the recovery token)
         #[arg(long)]
         force: bool,
     },
@@ -519,7 +523,8 @@ pub enum LicenseCommand {
     Update(LicenseUpdateArgs),
     /// Create a self-signed license for your own hosts
     ///
-    /// You keep the key that signs it. Builds that contain a vendor's keys do not accept such a license.
+    /// The command writes the license and, unless you pass --renew, a new secret key that signs it. Builds that contain
+    /// a vendor's keys do not accept such a license.
     Create(LicenseCreateArgs),
 }
 
@@ -532,29 +537,30 @@ pub struct LicenseCreateArgs {
     /// Name of the licensee, such as your organization
     #[arg(long, value_name = "NAME")]
     pub name: Option<String>,
-    /// Sign with the existing key, and keep the name and limits of the previous license
+    /// Replace the previous license with one that is signed with the existing key; its name and limits are the defaults
     #[arg(long)]
     pub renew: bool,
-    /// Days until the license expires; agents then warn but keep working
+    /// Days until the self-signed license expires; agents then warn but keep working
     #[arg(long, value_name = "N", default_value_t = LICENSE_DAYS, value_parser = clap::value_parser!(u32).range(1..=36500))]
     pub days: u32,
-    /// Maximum number of peers in the cluster
+    /// Maximum number of peers that the license allows in the cluster
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     pub max_nodes: Option<u32>,
-    /// Maximum number of services in the cluster
+    /// Maximum number of services that the license allows in the cluster
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     pub max_services: Option<u32>,
     /// File to write the license to, or - for stdout
     #[arg(long, value_name = "FILE", default_value = "license.json")]
     pub out: PathBuf,
-    /// File of the secret signing key; - means stdout, or stdin with --renew [default: ~/.config/arctic/license.key]
+    /// File to write the new secret signing key to, or with --renew to read the existing key from; - means stdout or
+    /// stdin [default: ~/.config/arctic/license.key]
     #[arg(long, value_name = "FILE")]
     pub key_file: Option<PathBuf>,
 }
 
 #[derive(Args)]
 pub struct LicenseUpdateArgs {
-    /// License file, or - for stdin
+    /// File to read the new license from, or - for stdin
     #[arg(long, value_name = "FILE")]
     pub license_file: Option<PathBuf>,
     /// Replace the license on every peer of the cluster

@@ -43,7 +43,7 @@ fn cell_loss(plane: &Plane, _: &'static str, _: &View) -> String {
     plane.loss.map_or_else(|| "none".to_owned(), |percent| format!("{percent} %"))
 }
 
-/// Returns the endpoint that responded to the probes, or the reason why none did.
+/// Returns the `arctic ping` table cell with the endpoint that responded to the probes, or the reason why none did.
 fn cell_endpoint(plane: &Plane, _: &'static str, _: &View) -> String {
     match or_empty(&plane.reason) {
         "" => or_empty(&plane.endpoint).to_owned(),
@@ -88,7 +88,7 @@ pub async fn perf(globals: &Globals, args: &PerfArgs) -> Result<(), CliError> {
     Err(CliError::new(Exit::Unreachable, "PEER_UNREACHABLE", text).with_hint("arctic doctor"))
 }
 
-/// Formats one table row per measurement, followed by the agent's conclusion.
+/// Formats one table row per throughput measurement of `arctic perf`, followed by the agent's conclusion.
 fn rates(response: &Perf) -> String {
     let row = |way: &Measurement| {
         let rate = way.mbps.map_or_else(|| or_empty(&way.reason).to_owned(), |mbps| format!("{mbps:.1} Mbit/s"));
@@ -140,7 +140,7 @@ fn host_of(address: &str) -> &str {
     address.rsplit_once(':').map_or(address, |(host, _)| host.trim_start_matches('[').trim_end_matches(']'))
 }
 
-/// Formats each hop of the test connection, with its latency if that is known.
+/// Formats each hop of the connection that `arctic test` opened, with its latency if that is known.
 fn hops_text(response: &ConnectionTest) -> String {
     let row = |label: &str, what: &str, time: Option<f64>| {
         vec![label.to_owned(), what.to_owned(), time.map(|time| format!("{time:.1} ms")).unwrap_or_default()]

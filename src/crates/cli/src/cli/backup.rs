@@ -179,7 +179,7 @@ fn described(found: &BackupSummary) -> String {
     format!("{name} {of}, saved at {}", found.saved_at)
 }
 
-/// Describes the license that the restored host will have. Each line is preceded by a line break.
+/// Describes the license that a host will have after a backup is restored on it. Each line is preceded by a line break.
 fn license_lines(found: &HostBackup, newer: Option<&LicenseDocument>) -> String {
     let Some(license) = newer.or(found.license.as_ref()) else { return String::new() };
     let (id, state, expires_at) = (license.license_id(), license.state_at(now()), license.expires_at());
@@ -196,7 +196,7 @@ fn license_lines(found: &HostBackup, newer: Option<&LicenseDocument>) -> String 
     text
 }
 
-/// Warns if an agent with this license would not start, would reject changes or would carry no traffic.
+/// Warns if an agent restored with a backup's license would not start, would reject changes or would carry no traffic.
 fn warn_of_license(log: &Log, roots: &TrustRoots, license: Option<&LicenseDocument>) {
     let Some(license) = license else { return };
     if let Err(e) = license.verify(roots) {

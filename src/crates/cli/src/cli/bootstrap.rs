@@ -30,7 +30,7 @@ pub struct BootstrapRequest<'a> {
     pub name: Option<&'a str>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub endpoints: Option<&'a [Endpoint]>,
-    /// The description of the first credential.
+    /// The description to give the credential that the bootstrap creates.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub description: Option<String>,
 }
@@ -192,7 +192,7 @@ pub fn entry_of(agent: &Endpoint, name: &str, license: &RawValue, response: &Boo
     }
 }
 
-/// Returns the shell command that adds the new agent to the current cluster.
+/// Returns the shell command that adds a newly bootstrapped agent to the config file's current cluster.
 fn add_line(agent: &Endpoint, name: Option<&str>) -> String {
     let name = name.map(|name| format!(" --name {}", shell_word(name))).unwrap_or_default();
     format!("arctic peers add {}{name}", shell_word(&agent.to_string()))

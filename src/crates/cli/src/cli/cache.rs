@@ -21,7 +21,8 @@ use std::{
 };
 
 const VERSION: u32 = 1;
-/// The minimum time between two refreshes triggered by shell completion, whether they succeed or not.
+/// The minimum time between two refreshes of the completion cache that shell completion triggers, whether they succeed
+/// or not.
 const REFRESH_PAUSE: Duration = Duration::from_secs(30);
 pub const TTL_DEFAULT_S: u64 = 3600;
 
@@ -46,7 +47,7 @@ pub fn path() -> Option<PathBuf> {
 }
 
 impl Cache {
-    /// Reads the cache file. Returns an empty cache if the file cannot be read.
+    /// Reads the shell completion cache. Returns an empty cache if its file cannot be read.
     pub fn read() -> Cache {
         let text = path().and_then(|path| fs::read_to_string(path).ok());
         text.and_then(|t| serde_json::from_str(&t).ok()).filter(|c: &Cache| c.version == VERSION).unwrap_or_default()
@@ -95,7 +96,7 @@ fn place() -> Result<PathBuf, CliError> {
     path().ok_or_else(nowhere)
 }
 
-/// Refreshes the cache of every cluster from the first of its peers that responds.
+/// Refreshes every cluster's names in the shell completion cache, from the first of its peers that responds.
 async fn refresh(globals: &Globals) -> Result<(), CliError> {
     let file = place()?;
     let (_, config) = Config::of(globals)?;

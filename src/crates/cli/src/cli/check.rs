@@ -48,7 +48,8 @@ const NOUN: Noun = Noun {
 struct Line {
     check: &'static str,
     text: String,
-    /// The command or advice that fixes the problem, as in `Finding::fix`. `None` if the check passed.
+    /// The command or advice that fixes the problem that a host check found, as in `Finding::fix`. `None` if the check
+    /// passed.
     fix: Option<String>,
 }
 
@@ -61,7 +62,7 @@ impl Line {
         Self { check, text: text.into(), fix: Some(fix.into()) }
     }
 
-    /// Converts the result into the corresponding check of `arctic doctor`, if there is one.
+    /// Converts a result of `arctic agent check` into the corresponding check of `arctic doctor`, if there is one.
     fn check(&self) -> Option<Check> {
         let id = match self.check {
             "settings" => "config.settings",
@@ -116,7 +117,8 @@ pub async fn host_checks(roots: &TrustRoots) -> Vec<Check> {
     examine(roots).await.iter().filter_map(Line::check).collect()
 }
 
-/// Checks the settings of this host locally, because an agent that has not joined a cluster cannot report on them.
+/// Checks this host's agent settings in the CLI itself, because an agent that has not joined a cluster cannot report on
+/// them.
 pub fn settings_checks() -> Vec<Check> {
     Settings::in_force().iter().flat_map(settings).filter_map(|line| line.check()).collect()
 }
@@ -163,7 +165,8 @@ fn settings(settings: &Settings) -> Vec<Line> {
     of_file.chain(of_environment).collect()
 }
 
-/// Checks the required capabilities. `status` is the content of `/proc/self/status`.
+/// Checks that this process has the Linux capabilities that the agent needs. `status` is the content of
+/// `/proc/self/status`.
 fn privileges(status: &str) -> Line {
     let lacking = CAPABILITIES.iter().filter(|(number, _)| !capability::has(status, *number)).map(|(_, name)| *name);
     let lacking = lacking.collect::<Vec<_>>().join(" and ");

@@ -53,7 +53,7 @@ pub struct ApiCall {
     recovery_token: Option<String>,
     /// The peer to which the agent forwards this request. It overrides `Client::target`.
     at: Option<PeerId>,
-    /// Whether failover to another agent is forbidden, even though the request is a read.
+    /// Whether the CLI must not fail over to another agent for this API request, even though it is a read.
     no_failover: bool,
     if_match: Option<u64>,
     /// Whether a list response should contain full objects, as if each had been requested individually. Older agents
@@ -63,13 +63,14 @@ pub struct ApiCall {
     pub waits: bool,
     /// The timeout for a request that may take longer than the default timeout (api.md §2).
     min_timeout: Option<Duration>,
-    /// Whether the response is an event stream. The stream starts with the events after `last_event_id`.
+    /// Whether the API response is a stream of server-sent events. The stream starts with the events after
+    /// `last_event_id`.
     is_stream: bool,
     last_event_id: Option<String>,
 }
 
 impl ApiCall {
-    /// Builds a request with any method, as `arctic api` needs.
+    /// Builds an API request with any HTTP method, as `arctic api` needs.
     pub fn new(method: Method, path: impl Into<String>, body: Option<String>) -> Self {
         Self { method, path: path.into(), body, ..Self::default() }
     }
@@ -123,7 +124,7 @@ impl ApiCall {
         self.no_failover = true;
         self
     }
-    /// Makes the agent reject the request if the object is no longer at `version`.
+    /// Makes the agent reject this API write request if the object to change is no longer at `version` (`If-Match`).
     pub fn if_match(mut self, version: u64) -> Self {
         self.if_match = Some(version);
         self
@@ -150,12 +151,12 @@ impl ApiCall {
 }
 
 pub struct Client {
-    /// The agent addresses, in the order in which they are tried.
+    /// The addresses of the agents that the CLI may send API requests to, in the order in which they are tried.
     agents: Vec<Endpoint>,
     /// The number of leading entries in `agents` that are addresses of the agent that the operator selected. The rest
     /// belong to other agents, for failover.
     intended: usize,
-    /// The index of the address that responded last. Later requests try it first.
+    /// The index of the agent address that responded last. Later API requests try it first.
     last_used: Cell<usize>,
     pub auth: Auth,
     fresh_token: RefCell<Option<String>>,
@@ -165,7 +166,7 @@ pub struct Client {
     /// The token of the cluster lock, while this command holds the lock.
     pub lock: RefCell<Option<Secret>>,
     pub timeout: Duration,
-    /// Whether the operator set the timeout explicitly, in which case no request may extend it.
+    /// Whether the operator set the API request timeout explicitly, in which case no request may extend it.
     pub timeout_is_chosen: bool,
     clock: SystemClock,
     pub log: Log,
@@ -212,7 +213,7 @@ impl Client {
         self.call_at(agents, intended);
     }
 
-    /// Returns the address that responded last, or the first address if none has responded yet.
+    /// Returns the agent address that responded last, or the first address if none has responded yet.
     pub fn agent(&self) -> Option<&Endpoint> {
         self.agents.get(self.last_used.get())
     }
@@ -383,7 +384,7 @@ impl Client {
         response.stream.take().ok_or_else(|| self.refusal(&response))
     }
 
-    /// Returns the indices of the first `candidates` addresses, starting with the one that responded last.
+    /// Returns the indices of the first `candidates` agent addresses, starting with the one that responded last.
     fn try_order(&self, candidates: usize) -> impl Iterator<Item = usize> + use<> {
         let first = Some(self.last_used.get()).filter(|last| *last < candidates).unwrap_or_default();
         (first..candidates).chain(0..first)
@@ -445,8 +446,8 @@ impl Client {
         })
     }
 
-    /// Tries the first `candidates` addresses in order until one responds. A request that may have reached an agent is
-    /// retried only if it is a GET.
+    /// Sends an API request to the first `candidates` agent addresses in order until one responds. A request that may
+    /// have reached an agent is retried only if it is a GET.
     async fn reach(
         &self,
         prepared: &PreparedRequest,
@@ -494,7 +495,8 @@ impl Client {
         })
     }
 
-    /// Suppresses the license and failover warnings, for commands that report both themselves.
+    /// Suppresses the CLI's warnings about the license state and about failing over to another agent, for commands that
+    /// report both themselves.
     pub fn without_warnings(&self) {
         self.without_license_warning();
         self.warned_of_failover.set(true);

@@ -16,8 +16,8 @@ use arctic_agent::api::responses::{
 };
 use serde_json::json;
 
-/// How many characters of a digest the table shows, which is enough to compare digests by eye. `-o json` has the full
-/// digests.
+/// How many characters of a registry digest `cluster status` shows, which is enough to compare digests by eye. `-o
+/// json` has the full digests.
 const DIGEST_SHOWN_CHARS: usize = 12;
 
 /// The labels that `cluster lock status` prints, each with its JSON key.
@@ -71,7 +71,7 @@ async fn lock_clear(globals: &Globals, session: &CliSession, force: bool) -> Res
     session.print_result(&text, response.json)
 }
 
-/// Describes a lock in one line, such as `tokyo (compose apply), until 2026-01-01T00:00:00Z`.
+/// Describes the cluster lock in one line, such as `tokyo (compose apply), until 2026-01-01T00:00:00Z`.
 fn lock_text(lock: &ClusterLock) -> String {
     format!("{} ({}), until {}", or_empty(&lock.holder_name), lock.purpose, lock.expires_at)
 }
@@ -127,7 +127,8 @@ async fn status(session: &CliSession) -> Result<(), CliError> {
     session.print_result(&status_text(&status), status.json)
 }
 
-/// Formats the cluster's ids, followed by a table of each peer's registry digests, in which a mismatch is easy to spot.
+/// Formats the output of `cluster status`: the cluster id and state, followed by a table of each peer's registry
+/// digests, in which a mismatch is easy to spot.
 fn status_text(status: &ClusterStatus) -> String {
     let rows = [
         (key!(ClusterStatus.cluster_id), status.cluster_id.clone()),

@@ -15,7 +15,7 @@ use arctic_core::model::Finding;
 use serde_json::json;
 use std::time::Duration;
 
-/// The number of services that are fetched concurrently.
+/// The number of services that are fetched concurrently from an older agent whose service list lacks the routes.
 const CALLS_AT_ONCE: usize = 16;
 
 /// If an event stream is silent for this long, the CLI assumes that it has received all past events.
@@ -64,7 +64,7 @@ pub async fn traffic_from_services(session: &CliSession) -> Result<Vec<ServiceTr
 
 /// Turns the 404 for an unknown API endpoint into an error that says that the agent is too old.
 ///
-/// Needed for 963e031, which has no endpoints for `ping`, `perf`, `test` and `logs`.
+/// Needed for 963e031, which has no API endpoints for `ping`, `perf`, `test` and `logs`.
 pub fn explain_missing_endpoint(session: &CliSession, error: CliError) -> CliError {
     if error.code != "NOT_FOUND" || !error.text.starts_with("no endpoint") {
         return error;
@@ -115,8 +115,8 @@ pub fn reload_is_unknown() -> bool {
     property("ExecReload").is_some_and(|last| last.contains(&format!("status={}", Exit::Usage as u8)))
 }
 
-/// Turns the 404 for an admission endpoint into an error that says that the agent is too old. A 404 for the peer given
-/// with `--peer` keeps its text.
+/// Turns the 404 for an API endpoint of the admission mode into an error that says that the agent is too old. A 404 for
+/// the peer given with `--peer` keeps its text.
 ///
 /// Needed for 963e031 and 867fc11, which have no admission mode.
 pub fn explain_missing_admission(error: CliError) -> CliError {

@@ -56,7 +56,8 @@ pub fn script(shell: Shell) -> &'static str {
     }
 }
 
-/// Prints the candidates for the last word, one per line. This never fails and never contacts an agent.
+/// Prints the shell completions for the last word of a command line, one per line. This never fails and never contacts
+/// an agent.
 pub fn complete(args: &CompleteArgs) {
     let (typed, words): (_, Vec<String>) = match &args.line {
         Some(line) => {

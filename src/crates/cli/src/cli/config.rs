@@ -41,7 +41,8 @@ pub struct ClusterEntry {
     pub customer_id: String,
     pub client_id: String,
     pub client_secret: String,
-    /// The id of the peer that is contacted first. If it is empty, the first listed peer is used.
+    /// The id of the peer that the CLI contacts first. If it is empty, the cluster's first peer in the config file is
+    /// used.
     pub default_peer: String,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub name: Option<String>,
@@ -71,7 +72,7 @@ pub struct PeerEntry {
 pub struct Preferences {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub output_format: Option<String>,
-    /// The request timeout in seconds.
+    /// The timeout for the CLI's API requests, in seconds.
     #[serde(skip_serializing_if = "Option::is_none", deserialize_with = "seconds")]
     pub timeout: Option<u64>,
     /// The number of seconds for which the completion cache counts as fresh.
@@ -114,7 +115,8 @@ impl PeerEntry {
         self.endpoints.iter().chain(Some(&self.url).filter(|u| !u.is_empty()))
     }
 
-    /// Returns whether two entries describe the same peer, which means that they share the id or an address.
+    /// Returns whether two peer entries of the config file describe the same peer, which means that they share the id
+    /// or an address.
     fn is_same(&self, other: &PeerEntry) -> bool {
         let same_id = !self.peer_id.is_empty() && self.peer_id == other.peer_id;
         let theirs = other.addresses();
@@ -123,7 +125,8 @@ impl PeerEntry {
 }
 
 impl ClusterEntry {
-    /// Returns the default peer first, followed by the other peers in their listed order.
+    /// Returns a cluster's peers from the config file: the default peer first, followed by the others in their listed
+    /// order.
     pub fn peers_in_order(&self) -> impl Iterator<Item = &PeerEntry> {
         let is_default = |p: &&PeerEntry| !self.default_peer.is_empty() && p.peer_id == self.default_peer;
         self.peers.iter().filter(is_default).chain(self.peers.iter().filter(move |p| !is_default(p)))
@@ -140,7 +143,8 @@ impl ClusterEntry {
         all
     }
 
-    /// Warns about each invalid endpoint. Fails instead if no valid endpoint remains.
+    /// Warns about each invalid peer endpoint in a cluster's entry of the config file. Fails instead if no valid
+    /// endpoint remains.
     pub fn check_addresses(&self, log: Log) -> Result<(), CliError> {
         let texts = self.peers_in_order().flat_map(PeerEntry::address_texts);
         let unusable = texts.filter_map(|text| {
@@ -163,7 +167,8 @@ impl ClusterEntry {
         self.addresses().iter().take_while(|address| first.contains(address)).count()
     }
 
-    /// Removes a peer from the list, unless it is the only one, because the CLI would then have no agent to contact.
+    /// Removes a peer from a cluster's entry in the config file, unless it is the only one, because the CLI would then
+    /// have no agent to contact.
     pub fn forget_peer(&mut self, peer_id: &str) {
         if self.peers.iter().any(|p| p.peer_id != peer_id) {
             self.peers.retain(|p| p.peer_id != peer_id);
@@ -173,7 +178,7 @@ impl ClusterEntry {
         }
     }
 
-    /// Adds a peer to the list unless it is already there.
+    /// Adds a peer to a cluster's entry in the config file unless it is already there.
     pub fn list_peer(&mut self, peer: PeerEntry) {
         if !self.peers.iter().any(|p| p.is_same(&peer)) {
             self.peers.push(peer);
@@ -242,7 +247,7 @@ impl Config {
         })
     }
 
-    /// Returns the key of the cluster whose key, id or name is `wanted`.
+    /// Returns the key under which the config file lists the cluster whose key, id or name is `wanted`.
     pub fn find_cluster(&self, wanted: &str) -> Result<&str, CliError> {
         if let Some((key, _)) = self.clusters.get_key_value(wanted) {
             return Ok(key);
@@ -274,7 +279,7 @@ impl Config {
         }
     }
 
-    /// Returns the key of the cluster that lists `address`, preferring the current cluster.
+    /// Returns the key of the config file's cluster that has a peer at `address`, preferring the current cluster.
     pub fn cluster_at(&self, address: &Endpoint) -> Option<&str> {
         let lists = |c: &ClusterEntry| c.peers.iter().any(|p| p.addresses().contains(address));
         let current = self.current_cluster.as_deref().and_then(|c| self.clusters.get_key_value(c));
@@ -318,8 +323,8 @@ impl Config {
         self.clusters.iter().find(|(key, c)| key.as_str() != caller && is_it(c)).map(|(_, c)| c)
     }
 
-    /// Merges the entry of a newly added peer into the entry `caller`, and stores the result under the surviving
-    /// cluster id (cli.md §5).
+    /// Merges the config file's cluster entry of a newly added peer into the entry `caller`, and stores the result
+    /// under the id that the merged cluster keeps (cli.md §5).
     pub fn fold_newcomer(&mut self, caller: &str, peer_id: &str, surviving: &str, credential: SharedCredential) {
         let newcomer_id = self.newcomer(caller, peer_id).map(|c| c.cluster_id.clone());
         let Some(mut merged) = self.clusters.remove(caller) else { return };
@@ -341,7 +346,8 @@ impl Config {
     }
 }
 
-/// Which of the two credentials is the cluster's shared credential after two clusters merge.
+/// Which of two clusters' credentials the config file keeps as the shared credential after `peers add` merges the
+/// clusters.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum SharedCredential {
     Callers,

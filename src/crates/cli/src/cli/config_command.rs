@@ -73,7 +73,8 @@ fn view(globals: &Globals) -> Result<(), CliError> {
     say(globals, &config.render()?, object)
 }
 
-/// Prints the effective value of each setting and where it comes from.
+/// Prints the effective value of each CLI setting, and whether it comes from a flag, the environment, the config file
+/// or a default.
 fn origins(globals: &Globals) -> Result<(), CliError> {
     let (path, config) = Config::of(globals)?;
     let preferences = config.preferences.clone().unwrap_or_default();
@@ -224,7 +225,7 @@ async fn add_peer(globals: &Globals, urls: &[String], name: Option<&str>) -> Res
     )
 }
 
-/// Returns the id of the listed peer whose id, bare ULID or name is `wanted`.
+/// Returns the id of the peer in the config file whose id, id without its prefix, or name is `wanted`.
 fn listed_peer(cluster: &ClusterEntry, wanted: &str) -> Result<String, CliError> {
     super::names::pick("peer", PeerId::PREFIX, wanted, &cluster.peers)
 }

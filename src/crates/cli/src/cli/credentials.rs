@@ -15,7 +15,8 @@ use arctic_agent::api::responses::{Credential, CredentialList, CredentialView, N
 use arctic_core::model::ClientId;
 use serde_json::{Map, Value, json};
 
-/// The JSON key under which the CLI adds the issuer's name for the table.
+/// The JSON key under which the CLI adds the name of the peer that issued a credential, for the table of `credentials
+/// list`.
 const ISSUER_NAME: &str = "issuer";
 
 const CREDENTIAL: Noun<Credential> = Noun {

@@ -38,7 +38,8 @@ fn browser() -> Option<OsString> {
     variable("BROWSER").or_else(|| variable("DISPLAY").or(variable("WAYLAND_DISPLAY")).map(|_| "xdg-open".into()))
 }
 
-/// Opens the link through a private file that redirects to it, because other users can read a program's arguments.
+/// Opens the dashboard's sign-in link in a browser through a private file that redirects to it, because other users can
+/// read a program's arguments.
 fn open(browser: &OsString, link: &str) -> io::Result<()> {
     let page = files::cache_dir().ok_or_else(|| io::Error::other("HOME is not set"))?.join("dashboard.html");
     let link = link.replace('&', "&amp;").replace('"', "&quot;");

@@ -49,7 +49,7 @@ pub async fn run(globals: &Globals) -> Result<(), CliError> {
     }
 }
 
-/// Returns the results of all checks, and whether an agent responded.
+/// Returns the results of all checks of `arctic doctor`, and whether an agent responded.
 async fn collect_checks(session: &CliSession, globals: &Globals) -> Result<(Vec<Check>, bool), CliError> {
     let only = |finding: Finding| vec![Check::from(model::Check::from(finding))];
     let one = |id, cause: &str, fix: &str| only(Finding::new(id, cause, fix));

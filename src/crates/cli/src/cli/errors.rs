@@ -86,7 +86,8 @@ impl CliError {
         self.hint = Some(hint.into().into_boxed_str());
         self
     }
-    /// Replaces the hint with "did you mean …?" if one of the `known` names is close to `typed`.
+    /// Replaces the error's hint with "did you mean …?" if one of the `known` names is close to the mistyped name
+    /// `typed`.
     pub fn with_near<'a>(self, typed: &str, known: impl IntoIterator<Item = &'a str>) -> Self {
         match nearest(typed, known) {
             Some(near) => self.with_hint(format!("did you mean {near}?")),

@@ -37,7 +37,7 @@ pub struct HttpResponse {
     pub status: u16,
     pub headers: HeaderMap,
     pub body: Bytes,
-    /// The incoming body of a streaming response. The field `body` is empty for such a response.
+    /// The incoming body of a streaming HTTP response. The field `body` is empty for such a response.
     pub stream: Option<Incoming>,
 }
 

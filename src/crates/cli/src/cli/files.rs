@@ -219,7 +219,7 @@ impl FileLock {
         Ok(Self(file))
     }
 
-    /// Takes the lock, or returns `None` if another process holds it.
+    /// Takes the exclusive lock for a file, or returns `None` if another process holds it.
     pub fn try_acquire(path: &Path) -> io::Result<Option<Self>> {
         let file = Self::open(path)?;
         match file.try_lock() {

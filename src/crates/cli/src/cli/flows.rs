@@ -13,7 +13,7 @@ use serde_json::Value;
 use std::{collections::BTreeSet, net::SocketAddr, time::Duration};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// The most flows that `--follow` can show as started or ended between two polls.
+/// The most flows that `arctic flows --follow` can show as started or ended between two polls of the agent.
 const FOLLOWED_MAX: u32 = 1000;
 const OTHER_AGENTS_HINT: &str = "An agent only sees the flows of services for which it is the source or target peer. \
                                  Use --peer to query another agent.";

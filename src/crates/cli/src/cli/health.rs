@@ -109,7 +109,8 @@ struct Versions {
     agent: String,
     build: String,
     url: String,
-    /// The other peers of the cluster. The list is empty if the CLI has no credential to request it.
+    /// The other peers of the cluster, whose versions `arctic version` shows. The list is empty if the CLI has no
+    /// credential to request it.
     peers: Vec<Peer>,
 }
 

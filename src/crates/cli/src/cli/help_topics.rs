@@ -57,7 +57,7 @@ You can refer to an object by its id, by its id without the prefix (such as peer
 its id, or by its name. Names are case-insensitive and must not look like ids.
 ";
 
-/// The topic whose text is generated from the command tree.
+/// The `arctic help` topic for the global options, whose text is generated from the command-line definition.
 const OPTIONS_TOPIC: &str = "options";
 
 const TOPICS: [(&str, &str); 5] =

@@ -36,7 +36,7 @@ const PACKAGED_UNIT: &str = "/usr/lib/systemd/system/arctic.service";
 /// The agent's settings: the settings file and the configuration parsed from it.
 pub struct Settings {
     pub file: SettingsFile,
-    /// The parsed configuration, in which each invalid setting has its default value.
+    /// The agent's configuration as parsed from its settings file, in which each invalid setting has its default value.
     pub config: Config,
     /// The problems with invalid settings. The agent refuses to start while there are any.
     pub invalid: Vec<ConfigError>,
@@ -333,7 +333,8 @@ impl Settings {
         self.file.problems().iter().for_each(|problem| log.warn(&problem.to_string()));
     }
 
-    /// Applies `changes`, each of the form `NAME=VALUE`. Comments and the order of lines are preserved.
+    /// Applies `changes`, each of the form `NAME=VALUE`, to the content of the agent's settings file. Comments and the
+    /// order of lines are preserved.
     fn changed(&self, changes: &[String]) -> Result<Self, CliError> {
         let mut file = SettingsFile::parse(self.file.bytes().to_vec());
         for change in changes {
@@ -480,7 +481,8 @@ fn not_packaged([debian, other]: [&str; 2]) -> Result<(), CliError> {
         .with_hint(command))
 }
 
-/// Replaces the file by renaming a new one over it, so running processes keep the old version.
+/// Replaces an installed file, such as the binary, by renaming a new one over it, so running processes keep the old
+/// version.
 fn replace(file: &str, content: &[u8], mode: u32) -> Result<(), CliError> {
     let new = format!("{file}.new");
     files::write_new(Path::new(&new), content, mode)

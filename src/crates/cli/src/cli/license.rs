@@ -83,7 +83,7 @@ async fn put(session: &CliSession, license: &RawValue) -> Result<LicenseState, C
     session.write(ApiCall::put("/v1/license", &license.get())).await
 }
 
-/// Installs the license on all other peers via the connected agent, which has already accepted it.
+/// Installs a new license on all other peers via the connected agent, which has already accepted it.
 async fn update_others(session: &mut CliSession, license: &RawValue, local: LicenseState) -> Result<(), CliError> {
     let mut peers =
         session.peers().await.map_err(|e| e.with_fact("license", "updated only on the agent you are connected to"))?;

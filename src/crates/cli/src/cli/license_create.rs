@@ -1,4 +1,5 @@
-//! `arctic license create` (licensing.md §2): creates licenses for open builds, signed with the operator's own key.
+//! `arctic license create` (licensing.md §2): creates self-signed licenses with the operator's own key. Only open
+//! builds, which contain no vendor's keys, accept them.
 
 use super::{
     args::{Globals, LICENSE_DAYS, LicenseCreateArgs},
@@ -19,7 +20,7 @@ use std::{
 use zeroize::Zeroizing;
 
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
-/// The default limit on peers and services, which is higher than any cluster needs.
+/// The default limit on peers and services in a self-signed license, which is higher than any cluster needs.
 const LIMIT: u32 = 100_000;
 const KEY_FILE: &str = "license.key";
 /// The name of the license file, which is stored next to the key file.
@@ -170,7 +171,8 @@ pub fn read_license(file: &Path) -> Result<LicenseDocument, CliError> {
     LicenseDocument::parse(text.as_bytes()).map_err(|e| failed(file, &e.reason()))
 }
 
-/// Returns the license that a renewal would overwrite, if there is one. Fails if it was signed with another key.
+/// Returns the license that `license create --renew` would overwrite, if there is one. Fails if it was not signed with
+/// the renewing key.
 fn replaced_license(file: &Path, key: &SigningKey, key_file: &Path) -> Result<Option<LicenseDocument>, CliError> {
     if files::is_stdio(file) || !file.exists() {
         return Ok(None);

@@ -106,7 +106,7 @@ fn is_id_prefix(argument: &str, prefix: &str, id: &str) -> bool {
     !bare.is_empty() && id.strip_prefix(&prefix).is_some_and(|ulid| ulid.starts_with(bare))
 }
 
-/// Validates a new name with `check`, and reports a failure as a usage error.
+/// Validates a new peer or service name with `check`, and reports a failure as a usage error.
 pub fn check_name(name: &str, check: fn(&str) -> Result<(), NameError>) -> Result<(), CliError> {
     check(name).map_err(|e| CliError::usage(e.to_string()))
 }

@@ -11,7 +11,7 @@ use serde::Serialize;
 use serde_json::{Value, json};
 use std::{cmp::Ordering, collections::BTreeSet};
 
-/// The minimum length to which an id is shortened, in characters.
+/// The minimum length, in characters, to which an id is shortened so that a table fits the terminal.
 const SHORT_ID: usize = 12;
 
 /// A function that formats one table cell from the row's object, the column's key and the output options.
@@ -204,8 +204,8 @@ fn without_terminal_codes(field: &str) -> String {
     field.split("\r\n").map(|line| line.replace(steers, "\u{fffd}")).collect::<Vec<_>>().join("\r\n")
 }
 
-/// The columns that come first in a table nested in a record, such as routes or conditions. Other columns follow by
-/// name.
+/// The columns that come first when one object's details include a table, such as a service's routes or conditions.
+/// Other columns follow by name.
 const NESTED_FIRST: [&str; 8] =
     ["id", "priority", "source_cidr", "dest_cidr", "reconciler", "status", "reason", "message"];
 
@@ -260,7 +260,8 @@ fn choose_columns<T: Response>(noun: &Noun<T>, view: &View) -> Result<Vec<Column
     view.columns.iter().map(|wanted| find_column(noun, wanted)).collect()
 }
 
-/// Finds a column by its heading or key. Any other known key of the object becomes a plain column.
+/// Finds a table column by its heading or JSON key. Any other known key of the listed objects becomes an unformatted
+/// column.
 fn find_column<T: Response>(noun: &Noun<T>, wanted: &str) -> Result<Column<T>, CliError> {
     let wanted = wanted.trim();
     let heading = noun.columns.iter().find(|c| c.heading.eq_ignore_ascii_case(wanted) || c.key == wanted);

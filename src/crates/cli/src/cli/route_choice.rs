@@ -10,7 +10,7 @@ use arctic_agent::api::responses::Service;
 use arctic_core::model::{RouteId, parse_route_cidr, shell_word};
 use ipnet::IpNet;
 
-/// The most routes that an error message lists.
+/// The most candidate routes that an error of `routes delete` lists.
 const LISTED_MAX: usize = 5;
 
 pub enum RouteChoice<'a> {
@@ -19,7 +19,7 @@ pub enum RouteChoice<'a> {
 }
 
 impl<'a> RouteChoice<'a> {
-    /// Validates the arguments without contacting an agent.
+    /// Validates the arguments of `routes delete` without contacting an agent.
     pub fn of(args: &'a RoutesDeleteArgs) -> Result<Self, CliError> {
         let cidr = |given: Option<&String>| given.map(|text| network(text, parse_route_cidr)).transpose();
         let (source, dest) =
@@ -37,7 +37,7 @@ impl<'a> RouteChoice<'a> {
         Ok(Self::ById { service, route: args.route.ok_or_else(|| CliError::missing("--route").with_hint(list))? })
     }
 
-    /// Returns the id of the service and the id of the route.
+    /// Finds the route that `routes delete` selects, and returns the id of its service and its own id.
     pub async fn find(&self, session: &CliSession) -> Result<(String, RouteId), CliError> {
         let (source, dest, service, via) = match *self {
             Self::ById { service, route } => return Ok((session.service_id(service).await?, route)),

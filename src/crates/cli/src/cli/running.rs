@@ -29,7 +29,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The running systemd service whose binary is about to be replaced.
 pub struct Running {
-    /// The control connection to the old agent, if that agent can drain instead of stopping.
+    /// The control connection to the agent that an upgrade replaces, if that agent can drain instead of stopping.
     drainable: Option<Other>,
     /// The number of connections that the upgrade closes, or `None` if the agent does not report it.
     pub ending: Option<u64>,
@@ -55,7 +55,7 @@ impl Running {
         }
     }
 
-    /// Starts the currently installed binary, by a reload if possible.
+    /// Starts the installed arctic binary as the systemd service, by a reload if possible.
     pub fn begin(&mut self) -> Result<(), CliError> {
         if self.drainable.is_none() {
             return started(systemctl(&["start", SERVICE]));

@@ -14,7 +14,7 @@ use tokio::{
 const ENTER: &str = "\x1b[?1049h\x1b[?25l\x1b[?7l";
 const LEAVE: &str = "\x1b[?7h\x1b[?25h\x1b[?1049l";
 const ESCAPE: u8 = 0x1b;
-/// The most key inputs that are queued while the command is busy.
+/// The most key presses that are queued while a full-screen command, such as `arctic top`, is busy.
 const KEYS_MAX: usize = 16;
 const HOME: &str = "\x1b[H";
 const CLEAR_LINE: &str = "\x1b[2K";
@@ -33,7 +33,7 @@ pub struct Screen {
 pub enum Input {
     Keys(String),
     Resized,
-    /// The input event for a signal that ends the command. The value is the matching exit code (cli.md §2).
+    /// The input event for a signal that ends a full-screen command. The value is the matching exit code (cli.md §2).
     Ended(i32),
 }
 

@@ -13,8 +13,8 @@ use std::{
 const NAME: &str = "arctic";
 const SHELL: &str = "/usr/sbin/nologin";
 
-/// Creates the user and its directories, and gives it ownership of files that root has put there, such as a restored
-/// backup. The unit runs this before every start.
+/// Creates the agent's system user and its directories, and gives it ownership of files that root has put there, such
+/// as a restored backup. The systemd unit runs this before every start.
 pub fn prepare(config: &Config) -> Result<(), CliError> {
     if ids().is_none() {
         run("useradd", &["--system", "--user-group", "--no-create-home", "--shell", SHELL, NAME])?;
@@ -53,7 +53,7 @@ fn share_settings(group: u32) {
     }
 }
 
-/// Removes the system user, unless it has a login shell and is therefore a person's account.
+/// Removes the agent's system user, unless it has a login shell and is therefore a person's account.
 pub fn remove() -> Result<(), CliError> {
     let is_ours = entry().is_some_and(|fields| fields.last().is_some_and(|shell| shell == SHELL));
     if is_ours { run("userdel", &[NAME]) } else { Ok(()) }
@@ -64,7 +64,7 @@ fn ids() -> Option<(u32, u32)> {
     Some((fields.get(2)?.parse().ok()?, fields.get(3)?.parse().ok()?))
 }
 
-/// Returns the fields of the user's line in `/etc/passwd`.
+/// Returns the fields of the line for the agent's system user in `/etc/passwd`.
 fn entry() -> Option<Vec<String>> {
     let users = fs::read_to_string("/etc/passwd").unwrap_or_default();
     let mut users = users.lines().map(|line| line.split(':').map(str::to_owned).collect::<Vec<_>>());

@@ -259,8 +259,8 @@ async fn to_delete(session: &CliSession, args: &ServicesDeleteArgs) -> Result<Ve
     Ok(services)
 }
 
-/// Combines the results of several deletions. Returns the first error if all failed, and a partial failure (exit 6) if
-/// only some did.
+/// Combines the results of deleting several services. Returns the first error if all failed, and a partial failure
+/// (exit 6) if only some did.
 fn partial_failure(wanted: usize, mut failures: Vec<CliError>) -> Result<(), CliError> {
     let failed = failures.len();
     match failed {

@@ -41,7 +41,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(300);
 /// Paths whose existence shows that an agent is installed on this host (operations.md §5).
 const AGENT_HOST_MARKS: [&str; 3] = ["/etc/arctic", "/opt/tillered", "/etc/systemd/system/arctic.service"];
 
-/// The options that apply to every write: `--dry-run` and `--wait`.
+/// The options that apply to every API write request: `--dry-run` and `--wait`.
 #[derive(Clone, Copy, Default)]
 pub struct Writing {
     pub dry_run: bool,
@@ -74,8 +74,8 @@ impl Writing {
         }
     }
 
-    /// Fails with exit code 7 if `--wait` is given and the response to a write says that the change is not applied
-    /// everywhere yet.
+    /// Fails with exit code 7 if `--wait` is given and the response to an API write request says that the change is not
+    /// applied everywhere yet.
     pub fn check(self, response: &Value) -> Result<(), CliError> {
         let Some(wait) = self.wait else { return Ok(()) };
         let outcome: Applied = read("the write", response)?;
@@ -99,7 +99,7 @@ impl Writing {
 pub struct CliSession {
     pub config: Config,
     pub config_path: Option<PathBuf>,
-    /// The key of the config entry whose credential is used.
+    /// The key of the config file's cluster entry whose credential this command uses.
     pub cluster: Option<String>,
     pub client: Client,
     pub view: View,
@@ -179,7 +179,7 @@ impl CliSession {
         }
     }
 
-    /// Reads the config file again, and makes `cluster` the entry in use.
+    /// Reads the config file again, and makes its entry `cluster` the one that this command uses.
     pub fn reload(&mut self, cluster: String) -> Result<(), CliError> {
         if let Some(config) = self.config_path.as_deref().map(Config::read).transpose()?.flatten() {
             self.config = config;
@@ -236,7 +236,8 @@ impl CliSession {
         Ok(response)
     }
 
-    /// Prints the notices about a write's side effects on a host, such as enabling IP forwarding.
+    /// Prints the notices in an API response about the side effects of a change on a host, such as enabling IP
+    /// forwarding.
     pub fn show_notices(&self, response: &Value) -> Result<(), CliError> {
         self.log.warn_all(&read::<Notices>("the write", response)?.notices);
         Ok(())
@@ -273,7 +274,8 @@ impl CliSession {
         self.peer_id_by(|| ApiCall::get("/v1/peers"), kind, argument).await
     }
 
-    /// Resolves a peer for use in a write. It never fails over, because each agent has its own names for its peers.
+    /// Resolves a peer's name or id prefix to its id, for use in an API write request. It never fails over, because
+    /// each agent has its own names for its peers.
     pub async fn peer_id_for_write(&self, kind: &str, argument: &str) -> Result<String, CliError> {
         self.peer_id_by(|| ApiCall::get("/v1/peers").no_failover(), kind, argument).await
     }
@@ -285,7 +287,7 @@ impl CliSession {
         }
     }
 
-    /// Reads an object, or returns `None` if it does not exist.
+    /// Fetches an object from the API, or returns `None` if it does not exist.
     pub async fn find<T: FromJson>(&self, path: String) -> Result<Option<T>, CliError> {
         match self.call(ApiCall::get(path)).await {
             Err(e) if e.code == "NOT_FOUND" => Ok(None),
@@ -350,7 +352,8 @@ impl CliSession {
         print_list(&self.view, self.log, noun, items, hint_if_empty)
     }
 
-    /// Prints the next item of a stream on its own line, even if `-o json` asks for a single document.
+    /// Prints the next event, log line or flow of a `--follow` stream on its own line, even if `-o json` asks for a
+    /// single document.
     pub fn print_next<T: Response>(&self, noun: &Noun<T>, item: T) -> Result<(), CliError> {
         print(&match self.view.format {
             Format::Json | Format::Jsonl => format!("{}\n", item.json()),
@@ -373,7 +376,7 @@ impl CliSession {
         }
     }
 
-    /// Reports a deletion. Fails if `--wait` timed out before the deletion was applied.
+    /// Prints that an object was deleted. Fails if `--wait` timed out before the deletion was applied.
     pub fn print_deleted(&self, what: &str, id: impl Display + Serialize, response: &Value) -> Result<(), CliError> {
         let verb = if self.writing.dry_run { "would be deleted" } else { "deleted" };
         self.print_result(&format!("{what} {id} {verb}"), output::deleted_if(&id, !self.writing.dry_run))?;

@@ -18,11 +18,11 @@ use arctic_agent::api::{
 use arctic_core::model;
 use serde_json::{Value, json};
 
-/// The most lines of warnings that are shown, so that the output fits in 24 lines.
+/// The most lines of warnings that `arctic status` shows, so that its output fits in 24 lines.
 const WARNING_LINES_MAX: usize = 12;
 const LINE_MAX_CHARS: usize = 80;
 
-/// The values of `state` in the JSON output, which scripts rely on.
+/// The values of `state` in the JSON output of `arctic status`, which scripts rely on.
 const NOT_INSTALLED: &str = "not_installed";
 const UNREACHABLE: &str = "unreachable";
 const UNBOOTSTRAPPED: &str = "unbootstrapped";
@@ -64,7 +64,7 @@ impl Report {
         }
     }
 
-    /// Builds the JSON output. Data from the agent is passed through unchanged.
+    /// Builds the JSON output of `arctic status`. Data from the agent is passed through unchanged.
     fn object(&self) -> Value {
         let identity = self.identity.as_ref();
         let count = |count: Option<Count>, good: &str| count.map(|c| json!({ good: c.good, "total": c.total }));
@@ -115,7 +115,7 @@ fn not_ready(state: &str, text: &str) -> Option<CliError> {
     Some(CliError::new(Exit::Degraded, "NOT_READY", text).with_fact("state", state))
 }
 
-/// Fills in the report, and returns the error that the command exits with, if any.
+/// Fills in the report of `arctic status` from the agent, and returns the error that the command exits with, if any.
 async fn fill_report(session: &CliSession, report: &mut Report) -> Option<CliError> {
     let identity: Identity = match session.client.json(ApiCall::identity()).await {
         Ok(identity) => identity,
@@ -161,13 +161,13 @@ fn state_of(report: &Report, ready: bool) -> &'static str {
     }
 }
 
-/// Returns whether the only failing checks are reconcilers that have not finished their first pass.
+/// Returns whether the only failing readiness checks are reconcilers that have not finished their first pass.
 fn is_starting(checks: &[ReadinessCheck]) -> bool {
     let mut failing = checks.iter().filter(|check| check.status == "fail").peekable();
     failing.peek().is_some() && failing.all(|check| check.message == NO_PASS_YET)
 }
 
-/// Adds the checks of `/readyz`, and returns whether the agent is ready.
+/// Adds the readiness checks from `/readyz` to the status report, and returns whether the agent is ready.
 async fn add_checks(session: &CliSession, report: &mut Report) -> bool {
     let Ok(response) = session.client.send(&ApiCall::get("/readyz").public()).await else { return false };
     match Readiness::read(&serde_json::from_slice(&response.body).unwrap_or_default()) {

@@ -27,17 +27,17 @@ const LINE_MAX_BYTES: usize = 1 << 20;
 pub struct Subscription<T: 'static> {
     pub path: &'static str,
     pub query: Vec<(&'static str, String)>,
-    /// What the entries are called in error messages, such as "events".
+    /// What error messages call the entries of the subscribed stream, such as "events".
     pub what: &'static str,
     pub noun: &'static Noun<T>,
-    /// The JSON key of each entry's timestamp.
+    /// The JSON key of the timestamp in each event or log line.
     pub at: &'static str,
     /// The cutoff time from `--since`. Older events or log lines are skipped.
     pub since: Option<UnixTime>,
 }
 
 impl<T: Response> Subscription<T> {
-    /// Returns all entries that the agent has stored, oldest first.
+    /// Returns all events or log lines that the agent has stored, oldest first.
     pub async fn kept(&self, session: &CliSession) -> Result<Vec<T>, CliError> {
         let mut stream = self.open(session, Some(ALL)).await?;
         let mut all = Vec::new();
@@ -52,8 +52,8 @@ impl<T: Response> Subscription<T> {
         }
     }
 
-    /// Prints entries as they arrive, until the operator interrupts the command. If the stream ends or times out,
-    /// reconnects and resumes after the last entry.
+    /// Prints events or log lines as they arrive, until the operator interrupts the command. If the stream ends or
+    /// times out, reconnects and resumes after the last entry.
     pub async fn follow(&self, session: &CliSession) -> Result<(), CliError> {
         let mut last = self.since.map(|_| ALL.to_owned());
         loop {
@@ -80,7 +80,7 @@ impl<T: Response> Subscription<T> {
         }
     }
 
-    /// Parses an entry. Returns `None` if it is older than `since`.
+    /// Parses an event or log line. Returns `None` if it is older than the time given with `--since`.
     fn wanted(&self, object: &Value) -> Result<Option<T>, CliError> {
         let at = object[self.at].as_str().and_then(|t| UnixTime::parse_rfc3339(t).ok());
         let is_wanted = self.since.is_none_or(|since| at.is_none_or(|at| at >= since));

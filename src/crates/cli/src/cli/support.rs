@@ -79,7 +79,7 @@ const HISTORY: [&str; 4] = ["events.jsonl.1", "events.jsonl", "audit.jsonl.1", "
 /// One file in the support bundle.
 struct Part {
     name: String,
-    /// The command or file that the content came from.
+    /// The command or file that produced this part of the support bundle.
     source: String,
     text: Vec<u8>,
     /// Why this file of the support bundle is missing or incomplete. The string is empty if there was no problem.
@@ -153,7 +153,7 @@ async fn situation(globals: &Globals) -> (bool, bool) {
     (is_here, !matches!(session.client.auth, Auth::Nobody))
 }
 
-/// Runs all commands concurrently and returns their output.
+/// Runs all commands of the support bundle concurrently and returns their output.
 async fn gather(globals: &Globals, with_host: bool, recovery: Option<&str>) -> io::Result<Vec<Part>> {
     let own = std::env::current_exe()?;
     let mut tasks = Vec::new();
@@ -283,7 +283,7 @@ impl Part {
     }
 }
 
-/// Formats the bundle's table of contents, with one line per part.
+/// Formats the support bundle's table of contents, with one line per file.
 fn contents(parts: &[Part]) -> String {
     let row = |part: &Part| {
         let size = if part.text.is_empty() { "empty".to_owned() } else { bytes_text(part.text.len() as u64) };

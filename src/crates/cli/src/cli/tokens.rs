@@ -8,7 +8,7 @@ use super::{
 use serde::{Deserialize, Serialize};
 use std::{collections::BTreeMap, fs, io, path::PathBuf, time::Duration};
 
-/// A cached token is not used if it expires within this time.
+/// A cached access token is not used if it expires within this time.
 const EXPIRY_MARGIN: Duration = Duration::from_secs(60);
 
 #[derive(Clone, Serialize, Deserialize)]
@@ -20,8 +20,8 @@ struct CachedToken {
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default)]
 struct TokenFile {
-    /// The tokens, keyed by client id and not by agent, because every trusted peer accepts its cluster's tokens
-    /// (api.md §2).
+    /// The cached access tokens, keyed by client id and not by agent, because every trusted peer accepts its cluster's
+    /// tokens (api.md §2).
     tokens: BTreeMap<String, CachedToken>,
 }
 

@@ -16,13 +16,14 @@ use std::{cmp::Reverse, io, time::Duration};
 use tokio::time::{Instant, sleep_until};
 
 const REFRESH: Duration = Duration::from_secs(1);
-/// How many of the busiest flows are fetched when the CLI sorts them by bytes or name.
+/// How many of the busiest flows `arctic top` fetches when it sorts them by bytes or name.
 const FLOWS_MAX: usize = 200;
 /// The width of the longest IPv4 address with its port.
 const IPV4_WIDTH: usize = 21;
 const NAME_WIDTH_MIN: usize = 10;
 const NAME_WIDTH_MAX: usize = 40;
-/// The combined width of the protocol, rate and bytes columns and of the spaces between all flow columns.
+/// The combined width, in characters, of the protocol, rate and bytes columns in `arctic top` and of the spaces between
+/// all its flow columns.
 const FLOW_FIXED_WIDTH: usize = 28;
 const KEYS: &str = "q quit   s sort   p pause";
 const REVERSE: &str = "\x1b[7m";
@@ -62,7 +63,7 @@ impl Order {
     }
 }
 
-/// The most recent data from the agent.
+/// The services and flows that `arctic top` last fetched from the agent.
 #[derive(Default)]
 struct Snapshot {
     agent: String,
@@ -96,7 +97,7 @@ pub async fn run(globals: &Globals) -> Result<(), CliError> {
     Ok(())
 }
 
-/// Refreshes the screen until the operator quits, and returns the exit code.
+/// Refreshes the screen of `arctic top` until the operator quits, and returns the exit code.
 async fn watch(session: &CliSession, screen: &mut Screen, seen: &mut Snapshot) -> io::Result<i32> {
     let (mut order, mut is_paused, mut due) = (Order::Rate, false, Instant::now() + REFRESH);
     loop {
@@ -224,7 +225,7 @@ fn flow_row(flow: &Flow) -> FlowRow {
     ]
 }
 
-/// The widths of the columns that shrink so that every flow's rate and bytes stay on the screen.
+/// The widths of the columns of `arctic top` that shrink so that every flow's rate and bytes stay on the screen.
 struct FlowWidths {
     addresses: usize,
     names: usize,

@@ -6,16 +6,16 @@ use std::str::Chars;
 /// One word of a command line, which may be unfinished.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Typed {
-    /// The word without its quotes and backslashes.
+    /// A word of the command line being completed, without its quotes and backslashes.
     pub text: String,
-    /// The quote character that is still open at the end of the word.
+    /// The quote character that is still open at the end of a partly typed shell word.
     quote: Option<char>,
     /// The number of leading characters of `text` that bash keeps when it inserts a completion. Bash replaces
     /// everything after the last word break or quote.
     kept: usize,
 }
 
-/// Splits a line into words, of which the last is being typed. `breaks` is bash's `COMP_WORDBREAKS`.
+/// Splits a shell command line into words, of which the last is being typed. `breaks` is bash's `COMP_WORDBREAKS`.
 pub fn words(line: &str, breaks: &str) -> Vec<Typed> {
     let mut words = Vec::new();
     let mut rest = line.trim_start().chars();
@@ -34,7 +34,7 @@ pub fn unquoted(word: &str) -> String {
     read(&mut word.chars(), "", false).0.text
 }
 
-/// Reads one word, and returns whether whitespace ended it.
+/// Reads one word of a shell command line, and returns whether whitespace ended it.
 fn read(rest: &mut Chars<'_>, breaks: &str, ends_at_blank: bool) -> (Typed, bool) {
     let mut word = Typed::default();
     while let Some(c) = rest.next() {
@@ -69,7 +69,8 @@ impl Typed {
         self.kept = self.text.chars().count();
     }
 
-    /// Returns the escaped text that bash must insert after the part that it keeps, so that the word becomes `whole`.
+    /// Returns the escaped completion that bash must insert after the part of the typed word that it keeps, so that the
+    /// word becomes `whole`.
     pub fn completed(&self, whole: &str) -> String {
         whole.chars().skip(self.kept).map(|c| self.escaped(c)).collect()
     }

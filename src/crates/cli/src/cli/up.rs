@@ -94,8 +94,8 @@ async fn bootstrap(new: &CliSession, globals: &Globals, args: &UpArgs) -> Result
     made.map_err(compat::explain_failed_join)
 }
 
-/// Reads the license `file`. Without one, an open build uses the operator's own license next to the config file
-/// `beside`, creating it if needed.
+/// Reads the license from `file`. If no file is given, a build without vendor's keys uses the self-signed license next
+/// to the config file `beside`, creating it if needed.
 fn license_for(file: Option<&Path>, roots: &TrustRoots, beside: &Path) -> Result<Box<RawValue>, CliError> {
     match file {
         Some(file) => read_license(file),
@@ -212,8 +212,8 @@ fn membership_of(peers: Vec<Peer>, cluster_id: &str, invitation: &Invitation) ->
     }
 }
 
-/// Adds a hint to an error from the join step. The agent is already bootstrapped at that point, so the command can be
-/// repeated.
+/// Adds a hint to an error that `arctic up --join` got while joining the cluster. The agent is already bootstrapped at
+/// that point, so the command can be repeated.
 fn with_retry_hint(error: CliError) -> CliError {
     match error.code.as_str() {
         "LICENSE_MISMATCH" => error.with_hint(

@@ -88,7 +88,8 @@ pub fn network(text: &str, parse: impl Fn(&str) -> Result<IpNet, CidrError>) -> 
     parse(text).map_err(|e| CliError::new(Exit::Usage, "INVALID_CIDR", e.to_string()))
 }
 
-/// Parses an optional network flag. An empty string yields `Some(None)`, which clears the stored network.
+/// Parses an optional CIDR flag, such as `--dest-cidr`. An empty string yields `Some(None)`, which clears the stored
+/// network.
 pub fn cleared_or(
     given: Option<&str>,
     parse: impl Fn(&str) -> Result<IpNet, CidrError>,

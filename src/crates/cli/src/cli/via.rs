@@ -11,11 +11,12 @@ use arctic_core::model::{RouteSettings, check_route};
 use serde_json::Value;
 
 pub struct ViaService {
-    /// The service id, or an empty string for a service that a dry run would create.
+    /// The id of the service that `routes add --via` uses, or an empty string for a service that a dry run would
+    /// create.
     pub id: String,
     pub name: String,
     pub is_new: bool,
-    /// The transport of a newly created service. It is empty for an existing service.
+    /// The transport of the service that `routes add --via` created. It is empty for an existing service.
     pub transport: &'static str,
 }
 

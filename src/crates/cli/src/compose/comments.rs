@@ -8,13 +8,13 @@ pub struct Comment {
     pub start: usize,
     /// The line number, starting at 1.
     pub line: usize,
-    /// The number of characters before the comment on its line.
+    /// The number of characters before a YAML comment on its line.
     pub column: usize,
     pub text: String,
 }
 
-/// Attaches the comments to the nodes of the tree. Returns the header comments, which are at the top of the file and
-/// followed by a blank line.
+/// Attaches a file's comments to the nodes of its YAML tree. Returns the header comments, which are at the top of the
+/// file and followed by a blank line.
 pub fn attach(text: &str, root: &mut Node, mut comments: Vec<Comment>) -> Vec<String> {
     comments.sort_by_key(|c| c.start);
     let lines: Vec<&str> = text.lines().collect();
@@ -45,8 +45,8 @@ fn prefix(line: &str, chars: usize) -> &str {
     line.char_indices().nth(chars).map_or(line, |(at, _)| &line[..at])
 }
 
-/// Attaches a comment that has its own line to the next entry, or to the end of the collection that its indentation
-/// matches.
+/// Attaches a YAML comment that has its own line to the next entry, or to the end of the map or list that its
+/// indentation matches.
 fn own(node: &mut Node, start: usize, column: usize, text: String) {
     let Some(collection) = node.collection_mut() else { return };
     let next = collection.entries.iter().position(|e| e.start() > start);
@@ -74,7 +74,7 @@ fn is_inside(value: &Node, start: usize, column: usize, outer: Option<usize>) ->
     goes_on || (column >= inner.indent && outer.is_none_or(|outer| column > outer))
 }
 
-/// Attaches an end-of-line comment to the last entry that starts before it on the same line.
+/// Attaches an end-of-line YAML comment to the last entry that starts before it on the same line.
 fn right(node: &mut Node, start: usize, text: String) {
     let Some(collection) = node.collection_mut() else { return };
     let Some(last) = collection.entries.iter().rposition(|e| e.start() < start) else {

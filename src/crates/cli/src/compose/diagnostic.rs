@@ -3,11 +3,11 @@
 use serde::Serialize;
 use std::fmt::Write;
 
-/// The most characters shown of a source line. Of a longer line, as in minified JSON, only the part around the position
-/// is shown.
+/// The most characters of a compose file's line that an error or warning quotes. Of a longer line, as in minified JSON,
+/// only the part around the problem is shown.
 const SHOWN_MAX_CHARS: usize = 160;
 
-/// A position in the file. Lines and columns start at 1, and columns count characters.
+/// A position in a compose file. Lines and columns start at 1, and columns count characters.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Serialize)]
 pub struct TextSpan {
     pub line: usize,

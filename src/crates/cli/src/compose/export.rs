@@ -1,4 +1,4 @@
-//! Exports the live state as a compose file. Applying the exported file changes nothing.
+//! Exports the cluster's current state as a compose file. Applying the exported file changes nothing.
 
 use super::{
     layout::format,
@@ -28,8 +28,9 @@ pub fn peer_ids(text: &str) -> BTreeMap<String, PeerId> {
     text.lines().take_while(|line| line.starts_with('#')).filter_map(read).collect()
 }
 
-/// Exports the live state. With `whole`, as for backups, it also includes what an ordinary file cannot have: services
-/// without routes or an interface, and the peer ids. The ids are written as comments, which every version ignores.
+/// Exports the cluster's current state as a compose file. With `whole`, as for backups, it also includes what an
+/// ordinary file cannot have: services without routes or an interface, and the peer ids. The ids are written as
+/// comments, which every version ignores.
 pub fn export(live: &Live, comments: &[String], whole: bool) -> Export {
     let mut warnings = Vec::new();
     let names = unique_names(live, &mut warnings);
@@ -76,7 +77,7 @@ pub fn export(live: &Live, comments: &[String], whole: bool) -> Export {
     Export { text, warnings }
 }
 
-/// Escapes `${`, so that no part of the text is read back as a variable.
+/// Escapes `${`, so that no part of an exported compose file is read back as a variable.
 fn escaped(text: &str) -> String {
     text.replace("${", "$${")
 }

@@ -1,12 +1,12 @@
 //! Defines the fields of a compose file (compose.md §1) once for the reader, the formatter and the schema.
 
-/// The type of a field's value.
+/// The type of a field's value in a compose file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Kind {
     Version,
     Text,
     Name,
-    /// The type of a field that accepts either one name or a list of names.
+    /// The type of a compose file field that accepts either one peer name or a list of them.
     Names,
     Endpoints,
     Flag,
@@ -34,7 +34,7 @@ pub struct Field {
     pub name: &'static str,
     pub kind: Kind,
     pub required: bool,
-    /// The description shown by editors and by `arctic explain`.
+    /// The description of a compose file field, which editors and `arctic explain` show.
     pub about: &'static str,
 }
 
@@ -139,8 +139,8 @@ const ROUTE: &[Field] = &[
 impl Table {
     pub const ALL: [Table; 6] = [Table::Root, Table::Peer, Table::Service, Table::Interface, Table::Qos, Table::Route];
 
-    /// Returns this kind of YAML map's key, its name in error messages (`unknown key … in a peer`), and its fields in
-    /// canonical order.
+    /// Describes one kind of map in a compose file, such as a peer: returns its key, its name in error messages
+    /// (`unknown key … in a peer`), and its fields in canonical order.
     fn described(self) -> (&'static str, &'static str, &'static [Field]) {
         match self {
             Table::Root => ("file", "the file", ROOT),

@@ -46,7 +46,8 @@ fn mermaid_text(text: &str) -> String {
     text.chars().map(escaped).collect()
 }
 
-/// Builds the label of a service's edge: its name, transport and limit, followed by its first few routes.
+/// Builds the label of a service's edge in `compose graph`: its name, transport and bandwidth limit, followed by its
+/// first few routes.
 fn label(service: &Service, line_break: &str) -> String {
     const ROUTES_SHOWN: usize = 4;
     let mut lines = vec![service.name.clone(), service.transport.to_string()];

@@ -13,7 +13,7 @@ use std::{fmt::Write, mem::take};
 const WIDTH_MAX_CHARS: usize = 100;
 const STEP: usize = 2;
 
-/// What the file format expects at a position in the YAML tree.
+/// What the compose file format expects at a position in the YAML tree.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum NodeShape {
     Map(Table),
@@ -21,7 +21,7 @@ enum NodeShape {
     Other,
 }
 
-/// Returns the file in canonical form. Formatting the result again changes nothing.
+/// Returns a compose file in canonical order and layout. Formatting the result again changes nothing.
 pub fn format(document: &Document) -> String {
     let mut root = document.root.clone();
     arrange(&mut root, NodeShape::Map(Table::Root), 0, document.root.has_anchors());
@@ -40,8 +40,8 @@ pub fn format(document: &Document) -> String {
     page.out
 }
 
-/// Sorts the keys into canonical order. Comments whose line disappears are moved above the enclosing entry: those in an
-/// empty collection, and those between a list dash and the item that starts on its line.
+/// Sorts the keys of a compose file into canonical order. Comments whose line disappears are moved above the enclosing
+/// entry: those in an empty collection, and those between a list dash and the item that starts on its line.
 fn arrange(node: &mut Node, role: NodeShape, indent: usize, keep_order: bool) {
     let is_list = matches!(node.content, Content::List(_));
     let Some(collection) = node.collection_mut() else { return };
@@ -144,7 +144,8 @@ impl Page {
         }
     }
 
-    /// Writes the value after a key or dash: the rest of that line, including the newline, and any lines below it.
+    /// Writes the YAML value after a key or list dash: the rest of that line, including the newline, and any lines
+    /// below it.
     fn value(&mut self, indent: usize, entry: &Entry, role: NodeShape, before: usize) {
         let node = &entry.value;
         let block = is_block(node, role, indent + before);
@@ -163,8 +164,8 @@ impl Page {
     }
 }
 
-/// Returns whether a value must be written in block style, on its own lines. `before` is the number of columns already
-/// used.
+/// Returns whether a YAML value must be written in block style, on its own lines. `before` is the number of columns
+/// already used.
 fn is_block(node: &Node, role: NodeShape, before: usize) -> bool {
     let Some(collection) = node.collection().filter(|c| !c.entries.is_empty()) else { return false };
     let has_anchors = collection.entries.iter().any(|e| e.value.has_anchors());
@@ -199,7 +200,7 @@ fn joined(collection: &Collection, role: NodeShape) -> String {
     collection.entries.iter().map(one).collect::<Vec<_>>().join(", ")
 }
 
-/// Formats a scalar without quotes if it would be parsed back unchanged, and otherwise in double quotes.
+/// Formats a YAML scalar without quotes if it would be parsed back unchanged, and otherwise in double quotes.
 pub fn scalar_text(scalar: &Scalar, in_flow: bool) -> String {
     let text = &scalar.text;
     if !scalar.plain {

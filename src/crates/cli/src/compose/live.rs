@@ -1,4 +1,4 @@
-//! The live state of a cluster, limited to what planning needs.
+//! The live state of a cluster as its agents report it, limited to what compose needs to plan its changes.
 
 use super::model::Route;
 use arctic_core::model::{ApiAccess, Endpoint, PeerId, RouteId, ServiceId, ServiceSettings, Transport};
@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 /// The peers and services of one cluster, each sorted by name.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Live {
-    /// The cluster id, or `None` if no listed peer is bootstrapped yet.
+    /// The cluster id, or `None` if no peer in the compose file is bootstrapped yet.
     pub cluster_id: Option<String>,
     pub peers: Vec<LivePeer>,
     pub services: Vec<LiveService>,
@@ -24,7 +24,7 @@ pub struct LivePeer {
     pub endpoints: Vec<Endpoint>,
     pub qos_enabled: bool,
     pub api_access: Option<ApiAccess>,
-    /// The name and QoS flag that each other queried peer has stored for this peer.
+    /// The name and QoS setting (whether bandwidth limits apply) that each other queried peer has stored for this peer.
     pub views: BTreeMap<PeerId, View>,
 }
 
@@ -61,12 +61,12 @@ pub struct LiveRoute {
     pub source: Option<IpNet>,
     pub dest: Option<IpNet>,
     pub priority: u16,
-    /// Whether the last apply on this machine requested this route.
+    /// Whether the last `compose apply` on this machine requested this route.
     #[serde(skip)]
     pub is_applied: bool,
 }
 
-/// The result of contacting a listed peer at its endpoints.
+/// The result of contacting a peer at the endpoints that the compose file lists for it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Contact {
@@ -84,8 +84,8 @@ impl Live {
         self.peer(id).map_or_else(|| id.to_string(), |p| p.name.clone())
     }
 
-    /// Returns a digest of each record that planning reads. A saved plan is valid only while these digests are
-    /// unchanged.
+    /// Returns a digest of each peer and service from which a compose plan is computed. A saved plan is valid only
+    /// while these digests are unchanged.
     pub fn digests(&self) -> BTreeMap<String, String> {
         let peers = self.peers.iter().map(|p| (p.id.to_string(), digest(p)));
         let services = self.services.iter().map(|s| (s.id.to_string(), digest(s)));

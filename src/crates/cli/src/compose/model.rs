@@ -18,7 +18,8 @@ pub struct Peer {
     /// The peer's endpoints in the order in which they are tried. There is at least one.
     pub endpoints: Vec<Endpoint>,
     pub qos_enabled: bool,
-    /// The expected API access mode. Compose compares it with the live value but never changes it.
+    /// The `API_ACCESS` mode, public or internal, that the compose file expects of a peer. Compose compares it with the
+    /// live value but never changes it.
     pub api_access: Option<ApiAccess>,
 }
 
@@ -59,7 +60,7 @@ impl Service {
         std::iter::once(&self.target_peer).chain(&self.fallback_peers)
     }
 
-    /// Keeps only the targets for which `stays` returns true. Returns false if none would remain.
+    /// Keeps only the service's target peers for which `stays` returns true. Returns false if none would remain.
     pub fn retain_targets(&mut self, stays: impl Fn(&String) -> bool) -> bool {
         let mut left = self.targets().filter(|target| stays(target)).cloned().collect::<Vec<_>>().into_iter();
         let Some(first) = left.next() else { return false };

@@ -1,5 +1,5 @@
-//! Computes the changes that make the cluster match the file (compose.md §3). The same inputs always give the same
-//! plan.
+//! Computes the plan, which is the list of changes that make the cluster match a compose file (compose.md §3). The same
+//! inputs always give the same plan.
 
 use super::{
     live::{Contact, Live, LivePeer, LiveRoute, LiveService},
@@ -20,7 +20,7 @@ pub const FALLBACKS: &str = "fallback_peer_ids";
 
 /// The compose file's field for the target peers of a service.
 const TARGET: &str = "target_peer";
-/// The number of changes that [`Plan::in_brief`] names.
+/// The number of changes that a compose plan's one-line summary, [`Plan::in_brief`], names.
 const BRIEF: usize = 3;
 
 json_words! {
@@ -46,17 +46,17 @@ pub struct Change {
     /// The kind of object that changes: `peer` or `service`.
     pub kind: &'static str,
     pub name: String,
-    /// A short description of the object or the change.
+    /// A short description of a planned change, or of the peer or service that it affects.
     pub about: String,
     pub fields: Vec<FieldChange>,
     pub routes: Vec<RouteChange>,
-    /// The names of the peers that the change affects.
+    /// The names of the peers that a planned change affects.
     pub peers: Vec<String>,
     /// Whether the change closes connections that run through the service.
     pub cuts_flows: bool,
     /// The command with which the operator can remove the object, if compose itself never removes it.
     pub command: Option<String>,
-    /// The steps that execute this change. The function `steps` orders the steps of all changes.
+    /// The API write steps that execute this planned change. The function `steps` orders the steps of all changes.
     #[serde(skip)]
     pub steps: Lane,
 }
@@ -103,7 +103,7 @@ impl Plan {
             delete: count(&[Symbol::Delete, Symbol::Replace]),
         }
     }
-    /// Returns whether the plan changes nothing.
+    /// Returns whether the compose plan changes nothing.
     pub fn is_empty(&self) -> bool {
         self.changes.iter().all(|c| c.symbol == Symbol::Keep)
     }
@@ -124,8 +124,8 @@ impl Plan {
     }
 }
 
-/// Computes the plan that turns `live` into `file`. `contacts` has one entry for each peer in the file, in the same
-/// order.
+/// Computes the changes that make the cluster state `live` match the compose file `file`. `contacts` has one entry for
+/// each peer in the file, in the same order.
 pub fn plan(file: &ClusterFile, live: &Live, contacts: &[Contact], prune: bool) -> Plan {
     let matched: Vec<Option<&LivePeer>> =
         file.peers.iter().zip(contacts).map(|(peer, contact)| find_peer(peer, *contact, live)).collect();
@@ -136,10 +136,11 @@ pub fn plan(file: &ClusterFile, live: &Live, contacts: &[Contact], prune: bool) 
     Plan { changes, warnings }
 }
 
-/// A predicate that decides whether a service in the file corresponds to a live service.
+/// A predicate that decides whether a service in the compose file corresponds to a service that exists in the cluster.
 type Fits<'f> = &'f dyn Fn(&Service, &LiveService) -> bool;
 
-/// Finds the live peer for a listed peer by the id that its agent reported, or by name if the agent is unreachable.
+/// Finds the cluster's peer for a peer in the compose file, by the id that its agent reported, or by name if the agent
+/// is unreachable.
 fn find_peer<'l>(peer: &Peer, contact: Contact, live: &'l Live) -> Option<&'l LivePeer> {
     match contact {
         Contact::Bootstrapped(id) => live.peer(id),
@@ -233,7 +234,7 @@ impl Planning<'_> {
         Some(Change { fields, peers: viewers, ..change })
     }
 
-    /// Warns about differences in the peer fields that the API cannot change.
+    /// Warns if a peer's endpoints or API access mode differ from the compose file, because the API cannot change them.
     fn compare_fixed(&self, peer: &Peer, live: &LivePeer, warnings: &mut Vec<String>) {
         let words =
             |list: &[arctic_core::model::Endpoint]| list.iter().map(ToString::to_string).collect::<Vec<_>>().join(" ");
@@ -256,8 +257,8 @@ impl Planning<'_> {
         }
     }
 
-    /// Returns the peers of the compose file that reported their names and QoS flags for the other peers, in the file's
-    /// order.
+    /// Returns the peers of the compose file that reported their own names and QoS settings for the other peers, in the
+    /// file's order.
     fn viewers(&self) -> Vec<&LivePeer> {
         let reached = self.matched.iter().zip(self.contacts).filter(|(_, c)| matches!(c, Contact::Bootstrapped(_)));
         reached.filter_map(|(live, _)| *live).filter(|live| live.views.contains_key(&live.id)).collect()
@@ -273,7 +274,7 @@ impl Planning<'_> {
         self.matched.get(at).copied().flatten().map(|p| p.id)
     }
 
-    /// Returns a peer's name in the file, or its name in the cluster if the file does not list it.
+    /// Returns a peer's name in the compose file, or its name in the cluster if the file does not list it.
     fn name_of(&self, id: PeerId) -> String {
         self.listed_name(id).unwrap_or_else(|| self.live.peer_name(id))
     }
@@ -295,7 +296,8 @@ impl Planning<'_> {
         changes
     }
 
-    /// Matches each service in the file to a live service, first by name and then by source, target and transport.
+    /// Matches each service in the compose file to an existing service, first by name and then by source, target and
+    /// transport.
     fn pair_services(&self) -> Vec<Option<&LiveService>> {
         let mut taken: BTreeSet<ServiceId> = BTreeSet::new();
         let mut pairs: Vec<Option<&LiveService>> = vec![None; self.file.services.len()];
@@ -450,7 +452,7 @@ fn targets_of(service: &Service) -> Value {
     one_or_all(service.targets().cloned().collect())
 }
 
-/// Returns the names as a compose file writes them: a string for one name, and a list otherwise.
+/// Returns peer names as a compose file writes them: a string for one name, and a list otherwise.
 pub fn one_or_all(names: Vec<String>) -> Value {
     if let [name] = &names[..] { json!(name) } else { json!(names) }
 }
@@ -484,7 +486,8 @@ fn old_route(live: &LiveRoute, symbol: Symbol) -> RouteChange {
     }
 }
 
-/// Returns the service fields that differ, both for display and as the body of the update request.
+/// Returns the service fields that differ between the compose file and the cluster, both for display and as the body of
+/// the update request.
 fn compare_fields(service: &Service, live: &LiveService) -> (Vec<FieldChange>, Map<String, Value>) {
     let (mut wanted, is) = (fields_of(&service.settings()), fields_of(&live.settings()));
     wanted.retain(|key, value| is[key] != *value);

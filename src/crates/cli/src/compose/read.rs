@@ -1,5 +1,5 @@
-//! Converts the YAML tree into the model, and checks types, required fields and the rules of compose.md §1. It reports
-//! all problems, not only the first.
+//! Converts a compose file's YAML tree into peers and services, and checks types, required fields and the rules of
+//! compose.md §1. It reports all problems, not only the first.
 
 use super::{
     diagnostic::{Diagnostic, TextSpan},
@@ -60,12 +60,12 @@ pub(super) struct Reader<'a> {
     pub(super) rules: Rules,
 }
 
-/// A parsed service with the source positions that later checks report.
+/// A service parsed from the compose file, with the positions in the file that later checks report.
 struct ReadService {
     service: Service,
     name: TextSpan,
     source: TextSpan,
-    /// The position of each target peer's name.
+    /// The position of each target peer's name in the compose file.
     targets: Vec<TextSpan>,
 }
 
@@ -204,8 +204,8 @@ impl Reader<'_> {
         }
     }
 
-    /// Reports peers that have the same first endpoint. Later endpoints may overlap, because they can be former
-    /// addresses or addresses that two sites both use.
+    /// Reports peers in the compose file that have the same first endpoint. Later endpoints may overlap, because they
+    /// can be former addresses or addresses that two sites both use.
     fn check_endpoints(&mut self, peers: &[(Peer, TextSpan)]) {
         let mut owners: BTreeMap<&Endpoint, &str> = BTreeMap::new();
         for (peer, place) in peers.iter().filter(|_| self.rules == Rules::Full) {

@@ -18,7 +18,7 @@ pub struct SavedPlan {
     pub directory: String,
     pub file: ClusterFile,
     pub prune: bool,
-    /// The result of contacting each listed peer, keyed by peer name.
+    /// The result of contacting each peer in the compose file when the plan was saved, keyed by peer name.
     contacts: BTreeMap<String, Contact>,
     digests: BTreeMap<String, String>,
 }
@@ -47,7 +47,8 @@ impl SavedPlan {
         if plan.format == FORMAT { Ok(plan) } else { Err(unknown()) }
     }
 
-    /// Returns the ids of the records and the names of the peers that have changed since the plan was computed.
+    /// Returns the ids of the records and the names of the peers that have changed since the saved compose plan was
+    /// computed.
     pub fn moved(&self, live: &Live, contacts: &[Contact]) -> Vec<String> {
         let (records, answers) = (live.digests(), by_name(&self.file, contacts));
         let mut moved = differing(&self.digests, &records);

@@ -1,5 +1,5 @@
-//! Orders the writes of a plan (compose.md §4) and records their dependencies, so that the dependents of a failed step
-//! can be skipped.
+//! Orders the API write requests of a compose plan (compose.md §4) and records their dependencies, so that the
+//! dependents of a failed step can be skipped.
 
 use super::{
     compat,
@@ -13,23 +13,23 @@ use std::collections::BTreeMap;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Step {
-    /// The description shown to the operator, such as `create service syd-to-fra`.
+    /// The description of a compose step that the operator sees, such as `create service syd-to-fra`.
     pub title: String,
     pub work: Work,
-    /// The prerequisites of this step, which earlier steps must have fulfilled.
+    /// The prerequisites of this step of a compose plan, which earlier steps must have fulfilled.
     pub needs: Vec<Need>,
-    /// The prerequisite of later steps that this step fulfils if it succeeds.
+    /// The prerequisite of later compose steps that this step fulfils if it succeeds.
     pub makes: Option<Need>,
-    /// The indices that schedule a step on a service: its stage (stages run in sequence) and its lane (the lanes of a
-    /// stage run concurrently).
+    /// The indices that schedule a compose step that changes a service: its stage (stages run in sequence) and its lane
+    /// (the lanes of a stage run concurrently).
     position: (usize, usize),
 }
 
-/// The steps of a plan that change one service, which run in order.
+/// The steps of a compose plan that change one service, which run in order.
 pub type Lane = Vec<Step>;
 
 impl Step {
-    /// Returns whether this step changes peers. Such steps run first, one at a time.
+    /// Returns whether this step of a compose plan changes peers. Such steps run first, one at a time.
     pub fn is_on_peers(&self) -> bool {
         matches!(self.work, Work::Bootstrap { .. } | Work::Join { .. } | Work::Views { .. })
     }
@@ -37,13 +37,14 @@ impl Step {
 
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Need {
-    /// The prerequisite that the named peer is a member of the cluster.
+    /// A compose step's prerequisite that the named peer is a member of the cluster.
     Peer(String),
-    /// The prerequisite that the named peer is bootstrapped with a license.
+    /// A compose step's prerequisite that the named peer is bootstrapped with a license.
     License(String),
-    /// The prerequisite that the named service from the file exists, and that any service that it replaces is gone.
+    /// A compose step's prerequisite that the named service from the compose file exists, and that any service that it
+    /// replaces is gone.
     Service(String),
-    /// The prerequisite that the old service with this name has been deleted.
+    /// A compose step's prerequisite that the old service with this name has been deleted.
     Gone(String),
 }
 
@@ -55,7 +56,8 @@ pub enum Work {
     Join {
         peer: String,
     },
-    /// Sets the names and QoS flags of all listed peers on the peer `viewer`.
+    /// Tells the peer `viewer` what to call each peer in the compose file, and whether bandwidth limits apply to it
+    /// (QoS).
     Views {
         viewer: String,
     },
@@ -86,8 +88,8 @@ pub enum Work {
     },
 }
 
-/// Returns the steps of a plan in execution order. `spare_services` is the number of additional services that the
-/// license allows.
+/// Returns the steps of a compose plan in execution order. `spare_services` is the number of additional services that
+/// the license allows.
 pub fn steps(file: &ClusterFile, plan: &Plan, spare_services: Option<u64>) -> Vec<Step> {
     let (peers, services): (Vec<&Change>, Vec<&Change>) = plan.changes.iter().partition(|c| c.kind == "peer");
     let mut steps: Vec<Step> = peers.iter().flat_map(|change| change.steps.clone()).collect();

@@ -9,7 +9,7 @@ use super::{
 use arctic_core::model::{nearest, parse_whole, whole_number};
 use std::collections::BTreeMap;
 
-/// A value with its position in the file.
+/// A value with its position in the compose file.
 pub(super) struct At<T> {
     pub(super) value: T,
     pub(super) place: TextSpan,
@@ -56,7 +56,8 @@ impl Reader<'_> {
         }
     }
 
-    /// Adds the fields of `map` that `row` does not have yet, followed by the fields of the maps that it merges.
+    /// Adds the fields of the YAML map `map` that `row` does not have yet, followed by the fields of the maps that it
+    /// merges with `<<`.
     fn take_fields<'n>(&mut self, row: &mut Row<'n>, map: &'n Collection, table: Table) {
         let (merges, own): (Vec<&Entry>, Vec<&Entry>) = map.entries.iter().partition(|e| e.key_text() == "<<");
         for entry in own {
@@ -72,7 +73,7 @@ impl Reader<'_> {
         }
     }
 
-    /// Applies a merge key, `<<: *anchor` or `<<: [*one, *other]`. In a list, the first map that has a field wins.
+    /// Applies a YAML merge key, `<<: *anchor` or `<<: [*one, *other]`. In a list, the first map that has a field wins.
     fn merge<'n>(&mut self, row: &mut Row<'n>, base: &'n Node, table: Table) {
         if self.count(base).is_none() {
             return;
@@ -206,7 +207,7 @@ impl Reader<'_> {
         self.plain(&row.fields.get(field)?.value, expected, |text| parse_whole(text, max))
     }
 
-    /// Reads a number or a boolean, which must be written without quotes.
+    /// Reads a number or a boolean from a compose file, where it must be written without quotes.
     fn plain<T>(&mut self, node: &Node, expected: String, read: impl Fn(&str) -> Option<T>) -> Option<T> {
         let scalar = match &node.resolved().content {
             Content::Scalar(scalar) => Some(scalar),

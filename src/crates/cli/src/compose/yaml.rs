@@ -7,17 +7,18 @@ use super::{
 use granit_parser::{Event, Parser, ScalarStyle, Span, StructureStyle, Tag};
 use std::{collections::BTreeMap, net::Ipv6Addr, rc::Rc};
 
-/// The most comments that the parser buffers for one file.
+/// The most comments that the YAML parser buffers for one file.
 const COMMENTS_MAX: usize = 100_000;
 const DEPTH_MAX: usize = 32;
-/// The longest allowed chain of aliases that refer to values containing further aliases.
+/// The longest allowed chain of YAML aliases that refer to values containing further aliases.
 const ALIAS_DEPTH_MAX: usize = 32;
 
 /// A YAML value and its position in the file.
 #[derive(Debug, Clone)]
 pub struct Node {
     pub place: TextSpan,
-    /// The byte offset at which the value starts. The matching `end` is only approximate for a block collection.
+    /// The byte offset in the file at which a YAML value starts. The matching `end` is only approximate for a block
+    /// collection.
     pub start: usize,
     pub end: usize,
     pub anchor: Option<String>,
@@ -45,7 +46,7 @@ pub struct Scalar {
 pub struct Collection {
     pub entries: Vec<Entry>,
     pub flow: bool,
-    /// The number of columns before the collection's keys, or before the dashes of a list.
+    /// The indentation, in columns, of a YAML map's keys or a YAML list's dashes.
     pub indent: usize,
     /// The comments after the last entry of a YAML map or list.
     pub foot: Vec<String>,
@@ -181,7 +182,7 @@ struct Builder<'t> {
     text: &'t str,
     stack: Vec<Open>,
     root: Option<Node>,
-    /// The anchored values by anchor id, each with the depth of the aliases nested in it.
+    /// The YAML values that have an anchor, by anchor id, each with the depth of the aliases nested in it.
     anchors: BTreeMap<usize, (Rc<Node>, usize)>,
     comments: Vec<Comment>,
     documents: usize,
@@ -265,7 +266,8 @@ impl<'t> Builder<'t> {
         }
     }
 
-    /// Records an anchor's name. The parser reports it right after a scalar, but before the entries of a collection.
+    /// Records the name of a YAML anchor. The parser reports it right after a scalar, but before the entries of a
+    /// collection.
     fn name_anchor(&mut self, id: usize, name: &str) {
         if let Some(open) = self.stack.iter_mut().find(|open| open.anchor_id == id) {
             open.node.anchor = Some(name.to_owned());
@@ -281,7 +283,7 @@ impl<'t> Builder<'t> {
         }
     }
 
-    /// Adds a finished value to the enclosing collection, or makes it the root.
+    /// Adds a fully parsed YAML value to the enclosing map or list, or makes it the document's root.
     fn close(&mut self, node: Node, anchor_id: usize, alias_depth: usize) -> Result<(), Diagnostic> {
         if anchor_id > 0 {
             self.anchors.insert(anchor_id, (Rc::new(node.clone()), alias_depth));

@@ -20,7 +20,7 @@ pub enum Port {
     Iptun,
 }
 
-/// Why a port counts as available to a new agent.
+/// Why a TCP or UDP port counts as available to a new agent that is about to start.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Available {
     Free,
@@ -58,7 +58,8 @@ impl Port {
         }
     }
 
-    /// Binds and releases the address as the agent would, except for the packet mark, which needs privileges.
+    /// Tests a port by binding and releasing its address as the agent would, except for the packet mark, which needs
+    /// privileges.
     pub async fn try_bind(self, address: SocketAddr) -> io::Result<()> {
         match self {
             Self::Api => TokioNet::new(None).listen(address).await.map(drop),

@@ -8,7 +8,7 @@ use arctic_core::model::{Finding, nearest};
 use std::{io, ops::Range};
 
 pub const PATH: &str = "/etc/arctic/agent.env";
-/// The settings whose value is a path.
+/// The names of the agent settings whose value is a file system path.
 pub const PATH_SETTINGS: [&str; 2] = ["DATA_DIR", "RECOVERY_TOKEN_PATH"];
 const BYTE_ORDER_MARK: char = '\u{feff}';
 
@@ -17,12 +17,12 @@ pub struct SettingsFile {
     entries: Vec<Entry>,
 }
 
-/// An assignment, or any other text in the file that is neither blank nor a comment. A value may continue over several
-/// lines.
+/// An assignment in the agent's settings file, or any other text in it that is neither blank nor a comment. A value may
+/// continue over several lines.
 struct Entry {
     line: usize,
     span: Range<usize>,
-    /// The text before the equals sign, or the whole line if it has none.
+    /// The text before the equals sign in a line of the settings file, or the whole line if it has none.
     name: String,
     value: Option<Value>,
     follows_backslash_comment: bool,
@@ -35,8 +35,8 @@ struct Value {
     has_open_quote: bool,
 }
 
-/// A line that does not have its intended effect. The reason quotes only known settings, because other lines may
-/// contain secrets.
+/// A line of the agent's settings file that does not have its intended effect. The reason quotes only known settings,
+/// because other lines may contain secrets.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Problem {
     pub line: usize,
@@ -68,7 +68,7 @@ impl SettingsFile {
         }
     }
 
-    /// Parses the file from bytes, because its comments may be in any encoding.
+    /// Parses the agent's settings file from bytes, because its comments may be in any encoding.
     pub fn parse(bytes: Vec<u8>) -> Self {
         let (mut entries, mut start, mut line) = (Vec::new(), 0, 1);
         let mut backslash_comment_line = None;
@@ -114,7 +114,7 @@ impl SettingsFile {
         self.last(name)?.value.as_ref().map(|value| value.text.as_str())
     }
 
-    /// Returns the number of the line that determines the value of the variable `name`.
+    /// Returns the number of the line in the settings file that determines the value of the variable `name`.
     pub fn line_of(&self, name: &str) -> Option<usize> {
         self.last(name).map(|entry| entry.line)
     }
@@ -123,8 +123,8 @@ impl SettingsFile {
         self.entries.iter().rfind(|entry| entry.name == name && entry.value.is_some())
     }
 
-    /// Returns a copy of the file in which `NAME=value` replaces the effective assignment of `name`, or is appended.
-    /// All other lines are unchanged.
+    /// Returns a copy of the settings file in which `NAME=value` replaces the effective assignment of `name`, or is
+    /// appended. All other lines are unchanged.
     pub fn with(&self, name: &str, value: &str) -> Self {
         let (mut bytes, assignment) = (self.bytes.clone(), format!("{name}={value}"));
         if bytes.last().is_some_and(|last| *last != b'\n') {
@@ -208,7 +208,7 @@ fn not_a_setting(name: &str) -> String {
 }
 
 impl Value {
-    /// Parses the value after an equals sign, and returns it with the number of bytes consumed.
+    /// Parses the value after an equals sign in the settings file, and returns it with the number of bytes consumed.
     fn parse(bytes: &[u8]) -> (Self, usize) {
         let (mut value, mut text, mut at) = (Self::default(), Vec::new(), 0);
         let mut quote = None;

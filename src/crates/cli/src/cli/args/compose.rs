@@ -8,16 +8,16 @@ use std::{path::PathBuf, time::Duration};
 pub enum ComposeCommand {
     /// Write a commented compose file as a starting point, based on the current cluster if there is one
     Init {
-        /// File to write, or - for stdout
+        /// Compose file to write, or - for stdout
         #[arg(long, value_name = "FILE", default_value = "cluster.yaml")]
         file: PathBuf,
-        /// Replace the file if it exists
+        /// Overwrite the compose file if it exists
         #[arg(long)]
         force: bool,
     },
     /// Print the cluster's current state as a compose file
     Export {
-        /// Write to this file instead of stdout
+        /// Write the exported compose file to this path instead of stdout
         #[arg(long, value_name = "FILE")]
         file: Option<PathBuf>,
     },
@@ -25,10 +25,10 @@ pub enum ComposeCommand {
     Fmt {
         #[command(flatten)]
         file: FileArg,
-        /// Rewrite the file in place
+        /// Rewrite the compose file in place instead of printing it
         #[arg(long)]
         write: bool,
-        /// Print nothing, and exit with code 1 if the file is not formatted
+        /// Only check the formatting, and exit with code 1 if the compose file is not formatted
         #[arg(long, conflicts_with = "write")]
         check: bool,
     },
@@ -36,7 +36,7 @@ pub enum ComposeCommand {
     Validate {
         #[command(flatten)]
         file: FileArg,
-        /// Treat warnings as errors
+        /// Treat warnings about the compose file as errors
         #[arg(long)]
         strict: bool,
         #[command(flatten)]
@@ -48,7 +48,7 @@ pub enum ComposeCommand {
     Apply(ApplyArgs),
     /// Print the JSON Schema of the compose file, for editors
     Schema,
-    /// Print a compose file's topology for Mermaid, or with -o dot for Graphviz
+    /// Print a diagram of a compose file's peers and services for Mermaid, or with -o dot for Graphviz
     Graph {
         #[command(flatten)]
         file: FileArg,
@@ -57,7 +57,8 @@ pub enum ComposeCommand {
     },
     /// List the backups of the cluster state that were saved before each apply, newest first
     History,
-    /// Roll the cluster back to a backup, and delete the services and routes that the backup does not list
+    /// Restore the services and routes of a backup from `compose history`, and delete those that the backup does not
+    /// list; peers are not changed
     Rollback {
         /// Backup to restore: a number from `compose history`, or a file [default: 1, the newest]
         #[arg(value_name = "N|FILE")]
@@ -69,14 +70,15 @@ pub enum ComposeCommand {
 
 #[derive(Args)]
 pub struct FileArg {
-    /// Compose file, or - for stdin
+    /// Compose file to read, or - for stdin
     #[arg(value_name = "FILE", default_value = "cluster.yaml")]
     pub path: PathBuf,
 }
 
 #[derive(Args, Default)]
 pub struct EnvArg {
-    /// File of NAME=VALUE lines for ${NAME} in the compose file; other values come from the environment
+    /// Read the values of ${NAME} in the compose file from this file of NAME=VALUE lines; other values come from the
+    /// environment
     #[arg(long, value_name = "FILE")]
     pub env_file: Option<PathBuf>,
 }
@@ -84,13 +86,14 @@ pub struct EnvArg {
 /// The options that `compose diff` and `compose apply` share.
 #[derive(Args, Default)]
 pub struct ReachArgs {
-    /// Delete services and routes that the file does not list
+    /// Delete the cluster's services and routes that the compose file does not list; `compose diff` only shows them
     #[arg(long)]
     pub prune: bool,
     /// Skip peers that do not respond, and exit with code 6 if any were skipped
     #[arg(long)]
     pub ignore_unreachable: bool,
-    /// JSON file with the credentials of peers bootstrapped elsewhere: {"PEER": {"client_id", "client_secret"}}
+    /// Read the credentials of peers that were bootstrapped from another machine from this JSON file: {"PEER":
+    /// {"client_id", "client_secret"}}
     #[arg(long, value_name = "FILE")]
     pub credentials_file: Option<PathBuf>,
     #[command(flatten)]
@@ -103,25 +106,26 @@ pub struct DiffArgs {
     pub file: FileArg,
     #[command(flatten)]
     pub reach: ReachArgs,
-    /// Exit with code 10 if there are changes to apply
+    /// Exit with code 10 if applying the compose file would change the cluster
     #[arg(long)]
     pub exit_code: bool,
-    /// Save the plan to this file, to apply it later
+    /// Save the planned changes to this file, which `compose apply` can run later
     #[arg(long, value_name = "PLAN")]
     pub out: Option<PathBuf>,
 }
 
 #[derive(Args)]
 pub struct ApplyArgs {
-    /// Compose file or a plan saved by `compose diff --out`, or - for stdin
+    /// Compose file to apply, or a plan saved by `compose diff --out`, or - for stdin
     #[arg(value_name = "FILE|PLAN", default_value = "cluster.yaml")]
     pub path: PathBuf,
     #[command(flatten)]
     pub reach: ReachArgs,
-    /// License for new peers, instead of the one that the compose file names
+    /// License file to bootstrap new peers with, instead of the one that the compose file names
     #[arg(long, value_name = "FILE")]
     pub license_file: Option<PathBuf>,
-    /// Save the peers and the credential in the config file; --save-config=false turns this off
+    /// Save the compose file's peers and the cluster's credential in the CLI's config file; --save-config=false turns
+    /// this off
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true)]
     #[arg(default_value = "true", default_missing_value = "true", action = clap::ArgAction::Set)]
     pub save_config: bool,
@@ -131,7 +135,7 @@ pub struct ApplyArgs {
     /// Refuse a compose file that has warnings
     #[arg(long)]
     pub strict: bool,
-    /// Revert the changes unless you run `compose confirm` within this time (5s to 1h)
+    /// Revert the changes to services and routes unless you run `compose confirm` within this time (5s to 1h)
     #[arg(long, value_name = "TIME", value_parser = parse_confirm_within)]
     pub confirm_within: Option<Duration>,
 }

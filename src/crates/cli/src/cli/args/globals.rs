@@ -20,19 +20,19 @@ pub struct Globals {
     /// Peer that should handle the request; the agent you are connected to forwards it
     #[arg(long, global = true, env = "ARCTIC_PEER", value_name = "PEER")]
     pub peer: Option<String>,
-    /// Config file [default: ~/.config/arctic/config.yaml]
+    /// Path of the CLI's config file [default: ~/.config/arctic/config.yaml]
     #[arg(long, global = true, env = "ARCTIC_CONFIG", value_name = "FILE")]
     pub config: Option<PathBuf>,
     /// Bearer token to use instead of the saved credential [env: ARCTIC_TOKEN]
     #[arg(long, global = true, value_name = "TOKEN")]
     pub token: Option<String>,
-    /// File that contains the bearer token, or - for stdin
+    /// File to read the bearer token from, or - for stdin
     #[arg(long, global = true, value_name = "FILE", conflicts_with = "token")]
     pub token_file: Option<PathBuf>,
     /// Recovery token of the agent's host, for access without a credential
     #[arg(long, global = true, env = "ARCTIC_RECOVERY_TOKEN", hide_env_values = true, value_name = "TOKEN")]
     pub recovery_token: Option<String>,
-    /// File that contains the recovery token, or - for stdin
+    /// File to read the recovery token from, or - for stdin
     #[arg(long, global = true, value_name = "FILE")]
     pub recovery_token_file: Option<PathBuf>,
     /// Output format
@@ -41,25 +41,25 @@ pub struct Globals {
     /// Same as -o json
     #[arg(short = 'j', long, global = true)]
     pub json: bool,
-    /// Columns to show in tables and CSV, by heading or API key
+    /// Columns to show in tables and CSV, by heading or JSON key
     #[arg(long, global = true, value_name = "A,B", value_delimiter = ',')]
     pub columns: Vec<String>,
     /// Omit the headings of tables and CSV
     #[arg(long, global = true)]
     pub no_headers: bool,
-    /// Sort lists by a column or API key
+    /// Sort lists by this column heading or JSON key
     #[arg(long, global = true, value_name = "KEY")]
     pub sort_by: Option<String>,
-    /// List only entries whose key has this value; may be repeated
+    /// List only entries whose column or JSON key KEY has the value VALUE; may be repeated
     #[arg(long, global = true, value_name = "KEY=VALUE", value_parser = parse_filter)]
     pub filter: Vec<(String, String)>,
-    /// Show times as UTC dates, even on a terminal
+    /// Show times as UTC dates, even on a terminal, which otherwise shows them as ages
     #[arg(long, global = true)]
     pub utc: bool,
-    /// Time to wait for each response [default: 30s]
+    /// Time to wait for each API response [default: 30s]
     #[arg(long, global = true, env = "ARCTIC_TIMEOUT", value_name = "TIME", value_parser = parse_duration)]
     pub timeout: Option<Duration>,
-    /// Wait until both peers of the service have applied the change
+    /// After a change to a service, a route or a peer's settings, wait until the affected peers have applied it
     #[arg(long, global = true)]
     pub wait: bool,
     /// Maximum time to wait with --wait
@@ -74,7 +74,7 @@ pub struct Globals {
     /// Never prompt for input
     #[arg(long, global = true)]
     pub no_input: bool,
-    /// Print every step to stderr
+    /// Print each step that the CLI takes to stderr
     #[arg(long, global = true)]
     pub debug: bool,
     /// Print the full HTTP exchange to stderr, with secrets masked
@@ -83,7 +83,7 @@ pub struct Globals {
     /// Do not print hints or progress
     #[arg(short, long, global = true)]
     pub quiet: bool,
-    /// Print one line to stderr for each request
+    /// Print one line to stderr for each API request
     #[arg(short, long, global = true)]
     pub verbose: bool,
     /// When to print errors in color

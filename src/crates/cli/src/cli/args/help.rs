@@ -24,7 +24,7 @@ More help:
 
 const GLOBAL_OPTIONS_HINT: &str = "For global options such as --json, --peer and --dry-run, run `arctic help options`.";
 
-/// Applies the layout to the root command and all commands below it.
+/// Applies the layout of the `--help` output to the root command and all commands below it.
 pub(super) fn with_layout(root: Command) -> Command {
     let width = GROUPS.iter().flat_map(|(_, names)| *names).map(|name| name.len()).max().unwrap_or(0);
     let mut template = DESCRIPTION_AND_USAGE.to_owned();

@@ -13,21 +13,21 @@ pub enum AgentCommand {
     },
     /// Check whether this host can run the agent and suggest fixes, without changing anything
     Check,
-    /// Install the agent as a systemd service, or change its settings
+    /// Install and start the agent as a systemd service, or change the installed agent's settings
     Install {
-        /// Agent setting, for example API_PORT=9090; may be repeated
+        /// Setting to write to /etc/arctic/agent.env, for example API_PORT=9090; may be repeated
         #[arg(long, value_name = "NAME=VALUE")]
         env: Vec<String>,
     },
     /// Replace the installed agent with a new version, and roll back if that fails to start
     Upgrade {
-        /// New program file, or - for stdin [default: the program you are running]
+        /// New arctic binary to install, or - for stdin [default: the program you are running]
         #[arg(long, value_name = "FILE")]
         from: Option<PathBuf>,
     },
-    /// Stop the agent, and remove its systemd service and its kernel configuration
+    /// Stop the agent, and remove its systemd service, its binary and its kernel configuration
     Uninstall {
-        /// Also delete the agent's settings, identity and database
+        /// Also delete the agent's settings (all of /etc/arctic), identity, database and system user
         #[arg(long)]
         purge: bool,
     },
@@ -37,7 +37,7 @@ pub enum AgentCommand {
     /// Used by the systemd unit, as root: create the agent's user and make it the owner of the agent's files
     #[command(hide = true)]
     Prepare,
-    /// Used by packages: remove a stopped agent's kernel configuration, and print what else it created
+    /// Used by packages: remove a stopped agent's kernel configuration, and print the paths that a purge must delete
     #[command(hide = true)]
     Clear,
 }
@@ -46,36 +46,37 @@ pub enum AgentCommand {
 pub enum BackupCommand {
     /// Back up this host's agent to a new file; the agent can keep running
     Save(BackupSaveArgs),
-    /// Verify a backup, and show its host and the state of its license
+    /// Verify a backup, and show which host it was saved from and the state of its license
     Inspect {
-        /// Backup file, or - for stdin
+        /// Backup file to read, or - for stdin
         #[arg(value_name = "FILE")]
         file: PathBuf,
     },
-    /// Restore a backup, so that this host takes over its identity and state
+    /// Replace the identity and database of this host's agent with those in a backup; the systemd service is stopped
+    /// meanwhile
     Restore(BackupRestoreArgs),
 }
 
 #[derive(Args)]
 pub struct BackupSaveArgs {
-    /// File to create, or - for stdout [default: arctic-TIME.backup]
+    /// Backup file to create, or - for stdout [default: arctic-TIME.backup]
     #[arg(value_name = "FILE")]
     pub file: Option<PathBuf>,
-    /// The agent's data directory [default: DATA_DIR of the installed agent]
+    /// Data directory of the agent to back up [default: DATA_DIR of the installed agent]
     #[arg(long, value_name = "DIR")]
     pub data_dir: Option<PathBuf>,
 }
 
 #[derive(Args)]
 pub struct BackupRestoreArgs {
-    /// Backup file, or - for stdin
+    /// Backup file to restore from, or - for stdin
     #[arg(value_name = "FILE")]
     pub file: PathBuf,
     /// Let the restored agent accept changes before it has synced with another peer; this can overwrite edits made to a
     /// service since the backup
     #[arg(long)]
     pub allow_changes: bool,
-    /// The agent's data directory [default: DATA_DIR of the installed agent]
+    /// Data directory to restore the backup into [default: DATA_DIR of the installed agent]
     #[arg(long, value_name = "DIR")]
     pub data_dir: Option<PathBuf>,
 }

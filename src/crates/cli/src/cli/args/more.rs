@@ -15,8 +15,8 @@ pub enum CredentialsCommand {
     List,
     /// Create a credential; its secret is shown only once
     Create {
-        /// Any of admin, peers.read, peers.write, services.read, services.write, credentials.read and credentials.write
-        /// [default: your own scopes]
+        /// Scopes of the new credential: any of admin, peers.read, peers.write, services.read, services.write,
+        /// credentials.read and credentials.write [default: your own scopes]
         #[arg(long, value_name = "A,B", value_delimiter = ',')]
         scopes: Vec<String>,
         /// What the credential is used for
@@ -32,11 +32,11 @@ pub enum CredentialsCommand {
     },
     /// Give the cluster's shared credential a new secret; the old secret stays valid for 24 hours
     Rotate {
-        /// Write the new secret to the config file
+        /// Store the shared credential with its new secret in the config file, in place of the credential stored there
         #[arg(long)]
         update_config: bool,
     },
-    /// Replace a leaked credential: save a new one, then revoke the old one and its tokens
+    /// Replace the credential in your config file after a leak: save a new one, then revoke the old one and its tokens
     Replace,
 }
 
@@ -59,16 +59,16 @@ pub struct LoginArgs {
     /// Client id of an existing credential; without it, a new credential is created with the recovery token
     #[arg(long, value_name = "ID", requires = "client_secret_file")]
     pub client_id: Option<String>,
-    /// File that contains the credential's secret, or - for stdin
+    /// File to read the credential's secret from, or - for stdin
     #[arg(long, value_name = "FILE", requires = "client_id")]
     pub client_secret_file: Option<PathBuf>,
 }
 
 #[derive(Subcommand)]
 pub enum ConfigCommand {
-    /// Show the configuration, with secrets masked
+    /// Show the CLI's config file, with secrets masked
     View {
-        /// Show whether each value comes from a flag, the environment, the file or a default
+        /// Show whether each CLI setting comes from a flag, the environment, the config file or a default
         #[arg(long)]
         show_origin: bool,
     },
@@ -77,7 +77,7 @@ pub enum ConfigCommand {
     /// List the clusters in the config file
     #[command(visible_alias = "ls")]
     List,
-    /// Make a cluster the current one
+    /// Make a cluster from the config file the current one, which commands act on by default
     UseCluster {
         /// Name or id of the cluster
         #[arg(id = "cluster_argument", value_name = "CLUSTER")]
@@ -109,9 +109,10 @@ pub enum ConfigCommand {
     },
     /// Remove a peer from the config file; it stays in the cluster
     DeletePeer(super::PeerArgument),
-    /// Set the current cluster, the default peer or a preference
+    /// Set the current cluster, the default peer or a preference in the config file
     Set {
-        /// One of current_cluster, default_peer, output_format, timeout, cache_ttl, backup_retention and color
+        /// Setting to change: current_cluster, default_peer, output_format, timeout, cache_ttl, backup_retention or
+        /// color
         #[arg(value_name = "KEY")]
         key: String,
         /// New value of the setting
@@ -124,7 +125,7 @@ pub enum ConfigCommand {
 pub enum CacheCommand {
     /// Fetch the names of all clusters' peers and services for shell completion
     Refresh,
-    /// Show the location and age of the cache
+    /// Show the location and age of the shell completion cache
     Status,
     /// Delete the completion cache and the cached access tokens
     Clear,
@@ -160,7 +161,7 @@ pub struct LogsArgs {
 pub enum SupportCommand {
     /// Save state, events, logs and Arctic's kernel rules to one file, without secrets; nothing is uploaded
     Bundle {
-        /// File to write, or - for stdout [default: arctic-support-TIME.tar.gz]
+        /// File to write the support bundle to, or - for stdout [default: arctic-support-TIME.tar.gz]
         #[arg(value_name = "FILE")]
         file: Option<PathBuf>,
     },
@@ -171,7 +172,7 @@ pub struct PingArgs {
     /// Name, id or id prefix of the peer
     #[arg(id = "peer_argument", value_name = "PEER")]
     pub peer: String,
-    /// Number of probes to send over each transport
+    /// Number of probes to send over each of the API, TCP, kcp and the IP tunnel
     #[arg(short, long, value_name = "N", default_value_t = 5, value_parser = clap::value_parser!(u32).range(1..=100))]
     pub count: u32,
 }
@@ -181,16 +182,16 @@ pub struct PerfArgs {
     /// Name, id or id prefix of the peer
     #[arg(id = "peer_argument", value_name = "PEER")]
     pub peer: String,
-    /// Also measure a direct connection and the other transport, one after the other
+    /// Measure both tcp and kcp, and compare them with direct connections that bypass Arctic
     #[arg(long)]
     pub compare: bool,
     /// Measure the upload to the peer instead of the download from it
     #[arg(long)]
     pub reverse: bool,
-    /// Duration of each measurement in seconds, after a 2-second warm-up
+    /// Duration of each throughput measurement in seconds, after a 2-second warm-up
     #[arg(long, value_name = "N", default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=i64::from(SECONDS_MAX)))]
     pub seconds: u32,
-    /// Maximum rate to send at
+    /// Maximum sending rate of the throughput test
     #[arg(long, value_name = "MBIT/S", default_value = "250", value_parser = parse_rate_mbps)]
     pub max_mbps: u32,
 }
@@ -200,7 +201,8 @@ pub struct TestArgs {
     /// Server to connect to, given by the address that its clients use
     #[arg(value_name = "HOST:PORT")]
     pub dest: String,
-    /// Client address to test with [default: the address of the connected agent's host]
+    /// Client address that the test connection appears to come from [default: the address of the connected agent's
+    /// host]
     #[arg(long, value_name = "IP")]
     pub src: Option<std::net::IpAddr>,
 }
@@ -223,10 +225,10 @@ pub struct FlowsArgs {
 
 #[derive(Subcommand)]
 pub enum AuditCommand {
-    /// List the change requests that the agent has received, with their time, author and result
+    /// List the API write requests that the agent has received, with their time, author and result
     #[command(visible_alias = "ls")]
     List {
-        /// Maximum number of entries to list; if there are more, the newest are shown
+        /// Maximum number of audit log entries to list; if there are more, the newest are shown
         #[arg(long, value_name = "N", default_value_t = 1000, value_parser = clap::value_parser!(u32).range(1..=10_000))]
         limit: u32,
     },
@@ -240,26 +242,26 @@ pub struct ApiArgs {
     /// Request path, for example /v1/peers
     #[arg(value_name = "PATH")]
     pub path: String,
-    /// JSON body, or @FILE to read a file, or @- to read stdin
+    /// JSON body of the request, or @FILE to read it from a file, or @- to read it from stdin
     #[arg(short, long, value_name = "JSON")]
     pub data: Option<String>,
 }
 
 #[derive(Args)]
 pub struct RoutesExplainArgs {
-    /// Source address
+    /// Source address of the packet to look up
     #[arg(long, value_name = "IP")]
     pub src: Option<std::net::IpAddr>,
-    /// Destination address
+    /// Destination address of the packet to look up
     #[arg(long, value_name = "IP")]
     pub dst: Option<std::net::IpAddr>,
-    /// Protocol: tcp, udp, icmp, icmpv6 or a number
+    /// Protocol of the packet to look up: tcp, udp, icmp, icmpv6 or a number
     #[arg(long, value_name = "PROTO", default_value = "tcp")]
     pub proto: String,
-    /// Destination port
+    /// Destination port of the packet to look up
     #[arg(long, value_name = "PORT")]
     pub dport: Option<u16>,
-    /// Interface on which the packet arrives
+    /// Network interface on which the packet to look up arrives
     #[arg(long, value_name = "NAME")]
     pub iface: Option<String>,
 }
@@ -273,10 +275,10 @@ pub enum Shell {
 
 #[derive(Args)]
 pub struct CompleteArgs {
-    /// Bash's command line up to the cursor, given instead of the words
+    /// Bash's command line up to the cursor, which is completed instead of a list of words
     #[arg(long)]
     pub line: Option<String>,
-    /// The value of Bash's COMP_WORDBREAKS
+    /// The characters at which Bash splits words for completion (COMP_WORDBREAKS)
     #[arg(long, default_value = "")]
     pub breaks: String,
     /// The words of the command line after `arctic`; the last one is being typed
@@ -289,13 +291,13 @@ pub struct RoutesDeleteArgs {
     /// Destination network of the route; the same as --dest-cidr
     #[arg(value_name = "NETWORK", conflicts_with_all = ["dest_cidr", "route"])]
     pub network: Option<String>,
-    /// Service that has the route [default if a network is given: any service whose source is the connected agent]
+    /// Service whose route is deleted [default if a network is given: any service whose source is the connected agent]
     #[arg(long, value_name = "SERVICE")]
     pub service: Option<String>,
     /// Id of the route within its service
     #[arg(long, value_name = "ID")]
     pub route: Option<u32>,
-    /// Select the route by its target peer instead of by its service
+    /// Select the route to delete by the target peer of its service, instead of with --service
     #[arg(long, value_name = "PEER", conflicts_with_all = ["service", "route"])]
     pub via: Option<String>,
     /// Source network of the route, if it has one

@@ -12,7 +12,7 @@ fn fenced(text: &str) -> String {
     format!("```text\n{}\n```\n", lines.join("\n"))
 }
 
-/// Returns the sections of a command and of the visible commands below it.
+/// Returns the sections of the CLI reference page for a command and its visible subcommands.
 fn sections(command: &mut Command) -> String {
     let name = command.get_bin_name().unwrap().to_owned();
     if command.has_subcommands() {

@@ -61,7 +61,8 @@ fn missing_settings<'a>(saved: &'a str, present: &str) -> Vec<&'a str> {
     settings.filter(|line| !present.lines().any(|other| other.trim() == *line)).collect()
 }
 
-/// A new credential that has been added to the data to be restored, and the config file in which it will be stored.
+/// A new credential for the operator that has been added to a backup's data before the restore, and the config file in
+/// which it will be stored.
 pub struct Login {
     path: PathBuf,
     entry: ClusterEntry,
@@ -123,7 +124,8 @@ fn local_agent() -> Option<Endpoint> {
     Endpoint::new(&ip.to_string(), bind.port()).ok()
 }
 
-/// Writes the license key, the license and the credential after the data directory has been restored with `license`.
+/// Writes the license key, the license and the operator's credential next to or into the CLI's config file, after a
+/// backup with `license` has been restored.
 pub fn restore_files(
     backup: &HostBackup,
     license: Option<&LicenseDocument>,

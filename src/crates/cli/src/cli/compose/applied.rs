@@ -38,7 +38,8 @@ pub fn mark(live: &mut Live) {
     }
 }
 
-/// Records the routes of an applied file. If the apply was incomplete, the routes recorded earlier are kept too.
+/// Records the routes of an applied compose file on this machine. If the apply was incomplete, the routes recorded
+/// earlier are kept too.
 pub fn remember(cluster_id: &str, file: &ClusterFile, is_complete: bool) -> io::Result<()> {
     let Some(path) = path(cluster_id) else { return Ok(()) };
     let mut applied = if is_complete { Applied::default() } else { read(cluster_id) };

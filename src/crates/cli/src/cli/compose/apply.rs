@@ -58,14 +58,15 @@ pub async fn diff(globals: &Globals, args: &DiffArgs) -> Result<(), CliError> {
     }
 }
 
-/// Prints a plan, or "No changes" if it is empty.
+/// Prints the changes that a compose plan would make, or "No changes" if it is empty.
 fn show(session: &CliSession, plan: &Plan, object: Value) -> Result<(), CliError> {
     let text = plan_text(plan);
     let text = if plan.is_empty() { no_changes_text(&text) } else { text };
     session.print_result(&text, object)
 }
 
-/// Replaces the summary of an empty plan with "No changes". The lines about kept objects are still shown.
+/// Replaces the summary of an empty compose plan with "No changes". The lines about objects that are not in the file
+/// but are kept are still shown.
 fn no_changes_text(text: &str) -> String {
     let kept: Vec<&str> = text.lines().filter(|l| !l.starts_with("Plan: ")).collect();
     kept.into_iter().chain(["No changes"]).collect::<Vec<_>>().join("\n")
@@ -120,7 +121,8 @@ pub async fn apply(globals: &Globals, args: &ApplyArgs) -> Result<(), CliError> 
     carry_out(globals, survey, job).await
 }
 
-/// Loads the file to apply. If it is a saved plan, returns that plan too.
+/// Loads the compose file for `compose apply`. If the file is a plan saved by `compose diff --out`, returns that plan
+/// too.
 fn wanted(globals: &Globals, args: &ApplyArgs) -> Result<(Loaded, Option<SavedPlan>), CliError> {
     let text = read_text(&args.path)?;
     let name = load::name_of(&args.path);
@@ -220,8 +222,8 @@ pub async fn carry_out(globals: &Globals, mut survey: Survey, mut job: Job) -> R
     verdict(outcome, &survey.unreached)
 }
 
-/// Records the applied routes for the next apply on this machine. If that fails, the next apply only deletes fewer
-/// routes.
+/// Records the routes of the compose file for the next `compose apply` on this machine. If that fails, the next apply
+/// only deletes fewer routes.
 async fn remember(Survey { session, live, .. }: &Survey, job: &Job, is_complete: bool) {
     let known = match &live.cluster_id {
         Some(id) => Ok(id.clone()),
@@ -273,7 +275,8 @@ async fn prepare(survey: &mut Survey, job: &mut Job) -> Result<Option<u64>, CliE
     spare_services(session).await
 }
 
-/// Fails if an earlier change is still unconfirmed, because reverting it at its deadline would revert this change too.
+/// Fails if an earlier `compose apply --confirm-within` is still unconfirmed, because reverting it at its deadline
+/// would revert the new changes too.
 async fn refuse_unconfirmed(session: &CliSession) -> Result<(), CliError> {
     // Ignore errors: an agent that lacks this endpoint, or denies it to this caller, must not block the apply.
     let response: PendingList = session.call(ApiCall::get(PENDING_CONFIRM)).await.unwrap_or_default();

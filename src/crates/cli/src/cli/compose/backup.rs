@@ -52,7 +52,8 @@ pub async fn export(globals: &Globals, file: Option<&Path>) -> Result<(), CliErr
 
 const BEFORE: &str = "# Before: ";
 
-/// Saves the live state before a change, and deletes the oldest backups beyond the retention limit.
+/// Saves the cluster's current state as a backup before compose changes it, and deletes the oldest backups beyond the
+/// retention limit.
 pub fn save(session: &CliSession, cluster_id: &str, live: &Live, change: &str) -> Result<PathBuf, CliError> {
     let dir = directory(cluster_id)?;
     let now = SystemClock::new().unix().to_string();

@@ -34,7 +34,7 @@ pub struct Lease {
     note: Option<Note>,
 }
 
-/// The file that stores the lock token while this process runs.
+/// The local file that stores the token of the cluster lock while this compose run lasts.
 struct Note {
     path: PathBuf,
     #[expect(dead_code, reason = "holds the file lock until the process exits")]
@@ -72,8 +72,8 @@ impl Lease {
         Ok(Lease { token, ttl_s, clock, renewed, note })
     }
 
-    /// Renews the lock so that it does not expire during the next step. If several steps start together, only the first
-    /// renews it.
+    /// Renews the cluster lock so that it does not expire during the next step of a compose plan. If several steps
+    /// start together, only the first renews it.
     pub async fn renew(&self, session: &CliSession) -> Result<(), CliError> {
         let now = self.clock.mono();
         if now - self.renewed.get() < RENEW_AFTER {
@@ -127,9 +127,9 @@ fn keep(session: &CliSession, note: Option<&Note>, text: Option<&str>) {
     }
 }
 
-/// Releases the lock that an earlier run recorded in `note`, and returns whether it was released. If that run was
-/// killed before it received its token, the CLI identifies the lock by its purpose, and the agent checks the
-/// credential.
+/// Releases the cluster lock that an earlier compose run recorded in `note`, and returns whether it was released. If
+/// that run was killed before it received its token, the CLI identifies the lock by its purpose, and the agent checks
+/// the credential.
 async fn end(session: &CliSession, note: &str) -> bool {
     let Some(purpose) = note.strip_prefix(ASKED) else { return release(session, note).await.is_ok() };
     let held = session.call::<LockState>(ApiCall::get("/v1/cluster/lock")).await;
@@ -144,8 +144,8 @@ async fn release(session: &CliSession, token: &str) -> Result<(), CliError> {
     released.map(drop)
 }
 
-/// Locks the file that stores the token. Returns `None` if another run on this machine is working on the cluster, or if
-/// there is no state directory.
+/// Locks the local file that stores the token of the cluster lock. Returns `None` if another compose run on this
+/// machine is working on the cluster, or if there is no state directory.
 fn note_of(cluster_id: &str) -> Option<Note> {
     let path = files::state_dir()?.join(format!("lock-{cluster_id}"));
     let lock = FileLock::try_acquire(&path).ok().flatten()?;

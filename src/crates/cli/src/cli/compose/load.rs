@@ -21,12 +21,12 @@ use std::{
 pub const LICENSE_EXPIRED: &str = "LICENSE_EXPIRED";
 
 pub struct Loaded {
-    /// The file name as error messages show it.
+    /// The compose file's name as error messages show it.
     pub name: String,
     pub text: String,
     pub file: ClusterFile,
     pub warnings: Vec<Diagnostic>,
-    /// The directory against which a relative license path is resolved.
+    /// The directory against which a relative license path in the compose file is resolved.
     pub directory: PathBuf,
 }
 
@@ -67,7 +67,8 @@ pub fn load_text(globals: &Globals, path: &Path, text: String, env: &EnvArg, rul
     }
 }
 
-/// Prints diagnostics on stderr, unless JSON output is selected, in which case the error object contains them.
+/// Prints the errors and warnings about a compose file on stderr, unless JSON output is selected, in which case the
+/// error object contains them.
 pub fn show_findings(globals: &Globals, name: &str, text: &str, found: &[Diagnostic]) {
     if !wants_error_object(globals) {
         let shown: String = found.iter().map(|d| d.render(name, text)).collect();
@@ -104,7 +105,7 @@ pub fn read_license(file: &Path) -> Result<Box<RawValue>, CliError> {
     Ok(license)
 }
 
-/// Reads `NAME=VALUE` lines, and skips blank lines and comments.
+/// Reads the `NAME=VALUE` lines of the file given with `--env-file`, and skips blank lines and comments.
 fn variables_of(path: &Path) -> Result<BTreeMap<String, String>, CliError> {
     let text = files::read_input(path).map_err(|e| {
         CliError::new(Exit::General, "INVALID_REQUEST", "cannot read the env file")
@@ -124,8 +125,8 @@ fn variables_of(path: &Path) -> Result<BTreeMap<String, String>, CliError> {
     Ok(variables)
 }
 
-/// Strips the quotes and the comment from a value. As in a shell, a comment starts at a `#` that follows whitespace
-/// outside quotes.
+/// Strips the quotes and the comment from a value in the `--env-file`. As in a shell, a comment starts at a `#` that
+/// follows whitespace outside quotes.
 fn value_of(text: &str) -> &str {
     let quoted = ['"', '\''].into_iter().find_map(|quote| {
         let inside = text.trim_start().strip_prefix(quote)?;

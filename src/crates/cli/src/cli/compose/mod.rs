@@ -79,7 +79,7 @@ async fn confirm(globals: &Globals) -> Result<(), CliError> {
     Ok(())
 }
 
-/// Parses an id from a string field of a response.
+/// Parses an object id, such as a peer id, from a string field of an API response.
 fn id_of<I: std::str::FromStr<Err = arctic_core::model::IdError>>(text: &str) -> Result<I, CliError> {
     let wrong = |e: arctic_core::model::IdError| CliError::new(super::errors::Exit::General, "INTERNAL", e.to_string());
     text.parse::<I>().map_err(wrong)

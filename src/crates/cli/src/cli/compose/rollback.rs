@@ -60,8 +60,8 @@ struct Members<'a> {
 }
 
 impl Members<'_> {
-    /// Finds the current peer by id. If the backup has no id or that id is gone, matches by address and then by name,
-    /// because the host may have been reinstalled.
+    /// Finds the current peer that corresponds to a peer in a backup, by id. If the backup has no id or that id is
+    /// gone, matches by address and then by name, because the host may have been reinstalled.
     fn find(&self, peer: &compose::Peer) -> Option<PeerId> {
         let known = self.ids.get(&peer.name).filter(|id| self.live.peer(**id).is_some());
         let others: Vec<&LivePeer> =

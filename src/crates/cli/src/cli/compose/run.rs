@@ -38,18 +38,21 @@ use tokio::signal::unix::{SignalKind, signal};
 
 /// The longest time to wait for every peer to learn about a new peer.
 const INTRODUCED_WITHIN: Duration = Duration::from_secs(60);
-/// The longest time to wait for a write to reach the other peers.
+/// The longest time that compose waits for one of its API writes to reach the other peers.
 const PROPAGATED_WITHIN: Duration = Duration::from_secs(20);
 const POLL_INTERVAL: Duration = Duration::from_millis(300);
-/// The number of services that are written concurrently. Agents commit concurrent writes to disk in one batch.
+/// The number of services that `compose apply` changes concurrently. Agents commit concurrent writes to disk in one
+/// batch.
 const LANES_AT_ONCE: usize = 32;
 
-/// A plan that is ready to be executed, with its options.
+/// A compose plan that is ready to be executed, with the options of the command.
 pub struct Job {
     pub purpose: String,
-    /// Whether a recomputed plan may be executed without the operator reviewing it.
+    /// Whether a compose plan that was recomputed because the cluster changed may be executed without the operator
+    /// reviewing it.
     pub may_replan: bool,
-    /// Whether the run changes only services. If so, peers stay unchanged and need not respond.
+    /// Whether this compose run changes only services, as a rollback does. If so, peers stay unchanged and need not
+    /// respond.
     pub only_services: bool,
     pub file: ClusterFile,
     pub plan: Plan,
@@ -66,21 +69,21 @@ impl Job {
     }
 }
 
-/// Reduces a plan to its changes of services.
+/// Reduces a compose plan to its changes of services, dropping the changes of peers.
 pub fn services_of(plan: Plan) -> Plan {
     let changes = plan.changes.into_iter().filter(|c| c.kind == "service").collect();
     Plan { changes, warnings: Vec::new() }
 }
 
-/// The outcome of executing a plan.
+/// The outcome of executing a compose plan.
 #[derive(Default)]
 pub struct RunSummary {
     pub done: Vec<String>,
     pub failed: Vec<(String, CliError)>,
-    /// The title of each skipped step, with the reason.
+    /// The title of each skipped step of a compose plan, with the reason.
     pub skipped: Vec<(String, String)>,
     pub interrupted: Option<Exit>,
-    /// The error of the first write for which `--wait` timed out.
+    /// The error of the first API write request in a compose run for which `--wait` timed out.
     pub not_applied: Option<CliError>,
 }
 
@@ -91,13 +94,14 @@ struct PendingRevert {
     owners: Vec<PeerId>,
 }
 
-/// Why a step was not completed.
+/// Why a step of a compose plan was not completed.
 enum NotDone {
     Skipped(String),
     Failed(CliError),
 }
 
-/// Records SIGINT and SIGTERM, so that running steps can finish. A second signal exits the process immediately.
+/// Records SIGINT and SIGTERM, so that the running steps of a compose plan can finish. A second signal exits the
+/// process immediately.
 pub struct Interrupts(Arc<AtomicU8>);
 
 impl Interrupts {
@@ -133,20 +137,20 @@ pub struct Run<'a> {
     globals: &'a Globals,
     session: &'a mut CliSession,
     job: &'a Job,
-    /// The ids of the listed peers, keyed by their names in the file.
+    /// The ids of the peers in the compose file, keyed by their names in that file.
     peers: BTreeMap<String, PeerId>,
-    /// The ids of the services that this run created, keyed by name.
+    /// The ids of the services that this compose run created, keyed by name.
     services: RefCell<BTreeMap<String, ServiceId>>,
     /// The source peer of each existing service, which owns its record.
     owners: BTreeMap<ServiceId, PeerId>,
-    /// Whether this run has deleted a service.
+    /// Whether this compose run has deleted a service.
     deleted_any: Cell<bool>,
     control_peer: Option<PeerId>,
     lease: Option<Lease>,
     interrupts: Interrupts,
     interrupted: Cell<Option<Exit>>,
     lock_lost: RefCell<Option<CliError>>,
-    /// The total number of steps in the plan. `reached` counts the steps that have been started or skipped.
+    /// The total number of steps in the compose plan. `reached` counts the steps that have been started or skipped.
     total: usize,
     reached: Cell<usize>,
     unmet: BTreeSet<Need>,
@@ -199,7 +203,8 @@ impl<'a> Run<'a> {
         }
     }
 
-    /// Executes all steps: first the steps on peers, one at a time, and then the steps on services, stage by stage.
+    /// Executes all steps of a compose plan: first those that change peers, one at a time, and then those that change
+    /// services, in stages of concurrent steps.
     pub async fn all(&mut self, steps: Vec<Step>) -> Result<RunSummary, CliError> {
         self.total = steps.len();
         let (on_peers, on_services): (Vec<Step>, Vec<Step>) = steps.into_iter().partition(Step::is_on_peers);
@@ -243,7 +248,7 @@ impl<'a> Run<'a> {
         Ok(RunSummary { interrupted, not_applied, ..std::mem::take(&mut self.outcome) })
     }
 
-    /// Prints the progress line for a step, or returns the reason why the step must be skipped.
+    /// Prints the progress line for a step of a compose plan, or returns the reason why the step must be skipped.
     async fn begin(&self, step: &Step, unmet: &BTreeSet<Need>) -> Result<(), String> {
         let position = self.reached.get() + 1;
         self.reached.set(position);
@@ -255,7 +260,7 @@ impl<'a> Run<'a> {
         Ok(())
     }
 
-    /// Renews the cluster lock. Fails with the reason if no further step may start.
+    /// Renews the cluster lock. Fails with the reason if no further step of the compose plan may start.
     async fn may_go_on(&self) -> Result<(), String> {
         if let Some(exit) = self.interrupts.seen() {
             self.interrupted.set(Some(exit));
@@ -299,7 +304,7 @@ impl<'a> Run<'a> {
         }
     }
 
-    /// Executes the steps on one service in order.
+    /// Executes, in order, the steps of a compose plan that change one service.
     async fn change_service<'s>(&self, lane: &'s Lane) -> Vec<(&'s Step, Result<(), NotDone>)> {
         let mut unmet = self.unmet.clone();
         let mut ended = Vec::with_capacity(lane.len());
@@ -362,15 +367,15 @@ impl<'a> Run<'a> {
         Ok(response)
     }
 
-    /// Sends a write that may depend on a service deletion earlier in this run, because it reuses the name or the
-    /// licensed capacity. Retries until the agent sees the deletion.
+    /// Sends an API write request that may depend on a service deletion earlier in this compose run, because it reuses
+    /// the name or the licensed capacity. Retries until the agent sees the deletion.
     async fn write_once_free<T: Response>(&self, call: impl Fn() -> ApiCall) -> Result<T, CliError> {
         let is_taken = |code: &str| matches!(code, "ALREADY_EXISTS" | "SERVICE_LIMIT_EXCEEDED");
         self.write_once_propagated(call, |code| self.deleted_any.get() && is_taken(code)).await
     }
 
-    /// Sends a write that depends on an earlier write of this run, which may take a moment to reach the responsible
-    /// agent. Retries while `is_early` returns true for the error code.
+    /// Sends an API write request that depends on an earlier write of this compose run, which may take a moment to
+    /// reach the responsible agent. Retries while `is_early` returns true for the error code.
     async fn write_once_propagated<T: Response>(
         &self,
         call: impl Fn() -> ApiCall,
@@ -388,7 +393,7 @@ impl<'a> Run<'a> {
         }
     }
 
-    /// Sends a deletion. It also succeeds if someone else has already deleted the object.
+    /// Sends an API DELETE request. It also succeeds if someone else has already deleted the object.
     async fn gone(&self, call: ApiCall) -> Result<(), CliError> {
         match self.write::<Value>(call).await {
             Err(e) if e.code != "NOT_FOUND" => Err(e),
@@ -480,7 +485,8 @@ impl<'a> Run<'a> {
         Ok(())
     }
 
-    /// Sets the names and QoS flags of all listed peers on the peer `name`, after waiting until it knows all of them.
+    /// Tells the peer `name` what to call each peer in the compose file and whether bandwidth limits apply to it (QoS),
+    /// after waiting until it knows all of them.
     async fn views(&mut self, name: &str) -> Result<(), CliError> {
         let viewer = self.peer_id(name)?;
         let wanted: Vec<(&Peer, PeerId)> =
@@ -507,7 +513,7 @@ impl<'a> Run<'a> {
         Ok(())
     }
 
-    /// Addresses `call` to `peer`. No forwarding is needed if `peer` is the connected agent.
+    /// Makes the connected agent forward the API request `call` to `peer`, unless it is that peer itself.
     fn at(&self, call: ApiCall, peer: PeerId) -> ApiCall {
         if Some(peer) == self.control_peer { call } else { call.at(peer) }
     }
@@ -537,8 +543,8 @@ impl<'a> Run<'a> {
         }
     }
 
-    /// Makes every affected source peer store a revert of the coming changes (compose.md §5). If one peer fails,
-    /// cancels the reverts on all of them.
+    /// Makes every affected source peer schedule the automatic revert of `compose apply --confirm-within`
+    /// (compose.md §5). If one peer fails, cancels the reverts on all of them.
     async fn arm(&self, steps: &[Step]) -> Result<Option<PendingRevert>, CliError> {
         let Some(within) = self.job.confirm_within else { return Ok(None) };
         let mut by_owner: BTreeMap<PeerId, Vec<String>> = BTreeMap::new();
@@ -582,8 +588,8 @@ impl<'a> Run<'a> {
         Ok(revert)
     }
 
-    /// Cancels a pending revert after a run that changed nothing. Otherwise it would revert changes that others make
-    /// before its deadline.
+    /// Cancels the automatic revert of `--confirm-within` after a compose run that changed nothing. Otherwise it would
+    /// revert changes that others make before its deadline.
     async fn disarm(&self, revert: &PendingRevert) {
         let ended =
             self.session.call::<Confirmed>(ApiCall::delete(format!("{PENDING_CONFIRM}?id={}", revert.id))).await;
@@ -602,8 +608,8 @@ impl<'a> Run<'a> {
         }
     }
 
-    /// Adds the file's peers to their cluster's entry in the config file. Creates the entry if the credential came from
-    /// `--credentials-file`.
+    /// Adds the compose file's peers to their cluster's entry in the config file. Creates the entry if the credential
+    /// came from `--credentials-file`.
     async fn save_config(&self) {
         let Some(path) = &self.session.config_path else { return };
         let Some(fresh) = self.entry_to_save().await else { return };
@@ -628,8 +634,8 @@ impl<'a> Run<'a> {
         }
     }
 
-    /// Builds the config entry for this run, with its key in `cluster_id`. Returns `None` if there is no credential to
-    /// store in it.
+    /// Builds the config file's entry for the cluster that compose changed, with its key in `cluster_id`. Returns
+    /// `None` if there is no credential to store in it.
     async fn entry_to_save(&self) -> Option<ClusterEntry> {
         let mut entry = match (&self.session.cluster, &self.session.client.auth) {
             (Some(key), _) => ClusterEntry { cluster_id: key.clone(), ..ClusterEntry::default() },

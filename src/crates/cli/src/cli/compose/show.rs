@@ -1,10 +1,10 @@
-//! Renders a plan as text or as JSON.
+//! Renders a compose plan, which is the list of changes that `compose apply` would make, as text or as JSON.
 
 use crate::compose::{Change, Plan, RouteChange, Symbol};
 use serde_json::{Value, json};
 use std::fmt::Write;
 
-/// Formats a plan as one line per change with its details indented below, followed by the summary.
+/// Formats a compose plan as one line per change with its details indented below, followed by the summary.
 pub fn plan_text(plan: &Plan) -> String {
     let mut out = String::new();
     for change in &plan.changes {

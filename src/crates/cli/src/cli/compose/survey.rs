@@ -29,14 +29,14 @@ pub struct Survey {
     pub live: Live,
     /// The result of contacting each peer of the compose file, in the file's order.
     pub contacts: Vec<Contact>,
-    /// The name of each peer that did not respond, with the reason.
+    /// The name of each peer in the compose file that did not respond, with the reason.
     pub unreached: Vec<(String, String)>,
     /// The peer that compose sends its requests to: a listed peer for which a credential is known, or the peer at
     /// `--url`. `None` if the first peer has to be bootstrapped before it can serve that purpose.
     pub control_peer: Option<PeerId>,
 }
 
-/// Requests the identity of every listed peer, and then reads the cluster state from one of them.
+/// Requests the identity of every peer in the compose file, and then reads the cluster state from one of them.
 pub async fn survey(globals: &Globals, file: &ClusterFile, reach: &ReachArgs) -> Result<Survey, CliError> {
     let session = CliSession::without_agent(globals)?;
     let identities = identify_all(&session, &file.peers).await;
@@ -80,8 +80,8 @@ pub async fn survey(globals: &Globals, file: &ClusterFile, reach: &ReachArgs) ->
 }
 
 impl Survey {
-    /// Reads the names and QoS flags that each listed peer has for the other peers. The connected agent's are already
-    /// known.
+    /// Reads the names and QoS settings (whether bandwidth limits apply) that each peer in the compose file has for the
+    /// other peers. The connected agent's are already known.
     pub async fn add_listed_views(&mut self, file: &ClusterFile, ignore_unreachable: bool) -> Result<(), CliError> {
         for (contact, peer) in self.contacts.iter_mut().zip(&file.peers) {
             let Contact::Bootstrapped(viewer) = *contact else { continue };
@@ -188,7 +188,7 @@ pub struct ControlPeer<'f> {
 }
 
 impl ControlPeer<'_> {
-    /// Returns the key of the config entry for this peer's cluster.
+    /// Returns the key under which the config file lists this peer's cluster.
     fn entry(&self, config: &Config) -> Option<String> {
         let id = self.id.to_string();
         let is_it = |c: &ClusterEntry| c.cluster_id == self.cluster_id || c.peers.iter().any(|p| p.peer_id == id);
@@ -214,8 +214,8 @@ pub fn use_agent_of(
     Ok(())
 }
 
-/// Returns the key of the config entry that lists the agent at `--url`, which may belong to another cluster than the
-/// chosen peer.
+/// Returns the key of the config file's cluster that lists the agent at `--url`, which may differ from the cluster of
+/// the peer that compose chose to contact.
 fn entry_at_url(globals: &Globals, session: &CliSession, agents: &[Endpoint]) -> Option<String> {
     given(&globals.url)?;
     let key = session.config.cluster_at(agents.first()?)?;
@@ -229,7 +229,7 @@ struct GivenCredential {
     client_secret: String,
 }
 
-/// Reads the credentials file, whose keys are peer names from the compose file or peer ids.
+/// Reads the file given with `--credentials-file`, whose keys are peer names from the compose file or peer ids.
 fn credentials_of(path: &Path) -> Result<BTreeMap<String, GivenCredential>, CliError> {
     let wrong = |reason: String| {
         let error = CliError::new(Exit::Config, "CONFIG_INVALID", "cannot read the credentials file");
@@ -250,7 +250,7 @@ fn credentials_of(path: &Path) -> Result<BTreeMap<String, GivenCredential>, CliE
 /// The state of the agent at a peer's endpoints, and the id of its cluster.
 type Identified = (Contact, String);
 
-/// Requests the identity of all peers concurrently.
+/// Requests the identity of all peers in the compose file concurrently.
 async fn identify_all(session: &CliSession, peers: &[Peer]) -> Vec<Result<Identified, CliError>> {
     let clients: Vec<Client> = peers.iter().map(|peer| public_client(session, peer.endpoints.clone())).collect();
     let mut identities = together(clients.iter().map(identify), clients.len()).await;
@@ -296,8 +296,8 @@ pub async fn peers_at(session: &CliSession, viewer: PeerId) -> Result<Vec<PeerRo
     Ok(response.peers)
 }
 
-/// Reads the names and QoS flags that every reachable peer has for the other peers, so that the export can warn about
-/// differences.
+/// Reads the names and QoS settings (whether bandwidth limits apply) that every reachable peer has for the other peers,
+/// so that `compose export` can warn about differences.
 pub async fn all_views(session: &CliSession, live: &mut Live) {
     for id in live.peers.iter().map(|p| p.id).collect::<Vec<_>>() {
         if live.peers.iter().any(|p| p.views.contains_key(&id)) {
@@ -320,8 +320,8 @@ fn add_view(live: &mut Live, viewer: PeerId, rows: &[PeerRow]) -> Result<(), Cli
     Ok(())
 }
 
-/// Returns whether a listed peer is a member of the cluster. A peer that is not trusted yet has no record, and
-/// therefore no `self_name`.
+/// Returns whether an entry in an agent's peer list is a member of the cluster. A peer that is not trusted yet has no
+/// record, and therefore no `self_name`.
 pub fn is_member(row: &PeerRow) -> bool {
     row.self_name.is_some()
 }

@@ -96,8 +96,8 @@ async fn hosts(session: &CliSession) -> Result<Vec<WaitingHost>, CliError> {
     Ok(list.map_err(compat::explain_missing_admission)?.hosts)
 }
 
-/// Returns the id of the waiting host whose id or name is `wanted`. Hosts choose their own names, so a name can be
-/// ambiguous.
+/// Returns the id of the host waiting for approval whose id or name is `wanted`. Hosts choose their own names, so a
+/// name can be ambiguous.
 async fn find(session: &CliSession, wanted: &str) -> Result<String, CliError> {
     let is_meant = |host: &WaitingHost| host.id == wanted || host.name.as_ref().is_some_and(|n| same_name(n, wanted));
     let ids: Vec<String> = hosts(session).await?.into_iter().filter(is_meant).map(|host| host.id).collect();

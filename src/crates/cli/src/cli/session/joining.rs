@@ -61,8 +61,8 @@ pub(super) async fn find_peer(
     }
 }
 
-/// Returns whether every other peer has reported its registry digests. Until then, `converged` does not cover all
-/// peers.
+/// Returns whether every other peer has reported its registry digests. Until then, the `converged` field of the cluster
+/// status does not cover all peers.
 fn all_peers_reported(status: &ClusterStatus) -> bool {
     status.peers.iter().all(|peer| peer.id == status.local_peer_id || !peer.registries.is_empty())
 }
