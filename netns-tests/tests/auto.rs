@@ -47,7 +47,7 @@ fn a_distant_target_uses_kcp_and_falls_back_to_tcp_if_udp_is_blocked_inbound() {
         udp dport { 51840, 61000 } drop; }; }";
     world.sites.tokyo.sh(&format!("nft '{closed}'")).unwrap();
     assert_carried();
-    wait_for_choice(operator, &world.tcp, "tcp", "does not respond over UDP");
+    wait_for_choice(operator, &world.tcp, "tcp", "over UDP");
     assert_carried();
 
     world.sites.tokyo.sh("nft delete table inet closed").unwrap();

@@ -50,9 +50,13 @@ enum Action {
     /// Create a license and sign it with a vendor key
     Issue(Box<Issue>),
     /// Print a license's fields and the dates at which its state changes, without verifying its signature
-    Inspect { file: PathBuf },
+    Inspect {
+        /// License file, or - for stdin
+        file: PathBuf,
+    },
     /// Verify a license's signature; exit with 1 and the reason if it is invalid
     Verify {
+        /// License file, or - for stdin
         file: PathBuf,
         /// File with the vendor's public key to verify the license against
         #[arg(long = "pub", value_name = "K")]

@@ -50,7 +50,7 @@ async fn explain_names_the_winning_route_and_why_each_other_route_loses() {
     let expected = |list: [(u64, &str); 3]| list.map(|(id, reason)| (id, reason.to_owned())).to_vec();
     assert_eq!(reasons(&explained), expected([(2, "WINS"), (1, "LESS_PREFERRED"), (3, "OTHER_FAMILY")]));
     let beaten = explained["candidates"][1]["message"].as_str().unwrap();
-    assert_eq!(beaten, "route 2 of wide takes precedence: its source prefix is longer (rule 3)");
+    assert_eq!(beaten, "route 2 of wide takes precedence: its source prefix is longer (route precedence rule 3)");
 
     let wide = ask("10.2.0.1", "192.168.100.9", "tcp").await;
     assert_eq!(

@@ -82,7 +82,7 @@ fn each_error_points_at_the_invalid_value() {
         ),
         (
             with("    qos:", "    interface: {enabled: true, ipv4: \"fd00::1/64\"}\n    qos:"),
-            "10:38 fd00::1/64 is not of IPv4",
+            "10:38 fd00::1/64 is not an IPv4 address",
         ),
         (
             with("    qos:", "    interface: {enabled: true, ipv4: 10.0.0.0/24}\n    qos:"),
@@ -95,7 +95,10 @@ fn each_error_points_at_the_invalid_value() {
             with("10.0.0.0/8", "10.1.2.3/8"),
             "12:24 invalid CIDR notation: `10.1.2.3/8` has host bits set (did you mean 10.0.0.0/8?)",
         ),
-        (with("192.168.100.0/24", "\"fd00::/8\""), "12:36 10.0.0.0/8 and fd00::/8 are of different families"),
+        (
+            with("192.168.100.0/24", "\"fd00::/8\""),
+            "12:36 10.0.0.0/8 and fd00::/8 belong to different address families",
+        ),
         (
             with("source_cidr: 10.0.0.0/8, dest_cidr: 192.168.100.0/24, ", ""),
             "12:11 a route needs source_cidr or dest_cidr",
