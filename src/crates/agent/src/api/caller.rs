@@ -51,9 +51,7 @@ impl Caller {
                 Code::Conflict,
                 "this peer does not own the object, and a proxied request cannot be forwarded again",
             )
-            .with_hint(
-                "send the request without a target peer (without --peer), or directly to the peer that owns the object",
-            )),
+            .with_hint("send the request without --peer, or directly to the peer that owns the object")),
             Self::Forwarded { .. } => {
                 Err(Refused::new(Code::Conflict, "a forwarded request reached an agent that does not own the object")
                     .with_hint("the peers are not in sync yet; try again"))

@@ -118,7 +118,7 @@ fn hidden_by_bridges(compiled: &mut Compiled, host: &HostFacts) -> Option<Findin
     let settings: Vec<&str> = bridged.iter().map(setting).collect();
     let cause = format!(
         "TCP cannot be captured when it arrives on a bridge{names}: {}=1 is set, typically by a container \
-             engine or a virtual machine firewall, so that traffic is routed normally",
+             engine or a virtual machine firewall. This TCP traffic therefore bypasses Arctic",
         settings.join("=1, "),
     );
     skip(compiled, hidden, Reconciler::Firewall, "HIDDEN_BY_BRIDGE", &cause);

@@ -161,7 +161,9 @@ impl Disk {
         let cause = format!(
             "{path} cannot be written ({reason}), so changes cannot be saved; the existing configuration keeps working"
         );
-        let fix = format!("Check that the disk has free space and is mounted read-write: `df -h {directory}`.");
+        let fix = format!(
+            "Check that the disk has free space and is mounted read-write: `df -h {directory}` and `findmnt -T {directory}`."
+        );
         Some(Finding::new("database.disk", cause, fix))
     }
 }

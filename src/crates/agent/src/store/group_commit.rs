@@ -86,7 +86,9 @@ impl Store {
                     (Some(Err(e)), _) => Err(e),
                     (Some(Ok(value)), Ok(())) => Ok(value),
                     (_, Err(error)) => Err(error.for_each_writer().into()),
-                    (None, Ok(())) => Err(StoreError::Commit("the database write was not run".into()).into()),
+                    (None, Ok(())) => {
+                        Err(StoreError::Commit("internal error: the change was skipped and not saved".into()).into())
+                    }
                 };
                 // The send fails if the caller has gone, and then nobody needs the result.
                 drop(notify.send(outcome));

@@ -47,7 +47,7 @@ pub fn run(globals: &Globals, args: &LicenseCreateArgs) -> Result<(), CliError> 
     }
     if !globals.trust_roots.is_open() {
         log.warn(
-            "this build accepts only licenses from its vendor; the new license works only with agents of an open build",
+            "this build accepts only licenses from its vendor; the new license works only with agents built without vendor keys",
         );
     }
     if !args.renew {
