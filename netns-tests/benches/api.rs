@@ -142,8 +142,8 @@ fn add_service(client: &mut Client, tokyo: &str, n: usize) -> Result<()> {
     client.json("POST", &path, &json!({ "routes": routes })).map(drop)
 }
 
-/// Creates 1,000 services from london to tokyo, each with 10 routes, and waits until they have been applied and
-/// replicated.
+/// Creates 1,000 services from the peer london to the peer tokyo, each with 10 routes. Waits until london has applied
+/// them and a third peer, oslo, lists them all.
 fn fill(world: &mut World) -> Result<()> {
     let began = Instant::now();
     let failed = std::thread::scope(|scope| {

@@ -19,8 +19,8 @@ use netns_tests::world::{BULK_PORT, World};
 const WINDOW: Duration = Duration::from_secs(8);
 /// The pause between measurements, in which the data of the previous flow drains.
 const REST: Duration = Duration::from_secs(2);
-/// The size of the transfer that measures the WAN overhead (bytes sent per byte delivered), given as the time that it
-/// takes at the link's rate.
+/// Sets the size of the transfer that measures how many bytes are sent on the WAN per byte delivered. The transfer has
+/// as many bytes as the link can carry in this time.
 const COUNTED: Duration = Duration::from_secs(6);
 /// The size of the transfer that measures the WAN overhead (bytes sent per byte delivered), if the link has no rate
 /// limit.
@@ -87,7 +87,7 @@ fn print_row(
     );
 }
 
-/// The result of a complete TCP transfer of a known size through a `kcp` service.
+/// The throughput and the WAN overhead of one complete TCP transfer of a known size through a `kcp` service.
 struct Counted {
     mbps: f64,
     /// The bytes that the sending agent put on the WAN per byte delivered.

@@ -23,8 +23,8 @@ use netns_tests::vendor::Grant;
 use serde_json::Value;
 
 const SERVICES: usize = 1_000;
-/// The duration of each measurement. It is long enough to include the pass over all services that the agent makes every
-/// minute, even when nobody monitors it.
+/// How long the benchmark measures the agent's CPU use under each monitoring client. The agent goes through all its
+/// services once a minute even if nobody monitors it, and each measurement must include that work.
 const WATCHED: Duration = Duration::from_secs(60);
 /// How many times each monitoring API request is repeated to measure the CPU time that it costs the agent.
 const REPETITIONS: u32 = 40;
@@ -43,10 +43,12 @@ const DASHBOARD: &[Poll] = &[
     (2, "/v1/flows?limit=200"),
 ];
 const WATCHERS: [(&str, &[Poll]); 3] = [("nobody", &[]), ("arctic top", TOP), ("dashboard", DASHBOARD)];
-/// The label for a `/v1/cluster/status` request that the connected agent forwards to the other peer.
+/// The name under which the benchmark reports a `/v1/cluster/status` request that the source peer's agent forwards to
+/// the target peer.
 const STATUS_OF_PEER: &str = "/v1/cluster/status at the peer";
 
-/// Two API connections to one agent. The agent forwards the requests on `through` to the other peer.
+/// A simulated monitoring client with two API connections to one agent. The agent itself responds to requests on `api`,
+/// and forwards requests on `through` to the cluster's other peer.
 struct Watcher {
     api: Client,
     through: Client,

@@ -113,7 +113,8 @@ fn measure(sites: &TwoSites, figures: &mut Figures) -> Result<()> {
     Ok(())
 }
 
-/// Creates a service whose routes cover unused destinations with several prefix lengths. Returns its id.
+/// Creates a service with `routes` routes, which only add load: their destination CIDRs have several prefix lengths and
+/// match no traffic. Returns the service's id.
 fn add_service(api: &mut Client, tokyo: &str, n: usize, routes: usize, wait: bool) -> Result<String> {
     let route = |k: usize| {
         let (index, length) = (n * ROUTES_EACH + k, [24, 32, 28, 30][k % 4]);

@@ -47,7 +47,8 @@ pub struct AgentSettings {
     pub api_port: u16,
     /// Extra environment variables for the agent. They override those that the harness sets by default.
     pub environment: BTreeMap<String, String>,
-    /// If set, the data directory is copied to a small tmpfs that exists only while the agent runs.
+    /// If set, the agent runs with a copy of its data directory on a small tmpfs, so that a test can make the disk full
+    /// or read-only. The tmpfs exists only while the agent runs.
     pub disk: Option<SmallDisk>,
     /// A file that the agent sees as `/etc/hosts`.
     pub hosts: Option<PathBuf>,
@@ -59,8 +60,8 @@ pub struct AgentSettings {
     pub replaces: Option<u32>,
 }
 
-/// The state in which an agent finds its data directory at startup, when the directory is on a tmpfs of
-/// [`SMALL_DISK_BYTES`].
+/// Whether a test agent's data directory has free space, is full or is read-only when the agent starts. The directory
+/// is on a tmpfs of [`SMALL_DISK_BYTES`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum SmallDisk {
     Roomy,
@@ -244,7 +245,8 @@ pub fn http_get(host: &Host, address: SocketAddr, path: &str) -> Result<(u16, St
     .with_context(|| format!("GET http://{address}{path} on {host}"))
 }
 
-/// A runner for the real CLI on a lab host. It acts as one operator, who has a separate home directory.
+/// Runs the real `arctic` CLI on a test host. Each `Cli` is given a home directory, which holds the configuration and
+/// credentials of one simulated operator.
 #[derive(Clone)]
 pub struct Cli {
     host: Host,
@@ -278,7 +280,8 @@ impl Cli {
         Cli { shown: true, ..self }
     }
 
-    /// Returns the environment variables that give a shell this operator's configuration and cache.
+    /// Returns the environment variables that point the `arctic` CLI to the home directory, configuration and cache of
+    /// this simulated operator.
     pub fn environment(&self) -> [(&'static str, PathBuf); 3] {
         [
             ("HOME", self.home.clone()),

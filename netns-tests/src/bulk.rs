@@ -37,8 +37,9 @@ pub struct Throughput {
     pub second_half_mbps: f64,
 }
 
-/// The bytes read during a measurement window and during its second half, each with its duration. A duration ends when
-/// the last read returns, which may be late on a busy machine.
+/// The number of bytes that the receiver of a bulk transfer read, and the time that this took, both for the whole
+/// measurement and for its second half. The times are measured, because the last read may return late on a busy
+/// machine.
 #[derive(Debug, Clone, Copy)]
 struct Counted {
     bytes: u64,
@@ -136,8 +137,9 @@ pub fn upload(client: &Host, server: SocketAddr, congestion: &str, window: Durat
     })
 }
 
-/// Returns the Mbit/s of a download between two instants, for measuring competing flows. The download continues briefly
-/// after `until`, so that all the flows compete for the whole measurement.
+/// Starts a download, and returns its throughput in Mbit/s between the instants `from` and `until`. The download
+/// continues briefly after `until`, so that it still competes with any other flow that is measured over the same
+/// period.
 pub fn download_between(
     client: &Host,
     server: SocketAddr,

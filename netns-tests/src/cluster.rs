@@ -33,8 +33,8 @@ impl Cluster {
     }
 }
 
-/// Bootstraps both agents with the same license, and adds tokyo as a peer of london. Each bootstrap runs on the agent's
-/// own host, because the response contains a secret in plaintext. Both CLIs share one configuration.
+/// Bootstraps the agents london and tokyo with the same license, and adds tokyo as a peer of london. Each `arctic
+/// bootstrap` runs on the agent's own host, so that the secret in its plaintext response never crosses the WAN.
 pub fn bootstrap_and_join(london: &Cli, tokyo: &Cli, license: &Path) -> Result<()> {
     let license = license.to_str().context("the license path is not UTF-8")?;
     for (name, operator, address) in [("london", london, LONDON_WAN), ("tokyo", tokyo, TOKYO_WAN)] {
@@ -75,8 +75,9 @@ pub fn serve_with(operator: &Cli, flags: &[&str], destinations: &[&str]) -> Resu
     Ok(id.to_owned())
 }
 
-/// Shortens the time until every unconfirmed change is rolled back to the minimum that the API allows. A test can apply
-/// a change with a long `--confirm-within` and call this when it is ready, so that it does not race with the deadline.
+/// Shortens the confirmation deadline of every unconfirmed compose change to 5 s, the minimum that the API allows, so
+/// that the change is soon rolled back. A test can therefore apply a change with a long `--confirm-within`, inspect it
+/// without a race, and then trigger the rollback.
 pub fn shorten_confirm_deadlines(operator: &Cli) -> Result<()> {
     const PATH: &str = "/v1/cluster/pending-confirm";
     let shown: serde_json::Value = operator.json(&["api", "GET", PATH])?;
@@ -95,8 +96,8 @@ pub fn wait_for_table(host: &Host, text: &str) -> Result<String> {
 }
 
 /// Waits until a route to `destination` is fully applied in a host's kernel, and returns the output of `nft list table
-/// inet arctic`. It is enough that the tables for TCP and for the IP tunnel both name the route, because the agent
-/// installs the routing policy before any nftables rule that needs it.
+/// inet arctic`. It checks only that the nftables tables for TCP and for the IP tunnel contain the route, because the
+/// agent installs its policy routing rules before those tables.
 pub fn wait_for_route(host: &Host, destination: &str) -> Result<String> {
     wait_for_tables(host, &["arctic", "arctic_iptun"], destination)
 }

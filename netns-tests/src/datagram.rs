@@ -23,7 +23,8 @@ const V4_HEADER_BYTES: usize = 20;
 const SINK_BUFFER_BYTES: usize = 4 << 20;
 /// The number of datagrams that a UDP sink (a server that only counts them) receives between two acknowledgements.
 const ACKNOWLEDGED_EVERY: u64 = 32;
-/// The most datagrams that a sender may have in flight without an acknowledgement.
+/// The most datagrams that the UDP throughput test sends ahead of the receiver's acknowledgements. At this limit the
+/// sender waits, so that it does not overload the path.
 const UNACKNOWLEDGED_MAX: u64 = 768;
 /// If no acknowledgement arrives for this long, the sender counts the datagrams in flight as lost.
 const LOST_AFTER: Duration = Duration::from_millis(20);

@@ -13,8 +13,8 @@ use anyhow::{Context, Result, ensure};
 pub const DEADLINE: Duration = Duration::from_secs(60);
 /// The timeout of one TCP connection attempt inside a [`wait`], which retries if the attempt hangs.
 pub const ATTEMPT: Duration = Duration::from_secs(5);
-/// How long a test waits to conclude that no response arrives. It is also the timeout for the response to a datagram
-/// that a [`wait`] will send again.
+/// How long a test waits before it concludes that a request gets no response. Inside a [`wait`], which retries, it is
+/// also the timeout for the response to one datagram.
 pub const SHORT: Duration = Duration::from_millis(500);
 
 const PAUSE_MIN: Duration = Duration::from_millis(20);

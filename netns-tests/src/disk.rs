@@ -17,7 +17,7 @@ const READABLE_BYTES: i64 = 5 * 4096;
 /// One recorded SQLite operation on a file below the directory that the test watches.
 #[derive(Debug, Clone)]
 pub enum Event {
-    /// The recorded event that SQLite opened a file, and created it if it did not exist.
+    /// Records that SQLite opened a file, creating the file if it did not exist.
     Open {
         file: PathBuf,
     },
@@ -140,8 +140,8 @@ struct Stored {
     named: bool,
     /// True if the file has been deleted, but the deletion has not been synced.
     deleted: bool,
-    /// True if the file's next sync also syncs the directory. SQLite does that once for each journal or WAL that it
-    /// opens.
+    /// True if the next simulated fsync of this file also makes the directory's entries durable. SQLite syncs the
+    /// directory once for each journal or WAL file that it opens.
     syncs_directory: bool,
     unsynced: Vec<Event>,
 }
@@ -179,8 +179,9 @@ impl DiskModel {
         }
     }
 
-    /// Returns the files as they might be after a power cut. `coin` decides whether each unsynced write is lost,
-    /// complete, or torn at sector boundaries.
+    /// Returns the contents that the recorded files might have after a power cut. `coin(n)` must return a random number
+    /// below `n`. It decides whether an unsynced file exists, and whether each unsynced write is lost, complete, or
+    /// torn at sector boundaries.
     pub fn after_cut(&self, mut coin: impl FnMut(u64) -> u64) -> BTreeMap<PathBuf, Vec<u8>> {
         let mut found = BTreeMap::new();
         for (path, stored) in &self.files {
@@ -219,8 +220,8 @@ fn write(content: &mut Vec<u8>, event: &Event, mut stays: impl FnMut(usize) -> b
     }
 }
 
-/// A file that was opened through the recording VFS. SQLite allocates one block for it, in which the default VFS's file
-/// structure follows this one.
+/// The C structure of a file that SQLite opened through the test's recording VFS. In the same allocation, it is
+/// directly followed by the file structure of SQLite's default VFS, which does the real I/O.
 #[repr(C)]
 struct Shim {
     base: ffi::sqlite3_file,

@@ -23,8 +23,9 @@ const IDLE_AFTER: Duration = Duration::from_secs(10);
 /// separate process, because both ends of all connections would exceed one process's limit of open files.
 const SERVE: &str = "serve-idle-flows";
 
-/// Raises the limit of open files. Call this first in `main`: in the copy of the program that [`IdleFlows::open`]
-/// starts, it runs the server and never returns.
+/// Raises the process's limit of open files. A benchmark must call this first in `main`, because [`IdleFlows::open`]
+/// starts the benchmark's executable again as a server. In that second process, this function runs the server and never
+/// returns.
 pub fn prepare() -> Result<()> {
     let most = getrlimit(Resource::Nofile).maximum;
     setrlimit(Resource::Nofile, Rlimit { current: most, maximum: most })?;

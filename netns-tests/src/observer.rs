@@ -14,9 +14,9 @@ use crate::lab::{Host, Lab};
 use crate::topology::{LONDON_WAN, Profile, TwoSites};
 use crate::vendor::Grant;
 
-/// The nftables commands that record the addresses, destination port and fwmark of each SYN, in prerouting and output.
-/// Retransmitted SYNs are left out: they match the socket that the first SYN created, so they carry the mark for
-/// established connections.
+/// The nftables commands with which a test records the addresses, destination port and fwmark of each TCP SYN. They
+/// ignore retransmitted SYNs, because the agent's rules give those the fwmark for established connections instead of
+/// the service's fwmark.
 const OBSERVER: &str = "add table inet observer; \
     add set inet observer seen { type ipv4_addr . ipv4_addr . inet_service . mark; flags dynamic; size 65535; }; \
     add chain inet observer pre { type filter hook prerouting priority 300; }; \
@@ -40,8 +40,9 @@ pub struct Watched {
 }
 
 impl Watched {
-    /// Builds the two test sites. The client host also gets the IP addresses `of_client`, and london's reverse path
-    /// filter is disabled so that it accepts packets from them.
+    /// Builds a two-site test cluster and starts to record SYNs on the source peer, london. The client host gets the
+    /// extra IP addresses `of_client`, and london's reverse path filter is disabled so that it accepts packets from
+    /// them.
     pub fn new(name: &str, of_client: &[IpAddr]) -> Result<Watched> {
         let sites = TwoSites::build(Lab::new(name)?, Profile::CLEAN, 1)?;
         let cluster = Cluster::form(&sites, &Grant::default())?;

@@ -172,8 +172,8 @@ fn capture(host: &Host, ports: InterceptPorts) {
     }
 }
 
-/// Waits until the connection pool has idle connections to the target peer, as it does shortly after a service is
-/// created.
+/// Waits until the source peer's engine has idle pooled connections to the target peer, so that a measured flow does
+/// not have to wait for a TLS handshake.
 pub fn warm(plane: &Plane) {
     eventually("a connection is ready", DEADLINE, || plane.london.engine().is_warm(plane.target));
 }

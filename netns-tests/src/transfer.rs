@@ -1,5 +1,5 @@
-//! Test connections for which the caller has both the client's and the server's socket. They are used to measure the
-//! gateways' memory when receivers stop reading.
+//! Opens test connections through Arctic and returns both the client's and the server's socket. Tests use them to check
+//! data delivery, and to measure the gateways' memory when receivers stop reading.
 
 use std::io::Write;
 use std::net::{IpAddr, TcpListener, TcpStream};
@@ -68,7 +68,8 @@ pub fn stall_readers(world: &World, server: IpAddr, is_download: bool) -> Vec<(T
     stalled
 }
 
-/// Returns each gateway's name, and its agent's resident memory plus the kernel's socket buffers in MiB.
+/// Returns the name and the memory use in MiB of each gateway host. The memory use is the agent's resident memory plus
+/// the kernel's TCP socket buffers on that host.
 pub fn gateway_memory_mib(world: &mut World) -> [(String, u64); 2] {
     [&mut world.cluster.london, &mut world.cluster.tokyo].map(|agent| {
         let resident = resident_kib(&[agent.process().pid()]).unwrap() >> 10;

@@ -26,11 +26,11 @@ pub const PRODUCT: [Feature; 5] = [Feature::Root, Feature::Veth, Feature::Tun, F
 /// The IPv4 subnet that the fixture routes through its `kcp` service.
 pub const DIRECT_NET: &str = "10.71.3.0/24";
 pub const DIRECT_NET_V6: &str = "fd71:3::/64";
-/// The port of the TCP mirror, a test server that reports the client's source address. The UDP mirrors listen on the
-/// port [`DNS`].
+/// The port of the TCP mirror, a test server that reports each client's source address.
 pub const MIRROR_PORT: u16 = 7000;
 pub const ECHO_PORT: u16 = 7;
 pub const BULK_PORT: u16 = 5001;
+/// The port of the UDP test servers that echo each datagram with its source address.
 pub const DNS: u16 = 53;
 /// The test server's IP addresses. The first two are routed through the `tcp` service, and the last two through the
 /// `kcp` service.
@@ -141,8 +141,8 @@ pub fn is_plain(client: &Host, within: Duration) -> Result<()> {
     })
 }
 
-/// Returns the source address with which the target peer, tokyo, connects to `server`. In this topology it is the
-/// server's address minus one.
+/// Returns the source address that `server` sees on traffic that the target peer, tokyo, delivers. In the test
+/// topology, tokyo's address in each server subnet is the server's address minus one.
 pub fn exit_towards(server: IpAddr) -> IpAddr {
     match server {
         IpAddr::V4(v4) => IpAddr::V4((v4.to_bits() - 1).into()),

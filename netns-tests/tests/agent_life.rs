@@ -247,7 +247,8 @@ fn connections_survive_a_reload() {
     assert!(!sites.london.kernel_state().unwrap().contains("arctic"));
 }
 
-/// Returns how many connections a reload of the agent would end now. `agent upgrade --dry-run` sends the same request.
+/// Asks a running agent, over its local control socket, how many open connections a reload would end. `arctic agent
+/// upgrade --dry-run` sends the same request.
 fn connections_lost_by_reload(agent: &mut Agent) -> u64 {
     let name = format!("arctic/agent/{}", agent.process().pid());
     let answer = agent.host().run(|| {

@@ -18,8 +18,9 @@ use std::os::fd::AsRawFd;
 use std::thread;
 use std::time::Duration;
 
-/// The server addresses behind the `tcp` service and the `kcp` service.
+/// The server address whose traffic the test's `tcp` service carries.
 const BY_TCP: IpAddr = SERVER;
+/// The server address whose traffic the test's `kcp` service carries.
 const BY_KCP: IpAddr = SERVER_DIRECT;
 /// The size of the slow reader's socket receive buffer. It is small, so that the unread data waits in the gateways.
 const READER_BUFFER_BYTES: usize = 16 << 10;
@@ -48,8 +49,9 @@ fn expect(name: &str, mut reader: TcpStream, data: &[u8], error: Option<ErrorKin
     assert!(got == data, "{name}");
 }
 
-/// Makes the sending ends of the test's TCP connections reset them once all data is acknowledged. The receiving ends
-/// start to read only much later.
+/// Checks that data is still delivered if the sender resets its TCP connection after the gateway has acknowledged the
+/// data, and the receiver starts to read only 7 s later. With `sends_fin`, the sender half-closes before the reset, and
+/// the receiver must see a FIN instead of a reset.
 fn reset_before_the_reader_begins(lab: &str, sends_fin: bool) {
     // The pause is longer than any timeout that starts at a reset.
     const PAUSE: Duration = Duration::from_secs(7);
@@ -151,9 +153,9 @@ fn a_shutdown_times_out_after_15_s_and_logs_undelivered_data() {
 mod slow {
     use super::*;
 
-    /// The most memory that a gateway may use for connections whose receivers do not read. The senders offer twice this
-    /// much. A busy machine raises the measured RTT and with it the initial windows, so this bound is the one for long
-    /// paths. `scripts/bench --check memory` asserts the lower one for short paths.
+    /// The most memory in MiB that a gateway may use for 500 connections whose receivers do not read. The senders try
+    /// to write twice this much. This is the bound for high-RTT paths, because a busy test machine raises the measured
+    /// RTT and therefore the initial windows. `scripts/bench --check memory` checks a tighter bound for low-RTT paths.
     const BOUND_MIB: u64 = 512;
 
     fn assert_bounded(lab: &str, server: IpAddr, is_download: bool) {

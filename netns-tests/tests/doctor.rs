@@ -208,8 +208,9 @@ fn a_stopped_agent_a_full_disk_and_an_expiring_license_are_reported() {
     });
 }
 
-/// Runs `arctic doctor` on a host without an agent, and returns the ids of the checks that do not pass. `by` is a
-/// wrapper command, and `variables` are added to the environment.
+/// Runs `arctic doctor` on a host without an agent, and returns the ids of the checks that do not pass, except the
+/// check that the agent responds. `by` is the command that launches `arctic`, such as `env` or `setpriv`, and
+/// `variables` are added to its environment.
 fn failed_host_checks(operator: &Cli, by: &[&str], variables: &[(&str, &str)]) -> Vec<String> {
     let mut words = by.to_vec();
     let arctic = arctic_binary().unwrap().display().to_string();
@@ -363,11 +364,13 @@ fn another_listener_on_the_nflog_group_is_reported() {
 
 /// How long a test waits for a packet that it expects to be dropped.
 const DROPPED: Duration = Duration::from_millis(200);
-/// The firewall rules that the agent and its operator always need.
+/// The nftables rules that the tests' default-drop input chains start with, so that the agent can still communicate
+/// with the other peer and with the CLI.
 const BASICS: &str = "iifname lo accept; iifname to-tokyo ct state established accept; \
     iifname to-tokyo tcp dport { 8080, 61000 } accept; udp dport { 51840, 61000 } accept; meta l4proto ipv6-icmp accept";
 
-/// Which connections a test's firewall rules drop, among those of the clients that a route selects.
+/// The effect that a test's firewall rules should have on connections that match an Arctic route: all pass, all are
+/// dropped, or the one tested connection is treated differently from the rest.
 #[derive(Debug, Clone, Copy, PartialEq)]
 enum Clients {
     Pass,

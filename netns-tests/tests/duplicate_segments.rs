@@ -18,14 +18,15 @@ use netns_tests::world::{DEADLINE, MIRROR_PORT, PRODUCT, World, eventually};
 const PATH: Profile = Profile { name: "near", rtt: Duration::from_millis(20), rate_mbps: Some(200), ..Profile::CLEAN };
 const FLOWS: u64 = 10;
 
-/// An nftables match for every second TCP segment that begins with TLS application data. It does not affect gossip.
+/// An nftables match for every second TCP segment that begins with TLS application data, which the test drops to
+/// simulate a lossy path. Gossip is plain HTTP, so its segments never match.
 const EVERY_OTHER: &str = "tcp flags psh @ih,0,8 23 numgen inc mod 2 0";
-/// An nftables match for each TCP segment that an agent has marked to be sent twice, and for its retransmissions, but
-/// not for the second copies.
+/// An nftables match for the original of each TCP segment that an agent sends twice, and for retransmissions of that
+/// original. The test drops these, so that only the duplicates can deliver the data.
 const ORIGINALS: &str = "ip dscp cs1";
 
-/// Makes the host drop and count the small TCP segments that the nftables expression `what` matches. The rule also
-/// covers the API port, which also carries streams.
+/// Makes the host drop and count the incoming TCP segments of up to 1,000 bytes that the nftables expression `what`
+/// matches. It filters both the data port and the API port, because peers can carry streams on either.
 fn lose(host: &Host, what: &str) {
     let lose = |end| format!("tcp {end} {{ 61000, {API_PORT} }} meta length <= 1000 {what} counter name lost drop");
     let table = [

@@ -64,7 +64,8 @@ fn call(method: &str, path: &str, token: &Path, body: Option<&Value>) -> Result<
 struct Known {
     /// The ids of the routes whose creation the agent's API has acknowledged.
     present: BTreeMap<String, u64>,
-    /// Routes whose creation or deletion was requested but not acknowledged.
+    /// The destination CIDRs of routes whose creation or deletion the test requested without getting a response. After
+    /// the agent is killed, each of these routes may or may not exist.
     unacknowledged: BTreeSet<String>,
     next: u32,
 }
@@ -103,7 +104,8 @@ impl Writer {
         Ok(())
     }
 
-    /// Compares the expected routes with the agent's routes, and then adopts the agent's routes as the expected ones.
+    /// Asserts that the restarted agent has lost no acknowledged route and has restored no deleted one. The agent's
+    /// current routes then become the expected routes for the next check.
     fn check(&self, host: &Host, token: &Path, kill: usize) {
         let (status, body) = host.run(|| call("GET", &self.path, token, None)).unwrap();
         assert_eq!(status, 200, "{body}");

@@ -23,11 +23,12 @@ const PRODUCT: [Feature; 5] = [Feature::Root, Feature::Veth, Feature::Tun, Featu
 const LIMA: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(10, 71, 14, 2));
 /// The exit status of `timeout` when it has ended a command.
 const CUT_OFF: i32 = 124;
-/// How long a command that never exits by itself may run.
+/// How long the test lets an example command run that never exits by itself, such as `arctic events -f`.
 const ENDLESS_FOR: Duration = Duration::from_millis(1500);
 
-/// Example commands from the documentation that the test cannot run, each with the reason. A pattern that ends with `
-/// *` matches a prefix, and `…` matches any line that contains it.
+/// Patterns for the example commands in the documentation that the test skips, each with the reason. A pattern with a
+/// trailing `*` matches by prefix, the pattern `…` matches any command that contains an ellipsis, and other patterns
+/// must match exactly.
 const EXEMPT: &[(&str, &str)] = &[
     ("arctic <noun> <verb> [ARG] [flags]", "describes the syntax of all commands"),
     ("…", "abbreviated; the full command appears elsewhere"),
@@ -83,13 +84,15 @@ const PROMPTING: [&str; 8] = [
     "config delete-cluster",
 ];
 
-/// Words that mark a command as read-only. Such a command is run a second time with `-j`.
+/// Words that identify an example command from the documentation as read-only. The test runs such a command a second
+/// time with `-j`, and checks that it prints valid JSON.
 const READING: [&str; 14] = [
     "doctor", "ping", "list", "get", "status", "show", "explain", "help", "version", "health", "validate", "identity",
     "history", "view",
 ];
 
-/// Words that mark a command as one that may change the cluster.
+/// Words that identify an example command from the documentation as one that may change the cluster. The test restores
+/// the cluster's peers and services after such a command.
 const CHANGING: [&str; 8] = ["create", "update", "delete", "add", "apply", "rollback", "PUT", "POST"];
 
 /// The setup for one example command from the documentation: which host's operator runs it, and the state of the fourth
@@ -372,14 +375,16 @@ impl World {
         }
     }
 
-    /// Creates a service whose source peer is oslo, so that every peer in the compose file has a service.
+    /// Creates a service from the test peer oslo to london, so that each of the three peers in the exported compose
+    /// file is used by a service.
     fn serve_from_oslo(&self) {
         let create = ["services", "create", "--source-peer", "oslo", "--target-peer", "london", "--name", "osl-lon"];
         self.operator.ok(&create).unwrap();
         self.operator.ok(&["routes", "add", "--service", "osl-lon", "--dest-cidr", "10.71.4.0/24"]).unwrap();
     }
 
-    /// Starts a fresh agent on lima, and brings it into the state that `scene` requires.
+    /// Starts a new agent on the spare test host, lima. Depending on `scene`, it leaves the agent unbootstrapped,
+    /// bootstraps it as a separate cluster, or also adds it to the main cluster.
     fn newcomer(&mut self, scene: Scene) -> Newcomer {
         self.newcomers += 1;
         let scratch = self.sites.lab.scratch();

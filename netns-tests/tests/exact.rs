@@ -30,7 +30,8 @@ fn change_path(conditions: &mut Conditions) {
     conditions.mtu_bytes = Some(1280);
 }
 
-/// Returns a transfer size in bytes: zero, a few bytes, a few packets, or more than one window.
+/// Returns the size in bytes of one test transfer. Depending on `seed`, the transfer is empty, up to 100 bytes, at
+/// least 3 kB, or between 20 and 220 kB.
 fn size(seed: u64) -> u64 {
     match seed % 5 {
         0 => 0,
@@ -56,8 +57,9 @@ fn transfers_arrive_intact_over_both_transports_and_families() {
     carry_exactly(3 * MIB, MIB, 40);
 }
 
-/// Runs one transfer of the given size for each transport and address family while the path changes, and then many
-/// small flows.
+/// Checks that data arrives intact over an impaired WAN. It runs an IPv4 and an IPv6 transfer of `by_tcp` bytes over
+/// `tcp`, and of `by_kcp` bytes over `kcp`, while the WAN's delay, rate and MTU change. It then runs `flows` small
+/// transfers.
 fn carry_exactly(by_tcp: u64, by_kcp: u64, flows: u64) {
     if !require(&PRODUCT) {
         return;

@@ -27,7 +27,8 @@ const KCP_PORT: u16 = 61000;
 const TUNNEL_PORT: u16 = 51840;
 /// An address of the test server, in a network that no route of any service covers.
 const UNROUTED: &str = "10.71.4.2";
-/// IP addresses that no test host has. Packets to them loop, because each site's default route leads to the other site.
+/// IP addresses that no test host has, for testing loop detection. Packets to them would bounce between the two sites,
+/// because each site's default route leads to the other.
 const UNASSIGNED: [&str; 2] = ["192.0.2.1", "2001:db8::1"];
 /// How long the traffic counters must stay unchanged before the test assumes that traffic from its earlier requests has
 /// ended.
@@ -100,8 +101,8 @@ fn carried(world: &World) -> (u64, u64) {
     (connections(london, "opened"), metric(london, "arctic_tunnel_packets_total", &[]))
 }
 
-/// Returns the numbers of TCP flows and of IP tunnel packets that london's services have carried, once they stop
-/// growing. A response that arrives after its client has timed out is counted too.
+/// Waits until the source peer's counts of carried TCP flows and IP tunnel packets stop growing, and returns both
+/// counts. The wait ensures that late responses to earlier requests are already included.
 fn settled_counts(world: &World) -> (u64, u64) {
     // The responses to these requests arrive after the responses to all earlier ones.
     assert_carried(&world.sites.client);

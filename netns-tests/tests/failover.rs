@@ -20,7 +20,7 @@ use netns_tests::vendor::{Grant, Vendor};
 use netns_tests::world::{ATTEMPT, DEADLINE, DNS, ECHO_PORT, MIRROR_PORT, PRODUCT, SHORT, wait};
 use serde_json::{Value, json};
 
-/// A target peer that was down is used again after it has been responding for this long.
+/// How long a target peer that was down must keep responding before the source peer sends new flows to it again.
 const HOLD_DOWN: Duration = Duration::from_secs(30);
 /// The transport, server address and routed network of each test service. The servers run on the exchange, which is the
 /// router between the three sites.
@@ -40,7 +40,8 @@ fn started(sites: &ThreeSites, host: &Host, address: IpAddr, license: &Path) -> 
     (agent, operator)
 }
 
-/// Two services from london, one for each transport, whose first target is tokyo and whose second is oslo.
+/// A test cluster with one `tcp` and one `kcp` service. Both have london as their source peer, tokyo as their primary
+/// target and oslo as their fallback target.
 struct TwoTargets {
     operator: Cli,
     tokyo: Option<Agent>,
@@ -77,7 +78,8 @@ impl TwoTargets {
         TwoTargets { operator, tokyo: Some(tokyo), _agents: [london, oslo], _servers: servers, sites }
     }
 
-    /// Waits until new TCP flows and datagrams of both services leave the cluster from the address `exit`.
+    /// Waits until the servers of both test services see new TCP flows and datagrams arrive from the address `exit`,
+    /// which shows the target peer that is in use.
     fn wait_for_exit(&self, exit: IpAddr) {
         let london = &self.sites.london;
         for (transport, server, _) in SERVERS {
@@ -159,7 +161,8 @@ mod slow {
     }
 }
 
-/// Changes a service's list of target peers, first with `services update` and then with a compose file.
+/// Checks that a service's fallback target can be removed with `services update` and restored with a compose file, and
+/// that invalid fallback targets are rejected.
 fn change_targets(operator: &Cli, scratch: &Path) {
     let fallbacks = || {
         let service: Value = operator.json(&["services", "get", "by-tcp"]).unwrap();

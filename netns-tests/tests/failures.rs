@@ -67,8 +67,9 @@ fn end_of(host: &Host, to: SocketAddr) -> (ErrorKind, Duration) {
     (ended.kind(), started.elapsed())
 }
 
-/// `systemctl reload nftables` flushes all rules. Until they are restored, packets follow normal routing and reach a
-/// server that does not know their connection.
+/// Checks that busy connections survive `nft flush ruleset`, which `systemctl reload nftables` runs. Until the agent
+/// restores its rules, their packets bypass Arctic and reach the server, which responds with resets because it does not
+/// know these connections.
 #[test]
 fn busy_connections_survive_a_flush_of_all_rules() {
     if !require(&PRODUCT) {
@@ -176,7 +177,8 @@ fn listen(server: &Host, port: u16) -> (TcpService, mpsc::Receiver<(u16, Vec<u8>
     (TcpService::start(server, at(Ipv6Addr::UNSPECIFIED.into(), port), serve).unwrap(), reports)
 }
 
-/// Connects, reads one byte, calls `say` and closes. `from` is the source port, or 0 for any port.
+/// Connects to a test server, reads the byte that the server sends first, calls `say` to write to the connection, and
+/// closes it. `from` is the source port, or 0 for any port.
 fn visit(client: &Host, from: u16, to: SocketAddr, say: impl Fn(&TcpStream) -> std::io::Result<()> + Sync) {
     let visited = client.run(|| {
         let socket = Socket::new(Domain::for_address(to), Type::STREAM, None)?;
@@ -275,8 +277,8 @@ fn the_kernel_sends_syn_acks_for_a_busy_destination_until_its_port_closes() {
     );
 }
 
-/// An IPv6 client gets its SYN-ACK only when the target peer has connected to the server. In this test that takes over
-/// a second, and by then the source peer's kernel has dropped the half-open connection.
+/// Checks that an IPv6 client can connect if the target peer needs over a second to reach the server. The source peer
+/// withholds the client's SYN-ACK until then, although its kernel drops the half-open connection after one second.
 #[test]
 fn a_client_connects_although_the_target_peer_takes_over_a_second() {
     if !require(&PRODUCT) {
@@ -390,8 +392,8 @@ fn a_dead_target_peer_resets_its_flows_and_no_traffic_bypasses_it() {
     });
 }
 
-/// Generates flows that an agent on the client host carries. They are routed via london's host, but do not use london's
-/// agent.
+/// Repeats downloads, and echoes on one long-lived connection, until `stop` is set. An agent on the client host carries
+/// these flows. The host london only routes their packets, so restarting london's agent must not disturb them.
 fn load(client: &Host, server: IpAddr, stop: &AtomicBool, rounds: &AtomicU64) -> Result<()> {
     let mut lasting = open(client, at(server, ECHO_PORT));
     while !stop.load(Ordering::Relaxed) {

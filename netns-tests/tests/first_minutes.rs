@@ -41,7 +41,8 @@ impl Fresh {
     }
 }
 
-/// Returns the README's three commands: for the first host, for the second host, and for the route.
+/// Returns the three quick start commands from the README, which create a cluster on the first host, join the second
+/// host to it, and add a route.
 fn lines_of_readme() -> [String; 3] {
     let lines = of_document("README.md", include_str!("../../README.md")).into_iter().map(|line| line.text);
     let short: Vec<String> = lines.filter(|l| l.starts_with("arctic up ") || l.contains(" --via ")).collect();

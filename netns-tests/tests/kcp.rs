@@ -99,7 +99,8 @@ fn a_half_closed_flow_survives_an_outage_and_deleting_the_peer_resets_an_open_on
     assert_eq!(open.read(&mut [0]).unwrap_err().kind(), ErrorKind::ConnectionReset);
 }
 
-/// Returns whether an epoll instance of the process watches its kcp socket.
+/// Returns true if the agent with process id `pid` has its `kcp` UDP socket registered with epoll, so that each
+/// datagram wakes the agent. During bulk transfers, the agent may poll the socket on a timer instead.
 fn is_woken_by_datagrams(pid: u32) -> bool {
     let sockets = fs::read_to_string(format!("/proc/{pid}/net/udp6")).unwrap();
     let own = sockets.lines().find(|line| line.contains(&format!(":{KCP_PORT:04X} "))).unwrap();

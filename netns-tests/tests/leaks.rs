@@ -153,8 +153,9 @@ fn flows_survive_a_conntrack_flush_whichever_end_sends_next() {
     assert_eq!(plaintext.packets(), 0);
 }
 
-/// This test's nftables `notrack` rules imitate traffic that passed through the other gateway of a redundant pair:
-/// neither conntrack nor Arctic's routes see the packets that match them.
+/// Checks how the source peer treats TCP connections whose start it did not see, as happens when the other gateway of a
+/// redundant pair forwarded the first packets. The test hides those packets from conntrack and from Arctic with
+/// nftables `notrack` rules.
 #[test]
 fn a_connection_first_seen_midstream_is_reset_unless_the_packet_is_a_reply() {
     if !require(&PRODUCT) {

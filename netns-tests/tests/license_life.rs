@@ -26,8 +26,8 @@ const PRODUCT: [Feature; 5] = [Feature::Root, Feature::Veth, Feature::Tun, Featu
 const MIRROR_PORT: u16 = 7000;
 const ECHO_PORT: u16 = 7001;
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
-/// How long before the license enters its next state, such as read-only or suspended, the test stops the wall clock of
-/// london's agent.
+/// The time that remains until a test license enters its next state, such as read-only or suspended, while the agent's
+/// fake clock is stopped. The test checks the current state, and then resumes the clock to trigger the change.
 const TIME_TO_NEXT_STATE: Duration = Duration::from_secs(2);
 const RENEWAL: &str = "arctic license update --license-file license.json";
 
@@ -145,8 +145,9 @@ impl World {
         (status, serde_json::from_str(&body).unwrap())
     }
 
-    /// Stops london's agent and writes a validly signed license into its database, with dates that `license update`
-    /// would reject. The clock then stays in the last seconds of the read-only state until it is resumed.
+    /// Restarts the agent london with a license that is 2 s from suspension, and with its fake clock stopped so that
+    /// the license stays read-only. The license is written directly into the database, because `license update` would
+    /// reject one that expired so long ago.
     fn age_license(mut self) -> World {
         assert!(self.london.process().stop(DEADLINE).unwrap().success());
         self.clock.stop().unwrap();
@@ -259,8 +260,8 @@ fn goes_read_only(world: &World) {
     eventually("changes from other peers are still applied", DEADLINE, || world.service_names().len() == 2);
 }
 
-/// Checks the agent's behaviour once its expired license is suspended. The agent must start in the last seconds of the
-/// license's preceding state, read-only.
+/// Resumes the agent's stopped clock so that its expired license changes from read-only to suspended. Checks that the
+/// agent then carries no traffic and rejects most commands.
 fn is_suspended(world: &World) {
     let operator = &world.operator;
     wait_for_route(&world.sites.london, SERVER_NET).unwrap();

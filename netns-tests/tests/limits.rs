@@ -29,8 +29,8 @@ const DATAGRAM_PORT: u16 = 5004;
 const DATAGRAM_BYTES: usize = 1000;
 /// The interval between the test's datagrams. At this interval the datagrams alone would use twice the bandwidth limit.
 const DATAGRAM_INTERVAL: Duration = Duration::from_millis(2);
-/// At 1 Mbit/s, a transfer of this size takes 1.5 times [`DEADLINE`]. If it ends sooner than [`DEADLINE`], it was not
-/// limited to that rate.
+/// The size of the download that checks that a bandwidth limit of 1 Mbit/s does not apply. At that rate the download
+/// would take 1.5 times the test's [`DEADLINE`], so finishing within the deadline proves that it was not limited.
 const LARGE_BYTES: u64 = DEADLINE.as_secs() * 3 / 2 * BYTES_PER_MBIT as u64;
 
 fn set_limit(world: &World, service: &str, mbps: u32) {

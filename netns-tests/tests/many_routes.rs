@@ -23,8 +23,8 @@ const FEW_ROUTES: u32 = 1000;
 const CLIENTS: [Ipv4Addr; 4] =
     [Ipv4Addr::new(10, 1, 1, 1), Ipv4Addr::new(10, 1, 2, 1), Ipv4Addr::new(10, 9, 9, 9), Ipv4Addr::new(10, 71, 1, 2)];
 
-/// Returns a random CIDR for a route. With `of_clients` it contains an address near one of the clients, and otherwise a
-/// server address in 172.16.0.0/12.
+/// Returns a random CIDR for a test route. If `of_clients` is true, it is a source CIDR around one of the test client's
+/// addresses. Otherwise it is a destination CIDR within 172.16.0.0/12.
 fn network(rng: &mut Rng, of_clients: bool) -> String {
     let lengths: &[u8] = if of_clients { &[14, 16, 24, 32] } else { &[12, 16, 20, 24, 28, 32] };
     let length = lengths[usize::try_from(rng.below(lengths.len() as u64)).unwrap()];

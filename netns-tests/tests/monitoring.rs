@@ -25,8 +25,8 @@ fn program(name: &str) -> PathBuf {
     Path::new(&std::env::var("PROMETHEUS").expect("scripts/monitoring-check runs this")).join(name)
 }
 
-/// Returns the left side of the comparison in a Prometheus alert expression. The whole expression returns no data while
-/// the cluster is healthy.
+/// Returns the left side of the comparison in a Prometheus alert expression. The test queries only that side, because
+/// the whole expression returns no data while the cluster is healthy.
 fn compared(alert: &str) -> &str {
     let operators = [" == ", " > ", " < "];
     let end = operators.iter().filter_map(|operator| alert.rfind(operator)).max();

@@ -116,8 +116,8 @@ fn a_transparent_service_keeps_the_client_address_only_for_tcp() {
     }
 }
 
-/// Installs a firewall that accepts only the API port, its replies and the tunnel port from the WAN. Ports in the set
-/// `closed` are blocked as well.
+/// Installs a firewall on the WAN interface `device` that accepts only ICMP, TCP to or from the API port, and UDP to
+/// the IP tunnel's port. A test can block these ports too, by adding them to the nftables set `closed`.
 fn guard(host: &Host, device: &str) {
     let rules = format!(
         "table inet site {{
@@ -194,7 +194,8 @@ fn two_ports_suffice_and_the_tunnel_port_must_be_open_in_both_directions() {
     }
 }
 
-/// Returns the packet count of a counter in the nftables table that the test installs in the role of the operator.
+/// Returns the packet count of a named counter in the test's nftables table `watch`, which stands in for an operator's
+/// own firewall rules.
 fn packet_count(host: &Host, counter: &str) -> u64 {
     let listed = host.sh(&format!("nft list counter inet watch {counter}")).unwrap();
     let mut words = listed.split_whitespace().skip_while(|word| *word != "packets");

@@ -19,8 +19,9 @@ use netns_tests::vendor::Grant;
 use netns_tests::world::{BULK_PORT, DEADLINE, PRODUCT, wait};
 
 const LINK: Profile = Profile { name: "narrow", rate_mbps: Some(20), ..Profile::CLEAN };
-/// The one-way delay of the test's WAN. The TCP pacer tracks only flows that write at least once in three RTTs. With
-/// this delay, a flow still does so if a busy machine slows it to a fifth of the link rate.
+/// The one-way delay of the test's WAN. The agent paces only TCP flows that write at least once in three RTTs. This
+/// delay is long enough for the test's download to qualify even if a busy machine slows it to a fifth of the link's
+/// rate.
 const ONE_WAY: Duration = Duration::from_millis(100);
 
 /// Returns whether a line of `ss` shows `SO_MAX_PACING_RATE`, which it prints as `pacing_rate CURRENT/MAXIMUM`.

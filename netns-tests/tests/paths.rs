@@ -40,8 +40,9 @@ fn with_one_service(name: &str, profile: Profile) -> (TwoSites, Cluster) {
     (sites, cluster)
 }
 
-/// Makes tokyo drop all further packets of london's current connections to its API. TCP's retransmit backoff grows
-/// during an outage, so the agent must not depend on these connections to notice that the outage has ended.
+/// Makes the target peer's firewall drop all further packets of the source peer's open API connections. The source peer
+/// must then detect the end of an outage with a new connection, as it must when TCP's retransmit backoff has stalled
+/// the old ones.
 fn silence_present_connections(sites: &TwoSites) {
     let sockets = sites.london.sh(&format!("ss -Htn state connected dport = {API_PORT}")).unwrap();
     let ports = sockets.lines().map(|line| line.split_whitespace().nth(3).unwrap().rsplit_once(':').unwrap().1);
@@ -49,8 +50,9 @@ fn silence_present_connections(sites: &TwoSites) {
     sites.tokyo.sh(&format!("nft -f - <<'END'\n{}END", rules.collect::<String>())).unwrap();
 }
 
-/// Breaks the path with a firewall rule and then by taking the link down. Each outage continues for `outage` after the
-/// source peer has noticed it.
+/// Checks that the source peer reports two outages of the path to its target peer, and the recovery from each. One
+/// outage is a firewall rule and the other a link that is down. Each continues for the duration `outage` after it is
+/// reported.
 fn assert_outages_are_reported(name: &str, outage: Duration) {
     let (sites, cluster) = with_one_service(name, Profile::CLEAN);
     wait("the path works", DEADLINE, || reports(&cluster.operator, true));

@@ -11,9 +11,10 @@ use std::{collections::BTreeSet, io::ErrorKind, time::Duration};
 const DEADLINE: Duration = Duration::from_secs(120);
 const LAN: &str = "ip link add lan0 type veth peer name lan1 && ip link set lan0 up && ip link set lan1 up
                    ip address add 192.0.2.1/24 dev lan0";
-/// A shell expression that expands to a name that is not valid UTF-8. `LATIN1_TEXT` is how the agent displays this
-/// name.
+/// A shell expression that expands to a name that is not valid UTF-8, for testing that the agent can read interfaces
+/// and rules with such names.
 const LATIN1: &str = r#""$(printf 'caf\351')""#;
+/// How the agent displays the non-UTF-8 name `LATIN1`: the invalid byte becomes the Unicode replacement character.
 const LATIN1_TEXT: &str = "caf\u{fffd}";
 
 fn open() -> LinuxKernel {

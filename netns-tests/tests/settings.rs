@@ -18,9 +18,10 @@ use netns_tests::world::{DEADLINE, wait};
 use serde_json::Value;
 
 const PRODUCT: [Feature; 5] = [Feature::Root, Feature::Veth, Feature::Tun, Feature::NftTproxy, Feature::NftSocket];
-/// The gateway host's public address, which is outside the private ranges but exists only in the network namespaces of
-/// a test. `PRIVATE` is the gateway's other address.
+/// The test gateway's address that the agent treats as public, because it is outside the private ranges. It exists only
+/// in the test's network namespaces.
 const PUBLIC: &str = "198.18.0.1";
+/// The test gateway's private address. By default, an agent accepts a bootstrap from clients in this private network.
 const PRIVATE: &str = "10.70.0.1";
 const INTERNAL: (&str, &str) = ("API_ACCESS", "internal");
 
@@ -61,15 +62,17 @@ impl Site {
         (agent, operator)
     }
 
-    /// Returns the real path of one of the gateway's files. The gateway's `/etc` is an overlay and its `/opt` is empty,
-    /// so the real system is not changed.
+    /// Returns the location in the test's scratch directory of the file that commands on the test gateway see as
+    /// `path`. Those commands run with scratch directories mounted over `/etc` and `/opt`, so they do not change the
+    /// real system.
     fn file(&self, path: &str) -> PathBuf {
         let file = self.lab.scratch().join(path.trim_start_matches('/'));
         fs::create_dir_all(file.parent().unwrap()).unwrap();
         file
     }
 
-    /// Builds a shell command for the gateway, in which `$0` is `arctic` and the files are those of [`Site::file`].
+    /// Builds a command that runs the shell line `line` on the test gateway, with scratch directories mounted over
+    /// `/etc` and `/opt` (see [`Site::file`]). In the line, `$0` is the path of the `arctic` binary.
     fn shell(&self, line: &str) -> Command {
         let work = tempfile::tempdir_in(self.lab.scratch()).unwrap().keep();
         for directory in ["/etc", "/opt"] {
@@ -102,8 +105,9 @@ impl Site {
         process
     }
 
-    /// Runs the maintainer scripts of a first installation of the .deb. Stand-ins for systemd's commands write their
-    /// arguments to `/opt/calls`; they report an active service, whose reload fails.
+    /// Runs the Debian package's `preinst` and `postinst` scripts as in a first installation, and returns whether they
+    /// succeeded and their output. Fake systemd commands log their arguments to `/opt/calls`, and succeed for
+    /// everything except `reload`.
     fn install_package(&self) -> (bool, String) {
         for name in ["systemctl", "deb-systemd-helper", "deb-systemd-invoke"] {
             self.local_program(name, "echo \"$@\" >>/opt/calls; [ $1 != reload ]");
@@ -118,7 +122,8 @@ impl Site {
         ))
     }
 
-    /// Creates a shell script that [`Site::install_package`] finds in `/usr/local/bin`.
+    /// Creates a fake program `name` from a shell script. The package scripts that [`Site::install_package`] runs see
+    /// it in `/usr/local/bin`, ahead of any real program of that name.
     fn local_program(&self, name: &str, script: &str) {
         let file = self.file(&format!("/local/{name}"));
         fs::write(&file, format!("#!/bin/sh\n{script}\n")).unwrap();

@@ -99,8 +99,8 @@ impl Lab {
         self.runtime.block_on(self.kernel.feed_liveness()).expect("the liveness set is refreshed");
     }
 
-    /// Returns the nftables set `liveness`, which keeps the capture rules active only while the agent runs, as `nft -j`
-    /// lists it.
+    /// Returns the JSON listing of the nftables set `liveness`. The capture rules apply only while this set has
+    /// elements, which expire unless the agent keeps refreshing them.
     fn liveness(&self) -> Value {
         let mut listed: Value = serde_json::from_str(&self.router.sh("nft -j list set inet arctic liveness")).unwrap();
         listed["nftables"][1]["set"].take()

@@ -17,8 +17,8 @@ use netns_tests::world::{DEADLINE, PRODUCT, World, eventually, metric};
 const PATH: Profile = Profile { name: "calls", rtt: Duration::from_millis(10), rate_mbps: Some(200), ..Profile::CLEAN };
 const PORT: u16 = 5004;
 const DATAGRAM_BYTES: usize = 160;
-/// The number of datagrams that the test sends at once. So few cannot overflow a socket buffer, however late the agents
-/// read them.
+/// The number of datagrams that the test sends in one burst. It is small enough that a burst cannot overflow a socket
+/// buffer, even if the agents are slow to read.
 const BATCH: usize = 32;
 
 #[test]

@@ -24,8 +24,9 @@ use tokio::sync::{oneshot, watch};
 
 const NEAR_WAN: &str = "10.71.0.1";
 const STOCK_WAN: &str = "10.71.0.2";
-/// The inner IP addresses at Arctic's end of the tunnel. `STOCK` has those at the end that runs `wireguard-go`.
+/// The IPv4 and IPv6 addresses inside the tunnel, at the end that runs Arctic's IP tunnel engine.
 const NEAR: [&str; 2] = ["10.87.0.1", "fd87::1"];
+/// The IPv4 and IPv6 addresses inside the tunnel, at the end that runs `wireguard-go`.
 const STOCK: [&str; 2] = ["10.88.0.2", "fd88::2"];
 const NEAR_NETS: [&str; 2] = ["10.87.0.0/24", "fd87::/64"];
 const STOCK_NETS: [&str; 2] = ["10.88.0.0/24", "fd88::/64"];
@@ -41,8 +42,8 @@ struct Stock {
 }
 
 impl Stock {
-    /// Starts `wireguard-go`. Its control socket is shared by all network namespaces, so the device name includes this
-    /// process's id.
+    /// Starts `wireguard-go` with Arctic's IP tunnel engine as its only peer. The device name includes this process's
+    /// id, because control sockets are named after the device and are visible in all network namespaces.
     fn start(host: &Host, lab: &Lab, number: u32, engine: X25519Public, endpoint: Option<&str>) -> Stock {
         let name = format!("wg{}-{number}", std::process::id());
         let private = lab.scratch().join(format!("{name}.key"));

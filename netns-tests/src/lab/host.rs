@@ -37,8 +37,8 @@ impl Host {
         &self.0.namespace
     }
 
-    /// Runs `work` on a new thread inside this host, waits for it, and propagates any panic. Sockets that `work` opens
-    /// stay in the host's namespace, even if another thread uses them later.
+    /// Runs `work` on a new thread in this test host's network namespace, waits for the result, and propagates any
+    /// panic. Sockets that `work` opens stay in that namespace, even if another thread uses them later.
     pub fn run<R: Send>(&self, work: impl FnOnce() -> R + Send) -> R {
         thread::scope(|scope| {
             let inside = scope.spawn(|| {
@@ -145,7 +145,8 @@ impl Host {
              ip -o link | sed 's/ state [^ ]*//'")
     }
 
-    /// Returns a shell command that enters this host from outside. It works only while the current process is running.
+    /// Returns an `nsenter` command with which a developer can open a shell in this test host's network namespace. The
+    /// command works only while the current process is running.
     pub fn enter_hint(&self) -> String {
         format!("nsenter --net={}", self.namespace().path().display())
     }

@@ -124,8 +124,8 @@ fn spawn_on_lasting_thread(command: Command) -> io::Result<Child> {
 pub fn processor_time(processes: &[u32]) -> Result<Duration> {
     /// The unit of CPU times in `/proc`, which is the same on every Linux system.
     const TICK: Duration = Duration::from_millis(10);
-    /// The positions of `utime` and `stime` in `/proc/<pid>/stat`. They count from the end of the process name, which
-    /// may contain any character.
+    /// The indexes of the CPU times `utime` and `stime` among the fields of `/proc/<pid>/stat` that follow the process
+    /// name. The name is skipped because it may contain spaces.
     const FIELDS: [usize; 2] = [11, 12];
     let mut spent = Duration::ZERO;
     for process in processes {

@@ -108,13 +108,14 @@ const NS_PER_S: u64 = 1_000_000_000;
 pub struct Path {
     conditions: Conditions,
     random: SplitMix,
-    /// A separate random generator for duplication, so that duplicates do not change the loss and jitter of other
-    /// packets.
+    /// The random number generator that decides which packets the emulated link duplicates. It is separate from
+    /// `random`, so that enabling duplication does not change the loss and jitter of other packets.
     copies: SplitMix,
     in_burst: bool,
-    /// The time when the bottleneck will have sent everything in its queue, in whole nanoseconds. `free_at_fraction`
-    /// holds the fraction of a nanosecond, in units of 1/rate ns.
+    /// The time when the emulated bottleneck will have sent everything in its queue, rounded down to whole nanoseconds.
     free_at_ns: u64,
+    /// The fraction of a nanosecond that was rounded off `free_at_ns`, in units of 1/`rate_bps` ns. It carries over to
+    /// the next packet, so that rounding does not change the emulated rate.
     free_at_fraction: u64,
     /// The departure time of each queued packet. It is tracked only if the queue has a limit in packets.
     leaving_ns: VecDeque<u64>,

@@ -14,8 +14,8 @@ use super::path::{Conditions, Counters, Path, Verdict};
 
 /// The most packets that the WAN emulator reads from or writes to a TUN device before it serves the other direction.
 const BATCH: usize = 64;
-/// The most packets that the WAN emulator holds in flight in one direction, which is 600 ms at 1.3 Gbit/s. Their
-/// buffers use physical memory only once they are needed.
+/// The most packets that the WAN emulator can delay at once in one direction. That is enough for a delay of 600 ms at
+/// 1.3 Gbit/s with full-size packets. A packet buffer takes physical memory only after its first use.
 const MAX_IN_FLIGHT: usize = 65_536;
 const SLOT_BYTES: usize = 1536;
 const NS_PER_S: u64 = 1_000_000_000;

@@ -61,9 +61,9 @@ pub fn run(link: &Link, plan: &Plan, verdicts: &mut Verdicts) {
     }
 }
 
-/// Runs two competing downloads over one link. The first uses the method (direct connection, Arctic transport or rival
-/// program) `earlier`, and the second uses the method that `laboratory` was built for. Returns the Mbit/s of the second
-/// download, then of the first.
+/// Runs two downloads that compete for one link, and returns the Mbit/s of the later download and then of the earlier
+/// one. `earlier` says how the earlier download is carried: directly, by Arctic or by a rival program. The later
+/// download is carried as `laboratory.method` says.
 fn compete(laboratory: &Laboratory, earlier: Method) -> Result<(f64, f64)> {
     laboratory.wait_for_quiet()?;
     let (client, from) = (laboratory.client(), Instant::now() + 2 * SETTLED);

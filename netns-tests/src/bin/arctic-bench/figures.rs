@@ -10,7 +10,8 @@ pub enum Figure {
     OneSecondHalf,
     Four,
     FourSecondHalf,
-    /// The throughput in the second after the first byte, for a flow that follows an earlier flow.
+    /// A download's throughput during the second after its first byte arrives. An earlier download has already used the
+    /// same path.
     FirstSecond,
     AfterRestart,
     AfterPause,

@@ -1,4 +1,5 @@
-//! The performance goals for flows over one link. They are mostly ratios between results of the same run.
+//! Checks the benchmark's throughput, latency and CPU results for one WAN profile against Arctic's performance goals.
+//! Most goals are ratios between two results of the same benchmark run.
 
 use crate::figures::{Figure, Figures, Load};
 use crate::links::Link;

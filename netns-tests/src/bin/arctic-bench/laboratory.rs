@@ -1,5 +1,6 @@
-//! The hosts and programs that benchmark one method (a direct connection, an Arctic transport or a rival) on one link.
-//! Every method gets its own, so that it inherits no path estimates, queued packets or memory use from another method.
+//! The test hosts and programs with which the benchmark measures one method (a direct connection, an Arctic transport
+//! or a rival program) on one link. Each method gets new hosts and programs, so that it inherits no path estimates,
+//! queued packets or memory use from another method.
 
 use std::fs;
 use std::net::{Ipv6Addr, SocketAddr};
@@ -23,8 +24,8 @@ use crate::methods::Method;
 
 const READY_WITHIN: Duration = Duration::from_secs(20);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// The length of the interval in which the WAN must carry less than `QUIET_BYTES`, and less than a tenth of its
-/// capacity, to count as idle.
+/// The interval over which the benchmark checks that the WAN is idle before a measurement. The WAN is idle if it
+/// carries less than `QUIET_BYTES`, and less than a tenth of its capacity, in this interval.
 const QUIET_FOR: Duration = Duration::from_millis(700);
 const QUIET_BYTES: u64 = 100_000;
 const QUIET_WITHIN: Duration = Duration::from_secs(60);

@@ -63,8 +63,8 @@ pub fn new_connections(client: &Host, echo: SocketAddr, window: Duration, each: 
     Latency::of(times.into_inner().expect("the mutex is not poisoned"))
 }
 
-/// Measures the latency of requests on `count` connections that stay open. The measurement starts after the delay
-/// `ahead`.
+/// Opens `count` connections to an echo server, and measures the latency of repeated small requests on them for the
+/// duration `window`. The measurement starts after the delay `ahead`.
 pub fn kept_open(client: &Host, echo: SocketAddr, count: u32, window: Duration, ahead: Duration) -> Latency {
     let (times, start) = (Mutex::new(vec![]), Instant::now());
     client.run(|| {

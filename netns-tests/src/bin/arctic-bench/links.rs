@@ -18,10 +18,12 @@ const PANTHEON: [(&str, u64, u64, f64, usize); 6] = [
     ("korea-china", 77_720, 51, 0.0006, 94),
     ("california-mexico", 114_680, 45, 0.0, 450),
 ];
-/// The traffic of one new connection in Mbit, including the TLS handshake that some of the compared programs need per
-/// connection.
+/// An estimate of the data that one new connection sends in the latency measurement, in Mbit. It includes the TLS
+/// handshake that some rival programs need per connection. The benchmark uses it to limit the connection rate on slow
+/// links.
 const NEW_CONNECTION_MBIT: f64 = 0.016;
-/// The traffic of one open connection in Mbit/s: ten small requests per second, with their headers.
+/// An estimate of the bandwidth that one open connection uses in the latency measurement, in Mbit/s: ten small requests
+/// per second, with their headers. The benchmark uses it to limit the number of connections on slow links.
 const KEPT_CONNECTION_MBPS: f64 = 0.016;
 
 #[derive(Clone)]
@@ -105,9 +107,9 @@ impl Link {
         Some((self.down.rate_bps? as f64 / 8.0 * time.as_secs_f64()) as u64)
     }
 
-    /// Returns the rates of new connections per second at which to measure latency: 40 and 200, if each needs at most a
-    /// quarter of the link's capacity. Otherwise it returns a single rate that stays within that quarter and is at most
-    /// 40.
+    /// Returns the rates, in new connections per second, at which the benchmark measures latency on this link. The
+    /// connections may use at most a quarter of the link's capacity. The rates are 40 and 200 if both fit; otherwise
+    /// there is one rate, the highest that fits, up to 40.
     pub fn arrivals(&self) -> Vec<u32> {
         let fit = self.rate_mbps().map_or(u32::MAX, |rate| (rate / 4.0 / NEW_CONNECTION_MBIT) as u32);
         if fit >= 200 { vec![40, 200] } else { vec![fit.min(40)] }

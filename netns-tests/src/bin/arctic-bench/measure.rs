@@ -42,11 +42,12 @@ const STEPS: [(Measure, Step); 10] = [
     (Measure::Blocked, without_udp),
 ];
 
-/// Measures every method (direct connection, Arctic transport or rival program) on a link.
+/// Runs the throughput and latency measurements on one link for direct connections, Arctic's transports and the rival
+/// programs.
 ///
-/// On a clean link the result depends on the machine's speed, which varies from minute to minute, so the methods' runs
-/// are interleaved. On other links each method does all its runs in a row, so that its path estimates do not go stale
-/// between them.
+/// On a plain veth pair, the results depend on the machine's speed, which varies from minute to minute, so the compared
+/// programs take turns. On an emulated WAN, each program repeats a measurement without a break, so that its estimates
+/// of the path do not go stale.
 pub fn all(link: &Link, plan: &Plan, verdicts: &mut Verdicts) -> Vec<(Method, Figures)> {
     let methods = plan.methods(link);
     if link.is_clean() {

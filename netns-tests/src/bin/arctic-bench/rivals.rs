@@ -1,5 +1,6 @@
-//! Other software that carries TCP between two sites. Each rival is a pair of programs, and the client-side gateway has
-//! one listening port for each port of the server.
+//! The rivals with which the benchmark compares Arctic: other software that carries TCP between two sites. A rival runs
+//! as a proxy on each gateway. The client connects to the nearer proxy, which has one listening port for each port of
+//! the server.
 
 use std::fs;
 use std::net::SocketAddr;
@@ -23,14 +24,16 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 pub enum Rival {
     /// A rival of Arctic in the benchmark: two TCP proxies that use TLS and BBR between them.
     Haproxy,
-    /// kcptun, tuned by hand for the path as its guides recommend.
+    /// The kcptun proxy as a rival in the benchmark. Its window and buffers are set for the emulated path, as kcptun's
+    /// guides recommend.
     Kcptun,
     /// The `tokio_kcp` library in its fastest mode, with a window that is tuned by hand for the path.
     TokioKcp,
     Hysteria,
     /// Hysteria 2 configured with the link's rate. It sends at that rate regardless of loss.
     HysteriaBrutal,
-    /// Two TCP proxies without TLS. They show the minimum latency that a pair of proxies adds.
+    /// Two HAProxy TCP proxies without TLS. The benchmark uses them as a baseline for the lowest latency that a pair of
+    /// proxies can add.
     PlainHaproxy,
 }
 

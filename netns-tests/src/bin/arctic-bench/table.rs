@@ -14,8 +14,8 @@ pub struct Row<'a> {
 pub enum Side {
     Arctic,
     Rival,
-    /// A row of the results table that shows the best that the machine can do. Arctic's ratio to the best rival ignores
-    /// this row.
+    /// Marks a row of the benchmark's results as a direct connection over a plain veth pair, which shows the most that
+    /// the machine can do. Such a row does not count as a rival of Arctic.
     Ceiling,
 }
 

@@ -16,7 +16,7 @@ pub struct Verdicts {
 
 impl Verdicts {
     /// Records a performance goal as met if the measured value `found` is at least `bound`, and as missed otherwise.
-    /// Like `at_most` and `none`, it records nothing if the value was not measured.
+    /// Records nothing if `found` is `None`, which means that the value was not measured.
     pub fn at_least(&mut self, goal: impl Display, found: Option<f64>, bound: f64) {
         self.lines.extend(found.map(|found| compared(found >= bound, goal, found, ">=", bound)));
     }

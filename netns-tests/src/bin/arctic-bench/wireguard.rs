@@ -18,8 +18,8 @@ const MTU_BYTES: u16 = 1420;
 /// The transmit queue length of a WireGuard device. It exceeds the number of packets that a sender has in flight; the
 /// default of 500 would drop some.
 const QUEUE_PACKETS: u16 = 1000;
-/// The addresses of the two WireGuard devices. Their subnet covers both sites, because sing-box passes only packets for
-/// that subnet to its device and proxies the rest.
+/// The IP addresses of the WireGuard devices on the two gateways. The /8 prefix covers the networks of both sites,
+/// because sing-box writes only packets for its device's subnet to that device, and proxies all others.
 const ADDRESSES: [&str; 2] = ["10.90.0.1/8", "10.90.0.2/8"];
 const NETWORK: &str = "10.0.0.0/8";
 
@@ -58,8 +58,8 @@ struct End {
     host: Host,
     wan: IpAddr,
     address: &'static str,
-    /// The name of the WireGuard device. It must be unique on the machine, because all network namespaces share the
-    /// device's control socket.
+    /// The name of the WireGuard device. It must be unique across all network namespaces, because `wireguard-go` names
+    /// its control socket after the device and creates it in a shared directory.
     device: String,
     key_file: PathBuf,
     public_key: String,

@@ -67,8 +67,9 @@ enum Call {
     Stay,
 }
 
-/// Builds the demo and prints its description on stdout. Keeps the demo running until stdin closes without a `stay`
-/// line, or another command sends `down`.
+/// Runs the demo's background process: builds the hosts, the WAN and the agents, and prints their description on
+/// stdout. It stops the demo when another command sends `down`, or when the parent command exits without having sent
+/// `stay` on stdin.
 pub fn run(profile: Profile, seed: u64) -> Result<()> {
     rustix::process::setsid().context("detaching from the terminal's session")?;
     let Ok(listener) = UnixListener::bind_addr(&address()?) else {

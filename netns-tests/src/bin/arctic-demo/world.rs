@@ -22,7 +22,8 @@ use rustix::thread::{LinkNameSpaceType, UnshareFlags, move_into_link_name_space,
 use crate::holder::{self, Description};
 use crate::print_step;
 
-/// The timeout for stopping the demo. The two agents get 20 s each, one after the other, and the rest is quick.
+/// How long `scripts/demo down` waits for the demo to stop. It allows 20 s for each of the two agents, which stop one
+/// after the other, and 10 s for the remaining cleanup.
 const DOWN_WITHIN: Duration = Duration::from_secs(50);
 const LOG_TAIL_LINES: usize = 15;
 

@@ -154,8 +154,9 @@ fn streams_and_datagrams(world: &World, transport: &str, verdicts: &mut Verdicts
     Ok(())
 }
 
-/// Sends datagrams at 40 Mbit/s to an echo server until `stop` is set. Returns the Mbit/s of IP packets that reached
-/// the server, and of those that were echoed back, during the second half of [`WINDOW`].
+/// Sends datagrams at 40 Mbit/s to an echo server until `stop` is set. Returns two rates in Mbit/s of IP packets, both
+/// measured during the second half of [`WINDOW`]: the rate that reached the server, and the rate that returned to the
+/// client.
 fn flood(world: &World, stop: &AtomicBool) -> Result<[f64; 2]> {
     const PACKET_BYTES: usize = 1200;
     const PAYLOAD_BYTES: usize = PACKET_BYTES - 28;

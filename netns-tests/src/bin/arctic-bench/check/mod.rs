@@ -105,8 +105,8 @@ pub fn run(chosen: &[Check]) -> Result<()> {
     Ok(())
 }
 
-/// Builds two sites with one service, `World::tcp`, and applies `flags` to it with `services update`. `SERVER_DIRECT`
-/// is outside the service's routes.
+/// Builds the standard two-site test cluster, deletes its `kcp` service, and runs `services update` with `flags` on the
+/// remaining service, `World::tcp`. Traffic to the address `SERVER_DIRECT` then bypasses Arctic.
 fn one_service(profile: Profile, flags: &[&str]) -> Result<World> {
     let world = World::new("check", profile);
     world.cluster.operator.ok(&["services", "delete", &world.kcp, "--yes"])?;

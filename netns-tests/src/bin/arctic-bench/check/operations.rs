@@ -24,7 +24,7 @@ use serde_json::Value;
 use super::reactions::seconds_until;
 use crate::verdicts::Verdicts;
 
-/// Runs `action`, and records whether it finished within `seconds`.
+/// Runs `action`, and records a performance goal that is met if the action finished within `seconds`.
 fn within<T>(verdicts: &mut Verdicts, seconds: f64, what: &str, action: impl FnOnce() -> Result<T>) -> Result<T> {
     let started = Instant::now();
     let outcome = action().with_context(|| what.to_owned())?;
@@ -32,7 +32,8 @@ fn within<T>(verdicts: &mut Verdicts, seconds: f64, what: &str, action: impl FnO
     Ok(outcome)
 }
 
-/// Repeats `attempt` until it succeeds, and records whether that happened within `seconds`.
+/// Repeats `attempt` until it succeeds, and records a performance goal that is met if the success came within
+/// `seconds`.
 fn until(verdicts: &mut Verdicts, seconds: f64, what: &str, attempt: impl FnMut() -> Result<()>) -> Result<()> {
     verdicts.at_most(format!("until {what}, s"), Some(seconds_until(what, attempt)?), seconds);
     Ok(())

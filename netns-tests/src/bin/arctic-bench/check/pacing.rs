@@ -18,7 +18,8 @@ use crate::verdicts::Verdicts;
 const LINK_MBPS: u64 = 100;
 const LONG: Profile =
     Profile { name: "long", rtt: Duration::from_millis(100), rate_mbps: Some(LINK_MBPS), ..Profile::CLEAN };
-/// The time that bulk flows are given to reach the link's rate. The measurement that follows lasts equally long.
+/// How long the pacing check lets bulk downloads speed up to the link's rate. It then measures their throughput and the
+/// RTT for the same length of time.
 const WINDOW: Duration = Duration::from_secs(4);
 
 pub fn run(verdicts: &mut Verdicts) -> Result<()> {

@@ -31,8 +31,9 @@ fn compare(world: &World, flags: &[&str]) -> Result<Value> {
     world.cluster.operator.json(&[&["perf", "tokyo", "--compare"], flags].concat())
 }
 
-/// Returns the field `name` of the first result in `arctic perf`'s output that was measured with `method`. The first
-/// `direct` result uses the host's own congestion control.
+/// Returns the number in the field `name` of the first result for `method` (`direct`, `tcp` or `kcp`) in the JSON
+/// output of `arctic perf`. For `direct`, the first result is the one measured with the host's default congestion
+/// control.
 fn figure(path: &Value, method: &str, name: &str) -> Result<f64> {
     let found = path["ways"].as_array().into_iter().flatten().find(|found| found["way"] == method);
     found

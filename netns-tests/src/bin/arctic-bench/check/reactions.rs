@@ -22,8 +22,8 @@ use serde_json::Value;
 use super::one_service;
 use crate::verdicts::Verdicts;
 
-/// Returns the seconds until `attempt` succeeds. It polls at a fixed interval, whereas the tests' wait functions back
-/// off.
+/// Repeats `attempt` every 20 ms until it succeeds, and returns the elapsed seconds. The tests' wait functions poll
+/// less and less often, so they would overstate the time.
 pub fn seconds_until(what: &str, mut attempt: impl FnMut() -> Result<()>) -> Result<f64> {
     let started = Instant::now();
     while let Err(error) = attempt() {
