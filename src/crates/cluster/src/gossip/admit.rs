@@ -28,10 +28,11 @@ const PER_REMOVED_OWNER_MAX: Load = Load { records: 8192, ..PER_OWNER_MAX };
 /// The limit on the records and bytes stored for all untrusted owners together. These records are revocations whose
 /// issuer is gone, and the services of peers that left.
 const UNTRUSTED_LOAD_MAX: Load = Load { records: 131_072, bytes: 128 * 1024 * 1024 };
-/// The limit on the number of record owners in the gossip index. Beyond it, only trusted peers can become new owners.
+/// The limit on the number of distinct peers whose records gossip stores. Once it is reached, records of a further peer
+/// are accepted only if that peer is trusted.
 const OWNERS_MAX: usize = 16_384;
-/// The limit on untrusted peers that gossip remembers having reported as discovered. Beyond it, a peer is reported
-/// again each time its `peer` record arrives.
+/// The limit on untrusted peers whose announced endpoints gossip remembers having reported, so as not to report them
+/// twice. The endpoints of further peers are reported each time their `peer` record arrives.
 const DISCOVERED_MAX_PEERS: usize = 1024;
 
 /// The reason why a received record was rejected.
@@ -45,7 +46,7 @@ pub enum Refusal {
     UntrustedOwner,
     RevokedOwner,
     OverOwnerLimit,
-    /// The record is a tombstone that its owner has already garbage-collected.
+    /// The record was rejected because it is an old tombstone that its owner has already garbage-collected.
     Stale,
     /// The record's owner or sender has exceeded its rate limit.
     OverQuota,
@@ -77,8 +78,8 @@ impl Drops {
 /// The keys that may sign a given record.
 enum Authority {
     Key(PublicKey),
-    /// The record may be signed by any of these keys. This applies if its owner was removed from the cluster, so that
-    /// only its revocations and its still-listed services are stored.
+    /// The record is valid if any one of these keys signed it. This applies to the remaining records of a removed or
+    /// departed peer, and to the tombstones that other peers sign for a departed peer's services.
     AnyOf(Vec<PublicKey>),
     /// The record's owner is not trusted, so only its `peer` record is used, to discover the owner's endpoints.
     Untrusted,
@@ -195,10 +196,12 @@ impl Gossip {
         Ok(is_taken)
     }
 
-    /// Returns whether this agent must rewrite one of its records to supersede `back`, an old copy that a peer has
-    /// returned. The copy dates from before this agent lost its database, and must be superseded if this process has
-    /// since written different content. The result is true only once per record, because two agents with one identity
-    /// would otherwise overwrite each other forever.
+    /// Returns whether this agent must write one of its records again with a higher version, to supersede `back`.
+    /// `back` is a copy from before this agent lost its database, which a peer has sent back. A rewrite is needed if
+    /// this process has since written different content.
+    ///
+    /// The result is true only once per record, because two agents with one identity would otherwise overwrite each
+    /// other forever.
     fn should_rewrite(&mut self, back: &Record) -> bool {
         let is_other = self.record(&back.key).is_some_and(|held| !held.deleted && held.body != back.body);
         let was_rewritten = self.written.get_mut(&back.key).filter(|_| is_other);
@@ -255,8 +258,8 @@ impl Gossip {
         }
     }
 
-    /// Returns the keys of peer `by`, which signed a tombstone for a service of a departed peer (cluster.md §5). The
-    /// list is empty if `by` may not delete this record.
+    /// Returns the public keys with which to verify a tombstone that peer `by` signed for a service of a departed peer
+    /// (cluster.md §5). The list is empty if `by` is unknown or may not delete this record.
     fn keys_for_tombstone(&self, record: &Record, by: PeerId) -> Vec<PublicKey> {
         let left = self.revocations.left_at(record.key.owner).is_some_and(|version| record.version <= version);
         if !left || record.key.kind != kind::SERVICE {
@@ -308,8 +311,8 @@ impl Gossip {
         (is_unknown && is_clear && is_genuine).then(|| Event::Vouched(Box::new(voucher)))
     }
 
-    /// Rechecks the stored vouchers for the peers that these readmissions restore. A voucher that arrived before the
-    /// readmission was ignored at the time.
+    /// Rechecks the stored vouchers for each removed peer that a readmission record among `keys` lets back into the
+    /// cluster. Those vouchers were ignored while the peer was revoked.
     fn recheck_readmitted_vouchers(&mut self, keys: &[RecordKey]) {
         let readmitted: BTreeSet<&str> =
             keys.iter().filter(|key| key.kind == kind::READMISSION).map(|key| key.id.as_str()).collect();
@@ -377,8 +380,9 @@ impl Gossip {
         self.revocations.standing(peer, self.links.get(&peer).map(|link| &link.key))
     }
 
-    /// Drops the records of a peer that this agent no longer trusts but that was not removed, because no other peer
-    /// would accept them from this agent. Revocations are kept, and so are the records of a peer that left voluntarily.
+    /// Drops the records of `owner`, a peer that this agent has stopped trusting, because no other peer would accept
+    /// them from this agent. Revocations and readmissions are kept. Nothing is dropped if `owner` left or was removed,
+    /// or if this agent was removed, because the rules for removals apply instead.
     pub(super) fn forget_untrusted(&mut self, owner: PeerId) {
         let is_removed = self.locally_revoked || self.revocations.standing(owner, None) != RevocationStatus::Clear;
         if is_removed || self.revocations.left_at(owner).is_some() {
@@ -412,8 +416,8 @@ impl Gossip {
     }
 }
 
-/// Rejects malformed records. A live record must have a body, or it could not be told apart from a tombstone. A
-/// revocation must not be a tombstone.
+/// Rejects a malformed record. A live record must have a body, or it could not be told apart from a tombstone. A
+/// revocation, readmission or `floor` record must have a valid body that matches the record's id.
 fn check_form(entry: &Entry) -> Result<(), Refusal> {
     let record = &entry.record;
     let is_sound = record.deleted == record.body.is_null() || record.deleted_by().is_some();

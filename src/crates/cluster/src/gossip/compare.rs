@@ -1,9 +1,9 @@
 //! Gossip comparisons, in which two peers find and exchange the records that differ by comparing the digests of ranges
-//! of records (cluster.md §6).
+//! of records (cluster.md §6). A range is a subtree of a registry's Merkle trie.
 //!
-//! The initiator keeps a list of the key ranges that differ. Each request carries the digests or record heads of some
-//! ranges, and the response goes one digit deeper, so each round trip descends two levels of the trie. The responder
-//! keeps no state for the comparison.
+//! The initiator keeps a list of the ranges that differ. Each request describes some ranges, by the digests of their
+//! subranges or by the versions and hashes of their records. The response describes the subranges that differ, so each
+//! round trip descends two levels of the trie. The responder keeps no state for the comparison.
 
 use super::{Gossip, Reject, Transmit, index::Entry, link::PendingCall};
 use arctic_core::{
@@ -35,8 +35,9 @@ const REFUSED_STEP_COST: u32 = 16;
 /// The limit on record ranges (subtrees of a registry's Merkle trie) that are queued in one gossip comparison. Further
 /// ranges are left to the next comparison.
 const TODO_MAX_RANGES: usize = 65_536;
-/// A gossip comparison that makes no progress for this long no longer blocks comparisons with other peers. Normally
-/// only one runs at a time, so that a peer that joins a large cluster does not download every record from every peer.
+/// How long a gossip comparison of records may wait for a response before this agent starts a comparison with another
+/// peer. Normally only one runs at a time, so that a peer that joins a large cluster does not download every record
+/// from every peer.
 const STALLED_AFTER: Duration = Duration::from_secs(2);
 /// The limit on peers that are queued for a gossip comparison. A peer that does not fit is considered again at its next
 /// heartbeat.
@@ -44,8 +45,8 @@ const WAITING_MAX_PEERS: usize = 64;
 /// The maximum backoff, counted in heartbeats, before the next gossip comparison with a peer whose recent comparisons
 /// transferred no records.
 const SKIP_MAX_HEARTBEATS: u32 = 3;
-/// The limit on records that are remembered as rejected because of their owner, so that gossip comparisons do not fetch
-/// them again.
+/// The limit on rejected records that gossip remembers in order not to fetch them again, such as records whose owner is
+/// untrusted, revoked or over its storage limit.
 const DECLINED_MAX_RECORDS: usize = 16_384;
 
 /// The progress of one gossip comparison, which this agent started to find the records that differ between itself and a
@@ -112,10 +113,11 @@ pub(super) struct Comparisons {
     /// The gossip comparisons that this agent started, each with the time of its last progress.
     running: BTreeMap<PeerId, Mono>,
     waiting: VecDeque<PeerId>,
-    /// The gossip comparisons that peers started, each with the time of its last request.
+    /// The peers that are comparing their records with this agent's, each with the time of its last request. This agent
+    /// starts no comparison of its own with such a peer in the meantime.
     served: BTreeMap<PeerId, Mono>,
-    /// The versions and content hashes of records that were rejected because of their owner. They are remembered so
-    /// that gossip comparisons do not fetch them again.
+    /// The versions and content hashes of rejected records, such as those whose owner is untrusted, revoked or over its
+    /// storage limit. They are remembered so that gossip comparisons do not fetch them again.
     declined: BTreeMap<(Registry, TriePath), RecordHead>,
     /// Whether a gossip comparison of records with any peer has completed, or found no difference, since this process
     /// started.
@@ -139,8 +141,8 @@ impl Comparisons {
         }
     }
 
-    /// Forgets which records were rejected because of their owner, so that gossip fetches them again. Their owners may
-    /// be trusted now.
+    /// Clears the list of rejected records, so that gossip fetches them again. Call it when trust or revocations
+    /// change, because the records may be acceptable now.
     pub fn reconsider(&mut self) {
         self.declined.clear();
     }
@@ -176,7 +178,8 @@ impl RecordBatch {
 }
 
 impl Gossip {
-    /// Returns whether this agent has received all records of at least one peer at some time since it started.
+    /// Returns whether this agent has caught up with the cluster state since it started: it has completed a gossip
+    /// comparison of records with some peer, or a peer has reported the same digests as its own.
     pub fn has_caught_up(&self) -> bool {
         let ours = self.index.shared_digests();
         self.comparisons.has_completed || self.links.values().any(|link| link.digests() == Some(&ours))

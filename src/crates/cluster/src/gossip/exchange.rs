@@ -88,8 +88,9 @@ impl Gossip {
         self.touch(peer);
     }
 
-    /// Returns the peers to push a changed record to, and the number of hops for which they forward it. A small cluster
-    /// pushes to every peer. A large cluster pushes to a few random peers, and each forwards the change if it was new.
+    /// Returns the peers to push a changed record to, and how many more times the record may be forwarded. In a cluster
+    /// of up to 16 peers, the record goes to every peer and is not forwarded. In a larger cluster it goes to a few
+    /// random peers, and each forwards the record if it did not have it yet.
     pub(super) fn push_targets(&mut self, except: Option<PeerId>) -> (Vec<PeerId>, u8) {
         if self.links.len() < PUSH_ALL_PEERS {
             return (self.links.keys().filter(|peer| Some(*peer) != except).collect(), 0);

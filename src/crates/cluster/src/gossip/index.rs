@@ -161,8 +161,8 @@ impl Index {
         self.records().map(|record| &record.key).filter(|key| owners.contains(&key.owner)).cloned().collect()
     }
 
-    /// Recomputes and caches the registry digests that changed records have invalidated. Call it after each change, or
-    /// every use will recompute them.
+    /// Recomputes and caches the registry digests that changed records have invalidated. Call it after changing
+    /// records, or every read of the digests will compute them again.
     pub fn refresh_digests(&mut self) {
         if self.digests.is_none() {
             for trie in &mut self.tries {

@@ -11,8 +11,9 @@ use arctic_core::{
 };
 use std::{collections::BTreeMap, time::Duration};
 
-/// How long a peer's accepted process must be silent before another process with the same identity replaces it, if the
-/// newcomer's start counter is not higher. Such a newcomer runs on an older copy of the database.
+/// How long the known agent process of a peer must be silent before this agent accepts another process with the same
+/// identity whose count of starts is not higher. Such a count means that the new process runs on a copy of the
+/// database, such as a backup.
 const OLDER_COPY_AFTER: Duration = Duration::from_secs(300);
 /// How long a second agent with a peer's identity must be silent before the conflict is no longer reported.
 const RIVAL_FORGOTTEN_AFTER: Duration = Duration::from_secs(60);
@@ -20,8 +21,9 @@ const RIVAL_FORGOTTEN_AFTER: Duration = Duration::from_secs(60);
 /// restart can cause rejections for a shorter time.
 const REFUSAL_PERSISTENT_AFTER: Duration = Duration::from_secs(5);
 
-/// The state for detecting two running agents that use one identity. The agent that is accepted for each identity is
-/// stored separately, in the field `heard` of that peer's gossip state.
+/// The state for detecting two running agents that use one peer identity: the rival processes that have contacted this
+/// agent, and the peers that reject this agent as a duplicate. The process that is accepted for each peer is stored in
+/// [`Link::heard`](super::link::Link::heard) instead.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Copies {
     rivals: BTreeMap<PeerId, Rival>,
@@ -64,8 +66,9 @@ impl Copies {
 }
 
 impl Gossip {
-    /// Rejects a request unless it comes from the agent process that is accepted for the peer's identity. A request
-    /// from an unknown process triggers a heartbeat to the peer's endpoint, to find out which process runs there.
+    /// Rejects a gossip request that comes from another agent process than the one known for the sending peer, unless
+    /// the known process has stopped or gone silent and the new one replaces it. A rejection triggers a heartbeat to
+    /// the peer's endpoint, to find out which process runs there.
     pub(super) fn check_instance(&mut self, from: PeerId, request: &Request, now: Mono) -> Result<(), Reject> {
         let Some(instance) = request.instance() else { return Ok(()) };
         let starts = if let Request::Heartbeat(heartbeat) = request { Some(heartbeat.facts.starts) } else { None };
@@ -103,8 +106,8 @@ impl Gossip {
         }
     }
 
-    /// Records that the accepted agent process of `peer` is still running. Any other process that used the same
-    /// identity before now is therefore a duplicate, not a restart.
+    /// Records that the known agent process of `peer` is still running. If another process has used the same identity
+    /// in the meantime, that process is reported as a duplicate, because it cannot be a restart.
     fn accepted_is_alive(&mut self, peer: PeerId) {
         if let Some(rival) = self.copies.rivals.get_mut(&peer).filter(|rival| !rival.is_second) {
             rival.is_second = true;
@@ -112,8 +115,9 @@ impl Gossip {
         }
     }
 
-    /// Accepts an agent process as the holder of a peer's identity, because it responded at the peer's endpoint to the
-    /// heartbeat that was sent at `sent_at`.
+    /// Uses a peer's heartbeat response to settle which of two agent processes holds the peer's identity: the one that
+    /// responded at the peer's endpoint. `sent_at` is when the heartbeat was sent. If that was before the second
+    /// process appeared, a response from the known process proves nothing, so another heartbeat is sent.
     pub(super) fn confirm_instance(&mut self, from: PeerId, heartbeat: &Heartbeat, sent_at: Option<Mono>, now: Mono) {
         let accepted = self.links.get(&from).and_then(|link| link.heard());
         let is_accepted = accepted.is_none_or(|heard| heard.facts.instance == heartbeat.facts.instance);
@@ -152,8 +156,9 @@ impl Gossip {
         }
     }
 
-    /// Decides whether this agent counts as a duplicate of another running agent with the same identity. It does only
-    /// while more peers reject it than accept it, so that no single peer can disable it.
+    /// Decides whether this agent counts as a duplicate of another running agent with the same identity, and emits an
+    /// event if that has changed. This agent is a duplicate only while the peers that reject it outnumber the healthy
+    /// peers that accept it, so that one peer cannot overrule the others.
     pub(super) fn update_contested(&mut self) {
         if self.copies.refusals.is_empty() && !self.copies.contested {
             return;

@@ -14,15 +14,15 @@ use std::{collections::VecDeque, time::Duration};
 /// A forwarded report that a peer is alive is used only if it is at least this much newer than the peer's known
 /// last-seen time. Smaller improvements would only add noise.
 const UPDATE_GAIN_MIN: Duration = Duration::from_secs(2);
-/// The delay that each forwarding hop adds to the age of a liveness update, so that network latency does not make the
-/// update look newer than it is.
+/// The time that the receiver of a forwarded report that a peer is alive adds to the report's age, so that network
+/// latency does not make the report look newer than it is.
 const RELAY_DELAY: Duration = Duration::from_millis(300);
 /// The number of gossip messages in which this agent forwards one report that a peer is alive.
 const SENDS_PER_UPDATE: u8 = 6;
 /// The limit on peers whose liveness updates wait to be forwarded. Beyond it, the oldest update is dropped.
 const LIVENESS_QUEUE_MAX_PEERS: usize = 1024;
-/// The assumed redundancy of liveness updates in a large cluster: only one in this many received updates tells the
-/// receiver something new.
+/// The estimate that only one in this many forwarded reports that a peer is alive is new to its receiver. It is used to
+/// calculate how long such reports take to spread through a large cluster.
 const REDUNDANCY: u32 = 4;
 
 /// The queue of peers whose liveness updates wait to be forwarded, each with the number of times it has been sent.
@@ -145,8 +145,8 @@ impl Gossip {
         Lives(lives)
     }
 
-    /// Marks peers that have been silent for too long as unhealthy. Last-seen times only advance, so no peer can time
-    /// out before the deadline that the previous scan found. One timer therefore serves all peers.
+    /// Marks peers that have been silent for too long as unhealthy. One timer serves all peers: each scan finds the
+    /// earliest time at which any peer can time out, and later messages can only postpone that time.
     pub(super) fn notice_silence(&mut self, now: Mono) {
         if self.silence_at.is_none_or(|at| now < at) {
             return;

@@ -1,5 +1,5 @@
-//! The gossip state for each trusted peer: what is known about the peer, and the pending work for it. An idle link must
-//! be small, because a simulation holds a hundred million links.
+//! The gossip state for each trusted peer: what is known about the peer, and the pending work for it. The state for an
+//! idle peer must be small, because a simulation of 10,000 agents holds a hundred million of them in memory.
 
 use super::compare::{Comparison, Step};
 use arctic_core::{
@@ -85,18 +85,21 @@ pub(super) struct Work {
     pub heartbeat: Option<PendingCall<()>>,
     pub comparison: Option<Box<Comparison>>,
     pub step: Option<PendingCall<Box<Step>>>,
-    /// The records that gossip has yet to push to this peer, each with the number of hops for which receivers forward
-    /// it.
+    /// The records that gossip has yet to push to this peer, each with the number of times that it may still be
+    /// forwarded to further peers.
     pub pending: BTreeMap<RecordKey, u8>,
     pub push_at: Mono,
     pub pending_since: Mono,
     pub push: Option<PendingCall<Vec<(RecordKey, u8)>>>,
     pub push_failures: u32,
-    /// The number of consecutive gossip comparisons with this peer that transferred no record. `skip` is the number of
-    /// heartbeats to wait before the next comparison.
+    /// The number of consecutive gossip comparisons with this peer that transferred no record. It determines the
+    /// backoff before the next comparison.
     pub empty_comparisons: u32,
+    /// The remaining backoff before the next gossip comparison with this peer: the number of its heartbeat responses
+    /// whose differing digests are still to be ignored.
     pub skip: u32,
-    /// The deadline under which this peer is currently listed in the gossip timer queue.
+    /// The deadline under which this peer is currently listed in the gossip timer queue. It is needed to remove that
+    /// entry when the deadline changes.
     pub queued: Option<Mono>,
 }
 
@@ -357,8 +360,9 @@ impl Links {
         self.get(peer).is_some()
     }
 
-    /// Returns the gossip state of the first peer whose id ends in `tail`. Two ids rarely share a tail, and if they do,
-    /// the second peer's own heartbeats still show that it is alive.
+    /// Returns the gossip state of the first peer whose id ends in `tail`, the 48 bits by which forwarded liveness
+    /// reports name a peer. If two ids end in the same bits, which is rare, only the second peer's own heartbeats show
+    /// that it is alive.
     pub fn of_tail(&mut self, tail: Tail) -> Option<&mut Link> {
         let (Ok(at) | Err(at)) = self.position(&(tail, PeerId::from_bytes([0; 16])));
         self.list.get_mut(at).filter(|link| Tail::of(link.peer) == tail)

@@ -72,14 +72,15 @@ pub const PUSH_QUIET: Duration = Duration::from_millis(100);
 const PUSH_DELAY_MAX: Duration = Duration::from_secs(1);
 /// The largest cluster size, in peers, for which gossip pushes each changed record directly to every peer.
 pub const PUSH_ALL_PEERS: usize = 16;
-/// The fanout in a large cluster: each change is pushed to this many peers, and each peer that did not have the change
-/// yet forwards it to as many others.
+/// The number of random peers to which gossip pushes a changed record in a cluster of more than 16 peers. Each receiver
+/// that did not have the record yet forwards it to as many others.
 pub const PUSH_FANOUT_PEERS: usize = 4;
-/// How long gossip waits for a readmission record after it is told to trust a revoked peer. The record is committed
-/// together with the trust, but may reach the state machine slightly later. After this time, the peer is reported as
-/// revoked.
+/// How long gossip waits for the record that cancels a peer's revocation after the caller has listed that peer as
+/// trusted. The record is committed together with the trust, but may reach gossip slightly later. If it does not arrive
+/// in time, gossip reports the peer as revoked.
 const TRUST_GRACE: Duration = Duration::from_secs(5);
-/// The first heartbeats after a start are spread over this many milliseconds.
+/// The time, in milliseconds, over which a starting agent randomly spreads its first heartbeats to its peers, so that
+/// they are not all sent at once.
 const START_SPREAD_MS: u64 = 1000;
 /// The limit on gossip events that wait to be committed to the store. While it is reached, requests from peers are
 /// rejected.
@@ -132,14 +133,15 @@ pub enum Event {
     /// A trusted peer vouches for an untrusted peer, so a handshake may be worthwhile. The voucher's signature has been
     /// verified, but its expiry and customer have not.
     Vouched(Box<Voucher>),
-    /// An untrusted peer has announced its endpoints.
+    /// A peer that is not trusted yet has announced these endpoints in its `peer` record, so a handshake can be tried
+    /// there.
     Moved(PeerId, Vec<Endpoint>),
     /// The caller of the gossip state machine must delete these records from the store without leaving tombstones,
     /// unless the stored version is higher than the given one.
     Forgotten(Vec<(RecordKey, u64)>),
     /// Reports whether peers now reject this agent because another running agent uses the same identity.
     Contested(bool),
-    /// Two running agents use this peer's identity.
+    /// Two running agents use the identity of the given peer.
     TwoCopies(PeerId),
 }
 
@@ -203,15 +205,17 @@ pub struct Gossip {
     own_version: u64,
     /// The highest version among this peer's own records that the gossip state machine has received from the store.
     told_version: u64,
-    /// The keys of the local `peer` record and of the records that this process wrote. The value says whether the
-    /// record was already rewritten once to supersede an outdated copy.
+    /// The keys of this peer's `peer` record and of the records that this process wrote, which must win over old copies
+    /// that peers send back after a database loss. The value is true once the record has been rewritten for that
+    /// reason, which is done only once.
     written: BTreeMap<RecordKey, bool>,
     quotas: Quotas,
-    /// The total size of the records whose owners are not trusted. It is recomputed only when trust changes, so it can
-    /// be too high but never too low.
+    /// The number and size of the stored records whose owners are not trusted, for enforcing the limit on them. Dropped
+    /// records are subtracted only when trust changes, so the value can be too high but never too low.
     untrusted_load: Load,
     copies: Copies,
-    /// The total number of records that were accepted from peers.
+    /// The total number of records that were accepted from peers. A gossip comparison uses it to tell whether a
+    /// response brought anything new.
     taken: u64,
     drops: Drops,
     transmits: VecDeque<Transmit>,
@@ -362,8 +366,8 @@ impl Gossip {
         self.drive(now);
     }
 
-    /// Pushes a committed record to `peer` immediately, because a client of that peer is waiting for it. Other peers
-    /// receive the record as usual.
+    /// Pushes a committed record to `peer` without the usual debounce delay, because an API client of that peer is
+    /// waiting for the record. Other peers receive the record as usual.
     pub fn handle_awaited(&mut self, peer: PeerId, key: &RecordKey, now: Mono) {
         self.now = now;
         self.enqueue(peer, std::slice::from_ref(key), 0, now);
@@ -387,8 +391,8 @@ impl Gossip {
         keys
     }
 
-    /// Replaces the set of trusted peers after a handshake or a removal. Revoked peers are excluded until their
-    /// readmission is known.
+    /// Replaces the set of peers that gossip trusts, after a handshake or a removal. A listed peer that is revoked is
+    /// left out until the record that cancels its revocation arrives.
     pub fn handle_trust(&mut self, trusted: &BTreeMap<PeerId, PublicKey>, now: Mono) {
         self.now = now;
         let gone: Vec<_> = self.links.keys().filter(|peer| !trusted.contains_key(peer)).collect();
@@ -437,7 +441,8 @@ impl Gossip {
         self.now = now;
     }
 
-    /// Starts a gossip round with every trusted peer now. The round is over when [`Gossip::is_idle`] returns true.
+    /// Starts synchronizing with every trusted peer now: sends each a heartbeat and any queued records, without waiting
+    /// for timers or backoffs. The synchronization is over when [`Gossip::is_idle`] returns true.
     pub fn handle_sync(&mut self, now: Mono) {
         self.now = now;
         for peer in self.links.keys().collect::<Vec<_>>() {
@@ -545,8 +550,9 @@ impl Gossip {
         self.index.offer(entry).then_some(key)
     }
 
-    /// Sends each revocation among `keys` that this agent wrote to the peer that it revokes, once and without a retry.
-    /// The other peers stop contacting a revoked peer, so it might not learn of its removal otherwise.
+    /// Notifies the peers that this agent has just removed, by sending each its revocation once, without a retry.
+    /// `keys` lists the newly stored records. All other peers stop contacting a revoked peer, so it might not learn of
+    /// its removal otherwise.
     fn notify_removed(&mut self, keys: &[RecordKey]) {
         let digests = self.index.digests();
         for key in keys.iter().filter(|key| key.kind == kind::REVOCATION && key.owner == self.local.peer_id) {

@@ -17,7 +17,8 @@ struct Limit {
     per_second: u64,
 }
 
-/// The rate limit on new records of one owner. The burst allows for joins and cluster merges.
+/// The rate limit on the number of new records that gossip accepts for each owning peer. The burst is large because
+/// many records arrive at once when a host joins or two clusters merge.
 const OWNER_RECORDS: Limit = Limit { meter: 0, burst: 16_384, per_second: 100 };
 const OWNER_BYTES: Limit = Limit { meter: 1, burst: 32 * 1024 * 1024, per_second: 512 * 1024 };
 /// The rate limit on records with a bad signature from one sender. Honest peers never forward such records.
@@ -29,8 +30,8 @@ const UNTRUSTED_RECORDS: Limit = Limit { meter: 3, burst: 16_384, per_second: 10
 /// The rate limit on the bytes of gossip requests from one peer.
 const RECEIVED_BYTES: Limit = Limit { meter: 4, burst: 32 * 1024 * 1024, per_second: 1024 * 1024 };
 const LIMITS: [Limit; 5] = [OWNER_RECORDS, OWNER_BYTES, FORGERIES, UNTRUSTED_RECORDS, RECEIVED_BYTES];
-/// The number of peers with rate-limit state at which gossip drops the state of those whose token buckets have fully
-/// refilled.
+/// The number of peers with rate-limit state at which gossip starts to free memory, by dropping the state of peers
+/// whose token buckets have fully refilled.
 const METERS_KEPT: usize = 256;
 
 /// The state of one token bucket: how much had been consumed at time `at`.

@@ -1,5 +1,5 @@
-//! Computes which peers are revoked (cluster.md §8). The result depends only on the stored records, so all peers agree
-//! on it, and so do each peer's state machine and store.
+//! Computes which peers are revoked (cluster.md §8). The result depends only on the stored records, so all peers with
+//! the same records agree on it. So do the gossip state machine and the database within one agent.
 
 use super::index::Entry;
 use arctic_core::{
@@ -66,8 +66,8 @@ impl Revocations {
         all
     }
 
-    /// Adds a revocation or readmission, which replaces its issuer's earlier record about the same peer. Call
-    /// [`Self::validate`] afterwards.
+    /// Adds a revocation or readmission record, and replaces any earlier record of the same kind from the same issuer
+    /// about the same peer. Call [`Self::validate`] afterwards.
     pub(super) fn take(&mut self, record: &Record) {
         let issuer = record.key.owner;
         if let Ok(RevocationBody { peer_id: Some(subject), public_key: Some(key), reason, .. }) = record.body_as()
@@ -95,8 +95,9 @@ impl Revocations {
         });
     }
 
-    /// Computes which readmissions (records that cancel revocations) are valid, as a least fixpoint. Each round
-    /// activates the readmissions of issuers that are not revoked so far, until nothing changes.
+    /// Computes which readmissions (records that cancel revocations) are valid. A readmission is valid only if its
+    /// issuer is not revoked, which can itself depend on another readmission. All start as invalid, and are made valid
+    /// one issuer at a time until nothing changes.
     pub(super) fn validate(&mut self) {
         let mut open = BTreeMap::<PeerId, Vec<PeerId>>::new();
         for (subject, by) in &mut self.readmissions {
@@ -180,8 +181,9 @@ impl Revocations {
     }
 }
 
-/// Returns whether the peer that a revocation or readmission is about matches the record's id. Without this check, a
-/// newer version about another peer could cancel a revocation.
+/// Returns whether the body of a revocation or readmission names the same peer or credential as the record's id.
+/// Without this check, an issuer could undo a revocation by overwriting the record with a newer version about another
+/// peer.
 pub(super) fn is_about_its_id(key: &RecordKey, entry: &Entry) -> bool {
     if key.kind == kind::READMISSION {
         return entry.record.body_as::<ReadmissionBody>().is_ok_and(|body| body.peer_id.to_string() == key.id);

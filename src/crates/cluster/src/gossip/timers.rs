@@ -8,8 +8,8 @@ use arctic_core::{
 };
 use std::{collections::BTreeSet, time::Duration};
 
-/// How many random peers are tried when looking for a healthy or an unhealthy heartbeat recipient. After that, the last
-/// peer is used whatever its health.
+/// The limit on random draws when gossip looks for a healthy peer to send a heartbeat to, or for an unhealthy peer to
+/// probe. If no draw matches, the heartbeat goes to the last peer drawn.
 const DRAWS_MAX: u32 = 8;
 /// In a large cluster, one in this many heartbeats goes to a peer that appears dead, if there is one. These probes
 /// never stop, so a network partition heals without intervention.

@@ -1,5 +1,6 @@
-//! Garbage collection of tombstones (cluster.md §7). Tombstones are normally kept forever. An owner with very many
-//! publishes a `floor` record, and every peer drops that owner's tombstones up to the floor's version.
+//! Garbage collection of tombstones (cluster.md §7). Tombstones are normally kept forever. A peer that owns too many
+//! tombstones publishes a `floor` record that names a version, and every peer then drops that owner's tombstones up to
+//! this version.
 
 use super::{Event, Gossip};
 use arctic_core::{
@@ -11,16 +12,17 @@ use arctic_core::{
 };
 use std::collections::BTreeMap;
 
-/// Returns the version in a valid `floor` record. To be valid, the record must be about its own owner and name a
-/// version below its own.
+/// Returns the version up to which a `floor` record says that its owner has discarded tombstones, or `None` if the
+/// record is invalid. Its id must be its owner's peer id, and the named version must be below the record's own version.
 pub(super) fn floor_of(record: &Record) -> Option<u64> {
     let body: FloorBody = (record.key.kind == kind::FLOOR).then(|| record.body_as().ok())??;
     let is_about_owner = record.key.id == record.key.owner.to_string();
     (is_about_owner && body.version() < record.version).then(|| body.version())
 }
 
-/// Returns whether `record` is a tombstone that is garbage-collected by this floor version. Floors never apply to
-/// revocations, readmissions, or tombstones that other peers signed for a departed owner.
+/// Returns whether `record` is a tombstone that may be discarded, given that its owner has discarded its tombstones up
+/// to version `floor`. Revocations, readmissions and the tombstones that other peers signed for a departed owner are
+/// never discarded.
 fn is_dropped_by_floor(floor: u64, record: &Record) -> bool {
     let is_about_removal = Registry::of(&record.key.kind) == Registry::Revocations;
     record.deleted && record.version <= floor && !is_about_removal && record.deleted_by().is_none()
@@ -35,7 +37,8 @@ impl Gossip {
         record.deleted && self.record(&floor).and_then(floor_of).is_some_and(|floor| is_dropped_by_floor(floor, record))
     }
 
-    /// Drops obsolete tombstones if the newly stored records include a floor, or a tombstone at or below a floor.
+    /// Garbage-collects tombstones if the newly stored records `taken` call for it: one of them is a `floor` record,
+    /// which names the version up to which its owner has discarded tombstones, or is such a discarded tombstone.
     pub(super) fn collect_tombstones_if_needed(&mut self, taken: &[RecordKey]) {
         let matters =
             |key: &RecordKey| key.kind == kind::FLOOR || self.record(key).is_some_and(|r| self.is_below_floor(r));

@@ -1,7 +1,9 @@
-//! The Merkle radix trie with which gossip finds the records that differ between two peers (cluster.md §6). Its shape
-//! depends only on its contents: a range of up to [`LEAF_MAX_RECORDS`] records is a leaf, and a larger range splits by
-//! the next digit of the records' paths. Equal contents therefore give equal digests in any insertion order, and one
-//! change recomputes only the digests along one path.
+//! The Merkle radix trie with which gossip finds the records that differ between two peers (cluster.md §6). A record's
+//! position in the trie, its trie path, is derived from its key.
+//!
+//! The trie's shape depends only on its contents: a range of up to [`LEAF_MAX_RECORDS`] records is a leaf, and a larger
+//! range splits by the next digit of the trie paths. Equal contents therefore give equal digests in any insertion
+//! order, and a changed record invalidates only the digests between its leaf and the root.
 
 use super::index::Entry;
 use arctic_core::wire::{
@@ -13,8 +15,10 @@ use arctic_core::wire::{
 };
 use sha2::{Digest as _, Sha256};
 
-/// The hash prefix that distinguishes the digest of a leaf from that of an inner node.
+/// The first byte of the hash input for a leaf of the Merkle trie. It ensures that a leaf never has the digest of an
+/// inner node.
 const LEAF_MARK: [u8; 1] = [0];
+/// The first byte of the hash input for an inner node of the Merkle trie.
 const INNER_MARK: [u8; 1] = [1];
 /// The digest of a subtree of the Merkle trie that contains no records.
 const EMPTY: Digest = Digest([0; 32]);
@@ -45,7 +49,8 @@ struct Inner {
     digest: Option<Digest>,
 }
 
-/// The part of the Merkle trie of records that lies under one path prefix.
+/// The contents of one subtree of the Merkle trie: the digests of its children or, if it is small enough to be a leaf,
+/// its records.
 pub(super) enum View<'a> {
     /// The digests of the sixteen children of this node of the Merkle trie.
     Branch(Box<[Digest; FANOUT]>),
@@ -113,7 +118,7 @@ impl Trie {
         }
     }
 
-    /// Returns the trie prefix of the leaf in which a record with this `path` belongs.
+    /// Returns the prefix that identifies the leaf of the Merkle trie in which a record at position `path` belongs.
     pub fn leaf_prefix(&self, path: &TriePath) -> Prefix {
         let (mut node, mut prefix) = (&self.root, Prefix::ROOT);
         while let Node::Inner(inner) = node {

@@ -68,8 +68,8 @@ pub struct Local {
     pub cluster_id: ClusterId,
     /// This agent's endpoints in order of preference. The list is empty if none is known.
     pub endpoints: Vec<Endpoint>,
-    /// The port of this agent's API. During a handshake, a peer may call this port back at the source address that it
-    /// saw.
+    /// The port of this agent's API. If this agent lists no usable endpoint in a handshake, the other peer calls it
+    /// back on this port, at the source address of the request.
     pub api_port: NonZeroU16,
     /// This agent's signed `peer` record.
     pub record: Record,
@@ -120,13 +120,14 @@ impl KnownPeers {
         self.trusted.insert(peer);
     }
 
-    /// Records that a trusted peer vouches for `peer`, which was therefore already counted against the node limit.
+    /// Records that a trusted peer vouches for `peer`. A handshake with `peer` then skips the license's node limit,
+    /// which was checked when the trusted peer admitted it.
     pub fn count_in(&mut self, peer: PeerId) {
         self.vouched.insert(peer);
     }
 
-    /// Revokes an identity. The peer can return neither with the same id and another key, nor with the same key and
-    /// another id.
+    /// Marks a peer id and its key as revoked. A handshake is then rejected if it uses either of them, even with a new
+    /// key or a new id.
     pub fn revoke(&mut self, peer: PeerId, key: PublicKey) {
         self.trusted.remove(&peer);
         self.revoked.insert(peer, key);
@@ -181,8 +182,9 @@ pub(super) struct PriorTrust {
     pub readmitted: bool,
 }
 
-/// Checks a peer id and key against the known peers and the local license state. `readmit` is true if a local operator
-/// asked to add this specific peer.
+/// Checks that a handshake may continue with the host that claims this peer id and key: the identity is not this
+/// agent's own, not revoked and not in conflict with a stored key, and the local license state allows the handshake.
+/// `readmit` is true if a local operator asked to add this peer, which overrides its revocation.
 pub(super) fn identity(here: Here<'_>, peer: &PeerId, key: &PublicKey, readmit: bool) -> Result<PriorTrust, Reason> {
     let Here { local, held, .. } = here;
     if *peer == local.peer_id || *key == local.key.public() {
@@ -209,8 +211,9 @@ pub(super) fn identity(here: Here<'_>, peer: &PeerId, key: &PublicKey, readmit: 
     }
 }
 
-/// Returns whether the admission mode admits a host that started a handshake and proved its key and license
-/// (cluster.md §13).
+/// Returns whether a host that started a handshake and proved its key and license may join (cluster.md §13). In
+/// `approval` mode, the host must be trusted, invited, approved or vouched for, unless this agent was itself removed
+/// from the cluster.
 pub fn is_let_in(here: Here<'_>, peer: &PeerId, key: &PublicKey) -> bool {
     let Here { local, held, .. } = here;
     // A removed agent has forgotten every member, and any of them must be able to take it back.
@@ -289,8 +292,9 @@ pub(super) struct Licensed {
     max_nodes: u32,
 }
 
-/// Checks the peer's license. The signature is verified only if the document names the local customer and differs from
-/// the local document, which is known to be valid. If `session` is given, a proof may replace the signature.
+/// Checks that the license that a peer sent in a handshake is valid and belongs to the local customer. A copy of this
+/// agent's own license needs no signature check. If `session` is given, the peer may send a proof that it knows the
+/// license's secret signature instead of the signature itself.
 pub(super) fn license(
     here: Here<'_>,
     claim: Claim,

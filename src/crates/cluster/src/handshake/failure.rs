@@ -15,8 +15,8 @@ words! {
         ConnectionTimeout, "handshake failed: connection timeout";
         /// The handshake failed because the endpoint's host name does not resolve.
         NameNotFound, "handshake failed: host name not found";
-        /// The endpoint's address is local to the calling agent or is not a unicast address, so no connection was
-        /// attempted.
+        /// The handshake made no connection attempt, because the endpoint's address belongs to the host that would
+        /// connect or is not a unicast address.
         NotAnotherHost, "handshake failed: the endpoint leads to the agent's own host or to none";
         /// The connection was reset, had no route, or failed with another socket error.
         ConnectionFailed, "handshake failed: connection failed";
@@ -26,7 +26,8 @@ words! {
         /// The handshake failed because a different peer than the expected one responded at the endpoint.
         UnexpectedPeer, "handshake failed: another peer answers at the endpoint";
         NotBootstrapped, "handshake failed: peer is not bootstrapped";
-        /// All handshake sessions are in use, or the source address has exceeded its rate limit.
+        /// The responder cannot take the handshake now, because all its sessions are in use or the initiator's address
+        /// has exceeded its rate limit.
         Busy, "handshake failed: peer is busy";
         /// The handshake session is unknown, already used, or older than 30 s.
         SessionExpired, "handshake failed: session expired";
@@ -97,8 +98,8 @@ impl Reason {
         }
     }
 
-    /// Returns whether this agent stops trusting a peer that signs a handshake rejection with this reason. See
-    /// [`Failure::ends_trust`].
+    /// Returns whether this agent stops trusting a peer that signs a handshake rejection with this reason. `was_heard`
+    /// is true if this agent has received a heartbeat from that peer. See [`Failure::ends_trust`].
     pub fn ends_trust(self, was_heard: bool) -> bool {
         match self {
             Reason::Revoked => true,
@@ -201,8 +202,8 @@ pub struct Refusal {
     pub endpoint: Option<Endpoint>,
     /// Details of why the handshake was aborted, for the local log. They are never sent to the peer.
     pub cause: Option<String>,
-    /// The responder's signature over its rejection of a handshake. It is absent if the responder cannot tell which
-    /// handshake it is rejecting.
+    /// The responder's signature over its rejection of a handshake, which shows the initiator that the rejection is not
+    /// forged. It is absent from some rejections, such as those for an unknown session or a busy responder.
     pub signature: Option<Box<Signature>>,
 }
 
@@ -330,7 +331,7 @@ pub struct Failure {
     /// try.
     pub endpoint: Option<Endpoint>,
     pub direction: Direction,
-    /// The number of handshake attempts that were made, from 1 to 3.
+    /// The number of handshake attempts that were made, up to 3. It is 0 if there was no endpoint to try.
     pub attempts: usize,
     /// Why the handshake failed at each endpoint in the last attempt.
     pub tried: Vec<Tried>,
@@ -350,11 +351,11 @@ impl Failure {
         }
     }
 
-    /// Returns whether this failure ends trust in the peer, because the peer itself has stated that it does not trust
-    /// this agent.
+    /// Returns whether this agent must stop trusting the peer, because the peer rejected the handshake in an
+    /// authenticated message that shows that it does not trust this agent.
     ///
-    /// `was_heard` is true if the peer has already sent gossip as a member. In that case, a rejection because of the
-    /// node limit, a different license or a missing approval does not mean that the peer has stopped trusting this
+    /// `was_heard` is true if this agent has received a heartbeat from the peer. In that case, a rejection because of
+    /// the node limit, a different license or a missing approval does not mean that the peer has stopped trusting this
     /// agent.
     pub fn ends_trust(&self, was_heard: bool) -> bool {
         self.tried.iter().any(|tried| tried.is_authentic && tried.reason.ends_trust(was_heard))

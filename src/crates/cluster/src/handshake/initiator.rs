@@ -31,8 +31,8 @@ pub enum Purpose {
     /// An operator ran `peers add`. The handshake readmits a revoked peer, and fails for an already trusted peer unless
     /// that peer [has a new endpoint](Initiator::with_moved).
     Add,
-    /// An operator ran `peers add --dry-run`. It behaves like `Add` up to the point where the handshake would begin,
-    /// and does not retry.
+    /// An operator ran `peers add --dry-run`. The other agent's identity is checked as for a real `peers add`, but a
+    /// failed attempt is not retried.
     Look,
     /// The agent started the handshake itself, after discovering the peer or to renew trust. A revoked peer is
     /// rejected.
@@ -169,14 +169,15 @@ impl Initiator {
         initiator
     }
 
-    /// Sets the trusted peers that are not yet known at the endpoints given to `peers add`. For such a peer, `peers
-    /// add` updates its endpoints instead of failing because it already exists.
+    /// Sets the trusted peers whose known endpoints do not include those given to `peers add`. If one of these peers
+    /// responds, it has moved, so `peers add` updates its endpoints instead of failing with "peer already exists".
     pub fn with_moved(mut self, peers: BTreeSet<PeerId>) -> Self {
         self.moved = peers;
         self
     }
 
-    /// Returns whether the responder's key was known before the handshake.
+    /// Returns whether the responder of this handshake was known beforehand: it is already trusted, the operator pinned
+    /// its key, or a specific peer id is expected.
     pub fn knows_responder(&self) -> bool {
         self.is_renewal || self.target.pinned_key.is_some() || self.target.expected_peer.is_some()
     }
@@ -293,9 +294,9 @@ impl Initiator {
         }
     }
 
-    /// Returns the reason to report when a handshake cannot connect. An endpoint that points to this host is a
-    /// permanent error if an operator entered it. If it came from gossip or from a peer, it may be valid on that peer's
-    /// network, so it is only skipped.
+    /// Returns the reason to report when a handshake cannot connect. An endpoint that points to this agent's own host
+    /// ends the handshake if an operator entered it without pinning a key. Otherwise that endpoint is only skipped,
+    /// because the same address may belong to the peer on the peer's own network.
     fn dial_reason(&self, failure: Reason) -> Reason {
         match failure {
             Reason::NotAnotherHost if self.is_operator_request() && self.target.pinned_key.is_none() => Reason::OwnId,

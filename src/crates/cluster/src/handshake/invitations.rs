@@ -55,8 +55,8 @@ struct IssuedInvitation {
     redeemed_by: Option<PublicKey>,
 }
 
-/// The invitations that this agent process created. For each, two values derived from its secret are kept, in memory
-/// only.
+/// The invitations that this agent process created. They are kept in memory only, so a restart invalidates them. Their
+/// secrets are not stored, only an id and a key derived from each secret.
 #[derive(Default)]
 pub struct Invitations(BTreeMap<InvitationId, IssuedInvitation>);
 
@@ -172,8 +172,8 @@ fn mac_of(proof: &[u8; 32], ask: &Redeem) -> InvitationId {
     InvitationId(mac)
 }
 
-/// Derives secret key material from an invitation, with which both sides prove that they know the invitation. It is
-/// never sent.
+/// Derives a key from an invitation's secret, with which the inviting agent and the new host prove to each other that
+/// they know the invitation. The key is never sent.
 fn proof_of(invitation: &Invitation) -> Zeroizing<[u8; 32]> {
     digest(invitation, b"arctic/invitation/proof/v1")
 }

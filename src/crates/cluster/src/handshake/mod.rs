@@ -1,10 +1,10 @@
 //! The handshake (cluster.md §3, §4), in which two agents prove their keys and licenses to each other and establish
-//! trust. It has two state machines without I/O: one [`Responder`] per agent and one [`Initiator`] per target. Time and
-//! randomness are arguments.
+//! trust. It has two state machines without I/O: one [`Responder`] per agent, and one [`Initiator`] for each handshake
+//! that the agent starts. Time and randomness are arguments.
 //!
-//! An untrusted host can cost an agent at most one signature verification, because a license that differs from the
-//! agent's own is checked before any other signature. It can also occupy one of 64 sessions, of at most 4 KiB, for at
-//! most 30 s.
+//! A handshake from an unlicensed host costs an agent at most one signature verification, because a license that
+//! differs from the agent's own is checked before any other signature. Such a handshake also occupies one of 64
+//! sessions, of at most 4 KiB, for at most 30 s.
 
 mod admission;
 mod failure;
@@ -56,8 +56,8 @@ pub struct Accepted {
     pub endpoints: Vec<Endpoint>,
     /// The peer's verified `peer` record.
     pub record: Record,
-    /// The peers that this peer trusts, including itself. The list is unverified: each entry still needs its own
-    /// voucher and handshake.
+    /// The peers that the other side of the handshake says it trusts, including itself. The list is unverified: each
+    /// entry still needs its own voucher and handshake.
     pub members: Vec<PeerId>,
     pub license_id: LicenseId,
     /// The node limit of the peer's license.

@@ -17,8 +17,8 @@ use std::{net::IpAddr, time::Duration};
 /// because the initiator waits only 5 s for the response to its `finish` request.
 pub const REVERSE_BUDGET: Duration = Duration::from_secs(4);
 
-/// The verified initiator of a handshake, which the responder must now call back at its endpoints with `GET
-/// /v1/cluster/identity`.
+/// A handshake initiator that has proved its key and license. The responder must now check that the initiator is
+/// reachable, by sending `GET /v1/cluster/identity` to its endpoints.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PendingReverse {
     pub session: SessionId,
@@ -27,7 +27,8 @@ pub struct PendingReverse {
     /// The endpoints at which to call the handshake's initiator back, in order and all within the time
     /// [`REVERSE_BUDGET`]. The list is never empty.
     pub endpoints: Vec<Endpoint>,
-    /// The source address of the handshake's initiator, combined with the port of its API.
+    /// The source address of the handshake's initiator, combined with the port of its API. The responder calls this
+    /// endpoint back if none of the names that the initiator listed resolves to another host.
     pub seen_at: Endpoint,
 }
 

@@ -13,7 +13,8 @@ use std::{
 pub const SESSION_LIFETIME: Duration = Duration::from_secs(30);
 pub const SESSIONS_MAX: usize = 64;
 pub const SESSIONS_PER_SOURCE_MAX: usize = 4;
-/// The number of handshake sessions that are reserved for initiators that claim the id of a trusted peer.
+/// The number of handshake sessions that are reserved for initiators that claim the id of a trusted peer, so that a
+/// flood from unknown hosts cannot lock trusted peers out.
 pub const RESERVED_SESSIONS: usize = 16;
 /// The limit on the challenges of finished handshakes that are remembered to detect replays. Each is kept for one
 /// session lifetime, and the oldest is dropped first.
@@ -123,8 +124,9 @@ impl Responder {
         self.open.values().filter(|s| s.source() == source).count()
     }
 
-    /// Returns the handshake sessions that may be evicted to make room for a new initiator. An untrusted initiator may
-    /// evict only other untrusted initiators.
+    /// Returns the handshake sessions that may be evicted to make room for a new one, which are those whose initiator
+    /// has not proved its key yet. Unless the new initiator claims the id of a trusted peer (`by_trusted`), the
+    /// sessions of initiators that claim such an id are excluded.
     fn evictable(&self, by_trusted: bool) -> impl Iterator<Item = (&SessionId, &OpenHandshake)> {
         self.open.iter().filter(move |(_, s)| !s.is_proven() && (by_trusted || !s.trusted))
     }

@@ -14,8 +14,8 @@ pub const OWN_RENEWAL_COMMAND: &str =
 pub enum EndpointGroup {
     /// The API endpoints for health and identity: `/livez`, `/readyz` and `/v1/cluster/identity`.
     Probe,
-    /// The requests for the dashboard's static files under `/ui/`. The license check treats the API requests for the
-    /// dashboard's data separately.
+    /// The requests for the dashboard's static files under `/ui/`, which are served in every license state. The API
+    /// requests that the dashboard makes belong to other groups.
     Dashboard,
     /// The requests for `/metrics`, `/v1/openapi.json` and `/.well-known/*`.
     Published,
@@ -25,13 +25,14 @@ pub enum EndpointGroup {
     License,
     /// Leaving the cluster with `DELETE /v1/peers/self`.
     LeaveCluster,
-    /// For license checks, every `GET` request that belongs to no other group, plus `routes/explain`, diagnostics,
-    /// `cluster/sync` and the cluster lock.
+    /// The API requests that a read-only license still allows: `routes/explain`, diagnostics, `cluster/sync`, the
+    /// cluster lock, and every `GET` that belongs to no other group.
     Read,
     /// Requests that create or update peers, services and routes. If the license state blocks them, even the recovery
     /// token does not override that.
     CreateOrUpdate,
-    /// The API requests that delete peers, services and routes or manage and rotate credentials, and `cluster/init`.
+    /// The administrative API requests, which a read-only license blocks unless they carry the recovery token: deleting
+    /// peers, services and routes, managing and rotating credentials, and `cluster/init`.
     Administer,
     /// Gossip between trusted peers.
     Gossip,

@@ -5,10 +5,11 @@ use std::time::Duration;
 
 /// How often the agent updates the clock that license checks use (licensing.md §3).
 pub const TICK_INTERVAL: Duration = Duration::from_secs(60);
-/// How often the agent saves the state of the clock that license checks use. It also saves it at shutdown and when
-/// `is_suspect` changes (licensing.md §4).
+/// How often the agent saves the state of the clock that license checks use. The state is also saved at shutdown, and
+/// when a suspect forward jump of the wall clock begins or ends (licensing.md §4).
 pub const MARK_PERSIST_INTERVAL: Duration = Duration::from_secs(60 * 60);
-/// How much the wall clock may gain on the monotonic clock before license checks suspect that it is wrong.
+/// How far the wall clock may run ahead of the last confirmed time plus the uptime since then, before license checks
+/// suspect that the wall clock is wrong.
 const LEAD_ALLOWED: Duration = Duration::from_secs(24 * 60 * 60);
 /// How long, in uptime, a suspicious forward jump of the wall clock must persist before license checks accept it
 /// without confirmation by peers.
@@ -42,8 +43,8 @@ pub struct ClockSnapshot {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Lead {
     uptime_ms: u64,
-    /// The time that the wall clock would show if it had jumped only by the smallest forward offset seen since its
-    /// suspect jump. Only this much of the jump has persisted the whole time.
+    /// The current wall-clock time, counting only the part of a suspect forward jump that has persisted ever since the
+    /// jump. If the jump lasts for a day of uptime, license checks accept this time as confirmed.
     lasting: UnixTime,
 }
 

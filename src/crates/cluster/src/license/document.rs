@@ -205,8 +205,8 @@ impl LicenseDocument {
         transcript(self.value.as_object().ok_or(LicenseError::NotAnObject)?)
     }
 
-    /// Returns the owner's key from a self-signed license, after checking that it matches the key id and the customer
-    /// id.
+    /// Returns the public key that a self-signed license names as its signer, after checking that the license's key id
+    /// and customer id are derived from that key.
     fn owner(&self, fields: &Fields<'_>) -> Result<PublicKey, LicenseError> {
         let (license_id, customer_id) = (self.license_id(), self.customer_id());
         let owner: PublicKey = fields.text(OWNER_KEY, "a base64-encoded Ed25519 key", |text| text.parse().ok())?;

@@ -80,8 +80,9 @@ impl Entitlement {
     pub fn read_only_ends_at(&self) -> UnixTime {
         read_only_ends_at(self.enforced_expiry())
     }
-    /// Returns the expiry date from which the license's restrictions are counted. For a self-signed license it is the
-    /// latest possible time, so the restrictions never begin.
+    /// Returns the expiry time from which the license's grace period and read-only period are counted. For a
+    /// self-signed license this is the largest representable time, so such a license never becomes read-only or
+    /// suspended.
     fn enforced_expiry(&self) -> UnixTime {
         if self.document.is_self_made() { UnixTime::MAX } else { self.document.expires_at() }
     }
@@ -94,7 +95,8 @@ impl Entitlement {
     pub fn command_to_raise(&self, flag: &str) -> String {
         self.renewal_command().replace("--renew", &format!("--renew {flag} N"))
     }
-    /// Returns the time until the license enters its next state, or `None` if it is in the last state.
+    /// Returns the time until the license enters its next state, or `None` once it is suspended. For an expired
+    /// self-signed license, whose grace period never ends, the result is practically infinite.
     pub fn until_next_state(&self) -> Option<Duration> {
         let expires_at = self.document.expires_at();
         let boundaries = [warning_begins_at(expires_at), expires_at, self.grace_ends_at(), self.read_only_ends_at()];

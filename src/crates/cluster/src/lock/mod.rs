@@ -2,9 +2,10 @@
 //! I/O; `node/cluster/lock.rs` sends the requests to the peers.
 //!
 //! A lease is held once every healthy peer has granted it. A peer grants one lease at a time, and only its own pending
-//! claim yields to a claim of smaller rank. So at most one of several agents gets the lock, provided that they can
-//! reach each other or a common third peer. If leases from both sides of a partition meet later, the smaller rank wins.
-//! A lease expires only by this agent's monotonic clock.
+//! claim yields to a claim of smaller rank, which means an earlier timestamp or, on a tie, a smaller token. So at most
+//! one of several agents gets the lock, provided that they can reach each other or a common third peer. If leases from
+//! both sides of a partition meet later, the smaller rank wins. Each agent times the expiry of a lease with its own
+//! monotonic clock.
 
 #[cfg(test)]
 mod tests;
@@ -19,8 +20,8 @@ use arctic_core::{
 };
 use std::{collections::BTreeMap, time::Duration};
 
-/// How long a peer honours a claim to the cluster lock that it has granted, while the claimant's lease record has not
-/// arrived. Gossip repairs a lost push within one heartbeat interval, which is at most 12 s.
+/// How long a peer honours a claim to the cluster lock that it has granted, while it waits for the claimant's lease
+/// record. This leaves time for gossip to fetch a lost record at the next heartbeat, which takes at most 12 s.
 pub const ASKED_LIFETIME: Duration = Duration::from_secs(20);
 /// The minimum time to keep the record that says that an operator forcibly released a lease on the cluster lock. It is
 /// also kept for as long as that lease's own record exists.
@@ -104,7 +105,7 @@ impl Lock {
     }
 
     /// Returns the lease that currently has the cluster lock. A held lease takes precedence over one that is still
-    /// being acquired, and otherwise the smaller rank wins.
+    /// being acquired. Otherwise the lease with the earlier timestamp wins, and then the one with the smaller token.
     pub fn standing(&self, now: Mono) -> Option<&ActiveLease> {
         let live = self.leases.values().filter(|known| known.until > now);
         live.min_by_key(|known| (!known.is_held, known.lease.rank()))

@@ -221,8 +221,8 @@ fn invalid_claims_change_nothing() {
     assert!(a.check_write(None, at(20_000)).is_ok(), "a claim without a record expires");
 }
 
-/// The two agents that claim the cluster lock can reach only the third peer, because their clocks are too far apart for
-/// signed requests.
+/// Only one of two agents gets the cluster lock even if they cannot reach each other, for example because their clocks
+/// differ too much for signed requests, provided that both reach a third peer.
 #[test]
 fn a_common_third_peer_grants_one_lease_at_a_time() {
     let mut third = Lock::new(peer(3));
@@ -269,7 +269,8 @@ fn a_renewal_written_after_expiry_has_no_effect() {
 /// round.
 const OVERLAP_AFTER_HEALING: Duration = Duration::from_secs(15);
 const ROUND: Duration = Duration::from_secs(10);
-/// The timings of the cluster lock in this simulation. They mirror those in `node/cluster/lock.rs`.
+/// How often a simulated agent resends its claim to the cluster lock. Like the other timings here, it mirrors a
+/// constant in `node/cluster/lock.rs`.
 const RETRY: Duration = Duration::from_millis(200);
 const CLAIM_TIMEOUT: Duration = Duration::from_secs(5);
 

@@ -14,8 +14,8 @@ use std::{collections::BTreeSet, time::Duration};
 
 /// How often an agent checks whether the vouchers that it issued are past half their lifetime and need renewal.
 pub const VOUCHER_CHECK_INTERVAL: Duration = Duration::from_secs(60 * 60);
-/// The limit on vouchers that an agent renews in one periodic check. The rest wait for the next check; half a voucher's
-/// lifetime spans 84 checks.
+/// The limit on vouchers that an agent renews in one hourly check. The rest can wait for later checks, because a
+/// voucher becomes due for renewal 84 hours before it expires.
 const RENEWED_AT_ONCE_MAX: usize = 64;
 
 /// A peer that has passed a handshake and is ready to be stored.
@@ -141,11 +141,12 @@ pub fn renew_vouchers<L: Ledger>(ledger: &L, own: Own<'_>, now: UnixTime) -> Res
     Ok(due.len())
 }
 
-/// Updates this agent's endpoints from the list `told` that a peer sent in a handshake (cluster.md §2).
+/// Updates this agent's advertised endpoints from `told`, the endpoints at which a peer said in a handshake that it
+/// reaches this agent (cluster.md §2). It does nothing if `ADVERTISE_ENDPOINTS` is set.
 ///
-/// If the peer initiated the handshake, `told` is the list given to `peers add`. It goes in front of the known
-/// endpoints, none of which is dropped. If the peer responded, `told` is the address that it saw, and is used only if
-/// no endpoint is known.
+/// If the peer initiated the handshake, `told` is the list given to `peers add`. That list goes in front of the known
+/// endpoints, unless a known endpoint would have to be dropped to make room. If this agent initiated the handshake,
+/// `told` is the address that the peer saw, and is used only if no endpoint is known.
 pub fn learn_own_endpoints<L: Ledger>(
     ledger: &L,
     own: Own<'_>,
@@ -166,7 +167,8 @@ pub fn learn_own_endpoints<L: Ledger>(
     list_endpoints(ledger, own.author, row, endpoints)
 }
 
-/// Publishes `endpoints` in this agent's `peer` record. `own` is the local peer's row, which carries that record.
+/// Publishes `endpoints` in this agent's `peer` record. `own` is the ledger's entry for the local peer, which includes
+/// the current body of that record.
 pub(super) fn list_endpoints<L: Ledger>(
     ledger: &L,
     author: &Author,
@@ -207,9 +209,9 @@ pub fn discovered<L: Ledger>(
     Ok(Some((peer, endpoints)))
 }
 
-/// Forgets the peers that are known only from vouchers, if those have all been withdrawn, have expired, or come from
-/// peers that are no longer trusted. If other peers vouch for the same id with a different key, that key now applies.
-/// Returns the peers and endpoints to try a handshake with, as [`discovered`] does.
+/// Forgets each peer that is known only from vouchers, once no unexpired voucher from a trusted peer names its stored
+/// key. If a valid voucher names the same peer id with a different key, the peer is stored again with that key. Returns
+/// the peers that were stored again, with the endpoints at which to try a handshake.
 pub fn forget_unvouched<L: Ledger>(
     ledger: &L,
     own: Own<'_>,

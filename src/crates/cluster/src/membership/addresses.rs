@@ -27,8 +27,8 @@ pub struct HostAddresses {
     /// The host's addresses that other hosts may be able to reach.
     pub addresses: BTreeSet<IpAddr>,
     pub api_port: NonZeroU16,
-    /// The source addresses that the host uses to reach its peers. They are needed only if its advertised endpoints
-    /// [are out of date](Places::has_moved).
+    /// The source addresses that the host uses to reach its peers. They replace advertised endpoints that [are out of
+    /// date](AddressHistory::has_moved), and are not needed otherwise.
     pub towards_peers: Vec<IpAddr>,
 }
 
@@ -39,8 +39,9 @@ impl HostAddresses {
 }
 
 impl AddressHistory {
-    /// Returns whether the advertised endpoints are out of date: the API port has changed, or the host has lost an
-    /// address that comes before its last still-valid address in the list.
+    /// Returns whether the advertised endpoints `listed` are out of date. They are if the API port has changed, or if
+    /// they include an address that the host has lost. A lost address is ignored if it comes after the last listed
+    /// address that the host still has.
     pub fn has_moved(&self, listed: &[Endpoint], host: &HostAddresses) -> bool {
         let last = listed.iter().rposition(|endpoint| host.has(endpoint)).unwrap_or(listed.len());
         self.api_port.is_some_and(|port| port != host.api_port) || listed[..last].iter().any(|e| self.has_lost(e, host))

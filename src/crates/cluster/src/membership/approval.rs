@@ -64,8 +64,8 @@ pub fn set_admission_mode<L: Ledger>(
     ledger.put_own(author, kind::ADMISSION, MODE_ID, &body).map(drop)
 }
 
-/// Preserves the admission mode after a peer's records were dropped because it left or was removed. If the mode
-/// depended on one of those records, this agent writes it again.
+/// Restores the admission mode `before` if dropping the records of a removed or departed peer changed the mode, by
+/// writing it in this agent's own record. A switch to `approval` that a removal caused is never undone.
 pub(super) fn keep_mode<L: Ledger>(ledger: &L, author: &Author, before: Option<ModeChange>) -> Result<(), L::Error> {
     let Some(ModeChange { body, .. }) = before else { return Ok(()) };
     // The removed peer may have overridden the record of its own removal in advance, so a mode set by a removal is

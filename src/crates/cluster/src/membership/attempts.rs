@@ -12,8 +12,9 @@ pub const JOINS_AT_ONCE_MAX: usize = 16;
 /// The initial backoff between automatic handshakes with one peer. It doubles after each retry, up to
 /// [`RENEWAL_PAUSE_MAX`].
 ///
-/// It applies to retries after a failure and to handshakes that the peer's behaviour triggers. A 401 can have causes
-/// other than a lost database, and two agents that reject each other must not loop forever.
+/// The backoff applies to retries after a failure, and also to handshakes that the peer triggers, for example by
+/// responding with HTTP 401 because it has lost its database. A 401 can have other causes, and two agents that reject
+/// each other must not repeat handshakes in a tight loop.
 pub const RENEWAL_PAUSE: Duration = Duration::from_secs(10);
 pub const RENEWAL_PAUSE_MAX: Duration = Duration::from_secs(300);
 
@@ -24,7 +25,7 @@ struct PeerSchedule {
     /// the peer triggers another attempt for this long.
     pause: Duration,
     /// Whether the current handshake is only a retry of a failed one, rather than being triggered by new information
-    /// about the peer.
+    /// about the peer. During such a retry, the peer's status stays `unreachable`.
     is_repetition: bool,
 }
 
@@ -152,8 +153,9 @@ impl Attempts {
         schedule.renew(row.all_endpoints(), now)
     }
 
-    /// Cancels any scheduled handshake with `peer` after one has succeeded, whichever side initiated it. The backoff
-    /// still applies, because the peer may reject this agent briefly until it has stored the result.
+    /// Cancels any scheduled handshake with `peer` after one has succeeded, whichever side initiated it. The next
+    /// handshake must wait for the backoff, because the peer may briefly reject this agent's requests until it has
+    /// stored the new trust.
     pub fn handle_trusted(&mut self, peer: PeerId, now: Mono) {
         let ended = Attempt::Ended { called: Vec::new(), failed: false, at: now };
         let schedule = self.by_peer.entry(peer).or_insert_with(|| PeerSchedule::new(ended.clone()));
@@ -219,7 +221,8 @@ impl Attempts {
         self.by_peer.retain(|peer, _| is_known(*peer));
     }
 
-    /// Returns the status of an untrusted peer, based on its handshake attempts.
+    /// Returns the status of an untrusted peer: `handshaking` while a handshake is due or running, `unreachable` after
+    /// a failure and during plain retries, and otherwise `discovered`.
     pub fn status(&self, peer: PeerId) -> PeerStatus {
         let Some(schedule) = self.by_peer.get(&peer) else { return PeerStatus::Discovered };
         match schedule.attempt {

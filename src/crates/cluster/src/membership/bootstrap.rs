@@ -98,8 +98,8 @@ impl BootstrapRecords {
     }
 }
 
-/// Updates this agent's `peer` record to match its current settings. `own` is the local peer's row, which carries that
-/// record.
+/// Updates this agent's `peer` record to match its current settings, version and license. `own` is the ledger's entry
+/// for the local peer, which includes the current body of that record.
 pub fn publish_settings<L: Ledger>(
     ledger: &L,
     author: &Author,

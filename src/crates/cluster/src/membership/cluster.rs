@@ -43,8 +43,8 @@ pub fn merge_records<L: Ledger>(ledger: &L, author: &Author, records: &[Record])
     take_ids(ledger, author, &met)
 }
 
-/// Merges the cluster id `met` into the ids of the local cluster. The smallest id becomes the cluster id, and the
-/// others become aliases.
+/// Merges `met`, the cluster ids that were learned from other peers, with the ids of the local cluster. The smallest id
+/// becomes the cluster id, and the others become aliases.
 pub(super) fn take_ids<L: Ledger>(ledger: &L, author: &Author, met: &BTreeSet<ClusterId>) -> Result<(), L::Error> {
     let Some(facts) = ledger.cluster()? else { return Ok(()) };
     let winner = met.first().map_or(facts.cluster_id, |smallest| facts.cluster_id.min(*smallest));

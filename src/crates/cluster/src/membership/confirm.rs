@@ -9,8 +9,8 @@ use arctic_core::{
 };
 use serde::{Deserialize, Serialize};
 
-/// How many route ids are skipped when reverting a change restores a deleted service. This avoids reusing ids, because
-/// there is no record of those that the service assigned before its deletion.
+/// How far a service's counter for route ids is advanced when reverting a change restores the deleted service. Routes
+/// may have been added between the saved state and the deletion, and their unknown ids must not be reused.
 const ROUTE_IDS_SKIPPED: u32 = 1000;
 
 /// A change to services that is reverted unless the operator confirms it by a deadline, with the saved state to
@@ -20,7 +20,8 @@ pub struct PendingConfirm {
     /// The id of a change to services that is reverted unless it is confirmed. The id is the same on every peer that
     /// the change affects.
     pub id: String,
-    /// The credential that made the unconfirmed change to services, or `None` if the recovery token was used.
+    /// The client id of the credential with which the unconfirmed change to services was made, or `None` if the
+    /// recovery token was used.
     pub client_id: Option<ClientId>,
     pub created_at: UnixTime,
     pub deadline: UnixTime,

@@ -147,10 +147,11 @@ pub trait LedgerView {
     /// Returns whether peers reject this agent because another running agent uses its identity. While they do, this
     /// agent writes no records (cluster.md §7).
     fn is_contested(&self) -> Result<bool, Self::Error>;
-    /// Returns the keys of the records of `owner` that were received from peers. For the local peer, these were written
-    /// with an earlier database.
+    /// Returns the keys of the records of `owner` that this agent received from peers instead of writing them. If
+    /// `owner` is the local peer, these are records that it wrote before its database was lost or restored.
     fn taken_of(&self, owner: PeerId) -> Result<BTreeSet<RecordKey>, Self::Error>;
-    /// Returns how many times an agent has started with this ledger.
+    /// Returns how many times an agent has started with this ledger. Peers use the count to tell a restarted agent from
+    /// one that runs on a copy of the database.
     fn starts(&self) -> Result<u64, Self::Error>;
 
     /// Returns whether the ledger was restored from a backup and has not caught up with the cluster yet. Peers may then
@@ -197,7 +198,8 @@ pub trait LedgerView {
         self.services_among(self.records_of(kind::SERVICE)?)
     }
 
-    /// Returns the services in `records` that have not been deleted, in the same order.
+    /// Returns the live services in `records`, in the same order. A service is left out unless its owner is trusted or
+    /// left the cluster voluntarily.
     fn services_among(&self, mut records: Vec<Record>) -> Result<Vec<Service>, Self::Error> {
         let counted = self.owners_that_count(records.iter().map(|r| r.key.owner))?;
         records.retain(|r| counted.contains(&r.key.owner));

@@ -3,7 +3,7 @@
 //! Each input is decided in one transaction of the [`Ledger`], and its follow-up actions run after the commit:
 //!
 //! ```text
-//! input --> Member::commit, ::accept, ::remove_peer, … (ledger) --> Vec<Then> --> committed --> Member::follow
+//! input --> Member::commit, ::accept, ::remove_peer, … (ledger) --> Vec<FollowUp> --> committed --> Member::follow
 //! ```
 //!
 //! A failed transaction has no effect. A gossip event stays at the head of the queue until it has been committed.
@@ -28,8 +28,9 @@ use std::{collections::BTreeSet, sync::Arc};
 /// A follow-up action to run after a membership decision has been committed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum FollowUp {
-    /// The set of trusted peers may have changed. The listed records were stored without passing through gossip, and
-    /// must be given to the gossip state machine before the new set, because trust may depend on them.
+    /// The set of trusted peers may have changed, so the gossip state machine must be given the new set. It must first
+    /// be given the listed records, which were stored without passing through gossip and may include revocations or
+    /// readmissions.
     Trust(Vec<Record>),
     /// A handshake with the peer succeeded, whichever side initiated it.
     Accepted(PeerId),
@@ -156,7 +157,8 @@ impl Member {
         end_of_trust(ledger, own, now).map(Some)
     }
 
-    /// Stops trusting a peer that has rejected this agent, until an operator adds either peer to the other again.
+    /// Stops trusting a peer that has rejected this agent. Trust returns only when an operator runs `peers add` on one
+    /// of the two hosts to add the other.
     pub fn withdraw_trust<L: Ledger>(
         ledger: &L,
         own: Own<'_>,
@@ -279,9 +281,9 @@ impl Member {
         Ok(())
     }
 
-    /// Passes all of this peer's newly written records to the gossip state machine, so that it misses no version. Call
-    /// it before handling input from a peer, because peers may return old copies of this peer's records, which are
-    /// compared with these writes.
+    /// Passes all of this peer's newly written records to the gossip state machine. Call it before handling a gossip
+    /// message, because the message may contain old copies of this peer's records, which gossip must compare with the
+    /// latest versions.
     pub fn tell_own_changes<L: LedgerView>(&mut self, ledger: &L, now: Mono) -> Result<(), L::Error> {
         let told = self.gossip.told_version();
         if ledger.own_version()? > told {

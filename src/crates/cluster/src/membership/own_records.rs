@@ -1,6 +1,6 @@
-//! Maintains this peer's own records: those that peers return after the database was lost, and the tombstones of
-//! deleted records (cluster.md §5, §7). While peers reject this agent as a duplicate identity, all writes are
-//! postponed.
+//! Maintains this peer's own records. It handles the old copies that other peers send back after this peer has lost its
+//! database, and garbage-collects tombstones (cluster.md §5, §7). While peers reject this agent as a duplicate
+//! identity, all writes are postponed.
 
 use super::{
     Author, Ledger,
@@ -42,8 +42,9 @@ pub fn forget<L: Ledger>(ledger: &L, gone: &[(RecordKey, u64)]) -> Result<(), L:
     Ok(())
 }
 
-/// Returns whether a received record is one that this peer owns and has deleted. Its tombstone is either stored or
-/// already garbage-collected.
+/// Returns whether a received record is an old copy of a record that this peer owns and has since deleted. The deletion
+/// is known from a stored tombstone, or from this peer having garbage-collected its tombstones up to at least the
+/// record's version.
 pub(super) fn was_deleted_here<L: Ledger>(ledger: &L, author: &Author, record: &Record) -> Result<bool, L::Error> {
     if record.key.owner != author.peer_id || record.deleted || ledger.is_contested()? {
         return Ok(false);
@@ -59,8 +60,9 @@ pub(super) fn was_deleted_here<L: Ledger>(ledger: &L, author: &Author, record: &
     }
 }
 
-/// Returns the version up to which this peer has garbage-collected its tombstones, and whether the current database
-/// wrote that `floor` record. A floor from an earlier database does not show that a missing record was deleted.
+/// Returns this peer's `floor` record, which names the version up to which it has garbage-collected its tombstones. The
+/// flag is false if the record came back from a peer after a database loss. In that case, a record that is missing
+/// locally may have been lost rather than deleted.
 fn own_floor<L: Ledger>(ledger: &L, author: &Author) -> Result<Option<(FloorBody, bool)>, L::Error> {
     let key = RecordKey { kind: kind::FLOOR.into(), id: author.peer_id.to_string(), owner: author.peer_id };
     let Some(floor) = ledger.record(&key)?.and_then(|held| held.body_as().ok()) else { return Ok(None) };

@@ -4,7 +4,8 @@
 use arctic_core::model::{Endpoint, Mono, PeerId};
 use std::{collections::BTreeMap, time::Duration};
 
-/// How long requests go to a peer's fallback endpoint before its first endpoint is tried again.
+/// How long requests keep going to the endpoint at which a peer last responded, before the peer's endpoints are tried
+/// in their listed order again.
 const RETURN_TO_FIRST: Duration = Duration::from_secs(300);
 /// How long requests go over a reverse connection or via a relay before the peer's own endpoints are tried again.
 const RETURN_TO_ENDPOINTS: Duration = Duration::from_secs(60);
@@ -21,7 +22,8 @@ pub enum Detour {
 #[derive(Debug, Clone)]
 struct ReachedEndpoint {
     endpoint: Endpoint,
-    /// When the peer started responding at the endpoint that currently works.
+    /// When the peer started responding at this endpoint. Requests prefer the endpoint for `RETURN_TO_FIRST` from this
+    /// time.
     since: Mono,
     round_trip: Duration,
 }
@@ -70,14 +72,15 @@ impl Reached {
         self.silent.get(&peer)?.detour.map(|(detour, _)| detour)
     }
 
-    /// Returns whether requests should use the indirect path, because it works and the peer's endpoints failed
-    /// recently.
+    /// Returns whether requests to `peer` should go over a reverse connection or via a relay without trying its
+    /// endpoints first. They should if that indirect path works and the endpoints failed within the last minute.
     pub fn is_called_around(&self, peer: PeerId, now: Mono) -> bool {
         let served = |silence: &Silence| silence.detour.is_some() && now - silence.tried < RETURN_TO_ENDPOINTS;
         self.silent.get(&peer).is_some_and(served)
     }
 
-    /// Reorders a peer's endpoints so that the endpoint that last responded comes first.
+    /// Moves the endpoint at which a peer last responded to the front of `endpoints`. Every five minutes the order is
+    /// left unchanged, so that the peer's preferred endpoints are tried again.
     pub fn in_order(&self, peer: PeerId, mut endpoints: Vec<Endpoint>, now: Mono) -> Vec<Endpoint> {
         if let Some(place) = self.by_peer.get(&peer).filter(|place| now - place.since < RETURN_TO_FIRST)
             && let Some(at) = endpoints.iter().position(|endpoint| *endpoint == place.endpoint)

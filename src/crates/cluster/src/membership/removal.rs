@@ -11,8 +11,8 @@ use arctic_core::{
 };
 use std::collections::BTreeSet;
 
-/// The limit on the revocation records that are sent to a rejected peer to explain its removal. The receiver accepts no
-/// more than this either.
+/// The limit on the revocation records that an agent sends to a removed peer as evidence of its removal. It is also the
+/// limit on such records that an agent accepts from one response.
 const GROUNDS_MAX: usize = 8;
 
 /// The records and announcement that a peer produces when it leaves the cluster.
@@ -21,8 +21,9 @@ pub struct Departure {
     pub announcement: Deactivation,
     /// The record in which a leaving peer revokes itself. It announces the departure to the other peers.
     pub revocation: Record,
-    /// The records that a leaving peer sends in its last message: its revocation, then as many of its services as fit,
-    /// live and newest first. The other peers keep listing these services, and cannot fetch them from this peer later.
+    /// The records that a leaving peer sends in its last message: its revocation, then as many of its service records
+    /// as fit. Live services come before tombstones, and newer records before older ones. The other peers keep listing
+    /// these services, and cannot fetch them from this peer later.
     pub last_words: Vec<Record>,
 }
 
@@ -249,7 +250,8 @@ pub fn grounds<L: LedgerView>(ledger: &L, peer: PeerId) -> Result<Vec<Record>, L
     Ok(told)
 }
 
-/// Stores and returns those of `records` that are new, correctly signed revocations by trusted peers.
+/// Stores the revocations that a peer sent as evidence that this agent was removed, and returns those that were stored.
+/// A record is ignored unless it is new and correctly signed by another trusted peer.
 pub fn take_grounds<L: Ledger>(ledger: &L, author: &Author, records: &[Record]) -> Result<Vec<Record>, L::Error> {
     let mut taken = Vec::new();
     for record in records.iter().filter(|record| names_its_subject(record)).take(GROUNDS_MAX) {

@@ -221,7 +221,8 @@ fn an_instance_that_most_peers_reject_is_contested_until_they_accept_it() {
     assert_eq!(contested(&mut gossip), [false]);
 }
 
-/// The time in a heartbeat is used only for the median time that the license checks use (simulation scenario 8).
+/// A peer's wrong clock does not affect gossip, because the time in a heartbeat is used only by the license checks
+/// (simulation scenario 8).
 #[test]
 fn a_peer_clock_that_is_years_ahead_does_not_affect_gossip() {
     let run = |secs: u64| {

@@ -12,7 +12,8 @@ use arctic_core::{
 use serde_json::json;
 use std::time::Duration;
 
-/// The gossip rate limits that these tests expect. They mirror the constants in `quota.rs`.
+/// The number of one owner's records that gossip accepts in a burst. Like the other limits here, it mirrors a constant
+/// in `quota.rs`.
 const OWNER_BURST: u64 = 16_384;
 const OWNER_PER_SECOND: usize = 100;
 const FORGERIES_BURST: usize = 256;
@@ -93,7 +94,8 @@ fn forged_records_of_untrusted_peers_are_charged_to_their_sender() {
     assert_eq!(give(&mut gossip, &honest, vec![Identity::numbered(10).peer_record(1)], now), 0);
 }
 
-/// Anybody can sign the departure records of peers that never existed.
+/// Records of untrusted owners count against the rate limit of the peer that sends them, because anybody can invent
+/// peers and sign records which say that those peers have left.
 #[test]
 fn records_of_untrusted_owners_are_charged_to_their_sender() {
     let [local, hostile, honest] = [1, 2, 3].map(Identity::numbered);

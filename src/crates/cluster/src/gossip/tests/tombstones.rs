@@ -203,8 +203,8 @@ fn rejects_a_floor_for_another_owner_at_its_own_version_or_deleted() {
     assert_eq!(give(&mut gossip, &a, json!([of_another, above_itself, deleted])), (3, vec![]));
 }
 
-/// The first release wraps old records in an object, next to the evidence that other agents of that release need to
-/// accept them.
+/// Gossip can read the format of Arctic's first release, which wraps an old record in a JSON object together with extra
+/// data that only that release needs.
 #[test]
 fn reads_records_in_the_format_of_the_first_release() {
     let [local, a] = [1, 2].map(Identity::numbered);

@@ -1,6 +1,7 @@
-//! Releases 963e031 and 867fc11 do not support license proofs, so a handshake with them must send the license itself.
-//! The license is a secret and anybody can pose as such an agent, so the initiator sends it only under the conditions
-//! in this module.
+//! Handshakes with agents of releases 963e031 and 867fc11, which do not support license proofs and must be sent the
+//! license itself. The license is a secret and anybody can pose as such an agent. The initiator therefore sends it only
+//! to a former peer or, with the operator's permission, to an agent whose key is pinned or that is on a private
+//! network.
 
 use super::{Claim, Here, Initiator, Reason, Step, Tried};
 use arctic_core::model::PublicKey;
@@ -10,7 +11,8 @@ pub(super) struct LicenseFallback {
     /// Whether the operator who started the handshake may read the license, and may therefore have it sent to an agent
     /// of an older release.
     may_reveal_license: bool,
-    /// Whether the endpoint that the handshake is currently trying is on a private network.
+    /// Whether the endpoint that the handshake is currently trying is on a private network, where the secret license
+    /// may be sent to an older agent without a pinned key.
     is_private_network: bool,
     /// The public key of the older agent to which this handshake sends the license itself, because that agent does not
     /// support license proofs.
