@@ -127,9 +127,9 @@ async fn take_over(pid: u32, config: &Config, roots: &TrustRoots) -> Result<NewP
     NewProcess::take_over(other, pid).await.map_err(failed)
 }
 
-/// Restarts this process with the same binary and settings, and returns only if that fails. A supervisor would instead
-/// start the new binary with the new settings, which have just failed. `/proc/self/exe` still refers to the old binary
-/// after an upgrade has replaced its file.
+/// Restarts this agent with its current binary and settings after a failed reload, and returns only if the restart
+/// fails. Exiting would not help, because a supervisor would start the new binary with the new settings, which have
+/// just failed. `/proc/self/exe` still refers to the old binary after an upgrade has replaced its file.
 fn start_again() -> std::io::Error {
     tracing::error!("the new agent failed after this agent had started draining; restarting with the old settings");
     log::flush();
@@ -172,7 +172,8 @@ pub async fn clear_kernel(data_dir: &Path) -> Result<(), DaemonError> {
     clear_kernel_of(&Config { data_dir: data_dir.to_owned(), ..Config::default() }).await
 }
 
-/// Removes the leftover kernel state of an agent whose settings, such as `FWMARK_MASK`, differ from the defaults.
+/// Removes the kernel state left by a stopped agent, like [`clear_kernel`], but uses `config` for settings such as
+/// `FWMARK_MASK` instead of the defaults.
 pub async fn clear_kernel_of(config: &Config) -> Result<(), DaemonError> {
     let _claim = claim()?;
     let kernel = LinuxKernel::open()?.remembering(config.data_dir.join("host-settings.json"));

@@ -22,13 +22,14 @@ use base64::{Engine, engine::general_purpose::URL_SAFE_NO_PAD};
 use serde_json::{Value, json};
 use std::{path::PathBuf, slice};
 
-/// The most peers that are asked for a replacement credential. Each attempt can take the full request timeout.
+/// The most peers that the CLI asks for a replacement credential before it removes the peer that issued the operator's
+/// credential. Each attempt can take the full request timeout.
 const PEERS_TRIED_MAX: usize = 5;
 const LOGIN_HINT: &str =
     "pass --recovery-token-file FILE with the token from the agent's host, or --client-id ID --client-secret-file FILE";
 
-/// Verifies and stores the given credential. If none is given, authenticates with the recovery token and stores a new
-/// credential.
+/// Runs `arctic login`: verifies the credential that the operator passed and stores it in the config file. Without one,
+/// authenticates with the recovery token and stores a newly issued credential.
 pub async fn login(globals: &Globals, args: &LoginArgs) -> Result<(), CliError> {
     if globals.dry_run || given(&globals.peer).is_some() {
         return Err(CliError::usage(
@@ -67,8 +68,8 @@ pub struct IssuedCredential {
 }
 
 impl IssuedCredential {
-    /// Builds a credential from the client id and secret in an API response. They are absent only in a dry run, which
-    /// stores nothing.
+    /// Builds a credential from the client id and secret in an API response. A dry run returns neither, so both become
+    /// empty strings, which are never stored.
     pub fn new(client_id: Option<String>, client_secret: Option<String>) -> Self {
         Self { client_id: client_id.unwrap_or_default(), client_secret: client_secret.unwrap_or_default() }
     }
@@ -78,8 +79,8 @@ impl IssuedCredential {
     }
 }
 
-/// Authenticates the session with the local agent's recovery token, which root can read, unless the operator passed a
-/// token.
+/// Makes the session authenticate with the local agent's recovery token, which root can read from a file. Does nothing
+/// if the operator has already passed an access token or a recovery token.
 pub async fn prove_by_host(session: &mut CliSession) -> Result<(), CliError> {
     if matches!(session.client.auth, Auth::Nobody | Auth::Credential { .. }) {
         session.client.auth = Auth::Recovery(token_of_this_host(session).await?);
@@ -87,8 +88,9 @@ pub async fn prove_by_host(session: &mut CliSession) -> Result<(), CliError> {
     Ok(())
 }
 
-/// Stores the credential `known` in the config file, or the session's credential if `known` is `None`. A session that
-/// authenticates with a token requests a new credential to store.
+/// Stores a credential in the config file, together with the cluster's peers. The credential is `known` if given, or
+/// else the one that the session uses. If the session authenticates with a token instead, the agent issues a new
+/// credential.
 pub async fn keep_login(
     globals: &Globals,
     session: &CliSession,
@@ -213,9 +215,9 @@ impl IssuerCredentials {
         client_id.is_some_and(|id| self.credentials.iter().any(|c| c.client_id == id))
     }
 
-    /// Keeps the operator from being locked out. If the stored credential is about to become invalid, replaces it with
-    /// one issued by a remaining peer, and fails if that is not possible. If no other peer remains, no replacement is
-    /// needed.
+    /// Keeps the operator from being locked out by the removal of a peer. If that peer issued the stored credential,
+    /// gets a replacement from a remaining peer, if there is one. Fails if the operator would lose access, unless the
+    /// session uses a recovery token.
     pub async fn keep_access(&self, session: &CliSession) -> Result<(), CliError> {
         if session.writing.dry_run {
             return Ok(());
@@ -274,9 +276,9 @@ fn locked_out(reason: &str) -> CliError {
     )
 }
 
-/// Returns the credential to use after an agent forms a new cluster and drops the credentials that other peers issued.
-/// That is the stored credential if this agent issued it, and otherwise a new one. Returns `None` if the cluster has no
-/// config entry.
+/// Returns the credential that the operator will use after `cluster init --force`, which invalidates the credentials
+/// that other peers issued. The stored credential is kept if the connected agent issued it; otherwise the agent issues
+/// a new one. Returns `None` in a dry run, or if the config file does not list the cluster.
 pub async fn for_new_cluster(session: &CliSession, own: &Peer) -> Result<Option<IssuedCredential>, CliError> {
     let Some(entry) = session.entry().filter(|_| !session.writing.dry_run) else { return Ok(None) };
     let staying = IssuerCredentials::with(session, &own.id).await?;

@@ -12,9 +12,10 @@ use arctic_agent::api::responses::{ConnectionTest, Measurement, Perf, Ping, Plan
 use serde_json::json;
 use std::time::Duration;
 
-/// The request timeout for `ping`. The agent sends probes for at most 20 s.
+/// How long `arctic ping` waits for the agent's API response. It exceeds the 20 s for which the agent may send probes.
 const PING_TIMEOUT: Duration = Duration::from_secs(30);
-/// The request timeout for `perf`. The agent responds within a minute.
+/// How long `arctic perf` waits for the agent's API response. It exceeds the minute that the throughput measurement may
+/// take.
 const PERF_TIMEOUT: Duration = Duration::from_secs(65);
 /// The request timeout for `test`. The agent waits 10 s for an unresponsive server and 20 s for an unresponsive target
 /// peer.
@@ -43,7 +44,8 @@ fn cell_loss(plane: &Plane, _: &'static str, _: &View) -> String {
     plane.loss.map_or_else(|| "none".to_owned(), |percent| format!("{percent} %"))
 }
 
-/// Returns the `arctic ping` table cell with the endpoint that responded to the probes, or the reason why none did.
+/// Returns the ENDPOINT cell of the `arctic ping` table: the peer's address that responded to the probes, or the reason
+/// why no probe was answered.
 fn cell_endpoint(plane: &Plane, _: &'static str, _: &View) -> String {
     match or_empty(&plane.reason) {
         "" => or_empty(&plane.endpoint).to_owned(),

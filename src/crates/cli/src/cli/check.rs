@@ -30,8 +30,8 @@ use serde_json::{Value, json};
 use std::{collections::BTreeSet, fs, io, net::SocketAddr, time::Duration};
 
 const CAPABILITIES: [(u32, &str); 2] = [(capability::NET_ADMIN, "CAP_NET_ADMIN"), (capability::NET_RAW, "CAP_NET_RAW")];
-/// How far the system clock may be behind the binary's modification time before the clock check fails. That time comes
-/// from the build machine, whose clock may be slightly ahead.
+/// How far the system clock may be behind the binary's modification time before `arctic agent check` reports a wrong
+/// clock. The modification time comes from the build machine, whose clock may be slightly ahead.
 const CLOCK_TOLERANCE: Duration = Duration::from_secs(24 * 60 * 60);
 
 const NOUN: Noun = Noun {
@@ -117,8 +117,8 @@ pub async fn host_checks(roots: &TrustRoots) -> Vec<Check> {
     examine(roots).await.iter().filter_map(Line::check).collect()
 }
 
-/// Checks this host's agent settings in the CLI itself, because an agent that has not joined a cluster cannot report on
-/// them.
+/// Checks the agent settings on this host for `arctic doctor`. The CLI does this itself, because an agent that has not
+/// joined a cluster cannot run its own checks.
 pub fn settings_checks() -> Vec<Check> {
     Settings::in_force().iter().flat_map(settings).filter_map(|line| line.check()).collect()
 }

@@ -51,7 +51,8 @@ pub struct ApiCall {
     public: bool,
     /// A recovery token that is sent with this request only, regardless of how the client authenticates.
     recovery_token: Option<String>,
-    /// The peer to which the agent forwards this request. It overrides `Client::target`.
+    /// The peer to which the connected agent forwards this API request. It takes precedence over the peer chosen with
+    /// `--peer` (`Client::target`).
     at: Option<PeerId>,
     /// Whether the CLI must not fail over to another agent for this API request, even though it is a read.
     no_failover: bool,
@@ -59,13 +60,15 @@ pub struct ApiCall {
     /// Whether a list response should contain full objects, as if each had been requested individually. Older agents
     /// ignore this preference.
     whole: bool,
-    /// Whether `--wait` applies to this request (api.md §2).
+    /// Whether `--wait` applies to this API request, so that the agent delays its response until the change has taken
+    /// effect (api.md §2).
     pub waits: bool,
-    /// The timeout for a request that may take longer than the default timeout (api.md §2).
+    /// The timeout for a slow API request, such as a cluster sync. It replaces a shorter default timeout, but not one
+    /// that the operator set with `--timeout` (api.md §2).
     min_timeout: Option<Duration>,
-    /// Whether the API response is a stream of server-sent events. The stream starts with the events after
-    /// `last_event_id`.
+    /// Whether the API response is a stream of server-sent events.
     is_stream: bool,
+    /// The id of the last event received, so that a reopened event stream resumes after it.
     last_event_id: Option<String>,
 }
 
@@ -133,7 +136,8 @@ impl ApiCall {
         self.whole = true;
         self
     }
-    /// Marks the request as a write that reconcilers apply, so that `--wait` can wait for it.
+    /// Marks the API request as a change that the agents apply in the background, so that `--wait` can wait until it
+    /// has taken effect.
     pub fn applied(mut self) -> Self {
         self.waits = true;
         self
@@ -153,8 +157,8 @@ impl ApiCall {
 pub struct Client {
     /// The addresses of the agents that the CLI may send API requests to, in the order in which they are tried.
     agents: Vec<Endpoint>,
-    /// The number of leading entries in `agents` that are addresses of the agent that the operator selected. The rest
-    /// belong to other agents, for failover.
+    /// How many addresses at the start of `agents` belong to the agent that the operator selected. The remaining
+    /// addresses belong to other agents, to which the CLI can fail over.
     intended: usize,
     /// The index of the agent address that responded last. Later API requests try it first.
     last_used: Cell<usize>,
@@ -166,7 +170,8 @@ pub struct Client {
     /// The token of the cluster lock, while this command holds the lock.
     pub lock: RefCell<Option<Secret>>,
     pub timeout: Duration,
-    /// Whether the operator set the API request timeout explicitly, in which case no request may extend it.
+    /// Whether the operator set the API request timeout with `--timeout`. If so, even slow requests, such as a cluster
+    /// sync, do not get a longer one.
     pub timeout_is_chosen: bool,
     clock: SystemClock,
     pub log: Log,
@@ -175,7 +180,7 @@ pub struct Client {
 }
 
 impl Client {
-    /// Creates a client for one agent that has the addresses `agents`.
+    /// Creates an API client that talks to a single agent, without failover. `agents` lists that agent's addresses.
     pub fn new(agents: Vec<Endpoint>, auth: Auth, tokens: TokenCache, log: Log) -> Self {
         Self {
             intended: agents.len(),
@@ -195,8 +200,8 @@ impl Client {
         }
     }
 
-    /// Sends all further requests to `agents`. The first `intended` addresses belong to the intended agent, and the
-    /// rest are for failover.
+    /// Sends all further API requests to the addresses in `agents`. The first `intended` addresses belong to the agent
+    /// that the operator selected, and the rest to other agents, for failover.
     pub fn call_at(&mut self, agents: Vec<Endpoint>, intended: usize) {
         (self.agents, self.intended) = (agents, intended);
         self.last_used.set(0);
@@ -236,8 +241,9 @@ impl Client {
         }
     }
 
-    /// Returns how many of the leading addresses in `agents` may handle `call`. A client with a recovery token never
-    /// fails over, because that token is the secret of one host.
+    /// Returns how many addresses at the start of `agents` the API request `call` may be sent to: all of them if it may
+    /// fail over, or else only those of the selected agent. A recovery token rules out failover, because it is valid on
+    /// one host only.
     fn candidates(&self, call: &ApiCall) -> usize {
         let is_free = || !call.no_failover && may_fail_over(&call.method, &call.path, call.body.as_deref());
         let may_go_on = self.target_of(call).is_some() || is_free();
@@ -345,12 +351,14 @@ impl Client {
         Ok(access_token)
     }
 
-    /// Verifies that the agent accepts the credential itself, by fetching a new token instead of using a cached one.
+    /// Verifies that the agent accepts the client id and secret, by exchanging them for a new access token. A cached
+    /// token would prove nothing about the secret.
     pub async fn prove(&self) -> Result<(), CliError> {
         self.fetch_token(self.intended).await.map(drop)
     }
 
-    /// Returns an agent that responds, and a newly issued access token for it.
+    /// Returns the address of an agent that responds, and an access token for its dashboard. The token is newly issued,
+    /// unless the operator passed one.
     pub async fn token_for_browser(&self) -> Result<(Endpoint, String), CliError> {
         let token = match &self.auth {
             Auth::Credential { .. } => self.fetch_token(self.agents.len()).await?,
@@ -367,7 +375,8 @@ impl Client {
         Ok((agent.clone(), token))
     }
 
-    /// Returns whether the connected agent accepts the given credential. The token is not cached.
+    /// Returns whether the connected agent accepts the given client id and secret. The access token that this check
+    /// obtains is discarded.
     pub async fn accepts(&self, client_id: &str, client_secret: &str) -> bool {
         let auth =
             Auth::Credential { client_id: client_id.to_owned(), client_secret: Secret::from_input(client_secret) };

@@ -16,8 +16,8 @@ use arctic_agent::api::responses::{
 };
 use serde_json::json;
 
-/// How many characters of a registry digest `cluster status` shows, which is enough to compare digests by eye. `-o
-/// json` has the full digests.
+/// How many characters `cluster status` shows of each digest (hash) of the cluster state, which is enough to see
+/// whether two peers differ. `-o json` has the full digests.
 const DIGEST_SHOWN_CHARS: usize = 12;
 
 /// The labels that `cluster lock status` prints, each with its JSON key.

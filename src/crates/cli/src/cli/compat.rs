@@ -23,9 +23,11 @@ const CALLS_AT_ONCE: usize = 16;
 /// Needed for release 963e031, which does not mark the start and the end of the past events in its stream.
 pub const BACKLOG_SILENCE: Duration = Duration::from_millis(500);
 
-/// Fetches each service that was listed without its routes, and drops services that have been deleted in the meantime.
+/// Fetches each service that the agent listed without its routes, and omits services that have been deleted in the
+/// meantime.
 ///
-/// Needed for 963e031, which ignores `Prefer: return=representation`.
+/// Needed for release 963e031, which ignores the header that asks for routes in the list (`Prefer:
+/// return=representation`).
 pub async fn fetch_missing_routes(session: &CliSession, listed: Vec<Service>) -> Result<Vec<Service>, CliError> {
     let whole = listed.into_iter().map(async |service| match service.routes {
         Some(_) => Ok(Some(service)),
@@ -110,15 +112,15 @@ fn without_invitations(error: CliError) -> CliError {
 /// Returns whether the last `systemctl reload` failed because the installed binary does not have the `agent reload`
 /// command.
 ///
-/// Needed for 963e031, which has no `agent reload`.
+/// Needed for release 963e031, which lacks that command.
 pub fn reload_is_unknown() -> bool {
     property("ExecReload").is_some_and(|last| last.contains(&format!("status={}", Exit::Usage as u8)))
 }
 
-/// Turns the 404 for an API endpoint of the admission mode into an error that says that the agent is too old. A 404 for
-/// the peer given with `--peer` keeps its text.
+/// Replaces the 404 from a request about the admission mode with an error that says that the agent is too old. A 404
+/// that means that the peer given with `--peer` does not exist is left unchanged.
 ///
-/// Needed for 963e031 and 867fc11, which have no admission mode.
+/// Needed for releases 963e031 and 867fc11, which have no admission mode.
 pub fn explain_missing_admission(error: CliError) -> CliError {
     if error.code != "NOT_FOUND" || error.text.starts_with("peer ") {
         return error;

@@ -161,7 +161,8 @@ impl ClusterEntry {
         Ok(())
     }
 
-    /// Returns how many of the leading entries of [`Self::addresses`] belong to the first peer.
+    /// Returns how many addresses at the start of [`Self::addresses`] belong to the peer that the CLI contacts first.
+    /// The remaining addresses are used only for failover.
     pub fn addresses_of_first(&self) -> usize {
         let first = self.peers_in_order().map(PeerEntry::addresses).find(|a| !a.is_empty()).unwrap_or_default();
         self.addresses().iter().take_while(|address| first.contains(address)).count()
@@ -286,7 +287,8 @@ impl Config {
         current.into_iter().chain(self.clusters.iter()).find(|(_, entry)| lists(entry)).map(|(key, _)| key.as_str())
     }
 
-    /// Adds a newly bootstrapped cluster according to cli.md §5, and returns whether it became the current cluster.
+    /// Adds the cluster of a newly bootstrapped agent to the config file (cli.md §5), and returns whether it became the
+    /// current cluster.
     ///
     /// The agent was not bootstrapped until now, so it cannot belong to any older cluster and is removed from their
     /// peer lists. Those clusters keep their credentials, because peers that are not listed may still accept them.
@@ -317,14 +319,16 @@ impl Config {
         self.current_cluster = Some(key);
     }
 
-    /// Returns the cluster entry of the config file, other than `caller`, whose only peer is `peer_id`.
+    /// Returns the config file's entry for the one-peer cluster that bootstrapping `peer_id` created, so that it can be
+    /// merged after the peer has joined. The entry with the key `caller` is never returned.
     pub fn newcomer(&self, caller: &str, peer_id: &str) -> Option<&ClusterEntry> {
         let is_it = |c: &ClusterEntry| matches!(c.peers.as_slice(), [only] if only.peer_id == peer_id);
         self.clusters.iter().find(|(key, c)| key.as_str() != caller && is_it(c)).map(|(_, c)| c)
     }
 
-    /// Merges the config file's cluster entry of a newly added peer into the entry `caller`, and stores the result
-    /// under the id that the merged cluster keeps (cli.md §5).
+    /// Merges two cluster entries of the config file after `peers add`: the entry with the key `caller`, and the
+    /// separate entry of the added peer. The result is stored under `surviving`, the id of the merged cluster
+    /// (cli.md §5).
     pub fn fold_newcomer(&mut self, caller: &str, peer_id: &str, surviving: &str, credential: SharedCredential) {
         let newcomer_id = self.newcomer(caller, peer_id).map(|c| c.cluster_id.clone());
         let Some(mut merged) = self.clusters.remove(caller) else { return };

@@ -38,8 +38,8 @@ fn browser() -> Option<OsString> {
     variable("BROWSER").or_else(|| variable("DISPLAY").or(variable("WAYLAND_DISPLAY")).map(|_| "xdg-open".into()))
 }
 
-/// Opens the dashboard's sign-in link in a browser through a private file that redirects to it, because other users can
-/// read a program's arguments.
+/// Opens the dashboard's sign-in link in a browser. The link contains an access token and other users can read a
+/// program's arguments, so the browser is given a private HTML file that redirects to the link.
 fn open(browser: &OsString, link: &str) -> io::Result<()> {
     let page = files::cache_dir().ok_or_else(|| io::Error::other("HOME is not set"))?.join("dashboard.html");
     let link = link.replace('&', "&amp;").replace('"', "&quot;");

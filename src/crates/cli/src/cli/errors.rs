@@ -39,8 +39,8 @@ impl Exit {
     }
 }
 
-/// An error that is ready to be shown. Its first line is `Error: ` followed by `text`, which the specification fixes
-/// for some errors.
+/// An error that the CLI shows to the operator. Its first line is `Error: ` followed by `text`. For some errors, the
+/// specification prescribes the exact wording of `text`.
 #[derive(Debug, Clone, PartialEq)]
 pub struct CliError {
     pub exit: Exit,

@@ -14,7 +14,8 @@ use std::{
 const INPUT_MAX_MIB: u64 = 1;
 /// The size limit in MiB for compose files, saved plans, exports and compose backups.
 const CLUSTER_FILE_MAX_MIB: u64 = 256;
-/// The strings by which a compose file or a saved plan is recognized. Every such file contains one of them.
+/// The strings that identify a large input as a compose file or a saved plan. If the first MiB contains neither string,
+/// the CLI rejects the input without reading the rest.
 const CLUSTER_FILE_MARKERS: [&[u8]; 2] = [b"version", b"arctic-plan"];
 
 fn base(xdg: &str, below_home: &str) -> Option<PathBuf> {
@@ -60,8 +61,8 @@ pub fn copy_to_stdout(mut content: impl Read) -> io::Result<()> {
     out.flush()
 }
 
-/// A file in a private temporary directory, for data from stdin or for stdout that must be in a real file. The
-/// directory is removed on drop.
+/// A temporary file that holds data coming from stdin or going to stdout, for code that needs a real file path. It lies
+/// in a private directory, which is removed on drop.
 pub struct ScratchFile {
     directory: PathBuf,
 }
@@ -74,8 +75,9 @@ impl ScratchFile {
         Ok(Self { directory })
     }
 
-    /// Copies stdin to a new scratch file. If the input does not start with `magic`, only its first bytes are copied,
-    /// for the caller to reject, so that an endless wrong input cannot fill the disk.
+    /// Copies stdin to a new temporary file. If the input does not start with the file signature `magic`, copying stops
+    /// after the first bytes, so that an endless stream of the wrong data cannot fill the disk. The caller then rejects
+    /// the file.
     pub fn from_stdin(parent: &Path, magic: &[u8], mode: u32) -> io::Result<Self> {
         let mut stdin = io::stdin().lock();
         if stdin.is_terminal() {
@@ -117,8 +119,8 @@ pub fn read_input(path: &Path) -> io::Result<String> {
     read_text(path, INPUT_MAX_MIB)
 }
 
-/// Reads a compose file or saved plan like [`read_input`], but with a higher size limit. Reading stops after the first
-/// MiB if that does not look like such a file, as with a log, an image or a device.
+/// Reads a compose file or saved plan like [`read_input`], but with a higher size limit. Fails after the first MiB if
+/// the content is evidently something else, such as a log or a disk image.
 pub fn read_cluster_file(path: &Path) -> io::Result<String> {
     read_text(path, CLUSTER_FILE_MAX_MIB)
 }

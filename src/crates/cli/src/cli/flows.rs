@@ -13,7 +13,8 @@ use serde_json::Value;
 use std::{collections::BTreeSet, net::SocketAddr, time::Duration};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// The most flows that `arctic flows --follow` can show as started or ended between two polls of the agent.
+/// The most flows that `arctic flows --follow` fetches in each poll of the agent. If more flows start or end between
+/// two polls, some are not shown.
 const FOLLOWED_MAX: u32 = 1000;
 const OTHER_AGENTS_HINT: &str = "An agent only sees the flows of services for which it is the source or target peer. \
                                  Use --peer to query another agent.";
@@ -36,8 +37,8 @@ const FLOW: Noun<Flow> = Noun {
     ],
 };
 
-/// Formats the client or destination address of a flow. For a protocol without ports, the API puts 0 or the ping id in
-/// the port, which is omitted.
+/// Formats the client or destination address of a flow. The port is omitted for protocols that have none, such as ICMP,
+/// because the API reports 0 or the ping id in its place.
 pub fn address_of(flow: &Flow, text: &str) -> String {
     let is_icmp = flow.protocol.starts_with("icmp");
     match text.parse::<SocketAddr>() {
@@ -82,8 +83,8 @@ pub async fn run(globals: &Globals, args: &FlowsArgs) -> Result<(), CliError> {
     Ok(())
 }
 
-/// Suggests querying the source peer if the connected agent is not an end of the service, because only the ends see its
-/// flows.
+/// Prints a hint to query the source peer if the connected agent is neither a source nor a target peer of the service,
+/// because only those peers see the service's flows.
 async fn suggest_source_peer(session: &CliSession, id: &str) -> Result<(), CliError> {
     let service: Service = session.call(ApiCall::get(format!("/v1/services/{id}"))).await?;
     // An explicit null means that the agent is not an end of the service. A missing field allows no conclusion.

@@ -38,7 +38,7 @@ pub struct Settings {
     pub file: SettingsFile,
     /// The agent's configuration as parsed from its settings file, in which each invalid setting has its default value.
     pub config: Config,
-    /// The problems with invalid settings. The agent refuses to start while there are any.
+    /// One error for each agent setting that has an invalid value. The agent refuses to start while there are any.
     pub invalid: Vec<ConfigError>,
 }
 
@@ -431,7 +431,8 @@ fn copy_files(from: &Path, to: &Path) -> Result<(), CliError> {
     Ok(())
 }
 
-/// Runs `program --version`, which detects a broken or wrong binary before the old agent is stopped.
+/// Returns the output of `program --version`. An upgrade uses this to detect a broken or wrong binary before it stops
+/// the old agent.
 fn version_of(program: &Path) -> Result<String, CliError> {
     let ran = Command::new(program).arg("--version").output();
     let said = ran.map(|out| (out.status.success(), String::from_utf8_lossy(&out.stdout).trim().to_owned()));

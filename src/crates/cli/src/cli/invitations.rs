@@ -21,8 +21,8 @@ pub async fn make(session: &CliSession) -> Result<NewInvitation, CliError> {
     session.write(ApiCall::post_empty("/v1/invitations")).await.map_err(compat::explain_failed_invite)
 }
 
-/// Returns the join command for an invitation. It works unedited, because without `--name` a host joins under its host
-/// name.
+/// Returns the `arctic up --join` command for an invitation. The operator can paste it unchanged on any host, because
+/// the host's name is the default peer name.
 pub fn line_of(made: &NewInvitation) -> String {
     format!("arctic up --join {}", or_empty(&made.invitation))
 }

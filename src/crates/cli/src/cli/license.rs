@@ -155,8 +155,8 @@ fn status_text(response: &LicenseState) -> String {
     ])
 }
 
-/// Prints the license id and cluster id, which an agent reveals without a credential (cli.md §5). They are enough to
-/// see that two licenses differ.
+/// Prints the license id and the cluster id, which an agent reveals even without a credential (cli.md §5). An operator
+/// can compare these ids to see whether two agents have different licenses.
 async fn public_status(session: &CliSession) -> Result<(), CliError> {
     let Identity { license_id, cluster_id, .. } = session.identity().await?;
     session.log.warn("you have no credential for this agent, so its license state is unknown");

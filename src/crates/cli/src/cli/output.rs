@@ -44,8 +44,8 @@ impl<T> Column<T> {
     }
 }
 
-/// Describes how the CLI displays one kind of object. `T` is an API response type, or plain JSON for the CLI's own
-/// objects.
+/// The JSON keys and table columns with which the CLI displays one kind of object, such as a peer. `T` is an API
+/// response type, or plain JSON for objects that the CLI builds itself.
 pub struct Noun<T: 'static = Value> {
     /// The object's JSON keys (api.md) in display order. A key that the response lacks is shown as null.
     pub keys: &'static [&'static str],
@@ -204,8 +204,8 @@ fn without_terminal_codes(field: &str) -> String {
     field.split("\r\n").map(|line| line.replace(steers, "\u{fffd}")).collect::<Vec<_>>().join("\r\n")
 }
 
-/// The columns that come first when one object's details include a table, such as a service's routes or conditions.
-/// Other columns follow by name.
+/// The order of the leading columns in a nested table, such as the routes or conditions in `services get`. Any other
+/// columns follow these.
 const NESTED_FIRST: [&str; 8] =
     ["id", "priority", "source_cidr", "dest_cidr", "reconciler", "status", "reason", "message"];
 
@@ -260,8 +260,8 @@ fn choose_columns<T: Response>(noun: &Noun<T>, view: &View) -> Result<Vec<Column
     view.columns.iter().map(|wanted| find_column(noun, wanted)).collect()
 }
 
-/// Finds a table column by its heading or JSON key. Any other known key of the listed objects becomes an unformatted
-/// column.
+/// Finds a table column by its heading or JSON key. If `wanted` is a JSON key of the listed objects that has no
+/// predefined column, returns a new column that shows the plain value.
 fn find_column<T: Response>(noun: &Noun<T>, wanted: &str) -> Result<Column<T>, CliError> {
     let wanted = wanted.trim();
     let heading = noun.columns.iter().find(|c| c.heading.eq_ignore_ascii_case(wanted) || c.key == wanted);
@@ -333,7 +333,8 @@ fn words(value: &Value) -> String {
 }
 
 /// Replaces control characters, bidirectional overrides and zero-width characters with U+FFFD, so that text from other
-/// machines cannot control the terminal or imitate another name. The joiners that scripts and emoji need are kept.
+/// machines cannot control the terminal or imitate another name. Zero-width joiners are kept, because some writing
+/// systems and emoji need them.
 pub fn visible(text: &str) -> String {
     text.chars()
         .map(|c| match c {

@@ -19,8 +19,8 @@ use arctic_core::model::{Endpoint, PeerSettings, check_peer_name};
 use serde_json::{Value, json};
 use std::time::Duration;
 
-/// The request timeout for `peers add`, which takes up to 60 s until the handshake succeeds or fails for the third time
-/// (api.md §2).
+/// How long `peers add` waits for the agent's API response. The agent tries the handshake with the new peer up to three
+/// times, which can take 60 s (api.md §2).
 pub const ADD_TIMEOUT: Duration = Duration::from_secs(65);
 
 pub const PEER: Noun<Peer> = Noun {
@@ -135,9 +135,10 @@ fn list_in_config(session: &CliSession, cluster: Option<&String>, peer: &Peer) -
     Config::update_cluster(path, cluster, |entry| entry.list_peer(peer))
 }
 
-/// Updates the config file after two clusters have merged (cli.md §5).
+/// Updates the config file after adding the peer `peer_id` has merged its cluster with the session's cluster
+/// (cli.md §5).
 ///
-/// Returns the new key of the session's cluster entry if the entry changed.
+/// Returns the key under which the config file now lists the merged cluster, or `None` if the file needed no change.
 pub async fn fold_newcomer(session: &CliSession, peer_id: &str) -> Result<Option<String>, CliError> {
     let (Some(caller), Some(path)) = (&session.cluster, &session.config_path) else { return Ok(None) };
     let identity = session.identity().await?;
@@ -259,7 +260,8 @@ pub async fn remove_self(globals: &Globals) -> Result<(), CliError> {
     session.print_result(&text, announcement)
 }
 
-/// Describes the services that stop with a peer: those whose source it is, and those whose only target it is.
+/// Describes the services that stop working if the peer `peer_id` is removed: each service that has this peer as its
+/// source peer or as its only target peer.
 fn removals_of(services: &[Service], peer_id: &str) -> Vec<String> {
     let leads_there = |s: &Service| s.target_peer_id == peer_id && s.fallback_peer_ids.is_empty();
     let involved = services.iter().filter(|s| s.source_peer_id == peer_id || leads_there(s));

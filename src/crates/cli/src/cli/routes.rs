@@ -20,8 +20,9 @@ use arctic_core::{
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 
-/// The JSON keys that the CLI adds to each route when it lists the routes of all services.
+/// The JSON key under which the CLI adds the service's id to each route when it lists the routes of all services.
 const SERVICE_ID: &str = "service_id";
+/// The JSON key under which the CLI adds the service's name to each route when it lists the routes of all services.
 const SERVICE_NAME: &str = "service_name";
 
 /// The columns of a route table. The first four describe the route itself, and the others its service.

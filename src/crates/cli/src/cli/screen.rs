@@ -33,7 +33,8 @@ pub struct Screen {
 pub enum Input {
     Keys(String),
     Resized,
-    /// The input event for a signal that ends a full-screen command. The value is the matching exit code (cli.md §2).
+    /// A signal, such as SIGINT, has ended the full-screen command. The value is the exit code for that signal
+    /// (cli.md §2).
     Ended(i32),
 }
 

@@ -39,9 +39,9 @@ pub fn prepare(config: &Config) -> Result<(), CliError> {
     Ok(())
 }
 
-/// Lets the agent read its settings file, so that it can report lines that have no effect. The values themselves always
-/// come from systemd. A group that the operator chose is kept, and errors are ignored so that a read-only `/etc` does
-/// not prevent a start.
+/// Gives the agent's group read access to the settings file, so that the agent can report lines that have no effect.
+/// The agent still gets its settings from systemd. Nothing changes if the operator has assigned the file to another
+/// group. Errors are ignored, so that a read-only `/etc` does not prevent a start.
 fn share_settings(group: u32) {
     let path = settings_file::PATH;
     if let Ok(found) = fs::metadata(path)

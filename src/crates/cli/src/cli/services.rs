@@ -185,8 +185,9 @@ async fn add_fallbacks(session: &CliSession, args: &ServiceFields, body: &mut Va
     Ok(())
 }
 
-/// Builds the service settings from the given flags, except for the peers. The agent fills in the settings that were
-/// not given.
+/// Builds the settings for a request that creates or updates a service from the command-line flags. Source and target
+/// peers are not included. Settings without a flag are left out, so the agent uses the default or keeps the current
+/// value.
 pub(super) fn settings_of(args: &ServiceFields) -> Result<ServiceSettings, CliError> {
     if let Some(name) = &args.name {
         check_name(name, check_service_name)?;

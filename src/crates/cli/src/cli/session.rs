@@ -35,7 +35,8 @@ use std::{
     time::Duration,
 };
 
-/// How long an unauthorized request is retried while a newly added peer may still be learning the credential.
+/// How long the CLI retries an API request that was rejected as unauthorized, because a peer that has just joined may
+/// not have received the operator's credential yet.
 const KNOWN_WITHIN: Duration = Duration::from_secs(15);
 const POLL_INTERVAL: Duration = Duration::from_millis(300);
 /// Paths whose existence shows that an agent is installed on this host (operations.md §5).
@@ -45,7 +46,8 @@ const AGENT_HOST_MARKS: [&str; 3] = ["/etc/arctic", "/opt/tillered", "/etc/syste
 #[derive(Clone, Copy, Default)]
 pub struct Writing {
     pub dry_run: bool,
-    /// The longest time to wait until both ends of a service have applied the change.
+    /// How long `--wait` waits for a service's source and target peers to apply a change, or `None` if the command does
+    /// not wait.
     pub wait: Option<Duration>,
 }
 
@@ -74,8 +76,8 @@ impl Writing {
         }
     }
 
-    /// Fails with exit code 7 if `--wait` is given and the response to an API write request says that the change is not
-    /// applied everywhere yet.
+    /// Fails with exit code 7 if `--wait` is given and the API response says that some peers had not applied the change
+    /// when the wait timed out.
     pub fn check(self, response: &Value) -> Result<(), CliError> {
         let Some(wait) = self.wait else { return Ok(()) };
         let outcome: Applied = read("the write", response)?;
@@ -274,8 +276,8 @@ impl CliSession {
         self.peer_id_by(|| ApiCall::get("/v1/peers"), kind, argument).await
     }
 
-    /// Resolves a peer's name or id prefix to its id, for use in an API write request. It never fails over, because
-    /// each agent has its own names for its peers.
+    /// Resolves a peer's name or id prefix to its id, for use in an API write request. The lookup never fails over to
+    /// another agent, because the same name may mean a different peer there.
     pub async fn peer_id_for_write(&self, kind: &str, argument: &str) -> Result<String, CliError> {
         self.peer_id_by(|| ApiCall::get("/v1/peers").no_failover(), kind, argument).await
     }
@@ -314,8 +316,8 @@ impl CliSession {
         Ok(Peer { id, name, is_local: true, ..Peer::default() })
     }
 
-    /// Guards commands that remove an agent from its cluster. Fails unless the agent was named explicitly, runs on this
-    /// host, or is the only one in the config file.
+    /// Keeps a command such as `remove-self` from removing the wrong agent from its cluster. Fails unless the agent was
+    /// chosen with `--url` or `--peer`, runs on this host, or is its cluster's only agent in the config file.
     pub async fn refuse_unnamed_agent(&self, globals: &Globals, command: &str) -> Result<(), CliError> {
         let is_named = given(&globals.url).is_some() || given(&globals.peer).is_some();
         let agent = self.client.agent().filter(|_| !is_named && self.client.lists_others());
@@ -418,8 +420,8 @@ pub fn print_result(view: &View, text: &str, object: Value) -> Result<(), CliErr
     Ok(())
 }
 
-/// Prints plain text, such as a completion script. Only an explicit `-j` wraps it in a JSON object, because
-/// `ARCTIC_OUTPUT` must not change what a shell reads from `arctic completion`.
+/// Prints plain text, such as a completion script. The text is wrapped in a JSON object only if `-j` is given.
+/// `ARCTIC_OUTPUT` is ignored, because it must not change the script that a shell reads from `arctic completion`.
 pub fn print_text(globals: &Globals, text: &str) -> Result<(), CliError> {
     if globals.json {
         print(&output::pretty(&json!({ "text": text })));
@@ -458,8 +460,8 @@ fn credential_of(entry: &ClusterEntry) -> Auth {
     Auth::Credential { client_id: entry.client_id.clone(), client_secret: Secret::from_input(&entry.client_secret) }
 }
 
-/// Returns the token that the operator passed instead of the stored credential. A recovery token takes precedence,
-/// because it works in every agent state.
+/// Returns the access token or recovery token that the operator passed for use instead of the stored credential. If
+/// both are given, the recovery token is used, because the agent accepts it in every state.
 fn operator_auth(globals: &Globals) -> Result<Option<Auth>, CliError> {
     let either = |typed, file: &Option<PathBuf>, what| match given(typed) {
         Some(token) => Ok(Some(token.to_owned())),

@@ -42,7 +42,7 @@ struct Report {
     readiness: Readiness,
     license: Option<LicenseState>,
     cluster: Option<ClusterStatus>,
-    /// The most severe check of `arctic doctor`, if it fails or warns.
+    /// The most severe result among the checks of `arctic doctor`, or `None` if no check fails or warns.
     worst: Option<Check>,
     peers: Option<Count>,
     services: Option<Count>,
@@ -50,7 +50,8 @@ struct Report {
     warnings: Vec<String>,
 }
 
-/// The number of healthy peers or active services, and their total.
+/// A count that `arctic status` shows, such as "2 of 3 healthy". `good` counts the healthy peers or the working
+/// services, and `total` counts all of them.
 #[derive(Clone, Copy)]
 struct Count {
     good: usize,

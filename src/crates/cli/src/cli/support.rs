@@ -139,8 +139,8 @@ async fn collect(globals: &Globals) -> io::Result<Vec<Part>> {
     Ok(parts)
 }
 
-/// Returns whether the agent runs on this host, which is assumed if no agent is configured, and whether the operator
-/// has a credential.
+/// Returns two flags for the support bundle: whether the agent runs on this host, and whether the operator has a
+/// credential. If no agent is configured, the agent is assumed to be local.
 async fn situation(globals: &Globals) -> (bool, bool) {
     if globals.peer.is_some() {
         return (false, true);
@@ -221,7 +221,8 @@ async fn capture(name: &str, source: String, mut command: Command) -> Part {
     Part { name: name.to_owned(), source, text, problem }
 }
 
-/// Reads `from` to its end, and keeps at least the last [`PART_MAX_BYTES`] bytes, rounded to whole lines.
+/// Reads a command's output from `from` into `text`. To bound memory use, drops the oldest lines whenever `text`
+/// exceeds twice [`PART_MAX_BYTES`].
 async fn read_end(mut from: impl AsyncRead + Unpin, text: &mut Vec<u8>) -> io::Result<()> {
     while from.read_buf(text).await? > 0 {
         if text.len() > 2 * PART_MAX_BYTES {

@@ -25,9 +25,9 @@ pub async fn recovery_token() -> Result<String, (String, String)> {
     Ok(token.trim().to_owned())
 }
 
-/// Returns the local agent's API address and recovery token path. An agent that was started by hand is asked for them,
-/// because they exist only in its environment. For the systemd service they come from the settings file, because the
-/// service's user must not be able to choose which file root reads and sends.
+/// Returns the local agent's API address and the path of its recovery token. An agent that runs as root or as this user
+/// is asked directly, because its settings may exist only in its environment. Otherwise the settings file is used,
+/// because the systemd service's unprivileged user must not be able to make root read and send an arbitrary file.
 async fn settings() -> (SocketAddr, PathBuf) {
     for pid in agent_processes() {
         if let Ok(mut agent) = Other::reach(pid)

@@ -53,7 +53,8 @@ impl Order {
         }
     }
 
-    /// Returns the part of a sort key that puts larger amounts first.
+    /// Returns the sort key that puts the highest rate or byte count first in `arctic top`. When sorting by name, the
+    /// key is the same for every row.
     fn rank(self, rate: u64, bytes: u64) -> Reverse<u64> {
         Reverse(match self {
             Self::Rate => rate,

@@ -69,8 +69,8 @@ impl Typed {
         self.kept = self.text.chars().count();
     }
 
-    /// Returns the escaped completion that bash must insert after the part of the typed word that it keeps, so that the
-    /// word becomes `whole`.
+    /// Returns the shell-escaped text that bash must insert to complete the typed word to `whole`. It omits the start
+    /// of the word, which bash leaves in place.
     pub fn completed(&self, whole: &str) -> String {
         whole.chars().skip(self.kept).map(|c| self.escaped(c)).collect()
     }

@@ -20,7 +20,8 @@ use arctic_core::model::{Endpoint, Invitation, check_peer_name, shell_word};
 use serde_json::{json, value::RawValue};
 use std::{path::Path, time::Duration};
 
-/// The request timeout for the bootstrap. A joining host has 30 s to try the inviter's addresses.
+/// How long `arctic up` waits for the response to its bootstrap request. It exceeds the 30 s that a joining agent may
+/// spend trying the addresses of the peer that invited it.
 const BOOTSTRAP_TIMEOUT: Duration = Duration::from_secs(35);
 
 pub async fn run(globals: &Globals, args: &UpArgs) -> Result<(), CliError> {
@@ -94,8 +95,8 @@ async fn bootstrap(new: &CliSession, globals: &Globals, args: &UpArgs) -> Result
     made.map_err(compat::explain_failed_join)
 }
 
-/// Reads the license from `file`. If no file is given, a build without vendor's keys uses the self-signed license next
-/// to the config file `beside`, creating it if needed.
+/// Reads the license from `file`. If no file is given, an open build (one without vendor keys) uses the self-signed
+/// license in the directory of the config file `beside`, and creates that license if needed.
 fn license_for(file: Option<&Path>, roots: &TrustRoots, beside: &Path) -> Result<Box<RawValue>, CliError> {
     match file {
         Some(file) => read_license(file),
@@ -122,8 +123,8 @@ async fn enter(
     open(globals, agent, &login.cluster_id).await
 }
 
-/// Switches to the recovery token if the agent has `API_ACCESS=internal` and therefore accepts no credential. Later
-/// requests report any other failure.
+/// Makes the session use the recovery token if the agent has `API_ACCESS=internal` and therefore accepts no credential.
+/// Other authentication failures are ignored here, because the next request reports them.
 async fn use_recovery_token_if_internal(globals: &Globals, session: &mut CliSession) -> Result<(), CliError> {
     if session.client.prove().await.is_err_and(|e| e.code == "API_ACCESS_INTERNAL") {
         match given(&globals.recovery_token) {

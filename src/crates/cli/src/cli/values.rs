@@ -108,8 +108,8 @@ pub fn parse_agent_url(input: &str) -> Result<Endpoint, String> {
     input.parse::<Endpoint>().map_err(|e| e.reason.to_owned())
 }
 
-/// Parses the value of `--url` like [`parse_agent_url`], but rejects a mistyped IPv4 address, which could send the
-/// credential to another host.
+/// Parses the value of `--url` like [`parse_agent_url`], but rejects a malformed IPv4 address such as `10.91.0`. The
+/// resolver might read it as another host's address, and the CLI would send its credential there.
 pub fn parse_typed_agent_url(input: &str) -> Result<Endpoint, String> {
     Endpoint::typed(input).map_err(|e| e.reason.to_owned())
 }

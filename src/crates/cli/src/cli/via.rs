@@ -26,8 +26,9 @@ pub fn check(route: &RouteSettings) -> Result<(), CliError> {
         .map_err(|e| CliError::new(Exit::Usage, "INVALID_CIDR", e.to_string()))
 }
 
-/// Deletes the service that was created for a route that then failed, and adds the outcome to `error`. A service that
-/// has a route is kept, because the route may have been added even though `--wait` timed out or the response was lost.
+/// Deletes the service that `routes add --via` created, after adding its route has failed, and notes the outcome in
+/// `error`. The service is kept if it has the route after all, as happens if `--wait` timed out or the response was
+/// lost.
 pub async fn withdraw(session: &CliSession, id: &str, error: CliError) -> CliError {
     let path = format!("/v1/services/{id}");
     let deleted = async {
@@ -47,7 +48,8 @@ pub async fn withdraw(session: &CliSession, id: &str, error: CliError) -> CliErr
     }
 }
 
-/// Returns the service from the connected agent to `peer`, and creates it if there is none.
+/// Returns the service whose source peer is the connected agent and whose primary target is `peer`. Creates the service
+/// if there is none, and fails if there are several.
 pub async fn find_or_create(session: &CliSession, peer: &str) -> Result<ViaService, CliError> {
     let target = session.peer_id_for_write("peer", peer).await?;
     let own = session.own_peer().await?;

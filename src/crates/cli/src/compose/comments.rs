@@ -63,8 +63,8 @@ fn own(node: &mut Node, start: usize, column: usize, text: String) {
     }
 }
 
-/// Returns whether a comment lies inside `value`. `outer` is the indentation of the enclosing collection, if more
-/// entries follow in it.
+/// Returns whether the YAML comment at byte offset `start` belongs inside the map or list `value`. `outer` is the
+/// indentation of the parent map or list, or `None` if `value` is the parent's last entry.
 fn is_inside(value: &Node, start: usize, column: usize, outer: Option<usize>) -> bool {
     let Some(inner) = value.collection() else { return false };
     if inner.flow {

@@ -40,8 +40,9 @@ pub fn format(document: &Document) -> String {
     page.out
 }
 
-/// Sorts the keys of a compose file into canonical order. Comments whose line disappears are moved above the enclosing
-/// entry: those in an empty collection, and those between a list dash and the item that starts on its line.
+/// Sorts the keys of a compose file into canonical order. A comment that would lose its place in the formatted output
+/// is moved above the enclosing entry. That applies to comments in an empty map or list, and to comments between a list
+/// dash and its item.
 fn arrange(node: &mut Node, role: NodeShape, indent: usize, keep_order: bool) {
     let is_list = matches!(node.content, Content::List(_));
     let Some(collection) = node.collection_mut() else { return };

@@ -24,7 +24,8 @@ pub struct LivePeer {
     pub endpoints: Vec<Endpoint>,
     pub qos_enabled: bool,
     pub api_access: Option<ApiAccess>,
-    /// The name and QoS setting (whether bandwidth limits apply) that each other queried peer has stored for this peer.
+    /// The name and bandwidth limit (QoS) flag that each queried peer has stored for this peer, keyed by the id of the
+    /// queried peer. Each peer stores these settings locally, so they can differ.
     pub views: BTreeMap<PeerId, View>,
 }
 
@@ -61,7 +62,8 @@ pub struct LiveRoute {
     pub source: Option<IpNet>,
     pub dest: Option<IpNet>,
     pub priority: u16,
-    /// Whether the last `compose apply` on this machine requested this route.
+    /// Whether the last `compose apply` on this machine requested this route. If an edit of the compose file replaces
+    /// such a route, the next apply deletes it even without `--prune`.
     #[serde(skip)]
     pub is_applied: bool,
 }

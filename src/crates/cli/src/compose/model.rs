@@ -26,8 +26,9 @@ pub struct Peer {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Service {
     pub name: String,
-    /// The name of the source peer. The target and fallback peers are given by name too.
+    /// The name of the service's source peer in the compose file.
     pub source_peer: String,
+    /// The name of the service's primary target peer in the compose file.
     pub target_peer: String,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub fallback_peers: Vec<String>,

@@ -14,13 +14,14 @@ use serde::Serialize;
 use serde_json::{Map, Value, json};
 use std::collections::BTreeSet;
 
-/// The request field for the ids of fallback targets. In a plan it holds peer names, because some of those peers may
-/// not have joined yet.
+/// The JSON key for a service's fallback targets in an API request. The API expects peer ids, but a compose plan stores
+/// peer names under this key until it is executed, because some of those peers may not have joined yet.
 pub const FALLBACKS: &str = "fallback_peer_ids";
 
 /// The compose file's field for the target peers of a service.
 const TARGET: &str = "target_peer";
-/// The number of changes that a compose plan's one-line summary, [`Plan::in_brief`], names.
+/// How many changes the one-line summary of a compose plan ([`Plan::in_brief`]) lists by name. Further changes are only
+/// counted.
 const BRIEF: usize = 3;
 
 json_words! {
@@ -54,7 +55,8 @@ pub struct Change {
     pub peers: Vec<String>,
     /// Whether the change closes connections that run through the service.
     pub cuts_flows: bool,
-    /// The command with which the operator can remove the object, if compose itself never removes it.
+    /// The command that the plan suggests for removing a peer that is not in the compose file, because compose never
+    /// removes peers itself.
     pub command: Option<String>,
     /// The API write steps that execute this planned change. The function `steps` orders the steps of all changes.
     #[serde(skip)]
@@ -170,8 +172,8 @@ impl Planning<'_> {
         changes
     }
 
-    /// Returns the shell argument that identifies a peer. That is its id if its name looks like a flag, or if another
-    /// peer has that name or gets it from this file. Otherwise it is the quoted name.
+    /// Returns how a suggested shell command should refer to a peer: normally by its shell-quoted name. The id is used
+    /// instead if the name starts with a dash, or if another peer in the cluster or the compose file has the same name.
     fn argument_of(&self, peer: &LivePeer) -> String {
         let live = self.live.peers.iter().filter(|p| p.id != peer.id).map(|p| &p.name);
         let mut others = live.chain(self.file.peers.iter().map(|p| &p.name));
@@ -257,8 +259,8 @@ impl Planning<'_> {
         }
     }
 
-    /// Returns the peers of the compose file that reported their own names and QoS settings for the other peers, in the
-    /// file's order.
+    /// Returns the compose file's peers whose peer lists compose could read, in the file's order. Only on these peers
+    /// can the stored peer names and bandwidth limit (QoS) flags be compared with the file.
     fn viewers(&self) -> Vec<&LivePeer> {
         let reached = self.matched.iter().zip(self.contacts).filter(|(_, c)| matches!(c, Contact::Bootstrapped(_)));
         reached.filter_map(|(live, _)| *live).filter(|live| live.views.contains_key(&live.id)).collect()
@@ -296,8 +298,8 @@ impl Planning<'_> {
         changes
     }
 
-    /// Matches each service in the compose file to an existing service, first by name and then by source, target and
-    /// transport.
+    /// Matches each service in the compose file to an existing service, first by name and then by source peer, primary
+    /// target and transport. The second rule detects a renamed service.
     fn pair_services(&self) -> Vec<Option<&LiveService>> {
         let mut taken: BTreeSet<ServiceId> = BTreeSet::new();
         let mut pairs: Vec<Option<&LiveService>> = vec![None; self.file.services.len()];

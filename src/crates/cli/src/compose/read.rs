@@ -16,8 +16,9 @@ use arctic_core::model::{
 use ipnet::IpNet;
 use std::collections::BTreeMap;
 
-/// The most YAML nodes that are read, counting a node again each time an alias refers to it. Larger files may have one
-/// node per byte, which a file without aliases never exceeds.
+/// The limit on the YAML nodes read from one compose file, which stops aliases from expanding without bound. A node
+/// counts again each time an alias refers to it. For a file with more bytes than this, the limit is its size in bytes,
+/// which a file without aliases never exceeds.
 const NODES_MAX: usize = 1_000_000;
 /// The most services that one host can be the source peer of with the default `FWMARK_MASK`.
 pub(super) const SERVICES_PER_SOURCE: usize = 2045;
@@ -204,8 +205,8 @@ impl Reader<'_> {
         }
     }
 
-    /// Reports peers in the compose file that have the same first endpoint. Later endpoints may overlap, because they
-    /// can be former addresses or addresses that two sites both use.
+    /// Reports an error if two peers in the compose file have the same first endpoint. Their other endpoints may be
+    /// equal, because those can be former addresses, or private addresses that two sites both use.
     fn check_endpoints(&mut self, peers: &[(Peer, TextSpan)]) {
         let mut owners: BTreeMap<&Endpoint, &str> = BTreeMap::new();
         for (peer, place) in peers.iter().filter(|_| self.rules == Rules::Full) {
@@ -277,7 +278,8 @@ impl Reader<'_> {
         Some(ReadService { service, name: name.place, source: source.place, targets: places })
     }
 
-    /// Checks the peer names of a service, and replaces each with its spelling in the list of peers.
+    /// Checks that a service's source and target peers are listed in the compose file. Names match case-insensitively,
+    /// so each one is replaced with the spelling from the list of peers.
     fn resolve(&mut self, read: ReadService, peers: &[Peer]) -> Service {
         let ReadService { mut service, source, targets: places, .. } = read;
         service.source_peer = self.known_peer(service.source_peer, source, peers);

@@ -47,8 +47,8 @@ impl SavedPlan {
         if plan.format == FORMAT { Ok(plan) } else { Err(unknown()) }
     }
 
-    /// Returns the ids of the records and the names of the peers that have changed since the saved compose plan was
-    /// computed.
+    /// Returns what has changed since the saved compose plan was computed: the ids of changed peers and services, and
+    /// the names of peers whose reachability or bootstrap state differs. If the list is not empty, the plan is stale.
     pub fn moved(&self, live: &Live, contacts: &[Contact]) -> Vec<String> {
         let (records, answers) = (live.digests(), by_name(&self.file, contacts));
         let mut moved = differing(&self.digests, &records);

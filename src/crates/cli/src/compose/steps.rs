@@ -18,10 +18,11 @@ pub struct Step {
     pub work: Work,
     /// The prerequisites of this step of a compose plan, which earlier steps must have fulfilled.
     pub needs: Vec<Need>,
-    /// The prerequisite of later compose steps that this step fulfils if it succeeds.
+    /// What this step of a compose plan provides for later steps, such as a created service. If this step fails, the
+    /// steps that need the result are skipped.
     pub makes: Option<Need>,
-    /// The indices that schedule a compose step that changes a service: its stage (stages run in sequence) and its lane
-    /// (the lanes of a stage run concurrently).
+    /// When this step of a compose plan runs, as (stage, lane). Stages run one after another. A lane holds the steps
+    /// for one service, and the lanes of a stage run concurrently.
     position: (usize, usize),
 }
 
@@ -56,8 +57,8 @@ pub enum Work {
     Join {
         peer: String,
     },
-    /// Tells the peer `viewer` what to call each peer in the compose file, and whether bandwidth limits apply to it
-    /// (QoS).
+    /// The compose step that sets the names and bandwidth limit (QoS) flags that the peer `viewer` stores for the peers
+    /// of the compose file.
     Views {
         viewer: String,
     },
@@ -186,8 +187,8 @@ pub fn delete_step(live: &LiveService) -> Step {
     step(format!("delete service {}", live.name), Work::Delete { id: live.id, route: None, version: live.version })
 }
 
-/// Returns the steps that replace a service. The old service is deleted only once the peers of the new service are
-/// available.
+/// Returns the steps that replace a service: delete the old one, then create the new one. The deletion is skipped if a
+/// source or target peer of the new service is unreachable or has not joined.
 pub fn replace_steps(service: &Service, live: &LiveService) -> Lane {
     let gone = Need::Gone(service.name.clone());
     let mut steps = create_steps(service);

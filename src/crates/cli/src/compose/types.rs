@@ -56,8 +56,8 @@ impl Reader<'_> {
         }
     }
 
-    /// Adds the fields of the YAML map `map` that `row` does not have yet, followed by the fields of the maps that it
-    /// merges with `<<`.
+    /// Copies the fields of the YAML map `map` into `row`, followed by the fields that `map` inherits through the merge
+    /// key `<<`. A field that `row` already has is not overwritten.
     fn take_fields<'n>(&mut self, row: &mut Row<'n>, map: &'n Collection, table: Table) {
         let (merges, own): (Vec<&Entry>, Vec<&Entry>) = map.entries.iter().partition(|e| e.key_text() == "<<");
         for entry in own {

@@ -10,16 +10,17 @@ use std::{collections::BTreeMap, net::Ipv6Addr, rc::Rc};
 /// The most comments that the YAML parser buffers for one file.
 const COMMENTS_MAX: usize = 100_000;
 const DEPTH_MAX: usize = 32;
-/// The longest allowed chain of YAML aliases that refer to values containing further aliases.
+/// How deeply YAML aliases may be nested in a compose file. An alias is nested if it refers to a value that contains
+/// another alias.
 const ALIAS_DEPTH_MAX: usize = 32;
 
 /// A YAML value and its position in the file.
 #[derive(Debug, Clone)]
 pub struct Node {
     pub place: TextSpan,
-    /// The byte offset in the file at which a YAML value starts. The matching `end` is only approximate for a block
-    /// collection.
+    /// The byte offset in the file at which a YAML value starts.
     pub start: usize,
+    /// The byte offset at which a YAML value ends. It is only approximate for a map or list in block style.
     pub end: usize,
     pub anchor: Option<String>,
     pub content: Content,

@@ -58,8 +58,8 @@ impl Port {
         }
     }
 
-    /// Tests a port by binding and releasing its address as the agent would, except for the packet mark, which needs
-    /// privileges.
+    /// Tests whether the agent could bind `address`, by opening the same kind of socket and closing it again. The
+    /// socket gets no fwmark, because setting one needs privileges.
     pub async fn try_bind(self, address: SocketAddr) -> io::Result<()> {
         match self {
             Self::Api => TokioNet::new(None).listen(address).await.map(drop),
@@ -87,8 +87,9 @@ impl Port {
     }
 }
 
-/// Returns whether only agent sockets conflict with the address `wanted`. `bound` holds the local address and the inode
-/// of each socket.
+/// Returns whether the sockets that occupy the address `wanted` all belong to Arctic agents, which hand them over in a
+/// reload. `bound` holds each socket's local address and inode, and `of_agents` holds the inodes of the agents'
+/// sockets.
 fn only_agents_hold(wanted: SocketAddr, bound: &[(SocketAddr, u64)], of_agents: &BTreeSet<u64>) -> bool {
     let covers = |a: IpAddr, b: IpAddr| a == b || a.is_unspecified() && (a.is_ipv6() || b.is_ipv4());
     let overlaps = |at: &SocketAddr| covers(at.ip(), wanted.ip()) || covers(wanted.ip(), at.ip());

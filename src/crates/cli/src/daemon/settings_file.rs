@@ -142,8 +142,8 @@ impl SettingsFile {
         self.entries.iter().filter_map(problem).collect()
     }
 
-    /// Returns the valid settings whose values differ in the running agent's environment, as they do between an edit
-    /// and a reload.
+    /// Returns a problem for each valid setting whose value in the settings file differs from the value that the
+    /// running agent uses. This happens after the file is edited and before the agent is reloaded.
     pub fn not_in_effect(&self, environment: impl Fn(&str) -> Option<String>) -> Vec<Problem> {
         let differs =
             |name: &str| environment(name).as_deref().unwrap_or_default() != self.get(name).unwrap_or_default();

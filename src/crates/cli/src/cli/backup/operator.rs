@@ -61,8 +61,8 @@ fn missing_settings<'a>(saved: &'a str, present: &str) -> Vec<&'a str> {
     settings.filter(|line| !present.lines().any(|other| other.trim() == *line)).collect()
 }
 
-/// A new credential for the operator that has been added to a backup's data before the restore, and the config file in
-/// which it will be stored.
+/// A new credential that lets the operator use an agent restored from a backup, and the path of the CLI config file in
+/// which to store it. The credential is added to the backup's data before the restore.
 pub struct Login {
     path: PathBuf,
     entry: ClusterEntry,
@@ -124,8 +124,8 @@ fn local_agent() -> Option<Endpoint> {
     Endpoint::new(&ip.to_string(), bind.port()).ok()
 }
 
-/// Writes the license key, the license and the operator's credential next to or into the CLI's config file, after a
-/// backup with `license` has been restored.
+/// Writes the operator's files after a backup has been restored. The license key and `license` go into the default
+/// config directory if the backup has the key, and the new credential `login` goes into the config file.
 pub fn restore_files(
     backup: &HostBackup,
     license: Option<&LicenseDocument>,

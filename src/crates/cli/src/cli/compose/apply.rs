@@ -222,8 +222,8 @@ pub async fn carry_out(globals: &Globals, mut survey: Survey, mut job: Job) -> R
     verdict(outcome, &survey.unreached)
 }
 
-/// Records the routes of the compose file for the next `compose apply` on this machine. If that fails, the next apply
-/// only deletes fewer routes.
+/// Records the compose file's routes on this machine, so that the next `compose apply` can delete the old version of an
+/// edited route. A failure is only logged, because it merely leaves such an old route in place.
 async fn remember(Survey { session, live, .. }: &Survey, job: &Job, is_complete: bool) {
     let known = match &live.cluster_id {
         Some(id) => Ok(id.clone()),
@@ -238,12 +238,12 @@ async fn remember(Survey { session, live, .. }: &Survey, job: &Job, is_complete:
     }
 }
 
-/// Runs the preparations that need the cluster lock: reads the cluster state again, saves a backup and checks the
-/// license. Returns how many more services the license allows.
+/// Prepares to execute a compose plan once the cluster lock is held: reads the cluster state again and saves a backup.
+/// Returns how many more services the license allows.
 ///
-/// The state may differ from the planned one, because other peers knew more than the connected agent or because someone
-/// else changed it first. The plan is then computed again, unless the old plan was confirmed at the prompt or loaded
-/// from a file, which is an error.
+/// The state may have changed since planning, because the connected agent was out of date or someone else made a
+/// change. The plan is then recomputed. If the operator confirmed the old plan at the prompt or loaded it from a file,
+/// this function fails instead.
 async fn prepare(survey: &mut Survey, job: &mut Job) -> Result<Option<u64>, CliError> {
     if !job.only_services {
         refuse_unconfirmed(&survey.session).await?;

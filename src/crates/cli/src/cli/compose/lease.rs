@@ -13,17 +13,19 @@ use arctic_host::env::{Clock, SystemClock};
 use serde_json::{Value, json};
 use std::{cell::Cell, fs, path::PathBuf, time::Duration};
 
-/// The lifetime of the cluster lock in seconds. It exceeds the longest step without `--wait`, which is adding a peer
-/// (65 s).
+/// The lifetime, in seconds, that compose requests for the cluster lock, before any `--wait` time is added. The lock is
+/// renewed only between steps, so it must outlast the slowest step, which is adding a peer (65 s).
 const TTL_S: u64 = 120;
 const RENEW_AFTER: Duration = Duration::from_secs(20);
-/// The longest expected time until every healthy peer has learned that the cluster lock was released.
+/// How long compose retries a rejected request for the cluster lock while the lock has no known holder. Every healthy
+/// peer should learn of a release within this time.
 const RELEASED_WITHIN: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 const LOCKED: &str = "CLUSTER_LOCKED";
 const NO_RESPONSE: &str = "AGENT_UNREACHABLE";
-/// The prefix that the local token file contains while the cluster lock is being requested, followed by the lock's
-/// purpose. Once the lock is granted, its token replaces this content.
+/// The prefix that compose writes to its local lock token file, followed by the lock's purpose, just before it requests
+/// the cluster lock. If compose is killed before it can store the token, the next run recognizes the abandoned lock by
+/// that purpose.
 const ASKED: &str = "asked for: ";
 
 pub struct Lease {
@@ -72,8 +74,8 @@ impl Lease {
         Ok(Lease { token, ttl_s, clock, renewed, note })
     }
 
-    /// Renews the cluster lock so that it does not expire during the next step of a compose plan. If several steps
-    /// start together, only the first renews it.
+    /// Renews the cluster lock so that it does not expire during the next step of a compose plan. Does nothing if the
+    /// lock was taken or renewed less than [`RENEW_AFTER`] ago.
     pub async fn renew(&self, session: &CliSession) -> Result<(), CliError> {
         let now = self.clock.mono();
         if now - self.renewed.get() < RENEW_AFTER {
@@ -127,9 +129,9 @@ fn keep(session: &CliSession, note: Option<&Note>, text: Option<&str>) {
     }
 }
 
-/// Releases the cluster lock that an earlier compose run recorded in `note`, and returns whether it was released. If
-/// that run was killed before it received its token, the CLI identifies the lock by its purpose, and the agent checks
-/// the credential.
+/// Releases a cluster lock that an earlier compose run left behind, and returns whether the release succeeded. `note`
+/// holds the lock's token, or only its purpose if that run was killed before it received the token. Without a token,
+/// the agent checks the caller's credential instead.
 async fn end(session: &CliSession, note: &str) -> bool {
     let Some(purpose) = note.strip_prefix(ASKED) else { return release(session, note).await.is_ok() };
     let held = session.call::<LockState>(ApiCall::get("/v1/cluster/lock")).await;
@@ -144,8 +146,8 @@ async fn release(session: &CliSession, token: &str) -> Result<(), CliError> {
     released.map(drop)
 }
 
-/// Locks the local file that stores the token of the cluster lock. Returns `None` if another compose run on this
-/// machine is working on the cluster, or if there is no state directory.
+/// Takes a file lock on the local file in which compose stores the cluster lock's token. Returns `None` if another
+/// compose run on this machine holds the file lock, or if the state directory is unavailable.
 fn note_of(cluster_id: &str) -> Option<Note> {
     let path = files::state_dir()?.join(format!("lock-{cluster_id}"));
     let lock = FileLock::try_acquire(&path).ok().flatten()?;

@@ -18,8 +18,8 @@ use crate::{
 use arctic_core::model::{PeerId, same_name};
 use std::collections::BTreeMap;
 
-/// Restores the services and routes of a backup. Peers added since the backup stay, and peers removed since then are
-/// reported.
+/// Restores the services and routes of a compose backup. Peers are not changed. The services of a peer that has since
+/// left the cluster cannot be restored, which causes a warning.
 pub async fn rollback(globals: &Globals, backup: Option<&str>) -> Result<(), CliError> {
     super::refuse_peer_flag(globals)?;
     let path = choose(globals, backup)?;
@@ -74,7 +74,8 @@ impl Members<'_> {
             .or_else(|| one(&|l| same_name(&l.name, &peer.name)))
     }
 
-    /// Removes the peers that have left the cluster from `file`, together with their services, and returns their names.
+    /// Removes from the backup `file` the peers that have left the cluster, and returns their names. Also removes each
+    /// service that loses its source peer or all of its target peers.
     fn leave_out_removed(&self, file: &mut ClusterFile) -> Vec<String> {
         let removed: Vec<String> =
             file.peers.iter().filter(|p| self.find(p).is_none()).map(|p| p.name.clone()).collect();
@@ -106,7 +107,8 @@ mod tests {
         Live { peers: peers.iter().map(peer).collect(), ..Live::default() }
     }
 
-    /// Saves a backup of `then` and matches its peers to those of `now`. `None` stands for a peer that has left.
+    /// Exports the cluster state `then` as a backup, and returns the id that each of its peers has in the later state
+    /// `now`, or `None` if the peer has left.
     fn found(then: &Live, now: &Live, with_ids: bool) -> Vec<Option<PeerId>> {
         let text = compose::export(then, &[], true).text;
         let (file, _) = compose::read(&compose::parse(&text).unwrap(), Rules::Backup, &|_| None).unwrap();

@@ -83,12 +83,13 @@ pub struct RunSummary {
     /// The title of each skipped step of a compose plan, with the reason.
     pub skipped: Vec<(String, String)>,
     pub interrupted: Option<Exit>,
-    /// The error of the first API write request in a compose run for which `--wait` timed out.
+    /// The first error of a compose run that says that a change was saved, but had not taken effect when `--wait` timed
+    /// out.
     pub not_applied: Option<CliError>,
 }
 
-/// A scheduled revert of an unconfirmed apply. The source peers of the changed services execute it unless the operator
-/// confirms the changes in time.
+/// The automatic revert that `compose apply --confirm-within` schedules. The source peers of the changed services undo
+/// the changes unless the operator confirms them in time.
 struct PendingRevert {
     id: String,
     owners: Vec<PeerId>,
@@ -143,15 +144,17 @@ pub struct Run<'a> {
     services: RefCell<BTreeMap<String, ServiceId>>,
     /// The source peer of each existing service, which owns its record.
     owners: BTreeMap<ServiceId, PeerId>,
-    /// Whether this compose run has deleted a service.
+    /// Whether this compose run has deleted a service. If so, a later "name taken" or "limit exceeded" error is
+    /// retried, because the deletion may not have reached every peer yet.
     deleted_any: Cell<bool>,
     control_peer: Option<PeerId>,
     lease: Option<Lease>,
     interrupts: Interrupts,
     interrupted: Cell<Option<Exit>>,
     lock_lost: RefCell<Option<CliError>>,
-    /// The total number of steps in the compose plan. `reached` counts the steps that have been started or skipped.
+    /// The total number of steps in the compose plan, for the progress lines.
     total: usize,
+    /// The number of steps in the compose plan that have been started or skipped so far.
     reached: Cell<usize>,
     unmet: BTreeSet<Need>,
     not_applied: RefCell<Option<CliError>>,
@@ -260,7 +263,8 @@ impl<'a> Run<'a> {
         Ok(())
     }
 
-    /// Renews the cluster lock. Fails with the reason if no further step of the compose plan may start.
+    /// Checks whether the next step of a compose plan may start, and renews the cluster lock. Fails with the reason if
+    /// the operator has interrupted the run or the lock was lost.
     async fn may_go_on(&self) -> Result<(), String> {
         if let Some(exit) = self.interrupts.seen() {
             self.interrupted.set(Some(exit));
@@ -367,8 +371,8 @@ impl<'a> Run<'a> {
         Ok(response)
     }
 
-    /// Sends an API write request that may depend on a service deletion earlier in this compose run, because it reuses
-    /// the name or the licensed capacity. Retries until the agent sees the deletion.
+    /// Sends an API write request that may need the name or the license slot of a service that this compose run
+    /// deleted. Retries for a limited time while the agent has not yet learned of the deletion.
     async fn write_once_free<T: Response>(&self, call: impl Fn() -> ApiCall) -> Result<T, CliError> {
         let is_taken = |code: &str| matches!(code, "ALREADY_EXISTS" | "SERVICE_LIMIT_EXCEEDED");
         self.write_once_propagated(call, |code| self.deleted_any.get() && is_taken(code)).await
@@ -485,8 +489,8 @@ impl<'a> Run<'a> {
         Ok(())
     }
 
-    /// Tells the peer `name` what to call each peer in the compose file and whether bandwidth limits apply to it (QoS),
-    /// after waiting until it knows all of them.
+    /// Sets the names and bandwidth limit (QoS) flags that the peer `name` stores for the peers of the compose file.
+    /// First waits until `name` has learned of all those peers.
     async fn views(&mut self, name: &str) -> Result<(), CliError> {
         let viewer = self.peer_id(name)?;
         let wanted: Vec<(&Peer, PeerId)> =
@@ -513,7 +517,8 @@ impl<'a> Run<'a> {
         Ok(())
     }
 
-    /// Makes the connected agent forward the API request `call` to `peer`, unless it is that peer itself.
+    /// Addresses the API request `call` to `peer`. The connected agent forwards the request, unless the connected agent
+    /// is `peer`.
     fn at(&self, call: ApiCall, peer: PeerId) -> ApiCall {
         if Some(peer) == self.control_peer { call } else { call.at(peer) }
     }
@@ -588,8 +593,8 @@ impl<'a> Run<'a> {
         Ok(revert)
     }
 
-    /// Cancels the automatic revert of `--confirm-within` after a compose run that changed nothing. Otherwise it would
-    /// revert changes that others make before its deadline.
+    /// Cancels the automatic revert of `--confirm-within` after a compose run that changed nothing. If it stayed
+    /// scheduled, the revert would undo changes that others make before its deadline.
     async fn disarm(&self, revert: &PendingRevert) {
         let ended =
             self.session.call::<Confirmed>(ApiCall::delete(format!("{PENDING_CONFIRM}?id={}", revert.id))).await;
@@ -634,8 +639,9 @@ impl<'a> Run<'a> {
         }
     }
 
-    /// Builds the config file's entry for the cluster that compose changed, with its key in `cluster_id`. Returns
-    /// `None` if there is no credential to store in it.
+    /// Builds the config file's entry for the cluster that compose changed. The field `cluster_id` holds the key to
+    /// store the entry under. Returns `None` if the cluster is not in the config file yet and the session has no
+    /// credential to store.
     async fn entry_to_save(&self) -> Option<ClusterEntry> {
         let mut entry = match (&self.session.cluster, &self.session.client.auth) {
             (Some(key), _) => ClusterEntry { cluster_id: key.clone(), ..ClusterEntry::default() },

@@ -31,8 +31,8 @@ pub struct Survey {
     pub contacts: Vec<Contact>,
     /// The name of each peer in the compose file that did not respond, with the reason.
     pub unreached: Vec<(String, String)>,
-    /// The peer that compose sends its requests to: a listed peer for which a credential is known, or the peer at
-    /// `--url`. `None` if the first peer has to be bootstrapped before it can serve that purpose.
+    /// The peer that compose sends its API requests to: a peer of the compose file for which a credential is known, or
+    /// the peer at `--url`. `None` if compose must first bootstrap the file's first peer, which then takes this role.
     pub control_peer: Option<PeerId>,
 }
 
@@ -80,8 +80,8 @@ pub async fn survey(globals: &Globals, file: &ClusterFile, reach: &ReachArgs) ->
 }
 
 impl Survey {
-    /// Reads the names and QoS settings (whether bandwidth limits apply) that each peer in the compose file has for the
-    /// other peers. The connected agent's are already known.
+    /// Asks each peer of the compose file which names and bandwidth limit (QoS) flags it has stored for the other
+    /// peers. The connected agent is skipped, because it has already been asked.
     pub async fn add_listed_views(&mut self, file: &ClusterFile, ignore_unreachable: bool) -> Result<(), CliError> {
         for (contact, peer) in self.contacts.iter_mut().zip(&file.peers) {
             let Contact::Bootstrapped(viewer) = *contact else { continue };
@@ -127,18 +127,19 @@ async fn connect_to(
     of_session(session).await
 }
 
-/// Returns the peer from which the cluster state `live` was read. The result is valid only until the peer lists of
-/// other peers are merged into `live`.
+/// Returns the peer from which the cluster state `live` was read, which is the only peer whose own peer list is in
+/// `live`. Call this before the peer lists of other peers are added.
 pub fn connected_peer(live: &Live) -> Option<PeerId> {
     live.peers.iter().find(|p| p.views.contains_key(&p.id)).map(|p| p.id)
 }
 
-/// Returns the peers that compose may send its requests to, in order of preference. They are the listed peers with a
-/// known credential in one cluster: the cluster with the most listed peers, or the current cluster on a tie.
+/// Returns the peers that compose may send its API requests to, in order of preference: the compose file's peers for
+/// which a credential is known. If they are in several clusters, the cluster with the most peers in the file is used,
+/// or the current cluster on a tie.
 ///
-/// If no credential is known and the file's first peer is not bootstrapped, returns nothing, because that peer will be
-/// used after its bootstrap. If no credential is known otherwise, returns the first bootstrapped peer, so that the
-/// operator gets an authentication error.
+/// If no credential is known, returns the first bootstrapped peer, so that the operator gets an authentication error.
+/// If the file's first peer is not bootstrapped either, returns nothing, because compose will bootstrap and use that
+/// peer.
 fn control_peers<'f>(
     globals: &Globals,
     session: &CliSession,
@@ -214,8 +215,8 @@ pub fn use_agent_of(
     Ok(())
 }
 
-/// Returns the key of the config file's cluster that lists the agent at `--url`, which may differ from the cluster of
-/// the peer that compose chose to contact.
+/// Returns the key of the config file's cluster that lists the agent at `--url`, so that compose uses that cluster's
+/// credential. Returns `None` without `--url`, or if no credential is stored for the cluster.
 fn entry_at_url(globals: &Globals, session: &CliSession, agents: &[Endpoint]) -> Option<String> {
     given(&globals.url)?;
     let key = session.config.cluster_at(agents.first()?)?;
@@ -247,7 +248,8 @@ fn credentials_of(path: &Path) -> Result<BTreeMap<String, GivenCredential>, CliE
     })
 }
 
-/// The state of the agent at a peer's endpoints, and the id of its cluster.
+/// The result of asking a compose file's peer for its identity: whether its agent is bootstrapped, and the id of its
+/// cluster.
 type Identified = (Contact, String);
 
 /// Requests the identity of all peers in the compose file concurrently.
@@ -290,7 +292,7 @@ async fn identify(client: &Client) -> Result<Identified, CliError> {
     Ok((contact, cluster_id))
 }
 
-/// Returns the peer list of the peer `viewer`.
+/// Fetches the list of peers that the peer `viewer` knows, via the connected agent.
 pub async fn peers_at(session: &CliSession, viewer: PeerId) -> Result<Vec<PeerRow>, CliError> {
     let response: PeerList = session.call_as_newcomer(|| ApiCall::get("/v1/peers").at(viewer)).await?;
     Ok(response.peers)
@@ -320,8 +322,8 @@ fn add_view(live: &mut Live, viewer: PeerId, rows: &[PeerRow]) -> Result<(), Cli
     Ok(())
 }
 
-/// Returns whether an entry in an agent's peer list is a member of the cluster. A peer that is not trusted yet has no
-/// record, and therefore no `self_name`.
+/// Returns whether an entry in an agent's peer list is a member of the cluster. A peer that is only discovered and not
+/// yet trusted is recognized by its missing `self_name`, the name that a member publishes for itself.
 pub fn is_member(row: &PeerRow) -> bool {
     row.self_name.is_some()
 }

@@ -73,8 +73,8 @@ pub(super) async fn read_mode(session: &CliSession) -> Result<Admission, CliErro
     session.call(ApiCall::get(MODE_PATH)).await
 }
 
-/// Explains how deleting the peer `deleted` changed the admission mode. `before` is the mode that was read before the
-/// deletion.
+/// Tells the operator that deleting a peer has switched the admission mode to `approval`, and warns about agents that
+/// are too old to enforce that mode. `before` is the result of reading the mode before the deletion.
 pub(super) fn report_mode_after_delete(session: &CliSession, deleted: &str, before: Result<Admission, CliError>) {
     match before {
         Ok(response) => {

@@ -10,9 +10,11 @@ use arctic_core::model::{PeerId, UnixTime};
 use arctic_host::env::{Clock, SystemClock};
 use std::time::Duration;
 
-/// How long to wait for an agent to retry a peer handshake that it attempted too early.
+/// How long the CLI waits for a peer name to become known while the agent's handshake with a new peer is pending. It
+/// leaves time for the agent to retry a failed first attempt.
 const HANDSHAKE_WITHIN: Duration = Duration::from_secs(30);
-/// How long to wait for the first round of gossip with a new peer to complete.
+/// How long the CLI waits for a peer name to become known while the agent may still be learning about other peers
+/// through gossip with a new peer.
 const GOSSIP_WITHIN: Duration = Duration::from_secs(5);
 
 /// Returns the id of the peer that `argument` names. Waits for the peer to appear if the agent's peer list is still
@@ -61,8 +63,8 @@ pub(super) async fn find_peer(
     }
 }
 
-/// Returns whether every other peer has reported its registry digests. Until then, the `converged` field of the cluster
-/// status does not cover all peers.
+/// Returns whether every other peer has reported the digests of its copy of the cluster state. Until then, `converged`
+/// in the cluster status can be true although some peers have not been compared.
 fn all_peers_reported(status: &ClusterStatus) -> bool {
     status.peers.iter().all(|peer| peer.id == status.local_peer_id || !peer.registries.is_empty())
 }

@@ -99,8 +99,8 @@ pub fn file_of(text: &str) -> ClusterFile {
     }
 }
 
-/// Returns the contact for each listed peer: the live peer with the same endpoints, or else an agent that is not
-/// bootstrapped.
+/// Simulates contacting each peer of a compose file. A peer counts as bootstrapped if `live` has a peer with the same
+/// endpoints, and as not bootstrapped otherwise.
 pub fn contacts(file: &ClusterFile, live: &Live) -> Vec<Contact> {
     let member = |p: &Peer| live.peers.iter().find(|l| l.endpoints == p.endpoints);
     file.peers.iter().map(|p| member(p).map_or(Contact::Unbootstrapped, |l| Contact::Bootstrapped(l.id))).collect()
