@@ -52,7 +52,8 @@ where
     found.into_iter().map(|(_, found)| found).collect()
 }
 
-/// Resolves the endpoints of many peers concurrently, and yields each peer as soon as it is resolved.
+/// Resolves the endpoints of many peers concurrently. Yields each peer's IP addresses as soon as they are known, so
+/// that one slow DNS lookup does not delay the other peers.
 pub(crate) fn resolve_each<'a>(
     paths: impl IntoIterator<Item = (&'a PeerId, &'a PeerPath)>,
 ) -> JoinSet<(PeerId, PeerPath, Vec<Found>)> {

@@ -13,13 +13,15 @@ pub(crate) struct Host {
 }
 
 impl Host {
-    /// Returns whether `dest` is one of the agent's own ports on any address of this host.
+    /// Returns whether `dest` is one of the agent's own ports on any address of this host. Peers must not reach these
+    /// ports through a service.
     pub fn forbids(&self, dest: SocketAddr) -> bool {
         self.own_ports.contains(&dest.port()) && is_local(dest.ip())
     }
 }
 
-/// Returns whether `ip` is an address of this host.
+/// Returns whether `ip` is an address of this host. Also returns true if the host's addresses cannot be listed, so that
+/// callers refuse the address.
 pub(crate) fn is_local(ip: IpAddr) -> bool {
     match sockets::local_addresses() {
         Ok(local) => local.contains(&ip.to_canonical()),

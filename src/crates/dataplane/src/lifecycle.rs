@@ -93,7 +93,8 @@ impl Lifecycle {
         *self.phase.borrow()
     }
 
-    /// Waits until the engine's phase meets the condition, which must also hold for all later phases.
+    /// Waits until the engine's lifecycle phase meets `condition`. Pass only a condition that stays true in all later
+    /// phases, because a brief phase can be missed.
     pub async fn reached(&self, condition: fn(Phase) -> bool) {
         let mut phase = self.phase.clone();
         // A busy task must notice the change even if it uses up tokio's cooperative budget in every poll. An error
@@ -114,8 +115,8 @@ impl Lifecycle {
         .await
     }
 
-    /// Spawns a listener or maintenance task. The task must end by itself once a reload or shutdown has begun (phase
-    /// `Retired` or later).
+    /// Spawns a listener or maintenance task of the engine. The task is not cancelled, so it must watch the engine's
+    /// phase and end once that phase is `Retired` or later.
     pub fn spawn_service(&self, task: impl Future<Output = ()> + Send + 'static) {
         self.services.spawn(task);
     }
@@ -125,12 +126,14 @@ impl Lifecycle {
         self.services.spawn(self.acceptors.track_future(task));
     }
 
-    /// Spawns a task that works for a flow. It is cancelled when the engine has stopped.
+    /// Spawns a task that forwards or supports a flow. A reload waits for the task to end, and the engine cancels it in
+    /// its final phase, `Stopped`.
     pub fn spawn_flow(&self, task: impl Future<Output = ()> + Send + 'static) {
         self.flows.spawn(task.with_cancellation_token_owned(self.cancellation.clone()));
     }
 
-    /// Spawns a task that kcp sessions need. It must end by itself when the sessions are closed.
+    /// Spawns a task that kcp sessions need, even while they drain during a reload. The task is not cancelled, so it
+    /// must end by itself when the sessions are closed.
     pub fn spawn_session(&self, task: impl Future<Output = ()> + Send + 'static) {
         self.sessions.spawn(task);
     }

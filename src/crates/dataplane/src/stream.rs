@@ -9,7 +9,8 @@ use std::{
     time::Duration,
 };
 
-/// Reads the current RTT between the two peers, as long as the carrier exists.
+/// A function that returns the current RTT of a stream between two peers, or `None` once the stream's connection or
+/// session has ended.
 pub(crate) type RoundTrip = Box<dyn Fn() -> Option<Duration> + Send + Sync>;
 
 /// The result of reading from a [`Carrier`].
@@ -42,8 +43,9 @@ pub(crate) trait Carrier: Send + 'static {
     fn poll_flush(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>>;
     /// Cleanly ends the sending direction after all data sent so far.
     fn poll_close(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>>;
-    /// Cleanly ends the sending direction like `poll_close`, when the peer's direction has already ended and all of its
-    /// data was passed on. The frame that confirms the end of the stream can then share the same packet.
+    /// Cleanly ends the sending direction like `poll_close`, for the case that the other direction has already ended
+    /// and its data was passed on. The `tcp` transport can then send its end-of-data frame and its confirmation of the
+    /// whole stream in one packet.
     fn poll_close_last(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         self.poll_close(cx)
     }
@@ -71,15 +73,15 @@ pub(crate) trait Carrier: Send + 'static {
     fn failed(&self) -> impl Future<Output = ()> + Send + 'static
     where
         Self: Sized;
-    /// Returns `Ready` once the peer has aborted the stream after cleanly ending its own direction. Reads cannot report
-    /// that.
+    /// Returns `Ready` if the other peer aborts a stream that it has already half-closed. A read cannot detect this
+    /// abort, because reads keep returning the clean end of the data.
     fn poll_gone(&mut self, _: &mut Context<'_>) -> Poll<()> {
         Poll::Pending
     }
     /// Returns a function that reads the current RTT to the peer, even while the stream is in use.
     fn round_trip(&self) -> RoundTrip;
-    /// Announces that data will be read at no more than this rate (0 means unlimited), so that the receive window can
-    /// be kept small.
+    /// Tells the transport that a bandwidth limit caps reads from this stream at this rate (0 means no limit), so that
+    /// the transport can keep its receive window small.
     fn expect_reads_at(&mut self, bytes_per_s: u64);
 }
 

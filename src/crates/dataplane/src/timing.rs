@@ -17,11 +17,13 @@ pub(crate) struct Timing {
     /// How long the source peer waits for the target peer's reply. This covers the connection to the destination and
     /// the path's delay.
     pub reply: Duration,
-    /// The lifetimes of an idle pooled connection. The source peer replaces it at age `warm`, and the target peer
-    /// closes it at age `unused`, which is much later.
+    /// How long a pooled TLS connection may be idle before the source peer closes it.
     pub warm: Duration,
+    /// How long the target peer keeps an idle TLS connection open. It is much longer than `warm`, so that the source
+    /// peer normally closes the connection first.
     pub unused: Duration,
-    /// How long a refusal, or the abort of a stream that holds no data, may take to reach the other peer.
+    /// How long an agent tries to deliver the refusal or abort of a stream to the other peer before it gives up and
+    /// drops the connection.
     pub drain: Duration,
     /// How long a clean shutdown keeps delivering data. The systemd unit's `TimeoutStopSec` is 20 s, and the rest of
     /// the shutdown needs time too.
@@ -29,13 +31,15 @@ pub(crate) struct Timing {
     /// The time without an acknowledgement, in addition to a few RTTs, after which a new stream is also sent over
     /// another connection.
     pub silence: Duration,
-    /// How long the source peer still waits for the target peer's reply after the client has disconnected.
+    /// How long the source peer still waits for the target peer's reply after the client has disconnected. The reply
+    /// tells whether the destination is up, so that the next health check gets the correct result.
     pub after_client: Duration,
     /// The time, in addition to a few RTTs, within which the other peer must confirm an aborted stream. Otherwise the
     /// connection is reset.
     pub cut_reply: Duration,
-    /// The longest time that a restarting agent needs to listen again, even if it checks its database first. A port
-    /// that refuses connections for longer belongs to an agent that has stopped.
+    /// How long the source peer keeps retrying a target peer's port that has started to refuse connections. This covers
+    /// a restart of that agent, including a check of its database. After this time the agent is assumed to have
+    /// stopped.
     pub replacement: Duration,
     /// How long a new engine waits during a reload for the old, draining agent process to list its kcp sessions.
     pub greeting: Duration,

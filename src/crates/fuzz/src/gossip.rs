@@ -35,17 +35,18 @@ const REPLY: u8 = 2;
 const WAIT: u8 = 3;
 const OPERATIONS: u8 = 4;
 
-/// The index of the simulated host whose gossip is fuzzed (`LOCAL`). `LOCAL`, `REMOTE` and `THIRD` are members of the
-/// cluster, and all messages come from `REMOTE`.
+/// The index of the simulated cluster member whose gossip state machine is fuzzed.
 const LOCAL: u8 = 0;
+/// The index of the simulated cluster member from which all fuzzed gossip messages come.
 const REMOTE: u8 = 1;
+/// The index of a simulated cluster member that owns records but sends no messages.
 const THIRD: u8 = 2;
 const STRANGER: u8 = 3;
 const START: UnixTime = UnixTime::from_secs(1_800_000_000);
 
 static KEYS: LazyLock<[SigningKey; 4]> = LazyLock::new(|| [LOCAL, REMOTE, THIRD, STRANGER].map(key));
-/// The records that the fuzzed cluster member starts with. They are too many to fit into one leaf of the Merkle trie
-/// that gossip compares.
+/// The records that the fuzzed cluster member starts with. There are more than fit into one leaf of gossip's Merkle
+/// trie, so that the fuzzer also reaches the code for inner nodes.
 static STORED: LazyLock<Vec<Arc<Record>>> =
     LazyLock::new(|| (0..17).map(|n| Arc::new(record(THIRD, kind::STATUS, &n.to_string(), json!(n)))).collect());
 

@@ -26,10 +26,11 @@ const OPEN: u8 = 2;
 /// A fuzz step in which the application writes to a stream. Its body is an 8-bit stream id, followed by a 16-bit number
 /// of bytes.
 const WRITE: u8 = 3;
-/// A fuzz step in which the application reads from a `kcp` stream. Its body is an 8-bit stream id, as is the body of
-/// the steps `FINISH` and `DETACH`.
+/// A fuzz step in which the application reads from a `kcp` stream. Its body is an 8-bit stream id.
 const READ: u8 = 4;
+/// A fuzz step in which the application cleanly ends a `kcp` stream. Its body is an 8-bit stream id.
 const FINISH: u8 = 5;
+/// A fuzz step in which the application drops a `kcp` stream. Its body is an 8-bit stream id.
 const DETACH: u8 = 6;
 const OPERATIONS: u8 = 7;
 

@@ -22,16 +22,17 @@ use arctic_core::model::{PeerId, Rng, SigningKey};
 use std::{env, fs, path::Path};
 
 pub struct Target {
-    /// Runs one fuzz input, and panics if the product violates a property. Returns how often the input passed all
-    /// validation in the code under test, so that the smoke test can check that the starting inputs are valid.
+    /// Runs one fuzz input, and panics if the code under test violates a property. Returns a count of what that code
+    /// accepted, such as packets or records. The smoke test requires a nonzero count to prove that each starting input
+    /// is valid.
     pub run: fn(&[u8]) -> usize,
     /// Generates valid inputs, from which the fuzzer starts.
     pub seeds: fn() -> Vec<Vec<u8>>,
 }
 
 impl Target {
-    /// Writes the starting inputs into the directory that `ARCTIC_FUZZ_CORPUS` names. Does nothing if the variable is
-    /// unset, as it is when a single input is repeated.
+    /// Writes the fuzzer's starting inputs into the directory that `ARCTIC_FUZZ_CORPUS` names. Does nothing if the
+    /// variable is unset, which is the case when a single saved input is replayed.
     pub fn write_seeds(&self) {
         let Some(corpus) = env::var_os("ARCTIC_FUZZ_CORPUS") else { return };
         for (number, seed) in (self.seeds)().iter().enumerate() {

@@ -66,9 +66,9 @@ struct Link {
     receiver: RepairEnd,
     now: Mono,
     session: u32,
-    /// The WireGuard counter of the next message from the simulated sender to the receiver. `report_counter` is the
-    /// counter for the loss reports in the other direction.
+    /// The WireGuard counter of the next message from the simulated sender to the receiver.
     counter: u64,
+    /// The WireGuard counter of the next loss report from the simulated receiver to the sender.
     report_counter: u64,
     /// The session and counter of each message received so far. The fuzz target uses them in place of WireGuard's
     /// replay protection.

@@ -8,8 +8,9 @@ use arctic_core::{
 };
 use arctic_host::env::EchoError;
 
-/// Returns the service ID to put in the stream header of an RTT probe. A peer of the current release ignores the ID,
-/// but a peer of an older release replies immediately only if it knows the service.
+/// Returns the service ID to put in the stream header of an RTT probe: that of a service from this peer to the probed
+/// peer, or zero if there is none. A peer of the current release ignores the ID, but a peer of an older release replies
+/// immediately only if it knows the service.
 pub(super) fn probe_service(forwarding: &Forwarding, local: PeerId, peer: PeerId) -> ServiceId {
     let shared = forwarding.services.iter().find(|(_, service)| service.source == local && service.target == peer);
     shared.map_or(ServiceId::from_bytes([0; 16]), |(id, _)| *id)

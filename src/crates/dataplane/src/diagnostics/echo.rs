@@ -34,7 +34,8 @@ pub(crate) struct Prober {
 }
 
 impl Prober {
-    /// Measures the RTT to a peer over a transport, or over the IP tunnel if none is given.
+    /// Measures the RTT to a peer over a transport, or over the IP tunnel if no transport is given. `auto` is probed
+    /// over `kcp`.
     pub async fn echo(&self, peer: PeerId, by: Option<Transport>) -> Result<Echo, EchoError> {
         let forwarding = self.forwarding.borrow().clone();
         let path = path_to(&forwarding, peer)?;
@@ -47,7 +48,7 @@ impl Prober {
         }
     }
 
-    /// Opens a stream that leads to the API of the peer.
+    /// Opens a stream to a peer's API over the given transport. `auto` always uses `kcp` here.
     pub async fn call(&self, peer: PeerId, by: Transport) -> Result<BoxStream, EchoError> {
         let forwarding = self.forwarding.borrow().clone();
         let (path, session) = (path_to(&forwarding, peer)?, self.kcp.keep_session(peer));

@@ -57,7 +57,8 @@ pub enum EngineError {
     Identity(#[source] rustls::Error),
 }
 
-/// A running data plane. Dropping it ends its tasks soon after; [`Engine::shutdown`] waits for that.
+/// A running data plane engine. Dropping the engine cancels its tasks without waiting for them, whereas
+/// [`Engine::shutdown`] waits until they have ended.
 pub struct Engine {
     pub(crate) control: Control,
     pub(crate) source: Arc<Source>,
@@ -207,7 +208,8 @@ impl Engine {
         &self.source.counters
     }
 
-    /// Forwards a connection in a new task, as if it had been captured between `source` and `dest`.
+    /// Forwards the connection `client` in a new task, as if TProxy had captured it on its way from the address
+    /// `source` to `dest`. Tests and benchmarks use this to run without privileges.
     pub fn carry_captured(&self, client: TcpStream, source: SocketAddr, dest: SocketAddr) {
         match sockets::tune_edge(&client) {
             Ok(()) => self.gate.admit(client, source, dest),
@@ -218,7 +220,7 @@ impl Engine {
         }
     }
 
-    /// Returns whether the pool of idle TLS connections to a target peer is full.
+    /// Returns whether the pool for a target peer holds as many idle TLS connections as it aims to keep.
     pub fn is_warm(&self, target: PeerId) -> bool {
         self.source.pools.existing(target).is_some_and(|target| target.missing() == 0)
     }
@@ -232,8 +234,8 @@ impl Engine {
     }
 
     /// Drains the engine during a reload: directs peers to the new engine for new streams, and waits until all flows
-    /// have ended. `reached` tells whether the new engine has connected to the old engine. If it has not, kcp flows are
-    /// ended.
+    /// have ended. `reached` tells whether the new process has connected to this old process. If not, flows over kcp
+    /// are ended, because only the new process could forward their datagrams.
     pub async fn finished(&self, reached: bool) {
         let (control, kcp) = (&self.control, &self.source.kcp);
         control.hand_over(Duty::Draining);

@@ -88,7 +88,8 @@ impl Questions for Queries {
     }
 }
 
-/// Returns which party caused a connection to fail: `server`, `target`, `path` or `agent`.
+/// Returns what to blame for a failed connection: the destination (`server`), the target peer (`target`), the network
+/// between the peers (`path`) or this agent (`agent`).
 fn refuser(refusal: Refusal) -> &'static str {
     match refusal {
         Refusal::Exit(StreamRefusal::ConnectionRefused | StreamRefusal::ConnectionTimedOut) => "server",

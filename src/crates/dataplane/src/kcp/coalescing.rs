@@ -4,14 +4,15 @@
 use arctic_core::model::Mono;
 use std::time::Duration;
 
-/// The delay between two polls of the socket while receives are coalesced. Tokio's timers round it up to the next
-/// millisecond tick.
+/// The delay between two reads of the kcp socket during a bulk transfer, when the socket is polled on a timer to save a
+/// wakeup for each datagram. Tokio's timers round the delay up to the next millisecond.
 pub(super) const COALESCE_DELAY: Duration = Duration::from_micros(100);
-/// The lowest RTT at which receives are coalesced. A one-millisecond tick adds at most 1 % to this RTT.
+/// The lowest RTT at which the kcp socket may be polled once per millisecond instead of on each datagram's arrival. The
+/// polling adds at most 1 % to this RTT.
 const FAR: Duration = Duration::from_millis(100);
-/// The constants for detecting a bulk transfer over kcp. Received datagrams are counted for the period `COUNTED_FOR`,
-/// and traffic is bulk if it averages at least one datagram per interval `BULK_EVERY`.
+/// The period over which received kcp datagrams are counted to detect a bulk transfer.
 const COUNTED_FOR: Duration = Duration::from_millis(8);
+/// The longest average gap between received kcp datagrams that still counts as a bulk transfer.
 const BULK_EVERY: Duration = Duration::from_micros(400);
 
 #[derive(Default)]

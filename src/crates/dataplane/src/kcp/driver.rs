@@ -56,7 +56,8 @@ impl<A: Fn(KcpStream, PeerId) + Send + Sync + 'static> Driver<A> {
         lifecycle.spawn_session(self.drain(lifecycle.clone()));
     }
 
-    /// Sends and receives kcp datagrams until no session is needed any more, and then closes the sessions.
+    /// Keeps the kcp sessions running during a reload or shutdown until the engine has finished draining them, and then
+    /// closes them.
     async fn drain(mut self, lifecycle: Lifecycle) {
         self.move_until(&lifecycle, Phase::has_closed_sessions).await;
         self.shared.run_as_driver(|state| state.endpoint.close());

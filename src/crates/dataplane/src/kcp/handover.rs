@@ -143,7 +143,7 @@ impl Kcp {
         self.shared.until(|state| state.endpoint.served().is_empty().then_some(())).await;
     }
 
-    /// Returns the number of flows that a reload would end.
+    /// Returns the number of kcp flows that cannot survive a reload, such as those via a relay.
     pub fn ending(&self) -> usize {
         self.shared.run(|state| state.endpoint.ending(&state.relay_addresses()))
     }

@@ -116,8 +116,8 @@ impl Kcp {
         Some((path.remote, u32::try_from(session.datagram_max()).ok()?))
     }
 
-    /// Starts a kcp session with any peer, even one that is not a target peer. The session ends soon unless a service
-    /// needs it.
+    /// Starts a kcp session with a peer for a probe or an API call, unless one is already established. The peer need
+    /// not be a target peer, but the session is closed soon unless a service or an API call needs it.
     pub async fn connect(&self, peer: PeerId, path: &PeerPath) {
         if self.path(&path.x25519_key.0).is_none() {
             let found = addresses::resolve(&path.endpoints).await;
@@ -185,8 +185,9 @@ impl Kcp {
         }
     }
 
-    /// Keeps a kcp session to each target peer of an active `kcp` or `auto` service, to each source peer that cannot
-    /// start a session, and to each peer with an API call in progress. Closes the sessions to all other peers.
+    /// Keeps a kcp session open to the primary and fallback targets of each outgoing `kcp` or `auto` service. Also
+    /// keeps one to each source peer that cannot start a session itself, and to each peer with an API call in progress.
+    /// Closes the sessions to all other peers.
     async fn connect_all(&self, snapshot: &Forwarding) {
         let others = snapshot.services.values().filter(|s| s.transport != Transport::Tcp).flat_map(|s| {
             if s.source == self.local {
@@ -208,8 +209,8 @@ impl Kcp {
         self.shared.run(|state| state.on_tunnel_port = on_tunnel_port);
     }
 
-    /// Starts a session with a peer, or updates the addresses of the existing session. Returns the peer's addresses on
-    /// the IP tunnel's port.
+    /// Starts a kcp session with a peer, or updates the addresses of the existing session. The session may also try the
+    /// peer's IP tunnel port, and the addresses with that port are returned.
     fn connect_at(&self, peer: PeerId, path: &PeerPath, found: &[addresses::Found]) -> Vec<SocketAddr> {
         let led_by = self.detours.datagrams_to(peer, DatagramPort::Kcp);
         let at = |port| addresses::distinct(found.iter().map(|(ip, _)| SocketAddr::new(*ip, port)));

@@ -33,7 +33,8 @@ pub(super) struct State {
     /// When the task that drives the kcp sockets will next wake up without being notified.
     pub next_wakeup: Option<Mono>,
     pub opened: Vec<(Handle, StreamId)>,
-    /// The addresses of peers at which kcp shares the port with the IP tunnel.
+    /// The addresses of peers' IP tunnel ports. A kcp datagram to one of these addresses gets a marker byte, so that
+    /// the peer can tell it from WireGuard packets.
     pub on_tunnel_port: BTreeSet<SocketAddr>,
     /// For each peer that is reached via a relay, the local address to which its kcp datagrams are sent.
     pub detours: BTreeMap<PeerId, SocketAddr>,
@@ -120,8 +121,8 @@ impl Shared {
 }
 
 impl State {
-    /// Returns the local addresses through which peers are reached via a relay. They stop working when this process's
-    /// control plane stops.
+    /// Returns the local UDP addresses from which this process forwards kcp datagrams to relays. The forwarding stops
+    /// with the process's control plane, so sessions that use these addresses cannot survive a reload.
     pub fn relay_addresses(&self) -> BTreeSet<SocketAddr> {
         self.detours.values().copied().collect()
     }

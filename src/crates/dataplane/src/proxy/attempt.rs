@@ -24,8 +24,8 @@ use tokio::{
     time::{Instant, timeout_at},
 };
 
-/// Tracks whether a target has acknowledged any part of a stream. Once it has, its server may be acting on the client's
-/// bytes, so they must not be sent to another target.
+/// Tracks whether the target peer has acknowledged any part of a stream. After such an acknowledgement the destination
+/// may be acting on the client's bytes, so the stream must not be sent again to a fallback target.
 #[derive(Default)]
 pub(super) struct Receipts {
     is_acknowledged: bool,
@@ -108,7 +108,8 @@ impl Stream {
         }
     }
 
-    /// Removes the TCP user timeout, so that the connection survives any period without acknowledgements.
+    /// Removes the TCP user timeout from the connection to the target peer, so that the kernel keeps retransmitting
+    /// during an outage instead of aborting the connection. Does nothing for kcp.
     fn lift_user_timeout(&self) {
         if let Self::Tcp(carrier, _) = self {
             // This fails only if the connection has failed, which the next read reports.

@@ -9,12 +9,14 @@ use std::time::Duration;
 
 /// Below this RTT, `auto` uses TCP, because TCP then recovers from loss too quickly for users to notice.
 const NEAR: Duration = Duration::from_millis(8);
-/// The timeout after which the `auto` transport treats UDP as blocked: no response from the peer for `SILENT` plus
-/// `SILENT_ROUND_TRIPS` RTTs.
+/// The fixed part of the time without a kcp response from the target peer after which `auto` treats UDP as blocked and
+/// uses `tcp`.
 const SILENT: Duration = Duration::from_millis(500);
+/// The number of RTTs, in addition to `SILENT`, that `auto` waits for a kcp response before it treats UDP as blocked.
 const SILENT_ROUND_TRIPS: u32 = 3;
 
-/// Returns the transport that new flows of a service use.
+/// Returns the transport for a service's new flows. `auto` is resolved to `tcp` or `kcp`, based on the kcp session with
+/// the service's current target peer.
 pub(super) fn transport_of(service: &ForwardedService, forwarding: &Snapshots, kcp: &Kcp) -> Transport {
     if service.transport != Transport::Auto {
         return service.transport;
@@ -23,7 +25,8 @@ pub(super) fn transport_of(service: &ForwardedService, forwarding: &Snapshots, k
     choose(key.and_then(|key| kcp.health(&key))).0
 }
 
-/// Returns the transport for an `auto` service, and the reason to show to users.
+/// Chooses `tcp` or `kcp` for a new flow of an `auto` service, and returns the reason to show to users. `udp` is the
+/// health of the kcp session with the target peer, or `None` if there is no session.
 pub(crate) fn choose(udp: Option<UdpPath>) -> (Transport, String) {
     let Some(UdpPath { round_trip, unanswered }) = udp else {
         return (Transport::Tcp, "the target peer does not respond over UDP".to_owned());

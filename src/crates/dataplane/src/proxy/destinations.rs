@@ -12,20 +12,19 @@ use tokio::time::Instant;
 pub(super) const CLIENT_WITHIN: Duration = Duration::from_secs(1);
 /// The maximum number of destinations that are remembered as reachable or unreachable.
 const MAX_EXCEPTIONS: usize = 32_768;
-/// The number of consecutive connections that a destination must accept to count as being in steady use, so that
-/// clients get their SYN-ACKs directly from the kernel. Each connection must follow the previous one within
-/// `VOUCHED_FOR`.
+/// The number of consecutive connections that a destination must accept before the kernel may send SYN-ACKs to its
+/// clients without waiting for the agent. Each connection must follow the previous one within `VOUCHED_FOR`.
 const STEADY_FROM: u32 = 8;
 const MAX_STEADY: usize = 4096;
 
 pub(crate) struct Destinations {
-    /// The destinations, by service fwmark, whose last result was unexpected. IPv4 destinations are assumed to be
-    /// reachable and IPv6 destinations are not, so this holds IPv4 destinations that did not accept a connection and
-    /// IPv6 destinations that did.
+    /// The destinations, by service fwmark, that contradict the default guess about whether a connection will succeed.
+    /// The guess is yes for IPv4 and no for IPv6, so this set holds the IPv4 destinations whose last connection failed
+    /// and the IPv6 destinations whose last connection succeeded.
     exceptions: Mutex<Recent<(u32, SocketAddr)>>,
-    /// For each destination, the time of the first SYN-ACK since a client last completed a TCP handshake with it. Many
-    /// health checks never complete the handshake, so without this time the target peer would never test the
-    /// destination.
+    /// For each destination, the time of the oldest SYN-ACK that the agent released early and after which no client has
+    /// completed a handshake. After `CLIENT_WITHIN`, the target peer connects before the next SYN-ACK is released.
+    /// Otherwise health checks that never complete the handshake would always see an open port.
     early_synacks: Mutex<BTreeMap<(u32, SocketAddr), Instant>>,
     /// The number of consecutive connections that each destination has accepted, and the time of the last one.
     taken: Mutex<BTreeMap<(u32, SocketAddr), (u32, Instant)>>,

@@ -43,15 +43,16 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-/// The limits on concurrent TLS handshakes, in total and for each source address, so that one attacker cannot occupy
-/// them all.
+/// The limit on concurrent incoming TLS handshakes from all addresses together.
 const MAX_HANDSHAKES: usize = 1024;
+/// The limit on concurrent TLS handshakes from one address, so that one attacker cannot block all other peers.
 const MAX_HANDSHAKES_PER_ADDRESS: usize = 512;
 /// The limit on one peer's connections that are waiting for a stream header. These are its pooled connections and flows
 /// whose header is still in flight.
 pub(crate) const MAX_IDLE_PER_PEER: usize = 256;
-/// The number of stream tickets (IDs for detecting duplicates) that the target peer remembers, so that a stream that is
-/// sent twice is opened only once. The source peer abandons an unresponsive connection after 15 s.
+/// The number of recent stream IDs (tickets) that the target peer remembers, so that a stream that is sent on two
+/// connections is opened only once. An ID needs to be remembered only briefly, because the source peer normally
+/// abandons an unresponsive connection after 15 s.
 const MAX_TICKETS: usize = 131_072;
 /// How long an accept loop pauses after an error, such as running out of file descriptors.
 pub(super) const ACCEPT_RETRY: Duration = Duration::from_millis(100);
@@ -425,7 +426,8 @@ impl Exit {
     }
 }
 
-/// Returns the key under which a source address is rate-limited: the IPv4 address, or the IPv6 /64 prefix.
+/// Returns the key under which the concurrent TLS handshakes from an address are counted: the IPv4 address itself, or
+/// the /64 prefix of an IPv6 address.
 fn prefix(ip: IpAddr) -> IpAddr {
     match ip {
         IpAddr::V4(_) => ip,

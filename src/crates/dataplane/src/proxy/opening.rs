@@ -49,8 +49,9 @@ impl Opening {
         Self { counters, quota, header, header_bytes: 0, held: vec![], client_was_reset: false, client_ended: false }
     }
 
-    /// Writes the stream header for a new connection to the target peer. If a stream is sent on several connections at
-    /// once, all of them carry its deduplication ticket, so the header of an earlier connection never changes.
+    /// Encodes the stream header again before the stream is sent on another connection to the target peer.
+    /// `with_ticket` includes the ID by which that peer detects duplicates. Connections that are used in parallel all
+    /// include the ID, so a header that is partly sent never changes.
     pub fn begin(&mut self, with_ticket: bool) {
         let header = StreamHeader { ticket: self.header.ticket.filter(|_| with_ticket), ..self.header }.encode();
         let length = header.len();
@@ -58,8 +59,8 @@ impl Opening {
         self.header_bytes = length;
     }
 
-    /// Returns whether the client has sent data that it still expects to arrive. The client's kernel already considers
-    /// that data delivered.
+    /// Returns whether the client has sent data and has not reset its connection. This host has already acknowledged
+    /// that data, so giving up on the flow would lose bytes that the client considers delivered.
     pub fn owes_delivery(&self, client: Option<&TcpStream>) -> bool {
         let Some(client) = client.filter(|_| !self.client_was_reset) else { return false };
         self.held.len() > self.header_bytes

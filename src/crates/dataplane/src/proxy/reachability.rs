@@ -23,8 +23,8 @@ use tokio::{
 
 /// The timeout of a reachability probe to a target peer. After it, the next client SYN starts another probe.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long a successful reachability probe of a target peer stays valid. On a slow path, this time must cover the
-/// client's next SYN retransmission.
+/// How long a successful reachability probe of a target peer stays valid. If the probe was too slow for the client's
+/// first SYN, its result must still be valid when the client retransmits the SYN.
 const PROBE_VALID_FOR: Duration = Duration::from_secs(5);
 
 /// The key under which reachability is tracked: a target peer, and the transport that a service is configured to use.
@@ -36,7 +36,8 @@ pub(crate) struct Reachability {
     prober: Arc<Prober>,
     kcp: Arc<Kcp>,
     lifecycle: Lifecycle,
-    /// The paths on which a stream has failed and no probe has succeeded since.
+    /// The pairs of target peer and transport for which a stream could not reach the peer, and no probe has succeeded
+    /// since.
     failed: Mutex<BTreeSet<Path>>,
     /// The last reachability probe for each target peer and transport, as a channel that gives the time of the
     /// response. The channel closes when the probe ends.
@@ -78,7 +79,8 @@ impl Reachability {
         })
     }
 
-    /// Returns whether a stream can be expected to reach the target peer. Waits for a probe for at most `limit`.
+    /// Returns whether a service's current target peer is reachable. Returns true immediately unless that peer is
+    /// suspected to be down, in which case a probe must succeed within `limit`.
     pub async fn confirm(self: &Arc<Self>, service: &ForwardedService, limit: Duration) -> bool {
         if !service.mark.is_some_and(|mark| self.is_in_doubt(mark)) {
             return true;

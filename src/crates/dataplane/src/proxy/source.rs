@@ -98,7 +98,8 @@ impl Source {
         self.lifecycle.spawn_flow(self.clone().carry(client, source, dest, opened, delivery));
     }
 
-    /// Ends a stream whose client never completed its TCP handshake.
+    /// Aborts a stream that was opened at the target peer but will not be used, for example because its client never
+    /// completed the TCP handshake.
     pub(super) fn release(&self, opened: Opened) {
         opened.stream.release(&self.copier);
     }
@@ -212,7 +213,8 @@ impl Source {
         }
     }
 
-    /// Tests a connection by opening and closing a stream without a real client. Returns `None` if no route matches.
+    /// Tests whether a client at `client` could connect to `dest`, by opening a stream through the matching service and
+    /// aborting it again. Returns `None` if no route matches.
     pub async fn try_out(&self, client: SocketAddr, dest: SocketAddr) -> Option<Result<(), (Refusal, String)>> {
         let service = self.forwarding.borrow().select(client.ip(), dest.ip(), None)?.service;
         match self.open(service, client, dest, None).await {
@@ -225,9 +227,9 @@ impl Source {
         }
     }
 
-    /// Opens a stream at the service's current target peer. If that peer goes down before it has acknowledged any of
-    /// the stream, the stream moves to the next target peer. If the client has already sent data, waits for a target
-    /// peer to become reachable.
+    /// Opens a stream at the service's current target peer, which is its primary target or a fallback. If that peer
+    /// goes down before it has acknowledged any of the stream, the stream moves to the target that takes over. If the
+    /// client has already sent data, keeps retrying for up to `OUTAGE_MAX` while no target is reachable.
     async fn open(
         &self,
         service: ServiceId,
@@ -384,8 +386,9 @@ impl<'a> SourceFlow<'a> {
         }
     }
 
-    /// Completes when the flow's target peer is down and another has taken over. Never completes if the first peer has
-    /// already acknowledged part of the stream.
+    /// Completes when a stream that is being opened should fail over, because its target peer is down and another
+    /// target of the service has taken over. Never completes if the failed peer has already acknowledged part of the
+    /// stream, because the destination could then get the data twice.
     async fn should_move(&self, receipts: &Mutex<Receipts>) {
         let is_replaced = |f: &Forwarding| {
             f.unreachable.contains(&self.target)

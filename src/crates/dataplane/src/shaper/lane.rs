@@ -18,12 +18,14 @@ use tokio_util::sync::DropGuard;
 
 /// The number of bytes per second in 1 Mbit/s.
 pub(super) const EXACT: u64 = 125_000;
-/// The bytes per second allowed for each Mbit/s of a bandwidth limit, with 0.5 % of headroom. This rate applies to
-/// traffic that the other peer has already shaped, so that no standing queue builds up in this peer's rate limiter.
+/// The bytes per second that the source peer allows for each Mbit/s of a bandwidth limit on data from the target peer.
+/// The target peer already limits its streams to the exact rate, so the extra 0.5 % keeps a standing queue from
+/// building up at the source peer.
 pub(super) const WITH_HEADROOM: u64 = EXACT + EXACT / 200;
-/// The queue capacity of a rate limiter: 100 ms of packets at its rate, but at least `WAITING_MIN_BYTES` so that
-/// several large packets fit.
+/// The divisor that turns a bandwidth limit in bytes per second into the capacity of its packet queue, which therefore
+/// holds 100 ms of traffic.
 const WAITING_PER_S: u64 = 10;
+/// The smallest capacity of a rate limiter's packet queue, so that several large packets fit even at a low rate.
 const WAITING_MIN_BYTES: u64 = 128 << 10;
 
 /// The callback that sends a queued packet once the service's bandwidth limit allows it.

@@ -68,7 +68,8 @@ impl Shaper {
         all.entry(service).or_insert_with(|| self.open(service)).clone()
     }
 
-    /// Releases all rate limiters during a reload. Each keeps running as long as a flow uses it.
+    /// Drops the shaper's own references to all rate limiters during a reload, so that each limiter's task ends with
+    /// the last flow that uses it.
     pub fn forget(&self) {
         self.all().clear();
     }

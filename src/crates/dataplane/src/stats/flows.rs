@@ -12,7 +12,7 @@ use std::{
 };
 use tokio::time::Instant;
 
-/// The number of ended flows that the flow table keeps for `arctic flows`. It keeps as many refused flows in addition.
+/// The number of ended flows, and separately the number of refused flows, that the flow table keeps for `arctic flows`.
 const PAST_MAX: usize = 1000;
 /// The end reason of a flow whose task was cancelled because its service or peer was removed, or the peer is no longer
 /// trusted.
@@ -27,7 +27,8 @@ pub(crate) struct FlowTable {
 
 #[derive(Default)]
 struct Listed {
-    /// The number of times that a flow has started or ended, which serves as the sequence number of state changes.
+    /// The number of times that a flow has started, ended or been refused. Each such event takes the next number, by
+    /// which `arctic flows` sorts the newest flows first.
     changes: u64,
     open: BTreeMap<u64, Arc<Entry>>,
     ended: VecDeque<Past>,

@@ -16,9 +16,10 @@ pub enum Refusal {
     NoRoute,
     /// The target is not a trusted peer.
     UnknownTarget,
-    /// The service's transport cannot carry the flow. The engine does not fall back to another transport.
+    /// The service's transport cannot carry the flow, because a transparent service needs `tcp` and is set to `kcp` or
+    /// `auto`. The engine does not fall back to another transport.
     TransportUnavailable,
-    /// This engine is at its limit of flows, handshakes or idle connections.
+    /// This engine has reached its limit on flows, buffer memory, handshakes, connection attempts or idle connections.
     Busy,
     /// No local port is free for another connection to the remote address.
     NoPort,

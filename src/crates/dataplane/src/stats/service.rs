@@ -5,7 +5,8 @@ use arctic_host::env::ServiceTraffic;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use tokio::time::Instant;
 
-/// The counters of one service on this peer, which is its source or its target. Byte counts cover only the payload.
+/// The traffic counters of one service on the local peer, which is the service's source peer, primary target or
+/// fallback target. Byte counts cover only the payload.
 #[derive(Default)]
 pub struct ServiceCounters {
     pub(crate) meter: Meter,

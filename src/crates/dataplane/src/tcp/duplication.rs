@@ -14,16 +14,19 @@ use std::{
 };
 use tokio::{net::TcpStream, time::Instant};
 
-/// The thresholds at which a sender treats a path as lossy and duplicates small TCP segments: at least `LOST_MIN` lost
-/// segments, and a loss rate of at least one in `LOST_PART`, since the loss count last restarted.
+/// The fewest lost TCP segments for which a path counts as lossy, so that small segments are sent twice. A single loss
+/// may be chance.
 const LOST_MIN: u64 = 2;
+/// A path counts as lossy only if at least one in this many sent TCP segments was lost.
 const LOST_PART: u64 = 500;
-/// A receiver detects loss from out-of-order segments, because one loss puts a whole RTT of segments out of order. A
-/// path counts as lossy if half of at least `READ_MIN` segments arrived out of order, which means a loss in every
-/// second RTT.
+/// The fewest TCP segments that a stream must have received before its share of out-of-order segments is used to decide
+/// whether the path is lossy.
 const READ_MIN: u32 = 1000;
+/// A receiver treats a path as lossy if at least one in this many TCP segments arrived out of order. One loss puts a
+/// whole RTT of segments out of order, so one in two means a loss in every second RTT.
 const READ_EARLY_PART: u32 = 2;
-/// The number of sent TCP segments after which the loss count restarts.
+/// The number of TCP segments sent to a peer after which the loss statistics of its path are reset, so that old traffic
+/// does not hide new loss.
 const COUNTED_MAX: u64 = 5000;
 /// How long a path counts as lossy, so that small TCP segments are sent twice. Duplication hides losses, so it is
 /// switched off after this time to measure again.

@@ -39,9 +39,8 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 
 /// The minimum number of idle connections for each target peer (dataplane.md §2).
 const WARM_MIN: usize = 2;
-/// The RTT for which the pool keeps one idle connection to a target peer. Once flows arrive, the pool keeps one
-/// connection per 12.5 ms of RTT, if that exceeds the minimum (`WARM_MIN`). A flow holds its connection for two RTTs,
-/// so this serves 40 new flows per second.
+/// The amount of RTT for each idle connection in a target peer's pool, once flows use the pool. For example, an RTT of
+/// 100 ms keeps eight connections. A flow holds its connection for two RTTs, so this serves 40 new flows per second.
 const RTT_PER_WARM: Duration = Duration::from_micros(12_500);
 const WARM_BY_RTT_MAX: usize = 16;
 /// The number of extra idle connections that the pool keeps for each flow that arrived within the last connection setup
@@ -53,17 +52,17 @@ const WARM_MAX: usize = 96;
 const READY_MAX: usize = 192;
 /// The limit on concurrent connection attempts by the flows to one target peer.
 const MAX_DIALS_PER_TARGET: u32 = 448;
-/// The throttle for connection attempts to a target peer: `DIALS_MIN` concurrent attempts, plus one for each interval
-/// `DIAL_EVERY` in the RTT.
+/// The number of concurrent connection attempts to a target peer that the throttle allows at an RTT of zero.
 const DIALS_MIN: u32 = 16;
+/// The throttle allows one more concurrent connection attempt to a target peer for each such interval in the RTT.
 const DIAL_EVERY: Duration = Duration::from_micros(50);
 /// The longest delay of a throttled connection attempt, after which it proceeds anyway.
 const DIAL_SLOT_TIMEOUT: Duration = Duration::from_millis(250);
-/// The time that an unused pooled connection must stay open to count as successful. In TLS 1.3, a client learns that
-/// its key was rejected only after its handshake has finished.
+/// How long a new, unused pooled connection must stay open to count as successful. An earlier close triggers a backoff,
+/// because in TLS 1.3 a client learns that its key was rejected only after its handshake has finished.
 const WARM_PROVEN: Duration = Duration::from_secs(10);
-/// The TCP user timeout until the target peer replies. That peer reads immediately, so unacknowledged data means a dead
-/// path.
+/// The TCP user timeout of a connection to a target peer, until that peer has replied to the stream header. The target
+/// peer reads a new stream immediately, so data that stays unacknowledged means a dead path.
 const UNANSWERED_TIMEOUT: Duration = Duration::from_secs(15);
 /// How often a refused connection is retried while the target peer may be reloading.
 const RESTART_RETRY_INTERVAL: Duration = Duration::from_millis(25);
@@ -94,7 +93,7 @@ impl DialError {
     }
 }
 
-/// The connection pool for one target peer with one public key.
+/// The pool of TLS connections to one target peer. A new pool replaces it if that peer's public key changes.
 pub(crate) struct Target {
     pub peer: PeerId,
     pub public_key: PublicKey,
@@ -111,10 +110,11 @@ pub(crate) struct Target {
     /// Whether the target peer detects duplicate streams by the IDs (tickets) in their headers, according to the last
     /// TLS handshake.
     supports_tickets: AtomicBool,
-    /// Set when a flow's own connection attempt succeeds, which ends the pool's backoff.
+    /// Whether a connection that was dialled for a flow has just succeeded. This shows that the target peer is
+    /// reachable again, so the task that refills the pool ends its backoff.
     answered: AtomicBool,
-    /// The target peer's address that last accepted a connection, and the time since which that address has been
-    /// refusing connections, if it has.
+    /// The target peer's address that last accepted a connection, which is tried first. If that address now refuses
+    /// connections, the time of the first refusal is stored too, to tell a brief restart from a stopped agent.
     last_good: Mutex<Option<(SocketAddr, Option<Instant>)>>,
     detours: Arc<dyn Detours>,
     tuning: Arc<Tuning>,
@@ -127,7 +127,8 @@ struct Ready {
     /// The idle connections, oldest first.
     streams: VecDeque<Idle>,
     wanted: usize,
-    /// The number of flows that have recently asked the pool for a connection, and the time at which that count began.
+    /// The number of flows that asked the pool for a connection in the current period of two RTTs, and the start of
+    /// that period. The pool grows with this number.
     arrivals: (usize, Instant),
     /// The RTT of the most recently opened connection.
     round_trip: Option<Duration>,
@@ -155,8 +156,9 @@ struct Idle {
 }
 
 impl Idle {
-    /// Ranks an idle pooled connection by the largest stream that it has carried, which indicates its congestion
-    /// window. Each rank is a factor of eight, so that small differences do not outweigh recent use.
+    /// Ranks an idle pooled connection by the largest stream that it has carried, so that flows get the connection with
+    /// the largest congestion window. Each rank covers a factor of eight in size, and within a rank the most recently
+    /// used connection wins.
     fn proven(&self) -> u32 {
         self.stream.most_carried().max(1).ilog2() / 3
     }
@@ -203,7 +205,8 @@ impl Pools {
         Self { host, identity, timing, detours, tuning, lifecycle, targets: Mutex::default() }
     }
 
-    /// Keeps a connection pool for each target peer of an active outgoing service, and closes all other pools.
+    /// Keeps a connection pool for the current target peer of each outgoing `tcp` or `auto` service, and closes all
+    /// other pools.
     pub fn follow(&self, forwarding: &Forwarding) {
         let wanted: BTreeSet<PeerId> = forwarding
             .services
@@ -251,8 +254,8 @@ impl Pools {
         Some(target)
     }
 
-    /// Returns a connection pool through which to probe a peer. If the peer is not a target peer, the pool is temporary
-    /// and keeps no idle connections.
+    /// Returns a connection pool through which to probe a peer. If no service keeps a pool for that peer, returns a
+    /// temporary pool without idle connections.
     pub fn for_probe(&self, peer: PeerId, path: &PeerPath) -> Option<Arc<Target>> {
         self.existing(peer).or_else(|| Target::new(self, peer, path).ok().map(Arc::new))
     }
@@ -318,8 +321,9 @@ impl Target {
         taken.inspect(|stream| drop(sockets::set_reset_on_drop(stream.tcp(), true)))
     }
 
-    /// Returns an idle connection. If there is none, grows the pool, starts a new connection, and returns either that
-    /// or a connection that another flow returns first. An unused new connection joins the pool.
+    /// Returns a connection to the target peer for a flow, preferably an idle one. If the pool is empty, raises its
+    /// size, starts dialling, and returns whichever connection becomes available first. If the dialled connection is
+    /// not the first, it joins the pool.
     pub async fn give(self: &Arc<Self>) -> Result<Given, DialError> {
         if let Some(ready) = self.take() {
             return Ok(Given::Ready(ready));
@@ -529,7 +533,8 @@ impl Target {
         lock(&self.ready).streams.front().map(|idle| idle.since + self.timing.warm)
     }
 
-    /// Closes the connections that have been idle for too long, and lowers the pool's target size by as many.
+    /// Closes the pooled connections that have been idle for too long. Each one lowers the pool's desired size by one,
+    /// down to `WARM_MIN`, so that an unused pool shrinks.
     fn drop_old(&self, now: Instant) {
         let mut ready = lock(&self.ready);
         while ready.streams.front().is_some_and(|idle| idle.since + self.timing.warm <= now) {
@@ -540,8 +545,9 @@ impl Target {
         }
     }
 
-    /// Drops the pool's idle connections that have closed. Returns `None` if there were none, and otherwise whether any
-    /// closed unused so soon after its handshake (`WARM_PROVEN`) that it counts as a failed attempt.
+    /// Drops the pool's idle connections that have closed, and returns `None` if there were none. Returns `Some(true)`
+    /// if one of them closed unused within `WARM_PROVEN` of its handshake, which suggests that the target peer rejected
+    /// this peer's key.
     fn drop_dead(&self) -> Option<bool> {
         let now = Instant::now();
         let waker = Waker::from(self.alarm.clone());

@@ -21,7 +21,7 @@ impl Tuning {
         Self { pacing: Pacing::default(), duplication: Duplication::new(repeater) }
     }
 
-    /// Forgets the paths to peers that were removed.
+    /// Drops the pacing state and loss statistics of peers that were removed.
     pub fn prune(&self, forwarding: &Forwarding) {
         self.pacing.prune(forwarding);
         self.duplication.prune(forwarding);

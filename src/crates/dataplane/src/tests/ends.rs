@@ -298,8 +298,8 @@ async fn await_proven(pair: &Pair, bytes: usize) {
     .await;
 }
 
-/// Counts the TCP segments of a short exchange, because each costs both ends about as much CPU time as all other
-/// processing.
+/// Checks that the frames that end a stream share one TCP segment. An extra segment costs both peers about as much CPU
+/// time as all other processing of a short flow.
 #[tokio::test]
 async fn the_final_frame_shares_a_segment_with_the_end_of_the_stream() {
     let pair = Pair::new();

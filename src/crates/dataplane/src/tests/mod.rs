@@ -39,7 +39,7 @@ use tokio::{
     sync::watch,
 };
 
-/// The timeout for waits that only a bug could make endless.
+/// The longest time that a test waits for an expected event before it fails.
 pub(super) const TEST_LIMIT: Duration = Duration::from_secs(30);
 
 /// A timeout that no test reaches.
@@ -82,8 +82,8 @@ pub(super) async fn eventually(what: &str, mut holds: impl FnMut() -> bool) {
     .await;
 }
 
-/// Returns a port that stays available while a test briefly closes it. The kernel assigns only higher ports, and other
-/// test processes search other ranges.
+/// Returns a free port that no other process will take while a test closes and reopens it. The port is below the
+/// kernel's ephemeral range, and each test process picks from a range based on its process ID.
 pub(super) fn lasting_port() -> u16 {
     static LOOKED_AT: AtomicU16 = AtomicU16::new(0);
     let first = 10_000 + (std::process::id() % 200) as u16 * 100;

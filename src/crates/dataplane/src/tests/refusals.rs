@@ -167,7 +167,8 @@ async fn a_transparent_service_also_has_pooled_connections() {
     pair.warmed().await;
 }
 
-/// Opens an unused connection from `a` to the target peer. It carries a single stream, as in earlier releases.
+/// Opens a TLS connection from the test's source peer to its target peer, on which the test can write a stream header
+/// itself. The connection uses the older protocol without framing, so it carries a single stream.
 async fn raw_stream(pair: &Pair) -> TlsStream<TcpStream> {
     raw_stream_by(pair, TICKETS_PROTOCOL).await
 }

@@ -43,7 +43,8 @@ use tokio::{
 };
 
 const TICK: Duration = Duration::from_millis(250);
-/// How often the TUN device and the paths to peers are checked.
+/// How often the IP tunnel checks that its TUN device exists, updates path MTUs and the list of unresponsive peers, and
+/// expires idle flows.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// How often the host names of endpoints are resolved again.
 const RESOLVE_INTERVAL: Duration = Duration::from_secs(20);
@@ -84,17 +85,18 @@ pub(super) struct TunnelDriver {
     wall: SystemClock,
     gate: Gate,
     sessions: Sessions,
-    /// The IP tunnel's datagrams to send on the UDP socket at the next flush. The field `trains` holds the packets to
-    /// write to the TUN device.
+    /// The IP tunnel's datagrams to send on the UDP socket at the next flush.
     out: Outbox,
+    /// The packets that the IP tunnel will write to the TUN device at the next flush.
     trains: Trains,
     frame: Box<[u8]>,
     packet: Box<[u8]>,
-    /// The latest consecutive packets of one flow that have not been added to the statistics yet: their number, and
-    /// their total size in `len`.
+    /// The packet count and total size (`len`) of the latest consecutive packets of one flow. They are added to the
+    /// traffic statistics together, which is cheaper than counting each packet.
     uncounted: Option<(u64, Passed)>,
     services: BTreeMap<ServiceId, Arc<ServiceCounters>>,
-    /// The service of the last packet sent to a peer. Parity bytes are counted towards that service.
+    /// The service of the last packet that the IP tunnel sent to a peer. Parity packets belong to no single service, so
+    /// their bytes are added to this service's statistics.
     sent_last: Option<ServiceId>,
     /// The IP tunnel's flows from local clients, which `arctic flows` lists.
     exchanges: Exchanges,

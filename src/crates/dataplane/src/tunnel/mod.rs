@@ -21,8 +21,9 @@ use tokio::{
 
 /// The number of probe requests that may wait for the IP tunnel's task.
 pub(crate) const MAX_TUNNEL_PROBES: usize = 64;
-/// The initial and maximum backoff between failed starts of the IP tunnel (operations.md §2).
+/// The pause before the first restart of a failed IP tunnel. It doubles with each further failure (operations.md §2).
 const TUNNEL_RETRY_FIRST: Duration = Duration::from_secs(1);
+/// The longest pause between two attempts to restart a failed IP tunnel.
 const TUNNEL_RETRY_LONGEST: Duration = Duration::from_secs(60);
 
 /// Runs the IP tunnel until a reload or shutdown, and restarts it whenever it fails.

@@ -33,9 +33,9 @@ use tokio::time::Instant;
 
 /// The number of reads in one direction of a flow before the loop that copies its bytes yields to other tasks.
 const ROUNDS: usize = 8;
-/// How often an active flow checks how full its buffers are. One interval applies normally, and the other during a
-/// shutdown.
+/// How often an active flow checks how full its buffers are, to update its share of the memory budget.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// How often a flow reports, during a shutdown, whether it still has data to deliver.
 const STOP_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 
 // A FIN is not visible while it is queued behind data in the sender's kernel or in the other gateway. So a shutdown
@@ -43,12 +43,13 @@ const STOP_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The minimum time, in addition to two RTTs, that a shutdown waits for every flow, because data may be in flight.
 const STOP_GRACE: Duration = Duration::from_millis(100);
-/// The thresholds by which a shutdown detects a one-way transfer. It waits for a flow that has carried `ONE_WAY_BYTES`
-/// without a response, until the flow has been idle for `ONE_WAY_SILENCE`.
+/// The number of bytes that a flow must carry without a response to count as a one-way transfer. A shutdown waits for
+/// such a flow, because its sender may already have finished.
 const ONE_WAY_BYTES: u64 = 4 << 10;
+/// How long a one-way transfer must be idle before a shutdown stops waiting for it.
 const ONE_WAY_SILENCE: Duration = Duration::from_secs(2);
-/// An upper bound on the bytes that all buffers along a flow's path can hold. If a flow carries this many during a
-/// shutdown, its sender had not finished.
+/// An upper bound on the bytes that all buffers between a flow's client and server can hold. If a flow carries this
+/// many bytes after a shutdown has begun, its sender is still writing, so the shutdown stops waiting for the flow.
 const BUFFERED_MAX_BYTES: u64 = 64 << 20;
 
 /// A flow's send quotas in both directions, which enforce the bandwidth limit of its service.
@@ -72,8 +73,8 @@ pub(crate) struct Start {
     /// Bytes that were read from the other peer while the stream was being opened.
     pub to_edge: Vec<u8>,
     pub shape: Option<Shape>,
-    /// Whether a read has already returned the error of the socket to the client or server. The kernel reports an error
-    /// only once, and a clean end of stream after that.
+    /// Whether the local client or server reset its connection while the stream was being opened. The reset must be
+    /// remembered, because the kernel reports it only once and later reads show a clean end.
     pub edge_was_reset: bool,
 }
 
@@ -83,14 +84,14 @@ pub(super) enum End {
     /// The outcome in which both directions of the flow ended cleanly. The two sockets may still hold unacknowledged
     /// data.
     Closed,
-    /// The outcome in which the connection to the local client or server failed. The other peer has received all of
-    /// that connection's data, or has lost the connection to its own client or server too.
+    /// The outcome in which the connection to the local client or server failed. The data read from that connection has
+    /// reached the other peer, unless the stream to that peer has failed too.
     EdgeReset,
     /// The outcome in which the other peer aborted the stream, or the transport failed. All received data was written
     /// to the local client or server.
     CarrierReset,
-    /// The outcome in which one end of the flow has closed, and the other end keeps writing without reading its
-    /// remaining data.
+    /// The outcome in which the flow is reset to unblock an application: one end has closed, and the other end keeps
+    /// writing without reading the data that is left for it.
     WriterBlocked,
 }
 
@@ -117,10 +118,12 @@ impl End {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum State {
     Open,
-    /// The sender has finished cleanly, and the FIN has not been passed on yet.
+    /// The state of one direction of a flow whose sender has finished cleanly, until the agent has passed the FIN on to
+    /// the receiver.
     Ending,
     Closed,
-    /// The sender has failed, and the reset has not been passed on yet.
+    /// The state of one direction of a flow whose sender has failed, until the agent has passed the reset on to the
+    /// receiver.
     Cutting,
     Cut,
 }
@@ -132,11 +135,13 @@ struct Direction {
     sizing: Sizing,
     /// Whether the last read in this direction of the flow found no data.
     is_caught_up: bool,
-    /// The total number of bytes read in this direction of the flow. `bytes_at_check` is the value at the last periodic
-    /// check.
+    /// The total number of bytes read in this direction of the flow.
     bytes: u64,
+    /// The total bytes read in this direction at the flow's last periodic check, which shows whether it has since been
+    /// idle.
     bytes_at_check: u64,
-    /// The number of bytes read since the opposite direction last carried data.
+    /// The number of bytes read in this direction of the flow since the opposite direction last carried data. A
+    /// shutdown uses it to recognise a one-way transfer.
     unanswered_bytes: u64,
 }
 
@@ -191,8 +196,8 @@ pub(super) struct CopyLoop<S, E> {
     delivery: Delivery,
     shape: Option<Shape>,
     pace: Option<Pace>,
-    /// The expected read rate in bytes per second that was last given to `Carrier::expect_reads_at`, which sizes the
-    /// receive window.
+    /// The bandwidth limit in bytes per second for which the receive window of the stream from the other peer is sized,
+    /// or 0 for no limit.
     expected_rate: u64,
     /// The direction from the local client or server to the other peer.
     outward: Direction,
@@ -200,8 +205,8 @@ pub(super) struct CopyLoop<S, E> {
     inward: Direction,
     edge_failed: bool,
     carrier_failed: bool,
-    /// Whether another call has consumed the error of the socket to the client or server, so that a read reports a
-    /// false FIN after the last byte.
+    /// Whether an earlier read or write has already consumed the reset on the socket to the client or server. The
+    /// kernel then reports a clean end of stream, which must be passed on as a reset and not as a FIN.
     edge_error_taken: bool,
     is_keepalive_postponed: bool,
     discard: Discard,
@@ -464,8 +469,8 @@ impl<S: Carrier, E: Edge> CopyLoop<S, E> {
         data.len()
     }
 
-    /// Reads a flow's data from the other peer, and records it if the stream has ended. Returns the number of bytes
-    /// written to `plain`.
+    /// Reads a flow's data from the other peer into `plain`, and returns the number of bytes read. If the stream has
+    /// ended or failed, updates the flow's state and returns 0.
     fn poll_carrier(&mut self, cx: &mut Context<'_>, wanted: usize, plain: &mut [u8]) -> Poll<usize> {
         self.inward.is_caught_up = true;
         match ready!(self.carrier.poll_receive(cx, wanted, plain)) {
@@ -532,8 +537,9 @@ impl<S: Carrier, E: Edge> CopyLoop<S, E> {
         self.shape.as_mut()?.inward.as_mut()
     }
 
-    /// Passes a raised or removed bandwidth limit on to the carrier. A lowered limit is not passed on, because
-    /// shrinking an advertised window would drop data in flight.
+    /// Enlarges the receive window of the stream from the other peer if the service's bandwidth limit was raised or
+    /// removed. A lowered limit leaves the window unchanged, because shrinking an advertised window would drop data in
+    /// flight.
     fn follow_rate(&mut self) {
         let Some(rate) = self.inward_quota().map(|quota| quota.rate()) else { return };
         if self.expected_rate > 0 && (rate == 0 || rate > self.expected_rate) {

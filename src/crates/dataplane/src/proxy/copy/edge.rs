@@ -19,7 +19,8 @@ pub(super) trait Edge {
     fn poll_send(&self, cx: &mut Context<'_>, data: &[u8]) -> Poll<io::Result<usize>>;
     /// Sends a FIN after all queued data.
     fn finish(&self) -> io::Result<()>;
-    /// Returns the number of unacknowledged bytes that can still be delivered.
+    /// Returns the number of bytes written to the client or server that it has not acknowledged yet. Bytes that were
+    /// lost when the connection failed are not counted.
     fn undelivered_bytes(&self) -> usize;
     fn unread_bytes(&self) -> usize;
     /// Returns whether a FIN or a reset has arrived, even if unread data precedes it.

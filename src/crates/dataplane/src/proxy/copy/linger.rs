@@ -13,11 +13,12 @@ use std::{
 };
 use tokio::time::Instant;
 
-/// The most bytes that are discarded from a client or server that keeps sending after the other end of its flow has
-/// closed. The count restarts whenever that application reads.
+/// The most bytes that the agent reads and discards from a client or server that keeps sending after the other end of
+/// its flow has closed. At this limit the agent stops reading. The count restarts whenever that application accepts
+/// more of the data that is left for it.
 const DISCARD_MAX_BYTES: usize = 256 << 10;
-/// The timeout for detecting an application that is blocked in a write: it has sent `DISCARD_MAX_BYTES` to a closed
-/// flow and reads nothing for this long. Its connection is then reset.
+/// How long a client or server may read nothing, after it has sent `DISCARD_MAX_BYTES` to a flow whose other end has
+/// closed. The agent then assumes that the application is blocked in a write, and resets its connection.
 const BLOCKED_WRITER_TIMEOUT: Duration = Duration::from_secs(30);
 const BACKOFF_MIN: Duration = Duration::from_millis(10);
 const BACKOFF_MAX: Duration = Duration::from_millis(250);
@@ -44,9 +45,10 @@ impl Backoff {
 /// in a write, it would wait forever, whereas a direct connection would fail the write.
 pub(super) struct Discard {
     bytes: usize,
-    /// The number of bytes written to the client or server, and the number of bytes that it had not acknowledged at the
-    /// last check. `since` is when either number last changed.
+    /// The progress of delivery to the client or server at the last check, as (bytes written, bytes unacknowledged). A
+    /// change shows that the application is still reading.
     position: (u64, usize),
+    /// When delivery to the client or server last made progress, from which a blocked writer is timed out.
     since: Instant,
 }
 

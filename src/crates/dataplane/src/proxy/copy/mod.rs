@@ -91,7 +91,8 @@ impl Copier {
         self.permits.clone().try_acquire_owned().ok()
     }
 
-    /// Spawns a task that aborts an unused stream and returns its connection to the pool.
+    /// Spawns a task that aborts a stream that no client will use, and then returns its TLS connection to the pool if
+    /// the connection is still usable.
     pub(super) fn release(self: &Arc<Self>, carrier: TlsStream, target: Arc<Target>) {
         let copier = self.clone();
         self.lifecycle.spawn_flow(async move {
@@ -118,7 +119,8 @@ impl Copier {
         false
     }
 
-    /// Forwards a flow until it ends. Returns the carrier if it can be reused for another stream.
+    /// Forwards a flow until it ends. Returns the connection to the other peer if that connection can carry another
+    /// stream.
     pub(super) async fn carry<S: ProxyCarrier>(&self, carrier: S, edge: Arc<TcpStream>, start: Start) -> Option<S> {
         let (role, peer) = (start.role, start.peer);
         let (end, (mut carrier, edge, mut flow, delivery)) = self.copy(carrier, edge, start).await;
@@ -227,8 +229,9 @@ pub(super) fn start_small(edge: &TcpStream) -> io::Result<()> {
     sockets::set_receive_buffer(edge, WINDOW_MIN_BYTES)
 }
 
-/// Finishes a stream after both directions have ended cleanly. There is no timeout, because the other peer confirms
-/// only after its reader has consumed all data. The carrier itself detects a dead path.
+/// Finishes a stream after both directions have ended cleanly, and returns the connection to the other peer if it can
+/// be reused. The wait for that peer's confirmation has no timeout, because it comes only after the client or server
+/// there has taken all data. The transport itself detects a dead path.
 async fn close<S: ProxyCarrier>(mut carrier: S, delivery: Delivery) -> Option<S> {
     carrier.disable_reset_on_drop();
     let mut backoff = Backoff::new();

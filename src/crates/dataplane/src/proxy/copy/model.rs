@@ -44,7 +44,8 @@ impl Wake for Woken {
 struct Gateway {
     copying: Option<CopyLoop<Framed, Socket>>,
     linger: Option<Linger<Socket>>,
-    /// The carrier of a stream that ended cleanly, which stays open.
+    /// The simulated connection to the other peer, kept open after its stream has ended cleanly so that no reset is
+    /// sent.
     closed: Option<Framed>,
     has_seen_error: [bool; 2],
     budget: Arc<Budget>,
@@ -115,7 +116,8 @@ struct Application {
     has_finished: bool,
     read: usize,
     ending: Option<Ending>,
-    /// Whether a write has consumed the reset error, so that the kernel reports the end of the data like a FIN.
+    /// Whether one of the simulated application's writes has failed with a reset. The kernel reports a reset only once,
+    /// so a later read that looks like a FIN must still count as a reset.
     was_reset: bool,
     write_failed: bool,
 }
@@ -363,8 +365,8 @@ proptest! {
         }
     }
 
-    /// Covers the cases in which senders also fill the buffers of the simulated gateways, and the simulated LAN links
-    /// also stall.
+    /// Checks that no acknowledged byte is lost, even if senders fill the buffers of the simulated source and target
+    /// peers and the LAN links stall.
     #[test]
     fn data_that_a_gateway_has_acknowledged_is_delivered(setup in setup(), events in events(0..3usize)) {
         let mut world = World::through_gateways(setup);

@@ -18,25 +18,29 @@ const EDGE_WINDOW_MAX_BYTES: usize = 4 << 20;
 /// The number of bytes after which one direction of a flow counts as a bulk transfer. It then gets an advance: initial
 /// buffer memory from the budget that all flows share.
 pub(super) const TRANSFER_BYTES: u64 = 16 << 10;
-/// The path rate in bytes per second for which the initial socket buffers of a bulk transfer are sized.
+/// The throughput in bytes per second that is assumed when sizing the socket buffers of a new bulk transfer, before its
+/// real rate is known.
 const ASSUMED_RATE: f64 = 30e6;
-/// The smallest normal advance, which is the initial buffer memory of a bulk transfer. A grant of fewer bytes shows
-/// that the memory set aside for advances is exhausted.
+/// The least buffer memory in bytes that a new bulk transfer normally gets from the shared memory budget. A transfer
+/// that gets less knows that memory is short, and does not keep a larger receive window left by its connection's
+/// previous stream.
 const ADVANCE_MIN_BYTES: usize = 128 << 10;
-/// The number of bytes that the buffers between the agent and a receiving application absorb even if that application
-/// never reads. A flow earns more buffer memory only for bytes beyond this amount.
+/// The number of bytes that the buffers between the agent and a local client or server absorb even if that application
+/// never reads. A flow's buffers grow only after more than this has been delivered, which proves that the application
+/// reads.
 const UNPROVEN_TO_EDGE_BYTES: u64 = 256 << 10;
 const UNPROVEN_TO_CARRIER_BYTES: u64 = 512 << 10;
 /// The number of RTTs of data that a flow's receive window holds. Loss recovery needs several RTTs, and slow start
 /// triples the rate in each RTT.
 const WINDOW_ROUND_TRIPS: f64 = 8.0;
-/// For a reader that keeps up, the receive window holds at least this many RTTs of data at `ASSUMED_RATE`.
+/// The minimum receive window of a flow whose receiver reads promptly, in RTTs of data at `ASSUMED_RATE`. It leaves the
+/// sender room to finish slow start.
 const ASSUMED_ROUND_TRIPS: f64 = 2.0;
 const UNSENT_ROUND_TRIPS: f64 = 2.0;
 /// The lowest RTT that is used to size a flow's socket buffers. On shorter paths, the agent's scheduling delay matters
 /// more than the RTT.
 const ROUND_TRIP_MIN: Duration = Duration::from_millis(4);
-/// The size in bytes of the one packet by which the kernel may exceed a socket's limit on unsent bytes.
+/// The most bytes by which the kernel may exceed a socket's limit on unsent data, which is the size of one GSO packet.
 const PACKET_MAX_BYTES: usize = 64 << 10;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -52,9 +56,9 @@ pub(super) struct Sizes {
 pub(super) struct Observed {
     pub source_round_trip: Option<Duration>,
     pub sink_round_trip: Option<Duration>,
-    /// The number of unacknowledged bytes in the socket to which one direction of a flow writes. `just_read` counts the
-    /// bytes that are about to be written to that socket.
+    /// The number of unacknowledged bytes in the socket to which one direction of a flow writes.
     pub undelivered: usize,
+    /// The number of bytes that the flow has just read and not yet written, which therefore do not count as delivered.
     pub just_read: usize,
     /// The current receive window of the socket from which one direction of a flow reads, or `None` if that socket or
     /// stream sizes its own window.
@@ -74,11 +78,12 @@ pub(super) struct Sizing {
     sizes: Sizes,
     window_max: usize,
     unproven_bytes: u64,
-    /// Whether this direction of the flow reads from an edge socket, and the application at the far end has not yet
-    /// shown that it consumes data.
+    /// Whether this direction of the flow reads from the local client or server, and the receiver behind the other peer
+    /// has not yet been seen to read. The receive window stays small until then, so that a stalled flow holds little
+    /// memory.
     is_unproven_edge: bool,
-    /// Whether the RTT of the socket being read may include the time for which the agent held back the client's
-    /// SYN-ACK.
+    /// Whether the kernel's RTT for the client's socket may be too high, because it includes the time for which the
+    /// agent held back the SYN-ACK. Such an RTT is not used to size the first receive window.
     has_inflated_rtt: bool,
     /// The bytes that one direction of a flow has moved in its current transfer, which ends when that direction becomes
     /// idle.
@@ -95,7 +100,8 @@ impl Sizing {
         Self { is_unproven_edge: true, ..Self::new(share, EDGE_WINDOW_MAX_BYTES, UNPROVEN_TO_CARRIER_BYTES) }
     }
 
-    /// Sets whether the edge socket is a client's connection, which the engine accepted.
+    /// Sets whether the socket being read is a client's connection. A client's measured RTT may include the delay of
+    /// its SYN-ACK, so it is not used to size the first receive window.
     pub fn with_client(self, is_client: bool) -> Self {
         Self { has_inflated_rtt: is_client, ..self }
     }
@@ -230,8 +236,8 @@ mod tests {
 
     const ROUND_TRIP: Duration = Duration::from_millis(100);
 
-    /// Simulates a download of `read_bytes` that moves at most one window and at most `path_bytes` per RTT. Also
-    /// returns the number of RTTs taken.
+    /// Simulates a download of `read_bytes` that moves at most one receive window and at most `path_bytes` per RTT.
+    /// Returns the resulting buffer sizing state and the number of RTTs taken.
     fn download(budget: &Arc<Budget>, path_bytes: usize, read_bytes: usize) -> (Sizing, u32) {
         let mut sizing = Sizing::to_edge(budget.share(Pool::Sockets));
         let (start, mut left, mut round_trips) = (Instant::now(), read_bytes, 0);

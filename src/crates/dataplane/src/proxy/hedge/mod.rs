@@ -34,8 +34,9 @@ use tokio::time::Instant;
 /// How long a flow waits for a target peer to become reachable if the client's data has already been acknowledged.
 /// Linux retransmits for about as long.
 pub(super) const OUTAGE_MAX: Duration = Duration::from_secs(900);
-/// The number of intervals into which the wait for the target peer's reply is divided. Each interval is shorter than a
-/// connection's TCP user timeout, which may have to be removed before it expires.
+/// How many times the source peer checks on a new stream during the timeout for the target peer's reply. The checks
+/// come more often than the TCP user timeout, so that the source peer can remove that timeout before the kernel aborts
+/// the connection.
 const REPLY_CHECKS: u32 = 4;
 
 /// The transports that an attempt to open a stream at a target peer may use.
@@ -60,7 +61,8 @@ pub(super) enum Leg {
 /// How to get a connection to the target peer for a new stream: over kcp, from the TCP pool, or by dialling.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Connect {
-    /// Open a stream in the kcp session, and wait this long for the session to be established.
+    /// Open a stream in the kcp session with the target peer, waiting at most the given time for that session to be
+    /// established.
     Session(Duration),
     /// Take a TCP connection to the target peer from the pool. If the pool is empty, connect and use whichever
     /// connection is ready first.
@@ -90,8 +92,8 @@ pub(super) enum Action {
     Close(Leg),
     /// The action that aborts the stream and returns its connection, which is intact, to the pool.
     Release(Leg),
-    /// Replace all idle connections in the pool, because they have been idle for as long as the connection that did not
-    /// respond.
+    /// The action that replaces all idle TCP connections in the pool after one of them did not respond. The others have
+    /// been idle for as long, so a firewall may have forgotten them too.
     DiscardIdle,
     /// The action that ends the attempt to open a stream. All connections are dropped, except the one on which the
     /// stream was opened.
@@ -116,12 +118,13 @@ pub(super) enum NotOpened {
     ClientLeft {
         answers: bool,
     },
-    /// The flow's service or target peer was removed while its stream was being opened.
+    /// The flow was cancelled because its service or target peer was removed while its stream was being opened.
     Cut,
 }
 
 impl NotOpened {
-    /// Returns whether the target peer did not respond at all.
+    /// Returns whether the flow failed because the target peer was unreachable or never replied, as opposed to being
+    /// refused.
     pub fn blames_path(&self) -> bool {
         matches!(self, Self::Refused { refusal: Refusal::TargetUnreachable | Refusal::NoReply, .. })
     }
@@ -172,8 +175,9 @@ pub(super) struct Status {
 enum State {
     Connecting(Connect),
     Waiting(Wait),
-    /// The state of opening a stream after a parallel try on a fresh TCP connection has failed. The pooled TCP
-    /// connection's acknowledgement status decides whether to keep waiting for the reply on that connection or on kcp.
+    /// The state after a stream was sent over kcp and a pooled TCP connection without a reply, and a third try on a new
+    /// TCP connection has failed. If the pooled connection's data turns out to be acknowledged, the source peer waits
+    /// for the reply there, and otherwise on kcp.
     Inspecting,
     Finished,
 }
@@ -182,8 +186,8 @@ enum State {
 struct Wait {
     since: Instant,
     next_check: Instant,
-    /// How long after the start of the wait for the target peer's reply (`since`) to check whether the connection is
-    /// unresponsive. Each connection is checked at most once.
+    /// How long to wait for the target peer's reply before checking whether the connection has died silently, in which
+    /// case the stream is also sent on another connection. It is `None` if the check is done or not needed.
     silence: Option<Duration>,
     /// Whether the client has disconnected, in which case the wait for the target peer's reply ends at `next_check`.
     has_client_left: bool,
@@ -347,8 +351,9 @@ impl<'a> HedgedAttempt<'a> {
         }
     }
 
-    /// Lets the newest connection to the target peer keep retransmitting through an outage if that is safe, and returns
-    /// whether it is safe. The kernel has already acknowledged the client's data, so giving up would lose that data.
+    /// Lets the newest connection to the target peer keep retransmitting through an outage, because giving up would
+    /// lose data that the client considers delivered. Returns false, and keeps the TCP user timeout, if that timeout is
+    /// the only way to detect a dead connection.
     fn outlast_outage(&mut self, status: Status) -> bool {
         let Sent { leg, with_ticket } = self.newest();
         if leg == Leg::Kcp {

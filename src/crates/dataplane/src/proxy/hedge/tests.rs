@@ -66,8 +66,8 @@ impl World {
         world
     }
 
-    /// Creates an attempt that is opening a fresh connection, after kcp timed out at 425 ms and the pooled connection
-    /// at 1,025 ms.
+    /// Returns a simulated attempt to open a stream that is about to dial a new TCP connection, because kcp was still
+    /// silent at 425 ms and a pooled TCP connection at 1,025 ms.
     fn dialling_second_hedge() -> Self {
         let mut world = Self::sent_on(Plan::KcpThenTcp, Kcp, true);
         assert_eq!(world.time_out(SILENT), [Action::Connect(Connect::Pool)]);
@@ -128,8 +128,9 @@ impl World {
         self.actions()
     }
 
-    /// Lets every wait for the target peer's reply time out. Returns the milliseconds until the connection attempt gave
-    /// up, and whether it removed a TCP user timeout.
+    /// Simulates a target peer that never replies. Returns the milliseconds until the source peer gave up on the
+    /// stream, and whether the source peer disabled `TCP_USER_TIMEOUT` on its connection in order to wait out an
+    /// outage.
     fn starve(&mut self, status: Status) -> (u128, bool) {
         let mut has_lifted = false;
         loop {

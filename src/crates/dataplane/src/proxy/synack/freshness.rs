@@ -12,23 +12,24 @@ use arctic_transport::recent::Recent;
 use std::{net::SocketAddr, ops::Range, time::Duration};
 use tokio::time::Instant;
 
-/// The maximum age at which a held SYN-ACK may be released. The rest of the kernel's one-second timeout is left for the
-/// client's ACK.
+/// The maximum age at which a held SYN-ACK may still be sent to the client. The kernel forgets the half-open connection
+/// after one second, and the client's ACK must arrive before then.
 pub(super) const SYNACK_LIFETIME: Duration = Duration::from_millis(800);
-/// How often the queue of held SYN-ACKs is polled while it is empty. The polls bound the age of the next SYN-ACK,
-/// because they show that the agent was idle rather than waiting for the CPU.
+/// How often the agent polls the empty queue of held SYN-ACKs. Queued packets have no timestamp, so the last poll that
+/// found the queue empty gives the only bound on a SYN-ACK's age.
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// The time after which the kernel retransmits a SYN-ACK, allowing for timer slack.
 const RETRANSMITTED_AFTER: Range<Duration> = Duration::from_millis(950)..Duration::from_millis(1150);
-/// The capacity of the set of recently seen SYN-ACKs. Half of it must cover one second's SYN-ACKs.
+/// The capacity of the set of recently seen SYN-ACKs, by which the agent recognises the kernel's retransmissions. A
+/// retransmission comes after one second, so half of this capacity must hold one second's SYN-ACKs.
 const SEEN_MAX: usize = 65_536;
 
 pub(super) struct Freshness {
     empty_at: Instant,
     /// The client, destination and sequence number of each recent SYN-ACK.
     seen: Recent<(SocketAddr, SocketAddr, [u8; 4])>,
-    /// The period in which retransmissions of SYN-ACKs that were lost in a queue overflow will arrive. They cannot be
-    /// told from new SYN-ACKs.
+    /// The period in which the kernel will retransmit the SYN-ACKs that were lost when their queue overflowed. The
+    /// agent cannot tell these retransmissions from new SYN-ACKs, so it discards all SYN-ACKs in this period.
     suspect: Range<Instant>,
 }
 

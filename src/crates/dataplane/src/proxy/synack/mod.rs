@@ -42,7 +42,8 @@ use tokio::{
 /// The client and destination address of a connection.
 type Ends = (SocketAddr, SocketAddr);
 
-/// A wait that is long enough for a client that got no SYN-ACK to retransmit its SYN twice.
+/// How long an opened stream waits for a client whose SYN-ACK became too old to send. The client retransmits its SYN
+/// twice in this time.
 const SYN_RETRANSMIT_WAIT: Duration = Duration::from_secs(4);
 
 /// Opens the queue of held SYN-ACKs, and reports a finding on failure. Without the queue, every client gets its SYN-ACK
@@ -91,8 +92,8 @@ struct HeldConnection {
     opened: Option<Box<Opened>>,
     /// The kernel's latest SYN-ACK for the connection, and when it was generated.
     answer: (SynAck, Instant),
-    /// A channel sender that is dropped, and so notifies its receiver, when the client is removed from the table of
-    /// clients that wait for their SYN-ACK.
+    /// A guard that is dropped when the client leaves the table of clients with a held SYN-ACK. The drop wakes the task
+    /// that waits for this client to complete its handshake.
     _held: oneshot::Sender<Infallible>,
 }
 

@@ -26,23 +26,26 @@ use std::{
 };
 use tokio::{io::Interest, net::TcpStream};
 
-/// The receive buffer of a new connection between peers, until its first transfer resizes it. It holds the data that
-/// arrives after a loss in the first flights, when nothing can be read yet. A smaller buffer would end the sender's
-/// slow start.
+/// The receive buffer size of a new connection between peers, until its first transfer resizes the buffer. If an early
+/// segment is lost, the buffer must hold everything sent until the retransmission arrives. Otherwise the sender would
+/// hit the window and leave slow start.
 const FIRST_WINDOW_BYTES: usize = 512 << 10;
-/// The lowest RTT at which `FIRST_WINDOW_BYTES` applies. On a shorter path, the sender could fill that buffer before
-/// the agent has resized it, and slow start ends quickly anyway.
+/// The lowest RTT at which a new connection between peers starts with a large receive buffer (`FIRST_WINDOW_BYTES`). On
+/// a shorter path, the sender could fill that buffer before the agent has resized it, and slow start ends quickly
+/// anyway.
 const FIRST_WINDOW_FROM_RTT: Duration = Duration::from_millis(20);
 
 /// The maximum size in bytes of a stream frame that shares one TLS record with its length field. A longer frame gets
 /// its own records, so that neither end has to copy it.
 const JOINED_MAX_BYTES: usize = 2 << 10;
 
-/// The receive window of a stream that is read under a bandwidth limit: two RTTs of data, so that the reader never
-/// waits, plus `AHEAD_MIN_BYTES` for a few grants of the rate limiter.
+/// The number of RTTs of data that the receive window holds for a stream under a bandwidth limit, so that the reader
+/// never waits for the sender.
 const AHEAD_ROUND_TRIPS: u32 = 2;
+/// The bytes added to the receive window of a stream under a bandwidth limit, to cover a few grants of send quota.
 const AHEAD_MIN_BYTES: usize = 64 << 10;
-/// The RTT to assume if the kernel has not measured one yet.
+/// The RTT that is assumed when sizing the receive window of a stream under a bandwidth limit, if the kernel has not
+/// measured an RTT yet.
 const AHEAD_UNKNOWN: Duration = Duration::from_millis(100);
 
 fn ahead_bytes(bytes_per_s: u64, round_trip: Duration) -> usize {
@@ -50,8 +53,9 @@ fn ahead_bytes(bytes_per_s: u64, round_trip: Duration) -> usize {
     (AHEAD_MIN_BYTES + bytes as usize).min(sockets::WAN_BUFFER_BYTES)
 }
 
-/// The number of a stream's bytes that the target peer can write to its destination's socket even if the server does
-/// not read.
+/// The number of bytes that the target peer can always write to a destination's socket, even if the destination does
+/// not read. If the source peer sent no more than this, it can reuse the TLS connection without waiting for the target
+/// peer to confirm the stream's end.
 const HANDED_ON_BYTES: u64 = 16 << 10;
 
 pub(crate) struct TlsStream {
@@ -66,13 +70,15 @@ pub(crate) struct TlsStream {
     /// The connection's receive buffer size in bytes, as granted by the memory budget that all flows share. The size
     /// outlives each stream, as the advertised window does.
     window: usize,
-    /// How many bytes the peer may send ahead of a reader that has a bandwidth limit.
+    /// The cap in bytes on the receive window while a bandwidth limit applies to the stream, or `None` without a limit.
     ahead: Option<usize>,
     /// The number of bytes sent in the current stream.
     sent: u64,
-    /// The bytes that the connection had carried when the current stream began, and the most bytes that any one stream
-    /// carried.
+    /// The total bytes that the connection had carried when the current stream began, from which that stream's size is
+    /// computed.
     carried_before: u64,
+    /// The size in bytes of the connection's largest stream so far, which indicates how far its congestion window has
+    /// grown.
     most_carried: u64,
     busy_before: SendingTime,
     restart: Arc<Mutex<Restart>>,
@@ -246,14 +252,15 @@ impl TlsStream {
         let _ = sockets::set_reset_on_drop(self.tcp(), false);
     }
 
-    /// Returns whether the connection can carry another stream. The target peer has finished this stream, or finishes
-    /// it when the next one arrives, in which case its final frame for this stream is skipped.
+    /// Returns whether the other peer has finished the current stream, so that the TLS connection can carry another. A
+    /// source peer that sent only a little data needs just the end of the target peer's data, and skips that peer's
+    /// final frame (`DONE` or `CUT`) when it arrives later.
     pub fn may_be_followed(&self) -> bool {
         let Some(frames) = &self.frames else { return false };
         frames.is_over() || (frames.is_ended() && !self.is_exit() && self.sent <= HANDED_ON_BYTES)
     }
 
-    /// Prepares the connection for the next stream, if one may follow.
+    /// Prepares the TLS connection for its next stream. Returns `None` if the connection cannot be reused.
     pub fn next_stream(mut self) -> Option<Self> {
         let expected = if self.has_final_frames() { Closing::FinalFrameSent } else { Closing::Notified };
         if self.closing != expected || !self.unsent.rest().is_empty() || !self.may_be_followed() {

@@ -32,9 +32,9 @@ struct Kernel {
     fin_queued: bool,
     fin_acknowledged: bool,
     fin_received: bool,
-    /// The application has closed the socket.
+    /// Whether the application has closed the simulated socket, while the kernel still delivers the remaining data.
     is_orphan: bool,
-    /// The kernel has forgotten the connection, and responds to every segment with a reset.
+    /// Whether the simulated kernel has forgotten the connection, so that it responds to every segment with a reset.
     is_gone: bool,
     reset_queued: bool,
     error: Option<ErrorKind>,
@@ -134,8 +134,8 @@ impl Connection {
         self.with(side, |from, to| from.transmit(to, most))
     }
 
-    /// Makes one side's kernel forget a closed socket whose FIN was acknowledged. A keepalive probe from the other side
-    /// then causes a reset.
+    /// Simulates the timeout after which one side's kernel forgets a closed socket whose FIN was acknowledged. If
+    /// `is_probed` is set, the other side sends a keepalive probe and gets a reset.
     pub fn expire(&self, side: usize, is_probed: bool) {
         self.with(side, |own, _| {
             if own.is_orphan && own.fin_acknowledged && !own.is_gone {
@@ -265,7 +265,8 @@ impl Edge for Socket {
     fn postpone_keepalive(&self) {}
 }
 
-/// A carrier that ends a stream with a marker after its data, as both real transports do.
+/// A simulated connection between two peers, which ends a stream with a marker after its data, as the `tcp` and `kcp`
+/// transports do.
 pub struct Framed {
     socket: Socket,
     has_end: bool,
