@@ -16,7 +16,8 @@ use std::{
 };
 
 const THREADS: usize = 2;
-/// The speed measurements. Each has a number of nodes, and the simulated seconds for which they stay idle.
+/// The runs with which this program measures the simulator's speed. Each entry is a cluster size, and the simulated
+/// seconds for which that cluster stays idle.
 const SPEED_RUNS: [(usize, u64); 4] = [(3, 600), (5, 600), (10, 200), (30, 30)];
 
 fn main() -> ExitCode {

@@ -150,8 +150,8 @@ impl Cluster {
         LicenseDocument::issue(&self.vendor, terms).expect("well-formed terms").as_value().clone()
     }
 
-    /// Adds a host `name` that forwards every connection on port 8080 to the host `to`. This gives the agent a second
-    /// endpoint, which a partition can cut off.
+    /// Adds a simulated host `name` that forwards every connection on port 8080 to the host `to`. The agent on `to`
+    /// thereby gets a second endpoint, which a test can cut off to cause a failover.
     pub fn gateway(&mut self, name: &str, to: &str) {
         let to = self.gateways.entry(name.to_owned()).or_insert_with(|| Rc::new(RefCell::new(to.to_owned()))).clone();
         self.sim.host(name, move || {
@@ -212,8 +212,8 @@ impl Cluster {
         self.act_while(script, |_| {});
     }
 
-    /// Runs an operator's script to its end, as `act` does, and calls `before_step` before each 5 ms step of the
-    /// simulation.
+    /// Runs a simulated operator's script to its end while the nodes keep running, and calls `before_step` before each
+    /// 5 ms step of the simulation, for example to inject faults.
     pub fn act_while<F, Fut>(&mut self, script: F, mut before_step: impl FnMut(&mut Self))
     where
         F: FnOnce(Operator) -> Fut,
@@ -236,8 +236,8 @@ impl Cluster {
     /// Stops the host as a power cut would, without notifying anyone.
     ///
     /// The runtime drops the host's tasks in an order that depends on how many tasks this process has spawned before.
-    /// Whatever they send while being dropped must therefore not be delivered, and its order must not show in the
-    /// trace.
+    /// To keep runs deterministic, the host is cut off from the network first, and the trace lines of the dropped tasks
+    /// are sorted.
     pub fn crash(&mut self, host: &str) {
         crate::record(format_args!("crash {host}"));
         self.for_others(host, |sim, other| sim.partition(host, other));
@@ -279,7 +279,7 @@ impl Cluster {
         self.sim.partition_oneway(from, to);
     }
 
-    /// Holds back all messages between the two hosts until `release` delivers them at once.
+    /// Holds back all messages between the two hosts. A later call of `release` delivers them all at once.
     pub fn hold(&mut self, one: &str, other: &str) {
         crate::record(format_args!("hold {one} | {other}"));
         self.sim.hold(one, other);

@@ -56,7 +56,8 @@ pub fn commit() -> String {
     if is_dirty { format!("{id} (dirty)") } else { id }
 }
 
-/// The number of seeds that a test runs in a debug build, where a run is ten times slower.
+/// The number of seeds that a simulator test runs in a debug build. It is small because a debug build simulates ten
+/// times more slowly.
 const DEBUG_SEEDS: u64 = 1;
 
 /// Returns the seeds that a test should run, given its default range `own`. `SIM_SEED` selects one seed, and

@@ -29,7 +29,8 @@ impl AgentResponse {
 /// How long the simulated operator uses an access token before requesting a new one.
 const TOKEN_USE: Duration = Duration::from_secs(30);
 
-/// An API client that remembers the credential from each host's bootstrap.
+/// The simulated operator, which is an API client for all agents. It authenticates to each agent with the credential
+/// that the agent's bootstrap returned.
 #[derive(Clone)]
 pub struct Operator {
     credentials: Rc<RefCell<BTreeMap<String, (String, String)>>>,
@@ -45,7 +46,8 @@ impl Operator {
         Self { credentials: Rc::default(), tokens: Rc::default(), timeout, lock: None }
     }
 
-    /// Returns a copy of this operator that sends the given token of the cluster lock.
+    /// Returns a copy of this API client that sends `token` with every request, to prove that it holds the cluster
+    /// lock.
     pub fn holding(&self, token: &str) -> Self {
         Self { lock: Some(token.to_owned()), ..self.clone() }
     }

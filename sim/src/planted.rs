@@ -31,10 +31,11 @@ pub enum Bug {
     LaxSignatureCheck,
     /// Planted bug: the nonces of signed requests between peers repeat.
     NonceReused,
-    /// Planted bug: a revocation applies only if both the peer id and the key match, so it does not cover the whole
-    /// identity.
+    /// Planted bug: a revocation rejects a peer only if both its peer id and its key match, so a removed peer can
+    /// return by changing one of them.
     RevocationByBlobHash,
-    /// Planted bug: the handshake signature omits the responder's challenge, which is what makes it fresh.
+    /// Planted bug: the handshake signature does not cover the responder's random challenge, whose purpose is to
+    /// prevent replays.
     FieldLeftUnsigned,
     /// Planted bug: the responder in a handshake does not verify the initiator's signature.
     HandshakeSignatureSkipped,
@@ -43,7 +44,8 @@ pub enum Bug {
     ToldBeforeCallBack,
     /// Planted bug: the keys of an expired handshake are kept until the process ends.
     KeysOutliveHandshake,
-    /// Planted bug: a failed handshake costs the responder an extra signature verification.
+    /// Planted bug: the responder verifies one more signature than necessary for a handshake that fails, so an
+    /// unauthenticated host can waste its CPU time.
     StrangerCostsTwice,
     /// Planted bug: if two records have the same version, the one with the smaller hash wins.
     SmallerHashWins,

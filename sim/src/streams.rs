@@ -15,9 +15,9 @@ use tokio::{
 };
 use turmoil::net::TcpStream;
 
-/// The number of bytes that a connection slowed by a fault passes at a time. A pause of `DRIP_PAUSE` follows each
-/// piece.
+/// The most bytes that a connection passes per read or write while a fault slows it to a trickle.
 const DRIP_BYTES: usize = 16;
+/// The pause after each read or write while a fault slows a connection to a trickle.
 const DRIP_PAUSE: Duration = Duration::from_millis(5);
 
 /// A fault that affects one connection.

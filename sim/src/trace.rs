@@ -82,13 +82,14 @@ pub(crate) fn recorded(scenario: &str, seed: u64, f: impl FnOnce()) -> Trace {
     trace
 }
 
-/// Adds a line from the scenario itself to the trace.
+/// Adds a line to the current run's trace that describes an action of the test itself, such as an injected fault.
 pub fn record(line: impl fmt::Display) {
     push(format!("scenario {line}"));
 }
 
-/// Runs `f`, sorts the trace lines that it causes, and sets their time to 0. Outside a host, turmoil derives that time
-/// from the real clock, so it would vary when the machine is slower than the simulation.
+/// Runs `f`, sorts the trace lines that it produces, and sets their timestamps to 0, so that the trace stays
+/// deterministic. Outside a simulated host, turmoil derives timestamps from the real clock, so they would vary between
+/// runs.
 pub(crate) fn unordered(f: impl FnOnce()) {
     let lines = || CURRENT.with_borrow(|trace| trace.as_ref().map_or(0, |t| t.lines.len()));
     let before = lines();

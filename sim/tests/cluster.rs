@@ -172,8 +172,8 @@ fn a_peer_of_another_customer_is_rejected_and_nothing_changes() {
     });
 }
 
-/// Returns a cluster in which n1 has added n2 and n3, which cannot reach each other. n1 is then cut off before it can
-/// relay between them.
+/// Returns a cluster in which n2 and n3 list each other as unreachable. A partition separates the two, and n1, which
+/// added both, is cut off before it can relay between them.
 fn cluster_with_an_unreachable_pair(seed: u64) -> Cluster {
     let mut cluster = Cluster::new(&Options::new(seed, 3));
     let license = cluster.license(1, 10);

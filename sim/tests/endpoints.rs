@@ -9,7 +9,7 @@ use std::time::Duration;
 const SEEDS: std::ops::Range<u64> = 31..33;
 const CONVERGENCE: Duration = Duration::from_secs(60);
 /// The time limit for an agent to return to a peer's first endpoint after a failover. The agent retries that endpoint
-/// after five minutes, with its next heartbeat, which takes at most 12 s more.
+/// with the first heartbeat after five minutes, and heartbeats are at most 12 s apart.
 const RETURN: Duration = Duration::from_secs(315);
 
 async fn id(op: &Operator, host: &str) -> String {

@@ -11,8 +11,8 @@ const HOSTS: [&str; 3] = ["n1", "n2", "n3"];
 const PAIRS: [(usize, usize); 3] = [(0, 1), (1, 2), (2, 0)];
 const CONVERGENCE: Duration = Duration::from_secs(180);
 
-/// Returns the pairs of hosts in which the first can open connections to the second. Each pair works in one direction,
-/// and at most one pair works in neither.
+/// Chooses at random which hosts can open connections to which, and returns them as (from, to) pairs of indices. Each
+/// pair of hosts can connect in only one direction, except that one pair may be unable to connect at all.
 fn openings(seed: u64) -> Vec<(usize, usize)> {
     let mut rng = Rng::from_seed([seed as u8; 32]);
     let apart = rng.below(4) as usize;

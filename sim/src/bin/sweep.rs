@@ -25,16 +25,17 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// A sweep of at least this many seeds fails if some coverage mark (a rare situation marked in the simulator) or kind
-/// of fault never occurs.
+/// The number of seeds from which a sweep (a batch of simulation runs) must have full coverage. Such a sweep fails if
+/// some kind of fault, or some rare situation that is marked in the simulator, never occurs.
 const COVERAGE_FROM_SEEDS: u64 = 1000;
 /// One seed in this many runs twice, and its two traces are compared to check that runs are deterministic.
 const TWIN_ONE_IN: u64 = 20;
 /// The simulator must find a bug that was planted on purpose within this many seeds.
 const CANARY_SEEDS: u64 = 500;
 const CHAOS: &str = "chaos";
-/// The default number of seeds for a sweep. `SCENARIO_SEEDS` is the default for each scenario.
+/// The number of random seeds to simulate if `--seeds` is absent.
 const SEEDS: u64 = 1000;
+/// The number of random seeds to simulate for each scenario if `--seeds` is absent.
 const SCENARIO_SEEDS: u64 = 100;
 
 /// The simulation harness to run: A for state machines only, or B for complete nodes (simulation.md §1).
@@ -156,7 +157,8 @@ fn threads(args: &Args) -> usize {
     args.threads.unwrap_or_else(|| std::thread::available_parallelism().map_or(1, usize::from)).max(1)
 }
 
-/// Runs production nodes under random faults. A sweep of many seeds passes only if every kind of fault has fired.
+/// Simulates complete production nodes under random faults, and returns whether no seed violated an invariant. With
+/// many seeds, every kind of fault must also have had an effect.
 fn whole_nodes(args: &Args) -> bool {
     if args.scenario.is_some() {
         eprintln!("--scenario works only in tier A; run the tier B scenarios with scripts/sweep --tests");
@@ -217,7 +219,7 @@ fn whole_nodes_replayed(seed: u64, is_traced: bool) -> bool {
     is_green
 }
 
-/// Shrinks a failed run to the faults that the failure needs, and prints the report of the shrunk run.
+/// Reduces a failed simulation run to the faults that cause the failure, and prints the report of the reduced run.
 fn print_needed(failed: &chaos::ChaosReport) {
     let needed = chaos::shrink(failed, Shape::default());
     println!("shrunk      {} faults -> {}", failed.kept.len(), needed.len());
@@ -275,7 +277,7 @@ struct Ran {
 #[derive(Default)]
 struct Totals {
     seeds: u64,
-    /// Simulated time, summed over the clusters.
+    /// The simulated time of all runs added together, where each run counts once regardless of its number of nodes.
     simulated: Duration,
     /// Simulated hours, summed over all nodes of all clusters.
     node_hours: f64,
@@ -307,7 +309,8 @@ fn command(args: &Args, run_kind: RunKind, seed: u64) -> String {
     format!("scripts/sweep --seed {seed}{scenario}{plant}")
 }
 
-/// Reruns a failing seed with a full trace and prints the report. A run with random faults is shrunk first.
+/// Reruns a failing seed with a full trace and prints the report. A run with random faults is first reduced to the
+/// faults that cause the failure.
 fn report_failure(args: &Args, run_kind: RunKind, seed: u64) {
     let reproduce = command(args, run_kind, seed);
     let commit = sim::commit();
@@ -394,7 +397,8 @@ fn on_threads(args: &Args, seeds: &[u64], work: impl Fn(u64) -> bool + Sync) {
     });
 }
 
-/// Returns the seeds that once failed in the state-machine simulator (harness A), oldest first.
+/// Returns the regression seeds of the state-machine simulator (harness A), oldest first. Each seed once failed, and
+/// comes with the scenario in which it did.
 fn known_seeds() -> Result<Vec<(RunKind, u64)>, String> {
     let run_kind = |name: &str| {
         RunKind::of(Some(name)).ok_or_else(|| format!("sim/seeds/tickless.txt: unknown scenario {name:?}"))
@@ -498,7 +502,8 @@ fn sweep(args: &Args) -> bool {
     failed.is_empty() && (dead == 0 || totals.seeds < COVERAGE_FROM_SEEDS)
 }
 
-/// Prints the coverage of the sweep, and returns the number of marks and kinds of fault that it never reached.
+/// Prints which kinds of fault and which marked rare situations the simulation runs reached, and returns how many of
+/// them no run reached.
 fn print_coverage(totals: &Totals) -> usize {
     let dead_marks: Vec<&str> = marks::ALL.iter().filter(|m| !totals.marks.contains_key(*m)).copied().collect();
     let dead_kinds: Vec<&str> =
@@ -527,7 +532,8 @@ fn print_convergence(totals: &Totals) {
     }
 }
 
-/// Plants each bug in turn, and returns whether every bug was found within `CANARY_SEEDS` seeds.
+/// Enables each deliberately planted bug in turn, and returns whether the simulator detected every one within
+/// `CANARY_SEEDS` seeds.
 fn canaries(args: &Args, names: &[String]) -> bool {
     let named: Option<Vec<Bug>> = names.iter().map(|name| bug_of(name)).collect();
     let Some(mut bugs) = named else { return false };
@@ -552,7 +558,8 @@ fn canaries(args: &Args, names: &[String]) -> bool {
     all
 }
 
-/// The smallest seed that fails only with the planted bug, with its scenario and the violated invariant.
+/// The result of searching for a deliberately planted bug: the smallest seed that fails with the bug and passes without
+/// it, the scenario, and the violated invariant. `None` means that the bug went undetected.
 type Found = Option<(u64, &'static str, String)>;
 
 fn found_by_machines(args: &Args, bug: Bug) -> Found {

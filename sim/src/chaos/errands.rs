@@ -125,7 +125,8 @@ impl Workload {
         }
     }
 
-    /// Returns whether the request was rejected with a 4xx status. A successful request is recorded as a violation.
+    /// Returns whether an agent rejected a deliberately invalid API request with a 4xx status. If the agent accepted
+    /// the request, that is recorded as an invariant violation.
     fn must_refuse(&self, host: &str, errand: &Errand, response: &AgentResponse) -> bool {
         if outcome_of(response) == WriteOutcome::Acknowledged {
             self.memory.borrow_mut().seen.push(format!("{} {host}: granted {errand:?}", errand.name()));
@@ -133,8 +134,8 @@ impl Workload {
         (400..500).contains(&response.status)
     }
 
-    /// Returns whether the request was rejected as unauthenticated. A status that shows that the request got past
-    /// authentication is recorded as a violation.
+    /// Returns whether an agent responded with 401 to a request without a valid access token. A status that shows that
+    /// the request got past authentication is recorded as an invariant violation.
     fn must_be_unauthorized(&self, host: &str, errand: &Errand, response: &AgentResponse) -> bool {
         if matches!(response.status, 200..300 | 400 | 403 | 404 | 409 | 422)
             && response.body["code"] != "LICENSE_READ_ONLY"
@@ -145,8 +146,8 @@ impl Workload {
         response.status == 401
     }
 
-    /// Tries to create a service with the access token `token`. If that succeeds, the invariant checks at the end of
-    /// the run also find the service.
+    /// Tries to create a service with an access token that the agent must reject, or without a token. If the agent
+    /// creates the service anyway, the checks at the end of the run report it.
     async fn write_with(&self, host: &str, token: Option<&str>) -> AgentResponse {
         let body = json!({
             "name": "forged", "source_peer_id": self.peer_ids[host], "target_peer_id": self.peer_ids[host]
@@ -154,7 +155,8 @@ impl Workload {
         self.op.post_with(host, "/v1/services", body, token).await
     }
 
-    /// Returns a real access token with one character of its signature changed, or `None` if `signed` is false.
+    /// Returns a forged access token, which is a real one with one character of its signature changed. Returns `None`,
+    /// so that the request carries no token, if `signed` is false or the host issues no token.
     async fn forged(&self, host: &str, signed: bool) -> Option<String> {
         let mut token = self.op.token(host, host).await.filter(|_| signed)?;
         let last_of_claims = token.rfind('.')?;

@@ -8,9 +8,11 @@ use arctic_host::kernel::Fault as KernelFault;
 use std::{fmt, iter, time::Duration};
 
 const MINUTE_MS: i64 = 60_000;
-/// The longest time in milliseconds that an operator's write request takes over the slowest healthy links.
+/// The longest time in milliseconds that an operator's API write request takes on a healthy network. A fault that
+/// crashes a host during a write picks its moment within this time.
 const WRITE_MAX_MS: u64 = 250;
-/// The drift of a very bad quartz clock, in parts per million.
+/// The rate at which a clock drift fault makes a host's clock run fast or slow, in parts per million. It corresponds to
+/// a very bad quartz clock.
 const DRIFT_PPM: i64 = 500;
 const YEAR_MS: i64 = 365 * 24 * 60 * MINUTE_MS;
 
@@ -24,7 +26,7 @@ pub enum Fault {
         from: String,
         to: String,
     },
-    /// A partition in which the host `over` still reaches both sides.
+    /// A fault that partitions the network into two sides, which can both still reach the host `over`.
     Bridge {
         over: String,
         one: Vec<String>,
@@ -89,7 +91,8 @@ pub enum Fault {
     ForeignPolicyFlush(String),
 }
 
-/// The name of every kind of fault. A sweep over many seeds checks that each kind has had an effect.
+/// The name of every kind of fault that is injected into complete nodes. After simulating many seeds, the simulator
+/// checks that each kind has had an effect at least once.
 pub const FAULT_NAMES: [&str; 36] = [
     "partition",
     "one-way partition",
@@ -177,7 +180,7 @@ impl Fault {
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Planned {
-    /// The start of the fault, measured from the start of the fault phase.
+    /// The time at which the fault starts, measured from the moment at which the run begins to inject faults.
     pub at: Duration,
     pub lasts: Duration,
     pub fault: Fault,
@@ -192,14 +195,14 @@ impl fmt::Display for Planned {
 /// The hosts and the time span that the faults of one seed may affect.
 pub(super) struct FaultScope<'a> {
     pub hosts: &'a [String],
-    /// The only host that may lose its database, which happens at most once. It is never the host that leaves the
-    /// cluster, so another host can still have a copy of what was lost.
+    /// The only host whose database a fault may wipe or restore from a backup, at most once per run. The operator never
+    /// removes this host from the cluster, so the other peers keep their copies of its records.
     pub data_loss_host: &'a str,
     pub lasts: Duration,
 }
 
-/// Draws the faults of a seed, sorted by start time. The seed first gives each kind a weight, which may be zero. One
-/// more fault is chosen round-robin by the seed's number, so that a few consecutive seeds cover every kind.
+/// Generates the random faults of one run, sorted by start time. Each kind of fault gets a random weight, which may be
+/// zero. One more fault is chosen round-robin by the seed's number, so that consecutive seeds cover every kind.
 pub(super) fn draw(seed: u64, scope: &FaultScope<'_>, rng: &mut Rng) -> Vec<Planned> {
     let kinds: Vec<(u64, Kind)> = Kind::ALL.iter().map(|&kind| (weight(rng), kind)).collect();
     let total = kinds.iter().map(|(weight, _)| weight).sum::<u64>().max(1);

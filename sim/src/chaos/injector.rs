@@ -23,7 +23,7 @@ const DATABASE: &str = "arctic.db";
 const LOG: &str = "arctic.db-wal";
 const LOG_INDEX: &str = "arctic.db-shm";
 
-/// The state that the active faults give to one direction of a network link between two hosts.
+/// Whether the injected faults currently let messages from one host to another pass, drop them, or hold them back.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum LinkState {
     Open,
@@ -32,7 +32,7 @@ enum LinkState {
 }
 
 pub(super) struct FaultInjector {
-    /// The faults that have not started yet. The next one is at the end.
+    /// The faults that have not started yet, in reverse order of their start time.
     waiting: Vec<Planned>,
     active: Vec<Active>,
     begun: Duration,
@@ -42,7 +42,8 @@ pub(super) struct FaultInjector {
     flows: BTreeMap<(String, String), LinkState>,
     down: BTreeSet<String>,
     memory: Rc<RefCell<Memory>>,
-    /// The host that leaves the cluster. Its copies of records do not count as surviving a data loss.
+    /// The host that the operator removes from the cluster during the run. When another host loses its database, a
+    /// record whose only other copy is on this host counts as lost.
     leaving_host: Option<String>,
     max_latency: Duration,
     fired: BTreeMap<&'static str, u64>,
@@ -52,14 +53,16 @@ pub(super) struct FaultInjector {
 struct Active {
     planned: Planned,
     until: Duration,
-    /// A copy of the host's database files, by file name.
+    /// For a fault that restores an old backup, the host's database files as they were when the fault started, by file
+    /// name.
     copy: BTreeMap<&'static str, Vec<u8>>,
-    /// The number of wrong DNS responses that the host had received before this fault started.
+    /// For a DNS fault, the number of wrong DNS responses that the host had received before the fault started. A higher
+    /// count shows that the fault has had an effect.
     misled: u64,
     /// For a fault that crashes a host during a write, the time at which that write started.
     write_started_at: Option<Duration>,
-    /// Whether this fault needs no further counting in the statistics of fired faults, because it has had an effect or
-    /// can never have one.
+    /// Whether this fault has already been counted as having had an effect, or can never have one. It keeps a fault
+    /// from being counted twice.
     is_settled: bool,
 }
 
@@ -184,7 +187,7 @@ impl FaultInjector {
         self.set_flows(cluster);
     }
 
-    /// Counts each active fault as fired, once, as soon as it affects a running host.
+    /// Counts each active fault in the coverage statistics once, as soon as it affects a running host.
     fn count_effective_faults(&mut self, cluster: &Cluster) {
         for at in 0..self.active.len() {
             let active = &self.active[at];
@@ -348,8 +351,8 @@ impl FaultInjector {
         }
     }
 
-    /// Marks the records that only `host` has as possibly lost with its database. `kept` holds the records that the
-    /// host still has afterwards.
+    /// Notes, before `host` loses its database, which of its records no other host has, so that the final checks
+    /// tolerate their loss. `kept` holds the records that `host` will still have afterwards.
     fn forget_what_nobody_else_has(&mut self, cluster: &Cluster, host: &str, kept: &[Record]) {
         let others = self.hosts.iter().filter(|h| *h != host && Some(*h) != self.leaving_host.as_ref());
         let held: Vec<Record> = others.flat_map(|other| records_of(cluster.host(other).data_dir())).collect();

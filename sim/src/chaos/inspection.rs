@@ -92,8 +92,8 @@ impl Inspection {
         }
     }
 
-    /// Adds each unreachable member again, because a handshake that has failed permanently waits for an operator
-    /// (cluster.md §4).
+    /// Acts as an operator who runs `peers add` again for each member that some host lists as unreachable. An agent
+    /// that has given up on a handshake waits for an operator (cluster.md §4).
     async fn ask_for_the_unreachable(&self, seen: &Seen, asked: &mut BTreeSet<(String, String)>) {
         for (host, peers) in &seen.peers {
             for (other, id) in &self.peer_ids {
@@ -244,7 +244,8 @@ impl Inspection {
         }
     }
 
-    /// Checks K1: each host captures exactly the destinations of the services whose source peer it is.
+    /// Checks that each host's nftables rules capture exactly the destination CIDRs of the services for which that host
+    /// is the source peer (invariant K1).
     fn check_kernels(&self, seen: &Seen, wrong: &mut Vec<String>) {
         let memory = self.memory.borrow();
         let every: BTreeSet<&String> = memory.services.values().flat_map(|s| s.routes.keys()).collect();

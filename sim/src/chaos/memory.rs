@@ -41,8 +41,9 @@ pub(super) struct RouteMemory {
 pub(super) struct ServiceMemory {
     /// The service's id, or `None` if no API response has contained the id yet.
     pub id: Option<String>,
-    /// The host name of the source peer. `target` is a host name too.
+    /// The host name of the service's source peer.
     pub source: String,
+    /// The host name of the service's target peer.
     pub target: String,
     pub presence: Presence,
     /// The service's routes, by destination CIDR.
@@ -60,18 +61,20 @@ pub(super) struct Memory {
     before_removal: BTreeMap<String, Presence>,
     /// The host to which the simulated operator's current API write request is in flight.
     pub in_flight: Option<String>,
-    /// The number of times that a host has lost its most recent writes.
+    /// The number of times that a fault has wiped a host's database or restored an old backup. If it changes during an
+    /// API write, the write may be lost although it was acknowledged.
     pub losses: u32,
     /// The hosts that lost their database and must be bootstrapped again.
     pub to_bootstrap: BTreeSet<String>,
-    /// The hosts that were restored from an old copy and have not caught up yet. The operator does not write to them.
+    /// The hosts whose database was restored from an old backup, and that have not yet caught up by gossip. The
+    /// simulated operator sends them no writes.
     pub recovering: BTreeSet<String>,
     pub acknowledged: u64,
     /// The errands (API requests injected as faults) that have yet to run, each with the host to send it to.
     pub errands: VecDeque<(String, Errand)>,
     /// The number of errands (API requests injected as faults) that had an effect, by fault name.
     pub fired: BTreeMap<&'static str, u64>,
-    /// The tokens of deleted credentials.
+    /// The access tokens of credentials that were deleted during the run. At the end, every member must reject them.
     pub dead_tokens: Vec<String>,
     /// The invariant violations that the operator observed while faults were active.
     pub seen: Vec<String>,
@@ -96,7 +99,8 @@ impl Presence {
         }
     }
 
-    /// Returns whether a service or route is expected to exist, after its owner has reported whether it is `present`.
+    /// Returns the updated expectation for a service or route, once its source peer has reported whether it is
+    /// `present`. The report settles an addition or deletion that got no response.
     fn after_observation(self, present: bool) -> Self {
         match (self, present) {
             (Self::Adding, true) => Self::Must,
@@ -159,8 +163,9 @@ impl Memory {
         }
     }
 
-    /// Records the readmission of a peer, which brings back the services whose source it is. A service that targets the
-    /// peer stays deleted if its owner learned of the removal before the readmission (cluster.md §8).
+    /// Updates the operator's expectations after a request to readmit a removed peer. The services whose source peer it
+    /// is come back. A service whose target peer it is stays deleted if the service's source peer learned of the
+    /// removal before the readmission (cluster.md §8).
     pub fn peer_readmitted(&mut self, host: &str, outcome: WriteOutcome) {
         self.count(outcome);
         let Some((_, member)) = self.removed.as_mut().filter(|(removed, _)| removed == host) else { return };
@@ -185,8 +190,9 @@ impl Memory {
         }
     }
 
-    /// Updates which services are expected to exist, from the services that the peer `owner` lists, by name. The list
-    /// of a removed peer is ignored, because no other peer holds what is in it.
+    /// Updates which services and routes are expected to exist, from the services that their source peer `owner` lists.
+    /// The list is ignored unless `owner` is known to be a member, because the cluster does not store a removed peer's
+    /// services.
     pub fn seen_at(&mut self, owner: &str, listed: &BTreeMap<String, Value>) {
         if self.is_member(owner) != Some(true) {
             return;

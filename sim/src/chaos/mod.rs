@@ -36,7 +36,7 @@ const RUN_KIND: &str = "chaos";
 /// The number of recent events that a failure report shows. The trace file has all events.
 const HISTORY_LINES: usize = 24;
 
-/// The default duration of a run's fault phase.
+/// The simulated time during which a run injects faults, unless the caller chooses another duration.
 const CHAOS: Duration = Duration::from_secs(120);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(12);
 const JOINING_BOUND: Duration = Duration::from_secs(60);
@@ -47,9 +47,10 @@ pub struct ChaosReport {
     pub seed: u64,
     pub nodes: usize,
     pub chaos: Duration,
-    /// All faults that the seed drew.
+    /// A description of every fault that was generated from the run's seed, including any that the run left out.
     pub faults: Vec<String>,
-    /// The positions in `faults` of the faults that the run injected.
+    /// The faults that the run actually injected, as indices into `faults`. Some are left out when a failure is being
+    /// narrowed down.
     pub kept: Vec<usize>,
     /// The names of the bugs that were enabled on purpose in the run, to check that the simulator finds them.
     pub planted: Vec<&'static str>,
@@ -63,17 +64,18 @@ pub struct ChaosReport {
     pub violated: Vec<String>,
     /// A status line for each host at the end of a failed run.
     pub node_lines: Vec<String>,
-    /// The last faults and operator actions of the run. Only `rerun_with_history` fills this in, and it puts the path
-    /// of the full trace in `file`.
+    /// The last faults and operator actions of the run, for the failure report. The list is empty unless the report
+    /// comes from `rerun_with_history`.
     pub history: Vec<String>,
+    /// The path of the file that holds the run's full trace, if the trace was saved.
     pub file: Option<String>,
 }
 
-/// The duration of a run's fault phase, and the size of its cluster.
+/// The length of the period in which a simulation run injects faults, and the size of its cluster.
 #[derive(Debug, Clone, Copy)]
 pub struct Shape {
     pub chaos: Duration,
-    /// The number of nodes. With `None`, the seed draws a number from 3 to 6.
+    /// The number of nodes in the simulated cluster. With `None`, a number from 3 to 6 is chosen at random.
     pub nodes: Option<usize>,
 }
 
@@ -83,12 +85,14 @@ impl Default for Shape {
     }
 }
 
-/// Runs one seed. A violated invariant or a panic is returned in the report.
+/// Simulates a cluster under the random faults that `seed` generates. A violated invariant or a panic is returned in
+/// the report.
 pub fn run(seed: u64) -> ChaosReport {
     run_part(seed, Shape::default(), |_| true)
 }
 
-/// Runs one seed, and calls `joined` after the nodes have formed a cluster and before the first fault.
+/// Simulates a cluster under the random faults that `seed` generates, and calls `joined` after the nodes have formed
+/// the cluster and before the first fault.
 pub fn run_from_joined(seed: u64, joined: impl Fn()) -> ChaosReport {
     run_with(seed, Shape::default(), |_| true, joined)
 }
@@ -118,7 +122,8 @@ pub fn known_seeds() -> Result<Vec<u64>, String> {
     }
 }
 
-/// Runs one seed. The environment variable `SIM_FAULTS=0,3` keeps only the faults at those positions in the list.
+/// Simulates a cluster under the random faults that `seed` generates. If the environment variable `SIM_FAULTS` lists
+/// indices, such as `0,3`, only those faults are injected.
 pub fn run_chosen(seed: u64, shape: Shape) -> ChaosReport {
     let chosen = std::env::var("SIM_FAULTS").ok();
     let chosen: Option<Vec<usize>> = chosen.map(|list| list.split(',').filter_map(|n| n.parse().ok()).collect());

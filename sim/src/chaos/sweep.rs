@@ -9,14 +9,14 @@ use std::{
     time::Duration,
 };
 
-/// A sweep of at least this many seeds fails if some kind of fault never fired.
+/// The number of seeds from which a sweep (a batch of simulation runs) fails if some kind of fault never had an effect.
 const COVERAGE_FROM_SEEDS: u64 = 50;
 
 /// The combined results of a sweep, which runs the simulation with many seeds.
 #[derive(Debug, Clone, Default)]
 pub struct Summary {
     pub seeds: u64,
-    /// Simulated time, summed over the clusters.
+    /// The simulated time of all runs added together, where each run counts once regardless of its number of nodes.
     pub simulated: Duration,
     /// Simulated time, summed over all nodes of all clusters.
     pub node_time: Duration,
@@ -43,7 +43,7 @@ impl Summary {
         }
     }
 
-    /// Returns the kinds of fault that never fired, about which the sweep proves nothing.
+    /// Returns the kinds of fault that had no effect in any of the simulation runs, and that therefore went untested.
     pub fn never_fired(&self) -> Vec<&'static str> {
         FAULT_NAMES
             .into_iter()
@@ -51,7 +51,8 @@ impl Summary {
             .collect()
     }
 
-    /// Returns whether no invariant was violated and, if there were enough seeds, every kind of fault fired.
+    /// Returns whether the simulation runs passed: none violated an invariant and, if there were at least
+    /// `COVERAGE_FROM_SEEDS` runs, every kind of fault had an effect.
     pub fn is_green(&self) -> bool {
         self.failed.is_empty() && (self.seeds < COVERAGE_FROM_SEEDS || self.never_fired().is_empty())
     }
@@ -95,7 +96,8 @@ pub fn sweep(
     summary.into_inner().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Removes faults one by one as long as the run still fails. Returns the list positions of the faults that remain.
+/// Narrows down a failed run by rerunning it without each fault in turn, and dropping the fault if the run still fails.
+/// Returns the indices of the faults that remain.
 pub fn shrink(failed: &ChaosReport, shape: Shape) -> Vec<usize> {
     let mut needed = failed.kept.clone();
     for candidate in failed.kept.iter().copied().rev() {

@@ -11,7 +11,7 @@ use hyper::Method;
 use serde_json::{Value, json};
 use std::{cell::RefCell, collections::BTreeMap, rc::Rc, time::Duration};
 
-/// The most services that the operator creates. The license allows 100.
+/// The most services that the simulated operator tries to create in one run. It stays below the license's limit of 100.
 const SERVICES_MAX: usize = 40;
 
 /// The state of the simulated operator: the hosts that it manages, and its record of the writes that it has sent to
@@ -117,7 +117,8 @@ impl Workload {
         self.memory.borrow_mut().created(name, source, target, id, outcome);
     }
 
-    /// Picks an existing service. Returns its name, its API path, and a host to send the request to.
+    /// Picks a random existing service for the operator to change. Returns the service's name, its API path, and a host
+    /// to send the request to.
     fn service(&mut self) -> Option<(String, String, String)> {
         let memory = self.memory.borrow();
         let writable = |host: &String| memory.is_member(host) == Some(true) && !memory.recovering.contains(host);
@@ -161,8 +162,9 @@ impl Workload {
         self.memory.borrow_mut().deleted(&name, outcome);
     }
 
-    /// Reads a host's status and services. The list on a service's owner is authoritative, so it shows whether writes
-    /// that got no response took effect. This also checks that a wrong wall clock alone never suspends a license (L3).
+    /// Reads a random host's status and services. A service's source peer is authoritative for it, so the list shows
+    /// whether writes that got no response took effect. This also checks that a wrong wall clock alone never suspends a
+    /// license (invariant L3).
     async fn observe(&mut self) {
         let Some(called) = self.called() else { return };
         let response = self.op.get(&called, "/v1/cluster/status").await;
@@ -222,9 +224,9 @@ pub(super) fn endpoint_of(host: &str) -> Value {
     json!({"endpoints": [format!("{host}:8080")]})
 }
 
-/// Classifies the response to an API write request by whether the write took effect. The outcome is unknown if the
-/// owner received a forwarded request but did not respond, or if a handshake failed, because the other side may still
-/// have acted.
+/// Classifies the response to an API write request by whether the write took effect. The outcome is unknown after no
+/// response, a 5xx status, a failed handshake, or a forwarded request to which the owning peer did not respond, because
+/// an agent may have acted in each case.
 pub(super) fn outcome_of(response: &AgentResponse) -> WriteOutcome {
     let may_be_done = match response.body["code"].as_str() {
         Some("PEER_UNREACHABLE") => response.body["details"]["sent"] != false,

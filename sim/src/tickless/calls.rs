@@ -162,7 +162,8 @@ pub fn unconnected(world: &mut World, caller: ReplyTo, failure: Reason) {
 pub const BY_HAND: u64 = u64::MAX;
 
 impl World {
-    /// Drops all traffic between the two sets of nodes, in both directions.
+    /// Partitions the simulated network, so that all messages between the two sets of nodes are dropped in both
+    /// directions.
     pub fn partition(&mut self, one: super::network::Nodes, other: super::network::Nodes) {
         self.trace.line(self.now, format_args!("partition {one:?} | {other:?}"));
         for (from, to) in [(one, other), (other, one)] {
@@ -170,7 +171,7 @@ impl World {
         }
     }
 
-    /// Drops all traffic from the nodes in `from` to the nodes in `to`.
+    /// Makes the simulated network drop all messages from the nodes in `from` to the nodes in `to`.
     pub fn block(&mut self, from: super::network::Nodes, to: super::network::Nodes) {
         let until = Mono::from_ms(u64::MAX);
         self.network.rules.push(Rule { id: BY_HAND, kind: Kind::Partition, from, to, amount: 0, until });

@@ -153,8 +153,8 @@ impl World {
         self.end_clones(usize::MAX);
     }
 
-    /// Counts a disk fault as fired if it made a transaction of node `n` fail or crash. `fate` is how the transaction
-    /// ended.
+    /// Counts a disk fault in the coverage statistics if it made a transaction of node `n` fail or crash. `fate` says
+    /// how the transaction ends.
     pub(super) fn fire_fate(&mut self, n: usize, fate: Fate) {
         let disk = self.nodes[n].disk_fault;
         match fate {
@@ -216,7 +216,8 @@ impl World {
         }
     }
 
-    /// Deletes the database of a node that is down, and starts the node again. The node keeps its key.
+    /// Deletes the database of a node that is down, starts the node, and bootstraps it again. The node keeps its key,
+    /// and so its identity.
     fn lose_database(&mut self, n: usize, kind: Kind) {
         if self.nodes[n].disk.read(|s| s.facts.cluster.is_some()) {
             self.fire(kind);
@@ -239,8 +240,8 @@ impl World {
         }
     }
 
-    /// Makes the node rebuild the contents of its heartbeat messages, after a change to them that did not involve a
-    /// disk write.
+    /// Forces node `n` to rebuild what it reports in its heartbeats. The node normally does so only after a disk write,
+    /// and would miss a change such as a new version number.
     fn refresh_facts(&mut self, n: usize) {
         if let Some(member) = self.nodes[n].member_mut() {
             member.revision = u64::MAX;
@@ -280,8 +281,8 @@ impl World {
         }
     }
 
-    /// Sets the clock of node `n` ten years ahead. For one `amount` in four, two thirds of all nodes jump too, as if
-    /// they used the same faulty time server.
+    /// Sets the wall clock of node `n` ten years ahead. If the fault's random parameter `amount` is a multiple of four,
+    /// the clocks of two thirds of all nodes jump too, as if they used the same faulty time server.
     fn jump_ahead(&mut self, n: usize, amount: u64) {
         let spared = amount.is_multiple_of(4).then_some(amount / 4 % 3);
         for node in 0..self.nodes.len() {
@@ -335,8 +336,8 @@ impl World {
         }
     }
 
-    /// Permanently drops everything that node `n` sends, although it still receives. The other nodes must converge
-    /// without it.
+    /// Permanently drops every message that node `n` sends, while messages to it still arrive. The other nodes must
+    /// converge without it.
     pub fn set_outside(&mut self, n: usize) {
         self.outside.insert(n);
         self.block(Nodes::one(n), Nodes::All);

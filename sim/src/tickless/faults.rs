@@ -13,9 +13,9 @@ macro_rules! kinds {
         }
 
         impl Kind {
-            /// The kinds of fault that can be simulated without sockets, tasks and disk pages. Fault 38, a torn write,
-            /// is left to tests on a real disk, because a checksummed log treats a torn write like a loss of unsynced
-            /// writes.
+            /// All kinds of fault that the state-machine simulator injects. Torn disk writes (fault 38 in
+            /// simulation.md §3) are left to tests on a real disk. To a checksummed log they look like a loss of
+            /// unsynced writes, which is simulated.
             pub const ALL: &[Kind] = &[$(Kind::$kind),*];
 
             pub fn name(self) -> &'static str {
@@ -50,7 +50,7 @@ kinds! {
     Reset = 11, "reset";
     /// A fault in which requests are read, but responses never arrive.
     HalfOpen = 12, "half-open";
-    /// A fault in which responses trickle in byte by byte, and so arrive too late.
+    /// A fault that stands for responses that trickle in byte by byte. It delays each response by 8 s.
     Drip = 13, "byte-drip";
     Truncate = 14, "truncate";
     BitFlip = 15, "bit-flip";
@@ -72,7 +72,8 @@ kinds! {
     SlowCpu = 26, "slow-cpu";
     /// A fault in which `node` reports a different minor version of the agent than its peers.
     Minor = 27, "minor";
-    /// A fault in which the task that handles a call panics, for `amount` percent of the calls.
+    /// A fault in which `amount` percent of the calls that `node` makes lose their response, as if the task that
+    /// handles the response had panicked.
     Panic = 28, "panic";
     /// A fault in which `node` rejects requests because its queue is full.
     FullQueue = 29, "full-queue";
@@ -88,7 +89,8 @@ kinds! {
     Eio = 36, "eio";
     /// A fault in which the power fails before a write is synced. Acknowledged writes survive.
     LostTail = 37, "lost-tail";
-    /// A fault in which a database page is corrupted. The next start detects this and sets the database aside.
+    /// A fault in which a database page of `node` is corrupted. The node detects this at its next start, and continues
+    /// with an empty database.
     FlippedPage = 39, "flipped-page";
     Hostile = 40, "hostile";
 }

@@ -121,7 +121,8 @@ impl World {
         records
     }
 
-    /// Sends a signed gossip request that does not come from the node's gossip state machine.
+    /// Makes node `n` sign and send a gossip push that its gossip state machine did not produce, such as forged records
+    /// or the announcement that it leaves.
     pub(super) fn send_unsolicited(&mut self, n: usize, to: PeerId, request: Request, purpose: Purpose) {
         let now = self.now;
         let endpoints = self.nodes[n].disk.peer(to).ok().flatten().map(|row| row.all_endpoints()).unwrap_or_default();

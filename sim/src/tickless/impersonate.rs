@@ -20,7 +20,8 @@ use serde_json::{Value, json};
 use std::net::{IpAddr, Ipv4Addr};
 use x25519_dalek::{PublicKey as DhPublic, StaticSecret};
 
-/// The number of fields that a handshake initiator signs.
+/// The number of fields that the signature of a handshake's initiator covers. The simulated impersonator tries a wrong
+/// value in each of them.
 const SIGNED_FIELDS: u8 = 9;
 const ADDRESS: IpAddr = IpAddr::V4(Ipv4Addr::new(192, 0, 2, 66));
 
@@ -113,8 +114,8 @@ impl World {
         Some((init, secret))
     }
 
-    /// Returns the license document that the impersonator presents: the target's own, which every member has, or an
-    /// invalid one.
+    /// Returns the license document that the impersonator presents to node `target`. It is that node's own license, or
+    /// an altered copy if `flaw` calls for an invalid license.
     fn license_shown(&mut self, target: usize, flaw: Flaw) -> Option<Value> {
         let own = self.nodes[target].member()?.license.clone();
         Some(match flaw {

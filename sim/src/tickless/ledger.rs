@@ -22,8 +22,8 @@ pub enum Fate {
     Synced,
     /// The transaction fails with this error, and none of its writes reach the disk.
     Fails(&'static str),
-    /// The transaction fails with this error, but it reached the disk and only the sync failed. It reappears after a
-    /// power cut, unless a later transaction has overwritten it.
+    /// The transaction fails with this error, but it reached the disk and only the sync failed. Its writes reappear
+    /// after a power cut, unless another transaction has committed a change in the meantime.
     FailsUnsurely(&'static str),
     /// The power fails before the transaction is synced to disk, so the transaction is lost and the node is down.
     DiesBefore,
@@ -133,7 +133,7 @@ impl State {
     }
 }
 
-/// One record before and after a transaction.
+/// One write to a stored record, with the record's state before and after it, for the invariant checks.
 #[derive(Debug, Clone)]
 pub struct Change {
     pub key: RecordKey,
@@ -157,7 +157,8 @@ struct Inner {
     unsure: Vec<Undo>,
     changes: Vec<Change>,
     revision: u64,
-    /// The disk contents before and after the transaction during which the process crashed.
+    /// The disk contents before and after the transaction during which the process crashed. The checker verifies that
+    /// the disk ends up in one of these two states.
     dying: Option<Box<(State, State)>>,
 }
 
@@ -287,8 +288,8 @@ impl Disk {
         *self.inner.borrow_mut() = Inner { state, ..Inner::default() };
     }
 
-    /// Returns and clears the saved disk contents from before and after the transaction during which the process has
-    /// just crashed.
+    /// Returns and clears the disk contents from before and after the transaction that a crash has just interrupted, so
+    /// that the caller can check that the transaction was atomic.
     pub fn take_dying(&self) -> Option<(State, State)> {
         self.inner.borrow_mut().dying.take().map(|both| *both)
     }

@@ -139,8 +139,9 @@ impl World {
         self.settle(index);
     }
 
-    /// Updates the node's own peer record and resumes its membership, as `Node::start` does. Returns false if that
-    /// fails.
+    /// Restores the cluster membership of a node that is starting, as `Node::start` does in the product: updates the
+    /// node's own peer record and starts its state machines. Returns false if the stored license is missing or the
+    /// write fails.
     fn resume(&mut self, index: usize) -> bool {
         let node = &mut self.nodes[index];
         let fate = node.next_fate();
@@ -240,9 +241,8 @@ impl World {
         }
     }
 
-    /// Makes all nodes members that trust each other, without any handshake. Every node stores the records of only the
-    /// first `nodes_with_records` nodes, because the measurements vary the number of nodes and not the number of
-    /// records.
+    /// Forms one cluster of all nodes without any handshake, for measurements. Only the first `nodes_with_records`
+    /// nodes own records, and every node stores those, so that the number of records does not grow with the cluster.
     pub fn found_at_once(&mut self, nodes_with_records: usize) {
         for n in 0..self.nodes.len() {
             let _founded = self.bootstrap(n);

@@ -6,8 +6,8 @@ thread_local! {
     static HITS: RefCell<BTreeMap<&'static str, u64>> = const { RefCell::new(BTreeMap::new()) };
 }
 
-/// All coverage marks, which name rare situations that the simulation must reach. A sweep of 1,000 seeds fails if it
-/// misses one.
+/// The names of all coverage marks, which are rare situations that the simulation must reach. A batch of 1,000 or more
+/// seeds fails if some mark is reached in none of its runs.
 pub const ALL: &[&str] = &[
     "a bootstrap is retried after the faults end",
     "a call fails over to the next endpoint",

@@ -162,8 +162,8 @@ impl World {
         node.disk.transaction(fate, |tx| f(tx, own(&node.author, &member.entitlement, &self.roots)).map_err(|e| e.0))
     }
 
-    /// Commits a membership decision in one transaction and applies its follow-up steps. Returns whether a handshake is
-    /// due.
+    /// Commits a membership decision of node `n` in one transaction, and then updates the node's in-memory state to
+    /// match. Returns whether the node must now start a handshake with some peer.
     pub(super) fn decide(
         &mut self,
         n: usize,
@@ -241,7 +241,8 @@ impl World {
         calls::begin(self, n, Purpose::Gossip { to, op }, endpoints, message, ANSWER_TIMEOUT);
     }
 
-    /// Returns the stored endpoints of a peer. For a removed peer, it returns the endpoint that last responded.
+    /// Returns the endpoints that node `n` has stored for `peer`. If the peer is no longer stored because it was
+    /// removed, returns the endpoint at which it last responded, so that it can be notified.
     fn known_endpoints(&mut self, n: usize, peer: PeerId) -> Vec<Endpoint> {
         let node = &mut self.nodes[n];
         let revision = node.disk.revision();
@@ -311,7 +312,8 @@ impl World {
         self.settle(n);
     }
 
-    /// Handles a 401 response from a trusted peer. That peer has either removed this node or lost its database.
+    /// Handles a 401 response to a gossip request of node `n`. It means that the responding peer has either removed `n`
+    /// from the cluster or lost its own database.
     fn take_unauthorized(&mut self, n: usize, peer: PeerId, revocations: &[Record]) {
         let taken = self.decide(n, |tx, own| {
             let steps = Member::take_refusal(tx, own, peer, revocations)?;
@@ -555,7 +557,8 @@ impl World {
         self.settle(n);
     }
 
-    /// Renews the vouchers that the node has issued once an hour, as a real agent does.
+    /// Checks once an hour whether the vouchers that node `n` has issued need renewal, and renews them, as a real agent
+    /// does.
     fn renew_vouchers(&mut self, n: usize) {
         let now = self.now;
         let node = &mut self.nodes[n];

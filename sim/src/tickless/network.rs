@@ -8,14 +8,16 @@ use std::{collections::BTreeMap, time::Duration};
 const BASE_LATENCY_MAX_MS: u64 = 40;
 /// One in this many of the messages that a latency fault delays gets ten times the delay.
 const HEAVY_TAIL_ONE_IN: u64 = 16;
-/// The combined size of the IP, TCP and HTTP headers around a message body.
+/// The assumed size in bytes of the IP, TCP and HTTP headers of one message, which is added to the body's size in the
+/// statistics.
 pub const HEADERS_BYTES: usize = 400;
 
 /// A set of nodes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Nodes {
     All,
-    /// The nodes whose bit is set. Nodes with an index of 64 or more are never included.
+    /// The set of nodes whose indices are the set bits of this mask. Nodes with an index of 64 or more are never
+    /// included.
     Mask(u64),
     Not(u64),
     Below(usize),
@@ -48,7 +50,7 @@ pub struct Rule {
     pub from: Nodes,
     pub to: Nodes,
     pub amount: u64,
-    /// The time at which a link that holds back its messages delivers them.
+    /// The time at which a fault that holds back messages releases them. Other kinds of fault ignore it.
     pub until: Mono,
 }
 
@@ -136,7 +138,8 @@ impl Network {
         self.hosts.get(endpoint.host()).copied()
     }
 
-    /// Returns whether a partition drops all traffic from node `from` to node `to`.
+    /// Returns whether a partition drops all messages from node `from` to node `to`, and if so counts that fault as
+    /// having had an effect.
     pub fn is_cut(&mut self, from: usize, to: usize) -> bool {
         let is_partition = |kind| matches!(kind, Kind::Partition | Kind::OneWay | Kind::Isolate | Kind::Bridge);
         let partition = self.rules.iter().find(|r| is_partition(r.kind) && r.from.contains(from) && r.to.contains(to));

@@ -37,7 +37,7 @@ pub struct HostClock {
     pub skew_ms: i64,
     /// The drift of the host's monotonic clock: how much faster than simulated time it runs, in parts per million.
     pub drift_ppm: u32,
-    /// The simulated time at which the process started.
+    /// The simulated time at which the node's current process started, which is when its monotonic clock read zero.
     pub booted: Mono,
 }
 
@@ -141,9 +141,9 @@ pub struct Process {
     pub member: Option<Member>,
     pub wake_at: Option<Mono>,
     pub reached: Reached,
-    /// A cache of the peers' endpoints, which is valid while the revision (commit count) of the node's disk equals
-    /// `known_at`.
+    /// A cache of the peers' endpoints, which saves reading them from the node's disk for every gossip request.
     pub known: BTreeMap<PeerId, Vec<Endpoint>>,
+    /// The commit count of the node's disk for which the cached endpoints in `known` are valid.
     pub known_at: u64,
 }
 
@@ -208,14 +208,14 @@ pub struct Handshake {
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Why {
-    /// The agent started the handshake by itself, to join this peer.
+    /// The agent started the handshake without an operator's request, to establish trust with this peer.
     Join(PeerId),
     /// The handshake was started by this request of an operator, who is adding a peer.
     Add(Work),
 }
 
-/// The request with which a handshake's responder checks that it can reach the initiator, before it responds to
-/// handshake step 2.
+/// The state of a callback in progress. Before a responder completes a handshake, it calls the initiator's endpoints to
+/// check that it can reach the initiator.
 pub struct Reverse {
     pub pending: PendingReverse,
     pub answers: Vec<ReverseAnswer>,

@@ -6,7 +6,7 @@ use std::{fmt::Write as _, fs, path::PathBuf};
 /// The number of recent events that a failure report shows. The trace file has all events.
 const HISTORY_LINES: usize = 24;
 
-/// The failure of one seed of a named scenario.
+/// The information from which the report of a failed simulation run is written.
 pub struct Report<'a> {
     pub scenario: &'a str,
     pub seed: u64,
@@ -102,5 +102,6 @@ impl Report<'_> {
     }
 }
 
-/// The level of trace detail for a run that will be reported.
+/// The trace detail with which a failing seed is run again. All lines are kept, because the failure report saves the
+/// whole trace.
 pub const REPORTED: Detail = Detail::Full;

@@ -25,7 +25,7 @@ pub const CHAOS_END: Mono = Mono::from_ms(150_000);
 const DAY: Duration = Duration::from_secs(24 * 3600);
 /// The id that a failure report shows in place of an invariant's id if the run panicked.
 pub(super) const PANIC: &str = "panic";
-/// One seed in this many uses real Ed25519 signatures.
+/// One seed in this many is simulated with real Ed25519 signatures. The others use a faster keyed hash.
 const REAL_CRYPTO_ONE_IN: u64 = 10;
 
 /// The plan of one run: the options, faults and operator requests that are drawn from its seed.
@@ -34,7 +34,8 @@ pub struct Plan {
     pub options: Options,
     pub faults: Vec<Fault>,
     pub work: Vec<Op>,
-    /// A node whose outgoing traffic stays blocked while the other nodes converge.
+    /// A node whose outgoing messages are all dropped once the other faults have stopped, to check that the remaining
+    /// nodes converge without it.
     pub outsider: Option<usize>,
 }
 

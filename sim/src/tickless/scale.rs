@@ -12,7 +12,8 @@ use super::{
 use figures::{cpu, line};
 use std::time::Duration;
 
-/// The number of nodes that own records in a measured cluster, three each. Every node stores all of these records.
+/// The number of nodes that own records in a cluster that is simulated for a measurement. Each of them owns three
+/// records, and every node stores all of these.
 const NODES_WITH_RECORDS: usize = 60;
 
 /// Creates a cluster of `nodes` nodes that all trust each other, without running any handshakes.
@@ -40,8 +41,8 @@ pub fn live(world: &mut World, span: Duration) -> u64 {
     world.steps - before
 }
 
-/// The speed measurements of harness A. Each has a number of nodes, whether signatures are real, and the goal in
-/// simulated seconds per second.
+/// The speed benchmarks of the state-machine simulator (harness A). Each entry gives the cluster size, whether Ed25519
+/// is used instead of a stub, and the goal in simulated seconds per real second.
 const SPEEDS: &[(usize, bool, f64)] = &[
     (5, true, 500.0),
     (30, true, 60.0),
@@ -57,8 +58,10 @@ const MEASURE: Duration = Duration::from_secs(5);
 const NODE_SPEEDS: &[(usize, u64, f64)] = &[(3, 60, 100.0), (5, 60, 100.0), (10, 30, 40.0), (30, 10, 8.0)];
 /// The real time after which the simulator's benchmark starts no further measurement.
 const BENCH: Duration = Duration::from_secs(240);
-/// The number of seeds that the simulator's benchmark runs with random faults. `SHORT_SWEEP` limits their real time.
+/// The most seeds that the simulator's benchmark runs with random faults, to estimate how long a full batch of seeds
+/// takes.
 const SHORT_SWEEP_SEEDS: u64 = 60;
+/// The real time after which the simulator's benchmark starts no further run with random faults.
 const SHORT_SWEEP: Duration = Duration::from_secs(40);
 /// The target time for a cluster to converge: six heartbeat rounds of at most 12 s, plus twice the time after which a
 /// silent peer is unhealthy.
@@ -69,9 +72,9 @@ fn wall() -> std::time::Instant {
     std::time::Instant::now()
 }
 
-/// Prints the measurements of the simulator itself (S1-S12 in simulation.md §7) next to their goals. Speeds are per
-/// second of real time and, in brackets, per second of CPU time. On a busy host, only the second value says anything
-/// about the simulator.
+/// Prints the measurements of the simulator itself (S1-S12 in simulation.md §7) next to their goals. Each speed is
+/// given per second of real time and, in brackets, per second of CPU time. Only the CPU figure is meaningful on a busy
+/// host.
 pub fn print_bench() {
     let began = wall();
     let is_over = || began.elapsed() >= BENCH;

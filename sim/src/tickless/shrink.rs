@@ -5,8 +5,9 @@ use super::{
     trace::Detail,
 };
 
-/// Removes the faults and operator requests that a failed run does not need to violate the same invariant. It tries
-/// halves, then quarters, and finally single entries (delta debugging), for as long as `more` allows another run.
+/// Reduces a failed run's plan to the faults and operator requests that are needed to violate `invariant`. It tries
+/// removing halves, then quarters, and finally single entries (delta debugging), and stops early if `more` returns
+/// false.
 pub fn shrink(plan: &Plan, invariant: &'static str, mut more: impl FnMut() -> bool) -> Plan {
     let mut best = plan.clone();
     let fails =

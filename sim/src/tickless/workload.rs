@@ -47,7 +47,7 @@ pub enum Work {
 }
 
 impl Work {
-    /// Returns the group of API endpoints that this operator request belongs to. Each license state permits only
+    /// Returns the group of API operations that this operator request belongs to. Each license state permits only
     /// certain groups.
     fn group(&self) -> EndpointGroup {
         match self {
@@ -177,7 +177,7 @@ impl World {
         self.begin_handshake(n, target, Why::Add(work.clone()));
     }
 
-    /// Records the end of an operator's request that did not complete immediately.
+    /// Records the result of an operator's request to add a peer, once the handshake has ended.
     pub(super) fn work_done(&mut self, n: usize, work: &Work, succeeded: bool) {
         self.trace.line(self.now, format_args!("n{} {work:?} {}", n + 1, if succeeded { "done" } else { "failed" }));
         if succeeded {
@@ -331,7 +331,7 @@ impl World {
         Ok(())
     }
 
-    /// Tries to write a record that exceeds the size limit, which its own node must reject.
+    /// Tries to write a record that exceeds the size limit on node `n`, and reports a violation if the node stores it.
     fn write_oversize(&mut self, n: usize) -> Result<(), NoResult> {
         let body = serde_json::json!("x".repeat(arctic_core::wire::record::RECORD_MAX_BYTES));
         let written = self.write(n, |tx, own| {

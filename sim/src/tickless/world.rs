@@ -148,9 +148,10 @@ pub struct World {
     pub work: Vec<Op>,
     pub vendor: SigningKey,
     pub roots: TrustRoots,
-    /// The nodes that may stay faulty while the other nodes must converge.
+    /// The nodes whose outgoing messages are dropped permanently. The convergence checks leave them out.
     pub outside: BTreeSet<usize>,
-    /// The time that the cluster took to converge, or `None` if it has not converged yet.
+    /// How long the last wait for the cluster to converge took, even if the wait failed. It is `None` before the first
+    /// wait.
     pub converged_after: Option<Duration>,
     pub(super) next_call: u64,
 }

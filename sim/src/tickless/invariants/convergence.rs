@@ -23,8 +23,8 @@ use std::{
 pub const CONVERGENCE_BOUND: Duration =
     Duration::from_secs(6 * HEARTBEAT_INTERVAL.as_secs() + 2 * SILENCE_LIMIT.as_secs());
 
-/// The most messages that two idle nodes may exchange in three heartbeat rounds. It allows for five heartbeats in each
-/// direction, with their responses.
+/// The message budget of an idle cluster for three heartbeat rounds, per ordered pair of nodes. The check multiplies it
+/// by the square of the cluster size, to detect gossip that never dies down.
 const MESSAGES_A_PAIR_MAX: u64 = 20;
 
 /// The time allowed for a changed record to spread by gossip. It reaches every node within 2 s (N1 in
@@ -41,7 +41,8 @@ impl World {
         (0..self.nodes.len()).filter(|n| self.nodes[*n].is_clone_of.is_none() && !self.outside.contains(n)).collect()
     }
 
-    /// Returns the first convergence invariant (marked Q in simulation.md §4) that does not hold now.
+    /// Returns the first violated invariant among those that must hold once the cluster has converged (marked Q in
+    /// simulation.md §4), or `None` if all of them hold now.
     pub fn find_divergence(&self) -> Wrong {
         let core = self.core();
         for a in &core {
@@ -147,14 +148,14 @@ impl World {
         self.removed_peer_in_use(a)
     }
 
-    /// Returns whether node `n` is at its license's node limit in a run where a database was lost. Such a node cannot
-    /// trust the additional peers that the wiped node has admitted.
+    /// Returns whether node `n` trusts as many peers as its license allows, in a run in which some node lost its
+    /// database. That excuses `n` for not trusting further peers that the wiped node has admitted.
     pub(super) fn is_at_node_limit(&self, n: usize) -> bool {
         !self.witness.wiped.is_empty() && self.nodes[n].disk.trusted_keys().len() >= self.options.max_nodes as usize
     }
 
-    /// Returns whether node `b` lost the disk on which it trusted `a`, and now needs an operator's approval to admit
-    /// `a`.
+    /// Returns whether node `b` has forgotten its trust in node `a` through a data loss, and now needs an operator's
+    /// approval to admit `a` again.
     pub(super) fn needs_approval(&self, a: usize, b: usize) -> bool {
         let requires_it = || admission_mode(&self.nodes[b].disk).is_ok_and(|mode| mode == AdmissionMode::Approval);
         self.witness.wiped.contains(&b) && !self.trusts(b, a) && requires_it()
@@ -186,14 +187,16 @@ impl World {
         node.disk.revoked_identities().is_ok_and(|removed| removed.contains(&own))
     }
 
-    /// Returns whether node `n` adopted a future time from the majority of its peers. Its license then stays expired
-    /// until it is renewed.
+    /// Returns whether the time that node `n` uses for license checks is more than two days ahead of its own wall
+    /// clock. This happens after most of its peers had clocks in the future, and leaves its license expired until it is
+    /// renewed.
     pub(super) fn adopted_future_time(&self, n: usize) -> bool {
         let truth = self.nodes[n].clock.unix(self.now).plus(Duration::from_secs(2 * 24 * 3600));
         self.nodes[n].member().is_some_and(|m| m.license_clock.mark() > truth)
     }
 
-    /// Checks R3: node `n` has no session, fwmark or rule for a removed peer.
+    /// Checks that node `n` no longer gossips with a removed peer, and no longer lists services whose source peer an
+    /// operator has removed (invariant R3).
     fn removed_peer_in_use(&self, n: usize) -> Wrong {
         let node = &self.nodes[n];
         let member = node.member()?;
@@ -268,8 +271,8 @@ impl World {
         }
     }
 
-    /// Runs until the convergence invariants have held for three heartbeat rounds. Those rounds must begin before
-    /// `end`.
+    /// Runs the simulation until all nodes have agreed for three heartbeat rounds, and records the time from `start`
+    /// until they agreed. Gives up if they still disagree at the time `end`.
     fn converge_by(&mut self, start: Mono, end: Mono) {
         loop {
             self.wait_for_convergence(end);

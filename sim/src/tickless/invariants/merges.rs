@@ -18,7 +18,8 @@ use std::collections::{BTreeMap, BTreeSet};
 pub(in super::super) struct Merge {
     peer: PeerId,
     key: PublicKey,
-    /// The version and hash of the new peer's own `peer` record.
+    /// The version and hash of the record in which the joining peer describes itself. After the merge, the node must
+    /// store this version or a newer one.
     head: Option<RecordHead>,
     cluster_id: ClusterId,
     is_too_large: bool,
@@ -57,8 +58,9 @@ impl World {
         }
     }
 
-    /// Returns whether the members of both clusters together exceed the node limit. The limit does not apply if the
-    /// peer has already been counted (cluster.md §3).
+    /// Returns whether merging the cluster of node `n` with that of the joining peer would exceed the node limit of
+    /// either license. A peer that is already trusted or vouched for, or that lists `n` as a member, is exempt
+    /// (cluster.md §3).
     fn is_too_large(&self, n: usize, accepted: &Accepted) -> bool {
         let (disk, own, peer) = (&self.nodes[n].disk, self.nodes[n].id(), accepted.peer_id);
         let mut members: BTreeSet<PeerId> = disk.trusted_keys().into_keys().chain([own]).collect();
@@ -143,8 +145,8 @@ impl World {
         self.id_missing(n, ids.into_iter().flatten()).then_some("the id of its cluster")
     }
 
-    /// Returns whether the cluster of node `n` fails to use the smallest of `ids` as its id, or has forgotten one of
-    /// them.
+    /// Returns whether node `n` has handled the cluster ids `ids` wrongly in a merge. Its cluster id must not be larger
+    /// than any of them, and it must keep the others as aliases.
     fn id_missing(&self, n: usize, mut ids: impl Iterator<Item = ClusterId>) -> bool {
         let facts = self.nodes[n].disk.read(|s| s.facts.cluster.clone());
         facts.is_none_or(|facts| {

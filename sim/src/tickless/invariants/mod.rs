@@ -49,14 +49,15 @@ pub struct Witness {
     pub deleted: BTreeSet<RecordKey>,
     /// Pairs of a node and a deleted service, where the node has stored the service's tombstone on its current disk.
     pub knew_deleted: BTreeSet<(usize, RecordKey)>,
-    /// Pairs of nodes that have trusted each other, with the lower index first. A removal, or a data loss on both
-    /// sides, deletes the pair.
+    /// The pairs of nodes that have trusted each other and must still do so at the end of the run, with the lower index
+    /// first. A pair is dropped if one node is removed, or if both have lost the trust in a data loss.
     pub members: BTreeSet<(usize, usize)>,
     /// The peers whose removal was acknowledged to an operator, with the time of the last removal.
     pub removed: BTreeMap<PeerId, Mono>,
     /// The last time that an operator asked to readmit each revoked peer.
     pub readmitted: BTreeMap<PeerId, Mono>,
-    /// Pairs of a node and a peer whose revocation the node has stored on its current disk.
+    /// Which node knows of which peer's removal, as pairs of the node's index and the removed peer. A node forgets this
+    /// when its disk is replaced.
     pub knew: BTreeSet<(usize, PeerId)>,
     /// The cluster members that a fault made misbehave, for example by forging records, at any time in the run.
     pub hostile: BTreeSet<PeerId>,
@@ -67,28 +68,31 @@ pub struct Witness {
     pub left: BTreeSet<usize>,
     /// For each clone (a host that runs on a copy of another node's disk), the index of the original node.
     pub clones: BTreeMap<usize, usize>,
-    /// The peers that each node trusted when the invariants were last checked. A node has no entry before the first
-    /// check of its disk.
+    /// The peers that each node trusted at the previous invariant check, so that the next check can detect newly
+    /// admitted peers. A node has no entry before the first check of its disk.
     pub(super) trusted: BTreeMap<usize, Vec<PeerId>>,
     /// For each node that crashed in the middle of a cluster merge, the merge that was interrupted.
     pub(super) merging: BTreeMap<usize, merges::Merge>,
     /// For each node, the records that were on a database page that a fault corrupted.
     pub(super) flipped: BTreeMap<usize, BTreeSet<RecordKey>>,
-    /// The first message of each handshake and the node that sent it, by the message's challenge.
+    /// The first message of each handshake and the node that really sent it, by the message's challenge. It lets the
+    /// checker detect a responder that accepts a forged or altered handshake.
     pub(super) offers: BTreeMap<[u8; 32], (usize, Init)>,
-    /// The handshake sessions that nodes have opened as responders, by node and the number of times that it has
-    /// started.
+    /// The handshake sessions that nodes have opened as responders. The outer key identifies a process by its node and
+    /// that node's start count, and the inner key is the session id.
     pub(super) handshakes: BTreeMap<(usize, u64), BTreeMap<[u8; 16], proofs::Seen>>,
-    /// The handshake session that each second request of a handshake continues, by responder and call id.
+    /// The session id of each accepted handshake step 2 request, by responder and call id. The checker uses it to find
+    /// the session when the response is sent.
     pub(super) finishing: BTreeMap<(usize, u64), [u8; 16]>,
     pub(super) challenges: BTreeSet<(usize, u64, [u8; 32])>,
     pub(super) sessions: BTreeSet<(usize, [u8; 16])>,
     pub(super) minted: BTreeSet<(usize, u64, [u8; 16])>,
     pub(super) nonces: BTreeSet<(usize, u64, PeerId, [u8; 16])>,
-    /// The latest time that each node has used for its license checks (its high-water mark), with the node's start
-    /// count when that time was seen.
+    /// For each node, its start count and the latest time that it has used for license checks. The checker uses them to
+    /// verify that this time never goes back while a process runs.
     pub(super) marks: BTreeMap<usize, (u64, arctic_core::model::UnixTime)>,
-    /// The revision of each node's disk when the invariants were last checked.
+    /// The commit count of each node's disk at the previous invariant check. The records of a node whose count is
+    /// unchanged are not checked again.
     pub(super) seen_revision: BTreeMap<usize, u64>,
     /// The time of each node's last start.
     pub(super) started: BTreeMap<usize, Mono>,

@@ -25,10 +25,11 @@ use std::{
 /// The most record updates of one node that are merged again in a different order, to check that the order does not
 /// matter (G2).
 const REPLAYED_MAX_UPDATES: usize = 96;
-/// The check that merging records does not depend on their order (G2) runs after one commit in this many.
+/// The number of commits between two runs of the check that a node reaches the same state whatever the order in which
+/// it receives record updates (invariant G2).
 const COMMITS_REPLAYED_ONE_IN: u64 = 1024;
-/// The largest cluster in which the order independence of record merges (G2) is checked. Larger simulations measure
-/// other things.
+/// The largest cluster size for which the simulator checks that the order of record updates does not affect a node's
+/// state (invariant G2). Larger clusters serve other measurements.
 const REPLAYED_MAX_NODES: usize = 64;
 /// The invariant checker verifies the signature of one in this many of the records that a node writes.
 const WRITTEN_VERIFIED_ONE_IN: u64 = 4;
@@ -36,9 +37,10 @@ const WRITTEN_VERIFIED_ONE_IN: u64 = 4;
 /// The content hashes that exist for one version of one record.
 #[derive(Debug, Default)]
 pub(in super::super) struct Contents {
-    /// The hashes that the record's owner has committed.
+    /// The content hashes that the record's owner has itself stored for this version. Any other hash indicates a
+    /// forgery.
     pub genuine: BTreeSet<[u8; 32]>,
-    /// The hashes that any node has stored.
+    /// The content hashes that any node has stored for this version of the record. More than one means a conflict.
     seen: BTreeSet<[u8; 32]>,
 }
 
@@ -54,8 +56,8 @@ pub struct Order {
     /// The record versions that exist with more than one content, and the largest hash that each node has stored for
     /// them.
     conflicts: BTreeMap<(RecordKey, u64), BTreeMap<usize, [u8; 32]>>,
-    /// How often a record was replaced by different content with the same version, by node and the number of times that
-    /// it has started.
+    /// How often each process has replaced a record with different content of the same version, by node and start
+    /// count. The node's own conflict counter must be at least this high.
     replaced: BTreeMap<(usize, u64), u64>,
     /// Every record update that each node has received or written on its current disk, by record.
     updates: BTreeMap<usize, BTreeMap<RecordKey, Vec<Arc<Record>>>>,
@@ -95,8 +97,8 @@ impl Order {
 
 impl World {
     /// Checks one changed record of node `n`: the larger hash wins between equal versions (G5), its version does not
-    /// depend on a clock (G8), and its signature is valid (H3). The first check after a start skips the conflict
-    /// counter, because the change may come from the previous process.
+    /// depend on a clock (G8), and its signature is valid (H3). With `is_first_check`, the node need not have counted a
+    /// conflict, because the change may date from before its restart.
     pub(super) fn check_order(&mut self, n: usize, change: &Change, is_first_check: bool) {
         let Some(after) = &change.after else {
             if let Some(of_node) = self.witness.order.updates.get_mut(&n) {
@@ -126,7 +128,8 @@ impl World {
         }
     }
 
-    /// Checks G8: a record's version counts the writes of its owner, so it does not depend on any clock.
+    /// Checks that the version of a record that node `n` has just written comes from a counter and not from a clock
+    /// (invariant G8). The version must rise and, unless the node is hostile, skip no number.
     fn check_given(&mut self, n: usize, after: &StoredRecord) {
         let (version, owner) = (after.head.version, after.record.key.owner);
         let before = self.witness.order.given.insert(n, version);
@@ -197,8 +200,8 @@ impl World {
         }
     }
 
-    /// Checks G5 after convergence for two nodes that trust each other: for each conflicting version, the hash that `a`
-    /// stores is at least as large as any that `b` has stored.
+    /// Checks that two converged nodes resolved conflicts alike (invariant G5). If one version of a record exists with
+    /// several contents, node `a` must not keep a content whose hash is smaller than one that node `b` has stored.
     pub(super) fn smaller_hash(&self, a: usize, b: usize) -> Option<String> {
         for ((key, version), held) in &self.witness.order.conflicts {
             let Some(seen) = held.get(&b) else { continue };

@@ -34,8 +34,8 @@ impl World {
         self.check_disk_is_sound(n);
     }
 
-    /// Checks that acknowledged writes survive (invariant D1), and describes any acknowledged record of its own that
-    /// the disk of node `n` has lost.
+    /// Checks that acknowledged writes survive (invariant D1). Returns a description of a record that node `n` wrote,
+    /// acknowledged to an operator, and no longer has on its disk.
     pub(super) fn lost_write(&self, n: usize) -> Option<String> {
         let acked = self.witness.acked.get(&n)?;
         // After a data loss, a peer may return an earlier version of a record that was written since.
@@ -49,7 +49,8 @@ impl World {
         })
     }
 
-    /// Checks that a record of its own that node `n` drops was never acknowledged to an operator (invariant D1).
+    /// Reports a violation of invariant D1 if node `n` has dropped one of its own records whose write it had
+    /// acknowledged to an operator. A node that has lost its disk is excused.
     pub(super) fn check_own_forgotten(&mut self, n: usize, key: &RecordKey, head: RecordHead) {
         if !self.witness.wiped.contains(&n) && self.witness.acked.get(&n).is_some_and(|acked| acked.contains_key(key)) {
             let (version, kind) = (head.version, &key.kind);
@@ -57,8 +58,9 @@ impl World {
         }
     }
 
-    /// Returns whether a node that trusts the owner must keep this live record (G3). The node may drop it if the owner
-    /// has deleted it or may have lost it.
+    /// Returns whether a node that trusts a record's owner must keep this version of the record (invariant G3). The
+    /// node may drop the record if the owner no longer stores it and has deleted it, lost its disk, left the cluster or
+    /// been hostile.
     pub(super) fn ought_to_live(&self, key: &RecordKey, head: RecordHead) -> bool {
         let Some(owner) = self.node_of_peer(key.owner) else { return true };
         let stands = |held: &StoredRecord| !held.record.deleted && held.head >= head;
@@ -115,8 +117,8 @@ impl World {
         is_honest && self.witness.deleted.contains(key) && self.witness.knew_deleted.contains(&(n, key.clone()))
     }
 
-    /// Checks after convergence that deleted services stay deleted (invariant R1), and describes any that node `n`
-    /// still stores although it and the owner trust each other.
+    /// Checks after convergence that deleted services stay deleted (invariant R1). Returns a description of a deleted
+    /// service that node `n` still stores, although `n` and the service's owner trust each other.
     pub(super) fn returned_service(&self, n: usize) -> Option<String> {
         // Three kinds of node cannot be expected to agree. A removed peer continues alone, perhaps with a peer that
         // lost the removal. A permanently cut-off node sends nothing. A node whose license expired because most of its

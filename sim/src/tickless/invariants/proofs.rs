@@ -65,8 +65,9 @@ impl World {
         (n, self.nodes[n].boots)
     }
 
-    /// Checks the response to handshake step 1: the signature covers the right fields in the right domain (H3), the
-    /// cost is bounded (H6), and the license permits the handshake (L5).
+    /// Checks how node `n` responded to the first message of a handshake. Its signature must match the specification
+    /// (H3), the message must have cost it little CPU time and memory (H6), and its license must permit handshakes
+    /// (L5).
     pub(in super::super) fn witness_opening(
         &mut self,
         n: usize,
@@ -110,8 +111,9 @@ impl World {
         sessions.insert(response.session.0, seen);
     }
 
-    /// Checks handshake step 2. The responder accepts only the peer that sent step 1 and signed all fields (H1, H3),
-    /// and a rejection costs little (H6).
+    /// Checks how node `n` handled the second request of a handshake. It may accept only the peer that sent the first
+    /// request and signed all fields (H1, H3), and may verify at most one signature for an unauthenticated initiator
+    /// (H6).
     pub(in super::super) fn witness_finish(
         &mut self,
         n: usize,
@@ -173,9 +175,9 @@ impl World {
         }
     }
 
-    /// Notes that a handshake session has ended, successfully or not, and checks that its keys are gone (H5).
-    /// `replayed` is the responder's reason for rejecting a second step 2. A responder that still had the keys would
-    /// report a decryption failure instead of an expired session.
+    /// Notes that a handshake session has ended, and checks that the responder has erased its keys (invariant H5).
+    /// `replayed` is the responder's reason for rejecting one more request in that session. The reason must be an
+    /// expired session, since a decryption failure would show that the keys still exist.
     pub(in super::super) fn witness_over(&mut self, n: usize, session: &SessionId, replayed: Option<Reason>) {
         let key = self.session_key(n);
         if let Some(seen) = self.witness.handshakes.get_mut(&key).and_then(|open| open.get_mut(&session.0)) {

@@ -95,8 +95,8 @@ impl World {
         }
     }
 
-    /// Checks R2: a tombstone stays as long as its owner is trusted. No run deletes enough records for an owner to
-    /// raise its floor.
+    /// Reports a violation of invariant R2 if node `n` has dropped a tombstone whose owner it still trusts. An owner
+    /// may discard tombstones after very many deletions, but no simulated run deletes that many records.
     fn check_tombstone_gone(&mut self, n: usize, change: &Change) {
         let owner = change.key.owner;
         let standing = self.nodes[n].disk.revocations().map(|r| r.standing(owner, None));

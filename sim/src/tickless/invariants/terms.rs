@@ -25,8 +25,8 @@ fn state_by_spec(expires_at: UnixTime, at: UnixTime) -> State {
     }
 }
 
-/// Returns whether a license state permits a group of API endpoints. This is an independent implementation of the
-/// allow-lists in licensing.md §3.
+/// Returns whether a license state permits a group of API operations. This implements the allow-lists of
+/// licensing.md §3 independently of the product, so that the two can be compared.
 pub(super) fn is_served_by_spec(state: State, group: EndpointGroup, has_recovery_token: bool) -> bool {
     use EndpointGroup::*;
     let writes = matches!(group, CreateOrUpdate | HandshakeNewPeer);
@@ -39,8 +39,8 @@ pub(super) fn is_served_by_spec(state: State, group: EndpointGroup, has_recovery
 }
 
 impl World {
-    /// Checks after each periodic license evaluation that the license state permits exactly its allowed groups of API
-    /// endpoints, with and without a recovery token (invariant L5).
+    /// Checks that node `n` permits exactly the API operations that the specification allows in its license state, with
+    /// and without a recovery token (invariant L5).
     fn check_allow_list(&mut self, n: usize) {
         let Some(member) = self.nodes[n].member() else { return };
         let (entitlement, state) = (&member.entitlement, member.entitlement.state);
@@ -67,7 +67,8 @@ impl World {
     }
 
     /// Checks after each periodic license evaluation that the license state follows from the expiry date (L1), that
-    /// setting the clock back gains no time (L2), and that a forward jump alone suspends nothing (L3).
+    /// setting the clock back does not extend the license (L2), and that a forward jump of the clock alone does not
+    /// suspend it (L3).
     pub(in super::super) fn check_license(&mut self, n: usize) {
         let now = self.now;
         let node = &self.nodes[n];

@@ -28,24 +28,26 @@ const STEP: Duration = Duration::from_millis(100);
 /// The number of services that are created per minute. As many are deleted.
 const SERVICES_EACH_MINUTE: u64 = 20;
 const SAMPLE_EVERY: Duration = Duration::from_secs(5);
-/// How long the other members' opinions of a departed member's health are still checked, once they should know of its
-/// departure. Without this limit, the share of wrong opinions would fall by itself over time.
+/// How long the measurement keeps checking that no member considers a departed member healthy. Without this limit,
+/// long-departed members would add ever more correct results and dilute the error rate.
 const JUDGED_FOR: Duration = Duration::from_secs(120);
 /// The time after which an operator notices a dead host and removes it.
 const FOUND_DEAD_AFTER: Duration = Duration::from_secs(60);
-/// The minimum downtime of a stopped agent. A random time of up to `STOPPED_UP_TO_MS` is added.
+/// The shortest time in milliseconds for which a stopped agent stays down before it restarts.
 const STOPPED_AT_LEAST_MS: u64 = 20_000;
+/// The upper bound in milliseconds of the random time that is added to a stopped agent's minimum downtime.
 const STOPPED_UP_TO_MS: u64 = 80_000;
-/// The number of members that vouch for each peer. In production every member that has met the peer does, but n²
-/// records are too many to simulate for half an hour. One voucher is too few, because its issuer may leave at once.
+/// The number of members that issue a voucher for each peer in this measurement. In production every member that has
+/// met the peer does, but n² records are too many to simulate for half an hour. One voucher is too few, because its
+/// issuer may leave at once.
 const VOUCHED_BY: usize = 3;
 /// The number of messages in a handshake: two calls to the responder and one callback, each with a response.
 const HANDSHAKE_MESSAGES: u32 = 6;
 /// The backoff before each retry of a failed handshake, in seconds (cluster.md §4).
 const HANDSHAKE_PAUSES_S: [u64; 7] = [1, 2, 10, 20, 40, 80, 160];
 
-/// The manner in which a member departs from the cluster. The variants are used in rotation: two in five members come
-/// back, and the others are replaced by a new member.
+/// How a member departs from the cluster. The measurement cycles through these variants, so that two in five departures
+/// are temporary stops, and after each of the others a new member joins.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Departure {
     Stops,
@@ -65,7 +67,7 @@ enum State {
     Gone(Mono),
 }
 
-/// The persistent state of a member, apart from its records.
+/// What the script that simulates joins and removals tracks about one member, in place of a real agent's database.
 struct ScriptedPeer {
     state: State,
     starts: u64,
@@ -418,8 +420,8 @@ impl Churn {
         }
     }
 
-    /// Gives a removed peer the revocation for which its call was rejected. The peer accepts it only if it trusts the
-    /// issuer.
+    /// Passes a removed peer its own revocation after `called` has rejected its call, as a real rejection would. The
+    /// removed peer accepts the revocation only if it trusts the issuer.
     fn send_revocation(&mut self, caller: usize, called: usize) {
         let Some(key) = self.revocations.get(&self.fleet.ids[caller]) else { return };
         let is_trusted = self.members[caller].trusted.contains_key(&key.owner);
@@ -482,8 +484,8 @@ impl Churn {
     /// Checks each running member's view of every other member. A view is wrong if a running member is unknown or not
     /// healthy, or if a stopped or departed member is healthy.
     ///
-    /// A view counts only after a change has had time to spread. That time is the silence limit after a start. After a
-    /// stop or departure it is a third longer, which is the expected gossip delay.
+    /// A view counts only after a change has had time to spread. After a start, that is the timeout after which a
+    /// silent peer is marked unhealthy. After a stop or departure it is a third longer, to allow for the gossip delay.
     fn judge(&mut self) {
         let now = self.fleet.now;
         let since = |at: Mono| now.saturating_since(at);

@@ -11,7 +11,8 @@ use arctic_core::model::{Mono, PeerId, PublicKey, Rng, SigningKey, UnixTime};
 use std::{collections::BTreeMap, time::Duration};
 
 const KIB: u64 = 1024;
-/// The text with which the goal column of the printed results starts if a measurement has no goal.
+/// The word that starts the goal text of a measurement that has no goal. Such a result is printed as "measured" instead
+/// of "met".
 const NO_GOAL: &str = "none";
 const PAGE_BYTES: u64 = 4096;
 
@@ -21,7 +22,8 @@ pub fn resident() -> u64 {
     text.split_whitespace().nth(1).and_then(|pages| pages.parse::<u64>().ok()).unwrap_or(0) * PAGE_BYTES
 }
 
-/// Returns the CPU time that this process has used, which other load on the host does not affect.
+/// Returns the CPU time that the main thread of this process has used. Unlike elapsed time, it excludes the time spent
+/// waiting for a CPU.
 pub fn cpu() -> Duration {
     let text = std::fs::read_to_string("/proc/self/schedstat").unwrap_or_default();
     Duration::from_nanos(text.split_whitespace().next().and_then(|ns| ns.parse().ok()).unwrap_or(0))
@@ -72,8 +74,8 @@ const SIZES: [Size; 3] = [
 ];
 /// The real-time limit in seconds for simulating half an hour of churn.
 const CHURN_SECONDS: u64 = 600;
-/// The estimated memory in bytes per pair of peers: 64 bytes for their gossip link, plus liveness data and messages in
-/// flight.
+/// The estimated memory in bytes that one simulated node needs for each other peer: 64 bytes of gossip state, plus
+/// health data and messages in flight. A cluster size that would not fit in memory is skipped.
 const BYTES_PER_LINK: u64 = 96;
 
 pub fn print(whole: bool) {

@@ -19,9 +19,10 @@ use std::{
 
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 const LATENCY_MAX_MS: u64 = 50;
-/// The size in bytes of a request's HTTP head: the request line, host, content type, length and the four signature
-/// headers. `RESPONSE_HEAD_BYTES` counts the status line, content type, length, date and request id.
+/// The size in bytes of the HTTP head of a gossip request: the request line, host, content type, length and the four
+/// signature headers.
 const REQUEST_HEAD_BYTES: u64 = 342;
+/// The size in bytes of a gossip response's HTTP head: the status line, content type, length, date and request id.
 const RESPONSE_HEAD_BYTES: u64 = 150;
 /// The number of simulated events between two checks of whether a measurement has used up its real-time limit.
 const CLOCK_CHECK_EVERY: u64 = 4096;
@@ -44,9 +45,11 @@ pub struct Fleet {
     pub split_at: Option<usize>,
     /// Every report of an unhealthy peer, as the reporting node, the reported peer and the time.
     pub blamed: Vec<(usize, PeerId, Mono)>,
-    /// For each tracked service, the number of nodes that store it and the time at which the last of them received it.
+    /// For each service whose spread by gossip is measured, the number of nodes that store it and the time at which the
+    /// last of them received it.
     pub reached: BTreeMap<String, (usize, Mono)>,
-    /// To estimate the traffic, one message in this many is encoded and its bytes are counted.
+    /// The sampling interval for estimating the bytes that gossip sends. Only one message in this many is encoded, and
+    /// its size is multiplied by this number.
     pub sample: u64,
     /// The bytes sent, including headers, as estimated from the sampled messages.
     pub bytes: u64,
@@ -88,8 +91,8 @@ pub fn services(key: &SigningKey, owner: PeerId, count: u64) -> Vec<Arc<Record>>
 }
 
 impl Fleet {
-    /// Creates `size` nodes that all trust each other. The first `knowing` nodes store `records` services of the first
-    /// node.
+    /// Creates the gossip state machines of `size` nodes that all trust each other. The first node owns `records`
+    /// service records, which only the first `knowing` nodes store at the start.
     pub fn new(size: usize, seed: u8, records: u64, knowing: usize) -> Self {
         let mut rng = Rng::from_seed([seed; 32]);
         let ids: Vec<_> =

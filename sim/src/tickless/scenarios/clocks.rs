@@ -72,9 +72,9 @@ fn captures(world: &World, n: usize) -> Option<Ruleset> {
     world.nodes[n].applied.clone()
 }
 
-/// An isolated node is in its license's grace period. Its clock is set back, then it boots in 1970, and then its clock
-/// jumps at least ten years ahead. The node must gain no license time, must not lock out its operator, and must keep
-/// carrying traffic.
+/// Simulates an isolated node whose license is in its grace period. The node's clock is set back, the node reboots with
+/// its clock at 1970, and the clock then jumps at least ten years ahead. None of this may extend the license, lock out
+/// the operator, or change the node's nftables rules.
 pub fn license_survives_rollback_1970_and_jump(config: RunConfig) -> World {
     let mut stage = Stage::founded(config, 3, |o| o.license_lasts = 20 * DAY);
     let n = stage.rng.below(3) as usize;

@@ -74,8 +74,8 @@ pub fn crafted_signature_has_one_verdict(config: RunConfig) -> World {
     stage.world
 }
 
-/// Verifies the edge-case keys and signatures generated from `seed`, and returns whether each was accepted. The first
-/// wrong verdict gives an error that names the case and the verifier.
+/// Gives the edge-case keys and signatures generated from `seed` to every verifier in the product. Returns one digit
+/// per case, 1 for accepted and 0 for rejected, or an error that names the first case and verifier with a wrong result.
 fn run(seed: u64) -> Result<String, String> {
     let mut rng = Rng::from_seed(Sha256::digest(seed.to_be_bytes()).into());
     let (torsion, cases) = cases(&mut rng);

@@ -37,7 +37,8 @@ enum Forge {
     RaisedS(u8),
     /// A valid signature with the bit at this position flipped.
     Flipped(usize),
-    /// A valid signature over a different message, or over the same message with a different domain separation string.
+    /// A signature that is valid for other bytes than those being verified: an altered message, or one with a different
+    /// domain separation string.
     OtherMessage(Edit),
     /// The signature is these bytes, regardless of the message.
     Fixed([u8; 64]),

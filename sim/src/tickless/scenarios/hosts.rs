@@ -15,7 +15,8 @@ use std::{collections::BTreeMap, net::IpAddr, time::Duration};
 
 const SOON: Duration = Duration::from_secs(120);
 
-/// Nodes crash and restart 100 times, alternating randomly between two versions. No member may be lost or added.
+/// Crashes and restarts random nodes 100 times, each time with one of two agent versions chosen at random. No node's
+/// set of trusted peers may change.
 pub fn restart_never_changes_membership(config: RunConfig) -> World {
     let mut stage = Stage::founded(config, 5, |_| {});
     let all: Vec<usize> = (0..5).collect();
@@ -142,8 +143,8 @@ pub fn dual_stack_identity_is_one(config: RunConfig) -> World {
     stage.world
 }
 
-/// A clone of a host runs at the same time as the original. The conflict must be reported, and the two copies must not
-/// keep outbidding each other's versions.
+/// Runs a clone of a host, with the same disk and key, at the same time as the original. The peers must report the
+/// duplicate identity, and the two copies must not keep raising their record versions to override each other.
 pub fn cloned_disk_is_reported(config: RunConfig) -> World {
     let mut stage = Stage::founded(config, 4, |_| {});
     let original = stage.rng.below(4) as usize;

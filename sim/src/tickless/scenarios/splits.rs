@@ -21,7 +21,7 @@ use std::time::Duration;
 
 /// The time that a cluster has to converge after a partition ends (N2 in simulation.md §7).
 const HEALED_WITHIN: Duration = Duration::from_secs(60);
-/// The traffic budget per node of a small idle cluster, in bytes per second for both directions together.
+/// The most gossip that a small idle cluster may send, in bytes per second and node, counting requests and responses.
 const QUIET_BYTES_PER_S: u64 = 16 * 1024;
 
 /// A cluster is partitioned for between one minute and 29 days. Each side makes changes and admits a new peer, and the

@@ -31,11 +31,12 @@ const TICK: Duration = Duration::from_millis(250);
 /// The simulated time from which no datagram is lost or delayed. The attacker's last burst of replays starts then.
 const CALM: Mono = Mono::from_ms(440_000);
 const END: Mono = Mono::from_ms(520_000);
-/// The time within which the tunnel must carry traffic again after the faults end. A peer whose session the other side
-/// has lost starts a handshake after 15 s and retries after 5 s, and it tries an outdated address first.
+/// The time within which the IP tunnel must carry traffic again after the faults end. It allows for a peer that waits
+/// 15 s before it replaces a lost session, retries the handshake after 5 s, and tries an outdated address first.
 const RECOVERED_WITHIN: Duration = Duration::from_secs(60);
 const ATTACKER: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(203, 0, 113, 66));
-/// The number of client packets in a burst that is larger than any replay window of the tunnel.
+/// The number of packets in an occasional burst from the simulated clients. The burst is meant to exceed the IP
+/// tunnel's replay window.
 const FLOOD: u64 = 3000;
 
 /// A tunnel datagram that a peer has sent, which is recorded so that the attacker can replay it.
@@ -55,7 +56,8 @@ enum Event {
     },
     /// The clients behind the peer with the given index send the given number of UDP requests through the tunnel.
     Ask(usize, u64),
-    /// The peer with this index sends a packet that its own packet filter (`Gate`) would reject.
+    /// The peer with this index bypasses its own packet filter, and sends a packet through the tunnel that the
+    /// receiving peer must reject.
     Intrude(usize),
     Storm(usize),
     Move(usize),
@@ -255,8 +257,8 @@ impl Wire {
         }
     }
 
-    /// Sends the datagrams in the outbox of peer `n`. `answers` is the source address of the datagram that caused them,
-    /// if any.
+    /// Sends the tunnel datagrams that peer `n` has queued in `out` over the simulated network. If they respond to a
+    /// received datagram, `answers` is the source address of that datagram.
     fn send(&mut self, n: usize, out: Outbox, answers: Option<SocketAddr>) {
         for (way, datagram) in out.datagrams() {
             let way = match way.local {
@@ -283,8 +285,8 @@ impl Wire {
         self.stage.world.now < CALM && self.stage.rng.below(100) < percent
     }
 
-    /// Delivers a recorded datagram to the address `to`. `change` gives the offset of a byte and the bits to flip in
-    /// it.
+    /// Delivers a recorded tunnel datagram to the peer at the address `to`. If `change` is set, the datagram is
+    /// corrupted first: it gives the offset of a byte and the bits to flip in that byte.
     fn arrive(&mut self, record: usize, from: SocketAddr, to: SocketAddr, change: Option<(usize, u8)>) {
         let open = |peer: &Peer| peer.up && peer.host == to.ip() && [peer.nat_port, PORT].contains(&to.port());
         let Some(n) = self.peers.iter().position(open) else { return };

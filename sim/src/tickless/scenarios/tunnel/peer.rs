@@ -19,11 +19,10 @@ use std::{
 };
 
 pub const PEERS: usize = 3;
-/// The index of the target peer. Peers 0 and 2 each have one service to it.
+/// The index of the simulated peer that is the target peer of both services. Peers 0 and 2 are the source peers.
 pub const EXIT: usize = 1;
 pub const PORT: u16 = 51840;
-/// The networks of the servers. The clients of peer 0 are in `10.1` and `fd01`, and those of peer 2 in `10.3` and
-/// `fd03`.
+/// The IPv4 and IPv6 destination CIDRs of the simulated services, which contain the servers behind the target peer.
 const SERVERS: [&str; 2] = ["10.9.0.0/16", "fd09::/16"];
 
 /// Returns the wall-clock time, which is the same on all hosts.
@@ -39,8 +38,9 @@ pub struct Peer {
     gate: Gate,
     sessions: Sessions,
     pub up: bool,
-    /// The host's address. Other peers see the port `nat_port`, which a NAT in front of the host may have assigned.
+    /// The host's current IP address, which changes when the host moves.
     pub host: IpAddr,
+    /// The UDP port at which other peers see this peer's tunnel. A NAT in front of the host may have assigned it.
     pub nat_port: u16,
 }
 
@@ -127,8 +127,8 @@ impl Peer {
         judged.collect()
     }
 
-    /// Tells the tunnel sessions that the kernel cannot send from an address that the host no longer has. Returns the
-    /// path to use instead.
+    /// Tells the tunnel sessions that the kernel cannot send from the local address in `way`, because the host no
+    /// longer has that address. Returns the local and remote addresses to use instead.
     pub fn cannot_send(&mut self, way: Way) -> Way {
         self.sessions.leave(way)
     }

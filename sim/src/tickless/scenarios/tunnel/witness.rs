@@ -86,7 +86,8 @@ fn require(invariant: &'static str, holds: bool, what: impl FnOnce() -> String) 
     if holds { Ok(()) } else { Err((invariant, what())) }
 }
 
-/// The address at which one peer believes another peer to be.
+/// The address from which one peer last accepted a tunnel datagram of another peer, and the number of handshake
+/// initiations that it has sent to that peer since.
 #[derive(Debug, Clone, Copy, Default)]
 struct Belief {
     heard: Option<SocketAddr>,
@@ -97,20 +98,22 @@ struct Belief {
 pub struct Witness {
     /// The peer that has, or once had, each address.
     pub owner: BTreeMap<IpAddr, usize>,
-    /// The addresses that each peer was given for each other peer.
+    /// For each pair of peers, the addresses that the first peer was told to use for the second.
     pub announced: BTreeMap<(usize, usize), Vec<IpAddr>>,
     /// The pairs of peers in which the first was given a new address for the second, and has not yet sent a handshake
     /// initiation to that address.
     pub pending_moves: BTreeSet<(usize, usize)>,
     beliefs: BTreeMap<(usize, usize), Belief>,
-    /// The message counters that peers have encrypted with, each with the sender, the sender's restart count, and the
-    /// receiver's session index.
+    /// Every message counter that a peer has encrypted with, kept to detect nonce reuse. Each entry is the sender, its
+    /// restart count, the receiver's session index and the counter.
     sealed: BTreeSet<(usize, u32, u32, u64)>,
-    /// The ephemeral keys of all handshakes. A session key is new if it is derived from a new ephemeral key.
+    /// The ephemeral public keys of all tunnel handshakes so far. A repeated key is a violation, because fresh
+    /// ephemeral keys are what makes each session key new.
     ephemerals: BTreeSet<[u8; 32]>,
     opened: BTreeSet<(usize, u32, u64)>,
     highest: BTreeMap<(usize, u32), u64>,
-    /// For each tunnel session, the counter of a data message that was rejected although it was not a replay.
+    /// For each tunnel session, the counter of a data message that was rejected although it was not a replay. That is
+    /// correct only if the session has expired, so the receiver must accept nothing more in it.
     missed: BTreeMap<(usize, u32), u64>,
     /// The IP tunnel handshake messages that were accepted, each with the receiver and the receiver's restart count.
     accepted_handshakes: BTreeSet<(usize, u32, usize)>,
@@ -200,8 +203,8 @@ impl Witness {
         require("T1", is_new, || format!("n{} accepted the same {:?} twice", arrival.at + 1, arrival.kind))
     }
 
-    /// Checks that a tunnel datagram that a peer has sent reuses no key or counter and goes to the right address.
-    /// `answers` is the source address of the datagram that caused it, if any.
+    /// Checks that a tunnel datagram that a peer has sent reuses no ephemeral key or counter, and goes to the right
+    /// address. If it responds to a received datagram, `answers` is the source address of the received one.
     pub fn sent(&mut self, from: usize, sent: Sent, datagram: &[u8], answers: Option<SocketAddr>) -> Broken {
         let to = sent.to;
         if let Some(ephemeral) = sent.kind.ephemeral(datagram) {
