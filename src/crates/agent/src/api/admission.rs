@@ -269,8 +269,9 @@ impl Request {
         Ok((self.bearer()?, body))
     }
 
-    /// Authenticates the client on whose behalf a peer calls. The peer must either be proxying the request because the
-    /// client named this agent with `--peer`, or forwarding a write because this agent owns the object.
+    /// Authenticates the client on whose behalf a peer calls this agent. Either the peer is proxying the request
+    /// because the client named this agent with `--peer`, or the peer is forwarding it because this agent owns the
+    /// object. Only some API endpoints accept forwarded requests.
     fn forwarded(&self, claim: Claim) -> Result<Caller, Refused> {
         let by = claim.sender;
         let client = claim
@@ -303,8 +304,9 @@ impl Request {
         Ok((claim, body.into()))
     }
 
-    /// Builds the error for an untrusted peer. Its details distinguish it from a malformed request and, if the peer was
-    /// removed, say who removed it.
+    /// Builds the error for a request from an untrusted peer. If that peer was removed from the cluster, the error's
+    /// `details` list the revocations, which say who removed it. The details also tell this error apart from that of a
+    /// malformed request.
     fn not_trusted(&self, peer: PeerId) -> Result<Refused, Refused> {
         let grounds = self.node().grounds_against(peer)?;
         Ok(unauthorized(format!("this agent does not trust {peer}")).with_details(json!({ REVOCATIONS: grounds })))
@@ -364,8 +366,8 @@ impl Request {
         }
     }
 
-    /// Rejects an API write request while someone else holds the cluster lock. A proxied request is checked by the peer
-    /// that serves it.
+    /// Rejects an API write request that the cluster lock blocks, if the lock is held and the request does not carry
+    /// the lock's token. A request that this agent only proxies is checked by the peer that serves it.
     fn check_lock(&self) -> Result<(), Refused> {
         if !self.endpoint.is_blocked_by_lock() || self.target.is_some() {
             return Ok(());

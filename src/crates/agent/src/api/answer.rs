@@ -87,7 +87,8 @@ impl ApiAnswer {
     pub(super) fn streaming(self, chunks: mpsc::Receiver<Bytes>) -> Self {
         Self { chunks: Some(chunks), ..self }
     }
-    /// Copies another agent's response: its status, its body and the headers that `is_kept` accepts.
+    /// Builds this agent's HTTP response from another agent's response, by copying the status, the body and the headers
+    /// that `is_kept` accepts.
     pub(super) fn relayed(answer: PeerAnswer, is_kept: impl Fn(&HeaderName) -> bool) -> ApiResult {
         let status = StatusCode::from_u16(answer.status).map_err(Refused::internal)?;
         let headers = answer.headers.iter().filter(|(name, _)| is_kept(name));
@@ -97,7 +98,8 @@ impl ApiAnswer {
     pub(super) fn is_error(&self) -> bool {
         self.status.is_client_error() || self.status.is_server_error()
     }
-    /// Replaces the request id in another agent's error body with the id of this agent's response.
+    /// Replaces the request id in an error body that another agent sent with `request_id`, so that the body matches the
+    /// `X-Request-Id` header of this agent's response.
     pub(super) fn under(mut self, request_id: RequestId) -> Self {
         if let Ok(Value::Object(mut error)) = serde_json::from_slice(&self.body)
             && error.insert(key!(ErrorBody.request_id).into(), json!(request_id)).is_some()
@@ -110,7 +112,8 @@ impl ApiAnswer {
     pub(super) fn about(self, id: impl ToString) -> Self {
         Self { object: Some(id.to_string()), ..self }
     }
-    /// Returns the error code if this is an error response, such as one that another agent sent.
+    /// Returns the API error code of an error response, or its HTTP status number if the body has no code. Returns
+    /// `None` for a successful response.
     pub(super) fn refused_code(&self) -> Option<String> {
         let body = || serde_json::from_slice::<Value>(&self.body).ok();
         let code = |v: Value| v[key!(ErrorBody.code)].as_str().map(str::to_owned);
@@ -123,8 +126,8 @@ impl ApiAnswer {
     pub(super) fn uncached(self) -> Self {
         self.with(CACHE_CONTROL, HeaderValue::from_static("no-store"))
     }
-    /// Adds fields to the JSON body of a successful response. A 204 response stays empty if the requested change has
-    /// been applied, and otherwise becomes a 200 response with the fields.
+    /// Adds fields, such as the result of `?wait=applied`, to the JSON body of a successful response. A 204 response
+    /// stays empty if `fields` contains `applied: true`, and otherwise becomes a 200 response whose body is `fields`.
     pub(super) fn with_fields(mut self, fields: Value) -> Self {
         let nothing = self.status == StatusCode::NO_CONTENT;
         if self.is_error() || (nothing && fields[key!(Applied.applied)] == true) {

@@ -13,7 +13,8 @@ use arctic_core::{
 use serde_json::Value;
 use tokio::task::JoinSet;
 
-/// The state of a service after an API write request, which `?wait=applied` waits for.
+/// The service version that an API write request produced, and the two peers that must apply that version before a
+/// request with `?wait=applied` gets its response.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct WrittenService {
     pub(super) service: ServiceId,
@@ -23,8 +24,8 @@ pub(super) struct WrittenService {
     pub(super) target: PeerId,
 }
 
-/// Delays the response to an API write request until the source peer and the target peer have applied it, if the client
-/// asked to wait.
+/// If the client sent `?wait=applied`, delays the response to a service change until the source peer and the target
+/// peer have applied the change or the wait times out. The response then lists what is still not applied.
 pub(super) async fn wait_until_applied(r: &Request, answer: ApiAnswer, written_service: WrittenService) -> ApiResult {
     let Some(within) = r.wait else { return Ok(answer) };
     let own_id = r.identity()?.peer_id;

@@ -30,8 +30,8 @@ pub(super) struct AuditContext {
     pub(super) is_dry_run: bool,
 }
 
-/// Returns the name of the service, peer or credential whose id appears in `path`. If the path names a route, the route
-/// id is appended.
+/// Returns the name of the service, peer or credential whose id appears in the URL path `path`, for the audit log. If
+/// the URL path names a route, the route id is appended.
 pub(super) fn name_in(node: &Node, path: &str) -> Option<String> {
     let name = path.split('/').find_map(|word| name_of(node, word))?;
     let route = path.split_once("/routes/").map(|(_, route)| format!(" route {route}"));

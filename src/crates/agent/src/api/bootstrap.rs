@@ -111,7 +111,8 @@ fn read(body: &[u8]) -> Result<(BootstrapRequest, Option<Invitation>), Refused> 
     Ok((request, invitation))
 }
 
-/// Returns the `license` field of a bootstrap request. It must be a JSON object, but its content is not validated here.
+/// Returns the `license` field of a request to bootstrap or to update the license. The field must be a JSON object, but
+/// its content is not validated here.
 pub(super) fn license_of(fields: &Fields) -> Result<serde_json::Value, Refused> {
     let license = fields.value("license").ok_or_else(|| fields.missing("license"))?;
     if license.is_object() {
@@ -121,7 +122,8 @@ pub(super) fn license_of(fields: &Fields) -> Result<serde_json::Value, Refused> 
     }
 }
 
-/// Returns the host and port that the client used to reach this agent, or `None` if other hosts could not use them.
+/// Returns the host and port that the client used to reach this agent, according to the `Host` header. Returns `None`
+/// if other hosts could not use that address, as with `localhost`.
 pub(super) fn called_at(r: &Request) -> Option<Endpoint> {
     let host = r.headers.get(HOST)?.to_str().ok()?;
     let has_port = host.rsplit_once(':').is_some_and(|(h, _)| !h.contains(':') || h.ends_with(']'));

@@ -10,8 +10,9 @@ use std::net::IpAddr;
 
 const MAX_BYPASS_WARNINGS: usize = 10;
 
-/// Returns warnings about traffic of `service` that matches none of its target peers' own routes, and therefore leaves
-/// those peers unencrypted. If `dest` is given, only that address is considered.
+/// Returns warnings for the case that a target peer of `service` passes traffic on through services of its own, but
+/// their routes miss part of the traffic of `service`. That part leaves the target peer unencrypted. If `dest` is
+/// given, only that destination address is considered.
 pub(super) fn bypass_warnings(
     r: &Request,
     service: &ServiceBody,

@@ -34,8 +34,9 @@ impl Caller {
         }
     }
 
-    /// Returns the client identity to send when this request is passed to another peer, either because that peer owns
-    /// the object or because the operator named it (`proxied`). A request is passed on at most once.
+    /// Returns the client id and scopes to send along when this agent passes the client's request to another peer.
+    /// `proxied` is true if the client named that peer with `--peer`, and false if that peer owns the object. Fails
+    /// unless the client called this agent directly with an access token, so a request is passed on at most once.
     pub(super) fn on_behalf(&self, proxied: bool) -> Result<OnBehalf, Refused> {
         match self {
             Self::Client { client_id, scopes } => {
@@ -63,7 +64,8 @@ impl Caller {
         }
     }
 
-    /// Returns the peer that forwarded a client's request because this agent owns the object.
+    /// Returns the peer that forwarded a client's request to this agent as the owner of the object to change. Returns
+    /// `None` for any other request, including one that was proxied with `--peer`.
     pub(super) fn forwarding_peer(&self) -> Option<PeerId> {
         match self {
             Self::Forwarded { by, client } if !client.proxied => Some(*by),

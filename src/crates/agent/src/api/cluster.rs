@@ -1,4 +1,5 @@
-//! The cluster as this agent sees it (api.md §3, §8).
+//! The API handlers for this agent's identity, the cluster status, `doctor`, `cluster sync` and `cluster init`
+//! (api.md §3, §8).
 
 use super::{
     answer::{ApiAnswer, ApiResult},
@@ -81,8 +82,8 @@ pub(super) async fn sync(r: Request) -> ApiResult {
     ApiAnswer::ok(&sorted(&SyncedView { triggered: true, peers: outcome.peers, reached: outcome.reached }))
 }
 
-/// Creates a new cluster if `force` is set. Otherwise it only reports the current cluster, which every bootstrapped
-/// agent has.
+/// Handles `POST /v1/cluster/init`. With `force`, this agent creates a new cluster and drops all state from other
+/// peers. Without `force`, the response only describes the cluster that the agent has had since its bootstrap.
 pub(super) async fn init(r: Request) -> ApiResult {
     let force = Fields::parse(&r.body)?.only(&["force"])?.flag("force")?.unwrap_or(false);
     let init = r.node().init_cluster(force, r.dry_run).await?;

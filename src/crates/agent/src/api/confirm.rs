@@ -40,8 +40,8 @@ pub(super) async fn get(r: Request) -> ApiResult {
     ApiAnswer::ok(&sorted(&PendingListView { pending, unreached }))
 }
 
-/// Returns the service changes that are reverted unless they are confirmed, and the peers that did not respond. Other
-/// peers are queried unless the request is for this agent only.
+/// Returns the pending service changes, which are reverted unless an operator confirms them, and the peers that did not
+/// respond to the query. All trusted peers are queried unless the request is for this agent only.
 async fn everywhere(r: &Request) -> Result<(Vec<PendingChange>, Vec<PeerId>), Refused> {
     let own_id = r.identity()?.peer_id;
     let here = r.node().store().read(|v| v.pending_confirm())?;
@@ -55,14 +55,15 @@ async fn everywhere(r: &Request) -> Result<(Vec<PendingChange>, Vec<PeerId>), Re
     Ok((pending, unreached))
 }
 
-/// Returns whether a pending-confirm API request is for this agent only, which is always the case if a peer forwarded
-/// it.
+/// Returns whether a request to `/v1/cluster/pending-confirm` concerns only this agent rather than the whole cluster.
+/// That is the case if the request has `local=true` or another peer forwarded it.
 fn is_local(r: &Request) -> Result<bool, Refused> {
     Ok(r.caller.forwarding_peer().is_some() || r.query.flag("local")?.unwrap_or(false))
 }
 
-/// Sends a pending-confirm API request to every other trusted peer, and returns the responses and the peers that did
-/// not respond. It sets `local=true` so that they do not pass the request on.
+/// Sends a request for `/v1/cluster/pending-confirm` to every other trusted peer, and returns the responses and the
+/// peers that gave no valid response. The request has `local=true`, so that the peers do not pass it on. If the caller
+/// used the recovery token, which other peers do not accept, nothing is sent and all peers count as not responding.
 async fn call_other_peers<T: FromJson>(
     r: &Request,
     method: Method,

@@ -45,8 +45,8 @@ fn with_name(message: &str, route: &ExplanationView) -> String {
     }
 }
 
-/// Tests a connection to `dest` as if a client at `src` had opened it. Without `src`, the client is the agent's own
-/// host.
+/// Handles `POST /v1/test`, which opens a TCP connection to `dest` as if a client at `src` had opened it. Without
+/// `src`, the client is the agent's own host. No connection is opened unless a route would capture it.
 pub(super) async fn test(r: Request) -> ApiResult {
     let fields = Fields::parse(&r.body)?.only(&["dest", "src"])?;
     let dest = fields.required_text("dest")?;

@@ -39,8 +39,8 @@ impl LastUses {
     }
 }
 
-/// The clients, by credential and address, whose last login used a rotated secret, and the time at which that secret
-/// expires.
+/// The clients whose last login used the old secret of a rotated credential, so that `doctor` can warn about them. Each
+/// is keyed by client id and IP address, with the time at which the old secret expires.
 #[derive(Debug, Default)]
 pub(super) struct OldSecrets(BTreeMap<(ClientId, IpAddr), UnixTime>);
 
@@ -190,8 +190,9 @@ pub(super) async fn rotate(r: Request) -> ApiResult {
     forward::name_written(&r, answer, kind::CREDENTIAL, &id.to_string())
 }
 
-/// Rotates the shared credential for a caller with the scopes `held`. It reads and checks the credential again inside
-/// the transaction, because the credential may have changed in the meantime.
+/// Replaces the secret of the cluster's shared credential. Fails unless this peer issued the credential and the
+/// caller's scopes, `held`, cover the credential's scopes. Both checks are repeated inside the transaction, because the
+/// credential may have changed since the handler read it.
 pub(super) fn rotate_own(
     tx: &Tx<'_>,
     author: &Author,

@@ -22,8 +22,7 @@ pub(super) const WAITING_DEADLINE: Duration = Duration::from_secs(DEADLINE.as_se
 pub(super) enum Access {
     /// Anyone may call the API endpoint without authentication.
     Public,
-    /// Anyone may call the API endpoint to get an access token, unless the `api_access` setting rejects operator
-    /// requests.
+    /// Anyone may call the API endpoint to get an access token, unless this agent has `API_ACCESS=internal`.
     Login,
     /// Client addresses that the `METRICS_FROM` setting allows may call the API endpoint without authentication. Any
     /// other caller needs a valid access token.
@@ -72,17 +71,18 @@ pub(super) enum Failover {
 pub(super) struct Endpoint {
     pub(super) method: Method,
     pub(super) path: &'static str,
-    /// The license group, which decides in which license states the API endpoint is allowed (licensing.md §3).
+    /// The group of API endpoints to which this endpoint belongs. The group decides in which license states, such as
+    /// read-only or suspended, the endpoint may be called (licensing.md §3).
     pub(super) group: EndpointGroup,
     pub(super) access: Access,
-    /// The OpenAPI operation id, which is also the verb in the audit log.
+    /// The OpenAPI operation id, such as `createService`, which the audit log also records as the action (`verb`).
     pub(super) id: &'static str,
     pub(super) tag: &'static str,
     pub(super) summary: &'static str,
     pub(super) answers: &'static [(u16, Content)],
     /// The accepted query parameters, which `openapi::schemas` describes.
     pub(super) query: &'static [&'static str],
-    /// The name of the request body's schema. If it is `None`, the body is ignored.
+    /// The name of the OpenAPI schema of the request body, or `None` if the API endpoint ignores the body.
     pub(super) request: Option<&'static str>,
     /// The error codes that are specific to this API endpoint, in addition to those that all similar endpoints can
     /// return.
@@ -98,7 +98,8 @@ pub(super) struct Endpoint {
     pub(super) cancel_on_disconnect: bool,
     /// Whether the API endpoint changes nothing and uses POST only because it needs a body.
     pub(super) is_read_only: bool,
-    /// Whether the object that the API endpoint changes has a version for `If-Match`.
+    /// Whether the API endpoint accepts `If-Match`, with which a client changes an object only if the object still has
+    /// the expected version.
     pub(super) is_versioned: bool,
     /// Whether a client may retry the request on another agent. The default is `Always` for GET and `Never` for every
     /// other method.
@@ -106,8 +107,8 @@ pub(super) struct Endpoint {
 }
 
 impl Endpoint {
-    /// Creates an API endpoint with the defaults for its method and group. Peer messages get a generic schema, because
-    /// `wire` defines their format.
+    /// Creates an API endpoint with the defaults for its HTTP method and license group. Gossip and handshake requests
+    /// get a catch-all OpenAPI schema, because the `wire` module defines their format.
     pub(super) fn new(method: Method, path: &'static str, group: EndpointGroup, access: Access) -> Self {
         use EndpointGroup::{Gossip, HandshakeKnownPeer, HandshakeNewPeer};
         let is_message = matches!(group, Gossip | HandshakeKnownPeer | HandshakeNewPeer);
@@ -140,12 +141,13 @@ impl Endpoint {
         let is_form = self.access == Access::Login;
         self.request.map(|_| if is_form { "application/x-www-form-urlencoded" } else { "application/json" })
     }
-    /// Returns whether an operator may have another peer serve this API endpoint (api.md §2).
+    /// Returns whether a client may ask this agent to proxy a request for this API endpoint to another peer, as
+    /// `--peer` does (api.md §2).
     pub(super) fn is_proxied(&self) -> bool {
         self.is_for_operators() || (self.access == Access::Public && self.group == EndpointGroup::Probe)
     }
-    /// Returns whether this is an operator API endpoint, which a client calls with its token or, if allowed, via a
-    /// peer.
+    /// Returns whether this API endpoint is meant for authenticated operators, as opposed to a public endpoint, the
+    /// token endpoint, `/metrics` or an endpoint that only peers call.
     pub(super) fn is_for_operators(&self) -> bool {
         !matches!(self.access, Access::Public | Access::PublicUnlessInternal | Access::Login | Access::Peer)
     }

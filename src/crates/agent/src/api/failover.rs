@@ -4,9 +4,9 @@ use super::{endpoint::Failover, endpoints::endpoints};
 use hyper::Method;
 use serde_json::Value;
 
-/// Returns whether a request means the same on every agent of a cluster, so that a client may retry it on another
-/// agent. `target` is the path with its query. A request that is not in the API endpoint table may fail over only if it
-/// is a GET.
+/// Returns whether a client may retry a request on another agent of the cluster, which is safe only if the request
+/// means the same on every agent. `target` is the URL path with its query string. A request that is not in the API
+/// endpoint table may be retried only if it is a GET.
 pub fn may_fail_over(method: &Method, target: &str, body: Option<&str>) -> bool {
     let (path, query) = target.split_once('?').unwrap_or((target, ""));
     let rows = endpoints().into_iter().filter(|endpoint| endpoint.method == method && matches(endpoint.path, path));
@@ -25,7 +25,7 @@ pub fn may_fail_over(method: &Method, target: &str, body: Option<&str>) -> bool 
     }
 }
 
-/// Returns whether a path matches a pattern of the API endpoint table, in which `{name}` matches one segment.
+/// Returns whether a URL path matches a pattern of the API endpoint table, in which `{name}` matches one segment.
 fn matches(pattern: &str, path: &str) -> bool {
     let (expected, given) = (pattern.split('/'), path.split('/'));
     expected.clone().count() == given.clone().count()

@@ -6,12 +6,12 @@ use arctic_cluster::license::{JsonError, parse_strict_json};
 use arctic_core::model::{Code, Refused, nearest, whole_number};
 use serde_json::{Map, Value, json};
 
-/// The parser and schema of one field in a JSON request body. The text of a parse error is appended to the field's
-/// name.
+/// The parser and the JSON schema of one field in a request body. The parser's error text is a fragment such as " must
+/// be a string", which is appended to the field's name.
 pub(super) struct Rule<T: 'static> {
     pub(super) read: fn(&Value) -> Result<T, Refused>,
     pub(super) schema: fn() -> Value,
-    /// Whether `null` is a valid value, which clears the field.
+    /// Whether a client may send `null` for this JSON field in order to clear its value.
     pub(super) is_nullable: bool,
 }
 
@@ -186,7 +186,8 @@ fn kind_of(value: &Value) -> &'static str {
     }
 }
 
-/// Adds a hint that lists the `known` names, and appends `did you mean …?` if one of them is close to `given`.
+/// Extends the error about an unknown name, `given`, with a hint that lists the `known` names. If one of those is
+/// spelled similarly, also appends `did you mean …?` to the error text.
 pub(super) fn suggestion(mut refused: Refused, given: &str, known: &[&str]) -> Refused {
     if let Some(name) = nearest(&clip(given), known.iter().copied()) {
         refused.text.push_str(&format!(" (did you mean `{name}`?)"));

@@ -17,12 +17,12 @@ use hyper::header::{CONTENT_TYPE, ETAG, HeaderName, HeaderValue, IF_MATCH, RETRY
 use std::time::Duration;
 use tokio::time::timeout;
 
-/// How long to wait for the response of the peer to which a write request was forwarded. The timeout is shorter than
-/// the deadline of this agent's own response.
+/// How long this agent waits for the response of the peer to which it forwarded a write request. The timeout is shorter
+/// than the deadline of the client's request, so that this agent can still report that the peer is unreachable.
 const OWNER_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// How long the response to a forwarded API write request is delayed until gossip has brought the change to this agent,
-/// so that the caller can read its own write.
+/// The longest time for which this agent delays the response to a write request that it forwarded to another peer. It
+/// waits for gossip to bring the change back, so that the client's next read from this agent shows the change.
 const COPY_WAIT: Duration = Duration::from_secs(2);
 
 /// Copies an API request so that it can be sent to another agent.
@@ -40,9 +40,9 @@ pub(super) fn call(r: &Request, answer_timeout: Duration) -> PeerCall {
     }
 }
 
-/// Forwards an API write request to the peer `owner` and returns its response. An error response gets this agent's
-/// request id. If the owner does not respond, the result is PEER_UNREACHABLE, and nothing has changed unless
-/// `details.sent` is set.
+/// Forwards an API write request to the peer `owner` and returns that peer's response. An error response gets this
+/// agent's request id. If the owner does not respond, the error is PEER_UNREACHABLE. The owner may still have made the
+/// change if that error has `details.sent`, and otherwise has not.
 pub(super) async fn to_owner(r: &Request, owner: PeerId) -> ApiResult {
     to_owner_of(r, owner).await.map(|(answer, _)| answer)
 }
@@ -63,8 +63,9 @@ pub(super) async fn to_owner_of(r: &Request, owner: PeerId) -> Result<(ApiAnswer
     Ok((if answer.is_error() { answer.under(r.request_id) } else { answer }, written))
 }
 
-/// If a peer forwarded this API write request, pushes the written record to that peer and names the record in a
-/// response header.
+/// If another peer forwarded this API write request, gossips the changed record to that peer immediately, and puts the
+/// record's kind, id and version in a response header. That peer can then wait for the record before it responds to its
+/// client.
 pub(super) fn name_written(r: &Request, answer: ApiAnswer, kind: &str, id: &str) -> ApiResult {
     let Some(by) = r.caller.forwarding_peer() else { return Ok(answer) };
     if r.dry_run {

@@ -10,7 +10,8 @@ use arctic_cluster::{license::State, membership::IDENTITY_CONFLICT_HINT};
 use arctic_core::model::Refused;
 use hyper::StatusCode;
 
-/// The readiness message of a reconciler that has not completed its first pass. The CLI compares against this text.
+/// The `/readyz` message for a reconciler that has not completed its first pass. The CLI matches this exact text to
+/// show that the agent is starting rather than degraded.
 pub const NO_PASS_YET: &str = "no pass has succeeded yet";
 
 fn word(is_healthy: bool) -> &'static str {

@@ -21,7 +21,8 @@ use tokio::{
 pub(super) const STREAMS_MAX: usize = 64;
 /// The interval between keepalive messages on an event or log stream.
 const KEEPALIVE: Duration = Duration::from_secs(15);
-/// The maximum lifetime of an event or log stream, which equals that of an access token.
+/// How long an event or log stream may stay open before the agent closes it. This equals the lifetime of an access
+/// token.
 const LIFETIME: Duration = Duration::from_secs(3600);
 /// An event or log stream is closed if its client reads nothing for this long.
 const SEND_TIMEOUT: Duration = Duration::from_secs(30);
@@ -31,12 +32,12 @@ const CHUNKS_MAX: usize = 16;
 pub(super) trait Feed: Send + Sync + 'static {
     /// Returns a watch on the sequence number of the newest event or log line.
     fn newest(&self) -> watch::Receiver<u64>;
-    /// Returns the retained events or log lines after the sequence number `number`. Each has its number and, if the
-    /// client's filter accepts it, its text.
+    /// Returns the retained events or log lines that follow the sequence number `number`, each as its sequence number
+    /// and its text. The text is `None` if the client's filter excludes the entry.
     fn after(&self, number: u64) -> Vec<(u64, Option<String>)>;
-    /// Returns the entry number after which an event or log stream resumes, for a client that last saw entry `number`.
-    /// `start` identifies the run of the agent that sent that entry. Returns `None` if entries that the client missed
-    /// are no longer retained.
+    /// Returns the sequence number after which an event or log stream resumes for a client that reconnects. The client
+    /// last saw entry `number`, and `start` identifies the run of the agent that sent that entry. Returns `None` if
+    /// entries that the client missed are no longer retained.
     fn place_of(&self, start: &str, number: u64) -> Option<u64>;
     /// Returns the message that tells a client that it has missed events or log lines.
     fn lost(&self) -> &'static str;

@@ -77,7 +77,8 @@ pub(super) async fn take(r: Request) -> ApiResult {
     Ok(ApiAnswer::created(&held(shown(&view, Some(&token))))?.uncached())
 }
 
-/// Returns the cluster lock as it would be if this dry run were a real request. Fails if someone else holds the lock.
+/// Returns the description of the cluster lock that the caller would get, for a dry run of acquiring the lock. Fails if
+/// the lock is already held.
 fn would_be(r: &Request, options: &LockOptions) -> Result<ClusterLockView, Refused> {
     r.node().check_lock(None)?;
     let own_id = r.identity()?.peer_id;
@@ -95,8 +96,8 @@ fn would_be(r: &Request, options: &LockOptions) -> Result<ClusterLockView, Refus
     })
 }
 
-/// Renews the cluster lock. The request is forwarded to the agent that took the lock, because that agent owns the lock
-/// record.
+/// Renews the cluster lock. If another agent took the lock, the request is forwarded to that agent, because only the
+/// owner of the lock's record can change it.
 async fn renew(r: &Request, token: &Secret, ttl_s: Option<u32>) -> ApiResult {
     let own_id = r.identity()?.peer_id;
     let standing = r.node().lock_view()?.filter(|view| view.lease.token == Digest(token.digest()));
@@ -142,7 +143,8 @@ pub(super) async fn clear(r: Request) -> ApiResult {
     forward::name_written(&r, answer, kind::LOCK, LEASE_ID)
 }
 
-/// Returns whether the caller is the client that took the cluster lock, or presents the lock's token.
+/// Returns whether the caller holds the cluster lock, because it presents the lock's token or is the client that took
+/// the lock. Callers that use the recovery token have no client id, and count as one client per agent.
 fn is_holder(r: &Request, view: &LockView) -> Result<bool, Refused> {
     let by_token = token_of(&r.headers)?.is_some_and(|token| token.matches(&view.lease.token.0));
     let same_client = match (r.caller.client_id(), view.lease.client_id) {

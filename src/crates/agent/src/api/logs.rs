@@ -28,7 +28,8 @@ impl Feed for Logs {
             .map(|line| (line.number, Some(format!("id: {}-{}\ndata: {}\n\n", self.start, line.number, line.text))))
             .collect()
     }
-    /// Log lines do not survive a restart, so a client that resumes from an earlier agent run gets all retained lines.
+    /// Returns the line number after which a log stream resumes. Log lines do not survive a restart of the agent, so a
+    /// client whose position dates from before the restart gets all retained lines.
     fn place_of(&self, start: &str, number: u64) -> Option<u64> {
         Some(if start == self.start { number } else { 0 })
     }

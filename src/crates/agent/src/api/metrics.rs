@@ -41,7 +41,8 @@ impl Counts {
     }
 }
 
-/// The metrics page that is being built. Each metric is written with its HELP and TYPE lines.
+/// The text of a `/metrics` response while it is being built. Each metric is written with its Prometheus HELP and TYPE
+/// lines.
 #[derive(Default)]
 struct Page(String);
 
@@ -138,7 +139,8 @@ fn peers(page: &mut Page, r: &Request) -> Result<(), Refused> {
     Ok(())
 }
 
-/// A service's id as a string, the service itself, and its traffic counters.
+/// The data from which one service's metrics are built: its id as a string, the service itself, and its traffic
+/// counters.
 type Row<'a> = (String, &'a Service, ServiceTraffic);
 
 fn labels<'a>((id, service, _): &'a Row) -> Vec<(&'static str, &'a str)> {

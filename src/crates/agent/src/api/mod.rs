@@ -141,7 +141,8 @@ impl Api {
     }
 }
 
-/// Parses a request body exactly as its handler does, for tests of code that builds requests.
+/// Checks whether the API handler of `operation` can parse a request body. Tests use this to validate the requests that
+/// a client builds. Any operation other than `createService` and `addRoutes` is treated as `addPeer`.
 #[cfg(feature = "test-support")]
 pub fn read_request(operation: &str, body: &[u8]) -> Result<(), arctic_core::model::Refused> {
     match operation {

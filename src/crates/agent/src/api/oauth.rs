@@ -128,7 +128,8 @@ fn basic(header: &str) -> Option<(String, Secret)> {
     Some((id.to_owned(), Secret::from_input(secret)))
 }
 
-/// Verifies a client's secret. An unknown client and a wrong secret take the same time and give the same error.
+/// Verifies an OAuth client's secret and returns its credential. An unknown client id and a wrong secret go through the
+/// same comparison and give the same error, so that an attacker cannot discover valid client ids.
 fn authenticate(r: &Request, client_id: &str, secret: &Secret) -> Result<CredentialBody, Refused> {
     let found = match client_id.parse::<ClientId>() {
         Ok(id) => r.node().store().read(|v| v.credential(id))?.map(|(_, body)| body),
@@ -175,7 +176,8 @@ fn called_at(headers: &HeaderMap) -> Result<String, Refused> {
     Ok(format!("{}://{host}", if is_secured { "https" } else { "http" }))
 }
 
-/// Returns the RFC 8414 authorization server metadata. Note that a token's `iss` claim is the peer that signed it.
+/// Returns the OAuth authorization server metadata (RFC 8414). Its `issuer` is this agent's URL, whereas the `iss`
+/// claim of an access token is the id of the peer that signed the token.
 pub(super) async fn server(r: Request) -> ApiResult {
     let agent = called_at(&r.headers)?;
     ApiAnswer::ok(&json!({
@@ -202,7 +204,8 @@ pub(super) async fn configuration(r: Request) -> ApiResult {
     }))
 }
 
-/// Returns the JSON Web Key Set, which has one key per trusted peer.
+/// Returns the JSON Web Key Set with which access tokens can be verified. It has the public key of every trusted peer,
+/// because each peer signs the tokens that it issues.
 pub(super) async fn keys(r: Request) -> ApiResult {
     let peers = r.node().store().read(|v| v.trusted_peers())?;
     let keys: Vec<_> = peers

@@ -48,7 +48,8 @@ pub(super) async fn add(r: Request) -> ApiResult {
     Ok(ApiAnswer::created(&PeerView { warnings: Some(warnings), ..view(&r, &row)? })?.about(peer))
 }
 
-/// Builds the peer that a dry run of `peers add` returns, using only the other agent's public identity.
+/// Builds the response to a dry run of `peers add`, which describes the peer that would be added. No handshake has
+/// taken place, so only the other agent's public identity is known.
 fn would_be(found: Examined, wanted: AddPeer, now: UnixTime) -> PeerView {
     PeerView {
         id: found.peer_id,
@@ -74,7 +75,8 @@ fn would_be(found: Examined, wanted: AddPeer, now: UnixTime) -> PeerView {
     }
 }
 
-/// Changes this agent's local settings for a peer. They are not gossiped.
+/// Changes the name that this agent shows for a peer, and whether bandwidth limits apply to traffic with that peer.
+/// These settings stay on this agent and are not gossiped.
 pub(super) async fn update(r: Request) -> ApiResult {
     let fields = Fields::parse(&r.body)?;
     let is_fixed = |field: &&&str| !PeerSettings::KEYS.contains(*field) && fields.has(field);
@@ -127,7 +129,7 @@ fn find(r: &Request) -> Result<PeerRow, Refused> {
     r.node().store().read(|v| v.peer(id))?.ok_or_else(unknown)
 }
 
-/// Finds the peer that the request path names, and fails if that peer is this agent.
+/// Finds the peer whose id is in the request's URL, and fails if that peer is this agent.
 pub(super) fn find_other(r: &Request) -> Result<PeerRow, Refused> {
     let peer = find(r)?;
     let is_own = r.identity()?.peer_id == peer.peer_id;

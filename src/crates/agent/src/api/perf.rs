@@ -16,7 +16,7 @@ use arctic_core::wire::{
 
 const SECONDS_DEFAULT: u32 = 3;
 const MBPS_DEFAULT: u32 = 250;
-/// Two throughput test results count as equal if their ratio is at most this factor.
+/// Two measured throughputs count as equal if the higher one is at most this many times the lower one.
 const SAME: f64 = 1.1;
 /// A measured throughput of at least this fraction of the test's rate cap (`--max-mbps`) counts as limited by that cap.
 const LIMITED: f64 = 0.93;

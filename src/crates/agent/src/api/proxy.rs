@@ -23,13 +23,15 @@ use tokio::{
     time::timeout,
 };
 
-/// How much earlier than its own response deadline this agent stops waiting for the peer that serves a proxied request.
+/// This agent stops waiting for the peer that serves a proxied request this long before the client's request times out,
+/// so that it can still report that the peer did not respond.
 const MARGIN: Duration = Duration::from_secs(1);
-/// The maximum number of proxied requests that one credential may have in flight. Each holds a connection to a peer and
-/// possibly a relay slot, which the agent also needs for its own requests.
+/// The maximum number of requests with one credential that may be waiting for other peers, counting proxied requests,
+/// forwarded writes and pings. Each uses a connection to a peer and possibly a relay's capacity, which the agent also
+/// needs for its own requests.
 const IN_FLIGHT_PER_CLIENT_MAX: usize = 256;
 
-/// The proxied requests that are waiting for a response, counted per credential.
+/// The number of client requests, per credential, for which this agent is waiting for another peer's response.
 #[derive(Default)]
 pub(super) struct InFlight(Mutex<BTreeMap<ClientId, Arc<Semaphore>>>);
 
@@ -62,8 +64,8 @@ pub(super) fn target(headers: &HeaderMap, own_id: Option<PeerId>) -> Result<Opti
     Ok((Some(target) != own_id).then_some(target))
 }
 
-/// Proxies the request to `target` and adds `X-Arctic-Via` to the response. `deadline` is the time limit for this
-/// agent's own response.
+/// Proxies an API request to the peer `target`, and adds this agent's id to the response as `X-Arctic-Via`. `deadline`
+/// is the time within which this agent must respond to its client.
 pub(super) async fn to_target(r: &Request, target: PeerId, deadline: Duration) -> ApiResult {
     let client = r.caller.on_behalf(true)?;
     let own_id = r.identity()?.peer_id;

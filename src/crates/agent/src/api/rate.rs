@@ -19,7 +19,8 @@ pub(super) enum RateClass {
 }
 
 impl RateClass {
-    /// Returns this rate limit's refill interval per request, and its burst size.
+    /// Returns the parameters of this rate limit's token bucket: the time in which one token is refilled, and the burst
+    /// size in requests.
     fn budget(self) -> (Duration, u32) {
         match self {
             Self::Token | Self::Bootstrap | Self::Handshake => (Duration::from_millis(100), 30),
@@ -36,7 +37,8 @@ impl RateClass {
     }
 }
 
-/// A token bucket, which is full if `drained_until` is in the past. Each request moves that time one interval ahead.
+/// The token bucket of one source address, stored as the time at which it will be full again (`drained_until`). Each
+/// request moves that time ahead by the time that one token takes to refill.
 #[derive(Debug, Clone, Copy)]
 struct Bucket {
     drained_until: Mono,

@@ -48,11 +48,12 @@ pub(super) type Handler = fn(Request) -> Pin<Box<dyn Future<Output = ApiResult> 
 pub(super) struct Request {
     pub(super) api: Arc<Api>,
     pub(super) endpoint: Arc<Endpoint>,
-    /// The request id that this agent puts in its response.
+    /// The id that this agent generated for the request, which it returns in `X-Request-Id` and in error bodies.
     pub(super) request_id: RequestId,
     pub(super) caller: Caller,
     pub(super) source: IpAddr,
-    /// The peer that should serve the request, if that is not this agent.
+    /// The peer to which this agent must proxy the request (`--peer`), or `None` if this agent serves the request
+    /// itself.
     pub(super) target: Option<PeerId>,
     pub(super) method: Method,
     pub(super) uri: Uri,
@@ -78,7 +79,8 @@ impl Request {
     pub(super) fn path_and_query(&self) -> &str {
         self.uri.path_and_query().map_or("", |p| p.as_str())
     }
-    /// Returns the named path parameter, or "" if the API endpoint has no such parameter.
+    /// Returns the named parameter of the URL path, such as `id` in `/v1/peers/{id}`, or "" if the API endpoint has no
+    /// such parameter.
     pub(super) fn param(&self, name: &str) -> &str {
         self.params.iter().find(|(k, _)| k == name).map_or("", |(_, v)| v.as_str())
     }

@@ -21,7 +21,8 @@ use arctic_core::{
 use ipnet::IpNet;
 use std::collections::BTreeSet;
 
-/// A requested route that has passed every check that does not need the store.
+/// A route from an API request whose CIDRs and priority are valid. It has not yet been compared with the service's
+/// existing routes.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct RouteRequest {
     source: Option<IpNet>,
@@ -91,7 +92,8 @@ pub(super) async fn add(r: Request) -> ApiResult {
     finish(&r, ApiAnswer::created(&added)?, &service).await
 }
 
-/// Returns warnings about how new routes affect the networks that the source peer is attached to (dataplane.md §8).
+/// Returns warnings about new routes that overlap a local network of the source peer. A wider route does not capture
+/// traffic to that network, whereas a route for the network itself or a part of it does (dataplane.md §8).
 fn warnings(requests: &[RouteRequest], networks: &BTreeSet<IpNet>) -> Vec<String> {
     let some = |is: &dyn Fn(&RouteRequest, &IpNet) -> bool| {
         let found = networks.iter().filter(|net| requests.iter().any(|request| is(request, net)));
@@ -227,7 +229,7 @@ pub(super) async fn delete(r: Request) -> ApiResult {
     finish(&r, ApiAnswer::no_content(), &left.await?).await
 }
 
-/// Finds the service and the route that the request path names.
+/// Finds the service and the route whose ids are in the request's URL.
 fn find_route(r: &Request) -> Result<(Service, RouteId), Refused> {
     let service = find(r)?;
     let text = r.param("rid");

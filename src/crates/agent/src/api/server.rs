@@ -41,7 +41,8 @@ const HEAD_MAX_BYTES: usize = 16 * 1024;
 const HEAD_READ_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long running API requests may take to finish at shutdown.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
-/// The pause after a failed accept, which indicates that the process has run out of file descriptors.
+/// How long the API server pauses after `accept` fails, which usually means that the process has run out of file
+/// descriptors.
 const ACCEPT_RETRY: Duration = Duration::from_millis(100);
 pub(super) const HEADER_REQUEST_ID: HeaderName = HeaderName::from_static("x-request-id");
 

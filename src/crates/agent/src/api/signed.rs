@@ -23,8 +23,9 @@ use std::net::IpAddr;
 const UNPROVEN_BODIES_MAX: usize = 16;
 const SMALL_BODY_BYTES: u64 = 64 * 1024;
 
-/// The nonces of earlier signed requests, which are kept to detect replays. Requests that a peer makes for its clients
-/// are tracked separately, so that no client can crowd out the peer's own requests.
+/// The nonces of earlier peer-signed requests, which are kept to detect replays. Requests that a peer makes for its
+/// clients are tracked separately, so that a busy client cannot fill the nonce table and get the peer's own requests
+/// rejected.
 #[derive(Debug, Default)]
 pub(super) struct Nonces {
     own: NonceMemory,
@@ -95,7 +96,8 @@ impl Claim {
         })
     }
 
-    /// Verifies that the request was signed with `key` for the peer `target`. `path` includes the query string.
+    /// Verifies that the request was signed with `key` and that the signature names `target` as the receiving peer.
+    /// `path` is the URL path including the query string.
     pub(super) fn check_signature(
         &self,
         (method, path, body): (&str, &str, &[u8]),

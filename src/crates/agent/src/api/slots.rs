@@ -40,8 +40,9 @@ impl Slots {
         Self { capacity, table: Arc::default() }
     }
 
-    /// Takes a connection or request body slot for the address `source`, evicting another if necessary. Returns `None`
-    /// only if every slot belongs to a different source.
+    /// Takes a slot for an API connection or request body from the address `source`. If no slot is free, evicts the
+    /// oldest slot of the address that holds the most. Returns `None` if no slot is free and no address holds more than
+    /// one.
     pub(super) fn take(&self, source: IpAddr) -> Option<Slot> {
         let mut table = lock(&self.table);
         if table.taken >= self.capacity {

@@ -55,7 +55,8 @@ pub(super) fn issue(
 /// Verifies an access token and returns its client id and scopes. The caller must still check that the credential
 /// exists.
 ///
-/// `key_of` returns the stored key of a trusted peer, and `None` for any other peer. `audiences` are the cluster's ids.
+/// `key_of` returns the stored key of a trusted peer, and `None` for any other peer. `audiences` are the cluster's id
+/// and its aliases, and the token must have been issued for one of them.
 pub(super) fn verify(
     token: &str,
     key_of: impl FnOnce(PeerId) -> Result<Option<PublicKey>, Refused>,
@@ -90,8 +91,8 @@ pub(super) fn verify(
     Ok((canonical(&claims.sub).ok_or_else(forged)?, claims.scope.parse().map_err(|_| forged())?))
 }
 
-/// Returns the peer that the JWT header names as the signer. Returns `None` if the header selects another key,
-/// algorithm or extension.
+/// Returns the peer that a JWT header names as the signer (`kid`). Returns `None` if the header specifies an algorithm
+/// other than EdDSA, supplies a key of its own or uses an extension, because Arctic's tokens never do.
 fn issuer_of(header: &Header) -> Option<PeerId> {
     let plain = header.alg == Algorithm::EdDSA
         && header.typ.as_deref() == Some(TOKEN_TYPE)
@@ -105,7 +106,8 @@ fn issuer_of(header: &Header) -> Option<PeerId> {
     plain.then(|| canonical(header.kid.as_deref()?)).flatten()
 }
 
-/// Parses an id from an access token, and accepts only its canonical spelling.
+/// Parses an id from an access token. Only the exact form in which Arctic prints the id is accepted, so an id in lower
+/// case or without its prefix is rejected.
 fn canonical<I: std::str::FromStr + ToString>(text: &str) -> Option<I> {
     text.parse().ok().filter(|id: &I| id.to_string() == text)
 }

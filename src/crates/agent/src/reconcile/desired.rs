@@ -32,8 +32,9 @@ pub struct Desired {
     pub revision: u64,
     /// The other trusted peers whose records this agent has stored.
     pub peers: BTreeMap<PeerId, PeerPath>,
-    /// The services, each with its active target peer listed first. On a source peer, the active target is chosen by
-    /// the state of the path to each target peer (`paths`). On a target peer, the active target is this peer itself.
+    /// The services, each with its active target peer in `target_peer_id` and its other targets as fallbacks. A source
+    /// peer makes the most preferred target whose path is in the best state (`paths`) the active one. A target peer
+    /// always regards itself as the active one.
     pub services: Vec<Service>,
     /// Whether traffic may be carried, which is false while the license is suspended or missing.
     pub data_plane_runs: bool,
@@ -45,8 +46,8 @@ pub struct Desired {
     pub unshaped: BTreeSet<PeerId>,
     /// The resolved addresses of the host names in peer endpoints, as far as they are known.
     pub addresses: BTreeMap<String, BTreeSet<IpAddr>>,
-    /// This host's local networks that match only a broader service route, such as 0.0.0.0/0, and no route that names
-    /// them (`network::own_networks`).
+    /// This host's local networks that a service route covers only as part of a wider prefix, such as 0.0.0.0/0. Such a
+    /// route does not capture traffic to these networks (`network::own_networks`).
     pub own_networks: BTreeSet<IpNet>,
     /// The state of the path to each target peer of a service whose source is this peer.
     pub paths: Paths,
@@ -141,9 +142,9 @@ pub struct StoreSource {
 }
 
 impl StoreSource {
-    /// Creates a provider of the desired state that reads the store. `local` holds this peer's id, and the other inputs
-    /// are ignored while it is `None`. `addresses` holds the resolved host names of peer endpoints, and each update of
-    /// it requests a full pass.
+    /// Creates a provider of the desired state that reads the store. `local` holds this peer's id, and while it is
+    /// `None` the desired state is empty. `addresses` holds the IP addresses to which the host names of peer endpoints
+    /// resolve, and each update of those addresses triggers a full reconciler pass.
     pub fn new(
         store: Store,
         local: watch::Receiver<Option<PeerId>>,
@@ -209,8 +210,8 @@ pub(super) async fn change_of<T>(receiver: &mut watch::Receiver<T>) {
     }
 }
 
-/// The fwmarks of the services whose source is this peer. A service keeps its mark for as long as it exists, even
-/// across agent restarts.
+/// The fwmarks of the services whose source is this peer. A service keeps its mark, even across agent restarts, unless
+/// another program starts to use that mark or the mark no longer fits `FWMARK_MASK`.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Marks {
     by_service: BTreeMap<ServiceId, u32>,
@@ -229,7 +230,7 @@ impl Marks {
         self.by_service.iter().map(|(id, mark)| (*mark, *id)).collect()
     }
 
-    /// Sets the fwmarks that must no longer be assigned to any service.
+    /// Sets the fwmarks that other programs' rules match, so that `assign` does not give them to services.
     pub fn avoid(&mut self, marks: BTreeSet<u32>) {
         self.avoided = marks;
     }
@@ -267,7 +268,8 @@ impl Marks {
 pub struct Compiled {
     pub ruleset: Ruleset,
     pub forwarding: Forwarding,
-    /// The version number that was compiled for each service of which this peer is the source or the target.
+    /// The version of each service from which these rules and this engine configuration were built. Only services whose
+    /// source peer or target peer is this agent are listed.
     pub versions: BTreeMap<ServiceId, u64>,
     /// The services whose source is this peer. Only they have capture rules on this host.
     pub outgoing: BTreeSet<ServiceId>,
@@ -381,8 +383,8 @@ pub fn compile(desired: &Desired, mask: MarkMask, intercept: Intercept, marks: &
     }
 }
 
-/// Returns whether this peer is the target of a fully transparent service, and so connects from client addresses
-/// (dataplane.md §4).
+/// Returns whether this peer is the target peer of a fully transparent service that can carry traffic. If so, this host
+/// connects to destinations with the clients' IP addresses as its source address (dataplane.md §4).
 pub(super) fn has_transparent_exit(desired: &Desired) -> bool {
     let here = |s: &&Service| s.body.fully_transparent && Some(s.body.target_peer_id) == desired.local;
     desired.services.iter().filter(here).any(|s| obstacle(desired, s).is_none())
@@ -489,7 +491,8 @@ pub(super) fn without_listener(captures: &[Capture], intercept: Intercept) -> BT
     found
 }
 
-/// Returns the API and data ports of every peer endpoint whose address is known (dataplane.md §8).
+/// Returns the IP address, protocol and port of every API and data plane listener of the other peers, as far as their
+/// addresses are known. Traffic to these listeners is never captured (dataplane.md §8).
 fn peer_sockets(desired: &Desired) -> BTreeSet<PeerSocket> {
     let mut sockets = BTreeSet::new();
     for path in desired.peers.values() {

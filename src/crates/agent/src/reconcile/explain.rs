@@ -36,13 +36,16 @@ pub enum Plane {
 pub enum Reason {
     Wins,
     Mismatch(Mismatch),
-    /// The given route also matches the packet, and takes precedence over the candidate route by the given criterion.
+    /// The candidate route matches the packet but loses to another matching route. The fields are the preferred route
+    /// and the criterion that decided between the two.
     LessPreferred(CompiledRoute, Criterion),
     /// The route's nftables rules are not installed in the kernel, for the given reason.
     Inactive(String),
-    /// The route is the best match, but the packet is of a kind that is never captured.
+    /// The route is the best match, but the packet is exempt from capture, for example because it is DHCP or is
+    /// addressed to this host.
     Excluded,
-    /// The route is the best match, but no engine carries this kind of packet.
+    /// The route is the best match, but the engine for the packet's protocol, which is the TCP proxy or the IP tunnel,
+    /// is not available on this host.
     NotCarried,
 }
 
@@ -70,7 +73,8 @@ pub struct Explanation {
     pub outcome: CaptureVerdict,
     /// The routes that `routes explain` considered for the packet, in evaluation order.
     pub candidates: Vec<Candidate>,
-    /// A problem that would keep the captured packet from reaching its destination.
+    /// The message that says that the target peer is unreachable, if that is true of the service that captures the
+    /// packet.
     pub trouble: Option<String>,
 }
 
@@ -106,8 +110,9 @@ pub fn explain(services: &[Service], status: &Status, host: &HostFacts, flow: &F
     Explanation { trouble, outcome, ..explanation }
 }
 
-/// Returns whether a compiled route applies to this packet. A service with an interface compiles each route twice, with
-/// and without the interface, and only the applicable one is reported.
+/// Returns whether `routes explain` should list a compiled route for this packet. A service with its own interface has
+/// two copies of each route, one for packets that arrive on that interface and one for all others, and only the copy
+/// that fits the packet is listed.
 fn counts(route: &CompiledRoute, service: &Service, flow: &FirstPacket) -> bool {
     let entered = service.body.requires_interface && flow.interface == Some(interface_name(service.id));
     route.route.is_none() || route.interface.is_some() == entered

@@ -25,7 +25,7 @@ pub fn plan(applied: Option<&Ruleset>, new: &Ruleset) -> Vec<FirewallStep> {
     shrink.into_iter().chain(rest).collect()
 }
 
-/// Returns the old firewall ruleset without the capture rules that the new one lacks.
+/// Returns the old firewall ruleset with only those capture rules that the new ruleset also has.
 fn common(old: &Ruleset, new: &Ruleset) -> Ruleset {
     let key = |c: &Capture| (c.service, c.route, c.source, c.dest, c.interface.clone(), c.mark);
     let wanted: BTreeSet<_> = new.captures.iter().map(key).collect();
@@ -85,8 +85,8 @@ impl Firewall {
         Ok(compare(&owned, tables, &PolicyRouting::needed_by(applied)))
     }
 
-    /// Returns whether the applied firewall rules are still compatible with the configuration of other software on the
-    /// host.
+    /// Returns whether the applied firewall rules still suit the kernel's features and other programs' policy rules,
+    /// fwmarks and bridge settings. If not, the rules must be compiled again.
     pub async fn fits(&self, kernel: &dyn Kernel) -> Result<bool, KernelError> {
         let Some(applied) = &self.applied else { return Ok(true) };
         Ok(neighbours::fits(applied, &kernel.read_neighbours().await?))

@@ -42,7 +42,8 @@ pub(super) fn complete(compiled: &mut Compiled, desired: &Desired, tunnel: &Tunn
 #[derive(Debug, Default)]
 pub(super) struct IpTunnel {
     applied: Option<Tunnel>,
-    /// The IP tunnel's previous network device, which is remembered while the tunnel is unexpectedly down.
+    /// The IP tunnel's TUN device that disappeared unexpectedly. It is remembered until a new device replaces it, so
+    /// that IP forwarding stays on meanwhile and the repair is logged.
     lost: Option<Tunnel>,
 }
 
@@ -56,7 +57,8 @@ pub(super) enum TunnelChange {
 }
 
 impl IpTunnel {
-    /// Keeps IP forwarding enabled while the IP tunnel exists or is being recreated.
+    /// Turns the host's IP forwarding on while the IP tunnel exists or is being recreated, and otherwise withdraws that
+    /// request. Returns how the tunnel has changed since the last call.
     pub async fn apply(
         &mut self,
         kernel: &dyn Kernel,

@@ -26,9 +26,10 @@ use tokio_util::sync::CancellationToken;
 
 /// The delay before a DHCP client retries an interface on which no packet socket could be opened.
 const PORT_RETRY: Duration = Duration::from_secs(1);
-/// The interval at which the wall clock is compared with the monotonic clock. Timers stop while a machine is suspended,
-/// so a difference of more than `SLEPT_MIN` reveals a suspend.
+/// The interval at which a DHCP client compares the wall clock with the monotonic clock, to detect that the host was
+/// suspended. Timers stop during a suspend, so the lease may have expired unnoticed.
 const WAKE_CHECK: Duration = Duration::from_secs(60);
+/// The host counts as having been suspended if the wall clock has advanced this much more than the monotonic clock.
 const SLEPT_MIN: Duration = Duration::from_secs(30);
 /// How long to wait for a DHCP client to release its lease.
 const RELEASE_MAX: Duration = Duration::from_secs(1);
@@ -48,7 +49,8 @@ pub struct Leases {
 struct Running {
     stop: CancellationToken,
     task: JoinHandle<()>,
-    /// An address leased via DHCP that another device turned out to be using.
+    /// The channel that tells the DHCP client that another device is using its leased address, so that the client
+    /// declines the lease.
     declined: watch::Sender<Option<Ipv4Addr>>,
 }
 

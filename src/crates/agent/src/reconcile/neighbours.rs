@@ -88,8 +88,8 @@ fn without(compiled: &mut Compiled, expression: Expression, local: Option<PeerId
     finding
 }
 
-/// Reports TCP traffic that arrives on a bridge while br_netfilter is enabled. Such traffic is not captured, because it
-/// would be lost.
+/// Returns a finding if TCP that arrives on a Linux bridge bypasses Arctic, and marks the affected services as failed.
+/// While br_netfilter is enabled, Arctic does not capture such TCP, because the captured packets would be lost.
 fn hidden_by_bridges(compiled: &mut Compiled, host: &HostFacts) -> Option<Finding> {
     let bridged = compiled.ruleset.bridged.clone();
     let is_bridged = |net: &IpNet| bridged.contains(&Family::of(net.addr()));

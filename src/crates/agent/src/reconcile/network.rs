@@ -24,7 +24,8 @@ use std::{
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct InterfaceSpec {
     pub service: ServiceId,
-    /// Whether the service interface should be up. While no traffic may be carried, the interface is kept but is down.
+    /// Whether the service interface should be up. It is kept but set down while the license is suspended or missing,
+    /// or while another agent uses this peer's identity.
     pub up: bool,
     pub addresses: BTreeSet<IpNet>,
     /// Whether the service interface gets its address from DHCP.
@@ -32,7 +33,8 @@ pub struct InterfaceSpec {
 }
 
 impl InterfaceSpec {
-    /// Returns a pending condition if the service interface is not ready yet although nothing has failed.
+    /// Returns a `pending` condition that says why the service interface is not ready: it does not exist yet, it is
+    /// down, or it has no address yet. Returns `None` if the interface is ready.
     pub(super) fn shortfall(&self, worked: &InterfaceOutcome) -> Option<Skipped> {
         let (reason, message) = match worked.facts.get(&self.service) {
             None => ("NOT_CREATED", "the service's interface has not been created yet"),
@@ -224,8 +226,8 @@ pub struct InterfaceOutcome {
     pub repaired: Vec<String>,
     pub skipped: BTreeMap<ServiceId, Skipped>,
     pub facts: BTreeMap<ServiceId, InterfaceFacts>,
-    /// This host's local networks that match only a broader service route, such as 0.0.0.0/0, and no route that names
-    /// them.
+    /// This host's local networks that a service route covers only as part of a wider prefix, such as 0.0.0.0/0. Such a
+    /// route does not capture traffic to these networks.
     pub own_networks: BTreeSet<IpNet>,
     pub findings: Vec<Finding>,
     /// The first error that the kernel returned while the service interfaces were reconciled.
@@ -346,7 +348,8 @@ impl Network {
     }
 }
 
-/// Returns whether a route of this peer matches every destination, which includes this host's gateway.
+/// Returns whether any service whose source is this peer has a route for all destinations. Such a route also covers
+/// this host's default gateway, which must then be looked up and exempted.
 fn takes_everything(desired: &Desired) -> bool {
     own_routes(desired).any(|route| route.dest_cidr.is_none_or(|dest| dest.prefix_len() == 0))
 }
@@ -355,8 +358,9 @@ fn own_routes(desired: &Desired) -> impl Iterator<Item = &Route> {
     desired.services.iter().filter(|s| Some(s.body.source_peer_id) == desired.local).flat_map(|s| &s.body.routes)
 }
 
-/// Returns this host's local networks that match only a broader service route, such as 0.0.0.0/0, and no route that
-/// names them. The gateway's address counts as a local network if it lies outside all of the others.
+/// Returns this host's local networks that a service route covers only as part of a wider prefix, such as 0.0.0.0/0.
+/// Such a route must not capture traffic to them. A default gateway outside all local networks counts as a local
+/// network of one address.
 fn own_networks(desired: &Desired, host: &HostFacts, gateway: Option<IpAddr>) -> BTreeSet<IpNet> {
     let mut networks = host.networks();
     networks.extend(gateway.filter(|ip| network_of(&networks, *ip).is_none()).map(IpNet::from));
@@ -380,8 +384,8 @@ fn requests(
     up.filter_map(|(service, wanted)| Some((*service, request(wanted)?))).collect()
 }
 
-/// Removes addresses from the planned service interfaces until an address conflict probe has found them free. An
-/// interface keeps an address that it already has, unless a probe finds a conflict.
+/// Removes from the plan every address of a service interface that a conflict probe has not yet found to be free. An
+/// address that the interface already has is kept, unless the probe found another device that uses it.
 fn hold_back(plan: &mut InterfacePlan, host: &HostFacts, probe_results: &BTreeMap<ServiceId, ProbeResult>) {
     for (service, wanted) in plan.wanted.iter_mut().filter(|(_, wanted)| wanted.up) {
         let link = host.links.values().find(|link| link.is_of(*service) && link.parent == wanted.carrier);
@@ -395,8 +399,8 @@ fn hold_back(plan: &mut InterfacePlan, host: &HostFacts, probe_results: &BTreeMa
     plan.steps = steps(&plan.wanted, host);
 }
 
-/// Converts an address probe result that blocks a service's traffic into a condition and, unless it is only pending, a
-/// finding.
+/// Returns the condition to report if the probe of a service interface found an address conflict, found that the
+/// network allows only one MAC address, or could not run. The first two cases also give a `doctor` finding.
 fn obstacle(
     service: ServiceId,
     probe_result: &ProbeResult,
@@ -429,8 +433,8 @@ fn obstacle(
     probe_result.failure.as_ref().map(|e| (Skipped::pending("NO_ADDRESS", unknown(e)), None))
 }
 
-/// Returns the sysctl settings that the host needs for the `wanted` interfaces, for capturing, and for connecting from
-/// client addresses.
+/// Returns the sysctl settings that this host needs for the service interfaces in `wanted`, for capturing traffic, and
+/// for acting as the target peer of a fully transparent service.
 fn needed_settings(
     desired: &Desired,
     wanted: &BTreeMap<ServiceId, Interface>,

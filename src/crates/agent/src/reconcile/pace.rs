@@ -5,8 +5,9 @@ use arctic_host::kernel::LIVENESS_REFRESH;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// After a reconciler pass that a change triggered, the loop pauses for this multiple of the pass's duration. Such
-/// passes therefore use at most a quarter of the time.
+/// After a reconciler pass that was triggered by a change, the loop pauses for this many times the duration of that
+/// pass, up to `Pace::rest_longest`. Until that limit is reached, a stream of changes keeps the loop busy for at most a
+/// quarter of the time.
 const REST_FACTOR: u32 = 3;
 
 /// The timers of the reconciler loop (operations.md §2).
@@ -15,11 +16,12 @@ pub struct Pace {
     /// How long the reconciler loop waits for further changes to the desired state, so that a burst is handled in one
     /// pass.
     pub coalesce: Duration,
-    /// The longest pause after a reconciler pass. The pause is otherwise [`REST_FACTOR`] times the duration of the
-    /// pass. It keeps a long burst of large changes from overloading the host, while an isolated change is applied at
-    /// once.
+    /// The upper limit of the pause between reconciler passes during a burst of changes. Below this limit, the pause is
+    /// [`REST_FACTOR`] times the duration of the last pass. The pause keeps a long burst from overloading the host, and
+    /// does not delay an isolated change.
     pub rest_longest: Duration,
-    /// The minimum interval between the checks of service interfaces that kernel link changes trigger.
+    /// The minimum interval between two checks of the service interfaces, which run when the kernel reports that a
+    /// network interface has changed.
     pub links: Duration,
     /// The interval between full reconciler passes when nothing changes.
     pub resync: Duration,
@@ -84,8 +86,8 @@ impl Changes {
     }
 }
 
-/// Schedules checks of the service interfaces after kernel link changes. The checks are prompt but rate-limited,
-/// because the agent's own work also changes links.
+/// Schedules a check of the service interfaces when the kernel reports that a network interface has changed. The checks
+/// are rate-limited, because the agent's own changes to interfaces cause such reports too.
 #[derive(Default)]
 pub(super) struct LinkChecks {
     last: Option<Instant>,

@@ -61,8 +61,8 @@ impl Probes {
         self.results.subscribe()
     }
 
-    /// Returns the address conflict probe's result for exactly these addresses and this interface, or an empty result
-    /// if there is none yet.
+    /// Returns the latest result of a service's address conflict probe. The result is empty if no probe has finished
+    /// yet, or if the last probe was for something other than `request`.
     pub fn result(&self, service: ServiceId, request: &ProbeRequest) -> ProbeResult {
         let results = self.results.borrow();
         results
@@ -142,7 +142,8 @@ async fn probe_addresses(
     outcome
 }
 
-/// Returns the gateway if it responds to the parent's MAC address but not to that of the service's interface.
+/// Returns the gateway's address if the gateway answers an address probe from the parent interface but not one from the
+/// service's interface. That suggests that the network allows only one MAC address per host.
 async fn is_left_out(kernel: &dyn Kernel, request: &ProbeRequest) -> Option<IpAddr> {
     let gateway = request.gateway?;
     let reached = kernel.who_has(&request.interface, gateway).await;

@@ -46,8 +46,8 @@ pub struct Settings {
     pub lease_rng: Rng,
     /// Whether a clean shutdown removes Arctic's nftables tables, policy rules and kernel routes (`ON_STOP=clear`).
     pub clear_on_stop: bool,
-    /// Whether the engines are about to start. If so, the kernel state of the previous agent process stays until they
-    /// have started or failed, because open connections still depend on its rules.
+    /// Whether the first reconciler pass must wait until the engines have started or failed. Until then, the rules that
+    /// the previous agent process left in the kernel stay untouched, because open connections still depend on them.
     pub awaits_engines: bool,
     /// A token that is cancelled before a reload. The reconciler loop then stops without changing the kernel state,
     /// which the new process takes over.
@@ -59,8 +59,9 @@ pub struct Settings {
     /// The watch on which the engines get their configuration.
     pub forwarding: Publisher,
     pub tunnel: watch::Receiver<TunnelState>,
-    /// Whether Arctic's TCP proxy, rather than the kernel, decides when a client gets its SYN-ACK
-    /// (`Ruleset::engine_answers`). The value is read when the engine state changes.
+    /// Whether the firewall rules should hold back the SYN-ACK of a captured connection until Arctic's TCP proxy
+    /// releases it to the client (`Ruleset::engine_answers`). Each reconciler pass reads the value, but a change of the
+    /// value does not trigger a pass.
     pub engine_answers: watch::Receiver<bool>,
     pub pace: Pace,
 }
@@ -91,7 +92,8 @@ pub struct Reconcile<S> {
     source: S,
     settings: Settings,
     marks: Marks,
-    /// The fwmarks that are saved in the store for the next start.
+    /// The assignment of fwmarks to services as it was last saved in the store, so that an unchanged assignment is not
+    /// written again.
     kept_marks: BTreeMap<u32, ServiceId>,
     network: Network,
     leases: Leases,
@@ -175,13 +177,15 @@ impl<S: Source> Reconcile<S> {
         }
     }
 
-    /// Returns the configuration watch for the engines. Start the engines with it, and tell `run` where they listen.
+    /// Returns the watch from which the engines read their configuration. The caller starts the engines with this
+    /// watch, and passes their listening addresses to `run`.
     pub fn forwarding(&self) -> watch::Receiver<Arc<Forwarding>> {
         self.settings.forwarding.subscribe()
     }
 
     /// Runs the reconciler loop until `stop` is cancelled, and then removes or keeps the kernel state according to the
-    /// settings. Dropping the future instead is not cancel-safe.
+    /// settings. Do not stop the loop by dropping the future, which could interrupt a kernel update and would skip the
+    /// cleanup.
     pub async fn run(mut self, mut engines: watch::Receiver<EngineState>, stop: CancellationToken) {
         self.reports.network.info("started");
         self.reports.tproxy.info("started");
@@ -293,8 +297,9 @@ impl<S: Source> Reconcile<S> {
         }
     }
 
-    /// Returns whether the last reconciler pass succeeded with the current input, apart from the store's revision
-    /// number. Most commits concern unrelated data, such as the status of peers.
+    /// Returns whether no reconciler pass is needed, because the last pass succeeded and the desired state has not
+    /// changed since, apart from the store's revision. If so, also reports the new revision as applied. Most commits
+    /// change only unrelated data, such as the status of peers.
     fn is_settled(&mut self) -> bool {
         let (Ok(now), Some(settled)) = (self.source.desired(), &self.settled) else { return false };
         let revision = now.revision;
@@ -306,8 +311,8 @@ impl<S: Source> Reconcile<S> {
         same
     }
 
-    /// Saves the services' fwmarks before any packet is marked. Continues without saving if the write fails or times
-    /// out.
+    /// Saves the services' fwmarks in the store before the firewall rules use them, so that each service has the same
+    /// mark after a restart. If the write fails or times out, the reconciler pass continues anyway.
     async fn keep_marks(&mut self) {
         let marks = self.marks.by_mark();
         if marks == self.kept_marks {
@@ -363,8 +368,9 @@ impl<S: Source> Reconcile<S> {
         }
     }
 
-    /// Deletes the NAT bindings (conntrack entries) that no longer match the service routes. This reads the whole
-    /// conntrack table, so it runs with the periodic refresh of the nftables liveness element instead of in every pass.
+    /// Deletes the conntrack entries whose source NAT no longer fits the service routes. This scans the whole conntrack
+    /// table, so it runs on the `Pace::liveness` timer, and only after the routes have changed, instead of in every
+    /// reconciler pass.
     async fn delete_stale_bindings(&mut self) {
         if std::mem::take(&mut self.has_stale_bindings) {
             let has_tunnel = self.firewall.applied().is_some_and(|ruleset| ruleset.tunnel.is_some());

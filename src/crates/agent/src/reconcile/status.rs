@@ -54,7 +54,8 @@ pub struct Condition {
 pub const PEER_UNREACHABLE: &str = "PEER_UNREACHABLE";
 
 impl Condition {
-    /// Returns whether this host has applied the service, even if the other peer does not respond.
+    /// Returns whether this condition shows that this host has applied the service. `PEER_UNREACHABLE` counts as
+    /// applied, because it means only that the peer at the service's other end does not respond.
     pub fn is_applied(&self) -> bool {
         self.status == ConditionStatus::Applied || self.reason == PEER_UNREACHABLE
     }
@@ -96,7 +97,8 @@ pub struct Status {
     pub fwmarks: BTreeMap<ServiceId, u32>,
     /// The active target peer of each service whose source is this peer.
     pub targets: BTreeMap<ServiceId, PeerId>,
-    /// The store revision of the last pass that succeeded in every reconciler.
+    /// The newest store revision that the `network` and `firewall` reconcilers have both applied successfully. A peer
+    /// update with `?wait=applied` waits for this number to reach the revision of its change.
     pub applied_revision: u64,
     /// The ruleset that is currently installed in the nftables tables.
     pub ruleset: Arc<Ruleset>,

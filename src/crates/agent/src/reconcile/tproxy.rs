@@ -28,7 +28,8 @@ impl EngineState {
     }
 }
 
-/// The sender of the configuration snapshot that the engines watch. It outlives the reconcilers if the engines do.
+/// The sender through which the reconcilers publish the engines' configuration. It is shared, so that the channel stays
+/// open if the engines keep running after the reconcilers have stopped.
 pub type Publisher = Arc<watch::Sender<Arc<Forwarding>>>;
 
 /// The numbers of services that a new engine configuration added, changed and removed, for the log.

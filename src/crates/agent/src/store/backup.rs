@@ -36,7 +36,8 @@ pub enum BackupError {
 /// The files that a backup includes from outside the data directory. Older backups have none of them.
 #[derive(Clone, Default)]
 pub struct HostFiles {
-    /// The private key that renews a self-signed license. It is saved only if it signed this host's license.
+    /// The private key with which a self-signed license is renewed. A backup includes the key only if this host's
+    /// license was signed with it.
     pub license_key: Option<SigningKey>,
     /// The contents of the systemd service's settings file.
     pub settings: Option<String>,
@@ -180,8 +181,8 @@ pub fn stored_license(path: &Path) -> Result<Option<LicenseDocument>, StoreError
     license_in(&copy_into_memory(path)?)
 }
 
-/// Removes a database that no agent is using. The write-ahead log is removed last, because a database without its log
-/// would look like an older state.
+/// Deletes the files of a database that no agent is using. The write-ahead log is deleted last, because after an
+/// interruption a database without its log would look valid but lack its latest commits.
 pub fn remove_database(path: &Path) -> Result<(), StoreError> {
     remove_if_present(path)?;
     remove_journals(path)
@@ -194,8 +195,8 @@ fn copy(database: &Path, to: &Path) -> Result<(), StoreError> {
     Ok(())
 }
 
-/// Deletes a write-ahead log that belongs to a different database, as the next start would. The agent must not be
-/// running.
+/// Deletes the write-ahead log next to `database` if the log is left over from a database file that has since been
+/// replaced. The agent does this itself when it starts, and must not be running now.
 pub fn drop_foreign_log(database: &Path) -> Result<(), StoreError> {
     log::drop_foreign(database)
 }

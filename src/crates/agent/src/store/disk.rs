@@ -15,7 +15,8 @@ use std::{
     sync::{Arc, Mutex},
 };
 
-/// The source label under which `doctor` findings about the database's disk are filed.
+/// The key under which the store publishes its `doctor` findings about failed database writes. Each update replaces the
+/// earlier findings with this key.
 const FINDING_SOURCE: &str = "database";
 
 pub(super) struct Disk {
@@ -93,8 +94,9 @@ impl Disk {
         written
     }
 
-    /// Checkpoints the write-ahead log once it is too long. SQLite's automatic checkpoint would restart the log without
-    /// the application id that ties it to the database.
+    /// Checkpoints and truncates the write-ahead log once it exceeds `log_limit`. SQLite's automatic checkpoint is
+    /// turned off, because it would start a new log without the application id by which Arctic recognizes which
+    /// database the log belongs to.
     fn keep_log_short(&mut self) {
         let length = log::length(&self.path);
         if length > self.log_limit {
@@ -103,8 +105,9 @@ impl Disk {
         }
     }
 
-    /// Closes the SQLite connections and serves reads from a copy in memory. A connection that has once found the disk
-    /// read-only never recovers.
+    /// Closes the SQLite connections and serves reads from a copy of the database in memory. An SQLite connection that
+    /// has once found the disk read-only keeps failing even after the disk is writable again, so the next write opens a
+    /// new connection.
     fn fall_back_to_memory(&mut self) {
         if let Ok(copy) = read_into_memory(&self.path) {
             *lock(&self.reader) = copy.into();
@@ -133,8 +136,8 @@ impl Disk {
         Ok(writer)
     }
 
-    /// Checkpoints and truncates the write-ahead log, and returns whether that succeeded. This also detects that a disk
-    /// accepts writes again.
+    /// Checkpoints and truncates the write-ahead log, and returns whether that succeeded. The checkpoint writes to the
+    /// disk, so a success also clears the `doctor` finding about earlier failed writes.
     pub fn settle(&mut self) -> bool {
         matches!(self.write(|writer| log::empty(writer)), Ok(true))
     }

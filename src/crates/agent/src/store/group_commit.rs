@@ -15,14 +15,15 @@ use std::{
 };
 use tokio::sync::{oneshot, watch};
 
-/// The maximum number of database writes in one group commit. The rest wait for the next commit, which bounds the
-/// latency of the first.
+/// The maximum number of database writes in one group commit. Further writes wait for the next commit, so that a long
+/// queue cannot delay the earliest writes without limit.
 const BATCH_MAX_WRITES: usize = 256;
 
 /// A callback that reports the result of a group commit to the caller that submitted a write.
 type Notify = Box<dyn FnOnce(Result<(), Arc<StoreError>>) + Send>;
-/// A database write that is queued for the next group commit. It runs in a savepoint, or is skipped if it is given no
-/// transaction. It returns whether to keep its changes, and the callback that notifies its submitter.
+/// A database write that is queued for the next group commit. The closure gets the transaction, or `None` if the batch
+/// has already failed and the write must be skipped. It returns whether its changes should be kept, and the callback
+/// that reports the result to the waiting caller.
 type Job = Box<dyn FnOnce(Option<&Tx<'_>>) -> (bool, Notify) + Send>;
 
 pub(super) struct GroupCommit {
@@ -42,12 +43,14 @@ struct Queue {
 
 struct Waiting {
     job: Job,
-    /// The channel that makes the submitter of this write the next leader of the group commit.
+    /// The channel that tells the caller who is waiting for this database write to become the group commit's leader and
+    /// commit the next batch.
     lead: Option<oneshot::Sender<Lead>>,
 }
 
-/// The leader role of the group commit, whose holder must commit the queued writes. When it is dropped, the role passes
-/// to the first submitter that is still waiting. If no submitter is waiting any more, their writes are committed first.
+/// The duty to commit the queued database writes, which one caller (the leader) holds at a time. When this value is
+/// dropped, the duty passes to the first caller that is still waiting for its write. If all those callers have gone,
+/// the drop itself commits their writes.
 struct Lead(Option<Arc<GroupCommit>>);
 
 impl Lead {

@@ -26,7 +26,8 @@ pub(super) fn is_damage(error: &rusqlite::Error) -> bool {
 pub(super) enum Flaw {
     /// The database is corrupt.
     Damaged(String),
-    /// The database may be intact, but it cannot be read at the moment or by this version.
+    /// The database may be intact, but a temporary error prevents reading it, or a newer release of Arctic wrote data
+    /// that this release cannot parse.
     Unread(StoreError),
 }
 

@@ -1,6 +1,6 @@
-//! Implements the membership ledger on the database: signed records, peers and the related metadata. Each trait method
-//! also exists as an inherent method, so callers need not import the traits. Both behave the same, except that the
-//! inherent `services` caches its result.
+//! Implements the `Ledger` and `LedgerView` traits, through which the cluster membership logic reads and writes signed
+//! records, peers and metadata in the database. Each trait method also exists as an inherent method, so callers need
+//! not import the traits. Both behave the same, except that the inherent `services` caches its result.
 
 use super::{StoreError, Tx, View, meta};
 use arctic_cluster::{

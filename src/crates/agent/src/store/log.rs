@@ -14,9 +14,11 @@ use std::{
     path::Path,
 };
 
-/// The size in bytes above which the write-ahead log is emptied, even while writes keep arriving.
+/// The size in bytes above which the write-ahead log is checkpointed and truncated without waiting for a pause in the
+/// writes.
 pub(super) const MAX_BYTES: u64 = 4 << 20;
-/// The length of the start of a database's first page, up to and including the big-endian application id.
+/// The number of bytes to read from the start of an SQLite database in order to get its application id, which is the
+/// last four of them in big-endian order.
 const HEAD_BYTES: usize = 72;
 /// The size of the write-ahead log's header (sqlite.org/fileformat2.html#walformat).
 const HEADER_BYTES: usize = 32;
@@ -40,8 +42,9 @@ pub(super) fn drop_foreign(path: &Path) -> Result<(), StoreError> {
     Ok(())
 }
 
-/// Checkpoints and truncates the write-ahead log, and gives the log and the database a new SQLite application id, which
-/// ties them together. Returns false without waiting if another connection blocks the checkpoint.
+/// Checkpoints and truncates the write-ahead log. Also writes a new random SQLite application id to both the database
+/// and the log, so that a log left over from another database can be recognized. Returns false without waiting if
+/// another connection blocks the checkpoint.
 pub(super) fn empty(connection: &Connection) -> rusqlite::Result<bool> {
     connection.busy_timeout(std::time::Duration::ZERO)?;
     let emptied = checkpoint_with_new_id(connection);

@@ -60,19 +60,20 @@ impl View<'_> {
         Ok(self.meta(LEAVING)?.unwrap_or(false))
     }
 
-    /// Returns the change to services that will be reverted unless it is confirmed (compose.md §5).
+    /// Returns the pending change to this peer's services, if there is one. The agent reverts the change unless an
+    /// operator confirms it in time (compose.md §5).
     pub fn pending_confirm(&self) -> Result<Option<PendingConfirm>, StoreError> {
         Ok(self.meta::<Option<PendingConfirm>>(PENDING_CONFIRM)?.flatten())
     }
 
-    /// Returns the time of the backup from which this database was restored, or `None` once it has caught up with the
-    /// cluster.
+    /// Returns the time at which the backup was taken, if this database was restored from one and has not caught up
+    /// with the cluster yet. Otherwise returns `None`.
     pub fn restored_from(&self) -> Result<Option<UnixTime>, StoreError> {
         Ok(self.meta::<Option<UnixTime>>(RESTORED_FROM)?.flatten())
     }
 
-    /// Fails while a restored database is behind the cluster. Call it before changing one of this peer's records,
-    /// because other peers may have a newer version of that record.
+    /// Fails if the database was restored from a backup and has not caught up with the cluster yet. Call this before
+    /// changing one of this peer's records, because other peers may have a newer version of that record.
     pub fn check_caught_up(&self) -> Result<(), StoreError> {
         self.restored_from()?.map_or(Ok(()), |saved_at| Err(StoreError::Behind { saved_at }))
     }
@@ -108,8 +109,9 @@ impl Tx<'_> {
         self.set_meta(LICENSE_CLOCK, snapshot)
     }
 
-    /// Increments and returns the number of agent starts on this database (cluster.md §7). It also clears the identity
-    /// conflict flag, because each start detects a duplicate agent again.
+    /// Increments and returns the number of times that an agent has started on this database (cluster.md §7). Also
+    /// clears the flag that says that another agent uses the same identity, because a conflict that still exists is
+    /// detected again after the start.
     pub fn count_start(&self) -> Result<u64, StoreError> {
         let count = self.starts()? + 1;
         self.set_meta(START_COUNTER, &count)?;
@@ -119,7 +121,8 @@ impl Tx<'_> {
         Ok(count)
     }
 
-    /// Records that this peer is leaving the cluster. The decision holds even if the process dies afterwards.
+    /// Records in the database that this peer is leaving the cluster, so that the decision survives a crash of the
+    /// agent.
     pub fn set_leaving(&self) -> Result<(), StoreError> {
         self.set_meta(LEAVING, &true)
     }

@@ -150,7 +150,8 @@ mod tests {
         assert!(matches!(open(&path), Err(StoreError::NewerSchema { found: 999, .. })));
     }
 
-    /// The old databases also contain metadata keys that only earlier releases use.
+    /// Tests upgrades from every earlier schema. The test databases also contain metadata keys that only earlier
+    /// releases use, which must not prevent the upgrade.
     #[test]
     fn opens_a_database_of_every_earlier_schema_without_data_loss() {
         for version in 1..=MIGRATIONS.len() {

@@ -101,7 +101,8 @@ impl StoreError {
         move |source| Self::Open { path: path.to_owned(), action, source }
     }
 
-    /// Returns the disk's error message if the disk caused this error.
+    /// Returns the underlying error message if this store error was caused by the disk, for example because it is full
+    /// or read-only.
     fn disk_refused(&self) -> Option<String> {
         match self {
             Self::Disk(reason) => Some(reason.clone()),
@@ -229,8 +230,8 @@ impl Store {
         allowed_to_block(|| self.writer.disk().refuses())
     }
 
-    /// Returns a watch that changes after every database commit that changed something, before the writers get their
-    /// results.
+    /// Returns a watch on the store's revision, which increases with every commit that changes something. The watch is
+    /// updated before the `write` calls of that commit return.
     pub fn revision(&self) -> watch::Receiver<Revision> {
         self.writer.revision.subscribe()
     }

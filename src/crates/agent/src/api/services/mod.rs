@@ -161,16 +161,17 @@ pub(super) async fn update(r: Request) -> ApiResult {
     finish(&r, answer, &updated).await
 }
 
-/// Returns the source peer and the target peer of a service. If it has fallback peers, the target is the one in use, as
-/// far as this agent knows.
+/// Returns the source peer and the active target peer of a service. Only the source peer knows whether a fallback
+/// target is in use, so any other agent returns the primary target.
 fn ends(r: &Request, service: &Service) -> (PeerId, PeerId) {
     let used = r.node().find_in_reconcile_status(|status| status.targets.get(&service.id).copied());
     let used = service.body.targets().find(|target| Some(*target) == used);
     (service.body.source_peer_id, used.unwrap_or(service.body.target_peer_id))
 }
 
-/// Completes the response to an API request that changes a service that this agent owns. With `?wait=applied`, it first
-/// waits until the change is applied. If a peer forwarded the write, a response header names the written record.
+/// Completes the response after this agent has changed one of its own services. With `?wait=applied`, the response is
+/// delayed until the change is applied. If another peer forwarded the request, a response header tells that peer which
+/// record version to wait for.
 pub(super) async fn finish(r: &Request, answer: ApiAnswer, service: &Service) -> ApiResult {
     let (source, target) = ends(r, service);
     let written_service = WrittenService { service: service.id, version: Some(service.version), source, target };
@@ -219,8 +220,8 @@ fn check_targets(view: &View<'_>, body: &ServiceBody) -> Result<(), Refused> {
     targets.iter().try_for_each(|target| trusted(view, &target.to_string(), "target").map(drop))
 }
 
-/// Finds the source peer or the target peer for a service. The peer must be trusted and not merely discovered. `end` is
-/// "source" or "target", for the error message.
+/// Finds the peer whose id is `text`, for use as a service's source peer or target peer. Fails unless the peer is
+/// trusted rather than merely discovered. `end` is "source" or "target", for the error message.
 fn trusted(view: &View<'_>, text: &str, end: &str) -> Result<PeerRow, Refused> {
     let unknown = || not_found(format!("{end} peer not found: `{}`", clip(text)));
     let id: PeerId = text.parse().map_err(|_| unknown())?;
@@ -254,8 +255,8 @@ pub(super) async fn delete(r: Request) -> ApiResult {
     forward::name_written(&r, answer, kind::SERVICE, &id.to_string())
 }
 
-/// Deletes a service whose owner has left the cluster. Any peer may do that if the caller has the admin scope
-/// (cluster.md §5).
+/// Deletes a service whose source peer has left the cluster. Normally only the source peer can delete its service, but
+/// in this case any peer may do so if the caller has the admin scope (cluster.md §5).
 async fn delete_of_departed(r: &Request, wanted: Option<u64>, service: Service) -> Result<(), Refused> {
     if !r.caller.scopes().grants(Scope::Admin) {
         let text = format!(
@@ -295,7 +296,7 @@ fn unknown(text: &str) -> Refused {
     not_found(format!("service `{}` not found", clip(text)))
 }
 
-/// Finds the service that the request path names.
+/// Finds the service whose id is in the request's URL.
 pub(super) fn find(r: &Request) -> Result<Service, Refused> {
     let text = r.param("sid");
     let id: ServiceId = text.parse().map_err(|_| unknown(text))?;

@@ -6,8 +6,9 @@ use std::{collections::BTreeSet, time::Duration};
 
 /// The maximum number of characters that each peer's name contributes to a default service name.
 const LABEL_MAX_CHARS: usize = 24;
-/// How many random service ids are tried per millisecond timestamp when looking for an unused interface name. An
-/// interface name includes only one random character of the id, which has 32 possible values.
+/// How many random service ids are tried with the same millisecond timestamp before the timestamp is advanced. A
+/// service's interface name derives from its id and must be unique, but it includes only one of the id's random
+/// characters, which has 32 possible values.
 const ID_TRIES_PER_MS: u64 = 32;
 const ID_TRIES_MAX: u64 = 4096;
 
@@ -31,8 +32,8 @@ fn label(peer: &PeerRow) -> String {
     name.chars().map(allowed).take(LABEL_MAX_CHARS).collect()
 }
 
-/// Builds a peer's part of a default service name from the end of its id, which differs even between peers created in
-/// the same second.
+/// Builds the label that stands for a peer without a usable name in a default service name. It uses the last six
+/// characters of the peer's id, which are random and so differ even between peers created in the same second.
 fn id_label(id: PeerId) -> String {
     let text = id.to_string().to_ascii_lowercase();
     format!("p{}", text.get(text.len() - 6..).unwrap_or_default())

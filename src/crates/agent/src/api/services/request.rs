@@ -50,8 +50,9 @@ fn check_together(settings: &ServiceSettings) -> Result<(), Refused> {
     settings.contradictions().next().map_or(Ok(()), |contradiction| Err(invalid(contradiction.to_string())))
 }
 
-/// Returns a copy of `new` without the licensed features that `old` already uses, so that only newly requested features
-/// are checked against the license.
+/// Returns a copy of the updated service `new` in which the licensed features that `old` already uses are turned off,
+/// so that only newly requested features are checked against the license. A changed bandwidth limit counts as newly
+/// requested.
 pub(super) fn newly_requested(old: &ServiceBody, new: &ServiceBody) -> ServiceBody {
     let kcp_stays = old.transport_type == Transport::Kcp;
     ServiceBody {

@@ -59,13 +59,15 @@ impl ViewContext<'_> {
         ServiceView { routes: Some(in_order(service)), ..self.show(service) }
     }
 
-    /// Returns the transport that new connections of a service use, as far as this agent knows.
+    /// Returns the transport that new connections of a service use. Only the source peer knows what `auto` has chosen,
+    /// so any other agent returns the configured transport.
     pub(in crate::api) fn effective_transport(&self, service: &Service) -> Transport {
         self.choice(service).map_or(service.body.transport_type, |choice| choice.transport)
     }
 
-    /// Returns the transport that `auto` has chosen. Returns `None` unless the service uses `auto` and this agent is
-    /// its source peer.
+    /// Returns the transport that `auto` has chosen for a service, and the reason. The choice is always `tcp` if the
+    /// service is fully transparent or the license lacks `kcp`. Returns `None` unless the service uses `auto` and this
+    /// agent is its source peer.
     fn choice(&self, service: &Service) -> Option<Choice> {
         let Service { id, body, .. } = service;
         let is_here = self.node.identity().is_some_and(|own| own.peer_id == body.source_peer_id);

@@ -142,8 +142,8 @@ async fn a_lock_that_could_not_be_published_is_not_held() {
     assert_eq!(agent.caller.get(PATH).await.expect(200), json!({"lock": null}));
 }
 
-/// This test changes the cluster lock's record directly in the store. The agent runs no driver task, so its lock state
-/// machine does not see these changes.
+/// Tests that renewing or releasing the cluster lock has no effect once the lock's record has changed. The test edits
+/// the record directly in the store, and the test agent runs no background task that would notice.
 #[tokio::test]
 async fn renewal_and_release_apply_only_if_the_lock_record_is_unchanged() {
     let agent = Agent::bootstrapped().await;
@@ -164,8 +164,8 @@ async fn renewal_and_release_apply_only_if_the_lock_record_is_unchanged() {
     assert!(!held().deleted, "a different lease is not released");
 }
 
-/// In this test the other peer has just died but still counts as healthy, so a request for the cluster lock waits for
-/// that peer to grant it.
+/// Tests that clearing the cluster lock ends a request that is waiting to acquire it. The request waits for a grant
+/// from a peer that has just died but still counts as healthy.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn clearing_the_lock_ends_a_waiting_claim_immediately() {
     let (a, b) = (LiveAgent::bootstrapped(1, 1).await, LiveAgent::bootstrapped(2, 1).await);

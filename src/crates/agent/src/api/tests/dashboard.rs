@@ -70,7 +70,8 @@ async fn serves_the_dashboard_before_bootstrap_and_with_a_suspended_license() {
     assert_eq!(load(&suspended.caller, "/ui/").await.status, 200);
 }
 
-/// An agent with `API_ACCESS=internal` serves the dashboard like its other public pages, but issues no access tokens.
+/// An agent with `API_ACCESS=internal` still serves the dashboard's files, because they are public, but nobody can sign
+/// in because the agent issues no access tokens.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_internal_agent_serves_the_dashboard_but_rejects_sign_in() {
     let agent = LiveAgent::internal(1, 1).await;

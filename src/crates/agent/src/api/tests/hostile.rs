@@ -191,7 +191,8 @@ async fn hostile_text_in_any_field_is_treated_as_data() {
     assert_eq!(state(), before);
 }
 
-/// Asserts that an unfinished request is rejected with `status`, which none of the agent's timeouts would produce.
+/// Sends an incomplete HTTP request and asserts that the agent responds with `status`. A timeout would not produce that
+/// status, so this shows that the agent did not wait for the rest of the request.
 async fn assert_cut_off(agent: &Agent, unfinished: &[u8], status: u16) {
     let mut stream = TcpStream::connect(agent.caller.addr).await.unwrap();
     let mut answer = [0; 12];

@@ -22,8 +22,8 @@ pub(super) enum Allowed {
     /// The request is allowed until the license is read-only, and afterwards for nobody. This covers creating and
     /// changing peers, services and routes.
     UntilReadOnlyForAll,
-    /// The request is allowed until the license is suspended, and afterwards for nobody, because messages between peers
-    /// carry no token. `HandshakesUntilSuspended` differs only in the text of the error.
+    /// The request between peers is allowed until the license is suspended. Peers send no recovery token, so there is
+    /// no exception after that. `HandshakesUntilSuspended` differs only in the text of the error.
     PeersUntilSuspended,
     HandshakesUntilSuspended,
     /// The handshake request is allowed until the license is read-only, and afterwards for nobody.

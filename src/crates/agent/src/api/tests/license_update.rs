@@ -268,8 +268,8 @@ async fn a_higher_node_limit_admits_a_peer_that_was_rejected() {
     until(|| b.node.store().read(|v| v.peer(c.id())).unwrap().is_some_and(|p| p.trusted)).await;
 }
 
-/// Each agent applies its own license when it admits a peer, but accepts any peer that another member admitted
-/// (cluster.md §3).
+/// An agent checks its own license's node limit when it admits a new peer itself, but not when it learns of a peer that
+/// another agent has admitted (cluster.md §3).
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_peer_admitted_elsewhere_is_trusted_even_over_the_node_limit() {
     let (a, b) = (LiveAgent::bootstrapped(1, 1).await, LiveAgent::bootstrapped(2, 1).await);

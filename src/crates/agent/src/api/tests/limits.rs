@@ -20,7 +20,8 @@ fn narrow_mask(config: &mut Config) {
     config.fwmark_mask = MarkMask::new(0xff00_0000).unwrap();
 }
 
-/// Stores services directly, bypassing the API's checks, as an earlier release or a wider mask may have done.
+/// Writes `count` services directly to the store, bypassing the API's limit. A host can have that many if they were
+/// created by an earlier release or with a wider `FWMARK_MASK`.
 async fn store_services(node: &Node, target: PeerId, count: usize) {
     let (author, now) = (node.identity().unwrap(), node.env().clock.unix());
     let stored = node.store().write(move |tx| -> Result<(), StoreError> {

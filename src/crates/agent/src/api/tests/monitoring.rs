@@ -212,7 +212,8 @@ async fn every_write_creates_one_audit_entry() {
     }
 }
 
-/// The API also accepts ids without their prefix, and such an id does not show what kind of object it names.
+/// The API accepts ids without a prefix such as `svc_`, so the audit log must find the object's name without knowing
+/// whether the id belongs to a service, a peer or a credential.
 #[tokio::test]
 async fn the_audit_log_resolves_the_name_of_an_id_without_a_prefix() {
     let agent = Agent::bootstrapped().await;

@@ -288,7 +288,8 @@ impl Clock for Stoppable {
     }
 }
 
-/// A record's owner normally gossips a change only after a quiet period, which never ends while its clock is stopped.
+/// Tests that the owner of a record gossips a forwarded write immediately. The owner's clock is stopped, so the usual
+/// delay before it gossips a change would never end.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_forwarded_write_is_readable_at_once_on_the_forwarding_agent() {
     let clock = Arc::new(Stoppable::default());
@@ -302,7 +303,8 @@ async fn a_forwarded_write_is_readable_at_once_on_the_forwarding_agent() {
     called.caller.get(&format!("/v1/services/{}", made["id"].as_str().unwrap())).await.expect(200);
 }
 
-/// The gossip state machine keeps a pushed record, and the store must eventually get it too.
+/// Tests that a record received by gossip is not lost if the database write fails. The gossip state machine keeps the
+/// record in memory, and the agent must commit it later.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_record_that_the_store_rejected_is_committed_later() {
     let (a, b) = (LiveAgent::bootstrapped(1, 1).await, LiveAgent::bootstrapped(2, 1).await);

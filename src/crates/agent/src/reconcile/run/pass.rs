@@ -204,7 +204,8 @@ impl<S: Source> Reconcile<S> {
         ));
     }
 
-    /// Records and publishes the result of a reconciler pass. `outcomes` has one entry per reconciler, in start order.
+    /// Records and publishes the result of a reconciler pass. `outcomes` has the results of the `network`, `firewall`,
+    /// `tproxy` and `iptun` reconcilers, in that order.
     fn finish(&mut self, started: Mono, compiled: Option<&Compiled>, outcomes: [Result<(), &str>; 4], intact: bool) {
         let (at, took_ms) = (self.clock.unix(), self.took_ms(started));
         for (report, outcome) in self.reports.all().into_iter().zip(outcomes) {
