@@ -64,7 +64,7 @@ fn measure(profile: Profile) -> Result<()> {
             };
             let spent = processor_time(&agents)? - before;
             std::thread::sleep(REST);
-            let counted = count(&world, direction)?;
+            let counted = count(&world, server, direction)?;
             print_row(profile, transport, direction, &found, spent, &counted);
         }
     }
@@ -94,14 +94,13 @@ struct Counted {
     wire: f64,
 }
 
-fn count(world: &World, direction: &str) -> Result<Counted> {
+fn count(world: &World, server: std::net::SocketAddr, direction: &str) -> Result<Counted> {
     let sites = &world.sites;
     let bytes = sites.profile.rate_mbps.map_or(COUNTED_BYTES, |rate| rate * 125_000 * COUNTED.as_secs());
     let (sender, peer) =
         if direction == "down" { (&sites.tokyo, &sites.london) } else { (&sites.london, &sites.tokyo) };
     let device = format!("{}-{peer}", if sites.wan.is_some() { "wan" } else { "to" });
     let (start, before) = (Instant::now(), sent_bytes(sender, &device)?);
-    let server = at(SERVER_DIRECT, BULK_PORT);
     match direction {
         "down" => bulk::fetch_exactly(&sites.client, server, 1, bytes)?,
         _ => bulk::push_exactly(&sites.client, server, 1, bytes)?,
