@@ -6,8 +6,9 @@ use arctic_host::env::Net;
 use std::{net::IpAddr, time::Duration};
 use tokio::time::timeout;
 
-/// The warning for an operator whose agent sent the secret license to a peer with an unconfirmed key. A handshake may
-/// send the license itself to releases 963e031 and 867fc11, because they cannot verify a proof of a license.
+/// The warning that an operator gets if their agent sent the secret license to a peer whose public key the operator had
+/// not confirmed. A handshake may send the license itself to agents of the old releases 963e031 and 867fc11, because
+/// they cannot verify a proof of the license.
 pub const LICENSE_REVEALED: &str = "the peer appears to run an older release, so this agent sent it the secret license without proof that the \
      peer already had one. This was allowed because the peer is on a private network. Use --public-key to be sure \
      which host receives the license.";
@@ -26,8 +27,8 @@ pub async fn is_on_private_network(net: &dyn Net, endpoint: &Endpoint, resolve_t
     found.is_ok_and(|found| found.is_ok_and(|addresses| !addresses.is_empty() && addresses.iter().all(is_private)))
 }
 
-/// Returns whether the peer signs its heartbeat responses. Releases 963e031 and 867fc11 do not, and are recognized by a
-/// peer record without `enforces_admission`.
+/// Returns whether the peer signs its heartbeat responses. Agents of the old releases 963e031 and 867fc11 do not, and
+/// are recognized because their peer record lacks the field `enforces_admission`.
 pub fn signs_heartbeat_answers(peer: &PeerRow) -> bool {
     peer.body.as_ref().is_some_and(|body| body.enforces_admission)
 }

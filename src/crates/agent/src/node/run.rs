@@ -23,8 +23,8 @@ use tokio_util::sync::CancellationToken;
 
 /// How long the agent's background tasks may take to stop during a shutdown.
 const STOP_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long a shutdown waits for the processes that are still draining after a reload. systemd stops them together with
-/// this process.
+/// How long a stopping agent waits for the old agent processes that are still draining after a reload to exit. systemd
+/// stops those processes at the same time as this one.
 const RETIRED_STOP_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Why a running agent exits without being asked to.
@@ -37,9 +37,9 @@ pub enum RunError {
 }
 
 impl Node {
-    /// Opens the control socket on which the CLI and the new process of a reload reach this process, and reports to
-    /// systemd. Only a real agent calls this, before [`Self::run`]. `takeover` is present if this process replaces
-    /// another one.
+    /// Opens the control socket on which the CLI and the new process of a reload reach this process, and starts
+    /// reporting to systemd. A real agent calls this before [`Self::run`], and a simulated agent never does. `takeover`
+    /// is present if this process replaces another one in a reload.
     pub fn start_handover(&self, takeover: Option<NewProcess>) -> Handover {
         Handover::start(&self.inner.shared, &self.inner.predecessors, takeover)
     }

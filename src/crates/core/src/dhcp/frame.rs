@@ -45,9 +45,9 @@ pub fn wrap(to: To, mac: [u8; 6], from: Ipv4Addr, message: &[u8]) -> Vec<u8> {
     frame
 }
 
-/// Extracts the sender's MAC and the DHCP message from a frame that a server sent to a client, or returns `None` for
-/// any other frame. The UDP checksum is not verified, because it is not filled in yet for a packet that comes from this
-/// machine.
+/// Extracts the sender's MAC address and the DHCP message from a frame that a server sent to a client, or returns
+/// `None` for any other frame. The UDP checksum is not verified, because checksum offload leaves it unfilled if the
+/// server runs on this machine.
 pub fn unwrap(frame: &[u8]) -> Option<([u8; 6], &[u8])> {
     let from = frame.get(6..12)?.try_into().ok()?;
     let packet = frame.get(ETHERNET_BYTES..).filter(|_| frame[12..14] == ETHERTYPE_IPV4)?;

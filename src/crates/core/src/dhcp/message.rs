@@ -7,8 +7,10 @@ const REPLY: u8 = 2;
 const ETHERNET: u8 = 1;
 const MAC_BYTES: u8 = 6;
 const MAC_AT: usize = 28;
-/// The offsets of the `sname` and `file` fields in a DHCP message, which may hold further options instead of names.
+/// The byte range of the `sname` field in a DHCP message. A server may put further options there instead of its name.
 const SERVER_NAME: std::ops::Range<usize> = 44..108;
+/// The byte range of the `file` field in a DHCP message. A server may put further options there instead of the name of
+/// a boot file.
 const BOOT_FILE: std::ops::Range<usize> = 108..236;
 const COOKIE_AT: usize = 236;
 const COOKIE: [u8; 4] = [99, 130, 83, 99];

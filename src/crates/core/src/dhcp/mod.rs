@@ -17,9 +17,12 @@ use crate::model::{Mono, Rng};
 use ipnet::Ipv4Net;
 use std::{collections::VecDeque, net::Ipv4Addr, time::Duration};
 
-/// The backoff between retransmits of an unanswered DHCP message, each with a jitter of ±1 s (RFC 2131 §4.1).
+/// The delay before the first retransmit of an unanswered DHCP message. It doubles with each further retransmit (RFC
+/// 2131 §4.1).
 const PAUSE_FIRST: Duration = Duration::from_secs(4);
+/// The longest backoff between two retransmits of an unanswered DHCP message.
 const PAUSE_LONGEST: Duration = Duration::from_secs(64);
+/// The maximum random amount by which the backoff before a DHCP retransmit is shortened or lengthened.
 const JITTER: Duration = Duration::from_secs(1);
 /// How many DHCPREQUESTs are sent for an offered address before discovery starts again.
 const REQUESTS_MAX: u32 = 4;
@@ -33,7 +36,7 @@ const UNSENT_PAUSE: Duration = Duration::from_secs(1);
 /// constantly.
 const LEASE_MIN: Duration = Duration::from_secs(20);
 const RENEWAL_MIN: Duration = Duration::from_secs(5);
-/// The upper limit for DHCP lease times and timeouts, which also stands in for an infinite lease.
+/// The longest DHCP lease time that the client uses. A longer or infinite lease is shortened to this value.
 const LEASE_MAX: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
 /// The minimum interval between two requests to renew a DHCP lease.
 const RENEWAL_PAUSE_MIN: Duration = Duration::from_secs(60);
@@ -310,8 +313,8 @@ fn pause(attempts: u32, rng: &mut Rng) -> Duration {
     doubled - JITTER + Duration::from_millis(rng.below(jitter))
 }
 
-/// Returns the delay before a request to renew a DHCP lease is retransmitted (RFC 2131 §4.4.5), limited by the time
-/// until `end`.
+/// Returns the delay before a request to renew a DHCP lease is retransmitted (RFC 2131 §4.4.5). It is half of the time
+/// until `end` and at least 60 s, but does not go past `end`, which is when rebinding starts or the lease expires.
 fn renewal_retry_delay(now: Mono, end: Mono) -> Duration {
     let rest = end.saturating_since(now);
     (rest / 2).max(RENEWAL_PAUSE_MIN).min(rest.max(JITTER))

@@ -23,8 +23,8 @@ pub struct Check {
     pub summary: &'static str,
     /// Why the `doctor` check did not pass.
     pub cause: Option<String>,
-    /// The command that fixes the problem that a `doctor` check found, or a sentence that says what to look at
-    /// (`Finding::fix`).
+    /// The shell command that fixes the problem that a `doctor` check found, or a sentence that tells the operator what
+    /// to check (`Finding::fix`).
     pub fix: Option<String>,
 }
 

@@ -45,8 +45,8 @@ impl Endpoint {
         }
         Ok(Self { host: name.to_ascii_lowercase(), port })
     }
-    /// Parses an endpoint that a user typed. This is stricter than `parse`, which must accept anything that an earlier
-    /// release stored or gossips.
+    /// Parses an endpoint that a user typed, and rejects a mistyped IPv4 address such as `10.91.0`. `parse` accepts
+    /// such text as a host name, because it must accept anything that an earlier release stored or gossips.
     pub fn typed(text: &str) -> Result<Self, EndpointError> {
         let endpoint: Self = text.parse()?;
         // No top-level domain is a number, and the resolver would read `10.91.0` as 10.91.0.0 and `010` as octal.

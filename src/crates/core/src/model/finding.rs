@@ -1,5 +1,5 @@
-//! Findings, which are problems that Arctic detects on this host: things that obstruct Arctic, and things that Arctic
-//! would obstruct.
+//! Findings, which are problems that the agent detects, such as a firewall rule that blocks Arctic's traffic. Each has
+//! a cause and a suggested fix.
 
 use super::lock;
 use serde::Serialize;
@@ -12,7 +12,8 @@ use std::{
 pub struct Finding {
     /// The stable, machine-readable ID of a finding, such as `rule.before` or `setting.read_only` (operations.md §4).
     pub id: &'static str,
-    /// The cause of a finding: one line that says what is wrong, which program is responsible, and what the effect is.
+    /// The cause of a finding: one line that says what is wrong and, if known, which program is responsible and what
+    /// the effect is.
     pub cause: String,
     /// A command that is known to fix the cause of a finding, or else a full sentence that says what to check or do. A
     /// sentence starts with a capital letter, and a command never does.

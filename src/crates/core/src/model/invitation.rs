@@ -9,8 +9,8 @@ use zeroize::Zeroizing;
 const PREFIX: &str = "inv_";
 const FORM: u8 = 1;
 const CHECKSUM_BYTES: usize = 4;
-/// The maximum length that is parsed as an invitation. It exceeds an invitation with the most and the longest
-/// endpoints.
+/// The maximum number of characters that are parsed as one invitation. The limit is above the length of any valid
+/// invitation, even one with the maximum number of endpoints.
 const CODE_MAX_CHARS: usize = 8192;
 const PIECES_MAX: usize = 128;
 
@@ -57,8 +57,8 @@ impl Invitation {
 impl FromStr for Invitation {
     type Err = InvitationError;
 
-    /// Finds an invitation in pasted text. Email and chat programs wrap it, quote it and surround it with words, so its
-    /// pieces are joined until the checksum matches.
+    /// Finds an invitation in pasted text. Email and chat programs may break the invitation across lines, quote it and
+    /// surround it with words, so the pieces that follow the prefix `inv_` are joined until the checksum matches.
     fn from_str(text: &str) -> Result<Self, InvitationError> {
         let (_, rest) = text.split_once(PREFIX).ok_or(InvitationError::Other)?;
         let pieces = rest.split(|c: char| !c.is_ascii_alphanumeric() && c != '-' && c != '_');

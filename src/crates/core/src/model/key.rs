@@ -60,8 +60,8 @@ pub(crate) use base64_bytes;
 const VALIDATED_KEYS: usize = 1024;
 
 thread_local! {
-    /// A cache of validated public keys, indexed by their first bytes, because the same few keys are parsed from
-    /// records repeatedly.
+    /// A cache of Ed25519 public keys that have already been validated, indexed by their first two bytes. It saves
+    /// repeating the validation, because the same few keys are parsed from records again and again.
     static VALIDATED: RefCell<Vec<Option<[u8; 32]>>> = const { RefCell::new(Vec::new()) };
 }
 

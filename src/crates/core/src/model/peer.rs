@@ -4,8 +4,8 @@ use super::text::{json_words, settings};
 use serde::{Deserialize, Serialize};
 
 json_words! {
-    /// Who may call a peer's management API, as opposed to the API endpoints that agents use among themselves
-    /// (cluster.md §10).
+    /// Whether remote operators may call a peer's management API (`public`) or are rejected (`internal`). The HTTP
+    /// routes that agents use among themselves stay open in both cases (cluster.md §10).
     #[derive(Default)]
     pub enum ApiAccess {
         #[default]
@@ -43,7 +43,8 @@ json_words! {
 }
 
 settings! {
-    /// The settings of a peer that an operator can change on this agent. They are stored locally and are not gossiped.
+    /// The settings that an operator can change for a peer: its name, and whether bandwidth limits apply to traffic
+    /// with it. This agent stores them locally and does not gossip them.
     pub struct PeerSettings {
         name: String,
         qos_enabled: bool,

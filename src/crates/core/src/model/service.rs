@@ -45,7 +45,8 @@ impl FromStr for Transport {
     }
 }
 
-/// The ID of a route. The service's owner allocates it; it is unique within the service and never reused.
+/// The ID of a route. The peer that owns the service allocates the ID, which is unique within the service and never
+/// reused.
 pub type RouteId = u32;
 
 pub fn default_priority() -> u16 {
@@ -119,18 +120,20 @@ impl ServiceBody {
         std::iter::once(self.target_peer_id).chain(self.fallback_peer_ids.iter().copied())
     }
 
-    /// Returns whether `peer` is the service's source peer or one of its target peers.
+    /// Returns whether `peer` is the service's source peer, its primary target peer or one of its fallback targets.
     pub fn has_end(&self, peer: PeerId) -> bool {
         self.source_peer_id == peer || self.targets().any(|target| target == peer)
     }
 
-    /// Makes `target` the service's primary target peer, and makes the service's other target peers its fallbacks.
+    /// Makes `target` the service's primary target peer. The previous primary target and the other fallback targets
+    /// become the fallbacks, in their existing order.
     pub fn lead_to(&mut self, target: PeerId) {
         let others = self.targets().filter(|peer| *peer != target).collect();
         (self.target_peer_id, self.fallback_peer_ids) = (target, others);
     }
 
-    /// Returns the service without the target peer `target`, or `None` if it has no other target peer.
+    /// Returns the service with the peer `target` removed from its primary and fallback targets. If the primary target
+    /// is removed, the first fallback takes its place. Returns `None` if no target would remain.
     pub fn without_target(mut self, target: PeerId) -> Option<Self> {
         let mut left = self.targets().filter(|peer| *peer != target).collect::<Vec<_>>().into_iter();
         self.target_peer_id = left.next()?;
@@ -138,22 +141,23 @@ impl ServiceBody {
         Some(self)
     }
 
-    /// Returns the service's effective bandwidth limit in Mbit/s. It is 0 (unlimited) unless the QoS setting of the
-    /// target peer applies limits to traffic with that peer.
+    /// Returns the service's effective bandwidth limit in Mbit/s, where 0 means unlimited. `is_shaped` is the QoS
+    /// setting for the service's primary target peer. If that setting is off, the service is unlimited.
     pub fn limit_towards(&self, is_shaped: bool) -> u32 {
         if is_shaped { self.bandwidth_limit_mbps } else { 0 }
     }
 }
 
 settings! {
-    /// The settings of a service other than its source peer, target peer and routes. An absent field gets its default
-    /// in a new service, and stays unchanged in an update.
+    /// The settings of a service other than its source peer, its primary target peer and its routes. An absent field
+    /// gets its default in a new service, and stays unchanged in an update.
     pub struct ServiceSettings {
         name: String,
         fallback_peer_ids: Vec<PeerId>,
         transport_type: Transport,
         requires_interface: bool,
-        /// The IPv4 address of the service's interface. `Some(None)` clears the address.
+        /// The IPv4 address and prefix length of the service's interface. In an update, `Some(None)` clears the address
+        /// and `None` leaves it unchanged.
         desired_ipv4_cidr: Option<IpNet>,
         desired_ipv6_cidr: Option<IpNet>,
         bandwidth_limit_mbps: u32,
@@ -236,7 +240,8 @@ pub enum Contradiction {
     AddressWithoutInterface,
 }
 
-/// Validates the source peer and the target peers of a service, given either as IDs or as names.
+/// Checks that a service's source peer is not also one of its primary and fallback targets, that no target is listed
+/// twice, and that there are not too many targets. The peers may be given as IDs or as names.
 pub fn check_ends<T: PartialEq>(source: Option<&T>, targets: &[T]) -> Result<(), EndsError> {
     if source.is_some_and(|source| targets.contains(source)) {
         return Err(EndsError::SourceIsTarget);

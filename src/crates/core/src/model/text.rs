@@ -35,7 +35,8 @@ macro_rules! json_as_text {
     };
 }
 
-/// Defines an enum whose variants each have a text and optionally a label. `ALL` lists the variants in order.
+/// Defines an enum whose variants each have a display text and optionally a machine-readable label. The generated
+/// constant `ALL` lists the variants in order.
 #[doc(hidden)]
 #[macro_export]
 macro_rules! words {
@@ -142,7 +143,8 @@ pub fn parse_whole(text: &str, max: u32) -> Option<u32> {
     text.parse().ok().filter(|n| *n <= max && text.bytes().all(|b| b.is_ascii_digit()))
 }
 
-/// Describes the valid range of a number, so that all error messages use the same wording.
+/// Returns the phrase "a whole number from 0 to `max`", so that all error messages describe a valid range in the same
+/// words.
 pub fn whole_number(max: u64) -> String {
     format!("a whole number from 0 to {max}")
 }

@@ -9,7 +9,8 @@ words! {
     pub enum Mismatch {
         SourceOutside, "SOURCE_OUTSIDE", "the source address is outside the route's source_cidr";
         DestOutside, "DEST_OUTSIDE", "the destination address is outside the route's dest_cidr";
-        /// The destination is in a local network of this host, which the route covers only as part of a wider prefix.
+        /// The route does not match because the destination is in a local network of this host. A route for a wider
+        /// prefix does not capture the traffic to such a network.
         OwnNetwork, "OWN_NETWORK", "the destination is in a local network of this host, which a wider route does not capture";
         OtherFamily, "OTHER_FAMILY", "the route is for the other address family";
         OtherInterface, "OTHER_INTERFACE", "the packet does not arrive on the service's interface";

@@ -27,20 +27,22 @@ pub struct PeerPath {
     pub data_ports: DataPorts,
 }
 
-/// An active service for which this agent is the source peer or a target peer.
+/// An active service for which this agent is the source peer, the primary target peer or a fallback target.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ForwardedService {
     pub source: PeerId,
     /// The target peer that the service currently uses for new flows.
     pub target: PeerId,
-    /// The service's target peers that are not currently selected. Flows that are already open to them continue.
+    /// The service's primary and fallback target peers, except the one that is currently used for new flows. Flows that
+    /// are already open to these peers continue.
     pub other_targets: Vec<PeerId>,
     pub transport: Transport,
     pub transparent: bool,
     /// The service's bandwidth limit in Mbit/s for each direction, or 0 for unlimited.
     pub limit_mbps: u32,
-    /// The number that identifies the service within Arctic's fwmark bits, in the range of `MarkMask::services`. It is
-    /// set only on the source peer.
+    /// The number that identifies the service in the fwmark of its captured packets, in the range of
+    /// `MarkMask::services`. It is set only on the source peer, because only that peer captures packets for the
+    /// service.
     pub mark: Option<u32>,
     /// The source and destination CIDR of each of the service's routes.
     pub routes: Vec<(Option<IpNet>, Option<IpNet>)>,
@@ -64,8 +66,8 @@ pub struct Forwarding {
     pub services: BTreeMap<ServiceId, ForwardedService>,
     /// Whether the IP tunnel is enabled to carry non-TCP traffic.
     pub ip_tunnel: bool,
-    /// The host's local networks that lie inside the shorter prefix of a route. That route does not capture their
-    /// traffic; only a route for such a network itself, or for a part of it, does.
+    /// The host's directly attached networks that lie inside the wider destination prefix of a route. Traffic to such a
+    /// network is not captured by that route, but only by a route for the network itself or for a subnet of it.
     pub own_networks: BTreeSet<IpNet>,
     /// The target peers that this agent, as a source peer, currently cannot reach.
     pub unreachable: BTreeSet<PeerId>,
@@ -107,7 +109,8 @@ impl Forwarding {
         &self.routes
     }
 
-    /// Returns the trusted target peers of the services whose source peer is `local`.
+    /// Returns the trusted peers that are the primary target or a fallback target of a service whose source peer is
+    /// `local`.
     pub fn targets_of(&self, local: PeerId) -> BTreeSet<PeerId> {
         let outgoing = self.services.values().filter(|s| s.source == local);
         outgoing.flat_map(ForwardedService::targets).filter(|target| self.peers.contains_key(target)).collect()
@@ -127,15 +130,15 @@ impl Forwarding {
         self.routes.get(at)
     }
 
-    /// Returns the most preferred matching route among those bound to a service interface, for a packet that arrived on
-    /// an unidentified service interface.
+    /// Returns the most preferred route for a packet that arrived on a service interface, if it is not known on which
+    /// one. Only routes that are bound to a service interface are considered.
     pub fn select_of_interfaces(&self, source: IpAddr, dest: IpAddr) -> Option<&CompiledRoute> {
         let at = self.index.first(source.to_canonical(), dest.to_canonical(), Entered::Unknown, 0)?;
         self.routes.get(at)
     }
 
-    /// Returns whether this target peer forwards traffic from peer `from` to `dest` into one of its own routes, instead
-    /// of delivering it.
+    /// Returns whether this target peer forwards traffic that arrives from the peer `from` for `dest` into one of its
+    /// own services (chaining), instead of delivering the traffic to the destination itself.
     pub fn passes_on(&self, from: PeerId, dest: IpAddr) -> bool {
         let dest = dest.to_canonical();
         if !self.onward.covers(dest.into()) {
@@ -166,8 +169,9 @@ impl Forwarding {
         }
     }
 
-    /// Checks whether this target peer may connect to `dest` from the client's address `source` (dataplane.md §4). Any
-    /// client address is accepted for a service that is not transparent.
+    /// Checks whether this target peer may use the client's address `source` as the source address of its connection to
+    /// `dest`, as transparent mode requires (dataplane.md §4). A service that is not transparent never uses the
+    /// client's address, so any address passes, but a stream that requests transparent mode is rejected.
     pub fn check_source(
         &self,
         service: ServiceId,

@@ -63,8 +63,9 @@ impl RouteIndex {
         Self(tiers)
     }
 
-    /// Returns the position in the route list of the first route that matches a packet. A route without an interface
-    /// must have a destination prefix of at least `dest_min` bits.
+    /// Returns the position in the route list of the first route that matches a packet. Routes whose destination prefix
+    /// is shorter than `dest_min` bits are skipped, so that a wide route does not capture a local network. Routes that
+    /// are bound to a service interface are exempt from that rule.
     pub fn first(&self, source: IpAddr, dest: IpAddr, entered: Entered<'_>, dest_min: u8) -> Option<usize> {
         self.0.iter().find_map(|tier| {
             if !tier.kind.of_interface && tier.kind.dest.unwrap_or(0) < dest_min {
@@ -84,7 +85,8 @@ impl RouteIndex {
     }
 }
 
-/// Truncates an address to the given prefix length. Returns `None` if the length is invalid for the address family.
+/// Returns the network with the given prefix length that contains `ip`, as a key for looking up routes. The result is
+/// `Some(None)` if no length is given, and `None` if the length is too large for the address family.
 fn net(ip: IpAddr, length: Option<u8>) -> Option<Option<IpNet>> {
     match length {
         Some(length) => IpNet::new(ip, length).ok().map(|net| Some(net.trunc())),

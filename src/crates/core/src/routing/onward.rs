@@ -13,8 +13,8 @@ use std::collections::{BTreeMap, BTreeSet};
 /// own services.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Onward {
-    /// The destination network of each route, with a flag that is set if following the routes for that network from
-    /// peer to peer would loop back to this peer.
+    /// The destination network of each route through which this peer can forward traffic from other peers. The flag is
+    /// set if following the routes for that network from peer to peer would loop back to this peer.
     destinations: BTreeMap<IpNet, bool>,
     prefix_lengths: BTreeSet<u8>,
 }
@@ -56,7 +56,8 @@ impl Onward {
     }
 }
 
-/// Returns the destinations of the routes that match traffic from any source.
+/// Returns the destination networks of a service's routes that match traffic from any source address. Only such routes
+/// can forward traffic from other peers.
 fn open_destinations(body: &ServiceBody) -> impl Iterator<Item = IpNet> {
     body.routes.iter().filter(|route| is_for_any_source(route)).filter_map(destination)
 }
@@ -65,7 +66,8 @@ fn is_for_any_source(route: &Route) -> bool {
     route.source_cidr.is_none_or(|source| source.prefix_len() == 0)
 }
 
-/// Returns a route's destination. A route without a destination covers the whole address family of its source.
+/// Returns a route's destination network. For a route with only a source CIDR, that is `0.0.0.0/0` or `::/0`, depending
+/// on the address family of the source.
 fn destination(route: &Route) -> Option<IpNet> {
     route.dest_cidr.or_else(|| Some(IpNet::new(route.source_cidr?.addr(), 0).ok()?.trunc()))
 }
@@ -122,8 +124,9 @@ impl Bypass {
         )
     }
 
-    /// Returns advice on how to make a target peer forward incoming traffic through its own route instead of plain
-    /// routing, for the case that the destination network is not at that peer's own site.
+    /// Returns advice on how to make a target peer forward incoming traffic through one of its own services instead of
+    /// by plain routing. The advice says that it applies only if the destination network is not at that peer's own
+    /// site.
     pub fn advice(&self, exit: &str) -> String {
         let Self { network, incoming, outgoing, cause, .. } = self;
         let action = match cause {
@@ -139,10 +142,11 @@ impl Bypass {
     }
 }
 
-/// Returns the cases in which the traffic of `service` bypasses the routes of `exit`, which is one of its target peers.
+/// Returns the cases in which the peer `exit`, a primary or fallback target of `service`, has its own route for the
+/// service's traffic but does not forward the traffic through that route.
 ///
-/// A route that leads back to the service's source peer is ignored. Two sites that cover each other's networks with one
-/// wide route each do not expect their own networks to be sent back.
+/// A route that leads back to the service's source peer is ignored, because two sites that send one wide prefix to each
+/// other do not want their traffic to be sent back.
 pub fn bypasses(service: &ServiceBody, exit: PeerId, cluster: &[Service]) -> BTreeSet<Bypass> {
     let of_exit = || cluster.iter().filter(|other| other.body.source_peer_id == exit);
     let onward = Onward::new(exit, of_exit(), cluster);

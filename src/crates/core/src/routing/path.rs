@@ -3,23 +3,25 @@
 use crate::model::{Mono, PeerId};
 use std::{collections::BTreeMap, time::Duration};
 
-/// The base timeout for a path to a target peer. The path is down after this time plus `SILENCE_ROUND_TRIPS` RTTs
-/// without a probe response. The probes use TCP, which retransmits lost packets.
+/// The fixed part of the time without a probe response after which the path to a target peer counts as down.
+/// `SILENCE_ROUND_TRIPS` RTTs are added to it. A lost packet does not mean a lost probe, because the probes use TCP.
 const SILENCE_MIN: Duration = Duration::from_millis(1500);
 const SILENCE_ROUND_TRIPS: u32 = 4;
 /// The longest time without a probe response before a path counts as down. This value is also used while the path's RTT
 /// is unknown.
 const SILENCE_MAX: Duration = Duration::from_secs(4);
-/// How long a path must work after an outage before traffic fails back to its target peer.
+/// How long the path to a preferred target peer must work after an outage before a service switches back to that peer
+/// from a fallback target.
 const RECOVERY: Duration = Duration::from_secs(30);
 /// The smoothing factor of a path's RTT estimate. A sample above the estimate gets a weight of 1 divided by this value.
-/// A lower sample replaces the estimate, so that a busy host is not mistaken for a high-latency path.
+/// A lower sample replaces the estimate, so that delays on a busy host are not mistaken for a high-latency path.
 const RTT_AVERAGE_DIVISOR: u32 = 8;
 
 /// The state of the path to each target peer of an outgoing service.
 pub type Paths = BTreeMap<PeerId, PathState>;
 
-/// Selects the target peer to use: the most preferred among those whose path is in the best state.
+/// Selects which of a service's primary and fallback target peers to use. It is the most preferred peer whose path is
+/// up, or else the most preferred peer whose path is recovering, or else the primary target.
 pub fn choose(targets: impl Iterator<Item = PeerId> + Clone, paths: &Paths) -> Option<PeerId> {
     let state = |peer| paths.get(&peer).copied().unwrap_or(PathState::Up);
     let best = [PathState::Up, PathState::Recovering, PathState::Down];
@@ -30,7 +32,8 @@ pub fn choose(targets: impl Iterator<Item = PeerId> + Clone, paths: &Paths) -> O
 pub enum PathState {
     /// The path to the target peer works, or has not been probed yet.
     Up,
-    /// The path to the target peer works again, but its outage is too recent for traffic to fail back to it.
+    /// The path to the target peer works again, but its outage is so recent that services still prefer any target peer
+    /// whose path is up.
     Recovering,
     Down,
 }
@@ -75,8 +78,8 @@ impl PathMonitor {
         self.last_response_at = now;
     }
 
-    /// Returns when the state of the path to a target peer changes next, either because the path times out or because
-    /// it has recovered.
+    /// Returns when the state of the path to a target peer changes next unless a probe response arrives: the path
+    /// either times out or completes its recovery period. Returns `None` while the path is down.
     pub fn poll_timeout(&self) -> Option<Mono> {
         let silent = self.last_response_at + self.patience();
         match self.state {
@@ -86,9 +89,9 @@ impl PathMonitor {
         }
     }
 
-    /// Updates the path's state when its timer expires. `is_heard` is true if the peer's heartbeats arrive over another
-    /// path. Heartbeats keep this path up only if no probe has ever succeeded, as behind a firewall that allows only
-    /// service traffic.
+    /// Updates the state of the path to a target peer when the path's timer expires. `is_heard` says whether the peer's
+    /// heartbeats still arrive. Heartbeats keep the path up only if no probe has ever succeeded, because a firewall may
+    /// block the probes while it allows the service's traffic.
     pub fn handle_timeout(&mut self, is_heard: bool, now: Mono) {
         if self.state != PathState::Down && now >= self.last_response_at + self.patience() {
             if self.round_trip.is_none() && is_heard {

@@ -20,12 +20,13 @@ pub struct AppliedRequest {
     pub wait_ms: u64,
 }
 
-/// The parts of the service that the peer's reconcilers have not applied yet. An empty list means that the service is
-/// fully applied.
+/// A peer's response to a request to wait until a service has been applied. `waiting_for` lists what the peer's
+/// reconcilers have not applied yet, and is empty if the service is fully applied.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct AppliedReply {
     pub waiting_for: Vec<Unapplied>,
-    /// The IP forwarding settings that a service would change on this host, in `sysctl` syntax.
+    /// The IP forwarding settings, in `sysctl` syntax, that are off on the responding host and that the agent there
+    /// would enable for a service.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub forwarding_to_turn_on: Vec<String>,
 }
@@ -33,7 +34,8 @@ pub struct AppliedReply {
 /// A reconciler's report that it has not applied a service yet, with the reason.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Unapplied {
-    /// The reconciler that reports the condition, or `None` if the peer did not respond.
+    /// The reconciler that has not applied the service yet, or `None` if the peer that was asked gave no valid
+    /// response.
     pub reconciler: Option<String>,
     /// Whether applying the service is still `pending` or has `failed`.
     pub status: String,

@@ -12,8 +12,9 @@ pub(super) fn unwrap_record_list(value: Value) -> Value {
 }
 
 impl FloorBody {
-    /// Returns whether this `floor` record has the format of the old release 963e031. Agents of that release reject
-    /// even undeleted records with versions up to such a floor, so the owner rewrites the record in the current format.
+    /// Returns whether this `floor` record, which holds the version up to which its owner has discarded tombstones, has
+    /// the format of the old release 963e031. Agents of that release reject every record up to that version, not only
+    /// tombstones, so the owner rewrites such a `floor` record in the current format.
     pub fn has_old_format(&self) -> bool {
         *self != Self::at(self.version())
     }

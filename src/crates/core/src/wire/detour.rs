@@ -15,12 +15,14 @@ pub const HANDSHAKE_REVERSE_PATH: &str = "/v1/handshake/reverse";
 pub const RELAY_PATH: &str = "/v1/gossip/relay";
 /// The HTTP path that upgrades a connection to carry datagrams to and from the receiving agent's data plane.
 pub const DATAGRAMS_PATH: &str = "/v1/gossip/datagrams";
-/// A response header that asks a peer whose endpoints are unreachable to open reverse connections to this agent.
+/// An HTTP response header with which an agent tells the calling peer that it cannot reach that peer's endpoints, and
+/// asks the peer to open reverse connections.
 pub const HEADER_CALL_BACK: &str = "x-arctic-call-back";
-/// A header in a relay request that marks the connection as a request between agents instead of a client's flow.
+/// An HTTP header in a request to relay a connection. It says that the connection will carry an API request between two
+/// agents rather than a client's flow.
 pub const HEADER_FOR_CALL: &str = "x-arctic-for-call";
-/// The marker byte that is sent right after an HTTP connection between two agents has been upgraded to a raw
-/// connection. Its sender then waits for the other end to send data first.
+/// The byte with which an agent signals that it is ready to receive, right after an HTTP connection between two agents
+/// has been upgraded to a raw connection. The other agent sends its data only after this byte.
 pub const READY: u8 = b'\n';
 
 const MESSAGE_MAX_BYTES: usize = 1024;

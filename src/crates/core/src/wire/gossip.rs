@@ -25,17 +25,20 @@ pub const MESSAGE_MAX_BYTES: usize = 4 * 1024 * 1024;
 /// compares a registry between two peers.
 pub const ASKED_MAX_PARTS: usize = 1024;
 /// The maximum number of record ranges (subsets of a registry, selected by hash prefix) that one gossip comparison
-/// request describes by their digests. Each may expand into sixteen ranges in the response.
+/// request may summarize by digests instead of listing their records. The limit bounds the response, in which each such
+/// range may be split into sixteen.
 pub const ASKED_MAX_BRANCHES: usize = 64;
 /// The maximum number of record ranges (subsets of a registry, selected by hash prefix) in one response of a gossip
-/// comparison. The largest range takes 0.4 KiB of JSON.
+/// comparison. One range takes at most 0.4 KiB of JSON, so the response stays within the size limit of a gossip
+/// message.
 pub const ANSWER_MAX_PARTS: usize = 4096;
-/// The size in bytes up to which records are added to a gossip message. The last record may take the message beyond
-/// this size.
+/// The total size of records, in bytes, at which a sender stops adding records to a gossip message. The last record may
+/// take the message beyond this size.
 pub const RECORDS_MAX_BYTES: usize = 1024 * 1024;
 /// The maximum number of records in one gossip message.
 pub const RECORDS_MAX_COUNT: usize = 4096;
-/// The maximum JSON overhead of one record: its key, version, signature and punctuation.
+/// The maximum number of bytes that one record takes in a gossip message in addition to its body: its key, version,
+/// signature and JSON punctuation.
 pub const ENVELOPE_MAX_BYTES: usize = 1024;
 /// The highest version that a record may have.
 pub const VERSION_MAX: u64 = MAX_SAFE_INTEGER;
@@ -138,8 +141,8 @@ impl Registry {
         }
     }
 
-    /// Returns this registry's main kind of record. Only live records of that kind are included in the registry's
-    /// record count.
+    /// Returns the kind of record that is counted when a registry's size is reported, such as `service` for the
+    /// registry of services. Other kinds of record in the registry, and tombstones, are not counted.
     pub fn main_kind(self) -> &'static str {
         match self {
             Registry::Peers => kind::PEER,
@@ -190,11 +193,14 @@ impl Digests {
 /// The information that an agent reports about itself in a heartbeat.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Facts {
-    /// The sender's instance ID, which is chosen at random at each start. Together with the start counter `starts`, it
-    /// distinguishes two running agents with the same identity (cluster.md §7).
+    /// The random ID that the heartbeat's sender chose when it started. Peers use it to detect two running agents with
+    /// the same identity (cluster.md §7).
     pub instance: String,
+    /// How often the heartbeat's sender has started. A new instance ID with a higher count shows that the agent has
+    /// restarted, and is not a second agent with the same identity.
     pub starts: u64,
-    /// The wall-clock time of the heartbeat's sender. It is never used to order records or messages.
+    /// The wall-clock time of the heartbeat's sender. It is never used to order records or messages, because the clocks
+    /// of peers may differ.
     pub time: UnixTime,
     /// The software version of the heartbeat's sender.
     pub version: String,
@@ -204,14 +210,15 @@ pub struct Facts {
     pub license_state: String,
 }
 
-/// A heartbeat, which is sent to each trusted peer every 10 s. The response is the receiver's own heartbeat.
+/// A heartbeat, which is sent to trusted peers every 10 s to show that the sender is alive. It carries the digests of
+/// the sender's registries. The response is the receiver's own heartbeat.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Heartbeat {
     #[serde(flatten)]
     pub facts: Facts,
     pub digests: Digests,
-    /// The heartbeat's reports of how long ago other peers were alive. They are sent only in clusters that are too
-    /// large for all-to-all heartbeats.
+    /// The reports in a heartbeat of how long ago other peers were last known to be alive. They are sent only in
+    /// clusters that are too large for every peer to send heartbeats to every other.
     #[serde(default, skip_serializing_if = "Lives::is_empty")]
     pub lives: Lives,
     /// Whether this is the sender's last heartbeat before it shuts down.
@@ -278,12 +285,13 @@ impl Content for ReconcileRequest {
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReconcileReply {
-    /// The response to a gossip request that compares a registry. It lists the record ranges (subsets selected by hash
-    /// prefix) that differ, the records that the responder lacks, and the ranges that did not fit into this response.
+    /// The record ranges (subsets of a registry, selected by hash prefix) in the response to a gossip comparison. They
+    /// describe where the two peers differ, which records the responder wants, and which ranges did not fit into this
+    /// response.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub parts: Vec<Part>,
-    /// The records, in the compared parts of the registry, that the peer which sent the gossip request lacks or has in
-    /// an older version.
+    /// The records in the response to a gossip comparison. These are the records that the requesting peer lacks or has
+    /// in an older version.
     #[serde(default, skip_serializing_if = "Records::is_empty")]
     pub records: Records,
     /// The responder's digest of the whole registry in a gossip comparison. It is present only if the response
@@ -303,7 +311,8 @@ impl Content for ReconcileReply {
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PushRequest {
-    /// The random ID of the sender's current run, which its heartbeats also carry.
+    /// The random ID that the sender of a gossip push chose when it started, which its heartbeats also carry. It is
+    /// empty in the push with which a peer announces that it is leaving the cluster.
     #[serde(default)]
     pub instance: String,
     pub records: Records,

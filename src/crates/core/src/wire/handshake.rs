@@ -108,8 +108,9 @@ impl<'de> Deserialize<'de> for Sealed {
     }
 }
 
-/// The response to `GET /v1/cluster/identity`. The initiator of a handshake requests it first (step 0), and the
-/// responder requests it when it calls the initiator back. IDs that do not exist yet are `""`.
+/// The response to `GET /v1/cluster/identity`, in which an agent states its identity. The initiator of a handshake
+/// requests it first (step 0), and the responder requests it when it calls the initiator back. Before the agent is
+/// bootstrapped, the IDs and the key are empty strings in JSON.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Identity {
     #[serde(with = "empty_is_none")]
@@ -159,11 +160,12 @@ pub struct Init {
     /// The endpoints of the handshake's initiator, in order of preference. The list is empty if the initiator does not
     /// know them.
     pub endpoints: Vec<Endpoint>,
-    /// The endpoints at which the initiator of a handshake believes the responder to be reachable, in order.
+    /// The endpoints at which the initiator of a handshake tries to reach the responder, in order. They tell the
+    /// responder how other hosts reach it.
     #[serde(default)]
     pub target_endpoints: Vec<Endpoint>,
-    /// The API port of the handshake's initiator. If the initiator lists no endpoint, the responder calls it back on
-    /// this port at its source address.
+    /// The API port of the handshake's initiator. If the initiator lists no endpoint, the responder calls back on this
+    /// port at the IP address from which the initiator's request came.
     #[serde(default = "default_api_port")]
     pub api_port: NonZeroU16,
 }
@@ -205,8 +207,9 @@ pub struct FinishResponse {
 /// The encrypted part of the initiator's handshake message.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct InitiatorPart {
-    /// The license document of the handshake's initiator. The license's signature is secret, so it is replaced by a
-    /// proof that the initiator knows the signature, unless the responder is known to be allowed to see it.
+    /// The license document of the sender of a handshake message. The license's signature is secret, so the sender
+    /// normally replaces it with a proof of knowing the signature. The signature itself is sent only to an agent that
+    /// may see it.
     pub license: Value,
     /// The peers that the sender of the handshake message trusts, including itself.
     pub members: Vec<PeerId>,
@@ -224,7 +227,7 @@ pub struct ResponderPart {
     pub voucher: Voucher,
 }
 
-/// Returns the leading `endpoints` that fit into a handshake message, without duplicates.
+/// Returns as many of `endpoints` as fit into a handshake message, in order and without duplicates.
 pub fn bounded_endpoints(endpoints: &[Endpoint]) -> Vec<Endpoint> {
     let mut kept: Vec<Endpoint> = Vec::new();
     for endpoint in endpoints {
@@ -367,7 +370,8 @@ pub struct ErrorBody {
     pub details: Option<Value>,
 }
 
-/// The key in an error's details that holds the signature of the rejecting agent.
+/// The JSON key, in the `details` of an error response, under which the rejecting agent puts its signature of the
+/// rejection, so that the caller can tell that the rejection is not forged.
 pub const REFUSAL_SIGNATURE: &str = "signature";
 
 impl ErrorBody {

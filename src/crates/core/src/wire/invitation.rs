@@ -11,10 +11,12 @@ pub const REDEEM_PATH: &str = "/v1/handshake/invitation";
 /// A new host's request to redeem an invitation.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Redeem {
-    /// Identifies the invitation that is being redeemed. A signed request carries a MAC over its two public keys, keyed
-    /// with the invitation's secret. An unsigned request carries the invitation's fixed ID.
+    /// Identifies the invitation that a new host redeems, without revealing the invitation's secret. In a signed
+    /// request, it is a MAC over the request's `public_key` and `ephemeral` key, keyed with that secret. In the
+    /// unsigned request of an older release, it is a fixed ID that is derived from the secret.
     pub invitation: InvitationId,
-    /// The new host's public key. An invitation is valid for only one key.
+    /// The public key of the new host that redeems an invitation. Once the invitation has been redeemed, it is rejected
+    /// for any other key.
     pub public_key: PublicKey,
     pub ephemeral: X25519Public,
     /// The new host's signature, by its `public_key`, over its request to redeem an invitation
@@ -23,7 +25,8 @@ pub struct Redeem {
     pub signature: Option<Signature>,
 }
 
-/// The inviting peer's response, which contains an encrypted [`LicensePart`].
+/// The inviting peer's response to a new host that redeems an invitation. It contains the cluster's license in an
+/// encrypted [`LicensePart`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Redeemed {
     pub ephemeral: X25519Public,

@@ -9,13 +9,16 @@ use serde::{Deserialize, Serialize};
 pub const PATH: &str = "/v1/gossip/lock";
 /// The maximum length, in characters, of the text that says why the cluster lock was taken.
 pub const PURPOSE_MAX_CHARS: usize = 200;
-/// The minimum, default and maximum lifetime of a lease on the cluster lock without renewal, in seconds.
+/// The shortest lifetime, in seconds, that an API client may request for a lease on the cluster lock.
 pub const TTL_MIN_S: u32 = 5;
+/// The lifetime, in seconds, of a lease on the cluster lock if the API client does not request one. The lease expires
+/// after this time unless it is renewed.
 pub const TTL_DEFAULT_S: u32 = 60;
+/// The longest lifetime, in seconds, that an API client may request for a lease on the cluster lock.
 pub const TTL_MAX_S: u32 = 600;
-/// The record IDs of the two cluster lock records that a peer may own: one for its lease, and one for clearing a lease
-/// by force.
+/// The ID of the record in which a peer publishes its lease on the cluster lock.
 pub const LEASE_ID: &str = "lease";
+/// The ID of the record with which a peer forcibly releases another peer's lease on the cluster lock.
 pub const CLEARING_ID: &str = "clearing";
 
 /// The public description of a lease on the cluster lock. Only the holder knows the lease's secret token.
@@ -28,8 +31,8 @@ pub struct Lease {
     pub purpose: String,
     /// The SHA-256 of the secret token that proves who holds the cluster lock.
     pub token: Digest,
-    /// When the lease on the cluster lock was acquired, by the holder's clock. It is used only to order competing
-    /// leases.
+    /// When the lease on the cluster lock was acquired, by the holder's clock. The earlier of two competing leases
+    /// wins. This time plays no part in when a lease expires.
     pub acquired_at: UnixTime,
     pub ttl_s: u32,
 }
@@ -75,7 +78,7 @@ pub enum LockRequest {
 pub enum LockReply {
     /// The peer grants the claim to the cluster lock, or acknowledges that a claim was withdrawn.
     Granted,
-    /// The peer rejects the claim to the cluster lock because of a competing lease. `held` says whether that lease
-    /// already has the lock or is still only being claimed.
+    /// The peer rejects the claim to the cluster lock because of the competing lease `lease`. `held` is true if the
+    /// competitor already holds the lock, and false if it is still collecting grants.
     Refused { lease: Lease, held: bool },
 }

@@ -41,14 +41,16 @@ struct Seen {
     nonces: BTreeSet<[u8; NONCE_BYTES]>,
     /// The arrival time, signing time and nonce of each peer-signed request that is remembered to detect replays.
     by_age: VecDeque<(Mono, UnixTime, [u8; NONCE_BYTES])>,
-    /// The latest arrival time and the latest signing time among the requests whose nonces were evicted early from the
-    /// full replay cache.
+    /// The latest arrival time and the latest signing time among a peer's requests whose nonces were evicted from the
+    /// full replay cache. A request that was signed no later than that signing time is rejected, because it could be a
+    /// replay.
     forgotten: Option<(Mono, UnixTime)>,
 }
 
 impl NonceMemory {
-    /// Checks and remembers a nonce like [`Self::take_signed`], for a request without a signing time. Once the cache is
-    /// full, every request is rejected until entries expire.
+    /// Checks and remembers a nonce like [`Self::take_signed`], for a request without a signing time. Once the sender's
+    /// replay cache is full, all of that sender's requests are rejected until entries expire, because no timestamp can
+    /// rule out a replay.
     pub fn take(&mut self, sender: PeerId, nonce: [u8; NONCE_BYTES], now: Mono) -> Result<(), NonceRefusal> {
         self.take_signed(sender, nonce, UnixTime::MAX, now)
     }

@@ -1,5 +1,5 @@
-//! The messages of a throughput measurement: what the receiving agent should do with the connection, and what it
-//! reports (cluster.md §12).
+//! The messages of a throughput measurement between two agents (`arctic perf`): the request with its parameters, the
+//! sender's TCP statistics and the receiver's byte count (cluster.md §12).
 
 use super::handshake::{Message, MessageError, bound};
 use serde::{Deserialize, Serialize};
@@ -15,11 +15,12 @@ const MESSAGE_MAX_BYTES: usize = 1024;
 /// The parameters of a throughput measurement, which runs on the connection after the HTTP upgrade.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Perf {
-    /// Whether the agent that receives the request for a throughput measurement sends the test data. Otherwise it
-    /// counts the bytes that arrive.
+    /// Whether the agent that receives the request for a throughput measurement sends the test data. If this is false,
+    /// that agent receives the test data and counts the bytes.
     pub sends: bool,
-    /// Whether the sender of the test data uses BBR instead of its host's default congestion control. This applies only
-    /// to a plain TCP connection, not to one over a transport.
+    /// Whether the sender of the test data in a throughput measurement uses BBR instead of its host's default
+    /// congestion control. This is set only when a plain TCP connection is measured, not for the transports `tcp` and
+    /// `kcp`.
     pub bbr: bool,
     /// The duration of the throughput measurement in seconds, after a warm-up of [`Perf::START_MS`].
     pub seconds: u32,
@@ -53,7 +54,7 @@ impl Message for Arrived {
 }
 
 /// The sender's kernel TCP statistics for the connection of a throughput measurement. They are empty if the connection
-/// is not kernel TCP.
+/// does not use kernel TCP, as with `kcp`.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Sent {
     pub segments: u32,

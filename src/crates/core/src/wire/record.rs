@@ -103,8 +103,8 @@ impl Record {
     }
 
     /// Signs, as the peer `by`, a tombstone for a record whose owner has left the cluster (cluster.md §5). The
-    /// tombstone names its signer. It is valid only together with the owner's departure announcement, and only up to
-    /// the version of that announcement.
+    /// tombstone names its signer. Peers accept it only if they have the owner's departure announcement, and only if
+    /// the tombstone's version is no higher than the announcement's.
     pub fn sign_tombstone_of_another(
         signer: &SigningKey,
         by: PeerId,
@@ -184,7 +184,8 @@ pub struct PeerBody {
     pub version: String,
     pub license_id: LicenseId,
     pub created_at: UnixTime,
-    /// Whether the agent enforces the admission mode (cluster.md §13). Releases 963e031 and 867fc11 omit this.
+    /// Whether the peer enforces the cluster's admission mode when hosts ask to join (cluster.md §13). The old releases
+    /// 963e031 and 867fc11 do not, and omit this field.
     #[serde(default)]
     pub enforces_admission: bool,
 }
@@ -254,10 +255,11 @@ pub struct AnsweredRevocation {
 pub struct ClusterBody {
     pub cluster_id: ClusterId,
     pub created_at: UnixTime,
-    /// The credential that all peers of the cluster share (cluster.md §3).
+    /// The client ID of the shared credential, which was created when the cluster's first peer was bootstrapped
+    /// (cluster.md §3).
     pub client_id: ClientId,
-    /// The IDs of the other clusters that the owner of this `cluster` record has merged into since it created the
-    /// cluster, in order.
+    /// The later IDs of the cluster that this `cluster` record created, oldest first. The record's owner appends an ID
+    /// whenever its cluster merges with another and adopts that cluster's ID.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub aliases: Vec<ClusterId>,
 }
@@ -276,7 +278,8 @@ json_words! {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AdmissionBody {
     pub mode: AdmissionMode,
-    /// The name of the deleted peer, if deleting a peer is what changed the admission mode.
+    /// The name of the peer whose removal from the cluster switched the admission mode to `approval`, or `None` if the
+    /// mode was changed for another reason.
     pub removed_peer: Option<String>,
     pub changed_at: UnixTime,
     /// The `admission` records of other peers that this record overrides.
@@ -289,12 +292,13 @@ pub struct LiftedRecord {
     pub version: u64,
 }
 
-/// The body of an `approval` record, with which its owner admits the holder of a public key. The record's ID is that
-/// key.
+/// The body of an `approval` record, with which a peer allows the host that has a given public key to join the cluster.
+/// The record's ID is that key.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ApprovalBody {
     pub public_key: PublicKey,
-    /// Whether the host redeemed an invitation. Otherwise an operator approved it.
+    /// Whether the host is allowed to join the cluster because it redeemed an invitation. Otherwise an operator
+    /// approved it.
     pub is_invited: bool,
     pub expires_at: UnixTime,
 }
@@ -305,10 +309,14 @@ pub struct ApprovalBody {
 pub struct FloorBody {
     #[serde(default)]
     tombstones: u64,
-    /// The floor version as the old release 963e031 stores it. That release cannot read a `floor` record that lacks
-    /// `through`, `lineage` or `instance`, so later releases write 0 and empty strings.
+    /// The version up to which a peer has discarded its tombstones, in the field that the old release 963e031 uses.
+    /// Later releases write 0 here, only because that release cannot parse a `floor` record without this field.
     through: u64,
+    /// An unused field of a `floor` record. It is written as an empty string because the old release 963e031 cannot
+    /// parse the record without it.
     lineage: String,
+    /// An unused field of a `floor` record. It is written as an empty string because the old release 963e031 cannot
+    /// parse the record without it.
     instance: String,
 }
 

@@ -17,12 +17,13 @@ pub const HEADER_NONCE: &str = "x-arctic-nonce";
 pub const HEADER_SIGNATURE: &str = "x-arctic-signature";
 pub const HEADER_ON_BEHALF: &str = "x-arctic-on-behalf";
 
-/// The maximum clock skew between two peers.
+/// The maximum difference between the timestamp of a peer-signed request and the receiver's clock. A request with more
+/// clock skew is rejected.
 pub const CLOCK_WINDOW: Duration = Duration::from_secs(60);
 /// How long the nonce of a peer-signed request is remembered to detect replays. It is twice the allowed clock skew.
 pub const NONCE_MEMORY: Duration = Duration::from_secs(120);
-/// The suffix of an HTTP header value that marks a forwarded API request which the operator explicitly addressed to the
-/// receiving peer.
+/// The suffix of the header `X-Arctic-On-Behalf` which says that the operator explicitly chose the peer to which an API
+/// request is forwarded.
 const PROXIED: &str = "proxied";
 
 /// A request was rejected because the sender's and the receiver's clocks are too far apart.
@@ -49,8 +50,9 @@ pub fn check_clock(sender: PeerId, signed_at: UnixTime, now: UnixTime) -> Result
 pub struct OnBehalf {
     pub client_id: ClientId,
     pub scopes: ScopeSet,
-    /// Whether the operator chose the peer that receives a forwarded API request, with the header
-    /// `X-Arctic-Target-Peer`. Otherwise the request was forwarded because the receiver owns the object.
+    /// Whether the API request was forwarded because the operator chose the receiving peer with the header
+    /// `X-Arctic-Target-Peer`. Otherwise it was forwarded because the receiving peer owns the object, such as a
+    /// service, that the request concerns.
     pub proxied: bool,
 }
 
@@ -77,12 +79,12 @@ impl OnBehalf {
     }
 }
 
-/// The HTTP response header with which a record's owner names the record that it wrote for an API write request that
-/// another peer forwarded.
+/// The HTTP response header in which a peer that has handled a forwarded API write request tells the forwarding peer
+/// which record it wrote, and in which version.
 pub const HEADER_WRITTEN: &str = "x-arctic-written";
 
-/// The record that its owner wrote for an API write request that another peer forwarded: version `version` of the
-/// record `kind`/`id`.
+/// The kind, ID and version of the record that a peer wrote when it handled an API write request that another peer had
+/// forwarded to it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Written {
     pub kind: String,

@@ -18,8 +18,8 @@ const FLAG_LIMITED: u8 = 2;
 const FLAG_TICKET: u8 = 4;
 /// The placeholder port in a stream header that stands for the target peer's API, whichever port the API really uses.
 const CALL_PORT: u16 = 1;
-/// The ALPN protocol name by which a target peer shows that it supports tickets, the IDs that detect a duplicate
-/// stream. Peers without this support reject a header that has a ticket.
+/// The ALPN protocol name by which a target peer shows that it supports stream tickets, which are IDs that let it
+/// recognize the same stream on two connections. A peer without this support rejects a stream header that has a ticket.
 pub const TICKETS_PROTOCOL: &[u8] = b"tickets";
 /// The ALPN protocol name by which a target peer shows that it supports stream tickets (IDs that detect a duplicate
 /// stream) and can carry several streams, one after another, on one connection.
@@ -54,14 +54,14 @@ pub struct StreamHeader {
     /// Whether the source peer enforces the service's bandwidth limit, so that the target peer must not send faster
     /// either (dataplane.md §9).
     pub limited: bool,
-    /// The stream's ticket, which is an ID for deduplication. A stream that arrives on another connection with the same
-    /// ticket is the same stream, and is carried only once.
+    /// The stream's ticket, which is an ID for deduplication. If the source peer sends the same stream over two
+    /// connections, the target peer recognizes the duplicate by its ticket and connects to the destination only once.
     pub ticket: Option<u64>,
 }
 
 impl StreamHeader {
-    /// Returns a stream header for probing a target peer. Every release rejects the header's destination without
-    /// connecting to it, and that rejection shows that the peer is reachable.
+    /// Returns a stream header for probing a target peer. Its destination is port 0 on loopback, which a target peer of
+    /// any release rejects without connecting. Receiving that rejection shows that the peer is reachable.
     pub fn echo(service: ServiceId) -> Self {
         let nowhere = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
         Self { service, source: nowhere, dest: nowhere, transparent: false, limited: false, ticket: None }
@@ -71,8 +71,8 @@ impl StreamHeader {
         *self == Self::echo(self.service)
     }
 
-    /// Returns a stream header that connects the stream to the target peer's API. Earlier releases reject it as a
-    /// destination outside the service's routes.
+    /// Returns a stream header that asks the target peer to connect the stream to its own API instead of to a client's
+    /// destination. Target peers of earlier releases do not know this header and reject it.
     pub fn call() -> Self {
         let api = SocketAddr::from((Ipv4Addr::LOCALHOST, CALL_PORT));
         Self { source: api, dest: api, ..Self::echo(ServiceId::from_bytes([0; 16])) }

@@ -58,8 +58,9 @@ impl ApplyProgress {
         AppliedReply { forwarding_to_turn_on: self.forwarding_to_turn_on().await, ..reply }
     }
 
-    /// Returns a notice for each host on which a new service from this agent to `targets` will enable IP forwarding.
-    /// Call this before the service is written, because forwarding is enabled afterwards.
+    /// Returns a notice for the operator about each host on which a new service from this agent to `targets` will
+    /// enable IP forwarding. Call this before the service is written, because the hosts then enable forwarding and no
+    /// longer report it as off.
     pub async fn forwarding_notices(&self, targets: impl IntoIterator<Item = PeerId>) -> Vec<String> {
         let Some(own) = self.local.identity().map(|identity| identity.peer_id) else { return vec![] };
         let read = self.store.read::<_, Refused>(|v| Ok((v.trusted_peers()?, v.services()?)));
@@ -152,14 +153,14 @@ impl ApplyProgress {
     }
 }
 
-/// Returns whether a failure to apply a service is permanent: a retry cannot help, and only a change to the service,
-/// the license or the host fixes it.
+/// Returns whether a reconciler's failure to apply a service is permanent, so that a retry cannot help. Only a change
+/// to the service, the license or the host fixes such a failure.
 fn failed_permanently(unapplied: &Unapplied) -> bool {
     unapplied.status == "failed" && PERMANENT_REASONS.contains(&unapplied.reason.as_str())
 }
 
-/// Returns what keeps a service from counting as applied. Both peers need the TCP proxy, and the source peer also needs
-/// its firewall rules.
+/// Returns the reasons why this host has not applied a service yet, or has not removed it if the request names no
+/// version. Every peer of the service needs the TCP proxy, and the source peer also needs its firewall rules.
 fn unapplied(status: &Status, request: &AppliedRequest, is_source: bool) -> Vec<Unapplied> {
     let conditions = status.conditions.get(&request.service).map_or(&[][..], Vec::as_slice);
     let Some(version) = request.version else {

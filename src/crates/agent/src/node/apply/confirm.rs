@@ -11,9 +11,11 @@ use arctic_host::env::Clock;
 use std::{sync::Arc, time::Duration};
 use tokio_util::sync::CancellationToken;
 
-/// The shortest and the longest time that an API client may request for confirming a configuration change before the
-/// agent reverts it.
+/// The shortest time that an API client may request for confirming a configuration change before the agent reverts the
+/// change.
 pub const CONFIRM_MIN: Duration = Duration::from_secs(5);
+/// The longest time that an API client may request for confirming a configuration change before the agent reverts the
+/// change.
 pub const CONFIRM_MAX: Duration = Duration::from_secs(3600);
 const IDLE_WAIT: Duration = Duration::from_secs(3600);
 
@@ -29,8 +31,9 @@ impl ConfirmTimer {
         Arc::new(Self { clock: shared.env.clock.clone(), store: shared.store.clone(), local: shared.local.clone() })
     }
 
-    /// Reverts unconfirmed changes while this agent is a member of a cluster. A deadline is converted to monotonic time
-    /// when it is first seen, so setting the wall clock does not move it.
+    /// Runs the background task that reverts a configuration change which the operator has not confirmed by its
+    /// deadline. The deadline is converted to monotonic time when the task first sees it, so setting the wall clock
+    /// does not move it.
     pub async fn drive_confirm(self: Arc<Self>, stop: CancellationToken) {
         let mut revision = self.store.revision();
         let mut counted: Option<(PendingConfirm, Mono)> = None;

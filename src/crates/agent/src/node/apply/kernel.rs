@@ -34,8 +34,10 @@ use tokio_util::sync::CancellationToken;
 
 /// How often the host names in the endpoints of peers are resolved again.
 const RESOLVE_INTERVAL: Duration = Duration::from_secs(20);
-/// The first and the longest backoff between attempts to start the engines (operations.md §2).
+/// The delay before the first retry if the engines fail to start. It doubles after each further failure
+/// (operations.md §2).
 const ENGINE_RETRY_FIRST: Duration = Duration::from_secs(1);
+/// The longest backoff between two attempts to start the engines.
 const ENGINE_RETRY_LONGEST: Duration = Duration::from_secs(60);
 
 /// The IP addresses of each host name that appears in a peer's endpoint.
@@ -56,8 +58,8 @@ pub async fn clear_kernel_state(kernel: &dyn Kernel, mask: MarkMask) -> Result<(
     tables.and(policy.map(drop)).and(interfaces).and(settings.map(drop)).and(forwarding.map(drop))
 }
 
-/// Runs the reconcilers and the engines, and removes their kernel state if the reason for the agent's shutdown requires
-/// it.
+/// Runs the reconcilers and the engines, and cleans up their kernel state when the agent exits. Leaving the cluster
+/// removes all of that state, a reload keeps it, and after a normal stop the setting `ON_STOP` decides.
 pub struct Applier {
     env: Env,
     config: Arc<Config>,
@@ -101,9 +103,10 @@ impl Applier {
         self.wake.notify_waiters();
     }
 
-    /// Runs the reconcilers and the engines from the start of the agent, so the nftables tables exist before there is a
-    /// service or a cluster. `delivering` is dropped to signal that the engines have flushed their remaining data at
-    /// shutdown ([`Phase::Delivering`]), or that this function has returned.
+    /// Runs the reconcilers from the start of the agent, so that the nftables tables exist before there is a service or
+    /// a cluster, and starts the engines once the agent is a member of a cluster. The channel `delivering` is dropped
+    /// when the engines have flushed their remaining data at shutdown ([`Phase::Delivering`]), or when this function
+    /// returns.
     pub async fn drive_kernel(
         self: Arc<Self>,
         reserved: io::Result<Box<dyn Send>>,

@@ -1,5 +1,5 @@
-//! Announces a new address or API port of this host to its peers, either immediately or at the next start, so that they
-//! can still reach it (cluster.md §2).
+//! Announces a new address or API port of this host to its peers, so that they can still reach it. A change that
+//! happened while the agent was stopped is announced at the next start (cluster.md §2).
 
 use super::decisions::Decisions;
 use crate::{
@@ -15,7 +15,8 @@ use arctic_host::{
 use std::{net::IpAddr, sync::Arc, time::Duration};
 use tokio_util::sync::CancellationToken;
 
-/// How long to wait for further kernel notifications, because one address change causes several.
+/// How long the agent waits after a kernel notification before it reads the host's addresses again, because one address
+/// change causes several notifications.
 const COALESCE: Duration = Duration::from_millis(200);
 
 /// The delay before another attempt to announce a new address, for example when there was no route to any peer.
@@ -58,9 +59,10 @@ impl AddressTracker {
         }
     }
 
-    /// Updates this peer's record with the host's current addresses. `others` are endpoints of agents that are not
-    /// peers yet but must also be able to reach this host. Returns false if the update must be retried, for example
-    /// because there is no route to any peer.
+    /// Updates the endpoints in this peer's record from the host's current addresses, unless the setting
+    /// `ADVERTISE_ENDPOINTS` fixes them. `others` are endpoints of agents that are not peers yet but must also be able
+    /// to reach this host. Returns false if the update must be retried, for example because the kernel has no route to
+    /// any peer.
     pub async fn follow_host(&self, others: &[Endpoint]) -> bool {
         let host = match self.kernel.read_host().await {
             Ok(host) => host,

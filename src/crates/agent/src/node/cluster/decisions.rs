@@ -73,19 +73,20 @@ impl Decisions {
         Ok(())
     }
 
-    /// Returns the records that explain why this agent does not trust `peer`.
+    /// Returns the signed records, such as revocations, that explain why this agent does not trust `peer`.
     pub fn grounds_against(&self, peer: PeerId) -> Result<Vec<Record>, StoreError> {
         self.store.read(|v| membership::grounds(v, peer))
     }
 
-    /// Gossips the tombstone of a service whose owner has left the cluster. [`membership::delete_service_of_departed`]
-    /// writes such tombstones.
+    /// Gossips the tombstone with which this agent deleted a service whose owning peer has left the cluster.
+    /// [`membership::delete_service_of_departed`] writes such tombstones.
     pub fn tell_of_tombstone(&self, tombstone: &Record) -> Result<(), Refused> {
         Ok(self.follow(vec![FollowUp::Trust(vec![tombstone.clone()])])?)
     }
 
-    /// Periodically maintains this agent's vouchers for its peers, and the stored vouchers for agents that it does not
-    /// trust yet (cluster.md §4).
+    /// Runs the periodic maintenance of membership records. It renews this agent's vouchers for its peers, drops
+    /// expired approvals to join, forgets untrusted agents that no longer have a voucher, and discards old tombstones
+    /// (cluster.md §4).
     pub async fn drive_vouchers(self: Arc<Self>, stop: CancellationToken) {
         loop {
             match self.decide(|tx, own, now| Member::tend_records(tx, own, now)).await {

@@ -36,12 +36,14 @@ use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
 
 /// How long the gossip driver sleeps when the state machine has no deadline.
 const IDLE_WAIT: Duration = Duration::from_secs(3600);
-/// The timeout of a gossip round that is run on demand, and the interval at which its progress is polled.
+/// How long `arctic cluster sync` waits for every trusted peer to respond to the gossip round that it starts.
 const SYNC_TIMEOUT: Duration = Duration::from_secs(10);
+/// How often the agent checks whether a gossip round that it ran on demand has finished.
 const SYNC_POLL: Duration = Duration::from_millis(20);
-/// The total time allowed for notifying the peers that this agent is shutting down, even if some peers are down, and
-/// the maximum number of such notices in flight.
+/// The total time that a stopping agent spends on notifying its peers of the shutdown, so that unreachable peers cannot
+/// delay the shutdown further.
 const SHUTDOWN_NOTICE_TIMEOUT: Duration = Duration::from_secs(1);
+/// The maximum number of peers that a stopping agent notifies of its shutdown at the same time.
 const SHUTDOWN_NOTICES_IN_FLIGHT_MAX: usize = 64;
 
 /// How many peers a gossip round that was run on demand tried to contact, and how many of them it reached.
@@ -183,8 +185,8 @@ impl GossipDriver {
         }
     }
 
-    /// Passes recent changes in the store to the gossip state machine, and commits the state machine's decisions to the
-    /// store.
+    /// Passes recent changes in the store to the gossip state machine, and commits the state machine's output, such as
+    /// records received from peers, to the store. The first call also starts the state machine.
     async fn settle_gossip(&self, has_begun: &mut bool, is_behind: &mut bool) -> Result<(), StoreError> {
         if !*has_begun {
             self.start_member()?;
@@ -216,8 +218,8 @@ impl GossipDriver {
         self.store.read(|v| member.tell_own_changes(v, now))
     }
 
-    /// Sends one of this agent's records to `peer` immediately, because an API client of that peer is waiting for the
-    /// record.
+    /// Gossips one of this agent's records to `peer` immediately, because an API client of that peer is waiting for the
+    /// record to arrive there.
     pub fn tell_who_waits(&self, peer: PeerId, key: &RecordKey) -> Result<(), StoreError> {
         let told = self.member.with(|member, now| {
             self.tell_own_changes(member, now)?;
@@ -295,9 +297,11 @@ impl GossipDriver {
         (to, reply)
     }
 
-    /// Returns whether a heartbeat response is authentic enough to use. If two agents use the identity of `peer`, the
-    /// response decides which one counts as real, so a forgery could get the real agent rejected. A peer that was
-    /// downgraded no longer signs, so an unsigned response may still confirm the agent that is already known.
+    /// Returns whether a heartbeat response from `peer` may be used. If two agents use that peer's identity, the
+    /// response decides which of them counts as real, so a forged response could get the real agent rejected. The
+    /// response must therefore be signed, unless the peer's release does not sign responses. An unsigned response is
+    /// also accepted if it names the only known running instance of the peer, because the peer may have been
+    /// downgraded.
     pub fn believes(&self, peer: PeerId, request: &[u8], answer: &PeerAnswer, instance: &str) -> bool {
         let (Ok(Some(row)), Some(own)) = (self.store.read(|v| v.peer(peer)), self.local.identity()) else {
             return true;
@@ -323,7 +327,8 @@ impl GossipDriver {
         self.local.entitlement().is_some_and(|e| e.state == State::Suspended)
     }
 
-    /// Handles a 401 response from a trusted peer, which has either removed this agent or lost its database.
+    /// Handles a trusted peer's 401 response to a gossip request. A response with a list of revocation records means
+    /// that the peer has removed this agent or lost its own database. Any other 401 response is ignored.
     async fn take_unauthorized(&self, peer: PeerId, body: &[u8]) {
         let details = decode::<ErrorBody>(body).ok().and_then(|body| body.details);
         let records = details.and_then(|d| serde_json::from_value::<Vec<Record>>(d.get(REVOCATIONS)?.clone()).ok());
@@ -433,7 +438,8 @@ impl GossipDriver {
     }
 }
 
-/// Returns the license ID and state. A rejected handshake is worth retrying when either of them changes.
+/// Returns the ID and the state of this agent's license. When either changes, handshakes that other agents rejected are
+/// worth retrying.
 fn terms(entitlement: &Entitlement) -> (LicenseId, State) {
     (entitlement.document.license_id(), entitlement.state)
 }

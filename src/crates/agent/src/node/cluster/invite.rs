@@ -35,7 +35,7 @@ pub struct Invited {
     pub expires_at: UnixTime,
 }
 
-/// The invitations that this agent has created since it started.
+/// Creates and redeems invitations. They are kept only in memory, so a restart of the agent invalidates them.
 pub struct Invites {
     clock: Arc<dyn Clock>,
     kernel: Arc<dyn Kernel>,
@@ -61,8 +61,9 @@ impl Invites {
         })
     }
 
-    /// Creates an invitation for one new host. It lists the endpoint at which the operator called this agent, and this
-    /// agent's other known endpoints.
+    /// Creates an invitation for one new host. The invitation lists the endpoints in the setting `ADVERTISE_ENDPOINTS`.
+    /// Without that setting, it lists the endpoint at which the operator called this agent, this agent's known
+    /// endpoints, and the host's addresses.
     pub async fn invite(&self, called_at: Option<Endpoint>) -> Result<Invited, Refused> {
         let identity = self.local.participant()?.identity;
         let cluster = self.store.read(|v| v.cluster())?.ok_or_else(not_bootstrapped)?;
@@ -146,7 +147,8 @@ pub fn invitation_refused(reason: Reason) -> Refused {
     Refused::new(reason.code(), reason.text()).with_hint(hint)
 }
 
-/// Returns the addresses at which other hosts may reach this host, starting with the interface of the default route.
+/// Returns the IP addresses at which other hosts may reach this host. Addresses on the interface of the kernel's
+/// default route come first.
 fn addresses(host: &HostFacts, default_route: Option<DefaultRoute>) -> Vec<IpAddr> {
     let has_default_route = |index: u32| default_route.is_some_and(|route| route.link == index);
     let is_outward = |link: &Link| link.up && link.name != "lo" && !link.is_ours() && !link.name.starts_with("arctic");

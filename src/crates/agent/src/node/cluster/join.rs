@@ -55,7 +55,7 @@ pub struct AddPeer {
     /// The endpoints of the agent to add to the cluster, which are tried in order.
     pub endpoints: Vec<Endpoint>,
     pub name: Option<String>,
-    /// The public key that the agent to be added must present in the handshake.
+    /// The public key that the agent to be added must present in the handshake, or `None` to accept any key.
     pub public_key: Option<PublicKey>,
 }
 
@@ -137,8 +137,8 @@ impl Handshakes {
         responder.poll_timeout().map(|(due, _)| due)
     }
 
-    /// Handles `POST /v1/handshake/reverse` by keeping the connection, so that this agent can call the initiator of a
-    /// handshake in progress back over it.
+    /// Handles `POST /v1/handshake/reverse`, with which the initiator of a handshake in progress offers a reverse
+    /// connection. This agent, as the responder, keeps the connection so that it can call the initiator back over it.
     pub fn hold_call_back(&self, session: SessionId, switched: OnUpgrade) -> Result<(), Refused> {
         let responder = self.responder();
         self.reachability.hold_call_back(session, switched, |session| responder.knows(session))
@@ -164,8 +164,9 @@ impl Handshakes {
         self.add_peer_with(request, false).await
     }
 
-    /// Adds a peer like [`Self::add_peer`]. Set `may_reveal_license` if the API client may read the license; this agent
-    /// may then also send the license to an agent of an older release (cluster.md §4).
+    /// Adds a peer like [`Self::add_peer`]. Set `may_reveal_license` if the API client that asked for this may read the
+    /// secret license. This agent may then send the license itself to an agent of an older release, which cannot verify
+    /// a proof of the license (cluster.md §4).
     pub async fn add_peer_with(self: &Arc<Self>, request: AddPeer, may_reveal_license: bool) -> Result<Added, Refused> {
         let target = self.target_of(&request, Purpose::Add).await?;
         // An agent without peers has not published an address change yet, so do that first.
@@ -324,8 +325,8 @@ impl Handshakes {
         own.map(text).into_iter().collect()
     }
 
-    /// Connects to another agent at `endpoint` for a handshake. If the argument `meant` identifies the intended peer, a
-    /// reverse connection or a relay may be used instead.
+    /// Connects to another agent at `endpoint` for a handshake. If the argument `meant` holds that agent's peer ID, a
+    /// reverse connection or a relay is used when the agent cannot be reached directly.
     async fn connect_for_handshake(&self, endpoint: &Endpoint, meant: Option<PeerId>) -> Result<Connection, CallError> {
         let Some(peer) = meant else { return self.reachability.client().connect(endpoint).await };
         let clock = &self.clock;
@@ -409,8 +410,9 @@ impl Handshakes {
         serde_json::to_value(response).map_err(Refused::internal)
     }
 
-    /// Calls the verified initiator of a handshake back at its endpoints, and falls back to a reverse connection that
-    /// the initiator opens. Returns the result, and whether the reverse connection was used.
+    /// Calls the initiator of a handshake back, to check that this agent, the responder, can reach it. The initiator's
+    /// endpoints are tried first, and then a reverse connection that the initiator opens. Returns the result, and
+    /// whether the reverse connection was used.
     pub async fn call_back(&self, pending: &PendingReverse) -> (ReverseAnswer, bool) {
         let (mut answers, mut by_reverse) = (Vec::new(), None);
         let have_failed = CancellationToken::new();
@@ -471,7 +473,8 @@ impl Handshakes {
         lock(&self.context)
     }
 
-    /// Stores a verified agent as a trusted peer. `address` is the remote address of the handshake.
+    /// Stores an agent that has passed the handshake as a trusted peer. `address` is that agent's address or host name,
+    /// for the audit log.
     async fn accept(self: &Arc<Self>, accepted: Accepted, begun: By, address: String) -> Result<(), Refused> {
         let (own_id, peer) = (self.local.participant()?.identity.peer_id, accepted.peer_id);
         let (initiator, responder) = if begun == By::Peer { (peer, own_id) } else { (own_id, peer) };
@@ -511,8 +514,8 @@ async fn call_back_at(net: &dyn Net, client: &PeerClient, pending: &PendingRever
     }
 }
 
-/// Returns whether the endpoint resolves to an address. The short timeout leaves time for the next endpoint if a DNS
-/// server does not respond.
+/// Returns whether the endpoint is an IP address or a host name that resolves. The lookup has a short timeout, so that
+/// a silent DNS server leaves time to try the next endpoint.
 async fn has_address(net: &dyn Net, endpoint: &Endpoint) -> bool {
     if endpoint.ip().is_some() {
         return true;

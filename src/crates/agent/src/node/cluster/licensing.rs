@@ -24,8 +24,8 @@ use tokio_util::sync::CancellationToken;
 
 /// How often the warnings about a license that needs renewal are logged again (licensing.md §3).
 const WARNING_INTERVAL: Duration = Duration::from_secs(24 * 60 * 60);
-/// The shortest pause between two license checks. It prevents a busy loop if the wall clock stops just before a state
-/// change.
+/// The shortest pause between two checks of the license's expiry. It prevents a busy loop if the wall clock stands
+/// still just before the license would change state.
 const TICK_PAUSE_MIN: Duration = Duration::from_secs(1);
 
 /// This agent's license, and the license clock, which is the time against which the license's expiry is checked.
@@ -48,8 +48,8 @@ pub struct KeptLicensing {
 }
 
 impl Licensed {
-    /// Creates the licensing state at bootstrap. The license clock starts at the current wall-clock time, which is not
-    /// checked.
+    /// Creates the licensing state at bootstrap. The clock against which the license's expiry is checked starts from
+    /// the host's wall clock, which is trusted at that point.
     pub fn new(document: Arc<LicenseDocument>, clock: EffectiveClock) -> Self {
         Self { document, clock, warned_at: None }
     }
@@ -133,7 +133,7 @@ impl Licensing {
     }
 
     /// Replaces the license immediately with another license of the same customer (licensing.md §5). A dry run only
-    /// validates the new license, and returns what it would allow.
+    /// validates the new license, and returns what that license would allow.
     pub async fn update_license(
         self: &Arc<Self>,
         document: &Value,
@@ -183,9 +183,9 @@ impl Licensing {
         Ok(entitlement)
     }
 
-    /// Advances the clock against which the license's expiry is checked, and updates the entitlement. Changes that must
-    /// survive a restart are persisted immediately: a new license state, a wall clock that is newly distrusted or
-    /// trusted again, and the time of the last warning.
+    /// Advances the clock against which the license's expiry is checked, and updates what the license allows. The
+    /// licensing state is saved to the database immediately if the license has changed state, if the host's wall clock
+    /// has become suspect or trusted again, or if a renewal warning was logged.
     pub async fn tick_license(self: &Arc<Self>) {
         if self.tick_clock() {
             self.persist_license_clock().await;

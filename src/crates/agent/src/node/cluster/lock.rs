@@ -130,8 +130,8 @@ impl ClusterLock {
         self.shown(active).map_or_else(|refused| refused, |view| cluster_locked(&view))
     }
 
-    /// Acquires the cluster lock and returns its token, which only the caller ever learns. If the caller disconnects,
-    /// the attempt continues and then releases the lock.
+    /// Acquires the cluster lock and returns its secret token, which only the requesting API client ever learns. If
+    /// that client disconnects, this agent still completes the attempt, and then releases the lock.
     pub async fn take_lock(self: &Arc<Self>, options: LockOptions) -> Result<(LockView, Secret), Refused> {
         let (this, (done, outcome)) = (self.clone(), oneshot::channel());
         tokio::spawn(async move {
@@ -167,8 +167,8 @@ impl ClusterLock {
         Ok((won?, token))
     }
 
-    /// Publishes a lease on the cluster lock once every healthy peer has granted it. Peers that become healthy during
-    /// the attempt are asked too, because they may know of another lease.
+    /// Asks every healthy peer to grant this agent's claim to the cluster lock, and publishes the lease once all have
+    /// done so. Peers that become healthy during the attempt are asked too, because they may know of another lease.
     async fn win(self: &Arc<Self>, author: Arc<Identity>, lease: &Lease) -> Result<LockView, Refused> {
         let clock = &self.clock;
         let deadline = clock.mono() + CLAIM_TIMEOUT;
@@ -350,7 +350,8 @@ impl ClusterLock {
     }
 
     /// Refreshes the state of the cluster lock from the store, and deletes this agent's obsolete lock records. While
-    /// peers reject this agent as a duplicate identity, the records are left in place.
+    /// peers reject this agent because another agent uses its identity, this agent may not write records, so it deletes
+    /// none.
     async fn delete_obsolete_lock_records(&self) -> Result<(), StoreError> {
         self.refresh_lock()?;
         let Some(author) = self.local.identity() else { return Ok(()) };
@@ -404,8 +405,8 @@ impl ClusterLock {
     }
 }
 
-/// Deletes this agent's cluster lock record `id` if it still refers to the lease with `token`. Another lease may have
-/// replaced it since the caller read the record.
+/// Deletes this agent's cluster lock record `id` if the record still refers to the lease with `token`. The check is
+/// needed because another lease may have been written to the record since the caller read it.
 fn withdraw(tx: &Tx<'_>, author: &Author, id: &str, token: Digest) -> Result<(), StoreError> {
     if is_published(tx, author, id, token)? { tx.delete_own(author, kind::LOCK, id).map(drop) } else { Ok(()) }
 }

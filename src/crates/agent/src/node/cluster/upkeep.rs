@@ -17,9 +17,10 @@ use std::{
 };
 use tokio_util::sync::CancellationToken;
 
-/// How long the database must go without writes before it is checkpointed.
+/// How long the database must go without writes before the agent checkpoints its write-ahead log.
 const IDLE_BEFORE_CHECKPOINT: Duration = Duration::from_secs(2);
-/// The interval between retries while the database rejects writes.
+/// How often the agent tests whether its database accepts writes again after a write has failed, for example on a full
+/// disk.
 const REFUSED_RETRY: Duration = Duration::from_secs(10);
 
 /// Records each start of the agent, checkpoints an idle database, and allows changes to services again once a restored
@@ -45,8 +46,8 @@ impl StoreUpkeep {
     }
 
     /// Increments the count of the agent's starts in the database, and publishes the agent's current settings in its
-    /// peer record. After a transient disk error the write is retried later, so that the agent can still run the stored
-    /// services.
+    /// peer record. A transient disk error does not fail the start: the write is retried later, so that the agent can
+    /// still run the stored services.
     pub async fn write_start(&self, author: &Arc<Author>, license: LicenseId) -> Result<(), StoreError> {
         let (author, settings) = (author.clone(), self.local.own_settings());
         let write = self.store.write(move |tx| -> Result<(), StoreError> {

@@ -28,10 +28,12 @@ pub struct PeerHealth {
     pub rtt_ms: Option<f64>,
     /// The endpoint at which the peer last responded.
     pub endpoint: Option<Endpoint>,
-    /// The reverse connection or relay that is used if none of the peer's endpoints responds.
+    /// The indirect path, either a reverse connection or a relay, over which the peer is reached while none of its
+    /// endpoints responds.
     pub detour: Option<Detour>,
-    /// The software version and the license state that the peer last reported.
+    /// The software version that the peer reported in its last heartbeat.
     pub version: Option<String>,
+    /// The state of the peer's license, such as `valid`, as the peer reported it in its last heartbeat.
     pub license_state: Option<String>,
     /// The digest of each registry that the peer last reported, in hexadecimal.
     pub registries: BTreeMap<String, String>,
@@ -123,15 +125,15 @@ impl HealthView {
         }
     }
 
-    /// Records the timestamp of a correctly signed request from a trusted peer, even if the request is rejected for
-    /// clock skew.
+    /// Records the timestamp of a correctly signed request from a trusted peer, so that the agent can report clock
+    /// skew. A request that is rejected because of the skew is recorded too.
     pub fn note_clock(&self, peer: PeerId, signed_at: UnixTime, now: UnixTime) {
         let mut known = lock(&self.clocks);
         known.insert(peer, (signed_at, now, self.clock.mono()));
     }
 
-    /// Returns the readings of the peer's clock and of this host's clock at the peer's last signed request, if that
-    /// request was recent. They reveal clock skew.
+    /// Returns the time on the peer's clock and on this host's clock at the peer's last signed request, or `None` if
+    /// there was no recent request. The difference between the two times is the clock skew.
     pub fn clocks(&self, peer: PeerId) -> Option<(UnixTime, UnixTime)> {
         let known = lock(&self.clocks);
         let (signed_at, now, at) = *known.get(&peer)?;

@@ -43,14 +43,15 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-/// The clock skew between peers at which `doctor` warns, and the skew at which its check fails because peers will soon
-/// reject requests.
+/// The clock skew between this host and a peer above which `doctor` warns.
 const CLOCK_SKEW_WARN: Duration = Duration::from_secs(5);
+/// The clock skew between this host and a peer above which the `doctor` check fails. It is half of the skew at which
+/// peers reject each other's requests.
 const CLOCK_SKEW_FAIL: Duration = Duration::from_secs(30);
 /// The free disk space below which `doctor` warns. The database's write-ahead log alone can use half of this amount.
 const FREE_MIN_BYTES: u64 = 128 << 20;
-/// The fraction of its bandwidth limit at which a service counts as saturated. It is below 1 because headers and idle
-/// gaps use part of the limit.
+/// The fraction of its bandwidth limit at which `doctor` reports a service as saturated. The fraction is below 1
+/// because headers and idle gaps use part of the limit.
 const LIMIT_REACHED: f64 = 0.9;
 /// How long a peer must fail to respond over UDP before `doctor` reports it. Occasional packet loss is not a fault.
 const UDP_SILENT: Duration = Duration::from_secs(10);
@@ -99,7 +100,8 @@ impl Doctor {
     }
 
     /// Returns the result of every `doctor` check, worst first, including the findings that the API server passes in
-    /// `seen`. It uses only what the agent already knows, and contacts no other host except DNS servers.
+    /// `seen`. The checks use only this host's state and what the agent already knows about its peers, and contact no
+    /// other host except DNS servers.
     pub async fn examine(&self, seen: Vec<Finding>) -> Result<Vec<Check>, Refused> {
         let (peers, services) = self.store.read::<_, Refused>(|v| Ok((v.peers()?, v.services()?)))?;
         let own = self.local.identity().map(|identity| identity.peer_id);
@@ -133,8 +135,8 @@ impl Doctor {
         Ok(examined(found))
     }
 
-    /// Returns the problems with this agent's membership and with its peers. `cluster status` shows their causes as
-    /// warnings.
+    /// Returns the problems with this agent's membership and with its peers, such as an unreachable peer or a duplicate
+    /// identity. Both `doctor` and `cluster status` show these findings.
     pub fn member_findings(&self, peers: &[PeerRow]) -> Result<Vec<Finding>, Refused> {
         let mut found = vec![];
         let Some(own) = self.local.identity() else { return Ok(found) };
@@ -217,9 +219,9 @@ impl Doctor {
         found
     }
 
-    /// Reports healthy peers whose records differ from this agent's. It compares the digests in each peer's last
-    /// heartbeat. A heartbeat that may predate this agent's latest change is ignored until the next heartbeat is
-    /// overdue.
+    /// Reports healthy peers whose records differ from this agent's, according to the digests in each peer's last
+    /// heartbeat. A peer is skipped if it may have sent that heartbeat before this agent's latest change reached it,
+    /// unless its next heartbeat is overdue.
     async fn convergence_check(&self, peers: &[PeerRow]) -> Option<Check> {
         let out_of_sync = || {
             let ours = self.health.cluster_view().registries;
@@ -270,7 +272,8 @@ impl Doctor {
         taken.map(finding).collect()
     }
 
-    /// Reports `kcp` and `auto` services whose target peer is healthy but does not respond over UDP.
+    /// Reports this agent's outgoing `kcp` and `auto` services whose current target peer is healthy but does not
+    /// respond over UDP.
     fn kcp_checks(&self, status: &Status, ours: &[&Service], peers: &[PeerRow]) -> Vec<Check> {
         let mut found = vec![];
         for service in ours.iter().filter(|service| service.body.transport_type != Transport::Tcp) {
@@ -319,8 +322,8 @@ fn permission_checks(files: [&Path; 2]) -> Vec<Check> {
     files.into_iter().filter(is_loose).map(finding).collect()
 }
 
-/// Reports peer endpoints whose host name does not resolve. The agent keeps using a previously resolved address until
-/// it restarts.
+/// Reports peer endpoints whose host name does not resolve. The check bypasses the agent's cache, because the agent
+/// keeps using a previously resolved address and would otherwise hide the problem until it restarts.
 async fn resolution_checks(net: &Arc<dyn Net>, peers: &[PeerRow], own: Option<PeerId>) -> Vec<Check> {
     let others = peers.iter().filter(|peer| peer.trusted && Some(peer.peer_id) != own);
     let endpoints = others.flat_map(|peer| peer.all_endpoints().into_iter().map(move |at| (peer, at)));
@@ -351,7 +354,8 @@ fn is_older(version: &str, than: &str) -> bool {
     numbers(version) < numbers(than)
 }
 
-/// Returns advice for a peer that does not respond. A peer is known to be stopped only if it announced its shutdown.
+/// Returns the advice that `doctor` gives for a peer that does not respond. The advice depends on whether the peer
+/// announced its shutdown, has a skewed clock, or is silent for an unknown reason.
 fn silent_peer_advice(peer: &PeerRow, health: &PeerHealth) -> String {
     let name = peer.display_name();
     if health.reason.as_deref() == Some("stopped") {
@@ -378,7 +382,8 @@ fn udp_advice(peer: &str, port: u16) -> String {
     format!("Check that the firewalls on this host, on {peer} and between them allow UDP port {port}.")
 }
 
-/// Reports services that are inactive because their source peer, or every target peer, is not in the cluster.
+/// Reports services that are inactive because their source peer is not in the cluster, or because neither their primary
+/// target peer nor any fallback target is.
 fn orphan_checks(services: &[Service], peers: &[PeerRow], departed: &BTreeSet<PeerId>) -> Vec<Check> {
     let members: BTreeSet<PeerId> = peers.iter().filter(|peer| peer.trusted).map(|peer| peer.peer_id).collect();
     let orphaned = |service: &Service| {
@@ -403,8 +408,8 @@ fn orphan_checks(services: &[Service], peers: &[PeerRow], departed: &BTreeSet<Pe
     services.iter().filter_map(orphaned).collect()
 }
 
-/// Reports services without routes, and routes that another route shadows. `ours` are the services whose source peer is
-/// this agent.
+/// Reports services that have neither a route nor an interface, and routes that never match because another route with
+/// the same CIDRs takes precedence. `ours` are the services whose source peer is this agent.
 fn route_checks(ours: &[&Service]) -> Vec<Check> {
     let name = |route: &CompiledRoute| ours.iter().find(|s| s.id == route.service).map_or("", |s| s.body.name.as_str());
     let empty = ours.iter().filter(|s| s.body.routes.is_empty() && !s.body.requires_interface);

@@ -34,14 +34,14 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-/// How long a throughput measurement waits for the previous one to end. The request for the next transfer can arrive
-/// just before the end of the last transfer is noticed.
+/// How long a request for a throughput measurement waits for the previous measurement to end before it is rejected. The
+/// wait is needed because a peer can request its next transfer just before this agent notices the end of the last one.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(2);
-/// The timeout for two waits in a throughput measurement: for the first byte after the HTTP upgrade, and for the
-/// receiver's byte count after the last byte.
+/// How long a throughput measurement waits for the other agent before it gives up, for example for the first byte of
+/// test data.
 const SILENCE_MAX: Duration = Duration::from_secs(5);
-/// The largest lag behind its pacing schedule that the sender in a throughput measurement makes up for by sending
-/// faster.
+/// How far the sender of a throughput measurement may fall behind its pacing schedule and still catch up by sending
+/// faster. After a longer delay, the schedule restarts from the current time.
 const CREDIT: Duration = Duration::from_millis(20);
 const IDLE_PROBES: usize = 5;
 /// The pause between two RTT probes of `arctic perf`.
@@ -50,10 +50,11 @@ const PAUSE: Duration = Duration::from_millis(100);
 /// The operator's options for a throughput measurement.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PerfOptions {
-    /// Whether to measure every transport and a plain TCP connection, instead of only the transport that services would
-    /// use.
+    /// Whether to measure `tcp`, `kcp` and a plain TCP connection, instead of only the transport that `auto` would
+    /// choose for the peer.
     pub compare: bool,
-    /// Whether this agent sends the test data of the throughput measurement. By default, the peer sends it.
+    /// Whether this agent sends the test data of the throughput measurement to the peer. By default, the peer sends the
+    /// data to this agent.
     pub reverse: bool,
     pub seconds: u32,
     pub max_mbps: u32,
@@ -66,11 +67,14 @@ pub struct Measured {
     pub way: &'static str,
     /// The outcome of the throughput measurement: `ok` or `failed`.
     pub status: &'static str,
-    /// The congestion control algorithm of the sender's kernel, or `None` for `kcp`.
+    /// The TCP congestion control algorithm that the sender's kernel used in a throughput measurement. It is `None` for
+    /// `kcp`, which does not use kernel TCP.
     pub congestion: Option<String>,
     pub mbps: Option<f64>,
-    /// The number of TCP segments that the sender's kernel sent, and how many of them were retransmits.
+    /// The number of TCP segments that the sender's kernel sent in a throughput measurement, or `None` for `kcp`.
     pub segments: Option<u32>,
+    /// The number of TCP segments that the sender's kernel retransmitted in a throughput measurement, or `None` for
+    /// `kcp`.
     pub retransmits: Option<u32>,
     pub rtt_loaded_ms: Option<f64>,
     /// Why the throughput measurement failed.
@@ -94,7 +98,8 @@ enum Failure {
     /// The whole throughput measurement was rejected, so the remaining transports cannot be measured either.
     Refused(Refused),
     Transport(String),
-    /// The host that sends the test data does not support the kind of connection that was to be measured.
+    /// One kind of connection cannot be measured and is left out of the results, usually because the host that would
+    /// send the test data lacks BBR congestion control.
     Absent,
 }
 
@@ -291,7 +296,8 @@ impl PerfRunner {
         Ok(PathPerf { rtt_idle_ms: median_ms(idle), ways })
     }
 
-    /// Measures the RTT to the peer's API `count` times, over a separate connection.
+    /// Measures the RTT to the peer's API `count` times and appends the samples to `round_trips`. The probes use their
+    /// own connection, so they can run during a throughput measurement.
     async fn watch_round_trip(&self, peer: PeerId, count: usize, round_trips: &mut Vec<Duration>) {
         let mut way = Prober::to_api(&self.pinger, peer);
         for _ in 0..count {

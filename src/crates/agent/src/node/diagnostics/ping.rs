@@ -20,13 +20,14 @@ use tokio::time::{sleep, timeout};
 const PAUSE: Duration = Duration::from_millis(100);
 /// The timeout for one probe of `arctic ping`.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
-/// The factor for the timeout of a ping probe over the IP tunnel, which does not retransmit. The probe counts as lost
-/// after this many times the longest RTT so far, plus the margin `LATE`.
+/// How many times the longest RTT so far `arctic ping` waits, plus the margin `LATE`, before it counts a probe over the
+/// IP tunnel as lost. The tunnel does not retransmit, so waiting for the full probe timeout would not help.
 const LATE_ROUND_TRIPS: u32 = 4;
 const LATE: Duration = Duration::from_millis(300);
 /// The time limit for a whole run of `arctic ping`. Probes that have not been sent by then are skipped.
 const PING_TIMEOUT: Duration = Duration::from_secs(20);
-/// The number of unanswered probes after which a ping stops trying a transport that has never responded.
+/// The number of unanswered probes after which `arctic ping` gives up on the API, a transport or the IP tunnel, if no
+/// probe over it has got a response.
 const UNANSWERED_MAX: u32 = 2;
 
 /// The result of pinging a peer over the API, one transport or the IP tunnel.
@@ -39,14 +40,14 @@ pub struct Plane {
     pub status: &'static str,
     pub asked: u32,
     pub answered: u32,
-    /// The packet loss in percent.
+    /// The packet loss that `arctic ping` measured, in percent.
     pub loss: Option<f64>,
     pub rtt_min_ms: Option<f64>,
     pub rtt_avg_ms: Option<f64>,
     pub rtt_p99_ms: Option<f64>,
     pub endpoint: Option<String>,
-    /// The largest packet in bytes: the packet on the wire for `tcp`, the datagram for `kcp`, and the inner packet for
-    /// the IP tunnel.
+    /// The MTU in bytes that `arctic ping` reports. It is the size of the largest packet on the wire for `tcp`, of the
+    /// largest datagram for `kcp`, and of the largest inner packet for the IP tunnel.
     pub mtu: Option<u32>,
     /// Why the peer did not respond to the ping probes.
     pub reason: Option<String>,

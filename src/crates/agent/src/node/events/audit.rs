@@ -18,8 +18,8 @@ pub struct AuditEntry {
     /// The description of the credential, or the name of the peer, that performed the audited action. It is null if
     /// there is none.
     pub actor_name: Option<String>,
-    /// The address from which the audited request came. For a peer that joined because this agent called it, this is
-    /// the host that was called.
+    /// The address from which the audited API request came. In the entry for a peer that joined in a handshake which
+    /// this agent began, it is the address or host name that this agent called.
     pub source: String,
     pub verb: String,
     pub object: String,

@@ -47,9 +47,10 @@ struct Files {
     current: PathBuf,
     /// The number of lines in the current file of the event log or the audit log.
     lines: usize,
-    /// The sequence number of the last entry that was written to the log file.
+    /// The sequence number of the last entry of the event log or the audit log that was written to its file.
     written: u64,
-    /// Whether the current log file may end in the middle of a line.
+    /// Whether the file of the event log or the audit log may end in the middle of a line, so that the next write must
+    /// begin with a newline.
     is_torn: bool,
     is_refused: bool,
 }

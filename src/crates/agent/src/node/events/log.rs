@@ -102,9 +102,9 @@ impl EventLog {
         self.history.after(number)
     }
 
-    /// Returns the sequence number after which a subscriber resumes, given that its last event was `number`. `start`
-    /// identifies the agent run that recorded that event. Returns `None` if events that the subscriber missed are no
-    /// longer kept.
+    /// Returns the sequence number after which to resume sending events to a subscriber that reconnects. The last event
+    /// that the subscriber received had the sequence number `number`, and was recorded by the agent run `start`.
+    /// Returns `None` if events that the subscriber missed are no longer kept.
     pub fn place_of(&self, start: &str, number: u64) -> Option<u64> {
         let kept = self.history.kept();
         let newest = *self.history.newest().borrow();

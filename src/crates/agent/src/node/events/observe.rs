@@ -34,12 +34,13 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 
-/// The minimum time between the first event about a change in a peer's health and the next such event.
+/// The hold-down time after the first event about a change in a peer's health. No further health event for that peer is
+/// recorded during this time, so that a flapping peer cannot flood the event log.
 const HOLD_FIRST: Duration = Duration::from_secs(30);
 /// The longest time for which health events of a flapping peer are suppressed. This hold-down time triples with each
 /// health change, and resets after this long without a change.
 const HOLD_LONGEST: Duration = Duration::from_secs(600);
-/// How long a flapping peer must stay in one state before that state is reported.
+/// How long the health status of a flapping peer must stay unchanged before an event reports it.
 const STEADY: Duration = Duration::from_secs(60);
 /// The task that detects events pauses after reading the store, for this multiple of the time that the read took, up to
 /// `PAUSE_LONGEST`. A burst of changes then cannot monopolize the CPU, and a single change is still reported
@@ -77,7 +78,7 @@ struct Snapshot {
     conditions: BTreeMap<ServiceId, Vec<Condition>>,
     /// The current target peer of each outgoing service.
     targets: BTreeMap<ServiceId, PeerId>,
-    /// The transport that was selected for each `auto` service, and the reason.
+    /// The transport that each outgoing `auto` service currently uses for new flows, and the reason for that choice.
     choices: BTreeMap<ServiceId, Choice>,
     /// How often each reconciler has repaired drift.
     drift_repairs: BTreeMap<Reconciler, u64>,
@@ -135,8 +136,8 @@ impl Snapshot {
         news
     }
 
-    /// Returns an event if this process has enabled IP forwarding since the last report. `reported` is the number of
-    /// changes that were already reported.
+    /// Returns a `forwarding.enabled` event if this agent process has enabled IP forwarding on the host since the last
+    /// such event. `reported` is the number of changes to IP forwarding that earlier events covered.
     fn forwarding_event(&self, reported: u64) -> Option<NewEvent> {
         let IpForwarding { turned_on, changes, .. } = &self.ip_forwarding;
         (*changes > reported).then(|| {
@@ -253,7 +254,8 @@ fn left_out_by_license(condition: &Condition) -> bool {
     condition.reconciler == Reconciler::Iptun && condition.reason == "LICENSE_FEATURE_DISABLED"
 }
 
-/// Returns the version of a service that every reconciler on this host has applied.
+/// Returns the version of a service that every reconciler on this host has applied, or `None` if one has not applied
+/// the service. The IP tunnel is ignored if the license does not include it.
 fn applied_version(conditions: &[Condition]) -> Option<u64> {
     let counted: Vec<&Condition> = conditions.iter().filter(|c| !left_out_by_license(c)).collect();
     let all = counted.iter().all(|c| c.is_applied());
@@ -265,8 +267,8 @@ fn applied_version(conditions: &[Condition]) -> Option<u64> {
 struct ReportedHealth {
     status: PeerStatus,
     at: Mono,
-    /// The number of the peer's reported health changes that were less than [`HOLD_LONGEST`] apart, which measures how
-    /// much it is flapping.
+    /// The number of consecutive health events for the peer that were less than [`HOLD_LONGEST`] apart. The higher it
+    /// is, the longer the next health event is held back.
     flaps: u32,
     /// The health status of the peer that was last observed, and when the peer entered that status.
     seen: (PeerStatus, Mono),

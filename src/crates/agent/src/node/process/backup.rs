@@ -1,8 +1,9 @@
 //! `arctic backup`, which saves a host's identity and database in one file (operations.md §6).
 //!
-//! A restore replaces two files, the database and the key, and may be killed at any point. It first stages both next to
-//! the old files. The staged key is written last and commits the restore. Before that point the host keeps its old
-//! state, and after it the next process to open the data directory calls [`complete_restore`].
+//! A restore replaces two files, the database and the identity key, and may be killed at any point. It first writes
+//! both under temporary names next to the old files. The staged key is written last and commits the restore. If the
+//! restore is killed before that point, the host keeps its old state. If it is killed later, the next process that
+//! opens the data directory finishes it with [`complete_restore`].
 
 use super::{
     data_dir::{self, DataDirError},
@@ -72,7 +73,8 @@ pub struct HostBackup {
 pub struct RestoreOutcome {
     /// The directory with copies of the files that restoring the backup replaced, if there were any.
     pub kept: Option<PathBuf>,
-    /// The host's existing license, if it was kept because the license in the backup is older.
+    /// The license that the host had before the restore, if it was kept because it is newer than the license in the
+    /// backup.
     pub newer_license: Option<LicenseDocument>,
     /// Whether the restored agent will reject changes to its services until it has received the cluster's newer state
     /// from a peer.
@@ -125,8 +127,8 @@ impl HostBackup {
         Ok(self.content.read(|view| view.credential(client_id))?.is_some())
     }
 
-    /// Adds a credential with the admin scope to the database that will be restored. Returns `None` if the host belongs
-    /// to no cluster.
+    /// Adds a new API credential with the admin scope to the database in the backup, before that database is restored.
+    /// Returns `None` if the host in the backup belongs to no cluster.
     pub fn issue_credential(
         &self,
         now: UnixTime,
@@ -165,7 +167,8 @@ impl HostBackup {
 }
 
 /// Replaces this host's identity and database with those in the backup. The agent must be stopped. With
-/// `allow_changes`, the agent accepts changes without first catching up with a peer.
+/// `allow_changes`, the restored agent accepts changes to its services without first receiving the cluster's newer
+/// state from a peer.
 pub fn restore_from(
     backup: &HostBackup,
     data_dir: &Path,
@@ -257,8 +260,9 @@ fn sync(path: &Path) -> io::Result<()> {
     fs::File::open(path)?.sync_all()
 }
 
-/// Returns whether the database belongs to this identity. Every peer's database holds the keys of all peers, but only
-/// its own `peer` record was written locally. The other records were received from peers.
+/// Returns whether the database belongs to the peer with this identity. Finding the identity's public key is not
+/// enough, because every peer's database holds the keys of all peers. The database's owner is the peer whose `peer`
+/// record was written locally rather than received by gossip.
 pub(in crate::node) fn belongs_to(view: &View<'_>, identity: &Identity) -> Result<bool, StoreError> {
     let own = view.peer(identity.peer_id)?.filter(|row| row.public_key == identity.key.public());
     let Some(own) = own else { return Ok(false) };

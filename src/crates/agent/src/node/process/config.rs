@@ -59,11 +59,11 @@ pub struct Config {
     pub recovery_token_path: PathBuf,
     pub parent_interface: Option<String>,
     pub api_access: ApiAccess,
-    /// The client addresses that may bootstrap this agent without the recovery token. If this is unset, the setting
-    /// `api_access` decides; see [`Config::may_bootstrap`].
+    /// The client addresses that may bootstrap this agent without the recovery token. If this is unset, private
+    /// addresses may do so, or none if `API_ACCESS` is `internal` ([`Config::may_bootstrap`]).
     pub bootstrap_from: Option<Sources>,
-    /// The client addresses that may read `/metrics` without an access token. If this is unset, the setting
-    /// `api_access` decides; see [`Config::may_read_metrics`].
+    /// The client addresses that may read `/metrics` without an access token. If this is unset, any address may do so,
+    /// or none if `API_ACCESS` is `internal` ([`Config::may_read_metrics`]).
     pub metrics_from: Option<Sources>,
     pub fwmark_mask: MarkMask,
     pub on_stop: OnStop,

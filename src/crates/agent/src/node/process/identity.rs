@@ -18,7 +18,7 @@ pub type Identity = Author;
 pub const FILE_NAME: &str = "peer.key";
 const FILE_VERSION: u32 = 1;
 const FILE_MAX_BYTES: u64 = 4096;
-/// The file permission bits for the group and for other users.
+/// The file permission bits for the group and for other users. A file that holds a secret must have none of them set.
 pub const FOREIGN_BITS: u32 = 0o077;
 
 #[derive(Debug, thiserror::Error)]

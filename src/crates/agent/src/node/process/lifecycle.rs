@@ -28,7 +28,7 @@ pub enum Phase {
     Starting,
     Serving,
     /// The agent is stopping, and the engines flush the remaining data of flows whose senders have already finished.
-    /// Every driver still runs, because flows need the kernel rules and the relays.
+    /// All background tasks still run, because those flows need the kernel rules and the relayed connections.
     Delivering(Exit),
     /// The agent's background tasks are stopping and releasing its ports.
     ShuttingDown(Exit),
@@ -50,9 +50,9 @@ pub enum Exit {
     /// The agent was stopped, or one of its background tasks failed. The setting `ON_STOP` decides whether the kernel
     /// state is removed.
     Stop,
-    /// This peer has left its cluster. All kernel state is removed.
+    /// The agent exits because this peer has left its cluster. All of Arctic's kernel state is removed.
     Leave,
-    /// A reload hands the kernel state to a new process unchanged.
+    /// The agent exits because a reload replaces it. The kernel state is left unchanged for the new process.
     Handover,
 }
 
@@ -114,8 +114,8 @@ impl Phase {
 #[derive(Default)]
 pub struct Lifecycle {
     phase: watch::Sender<Phase>,
-    /// A token that is cancelled when the handover of a reload begins. The reconcilers use it because they cannot see
-    /// the lifecycle phase.
+    /// A token that is cancelled when this process begins to hand over for a reload. It tells the reconcilers, which
+    /// cannot see the lifecycle phase, to leave the kernel state in place.
     retiring: CancellationToken,
 }
 

@@ -85,7 +85,8 @@ pub fn is_private(path: &Path) -> bool {
     fs::metadata(path).is_ok_and(|found| found.permissions().mode() & FOREIGN_BITS == 0)
 }
 
-/// Reads the existing recovery token from its file, provided that no other user can have read that file.
+/// Reads the existing recovery token from its file. Returns `None` if the file is malformed, or if its permissions give
+/// other users access, because the token may then have leaked.
 fn read(path: &Path) -> Option<RecoveryToken> {
     let text = Zeroizing::new(fs::read_to_string(path).ok()?);
     let token = text.trim();

@@ -18,9 +18,9 @@ use tokio::sync::mpsc;
 pub const MAYBE_DONE_HINT: &str = "the request may have taken effect; check before you repeat it";
 
 impl Reachability {
-    /// Sends a signed request to a trusted peer, trying its endpoints in order. The next endpoint is tried only if the
-    /// request has not been sent yet. If there is no response, `details.sent` in the error says whether the peer may
-    /// have acted on the request.
+    /// Sends a signed request to a trusted peer. The peer's endpoints are tried in order, and then a reverse connection
+    /// or a relay. Once the request may have reached the peer, no further path is tried. If there is no response,
+    /// `details.sent` in the error says whether the peer may have acted on the request.
     pub async fn call_peer(
         self: &Arc<Self>,
         peer: PeerId,
@@ -65,8 +65,8 @@ impl Reachability {
         self.ask_member(peer, true, ask).await.map(|(answer, ())| answer)
     }
 
-    /// Sends a request to a peer over the first path that reaches it. The request may be sent more than once only if it
-    /// changes nothing (`changes` is false).
+    /// Sends a request to a peer over the first path that reaches it. If the request may change something at the peer
+    /// (`changes`), it is not repeated over another path once it may have arrived.
     async fn ask_member<T, F>(
         self: &Arc<Self>,
         peer: PeerId,

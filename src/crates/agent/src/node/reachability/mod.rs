@@ -28,9 +28,8 @@ use std::{
 
 /// Knows how each peer is reached, and opens connections to it for the control plane and for the engines.
 pub struct Reachability {
-    /// A reference to the struct that connects to peers, held by that struct itself. The methods of [`Detours`], which
-    /// offer reverse connections and relays to the engines, receive only `&self` but start tasks that need an owned
-    /// handle.
+    /// A weak reference from this `Reachability` to itself. Its methods for the trait [`Detours`] receive only `&self`,
+    /// but start tasks that need an `Arc`.
     this: Weak<Self>,
     clock: Arc<dyn Clock>,
     net: Arc<dyn Net>,
@@ -67,7 +66,8 @@ impl Reachability {
         &self.client
     }
 
-    /// Returns the table of the endpoint, reverse connection or relay over which each peer last responded.
+    /// Locks and returns the table that records, for each peer, the endpoint, reverse connection or relay over which
+    /// the peer last responded.
     pub fn reached(&self) -> MutexGuard<'_, Reached> {
         lock(&self.reached)
     }
@@ -106,8 +106,8 @@ impl Detours for Reachability {
     }
 }
 
-/// A weak handle through which the engines use reverse connections and relays. It offers neither once the underlying
-/// [`Detours`] has been dropped.
+/// A weak handle through which the engines use reverse connections and relays. Once the underlying [`Detours`] has been
+/// dropped, as after a reload, the handle reports that no reverse connection or relay is available.
 struct WeakDetours(Weak<dyn Detours>);
 
 impl Detours for WeakDetours {

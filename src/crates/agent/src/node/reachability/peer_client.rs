@@ -64,8 +64,8 @@ pub enum CallError {
 }
 
 impl CallError {
-    /// Returns whether the other agent may have acted on the request, in which case the request must not be retried
-    /// over another path.
+    /// Returns whether the other agent may have acted on a request that failed with this error. If so, a request that
+    /// changes something must not be retried over another path.
     pub fn may_have_been_sent(&self) -> bool {
         matches!(self, CallError::NoAnswer | CallError::Protocol(_))
     }
@@ -127,7 +127,8 @@ impl Connection {
         Self { stream, host: peer.to_string() }
     }
 
-    /// Wraps a reverse connection to a caller that has not been identified yet.
+    /// Wraps a reverse connection that the initiator of a handshake opened, so that it can carry an HTTP request. The
+    /// initiator is not a trusted peer yet.
     pub fn to_caller(stream: BoxStream) -> Self {
         Self { stream, host: "localhost".to_owned() }
     }
@@ -149,7 +150,8 @@ impl PeerClient {
         Connection::once(self.env.net.connect(endpoint), endpoint).await
     }
 
-    /// Connects to an endpoint over a plain TCP connection, such as an ordinary application would open.
+    /// Connects to an endpoint over a TCP connection with the host's default settings, as an ordinary application
+    /// would. `arctic perf` uses such a connection as its baseline.
     pub async fn connect_plainly(&self, endpoint: &Endpoint) -> Result<Connection, CallError> {
         Connection::once(self.env.net.connect_plainly(endpoint), endpoint).await
     }
@@ -207,8 +209,8 @@ impl PeerClient {
         timeout(call.answer_timeout, opening).await.map_err(|_| CallError::NoAnswer)?
     }
 
-    /// Performs an HTTP upgrade, and returns the raw connection once the other agent has accepted. The request is
-    /// signed if `signed` names an author and a target.
+    /// Performs an HTTP upgrade, and returns the raw connection once the other agent has accepted. If `signed` holds
+    /// this agent's identity and the receiving peer's ID, the upgrade request is signed.
     pub async fn switch(
         &self,
         signed: Option<(&Author, PeerId)>,

@@ -10,8 +10,8 @@ use std::{
 
 #[derive(Default)]
 pub struct EngineHandle {
-    /// The forwarding table that the engines read. After a reload, the new process keeps removing deleted peers and
-    /// services from it.
+    /// The forwarding table that the engines read. While this process drains after a reload, it removes peers and
+    /// services from the table when the new process reports that they were deleted.
     pub forwarding: Publisher,
     questions: Mutex<Option<Arc<dyn Questions>>>,
     /// The engines that are draining after a reload. They have released their ports but still carry open connections.
@@ -57,8 +57,9 @@ impl EngineHandle {
         self.questions()?.choice(target)
     }
 
-    /// Tests a route by opening and closing a connection to `dest` as if it came from the address `client`. Returns
-    /// `None` if no route matches the connection.
+    /// Tests a route by opening and closing a connection to `dest` through the matching service, as if a client at the
+    /// address `client` had opened it. Returns `None` if no route matches the connection or the engines are not
+    /// running.
     pub async fn dial_as_client(&self, client: SocketAddr, dest: SocketAddr) -> Option<Dialled> {
         self.questions()?.dial(client, dest).await
     }

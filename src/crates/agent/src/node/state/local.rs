@@ -19,10 +19,10 @@ use std::sync::{
 };
 use tokio::sync::watch;
 
-/// The length of the ID of one agent run, which is a shortened form of the random instance ID.
+/// The number of leading characters of the agent's random instance ID that identify one run of the agent in event IDs.
 const START_ID_CHARS: usize = 8;
 
-/// The identity and the entitlement of this peer. Both are absent while it belongs to no cluster.
+/// This peer's identity, and what its license currently allows. Both are absent while the agent belongs to no cluster.
 pub struct LocalPeer {
     config: Arc<Config>,
     trust_roots: TrustRoots,
@@ -142,7 +142,7 @@ impl Ids {
         Self(Mutex::new(env.rng("ids")))
     }
 
-    /// Returns an independent random stream.
+    /// Returns a new random number generator, independent of all others, for creating IDs and secrets.
     pub fn fork_rng(&self) -> Rng {
         lock(&self.0).fork()
     }

@@ -51,8 +51,8 @@ impl SharedMember {
         self.status_and_view(peer).0 == PeerStatus::Healthy
     }
 
-    /// Returns a peer's status and gossip's view of it. Gossip has no view of this agent itself, or of a peer whose
-    /// handshake has not succeeded yet.
+    /// Returns a peer's status, and what the gossip state machine knows about the peer, such as its last heartbeat. The
+    /// second value is `None` for this agent itself, and for a peer whose handshake has not succeeded yet.
     pub fn status_and_view(&self, peer: PeerId) -> (PeerStatus, Option<PeerView>) {
         let (view, of_handshake) = match self.lock().as_ref() {
             Some(member) => (member.gossip.peer_view(peer), member.attempts.status(peer)),

@@ -19,7 +19,7 @@ const AGE_MAX_TICKS: u64 = (1 << 12) - 1;
 const TAIL_BYTES: usize = 6;
 const LIFE_BYTES: usize = TAIL_BYTES + 2;
 
-/// The last 48 bits of a peer ID, which are random.
+/// The last 48 bits of a peer ID, which are random. Gossiped liveness updates use them as a short name for the peer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Tail(pub u64);
 

@@ -11,8 +11,8 @@ use std::fmt;
 
 /// The number of children of an inner node in a registry's Merkle trie, one for each hex digit.
 pub const FANOUT: usize = 16;
-/// The maximum number of records in a leaf of a registry's Merkle trie. A leaf with more records is split by the next
-/// hex digit of the hashes of their keys.
+/// The maximum number of records in a leaf of a registry's Merkle trie. A leaf with more records is split into sixteen
+/// children, by the next hex digit of the hash of each record's key.
 pub const LEAF_MAX_RECORDS: usize = 16;
 /// The number of hex digits in a record's complete path through the Merkle trie of its registry.
 pub const PATH_DIGITS: usize = 32;
@@ -167,7 +167,8 @@ pub enum Part {
     /// The gossip response had no room to cover this subtree of the registry's Merkle trie completely, so the
     /// requesting peer must request it again.
     Open(Prefix),
-    /// The short salted IDs of the records that the sender of a gossip comparison message wants to receive.
+    /// The short salted IDs of the records, in one subtree of a registry's Merkle trie, that the sender of a gossip
+    /// comparison message asks the other peer to send.
     Wants(Prefix, Vec<Short>),
 }
 

@@ -13,7 +13,8 @@ use arctic_core::model::{Code, PeerId, Refused, RequestId};
 use std::sync::Arc;
 
 impl Handshakes {
-    /// Returns the hosts that asked to join and were not admitted, each with whether an operator has approved it since.
+    /// Returns the hosts that asked to join the cluster and are waiting to be admitted. Each comes with a flag that
+    /// says whether an operator has approved the host in the meantime.
     pub fn waiting_hosts(&self) -> Result<Vec<(WaitingHost, bool)>, StoreError> {
         let context = self.handshake_context(&self.local.participant()?)?;
         let hosts = self.responder().waiting.list(self.clock.mono());
@@ -26,8 +27,8 @@ impl Handshakes {
         Ok(hosts.into_iter().filter_map(with_approval).collect())
     }
 
-    /// Approves a host that is waiting to join the cluster, and starts a handshake with it. The inner `Result` says why
-    /// the host has not joined yet, if it has not; the approval remains valid in that case.
+    /// Approves a host that is waiting to join the cluster, and starts a handshake with it. The inner `Result` is the
+    /// handshake's error if the host has not joined. The approval remains valid in that case.
     pub async fn approve_host(self: &Arc<Self>, host: &WaitingHost) -> Result<Result<(), Refused>, Refused> {
         let key = host.public_key;
         self.decisions
@@ -40,7 +41,8 @@ impl Handshakes {
         Ok(if peers::is_trusted(&self.store, host.peer_id) { Ok(()) } else { added.map(drop) })
     }
 
-    /// Rejects a host that is waiting to join the cluster, and withdraws any approval that the host has not used.
+    /// Rejects a host that is waiting to join the cluster, and withdraws any earlier approval of the host. Fails if the
+    /// host has already joined.
     pub async fn reject_host(&self, host: &WaitingHost) -> Result<(), Refused> {
         let (peer, key) = (host.peer_id, host.public_key);
         self.decisions

@@ -7,7 +7,8 @@ use arctic_core::{
     wire::handshake::Identity,
 };
 
-/// The identity that an agent reports to any caller.
+/// The result of a dry run of `peers add`: the identity that the agent to be added reports, and warnings for the
+/// operator.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Examined {
     pub peer_id: PeerId,
@@ -20,7 +21,8 @@ pub struct Examined {
 }
 
 impl Handshakes {
-    /// Runs only the first step of a handshake, which shows whether the remaining steps could succeed.
+    /// Performs a dry run of `peers add`. It runs only the first step of a handshake, which requests the other agent's
+    /// identity, and fails if that identity already rules out adding the agent.
     pub async fn examine_peer(&self, request: &AddPeer) -> Result<Examined, Refused> {
         let mut rng = self.ids.fork_rng();
         let mut machine = self.initiator(self.target_of(request, Purpose::Look).await?)?;

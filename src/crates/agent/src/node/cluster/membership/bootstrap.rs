@@ -31,12 +31,13 @@ pub struct BootstrapRequest {
     pub name: Option<String>,
     pub description: Option<String>,
     pub endpoints: Vec<Endpoint>,
-    /// The address to which the operator sent the bootstrap request. It becomes this peer's endpoint if no other is
-    /// given and it is not a loopback address.
+    /// The address to which the operator sent the bootstrap request. It becomes this peer's endpoint if neither the
+    /// settings nor the request name an endpoint, unless it is a loopback address.
     pub called_at: Option<Endpoint>,
 }
 
-/// The result of a bootstrap. This is the only time that the operator sees the client secret.
+/// The result of a bootstrap, which includes the first API credential. The credential's secret is shown to the operator
+/// only this once.
 pub struct Bootstrapped {
     pub peer_id: PeerId,
     pub peer_public_key: PublicKey,

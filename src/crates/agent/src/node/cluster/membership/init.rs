@@ -25,9 +25,9 @@ pub struct ClusterInit {
 }
 
 impl Membership {
-    /// Returns the current cluster. With `force`, first replaces it with a new cluster that contains only this agent.
-    /// That is rejected while any peer is healthy, because the peer still trusts this agent and would merge the
-    /// clusters again. A dry run returns the existing cluster.
+    /// Returns the cluster that this agent belongs to. With `force`, the agent first starts a new cluster that contains
+    /// only itself. `force` is rejected while any other peer is healthy, because that peer still trusts this agent and
+    /// would merge the two clusters again. A dry run changes nothing and returns the existing cluster.
     pub async fn init_cluster(&self, force: bool, dry_run: bool) -> Result<ClusterInit, Refused> {
         let identity = self.local.identity().ok_or_else(not_bootstrapped)?;
         if force {

@@ -28,12 +28,13 @@ use tokio::task::JoinSet;
 
 /// How long this peer waits for the other peers to acknowledge that it is leaving the cluster.
 const ANNOUNCE_TIMEOUT: Duration = Duration::from_secs(3);
-/// The delay between the response to `peers remove-self` and the shutdown of the agent.
+/// How long the agent keeps running after it has left its cluster, so that it can still send its response to `peers
+/// remove-self`.
 const STOP_DELAY: Duration = Duration::from_secs(1);
 
 impl Membership {
-    /// Leaves the cluster for `peers remove-self`. It notifies all reachable peers, empties the database, and shuts the
-    /// agent down a moment later. `peer.key` is kept.
+    /// Leaves the cluster for `peers remove-self`. The agent notifies all reachable peers, empties its database, and
+    /// shuts down a moment later. The identity file `peer.key` is kept.
     pub async fn leave_cluster(self: &Arc<Self>) -> Result<Deactivation, Refused> {
         let this = self.clone();
         // Run in a separate task, so that the departure completes even if the caller disconnects.

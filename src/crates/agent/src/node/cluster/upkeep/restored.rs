@@ -1,6 +1,6 @@
 //! Tracks whether a database that was restored from a backup has caught up with the cluster. Until gossip has delivered
-//! the later changes, changing one of its services would overwrite the newer version on every peer, so the store
-//! rejects such changes (operations.md §6).
+//! the changes made since the backup, the store rejects changes to this peer's services, because such a change would
+//! overwrite the newer version of the service on every peer (operations.md §6).
 
 use super::StoreUpkeep;
 use crate::{
@@ -15,8 +15,8 @@ use std::time::Duration;
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 impl StoreUpkeep {
-    /// Returns whether a database that was restored from a backup is still behind the cluster, and shows that in
-    /// `status` and `doctor`.
+    /// Returns whether a database that was restored from a backup is still behind the cluster, and sets or clears the
+    /// finding `database.behind` that `status` and `doctor` show.
     pub fn report_behind(&self) -> Result<bool, StoreError> {
         let restored_from = self.store.read(|v| v.restored_from())?;
         let finding = restored_from.map(|saved_at| {

@@ -16,19 +16,23 @@ use std::{
     net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
 };
 
-/// The ports of the sample packets against which `doctor` evaluates the host's firewall rules. No firewall is likely to
-/// name them, so rules for specific ports do not affect the result.
+/// The source port of the sample packets against which `doctor` evaluates the host's firewall rules. No firewall is
+/// likely to name this port, so rules for specific ports do not affect the result.
 const SOURCE_PORT: u16 = 54_317;
+/// The destination port of the sample packets against which `doctor` evaluates the host's firewall rules. No firewall
+/// is likely to name this port.
 const DEST_PORT: u16 = 47_113;
 /// The maximum number of routes for which the firewall check of `doctor` evaluates sample packets, so that it stays
 /// fast.
 const ROUTES_MAX: usize = 64;
-/// The maximum number of candidate interfaces for a sample packet in the firewall check of `doctor`. With more
-/// candidates, the packet's interface is treated as unknown.
+/// The maximum number of network interfaces through which the firewall check of `doctor` assumes that one sample packet
+/// may enter or leave. If more interfaces are possible, the packet's interface is treated as unknown.
 const INTERFACES_MAX: usize = 16;
-/// The source addresses of the sample packets with which the firewall check of `doctor` imitates an outsider. They are
-/// reserved for documentation, so no firewall has a reason to trust them.
+/// The IPv4 source address of the sample packets with which the firewall check of `doctor` imitates an outsider. The
+/// address is reserved for documentation, so no firewall has a reason to trust it.
 const STRANGER_V4: Ipv4Addr = Ipv4Addr::new(198, 51, 100, 77);
+/// The IPv6 source address of the sample packets with which the firewall check of `doctor` imitates an outsider. The
+/// address is reserved for documentation.
 const STRANGER_V6: Ipv6Addr = Ipv6Addr::new(0x2001, 0xdb8, 0x77, 0, 0, 0, 0, 0x77);
 
 type Interfaces = Vec<(u32, String)>;
@@ -98,13 +102,15 @@ impl Doctor {
     }
 }
 
-/// Returns this host's network interfaces that lead to other hosts.
+/// Returns this host's network interfaces that are up and lead to other hosts, which excludes loopback and Arctic's
+/// tunnel devices.
 fn outer_links(host: &HostFacts) -> impl Iterator<Item = (u32, &Link)> {
     let is_outer = |link: &Link| link.up && link.name != LOOPBACK && !link.name.starts_with("arctic-tun");
     host.links.iter().filter(move |(_, link)| is_outer(link)).map(|(index, link)| (*index, link))
 }
 
-/// Returns the interfaces through which the hosts in `net` may be reached.
+/// Returns the interfaces through which this host may reach the network `net`: those that are attached to it, or else
+/// every interface that leads to other hosts. The list is empty if there are too many to check.
 fn interfaces_towards(net: IpNet, host: &HostFacts) -> Interfaces {
     let is_attached = |link: &Link| link.set_addresses().any(|own| own.contains(&net));
     let any_is_attached = outer_links(host).any(|(_, link)| is_attached(link));
@@ -132,8 +138,8 @@ fn forwarded(source: IpNet, dest: IpNet, enters_by: Interfaces, leaves_by: Inter
     }
 }
 
-/// Returns a sample SYN of a captured connection, against which the host's firewall rules are evaluated. A connection
-/// that starts on this host re-enters through the loopback interface.
+/// Returns a sample SYN of a captured connection, against which `doctor` evaluates the host's firewall rules. If the
+/// client is this host itself, the SYN enters through the loopback interface.
 fn captured(source: IpNet, dest: IpNet, mark: u32, host: &HostFacts) -> SamplePacket {
     let enters_by =
         if is_own_address(source, host) { vec![(1, LOOPBACK.to_owned())] } else { interfaces_towards(source, host) };
@@ -186,8 +192,9 @@ fn packets_of_services(status: &Status, incoming: &[&Service], host: &HostFacts)
     packets
 }
 
-/// Returns sample connections from the uplink to the host's other networks, for checking whether the firewall lets
-/// outsiders route through the host. Without a default route, any interface may be the uplink.
+/// Returns sample SYN packets from an outsider on the uplink interface to the host's other networks, with which
+/// `doctor` checks whether the firewall lets outsiders use the host as a router. If the kernel has no default route,
+/// each interface is tried as the uplink.
 fn packets_of_strangers(families: &BTreeSet<Family>, uplink: Option<u32>, host: &HostFacts) -> Vec<SamplePacket> {
     let named = |(index, link): (u32, &Link)| vec![(index, link.name.clone())];
     let mut packets = vec![];
@@ -204,9 +211,10 @@ fn packets_of_strangers(families: &BTreeSet<Family>, uplink: Option<u32>, host: 
     packets
 }
 
-/// Returns the finding for a chain that drops Arctic's traffic. `path` is `Input` for a captured connection, and
-/// another hook for a packet of the IP tunnel. The fix inserts an accept rule at the top of the base chain, which
-/// always gets the traffic through that chain.
+/// Returns the finding for a firewall chain that drops Arctic's traffic. The argument `path` is the hook `Input` for a
+/// captured TCP connection, and another hook for a packet of the IP tunnel. The suggested fix inserts an accept rule at
+/// the top of the base chain, ahead of the rule that drops the traffic. For a prerouting chain, the fix only says how
+/// to find that rule.
 fn dropped_by(barrier: &Barrier, path: BarrierHook, mask: u32) -> Finding {
     let Barrier { family, table, chain, hook, .. } = barrier;
     // iptables cannot read rules that nft has added to its tables.

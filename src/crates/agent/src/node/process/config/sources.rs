@@ -4,7 +4,8 @@
 use ipnet::IpNet;
 use std::{net::IpAddr, str::FromStr};
 
-/// A comma-separated list of addresses, networks and the words `private`, `any` and `none`.
+/// A set of client addresses, as in the settings `BOOTSTRAP_FROM` and `METRICS_FROM`. It is written as a
+/// comma-separated list of addresses, networks and the words `private`, `any` and `none`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Sources {
     any: bool,

@@ -43,8 +43,8 @@ impl Other {
         self.call(&Request::State).await
     }
 
-    /// Asks the running agent to hand over for a reload, and returns once it has released its ports, its data directory
-    /// and the kernel state.
+    /// Asks the running agent to hand over for a reload, and returns once that agent has released its ports, its data
+    /// directory and its control of the kernel state.
     pub async fn retire(&mut self) -> io::Result<()> {
         self.call(&Request::Retire).await
     }

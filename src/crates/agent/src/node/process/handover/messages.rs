@@ -30,15 +30,16 @@ pub enum Request {
     /// Asks the agent to hand over to the new process of a reload. The agent responds once it has released the ports,
     /// the data directory and the kernel state.
     Retire,
-    /// Announces that the new process of a reload will forward datagrams to the old process's `kcp` sessions after it
-    /// has taken over.
+    /// Tells the old process of a reload that the new process, once it owns the UDP ports, will forward the datagrams
+    /// of the old process's `kcp` sessions to it.
     WillReach,
     /// Turns this connection to the control socket into a channel between the engines of the old and the new process of
     /// a reload. There is no response.
     Reach,
     /// Tells the old process of a reload that the API of the new process is now responding.
     Serves,
-    /// Updates the peers and services that a draining process may keep serving. There is no response.
+    /// Tells an old process that is draining after a reload which peers and services it may keep carrying connections
+    /// for. There is no response.
     Trusts(Trusted),
 }
 
@@ -51,8 +52,8 @@ pub struct State {
     pub ending: u64,
     /// The environment variables that the agent got from systemd, and that the new process of a reload needs.
     pub of_systemd: BTreeMap<String, String>,
-    /// The processes from earlier reloads that are still draining. An agent that omits this field does not accept
-    /// [`Request::WillReach`].
+    /// The process IDs of the agent processes that are still draining after earlier reloads. An agent of an older
+    /// release omits this field, which shows that it does not understand the request [`Request::WillReach`].
     #[serde(default)]
     pub(super) retired_before: Option<Vec<u32>>,
     /// The running agent's API address, ports and other details that a reload needs. The older release 867fc11 does not
@@ -76,7 +77,8 @@ pub struct Running {
 pub struct Trusted {
     pub peers: BTreeMap<PeerId, PublicKey>,
     services: BTreeSet<ServiceId>,
-    /// The bandwidth limit of each service in Mbit/s. A service that is not listed keeps its limit.
+    /// The bandwidth limit, in Mbit/s, that an old process which is draining after a reload must apply to each service.
+    /// A service that is not listed keeps its limit.
     #[serde(default)]
     limits: BTreeMap<ServiceId, u32>,
 }

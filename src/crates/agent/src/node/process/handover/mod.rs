@@ -59,8 +59,9 @@ use old_process::OldProcess;
 use std::sync::Arc;
 use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
 
-/// Connects an agent to the other processes on its host: the new process of a reload, CLI commands and systemd. It
-/// holds no reference to the `Node`, whose database must close when the process hands over.
+/// Handles an agent's communication with other processes on its host: the new process of a reload, CLI commands and
+/// systemd. It holds no reference to the `Node`, because the node's database must close when this process hands over in
+/// a reload.
 pub struct Handover {
     process: Arc<OldProcess>,
     _reporting: AbortOnDropHandle<()>,

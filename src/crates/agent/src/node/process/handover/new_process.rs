@@ -1,5 +1,5 @@
-//! The new process of a reload, which takes over from the old process and then keeps every draining process on the host
-//! up to date.
+//! The new process of a reload, which takes over from the old process. Afterwards it tells every old process that is
+//! still draining about changes to the trusted peers and the services.
 
 use super::{
     client::Other,
@@ -86,8 +86,8 @@ impl Predecessors {
         self.pids().filter(|pid| Other::reach(*pid).is_ok()).collect()
     }
 
-    /// Waits until all old agent processes that are draining after a reload have exited. They need this agent's kernel
-    /// rules to deliver their data.
+    /// Waits until all old agent processes that are draining after a reload have exited. A stopping agent waits for
+    /// them because they need its kernel rules to flush their remaining data.
     pub async fn exited(&self) {
         for process in self.pids().filter_map(|pid| Other::reach(pid).ok()) {
             process.exited().await;

@@ -22,8 +22,8 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 
-/// How long the old process of a reload waits for a successor after the last process that requested the handover has
-/// disconnected.
+/// How long the old process of a reload waits, after the new process has disconnected without taking over, before it
+/// considers the reload abandoned.
 pub const ABANDONED_AFTER: Duration = Duration::from_secs(2);
 const ACCEPT_RETRY: Duration = Duration::from_secs(1);
 /// The environment variables that systemd sets for the agent, and that the new process of a reload needs.

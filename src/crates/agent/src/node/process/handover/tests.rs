@@ -117,8 +117,8 @@ impl Agent {
     }
 }
 
-/// A control socket client that writes the same lines as release 867fc11. It has no timeout, which a paused clock would
-/// trigger immediately.
+/// A test client for the agent's control socket that writes the same lines as the old release 867fc11. The client has
+/// no timeout, because the tests pause the clock and a timeout would then expire immediately.
 struct Caller(BufStream<UnixStream>);
 
 impl Caller {
