@@ -20,8 +20,8 @@ use tracing_subscriber::{
     registry::LookupSpan,
 };
 
-/// The size limit of each buffer: one for the regular log lines, and one for the more verbose lines that subscribers
-/// requested.
+/// The size limit of each of the two in-memory log buffers. One holds the regular log lines, and the other holds the
+/// more verbose lines that API clients have requested.
 const KEPT_MAX_BYTES: usize = 1 << 20;
 /// The log levels from least to most verbose.
 pub const LEVELS: [Level; 5] = [Level::ERROR, Level::WARN, Level::INFO, Level::DEBUG, Level::TRACE];

@@ -172,8 +172,8 @@ impl Answers {
         self.to_clients.send(answer.dest, answer.client, answer.segment.clone())
     }
 
-    /// Forwards the SYN-ACK to the client and enables the fast path: for `VOUCHED_FOR`, the kernel sends SYN-ACKs for
-    /// this destination directly.
+    /// Forwards an intercepted SYN-ACK to the client, and puts its destination on the SYN-ACK fast path: for the
+    /// duration `VOUCHED_FOR`, further clients of that destination get their SYN-ACK directly from the kernel.
     pub fn vouch(&self, answer: &SynAck) -> io::Result<()> {
         self.vouching.send(answer.dest, answer.client, answer.segment.clone())
     }

@@ -43,9 +43,10 @@ impl HostClaim {
     }
 }
 
-/// Describes the process that has bound the abstract Unix socket which locks Arctic's kernel state, unless that process
-/// is an agent. It is not an agent if it does not listen or may not configure the network. Inside the systemd unit's
-/// sandbox, only root and the agent's own user can be recognized.
+/// Returns a description of the process that has bound the abstract Unix socket which locks Arctic's kernel state, or
+/// `None` if that process may be another agent. It counts as an agent if it listens on the socket and runs as root, as
+/// this agent's user or with CAP_NET_ADMIN. The systemd unit's sandbox hides other processes' capabilities, so only the
+/// user counts there.
 fn foreign_holder(name: &SocketAddr) -> Option<String> {
     let stream = match UnixStream::connect_addr(name) {
         Err(e) if e.kind() == io::ErrorKind::ConnectionRefused => return Some("another program".to_owned()),

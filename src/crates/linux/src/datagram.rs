@@ -27,10 +27,11 @@ const GSO_MAX_BYTES: usize = 65_535;
 /// A bound UDP socket.
 pub struct Datagrams {
     socket: Arc<UdpSocket>,
-    /// The socket's registration for readability only. Registering for writability would wake a thread after every sent
-    /// datagram.
+    /// The UDP socket's registration with the async runtime, or `None` while arriving datagrams wake no task. It covers
+    /// only readability, because writability events would wake a thread after every sent datagram.
     watched: Option<AsyncFd<Arc<UdpSocket>>>,
-    /// The UDP library's socket state. It is replaced if the library has wrongly disabled GSO.
+    /// The UDP library's state for the socket, such as whether GSO works. It is recreated to enable GSO again after the
+    /// library has disabled it because of a temporary error.
     state: RwLock<UdpSocketState>,
     bound: SocketAddr,
     allows_fragments: AtomicBool,
@@ -146,10 +147,10 @@ impl Datagrams {
         self.state.read().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Returns whether the host lacks the source address `local`, and if so enables GSO again.
+    /// Returns whether the host no longer has the source address `local`, and if so enables GSO again.
     ///
-    /// The library disables GSO after any `InvalidInput` error, assuming that the device does not support it. A source
-    /// address that is gone or not usable yet causes the same error, and says nothing about the device.
+    /// The UDP library disables GSO after any `InvalidInput` error, assuming that the network device does not support
+    /// it. A source address that is gone or not usable yet causes the same error, and says nothing about the device.
     fn recover_if_source_lost(&self, local: IpAddr) -> bool {
         // With `ip_nonlocal_bind`, binding succeeds for any address, so the address list is checked too.
         let is_lost = UdpSocket::bind((local, 0)).is_err_and(|e| e.kind() == io::ErrorKind::AddrNotAvailable)

@@ -1,8 +1,9 @@
 //! DNS queries that bypass Arctic's own routes.
 //!
-//! The resolver of libc uses ordinary sockets, and a local cache such as systemd-resolved is another process. A route that
-//! covers the name server captures the queries of both, so the agent could not find the very peer that the route leads to.
-//! These queries carry the agent's own mark instead, and go straight to the upstream servers.
+//! The resolver of libc uses ordinary sockets, and a local cache such as systemd-resolved is another process. A route
+//! that covers the name server captures the queries of both, so the agent could not resolve the name of that route's
+//! own target peer. The queries of this module carry the agent's fwmark, which exempts them from capture, and go
+//! straight to the upstream servers.
 
 use simple_dns::{CLASS, Name, Packet, PacketFlag, Question, TYPE, rdata::RData};
 use socket2::{Domain, Socket, Type};

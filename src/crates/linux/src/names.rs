@@ -21,8 +21,8 @@ const CACHE_TTL: Duration = Duration::from_secs(15);
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long to wait for the system's resolver before also querying the DNS servers directly.
 const DIRECT_QUERY_DELAY: Duration = Duration::from_secs(1);
-/// The limit on host names in the DNS cache. It is needed because other peers can make this agent look up names,
-/// through their endpoints.
+/// The limit on host names in the DNS cache. Other peers choose the host names in their endpoints, so without a limit
+/// they could make the cache grow indefinitely.
 const KNOWN_MAX: usize = 16_384;
 
 /// The result of a DNS lookup, or `None` while the lookup is in progress.
@@ -86,8 +86,9 @@ pub async fn look_up_uncached(host: &str) -> io::Result<Vec<IpAddr>> {
     }
 }
 
-/// Starts a DNS lookup unless one for the same host is in progress. Each lookup occupies a blocking thread until the
-/// resolver gives up, even if nobody is waiting, and kernel configuration needs those threads too.
+/// Starts a DNS lookup unless one for the same host name is in progress. Duplicates are avoided because each lookup
+/// occupies a blocking thread until the resolver gives up, and the agent needs the same thread pool to configure the
+/// kernel.
 fn start_lookup(host: &str) -> watch::Receiver<Resolution> {
     let mut asked = lock(&IN_PROGRESS);
     if let Some(answer) = asked.get(host).filter(|answer| answer.has_changed().is_ok()) {
@@ -112,9 +113,9 @@ fn start_lookup(host: &str) -> watch::Receiver<Resolution> {
     answer
 }
 
-/// Resolves a host name, preferring the system's resolver because it also reads `/etc/hosts`. The resolver's queries
-/// may be captured by the very route whose target is being looked up, so direct queries run in parallel until it
-/// returns.
+/// Resolves a host name, preferring the system's resolver because it also reads `/etc/hosts`. One of Arctic's routes
+/// may capture that resolver's queries, so the agent also queries the DNS servers directly if the resolver is slow or
+/// fails.
 async fn resolve(host: &str) -> io::Result<Vec<IpAddr>> {
     let mut system = pin!(async {
         let mut seen = BTreeSet::new();

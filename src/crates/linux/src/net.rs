@@ -36,7 +36,7 @@ pub struct TokioNet {
 }
 
 impl TokioNet {
-    /// Creates the control plane's network interface. `own_mark` is the fwmark of the agent's own sockets. Tests pass
+    /// Creates the socket factory of the control plane. `own_mark` is the fwmark of the agent's own sockets. Tests pass
     /// `None` for agents that share a host, which then need no privileges and may connect to local addresses.
     pub fn new(own_mark: Option<u32>) -> Self {
         own_mark.into_iter().for_each(bypass_routes);
@@ -192,8 +192,8 @@ impl Listener for TokioListener {
 struct Accepted {
     tcp: Option<TcpStream>,
     from: SocketAddr,
-    /// The channel that hands a TLS connection from the API port to the data plane. It is cleared once the connection's
-    /// first byte has been inspected.
+    /// The channel that hands a TLS connection from the API port to the data plane. It is set to `None` once the
+    /// connection's first byte has shown whether the connection is TLS or HTTP.
     engines: Option<mpsc::Sender<EngineStream>>,
 }
 

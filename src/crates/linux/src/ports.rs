@@ -31,9 +31,9 @@ const LOCAL_RESERVED_FILE: &str = "/proc/sys/net/ipv4/ip_local_reserved_ports";
 const SETTINGS_AGE_MAX: Duration = Duration::from_secs(1);
 /// How long the kernel keeps a closed connection's port in TIME_WAIT, in seconds.
 const TIME_WAIT_S: u64 = 60;
-/// The limit on source ports tried for one connection. `TRIES_FIRST` limits those tried before the kernel is left to
-/// choose.
+/// The most source ports that the agent tries to bind for one outgoing connection.
 const TRIES_MAX: usize = 512;
+/// The most source ports that the agent tries to bind at a high connection rate before it lets the kernel choose one.
 const TRIES_FIRST: usize = 16;
 
 /// Returns whether an error means that every source port is in use for a destination.
@@ -76,8 +76,8 @@ pub async fn connect<T>(
     }
 }
 
-/// The numbers of outgoing connections that were started in the current and the previous period, each of which is as
-/// long as TIME_WAIT.
+/// Counts recent outgoing connections, to estimate how many source ports are in TIME_WAIT. It keeps one count for the
+/// current 60 s period and one for the previous period.
 struct Recent {
     period: u64,
     count: usize,
@@ -85,8 +85,8 @@ struct Recent {
 }
 
 impl Recent {
-    /// Counts one more outgoing connection, and returns the total for the current and the previous period, each of
-    /// which is as long as TIME_WAIT.
+    /// Counts one more outgoing connection, and returns the total for the current and the previous 60 s period. That
+    /// total estimates how many source ports are in TIME_WAIT.
     fn add(&mut self, period: u64) -> usize {
         if period != self.period {
             self.before = if period == self.period + 1 { self.count } else { 0 };
@@ -97,8 +97,9 @@ impl Recent {
     }
 }
 
-/// Connects from a privileged port if the client used one, as masquerading would. The client's own port is preferred if
-/// it is free.
+/// Connects to `dest` on behalf of a client whose source port is `client`. If that port is privileged (below 1024), the
+/// connection also uses a privileged source port if possible, preferably the same one, as masquerading would. Otherwise
+/// it uses any port.
 pub async fn connect_like<T>(
     client: u16,
     open: impl Fn() -> io::Result<Socket>,

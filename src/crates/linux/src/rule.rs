@@ -18,7 +18,8 @@ const FRA_IIFNAME: u16 = 3;
 const FRA_OIFNAME: u16 = 17;
 const FRA_DSCP: u16 = 25;
 const FRA_FLOWLABEL: u16 = 26;
-/// The priorities at which earlier releases installed rules that select no routing table.
+/// The priorities at which earlier releases installed policy rules that select no routing table. Rules with Arctic's
+/// protocol number at these priorities still count as Arctic's, so that they are cleaned up.
 const FORMER_PRIORITIES: RangeInclusive<u32> = 10_000..=10_099;
 
 /// Returns Arctic's policy rules of one address family, each with the netlink message that `delete` needs.

@@ -34,8 +34,8 @@ use tokio::{
 /// for sending and 6 MiB for receiving, overhead included. A fixed size disables autotuning, and with it those limits.
 /// Only queued bytes use memory.
 pub const WAN_BUFFER_BYTES: usize = 16 << 20;
-/// The limit on unsent bytes in a TCP socket between peers, beyond those that the window allows in flight. It bounds
-/// the queue in front of the link.
+/// The limit on bytes that wait to be sent in a TCP socket between peers (`TCP_NOTSENT_LOWAT`). It bounds the queueing
+/// delay in the socket. Bytes in flight do not count.
 pub const WAN_UNSENT_BYTES: u32 = 512 << 10;
 /// The TCP maximum segment size between agents. Its packets fit every path, because the minimum IPv6 MTU is 1280 bytes
 /// (RFC 8200 §5), of which 60 are headers.
@@ -50,7 +50,7 @@ const DATAGRAM_BUFFER_BYTES: usize = 4 << 20;
 pub const KEEPALIVE: Duration = Duration::from_secs(60);
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
 const KEEPALIVE_PROBES: u32 = 6;
-/// The listen backlog, which `ss` must show for a healthy agent (operations.md §7).
+/// The listen backlog of the agent's TCP listeners. The specification fixes this value (operations.md §7).
 const LISTEN_BACKLOG: i32 = 4096;
 /// These socket options come from `linux/in.h` and `linux/in6.h`. The libc crate lacks them.
 const IP_PKTOPTIONS: i32 = 9;
@@ -358,10 +358,11 @@ impl DataSegments {
 /// The sender-side counters of a TCP connection, with its smoothed and minimum RTT.
 #[derive(Debug, Clone, Copy)]
 pub struct Sending {
-    /// The number of segments delivered, including out of order. `sent` counts all data segments sent, and `sent_again`
-    /// the retransmits among them.
+    /// The number of segments that reached the receiver, including those that arrived out of order.
     pub arrived: u32,
+    /// The number of data segments sent, including retransmits.
     pub sent: u32,
+    /// The number of segments that were retransmitted.
     pub sent_again: u32,
     pub segment_bytes: u32,
     /// The number of bytes that are waiting for their first transmission.
@@ -397,9 +398,9 @@ pub struct Bbr {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum BbrPhase {
-    /// Whether BBR is in its startup phase, in which it tries to double the sending rate every RTT.
+    /// BBR's startup phase, in which it tries to double the sending rate every RTT.
     Startup,
-    /// Whether BBR is in its ProbeRTT phase, in which it sends almost nothing in order to measure the minimum RTT.
+    /// BBR's ProbeRTT phase, in which it sends almost nothing in order to measure the minimum RTT.
     ProbeRtt,
     Other,
 }
@@ -425,8 +426,8 @@ pub fn set_rate_max(stream: &impl AsRawFd, bytes_per_s: Option<u64>) -> io::Resu
     set_option(stream, libc::SOL_SOCKET, libc::SO_MAX_PACING_RATE, bytes_per_s.unwrap_or(u64::MAX))
 }
 
-/// Switches a TCP socket between peers to CUBIC, which treats every loss as congestion as most senders do, or back to
-/// BBR.
+/// Sets the congestion control of a TCP socket between peers: CUBIC, which backs off at every loss as most senders do,
+/// if `yields` is set, and BBR otherwise.
 pub fn yield_to_loss(stream: &impl AsFd, yields: bool) -> io::Result<()> {
     SockRef::from(stream).set_tcp_congestion(if yields { CONGESTION_LOSS_BASED } else { CONGESTION })
 }
@@ -532,8 +533,9 @@ pub fn send_plainly(stream: &impl AsFd, by_bbr: bool, unsent_max: u32) -> io::Re
     largest.map_or(Ok(()), |largest| set_send_buffer(stream, largest / 2))
 }
 
-/// Sets how long sent data may stay unacknowledged. `None` restores the kernel's own limit. Do not use it if the
-/// receiver may pause, because since Linux 5.11 a window that stays closed this long also ends the connection.
+/// Sets how long sent data may stay unacknowledged before the kernel aborts the connection (`TCP_USER_TIMEOUT`). `None`
+/// restores the default. Do not use it if the receiver may pause, because since Linux 5.11 a zero window that lasts
+/// this long also aborts the connection.
 pub fn set_user_timeout(stream: &TcpStream, timeout: Option<Duration>) -> io::Result<()> {
     SockRef::from(stream).set_tcp_user_timeout(timeout)
 }

@@ -92,16 +92,16 @@ pub fn bridged() -> BTreeSet<Family> {
     Family::BOTH.into_iter().filter(shown).collect()
 }
 
-/// Returns whether IPv6 is currently disabled on an interface that Arctic's routes need. The kernel rejects those
-/// routes in that case.
+/// Returns whether IPv6 is disabled on loopback or on Arctic's TUN device. The kernel then rejects the IPv6 routes that
+/// Arctic's policy routing needs.
 pub fn is_v6_off() -> bool {
     let needed = |link: &String| link == "lo" || link.starts_with(tun::NAME_START);
     let is_off = |link: String| read(&format!("net/ipv6/conf/{link}/disable_ipv6")).is_ok_and(|value| value != 0);
     links_in(V6_LINKS).filter(needed).any(is_off)
 }
 
-/// The part of the agent that requires a set of sysctl settings. Each part's settings are kept independently of the
-/// other's.
+/// The part of the agent that requires a set of sysctl settings. The requirements are tracked separately, so that a
+/// sysctl is restored only when neither part needs it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum NeededBy {
     Network,
@@ -191,8 +191,9 @@ impl Sysctls {
         self.set_all(&wanted, &mut change).map(|()| change)
     }
 
-    /// Returns the required sysctl settings, plus the additional settings that prevent their side effects from
-    /// disrupting other traffic.
+    /// Returns the sysctl settings that the agent requires. If `src_valid_mark` has to be turned off, the result also
+    /// has loose reverse path filtering for every link, so that the traffic of the program that turned it on is not
+    /// dropped.
     fn wanted(&self) -> BTreeSet<HostSetting> {
         let mut wanted: BTreeSet<HostSetting> = self.needed.values().flatten().cloned().collect();
         let unmarked = HostSetting::UnmarkedReversePath;

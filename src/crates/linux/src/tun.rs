@@ -63,8 +63,8 @@ impl Tun {
         self.joins_datagrams
     }
 
-    /// Checks the TUN device, and fails if another program has removed it, set it down or removed its address, so that
-    /// the routes into it are gone.
+    /// Checks the IP tunnel's TUN device. Fails if another program has removed the device, set it down or removed its
+    /// address, because the kernel routes into the device are then gone.
     pub fn check(&self) -> io::Result<()> {
         if !read_link(&self.rtnl, &self.name)?.flags.contains(LinkFlags::Up) {
             return Err(io::ErrorKind::NetworkDown.into());
@@ -142,8 +142,8 @@ fn set_up(rtnl: &Rtnl, index: u32, name: &str, mtu: u16) -> io::Result<()> {
     })
 }
 
-/// Gives the TUN device an IPv4 address: the first address of the network whose addresses (aliases) represent remote
-/// clients. No client uses that address.
+/// Gives the TUN device an IPv4 address. It takes the first address of the reserved network from which remote clients
+/// get their alias addresses, because no client is given that one.
 ///
 /// If `rp_filter` is enabled on any interface, the kernel applies a strict reverse path check to packets from a device
 /// without an IPv4 address (`fib_validate_source`). Replies from the tunnel would fail that check.

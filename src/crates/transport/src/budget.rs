@@ -12,9 +12,10 @@ use std::sync::{Arc, Mutex};
 
 /// The memory budget for the buffers of all flows is the memory of the host or cgroup divided by this number.
 const MEMORY_DIVISOR: u64 = 3;
-/// The divisors that split the memory budget. Buffers that grow with a reader's measured speed (earned memory) may use
-/// half of it, and each pool of initial buffers (advances) may use an eighth.
+/// Buffers that grow with their reader's measured speed (earned memory) may together use the memory budget divided by
+/// this number.
 const EARNED_DIVISOR: usize = 2;
+/// Each pool from which flows borrow their initial buffers may use at most the memory budget divided by this number.
 const POOL_DIVISOR: usize = 8;
 /// The divisor that limits a flow's initial buffer memory (its advance) to an eighth of what is left in the pool, so
 /// that later flows also get some.
@@ -108,9 +109,9 @@ impl Share {
         self.raise_earned(wanted, self.advance);
     }
 
-    /// Grows the flow's memory to `wanted` bytes in total, to match a window size that an earlier flow reached. The
-    /// flow keeps its borrowed initial memory, so that the pool still limits how many readers of unknown speed can have
-    /// such a window.
+    /// Grows a flow's share of the memory budget to `wanted` bytes in total, so that the flow can start with a window
+    /// size that an earlier flow reached. The flow does not repay its initial loan from the shared pool, so that the
+    /// pool still limits how many flows can start this way.
     pub fn inherit(&mut self, wanted: usize) {
         self.raise_earned(wanted.saturating_sub(self.advance), 0);
     }
@@ -129,8 +130,8 @@ impl Share {
         self.advance -= repaid;
     }
 
-    /// Records that the flow's buffers are full and hold `bytes` in total. The budget cannot refuse this, because the
-    /// data is already buffered.
+    /// Records that a flow's buffers hold `bytes` in total, and charges whatever exceeds the flow's share to the memory
+    /// budget. The budget cannot refuse this, because the data is already buffered.
     pub fn set_backlog(&mut self, bytes: usize) {
         let beyond = bytes.saturating_sub(self.bytes());
         if beyond != self.backlog {

@@ -14,7 +14,8 @@ pub trait Detours: Send + Sync + 'static {
     fn serves(&self, _peer: PeerId) -> bool {
         false
     }
-    /// Returns whether the peer cannot connect to this host, so that this host keeps the path to it open.
+    /// Returns whether this agent has to open and maintain the connections with the given peer, because that peer
+    /// cannot connect to this host.
     fn keeps_open(&self, _peer: PeerId) -> bool {
         false
     }
@@ -25,7 +26,7 @@ pub trait Detours: Send + Sync + 'static {
     fn connect(&self, _peer: PeerId) -> BoxFuture<'_, io::Result<BoxStream>> {
         Box::pin(async { Err(io::ErrorKind::HostUnreachable.into()) })
     }
-    /// Passes a connection to this agent's API that a peer opened through the data plane.
+    /// Hands this agent's API server a connection that another peer has opened to it over the `tcp` or `kcp` transport.
     fn take_call(&self, _stream: BoxStream) {}
 }
 
@@ -41,13 +42,14 @@ pub struct EngineSetup {
     pub ports: DataPorts,
     /// The fwmark of the agent's own sockets. Tests without CAP_NET_ADMIN use 0 for no mark.
     pub own_mark: u32,
-    /// The agent's own ports, to which flows must never connect at any address of this host. The engines add the ports
-    /// that they listen on.
+    /// The agent's own ports. A target peer refuses to connect a flow to any of them at an address of its own host. The
+    /// TCP proxy and the IP tunnel add the ports that they listen on.
     pub forbidden_ports: Vec<u16>,
     /// The shared list of findings to which the data plane reports the problems that it detects.
     pub findings: Findings,
     pub detours: Arc<dyn Detours>,
-    /// The file in which the engines save the measured capacity of paths for their next start.
+    /// The file in which the data plane saves its bandwidth estimate for each peer, so that it can reuse the estimates
+    /// after a restart.
     pub known_paths: Option<PathBuf>,
     /// Opens a stream to the data plane of each earlier agent process on this host that is still draining its flows
     /// after a reload.
@@ -76,7 +78,7 @@ pub enum TunnelState {
     Ready {
         device: String,
         index: u32,
-        /// The peers that do not respond over the IP tunnel, each with the address that was tried.
+        /// The peers that do not respond to the IP tunnel's handshakes, each with its first address.
         silent: BTreeMap<PeerId, SocketAddr>,
     },
 }
@@ -97,8 +99,8 @@ pub trait Engines: Send + Sync + 'static {
     fn offers_bbr(&self) -> bool {
         false
     }
-    /// Prepares a connection for a throughput measurement. A plain TCP connection gets the socket options that an
-    /// application would have, and uses BBR if `bbr` is set.
+    /// Sets up a connection for a throughput test between peers. If it is a plain TCP connection, it gets the socket
+    /// options of an ordinary application, and BBR congestion control if `bbr` is set.
     fn prepare_measurement(&self, _stream: BoxStream, _bbr: bool) -> io::Result<MeasuredStream> {
         Err(io::Error::new(io::ErrorKind::Unsupported, "this data plane cannot measure throughput"))
     }
@@ -107,8 +109,8 @@ pub trait Engines: Send + Sync + 'static {
 /// A connection whose throughput is measured.
 pub struct MeasuredStream {
     pub stream: BoxStream,
-    /// Reads the kernel's TCP counters for a connection whose throughput is measured. They are zero for `kcp`, which
-    /// has no socket of its own.
+    /// Reads the kernel's TCP counters for the connection of a throughput test. The counters are zero for a `kcp`
+    /// stream, which has no TCP socket.
     pub counters: Box<dyn Fn() -> Sent + Send + Sync>,
 }
 
@@ -117,25 +119,30 @@ pub struct MeasuredStream {
 pub struct Carried {
     pub bytes_to_target: u64,
     pub bytes_to_source: u64,
-    /// The current throughput in bits per second, averaged over the last few seconds.
+    /// The current throughput from the source peer to the target peer in bits per second, averaged over the last few
+    /// seconds.
     pub bps_to_target: u64,
+    /// The current throughput from the target peer to the source peer in bits per second, averaged over the last few
+    /// seconds.
     pub bps_to_source: u64,
 }
 
-/// The traffic of one service that this agent has carried, as its source peer or target peer, since the engines
-/// started.
+/// The traffic counters of one service on this agent, which is the service's source peer or target peer. They count
+/// from the start of the data plane.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct ServiceTraffic {
     pub carried: Carried,
-    /// The total number of streams that were opened for a service, and the number that are open now.
+    /// The total number of TCP flows that the service has opened.
     pub opened: u64,
+    /// The number of the service's TCP flows that are open now.
     pub active: u64,
-    /// The number of packets that the IP tunnel carried. `tunnel_drops` counts the dropped packets by reason.
+    /// The number of the service's packets that the IP tunnel carried.
     pub tunnel_packets: u64,
-    /// The number of lost IP tunnel packets that this agent recovered by forward error correction, and the parity bytes
-    /// that it sent.
+    /// The number of lost IP tunnel packets that this agent recovered by forward error correction.
     pub tunnel_repaired: u64,
+    /// The bytes of parity that this agent sent over the IP tunnel for forward error correction.
     pub tunnel_parity_bytes: u64,
+    /// The number of the service's packets that the IP tunnel dropped, by reason.
     pub tunnel_drops: BTreeMap<&'static str, u64>,
     /// The number of rejected flows, by reason.
     pub refused: BTreeMap<&'static str, u64>,
@@ -197,7 +204,7 @@ pub struct Flows {
 pub struct Choice {
     pub transport: Transport,
     pub reason: String,
-    /// How long the peer has not responded to UDP packets.
+    /// How long the peer has left this agent's UDP packets without a response.
     pub unanswered: Duration,
 }
 
@@ -209,8 +216,9 @@ pub struct Echo {
     pub at: Option<SocketAddr>,
     /// The size in bytes of the largest packet that fits the path to the peer.
     pub mtu: Option<u32>,
-    /// The number of packets that the probe sent, and how many of them had to be retransmitted.
+    /// The number of packets that were sent to probe the peer.
     pub sent: u32,
+    /// The number of packets that had to be retransmitted while probing the peer.
     pub lost: u32,
 }
 
@@ -256,8 +264,8 @@ pub trait Questions: Send + Sync + 'static {
     fn choice(&self, peer: PeerId) -> Option<Choice>;
     /// Returns the number of connections that would not survive a reload.
     fn ending(&self) -> u64;
-    /// Gives a draining data plane the stream that connects it to the data plane of the new agent process after a
-    /// reload.
+    /// Gives the old data plane, which is draining after a reload, a local connection to the data plane of the new
+    /// agent process.
     fn take_next(&self, stream: BoxStream);
     /// Probes a peer over the transport `by`, or over the IP tunnel if `by` is `None`.
     fn echo(&self, peer: PeerId, by: Option<Transport>) -> BoxFuture<'_, Result<Echo, EchoError>>;
@@ -270,8 +278,8 @@ pub trait Questions: Send + Sync + 'static {
 /// A running data plane. Dropping it ends every flow.
 pub trait RunningEngines: Send + Sync + 'static {
     fn intercept_ports(&self) -> InterceptPorts;
-    /// Returns whether the engines hold back the kernel's SYN-ACKs for captured connections until the destination is
-    /// known to accept.
+    /// Returns whether the TCP proxy delays the SYN-ACK to a captured client until it knows that the destination
+    /// accepts the connection.
     fn answers_clients(&self) -> bool {
         false
     }
@@ -282,8 +290,9 @@ pub trait RunningEngines: Send + Sync + 'static {
     /// Starts draining for a reload: releases all ports to the new process and accepts no new flows. Open flows
     /// continue if they can.
     fn retire(&self) -> BoxFuture<'_, ()>;
-    /// Waits until this draining data plane carries no more flows. Call this once the new process is serving. `reached`
-    /// says whether the new process forwards the datagrams of the draining flows to this process over a stream.
+    /// Waits until the old data plane has drained all of its flows after a reload. Call this once the new agent process
+    /// is serving. `reached` says whether the new process, which now has the UDP ports, passes the datagrams of those
+    /// flows on to the old process.
     fn finished(&self, reached: bool) -> BoxFuture<'_, ()>;
     /// Returns the interface for querying the data plane, or `None` if there is no real network, as in a simulation.
     fn questions(&self) -> Option<Arc<dyn Questions>> {

@@ -8,7 +8,7 @@ use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncWrite, BufReader};
 
 pub use crate::kernel::BoxFuture;
 
-/// A connected control-plane stream.
+/// A bidirectional connection of the control plane, such as a TCP connection to a peer's API.
 pub trait Stream: AsyncRead + AsyncWrite + Send + Unpin + 'static {
     /// Converts the stream to `Any`, so that a caller that knows the concrete type can downcast it.
     fn into_any(self: Box<Self>) -> Box<dyn Any + Send>;
@@ -41,16 +41,17 @@ pub trait Net: Send + Sync + 'static {
     fn own_address_towards<'a>(&'a self, _to: &'a Endpoint) -> BoxFuture<'a, Option<IpAddr>> {
         Box::pin(async { None })
     }
-    /// Resolves the endpoint once, and connects to the first address that responds. Addresses of this host and
-    /// addresses that belong to no single host are skipped; if none remain, the error is `InvalidInput`. The caller
-    /// sets the timeout.
+    /// Resolves the endpoint's host name once, and connects to the first address that responds. This host's own
+    /// addresses, and unspecified, broadcast and multicast addresses, are skipped; if none remain, the error is
+    /// `InvalidInput`. The caller sets the timeout.
     fn connect<'a>(&'a self, to: &'a Endpoint) -> BoxFuture<'a, io::Result<BoxStream>>;
     /// Works like [`Self::connect`], but uses a socket with default options, as a baseline for measurements.
     fn connect_plainly<'a>(&'a self, to: &'a Endpoint) -> BoxFuture<'a, io::Result<BoxStream>> {
         self.connect(to)
     }
-    /// Converts an outgoing connection into an incoming one: waits until the remote end sends its first bytes, and then
-    /// returns the connection as if it had been accepted.
+    /// Turns a connection that this agent opened into a reverse connection, on which this agent acts as the server.
+    /// Waits until the remote peer sends its first bytes, and then returns the connection as if a listener had accepted
+    /// it.
     fn turn_around(&self, stream: BoxStream) -> BoxFuture<'_, io::Result<(BoxStream, SocketAddr)>> {
         Box::pin(async {
             let mut stream = BufReader::new(stream);

@@ -17,8 +17,8 @@ use std::collections::{BTreeMap, BTreeSet};
 pub struct Shape {
     /// The number of routes up to which an nftables chain uses one rule per route and no maps.
     pub list_max_rules: usize,
-    /// In a chain that uses maps, a group of routes with the same prefix lengths still uses one rule per route if it
-    /// has at most this many routes.
+    /// In an nftables chain that uses maps, the number of routes with equal prefix lengths up to which those routes
+    /// still get one rule each instead of a map.
     pub tier_max_rules: usize,
 }
 
@@ -28,7 +28,8 @@ impl Default for Shape {
     }
 }
 
-/// The further nftables matches, and the action, for a packet whose addresses match a route.
+/// What an nftables rule does with a packet whose addresses match a route: the additional conditions to check, and the
+/// action to apply.
 pub(super) struct Take {
     pub matches: Vec<Match>,
     pub action: Action,
@@ -48,8 +49,8 @@ pub(super) struct Captured {
 type TakeOf<'a> = &'a dyn Fn(&Capture, Family) -> Option<Take>;
 
 /// Compiles the routes in `captures`, which are sorted most preferred first, into nftables rules, chains and maps.
-/// `prefix` starts the names of chains and maps. `take_of` returns `None` if a capture does not apply to an address
-/// family.
+/// `prefix` starts the names of chains and maps. `take_of` returns the action for a route and an address family, or
+/// `None` if the route needs no rule for that family.
 pub(super) fn compile<'a>(
     prefix: &str,
     captures: impl IntoIterator<Item = &'a Capture>,
@@ -142,8 +143,9 @@ impl Compiler<'_> {
         vec![self.map("interfaces", Key::Interface, jumps)]
     }
 
-    /// Builds an nftables map or a few rules for each group of routes with the same prefix lengths, most preferred
-    /// first. `infix` distinguishes the names of the maps from those of other chains.
+    /// Builds the nftables rules for a list of routes, most preferred first. Each group of routes with equal prefix
+    /// lengths becomes one map lookup, or one rule per route if the group is small. `infix` goes into the names of the
+    /// maps to keep them unique.
     fn tiers(&mut self, infix: &str, parts: &[Part<'_>]) -> Vec<Rule> {
         let mut rules = Vec::new();
         for tier in parts.chunk_by(|a, b| a.lengths() == b.lengths()) {

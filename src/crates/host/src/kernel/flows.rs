@@ -2,14 +2,15 @@
 
 use std::net::IpAddr;
 
-/// An entry of the connection tracking table. It pins the NAT binding of its flow for as long as packets keep it alive.
+/// An entry of the kernel's connection tracking table. While packets keep the entry alive, the kernel keeps applying
+/// the NAT decision that it made for the flow's first packet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct TrackedFlow {
     pub protocol: u8,
     /// The source address of the flow's first packet, before source NAT.
     pub source: IpAddr,
-    /// The destination address of the flow's first packet, after destination NAT. Routes are matched against this
-    /// address.
+    /// The destination address of the flow's first packet, after destination NAT. Arctic matches the routes of services
+    /// against this address.
     pub dest: IpAddr,
     /// Whether source NAT changes the sender's address.
     pub is_masqueraded: bool,

@@ -45,7 +45,8 @@ pub struct Interface {
     pub service: ServiceId,
     /// The index of the link on which the MACVLAN is created.
     pub parent: u32,
-    /// The interface index that the kernel will report as the MACVLAN's parent; see `Link::carrier`.
+    /// The index that the kernel is expected to report as the MACVLAN's parent. It differs from `parent` if that link
+    /// is itself a MACVLAN, because the kernel then attaches the new link to the underlying one; see `Link::carrier`.
     pub carrier: Option<u32>,
     /// The MTU of a service interface, which is that of its parent link.
     pub mtu: u32,
@@ -93,11 +94,13 @@ pub struct Link {
     pub alias: Option<String>,
     /// The link type, such as `macvlan` or `veth`. Hardware and loopback links have none.
     pub kind: Option<String>,
-    /// The index of the underlying link, if it is in this network namespace.
+    /// The index of the link on which this link is stacked, such as the parent of a MACVLAN. It is `None` if there is
+    /// no such link in this network namespace.
     pub parent: Option<u32>,
     /// The MAC address, which only Ethernet links have.
     pub mac: Option<Mac>,
-    /// Whether the link is a Wi-Fi station, to which the network delivers frames for only one MAC.
+    /// Whether the link is a Wi-Fi interface. An access point delivers frames to only one MAC address per client, so a
+    /// MACVLAN on such a link would receive nothing.
     pub wireless: bool,
     pub up: bool,
     /// Whether the link is operationally up, which means that its cable or underlying link has a signal.
@@ -125,9 +128,9 @@ impl Link {
         self.kind.as_deref() == Some(MACVLAN) && self.name == interface_name(service) && (named || unnamed)
     }
 
-    /// Returns the parent index that the kernel reports for a MACVLAN created on this link, whose own index is `index`.
-    /// If this link is itself a MACVLAN, that is its underlying link, or `None` if the underlying link is in another
-    /// network namespace.
+    /// Returns the index that the kernel would report as the parent of a MACVLAN created on this link. That is `index`,
+    /// this link's own index, unless this link is itself a MACVLAN. In that case it is the underlying link, or `None`
+    /// if the underlying link is in another network namespace.
     pub fn carrier(&self, index: u32) -> Option<u32> {
         if self.kind.as_deref() == Some(MACVLAN) { self.parent } else { Some(index) }
     }

@@ -34,7 +34,7 @@ impl MarkMask {
     const fn max(self) -> u32 {
         self.0 >> self.0.trailing_zeros()
     }
-    /// Returns the range of mark numbers, which identify services within the fwmark, that can be assigned.
+    /// Returns the range of numbers that are available to identify services in the fwmark.
     pub const fn services(self) -> RangeInclusive<u32> {
         // With the tunnel bit set, the two largest numbers would become max − 1 and max, which are reserved.
         1..=(self.max() >> 1) - 2
@@ -52,7 +52,8 @@ impl MarkMask {
     pub const fn number(self, mark: u32) -> u32 {
         (mark & self.0 & !self.tunnel_bit()) >> self.0.trailing_zeros()
     }
-    /// Returns value and mask pairs that together match exactly the fwmarks for captured TCP of these services.
+    /// Returns fwmark value and mask pairs that together match exactly the captured TCP of the services whose mark
+    /// numbers are in the given range.
     pub fn blocks(self, services: Range<u32>) -> Vec<(u32, u32)> {
         let mut blocks = vec![];
         let mut from = services.start;
@@ -74,8 +75,8 @@ impl MarkMask {
         self.service(self.max() - 1)
     }
     /// Returns the conntrack mark that identifies a flow as carried by Arctic, whichever direction conntrack saw first.
-    /// It is never used as an fwmark and no policy rule matches it, because some firewalls copy conntrack marks to
-    /// packets.
+    /// Some firewalls copy conntrack marks to packets, so this value is never used as an fwmark and no policy rule
+    /// matches it.
     pub const fn carried(self) -> u32 {
         self.service((self.max() >> 1) - 1)
     }

@@ -69,7 +69,8 @@ pub const LIVENESS_TIMEOUT: Duration = Duration::from_secs(9);
 pub const LIVENESS_REFRESH: Duration = Duration::from_secs(3);
 
 /// Access to the kernel state that Arctic owns on one host. Every method is idempotent and leaves the objects of other
-/// programs alone. After an error the tables are unchanged, but policy items are applied one by one; see `set_policy`.
+/// programs alone. A failed call leaves the nftables tables unchanged, but may have applied some policy rules and
+/// kernel routes; see `set_policy`.
 pub trait Kernel: Send + Sync + 'static {
     /// Replaces both of Arctic's nftables tables in one transaction, so that every packet sees either the old or the
     /// new rules. The same transaction refreshes the liveness element, which tells the rules that the agent is running.
@@ -82,13 +83,14 @@ pub trait Kernel: Send + Sync + 'static {
     /// Removes both of Arctic's nftables tables. This also succeeds if they do not exist.
     fn remove_tables(&self) -> BoxFuture<'_, Result<(), KernelError>>;
 
-    /// Makes Arctic's policy rules and routes equal `policy`. It adds missing items, routes first, and then deletes
-    /// surplus items, rules first. An empty policy removes everything. After an error some items may have been applied,
-    /// so call it again.
+    /// Makes Arctic's policy rules and kernel routes match `policy`. It adds what is missing, routes first, and then
+    /// deletes what is surplus, rules first. An empty policy removes everything. After an error only some changes may
+    /// have been applied, so the caller must retry.
     fn set_policy<'a>(&'a self, policy: &'a PolicyRouting) -> BoxFuture<'a, Result<PolicyChange, KernelError>>;
 
-    /// Starts or stops keeping IP forwarding enabled for both address families. Stopping leaves forwarding enabled,
-    /// because other programs may rely on it by now (dataplane.md §3). Returns whether anything changed.
+    /// If `on` is set, enables IP forwarding for IPv4 and IPv6 and keeps it enabled. Otherwise Arctic stops enforcing
+    /// the setting but does not disable it, because other programs may rely on it by now (dataplane.md §3). Returns
+    /// whether any sysctl was changed.
     fn set_forwarding(&self, on: bool) -> BoxFuture<'_, Result<bool, KernelError>>;
 
     /// Creates or updates a service's link so that it matches `interface` exactly. A new link or address is announced
@@ -103,12 +105,12 @@ pub trait Kernel: Send + Sync + 'static {
     /// Opens a raw socket for DHCP on the named link.
     fn frame_port<'a>(&'a self, link: &'a str) -> BoxFuture<'a, Result<Box<dyn FramePort>, KernelError>>;
 
-    /// Returns the IPv4 default route, or else the IPv6 default route.
+    /// Returns the host's IPv4 default route or, if it has none, its IPv6 default route.
     fn default_route(&self) -> BoxFuture<'_, Result<Option<DefaultRoute>, KernelError>>;
 
-    /// Probes the network of the named link for the owner of an address, which takes up to a second. The probe comes
-    /// from the link's MAC and does not claim the address (RFC 5227 §2.1.1, RFC 4862 §5.4). Returns `None` if no other
-    /// host responds.
+    /// Returns the MAC address of the neighbour that uses `address` on the named link, or `None` if no host responds
+    /// within about a second. The ARP or neighbour discovery probe comes from the link's MAC and does not claim the
+    /// address (RFC 5227 §2.1.1, RFC 4862 §5.4).
     fn who_has<'a>(&'a self, link: &'a str, address: IpAddr) -> BoxFuture<'a, Result<Option<Mac>, KernelError>>;
 
     /// Applies the `wanted` sysctls unless their values are already adequate, and restores those that Arctic changed
@@ -134,8 +136,8 @@ pub trait Kernel: Send + Sync + 'static {
         Box::pin(async { Ok(IpForwarding::default()) })
     }
 
-    /// Returns the chains of the host's firewall that are certain to drop these sample packets. The default
-    /// implementation, for simulated kernels, returns none.
+    /// Evaluates the host's firewall for sample packets that represent Arctic's traffic, and returns the chains that
+    /// are certain to drop them. The default implementation, for simulated kernels, returns none.
     fn read_barriers<'a>(&'a self, _taken: &'a Taken) -> BoxFuture<'a, Result<Vec<Barrier>, KernelError>> {
         Box::pin(async { Ok(vec![]) })
     }
@@ -158,8 +160,8 @@ pub trait Kernel: Send + Sync + 'static {
     fn changes(&self) -> watch::Receiver<Hints>;
 }
 
-/// A raw Ethernet socket on one link. It sends any frame, and receives the frames that may be replies from a DHCP
-/// server.
+/// A raw Ethernet socket on one link, for the DHCP client of a service interface. It can send any frame, and receives
+/// only UDP datagrams to the DHCP client port.
 pub trait FramePort: Send + Sync {
     fn send(&self, frame: &[u8]) -> std::io::Result<()>;
     /// Receives the next frame, and is cancel-safe. An error means that the link was removed or is down.
@@ -204,7 +206,7 @@ impl HostFacts {
     }
 }
 
-/// The state of the host on which the nftables rules depend.
+/// The facts about a host that are needed to work out what Arctic's nftables rules would do with a packet.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct HostView {
     /// The host's local and broadcast addresses. Multicast addresses need not be listed.

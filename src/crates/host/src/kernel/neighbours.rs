@@ -12,9 +12,9 @@ const TABLE_LOCAL: u32 = 255;
 pub struct Neighbours {
     /// The policy rules of other programs, except those of VRFs.
     pub rules: Vec<ForeignRule>,
-    /// The address families for which br_netfilter passes bridged frames to the IP hooks. Arctic's rules then see a
-    /// packet only while it is still on the bridge, and the kernel discards a TProxy socket assignment that is made at
-    /// that point.
+    /// The address families for which br_netfilter passes bridged frames to the IP firewall hooks. Arctic cannot
+    /// capture TCP from such frames, because its rules see them only while they are still on the bridge, where the
+    /// kernel discards a TProxy redirect.
     pub bridged: BTreeSet<Family>,
     /// The nftables expressions that the kernel does not support, even after an attempt to load their modules.
     pub lacks: BTreeSet<Expression>,
@@ -23,8 +23,8 @@ pub struct Neighbours {
 }
 
 impl Neighbours {
-    /// Returns the service mark numbers that other programs' policy rules match. Arctic should not assign them to
-    /// services.
+    /// Returns the numbers, within Arctic's bits of the fwmark, that other programs' policy rules match. Arctic should
+    /// not use these numbers to identify services, because those rules would then match the services' packets.
     pub fn marks(&self, mask: MarkMask) -> BTreeSet<u32> {
         self.rules.iter().map(|rule| mask.number(rule.mark.0)).filter(|mark| *mark > 0).collect()
     }
@@ -48,8 +48,9 @@ pub struct ForeignRule {
 }
 
 impl ForeignRule {
-    /// Returns whether this rule could match a packet with one of Arctic's marks, whatever the other fwmark bits are.
-    /// Every Arctic mark has at least one bit set.
+    /// Returns whether another program's policy rule could divert a packet that Arctic has marked, whatever the other
+    /// fwmark bits are. It cannot if it only looks up the `local` table, or if it requires all of Arctic's bits to be
+    /// zero.
     pub fn may_take(&self, mask: MarkMask) -> bool {
         let (value, compared) = self.mark;
         let wants_none = !self.inverted && compared & mask.bits() == mask.bits() && value & mask.bits() == 0;
@@ -91,9 +92,11 @@ pub struct SamplePacket {
     /// Whether the packet is a reply to an earlier packet. Otherwise it opens a connection.
     pub is_reply: bool,
     pub mark: u32,
-    /// The index and name of each interface on which the packet may arrive. The list is empty if that is unknown.
+    /// The index and name of each interface on which a sample packet of the firewall check may arrive. The list is
+    /// empty if the interface is unknown.
     pub enters_by: Vec<(u32, String)>,
-    /// The index and name of each interface on which the packet may leave. The list is empty if that is unknown.
+    /// The index and name of each interface on which a sample packet of the firewall check may leave. The list is empty
+    /// if the interface is unknown.
     pub leaves_by: Vec<(u32, String)>,
 }
 

@@ -1,6 +1,6 @@
-//! Exempts the host's local networks from captures that cover them only as part of a wider prefix (dataplane.md §8). A
-//! packet for a local network jumps to a separate chain, which holds only the captures for that network or a part of
-//! it. If none matches, the packet uses plain routing.
+//! Keeps a wide route, such as `0.0.0.0/0`, from capturing traffic to the host's directly attached networks
+//! (dataplane.md §8). A packet for such a network jumps to a separate nftables chain, which holds only the routes whose
+//! destination is that network or a part of it. If none matches, the packet uses plain routing.
 
 use super::{
     Capture, Family,

@@ -4,19 +4,20 @@ use super::{Family, ForeignRule, MarkMask, Ruleset, alias_network};
 use ipnet::IpNet;
 use std::{collections::BTreeSet, ops::RangeInclusive};
 
-/// The priorities that Arctic's policy rules may use. They must come before the rules of other programs that would
-/// divert Arctic's packets (dataplane.md §7). They are at least 8, because the kernel puts a rule that is added without
-/// a priority before all others, and needs free priorities to keep such rules in order.
+/// The priorities that Arctic's policy rules may use. Arctic picks one that comes before the rules of other programs
+/// that would divert its packets (dataplane.md §7). Priorities below 8 are left free: the kernel gives a rule that is
+/// added without a priority the next lower number, and needs unused numbers to keep such rules in order.
 pub const POLICY_PLACES: RangeInclusive<u32> = 8..=10_000;
 /// The numbers of Arctic's routing tables.
 pub const POLICY_TABLES: RangeInclusive<u32> = 610..=619;
-/// The routing protocol number with which Arctic tags its policy rules and routes. A rule or route without it belongs
-/// to another program.
+/// The routing protocol number with which Arctic tags its policy rules and kernel routes. A rule or kernel route
+/// without this number belongs to another program.
 pub const POLICY_PROTOCOL: u8 = 97;
-/// The routing table that delivers every packet to the local host.
+/// The routing table that delivers every packet to the local host. Policy rules send captured TCP to this table, so
+/// that it reaches Arctic's TCP proxy.
 pub const TABLE_CAPTURE: u32 = 610;
-/// The routing table that sends every packet into the IP tunnel's device. It is empty without that device, so that
-/// lookups fall through.
+/// The routing table that sends every packet into the IP tunnel's TUN device. While that device does not exist, the
+/// table is empty and the kernel continues with the next policy rule.
 pub const TABLE_TUNNEL_DEVICE: u32 = 611;
 
 /// The match and the action of a policy rule. No packet matches two of Arctic's rules, so they all share one priority.
@@ -44,8 +45,8 @@ pub enum PolicyItem {
         table: u32,
         device: u32,
     },
-    /// A route that has Arctic's protocol number but not a form that Arctic writes. The reconciler deletes such a
-    /// route.
+    /// A kernel route that has Arctic's protocol number but not a form that Arctic writes. The reconciler deletes such
+    /// a route.
     UnknownRoute {
         family: Family,
         table: u32,
@@ -75,11 +76,11 @@ pub struct PolicyRouting {
 }
 
 impl PolicyRouting {
-    /// Returns the policy routing that `ruleset` needs. An address family without a listener gets nothing, as on a host
-    /// where IPv6 is disabled and the kernel rejects IPv6 rules and routes.
+    /// Returns the policy rules and kernel routes that `ruleset` needs. An address family for which the TCP proxy has
+    /// no listener gets none, because the kernel rejects IPv6 rules and routes if IPv6 is disabled.
     ///
-    /// Only the marks that are currently in use get a policy rule. Any other value of these bits belongs to another
-    /// program.
+    /// Policy rules cover only the mark numbers up to the highest one in use, and skip unused numbers that other
+    /// programs match.
     pub fn needed_by(ruleset: &Ruleset) -> Self {
         let heard = |family: &Family| ruleset.intercept.of(*family).is_some();
         Self { items: Family::BOTH.into_iter().filter(heard).flat_map(|family| items(ruleset, family)).collect() }

@@ -35,9 +35,9 @@ pub enum Elements {
     Ports(Vec<u16>),
     /// The nftables set of the conntrack marks that captured connections have.
     Marks(Vec<u32>),
-    /// The nftables set of destinations on the SYN-ACK fast path, for which the kernel sends SYN-ACKs without waiting
-    /// for Arctic's TCP proxy. It is keyed by address, port and connection mark. An nftables rule adds the elements,
-    /// and each lasts for `VOUCHED_FOR`.
+    /// The nftables set of destinations for which captured clients get their SYN-ACK immediately, without waiting for
+    /// Arctic's TCP proxy to reach the destination (the SYN-ACK fast path). It is keyed by address, port and connection
+    /// mark. An nftables rule adds the elements, and each lasts for `VOUCHED_FOR`.
     Vouched(Family),
     /// A verdict map that jumps to chains of the same table. No two entries match the same packet.
     Jumps {
@@ -163,7 +163,7 @@ pub enum Match {
     DestPortFrom(u16),
     /// Matches a packet whose destination port is in the named nftables set of the rule's table.
     DestPortIn(&'static str),
-    /// The destination is local to the host, broadcast or multicast.
+    /// Matches a packet whose destination is an address of this host, a broadcast address or a multicast address.
     DestNotForwarded,
     /// The packet goes to an API port or data port of a known peer, according to the nftables set for this address
     /// family.
@@ -181,13 +181,13 @@ pub enum Match {
     NotOpening,
     /// The packet is a SYN-ACK, which has SYN and ACK set and RST and FIN clear.
     Answering,
-    /// Matches a SYN-ACK that must wait for Arctic's TCP proxy, because its destination is not among those whose
-    /// SYN-ACKs the kernel sends immediately (`Elements::Vouched`).
+    /// Matches a SYN-ACK to a captured client that must wait for Arctic's TCP proxy, because the server that the client
+    /// connects to is not on the SYN-ACK fast path (`Elements::Vouched`).
     NotVouched(Family),
     /// Matches a packet whose sending socket has the given priority (`SO_PRIORITY`).
     Priority(u32),
-    /// Arctic's bits of the connection mark belong to no service, so the connection was not captured when it was
-    /// opened.
+    /// Matches a packet whose connection was not captured when it was opened, which shows in a conntrack mark that
+    /// identifies no service.
     NotCaptured {
         mask: u32,
     },
@@ -195,19 +195,19 @@ pub enum Match {
     Captured {
         mask: u32,
     },
-    /// The host's firewall exempts the packet from connection tracking. For such a packet every conntrack match fails,
-    /// even a negated one.
+    /// Matches a packet that the host's firewall has exempted from connection tracking. For such a packet every other
+    /// conntrack match fails, even a negated one.
     Untracked,
     /// Conntrack cannot assign the packet to any connection.
     Invalid,
-    /// The packet has the fwmark of some service.
+    /// Matches a packet whose fwmark identifies it as captured TCP of any service.
     MarkOfService {
         mask: u32,
     },
     /// Conntrack has seen both directions of the packet's connection.
     Established,
-    /// The packet is possibly the first that conntrack sees of its connection: conntrack has seen no reply on the
-    /// connection, or cannot assign the packet to any connection.
+    /// Matches a packet that may be the first that conntrack sees of its connection. Either conntrack has seen no reply
+    /// on the connection, or it considers the packet invalid.
     FirstSeen,
     /// The packet belongs to an established transparent socket.
     TransparentSocket,
@@ -246,9 +246,11 @@ pub enum Action {
         mask: u32,
     },
     Masquerade,
-    /// Keeps the source address unchanged, and prevents later NAT chains from changing it.
+    /// Applies source NAT that maps the packet's source address to itself, which prevents later NAT rules from
+    /// masquerading it.
     KeepSource(Family),
-    /// Sends the packet and its connection mark to the listener of this nflog group, and drops the original.
+    /// Passes a copy of the packet, with its connection mark, to the process that listens on this nflog group, and
+    /// drops the original. Arctic uses this to hold back SYN-ACKs.
     HandOver {
         group: u16,
     },

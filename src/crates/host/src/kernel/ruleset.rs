@@ -33,8 +33,9 @@ pub const ANSWERS_GROUP: u16 = 61_000;
 /// The socket priority that Arctic's TCP proxy sets on a SYN-ACK to enable the SYN-ACK fast path for its destination,
 /// so that later SYN-ACKs no longer wait for the proxy. The upper 16 bits match no queueing discipline in common use.
 pub const VOUCHING_PRIORITY: u32 = 0xa7c6_0000;
-/// How long the kernel sends a destination's SYN-ACKs without waiting for Arctic's TCP proxy (the SYN-ACK fast path).
-/// It is a whole number of jiffies at every kernel tick rate, so that it reads back exactly as it was written.
+/// How long a destination stays on the SYN-ACK fast path, where captured clients get their SYN-ACK without waiting for
+/// Arctic's TCP proxy. The duration is a whole number of jiffies at every kernel tick rate, so that it reads back from
+/// the kernel exactly as it was written.
 pub const VOUCHED_FOR: Duration = Duration::from_millis(200);
 /// The hook priority of Arctic's chains, which run after the standard priorities. They must see the destination after
 /// NAT has changed it (at -100), and they must set the fwmark after the rules of other software, which often overwrite
@@ -148,8 +149,8 @@ pub struct Tunnel {
     pub index: u32,
 }
 
-/// The desired behaviour of Arctic's two nftables tables. `Ruleset::default()` is the base state, with only chains and
-/// exclusions.
+/// The desired behaviour of Arctic's two nftables tables. `Ruleset::default()` captures nothing: it has only the chains
+/// and the rules that exempt traffic from capture.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Ruleset {
     pub mask: MarkMask,
@@ -157,17 +158,18 @@ pub struct Ruleset {
     pub peers: BTreeSet<PeerSocket>,
     /// The routes whose traffic the kernel captures, most preferred first (dataplane.md §6).
     pub captures: Vec<Capture>,
-    /// The routes of all fail-closed services, active or not, most preferred first. Traffic that they match is dropped
-    /// if it is about to leave by plain routing. Their marks are not used.
+    /// The routes of all fail-closed services, active or not, most preferred first. The kernel drops matching traffic
+    /// that would otherwise leave by plain routing. The `mark` field of these entries is unused, because the drop rules
+    /// match no fwmark.
     pub guards: Vec<Capture>,
-    /// The host's local networks. Their traffic is captured only by a route whose destination lies within them, or on a
-    /// service's interface.
+    /// The networks to which the host is directly attached. Traffic to one of them is captured only by a route whose
+    /// destination lies within that network, or if it arrives on a service interface.
     pub own_networks: BTreeSet<IpNet>,
     pub tunnel: Option<Tunnel>,
     /// The priority of Arctic's policy rules.
     pub place: u32,
-    /// The mark numbers that other programs' policy rules match (`Neighbours::marks`). Packets with such a mark are
-    /// left to those rules unless a service uses the mark.
+    /// The numbers, within Arctic's bits of the fwmark, that other programs' policy rules match (`Neighbours::marks`).
+    /// Arctic adds no policy rule for such a number unless one of its services uses it.
     pub foreign_marks: BTreeSet<u32>,
     /// The address families for which br_netfilter passes bridged frames to the IP hooks (`Neighbours::bridged`).
     pub bridged: BTreeSet<Family>,
@@ -223,13 +225,13 @@ impl Ruleset {
         })
     }
 
-    /// Returns the highest of the numbers that identify the captured routes' services within the fwmark.
+    /// Returns the highest fwmark number among the services whose routes are captured, or 0 if there are none.
     fn last_mark(&self) -> u32 {
         self.captures.iter().map(|capture| capture.mark).max().unwrap_or(0)
     }
 
-    /// Returns value and mask pairs that together match the fwmarks of captured TCP, excluding the unused marks that
-    /// other programs match.
+    /// Returns the fwmark value and mask pairs for the policy rules that route captured TCP. They omit the mark numbers
+    /// that no service uses and that another program's policy rule matches.
     pub fn mark_blocks(&self) -> Vec<(u32, u32)> {
         let is_in_use = |mark| self.captures.iter().any(|capture| capture.mark == mark);
         let mut runs: Vec<Range<u32>> = vec![];
@@ -412,8 +414,8 @@ impl Ruleset {
     }
 
     /// Adds the nftables chain that drops the traffic of fail-closed services, except traffic that matches `exempt`.
-    /// The chain runs after routing, so it needs neither marks nor a running agent: any packet that is not going to the
-    /// proxy or the IP tunnel is about to leave unencrypted.
+    /// The chain runs after routing and drops what is not going to the TCP proxy or the IP tunnel, because that would
+    /// leave unencrypted. It needs neither fwmarks nor a running agent.
     fn guarded(&self, mut table: Table, exempt: Vec<Rule>, shape: Shape) -> Table {
         if self.guards.is_empty() {
             return table;
@@ -450,8 +452,9 @@ impl Ruleset {
         sets
     }
 
-    /// Returns the rules for traffic that is never captured, whatever the routes say (dataplane.md §8). Every rule
-    /// costs time for every packet, so destinations that no route covers get no rule.
+    /// Returns the nftables rules for traffic that is never captured, whatever the routes say (dataplane.md §8). Every
+    /// rule costs time for every packet, so an exempt destination gets a rule only if some route would otherwise
+    /// capture it.
     fn exclusions(&self) -> Vec<Rule> {
         let own = Match::Mark { value: self.mask.own(), mask: self.mask.bits() };
         let mut rules = vec![
@@ -536,7 +539,8 @@ impl Ruleset {
     }
 
     /// Returns the nftables rules that intercept the kernel's SYN-ACKs for captured connections and pass them to
-    /// Arctic's TCP proxy. The proxy later sends them to the client through a socket that these rules do not match.
+    /// Arctic's TCP proxy, and the rules that put a destination on the SYN-ACK fast path. The proxy later sends each
+    /// SYN-ACK to the client through a raw socket, which is not intercepted.
     fn answers(&self) -> Vec<Rule> {
         let captured = Match::Captured { mask: self.mask.bits() };
         let of = |family| {

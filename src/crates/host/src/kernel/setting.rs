@@ -18,9 +18,9 @@ pub enum HostSetting {
     ForwardingV6,
     /// A link with strict reverse path filtering is switched to loose filtering.
     LooseReversePath { link: String },
-    /// Makes reverse path filtering ignore the fwmark, because the fwmark routes captured packets to this host. A
-    /// program that enabled `src_valid_mark` needs it for strict filtering, so every link is switched to loose
-    /// filtering first.
+    /// Turns off `src_valid_mark`, so that reverse path filtering ignores the fwmark, which would route the check for a
+    /// captured packet to this host. A program that enabled the sysctl needs it to pass strict filtering, so every link
+    /// is switched to loose filtering first.
     UnmarkedReversePath,
     /// The link uses only its own addresses as the source of ARP requests. Otherwise neighbours would learn other
     /// addresses at its MAC.
@@ -77,14 +77,15 @@ impl HostSetting {
         (self.facts().3)(value)
     }
 
-    /// Returns whether the sysctl `key` enables forwarding or preserves routes while the host forwards. Such a setting
-    /// is never restored, because programs such as Docker and libvirt check it only once and then rely on it.
+    /// Returns whether the sysctl `key` enables IP forwarding, or keeps router advertisements accepted while forwarding
+    /// is on. Arctic never restores the old value of such a sysctl, because programs such as Docker and libvirt check
+    /// it only once and then rely on it.
     pub fn is_of_forwarding(key: &str) -> bool {
         key == Self::Forwarding.key() || key == Self::ForwardingV6.key() || key.ends_with("/accept_ra")
     }
 
-    /// Formats the setting as a `sysctl` assignment. It uses the `all` variant of a per-link setting if that has the
-    /// required effect.
+    /// Formats the setting as a `name=value` argument for `sysctl`. A per-link IPv4 setting is written under
+    /// `conf.all`, which the kernel applies to every link.
     pub fn assignment(&self) -> String {
         let swapped = |c| match c {
             '/' => '.',

@@ -24,8 +24,9 @@ const HOOK_FORWARD: u32 = 2;
 /// family, and the attributes that select objects.
 type Dump<'a> = &'a dyn Fn(u16, u8, &[u8]) -> Result<Vec<Message>, KernelError>;
 
-/// Returns the firewall chains that are certain to drop each sample packet. Fails if it finds none but iptables-legacy
-/// rules exist, because those cannot be read.
+/// Returns the chains of the host's firewall that are certain to drop each sample packet. If it finds none but the host
+/// has an iptables-legacy filter table, it returns an error, because those rules cannot be read and might drop the
+/// packets.
 pub fn find(netlink: &Netlink, taken: &Taken) -> Result<Vec<Barrier>, KernelError> {
     let found = find_in(&|kind, family, filter| content::dump(netlink, kind, family, |w| w.raw(filter)), taken)?;
     if found.is_empty() && has_legacy_filter() {

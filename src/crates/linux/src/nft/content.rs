@@ -41,8 +41,9 @@ pub fn read(netlink: &Netlink) -> Result<Option<Fingerprint>, KernelError> {
     Ok((!listed.is_empty()).then(|| fingerprint(&listed)))
 }
 
-/// Hashes the attributes that distinguish table contents. It works on both the messages that create objects and the
-/// messages that list them, which have the same form. Order matters only for rules.
+/// Computes the hash (fingerprint) of nftables tables from netlink messages. The messages that create the tables and
+/// those in which the kernel lists them give the same hash. The order of rules affects the hash, but the order of
+/// chains, sets and elements does not.
 pub(super) fn fingerprint(messages: &[Message]) -> Fingerprint {
     /// Returns the values of the given netlink attributes, treating zero as absent. The kernel lists some zero
     /// attributes that were not sent, and omits others that were.
@@ -80,7 +81,7 @@ impl Hasher for Digest {
         self.0.update(bytes);
     }
 
-    /// Returns a dummy value. It is never called, because only the full SHA-256 digest is used.
+    /// Returns 0, only because the `Hasher` trait requires this method. Callers read the full SHA-256 digest instead.
     fn finish(&self) -> u64 {
         0
     }

@@ -151,7 +151,8 @@ impl Expressions {
         });
     }
 
-    /// Matches if Arctic's bits of the connection mark belong to a service or, with `inverted`, if they do not.
+    /// Adds the nftables expressions that match a captured connection, whose conntrack mark identifies a service. With
+    /// `inverted`, they match a connection that was not captured.
     fn captured(&mut self, mask: u32, inverted: bool) {
         self.connection(CT_MARK, REG_1);
         self.mask(&mask.to_ne_bytes(), &[0; 4]);
@@ -373,8 +374,8 @@ impl Expressions {
         self.compare(op, &[flags]);
     }
 
-    /// Loads an address as the first field of a concatenated key, starting at register 1. Returns the registers for the
-    /// next two fields.
+    /// Loads a packet's address into nftables register 1, as the first field of a concatenated set key. Returns the
+    /// registers for the key's next two fields.
     fn key_address(&mut self, family: Family, of: Offsets) -> [u32; 2] {
         self.family(family);
         self.address(REG_1, family, of);
@@ -427,8 +428,8 @@ impl Expressions {
         });
     }
 
-    /// Marks the packet and its connection, and accepts the packet. The packet is marked first, because the rule stops
-    /// at the connection mark if conntrack has no entry.
+    /// Adds the nftables expressions that set the fwmark and the conntrack mark, and then accept the packet. The fwmark
+    /// is set first, because the kernel abandons the rule at the conntrack mark if the packet has no conntrack entry.
     fn capture(&mut self, value: u32, mask: u32) {
         self.set_mark(value, mask);
         self.set_connection_mark(value, mask);

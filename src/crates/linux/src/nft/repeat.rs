@@ -13,16 +13,17 @@ use netlink_sys::protocols::NETLINK_NETFILTER;
 use std::{io, os::fd::AsRawFd};
 
 const OWNER: u32 = 0x2;
-/// The chain priority, which places duplication after all chains that modify packets.
+/// The hook priority of the nftables chain that duplicates small TCP segments. It places duplication after all chains
+/// that modify packets.
 const LAST: i32 = 300;
 /// The size in bytes of the largest TCP packet that is sent twice. It covers typical requests, responses and the
 /// flights of a TLS handshake.
 const LARGEST_BYTES: u16 = 1000;
 /// The limit on duplicated segments per second. Further small segments are sent only once.
 const PER_SECOND: u32 = 10_000;
-/// The base of the socket priority that selects a connection for duplication. The upper 16 bits are a qdisc handle that
-/// nobody uses. The lower 16 bits number the agent processes of a host in steps of 16, because the lowest 4 bits act as
-/// an ordinary priority.
+/// The base of the socket priority (`SO_PRIORITY`) that selects a TCP connection for duplication of its small segments.
+/// The upper 16 bits are a qdisc handle that is not in common use. Each agent process on the host adds its own number
+/// times 16, which leaves the lowest 4 bits zero because the kernel reads them as an ordinary priority.
 const PRIORITY: u32 = 0xa7c7_0000;
 /// The limit on agent processes that have their own nftables tables for duplicating small TCP segments. Earlier
 /// processes may still be draining their flows after a reload.

@@ -18,20 +18,22 @@ use std::{
 /// link, address, route or rule.
 pub type Filter = fn(&[u8]) -> bool;
 
-/// The traffic and errors that were observed on the netlink socket since the last request was sent.
+/// The status flags and errors that were seen on the netlink socket since the last request was sent.
 #[derive(Default)]
 pub struct Observed {
-    /// Whether a datagram was sent or received on the netlink socket.
+    /// Whether a datagram was sent or received on the netlink socket. The caller resets this flag to detect when a
+    /// request makes no more progress.
     pub is_active: bool,
-    /// The number of links, addresses, routes and rules that were passed to the `rtnetlink` library for decoding.
+    /// The number of links, addresses, routes and rules that were passed to the `rtnetlink` library. A lower number of
+    /// decoded objects reveals that the library dropped some.
     pub objects: usize,
     /// Whether a netlink message had the flag `NLM_F_DUMP_INTR`, which means that a concurrent change interrupted the
     /// dump.
     pub is_interrupted: bool,
     /// The error with which `NLMSG_DONE` ended a dump.
     pub dump_errno: Option<i32>,
-    /// A socket error that is hidden from the `rtnetlink` library. The library would close the connection, which makes
-    /// pending requests report success.
+    /// An error of the netlink socket, kept here instead of being passed to the `rtnetlink` library. The library would
+    /// close its connection, and pending requests would then wrongly report success.
     pub error: Option<io::Error>,
 }
 

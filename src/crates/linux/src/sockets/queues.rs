@@ -43,8 +43,9 @@ pub fn has_peer_ended(stream: &TcpStream) -> bool {
     info(stream).map_or(true, |info| matches!(info.tcpi_state, TIME_WAIT | CLOSE | CLOSE_WAIT | LAST_ACK | CLOSING))
 }
 
-/// Sets the receive buffer of an established connection, which disables its autotuning. The kernel doubles `bytes` for
-/// its own overhead. Before the handshake, a small buffer would fix a small window scale.
+/// Sets the receive buffer of an established TCP connection, which disables its autotuning. The kernel doubles `bytes`
+/// for its own overhead. Do not call this before the handshake, because a small buffer would then negotiate a small
+/// window scale for the whole connection.
 pub fn set_window(stream: &TcpStream, bytes: usize) -> io::Result<()> {
     set_receive_buffer(stream, bytes)?;
     // The kernel does not raise the window clamp together with the buffer. While the window is at the clamp, the kernel
@@ -52,7 +53,8 @@ pub fn set_window(stream: &TcpStream, bytes: usize) -> io::Result<()> {
     set_option(stream, libc::IPPROTO_TCP, libc::TCP_WINDOW_CLAMP, 2 * bytes as i32)
 }
 
-/// Limits a connection's receive window, for a reader that reads at a fixed rate. `None` lifts the limit.
+/// Limits a TCP connection's receive window to `bytes`, so that little data queues up in front of a rate-limited
+/// reader. `None` restores the full buffer size of a socket between peers.
 pub fn bound_arrivals(stream: &TcpStream, bytes: impl Into<Option<usize>>) -> io::Result<()> {
     let Some(bytes) = bytes.into() else { return set_window(stream, super::WAN_BUFFER_BYTES) };
     set_receive_buffer(stream, bytes)?;

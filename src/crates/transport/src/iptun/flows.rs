@@ -8,8 +8,8 @@ use std::{
     time::Duration,
 };
 
-/// The interval at which the IP tunnel's flow table starts a new generation and drops its oldest one. An idle flow
-/// expires after one to two times this duration. Conntrack uses the same timeout for unknown protocols.
+/// How often the IP tunnel expires idle flows. A flow is forgotten after it has been idle for one to two times this
+/// duration, which equals conntrack's timeout for unknown protocols.
 pub(super) const FLOW_IDLE: Duration = Duration::from_secs(600);
 /// The capacity of one of the IP tunnel's flow tables. Local clients share one table, and each source peer has another.
 /// A full table drops its less recently used half.
@@ -17,12 +17,11 @@ pub(super) const MAX_FLOWS: usize = 65_536;
 /// The number of client addresses that a target peer tracks for one source peer. At the limit, the least recently used
 /// address is evicted.
 pub(super) const MAX_ALIASES_PER_PEER: usize = 4096;
-/// The number of aliases, which are the addresses that represent remote clients on a target peer, for all peers
-/// together. The first and last address of the alias network stay unused, and each alias has a counterpart in
-/// `kernel::onward_network`.
+/// The most alias addresses that a target peer assigns to remote clients, for all source peers together. It is half of
+/// the alias network, minus the first and last address. The other half is `kernel::onward_network`.
 pub(super) const MAX_ALIASES: u32 = 32_766;
-/// The address bit that distinguishes a remote client's alias (its address on the target peer) from the counterpart in
-/// `kernel::onward_network`, which is used for packets that continue through another service.
+/// The bit that a target peer sets in a remote client's alias address if the packet must continue through another
+/// service. It moves the address into `kernel::onward_network`, which the nftables rules capture again.
 const ONWARD_BIT: u16 = 0x8000;
 
 /// Identifies a flow by its addresses, protocol and ports, in the direction from client to server.
@@ -48,7 +47,8 @@ pub(super) struct Flow {
     pub service: ServiceId,
     /// The client's real address. On the target peer, the flow key holds the client's alias instead.
     pub client: IpAddr,
-    /// The version of the services and routes (the forwarding snapshot) under which the IP tunnel admitted the flow.
+    /// The version of the services and routes against which the IP tunnel last checked this flow. The flow is checked
+    /// again when they change.
     pub snapshot: u64,
 }
 
@@ -171,8 +171,9 @@ impl Aliases {
     }
 }
 
-/// Returns a client's alias address or, if `is_onward`, its counterpart in `kernel::onward_network`. That address tells
-/// the kernel to forward the packet into this host's own Arctic routes.
+/// Returns a remote client's alias address with the bit set or cleared that moves it into `kernel::onward_network`. The
+/// nftables rules capture a packet from that network again, so that it continues through one of this peer's own
+/// services.
 pub(super) fn with_onward(alias: IpAddr, is_onward: bool) -> IpAddr {
     let bit = if is_onward { ONWARD_BIT } else { 0 };
     match alias {

@@ -28,7 +28,8 @@ impl RepairEnd {
         self.0.due(now)
     }
 
-    /// Returns whether a parity message may be sent with this session index and counter.
+    /// Returns whether a parity message may be sent with this session index and counter, which requires the same
+    /// WireGuard session as the packets that it covers.
     pub fn goes_with(&mut self, (index, number): (u32, u64)) -> bool {
         self.0.goes_with(MessageId { index, number })
     }

@@ -27,7 +27,8 @@ use std::{
 };
 
 words! {
-    /// The reason why the IP tunnel drops a packet. Drops are counted, but the sender is not notified.
+    /// The reason why the IP tunnel drops a packet. Drops are counted. The sender is not notified, except that a packet
+    /// that exceeds the MTU may get an ICMP error.
     pub enum TunnelRefusal {
         Malformed, "tunnel_malformed", "packet is malformed or of a kind that the IP tunnel does not carry";
         Tcp, "tunnel_tcp", "the IP tunnel does not carry TCP";
@@ -69,7 +70,8 @@ impl From<TunnelRefusal> for Stop {
 pub struct Passed {
     pub peer: PeerId,
     pub service: ServiceId,
-    /// The flow of a local client. `None` on the target peer, and for an ICMP error, which refers to another packet.
+    /// The flow to which a tunnel packet belongs, if its client is on this peer's side. It is `None` on the target
+    /// peer, and for an ICMP error, which has no flow of its own.
     pub flow: Option<FlowKey>,
     pub to_target: bool,
     pub len: usize,
@@ -85,8 +87,8 @@ pub struct Gate {
     /// Returns whether a destination is one of the agent's own ports.
     forbids: Forbids,
     forwarding: Arc<Forwarding>,
-    /// The number of versions of the services and routes (forwarding snapshots) that the IP tunnel has been given. A
-    /// flow is checked against the routes once for each version.
+    /// A counter that increases whenever the IP tunnel is given new services and routes. A flow that was checked at an
+    /// older value is checked against the routes again.
     snapshots: u64,
     /// The IP tunnel flows of local clients, for which this agent is the source peer.
     local_flows: Flows,
@@ -112,7 +114,8 @@ struct CacheKey {
 struct CachedVerdict {
     cache_key: CacheKey,
     passed: Passed,
-    /// The address that the IP tunnel's address translation wrote into the last packet.
+    /// The source or destination address that was rewritten in the last tunnel packet, so that the following packets of
+    /// the flow get the same translation.
     changed: Option<(End, IpAddr)>,
 }
 
@@ -338,8 +341,8 @@ fn reason_of(refusal: StreamRefusal) -> TunnelRefusal {
     }
 }
 
-/// Selects the route for a packet whose input interface is no longer known. An interface route is used only if no other
-/// route matches.
+/// Selects the route for a packet from the TUN device, whose original input interface is no longer known. A route that
+/// is bound to a service interface is used only if no other route matches.
 fn select(forwarding: &Forwarding, source: IpAddr, dest: IpAddr) -> Option<&CompiledRoute> {
     forwarding.select(source, dest, None).or_else(|| forwarding.select_of_interfaces(source, dest))
 }
@@ -388,7 +391,8 @@ fn is_link_local(ip: IpAddr) -> bool {
     }
 }
 
-/// Returns whether an address can identify a single host from outside its own network.
+/// Returns whether an address is a valid source for a tunnel packet. It must not be unspecified, loopback, link-local,
+/// multicast, broadcast or in `0.0.0.0/8`.
 fn is_host(ip: IpAddr) -> bool {
     let none = ip.is_unspecified() || ip.is_loopback() || ip.is_multicast() || is_link_local(ip);
     !none && !matches!(ip, IpAddr::V4(v4) if v4.is_broadcast() || v4.octets()[0] == 0)

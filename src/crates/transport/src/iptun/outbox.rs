@@ -1,8 +1,9 @@
-//! Outgoing datagrams, batched for UDP GSO. Consecutive datagrams with the same size and path share one buffer.
+//! Outgoing datagrams, batched for UDP GSO. Consecutive datagrams with the same size and the same local and remote
+//! address share one buffer.
 
 use crate::Way;
 
-/// The maximum size of one GSO batch.
+/// The maximum size of one GSO batch in bytes.
 const BATCH_MAX_BYTES: usize = 65_000;
 
 #[derive(Default)]
@@ -44,7 +45,7 @@ impl Outbox {
         self.push(way, 0, |out| out.extend_from_slice(datagram));
     }
 
-    /// Returns the path, bytes and segment size of each GSO batch. A batch has at most `count` datagrams.
+    /// Returns the addresses, bytes and segment size of each GSO batch. A batch has at most `count` datagrams.
     pub fn trains(&self, count: usize) -> impl Iterator<Item = (Way, &[u8], usize)> {
         self.trains.iter().flat_map(move |&Batch { way, size, start, end, .. }| {
             self.bytes[start..end].chunks(size * count.max(1)).map(move |bytes| (way, bytes, size))

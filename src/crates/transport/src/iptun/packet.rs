@@ -23,7 +23,7 @@ const SOURCE_ROUTE_OPTIONS: [u8; 2] = [131, 137];
 pub enum Part {
     Whole,
     First,
-    /// A fragment other than the first, which has no transport header.
+    /// An IP fragment other than the first, which has no layer 4 header.
     Later,
 }
 
@@ -32,11 +32,11 @@ pub enum Part {
 pub struct Header {
     pub source: IpAddr,
     pub dest: IpAddr,
-    /// The transport protocol that follows all extension headers.
+    /// The IP protocol number of the packet's payload, after any IPv6 extension headers.
     pub protocol: u8,
     pub part: Part,
     pub may_be_fragmented: bool,
-    /// The offset of the transport header in bytes.
+    /// The offset in bytes of the packet's layer 4 header, such as UDP or ICMP.
     pub transport: usize,
     /// The length of the whole packet in bytes, without trailing padding.
     pub len: usize,
@@ -188,7 +188,7 @@ impl Header {
         }
     }
 
-    /// Returns the offset of the transport checksum, if the packet has one that covers the IP addresses.
+    /// Returns the offset of the layer 4 checksum, if the packet has one that covers the IP addresses.
     fn transport_checksum(&self, packet: &[u8]) -> Option<usize> {
         let at = self.transport
             + match self.protocol {

@@ -12,8 +12,8 @@ use std::{
     time::Duration,
 };
 
-/// The size of the error correction window in messages: how far back a parity message covers, and a receiver tries to
-/// recover. This is 15 ms at 2,000 packets per second.
+/// How many of the latest tunnel messages one parity message can cover, which is also how far back the receiver tries
+/// to recover lost packets. This is 15 ms at 2,000 packets per second.
 pub(super) const COVERAGE: u64 = 30;
 /// The maximum age of a packet that parity covers. At low packet rates, older packets would be recovered too late to be
 /// useful.
@@ -99,9 +99,9 @@ fn factor(row: u8, number: u64) -> GfElement {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Parity {
     row: u8,
-    /// The WireGuard counter of the newest packet that a parity message covers. Bit n of `covered` is set if packet
-    /// `newest - n` is covered.
+    /// The WireGuard counter of the newest packet that a parity message covers.
     newest: u64,
+    /// A bitmap of the packets that a parity message covers. Bit n stands for the packet with counter `newest - n`.
     covered: u32,
     sum: Vec<u8>,
 }
@@ -161,8 +161,9 @@ impl Window {
         self.packets.iter().map(|p| p.len).max().unwrap_or(0)
     }
 
-    /// Computes a parity message over the window of recently sent packets. `latest` is the counter of the last message
-    /// sent to the peer, which may have carried a packet from another window.
+    /// Computes a parity message over the recently sent packets of one size class, or returns `None` if all are too
+    /// old. `row` selects the coefficients. `latest` is the counter of the last message sent to the peer in any size
+    /// class.
     pub fn sum(&self, row: u8, latest: u64) -> Option<Parity> {
         let newest = self.packets.back()?.number;
         let (mut adder, mut sum, mut covered, mut longest) = (Adder::new(), vec![], 0, 0);
@@ -232,8 +233,8 @@ impl Arrived {
     }
 }
 
-/// Recovers lost packets from recently received packets and parity. The equations are kept in reduced form: the lowest
-/// counter in each equation appears in no other equation.
+/// Recovers lost tunnel packets by solving the linear equations that parity messages provide. The equations are kept in
+/// reduced row echelon form: the oldest missing packet of each equation appears in no other equation.
 #[derive(Default)]
 pub(super) struct Solver {
     arrived: Arrived,

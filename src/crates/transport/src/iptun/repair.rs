@@ -15,23 +15,25 @@ use std::time::Duration;
 
 const PARITY: u8 = 1;
 const LOSS: u8 = 2;
-/// How often the receiving end of the IP tunnel reports its packet loss rate, and how long the sender bases its amount
-/// of parity on a report.
+/// How often the receiving end of the IP tunnel reports its packet loss rate to the sender, while there is loss.
 const REPORT_INTERVAL: Duration = Duration::from_millis(250);
+/// How long the sender keeps adding parity after the receiver's last report of packet loss.
 const REPORT_LIFETIME: Duration = Duration::from_secs(2);
 /// The longest delay between sending a packet and sending the parity that covers it. This protects the tail of a burst
 /// and isolated packets.
 const PARITY_DELAY: Duration = Duration::from_millis(10);
 const LOSS_UNIT: f64 = 65_535.0;
-/// The ratio of parity bytes to packet bytes is `2 * loss + PARITY_MARGIN * sqrt(loss)`. The second term allows for
-/// random variation, and leaves a few packets in 10,000 unrecovered.
+/// The safety factor in the IP tunnel's ratio of parity bytes to packet bytes, which is `2 * loss + PARITY_MARGIN *
+/// sqrt(loss)`. The second term allows for random variation in the loss, and leaves a few packets in 10,000
+/// unrecovered.
 const PARITY_MARGIN: f64 = 0.57;
 /// The highest ratio of parity bytes to packet bytes, however high the loss is.
 const PARITY_RATIO_MAX: f64 = 0.5;
 /// Above this many packets per second, no parity is sent. Such traffic loses packets to queue overflow, which parity
 /// would make worse.
 const RATE_MAX: f64 = 20_000.0;
-/// The header overhead over IPv4 of a data message and of a parity message.
+/// The bytes of IPv4, UDP and WireGuard overhead on each data message. They count towards the parity that a packet is
+/// due.
 const HEADERS_BYTES: usize = 60;
 const PARITY_HEADERS_BYTES: usize = HEADERS_BYTES + 10;
 /// Packets up to this size get separate parity. A parity message is as long as the longest packet that it covers, so
@@ -39,17 +41,21 @@ const PARITY_HEADERS_BYTES: usize = HEADERS_BYTES + 10;
 const SMALL_MAX_BYTES: usize = 512;
 /// The reordering threshold: a missing tunnel message counts as lost once this many later messages have arrived.
 const REORDERED_MAX: u64 = 64;
-/// The loss estimate restarts if at least `CHANGED_AT` recent messages are lost at over three times the estimated rate.
-/// That rate is measured over at least `CHANGED_AMONG` messages.
+/// The fewest recently lost messages that can signal a sudden rise in packet loss. The loss estimate restarts if this
+/// many were lost at over three times the estimated rate.
 const CHANGED_AT: f64 = 4.0;
+/// The fewest messages over which a sudden rise in the loss rate is measured.
 const CHANGED_AMONG: f64 = 64.0;
 const LOSS_WINDOW: f64 = 128.0;
 const LOSS_MEMORY: f64 = 2048.0;
 /// The number of recently lost messages below which a path counts as loss-free.
 const CLEAN_MAX_LOST: f64 = 2.0;
-/// The limits of duplicate detection for recovered packets. WireGuard accepts late messages among the last 8,192 of
-/// each keypair. The limits are doubled because `Recent` guarantees to hold only half of its capacity.
+/// The number of WireGuard sessions per peer for which the receiver tracks which messages have arrived. It is twice the
+/// number of keypairs that can be in use.
 const SESSIONS_MAX: usize = 2 * KEYPAIRS_MAX;
+/// The capacity of the set that remembers recovered packets, so that a late original is not delivered again. WireGuard
+/// accepts late messages among the last 8,192 of each keypair. The capacity is twice their total, because `Recent`
+/// guarantees to hold only half of its capacity.
 const REPAIRED_MAX: usize = SESSIONS_MAX * 8192;
 /// The number of sessions whose packets are kept for recovery: the current session and the previous one.
 const SOLVED_SESSIONS: usize = 2;
@@ -129,11 +135,13 @@ struct Arrivals {
 #[derive(Default)]
 struct Sender {
     latest: Option<MessageId>,
-    /// The ratio of parity bytes to packet bytes that the peer's last loss report calls for. It applies until `until`.
+    /// The ratio of parity bytes to packet bytes that the sender aims for, based on the peer's last loss report.
     parity_ratio: f64,
+    /// When the peer's last loss report expires, after which no more parity is sent.
     until: Mono,
-    /// When the peer's last report of its packet loss rate arrived. `packets` counts the packets sent since then.
+    /// When the peer's last report of its packet loss rate arrived.
     last_report_at: Mono,
+    /// The number of packets sent since the peer's last loss report, for detecting a rate that is too high for parity.
     packets: u64,
     flows: [SizeClass; 2],
     row: u8,
@@ -144,7 +152,8 @@ struct Sender {
 #[derive(Default)]
 struct SizeClass {
     window: Window,
-    /// The number of parity bytes that are due for the packets sent so far.
+    /// The bytes of parity that the sender still owes for the packets sent so far. A parity message is sent once this
+    /// reaches the size of one.
     owed: f64,
     /// The send time of the oldest packet that no parity message covers yet.
     since: Option<Mono>,
@@ -179,8 +188,8 @@ impl Sender {
     }
 }
 
-/// The error correction state for one peer. It is kept when a handshake shows that the peer no longer supports error
-/// correction, because messages may still be in flight.
+/// The IP tunnel's forward error correction state for one peer. It is kept even if a handshake shows that the peer no
+/// longer supports error correction, because messages from before that handshake may still arrive.
 pub(super) struct Repair {
     pub peer_supports: bool,
     sender: Sender,
@@ -188,7 +197,8 @@ pub(super) struct Repair {
     arrivals: Vec<Arrivals>,
     loss: LossRate,
     reported_at: Option<Mono>,
-    /// The packets that were recovered from parity. An original that was merely late is then dropped as a duplicate.
+    /// The IDs of the packets that were recovered from parity, so that an original that was merely late can be dropped
+    /// as a duplicate.
     repaired: Recent<MessageId>,
 }
 

@@ -32,9 +32,11 @@ const INNER_MTU_MIN: u16 = 1280;
 /// The number of timer ticks (10 s in total) without a response to handshake initiations after which a peer counts as
 /// unresponsive.
 pub(super) const SILENT_TICKS: u32 = 40;
-/// Values of mac2, the last field of a handshake message. A receiver checks mac2 only after it has demanded a cookie
-/// (WireGuard whitepaper §5.4.4), so agents use the field to advertise support for error correction.
+/// The value of mac2, the last field of a WireGuard handshake message, if the sender has no cookie and does not
+/// advertise error correction.
 const NO_COOKIE: [u8; MAC_BYTES] = [0; MAC_BYTES];
+/// The value that an agent puts in the mac2 field of a WireGuard handshake message to advertise error correction. This
+/// is safe because a receiver checks mac2 only after it has demanded a cookie (WireGuard whitepaper §5.4.4).
 const REPAIRS: [u8; MAC_BYTES] = *b"arctic repairs 1";
 
 /// The result of processing a received datagram.
@@ -58,12 +60,14 @@ struct Session {
     address_index: usize,
     /// The number of WireGuard handshake initiations sent since the last authentic datagram from the peer.
     unanswered: u32,
-    /// The fallback address to which the IP tunnel sends datagrams while none of the peer's own addresses works.
+    /// A local UDP address that relays the IP tunnel's datagrams to the peer. If it is set, it replaces the peer's own
+    /// addresses until an authentic datagram arrives.
     fallback_address: Option<SocketAddr>,
-    /// The number of timer ticks for which the peer has not responded. Counting handshake initiations would not work:
-    /// an initiation from the peer stops ours, even if our responses never reach the peer.
+    /// The number of timer ticks for which the peer has not responded to this end's handshakes. Counting unanswered
+    /// initiations would not work, because this end stops sending them when the peer initiates, even if the responses
+    /// never reach the peer.
     silent_ticks: u32,
-    /// The path on which the last authentic datagram arrived.
+    /// The remote and local address of the last authentic datagram from the peer. Outgoing datagrams use the same pair.
     last_path: Option<Way>,
     mtu: u16,
     /// The state of forward error correction with the peer, or `None` if the peer has never advertised support for it.
@@ -71,7 +75,8 @@ struct Session {
 }
 
 impl Session {
-    /// Returns the path on which datagrams are currently sent.
+    /// Returns the addresses for the next datagram to the peer: those of the last authentic datagram, else the relay's,
+    /// else the current entry of the peer's address list.
     fn way(&self) -> Option<Way> {
         let configured = || self.addresses.get(self.address_index % self.addresses.len().max(1)).copied();
         let fallback = self.fallback_address.map(Way::to);
@@ -83,8 +88,8 @@ impl Session {
         (self.unanswered, self.silent_ticks) = (0, 0);
     }
 
-    /// Updates, from a handshake message, whether the peer supports error correction. A message with a cookie does not
-    /// carry that information.
+    /// Records whether the peer supports error correction, which it advertises in the mac2 field of a handshake
+    /// message. Nothing changes if a cookie occupies that field.
     fn read_capabilities(&mut self, handshake: &[u8]) {
         match (handshake.last_chunk(), &mut self.repair) {
             (Some(&REPAIRS), repair) => repair.get_or_insert_default().peer_supports = true,
@@ -93,8 +98,8 @@ impl Session {
         }
     }
 
-    /// Records that a WireGuard handshake initiation is being sent. If the previous one got no response, falls back
-    /// from the last working path to the peer's address list, and after that moves to the next address.
+    /// Records that a WireGuard handshake initiation is being sent. If the previous one got no response, the session
+    /// forgets the address that last worked or, if there is none, moves on to the peer's next address.
     fn initiating(&mut self) {
         if self.unanswered > 0 && !self.addresses.is_empty() && self.last_path.take().is_none() {
             self.address_index = (self.address_index + 1) % self.addresses.len();
@@ -131,7 +136,8 @@ pub struct Sessions {
     identity: Identity,
     cookies: CookieChecker,
     rng: Rng,
-    /// The wall-clock time at which the monotonic clock was zero.
+    /// The Unix time at which the monotonic clock was zero, from which the timestamps in handshake initiations are
+    /// computed.
     since_1970: Duration,
     mtu: u16,
     initiations: u32,
@@ -197,8 +203,8 @@ impl Sessions {
         }
     }
 
-    /// Sets a peer's addresses in the order in which they are tried. If the first address is new, sends an initiation
-    /// to it, and the response moves the session there.
+    /// Sets a peer's addresses in the order in which they are tried. If a working session exists and the first address
+    /// is new, a handshake initiation is sent to that address, and a response moves the session to it.
     pub fn set_addresses(&mut self, peer: PeerId, addresses: Vec<IpAddr>, now: Mono, out: &mut Outbox) {
         if let Some(session) = self.peers.get_mut(&peer)
             && session.addresses != addresses
@@ -212,15 +218,16 @@ impl Sessions {
         }
     }
 
-    /// Sets the address to use instead of the peer's own addresses while nothing is received from the peer.
+    /// Sets or clears the address of a relay through which the IP tunnel sends to a peer while it has no working
+    /// address for that peer.
     pub fn lead(&mut self, peer: PeerId, to: Option<SocketAddr>) {
         if let Some(session) = self.peers.get_mut(&peer) {
             session.fallback_address = to;
         }
     }
 
-    /// Stops using the local address of `way`, because this host no longer has that address. Returns the replacement
-    /// path, for which the kernel chooses the source address.
+    /// Stops sending from the local address in `way`, because this host no longer has that address. Returns the same
+    /// remote address without a local one, so that the kernel chooses the source address.
     pub fn leave(&mut self, way: Way) -> Way {
         let left = Way::to(way.remote);
         self.peers.values_mut().filter(|s| s.last_path == Some(way)).for_each(|s| s.last_path = Some(left));
@@ -250,7 +257,7 @@ impl Sessions {
         self.initiate(peer, None, now, out).is_some()
     }
 
-    /// Sends a handshake initiation to `to`, or on the peer's current path if `to` is `None`.
+    /// Sends a WireGuard handshake initiation to `to`, or to the peer's current address if `to` is `None`.
     fn initiate(&mut self, peer: PeerId, to: Option<Way>, now: Mono, out: &mut Outbox) -> Option<()> {
         self.peers.get(&peer)?.way()?;
         let index = self.new_index(peer);
@@ -282,7 +289,7 @@ impl Sessions {
         })
     }
 
-    /// Updates the tunnel MTU of each peer that has a working path. `path_mtu` returns the outer MTU towards an
+    /// Updates the tunnel MTU of each peer that has a working address. `path_mtu` returns the outer MTU towards an
     /// address.
     pub fn measure(&mut self, path_mtu: impl Fn(SocketAddr) -> Option<u32>) {
         for session in self.peers.values_mut() {
@@ -388,8 +395,8 @@ impl Sessions {
         handled.map_or(Received::Refused, |()| Received::Handled)
     }
 
-    /// Responds to a WireGuard handshake initiation at its source address. The session's path does not change, because
-    /// after a restart the agent cannot detect a replayed initiation.
+    /// Responds to a WireGuard handshake initiation at its source address. The session does not roam to that address,
+    /// because after a restart the agent cannot detect a replayed initiation.
     fn on_initiation(&mut self, way: Way, sender: u32, datagram: &[u8], now: Mono, out: &mut Outbox) -> Option<()> {
         if self.initiations >= MAX_INITIATIONS_PER_TICK {
             return None;

@@ -98,8 +98,8 @@ fn arrive(at: &mut Sessions, from: Way, datagram: &[u8], now: Mono) -> Arrival {
     Arrival { is_refused, packet, answers }
 }
 
-/// Returns the forwarding snapshot of peer `local`. All `peers` know each other, and each of `sources` has a service to
-/// `target`.
+/// Builds the services and routes as test peer `local` sees them. All `peers` know each other, and each of `sources`
+/// has a service to `target`.
 fn snapshot(
     local: u8,
     peers: &[u8],
@@ -189,7 +189,7 @@ fn refused(reason: TunnelRefusal) -> impl Fn(&Stop) -> bool {
     move |stop| matches!(stop, Stop::Refused { reason: found, .. } if *found == reason)
 }
 
-/// Builds a packet with correct checksums. `payload` includes the transport header.
+/// Builds an IP packet with correct checksums. `payload` includes the layer 4 header.
 fn packet(protocol: u8, source: IpAddr, dest: IpAddr, payload: &[u8]) -> Vec<u8> {
     let mut packet = match (source, dest) {
         (IpAddr::V4(s), IpAddr::V4(d)) => {
@@ -235,7 +235,7 @@ fn ones(bytes: &[u8], start: u32) -> u16 {
     sum as u16
 }
 
-/// Returns 0xffff if the packet's transport checksum is correct.
+/// Returns 0xffff if the packet's UDP or ICMP checksum is correct.
 fn transport_sum(packet: &[u8]) -> u16 {
     let (protocol, head, addresses) =
         if packet[0] >> 4 == 4 { (packet[9], 20, &packet[12..20]) } else { (packet[6], 40, &packet[8..40]) };

@@ -23,8 +23,8 @@ const DONT_FRAGMENT: [u8; 2] = [0x40, 0];
 const MAY_FRAGMENT: [u8; 2] = [0, 0];
 /// The most segments that the kernel accepts in one frame (`UDP_MAX_SEGMENTS`).
 const JOINED_MAX: usize = 64;
-/// The number of most recent GRO frames that are searched for one of the same flow, to which a datagram can be
-/// appended.
+/// How many of the most recently queued TUN frames are searched for a frame of the same flow, so that a new datagram
+/// can be coalesced with it.
 const OPEN_MAX: usize = 8;
 
 /// Splits one frame from the TUN device into its packets.
@@ -244,7 +244,8 @@ pub struct Trains {
     /// allocations.
     frames: Vec<Frame>,
     used: usize,
-    /// The index after the last packet that could not be coalesced. No later packet may join a frame before this index.
+    /// The index of the first queued TUN frame to which datagrams may still be appended. It follows the last packet
+    /// that could not be coalesced, so that no later datagram overtakes that packet.
     barrier: usize,
 }
 

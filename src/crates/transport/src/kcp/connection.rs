@@ -12,7 +12,8 @@ use crate::{
 use arctic_core::model::{Mono, PeerId};
 use std::{collections::VecDeque, net::SocketAddr, time::Duration};
 
-/// The remote address of a datagram and, if it matters, the local address to send from.
+/// The remote address of a kcp datagram, and the local address to send from. Without a local address, the kernel
+/// chooses one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct NetworkPath {
     pub remote: SocketAddr,
@@ -26,8 +27,8 @@ pub struct Connection {
     pub role: Role,
     /// The addresses at which a source peer tries to reach the target peer.
     pub addresses: Vec<SocketAddr>,
-    /// Whether the peer can keep this session open alongside a session with the process that replaces this one in a
-    /// reload.
+    /// Whether the remote peer can keep this kcp session open during a reload of this agent, alongside a second session
+    /// with the new process.
     pub peer_keeps_both: bool,
     pub state: State,
 }
@@ -92,9 +93,9 @@ pub struct Dialling {
     pub attempts: VecDeque<Attempt>,
     pub next: Mono,
     pub wait: Duration,
-    /// The number of kcp handshake attempts so far, which selects the peer's address to try next. The first attempt
-    /// uses `last_path`, the last path that worked.
+    /// The number of kcp handshake attempts so far, which selects the peer's address to try next.
     pub turn: usize,
+    /// The addresses at which the peer was last reached, which the first handshake attempt uses.
     pub last_path: Option<NetworkPath>,
 }
 

@@ -21,8 +21,8 @@ use std::{
 use succession::find;
 use x25519_dalek::StaticSecret;
 
-/// The interval, counted in kcp handshake attempts, at which an attempt goes to the address from which the peer's own
-/// inbound session arrived.
+/// One in this many kcp handshake attempts goes to the address from which the peer has connected to this host, if it
+/// has. That address may be the only one that works for a peer behind NAT or a firewall.
 const KNOWN_PATH_EACH: usize = 2;
 
 /// Identifies a kcp session, and is never reused among the sessions of one UDP socket. A restarted session gets a new
@@ -78,7 +78,7 @@ pub struct Endpoint {
     connections: BTreeMap<Handle, Connection>,
     /// Ended kcp sessions, which are kept until the code that uses their streams has released them.
     lost: BTreeMap<Handle, Session>,
-    /// The saved bandwidth estimates of the paths to peers, which new sessions start from.
+    /// The saved bandwidth estimate for each peer, from which a new kcp session starts instead of probing from scratch.
     known_paths: KnownPaths,
     next_handle: Handle,
     /// The newest outbound and the newest inbound connection for each peer.
@@ -93,8 +93,8 @@ pub struct Endpoint {
     unneeded: BTreeMap<Handle, Mono>,
     /// Maps the local index in a received datagram to the connection that owns those keys or that pending handshake.
     indices: BTreeMap<u32, Handle>,
-    /// Inbound kcp handshakes that have been responded to but not yet confirmed by a data packet, by the key index that
-    /// the initiator's first packet will carry.
+    /// Inbound kcp handshakes that this end has responded to, and that wait for the initiator's first data packet as
+    /// confirmation. The map key is the index in that packet's header.
     pending: BTreeMap<u32, Pending>,
     /// The ephemeral keys of recently accepted initiations, for replay detection.
     ephemerals: Recent<[u8; 32]>,
@@ -194,7 +194,8 @@ impl Endpoint {
         known
     }
 
-    /// Closes each outbound session to a peer that is not in `wanted`, once it has had no streams for `UNNEEDED_AGE`.
+    /// Closes the outbound kcp sessions to peers that are not in `wanted`. Each session is closed only after it has had
+    /// no streams for `UNNEEDED_AGE`.
     pub fn keep(&mut self, now: Mono, wanted: &BTreeSet<StaticKey>) {
         let carries = |handle| {
             self.connections.get(handle).and_then(Connection::secured).is_some_and(|s| s.session.stream_count() > 0)
@@ -570,7 +571,7 @@ impl Endpoint {
 
     // ---- sending
 
-    /// Appends the next outgoing datagram to `out` and returns its path.
+    /// Appends the next outgoing kcp datagram to `out`, and returns the addresses to send it to and from.
     pub fn poll_transmit(&mut self, now: Mono, out: &mut Vec<u8>) -> Option<NetworkPath> {
         if let Some((path, answer)) = self.answers.pop_front() {
             out.extend(answer);

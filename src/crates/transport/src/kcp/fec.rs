@@ -7,31 +7,35 @@ use arctic_core::model::Mono;
 use reed_solomon_simd::ReedSolomonEncoder;
 use std::collections::BTreeMap;
 
-/// The maximum numbers of data packets and parity packets in a kcp parity group. The long limits apply to peers that
-/// support long groups, which need less parity for the same protection.
+/// The most data packets in a short kcp parity group, which every peer supports.
 const GROUP_MAX: usize = 20;
+/// The most parity packets for a short kcp parity group.
 const PARITY_MAX: usize = 6;
+/// The most data packets in a long kcp parity group, which needs less parity for the same protection as short groups.
+/// Long groups are used only if the peer supports them.
 const LONG_GROUP_MAX: usize = 160;
+/// The most parity packets for a long kcp parity group.
 const LONG_PARITY_MAX: usize = 48;
-/// The number of packets that must be acknowledged or lost before the loss rate counts as known. Until then, short
-/// parity groups get the specification's 3 parity packets for every 10 data packets.
+/// The number of sent kcp packets that must be acknowledged or lost before the measured loss rate is trusted. Until
+/// then, short parity groups get a default of 3 parity packets for every 10 data packets.
 const LOSS_KNOWN_AFTER: u64 = 256;
 const LOSS_WINDOW: u64 = 128;
 const LASTING_WINDOWS: u64 = 32;
 /// Below this loss rate, no parity is sent.
 const CLEAN: f64 = 0.0005;
-/// The tolerated fraction of groups that lose more packets than their parity can recover, for short and for long
-/// groups.
+/// The tolerated probability that a short parity group loses more packets than its parity can recover. The sender adds
+/// parity packets until the probability is below this value.
 const NOT_REBUILT: f64 = 0.02;
+/// The tolerated probability that a long parity group loses more packets than its parity can recover.
 const LONG_NOT_REBUILT: f64 = 0.0005;
-/// How many recent packets a kcp receiver keeps for recovering lost ones from parity, and how many incomplete parity
-/// groups.
+/// How many recent packets a kcp receiver keeps for recovering lost ones from parity.
 const KEPT_PACKETS: u64 = 512;
+/// How many incomplete parity groups a kcp receiver keeps while it waits for more of their packets.
 const KEPT_GROUPS: usize = 64;
 /// After this many packets without parity, the receiver stops storing payloads for recovery.
 const SILENT_AFTER: u64 = 4096;
-/// The initial packet number from which a kcp receiver counts packets without parity. At `SILENT_AFTER` such packets,
-/// it stops storing payloads for recovery.
+/// The packet number that a new kcp receiver assumes for the last parity packet. It delays the point at which the
+/// receiver stops storing payloads because no parity arrives (`SILENT_AFTER`).
 const FIRST_KEPT: u64 = 4096;
 
 /// The weight of each new loss burst in the moving average of the burst length.
@@ -79,7 +83,8 @@ impl LossRate {
         }
     }
 
-    /// Counts packets that the peer recovered from parity as lost, although they were acknowledged.
+    /// Adds the packets that the peer recovered from parity to the loss estimate. The peer acknowledges such packets,
+    /// so their loss would otherwise go unnoticed.
     pub fn record_recovered(&mut self, count: u64) {
         self.lost += count.min(self.window);
     }

@@ -34,7 +34,8 @@ pub(super) const DATA: u8 = 4;
 const KNOWN: u8 = 1;
 /// A flag of both handshake messages that selects AES-256-GCM. Receivers ignore flags that they do not know.
 pub(super) const AES: u8 = 2;
-/// A flag of both handshake messages: the sender can keep sessions with two processes of one host during a reload.
+/// A flag of both kcp handshake messages: while the receiver reloads, the sender can keep sessions with its old and its
+/// new process at the same time.
 const KEEPS_BOTH: u8 = 4;
 /// A flag of both kcp handshake messages: the sender can recover lost packets from long parity groups, which cover more
 /// packets with less parity.

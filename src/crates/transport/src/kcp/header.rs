@@ -1,8 +1,8 @@
 //! The unencrypted header of a kcp data packet.
 //!
 //! The two formats are `long: 4,0,0,0 index:u32 number:u64` and `short: 1:1 number:23 0:8 index:u32`. The short header
-//! is used for payloads that do not fit in a datagram of [`COMMON_MTU_BYTES`]. Older releases drop short headers, so
-//! MTU probing never selects such sizes with those peers.
+//! is used if the long one would make the datagram larger than [`COMMON_MTU_BYTES`]. Older releases drop packets with
+//! short headers, so larger MTU probes to those peers fail and the datagrams stay within that size.
 
 use super::{COMMON_MTU_BYTES, TAG_BYTES, frame::NUMBER_MAX, handshake::DATA};
 

@@ -25,7 +25,9 @@ pub(super) type SentFrames = SmallVec<[SentFrame; 2]>;
 struct Packet {
     sent: SentPacket,
     frames: SentFrames,
-    /// The number of the last parity packet that can recover this packet, or `u64::MAX` until that parity is sent.
+    /// The number of the last parity packet that can recover this packet. The packet threshold for loss detection
+    /// counts from there, to give parity a chance. It is `u64::MAX` until that parity is sent, and the packet's own
+    /// number if it gets none.
     parity_end: u64,
     lost: bool,
 }
@@ -35,9 +37,10 @@ pub(super) struct SentPackets {
     /// The packet number of the first entry in `packets`.
     base: u64,
     packets: VecDeque<Option<Packet>>,
-    /// The packet numbers that are already acknowledged. Later ACK frames repeat them, and they are skipped.
+    /// The packet numbers that are already acknowledged, kept so that they can be skipped when later ACK frames repeat
+    /// them.
     acked: RangeSet,
-    /// No packet with a lower number than this is outstanding.
+    /// The packet number at which loss detection resumes. Every earlier packet has been acknowledged or declared lost.
     cursor: u64,
     largest_acked: Option<u64>,
     reordering: u64,
@@ -57,9 +60,9 @@ pub(super) struct AckReport {
     pub acked: Vec<SentFrame>,
     pub lost: Vec<SentFrame>,
     pub acked_packets: u64,
-    /// The size in bytes of the largest acknowledged packet. `lost_packets` has the size of each lost packet except MTU
-    /// probes.
+    /// The size in bytes of the largest newly acknowledged packet, which MTU discovery uses to confirm a size.
     pub acked_largest: u64,
+    /// The size in bytes of each packet that was declared lost, except MTU probes.
     pub lost_packets: SmallVec<[u64; 8]>,
     /// The length in packets of each loss burst that has ended.
     pub bursts: SmallVec<[u64; 4]>,
@@ -216,7 +219,8 @@ impl SentPackets {
         self.outstanding().next().map(|packet| packet.sent.at + congestion.loss_delay())
     }
 
-    /// Returns the frames of the oldest outstanding packet that has any, for retransmission as a probe.
+    /// Returns the retransmittable frames of the oldest unacknowledged packet that has any. The session sends them
+    /// again after a probe timeout (PTO).
     pub fn oldest(&self) -> Option<&[SentFrame]> {
         self.outstanding().map(|packet| packet.frames.as_slice()).find(|frames| !frames.is_empty())
     }

@@ -63,23 +63,24 @@ pub type KnownPaths = BTreeMap<(StaticKey, Role), Carried>;
 
 /// The largest UDP payload (dataplane.md §2), which fills an Ethernet frame with IPv4.
 pub const MTU_BYTES: usize = 1500 - 28;
-/// The UDP payload size that fits through most tunnels. It is also the largest size that may be fragmented in transit.
+/// The UDP payload size that fits through most VPNs and tunnels. kcp allows IP fragmentation only for datagrams up to
+/// this size.
 pub const COMMON_MTU_BYTES: usize = 1350;
 /// The UDP payload size that fits every path: IPv6's minimum MTU of 1280 bytes (RFC 8200 §5) minus 48 bytes of headers.
 pub const BASE_MTU_BYTES: usize = 1280 - 48;
 /// The maximum total size of the frames in one packet.
 const PAYLOAD_MAX_BYTES: usize = MTU_BYTES - header::SHORT_BYTES - TAG_BYTES;
-/// The maximum total size of the frames in a packet that parity may cover. A parity frame needs that many bytes, plus 2
-/// for the length and 12 for its header.
+/// The maximum total size of the frames in a kcp packet that parity protects. It is below the normal maximum, because
+/// the parity packet must hold as many bytes plus a 2-byte length and a 12-byte frame header.
 const SOURCE_MAX_BYTES: usize = PAYLOAD_MAX_BYTES - PARITY_OVERHEAD_BYTES;
 const PARITY_OVERHEAD_BYTES: usize = 14;
-/// The limit on open streams in one kcp session, including closed streams that still await acknowledgements. It also
-/// limits how far a new stream ID may be ahead of the lowest unopened ID.
+/// The limit on open streams in one kcp session, including closed streams that still await acknowledgements.
 const MAX_STREAMS_PER_SESSION: usize = 16_384;
+/// How far a new stream ID may be ahead of the lowest unopened ID. A target peer rejects a packet that exceeds this.
 const STREAM_AHEAD_MAX: u64 = 65_536;
 /// The number of bytes that may be sent on a new stream before the first window update.
 const WINDOW_INITIAL_BYTES: u64 = 256 << 10;
-/// The receive window of a stream that gets nothing from the memory budget.
+/// The smallest receive window of a kcp stream, which the stream has even if the shared memory budget is used up.
 const WINDOW_MIN_BYTES: u64 = 96 << 10;
 const WINDOW_MAX_BYTES: u64 = 64 << 20;
 /// The number of a stream's first bytes that do not count towards growing its receive window, because socket buffers
@@ -87,22 +88,27 @@ const WINDOW_MAX_BYTES: u64 = 64 << 20;
 const WINDOW_UNPROVEN_BYTES: u64 = 384 << 10;
 /// The shortest interval over which kcp measures how fast a stream is read, in order to size its receive window.
 const WINDOW_SPAN_MIN: Duration = Duration::from_millis(4);
-/// The path rate in bytes per second that sizes a new session's receive windows before any stream has been measured,
-/// and the cap on such a window.
+/// The bandwidth in bytes per second that a new kcp session assumes. Multiplied by the RTT, it sizes the receive
+/// windows until a stream's read rate has been measured.
 const WINDOW_ASSUMED_RATE: u32 = 24_000_000;
+/// The largest receive window that a new kcp session gives a stream before any read rate has been measured.
 const WINDOW_ASSUMED_MAX_BYTES: u64 = 16 << 20;
 /// The limit on out-of-order ranges buffered for one stream.
 const PIECES_MAX: usize = 65_536;
-/// The limits on buffered, unsent bytes: for all streams of a session together, and the maximum and minimum for each
-/// stream.
+/// The limit on buffered, unsent bytes for all streams of a kcp session together. It is divided evenly among them.
 const UNSENT_ALL_BYTES: usize = 32 << 20;
+/// The most unsent bytes that one kcp stream may buffer.
 const UNSENT_MAX_BYTES: usize = 256 << 10;
+/// The unsent bytes that each kcp stream may buffer however many streams share the session's limit.
 const UNSENT_MIN_BYTES: usize = 16 << 10;
-/// How many ranges of received packet numbers are stored, and how many are sent in one ACK frame.
+/// How many ranges of received packet numbers a kcp session remembers for its acknowledgements.
 const ACK_RANGES_MAX: usize = 256;
+/// The most ranges of packet numbers in one ACK frame.
 const ACK_RANGES_SENT: usize = 32;
-/// An ACK is delayed by at most `ACK_DELAY` or `ACK_EVERY` packets. A gap is acknowledged immediately.
+/// The longest time for which kcp delays the ACK of an in-order packet. An out-of-order packet is acknowledged
+/// immediately.
 const ACK_DELAY: Duration = Duration::from_millis(5);
+/// The number of unacknowledged packets after which kcp sends an ACK without waiting for `ACK_DELAY`.
 const ACK_EVERY: u32 = 4;
 /// The minimum interval between ACKs of in-order packets. It is shortened on paths with an RTT below 16 times this
 /// value.
@@ -115,31 +121,36 @@ const PACKET_THRESHOLD_MAX: u64 = 512;
 const PTO_MIN: Duration = Duration::from_millis(30);
 const PTO_MAX: Duration = Duration::from_secs(3);
 const RTT_INITIAL: Duration = Duration::from_millis(300);
-/// The time after which an incomplete parity group is closed and its parity is sent.
+/// How long after its first packet an incomplete kcp parity group is closed, so that its parity can be sent. A long
+/// group gets twice this time.
 const GROUP_DELAY: Duration = Duration::from_millis(10);
-/// The initial and maximum retransmission timeouts of a kcp handshake. The timeout doubles from the first up to the
-/// second.
+/// The initial retransmission timeout of a kcp handshake. It doubles each time that all of the peer's addresses have
+/// been tried.
 const HANDSHAKE_RETRY: Duration = Duration::from_secs(1);
+/// The longest retransmission timeout of a kcp handshake.
 const HANDSHAKE_RETRY_MAX: Duration = Duration::from_secs(16);
-/// The initiator renews keys at `REKEY_AFTER`, and keys expire at `REJECT_AFTER` (dataplane.md §2).
+/// The age of a kcp session's keys at which the source peer starts a handshake to renew them (dataplane.md §2).
 const REKEY_AFTER: Duration = Duration::from_secs(120);
+/// The age at which a kcp session's keys expire. The session ends if they have not been renewed by then.
 const REJECT_AFTER: Duration = Duration::from_secs(180);
-/// The initiator sends a keepalive after a session has been idle for this long.
+/// The source peer sends a keepalive on a kcp session after it has received nothing for this long.
 const KEEPALIVE: Duration = Duration::from_secs(20);
-/// The time without an acknowledgement after which the initiator starts a handshake to learn whether the peer still has
-/// the session.
+/// The time without an acknowledgement after which the source peer starts a kcp handshake, to learn whether the target
+/// peer still has the session.
 const UNANSWERED: Duration = Duration::from_secs(2);
 /// A session that no service needs is closed after this long without a stream. The delay allows for flows that have
 /// already chosen the session.
 const UNNEEDED_AGE: Duration = Duration::from_secs(10);
-/// The limits on inbound kcp handshakes that await the initiator's first data packet: in total, for each peer, and in
-/// age.
+/// The limit on inbound kcp handshakes, from all peers together, that await the initiator's first data packet.
 const PENDING_MAX: usize = 1024;
+/// The limit on one peer's inbound kcp handshakes that await its first data packet. A further one evicts the oldest.
 const PENDING_MAX_PER_PEER: usize = 8;
+/// How long an inbound kcp handshake waits for the initiator's first data packet before it is discarded.
 const PENDING_AGE: Duration = Duration::from_secs(10);
-/// The rate and burst size of inbound handshakes. They bound the Diffie-Hellman work that anyone who knows this peer's
+/// The limit on inbound kcp handshakes per second. It bounds the Diffie-Hellman work that anyone who knows this peer's
 /// public key can cause.
 const HANDSHAKES_PER_SECOND: u32 = 500;
+/// The burst size of the token bucket that limits the rate of inbound kcp handshakes.
 const HANDSHAKE_BURST: u32 = 1000;
 /// The capacity of the set of ephemeral keys that detects replayed initiations. The set always holds at least the
 /// newest half.

@@ -8,7 +8,8 @@ use super::{
 use arctic_core::model::Mono;
 use std::time::Duration;
 
-/// The payload sizes that fit, in order: every path, most tunnels, Ethernet with IPv6 or PPPoE, and Ethernet with IPv4.
+/// The payload sizes that kcp's MTU discovery chooses from, smallest first. They fit any network, most tunnels,
+/// Ethernet with IPv6 or PPPoE, and Ethernet with IPv4.
 const PAYLOADS: [usize; 4] = [
     BASE_MTU_BYTES - LONG_BYTES - TAG_BYTES,
     COMMON_MTU_BYTES - LONG_BYTES - TAG_BYTES,
@@ -21,19 +22,21 @@ const LOST_IN_A_ROW_MAX: u64 = 8;
 /// The number of consecutive probe timeouts that indicates an MTU black hole. If all datagrams are large, no ACK
 /// reveals their loss.
 const TIMEOUTS_MAX: u32 = 2;
-/// The initial and maximum intervals between rounds of MTU probes. The interval doubles after each round.
+/// The initial interval between rounds of MTU probes. It doubles after each round, up to `PROBE_INTERVAL_MAX`.
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 const PROBE_INTERVAL_MAX: Duration = Duration::from_secs(600);
 
 pub(super) struct MtuDiscovery {
-    /// The largest payload size that MTU probing has confirmed, and the size to probe next, as indices into `PAYLOADS`.
+    /// The index in `PAYLOADS` of the largest payload size that MTU probing has confirmed.
     known: usize,
+    /// The index in `PAYLOADS` of the size of the next MTU probe.
     probed: usize,
     probe_at: Mono,
     wait: Duration,
-    /// The number of large datagrams lost, and the size of the largest, for detecting an MTU black hole. Both reset
-    /// when a datagram of at least that size is acknowledged.
+    /// The number of lost datagrams above the minimum size, for detecting an MTU black hole. It is reset when a
+    /// datagram of at least `lost_bytes` is acknowledged.
     lost: u64,
+    /// The size in bytes of the largest lost datagram that is counted in `lost`.
     lost_bytes: u64,
 }
 

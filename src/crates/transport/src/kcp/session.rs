@@ -77,7 +77,8 @@ enum Lifetime {
 /// The number of times that a close frame is sent, because it is never acknowledged. A process that is exiting sends it
 /// only once.
 const CLOSE_FRAME_COUNT: u32 = 3;
-/// The number of newest gaps in the received packet numbers that may be due to reordering rather than loss.
+/// How many of the newest gaps in the received packet numbers are ignored when the length of loss bursts is measured,
+/// because reordered packets may still fill them.
 const GAPS_UNSETTLED: usize = 8;
 
 pub struct Session {
@@ -95,14 +96,16 @@ pub struct Session {
     loss: LossRate,
     encoder: ParityEncoder,
     /// How latency-sensitive the most urgent packet in the open kcp parity group is, which decides whether the group
-    /// gets parity. `paused` lists the streams that ran out of data in that group, with their offsets.
+    /// gets parity.
     group_urgency: Urgency,
+    /// The bulk streams that ran out of data during the open parity group, each with the offset at which it stopped.
     paused: Vec<(StreamId, u64)>,
     parity: VecDeque<Parity>,
-    /// Parity to send repeatedly, because a loss burst may drop it together with its data packets. The next copy due is
-    /// first.
+    /// The parity packets that are scheduled to be sent several times, because one loss burst could drop both a short
+    /// message and its parity. They are ordered by when the next copy is due.
     copies: VecDeque<Copies>,
-    /// When to retransmit lost data on a high-RTT path. Retransmissions are batched so that they share parity.
+    /// The time until which retransmissions of bulk data are deferred if the RTT is high, so that they are sent
+    /// together and share parity.
     retransmit_at: Mono,
     sent_packets: SentPackets,
     congestion: CongestionController,
@@ -110,8 +113,9 @@ pub struct Session {
     report: AckReport,
     mtu: MtuDiscovery,
     streams: BTreeMap<StreamId, Stream>,
-    /// The streams that have data to send. Streams that were idle go first, and the others are served round-robin.
+    /// The streams that were idle and now have data to send. They are served before the busy streams.
     sendable_first: VecDeque<StreamId>,
+    /// The busy streams that have more data to send, which are served round-robin.
     sendable: VecDeque<StreamId>,
     opened: RangeSet,
     resets_due: VecDeque<StreamId>,
@@ -121,7 +125,8 @@ pub struct Session {
     learned_window: u64,
     /// Whether an ack-eliciting packet must be sent.
     ping_due: bool,
-    /// The number of probe packets that may be sent regardless of the congestion window and pacing (RFC 9002 §6.2.4).
+    /// The number of packets that may still be sent regardless of the congestion window and pacing, after a probe
+    /// timeout (RFC 9002 §6.2.4) or for a ping.
     probes: u32,
     /// The number of consecutive probe timeouts.
     timeouts: u32,

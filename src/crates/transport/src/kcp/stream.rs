@@ -53,8 +53,9 @@ enum EndState {
 /// The sending half of a stream. It buffers all data from the first unacknowledged byte on.
 pub(super) struct Sending {
     buffer: VecDeque<u8>,
-    /// The stream offsets of the first byte in `buffer` and of the first unsent byte.
+    /// The stream offset of the first unacknowledged byte, which is the first byte in `buffer`.
     base: u64,
+    /// The stream offset of the first byte that has not been sent yet.
     next: u64,
     lost: RangeSet,
     acked: RangeSet,
@@ -145,7 +146,8 @@ impl Sending {
         self.next < self.written().min(self.max_data) && self.lost.first().is_some_and(|(start, _)| start >= from)
     }
 
-    /// Returns whether the next STREAM frame would be filled with `room` bytes of new data, with more data left over.
+    /// Returns whether a stream has more than `room` bytes of new data ready, and no retransmission that must go first.
+    /// Lost data from offset `held_from` on may wait.
     pub fn fills(&self, held_from: u64, room: usize) -> bool {
         (self.lost.is_empty() || self.holds(held_from)) && self.next + (room as u64) < self.written().min(self.max_data)
     }
@@ -233,8 +235,9 @@ pub(super) struct Receiving {
     buffer: VecDeque<u8>,
     /// The byte ranges of the stream that arrived out of order.
     pieces: RangeSet,
-    /// The stream offsets of the first missing byte and of the first unread byte.
+    /// The stream offset of the first byte that has not arrived yet.
     next: u64,
+    /// The stream offset of the first byte that the application has not read yet.
     read: u64,
     end: Option<(u64, End)>,
     pub max_data: u64,

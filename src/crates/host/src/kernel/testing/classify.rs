@@ -52,8 +52,9 @@ pub enum Verdict {
     Plain,
 }
 
-/// Evaluates a packet against the first chain that sees it. A captured local packet re-enters prerouting through
-/// loopback and is captured there by the same rule, so the output chain decides its fate.
+/// Returns what Arctic's nftables tables do with a test packet. A packet from the network is evaluated in the
+/// prerouting chains and a locally generated packet in the output chains. A packet that is not captured is then checked
+/// against the fail-closed chains.
 pub fn classify(tables: &[Table], packet: &Packet, host: &HostView) -> Verdict {
     let hook = match packet.arrival {
         Arrival::Entered { .. } => "prerouting",

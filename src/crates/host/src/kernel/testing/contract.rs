@@ -105,8 +105,9 @@ pub fn sample_rulesets() -> Vec<Ruleset> {
     vec![base, listening, small, narrow, only_v4, tunnel, many, no_tcp, no_nat, bridged, guarded, stopped]
 }
 
-/// Returns too many captures for a plain list of rules, in evaluation order. They cover every kind of map, adjacent
-/// networks, single addresses, the last network of each family, and two services.
+/// Returns a set of test routes, most preferred first, that is large enough to be compiled into nftables maps. It
+/// covers every kind of map, adjacent networks, single addresses, the last network of each address family, and two
+/// services.
 fn many_captures() -> Vec<Capture> {
     let mut rng = Rng::from_seed([7; 32]);
     let services = [3, 4].map(|s| ServiceId::mint(UnixTime::from_secs(s), &mut rng));

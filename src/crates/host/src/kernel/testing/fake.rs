@@ -187,7 +187,8 @@ impl FakeKernel {
         };
     }
 
-    /// Sets whether the network delivers frames only to the host's own MAC, and not to its MACVLANs.
+    /// Sets whether the simulated network delivers frames only to the host's own MAC address, so that address probes
+    /// from a service's MACVLAN get no response.
     pub fn deliver_to_one_mac(&self, only: bool) {
         self.state().one_mac = only;
     }
@@ -208,7 +209,7 @@ impl FakeKernel {
         self.hints.send_modify(|h| h.policy += 1);
     }
 
-    /// Simulates another program deleting one of Arctic's nftables rules and the first policy item.
+    /// Simulates another program deleting one of Arctic's nftables rules and one of its policy rules or kernel routes.
     pub fn foreign_edit(&self) {
         edit(&mut self.state());
         self.announce();
@@ -229,8 +230,8 @@ impl FakeKernel {
         self.announce();
     }
 
-    /// Evaluates the current rules for a packet. The listeners come from `view`, and the addresses and liveness come
-    /// from the fake kernel.
+    /// Returns what the fake kernel's nftables rules do with a test packet. `view` says whether the TCP proxy is
+    /// listening; the fake adds its own addresses and bridges, and whether the agent counts as running.
     pub fn classify(&self, packet: &Packet, view: &HostView) -> Verdict {
         let state = self.state();
         let mut view = view.clone();
@@ -327,7 +328,7 @@ fn digest(tables: &[Table]) -> Fingerprint {
     Fingerprint(Sha256::digest(format!("{tables:?}")).into())
 }
 
-/// A frame port that never receives anything, because a simulated network has no DHCP server.
+/// A raw DHCP socket of the fake kernel. It never receives anything, because a simulated network has no DHCP server.
 struct Silence {
     is_down: bool,
 }

@@ -41,7 +41,8 @@ pub(super) fn tcp_flags(packet: &SamplePacket) -> u8 {
     if packet.is_reply { 0x12 } else { 0x02 }
 }
 
-/// The possible outcomes of a chain for a packet. If the chain can neither accept nor return, it drops the packet.
+/// What a chain of the host's firewall may do with a sample packet: accept it, or return to the calling chain. If
+/// neither is possible, the chain is certain to drop the packet.
 #[derive(Debug, Clone, Copy, Default)]
 struct Ends {
     accepts: bool,
@@ -80,7 +81,8 @@ pub(super) struct Evaluation<'a> {
     packet: &'a SamplePacket,
     enters_by: Option<&'a (u32, String)>,
     leaves_by: Option<&'a (u32, String)>,
-    /// The packet's fwmark, or `None` once a rule may have changed it.
+    /// The fwmark of the sample packet, or `None` if it is unknown because Arctic may not have set it yet or a firewall
+    /// rule may have changed it.
     mark: Option<u32>,
     state: Option<u32>,
     /// The cached outcome of each evaluated chain, because many rules may jump to the same chain.

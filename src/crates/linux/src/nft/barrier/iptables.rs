@@ -7,7 +7,8 @@ use super::{
 use arctic_host::kernel::SamplePacket;
 
 const CONNTRACK_STATE: u16 = 1;
-/// A conntrack match flag that only records that the rule was written as `-m state`.
+/// A flag of the iptables `conntrack` match that records that the rule was written as `-m state`. It adds no condition,
+/// so the firewall check ignores it.
 const CONNTRACK_STATE_ALIAS: u16 = 1 << 13;
 const MULTIPORT_PORTS_MAX: usize = 15;
 

@@ -129,8 +129,8 @@ impl<'a> ForeignRules<'a> {
         self.sets.get(id)
     }
 
-    /// Returns an nftables set's elements, or `None` if they cannot be read or do not determine whether a key is in the
-    /// set.
+    /// Returns an nftables set's elements. Returns `None` if they cannot be read, if rules add elements at run time, or
+    /// if the set has concatenated ranges, which the firewall check cannot evaluate.
     pub fn elements(&self, id: &Id) -> Option<&[Element]> {
         let set = self.sets.get(id).filter(|set| set.flags & (SET_DYNAMIC | SET_CONCATENATED_RANGES) == 0)?;
         set.elements.get_or_init(|| self.read_elements(id)).as_deref()

@@ -15,8 +15,9 @@ fn connected() -> Wire {
     wire
 }
 
-/// Advances time by `seconds`, and calls `each` at the start of every second. Returns the second, the sender and the
-/// type of each message that a timer sent. The messages are delivered only if `carries` is true.
+/// Advances simulated time by `seconds`, and calls `each` at the start of every second. Returns the time in seconds,
+/// the sender and the type of each WireGuard message that a timer triggered. The messages are delivered only if
+/// `carries` is true.
 fn pass(wire: &mut Wire, seconds: u64, carries: bool, mut each: impl FnMut(&mut Wire)) -> Vec<(u64, usize, u8)> {
     let mut timed = vec![];
     for _ in 0..seconds {

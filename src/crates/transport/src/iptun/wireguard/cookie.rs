@@ -21,10 +21,11 @@ use std::{
 use subtle::ConstantTimeEq;
 
 pub const MAC_BYTES: usize = 16;
-/// An address may send `UNPROVEN_MAX` handshake messages per second before it needs a cookie. At most `COUNTED_MAX`
-/// addresses are tracked.
+/// The number of WireGuard handshake messages per second that one IP address may send before it must prove with a
+/// cookie that it owns the address.
 const UNPROVEN_MAX: u32 = 100;
 const COUNTED_FOR: Duration = Duration::from_secs(1);
+/// The most IP addresses whose handshake rate is tracked. All counts are reset when this limit is reached.
 const COUNTED_MAX: usize = 4096;
 /// The lifetime of a WireGuard cookie, and of the secret from which cookies are derived.
 const COOKIE_AGE_MAX: Duration = Duration::from_secs(120);

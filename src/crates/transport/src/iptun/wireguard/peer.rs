@@ -26,8 +26,9 @@ const ANSWER_TIMEOUT: Duration = KEEPALIVE_TIMEOUT.saturating_add(REKEY_TIMEOUT)
 /// The age at which either end renews session keys that are in use. Both ends do so, because both may be responders
 /// after simultaneous handshakes.
 const REKEY_AT_THE_LATEST: Duration = REJECT_AFTER.saturating_sub(ANSWER_TIMEOUT);
-/// The age at which the initiator's keys count as old. It is lower than the responder's, so that the same end starts
-/// the next handshake: a firewall may block initiations from the other end.
+/// The key age after which the end that initiated the last WireGuard handshake starts the next one proactively. The
+/// responder waits longer, so that the same end initiates again, because a firewall may block initiations from the
+/// other end.
 const YOUNG_AT_INITIATOR: Duration = Duration::from_secs(90);
 /// The limit on keypairs for one peer. It covers the current keypair, older ones with packets in flight, and
 /// unconfirmed ones.
@@ -86,14 +87,18 @@ pub struct Peer {
     keypairs: VecDeque<Keypair>,
     attempts: VecDeque<Attempt>,
     retries: Option<Retries>,
-    /// The timestamps in the last WireGuard handshake initiation from the peer, and in the last one from this end.
+    /// The timestamp in the peer's last accepted WireGuard handshake initiation. An initiation that is not newer is
+    /// rejected as a replay.
     remote_timestamp: Timestamp,
+    /// The timestamp in this end's last handshake initiation. The next one must be later, or the peer rejects it.
     own_timestamp: Duration,
-    /// Whether an ageing keypair was used, so that a rekey is due.
+    /// Whether a packet was sent or received with session keys that are near the end of their lifetime, so that a new
+    /// handshake is due.
     wants_keys: bool,
-    /// The start times of two waits: since sent data has had no reply from the peer, and since received data has had no
-    /// reply from this end.
+    /// When this end sent the first data that the peer has not replied to. If the silence lasts too long, this end
+    /// starts a new handshake.
     unanswered_since: Option<Mono>,
+    /// When the first data arrived that this end has not replied to. After `KEEPALIVE_TIMEOUT`, it sends a keepalive.
     reply_due_since: Option<Mono>,
 }
 
@@ -177,8 +182,9 @@ impl Peer {
         Some(message)
     }
 
-    /// Completes a handshake, after which the peer expects a data message. Returns `None` unless the datagram is an
-    /// authentic response to a pending initiation.
+    /// Completes a WireGuard handshake that this end initiated. The caller must then send a data message, which
+    /// confirms the new keys to the peer. Returns `None` unless the datagram is an authentic response to a pending
+    /// initiation.
     pub fn take_response(&mut self, now: Mono, index: u32, remote_index: u32, datagram: &[u8]) -> Option<()> {
         let at = self.attempts.iter().position(|attempt| attempt.index == index)?;
         self.attempts[at].initiated.read_response(datagram)?;

@@ -9,7 +9,8 @@ use std::{
     net::SocketAddr,
 };
 
-/// The number of sessions that a target peer keeps from one source peer, including the newest.
+/// The most kcp sessions that a target peer keeps open with one source peer. There are several while old processes of
+/// the source peer drain after reloads.
 const KEPT_MAX: usize = 8;
 
 impl Connection {
@@ -17,8 +18,9 @@ impl Connection {
         self.role == Role::Exit && self.key == *source && !self.is_closing()
     }
 
-    /// Returns whether the connection can continue in a draining process. `ways` holds the addresses of reverse
-    /// connections and relays, which close when the control plane stops.
+    /// Returns whether a kcp connection can continue in the old process after a reload. The peer must support that, and
+    /// the connection must not use one of `ways`, the addresses of reverse connections and relays, which close when the
+    /// control plane stops.
     fn outlives(&self, ways: &BTreeSet<SocketAddr>) -> bool {
         let reached = self.secured().is_some_and(|secured| !ways.contains(&secured.path.remote));
         reached && self.peer_keeps_both && !self.is_closing()
@@ -42,8 +44,8 @@ impl Endpoint {
         ended.filter_map(Connection::secured).map(|secured| secured.session.stream_count()).sum()
     }
 
-    /// Tells source peers during a reload to open new kcp streams on the new process, which is now ready. Each outbound
-    /// session then closes after its last stream.
+    /// Tells source peers during a reload to open new kcp streams with this host's new process, which is now ready. It
+    /// also marks the old process's own outbound sessions to be closed after their last stream.
     pub fn leave(&mut self) {
         for (handle, connection) in &mut self.connections {
             match (connection.role, connection.secured_mut()) {
@@ -123,8 +125,8 @@ impl Endpoint {
         ended.copied().collect::<Vec<_>>().into_iter().for_each(|handle| self.close_one(handle));
     }
 
-    /// Ends a source peer's earlier sessions when it starts a new one. If `keep_previous` is set, only the oldest
-    /// sessions beyond `KEPT_MAX` end.
+    /// Ends a source peer's earlier kcp sessions when that peer starts a new one. If `keep_previous` is set, because
+    /// the source peer is draining after a reload, only the oldest sessions beyond `KEPT_MAX` end.
     pub(super) fn evict_previous(&mut self, key: &StaticKey, keep_previous: bool) {
         let of_source = self.connections.iter().filter(|(_, c)| c.serves(key));
         let before: Vec<Handle> = of_source.map(|(handle, _)| *handle).collect();

@@ -13,8 +13,9 @@ use std::time::Duration;
 
 /// The duration at the start of a transfer during which its packets count as latency-sensitive and get parity.
 const FIRST_TIME: Duration = Duration::from_millis(1500);
-/// The fewest bytes that a path must carry in the first moments of a transfer (`FIRST_TIME`) for those packets to get
-/// extra parity. Below this, the parity groups would be so small that parity would cost more time than it saves.
+/// The start of a transfer gets extra parity only if the connection is expected to carry at least this many bytes
+/// within `FIRST_TIME`. On a slower link the parity groups would be so small that parity would cost more time than it
+/// saves.
 const FIRST_MIN_BYTES: u64 = 1 << 20;
 /// The number of bytes in flight above which a stream counts as a bulk transfer.
 const LONG_BYTES: u64 = 64 << 10;
@@ -25,14 +26,16 @@ pub(super) const LONG_ROUND_TRIP: Duration = Duration::from_millis(300);
 /// less parity.
 pub(super) const RETRANSMIT_DELAY_DIVISOR: u32 = 8;
 
-/// On a path with burst loss, the parity of a short message is repeated up to `COPIES` times, `COPY_PAUSE` apart. This
-/// applies to groups of at most `COPIED_PACKETS_MAX` packets, and may use `1 / COPIES_PART` of the path's bandwidth.
+/// The most times that kcp repeats the parity of a short message if packets are being lost in bursts.
 const COPIES: u32 = 8;
+/// The interval between repeats of a parity packet, which spreads them beyond a single loss burst.
 const COPY_PAUSE: Duration = Duration::from_millis(2);
+/// The most data packets that a parity group may have for its parity to be repeated.
 const COPIED_PACKETS_MAX: u64 = 4;
+/// Repeats of parity packets may use the session's estimated bandwidth divided by this number.
 const COPIES_PART: u64 = 8;
-/// The limit on queued repeats of parity packets, which protect against loss bursts, while the path's bandwidth is
-/// still unknown.
+/// The limit in bytes on queued repeats of parity packets, which protect against loss bursts. It applies until the
+/// session has a bandwidth estimate.
 const COPIES_FIRST_BYTES: u64 = 8 << 10;
 
 /// A parity shard that is scheduled to be sent repeatedly.
@@ -53,7 +56,8 @@ pub(super) enum Urgency {
     /// The urgency (need for parity) of a kcp packet that starts or ends a burst of stream data, which an application
     /// is probably waiting for.
     High,
-    /// The urgency (need for parity) of a kcp packet that holds all the data that its stream has to send.
+    /// The urgency (need for parity) of a kcp packet that holds a complete short message: its stream was idle before,
+    /// and has nothing more to send.
     Message,
 }
 
@@ -253,7 +257,8 @@ impl Session {
         self.next_number += 1;
     }
 
-    /// Returns whether a stream that ran out of data in the open parity group has had nothing more to send since.
+    /// Returns whether the open parity group holds the tail of a transfer, which then needs parity. That is the case if
+    /// a stream ran out of data during the group and has had nothing to send since.
     fn has_end(&self) -> bool {
         self.paused.iter().any(|(id, offset)| {
             self.streams.get(id).is_some_and(|s| !s.sending.is_sendable() && s.sending.sent() == *offset)

@@ -8,8 +8,9 @@ const PACKET_BYTES: u64 = 1500;
 #[derive(Default)]
 pub(super) struct Cubic {
     window: f64,
-    /// The window before the last loss, and the time of that loss. `cut_at` is `None` during slow start.
+    /// The congestion window of the simulated CUBIC sender just before its last loss (W_max in RFC 9438).
     largest: f64,
+    /// When the simulated CUBIC sender last reduced its window after a loss, or `None` during slow start.
     cut_at: Option<Mono>,
     in_flight: f64,
     arrived: u64,
