@@ -69,12 +69,18 @@ fn each_error_points_at_the_invalid_value() {
         (with("target_peer: fra", "target_peer: [fra, syd]"), "9:19 source_peer and target_peer are the same"),
         (with("target_peer: fra", "target_peer: [fra, FRA]"), "9:19 a target peer is listed twice"),
         (with("target_peer: fra", "target_peer: []"), "9:18 target_peer must not be empty"),
-        (with("name: syd-to-fra", "name: a b"), "7:11 a service name is 1 to 63 of A-Z a-z 0-9 . _ -"),
+        (
+            with("name: syd-to-fra", "name: a b"),
+            "7:11 a service name must have 1 to 63 characters from A-Z a-z 0-9 . _ -",
+        ),
         (
             with("    qos:", "    transport_type: udp\n    qos:"),
             "10:21 transport_type must be tcp or kcp or auto, not `udp`",
         ),
-        (with("    qos:", "    fully_transparent: true\n    qos:"), "10:5 fully_transparent needs an interface"),
+        (
+            with("    qos:", "    fully_transparent: true\n    qos:"),
+            "10:5 fully_transparent needs an interface for the service",
+        ),
         (with("    qos:", "    fully_transparent: yes\n    qos:"), "10:24 fully_transparent must be true or false"),
         (
             with("    qos:", "    interface: {ipv4: 10.0.0.1/24}\n    qos:"),
