@@ -102,7 +102,8 @@ impl Lifecycle {
         let _ = unconstrained(phase.wait_for(|phase| condition(*phase))).await;
     }
 
-    /// Runs `work` until the phase meets the condition. Returns `None` if that happens before `work` finishes.
+    /// Runs `work` until it finishes or the engine's lifecycle phase meets `condition`. Returns `None` if the condition
+    /// is met first.
     pub async fn run_until<T>(&self, condition: fn(Phase) -> bool, work: impl Future<Output = T>) -> Option<T> {
         if condition(self.phase()) {
             return None;

@@ -43,9 +43,8 @@ pub fn alias_network(family: Family) -> IpNet {
     }
 }
 
-/// Returns the network of the alias addresses for IP tunnel packets that a target peer forwards into one of its own
-/// services (chaining) instead of delivering them. The target peer replaces the client's source address with such an
-/// alias. This network is the upper half of the range that is reserved for aliases.
+/// Returns the network from which a target peer takes a substitute source address (an alias) for IP tunnel packets that
+/// it forwards into one of its own services. This network is the upper half of the range that is reserved for aliases.
 pub fn onward_network(family: Family) -> IpNet {
     match family {
         Family::V4 => IpNet::new_assert(IpAddr::from([251, 97, 128, 0]), 17),

@@ -130,8 +130,8 @@ impl Forwarding {
         self.routes.get(at)
     }
 
-    /// Returns the most preferred route for a packet that arrived on a service interface, if it is not known on which
-    /// one. Only routes that are bound to a service interface are considered.
+    /// Returns the most preferred route for a packet that arrived on some service interface, when the caller does not
+    /// know which interface. Only routes that are bound to a service interface are considered.
     pub fn select_of_interfaces(&self, source: IpAddr, dest: IpAddr) -> Option<&CompiledRoute> {
         let at = self.index.first(source.to_canonical(), dest.to_canonical(), Entered::Unknown, 0)?;
         self.routes.get(at)

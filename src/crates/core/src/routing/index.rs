@@ -13,9 +13,9 @@ pub(super) struct RouteIndex(Vec<Tier>);
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Tier {
     kind: Kind,
-    /// Maps each combination of source network, destination network and interface to the position of its most preferred
-    /// route in the route list. An interface-bound route is also entered without its interface, for lookups that accept
-    /// any interface.
+    /// The position in the route list of the most preferred route for each key. A key consists of a source network, a
+    /// destination network and an interface. A route that is bound to an interface also has a key without the
+    /// interface, for lookups that accept any interface.
     places: BTreeMap<RouteKey, usize>,
 }
 

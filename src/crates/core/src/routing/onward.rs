@@ -124,9 +124,9 @@ impl Bypass {
         )
     }
 
-    /// Returns advice on how to make a target peer forward incoming traffic through one of its own services instead of
-    /// by plain routing. The advice says that it applies only if the destination network is not at that peer's own
-    /// site.
+    /// Returns advice on how to make the target peer `exit` forward incoming traffic through one of its own services
+    /// instead of by plain routing. The text begins with a condition, because no change is needed if the destination
+    /// network is at that peer's own site.
     pub fn advice(&self, exit: &str) -> String {
         let Self { network, incoming, outgoing, cause, .. } = self;
         let action = match cause {

@@ -78,8 +78,9 @@ impl PathMonitor {
         self.last_response_at = now;
     }
 
-    /// Returns when the state of the path to a target peer changes next unless a probe response arrives: the path
-    /// either times out or completes its recovery period. Returns `None` while the path is down.
+    /// Returns the time of the next state change of the path to a target peer, assuming that no probe response arrives
+    /// first. At that time the path either times out or completes its recovery period. Returns `None` while the path is
+    /// down.
     pub fn poll_timeout(&self) -> Option<Mono> {
         let silent = self.last_response_at + self.patience();
         match self.state {

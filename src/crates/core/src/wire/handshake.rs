@@ -207,9 +207,9 @@ pub struct FinishResponse {
 /// The encrypted part of the initiator's handshake message.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct InitiatorPart {
-    /// The license document of the sender of a handshake message. The license's signature is secret, so the sender
-    /// normally replaces it with a proof of knowing the signature. The signature itself is sent only to an agent that
-    /// may see it.
+    /// The license document of the sender of a handshake message. The license's signature is secret. Unless the
+    /// receiver is allowed to learn that secret (cluster.md §4), the sender replaces the signature with a proof that it
+    /// knows the signature.
     pub license: Value,
     /// The peers that the sender of the handshake message trusts, including itself.
     pub members: Vec<PeerId>,

@@ -41,9 +41,9 @@ struct Seen {
     nonces: BTreeSet<[u8; NONCE_BYTES]>,
     /// The arrival time, signing time and nonce of each peer-signed request that is remembered to detect replays.
     by_age: VecDeque<(Mono, UnixTime, [u8; NONCE_BYTES])>,
-    /// The latest arrival time and the latest signing time among a peer's requests whose nonces were evicted from the
-    /// full replay cache. A request that was signed no later than that signing time is rejected, because it could be a
-    /// replay.
+    /// The latest arrival time and the latest signing time of the requests that were evicted from a peer's full replay
+    /// cache. Replays of those requests can no longer be recognized, so every request that was signed at or before that
+    /// signing time is rejected.
     forgotten: Option<(Mono, UnixTime)>,
 }
 

@@ -258,8 +258,8 @@ pub struct ClusterBody {
     /// The client ID of the shared credential, which was created when the cluster's first peer was bootstrapped
     /// (cluster.md §3).
     pub client_id: ClientId,
-    /// The later IDs of the cluster that this `cluster` record created, oldest first. The record's owner appends an ID
-    /// whenever its cluster merges with another and adopts that cluster's ID.
+    /// The IDs that the cluster has taken since it was created, oldest first. When the cluster merges with another and
+    /// adopts that cluster's ID, the owner of this record appends the new ID.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub aliases: Vec<ClusterId>,
 }

@@ -24,8 +24,8 @@ const WAITING_MAX: usize = 1024;
 /// process begins serving.
 const BEGINS_WITHIN: Duration = Duration::from_secs(10);
 
-/// How long a draining agent process waits, after the new process of a reload has disconnected, for that process to
-/// reconnect or for another successor.
+/// How long a draining agent process keeps its kcp sessions while no newer agent process is connected to it. During
+/// this time, the process that disconnected can reconnect, or another new process can connect.
 const ABANDONED_AFTER: Duration = Duration::from_secs(2);
 
 /// An older process that is still draining its kcp sessions.

@@ -16,7 +16,8 @@ use tokio::time::{Instant, sleep};
 
 /// How often the engine checks the progress of its flows during a shutdown.
 const CHECK_INTERVAL: Duration = Duration::from_millis(20);
-/// The part of the shutdown timeout, in fifths, during which new connections are still accepted.
+/// The longest time for which the engine still accepts new connections after a shutdown has begun, in fifths of the
+/// shutdown timeout.
 const ACCEPTING_FIFTHS: u32 = 4;
 /// The maximum number of flows that are logged individually when a shutdown times out before their data is delivered.
 const LOGGED_FLOWS_MAX: usize = 100;

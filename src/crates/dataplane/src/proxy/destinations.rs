@@ -12,19 +12,21 @@ use tokio::time::Instant;
 pub(super) const CLIENT_WITHIN: Duration = Duration::from_secs(1);
 /// The maximum number of destinations that are remembered as reachable or unreachable.
 const MAX_EXCEPTIONS: usize = 32_768;
-/// The number of consecutive connections that a destination must accept before the kernel may send SYN-ACKs to its
-/// clients without waiting for the agent. Each connection must follow the previous one within `VOUCHED_FOR`.
+/// The number of consecutive connections that a destination must accept to count as reliable. The source peer's kernel
+/// may then send SYN-ACKs to that destination's clients without waiting for the agent. A pause of `VOUCHED_FOR` between
+/// two connections restarts the count.
 const STEADY_FROM: u32 = 8;
 const MAX_STEADY: usize = 4096;
 
 pub(crate) struct Destinations {
-    /// The destinations, by service fwmark, that contradict the default guess about whether a connection will succeed.
-    /// The guess is yes for IPv4 and no for IPv6, so this set holds the IPv4 destinations whose last connection failed
-    /// and the IPv6 destinations whose last connection succeeded.
+    /// The destinations that are exceptions to the default assumption that IPv4 destinations accept connections and
+    /// IPv6 destinations do not. These are the IPv4 destinations whose last connection failed, and the IPv6
+    /// destinations whose last connection succeeded. Each entry is a service's fwmark and a destination address.
     exceptions: Mutex<Recent<(u32, SocketAddr)>>,
-    /// For each destination, the time of the oldest SYN-ACK that the agent released early and after which no client has
-    /// completed a handshake. After `CLIENT_WITHIN`, the target peer connects before the next SYN-ACK is released.
-    /// Otherwise health checks that never complete the handshake would always see an open port.
+    /// For each destination, when the agent began to send SYN-ACKs to clients early, before the target peer had
+    /// connected. The entry is removed when a client completes its TCP handshake. If no client does so within
+    /// `CLIENT_WITHIN`, the next SYN-ACK waits until the target peer has connected. Otherwise a health check that never
+    /// completes the handshake would always see an open port.
     early_synacks: Mutex<BTreeMap<(u32, SocketAddr), Instant>>,
     /// The number of consecutive connections that each destination has accepted, and the time of the last one.
     taken: Mutex<BTreeMap<(u32, SocketAddr), (u32, Instant)>>,

@@ -33,7 +33,8 @@ fn left() -> Left {
     Left { world, departure, from_it, to_it }
 }
 
-/// Returns the keys of a departed peer's records that the gossip state machine would invalidate.
+/// Returns the keys of the records that gossip would discard at the agent `here` because their owner, `of`, has left
+/// the cluster.
 fn void(here: &Agent, of: &Agent) -> Vec<arctic_core::wire::record::RecordKey> {
     let records = here.ledger.all_records().unwrap().into_iter().map(|r| r.key);
     records.filter(|key| key.owner == of.id() && !RevocationStatus::Left.keeps(&key.kind)).collect()

@@ -207,8 +207,8 @@ fn garbage_collects_the_older_half_of_too_many_tombstones() {
     assert_eq!(floor(), trimmed, "once");
 }
 
-/// Arctic's first release rejects every live record whose version is below its owner's floor. That release must be able
-/// to read a rewritten `floor` record without applying it.
+/// Arctic's first release misreads a floor: it rejects all of the owner's records below that version, not only
+/// tombstones. A rewritten `floor` record must therefore still parse in that release, but show it a floor of 0.
 #[test]
 fn rewrites_a_floor_of_the_first_release_so_that_that_release_ignores_it() {
     let world = World::of(1);

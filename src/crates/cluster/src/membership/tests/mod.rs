@@ -164,8 +164,8 @@ impl World {
         self.prove_at(from, &format!("n{to}"), purpose, &[])
     }
 
-    /// Runs a handshake with the endpoint `to`. `moved` lists the trusted peers that are not yet known at that
-    /// endpoint.
+    /// Runs a handshake with the endpoint `to`. `moved` lists the trusted peers whose known endpoints do not include
+    /// `to`. If one of them responds, it has moved to that endpoint.
     fn prove_at(&self, from: usize, to: &str, purpose: Purpose, moved: &[PeerId]) -> Result<Proven, Reason> {
         let agent = &self.agents[from];
         let target = Target { endpoints: vec![to.parse().unwrap()], pinned_key: None, expected_peer: None, purpose };

@@ -50,7 +50,8 @@ impl Signature {
 }
 
 impl PublicKey {
-    /// Returns whether the prover knows a signature of `message` by this key, and made `proof` for `challenge`.
+    /// Verifies a proof that its sender knows this key's signature of `message`. Returns false if the proof is invalid
+    /// or was made for a challenge other than `challenge`.
     pub fn verify_knowledge(&self, message: &[u8], proof: &SignatureProof, challenge: &[u8]) -> bool {
         self.derived_key(message, proof.commitment.as_bytes()).is_some_and(|key| key.verify(challenge, &proof.proof))
     }

@@ -17,8 +17,9 @@ use tokio::time::Instant;
 /// its flow has closed. At this limit the agent stops reading. The count restarts whenever that application accepts
 /// more of the data that is left for it.
 const DISCARD_MAX_BYTES: usize = 256 << 10;
-/// How long a client or server may read nothing, after it has sent `DISCARD_MAX_BYTES` to a flow whose other end has
-/// closed. The agent then assumes that the application is blocked in a write, and resets its connection.
+/// How long the agent waits for a client or server to resume reading before it resets that application's connection.
+/// The timeout applies only once the other end of the flow has closed and the application has sent another
+/// `DISCARD_MAX_BYTES`. Such an application is assumed to be blocked in a write.
 const BLOCKED_WRITER_TIMEOUT: Duration = Duration::from_secs(30);
 const BACKOFF_MIN: Duration = Duration::from_millis(10);
 const BACKOFF_MAX: Duration = Duration::from_millis(250);
@@ -48,7 +49,7 @@ pub(super) struct Discard {
     /// The progress of delivery to the client or server at the last check, as (bytes written, bytes unacknowledged). A
     /// change shows that the application is still reading.
     position: (u64, usize),
-    /// When delivery to the client or server last made progress, from which a blocked writer is timed out.
+    /// When delivery to the client or server last made progress. `BLOCKED_WRITER_TIMEOUT` is counted from this time.
     since: Instant,
 }
 

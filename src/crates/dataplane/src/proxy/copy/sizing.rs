@@ -21,9 +21,9 @@ pub(super) const TRANSFER_BYTES: u64 = 16 << 10;
 /// The throughput in bytes per second that is assumed when sizing the socket buffers of a new bulk transfer, before its
 /// real rate is known.
 const ASSUMED_RATE: f64 = 30e6;
-/// The least buffer memory in bytes that a new bulk transfer normally gets from the shared memory budget. A transfer
-/// that gets less knows that memory is short, and does not keep a larger receive window left by its connection's
-/// previous stream.
+/// The minimum buffer memory in bytes that a new bulk transfer gets from the shared memory budget, unless memory is
+/// short. A reused connection can still have a large receive window from its previous stream. A transfer that gets less
+/// than this minimum does not keep that window.
 const ADVANCE_MIN_BYTES: usize = 128 << 10;
 /// The number of bytes that the buffers between the agent and a local client or server absorb even if that application
 /// never reads. A flow's buffers grow only after more than this has been delivered, which proves that the application
@@ -33,8 +33,9 @@ const UNPROVEN_TO_CARRIER_BYTES: u64 = 512 << 10;
 /// The number of RTTs of data that a flow's receive window holds. Loss recovery needs several RTTs, and slow start
 /// triples the rate in each RTT.
 const WINDOW_ROUND_TRIPS: f64 = 8.0;
-/// The minimum receive window of a flow whose receiver reads promptly, in RTTs of data at `ASSUMED_RATE`. It leaves the
-/// sender room to finish slow start.
+/// The minimum receive window of a flow whose receiver keeps up with the data, as a multiple of the bandwidth-delay
+/// product (`ASSUMED_RATE` times the RTT). This minimum lets the sender finish slow start without being limited by the
+/// window.
 const ASSUMED_ROUND_TRIPS: f64 = 2.0;
 const UNSENT_ROUND_TRIPS: f64 = 2.0;
 /// The lowest RTT that is used to size a flow's socket buffers. On shorter paths, the agent's scheduling delay matters
@@ -78,9 +79,9 @@ pub(super) struct Sizing {
     sizes: Sizes,
     window_max: usize,
     unproven_bytes: u64,
-    /// Whether this direction of the flow reads from the local client or server, and the receiver behind the other peer
-    /// has not yet been seen to read. The receive window stays small until then, so that a stalled flow holds little
-    /// memory.
+    /// Whether the receive window of the socket to the local client or server is still kept small. It stays small until
+    /// the application at the far end of the flow is known to be reading, so that a stalled flow holds little memory.
+    /// This is always false for the direction that reads from the other peer.
     is_unproven_edge: bool,
     /// Whether the kernel's RTT for the client's socket may be too high, because it includes the time for which the
     /// agent held back the SYN-ACK. Such an RTT is not used to size the first receive window.

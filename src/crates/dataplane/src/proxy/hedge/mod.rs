@@ -175,9 +175,9 @@ pub(super) struct Status {
 enum State {
     Connecting(Connect),
     Waiting(Wait),
-    /// The state after a stream was sent over kcp and a pooled TCP connection without a reply, and a third try on a new
-    /// TCP connection has failed. If the pooled connection's data turns out to be acknowledged, the source peer waits
-    /// for the reply there, and otherwise on kcp.
+    /// The state in which the source peer chooses where to wait for the target peer's reply. The stream got no reply
+    /// over kcp or over a pooled TCP connection, and a third try on a new TCP connection has failed. The source peer
+    /// waits on the pooled connection if the data sent there was acknowledged, and otherwise on kcp.
     Inspecting,
     Finished,
 }
@@ -284,8 +284,8 @@ impl<'a> HedgedAttempt<'a> {
         }
     }
 
-    /// Handles a timeout while waiting for the target peer's reply. `owes_delivery` tells whether the client has sent
-    /// data that it expects to arrive.
+    /// Handles a timeout while waiting for the target peer's reply. `owes_delivery` tells whether giving up would lose
+    /// data that the client considers delivered.
     pub fn handle_timeout(&mut self, now: Instant, status: Status, owes_delivery: impl Fn() -> bool) {
         let State::Waiting(mut wait) = self.state else { return };
         if now >= wait.next_check {
@@ -351,9 +351,9 @@ impl<'a> HedgedAttempt<'a> {
         }
     }
 
-    /// Lets the newest connection to the target peer keep retransmitting through an outage, because giving up would
-    /// lose data that the client considers delivered. Returns false, and keeps the TCP user timeout, if that timeout is
-    /// the only way to detect a dead connection.
+    /// Removes the TCP user timeout from the newest connection to the target peer, so that the connection survives an
+    /// outage. Giving up would lose data that the client considers delivered. Returns false and keeps the timeout if
+    /// nothing else could detect a dead connection.
     fn outlast_outage(&mut self, status: Status) -> bool {
         let Sent { leg, with_ticket } = self.newest();
         if leg == Leg::Kcp {
