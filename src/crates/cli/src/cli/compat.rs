@@ -1,4 +1,5 @@
-//! Compatibility code for agents that run a released version: the first release, 963e031, or the second, 867fc11.
+//! Lets the CLI work with older agents, which run Arctic's first release (commit 963e031) or its second (commit
+//! 867fc11).
 //!
 //! A field that a release does not send needs no code here, because it is parsed as its default value.
 
@@ -36,8 +37,8 @@ pub async fn fetch_missing_routes(session: &CliSession, listed: Vec<Service>) ->
     together(whole, CALLS_AT_ONCE).await.into_iter().filter_map(Result::transpose).collect()
 }
 
-/// Creates a service to the peer `target` with the transport `auto`, falling back to `tcp`. Returns the service and its
-/// transport.
+/// Creates a service whose target peer is `target`. Uses the transport `auto`, or `tcp` if the agent rejects `auto`.
+/// Returns the service and its transport.
 ///
 /// Needed for 963e031, which has no transport `auto`.
 pub async fn create_with_best_transport(
@@ -95,7 +96,8 @@ pub fn explain_failed_invite(error: CliError) -> CliError {
     if error.code == "NOT_FOUND" { without_invitations(error) } else { error }
 }
 
-/// Turns the rejection of a bootstrap request with an invitation into an error that says that the agent is too old.
+/// If a bootstrap failed because the agent does not know the request field `invitation`, changes the error to say that
+/// the agent is too old.
 ///
 /// Needed for 963e031, which has no invitations.
 pub fn explain_failed_join(error: CliError) -> CliError {

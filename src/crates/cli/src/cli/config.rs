@@ -319,8 +319,8 @@ impl Config {
         self.current_cluster = Some(key);
     }
 
-    /// Returns the config file's entry for the one-peer cluster that bootstrapping `peer_id` created, so that it can be
-    /// merged after the peer has joined. The entry with the key `caller` is never returned.
+    /// Returns the config file's entry for the cluster whose only peer is `peer_id`, as a bootstrap creates it. `peers
+    /// add` merges that entry into the entry with the key `caller`, which is therefore never returned.
     pub fn newcomer(&self, caller: &str, peer_id: &str) -> Option<&ClusterEntry> {
         let is_it = |c: &ClusterEntry| matches!(c.peers.as_slice(), [only] if only.peer_id == peer_id);
         self.clusters.iter().find(|(key, c)| key.as_str() != caller && is_it(c)).map(|(_, c)| c)
@@ -350,8 +350,8 @@ impl Config {
     }
 }
 
-/// Which of two clusters' credentials the config file keeps as the shared credential after `peers add` merges the
-/// clusters.
+/// Which credential to keep when `peers add` merges two clusters in the config file: the credential of the existing
+/// cluster, or the credential of the added peer.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum SharedCredential {
     Callers,

@@ -86,8 +86,8 @@ async fn check_successor(config: &Config, state: &State, roots: &TrustRoots) -> 
     preflight::check(config, state, roots).await.map_err(|e| cannot_take_over(&e))
 }
 
-/// Builds the error that says that a new agent cannot take over from the running one. Its exit code must differ from
-/// that of a usage error, which [`Running::begin`] takes to mean that the binary cannot reload and needs a restart.
+/// Builds the error for a new agent that cannot take over from the running agent. The error must not have the exit code
+/// of a usage error. [`Running::begin`] reads that code as "this binary cannot reload and needs a restart".
 fn cannot_take_over(reason: &dyn std::error::Error) -> CliError {
     let text = format!("the new agent cannot start, so the running agent continues: {}", with_causes(reason));
     CliError::new(Exit::General, "HOST_UNFIT", text).with_hint("arctic agent check")

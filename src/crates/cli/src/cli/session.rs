@@ -170,8 +170,8 @@ impl CliSession {
         Ok(session)
     }
 
-    /// Sends all further requests to the agent at `agents`. Authenticates with the token that the operator passed, or
-    /// else with the credential of the config entry `cluster`.
+    /// Sends all further requests to one agent, whose addresses are `agents`. A token that the operator passed stays in
+    /// use. Otherwise the session uses the credential that the config file stores for `cluster`.
     pub fn use_agents(&mut self, agents: Vec<Endpoint>, cluster: Option<String>) {
         self.cluster = cluster;
         let all = agents.len();
@@ -181,7 +181,7 @@ impl CliSession {
         }
     }
 
-    /// Reads the config file again, and makes its entry `cluster` the one that this command uses.
+    /// Reads the config file again and switches this command to the cluster with the key `cluster`.
     pub fn reload(&mut self, cluster: String) -> Result<(), CliError> {
         if let Some(config) = self.config_path.as_deref().map(Config::read).transpose()?.flatten() {
             self.config = config;
@@ -304,8 +304,8 @@ impl CliSession {
         Ok(found.unwrap_or_else(|| Service { id: id.to_owned(), ..Service::default() }))
     }
 
-    /// Returns the peer id and name of the agent that the operator selected. A suspended agent does not report its
-    /// name, so the name then comes from the config file.
+    /// Returns the peer id and name of the agent that the operator selected. If the agent does not report its name, as
+    /// when its license is suspended, the name comes from the config file.
     pub async fn own_peer(&self) -> Result<Peer, CliError> {
         let Identity { peer_id: id, .. } = self.call(ApiCall::identity().no_failover()).await?;
         let listed = self.entry().and_then(|c| c.peers.iter().find(|p| p.peer_id == id && !p.name.is_empty()));

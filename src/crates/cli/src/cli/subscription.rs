@@ -102,8 +102,8 @@ impl<T: Response> Subscription<T> {
 /// How the CLI detects the end of the backlog, which is the past entries that an event stream starts with.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum BacklogEnd {
-    /// The state before the first line of the event stream, when it is unknown whether the agent marks the end of the
-    /// backlog.
+    /// No line of the event stream has arrived yet, so the CLI does not know whether this agent sends a marker after
+    /// the past entries.
     Unknown,
     /// The state of an event stream in which the agent marks the end of the backlog of past entries.
     Marked,

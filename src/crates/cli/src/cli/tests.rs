@@ -49,7 +49,8 @@ fn by_cli(line: &[&str]) -> Verdict {
     by_api(operation, &body)
 }
 
-/// Validates a compose file in which the line `key` has the value `value`.
+/// Validates a sample compose file after replacing one value with `value`. `key` is the text of the line to change,
+/// such as `priority: 5`.
 fn by_file(key: &str, value: &str) -> Verdict {
     let file = "version: v1
 peers:

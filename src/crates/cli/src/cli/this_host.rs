@@ -25,9 +25,11 @@ pub async fn recovery_token() -> Result<String, (String, String)> {
     Ok(token.trim().to_owned())
 }
 
-/// Returns the local agent's API address and the path of its recovery token. An agent that runs as root or as this user
-/// is asked directly, because its settings may exist only in its environment. Otherwise the settings file is used,
-/// because the systemd service's unprivileged user must not be able to make root read and send an arbitrary file.
+/// Returns the local agent's API address and the path of its recovery token. If the agent runs as root or as the
+/// current user, the CLI asks the agent, whose settings may exist only in its environment.
+///
+/// Otherwise the CLI reads the settings file. An agent of another user is not trusted, because it could name any file
+/// as its token, and a CLI running as root would read and send that file.
 async fn settings() -> (SocketAddr, PathBuf) {
     for pid in agent_processes() {
         if let Ok(mut agent) = Other::reach(pid)

@@ -69,8 +69,8 @@ impl Typed {
         self.kept = self.text.chars().count();
     }
 
-    /// Returns the shell-escaped text that bash must insert to complete the typed word to `whole`. It omits the start
-    /// of the word, which bash leaves in place.
+    /// Returns the shell-escaped text that bash must insert to turn a partly typed word into the completion `whole`.
+    /// The text omits the leading characters that bash keeps on the command line.
     pub fn completed(&self, whole: &str) -> String {
         whole.chars().skip(self.kept).map(|c| self.escaped(c)).collect()
     }

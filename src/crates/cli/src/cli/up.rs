@@ -186,10 +186,10 @@ async fn join(session: &CliSession, invitation: &Invitation) -> Result<(), CliEr
 enum Membership {
     /// The case in which the agent has no other peers, so it can join the inviting cluster.
     Alone,
-    /// The case in which the agent already shares a cluster with the given peer, which created the invitation.
+    /// The agent is already in a cluster with the peer that created the invitation. The value is that peer.
     WithInviter(Box<Peer>),
-    /// The case in which the agent is already in the inviting cluster, but does not know the peer that created the
-    /// invitation.
+    /// The agent is already in the cluster that issued the invitation, but does not know the peer that created it as a
+    /// member.
     WithOthers,
 }
 
@@ -213,8 +213,8 @@ fn membership_of(peers: Vec<Peer>, cluster_id: &str, invitation: &Invitation) ->
     }
 }
 
-/// Adds a hint to an error that `arctic up --join` got while joining the cluster. The agent is already bootstrapped at
-/// that point, so the command can be repeated.
+/// Adds advice on how to continue to an error from the join step of `arctic up --join`. The agent is already
+/// bootstrapped by then, and a second run of the command continues from there.
 fn with_retry_hint(error: CliError) -> CliError {
     match error.code.as_str() {
         "LICENSE_MISMATCH" => error.with_hint(

@@ -45,8 +45,8 @@ fn prefix(line: &str, chars: usize) -> &str {
     line.char_indices().nth(chars).map_or(line, |(at, _)| &line[..at])
 }
 
-/// Attaches a YAML comment that has its own line to the next entry, or to the end of the map or list that its
-/// indentation matches.
+/// Attaches a YAML comment that stands alone on its line to the entry below it. If the comment follows the last entry
+/// of a map or list and is indented like that entry, it is attached to the end of that map or list instead.
 fn own(node: &mut Node, start: usize, column: usize, text: String) {
     let Some(collection) = node.collection_mut() else { return };
     let next = collection.entries.iter().position(|e| e.start() > start);

@@ -1,4 +1,5 @@
-//! Adapts compose plans to agents that run a released version: the first release, 963e031, or the second, 867fc11.
+//! Adapts compose plans to older agents, which run Arctic's first release (commit 963e031) or its second (commit
+//! 867fc11).
 
 use serde_json::{Map, Value};
 

@@ -139,8 +139,8 @@ const ROUTE: &[Field] = &[
 impl Table {
     pub const ALL: [Table; 6] = [Table::Root, Table::Peer, Table::Service, Table::Interface, Table::Qos, Table::Route];
 
-    /// Describes one kind of map in a compose file, such as a peer: returns its key, its name in error messages
-    /// (`unknown key … in a peer`), and its fields in canonical order.
+    /// Returns three facts about one kind of map in a compose file, such as a peer: its name in the JSON Schema and
+    /// `arctic explain`, its name in error messages (`unknown key … in a peer`), and its fields in canonical order.
     fn described(self) -> (&'static str, &'static str, &'static [Field]) {
         match self {
             Table::Root => ("file", "the file", ROOT),

@@ -24,8 +24,8 @@ pub struct LivePeer {
     pub endpoints: Vec<Endpoint>,
     pub qos_enabled: bool,
     pub api_access: Option<ApiAccess>,
-    /// The name and bandwidth limit (QoS) flag that each queried peer has stored for this peer, keyed by the id of the
-    /// queried peer. Each peer stores these settings locally, so they can differ.
+    /// The name and QoS setting that this peer has in the peer list of each queried peer, keyed by the queried peer's
+    /// id. The values can differ, because every peer stores them locally.
     pub views: BTreeMap<PeerId, View>,
 }
 

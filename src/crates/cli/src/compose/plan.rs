@@ -141,8 +141,8 @@ pub fn plan(file: &ClusterFile, live: &Live, contacts: &[Contact], prune: bool) 
 /// A predicate that decides whether a service in the compose file corresponds to a service that exists in the cluster.
 type Fits<'f> = &'f dyn Fn(&Service, &LiveService) -> bool;
 
-/// Finds the cluster's peer for a peer in the compose file, by the id that its agent reported, or by name if the agent
-/// is unreachable.
+/// Matches a peer of the compose file to an existing peer of the cluster. The match uses the id that the peer's agent
+/// reported, or the peer's name if that agent is unreachable.
 fn find_peer<'l>(peer: &Peer, contact: Contact, live: &'l Live) -> Option<&'l LivePeer> {
     match contact {
         Contact::Bootstrapped(id) => live.peer(id),
@@ -259,8 +259,8 @@ impl Planning<'_> {
         }
     }
 
-    /// Returns the compose file's peers whose peer lists compose could read, in the file's order. Only on these peers
-    /// can the stored peer names and bandwidth limit (QoS) flags be compared with the file.
+    /// Returns each peer of the compose file that responded with its own peer list, in the file's order. Only for these
+    /// peers can compose compare the locally stored names and QoS settings with the file.
     fn viewers(&self) -> Vec<&LivePeer> {
         let reached = self.matched.iter().zip(self.contacts).filter(|(_, c)| matches!(c, Contact::Bootstrapped(_)));
         reached.filter_map(|(live, _)| *live).filter(|live| live.views.contains_key(&live.id)).collect()

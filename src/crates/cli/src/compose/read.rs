@@ -16,9 +16,10 @@ use arctic_core::model::{
 use ipnet::IpNet;
 use std::collections::BTreeMap;
 
-/// The limit on the YAML nodes read from one compose file, which stops aliases from expanding without bound. A node
-/// counts again each time an alias refers to it. For a file with more bytes than this, the limit is its size in bytes,
-/// which a file without aliases never exceeds.
+/// The most YAML nodes that are read from one compose file, so that YAML aliases cannot expand without bound. A node
+/// counts again for each alias that refers to it.
+///
+/// For a large file, the limit rises to one node per byte. A file without aliases never exceeds that.
 const NODES_MAX: usize = 1_000_000;
 /// The most services that one host can be the source peer of with the default `FWMARK_MASK`.
 pub(super) const SERVICES_PER_SOURCE: usize = 2045;
@@ -61,7 +62,8 @@ pub(super) struct Reader<'a> {
     pub(super) rules: Rules,
 }
 
-/// A service parsed from the compose file, with the positions in the file that later checks report.
+/// A service parsed from the compose file. It keeps the positions of its name and its peers in the file, so that later
+/// validation errors can point to them.
 struct ReadService {
     service: Service,
     name: TextSpan,

@@ -69,9 +69,11 @@ pub struct Login {
 }
 
 impl Login {
-    /// Creates a credential for the operator, or returns `None` if the config file already has one that the restored
-    /// agent accepts. Backups do not store a credential, because it could have been revoked since, and older backups
-    /// never had one.
+    /// Creates a credential with which the operator can use a restored agent. Returns `None` if the config file already
+    /// has a credential that this agent accepts.
+    ///
+    /// The operator's credential does not come from the backup, because it could have been revoked since, and older
+    /// backups never had one.
     pub fn prepare(globals: &Globals, backup: &HostBackup, now: UnixTime, log: &Log) -> Result<Option<Self>, CliError> {
         let Some((cluster_id, license)) = backup.summary.cluster_id.zip(backup.license.as_ref()) else {
             return Ok(None);
@@ -124,8 +126,8 @@ fn local_agent() -> Option<Endpoint> {
     Endpoint::new(&ip.to_string(), bind.port()).ok()
 }
 
-/// Writes the operator's files after a backup has been restored. The license key and `license` go into the default
-/// config directory if the backup has the key, and the new credential `login` goes into the config file.
+/// Writes the operator's files after a backup has been restored. If the backup contains a license key, saves that key
+/// and `license` in the default config directory. Stores the new credential `login` in the config file.
 pub fn restore_files(
     backup: &HostBackup,
     license: Option<&LicenseDocument>,

@@ -23,9 +23,9 @@ const RELEASED_WITHIN: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 const LOCKED: &str = "CLUSTER_LOCKED";
 const NO_RESPONSE: &str = "AGENT_UNREACHABLE";
-/// The prefix that compose writes to its local lock token file, followed by the lock's purpose, just before it requests
-/// the cluster lock. If compose is killed before it can store the token, the next run recognizes the abandoned lock by
-/// that purpose.
+/// The prefix that marks a pending request in the local file that stores the cluster lock's token. Compose writes the
+/// prefix and the lock's `purpose` text just before it requests the lock. If compose is killed before it stores the
+/// token, the next run recognizes the abandoned lock by that text.
 const ASKED: &str = "asked for: ";
 
 pub struct Lease {
@@ -98,8 +98,8 @@ impl Lease {
     }
 }
 
-/// Requests the cluster lock. Retries if the request is rejected although the connected agent knows no holder, because
-/// other peers have then not yet learned of the last release.
+/// Requests the cluster lock. A rejection is retried for a limited time if the connected agent knows of no lock holder.
+/// In that case the lock is free, but some peers have not yet learned of its release.
 async fn claim(session: &CliSession, body: &Value) -> Result<LockState, CliError> {
     let clock = SystemClock::new();
     let started = clock.mono();
@@ -129,9 +129,11 @@ fn keep(session: &CliSession, note: Option<&Note>, text: Option<&str>) {
     }
 }
 
-/// Releases a cluster lock that an earlier compose run left behind, and returns whether the release succeeded. `note`
-/// holds the lock's token, or only its purpose if that run was killed before it received the token. Without a token,
-/// the agent checks the caller's credential instead.
+/// Releases a cluster lock that an earlier compose run left behind, and returns whether that succeeded. `note` normally
+/// holds the lock's token.
+///
+/// If the earlier run was killed before it received the token, `note` holds the lock's `purpose` text instead. A lock
+/// with that text is then released without a token, and the agent authorizes this by the caller's credential.
 async fn end(session: &CliSession, note: &str) -> bool {
     let Some(purpose) = note.strip_prefix(ASKED) else { return release(session, note).await.is_ok() };
     let held = session.call::<LockState>(ApiCall::get("/v1/cluster/lock")).await;

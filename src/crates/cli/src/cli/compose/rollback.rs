@@ -107,8 +107,8 @@ mod tests {
         Live { peers: peers.iter().map(peer).collect(), ..Live::default() }
     }
 
-    /// Exports the cluster state `then` as a backup, and returns the id that each of its peers has in the later state
-    /// `now`, or `None` if the peer has left.
+    /// Exports the cluster state `then` as a backup, and looks up each peer of that backup in the later state `now`.
+    /// Returns the id found for each peer, or `None` if the peer has left.
     fn found(then: &Live, now: &Live, with_ids: bool) -> Vec<Option<PeerId>> {
         let text = compose::export(then, &[], true).text;
         let (file, _) = compose::read(&compose::parse(&text).unwrap(), Rules::Backup, &|_| None).unwrap();

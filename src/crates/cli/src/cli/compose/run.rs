@@ -83,8 +83,8 @@ pub struct RunSummary {
     /// The title of each skipped step of a compose plan, with the reason.
     pub skipped: Vec<(String, String)>,
     pub interrupted: Option<Exit>,
-    /// The first error of a compose run that says that a change was saved, but had not taken effect when `--wait` timed
-    /// out.
+    /// The first `--wait` timeout of this compose run. The error says that a change was saved but has not taken effect
+    /// yet.
     pub not_applied: Option<CliError>,
 }
 
@@ -489,8 +489,8 @@ impl<'a> Run<'a> {
         Ok(())
     }
 
-    /// Sets the names and bandwidth limit (QoS) flags that the peer `name` stores for the peers of the compose file.
-    /// First waits until `name` has learned of all those peers.
+    /// Makes the peer `name` use the compose file's name and QoS setting for each listed peer. Every peer stores these
+    /// settings locally. First waits until the peer `name` knows all the listed peers.
     async fn views(&mut self, name: &str) -> Result<(), CliError> {
         let viewer = self.peer_id(name)?;
         let wanted: Vec<(&Peer, PeerId)> =

@@ -127,8 +127,8 @@ async fn connect_to(
     of_session(session).await
 }
 
-/// Returns the peer from which the cluster state `live` was read, which is the only peer whose own peer list is in
-/// `live`. Call this before the peer lists of other peers are added.
+/// Returns the peer from which the cluster state `live` was read. That peer is recognized as the only one whose peer
+/// list `live` contains, so call this before adding the peer lists of other peers.
 pub fn connected_peer(live: &Live) -> Option<PeerId> {
     live.peers.iter().find(|p| p.views.contains_key(&p.id)).map(|p| p.id)
 }

@@ -10,11 +10,11 @@ use arctic_core::model::{PeerId, UnixTime};
 use arctic_host::env::{Clock, SystemClock};
 use std::time::Duration;
 
-/// How long the CLI waits for a peer name to become known while the agent's handshake with a new peer is pending. It
-/// leaves time for the agent to retry a failed first attempt.
+/// How long a lookup of an unknown peer name waits for a pending handshake, which reveals a new peer's name. This is
+/// long enough for the agent to retry a failed handshake.
 const HANDSHAKE_WITHIN: Duration = Duration::from_secs(30);
-/// How long the CLI waits for a peer name to become known while the agent may still be learning about other peers
-/// through gossip with a new peer.
+/// How long a lookup of an unknown peer name waits for gossip. An agent that has just met a new peer can still learn of
+/// further peers from it.
 const GOSSIP_WITHIN: Duration = Duration::from_secs(5);
 
 /// Returns the id of the peer that `argument` names. Waits for the peer to appear if the agent's peer list is still
