@@ -1,6 +1,7 @@
-//! Compiles the license keys into the binary (docs/spec/licensing.md §2): the files named by `ARCTIC_LICENSE_KEYS`
-//! (separated by colons or commas), else `license-keys/*.pub`. Each holds one line, the base64 of a 32-byte Ed25519 key.
-//! It also records the commit that a release build is made from.
+//! Compiles the public keys that verify licenses into the binary (docs/spec/licensing.md §2). The key files are those
+//! that `ARCTIC_LICENSE_KEYS` lists, separated by colons or commas, or else `license-keys/*.pub`. Each file holds one
+//! line, the base64 of a 32-byte Ed25519 key. This build script also records the commit that a release build is made
+//! from.
 
 use base64::{Engine, engine::general_purpose::STANDARD as BASE64};
 use std::{

@@ -19,9 +19,10 @@ pub enum Feature {
     Veth,
     Macvlan,
     Tun,
-    /// The `tproxy` expression of nf_tables.
+    /// Kernel support for the nftables `tproxy` statement, which diverts packets to a local socket.
     NftTproxy,
-    /// The `socket` expression of nf_tables.
+    /// Kernel support for the nftables `socket` expression, which matches packets by the local socket that they belong
+    /// to.
     NftSocket,
     /// BBR congestion control.
     Bbr,

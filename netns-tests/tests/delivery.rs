@@ -77,8 +77,8 @@ fn reset_before_the_reader_begins(lab: &str, sends_fin: bool) {
     }
 }
 
-/// The sender's TCP reset in this test imitates a host that has discarded its closed socket and responds to the
-/// gateway's keepalive probe with RST.
+/// In this test, the sender resets its TCP connection. This imitates a host that has closed and discarded its socket,
+/// and therefore responds to the gateway's keepalive probe with RST.
 #[test]
 fn a_slow_reader_gets_all_data_after_the_sender_has_discarded_its_socket() {
     if require(&PRODUCT) {
@@ -154,8 +154,9 @@ mod slow {
     use super::*;
 
     /// The most memory in MiB that a gateway may use for 500 connections whose receivers do not read. The senders try
-    /// to write twice this much. This is the bound for high-RTT paths, because a busy test machine raises the measured
-    /// RTT and therefore the initial windows. `scripts/bench --check memory` checks a tighter bound for low-RTT paths.
+    /// to write twice this much. The limit is generous, because a busy test machine raises the measured RTT, and a
+    /// higher RTT gives each flow a larger initial window. `scripts/bench --check memory` checks a tighter limit for
+    /// low-RTT paths.
     const BOUND_MIB: u64 = 512;
 
     fn assert_bounded(lab: &str, server: IpAddr, is_download: bool) {

@@ -369,15 +369,18 @@ const DROPPED: Duration = Duration::from_millis(200);
 const BASICS: &str = "iifname lo accept; iifname to-tokyo ct state established accept; \
     iifname to-tokyo tcp dport { 8080, 61000 } accept; udp dport { 51840, 61000 } accept; meta l4proto ipv6-icmp accept";
 
-/// The effect that a test's firewall rules should have on connections that match an Arctic route: all pass, all are
-/// dropped, or the one tested connection is treated differently from the rest.
+/// The expected effect of a test's firewall rules on the connections that match an Arctic route. The test opens one
+/// such connection. The firewall passes all connections, drops all, or treats the test's connection differently from
+/// the others.
 #[derive(Debug, Clone, Copy, PartialEq)]
 enum Clients {
     Pass,
     AllDropped,
-    /// The firewall lets the tested connection pass, and drops those of the route's other clients.
+    /// The firewall passes the connection that the test opens, but drops other connections that match the same Arctic
+    /// route.
     OnePasses,
-    /// The firewall drops the tested connection, and lets those of the route's other clients pass.
+    /// The firewall drops the connection that the test opens, but passes other connections that match the same Arctic
+    /// route.
     OneDropped,
 }
 

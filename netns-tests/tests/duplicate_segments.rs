@@ -21,8 +21,9 @@ const FLOWS: u64 = 10;
 /// An nftables match for every second TCP segment that begins with TLS application data, which the test drops to
 /// simulate a lossy path. Gossip is plain HTTP, so its segments never match.
 const EVERY_OTHER: &str = "tcp flags psh @ih,0,8 23 numgen inc mod 2 0";
-/// An nftables match for the original of each TCP segment that an agent sends twice, and for retransmissions of that
-/// original. The test drops these, so that only the duplicates can deliver the data.
+/// An nftables match for the first copy of each TCP segment that an agent sends twice. It also matches TCP's
+/// retransmissions of such a segment. The test drops the matching packets, so that only the second copy can deliver the
+/// data.
 const ORIGINALS: &str = "ip dscp cs1";
 
 /// Makes the host drop and count the incoming TCP segments of up to 1,000 bytes that the nftables expression `what`

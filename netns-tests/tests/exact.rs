@@ -30,8 +30,8 @@ fn change_path(conditions: &mut Conditions) {
     conditions.mtu_bytes = Some(1280);
 }
 
-/// Returns the size in bytes of one test transfer. Depending on `seed`, the transfer is empty, up to 100 bytes, at
-/// least 3 kB, or between 20 and 220 kB.
+/// Returns the size in bytes of one test transfer. `seed` selects one of four size classes: empty, up to 100 bytes,
+/// 3,000 bytes plus `seed`, or 20 to 220 kB.
 fn size(seed: u64) -> u64 {
     match seed % 5 {
         0 => 0,

@@ -38,7 +38,8 @@ fn ip(text: &str) -> IpAddr {
     text.parse().unwrap()
 }
 
-/// Adds extra addresses to the gateways: on loopback, as secondary addresses, and in a network that no service routes.
+/// Gives both gateways extra addresses on loopback and on their LAN interfaces. Also connects tokyo and the server by a
+/// subnet that no Arctic route covers.
 fn prepare(sites: &TwoSites) {
     for (host, device, n) in [(&sites.london, "to-client", 1), (&sites.tokyo, "to-server", 2)] {
         host.ip(&format!("address add 10.99.{n}.1/32 dev lo")).unwrap();
@@ -159,7 +160,8 @@ fn local_and_control_traffic_is_not_captured_by_a_default_route() {
     assert_carried(client);
 }
 
-/// Checks broadcast, multicast and link-local TCP between the client and london, in both directions.
+/// Checks that UDP broadcasts, UDP multicasts and TCP connections to IPv6 link-local addresses work between the client
+/// and london, in both directions.
 fn check_link_local_and_multicast(world: &World) -> Result<()> {
     let (client, london) = (&world.sites.client, &world.sites.london);
     for (from, link, to, far) in
@@ -223,8 +225,8 @@ fn neither_end_of_a_service_is_an_open_proxy_and_no_traffic_loops() {
     assert_carried(&world.sites.client);
 }
 
-/// Checks that a forged fwmark gives no access to a service, whether foreign rules set it on forwarded packets or a
-/// local program sets it on a socket.
+/// Checks that a packet cannot enter a service just by carrying one of Arctic's fwmarks. The test forges the marks with
+/// its own nftables rules on forwarded packets, and on a local program's socket.
 fn assert_forged_marks_give_no_access(world: &World) {
     let (client, london) = (&world.sites.client, &world.sites.london);
     let before = settled_counts(world);

@@ -278,7 +278,8 @@ fn the_kernel_sends_syn_acks_for_a_busy_destination_until_its_port_closes() {
 }
 
 /// Checks that an IPv6 client can connect if the target peer needs over a second to reach the server. The source peer
-/// withholds the client's SYN-ACK until then, although its kernel drops the half-open connection after one second.
+/// withholds the client's SYN-ACK until the server is reached. That wait is longer than the one second for which the
+/// source peer's kernel keeps the half-open connection.
 #[test]
 fn a_client_connects_although_the_target_peer_takes_over_a_second() {
     if !require(&PRODUCT) {

@@ -225,9 +225,9 @@ fn foreign(host: &Host) -> String {
     host.sh("nft -s list ruleset | sed '/^table inet arctic {/,/^}/d; /^table inet arctic_iptun {/,/^}/d; /^table ip6* arctic_repeats_0 {/,/^}/d'").unwrap()
 }
 
-/// Loads `rules` on both gateways, starts the agents, waits until all traffic is carried, and calls `check`. Asserts
-/// that the agents leave the foreign tables unchanged. `prepare` may return a host, which is attached to london as a
-/// container.
+/// Loads another program's nftables `rules` on both gateways, starts the agents, waits until Arctic carries all
+/// traffic, and calls `check`. Asserts that the agents leave those rules unchanged. If `prepare` returns a host, that
+/// host is attached to london like a Docker container.
 fn with_foreign_rules(
     name: &str,
     rules: &str,
@@ -332,7 +332,8 @@ fn works_alongside_the_rules_of_a_container_engine() {
     );
 }
 
-/// Creates a dead-end interface, and the routing tables of a full-tunnel VPN and of a split-tunnel VPN.
+/// Shell commands that imitate two VPNs. They create an interface `vpn` that leads nowhere, and two routing tables that
+/// use it: one for all traffic, and one for selected networks.
 const VPN: &str = "ip link add vpn type veth peer name vpn-far; ip link set vpn up; ip link set vpn-far up; \
     for f in -4 -6; do ip $f route add default dev vpn table 51820; done; \
     ip route add 10.71.2.0/24 dev vpn table 52; ip -6 route add fd71:2::/64 dev vpn table 52";

@@ -26,8 +26,8 @@ const PRODUCT: [Feature; 5] = [Feature::Root, Feature::Veth, Feature::Tun, Featu
 const MIRROR_PORT: u16 = 7000;
 const ECHO_PORT: u16 = 7001;
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
-/// The time that remains until a test license enters its next state, such as read-only or suspended, while the agent's
-/// fake clock is stopped. The test checks the current state, and then resumes the clock to trigger the change.
+/// How close a test license is to its next state, such as read-only or suspended, when the test stops the agent's fake
+/// clock. The test checks the current state, and then resumes the clock so that the state changes.
 const TIME_TO_NEXT_STATE: Duration = Duration::from_secs(2);
 const RENEWAL: &str = "arctic license update --license-file license.json";
 

@@ -20,8 +20,8 @@ use netns_tests::world::{BULK_PORT, DEADLINE, PRODUCT, World};
 
 const BYTES_PER_MBIT: f64 = 125_000.0;
 const LIMIT_MBPS: u32 = 2;
-/// The bytes by which a transfer may exceed the bandwidth limit: the token bucket's burst of 64 KiB, plus one or two
-/// send quotas per flow.
+/// The bytes by which a transfer may exceed the bandwidth limit. This covers the token bucket's burst of 64 KiB, and
+/// the one or two batches of bytes that the rate limiter grants each flow in advance.
 const BURST_BYTES: f64 = 96.0 * 1024.0;
 const FLOWS_EACH_WAY: u64 = 2;
 const FLOW_BYTES: u64 = 150_000;

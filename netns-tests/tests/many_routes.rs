@@ -18,8 +18,7 @@ const SERVICES: u64 = 5;
 const FLOWS: u64 = 120;
 const LOAD_ROUTES: u32 = 10_000;
 const FEW_ROUTES: u32 = 1000;
-/// The test client's source addresses. The source CIDRs of the random routes are derived from all of them except the
-/// last.
+/// The test client's source addresses. Each random route's source CIDR is derived from one of the first three.
 const CLIENTS: [Ipv4Addr; 4] =
     [Ipv4Addr::new(10, 1, 1, 1), Ipv4Addr::new(10, 1, 2, 1), Ipv4Addr::new(10, 9, 9, 9), Ipv4Addr::new(10, 71, 1, 2)];
 

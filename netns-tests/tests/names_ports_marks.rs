@@ -1,5 +1,5 @@
-//! Tests further visible behaviour of the data plane: DNS, UDP in a transparent service, the ports between sites, and
-//! fwmarks.
+//! Tests how the data plane treats DNS queries and UDP in a transparent service, which ports must be open between
+//! sites, and that an operator's rules can match a service's fwmark.
 
 use std::cell::Cell;
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};

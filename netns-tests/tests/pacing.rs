@@ -19,9 +19,9 @@ use netns_tests::vendor::Grant;
 use netns_tests::world::{BULK_PORT, DEADLINE, PRODUCT, wait};
 
 const LINK: Profile = Profile { name: "narrow", rate_mbps: Some(20), ..Profile::CLEAN };
-/// The one-way delay of the test's WAN. The agent paces only TCP flows that write at least once in three RTTs. This
-/// delay is long enough for the test's download to qualify even if a busy machine slows it to a fifth of the link's
-/// rate.
+/// The one-way delay of the test's WAN. The agent paces a TCP flow only if the flow writes at least once in three RTTs.
+/// With this long delay, the test's download writes often enough even if a busy machine slows it to a fifth of the
+/// link's rate.
 const ONE_WAY: Duration = Duration::from_millis(100);
 
 /// Returns whether a line of `ss` shows `SO_MAX_PACING_RATE`, which it prints as `pacing_rate CURRENT/MAXIMUM`.
@@ -56,7 +56,8 @@ impl Download {
         Download { stream, reader: Some(reader), _server: server, _cluster: cluster, sites }
     }
 
-    /// Waits until the `ss` line of one of the target peer's connections to the source peer satisfies `is_so`.
+    /// Polls `ss` on the target peer, which sends the download, until the predicate `is_so` accepts the output line of
+    /// a connection to the source peer.
     #[track_caller]
     fn wait_for_sender(&self, what: &str, within: Duration, is_so: fn(&str) -> bool) {
         wait(what, within, || {

@@ -40,9 +40,9 @@ fn with_one_service(name: &str, profile: Profile) -> (TwoSites, Cluster) {
     (sites, cluster)
 }
 
-/// Makes the target peer's firewall drop all further packets of the source peer's open API connections. The source peer
-/// must then detect the end of an outage with a new connection, as it must when TCP's retransmit backoff has stalled
-/// the old ones.
+/// Makes the target peer's firewall drop all packets of the API connections that the source peer has open now. This
+/// imitates connections that TCP's retransmit backoff has stalled during an outage. The source peer then needs a new
+/// connection to detect that the outage has ended.
 fn silence_present_connections(sites: &TwoSites) {
     let sockets = sites.london.sh(&format!("ss -Htn state connected dport = {API_PORT}")).unwrap();
     let ports = sockets.lines().map(|line| line.split_whitespace().nth(3).unwrap().rsplit_once(':').unwrap().1);

@@ -11,7 +11,8 @@ use std::{
 /// The wall-clock time at which every run of harness B starts: 2026-01-01T00:00:00Z.
 pub const EPOCH: UnixTime = UnixTime::from_secs(1_767_225_600);
 
-/// The offset of a host's wall clock from the true time, which may be changed at any moment. Clones share one offset.
+/// The offset of a simulated host's wall clock from the true time. The offset can be changed while the host runs, and
+/// the change applies to all clones of this value.
 #[derive(Debug, Clone, Default)]
 pub struct Skew {
     ahead_ms: Arc<AtomicI64>,

@@ -39,8 +39,8 @@ pub enum Bug {
     FieldLeftUnsigned,
     /// Planted bug: the responder in a handshake does not verify the initiator's signature.
     HandshakeSignatureSkipped,
-    /// Planted bug: the responder in a handshake sends its license, member list and peer record even if it could not
-    /// reach the initiator at the initiator's address.
+    /// Planted bug: the responder in a handshake sends its license, member list and peer record even if its own
+    /// connection back to the initiator's address has failed.
     ToldBeforeCallBack,
     /// Planted bug: the keys of an expired handshake are kept until the process ends.
     KeysOutliveHandshake,
@@ -49,7 +49,7 @@ pub enum Bug {
     StrangerCostsTwice,
     /// Planted bug: if two records have the same version, the one with the smaller hash wins.
     SmallerHashWins,
-    /// Planted bug: a cluster forgets the id of a cluster that it has merged with.
+    /// Planted bug: when a handshake merges two clusters, a node does not store the other cluster's id.
     MergeForgetsId,
     /// Planted bug: operators can still write after the license's grace period has ended.
     WritesPastGrace,

@@ -32,8 +32,8 @@ pub enum Fault {
         one: Vec<String>,
         other: Vec<String>,
     },
-    /// A fault in which the messages of these hosts are held back, starting with one host after another, and released
-    /// in a different order.
+    /// A fault that blocks the listed hosts one after another by holding back their messages. It then releases the
+    /// hosts in a different order.
     Swizzle(Vec<String>),
     Isolate(String),
     Slow {
@@ -192,7 +192,8 @@ impl fmt::Display for Planned {
     }
 }
 
-/// The hosts and the time span that the faults of one seed may affect.
+/// The limits within which the faults of one simulation run are generated: which hosts they can affect, and during what
+/// period.
 pub(super) struct FaultScope<'a> {
     pub hosts: &'a [String],
     /// The only host whose database a fault may wipe or restore from a backup, at most once per run. The operator never

@@ -61,8 +61,8 @@ struct Active {
     misled: u64,
     /// For a fault that crashes a host during a write, the time at which that write started.
     write_started_at: Option<Duration>,
-    /// Whether this fault has already been counted as having had an effect, or can never have one. It keeps a fault
-    /// from being counted twice.
+    /// True if the fault needs no further counting in the coverage statistics, because its effect has been counted or
+    /// it can never have an effect.
     is_settled: bool,
 }
 
@@ -312,9 +312,9 @@ impl FaultInjector {
         [LinkState::Cut, LinkState::Held].into_iter().find(|f| flows.contains(f)).unwrap_or(LinkState::Open)
     }
 
-    /// Returns whether a swizzle fault, which holds back the messages of one host after another, holds those of `host`
-    /// now. Hosts are clogged in `order` during the first half of the fault. They are released during the second half,
-    /// starting with the second host and ending with the first.
+    /// Returns whether a swizzle fault is holding back the messages of `host` now. During its first half, such a fault
+    /// blocks the hosts in `order`, one after another. During its second half, it releases them in the same order,
+    /// except that the first host is released last.
     fn is_swizzled(&self, active: &Active, order: &[String], host: &str) -> bool {
         let Some(at) = order.iter().position(|h| h == host) else { return false };
         let (count, step) = (order.len() as u32, active.planned.lasts / (2 * order.len() as u32));
@@ -351,8 +351,8 @@ impl FaultInjector {
         }
     }
 
-    /// Notes, before `host` loses its database, which of its records no other host has, so that the final checks
-    /// tolerate their loss. `kept` holds the records that `host` will still have afterwards.
+    /// Finds the records that exist only on `host`, and tells the final checks to tolerate their loss. Call it before
+    /// `host` loses its database. `kept` holds the records that `host` will still have afterwards.
     fn forget_what_nobody_else_has(&mut self, cluster: &Cluster, host: &str, kept: &[Record]) {
         let others = self.hosts.iter().filter(|h| *h != host && Some(*h) != self.leaving_host.as_ref());
         let held: Vec<Record> = others.flat_map(|other| records_of(cluster.host(other).data_dir())).collect();

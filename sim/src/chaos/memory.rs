@@ -18,8 +18,8 @@ pub(super) enum Presence {
     /// The service, route or peer may or may not still exist, because the API request that deletes it got no response.
     /// Once it has gone, it must not return.
     Deleting,
-    /// The service, route or peer may exist or not, and neither violates an invariant. The only database that held it
-    /// was lost, or both its addition and its deletion are uncertain.
+    /// The simulator accepts both the presence and the absence of the service, route or peer. Either the only database
+    /// that held it was lost, or the outcomes of both its addition and its deletion are unknown.
     Maybe,
 }
 
@@ -163,9 +163,9 @@ impl Memory {
         }
     }
 
-    /// Updates the operator's expectations after a request to readmit a removed peer. The services whose source peer it
-    /// is come back. A service whose target peer it is stays deleted if the service's source peer learned of the
-    /// removal before the readmission (cluster.md §8).
+    /// Updates the operator's expectations after a request to readmit the removed peer `host`. Services from `host`
+    /// come back. A service to `host` stays deleted if its source peer learned of the removal before the readmission
+    /// (cluster.md §8).
     pub fn peer_readmitted(&mut self, host: &str, outcome: WriteOutcome) {
         self.count(outcome);
         let Some((_, member)) = self.removed.as_mut().filter(|(removed, _)| removed == host) else { return };

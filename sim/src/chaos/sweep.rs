@@ -9,7 +9,8 @@ use std::{
     time::Duration,
 };
 
-/// The number of seeds from which a sweep (a batch of simulation runs) fails if some kind of fault never had an effect.
+/// A sweep (a batch of simulation runs) with at least this many seeds fails unless every kind of fault had an effect in
+/// some run.
 const COVERAGE_FROM_SEEDS: u64 = 50;
 
 /// The combined results of a sweep, which runs the simulation with many seeds.

@@ -162,9 +162,9 @@ impl Workload {
         self.memory.borrow_mut().deleted(&name, outcome);
     }
 
-    /// Reads a random host's status and services. A service's source peer is authoritative for it, so the list shows
-    /// whether writes that got no response took effect. This also checks that a wrong wall clock alone never suspends a
-    /// license (invariant L3).
+    /// Reads a random host's status and services. If the host is a service's source peer, its list shows whether writes
+    /// to that service that got no response took effect. A suspended license in the status violates invariant L3,
+    /// because a wrong wall clock alone must never suspend a license.
     async fn observe(&mut self) {
         let Some(called) = self.called() else { return };
         let response = self.op.get(&called, "/v1/cluster/status").await;

@@ -240,16 +240,17 @@ impl World {
         }
     }
 
-    /// Forces node `n` to rebuild what it reports in its heartbeats. The node normally does so only after a disk write,
-    /// and would miss a change such as a new version number.
+    /// Forces node `n` to rebuild the data that it sends in heartbeats. A node normally rebuilds this data only after a
+    /// disk write, so it would not report a change that a fault makes in memory, such as a new agent version.
     fn refresh_facts(&mut self, n: usize) {
         if let Some(member) = self.nodes[n].member_mut() {
             member.revision = u64::MAX;
         }
     }
 
-    /// Bootstraps a wiped node again after the faults have ended, because a wrong clock or a bad disk may have failed
-    /// the first attempt. Until then the other peers list the node as unhealthy, since it never announced that it left.
+    /// Bootstraps node `n` again if a fault wiped its database and it is still not bootstrapped. A wrong clock or a bad
+    /// disk can make the first attempt fail. The other peers list such a node as unhealthy, because it never announced
+    /// that it left.
     fn bootstrap_what_was_wiped(&mut self, n: usize) {
         let is_due = self.witness.wiped.contains(&n) && !self.witness.left.contains(&n);
         if is_due && self.nodes[n].disk.read(|s| s.facts.cluster.is_none()) {

@@ -30,7 +30,8 @@ macro_rules! kinds {
 kinds! {
     /// A fault in which `amount` percent of the messages are lost.
     Loss = 1, "loss";
-    /// A fault in which messages are delayed by up to `amount` milliseconds, with a heavy tail of longer delays.
+    /// A fault that delays each message by a random time of up to `amount` milliseconds. A few messages are delayed ten
+    /// times as long.
     Latency = 2, "latency";
     Reorder = 3, "reorder";
     /// A fault in which `amount` percent of the requests arrive twice.
@@ -72,8 +73,8 @@ kinds! {
     SlowCpu = 26, "slow-cpu";
     /// A fault in which `node` reports a different minor version of the agent than its peers.
     Minor = 27, "minor";
-    /// A fault in which `amount` percent of the calls that `node` makes lose their response, as if the task that
-    /// handles the response had panicked.
+    /// A fault in which `node` never processes the response to `amount` percent of its requests, as if the task that
+    /// waits for the response had panicked.
     Panic = 28, "panic";
     /// A fault in which `node` rejects requests because its queue is full.
     FullQueue = 29, "full-queue";

@@ -1,5 +1,5 @@
-//! A host that impersonates another peer. It knows everything about that peer except its private key. Any real
-//! signature of the peer that it presents was made for something else.
+//! A simulated host that impersonates a peer, and knows everything about that peer except its private key. The
+//! impersonator can present real signatures of the peer, but only ones that the peer made for a different message.
 
 use super::{
     message::{Body, Message, PeerOp, PeerReply},
@@ -33,8 +33,8 @@ enum Flaw {
     /// The impersonator's handshake signature is made with the right key, but with the domain separation string of
     /// another kind of message.
     Domain(&'static str),
-    /// The impersonator's handshake signature is made with the right key, but covers a different value in the signed
-    /// field at this position.
+    /// The impersonator signs the handshake with the right key, but over data in which one field has a wrong value. The
+    /// number is that field's position among the signed fields.
     Field(u8),
     /// The impersonator sends a random signature, and a license of another customer.
     ForeignLicense,
@@ -161,7 +161,8 @@ impl World {
     }
 }
 
-/// Replaces the field at position `field`, among those that a handshake initiator signs, with a random value.
+/// Gives a random value to one of the fields that the initiator of a handshake signs. `field` is the position of that
+/// field.
 fn alter(field: u8, init: &mut Init, response: &mut InitResponse, rng: &mut Rng) {
     let wall = UnixTime::from_secs(1);
     match field {

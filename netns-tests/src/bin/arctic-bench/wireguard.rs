@@ -18,8 +18,9 @@ const MTU_BYTES: u16 = 1420;
 /// The transmit queue length of a WireGuard device. It exceeds the number of packets that a sender has in flight; the
 /// default of 500 would drop some.
 const QUEUE_PACKETS: u16 = 1000;
-/// The IP addresses of the WireGuard devices on the two gateways. The /8 prefix covers the networks of both sites,
-/// because sing-box writes only packets for its device's subnet to that device, and proxies all others.
+/// The IP addresses of the WireGuard devices on the two gateways. The /8 prefix puts the networks of both sites into
+/// the device's subnet. The rival program sing-box needs this, because it proxies packets for other subnets instead of
+/// writing them to the device.
 const ADDRESSES: [&str; 2] = ["10.90.0.1/8", "10.90.0.2/8"];
 const NETWORK: &str = "10.0.0.0/8";
 

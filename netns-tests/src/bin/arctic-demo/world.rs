@@ -30,8 +30,8 @@ const LOG_TAIL_LINES: usize = 15;
 pub struct World {
     description: Description,
     hosts: BTreeMap<String, Host>,
-    /// The demo's background process (the holder), if this command started it. By default the demo then ends when this
-    /// command exits.
+    /// The demo's background process (the holder), or `None` if another command started the demo. By default, a demo
+    /// ends when the command that started it exits.
     holder: Option<Child>,
 }
 

@@ -23,8 +23,8 @@ use std::{
 pub const CONVERGENCE_BOUND: Duration =
     Duration::from_secs(6 * HEARTBEAT_INTERVAL.as_secs() + 2 * SILENCE_LIMIT.as_secs());
 
-/// The message budget of an idle cluster for three heartbeat rounds, per ordered pair of nodes. The check multiplies it
-/// by the square of the cluster size, to detect gossip that never dies down.
+/// The most messages per ordered pair of nodes that an idle cluster may send in three heartbeat rounds. The limit for
+/// the whole cluster is this number times the square of the cluster size. More messages mean that gossip never stops.
 const MESSAGES_A_PAIR_MAX: u64 = 20;
 
 /// The time allowed for a changed record to spread by gossip. It reaches every node within 2 s (N1 in
@@ -148,14 +148,14 @@ impl World {
         self.removed_peer_in_use(a)
     }
 
-    /// Returns whether node `n` trusts as many peers as its license allows, in a run in which some node lost its
-    /// database. That excuses `n` for not trusting further peers that the wiped node has admitted.
+    /// Returns whether some node lost its database during the run, and node `n` already trusts as many peers as its
+    /// license allows. In that case `n` is not required to trust the additional peers that the wiped node has admitted.
     pub(super) fn is_at_node_limit(&self, n: usize) -> bool {
         !self.witness.wiped.is_empty() && self.nodes[n].disk.trusted_keys().len() >= self.options.max_nodes as usize
     }
 
-    /// Returns whether node `b` has forgotten its trust in node `a` through a data loss, and now needs an operator's
-    /// approval to admit `a` again.
+    /// Returns whether node `b` needs an operator's approval to admit node `a` again. This is the case if `b` lost its
+    /// database, no longer trusts `a`, and is in the admission mode `approval`.
     pub(super) fn needs_approval(&self, a: usize, b: usize) -> bool {
         let requires_it = || admission_mode(&self.nodes[b].disk).is_ok_and(|mode| mode == AdmissionMode::Approval);
         self.witness.wiped.contains(&b) && !self.trusts(b, a) && requires_it()
@@ -188,8 +188,8 @@ impl World {
     }
 
     /// Returns whether the time that node `n` uses for license checks is more than two days ahead of its own wall
-    /// clock. This happens after most of its peers had clocks in the future, and leaves its license expired until it is
-    /// renewed.
+    /// clock. A node adopts such a time when the clocks of most of its peers are in the future. Its license then counts
+    /// as expired until the license is renewed.
     pub(super) fn adopted_future_time(&self, n: usize) -> bool {
         let truth = self.nodes[n].clock.unix(self.now).plus(Duration::from_secs(2 * 24 * 3600));
         self.nodes[n].member().is_some_and(|m| m.license_clock.mark() > truth)
