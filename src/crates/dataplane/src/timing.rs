@@ -32,7 +32,8 @@ pub(crate) struct Timing {
     /// another connection.
     pub silence: Duration,
     /// How long the source peer still waits for the target peer's reply after the client has disconnected. The reply
-    /// tells whether the destination is up, so that the next health check gets the correct result.
+    /// tells whether the destination is up. A client that checks a server's health by connecting and disconnecting then
+    /// gets the correct result on its next attempt.
     pub after_client: Duration,
     /// The time, in addition to a few RTTs, within which the other peer must confirm an aborted stream. Otherwise the
     /// connection is reset.

@@ -27,8 +27,7 @@ const AUTHENTIC_REQUEST: u8 = 3;
 /// A fuzz step whose body is the JSON of the inviting peer's response to a request to redeem an invitation. The
 /// response gets that peer's signature.
 const SIGNED_ANSWER: u8 = 4;
-/// A fuzz step whose body is the plaintext of the encrypted part of the inviting peer's response to a request to redeem
-/// an invitation.
+/// A fuzz step whose body is parsed as the decrypted license that the inviting peer sends to a joining host.
 const LICENSE: u8 = 5;
 const OPERATIONS: u8 = 6;
 

@@ -28,7 +28,7 @@ const WAIT: u8 = 4;
 const REKEY: u8 = 5;
 const OPERATIONS: u8 = 6;
 
-/// The highest message counter that reaches the forward error correction, because WireGuard rejects higher ones.
+/// The highest message counter that WireGuard accepts. Forward error correction never sees a higher counter.
 const COUNTER_MAX: u64 = u64::MAX - (1 << 13) - 1;
 const IPV4_FIRST_BYTE: u8 = 0x45;
 /// The length of the label that identifies a test packet: the first byte of an IPv4 header, and a serial number.
@@ -74,7 +74,8 @@ struct Link {
     /// replay protection.
     seen: BTreeSet<(u32, u64)>,
     packets: u64,
-    /// The packets that were lost and have not been recovered, by their labels.
+    /// The test packets that were lost and have not been recovered. The key is a packet's first `LABEL_BYTES` bytes,
+    /// which are unique.
     lost: BTreeMap<Vec<u8>, Vec<u8>>,
     /// Whether all messages to the receiver came from the simulated sender, and none was forged by the fuzzer.
     is_honest: bool,

@@ -55,7 +55,8 @@ fn probe(mac: Mac, address: IpAddr) -> Vec<u8> {
 }
 
 /// Returns the MAC address of the frame's sender if the frame shows that the sender uses `address` or is probing for
-/// it. If two hosts probe at the same time, the lower MAC address wins.
+/// it. An ARP probe counts only if the sender's MAC address is lower than `own`, so that one of two hosts that probe at
+/// the same time gets the address.
 fn holder(frame: &[u8], own: Mac, address: IpAddr) -> Option<Mac> {
     let mac = |at: usize| frame.get(at..at + 6)?.try_into().ok().map(Mac);
     let from = match address {

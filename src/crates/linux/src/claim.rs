@@ -43,10 +43,12 @@ impl HostClaim {
     }
 }
 
-/// Returns a description of the process that has bound the abstract Unix socket which locks Arctic's kernel state, or
-/// `None` if that process may be another agent. It counts as an agent if it listens on the socket and runs as root, as
-/// this agent's user or with CAP_NET_ADMIN. The systemd unit's sandbox hides other processes' capabilities, so only the
-/// user counts there.
+/// Describes the process that holds the lock on Arctic's kernel state, which is an abstract Unix socket. Returns `None`
+/// if the holder could be another agent.
+///
+/// The holder counts as an agent if it listens on the socket and runs as root, as this agent's user or with
+/// CAP_NET_ADMIN. The systemd unit's sandbox hides other processes' capabilities, so inside the sandbox only the
+/// holder's user ID decides.
 fn foreign_holder(name: &SocketAddr) -> Option<String> {
     let stream = match UnixStream::connect_addr(name) {
         Err(e) if e.kind() == io::ErrorKind::ConnectionRefused => return Some("another program".to_owned()),

@@ -18,8 +18,8 @@ use std::{
 };
 use tokio::net::TcpStream;
 
-/// The limit on client bytes that are sent before the target peer replies, and buffered in case the connection is dead.
-/// It exceeds what a fresh connection can send in one RTT.
+/// The most client bytes that the source peer sends before the target peer replies. These bytes are buffered, so that
+/// they can be sent again if the connection is dead. The limit exceeds what a new connection can send in one RTT.
 const HELD_MAX_BYTES: usize = 256 << 10;
 
 /// The progress, on one connection, of a stream that is waiting for the target peer's reply.

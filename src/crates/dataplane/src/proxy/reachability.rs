@@ -1,4 +1,4 @@
-//! Keeps clients from being accepted for a target peer that is down.
+//! Prevents the source peer from accepting a client's connection while the service's target peer is down.
 //!
 //! A target peer may be down if its path is down, or if a stream could not reach it. Neither is proof, because the path
 //! is probed at the API port and the data ports may still work. So a client's SYN starts a probe over the service's own
@@ -36,8 +36,8 @@ pub(crate) struct Reachability {
     prober: Arc<Prober>,
     kcp: Arc<Kcp>,
     lifecycle: Lifecycle,
-    /// The pairs of target peer and transport for which a stream could not reach the peer, and no probe has succeeded
-    /// since.
+    /// The target peers that a stream has failed to reach, each with the transport that failed. A successful probe
+    /// removes the entry.
     failed: Mutex<BTreeSet<Path>>,
     /// The last reachability probe for each target peer and transport, as a channel that gives the time of the
     /// response. The channel closes when the probe ends.

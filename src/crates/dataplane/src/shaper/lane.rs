@@ -18,9 +18,9 @@ use tokio_util::sync::DropGuard;
 
 /// The number of bytes per second in 1 Mbit/s.
 pub(super) const EXACT: u64 = 125_000;
-/// The bytes per second that the source peer allows for each Mbit/s of a bandwidth limit on data from the target peer.
-/// The target peer already limits its streams to the exact rate, so the extra 0.5 % keeps a standing queue from
-/// building up at the source peer.
+/// The rate at which the source peer reads from the target peer, in bytes per second for each Mbit/s of the bandwidth
+/// limit. The target peer already sends its streams at exactly the limit. Reading 0.5 % faster keeps a standing queue
+/// from building up at the source peer.
 pub(super) const WITH_HEADROOM: u64 = EXACT + EXACT / 200;
 /// The divisor that turns a bandwidth limit in bytes per second into the capacity of its packet queue, which therefore
 /// holds 100 ms of traffic.

@@ -21,7 +21,8 @@ use tokio::{
 
 const MBIT: u64 = 125_000;
 
-/// Runs flows that always have a request waiting for `span`, and returns the bytes that each flow was granted.
+/// Simulates flows that request send quota continuously for the duration `span`. Returns the bytes that each flow was
+/// granted.
 fn serve_greedy(rate: u64, sizes: &[u64], span: Duration) -> Vec<u64> {
     let start = Mono::from_ms(1000);
     let mut fair = FairQueue::new(rate, start);

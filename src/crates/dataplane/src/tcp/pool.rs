@@ -39,22 +39,25 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 
 /// The minimum number of idle connections for each target peer (dataplane.md §2).
 const WARM_MIN: usize = 2;
-/// The amount of RTT for each idle connection in a target peer's pool, once flows use the pool. For example, an RTT of
-/// 100 ms keeps eight connections. A flow holds its connection for two RTTs, so this serves 40 new flows per second.
+/// Sizes a connection pool that flows are using: the RTT divided by this duration is the number of idle connections to
+/// keep, such as eight at 100 ms. A flow holds its connection for two RTTs, so this serves 40 new flows per second.
 const RTT_PER_WARM: Duration = Duration::from_micros(12_500);
 const WARM_BY_RTT_MAX: usize = 16;
-/// The number of extra idle connections that the pool keeps for each flow that arrived within the last connection setup
-/// time (two RTTs), so that a burst of flows need not wait.
+/// The number of idle connections that the pool keeps per flow in a burst, so that further flows need not wait. A burst
+/// is the flows that arrive within two RTTs, which is the time that opening a connection takes.
 const WARM_PER_ARRIVAL: usize = 6;
 const WARM_MAX: usize = 96;
-/// The limit on idle connections in the pool for one target peer, including those that flows have returned. Together
-/// with flows whose header is in flight, this stays below the target peer's limit on idle connections.
+/// The limit on idle connections in the pool for one target peer, including those that flows have returned. The target
+/// peer has a higher limit of its own, because it also counts a connection as idle until a new flow's stream header
+/// arrives.
 const READY_MAX: usize = 192;
 /// The limit on concurrent connection attempts by the flows to one target peer.
 const MAX_DIALS_PER_TARGET: u32 = 448;
-/// The number of concurrent connection attempts to a target peer that the throttle allows at an RTT of zero.
+/// The base number of concurrent connection attempts that are allowed to one target peer. A longer RTT allows more
+/// (`DIAL_EVERY`).
 const DIALS_MIN: u32 = 16;
-/// The throttle allows one more concurrent connection attempt to a target peer for each such interval in the RTT.
+/// The RTT divided by this duration is the number of concurrent connection attempts to a target peer that are allowed
+/// in addition to `DIALS_MIN`.
 const DIAL_EVERY: Duration = Duration::from_micros(50);
 /// The longest delay of a throttled connection attempt, after which it proceeds anyway.
 const DIAL_SLOT_TIMEOUT: Duration = Duration::from_millis(250);
@@ -396,8 +399,9 @@ impl Target {
         Ok([Some(permit), self.dial_slot().await])
     }
 
-    /// Throttles connection attempts. At a low RTT, handshakes are limited by the CPU, and a burst of them would starve
-    /// established flows. The wait is short, because the target peer may be unresponsive.
+    /// Delays a connection attempt while too many others are in progress. At a low RTT, a burst of handshakes would
+    /// take the CPU away from established flows. The delay is at most `DIAL_SLOT_TIMEOUT`, because the other attempts
+    /// may be stuck on an unresponsive target peer.
     async fn dial_slot(&self) -> Option<SemaphorePermit<'_>> {
         if self.detours.serves(self.peer) {
             // The measured RTT would be that of the intermediate host, not of the target peer.

@@ -114,8 +114,8 @@ fn records() -> Vec<Vec<Record>> {
     ]
 }
 
-/// Records everything that a member receives while it reconciles with a peer that has different records, and then gets
-/// a push from that peer.
+/// Builds a starting input for the fuzzer from the gossip messages that one cluster member receives from another. The
+/// two first synchronize their differing records, and then the sender pushes a new record.
 fn exchange() -> Vec<u8> {
     let only_remote = |id| record(REMOTE, kind::STATUS, id, json!(true));
     let mut local = Member::new(LOCAL, STORED.clone());

@@ -12,13 +12,13 @@ use super::{
 };
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The numbers of routes above which captured routes are compiled into nftables maps instead of one rule each.
+/// The thresholds that decide whether routes are compiled into nftables maps or into one rule each.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Shape {
     /// The number of routes up to which an nftables chain uses one rule per route and no maps.
     pub list_max_rules: usize,
-    /// In an nftables chain that uses maps, the number of routes with equal prefix lengths up to which those routes
-    /// still get one rule each instead of a map.
+    /// The size of the largest group of routes that still gets one rule per route in an nftables chain that uses maps.
+    /// A group consists of the routes with equal prefix lengths.
     pub tier_max_rules: usize,
 }
 

@@ -7,7 +7,7 @@ use std::{
 
 const MIN_BITS: u32 = 8;
 
-/// `FWMARK_MASK`, which is one contiguous run of at least 8 bits. The values within the mask are:
+/// The fwmark bits that Arctic uses (`FWMARK_MASK`): at least 8 contiguous bits, whose values mean the following.
 ///
 /// | value | meaning |
 /// |---|---|

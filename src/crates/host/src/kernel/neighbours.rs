@@ -48,9 +48,9 @@ pub struct ForeignRule {
 }
 
 impl ForeignRule {
-    /// Returns whether another program's policy rule could divert a packet that Arctic has marked, whatever the other
-    /// fwmark bits are. It cannot if it only looks up the `local` table, or if it requires all of Arctic's bits to be
-    /// zero.
+    /// Returns whether this policy rule of another program could divert a packet that Arctic has marked. Only two kinds
+    /// of rule cannot: a rule that looks up the `local` table, and a rule that requires all of Arctic's fwmark bits to
+    /// be zero.
     pub fn may_take(&self, mask: MarkMask) -> bool {
         let (value, compared) = self.mark;
         let wants_none = !self.inverted && compared & mask.bits() == mask.bits() && value & mask.bits() == 0;

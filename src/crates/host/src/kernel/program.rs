@@ -67,7 +67,7 @@ pub struct Jump {
     pub comment: Option<String>,
 }
 
-/// The packets that an entry of an nftables verdict map matches, expressed in terms of the map's key.
+/// The key of one entry in an nftables verdict map: an interface name, a network, or a pair of networks.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Covers {
     Interface(String),

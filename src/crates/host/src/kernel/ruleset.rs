@@ -208,8 +208,8 @@ impl Ruleset {
         self.tables_in(Shape::default())
     }
 
-    /// Compiles the ruleset into both nftables tables. `shape` sets how many routes it takes before maps replace single
-    /// rules, which does not change what happens to packets.
+    /// Compiles the ruleset into both nftables tables. `shape` sets the number of routes above which maps are used
+    /// instead of one rule per route. Both forms treat packets identically.
     pub fn tables_in(&self, shape: Shape) -> [Table; 2] {
         [self.tcp_table(shape), self.tunnel_table(shape)]
     }
@@ -230,8 +230,8 @@ impl Ruleset {
         self.captures.iter().map(|capture| capture.mark).max().unwrap_or(0)
     }
 
-    /// Returns the fwmark value and mask pairs for the policy rules that route captured TCP. They omit the mark numbers
-    /// that no service uses and that another program's policy rule matches.
+    /// Returns the fwmark value and mask pairs for the policy rules that route captured TCP. A mark number is left out
+    /// if another program's policy rule matches it, unless a service uses that number.
     pub fn mark_blocks(&self) -> Vec<(u32, u32)> {
         let is_in_use = |mark| self.captures.iter().any(|capture| capture.mark == mark);
         let mut runs: Vec<Range<u32>> = vec![];
@@ -617,8 +617,8 @@ impl Ruleset {
     }
 }
 
-/// Returns the rules that exempt packets that come out of the IP tunnel from capture. Packets that must continue
-/// through another service are not exempt, and are recognized by the source address that the tunnel gave them.
+/// Returns the rules that prevent the capture of packets that come out of the IP tunnel. The exception is a packet that
+/// this peer must forward through another service. The tunnel gives such a packet a source address in `onward_network`.
 fn out_of_the_tunnel(tunnel: &Tunnel) -> [Rule; 2] {
     Family::BOTH.map(|family| {
         let matches = [Match::EnteredBy(tunnel.device.clone()), Match::SourceOutside(onward_network(family))];

@@ -18,9 +18,9 @@ pub enum HostSetting {
     ForwardingV6,
     /// A link with strict reverse path filtering is switched to loose filtering.
     LooseReversePath { link: String },
-    /// Turns off `src_valid_mark`, so that reverse path filtering ignores the fwmark, which would route the check for a
-    /// captured packet to this host. A program that enabled the sysctl needs it to pass strict filtering, so every link
-    /// is switched to loose filtering first.
+    /// Turns off `src_valid_mark`, so that reverse path filtering ignores the fwmark. Otherwise the filter's route
+    /// lookup for a captured packet would lead to this host, and the packet would be dropped. The program that enabled
+    /// the sysctl relies on it under strict filtering, so every link is switched to loose filtering first.
     UnmarkedReversePath,
     /// The link uses only its own addresses as the source of ARP requests. Otherwise neighbours would learn other
     /// addresses at its MAC.

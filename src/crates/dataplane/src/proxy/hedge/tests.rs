@@ -66,8 +66,8 @@ impl World {
         world
     }
 
-    /// Returns a simulated attempt to open a stream that is about to dial a new TCP connection, because kcp was still
-    /// silent at 425 ms and a pooled TCP connection at 1,025 ms.
+    /// Returns a simulated attempt to open a stream, just before it dials a new TCP connection. It has tried kcp until
+    /// 425 ms and then a pooled TCP connection until 1,025 ms, without a response.
     fn dialling_second_hedge() -> Self {
         let mut world = Self::sent_on(Plan::KcpThenTcp, Kcp, true);
         assert_eq!(world.time_out(SILENT), [Action::Connect(Connect::Pool)]);

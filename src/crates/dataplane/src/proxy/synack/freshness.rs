@@ -20,8 +20,8 @@ pub(super) const SYNACK_LIFETIME: Duration = Duration::from_millis(800);
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// The time after which the kernel retransmits a SYN-ACK, allowing for timer slack.
 const RETRANSMITTED_AFTER: Range<Duration> = Duration::from_millis(950)..Duration::from_millis(1150);
-/// The capacity of the set of recently seen SYN-ACKs, by which the agent recognises the kernel's retransmissions. A
-/// retransmission comes after one second, so half of this capacity must hold one second's SYN-ACKs.
+/// The number of recent SYN-ACKs that the agent remembers in order to recognise the kernel's retransmissions. The
+/// kernel retransmits after one second, so this must be at least twice the number of SYN-ACKs per second.
 const SEEN_MAX: usize = 65_536;
 
 pub(super) struct Freshness {
@@ -47,7 +47,8 @@ impl Freshness {
         self.suspect = start..now + RETRANSMITTED_AFTER.end;
     }
 
-    /// Returns roughly when the kernel generated this SYN-ACK, or `None` if it must not reach the client.
+    /// Returns roughly when the kernel generated this SYN-ACK. Returns `None` if the SYN-ACK must be discarded, because
+    /// it is or could be a retransmission, or could be too old.
     pub fn admit(&mut self, answer: &SynAck, now: Instant) -> Option<Instant> {
         let key = (answer.client, answer.dest, answer.sequence_number());
         if self.seen.contains(&key) {

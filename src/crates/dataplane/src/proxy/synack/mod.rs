@@ -42,8 +42,8 @@ use tokio::{
 /// The client and destination address of a connection.
 type Ends = (SocketAddr, SocketAddr);
 
-/// How long an opened stream waits for a client whose SYN-ACK became too old to send. The client retransmits its SYN
-/// twice in this time.
+/// How long a stream that is already open waits for its client to retransmit the SYN, after the held SYN-ACK became too
+/// old to send. The client retransmits twice in this time.
 const SYN_RETRANSMIT_WAIT: Duration = Duration::from_secs(4);
 
 /// Opens the queue of held SYN-ACKs, and reports a finding on failure. Without the queue, every client gets its SYN-ACK
@@ -214,8 +214,8 @@ impl SynAckGate {
         }
     }
 
-    /// Has the target peer connect to the destination while the client's SYN-ACK is held back, and then accepts or
-    /// refuses the client as the destination did.
+    /// Asks the target peer to connect to the destination while the client's SYN-ACK is held back. Accepts the client
+    /// if the destination accepts the connection, and refuses the client if the destination refuses it.
     async fn connect_first(self: Arc<Self>, answers: Arc<Answers>, answer: SynAck, mark: u32, made_at: Instant) {
         let ends = (answer.client, answer.dest);
         let Some(free) = self.waiting.begin(&answer, made_at) else { return };

@@ -42,7 +42,8 @@ const JOINED_MAX_BYTES: usize = 2 << 10;
 /// The number of RTTs of data that the receive window holds for a stream under a bandwidth limit, so that the reader
 /// never waits for the sender.
 const AHEAD_ROUND_TRIPS: u32 = 2;
-/// The bytes added to the receive window of a stream under a bandwidth limit, to cover a few grants of send quota.
+/// The bytes added to the receive window of a stream under a bandwidth limit. The rate limiter grants its quota in
+/// chunks, and this leaves space for a few of them.
 const AHEAD_MIN_BYTES: usize = 64 << 10;
 /// The RTT that is assumed when sizing the receive window of a stream under a bandwidth limit, if the kernel has not
 /// measured an RTT yet.
@@ -234,7 +235,8 @@ impl TlsStream {
         if self.may_be_followed() { Poll::Ready(()) } else { self.poll_gone(cx) }
     }
 
-    /// Returns the state that decides when this connection's congestion control is restarted.
+    /// Returns the state with which pacing decides when to restart BBR on this connection, to avoid BBR's periodic
+    /// pauses.
     pub(super) fn restart(&self) -> &Arc<Mutex<Restart>> {
         &self.restart
     }
@@ -252,9 +254,10 @@ impl TlsStream {
         let _ = sockets::set_reset_on_drop(self.tcp(), false);
     }
 
-    /// Returns whether the other peer has finished the current stream, so that the TLS connection can carry another. A
-    /// source peer that sent only a little data needs just the end of the target peer's data, and skips that peer's
-    /// final frame (`DONE` or `CUT`) when it arrives later.
+    /// Returns whether the other peer has finished the current stream, so that the TLS connection can carry another.
+    /// Normally this requires the other peer's final frame (`DONE` or `CUT`). A source peer that has sent at most
+    /// `HANDED_ON_BYTES` waits only for the end of the target peer's data, and discards the final frame when it
+    /// arrives.
     pub fn may_be_followed(&self) -> bool {
         let Some(frames) = &self.frames else { return false };
         frames.is_over() || (frames.is_ended() && !self.is_exit() && self.sent <= HANDED_ON_BYTES)

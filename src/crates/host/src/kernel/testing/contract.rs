@@ -67,7 +67,8 @@ pub async fn run_interfaces(kernel: &dyn Kernel, parent: &str) {
     assert!(self::link(kernel, &name).await.is_none());
 }
 
-/// Runs the address probe checks. A neighbour on the network of the Ethernet link `link` must have `address` and `mac`.
+/// Tests that `Kernel::who_has` finds the neighbour that uses an IP address. The network of the Ethernet link `link`
+/// must have a neighbour with `address` and `mac`.
 pub async fn run_who_has(kernel: &dyn Kernel, link: &str, address: IpAddr, mac: Mac) {
     assert_eq!(kernel.who_has(link, address).await, Ok(Some(mac)));
     assert_eq!(kernel.who_has(link, [192, 0, 2, 99].into()).await, Ok(None), "no host has this address");
