@@ -100,7 +100,7 @@ pub mod iptun {
     pub use arctic_transport::{Way, iptun::*};
 }
 
-/// The agent's drivers and its process.
+/// The control plane of an agent: its lifecycle, and the tasks that do I/O for its state machines.
 pub mod node {
     pub use arctic_agent::node::*;
 
@@ -131,7 +131,7 @@ pub mod node {
     }
 }
 
-/// Linux, and the services of the process.
+/// Access to Linux (netlink, sockets and the TUN device), and process-wide helpers such as logging.
 pub mod os {
     pub use arctic_host::{log, race, recent, system::*};
     pub use arctic_linux::*;

@@ -162,7 +162,8 @@ fn wan_datagrams_with(port: u16, mark: u32, shared: Shared) -> io::Result<UdpSoc
 }
 
 /// Opens a kcp socket on the IP tunnel's port. The tunnel must bind its own socket afterwards. A BPF program steers
-/// datagrams to the kcp socket if their fourth byte is not zero, which it always is in the tunnel's protocol.
+/// each datagram by its fourth byte: zero goes to the tunnel's socket, and any other value to the kcp socket. That byte
+/// is zero in every message of the tunnel's protocol.
 pub fn wan_datagrams_beside_tunnel(port: u16, mark: u32) -> io::Result<UdpSocket> {
     let socket = wan_datagrams_with(port, mark, Shared::Tunnel)?;
     let statement = |code: u32, jt, jf, k| libc::sock_filter { code: code as u16, jt, jf, k };

@@ -12,19 +12,19 @@ use std::sync::{Arc, Mutex};
 
 /// The memory budget for the buffers of all flows is the memory of the host or cgroup divided by this number.
 const MEMORY_DIVISOR: u64 = 3;
-/// Buffers that grow with their reader's measured speed (earned memory) may together use the memory budget divided by
-/// this number.
+/// Limits earned memory, which is the buffer memory that a flow gets because its data is read quickly. All flows
+/// together can earn at most the memory budget divided by this number.
 const EARNED_DIVISOR: usize = 2;
 /// Each pool from which flows borrow their initial buffers may use at most the memory budget divided by this number.
 const POOL_DIVISOR: usize = 8;
-/// The divisor that limits a flow's initial buffer memory (its advance) to an eighth of what is left in the pool, so
-/// that later flows also get some.
+/// A flow can borrow at most the pool's free memory divided by this number at a time, so that later flows also get
+/// initial buffer memory.
 const ADVANCE_DIVISOR: usize = 8;
 
 /// The pool from which a flow borrows its initial buffer memory (its advance).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Pool {
-    /// The pool for the initial size of kernel socket buffers. A flow borrows from it when a transfer starts.
+    /// The pool that lends memory for a flow's kernel socket buffers when a transfer starts.
     Sockets,
     /// The pool for the initial receive windows of kcp streams. Idle streams keep what they borrowed, because an
     /// advertised window cannot be taken back.
@@ -102,16 +102,16 @@ impl Share {
         self.advance += more;
     }
 
-    /// Grows the buffer memory that the flow's measured read rate justifies (earned memory) to `wanted` bytes, but to
-    /// no more than half of what other flows have left unused. The new memory first replaces what the flow borrowed at
-    /// its start.
+    /// Grows the flow's earned memory, which is granted for a measured read rate, to `wanted` bytes. One flow gets at
+    /// most half of the earnable memory that other flows have left. The added memory first repays what the flow
+    /// borrowed from the pool at its start.
     pub fn earn(&mut self, wanted: usize) {
         self.raise_earned(wanted, self.advance);
     }
 
-    /// Grows a flow's share of the memory budget to `wanted` bytes in total, so that the flow can start with a window
-    /// size that an earlier flow reached. The flow does not repay its initial loan from the shared pool, so that the
-    /// pool still limits how many flows can start this way.
+    /// Grows a flow's share of the memory budget towards `wanted` bytes in total, so that the flow can start with the
+    /// window size that an earlier flow reached. Unlike `earn`, this does not repay what the flow borrowed from the
+    /// pool. The pool therefore still limits how many flows can start with a large window.
     pub fn inherit(&mut self, wanted: usize) {
         self.raise_earned(wanted.saturating_sub(self.advance), 0);
     }

@@ -396,8 +396,9 @@ impl Expressions {
         self.lookup(set, false);
     }
 
-    /// Loads a SYN-ACK's source address, source port and connection mark into nftables registers, as the key of the set
-    /// of destinations whose SYN-ACKs are not held back (`Elements::Vouched`).
+    /// Loads a SYN-ACK's source address, source port and connection mark into nftables registers. They form the lookup
+    /// key for `Elements::Vouched`, the set of destinations whose SYN-ACKs go to the client without waiting for the
+    /// agent.
     fn answering_for(&mut self, family: Family) {
         let [port, mark] = self.key_address(family, SOURCE);
         self.payload(port, TRANSPORT_HEADER, 0, 2);

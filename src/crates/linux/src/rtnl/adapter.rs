@@ -63,8 +63,8 @@ impl Observed {
     }
 }
 
-/// Lends the long-lived netlink socket to one connection of the `rtnetlink` library. It registers no waker: `Pending`
-/// means that there is nothing more to read, or that `Observed::error` is set.
+/// Lends the long-lived netlink socket to one connection of the `rtnetlink` library. The adapter never wakes an async
+/// task. A read returns `Pending` if there is nothing more to read, or if `Observed::error` is set.
 pub struct Adapter<'a> {
     socket: &'a mut NetlinkSocket,
     keep: Filter,

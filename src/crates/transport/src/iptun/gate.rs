@@ -41,7 +41,7 @@ words! {
         NoFlow, "tunnel_no_flow", "packet is not a reply to a known flow";
         Busy, "tunnel_busy", "the target peer has reached its limit of client addresses";
         TooBig, "tunnel_too_big", "packet exceeds the MTU of the path to the peer";
-        Unreachable, "tunnel_unreachable", "the peer has no reachable address";
+        Unreachable, "tunnel_unreachable", "the peer has no known address, or sending to the peer failed on this host";
         OverLimit, "tunnel_over_limit", "the queue for the service's bandwidth limit is full";
         NotAuthentic, "tunnel_not_authentic", "datagram failed authentication or is a replay";
     }
@@ -70,8 +70,8 @@ impl From<TunnelRefusal> for Stop {
 pub struct Passed {
     pub peer: PeerId,
     pub service: ServiceId,
-    /// The flow to which a tunnel packet belongs, if its client is on this peer's side. It is `None` on the target
-    /// peer, and for an ICMP error, which has no flow of its own.
+    /// The packet's flow, if this agent is the flow's source peer. It is `None` on the target peer, and for an ICMP
+    /// error, which has no flow of its own.
     pub flow: Option<FlowKey>,
     pub to_target: bool,
     pub len: usize,
@@ -99,7 +99,8 @@ pub struct Gate {
     last: Option<CachedVerdict>,
 }
 
-/// The cache key for the packet filter's verdict: every input that decides about a packet that is not an ICMP error.
+/// The key under which the packet filter caches its verdict. It holds every input on which the verdict depends, unless
+/// the packet is an ICMP error.
 #[derive(Clone, Copy, PartialEq, Eq)]
 struct CacheKey {
     role: Role,

@@ -189,7 +189,8 @@ struct Equation {
 }
 
 impl Equation {
-    /// Eliminates packet `number` from this equation. Its coefficient in `other` must be 1.
+    /// Eliminates packet `number` from this equation by adding a multiple of the equation `other`. The packet's
+    /// coefficient in `other` must be 1.
     fn eliminate(&mut self, number: u64, other: &Self, adder: &mut Adder) {
         let Some(&factor) = self.factors.get(&number) else { return };
         for (number, f) in &other.factors {

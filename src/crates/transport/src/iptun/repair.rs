@@ -32,8 +32,8 @@ const PARITY_RATIO_MAX: f64 = 0.5;
 /// Above this many packets per second, no parity is sent. Such traffic loses packets to queue overflow, which parity
 /// would make worse.
 const RATE_MAX: f64 = 20_000.0;
-/// The bytes of IPv4, UDP and WireGuard overhead on each data message. They count towards the parity that a packet is
-/// due.
+/// The bytes of IPv4, UDP and WireGuard overhead on each data message. The sender adds them to a packet's length when
+/// it computes how much parity to send.
 const HEADERS_BYTES: usize = 60;
 const PARITY_HEADERS_BYTES: usize = HEADERS_BYTES + 10;
 /// Packets up to this size get separate parity. A parity message is as long as the longest packet that it covers, so
@@ -54,8 +54,8 @@ const CLEAN_MAX_LOST: f64 = 2.0;
 /// number of keypairs that can be in use.
 const SESSIONS_MAX: usize = 2 * KEYPAIRS_MAX;
 /// The capacity of the set that remembers recovered packets, so that a late original is not delivered again. WireGuard
-/// accepts late messages among the last 8,192 of each keypair. The capacity is twice their total, because `Recent`
-/// guarantees to hold only half of its capacity.
+/// accepts a late message if it is among the last 8,192 of its keypair, so the set must hold that many for each
+/// keypair. The capacity is double that need, because `Recent` guarantees to hold only half of its capacity.
 const REPAIRED_MAX: usize = SESSIONS_MAX * 8192;
 /// The number of sessions whose packets are kept for recovery: the current session and the previous one.
 const SOLVED_SESSIONS: usize = 2;

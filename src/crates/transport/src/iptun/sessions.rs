@@ -60,12 +60,12 @@ struct Session {
     address_index: usize,
     /// The number of WireGuard handshake initiations sent since the last authentic datagram from the peer.
     unanswered: u32,
-    /// A local UDP address that relays the IP tunnel's datagrams to the peer. If it is set, it replaces the peer's own
-    /// addresses until an authentic datagram arrives.
+    /// A local UDP address that relays the IP tunnel's datagrams to the peer. If it is set, it is used instead of
+    /// `addresses` while there is no `last_path`.
     fallback_address: Option<SocketAddr>,
-    /// The number of timer ticks for which the peer has not responded to this end's handshakes. Counting unanswered
-    /// initiations would not work, because this end stops sending them when the peer initiates, even if the responses
-    /// never reach the peer.
+    /// The number of timer ticks for which the peer has not responded to this end's handshakes. Ticks are counted
+    /// instead of initiations, because this end stops initiating when the peer initiates. That happens even if this
+    /// end's responses never reach the peer.
     silent_ticks: u32,
     /// The remote and local address of the last authentic datagram from the peer. Outgoing datagrams use the same pair.
     last_path: Option<Way>,

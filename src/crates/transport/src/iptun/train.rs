@@ -244,8 +244,8 @@ pub struct Trains {
     /// allocations.
     frames: Vec<Frame>,
     used: usize,
-    /// The index of the first queued TUN frame to which datagrams may still be appended. It follows the last packet
-    /// that could not be coalesced, so that no later datagram overtakes that packet.
+    /// The index of the first queued TUN frame that can still take more datagrams. A packet that cannot be coalesced
+    /// closes all frames up to its own, so that no later datagram overtakes that packet.
     barrier: usize,
 }
 

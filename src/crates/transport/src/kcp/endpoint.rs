@@ -21,8 +21,8 @@ use std::{
 use succession::find;
 use x25519_dalek::StaticSecret;
 
-/// One in this many kcp handshake attempts goes to the address from which the peer has connected to this host, if it
-/// has. That address may be the only one that works for a peer behind NAT or a firewall.
+/// If the peer has connected to this host, one in this many kcp handshake attempts goes to the address that the peer
+/// connected from. That address may be the only one that works for a peer behind NAT or a firewall.
 const KNOWN_PATH_EACH: usize = 2;
 
 /// Identifies a kcp session, and is never reused among the sessions of one UDP socket. A restarted session gets a new

@@ -34,8 +34,8 @@ const KEPT_PACKETS: u64 = 512;
 const KEPT_GROUPS: usize = 64;
 /// After this many packets without parity, the receiver stops storing payloads for recovery.
 const SILENT_AFTER: u64 = 4096;
-/// The packet number that a new kcp receiver assumes for the last parity packet. It delays the point at which the
-/// receiver stops storing payloads because no parity arrives (`SILENT_AFTER`).
+/// The number of packets by which `SILENT_AFTER` is extended at the start of a session. A new receiver acts as if
+/// parity had arrived in the packet with this number, so it stores payloads for longer.
 const FIRST_KEPT: u64 = 4096;
 
 /// The weight of each new loss burst in the moving average of the burst length.

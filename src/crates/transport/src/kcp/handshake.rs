@@ -34,8 +34,8 @@ pub(super) const DATA: u8 = 4;
 const KNOWN: u8 = 1;
 /// A flag of both handshake messages that selects AES-256-GCM. Receivers ignore flags that they do not know.
 pub(super) const AES: u8 = 2;
-/// A flag of both kcp handshake messages: while the receiver reloads, the sender can keep sessions with its old and its
-/// new process at the same time.
+/// A flag of both kcp handshake messages. It says that the sender can keep a session with both the old and the new
+/// agent process while the receiver reloads.
 const KEEPS_BOTH: u8 = 4;
 /// A flag of both kcp handshake messages: the sender can recover lost packets from long parity groups, which cover more
 /// packets with less parity.
@@ -66,7 +66,8 @@ pub(super) struct Hello {
     /// Whether kcp sessions with older agent processes on the initiator's host, which are draining after a reload, must
     /// stay open.
     pub keep_previous: bool,
-    /// Whether the initiator can keep sessions with two processes of the responder's host during a reload.
+    /// Whether the initiator can keep a session with both the old and the new agent process while the responder
+    /// reloads.
     pub keeps_both: bool,
     pub long_groups: bool,
 }

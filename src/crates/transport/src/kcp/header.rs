@@ -9,7 +9,8 @@ use super::{COMMON_MTU_BYTES, TAG_BYTES, frame::NUMBER_MAX, handshake::DATA};
 pub(super) const LONG_BYTES: usize = 16;
 pub(super) const SHORT_BYTES: usize = 8;
 const SHORT: u8 = 0x80;
-/// The number of distinct packet numbers in a short header, which is far more than can be in flight.
+/// How many different packet numbers a short header can encode. Far fewer packets can be in flight, so the receiver can
+/// infer the full number.
 const SHORT_NUMBERS: u64 = 1 << 23;
 
 #[derive(Debug, Clone, Copy)]

@@ -25,9 +25,9 @@ pub(super) type SentFrames = SmallVec<[SentFrame; 2]>;
 struct Packet {
     sent: SentPacket,
     frames: SentFrames,
-    /// The number of the last parity packet that can recover this packet. The packet threshold for loss detection
-    /// counts from there, to give parity a chance. It is `u64::MAX` until that parity is sent, and the packet's own
-    /// number if it gets none.
+    /// The packet number of the last parity packet that can recover this packet. Loss detection applies its packet
+    /// threshold from that number, so that parity can arrive first. The value is `u64::MAX` until that parity is sent,
+    /// and this packet's own number if it gets no parity.
     parity_end: u64,
     lost: bool,
 }

@@ -99,7 +99,7 @@ const PIECES_MAX: usize = 65_536;
 const UNSENT_ALL_BYTES: usize = 32 << 20;
 /// The most unsent bytes that one kcp stream may buffer.
 const UNSENT_MAX_BYTES: usize = 256 << 10;
-/// The unsent bytes that each kcp stream may buffer however many streams share the session's limit.
+/// The number of unsent bytes that a kcp stream can always buffer, even if its share of the session's limit is smaller.
 const UNSENT_MIN_BYTES: usize = 16 << 10;
 /// How many ranges of received packet numbers a kcp session remembers for its acknowledgements.
 const ACK_RANGES_MAX: usize = 256;
@@ -110,8 +110,8 @@ const ACK_RANGES_SENT: usize = 32;
 const ACK_DELAY: Duration = Duration::from_millis(5);
 /// The number of unacknowledged packets after which kcp sends an ACK without waiting for `ACK_DELAY`.
 const ACK_EVERY: u32 = 4;
-/// The minimum interval between ACKs of in-order packets. It is shortened on paths with an RTT below 16 times this
-/// value.
+/// The minimum interval between ACKs of in-order packets. A session uses a sixteenth of its RTT instead if that is
+/// shorter.
 const ACK_PAUSE: Duration = Duration::from_millis(1);
 /// A packet is declared lost once this many later packets are acknowledged (RFC 9002 §6.1.1). The threshold grows on
 /// paths that reorder packets.
@@ -138,8 +138,8 @@ const KEEPALIVE: Duration = Duration::from_secs(20);
 /// The time without an acknowledgement after which the source peer starts a kcp handshake, to learn whether the target
 /// peer still has the session.
 const UNANSWERED: Duration = Duration::from_secs(2);
-/// A session that no service needs is closed after this long without a stream. The delay allows for flows that have
-/// already chosen the session.
+/// A session that no service needs is closed after this long without a stream. The delay gives a flow that has already
+/// chosen the session time to open its stream.
 const UNNEEDED_AGE: Duration = Duration::from_secs(10);
 /// The limit on inbound kcp handshakes, from all peers together, that await the initiator's first data packet.
 const PENDING_MAX: usize = 1024;

@@ -77,8 +77,8 @@ enum Lifetime {
 /// The number of times that a close frame is sent, because it is never acknowledged. A process that is exiting sends it
 /// only once.
 const CLOSE_FRAME_COUNT: u32 = 3;
-/// How many of the newest gaps in the received packet numbers are ignored when the length of loss bursts is measured,
-/// because reordered packets may still fill them.
+/// The number of recent gaps in the received packet numbers that do not count as loss bursts yet. Reordered packets may
+/// still fill these gaps.
 const GAPS_UNSETTLED: usize = 8;
 
 pub struct Session {
@@ -109,7 +109,7 @@ pub struct Session {
     retransmit_at: Mono,
     sent_packets: SentPackets,
     congestion: CongestionController,
-    /// The last report of which packets an ACK showed to be delivered or lost, kept to reuse its allocations.
+    /// The packets that the last ACK showed to be delivered or lost. The report is kept only to reuse its allocations.
     report: AckReport,
     mtu: MtuDiscovery,
     streams: BTreeMap<StreamId, Stream>,

@@ -146,8 +146,9 @@ impl Sending {
         self.next < self.written().min(self.max_data) && self.lost.first().is_some_and(|(start, _)| start >= from)
     }
 
-    /// Returns whether a stream has more than `room` bytes of new data ready, and no retransmission that must go first.
-    /// Lost data from offset `held_from` on may wait.
+    /// Returns whether the stream's next frame would fill `room` bytes with new data and leave more to send. That
+    /// requires that no retransmission goes first. Retransmissions are deferred if all lost data is at or after offset
+    /// `held_from`.
     pub fn fills(&self, held_from: u64, room: usize) -> bool {
         (self.lost.is_empty() || self.holds(held_from)) && self.next + (room as u64) < self.written().min(self.max_data)
     }

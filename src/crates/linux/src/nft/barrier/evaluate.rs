@@ -24,8 +24,8 @@ const STATE_ESTABLISHED: u32 = 2;
 const STATE_NEW: u32 = 8;
 const STATUS_DEST_NAT: u32 = 0x20;
 pub(super) const ROUTE_UNICAST: u32 = 1;
-/// The highest prerouting priority at which a firewall chain may still run before conntrack, and before Arctic has
-/// marked the packet.
+/// A prerouting chain with a priority above this value runs after conntrack and after Arctic has marked the packet. For
+/// other prerouting chains, the firewall check treats the fwmark and the conntrack state as unknown.
 const PRIORITY_MARKED: i32 = -149;
 const REGISTER_BYTES: usize = 80;
 const INTERFACE_NAME_BYTES: usize = 16;

@@ -91,7 +91,8 @@ pub struct CookieChecker {
     counted_since: Mono,
 }
 
-/// The verdict on a handshake message with a valid mac1.
+/// Whether a WireGuard handshake message with a valid mac1 can be processed, or its sender must first prove its
+/// address.
 pub enum Checked {
     Passes,
     /// The sender of a WireGuard handshake message must prove its address first, and gets only the given cookie reply.

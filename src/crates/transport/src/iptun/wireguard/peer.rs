@@ -23,8 +23,8 @@ const REKEY_JITTER_MS: u64 = 333;
 const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The time within which a peer with valid session keys responds to data, at least with a keepalive.
 const ANSWER_TIMEOUT: Duration = KEEPALIVE_TIMEOUT.saturating_add(REKEY_TIMEOUT);
-/// The age at which either end renews session keys that are in use. Both ends do so, because both may be responders
-/// after simultaneous handshakes.
+/// The key age at which even the responder of the last handshake renews keys that are in use. It cannot rely on the
+/// other end, because both ends can be responders after simultaneous handshakes.
 const REKEY_AT_THE_LATEST: Duration = REJECT_AFTER.saturating_sub(ANSWER_TIMEOUT);
 /// The key age after which the end that initiated the last WireGuard handshake starts the next one proactively. The
 /// responder waits longer, so that the same end initiates again, because a firewall may block initiations from the

@@ -18,9 +18,9 @@ impl Connection {
         self.role == Role::Exit && self.key == *source && !self.is_closing()
     }
 
-    /// Returns whether a kcp connection can continue in the old process after a reload. The peer must support that, and
-    /// the connection must not use one of `ways`, the addresses of reverse connections and relays, which close when the
-    /// control plane stops.
+    /// Returns whether a kcp connection can continue in the old process after a reload. The peer must support sessions
+    /// with both processes at once. The connection must also be direct, because reverse connections and relays close
+    /// when the control plane stops. `ways` holds the addresses of those indirect paths.
     fn outlives(&self, ways: &BTreeSet<SocketAddr>) -> bool {
         let reached = self.secured().is_some_and(|secured| !ways.contains(&secured.path.remote));
         reached && self.peer_keeps_both && !self.is_closing()
@@ -125,8 +125,9 @@ impl Endpoint {
         ended.copied().collect::<Vec<_>>().into_iter().for_each(|handle| self.close_one(handle));
     }
 
-    /// Ends a source peer's earlier kcp sessions when that peer starts a new one. If `keep_previous` is set, because
-    /// the source peer is draining after a reload, only the oldest sessions beyond `KEPT_MAX` end.
+    /// Ends a source peer's earlier kcp sessions when that peer starts a new one. The source peer sets `keep_previous`
+    /// while its old processes drain after a reload. In that case the oldest sessions end only as needed to stay within
+    /// `KEPT_MAX`.
     pub(super) fn evict_previous(&mut self, key: &StaticKey, keep_previous: bool) {
         let of_source = self.connections.iter().filter(|(_, c)| c.serves(key));
         let before: Vec<Handle> = of_source.map(|(handle, _)| *handle).collect();

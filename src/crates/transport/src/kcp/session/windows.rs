@@ -37,8 +37,8 @@ impl Session {
         }
     }
 
-    /// Gives the memory by which an idle stream's receive window had grown back to the shared memory budget. The peer
-    /// keeps the flow control credit that it already has.
+    /// Frees the budget memory that an idle stream gained when its receive window grew. The peer keeps the flow control
+    /// credit that it already has.
     pub fn release_window(&mut self, id: StreamId) {
         if let Some(stream) = self.streams.get_mut(&id) {
             stream.receiving.share.release_earned();
