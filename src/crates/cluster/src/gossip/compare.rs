@@ -28,9 +28,9 @@ const STEPS_MAX: u32 = 4096;
 /// The limit on consecutive requests of a gossip comparison that transfer no record. An honest peer needs few such
 /// requests, because each one descends two levels of the Merkle trie of records.
 const IDLE_STEPS_MAX: u32 = 64;
-/// The penalty for a request of a gossip comparison whose returned records were all rejected: it counts as this many
-/// requests without progress. A peer that sends only unacceptable records can therefore prolong a comparison by only a
-/// few messages.
+/// How many requests without progress a gossip comparison counts for one response whose records were all rejected. A
+/// comparison ends after too many requests without progress, so a peer that sends only unacceptable records cannot
+/// prolong it much.
 const REFUSED_STEP_COST: u32 = 16;
 /// The limit on record ranges (subtrees of a registry's Merkle trie) that are queued in one gossip comparison. Further
 /// ranges are left to the next comparison.

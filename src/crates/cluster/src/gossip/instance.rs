@@ -11,9 +11,9 @@ use arctic_core::{
 };
 use std::{collections::BTreeMap, time::Duration};
 
-/// How long the known agent process of a peer must be silent before this agent accepts another process with the same
-/// identity whose count of starts is not higher. Such a count means that the new process runs on a copy of the
-/// database, such as a backup.
+/// How long a peer's agent process must be silent before a process that runs on a copy of its database, such as a
+/// backup, may replace it. Each start increments a counter in the database, so a copy is recognized by a counter that
+/// has not increased.
 const OLDER_COPY_AFTER: Duration = Duration::from_secs(300);
 /// How long a second agent with a peer's identity must be silent before the conflict is no longer reported.
 const RIVAL_FORGOTTEN_AFTER: Duration = Duration::from_secs(60);
@@ -66,9 +66,9 @@ impl Copies {
 }
 
 impl Gossip {
-    /// Rejects a gossip request that comes from another agent process than the one known for the sending peer, unless
-    /// the known process has stopped or gone silent and the new one replaces it. A rejection triggers a heartbeat to
-    /// the peer's endpoint, to find out which process runs there.
+    /// Rejects a gossip request from a second agent process that uses the identity of peer `from`, unless that process
+    /// may replace the known one. It may if the known process has stopped or gone silent. A rejection can trigger a
+    /// heartbeat to the peer's endpoint, to find out which process runs there.
     pub(super) fn check_instance(&mut self, from: PeerId, request: &Request, now: Mono) -> Result<(), Reject> {
         let Some(instance) = request.instance() else { return Ok(()) };
         let starts = if let Request::Heartbeat(heartbeat) = request { Some(heartbeat.facts.starts) } else { None };
@@ -115,9 +115,9 @@ impl Gossip {
         }
     }
 
-    /// Uses a peer's heartbeat response to settle which of two agent processes holds the peer's identity: the one that
-    /// responded at the peer's endpoint. `sent_at` is when the heartbeat was sent. If that was before the second
-    /// process appeared, a response from the known process proves nothing, so another heartbeat is sent.
+    /// Decides which of two agent processes holds a peer's identity: the one that responded to a heartbeat sent to the
+    /// peer's endpoint at `sent_at`. If the heartbeat was sent before the second process appeared, the first process
+    /// may have restarted since it responded. In that case another heartbeat is sent.
     pub(super) fn confirm_instance(&mut self, from: PeerId, heartbeat: &Heartbeat, sent_at: Option<Mono>, now: Mono) {
         let accepted = self.links.get(&from).and_then(|link| link.heard());
         let is_accepted = accepted.is_none_or(|heard| heard.facts.instance == heartbeat.facts.instance);

@@ -41,9 +41,9 @@ impl Gossip {
         if self.is_large() { SILENCE_LIMIT.max(3 * self.propagation_delay()) } else { SILENCE_LIMIT }
     }
 
-    /// Returns the expected time for a liveness update about a peer to reach this agent. It is one heartbeat interval
-    /// plus the time needed to receive one new update per peer, given that each heartbeat exchange carries up to
-    /// [`LIVES_MAX`] updates.
+    /// Returns the expected time for a liveness update about a peer to reach this agent. The time grows with the size
+    /// of the cluster, because a heartbeat carries at most [`LIVES_MAX`] updates. It is one heartbeat interval plus the
+    /// time needed to receive a new update about every peer.
     fn propagation_delay(&self) -> Duration {
         let a_round = 2 * HEARTBEAT_FANOUT_PEERS as u32 * LIVES_MAX as u32;
         HEARTBEAT_INTERVAL + HEARTBEAT_INTERVAL * self.links.len() as u32 * REDUNDANCY / a_round

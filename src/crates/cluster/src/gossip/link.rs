@@ -360,9 +360,9 @@ impl Links {
         self.get(peer).is_some()
     }
 
-    /// Returns the gossip state of the first peer whose id ends in `tail`, the 48 bits by which forwarded liveness
-    /// reports name a peer. If two ids end in the same bits, which is rare, only the second peer's own heartbeats show
-    /// that it is alive.
+    /// Returns the gossip state of the peer whose id ends in the 48 bits `tail`. Forwarded liveness reports name a peer
+    /// by these bits. In the rare case that two ids match, this returns the first peer, so the second peer is known to
+    /// be alive only from its direct messages.
     pub fn of_tail(&mut self, tail: Tail) -> Option<&mut Link> {
         let (Ok(at) | Err(at)) = self.position(&(tail, PeerId::from_bytes([0; 16])));
         self.list.get_mut(at).filter(|link| Tail::of(link.peer) == tail)

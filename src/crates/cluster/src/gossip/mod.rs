@@ -75,9 +75,9 @@ pub const PUSH_ALL_PEERS: usize = 16;
 /// The number of random peers to which gossip pushes a changed record in a cluster of more than 16 peers. Each receiver
 /// that did not have the record yet forwards it to as many others.
 pub const PUSH_FANOUT_PEERS: usize = 4;
-/// How long gossip waits for the record that cancels a peer's revocation after the caller has listed that peer as
-/// trusted. The record is committed together with the trust, but may reach gossip slightly later. If it does not arrive
-/// in time, gossip reports the peer as revoked.
+/// How long gossip waits for a readmission record after it was told to trust a revoked peer. The record is committed
+/// together with the trust, but may reach gossip slightly later. If the record does not arrive in time, gossip reports
+/// the peer as revoked.
 const TRUST_GRACE: Duration = Duration::from_secs(5);
 /// The time, in milliseconds, over which a starting agent randomly spreads its first heartbeats to its peers, so that
 /// they are not all sent at once.
@@ -205,9 +205,9 @@ pub struct Gossip {
     own_version: u64,
     /// The highest version among this peer's own records that the gossip state machine has received from the store.
     told_version: u64,
-    /// The keys of this peer's `peer` record and of the records that this process wrote, which must win over old copies
-    /// that peers send back after a database loss. The value is true once the record has been rewritten for that
-    /// reason, which is done only once.
+    /// The keys of the records that this process wrote, and of this peer's `peer` record. After a database loss, peers
+    /// may send back old copies with higher versions, so each of these records is rewritten at most once to supersede
+    /// them. The value says whether that rewrite has happened.
     written: BTreeMap<RecordKey, bool>,
     quotas: Quotas,
     /// The number and size of the stored records whose owners are not trusted, for enforcing the limit on them. Dropped
@@ -519,8 +519,8 @@ impl Gossip {
         self.transmits.is_empty() && self.links.values().all(Link::is_idle)
     }
 
-    /// Returns the highest version among this peer's own records that the gossip state machine has received from the
-    /// store.
+    /// Returns the highest version of this peer's own records that gossip has been given. The caller uses it to find
+    /// the newer records in the store that gossip still needs.
     pub fn told_version(&self) -> u64 {
         self.told_version
     }
@@ -580,8 +580,9 @@ impl Gossip {
         self.events.push_back(self.status_event(peer));
     }
 
-    /// Handles the revoked peers that gossip was told to trust. Starts gossip with those whose revocation has since
-    /// been cancelled by a readmission record, and reports those whose deadline has passed as revoked.
+    /// Rechecks each peer that gossip was told to trust while the peer was still revoked. If the peer's readmission
+    /// record has arrived, gossip with the peer starts. If the wait for that record has timed out, the peer is reported
+    /// as revoked.
     fn resolve_withheld(&mut self, now: Mono) {
         for (peer, (key, until)) in self.withheld.clone() {
             if self.revocations.standing(peer, Some(&key)) == RevocationStatus::Clear {

@@ -37,8 +37,8 @@ impl Gossip {
         record.deleted && self.record(&floor).and_then(floor_of).is_some_and(|floor| is_dropped_by_floor(floor, record))
     }
 
-    /// Garbage-collects tombstones if the newly stored records `taken` call for it: one of them is a `floor` record,
-    /// which names the version up to which its owner has discarded tombstones, or is such a discarded tombstone.
+    /// Runs the garbage collection of tombstones if the newly stored records `taken` make it necessary. That is the
+    /// case if they include a `floor` record, or a tombstone that its owner has already discarded.
     pub(super) fn collect_tombstones_if_needed(&mut self, taken: &[RecordKey]) {
         let matters =
             |key: &RecordKey| key.kind == kind::FLOOR || self.record(key).is_some_and(|r| self.is_below_floor(r));

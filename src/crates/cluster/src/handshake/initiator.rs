@@ -169,8 +169,9 @@ impl Initiator {
         initiator
     }
 
-    /// Sets the trusted peers whose known endpoints do not include those given to `peers add`. If one of these peers
-    /// responds, it has moved, so `peers add` updates its endpoints instead of failing with "peer already exists".
+    /// Sets the trusted peers that may have moved to the endpoints given to `peers add`, because this agent knows them
+    /// only at other endpoints. If such a peer responds, `peers add` updates its endpoints instead of failing with
+    /// "peer already exists".
     pub fn with_moved(mut self, peers: BTreeSet<PeerId>) -> Self {
         self.moved = peers;
         self
@@ -294,9 +295,9 @@ impl Initiator {
         }
     }
 
-    /// Returns the reason to report when a handshake cannot connect. An endpoint that points to this agent's own host
-    /// ends the handshake if an operator entered it without pinning a key. Otherwise that endpoint is only skipped,
-    /// because the same address may belong to the peer on the peer's own network.
+    /// Returns the reason to report when a handshake cannot connect. If an operator entered an endpoint that leads to
+    /// this agent's own host, and pinned no key, the handshake ends. In all other cases such an endpoint is only
+    /// skipped, because the peer may have the same address on a different network.
     fn dial_reason(&self, failure: Reason) -> Reason {
         match failure {
             Reason::NotAnotherHost if self.is_operator_request() && self.target.pinned_key.is_none() => Reason::OwnId,

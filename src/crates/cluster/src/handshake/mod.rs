@@ -68,7 +68,7 @@ pub struct Accepted {
     /// The id of the peer's cluster. When a handshake merges two clusters, the smaller id becomes the id of both
     /// (cluster.md §3).
     pub cluster_id: ClusterId,
-    /// The responder's voucher for the initiator, which this agent either issued or received.
+    /// The voucher that the handshake's responder issued for the initiator. This agent can be in either role.
     pub voucher: Voucher,
     /// The endpoints at which the peer reaches this agent. An agent that knows none of its own endpoints learns them
     /// from this list.

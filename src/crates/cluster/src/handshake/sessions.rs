@@ -39,8 +39,9 @@ pub(super) struct OpenHandshake {
     pub opened: Mono,
     /// The IP address from which the initiator opened this handshake session.
     pub address: IpAddr,
-    /// Whether the handshake's initiator claims the id of a trusted peer. The claim is not verified yet, so it only
-    /// lets the initiator use the sessions reserved for trusted peers, and gives it no priority over other peers.
+    /// Whether the handshake's initiator claims the id of a trusted peer. Such an initiator may use the sessions that
+    /// are reserved for trusted peers. It gets no priority over other trusted peers, because the claim is not verified
+    /// yet.
     pub trusted: bool,
     pub init: Init,
     pub phase: Phase,

@@ -8,8 +8,8 @@ pub const TICK_INTERVAL: Duration = Duration::from_secs(60);
 /// How often the agent saves the state of the clock that license checks use. The state is also saved at shutdown, and
 /// when a suspect forward jump of the wall clock begins or ends (licensing.md §4).
 pub const MARK_PERSIST_INTERVAL: Duration = Duration::from_secs(60 * 60);
-/// How far the wall clock may run ahead of the last confirmed time plus the uptime since then, before license checks
-/// suspect that the wall clock is wrong.
+/// How far the wall clock may be ahead of the expected time before license checks suspect that it is wrong. The
+/// expected time is the last confirmed time plus the uptime since then.
 const LEAD_ALLOWED: Duration = Duration::from_secs(24 * 60 * 60);
 /// How long, in uptime, a suspicious forward jump of the wall clock must persist before license checks accept it
 /// without confirmation by peers.
@@ -43,8 +43,8 @@ pub struct ClockSnapshot {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Lead {
     uptime_ms: u64,
-    /// The current wall-clock time, counting only the part of a suspect forward jump that has persisted ever since the
-    /// jump. If the jump lasts for a day of uptime, license checks accept this time as confirmed.
+    /// The time that the wall clock would show with the smallest lead that it has had since its suspect forward jump.
+    /// If the jump lasts for a day of uptime, license checks accept this time as confirmed.
     lasting: UnixTime,
 }
 
@@ -105,9 +105,9 @@ impl EffectiveClock {
         self.wall.max(self.mark)
     }
 
-    /// Returns a time that has certainly been reached: the time that license checks use or, after a suspect forward
-    /// jump of the wall clock, the latest confirmed time. Renewals are checked against it, so that a wrong clock cannot
-    /// make every license look expired.
+    /// Returns the time against which a renewed license is checked. Normally this is the time that all license checks
+    /// use. After a suspect forward jump of the wall clock it is the latest confirmed time, so that a wrong clock
+    /// cannot make every license look expired.
     pub fn trusted_time(&self) -> UnixTime {
         if self.is_suspect() { self.mark } else { self.effective_time() }
     }

@@ -179,8 +179,8 @@ impl Lock {
         Ok(LockReply::Granted)
     }
 
-    /// Ends the lease or pending claim on the cluster lock that peer `holder` has under `token`, whatever its `lock`
-    /// record says.
+    /// Ends the lease or pending claim on the cluster lock that peer `holder` has under `token`. This takes effect
+    /// immediately, even if the holder's `lock` record still lists the lease.
     pub fn end(&mut self, holder: PeerId, token: Digest) {
         if self.leases.get(&holder).is_some_and(|known| known.lease.token == token) {
             self.leases.remove(&holder);

@@ -175,8 +175,8 @@ fn a_restart_ends_the_agents_own_lease_and_keeps_other_leases() {
     assert_eq!(a.standing(at(60_000)), None);
 }
 
-/// Ending this agent's lease on the cluster lock takes effect whatever the lease's record says. If the record is
-/// written afterwards, it is deleted again.
+/// This agent's lease on the cluster lock ends immediately, without waiting for its record to be deleted. A record of
+/// the lease that is written later does not revive the lease, and is reported for deletion.
 #[test]
 fn ending_a_local_claim_or_lease_takes_effect_immediately() {
     let mut a = Lock::new(peer(1));

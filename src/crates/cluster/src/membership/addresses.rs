@@ -39,9 +39,9 @@ impl HostAddresses {
 }
 
 impl AddressHistory {
-    /// Returns whether the advertised endpoints `listed` are out of date. They are if the API port has changed, or if
-    /// they include an address that the host has lost. A lost address is ignored if it comes after the last listed
-    /// address that the host still has.
+    /// Returns whether the advertised endpoints `listed` are out of date, because the API port has changed or the host
+    /// has lost a listed address. Lost addresses at the end of the list do not count, as long as the host still has an
+    /// address that is listed before them.
     pub fn has_moved(&self, listed: &[Endpoint], host: &HostAddresses) -> bool {
         let last = listed.iter().rposition(|endpoint| host.has(endpoint)).unwrap_or(listed.len());
         self.api_port.is_some_and(|port| port != host.api_port) || listed[..last].iter().any(|e| self.has_lost(e, host))

@@ -64,8 +64,9 @@ pub fn set_admission_mode<L: Ledger>(
     ledger.put_own(author, kind::ADMISSION, MODE_ID, &body).map(drop)
 }
 
-/// Restores the admission mode `before` if dropping the records of a removed or departed peer changed the mode, by
-/// writing it in this agent's own record. A switch to `approval` that a removal caused is never undone.
+/// Keeps the admission mode from changing when the records of a removed or departed peer are dropped. If the mode now
+/// differs from `before`, this agent writes `before` in its own record. A switch to `approval` that a removal caused is
+/// never undone.
 pub(super) fn keep_mode<L: Ledger>(ledger: &L, author: &Author, before: Option<ModeChange>) -> Result<(), L::Error> {
     let Some(ModeChange { body, .. }) = before else { return Ok(()) };
     // The removed peer may have overridden the record of its own removal in advance, so a mode set by a removal is

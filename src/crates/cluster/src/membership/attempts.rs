@@ -221,8 +221,8 @@ impl Attempts {
         self.by_peer.retain(|peer, _| is_known(*peer));
     }
 
-    /// Returns the status of an untrusted peer: `handshaking` while a handshake is due or running, `unreachable` after
-    /// a failure and during plain retries, and otherwise `discovered`.
+    /// Returns the status of an untrusted peer. It is `handshaking` while a handshake is due or running, and
+    /// `unreachable` after a failed handshake and while that handshake is retried. Otherwise it is `discovered`.
     pub fn status(&self, peer: PeerId) -> PeerStatus {
         let Some(schedule) = self.by_peer.get(&peer) else { return PeerStatus::Discovered };
         match schedule.attempt {

@@ -65,8 +65,8 @@ pub(super) fn take_ids<L: Ledger>(ledger: &L, author: &Author, met: &BTreeSet<Cl
     if has_another { publish_id(ledger, author) } else { Ok(()) }
 }
 
-/// Appends the current cluster id to this agent's newest `cluster` record, unless it is already there. This is
-/// postponed while peers reject this agent as a duplicate identity.
+/// Publishes the cluster id that resulted from a merge of clusters, by appending it to this agent's newest `cluster`
+/// record. It does nothing if the record already has the id, or while peers reject this agent as a duplicate identity.
 pub(super) fn publish_id<L: Ledger>(ledger: &L, author: &Author) -> Result<(), L::Error> {
     let Some(ClusterFacts { cluster_id: winner, .. }) = ledger.cluster()? else { return Ok(()) };
     if ledger.is_contested()? {

@@ -9,8 +9,8 @@ use arctic_core::{
 };
 use serde::{Deserialize, Serialize};
 
-/// How far a service's counter for route ids is advanced when reverting a change restores the deleted service. Routes
-/// may have been added between the saved state and the deletion, and their unknown ids must not be reused.
+/// The number of route ids that are skipped when a deleted service is restored from its saved state. The service may
+/// have gained routes after its state was saved, and the ids of those routes must not be reused.
 const ROUTE_IDS_SKIPPED: u32 = 1000;
 
 /// A change to services that is reverted unless the operator confirms it by a deadline, with the saved state to
@@ -96,8 +96,8 @@ fn keep(services: &[Service], author: &Author, named: &str) -> Result<Kept, Refu
     Ok(Kept { named: named.to_owned(), was })
 }
 
-/// Reverts an unconfirmed change. Changed or deleted services return to their saved state. Services that were created
-/// since under one of the saved names are deleted, whether the name was unused or its service was replaced.
+/// Reverts an unconfirmed change. Changed or deleted services return to their saved state. A newly created service is
+/// deleted if the change saved a state for its name, even if that state says that no service had the name.
 ///
 /// Target peers that were removed from the cluster in the meantime are not restored, nor is a service that has no other
 /// target peer. Route ids are never reused.
@@ -173,7 +173,8 @@ mod tests {
         PendingConfirm { id: "cfm_1".into(), client_id: None, created_at: NOW, deadline: LATER, kept }
     }
 
-    /// Returns the services by id, without the fields that reverting a change may advance.
+    /// Returns the services by id, for comparison before and after a revert. The update time and the next route id are
+    /// reset, because a revert does not restore them.
     fn state(ledger: &MemoryLedger) -> BTreeMap<ServiceId, ServiceBody> {
         let plain = |body: ServiceBody| ServiceBody { next_route_id: 0, updated_at: BEFORE, ..body };
         ledger.services().unwrap().into_iter().map(|s| (s.id, plain(s.body))).collect()

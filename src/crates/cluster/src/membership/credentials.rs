@@ -97,8 +97,9 @@ pub fn retire_revoked_credentials<L: Ledger>(ledger: &L, author: &Author) -> Res
     Ok(())
 }
 
-/// Returns the cluster's shared credential, which was created at the bootstrap of the trusted peer with the smallest
-/// original cluster id. If that credential was revoked or deleted, the peer with the next smallest id supplies it.
+/// Returns the cluster's shared credential. Each peer creates a cluster id and a credential at its bootstrap, and the
+/// shared credential is that of the trusted peer that created the smallest cluster id. Credentials that were revoked or
+/// deleted are skipped.
 pub fn shared_credential<L: LedgerView>(ledger: &L) -> Result<Option<Credential>, L::Error> {
     let trusted: BTreeSet<PeerId> = ledger.trusted_peers()?.into_iter().map(|p| p.peer_id).collect();
     let revoked = revoked_clients(ledger)?;

@@ -60,9 +60,9 @@ pub(super) fn was_deleted_here<L: Ledger>(ledger: &L, author: &Author, record: &
     }
 }
 
-/// Returns this peer's `floor` record, which names the version up to which it has garbage-collected its tombstones. The
-/// flag is false if the record came back from a peer after a database loss. In that case, a record that is missing
-/// locally may have been lost rather than deleted.
+/// Returns this peer's `floor` record, and whether the record was written with the current database. If it was not, a
+/// peer sent it back after a database loss. Other records that are missing locally may then have been lost rather than
+/// deleted.
 fn own_floor<L: Ledger>(ledger: &L, author: &Author) -> Result<Option<(FloorBody, bool)>, L::Error> {
     let key = RecordKey { kind: kind::FLOOR.into(), id: author.peer_id.to_string(), owner: author.peer_id };
     let Some(floor) = ledger.record(&key)?.and_then(|held| held.body_as().ok()) else { return Ok(None) };

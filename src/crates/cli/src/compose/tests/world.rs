@@ -106,7 +106,7 @@ pub fn contacts(file: &ClusterFile, live: &Live) -> Vec<Contact> {
     file.peers.iter().map(|p| member(p).map_or(Contact::Unbootstrapped, |l| Contact::Bootstrapped(l.id))).collect()
 }
 
-/// Executes one step as the agents would.
+/// Applies one step of a compose plan to the simulated cluster `live`, as real agents would.
 pub fn carry_out(live: &mut Live, file: &ClusterFile, step: &Step) {
     match &step.work {
         Work::Bootstrap { .. } => {}

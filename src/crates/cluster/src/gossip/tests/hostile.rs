@@ -71,7 +71,8 @@ fn forgeries_are_charged_to_their_sender_and_not_to_the_owner_they_name() {
     assert_eq!(give(&mut gossip, &honest, vec![good], now), 0);
 }
 
-/// The `peer` record of an untrusted owner also costs a signature check, so forgeries of it are rate-limited too.
+/// Forged `peer` records of untrusted peers count against the rate limit of their sender, because each one costs a
+/// signature check.
 #[test]
 fn forged_records_of_untrusted_peers_are_charged_to_their_sender() {
     let [local, hostile, honest] = [1, 2, 3].map(Identity::numbered);

@@ -233,7 +233,8 @@ impl Network {
         self.meet(node, subject);
     }
 
-    /// Simulates a handshake between two nodes, unless either of them considers either revoked.
+    /// Simulates a handshake between two nodes. It does nothing if one of the nodes considers itself or the other node
+    /// revoked.
     pub fn meet(&mut self, a: usize, b: usize) {
         let is_clear = |n: &Self, at: usize, of: usize| {
             let of = &n.nodes[of].who;

@@ -85,8 +85,8 @@ fn drops_and_counts_bad_records_and_keeps_the_rest_of_the_message() {
     assert!(gossip.record(&good.key).is_some());
 }
 
-/// A record that a client waits for is pushed to that client's peer immediately. Other peers receive it after the usual
-/// delay, and in a large cluster through forwarding.
+/// If an API client of another peer is waiting for a record, gossip pushes the record to that peer immediately. The
+/// remaining peers receive it after the usual delay, and in a large cluster through forwarding.
 #[test]
 fn pushes_an_awaited_record_to_the_waiting_peer_immediately() {
     let c = cast();

@@ -110,7 +110,8 @@ fn an_owner_that_lost_its_database_recovers_its_records_except_deleted_ones() {
     }
 }
 
-/// The owner's most recent write wins even though peers have higher versions (simulation fault 22).
+/// After a peer restores an old snapshot, its new writes win over the records that it wrote before the restore,
+/// although those records have higher versions (simulation fault 22).
 #[test]
 fn changes_and_deletions_made_after_restoring_an_old_snapshot_win() {
     let mut network = settled(3, 5);

@@ -181,8 +181,8 @@ fn loss() -> impl Strategy<Value = Option<Loss>> {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(400))]
 
-    /// If each side has one live endpoint, both agents store each other, whatever dead endpoints come first and
-    /// whichever two requests are lost.
+    /// A handshake succeeds if each agent has one working endpoint, even if unreachable endpoints are listed first and
+    /// up to two requests are lost.
     #[test]
     fn an_honest_run_always_ends_in_trust(
         dead_at_target in prop::collection::vec(site(), 0..4),

@@ -144,7 +144,7 @@ impl Agent {
     }
 }
 
-/// What a simulated connection to an endpoint finds there.
+/// The result of connecting to a simulated endpoint: either an agent responds, or the connection fails with a reason.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Site {
     Agent(usize),

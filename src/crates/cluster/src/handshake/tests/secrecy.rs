@@ -14,8 +14,9 @@ fn reply_to(world: &mut World, machine: &mut Initiator, reply: Result<Reply, Rea
     machine.handle_reply(here, reply, now, &mut agent.rng);
 }
 
-/// Agent 0 calls a mock with the key of agent 1 that refuses every license the way an older release refuses a proof.
-/// Returns whether the mock received the signature of the license, and how the handshake ended.
+/// Runs a handshake from agent 0 to a mock responder that has the key of agent 1. The mock poses as an older release
+/// and rejects every license. Returns whether the mock received the license's secret signature, and why the handshake
+/// failed.
 fn call_mock(world: &mut World, mut machine: Initiator) -> (bool, Reason) {
     let (mock, mut rng) = (world.agents[1].local.clone(), Rng::from_seed([45; 32]));
     let signature = world.agents[0].local.license["signature"].as_str().unwrap().to_owned();

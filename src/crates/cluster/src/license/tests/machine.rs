@@ -42,8 +42,8 @@ enum Step {
     },
     /// Makes the healthy peers report the real time.
     HonestPeers,
-    /// Installs a license that expires `days` after the latest time that has certainly been reached or, with
-    /// `after_wall`, after the time that license checks use.
+    /// Installs a renewed license that expires `days` days from now. If `after_wall` is true, "now" includes a suspect
+    /// forward jump of the wall clock. Otherwise such a jump is ignored.
     Renew {
         days: u32,
         after_wall: bool,
@@ -75,8 +75,9 @@ struct Reference {
     mark: u64,
     /// The latest wall-clock time that is not suspect: the last confirmed time, plus the uptime since then, plus 24 h.
     followed_to: u64,
-    /// For a suspect forward jump of the wall clock: the uptime for which it has lasted, and the wall-clock time that
-    /// has persisted throughout.
+    /// The suspect forward jump of the wall clock, if there is one. The first value is how long the jump has lasted, in
+    /// uptime. The second is the time that the wall clock would show with the smallest lead that it has had since the
+    /// jump.
     doubt: Option<(u64, u64)>,
 }
 
@@ -131,7 +132,7 @@ impl Reference {
     }
 }
 
-/// Returns how many boundaries between license states have passed at time `at`.
+/// Returns how many times a license that expires at `expires` has entered its next state by the time `at`.
 fn passed(expires: u64, at: u64) -> usize {
     let boundary = |days: &i64| expires.saturating_add_signed(days * (DAY_S * SECOND_MS) as i64);
     BOUNDARY_DAYS.iter().filter(|days| at >= boundary(days)).count()
@@ -297,8 +298,9 @@ fn nothing_is_gained(before: &Past, world: &World, step: &Step) -> Result<(), Te
     Ok(())
 }
 
-/// Checks that a forward jump of the wall clock alone makes the license at worst read-only, and does not move the
-/// latest confirmed time (invariant L3). Correcting the clock restores the state, and a renewal lifts all restrictions.
+/// Checks that a suspect forward jump of the wall clock cannot by itself suspend the license or move the latest
+/// confirmed time (invariant L3). Also checks that correcting the clock restores the license state, and that a renewal
+/// lifts all restrictions.
 fn no_jump_locks_out(before: &Past, world: &World, step: &Step) -> Result<(), TestCaseError> {
     let suspect = world.clock.is_suspect();
     if suspect {
@@ -340,7 +342,8 @@ struct Past {
     kept_mark: UnixTime,
     state: State,
     suspect: bool,
-    /// How many milliseconds the wall clock could be ahead of the high-water mark without becoming suspect.
+    /// How far the wall clock could be ahead of the latest confirmed time before license checks would suspect a wrong
+    /// clock, in milliseconds.
     room_ms: u64,
 }
 
@@ -378,7 +381,8 @@ proptest! {
         run_history(days_before_expiry, &steps)?;
     }
 
-    /// On a host whose clock has always been right, correcting a jump undoes all its effects.
+    /// If a host's wall clock was right until it jumped forward, correcting the clock undoes all effects of the jump on
+    /// the license.
     #[test]
     fn machine_a_jump_and_its_correction_leave_no_trace(
         days_before_expiry in -60..400i64,
