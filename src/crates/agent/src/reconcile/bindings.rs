@@ -9,9 +9,9 @@ use arctic_core::{routing::Forwarding, wire::ip::TCP};
 use arctic_host::kernel::{Family, FlowFilter, MarkMask, TrackedFlow, alias_network};
 use std::sync::Arc;
 
-/// Returns a filter that selects the conntrack entries to delete after a route change. It selects non-TCP flows that
-/// use the IP tunnel although no route in `tunnelled` matches them, and those that are masqueraded although a route now
-/// matches them.
+/// Returns a filter that selects the conntrack entries to delete after a route change. It selects two kinds of non-TCP
+/// flow. The first uses the IP tunnel although no route in `tunnelled` matches it any more. The second is still
+/// masqueraded although a route now matches it and should send it through the tunnel.
 pub(super) fn stale(mask: MarkMask, tunnelled: Arc<Forwarding>) -> FlowFilter {
     Box::new(move |flow: &TrackedFlow| {
         let TrackedFlow { source, dest, .. } = *flow;

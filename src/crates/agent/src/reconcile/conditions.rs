@@ -43,8 +43,9 @@ pub(super) fn set_interface_conditions(
     }
 }
 
-/// Sets the `tproxy`, `iptun` and `firewall` conditions of each service. `intact` means that the kernel is not known to
-/// differ from the last applied state.
+/// Sets the `tproxy`, `iptun` and `firewall` conditions of each service. `intact` means that no drift has been detected
+/// since the rules were last applied. In that case, a failed firewall update does not mark a service as failed if the
+/// installed rules already cover its current version.
 pub(super) fn set_conditions(
     status: &mut Status,
     compiled: &Compiled,

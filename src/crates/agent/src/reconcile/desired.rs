@@ -33,8 +33,8 @@ pub struct Desired {
     /// The other trusted peers whose records this agent has stored.
     pub peers: BTreeMap<PeerId, PeerPath>,
     /// The services, each with its active target peer in `target_peer_id` and its other targets as fallbacks. A source
-    /// peer makes the most preferred target whose path is in the best state (`paths`) the active one. A target peer
-    /// always regards itself as the active one.
+    /// peer chooses the target whose path is in the best state (`paths`), and breaks a tie by the service's order of
+    /// targets. A target peer always regards itself as the active target.
     pub services: Vec<Service>,
     /// Whether traffic may be carried, which is false while the license is suspended or missing.
     pub data_plane_runs: bool,
@@ -46,8 +46,8 @@ pub struct Desired {
     pub unshaped: BTreeSet<PeerId>,
     /// The resolved addresses of the host names in peer endpoints, as far as they are known.
     pub addresses: BTreeMap<String, BTreeSet<IpAddr>>,
-    /// This host's local networks that a service route covers only as part of a wider prefix, such as 0.0.0.0/0. Such a
-    /// route does not capture traffic to these networks (`network::own_networks`).
+    /// The local networks of this host that are exempt from a broad service route. For example, a route for 0.0.0.0/0
+    /// contains the host's own LAN, but does not capture traffic to it (`network::own_networks`).
     pub own_networks: BTreeSet<IpNet>,
     /// The state of the path to each target peer of a service whose source is this peer.
     pub paths: Paths,
@@ -235,10 +235,11 @@ impl Marks {
         self.avoided = marks;
     }
 
-    /// Frees the fwmarks of deleted services, and gives each new service the smallest free mark while any remain. If
-    /// another program's rule has started to match a service's mark, the service gets a new mark so that the rule does
-    /// not take its packets. The new mark must be higher, because Arctic's rules treat a connection as captured only if
-    /// its mark is at most the highest mark in use.
+    /// Frees the fwmarks of deleted services, and gives each new service the smallest free mark, if one is left.
+    ///
+    /// If another program's rule has started to match a service's mark, the service gets a new mark so that the rule
+    /// does not take its packets. The new mark must be higher than the old one, which open connections still carry.
+    /// Arctic's rules treat a connection as captured only if its mark does not exceed the highest mark in use.
     pub fn assign(&mut self, mask: MarkMask, services: &BTreeSet<ServiceId>) {
         self.by_service.retain(|id, mark| services.contains(id) && mask.services().contains(mark));
         let mut taken: BTreeSet<u32> = self.by_service.values().copied().collect();

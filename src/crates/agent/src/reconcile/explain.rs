@@ -211,8 +211,8 @@ fn exclusion(ruleset: &Ruleset, host: &HostView, flow: &FirstPacket) -> Option<S
     (flow.protocol == UDP && DHCP_PORTS.contains(&port)).then(|| "DHCP is never captured".to_owned())
 }
 
-/// Collects the host facts that the capture rules depend on. Packets to the host's own addresses and to the broadcast
-/// addresses of its networks are not forwarded.
+/// Collects the facts about this host that the capture rules depend on: its bridges, and the addresses that it does not
+/// forward packets to. Those are its own addresses and the broadcast addresses of its networks.
 fn view(host: &HostFacts) -> HostView {
     let nets = host.links.values().flat_map(|link| link.addresses.iter());
     let broadcast = |net: &IpNet| match net {

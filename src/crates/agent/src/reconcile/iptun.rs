@@ -57,8 +57,8 @@ pub(super) enum TunnelChange {
 }
 
 impl IpTunnel {
-    /// Turns the host's IP forwarding on while the IP tunnel exists or is being recreated, and otherwise withdraws that
-    /// request. Returns how the tunnel has changed since the last call.
+    /// Keeps the host's IP forwarding on while the IP tunnel exists or is being recreated. Otherwise stops enforcing
+    /// the setting, but does not turn it off. Returns how the tunnel has changed since the last call.
     pub async fn apply(
         &mut self,
         kernel: &dyn Kernel,

@@ -226,8 +226,8 @@ pub struct InterfaceOutcome {
     pub repaired: Vec<String>,
     pub skipped: BTreeMap<ServiceId, Skipped>,
     pub facts: BTreeMap<ServiceId, InterfaceFacts>,
-    /// This host's local networks that a service route covers only as part of a wider prefix, such as 0.0.0.0/0. Such a
-    /// route does not capture traffic to these networks.
+    /// The local networks of this host that are exempt from a broad service route. For example, a route for 0.0.0.0/0
+    /// contains the host's own LAN, but does not capture traffic to it.
     pub own_networks: BTreeSet<IpNet>,
     pub findings: Vec<Finding>,
     /// The first error that the kernel returned while the service interfaces were reconciled.
@@ -358,9 +358,9 @@ fn own_routes(desired: &Desired) -> impl Iterator<Item = &Route> {
     desired.services.iter().filter(|s| Some(s.body.source_peer_id) == desired.local).flat_map(|s| &s.body.routes)
 }
 
-/// Returns this host's local networks that a service route covers only as part of a wider prefix, such as 0.0.0.0/0.
-/// Such a route must not capture traffic to them. A default gateway outside all local networks counts as a local
-/// network of one address.
+/// Returns the local networks of this host that must be exempt from a broad service route. For example, a route for
+/// 0.0.0.0/0 contains the host's own LAN, but must not capture traffic to it. A default gateway outside all local
+/// networks counts as a local network of one address.
 fn own_networks(desired: &Desired, host: &HostFacts, gateway: Option<IpAddr>) -> BTreeSet<IpNet> {
     let mut networks = host.networks();
     networks.extend(gateway.filter(|ip| network_of(&networks, *ip).is_none()).map(IpNet::from));

@@ -5,9 +5,9 @@ use arctic_host::kernel::LIVENESS_REFRESH;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// After a reconciler pass that was triggered by a change, the loop pauses for this many times the duration of that
-/// pass, up to `Pace::rest_longest`. Until that limit is reached, a stream of changes keeps the loop busy for at most a
-/// quarter of the time.
+/// The length of the pause after a reconciler pass that a change triggered, as a multiple of that pass's duration.
+/// Continuous changes therefore keep the loop busy for at most a quarter of the time, unless the pause reaches its
+/// upper limit, `Pace::rest_longest`.
 const REST_FACTOR: u32 = 3;
 
 /// The timers of the reconciler loop (operations.md §2).

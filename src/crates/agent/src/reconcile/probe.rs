@@ -62,7 +62,7 @@ impl Probes {
     }
 
     /// Returns the latest result of a service's address conflict probe. The result is empty if no probe has finished
-    /// yet, or if the last probe was for something other than `request`.
+    /// yet, or if the latest result belongs to a probe request that differs from `request`.
     pub fn result(&self, service: ServiceId, request: &ProbeRequest) -> ProbeResult {
         let results = self.results.borrow();
         results

@@ -54,9 +54,9 @@ pub struct Settings {
     pub hands_over: CancellationToken,
     /// The collection of findings to which the reconcilers add problems for `doctor`.
     pub findings: Findings,
-    /// The watch on which the reconcilers publish their status.
+    /// The watch channel on which the reconcilers publish their status.
     pub status: Arc<watch::Sender<Status>>,
-    /// The watch on which the engines get their configuration.
+    /// The watch channel on which the reconcilers publish the engines' configuration.
     pub forwarding: Publisher,
     pub tunnel: watch::Receiver<TunnelState>,
     /// Whether the firewall rules should hold back the SYN-ACK of a captured connection until Arctic's TCP proxy
@@ -339,8 +339,8 @@ impl<S: Source> Reconcile<S> {
         });
     }
 
-    /// Refreshes the expiring nftables element that tells the firewall rules that the agent is alive. This is needed
-    /// only while traffic is captured, because no other rule depends on the element.
+    /// Refreshes an nftables set element that expires unless the agent renews it. The firewall rules use the element to
+    /// tell whether the agent is alive. Only capture rules depend on it, so nothing is refreshed if there are none.
     async fn feed_liveness(&mut self) -> Result<(), KernelError> {
         if self.firewall.applied().is_none_or(|ruleset| ruleset.captures.is_empty()) {
             return Ok(());

@@ -43,8 +43,8 @@ struct Queue {
 
 struct Waiting {
     job: Job,
-    /// The channel that tells the caller who is waiting for this database write to become the group commit's leader and
-    /// commit the next batch.
+    /// The channel to the caller that is waiting for this database write. A message on it makes that caller the group
+    /// commit's leader, which must commit the next batch.
     lead: Option<oneshot::Sender<Lead>>,
 }
 
@@ -235,8 +235,8 @@ mod tests {
 
     const LOAD: u64 = 300;
 
-    /// Starts a chain of database writes in which each queues the next before it finishes. Returns how many writes had
-    /// run when the first one returned.
+    /// Keeps the group commit queue busy with a chain of database writes, each of which queues the next before it
+    /// finishes. Returns how many writes had run by the time the caller of the first write got its result.
     fn one_after_another(store: Store, ran: Arc<AtomicU64>) -> Pin<Box<dyn Future<Output = u64> + Send>> {
         Box::pin(async move {
             let (next, counted) = (store.clone(), ran.clone());

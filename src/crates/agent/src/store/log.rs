@@ -66,8 +66,9 @@ fn checkpoint_with_new_id(connection: &Connection) -> rusqlite::Result<bool> {
     Ok(!was_busy)
 }
 
-/// Returns whether the write-ahead log belongs to a different database. A log without any application id, as release
-/// 963e031 writes it, is assumed to belong to this database.
+/// Returns whether the write-ahead log belongs to a different database, by comparing the SQLite application ids in the
+/// two files. The old release 963e031 writes logs without an id, so such a log is assumed to belong to the database at
+/// `path`.
 fn is_foreign(path: &Path) -> io::Result<bool> {
     let mut head = [0; HEAD_BYTES];
     File::open(path)?.read_exact(&mut head)?;

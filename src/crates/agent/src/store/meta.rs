@@ -50,7 +50,7 @@ impl View<'_> {
         self.meta(LICENSE)
     }
 
-    /// Returns the persisted state of the clock by which license expiry is judged.
+    /// Returns the saved state of the license clock, which is the time against which the license's expiry is checked.
     pub fn license_clock<T: DeserializeOwned>(&self) -> Result<Option<T>, StoreError> {
         self.meta(LICENSE_CLOCK)
     }

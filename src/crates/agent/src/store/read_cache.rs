@@ -17,7 +17,8 @@ pub(super) struct Lists {
 }
 
 impl View<'_> {
-    /// Returns the cached list at `slot`, or calls `read` if it has not been loaded since the last database commit.
+    /// Returns the cached list that `slot` selects. If the list has not been loaded since the last database commit,
+    /// calls `read` to load it.
     pub(super) fn cached_or_read<T>(
         &self,
         slot: impl Fn(&mut Lists) -> &mut Option<Arc<[T]>>,

@@ -103,10 +103,11 @@ impl Applier {
         self.wake.notify_waiters();
     }
 
-    /// Runs the reconcilers from the start of the agent, so that the nftables tables exist before there is a service or
-    /// a cluster, and starts the engines once the agent is a member of a cluster. The channel `delivering` is dropped
-    /// when the engines have flushed their remaining data at shutdown ([`Phase::Delivering`]), or when this function
-    /// returns.
+    /// Runs the reconcilers and the engines. The reconcilers start with the agent, so that the nftables tables exist
+    /// before there is a service or a cluster. The engines start once the agent is a member of a cluster.
+    ///
+    /// The channel `delivering` is dropped when the engines have flushed their remaining data at shutdown
+    /// ([`Phase::Delivering`]), or when this function returns.
     pub async fn drive_kernel(
         self: Arc<Self>,
         reserved: io::Result<Box<dyn Send>>,

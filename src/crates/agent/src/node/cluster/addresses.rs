@@ -146,7 +146,8 @@ mod tests {
     };
     use std::{io, net::SocketAddr, path::Path};
 
-    /// The network of a host with at most one address. Without an address, the host has no route to anywhere.
+    /// A fake network for a host that has the given IP address. With `None`, the host has no address and no route to
+    /// anywhere.
     struct From(Option<IpAddr>);
 
     impl Net for From {

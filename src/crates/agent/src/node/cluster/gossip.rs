@@ -297,11 +297,12 @@ impl GossipDriver {
         (to, reply)
     }
 
-    /// Returns whether a heartbeat response from `peer` may be used. If two agents use that peer's identity, the
-    /// response decides which of them counts as real, so a forged response could get the real agent rejected. The
-    /// response must therefore be signed, unless the peer's release does not sign responses. An unsigned response is
-    /// also accepted if it names the only known running instance of the peer, because the peer may have been
-    /// downgraded.
+    /// Returns whether a heartbeat response from `peer` can be trusted. If two agents use that peer's identity, the
+    /// response decides which of them is accepted, so a forged response could get the real agent rejected.
+    ///
+    /// The response must therefore be signed, unless the peer's release does not sign responses. An unsigned response
+    /// is also accepted if it names the only known running instance of the peer, because the peer may have been
+    /// downgraded to such a release.
     pub fn believes(&self, peer: PeerId, request: &[u8], answer: &PeerAnswer, instance: &str) -> bool {
         let (Ok(Some(row)), Some(own)) = (self.store.read(|v| v.peer(peer)), self.local.identity()) else {
             return true;
@@ -313,8 +314,8 @@ impl GossipDriver {
             || self.member.with(|member, _| member.gossip.is_only_copy(peer, instance)) == Some(true)
     }
 
-    /// Returns whether `answer` is a rejection of `request`, signed by `peer`, which says that another agent uses this
-    /// agent's identity (cluster.md §7).
+    /// Returns whether `answer` rejects `request` because another agent uses this agent's identity, and carries a valid
+    /// signature of `peer` (cluster.md §7).
     pub fn is_signed_conflict(&self, peer: PeerId, request: &[u8], answer: &[u8]) -> bool {
         let refusal = decode::<ErrorBody>(answer).ok().filter(|body| body.code == Code::IdentityConflict.text());
         let (Some(refusal), Some(own)) = (refusal, self.local.identity()) else { return false };

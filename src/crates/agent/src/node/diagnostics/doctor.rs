@@ -220,8 +220,8 @@ impl Doctor {
     }
 
     /// Reports healthy peers whose records differ from this agent's, according to the digests in each peer's last
-    /// heartbeat. A peer is skipped if it may have sent that heartbeat before this agent's latest change reached it,
-    /// unless its next heartbeat is overdue.
+    /// heartbeat. A heartbeat is ignored if it is too old to reflect this agent's latest change. Once a newer heartbeat
+    /// is overdue, the old one is used anyway.
     async fn convergence_check(&self, peers: &[PeerRow]) -> Option<Check> {
         let out_of_sync = || {
             let ours = self.health.cluster_view().registries;

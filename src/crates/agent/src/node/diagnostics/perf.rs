@@ -98,8 +98,8 @@ enum Failure {
     /// The whole throughput measurement was rejected, so the remaining transports cannot be measured either.
     Refused(Refused),
     Transport(String),
-    /// One kind of connection cannot be measured and is left out of the results, usually because the host that would
-    /// send the test data lacks BBR congestion control.
+    /// This part of the throughput measurement is left out of the results without an error. Usually it is the plain TCP
+    /// transfer with BBR congestion control, and the sending host lacks BBR.
     Absent,
 }
 

@@ -20,8 +20,8 @@ use tokio::time::{sleep, timeout};
 const PAUSE: Duration = Duration::from_millis(100);
 /// The timeout for one probe of `arctic ping`.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
-/// How many times the longest RTT so far `arctic ping` waits, plus the margin `LATE`, before it counts a probe over the
-/// IP tunnel as lost. The tunnel does not retransmit, so waiting for the full probe timeout would not help.
+/// `arctic ping` counts a probe over the IP tunnel as lost after this multiple of the longest RTT so far, plus the
+/// margin `LATE`. The tunnel does not retransmit, so waiting for the full probe timeout would not help.
 const LATE_ROUND_TRIPS: u32 = 4;
 const LATE: Duration = Duration::from_millis(300);
 /// The time limit for a whole run of `arctic ping`. Probes that have not been sent by then are skipped.

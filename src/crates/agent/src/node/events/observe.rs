@@ -37,14 +37,15 @@ use tokio_util::sync::CancellationToken;
 /// The hold-down time after the first event about a change in a peer's health. No further health event for that peer is
 /// recorded during this time, so that a flapping peer cannot flood the event log.
 const HOLD_FIRST: Duration = Duration::from_secs(30);
-/// The longest time for which health events of a flapping peer are suppressed. This hold-down time triples with each
-/// health change, and resets after this long without a change.
+/// The upper limit of the hold-down time, during which the health events of a flapping peer are suppressed. The
+/// hold-down time triples with each health event, and starts again at [`HOLD_FIRST`] once the peer has had no such
+/// event for as long as this limit.
 const HOLD_LONGEST: Duration = Duration::from_secs(600);
 /// How long the health status of a flapping peer must stay unchanged before an event reports it.
 const STEADY: Duration = Duration::from_secs(60);
-/// The task that detects events pauses after reading the store, for this multiple of the time that the read took, up to
-/// `PAUSE_LONGEST`. A burst of changes then cannot monopolize the CPU, and a single change is still reported
-/// immediately.
+/// The length of the event detection task's pause after it reads the store, as a multiple of the read's duration. The
+/// pause is at most `PAUSE_LONGEST`. It keeps a burst of changes from monopolizing the CPU, while a single change is
+/// still reported immediately.
 const PAUSE_FACTOR: u32 = 3;
 const PAUSE_LONGEST: Duration = Duration::from_millis(500);
 /// How long the task that detects events sleeps when no event about a flapping peer's health is being held back.
@@ -137,7 +138,7 @@ impl Snapshot {
     }
 
     /// Returns a `forwarding.enabled` event if this agent process has enabled IP forwarding on the host since the last
-    /// such event. `reported` is the number of changes to IP forwarding that earlier events covered.
+    /// such event. The agent counts its changes to IP forwarding, and `reported` is the count at the previous snapshot.
     fn forwarding_event(&self, reported: u64) -> Option<NewEvent> {
         let IpForwarding { turned_on, changes, .. } = &self.ip_forwarding;
         (*changes > reported).then(|| {
@@ -410,9 +411,9 @@ impl Observer {
         }
     }
 
-    /// Records as events how the agent's state differs from the snapshot `seen`, and replaces the snapshot. Returns the
-    /// time until a delayed event about peer health is due. `is_stale` says whether the store has changed since the
-    /// snapshot.
+    /// Compares the agent's state with the snapshot `seen`, records the differences as events, and replaces the
+    /// snapshot. `is_stale` says whether the store has changed since the snapshot. Returns the time until the next
+    /// held-back event about a peer's health is due, or [`IDLE_WAIT`] if there is none.
     fn record_changes(
         &self,
         seen: &mut Option<Snapshot>,

@@ -47,7 +47,7 @@ impl EngineHandle {
         self.questions().map(|engines| engines.flows(filter)).unwrap_or_default()
     }
 
-    /// Returns the address at which each transport has reached the given peer.
+    /// Returns, for each transport that has reached `peer`, the peer's address and port at which it did so.
     pub fn arrivals_of(&self, peer: PeerId) -> Vec<(Transport, SocketAddr)> {
         self.questions().map(|engines| engines.arrivals(peer)).unwrap_or_default()
     }

@@ -19,7 +19,8 @@ use std::sync::{
 };
 use tokio::sync::watch;
 
-/// The number of leading characters of the agent's random instance ID that identify one run of the agent in event IDs.
+/// The length, in characters, of the run ID that event IDs contain. The run ID is a prefix of the agent's random
+/// instance ID.
 const START_ID_CHARS: usize = 8;
 
 /// This peer's identity, and what its license currently allows. Both are absent while the agent belongs to no cluster.

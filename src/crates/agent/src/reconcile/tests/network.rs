@@ -294,7 +294,8 @@ async fn a_shutdown_removes_or_keeps_interfaces_as_configured() {
     }
 }
 
-/// Regression test: the interface check after a link change used to consume a state change without applying it.
+/// Regression test: when a network link and the desired state changed at the same time, the check of the service
+/// interfaces used to discard the pending change to the desired state.
 #[tokio::test(start_paused = true)]
 async fn applies_a_state_change_that_coincides_with_a_link_change() {
     let service = with_interface(10, Some("192.0.2.9/24"));

@@ -27,8 +27,9 @@ impl Handshakes {
         Ok(hosts.into_iter().filter_map(with_approval).collect())
     }
 
-    /// Approves a host that is waiting to join the cluster, and starts a handshake with it. The inner `Result` is the
-    /// handshake's error if the host has not joined. The approval remains valid in that case.
+    /// Approves a host that is waiting to join the cluster, and starts a handshake with it. The outer `Result` says
+    /// whether the approval was stored. If the handshake fails and the host has not joined, the inner `Result` holds
+    /// the error, and the approval remains valid.
     pub async fn approve_host(self: &Arc<Self>, host: &WaitingHost) -> Result<Result<(), Refused>, Refused> {
         let key = host.public_key;
         self.decisions

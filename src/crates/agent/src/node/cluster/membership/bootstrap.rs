@@ -32,7 +32,7 @@ pub struct BootstrapRequest {
     pub description: Option<String>,
     pub endpoints: Vec<Endpoint>,
     /// The address to which the operator sent the bootstrap request. It becomes this peer's endpoint if neither the
-    /// settings nor the request name an endpoint, unless it is a loopback address.
+    /// settings nor the request name one. A loopback address is never used in this way.
     pub called_at: Option<Endpoint>,
 }
 

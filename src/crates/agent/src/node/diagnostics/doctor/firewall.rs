@@ -211,10 +211,11 @@ fn packets_of_strangers(families: &BTreeSet<Family>, uplink: Option<u32>, host: 
     packets
 }
 
-/// Returns the finding for a firewall chain that drops Arctic's traffic. The argument `path` is the hook `Input` for a
-/// captured TCP connection, and another hook for a packet of the IP tunnel. The suggested fix inserts an accept rule at
-/// the top of the base chain, ahead of the rule that drops the traffic. For a prerouting chain, the fix only says how
-/// to find that rule.
+/// Returns the finding for a firewall chain that drops Arctic's traffic. `path` says which traffic is dropped: `Input`
+/// means a captured TCP connection, and any other hook means a packet of the IP tunnel.
+///
+/// The suggested fix inserts an accept rule at the top of the base chain, ahead of the rule that drops the traffic. For
+/// a prerouting chain, the fix only says how to find the dropping rule.
 fn dropped_by(barrier: &Barrier, path: BarrierHook, mask: u32) -> Finding {
     let Barrier { family, table, chain, hook, .. } = barrier;
     // iptables cannot read rules that nft has added to its tables.

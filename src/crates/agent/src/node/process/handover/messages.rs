@@ -72,7 +72,8 @@ pub struct Running {
     pub is_retired: bool,
 }
 
-/// The peers and the services whose connections a draining process may keep carrying.
+/// The peers that are still trusted and the services that still exist. An old process that is draining after a reload
+/// is allowed to keep carrying connections only for these.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Trusted {
     pub peers: BTreeMap<PeerId, PublicKey>,

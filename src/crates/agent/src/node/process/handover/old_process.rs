@@ -41,8 +41,9 @@ pub struct OldProcess {
     predecessors: Arc<Predecessors>,
     /// The function that tells systemd the process ID of the new process of a reload.
     announce_successor: fn(u32),
-    /// Counts the open connections to the control socket that have asked this process to hand over for a reload. Each
-    /// such connection holds a receiver of this watch channel.
+    /// The number of times that a connection to the control socket has asked this process to hand over for a reload.
+    /// Each such connection holds a receiver of this watch channel while it is open, so the channel also shows whether
+    /// any is left.
     requesters: watch::Sender<u64>,
 }
 
@@ -171,8 +172,8 @@ impl OldProcess {
         outcome
     }
 
-    /// Waits until a reload has been abandoned, which means that no process that requested the handover has been
-    /// connected to the control socket for [`ABANDONED_AFTER`].
+    /// Waits until a reload has been abandoned. That is the case once every process that requested the handover has
+    /// disconnected from the control socket, and no new request has arrived for [`ABANDONED_AFTER`].
     async fn abandoned(&self) {
         loop {
             self.requesters.closed().await;
