@@ -303,8 +303,8 @@ impl Disk {
         }
     }
 
-    /// Returns whether every record matches its stored version and hash. A real agent checks all records at startup,
-    /// but only the corrupted one needs checking here.
+    /// Returns whether every record matches its stored version and hash. A real agent checks all records at startup.
+    /// The simulated disk knows which record a fault has corrupted, and checks only that record.
     pub fn is_sound(&self) -> bool {
         let is_whole = |held: &StoredRecord| held.record.head().is_ok_and(|head| head == held.head);
         self.read(|s| s.suspect.as_ref().and_then(|key| s.records.get(key)).is_none_or(is_whole))

@@ -25,8 +25,8 @@ use arctic_core::{
 };
 use std::time::Duration;
 
-/// The most membership decisions that a node may commit at one instant of simulated time. More than this indicates an
-/// endless loop.
+/// The most transactions that a node's membership state machine may commit at one instant of simulated time. More than
+/// this indicates an endless loop.
 const COMMITS_AT_ONCE_MAX: usize = 10_000;
 const COMMIT_RETRY: Duration = Duration::from_secs(1);
 
@@ -40,7 +40,8 @@ pub(super) fn here<'a>(context: &'a HandshakeContext, roots: &'a TrustRoots) -> 
 }
 
 impl World {
-    /// Finishes handling an event at node `n`: commits its decisions, starts its calls, and schedules its next timer.
+    /// Finishes handling an event at node `n`. Commits the changes that the node's state machines have requested, sends
+    /// their requests to peers, and schedules the node's next timer.
     pub(super) fn settle(&mut self, n: usize) {
         if !self.commit_events(n) {
             self.check_node(n);
@@ -162,8 +163,8 @@ impl World {
         node.disk.transaction(fate, |tx| f(tx, own(&node.author, &member.entitlement, &self.roots)).map_err(|e| e.0))
     }
 
-    /// Commits a membership decision of node `n` in one transaction, and then updates the node's in-memory state to
-    /// match. Returns whether the node must now start a handshake with some peer.
+    /// Runs `decision`, a change to the cluster membership, in one transaction on node `n`. Then updates the node's
+    /// in-memory state to match. Returns whether the node must now start a handshake with some peer.
     pub(super) fn decide(
         &mut self,
         n: usize,

@@ -50,7 +50,8 @@ pub struct Rule {
     pub from: Nodes,
     pub to: Nodes,
     pub amount: u64,
-    /// The time at which a fault that holds back messages releases them. Other kinds of fault ignore it.
+    /// If this rule's fault holds back messages, the time at which they are released. Other kinds of fault ignore this
+    /// field.
     pub until: Mono,
 }
 

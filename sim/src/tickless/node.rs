@@ -223,7 +223,8 @@ pub struct Reverse {
     pub ends: Mono,
 }
 
-/// Identifies the call, node and process that wait for a response.
+/// The return address for a response: the id of the call, the calling node, and which start of that node's process made
+/// the call.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ReplyTo {
     pub call: u64,

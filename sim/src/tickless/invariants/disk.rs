@@ -1,4 +1,5 @@
-//! Checks the state of a disk after a crash or a corrupted page.
+//! Checks that a crash leaves no partial transaction on a node's disk, and that a restarted node serves no corrupted
+//! record.
 
 use super::super::world::{World, derive};
 use crate::sometimes;
@@ -47,7 +48,7 @@ impl World {
     }
 }
 
-/// Returns a different body that is still valid JSON.
+/// Returns an altered copy of a record's body, to simulate disk corruption. The copy is still valid JSON.
 fn flipped(body: &Value) -> Value {
     match body {
         Value::Object(fields) => {

@@ -120,7 +120,8 @@ impl World {
         }
     }
 
-    /// Returns the first part of a completed cluster merge that is missing from the disk of node `n`.
+    /// Checks that node `n` has stored everything that a completed cluster merge writes, such as the new peer's key and
+    /// voucher. Returns the name of the first missing item.
     fn missing_of(&self, n: usize, merge: &Merge) -> Option<&'static str> {
         let (disk, own) = (&self.nodes[n].disk, self.nodes[n].id());
         if disk.trusted_key(merge.peer) != Some(merge.key) {

@@ -49,8 +49,9 @@ pub struct Witness {
     pub deleted: BTreeSet<RecordKey>,
     /// Pairs of a node and a deleted service, where the node has stored the service's tombstone on its current disk.
     pub knew_deleted: BTreeSet<(usize, RecordKey)>,
-    /// The pairs of nodes that have trusted each other and must still do so at the end of the run, with the lower index
-    /// first. A pair is dropped if one node is removed, or if both have lost the trust in a data loss.
+    /// The pairs of nodes that have trusted each other and must still do so at the end of the run. Each pair has the
+    /// lower index first. A pair is dropped if one node is removed, or if neither node trusts the other after a disk
+    /// was replaced.
     pub members: BTreeSet<(usize, usize)>,
     /// The peers whose removal was acknowledged to an operator, with the time of the last removal.
     pub removed: BTreeMap<PeerId, Mono>,
@@ -61,7 +62,7 @@ pub struct Witness {
     pub knew: BTreeSet<(usize, PeerId)>,
     /// The cluster members that a fault made misbehave, for example by forging records, at any time in the run.
     pub hostile: BTreeSet<PeerId>,
-    /// The nodes that lost their disk or were restored from an older one. A node that cleared its disk by leaving the
+    /// The nodes whose disk was lost or replaced with an older copy. A node that cleared its disk by leaving the
     /// cluster is not included.
     pub wiped: BTreeSet<usize>,
     /// The nodes that have removed themselves from the cluster.

@@ -56,8 +56,9 @@ pub struct Order {
     /// The record versions that exist with more than one content, and the largest hash that each node has stored for
     /// them.
     conflicts: BTreeMap<(RecordKey, u64), BTreeMap<usize, [u8; 32]>>,
-    /// How often each process has replaced a record with different content of the same version, by node and start
-    /// count. The node's own conflict counter must be at least this high.
+    /// The number of conflicts that each process has resolved, keyed by its node and that node's start count. A
+    /// conflict counts if the process replaced a record with different content of the same version. The node's own
+    /// conflict counter must be at least this high.
     replaced: BTreeMap<(usize, u64), u64>,
     /// Every record update that each node has received or written on its current disk, by record.
     updates: BTreeMap<usize, BTreeMap<RecordKey, Vec<Arc<Record>>>>,
@@ -96,9 +97,9 @@ impl Order {
 }
 
 impl World {
-    /// Checks one changed record of node `n`: the larger hash wins between equal versions (G5), its version does not
-    /// depend on a clock (G8), and its signature is valid (H3). With `is_first_check`, the node need not have counted a
-    /// conflict, because the change may date from before its restart.
+    /// Checks one changed record of node `n`. Between equal versions the larger hash must win (G5), the version must
+    /// not depend on a clock (G8), and the signature must be valid (H3). If `is_first_check` is set, the node's
+    /// conflict counter need not include the change, which may date from before the node restarted.
     pub(super) fn check_order(&mut self, n: usize, change: &Change, is_first_check: bool) {
         let Some(after) = &change.after else {
             if let Some(of_node) = self.witness.order.updates.get_mut(&n) {
@@ -228,8 +229,8 @@ impl World {
         }
     }
 
-    /// Counts a commit of node `n`. After a sample of the commits, it checks that merging records does not depend on
-    /// their order (invariant G2).
+    /// Counts a commit of node `n`. Once in every `COMMITS_REPLAYED_ONE_IN` commits, checks that the node's state does
+    /// not depend on the order in which record updates arrive (invariant G2).
     pub(super) fn sample_merge(&mut self, n: usize) {
         self.witness.order.commits += 1;
         if self.witness.order.commits.is_multiple_of(COMMITS_REPLAYED_ONE_IN) {

@@ -1,5 +1,6 @@
 //! Checks that what operators were told stays true: acknowledged writes survive, deleted objects stay deleted, and
-//! members stay members. The only exception is the loss of an owner's disk that held the only copy (cluster.md §7).
+//! members stay members. The only exception is a change that no other node had received when its owner lost its disk
+//! (cluster.md §7).
 
 use super::super::{
     ledger::{Change, StoredRecord},
@@ -59,8 +60,8 @@ impl World {
     }
 
     /// Returns whether a node that trusts a record's owner must keep this version of the record (invariant G3). The
-    /// node may drop the record if the owner no longer stores it and has deleted it, lost its disk, left the cluster or
-    /// been hostile.
+    /// node must keep it while the owner stores this version or a newer one. Otherwise it may drop the record only if
+    /// the owner has deleted the record, lost its disk, left the cluster or been hostile.
     pub(super) fn ought_to_live(&self, key: &RecordKey, head: RecordHead) -> bool {
         let Some(owner) = self.node_of_peer(key.owner) else { return true };
         let stands = |held: &StoredRecord| !held.record.deleted && held.head >= head;
@@ -138,8 +139,8 @@ impl World {
         None
     }
 
-    /// Notes that an operator wrote a service of node `n`. If a data loss had undone the service's deletion, the
-    /// service counts as existing again.
+    /// Notes that an operator wrote a service of node `n`. A deleted service can reappear when a disk is lost or
+    /// restored. Once an operator writes such a service, the checker no longer expects it to stay deleted.
     pub(in super::super) fn witness_service_written(&mut self, n: usize, id: &str) {
         let key = RecordKey { kind: kind::SERVICE.into(), id: id.into(), owner: self.nodes[n].id() };
         if self.witness.deleted.remove(&key) {
@@ -147,7 +148,8 @@ impl World {
         }
     }
 
-    /// Notes that the disk of node `n` was replaced. Writes that no other node has received may be lost.
+    /// Notes that the disk of node `n` was replaced. From now on, the checker accepts the loss of writes that no other
+    /// node has received.
     pub(in super::super) fn witness_disk_replaced(&mut self, n: usize) {
         let own = self.nodes[n].id();
         let disk = &self.nodes[n].disk;

@@ -210,8 +210,9 @@ impl World {
         }
     }
 
-    /// Checks a node's response to a handshake request. Until the initiator has signed and been called back, the
-    /// responder discloses nothing about other peers (H4). A rejection is also limited in size (H6).
+    /// Checks a node's response to a handshake request. The responder must disclose nothing about other peers until it
+    /// has verified the initiator's signature and called the initiator back (H4). A rejection must stay within a size
+    /// limit (H6).
     pub(in super::super) fn witness_response(&mut self, from: usize, to: ReplyTo, answer: &PeerReply) {
         match answer {
             PeerReply::Finish(_) => self.check_disclosure(from, to),

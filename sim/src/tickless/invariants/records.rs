@@ -12,9 +12,9 @@ use arctic_core::{
 };
 
 impl World {
-    /// Checks the records of node `n` after an event: no version falls (G3), only owners raise versions (G4), none
-    /// belongs to another customer (C1), and nothing deleted returns (R1). Only the records that its transactions
-    /// changed are examined.
+    /// Checks the records of node `n` after an event. No version may fall (G3), only a record's owner may raise its
+    /// version (G4), no record may belong to another customer (C1), and no deleted record may return (R1). Only the
+    /// records that the node's transactions changed are examined.
     pub(in super::super) fn check_node(&mut self, n: usize) {
         let revision = self.nodes[n].disk.revision();
         let seen = self.witness.seen_revision.insert(n, revision);

@@ -105,8 +105,8 @@ impl World {
         self.check_allow_list(n);
     }
 
-    /// Checks L4 and K1 after a reconciler pass: a node captures what its services specify, or nothing if its license
-    /// is suspended.
+    /// Checks invariants L4 and K1 after a reconciler pass. The node's kernel must capture the traffic that its
+    /// services select, or no traffic if its license is suspended.
     pub(in super::super) fn check_plan(&mut self, n: usize, compiled: &Compiled) {
         let node = &self.nodes[n];
         let Some(member) = node.member() else { return };

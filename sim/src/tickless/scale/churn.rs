@@ -28,8 +28,8 @@ const STEP: Duration = Duration::from_millis(100);
 /// The number of services that are created per minute. As many are deleted.
 const SERVICES_EACH_MINUTE: u64 = 20;
 const SAMPLE_EVERY: Duration = Duration::from_secs(5);
-/// How long the measurement keeps checking that no member considers a departed member healthy. Without this limit,
-/// long-departed members would add ever more correct results and dilute the error rate.
+/// The length of the period in which the measurement checks that a departed member is not reported as healthy. Without
+/// this limit, members that left long ago would keep adding correct results and make the error rate look too low.
 const JUDGED_FOR: Duration = Duration::from_secs(120);
 /// The time after which an operator notices a dead host and removes it.
 const FOUND_DEAD_AFTER: Duration = Duration::from_secs(60);
@@ -37,17 +37,17 @@ const FOUND_DEAD_AFTER: Duration = Duration::from_secs(60);
 const STOPPED_AT_LEAST_MS: u64 = 20_000;
 /// The upper bound in milliseconds of the random time that is added to a stopped agent's minimum downtime.
 const STOPPED_UP_TO_MS: u64 = 80_000;
-/// The number of members that issue a voucher for each peer in this measurement. In production every member that has
-/// met the peer does, but n² records are too many to simulate for half an hour. One voucher is too few, because its
-/// issuer may leave at once.
+/// The number of members that issue a voucher for each peer in this measurement. In production, every member that has
+/// met the peer issues one, but n² records are too many to simulate for half an hour. A single voucher per peer is too
+/// few, because its issuer could leave right afterwards.
 const VOUCHED_BY: usize = 3;
 /// The number of messages in a handshake: two calls to the responder and one callback, each with a response.
 const HANDSHAKE_MESSAGES: u32 = 6;
 /// The backoff before each retry of a failed handshake, in seconds (cluster.md §4).
 const HANDSHAKE_PAUSES_S: [u64; 7] = [1, 2, 10, 20, 40, 80, 160];
 
-/// How a member departs from the cluster. The measurement cycles through these variants, so that two in five departures
-/// are temporary stops, and after each of the others a new member joins.
+/// How a member departs from the cluster. The measurement cycles through `DEPARTURES`, in which two of five departures
+/// are temporary stops. After each permanent departure, a new member joins.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Departure {
     Stops,
@@ -420,8 +420,8 @@ impl Churn {
         }
     }
 
-    /// Passes a removed peer its own revocation after `called` has rejected its call, as a real rejection would. The
-    /// removed peer accepts the revocation only if it trusts the issuer.
+    /// If `caller` was removed from the cluster, gives it the revocation record that `called` stores, as a real
+    /// rejection of its call would. `caller` accepts the record only if it trusts the record's issuer.
     fn send_revocation(&mut self, caller: usize, called: usize) {
         let Some(key) = self.revocations.get(&self.fleet.ids[caller]) else { return };
         let is_trusted = self.members[caller].trusted.contains_key(&key.owner);

@@ -11,7 +11,7 @@ use arctic_core::model::{Mono, PeerId, PublicKey, Rng, SigningKey, UnixTime};
 use std::{collections::BTreeMap, time::Duration};
 
 const KIB: u64 = 1024;
-/// The word that starts the goal text of a measurement that has no goal. Such a result is printed as "measured" instead
+/// A measurement whose goal text starts with this word has no goal to meet. Its result is printed as "measured" instead
 /// of "met".
 const NO_GOAL: &str = "none";
 const PAGE_BYTES: u64 = 4096;

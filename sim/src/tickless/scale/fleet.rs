@@ -58,8 +58,8 @@ pub struct Fleet {
     /// The events of the gossip state machines that this gossip-only simulation does not handle itself. They are
     /// collected only if this is `Some`, for the script that simulates joins and removals.
     pub unhandled: Option<Vec<(usize, Event)>>,
-    /// The caller and the receiver of each call that was rejected as untrusted. They are collected only if `unhandled`
-    /// is `Some`.
+    /// The caller and the receiver of each call that was rejected because the receiver does not trust the caller. The
+    /// pairs are collected only if `unhandled` is `Some`.
     pub refused: Vec<(usize, usize)>,
     version: u64,
     timers: BinaryHeap<Reverse<(Mono, u32)>>,
@@ -148,7 +148,8 @@ impl Fleet {
         self.apply_local(index, &records);
     }
 
-    /// Returns a record version above every version assigned so far, so that no node's version counter ever falls.
+    /// Returns the next record version. All nodes of this simulation share one counter, so each node's versions always
+    /// rise.
     pub fn next_version(&mut self) -> u64 {
         self.version += 1;
         self.version

@@ -112,8 +112,9 @@ pub struct Witness {
     ephemerals: BTreeSet<[u8; 32]>,
     opened: BTreeSet<(usize, u32, u64)>,
     highest: BTreeMap<(usize, u32), u64>,
-    /// For each tunnel session, the counter of a data message that was rejected although it was not a replay. That is
-    /// correct only if the session has expired, so the receiver must accept nothing more in it.
+    /// For each tunnel session, the counter of a data message that was rejected although it was not a replay. Such a
+    /// rejection is correct only if the session has expired, so the receiver must accept no further message of that
+    /// session.
     missed: BTreeMap<(usize, u32), u64>,
     /// The IP tunnel handshake messages that were accepted, each with the receiver and the receiver's restart count.
     accepted_handshakes: BTreeSet<(usize, u32, usize)>,

@@ -1,6 +1,6 @@
-//! The admission checks that run before an API handler, in the order of api.md §1: body size, rate limit, license
-//! state, authentication, `api_access`, scope, cluster lock and body format. A request that names another peer is
-//! proxied from here. The handlers themselves check that objects exist and that limits are not exceeded.
+//! The checks that a request must pass before its API handler runs, in the order of api.md §1: body size, rate limit,
+//! license state, authentication, `api_access`, scope, cluster lock and body format. This module also proxies a request
+//! that names another peer. The handlers themselves check that objects exist and that limits are not exceeded.
 //!
 //! The body is read only after every check that does not need it. A peer's signature covers the body, so for a signed
 //! request the headers are checked first, then the body is read, and then the signature is verified.
@@ -98,8 +98,9 @@ pub(super) async fn serve(
     response
 }
 
-/// Runs an API request's admission checks and then its handler. Sets `caller` as soon as the request is authenticated.
-/// If the handler runs in its own task, that task takes `audit_context` and writes the audit entry.
+/// Runs the checks that an API request must pass, such as the rate limit and authentication, and then its handler. Sets
+/// `caller` as soon as the request is authenticated. If the handler runs in its own task, that task takes
+/// `audit_context` and writes the audit entry.
 async fn admit_and_handle(
     handler: Handler,
     mut r: Request,

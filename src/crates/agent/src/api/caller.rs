@@ -82,8 +82,8 @@ impl Caller {
         }
     }
 
-    /// Returns whether the caller is a client that addressed this agent, either directly or with `--peer`, rather than
-    /// one whose write request was forwarded to this agent by another peer.
+    /// Returns whether the caller is a client that chose this agent, either by connecting to it or with `--peer`.
+    /// Returns false for a write request that another peer forwarded because this agent owns the object.
     pub(super) fn is_operator(&self) -> bool {
         matches!(self, Self::Client { .. } | Self::Forwarded { client: OnBehalf { proxied: true, .. }, .. })
     }

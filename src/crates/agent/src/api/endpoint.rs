@@ -58,8 +58,8 @@ pub(super) enum Failover {
     /// The request must not be retried on another agent, because it acts on whichever host receives it.
     Never,
     Always,
-    /// The request may be retried on another agent only if its body names the source peer. Otherwise the agent that
-    /// receives it would become the source peer.
+    /// A request to create a service may be retried on another agent only if its body names the source peer. Without
+    /// that field, the agent that receives the request becomes the source peer.
     WithSourcePeer,
     /// The request may be retried on another agent unless the `local` parameter restricts it to the agent that receives
     /// it.
@@ -93,8 +93,8 @@ pub(super) struct Endpoint {
     pub(super) before_bootstrap: bool,
     /// Whether the API endpoint's response is a stream, which may never end.
     pub(super) streams: bool,
-    /// Whether the API endpoint's handler is cancelled when the client disconnects or the deadline passes. Other
-    /// handlers run to completion, so that no change is left half done.
+    /// Whether the API endpoint's handler is cancelled when the client disconnects or the deadline passes. If false,
+    /// the handler runs to completion, so that no change is left half done.
     pub(super) cancel_on_disconnect: bool,
     /// Whether the API endpoint changes nothing and uses POST only because it needs a body.
     pub(super) is_read_only: bool,
@@ -107,8 +107,8 @@ pub(super) struct Endpoint {
 }
 
 impl Endpoint {
-    /// Creates an API endpoint with the defaults for its HTTP method and license group. Gossip and handshake requests
-    /// get a catch-all OpenAPI schema, because the `wire` module defines their format.
+    /// Creates an API endpoint with default properties, which depend on its HTTP method and its `EndpointGroup`. Gossip
+    /// and handshake requests get a catch-all OpenAPI schema, because the `wire` module defines their format.
     pub(super) fn new(method: Method, path: &'static str, group: EndpointGroup, access: Access) -> Self {
         use EndpointGroup::{Gossip, HandshakeKnownPeer, HandshakeNewPeer};
         let is_message = matches!(group, Gossip | HandshakeKnownPeer | HandshakeNewPeer);

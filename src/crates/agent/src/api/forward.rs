@@ -41,8 +41,8 @@ pub(super) fn call(r: &Request, answer_timeout: Duration) -> PeerCall {
 }
 
 /// Forwards an API write request to the peer `owner` and returns that peer's response. An error response gets this
-/// agent's request id. If the owner does not respond, the error is PEER_UNREACHABLE. The owner may still have made the
-/// change if that error has `details.sent`, and otherwise has not.
+/// agent's request id. If the owner does not respond, the error is PEER_UNREACHABLE. If that error has `details.sent`,
+/// the owner may have made the change anyway. Without `details.sent`, nothing was changed.
 pub(super) async fn to_owner(r: &Request, owner: PeerId) -> ApiResult {
     to_owner_of(r, owner).await.map(|(answer, _)| answer)
 }

@@ -144,7 +144,8 @@ pub(super) async fn clear(r: Request) -> ApiResult {
 }
 
 /// Returns whether the caller holds the cluster lock, because it presents the lock's token or is the client that took
-/// the lock. Callers that use the recovery token have no client id, and count as one client per agent.
+/// the lock. Callers that use the recovery token have no client id, so all such callers of one agent count as the same
+/// client.
 fn is_holder(r: &Request, view: &LockView) -> Result<bool, Refused> {
     let by_token = token_of(&r.headers)?.is_some_and(|token| token.matches(&view.lease.token.0));
     let same_client = match (r.caller.client_id(), view.lease.client_id) {

@@ -31,7 +31,8 @@ const MARGIN: Duration = Duration::from_secs(1);
 /// needs for its own requests.
 const IN_FLIGHT_PER_CLIENT_MAX: usize = 256;
 
-/// The number of client requests, per credential, for which this agent is waiting for another peer's response.
+/// Counts, per credential, the client requests that are waiting for a response from another peer, so that their number
+/// can be limited.
 #[derive(Default)]
 pub(super) struct InFlight(Mutex<BTreeMap<ClientId, Arc<Semaphore>>>);
 

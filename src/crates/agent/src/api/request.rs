@@ -44,7 +44,7 @@ pub(super) fn connected(request: &hyper::Request<Body>) -> Connected {
 
 pub(super) type Handler = fn(Request) -> Pin<Box<dyn Future<Output = ApiResult> + Send>>;
 
-/// An API request that has passed every admission check and is ready for its handler.
+/// An API request that has passed all checks that precede its handler, such as the rate limit and authentication.
 pub(super) struct Request {
     pub(super) api: Arc<Api>,
     pub(super) endpoint: Arc<Endpoint>,

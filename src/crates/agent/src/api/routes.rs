@@ -92,8 +92,9 @@ pub(super) async fn add(r: Request) -> ApiResult {
     finish(&r, ApiAnswer::created(&added)?, &service).await
 }
 
-/// Returns warnings about new routes that overlap a local network of the source peer. A wider route does not capture
-/// traffic to that network, whereas a route for the network itself or a part of it does (dataplane.md §8).
+/// Returns warnings about new routes that overlap a local network of the source peer. A route whose CIDR is wider than
+/// the local network does not capture traffic to that network. A route for the network itself, or for a part of it,
+/// does capture that traffic (dataplane.md §8).
 fn warnings(requests: &[RouteRequest], networks: &BTreeSet<IpNet>) -> Vec<String> {
     let some = |is: &dyn Fn(&RouteRequest, &IpNet) -> bool| {
         let found = networks.iter().filter(|net| requests.iter().any(|request| is(request, net)));

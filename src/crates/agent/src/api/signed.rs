@@ -19,7 +19,8 @@ use hyper::HeaderMap;
 use serde_json::json;
 use std::net::IpAddr;
 
-/// The maximum number of large request bodies that are read concurrently before their signatures can be verified.
+/// The maximum number of large peer-signed request bodies that are read at the same time. A signature can be verified
+/// only after the whole body is read, so this limits the memory that unverified senders can use.
 const UNPROVEN_BODIES_MAX: usize = 16;
 const SMALL_BODY_BYTES: u64 = 64 * 1024;
 

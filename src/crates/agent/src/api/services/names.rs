@@ -7,8 +7,8 @@ use std::{collections::BTreeSet, time::Duration};
 /// The maximum number of characters that each peer's name contributes to a default service name.
 const LABEL_MAX_CHARS: usize = 24;
 /// How many random service ids are tried with the same millisecond timestamp before the timestamp is advanced. A
-/// service's interface name derives from its id and must be unique, but it includes only one of the id's random
-/// characters, which has 32 possible values.
+/// service's interface name derives from its id and must be unique. The name includes only one random character of the
+/// id, so each timestamp allows only 32 names.
 const ID_TRIES_PER_MS: u64 = 32;
 const ID_TRIES_MAX: u64 = 4096;
 

@@ -222,7 +222,8 @@ async fn the_license_state_decides_which_endpoints_are_allowed() {
     assert_eq!(send(Method::POST, "/v1/services", "{}").await.refusal(), (403, "LICENSE_SUSPENDED"));
 }
 
-/// Starts with a request that fails every check and fixes one fault at a time, to confirm the order of api.md §1.
+/// Tests that the agent checks a request in the order of api.md §1. The first request has several defects, and the test
+/// removes them one at a time to see which error comes next.
 #[tokio::test]
 async fn checks_run_in_the_documented_order() {
     let suspended = Agent::expired_for(45).await;

@@ -142,8 +142,9 @@ async fn a_lock_that_could_not_be_published_is_not_held() {
     assert_eq!(agent.caller.get(PATH).await.expect(200), json!({"lock": null}));
 }
 
-/// Tests that renewing or releasing the cluster lock has no effect once the lock's record has changed. The test edits
-/// the record directly in the store, and the test agent runs no background task that would notice.
+/// Tests that an agent neither renews nor releases the cluster lock if the stored lock record is no longer the one that
+/// it wrote. The test edits the record directly in the store, where no background task of the test agent notices the
+/// edit.
 #[tokio::test]
 async fn renewal_and_release_apply_only_if_the_lock_record_is_unchanged() {
     let agent = Agent::bootstrapped().await;

@@ -17,16 +17,17 @@ pub(super) enum Allowed {
     Always,
     /// The request is allowed until the license is suspended, and afterwards only with the recovery token.
     UntilSuspended,
-    /// The request is allowed until the license is read-only, and afterwards only with the recovery token.
+    /// The request is allowed until the license enters the read-only state. From then on it needs the recovery token.
     UntilReadOnly,
-    /// The request is allowed until the license is read-only, and afterwards for nobody. This covers creating and
-    /// changing peers, services and routes.
+    /// The request is allowed until the license enters the read-only state. From then on it is rejected, even with the
+    /// recovery token. This covers creating and changing peers, services and routes.
     UntilReadOnlyForAll,
-    /// The request between peers is allowed until the license is suspended. Peers send no recovery token, so there is
-    /// no exception after that. `HandshakesUntilSuspended` differs only in the text of the error.
+    /// A request between peers that is allowed until the license is suspended. From then on it is always rejected,
+    /// because peers send no recovery token. `HandshakesUntilSuspended` is the same rule with a different error text.
     PeersUntilSuspended,
     HandshakesUntilSuspended,
-    /// The handshake request is allowed until the license is read-only, and afterwards for nobody.
+    /// The handshake request is allowed until the license enters the read-only state. From then on it is always
+    /// rejected.
     HandshakesUntilReadOnly,
 }
 

@@ -1,5 +1,5 @@
-//! Tests for proxying requests to another peer (api.md §2), and for the requests that an internal agent accepts
-//! (cluster.md §10).
+//! Tests for proxying requests to another peer (api.md §2), and for the requests that an agent with
+//! `API_ACCESS=internal` accepts (cluster.md §10).
 
 use super::{
     agent::{LiveAgent, RECOVERY, Reply, client_of},

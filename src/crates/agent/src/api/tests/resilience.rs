@@ -283,7 +283,8 @@ async fn push(node: &Node, caller: &Caller, (sender, key): (PeerId, &SigningKey)
     assert_eq!(answer.status, 200, "{}", answer.text);
 }
 
-/// The gossip state machine learns of local writes only when its driver task runs, and this agent has no such task.
+/// Tests that an old record from a peer does not overwrite a local write that the gossip state machine has not seen
+/// yet. The test agent does not run the task that passes local writes to that state machine.
 #[tokio::test]
 async fn a_local_write_unknown_to_gossip_wins_over_an_old_record_from_a_peer() {
     let mut agent = Agent::bootstrapped().await;
