@@ -411,7 +411,7 @@ fn obstacle(desired: &Desired, service: &Service) -> Option<Skipped> {
     if let Some(feature) = desired.features.missing_for(body) {
         return Some(lacks_feature(format!("the license does not include the feature {feature}")));
     }
-    if body.transport_type != Transport::Tcp && body.fully_transparent {
+    if body.transport_type == Transport::Kcp && body.fully_transparent {
         return Some(Skipped::failed("TRANSPORT_UNAVAILABLE", "a fully transparent service needs the tcp transport"));
     }
     if body.fully_transparent && !body.requires_interface {

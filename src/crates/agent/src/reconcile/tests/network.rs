@@ -410,6 +410,13 @@ async fn host_settings_are_applied_only_while_a_service_needs_them() {
 }
 
 #[test]
+fn a_transparent_service_with_the_auto_transport_uses_tcp() {
+    let mut service = transparent(10, HERE, THERE);
+    service.body.transport_type = Transport::Auto;
+    assert_eq!(compiled(&desired(vec![service])).forwarding.services[&service_id(10)].transport, Transport::Tcp);
+}
+
+#[test]
 fn a_transparent_service_needs_the_tcp_transport_and_an_interface() {
     let good = transparent(10, HERE, THERE);
     let (mut kcp, mut bare) = (transparent(11, HERE, THERE), transparent(12, HERE, THERE));
