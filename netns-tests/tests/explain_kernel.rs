@@ -17,7 +17,7 @@ const FLOWS_EACH: u64 = 12;
 const SOURCES: [&str; 6] = ["", "0.0.0.0/0", "10.0.0.0/8", "10.1.0.0/16", "10.1.1.0/24", "10.1.1.1/32"];
 const DESTINATIONS: [&str; 7] =
     ["", "0.0.0.0/0", "172.16.0.0/12", "172.16.5.0/24", "172.16.5.9/32", "10.71.0.0/24", "127.0.0.0/8"];
-/// The source addresses of the client.
+/// The client addresses that the test flows use as their source.
 const CLIENTS: [&str; 4] = ["10.1.1.1", "10.1.2.1", "10.9.9.9", "10.71.1.2"];
 const SERVERS: [&str; 5] = ["172.16.5.9", "172.16.5.10", "172.20.1.1", "8.8.8.8", "10.71.0.2"];
 

@@ -404,3 +404,17 @@ fn following_events_resumes_at_the_last_id_until_the_agent_is_gone() {
     assert_eq!((ran.out.as_str(), ran.code), ("{\"type\":\"b\"}\n", 4), "{}", ran.err);
     assert_eq!(calls.join().unwrap(), ["", "s-5"]);
 }
+
+#[test]
+fn test_tells_a_silent_server_from_one_that_refuses() {
+    let (agent, station) = lab();
+    for (reason, error) in [
+        ("exit_connection_refused", "Error: the server at 10.0.0.9:80 refused the connection"),
+        ("exit_connection_timed_out", "Error: the server at 10.0.0.9:80 did not respond"),
+    ] {
+        let response = json!({"dest":"10.0.0.9:80","result":"refused","refused_by":"server","reason":reason});
+        agent.on("POST /v1/test", 200, response);
+        let failed = station.run("test 10.0.0.9:80");
+        assert_eq!((failed.code, failed.err.lines().next()), (1, Some(error)));
+    }
+}

@@ -132,6 +132,9 @@ pub async fn test(globals: &Globals, args: &TestArgs) -> Result<(), CliError> {
                 )
         }
         (_, Some("path")) => error(Exit::Unreachable, format!("the target peer {target} is unreachable")),
+        (_, Some("server")) if response.reason.as_deref() == Some("exit_connection_timed_out") => {
+            error(Exit::General, format!("the server at {dest} did not respond"))
+        }
         (_, Some("server")) => error(Exit::General, format!("the server at {dest} refused the connection")),
         (_, Some("target")) => error(Exit::General, format!("the target peer {target} refused the connection")),
         _ => error(Exit::General, "the agent you are connected to refused the test connection".to_owned()),

@@ -173,7 +173,10 @@ pub async fn uninstall(globals: &Globals, purge: bool) -> Result<(), CliError> {
     let mut removals = vec![format!("the systemd service {SERVICE} ({UNIT_FILE})"), PROGRAM.to_owned()];
     if purge {
         removals.push(format!("{SETTINGS_DIR} with all settings"));
-        removals.push(format!("{} with this host's identity and database", settings.config.data_dir.display()));
+        removals.push(format!(
+            "the directory {}, which holds this host's identity and database",
+            settings.config.data_dir.display()
+        ));
     }
     if must_ask(globals)? {
         confirm("Uninstall the agent from this host?", &removals)?;

@@ -418,8 +418,8 @@ impl Planning<'_> {
     }
 }
 
-/// Returns the warning for a peer with `API_ACCESS=internal`, which rejects the requests that set its peer names and
-/// QoS flags.
+/// Returns the warning that compose cannot change the names and QoS settings that `peer` has for other peers, because
+/// it runs with `API_ACCESS=internal`.
 pub fn left_alone(peer: &str) -> String {
     format!(
         "peer {peer} does not accept operator requests, so its names and QoS settings for other peers are not changed"

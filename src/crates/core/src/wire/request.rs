@@ -22,8 +22,8 @@ pub const HEADER_ON_BEHALF: &str = "x-arctic-on-behalf";
 pub const CLOCK_WINDOW: Duration = Duration::from_secs(60);
 /// How long the nonce of a peer-signed request is remembered to detect replays. It is twice the allowed clock skew.
 pub const NONCE_MEMORY: Duration = Duration::from_secs(120);
-/// The suffix of the header `X-Arctic-On-Behalf` which says that the operator explicitly chose the peer to which an API
-/// request is forwarded.
+/// The suffix in the value of `X-Arctic-On-Behalf` that marks a proxied API request, whose peer the operator chose with
+/// `--peer`.
 const PROXIED: &str = "proxied";
 
 /// A request was rejected because the sender's and the receiver's clocks are too far apart.

@@ -169,7 +169,7 @@ words! {
         UnknownService = 1, "exit_unknown_service", "the service is unknown or inactive at the target peer";
         NotTheSource = 2, "exit_not_the_source", "the stream came from a peer that is not the service's source peer";
         OutsideRoutes = 3, "exit_outside_routes", "the destination is outside the routes of the service";
-        ForbiddenDestination = 4, "exit_forbidden_destination", "the target peer is not allowed to connect to this destination";
+        ForbiddenDestination = 4, "exit_forbidden_destination", "services cannot reach the ports of the target agent itself";
         ConnectionRefused = 5, "exit_connection_refused", "the destination refused the connection";
         ConnectionTimedOut = 6, "exit_connection_timed_out", "the connection to the destination timed out";
         Unreachable = 7, "exit_unreachable", "the destination is unreachable from the target peer";
