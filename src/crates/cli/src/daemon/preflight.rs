@@ -18,7 +18,7 @@ pub enum Obstacle {
     #[error("API_BIND={0} is not an address of this host; `ip -brief address` lists its addresses")]
     ForeignAddress(IpAddr),
     #[error(
-        "cannot bind {} port {}; stop the program that uses it, or change {}",
+        "cannot bind {} port {}; stop any program that uses the port, or change {}",
         .port.protocol(), .address.port(), .port.setting()
     )]
     Port { port: Port, address: SocketAddr, source: io::Error },

@@ -150,7 +150,10 @@ impl SettingsFile {
         let valid = SETTINGS.iter().filter_map(|(name, ..)| self.last(name)).filter(|e| self.problem_of(e).is_none());
         let problem = |entry: &Entry| Problem {
             line: entry.line,
-            reason: format!("{} is not in effect, because the running agent was started without this line", entry.name),
+            reason: format!(
+                "{} is not in effect, because the running agent was started without the value on this line",
+                entry.name
+            ),
         };
         valid.filter(|entry| differs(&entry.name)).map(problem).collect()
     }
@@ -184,7 +187,9 @@ impl SettingsFile {
             return Some(format!("systemd before version 254 ignores {name}, because the comment above ends with \\"));
         }
         if value.has_comment {
-            return Some(format!("the comment becomes part of the value of {name}; put it on a line of its own"));
+            return Some(format!(
+                "the comment becomes part of the value of {name}; put the comment on a line of its own"
+            ));
         }
         if let Err(e) = Config::read(|variable| (variable == name).then(|| value.text.clone())) {
             return Some(e.to_string());

@@ -121,7 +121,7 @@ impl Member {
                 ledger.set_contested(true)?;
             }
             Event::Contested(false) => {
-                tracing::warn!("peers accept this agent's identity again; its services are active");
+                tracing::warn!("peers accept this agent's identity again, so this agent's services can become active");
                 ledger.set_contested(false)?;
                 resume_writing(ledger, author)?;
             }

@@ -107,7 +107,7 @@ impl Bypass {
     pub fn effect(&self, exit: &str) -> String {
         let Self { network, incoming, outgoing, cause, .. } = self;
         let why = match cause {
-            BypassCause::WiderRoute => "the outgoing route is less specific",
+            BypassCause::WiderRoute => "the outgoing route is less specific than the incoming route",
             BypassCause::SourceRoute => "the outgoing route has a source CIDR",
             BypassCause::Loop => "the routes for that network form a loop",
             BypassCause::Transparent => {
@@ -131,9 +131,11 @@ impl Bypass {
         let Self { network, incoming, outgoing, cause, .. } = self;
         let action = match cause {
             BypassCause::WiderRoute | BypassCause::SourceRoute => {
-                format!("add a route for {network} without a source to service {outgoing}")
+                format!("give service {outgoing} a route that has the destination {network} and no source CIDR")
             }
-            BypassCause::Loop => format!("delete the route for {network} at the peer that should deliver it"),
+            BypassCause::Loop => {
+                format!("delete the route for {network} at the peer that should deliver the traffic to that network")
+            }
             BypassCause::Transparent => {
                 format!("replace service {incoming} with one that leads directly to the last peer in the chain")
             }
