@@ -86,7 +86,8 @@ pub struct EnvArg {
 /// The options that `compose diff` and `compose apply` share.
 #[derive(Args, Default)]
 pub struct ReachArgs {
-    /// Delete the cluster's services and routes that the compose file does not list; `compose diff` only shows them
+    /// Delete the cluster's services and routes that the compose file does not list; `compose diff` only shows these
+    /// deletions
     #[arg(long)]
     pub prune: bool,
     /// Skip peers that do not respond, and exit with code 6 if any were skipped

@@ -17,16 +17,16 @@ pub struct Globals {
     /// Cluster from the config file to use, by name or id
     #[arg(long, global = true, env = "ARCTIC_CLUSTER", value_name = "CLUSTER")]
     pub cluster: Option<String>,
-    /// Peer that should handle the request; the agent you are connected to forwards it
+    /// Peer that should handle the request; the agent you are connected to proxies the request to that peer
     #[arg(long, global = true, env = "ARCTIC_PEER", value_name = "PEER")]
     pub peer: Option<String>,
     /// Path of the CLI's config file [default: ~/.config/arctic/config.yaml]
     #[arg(long, global = true, env = "ARCTIC_CONFIG", value_name = "FILE")]
     pub config: Option<PathBuf>,
-    /// Bearer token to use instead of the saved credential [env: ARCTIC_TOKEN]
+    /// Access token to use instead of the saved credential [env: ARCTIC_TOKEN]
     #[arg(long, global = true, value_name = "TOKEN")]
     pub token: Option<String>,
-    /// File to read the bearer token from, or - for stdin
+    /// File to read the access token from, or - for stdin
     #[arg(long, global = true, value_name = "FILE", conflicts_with = "token")]
     pub token_file: Option<PathBuf>,
     /// Recovery token of the agent's host, for access without a credential
@@ -56,7 +56,7 @@ pub struct Globals {
     /// Show times as UTC dates, even on a terminal, which otherwise shows them as ages
     #[arg(long, global = true)]
     pub utc: bool,
-    /// Time to wait for each API response [default: 30s]
+    /// Time to wait for each API response [default: 30s, or longer for slow requests such as a cluster sync]
     #[arg(long, global = true, env = "ARCTIC_TIMEOUT", value_name = "TIME", value_parser = parse_duration)]
     pub timeout: Option<Duration>,
     /// After a change to a service, a route or a peer's settings, wait until the affected peers have applied it

@@ -19,7 +19,7 @@ pub enum AgentCommand {
         #[arg(long, value_name = "NAME=VALUE")]
         env: Vec<String>,
     },
-    /// Replace the installed agent with a new version, and roll back if that fails to start
+    /// Replace the installed agent with a new version, and roll back if the new version fails to start
     Upgrade {
         /// New arctic binary to install, or - for stdin [default: the program you are running]
         #[arg(long, value_name = "FILE")]

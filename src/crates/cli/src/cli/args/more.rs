@@ -123,7 +123,7 @@ pub enum ConfigCommand {
 
 #[derive(Subcommand)]
 pub enum CacheCommand {
-    /// Fetch the names of all clusters' peers and services for shell completion
+    /// Fetch the peer and service names of every cluster in the config file, for shell completion
     Refresh,
     /// Show the location and age of the shell completion cache
     Status,
@@ -288,7 +288,7 @@ pub struct CompleteArgs {
 
 #[derive(Args)]
 pub struct RoutesDeleteArgs {
-    /// Destination network of the route; the same as --dest-cidr
+    /// Select the route with exactly this destination network; the same as --dest-cidr
     #[arg(value_name = "NETWORK", conflicts_with_all = ["dest_cidr", "route"])]
     pub network: Option<String>,
     /// Service whose route is deleted [default if a network is given: any service whose source is the connected agent]
@@ -300,10 +300,12 @@ pub struct RoutesDeleteArgs {
     /// Select the route to delete by the target peer of its service, instead of with --service
     #[arg(long, value_name = "PEER", conflicts_with_all = ["service", "route"])]
     pub via: Option<String>,
-    /// Source network of the route, if it has one
+    /// Select the route with exactly this source network; if only a destination network is given, the route must have
+    /// no source network
     #[arg(long, value_name = "CIDR", conflicts_with = "route")]
     pub source_cidr: Option<String>,
-    /// Destination network of the route, if it has one
+    /// Select the route with exactly this destination network; if only a source network is given, the route must have
+    /// no destination network
     #[arg(long, value_name = "CIDR", conflicts_with = "route")]
     pub dest_cidr: Option<String>,
 }
