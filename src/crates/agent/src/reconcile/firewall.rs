@@ -108,7 +108,7 @@ fn compare(owned: &Owned, tables: Fingerprint, policy: &PolicyRouting) -> Option
     match owned.tables {
         None => Some("the nftables tables were deleted"),
         Some(found) if found != tables => Some("the nftables tables were changed"),
-        Some(_) if owned.policy != policy.items => Some("policy rules or routes were changed"),
+        Some(_) if owned.policy != policy.items => Some("the policy routing rules or their kernel routes were changed"),
         Some(_) => None,
     }
 }

@@ -40,7 +40,8 @@ impl InterfaceSpec {
             None => ("NOT_CREATED", "the service's interface has not been created yet"),
             Some(_) if !self.up => (
                 "NOT_CARRIED",
-                "the service's interface is down, because this peer may not carry traffic at the moment",
+                "the service's interface is down, because the license is suspended or missing, or another \
+                     agent uses this peer's identity",
             ),
             Some(facts) if facts.ipv4.is_some() || facts.ipv6.is_some() => return None,
             Some(_) if self.leases => {
@@ -470,7 +471,7 @@ fn describe(interface: &Interface, change: InterfaceChange) -> String {
     let state = if interface.up { "up" } else { "down" };
     let with = if addresses.is_empty() { "no address".to_owned() } else { addresses.join(", ") };
     format!(
-        "{verb} interface {} of service {}: {state}, {with}, MAC {}, on link {}",
+        "{verb} interface {} of service {}: {state}, {with}, MAC {}, parent interface index {}",
         interface.name(),
         interface.service,
         interface.mac(),

@@ -190,7 +190,7 @@ impl<S: Source> Reconcile<S> {
         self.reports.network.info("started");
         self.reports.tproxy.info("started");
         self.reports.iptun.info("started");
-        self.reports.firewall.info(&format!("started, marks {}", self.settings.mask));
+        self.reports.firewall.info(&format!("started with fwmark mask {}", self.settings.mask));
         if self.settings.awaits_engines {
             // Publish the configuration first, so that the engines trust the right peers as soon as they listen.
             if let Ok(desired) = self.source.desired() {

@@ -339,7 +339,7 @@ async fn issue(session: &CliSession, at: Option<PeerId>) -> Result<IssuedCredent
 fn store(session: &CliSession, made: &IssuedCredential, issuer: &Peer) -> Result<(), CliError> {
     let place = session.config_path.as_ref().zip(session.cluster.as_ref());
     let (path, cluster) = place.ok_or_else(|| {
-        CliError::config("cannot store the credential because there is no config file for this cluster")
+        CliError::config("cannot store the credential because the config file is missing or does not list this cluster")
     })?;
     let (client_id, client_secret) = (made.client_id.clone(), made.client_secret.clone());
     let peer = listed(session, issuer);

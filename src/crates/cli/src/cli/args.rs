@@ -111,9 +111,10 @@ pub enum Command {
     /// If no agent is running, the checks of the host still run and the exit code is 4. The exit code is 6 if a check
     /// fails.
     Doctor,
-    /// Ping a peer over the API, TCP, kcp and the IP tunnel
+    /// Ping a peer over the API, tcp, kcp and the IP tunnel
     ///
-    /// The exit code is 4 if the peer responds over none of them, and 6 if it responds over only some.
+    /// The exit code is 4 if the peer responds over none of them, and 6 if it responds over only some of those that are
+    /// available.
     Ping(PingArgs),
     /// Measure the throughput from or to a peer
     Perf(PerfArgs),
@@ -145,7 +146,7 @@ pub enum Command {
     },
     /// Show the versions of the CLI, the agent and its peers
     ///
-    /// With -v, it also lists the license keys that this build trusts.
+    /// With -v, it also lists the vendor keys with which this build verifies licenses.
     Version,
     /// View and edit the CLI's config file
     #[command(subcommand)]
@@ -290,7 +291,7 @@ pub enum ServicesCommand {
         /// Name, id or id prefix of the service
         service: String,
     },
-    /// Create a service; it carries no traffic until you add routes
+    /// Create a service; it carries no traffic until it has a route or an interface
     Create(ServicesCreateArgs),
     /// Change a service; settings that you omit keep their values
     Update(ServicesUpdateArgs),
@@ -304,7 +305,7 @@ pub struct ServicesListArgs {
     /// List only services with this source peer
     #[arg(long, value_name = "PEER")]
     pub source_peer: Option<String>,
-    /// List only services with this target peer
+    /// List only services with this primary target peer; fallback targets do not count
     #[arg(long, value_name = "PEER")]
     pub target_peer: Option<String>,
     #[command(flatten)]
@@ -409,7 +410,7 @@ pub struct ServicesDeleteArgs {
     /// Names, ids or id prefixes of the services
     #[arg(value_name = "SERVICE", required_unless_present = "all", conflicts_with = "all")]
     pub services: Vec<String>,
-    /// Delete every service whose target is --target-peer
+    /// Delete every service whose primary target is --target-peer
     #[arg(long, requires = "target_peer")]
     pub all: bool,
     /// With --all, the target peer whose services are deleted
@@ -537,7 +538,8 @@ pub struct LicenseCreateArgs {
     /// Name of the licensee, such as your organization
     #[arg(long, value_name = "NAME")]
     pub name: Option<String>,
-    /// Replace the previous license with one that is signed with the existing key; its name and limits are the defaults
+    /// Sign a new license with the existing key, keeping the previous license's name and limits by default; `arctic
+    /// license update` then installs it
     #[arg(long)]
     pub renew: bool,
     /// Days until the self-signed license expires; agents then warn but keep working

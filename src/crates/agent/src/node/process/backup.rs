@@ -31,7 +31,7 @@ const PARTIAL_KEY: &str = "peer.key.new";
 
 #[derive(Debug, thiserror::Error)]
 pub enum HostBackupError {
-    #[error("there is nothing to back up, because no agent has run with data directory {0}")]
+    #[error("there is nothing to back up, because the database or peer.key is missing from data directory {0}")]
     Nothing(PathBuf),
     #[error(transparent)]
     DataDir(#[from] DataDirError),

@@ -25,7 +25,7 @@ pub const FOREIGN_BITS: u32 = 0o077;
 pub enum IdentityError {
     #[error("cannot read {path}: make it readable by the agent's user, or remove it to give this host a new identity")]
     Unreadable { path: PathBuf, source: io::Error },
-    #[error("{path} is readable by group or others (mode {mode:o}): run chmod 600 {path}")]
+    #[error("{path} is accessible by group or others (mode {mode:o}): run chmod 600 {path}")]
     LooseMode { path: PathBuf, mode: u32 },
     #[error("{path} is malformed ({reason}): restore it from a backup, or remove it to give this host a new identity")]
     Malformed { path: PathBuf, reason: String },

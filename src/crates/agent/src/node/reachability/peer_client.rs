@@ -52,7 +52,7 @@ pub enum CallError {
     NotAnotherHost,
     #[error("connection failed: {0}")]
     Io(io::Error),
-    #[error("the response is not from an Arctic agent: {0}")]
+    #[error("the HTTP exchange failed: {0}")]
     Protocol(String),
     /// The other agent rejected the request with an HTTP error.
     #[error("HTTP status {status}: {text}")]

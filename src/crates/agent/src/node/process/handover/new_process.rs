@@ -38,7 +38,7 @@ impl NewProcess {
     /// informed of the trusted peers and the services.
     pub(super) async fn complete(mut self, forwarding: &Publisher) {
         if let Err(e) = self.predecessor.call::<()>(&Request::Serves).await {
-            tracing::warn!(error = %e, "the previous agent process exited during the reload, so its connections were lost");
+            tracing::warn!(error = %e, "the previous agent process did not confirm the reload; if it has exited, its connections were lost");
         }
         let earlier = self.retired.iter().skip(1).filter_map(|pid| Other::reach(*pid).ok());
         for process in std::iter::once(self.predecessor).chain(earlier) {
