@@ -28,7 +28,7 @@ pub async fn connect(
         async move { socket?.connect(addr).await }
     };
     let connected = first(interleave_families(addresses), HEAD_START, attempt).await;
-    connected.unwrap_or_else(|| Err(io::Error::new(io::ErrorKind::NotFound, "the host has no known IP address")))
+    connected.unwrap_or_else(|| Err(io::Error::new(io::ErrorKind::NotFound, "the remote host has no known IP address")))
 }
 
 /// Creates a TCP socket with default options for a connection to `to`.

@@ -120,7 +120,7 @@ impl Kernel for LinuxKernel {
     }
 
     fn feed_liveness(&self) -> BoxFuture<'_, Result<(), KernelError>> {
-        self.run("refreshing the agent's liveness entry in nftables", |s| s.tables.feed_liveness(&s.netfilter))
+        self.run("refreshing the agent's liveness element in nftables", |s| s.tables.feed_liveness(&s.netfilter))
     }
 
     fn remove_tables(&self) -> BoxFuture<'_, Result<(), KernelError>> {
@@ -158,7 +158,7 @@ impl Kernel for LinuxKernel {
     fn frame_port<'a>(&'a self, link: &'a str) -> BoxFuture<'a, Result<Box<dyn FramePort>, KernelError>> {
         let name = link.to_owned();
         Box::pin(async move {
-            let attempted = format!("listening on {name}");
+            let attempted = format!("listening for DHCP on interface {name}");
             let missing = KernelError::from_errno(attempted.clone(), libc::ENODEV);
             let host = self.read_host().await?;
             let found = host.links.iter().find(|(_, link)| link.name == name);

@@ -137,7 +137,7 @@ fn set_up(rtnl: &Rtnl, index: u32, name: &str, mtu: u16) -> io::Result<()> {
     let sizes = LinkUnspec::new_with_index(index).mtu(mtu.into()).txqueuelen(QUEUE_PACKETS);
     let flags = LinkUnspec::new_with_index(index).up().arp(false).multicast(false);
     [sizes, flags].into_iter().try_for_each(|change| {
-        let attempted = format!("setting up {name}");
+        let attempted = format!("setting up tunnel device {name}");
         rtnl.change(attempted, |handle| handle.link().set(change.build()).execute()).map_err(os_error)
     })
 }

@@ -174,7 +174,7 @@ words! {
         ConnectionTimedOut = 6, "exit_connection_timed_out", "the connection to the destination timed out";
         Unreachable = 7, "exit_unreachable", "the destination is unreachable from the target peer";
         TransparentUnavailable = 8, "exit_transparent_unavailable", "transparent mode is not available at the target peer";
-        Busy = 9, "exit_busy", "the target peer has reached its limit of flows";
+        Busy = 9, "exit_busy", "the target peer is shutting down, or has run out of flows, buffer memory or local ports";
         BadHeader = 10, "exit_bad_header", "the target peer could not parse the stream header";
         ForbiddenSource = 11, "exit_forbidden_source", "the target peer is not allowed to connect from the client's address";
         Loop = 12, "exit_loop",

@@ -313,7 +313,7 @@ impl Exit {
         tokio::select! {
             biased;
             () = snapshots::until(&self.forwarding, |f| !still_valid(f)) => {
-                tracing::debug!(%service, "reset a flow because its service was removed");
+                tracing::debug!(%service, "reset a flow because its service was removed or now has a different source peer or target peer");
                 None
             }
             // Boxing keeps this memory out of idle connections that wait for their next stream.

@@ -379,7 +379,8 @@ impl<'a> SourceFlow<'a> {
         tokio::select! {
             biased;
             () = snapshots::until(&self.source.forwarding, |f| !still_valid(f)) => {
-                tracing::debug!(service = %self.service, "reset a flow because its service or target peer was removed");
+                tracing::debug!(service = %self.service, "reset a flow because its service or target peer was removed, or the target peer's key is no \
+                     longer trusted");
                 Err(NotOpened::Cut)
             }
             done = work => done,

@@ -57,7 +57,7 @@ impl Refusal {
             Self::NoRoute => ("no_route", "no route matches the flow"),
             Self::UnknownTarget => ("unknown_target", "the target peer is not trusted"),
             Self::TransportUnavailable => ("transport_unavailable", "the service's transport cannot carry the flow"),
-            Self::Busy => ("busy", "the agent has reached a limit on concurrent connections"),
+            Self::Busy => ("busy", "the agent has reached a limit on connections, handshakes or buffer memory"),
             Self::NoPort => ("no_port", "no free local port is left (see net.ipv4.ip_local_port_range)"),
             Self::TargetUnreachable => ("target_unreachable", "cannot connect to the target peer"),
             Self::NoReply => ("no_reply", "the target peer did not reply"),

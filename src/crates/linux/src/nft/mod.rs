@@ -191,7 +191,7 @@ fn feed_liveness(netlink: &Netlink) -> Result<(), KernelError> {
         add_elements(&mut batch, DELSETELEM, 0, table, &set);
         add_elements(&mut batch, NEWSETELEM, NLM_F_CREATE | last, table, &set);
     }
-    batch.commit(netlink, "refreshing the agent's liveness entry in nftables")
+    batch.commit(netlink, "refreshing the agent's liveness element in nftables")
 }
 
 /// Adds netlink messages to the batch that delete an nftables table whether or not it exists.

@@ -36,7 +36,7 @@ pub enum Reject {
     Malformed,
     #[error("handshake MAC does not match this peer's key")]
     Mac,
-    #[error("handshake rate limit reached")]
+    #[error("kcp handshakes are arriving too fast, or too many are in progress")]
     Busy,
     #[error("handshake is a replay")]
     Repeated,
