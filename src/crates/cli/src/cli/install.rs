@@ -174,7 +174,7 @@ pub async fn uninstall(globals: &Globals, purge: bool) -> Result<(), CliError> {
     if purge {
         removals.push(format!("{SETTINGS_DIR} with all settings"));
         removals.push(format!(
-            "the directory {}, which holds this host's identity and database",
+            "the agent's files in the data directory {}, including this host's identity and database",
             settings.config.data_dir.display()
         ));
     }
@@ -344,7 +344,9 @@ impl Settings {
             let assignment = change.split_once('=').filter(|(name, _)| !name.is_empty());
             let Some((name, value)) = assignment.filter(|_| !change.contains(['\n', '\r']) && !change.ends_with('\\'))
             else {
-                return Err(CliError::usage(format!("--env {change}: expected NAME=VALUE")));
+                return Err(CliError::usage(format!(
+                    "--env {change}: expected NAME=VALUE, on one line and without a trailing backslash"
+                )));
             };
             if !is_setting(name) {
                 let names = BTreeSet::from(node::SETTINGS.map(|(known, ..)| known));

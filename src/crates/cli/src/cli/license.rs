@@ -105,7 +105,7 @@ async fn update_others(session: &mut CliSession, license: &RawValue, local: Lice
             let text = format!("the license was updated on only {updated} of {} peers", peers.len());
             let error = CliError::new(first.exit, &first.code, text);
             let error = failures.iter().fold(error, |error, (name, e)| error.with_fact(name, e.text.clone()));
-            Err(error.with_hint("run the command again when these peers are reachable, or run it on their hosts"))
+            Err(error.with_hint("fix these errors and run the command again, or run it on the hosts of these peers"))
         }
     }
 }

@@ -53,8 +53,8 @@ pub fn run(globals: &Globals, args: &LicenseCreateArgs) -> Result<(), CliError> 
     if !args.renew {
         let key = if files::is_stdio(&key_file) { "the key".to_owned() } else { key_file.display().to_string() };
         log.hint(&format!(
-            "Keep {key} and the license secret, because either one lets a host join. You need the key to renew \
-             the license"
+            "Keep {key} and the license private, because either one lets a host join. You need the key to \
+                 renew the license"
         ));
     }
     if !to_stdout {
@@ -100,7 +100,7 @@ fn make(args: &LicenseCreateArgs, dry_run: bool) -> Result<(LicenseDocument, Pat
     if !dry_run {
         files::refuse_terminal(&args.out, "the license, which is a secret,")?;
         if !args.renew {
-            files::refuse_terminal(&key_file, "the secret key")?;
+            files::refuse_terminal(&key_file, "the secret license key")?;
         }
     }
     let key = if args.renew { read_key(&key_file).map_err(lost_key)? } else { new_key(&key_file, &args.out)? };

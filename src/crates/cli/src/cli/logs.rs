@@ -40,7 +40,7 @@ pub async fn run(globals: &Globals, args: &LogsArgs) -> Result<(), CliError> {
         return lines.follow(&session).await.map_err(|e| explain_missing_endpoint(&session, e));
     }
     let kept = lines.kept(&session).await.map_err(|e| explain_missing_endpoint(&session, e))?;
-    session.print_list(&LINE, kept, "No stored log lines.")?;
+    session.print_list(&LINE, kept, "No stored log lines match.")?;
     if !session.view.is_structured() {
         session.log.hint(
             "The agent keeps only recent log lines from its current run. For older lines, run this on its \

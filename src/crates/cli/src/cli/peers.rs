@@ -78,7 +78,7 @@ async fn list(session: &CliSession, args: &PeersListArgs) -> Result<(), CliError
         peers.retain(|p| p.status == status.as_str());
     }
     sort_by_name(&mut peers);
-    session.print_list(&PEER, peers, "No peers. Add one with: arctic peers add HOST:8080")
+    session.print_list(&PEER, peers, "No peers to list. Add one with: arctic peers add HOST:8080")
 }
 
 async fn get(session: &CliSession, peer: &str) -> Result<(), CliError> {

@@ -106,7 +106,7 @@ async fn list(session: &CliSession, args: &ServicesListArgs) -> Result<(), CliEr
     session.print_list(
         &SERVICE,
         services,
-        "No services. Create one with: arctic services create --target-peer PEER",
+        "No services to list. Create one with: arctic services create --target-peer PEER",
     )?;
     if legend {
         session.log.hint(LEGEND);
@@ -151,7 +151,9 @@ async fn create(globals: &Globals, args: &ServicesCreateArgs) -> Result<(), CliE
     }
     print(&format!("{id}\n"));
     if !session.writing.dry_run {
-        session.log.hint(&format!("Service {name} created. It carries no traffic until you add a route:"));
+        session.log.hint(&format!(
+            "Service {name} created. Unless it has an interface, it carries no traffic until you add a route:"
+        ));
         session.log.hint(&format!("  arctic routes add --service {id} --dest-cidr CIDR"));
     }
     session.writing.check(&service.json)
@@ -246,7 +248,7 @@ async fn to_delete(session: &CliSession, args: &ServicesDeleteArgs) -> Result<Ve
         let mut services = session.services().await?;
         services.retain(|s| s.target_peer_id == peer);
         if services.is_empty() {
-            session.log.hint("No service has this target peer, so there is nothing to delete.");
+            session.log.hint("No service has this peer as its first target peer, so there is nothing to delete.");
         }
         return Ok(services);
     }

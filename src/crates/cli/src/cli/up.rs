@@ -65,7 +65,7 @@ fn read_invitation(text: &str) -> Result<Invitation, CliError> {
 
 fn not_running(error: CliError) -> CliError {
     match error.exit {
-        Exit::Unreachable => error.with_hint(format!("start the agent on this host: {}", command_to_start())),
+        Exit::Unreachable => error.with_hint(format!("start the agent on its host: {}", command_to_start())),
         _ => error,
     }
 }

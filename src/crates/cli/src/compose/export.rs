@@ -48,7 +48,8 @@ pub fn export(live: &Live, comments: &[String], whole: bool) -> Export {
         let targets: Vec<&String> = service.targets().filter_map(|target| names.get(&target)).collect();
         let (Some(source), false) = (names.get(&service.source), targets.is_empty()) else {
             warnings.push(format!(
-                "service {} was not exported, because one of its peers has left the cluster",
+                "service {} was not exported, because its source peer or all of its target peers have left \
+                     the cluster",
                 service.name
             ));
             continue;

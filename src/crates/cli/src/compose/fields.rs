@@ -51,7 +51,7 @@ const ROOT: &[Field] = &[
     optional(
         "license",
         Kind::Text,
-        "The license file used to bootstrap new peers. A relative path starts at the directory of this file",
+        "The license file used to bootstrap new peers. A relative path starts at the compose file's directory",
     ),
     required("peers", Kind::Many(Table::Peer), "The peers of the cluster. Peers that are not listed here are kept"),
     optional(
@@ -65,7 +65,7 @@ const PEER: &[Field] = &[
     required(
         "name",
         Kind::Name,
-        "The peer's unique name. Services refer to the peer by this name, and it is set on every listed peer",
+        "The peer's unique name. Services refer to the peer by this name, and every listed peer will use it",
     ),
     optional(
         "endpoints",
@@ -77,7 +77,11 @@ const PEER: &[Field] = &[
         Kind::Text,
         "The peer's only endpoint, in the legacy format. It is ignored if endpoints is set",
     ),
-    optional("qos_enabled", Kind::Flag, "Whether traffic to this peer is shaped. The default is true"),
+    optional(
+        "qos_enabled",
+        Kind::Flag,
+        "Whether bandwidth limits apply to traffic with this peer. The default is true",
+    ),
     optional(
         "api_access",
         Kind::Access,
@@ -102,7 +106,8 @@ const SERVICE: &[Field] = &[
     optional(
         "fully_transparent",
         Kind::Flag,
-        "Whether the destination sees the client's own address. This requires an interface. The default is false",
+        "Whether the destination sees the client's own address (TCP only). This requires an interface. The \
+             default is false",
     ),
     optional(
         "fail_closed",
@@ -123,7 +128,7 @@ const INTERFACE: &[Field] = &[
 const QOS: &[Field] = &[optional(
     "bandwidth_limit_mbps",
     Kind::Rate,
-    "The bandwidth limit in Mbit/s. The default is 0, which means unlimited",
+    "The bandwidth limit in Mbit/s, for each direction. The default is 0, which means unlimited",
 )];
 
 const ROUTE: &[Field] = &[
