@@ -80,7 +80,9 @@ impl Claim {
         let text = |name: &'static str| {
             let mut values = headers.get_all(name).iter();
             let value = values.next().and_then(|v| v.to_str().ok());
-            value.filter(|_| values.next().is_none()).ok_or_else(|| unauthorized(format!("header {name} is missing")))
+            value
+                .filter(|_| values.next().is_none())
+                .ok_or_else(|| unauthorized(format!("header {name} is missing, repeated or not ASCII text")))
         };
         let bad = |name: &str| unauthorized(format!("header {name} is malformed"));
         let on_behalf = match headers.contains_key(HEADER_ON_BEHALF) {

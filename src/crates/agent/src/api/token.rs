@@ -68,8 +68,8 @@ pub(super) fn verify(
     }
     let header = jsonwebtoken::decode_header(token).map_err(|_| forged())?;
     let issuer = issuer_of(&header).ok_or_else(forged)?;
-    let key =
-        key_of(issuer)?.ok_or_else(|| unauthorized("the token was issued by a peer that this agent does not trust"))?;
+    let key = key_of(issuer)?
+        .ok_or_else(|| unauthorized("the access token was issued by a peer that this agent does not trust"))?;
     let mut rules = Validation::new(Algorithm::EdDSA);
     rules.validate_exp = false;
     rules.set_required_spec_claims(&["iss", "sub", "aud", "exp"]);
@@ -77,16 +77,23 @@ pub(super) fn verify(
     rules.set_audience(audiences);
     let key = DecodingKey::from_ed_der(key.as_bytes());
     let verified = jsonwebtoken::decode::<Claims>(token, &key, &rules).map_err(|e| match e.kind() {
-        jsonwebtoken::errors::ErrorKind::InvalidAudience => unauthorized("the token was issued for another cluster"),
+        jsonwebtoken::errors::ErrorKind::InvalidAudience => {
+            unauthorized("the access token was issued for another cluster")
+        }
         _ => forged(),
     });
     let claims = verified?.claims;
     let expires_at = UnixTime::from_secs(claims.exp);
     if expires_at.plus(LEEWAY) <= now {
-        return Err(Refused::new(Code::TokenExpired, format!("the token expired at {expires_at}; request a new one")));
+        return Err(Refused::new(
+            Code::TokenExpired,
+            format!("the access token expired at {expires_at}; request a new one"),
+        ));
     }
     if expires_at > now.plus(TOKEN_LIFETIME + CLOCK_WINDOW) {
-        return Err(unauthorized("the token expires too far in the future; check that the clocks of the peers agree"));
+        return Err(unauthorized(
+            "the access token expires too far in the future; check that the clocks of the peers agree",
+        ));
     }
     Ok((canonical(&claims.sub).ok_or_else(forged)?, claims.scope.parse().map_err(|_| forged())?))
 }
@@ -113,7 +120,7 @@ fn canonical<I: std::str::FromStr + ToString>(text: &str) -> Option<I> {
 }
 
 fn forged() -> Refused {
-    unauthorized("the token is not valid")
+    unauthorized("the access token is not valid")
 }
 
 #[cfg(test)]

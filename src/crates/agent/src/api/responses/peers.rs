@@ -10,7 +10,7 @@ use std::net::IpAddr;
 
 view! {
     pub struct PeerView => Peer {
-        /// Unique id; commands also accept the peer's name or a prefix
+        /// Unique id; commands also accept the peer's name or a prefix of the id
         id: PeerId,
         /// Name that this agent uses for the peer; other peers may use a different name
         name: String,
@@ -30,9 +30,9 @@ view! {
         reached_by: Option<String>,
         /// Transports, addresses and ports on which the peer has accepted service traffic from this agent
         services_at: Vec<String>,
-        /// Time of the peer's last heartbeat
+        /// Last time that the peer was known to be alive, directly or through other peers
         last_seen: Option<UnixTime>,
-        /// RTT of heartbeats in milliseconds
+        /// RTT of this agent's API requests to the peer, such as heartbeats, in milliseconds
         rtt_ms: Option<f64>,
         /// Arctic version that the peer runs
         version: Option<String>,

@@ -22,13 +22,13 @@ view! {
         target_peer_id: PeerId,
         /// Name of the target peer
         target_peer_name: Option<String>,
-        /// Peers that take over while the target peer is not responding, most preferred first
+        /// Fallback targets, used while the targets before them are unreachable; most preferred first
         fallback_peer_ids: Vec<PeerId>,
         /// active if the service carries the traffic of its routes; otherwise inactive, and a condition says why
         state: ServiceState,
         /// Transport for TCP flows: tcp, kcp (over UDP, for long or lossy paths) or auto (chosen for the path)
         transport_type: Transport,
-        /// Transport that new flows use, as far as this agent knows; shows the current choice if auto is set
+        /// Transport that new TCP flows use; for auto, only the source peer shows the current choice
         effective_transport: Transport,
         /// Bandwidth limit in Mbit/s; 0 means unlimited
         bandwidth_limit_mbps: u32,
@@ -63,7 +63,7 @@ view! {
         /// Traffic counters on this agent; null if this agent is neither the source peer nor a target peer
         traffic: Option<TrafficView> = nullable(refer("Traffic")),
         ;
-        /// Names of the fallback peers
+        /// Names of the fallback targets
         fallback_peer_names: Vec<Option<String>>,
         /// Target peer that new flows currently go to, as known to the source peer
         current_target_peer_id: PeerId,
@@ -148,13 +148,13 @@ view! {
         bps_to_target: u64,
         /// Throughput towards the source peer in bit/s, over the last few seconds
         bps_to_source: u64,
-        /// Number of open connections
+        /// Number of open TCP connections
         connections: u64,
-        /// Number of connections opened since the agent started
+        /// Number of TCP connections opened since the agent started
         connections_total: u64,
         /// Number of refused connections
         refused_total: u64,
-        /// Number of lost datagrams that this agent recovered as the receiver
+        /// Number of lost IP tunnel packets that this agent rebuilt from parity
         repaired_total: u64,
     }
 

@@ -112,7 +112,7 @@ impl AddressTracker {
         let mut next = places.clone();
         let endpoints = next.follow(&listed, &host);
         if endpoints != listed {
-            tracing::info!(old = ?listed, new = ?endpoints, "the address of this host has changed; announcing it to the peers");
+            tracing::info!(old = ?listed, new = ?endpoints, "the address or API port of this host has changed; announcing it to the peers");
         } else if next == places {
             return Ok(is_announced);
         }

@@ -244,8 +244,8 @@ impl ClusterLock {
         let names: Vec<String> = peers.iter().map(|peer| peers::name_of(&self.store, *peer)).collect();
         let text = format!("cannot lock the cluster: no acknowledgement within 5 s from {}", names.join(", "));
         Refused::new(Code::PeerUnreachable, text).with_details(json!({ "peers": peers })).with_hint(
-            "try again shortly; a peer that is down no longer has to acknowledge the lock once its last \
-                 heartbeat is 30 s old",
+            "try again shortly; a peer that is down no longer has to acknowledge the lock once it has been \
+                 silent for 30 s",
         )
     }
 

@@ -316,7 +316,7 @@ impl Doctor {
 fn permission_checks(files: [&Path; 2]) -> Vec<Check> {
     let is_loose = |file: &&Path| file.exists() && !is_private(file);
     let finding = |file: &Path| {
-        let cause = format!("other users of this host can read {}", file.display());
+        let cause = format!("other users of this host have access to the secret file {}", file.display());
         Finding::new("config.permissions", cause, format!("chmod 600 {}", file.display())).into()
     };
     files.into_iter().filter(is_loose).map(finding).collect()

@@ -22,8 +22,8 @@ impl StoreUpkeep {
         let finding = restored_from.map(|saved_at| {
             let cause = format!(
                 "this host was restored from a backup taken at {saved_at} and is behind the cluster until it \
-                     reaches a peer: its services and credentials may be outdated, and it rejects changes to its \
-                     services"
+                     has synced with a peer: this host's services and credentials may be outdated, and it \
+                     rejects changes to its services"
             );
             Finding::new("database.behind", cause, BEHIND_HINT)
         });
