@@ -136,8 +136,11 @@ pub async fn test(globals: &Globals, args: &TestArgs) -> Result<(), CliError> {
             error(Exit::General, format!("the server at {dest} did not respond"))
         }
         (_, Some("server")) => error(Exit::General, format!("the server at {dest} refused the connection")),
-        (_, Some("target")) => error(Exit::General, format!("the target peer {target} refused the connection")),
-        _ => error(Exit::General, "the agent you are connected to refused the test connection".to_owned()),
+        (_, Some("target")) => error(
+            Exit::General,
+            format!("the target peer {target} rejected the connection or cannot reach the destination"),
+        ),
+        _ => error(Exit::General, "the agent you are connected to could not carry the test connection".to_owned()),
     })
 }
 

@@ -150,7 +150,7 @@ fn counts(cache: &Cache) -> (usize, usize) {
 }
 
 fn failed(path: &std::path::Path, e: &io::Error) -> CliError {
-    CliError::new(Exit::General, "INTERNAL", format!("cannot update {}: {e}", path.display()))
+    CliError::new(Exit::General, "INTERNAL", format!("cannot update the cache file {}: {e}", path.display()))
 }
 
 fn status(globals: &Globals) -> Result<(), CliError> {

@@ -328,7 +328,7 @@ impl Client {
                 "cannot fetch an access token without a credential",
             ));
         };
-        self.log.debug(&format!("fetching a token for {client_id}"));
+        self.log.debug(&format!("fetching an access token for {client_id}"));
         let form =
             [("grant_type", "client_credentials"), ("client_id", client_id), ("client_secret", client_secret.reveal())];
         let body = form.map(|(key, value)| format!("{key}={}", percent_encoded(value))).join("&");
@@ -420,7 +420,7 @@ impl Client {
             headers.insert("last-event-id", id);
         }
         if let Some(token) = token {
-            headers.insert(AUTHORIZATION, secret(format!("Bearer {token}"), "the token")?);
+            headers.insert(AUTHORIZATION, secret(format!("Bearer {token}"), "the access token")?);
         }
         let target = self.target_of(call);
         let of_client = match &self.auth {

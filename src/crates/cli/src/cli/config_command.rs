@@ -69,7 +69,7 @@ fn view(globals: &Globals) -> Result<(), CliError> {
         MASK.clone_into(&mut entry.client_secret);
     }
     let object = serde_json::to_value(&config);
-    let object = object.map_err(|e| CliError::config(format!("cannot show the config: {e}")))?;
+    let object = object.map_err(|e| CliError::config(format!("cannot show the config file: {e}")))?;
     say(globals, &config.render()?, object)
 }
 
@@ -209,7 +209,11 @@ async fn add_peer(globals: &Globals, urls: &[String], name: Option<&str>) -> Res
     let session = CliSession::open(&asked).await?;
     let Identity { peer_id, cluster_id, .. } = session.call(ApiCall::identity()).await?;
     if cluster_id != config.clusters[&key].cluster_id {
-        let error = CliError::new(Exit::General, "CONFLICT", "the agent at this address belongs to another cluster");
+        let error = CliError::new(
+            Exit::General,
+            "CONFLICT",
+            "the agent at this address belongs to another cluster or is not bootstrapped yet",
+        );
         let error = error.with_fact("expected", &config.clusters[&key].cluster_id).with_fact("it says", cluster_id);
         return Err(error.with_hint(format!("arctic peers add {}", shell_word(&endpoints[0].to_string()))));
     }

@@ -106,7 +106,8 @@ async fn revoke(globals: &Globals, argument: &str) -> Result<(), CliError> {
     let response: Value =
         session.write(ApiCall::delete(format!("/v1/credentials/{id}"))).await.map_err(|e| match e.code.as_str() {
             "CANNOT_REVOKE_CURRENT" => e.with_hint(
-                "use `arctic credentials replace`, which stores a new credential before it revokes this one",
+                "use `arctic credentials replace`, which stores a new credential before it revokes the one \
+                     that you are using",
             ),
             _ => e,
         })?;

@@ -21,12 +21,15 @@ pub async fn run(globals: &Globals, no_open: bool) -> Result<(), CliError> {
     match browser().filter(|_| !no_open) {
         Some(browser) => {
             if let Err(e) = open(&browser, &link) {
-                session.log.warn(&format!("cannot start {}: {e}. Open the link yourself.", browser.display()));
+                session
+                    .log
+                    .warn(&format!("cannot start the browser {}: {e}. Open the link yourself.", browser.display()));
             }
         }
-        None if is_of_this_host(&agent).await => session
-            .log
-            .hint("To open it on another machine, put this host's name in the link, or forward the port with ssh -L."),
+        None if is_of_this_host(&agent).await => session.log.hint(
+            "To open the dashboard on another machine, put this host's name in the link, or forward the port \
+                 with ssh -L.",
+        ),
         None => {}
     }
     Ok(())

@@ -21,7 +21,11 @@ const FIELD: Noun = Noun {
 
 const LICENSE: &[(&str, &str)] = &[
     ("state", "The license state: active, warning, grace_period, read_only or suspended"),
-    ("expires_at", "When the license expires. Warnings start before this time, and restrictions start after it"),
+    (
+        "expires_at",
+        "When the license expires. Warnings start before this time, and restrictions start only when the grace \
+         period ends",
+    ),
     ("grace_ends_at", "When the grace period ends and the agent starts to reject changes"),
     ("read_only_ends_at", "When the read-only period ends and services stop carrying traffic"),
     ("days_left", "The number of whole days until the license expires"),

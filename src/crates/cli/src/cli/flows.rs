@@ -111,7 +111,9 @@ async fn follow(session: &mut CliSession, call: impl Fn() -> ApiCall) -> Result<
         if let Some(known) = known.replace(now) {
             let updates: Vec<&Flow> = flows.iter().rev().filter(|flow| !known.contains(&change(flow))).collect();
             if updates.len() == FOLLOWED_MAX as usize {
-                session.log.warn("some flows are not shown, because too many opened or closed within one second");
+                session.log.warn(
+                    "some flows may be missing, because too many opened, ended or were refused within one second",
+                );
             }
             for flow in updates {
                 match session.view.format {

@@ -170,7 +170,11 @@ fn move_aside(file: &Path, log: &Log) -> Result<(), CliError> {
     let aside = (1..u32::MAX).map(numbered).find(|path| !path.exists()).expect("an unused file name exists");
     fs::rename(file, &aside)
         .map_err(|e| CliError::new(Exit::General, "FILE_INVALID", format!("cannot rename {}: {e}", file.display())))?;
-    log.warn(&format!("{} belongs to another license, so it was renamed to {}", file.display(), aside.display()));
+    log.warn(&format!(
+        "{} is unreadable or belongs to another license, so it was renamed to {}",
+        file.display(),
+        aside.display()
+    ));
     Ok(())
 }
 

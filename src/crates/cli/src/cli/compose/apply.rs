@@ -35,8 +35,9 @@ pub async fn diff(globals: &Globals, args: &DiffArgs) -> Result<(), CliError> {
         let directory = std::path::absolute(&loaded.directory).unwrap_or_else(|_| loaded.directory.clone());
         let directory = directory.display().to_string();
         let saved = SavedPlan::new(directory, &loaded.file, &survey.live, &survey.contacts, args.reach.prune);
-        let text = serde_json::to_string_pretty(&saved)
-            .map_err(|e| CliError::new(Exit::General, "INTERNAL", format!("cannot write the plan: {e}")))?;
+        let text = serde_json::to_string_pretty(&saved).map_err(|e| {
+            CliError::new(Exit::General, "INTERNAL", format!("cannot write the compose plan as JSON: {e}"))
+        })?;
         if files::is_stdio(path) {
             files::copy_to_stdout(format!("{text}\n").as_bytes()).map_err(|e| cannot_write(path, &e))?;
         } else {

@@ -61,7 +61,9 @@ pub fn save(session: &CliSession, cluster_id: &str, live: &Live, change: &str) -
     let path = dir.join(format!("{}.yaml", now.replace([':', '-'], "")));
     let change: String = change.chars().filter(|c| !c.is_control()).collect();
     let text = compose::export(live, &[comment, format!("{BEFORE}{change}")], true).text;
-    files::write_private(&path, &text).map_err(|e| cannot_write(&path, &e).with_hint("nothing was changed"))?;
+    files::write_private(&path, &text).map_err(|e| {
+        cannot_write(&path, &e).with_hint("the cluster was not changed, because this backup must be saved first")
+    })?;
     let retention = session.config.preferences.as_ref().and_then(|p| p.backup_retention).unwrap_or(RETENTION_DEFAULT);
     for old in backups(&dir).into_iter().skip(usize::try_from(retention.max(1)).unwrap_or(usize::MAX)) {
         if let Err(e) = fs::remove_file(&old) {

@@ -62,7 +62,9 @@ async fn confirm(globals: &Globals) -> Result<(), CliError> {
     let session = CliSession::open(globals).await?;
     let response: Confirmed = session.write(ApiCall::delete(PENDING_CONFIRM)).await?;
     for peer in &response.unreached {
-        session.log.warn(&format!("peer {peer} could not be reached, so it will revert its changes"));
+        session.log.warn(&format!(
+            "peer {peer} could not be reached, so it will revert its changes if it has unconfirmed ones"
+        ));
     }
     let text = match response.confirmed.len() {
         0 => "No changes are waiting for confirmation".to_owned(),
@@ -72,7 +74,9 @@ async fn confirm(globals: &Globals) -> Result<(), CliError> {
     let unreached = response.unreached.len();
     session.print_result(&text, response.json)?;
     if unreached > 0 {
-        let text = format!("{unreached} peers could not be reached and will revert their changes");
+        let text = format!(
+            "{unreached} peers could not be reached and will revert their changes if they have unconfirmed ones"
+        );
         return Err(CliError::new(super::errors::Exit::Degraded, "PARTIAL_FAILURE", text)
             .with_hint("run `arctic compose confirm` again as soon as these peers are reachable"));
     }

@@ -47,7 +47,7 @@ pub async fn rollback(globals: &Globals, backup: Option<&str>) -> Result<(), Cli
         save_config: false,
         confirm_within: None,
     };
-    session.log.hint(&format!("Rolling back to {}", path.display()));
+    session.log.hint(&format!("Rolling back to the compose backup {}", path.display()));
     let control_peer = survey::connected_peer(&live);
     let survey = Survey { session, live, contacts, unreached: Vec::new(), control_peer };
     carry_out(globals, survey, job).await
