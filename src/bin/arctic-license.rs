@@ -120,7 +120,7 @@ fn main() -> ExitCode {
 }
 
 fn keygen(dir: &Path, force: bool) -> Result<()> {
-    let dir = std::path::absolute(dir).with_context(|| format!("cannot resolve {}", dir.display()))?;
+    let dir = std::path::absolute(dir).with_context(|| format!("cannot resolve the path {}", dir.display()))?;
     let secret_file = dir.join(VENDOR_KEY);
     ensure!(
         force || !secret_file.exists(),
@@ -140,7 +140,7 @@ fn keygen(dir: &Path, force: bool) -> Result<()> {
     let key = SigningKey::from_seed(random_seed()?);
     let public_file = dir.join(format!("{}.pub", key_id(&key.public())));
     let secret = Zeroizing::new(format!("{}\n", *Zeroizing::new(BASE64.encode(key.seed()))));
-    fs::create_dir_all(&dir).with_context(|| format!("cannot create {}", dir.display()))?;
+    fs::create_dir_all(&dir).with_context(|| format!("cannot create the directory {}", dir.display()))?;
     if force && secret_file.exists() {
         fs::remove_file(&secret_file).with_context(|| format!("cannot replace {}", secret_file.display()))?;
     }
@@ -162,7 +162,7 @@ fn write_new(path: &Path, mode: u32, content: &[u8]) -> Result<()> {
 /// Returns the git work tree that would track a key written to `dir`, or `None` if there is none or it ignores the key.
 fn tracking_work_tree(dir: &Path) -> Result<Option<PathBuf>> {
     let existing = dir.ancestors().find(|a| a.exists()).context("the output directory has no existing parent")?;
-    let real = existing.canonicalize().with_context(|| format!("cannot resolve {}", existing.display()))?;
+    let real = existing.canonicalize().with_context(|| format!("cannot resolve the path {}", existing.display()))?;
     let Some(tree) = real.ancestors().find(|a| a.join(".git").exists()) else {
         return Ok(None);
     };

@@ -393,7 +393,7 @@ impl Request {
         if media_type.eq_ignore_ascii_case(wanted) {
             return Ok(());
         }
-        Err(Refused::new(Code::UnsupportedMediaType, format!("send the body as `Content-Type: {wanted}`")))
+        Err(Refused::new(Code::UnsupportedMediaType, format!("send the request body as `Content-Type: {wanted}`")))
     }
 }
 
@@ -405,7 +405,9 @@ pub(super) fn check_credential(api: &Api, client_id: ClientId, scopes: &ScopeSet
             lock(&api.used).note(client_id, api.node.env().clock.unix());
             Ok(())
         }
-        Some(_) => Err(unauthorized("the credential no longer grants the scopes of this token; request a new token")),
+        Some(_) => {
+            Err(unauthorized("the credential no longer grants the scopes of this access token; request a new token"))
+        }
         None => Err(unauthorized(format!("credential {client_id} was revoked or is unknown to this agent"))),
     }
 }

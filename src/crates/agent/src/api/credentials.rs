@@ -116,7 +116,7 @@ pub(super) async fn create(r: Request) -> ApiResult {
 }
 
 fn scope_exceeded(wanted: &ScopeSet, held: &ScopeSet) -> Refused {
-    let text = format!("cannot grant the scopes {wanted}, because your credential has only {held}");
+    let text = format!("cannot grant the scopes {wanted}, because your access token has only {held}");
     Refused::new(Code::Forbidden, text)
 }
 

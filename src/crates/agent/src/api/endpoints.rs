@@ -156,7 +156,7 @@ pub(super) fn rows() -> Vec<(Endpoint, Handler)> {
                 listenToLogs "Stream this agent's log as server-sent events." [200 Text(&["text/event-stream"])]
                 streams: true, query: &["level", "since"];
             GET "/v1/audit", Read, Scoped(Admin), audit::list;
-                listAudit "List the audit log of who changed what, newest first."
+                listAudit "List this agent's audit log of who changed what, newest first."
                 [200 Json("AuditList")] query: &["limit"];
         }
         "credentials" {
@@ -178,7 +178,8 @@ pub(super) fn rows() -> Vec<(Endpoint, Handler)> {
                 createCredential "Create a credential. Its secret is returned only once." [201 Json("NewCredential")]
                 query: DRY, request: Some("CreateCredential");
             DELETE "/v1/credentials/{cid}", Administer, ScopedOrForwarded(CredentialsWrite), credentials::revoke;
-                revokeCredential "Revoke a credential. Its tokens stop working immediately." [200 Json("Deleted")]
+                revokeCredential "Revoke a credential. Its access tokens stop working on each peer as soon as that peer \
+                     learns of the revocation." [200 Json("Deleted")]
                 query: DRY, codes: &[CannotRevokeCurrent], failover: Always;
             GET "/v1/cluster/credentials", Read, Scoped(Admin), credentials::shared;
                 getSharedCredential "Get the cluster's shared credential, without its secret."
@@ -246,13 +247,13 @@ pub(super) fn rows() -> Vec<(Endpoint, Handler)> {
                 pingPeer "Ping a peer over the API, TCP, kcp and the IP tunnel." [200 Json("Ping")]
                 deadline: LONG_DEADLINE, query: &["count"];
             POST "/v1/peers/{id}/perf", Read, Scoped(Admin), perf::measure;
-                measurePeer "Measure the throughput to a peer, both directly and through Arctic." [200 Json("Perf")]
+                measurePeer "Measure the throughput to a peer through Arctic and, with compare, also over a direct connection." [200 Json("Perf")]
                 is_read_only: true, cancel_on_disconnect: true, deadline: LONG_DEADLINE, request: Some("MeasurePeer"),
                 codes: &[Conflict];
             PUT "/v1/peers/{id}", CreateOrUpdate, Scoped(PeersWrite), peers::update;
                 updatePeer
-                "Change this agent's name for a peer, or whether it shapes traffic to that peer. Omitted \
-                     fields are unchanged."
+                "Change this agent's name for a peer, or whether bandwidth limits apply to traffic to that \
+                     peer. Omitted fields are unchanged."
                 [200 Json("Peer")] query: WAIT, request: Some("UpdatePeer");
             DELETE "/v1/peers/self", LeaveCluster, Scoped(Admin), peers::remove_self;
                 removeSelf "Remove this agent from its cluster and stop it." [200 Json("Departure")] query: DRY;

@@ -167,7 +167,7 @@ impl Fields {
 
 fn syntax_text(e: &JsonError) -> String {
     match e {
-        JsonError::Encoding(e) => format!("the body cannot be decoded as text: {e}"),
+        JsonError::Encoding(e) => format!("the request body cannot be decoded as text: {e}"),
         JsonError::Syntax(e) => {
             format!("malformed JSON at line {} column {}", e.line(), e.column())
         }

@@ -69,7 +69,8 @@ fn begin(feed: &impl Feed, last: Option<&str>) -> Result<Option<u64>, Refused> {
         return Ok(Some(0));
     }
     let parsed = last.split_once('-').and_then(|(start, number)| Some((start, number.parse().ok()?)));
-    let (start, number) = parsed.ok_or_else(|| invalid(format!("`{}` is not a valid event id", clip(last))))?;
+    let (start, number) =
+        parsed.ok_or_else(|| invalid(format!("`{}` is not a valid id of an event or a log line", clip(last))))?;
     Ok(feed.place_of(start, number))
 }
 

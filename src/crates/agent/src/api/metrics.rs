@@ -123,7 +123,7 @@ fn peers(page: &mut Page, r: &Request) -> Result<(), Refused> {
     page.add(
         "peer_last_seen_timestamp_seconds",
         "gauge",
-        "Unix time of the last heartbeat from a peer.",
+        "Unix time at which a peer was last known to be alive.",
         samples(|h| Some(h.last_seen?.as_ms() as f64 / 1000.0)),
     );
     let rtt = samples(|h| Some(h.rtt_ms? / 1000.0));
@@ -168,12 +168,12 @@ fn services(page: &mut Page, r: &Request) -> Result<(), Refused> {
     });
     page.add("service_bytes_total", "counter", "Payload bytes carried for a service, by direction.", bytes);
     let active = one(&|(_, _, t)| t.active as f64);
-    page.add("service_connections", "gauge", "Open connections of a service.", active);
+    page.add("service_connections", "gauge", "Open TCP connections of a service.", active);
     let results = split("result", &|(_, _, t)| [vec![("opened", t.opened)], counts(&t.refused)].concat());
     page.add(
         "service_connections_total",
         "counter",
-        "Connections of a service, by result: opened, or the reason for refusal.",
+        "TCP connections of a service, by result: opened, or the reason for refusal.",
         results,
     );
     // This total has no reason label and starts at 0, so that Prometheus sees the first refusal as an increase.

@@ -73,8 +73,8 @@ fn parameters(endpoint: &Endpoint) -> Vec<Value> {
     }
     let header = |name: &str, schema: Value, description: &str| json!({"name": name, "in": "header", "schema": schema, "description": description});
     if endpoint.is_versioned {
-        let text =
-            "The version that you expect to change. The request fails with CONFLICT if the current version differs.";
+        let text = "The version that you expect the service or route to have now. The request fails with CONFLICT \
+                 if the current version differs.";
         parameters.push(header("If-Match", json!({"type": "string", "pattern": "^(\"?[0-9]{1,18}\"?|\\*)$"}), text));
     }
     if endpoint.is_blocked_by_lock() {
@@ -93,7 +93,7 @@ fn parameters(endpoint: &Endpoint) -> Vec<Value> {
         parameters.push(header(
             "Last-Event-ID",
             json!({"type": "string"}),
-            "The id of the last event that the client received. The stream resumes after it.",
+            "The id of the last event or log line that the client received. The stream resumes after it.",
         ));
     }
     parameters

@@ -23,7 +23,8 @@ pub(super) fn parameter(name: &str) -> Value {
         "dry_run" => (flag(), "Validate the request without changing anything."),
         "wait" => (
             json!({"enum": ["applied"]}),
-            "Respond only after the source peer and the target peer have applied the change.",
+            "Wait until the change is applied before responding: on the source peer and the target peer for \
+                 a service or a route, and on this agent for a peer's settings.",
         ),
         "timeout_s" => (whole(1, 120), "How many seconds to wait with wait=applied. The default is 30."),
         "is_local" => (flag(), "If true, list only this agent. If false, list only the other peers."),
@@ -31,7 +32,8 @@ pub(super) fn parameter(name: &str) -> Value {
             (flag(), "If true, list only services with their own interface. If false, list only those without one.")
         }
         "status" => (json!({"enum": PeerStatus::ALL}), "List only peers with this status."),
-        "source_peer_id" | "target_peer_id" => (id(), "Filter the services by their source peer or target peer."),
+        "source_peer_id" => (id(), "List only services with this source peer."),
+        "target_peer_id" => (id(), "List only services with this target peer. Fallback targets do not count."),
         "service_id" => (id(), "List only flows of this service."),
         "state" => (json!({"enum": FlowState::ALL}), "List only flows in this state."),
         "busiest" => (flag(), "List only open flows, sorted by current throughput with the highest first."),
@@ -42,13 +44,19 @@ pub(super) fn parameter(name: &str) -> Value {
             json!({"type": "array", "minItems": 1, "items": {"enum": event_patterns()}}),
             "Send only events that match these comma-separated types or patterns, such as peer.*.",
         ),
-        "since" => (text_of(64), "Resume after the event with this id. Use 0 to start with all retained events."),
+        "since" => (
+            text_of(64),
+            "Resume after the event or log line with this id. Use 0 to start with the oldest one that is retained.",
+        ),
         "level" => (
             one_of(["error", "warn", "info", "debug", "trace"]),
             "The lowest log level to send. The default is the agent's own log level.",
         ),
         "limit" => (whole(1, 10_000), "The maximum number of entries to return."),
-        "count" => (whole(1, 100), "The number of probes to send over each transport. The default is 5."),
+        "count" => (
+            whole(1, 100),
+            "The number of probes to send over each of the API, tcp, kcp and the IP tunnel. The default is 5.",
+        ),
         "verbose" => (flag(), "This parameter has no effect, because the response always lists every readiness check."),
         "exclude" => (text_of(256), "A comma-separated list of checks to skip."),
         _ => (text(), ""),

@@ -22,7 +22,7 @@ view! {
     pub struct TokenView => Token {
         access_token: String,
         token_type: &'static str = constant("Bearer"),
-        /// Lifetime of the token in seconds
+        /// Lifetime of the access token in seconds
         expires_in: u64,
         scope: String,
     }
@@ -85,7 +85,7 @@ view! {
     }
 
     pub struct LicenseStateView => LicenseState {
-        /// The license document as it was signed
+        /// The license document. Its signature is included only for the admin scope
         license: Value,
         state: State,
         state_since: UnixTime,
