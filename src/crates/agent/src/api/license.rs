@@ -35,7 +35,7 @@ fn shown(r: &Request, e: &Entitlement) -> ApiResult {
     let (nodes, services) =
         r.node().store().read::<_, Refused>(|v| Ok((v.trusted_peers()?.len(), v.services()?.len())))?;
     let mut warnings = e.warnings();
-    warnings.extend(over_limit("nodes", nodes, e.document.max_nodes()));
+    warnings.extend(over_limit("peers", nodes, e.document.max_nodes()));
     warnings.extend(over_limit("services", services, e.document.max_services()));
     let mut license = e.document.as_value().clone();
     hide_signature(&r.caller.scopes(), &mut license);

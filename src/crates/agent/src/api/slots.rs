@@ -20,8 +20,8 @@ pub(super) struct Slots {
 
 #[derive(Default)]
 struct Table {
-    /// The connection or request body slots that each source address holds, keyed by serial number so that the oldest
-    /// comes first.
+    /// The slots that each source (an IPv4 address or an IPv6 /64) holds, oldest first. A slot stands for a connection
+    /// or a request body.
     by_source: BTreeMap<SourcePrefix, BTreeMap<u64, CancellationToken>>,
     taken: usize,
     last_serial: u64,

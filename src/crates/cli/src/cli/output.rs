@@ -304,7 +304,7 @@ pub fn plain(value: &Value) -> String {
     }
 }
 
-/// Returns the field `name` of an object, or its field `id` if the name is missing or empty.
+/// Returns the object's value at the key given as `name`, or at the key given as `id` if the first is missing or empty.
 pub fn named(of: &Value, name: &str, id: &str) -> String {
     Some(plain(&of[name])).filter(|name| !name.is_empty()).unwrap_or_else(|| plain(&of[id]))
 }

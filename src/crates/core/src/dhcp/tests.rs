@@ -63,7 +63,7 @@ impl World {
     }
 }
 
-/// The relevant fields of a frame that the client sent.
+/// The fields that the tests check in an Ethernet frame sent by the DHCP client.
 #[derive(Debug, PartialEq, Eq)]
 struct SentFrame {
     kind: u8,

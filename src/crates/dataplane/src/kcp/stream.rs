@@ -176,8 +176,8 @@ impl Carrier for KcpStream {
         Box::new(move || view.with_session(|session| session.round_trip()))
     }
 
-    /// Does nothing for kcp, because a kcp stream sizes its own receive window, which grows only when its reader is
-    /// fast.
+    /// Ignores the bandwidth limit. A kcp stream's receive window grows only if its reader is fast, so it stays small
+    /// anyway.
     fn expect_reads_at(&mut self, _bytes_per_s: u64) {}
 }
 

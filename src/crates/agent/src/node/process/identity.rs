@@ -23,11 +23,13 @@ pub const FOREIGN_BITS: u32 = 0o077;
 
 #[derive(Debug, thiserror::Error)]
 pub enum IdentityError {
-    #[error("cannot read {path}: make it readable by the agent's user, or remove it to give this host a new identity")]
+    #[error("cannot read {path}: make it readable by the agent's user")]
     Unreadable { path: PathBuf, source: io::Error },
     #[error("{path} is accessible by group or others (mode {mode:o}): run chmod 600 {path}")]
     LooseMode { path: PathBuf, mode: u32 },
-    #[error("{path} is malformed ({reason}): restore it from a backup, or remove it to give this host a new identity")]
+    #[error(
+        "{path} is malformed ({reason}): restore it from a backup, or remove it and the database to give this host a new identity"
+    )]
     Malformed { path: PathBuf, reason: String },
     #[error("cannot write {path}: check that the directory exists and has free space")]
     Unwritable { path: PathBuf, source: io::Error },

@@ -46,8 +46,8 @@ type Ends = (SocketAddr, SocketAddr);
 /// old to send. The client retransmits twice in this time.
 const SYN_RETRANSMIT_WAIT: Duration = Duration::from_secs(4);
 
-/// Opens the queue of held SYN-ACKs, and reports a finding on failure. Without the queue, every client gets its SYN-ACK
-/// immediately.
+/// Listens on the nflog group that receives held SYN-ACKs, and reports a finding on failure. Without a listener, every
+/// client gets its SYN-ACK immediately.
 pub(crate) fn listen(own_mark: u32, findings: &Findings) -> Option<Answers> {
     let opened = MarkMask::new(own_mark).map(Answers::open)?;
     let found =

@@ -91,7 +91,7 @@ pub(crate) struct TlsStream {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Closing {
     Open,
-    /// The state in which the peer has been told that this end's sending direction has ended.
+    /// This end has sent `END`, or a TLS close_notify on an unframed stream, but no final frame or FIN yet.
     Notified,
     /// The state in which this end has sent the stream's final frame (`DONE` or `CUT`).
     FinalFrameSent,
