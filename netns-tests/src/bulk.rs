@@ -187,6 +187,9 @@ pub fn push_exactly(client: &Host, server: SocketAddr, seed: u64, bytes: u64) ->
         writeln!(&stream, "take")?;
         io::copy(&mut Content::new(seed).take(bytes), &mut &stream).context("sending")?;
         stream.shutdown(Shutdown::Write)?;
+        // The gateways may still hold megabytes of the upload, and the client cannot see them move. Allow one deadline for
+        // each MiB, so that this wait demands no throughput.
+        stream.set_read_timeout(Some(DEADLINE * (1 + (bytes >> 20).min(16) as u32)))?;
         let found = read_line(&stream).context("reading the digest")?;
         let (hex, bytes) = digest(Content::new(seed).take(bytes))?;
         ensure!(found == format!("{bytes} {hex}"), "sent {bytes} {hex}, but the server received {found}");
