@@ -26,8 +26,7 @@ fn bootstrap_prints_the_credential_once_and_saves_it_for_the_owner_only() {
     );
     assert_eq!(ran.out, expected);
     let sent = agent.one("POST /v1/bootstrap");
-    let start = "{\"license\":{\"customer_id\": \"cust_1\",\n \"max_nodes\":3},\"name\":\"new-agent\"";
-    assert_eq!(sent.body, format!("{start},\"description\":\"{}\"}}", crate::fake::own_description()));
+    assert_eq!(sent.body, "{\"license\":{\"customer_id\": \"cust_1\",\n \"max_nodes\":3},\"name\":\"new-agent\"}");
     assert_eq!(sent.headers.get("authorization"), None);
     assert_eq!((mode(&station.config()), mode(station.config().parent().unwrap())), (0o600, 0o700));
     let config: Value = serde_saphyr::from_str(&station.config_text()).unwrap();

@@ -87,12 +87,7 @@ pub async fn run(globals: &Globals, args: &BootstrapArgs) -> Result<(), CliError
         check_name(name, check_peer_name)?;
     }
     let license = read_license(file)?;
-    let request = BootstrapRequest {
-        license: Some(&license),
-        name: given(&args.name),
-        description: Some(super::access::own_description()),
-        ..Default::default()
-    };
+    let request = BootstrapRequest { license: Some(&license), name: given(&args.name), ..Default::default() };
     // Check the config file first, because the agent returns the client secret only once.
     let session = CliSession::for_bootstrap(globals, agent.clone())?;
     let token = given_recovery_token(globals)?;

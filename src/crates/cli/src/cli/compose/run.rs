@@ -438,9 +438,13 @@ impl<'a> Run<'a> {
         }
         let license = self.job.license.as_deref().ok_or_else(|| CliError::missing("--license-file"))?;
         let endpoints = Some(peer.endpoints.as_slice());
-        let description = Some(crate::cli::access::own_description());
-        let request =
-            BootstrapRequest { license: Some(license), invitation: None, name: Some(name), endpoints, description };
+        let request = BootstrapRequest {
+            license: Some(license),
+            invitation: None,
+            name: Some(name),
+            endpoints,
+            description: None,
+        };
         let client = survey::public_client(self.session, peer.endpoints.clone());
         let response = bootstrap::send(&client, || request.call(), None).await?;
         let id: PeerId = id_of(or_empty(&response.peer_id))?;
