@@ -282,7 +282,7 @@ async fn a_peer_admitted_elsewhere_is_trusted_even_over_the_node_limit() {
     until(|| a.node.store().read(|v| v.peer(c.id())).unwrap().is_some_and(|p| p.trusted)).await;
     let license = a.caller.get("/v1/license").await.expect(200);
     assert_eq!(license["nodes"], json!({"used": 3, "max": 2}));
-    assert!(license["warnings"].to_string().contains("nodes"), "{license}");
+    assert!(license["warnings"].to_string().contains("3 peers"), "{license}");
 }
 
 /// Tests a license update that is proxied to another peer, which is how `license update --all` updates each peer
