@@ -173,13 +173,14 @@ fn attach_device(file: &File) -> io::Result<String> {
     // SAFETY: all-zero is a valid ifreq.
     let mut request: libc::ifreq = unsafe { std::mem::zeroed() };
     for (to, from) in request.ifr_name.iter_mut().zip(NAME_PATTERN) {
-        *to = from.cast_signed();
+        // `c_char` is signed on amd64 and unsigned on arm64.
+        *to = libc::c_char::from_ne_bytes(from.to_ne_bytes());
     }
     request.ifr_ifru.ifru_flags = (libc::IFF_TUN | libc::IFF_NO_PI | libc::IFF_VNET_HDR) as libc::c_short;
     // SAFETY: TUNSETIFF reads and writes one ifreq, which outlives the call; the descriptor is open.
     if unsafe { libc::ioctl(file.as_raw_fd(), libc::TUNSETIFF, &raw mut request) } < 0 {
         return Err(io::Error::last_os_error());
     }
-    let name = request.ifr_name.iter().map(|c| c.cast_unsigned()).take_while(|c| *c != 0).collect();
+    let name = request.ifr_name.iter().map(|c| u8::from_ne_bytes(c.to_ne_bytes())).take_while(|c| *c != 0).collect();
     String::from_utf8(name).map_err(|e| io::Error::new(io::ErrorKind::InvalidData, e))
 }
