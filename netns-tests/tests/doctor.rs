@@ -68,7 +68,8 @@ fn assert_reported_until_fixed(operator: &Cli, id: &str, words: &str, apply_fix:
 /// advice if it cannot know the right command.
 #[track_caller]
 fn assert_is_advice(fix: &str) {
-    assert!(fix.starts_with(char::is_uppercase) && !fix.contains("ssh "), "{fix}");
+    let is_advice = ["Check ", "Use ", "Find out "].iter().any(|verb| fix.starts_with(verb));
+    assert!(is_advice && !fix.contains("ssh "), "{fix}");
 }
 
 #[test]

@@ -292,7 +292,7 @@ fn help_knows_commands_topics_and_codes() {
     station.run("help exit-cods").fails(2, "Error: unknown help topic `exit-cods`").says("did you mean exit-codes?");
     assert!(station.run("man").ok().out.starts_with(".TH ARCTIC 1"));
     let explained = station.run("explain service.bandwidth_limit_mbps").ok().out;
-    assert!(explained.contains("limit in Mbit/s"), "{explained}");
+    assert!(explained.contains("Bandwidth limit in Mbit/s; 0 means unlimited"), "{explained}");
     station.run("explain bandwith_limit_mbps").fails(1, "Error: unknown field `bandwith_limit_mbps`");
 }
 
