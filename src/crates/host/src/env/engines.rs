@@ -23,6 +23,11 @@ pub trait Detours: Send + Sync + 'static {
     fn datagrams_to(&self, _peer: PeerId, _port: DatagramPort) -> Option<SocketAddr> {
         None
     }
+    /// Returns a local UDP address that carries datagrams to the peer over whichever TCP path works, for use while UDP
+    /// does not get through. The address stays valid while it is asked for at least once a minute.
+    fn fallback_for_datagrams(&self, _peer: PeerId, _port: DatagramPort) -> Option<SocketAddr> {
+        None
+    }
     fn connect(&self, _peer: PeerId) -> BoxFuture<'_, io::Result<BoxStream>> {
         Box::pin(async { Err(io::ErrorKind::HostUnreachable.into()) })
     }

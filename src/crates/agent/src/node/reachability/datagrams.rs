@@ -44,19 +44,18 @@ struct Bridge {
 impl Reachability {
     /// Where datagrams for the peer are taken, while a relay is the only way to it.
     pub fn bridge_to(&self, peer: PeerId, port: DatagramPort) -> Option<SocketAddr> {
-        let now = self.clock.mono();
         let is_relayed = matches!(self.reached().detour(peer), Some(Detour::Relay(_)));
+        is_relayed.then(|| self.open_bridge(peer, port))?
+    }
+
+    /// Returns the local address of the bridge to the peer, and opens the bridge if there is none.
+    pub fn open_bridge(&self, peer: PeerId, port: DatagramPort) -> Option<SocketAddr> {
+        let now = self.clock.mono();
         let mut bridges = lock(&self.bridges.0);
-        bridges.retain(|(to, _), bridge| {
-            let is_wanted = now - bridge.asked < ASKED_WITHIN && (*to != peer || is_relayed);
-            is_wanted && !bridge.work.is_finished()
-        });
+        bridges.retain(|_, bridge| now - bridge.asked < ASKED_WITHIN && !bridge.work.is_finished());
         if let Some(bridge) = bridges.get_mut(&(peer, port)) {
             bridge.asked = now;
             return Some(bridge.at);
-        }
-        if !is_relayed {
-            return None;
         }
         let bound = bind().and_then(|socket| Ok((socket.local_addr()?, socket)));
         let (at, socket) = bound
@@ -86,7 +85,12 @@ impl Reachability {
     async fn open_datagrams(self: &Arc<Self>, peer: PeerId, port: DatagramPort) -> io::Result<BoxStream> {
         let identity = self.local.identity().ok_or(io::ErrorKind::NotConnected)?;
         let call = PeerCall::post(DATAGRAMS_PATH, serde_json::to_vec(&Datagrams { port })?);
-        let (connection, _) = self.connect_around(peer).await.map_err(io::Error::other)?;
+        let is_indirect = self.reached().is_silent(peer);
+        let connection = match is_indirect {
+            true => self.connect_around(peer).await.map(|(connection, _)| connection),
+            false => self.connect_to_endpoint(peer, false).await,
+        };
+        let connection = connection.map_err(io::Error::other)?;
         self.client().switch(Some((&identity, peer)), connection, &call).await.map_err(io::Error::other)
     }
 

@@ -92,6 +92,10 @@ impl Detours for Reachability {
         self.bridge_to(peer, port)
     }
 
+    fn fallback_for_datagrams(&self, peer: PeerId, port: DatagramPort) -> Option<SocketAddr> {
+        self.open_bridge(peer, port)
+    }
+
     fn connect(&self, peer: PeerId) -> BoxFuture<'_, io::Result<BoxStream>> {
         Box::pin(async move {
             let this = self.this.upgrade().ok_or(io::ErrorKind::NotConnected)?;
@@ -121,6 +125,10 @@ impl Detours for WeakDetours {
 
     fn datagrams_to(&self, peer: PeerId, port: DatagramPort) -> Option<SocketAddr> {
         self.0.upgrade()?.datagrams_to(peer, port)
+    }
+
+    fn fallback_for_datagrams(&self, peer: PeerId, port: DatagramPort) -> Option<SocketAddr> {
+        self.0.upgrade()?.fallback_for_datagrams(peer, port)
     }
 
     fn connect(&self, peer: PeerId) -> BoxFuture<'_, io::Result<BoxStream>> {
