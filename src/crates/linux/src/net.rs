@@ -1,5 +1,7 @@
 //! The control plane's TCP connections, on tokio sockets. The API port also accepts data plane connections from peers,
-//! which are recognized by their TLS handshake.
+//! which are recognized by their TLS ClientHello.
+
+mod hello;
 
 use super::{
     names::{bypass_routes, look_up},
@@ -8,6 +10,7 @@ use super::{
 use arctic_core::model::Endpoint;
 use arctic_host::env::{BoxFuture, BoxListener, BoxStream, Listener, Net};
 use arctic_host::race;
+use hello::{Owner, poll_owner};
 use socket2::SockRef;
 use std::{
     any::Any,
@@ -22,9 +25,6 @@ use tokio::{
     net::{TcpListener, TcpStream},
     sync::mpsc,
 };
-
-/// The first byte of a TLS handshake record. No HTTP request begins with this byte.
-const TLS_HANDSHAKE: u8 = 22;
 
 /// A data plane connection from a peer, with its remote address.
 pub type EngineStream = (TcpStream, SocketAddr);
@@ -43,7 +43,7 @@ impl TokioNet {
         Self { own_mark, engines: None }
     }
 
-    /// Hands accepted connections that begin with a TLS handshake to the data plane through `engines`.
+    /// Hands accepted connections that begin with the data plane's ClientHello to it through `engines`.
     pub fn with_engines(self, engines: mpsc::Sender<EngineStream>) -> Self {
         Self { engines: Some(engines), ..self }
     }
@@ -187,13 +187,13 @@ impl Listener for TokioListener {
     }
 }
 
-/// A connection accepted on the API port. If it begins with TLS, it is handed to the data plane and the API sees end of
-/// file.
+/// A connection accepted on the API port. If it begins with the data plane's ClientHello, it is handed to the data
+/// plane and the API sees end of file.
 struct Accepted {
     tcp: Option<TcpStream>,
     from: SocketAddr,
-    /// The channel that hands a TLS connection from the API port to the data plane. It is set to `None` once the
-    /// connection's first byte has shown whether the connection is TLS or HTTP.
+    /// The channel that hands a connection from the API port to the data plane. It is set to `None` once the
+    /// connection's first bytes have shown who serves it.
     engines: Option<mpsc::Sender<EngineStream>>,
 }
 
@@ -207,9 +207,8 @@ impl AsyncRead for Accepted {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, into: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let Self { tcp, from, engines } = &mut *self;
         if let (Some(stream), Some(_)) = (tcp.as_ref(), engines.as_ref()) {
-            let mut first = [0];
-            ready!(stream.poll_peek(cx, &mut ReadBuf::new(&mut first)))?;
-            if let (Some(engines), [TLS_HANDSHAKE]) = (engines.take(), first) {
+            let owner = ready!(poll_owner(stream, cx))?;
+            if let (Some(engines), Owner::DataPlane) = (engines.take(), owner) {
                 // The connection is closed if the data plane is not running or its queue is full.
                 let _ = tcp.take().map(|stream| engines.try_send((stream, *from)));
             }
