@@ -34,7 +34,7 @@ impl Cluster {
 }
 
 /// Bootstraps the agents london and tokyo with the same license, and adds tokyo as a peer of london. Each `arctic
-/// bootstrap` runs on the agent's own host, so that the secret in its plaintext response never crosses the WAN.
+/// bootstrap` runs on the agent's own host.
 pub fn bootstrap_and_join(london: &Cli, tokyo: &Cli, license: &Path) -> Result<()> {
     let license = license.to_str().context("the license path is not UTF-8")?;
     for (name, operator, address) in [("london", london, LONDON_WAN), ("tokyo", tokyo, TOKYO_WAN)] {

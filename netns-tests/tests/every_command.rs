@@ -50,6 +50,7 @@ const EXEMPT: &[(&str, &str)] = &[
     ("journalctl *", "needs systemd's journal"),
     ("systemd-analyze *", "needs systemd"),
     ("arctic top *", "needs a terminal: tests/cli/top.rs"),
+    ("curl --cacert *", "needs the agent's certificate: tests/https.rs"),
     ("ssh *", "needs an SSH server"),
     ("iptables *", "a firewall tool that may not be installed"),
     ("firewall-cmd *", "a firewall tool that may not be installed"),

@@ -25,6 +25,7 @@ mod flows;
 mod foreign_rules;
 mod harness;
 mod history;
+mod https;
 mod iptun;
 mod kcp;
 mod kernel_contract;

@@ -48,13 +48,12 @@ fn the_totals_of_the_grafana_board_count_each_service_once() {
 #[test]
 fn an_unusable_endpoint_in_the_config_file_is_reported() {
     let (agent, station) = lab();
-    let (config, secure) = (station.config_text(), agent.url().replace("http:", "https:"));
-    let text = format!(
-        "the endpoint `{secure}` in the config file is invalid: agents use plain HTTP: write http:// or omit the scheme"
-    );
+    let (config, secure) = (station.config_text(), agent.url().replace("http:", "ftp:"));
+    let text =
+        format!("the endpoint `{secure}` in the config file is invalid: write http:// or https://, or omit the scheme");
     station.write_config(&config.replace("endpoints: [", &format!("endpoints: ['{secure}', ")), 0o600);
     station.run("peers list").ok().says(&text);
-    station.write_config(&config.replace("http:", "https:"), 0o600);
+    station.write_config(&config.replace("http:", "ftp:"), 0o600);
     station.run("peers list").fails(3, &format!("Error: {text}"));
     station.args(&["peers", "list", "--url", &agent.url()]).ok();
 }

@@ -5,6 +5,7 @@ pub mod ports;
 pub mod preflight;
 pub mod settings_file;
 
+use arctic_agent::api::tls::{CertificateError, api_certificate};
 use arctic_agent::node::{
     Config, ConfigError, DataDirError, LogFormat, Node, RecoveryToken, RunError, StartError, clear_kernel_state,
     handover::{NewProcess, Other},
@@ -37,6 +38,8 @@ const SETTINGS_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 pub enum DaemonError {
     #[error(transparent)]
     Config(#[from] ConfigError),
+    #[error(transparent)]
+    Certificate(#[from] CertificateError),
     #[error("cannot get random bytes from the operating system: {0}")]
     Randomness(getrandom::Error),
     #[error("another arctic agent is already running in this host's network namespace; stop it first")]
@@ -95,6 +98,7 @@ async fn serve(replaces: Option<u32>, trust_roots: TrustRoots) -> Result<(), Dae
         Randomness::system().map_err(DaemonError::Randomness)?,
     );
     let held = lock_data_dir(&config.data_dir)?;
+    config.api_certificate = Some(api_certificate(&config, env.kernel.read_host().await?.addresses())?);
     let stop = CancellationToken::new();
     let signals = stop_on_signal(stop.clone()).map_err(DaemonError::Signals)?;
     let token = RecoveryToken::renew(&config.recovery_token_path, &mut env.rng("recovery"));

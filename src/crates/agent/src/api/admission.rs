@@ -1,6 +1,7 @@
-//! The checks that a request must pass before its API handler runs, in the order of api.md §1: body size, rate limit,
-//! license state, authentication, `api_access`, scope, cluster lock and body format. This module also proxies a request
-//! that names another peer. The handlers themselves check that objects exist and that limits are not exceeded.
+//! The checks that a request must pass before its API handler runs, in the order of api.md §1: plain HTTP, body size,
+//! rate limit, license state, authentication, `api_access`, scope, cluster lock and body format. This module also
+//! proxies a request that names another peer. The handlers themselves check that objects exist and that limits are not
+//! exceeded.
 //!
 //! The body is read only after every check that does not need it. A peer's signature covers the body, so for a signed
 //! request the headers are checked first, then the body is read, and then the signature is verified.
@@ -46,7 +47,7 @@ pub(super) async fn serve(
     params: Vec<(String, String)>,
     request: hyper::Request<Body>,
 ) -> Response {
-    let Connected { source, request_id } = connected(&request);
+    let Connected { source, request_id, is_tls } = connected(&request);
     let (mut parts, body) = request.into_parts();
     let query = Query::parse(parts.uri.query().unwrap_or("")).unwrap_or_default();
     let deadline = endpoint.deadline + wait_of(&query).ok().flatten().unwrap_or_default();
@@ -62,6 +63,7 @@ pub(super) async fn serve(
         request_id,
         caller: Caller::Anonymous,
         source,
+        is_tls,
         target: None,
         method: parts.method,
         uri: parts.uri,
@@ -110,6 +112,7 @@ async fn admit_and_handle(
     audit_context: &mut Option<audit::AuditContext>,
 ) -> ApiResult {
     r.target = proxy::target(&r.headers, r.node().identity().map(|i| i.peer_id))?;
+    r.check_plain_http()?;
     r.check_size()?;
     r.check_proxied()?;
     r.check_rate()?;
@@ -177,6 +180,20 @@ fn too_large(max_bytes: usize) -> Refused {
 }
 
 impl Request {
+    /// Rejects an operator's request in plain HTTP from an address that `PLAIN_HTTP_FROM` does not list.
+    fn check_plain_http(&self) -> Result<(), Refused> {
+        // A request that claims to be signed is never authenticated by an access token, so the claim gains nothing.
+        let is_from_agent =
+            self.endpoint.is_for_agents() || self.endpoint.is_for_operators() && signed::is_signed(&self.headers);
+        let is_exempt = is_from_agent && self.target.is_none() && !self.headers.contains_key(HEADER_RECOVERY);
+        if self.is_tls || is_exempt || self.node().config().may_use_plain_http(self.source) {
+            return Ok(());
+        }
+        let text = format!("this agent does not accept plain HTTP from {}", self.source.to_canonical());
+        Err(Refused::new(Code::Forbidden, text)
+            .with_hint("use https:// on the same port, or add this address to the agent's PLAIN_HTTP_FROM setting"))
+    }
+
     fn check_size(&self) -> Result<(), Refused> {
         match self.declared_bytes() {
             Some(bytes) if bytes > self.endpoint.body_max_bytes as u64 => Err(too_large(self.endpoint.body_max_bytes)),

@@ -26,6 +26,7 @@ pub(super) async fn identity(r: Request) -> ApiResult {
         cluster_id: text(cluster.map(|c| c.cluster_id.to_string())),
         version: VERSION,
         build: build(),
+        tls: true,
     }))
 }
 

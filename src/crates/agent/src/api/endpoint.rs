@@ -151,6 +151,12 @@ impl Endpoint {
     pub(super) fn is_for_operators(&self) -> bool {
         !matches!(self.access, Access::Public | Access::PublicUnlessInternal | Access::Login | Access::Peer)
     }
+    /// Returns whether agents call this API endpoint for themselves, or health checks do. Agents of earlier releases
+    /// can do that only in plain HTTP.
+    pub(super) fn is_for_agents(&self) -> bool {
+        use EndpointGroup::{Gossip, HandshakeKnownPeer, HandshakeNewPeer, Probe};
+        matches!(self.group, Gossip | HandshakeKnownPeer | HandshakeNewPeer | Probe)
+    }
     /// Returns whether the API endpoint is blocked while someone else holds the cluster lock (cluster.md §9).
     pub(super) fn is_blocked_by_lock(&self) -> bool {
         matches!(self.group, EndpointGroup::CreateOrUpdate | EndpointGroup::Administer)

@@ -4,6 +4,7 @@
 //! | file | contents |
 //! |---|---|
 //! | `server` | The accept loop, connection limits, and the `Date` and `X-Request-Id` headers. |
+//! | `sniff`, `tls` | The choice between TLS and plain HTTP, and the certificates that operators see. |
 //! | `endpoints`, `endpoint` | The table, and each row's method, path, license group, access rule, body and limits. |
 //! | `admission`, `request` | The checks, in the order of api.md §1, and the request that has passed them. |
 //! | `caller`, `token`, `signed` | The caller's identity, and authentication by access token or peer signature. |
@@ -64,6 +65,8 @@ mod server;
 mod services;
 mod signed;
 mod slots;
+pub(crate) mod sniff;
+pub mod tls;
 mod token;
 mod transaction;
 mod ui;

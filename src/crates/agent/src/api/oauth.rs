@@ -168,18 +168,18 @@ fn granted(held: &ScopeSet, requested: Option<&str>) -> Result<ScopeSet, Refused
 
 /// Returns the base URL that the caller used to reach this agent. If the `Host` header has no port, none is added, so
 /// the scheme's default port applies.
-fn called_at(headers: &HeaderMap) -> Result<String, Refused> {
+fn called_at(headers: &HeaderMap, is_tls: bool) -> Result<String, Refused> {
     let host = headers.get(HOST).and_then(|host| host.to_str().ok());
     let is_one = |host: &&str| host.parse::<Endpoint>().is_ok() && host.parse::<Ipv6Addr>().is_err();
     let host = host.filter(is_one).ok_or_else(|| invalid("the Host header is missing or malformed"))?;
     let is_secured = headers.get(FORWARDED_PROTO).is_some_and(|proto| proto.as_bytes().eq_ignore_ascii_case(b"https"));
-    Ok(format!("{}://{host}", if is_secured { "https" } else { "http" }))
+    Ok(format!("{}://{host}", if is_tls || is_secured { "https" } else { "http" }))
 }
 
 /// Returns the OAuth authorization server metadata (RFC 8414). Its `issuer` is this agent's URL, whereas the `iss`
 /// claim of an access token is the id of the peer that signed the token.
 pub(super) async fn server(r: Request) -> ApiResult {
-    let agent = called_at(&r.headers)?;
+    let agent = called_at(&r.headers, r.is_tls)?;
     ApiAnswer::ok(&json!({
         "issuer": agent,
         "token_endpoint": format!("{agent}/v1/oauth/token"),
@@ -192,7 +192,7 @@ pub(super) async fn server(r: Request) -> ApiResult {
 }
 
 pub(super) async fn configuration(r: Request) -> ApiResult {
-    let agent = called_at(&r.headers)?;
+    let agent = called_at(&r.headers, r.is_tls)?;
     ApiAnswer::ok(&json!({
         "issuer": r.identity()?.peer_id,
         "token_endpoint": format!("{agent}/v1/oauth/token"),
@@ -263,7 +263,7 @@ mod tests {
     fn the_base_url_comes_from_the_host_header_without_adding_a_port() {
         let at = |headers: &[(HeaderName, &'static str)]| {
             let headers = headers.iter().map(|(k, v)| (k.clone(), HeaderValue::from_static(v))).collect();
-            called_at(&headers).ok()
+            called_at(&headers, false).ok()
         };
         assert_eq!(at(&[(HOST, "arctic.example")]).unwrap(), "http://arctic.example");
         assert_eq!(at(&[(HOST, "[fd00::1]:8080")]).unwrap(), "http://[fd00::1]:8080");

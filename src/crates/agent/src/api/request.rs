@@ -36,6 +36,7 @@ const WAIT_DEFAULT_S: u64 = 30;
 pub(super) struct Connected {
     pub(super) source: IpAddr,
     pub(super) request_id: RequestId,
+    pub(super) is_tls: bool,
 }
 
 pub(super) fn connected(request: &hyper::Request<Body>) -> Connected {
@@ -52,6 +53,7 @@ pub(super) struct Request {
     pub(super) request_id: RequestId,
     pub(super) caller: Caller,
     pub(super) source: IpAddr,
+    pub(super) is_tls: bool,
     /// The peer to which this agent must proxy the request (`--peer`), or `None` if this agent serves the request
     /// itself.
     pub(super) target: Option<PeerId>,

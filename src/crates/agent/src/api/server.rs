@@ -8,6 +8,8 @@ use super::{
     endpoints::rows,
     request::{Connected, Handler, connected},
     slots::Slots,
+    sniff::Sniffed,
+    tls,
 };
 use arctic_core::{
     model::{Code, Refused, UnixTime},
@@ -29,6 +31,7 @@ use hyper::{
     service::service_fn,
 };
 use hyper_util::rt::{TokioIo, TokioTimer};
+use rustls::ServerConfig;
 use std::{convert::Infallible, net::IpAddr, sync::Arc, time::Duration};
 use time::{OffsetDateTime, format_description::well_known::Rfc2822};
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
@@ -48,6 +51,7 @@ pub(super) const HEADER_REQUEST_ID: HeaderName = HeaderName::from_static("x-requ
 
 pub(super) async fn run(api: Arc<Api>, mut listener: BoxListener, shutdown: CancellationToken) {
     let router = router(&api);
+    let tls = tls::operator_config(&api.node);
     let slots = Slots::new(CONNECTIONS_MAX);
     let connections = TaskTracker::new();
     loop {
@@ -68,7 +72,8 @@ pub(super) async fn run(api: Arc<Api>, mut listener: BoxListener, shutdown: Canc
             tracing::debug!(%source, "rejected an API connection, because {CONNECTIONS_MAX} other source addresses each have one open");
             continue;
         };
-        let connection = serve_connection(api.clone(), router.clone(), stream, source.ip(), shutdown.clone());
+        let connection =
+            serve_connection(api.clone(), router.clone(), tls.clone(), stream, source.ip(), shutdown.clone());
         connections.spawn(async move {
             if slot.run(connection).await.is_none() {
                 tracing::debug!(%source, "closed an API connection at the connection limit, because its source address had the most \
@@ -89,11 +94,22 @@ pub(super) async fn run(api: Arc<Api>, mut listener: BoxListener, shutdown: Canc
 async fn serve_connection(
     api: Arc<Api>,
     router: Router,
+    tls: Arc<ServerConfig>,
     stream: BoxStream,
     source: IpAddr,
     shutdown: CancellationToken,
 ) {
-    let service = service_fn(move |request| answer(api.clone(), router.clone(), source, request));
+    let (stream, is_tls) = tokio::select! {
+        biased;
+        accepted = tokio::time::timeout(HEAD_READ_TIMEOUT, Sniffed::accept(stream, tls)) => {
+            match accepted.unwrap_or_else(|elapsed| Err(elapsed.into())) {
+                Ok(accepted) => accepted,
+                Err(e) => return tracing::debug!(%source, error = %e, "an API connection ended before its first request"),
+            }
+        }
+        () = shutdown.cancelled() => return,
+    };
+    let service = service_fn(move |request| answer(api.clone(), router.clone(), source, is_tls, request));
     let connection = http1::Builder::new()
         .timer(TokioTimer::new())
         .header_read_timeout(HEAD_READ_TIMEOUT)
@@ -123,10 +139,11 @@ async fn answer(
     api: Arc<Api>,
     router: Router,
     source: IpAddr,
+    is_tls: bool,
     mut request: Request<Incoming>,
 ) -> Result<Response, Infallible> {
     let request_id = api.mint_request_id();
-    request.extensions_mut().insert(Connected { source, request_id });
+    request.extensions_mut().insert(Connected { source, request_id, is_tls });
     let caller = request.headers().get(HEADER_PEER).and_then(|id| id.to_str().ok()?.parse().ok());
     let Ok(mut response) = router.oneshot(request.map(Body::new)).await;
     super::lock(&api.counts).request(response.status());

@@ -57,7 +57,7 @@ export function login({ identity, notice, error, busy, submit }) {
                 "arctic credentials create --scopes peers.read,services.read",
             ),
             isUnencrypted &&
-                h("p", null, "This page uses plain HTTP. Open it only on a trusted network or through an SSH tunnel."),
+                h("p", null, "This page uses plain HTTP. Open it with https:// instead, unless you trust the network."),
             identity && h("p", null, `Agent ${identity.version}`),
         ),
     );

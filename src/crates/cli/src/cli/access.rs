@@ -15,12 +15,13 @@ use super::{
     prompt::{confirm, must_ask},
     session::{CliSession, given, secret_in},
     this_host,
+    trust::is_member,
 };
 use arctic_agent::api::responses::{Credential, CredentialList, LicenseState, NewCredential, Peer};
 use arctic_core::model::{PeerId, Secret};
 use base64::{Engine, engine::general_purpose::URL_SAFE_NO_PAD};
 use serde_json::{Value, json};
-use std::{path::PathBuf, slice};
+use std::{collections::BTreeMap, path::PathBuf, slice};
 
 /// The most peers that the CLI asks for a replacement credential before it removes the peer that issued the operator's
 /// credential. Each attempt can take the full request timeout.
@@ -37,6 +38,7 @@ pub async fn login(globals: &Globals, args: &LoginArgs) -> Result<(), CliError> 
                  updates the config file",
         ));
     }
+    let globals = &Globals { is_pinning: true, ..globals.clone() };
     let mut session = CliSession::open(globals).await?;
     let offered = args.client_id.as_ref().zip(args.client_secret_file.as_deref());
     if let Some((client_id, file)) = offered {
@@ -48,7 +50,11 @@ pub async fn login(globals: &Globals, args: &LoginArgs) -> Result<(), CliError> 
     }
     let Login { cluster_id, client_id, peer_id, agent, path } = keep_login(globals, &session, None).await?;
     let text = format!("Logged in to {cluster_id} at {agent}\nConfiguration saved to {}", path.display());
-    session.print_result(&text, json!({ "cluster_id": cluster_id, "client_id": client_id, "peer_id": peer_id }))
+    session.print_result(&text, json!({ "cluster_id": cluster_id, "client_id": client_id, "peer_id": peer_id }))?;
+    if let Some(key) = session.client.agent_key() {
+        session.log.hint(&format!("Pinned the agent's key {key}"));
+    }
+    Ok(())
 }
 
 /// Describes a credential that has just been stored in the config file.
@@ -128,12 +134,34 @@ pub async fn keep_login(
         client_id: made.client_id.clone(),
         client_secret: made.client_secret.clone(),
         peers: peers.iter().map(|peer| listed(session, peer)).collect(),
+        pinned_keys: pins(session, &peers),
         ..ClusterEntry::default()
     };
     let path = super::config::path_or_default(globals.config.as_ref())?;
     Config::update(&path, |config| config.log_in(entry)).map_err(|e| e.with_fact("made", made.client_id.clone()))?;
     let agent = peers.first().map(Peer::title).unwrap_or_default();
     Ok(Login { cluster_id, client_id: made.client_id, peer_id: identity.peer_id, agent, path })
+}
+
+/// Returns the keys to pin: the one that the connected agent has proved, and those that it lists for the other members
+/// among `peers`. Nothing is pinned if the agent did not use TLS.
+fn pins(session: &CliSession, peers: &[Peer]) -> BTreeMap<String, String> {
+    let Some(proved) = session.client.agent_key() else { return BTreeMap::new() };
+    let key_of = |peer: &Peer| if peer.is_local { proved.to_string() } else { peer.public_key.clone() };
+    peers.iter().filter(|peer| peer.is_local || is_member(peer)).map(|peer| (peer.id.clone(), key_of(peer))).collect()
+}
+
+/// Pins the keys of the members of a cluster whose credential is already in the config file.
+pub async fn pin_members(session: &CliSession) -> Result<(), CliError> {
+    let (Some(path), Some(cluster)) = (&session.config_path, &session.cluster) else { return Ok(()) };
+    let pins = match session.peers().await {
+        Err(e) if cannot_list(&e) => pins(session, &[session.own_peer().await?]),
+        peers => pins(session, &peers?),
+    };
+    if session.entry().is_some_and(|entry| pins.iter().all(|(id, key)| entry.pinned_keys.get(id) == Some(key))) {
+        return Ok(());
+    }
+    Config::update_cluster(path, cluster, |entry| entry.pinned_keys.extend(pins))
 }
 
 /// Reads the recovery token from its file if the agent runs on this host, so that root does not have to name the file.
@@ -305,6 +333,7 @@ pub fn move_to_new_cluster(
         client_id: credential.client_id.clone(),
         client_secret: credential.client_secret.clone(),
         peers: vec![listed(session, own)],
+        pinned_keys: pins(session, slice::from_ref(own)),
         ..ClusterEntry::default()
     };
     Config::update(path, |config| config.log_in(entry))
@@ -345,6 +374,7 @@ fn store(session: &CliSession, made: &IssuedCredential, issuer: &Peer) -> Result
     let peer = listed(session, issuer);
     Config::update_cluster(path, cluster, |entry| {
         (entry.client_id, entry.client_secret) = (client_id, client_secret);
+        entry.pin_new_peer(&issuer.id, &issuer.public_key);
         entry.list_peer(peer);
     })
 }

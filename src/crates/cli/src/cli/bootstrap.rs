@@ -5,12 +5,13 @@ use super::{
     client::{ApiCall, Client},
     config::{ClusterEntry, Config, peer_entry},
     errors::{CliError, Exit},
-    exchange::is_of_this_host,
+    exchange::{is_loopback, is_of_this_host},
     files,
     names::check_name,
     output,
     session::{CliSession, agent_address, given, print, secret_in},
     this_host,
+    values::parsed,
 };
 use arctic_agent::api::responses::{Bootstrapped, ErrorBody, key};
 use arctic_core::model::{Endpoint, check_peer_name, shell_word};
@@ -50,9 +51,22 @@ pub fn given_recovery_token(globals: &Globals) -> Result<Option<String>, CliErro
     }
 }
 
-/// Sends a bootstrap request. If the local agent requires its recovery token and the request lacked it, sends the
-/// request again with the token from the agent's token file.
+/// Sends a bootstrap request, and makes the client trust the identity key that the agent has created.
 pub async fn send(client: &Client, call: impl Fn() -> ApiCall, token: Option<&str>) -> Result<Bootstrapped, CliError> {
+    let made = send_with_token(client, call, token).await?;
+    if let Some((agent, key)) = client.agent().zip(parsed(&made.peer_public_key)) {
+        client.trust.note_bootstrap(agent, key);
+    }
+    Ok(made)
+}
+
+/// If the local agent requires its recovery token and the request lacked it, sends the request again with the token
+/// from the agent's token file.
+async fn send_with_token(
+    client: &Client,
+    call: impl Fn() -> ApiCall,
+    token: Option<&str>,
+) -> Result<Bootstrapped, CliError> {
     let needs_token = |e: &CliError| {
         e.response
             .as_ref()
@@ -89,7 +103,7 @@ pub async fn run(globals: &Globals, args: &BootstrapArgs) -> Result<(), CliError
     let license = read_license(file)?;
     let request = BootstrapRequest { license: Some(&license), name: given(&args.name), ..Default::default() };
     // Check the config file first, because the agent returns the client secret only once.
-    let session = CliSession::for_bootstrap(globals, agent.clone())?;
+    let session = CliSession::for_bootstrap(&Globals { is_pinning: true, ..globals.clone() }, agent.clone())?;
     let token = given_recovery_token(globals)?;
     let response = send(&session.client, || session.writing.call(request.call()), token.as_deref()).await?;
     if session.writing.dry_run {
@@ -152,7 +166,7 @@ fn save(
     response: &Bootstrapped,
 ) -> Result<(), CliError> {
     let Some(path) = &session.config_path else { return Ok(()) };
-    let entry = entry_of(agent, given(&args.name).unwrap_or_default(), license, response);
+    let entry = entry_of(&session.client, agent, given(&args.name).unwrap_or_default(), license, response);
     let becomes_current = Config::update(path, |config| config.add_bootstrapped(entry, args.set_current))
         .map_err(|e| e.with_fact("bootstrap", "succeeded; save the client id and secret shown above"))?;
     let saved = format!("Configuration saved to {}", path.display());
@@ -174,7 +188,13 @@ fn save(
     Ok(())
 }
 
-pub fn entry_of(agent: &Endpoint, name: &str, license: &RawValue, response: &Bootstrapped) -> ClusterEntry {
+pub fn entry_of(
+    client: &Client,
+    agent: &Endpoint,
+    name: &str,
+    license: &RawValue,
+    response: &Bootstrapped,
+) -> ClusterEntry {
     let text = |field: &Option<String>| field.clone().unwrap_or_default();
     let document: Value = serde_json::from_str(license.get()).unwrap_or_default();
     ClusterEntry {
@@ -183,6 +203,7 @@ pub fn entry_of(agent: &Endpoint, name: &str, license: &RawValue, response: &Boo
         client_id: text(&response.client_id),
         client_secret: text(&response.client_secret),
         peers: vec![peer_entry(&text(&response.peer_id), name, std::slice::from_ref(agent))],
+        pinned_keys: client.agent_key().map(|key| (text(&response.peer_id), key.to_string())).into_iter().collect(),
         ..ClusterEntry::default()
     }
 }
@@ -191,10 +212,6 @@ pub fn entry_of(agent: &Endpoint, name: &str, license: &RawValue, response: &Boo
 fn add_line(agent: &Endpoint, name: Option<&str>) -> String {
     let name = name.map(|name| format!(" --name {}", shell_word(name))).unwrap_or_default();
     format!("arctic peers add {}{name}", shell_word(&agent.to_string()))
-}
-
-fn is_loopback(agent: &Endpoint) -> bool {
-    agent.host() == "localhost" || agent.ip().is_some_and(|ip| ip.is_loopback())
 }
 
 #[cfg(test)]

@@ -15,6 +15,7 @@ use crate::daemon::{
     settings_file,
 };
 use arctic_agent::{
+    api::tls::supplied_certificate,
     node::{Config, StartError, check_data_dir},
     reconcile::lacking,
 };
@@ -149,6 +150,9 @@ async fn examine(roots: &TrustRoots) -> Vec<Line> {
         lines.push(port(which, &config, runs).await);
     }
     lines.push(data(&config, roots));
+    if let Err(e) = supplied_certificate(&config) {
+        lines.push(Line::wrong("settings", e.to_string(), "Correct the file, or remove API_TLS_CERT and API_TLS_KEY."));
+    }
     lines.push(clock(SystemClock::new().unix(), program_made()));
     lines.push(supervisor());
     lines

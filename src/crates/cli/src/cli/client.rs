@@ -2,16 +2,17 @@
 
 use super::{
     errors::{CliError, Exit},
-    exchange::{ExchangeError, HttpResponse, PreparedRequest, exchange, trace_request, trace_response},
+    exchange::{Connection, ExchangeError, HttpResponse, PreparedRequest, exchange, trace_request, trace_response},
     log::Log,
     tokens::TokenCache,
+    trust::{Purpose, Trust},
     values::agent_url,
 };
 use arctic_agent::api::{
     may_fail_over,
     responses::{FromJson, Token},
 };
-use arctic_core::model::{Endpoint, PeerId, Secret, VERSION};
+use arctic_core::model::{Endpoint, PeerId, PublicKey, Secret, VERSION};
 use arctic_host::env::{Clock, SystemClock};
 use bytes::Bytes;
 use hyper::{
@@ -165,6 +166,7 @@ pub struct Client {
     pub auth: Auth,
     fresh_token: RefCell<Option<String>>,
     pub tokens: TokenCache,
+    pub trust: Trust,
     /// The peer to which the connected agent forwards all requests (`--peer`).
     pub target: Option<PeerId>,
     /// The token of the cluster lock, while this command holds the lock.
@@ -189,6 +191,7 @@ impl Client {
             auth,
             fresh_token: RefCell::new(None),
             tokens,
+            trust: Trust::default(),
             target: None,
             lock: RefCell::new(None),
             timeout: Duration::from_secs(30),
@@ -221,6 +224,11 @@ impl Client {
     /// Returns the agent address that responded last, or the first address if none has responded yet.
     pub fn agent(&self) -> Option<&Endpoint> {
         self.agents.get(self.last_used.get())
+    }
+
+    /// Returns the identity key that the agent that responded last has proved over TLS.
+    pub fn agent_key(&self) -> Option<PublicKey> {
+        self.trust.key_of(self.agent()?)
     }
 
     /// Returns whether the client knows another agent to fail over to.
@@ -275,13 +283,15 @@ impl Client {
     pub async fn send(&self, call: &ApiCall) -> Result<HttpResponse, CliError> {
         let (token, was_cached) = self.token_for(call).await?;
         let candidates = self.candidates(call);
-        let mut response = self.reach(&self.prepared(call, token.as_deref())?, call.min_timeout, candidates).await?;
+        let is_public = call.public && self.target_of(call).is_none();
+        let prepared = self.prepared(call, token.as_deref())?;
+        let mut response = self.reach(&prepared, is_public, call.min_timeout, candidates).await?;
         let has_expired =
             || matches!(self.auth, Auth::Credential { .. }) && self.refusal(&response).code == "TOKEN_EXPIRED";
         if response.status == 401 && (was_cached || has_expired()) {
             self.log.debug("the access token was rejected; fetching a new one");
             let token = self.fetch_token(candidates).await?;
-            response = self.reach(&self.prepared(call, Some(&token))?, call.min_timeout, candidates).await?;
+            response = self.reach(&self.prepared(call, Some(&token))?, false, call.min_timeout, candidates).await?;
         }
         self.warn_of_failover();
         Ok(response)
@@ -336,7 +346,7 @@ impl Client {
         headers.insert(CONTENT_TYPE, HeaderValue::from_static(FORM));
         let (path, body) = ("/v1/oauth/token".to_owned(), Bytes::from(body));
         let prepared = PreparedRequest { method: Method::POST, path, headers, body, is_stream: false };
-        let response = self.reach(&prepared, None, candidates).await?;
+        let response = self.reach(&prepared, false, None, candidates).await?;
         if !response.is_success() {
             return Err(self.refusal(&response).with_fact("credential", client_id.as_str()));
         }
@@ -383,6 +393,7 @@ impl Client {
         let agents = self.agent().cloned().into_iter().collect();
         let mut probe = Client::new(agents, auth, TokenCache::new(None, self.log), self.log);
         probe.timeout = self.timeout;
+        probe.trust = self.trust.for_same_agents();
         probe.fetch_token(probe.intended).await.is_ok()
     }
 
@@ -460,24 +471,22 @@ impl Client {
     async fn reach(
         &self,
         prepared: &PreparedRequest,
+        is_public: bool,
         min_timeout: Option<Duration>,
         candidates: usize,
     ) -> Result<HttpResponse, CliError> {
         let limit =
             if self.timeout_is_chosen { self.timeout } else { self.timeout.max(min_timeout.unwrap_or_default()) };
         let mut failures = Vec::new();
+        let mut refusal = None;
         for index in self.try_order(candidates) {
-            let agent = &self.agents[index];
-            let line = format!("{} {}{}", prepared.method, agent_url(agent), prepared.path);
-            self.log.debug(&line);
-            self.log.trace(|| trace_request(agent, prepared));
-            let started = self.clock.mono();
-            match exchange(agent, prepared, limit).await {
+            // A failover would hide that the selected agent cannot be trusted.
+            if index >= self.intended && refusal.is_some() {
+                break;
+            }
+            match self.send_to(index, prepared, is_public, limit).await {
                 Ok(response) => {
                     self.last_used.set(index);
-                    let took = (self.clock.mono() - started).as_millis();
-                    self.log.verbose(&format!("{line}: {} in {took} ms", response.status));
-                    self.log.trace(|| trace_response(&response));
                     if !prepared.is_stream {
                         self.warn_of_license(&response);
                     }
@@ -485,6 +494,7 @@ impl Client {
                 }
                 Err(e) => {
                     self.log.debug(&e.to_string());
+                    refusal = refusal.or(e.refusal.clone().filter(|_| index < self.intended));
                     let may_repeat = !e.was_sent || prepared.method == Method::GET;
                     failures.push(e);
                     if !may_repeat {
@@ -492,6 +502,9 @@ impl Client {
                     }
                 }
             }
+        }
+        if let Some(refusal) = refusal {
+            return Err(*refusal);
         }
         let error = unreachable(&failures);
         let was_sent = failures.iter().any(|e| e.was_sent);
@@ -502,6 +515,35 @@ impl Client {
             )),
             None => error,
         })
+    }
+
+    /// Sends an API request to the agent address with this index.
+    async fn send_to(
+        &self,
+        index: usize,
+        prepared: &PreparedRequest,
+        is_public: bool,
+        limit: Duration,
+    ) -> Result<HttpResponse, ExchangeError> {
+        let (agent, started) = (&self.agents[index], self.clock.mono());
+        let client_id = match &self.auth {
+            Auth::Credential { client_id, .. } => Some(client_id.as_str()),
+            _ => None,
+        };
+        let purpose = Purpose { is_public, client_id, is_failover: index >= self.intended };
+        let connection = self.trust.open(agent, prepared, purpose, limit, self.log).await?;
+        let url = match connection {
+            Connection::Plain(_) => agent_url(agent),
+            Connection::Tls(_) => format!("https://{agent}"),
+        };
+        let line = format!("{} {url}{}", prepared.method, prepared.path);
+        self.log.debug(&line);
+        self.log.trace(|| trace_request(&url, prepared));
+        let response = exchange(connection, agent, prepared, limit).await?;
+        let took = (self.clock.mono() - started).as_millis();
+        self.log.verbose(&format!("{line}: {} in {took} ms", response.status));
+        self.log.trace(|| trace_response(&response));
+        Ok(response)
     }
 
     /// Suppresses the CLI's warnings about the license state and about failing over to another agent, for commands that
@@ -548,11 +590,12 @@ fn unreachable(failures: &[ExchangeError]) -> CliError {
     let error = |text: String| CliError::new(Exit::Unreachable, "AGENT_UNREACHABLE", text);
     match failures {
         [] => error("no agent address is known for this cluster".to_owned()).with_hint("pass --url http://HOST:8080"),
+        [ExchangeError { refusal: Some(refusal), .. }] => (**refusal).clone(),
         [one] => error(one.to_string()).with_hint(format!("curl {}/livez", agent_url(&one.agent))),
         many => {
             let mut all = error("none of the cluster's agents responds".to_owned());
             for e in many {
-                all = all.with_fact("tried", e.to_string());
+                all = all.with_fact("tried", e.refusal.as_ref().map_or_else(|| e.to_string(), |r| r.text.clone()));
             }
             all.with_hint("run `systemctl status arctic` on one of these hosts")
         }

@@ -48,6 +48,10 @@ pub struct ClusterEntry {
     pub name: Option<String>,
     #[serde(deserialize_with = "null_as_default")]
     pub peers: Vec<PeerEntry>,
+    /// The identity keys of the cluster's members, by peer id. Once there is one, the credential goes only to agents
+    /// that prove one of these keys.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty", deserialize_with = "null_as_default")]
+    pub pinned_keys: BTreeMap<String, String>,
     #[serde(flatten)]
     pub extra: Extra,
 }
@@ -111,7 +115,7 @@ impl PeerEntry {
     }
 
     /// Returns the peer's addresses as written in the file, with the legacy `url` last.
-    fn address_texts(&self) -> impl Iterator<Item = &String> {
+    pub fn address_texts(&self) -> impl Iterator<Item = &String> {
         self.endpoints.iter().chain(Some(&self.url).filter(|u| !u.is_empty()))
     }
 
@@ -173,9 +177,25 @@ impl ClusterEntry {
     pub fn forget_peer(&mut self, peer_id: &str) {
         if self.peers.iter().any(|p| p.peer_id != peer_id) {
             self.peers.retain(|p| p.peer_id != peer_id);
+            self.unpin(peer_id);
             if self.default_peer == peer_id {
                 self.default_peer.clear();
             }
+        }
+    }
+
+    /// Removes a peer's pin, unless it is the last one. Without pins, the credential could be sent in plain HTTP again.
+    pub fn unpin(&mut self, peer_id: &str) {
+        if self.pinned_keys.len() > 1 {
+            self.pinned_keys.remove(peer_id);
+        }
+    }
+
+    /// Pins the key of a member that is about to be listed, if the cluster has pins. A peer that is already listed
+    /// without a pin may be an agent without TLS, and stays as it is.
+    pub fn pin_new_peer(&mut self, peer_id: &str, key: &str) {
+        if !self.pinned_keys.is_empty() && !key.is_empty() && self.peers.iter().all(|p| p.peer_id != peer_id) {
+            self.pinned_keys.insert(peer_id.to_owned(), key.to_owned());
         }
     }
 
@@ -193,6 +213,10 @@ impl Config {
         let path = path_or_default(globals.config.as_ref())?;
         let config = Config::read(&path)?.unwrap_or_default();
         Ok((path, config))
+    }
+
+    pub fn has_pins(&self) -> bool {
+        self.clusters.values().any(|cluster| !cluster.pinned_keys.is_empty())
     }
 
     /// Reads the config file. Returns `None` if it does not exist.
@@ -315,6 +339,7 @@ impl Config {
         }
         let entry = self.clusters.entry(key.clone()).or_insert_with(|| ClusterEntry { peers: vec![], ..new.clone() });
         (entry.client_id, entry.client_secret) = (new.client_id, new.client_secret);
+        entry.pinned_keys.extend(new.pinned_keys);
         listed.into_iter().for_each(|peer| entry.list_peer(peer));
         self.current_cluster = Some(key);
     }
@@ -342,6 +367,7 @@ impl Config {
                 merged.client_id = newcomer.client_id;
                 merged.client_secret = newcomer.client_secret;
             }
+            merged.pinned_keys.extend(newcomer.pinned_keys);
             let listed = merged.peers.clone();
             merged.peers.extend(newcomer.peers.into_iter().filter(|p| !listed.iter().any(|l| l.is_same(p))));
         }

@@ -9,7 +9,6 @@ use super::{
     output::{self, Column, Noun, cell_plain},
     prompt::{confirm, must_ask},
     session::{CliSession, agent_address, given, output_of, print_list, say},
-    values::agent_url,
 };
 use crate::compose::text_scalar;
 use arctic_agent::api::responses::Identity;
@@ -205,7 +204,7 @@ async fn add_peer(globals: &Globals, urls: &[String], name: Option<&str>) -> Res
     let (path, config) = Config::of(globals)?;
     let key = config.choose_cluster(given(&globals.cluster))?.to_owned();
     let endpoints: Vec<Endpoint> = urls.iter().map(|url| agent_address(url)).collect::<Result<_, _>>()?;
-    let asked = Globals { url: Some(agent_url(&endpoints[0])), cluster: None, peer: None, ..globals.clone() };
+    let asked = Globals { url: Some(urls[0].clone()), cluster: None, peer: None, is_pinning: true, ..globals.clone() };
     let session = CliSession::open(&asked).await?;
     let Identity { peer_id, cluster_id, .. } = session.call(ApiCall::identity()).await?;
     if cluster_id != config.clusters[&key].cluster_id {
@@ -220,6 +219,9 @@ async fn add_peer(globals: &Globals, urls: &[String], name: Option<&str>) -> Res
     let entry = peer_entry(&peer_id, name.unwrap_or_default(), &endpoints);
     Config::update_cluster(&path, &key, |cluster| {
         cluster.peers.retain(|p| p.peer_id != peer_id);
+        if let Some(proved) = session.client.agent_key() {
+            cluster.pin_new_peer(&peer_id, &proved.to_string());
+        }
         cluster.peers.push(entry);
     })?;
     say(
@@ -240,6 +242,7 @@ fn delete_peer(globals: &Globals, wanted: &str) -> Result<(), CliError> {
     let id = listed_peer(&config.clusters[&key], wanted)?;
     Config::update_cluster(&path, &key, |cluster| {
         cluster.peers.retain(|p| p.peer_id != id);
+        cluster.unpin(&id);
         if cluster.default_peer == id {
             cluster.default_peer.clear();
         }

@@ -1,7 +1,12 @@
 //! `arctic dashboard` prints a link that opens the dashboard signed in, and opens it if there is a browser.
 
 use super::{
-    args::Globals, errors::CliError, exchange::is_of_this_host, files, session::CliSession, values::agent_url,
+    args::Globals,
+    errors::CliError,
+    exchange::{is_loopback, is_of_this_host},
+    files,
+    session::{CliSession, given},
+    values::{agent_url, is_https},
 };
 use serde_json::json;
 use std::{
@@ -14,10 +19,19 @@ use std::{
 pub async fn run(globals: &Globals, no_open: bool) -> Result<(), CliError> {
     let session = CliSession::open(globals).await?;
     let (agent, token) = session.client.token_for_browser().await.map_err(|e| session.explain_guess(e))?;
+    // On loopback, HTTPS would protect nothing and only make the browser warn about the certificate.
+    let is_https =
+        session.client.trust.uses_tls(&agent) && (!is_loopback(&agent) || given(&globals.url).is_some_and(is_https));
+    let url = if is_https { format!("https://{agent}") } else { agent_url(&agent) };
     // A browser sends the fragment of a link to no server.
-    let link = format!("{}/ui/#token={token}", agent_url(&agent));
+    let link = format!("{url}/ui/#token={token}");
     session.print_result(&link, json!({ "url": link }))?;
     session.log.hint("Anyone who has this link can act with your permissions for up to an hour.");
+    if is_https {
+        session
+            .log
+            .hint("If the browser does not trust the certificate, compare it with api.crt in the agent's DATA_DIR.");
+    }
     match browser().filter(|_| !no_open) {
         Some(browser) => {
             if let Err(e) = open(&browser, &link) {
@@ -27,8 +41,8 @@ pub async fn run(globals: &Globals, no_open: bool) -> Result<(), CliError> {
             }
         }
         None if is_of_this_host(&agent).await => session.log.hint(
-            "To open the dashboard on another machine, put this host's name in the link, or forward the port \
-                 with ssh -L.",
+            "To open the dashboard on another machine, put https:// and this host's name in the link, or forward the \
+                 port with ssh -L.",
         ),
         None => {}
     }

@@ -1,5 +1,6 @@
 //! Sends one HTTP request to one agent, and formats requests and responses for `--trace` with their secrets masked.
 
+use super::errors::CliError;
 use arctic_core::model::Endpoint;
 use arctic_host::race;
 use arctic_linux::names::look_up;
@@ -14,7 +15,12 @@ use std::{
     net::{IpAddr, Ipv4Addr, Ipv6Addr, UdpSocket},
     time::Duration,
 };
-use tokio::{net::TcpStream, time::timeout};
+use tokio::{
+    io::{AsyncRead, AsyncWrite},
+    net::TcpStream,
+    time::timeout,
+};
+use tokio_rustls::client::TlsStream;
 
 /// The TCP connect timeout. The CLI skips an agent that does not accept the connection within this time.
 pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -31,6 +37,18 @@ pub struct PreparedRequest {
     pub body: Bytes,
     /// Whether the response is a stream that continues until either side closes it.
     pub is_stream: bool,
+}
+
+impl PreparedRequest {
+    pub fn get(path: &str) -> Self {
+        let (headers, body) = Default::default();
+        Self { method: Method::GET, path: path.to_owned(), headers, body, is_stream: false }
+    }
+}
+
+pub enum Connection {
+    Plain(TcpStream),
+    Tls(Box<TlsStream<TcpStream>>),
 }
 
 pub struct HttpResponse {
@@ -58,18 +76,40 @@ pub struct ExchangeError {
     reason: String,
     /// Whether the request may have reached the agent and been executed. If not, it is safe to try another agent.
     pub was_sent: bool,
+    /// The error to show if the agent responded, but could not be trusted with the request.
+    pub refusal: Option<Box<CliError>>,
+}
+
+impl ExchangeError {
+    pub fn unsent(agent: &Endpoint, reason: String) -> Self {
+        Self { agent: agent.clone(), reason, was_sent: false, refusal: None }
+    }
+
+    pub fn refused(agent: &Endpoint, error: CliError) -> Self {
+        let unsent = Self::unsent(agent, error.text.clone());
+        Self { refusal: Some(Box::new(error)), ..unsent }
+    }
+
+    /// Converts the failure of a preparatory request into that of the request that it kept from being sent.
+    pub fn of_earlier_request(self) -> Self {
+        Self { was_sent: false, ..self }
+    }
 }
 
 /// Sends a request to `agent` and waits at most `limit` for the complete response, or for the headers of a streaming
 /// response.
 pub async fn exchange(
+    connection: Connection,
     agent: &Endpoint,
     prepared: &PreparedRequest,
     limit: Duration,
 ) -> Result<HttpResponse, ExchangeError> {
-    let stream = connect(agent, limit).await?;
-    let failed = |reason| ExchangeError { agent: agent.clone(), reason, was_sent: true };
-    match timeout(limit, converse(stream, agent, prepared)).await {
+    let failed = |reason| ExchangeError { was_sent: true, ..ExchangeError::unsent(agent, reason) };
+    let outcome = match connection {
+        Connection::Plain(stream) => timeout(limit, converse(stream, agent, prepared)).await,
+        Connection::Tls(stream) => timeout(limit, converse(stream, agent, prepared)).await,
+    };
+    match outcome {
         Ok(Ok(response)) => Ok(response),
         Ok(Err(reason)) => Err(failed(reason)),
         Err(_) => Err(failed(format!("timeout after {} s", limit.as_secs_f64()))),
@@ -84,10 +124,14 @@ fn request_of(agent: &Endpoint, prepared: &PreparedRequest) -> Result<Request<Fu
     request.body(Full::new(prepared.body.clone())).map_err(|e| format!("cannot build the request: {e}"))
 }
 
-async fn connect(agent: &Endpoint, limit: Duration) -> Result<TcpStream, ExchangeError> {
+pub async fn connect(agent: &Endpoint, limit: Duration) -> Result<TcpStream, ExchangeError> {
     let connecting = async { race::connect(look_up(agent.host()).await?, agent.port(), race::plain_socket).await };
     let connected = timeout(limit.min(CONNECT_TIMEOUT), connecting).await.unwrap_or_else(|e| Err(e.into()));
-    connected.map_err(|e| ExchangeError { agent: agent.clone(), reason: connect_reason(&e), was_sent: false })
+    connected.map_err(|e| ExchangeError::unsent(agent, connect_reason(&e)))
+}
+
+pub fn is_loopback(agent: &Endpoint) -> bool {
+    agent.host() == "localhost" || agent.ip().is_some_and(|ip| ip.is_loopback())
 }
 
 /// Returns whether an agent's address belongs to this host, which is the case if the kernel would choose that same
@@ -110,7 +154,11 @@ fn connect_reason(e: &io::Error) -> String {
     }
 }
 
-async fn converse(stream: TcpStream, agent: &Endpoint, prepared: &PreparedRequest) -> Result<HttpResponse, String> {
+async fn converse(
+    stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'static,
+    agent: &Endpoint,
+    prepared: &PreparedRequest,
+) -> Result<HttpResponse, String> {
     let broken = |e: hyper::Error| format!("connection lost: {e}");
     let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await.map_err(broken)?;
     tokio::spawn(connection);
@@ -127,8 +175,8 @@ async fn converse(stream: TcpStream, agent: &Endpoint, prepared: &PreparedReques
 }
 
 /// Formats a request for `--trace`.
-pub fn trace_request(agent: &Endpoint, prepared: &PreparedRequest) -> String {
-    let mut out = format!("> {} http://{agent}{}\n", prepared.method, prepared.path);
+pub fn trace_request(base_url: &str, prepared: &PreparedRequest) -> String {
+    let mut out = format!("> {} {base_url}{}\n", prepared.method, prepared.path);
     trace_rest(&mut out, '>', &prepared.headers, &prepared.body);
     out
 }
@@ -225,7 +273,7 @@ mod tests {
         headers.insert("content-type", HeaderValue::from_static("application/json"));
         let body = br#"{"license":{"signature":"hidden3","max_nodes":3},"client_secret":"hidden4",
             "list":[{"access_token":"hidden5"}],"error":"bad secret sec_hidden6!","invitation":"inv_hidden8-_"}"#;
-        let agent: Endpoint = "tokyo".parse().unwrap();
+        let url = "http://tokyo:8080";
         let prepared = |body: &'static [u8]| PreparedRequest {
             method: Method::POST,
             path: "/v1/bootstrap".to_owned(),
@@ -233,12 +281,12 @@ mod tests {
             body: Bytes::from_static(body),
             is_stream: false,
         };
-        let text = trace_request(&agent, &prepared(body));
+        let text = trace_request(url, &prepared(body));
         assert!(!text.contains("hidden"), "{text}");
         assert!(text.starts_with("> POST http://tokyo:8080/v1/bootstrap\n"));
         assert!(text.contains("content-type: application/json") && text.contains("\"max_nodes\":3"));
         let form = prepared(b"grant_type=client_credentials&client_id=cli_1&client_secret=sec_hidden7");
-        let text = trace_request(&agent, &form);
+        let text = trace_request(url, &form);
         assert!(!text.contains("hidden") && text.contains("client_id=cli_1&client_secret=***"), "{text}");
         let response = HttpResponse { status: 200, headers, body: Bytes::from_static(body), stream: None };
         assert!(!trace_response(&response).contains("hidden"));

@@ -25,7 +25,7 @@ const ENVIRONMENT: &str = "\
 A flag overrides its environment variable, and a variable overrides the config file.
 
 ARCTIC_URL, ARCTIC_CLUSTER, ARCTIC_PEER           Same as --url, --cluster and --peer
-ARCTIC_CONFIG                                     Same as --config
+ARCTIC_CONFIG, ARCTIC_AGENT_KEY                   Same as --config and --agent-key
 ARCTIC_TOKEN, ARCTIC_RECOVERY_TOKEN               Same as --token and --recovery-token
 ARCTIC_OUTPUT, ARCTIC_TIMEOUT                     Same as --output and --timeout
 NO_COLOR                                          Disables colored output
@@ -33,7 +33,7 @@ XDG_CONFIG_HOME, XDG_CACHE_HOME, XDG_STATE_HOME   Where the CLI stores its files
 ";
 
 const FILES: &str = "\
-~/.config/arctic/config.yaml      Clusters, credentials, peers and preferences (mode 0600)
+~/.config/arctic/config.yaml      Clusters, credentials, peers, pinned keys and preferences (mode 0600)
 ~/.cache/arctic/tokens.json       Access tokens, cached until a minute before they expire (mode 0600)
 ~/.cache/arctic/completion.json   Peers and services for shell completion; `arctic cache refresh` updates it
 ~/.cache/arctic/dashboard.html    The page through which `arctic dashboard` signs the browser in (mode 0600)

@@ -7,6 +7,7 @@
 //! | `args`, `values` | Define the command line and parse the values of its flags. |
 //! | `session` | Combines flags, environment and config file into the context of one run. |
 //! | `client`, `exchange`, `tokens` | Choose an agent, make HTTP requests and cache access tokens. |
+//! | `trust` | Chooses between TLS and plain HTTP, and checks the keys of agents against their pins. |
 //! | `config`, `files` | Read the config file, and write private files atomically. |
 //! | `output`, `amounts`, `screen` | Format data for stdout, and draw full-screen views. |
 //! | `errors`, `log`, `prompt` | Write errors, warnings and confirmation prompts to stderr. |
@@ -71,6 +72,7 @@ mod this_host;
 mod together;
 mod tokens;
 mod top;
+mod trust;
 mod typed;
 mod up;
 mod values;

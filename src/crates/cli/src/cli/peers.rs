@@ -131,8 +131,10 @@ pub(super) fn new_peer(args: &PeersAddArgs) -> Result<Value, CliError> {
 /// machine.
 fn list_in_config(session: &CliSession, cluster: Option<&String>, peer: &Peer) -> Result<(), CliError> {
     let (Some(cluster), Some(path)) = (cluster, &session.config_path) else { return Ok(()) };
-    let peer = listed(session, peer);
-    Config::update_cluster(path, cluster, |entry| entry.list_peer(peer))
+    Config::update_cluster(path, cluster, |entry| {
+        entry.pin_new_peer(&peer.id, &peer.public_key);
+        entry.list_peer(listed(session, peer));
+    })
 }
 
 /// Updates the config file after adding the peer `peer_id` has merged its cluster with the session's cluster

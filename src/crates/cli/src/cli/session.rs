@@ -15,6 +15,7 @@ use super::{
     names::{self, Named},
     output::{self, Noun, View},
     tokens::TokenCache,
+    trust::Trust,
     values::{agent_url, parse_typed_agent_url},
 };
 use arctic_agent::api::responses::{
@@ -184,6 +185,7 @@ impl CliSession {
     /// Reads the config file again and switches this command to the cluster with the key `cluster`.
     pub fn reload(&mut self, cluster: String) -> Result<(), CliError> {
         if let Some(config) = self.config_path.as_deref().map(Config::read).transpose()?.flatten() {
+            self.client.trust.config = config.clone();
             self.config = config;
             self.cluster = Some(cluster);
         }
@@ -195,6 +197,7 @@ impl CliSession {
         let (view, log) = output_by(globals, &preferences)?;
         let tokens = TokenCache::new(files::cache_dir().map(|dir| dir.join("tokens.json")), log);
         let mut client = Client::new(Vec::new(), Auth::Nobody, tokens, log);
+        client.trust = Trust::new(globals, &config, config_path.clone());
         let preferred = preferences.timeout.filter(|s| *s > 0).map(Duration::from_secs);
         client.timeout = globals.timeout.or(preferred).unwrap_or(client.timeout);
         client.timeout_is_chosen = globals.timeout.is_some();
@@ -453,7 +456,7 @@ pub fn agent_address(url: &str) -> Result<Endpoint, CliError> {
     parse_typed_agent_url(url).map_err(|reason| wrong(reason).with_hint("use the form http://HOST:8080"))
 }
 
-fn credential_of(entry: &ClusterEntry) -> Auth {
+pub fn credential_of(entry: &ClusterEntry) -> Auth {
     if entry.client_id.is_empty() || entry.client_secret.is_empty() {
         return Auth::Nobody;
     }

@@ -39,15 +39,19 @@ pub async fn run(globals: &Globals, args: &UpArgs) -> Result<(), CliError> {
         None => this_host::agent().await?,
     };
     // Read the recovery token now, because several sessions need it and stdin can be read only once.
-    let globals = &Globals { recovery_token: given_recovery_token(globals)?, ..globals.clone() };
+    let recovery_token = given_recovery_token(globals)?;
+    let url = Some(given(&globals.url).map_or_else(|| agent_url(&agent), str::to_owned));
+    let globals = &Globals { recovery_token, url, is_pinning: true, ..globals.clone() };
     let new = CliSession::for_bootstrap(globals, agent.clone())?;
     let identity = new.identity().await.map_err(not_running)?;
     let is_new = identity.cluster_id.is_empty();
     let session = if is_new {
         let made = bootstrap(&new, globals, args).await?;
-        enter(globals, new, &agent, made).await?
+        enter(globals, new, made).await?
     } else {
-        of_member(globals, &agent, &identity.cluster_id).await?
+        let session = of_member(globals, &agent, &identity.cluster_id).await?;
+        access::pin_members(&session).await?;
+        session
     };
     match &invitation {
         Some(invitation) => join(&session, invitation).await,
@@ -110,17 +114,12 @@ fn license_for(file: Option<&Path>, roots: &TrustRoots, beside: &Path) -> Result
 }
 
 /// Stores the credential from the bootstrap, which the agent returns only once, and opens a session with it.
-async fn enter(
-    globals: &Globals,
-    mut new: CliSession,
-    agent: &Endpoint,
-    made: Bootstrapped,
-) -> Result<CliSession, CliError> {
+async fn enter(globals: &Globals, mut new: CliSession, made: Bootstrapped) -> Result<CliSession, CliError> {
     let credential = IssuedCredential::new(made.client_id, made.client_secret);
     new.client.auth = credential.auth();
     use_recovery_token_if_internal(globals, &mut new).await?;
     let login = access::keep_login(globals, &new, Some(credential)).await?;
-    open(globals, agent, &login.cluster_id).await
+    open(globals, &login.cluster_id).await
 }
 
 /// Makes the session use the recovery token if the agent has `API_ACCESS=internal` and therefore accepts no credential.
@@ -138,21 +137,19 @@ async fn use_recovery_token_if_internal(globals: &Globals, session: &mut CliSess
 /// Opens a session with an agent that is already bootstrapped. Uses the stored credential, or else logs in with the
 /// host's recovery token.
 async fn of_member(globals: &Globals, agent: &Endpoint, cluster_id: &str) -> Result<CliSession, CliError> {
-    let globals_here = Globals { url: Some(agent_url(agent)), ..globals.clone() };
-    let mut session = CliSession::open(&globals_here).await?;
+    let mut session = CliSession::open(globals).await?;
     let listed = session.config.cluster_at(agent).map(str::to_owned);
     if let Some(key) = listed.or_else(|| session.config.clusters.get_key_value(cluster_id).map(|(key, _)| key.clone()))
     {
-        return open(globals, agent, &key).await;
+        return open(globals, &key).await;
     }
     access::prove_by_host(&mut session).await?;
     let login = access::keep_login(globals, &session, None).await?;
-    open(globals, agent, &login.cluster_id).await
+    open(globals, &login.cluster_id).await
 }
 
-async fn open(globals: &Globals, agent: &Endpoint, cluster: &str) -> Result<CliSession, CliError> {
-    let (url, cluster) = (Some(agent_url(agent)), Some(cluster.to_owned()));
-    let mut session = CliSession::open(&Globals { url, cluster, ..globals.clone() }).await?;
+async fn open(globals: &Globals, cluster: &str) -> Result<CliSession, CliError> {
+    let mut session = CliSession::open(&Globals { cluster: Some(cluster.to_owned()), ..globals.clone() }).await?;
     use_recovery_token_if_internal(globals, &mut session).await?;
     Ok(session)
 }

@@ -103,7 +103,7 @@ pub fn parse_filter(input: &str) -> Result<(String, String), String> {
     Ok((key.to_owned(), value.to_owned()))
 }
 
-/// Parses an agent address of the form `http://host:port`, `host:port` or `host`.
+/// Parses an agent address of the form `http://host:port`, `https://host:port`, `host:port` or `host`.
 pub fn parse_agent_url(input: &str) -> Result<Endpoint, String> {
     input.parse::<Endpoint>().map_err(|e| e.reason.to_owned())
 }
@@ -114,6 +114,12 @@ pub fn parse_typed_agent_url(input: &str) -> Result<Endpoint, String> {
     Endpoint::typed(input).map_err(|e| e.reason.to_owned())
 }
 
+pub fn is_https(url: &str) -> bool {
+    url.split_once("://").is_some_and(|(scheme, _)| scheme.eq_ignore_ascii_case("https"))
+}
+
+/// Returns the URL under which the CLI stores and shows an agent, which earlier releases can read too. The scheme does
+/// not keep the CLI from using TLS.
 pub fn agent_url(endpoint: &Endpoint) -> String {
     format!("http://{endpoint}")
 }
@@ -179,7 +185,7 @@ mod tests {
         assert_eq!(url("http://10.0.0.1:8080/").unwrap(), "http://10.0.0.1:8080");
         assert_eq!(url("tokyo").unwrap(), "http://tokyo:8080");
         assert_eq!(url("http://[fd00::1]:81").unwrap(), "http://[fd00::1]:81");
-        for bad in ["https://x", "http://x/v1", "ftp://x", ""] {
+        for bad in ["http://x/v1", "ftp://x", ""] {
             assert!(url(bad).is_err(), "{bad}");
         }
     }

@@ -4,6 +4,7 @@
 pub use arctic_agent::node::stored_membership;
 
 use super::ports::Port;
+use arctic_agent::api::tls::{CertificateError, supplied_certificate};
 use arctic_agent::node::{Config, StartError, check_data_dir, handover::State};
 use arctic_cluster::license::TrustRoots;
 use std::{
@@ -29,6 +30,8 @@ pub enum Obstacle {
     NoCluster(PathBuf),
     #[error(transparent)]
     Start(#[from] StartError),
+    #[error(transparent)]
+    Certificate(#[from] CertificateError),
 }
 
 impl Obstacle {
@@ -46,6 +49,7 @@ pub async fn check(config: &Config, state: &State, roots: &TrustRoots) -> Result
     if !config.data_dir.is_dir() {
         check_data_dir(&config.data_dir).map_err(StartError::from)?;
     }
+    supplied_certificate(config)?;
     let was_member = state.running.as_ref().is_some_and(|running| running.is_member);
     if stored_membership(&config.data_dir, roots)? == Some(false) && was_member {
         return Err(Obstacle::NoCluster(config.data_dir.clone()));

@@ -9,7 +9,7 @@ use std::{io, ops::Range};
 
 pub const PATH: &str = "/etc/arctic/agent.env";
 /// The names of the agent settings whose value is a file system path.
-pub const PATH_SETTINGS: [&str; 2] = ["DATA_DIR", "RECOVERY_TOKEN_PATH"];
+pub const PATH_SETTINGS: [&str; 4] = ["DATA_DIR", "RECOVERY_TOKEN_PATH", "API_TLS_CERT", "API_TLS_KEY"];
 const BYTE_ORDER_MARK: char = '\u{feff}';
 
 pub struct SettingsFile {

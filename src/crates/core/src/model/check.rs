@@ -72,6 +72,7 @@ pub const OF_AGENT: &[(&str, Verdict, &str)] = &[
     ("recovery.token", Warn, "a recovery token exists"),
     ("config.settings", Fail, "every setting of the agent is valid and in effect"),
     ("config.permissions", Warn, "other users of this host cannot read the agent's secrets"),
+    ("api.exposed", Warn, "plain HTTP and /metrics are not open to everyone on a public address"),
     ("credential.rotation", Warn, "no client logs in with an old secret that is about to expire"),
 ];
 

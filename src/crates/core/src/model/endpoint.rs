@@ -91,13 +91,13 @@ impl Endpoint {
 impl FromStr for Endpoint {
     type Err = EndpointError;
 
-    /// Parses `HOST:PORT` or an `http://` URL. A missing port means 8080 (api.md §4).
+    /// Parses `HOST:PORT` or an `http://` or `https://` URL. A missing port means 8080 (api.md §4).
     fn from_str(s: &str) -> Result<Self, EndpointError> {
         let bad = |reason| EndpointError { input: clip(s), reason };
         let address = match s.split_once("://") {
             None => s,
-            Some((scheme, rest)) if scheme.eq_ignore_ascii_case("http") => rest,
-            Some(_) => return Err(bad("agents use plain HTTP: write http:// or omit the scheme")),
+            Some((scheme, rest)) if ["http", "https"].iter().any(|s| scheme.eq_ignore_ascii_case(s)) => rest,
+            Some(_) => return Err(bad("write http:// or https://, or omit the scheme")),
         };
         let address = address.strip_suffix('/').unwrap_or(address);
         let port_of = |p: &str| p.parse::<u16>().map_err(|_| bad("the port is not a number from 1 to 65535"));
@@ -168,9 +168,8 @@ mod tests {
         let text = |s: &str| s.parse::<Endpoint>().map(|e| e.to_string()).map_err(|e| e.reason);
         assert_eq!(text("http://10.0.0.1:99/"), Ok("10.0.0.1:99".to_owned()));
         assert_eq!(text("HTTP://[fd00::1]"), Ok("[fd00::1]:8080".to_owned()));
-        for bad in ["https://x", "ftp://x"] {
-            assert_eq!(text(bad), Err("agents use plain HTTP: write http:// or omit the scheme"), "{bad}");
-        }
+        assert_eq!(text("https://x"), Ok("x:8080".to_owned()));
+        assert_eq!(text("ftp://x"), Err("write http:// or https://, or omit the scheme"));
         assert!(text("http://x/v1").is_err() && text("http://").is_err());
     }
 

@@ -154,8 +154,9 @@ fn description(status: u16) -> &'static str {
 
 /// Returns every error code that an API endpoint can respond with.
 fn codes(endpoint: &Endpoint) -> BTreeSet<Code> {
-    // Every endpoint rejects a wrong recovery token and an oversized body.
+    // Every endpoint rejects a wrong recovery token, one in plain HTTP where that is restricted, and an oversized body.
     let mut codes = BTreeSet::from([
+        Code::Forbidden,
         Code::InvalidRequest,
         Code::PayloadTooLarge,
         Code::Unauthorized,
@@ -173,10 +174,10 @@ fn codes(endpoint: &Endpoint) -> BTreeSet<Code> {
         codes.insert(Code::NotBootstrapped);
     }
     if endpoint.is_for_operators() {
-        codes.extend([Code::TokenExpired, Code::Forbidden, Code::ApiAccessInternal]);
+        codes.extend([Code::TokenExpired, Code::ApiAccessInternal]);
     }
     if endpoint.is_proxied() {
-        codes.extend([Code::Forbidden, Code::NotFound, Code::Conflict, Code::PeerUnreachable, Code::TokenExpired]);
+        codes.extend([Code::NotFound, Code::Conflict, Code::PeerUnreachable, Code::TokenExpired]);
     }
     if endpoint.is_blocked_by_lock() {
         codes.extend([Code::ClusterLocked, Code::IdentityConflict]);

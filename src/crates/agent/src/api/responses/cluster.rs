@@ -39,6 +39,8 @@ view! {
         version: &'static str,
         /// The commit that the agent was built from, or `development` or `unknown`.
         build: &'static str,
+        /// Whether the agent serves HTTPS on its API port. Agents up to release 0.2.0 omit this field.
+        tls: bool,
     }
 
     pub struct ClusterStatusView => ClusterStatus {

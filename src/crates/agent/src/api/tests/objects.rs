@@ -66,7 +66,7 @@ async fn peers_add_rejects_bad_input_and_the_agents_own_address() {
         assert_eq!(refused.refusal(), (400, "INVALID_REQUEST"), "{own}");
         assert!(refused.error().contains("this agent itself"), "{}", refused.error());
     }
-    for bad in [json!(["a b"]), json!(["https://x"]), json!(["a:0"]), json!(["0.0.0.0:1"]), json!("x"), json!([])] {
+    for bad in [json!(["a b"]), json!(["ftp://x"]), json!(["a:0"]), json!(["0.0.0.0:1"]), json!("x"), json!([])] {
         assert_eq!(add(json!({ "endpoints": bad })).await.refusal(), (400, "INVALID_REQUEST"), "{bad}");
     }
     assert_eq!(add(json!({"endpoints": ["a"], "public_key": "AA"})).await.refusal(), (400, "INVALID_REQUEST"));

@@ -2,6 +2,7 @@
 //! (operations.md §4).
 
 mod bypass;
+mod exposure;
 mod firewall;
 
 use crate::{
@@ -111,6 +112,7 @@ impl Doctor {
         found.extend(self.peer_checks(&peers));
         found.extend(self.convergence_check(&peers).await);
         found.extend(self.disk_check());
+        found.extend(self.exposure_check(&peers).await);
         found.extend(permission_checks([
             &self.config.data_dir.join(identity::FILE_NAME),
             &self.config.recovery_token_path,

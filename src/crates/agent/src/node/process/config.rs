@@ -4,11 +4,13 @@ mod sources;
 
 use arctic_core::model::{ApiAccess, DEFAULT_API_PORT, DataPorts, Endpoint, EndpointError, without_quotes};
 use arctic_host::kernel::MarkMask;
+use rustls::sign::CertifiedKey;
 use sources::Sources;
 use std::{
     net::{IpAddr, Ipv6Addr, SocketAddr},
     path::PathBuf,
     str::FromStr,
+    sync::Arc,
 };
 
 #[derive(Debug, thiserror::Error)]
@@ -20,7 +22,7 @@ pub struct ConfigError {
 }
 
 /// The variable name, the default and the description of every setting.
-pub const SETTINGS: [(&str, &str, &str); 17] = [
+pub const SETTINGS: [(&str, &str, &str); 20] = [
     ("API_PORT", "8080", "TCP port of the API"),
     ("API_BIND", "any", "IP address on which the API listens"),
     ("ADVERTISE_ENDPOINTS", "detected", "host:port,… at which other hosts reach this host"),
@@ -35,6 +37,9 @@ pub const SETTINGS: [(&str, &str, &str); 17] = [
     ("API_ACCESS", "public", "public, or internal to reject remote operators"),
     ("BOOTSTRAP_FROM", "private; none if internal", "networks that may bootstrap without the recovery token"),
     ("METRICS_FROM", "any; none if internal", "networks that may read /metrics without a token"),
+    ("PLAIN_HTTP_FROM", "any", "networks that may use plain HTTP; also limits /metrics"),
+    ("API_TLS_CERT", "self-signed", "PEM file with the certificate chain for HTTPS"),
+    ("API_TLS_KEY", "self-signed", "PEM file with the private key for HTTPS"),
     ("FWMARK_MASK", "0xfff00000", "fwmark bits that only Arctic uses on this host"),
     ("ON_STOP", "clear", "clear or keep the kernel state when the agent stops"),
     ("PARITY", "on", "on, or off to save traffic on a metered link"),
@@ -63,9 +68,17 @@ pub struct Config {
     /// The client addresses that may bootstrap this agent without the recovery token. If this is unset, private
     /// addresses may do so, or none if `API_ACCESS` is `internal` ([`Config::may_bootstrap`]).
     pub bootstrap_from: Option<Sources>,
-    /// The client addresses that may read `/metrics` without an access token. If this is unset, any address may do so,
-    /// or none if `API_ACCESS` is `internal` ([`Config::may_read_metrics`]).
+    /// The client addresses that may read `/metrics` without an access token. If this is unset, those that may use
+    /// plain HTTP may do so, or none if `API_ACCESS` is `internal` ([`Config::may_read_metrics`]).
     pub metrics_from: Option<Sources>,
+    /// The client addresses, besides loopback, from which operators may use plain HTTP.
+    pub plain_http_from: Sources,
+    /// The file of the certificate chain that the operator supplies for HTTPS.
+    pub api_tls_cert: Option<PathBuf>,
+    pub api_tls_key: Option<PathBuf>,
+    /// The certificate for HTTPS, which the daemon loads or creates before it starts the agent. Without one, only the
+    /// CLI can use TLS.
+    pub api_certificate: Option<Arc<CertifiedKey>>,
     pub fwmark_mask: MarkMask,
     pub on_stop: OnStop,
     /// Whether kcp and the IP tunnel use forward error correction between this host and its peers.
@@ -94,6 +107,10 @@ impl Default for Config {
             api_access: ApiAccess::default(),
             bootstrap_from: None,
             metrics_from: None,
+            plain_http_from: Sources::ANY,
+            api_tls_cert: None,
+            api_tls_key: None,
+            api_certificate: None,
             fwmark_mask: MarkMask::default(),
             on_stop: OnStop::default(),
             parity: true,
@@ -161,6 +178,11 @@ impl Config {
         }
         config.bootstrap_from = set("BOOTSTRAP_FROM").map(|s| s.sources()).transpose()?;
         config.metrics_from = set("METRICS_FROM").map(|s| s.sources()).transpose()?;
+        if let Some(s) = set("PLAIN_HTTP_FROM") {
+            config.plain_http_from = s.sources()?;
+        }
+        config.api_tls_cert = set("API_TLS_CERT").map(|s| s.value.into());
+        config.api_tls_key = set("API_TLS_KEY").map(|s| s.value.into());
         if let Some(s) = set("FWMARK_MASK") {
             config.fwmark_mask = s.mask()?;
         }
@@ -193,6 +215,12 @@ impl Config {
     /// Returns whether a client at this address may read `/metrics` without a token.
     pub fn may_read_metrics(&self, client: IpAddr) -> bool {
         self.admits(self.metrics_from.as_ref(), &Sources::ANY, client)
+            && (self.metrics_from.is_some() || self.may_use_plain_http(client))
+    }
+
+    /// Returns whether an operator at this address may use plain HTTP. Loopback traffic never leaves the host.
+    pub fn may_use_plain_http(&self, client: IpAddr) -> bool {
+        client.to_canonical().is_loopback() || self.plain_http_from.contains(client)
     }
 
     fn admits(&self, setting: Option<&Sources>, if_public: &Sources, client: IpAddr) -> bool {
@@ -275,6 +303,9 @@ mod tests {
         assert!(read("ADVERTISE_ENDPOINTS", "a:1, b:2").unwrap().advertise_endpoints.len() == 2);
         let bare = read("ADVERTISE_ENDPOINTS", "fd90::1:1234").unwrap().advertise_endpoints;
         assert_eq!(bare, ["[fd90::1:1234]:8080".parse().unwrap()]);
+        let closed = read("PLAIN_HTTP_FROM", "none").unwrap();
+        let allowed = ["::ffff:127.0.0.1", "10.0.0.1"].map(|client| closed.may_use_plain_http(client.parse().unwrap()));
+        assert_eq!(allowed, [true, false]);
         assert_eq!(read("FWMARK_MASK", "0x0000ff00").unwrap().fwmark_mask.bits(), 0xff00);
         for bad in ["0x7f", "0xf0f0", "zz", "0x0", "0x1ffffffff", "-1"] {
             assert!(read("FWMARK_MASK", bad).is_err(), "{bad}");

@@ -54,8 +54,10 @@ pub fn check_data_dir(path: &Path) -> Result<(), DataDirError> {
 /// Returns the files that agents have created in `directory`, followed by the directory itself, in an order in which
 /// they can be removed. Other files are not included.
 pub fn made_in(directory: &Path) -> Vec<PathBuf> {
-    const BEGINNINGS: [&str; 9] = [
+    const BEGINNINGS: [&str; 11] = [
         "agent.lock",
+        "api.crt",
+        "api.key",
         "arctic.db",
         "audit.jsonl",
         "before-restore-",

@@ -342,8 +342,8 @@ pub async fn ready(switched: OnUpgrade) -> io::Result<BoxStream> {
         if upgraded.read_u8().await? != READY {
             return Err(io::ErrorKind::InvalidData.into());
         }
-        match upgraded.into_inner().downcast::<TokioIo<BoxStream>>() {
-            Ok(parts) if parts.read_buf.is_empty() => Ok(parts.io.into_inner()),
+        match upgraded.into_inner().downcast::<TokioIo<crate::api::sniff::Sniffed>>() {
+            Ok(parts) if parts.read_buf.is_empty() => Ok(parts.io.into_inner().into_inner()),
             _ => Err(io::ErrorKind::InvalidData.into()),
         }
     };

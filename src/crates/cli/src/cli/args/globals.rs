@@ -2,6 +2,7 @@
 
 use crate::cli::values::{parse_duration, parse_filter};
 use arctic_cluster::license::TrustRoots;
+use arctic_core::model::PublicKey;
 use clap::{Args, ValueEnum};
 use std::{ffi::OsString, path::PathBuf, time::Duration};
 
@@ -14,6 +15,15 @@ pub struct Globals {
     /// Agent to connect to, for example http://10.0.0.1:8080
     #[arg(long, global = true, env = "ARCTIC_URL", value_name = "URL")]
     pub url: Option<String>,
+    /// Identity key that the agent must prove over TLS, instead of the key pinned in the config file
+    #[arg(long, global = true, env = "ARCTIC_AGENT_KEY", value_name = "KEY")]
+    pub agent_key: Option<PublicKey>,
+    /// Send secrets unencrypted if the agent does not offer TLS, even though keys are pinned
+    #[arg(long, global = true)]
+    pub allow_http: bool,
+    /// Whether the command pins the key of the agent that it calls.
+    #[arg(skip)]
+    pub is_pinning: bool,
     /// Cluster from the config file to use, by name or id
     #[arg(long, global = true, env = "ARCTIC_CLUSTER", value_name = "CLUSTER")]
     pub cluster: Option<String>,

@@ -98,6 +98,7 @@ impl Login {
                 client_id: client_id.to_string(),
                 client_secret: secret.reveal().to_owned(),
                 peers: peers_of(backup),
+                pinned_keys: backup.members.iter().map(|p| (p.peer_id.to_string(), p.public_key.to_string())).collect(),
                 ..ClusterEntry::default()
             };
             Self { path, entry }

@@ -4,7 +4,7 @@
 use super::{
     PENDING_CONFIRM, id_of,
     lease::Lease,
-    survey::{self, API_ACCESS_INTERNAL, ControlPeer, Survey, is_member, view_of},
+    survey::{self, API_ACCESS_INTERNAL, ControlPeer, Survey, view_of},
 };
 use crate::{
     cli::{
@@ -18,6 +18,7 @@ use crate::{
         peers::{ADD_TIMEOUT, fold_newcomer},
         session::CliSession,
         together::together,
+        trust::is_member,
     },
     compose::{self, ClusterFile, Contact, FALLBACKS, Lane, Live, Need, Peer, Plan, Step, Work, stages},
 };
@@ -445,13 +446,13 @@ impl<'a> Run<'a> {
             endpoints,
             description: None,
         };
-        let client = survey::public_client(self.session, peer.endpoints.clone());
+        let client = survey::public_client(self.session, peer.endpoints.clone(), true);
         let response = bootstrap::send(&client, || request.call(), None).await?;
         let id: PeerId = id_of(or_empty(&response.peer_id))?;
         self.peers.insert(name.to_owned(), id);
         let agent = client.agent().or(peer.endpoints.first());
         if let (true, Some(path), Some(agent)) = (self.job.save_config, &self.session.config_path, agent) {
-            let entry = entry_of(agent, name, license, &response);
+            let entry = entry_of(&client, agent, name, license, &response);
             let key = entry.cluster_id.clone();
             Config::update(path, |config| config.add_bootstrapped(entry, first))?;
             if first {
@@ -627,10 +628,15 @@ impl<'a> Run<'a> {
         if fresh.peers.iter().all(lists) {
             return;
         }
+        let members = self.session.peers().await.unwrap_or_default();
         let saved = Config::update(path, |config| {
             let key = fresh.cluster_id.clone();
             config.current_cluster.get_or_insert_with(|| key.clone());
             let entry = config.clusters.entry(key).or_insert_with(|| ClusterEntry { peers: vec![], ..fresh.clone() });
+            members
+                .iter()
+                .filter(|peer| is_member(peer))
+                .for_each(|peer| entry.pin_new_peer(&peer.id, &peer.public_key));
             for new in &fresh.peers {
                 match entry.peers.iter_mut().find(|p| p.peer_id == new.peer_id) {
                     Some(old) => old.name.clone_from(&new.name),

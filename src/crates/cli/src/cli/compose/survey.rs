@@ -11,6 +11,7 @@ use crate::{
         session::{CliSession, agent_address, given},
         together::together,
         tokens::TokenCache,
+        trust::is_member,
         values::parsed,
     },
     compose::{ClusterFile, Contact, Live, LivePeer, LiveRoute, LiveService, Peer, View},
@@ -254,7 +255,7 @@ type Identified = (Contact, String);
 
 /// Requests the identity of all peers in the compose file concurrently.
 async fn identify_all(session: &CliSession, peers: &[Peer]) -> Vec<Result<Identified, CliError>> {
-    let clients: Vec<Client> = peers.iter().map(|peer| public_client(session, peer.endpoints.clone())).collect();
+    let clients: Vec<Client> = peers.iter().map(|peer| public_client(session, peer.endpoints.clone(), false)).collect();
     let mut identities = together(clients.iter().map(identify), clients.len()).await;
     // A peer's secondary endpoint may now belong to another listed peer, which then responds in its place.
     let found = clients.iter().zip(peers).zip(&identities).map(|((client, peer), response)| match response {
@@ -278,9 +279,10 @@ async fn identify_all(session: &CliSession, peers: &[Peer]) -> Vec<Result<Identi
 }
 
 /// Returns a client that sends unauthenticated requests to `agents`.
-pub fn public_client(session: &CliSession, agents: Vec<Endpoint>) -> Client {
+pub fn public_client(session: &CliSession, agents: Vec<Endpoint>, is_pinning: bool) -> Client {
     let log = session.log;
     let mut client = Client::new(agents, Auth::Nobody, TokenCache::new(None, log), log);
+    client.trust = session.client.trust.for_other_agents(is_pinning);
     client.timeout = session.client.timeout;
     client.timeout_is_chosen = session.client.timeout_is_chosen;
     client
@@ -320,12 +322,6 @@ fn add_view(live: &mut Live, viewer: PeerId, rows: &[PeerRow]) -> Result<(), Cli
         }
     }
     Ok(())
-}
-
-/// Returns whether an entry in an agent's peer list is a member of the cluster. A peer that is only discovered and not
-/// yet trusted is recognized by its missing `self_name`, the name that a member publishes for itself.
-pub fn is_member(row: &PeerRow) -> bool {
-    row.self_name.is_some()
 }
 
 pub fn view_of(row: &PeerRow) -> View {

@@ -1,5 +1,4 @@
-//! Parses the settings `BOOTSTRAP_FROM` and `METRICS_FROM`, which list the client addresses that may bootstrap the
-//! agent or read `/metrics` without a credential.
+//! Parses the settings that list client addresses: `BOOTSTRAP_FROM`, `METRICS_FROM` and `PLAIN_HTTP_FROM`.
 
 use ipnet::IpNet;
 use std::{net::IpAddr, str::FromStr};

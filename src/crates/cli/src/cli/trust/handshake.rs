@@ -1,0 +1,78 @@
+//! The CLI's side of the TLS handshake with an agent.
+
+use arctic_agent::api::tls::{CLI_PROTOCOL, identity_key_in};
+use arctic_core::model::PublicKey;
+use rustls::{
+    ClientConfig, DigitallySignedStruct, Error, SignatureScheme,
+    client::{
+        Resumption,
+        danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier},
+    },
+    crypto::{WebPkiSupportedAlgorithms, aws_lc_rs::default_provider, verify_tls13_signature},
+    pki_types::{CertificateDer, ServerName, UnixTime},
+};
+use std::{io, net::Ipv4Addr, sync::Arc};
+use tokio::net::TcpStream;
+use tokio_rustls::{TlsConnector, client::TlsStream};
+
+/// Runs the handshake, and returns the stream with the identity key that the agent has proved to own. The key is `None`
+/// if the agent is not bootstrapped. The caller must decide whether it trusts the key before it writes to the stream.
+pub async fn handshake(tcp: TcpStream) -> io::Result<(TlsStream<TcpStream>, Option<PublicKey>)> {
+    let provider = default_provider();
+    let verifier = ProofOfPossession(provider.signature_verification_algorithms);
+    let mut config = ClientConfig::builder_with_provider(Arc::new(provider))
+        .with_protocol_versions(&[&rustls::version::TLS13])
+        .map_err(io::Error::other)?
+        .dangerous()
+        .with_custom_certificate_verifier(Arc::new(verifier))
+        .with_no_client_auth();
+    config.alpn_protocols = vec![CLI_PROTOCOL.to_vec()];
+    config.resumption = Resumption::disabled();
+    // The request follows the last handshake message at once, and must not wait for its acknowledgement.
+    tcp.set_nodelay(true)?;
+    // The key identifies the agent, so no server name is sent or checked.
+    let name = ServerName::IpAddress(Ipv4Addr::UNSPECIFIED.into());
+    let stream = TlsConnector::from(Arc::new(config)).connect(name, tcp).await?;
+    let (_, tls) = stream.get_ref();
+    if tls.alpn_protocol() != Some(CLI_PROTOCOL) {
+        return Err(io::Error::new(io::ErrorKind::InvalidData, "the TLS server is not an Arctic agent"));
+    }
+    let key = tls.peer_certificates().and_then(<[_]>::first).and_then(identity_key_in);
+    Ok((stream, key))
+}
+
+/// Verifies only that the server owns the key in its certificate.
+#[derive(Debug)]
+struct ProofOfPossession(WebPkiSupportedAlgorithms);
+
+impl ServerCertVerifier for ProofOfPossession {
+    fn verify_server_cert(
+        &self,
+        _end_entity: &CertificateDer<'_>,
+        _intermediates: &[CertificateDer<'_>],
+        _server_name: &ServerName<'_>,
+        _ocsp_response: &[u8],
+        _now: UnixTime,
+    ) -> Result<ServerCertVerified, Error> {
+        Ok(ServerCertVerified::assertion())
+    }
+    fn verify_tls12_signature(
+        &self,
+        _message: &[u8],
+        _certificate: &CertificateDer<'_>,
+        _proof: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        Err(Error::General("TLS 1.2 is not supported".into()))
+    }
+    fn verify_tls13_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        proof: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        verify_tls13_signature(message, certificate, proof, &self.0)
+    }
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        self.0.supported_schemes()
+    }
+}
