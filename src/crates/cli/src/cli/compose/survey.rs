@@ -17,7 +17,7 @@ use crate::{
     compose::{ClusterFile, Contact, Live, LivePeer, LiveRoute, LiveService, Peer, View},
 };
 use arctic_agent::api::responses::{Identity, Peer as PeerRow, PeerList, Response, Route, Service, key};
-use arctic_core::model::{ApiAccess, Endpoint, PeerId, Secret};
+use arctic_core::model::{ApiAccess, Endpoint, PeerId, Secret, same_name};
 use serde::Deserialize;
 use std::{collections::BTreeMap, path::Path};
 
@@ -52,10 +52,15 @@ pub async fn survey(globals: &Globals, file: &ClusterFile, reach: &ReachArgs) ->
         survey.contacts.push(contact);
         clusters.push(cluster);
     }
+    let connected = survey.connect(globals, file, reach, &clusters).await;
+    if connected.is_ok() {
+        survey.reach_through_agent(file).await;
+    }
     if let (false, [(name, reason), ..]) = (reach.ignore_unreachable, survey.unreached.as_slice()) {
         let text = format!("peer {name} does not respond: {reason}");
         let error = CliError::new(Exit::Unreachable, "PEER_UNREACHABLE", text);
         let error = survey.unreached.iter().skip(1).fold(error, |e, (name, reason)| e.with_fact(name, reason));
+        let error = connected.err().into_iter().fold(error, |e, cause| e.with_fact("through the cluster", cause.text));
         return Err(error.with_hint("pass --ignore-unreachable to continue without the unreachable peers"));
     }
     if survey.unreached.len() == file.peers.len() {
@@ -65,22 +70,75 @@ pub async fn survey(globals: &Globals, file: &ClusterFile, reach: &ReachArgs) ->
             "none of the peers in the compose file responds",
         ));
     }
-    let credentials = reach.credentials_file.as_deref().map(credentials_of).transpose()?.unwrap_or_default();
-    let control_peers = control_peers(globals, &survey.session, file, &survey.contacts, &clusters, &credentials);
-    let mut control_peers = control_peers.into_iter().peekable();
-    while let Some(control_peer) = control_peers.next() {
-        survey.live = match connect_to(globals, &mut survey.session, &control_peer, &credentials).await {
-            Err(e) if e.code == API_ACCESS_INTERNAL && control_peers.peek().is_some() => continue,
-            live => live?,
-        };
-        survey.control_peer = connected_peer(&survey.live).or(Some(control_peer.id));
-        survey.add_listed_views(file, reach.ignore_unreachable).await?;
-        break;
-    }
+    connected?;
+    survey.add_listed_views(file, reach.ignore_unreachable).await?;
     Ok(survey)
 }
 
 impl Survey {
+    /// Chooses the agent that compose sends its requests to, and reads the cluster state from it. `clusters` holds the
+    /// cluster id of each peer in the compose file.
+    async fn connect(
+        &mut self,
+        globals: &Globals,
+        file: &ClusterFile,
+        reach: &ReachArgs,
+        clusters: &[String],
+    ) -> Result<(), CliError> {
+        let credentials = reach.credentials_file.as_deref().map(credentials_of).transpose()?.unwrap_or_default();
+        let control_peers = control_peers(globals, &self.session, file, &self.contacts, clusters, &credentials);
+        if control_peers.is_empty() && !self.unreached.is_empty() {
+            self.connect_to_usual_agent(globals, file).await;
+        }
+        let mut control_peers = control_peers.into_iter().peekable();
+        while let Some(control_peer) = control_peers.next() {
+            self.live = match connect_to(globals, &mut self.session, &control_peer, &credentials).await {
+                Err(e) if e.code == API_ACCESS_INTERNAL && control_peers.peek().is_some() => continue,
+                live => live?,
+            };
+            self.control_peer = connected_peer(&self.live).or(Some(control_peer.id));
+            break;
+        }
+        Ok(())
+    }
+
+    /// Connects to the agent that other commands would use, if its cluster has a peer of the compose file that did not
+    /// respond directly. All members that the file lists may be behind NAT, this host included.
+    async fn connect_to_usual_agent(&mut self, globals: &Globals, file: &ClusterFile) {
+        let opened = async {
+            let mut session = CliSession::open(&Globals { peer: None, ..globals.clone() }).await?;
+            let live = of_session(&session).await?;
+            session.client.pin_agent();
+            Ok::<_, CliError>((session, live))
+        };
+        match opened.await {
+            Ok((session, live)) if !hidden_members(file, &self.contacts, &live).is_empty() => {
+                self.control_peer = connected_peer(&live);
+                (self.session, self.live) = (session, live);
+            }
+            Ok(_) => {}
+            Err(e) => self.session.log.debug(&format!("cannot look for the peers in the current cluster: {}", e.text)),
+        }
+    }
+
+    /// Contacts the members that did not respond directly through the connected agent, which also reaches hosts behind
+    /// NAT.
+    async fn reach_through_agent(&mut self, file: &ClusterFile) {
+        let hidden = hidden_members(file, &self.contacts, &self.live);
+        let asked = hidden.iter().map(|(_, id)| self.session.call::<Identity>(ApiCall::identity().at(*id)));
+        let responses = together(asked, hidden.len()).await;
+        for ((place, id), response) in hidden.into_iter().zip(responses) {
+            let name = &file.peers[place].name;
+            match response {
+                Ok(_) => {
+                    self.contacts[place] = Contact::Bootstrapped(id);
+                    self.unreached.retain(|(unreached, _)| unreached != name);
+                }
+                Err(e) => self.session.log.debug(&format!("the connected agent cannot reach {name}: {}", e.text)),
+            }
+        }
+    }
+
     /// Asks each peer of the compose file which names and bandwidth limit (QoS) flags it has stored for the other
     /// peers. The connected agent is skipped, because it has already been asked.
     pub async fn add_listed_views(&mut self, file: &ClusterFile, ignore_unreachable: bool) -> Result<(), CliError> {
@@ -103,6 +161,23 @@ impl Survey {
         }
         Ok(())
     }
+}
+
+/// Returns the place in the compose file and the id of each peer that did not respond directly but is a member. A peer
+/// is recognized by its name. If the file renames it, it is recognized by an endpoint that no other candidate shares.
+fn hidden_members(file: &ClusterFile, contacts: &[Contact], live: &Live) -> Vec<(usize, PeerId)> {
+    let members = || live.peers.iter().filter(|member| !contacts.contains(&Contact::Bootstrapped(member.id)));
+    let peers = || file.peers.iter().enumerate().filter(|(place, _)| contacts[*place] == Contact::Unreachable);
+    let is_renamed = |peer: &Peer, member: &LivePeer| {
+        peer.endpoints.iter().any(|endpoint| member.endpoints.contains(endpoint))
+            && !peers().any(|(_, other)| same_name(&other.name, &member.name))
+            && !members().any(|other| same_name(&other.name, &peer.name))
+    };
+    let is_same = |peer: &Peer, member: &LivePeer| same_name(&peer.name, &member.name) || is_renamed(peer, member);
+    let pairs = peers().flat_map(|(place, peer)| members().filter(|m| is_same(peer, m)).map(move |m| (place, m.id)));
+    let pairs: Vec<(usize, PeerId)> = pairs.collect();
+    let is_unique = |(place, id): &(usize, PeerId)| pairs.iter().filter(|p| p.0 == *place || p.1 == *id).count() == 1;
+    pairs.iter().copied().filter(is_unique).collect()
 }
 
 /// Connects the session to the agent of `control_peer` and reads the cluster state from it.
