@@ -88,6 +88,78 @@ fn a_host_behind_nat_joins_and_works_as_source_and_target() {
 }
 
 #[test]
+fn compose_reaches_a_host_behind_nat_through_an_agent() {
+    if !require(&PRODUCT) {
+        return;
+    }
+    let sites = TwoSites::build(Lab::new("nat-compose").unwrap(), Profile::CLEAN, 1).unwrap();
+    // A reset spares the CLI its connect timeout.
+    let closed = "table inet closed { chain input { type filter hook input priority 0; \
+        ip daddr != 127.0.0.1 tcp dport 8080 ct state new reject with tcp reset; }; }";
+    sites.tokyo.sh(&format!("nft '{closed}'")).unwrap();
+    let scratch = sites.lab.scratch();
+    let license = scratch.join("license.json");
+    Vendor::find().unwrap().issue(&Grant::default(), &license).unwrap();
+    let hosts = [&sites.london, &sites.tokyo];
+    let [_london, behind_nat] = hosts.map(|host| Agent::start(host, AgentSettings::new(scratch, host.name())).unwrap());
+    let [london, tokyo] = hosts.map(|host| Cli::new(host, &scratch.join(format!("{}-home", host.name()))).unwrap());
+    up_and_join((&london, "london"), &[(&tokyo, "tokyo")], &license).unwrap();
+    tokyo.ok(&["routes", "add", "10.71.1.0/24", "--via", "london", "--wait"]).unwrap();
+
+    let path = scratch.join("cluster.yaml");
+    let file = path.to_str().unwrap();
+    london.ok(&["compose", "export", "--file", file]).unwrap();
+    assert!(london.ok(&["compose", "diff", file]).unwrap().contains("No changes"));
+    let changed = fs::read_to_string(file).unwrap().replace("10.71.1.0/24", "10.93.0.0/16");
+    fs::write(file, changed.replace("tokyo", "osaka")).unwrap();
+    london.ok(&["compose", "apply", file, "--yes", "--prune"]).unwrap();
+    wait_for_route(&sites.tokyo, "10.93.0.0/16").unwrap();
+
+    // No peer responds at its endpoints now, so the CLI goes through the agent of its own host.
+    let blocked = "table inet blocked { chain output { type filter hook output priority 0; \
+        ip daddr != 127.0.0.1 meta mark 0 tcp dport 8080 ct state new reject with tcp reset; }; }";
+    sites.tokyo.sh(&format!("nft '{blocked}'")).unwrap();
+    assert!(tokyo.ok(&["compose", "diff", file]).unwrap().contains("No changes"));
+
+    behind_nat.stop().unwrap();
+    let down = london.run(&["compose", "diff", file]).unwrap();
+    assert!(down.exit == 4 && down.stderr.contains("peer osaka does not respond"), "{down:?}");
+}
+
+#[test]
+fn a_host_behind_one_to_one_nat_invites_with_its_public_address() {
+    if !require(&PRODUCT) {
+        return;
+    }
+    let sites = TwoSites::build(Lab::new("mapped").unwrap(), Profile::CLEAN, 1).unwrap();
+    let mapping = "table ip mapped { chain in { type nat hook prerouting priority dstnat; \
+        ip daddr 203.0.113.1 dnat to 10.71.0.1; }; chain private { type filter hook prerouting priority raw; \
+        iifname to-tokyo ip daddr 10.0.0.0/8 tcp dport 8080 drop; }; }";
+    sites.london.sh(&format!("nft '{mapping}'")).unwrap();
+    sites.tokyo.ip("route add 203.0.113.1 via 10.71.0.1").unwrap();
+    let scratch = sites.lab.scratch();
+    let license = scratch.join("license.json");
+    Vendor::find().unwrap().issue(&Grant::default(), &license).unwrap();
+    let hosts = [&sites.london, &sites.tokyo, &sites.client];
+    let _agents = hosts.map(|host| Agent::start(host, AgentSettings::new(scratch, host.name())).unwrap());
+    let [london, tokyo, other] =
+        hosts.map(|host| Cli::new(host, &scratch.join(format!("{}-home", host.name()))).unwrap());
+    let up = ["up", "--name", "london", "--license-file", license.to_str().unwrap(), "--public-address", "203.0.113.1"];
+
+    let private = other.run(&up[..5]).unwrap().stderr;
+    assert!(private.contains(&format!("{CLIENT}:8080")) && private.contains("No public address"), "{private}");
+    let too_late = other.run(&up).unwrap().stderr;
+    assert!(too_late.contains("set ADVERTISE_ENDPOINTS=203.0.113.1:8080"), "{too_late}");
+
+    let mapped = london.run(&up).unwrap();
+    assert!(mapped.stderr.contains("at 203.0.113.1:8080") && !mapped.stderr.contains("ADVERTISE"), "{mapped:?}");
+    let invitation = mapped.stdout.split_whitespace().find(|word| word.starts_with("inv_")).unwrap();
+    tokyo.ok(&["up", "--name", "tokyo", "--join", invitation]).unwrap();
+    tokyo.ok(&["routes", "add", "10.71.1.0/24", "--via", "london", "--wait"]).unwrap();
+    assert_eq!(tokyo.json::<Value>(&["peers", "get", "london"]).unwrap()["endpoints"][0], "203.0.113.1:8080");
+}
+
+#[test]
 fn two_hosts_behind_nat_reach_each_other_via_a_relay() {
     if !require(&PRODUCT) {
         return;

@@ -56,7 +56,7 @@ pub use events::{
 pub(crate) use process::identity::mint as mint_identity;
 pub use process::{
     backup,
-    config::{Config, ConfigError, LogFormat, OnStop, SETTINGS},
+    config::{Config, ConfigError, LogFormat, OnStop, SETTINGS, is_public_address},
     data_dir::{DataDirError, check_data_dir, lock_data_dir, made_in},
     handover,
     identity::{Identity, IdentityError},

@@ -1,8 +1,10 @@
 //! `arctic peers invite` (cli.md §6): prints the command with which another host joins the cluster.
 
-use super::{args::Globals, client::ApiCall, compat, errors::CliError, output::or_empty, session::CliSession};
-use arctic_agent::api::responses::NewInvitation;
-use arctic_core::model::Invitation;
+use super::{
+    args::Globals, client::ApiCall, compat, errors::CliError, output::or_empty, session::CliSession, values::parsed,
+};
+use arctic_agent::{api::responses::NewInvitation, node::is_public_address};
+use arctic_core::model::{Endpoint, Invitation};
 use std::ffi::OsString;
 
 pub const NEXT_HOST: &str = "To add a host, start its agent and run this command on it:";
@@ -13,7 +15,7 @@ pub async fn invite(globals: &Globals) -> Result<(), CliError> {
     let made = make(&session).await?;
     session.log.hint(NEXT_HOST);
     session.print_result(&line_of(&made), made.json.clone())?;
-    session.log.hint(&good_for(&made));
+    explain(&session, &made);
     Ok(())
 }
 
@@ -27,7 +29,28 @@ pub fn line_of(made: &NewInvitation) -> String {
     format!("arctic up --join {}", or_empty(&made.invitation))
 }
 
-pub fn good_for(made: &NewInvitation) -> String {
+/// Tells the operator which addresses the new host will try, and how long the invitation is valid.
+pub fn explain(session: &CliSession, made: &NewInvitation) {
+    if let Some(invitation) = parsed::<Invitation>(&made.invitation) {
+        session.log.hint(&reached_at(&invitation.endpoints));
+    }
+    session.log.hint(&good_for(made));
+}
+
+fn reached_at(endpoints: &[Endpoint]) -> String {
+    let listed = endpoints.iter().map(Endpoint::to_string).collect::<Vec<_>>().join(", ");
+    let is_private = |endpoint: &Endpoint| endpoint.ip().is_some_and(|ip| !is_public_address(ip));
+    let advice = match endpoints.iter().all(is_private) {
+        true => {
+            " No public address is known. If the new host needs one, set ADVERTISE_ENDPOINTS=HOST:PORT for this agent, \
+             reload it, and create another invitation."
+        }
+        false => "",
+    };
+    format!("The new host will contact this agent at {listed}.{advice}")
+}
+
+fn good_for(made: &NewInvitation) -> String {
     format!(
         "This invitation is valid for one host until {}. That host joins under its host name unless you add \
              --name. For another invitation, run: arctic peers invite",

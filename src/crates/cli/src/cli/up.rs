@@ -53,10 +53,29 @@ pub async fn run(globals: &Globals, args: &UpArgs) -> Result<(), CliError> {
         access::pin_members(&session).await?;
         session
     };
+    warn_of_unused_addresses(&session, &args.public_address).await?;
     match &invitation {
         Some(invitation) => join(&session, invitation).await,
         None => report_membership(&session, is_new).await,
     }
+}
+
+/// Warns if the agent does not announce an address from `--public-address`, which only a bootstrap can set.
+async fn warn_of_unused_addresses(session: &CliSession, wanted: &[Endpoint]) -> Result<(), CliError> {
+    if wanted.is_empty() {
+        return Ok(());
+    }
+    let announced = session.peers().await?.into_iter().filter(|peer| peer.is_local).flat_map(|own| own.endpoints);
+    let announced: Vec<String> = announced.collect();
+    let wanted: Vec<String> = wanted.iter().map(Endpoint::to_string).collect();
+    if !wanted.iter().all(|address| announced.contains(address)) {
+        session.log.warn(&format!(
+            "--public-address has no effect, because the agent was set up earlier or has ADVERTISE_ENDPOINTS; set \
+                 ADVERTISE_ENDPOINTS={} for the agent and reload it",
+            wanted.join(",")
+        ));
+    }
+    Ok(())
 }
 
 /// Parses an invitation. The error never quotes the text, because it is a secret.
@@ -94,7 +113,8 @@ async fn bootstrap(new: &CliSession, globals: &Globals, args: &UpArgs) -> Result
     };
     let (license, invitation) = (license.as_deref(), args.join.as_deref().map(str::trim));
     let description = Some(super::access::own_description());
-    let request = BootstrapRequest { license, invitation, name: given(&args.name), endpoints: None, description };
+    let endpoints = Some(args.public_address.as_slice()).filter(|given| !given.is_empty());
+    let request = BootstrapRequest { license, invitation, name: given(&args.name), endpoints, description };
     let made = bootstrap::send(&new.client, || request.call().min_timeout(BOOTSTRAP_TIMEOUT), token).await;
     made.map_err(compat::explain_failed_join)
 }
@@ -243,7 +263,7 @@ async fn report_membership(session: &CliSession, is_new: bool) -> Result<(), Cli
     let object = json!({ "peer_id": own.id, "name": name, "cluster_id": cluster, "joined": null,
         "invitation": made.invitation, "expires_at": made.expires_at });
     session.print_result(&format!("{text}\n\n{NEXT_HOST}\n  {}\n\n", invitations::line_of(&made)), object)?;
-    session.log.hint(&invitations::good_for(&made));
+    invitations::explain(session, &made);
     suggest_route(session, "NAME");
     Ok(())
 }

@@ -1,6 +1,7 @@
 //! The arguments of the commands for credentials, the config file, the cache and diagnostics.
 
 use crate::cli::values::{parse_rate_mbps, parse_since};
+use arctic_core::model::Endpoint;
 use arctic_core::{
     model::{FlowState, UnixTime},
     wire::perf::SECONDS_MAX,
@@ -52,6 +53,10 @@ pub struct UpArgs {
     /// keys]
     #[arg(long, value_name = "FILE")]
     pub license_file: Option<PathBuf>,
+    /// Address at which other hosts reach this one, if it is not on an interface, as on a cloud host behind 1:1 NAT;
+    /// may be repeated
+    #[arg(long, value_name = "HOST[:PORT]", value_parser = Endpoint::of_peer)]
+    pub public_address: Vec<Endpoint>,
 }
 
 #[derive(Args)]

@@ -1,7 +1,7 @@
 //! Finds plain HTTP and `/metrics` that are open to everyone on a public address.
 
 use super::Doctor;
-use crate::node::Config;
+use crate::node::{Config, is_public_address};
 use arctic_cluster::membership::PeerRow;
 use arctic_core::model::{ApiAccess, Check, Finding};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -37,17 +37,7 @@ fn exposure(config: &Config, address: IpAddr) -> Option<Finding> {
     };
     let cause = format!("the API listens on the public address {address}, where any client may {open}");
     let fix = format!("Set {setting}=private for this agent and reload it. Peers and HTTPS clients keep working.");
-    is_public(address).then(|| Finding::new(ID, cause, fix))
-}
-
-fn is_public(address: IpAddr) -> bool {
-    match address {
-        IpAddr::V4(v4) => {
-            let is_carrier_grade_nat = matches!(v4.octets(), [100, 64..128, ..]);
-            !(v4.is_loopback() || v4.is_private() || v4.is_link_local() || is_carrier_grade_nat)
-        }
-        IpAddr::V6(v6) => !(v6.is_loopback() || v6.is_unique_local() || v6.is_unicast_link_local()),
-    }
+    is_public_address(address).then(|| Finding::new(ID, cause, fix))
 }
 
 #[cfg(test)]

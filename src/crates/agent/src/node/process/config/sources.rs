@@ -33,6 +33,17 @@ fn is_private(address: IpAddr) -> bool {
     }
 }
 
+/// Returns whether hosts on the Internet could reach the address.
+pub fn is_public_address(address: IpAddr) -> bool {
+    match address {
+        IpAddr::V4(v4) => {
+            let is_carrier_grade_nat = matches!(v4.octets(), [100, 64..128, ..]);
+            !(v4.is_loopback() || v4.is_private() || v4.is_link_local() || is_carrier_grade_nat)
+        }
+        IpAddr::V6(v6) => !(v6.is_loopback() || v6.is_unique_local() || v6.is_unicast_link_local()),
+    }
+}
+
 impl FromStr for Sources {
     type Err = String;
 
