@@ -10,18 +10,27 @@ use crate::{
     tunnel::TunnelProbe,
 };
 use arctic_core::{
-    model::{PeerId, Transport},
+    model::{PeerId, Transport, lock},
     routing::{Forwarding, PeerPath},
     wire::stream::{REPLY_BYTES, StreamHeader, StreamRefusal, StreamReply, decode_reply},
 };
 use arctic_host::env::{BoxStream, Echo, EchoError};
 use arctic_linux::sockets;
-use std::{io, sync::Arc, time::Duration};
+use arctic_transport::kcp::session::PacketCounts;
+use std::{
+    collections::BTreeMap,
+    io,
+    sync::{Arc, Mutex},
+    time::Duration,
+};
 use tokio::{
     net::TcpStream,
     sync::{mpsc, oneshot},
     time::{Instant, timeout},
 };
+
+/// A kcp probe that begins this soon after the last one belongs to the same series.
+const SERIES_GAP_MAX: Duration = Duration::from_secs(1);
 
 pub(crate) struct Prober {
     pub local: PeerId,
@@ -31,6 +40,9 @@ pub(crate) struct Prober {
     pub tunnel: mpsc::Sender<TunnelProbe>,
     /// How long a probe or an API call waits for a kcp session or the IP tunnel to reach the peer.
     pub connect_timeout: Duration,
+    /// When the last kcp probe of each peer ended, and the session's counts at that time. A loss is often detected only
+    /// after its probe has ended, so the next probe of the series reports it.
+    pub counted: Mutex<BTreeMap<PeerId, (Instant, PacketCounts)>>,
 }
 
 impl Prober {
@@ -48,6 +60,17 @@ impl Prober {
         }
     }
 
+    /// Probes a peer like [`Self::echo`], for an operator who wants to know which protocols get through. So a response
+    /// does not count for kcp if it came over a bridge because UDP is blocked.
+    pub async fn ping(&self, peer: PeerId, by: Option<Transport>) -> Result<Echo, EchoError> {
+        let echo = self.echo(peer, by).await?;
+        let key = path_to(&self.forwarding.borrow(), peer)?.x25519_key.0;
+        if by.is_some_and(|by| by != Transport::Tcp) && self.kcp.health(&key).is_some_and(|udp| udp.is_blocked) {
+            return Err(EchoError::Silent("UDP is blocked, so kcp's datagrams travel over TCP".to_owned()));
+        }
+        Ok(echo)
+    }
+
     /// Opens a stream to a peer's API over the given transport. `auto` always uses `kcp` here.
     pub async fn call(&self, peer: PeerId, by: Transport) -> Result<BoxStream, EchoError> {
         let forwarding = self.forwarding.borrow().clone();
@@ -58,7 +81,7 @@ impl Prober {
                 let tcp = carrier.tcp().clone();
                 lead_to_api(carrier, Some(tcp), None).await
             }
-            Transport::Kcp | Transport::Auto => lead_to_api(self.open_kcp(peer, path).await?, None, session).await,
+            Transport::Kcp | Transport::Auto => lead_to_api(self.open_kcp(path).await?, None, session).await,
         }
     }
 
@@ -70,8 +93,8 @@ impl Prober {
         target.dial_for_flow().await.map_err(|e| EchoError::Silent(e.to_string()))
     }
 
-    async fn open_kcp(&self, peer: PeerId, path: &PeerPath) -> Result<KcpStream, EchoError> {
-        self.kcp.connect(peer, path).await;
+    async fn open_kcp(&self, path: &PeerPath) -> Result<KcpStream, EchoError> {
+        self.kcp.connect(path).await;
         let opened = self.kcp.open(path.x25519_key.0, self.connect_timeout).await;
         opened.map_err(|(_, detail)| EchoError::Silent(detail.to_owned()))
     }
@@ -86,10 +109,21 @@ impl Prober {
     }
 
     async fn echo_kcp(&self, peer: PeerId, path: &PeerPath, header: &[u8]) -> Result<Echo, EchoError> {
-        let mut stream = self.open_kcp(peer, path).await?;
+        let (mut stream, key) = (self.open_kcp(path).await?, &path.x25519_key.0);
+        let counts = || self.kcp.packet_counts(key).unwrap_or_default();
+        let before = {
+            let mut counted = lock(&self.counted);
+            counted.retain(|_, (at, _)| at.elapsed() < SERIES_GAP_MAX);
+            counted.remove(&peer).map(|(_, counts)| counts)
+        };
+        let before = before.unwrap_or_else(counts);
         let round_trip = exchange(&mut stream, header).await?;
-        let (at, mtu) = self.kcp.path(&path.x25519_key.0).unzip();
-        Ok(Echo { round_trip, at, mtu, sent: 1, lost: 0 })
+        let after = counts();
+        lock(&self.counted).insert(peer, (Instant::now(), after));
+        let [sent, lost] = [(after.settled, before.settled), (after.lost, before.lost)]
+            .map(|(after, before)| u32::try_from(after.saturating_sub(before)).unwrap_or(u32::MAX));
+        let (at, mtu) = self.kcp.path(key).unzip();
+        Ok(Echo { round_trip, at, mtu, sent, lost })
     }
 
     async fn echo_tunnel(&self, peer: PeerId) -> Result<Echo, EchoError> {

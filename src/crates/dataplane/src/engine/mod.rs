@@ -322,6 +322,7 @@ fn assemble(
         kcp: kcp.clone(),
         tunnel,
         connect_timeout: timing.peer_connect,
+        counted: Default::default(),
     });
     let chooser = Arc::new(Chooser::new(snapshots(), kcp.clone()));
     let source = Source {

@@ -70,7 +70,7 @@ impl Questions for Queries {
     }
 
     fn echo(&self, peer: PeerId, by: Option<Transport>) -> BoxFuture<'_, Result<Echo, EchoError>> {
-        Box::pin(async move { self.prober()?.echo(peer, by).await })
+        Box::pin(async move { self.prober()?.ping(peer, by).await })
     }
 
     fn call(&self, peer: PeerId, by: Transport) -> BoxFuture<'_, Result<BoxStream, EchoError>> {

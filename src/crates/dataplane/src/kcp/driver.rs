@@ -52,7 +52,7 @@ impl<A: Fn(KcpStream, PeerId) + Send + Sync + 'static> Driver<A> {
                 "cannot share the kcp port, so the new agent process cannot use it until this process exits: {e}"
             );
         }
-        self.shared.run_as_driver(|state| state.endpoint.retire(&state.relay_addresses()));
+        self.shared.run_as_driver(|state| state.endpoint.retire(&state.bridge_addresses()));
         lifecycle.spawn_session(self.drain(lifecycle.clone()));
     }
 

@@ -145,7 +145,7 @@ impl Kcp {
 
     /// Returns the number of kcp flows that cannot survive a reload, such as those via a relay.
     pub fn ending(&self) -> usize {
-        self.shared.run(|state| state.endpoint.ending(&state.relay_addresses()))
+        self.shared.run(|state| state.endpoint.ending(&state.bridge_addresses()))
     }
 }
 

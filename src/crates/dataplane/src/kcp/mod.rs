@@ -3,8 +3,10 @@
 //! `sessions` decides which peers have sessions, and `stream` is a task's handle to one stream. `driver` moves
 //! datagrams between the `socket` and the endpoint in `shared`, and `coalescing` decides when arriving datagrams wake
 //! the driver. `handover` keeps the old process's sessions running during a reload, using the messages in `processes`.
-//! `known_paths` saves the bandwidth estimates of paths across restarts.
+//! `bridges` lets sessions go over TCP while UDP is blocked, and `known_paths` saves the bandwidth estimates of paths
+//! across restarts.
 
+mod bridges;
 mod coalescing;
 mod driver;
 mod handover;

@@ -18,12 +18,11 @@ use crate::{
 use arctic_core::{
     model::{Mono, PeerId, Rng, Transport},
     routing::{Forwarding, PeerPath},
-    wire::detour::DatagramPort,
 };
 use arctic_host::env::{Clock, Detours, EngineSetup, SystemClock};
 use arctic_transport::{
     budget::Budget,
-    kcp::{connection::Secured, endpoint::Endpoint},
+    kcp::{connection::Secured, endpoint::Endpoint, session::PacketCounts},
     noise::StaticKey,
 };
 use std::{
@@ -47,8 +46,10 @@ const SAVE_INTERVAL: Duration = Duration::from_secs(300);
 pub(crate) struct UdpPath {
     /// The session's minimum RTT.
     pub round_trip: Duration,
-    /// How long the kcp session has been waiting for a response from the peer.
+    /// How long the kcp session has been waiting for a response from the peer over UDP.
     pub unanswered: Duration,
+    /// Whether the session has moved to a bridge over TCP, because UDP does not get through.
+    pub is_blocked: bool,
     /// The bytes of stream data that the peer has acknowledged.
     pub acknowledged_bytes: u64,
     /// The bytes of stream data that have arrived from the peer.
@@ -60,7 +61,7 @@ pub(crate) struct Kcp {
     pub(super) shared: Arc<Shared>,
     pub(super) lifecycle: Lifecycle,
     local: PeerId,
-    detours: Arc<dyn Detours>,
+    pub(super) detours: Arc<dyn Detours>,
     known_paths: Option<PathBuf>,
     /// The peers whose API is being called over kcp.
     called: Arc<Permits<PeerId>>,
@@ -98,6 +99,7 @@ impl Kcp {
             Driver { shared: self.shared.clone(), socket: Socket::new(own, on_tunnel_port)?, counters, accept };
         self.lifecycle.spawn_service(driver.run(self.lifecycle.clone()));
         self.lifecycle.spawn_session(self.clone().follow(forwarding));
+        self.lifecycle.spawn_service(self.clone().keep_bridges());
         self.lifecycle.spawn_service(self.clone().save_estimates());
         Ok(())
     }
@@ -112,20 +114,27 @@ impl Kcp {
     pub fn health(&self, key: &StaticKey) -> Option<UdpPath> {
         let (state, now) = (self.shared.lock(), self.shared.now());
         let connection = state.endpoint.connection(key)?;
-        let session = &connection.secured()?.session;
+        let (session, blocked) = (&connection.secured()?.session, state.blocked(now, connection));
         Some(UdpPath {
             round_trip: session.shortest_round_trip(),
-            unanswered: connection.unanswered(now),
+            unanswered: blocked.unwrap_or(connection.unanswered(now)),
+            is_blocked: blocked.is_some(),
             acknowledged_bytes: session.acknowledged_bytes,
             received_bytes: session.received_bytes,
         })
     }
 
-    /// Returns how long the kcp session has been waiting for a response from the peer, or zero if no response is
-    /// expected.
+    /// Returns how long the kcp session has been waiting for a response from the peer over UDP, or zero if no response
+    /// is expected.
     pub fn unanswered(&self, key: &StaticKey) -> Duration {
         let (state, now) = (self.shared.lock(), self.shared.now());
-        state.endpoint.connection(key).map_or(Duration::ZERO, |connection| connection.unanswered(now))
+        let Some(connection) = state.endpoint.connection(key) else { return Duration::ZERO };
+        state.blocked(now, connection).unwrap_or(connection.unanswered(now))
+    }
+
+    /// Returns how many of its packets the session with a peer has delivered and lost.
+    pub fn packet_counts(&self, key: &StaticKey) -> Option<PacketCounts> {
+        Some(self.shared.lock().endpoint.connection(key)?.secured()?.session.packet_counts())
     }
 
     /// Returns the peer's address and the path MTU in bytes, if a session with the peer is established.
@@ -137,17 +146,25 @@ impl Kcp {
 
     /// Starts a kcp session with a peer for a probe or an API call, unless one is already established. The peer need
     /// not be a target peer, but the session is closed soon unless a service or an API call needs it.
-    pub async fn connect(&self, peer: PeerId, path: &PeerPath) {
+    pub async fn connect(&self, path: &PeerPath) {
         if self.path(&path.x25519_key.0).is_none() {
             let found = addresses::resolve(&path.endpoints).await;
-            self.connect_at(peer, path, &found);
+            self.connect_at(path, &found);
         }
     }
 
     /// Opens a stream to a peer, and waits at most `limit` for the session to be established.
     pub async fn open(&self, key: StaticKey, limit: Duration) -> Result<KcpStream, (Refusal, &'static str)> {
+        let mut unannounced = (!limit.is_zero()).then_some(limit);
         let opened = self.shared.until(|state| {
-            let handle = state.endpoint.handle(&key).filter(|handle| state.endpoint.is_established(*handle))?;
+            let Some(handle) = state.endpoint.handle(&key).filter(|handle| state.endpoint.is_established(*handle))
+            else {
+                if let Some(limit) = unannounced.take() {
+                    state.endpoint.await_session(key, self.shared.now() + limit);
+                    self.shared.wake.notify_one();
+                }
+                return None;
+            };
             Some((handle, state.endpoint.session(handle).and_then(|session| session.open(self.shared.now()))))
         });
         let unreachable = "no kcp session: the peer does not respond on its kcp port, or does not trust this agent";
@@ -161,7 +178,12 @@ impl Kcp {
     async fn follow(self: Arc<Self>, forwarding: Snapshots) {
         let trust = |snapshot: &Forwarding| {
             let trusted = snapshot.peers.iter().map(|(id, path)| (path.x25519_key.0, *id)).collect();
-            self.shared.run(|state| state.endpoint.trust(trusted));
+            let endpoints = snapshot.peers.values().flat_map(|path| &path.endpoints);
+            self.shared.run(|state| {
+                state.endpoint.trust(trusted);
+                state.endpoint.set_peer_addresses(endpoints.filter_map(|endpoint| endpoint.host().parse().ok()));
+                state.bridges.retain(|peer, _| snapshot.peers.contains_key(peer));
+            });
         };
         let keep = |snapshot: Arc<Forwarding>| {
             trust(&snapshot);
@@ -219,11 +241,15 @@ impl Kcp {
         let others: BTreeSet<PeerId> = others.chain(called).collect();
         let paths = || snapshot.peers.iter().filter(|(peer, _)| others.contains(peer));
         let wanted: BTreeSet<StaticKey> = paths().map(|(_, path)| path.x25519_key.0).collect();
-        self.shared.run(|state| state.endpoint.keep(self.shared.now(), &wanted));
+        let by_kcp = snapshot.services.values().filter(|s| s.source == self.local && s.transport == Transport::Kcp);
+        self.shared.run(|state| {
+            state.endpoint.keep(self.shared.now(), &wanted);
+            state.kcp_targets = by_kcp.flat_map(|service| service.targets()).collect();
+        });
         let (mut resolving, mut on_tunnel_port) = (addresses::resolve_each(paths()), BTreeSet::new());
         while let Some(resolved) = resolving.join_next().await {
-            if let Ok((peer, path, found)) = resolved {
-                on_tunnel_port.extend(self.connect_at(peer, &path, &found));
+            if let Ok((_, path, found)) = resolved {
+                on_tunnel_port.extend(self.connect_at(&path, &found));
             }
         }
         self.shared.run(|state| state.on_tunnel_port = on_tunnel_port);
@@ -231,17 +257,14 @@ impl Kcp {
 
     /// Starts a kcp session with a peer, or updates the addresses of the existing session. The session may also try the
     /// peer's IP tunnel port, and the addresses with that port are returned.
-    fn connect_at(&self, peer: PeerId, path: &PeerPath, found: &[addresses::Found]) -> Vec<SocketAddr> {
-        let led_by = self.detours.datagrams_to(peer, DatagramPort::Kcp);
+    fn connect_at(&self, path: &PeerPath, found: &[addresses::Found]) -> Vec<SocketAddr> {
         let at = |port| addresses::distinct(found.iter().map(|(ip, _)| SocketAddr::new(*ip, port)));
         let (addresses, mut on_tunnel_port) = (at(path.data_ports.kcp), at(path.data_ports.iptun));
         on_tunnel_port.retain(|addr| !addresses.contains(addr));
         let now = self.shared.now();
         self.shared.run(|state| {
             state.on_tunnel_port.extend(&on_tunnel_port);
-            state.detours.retain(|to, _| *to != peer);
-            state.detours.extend(led_by.map(|at| (peer, at)));
-            let addresses = [led_by.as_slice(), &addresses, &on_tunnel_port].concat();
+            let addresses = [addresses.as_slice(), &on_tunnel_port].concat();
             state.endpoint.connect(now, path.x25519_key.0, &addresses)
         });
         on_tunnel_port

@@ -1,9 +1,10 @@
 //! The kcp state machine ([`Endpoint`]) behind its lock. The task that drives the UDP sockets shares it with the tasks
 //! of all streams.
 
-use super::processes::Others;
+use super::{bridges::Bridge, processes::Others};
 use arctic_core::model::{Mono, PeerId, lock};
 use arctic_transport::kcp::{
+    connection::Connection,
     endpoint::{Endpoint, Event, Handle},
     frame::StreamId,
     session::StreamEvent,
@@ -14,6 +15,7 @@ use std::{
     net::SocketAddr,
     sync::{Mutex, MutexGuard},
     task::Waker,
+    time::Duration,
 };
 use tokio::{sync::Notify, time::Instant};
 
@@ -21,8 +23,8 @@ pub(super) struct Shared {
     state: Mutex<State>,
     /// Wakes the task that drives the kcp sockets when there may be datagrams to send.
     pub wake: Notify,
-    /// Signals that a kcp session was established or lost, or that another agent process connected or disconnected
-    /// during a reload.
+    /// Signals that a kcp session was established, lost or began to search for a path, or that another agent process
+    /// connected or disconnected during a reload.
     pub changed: Notify,
     pub start: Instant,
 }
@@ -36,8 +38,9 @@ pub(super) struct State {
     /// The addresses of peers' IP tunnel ports. A kcp datagram to one of these addresses gets a marker byte, so that
     /// the peer can tell it from WireGuard packets.
     pub on_tunnel_port: BTreeSet<SocketAddr>,
-    /// For each peer that is reached via a relay, the local address to which its kcp datagrams are sent.
-    pub detours: BTreeMap<PeerId, SocketAddr>,
+    pub bridges: BTreeMap<PeerId, Bridge>,
+    /// The target peers of this host's `kcp` services, whose new flows cannot take `tcp` instead.
+    pub kcp_targets: BTreeSet<PeerId>,
     pub others: Others,
 }
 
@@ -57,7 +60,8 @@ impl Shared {
             next_wakeup: None,
             opened: vec![],
             on_tunnel_port: BTreeSet::new(),
-            detours: BTreeMap::new(),
+            bridges: BTreeMap::new(),
+            kcp_targets: BTreeSet::new(),
             others: Others::default(),
         };
         Self { state: Mutex::new(state), wake: Notify::new(), changed: Notify::new(), start: Instant::now() }
@@ -121,17 +125,22 @@ impl Shared {
 }
 
 impl State {
-    /// Returns the local UDP addresses from which this process forwards kcp datagrams to relays. The forwarding stops
-    /// with the process's control plane, so sessions that use these addresses cannot survive a reload.
-    pub fn relay_addresses(&self) -> BTreeSet<SocketAddr> {
-        self.detours.values().copied().collect()
+    /// Returns the addresses of this process's bridges. They close with its control plane, so sessions that use them
+    /// cannot survive a reload.
+    pub fn bridge_addresses(&self) -> BTreeSet<SocketAddr> {
+        self.bridges.values().map(|bridge| bridge.address).collect()
+    }
+
+    /// Returns how long UDP to a peer has been blocked, if its session has moved to a bridge for that reason.
+    pub fn blocked(&self, now: Mono, connection: &Connection) -> Option<Duration> {
+        connection.blocked(now).filter(|_| !self.bridges.get(&connection.peer).is_some_and(|bridge| bridge.is_relayed))
     }
 
     fn settle(&mut self) -> (SmallVec<[Waker; 4]>, bool) {
         let (mut woken, mut changed) = (SmallVec::new(), false);
         while let Some(event) = self.endpoint.poll_event() {
             match event {
-                Event::Established(_) | Event::Lost(_) => changed = true,
+                Event::Established(_) | Event::Lost(_) | Event::Searching(_) => changed = true,
                 Event::Stream(handle, StreamEvent::Opened(stream)) => self.opened.push((handle, stream)),
                 Event::Stream(handle, StreamEvent::Readable(stream)) => {
                     if let Some(wakers) = self.wakers.get_mut(&(handle, stream)) {

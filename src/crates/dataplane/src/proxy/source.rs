@@ -7,7 +7,7 @@ use super::{
     copy::{Copier, Shape, Start, flows_max, start_small},
     deliveries::Delivery,
     destinations::Destinations,
-    hedge::{NotOpened, OUTAGE_MAX, refused},
+    hedge::{NotOpened, refused},
     opening::{Opening, Progress},
     reachability::{Reachability, service_with_mark},
 };
@@ -27,7 +27,7 @@ use arctic_core::{
 };
 use arctic_host::env::FlowEnds;
 use arctic_linux::sockets;
-use arctic_transport::Role;
+use arctic_transport::{Role, kcp::OUTAGE_MAX};
 use std::{
     future::pending,
     net::SocketAddr,

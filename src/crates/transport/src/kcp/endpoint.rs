@@ -1,29 +1,32 @@
-//! All kcp sessions on one UDP socket, with their handshakes, rekeying, addresses and trusted peers.
+//! All kcp sessions on one UDP socket, with their addresses, timers and trusted peers.
 
+mod handshakes;
+mod limits;
 mod succession;
 
 use super::{
-    EPHEMERALS_MAX, HANDSHAKE_BURST, HANDSHAKE_RETRY_MAX, HANDSHAKES_PER_SECOND, KnownPaths, MTU_BYTES, PENDING_AGE,
-    PENDING_MAX, PENDING_MAX_PER_PEER, REJECT_AFTER, UNNEEDED_AGE,
-    connection::{ATTEMPTS_MAX, Attempt, Connection, Dialling, KeyPhase, KeyPhases, NetworkPath, Secured, State},
-    handshake::{self, Answered, Identity, SessionId},
+    EPHEMERALS_MAX, KnownPaths, MTU_BYTES, REJECT_AFTER, UNNEEDED_AGE,
+    connection::{Connection, NetworkPath, Secured, State},
+    dialler::{Dialler, Purpose},
+    handshake::{self, Identity, SessionId},
     header::{self, Header},
     session::{Session, StreamEvent, Violation},
 };
 use crate::{Role, budget::Budget, noise::StaticKey, recent::Recent};
 use arctic_core::model::{Mono, PeerId, Rng};
+use handshakes::Pending;
+use limits::HandshakeLimits;
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
-    net::SocketAddr,
+    net::{IpAddr, SocketAddr},
     sync::Arc,
     time::Duration,
 };
-use succession::find;
 use x25519_dalek::StaticSecret;
 
-/// If the peer has connected to this host, one in this many kcp handshake attempts goes to the address that the peer
-/// connected from. That address may be the only one that works for a peer behind NAT or a firewall.
-const KNOWN_PATH_EACH: usize = 2;
+/// The shortest interval between checks of which peers flows are waiting for, so that one unreachable peer does not slow
+/// the transfers to others.
+const URGENCY_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Identifies a kcp session, and is never reused among the sessions of one UDP socket. A restarted session gets a new
 /// handle.
@@ -60,15 +63,9 @@ pub enum Event {
     Established(Handle),
     /// The event that a kcp session has ended and its streams are reset. A source peer tries to reconnect.
     Lost(Handle),
+    /// The event that an outbound session has begun to search for a path, because it is new or has become silent.
+    Searching(Handle),
     Stream(Handle, StreamEvent),
-}
-
-struct Pending {
-    answered: Answered,
-    remote_index: u32,
-    known: bool,
-    at: Mono,
-    order: u64,
 }
 
 pub struct Endpoint {
@@ -98,8 +95,11 @@ pub struct Endpoint {
     pending: BTreeMap<u32, Pending>,
     /// The ephemeral keys of recently accepted initiations, for replay detection.
     ephemerals: Recent<[u8; 32]>,
-    tokens: f64,
-    refilled: Mono,
+    limits: HandshakeLimits,
+    /// Until when a flow waits for a session with each peer to be established.
+    awaited: BTreeMap<StaticKey, Mono>,
+    /// When `update_urgency` last ran.
+    urgency_at: Mono,
     answers: VecDeque<(NetworkPath, Vec<u8>)>,
     events: VecDeque<Event>,
     cursor: Handle,
@@ -135,8 +135,9 @@ impl Endpoint {
             indices: BTreeMap::new(),
             pending: BTreeMap::new(),
             ephemerals: Recent::new(EPHEMERALS_MAX),
-            tokens: f64::from(HANDSHAKE_BURST),
-            refilled: Mono::default(),
+            limits: HandshakeLimits::new(),
+            awaited: BTreeMap::new(),
+            urgency_at: Mono::default(),
             answers: VecDeque::new(),
             events: VecDeque::new(),
             cursor: 0,
@@ -168,25 +169,42 @@ impl Endpoint {
         self.pending.retain(|_, pending| self.trusted.contains_key(&pending.answered.peer));
     }
 
+    /// Sets the addresses that the trusted peers have announced, for which a share of the handshakes is reserved.
+    pub fn set_peer_addresses(&mut self, addresses: impl IntoIterator<Item = IpAddr>) {
+        self.limits.set_announced(addresses);
+    }
+
     /// Returns the kcp session to a peer, and starts one if there is none. The peer's addresses are tried in order.
     pub fn connect(&mut self, now: Mono, key: StaticKey, addresses: &[SocketAddr]) -> Option<Handle> {
         let peer = *self.trusted.get(&key).filter(|_| !self.is_replaced)?;
         if let Some(handle) = self.by_peer.get(&(key, Role::Source)).copied() {
-            if let Some(connection) = self.connections.get_mut(&handle) {
-                let is_new = addresses.first().is_some_and(|first| !connection.addresses.contains(first));
-                connection.addresses = addresses.to_vec();
-                // The peer has moved, so do not try its old address first.
-                if let State::Established { renewing, .. } = &mut connection.state
-                    && is_new
-                {
-                    *renewing = Some(Dialling::new(now, None));
-                }
-            }
+            self.outbound_mut(key).for_each(|connection| connection.dialler.set_addresses(now, addresses));
             return Some(handle);
         }
-        let (id, state) = (self.rng.bytes(), State::Connecting(Dialling::new(now, None)));
-        let (role, addresses) = (Role::Source, addresses.to_vec());
-        Some(self.add(Connection { key, peer, id, role, addresses, peer_keeps_both: false, state }))
+        let (id, role, dialler) = (self.rng.bytes(), Role::Source, Dialler::searching(now, addresses));
+        Some(self.add(Connection { key, peer, id, role, dialler, peer_keeps_both: false, state: State::Connecting }))
+    }
+
+    /// Sets the loopback address from which datagrams are carried to a peer over TCP. The sessions to that peer use it
+    /// while they have no direct path.
+    pub fn set_bridge(&mut self, key: StaticKey, bridge: Option<SocketAddr>) {
+        self.outbound_mut(key).for_each(|connection| connection.dialler.set_bridge(bridge));
+    }
+
+    /// Suspends the backoff of the handshakes with a peer until the given time, because a flow waits for the session.
+    pub fn await_session(&mut self, key: StaticKey, until: Mono) {
+        let awaited = self.awaited.entry(key).or_default();
+        *awaited = until.max(*awaited);
+        self.outbound_mut(key).for_each(|connection| connection.dialler.is_urgent = true);
+    }
+
+    /// Returns the sessions that this host has started and not closed.
+    pub fn outbound(&self) -> impl Iterator<Item = &Connection> {
+        self.connections.values().filter(|connection| connection.role == Role::Source && !connection.is_closing())
+    }
+
+    fn outbound_mut(&mut self, key: StaticKey) -> impl Iterator<Item = &mut Connection> {
+        self.connections.values_mut().filter(move |c| c.role == Role::Source && c.key == key && !c.is_closing())
     }
 
     /// Returns the latest bandwidth estimates of the paths to peers.
@@ -203,9 +221,7 @@ impl Endpoint {
     /// Closes the outbound kcp sessions to peers that are not in `wanted`. Each session is closed only after it has had
     /// no streams for `UNNEEDED_AGE`.
     pub fn keep(&mut self, now: Mono, wanted: &BTreeSet<StaticKey>) {
-        let carries = |handle| {
-            self.connections.get(handle).and_then(Connection::secured).is_some_and(|s| s.session.stream_count() > 0)
-        };
+        let carries = |handle| self.connections.get(handle).is_some_and(Connection::has_streams);
         let unneeded = self
             .by_peer
             .iter()
@@ -223,15 +239,15 @@ impl Endpoint {
     fn close_one(&mut self, handle: Handle) {
         let Some(connection) = self.take(handle) else { return };
         let state = match connection.state {
-            State::Connecting(_) => return,
-            State::Established { mut secured, .. } => {
+            State::Connecting => return,
+            State::Established(mut secured) => {
                 secured.session.close();
                 self.events.push_back(Event::Lost(handle));
                 State::Closing(secured)
             }
             closing @ State::Closing(_) => closing,
         };
-        self.connections.insert(handle, Connection { state, ..connection });
+        self.connections.insert(handle, Connection { state, dialler: Dialler::default(), ..connection });
     }
 
     /// Returns the kcp session with the given handle, which gives access to its streams.
@@ -243,7 +259,7 @@ impl Endpoint {
     }
 
     pub fn is_established(&self, handle: Handle) -> bool {
-        self.connections.get(&handle).is_some_and(|c| matches!(c.state, State::Established { .. }))
+        self.connections.get(&handle).is_some_and(|c| matches!(c.state, State::Established(_)))
     }
 
     /// Returns the authenticated peer of a session.
@@ -264,6 +280,9 @@ impl Endpoint {
     fn add(&mut self, connection: Connection) -> Handle {
         let handle = self.next_handle;
         self.next_handle += 1;
+        if connection.role == Role::Source {
+            self.events.push_back(Event::Searching(handle));
+        }
         self.by_peer.insert((connection.key, connection.role), handle);
         self.connections.insert(handle, connection);
         handle
@@ -288,7 +307,7 @@ impl Endpoint {
     }
 
     fn lose(&mut self, handle: Handle, state: State) {
-        let (State::Established { mut secured, .. } | State::Closing(mut secured)) = state else { return };
+        let (State::Established(mut secured) | State::Closing(mut secured)) = state else { return };
         secured.session.abort();
         Self::collect(handle, &mut secured.session, &mut self.events);
         self.events.push_back(Event::Lost(handle));
@@ -307,26 +326,12 @@ impl Endpoint {
     fn restart_session(&mut self, now: Mono, handle: Handle, id: SessionId) -> Option<Handle> {
         let is_followed = self.is_replaced || self.draining.contains(&handle);
         let connection = self.take(handle)?;
-        let dialling = Dialling::new(now, connection.secured().map(|secured| secured.path));
+        let dialler = connection.dialler.successor(now);
         self.lose(handle, connection.state);
         if is_followed {
             return None;
         }
-        Some(self.add(Connection { id, state: State::Connecting(dialling), ..connection }))
-    }
-
-    fn new_session(&self, now: Mono, key: StaticKey, role: Role, path: NetworkPath, round_trip: Duration) -> Session {
-        let known = self.known_paths.get(&(key, role)).filter(|(address, _)| *address == path.remote.ip());
-        Session::new(now, role, round_trip, known.map(|(_, saved)| *saved), self.budget.clone())
-    }
-
-    fn new_index(&mut self) -> u32 {
-        loop {
-            let index = self.rng.u64() as u32;
-            if !self.indices.contains_key(&index) && !self.pending.contains_key(&index) {
-                return index;
-            }
-        }
+        Some(self.add(Connection { id, dialler, state: State::Connecting, ..connection }))
     }
 
     // ---- receiving
@@ -346,7 +351,7 @@ impl Endpoint {
                 self.on_initiation(now, path, datagram)
             }
             [handshake::RESPONSE, 0, 0, 0] if datagram.len() == handshake::RESPONSE_BYTES => {
-                self.on_response(now, from, datagram)
+                self.on_response(now, datagram)
             }
             _ => self.on_data(now, path, datagram),
         }
@@ -369,10 +374,11 @@ impl Endpoint {
         sealed: &[u8],
     ) -> Result<(), Reject> {
         let connection = self.connections.get_mut(&handle).ok_or(Reject::Index)?;
-        let role = connection.role;
-        let secured = connection.secured_mut().ok_or(Reject::Index)?;
+        let Connection { key, role, ref mut dialler, ref mut state, .. } = *connection;
+        let (State::Established(secured) | State::Closing(secured)) = state else { return Err(Reject::Index) };
         let Secured { session, keys, .. } = secured;
-        let phase = keys.find(header.index).filter(|phase| now - phase.since < REJECT_AFTER).ok_or(Reject::Index)?;
+        let phase = keys.as_ref().and_then(|keys| keys.find(header.index));
+        let phase = phase.filter(|phase| now - phase.since < REJECT_AFTER).ok_or(Reject::Index)?;
         let number = header.number(session.largest_received());
         if !session.replay.is_fresh(number) {
             return Err(Reject::Replay);
@@ -380,13 +386,20 @@ impl Endpoint {
         phase.keys.open(number, sealed, &mut self.payload).ok_or(Reject::Seal)?;
         let is_newest = session.largest_received().is_none_or(|largest| number > largest);
         session.receive(now, number, &self.payload)?;
-        // The target peer follows the source peer to a new address, but only on the newest authenticated packet.
-        if role == Role::Exit && is_newest {
-            secured.move_to(now, path);
+        // A packet from another address moves no session by itself. The target peer first sends a challenge there, and
+        // the source peer an initiation.
+        match role {
+            Role::Exit if is_newest => secured.on_newest_packet(now, path),
+            Role::Source if is_newest && path.remote != secured.path.remote => dialler.on_packet_from(path),
+            _ => {}
         }
+        let moved_to = secured.follow_candidate(now).then_some(secured.path);
         let session = &mut secured.session;
         Self::collect(handle, session, &mut self.events);
         let (is_closed, is_left) = (session.is_closed(), session.is_left);
+        if let Some(path) = moved_to {
+            self.on_inbound_path(key, path);
+        }
         match role {
             Role::Source if is_closed => self.reconnect(now, handle),
             Role::Source if is_left => self.follow(now, handle),
@@ -405,167 +418,24 @@ impl Endpoint {
         }
     }
 
-    fn on_initiation(&mut self, now: Mono, path: NetworkPath, datagram: &[u8]) -> Result<(), Reject> {
-        if !self.identity.is_for_us(datagram) {
-            return Err(Reject::Mac);
-        }
-        let ephemeral: [u8; 32] = datagram[8..40].try_into().map_err(|_| Reject::Malformed)?;
-        if self.ephemerals.contains(&ephemeral) {
-            return Err(Reject::Repeated);
-        }
-        self.expire_pending(now);
-        let refill = (now - self.refilled).as_secs_f64() * f64::from(HANDSHAKES_PER_SECOND);
-        (self.tokens, self.refilled) = ((self.tokens + refill).min(f64::from(HANDSHAKE_BURST)), now);
-        if self.tokens < 1.0 || self.pending.len() >= PENDING_MAX {
-            return Err(Reject::Busy);
-        }
-        self.tokens -= 1.0;
-        let index = self.new_index();
-        let (mut known, mut is_elsewhere) = (false, false);
-        let (trusted, connections, elsewhere) = (&self.trusted, &self.connections, &self.elsewhere);
-        let answer = self.identity.respond(datagram, &mut self.rng, |peer, hello| {
-            trusted.get(peer)?;
-            known = find(connections, peer, &hello.session).is_some();
-            is_elsewhere = !known && (self.is_replaced || elsewhere.values().any(|ids| ids.contains(&hello.session)));
-            (!is_elsewhere).then_some((index, known))
-        });
-        let (answered, response) = answer.ok_or(if is_elsewhere { Reject::Elsewhere } else { Reject::Handshake })?;
-        self.ephemerals.insert(ephemeral);
-        let order = self.handshakes + self.pending.len() as u64;
-        let of_peer: Vec<u32> =
-            self.pending.iter().filter(|(_, p)| p.answered.peer == answered.peer).map(|(i, _)| *i).collect();
-        if of_peer.len() >= PENDING_MAX_PER_PEER
-            && let Some(oldest) = of_peer.into_iter().min_by_key(|i| self.pending.get(i).map(|p| (p.at, p.order)))
-        {
-            self.pending.remove(&oldest);
-        }
-        let remote_index = number_at(datagram, 4);
-        self.pending.insert(index, Pending { answered, remote_index, known, at: now, order });
-        self.answers.push_back((path, response));
-        Ok(())
-    }
-
-    fn expire_pending(&mut self, now: Mono) {
-        self.pending.retain(|_, pending| now - pending.at < PENDING_AGE);
-    }
-
-    /// Completes an inbound handshake when the initiator's first data packet proves that the initiation was not a
-    /// replay.
-    fn confirm(&mut self, now: Mono, path: NetworkPath, header: Header, sealed: &[u8]) -> Result<(), Reject> {
-        let index = header.index;
-        let pending = self.pending.get(&index).ok_or(Reject::Index)?;
-        if now - pending.at >= PENDING_AGE {
-            return Err(Reject::Index);
-        }
-        let (key, hello, known) = (pending.answered.peer, pending.answered.hello, pending.known);
-        let same = find(&self.connections, &key, &hello.session);
-        let largest = same.and_then(|handle| self.connections.get(&handle)?.secured()?.session.largest_received());
-        pending.answered.keys.open(header.number(largest), sealed, &mut self.payload).ok_or(Reject::Seal)?;
-        let peer = *self.trusted.get(&key).ok_or(Reject::Handshake)?;
-        if (known || self.is_replaced) && same.is_none() {
-            // The session that the response promised to continue has ended, or this process no longer starts sessions.
-            // The initiator will retry.
-            self.pending.remove(&index);
-            return Err(Reject::Index);
-        }
-        let Pending { answered, remote_index, at, .. } = self.pending.remove(&index).ok_or(Reject::Index)?;
-        self.handshakes += 1;
-        // The handshake response was sent one RTT ago.
-        let round_trip = now - at;
-        let phase = KeyPhase { index, remote_index, keys: answered.keys, since: now };
-        let handle = match same {
-            Some(handle) => {
-                if let Some(secured) = self.connections.get_mut(&handle).and_then(Connection::secured_mut) {
-                    secured.keys.renew(phase);
-                }
-                handle
-            }
-            None => {
-                self.evict_previous(&key, hello.keep_previous);
-                let session = self.new_session(now, key, Role::Exit, path, round_trip);
-                let secured = Secured { session, keys: KeyPhases::new(phase), path };
-                let state = State::Established { secured, renewing: None };
-                let (id, role, peer_keeps_both) = (hello.session, Role::Exit, hello.keeps_both);
-                let handle = self.add(Connection { key, peer, id, role, addresses: vec![], peer_keeps_both, state });
-                self.events.push_back(Event::Established(handle));
-                handle
-            }
-        };
-        let parity = self.identity.parity && !hello.no_parity;
-        if let Some(session) = self.session(handle) {
-            session.set_long_groups(hello.long_groups);
-            session.set_parity(parity);
-        }
-        self.add_index(index, handle);
-        self.on_packet(now, path, handle, header, sealed)
-    }
-
-    /// Registers the index by which packet headers name a kcp connection's new keys, and removes the indices of its
-    /// discarded keys.
-    fn add_index(&mut self, index: u32, handle: Handle) {
-        self.indices.insert(index, handle);
-        if let Some(secured) = self.connections.get(&handle).and_then(Connection::secured) {
-            self.indices.retain(|index, of| *of != handle || secured.keys.find(*index).is_some());
-        }
-    }
-
-    fn on_response(&mut self, now: Mono, from: SocketAddr, datagram: &[u8]) -> Result<(), Reject> {
-        let (remote_index, index) = (number_at(datagram, 4), number_at(datagram, 8));
-        let mut handle = *self.indices.get(&index).ok_or(Reject::Index)?;
-        if !self.identity.is_for_us(datagram) {
-            return Err(Reject::Mac);
-        }
-        let connection = self.connections.get_mut(&handle).ok_or(Reject::Index)?;
-        let attempts = &mut connection.dialling().ok_or(Reject::Index)?.attempts;
-        let at = attempts.iter().position(|a| a.index == index).ok_or(Reject::Index)?;
-        let found = attempts[at].initiated.finish(datagram).ok_or(Reject::Handshake)?;
-        let Attempt { initiated, at: sent_at, .. } = attempts.remove(at).ok_or(Reject::Index)?;
-        let keys = initiated.into_keys().ok_or(Reject::Handshake)?;
-        // A peer that has lost the session restarts its packet numbers, so the session must restart here too. If no
-        // packet ever arrived, the peer may not have started the session, and nothing is lost by continuing.
-        if !found.known && connection.secured().is_some_and(|secured| secured.session.largest_received().is_some()) {
-            let id = connection.id;
-            handle = self.restart_session(now, handle, id).ok_or(Reject::Index)?;
-        }
-        let phase = KeyPhase { index, remote_index, keys, since: now };
-        let path = NetworkPath { remote: from, local: None };
-        let key = self.connections.get(&handle).ok_or(Reject::Index)?.key;
-        let session = self.new_session(now, key, Role::Source, path, now - sent_at);
-        let connection = self.connections.get_mut(&handle).ok_or(Reject::Index)?;
-        connection.peer_keeps_both = found.keeps_both;
-        if let State::Established { secured, renewing } = &mut connection.state {
-            secured.move_to(now, path);
-            *renewing = None;
-            secured.keys.renew(phase);
-        } else {
-            let secured = Secured { session, keys: KeyPhases::new(phase), path };
-            connection.state = State::Established { secured, renewing: None };
-            self.events.push_back(Event::Established(handle));
-        }
-        if let Some(secured) = connection.secured_mut() {
-            secured.session.set_long_groups(found.long_groups);
-            secured.session.set_parity(self.identity.parity && !found.no_parity);
-            // The peer does not use the new keys until it has received a packet encrypted with them.
-            secured.session.on_handshake(now);
-        }
-        self.add_index(index, handle);
-        Ok(())
-    }
-
     // ---- timers
 
     pub fn handle_timeout(&mut self, now: Mono) {
         self.expire_pending(now);
         self.lost.retain(|_, session| session.stream_count() > 0);
-        let mut expired = vec![];
+        let (mut expired, mut is_any_searching) = (vec![], false);
+        let is_searching = |connection: &Connection| connection.dialler.purpose() == Some(Purpose::Search);
         for (handle, connection) in &mut self.connections {
-            let Some(Secured { session, keys, .. }) = connection.secured_mut() else { continue };
-            session.handle_timeout(now);
-            Self::collect(*handle, session, &mut self.events);
-            if keys.are_expired(now) {
+            let was_searching = is_searching(connection);
+            if !connection.handle_timeout(now) {
                 expired.push((*handle, connection.role == Role::Exit || connection.is_closing()));
-            } else {
-                connection.keep_alive(now);
+            }
+            if let Some(secured) = connection.secured_mut() {
+                Self::collect(*handle, &mut secured.session, &mut self.events);
+            }
+            if is_searching(connection) {
+                is_any_searching = true;
+                self.events.extend((!was_searching).then_some(Event::Searching(*handle)));
             }
         }
         for (handle, is_over) in expired {
@@ -575,6 +445,19 @@ impl Endpoint {
                 self.reconnect(now, handle);
             }
         }
+        if is_any_searching && now - self.urgency_at >= URGENCY_INTERVAL {
+            self.update_urgency(now);
+        }
+    }
+
+    /// Suspends the backoff of the handshakes with every peer for which flows are waiting. Inbound streams count too,
+    /// because the session of a target peer behind NAT opens the way for the source peer.
+    fn update_urgency(&mut self, now: Mono) {
+        self.urgency_at = now;
+        self.awaited.retain(|_, until| now < *until);
+        let with_streams = self.connections.values().filter(|connection| connection.has_streams());
+        let urgent: BTreeSet<StaticKey> = with_streams.map(|c| c.key).chain(self.awaited.keys().copied()).collect();
+        self.connections.values_mut().for_each(|c| c.dialler.is_urgent = urgent.contains(&c.key));
     }
 
     pub fn poll_timeout(&self) -> Option<Mono> {
@@ -608,65 +491,19 @@ impl Endpoint {
         if let Some(path) = self.poll_initiation(now, handle, out) {
             return Some(path);
         }
-        let connection = self.connections.get_mut(&handle)?;
-        let Secured { session, keys, path } = connection.secured_mut()?;
-        if keys.are_expired(now) {
-            return None;
-        }
-        let number = session.poll_payload(now, &mut self.payload);
-        Self::collect(handle, session, &mut self.events);
-        let is_over = session.is_over();
-        let Some(number) = number else {
-            if is_over {
+        let secured = self.connections.get_mut(&handle)?.secured_mut()?;
+        secured.keys.as_ref().filter(|keys| !keys.are_expired(now))?;
+        let packet = secured.poll_payload(now, &mut self.payload);
+        Self::collect(handle, &mut secured.session, &mut self.events);
+        let Some((number, path)) = packet else {
+            if secured.session.is_over() {
                 self.remove(handle);
             }
             return None;
         };
-        header::write(keys.current.remote_index, number, self.payload.len(), out);
-        keys.current.keys.seal(number, &self.payload, out);
-        Some(*path)
-    }
-
-    fn poll_initiation(&mut self, now: Mono, handle: Handle, out: &mut Vec<u8>) -> Option<NetworkPath> {
-        self.connections.get_mut(&handle)?.dialling().filter(|dialling| dialling.next <= now)?;
-        let index = self.new_index();
-        let key = self.connections.get(&handle)?.key;
-        // The path of the peer's inbound session may be the only way to reach a peer that blocks inbound traffic.
-        let inbound_path = self.by_peer.get(&(key, Role::Exit)).and_then(|from| self.connections.get(from)?.secured());
-        let inbound_path = inbound_path.map(|secured| secured.path);
-        let keep_previous = self.has_other_processes();
-        let connection = self.connections.get_mut(&handle)?;
-        let (id, addresses) = (connection.id, connection.addresses.clone());
-        let dialling = connection.dialling()?;
-        let spread = dialling.wait.mul_f64(0.75 + 0.5 * self.rng.below(1000) as f64 / 1000.0);
-        dialling.next = now + spread;
-        let turn = dialling.turn;
-        dialling.turn += 1;
-        // Try every address before increasing the backoff.
-        if dialling.turn.is_multiple_of(addresses.len().max(1)) {
-            dialling.wait = (dialling.wait * 2).min(HANDSHAKE_RETRY_MAX);
-        }
-        let known = match turn {
-            0 => dialling.last_path.or(inbound_path),
-            turn => inbound_path.filter(|_| turn.is_multiple_of(KNOWN_PATH_EACH)),
-        };
-        let path = match known {
-            Some(path) => path,
-            None => NetworkPath { remote: *addresses.get(turn % addresses.len().max(1))?, local: None },
-        };
-        let (initiated, datagram) = self.identity.initiate(&key, index, &id, keep_previous, &mut self.rng)?;
-        dialling.attempts.push_back(Attempt { index, initiated, at: now });
-        self.indices.insert(index, handle);
-        if dialling.attempts.len() > ATTEMPTS_MAX
-            && let Some(old) = dialling.attempts.pop_front()
-        {
-            self.indices.remove(&old.index);
-        }
-        out.extend(datagram);
+        let phase = &secured.keys.as_ref()?.current;
+        header::write(phase.remote_index, number, self.payload.len(), out);
+        phase.keys.seal(number, &self.payload, out);
         Some(path)
     }
-}
-
-fn number_at(datagram: &[u8], at: usize) -> u32 {
-    datagram.get(at..at + 4).and_then(|bytes| bytes.try_into().ok()).map_or(0, u32::from_be_bytes)
 }

@@ -32,6 +32,14 @@ struct Packet {
     lost: bool,
 }
 
+/// Totals of the ack-eliciting packets of a session. MTU probes are left out.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct PacketCounts {
+    /// The packets that were acknowledged or declared lost.
+    pub settled: u64,
+    pub lost: u64,
+}
+
 #[derive(Default)]
 pub(super) struct SentPackets {
     /// The packet number of the first entry in `packets`.
@@ -52,6 +60,7 @@ pub(super) struct SentPackets {
     burst: (u64, u64),
     /// When the last ack-eliciting packet was sent.
     pub last_sent_at: Option<Mono>,
+    pub counts: PacketCounts,
 }
 
 /// The frames and packets that an ACK frame or a timeout showed to be delivered or lost.
@@ -144,12 +153,15 @@ impl SentPackets {
             while let Some((start, stop)) = self.acked.next_gap(from, high + 1) {
                 for number in start..stop {
                     let Some(packet) = self.packets[(number - self.base) as usize].take() else { continue };
+                    let counted = u64::from(!packet.sent.is_mtu_probe);
                     if packet.lost {
+                        self.counts.lost -= counted;
                         // The packet was only reordered, so raise the reordering threshold to match.
                         self.reordering =
                             self.reordering.max(largest.saturating_sub(packet.parity_end)).min(PACKET_THRESHOLD_MAX);
                     } else {
                         self.outstanding -= 1;
+                        self.counts.settled += counted;
                     }
                     congestion.on_acked(now, &packet.sent, packet.lost);
                     report.acked_packets += 1;
@@ -190,6 +202,8 @@ impl SentPackets {
                         }
                         self.burst = (number + 1, self.burst.1 + 1);
                         report.lost_packets.push(packet.sent.bytes);
+                        self.counts.settled += 1;
+                        self.counts.lost += 1;
                     }
                     self.outstanding -= 1;
                     // Keep the frames, so that a late acknowledgement can still cancel the retransmission.
@@ -201,6 +215,16 @@ impl SentPackets {
             self.cursor = self.cursor.max(self.base) + 1;
         }
         self.trim(now);
+    }
+
+    /// Forgets all sent packets, and adds the frames of those in flight to the lost ones in `report`.
+    pub fn abandon(&mut self, congestion: &mut CongestionController, report: &mut AckReport) {
+        self.base += self.packets.len() as u64;
+        (self.cursor, self.outstanding) = (self.base, 0);
+        for packet in self.packets.drain(..).flatten().filter(|packet| !packet.lost) {
+            congestion.on_lost(&packet.sent);
+            report.lost.extend(packet.frames);
+        }
     }
 
     /// Returns when the time threshold will next declare a packet lost.

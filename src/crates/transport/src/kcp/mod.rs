@@ -6,6 +6,7 @@
 //! | module | job |
 //! |---|---|
 //! | `endpoint`, `connection` | All connections on one socket: handshakes (`handshake`), key phases, paths and trust. |
+//! | `dialler` | When and where the source peer sends handshakes, in order to rekey or to find a path. |
 //! | `session` | Builds and processes the packets of one connection. |
 //! | `stream`, `header`, `frame` | Ordered byte streams in both directions, and the wire format. |
 //! | `loss`, `congestion`, `mtu`, `fec`, `repair` | Loss detection, congestion control, MTU discovery and FEC. |
@@ -33,6 +34,7 @@
 
 mod congestion;
 pub mod connection;
+mod dialler;
 pub mod endpoint;
 mod fec;
 pub mod frame;
@@ -113,19 +115,22 @@ const PTO_MAX: Duration = Duration::from_secs(3);
 /// How long after its first packet an incomplete kcp parity group is closed, so that its parity can be sent. A long
 /// group gets twice this time.
 const GROUP_DELAY: Duration = Duration::from_millis(10);
-/// The initial retransmission timeout of a kcp handshake. It doubles each time that all of the peer's addresses have
-/// been tried.
+/// The pause between the rounds of a kcp handshake, at first and for as long as flows are waiting.
 const HANDSHAKE_RETRY: Duration = Duration::from_secs(1);
-/// The longest retransmission timeout of a kcp handshake.
+/// The longest pause between the rounds of a kcp handshake.
 const HANDSHAKE_RETRY_MAX: Duration = Duration::from_secs(16);
 /// The age of a kcp session's keys at which the source peer starts a handshake to renew them (dataplane.md §2).
 const REKEY_AFTER: Duration = Duration::from_secs(120);
-/// The age at which a kcp session's keys expire. The session ends if they have not been renewed by then.
+/// The age at which a kcp session's keys expire. Nothing is sent or accepted with them afterwards.
 const REJECT_AFTER: Duration = Duration::from_secs(180);
-/// The source peer sends a keepalive on a kcp session after it has received nothing for this long.
-const KEEPALIVE: Duration = Duration::from_secs(20);
-/// The time without an acknowledgement after which the source peer starts a kcp handshake, to learn whether the target
-/// peer still has the session.
+/// How long flows wait for a peer that does not respond. Linux retransmits for about as long.
+pub const OUTAGE_MAX: Duration = Duration::from_secs(900);
+/// The interval between the keepalives of an idle session. Many NATs forget a UDP flow after 30 s.
+const KEEPALIVE: Duration = Duration::from_secs(25);
+/// The interval between keepalives while stream data arrives, and just afterwards.
+const KEEPALIVE_MIN: Duration = Duration::from_secs(1);
+/// The time without an acknowledgement after which a session is silent. The source peer then starts a handshake, to
+/// find a path and to learn whether the target peer still has the session.
 const UNANSWERED: Duration = Duration::from_secs(2);
 /// A session that no service needs is closed after this long without a stream. The delay gives a flow that has already
 /// chosen the session time to open its stream.
@@ -136,11 +141,6 @@ const PENDING_MAX: usize = 1024;
 const PENDING_MAX_PER_PEER: usize = 8;
 /// How long an inbound kcp handshake waits for the initiator's first data packet before it is discarded.
 const PENDING_AGE: Duration = Duration::from_secs(10);
-/// The limit on inbound kcp handshakes per second. It bounds the Diffie-Hellman work that anyone who knows this peer's
-/// public key can cause.
-const HANDSHAKES_PER_SECOND: u32 = 500;
-/// The burst size of the token bucket that limits the rate of inbound kcp handshakes.
-const HANDSHAKE_BURST: u32 = 1000;
 /// The capacity of the set of ephemeral keys that detects replayed initiations. The set always holds at least the
 /// newest half.
 const EPHEMERALS_MAX: usize = 8192;

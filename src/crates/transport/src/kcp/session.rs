@@ -3,7 +3,10 @@
 
 mod acks;
 mod outgoing;
+mod paths;
 mod windows;
+
+pub use super::loss::PacketCounts;
 
 use super::{
     MAX_STREAMS_PER_SESSION, PTO_MAX, STREAM_AHEAD_MAX, WINDOW_ASSUMED_MAX_BYTES, WINDOW_ASSUMED_RATE,
@@ -22,6 +25,7 @@ use acks::Acks;
 use arctic_core::model::Mono;
 use bytes::BufMut;
 use outgoing::{Copies, RETRANSMIT_DELAY_DIVISOR, Urgency};
+use paths::Challenges;
 use std::{
     collections::{BTreeMap, VecDeque},
     sync::Arc,
@@ -130,7 +134,12 @@ pub struct Session {
     /// The number of consecutive probe timeouts.
     timeouts: u32,
     lifetime: Lifetime,
+    challenges: Challenges,
     pub last_heard: Mono,
+    /// When the peer last showed that it receives this end's packets.
+    last_acked: Mono,
+    /// When stream data last arrived or was acknowledged.
+    last_data: Mono,
     /// Since when this end has been waiting for an acknowledgement.
     pub unanswered_since: Option<Mono>,
     /// Whether the target peer has asked, because of a reload, for new streams to be opened in another kcp session.
@@ -178,7 +187,10 @@ impl Session {
             probes: 0,
             timeouts: 0,
             lifetime: Lifetime::Open,
+            challenges: Challenges::default(),
             last_heard: now,
+            last_acked: now,
+            last_data: now,
             unanswered_since: None,
             is_left: false,
             received_bytes: 0,
@@ -206,15 +218,11 @@ impl Session {
         self.acks.largest()
     }
 
-    /// Records a handshake response, and schedules the packet that confirms the new keys to the peer.
-    pub fn on_handshake(&mut self, now: Mono) {
-        (self.last_heard, self.unanswered_since) = (now, None);
-        self.ping();
-    }
-
-    /// Starts measuring the path from the beginning, because the peer has moved to another IP address.
-    pub fn on_new_path(&mut self, now: Mono) {
-        self.congestion.on_new_path(now);
+    /// Returns how many of the sent packets are known to have arrived or been lost, and how many of them were lost. A
+    /// packet that the peer rebuilt from parity was lost too.
+    pub fn packet_counts(&self) -> PacketCounts {
+        let PacketCounts { settled, lost } = self.sent_packets.counts;
+        PacketCounts { settled, lost: lost + self.recovered_reported }
     }
 
     pub fn poll_event(&mut self) -> Option<StreamEvent> {
@@ -512,7 +520,7 @@ impl Session {
                 }
             }
             Frame::Stream { stream, offset, end, data } => {
-                self.received_bytes += data.len() as u64;
+                (self.received_bytes, self.last_data) = (self.received_bytes + data.len() as u64, now);
                 self.on_stream(now, *stream, *offset, *end, data);
             }
         }
@@ -554,8 +562,9 @@ impl Session {
             if self.timeouts >= PERSISTENT_CONGESTION_TIMEOUTS && !report.lost_packets.is_empty() {
                 self.congestion.restart(now);
             }
-            (self.timeouts, self.unanswered_since) = (0, None);
+            (self.timeouts, self.last_acked, self.unanswered_since) = (0, now, None);
         }
+        self.challenges.on_ack(now, ack);
         self.on_report(now, &report);
         self.report = report;
     }
@@ -568,7 +577,7 @@ impl Session {
             if let SentFrame::Stream(range) = *frame
                 && let Some(stream) = self.streams.get_mut(&range.stream)
             {
-                self.acknowledged_bytes += u64::from(range.length);
+                (self.acknowledged_bytes, self.last_data) = (self.acknowledged_bytes + u64::from(range.length), now);
                 stream.sending.on_acked(range, &mut self.spare);
                 self.forget_if_delivered(range.stream);
             }

@@ -57,7 +57,7 @@ impl Chooser {
     }
 
     pub fn delivered(&self, peer: PeerId, to_target: bool) -> Option<Delivered> {
-        let udp = self.kcp.health(&self.key_of(peer)?)?;
+        let udp = self.kcp.health(&self.key_of(peer)?).filter(|udp| !udp.is_blocked)?;
         let flows = self.tcp_meter(peer).read(Instant::now());
         let (kcp, tcp) = match to_target {
             true => (udp.acknowledged_bytes, flows.bytes_to_target),

@@ -66,16 +66,16 @@ impl Selector {
     /// Decides for a new flow. `udp` is the health of the kcp session with the target peer, or `None` if there is no
     /// session. The selector learns about late responses only from these calls, and the agent makes two per second.
     pub fn select(&mut self, now: Instant, udp: Option<UdpPath>) -> Reason {
-        let Some(UdpPath { round_trip, unanswered, .. }) = udp else { return Reason::NoSession };
+        let Some(UdpPath { round_trip, unanswered, is_blocked, .. }) = udp else { return Reason::NoSession };
         match self.overdue.take_if(|waited| unanswered < *waited) {
             Some(waited) if waited <= DELAY_MAX => self.tolerant_until = Some(now + TOLERATE_FOR),
             Some(_) => self.held_until = Some(now + HOLD_DOWN),
             None => {}
         }
         let lasts = |until: Option<Instant>| until.is_some_and(|until| now < until);
-        if unanswered > OVERDUE + OVERDUE_ROUND_TRIPS * round_trip {
+        if is_blocked || unanswered > OVERDUE + OVERDUE_ROUND_TRIPS * round_trip {
             self.overdue = Some(unanswered);
-            if unanswered > DELAY_MAX || !lasts(self.tolerant_until) {
+            if is_blocked || unanswered > DELAY_MAX || !lasts(self.tolerant_until) {
                 return Reason::Silent;
             }
         }
@@ -96,7 +96,7 @@ mod tests {
 
     fn udp(round_trip_ms: u64, unanswered_ms: u64) -> Option<UdpPath> {
         let [round_trip, unanswered] = [round_trip_ms, unanswered_ms].map(Duration::from_millis);
-        Some(UdpPath { round_trip, unanswered, acknowledged_bytes: 0, received_bytes: 0 })
+        Some(UdpPath { round_trip, unanswered, is_blocked: false, acknowledged_bytes: 0, received_bytes: 0 })
     }
 
     /// Asks a new selector twice per second for five minutes, and returns the time in milliseconds and the new
@@ -140,6 +140,12 @@ mod tests {
             _ => udp(30, 0),
         };
         assert_eq!(changes(path)[3..], [(15_500, Tcp), (35_000, Kcp)]);
+    }
+
+    #[test]
+    fn a_session_on_a_bridge_gets_no_new_flows() {
+        let bridged = udp(900, 2_500).map(|udp| UdpPath { is_blocked: true, ..udp });
+        assert_eq!(Selector::default().select(Instant::now(), bridged), Reason::Silent);
     }
 
     #[test]

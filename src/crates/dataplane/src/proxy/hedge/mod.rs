@@ -27,13 +27,11 @@ use arctic_core::{
     model::PeerId,
     wire::stream::{StreamError, StreamRefusal},
 };
+use arctic_transport::kcp::OUTAGE_MAX;
 use smallvec::SmallVec;
 use std::{fmt, io, time::Duration};
 use tokio::time::Instant;
 
-/// How long a flow waits for a target peer to become reachable if the client's data has already been acknowledged.
-/// Linux retransmits for about as long.
-pub(super) const OUTAGE_MAX: Duration = Duration::from_secs(900);
 /// How many times the source peer checks on a new stream during the timeout for the target peer's reply. The checks
 /// come more often than the TCP user timeout, so that the source peer can remove that timeout before the kernel aborts
 /// the connection.

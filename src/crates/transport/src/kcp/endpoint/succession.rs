@@ -1,7 +1,7 @@
 //! kcp sessions during a reload, when two processes run on one host. The old process drains its existing streams, and
 //! the new process handles all new streams.
 
-use super::{Connection, Dialling, Endpoint, Handle, SessionId, State, StaticKey};
+use super::{Connection, Endpoint, Handle, SessionId, State, StaticKey};
 use crate::Role;
 use arctic_core::model::Mono;
 use std::{
@@ -103,15 +103,14 @@ impl Endpoint {
             return;
         }
         let id = self.rng.bytes();
-        let Some(Connection { key, peer, role, addresses, state, .. }) = self.connections.get(&handle) else { return };
-        let State::Established { secured, .. } = state else { return };
+        let Some(Connection { key, peer, role, dialler, state, .. }) = self.connections.get(&handle) else { return };
+        let State::Established(secured) = state else { return };
         if let Some(known) = secured.known_path() {
             self.known_paths.insert((*key, *role), known);
         }
-        let state = State::Connecting(Dialling::new(now, Some(secured.path)));
-        let (key, peer, role, addresses) = (*key, *peer, *role, addresses.clone());
+        let (key, peer, role, dialler) = (*key, *peer, *role, dialler.successor(now));
         self.draining.insert(handle);
-        self.add(Connection { key, peer, id, role, addresses, peer_keeps_both: false, state });
+        self.add(Connection { key, peer, id, role, dialler, peer_keeps_both: false, state: State::Connecting });
     }
 
     /// Closes draining sessions that have no streams, once their replacements are established.
@@ -119,8 +118,7 @@ impl Endpoint {
         let ended = self.draining.iter().filter(|handle| {
             let Some(connection) = self.connections.get(*handle) else { return false };
             let next = self.by_peer.get(&(connection.key, connection.role));
-            let is_idle = connection.secured().is_none_or(|secured| secured.session.stream_count() == 0);
-            is_idle && next.is_none_or(|next| self.is_established(*next))
+            !connection.has_streams() && next.is_none_or(|next| self.is_established(*next))
         });
         ended.copied().collect::<Vec<_>>().into_iter().for_each(|handle| self.close_one(handle));
     }

@@ -248,7 +248,7 @@ impl Session {
     }
 
     /// Records a sent packet. `frames` is `None` if the packet is not ack-eliciting.
-    fn sent(&mut self, now: Mono, frames: Option<SentFrames>, grouped: bool, payload: &[u8]) {
+    pub(super) fn sent(&mut self, now: Mono, frames: Option<SentFrames>, grouped: bool, payload: &[u8]) {
         let packet = frames.map(|frames| {
             self.probes = self.probes.saturating_sub(1);
             self.unanswered_since.get_or_insert(now);
@@ -268,7 +268,7 @@ impl Session {
         })
     }
 
-    fn close_group(&mut self, now: Mono) {
+    pub(super) fn close_group(&mut self, now: Mono) {
         let urgency = std::mem::replace(&mut self.group_urgency, Urgency::Low);
         let is_awaited = urgency > Urgency::Low || self.has_end();
         self.paused.clear();

@@ -4,6 +4,8 @@
 mod allocations;
 mod costs;
 mod delivery;
+mod network;
+mod outages;
 mod parity_setting;
 mod path_changes;
 mod rate_limited;
@@ -19,6 +21,7 @@ use super::{
 };
 use crate::noise::StaticKey;
 use arctic_core::model::{Mono, PeerId, Rng, UnixTime};
+use network::Network;
 use sha2::{Digest, Sha256};
 use std::{collections::BTreeMap, net::SocketAddr, time::Duration};
 use x25519_dalek::StaticSecret;
@@ -108,6 +111,7 @@ pub(super) struct World {
     pub keys: [StaticKey; 2],
     pub peers: [PeerId; 2],
     pub link: Link,
+    pub network: Network,
     pub rng: Rng,
     queue: BTreeMap<(Mono, u64), Datagram>,
     sequence: u64,
@@ -117,6 +121,8 @@ pub(super) struct World {
     pub work: [BTreeMap<(Handle, StreamId), Work>; ENDS_MAX],
     /// The response that the simulated target peer `b` sends on each stream.
     pub answers: BTreeMap<StreamId, Vec<u8>>,
+    /// Whether `b` keeps a stream open after its response.
+    pub keeps_answers_open: bool,
     pub established: [Vec<Handle>; ENDS_MAX],
     pub lost: [Vec<Handle>; ENDS_MAX],
     pub recorded: Option<Vec<Datagram>>,
@@ -159,6 +165,7 @@ impl World {
             keys,
             peers,
             link,
+            network: Network::new(),
             rng,
             queue: BTreeMap::new(),
             sequence: 0,
@@ -166,6 +173,7 @@ impl World {
             in_burst: [false; 2],
             work: Default::default(),
             answers: BTreeMap::new(),
+            keeps_answers_open: false,
             established: Default::default(),
             lost: Default::default(),
             recorded: None,
@@ -254,6 +262,7 @@ impl World {
     fn step(&mut self, end: Mono) {
         for end in 0..self.ends.len() {
             self.pump(end);
+            self.offer_bridge(end);
             self.transmit(end);
         }
         self.publish_served();
@@ -281,9 +290,8 @@ impl World {
     pub fn deliver(&mut self, datagram: &Datagram) {
         self.trace.update(self.now.since_start().as_nanos().to_be_bytes());
         self.trace.update(&datagram.bytes);
-        let now = self.now;
-        let take =
-            |end: &mut Endpoint| end.handle_datagram(now, datagram.from, Some(address(datagram.to)), &datagram.bytes);
+        let (now, to) = (self.now, self.network.local_address(datagram));
+        let take = |end: &mut Endpoint| end.handle_datagram(now, datagram.from, Some(to), &datagram.bytes);
         let Err(reject) = take(&mut self.ends[datagram.to]) else { return };
         self.rejected.push(reject);
         if matches!(reject, Reject::Index | Reject::Elsewhere) {
@@ -298,11 +306,12 @@ impl World {
         let mut out = vec![];
         let side = self.sides[end];
         while let Some(path) = self.ends[end].poll_transmit(now, &mut out) {
-            assert_eq!(path.remote, address(1 - side));
             assert!(out.len() <= super::MTU_BYTES);
             self.wire_bytes += out.len() as u64 + 28;
             let bytes = std::mem::take(&mut out);
-            self.offer(side, bytes);
+            if let Some(from) = self.network.route(now, side, path, bytes.len()) {
+                self.offer(side, from, bytes);
+            }
         }
     }
 
@@ -310,9 +319,9 @@ impl World {
         (self.rng.below(1 << 30) as f64) < part * (1u64 << 30) as f64
     }
 
-    fn offer(&mut self, side: usize, bytes: Vec<u8>) {
+    fn offer(&mut self, side: usize, from: SocketAddr, bytes: Vec<u8>) {
         if let Some(recorded) = &mut self.recorded {
-            recorded.push(Datagram { to: 1 - side, from: address(side), bytes: bytes.clone() });
+            recorded.push(Datagram { to: 1 - side, from, bytes: bytes.clone() });
         }
         let mut at = self.now;
         if let Some(rate) = self.link.rate_mbps {
@@ -340,7 +349,7 @@ impl World {
         for _ in 0..copies {
             let late = Duration::from_nanos(self.rng.below(self.link.jitter.as_nanos() as u64 + 1));
             self.sequence += 1;
-            let datagram = Datagram { to: 1 - side, from: address(side), bytes: bytes.clone() };
+            let datagram = Datagram { to: 1 - side, from, bytes: bytes.clone() };
             self.queue.insert((at + self.link.delay + late, self.sequence), datagram);
         }
     }
@@ -352,9 +361,10 @@ impl World {
                 Event::Lost(handle) => self.lost[side].push(handle),
                 Event::Stream(handle, StreamEvent::Opened(stream)) => {
                     let answer = self.answers.get(&stream).cloned().unwrap_or_default();
-                    self.work[side].insert((handle, stream), Work::new(answer));
+                    self.work[side]
+                        .insert((handle, stream), Work { open: self.keeps_answers_open, ..Work::new(answer) });
                 }
-                Event::Stream(..) => {}
+                Event::Stream(..) | Event::Searching(_) => {}
             }
         }
         let now = self.now;

@@ -106,10 +106,9 @@ fn the_target_peer_forgets_the_rate_if_the_source_peer_moves_but_not_if_only_its
         let (mut world, handle) = World::connected(Link { rate_mbps: Some(5.0), ..Link::new(20) }, 1);
         world.open(handle, vec![], pattern(2_000_000, 1));
         world.run_until(Duration::from_secs(10), World::all_done_mut);
-        let (now, mut bytes) = (world.now, vec![]);
+        world.network.addresses[0] = from.parse().unwrap();
         world.ends[0].session(handle).unwrap().ping();
-        world.ends[0].poll_transmit(now, &mut bytes).unwrap();
-        world.deliver(&Datagram { to: 1, from: from.parse().unwrap(), bytes });
+        world.run_for(Duration::from_millis(100));
         let exit = world.established[1][0];
         assert_eq!(world.ends[1].session(exit).unwrap().saved_rate().is_some(), keeps_rate, "{from}");
     }
