@@ -3,22 +3,24 @@
 //! The transport's unit tests check its throughput and latency in virtual time, and `scripts/bench --check` measures
 //! them.
 
-// A sleep paces the datagrams of one test.
+// One sleep paces datagrams, and another is the length of an outage.
 #![allow(clippy::disallowed_methods)]
 
 use std::fs;
 use std::io::{ErrorKind, Read, Write};
-use std::net::{Shutdown, TcpStream, UdpSocket};
+use std::net::{IpAddr, Shutdown, TcpStream, UdpSocket};
 use std::thread;
 use std::time::Duration;
 
+use anyhow::ensure;
 use netns_tests::bulk;
 use netns_tests::content::Content;
 use netns_tests::lab::{Capture, contains};
 use netns_tests::probe::require;
-use netns_tests::topology::{LONDON_WAN, Profile, SERVER_DIRECT, SERVER_DIRECT_V6, at};
+use netns_tests::topology::{LONDON_WAN, Profile, SERVER, SERVER_DIRECT, SERVER_DIRECT_V6, at};
 use netns_tests::wan::Direction;
 use netns_tests::world::{BULK_PORT, DEADLINE, ECHO_PORT, PRODUCT, World, eventually, wait};
+use serde_json::Value;
 
 use crate::paths::reports;
 
@@ -26,13 +28,32 @@ const NEAR: Profile = Profile { name: "near", rtt: Duration::from_millis(10), ra
 const KCP_PORT: u16 = 61000;
 const TRANSFER_BYTES: u64 = 500_000;
 
-/// Opens a flow over kcp to the echo server, and waits for a first echo.
-fn open_echo(world: &World) -> TcpStream {
-    let mut stream = world.sites.client.run(|| TcpStream::connect(at(SERVER_DIRECT, ECHO_PORT))).unwrap();
+/// Opens a flow to the echo server at this address, and waits for a first echo.
+pub fn open_echo_at(world: &World, server: IpAddr) -> TcpStream {
+    let mut stream = world.sites.client.run(|| TcpStream::connect(at(server, ECHO_PORT))).unwrap();
     stream.set_read_timeout(Some(DEADLINE)).unwrap();
-    stream.write_all(b"hello").unwrap();
-    stream.read_exact(&mut [0; 5]).unwrap();
+    assert_echoes(&mut stream);
     stream
+}
+
+/// Opens a flow over kcp to the echo server.
+fn open_echo(world: &World) -> TcpStream {
+    open_echo_at(world, SERVER_DIRECT)
+}
+
+#[track_caller]
+pub fn assert_echoes(stream: &mut TcpStream) {
+    let sent = Content::bytes(7, 20_000);
+    let mut echoed = vec![0; sent.len()];
+    stream.write_all(&sent).and_then(|()| stream.read_exact(&mut echoed)).unwrap();
+    assert!(echoed == sent, "the echo differs from the request");
+}
+
+/// Returns what `arctic ping` reports for kcp.
+fn ping(world: &World, count: &str) -> Value {
+    let output = world.cluster.operator.run(&["ping", "tokyo", "--count", count, "-j"]).unwrap();
+    let planes: Vec<Value> = serde_json::from_str(&output.stdout).unwrap();
+    planes.into_iter().find(|plane| plane["plane"] == "kcp").unwrap()
 }
 
 // accepts: 001-31
@@ -97,6 +118,79 @@ fn a_half_closed_flow_survives_an_outage_and_deleting_the_peer_resets_an_open_on
 
     operator.ok(&["peers", "delete", "tokyo", "--yes"]).unwrap();
     assert_eq!(open.read(&mut [0]).unwrap_err().kind(), ErrorKind::ConnectionReset);
+}
+
+#[test]
+fn open_flows_go_over_tcp_while_udp_is_blocked_and_return_afterwards() {
+    if !require(&PRODUCT) {
+        return;
+    }
+    let world = World::new("kcp-bridge", Profile { rtt: Duration::from_millis(20), ..NEAR });
+    let (operator, tokyo) = (&world.cluster.operator, &world.sites.tokyo);
+    let wait_for_choice = |transport: &str| {
+        wait(&format!("new flows take {transport}"), DEADLINE, || {
+            let service: Value = operator.json(&["services", "get", &world.tcp])?;
+            ensure!(service["effective_transport"] == transport, "{service}");
+            Ok(())
+        })
+    };
+    operator.ok(&["services", "update", &world.tcp, "--transport", "auto", "--wait"]).unwrap();
+    wait_for_choice("kcp");
+    let mut flows = [open_echo(&world), open_echo_at(&world, SERVER)];
+
+    let block = "table inet block { chain input { type filter hook input priority 0; \
+        iifname != lo meta l4proto udp drop; }; }";
+    tokyo.sh(&format!("nft '{block}'")).unwrap();
+    flows.iter_mut().for_each(assert_echoes);
+    open_echo(&world);
+    wait_for_choice("tcp");
+    let blocked = ping(&world, "1");
+    assert!(blocked["status"] == "silent" && blocked["reason"].to_string().contains("UDP is blocked"), "{blocked}");
+
+    tokyo.sh("nft delete table inet block").unwrap();
+    wait_for_choice("kcp");
+    let direct = ping(&world, "1");
+    assert!(direct["endpoint"].to_string().contains("10.71.0.2:"), "{direct}");
+    flows.iter_mut().for_each(assert_echoes);
+}
+
+#[test]
+fn ping_shows_the_loss_that_kcp_repairs() {
+    if !require(&PRODUCT) {
+        return;
+    }
+    let world = World::new("kcp-loss", NEAR);
+    open_echo(&world);
+    let lose = "table inet lose { chain input { type filter hook input priority 0; \
+        udp dport 61000 numgen inc mod 5 == 0 drop; }; }";
+    world.sites.tokyo.sh(&format!("nft '{lose}'")).unwrap();
+    let found = ping(&world, "30");
+    assert!(found["answered"] == found["asked"] && found["loss"].as_f64() > Some(5.0), "{found}");
+}
+
+mod slow {
+    use super::*;
+
+    // The outage is longer than the life of kcp's keys, and than the keepalive of a connection to a client.
+    #[test]
+    fn idle_and_busy_flows_over_both_transports_outlast_a_long_outage() {
+        if !require(&PRODUCT) {
+            return;
+        }
+        let world = World::new("long-outage", NEAR);
+        let wan = world.sites.wan.as_ref().unwrap();
+        let [mut idle, mut busy] = [(); 2].map(|()| [SERVER, SERVER_DIRECT].map(|server| open_echo_at(&world, server)));
+        wan.cut();
+        busy.iter_mut().for_each(|flow| flow.write_all(b"sent meanwhile").unwrap());
+        thread::sleep(Duration::from_secs(190));
+        wan.heal();
+        for flow in &mut busy {
+            // The kernel's retransmission timeout has grown to as much as two minutes.
+            flow.set_read_timeout(Some(3 * DEADLINE)).unwrap();
+            flow.read_exact(&mut [0; 14]).unwrap();
+        }
+        idle.iter_mut().chain(&mut busy).for_each(assert_echoes);
+    }
 }
 
 /// Returns true if the agent with process id `pid` has its `kcp` UDP socket registered with epoll, so that each

@@ -1,14 +1,16 @@
 //! Tests how the kernel's sockets of the `tcp` transport are configured (dataplane.md §2).
 
-use std::io::{Read, Write};
+use std::io::{ErrorKind, Read, Write};
 use std::net::TcpStream;
 
 use netns_tests::bulk;
 use netns_tests::lab::Lab;
 use netns_tests::probe::require;
 use netns_tests::service::TcpService;
-use netns_tests::topology::{Profile, SERVER, TwoSites, at};
+use netns_tests::topology::{Profile, SERVER, SERVER_DIRECT, TwoSites, at};
 use netns_tests::world::{BULK_PORT, DEADLINE, ECHO_PORT, PRODUCT, World, wait};
+
+use crate::kcp::{assert_echoes, open_echo_at};
 
 const DOWNLOAD_BYTES: u64 = 10_000_000;
 
@@ -34,6 +36,38 @@ fn both_peers_use_bbr_whatever_the_hosts_default_is_also_on_reused_connections()
         }
         Ok(())
     });
+}
+
+/// Gives one peer a new address, and asserts that open flows over `tcp` are reset while one over `kcp` goes on.
+fn assert_only_tcp_flows_end_with_the_address_of(is_source: bool) {
+    let world = World::new(if is_source { "source-moves" } else { "target-moves" }, Profile::CLEAN);
+    let (london, tokyo) = (&world.sites.london, &world.sites.tokyo);
+    let (moving, other, old, far) =
+        if is_source { (london, tokyo, "10.71.0.1", "10.71.0.2") } else { (tokyo, london, "10.71.0.2", "10.71.0.1") };
+    let [idle, mut busy, mut by_kcp] = [SERVER, SERVER, SERVER_DIRECT].map(|server| open_echo_at(&world, server));
+    other.ip(&format!("route add 10.71.9.9/32 dev to-{moving}")).unwrap();
+    moving.ip(&format!("addr add 10.71.9.9/32 dev to-{other}")).unwrap();
+    moving.ip(&format!("addr del {old}/30 dev to-{other}")).unwrap();
+    moving.ip(&format!("route add {far}/32 dev to-{other} src 10.71.9.9")).unwrap();
+    busy.write_all(b"never arrives").unwrap();
+    assert_echoes(&mut by_kcp);
+    for mut flow in [idle, busy] {
+        assert_eq!(flow.read(&mut [0]).unwrap_err().kind(), ErrorKind::ConnectionReset);
+    }
+}
+
+#[test]
+fn flows_are_reset_if_the_source_peer_gets_a_new_address() {
+    if require(&PRODUCT) {
+        assert_only_tcp_flows_end_with_the_address_of(true);
+    }
+}
+
+#[test]
+fn flows_are_reset_if_the_target_peer_gets_a_new_address() {
+    if require(&PRODUCT) {
+        assert_only_tcp_flows_end_with_the_address_of(false);
+    }
 }
 
 #[test]

@@ -133,6 +133,12 @@ impl Lifecycle {
         self.flows.spawn(task.with_cancellation_token_owned(self.cancellation.clone()));
     }
 
+    /// Spawns a task that supports flows for as long as there may be any. Nothing waits for it, and the engine cancels
+    /// it in its final phase, `Stopped`.
+    pub fn spawn_background(&self, task: impl Future<Output = ()> + Send + 'static) {
+        tokio::spawn(task.with_cancellation_token_owned(self.cancellation.clone()));
+    }
+
     /// Spawns a task that kcp sessions need, even while they drain during a reload. The task is not cancelled, so it
     /// must end by itself when the sessions are closed.
     pub fn spawn_session(&self, task: impl Future<Output = ()> + Send + 'static) {

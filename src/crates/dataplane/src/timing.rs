@@ -17,10 +17,11 @@ pub(crate) struct Timing {
     /// How long the source peer waits for the target peer's reply. This covers the connection to the destination and
     /// the path's delay.
     pub reply: Duration,
-    /// How long a pooled TLS connection may be idle before the source peer closes it.
+    /// How long a pooled TLS connection may be idle before the source peer closes it. The last two connections of a
+    /// pool get twice this time.
     pub warm: Duration,
-    /// How long the target peer keeps an idle TLS connection open. It is much longer than `warm`, so that the source
-    /// peer normally closes the connection first.
+    /// How long the target peer keeps an idle TLS connection open. It is longer than twice `warm`, so that the
+    /// source peer normally closes the connection first.
     pub unused: Duration,
     /// How long an agent tries to deliver the refusal or abort of a stream to the other peer before it gives up and
     /// drops the connection.

@@ -5,20 +5,22 @@
 //! they carry a flow, to fit the memory budget.
 
 mod compat;
+mod liveness;
 mod memory;
 mod queues;
 
 #[allow(deprecated)]
 pub use compat::{Bbr, BbrPhase, DataSegments, Sending, SendingTime, find_rate_anew, set_rate_max, yield_to_loss};
+pub use liveness::{abandon, has_route, probe_soon, set_wan_keepalive, unanswered};
 pub use memory::memory_bytes;
 pub use queues::{
-    bound_arrivals, has_peer_ended, set_keepalive_time, set_unsent_max, set_window, unacknowledged_bytes,
-    undelivered_bytes, unread_bytes,
+    acknowledged_bytes, bound_arrivals, has_peer_ended, set_keepalive_time, set_unsent_max, set_window,
+    unacknowledged_bytes, undelivered_bytes, unread_bytes,
 };
 
 use super::{link, ports, rtnl::Rtnl};
 use rustix::net::netdevice::index_to_name;
-use socket2::{Domain, Protocol, SockAddr, SockRef, Socket, TcpKeepalive, Type};
+use socket2::{Domain, Protocol, SockAddr, SockRef, Socket, Type};
 use std::{
     collections::BTreeSet,
     io::{self, Read},
@@ -51,8 +53,6 @@ pub const WAN_SEGMENT_BYTES: u32 = 1280 - 60;
 const DATAGRAM_BUFFER_BYTES: usize = 4 << 20;
 /// The idle time before the first TCP keepalive probe (dataplane.md §1).
 pub const KEEPALIVE: Duration = Duration::from_secs(60);
-const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
-const KEEPALIVE_PROBES: u32 = 6;
 /// The listen backlog of the agent's TCP listeners. The specification fixes this value (operations.md §7).
 const LISTEN_BACKLOG: i32 = 4096;
 /// These socket options come from `linux/in.h` and `linux/in6.h`. The libc crate lacks them.
@@ -246,20 +246,15 @@ pub fn tune_edge(socket: &impl AsFd) -> io::Result<()> {
     let socket = SockRef::from(socket);
     socket.set_out_of_band_inline(true)?;
     socket.set_linger(Some(Duration::ZERO))?;
-    tune_common(&socket)
-}
-
-fn tune_common(socket: &Socket) -> io::Result<()> {
     socket.set_tcp_nodelay(true)?;
-    socket.set_tcp_keepalive(
-        &TcpKeepalive::new().with_time(KEEPALIVE).with_interval(KEEPALIVE_INTERVAL).with_retries(KEEPALIVE_PROBES),
-    )
+    liveness::set_edge_keepalive(&*socket)
 }
 
 /// Tunes a socket between peers. Call it before connect or listen, because the TCP handshake fixes the window scale and
 /// segment size.
 pub(super) fn tune_wan(socket: &Socket) -> io::Result<()> {
-    tune_common(socket)?;
+    socket.set_tcp_nodelay(true)?;
+    set_wan_keepalive(socket)?;
     set_send_buffer(socket, WAN_BUFFER_BYTES)?;
     set_receive_buffer(socket, WAN_BUFFER_BYTES)?;
     socket.set_tcp_mss(WAN_SEGMENT_BYTES)?;
@@ -500,7 +495,9 @@ mod tests {
             assert_eq!(congestion(&accepted).unwrap(), wanted);
             assert!(SockRef::from(&accepted).tcp_mss().unwrap() <= WAN_SEGMENT_BYTES);
             assert!(SockRef::from(&accepted).tcp_nodelay().unwrap());
-            assert!(SockRef::from(&accepted).keepalive().unwrap());
+            let options = SockRef::from(&accepted);
+            let probing = options.tcp_keepalive_interval().unwrap() * options.tcp_keepalive_retries().unwrap();
+            assert!(options.keepalive().unwrap() && probing > Duration::from_secs(600), "{probing:?}");
         }
     }
 

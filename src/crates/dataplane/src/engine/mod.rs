@@ -15,7 +15,7 @@ use crate::{
     shaper::Shaper,
     snapshots::{self, Snapshots},
     stats::Counters,
-    tcp::{Pools, tls::Identity},
+    tcp::{Connections, Pools, tls::Identity},
     timing::Timing,
     tunnel::{self, MAX_TUNNEL_PROBES, Tunnel, TunnelProbe},
 };
@@ -146,6 +146,7 @@ impl Engine {
         kcp.start(datagrams, on_tunnel_port, forwarding.clone(), counters.clone(), accept).map_err(listen)?;
         lifecycle.spawn_service(exit.clone().serve(wan));
         lifecycle.spawn_service(maintain(source.clone()));
+        lifecycle.spawn_background(exit.connections.clone().run());
         let answers = ports.and_then(|_| synack::listen(config.own_mark, &config.findings));
         let answers_clients = answers.is_some();
         if let Some(answers) = answers {
@@ -302,6 +303,7 @@ fn assemble(
     let shaper = Arc::new(Shaper::new(local, snapshots(), lifecycle()));
     let kcp = Arc::new(Kcp::new(config, seed()?, budget.clone(), lifecycle()));
     let copier = Arc::new(Copier::new(budget, counters.clone(), timing, lifecycle()));
+    let connections = Arc::new(Connections::new(host.own_mark));
     let exit = Exit {
         host: host.clone(),
         forwarding: snapshots(),
@@ -313,8 +315,9 @@ fn assemble(
         copier: copier.clone(),
         detours: config.detours.clone(),
         admission: Admission::default(),
+        connections: connections.clone(),
     };
-    let pools = Arc::new(Pools::new(host.clone(), identity, timing, config.detours.clone(), lifecycle()));
+    let pools = Arc::new(Pools::new(host.clone(), identity, timing, config.detours.clone(), connections, lifecycle()));
     let prober = Arc::new(Prober {
         local,
         forwarding: snapshots(),

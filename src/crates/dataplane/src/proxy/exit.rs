@@ -15,7 +15,7 @@ use crate::{
     snapshots::{self, Snapshots},
     stats::{Counters, Refusal},
     stream::{Received, receive, send},
-    tcp::{TlsStream, tls},
+    tcp::{Connections, Origin, TlsStream, tls},
     timing::Timing,
 };
 use arctic_core::{
@@ -54,6 +54,9 @@ pub(crate) const MAX_IDLE_PER_PEER: usize = 256;
 /// connections is opened only once. An ID needs to be remembered only briefly, because the source peer normally
 /// abandons an unresponsive connection after 15 s.
 const MAX_TICKETS: usize = 131_072;
+/// How long a connection without a stream may stay silent despite keepalive probes. Only a flow is worth waiting out an
+/// outage for, and dead connections would use up `MAX_IDLE_PER_PEER`.
+const IDLE_SILENCE_MAX: Duration = Duration::from_secs(120);
 /// How long an accept loop pauses after an error, such as running out of file descriptors.
 pub(super) const ACCEPT_RETRY: Duration = Duration::from_millis(100);
 
@@ -77,6 +80,7 @@ pub(crate) struct Exit {
     pub copier: Arc<Copier>,
     pub detours: Arc<dyn Detours>,
     pub admission: Admission,
+    pub connections: Arc<Connections>,
 }
 
 /// The concurrency limits and recently seen stream IDs (tickets) by which the target peer admits connections and
@@ -160,6 +164,7 @@ impl Exit {
             }
         };
         drop(permit);
+        self.connections.watch(carrier.tcp(), peer, Origin::Accepted);
         let Some(idle) = self.admission.idle.take(peer) else {
             return self.counters.refuse(Refusal::Busy, format_args!("peer {peer} has too many idle connections"));
         };
@@ -226,7 +231,7 @@ impl Exit {
         let mut arrived = Vec::new();
         let begun = tokio::select! {
             biased;
-            begun = timeout(self.timing.unused, receive(carrier, &mut arrived)) => begun,
+            begun = timeout(self.timing.unused, receive_when_idle(carrier, &mut arrived)) => begun,
             () = self.lifecycle.reached(Phase::is_draining) => return Ok(None),
         };
         if !matches!(begun, Ok(Ok(Received::Bytes))) {
@@ -420,6 +425,19 @@ impl Exit {
             Ok(Err(e)) => Err(refusal_of(&e)),
         }
     }
+}
+
+/// Receives the first bytes of a stream. A TCP connection that has to wait long for them fails after `IDLE_SILENCE_MAX`
+/// without a sign of life.
+async fn receive_when_idle<S: ProxyCarrier>(carrier: &mut S, arrived: &mut Vec<u8>) -> io::Result<Received> {
+    // A connection in constant use is spared the system calls.
+    if let Ok(received) = timeout(sockets::KEEPALIVE, receive(carrier, arrived)).await {
+        return received;
+    }
+    let limit = |carrier: &S, limit| carrier.as_tcp().map_or(Ok(()), |tls| sockets::set_user_timeout(tls.tcp(), limit));
+    limit(carrier, Some(IDLE_SILENCE_MAX))?;
+    let received = receive(carrier, arrived).await?;
+    limit(carrier, None).map(|()| received)
 }
 
 /// Returns the key under which the concurrent TLS handshakes from an address are counted: the IPv4 address itself, or

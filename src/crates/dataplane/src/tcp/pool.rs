@@ -1,7 +1,7 @@
 //! A pool of established TLS connections for each target peer, so that a flow's header and first bytes can be sent
 //! without a handshake. A flow that ends cleanly returns its connection, which keeps its grown congestion window.
 
-use super::{stream::TlsStream, tls};
+use super::{Connections, Origin, stream::TlsStream, tls};
 use crate::{
     addresses::{HEAD_START, distinct, resolve},
     host::Host,
@@ -120,6 +120,7 @@ pub(crate) struct Target {
     /// connections, the time of the first refusal is stored too, to tell a brief restart from a stopped agent.
     last_good: Mutex<Option<(SocketAddr, Option<Instant>)>>,
     detours: Arc<dyn Detours>,
+    connections: Arc<Connections>,
     lifecycle: Lifecycle,
     dials: Semaphore,
     dial_slots: Semaphore,
@@ -141,6 +142,13 @@ struct Ready {
 impl Ready {
     fn new(now: Instant) -> Self {
         Self { streams: VecDeque::new(), wanted: WARM_MIN, arrivals: (0, now), round_trip: None, ended: false }
+    }
+
+    /// Returns when the oldest idle connection is closed. The smallest pool keeps its connections twice as long, because
+    /// their handshakes are most of what an idle link costs.
+    fn renewal(&self, warm: Duration) -> Option<Instant> {
+        let is_smallest = self.wanted.max(self.streams.len()) <= WARM_MIN;
+        self.streams.front().map(|idle| idle.since + if is_smallest { 2 * warm } else { warm })
     }
 
     /// Records a new flow and raises the pool's target size, so that the pool grows before it runs empty.
@@ -189,6 +197,7 @@ pub(crate) struct Pools {
     identity: tls::Identity,
     timing: Timing,
     detours: Arc<dyn Detours>,
+    connections: Arc<Connections>,
     lifecycle: Lifecycle,
     /// The pool of each target peer, with a guard whose drop ends the task that fills that pool.
     targets: Mutex<BTreeMap<PeerId, (Arc<Target>, DropGuard)>>,
@@ -200,9 +209,10 @@ impl Pools {
         identity: tls::Identity,
         timing: Timing,
         detours: Arc<dyn Detours>,
+        connections: Arc<Connections>,
         lifecycle: Lifecycle,
     ) -> Self {
-        Self { host, identity, timing, detours, lifecycle, targets: Mutex::default() }
+        Self { host, identity, timing, detours, connections, lifecycle, targets: Mutex::default() }
     }
 
     /// Keeps a connection pool for the current target peer of each outgoing `tcp` or `auto` service, and closes all
@@ -289,6 +299,7 @@ impl Target {
             answered: AtomicBool::new(false),
             last_good: Mutex::default(),
             detours: pools.detours.clone(),
+            connections: pools.connections.clone(),
             lifecycle: pools.lifecycle.clone(),
             dials: Semaphore::new(MAX_DIALS_PER_TARGET as usize),
             dial_slots: Semaphore::new(MAX_DIALS_PER_TARGET as usize),
@@ -431,7 +442,7 @@ impl Target {
     async fn dial_around(&self) -> Option<TlsStream> {
         let connected = within(2 * self.timing.peer_connect, self.detours.connect(self.peer)).await;
         let tcp = connected.and_then(net::tcp_of).ok()?;
-        self.secure(tcp.peer_addr().ok()?, tcp).await.ok()
+        self.secure(tcp.peer_addr().ok()?, tcp, Origin::Detour).await.ok()
     }
 
     /// Connects to whichever address completes the TLS handshake first. A TCP handshake is not enough, because another
@@ -459,7 +470,7 @@ impl Target {
     async fn connect(&self, addr: SocketAddr) -> Result<TlsStream, DialError> {
         loop {
             match within(self.timing.peer_connect, sockets::connect_wan(addr, self.mark)).await {
-                Ok(tcp) => return self.secure(addr, tcp).await,
+                Ok(tcp) => return self.secure(addr, tcp, Origin::Direct).await,
                 Err(e) if e.kind() == io::ErrorKind::ConnectionRefused && self.may_be_replaced(addr) => {
                     sleep(RESTART_RETRY_INTERVAL).await;
                 }
@@ -486,7 +497,7 @@ impl Target {
         distinct(self.last_good().into_iter().chain(own).chain(found.iter().copied().map(SocketAddr::from)))
     }
 
-    async fn secure(&self, addr: SocketAddr, mut tcp: TcpStream) -> Result<TlsStream, DialError> {
+    async fn secure(&self, addr: SocketAddr, mut tcp: TcpStream, origin: Origin) -> Result<TlsStream, DialError> {
         let handshake = async {
             sockets::set_user_timeout(&tcp, Some(UNANSWERED_TIMEOUT))?;
             tls::connect(self.tls.clone(), &mut tcp).await
@@ -496,6 +507,7 @@ impl Target {
         // From now on, dropping the socket resets it, unless the stream ends cleanly.
         sockets::set_reset_on_drop(&tcp, true).map_err(|source| DialError::Connect { addr, source })?;
         let stream = TlsStream::new(tcp, secured);
+        self.connections.watch(stream.tcp(), self.peer, origin);
         self.supports_tickets.store(stream.supports_tickets(), Relaxed);
         if let Ok(Some(round_trip)) = sockets::shortest_round_trip(stream.tcp()) {
             lock(&self.ready).round_trip = Some(round_trip);
@@ -529,14 +541,14 @@ impl Target {
 
     /// Returns when the oldest idle connection is due for renewal.
     fn renewal(&self) -> Option<Instant> {
-        lock(&self.ready).streams.front().map(|idle| idle.since + self.timing.warm)
+        lock(&self.ready).renewal(self.timing.warm)
     }
 
     /// Closes the pooled connections that have been idle for too long. Each one lowers the pool's desired size by one,
     /// down to `WARM_MIN`, so that an unused pool shrinks.
     fn drop_old(&self, now: Instant) {
         let mut ready = lock(&self.ready);
-        while ready.streams.front().is_some_and(|idle| idle.since + self.timing.warm <= now) {
+        while ready.renewal(self.timing.warm).is_some_and(|due| due <= now) {
             if let Some(idle) = ready.streams.pop_front() {
                 idle.stream.disable_reset_on_drop();
             }

@@ -13,6 +13,11 @@ const CLOSE_WAIT: u8 = 8;
 const LAST_ACK: u8 = 9;
 const CLOSING: u8 = 11;
 
+/// Returns the number of bytes that the other end has acknowledged since the connection began.
+pub fn acknowledged_bytes(stream: &TcpStream) -> io::Result<u64> {
+    info(stream).map(|info| info.tcpi_bytes_acked)
+}
+
 /// Returns the number of queued bytes that the other end has not acknowledged. A FIN counts as one byte.
 pub fn unacknowledged_bytes(stream: &TcpStream) -> io::Result<usize> {
     let mut bytes: libc::c_int = 0;
