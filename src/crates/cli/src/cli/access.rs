@@ -139,6 +139,9 @@ pub async fn keep_login(
     };
     let path = super::config::path_or_default(globals.config.as_ref())?;
     Config::update(&path, |config| config.log_in(entry)).map_err(|e| e.with_fact("made", made.client_id.clone()))?;
+    if let Some(agent) = session.client.agent() {
+        session.client.trust.warn_if_unencrypted(agent, session.log).await;
+    }
     let agent = peers.first().map(Peer::title).unwrap_or_default();
     Ok(Login { cluster_id, client_id: made.client_id, peer_id: identity.peer_id, agent, path })
 }

@@ -56,6 +56,7 @@ pub async fn send(client: &Client, call: impl Fn() -> ApiCall, token: Option<&st
     let made = send_with_token(client, call, token).await?;
     if let Some((agent, key)) = client.agent().zip(parsed(&made.peer_public_key)) {
         client.trust.note_bootstrap(agent, key);
+        client.trust.warn_if_unencrypted(agent, client.log).await;
     }
     Ok(made)
 }

@@ -104,6 +104,14 @@ impl Trust {
         }
     }
 
+    /// Warns if a bootstrap or a login has reached another host in plain HTTP. It is called only after a success,
+    /// because scripts read the first line of a failure.
+    pub async fn warn_if_unencrypted(&self, agent: &Endpoint, log: Log) {
+        if !self.uses_tls(agent) && !is_loopback(agent) && !is_of_this_host(agent).await {
+            self.warn_once(agent, log, UNENCRYPTED);
+        }
+    }
+
     /// Opens a connection on which `request` may be sent to `agent`. Each step takes at most `limit`.
     pub async fn open(
         &self,
@@ -115,7 +123,7 @@ impl Trust {
     ) -> Result<Connection, ExchangeError> {
         // The check for this host resolves the name, which is needless without pins.
         let has_pins = self.config.has_pins();
-        let is_local = is_loopback(agent) || (has_pins || self.is_pinning) && is_of_this_host(agent).await;
+        let is_local = is_loopback(agent) || has_pins && is_of_this_host(agent).await;
         let required = requirement(&self.config, agent, purpose, is_local, self.is_pinning);
         let is_protected = !matches!(required, Requirement::Nothing);
         let is_demanded = self.https.contains(agent) || self.expected_key.is_some() || self.uses_tls(agent);
@@ -146,8 +154,8 @@ impl Trust {
         let stream = connect(agent, limit).await?;
         self.reached.borrow_mut().insert(agent.clone(), Reached::Plain);
         let has_secret = !purpose.is_public || !request.body.is_empty();
-        if has_secret && !is_local && (has_pins || self.is_pinning) {
-            self.warn_once(agent, log, "does not offer TLS, so secrets travel to it unencrypted");
+        if has_secret && !is_local && has_pins {
+            self.warn_once(agent, log, UNENCRYPTED);
         }
         Ok(Connection::Plain(stream))
     }
@@ -239,6 +247,7 @@ impl Trust {
     }
 }
 
+const UNENCRYPTED: &str = "does not offer TLS, so secrets travel to it unencrypted";
 const COMPARE_HINT: &str = "compare it with the key that `arctic cluster identity` shows on that host";
 
 /// Returns whether an entry in an agent's peer list is a member of the cluster. A peer that is only discovered and not

@@ -90,10 +90,11 @@ impl Survey {
         if control_peers.is_empty() && !self.unreached.is_empty() {
             self.connect_to_usual_agent(globals, file).await;
         }
+        let is_unusable = |e: &CliError| [API_ACCESS_INTERNAL, "TLS_UNAVAILABLE"].contains(&e.code.as_str());
         let mut control_peers = control_peers.into_iter().peekable();
         while let Some(control_peer) = control_peers.next() {
             self.live = match connect_to(globals, &mut self.session, &control_peer, &credentials).await {
-                Err(e) if e.code == API_ACCESS_INTERNAL && control_peers.peek().is_some() => continue,
+                Err(e) if is_unusable(&e) && control_peers.peek().is_some() => continue,
                 live => live?,
             };
             self.control_peer = connected_peer(&self.live).or(Some(control_peer.id));
