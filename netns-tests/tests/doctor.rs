@@ -79,7 +79,7 @@ fn faults_of_hosts_peers_and_services_are_reported_until_the_fix_is_applied() {
     }
     let world = World::prepared("doctor", Profile::CLEAN, |sites| {
         let closed = "table inet filter { chain input { type filter hook input priority 0; policy accept; \
-            iifname to-london udp dport { 51840, 61000 } drop; }; }";
+            iifname to-london udp dport { 51840, 61000 } drop; udp sport 51840 drop; }; }";
         sites.tokyo.sh(&format!("nft '{closed}'")).unwrap();
     });
     let (operator, london, tokyo) = (&world.cluster.operator, &world.sites.london, &world.sites.tokyo);

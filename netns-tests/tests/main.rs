@@ -55,6 +55,7 @@ mod three_agents;
 mod tproxy_capture;
 mod transparent;
 mod tunnel_parity;
+mod tunnel_paths;
 mod tunnel_replay;
 mod two_agents;
 mod wireguard_interop;

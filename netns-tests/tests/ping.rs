@@ -51,6 +51,8 @@ fn ping_measures_every_transport_and_identifies_a_blocked_one() {
             iifname != lo WHAT drop; }; }";
         tokyo.sh(&format!("nft '{}'", rules.replace("WHAT", what))).unwrap();
     };
+    // With only one of these rules, the tunnel would get through from its spare port.
+    close("udp sport 51840");
     close("udp dport 51840");
     let (output, planes) = ping(operator, &[]);
     assert_eq!(output.exit, 6, "{output:?}");

@@ -381,7 +381,7 @@ fn a_blocked_tunnel_port_is_reported_until_it_opens() {
     }
     let sites = TwoSites::build(Lab::new("silent").unwrap(), Profile::CLEAN, 1).unwrap();
     let closed = "table inet closed { chain input { type filter hook input priority 0; policy accept; \
-        iifname to-london udp dport 51840 drop; }; }";
+        iifname to-london udp dport 51840 drop; udp sport 51840 drop; }; }";
     sites.tokyo.sh(&format!("nft '{closed}'")).unwrap();
     let Cluster { london: _london, tokyo: _tokyo, operator } = Cluster::form(&sites, &Grant::default()).unwrap();
     let service = serve_through_tokyo(&operator, &[SERVER_NET]).unwrap();

@@ -134,7 +134,7 @@ mod slow {
         wan.change(|conditions| conditions.mtu_bytes = None);
 
         let block = "table inet closed { chain input { type filter hook input priority 0; policy accept; \
-            udp dport 51840 drop; }; }";
+            udp dport 51840 drop; udp sport 51840 drop; }; }";
         sites.tokyo.sh(&format!("nft '{block}'")).unwrap();
         assert_identifies(
             &operator,

@@ -143,6 +143,7 @@ impl Link {
                 None
             }
         };
+        self.delivered += self.tunnel.take_reassembled().len();
         self.transmit();
         packet
     }
@@ -162,10 +163,12 @@ impl Link {
 fn seeds() -> Vec<Vec<u8>> {
     let packet = b"\x45 stands for an IPv4 packet";
     let [first, second] = [0, 9000].map(|counter| steps::numbered(counter, packet));
-    let mut link = Link::new();
-    link.step(SEND, packet);
-    // The tunnel announces its forward error correction in the second MAC.
-    let announcement = &link.last_initiation[link.last_initiation.len() - MAC_BYTES..];
+    // Earlier releases announce their forward error correction in the second MAC.
+    let announcement = b"arctic repairs 1";
+    // These control messages are a probe, an acknowledgement, and the two fragments of a packet.
+    let [probe, ack] = [3, 4].map(|kind| [&[kind, 1, 0, 0, 0, 7][..], &1u64.to_be_bytes(), &[0, 16]].concat());
+    let [front, back] = [0, 1].map(|half| vec![5, half, 0, 2, 0, 0, 0, 9, 0x45, 0]);
+    let [probe, ack, front, back] = [(1, probe), (2, ack), (3, front), (4, back)].map(|(n, m)| steps::numbered(n, &m));
     let [early, late] = [1, 2].map(|time| [&[0, 0, 0, 1][..], &[time; 12]].concat());
     let [initiation, response] = [&early[..], &[0, 0, 0, 2]].map(|head| [head, announcement].concat());
 
@@ -175,10 +178,19 @@ fn seeds() -> Vec<Vec<u8>> {
     link.receive(&raw_initiation);
     let raw_data = link.peer.data(0, packet).unwrap();
 
-    let scripts: [&[(u8, &[u8])]; 6] = [
+    let scripts: [&[(u8, &[u8])]; 7] = [
         &[(RAW, &raw_initiation), (RAW, &raw_data)],
         &[(WITH_MACS, &without_macs), (RAW, &raw_data)],
         &[(INITIATION, &initiation), (DATA, &first), (WAIT, &[11]), (INITIATION, &late), (DATA, &second)],
+        &[
+            (INITIATION, &early),
+            (DATA, &probe),
+            (DATA, &ack),
+            (DATA, &front),
+            (DATA, &back),
+            (DATA, &first),
+            (WAIT, &[3]),
+        ],
         &[(FLOOD, &[]), (INITIATION, &early), (DATA, &first)],
         &[(SEND, packet), (RESPONSE, &response), (DATA, &first), (WAIT, &[121]), (SEND, packet), (WAIT, &[1])],
         &[(SEND, packet), (COOKIE, &[]), (WAIT, &[6]), (RESPONSE, &response), (DATA, &first)],

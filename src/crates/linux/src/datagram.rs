@@ -3,7 +3,7 @@
 pub use arctic_core::model::Way;
 
 use super::sockets;
-use quinn_udp::{BATCH_SIZE, RecvMeta, Transmit, UdpSockRef, UdpSocketState};
+use quinn_udp::{BATCH_SIZE, EcnCodepoint, RecvMeta, Transmit, UdpSockRef, UdpSocketState};
 use socket2::{Domain, Protocol, SockRef, Socket, Type};
 use std::{
     borrow::Borrow,
@@ -113,13 +113,18 @@ impl Datagrams {
     /// Sends datagrams of `size` bytes each, the last of which may be shorter, and waits for buffer space if necessary.
     /// Fails with `AddrNotAvailable` if the host no longer has the source address.
     pub async fn send(&self, way: Way, datagrams: &[u8], size: usize) -> io::Result<()> {
+        self.send_with_ecn(way, 0, datagrams, size).await
+    }
+
+    /// Does [`Self::send`] with the two bits `ecn` in the ECN field of the IP header.
+    pub async fn send_with_ecn(&self, way: Way, ecn: u8, datagrams: &[u8], size: usize) -> io::Result<()> {
         let remote = match way.remote {
             SocketAddr::V4(v4) if self.bound.is_ipv6() => (v4.ip().to_ipv6_mapped(), v4.port()).into(),
             other => other,
         };
         let transmit = Transmit {
             destination: remote,
-            ecn: None,
+            ecn: EcnCodepoint::from_bits(ecn),
             contents: datagrams,
             segment_size: (datagrams.len() > size).then_some(size),
             src_ip: way.local,
@@ -212,11 +217,17 @@ impl Default for Buffers {
 
 impl Buffers {
     pub fn datagrams(&mut self) -> impl Iterator<Item = (Way, &mut [u8])> {
+        self.datagrams_with_ecn().map(|(way, _, datagram)| (way, datagram))
+    }
+
+    /// Returns each datagram with its addresses and the two bits of its ECN field.
+    pub fn datagrams_with_ecn(&mut self) -> impl Iterator<Item = (Way, u8, &mut [u8])> {
         let filled = self.metas[..self.filled].iter().zip(self.bytes.chunks_exact_mut(GSO_MAX_BYTES));
         filled.flat_map(|(meta, buffer)| {
             let remote = SocketAddr::new(meta.addr.ip().to_canonical(), meta.addr.port());
             let way = Way { remote, local: meta.dst_ip.map(|ip| ip.to_canonical()) };
-            buffer[..meta.len].chunks_mut(meta.stride.max(1)).map(move |datagram| (way, datagram))
+            let ecn = meta.ecn.map_or(0, |ecn| ecn as u8);
+            buffer[..meta.len].chunks_mut(meta.stride.max(1)).map(move |datagram| (way, ecn, datagram))
         })
     }
 }

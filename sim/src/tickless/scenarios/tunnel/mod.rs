@@ -233,7 +233,6 @@ impl Wire {
                     let mut asked = Outbox::default();
                     self.peers[other].learn(id, addresses.clone(), now, &mut asked);
                     self.witness.announced.insert((other, n), addresses.clone());
-                    self.witness.pending_moves.insert((other, n));
                     if self.peers[other].up {
                         self.send(other, asked, None);
                     }
@@ -318,7 +317,7 @@ impl Wire {
             self.stage.require("T3", !foreign, || format!("n{} attributed a packet to the wrong peer", n + 1));
             self.deliver(n, &packet, verdict.is_ok_and(|passed| passed.peer == peer));
         }
-        for (peer, packet, verdict) in self.peers[n].take_repaired(now) {
+        for (peer, packet, verdict) in self.peers[n].take_rebuilt(now) {
             self.deliver(n, &packet, verdict.is_ok_and(|passed| passed.peer == peer));
         }
     }

@@ -117,9 +117,10 @@ impl Peer {
         }
     }
 
-    /// Returns the lost packets that were recovered from parity, each with its sender and the packet filter's verdict.
-    pub fn take_repaired(&mut self, now: Mono) -> Vec<(PeerId, Vec<u8>, Result<Passed, Stop>)> {
-        let repaired = self.sessions.take_repaired().into_iter();
+    /// Returns the packets that were joined from fragments or recovered from parity, each with its sender and the packet
+    /// filter's verdict.
+    pub fn take_rebuilt(&mut self, now: Mono) -> Vec<(PeerId, Vec<u8>, Result<Passed, Stop>)> {
+        let repaired = self.sessions.take_reassembled().into_iter().chain(self.sessions.take_repaired());
         let judged = repaired.map(|(peer, mut packet)| {
             let verdict = self.gate.take_from_peer(peer, &mut packet, now);
             (peer, packet, verdict)

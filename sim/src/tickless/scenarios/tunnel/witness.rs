@@ -86,24 +86,14 @@ fn require(invariant: &'static str, holds: bool, what: impl FnOnce() -> String) 
     if holds { Ok(()) } else { Err((invariant, what())) }
 }
 
-/// The address from which one peer last accepted a tunnel datagram of another peer, and the number of handshake
-/// initiations that it has sent to that peer since.
-#[derive(Debug, Clone, Copy, Default)]
-struct Belief {
-    heard: Option<SocketAddr>,
-    unanswered: u32,
-}
-
 #[derive(Debug, Default)]
 pub struct Witness {
     /// The peer that has, or once had, each address.
     pub owner: BTreeMap<IpAddr, usize>,
     /// For each pair of peers, the addresses that the first peer was told to use for the second.
     pub announced: BTreeMap<(usize, usize), Vec<IpAddr>>,
-    /// The pairs of peers in which the first was given a new address for the second, and has not yet sent a handshake
-    /// initiation to that address.
-    pub pending_moves: BTreeSet<(usize, usize)>,
-    beliefs: BTreeMap<(usize, usize), Belief>,
+    /// For each pair of peers, the address from which the first last accepted a tunnel datagram of the second.
+    heard: BTreeMap<(usize, usize), SocketAddr>,
     /// Every message counter that a peer has encrypted with, kept to detect nonce reuse. Each entry is the sender, its
     /// restart count, the receiver's session index and the counter.
     sealed: BTreeSet<(usize, u32, u32, u64)>,
@@ -130,7 +120,7 @@ impl Witness {
     /// Notes that a peer has restarted and lost its IP tunnel sessions.
     pub fn restarted(&mut self, at: usize) {
         self.lives[at] += 1;
-        self.beliefs.retain(|(who, _), _| *who != at);
+        self.heard.retain(|(who, _), _| *who != at);
     }
 
     /// Checks the IP tunnel's invariants for a datagram that has arrived at a peer. `out` holds everything that the
@@ -153,9 +143,8 @@ impl Witness {
                 format!("n{} accepted a {kind:?} that was altered in transit", at + 1)
             })?;
             self.taken.insert(arrival.record);
-            let belief = self.beliefs.entry((at, arrival.sender)).or_default();
-            self.moves += u64::from(belief.heard.is_some_and(|before| before != from));
-            *belief = Belief { heard: Some(from), unanswered: 0 };
+            let before = self.heard.insert((at, arrival.sender), from);
+            self.moves += u64::from(before.is_some_and(|before| before != from));
         } else {
             let answered: usize = out.iter().map(|sent| sent.bytes).sum();
             let is_small = answered <= arrival.bytes && out.iter().all(|sent| sent.to == from);
@@ -224,18 +213,9 @@ impl Witness {
             .announced
             .get(&(from, other))
             .is_some_and(|announced| announced.contains(&to.ip()) && to.port() == PORT);
-        let belief = self.beliefs.entry((from, other)).or_default();
-        if sent.kind == Kind::Initiation {
-            if belief.unanswered > 0 {
-                belief.heard = None;
-            }
-            belief.unanswered += 1;
-        }
-        let heard = belief.heard;
-        // A peer that has moved gets one initiation at its new address. Packets follow only after it has responded.
-        let is_move_probe =
-            heard != Some(to) && sent.kind == Kind::Initiation && self.pending_moves.remove(&(from, other));
-        require("T3", heard == Some(to) || announced && (heard.is_none() || is_move_probe), || {
+        let heard = self.heard.get(&(from, other)).copied();
+        // A search for a path sends initiations to the announced addresses. Packets follow only after a response.
+        require("T3", heard == Some(to) || (announced && sent.kind == Kind::Initiation), || {
             format!("n{} sends a {:?} to {to}, but last received from n{} at {heard:?}", from + 1, sent.kind, other + 1)
         })?;
         let Kind::Data(number, counter) = sent.kind else { return Ok(()) };

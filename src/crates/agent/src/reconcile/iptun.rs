@@ -15,17 +15,21 @@ use arctic_host::{
 /// needed by a service.
 pub(super) fn complete(compiled: &mut Compiled, desired: &Desired, tunnel: &TunnelState) {
     let allowed = desired.features.allows(IP_TUNNEL);
-    compiled.forwarding.ip_tunnel = allowed;
+    // A duplicate must not answer its peers, or their sessions could stay with it instead of the original.
+    compiled.forwarding.ip_tunnel = allowed && !desired.contested;
     if !allowed || compiled.forwarding.services.is_empty() {
         return;
     }
     match tunnel {
         TunnelState::Off => {}
-        TunnelState::Ready { device, index, silent } => {
+        TunnelState::Ready { device, index, silent, over_tcp } => {
             compiled.ruleset.tunnel = Some(Tunnel { device: device.clone(), index: *index });
             for (id, service) in &compiled.forwarding.services {
-                let at = [service.source, service.target].iter().find_map(|end| silent.get(end));
-                let message = |at| format!("no response from {at}/udp, so UDP and ICMP are being dropped");
+                let at = [service.source, service.target].iter().find_map(|end| silent.get_key_value(end));
+                let message = |(peer, at)| match over_tcp.contains(peer) {
+                    true => format!("no response from {at}/udp, so datagrams go over TCP, which is slower"),
+                    false => format!("no response from {at}/udp, so UDP and ICMP are being dropped"),
+                };
                 let skipped = at.map(|at| Skipped::failed(PEER_UNREACHABLE, message(at)));
                 compiled.skipped.extend(skipped.map(|skipped| ((*id, Reconciler::Iptun), skipped)));
             }
@@ -96,7 +100,7 @@ mod tests {
     }
 
     fn ready(index: u32) -> TunnelState {
-        TunnelState::Ready { device: "arctic-tun0".into(), index, silent: BTreeMap::new() }
+        TunnelState::Ready { device: "arctic-tun0".into(), index, silent: BTreeMap::new(), over_tcp: [].into() }
     }
 
     #[tokio::test]

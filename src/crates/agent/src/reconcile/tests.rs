@@ -562,8 +562,11 @@ fn an_unreachable_tunnel_peer_is_reported_with_address_and_port() {
     desired.peers.insert(peer_id(3), path("192.0.2.3"));
     let mut compiled = compiled(&desired);
     let silent_at = BTreeMap::from([(peer_id(THERE), "192.0.2.2:51840".parse().unwrap())]);
-    let state = TunnelState::Ready { device: "arctic-tun0".into(), index: 3, silent: silent_at };
-    iptun::complete(&mut compiled, &desired, &state);
+    let state =
+        |over_tcp| TunnelState::Ready { device: "arctic-tun0".into(), index: 3, silent: silent_at.clone(), over_tcp };
+    iptun::complete(&mut compiled, &desired, &state([peer_id(THERE)].into()));
+    assert!(compiled.skipped[&(silent.id, Reconciler::Iptun)].message.contains("so datagrams go over TCP"));
+    iptun::complete(&mut compiled, &desired, &state([].into()));
     let skipped = compiled.skipped.get(&(silent.id, Reconciler::Iptun)).unwrap();
     assert_eq!(skipped.message, "no response from 192.0.2.2:51840/udp, so UDP and ICMP are being dropped");
     assert!(compiled.ruleset.tunnel.is_some() && !compiled.skipped.contains_key(&(other.id, Reconciler::Iptun)));

@@ -36,6 +36,8 @@ pub const OF_AGENT: &[(&str, Verdict, &str)] = &[
     ("path.api", Fail, "every peer responds"),
     ("path.tunnel", Fail, "the IP tunnel reaches its peers"),
     ("path.kcp", Fail, "kcp reaches the target peers of the services that use it"),
+    ("path.mtu", Warn, "no path to a peer drops large packets without an ICMP error"),
+    ("path.loss", Warn, "no path to a peer loses packets"),
     ("reconcile.state", Fail, "the kernel and the data plane match the configuration"),
     ("service.state", Fail, "every service has both of its peers, and this host has applied its part"),
     ("service.routes", Warn, "every service has a route"),

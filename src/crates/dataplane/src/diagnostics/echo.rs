@@ -31,6 +31,7 @@ use tokio::{
 
 /// A kcp probe that begins this soon after the last one belongs to the same series.
 const SERIES_GAP_MAX: Duration = Duration::from_secs(1);
+const TUNNEL_OFF: &str = "the license does not include the IP tunnel, or this agent has an identity conflict";
 
 pub(crate) struct Prober {
     pub local: PeerId,
@@ -55,7 +56,7 @@ impl Prober {
         match by {
             Some(Transport::Tcp) => self.echo_tcp(peer, path, &header).await,
             Some(Transport::Kcp | Transport::Auto) => self.echo_kcp(peer, path, &header).await,
-            None if !forwarding.ip_tunnel => Err(EchoError::Off("the license does not include the IP tunnel")),
+            None if !forwarding.ip_tunnel => Err(EchoError::Off(TUNNEL_OFF)),
             None => self.echo_tunnel(peer).await,
         }
     }
@@ -128,9 +129,9 @@ impl Prober {
 
     async fn echo_tunnel(&self, peer: PeerId) -> Result<Echo, EchoError> {
         let (answer, answered) = oneshot::channel();
-        let asked = self.tunnel.try_send((peer, answer)).is_ok();
+        let asked = self.tunnel.try_send(TunnelProbe::Echo(peer, answer)).is_ok();
         match timeout(self.connect_timeout, answered).await {
-            Ok(Ok(echo)) => Ok(echo),
+            Ok(Ok(echo)) => echo,
             Err(_) if asked => Err(EchoError::Silent("no response".to_owned())),
             _ => Err(EchoError::Off("the IP tunnel is not running")),
         }

@@ -1,13 +1,13 @@
 //! Answers the agent's queries about a running engine.
 
-use crate::{diagnostics::Prober, proxy::Source, stats::Refusal};
+use crate::{diagnostics::Prober, proxy::Source, stats::Refusal, tunnel};
 use arctic_core::{
     model::{PeerId, Transport},
     wire::stream::StreamRefusal,
 };
 use arctic_host::env::{
     BoxFuture, BoxStream, Choice, Delivered, Dialled, Echo, EchoError, FlowFilter, Flows, NotOpened, Questions,
-    Throttle, Traffic,
+    Throttle, Traffic, TunnelLoss, TunnelMtu,
 };
 use std::{
     net::SocketAddr,
@@ -71,6 +71,14 @@ impl Questions for Queries {
 
     fn echo(&self, peer: PeerId, by: Option<Transport>) -> BoxFuture<'_, Result<Echo, EchoError>> {
         Box::pin(async move { self.prober()?.ping(peer, by).await })
+    }
+
+    fn tunnel_mtu(&self, peer: PeerId) -> BoxFuture<'_, Option<TunnelMtu>> {
+        Box::pin(async move { tunnel::measure_mtu(&self.prober().ok()?.tunnel, peer).await })
+    }
+
+    fn tunnel_loss(&self, peer: PeerId) -> BoxFuture<'_, Option<TunnelLoss>> {
+        Box::pin(async move { tunnel::measure_loss(&self.prober().ok()?.tunnel, peer).await })
     }
 
     fn call(&self, peer: PeerId, by: Transport) -> BoxFuture<'_, Result<BoxStream, EchoError>> {

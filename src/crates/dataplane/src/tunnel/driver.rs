@@ -1,6 +1,10 @@
 //! The task that moves batches of packets between the TUN device and the UDP socket.
 
-use super::exchanges::Exchanges;
+use super::{
+    exchanges::Exchanges,
+    ports::Ports,
+    probes::{Probes, TunnelProbe},
+};
 use crate::{
     addresses,
     host::Host,
@@ -13,7 +17,7 @@ use arctic_core::{
     routing::Forwarding,
     wire::detour::DatagramPort,
 };
-use arctic_host::env::{Clock, Detours, Echo, SystemClock, TunnelState};
+use arctic_host::env::{Clock, Detours, SystemClock, TunnelState};
 use arctic_linux::{
     datagram::{Buffers, Datagrams, path_mtu},
     since_boot, sockets,
@@ -23,7 +27,8 @@ use arctic_transport::iptun::{
     INNER_MTU, TunnelRefusal,
     gate::{Gate, Passed, Stop},
     outbox::Outbox,
-    packet::{End, Header, Role, too_big},
+    packet::{Ecn, End, Header, Role, too_big},
+    paths::{Path, Port},
     sessions::{Received, Sessions},
     train::{FRAME_MAX_BYTES, Pieces, Trains},
 };
@@ -32,19 +37,19 @@ use std::{
     convert::Infallible,
     hash::{DefaultHasher, Hash, Hasher},
     io, iter,
-    net::{IpAddr, SocketAddr},
+    net::IpAddr,
     sync::{Arc, atomic::Ordering::Relaxed},
     time::Duration,
 };
 use tokio::{
-    sync::{mpsc, oneshot, watch},
+    sync::{mpsc, watch},
     task::JoinSet,
-    time::{Instant, MissedTickBehavior, interval, sleep},
+    time::{MissedTickBehavior, interval, sleep},
 };
 
 const TICK: Duration = Duration::from_millis(250);
-/// How often the IP tunnel checks that its TUN device exists, updates path MTUs and the list of unresponsive peers, and
-/// expires idle flows.
+/// How often the IP tunnel checks that its TUN device exists, updates path MTUs, bridges and the list of unresponsive
+/// peers, and expires idle flows.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// How often the host names of endpoints are resolved again.
 const RESOLVE_INTERVAL: Duration = Duration::from_secs(20);
@@ -54,9 +59,6 @@ const MAX_ADDRESSES_PER_PEER: usize = 16;
 const BATCH_PACKETS: usize = 64;
 /// The size of the largest packet that the TUN device delivers.
 const PACKET_MAX_BYTES: usize = 65_535;
-
-/// A request to probe a peer over the IP tunnel, with the channel for the result.
-pub(crate) type TunnelProbe = (PeerId, oneshot::Sender<Echo>);
 
 /// The parts of the engine that the IP tunnel uses.
 pub(crate) struct Tunnel {
@@ -106,8 +108,7 @@ pub(super) struct TunnelDriver {
     released: mpsc::UnboundedReceiver<QueuedPacket>,
     release: mpsc::UnboundedSender<QueuedPacket>,
     probes: mpsc::Receiver<TunnelProbe>,
-    /// The probes over the IP tunnel that are waiting for a peer's response, each with its start time.
-    probed: Vec<(TunnelProbe, Instant)>,
+    probed: Probes,
 }
 
 /// A packet that was queued by a bandwidth limit (dataplane.md §9).
@@ -137,13 +138,14 @@ impl TunnelDriver {
             released,
             release,
             probes,
-            probed: vec![],
+            probed: Probes::default(),
         }
     }
 
-    /// Returns the peers that do not respond to the IP tunnel's handshakes, each with its first address.
-    pub fn silent(&self) -> BTreeMap<PeerId, SocketAddr> {
-        self.sessions.silent().collect()
+    pub fn state(&self, device: &Tun) -> TunnelState {
+        let silent: BTreeMap<_, _> = self.sessions.silent().collect();
+        let over_tcp = silent.keys().copied().filter(|peer| self.sessions.path(*peer).is_some()).collect();
+        TunnelState::Ready { device: device.name().to_owned(), index: device.index(), silent, over_tcp }
     }
 
     /// Forwards packets until the TUN device or the socket fails, and publishes the unresponsive peers in `state`.
@@ -162,6 +164,7 @@ impl TunnelDriver {
         let mut check_timer = interval(CHECK_INTERVAL);
         check_timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let (mut changes, mut buffers) = (true, Buffers::default());
+        let mut ports = Ports::new(socket, tunnel.host.own_mark);
         // Discard the packets that were queued for the previous TUN device.
         self.trains.drain(|_| {});
         loop {
@@ -185,39 +188,41 @@ impl TunnelDriver {
                     device.check().map_err(TunnelError::DeviceGone)?;
                     self.exchanges.expire_idle();
                     self.sessions.measure(|remote| path_mtu(remote, tunnel.host.own_mark).ok());
-                    let now = self.silent();
-                    state.send_if_modified(|state| match state {
-                        TunnelState::Ready { silent, .. } => std::mem::replace(silent, now.clone()) != now,
-                        TunnelState::Off | TunnelState::Failed(_) => false,
-                    });
+                    self.probed.expire();
+                    self.renew_bridges(tunnel);
+                    ports.expire_spare(self.sessions.uses_spare_port());
+                    let latest = self.state(device);
+                    state.send_if_modified(|state| std::mem::replace(state, latest) != *state);
                 }
                 queued = self.released.recv() => self.send_released(tunnel, device, queued),
-                Some(probe) = self.probes.recv() => self.start_probe(probe),
+                Some(probe) = self.probes.recv() => self.probed.start(probe, &mut self.sessions, now(), &mut self.out),
                 () = async { sleep(parity_due.unwrap_or_default() - now()).await }, if parity_due.is_some() => {}
-                ready = socket.readable() => ready.map_err(TunnelError::Socket)?,
+                ready = ports.readable() => ready.map_err(TunnelError::Socket)?,
                 ready = device.readable() => ready.map_err(TunnelError::DeviceGone)?,
             }
             // Serve both the socket and the device after every wakeup, so that neither starves the other.
-            self.read_socket(tunnel, socket, device, &mut buffers).await?;
-            self.complete_probes();
-            self.flush_batch(tunnel, socket, device).await?;
+            for port in [Port::Main, Port::Spare] {
+                self.read_socket(tunnel, &mut ports, port, device, &mut buffers).await?;
+            }
+            self.probed.complete(&mut self.sessions, tunnel.host.own_mark);
+            self.flush_batch(tunnel, &mut ports, device).await?;
         }
     }
 
     /// Writes the pending packets to the TUN device, reads new packets from it, and sends the resulting datagrams.
-    async fn flush_batch(&mut self, tunnel: &Tunnel, socket: &Datagrams, device: &Tun) -> Result<(), TunnelError> {
+    async fn flush_batch(&mut self, tunnel: &Tunnel, ports: &mut Ports<'_>, device: &Tun) -> Result<(), TunnelError> {
         self.write_device(device);
         self.read_device(tunnel, device)?;
         self.sessions.repair(now(), &mut self.out);
         // Write any ICMP errors about the packets that were just read.
         self.write_device(device);
         self.count(tunnel);
-        self.send(tunnel, socket).await;
+        self.send(tunnel, ports).await;
         Ok(())
     }
 
     fn follow(&mut self, snapshot: &Arc<Forwarding>) {
-        // If the license excludes the IP tunnel, keep no sessions.
+        // While the IP tunnel is off, keep no sessions.
         let peers = if snapshot.ip_tunnel { &snapshot.peers } else { &BTreeMap::new() };
         self.sessions.follow(peers);
         self.gate.follow(snapshot.clone());
@@ -249,30 +254,18 @@ impl TunnelDriver {
         others.retain(|peer| located.contains(peer));
         for peer in &others {
             self.sessions.lead(*peer, tunnel.detours.datagrams_to(*peer, DatagramPort::Iptun));
-            if tunnel.detours.keeps_open(*peer) {
-                // Send a keepalive, so that a stateful firewall in front of this host keeps admitting the peer's
-                // packets.
-                self.sessions.send(*peer, &[], now(), &mut self.out);
-            }
+            self.sessions.keep_open(*peer, tunnel.detours.keeps_open(*peer), now(), &mut self.out);
         }
         self.sessions.greet(others.into_iter(), now(), &mut self.out);
     }
 
-    /// Probes a peer with an IP tunnel handshake, to which every peer responds. The probe is dropped if the peer has no
-    /// address.
-    fn start_probe(&mut self, probe: TunnelProbe) {
-        self.probed.retain(|((_, answer), _)| !answer.is_closed());
-        if self.sessions.rekey(probe.0, now(), &mut self.out) {
-            self.probed.push((probe, Instant::now()));
-        }
-    }
-
-    fn complete_probes(&mut self) {
-        for (peer, remote, mtu) in self.sessions.take_answered() {
-            for ((_, answer), asked_at) in self.probed.extract_if(.., |((probed, _), _)| *probed == peer) {
-                let (round_trip, mtu) = (asked_at.elapsed(), Some(u32::from(mtu)));
-                let _ = answer.send(Echo { round_trip, at: Some(remote), mtu, sent: 1, lost: 0 });
-            }
+    /// Asks for a bridge over TCP to each peer that has no working UDP path. Asking also keeps the bridge open.
+    fn renew_bridges(&mut self, tunnel: &Tunnel) {
+        for (peer, accepts_fallback) in self.sessions.in_need_of_bridge(now()).collect::<Vec<_>>() {
+            let relay = tunnel.detours.datagrams_to(peer, DatagramPort::Iptun);
+            let fallback = || tunnel.detours.fallback_for_datagrams(peer, DatagramPort::Iptun);
+            self.sessions.lead(peer, relay);
+            self.sessions.set_fallback(peer, (relay.is_none() && accepts_fallback).then(fallback).flatten());
         }
     }
 
@@ -327,6 +320,7 @@ impl TunnelDriver {
 
     fn hand_to_peer(&mut self, tunnel: &Tunnel, device: &Tun, passed: &Passed, now: Mono) {
         if let Some(error) = self.error_about(passed) {
+            self.sessions.on_too_big(passed.peer, passed.len);
             // The kernel routes the ICMP error back to the sender, which will then send smaller packets.
             self.trains.push(&error, device.joins_datagrams());
             return refuse(tunnel, TunnelRefusal::TooBig, Some((passed.service, passed.peer)));
@@ -352,26 +346,32 @@ impl TunnelDriver {
     async fn read_socket(
         &mut self,
         tunnel: &Tunnel,
-        socket: &Datagrams,
+        ports: &mut Ports<'_>,
+        port: Port,
         device: &Tun,
         buffers: &mut Buffers,
     ) -> Result<(), TunnelError> {
+        let Some(socket) = ports.socket(port) else { return Ok(()) };
         match socket.receive(buffers) {
             Ok(()) => {}
             Err(e) if e.kind() == io::ErrorKind::WouldBlock || is_transient(&e) => return Ok(()),
             Err(e) => return Err(TunnelError::Socket(e)),
         }
         let (now, mut packets) = (now(), 0);
-        for (way, datagram) in buffers.datagrams() {
-            match self.sessions.receive(way, datagram, now, &mut self.out) {
-                Received::Handled => {}
+        for (way, ecn, datagram) in buffers.datagrams_with_ecn() {
+            match self.sessions.receive_on(Path { way, port }, Ecn::from_bits(ecn), datagram, now, &mut self.out) {
+                Received::Handled => {
+                    for (peer, mut packet) in self.sessions.take_reassembled() {
+                        self.take_from_peer(tunnel, device, peer, &mut packet, now);
+                    }
+                }
                 Received::Packet(peer, packet) => _ = self.take_from_peer(tunnel, device, peer, packet, now),
                 Received::Refused => refuse(tunnel, TunnelRefusal::NotAuthentic, None),
             }
             packets += 1;
             // Flush regularly, so that a sender that waits for responses does not wait for the whole batch.
             if packets % BATCH_PACKETS == 0 {
-                self.flush_batch(tunnel, socket, device).await?;
+                self.flush_batch(tunnel, ports, device).await?;
             }
         }
         for (peer, mut packet) in self.sessions.take_repaired() {
@@ -467,13 +467,16 @@ impl TunnelDriver {
         self.services.entry(service).or_insert_with(|| tunnel.counters.service(service))
     }
 
-    async fn send(&mut self, tunnel: &Tunnel, socket: &Datagrams) {
-        for (way, train, size) in self.out.trains(socket.train_max()) {
-            let mut sent = socket.send(way, train, size).await;
+    async fn send(&mut self, tunnel: &Tunnel, ports: &mut Ports<'_>) {
+        for (mut envelope, train, size) in self.out.batches(ports.main.train_max()) {
+            let way = envelope.path.way;
+            let mut sent = ports.send(envelope, train, size).await;
             if way.local.is_some() && sent.as_ref().is_err_and(is_source_address_gone) {
-                sent = socket.send(self.sessions.leave(way), train, size).await;
+                envelope.path.way = self.sessions.leave(way);
+                sent = ports.send(envelope, train, size).await;
             }
-            if let Err(e) = sent {
+            // An MTU probe is expected to fail if it exceeds the MTU of the interface.
+            if let Some(e) = sent.err().filter(|_| envelope.may_fragment) {
                 refuse(tunnel, TunnelRefusal::Unreachable, None);
                 tracing::debug!("cannot send IP tunnel datagrams to {}: {e}", way.remote);
             }

@@ -1,11 +1,15 @@
 //! Drives the IP tunnel of [`arctic_transport::iptun`] (dataplane.md §3).
 //!
-//! `driver` moves packets between the TUN device and the UDP socket, and `exchanges` lists the flows that passed.
+//! `driver` moves packets between the TUN device and the UDP sockets, which `ports` holds. `exchanges` lists the flows
+//! that passed, and `probes` measures paths on demand.
 
 mod driver;
 mod exchanges;
+mod ports;
+mod probes;
 
-pub(crate) use driver::{Tunnel, TunnelProbe};
+pub(crate) use driver::Tunnel;
+pub(crate) use probes::{TunnelProbe, measure_loss, measure_mtu};
 
 use crate::lifecycle::{Lifecycle, Phase};
 use arctic_core::model::{Rng, SigningKey};
@@ -75,7 +79,6 @@ async fn run(
             .insert(Datagrams::bind(port, tunnel.host.own_mark).map_err(|source| TunnelError::Bind { port, source })?),
     };
     let device = Tun::create(INNER_MTU).map_err(TunnelError::Device)?;
-    let (name, index) = (device.name().to_owned(), device.index());
-    state.send_replace(TunnelState::Ready { device: name, index, silent: driver.silent() });
+    state.send_replace(driver.state(&device));
     driver.carry(tunnel, socket, &device, state).await
 }

@@ -5,7 +5,15 @@ use arctic_core::{
     routing::Forwarding,
     wire::detour::DatagramPort,
 };
-use std::{borrow::Cow, collections::BTreeMap, io, net::SocketAddr, path::PathBuf, sync::Arc, time::Duration};
+use std::{
+    borrow::Cow,
+    collections::{BTreeMap, BTreeSet},
+    io,
+    net::SocketAddr,
+    path::PathBuf,
+    sync::Arc,
+    time::Duration,
+};
 use tokio::sync::watch;
 
 /// The interface through which the data plane uses indirect paths to peers, which are reverse connections and relays.
@@ -85,8 +93,11 @@ pub enum TunnelState {
     Ready {
         device: String,
         index: u32,
-        /// The peers that do not respond to the IP tunnel's handshakes, each with its first address.
+        /// The peers that have not responded over UDP for 10 s, each with its first address. A relayed peer counts only
+        /// if its relay fails too.
         silent: BTreeMap<PeerId, SocketAddr>,
+        /// The silent peers whose datagrams go over TCP instead.
+        over_tcp: BTreeSet<PeerId>,
     },
 }
 
@@ -261,6 +272,24 @@ pub struct Echo {
     pub lost: u32,
 }
 
+/// The path MTU to a peer that the IP tunnel's probes have found.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct TunnelMtu {
+    /// The size in bytes of the largest packet inside the tunnel that fits one datagram.
+    pub inner: u16,
+    /// The size in bytes of that datagram with its IP header.
+    pub outer: u16,
+    /// Whether the path drops larger datagrams without an ICMP error.
+    pub is_black_hole: bool,
+}
+
+/// How many of the IP tunnel's probes to a peer got no response.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct TunnelLoss {
+    pub sent: u32,
+    pub lost: u32,
+}
+
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum EchoError {
     #[error("{0}")]
@@ -312,6 +341,14 @@ pub trait Questions: Send + Sync + 'static {
     fn take_next(&self, stream: BoxStream);
     /// Probes a peer over the transport `by`, or over the IP tunnel if `by` is `None`.
     fn echo(&self, peer: PeerId, by: Option<Transport>) -> BoxFuture<'_, Result<Echo, EchoError>>;
+    /// Probes the IP tunnel's path MTU. Returns `None` if the peer answers no probes, as earlier releases do not.
+    fn tunnel_mtu(&self, _peer: PeerId) -> BoxFuture<'_, Option<TunnelMtu>> {
+        Box::pin(async { None })
+    }
+    /// Measures the loss on the IP tunnel's path. Returns `None` if the peer answers no probes.
+    fn tunnel_loss(&self, _peer: PeerId) -> BoxFuture<'_, Option<TunnelLoss>> {
+        Box::pin(async { None })
+    }
     /// Opens a connection to the peer's API over the transport `by`.
     fn call(&self, peer: PeerId, by: Transport) -> BoxFuture<'_, Result<BoxStream, EchoError>>;
     /// Opens and closes a test connection through the service whose route matches. Returns `None` if no route matches.

@@ -10,7 +10,7 @@ pub use clock::{Clock, SystemClock};
 pub use engines::{
     Carried, Choice, Delivered, Detours, Dialled, Echo, EchoError, EngineSetup, Engines, Flow, FlowEnds, FlowFilter,
     Flows, InterceptPorts, MeasuredStream, NotOpened, Questions, ReachRetired, RunningEngines, ServiceTraffic,
-    Throttle, Traffic, TunnelState,
+    Throttle, Traffic, TunnelLoss, TunnelMtu, TunnelState,
 };
 pub use net::{BoxFuture, BoxListener, BoxStream, Listener, Net, Stream};
 

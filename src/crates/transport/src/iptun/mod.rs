@@ -2,22 +2,32 @@
 //!
 //! | module | job |
 //! |---|---|
-//! | `wireguard`, `sessions` | The protocol, and its state for each peer. |
+//! | `wireguard`, `sessions`, `session` | The protocol, the table of peers, and the state of one peer. |
+//! | `paths`, `liveness` | Which path leads to a peer, and whether it still works. |
+//! | `control`, `mtu`, `fragments` | Probes inside the session, path MTU discovery, and packets that exceed the MTU. |
 //! | `gate`, `flows`, `packet` | Which packets may pass, and how their addresses are translated. |
 //! | `train`, `outbox` | Segmentation and coalescing at the TUN device, and batches at the UDP socket. |
 //! | `repair`, `parity`, `backoff` | Forward error correction, which pauses while it causes congestion. |
+//! | `compat` | Handshakes with earlier releases. |
 //!
 //! The data plane and the simulator drive [`Gate`] and [`Sessions`] in the same way.
 
 mod backoff;
+mod compat;
+mod control;
 pub mod flows;
+mod fragments;
 #[cfg(feature = "fuzzing")]
 pub mod fuzzing;
 pub mod gate;
+mod liveness;
+mod mtu;
 pub mod outbox;
 pub mod packet;
 mod parity;
+pub mod paths;
 mod repair;
+mod session;
 pub mod sessions;
 #[cfg(test)]
 mod tests;

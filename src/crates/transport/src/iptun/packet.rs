@@ -27,6 +27,47 @@ pub enum Part {
     Later,
 }
 
+/// The ECN field of an IP header (RFC 3168 §5).
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Ecn {
+    NotCapable = 0,
+    Capable1 = 1,
+    Capable0 = 2,
+    CongestionExperienced = 3,
+}
+
+impl Ecn {
+    /// Reads the field from the two lowest bits.
+    pub fn from_bits(bits: u8) -> Self {
+        [Self::NotCapable, Self::Capable1, Self::Capable0, Self::CongestionExperienced][usize::from(bits & 3)]
+    }
+
+    pub fn of(packet: &[u8]) -> Self {
+        match *packet {
+            [0x40..=0x4f, second, ..] => Self::from_bits(second),
+            [0x60..=0x6f, second, ..] => Self::from_bits(second >> 4),
+            _ => Self::NotCapable,
+        }
+    }
+
+    /// Passes the mark of an outer header on to the packet inside (RFC 6040 §4.2). A packet that is not ECN-capable is
+    /// left alone rather than dropped: its outer header was not capable either, so only a faulty router marks it.
+    pub fn apply_to(self, packet: &mut [u8]) {
+        let is_marked = matches!(self, Self::CongestionExperienced | Self::Capable1);
+        if !is_marked || matches!(Self::of(packet), Self::NotCapable | Self::CongestionExperienced) {
+            return;
+        }
+        let before = [packet[0], packet[1]];
+        if packet[0] >> 4 == 4 {
+            packet[1] = packet[1] & !3 | self as u8;
+            let after = [packet[0], packet[1]];
+            adjust(packet, 10, &before, &after);
+        } else {
+            packet[1] = packet[1] & !0x30 | (self as u8) << 4;
+        }
+    }
+}
+
 /// The parsed IP headers of a packet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Header {

@@ -64,6 +64,11 @@ const REPAIRED_MAX: usize = SESSIONS_MAX * 8192;
 /// The number of sessions whose packets are kept for recovery: the current session and the previous one.
 const SOLVED_SESSIONS: usize = 2;
 
+/// Returns whether a message is parity or a loss report.
+pub(super) fn is_repair_message(message: &[u8]) -> bool {
+    matches!(message.first(), Some(&(PARITY | LOSS)))
+}
+
 /// Estimates the fraction of recent messages that were lost.
 #[derive(Debug, Default)]
 struct LossRate {
@@ -334,6 +339,14 @@ impl Repair {
             }
         }
         message[0] != PARITY || !self.peer_supports
+    }
+
+    /// Keeps the `count` messages before `message_id` from counting as lost.
+    pub fn excuse(&mut self, message_id: MessageId, count: u16) {
+        if let Some(arrivals) = self.arrivals.iter_mut().find(|a| a.session == message_id.index) {
+            let first = message_id.number.saturating_sub(REORDERED_MAX.min(count.into()));
+            (first..message_id.number).for_each(|number| _ = arrivals.seen.mark(number));
+        }
     }
 
     /// Builds the report of the measured packet loss rate to send to the peer, if one is due. Call this after receiving

@@ -1,10 +1,13 @@
-//! The WireGuard session with each peer: its addresses, the packets queued for a handshake, and error correction. This
-//! module does no I/O.
+//! The table of the IP tunnel's peers, which hands each packet and datagram to its peer's session. This module does no
+//! I/O.
 
 use super::{
+    compat,
     outbox::Outbox,
-    repair::Repair,
-    wireguard::{Checked, CookieChecker, DATA_OVERHEAD_BYTES, Due, Identity, MAC_BYTES, Message, MessageId, Peer},
+    packet::Ecn,
+    paths::{Path, Port},
+    session::{Initiate, Local, Results, Session},
+    wireguard::{Checked, CookieChecker, Identity, Instance, Load, Message},
 };
 use crate::{Way, noise::StaticKey};
 use arctic_core::{
@@ -17,32 +20,14 @@ use std::{
     time::Duration,
 };
 
-/// The limit on WireGuard handshake initiations that are processed between two timer ticks, from all addresses
-/// together. Each initiation costs two Diffie-Hellman operations before its sender is known.
-pub(super) const MAX_INITIATIONS_PER_TICK: u32 = 200;
-/// The number of packets that may wait for the handshake with one peer. Further packets are dropped.
-const WAITING_MAX: usize = 256;
-/// Packets are padded to a multiple of this many bytes (WireGuard whitepaper §5.4.6).
-const PADDED_TO: usize = 16;
 /// The overhead of each tunnelled packet: the IP and UDP headers, and WireGuard's header and authentication tag.
-const V4_OVERHEAD_BYTES: u32 = 20 + 8 + 16 + 16;
-const V6_OVERHEAD_BYTES: u32 = 40 + 8 + 16 + 16;
-/// The minimum MTU that IPv6 requires of every link.
-const INNER_MTU_MIN: u16 = 1280;
-/// The number of timer ticks (10 s in total) without a response to handshake initiations after which a peer counts as
-/// unresponsive.
-pub(super) const SILENT_TICKS: u32 = 40;
-/// The value of mac2, the last field of a WireGuard handshake message, if the sender has no cookie and does not
-/// advertise error correction.
-const NO_COOKIE: [u8; MAC_BYTES] = [0; MAC_BYTES];
-/// The value that an agent puts in the mac2 field of a WireGuard handshake message to advertise error correction. This
-/// is safe because a receiver checks mac2 only after it has demanded a cookie (WireGuard whitepaper §5.4.4).
-const REPAIRS: [u8; MAC_BYTES] = *b"arctic repairs 1";
+const V4_OVERHEAD_BYTES: u16 = 20 + 8 + 16 + 16;
+const V6_OVERHEAD_BYTES: u16 = 40 + 8 + 16 + 16;
 
 /// The result of processing a received datagram.
 #[derive(Debug)]
 pub enum Received<'a> {
-    /// A control message, such as a handshake, a keepalive or parity.
+    /// A message without a whole packet, such as a handshake, a probe, a fragment or parity.
     Handled,
     /// A decrypted IP packet, with trailing zero padding.
     Packet(PeerId, &'a mut [u8]),
@@ -50,137 +35,90 @@ pub enum Received<'a> {
     Refused,
 }
 
-struct Session {
-    peer: Peer,
-    waiting: Vec<Vec<u8>>,
-    /// The peer's addresses in the order in which they are tried.
-    addresses: Vec<IpAddr>,
-    port: u16,
-    /// The index in `addresses` of the peer's address that the IP tunnel is currently trying.
-    address_index: usize,
-    /// The number of WireGuard handshake initiations sent since the last authentic datagram from the peer.
-    unanswered: u32,
-    /// A local UDP address that relays the IP tunnel's datagrams to the peer. If it is set, it is used instead of
-    /// `addresses` while there is no `last_path`.
-    fallback_address: Option<SocketAddr>,
-    /// The number of timer ticks for which the peer has not responded to this end's handshakes. Ticks are counted
-    /// instead of initiations, because this end stops initiating when the peer initiates. That happens even if this
-    /// end's responses never reach the peer.
-    silent_ticks: u32,
-    /// The remote and local address of the last authentic datagram from the peer. Outgoing datagrams use the same pair.
-    last_path: Option<Way>,
-    mtu: u16,
-    /// The state of forward error correction with the peer, or `None` if the peer has never advertised support for it.
-    repair: Option<Box<Repair>>,
+/// What will answer a probe that [`Sessions::probe`] has sent.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Answer {
+    /// The peer will appear in [`Sessions::take_answered`].
+    Handshake,
+    /// This token will appear in [`Sessions::take_acknowledged`].
+    Token(u64),
 }
 
-impl Session {
-    /// Returns the addresses for the next datagram to the peer: those of the last authentic datagram, else the relay's,
-    /// else the current entry of the peer's address list.
-    fn way(&self) -> Option<Way> {
-        let configured = || self.addresses.get(self.address_index % self.addresses.len().max(1)).copied();
-        let fallback = self.fallback_address.map(Way::to);
-        self.last_path.or(fallback).or_else(|| Some(Way::to(SocketAddr::new(configured()?, self.port))))
-    }
-
-    fn on_authentic_datagram(&mut self, way: Way) {
-        self.last_path = Some(way);
-        (self.unanswered, self.silent_ticks) = (0, 0);
-    }
-
-    /// Records whether the peer supports error correction, which it advertises in the mac2 field of a handshake
-    /// message. Nothing changes if a cookie occupies that field.
-    fn read_capabilities(&mut self, handshake: &[u8]) {
-        match (handshake.last_chunk(), &mut self.repair) {
-            (Some(&REPAIRS), repair) => repair.get_or_insert_default().peer_supports = true,
-            (Some(&NO_COOKIE), Some(repair)) => repair.peer_supports = false,
-            _ => {}
-        }
-    }
-
-    /// Records that a WireGuard handshake initiation is being sent. If the previous one got no response, the session
-    /// forgets the address that last worked or, if there is none, moves on to the peer's next address.
-    fn initiating(&mut self) {
-        if self.unanswered > 0 && !self.addresses.is_empty() && self.last_path.take().is_none() {
-            self.address_index = (self.address_index + 1) % self.addresses.len();
-        }
-        self.unanswered = self.unanswered.saturating_add(1);
-    }
-
-    /// Encrypts and queues a payload, padded with zeros to `padded` bytes. Does nothing if there are no keys.
-    fn seal(&mut self, now: Mono, payload: &[u8], padded: usize, out: &mut Outbox) -> Option<MessageId> {
-        let unfragmented_max = usize::from(self.mtu) + DATA_OVERHEAD_BYTES;
-        out.push(self.way()?, unfragmented_max, |bytes| self.peer.seal(now, payload, padded, bytes))
-    }
-
-    fn seal_packet(&mut self, now: Mono, packet: &[u8], out: &mut Outbox) -> Option<MessageId> {
-        self.seal(now, packet, packet.len().next_multiple_of(PADDED_TO).min(self.mtu.into()), out)
-    }
-
-    /// Sends a parity message and returns the number of bytes sent. Parity is dropped after a rekey, because its
-    /// counters refer to the old keys.
-    fn send_parity(&mut self, now: Mono, parity: &[u8], out: &mut Outbox) -> u64 {
-        let next = self.peer.next_message(now).zip(self.repair.as_mut());
-        let leaves = next.is_some_and(|(id, repair)| repair.goes_with(id)) && self.seal(now, parity, 0, out).is_some();
-        if leaves { parity.len() as u64 } else { 0 }
-    }
-
-    fn send_waiting(&mut self, now: Mono, out: &mut Outbox) {
-        for packet in std::mem::take(&mut self.waiting) {
-            self.seal_packet(now, &packet, out);
-        }
-    }
+/// The state of the working path to a peer.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct PathState {
+    pub remote: SocketAddr,
+    /// Whether datagrams go over TCP because UDP does not get through. This is false for a relayed peer.
+    pub is_fallback: bool,
+    pub answers_probes: bool,
+    /// The size in bytes of the largest packet that fits one datagram.
+    pub mtu: u16,
+    /// The MTU that the kernel expects. If it exceeds a settled `mtu`, the path drops packets without an ICMP error.
+    pub kernel_mtu: u16,
+    /// Whether probes have confirmed `mtu`, and none are under way.
+    pub is_mtu_settled: bool,
+    /// The bytes that the tunnel adds to each packet.
+    pub overhead: u16,
 }
 
 pub struct Sessions {
     identity: Identity,
+    local: Local,
     cookies: CookieChecker,
+    load: Load,
+    /// The addresses of all peers. They are collected only under load, once per tick.
+    known_addresses: Option<BTreeSet<IpAddr>>,
     rng: Rng,
     /// The Unix time at which the monotonic clock was zero, from which the timestamps in handshake initiations are
     /// computed.
     since_1970: Duration,
-    mtu: u16,
-    /// Whether this end uses error correction with the peers that support it.
-    parity: bool,
-    initiations: u32,
+    ticked_at: Mono,
     peers: BTreeMap<PeerId, Session>,
     by_key: BTreeMap<StaticKey, PeerId>,
     /// Maps each local WireGuard index to the peer whose handshake or keypair uses it. Unused indices are removed at
     /// each tick.
     by_index: BTreeMap<u32, PeerId>,
     answered: BTreeSet<PeerId>,
-    /// Lost packets that were recovered from parity.
-    repaired: Vec<(PeerId, Vec<u8>)>,
-    parity_bytes: u64,
-    /// The earliest time at which a parity timer of any peer expires.
-    parity_due: Option<Mono>,
+    results: Results,
 }
 
 impl Sessions {
     /// Creates the table of WireGuard sessions. `rng` must be cryptographically secure, because it generates keys.
-    pub fn new(key: &SigningKey, mtu: u16, rng: Rng, now: Mono, wall: UnixTime) -> Self {
+    pub fn new(key: &SigningKey, mtu: u16, mut rng: Rng, now: Mono, wall: UnixTime) -> Self {
         Self {
             identity: Identity::new(key.x25519_secret()),
+            local: Local { instance: Some(Instance::new(rng.u64() as u32)), parity: true, mtu },
             cookies: CookieChecker::new(&key.x25519_public().0),
+            load: Load::default(),
+            known_addresses: None,
             rng,
             since_1970: wall_at_zero(now, wall),
-            mtu,
-            parity: true,
-            initiations: 0,
+            ticked_at: now,
             peers: BTreeMap::new(),
             by_key: BTreeMap::new(),
             by_index: BTreeMap::new(),
             answered: BTreeSet::new(),
-            repaired: vec![],
-            parity_bytes: 0,
-            parity_due: None,
+            results: Results::default(),
         }
     }
 
-    /// Sets whether the tunnel uses parity. Without it, the handshakes do not advertise error correction, so peers send
-    /// no parity either.
+    /// Sets whether the tunnel uses parity. Without it, this end does not announce error correction, so peers send no
+    /// parity either.
     pub fn with_parity(self, parity: bool) -> Self {
-        Self { parity, ..self }
+        let local = Local { parity, ..self.local };
+        self.with_local(local)
+    }
+
+    /// Makes this end send and understand only the messages of version 0.2.0.
+    #[cfg(test)]
+    pub(super) fn without_control_messages(self) -> Self {
+        let local = Local { instance: None, ..self.local };
+        self.with_local(local)
+    }
+
+    fn with_local(mut self, local: Local) -> Self {
+        self.peers.values_mut().for_each(|session| session.set_local(local));
+        Self { local, ..self }
     }
 
     /// Gives the IP tunnel a new list of peers. A WireGuard session ends immediately if its peer was removed or has a
@@ -192,61 +130,71 @@ impl Sessions {
         self.by_key.retain(|key, id| known.get(id).is_some_and(|s| s.peer.key == *key));
         for (id, path) in peers {
             let session = self.peers.entry(*id).or_insert_with(|| {
-                let key = path.x25519_key.0;
-                self.by_key.insert(key, *id);
-                Session {
-                    peer: Peer::new(key),
-                    waiting: vec![],
-                    addresses: vec![],
-                    port: path.data_ports.iptun,
-                    address_index: 0,
-                    unanswered: 0,
-                    fallback_address: None,
-                    silent_ticks: 0,
-                    last_path: None,
-                    mtu: self.mtu,
-                    repair: None,
-                }
+                self.by_key.insert(path.x25519_key.0, *id);
+                Session::new(*id, path.x25519_key.0, self.local, self.rng.u64() as u32)
             });
-            session.port = path.data_ports.iptun;
+            session.paths.port = path.data_ports.iptun;
         }
     }
 
-    /// Sets a peer's addresses in the order in which they are tried. If a working session exists and the first address
-    /// is new, a handshake initiation is sent to that address, and a response moves the session to it.
+    /// Sets a peer's addresses in the order in which they are tried. If there has been a path and the first address is
+    /// new, a handshake initiation is sent to that address, and a response moves the session to it.
     pub fn set_addresses(&mut self, peer: PeerId, addresses: Vec<IpAddr>, now: Mono, out: &mut Outbox) {
-        if let Some(session) = self.peers.get_mut(&peer)
-            && session.addresses != addresses
-        {
-            let is_new = addresses.first().is_some_and(|first| !session.addresses.contains(first));
-            let way = addresses.first().map(|ip| Way::to(SocketAddr::new(*ip, session.port)));
-            (session.addresses, session.address_index) = (addresses, 0);
-            if is_new && session.last_path.is_some() {
-                self.initiate(peer, way, now, out);
-            }
+        let Some(paths) = self.peers.get_mut(&peer).map(|session| &mut session.paths) else { return };
+        if let Some(new) = paths.set_addresses(addresses).filter(|_| paths.current().is_some()) {
+            self.initiate(peer, Initiate::Candidate(new), now, out);
         }
     }
 
-    /// Sets or clears the address of a relay through which the IP tunnel sends to a peer while it has no working
-    /// address for that peer.
+    /// Sets or clears the bridge to a peer that is reachable only through a relay. A bridge is a loopback address that
+    /// carries datagrams over TCP. It is used while no UDP path works.
     pub fn lead(&mut self, peer: PeerId, to: Option<SocketAddr>) {
-        if let Some(session) = self.peers.get_mut(&peer) {
-            session.fallback_address = to;
-        }
+        self.peers.get_mut(&peer).into_iter().for_each(|session| session.paths.set_relay(to));
+    }
+
+    /// Sets or clears the bridge that is the last resort for a peer that is not relayed.
+    pub fn set_fallback(&mut self, peer: PeerId, to: Option<SocketAddr>) {
+        self.peers.get_mut(&peer).into_iter().for_each(|session| session.paths.set_fallback(to));
+    }
+
+    /// Returns the peers that have no working UDP path and are needed, each with whether a fallback would help.
+    pub fn in_need_of_bridge(&self, now: Mono) -> impl Iterator<Item = (PeerId, bool)> {
+        let in_need = self.peers.iter().filter(move |(_, session)| session.paths.needs_bridge(now));
+        in_need.map(|(peer, session)| (*peer, session.paths.accepts_fallback()))
+    }
+
+    /// Returns whether the working path to some peer has the spare port. If not, the caller may replace that port.
+    pub fn uses_spare_port(&self) -> bool {
+        self.peers.values().any(|session| session.paths.working().is_some_and(|path| path.port == Port::Spare))
     }
 
     /// Stops sending from the local address in `way`, because this host no longer has that address. Returns the same
     /// remote address without a local one, so that the kernel chooses the source address.
     pub fn leave(&mut self, way: Way) -> Way {
-        let left = Way::to(way.remote);
-        self.peers.values_mut().filter(|s| s.last_path == Some(way)).for_each(|s| s.last_path = Some(left));
-        left
+        self.peers.values_mut().for_each(|session| session.paths.leave(way));
+        Way::to(way.remote)
     }
 
-    /// Returns the peers that do not respond to handshakes, each with its first address.
+    /// Returns the peers that do not respond over UDP, each with its first address. They include the peers that the
+    /// fallback reaches.
     pub fn silent(&self) -> impl Iterator<Item = (PeerId, SocketAddr)> {
-        let silent = self.peers.iter().filter(|(_, session)| session.silent_ticks >= SILENT_TICKS);
-        silent.filter_map(|(peer, s)| Some((*peer, SocketAddr::new(*s.addresses.first()?, s.port))))
+        let silent = self.peers.iter().filter(|(_, session)| session.paths.is_silent());
+        silent.filter_map(|(peer, session)| Some((*peer, session.paths.first_address()?)))
+    }
+
+    /// Returns the state of the path to a peer, or `None` if no path is known to work.
+    pub fn path(&self, peer: PeerId) -> Option<PathState> {
+        let session = self.peers.get(&peer)?;
+        let remote = session.paths.working()?.way.remote;
+        Some(PathState {
+            remote,
+            is_fallback: session.paths.is_on_fallback(),
+            answers_probes: session.answers_probes(),
+            mtu: session.mtu.estimate(),
+            kernel_mtu: session.mtu.ceiling(),
+            is_mtu_settled: session.mtu.is_settled(),
+            overhead: overhead(remote),
+        })
     }
 
     /// Starts a handshake with each peer whose keys are missing or old, so that the first packet need not wait. Peers
@@ -254,184 +202,219 @@ impl Sessions {
     /// because its clock is behind.
     pub fn greet(&mut self, peers: impl Iterator<Item = PeerId>, now: Mono, out: &mut Outbox) {
         for peer in peers {
-            let Some(session) = self.peers.get(&peer).filter(|s| !s.peer.is_initiating()) else { continue };
-            if session.last_path.is_none() || !session.peer.has_young_keys(now) {
-                self.initiate(peer, None, now, out);
+            let Some(session) = self.peers.get_mut(&peer) else { continue };
+            session.paths.on_needed(now);
+            let is_ready = session.paths.working().is_some() && session.peer.has_young_keys(now);
+            if !is_ready && !session.peer.is_initiating() {
+                self.initiate(peer, Initiate::Regular, now, out);
             }
+        }
+    }
+
+    /// Sends a keepalive if a stateful firewall may have to be kept open for the peer's packets. That is so if
+    /// `is_closed` says that the peer cannot connect to this host, and on the spare port, which no operator has opened.
+    pub fn keep_open(&mut self, peer: PeerId, is_closed: bool, now: Mono, out: &mut Outbox) {
+        let is_needed = |path: Path| !path.is_bridge() && (is_closed || path.port == Port::Spare);
+        if let Some(session) = self.peers.get_mut(&peer).filter(|s| s.paths.current().is_some_and(is_needed)) {
+            session.seal(now, &[], out);
         }
     }
 
     /// Starts a new handshake, even if one is in progress. Returns whether the peer has an address.
     pub fn rekey(&mut self, peer: PeerId, now: Mono, out: &mut Outbox) -> bool {
-        self.initiate(peer, None, now, out).is_some()
+        self.peers.get_mut(&peer).into_iter().for_each(|session| session.paths.on_needed(now));
+        self.initiate(peer, Initiate::Regular, now, out).is_some()
     }
 
-    /// Sends a WireGuard handshake initiation to `to`, or to the peer's current address if `to` is `None`.
-    fn initiate(&mut self, peer: PeerId, to: Option<Way>, now: Mono, out: &mut Outbox) -> Option<()> {
-        self.peers.get(&peer)?.way()?;
-        let index = self.new_index(peer);
+    /// Asks the peer for an answer, with a probe if possible and otherwise with a handshake. Returns `None` if the peer
+    /// has no address.
+    pub fn probe(&mut self, peer: PeerId, now: Mono, out: &mut Outbox) -> Option<Answer> {
         let session = self.peers.get_mut(&peer)?;
-        let since_1970 = self.since_1970 + now.since_start();
-        let mut initiation = session.peer.initiate(now, since_1970, &self.identity, index, &mut self.rng)?;
-        session.initiating();
-        if self.parity {
-            advertise_repair(&mut initiation);
+        session.on_traffic(now);
+        let is_possible = session.answers_probes() && session.paths.working().is_some();
+        match is_possible.then(|| session.send_probe(now, out)).flatten() {
+            Some(token) => Some(Answer::Token(token)),
+            None => self.rekey(peer, now, out).then_some(Answer::Handshake),
         }
-        out.push_alone(to.or(session.way())?, &initiation);
-        Some(())
     }
 
-    fn new_index(&mut self, peer: PeerId) -> u32 {
-        loop {
-            let index = self.rng.u64() as u32;
-            if let Entry::Vacant(free) = self.by_index.entry(index) {
-                free.insert(peer);
-                return index;
-            }
+    /// Checks now whether the path MTU to a peer has fallen or risen.
+    pub fn probe_mtu(&mut self, peer: PeerId, now: Mono, out: &mut Outbox) {
+        if let Some(session) = self.peers.get_mut(&peer) {
+            session.mtu.recheck(now);
+            session.probe_mtu(now, out);
         }
+    }
+
+    fn initiate(&mut self, peer: PeerId, due: Initiate, now: Mono, out: &mut Outbox) -> Option<()> {
+        let session = self.peers.get_mut(&peer).filter(|session| session.paths.has_candidate())?;
+        let path = match due {
+            Initiate::Candidate(path) => path,
+            Initiate::Regular => {
+                session.peer.schedule_retry(now, &mut self.rng);
+                session.path_for_initiation(now)?
+            }
+        };
+        let (index, since_1970) =
+            (new_index(&mut self.by_index, peer, &mut self.rng), self.since_1970 + now.since_start());
+        let initiation =
+            session.peer.initiate(now, since_1970, &self.identity, self.local.instance, index, &mut self.rng)?;
+        session.send_initiation(path, initiation, out);
+        Some(())
     }
 
     /// Returns the peers that responded to a handshake since the last call, each with its address and tunnel MTU.
     pub fn take_answered(&mut self) -> impl Iterator<Item = (PeerId, SocketAddr, u16)> + '_ {
         let answered = std::mem::take(&mut self.answered);
-        answered.into_iter().filter_map(|peer| {
-            let session = self.peers.get(&peer)?;
-            Some((peer, session.last_path?.remote, session.mtu))
-        })
+        answered.into_iter().filter_map(|peer| self.path(peer).map(|path| (peer, path.remote, path.mtu)))
     }
 
-    /// Updates the tunnel MTU of each peer that has a working address. `path_mtu` returns the outer MTU towards an
+    /// Returns the tokens of the probes that were acknowledged since the last call.
+    pub fn take_acknowledged(&mut self) -> Vec<(PeerId, u64)> {
+        std::mem::take(&mut self.results.acknowledged)
+    }
+
+    /// Tells each session that has a path what the kernel knows about it. `path_mtu` returns the outer MTU towards an
     /// address.
     pub fn measure(&mut self, path_mtu: impl Fn(SocketAddr) -> Option<u32>) {
-        for session in self.peers.values_mut() {
-            let Some(way) = session.last_path else { continue };
-            let headers = if way.remote.is_ipv4() { V4_OVERHEAD_BYTES } else { V6_OVERHEAD_BYTES };
-            let Some(outer) = path_mtu(way.remote) else { continue };
-            let inner = u16::try_from(outer.saturating_sub(headers)).unwrap_or(u16::MAX);
-            session.mtu = inner.clamp(INNER_MTU_MIN, self.mtu);
-        }
+        self.peers.values_mut().for_each(|session| _ = measure(session, self.ticked_at, &path_mtu));
     }
 
-    /// Returns the size in bytes of the largest packet that reaches a peer without outer fragmentation.
+    /// Does [`Self::measure`] for one peer.
+    pub fn measure_one(&mut self, peer: PeerId, path_mtu: impl Fn(SocketAddr) -> Option<u32>) {
+        self.peers.get_mut(&peer).and_then(|session| measure(session, self.ticked_at, path_mtu));
+    }
+
+    /// Returns the size in bytes above which a packet to the peer that must not be fragmented gets an ICMP error.
     pub fn mtu(&self, peer: PeerId) -> Option<u16> {
-        self.peers.get(&peer).map(|session| session.mtu)
+        self.peers.get(&peer).map(|session| session.mtu.advertised())
+    }
+
+    /// Records that a packet of `len` bytes was refused for its size, which makes it worth probing for a larger MTU.
+    pub fn on_too_big(&mut self, peer: PeerId, len: usize) {
+        self.peers.get_mut(&peer).into_iter().for_each(|session| session.mtu.on_packet(len));
     }
 
     /// Sends a packet to a peer, or queues it until the handshake completes. Returns whether the peer has an address.
     pub fn send(&mut self, peer: PeerId, packet: &[u8], now: Mono, out: &mut Outbox) -> bool {
-        let Some(session) = self.peers.get_mut(&peer).filter(|s| s.way().is_some()) else { return false };
-        let Some(id) = session.seal_packet(now, packet, out) else {
-            if session.waiting.len() < WAITING_MAX {
-                session.waiting.push(packet.to_vec());
-            }
-            return session.peer.is_initiating() || self.rekey(peer, now, out);
-        };
-        if let Some(repair) = session.repair.as_mut().filter(|_| !packet.is_empty()) {
-            let parity = repair.sent(now, id, packet);
-            self.parity_due = earlier(self.parity_due, repair.deadline());
-            self.parity_bytes += parity.map_or(0, |parity| session.send_parity(now, &parity, out));
-        }
-        true
+        let Some(session) = self.peers.get_mut(&peer).filter(|s| s.paths.has_candidate()) else { return false };
+        session.send(now, packet, &mut self.results, out) || session.peer.is_initiating() || self.rekey(peer, now, out)
     }
 
     /// Returns when the IP tunnel's next parity timer expires, at which time [`Self::repair`] must be called.
     pub fn parity_due(&self) -> Option<Mono> {
-        self.parity_due
+        self.results.parity_due
     }
 
     /// Sends the parity whose timer has expired, which covers the last packets of a burst.
     pub fn repair(&mut self, now: Mono, out: &mut Outbox) {
-        if self.parity_due.is_none_or(|due| due > now) {
+        if self.results.parity_due.is_none_or(|due| due > now) {
             return;
         }
         for session in self.peers.values_mut() {
             for parity in session.repair.as_mut().map(|repair| repair.due(now)).unwrap_or_default() {
-                self.parity_bytes += session.send_parity(now, &parity, out);
+                self.results.parity_bytes += session.send_parity(now, &parity, out);
             }
         }
-        self.parity_due = self.peers.values().filter_map(|s| s.repair.as_ref()?.deadline()).min();
+        self.results.parity_due = self.peers.values().filter_map(|s| s.repair.as_ref()?.deadline()).min();
     }
 
     /// Returns the lost packets that were recovered from parity since the last call.
     pub fn take_repaired(&mut self) -> Vec<(PeerId, Vec<u8>)> {
-        std::mem::take(&mut self.repaired)
+        std::mem::take(&mut self.results.repaired)
+    }
+
+    /// Returns the packets that arrived in two fragments since the last call.
+    pub fn take_reassembled(&mut self) -> Vec<(PeerId, Vec<u8>)> {
+        std::mem::take(&mut self.results.reassembled)
     }
 
     /// Returns the number of parity bytes sent since the last call.
     pub fn take_parity_bytes(&mut self) -> u64 {
-        std::mem::take(&mut self.parity_bytes)
+        std::mem::take(&mut self.results.parity_bytes)
     }
 
-    /// Runs the timers for handshake retries, rekeying and keepalives. Call this several times per second.
+    /// Runs the timers for handshakes, keepalives and probes. Call this four times per second.
     pub fn tick(&mut self, now: Mono, wall: UnixTime, out: &mut Outbox) {
-        (self.initiations, self.since_1970) = (0, wall_at_zero(now, wall));
-        let mut initiating = vec![];
-        for (id, session) in &mut self.peers {
-            if session.unanswered > 0 && session.last_path.is_none() {
-                session.silent_ticks = session.silent_ticks.saturating_add(1);
-            }
-            match session.peer.tick(now) {
-                Some(Due::Initiation) => initiating.push(*id),
-                Some(Due::Keepalive) => _ = session.seal(now, &[], 0, out),
-                None => {}
-            }
-            if !session.peer.is_initiating() {
-                session.waiting = vec![];
-            }
-        }
+        (self.known_addresses, self.since_1970, self.ticked_at) = (None, wall_at_zero(now, wall), now);
+        let due = self.peers.iter_mut().filter_map(|(peer, session)| Some((*peer, session.tick(now, out)?)));
+        let due: Vec<_> = due.collect();
         self.by_index.retain(|index, id| self.peers.get(id).is_some_and(|session| session.peer.has_index(*index)));
-        initiating.into_iter().for_each(|peer| _ = self.initiate(peer, None, now, out));
+        due.into_iter().for_each(|(peer, due)| _ = self.initiate(peer, due, now, out));
     }
 
-    /// Handles a datagram and decrypts it in place. Any lost packets that it recovers are available from
-    /// [`Self::take_repaired`].
+    /// Does [`Self::receive_on`] for a datagram without an ECN mark at the main port.
     pub fn receive<'a>(&mut self, way: Way, datagram: &'a mut [u8], now: Mono, out: &mut Outbox) -> Received<'a> {
+        self.receive_on(Path::main(way), Ecn::NotCapable, datagram, now, out)
+    }
+
+    /// Handles a datagram and decrypts it in place. Any other packets that it completes are available from
+    /// [`Self::take_reassembled`] and [`Self::take_repaired`].
+    pub fn receive_on<'a>(
+        &mut self,
+        path: Path,
+        ecn: Ecn,
+        datagram: &'a mut [u8],
+        now: Mono,
+        out: &mut Outbox,
+    ) -> Received<'a> {
         let Some(message) = Message::read(datagram) else { return Received::Refused };
         if let Message::Initiation { sender } | Message::Response { sender, .. } = message {
-            match self.cookies.check(now, way.remote, sender, datagram, &mut self.rng) {
-                Some(Checked::Passes) => {}
+            let from = path.way.remote;
+            match self.cookies.check(now, from, sender, datagram, || self.load.count(now), &mut self.rng) {
+                Some(Checked::Passes) if self.has_capacity_for(from.ip()) => {}
                 Some(Checked::Unproven(cookie)) => {
-                    out.push_alone(way, &cookie);
+                    out.push_alone(path, &cookie);
                     return Received::Handled;
                 }
-                None => return Received::Refused,
+                Some(Checked::Passes) | None => return Received::Refused,
             }
         }
         let handled = match message {
-            Message::Data(id) => return self.on_data(way, id, datagram, now, out).unwrap_or(Received::Refused),
-            Message::Initiation { sender } => self.on_initiation(way, sender, datagram, now, out),
-            Message::Response { sender, receiver } => self.on_response(way, (receiver, sender), datagram, now, out),
-            Message::Cookie { receiver } => self.on_cookie(receiver, datagram, now),
+            Message::Data(id) => {
+                let Some(&peer) = self.by_index.get(&id.index) else { return Received::Refused };
+                let session = self.peers.get_mut(&peer);
+                match session.and_then(|session| session.on_data(now, path, id, datagram, &mut self.results, out)) {
+                    Some(Some(packet)) => {
+                        ecn.apply_to(packet);
+                        return Received::Packet(peer, packet);
+                    }
+                    opened => opened.map(drop),
+                }
+            }
+            Message::Initiation { sender } => self.on_initiation(path, sender, datagram, now, out),
+            Message::Response { sender, receiver } => self.on_response(path, (receiver, sender), datagram, now, out),
+            Message::Cookie { receiver } => self.on_cookie(path, receiver, datagram, now),
         };
         handled.map_or(Received::Refused, |()| Received::Handled)
     }
 
+    fn has_capacity_for(&mut self, from: IpAddr) -> bool {
+        if !self.load.is_high() {
+            return true;
+        }
+        let collect = || self.peers.values().flat_map(|session| session.paths.known_addresses()).collect();
+        self.load.admit(from, self.known_addresses.get_or_insert_with(collect).contains(&from))
+    }
+
     /// Responds to a WireGuard handshake initiation at its source address. The session does not roam to that address,
     /// because after a restart the agent cannot detect a replayed initiation.
-    fn on_initiation(&mut self, way: Way, sender: u32, datagram: &[u8], now: Mono, out: &mut Outbox) -> Option<()> {
-        if self.initiations >= MAX_INITIATIONS_PER_TICK {
-            return None;
-        }
-        self.initiations += 1;
+    fn on_initiation(&mut self, path: Path, sender: u32, datagram: &[u8], now: Mono, out: &mut Outbox) -> Option<()> {
         let initiation = self.identity.read_initiation(datagram, &mut self.rng)?;
         let peer = *self.by_key.get(&initiation.peer)?;
-        let index = self.new_index(peer);
-        let session = self.peers.get_mut(&peer)?;
-        let mut response = session.peer.respond(now, initiation, index, sender)?;
-        if self.parity {
-            session.read_capabilities(datagram);
+        let session = self.peers.get_mut(&peer).filter(|session| !session.peer.is_replay(&initiation))?;
+        if !session.is_from_rival(path, &initiation) {
+            let is_extended = initiation.instance().is_some();
+            let index = new_index(&mut self.by_index, peer, &mut self.rng);
+            let response = session.peer.respond(now, initiation, index, sender)?;
+            session.send_response(path, datagram, is_extended, response, out);
         }
-        // A peer that did not advertise error correction gets a standard WireGuard response.
-        if session.repair.as_ref().is_some_and(|repair| repair.peer_supports) {
-            advertise_repair(&mut response);
-        }
-        out.push_alone(way, &response);
         Some(())
     }
 
     fn on_response(
         &mut self,
-        way: Way,
+        path: Path,
         (index, sender): (u32, u32),
         datagram: &[u8],
         now: Mono,
@@ -439,57 +422,45 @@ impl Sessions {
     ) -> Option<()> {
         let peer = *self.by_index.get(&index)?;
         let session = self.peers.get_mut(&peer)?;
-        session.peer.take_response(now, index, sender, datagram)?;
-        session.on_authentic_datagram(way);
-        if self.parity {
-            session.read_capabilities(datagram);
+        if session.paths.is_fallback(path) && compat::would_stay_on_bridge(datagram) {
+            session.paths.refuse_fallback();
+            return Some(());
         }
+        session.peer.take_response(now, index, sender, datagram)?;
+        session.on_response(now, path, datagram, &mut self.results, out);
         self.answered.insert(peer);
-        session.seal(now, &[], 0, out);
-        session.send_waiting(now, out);
         Some(())
     }
 
-    fn on_cookie(&mut self, index: u32, datagram: &[u8], now: Mono) -> Option<()> {
-        self.peers.get_mut(self.by_index.get(&index)?)?.peer.take_cookie(now, datagram)
-    }
-
-    fn on_data<'a>(
-        &mut self,
-        way: Way,
-        id: MessageId,
-        datagram: &'a mut [u8],
-        now: Mono,
-        out: &mut Outbox,
-    ) -> Option<Received<'a>> {
-        let peer = *self.by_index.get(&id.index)?;
-        let session = self.peers.get_mut(&peer)?;
-        let payload = session.peer.open(now, id, datagram)?;
-        session.on_authentic_datagram(way);
-        session.send_waiting(now, out);
-        let mut is_packet = !payload.is_empty();
-        if let Some(repair) = &mut session.repair {
-            let mut solved = vec![];
-            is_packet = repair.arrived(now, id, payload, &mut solved);
-            self.repaired.extend(solved.into_iter().map(|packet| (peer, packet)));
-            if is_packet && let Some(report) = repair.report(now) {
-                session.seal(now, &report, 0, out);
-            }
-        }
-        Some(if is_packet { Received::Packet(peer, payload) } else { Received::Handled })
+    fn on_cookie(&mut self, path: Path, index: u32, datagram: &[u8], now: Mono) -> Option<()> {
+        let session = self.peers.get_mut(self.by_index.get(&index)?)?;
+        session.peer.take_cookie(now, datagram)?;
+        session.paths.retry(path);
+        Some(())
     }
 }
 
-fn earlier(a: Option<Mono>, b: Option<Mono>) -> Option<Mono> {
-    a.into_iter().chain(b).min()
+fn new_index(by_index: &mut BTreeMap<u32, PeerId>, peer: PeerId, rng: &mut Rng) -> u32 {
+    loop {
+        let index = rng.u64() as u32;
+        if let Entry::Vacant(free) = by_index.entry(index) {
+            free.insert(peer);
+            return index;
+        }
+    }
+}
+
+fn measure(session: &mut Session, now: Mono, path_mtu: impl Fn(SocketAddr) -> Option<u32>) -> Option<()> {
+    let remote = session.paths.current()?.way.remote;
+    let outer = u16::try_from(path_mtu(remote)?).unwrap_or(u16::MAX);
+    session.mtu.set_ceiling(now, outer.saturating_sub(overhead(remote)));
+    Some(())
+}
+
+fn overhead(remote: SocketAddr) -> u16 {
+    if remote.is_ipv4() { V4_OVERHEAD_BYTES } else { V6_OVERHEAD_BYTES }
 }
 
 fn wall_at_zero(now: Mono, wall: UnixTime) -> Duration {
     Duration::from_millis(wall.as_ms()).saturating_sub(now.since_start())
-}
-
-fn advertise_repair(handshake: &mut [u8]) {
-    if let Some(cookie @ &mut NO_COOKIE) = handshake.last_chunk_mut() {
-        *cookie = REPAIRS;
-    }
 }

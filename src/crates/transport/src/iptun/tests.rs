@@ -2,6 +2,9 @@
 
 mod congestion;
 mod costs;
+mod mtu;
+mod network;
+mod paths;
 mod repair;
 mod timers;
 mod wire;
@@ -12,7 +15,8 @@ use super::{
     gate::{Gate, Stop, TunnelRefusal},
     outbox::Outbox,
     packet::{End, Header, too_big},
-    sessions::{MAX_INITIATIONS_PER_TICK, Received, SILENT_TICKS, Sessions},
+    paths::SILENT_TICKS,
+    sessions::{Received, Sessions},
 };
 use crate::Way;
 use arctic_core::{

@@ -3,6 +3,7 @@
 //! 1.2 §5.1.6).
 
 use super::gate::TunnelRefusal::{self, Malformed};
+use super::packet::Ecn;
 use arctic_core::wire::ip::{UDP, checksum, fold, sum_of};
 
 /// The size of the `virtio_net_hdr` that precedes the packet in each frame.
@@ -253,6 +254,8 @@ impl Trains {
     /// Queues a packet for the TUN device, coalescing it with earlier datagrams of its flow if possible. `joins` tells
     /// whether the device accepts frames with several datagrams.
     pub fn push(&mut self, packet: &[u8], joins: bool) {
+        // A congestion mark makes the headers differ, so later datagrams of the flow would otherwise overtake this one.
+        let joins = joins && Ecn::of(packet) != Ecn::CongestionExperienced;
         let datagram = if joins { Datagram::of(packet) } else { None };
         if let Some(datagram) = &datagram {
             let data = &packet[datagram.udp + UDP_HEADER_BYTES..];

@@ -4,6 +4,7 @@
 mod bypass;
 mod exposure;
 mod firewall;
+mod paths;
 
 use crate::{
     node::{
@@ -101,8 +102,7 @@ impl Doctor {
     }
 
     /// Returns the result of every `doctor` check, worst first, including the findings that the API server passes in
-    /// `seen`. The checks use only this host's state and what the agent already knows about its peers, and contact no
-    /// other host except DNS servers.
+    /// `seen`. The checks contact only DNS servers and the peers of this host's services.
     pub async fn examine(&self, seen: Vec<Finding>) -> Result<Vec<Check>, Refused> {
         let (peers, services) = self.store.read::<_, Refused>(|v| Ok((v.peers()?, v.services()?)))?;
         let own = self.local.identity().map(|identity| identity.peer_id);
@@ -126,6 +126,7 @@ impl Doctor {
         found.extend(self.bypass_checks(&services).await);
         found.extend(self.kcp_checks(&status, &ours, &peers));
         found.extend(self.throttle_checks(&status, &ours));
+        found.extend(self.path_checks(&services, own).await);
         let conditions = Conditions { health: &self.health, status: &status, services: &services, peers: &peers, own };
         found.extend(conditions.checks(&found));
         found.extend(reconciler_checks(&status, &found));

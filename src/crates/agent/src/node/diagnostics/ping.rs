@@ -211,15 +211,19 @@ impl Pinger {
         })
     }
 
-    /// Sends `count` probes each over the API, `tcp`, `kcp` and the IP tunnel, stopping after 20 s.
+    /// Sends `count` probes each over the API, `tcp`, `kcp` and the IP tunnel, stopping after 20 s. It then
+    /// probes the tunnel's MTU.
     pub async fn ping(&self, peer: PeerId, count: u32) -> [Plane; 4] {
         let by = |by| Prober { pinger: self, peer, by, line: None }.probe_repeatedly(count);
-        let (api, tcp, kcp, tunnel) = tokio::join!(
-            by(By::Api),
-            by(By::Transport(Transport::Tcp)),
-            by(By::Transport(Transport::Kcp)),
-            by(By::Tunnel)
-        );
+        let tunnel = async {
+            let mut results = by(By::Tunnel).await;
+            if let Some(questions) = self.engines.questions().filter(|_| !results.round_trips.is_empty()) {
+                results.mtu = questions.tunnel_mtu(peer).await.map(|mtu| mtu.inner.into()).or(results.mtu);
+            }
+            results
+        };
+        let (api, tcp, kcp, tunnel) =
+            tokio::join!(by(By::Api), by(By::Transport(Transport::Tcp)), by(By::Transport(Transport::Kcp)), tunnel);
         [api.plane("api"), tcp.plane("tcp"), kcp.plane("kcp"), tunnel.plane("tunnel")]
     }
 }

@@ -58,7 +58,8 @@ struct Stream {
 
 impl Stream {
     fn new(path: Path) -> Self {
-        Self::between([Self::end(0), Self::end(1)], 0, path)
+        let receiver = if path.to_old { Self::end(1).without_control_messages() } else { Self::end(1) };
+        Self::between([Self::end(0), receiver], 0, path)
     }
 
     fn end(at: u8) -> Sessions {
@@ -85,7 +86,7 @@ impl Stream {
     fn handshake(&mut self, initiator: u8) {
         let out = sent(|out| self.ends[usize::from(initiator)].rekey(id(2 - initiator), self.now, out));
         self.post(initiator.into(), out);
-        self.pass(self.now + 4 * DELAY);
+        self.pass(self.now + 8 * DELAY);
     }
 
     fn percent(&mut self, percent: u64) -> bool {
@@ -254,6 +255,34 @@ fn a_peer_of_an_older_release_gets_no_parity() {
     let outcome = Stream::new(path).measure(0, 5000, GAME);
     assert!(outcome.lost > 150 && outcome.repaired == 0 && outcome.answers == 0, "{outcome:?}");
     assert_eq!(outcome.sent_bytes, outcome.plain_bytes);
+}
+
+#[test]
+fn parity_works_in_both_directions_with_version_0_2_0_whoever_initiates() {
+    for (old, initiator) in [(0, 0), (0, 1), (1, 0), (1, 1)] {
+        let ends =
+            [0, 1].map(|at| if at == old { Stream::end(at).without_control_messages() } else { Stream::end(at) });
+        let mut stream = Stream::between(ends, initiator, Path::default());
+        for _ in 0..12 {
+            stream.pass(stream.now + Duration::from_millis(250));
+            for end in 0..2 {
+                let out = sent(|out| stream.ends[end].tick(stream.now, wall(stream.now), out));
+                stream.post(end, out);
+            }
+        }
+        stream.pass(stream.now + 4 * DELAY);
+        stream.path.lost_percent = 5;
+        let outcome = stream.measure(1000, 4000, GAME);
+        assert!(outcome.permille_lost() <= 1.0, "end {old} is old, and end {initiator} initiates: {outcome:?}");
+    }
+}
+
+#[test]
+fn a_forged_mac2_does_not_turn_parity_off() {
+    // This path zeroes mac2 between two current ends.
+    let path = Path { lost_percent: 5, to_old: true, ..Path::default() };
+    let outcome = Stream::between([Stream::end(0), Stream::end(1)], 0, path).measure(1000, 4000, GAME);
+    assert!(outcome.permille_lost() <= 1.0, "{outcome:?}");
 }
 
 #[test]

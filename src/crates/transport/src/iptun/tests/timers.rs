@@ -9,8 +9,14 @@ const TICK: Duration = Duration::from_millis(250);
 const INITIATION: u8 = 1;
 const DATA: u8 = 4;
 
+/// Returns two ends that send no probes, so that only WireGuard's own timers run.
+fn plain() -> Wire {
+    let wire = Wire::new();
+    Wire { ends: wire.ends.map(Sessions::without_control_messages), ..wire }
+}
+
 fn connected() -> Wire {
-    let mut wire = Wire::new();
+    let mut wire = plain();
     wire.rekey(0);
     wire
 }
@@ -55,7 +61,7 @@ fn an_initiator_that_only_receives_renews_keys_before_they_expire() {
 
 #[test]
 fn keys_are_renewed_by_165_s_after_simultaneous_handshakes() {
-    let mut wire = Wire::new();
+    let mut wire = plain();
     let initiations = [0, 1].map(|from| wire.initiate(from));
     let responses = [0, 1].map(|to| wire.arrive(to, wire.ways[1 - to], &initiations[1 - to].datagram).answers);
     let first = responses.map(|mut out| out.remove(0).datagram);
@@ -89,8 +95,10 @@ fn unanswered_data_triggers_initiations_after_15_s_every_5_s_for_90_s() {
     wire.seal(0, &numbered(1));
     let timed = pass(&mut wire, 600, false, |_| {});
     assert!(timed.iter().all(|(_, end, kind)| (*end, *kind) == (0, INITIATION)), "{timed:?}");
-    assert!(timed.windows(2).all(|two| (5..=6).contains(&(two[1].0 - two[0].0))), "{timed:?}");
-    assert!(matches!(timed[..], [(15, ..), .., (99..=105, ..)]), "{timed:?}");
+    assert!(matches!(timed[..], [(15, ..), (20, ..), .., (99..=105, ..)]), "{timed:?}");
+    // The search for another path adds initiations during the 10 s after the first unanswered one.
+    let later: Vec<_> = timed.iter().filter(|(at, ..)| *at > 32).collect();
+    assert!(later.windows(2).all(|two| (5..=6).contains(&(two[1].0 - two[0].0))), "{timed:?}");
 }
 
 #[test]
@@ -108,7 +116,7 @@ fn at_most_256_packets_are_queued_and_only_while_the_handshake_is_retried() {
 fn accepts_a_response_that_arrives_after_the_next_initiation() {
     let mut wire = Wire::new();
     let first = wire.seal(0, &numbered(1));
-    assert_eq!(pass(&mut wire, 7, false, |_| {}).len(), 1);
+    assert!(!pass(&mut wire, 4, false, |_| {}).is_empty());
     assert_eq!(wire.settle(0, first).len(), 1);
 }
 

@@ -115,7 +115,7 @@ fn replayed_datagrams_are_dropped_in_any_order_across_rekey_and_restart() {
         }
         if order == 4 {
             // A restart loses all state except the static keys.
-            wire.now = Mono::from_ms(2);
+            wire.now = Mono::from_ms(10);
             wire.ends = [(1, 2), (2, 1)].map(|(own, other)| sessions(own, other, wire.now, wall(wire.now)));
         }
         for (to, from, datagram) in &again {
@@ -193,32 +193,60 @@ fn simultaneous_handshakes_lose_no_packets() {
     assert_eq!((waited, wire.send(0, &numbered(2)).len(), wire.send(1, &numbered(3)).len()), (2, 1, 1));
 }
 
-#[test]
-fn handshake_initiations_are_rate_limited() {
-    let mut wire = Wire::new();
-    let initiations: Vec<_> = (0..=MAX_INITIATIONS_PER_TICK).map(|_| wire.initiate(0).datagram).collect();
-    let from = |n: u32| Way::to(SocketAddr::new(IpAddr::from((0xc633_0000 + n).to_be_bytes()), 1));
-    let answered: usize = (0..).zip(&initiations).map(|(n, one)| wire.arrive(1, from(n), one).answers.len()).sum();
-    assert_eq!(answered, 200);
-    wire.tick(1);
-    wire.rekey(0);
-    assert_eq!(wire.send(0, &numbered(1)).len(), 1, "the limit must reset at the next tick");
+/// Sends initiations from an address until one is not answered by a cookie. Returns whether that one got a response.
+fn is_answered(wire: &mut Wire, from: Way) -> bool {
+    for _ in 0..2 {
+        let initiation = wire.initiate(0);
+        match wire.arrive(1, from, &initiation.datagram).answers.pop().map(|answer| answer.datagram) {
+            Some(cookie) if cookie[0] == 3 => assert!(!wire.arrive(0, wire.ways[1], &cookie).is_refused),
+            answer => return answer.is_some(),
+        }
+    }
+    panic!("a valid cookie was not accepted");
+}
+
+fn stranger(n: u32) -> Way {
+    Way::to(SocketAddr::new(IpAddr::from((0xc633_0000 + n).to_be_bytes()), 1))
+}
+
+/// Replays one initiation from 1,000 addresses, and returns how many of them were asked for a cookie.
+fn flood(wire: &mut Wire) -> usize {
+    let recorded = wire.initiate(0).datagram;
+    let answers = (0..1000).flat_map(|n| wire.arrive(1, stranger(n), &recorded).answers);
+    answers.filter(|answer| answer.datagram[0] == 3).count()
 }
 
 #[test]
-fn an_address_that_sends_over_100_handshakes_per_second_needs_a_cookie() {
+fn every_sender_needs_a_cookie_while_over_100_handshakes_per_second_arrive() {
     let mut wire = Wire::new();
-    let (here, elsewhere) = (wire.ways[0], Way::to("192.0.2.1:1".parse().unwrap()));
+    assert_eq!(flood(&mut wire), 900);
     let answer = |wire: &mut Wire, from| {
         let initiation = wire.initiate(0);
         wire.arrive(1, from, &initiation.datagram).answers.remove(0).datagram
     };
-    assert!((0..100).all(|_| answer(&mut wire, here)[0] == 2));
+    let (here, elsewhere) = (wire.ways[0], Way::to("192.0.2.1:1".parse().unwrap()));
     let cookie = answer(&mut wire, here);
     assert_eq!((cookie[0], cookie.len()), (3, 64));
     assert!(!wire.arrive(0, wire.ways[1], &cookie).is_refused);
     assert!(wire.arrive(0, wire.ways[1], &cookie).is_refused, "a cookie reply is accepted only once");
     assert_eq!([here, elsewhere].map(|from| answer(&mut wire, from)[0]), [2, 3]);
+    let later = [1, 2].map(|_| {
+        wire.now = wire.now + Duration::from_secs(1);
+        answer(&mut wire, elsewhere)[0]
+    });
+    assert_eq!(later, [3, 2], "the load counts for one more second");
+}
+
+#[test]
+fn under_load_each_address_has_a_limit_and_strangers_cannot_use_the_share_of_peers() {
+    let mut wire = Wire::new();
+    flood(&mut wire);
+    let in_one_prefix = |n: u32| Way::to(format!("[2001:db8::{n}]:1").parse().unwrap());
+    assert_eq!((0..30).filter(|_| is_answered(&mut wire, stranger(0))).count(), 20);
+    assert_eq!((0..30).filter(|n| is_answered(&mut wire, in_one_prefix(*n))).count(), 20);
+    assert_eq!((1..200).filter(|n| is_answered(&mut wire, stranger(*n))).count(), 160);
+    let of_peer = wire.ways[0];
+    assert_eq!((0..30).filter(|_| is_answered(&mut wire, of_peer)).count(), 20);
 }
 
 #[test]

@@ -1,6 +1,6 @@
 //! The two MACs at the end of a WireGuard handshake message (§5.4.4, §5.4.7). mac1 proves that the sender knows the
-//! receiver's public key. mac2 proves that the sender owns its address, and is required only from senders of many
-//! handshakes. A message that fails these checks costs no Diffie-Hellman operation.
+//! receiver's public key. mac2 proves that the sender owns its address, and is required only while the receiver
+//! is under load. A message that fails these checks costs no Diffie-Hellman operation.
 
 use super::message::{self, COOKIE, COOKIE_NONCE};
 use crate::noise::StaticKey;
@@ -13,20 +13,13 @@ use chacha20poly1305::{
     KeyInit, XChaCha20Poly1305,
     aead::{Aead, Payload},
 };
-use std::{
-    collections::BTreeMap,
-    net::{IpAddr, SocketAddr},
-    time::Duration,
-};
+use std::{collections::VecDeque, net::SocketAddr, time::Duration};
 use subtle::ConstantTimeEq;
 
 pub const MAC_BYTES: usize = 16;
-/// The number of WireGuard handshake messages per second that one IP address may send before it must prove with a
-/// cookie that it owns the address.
-const UNPROVEN_MAX: u32 = 100;
-const COUNTED_FOR: Duration = Duration::from_secs(1);
-/// The most IP addresses whose handshake rate is tracked. All counts are reset when this limit is reached.
-const COUNTED_MAX: usize = 4096;
+/// The number of sent handshake messages for which a cookie reply is accepted. A search for a path sends several within
+/// one RTT.
+const SENT_MAX: usize = 8;
 /// The lifetime of a WireGuard cookie, and of the secret from which cookies are derived.
 const COOKIE_AGE_MAX: Duration = Duration::from_secs(120);
 
@@ -55,20 +48,21 @@ impl ReceiverKeys {
 /// The WireGuard cookie state for the handshake messages that are sent to one peer.
 pub(super) struct CookieJar {
     keys: ReceiverKeys,
-    /// The mac1 of the last message sent. A cookie reply is accepted only for that message.
-    last_mac1: Option<Mac>,
+    /// The mac1 of the last messages sent, newest first. A cookie reply is accepted only for one of them.
+    sent: VecDeque<Mac>,
     cookie: Option<(Mac, Mono)>,
 }
 
 impl CookieJar {
     pub fn new(peer: &StaticKey) -> Self {
-        Self { keys: ReceiverKeys::of(peer), last_mac1: None, cookie: None }
+        Self { keys: ReceiverKeys::of(peer), sent: VecDeque::new(), cookie: None }
     }
 
     /// Appends mac1 and mac2 to a handshake message. mac2 is zero if there is no valid cookie.
     pub fn append_macs(&mut self, now: Mono, message: &mut Vec<u8>) {
         let mac1 = mac(&self.keys.mac1, message);
-        self.last_mac1 = Some(mac1);
+        self.sent.truncate(SENT_MAX - 1);
+        self.sent.push_front(mac1);
         message.extend(mac1);
         let cookie = self.cookie.filter(|(_, since)| now - *since < COOKIE_AGE_MAX);
         message.extend(cookie.map(|(cookie, _)| mac(&cookie, message)).unwrap_or_default());
@@ -76,9 +70,11 @@ impl CookieJar {
 
     /// Stores the cookie from a cookie reply. Returns `None` if the reply fails authentication or is a replay.
     pub fn take(&mut self, now: Mono, datagram: &[u8]) -> Option<()> {
-        let sealed = Payload { msg: datagram.get(COOKIE_NONCE.end..)?, aad: &self.last_mac1? };
-        let cookie = self.keys.cookie.decrypt(datagram.get(COOKIE_NONCE)?.try_into().ok()?, sealed).ok()?;
-        (self.cookie, self.last_mac1) = (Some((cookie.try_into().ok()?, now)), None);
+        let (nonce, msg) = (datagram.get(COOKIE_NONCE)?.try_into().ok()?, datagram.get(COOKIE_NONCE.end..)?);
+        let open = |(at, aad): (usize, &Mac)| Some((at, self.keys.cookie.decrypt(nonce, Payload { msg, aad }).ok()?));
+        let (at, cookie) = self.sent.iter().enumerate().find_map(open)?;
+        self.sent.truncate(at);
+        self.cookie = Some((cookie.try_into().ok()?, now));
         Some(())
     }
 }
@@ -87,8 +83,6 @@ impl CookieJar {
 pub struct CookieChecker {
     keys: ReceiverKeys,
     secret: Option<([u8; 32], Mono)>,
-    counted: BTreeMap<IpAddr, u32>,
-    counted_since: Mono,
 }
 
 /// Whether a WireGuard handshake message with a valid mac1 can be processed, or its sender must first prove its
@@ -101,17 +95,18 @@ pub enum Checked {
 
 impl CookieChecker {
     pub fn new(own: &StaticKey) -> Self {
-        Self { keys: ReceiverKeys::of(own), secret: None, counted: BTreeMap::new(), counted_since: Mono::default() }
+        Self { keys: ReceiverKeys::of(own), secret: None }
     }
 
     /// Checks the MACs of a handshake message, and returns `None` if mac1 is invalid. `sender` is the message's sender
-    /// index.
+    /// index. `needs_cookie` is called only if mac1 is valid.
     pub fn check(
         &mut self,
         now: Mono,
         from: SocketAddr,
         sender: u32,
         datagram: &[u8],
+        needs_cookie: impl FnOnce() -> bool,
         rng: &mut Rng,
     ) -> Option<Checked> {
         let (with_mac1, mac2) = datagram.split_last_chunk::<MAC_BYTES>()?;
@@ -119,7 +114,7 @@ impl CookieChecker {
         if mac(&self.keys.mac1, covered).ct_ne(mac1).into() {
             return None;
         }
-        if self.count(now, from.ip()) <= UNPROVEN_MAX {
+        if !needs_cookie() {
             return Some(Checked::Passes);
         }
         self.secret.take_if(|(_, since)| now - *since >= COOKIE_AGE_MAX);
@@ -133,17 +128,6 @@ impl CookieChecker {
         reply.extend(nonce);
         reply.extend(self.keys.cookie.encrypt(&nonce.into(), Payload { msg: &cookie, aad: mac1 }).ok()?);
         Some(Checked::Unproven(reply))
-    }
-
-    /// Counts a handshake message, and returns how many the address has sent in the current interval.
-    fn count(&mut self, now: Mono, from: IpAddr) -> u32 {
-        if now - self.counted_since >= COUNTED_FOR || self.counted.len() >= COUNTED_MAX {
-            self.counted.clear();
-            self.counted_since = now;
-        }
-        let count = self.counted.entry(from).or_default();
-        *count = count.saturating_add(1);
-        *count
     }
 }
 

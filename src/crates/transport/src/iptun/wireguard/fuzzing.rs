@@ -50,11 +50,10 @@ impl WireGuardPeer {
     /// Builds the cookie reply that an overloaded peer sends instead of a response.
     pub fn cookie(&mut self, now: Mono, from: SocketAddr, initiation: &[u8]) -> Option<Vec<u8>> {
         let Message::Initiation { sender } = Message::read(initiation)? else { return None };
-        // The checker asks for a cookie only after many messages. It never asks if the initiation has a valid one.
-        (0..1000).find_map(|_| match self.checker.check(now, from, sender, initiation, &mut self.rng)? {
+        match self.checker.check(now, from, sender, initiation, || true, &mut self.rng)? {
             Checked::Unproven(cookie) => Some(cookie),
             Checked::Passes => None,
-        })
+        }
     }
 
     /// Processes a response to the last WireGuard handshake initiation, or a cookie reply.

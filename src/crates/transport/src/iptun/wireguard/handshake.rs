@@ -16,13 +16,34 @@ const NO_PSK: [u8; KEY_BYTES] = [0; KEY_BYTES];
 /// agent's first initiations as older than those of the previous release.
 const TAI64_EPOCH: u64 = (1 << 62) + 37;
 
-/// The creation time of a WireGuard handshake initiation in TAI64N. Later timestamps compare as greater.
+/// The layout of a timestamp's last four bytes, which TAI64N fills with nanoseconds: a flag that no count of nanoseconds
+/// sets, ten bits of milliseconds, and the instance. Receivers only compare timestamps as numbers.
+const HAS_INSTANCE: u32 = 1 << 31;
+const INSTANCE_BITS: u32 = 21;
+
+/// A random number that tells the processes with one key apart. An initiation carries it in its encrypted timestamp,
+/// which also tells the responder that the initiator understands control messages.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Instance(u32);
+
+impl Instance {
+    pub fn new(bits: u32) -> Self {
+        Self(bits & ((1 << INSTANCE_BITS) - 1))
+    }
+
+    pub fn bits(self) -> u32 {
+        self.0
+    }
+}
+
+/// The creation time of a WireGuard handshake initiation. Later timestamps compare as greater.
 pub(super) type Timestamp = [u8; 12];
 
-pub(super) fn timestamp(since_1970: Duration) -> Timestamp {
+pub(super) fn timestamp(since_1970: Duration, instance: Option<Instance>) -> Timestamp {
+    let with = |instance: Instance| HAS_INSTANCE | since_1970.subsec_millis() << INSTANCE_BITS | instance.0;
     let mut stamp = Timestamp::default();
     stamp[..8].copy_from_slice(&(TAI64_EPOCH + since_1970.as_secs()).to_be_bytes());
-    stamp[8..].copy_from_slice(&since_1970.subsec_nanos().to_be_bytes());
+    stamp[8..].copy_from_slice(&instance.map_or(since_1970.subsec_nanos(), with).to_be_bytes());
     stamp
 }
 
@@ -74,6 +95,11 @@ impl Identity {
 }
 
 impl Initiation {
+    pub fn instance(&self) -> Option<Instance> {
+        let last = u32::from_be_bytes(*self.made.last_chunk()?);
+        (last & HAS_INSTANCE != 0).then(|| Instance::new(last))
+    }
+
     pub(super) fn respond(mut self, index: u32, remote_index: u32) -> Option<(Keys, Vec<u8>)> {
         let mut out = vec![];
         message::begin(RESPONSE, index, &mut out);

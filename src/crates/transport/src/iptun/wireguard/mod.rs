@@ -1,8 +1,8 @@
 //! The WireGuard protocol as state machines without I/O: time and randomness are arguments. Section numbers (§) refer
 //! to the paper "WireGuard: Next Generation Kernel Network Tunnel".
 //!
-//! `message` is the wire format, `handshake` derives keys, `cookie` handles the MACs of handshake messages, and `peer`
-//! holds the keys and timers for one peer.
+//! `message` is the wire format, `handshake` derives keys, `cookie` handles the MACs of handshake messages, `load`
+//! limits their rate, and `peer` holds the keys and timers for one peer.
 //!
 //! # Why not `gotatun` or `boringtun`
 //!
@@ -14,10 +14,12 @@ mod cookie;
 #[cfg(feature = "fuzzing")]
 pub mod fuzzing;
 mod handshake;
+mod load;
 mod message;
 mod peer;
 
 pub(super) use cookie::{Checked, CookieChecker, MAC_BYTES};
-pub(super) use handshake::Identity;
+pub(super) use handshake::{Identity, Initiation, Instance};
+pub(super) use load::Load;
 pub(super) use message::{DATA_OVERHEAD_BYTES, Message, MessageId};
-pub(super) use peer::{Due, KEYPAIRS_MAX, Peer};
+pub(super) use peer::{Due, KEYPAIRS_MAX, Opened, Peer};

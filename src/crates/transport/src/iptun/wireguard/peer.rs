@@ -2,7 +2,7 @@
 
 use super::{
     cookie::CookieJar,
-    handshake::{Identity, Initiated, Initiation, Timestamp, timestamp},
+    handshake::{Identity, Initiated, Initiation, Instance, Timestamp, timestamp},
     message::{self, DATA, DATA_HEADER_BYTES, MessageId},
 };
 use crate::{
@@ -33,9 +33,13 @@ const YOUNG_AT_INITIATOR: Duration = Duration::from_secs(90);
 /// The limit on keypairs for one peer. It covers the current keypair, older ones with packets in flight, and
 /// unconfirmed ones.
 pub const KEYPAIRS_MAX: usize = 8;
-/// The number of WireGuard handshake initiations kept pending, because a response may arrive after the next initiation
-/// was sent.
-const ATTEMPTS_MAX: usize = 2;
+/// The number of WireGuard handshake initiations kept pending, because a response may arrive after a search for a path
+/// has sent further initiations.
+const ATTEMPTS_MAX: usize = 8;
+const ATTEMPT_LIFETIME: Duration = REKEY_TIMEOUT.saturating_mul(2);
+/// The limit on unconfirmed keypairs. Initiations over a path that works in one direction only must not evict the
+/// keypairs that are in use.
+const UNCONFIRMED_MAX: usize = 5;
 
 struct Keypair {
     index: u32,
@@ -46,6 +50,7 @@ struct Keypair {
     /// Whether this keypair may be used for sending. A responder waits for the initiator's first data message, because
     /// the initiation could be a replay.
     is_confirmed: bool,
+    initiator: Option<Instance>,
     next_number: u64,
     replay: Replay,
 }
@@ -53,7 +58,17 @@ struct Keypair {
 impl Keypair {
     fn new(now: Mono, index: u32, remote_index: u32, keys: Keys, is_initiator: bool) -> Self {
         let replay = Replay::new();
-        Self { index, remote_index, keys, since: now, is_initiator, is_confirmed: is_initiator, next_number: 0, replay }
+        Self {
+            index,
+            remote_index,
+            keys,
+            since: now,
+            is_initiator,
+            is_confirmed: is_initiator,
+            initiator: None,
+            next_number: 0,
+            replay,
+        }
     }
 
     fn is_alive(&self, now: Mono) -> bool {
@@ -78,6 +93,15 @@ struct Retries {
 pub enum Due {
     Initiation,
     Keepalive,
+}
+
+/// A decrypted data message.
+pub struct Opened<'a> {
+    pub payload: &'a mut [u8],
+    /// Whether this is the first message after a handshake that the peer initiated.
+    pub confirms: bool,
+    /// The instance that the peer's initiation named, if the peer initiated the handshake.
+    pub initiator: Option<Instance>,
 }
 
 pub struct Peer {
@@ -140,10 +164,20 @@ impl Peer {
     }
 
     fn add(&mut self, now: Mono, keypair: Keypair) {
-        if self.keypairs.len() >= KEYPAIRS_MAX {
+        let unconfirmed = || (0..self.keypairs.len()).filter(|at| !self.keypairs[*at].is_confirmed);
+        if let Some(oldest) = unconfirmed().next().filter(|_| unconfirmed().count() >= UNCONFIRMED_MAX) {
+            self.keypairs.remove(oldest);
+        } else if self.keypairs.len() >= KEYPAIRS_MAX {
             self.keypairs.remove(usize::from(self.current(now) == Some(0)));
         }
         self.keypairs.push_back(keypair);
+    }
+
+    /// Records that an initiation is being sent which must be retransmitted until a handshake completes.
+    pub fn schedule_retry(&mut self, now: Mono, rng: &mut Rng) {
+        let next = now + REKEY_TIMEOUT + Duration::from_millis(rng.below(REKEY_JITTER_MS));
+        self.retries.get_or_insert(Retries { until: now + REKEY_ATTEMPT_TIME, next }).next = next;
+        (self.wants_keys, self.unanswered_since, self.reply_due_since) = (false, None, None);
     }
 
     /// Builds the next WireGuard handshake initiation. `index` is its local session index, which must be unused.
@@ -152,15 +186,13 @@ impl Peer {
         now: Mono,
         since_1970: Duration,
         own: &Identity,
+        instance: Option<Instance>,
         index: u32,
         rng: &mut Rng,
     ) -> Option<Vec<u8>> {
-        let next = now + REKEY_TIMEOUT + Duration::from_millis(rng.below(REKEY_JITTER_MS));
-        self.retries.get_or_insert(Retries { until: now + REKEY_ATTEMPT_TIME, next }).next = next;
-        (self.wants_keys, self.unanswered_since, self.reply_due_since) = (false, None, None);
         // The timestamp must increase even if the clock was set back.
-        self.own_timestamp = since_1970.max(self.own_timestamp + Duration::from_nanos(1));
-        let (initiated, mut message) = own.initiate(&self.key, index, timestamp(self.own_timestamp), rng)?;
+        self.own_timestamp = since_1970.max(self.own_timestamp + Duration::from_millis(1));
+        let (initiated, mut message) = own.initiate(&self.key, index, timestamp(self.own_timestamp, instance), rng)?;
         if self.attempts.len() >= ATTEMPTS_MAX {
             self.attempts.pop_front();
         }
@@ -169,15 +201,20 @@ impl Peer {
         Some(message)
     }
 
-    /// Builds the response to an initiation. Returns `None` if its timestamp is not newer than that of the peer's last
-    /// initiation.
+    /// Returns whether an initiation's timestamp is not newer than that of the peer's last initiation.
+    pub fn is_replay(&self, initiation: &Initiation) -> bool {
+        initiation.made <= self.remote_timestamp
+    }
+
+    /// Builds the response to an initiation, unless it is a replay.
     pub fn respond(&mut self, now: Mono, initiation: Initiation, index: u32, remote_index: u32) -> Option<Vec<u8>> {
-        if initiation.made <= self.remote_timestamp {
+        if self.is_replay(&initiation) {
             return None;
         }
         self.remote_timestamp = initiation.made;
+        let initiator = initiation.instance();
         let (keys, mut message) = initiation.respond(index, remote_index)?;
-        self.add(now, Keypair::new(now, index, remote_index, keys, false));
+        self.add(now, Keypair { initiator, ..Keypair::new(now, index, remote_index, keys, false) });
         self.cookies.append_macs(now, &mut message);
         Some(message)
     }
@@ -226,7 +263,7 @@ impl Peer {
     }
 
     /// Decrypts a data message in place and returns its payload, unless it fails authentication or is a replay.
-    pub fn open<'a>(&mut self, now: Mono, id: MessageId, datagram: &'a mut [u8]) -> Option<&'a mut [u8]> {
+    pub fn open<'a>(&mut self, now: Mono, id: MessageId, datagram: &'a mut [u8]) -> Option<Opened<'a>> {
         let at = self.keypairs.iter().rposition(|pair| pair.index == id.index && pair.is_alive(now))?;
         let pair = &mut self.keypairs[at];
         if id.number >= REJECT_AFTER_MESSAGES || !pair.replay.is_fresh(id.number) {
@@ -236,6 +273,7 @@ impl Peer {
         pair.replay.mark(id.number);
         let is_old = now - pair.since >= REKEY_AT_THE_LATEST;
         let is_new = !std::mem::replace(&mut pair.is_confirmed, true);
+        let initiator = pair.initiator;
         if (is_old || is_new) && self.current(now) == Some(at) {
             self.wants_keys = is_old;
             self.retries.take_if(|_| is_new);
@@ -244,14 +282,14 @@ impl Peer {
         if !payload.is_empty() {
             self.reply_due_since.get_or_insert(now);
         }
-        Some(payload)
+        Some(Opened { payload, confirms: is_new, initiator })
     }
 
     /// Drops expired keypairs and handshakes, and returns the message that is due, if any. Call this several times per
     /// second.
     pub fn tick(&mut self, now: Mono) -> Option<Due> {
         self.keypairs.retain(|pair| pair.is_alive(now));
-        self.attempts.retain(|attempt| now - attempt.at < REKEY_TIMEOUT * ATTEMPTS_MAX as u32);
+        self.attempts.retain(|attempt| now - attempt.at < ATTEMPT_LIFETIME);
         self.retries.take_if(|retries| retries.next <= now && retries.until <= now);
         let initiates = match &self.retries {
             Some(retries) => retries.next <= now,

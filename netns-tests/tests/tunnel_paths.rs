@@ -1,0 +1,246 @@
+//! Tests how the IP tunnel measures its path and finds another, on the real kernel (dataplane.md §3, §10). The tests of
+//! its state machines bound the times.
+
+use std::net::{IpAddr, SocketAddr};
+use std::time::Duration;
+
+use anyhow::{Result, ensure};
+use netns_tests::agent::{Agent, AgentSettings, Cli};
+use netns_tests::cluster::up_and_join;
+use netns_tests::datagram::{DatagramService, ask_udp};
+use netns_tests::lab::{Host, Lab};
+use netns_tests::probe::require;
+use netns_tests::topology::{
+    CLIENT, LONDON_LAN, Profile, SERVER, SERVER_NET, SERVER_V6, TOKYO_LAN, ThreeSites, TwoSites, at,
+};
+use netns_tests::vendor::{Grant, Vendor};
+use netns_tests::world::{DEADLINE, DNS, PRODUCT, SHORT, World, metric, wait};
+use serde_json::Value;
+
+const PATH: Profile = Profile { name: "quick", rtt: Duration::from_millis(10), rate_mbps: Some(200), ..Profile::CLEAN };
+
+fn tunnel_plane(operator: &Cli) -> Result<Value> {
+    let planes: Vec<Value> = serde_json::from_str(&operator.run(&["ping", "tokyo", "--count", "2", "-j"])?.stdout)?;
+    Ok(planes.into_iter().find(|plane| plane["plane"] == "tunnel").unwrap_or_default())
+}
+
+/// Waits until `doctor` gives a cause with `words` for a check, or until the check passes if there are none.
+#[track_caller]
+fn wait_for_check(operator: &Cli, id: &str, words: Option<&str>) {
+    wait(&format!("{id} says {words:?}"), DEADLINE, || {
+        let answer: Value = operator.json(&["api", "GET", "/v1/doctor"])?;
+        let check = answer["checks"].as_array().and_then(|checks| checks.iter().find(|check| check["id"] == id));
+        let says = |check: &Value| match words {
+            Some(words) => check["cause"].as_str().is_some_and(|cause| cause.contains(words)),
+            None => check["status"] == "pass",
+        };
+        ensure!(check.is_some_and(says), "{check:?}");
+        Ok(())
+    });
+}
+
+#[track_caller]
+fn wait_for_datagrams(what: &str, from: &Host, to: IpAddr, exit: IpAddr) {
+    let took = wait(what, DEADLINE, || {
+        let seen = ask_udp(from, at(to, DNS), b"who asks", SHORT)?;
+        ensure!(seen == exit, "UDP exits at {seen}");
+        Ok(())
+    });
+    println!("{what}: {took:?}");
+}
+
+fn filter(host: &Host, hook: &str, rules: &str) {
+    let chain = format!("chain {hook} {{ type filter hook {hook} priority 0; {rules}; }}");
+    host.sh(&format!("nft 'table inet wall {{ {chain}; }}'")).unwrap();
+}
+
+/// Starts an agent on each host. The first one founds the cluster.
+fn form<const N: usize>(lab: &Lab, hosts: [&Host; N]) -> ([Agent; N], [Cli; N]) {
+    let license = lab.scratch().join("license.json");
+    Vendor::find().unwrap().issue(&Grant::default(), &license).unwrap();
+    let agents = hosts.map(|host| Agent::start(host, AgentSettings::new(lab.scratch(), host.name())).unwrap());
+    let operators = hosts.map(|host| Cli::new(host, &lab.scratch().join(format!("{}-home", host.name()))).unwrap());
+    let named: Vec<_> = operators.iter().zip(hosts.map(Host::name)).collect();
+    up_and_join(named[0], &named[1..], &license).unwrap();
+    (agents, operators)
+}
+
+#[test]
+fn an_mtu_black_hole_swallows_no_datagram_and_doctor_names_it_and_a_lossy_path() {
+    if !require(&PRODUCT) {
+        return;
+    }
+    let world = World::new("tunnel-mtu", PATH);
+    let (client, wan, operator) = (&world.sites.client, world.sites.wan.as_ref().unwrap(), &world.cluster.operator);
+    world.wait_until_carried(DEADLINE);
+    wait_for_check(operator, "path.mtu", None);
+    wait_for_check(operator, "path.loss", None);
+
+    wan.change(|conditions| conditions.mtu_bytes = Some(1300));
+    let ping = |options: &str, to: IpAddr| client.sh(&format!("ping -c 1 -W 1 {options} {to}"));
+    wait("a packet that may be fragmented arrives", DEADLINE, || ping("-M dont -s 1350", SERVER).map(drop));
+    wait("IPv6's minimum MTU arrives", DEADLINE, || ping("-M do -s 1232", SERVER_V6).map(drop));
+    wait("the sender of a larger packet is told", DEADLINE, || {
+        let output = client.sh(&format!("ping -c 1 -W 1 -M do -s 1350 {SERVER} 2>&1; true"))?;
+        ensure!(output.contains("mtu = 1280") || output.contains("mtu=1280"), "{output}");
+        Ok(())
+    });
+    wait("ping shows the probed MTU", DEADLINE, || {
+        let plane = tunnel_plane(operator)?;
+        ensure!(plane["mtu"] == 1240, "{plane}");
+        Ok(())
+    });
+    wait_for_check(operator, "path.mtu", Some("drops packets of more than 1300 bytes without an ICMP error"));
+
+    wan.change(|conditions| (conditions.mtu_bytes, conditions.loss) = (None, 0.05));
+    wait_for_check(operator, "path.loss", Some("the path to tokyo loses packets"));
+    wan.change(|conditions| conditions.loss = 0.0);
+    wait_for_check(operator, "path.loss", None);
+    wait_for_check(operator, "path.mtu", None);
+    assert_eq!(metric(&world.sites.tokyo, "arctic_tunnel_drops_total", &["malformed"]), 0);
+}
+
+#[test]
+fn a_congestion_mark_on_the_wan_reaches_the_server() {
+    if !require(&PRODUCT) {
+        return;
+    }
+    let world = World::new("tunnel-ecn", Profile::CLEAN);
+    let sites = &world.sites;
+    world.wait_until_carried(DEADLINE);
+    filter(&sites.tokyo, "prerouting", "udp dport 51840 ip ecn ect0 ip ecn set ce");
+    filter(
+        &sites.server,
+        "input",
+        "ip ecn != ce icmp type echo-request drop; ip6 ecn != ce icmpv6 type echo-request drop",
+    );
+    for server in [SERVER, SERVER_V6] {
+        let ping = |tos: u8| sites.client.sh(&format!("ping -c 1 -W 1 -Q {tos} {server}"));
+        wait("a capable packet arrives marked", DEADLINE, || ping(2).map(drop));
+        ping(0).unwrap_err();
+    }
+}
+
+#[test]
+fn datagrams_go_over_tcp_while_udp_is_blocked() {
+    if !require(&PRODUCT) {
+        return;
+    }
+    let world = World::new("tunnel-tcp", Profile::CLEAN);
+    let (sites, operator) = (&world.sites, &world.cluster.operator);
+    world.wait_until_carried(DEADLINE);
+    filter(&sites.tokyo, "input", "iifname to-london meta l4proto udp drop");
+    wait_for_datagrams("datagrams go over TCP", &sites.client, SERVER, TOKYO_LAN);
+    wait_for_check(operator, "path.tunnel", Some("10.71.0.2:51840/udp, so datagrams go over TCP"));
+    wait("ping says that UDP is blocked", DEADLINE, || {
+        let plane = tunnel_plane(operator)?;
+        ensure!(plane["status"] == "silent" && plane["reason"].to_string().contains("over TCP"), "{plane}");
+        Ok(())
+    });
+
+    sites.tokyo.sh("nft delete table inet wall").unwrap();
+    wait_for_check(operator, "path.tunnel", None);
+    filter(&sites.tokyo, "input", "iifname to-london meta l4proto tcp drop");
+    wait_for_datagrams("datagrams go over UDP again", &sites.client, SERVER, TOKYO_LAN);
+}
+
+#[test]
+fn a_dead_pair_of_ports_is_avoided_over_udp() {
+    if !require(&PRODUCT) {
+        return;
+    }
+    let world = World::new("tunnel-port", Profile::CLEAN);
+    world.wait_until_carried(DEADLINE);
+    filter(&world.sites.tokyo, "input", "udp sport 51840 udp dport 51840 drop");
+    wait_for_datagrams("datagrams flow again", &world.sites.client, SERVER, TOKYO_LAN);
+    wait("the tunnel uses UDP", DEADLINE, || {
+        let plane = tunnel_plane(&world.cluster.operator)?;
+        ensure!(plane["status"] == "ok" && plane["endpoint"].to_string().contains("10.71.0.2:"), "{plane}");
+        Ok(())
+    });
+}
+
+#[test]
+fn the_tunnel_follows_a_route_to_another_uplink() {
+    if !require(&PRODUCT) {
+        return;
+    }
+    let mut sites = TwoSites::build(Lab::new("uplinks").unwrap(), Profile::CLEAN, 1).unwrap();
+    let backup = sites.lab.host("backup").unwrap();
+    sites.lab.veth(&sites.london, &backup, &["10.71.8.1/30"], &["10.71.8.2/30"]).unwrap();
+    sites.lab.veth(&backup, &sites.tokyo, &["10.71.9.1/30"], &["10.71.9.2/30"]).unwrap();
+    backup.forward().unwrap();
+    backup.ip("route add 10.71.0.2/32 via 10.71.9.2").unwrap();
+    sites.tokyo.ip("route add 10.71.8.0/30 via 10.71.9.1").unwrap();
+    let world = World::on(sites);
+    let sites = &world.sites;
+    world.wait_until_carried(DEADLINE);
+    // The first uplink keeps its address, and the second provider accepts only its own.
+    filter(&sites.london, "input", "iifname to-tokyo drop");
+    filter(&backup, "forward", "iifname to-london ip saddr != 10.71.8.1 drop; meta l4proto tcp drop");
+    sites.london.ip("route add 10.71.0.2/32 via 10.71.8.2").unwrap();
+    wait_for_datagrams("datagrams take the second uplink", &sites.client, SERVER, TOKYO_LAN);
+}
+
+#[test]
+fn either_host_can_restart_while_one_is_behind_nat() {
+    if !require(&PRODUCT) {
+        return;
+    }
+    let sites = TwoSites::build(Lab::new("tunnel-nat").unwrap(), Profile::CLEAN, 1).unwrap();
+    filter(&sites.tokyo, "input", "iifname to-london meta l4proto { tcp, udp } ct state new drop");
+    let nat = "type nat hook postrouting priority srcnat; oifname to-london meta l4proto udp masquerade to :20000-30000 random";
+    sites.tokyo.sh(&format!("nft 'table inet nat {{ chain postrouting {{ {nat}; }}; }}'")).unwrap();
+    let hosts = [&sites.london, &sites.tokyo];
+    let (agents, [london, tokyo]) = form(&sites.lab, hosts);
+    let _mirrors = [(&sites.server, SERVER), (&sites.client, CLIENT)]
+        .map(|(host, ip)| DatagramService::udp_mirror(host, at(ip, DNS)).unwrap());
+    london.ok(&["routes", "add", SERVER_NET, "--via", "tokyo", "--wait"]).unwrap();
+    tokyo.ok(&["routes", "add", "10.71.1.0/24", "--via", "london", "--wait"]).unwrap();
+    let mut restarted = vec![];
+    for (agent, host) in agents.into_iter().zip(hosts) {
+        wait_for_datagrams("before the restart", &sites.server, CLIENT, LONDON_LAN);
+        assert!(agent.stop().unwrap().success());
+        restarted.push(Agent::start(host, AgentSettings::new(sites.lab.scratch(), host.name())).unwrap());
+        wait_for_datagrams(&format!("to the closed host after a restart of {host}"), &sites.client, SERVER, TOKYO_LAN);
+        wait("the tunnel uses UDP", DEADLINE, || {
+            let plane = tunnel_plane(&london)?;
+            ensure!(plane["status"] == "ok", "{plane}");
+            Ok(())
+        });
+    }
+}
+
+#[test]
+fn a_clone_of_the_target_gets_no_datagram() {
+    if !require(&PRODUCT) {
+        return;
+    }
+    let sites = ThreeSites::at_a_distance(Lab::new("tunnel-clone").unwrap(), Duration::from_millis(5)).unwrap();
+    let (_agents, [london, _]) = form(&sites.lab, [&sites.london, &sites.tokyo]);
+    let server: SocketAddr = at(ThreeSites::TOKYO, DNS);
+    let _mirror = DatagramService::udp_mirror(&sites.tokyo, server).unwrap();
+    london.ok(&["routes", "add", "10.71.12.0/24", "--via", "tokyo", "--wait"]).unwrap();
+    let ask = |within| ask_udp(&sites.london, server, b"who asks", within).map(drop);
+    wait("datagrams are carried", DEADLINE, || ask(SHORT));
+
+    // Only the data messages of the tunnel begin with these four bytes.
+    filter(&sites.oslo, "input", "udp sport 51840 @th,64,32 0x04000000 counter");
+    let scratch = sites.lab.scratch();
+    let (copy, original) = (AgentSettings::new(scratch, "copy"), AgentSettings::new(scratch, "tokyo").data_dir());
+    sites.oslo.sh(&format!("mkdir -p {0} && cp -a {1}/. {0}", copy.data_dir().display(), original.display())).unwrap();
+    let _copy = Agent::start(&sites.oslo, copy).unwrap();
+    let clone = Cli::new(&sites.oslo, &scratch.join("tokyo-home")).unwrap();
+    wait("the clone knows that it is refused", DEADLINE, || {
+        ask(DEADLINE).unwrap();
+        ensure!(clone.run(&["doctor"])?.stdout.contains("another running agent uses this agent's identity"));
+        Ok(())
+    });
+    let counted = sites.oslo.sh("nft list table inet wall").unwrap();
+    assert!(counted.contains("counter packets 0 "), "{counted}");
+    let screen = london.run(&["doctor"]).unwrap().stdout;
+    assert!(
+        screen.contains("stop the agent on the copy") && !screen.contains(&ThreeSites::TOKYO.to_string()),
+        "{screen}"
+    );
+}
