@@ -25,7 +25,8 @@ const DRAIN_PACING_GAIN: f64 = 0.5;
 const DOWN_PACING_GAIN: f64 = 0.75;
 const CWND_GAIN: f64 = 2.0;
 const PROBE_RTT_CWND_GAIN: f64 = 0.85;
-const MIN_WINDOW: f64 = 4.0 * PACKET_BYTES;
+/// On a very slow link, BBR's four packets would stall the sender after most losses.
+const MIN_WINDOW: f64 = 5.0 * PACKET_BYTES;
 const MAX_WINDOW: f64 = (64 << 20) as f64;
 /// Startup goes on while the rate grows by this factor, and for `FULL_BW_ROUNDS` rounds without that growth.
 const FULL_BW_GROWTH: f64 = 1.25;
@@ -34,13 +35,16 @@ const FULL_BW_ROUNDS: u32 = 3;
 const DRAIN_RTTS: u32 = 3;
 /// A queue stands if the mean RTT of a round exceeds the base RTT by this factor.
 const QUEUE_FACTOR: f64 = 1.25;
+/// A round with a queue shows that the link varies only if even its lowest RTT exceeds the base RTT by this factor.
+/// Otherwise a burst of loss may have delayed some ACKs, and raised the mean by itself.
+const STANDING_QUEUE_FACTOR: f64 = 1.05;
 /// Loss comes from a policer if the mean RTT exceeds the base RTT by no more than this factor.
 const POLICER_RTT_FACTOR: f64 = 1.05;
 /// Behind a queue that overflows, `max_bw` is at most this multiple of the mean delivery rate.
 const FULL_QUEUE_BW_FACTOR: f64 = 2.0;
-/// The packets that are added to the bandwidth-delay product and, at least, to each probe. On a slow link, a share of
-/// the product would be less than a packet.
-const SPARE_BYTES: f64 = 2.0 * PACKET_BYTES;
+/// The least data of a probe or a burst, and of an RTT. On a slow link, a share of the bandwidth-delay product would be
+/// less than a packet.
+const QUANTUM: f64 = 2.0 * PACKET_BYTES;
 /// The least data that ProbeBwDown and ProbeRtt send, so that their measurements rest on several packets.
 const DOWN_MIN_BYTES: f64 = 6.0 * PACKET_BYTES;
 const PROBE_RTT_MIN_PACKETS: u32 = 8;
@@ -151,13 +155,14 @@ impl Bbr {
         self.base_rtt.get().max(TIMER) + TIMER
     }
 
+    /// Returns the bandwidth-delay product, with one spare packet because only whole packets can be in flight.
     fn bdp(&self) -> f64 {
-        self.send_rate() * self.rtt().as_secs_f64() + SPARE_BYTES
+        self.send_rate() * self.rtt().as_secs_f64() + PACKET_BYTES
     }
 
     pub fn limits(&self) -> Limits {
         // The sender never stops, however low the estimate has fallen.
-        let rate = self.send_rate().max(SPARE_BYTES / self.rtt().as_secs_f64().max(0.1));
+        let rate = self.send_rate().max(QUANTUM / self.rtt().as_secs_f64().max(0.1));
         let bdp = self.bdp();
         let paced = |rate: f64, target: f64| (rate, target, CWND_GAIN * target);
         let (rate, target, window) = match self.state {
@@ -170,7 +175,7 @@ impl Bbr {
         };
         // Without an estimate, the initial window leaves as one train, whose arrival gives the estimate.
         let sends_train = self.resume.as_ref().is_some_and(|resume| resume.estimate().is_none());
-        let burst = (rate * CATCH_UP.as_secs_f64()).max(if sends_train { INITIAL_WINDOW } else { SPARE_BYTES });
+        let burst = (rate * CATCH_UP.as_secs_f64()).max(if sends_train { INITIAL_WINDOW } else { QUANTUM });
         Limits { rate, target, window: window.clamp(MIN_WINDOW, MAX_WINDOW), burst }
     }
 
@@ -190,7 +195,7 @@ impl Bbr {
     }
 
     fn is_idle(&self, in_flight: u64) -> bool {
-        in_flight as f64 <= (self.bdp() / 2.0).max(SPARE_BYTES)
+        in_flight as f64 <= (self.bdp() / 2.0).max(QUANTUM)
     }
 
     /// Records a sent packet, and returns whether it measures the base RTT.
@@ -207,7 +212,7 @@ impl Bbr {
     }
 
     pub fn on_acked(&mut self, now: Mono, packet: &SentPacket) {
-        self.round.rtt.add(now - packet.at);
+        self.round.on_acked(now - packet.at);
         self.base_rtt.on_acked(now, packet);
     }
 
@@ -252,7 +257,7 @@ impl Bbr {
         } else {
             self.base_rtt.on_round(now, mean_rtt);
         }
-        if has_queue {
+        if has_queue && round.min_rtt > self.rtt().mul_f64(STANDING_QUEUE_FACTOR) {
             self.probing.on_queue();
         }
         if !is_app_limited {
@@ -327,7 +332,7 @@ impl Bbr {
             }
             State::ProbeBwCruise if self.probing.is_due(now, rtt) => {
                 self.random_loss.on_cycle();
-                State::ProbeBwUp { gain: self.probing.start_cycle(self.max_bw()).max(1.0 + SPARE_BYTES / self.bdp()) }
+                State::ProbeBwUp { gain: self.probing.start_cycle(self.max_bw()).max(1.0 + QUANTUM / self.bdp()) }
             }
             State::ProbeBwUp { gain } if elapsed >= rtt => {
                 self.probing.on_probe_sent(now, gain, self.max_bw(), self.bdp());

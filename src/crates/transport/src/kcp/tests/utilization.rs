@@ -35,8 +35,7 @@ fn a_download_fills_the_link_with_a_short_queue() {
     for (loss, burst, least) in [(0.0, 1.0, 0.985), (0.02, 1.0, 0.97), (0.02, 5.0, 0.96)] {
         let Filled { part, longest_wait, .. } =
             filled(Link { rate_mbps: Some(20.0), burst, ..Link::lossy(50, loss) }, 6);
-        // A probe with a gain of 1.25 queues a quarter of an RTT.
-        assert!(part >= least && longest_wait < 0.3, "{loss} in bursts of {burst}: {part:.3}, {longest_wait:.2}");
+        assert!(part >= least && longest_wait < 0.25, "{loss} in bursts of {burst}: {part:.3}, {longest_wait:.2}");
     }
 }
 
@@ -45,8 +44,7 @@ fn a_download_fills_the_link_with_a_short_queue() {
 fn the_queue_stays_short_on_a_very_slow_link() {
     let link = Link { rate_mbps: Some(0.57), queue_packets: Some(14), ..Link::lossy(28, 0.0477) };
     let Filled { part, longest_wait, .. } = filled(link, 30);
-    // The run has only 1,400 packets, so the loss that it happens to meet moves the result by a percent or two.
-    assert!(part >= 0.93 && longest_wait < 3.0, "{part:.3}, {longest_wait:.2}");
+    assert!(part >= 0.95 && longest_wait < 2.5, "{part:.3}, {longest_wait:.2}");
 }
 
 #[test]
