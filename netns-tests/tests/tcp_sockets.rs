@@ -4,6 +4,7 @@ use std::io::{ErrorKind, Read, Write};
 use std::net::TcpStream;
 
 use netns_tests::bulk;
+use netns_tests::interfaces::sysctl;
 use netns_tests::lab::Lab;
 use netns_tests::probe::require;
 use netns_tests::service::TcpService;
@@ -68,6 +69,33 @@ fn flows_are_reset_if_the_target_peer_gets_a_new_address() {
     if require(&PRODUCT) {
         assert_only_tcp_flows_end_with_the_address_of(false);
     }
+}
+
+#[test]
+fn sacks_are_delayed_while_a_service_exists_unless_the_operator_chose_a_delay() {
+    const DELAY: &str = "net/ipv4/tcp_comp_sack_delay_ns";
+    if !require(&PRODUCT) {
+        return;
+    }
+    let world = World::prepared("sacks", Profile::CLEAN, |sites| sites.london.sysctl(DELAY, "500000").unwrap());
+    let (sites, operator) = (&world.sites, &world.cluster.operator);
+    let wait_for = |wanted: [&str; 2]| {
+        wait("the delays of SACKs", DEADLINE, || {
+            let delays = [sysctl(&sites.london, DELAY)?, sysctl(&sites.tokyo, DELAY)?];
+            anyhow::ensure!(delays == wanted, "{delays:?}");
+            Ok(())
+        });
+    };
+    world.wait_until_carried(DEADLINE);
+    wait_for(["500000", "4000000"]);
+
+    sites.london.sysctl(DELAY, "1000000").unwrap();
+    wait_for(["4000000", "4000000"]);
+
+    for service in operator.json::<Vec<serde_json::Value>>(&["services", "list"]).unwrap() {
+        operator.ok(&["services", "delete", service["id"].as_str().unwrap(), "--yes"]).unwrap();
+    }
+    wait_for(["1000000", "1000000"]);
 }
 
 #[test]

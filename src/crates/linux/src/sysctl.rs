@@ -213,6 +213,10 @@ impl Sysctls {
                 Err(e) if e.is_missing() => {}
                 // If these settings are read-only, so is the IPv6 forwarding setting that needs them.
                 Err(e) if e.is_forbidden() && matches!(setting, HostSetting::RouterAdvertisements { .. }) => {}
+                // Services work without this setting, so a container is not asked to provide it.
+                Err(e) if e.is_forbidden() && *setting == HostSetting::FewerSacks => {
+                    tracing::trace!(error = %e, "cannot delay SACKs; tcp will be slower over a narrow return path");
+                }
                 Err(e) if e.is_forbidden() => drop(change.refused.insert(setting.clone())),
                 Err(e) => result = result.and(Err(e)),
             }

@@ -434,8 +434,8 @@ fn obstacle(
     probe_result.failure.as_ref().map(|e| (Skipped::pending("NO_ADDRESS", unknown(e)), None))
 }
 
-/// Returns the sysctl settings that this host needs for the service interfaces in `wanted`, for capturing traffic, and
-/// for acting as the target peer of a fully transparent service.
+/// Returns the sysctl settings that this host needs for the service interfaces in `wanted`, for capturing and carrying
+/// traffic, and for acting as the target peer of a fully transparent service.
 fn needed_settings(
     desired: &Desired,
     wanted: &BTreeMap<ServiceId, Interface>,
@@ -451,6 +451,10 @@ fn needed_settings(
     let captures = |s: &Service| Some(s.body.source_peer_id) == desired.local;
     if has_transparent_exit(desired) || desired.data_plane_runs && desired.services.iter().any(captures) {
         needed.insert(HostSetting::UnmarkedReversePath);
+    }
+    let carries = |s: &Service| captures(s) || Some(s.body.target_peer_id) == desired.local;
+    if desired.data_plane_runs && desired.services.iter().any(carries) {
+        needed.insert(HostSetting::FewerSacks);
     }
     needed
 }

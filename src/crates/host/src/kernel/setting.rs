@@ -3,6 +3,10 @@
 use super::Family;
 use std::collections::BTreeSet;
 
+/// The kernel's default for `tcp_comp_sack_delay_ns`, and the value that Arctic sets.
+const SACK_DELAY_DEFAULT_NS: u32 = 1_000_000;
+const SACK_DELAY_NS: u32 = 4_000_000;
+
 /// A sysctl that Arctic needs. A setting whose value is already adequate is left unchanged.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum HostSetting {
@@ -25,6 +29,10 @@ pub enum HostSetting {
     /// The link uses only its own addresses as the source of ARP requests. Otherwise neighbours would learn other
     /// addresses at its MAC.
     OwnSourceOnly { link: String },
+    /// Lets more out-of-order TCP segments share one SACK. After a loss, each segment on a slow link otherwise gets its
+    /// own, which can overload a narrow return path. There is no socket option for this. A value other than the
+    /// kernel's default is the operator's choice, and is kept.
+    FewerSacks,
 }
 
 impl HostSetting {
@@ -49,6 +57,9 @@ impl HostSetting {
             Self::LooseReversePath { link } => (ipv4(link), "rp_filter", 2, |value| value != 1),
             Self::UnmarkedReversePath => (ipv4("all"), "src_valid_mark", 0, |value| value == 0),
             Self::OwnSourceOnly { link } => (ipv4(link), "arp_announce", 2, |value| value == 2),
+            Self::FewerSacks => {
+                ("net/ipv4".to_owned(), "tcp_comp_sack_delay_ns", SACK_DELAY_NS, |value| value != SACK_DELAY_DEFAULT_NS)
+            }
         }
     }
 
