@@ -8,9 +8,13 @@ use super::{
     files, output,
     session::{CliSession, print},
 };
+use arctic_core::wire::handshake::IDENTITY_PATH;
 use hyper::Method;
 use serde_json::Value;
 use std::path::Path;
+
+/// The paths that need no credential. Requesting them sends none, so they also work with an agent of another cluster.
+const PUBLIC_PATHS: [&str; 3] = ["/livez", "/readyz", IDENTITY_PATH];
 
 pub async fn run(globals: &Globals, args: &ApiArgs) -> Result<(), CliError> {
     let typed = args.method.to_ascii_uppercase();
@@ -27,6 +31,8 @@ pub async fn run(globals: &Globals, args: &ApiArgs) -> Result<(), CliError> {
     let mut call = ApiCall::new(method, args.path.as_str(), body).applied();
     if !is_get {
         call = session.writing.call(call);
+    } else if PUBLIC_PATHS.contains(&args.path.as_str()) {
+        call = call.public();
     }
     let response = session.client.send(&call).await.map_err(|e| session.explain_guess(e))?;
     if !response.is_success() {
