@@ -290,7 +290,7 @@ impl Doctor {
             // kcp can also use the IP tunnel's port, so opening that port is enough.
             let port = peer.body.as_ref().map(|body| body.data_ports).unwrap_or_default().iptun;
             let falls_back = service.body.transport_type == Transport::Auto;
-            let so = if falls_back { "falls back to TCP" } else { "cannot carry TCP connections" };
+            let so = if falls_back { "falls back to TCP" } else { "can at best send its datagrams over TCP" };
             let name = (&service.body.name, peer.display_name());
             let cause = format!("{} does not respond over UDP, so service {} {so}", name.1, name.0);
             let fix = udp_advice(&name.1, port);
