@@ -26,7 +26,8 @@ async fn before_bootstrap_only_the_listed_endpoints_work() {
     let version = arctic_core::model::VERSION;
     assert_eq!(
         identity,
-        json!({"peer_id": "", "public_key": "", "license_id": "", "cluster_id": "", "version": version, "build": "unknown"})
+        json!({"peer_id": "", "public_key": "", "license_id": "", "cluster_id": "", "version": version, "build": "unknown",
+            "tls": true})
     );
     for endpoint in endpoints().iter().filter(|e| !e.before_bootstrap) {
         let reply = agent.caller.send(endpoint.method.clone(), &concrete(endpoint.path), &[], "").await;
@@ -60,7 +61,7 @@ async fn only_one_concurrent_bootstrap_succeeds_and_gets_the_secret() {
     assert_eq!(identity["peer_id"], made["peer_id"]);
     assert_eq!(identity["public_key"], made["peer_public_key"]);
     assert_eq!(identity["license_id"], made["license_id"]);
-    assert_eq!(identity.as_object().unwrap().len(), 6);
+    assert_eq!(identity.as_object().unwrap().len(), 7);
     assert_eq!(agent.caller.get("/readyz").await.status, 503, "no reconciler runs in this test");
     agent.caller.get("/readyz?exclude=network,firewall,tproxy,iptun").await.expect(200);
 }
