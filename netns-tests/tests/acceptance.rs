@@ -228,8 +228,10 @@ fn a_change_is_stored_first_and_applied_by_the_agent_without_writing_files() {
     assert_eq!(files(&london.settings().directory), written, "a change must not create a file");
     let database = ["data/arctic.db", "data/arctic.db-shm", "data/arctic.db-wal"];
     let history = ["data/audit.jsonl", "data/events.jsonl"];
-    let others = ["agent.log", "data/agent.lock", "data/host-settings.json", "data/peer.key", "recovery.token"];
-    let known = database.into_iter().chain(history).chain(others).map(str::to_owned).collect::<BTreeSet<_>>();
+    let keys = ["data/api.crt", "data/api.key", "data/peer.key"];
+    let others = ["agent.log", "data/agent.lock", "data/host-settings.json", "recovery.token"];
+    let known =
+        database.into_iter().chain(history).chain(keys).chain(others).map(str::to_owned).collect::<BTreeSet<_>>();
     assert_eq!(written, known, "the agent must write no configuration file and no rule file");
     let marker = london.settings().data_dir().join("peer.key");
     let places = "/etc /run /var/lib /opt /usr/local";

@@ -260,7 +260,7 @@ fn a_deleted_peer_is_added_again_under_an_alias_with_debug_and_trace_output() {
         let peers: Vec<Value> = operator.json(&["peers", "list", "--remote"]).unwrap();
         peers.iter().map(|p| (p["name"].clone(), p["self_name"].clone())).collect::<Vec<_>>()
     };
-    for (flag, shown) in [("--debug", "debug: POST http://"), ("--trace", "> POST http://")] {
+    for (flag, shown) in [("--debug", "debug: POST https://"), ("--trace", "> POST https://")] {
         operator.ok(&["peers", "delete", "tokyo", "--yes"]).unwrap();
         assert_eq!(names(), []);
         let added = operator.run(&["peers", "add", &address, "--name", "new-agent", flag]).unwrap();
