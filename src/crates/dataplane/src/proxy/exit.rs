@@ -428,7 +428,7 @@ impl Exit {
 }
 
 /// Receives the first bytes of a stream. A TCP connection that has to wait long for them fails after `IDLE_SILENCE_MAX`
-/// without a sign of life.
+/// without a response to its keepalive probes.
 async fn receive_when_idle<S: ProxyCarrier>(carrier: &mut S, arrived: &mut Vec<u8>) -> io::Result<Received> {
     // A connection in constant use is spared the system calls.
     if let Ok(received) = timeout(sockets::KEEPALIVE, receive(carrier, arrived)).await {

@@ -170,7 +170,9 @@ fn key_in(text: &[u8]) -> Result<PrivateKeyDer<'static>, String> {
     let is_encrypted = [&b"BEGIN ENCRYPTED"[..], b"4,ENCRYPTED"].iter().any(|m| text.windows(m.len()).any(|w| w == *m));
     PrivateKeyDer::from_pem_slice(text).map_err(|e| match e {
         _ if is_encrypted => "the key has a passphrase; remove it with `openssl pkey -in FILE -out NEW`".into(),
-        pem::Error::NoItemsFound => "the file has no `BEGIN PRIVATE KEY` line; name a key in PEM format".into(),
+        pem::Error::NoItemsFound => {
+            "the file holds no private key in PEM format; name the key file of the certificate".into()
+        }
         _ => DAMAGED.into(),
     })
 }
@@ -254,7 +256,7 @@ mod tests {
             (&certificate[..100], &key, "API_TLS_CERT", "incomplete"),
             (&pem("CERTIFICATE"), &key, "API_TLS_CERT", "not a valid X.509"),
             (&"#".repeat(300_000), &key, "API_TLS_CERT", "larger than"),
-            (&certificate, &certificate, "API_TLS_KEY", "no `BEGIN PRIVATE KEY`"),
+            (&certificate, &certificate, "API_TLS_KEY", "holds no private key in PEM format"),
             (&certificate, &pem("ENCRYPTED PRIVATE KEY"), "API_TLS_KEY", "passphrase"),
             (&certificate, &pem("PRIVATE KEY"), "API_TLS_KEY", "unsupported type"),
             (&certificate, &other_key, "API_TLS_KEY", "does not belong"),
