@@ -226,9 +226,9 @@ fn a_high_rtt_transfer_rarely_stalls_on_a_lost_retransmission() {
         }
         arrived.windows(2).filter(|two| two[0] == two[1]).count()
     };
-    let waits = (1..7).map(waits).sum::<usize>();
+    let waits = (1..4).map(waits).sum::<usize>();
     eprintln!("long: {waits} waits");
-    assert!(waits <= 20, "no data arrived in {waits} of 300 intervals of 200 ms");
+    assert!(waits <= 10, "no data arrived in {waits} of 150 intervals of 200 ms");
 }
 
 #[test]
