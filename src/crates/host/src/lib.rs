@@ -9,5 +9,6 @@ pub mod env;
 pub mod kernel;
 pub mod log;
 pub mod race;
+pub mod raw_keys;
 pub mod recent;
 pub mod system;

@@ -5,8 +5,9 @@ use crate::{
     tcp::tls::{accept, connect, provider},
     tests::{Pair, soon},
 };
+use arctic_host::raw_keys::RawKey;
 use arctic_testing::{count, print_cost};
-use rustls::{ClientConfig, ClientConnection, SupportedCipherSuite, pki_types::ServerName};
+use rustls::{ClientConnection, SupportedCipherSuite, pki_types::ServerName};
 use std::{
     io::{Read, Write},
     sync::Arc,
@@ -33,14 +34,8 @@ async fn ours() -> (Records, Records) {
 /// Returns a rustls client that offers only one cipher suite, and the record layer of its server.
 async fn with_rustls(suite: SupportedCipherSuite) -> (ClientConnection, Records) {
     let (pair, (client, mut server)) = (Pair::new(), sockets().await);
-    let usual = pair.client_tls();
     let only = rustls::crypto::CryptoProvider { cipher_suites: vec![suite], ..provider(true) };
-    let config = ClientConfig::builder_with_provider(only.into())
-        .with_protocol_versions(&[&rustls::version::TLS13])
-        .unwrap()
-        .dangerous()
-        .with_custom_certificate_verifier(Arc::new(crate::tcp::tls::PinnedPeer { pinned: pair.b.key.public() }))
-        .with_client_cert_resolver(usual.client_auth_cert_resolver);
+    let config = RawKey::new(&pair.a.key, only).and_then(|key| key.client(pair.b.key.public())).unwrap();
     let name = ServerName::IpAddress(std::net::Ipv4Addr::LOCALHOST.into());
     let connecting = tokio_rustls::TlsConnector::from(Arc::new(config)).connect(name, client);
     let both = async { tokio::try_join!(connecting, accept(pair.server_tls(), &mut server)) };
