@@ -1,4 +1,5 @@
-//! The state machines that make hosts a cluster: the handshake, gossip, membership, the cluster lock and the license.
+//! The state machines that make hosts a cluster: the handshake, links, gossip, membership, the cluster lock and the
+//! license.
 //!
 //! This crate does no I/O. Time and randomness are arguments, so the simulator runs the same code as the agent.
 
@@ -7,5 +8,6 @@
 pub mod gossip;
 pub mod handshake;
 pub mod license;
+pub mod link;
 pub mod lock;
 pub mod membership;

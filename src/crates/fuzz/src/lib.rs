@@ -5,6 +5,7 @@
 
 #![forbid(unsafe_code)]
 
+pub mod channel_frames;
 pub mod dhcp;
 pub mod gossip;
 pub mod invitations;

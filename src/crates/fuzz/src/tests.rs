@@ -33,4 +33,15 @@ macro_rules! smoke_tests {
     )*};
 }
 
-smoke_tests!(dhcp, gossip, invitations, kcp_handshakes, kcp_packets, nftables, tls_records, tunnel_parity, wireguard);
+smoke_tests!(
+    channel_frames,
+    dhcp,
+    gossip,
+    invitations,
+    kcp_handshakes,
+    kcp_packets,
+    nftables,
+    tls_records,
+    tunnel_parity,
+    wireguard
+);

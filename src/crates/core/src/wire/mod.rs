@@ -3,6 +3,7 @@
 
 pub mod applied;
 pub mod canonical;
+pub mod channel;
 mod compat;
 pub mod detour;
 pub mod gossip;

@@ -1,0 +1,456 @@
+//! The state machine that owns the paths to one peer (docs/internals/reachability.md).
+//!
+//! A *path* is a way to the peer: one of its endpoints, a connection that the peer dialled, or a relay. A *channel* is
+//! an authenticated connection over a path. The link dials channels, probes them while something waits, and chooses the
+//! best one that works. Its driver carries out each [`Action`] and reports what happens.
+
+mod health;
+mod round_trips;
+mod search;
+#[cfg(test)]
+mod tests;
+
+use arctic_core::{
+    model::{Endpoint, Mono, PeerId},
+    routing::PathState,
+    wire::channel::Probe,
+};
+use health::Health;
+use round_trips::RoundTrips;
+use search::Candidate;
+use std::{collections::VecDeque, time::Duration};
+
+/// The time between two probes while traffic or a call waits.
+pub const PROBE_INTERVAL: Duration = Duration::from_millis(250);
+/// The silence after which a channel that must stay open gets a probe. It is short enough to keep a NAT open.
+const KEEPALIVE: Duration = Duration::from_secs(25);
+/// The time without a response after which a channel is given up.
+const ABORT_AFTER: Duration = Duration::from_secs(10);
+/// The silence after which a channel that nothing needs is closed.
+const IDLE_LIMIT: Duration = Duration::from_secs(60);
+/// A timer that fires this late shows that the agent did not run, so the silence meanwhile proves nothing.
+const PAUSE_MIN: Duration = Duration::from_millis(500);
+/// The limit on channels that the peer has dialled.
+const ACCEPTED_MAX: usize = 4;
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Path {
+    /// This agent dials one of the peer's addresses.
+    Endpoint(Endpoint),
+    /// The peer dials this agent.
+    Reverse,
+    /// Either side dials through this member.
+    Relay(PeerId),
+}
+
+/// Identifies a channel within its link. A later channel has a higher id.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct ChannelId(u64);
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Action {
+    /// Open a channel, and then call [`Link::handle_opened`] or [`Link::handle_closed`].
+    Dial(ChannelId, Path),
+    Probe(ChannelId, Probe),
+    /// Close a channel once its calls have ended.
+    Retire(ChannelId),
+    /// Close a channel, or stop dialling it, at once.
+    Abort(ChannelId),
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum ChannelState {
+    /// The channel is being dialled, and the peer has not proved its key yet.
+    Probing {
+        since: Mono,
+    },
+    Up,
+    /// A response is overdue.
+    Suspect,
+}
+
+#[derive(Debug, Clone)]
+struct Channel {
+    id: ChannelId,
+    path: Path,
+    /// Whether this agent dialled the channel. Only that side closes a channel that works.
+    is_own: bool,
+    state: ChannelState,
+    heard_at: Mono,
+    /// When the first request or probe was sent that nothing has followed from the peer.
+    unanswered_since: Option<Mono>,
+    /// When the last probe was sent, and what it said about [`Link::can_dial`].
+    probed: Option<(Mono, Option<bool>)>,
+    /// When the last probe was sent that the peer has echoed.
+    confirmed_at: Option<Mono>,
+}
+
+impl Channel {
+    fn new(id: ChannelId, path: Path, is_own: bool, state: ChannelState, now: Mono) -> Self {
+        Self { id, path, is_own, state, heard_at: now, unanswered_since: None, probed: None, confirmed_at: None }
+    }
+
+    fn is_open(&self) -> bool {
+        !matches!(self.state, ChannelState::Probing { .. })
+    }
+}
+
+/// Collects the earliest of the times for which the link waits.
+struct Deadline {
+    now: Mono,
+    next: Option<Mono>,
+}
+
+impl Deadline {
+    /// Returns whether `at` has come. If not, the link wakes up then at the latest.
+    fn has_passed(&mut self, at: Mono) -> bool {
+        if at > self.now {
+            self.next = Some(self.next.map_or(at, |next| next.min(at)));
+        }
+        at <= self.now
+    }
+}
+
+#[derive(Debug, Clone)]
+pub struct Link {
+    /// The peer's endpoints and then the relays, in order of preference.
+    candidates: Vec<Candidate>,
+    channels: Vec<Channel>,
+    last_id: u64,
+    chosen: Option<ChannelId>,
+    /// The endpoint that worked last.
+    endpoint: Option<Endpoint>,
+    /// The path that was chosen last.
+    last_path: Option<Path>,
+    /// Whether this host can connect to the peer, and whether the peer can connect to this host.
+    can_dial: Option<bool>,
+    peer_can_dial: Option<bool>,
+    /// Whether the peer is the target of a service.
+    is_target: bool,
+    /// When the last call began that may use a relay, and the last call of any kind.
+    called_at: Option<Mono>,
+    called_direct_at: Option<Mono>,
+    traffic_at: Option<Mono>,
+    /// When a probe of the chosen channel was last asked for.
+    probe_wanted_at: Option<Mono>,
+    /// Since when no path has worked.
+    searching_since: Option<Mono>,
+    round_trips: RoundTrips,
+    health: Health,
+    actions: VecDeque<Action>,
+    deadline: Option<Mono>,
+}
+
+/// Input.
+impl Link {
+    pub fn new(now: Mono) -> Self {
+        Self {
+            candidates: Vec::new(),
+            channels: Vec::new(),
+            last_id: 0,
+            chosen: None,
+            endpoint: None,
+            last_path: None,
+            can_dial: None,
+            peer_can_dial: None,
+            is_target: false,
+            called_at: None,
+            called_direct_at: None,
+            traffic_at: None,
+            probe_wanted_at: None,
+            searching_since: Some(now),
+            round_trips: RoundTrips::default(),
+            health: Health::new(now),
+            actions: VecDeque::new(),
+            deadline: None,
+        }
+    }
+
+    /// Sets the paths that this agent may dial, each kind in order of preference.
+    pub fn set_candidates(&mut self, endpoints: Vec<Endpoint>, relays: Vec<PeerId>, now: Mono) {
+        self.replace_candidates(endpoints.into_iter().map(Path::Endpoint).chain(relays.into_iter().map(Path::Relay)));
+        self.advance(now);
+    }
+
+    /// Says whether the peer is the target of a service. The link to a target always keeps a channel open.
+    pub fn set_target(&mut self, is_target: bool, now: Mono) {
+        self.is_target = is_target;
+        self.advance(now);
+    }
+
+    /// Reports that a call needs a channel. A call to a relay must not itself be relayed, or links would keep each
+    /// other dialling.
+    pub fn handle_call(&mut self, may_relay: bool, now: Mono) {
+        self.called_direct_at = Some(now);
+        if may_relay {
+            self.called_at = Some(now);
+        }
+        self.advance(now);
+    }
+
+    /// Asks for a probe of the chosen channel, after which [`Self::is_confirmed`] shows that it still works.
+    pub fn request_probe(&mut self, now: Mono) {
+        self.probe_wanted_at = Some(now);
+        self.advance(now);
+    }
+
+    /// Reports that a service has sent traffic to the peer, or tries to.
+    pub fn handle_traffic(&mut self, now: Mono) {
+        self.traffic_at = Some(now);
+        self.request_probe(now);
+    }
+
+    /// Reports that the peer responds but does not deliver a service's traffic. Services then prefer their other
+    /// targets for a while.
+    pub fn handle_undelivered(&mut self, now: Mono) {
+        self.health.handle_undelivered(now);
+        self.advance(now);
+    }
+
+    /// Reports that the peer has proved its key on a channel that this agent dialled.
+    pub fn handle_opened(&mut self, id: ChannelId, now: Mono) {
+        let Some(path) = self.channel(id).map(|channel| channel.path.clone()) else { return };
+        self.candidates.iter_mut().filter(|c| c.path == path).for_each(|candidate| candidate.failures = 0);
+        self.handle_heard(id, now);
+    }
+
+    /// Adds a channel that the peer has dialled, directly or through a relay.
+    pub fn handle_accepted(&mut self, relay: Option<PeerId>, now: Mono) -> ChannelId {
+        let accepted = || self.channels.iter().filter(|channel| !channel.is_own).map(|channel| channel.id);
+        if accepted().count() >= ACCEPTED_MAX
+            && let Some(oldest) = accepted().find(|id| Some(*id) != self.chosen)
+        {
+            self.remove(Action::Abort, oldest);
+        }
+        if self.chosen.is_none() && self.can_dial != Some(false) {
+            // The peer is back, so its endpoints may work again.
+            self.candidates.iter_mut().for_each(|candidate| candidate.failures = 0);
+        }
+        // The peer may have dialled because it lost the other channels without this agent noticing.
+        for channel in self.channels.iter_mut().filter(|channel| channel.is_open()) {
+            Self::probe(channel, self.can_dial, &mut self.actions, now);
+        }
+        let id = self.next_id();
+        self.channels.push(Channel::new(id, relay.map_or(Path::Reverse, Path::Relay), false, ChannelState::Up, now));
+        self.handle_heard(id, now);
+        id
+    }
+
+    /// Reports that a channel could not be opened, has ended, or takes no more calls.
+    pub fn handle_closed(&mut self, id: ChannelId, now: Mono) {
+        let Some(at) = self.channels.iter().position(|channel| channel.id == id) else { return };
+        let closed = self.channels.remove(at);
+        if let ChannelState::Probing { since } = closed.state
+            && let Some(candidate) = self.candidates.iter_mut().find(|candidate| candidate.path == closed.path)
+        {
+            (candidate.failures, candidate.failed_from) = (candidate.failures.saturating_add(1), Some(since));
+        }
+        self.advance(now);
+    }
+
+    /// Reports that a request was sent on a channel, so that a response is due.
+    pub fn handle_sent(&mut self, id: ChannelId, now: Mono) {
+        let Some(channel) = self.channel(id) else { return };
+        channel.unanswered_since.get_or_insert(now);
+        self.advance(now);
+    }
+
+    /// Reports that a frame has arrived on a channel.
+    pub fn handle_heard(&mut self, id: ChannelId, now: Mono) {
+        let Some(channel) = self.channel(id) else { return };
+        (channel.state, channel.heard_at, channel.unanswered_since) = (ChannelState::Up, now, None);
+        self.health.handle_heard(now);
+        self.advance(now);
+    }
+
+    pub fn handle_probe(&mut self, id: ChannelId, probe: Probe, now: Mono) {
+        self.peer_can_dial = probe.can_dial.or(self.peer_can_dial);
+        self.handle_heard(id, now);
+    }
+
+    pub fn handle_echo(&mut self, id: ChannelId, sent_at: u64, now: Mono) {
+        let sent_at = Mono::from_duration(Duration::from_micros(sent_at));
+        let Some(channel) = self.channel(id) else { return };
+        let Some((last, _)) = channel.probed.filter(|(last, _)| sent_at <= *last) else { return };
+        // A probe carries only whole microseconds.
+        channel.confirmed_at = Some(if last - sent_at < Duration::from_micros(1) { last } else { sent_at });
+        if self.chosen.is_none_or(|chosen| chosen == id) {
+            self.round_trips.add(now - sent_at);
+        }
+        self.handle_heard(id, now);
+    }
+
+    /// Reports how long the response to a request on the chosen channel took, if the peer needed no time to make it.
+    pub fn handle_round_trip(&mut self, sample: Duration) {
+        self.round_trips.add(sample);
+    }
+
+    pub fn handle_timeout(&mut self, now: Mono) {
+        self.advance(now);
+    }
+}
+
+/// Output.
+impl Link {
+    pub fn poll_action(&mut self) -> Option<Action> {
+        self.actions.pop_front()
+    }
+
+    pub fn poll_timeout(&self) -> Option<Mono> {
+        self.deadline
+    }
+
+    /// Returns the best channel that works.
+    pub fn chosen(&self) -> Option<(ChannelId, &Path)> {
+        self.channels.iter().find(|channel| Some(channel.id) == self.chosen).map(|channel| (channel.id, &channel.path))
+    }
+
+    pub fn is_open(&self, id: ChannelId) -> bool {
+        self.channels.iter().any(|channel| channel.id == id && channel.is_open())
+    }
+
+    /// Returns whether the peer has echoed a probe that was sent on the chosen channel at `since` or later.
+    pub fn is_confirmed(&self, since: Mono) -> bool {
+        self.channels.iter().any(|channel| Some(channel.id) == self.chosen && channel.confirmed_at >= Some(since))
+    }
+
+    /// Returns the path in use if none of the peer's endpoints works.
+    pub fn indirect_path(&self) -> Option<&Path> {
+        // A suspect channel is still the best guess while the link has found nothing else.
+        let is_open = |path: &&Path| self.channels.iter().any(|channel| channel.is_open() && channel.path == **path);
+        self.last_path.as_ref().filter(is_open).filter(|_| self.can_dial == Some(false))
+    }
+
+    /// Returns the endpoint that worked last.
+    pub fn endpoint(&self) -> Option<&Endpoint> {
+        self.endpoint.as_ref()
+    }
+
+    /// Returns whether the peer cannot connect to this host, so that this host must open every connection and session.
+    pub fn is_closed_to_peer(&self) -> bool {
+        self.peer_can_dial == Some(false)
+    }
+
+    pub fn round_trip(&self) -> Option<Duration> {
+        self.round_trips.latest
+    }
+
+    /// Returns whether services may use the peer as their target.
+    pub fn state(&self) -> PathState {
+        self.health.state
+    }
+}
+
+impl Link {
+    fn channel(&mut self, id: ChannelId) -> Option<&mut Channel> {
+        self.channels.iter_mut().find(|channel| channel.id == id)
+    }
+
+    fn next_id(&mut self) -> ChannelId {
+        self.last_id += 1;
+        ChannelId(self.last_id)
+    }
+
+    fn remove(&mut self, action: fn(ChannelId) -> Action, id: ChannelId) {
+        self.channels.retain(|channel| channel.id != id);
+        self.actions.push_back(action(id));
+    }
+
+    /// Returns whether the link keeps a channel open although no call needs one. A relayed channel is not kept for the
+    /// peer's sake, because the peer can dial one too.
+    fn is_kept(&self) -> bool {
+        self.is_target || (self.is_closed_to_peer() && self.endpoint.is_some())
+    }
+
+    fn advance(&mut self, now: Mono) {
+        if self.deadline.is_some_and(|due| now - due >= PAUSE_MIN) {
+            let waits = self.channels.iter_mut().map(|channel| &mut channel.unanswered_since);
+            waits.chain([&mut self.health.silent_since]).flatten().for_each(|since| *since = now);
+        }
+        let mut deadline = Deadline { now, next: None };
+        self.notice_silence(&mut deadline);
+        self.choose(&mut deadline);
+        self.dial(&mut deadline);
+        self.judge_endpoints(&mut deadline);
+        self.send_probes(&mut deadline);
+        // A probe that has just been sent has a timeout too.
+        self.notice_silence(&mut deadline);
+        let chosen = self.channels.iter().find(|channel| Some(channel.id) == self.chosen);
+        let is_waiting = self.is_target && chosen.is_none_or(|channel| channel.unanswered_since.is_some());
+        self.health.advance(is_waiting, &self.round_trips, &mut deadline);
+        if !self.is_target {
+            self.health = Health::new(now);
+        }
+        if let Some(end) = self.end_of_reverse_wait() {
+            deadline.has_passed(end);
+        }
+        self.deadline = deadline.next;
+    }
+
+    fn notice_silence(&mut self, deadline: &mut Deadline) {
+        let mut dead = Vec::new();
+        for channel in &mut self.channels {
+            let Some(since) = channel.unanswered_since else { continue };
+            if deadline.has_passed(since + self.round_trips.probe_timeout()) {
+                channel.state = ChannelState::Suspect;
+            }
+            dead.extend(deadline.has_passed(since + ABORT_AFTER).then_some(channel.id));
+        }
+        dead.into_iter().for_each(|id| self.remove(Action::Abort, id));
+    }
+
+    /// Chooses the best channel that works, and closes this agent's channels that are not needed.
+    fn choose(&mut self, deadline: &mut Deadline) {
+        // Of equal channels the oldest wins, so a second agent with the peer's identity takes nothing from the first.
+        let working = self.channels.iter().filter(|channel| channel.state == ChannelState::Up);
+        let best = working.min_by_key(|channel| (self.rank(&channel.path), !channel.is_own, channel.id)).cloned();
+        self.chosen = best.as_ref().map(|channel| channel.id);
+        let Some(best) = best else {
+            self.searching_since.get_or_insert(deadline.now);
+            return;
+        };
+        for other in self.channels.clone().iter().filter(|other| other.is_own && other.id != best.id) {
+            match other.state {
+                ChannelState::Up => self.remove(Action::Retire, other.id),
+                ChannelState::Probing { .. } if self.rank(&other.path) >= self.rank(&best.path) => {
+                    self.remove(Action::Abort, other.id);
+                }
+                _ => {}
+            }
+        }
+        (self.searching_since, self.last_path) = (None, Some(best.path));
+        let used_at = self.called_direct_at.map_or(best.heard_at, |called_at| called_at.max(best.heard_at));
+        if best.is_own && !self.is_kept() && deadline.has_passed(used_at + IDLE_LIMIT) {
+            self.remove(Action::Retire, best.id);
+            self.choose(deadline);
+        }
+    }
+
+    fn send_probes(&mut self, deadline: &mut Deadline) {
+        let is_kept = self.is_kept();
+        for channel in self.channels.iter_mut().filter(|channel| channel.is_open()) {
+            let is_chosen = Some(channel.id) == self.chosen;
+            let probed_at = channel.probed.map(|(at, _)| at);
+            let has_news = channel.probed.is_none_or(|(_, told)| told != self.can_dial);
+            let due = match channel.unanswered_since {
+                _ if is_chosen && (has_news || self.probe_wanted_at > probed_at) => Some(deadline.now),
+                // Further segments let TCP detect the loss of the first one without waiting for its timeout.
+                Some(since) => probed_at.max(Some(since + self.round_trips.slowest())).map(|at| at + PROBE_INTERVAL),
+                None if is_chosen && is_kept => Some(channel.heard_at + KEEPALIVE),
+                // The peer closes its idle channels, unless it has vanished.
+                None if !channel.is_own => Some(channel.heard_at + 2 * IDLE_LIMIT),
+                None => None,
+            };
+            if due.is_some_and(|due| deadline.has_passed(due)) {
+                Self::probe(channel, self.can_dial, &mut self.actions, deadline.now);
+                deadline.has_passed(deadline.now + PROBE_INTERVAL);
+            }
+        }
+    }
+
+    fn probe(channel: &mut Channel, can_dial: Option<bool>, actions: &mut VecDeque<Action>, now: Mono) {
+        channel.unanswered_since.get_or_insert(now);
+        channel.probed = Some((now, can_dial));
+        actions.push_back(Action::Probe(channel.id, Probe { sent_at: now.since_start().as_micros() as u64, can_dial }));
+    }
+}
