@@ -12,9 +12,9 @@
 //! | Crate | Modules | Job |
 //! |---|---|---|
 //! | `arctic-core` | `model`, `wire`, `routing`, `dhcp` | Shared values, signed messages, route selection and the DHCP client. |
-//! | `arctic-cluster` | `handshake`, `gossip`, `membership`, `lock`, `license` | The protocols that make hosts a cluster. |
+//! | `arctic-cluster` | `handshake`, `link`, `gossip`, `membership`, `lock`, `license` | The protocols that make hosts a cluster. |
 //! | `arctic-transport` | `kcp`, `iptun` | The `kcp` transport and the IP tunnel. |
-//! | `arctic-host` | `kernel`, `env`, `log` | Traits for everything outside the process, and the nftables rules as data. |
+//! | `arctic-host` | `kernel`, `env`, `log`, `raw_keys` | Traits for everything outside the process, and the nftables rules as data. |
 //! | `arctic-linux` | re-exported as `os` | Netlink, sockets and the TUN device. It has the product's only `unsafe` code. |
 //! | `arctic-dataplane` | re-exported as `dataplane` | The TCP proxy, and the tasks that drive the transports and the tunnel. |
 //! | `arctic-agent` | `store`, `reconcile`, `node`, `api`, `ui` | The control plane. It depends on neither of the two crates above. |
@@ -27,7 +27,7 @@
 //!
 //! ```text
 //!  operator                                     peer agent
-//!     | arctic CLI / HTTP API                       | peer-signed HTTP
+//!     | arctic CLI / HTTP API                       | channel (TLS, HTTP/2)
 //!     v                                             v
 //!  api --write--> store <--merge-- gossip, handshake (pure) <-- node (drivers) <-- env::Net
 //!                   | Revision (watch)
@@ -50,6 +50,7 @@
 //! | Where is a route stored and ordered? | `store/services.rs` stores it with its service, and `routing::CompiledRoute` orders it. |
 //! | Where does a route become an nftables rule? | `reconcile/desired.rs` turns it into a capture, and `kernel/captures.rs` into a rule. |
 //! | What happens when a gossip record arrives? | `gossip/admit.rs` validates it, and `Member::commit` in `membership/member.rs` stores it. |
+//! | Which path leads to a peer? | `link` of `arctic-cluster` chooses it, and `node/reachability` opens it. |
 //! | How is packet loss detected? | In `kcp/loss.rs` of `arctic-transport`. |
 //! | Where does a service get its interface? | `reconcile/network.rs` plans it, and `interface.rs` of `arctic-linux` creates it. |
 //!
@@ -59,6 +60,7 @@
 //! |---|---|
 //! | `node::Node`, `store::Store`, `env::Env` | One each, shared through cloned handles. |
 //! | `membership::Member`, with its `gossip::Gossip`, `lock::Lock` and `handshake::Responder` | One each once the agent is in a cluster, behind a mutex. |
+//! | `link::Link` | One for each peer that this agent has called or been called by. |
 //! | `handshake::Initiator` | One for each handshake that this agent starts. |
 //! | `reconcile::Reconcile`, `dataplane::Engine` | One each once the agent is in a cluster. |
 //! | `kcp` endpoint and socket | One per engine. A pair of peers has one session per direction, plus those of draining processes. |

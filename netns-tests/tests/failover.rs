@@ -1,6 +1,6 @@
 //! Tests a service with two target peers while the first one fails and recovers.
 //!
-//! The unit tests of `PathMonitor` check the delays in virtual time, and `scripts/bench --check failover` measures
+//! The unit tests of `Link` check the delays in virtual time, and `scripts/bench --check failover` measures
 //! them.
 
 use std::fs;
@@ -122,6 +122,23 @@ fn new_flows_use_the_second_target_when_the_first_one_fails() {
         }
         Ok(())
     });
+}
+
+#[test]
+fn a_target_that_has_lost_udp_is_passed_over() {
+    if !require(&PRODUCT) {
+        return;
+    }
+    let targets = TwoTargets::new("failover-udp");
+    targets.wait_for_exit(ThreeSites::TOKYO);
+    let tokyo = ThreeSites::TOKYO;
+    let rules = format!("ip saddr {} ip daddr {tokyo} meta l4proto udp drop", ThreeSites::LONDON);
+    targets
+        .sites
+        .exchange
+        .sh(&format!("nft 'table ip wall {{ chain f {{ type filter hook forward priority 0; {rules}; }}; }}'"))
+        .unwrap();
+    targets.wait_for_exit(ThreeSites::OSLO);
 }
 
 mod slow {

@@ -32,6 +32,7 @@ mod kernel_contract;
 mod leaks;
 mod license_life;
 mod limits;
+mod link;
 mod macvlan;
 mod many_routes;
 mod monitoring;

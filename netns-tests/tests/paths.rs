@@ -1,6 +1,6 @@
 //! Tests what a source peer reports about the path to a target peer.
 //!
-//! The unit tests of `PathMonitor` check in virtual time when silence counts as an outage, and `scripts/bench --check
+//! The unit tests of `Link` check in virtual time when silence counts as an outage, and `scripts/bench --check
 //! outages` measures how soon an outage and its end are reported.
 
 // The slow tests let outages last in real time.

@@ -16,7 +16,7 @@ use arctic_host::{
 use serde_json::Value;
 use sha2::{Digest, Sha256};
 use std::{
-    cell::{Cell, RefCell},
+    cell::Cell,
     collections::BTreeMap,
     future::Future,
     io,
@@ -76,7 +76,7 @@ pub struct Cluster {
     sim: turmoil::Sim<'static>,
     hosts: BTreeMap<String, SimHost>,
     /// The host to which each gateway (a simulated TCP port forwarder) sends its connections, by gateway name.
-    gateways: BTreeMap<String, Rc<RefCell<String>>>,
+    gateways: BTreeMap<String, watch::Sender<String>>,
     vendor: SigningKey,
     seed: u64,
     operator: Operator,
@@ -153,27 +153,32 @@ impl Cluster {
     /// Adds a simulated host `name` that forwards every connection on port 8080 to the host `to`. The agent on `to`
     /// thereby gets a second endpoint, which a test can cut off to cause a failover.
     pub fn gateway(&mut self, name: &str, to: &str) {
-        let to = self.gateways.entry(name.to_owned()).or_insert_with(|| Rc::new(RefCell::new(to.to_owned()))).clone();
+        let to = self.gateways.entry(name.to_owned()).or_insert_with(|| watch::Sender::new(to.to_owned())).clone();
         self.sim.host(name, move || {
             let to = to.clone();
             async move {
                 let listener = turmoil::net::TcpListener::bind(("0.0.0.0", 8080)).await?;
                 loop {
                     let (mut caller, _) = listener.accept().await?;
+                    let mut redirected = to.subscribe();
                     let to = to.borrow().clone();
                     tokio::spawn(async move {
                         let mut agent = turmoil::net::TcpStream::connect((to.as_str(), 8080)).await?;
-                        tokio::io::copy_bidirectional(&mut caller, &mut agent).await
+                        tokio::select! {
+                            biased;
+                            _ = redirected.changed() => Ok(()),
+                            copied = tokio::io::copy_bidirectional(&mut caller, &mut agent) => copied.map(drop),
+                        }
                     });
                 }
             }
         });
     }
 
-    /// Makes a gateway (a simulated TCP port forwarder) send new connections to another host.
+    /// Makes a gateway (a simulated TCP port forwarder) close its connections, and send new ones to another host.
     pub fn redirect(&mut self, gateway: &str, to: &str) {
         crate::record(format_args!("redirect {gateway} to {to}"));
-        to.clone_into(&mut self.gateways[gateway].borrow_mut());
+        self.gateways[gateway].send_replace(to.to_owned());
     }
 
     pub fn host(&self, name: &str) -> &SimHost {

@@ -1,4 +1,4 @@
-//! The trace of a run of harness B: every log event of every crate at every level, in order, as text.
+//! The trace of a run of harness B: every log event of every crate except `h2`, at every level, in order, as text.
 
 use sha2::{Digest, Sha256};
 use std::{
@@ -131,6 +131,11 @@ fn install() {
 struct Capture;
 
 impl<S: Subscriber + for<'a> LookupSpan<'a>> Layer<S> for Capture {
+    /// Leaves out HTTP/2, which logs many lines for each frame.
+    fn enabled(&self, metadata: &tracing::Metadata<'_>, _: Context<'_, S>) -> bool {
+        !metadata.target().starts_with("h2")
+    }
+
     fn on_new_span(&self, attrs: &tracing::span::Attributes<'_>, id: &tracing::Id, ctx: Context<'_, S>) {
         let mut text = Text(String::new());
         attrs.record(&mut text);

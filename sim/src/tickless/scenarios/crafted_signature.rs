@@ -332,6 +332,7 @@ impl Bench {
             license_id: self.local.license_id,
             created_at: NOW,
             enforces_admission: true,
+            accepts_channels: true,
         };
         let of = RecordKey { kind: kind::PEER.into(), id: peer.to_string(), owner: peer };
         let body = serde_json::to_value(body).expect("plain JSON");

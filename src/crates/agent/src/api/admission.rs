@@ -19,7 +19,7 @@ use super::{
         Connected, HEADER_LICENSE_STATE, HEADER_RECOVERY, HEADER_TARGET_PEER, HEADER_VIA, Handler, Request, connected,
         missing_scope, not_bootstrapped, wait_of,
     },
-    signed::{self, Claim},
+    signed::{self, Claim, Signed},
     token,
 };
 use arctic_core::{
@@ -47,7 +47,7 @@ pub(super) async fn serve(
     params: Vec<(String, String)>,
     request: hyper::Request<Body>,
 ) -> Response {
-    let Connected { source, request_id, is_tls } = connected(&request);
+    let Connected { source, request_id, is_tls, channel_key } = connected(&request);
     let (mut parts, body) = request.into_parts();
     let query = Query::parse(parts.uri.query().unwrap_or("")).unwrap_or_default();
     let deadline = endpoint.deadline + wait_of(&query).ok().flatten().unwrap_or_default();
@@ -64,6 +64,7 @@ pub(super) async fn serve(
         caller: Caller::Anonymous,
         source,
         is_tls,
+        channel_key,
         target: None,
         method: parts.method,
         uri: parts.uri,
@@ -280,7 +281,7 @@ impl Request {
                     "to let Prometheus scrape without a token, add {client} to the agent's METRICS_FROM setting"
                 )));
         }
-        if self.endpoint.is_for_operators() && signed::is_signed(&self.headers) {
+        if self.endpoint.is_for_operators() && (self.channel_key.is_some() || signed::is_signed(&self.headers)) {
             let (claim, body) = self.signed(body).await?;
             return Ok((self.forwarded(claim)?, body));
         }
@@ -305,21 +306,38 @@ impl Request {
         Ok(Caller::Forwarded { by, client })
     }
 
-    /// Verifies a signed request from a trusted peer, cheapest checks first, and returns its parsed signature headers
-    /// and its body.
+    /// Verifies that a request comes from a trusted peer, cheapest checks first, and returns who makes it and its body.
     async fn signed(&self, body: Body) -> Result<(Claim, Body), Refused> {
-        let claim = Claim::read(&self.headers)?;
-        let key = self.trusted_key(claim.sender)?;
-        let Some(key) = key else { return Err(self.not_trusted(claim.sender)?) };
         let now = self.now();
+        let check_clock = |claim: &Claim| {
+            self.node().note_clock(claim.sender, claim.timestamp, now);
+            check_clock(claim.sender, claim.timestamp, now).map_err(|apart| unauthorized(apart.to_string()))
+        };
+        if let Some(proved) = self.channel_key {
+            let claim = Claim::read(&self.headers)?;
+            if self.key_of_sender(&claim)? != proved {
+                return Err(unauthorized(format!("the channel does not belong to {}", claim.sender)));
+            }
+            // The license's effective time follows the clocks of the peers, so a wrong one must not get in.
+            check_clock(&claim)?;
+            return Ok((claim, body));
+        }
+        let signed = Signed::read(&self.headers)?;
+        let key = self.key_of_sender(&signed.claim)?;
         let own_id = self.node().identity().ok_or_else(not_bootstrapped)?.peer_id;
         let reading = read_body(body, self.endpoint.body_max_bytes);
         let body = self.api.unproven_bodies.read(self.source, self.declared_bytes(), reading).await?;
-        claim.check_signature((self.method.as_str(), self.path_and_query(), &body), own_id, &key)?;
-        self.node().note_clock(claim.sender, claim.timestamp, now);
-        check_clock(claim.sender, claim.timestamp, now).map_err(|apart| unauthorized(apart.to_string()))?;
-        claim.check_nonce(&mut lock(&self.api.nonces), self.node().env().clock.mono())?;
-        Ok((claim, body.into()))
+        signed.check_signature((self.method.as_str(), self.path_and_query(), &body), own_id, &key)?;
+        check_clock(&signed.claim)?;
+        signed.check_nonce(&mut lock(&self.api.nonces), self.node().env().clock.mono())?;
+        Ok((signed.claim, body.into()))
+    }
+
+    fn key_of_sender(&self, claim: &Claim) -> Result<PublicKey, Refused> {
+        match self.trusted_key(claim.sender)? {
+            Some(key) => Ok(key),
+            None => Err(self.not_trusted(claim.sender)?),
+        }
     }
 
     /// Builds the error for a request from an untrusted peer. If that peer was removed from the cluster, the error's

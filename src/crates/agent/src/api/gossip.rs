@@ -4,20 +4,20 @@
 use super::{
     answer::{ApiAnswer, ApiResult, invalid},
     request::Request,
+    signed::Claim,
 };
+use crate::node::Switched;
 use arctic_core::{
     model::Refused,
     wire::{
+        channel::{HEADER_TICKET, HEADER_UNCHANGED},
         detour::{Datagrams, HEADER_FOR_CALL, HandshakeReverse, Relay},
         gossip::Op,
         handshake::{MessageError, decode, heartbeat_answer_transcript},
-        request::HEADER_SIGNATURE,
+        request::{HEADER_SIGNATURE, HEADER_TIMESTAMP},
     },
 };
-use hyper::{
-    header::{HeaderName, HeaderValue},
-    upgrade::OnUpgrade,
-};
+use hyper::header::{HeaderName, HeaderValue};
 
 pub(super) async fn handshake_init(r: Request) -> ApiResult {
     ApiAnswer::ok(&r.node().handshake_init(r.source, &r.body).await?)
@@ -29,6 +29,14 @@ pub(super) async fn handshake_finish(r: Request) -> ApiResult {
 
 pub(super) async fn heartbeat(r: Request) -> ApiResult {
     let caller = r.peer()?;
+    if r.channel_key.is_some() {
+        let Some(fingerprints) = r.headers.get(HEADER_UNCHANGED) else { return gossip(r, Op::Heartbeat).await };
+        let (fingerprints, time) = (fingerprints.to_str().unwrap_or_default(), Claim::read(&r.headers)?.timestamp);
+        return Ok(match r.node().unchanged_heartbeat(caller, fingerprints, time).await? {
+            Some(changed) => ApiAnswer::encoded(changed),
+            None => ApiAnswer::no_content().with(HeaderName::from_static(HEADER_TIMESTAMP), r.now().as_ms().into()),
+        });
+    }
     let answer = r.node().gossip_message(caller, Op::Heartbeat, &r.body).await?;
     let signature = heartbeat_answer_transcript(caller, &r.body, &answer).sign(&r.identity()?.key);
     let signature = HeaderValue::try_from(signature.to_string()).map_err(Refused::internal)?;
@@ -45,39 +53,47 @@ pub(super) async fn push(r: Request) -> ApiResult {
 
 pub(super) async fn reverse(mut r: Request) -> ApiResult {
     let from = r.peer()?;
-    let switched = switch(&mut r)?;
+    let (switched, answer) = switch(&mut r)?;
     r.node().hold_reverse(from, switched);
-    Ok(ApiAnswer::switching())
+    Ok(answer)
 }
 
 pub(super) async fn handshake_reverse(mut r: Request) -> ApiResult {
     let HandshakeReverse { session } = decode(&r.body).map_err(malformed)?;
-    let switched = switch(&mut r)?;
+    let (switched, answer) = switch(&mut r)?;
     r.node().hold_call_back(session, switched)?;
-    Ok(ApiAnswer::switching())
+    Ok(answer)
 }
 
 pub(super) async fn relay(mut r: Request) -> ApiResult {
     let from = r.peer()?;
     let Relay { peer_id } = decode(&r.body).map_err(malformed)?;
-    let switched = switch(&mut r)?;
+    let (switched, answer) = switch(&mut r)?;
     match r.headers.contains_key(HEADER_FOR_CALL) {
         true => r.node().relay_call(from, peer_id, switched).await?,
         false => r.node().relay(from, peer_id, switched).await?,
     }
-    Ok(ApiAnswer::switching())
+    Ok(answer)
 }
 
 pub(super) async fn datagrams(mut r: Request) -> ApiResult {
     let from = r.peer()?;
     let Datagrams { port } = decode(&r.body).map_err(malformed)?;
-    let switched = switch(&mut r)?;
+    let (switched, answer) = switch(&mut r)?;
     r.node().take_datagrams(from, port, switched)?;
-    Ok(ApiAnswer::switching())
+    Ok(answer)
 }
 
-pub(super) fn switch(r: &mut Request) -> Result<OnUpgrade, Refused> {
-    r.switch.take().ok_or_else(|| invalid("this API endpoint switches protocols: send `Connection: upgrade`"))
+/// Returns the connection that a request is about, and the response that grants the request.
+pub(super) fn switch(r: &mut Request) -> Result<(Switched, ApiAnswer), Refused> {
+    if r.channel_key.is_some() {
+        let ticket = r.headers.get(HEADER_TICKET).and_then(|text| text.to_str().ok()?.parse().ok());
+        let ticket = ticket.ok_or_else(|| invalid(format!("header {HEADER_TICKET} is missing or malformed")))?;
+        return Ok((r.node().reachability().tickets.expect(ticket), ApiAnswer::no_content()));
+    }
+    let upgrade = r.switch.take();
+    let upgrade = upgrade.ok_or_else(|| invalid("this API endpoint switches protocols: send `Connection: upgrade`"))?;
+    Ok((upgrade.into(), ApiAnswer::switching()))
 }
 
 pub(super) fn malformed(e: MessageError) -> Refused {

@@ -4,7 +4,7 @@
 //! | file | contents |
 //! |---|---|
 //! | `server` | The accept loop, connection limits, and the `Date` and `X-Request-Id` headers. |
-//! | `sniff`, `tls` | The choice between TLS and plain HTTP, and the certificates that operators see. |
+//! | `sniff`, `tls` | The choice between plain HTTP, TLS and a peer's channel, and the certificates that operators see. |
 //! | `endpoints`, `endpoint` | The table, and each row's method, path, license group, access rule, body and limits. |
 //! | `admission`, `request` | The checks, in the order of api.md §1, and the request that has passed them. |
 //! | `caller`, `token`, `signed` | The caller's identity, and authentication by access token or peer signature. |
@@ -65,7 +65,7 @@ mod server;
 mod services;
 mod signed;
 mod slots;
-pub(crate) mod sniff;
+mod sniff;
 pub mod tls;
 mod token;
 mod transaction;

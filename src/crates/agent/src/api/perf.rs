@@ -59,9 +59,9 @@ fn shown(measured: Measured) -> MeasurementView {
 pub(super) async fn serve_peer(mut r: Request) -> ApiResult {
     let from = r.peer()?;
     let request: Perf = decode(&r.body).map_err(malformed)?;
-    let switched = switch(&mut r)?;
+    let (switched, answer) = switch(&mut r)?;
     r.node().serve_perf(from, request, switched).await?;
-    Ok(ApiAnswer::switching())
+    Ok(answer)
 }
 
 /// Compares the throughput through Arctic with that of a direct connection, and returns a one-word verdict and an

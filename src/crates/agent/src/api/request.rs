@@ -13,7 +13,7 @@ use crate::{
 };
 use arctic_cluster::license::Entitlement;
 use arctic_core::{
-    model::{Code, PeerId, Refused, RequestId, Scope, UnixTime},
+    model::{Code, PeerId, PublicKey, Refused, RequestId, Scope, UnixTime},
     wire::applied::WAIT_MAX_S,
 };
 use axum::body::Body;
@@ -37,6 +37,8 @@ pub(super) struct Connected {
     pub(super) source: IpAddr,
     pub(super) request_id: RequestId,
     pub(super) is_tls: bool,
+    /// The key that the caller has proved, if the request came on a channel.
+    pub(super) channel_key: Option<PublicKey>,
 }
 
 pub(super) fn connected(request: &hyper::Request<Body>) -> Connected {
@@ -54,6 +56,8 @@ pub(super) struct Request {
     pub(super) caller: Caller,
     pub(super) source: IpAddr,
     pub(super) is_tls: bool,
+    /// The key that the caller has proved, if the request came on a channel.
+    pub(super) channel_key: Option<PublicKey>,
     /// The peer to which this agent must proxy the request (`--peer`), or `None` if this agent serves the request
     /// itself.
     pub(super) target: Option<PeerId>,

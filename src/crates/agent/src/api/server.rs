@@ -1,5 +1,5 @@
-//! The API server's accept loop, which serves HTTP/1.1 over `env::Net`. It limits the number of connections, the size
-//! of the headers and the time to send them (api.md §2, security.md row 15).
+//! The API server's accept loop, which serves HTTP/1.1 over `env::Net` and HTTP/2 on the channels of peers. It limits
+//! the number of connections, the size of the headers and the time to send them (api.md §2, security.md row 15).
 
 use super::{
     Api, admission,
@@ -8,12 +8,13 @@ use super::{
     endpoints::rows,
     request::{Connected, Handler, connected},
     slots::Slots,
-    sniff::Sniffed,
+    sniff::{Sniffed, sniff},
     tls,
 };
+use crate::node::{Inbound, Prefixed};
 use arctic_core::{
-    model::{Code, Refused, UnixTime},
-    wire::{detour::HEADER_CALL_BACK, request::HEADER_PEER},
+    model::{Code, PublicKey, Refused, UnixTime},
+    wire::{channel::HEADER_UNCHANGED, detour::HEADER_CALL_BACK, request::HEADER_PEER},
 };
 use arctic_host::env::{BoxListener, BoxStream};
 use axum::{
@@ -24,15 +25,21 @@ use axum::{
     routing::{MethodFilter, on},
 };
 use hyper::{
-    Request,
+    Request, StatusCode,
     body::Incoming,
     header::{DATE, HeaderName, HeaderValue},
-    server::conn::http1,
+    server::conn::{http1, http2},
     service::service_fn,
 };
-use hyper_util::rt::{TokioIo, TokioTimer};
+use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use rustls::ServerConfig;
-use std::{convert::Infallible, net::IpAddr, sync::Arc, time::Duration};
+use std::{
+    convert::Infallible,
+    net::IpAddr,
+    pin::{Pin, pin},
+    sync::Arc,
+    time::Duration,
+};
 use time::{OffsetDateTime, format_description::well_known::Rfc2822};
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use tower::ServiceExt;
@@ -47,6 +54,12 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long the API server pauses after `accept` fails, which usually means that the process has run out of file
 /// descriptors.
 const ACCEPT_RETRY: Duration = Duration::from_millis(100);
+/// The limits on concurrent calls and on buffered request bodies for one channel. A caller that is not trusted needs
+/// only to learn that.
+const CALLS_MAX: u32 = 1024;
+const WINDOW_BYTES: u32 = 2 << 20;
+const UNTRUSTED_CALLS_MAX: u32 = 4;
+const UNTRUSTED_WINDOW_BYTES: u32 = 65_535;
 pub(super) const HEADER_REQUEST_ID: HeaderName = HeaderName::from_static("x-request-id");
 
 pub(super) async fn run(api: Arc<Api>, mut listener: BoxListener, shutdown: CancellationToken) {
@@ -54,10 +67,15 @@ pub(super) async fn run(api: Arc<Api>, mut listener: BoxListener, shutdown: Canc
     let tls = tls::operator_config(&api.node);
     let slots = Slots::new(CONNECTIONS_MAX);
     let connections = TaskTracker::new();
+    let mut channels = api.node.reachability().links.take_inbound();
     loop {
         let accepted = tokio::select! {
             biased;
             () = shutdown.cancelled() => break,
+            Some(inbound) = channels.recv() => {
+                connections.spawn(serve_channel(api.clone(), router.clone(), inbound, shutdown.clone()));
+                continue;
+            }
             accepted = listener.accept() => accepted,
         };
         let (stream, source) = match accepted {
@@ -81,7 +99,7 @@ pub(super) async fn run(api: Arc<Api>, mut listener: BoxListener, shutdown: Canc
             }
         });
     }
-    drop(listener);
+    drop((listener, channels));
     connections.close();
     if tokio::time::timeout(DRAIN_TIMEOUT, connections.wait()).await.is_err() {
         tracing::warn!(
@@ -99,17 +117,61 @@ async fn serve_connection(
     source: IpAddr,
     shutdown: CancellationToken,
 ) {
-    let (stream, is_tls) = tokio::select! {
-        biased;
-        accepted = tokio::time::timeout(HEAD_READ_TIMEOUT, Sniffed::accept(stream, tls)) => {
-            match accepted.unwrap_or_else(|elapsed| Err(elapsed.into())) {
-                Ok(accepted) => accepted,
-                Err(e) => return tracing::debug!(%source, error = %e, "an API connection ended before its first request"),
+    let serving = async {
+        let sniffing = tokio::time::timeout(HEAD_READ_TIMEOUT, sniff(stream, tls));
+        let Some(sniffed) = shutdown.run_until_cancelled(sniffing).await else { return Ok(()) };
+        let reachability = api.node.reachability();
+        let handed_over = match sniffed?? {
+            Sniffed::Http { stream, is_tls } => {
+                let origin = Origin { source, is_tls, channel_key: None };
+                return serve_http(api, router, stream, origin, &shutdown).await.map_err(std::io::Error::other);
             }
-        }
-        () = shutdown.cancelled() => return,
+            Sniffed::Channel(begun) => shutdown.run_until_cancelled(reachability.accept_channel(*begun, source)).await,
+            Sniffed::Ticket(stream) => shutdown.run_until_cancelled(reachability.tickets.present(stream)).await,
+        };
+        handed_over.unwrap_or(Ok(()))
     };
-    let service = service_fn(move |request| answer(api.clone(), router.clone(), source, is_tls, request));
+    if let Err(e) = serving.await {
+        tracing::debug!(%source, error = %e, "an API connection ended with an error");
+    }
+}
+
+/// What is known about the other end of a connection.
+#[derive(Clone, Copy)]
+struct Origin {
+    source: IpAddr,
+    is_tls: bool,
+    channel_key: Option<PublicKey>,
+}
+
+async fn serve_channel(api: Arc<Api>, router: Router, inbound: Inbound, shutdown: CancellationToken) {
+    let Inbound { stream, source, key, is_trusted } = inbound;
+    let origin = Origin { source, is_tls: true, channel_key: Some(key) };
+    let (calls, window) =
+        if is_trusted { (CALLS_MAX, WINDOW_BYTES) } else { (UNTRUSTED_CALLS_MAX, UNTRUSTED_WINDOW_BYTES) };
+    let connection = http2::Builder::new(TokioExecutor::new())
+        .max_concurrent_streams(calls)
+        .initial_connection_window_size(window)
+        .initial_stream_window_size(window / 2)
+        .max_header_list_size(HEAD_MAX_BYTES as u32)
+        .auto_date_header(false)
+        .serve_connection(
+            TokioIo::new(stream),
+            service_fn(move |request| answer(api.clone(), router.clone(), origin, request)),
+        );
+    if let Err(e) = drain_at(&shutdown, connection, |connection| connection.graceful_shutdown()).await {
+        tracing::debug!(%source, error = %e, "the calls on a channel ended with an error");
+    }
+}
+
+async fn serve_http(
+    api: Arc<Api>,
+    router: Router,
+    stream: Prefixed,
+    origin: Origin,
+    shutdown: &CancellationToken,
+) -> hyper::Result<()> {
+    let service = service_fn(move |request| answer(api.clone(), router.clone(), origin, request));
     let connection = http1::Builder::new()
         .timer(TokioTimer::new())
         .header_read_timeout(HEAD_READ_TIMEOUT)
@@ -118,48 +180,52 @@ async fn serve_connection(
         .auto_date_header(false)
         .serve_connection(TokioIo::new(stream), service)
         .with_upgrades();
-    tokio::pin!(connection);
-    let ended = tokio::select! {
-        biased;
-        ended = &mut connection => ended,
-        () = shutdown.cancelled() => {
-            connection.as_mut().graceful_shutdown();
-            match tokio::time::timeout(DRAIN_TIMEOUT, &mut connection).await {
-                Ok(ended) => ended,
-                Err(_) => return,
-            }
-        }
-    };
-    if let Err(e) = ended {
-        tracing::debug!(%source, error = %e, "an API connection ended with an error");
+    drain_at(shutdown, connection, |connection| connection.graceful_shutdown()).await
+}
+
+/// Runs a connection. At shutdown it calls `close`, and gives the running requests some time to finish.
+async fn drain_at<C: Future<Output = hyper::Result<()>>>(
+    shutdown: &CancellationToken,
+    connection: C,
+    close: impl FnOnce(Pin<&mut C>),
+) -> hyper::Result<()> {
+    let mut connection = pin!(connection);
+    if let Some(ended) = shutdown.run_until_cancelled(&mut connection).await {
+        return ended;
     }
+    close(connection.as_mut());
+    tokio::time::timeout(DRAIN_TIMEOUT, connection).await.unwrap_or(Ok(()))
 }
 
 async fn answer(
     api: Arc<Api>,
     router: Router,
-    source: IpAddr,
-    is_tls: bool,
+    Origin { source, is_tls, channel_key }: Origin,
     mut request: Request<Incoming>,
 ) -> Result<Response, Infallible> {
     let request_id = api.mint_request_id();
-    request.extensions_mut().insert(Connected { source, request_id, is_tls });
+    request.extensions_mut().insert(Connected { source, request_id, is_tls, channel_key });
     let caller = request.headers().get(HEADER_PEER).and_then(|id| id.to_str().ok()?.parse().ok());
+    let is_short_heartbeat = channel_key.is_some() && request.headers().contains_key(HEADER_UNCHANGED);
     let Ok(mut response) = router.oneshot(request.map(Body::new)).await;
     super::lock(&api.counts).request(response.status());
+    // An idle link carries little else, so this response goes without the headers that change each time.
+    let is_brief = is_short_heartbeat && response.status() == StatusCode::NO_CONTENT;
     let headers = response.headers_mut();
-    if let Ok(id) = HeaderValue::try_from(request_id.to_string()) {
-        // A proxied response keeps its request id, which matches the one in its body.
-        headers.entry(HEADER_REQUEST_ID).or_insert(id);
+    if !is_brief {
+        headers.extend(http_date(api.node.env().clock.unix()).map(|date| (DATE, date)));
+        if let Ok(id) = HeaderValue::try_from(request_id.to_string()) {
+            // A proxied response keeps its request id, which matches the one in its body.
+            headers.entry(HEADER_REQUEST_ID).or_insert(id);
+        }
     }
     let own_id = api.node.identity().and_then(|i| HeaderValue::try_from(i.peer_id.to_string()).ok());
     if let Some(id) = own_id {
         headers.entry(HEADER_PEER).or_insert(id);
     }
-    if caller.is_some_and(|caller| api.node.must_call_back(caller)) {
+    if channel_key.is_none() && caller.is_some_and(|caller| api.node.must_call_back(caller)) {
         headers.insert(HEADER_CALL_BACK, HeaderValue::from_static("1"));
     }
-    headers.extend(http_date(api.node.env().clock.unix()).map(|date| (DATE, date)));
     Ok(response)
 }
 

@@ -61,12 +61,18 @@ impl UnprovenBodies {
     }
 }
 
-/// The peer signature headers of an API request, parsed but not yet verified.
+/// The headers in which a peer says who makes an API request, parsed but not yet verified.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Claim {
     pub(super) sender: PeerId,
     pub(super) on_behalf: Option<OnBehalf>,
     pub(super) timestamp: UnixTime,
+}
+
+/// The headers that prove a [`Claim`] in plain HTTP. A channel needs none.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct Signed {
+    pub(super) claim: Claim,
     nonce: [u8; 16],
     signature: Signature,
 }
@@ -75,16 +81,19 @@ pub(super) fn is_signed(headers: &HeaderMap) -> bool {
     headers.contains_key(HEADER_SIGNATURE)
 }
 
+fn text<'a>(headers: &'a HeaderMap, name: &str) -> Result<&'a str, Refused> {
+    let mut values = headers.get_all(name).iter();
+    let value = values.next().and_then(|v| v.to_str().ok()).filter(|_| values.next().is_none());
+    value.ok_or_else(|| unauthorized(format!("header {name} is missing, repeated or not ASCII text")))
+}
+
+fn bad(name: &str) -> Refused {
+    unauthorized(format!("header {name} is malformed"))
+}
+
 impl Claim {
     pub(super) fn read(headers: &HeaderMap) -> Result<Self, Refused> {
-        let text = |name: &'static str| {
-            let mut values = headers.get_all(name).iter();
-            let value = values.next().and_then(|v| v.to_str().ok());
-            value
-                .filter(|_| values.next().is_none())
-                .ok_or_else(|| unauthorized(format!("header {name} is missing, repeated or not ASCII text")))
-        };
-        let bad = |name: &str| unauthorized(format!("header {name} is malformed"));
+        let text = |name| text(headers, name);
         let on_behalf = match headers.contains_key(HEADER_ON_BEHALF) {
             true => Some(OnBehalf::parse(text(HEADER_ON_BEHALF)?).ok_or_else(|| bad(HEADER_ON_BEHALF))?),
             false => None,
@@ -94,6 +103,15 @@ impl Claim {
             sender: text(HEADER_PEER)?.parse().map_err(|_| bad(HEADER_PEER))?,
             on_behalf,
             timestamp: UnixTime::from_ms(timestamp_ms),
+        })
+    }
+}
+
+impl Signed {
+    pub(super) fn read(headers: &HeaderMap) -> Result<Self, Refused> {
+        let text = |name| text(headers, name);
+        Ok(Self {
+            claim: Claim::read(headers)?,
             nonce: parse_nonce(text(HEADER_NONCE)?).ok_or_else(|| bad(HEADER_NONCE))?,
             signature: text(HEADER_SIGNATURE)?.parse().map_err(|_| bad(HEADER_SIGNATURE))?,
         })
@@ -111,11 +129,11 @@ impl Claim {
             method,
             path,
             body,
-            timestamp: self.timestamp,
+            timestamp: self.claim.timestamp,
             nonce: self.nonce,
-            sender: self.sender,
+            sender: self.claim.sender,
             target,
-            on_behalf: self.on_behalf.as_ref(),
+            on_behalf: self.claim.on_behalf.as_ref(),
         };
         if request.verify(key, &self.signature) {
             Ok(())
@@ -129,8 +147,8 @@ impl Claim {
     /// Rejects a peer-signed request whose nonce has been used before. The caller must have verified the signature
     /// first.
     pub(super) fn check_nonce(&self, nonces: &mut Nonces, now: Mono) -> Result<(), Refused> {
-        let memory = if self.on_behalf.is_some() { &mut nonces.on_behalf } else { &mut nonces.own };
-        memory.take_signed(self.sender, self.nonce, self.timestamp, now).map_err(|refusal| match refusal {
+        let memory = if self.claim.on_behalf.is_some() { &mut nonces.on_behalf } else { &mut nonces.own };
+        memory.take_signed(self.claim.sender, self.nonce, self.claim.timestamp, now).map_err(|refusal| match refusal {
             NonceRefusal::Seen => unauthorized(refusal.to_string()),
             NonceRefusal::TooMany => super::answer::rate_limited("signed requests", 1),
         })
@@ -167,12 +185,13 @@ mod tests {
             on_behalf: Some(&who),
         };
         let list = request.headers(&key);
-        let claim = Claim::read(&headers(&list)).unwrap();
+        let signed = Signed::read(&headers(&list)).unwrap();
+        let claim = &signed.claim;
         assert_eq!((claim.sender, claim.on_behalf.clone()), (a, Some(who.clone())));
         let parts = ("POST", "/v1/services?x=1", &b"{}"[..]);
-        assert!(claim.check_signature(parts, b, &key.public()).is_ok());
-        assert!(claim.check_signature(parts, a, &key.public()).is_err());
-        assert!(claim.check_signature(("POST", "/v1/services", b"{}"), b, &key.public()).is_err());
+        assert!(signed.check_signature(parts, b, &key.public()).is_ok());
+        assert!(signed.check_signature(parts, a, &key.public()).is_err());
+        assert!(signed.check_signature(("POST", "/v1/services", b"{}"), b, &key.public()).is_err());
         let edge = Duration::from_secs(60);
         let clock = |now| check_clock(claim.sender, claim.timestamp, now);
         assert!(clock(now.plus(edge)).is_ok() && clock(now.minus(edge)).is_ok());
@@ -181,12 +200,12 @@ mod tests {
         assert!(text.contains(&now.to_string()) && text.contains(&late.to_string()), "{text}");
 
         let mut memory = Nonces::default();
-        assert!(claim.check_nonce(&mut memory, Mono::from_ms(0)).is_ok());
-        assert!(claim.check_nonce(&mut memory, Mono::from_ms(120_000)).is_err());
+        assert!(signed.check_nonce(&mut memory, Mono::from_ms(0)).is_ok());
+        assert!(signed.check_nonce(&mut memory, Mono::from_ms(120_000)).is_err());
         for missing in 0..4 {
             let mut some = list.clone();
             some.remove(missing);
-            assert!(Claim::read(&headers(&some)).is_err());
+            assert!(Signed::read(&headers(&some)).is_err());
         }
     }
 }

@@ -1,70 +1,38 @@
-//! Tells TLS from plain HTTP on the API port by a connection's first byte.
+//! Tells the protocols on the API port apart by a connection's first bytes.
 
+use crate::node::Prefixed;
+use arctic_core::wire::channel::{ALPN, TICKET_MARK};
 use arctic_host::env::BoxStream;
-use rustls::ServerConfig;
-use std::{
-    io,
-    pin::Pin,
-    sync::Arc,
-    task::{Context, Poll},
-};
-use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, ReadBuf};
-use tokio_rustls::TlsAcceptor;
+use rustls::{ServerConfig, server::Acceptor};
+use std::{io, sync::Arc};
+use tokio::io::AsyncReadExt;
+use tokio_rustls::{LazyConfigAcceptor, StartHandshake};
 
 /// The first byte of a TLS handshake record. No HTTP request begins with this byte.
 const TLS_HANDSHAKE: u8 = 22;
 
-/// An accepted connection whose first byte has been examined, and is still read first.
-pub(crate) struct Sniffed {
-    first: Option<u8>,
-    stream: BoxStream,
+pub(super) enum Sniffed {
+    /// HTTP/1.1, in plain text or after an operator's TLS handshake.
+    Http { stream: Prefixed, is_tls: bool },
+    /// A peer has begun the TLS handshake of a channel.
+    Channel(Box<StartHandshake<Prefixed>>),
+    /// A ticket follows, which ties the connection to a request on a channel.
+    Ticket(BoxStream),
 }
 
-impl Sniffed {
-    /// Returns the stream that carries HTTP, after a TLS handshake if the client begins one, and whether it did.
-    pub(super) async fn accept(mut stream: BoxStream, tls: Arc<ServerConfig>) -> io::Result<(Self, bool)> {
-        let first = stream.read_u8().await?;
-        let sniffed = Self { first: Some(first), stream };
-        if first != TLS_HANDSHAKE {
-            return Ok((sniffed, false));
-        }
-        Ok((Self { first: None, stream: Box::new(TlsAcceptor::from(tls).accept(sniffed).await?) }, true))
+pub(super) async fn sniff(mut stream: BoxStream, for_operators: Arc<ServerConfig>) -> io::Result<Sniffed> {
+    let first = stream.read_u8().await?;
+    if first == TICKET_MARK {
+        return Ok(Sniffed::Ticket(stream));
     }
-
-    /// Returns the underlying stream after an HTTP upgrade, by which time the first byte has been read.
-    pub(crate) fn into_inner(self) -> BoxStream {
-        self.stream
+    let stream = Prefixed::new(vec![first], stream);
+    if first != TLS_HANDSHAKE {
+        return Ok(Sniffed::Http { stream, is_tls: false });
     }
-}
-
-impl AsyncRead for Sniffed {
-    fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, into: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        if let Some(first) = self.first.take_if(|_| into.remaining() > 0) {
-            into.put_slice(&[first]);
-            return Poll::Ready(Ok(()));
-        }
-        Pin::new(&mut self.stream).poll_read(cx, into)
+    let begun = LazyConfigAcceptor::new(Acceptor::default(), stream).await?;
+    if begun.client_hello().alpn().is_some_and(|mut names| names.any(|name| name == ALPN)) {
+        return Ok(Sniffed::Channel(Box::new(begun)));
     }
-}
-
-impl AsyncWrite for Sniffed {
-    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, data: &[u8]) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.stream).poll_write(cx, data)
-    }
-    fn poll_write_vectored(
-        mut self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-        data: &[io::IoSlice<'_>],
-    ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.stream).poll_write_vectored(cx, data)
-    }
-    fn is_write_vectored(&self) -> bool {
-        self.stream.is_write_vectored()
-    }
-    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.stream).poll_flush(cx)
-    }
-    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.stream).poll_shutdown(cx)
-    }
+    let secured = begun.into_stream(for_operators).await?;
+    Ok(Sniffed::Http { stream: Prefixed::new("", Box::new(secured)), is_tls: true })
 }

@@ -20,7 +20,12 @@ use super::{
     },
     events::{audit::AuditEntry, history::History, log::EventLog},
     process::{config::Config, identity::Identity},
-    reachability::peer_client::{PeerAnswer, PeerCall},
+    reachability::{
+        Reachability,
+        peer_client::{PeerAnswer, PeerCall},
+        relay::Purpose,
+        switched::Switched,
+    },
     state::peers,
 };
 use crate::{
@@ -48,7 +53,6 @@ use arctic_core::{
 };
 use arctic_host::env::{Choice, Dialled, Env, FlowFilter, Flows, Traffic};
 use bytes::Bytes;
-use hyper::upgrade::OnUpgrade;
 use serde_json::Value;
 use std::{
     net::{IpAddr, SocketAddr},
@@ -146,6 +150,10 @@ impl Node {
 
 /// Methods for requests to peers, reverse connections and relayed connections.
 impl Node {
+    pub(crate) fn reachability(&self) -> &Reachability {
+        &self.inner.reachability
+    }
+
     pub async fn call_peer(
         &self,
         peer: PeerId,
@@ -164,20 +172,25 @@ impl Node {
         self.inner.reachability.open_stream(peer, call, who).await
     }
 
-    pub async fn relay(&self, from: PeerId, to: PeerId, switched: OnUpgrade) -> Result<(), Refused> {
-        self.inner.reachability.relay(from, to, switched).await
+    pub async fn relay(&self, from: PeerId, to: PeerId, switched: impl Into<Switched>) -> Result<(), Refused> {
+        self.inner.reachability.relay(Purpose::Flow, from, to, switched.into()).await
     }
 
-    pub async fn relay_call(&self, from: PeerId, to: PeerId, switched: OnUpgrade) -> Result<(), Refused> {
-        self.inner.reachability.relay_call(from, to, switched).await
+    pub async fn relay_call(&self, from: PeerId, to: PeerId, switched: impl Into<Switched>) -> Result<(), Refused> {
+        self.inner.reachability.relay(Purpose::Call, from, to, switched.into()).await
     }
 
-    pub fn take_datagrams(&self, from: PeerId, port: DatagramPort, switched: OnUpgrade) -> Result<(), Refused> {
-        self.inner.reachability.take_datagrams(from, port, switched)
+    pub fn take_datagrams(
+        &self,
+        from: PeerId,
+        port: DatagramPort,
+        switched: impl Into<Switched>,
+    ) -> Result<(), Refused> {
+        self.inner.reachability.take_datagrams(from, port, switched.into())
     }
 
-    pub fn hold_reverse(&self, peer: PeerId, switched: OnUpgrade) {
-        self.inner.reachability.hold_reverse(peer, switched);
+    pub fn hold_reverse(&self, peer: PeerId, switched: impl Into<Switched>) {
+        self.inner.reachability.hold_reverse(peer, switched.into());
     }
 
     pub fn must_call_back(&self, peer: PeerId) -> bool {
@@ -267,8 +280,8 @@ impl Node {
         self.inner.cluster.handshakes.open_handshakes()
     }
 
-    pub fn hold_call_back(&self, session: SessionId, switched: OnUpgrade) -> Result<(), Refused> {
-        self.inner.cluster.handshakes.hold_call_back(session, switched)
+    pub fn hold_call_back(&self, session: SessionId, switched: impl Into<Switched>) -> Result<(), Refused> {
+        self.inner.cluster.handshakes.hold_call_back(session, switched.into())
     }
 
     pub fn waiting_hosts(&self) -> Result<Vec<(WaitingHost, bool)>, StoreError> {
@@ -303,6 +316,15 @@ impl Node {
 impl Node {
     pub async fn gossip_message(&self, from: PeerId, op: Op, body: &[u8]) -> Result<Vec<u8>, Refused> {
         self.inner.cluster.gossip.gossip_message(from, op, body).await
+    }
+
+    pub(crate) async fn unchanged_heartbeat(
+        &self,
+        from: PeerId,
+        fingerprints: &str,
+        time: UnixTime,
+    ) -> Result<Option<Vec<u8>>, Refused> {
+        self.inner.cluster.gossip.unchanged_heartbeat(from, fingerprints, time).await
     }
 
     pub fn tell_who_waits(&self, peer: PeerId, key: &RecordKey) -> Result<(), StoreError> {
@@ -400,8 +422,8 @@ impl Node {
         self.inner.diagnostics.doctor.firewall_against(service, client, dest).await
     }
 
-    pub async fn serve_perf(&self, from: PeerId, asked: Perf, switched: OnUpgrade) -> Result<(), Refused> {
-        self.inner.diagnostics.perf.serve_perf(from, asked, switched).await
+    pub async fn serve_perf(&self, from: PeerId, asked: Perf, switched: impl Into<Switched>) -> Result<(), Refused> {
+        self.inner.diagnostics.perf.serve_perf(from, asked, switched.into()).await
     }
 
     pub async fn perf(&self, peer: PeerId, options: PerfOptions) -> Result<PathPerf, Refused> {

@@ -5,7 +5,7 @@
 //! |---|---|
 //! | `process` | Settings, files, the lifecycle, and the handover during a reload |
 //! | `state` | Shared state: the identity, the gossip state machine and the handle to the engines |
-//! | `reachability` | Direct, reverse and relayed connections to peers |
+//! | `reachability` | The link to each peer, with its direct, reverse and relayed connections |
 //! | `cluster` | Membership, handshakes, gossip, the license and the cluster lock |
 //! | `apply` | The reconcilers and the engines |
 //! | `events` | The event log and the audit log |
@@ -64,10 +64,14 @@ pub use process::{
     startup::{StartError, stored_membership},
     supervisor::notify_stopping,
 };
+#[cfg(test)]
+pub(crate) use reachability::link::Need;
 pub use reachability::{
     calls::MAYBE_DONE_HINT,
     peer_client::{CallError, PeerAnswer, PeerCall, SWITCHED_PROTOCOL},
+    switched::Switched,
 };
+pub(crate) use reachability::{links::Inbound, switched::Prefixed};
 pub use run::RunError;
 
 use crate::store::Store;

@@ -9,6 +9,7 @@ use super::{
         lifecycle::{Event, Exit},
         recovery::RecoveryToken,
     },
+    reachability::Reachability,
     state::Shared,
 };
 use crate::api::Api;
@@ -36,6 +37,15 @@ pub enum RunError {
     Driver(#[from] JoinError),
 }
 
+/// Closes the channels to all peers when the agent stops running, however it stops.
+struct EndLinks<'a>(&'a Reachability);
+
+impl Drop for EndLinks<'_> {
+    fn drop(&mut self) {
+        self.0.forget_all();
+    }
+}
+
 impl Node {
     /// Opens the control socket on which the CLI and the new process of a reload reach this process, and starts
     /// reporting to systemd. A real agent calls this before [`Self::run`], and a simulated agent never does. `takeover`
@@ -51,6 +61,7 @@ impl Node {
         let addr = config.api_bind;
         let listener = env.net.listen(addr).await.map_err(|source| RunError::Bind { addr, source })?;
         let listener = self.inner.reachability.listen_both_ways(listener);
+        let _links = EndLinks(&self.inner.reachability);
         tracing::info!(%addr, version = arctic_core::model::VERSION, "agent started");
         events.record([NewEvent::new("agent.started", json!({"version": arctic_core::model::VERSION}))]);
 

@@ -59,6 +59,7 @@ impl BootstrapRecords {
                 license_id: license.license_id(),
                 created_at: now,
                 enforces_admission: true,
+                accepts_channels: true,
             },
             cluster: ClusterBody {
                 cluster_id: ClusterId::mint(now, rng),
@@ -114,6 +115,7 @@ pub fn publish_settings<L: Ledger>(
         version: VERSION.to_owned(),
         license_id,
         enforces_admission: true,
+        accepts_channels: true,
         ..body.clone()
     };
     if !settings.endpoints.is_empty() {

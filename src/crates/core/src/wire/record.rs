@@ -188,6 +188,9 @@ pub struct PeerBody {
     /// 963e031 and 867fc11 do not, and omit this field.
     #[serde(default)]
     pub enforces_admission: bool,
+    /// Whether the peer accepts channels (cluster.md §12). Other peers then never call it in plain HTTP.
+    #[serde(default)]
+    pub accepts_channels: bool,
 }
 
 /// The digest of a credential's client secret, and the time at which the secret expires.

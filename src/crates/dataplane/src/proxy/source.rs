@@ -241,7 +241,9 @@ impl Source {
         let ticket = Some(self.next_ticket.fetch_add(1, Relaxed));
         let header = StreamHeader { service, source, dest, transparent: false, limited: false, ticket };
         let quota = self.shaper.lanes(service).quota_to_target();
-        let mut opening = Opening::new(header, quota, self.counters.service(service));
+        let counters = self.counters.service(service);
+        counters.attempted.fetch_add(1, Relaxed);
+        let mut opening = Opening::new(header, quota, counters);
         let receipts = Mutex::new(Receipts::default());
         let mut previous = None;
         loop {

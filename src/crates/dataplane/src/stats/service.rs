@@ -11,6 +11,7 @@ use tokio::time::Instant;
 pub struct ServiceCounters {
     pub(crate) meter: Meter,
     pub(crate) opened: AtomicU64,
+    pub(crate) attempted: AtomicU64,
     pub(crate) active: AtomicU64,
     pub(crate) tunnel_packets: AtomicU64,
     pub(crate) tunnel_repaired: AtomicU64,
@@ -23,6 +24,7 @@ impl ServiceCounters {
         ServiceTraffic {
             carried: self.meter.read(Instant::now()),
             opened: self.opened.load(Relaxed),
+            attempted: self.attempted.load(Relaxed),
             active: self.active.load(Relaxed),
             tunnel_packets: self.tunnel_packets.load(Relaxed),
             tunnel_repaired: self.tunnel_repaired.load(Relaxed),

@@ -44,6 +44,7 @@ fn records() -> Vec<Vec<Record>> {
             license_id,
             created_at: START,
             enforces_admission: true,
+            accepts_channels: true,
         };
         about(host, kind::PEER, host, json!(body))
     };

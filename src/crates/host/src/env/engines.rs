@@ -154,6 +154,8 @@ pub struct ServiceTraffic {
     pub carried: Carried,
     /// The total number of TCP flows that the service has opened.
     pub opened: u64,
+    /// The total number of TCP flows that the source peer has tried to open, including those that still wait.
+    pub attempted: u64,
     /// The number of the service's TCP flows that are open now.
     pub active: u64,
     /// The number of the service's packets that the IP tunnel carried.

@@ -7,7 +7,7 @@ use super::{
 use crate::api::{
     Api,
     server::CONNECTIONS_MAX,
-    signed::{Claim, Nonces},
+    signed::{Nonces, Signed},
 };
 use arctic_core::{
     model::{Mono, ScopeSet},
@@ -109,7 +109,7 @@ async fn proxied_requests_do_not_evict_the_nonces_of_a_peers_own_requests() {
         let headers = peer.headers(("/", ""), own_id, start.plus(Duration::from_millis(ms as u64)), who);
         let headers: HeaderMap =
             headers.iter().map(|(k, v)| (HeaderName::from_static(k), v.parse().unwrap())).collect();
-        Claim::read(&headers).unwrap()
+        Signed::read(&headers).unwrap()
     };
     let (mut nonces, now) = (Nonces::default(), Mono::from_ms(0));
     let delayed_heartbeat = claim(0, None);

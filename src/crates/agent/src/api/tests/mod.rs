@@ -4,6 +4,7 @@ mod access;
 pub(crate) mod agent;
 mod approval;
 mod bootstrap;
+mod channels;
 mod cluster_lock;
 mod conformance;
 mod credentials;

@@ -8,7 +8,7 @@ use crate::{
             identity::Identity,
             lifecycle::{Exit, Lifecycle, Phase},
         },
-        reachability::paths::PathWatcher,
+        reachability::targets::PathWatcher,
         state::{EngineHandle, LocalPeer, Shared},
     },
     reconcile::{EngineState, Reconcile, Settings, Status, StoreSource, bound_to_tunnel, remove_interfaces},
@@ -168,7 +168,7 @@ impl Applier {
             biased;
             () = reconcile.run(engine_state, stop.clone()) => {}
             () = self.resolve_endpoints(addresses) => {}
-            () = self.paths.watch_paths(forwarded, paths) => {}
+            () = self.paths.watch_paths(forwarded, tunnel.subscribe(), paths) => {}
             () = engines => {}
         }
         if self.lifecycle.phase().exit() == Some(Exit::Leave) {

@@ -7,7 +7,7 @@ pub mod kernel;
 
 use super::{
     process::handover::Predecessors,
-    reachability::{Reachability, paths::PathWatcher},
+    reachability::{Reachability, targets::PathWatcher},
     state::Shared,
 };
 use applied::ApplyProgress;

@@ -1,6 +1,8 @@
 //! Drives the gossip state machine. It sends and receives requests, and commits merged records to the store before it
 //! responds.
 
+mod unchanged;
+
 use super::{decisions::Decisions, join::Handshakes, upkeep::StoreUpkeep};
 use crate::{
     node::{
@@ -87,7 +89,7 @@ impl GossipDriver {
         })
     }
 
-    /// Handles `POST /v1/gossip/…`. The request's signature has already proved that `from` sent it.
+    /// Handles `POST /v1/gossip/…`. The channel or the request's signature has already proved that `from` sent it.
     pub async fn gossip_message(&self, from: PeerId, op: Op, body: &[u8]) -> Result<Vec<u8>, Refused> {
         let arrival = self.member.with(|member, now| member.gossip.handle_arrival(from, body.len(), now));
         arrival.ok_or_else(not_bootstrapped)?.map_err(Refused::from)?;
@@ -268,10 +270,15 @@ impl GossipDriver {
         if self.is_suspended() {
             return (to, Err(CallFailed { op }));
         }
-        let call = PeerCall::post(op.path(), request.encode());
-        let reply = match self.reachability.call_member(to, &call, None).await {
+        let (link, call) = (self.reachability.link(to), PeerCall::post(op.path(), request.encode()));
+        let answered = match (&link, &request) {
+            (Some(link), Request::Heartbeat(heartbeat)) => self.send_heartbeat(link, heartbeat, &call).await,
+            _ => self.reachability.gossip(to, link.as_deref(), &call).await,
+        };
+        let is_proven = |answer, instance: &str| link.is_some() || self.believes(to, &call.body, answer, instance);
+        let reply = match &answered {
             Ok(answer) if answer.status == 200 => match Reply::decode(op, &answer.body) {
-                Ok(Reply::Heartbeat(heard)) if !self.believes(to, &call.body, &answer, &heard.facts.instance) => {
+                Ok(Reply::Heartbeat(heard)) if !is_proven(answer, &heard.facts.instance) => {
                     Err("the response does not have a valid signature from the peer".to_owned())
                 }
                 reply => reply.map_err(|e| e.to_string()),
@@ -284,11 +291,11 @@ impl GossipDriver {
                 }
                 Err(format!("HTTP status {}", answer.status))
             }
-            Err(refused) => Err(refused.text),
+            Err(refused) => Err(refused.text.clone()),
         };
         // This was the last request to a removed peer, so its endpoint is no longer needed.
         if self.store.read(|v| v.peer(to)).is_ok_and(|known| known.is_none()) {
-            self.reachability.reached().forget(to);
+            self.reachability.forget(to);
         }
         let reply = reply.map_err(|reason| {
             tracing::debug!(peer = %to, op = op.text(), %reason, "gossip request failed");
@@ -297,7 +304,7 @@ impl GossipDriver {
         (to, reply)
     }
 
-    /// Returns whether a heartbeat response from `peer` can be trusted. If two agents use that peer's identity, the
+    /// Returns whether a heartbeat response in plain HTTP from `peer` can be trusted. If two agents use that peer's identity, the
     /// response decides which of them is accepted, so a forged response could get the real agent rejected.
     ///
     /// The response must therefore be signed, unless the peer's release does not sign responses. An unsigned response
@@ -378,7 +385,7 @@ impl GossipDriver {
             if self.store.read(|v| v.record(&own))?.is_none() {
                 // Keep the endpoint only if this agent removed the peer itself, because it must then still notify the
                 // peer.
-                self.reachability.reached().forget(*peer);
+                self.reachability.forget(*peer);
             }
         }
         Ok(())

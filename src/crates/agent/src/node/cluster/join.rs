@@ -13,6 +13,8 @@ use crate::{
         reachability::{
             Reachability,
             peer_client::{CallError, Connection, PeerAnswer, PeerCall, PeerClient},
+            relay::Purpose as Use,
+            switched::Switched,
         },
         state::{Ids, LocalPeer, Participant, Shared, SharedMember, peers},
     },
@@ -34,7 +36,6 @@ use arctic_host::{
     env::{Clock, Net},
     kernel::Kernel,
 };
-use hyper::upgrade::OnUpgrade;
 use serde_json::Value;
 use std::{
     collections::BTreeSet,
@@ -139,7 +140,7 @@ impl Handshakes {
 
     /// Handles `POST /v1/handshake/reverse`, with which the initiator of a handshake in progress offers a reverse
     /// connection. This agent, as the responder, keeps the connection so that it can call the initiator back over it.
-    pub fn hold_call_back(&self, session: SessionId, switched: OnUpgrade) -> Result<(), Refused> {
+    pub fn hold_call_back(&self, session: SessionId, switched: Switched) -> Result<(), Refused> {
         let responder = self.responder();
         self.reachability.hold_call_back(session, switched, |session| responder.knows(session))
     }
@@ -338,7 +339,7 @@ impl Handshakes {
             }
             self.reachability.reached().handle_silence(peer, clock.mono());
         }
-        let connected = self.reachability.connect_around(peer).await;
+        let connected = self.reachability.connect_around(peer, Use::Call).await;
         self.reachability.reached().handle_detour(peer, connected.as_ref().ok().map(|(_, detour)| (*detour, None)));
         connected.map(|(connection, _)| connection).map_err(|e| failed.unwrap_or(e))
     }

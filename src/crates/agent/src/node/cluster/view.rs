@@ -1,7 +1,7 @@
 //! This agent's view of the cluster, for `peers list` and `cluster status`.
 
 use crate::node::{
-    reachability::Reachability,
+    reachability::{PathView, Reachability},
     state::{LocalPeer, Shared, SharedMember},
 };
 use arctic_cluster::{
@@ -73,10 +73,7 @@ impl HealthView {
 
     pub fn peer_health(&self, peer: PeerId) -> PeerHealth {
         let (status, view) = self.member.status_and_view(peer);
-        let (endpoint, detour, round_trip) = {
-            let reached = self.reachability.reached();
-            (reached.endpoint(peer), reached.detour(peer), reached.round_trip(peer))
-        };
+        let PathView { endpoint, detour, round_trip } = self.reachability.view(peer);
         let Some(view) = view else {
             let local = self.local.identity().is_some_and(|i| i.peer_id == peer);
             let now = self.clock.unix();

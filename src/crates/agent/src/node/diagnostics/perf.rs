@@ -10,9 +10,9 @@ use crate::{
         reachability::{
             Reachability,
             peer_client::{CallError, Connection, PeerCall},
-            reverse::ready,
+            switched::Switched,
         },
-        state::{EngineHandle, LocalPeer, Shared, peers},
+        state::{EngineHandle, Shared, peers},
     },
     store::Store,
 };
@@ -25,7 +25,6 @@ use arctic_core::{
     },
 };
 use arctic_host::env::{BoxStream, Clock, EchoError, Engines, MeasuredStream};
-use hyper::upgrade::OnUpgrade;
 use serde::Serialize;
 use std::{io, sync::Arc, time::Duration};
 use tokio::{
@@ -209,7 +208,6 @@ pub struct PerfRunner {
     clock: Arc<dyn Clock>,
     data_plane: Arc<dyn Engines>,
     store: Store,
-    local: Arc<LocalPeer>,
     engines: Arc<EngineHandle>,
     reachability: Arc<Reachability>,
     health: Arc<HealthView>,
@@ -229,7 +227,6 @@ impl PerfRunner {
             clock: shared.env.clock.clone(),
             data_plane: shared.env.engines.clone(),
             store: shared.store.clone(),
-            local: shared.local.clone(),
             engines: shared.engines.clone(),
             reachability: reachability.clone(),
             health: health.clone(),
@@ -268,7 +265,7 @@ impl PerfRunner {
 
     /// Handles `POST /v1/gossip/perf`, a peer's request for a throughput measurement, by sending or receiving test data
     /// on the upgraded HTTP connection.
-    pub async fn serve_perf(self: &Arc<Self>, from: PeerId, asked: Perf, switched: OnUpgrade) -> Result<(), Refused> {
+    pub async fn serve_perf(self: &Arc<Self>, from: PeerId, asked: Perf, switched: Switched) -> Result<(), Refused> {
         if asked.bbr && !self.data_plane.offers_bbr() {
             return Err(Refused::new(Code::InvalidRequest, "BBR congestion control is not available on this host"));
         }
@@ -283,9 +280,9 @@ impl PerfRunner {
         Ok(())
     }
 
-    async fn take_part(&self, asked: &Perf, switched: OnUpgrade) -> io::Result<()> {
+    async fn take_part(&self, asked: &Perf, switched: Switched) -> io::Result<()> {
         let clock = &*self.clock;
-        let mut line = self.data_plane.prepare_measurement(ready(switched).await?, asked.bbr)?;
+        let mut line = self.data_plane.prepare_measurement(switched.ready().await?, asked.bbr)?;
         if asked.sends {
             return Err(send(&mut line.stream, &line.counters, asked.max_mbps, clock).await);
         }
@@ -349,11 +346,10 @@ impl PerfRunner {
     /// Requests a throughput measurement from the peer, and returns the upgraded connection.
     async fn request(&self, peer: PeerId, connection: Connection, asked: &Perf) -> Result<BoxStream, Failure> {
         let bbr = asked.bbr;
-        let identity = self.local.identity().ok_or(Failure::Absent)?;
         // The peer needs BBR only if it is the sender.
         let told = Perf { bbr: bbr && asked.sends, ..*asked };
         let call = PeerCall::post(PERF_PATH, serde_json::to_vec(&told).unwrap_or_default());
-        let switched = self.reachability.client().switch(Some((&identity, peer)), connection, &call).await;
+        let switched = self.reachability.switch(peer, connection, call).await;
         switched.map_err(|e| match e {
             CallError::Denied { status: 404, .. } => Failure::Refused(self.too_old_to_measure(peer)),
             CallError::Denied { status: 400, .. } if bbr => Failure::Absent,

@@ -4,7 +4,7 @@ use crate::{
     node::{
         reachability::{
             Reachability,
-            paths::{self, Line},
+            compat::monitor::{self, Line},
         },
         state::{EngineHandle, Shared},
     },
@@ -176,12 +176,15 @@ impl<'a> Prober<'a> {
     /// Probes the peer's API. Returns the RTT and the endpoint that responded.
     pub async fn probe_api(&mut self) -> io::Result<(Duration, String)> {
         let (Pinger { clock, store, reachability, .. }, peer) = (self.pinger, self.peer);
+        if let Some(link) = reachability.link(peer) {
+            return link.probe().await;
+        }
         let known = store.read(|v| v.peer(peer)).ok().flatten().map(|row| row.all_endpoints());
         let endpoints = reachability.reached().in_order(peer, known.unwrap_or_default(), clock.mono());
         let mut last = io::ErrorKind::AddrNotAvailable.into();
         for endpoint in endpoints {
             // An open connection is reused, whichever endpoint it leads to.
-            match paths::ask(reachability.clone(), peer, self.line.take(), Some(endpoint)).await {
+            match monitor::ask(reachability.clone(), peer, self.line.take(), Some(endpoint)).await {
                 Ok((line, round_trip)) => {
                     let host = self.line.insert(line).host.clone();
                     return Ok((round_trip, host));

@@ -1,26 +1,34 @@
-//! Sends signed requests to other peers, over whichever path reaches them.
+//! Sends requests to other peers, on the channel that their link has chosen.
 
 use super::{
     Reachability,
-    peer_client::{CallError, Connection, PeerAnswer, PeerCall},
+    link::{Need, PeerLink},
+    peer_client::{CallError, PeerAnswer, PeerCall, Via},
 };
 use crate::node::state::not_bootstrapped;
+use arctic_cluster::link::Path;
 use arctic_core::{
     model::{Code, PeerId, Refused},
     wire::request::OnBehalf,
 };
 use bytes::Bytes;
 use serde_json::json;
-use std::sync::Arc;
+use std::{io, sync::Arc, time::Duration};
 use tokio::sync::mpsc;
 
 /// The hint in the error for a request to a peer that was sent but got no response.
 pub const MAYBE_DONE_HINT: &str = "the request may have taken effect; check before you repeat it";
 
+/// Returns the error for a call that got no response. `sent` says whether the peer may have acted on it.
+pub(super) fn unreachable(peer: PeerId, reason: &dyn std::fmt::Display, sent: bool) -> Refused {
+    let refused = Refused::new(Code::PeerUnreachable, format!("peer {peer} cannot be reached: {reason}"))
+        .with_details(json!({ "sent": sent }));
+    if sent { refused.with_hint(MAYBE_DONE_HINT) } else { refused }
+}
+
 impl Reachability {
-    /// Sends a signed request to a trusted peer. The peer's endpoints are tried in order, and then a reverse connection
-    /// or a relay. Once the request may have reached the peer, no further path is tried. If there is no response,
-    /// `details.sent` in the error says whether the peer may have acted on the request.
+    /// Sends a request to a trusted peer. If there is no response, `details.sent` in the error says whether the peer may
+    /// have acted on the request.
     pub async fn call_peer(
         self: &Arc<Self>,
         peer: PeerId,
@@ -28,10 +36,16 @@ impl Reachability {
         who: Option<&OnBehalf>,
     ) -> Result<PeerAnswer, Refused> {
         self.check_trust(peer)?;
-        self.call_member(peer, call, who).await
+        let identity = self.local.identity().ok_or_else(not_bootstrapped)?;
+        let ask = async |via| Ok((self.client.call_as(&identity, peer, via, call, who).await?, ()));
+        let asked = match self.link(peer) {
+            Some(link) => ask_on(&link, Need::Confirmed, true, ask).await,
+            None => self.ask_in_plain_http(peer, true, ask).await,
+        };
+        asked.map(|(answer, ())| answer)
     }
 
-    /// Sends a signed request like [`Self::call_peer`], and returns the response as a stream.
+    /// Sends a request like [`Self::call_peer`], and returns the response as a stream.
     pub async fn open_stream(
         self: &Arc<Self>,
         peer: PeerId,
@@ -40,8 +54,11 @@ impl Reachability {
     ) -> Result<(PeerAnswer, mpsc::Receiver<Bytes>), Refused> {
         self.check_trust(peer)?;
         let identity = self.local.identity().ok_or_else(not_bootstrapped)?;
-        let ask = |connection| self.client().open_signed(&identity, peer, connection, call, Some(who));
-        self.ask_member(peer, false, ask).await
+        let ask = |via| self.client.open_as(&identity, peer, via, call, Some(who));
+        match self.link(peer) {
+            Some(link) => ask_on(&link, Need::Confirmed, false, ask).await,
+            None => self.ask_in_plain_http(peer, false, ask).await,
+        }
     }
 
     fn check_trust(&self, peer: PeerId) -> Result<(), Refused> {
@@ -52,75 +69,56 @@ impl Reachability {
         Err(refused.with_details(json!({ "sent": false })))
     }
 
-    /// Sends a signed request like [`Self::call_peer`], but can also reach a peer that was just removed, as long as its
-    /// last endpoint is still known.
-    pub async fn call_member(
+    /// Sends a gossip request on `link`, or in plain HTTP if the peer has none. Gossip copes with a lost request, so no
+    /// probe precedes it. It also reaches a peer that was just removed.
+    pub async fn gossip(
         self: &Arc<Self>,
         peer: PeerId,
+        link: Option<&PeerLink>,
         call: &PeerCall,
-        who: Option<&OnBehalf>,
     ) -> Result<PeerAnswer, Refused> {
         let identity = self.local.identity().ok_or_else(not_bootstrapped)?;
-        let ask = async |connection| Ok((self.client().call_signed(&identity, peer, connection, call, who).await?, ()));
-        self.ask_member(peer, true, ask).await.map(|(answer, ())| answer)
-    }
-
-    /// Sends a request to a peer over the first path that reaches it. If the request may change something at the peer
-    /// (`changes`), it is not repeated over another path once it may have arrived.
-    async fn ask_member<T, F>(
-        self: &Arc<Self>,
-        peer: PeerId,
-        changes: bool,
-        ask: impl Fn(Connection) -> F,
-    ) -> Result<(PeerAnswer, T), Refused>
-    where
-        F: Future<Output = Result<(PeerAnswer, T), CallError>>,
-    {
-        let endpoints = match self.store.read(|v| v.peer(peer))? {
-            Some(row) => row.all_endpoints(),
-            None => self.reached().endpoint(peer).into_iter().collect(),
+        let ask = async |via| Ok((self.client.call_as(&identity, peer, via, call, None).await?, ()));
+        let asked = match link {
+            Some(link) => ask_on(link, Need::Any, true, ask).await,
+            None => self.ask_in_plain_http(peer, true, ask).await,
         };
-        let (mut reason, mut sent) = ("no endpoint is known".to_owned(), false);
-        let clock = &self.clock;
-        if !self.reached().is_called_around(peer, clock.mono()) {
-            let endpoints = self.reached().in_order(peer, endpoints, clock.mono());
-            for endpoint in endpoints {
-                let answered = async { ask(self.client().connect(&endpoint).await?).await };
-                match answered.await {
-                    Ok((answer, rest)) => {
-                        self.reached().handle_answer(peer, endpoint, answer.round_trip, clock.mono());
-                        self.note_call_back(peer, &answer);
-                        return Ok((answer, rest));
-                    }
-                    Err(e) => {
-                        sent = changes && e.may_have_been_sent();
-                        reason = format!("{endpoint}: {e}");
-                        if sent {
-                            break;
-                        }
-                    }
-                }
+        asked.map(|(answer, ())| answer)
+    }
+}
+
+impl PeerLink {
+    /// Probes the peer. Returns the RTT, and the endpoint at which it responded or else its id.
+    pub async fn probe(&self) -> io::Result<(Duration, String)> {
+        let place = match self.channel(Need::Confirmed).await?.path {
+            Path::Endpoint(endpoint) => endpoint.to_string(),
+            _ => self.peer.to_string(),
+        };
+        Ok((self.read(|state| state.machine.round_trip()).unwrap_or_default(), place))
+    }
+}
+
+/// Sends a request on a link. `changes` says whether the request may change something at the peer.
+async fn ask_on<T, F>(
+    link: &PeerLink,
+    need: Need,
+    changes: bool,
+    ask: impl Fn(Via) -> F,
+) -> Result<(PeerAnswer, T), Refused>
+where
+    F: Future<Output = Result<(PeerAnswer, T), CallError>>,
+{
+    let mut is_first = true;
+    loop {
+        let chosen = link.channel(need).await.map_err(|e| unreachable(link.peer, &e, false))?;
+        link.update(|state, now| state.machine.handle_sent(chosen.id, now));
+        match ask(Via::Channel(chosen.channel.requests)).await {
+            // The channel had just ended, and the request has not left.
+            Err(CallError::Io(_)) if std::mem::take(&mut is_first) => {
+                link.update(|state, now| state.close(chosen.id, now));
             }
-            if !sent {
-                self.reached().handle_silence(peer, clock.mono());
-            }
+            Err(e) => return Err(unreachable(link.peer, &e, changes && e.may_have_been_sent())),
+            Ok(answered) => return Ok(answered),
         }
-        if !sent && let Ok((connection, detour)) = self.connect_around(peer).await {
-            match ask(connection).await {
-                Ok((answer, rest)) => {
-                    self.reached().handle_detour(peer, Some((detour, Some(answer.round_trip))));
-                    self.note_call_back(peer, &answer);
-                    return Ok((answer, rest));
-                }
-                Err(e) => {
-                    sent = changes && e.may_have_been_sent();
-                    reason = e.to_string();
-                }
-            }
-        }
-        self.reached().handle_detour(peer, None);
-        let refused = Refused::new(Code::PeerUnreachable, format!("peer {peer} cannot be reached: {reason}"))
-            .with_details(json!({ "sent": sent }));
-        Err(if sent { refused.with_hint(MAYBE_DONE_HINT) } else { refused })
     }
 }

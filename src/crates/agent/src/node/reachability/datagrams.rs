@@ -1,16 +1,16 @@
-//! Datagrams of the data planes between two hosts that reach each other only through a third (cluster.md §12). Here they go
-//! to a port of this host, from there over a connection, and there from a port of that host to the data plane.
+//! Carries the datagrams of `kcp` and the IP tunnel over TCP where UDP does not get through (cluster.md §12).
+//!
+//! The engine sends them to a loopback socket, from which a *bridge* copies them into a connection to the peer. The
+//! peer's agent hands them to its own engine in the same way.
 
-use super::{Reachability, peer_client::PeerCall};
+use super::{Reachability, link::PeerLink, peer_client::PeerCall, relay::Purpose, switched::Switched};
 use crate::node::state::peers;
 use arctic_cluster::membership::Detour;
 use arctic_core::{
-    model::{Code, Mono, PeerId, Refused, lock},
+    model::{Code, DataPorts, Mono, PeerId, Refused, lock},
     wire::detour::{DATAGRAMS_PATH, DatagramPort, Datagrams},
 };
 use arctic_host::env::BoxStream;
-use hyper::upgrade::OnUpgrade;
-use hyper_util::rt::TokioIo;
 use std::{
     collections::BTreeMap,
     io,
@@ -21,17 +21,16 @@ use std::{
 use tokio::{
     io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader, split},
     net::UdpSocket,
-    time::{sleep, timeout},
+    time::sleep,
 };
 use tokio_util::task::AbortOnDropHandle;
 
-/// A data plane asks each 20 s where datagrams go.
+/// A bridge closes if its engine has not asked for it for this long.
 const ASKED_WITHIN: Duration = Duration::from_secs(60);
-const RETRY: Duration = Duration::from_secs(2);
-const SWITCH_WITHIN: Duration = Duration::from_secs(5);
+const RETRY: Duration = Duration::from_millis(500);
 const DATAGRAM_MAX_BYTES: usize = 65_535;
 
-/// Where datagrams for a peer go, and which data plane asked.
+/// The bridges that this agent has opened, by peer and engine.
 #[derive(Default)]
 pub struct Bridges(Mutex<BTreeMap<(PeerId, DatagramPort), Bridge>>);
 
@@ -42,10 +41,14 @@ struct Bridge {
 }
 
 impl Reachability {
-    /// Where datagrams for the peer are taken, while a relay is the only way to it.
-    pub fn bridge_to(&self, peer: PeerId, port: DatagramPort) -> Option<SocketAddr> {
-        let is_relayed = matches!(self.reached().detour(peer), Some(Detour::Relay(_)));
-        is_relayed.then(|| self.open_bridge(peer, port))?
+    /// Returns where datagrams for the peer go if its listed endpoints do not lead to it: to its address in a shared
+    /// network, or to a bridge if it is relayed.
+    pub fn datagram_address(&self, peer: PeerId, port: DatagramPort) -> Option<SocketAddr> {
+        if let Some(neighbour) = self.neighbour(peer) {
+            let ports = self.store.read(|v| v.peer(peer)).ok()??.body?.data_ports;
+            return Some(SocketAddr::new(neighbour, port_of(ports, port)));
+        }
+        matches!(self.view(peer).detour, Some(Detour::Relay(_))).then(|| self.open_bridge(peer, port))?
     }
 
     /// Returns the local address of the bridge to the peer, and opens the bridge if there is none.
@@ -63,17 +66,28 @@ impl Reachability {
             .ok()?;
         // The bridge owns the task, so a strong reference in the task would form a cycle.
         let weak = self.this.clone();
-        let if_trusted = move || weak.upgrade().filter(|this| peers::is_trusted(&this.store, peer));
+        let is_wanted = move |this: &Arc<Self>| {
+            let asked = lock(&this.bridges.0).get(&(peer, port)).map(|bridge| bridge.asked);
+            asked.is_some_and(|at| this.clock.mono() - at < ASKED_WITHIN) && peers::is_trusted(&this.store, peer)
+        };
         let work = tokio::spawn(async move {
-            while let Some(this) = if_trusted() {
-                let opened = this.open_datagrams(peer, port).await;
-                drop(this);
-                let carried = match opened {
-                    Ok(stream) => pass(stream, &socket, None).await,
-                    Err(e) => Err(e),
+            let unwanted = || async {
+                while weak.upgrade().filter(is_wanted).is_some() {
+                    sleep(ASKED_WITHIN).await;
+                }
+            };
+            while let Some(this) = weak.upgrade().filter(is_wanted) {
+                let link = this.link(peer);
+                let carrying = async {
+                    let stream = this.open_datagrams(peer, port).await?;
+                    drop(this);
+                    pass(stream, &socket, None).await
                 };
-                if let Err(e) = carried {
-                    tracing::debug!(%peer, error = %e, "cannot relay datagrams to the peer");
+                tokio::select! {
+                    biased;
+                    () = unwanted() => return,
+                    () = path_changed(link) => continue,
+                    Err(e) = carrying => tracing::debug!(%peer, error = %e, "cannot carry datagrams to the peer over TCP"),
                 }
                 sleep(RETRY).await;
             }
@@ -83,40 +97,42 @@ impl Reachability {
     }
 
     async fn open_datagrams(self: &Arc<Self>, peer: PeerId, port: DatagramPort) -> io::Result<BoxStream> {
-        let identity = self.local.identity().ok_or(io::ErrorKind::NotConnected)?;
         let call = PeerCall::post(DATAGRAMS_PATH, serde_json::to_vec(&Datagrams { port })?);
-        let is_indirect = self.reached().is_silent(peer);
-        let connection = match is_indirect {
-            true => self.connect_around(peer).await.map(|(connection, _)| connection),
-            false => self.connect_to_endpoint(peer, false).await,
-        };
-        let connection = connection.map_err(io::Error::other)?;
-        self.client().switch(Some((&identity, peer)), connection, &call).await.map_err(io::Error::other)
+        let opened = async { self.switch(peer, self.open_connection(peer, Purpose::Call).await?, call).await };
+        opened.await.map_err(io::Error::other)
     }
 
-    /// `POST /v1/gossip/datagrams`: to the data plane of this host, and back.
-    pub fn take_datagrams(&self, from: PeerId, port: DatagramPort, switched: OnUpgrade) -> Result<(), Refused> {
-        let ports = self.data_ports;
-        let port = match port {
-            DatagramPort::Iptun => ports.iptun,
-            DatagramPort::Kcp => ports.kcp,
-        };
+    /// Handles `POST /v1/gossip/datagrams`, which joins a peer's bridge to an engine of this agent.
+    pub fn take_datagrams(&self, from: PeerId, port: DatagramPort, switched: Switched) -> Result<(), Refused> {
+        let engine = (Ipv4Addr::LOCALHOST, port_of(self.data_ports, port)).into();
         let socket = bind().map_err(|e| {
             Refused::new(Code::Internal, format!("cannot open a local UDP port for relayed datagrams: {e}"))
         })?;
-        let room = self.room_for_relayed()?;
+        let permit = self.relayed.take(Purpose::Flow)?;
         tokio::spawn(async move {
-            let passed = async {
-                let stream = timeout(SWITCH_WITHIN, switched).await?.map_err(io::Error::other)?;
-                pass(TokioIo::new(stream), &socket, Some((Ipv4Addr::LOCALHOST, port).into())).await
-            };
-            if let Err(e) = passed.await {
+            if let Err(e) = async { pass(switched.connection().await?, &socket, Some(engine)).await }.await {
                 tracing::debug!(%from, error = %e, "the relayed datagram stream from the peer ended");
             }
-            drop(room);
+            drop(permit);
         });
         Ok(())
     }
+}
+
+fn port_of(ports: DataPorts, port: DatagramPort) -> u16 {
+    match port {
+        DatagramPort::Iptun => ports.iptun,
+        DatagramPort::Kcp => ports.kcp,
+    }
+}
+
+/// Waits until a link has replaced the channel that it has now, or the first that it finds. Whatever ended that channel
+/// has probably cut the bridge's connection too.
+async fn path_changed(link: Option<Arc<PeerLink>>) {
+    let Some(link) = link else { return std::future::pending().await };
+    let other_than =
+        |old| link.until(move |state| state.machine.chosen().map(|(id, _)| id).filter(|id| Some(*id) != old));
+    other_than(Some(other_than(None).await)).await;
 }
 
 fn bind() -> io::Result<UdpSocket> {
@@ -125,7 +141,8 @@ fn bind() -> io::Result<UdpSocket> {
     UdpSocket::from_std(socket)
 }
 
-/// Each with its length in front. Without `to` answers go to whoever spoke last.
+/// Copies datagrams between a socket and a stream, in which each has its length in front. Datagrams from the stream go to
+/// `to`, or else to the last sender.
 async fn pass(stream: impl AsyncRead + AsyncWrite, socket: &UdpSocket, to: Option<SocketAddr>) -> io::Result<()> {
     let (reader, mut writer) = split(stream);
     let mut reader = BufReader::new(reader);
@@ -149,7 +166,7 @@ async fn pass(stream: impl AsyncRead + AsyncWrite, socket: &UdpSocket, to: Optio
             reader.read_exact(&mut inward[..length]).await?;
             let to = *lock(&heard);
             if let Some(to) = to {
-                // Lost like any other datagram.
+                // A datagram that cannot be sent is lost like any other.
                 let _ = socket.send_to(&inward[..length], to).await;
             }
         }

@@ -1,30 +1,57 @@
-//! Connects to peers directly at their endpoints, over reverse connections that they keep open to this host, or via a
-//! relay.
+//! Connects to peers directly at their endpoints, over connections that they dial, or via a relay
+//! (docs/internals/reachability.md).
+//!
+//! | Module | Job |
+//! |---|---|
+//! | `link`, `links` | Drive the state machine of each peer, and dial and accept its channels. |
+//! | `tls`, `channel` | Secure a channel and carry its frames. |
+//! | `calls`, `peer_client` | Send HTTP requests. |
+//! | `connections`, `switched` | Open further connections on the chosen path. |
+//! | `relay`, `datagrams` | Carry the connections of other members, and datagrams over TCP. |
+//! | `targets` | Publishes which targets the services may use. |
+//! | `handshake` | Provides the reverse connection of a handshake. |
+//! | `compat` | Reaches agents that have no channels. |
 
 pub mod calls;
+mod channel;
+pub mod compat;
+mod connections;
 mod datagrams;
-pub mod paths;
+mod handshake;
+pub mod link;
+pub mod links;
 pub mod peer_client;
-mod relay;
-pub mod reverse;
+pub mod relay;
+pub mod switched;
+pub mod targets;
+mod tls;
 
 use super::state::{LocalPeer, Shared, SharedMember};
 use crate::store::Store;
-use arctic_cluster::membership::Reached;
+use arctic_cluster::{
+    link::Path,
+    membership::{Detour, Reached},
+};
 use arctic_core::{
-    model::{DataPorts, PeerId, lock},
+    model::{DataPorts, Endpoint, PeerId, lock},
     wire::detour::DatagramPort,
 };
-use arctic_host::env::{BoxFuture, BoxStream, Clock, Detours, Net};
+use arctic_host::env::{BoxFuture, BoxListener, BoxStream, Clock, Detours, Net};
+use compat::reverse::Reverse;
+use connections::Arrivals;
 use datagrams::Bridges;
+use handshake::CallBacks;
+use links::Links;
 use peer_client::PeerClient;
-use relay::Relayed;
-use reverse::Reverse;
+use relay::{Purpose, Relayed};
 use std::{
     io,
-    net::SocketAddr,
+    net::{IpAddr, SocketAddr},
     sync::{Arc, Mutex, MutexGuard, Weak},
+    time::Duration,
 };
+use switched::Tickets;
+use tls::Tls;
 
 /// Knows how each peer is reached, and opens connections to it for the control plane and for the engines.
 pub struct Reachability {
@@ -33,15 +60,31 @@ pub struct Reachability {
     this: Weak<Self>,
     clock: Arc<dyn Clock>,
     net: Arc<dyn Net>,
+    api_port: u16,
     data_ports: DataPorts,
     store: Store,
     local: Arc<LocalPeer>,
     member: Arc<SharedMember>,
     client: PeerClient,
-    reached: Mutex<Reached>,
-    reverse: Reverse,
+    tls: Tls,
+    pub links: Links,
+    pub tickets: Tickets,
+    arrivals: Arrivals,
+    call_backs: CallBacks,
     relayed: Relayed,
     bridges: Bridges,
+    /// What is known about the peers that have no link.
+    reached: Mutex<Reached>,
+    reverse: Reverse,
+}
+
+/// How a peer is reached.
+pub struct PathView {
+    /// The endpoint at which the peer last responded.
+    pub endpoint: Option<Endpoint>,
+    /// The path in use while none of the peer's endpoints responds.
+    pub detour: Option<Detour>,
+    pub round_trip: Option<Duration>,
 }
 
 impl Reachability {
@@ -50,24 +93,73 @@ impl Reachability {
             this: this.clone(),
             clock: shared.env.clock.clone(),
             net: shared.env.net.clone(),
+            api_port: shared.config.api_bind.port(),
             data_ports: shared.config.data_ports,
             store: shared.store.clone(),
             local: shared.local.clone(),
             member: shared.member.clone(),
             client: PeerClient::new(shared.env.clone()),
-            reached: Mutex::default(),
-            reverse: Reverse::default(),
+            tls: Tls::new(shared.env.rng("channels")),
+            links: Links::default(),
+            tickets: Tickets::default(),
+            arrivals: Arrivals::default(),
+            call_backs: CallBacks::default(),
             relayed: Relayed::default(),
             bridges: Bridges::default(),
+            reached: Mutex::default(),
+            reverse: Reverse::default(),
         })
+    }
+
+    /// Returns a listener that accepts the connections of `port`, and those that this agent dials for its peers.
+    pub fn listen_both_ways(&self, port: BoxListener) -> BoxListener {
+        self.arrivals.join(port)
+    }
+
+    pub fn view(&self, peer: PeerId) -> PathView {
+        let Some(link) = self.links.get(peer) else {
+            let reached = self.reached();
+            let (endpoint, detour, round_trip) =
+                (reached.endpoint(peer), reached.detour(peer), reached.round_trip(peer));
+            return PathView { endpoint, detour, round_trip };
+        };
+        link.read(|state| PathView {
+            endpoint: state.machine.endpoint().cloned(),
+            detour: state.machine.indirect_path().map(|path| match path {
+                Path::Relay(relay) => Detour::Relay(*relay),
+                _ => Detour::Reverse,
+            }),
+            round_trip: state.machine.round_trip(),
+        })
+    }
+
+    /// Returns the peer's private address, if the peer is reached there instead of at an endpoint that it lists.
+    fn neighbour(&self, peer: PeerId) -> Option<IpAddr> {
+        self.links.get(peer)?.read(|state| {
+            let is_used = |offered: &&Endpoint| {
+                state.machine.endpoint() == Some(offered) && state.machine.indirect_path().is_none()
+            };
+            state.offered.as_ref().filter(is_used)?.ip()
+        })
+    }
+
+    /// Closes the link to a peer that was removed.
+    pub fn forget(&self, peer: PeerId) {
+        self.links.end(peer);
+        self.reached().forget(peer);
+    }
+
+    pub fn forget_all(&self) {
+        self.links.end_all();
+        *self.reached() = Reached::default();
     }
 
     pub fn client(&self) -> &PeerClient {
         &self.client
     }
 
-    /// Locks and returns the table that records, for each peer, the endpoint, reverse connection or relay over which
-    /// the peer last responded.
+    /// Locks and returns the table that records, for each peer without a link, the endpoint, reverse connection or relay
+    /// over which the peer last responded.
     pub fn reached(&self) -> MutexGuard<'_, Reached> {
         lock(&self.reached)
     }
@@ -81,15 +173,21 @@ impl Reachability {
 
 impl Detours for Reachability {
     fn serves(&self, peer: PeerId) -> bool {
-        self.reached().is_called_around(peer, self.clock.mono())
+        match self.links.get(peer) {
+            Some(_) => self.view(peer).detour.is_some() || self.neighbour(peer).is_some(),
+            None => self.reached().is_called_around(peer, self.clock.mono()),
+        }
     }
 
     fn keeps_open(&self, peer: PeerId) -> bool {
-        self.is_called_by_reverse(peer)
+        match self.links.get(peer) {
+            Some(link) => link.read(|state| state.machine.is_closed_to_peer()),
+            None => self.is_called_by_reverse(peer),
+        }
     }
 
     fn datagrams_to(&self, peer: PeerId, port: DatagramPort) -> Option<SocketAddr> {
-        self.bridge_to(peer, port)
+        self.datagram_address(peer, port)
     }
 
     fn fallback_for_datagrams(&self, peer: PeerId, port: DatagramPort) -> Option<SocketAddr> {
@@ -99,14 +197,16 @@ impl Detours for Reachability {
     fn connect(&self, peer: PeerId) -> BoxFuture<'_, io::Result<BoxStream>> {
         Box::pin(async move {
             let this = self.this.upgrade().ok_or(io::ErrorKind::NotConnected)?;
-            let (connection, _) =
-                this.connect_around_for(relay::Purpose::Flow, peer).await.map_err(io::Error::other)?;
-            Ok(connection.stream)
+            let connected = match this.link(peer) {
+                Some(_) => this.open_connection(peer, Purpose::Flow).await,
+                None => this.connect_around(peer, Purpose::Flow).await.map(|(connection, _)| connection),
+            };
+            Ok(connected.map_err(io::Error::other)?.stream)
         })
     }
 
     fn take_call(&self, stream: BoxStream) {
-        self.reverse.take_call(stream);
+        self.arrivals.take_call(stream);
     }
 }
 

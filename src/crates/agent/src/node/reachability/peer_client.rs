@@ -1,13 +1,14 @@
-//! The HTTP/1.1 client for requests to other agents over `env::Net`. Identity and handshake requests are unsigned, and
-//! all others are signed by this peer.
+//! The HTTP client for requests to other agents. A channel proves who calls. In plain HTTP, identity and handshake
+//! requests are unsigned, and all others are signed by this peer.
 
 use crate::store::Author;
 use arctic_cluster::handshake::{ANSWER_TIMEOUT, CONNECT_TIMEOUT};
 use arctic_core::{
     model::{Endpoint, PeerId, Rng},
     wire::{
+        channel::Ticket,
         nonces::mint_nonce,
-        request::{HEADER_PEER, OnBehalf, SignedRequest},
+        request::{HEADER_ON_BEHALF, HEADER_PEER, HEADER_TIMESTAMP, OnBehalf, SignedRequest},
     },
 };
 use arctic_host::env::{BoxFuture, BoxStream, Env};
@@ -16,7 +17,7 @@ use http_body_util::{BodyExt, Full, Limited};
 use hyper::{
     HeaderMap, Method, Request, Response, StatusCode,
     body::{Frame, Incoming},
-    client::conn::http1::SendRequest,
+    client::conn::{http1::SendRequest, http2},
     header::{self, HeaderName, HeaderValue},
 };
 use hyper_util::rt::TokioIo;
@@ -64,6 +65,12 @@ pub enum CallError {
 }
 
 impl CallError {
+    /// Returns the error for a response with this status and JSON body.
+    pub(super) fn denied(status: u16, body: &[u8]) -> Self {
+        let error = serde_json::from_slice::<serde_json::Value>(body).unwrap_or_default();
+        Self::Denied { status, text: error["error"].as_str().unwrap_or_default().to_owned() }
+    }
+
     /// Returns whether the other agent may have acted on a request that failed with this error. If so, a request that
     /// changes something must not be retried over another path.
     pub fn may_have_been_sent(&self) -> bool {
@@ -134,6 +141,12 @@ impl Connection {
     }
 }
 
+/// What carries a request to a trusted peer.
+pub enum Via {
+    Channel(http2::SendRequest<Full<Bytes>>),
+    Plain(Connection),
+}
+
 /// Sends this agent's HTTP requests to other agents.
 pub struct PeerClient {
     env: Env,
@@ -144,6 +157,10 @@ impl PeerClient {
     pub fn new(env: Env) -> Self {
         let nonces = Mutex::new(env.rng("peer-client/nonces"));
         Self { env, nonces }
+    }
+
+    pub fn mint_ticket(&self) -> Ticket {
+        Ticket(super::lock(&self.nonces).bytes())
     }
 
     pub async fn connect(&self, endpoint: &Endpoint) -> Result<Connection, CallError> {
@@ -162,37 +179,37 @@ impl PeerClient {
     }
 
     pub async fn call_over(&self, connection: Connection, call: &PeerCall) -> Result<PeerAnswer, CallError> {
-        self.exchange(connection, call, Vec::new(), UNPROVEN_ANSWER_MAX_BYTES).await
+        self.exchange(Via::Plain(connection), call, Vec::new(), UNPROVEN_ANSWER_MAX_BYTES).await
     }
 
-    /// Signs an HTTP request as this peer, and sends it to the peer `target`.
-    pub async fn call_signed(
+    /// Sends an HTTP request as this peer to the peer `target`.
+    pub async fn call_as(
         &self,
         author: &Author,
         target: PeerId,
-        connection: Connection,
+        via: Via,
         call: &PeerCall,
         on_behalf: Option<&OnBehalf>,
     ) -> Result<PeerAnswer, CallError> {
-        let headers = self.signature(author, target, call, on_behalf);
+        let headers = self.credentials(author, target, &via, call, on_behalf);
         let answer_max_bytes = if on_behalf.is_some() { FORWARDED_ANSWER_MAX_BYTES } else { ANSWER_MAX_BYTES };
-        let answer = self.exchange(connection, call, headers, answer_max_bytes).await?;
+        let answer = self.exchange(via, call, headers, answer_max_bytes).await?;
         if is_of(&answer.headers, target) { Ok(answer) } else { Err(CallError::OtherPeer) }
     }
 
-    /// Sends a signed HTTP request to a peer whose response is a stream. Returns the response's status and headers, and
+    /// Sends an HTTP request as this peer to a peer whose response is a stream. Returns the response's status and headers, and
     /// a channel that delivers the body as it arrives.
-    pub async fn open_signed(
+    pub async fn open_as(
         &self,
         author: &Author,
         target: PeerId,
-        connection: Connection,
+        via: Via,
         call: &PeerCall,
         on_behalf: Option<&OnBehalf>,
     ) -> Result<(PeerAnswer, mpsc::Receiver<Bytes>), CallError> {
-        let headers = self.signature(author, target, call, on_behalf);
+        let headers = self.credentials(author, target, &via, call, on_behalf);
         let opening = async {
-            let (response, round_trip, open) = self.ask(connection, call, headers).await?;
+            let (response, round_trip, open) = self.ask(via, call, headers).await?;
             let (head, body) = response.into_parts();
             if !is_of(&head.headers, target) {
                 return Err(CallError::OtherPeer);
@@ -220,14 +237,11 @@ impl PeerClient {
         let mut headers = signed.map_or_else(Vec::new, |(author, target)| self.signature(author, target, call, None));
         headers.extend([("connection", "upgrade".to_owned()), ("upgrade", SWITCHED_PROTOCOL.to_owned())]);
         let switching = async {
-            let (response, _, _open) = self.ask(connection, call, headers).await?;
+            let (response, _, _open) = self.ask(Via::Plain(connection), call, headers).await?;
             let status = response.status();
             if status != StatusCode::SWITCHING_PROTOCOLS {
                 let body = Limited::new(response.into_body(), UNPROVEN_ANSWER_MAX_BYTES).collect().await;
-                let body = body.map(|body| body.to_bytes()).unwrap_or_default();
-                let error = serde_json::from_slice::<serde_json::Value>(&body).unwrap_or_default();
-                let text = error["error"].as_str().unwrap_or_default().to_owned();
-                return Err(CallError::Denied { status: status.as_u16(), text });
+                return Err(CallError::denied(status.as_u16(), &body.map(|body| body.to_bytes()).unwrap_or_default()));
             }
             let parts = hyper::upgrade::on(response).await.map_err(protocol)?.downcast::<TokioIo<BoxStream>>();
             match parts {
@@ -236,6 +250,23 @@ impl PeerClient {
             }
         };
         timeout(call.answer_timeout, switching).await.map_err(|_| CallError::NoAnswer)?
+    }
+
+    /// Returns the headers that say who makes a request.
+    fn credentials(
+        &self,
+        author: &Author,
+        target: PeerId,
+        via: &Via,
+        call: &PeerCall,
+        on_behalf: Option<&OnBehalf>,
+    ) -> Vec<(&'static str, String)> {
+        if matches!(via, Via::Plain(_)) {
+            return self.signature(author, target, call, on_behalf);
+        }
+        let own =
+            [(HEADER_PEER, author.peer_id.to_string()), (HEADER_TIMESTAMP, self.env.clock.unix().as_ms().to_string())];
+        own.into_iter().chain(on_behalf.map(|client| (HEADER_ON_BEHALF, client.header()))).collect()
     }
 
     fn signature(
@@ -261,13 +292,13 @@ impl PeerClient {
 
     async fn exchange(
         &self,
-        connection: Connection,
+        via: Via,
         call: &PeerCall,
         headers: Vec<(&'static str, String)>,
         answer_max_bytes: usize,
     ) -> Result<PeerAnswer, CallError> {
         let answer = async {
-            let (response, round_trip, _open) = self.ask(connection, call, headers).await?;
+            let (response, round_trip, _open) = self.ask(via, call, headers).await?;
             let (head, body) = response.into_parts();
             let body = Limited::new(body, answer_max_bytes).collect().await;
             let body = body.map_err(|e| CallError::Protocol(e.to_string()))?.to_bytes();
@@ -281,14 +312,27 @@ impl PeerClient {
     /// that keeps the connection open for the body.
     async fn ask(
         &self,
-        Connection { stream, host }: Connection,
+        via: Via,
         call: &PeerCall,
         headers: Vec<(&'static str, String)>,
-    ) -> Result<(Response<Incoming>, Duration, HttpConnection), CallError> {
-        let mut connection = HttpConnection::over(stream).await.map_err(protocol)?;
-        let request = request_of(&host, call, headers)?;
+    ) -> Result<(Response<Incoming>, Duration, Option<HttpConnection>), CallError> {
         let sent_at = self.env.clock.mono();
-        let response = connection.requests.send_request(request).await.map_err(protocol)?;
+        let (response, connection) = match via {
+            Via::Channel(mut requests) => {
+                // HTTP/2 requires a scheme and a host, which a channel does not need.
+                let request = request_of(Request::builder().uri(format!("https://peer{}", call.path)), call, headers)?;
+                let response = requests.try_send_request(request).await.map_err(|mut e| match e.take_message() {
+                    Some(_unsent) => CallError::Io(io::ErrorKind::BrokenPipe.into()),
+                    None => protocol(e.into_error()),
+                });
+                (response?, None)
+            }
+            Via::Plain(Connection { stream, host }) => {
+                let mut connection = HttpConnection::over(stream).await.map_err(protocol)?;
+                let request = request_of(Request::builder().uri(&call.path).header(header::HOST, host), call, headers)?;
+                (connection.requests.send_request(request).await.map_err(protocol)?, Some(connection))
+            }
+        };
         Ok((response, self.env.clock.mono() - sent_at, connection))
     }
 }
@@ -312,15 +356,11 @@ fn is_of(headers: &HeaderMap, target: PeerId) -> bool {
 }
 
 fn request_of(
-    host: &str,
+    request: hyper::http::request::Builder,
     call: &PeerCall,
     headers: Vec<(&'static str, String)>,
 ) -> Result<Request<Full<Bytes>>, CallError> {
-    let mut request = Request::builder()
-        .method(&call.method)
-        .uri(&call.path)
-        .header(header::HOST, host)
-        .header(header::CONTENT_TYPE, "application/json");
+    let mut request = request.method(&call.method).header(header::CONTENT_TYPE, "application/json");
     for (name, value) in headers {
         request = request.header(name, value);
     }

@@ -59,6 +59,7 @@ impl Identity {
             license_id: LicenseId::mint(UnixTime::from_ms(1), &mut Rng::from_seed([1; 32])),
             created_at: UnixTime::from_ms(1),
             enforces_admission: true,
+            accepts_channels: true,
         };
         self.record(kind::PEER, &self.id.to_string(), version, serde_json::to_value(body).unwrap())
     }

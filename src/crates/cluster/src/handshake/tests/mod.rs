@@ -132,6 +132,7 @@ impl Agent {
             license_id: local.license_id,
             created_at: WALL,
             enforces_admission: true,
+            accepts_channels: true,
         };
         let body = serde_json::to_value(body).unwrap();
         let id = local.peer_id.to_string();

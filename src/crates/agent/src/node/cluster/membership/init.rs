@@ -6,7 +6,7 @@ use crate::{
     node::{process::identity::Identity, state::not_bootstrapped},
     store::StoreError,
 };
-use arctic_cluster::membership::{self, Reached};
+use arctic_cluster::membership;
 use arctic_core::{
     model::{ClusterId, Code, PeerId, Refused},
     wire::record::{RecordKey, kind},
@@ -35,7 +35,7 @@ impl Membership {
         }
         if force && !dry_run {
             self.create_new_cluster(identity.clone()).await?;
-            *self.reachability.reached() = Reached::default();
+            self.reachability.forget_all();
             self.cluster_lock.refresh_lock()?;
         }
         let (facts, records, peers) = self

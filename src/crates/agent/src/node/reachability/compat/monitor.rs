@@ -1,122 +1,66 @@
-//! Asks the targets of outgoing services for a sign of life, so that a path that breaks is noticed within seconds.
+//! Asks a target peer for a sign of life twice a second, so that a broken path is noticed within seconds.
 
-use super::{
+use crate::node::reachability::{
     Reachability,
     peer_client::{Connection, HttpConnection},
-};
-use crate::node::{
-    events::Events,
-    state::{EngineHandle, LocalPeer, Shared, SharedMember},
+    relay::Purpose,
 };
 use arctic_core::{
     model::{Endpoint, PeerId},
-    routing::{Forwarding, PathMonitor, Paths},
+    routing::{Forwarding, PathMonitor, PathState},
     wire::request::HEADER_PEER,
 };
-use arctic_host::env::Clock;
 use http_body_util::{BodyExt, Full, Limited};
 use hyper::{Request, header::HOST};
-use std::{collections::BTreeMap, io, sync::Arc, time::Duration};
+use std::{io, sync::Arc, time::Duration};
 use tokio::{
     sync::watch,
     task::JoinSet,
     time::{sleep, timeout},
 };
-use tokio_util::task::AbortOnDropHandle;
 
-/// Known to agents of every release, and cheap for them.
+/// Agents of every release serve this path, and it is cheap for them.
 const QUESTION: &str = "/livez";
 const ANSWER_MAX_BYTES: usize = 4096;
 const INTERVAL: Duration = Duration::from_millis(500);
 /// The loop wakes at least once in each `INTERVAL`. A gap of this length means that the agent did not run.
 const PAUSE_MIN: Duration = Duration::from_secs(1);
-/// Questions without an answer at one time, each on a connection of its own: a packet that got lost holds up one.
+/// The limit on unanswered requests. Each has a connection of its own, so that a lost packet holds up only one.
 const OPEN_MAX: usize = 3;
 
 /// A connection on which a peer has answered everything so far.
 pub struct Line {
     connection: HttpConnection,
-    /// What its `Host` header names.
+    /// The value of the `Host` header.
     pub host: String,
 }
 
-/// Monitors the path to each target of an outgoing service.
-pub struct PathWatcher {
-    clock: Arc<dyn Clock>,
-    local: Arc<LocalPeer>,
-    member: Arc<SharedMember>,
-    engines: Arc<EngineHandle>,
-    events: Arc<Events>,
-    reachability: Arc<Reachability>,
-}
-
-impl PathWatcher {
-    pub fn new(shared: &Shared, reachability: &Arc<Reachability>) -> Arc<Self> {
-        Arc::new(Self {
-            clock: shared.env.clock.clone(),
-            local: shared.local.clone(),
-            member: shared.member.clone(),
-            engines: shared.engines.clone(),
-            events: shared.events.clone(),
-            reachability: reachability.clone(),
-        })
-    }
-
-    /// Publishes how the path to each target of an active outgoing service is.
-    pub async fn watch_paths(
+impl Reachability {
+    /// Monitors the path to a target peer, and gives `publish` its state at least twice a second.
+    pub async fn poll_target(
         self: &Arc<Self>,
-        mut forwarding: watch::Receiver<Arc<Forwarding>>,
-        paths: watch::Sender<Paths>,
-    ) {
-        let mut watched: BTreeMap<PeerId, AbortOnDropHandle<()>> = BTreeMap::new();
-        loop {
-            let targets = match self.local.identity() {
-                Some(own) => forwarding.borrow_and_update().targets_of(own.peer_id),
-                None => Default::default(),
-            };
-            watched.retain(|peer, _| targets.contains(peer));
-            for peer in targets {
-                watched.entry(peer).or_insert_with(|| {
-                    let watching = self.clone().watch_path(peer, forwarding.clone(), paths.clone());
-                    AbortOnDropHandle::new(tokio::spawn(watching))
-                });
-            }
-            if forwarding.changed().await.is_err() {
-                return std::future::pending().await;
-            }
-        }
-    }
-
-    async fn watch_path(
-        self: Arc<Self>,
         peer: PeerId,
-        forwarding: watch::Receiver<Arc<Forwarding>>,
-        paths: watch::Sender<Paths>,
+        forwarding: &watch::Receiver<Arc<Forwarding>>,
+        publish: impl Fn(PathState),
     ) {
         let clock = self.clock.clone();
         let mut path = PathMonitor::new(clock.mono());
         let (mut idle, mut open) = (Vec::<Line>::new(), JoinSet::new());
-        // Connections begun since the last answer: each goes to the next endpoint.
+        // The number of connections that were begun since the last response. Each goes to the next endpoint.
         let mut begun = 0;
-        let mut chosen = None;
         let mut ran_at = clock.mono();
         loop {
-            let choice = self.engines.choice_for(peer).map(|choice| choice.transport);
-            if std::mem::replace(&mut chosen, choice) != choice {
-                self.events.wake_observer();
-            }
             let state = path.state();
-            paths.send_if_modified(|known| known.insert(peer, state) != Some(state));
+            publish(state);
             if open.len() < OPEN_MAX {
                 let line = std::iter::from_fn(|| idle.pop()).find(|line| !line.connection.requests.is_closed());
                 let to = line.is_none().then(|| {
                     let endpoints = forwarding.borrow().peers.get(&peer).map(|p| p.endpoints.clone());
-                    let endpoints =
-                        self.reachability.reached().in_order(peer, endpoints.unwrap_or_default(), clock.mono());
+                    let endpoints = self.reached().in_order(peer, endpoints.unwrap_or_default(), clock.mono());
                     begun += 1;
                     endpoints.get((begun - 1) % endpoints.len().max(1)).cloned()
                 });
-                open.spawn(timeout(path.patience(), ask(self.reachability.clone(), peer, line, to.flatten())));
+                open.spawn(timeout(path.patience(), ask(self.clone(), peer, line, to.flatten())));
             }
             let next_question = sleep(INTERVAL);
             tokio::pin!(next_question);
@@ -148,7 +92,7 @@ impl PathWatcher {
     }
 }
 
-/// One question, on this line or a new one. Dropped before the answer, its connection ends.
+/// Sends one request on `line`, or on a new connection. Dropping the future closes the connection.
 pub async fn ask(
     reachability: Arc<Reachability>,
     peer: PeerId,
@@ -160,7 +104,7 @@ pub async fn ask(
     let mut line = match (line, to) {
         (Some(line), _) => line,
         (None, _) if is_called_around => {
-            let (connection, _) = reachability.connect_around(peer).await.map_err(io::Error::other)?;
+            let (connection, _) = reachability.connect_around(peer, Purpose::Call).await.map_err(io::Error::other)?;
             Line::open(connection).await?
         }
         (None, Some(endpoint)) => {

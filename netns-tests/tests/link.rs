@@ -1,0 +1,209 @@
+//! Tests the link between two peers: what it shows to the network, and how it finds another path.
+//!
+//! The tests of `arctic_cluster::link` check the delays in virtual time.
+
+use std::net::{IpAddr, TcpListener};
+
+use anyhow::ensure;
+use netns_tests::agent::{Agent, AgentSettings, Cli};
+use netns_tests::cluster::up_and_join;
+use netns_tests::datagram::{DatagramService, ask_udp};
+use netns_tests::lab::{Capture, Host, Lab, contains};
+use netns_tests::probe::require;
+use netns_tests::service::{TcpService, seen_from_within};
+use netns_tests::topology::{API_PORT, at};
+use netns_tests::vendor::{Grant, Vendor};
+use netns_tests::world::{ATTEMPT, DEADLINE, DNS, MIRROR_PORT, PRODUCT, SHORT, wait};
+use serde_json::Value;
+
+const SERVER: &str = "10.71.99.1";
+const SERVER_NET: &str = "10.71.99.0/24";
+
+/// Hosts around one router, which stands for the Internet.
+struct Internet {
+    router: Host,
+    networks: u8,
+    lab: Lab,
+}
+
+struct Member {
+    host: Host,
+    agent: Option<Agent>,
+    cli: Cli,
+}
+
+impl Internet {
+    fn new(name: &str) -> Internet {
+        let mut lab = Lab::new(name).unwrap();
+        let router = lab.host("router").unwrap();
+        router.forward().unwrap();
+        Internet { router, networks: 0, lab }
+    }
+
+    /// Adds a host whose default route leads to `gateway`.
+    fn attach(&mut self, name: &str, gateway: &Host) -> Host {
+        self.networks += 1;
+        let (host, net) = (self.lab.host(name).unwrap(), self.networks);
+        self.lab.veth(&host, gateway, &[&format!("10.71.{net}.2/24")], &[&format!("10.71.{net}.1/24")]).unwrap();
+        host.route("default", &format!("10.71.{net}.1")).unwrap();
+        host
+    }
+
+    fn public(&mut self, name: &str) -> Host {
+        self.attach(name, &self.router.clone())
+    }
+
+    /// Adds a router that masquerades. The Internet has no route to the hosts behind it.
+    fn nat(&mut self, name: &str) -> Host {
+        let nat = self.public(name);
+        nat.forward().unwrap();
+        nat.sh("nft 'table ip nat { chain out { type nat hook postrouting priority srcnat; oifname to-router masquerade; }; }'")
+            .unwrap();
+        nat
+    }
+
+    fn start(&self, host: &Host) -> Agent {
+        Agent::start(host, AgentSettings::new(self.lab.scratch(), host.name())).unwrap()
+    }
+
+    /// Makes the hosts a cluster, which the first one founds.
+    fn cluster<const N: usize>(&self, hosts: [Host; N]) -> [Member; N] {
+        let license = self.lab.scratch().join("license.json");
+        Vendor::find().unwrap().issue(&Grant::default(), &license).unwrap();
+        let members = hosts.map(|host| Member {
+            agent: Some(self.start(&host)),
+            cli: Cli::new(&host, &self.lab.scratch().join(format!("{}-home", host.name()))).unwrap(),
+            host,
+        });
+        let named: Vec<_> = members.iter().map(|member| (&member.cli, member.host.name())).collect();
+        up_and_join(named[0], &named[1..], &license).unwrap();
+        members
+    }
+}
+
+fn server() -> IpAddr {
+    SERVER.parse().unwrap()
+}
+
+/// Starts a server on `target`, routes it from `source`, and waits until TCP and UDP reach it.
+fn serve(source: &Member, target: &Member) -> (TcpService, DatagramService) {
+    target.host.ip(&format!("addr add {SERVER}/24 dev lo")).unwrap();
+    let servers = (
+        TcpService::mirror(&target.host, at(server(), MIRROR_PORT)).unwrap(),
+        DatagramService::udp_mirror(&target.host, at(server(), DNS)).unwrap(),
+    );
+    wait_for_path(source, target.host.name(), |_| true);
+    source.cli.ok(&["routes", "add", SERVER_NET, "--via", target.host.name(), "--wait"]).unwrap();
+    wait_until_carried(source);
+    servers
+}
+
+fn wait_until_carried(source: &Member) {
+    wait("TCP and UDP are carried", DEADLINE, || {
+        seen_from_within(&source.host, at(server(), MIRROR_PORT), ATTEMPT)?;
+        ask_udp(&source.host, at(server(), DNS), b"who asks", SHORT).map(drop)
+    });
+}
+
+/// Waits until `from` reaches the peer over a path that `is_wanted` accepts, and returns that path.
+fn wait_for_path(from: &Member, peer: &str, is_wanted: impl Fn(&str) -> bool) -> String {
+    let mut path = String::new();
+    wait("the peer is reached", DEADLINE, || {
+        let peer: Value = from.cli.json(&["peers", "get", peer])?;
+        path = peer["reached_by"].as_str().unwrap_or_default().to_owned();
+        ensure!(peer["status"] == "healthy" && !path.is_empty() && is_wanted(&path), "{peer}");
+        Ok(())
+    });
+    path
+}
+
+#[test]
+fn a_capture_between_the_agents_holds_no_secret_name_or_route() {
+    if !require(&PRODUCT) {
+        return;
+    }
+    let mut internet = Internet::new("link-capture");
+    let (hub, nats) = (internet.public("frankfurt"), [internet.nat("nat1"), internet.nat("nat2")]);
+    let hosts = [hub, internet.attach("reykjavik", &nats[0]), internet.attach("singapore", &nats[1])];
+    let capture = Capture::start(&hosts[0], "to-router", internet.lab.scratch()).unwrap();
+    let [hub, source, target] = internet.cluster(hosts);
+    let _servers = serve(&source, &target);
+    for (member, line) in [
+        (&source, "license status --peer frankfurt"),
+        (&source, "peers invite --peer frankfurt"),
+        (&source, "services list --peer singapore"),
+        (&source, "events --peer singapore"),
+        (&source, "ping singapore -c 1"),
+        (&hub, "services update reykjavik-to-singapore --bandwidth-limit 50"),
+        (&hub, "credentials create --scopes peers.read --peer reykjavik"),
+        (&hub, "perf singapore --seconds 1 --max-mbps 1"),
+        (&hub, "cluster sync"),
+        (&target, "credentials rotate --yes"),
+    ] {
+        member.cli.ok(&line.split(' ').collect::<Vec<_>>()).unwrap();
+    }
+    let packets = capture.stop().unwrap();
+    assert!(contains(&packets, b"arctic-link/1"), "the capture must hold the channels");
+    let words =
+        ["frankfurt", "reykjavik", "singapore", SERVER_NET, "client_secret", "max_nodes", "/v1/gossip", "Bearer "];
+    for word in words {
+        assert!(!contains(&packets, word.as_bytes()), "{word} is in the capture");
+    }
+}
+
+#[test]
+fn a_target_behind_a_router_that_answers_at_8080_is_reached_again_after_each_restart() {
+    if !require(&PRODUCT) {
+        return;
+    }
+    let mut internet = Internet::new("link-restart");
+    let (public, nat) = (internet.public("source"), internet.nat("nat"));
+    let _silent = nat.run(|| TcpListener::bind(("0.0.0.0", API_PORT))).unwrap();
+    let closed = internet.attach("target", &nat);
+    let mut members = internet.cluster([public, closed]);
+    let _servers = serve(&members[0], &members[1]);
+    for restarted in 0..members.len() {
+        let member = &mut members[restarted];
+        member.agent.take().unwrap().kill().unwrap();
+        member.agent = Some(internet.start(&member.host));
+        wait_for_path(&members[0], "target", |path| path == "reverse");
+        wait_until_carried(&members[0]);
+        members[0].cli.ok(&["services", "list", "--peer", "target"]).unwrap();
+    }
+}
+
+#[test]
+fn calls_flows_and_datagrams_move_to_another_relay() {
+    if !require(&PRODUCT) {
+        return;
+    }
+    let mut internet = Internet::new("link-relays");
+    let nats = [internet.nat("nat1"), internet.nat("nat2")];
+    let (source, target) = (internet.attach("source", &nats[0]), internet.attach("target", &nats[1]));
+    let hosts = [internet.public("one"), internet.public("two"), source, target];
+    let [_one, two, source, target] = internet.cluster(hosts);
+    for closed in ["source", "target"] {
+        wait_for_path(&two, closed, |path| path == "reverse");
+    }
+    let _servers = serve(&source, &target);
+    let path = wait_for_path(&source, "target", |path| path.starts_with("relay "));
+    internet.router.ip(&format!("link set to-{} down", &path["relay ".len()..])).unwrap();
+    wait_until_carried(&source);
+    wait_for_path(&source, "target", |now| now.starts_with("relay ") && now != path);
+}
+
+#[test]
+fn two_hosts_behind_one_nat_need_no_relay() {
+    if !require(&PRODUCT) {
+        return;
+    }
+    let mut internet = Internet::new("link-lan");
+    let nat = internet.nat("nat");
+    let hosts = [internet.public("hub"), internet.attach("source", &nat), internet.attach("target", &nat)];
+    let [_hub, source, target] = internet.cluster(hosts);
+    wait_for_path(&source, "target", |path| path == "endpoint");
+    let _servers = serve(&source, &target);
+    internet.router.ip("link set to-nat down").unwrap();
+    wait_until_carried(&source);
+    source.cli.ok(&["services", "list", "--peer", "target"]).unwrap();
+}

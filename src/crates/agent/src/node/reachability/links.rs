@@ -1,0 +1,384 @@
+//! Drives the links: it tells each one which paths exist, dials and accepts their channels, and fires their timers.
+
+use super::{
+    Reachability,
+    channel::{self, Pump, read_frame, write_frame},
+    link::PeerLink,
+    peer_client::CallError,
+    relay::Purpose,
+};
+use crate::store::{PeerRow, Revision};
+use arctic_cluster::{
+    link::{ChannelId, Path},
+    membership::Detour,
+};
+use arctic_core::{
+    model::{Endpoint, PeerId, PublicKey, lock},
+    wire::channel::{Frame, Hello},
+};
+use arctic_host::env::BoxStream;
+use std::{
+    collections::BTreeMap,
+    io,
+    net::{IpAddr, Ipv4Addr},
+    sync::{Arc, Mutex, Weak},
+    time::Duration,
+};
+use tokio::{
+    io::{AsyncRead, AsyncWrite},
+    sync::mpsc,
+    time::{sleep, timeout},
+};
+use tokio_rustls::StartHandshake;
+use tokio_util::sync::{CancellationToken, DropGuard};
+
+/// The number of members that a link may ask to relay.
+const RELAYS_MAX: usize = 3;
+/// The shortest time between two updates of a link's paths by its driver.
+const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
+/// How long a link outlives the trust in its peer, so that the peer can still be told of its removal.
+const UNTRUSTED_LIFETIME: Duration = Duration::from_secs(30);
+/// How long the calls on a channel may go on after its link has ended.
+const LAST_CALLS: Duration = Duration::from_secs(5);
+/// How long the calls on a channel may go on after its link has stopped using it.
+const RETIRED_LIFETIME: Duration = Duration::from_secs(10 * 60);
+/// How long an accepted channel waits for the caller to be trusted. The two sides of a handshake do not finish it at
+/// the same moment.
+const TRUST_WAIT: Duration = Duration::from_secs(1);
+/// How long a caller may take to prove its key, and how long an untrusted caller's channel then lasts.
+const STRANGER_TIMEOUT: Duration = Duration::from_secs(10);
+/// The limit on channels that wait for the API server to take their calls.
+const INBOUND_WAITING_MAX: usize = 1024;
+
+/// The HTTP/2 connection on which a channel's other end makes its calls.
+pub struct Inbound {
+    pub stream: BoxStream,
+    pub source: IpAddr,
+    /// The key that the other end has proved.
+    pub key: PublicKey,
+    pub is_trusted: bool,
+}
+
+pub struct Links {
+    by_peer: Mutex<BTreeMap<PeerId, (Arc<PeerLink>, DropGuard)>>,
+    inbound: mpsc::Sender<Inbound>,
+    arrivals: Mutex<Option<mpsc::Receiver<Inbound>>>,
+    /// The trusted peers as of a revision of the store. Reading them for each call would be slow in a large cluster.
+    trusted: Mutex<Option<(Revision, Arc<[PeerId]>)>>,
+}
+
+impl Default for Links {
+    fn default() -> Self {
+        let (inbound, arrivals) = mpsc::channel(INBOUND_WAITING_MAX);
+        Self { by_peer: Mutex::default(), inbound, arrivals: Mutex::new(Some(arrivals)), trusted: Mutex::default() }
+    }
+}
+
+impl Links {
+    pub fn get(&self, peer: PeerId) -> Option<Arc<PeerLink>> {
+        lock(&self.by_peer).get(&peer).map(|(link, _)| link.clone())
+    }
+
+    pub fn end(&self, peer: PeerId) {
+        lock(&self.by_peer).remove(&peer);
+    }
+
+    pub fn end_all(&self) {
+        lock(&self.by_peer).clear();
+    }
+
+    /// Returns the calls that arrive on channels. Only the first caller gets them.
+    pub fn take_inbound(&self) -> mpsc::Receiver<Inbound> {
+        lock(&self.arrivals).take().unwrap_or_else(|| mpsc::channel(1).1)
+    }
+}
+
+fn accepts_channels(row: &PeerRow) -> bool {
+    row.body.as_ref().is_some_and(|body| body.accepts_channels)
+}
+
+impl Reachability {
+    fn row(&self, peer: PeerId) -> Option<PeerRow> {
+        self.store.read(|v| v.peer(peer)).ok().flatten()
+    }
+
+    /// Returns the link to a peer, or `None` if the peer is unknown or its signed record shows an older release.
+    pub fn link(&self, peer: PeerId) -> Option<Arc<PeerLink>> {
+        match self.row(peer) {
+            Some(row) if row.trusted && accepts_channels(&row) => Some(self.link_of(&row)),
+            Some(row) if row.trusted => {
+                // A peer that has just been upgraded dials before its new record arrives. One that was downgraded has
+                // no channel.
+                let link = self.links.get(peer)?;
+                if link.read(|state| state.machine.chosen().is_none()) {
+                    self.links.end(peer);
+                    return None;
+                }
+                Some(link)
+            }
+            _ => self.links.get(peer),
+        }
+    }
+
+    /// Returns the link to a trusted peer with its paths up to date, and starts the link if there is none.
+    fn link_of(&self, row: &PeerRow) -> Arc<PeerLink> {
+        let mut links = lock(&self.links.by_peer);
+        let known = links.get(&row.peer_id).map(|(link, _)| link.clone()).filter(|link| link.key == row.public_key);
+        let link = known.unwrap_or_else(|| {
+            let link = Arc::new(PeerLink::new(row.peer_id, row.public_key, self.clock.clone()));
+            links.insert(row.peer_id, (link.clone(), link.ended.clone().drop_guard()));
+            tokio::spawn(drive(self.this.clone(), link.clone()));
+            link
+        });
+        drop(links);
+        self.refresh(&link, row);
+        link
+    }
+
+    fn refresh(&self, link: &PeerLink, row: &PeerRow) {
+        let is_direct = link.read(|state| state.machine.chosen().is_some_and(|(_, p)| !matches!(p, Path::Relay(_))));
+        let relays = if is_direct { Vec::new() } else { self.relays_to(link.peer) };
+        link.update(|state, now| {
+            let mut endpoints = row.all_endpoints();
+            state.offered.take_if(|offered| endpoints.contains(offered));
+            endpoints.extend(state.offered.clone());
+            state.machine.set_candidates(endpoints, relays, now);
+        });
+    }
+
+    /// Returns the healthy members that may relay to `peer`: the one that does so now, and then the nearest.
+    pub(super) fn relays_to(&self, peer: PeerId) -> Vec<PeerId> {
+        let own_id = self.local.identity().map(|identity| identity.peer_id);
+        let in_use = self.view(peer).detour;
+        let mut relays: Vec<_> = (self.trusted_peers().iter().copied())
+            .filter(|id| Some(*id) != own_id && *id != peer && self.member.is_healthy(*id))
+            .map(|id| (id, self.view(id)))
+            .filter(|(_, view)| !matches!(view.detour, Some(Detour::Relay(_))))
+            .map(|(id, view)| (in_use != Some(Detour::Relay(id)), view.round_trip.unwrap_or(Duration::MAX), id))
+            .collect();
+        relays.sort();
+        relays.into_iter().take(RELAYS_MAX).map(|(.., id)| id).collect()
+    }
+
+    fn trusted_peers(&self) -> Arc<[PeerId]> {
+        let revision = *self.store.revision().borrow();
+        if let Some((_, peers)) = lock(&self.links.trusted).clone().filter(|(of, _)| *of == revision) {
+            return peers;
+        }
+        let Ok(rows) = self.store.read(|v| v.trusted_peers()) else { return Arc::default() };
+        let peers: Arc<[PeerId]> = rows.iter().map(|row| row.peer_id).collect();
+        *lock(&self.links.trusted) = Some((revision, peers.clone()));
+        peers
+    }
+
+    async fn dial(self: Arc<Self>, link: &PeerLink, path: &Path) -> Result<BoxStream, CallError> {
+        let identity = self.local.identity().ok_or(CallError::NotAnotherHost)?;
+        let (stream, relay) = match path {
+            Path::Endpoint(endpoint) => (self.client.connect(endpoint).await?.stream, None),
+            Path::Relay(relay) => (self.connect_via(*relay, link.peer, Purpose::Call).await?, Some(*relay)),
+            Path::Reverse => unreachable!("only the peer dials a reverse path"),
+        };
+        let mut secured = self.tls.connect(&identity, link.key, stream).await?;
+        let hello = Frame::Hello(Hello { peer_id: identity.peer_id, relay });
+        write_frame(&mut secured, &hello).await.map_err(CallError::Io)?;
+        Ok(secured)
+    }
+
+    /// Accepts a channel at the API port. If the caller is not trusted, this runs the channel for a short time, and so
+    /// within the API server's limit on connections.
+    pub async fn accept_channel(
+        &self,
+        begun: StartHandshake<impl AsyncRead + AsyncWrite + Send + Unpin + 'static>,
+        source: IpAddr,
+    ) -> io::Result<()> {
+        let identity = self.local.identity().ok_or(io::ErrorKind::NotConnected)?;
+        let greeted = async {
+            let (mut secured, key) = self.tls.accept(&identity, begun).await?;
+            match read_frame(&mut secured).await? {
+                Frame::Hello(hello) if hello.peer_id != identity.peer_id => Ok((secured, key, hello)),
+                _ => Err(io::Error::other("the channel does not begin with the id of another peer")),
+            }
+        };
+        let (secured, key, hello) = timeout(STRANGER_TIMEOUT, greeted).await??;
+        let (mut revision, mut row) = (self.store.revision(), None);
+        let trusted = async {
+            loop {
+                row = self.row(hello.peer_id).filter(|row| row.trusted && row.public_key == key);
+                if row.is_some() || revision.changed().await.is_err() {
+                    return;
+                }
+            }
+        };
+        let _ = timeout(TRUST_WAIT, trusted).await;
+        let (channel, served, pump) = channel::prepare().await?;
+        let inbound = Inbound { stream: Box::new(served), source, key, is_trusted: row.is_some() };
+        // Without an API server the peer sees at once that it cannot call on this channel.
+        let _ = self.links.inbound.try_send(inbound);
+        let Some(row) = row else {
+            drop(channel);
+            return timeout(STRANGER_TIMEOUT, pump.run(secured, |_| {})).await?;
+        };
+        let link = self.link_of(&row);
+        let permit = link
+            .accepted
+            .clone()
+            .try_acquire_owned()
+            .map_err(|_| io::Error::other("the peer has too many channels"))?;
+        let (id, abort) = link.update(|state, now| {
+            let id = state.machine.handle_accepted(hello.relay, now);
+            let abort = state.add(id);
+            state.open(id, channel);
+            (id, abort)
+        });
+        let path = hello.relay.map_or(Path::Reverse, Path::Relay);
+        let running = Running { this: self.this.clone(), link, id, path, abort };
+        tokio::spawn(async move {
+            running.carry(pump, secured).await;
+            drop(permit);
+        });
+        Ok(())
+    }
+
+    /// Returns the endpoint at which a neighbour behind the same NAT would reach this agent. It is the address from which
+    /// this host talks to the relay, if that is a private one.
+    async fn private_endpoint(&self, relay: PeerId) -> Option<Endpoint> {
+        let towards = self.view(relay).endpoint.or(self.row(relay)?.all_endpoints().into_iter().next())?;
+        let ip = self.net.own_address_towards(&towards).await.filter(|ip| is_private(*ip))?;
+        Endpoint::new(&ip.to_string(), self.api_port).ok()
+    }
+}
+
+fn is_private(ip: IpAddr) -> bool {
+    match ip.to_canonical() {
+        IpAddr::V4(ip) => ip.is_private(),
+        IpAddr::V6(ip) => ip.is_unique_local(),
+    }
+}
+
+/// Runs one link until it ends. It holds the agent only weakly, because a reload must be able to close the database.
+async fn drive(this: Weak<Reachability>, link: Arc<PeerLink>) {
+    let (mut refreshed_at, mut untrusted_since) = (None, None);
+    loop {
+        let (now, due, dials) = link.update_as_driver(|state, now| {
+            state.machine.handle_timeout(now);
+            (now, state.machine.poll_timeout(), state.act())
+        });
+        for (id, path, abort) in dials {
+            tokio::spawn(Running { this: this.clone(), link: link.clone(), id, path, abort }.dial());
+        }
+        if refreshed_at.is_none_or(|at| now - at >= REFRESH_INTERVAL)
+            && let Some(this) = this.upgrade()
+        {
+            refreshed_at = Some(now);
+            match this.row(link.peer).filter(|row| row.trusted && accepts_channels(row)) {
+                Some(row) => {
+                    untrusted_since = None;
+                    this.refresh(&link, &row);
+                }
+                None if now - *untrusted_since.get_or_insert(now) >= UNTRUSTED_LIFETIME => this.links.end(link.peer),
+                None => {}
+            }
+        }
+        tokio::select! {
+            biased;
+            () = link.ended.cancelled() => return link.update_as_driver(|state, _| state.retire_all()),
+            () = link.wake.notified() => {}
+            () = sleep(due.map_or(Duration::ZERO, |due| due - now)), if due.is_some() => {}
+        }
+    }
+}
+
+/// One channel of a link.
+struct Running {
+    this: Weak<Reachability>,
+    link: Arc<PeerLink>,
+    id: ChannelId,
+    path: Path,
+    abort: CancellationToken,
+}
+
+impl Running {
+    async fn dial(self) {
+        let Self { this, link, id, path, abort } = &self;
+        let opening = async {
+            let this = this.upgrade().ok_or(CallError::NotAnotherHost)?;
+            let secured = this.clone().dial(link, path).await?;
+            let (channel, served, pump) = channel::prepare().await.map_err(CallError::Io)?;
+            let source = if let Path::Endpoint(endpoint) = path { endpoint.ip() } else { None };
+            let source = source.unwrap_or(Ipv4Addr::UNSPECIFIED.into());
+            let _ = this.links.inbound.try_send(Inbound {
+                stream: Box::new(served),
+                source,
+                key: link.key,
+                is_trusted: true,
+            });
+            Ok((secured, channel, pump))
+        };
+        match abort.run_until_cancelled(link.ended.run_until_cancelled(opening)).await.flatten() {
+            Some(Ok((secured, channel, pump))) => {
+                link.update(|state, now| {
+                    state.open(*id, channel);
+                    state.machine.handle_opened(*id, now);
+                });
+                self.carry(pump, secured).await;
+            }
+            Some(Err(e)) => {
+                tracing::debug!(peer = %link.peer, ?path, error = %e, "cannot open a channel to the peer");
+                link.update(|state, now| state.fail(*id, path, &e, now));
+            }
+            None => {}
+        }
+    }
+
+    async fn carry(self, pump: Pump, secured: BoxStream) {
+        let Self { link, id, path, abort, .. } = &self;
+        tracing::debug!(peer = %link.peer, ?path, "opened a channel to the peer");
+        self.offer_address();
+        let overdue = async {
+            link.until(|state| (!state.machine.is_open(*id)).then_some(())).await;
+            sleep(RETIRED_LIFETIME).await;
+        };
+        let outcome = tokio::select! {
+            biased;
+            () = abort.cancelled() => Err(io::Error::other("the peer stopped responding")),
+            () = async { link.ended.cancelled().await; sleep(LAST_CALLS).await } => Ok(()),
+            () = overdue => Ok(()),
+            ended = pump.run(secured, |frame| self.observe(frame)) => ended,
+        };
+        let error = outcome.err().map(|e| e.to_string());
+        tracing::debug!(peer = %link.peer, ?path, error, "a channel to the peer has ended");
+        link.update(|state, now| state.close(*id, now));
+    }
+
+    /// Tells a relayed peer this host's private address, so that it finds out whether the two are neighbours.
+    fn offer_address(&self) {
+        let (&Path::Relay(relay), Some(this)) = (&self.path, self.this.upgrade()) else { return };
+        let (link, id) = (self.link.clone(), self.id);
+        tokio::spawn(async move {
+            if let Some(Some(endpoint)) = link.ended.run_until_cancelled(this.private_endpoint(relay)).await {
+                link.read(|state| state.send(id, Frame::Address(endpoint)));
+            }
+        });
+    }
+
+    fn observe(&self, frame: &Frame) {
+        let id = self.id;
+        self.link.update(|state, now| match frame {
+            Frame::Probe(probe) => state.machine.handle_probe(id, *probe, now),
+            Frame::Echo(sent_at) => state.machine.handle_echo(id, *sent_at, now),
+            Frame::Closing => state.close(id, now),
+            Frame::Responses(bytes) if bytes.is_empty() => state.close(id, now),
+            _ => state.machine.handle_heard(id, now),
+        });
+        match (frame, &self.path, self.this.upgrade()) {
+            (Frame::CallBack(ticket), Path::Endpoint(endpoint), Some(this)) => {
+                this.call_back(&self.link, endpoint.clone(), *ticket);
+            }
+            (Frame::Address(endpoint), _, Some(this)) if endpoint.ip().is_some_and(is_private) => {
+                self.link.update(|state, _| state.offered = Some(endpoint.clone()));
+                this.link(self.link.peer);
+            }
+            _ => {}
+        }
+    }
+}

@@ -1,0 +1,157 @@
+//! Tells the links which peers are the targets of services and when traffic waits for them, and publishes which targets
+//! the services may use.
+
+use super::{Reachability, link::PeerLink};
+use crate::node::{
+    events::Events,
+    state::{EngineHandle, LocalPeer, Shared},
+};
+use arctic_cluster::link::PROBE_INTERVAL;
+use arctic_core::{
+    model::{PeerId, ServiceId, Transport},
+    routing::{Forwarding, PathState, Paths},
+};
+use arctic_host::env::{ServiceTraffic, TunnelState};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
+use tokio::{sync::watch, time::sleep};
+use tokio_util::task::AbortOnDropHandle;
+
+/// How long `kcp` must get no response before the target counts as having lost UDP.
+const UDP_SILENCE: Duration = Duration::from_secs(5);
+
+/// Monitors the targets of outgoing services.
+pub struct PathWatcher {
+    local: Arc<LocalPeer>,
+    engines: Arc<EngineHandle>,
+    events: Arc<Events>,
+    reachability: Arc<Reachability>,
+}
+
+/// The monitoring of one target.
+struct Target {
+    link: Option<Arc<PeerLink>>,
+    _task: AbortOnDropHandle<()>,
+    /// The transport that `auto` chose when it was last asked.
+    choice: Option<Transport>,
+}
+
+/// Returns a number that changes whenever a service carries traffic or tries to.
+fn activity(traffic: &ServiceTraffic) -> u64 {
+    let ServiceTraffic { carried, attempted, tunnel_packets, tunnel_drops, refused, .. } = traffic;
+    let counters = [&carried.bytes_to_target, &carried.bytes_to_source, attempted, tunnel_packets];
+    counters.into_iter().chain(tunnel_drops.values()).chain(refused.values()).fold(0, |sum, n| sum.wrapping_add(*n))
+}
+
+impl PathWatcher {
+    pub fn new(shared: &Shared, reachability: &Arc<Reachability>) -> Arc<Self> {
+        Arc::new(Self {
+            local: shared.local.clone(),
+            engines: shared.engines.clone(),
+            events: shared.events.clone(),
+            reachability: reachability.clone(),
+        })
+    }
+
+    /// Publishes the state of each target of an active outgoing service.
+    pub async fn watch_paths(
+        &self,
+        mut forwarding: watch::Receiver<Arc<Forwarding>>,
+        tunnel: watch::Receiver<TunnelState>,
+        paths: watch::Sender<Paths>,
+    ) {
+        let (mut targets, mut seen) = (BTreeMap::<PeerId, Target>::new(), BTreeMap::new());
+        let mut has_changed = true;
+        loop {
+            let current = forwarding.borrow_and_update().clone();
+            let own_id = self.local.identity().map(|own| own.peer_id);
+            let has_ended = |target: &Target| target.link.as_ref().is_some_and(|link| link.ended.is_cancelled());
+            if has_changed || targets.values().any(has_ended) {
+                let wanted = own_id.map(|own| current.targets_of(own)).unwrap_or_default();
+                let dropped = targets.extract_if(.., |peer, _| !wanted.contains(peer));
+                for link in dropped.filter_map(|(_, target)| target.link) {
+                    link.update(|state, now| state.machine.set_target(false, now));
+                }
+                for peer in wanted {
+                    // The peer gains or loses its link when it is upgraded or downgraded.
+                    let link = self.reachability.link(peer);
+                    let is_same =
+                        |known: &Target| known.link.as_ref().map(Arc::as_ptr) == link.as_ref().map(Arc::as_ptr);
+                    if !targets.get(&peer).is_some_and(is_same) {
+                        targets.insert(peer, self.watch(peer, link, &forwarding, &paths));
+                    }
+                }
+            }
+            if let Some(own_id) = own_id.filter(|_| !targets.is_empty()) {
+                self.report_traffic(own_id, &current, &targets, &mut seen);
+                targets.iter_mut().for_each(|(peer, target)| self.report_delivery(*peer, target, &tunnel.borrow()));
+            }
+            has_changed = tokio::select! {
+                biased;
+                Ok(()) = forwarding.changed() => true,
+                () = sleep(PROBE_INTERVAL), if !targets.is_empty() => false,
+                else => return std::future::pending().await,
+            };
+        }
+    }
+
+    fn watch(
+        &self,
+        peer: PeerId,
+        link: Option<Arc<PeerLink>>,
+        forwarding: &watch::Receiver<Arc<Forwarding>>,
+        paths: &watch::Sender<Paths>,
+    ) -> Target {
+        let (reachability, watched, forwarding, paths) =
+            (self.reachability.clone(), link.clone(), forwarding.clone(), paths.clone());
+        link.iter().for_each(|link| link.update(|state, now| state.machine.set_target(true, now)));
+        let task = tokio::spawn(async move {
+            let publish = |state: PathState| {
+                paths.send_if_modified(|known| known.insert(peer, state) != Some(state));
+            };
+            let Some(link) = watched else { return reachability.poll_target(peer, &forwarding, publish).await };
+            let mut published = None;
+            loop {
+                let state = link.until(|link| Some(link.machine.state()).filter(|now| Some(*now) != published)).await;
+                publish(*published.insert(state));
+            }
+        });
+        Target { link, _task: AbortOnDropHandle::new(task), choice: None }
+    }
+
+    /// Makes the links probe every target of the services that were active since the last call. The fallback targets are
+    /// probed too, so that a service never fails over to one that has died unnoticed.
+    fn report_traffic(
+        &self,
+        own_id: PeerId,
+        forwarding: &Forwarding,
+        targets: &BTreeMap<PeerId, Target>,
+        seen: &mut BTreeMap<ServiceId, u64>,
+    ) {
+        let current: BTreeMap<_, _> = self.engines.traffic().iter().map(|(id, t)| (*id, activity(t))).collect();
+        let active = current.iter().filter(|(id, count)| seen.get(id).unwrap_or(&0) != *count);
+        let services = active.filter_map(|(id, _)| forwarding.services.get(id)).filter(|s| s.source == own_id);
+        let peers: BTreeSet<PeerId> = services.flat_map(|service| service.targets()).collect();
+        for link in peers.iter().filter_map(|peer| targets.get(peer)?.link.as_ref()) {
+            link.update(|state, now| state.machine.handle_traffic(now));
+        }
+        *seen = current;
+    }
+
+    /// Tells a link if its peer has lost UDP.
+    fn report_delivery(&self, peer: PeerId, target: &mut Target, tunnel: &TunnelState) {
+        let choice = self.engines.choice_for(peer);
+        let transport = choice.as_ref().map(|choice| choice.transport);
+        if std::mem::replace(&mut target.choice, transport) != transport {
+            self.events.wake_observer();
+        }
+        let has_lost_udp = choice.is_some_and(|choice| choice.unanswered >= UDP_SILENCE)
+            || matches!(tunnel, TunnelState::Ready { silent, .. } if silent.contains_key(&peer));
+        if let Some(link) = target.link.as_ref().filter(|_| has_lost_udp) {
+            link.update(|state, now| state.machine.handle_undelivered(now));
+        }
+    }
+}
