@@ -17,7 +17,7 @@ use netns_tests::probe::require;
 use netns_tests::service::{TcpService, seen_from};
 use netns_tests::topology::{Profile, SERVER, SERVER_DIRECT, ThreeSites, at};
 use netns_tests::vendor::{Grant, Vendor};
-use netns_tests::world::{DEADLINE, MIRROR_PORT, PRODUCT, World, exit_towards, metric, wait};
+use netns_tests::world::{DEADLINE, MIRROR_PORT, PRODUCT, World, exit_towards, wait};
 use rustix::process::Signal;
 
 /// The servers behind the services with the transports `tcp` and `kcp`.
@@ -136,11 +136,7 @@ fn an_opening_connection_fails_over_to_the_next_target() {
     post_all();
     assert_eq!(assert_delivered(&inbox, &servers), [ThreeSites::TOKYO; 3]);
 
-    // Data that tokyo is still sending on a reused connection would look like its confirmation of the next stream.
-    wait("the first connections have ended", DEADLINE, || {
-        ensure!(metric(&sites.london, "arctic_service_connections{", &[]) == 0);
-        Ok(())
-    });
+    // The end of the first streams may still be under way, and must not pass for tokyo's receipt of the next ones.
     drop_input(&sites.tokyo, "");
     post_all();
     assert_eq!(assert_delivered(&inbox, &servers), [ThreeSites::OSLO; 3]);

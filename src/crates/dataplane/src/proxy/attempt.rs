@@ -41,9 +41,15 @@ impl Receipts {
     }
 
     fn watch_tcp(&mut self, tcp: &Arc<TcpStream>) {
+        // The end of the previous stream may still await its acknowledgement, which says nothing about this stream. If
+        // that arrives between the two calls, the start comes out too low, which errs on the safe side.
+        let acknowledged = sockets::acknowledged_bytes(tcp).unwrap_or(0);
+        let start = acknowledged + sockets::unacknowledged_bytes(tcp).unwrap_or(0) as u64;
         // A strong reference would keep an abandoned connection open, and it would deliver its bytes later.
-        let (before, tcp) = (sockets::carried_bytes(tcp).ok(), Arc::downgrade(tcp));
-        let check = move || tcp.upgrade().is_some_and(|tcp| sockets::carried_bytes(&tcp).ok() != before);
+        let tcp = Arc::downgrade(tcp);
+        let check = move || {
+            tcp.upgrade().is_some_and(|tcp| !sockets::acknowledged_bytes(&tcp).is_ok_and(|bytes| bytes <= start))
+        };
         self.checks.push((Transport::Tcp, Box::new(check)));
     }
 
