@@ -14,6 +14,7 @@ pub use certificate::{CertificateError, api_certificate, supplied_certificate};
 
 use crate::node::Node;
 use arctic_core::model::{PublicKey, lock};
+use arctic_host::raw_keys::presented_key;
 use certificate::{certified, self_signed};
 use rcgen::KeyPair;
 use rustls::{
@@ -50,10 +51,8 @@ pub(super) fn operator_config(node: &Node) -> Arc<ServerConfig> {
 /// Returns the identity key in the certificate that an agent presented to the CLI. An agent that is not bootstrapped
 /// has no identity, and presents a key of another type.
 pub fn identity_key_in(certificate: &CertificateDer<'_>) -> Option<PublicKey> {
-    // The bytes of an Ed25519 SubjectPublicKeyInfo that precede the key (RFC 8410 §4).
-    const PREFIX: &[u8] = b"\x30\x2a\x30\x05\x06\x03\x2b\x65\x70\x03\x21\x00";
     let info = ParsedCertificate::try_from(certificate).ok()?.subject_public_key_info();
-    PublicKey::from_bytes(info.strip_prefix(PREFIX)?.try_into().ok()?).ok()
+    presented_key(&CertificateDer::from(info.as_ref()))
 }
 
 struct Certificates {

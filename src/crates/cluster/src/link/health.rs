@@ -10,7 +10,7 @@ const RECOVERY: Duration = Duration::from_secs(30);
 #[derive(Debug, Clone)]
 pub(super) struct Health {
     pub state: PathState,
-    /// Since when the link has waited for a sign of life on any path.
+    /// Since when the link has waited for a response on any path.
     pub silent_since: Option<Mono>,
     /// When the peer last came back, or last failed to deliver.
     troubled_at: Mono,

@@ -1,4 +1,4 @@
-//! Asks a target peer for a sign of life twice a second, so that a broken path is noticed within seconds.
+//! Probes a target peer twice a second, so that a broken path is noticed within seconds.
 
 use crate::node::reachability::{
     Reachability,
