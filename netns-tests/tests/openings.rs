@@ -102,7 +102,10 @@ fn clients_are_served_if_only_the_path_probes_are_blocked() {
     }
     let world = World::new("probes", Profile::CLEAN);
     world.wait_until_carried(DEADLINE);
-    drop_input(&world.sites.tokyo, "tcp dport 8080");
+    // Probes also travel on the channel that the target dials, so the API ports of both peers are blocked.
+    for peer in [&world.sites.london, &world.sites.tokyo] {
+        drop_input(peer, "iifname != to-client iifname != to-server tcp dport 8080");
+    }
     wait_until_down(&world.cluster.operator);
     for server in SERVERS {
         assert_eq!(seen_from(&world.sites.client, at(server, MIRROR_PORT)).unwrap(), exit_towards(server));
