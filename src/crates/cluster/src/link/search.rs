@@ -2,7 +2,7 @@
 
 use super::{Action, Channel, ChannelState, Deadline, Link, Path};
 use crate::gossip::HEARTBEAT_INTERVAL;
-use arctic_core::model::Mono;
+use arctic_core::model::{Endpoint, Mono};
 use std::time::Duration;
 
 /// How long a path is dialled alone before the next one of its kind is tried too.
@@ -65,6 +65,13 @@ impl Link {
             ChannelState::Probing { since } => Some(since),
             _ => None,
         })
+    }
+
+    /// Returns whether the link is dialling one of `endpoints` and has not seen it fail, as when the peer has just
+    /// announced a new address.
+    pub fn is_trying(&self, endpoints: &[Endpoint]) -> bool {
+        let is_listed = |path: &Path| matches!(path, Path::Endpoint(endpoint) if endpoints.contains(endpoint));
+        self.candidates.iter().any(|c| c.failures == 0 && is_listed(&c.path) && self.dialling_since(&c.path).is_some())
     }
 
     /// Returns when the link stops waiting for the endpoints that it is dialling.

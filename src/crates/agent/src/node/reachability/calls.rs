@@ -19,6 +19,9 @@ use tokio::sync::mpsc;
 /// The hint in the error for a request to a peer that was sent but got no response.
 pub const MAYBE_DONE_HINT: &str = "the request may have taken effect; check before you repeat it";
 
+/// The limit on channels that one request tries. A new address kills the channels of both directions at once.
+const CHANNELS_TRIED_MAX: usize = 4;
+
 /// Returns the error for a call that got no response. `sent` says whether the peer may have acted on it.
 pub(super) fn unreachable(peer: PeerId, reason: &dyn std::fmt::Display, sent: bool) -> Refused {
     let refused = Refused::new(Code::PeerUnreachable, format!("peer {peer} cannot be reached: {reason}"))
@@ -108,13 +111,22 @@ async fn ask_on<T, F>(
 where
     F: Future<Output = Result<(PeerAnswer, T), CallError>>,
 {
-    let mut is_first = true;
+    let mut channels_tried = 0;
     loop {
+        channels_tried += 1;
+        let may_move = channels_tried < CHANNELS_TRIED_MAX;
         let chosen = link.channel(need).await.map_err(|e| unreachable(link.peer, &e, false))?;
         link.update(|state, now| state.machine.handle_sent(chosen.id, now));
-        match ask(Via::Channel(chosen.channel.requests)).await {
+        let replaced = link.until(|state| state.machine.chosen().filter(|(id, _)| *id != chosen.id).map(drop));
+        let outcome = tokio::select! {
+            biased;
+            outcome = ask(Via::Channel(chosen.channel.requests)) => outcome,
+            // Gossip may be repeated, so it does not wait for its timeout in a channel that has died.
+            () = replaced, if may_move && need == Need::Any => continue,
+        };
+        match outcome {
             // The channel had just ended, and the request has not left.
-            Err(CallError::Io(_)) if std::mem::take(&mut is_first) => {
+            Err(CallError::Io(_)) if may_move => {
                 link.update(|state, now| state.close(chosen.id, now));
             }
             Err(e) => return Err(unreachable(link.peer, &e, changes && e.may_have_been_sent())),

@@ -120,6 +120,13 @@ impl Reachability {
         }
     }
 
+    /// Returns whether a listed endpoint of the peer may work although the link uses an indirect path. The engines may
+    /// learn of a new endpoint before the link does, so this updates the link first.
+    pub(super) fn is_trying_endpoint(&self, peer: PeerId) -> bool {
+        let Some(row) = self.row(peer).filter(|row| row.trusted) else { return false };
+        self.link_of(&row).read(|state| state.machine.is_trying(&row.all_endpoints()))
+    }
+
     /// Returns the link to a trusted peer with its paths up to date, and starts the link if there is none.
     fn link_of(&self, row: &PeerRow) -> Arc<PeerLink> {
         let mut links = lock(&self.links.by_peer);

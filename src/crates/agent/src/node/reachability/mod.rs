@@ -174,7 +174,8 @@ impl Reachability {
 impl Detours for Reachability {
     fn serves(&self, peer: PeerId) -> bool {
         match self.links.get(peer) {
-            Some(_) => self.view(peer).detour.is_some() || self.neighbour(peer).is_some(),
+            Some(_) if self.view(peer).detour.is_some() => !self.is_trying_endpoint(peer),
+            Some(_) => self.neighbour(peer).is_some(),
             None => self.reached().is_called_around(peer, self.clock.mono()),
         }
     }
