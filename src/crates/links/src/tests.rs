@@ -40,6 +40,15 @@ fn kcp_uses_most_of_each_generated_link() {
     }
 }
 
+// Here a packet is overtaken by more than a thousand others, and the gaps do not fit into one ACK frame.
+#[test]
+fn kcp_fills_a_fast_link_that_reorders_heavily() {
+    let link = Link::constant("reordering", 100.0, 200)
+        .with(|both| (both.jitter, both.reorder) = (Duration::from_millis(50), true));
+    let Outcome { share, sent_per_byte, .. } = settled(&link, 3);
+    assert!(share >= 0.88 && sent_per_byte <= 1.15, "{share:.3}, {sent_per_byte:.2}");
+}
+
 #[test]
 fn no_seed_collapses_under_jitter_and_loss() {
     let link = named("jitter-loss").with(|both| (both.rate_bps, both.queue_bytes) = (Some(5_000_000), Some(50_000)));

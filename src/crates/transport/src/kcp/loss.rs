@@ -1,10 +1,11 @@
 //! Loss detection (RFC 9002 §6). This module tracks sent packets by number until they are acknowledged or lost.
 
 use super::{
-    ACK_DELAY, PACKET_THRESHOLD, PACKET_THRESHOLD_MAX,
+    ACK_DELAY, PACKET_THRESHOLD,
     congestion::{CongestionController, SentPacket},
     frame::StreamId,
     ranges::RangeSet,
+    reordering::{Lateness, Reordering},
     stream::StreamRange,
 };
 use arctic_core::model::Mono;
@@ -51,7 +52,7 @@ pub(super) struct SentPackets {
     /// The packet number at which loss detection resumes. Every earlier packet has been acknowledged or declared lost.
     cursor: u64,
     largest_acked: Option<u64>,
-    reordering: u64,
+    reordering: Reordering,
     /// The number of packets that are neither acknowledged nor lost.
     outstanding: usize,
     /// How long a lost packet is kept in case its acknowledgement arrives late.
@@ -146,19 +147,21 @@ impl SentPackets {
     ) {
         let Some(&(_, highest)) = ranges.first() else { return };
         let newly_largest = self.largest_acked.is_none_or(|largest| highest > largest);
+        let largest_before = self.largest_acked.unwrap_or(0);
         self.largest_acked = self.largest_acked.max(Some(highest));
-        let largest = self.largest_acked.unwrap_or(highest);
+        self.reordering.forget_old(now);
         for &(low, high) in ranges {
             let mut from = low.max(self.base);
             while let Some((start, stop)) = self.acked.next_gap(from, high + 1) {
                 for number in start..stop {
                     let Some(packet) = self.packets[(number - self.base) as usize].take() else { continue };
                     let counted = u64::from(!packet.sent.is_mtu_probe);
+                    if packet.parity_end < largest_before {
+                        let time = (now - packet.sent.at).saturating_sub(congestion.rtt.smoothed());
+                        self.reordering.record(Lateness { packets: largest_before - packet.parity_end, time });
+                    }
                     if packet.lost {
                         self.counts.lost -= counted;
-                        // The packet was only reordered, so raise the reordering threshold to match.
-                        self.reordering =
-                            self.reordering.max(largest.saturating_sub(packet.parity_end)).min(PACKET_THRESHOLD_MAX);
                     } else {
                         self.outstanding -= 1;
                         self.counts.settled += counted;
@@ -183,7 +186,7 @@ impl SentPackets {
     /// Declares packets lost by the packet threshold or the time threshold.
     pub fn find_lost(&mut self, now: Mono, congestion: &mut CongestionController, report: &mut AckReport) {
         let Some(largest) = self.largest_acked else { return };
-        let (threshold, delay) = (PACKET_THRESHOLD + self.reordering, congestion.rtt.loss_delay());
+        let (threshold, delay) = (PACKET_THRESHOLD + self.reordering.get().packets, self.loss_delay(congestion));
         self.memory = delay * 2;
         while self.cursor < largest {
             let at = (self.cursor.max(self.base) - self.base) as usize;
@@ -232,7 +235,11 @@ impl SentPackets {
         if self.cursor >= self.largest_acked? {
             return None;
         }
-        self.outstanding().next().map(|packet| packet.sent.at + congestion.rtt.loss_delay())
+        self.outstanding().next().map(|packet| packet.sent.at + self.loss_delay(congestion))
+    }
+
+    fn loss_delay(&self, congestion: &CongestionController) -> Duration {
+        congestion.rtt.loss_delay(self.reordering.get().time)
     }
 
     /// Returns the retransmittable frames of the oldest unacknowledged packet that has any. The session sends them
@@ -298,5 +305,14 @@ mod tests {
             1,
             "reordered by a greater distance"
         );
+        let mut first = 91;
+        for minutes in 1..=2 {
+            let (now, mut report) = (now + Duration::from_secs(60 * minutes), AckReport::default());
+            sent.push(now, first, Some((congestion.on_sent(now, 1000), SentFrames::new(), false)));
+            sent.on_ack(now + rtt, &[(0, first)], Duration::ZERO, 0, &mut congestion, &mut report);
+            first += 1;
+        }
+        let later = now + Duration::from_secs(121);
+        assert_eq!(lost_with_reordering(&mut sent, &mut congestion, later, first, 98, 113), 1, "long afterwards");
     }
 }

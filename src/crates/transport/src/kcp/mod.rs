@@ -9,7 +9,8 @@
 //! | `dialler` | When and where the source peer sends handshakes, in order to rekey or to find a path. |
 //! | `session` | Builds and processes the packets of one connection. |
 //! | `stream`, `header`, `frame` | Ordered byte streams in both directions, and the wire format. |
-//! | `loss`, `congestion`, `mtu`, `fec`, `repair` | Loss detection, congestion control, MTU discovery and FEC. |
+//! | `loss`, `reordering`, `congestion`, `mtu` | Loss detection, congestion control and MTU discovery. |
+//! | `fec`, `repair` | Forward error correction. |
 //! | `endpoint::succession` | Sessions that drain in the old process during a reload. |
 //!
 //! # Polling order
@@ -45,6 +46,7 @@ mod header;
 mod loss;
 mod mtu;
 mod ranges;
+mod reordering;
 mod repair;
 pub mod session;
 mod stream;
@@ -108,7 +110,6 @@ const ACK_DELAY: Duration = Duration::from_millis(5);
 /// A packet is declared lost once this many later packets are acknowledged (RFC 9002 §6.1.1). The threshold grows on
 /// paths that reorder packets.
 const PACKET_THRESHOLD: u64 = 2;
-const PACKET_THRESHOLD_MAX: u64 = 512;
 /// The bounds of the probe timeout (RFC 9002 §6.2).
 const PTO_MIN: Duration = Duration::from_millis(30);
 const PTO_MAX: Duration = Duration::from_secs(3);

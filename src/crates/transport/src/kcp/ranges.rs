@@ -86,7 +86,12 @@ impl RangeSet {
 
     /// Returns the ranges, highest first.
     pub fn descending(&self) -> impl Iterator<Item = (u64, u64)> {
-        self.0.iter().rev().copied()
+        self.descending_to(0)
+    }
+
+    /// Returns the ranges that contain `lowest` or lie above it, highest first.
+    pub fn descending_to(&self, lowest: u64) -> impl ExactSizeIterator<Item = (u64, u64)> {
+        self.0.range(self.find(lowest)..).rev().copied()
     }
 }
 

@@ -51,8 +51,9 @@ impl RttEstimator {
     }
 
     /// Returns the age at which a packet counts as lost if a later one has been acknowledged (RFC 9002 §6.1.2).
-    pub fn loss_delay(&self) -> Duration {
-        self.smoothed.max(self.latest) * 9 / 8 + GROUP_DELAY
+    /// Reordered packets have been up to `lateness` late, of which at most one RTT is allowed for (RFC 8985 §6.2).
+    pub fn loss_delay(&self, lateness: Duration) -> Duration {
+        (self.smoothed.max(self.latest) * 9 / 8 + GROUP_DELAY).max(self.smoothed + lateness.min(self.smoothed))
     }
 }
 

@@ -9,8 +9,12 @@ use crate::kcp::{
 use arctic_core::model::Mono;
 use std::time::Duration;
 
-/// How many ranges of received packet numbers are remembered.
-const RANGES_MAX: usize = 256;
+/// How many ranges of received packet numbers are remembered, and how many more while ACK frames still list them.
+const RANGES_KEPT: usize = 256;
+const RANGES_MAX: usize = 4096;
+/// If the ranges do not fit into one ACK frame, it lists this many of the highest, and otherwise the lowest. The former
+/// measure the RTT, and the latter acknowledge the packets that a reordering path delivers last.
+const HIGHEST_RANGES: usize = 8;
 /// The number of ACK frames that list each packet, so that the sender learns of it even if most of them are lost.
 const REPEATS: usize = 16;
 /// The number of unacknowledged packets after which an ACK does not wait for `ACK_DELAY`.
@@ -55,10 +59,10 @@ impl Acks {
     /// Records a received packet. If it opens a gap, this returns the length of an older gap, which is a loss burst.
     pub fn on_packet(&mut self, now: Mono, number: u64, is_ack_eliciting: bool, rtt: Duration) -> Option<u64> {
         self.received.insert(number, number + 1);
+        self.lowest[0] = self.lowest[0].min(number);
         if self.received.len() > RANGES_MAX {
             self.received.pop_first();
         }
-        self.lowest[0] = self.lowest[0].min(number);
         let expected = self.largest().map_or(number, |largest| largest + 1);
         if number >= expected {
             self.largest = Some((number, now));
@@ -85,8 +89,13 @@ impl Acks {
     pub fn poll(&mut self, now: Mono, recovered: u64) -> Option<Ack> {
         let (_, arrived) = self.largest.filter(|_| self.unacked > 0)?;
         let lowest = self.lowest.into_iter().min().unwrap_or(0);
-        let recent = self.received.descending().take(ACK_RANGES_MAX).take_while(|(_, end)| *end > lowest);
-        let ranges: AckRanges = recent.map(|(start, end)| (start, end - 1)).collect();
+        let recent = || self.received.descending_to(lowest);
+        let left_out = recent().len().saturating_sub(ACK_RANGES_MAX);
+        let listed = recent().take(HIGHEST_RANGES).chain(recent().skip(HIGHEST_RANGES + left_out));
+        let ranges: AckRanges = listed.map(|(start, end)| (start, end - 1)).collect();
+        while self.received.len() > RANGES_KEPT && self.received.first().is_some_and(|(_, end)| end <= lowest) {
+            self.received.pop_first();
+        }
         self.lowest.rotate_right(1);
         (self.lowest[0], self.unacked, self.due, self.sent_at) = (u64::MAX, 0, None, now);
         Some(Ack { delay_us: u64::try_from((now - arrived).as_micros()).unwrap_or(0), recovered, ranges })
