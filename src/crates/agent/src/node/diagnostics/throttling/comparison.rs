@@ -152,6 +152,8 @@ impl Comparison {
             Step::Screen if has_headroom => exceeded,
             Step::Screen if self.displaces_kcp(sample) => not_throttled,
             Step::Screen if is_faster => self.go_to(Step::Saturate),
+            // Outside a recheck, the flows have kept a policer's bucket empty.
+            Step::Saturate if has_headroom && !self.is_recheck => exceeded,
             Step::Saturate if elapsed < kcp_load => None,
             Step::Saturate if has_headroom => exceeded,
             Step::Saturate => {

@@ -10,7 +10,10 @@ use std::{collections::VecDeque, ops::RangeInclusive, time::Duration};
 const SUSPECT_RATES: RangeInclusive<f64> = 12_500.0..=6_250_000.0;
 /// How long `kcp` must deliver at a steady rate before that rate is suspected to be a limit.
 const STEADY_FOR: Span = Span { at_least_ms: 2000, round_trips: 8 };
-/// A rate is steady if the two halves of that time differ by at most this factor.
+/// A higher rate must last for one second for each 3 Mbit/s. Test data takes capacity from the flows whenever a varying
+/// link speeds up during a comparison, and a high limit is both less likely and less harmful than a low one.
+const RATE_PER_STEADY_SECOND: f64 = 375_000.0;
+/// A rate is steady if its lowest and its highest value in that time differ by at most this factor.
 const STEADY_RATIO: f64 = 4.0 / 3.0;
 /// The fewest samples that can show a steady rate.
 const SAMPLES_MIN: usize = 5;
@@ -46,16 +49,23 @@ impl Backoff {
 struct Direction {
     /// The delivered bytes at recent times, which reach just beyond `STEADY_FOR`.
     samples: VecDeque<(Mono, u64)>,
+    /// Since when the rate has been steady, and its lowest and highest value in that time.
+    steady: Option<(Mono, f64, f64)>,
     /// The rates that are not compared again until the backoff is over.
     compared: Option<RangeInclusive<f64>>,
     backoff: Backoff,
 }
 
 impl Direction {
+    fn forget_samples(&mut self) {
+        self.samples.clear();
+        self.steady = None;
+    }
+
     /// Records a sample, and returns the rate in bytes per second if it has been steady.
     fn steady_rate(&mut self, now: Mono, delivered: Delivered) -> Option<f64> {
         if self.samples.back().is_some_and(|(_, bytes)| delivered.kcp <= *bytes) {
-            self.samples.clear();
+            self.forget_samples();
         }
         self.samples.push_back((now, delivered.kcp));
         let span = STEADY_FOR.at(delivered.round_trip);
@@ -68,7 +78,10 @@ impl Direction {
         }
         let rate = |from: (Mono, u64), to: (Mono, u64)| (to.1 - from.1) as f64 / (to.0 - from.0).as_secs_f64();
         let (earlier, later) = (rate(first, middle), rate(middle, (now, delivered.kcp)));
-        (earlier.max(later) <= earlier.min(later) * STEADY_RATIO).then_some(later)
+        let (since, low, high) = self.steady.unwrap_or((first.0, earlier, earlier));
+        let (low, high) = (low.min(earlier).min(later), high.max(earlier).max(later));
+        self.steady = (high <= low * STEADY_RATIO).then_some((since, low, high));
+        self.steady.filter(|_| (now - since).as_secs_f64() >= later / RATE_PER_STEADY_SECOND).map(|_| later)
     }
 
     fn is_due(&self, now: Mono, rate: f64) -> bool {
@@ -120,7 +133,7 @@ impl Detector {
 
     /// Discards the recent samples, because test data or a gap has made them useless.
     pub fn handle_interruption(&mut self) {
-        self.directions.iter_mut().for_each(|direction| direction.samples.clear());
+        self.directions.iter_mut().for_each(Direction::forget_samples);
     }
 
     pub fn handle_outcome(&mut self, now: Mono, suspected: Throttle, outcome: Outcome) {

@@ -187,6 +187,14 @@ fn a_link_whose_rate_swings_by_a_factor_of_five_stays_on_kcp() {
 }
 
 #[test]
+fn a_fast_link_whose_rate_steps_every_few_seconds_gets_no_test_data_but_a_high_limit_is_found() {
+    let stepping = Model::new(90, |s| Path { link: if s % 8.0 < 4.0 { 24.0 } else { 75.0 }, ..FREE }).run(120);
+    assert_eq!(stepping.comparisons, [0; 0]);
+    let limited = Model::new(90, |_| Path { link: 100.0, udp_limit: 24.0, ..FREE }).run(30);
+    assert!(matches!(limited.changes[..], [(..=15, true)]), "{:?}", limited.changes);
+}
+
+#[test]
 fn a_flow_that_its_application_limits_stays_on_kcp_and_is_compared_ever_more_rarely() {
     for udp_limit in [UNLIMITED, 10.0] {
         let model = Model::new(30, |_| Path { link: 100.0, udp_limit, demand: 5.0 }).run(2 * 3600);
