@@ -88,6 +88,12 @@ fn sacks_are_delayed_while_a_service_exists_unless_the_operator_chose_a_delay() 
     };
     world.wait_until_carried(DEADLINE);
     wait_for(["500000", "4000000"]);
+    wait("the delay is bounded by the RTT", DEADLINE, || {
+        // Older kernels lack the setting.
+        let percent = sysctl(&sites.tokyo, "net/ipv4/tcp_comp_sack_rtt_percent").ok();
+        anyhow::ensure!(percent.as_deref().is_none_or(|percent| percent == "5"), "{percent:?}");
+        Ok(())
+    });
 
     sites.london.sysctl(DELAY, "1000000").unwrap();
     wait_for(["4000000", "4000000"]);

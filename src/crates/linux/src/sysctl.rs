@@ -214,7 +214,7 @@ impl Sysctls {
                 // If these settings are read-only, so is the IPv6 forwarding setting that needs them.
                 Err(e) if e.is_forbidden() && matches!(setting, HostSetting::RouterAdvertisements { .. }) => {}
                 // Services work without this setting, so a container is not asked to provide it.
-                Err(e) if e.is_forbidden() && *setting == HostSetting::FewerSacks => {
+                Err(e) if e.is_forbidden() && matches!(setting, HostSetting::FewerSacks | HostSetting::PromptSacks) => {
                     tracing::trace!(error = %e, "cannot delay SACKs; tcp will be slower over a narrow return path");
                 }
                 Err(e) if e.is_forbidden() => drop(change.refused.insert(setting.clone())),

@@ -6,6 +6,9 @@ use std::collections::BTreeSet;
 /// The kernel's default for `tcp_comp_sack_delay_ns`, and the value that Arctic sets.
 const SACK_DELAY_DEFAULT_NS: u32 = 1_000_000;
 const SACK_DELAY_NS: u32 = 4_000_000;
+/// The same for `tcp_comp_sack_rtt_percent`. Kernels without that setting always use Arctic's value.
+const SACK_RTT_PERCENT_DEFAULT: u32 = 33;
+const SACK_RTT_PERCENT: u32 = 5;
 
 /// A sysctl that Arctic needs. A setting whose value is already adequate is left unchanged.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -33,6 +36,9 @@ pub enum HostSetting {
     /// own, which can overload a narrow return path. There is no socket option for this. A value other than the
     /// kernel's default is the operator's choice, and is kept.
     FewerSacks,
+    /// Keeps that delay a small part of the RTT. On a short path it would otherwise make the sender's bursts overflow a
+    /// shallow queue.
+    PromptSacks,
 }
 
 impl HostSetting {
@@ -60,6 +66,9 @@ impl HostSetting {
             Self::FewerSacks => {
                 ("net/ipv4".to_owned(), "tcp_comp_sack_delay_ns", SACK_DELAY_NS, |value| value != SACK_DELAY_DEFAULT_NS)
             }
+            Self::PromptSacks => ("net/ipv4".to_owned(), "tcp_comp_sack_rtt_percent", SACK_RTT_PERCENT, |value| {
+                value != SACK_RTT_PERCENT_DEFAULT
+            }),
         }
     }
 
