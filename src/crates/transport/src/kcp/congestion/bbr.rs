@@ -50,8 +50,12 @@ const DOWN_MIN_BYTES: f64 = 6.0 * PACKET_BYTES;
 const PROBE_RTT_MIN_PACKETS: u32 = 8;
 /// ProbeBwDown is below the path's rate only if the last round delivered this share of `max_bw`.
 const BELOW_RATE_SHARE: f64 = 0.8;
-/// A host that was kept from running for this long catches up at once.
-const CATCH_UP: Duration = Duration::from_millis(4);
+/// A host that was kept from running catches up at once, for a tenth of the RTT within these bounds. A short path often
+/// has a short queue, which a longer burst would overflow.
+const CATCH_UP_MIN: Duration = Duration::from_millis(2);
+const CATCH_UP_MAX: Duration = Duration::from_millis(4);
+/// Lossy rounds show congestion only if they last this long. On a short path, one burst of loss can span several.
+const CONGESTED_FOR: Duration = Duration::from_millis(100);
 /// The resolution of the hosts' timers.
 const TIMER: Duration = Duration::from_millis(1);
 
@@ -175,7 +179,8 @@ impl Bbr {
         };
         // Without an estimate, the initial window leaves as one train, whose arrival gives the estimate.
         let sends_train = self.resume.as_ref().is_some_and(|resume| resume.estimate().is_none());
-        let burst = (rate * CATCH_UP.as_secs_f64()).max(if sends_train { INITIAL_WINDOW } else { QUANTUM });
+        let catch_up = (self.rtt() / 10).clamp(CATCH_UP_MIN, CATCH_UP_MAX);
+        let burst = (rate * catch_up.as_secs_f64()).max(if sends_train { INITIAL_WINDOW } else { QUANTUM });
         Limits { rate, target, window: window.clamp(MIN_WINDOW, MAX_WINDOW), burst }
     }
 
@@ -269,7 +274,7 @@ impl Bbr {
             State::Startup { .. } if !is_app_limited => {
                 self.check_full_bw(now, has_queue || lossy_rounds > 0) && lossy_rounds > 0
             }
-            _ => lossy_rounds > 1,
+            _ => lossy_rounds > 1 && self.excess_loss.lasted(now) >= CONGESTED_FOR,
         };
         if is_congested {
             self.on_congestion(now, self.mean_bw.max(mean_bw_before), mean_rtt);
