@@ -13,7 +13,7 @@
 //! |---|---|---|
 //! | `arctic-core` | `model`, `wire`, `routing`, `dhcp` | Shared values, signed messages, route selection and the DHCP client. |
 //! | `arctic-cluster` | `handshake`, `link`, `gossip`, `membership`, `lock`, `license` | The protocols that make hosts a cluster. |
-//! | `arctic-transport` | `kcp`, `iptun` | The `kcp` transport and the IP tunnel. |
+//! | `arctic-transport` | `kcp`, `iptun`, `traversal` | The `kcp` transport, the IP tunnel, and NAT traversal for both. |
 //! | `arctic-host` | `kernel`, `env`, `log`, `raw_keys` | Traits for everything outside the process, and the nftables rules as data. |
 //! | `arctic-linux` | re-exported as `os` | Netlink, sockets and the TUN device. It has the product's only `unsafe` code. |
 //! | `arctic-dataplane` | re-exported as `dataplane` | The TCP proxy, and the tasks that drive the transports and the tunnel. |

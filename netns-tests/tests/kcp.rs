@@ -155,6 +155,23 @@ fn open_flows_go_over_tcp_while_udp_is_blocked_and_return_afterwards() {
 }
 
 #[test]
+fn a_dead_pair_of_ports_is_avoided_over_udp() {
+    if !require(&PRODUCT) {
+        return;
+    }
+    let world = World::new("kcp-port", NEAR);
+    let mut flow = open_echo(&world);
+    let block = format!("type filter hook input priority 0; udp sport {KCP_PORT} udp dport {KCP_PORT} drop;");
+    world.sites.tokyo.sh(&format!("nft 'table inet block {{ chain input {{ {block} }}; }}'")).unwrap();
+    assert_echoes(&mut flow);
+    wait("kcp uses another pair of ports", DEADLINE, || {
+        let plane = ping(&world, "1");
+        ensure!(plane["status"] == "ok" && plane["endpoint"].to_string().contains("10.71.0.2:51840"), "{plane}");
+        Ok(())
+    });
+}
+
+#[test]
 fn ping_shows_the_loss_that_kcp_repairs() {
     if !require(&PRODUCT) {
         return;

@@ -2,10 +2,11 @@
 //!
 //! The tests of `arctic_cluster::link` check the delays in virtual time.
 
-use std::net::{IpAddr, TcpListener};
+use std::net::{IpAddr, TcpListener, TcpStream};
 
 use anyhow::ensure;
 use netns_tests::agent::{Agent, AgentSettings, Cli};
+use netns_tests::bulk;
 use netns_tests::cluster::up_and_join;
 use netns_tests::datagram::{DatagramService, ask_udp};
 use netns_tests::lab::{Capture, Host, Lab, contains};
@@ -13,8 +14,10 @@ use netns_tests::probe::require;
 use netns_tests::service::{TcpService, seen_from_within};
 use netns_tests::topology::{API_PORT, at};
 use netns_tests::vendor::{Grant, Vendor};
-use netns_tests::world::{ATTEMPT, DEADLINE, DNS, MIRROR_PORT, PRODUCT, SHORT, wait};
+use netns_tests::world::{ATTEMPT, BULK_PORT, DEADLINE, DNS, ECHO_PORT, MIRROR_PORT, PRODUCT, SHORT, wait};
 use serde_json::Value;
+
+use crate::kcp::assert_echoes;
 
 const SERVER: &str = "10.71.99.1";
 const SERVER_NET: &str = "10.71.99.0/24";
@@ -55,10 +58,14 @@ impl Internet {
 
     /// Adds a router that masquerades. The Internet has no route to the hosts behind it.
     fn nat(&mut self, name: &str) -> Host {
+        self.nat_with(name, "masquerade")
+    }
+
+    fn nat_with(&mut self, name: &str, statement: &str) -> Host {
         let nat = self.public(name);
         nat.forward().unwrap();
-        nat.sh("nft 'table ip nat { chain out { type nat hook postrouting priority srcnat; oifname to-router masquerade; }; }'")
-            .unwrap();
+        let chain = format!("type nat hook postrouting priority srcnat; oifname to-router {statement};");
+        nat.sh(&format!("nft 'table ip nat {{ chain out {{ {chain} }}; }}'")).unwrap();
         nat
     }
 
@@ -206,4 +213,90 @@ fn two_hosts_behind_one_nat_need_no_relay() {
     internet.router.ip("link set to-nat down").unwrap();
     wait_until_carried(&source);
     source.cli.ok(&["services", "list", "--peer", "target"]).unwrap();
+}
+
+/// Waits until `ping` shows that kcp and the IP tunnel reach the peer `target` at an address that begins with `at`.
+fn wait_for_udp_path(source: &Member, at: &str) {
+    wait(&format!("datagrams go to {at}"), DEADLINE, || {
+        let output = source.cli.run(&["ping", "target", "--count", "1", "-j"])?;
+        let planes: Vec<Value> = serde_json::from_str(&output.stdout)?;
+        let is_there = |name: &str| {
+            let plane = planes.iter().find(|plane| plane["plane"] == name);
+            plane.is_some_and(|plane| plane["status"] == "ok" && plane["endpoint"].to_string().contains(at))
+        };
+        ensure!(is_there("kcp") && is_there("tunnel"), "{planes:?}");
+        Ok(())
+    });
+}
+
+/// Makes the service to `target` use a transport, and opens a flow over kcp to an echo server.
+fn open_kcp_flow(source: &Member, target: &Member, transport: &str) -> (TcpService, TcpStream) {
+    source.cli.ok(&["services", "update", "source-to-target", "--transport", transport, "--wait"]).unwrap();
+    wait("new flows take kcp", DEADLINE, || {
+        let service: Value = source.cli.json(&["services", "get", "source-to-target"])?;
+        ensure!(service["effective_transport"] == "kcp", "{service}");
+        Ok(())
+    });
+    let echo = TcpService::echo(&target.host, at(server(), ECHO_PORT)).unwrap();
+    let mut flow = source.host.run(|| TcpStream::connect(at(server(), ECHO_PORT))).unwrap();
+    flow.set_read_timeout(Some(DEADLINE)).unwrap();
+    assert_echoes(&mut flow);
+    (echo, flow)
+}
+
+fn drop_at_input(host: &Host, rule: &str) {
+    let chain = format!("type filter hook input priority 0; iifname != lo {rule} drop;");
+    host.sh(&format!("nft flush table inet wall; nft 'table inet wall {{ chain input {{ {chain} }}; }}'")).unwrap();
+}
+
+#[test]
+fn two_hosts_behind_different_nats_exchange_datagrams_directly_and_outlast_their_relay() {
+    if !require(&PRODUCT) {
+        return;
+    }
+    let mut internet = Internet::new("link-punch");
+    let nats = [internet.nat("nat1"), internet.nat("nat2")];
+    let hosts = [internet.public("hub"), internet.attach("source", &nats[0]), internet.attach("target", &nats[1])];
+    let [_hub, source, target] = internet.cluster(hosts);
+    let _servers = serve(&source, &target);
+    wait_for_udp_path(&source, "10.71.2.2:");
+    let (_echo, mut flow) = open_kcp_flow(&source, &target, "auto");
+    let _bulk = bulk::server(&target.host, at(server(), BULK_PORT)).unwrap();
+
+    internet.router.ip("link set to-hub down").unwrap();
+    assert_echoes(&mut flow);
+    wait("the link has lost its relay", DEADLINE, || {
+        ensure!(source.cli.run(&["services", "list", "--peer", "target"])?.stdout.is_empty());
+        Ok(())
+    });
+    assert_echoes(&mut flow);
+    wait_until_carried(&source);
+    bulk::fetch_exactly(&source.host, at(server(), BULK_PORT), 1, 2_000_000).unwrap();
+}
+
+#[test]
+fn a_relay_forwards_datagrams_as_datagrams_and_over_tcp_while_udp_is_blocked() {
+    if !require(&PRODUCT) {
+        return;
+    }
+    let mut internet = Internet::new("link-udp-relay");
+    let nats = ["nat1", "nat2"].map(|name| internet.nat_with(name, "masquerade fully-random"));
+    let hosts = [internet.public("hub"), internet.attach("source", &nats[0]), internet.attach("target", &nats[1])];
+    let [hub, source, target] = internet.cluster(hosts);
+    let _servers = serve(&source, &target);
+    wait_for_udp_path(&source, "10.71.3.2:");
+    let (_echo, mut flow) = open_kcp_flow(&source, &target, "kcp");
+
+    drop_at_input(&hub.host, "meta l4proto udp");
+    assert_echoes(&mut flow);
+    wait_until_carried(&source);
+    wait_for_udp_path(&source, "127.0.0.1:");
+
+    // The guide asks only for the IP tunnel's port.
+    drop_at_input(&hub.host, "udp dport != 51840");
+    wait_for_udp_path(&source, "10.71.3.2:51840");
+    assert_echoes(&mut flow);
+    let _bulk = bulk::server(&target.host, at(server(), BULK_PORT)).unwrap();
+    drop_at_input(&hub.host, "tcp dport 8080");
+    bulk::fetch_exactly(&source.host, at(server(), BULK_PORT), 1, 2_000_000).unwrap();
 }

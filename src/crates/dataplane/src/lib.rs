@@ -10,6 +10,7 @@
 //! | `diagnostics` | Probes peers and calls their API over the transports of services. | `Prober`, [`Called`] |
 //! | `tcp`, `kcp` | The two transports for streams (dataplane.md §2). | `Pools`, `Kcp` |
 //! | `tunnel` | Carries all traffic other than TCP (dataplane.md §3). | `Tunnel` |
+//! | `traversal` | Carries the datagrams of `kcp` and the tunnel to relayed peers (cluster.md §12). | `Traversal` |
 //! | `shaper` | Enforces bandwidth limits on streams and packets (dataplane.md §9). | `Shaper` |
 //! | `stats` | Counts forwarded traffic and refusals. | [`Counters`] |
 //! | `stream` | The byte stream that both transports implement. | `Carrier` |
@@ -44,6 +45,7 @@ mod tcp;
 #[cfg(test)]
 mod tests;
 mod timing;
+mod traversal;
 mod tunnel;
 
 pub use diagnostics::Called;

@@ -16,6 +16,7 @@ mod steps;
 #[cfg(test)]
 mod tests;
 pub mod tls_records;
+pub mod traversal;
 pub mod tunnel_parity;
 pub mod wireguard;
 

@@ -42,6 +42,7 @@ smoke_tests!(
     kcp_packets,
     nftables,
     tls_records,
+    traversal,
     tunnel_parity,
     wireguard
 );

@@ -105,6 +105,11 @@ impl Datagrams {
         Ok(())
     }
 
+    /// Sets the hop limit of the datagrams that are sent from now on. `None` restores the default.
+    pub fn set_hop_limit(&self, hops: Option<u8>) -> io::Result<()> {
+        sockets::set_hop_limit(&self.socket, hops)
+    }
+
     /// Returns how many datagrams of equal size `send` accepts in one GSO batch.
     pub fn train_max(&self) -> usize {
         self.state().max_gso_segments()

@@ -194,6 +194,25 @@ pub fn allow_fragments(socket: &UdpSocket, allowed: bool) -> io::Result<()> {
     Ok(())
 }
 
+/// Sets the hop limit of a socket's datagrams. `None` restores the default.
+pub(super) fn set_hop_limit(socket: &UdpSocket, hops: Option<u8>) -> io::Result<()> {
+    let hops = hops.map_or(-1, i32::from);
+    set_option(socket, libc::IPPROTO_IP, libc::IP_TTL, hops)?;
+    if socket.local_addr()?.is_ipv6() {
+        set_option(socket, libc::IPPROTO_IPV6, libc::IPV6_UNICAST_HOPS, hops)?;
+    }
+    Ok(())
+}
+
+/// Opens a UDP socket on a free loopback port, with the buffers of a socket between peers.
+pub fn loopback_datagrams() -> io::Result<UdpSocket> {
+    let socket = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0))?;
+    socket.set_nonblocking(true)?;
+    set_send_buffer(&socket, DATAGRAM_BUFFER_BYTES)?;
+    set_receive_buffer(&socket, DATAGRAM_BUFFER_BYTES)?;
+    Ok(socket)
+}
+
 /// Opens a tuned data plane connection to a peer.
 pub async fn connect_wan(dest: SocketAddr, mark: u32) -> io::Result<TcpStream> {
     let open = || {

@@ -1,4 +1,5 @@
 //! The two protocols that carry user traffic over UDP: [`kcp`] for TCP streams, and [`iptun`] for all other packets.
+//! [`traversal`] finds a UDP path for both between two peers that are behind NAT.
 //!
 //! This crate does no I/O. Datagrams, time and randomness are arguments, so it can be tested, fuzzed and benchmarked without
 //! sockets or a runtime. `arctic-dataplane` drives it on a real host.
@@ -8,9 +9,11 @@
 pub mod budget;
 pub mod iptun;
 pub mod kcp;
+mod liveness;
 pub mod noise;
 pub mod recent;
 mod replay;
+pub mod traversal;
 
 pub use arctic_core::model::Way;
 

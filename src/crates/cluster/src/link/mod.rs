@@ -321,6 +321,14 @@ impl Link {
         self.last_path.as_ref().filter(is_open).filter(|_| self.can_dial == Some(false))
     }
 
+    /// Returns the relay at which both peers register for datagrams, if the chosen channel is relayed. The two may prefer
+    /// different channels, but they see the same set of them.
+    pub fn datagram_relay(&self) -> Option<PeerId> {
+        let relay = |channel: &Channel| if let Path::Relay(relay) = channel.path { Some(relay) } else { None };
+        let lowest = self.channels.iter().filter(|channel| channel.state == ChannelState::Up).filter_map(relay).min();
+        lowest.filter(|_| matches!(self.chosen(), Some((_, Path::Relay(_)))))
+    }
+
     /// Returns the endpoint that worked last.
     pub fn endpoint(&self) -> Option<&Endpoint> {
         self.endpoint.as_ref()

@@ -69,7 +69,9 @@ impl Prober {
         if by.is_some_and(|by| by != Transport::Tcp) && self.kcp.health(&key).is_some_and(|udp| udp.is_blocked) {
             return Err(EchoError::Silent("UDP is blocked, so kcp's datagrams travel over TCP".to_owned()));
         }
-        Ok(echo)
+        // A loopback address only stands for the peer.
+        let route = self.kcp.traversal.route(peer).filter(|_| echo.at.is_some_and(|at| at.ip().is_loopback()));
+        Ok(Echo { at: route.map(|route| route.remote).or(echo.at), ..echo })
     }
 
     /// Opens a stream to a peer's API over the given transport. `auto` always uses `kcp` here.

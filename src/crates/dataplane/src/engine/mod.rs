@@ -17,10 +17,11 @@ use crate::{
     stats::Counters,
     tcp::{Connections, Pools, tls::Identity},
     timing::Timing,
+    traversal::Traversal,
     tunnel::{self, MAX_TUNNEL_PROBES, Tunnel, TunnelProbe},
 };
 use arctic_core::{
-    model::{Finding, Findings, PeerId, Rng},
+    model::{DataPorts, Finding, Findings, PeerId, Rng},
     routing::Forwarding,
 };
 use arctic_host::env::{EngineSetup, InterceptPorts, TunnelState, system_seed};
@@ -128,7 +129,17 @@ impl Engine {
         let control = Control::new();
         let lifecycle = control.lifecycle();
         let (tunnel_probes, probes) = mpsc::channel(MAX_TUNNEL_PROBES);
-        let Parts { source, exit, prober } = assemble(&config, &host, &forwarding, timing, &control, tunnel_probes)?;
+        let traversal = Arc::new(Traversal {
+            host: host.clone(),
+            key: config.key.clone(),
+            ports: DataPorts { kcp: kcp_port, ..config.ports },
+            forwarding: forwarding.clone(),
+            detours: config.detours.clone(),
+            lifecycle: lifecycle.clone(),
+            peers: Default::default(),
+        });
+        let Parts { source, exit, prober } =
+            assemble(&config, &host, &forwarding, timing, &control, tunnel_probes, &traversal)?;
         let (counters, kcp) = (&source.counters, &source.kcp);
         let gate = Arc::new(SynAckGate::new(source.clone(), lifecycle.clone()));
         let rng = Rng::from_seed(seed()?);
@@ -146,6 +157,7 @@ impl Engine {
         kcp.start(datagrams, on_tunnel_port, forwarding.clone(), counters.clone(), accept).map_err(listen)?;
         lifecycle.spawn_service(exit.clone().serve(wan));
         lifecycle.spawn_service(maintain(source.clone()));
+        lifecycle.spawn_service(traversal.clone().follow_services());
         lifecycle.spawn_background(exit.connections.clone().run());
         let answers = ports.and_then(|_| synack::listen(config.own_mark, &config.findings));
         let answers_clients = answers.is_some();
@@ -156,8 +168,15 @@ impl Engine {
         // An unprivileged engine has no TUN device either.
         if let Some(intercept) = intercept {
             let (shaper, detours) = (source.shaper.clone(), config.detours);
-            let tunnel =
-                Tunnel { host, forwarding, counters: counters.clone(), shaper, detours, parity: config.parity };
+            let tunnel = Tunnel {
+                host,
+                forwarding,
+                counters: counters.clone(),
+                shaper,
+                detours,
+                traversal,
+                parity: config.parity,
+            };
             lifecycle.spawn_service(tunnel::serve(
                 tunnel,
                 lifecycle.clone(),
@@ -295,13 +314,14 @@ fn assemble(
     timing: Timing,
     control: &Control,
     tunnel: mpsc::Sender<TunnelProbe>,
+    traversal: &Arc<Traversal>,
 ) -> Result<Parts, EngineError> {
     let (local, lifecycle, snapshots) = (host.id, || control.lifecycle().clone(), || forwarding.clone());
     let budget = Budget::for_memory(sockets::memory_bytes().map_err(EngineError::Memory)?);
     let identity = Identity::new(&config.key, snapshots()).map_err(EngineError::Identity)?;
     let counters = Arc::new(Counters::default());
     let shaper = Arc::new(Shaper::new(local, snapshots(), lifecycle()));
-    let kcp = Arc::new(Kcp::new(config, seed()?, budget.clone(), lifecycle()));
+    let kcp = Arc::new(Kcp::new(config, seed()?, budget.clone(), traversal.clone(), lifecycle()));
     let copier = Arc::new(Copier::new(budget, counters.clone(), timing, lifecycle()));
     let connections = Arc::new(Connections::new(host.own_mark));
     let exit = Exit {

@@ -47,9 +47,9 @@ impl Kcp {
     }
 
     fn update_bridge(&self, peer: PeerId, key: StaticKey, needs_fallback: bool) {
-        let bridge = match self.detours.datagrams_to(peer, DatagramPort::Kcp) {
+        let bridge = match self.traversal.datagrams_to(peer, DatagramPort::Kcp) {
             Some(address) => Some(Bridge { address, is_relayed: true }),
-            None if needs_fallback => (self.detours.fallback_for_datagrams(peer, DatagramPort::Kcp))
+            None if needs_fallback => (self.traversal.fallback_for_datagrams(peer, DatagramPort::Kcp))
                 .map(|address| Bridge { address, is_relayed: false }),
             None => None,
         };

@@ -4,10 +4,11 @@
 use super::{
     coalescing::{COALESCE_DELAY, Coalescing},
     shared::Shared,
-    socket::{BATCH_MAX, Socket, switch_tag},
+    socket::{BATCH_MAX, Socket},
     stream::KcpStream,
 };
 use crate::{
+    addresses::switch_tag,
     lifecycle::{Lifecycle, Phase},
     stats::{Counters, Refusal},
 };
@@ -15,6 +16,7 @@ use arctic_core::model::{Mono, PeerId};
 use arctic_transport::{
     Way,
     kcp::{connection::NetworkPath, endpoint::Reject},
+    traversal::wire::Kind,
 };
 use std::{net::SocketAddr, pin::pin, sync::Arc};
 use tokio::{task::yield_now, time::sleep_until};
@@ -23,6 +25,8 @@ use tokio::{task::yield_now, time::sleep_until};
 const SENT_IN_A_ROW: usize = 4 * BATCH_MAX;
 /// The most batches of kcp datagrams that are read from the UDP socket before sending resumes.
 const RECEIVED_IN_A_ROW: usize = 4;
+/// The most relayed datagrams that wait to be sent. Further ones are dropped, as a router would drop them.
+const RELAYED_WAITING_MAX: usize = 4096;
 
 pub(super) struct Driver<A> {
     pub shared: Arc<Shared>,
@@ -131,7 +135,10 @@ impl<A: Fn(KcpStream, PeerId) + Send + Sync + 'static> Driver<A> {
                 if is_tunnel_port {
                     switch_tag(datagram);
                 }
-                if let Err(reject) = state.endpoint.handle_datagram(now, remote, local, datagram) {
+                if Kind::of(datagram).is_some() {
+                    let onward = state.relay.handle_datagram(now, NetworkPath { remote, local }, datagram);
+                    state.others.leaving.extend(onward.filter(|_| state.others.leaving.len() < RELAYED_WAITING_MAX));
+                } else if let Err(reject) = state.endpoint.handle_datagram(now, remote, local, datagram) {
                     if matches!(reject, Reject::Index | Reject::Elsewhere) {
                         state.others.keep(NetworkPath { remote, local }, datagram);
                     }

@@ -14,6 +14,7 @@ use crate::{
     permits::{Permit, Permits},
     snapshots::{self, Snapshots},
     stats::{Counters, Refusal},
+    traversal::Traversal,
 };
 use arctic_core::{
     model::{Mono, PeerId, Rng, Transport},
@@ -24,6 +25,7 @@ use arctic_transport::{
     budget::Budget,
     kcp::{connection::Secured, endpoint::Endpoint, session::PacketCounts},
     noise::StaticKey,
+    traversal::Relay,
 };
 use std::{
     collections::BTreeSet,
@@ -50,6 +52,8 @@ pub(crate) struct UdpPath {
     pub unanswered: Duration,
     /// Whether the session has moved to a bridge over TCP, because UDP does not get through.
     pub is_blocked: bool,
+    /// Whether the session's datagrams go straight to a peer that TCP reaches only via a relay.
+    pub bypasses_relay: bool,
     /// The bytes of stream data that the peer has acknowledged.
     pub acknowledged_bytes: u64,
     /// The bytes of stream data that have arrived from the peer.
@@ -61,7 +65,8 @@ pub(crate) struct Kcp {
     pub(super) shared: Arc<Shared>,
     pub(super) lifecycle: Lifecycle,
     local: PeerId,
-    pub(super) detours: Arc<dyn Detours>,
+    detours: Arc<dyn Detours>,
+    pub traversal: Arc<Traversal>,
     known_paths: Option<PathBuf>,
     /// The peers whose API is being called over kcp.
     called: Arc<Permits<PeerId>>,
@@ -69,17 +74,25 @@ pub(crate) struct Kcp {
 
 impl Kcp {
     /// Creates the kcp transport. The random `seed` must be cryptographically secure, because keys are derived from it.
-    pub fn new(setup: &EngineSetup, seed: [u8; 32], budget: Arc<Budget>, lifecycle: Lifecycle) -> Self {
+    pub fn new(
+        setup: &EngineSetup,
+        seed: [u8; 32],
+        budget: Arc<Budget>,
+        traversal: Arc<Traversal>,
+        lifecycle: Lifecycle,
+    ) -> Self {
         let now = Now(Mono::default(), SystemClock::new().unix());
         let known = setup.known_paths.as_deref().map(|file| known_paths::load(file, now)).unwrap_or_default();
-        let mut endpoint =
-            Endpoint::with_budget(setup.key.x25519_secret(), has_aes(), Rng::from_seed(seed), known, budget);
+        let mut rng = Rng::from_seed(seed);
+        let relay = Relay::new(setup.key.x25519_secret(), rng.fork());
+        let mut endpoint = Endpoint::with_budget(setup.key.x25519_secret(), has_aes(), rng, known, budget);
         endpoint.set_parity(setup.parity);
         Self {
-            shared: Arc::new(Shared::new(endpoint)),
+            shared: Arc::new(Shared::new(endpoint, relay)),
             lifecycle,
             local: setup.local,
             detours: setup.detours.clone(),
+            traversal,
             known_paths: setup.known_paths.clone(),
             called: Permits::new(usize::MAX, usize::MAX),
         }
@@ -119,6 +132,7 @@ impl Kcp {
             round_trip: session.shortest_round_trip(),
             unanswered: blocked.unwrap_or(connection.unanswered(now)),
             is_blocked: blocked.is_some(),
+            bypasses_relay: self.traversal.route(connection.peer).is_some_and(|route| !route.is_relayed),
             acknowledged_bytes: session.acknowledged_bytes,
             received_bytes: session.received_bytes,
         })
@@ -180,6 +194,7 @@ impl Kcp {
             let trusted = snapshot.peers.iter().map(|(id, path)| (path.x25519_key.0, *id)).collect();
             let endpoints = snapshot.peers.values().flat_map(|path| &path.endpoints);
             self.shared.run(|state| {
+                state.relay.trust(&trusted);
                 state.endpoint.trust(trusted);
                 state.endpoint.set_peer_addresses(endpoints.filter_map(|endpoint| endpoint.host().parse().ok()));
                 state.bridges.retain(|peer, _| snapshot.peers.contains_key(peer));

@@ -3,11 +3,14 @@
 
 use super::{bridges::Bridge, processes::Others};
 use arctic_core::model::{Mono, PeerId, lock};
-use arctic_transport::kcp::{
-    connection::Connection,
-    endpoint::{Endpoint, Event, Handle},
-    frame::StreamId,
-    session::StreamEvent,
+use arctic_transport::{
+    kcp::{
+        connection::Connection,
+        endpoint::{Endpoint, Event, Handle},
+        frame::StreamId,
+        session::StreamEvent,
+    },
+    traversal::Relay,
 };
 use smallvec::SmallVec;
 use std::{
@@ -31,6 +34,8 @@ pub(super) struct Shared {
 
 pub(super) struct State {
     pub endpoint: Endpoint,
+    /// Forwards the datagrams of other members, which arrive on the same sockets.
+    pub relay: Relay,
     pub wakers: BTreeMap<(Handle, StreamId), Wakers>,
     /// When the task that drives the kcp sockets will next wake up without being notified.
     pub next_wakeup: Option<Mono>,
@@ -53,9 +58,10 @@ pub(super) struct Wakers {
 }
 
 impl Shared {
-    pub fn new(endpoint: Endpoint) -> Self {
+    pub fn new(endpoint: Endpoint, relay: Relay) -> Self {
         let state = State {
             endpoint,
+            relay,
             wakers: BTreeMap::new(),
             next_wakeup: None,
             opened: vec![],

@@ -1,6 +1,7 @@
 //! The UDP sockets of the kcp transport, which send and receive datagrams in batches.
 
 use super::shared::Shared;
+use crate::addresses::switch_tag;
 use arctic_linux::datagram::{Buffers, Datagrams};
 use arctic_transport::{
     Way,
@@ -10,17 +11,6 @@ use std::{io, net::UdpSocket};
 
 /// The most datagrams that are sent in one system call (GSO).
 pub(super) const BATCH_MAX: usize = 44;
-
-/// The fourth byte of a kcp datagram on the IP tunnel's port. The kernel uses it to tell kcp from WireGuard packets.
-const TAG: u8 = 1;
-
-/// Toggles the byte that marks a kcp datagram on the IP tunnel's port. A received datagram without the marker becomes
-/// malformed and is rejected.
-pub(super) fn switch_tag(datagram: &mut [u8]) {
-    if let Some(tag) = datagram.get_mut(3) {
-        *tag ^= TAG;
-    }
-}
 
 pub(super) struct Socket {
     /// The UDP sockets of the kcp transport. The first is on its own port, and any other shares the IP tunnel's port.

@@ -3,7 +3,7 @@
 use super::{
     exchanges::Exchanges,
     ports::Ports,
-    probes::{Probes, TunnelProbe},
+    probes::{Probes, TunnelProbe, outer_mtu},
 };
 use crate::{
     addresses,
@@ -11,6 +11,7 @@ use crate::{
     shaper::{FlowId, Shaper},
     snapshots::Snapshots,
     stats::{Counters, Refusal, ServiceCounters},
+    traversal::Traversal,
 };
 use arctic_core::{
     model::{Mono, PeerId, Rng, ServiceId, SigningKey},
@@ -19,7 +20,7 @@ use arctic_core::{
 };
 use arctic_host::env::{Clock, Detours, SystemClock, TunnelState};
 use arctic_linux::{
-    datagram::{Buffers, Datagrams, path_mtu},
+    datagram::{Buffers, Datagrams},
     since_boot, sockets,
     tun::Tun,
 };
@@ -67,6 +68,7 @@ pub(crate) struct Tunnel {
     pub counters: Arc<Counters>,
     pub shaper: Arc<Shaper>,
     pub detours: Arc<dyn Detours>,
+    pub traversal: Arc<Traversal>,
     pub parity: bool,
 }
 
@@ -187,7 +189,7 @@ impl TunnelDriver {
                 _ = check_timer.tick() => {
                     device.check().map_err(TunnelError::DeviceGone)?;
                     self.exchanges.expire_idle();
-                    self.sessions.measure(|remote| path_mtu(remote, tunnel.host.own_mark).ok());
+                    self.sessions.measure(|remote| outer_mtu(remote, tunnel.host.own_mark));
                     self.probed.expire();
                     self.renew_bridges(tunnel);
                     ports.expire_spare(self.sessions.uses_spare_port());
@@ -253,7 +255,7 @@ impl TunnelDriver {
         let mut others: BTreeSet<PeerId> = snapshot.targets_of(tunnel.host.id).into_iter().chain(sources).collect();
         others.retain(|peer| located.contains(peer));
         for peer in &others {
-            self.sessions.lead(*peer, tunnel.detours.datagrams_to(*peer, DatagramPort::Iptun));
+            self.sessions.lead(*peer, tunnel.traversal.datagrams_to(*peer, DatagramPort::Iptun));
             self.sessions.keep_open(*peer, tunnel.detours.keeps_open(*peer), now(), &mut self.out);
         }
         self.sessions.greet(others.into_iter(), now(), &mut self.out);
@@ -262,8 +264,8 @@ impl TunnelDriver {
     /// Asks for a bridge over TCP to each peer that has no working UDP path. Asking also keeps the bridge open.
     fn renew_bridges(&mut self, tunnel: &Tunnel) {
         for (peer, accepts_fallback) in self.sessions.in_need_of_bridge(now()).collect::<Vec<_>>() {
-            let relay = tunnel.detours.datagrams_to(peer, DatagramPort::Iptun);
-            let fallback = || tunnel.detours.fallback_for_datagrams(peer, DatagramPort::Iptun);
+            let relay = tunnel.traversal.datagrams_to(peer, DatagramPort::Iptun);
+            let fallback = || tunnel.traversal.fallback_for_datagrams(peer, DatagramPort::Iptun);
             self.sessions.lead(peer, relay);
             self.sessions.set_fallback(peer, (relay.is_none() && accepts_fallback).then(fallback).flatten());
         }

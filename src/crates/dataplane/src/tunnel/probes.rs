@@ -1,6 +1,7 @@
 //! Measures the IP tunnel's path to a peer on demand, for `arctic ping` and `arctic doctor`. The functions ask, and
 //! [`Probes`] answers in the tunnel's task.
 
+use crate::traversal::DATAGRAM_MAX_BYTES;
 use arctic_core::model::{Mono, PeerId};
 use arctic_host::env::{Echo, EchoError, TunnelLoss, TunnelMtu};
 use arctic_linux::datagram::path_mtu;
@@ -8,7 +9,7 @@ use arctic_transport::iptun::{
     Outbox,
     sessions::{Answer, PathState, Sessions},
 };
-use std::{collections::BTreeMap, time::Duration};
+use std::{collections::BTreeMap, net::SocketAddr, time::Duration};
 use tokio::{
     sync::{mpsc, oneshot},
     time::{Instant, sleep, timeout},
@@ -30,6 +31,15 @@ pub(crate) enum TunnelProbe {
     /// Asks for one probe of a series. Its number is sent back if the peer acknowledges it.
     Numbered(PeerId, u32, mpsc::Sender<u32>),
     Mtu(PeerId, oneshot::Sender<TunnelMtu>),
+}
+
+/// Returns the MTU towards a peer's address as far as this host knows it. `mark` is the fwmark of the agent's sockets.
+pub(super) fn outer_mtu(remote: SocketAddr, mark: u32) -> Option<u32> {
+    const IPV4_AND_UDP_BYTES: usize = 20 + 8;
+    match remote.ip().is_loopback() {
+        true => Some((DATAGRAM_MAX_BYTES + IPV4_AND_UDP_BYTES) as u32),
+        false => path_mtu(remote, mark).ok(),
+    }
 }
 
 pub(crate) async fn measure_mtu(tunnel: &mpsc::Sender<TunnelProbe>, peer: PeerId) -> Option<TunnelMtu> {
@@ -101,7 +111,7 @@ impl Probes {
         let is_over = |(peer, _): &mut (PeerId, _)| sessions.path(*peer).is_none_or(|path| path.is_mtu_settled);
         for (peer, result) in self.mtus.extract_if(.., is_over).collect::<Vec<_>>() {
             // The probes may have caused an ICMP error, from which the kernel has learned the MTU.
-            sessions.measure_one(peer, |remote| path_mtu(remote, mark).ok());
+            sessions.measure_one(peer, |remote| outer_mtu(remote, mark));
             if let Some(PathState { mtu, kernel_mtu, overhead, .. }) = sessions.path(peer) {
                 let _ = result.send(TunnelMtu { inner: mtu, outer: mtu + overhead, is_black_hole: mtu < kernel_mtu });
             }

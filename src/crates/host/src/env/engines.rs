@@ -36,6 +36,10 @@ pub trait Detours: Send + Sync + 'static {
     fn fallback_for_datagrams(&self, _peer: PeerId, _port: DatagramPort) -> Option<SocketAddr> {
         None
     }
+    /// Returns the member that relays the link to the peer, if both ends can exchange UDP datagrams through it.
+    fn datagram_relay(&self, _peer: PeerId) -> Option<PeerId> {
+        None
+    }
     fn connect(&self, _peer: PeerId) -> BoxFuture<'_, io::Result<BoxStream>> {
         Box::pin(async { Err(io::ErrorKind::HostUnreachable.into()) })
     }

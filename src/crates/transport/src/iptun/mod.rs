@@ -3,7 +3,7 @@
 //! | module | job |
 //! |---|---|
 //! | `wireguard`, `sessions`, `session` | The protocol, the table of peers, and the state of one peer. |
-//! | `paths`, `liveness` | Which path leads to a peer, and whether it still works. |
+//! | `paths` | Which path leads to a peer. |
 //! | `control`, `mtu`, `fragments` | Probes inside the session, path MTU discovery, and packets that exceed the MTU. |
 //! | `gate`, `flows`, `packet` | Which packets may pass, and how their addresses are translated. |
 //! | `train`, `outbox` | Segmentation and coalescing at the TUN device, and batches at the UDP socket. |
@@ -20,7 +20,6 @@ mod fragments;
 #[cfg(feature = "fuzzing")]
 pub mod fuzzing;
 pub mod gate;
-mod liveness;
 mod mtu;
 pub mod outbox;
 pub mod packet;

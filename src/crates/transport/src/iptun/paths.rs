@@ -30,6 +30,12 @@ const IDLE_BRIDGE_PAUSE: Duration = Duration::from_secs(120);
 const SPARE_PORT_PAUSE: Duration = Duration::from_secs(300);
 /// Of the initiations that are sent one at a time, one in this many leaves from the spare port.
 const SPARE_PORT_TURN: usize = 4;
+/// A UDP path that dies within this time of its handshake is short-lived. If that happens `SHORT_LIVED_MAX` times in a
+/// row, a firewall probably passes handshakes and drops the data after them.
+const SHORT_LIFE: Duration = Duration::from_secs(5);
+const SHORT_LIVED_MAX: u32 = 2;
+/// How long a search then tries only the bridge.
+const BRIDGE_ALONE: Duration = Duration::from_secs(3);
 
 /// The local UDP port of a datagram.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -114,6 +120,9 @@ pub(super) struct Paths {
     /// The path that packets take. It is kept while it is dead, because it may recover.
     current: Option<Path>,
     is_up: bool,
+    /// Since when a UDP path has worked, and the number of consecutive ones before it that were short-lived.
+    udp_since: Option<Mono>,
+    short_lived: u32,
     /// The peer's last address on a UDP path. For a peer behind NAT, no other address may work.
     last_direct: Option<SocketAddr>,
     search: Option<Search>,
@@ -223,6 +232,7 @@ impl Paths {
 
     pub fn on_dead(&mut self, now: Mono) {
         if std::mem::take(&mut self.is_up) {
+            self.end_udp(now);
             self.turn = 0;
             self.start_search(now);
         }
@@ -259,21 +269,43 @@ impl Paths {
 
     fn on_new_kind(&mut self, now: Mono, kind: Kind) {
         (self.search, self.turn, self.refuses_fallback) = (None, 0, false);
-        if kind != Kind::Bridge {
+        if kind == Kind::Bridge {
+            self.end_udp(now);
+        } else {
             (self.silent_ticks, self.fallback) = (0, None);
+            self.udp_since.get_or_insert(now);
         }
         if kind != Kind::Direct {
             // The peer may have chosen this path because it cannot open a better one, as when this host is behind NAT.
             self.start_search(now);
-            let round = self.direct_candidates(Port::Main).collect();
+            let round = self.direct_candidates(Port::Main).filter(|_| !self.is_filtered()).collect();
             self.search = self.search.take().map(|search| Search { round, ..search });
         }
     }
 
+    fn end_udp(&mut self, now: Mono) {
+        if let Some(since) = self.udp_since.take() {
+            self.short_lived = if now - since <= SHORT_LIFE { self.short_lived.saturating_add(1) } else { 0 };
+        }
+    }
+
+    /// Returns whether the UDP paths pass handshakes but not the data after them.
+    fn is_filtered(&self) -> bool {
+        self.short_lived >= SHORT_LIVED_MAX && self.udp_since.is_none()
+    }
+
+    fn waits_for_bridge(&self, now: Mono) -> bool {
+        let is_new = self.search.as_ref().is_some_and(|search| now - search.since < BRIDGE_ALONE);
+        is_new && self.is_filtered() && !self.refuses_fallback
+    }
+
     /// Returns the path for an initiation that WireGuard's own timers ask for.
-    pub fn for_initiation(&mut self) -> Option<Path> {
+    pub fn for_initiation(&mut self, now: Mono) -> Option<Path> {
         if self.is_up {
             return self.current;
+        }
+        if self.waits_for_bridge(now) {
+            return self.bridge();
         }
         let direct = self.next_in_turn();
         if direct.is_some() {
@@ -304,6 +336,8 @@ impl Paths {
         let age = now - search.since;
         let is_eager = age < EAGER_FOR || search.has_traffic;
         let pause = match self.working().map(|path| path.kind()) {
+            // Each attempt that fails costs two seconds of traffic.
+            Some(Kind::Bridge) if self.is_filtered() => IDLE_BRIDGE_PAUSE,
             _ if age < EAGER_FOR => EAGER_PAUSE,
             None if is_eager => WAITING_PAUSE,
             // WireGuard's own retransmissions go on.
@@ -319,7 +353,7 @@ impl Paths {
         }
         let next = self.search.as_mut()?.round.pop_front()?;
         // The peer's addresses may have changed since the round began.
-        self.candidate_at(next)
+        self.candidate_at(next).filter(|path| path.is_bridge() || !self.waits_for_bridge(now))
     }
 
     fn start_search(&mut self, now: Mono) {

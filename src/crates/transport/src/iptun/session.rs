@@ -4,7 +4,6 @@ use super::{
     compat,
     control::{Control, Hello, PROBE_BYTES},
     fragments::Fragments,
-    liveness::{Liveness, Verdict},
     mtu::PathMtu,
     outbox::{Envelope, Outbox},
     packet::Ecn,
@@ -12,7 +11,10 @@ use super::{
     repair::{Repair, is_repair_message},
     wireguard::{DATA_OVERHEAD_BYTES, Due, Initiation, Instance, MessageId, Opened, Peer},
 };
-use crate::noise::StaticKey;
+use crate::{
+    liveness::{Liveness, Verdict},
+    noise::StaticKey,
+};
 use arctic_core::model::{Mono, PeerId};
 use std::time::Duration;
 
@@ -303,7 +305,7 @@ impl Session {
         if std::mem::replace(&mut self.awaits_response, true) {
             self.paths.on_dead(now);
         }
-        self.paths.for_initiation()
+        self.paths.for_initiation(now)
     }
 
     pub fn send_initiation(&mut self, path: Path, mut initiation: Vec<u8>, out: &mut Outbox) {

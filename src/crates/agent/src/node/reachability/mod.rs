@@ -195,6 +195,10 @@ impl Detours for Reachability {
         self.open_bridge(peer, port)
     }
 
+    fn datagram_relay(&self, peer: PeerId) -> Option<PeerId> {
+        self.links.get(peer)?.read(|state| state.machine.datagram_relay())
+    }
+
     fn connect(&self, peer: PeerId) -> BoxFuture<'_, io::Result<BoxStream>> {
         Box::pin(async move {
             let this = self.this.upgrade().ok_or(io::ErrorKind::NotConnected)?;
@@ -230,6 +234,10 @@ impl Detours for WeakDetours {
 
     fn fallback_for_datagrams(&self, peer: PeerId, port: DatagramPort) -> Option<SocketAddr> {
         self.0.upgrade()?.fallback_for_datagrams(peer, port)
+    }
+
+    fn datagram_relay(&self, peer: PeerId) -> Option<PeerId> {
+        self.0.upgrade()?.datagram_relay(peer)
     }
 
     fn connect(&self, peer: PeerId) -> BoxFuture<'_, io::Result<BoxStream>> {

@@ -29,11 +29,12 @@ pub(super) enum Reason {
     Near(Duration),
     Throttled(Throttle),
     Far(Duration),
+    BypassesRelay,
 }
 
 impl Reason {
     pub fn transport(self) -> Transport {
-        if matches!(self, Self::Far(_)) { Transport::Kcp } else { Transport::Tcp }
+        if matches!(self, Self::Far(_) | Self::BypassesRelay) { Transport::Kcp } else { Transport::Tcp }
     }
 }
 
@@ -47,6 +48,7 @@ impl fmt::Display for Reason {
             Self::Near(round_trip) => write!(f, "the RTT to the target peer is low ({:.1} ms)", ms(round_trip)),
             Self::Throttled(throttle) => write!(f, "{}, and TCP is faster", throttle.describe("the target peer")),
             Self::Far(round_trip) => write!(f, "the RTT to the target peer is high ({:.0} ms)", ms(round_trip)),
+            Self::BypassesRelay => f.write_str("UDP reaches the target peer directly, whereas TCP needs a relay"),
         }
     }
 }
@@ -66,7 +68,9 @@ impl Selector {
     /// Decides for a new flow. `udp` is the health of the kcp session with the target peer, or `None` if there is no
     /// session. The selector learns about late responses only from these calls, and the agent makes two per second.
     pub fn select(&mut self, now: Instant, udp: Option<UdpPath>) -> Reason {
-        let Some(UdpPath { round_trip, unanswered, is_blocked, .. }) = udp else { return Reason::NoSession };
+        let Some(UdpPath { round_trip, unanswered, is_blocked, bypasses_relay, .. }) = udp else {
+            return Reason::NoSession;
+        };
         match self.overdue.take_if(|waited| unanswered < *waited) {
             Some(waited) if waited <= DELAY_MAX => self.tolerant_until = Some(now + TOLERATE_FOR),
             Some(_) => self.held_until = Some(now + HOLD_DOWN),
@@ -81,9 +85,10 @@ impl Selector {
         }
         self.is_far = round_trip >= if self.is_far { NEAR } else { FAR };
         match self.throttle {
-            _ if !self.is_far => Reason::Near(round_trip),
+            _ if !self.is_far && !bypasses_relay => Reason::Near(round_trip),
             Some(throttle) => Reason::Throttled(throttle),
             None if lasts(self.held_until) => Reason::HoldDown,
+            None if bypasses_relay => Reason::BypassesRelay,
             None => Reason::Far(round_trip),
         }
     }
@@ -96,7 +101,14 @@ mod tests {
 
     fn udp(round_trip_ms: u64, unanswered_ms: u64) -> Option<UdpPath> {
         let [round_trip, unanswered] = [round_trip_ms, unanswered_ms].map(Duration::from_millis);
-        Some(UdpPath { round_trip, unanswered, is_blocked: false, acknowledged_bytes: 0, received_bytes: 0 })
+        Some(UdpPath {
+            round_trip,
+            unanswered,
+            is_blocked: false,
+            bypasses_relay: false,
+            acknowledged_bytes: 0,
+            received_bytes: 0,
+        })
     }
 
     /// Asks a new selector twice per second for five minutes, and returns the time in milliseconds and the new
@@ -146,6 +158,12 @@ mod tests {
     fn a_session_on_a_bridge_gets_no_new_flows() {
         let bridged = udp(900, 2_500).map(|udp| UdpPath { is_blocked: true, ..udp });
         assert_eq!(Selector::default().select(Instant::now(), bridged), Reason::Silent);
+    }
+
+    #[test]
+    fn a_near_peer_gets_kcp_if_tcp_would_need_a_relay() {
+        let direct = udp(1, 0).map(|udp| UdpPath { bypasses_relay: true, ..udp });
+        assert_eq!(Selector::default().select(Instant::now(), direct).transport(), Kcp);
     }
 
     #[test]

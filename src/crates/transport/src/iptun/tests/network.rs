@@ -61,6 +61,8 @@ pub(super) struct Network {
     pub kernel_mtu: u32,
     /// Returns whether a UDP datagram from one address to another is dropped.
     pub drops: fn(SocketAddr, SocketAddr) -> bool,
+    /// Whether direct datagrams are dropped unless they belong to a handshake.
+    pub passes_only_handshakes: bool,
     pub has_tcp: bool,
     pub is_relayed: bool,
     /// Whether a router marks every ECN-capable datagram.
@@ -85,6 +87,7 @@ impl Network {
             mtu: 1500,
             kernel_mtu: 1500,
             drops: |_, _| false,
+            passes_only_handshakes: false,
             has_tcp: true,
             is_relayed: false,
             is_congested: false,
@@ -178,7 +181,8 @@ impl Network {
             let Some((to, port)) = sockets.find(|(to, port)| is_open(&self.hosts[*to], *port)) else { return };
             let is_stale = path.way.local.is_some_and(|local| local != source.ip());
             let is_lost = self.rng.below(100) < self.loss_percent || datagram.len() + HEADERS_BYTES > self.mtu;
-            if is_lost || is_stale || (self.drops)(source, remote) {
+            let is_filtered = self.passes_only_handshakes && datagram[0] > 2;
+            if is_lost || is_stale || is_filtered || (self.drops)(source, remote) {
                 return;
             }
             (to, source, port)

@@ -107,6 +107,24 @@ fn blocked_udp_is_bridged_and_reported_until_it_works_again() {
 }
 
 #[test]
+fn a_firewall_that_passes_only_handshakes_is_bridged() {
+    for (seed, from) in (0..6).zip([0, 1].into_iter().cycle()) {
+        let mut network = Network::started(seed, |_| {});
+        network.passes_only_handshakes = true;
+        let took = network.time_to_deliver(from);
+        assert!(took <= secs(10.0), "seed {seed}: {took:?}");
+        network.send_for(from, 100, secs(20.0));
+        network.hosts[1 - from].delivered.clear();
+        network.send_for(from, 100, secs(300.0));
+        let delivered = network.hosts[1 - from].delivered.len();
+        assert!(delivered >= 6000 * 95 / 100, "seed {seed}: {delivered} of 6000");
+        network.passes_only_handshakes = false;
+        network.send_for(from, 100, secs(125.0));
+        assert!(network.is_direct(), "seed {seed}");
+    }
+}
+
+#[test]
 fn a_relayed_peer_is_silent_only_while_its_relay_is_dead() {
     for seed in SEEDS {
         let mut network = Network::started(seed, |network| {

@@ -19,10 +19,11 @@ impl Connection {
     }
 
     /// Returns whether a kcp connection can continue in the old process after a reload. The peer must support sessions
-    /// with both processes at once. The connection must also be direct, because reverse connections and relays close
-    /// when the control plane stops. `ways` holds the addresses of those indirect paths.
+    /// with both processes at once. An outbound connection must also be direct, because bridges close when the control
+    /// plane stops. `ways` holds their addresses. An inbound one follows its source peer to the new process's bridge.
     fn outlives(&self, ways: &BTreeSet<SocketAddr>) -> bool {
-        let reached = self.secured().is_some_and(|secured| !ways.contains(&secured.path.remote));
+        let reached =
+            self.secured().is_some_and(|secured| self.role == Role::Exit || !ways.contains(&secured.path.remote));
         reached && self.peer_keeps_both && !self.is_closing()
     }
 }
@@ -143,7 +144,7 @@ pub(super) fn find(connections: &BTreeMap<Handle, Connection>, key: &StaticKey, 
 
 #[cfg(test)]
 mod tests {
-    use crate::kcp::tests::{Link, World, pattern};
+    use crate::kcp::tests::{Link, World, address, pattern};
     use std::time::Duration;
 
     #[test]
@@ -172,5 +173,7 @@ mod tests {
         assert_eq!(world.ends[0].ending(&Default::default()), 0);
         let remote = world.ends[0].connections[&handle].secured().unwrap().path.remote;
         assert_eq!(world.ends[0].ending(&[remote].into()), 1);
+        world.run_for(Duration::from_millis(50));
+        assert_eq!(world.ends[1].ending(&[address(0)].into()), 0);
     }
 }

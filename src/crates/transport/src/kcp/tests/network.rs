@@ -1,7 +1,10 @@
 //! The addresses of the simulated link: hosts that move, a NAT, a firewall for UDP, and the agents' bridge over TCP.
 
 use super::*;
-use crate::kcp::connection::NetworkPath;
+use crate::kcp::{
+    connection::NetworkPath,
+    handshake::{INITIATION_BYTES, RESPONSE_BYTES},
+};
 
 /// How long the simulated NAT keeps a mapping without outgoing datagrams.
 const NAT_TIMEOUT: Duration = Duration::from_secs(30);
@@ -11,6 +14,8 @@ pub(in crate::kcp) struct Network {
     pub addresses: [SocketAddr; 2],
     /// Whether the direct datagrams that each side sends are dropped.
     pub is_udp_blocked: [bool; 2],
+    /// Whether direct datagrams are dropped unless they belong to a handshake.
+    pub passes_only_handshakes: bool,
     /// The loopback address of the bridge on each side, if the source peer can get a bridge.
     pub bridge: Option<[SocketAddr; 2]>,
     pub is_bridge_down: bool,
@@ -26,6 +31,7 @@ impl Network {
         Self {
             addresses: [address(0), address(1)],
             is_udp_blocked: [false; 2],
+            passes_only_handshakes: false,
             bridge: None,
             is_bridge_down: false,
             is_target_behind_nat: false,
@@ -48,7 +54,8 @@ impl Network {
         }
         let is_mapped = !self.is_target_behind_nat || self.target_sent_at.is_some_and(|at| now - at < NAT_TIMEOUT);
         let has_source = path.local.is_none_or(|local| local.ip() == self.addresses[side].ip());
-        (is_mapped && has_source && !self.is_udp_blocked[side]).then_some(self.addresses[side])
+        let is_filtered = self.passes_only_handshakes && ![INITIATION_BYTES, RESPONSE_BYTES].contains(&bytes);
+        (is_mapped && has_source && !self.is_udp_blocked[side] && !is_filtered).then_some(self.addresses[side])
     }
 
     pub fn local_address(&self, datagram: &Datagram) -> SocketAddr {

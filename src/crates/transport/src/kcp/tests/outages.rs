@@ -201,6 +201,21 @@ fn flows_move_to_the_bridge_while_udp_is_blocked_and_back_afterwards() {
 }
 
 #[test]
+fn flows_move_to_the_bridge_if_a_firewall_passes_only_handshakes() {
+    for mut flow in Flow::all(6, with_bridge).filter(|flow| flow.load != Load::Idle) {
+        flow.world.network.passes_only_handshakes = true;
+        flow.world.run_for(secs(15));
+        assert!(flow.is_bridged());
+        flow.world.run_for(secs(10));
+        assert_eq!(flow.work(1).got.len() + flow.work(0).got.len(), BYTES + 2);
+        (flow.world.network.passes_only_handshakes, flow.world.link.loss) = (false, 0.0);
+        flow.world.run_for(secs(160));
+        assert!(!flow.is_bridged());
+        flow.assert_completes();
+    }
+}
+
+#[test]
 fn an_idle_flow_finds_the_bridge_with_its_next_keepalive() {
     let mut flow = Flow::start(3, Load::Idle, with_bridge);
     flow.world.network.is_udp_blocked = [true; 2];

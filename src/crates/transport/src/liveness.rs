@@ -19,13 +19,13 @@ const INITIAL_RTT: Duration = Duration::from_millis(300);
 const RTT_MAX: Duration = Duration::from_secs(5);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Verdict {
+pub(crate) enum Verdict {
     SendProbe,
     Dead,
 }
 
 #[derive(Debug, Default)]
-pub(super) struct Liveness {
+pub(crate) struct Liveness {
     /// When the first packet was sent since the peer was last heard.
     unreplied_since: Option<Mono>,
     /// Whether a packet was sent since the last probe.
