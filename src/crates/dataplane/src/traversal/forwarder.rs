@@ -179,7 +179,10 @@ impl Forwarder {
 
     fn set_relay(&mut self, member: Member) {
         let tunnel_port = self.relay.as_ref().map(|(relay, _)| relay.data_ports.iptun);
-        self.tagged = member.addresses.iter().copied().filter(|address| Some(address.port()) == tunnel_port).collect();
+        // A path through the previous relay stays in use for as long as it works.
+        let in_use = self.paths.route().map(|route| route.remote);
+        self.tagged.retain(|address| Some(*address) == in_use);
+        self.tagged.extend(member.addresses.iter().filter(|address| Some(address.port()) == tunnel_port));
         self.paths.set_relay(self.now(), Some(member));
     }
 
