@@ -7,6 +7,7 @@
 #![forbid(unsafe_code)]
 
 pub mod budget;
+mod handshake_filter;
 pub mod iptun;
 pub mod kcp;
 mod liveness;

@@ -3,7 +3,7 @@
 //! A search sends handshake initiations, because every release answers them, even after a restart. Packets stay on the
 //! old path until a new one has carried a handshake in both directions.
 
-use crate::Way;
+use crate::{Way, handshake_filter::HandshakeFilter};
 use arctic_core::model::Mono;
 use std::{
     collections::VecDeque,
@@ -30,11 +30,7 @@ const IDLE_BRIDGE_PAUSE: Duration = Duration::from_secs(120);
 const SPARE_PORT_PAUSE: Duration = Duration::from_secs(300);
 /// Of the initiations that are sent one at a time, one in this many leaves from the spare port.
 const SPARE_PORT_TURN: usize = 4;
-/// A UDP path that dies within this time of its handshake is short-lived. If that happens `SHORT_LIVED_MAX` times in a
-/// row, a firewall probably passes handshakes and drops the data after them.
-const SHORT_LIFE: Duration = Duration::from_secs(5);
-const SHORT_LIVED_MAX: u32 = 2;
-/// How long a search then tries only the bridge.
+/// How long a search tries only the bridge, if a firewall seems to pass only handshakes.
 const BRIDGE_ALONE: Duration = Duration::from_secs(3);
 
 /// The local UDP port of a datagram.
@@ -120,9 +116,7 @@ pub(super) struct Paths {
     /// The path that packets take. It is kept while it is dead, because it may recover.
     current: Option<Path>,
     is_up: bool,
-    /// Since when a UDP path has worked, and the number of consecutive ones before it that were short-lived.
-    udp_since: Option<Mono>,
-    short_lived: u32,
+    filter: HandshakeFilter,
     /// The peer's last address on a UDP path. For a peer behind NAT, no other address may work.
     last_direct: Option<SocketAddr>,
     search: Option<Search>,
@@ -232,7 +226,7 @@ impl Paths {
 
     pub fn on_dead(&mut self, now: Mono) {
         if std::mem::take(&mut self.is_up) {
-            self.end_udp(now);
+            self.filter.on_udp_down(now);
             self.turn = 0;
             self.start_search(now);
         }
@@ -270,33 +264,22 @@ impl Paths {
     fn on_new_kind(&mut self, now: Mono, kind: Kind) {
         (self.search, self.turn, self.refuses_fallback) = (None, 0, false);
         if kind == Kind::Bridge {
-            self.end_udp(now);
+            self.filter.on_udp_down(now);
         } else {
             (self.silent_ticks, self.fallback) = (0, None);
-            self.udp_since.get_or_insert(now);
+            self.filter.on_udp_up(now);
         }
         if kind != Kind::Direct {
             // The peer may have chosen this path because it cannot open a better one, as when this host is behind NAT.
             self.start_search(now);
-            let round = self.direct_candidates(Port::Main).filter(|_| !self.is_filtered()).collect();
+            let round = self.direct_candidates(Port::Main).filter(|_| !self.filter.is_suspected()).collect();
             self.search = self.search.take().map(|search| Search { round, ..search });
         }
     }
 
-    fn end_udp(&mut self, now: Mono) {
-        if let Some(since) = self.udp_since.take() {
-            self.short_lived = if now - since <= SHORT_LIFE { self.short_lived.saturating_add(1) } else { 0 };
-        }
-    }
-
-    /// Returns whether the UDP paths pass handshakes but not the data after them.
-    fn is_filtered(&self) -> bool {
-        self.short_lived >= SHORT_LIVED_MAX && self.udp_since.is_none()
-    }
-
     fn waits_for_bridge(&self, now: Mono) -> bool {
         let is_new = self.search.as_ref().is_some_and(|search| now - search.since < BRIDGE_ALONE);
-        is_new && self.is_filtered() && !self.refuses_fallback
+        is_new && self.filter.is_suspected() && !self.refuses_fallback
     }
 
     /// Returns the path for an initiation that WireGuard's own timers ask for.
@@ -337,7 +320,7 @@ impl Paths {
         let is_eager = age < EAGER_FOR || search.has_traffic;
         let pause = match self.working().map(|path| path.kind()) {
             // Each attempt that fails costs two seconds of traffic.
-            Some(Kind::Bridge) if self.is_filtered() => IDLE_BRIDGE_PAUSE,
+            Some(Kind::Bridge) if self.filter.is_suspected() => IDLE_BRIDGE_PAUSE,
             _ if age < EAGER_FOR => EAGER_PAUSE,
             None if is_eager => WAITING_PAUSE,
             // WireGuard's own retransmissions go on.

@@ -7,6 +7,7 @@
 //! only while no direct path works.
 
 use super::{HANDSHAKE_RETRY, HANDSHAKE_RETRY_MAX, connection::NetworkPath, handshake::Initiated};
+use crate::handshake_filter::HandshakeFilter;
 use arctic_core::model::{Mono, Rng};
 use std::{collections::VecDeque, net::SocketAddr, time::Duration};
 
@@ -15,14 +16,10 @@ const ROUNDS_AWAITED: u64 = 5;
 /// A session that is back on the bridge within this time resumes its backoff, so that a direct path which fails again
 /// and again is tried less and less often.
 const FLAP_WITHIN: Duration = Duration::from_secs(30);
-/// A direct path that fails within this time of its handshake is short-lived. If that happens `SHORT_LIVED_MAX` times in
-/// a row, a firewall probably passes handshakes and drops the data after them.
-const SHORT_LIFE: Duration = Duration::from_secs(5);
-const SHORT_LIVED_MAX: u32 = 2;
-/// The number of rounds for which a search then tries only the bridge.
+/// The number of rounds for which a search tries only the bridge, if a firewall seems to pass only handshakes.
 const BRIDGE_ALONE_ROUNDS: u64 = 2;
-/// The pause between attempts to leave the bridge then. Each attempt that fails stalls the session for two seconds.
-/// Every rekey starts the pause again, so it must be shorter than the time between them.
+/// The pause between attempts to leave the bridge behind such a firewall. Each failed attempt stalls the session for two
+/// seconds. Every rekey starts the pause again, so it must be shorter than the time between rekeys.
 const FILTERED_PAUSE: Duration = Duration::from_secs(90);
 
 /// Why the source peer sends initiations.
@@ -71,10 +68,7 @@ pub(super) struct Dialler {
     /// Whether the peer has announced a new address since the last handshake.
     has_moved: bool,
     bridged: Option<Bridged>,
-    /// Since when a direct path has worked.
-    direct_since: Option<Mono>,
-    /// The number of consecutive direct paths that were short-lived.
-    short_lived: u32,
+    filter: HandshakeFilter,
     purpose: Option<Purpose>,
     began: Mono,
     /// The number of rounds so far, and that number when the present purpose began.
@@ -119,11 +113,6 @@ impl Dialler {
         self.bridged.filter(|bridged| bridged.until.is_none()).map(|bridged| bridged.silent_since)
     }
 
-    /// Returns whether the direct paths pass handshakes but not the data after them.
-    pub fn is_filtered(&self) -> bool {
-        self.short_lived >= SHORT_LIVED_MAX && self.direct_since.is_none()
-    }
-
     /// Returns whether there may be a better path than the session's.
     pub fn wants_probe(&self) -> bool {
         self.has_moved || self.blocked_since().is_some()
@@ -163,9 +152,7 @@ impl Dialler {
         match purpose {
             Some(Purpose::Search) => {
                 (self.next_address, self.next_round) = (0, now);
-                if let Some(since) = self.direct_since.take() {
-                    self.short_lived = if now - since <= SHORT_LIFE { self.short_lived.saturating_add(1) } else { 0 };
-                }
+                self.filter.on_udp_down(now);
             }
             Some(Purpose::Rekey) => self.next_round = now,
             // A late response must not move a session whose own path has recovered.
@@ -208,7 +195,7 @@ impl Dialler {
             routes.extend(direct.into_iter().flatten().map(|path| Route { path, is_bridge: false }));
         }
         if purpose == Purpose::Search {
-            if self.is_filtered() && self.round < self.first_round + BRIDGE_ALONE_ROUNDS {
+            if self.filter.is_suspected() && self.round < self.first_round + BRIDGE_ALONE_ROUNDS {
                 routes.clear();
             }
             routes.extend(self.bridge.map(|bridge| Route { path: to(bridge), is_bridge: true }));
@@ -224,7 +211,7 @@ impl Dialler {
     /// through the peer's addresses.
     fn backoff(&self, now: Mono) -> Duration {
         let since = match (self.purpose, self.bridged) {
-            (Some(Purpose::Probe), _) if self.is_filtered() => return FILTERED_PAUSE,
+            (Some(Purpose::Probe), _) if self.filter.is_suspected() => return FILTERED_PAUSE,
             (Some(Purpose::Probe), Some(Bridged { since, until: None, .. })) => since,
             _ => self.began,
         };
@@ -250,7 +237,11 @@ impl Dialler {
     /// Records a successful handshake. `silent_since` tells since when the session had been without a response.
     pub fn on_success(&mut self, now: Mono, route: Route, silent_since: Mono) {
         (self.current, self.heard_from, self.has_moved) = (Some(route), None, false);
-        self.direct_since = (!route.is_bridge).then(|| self.direct_since.unwrap_or(now));
+        if route.is_bridge {
+            self.filter.on_udp_down(now);
+        } else {
+            self.filter.on_udp_up(now);
+        }
         self.bridged = match (self.bridged, route.is_bridge) {
             (bridged, false) => bridged.map(|bridged| Bridged { until: bridged.until.or(Some(now)), ..bridged }),
             (Some(bridged), true) if bridged.until.is_none_or(|until| now - until < FLAP_WITHIN) => {
