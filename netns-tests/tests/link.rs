@@ -215,7 +215,7 @@ fn two_hosts_behind_one_nat_need_no_relay() {
     source.cli.ok(&["services", "list", "--peer", "target"]).unwrap();
 }
 
-/// Waits until `ping` shows that kcp and the IP tunnel reach the peer `target` at an address that begins with `at`.
+/// Waits until `ping` shows that kcp and the IP tunnel reach the peer `target` at an address that contains `at`.
 fn wait_for_udp_path(source: &Member, at: &str) {
     wait(&format!("datagrams go to {at}"), DEADLINE, || {
         let output = source.cli.run(&["ping", "target", "--count", "1", "-j"])?;
@@ -266,7 +266,7 @@ fn two_hosts_behind_different_nats_exchange_datagrams_directly_and_outlast_their
     internet.router.ip("link set to-hub down").unwrap();
     assert_echoes(&mut flow);
     wait("the link has lost its relay", DEADLINE, || {
-        ensure!(source.cli.run(&["services", "list", "--peer", "target"])?.stdout.is_empty());
+        ensure!(source.cli.ok(&["services", "list", "--peer", "target"]).is_err(), "the call still succeeds");
         Ok(())
     });
     assert_echoes(&mut flow);

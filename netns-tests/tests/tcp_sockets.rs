@@ -74,6 +74,7 @@ fn flows_are_reset_if_the_target_peer_gets_a_new_address() {
 #[test]
 fn sacks_are_delayed_while_a_service_exists_unless_the_operator_chose_a_delay() {
     const DELAY: &str = "net/ipv4/tcp_comp_sack_delay_ns";
+    const PERCENT: &str = "net/ipv4/tcp_comp_sack_rtt_percent";
     if !require(&PRODUCT) {
         return;
     }
@@ -88,12 +89,14 @@ fn sacks_are_delayed_while_a_service_exists_unless_the_operator_chose_a_delay() 
     };
     world.wait_until_carried(DEADLINE);
     wait_for(["500000", "4000000"]);
-    wait("the delay is bounded by the RTT", DEADLINE, || {
-        // Older kernels lack the setting.
-        let percent = sysctl(&sites.tokyo, "net/ipv4/tcp_comp_sack_rtt_percent").ok();
-        anyhow::ensure!(percent.as_deref().is_none_or(|percent| percent == "5"), "{percent:?}");
-        Ok(())
-    });
+    // A kernel without this setting always uses 5 %.
+    if std::path::Path::new("/proc/sys").join(PERCENT).exists() {
+        wait("the delay is bounded by the RTT", DEADLINE, || {
+            let percent = sysctl(&sites.tokyo, PERCENT)?;
+            anyhow::ensure!(percent == "5", "{percent}");
+            Ok(())
+        });
+    }
 
     sites.london.sysctl(DELAY, "1000000").unwrap();
     wait_for(["4000000", "4000000"]);
