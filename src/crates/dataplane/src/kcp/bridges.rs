@@ -1,4 +1,4 @@
-//! Gives a kcp session a bridge, which carries its datagrams over TCP, while it has no direct path.
+//! Gives a kcp session a bridge, which carries its datagrams over TCP or through NAT, while it has no direct path.
 
 use super::sessions::Kcp;
 use crate::lifecycle::Phase;

@@ -3,7 +3,7 @@
 //! A handshake renews a session's keys, and also proves that its path works in both directions. The source peer
 //! therefore finds a path by sending initiations on several, and the session takes the first one that gets a response.
 //!
-//! A *bridge* is a loopback address from which the agent carries datagrams to the peer over TCP. A session uses one
+//! A *bridge* is a loopback address from which the agent carries datagrams to the peer in another way. A session uses one
 //! only while no direct path works.
 
 use super::{HANDSHAKE_RETRY, HANDSHAKE_RETRY_MAX, connection::NetworkPath, handshake::Initiated};

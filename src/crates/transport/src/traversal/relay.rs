@@ -1,7 +1,7 @@
 //! Forwards datagrams between two members that have each registered an address for the other.
 //!
-//! A member has at most one address for each other member, so nobody can take another's place. The relay sends only to
-//! addresses that have answered a challenge, and never more bytes than it has received.
+//! A member has at most one address for each other member, so nobody can take another's place. The relay forwards only
+//! to addresses that have answered a challenge, and never sends more bytes than it has received.
 
 use super::{
     tokens::Tokens,
