@@ -220,6 +220,7 @@ async fn new_flow(setup: &Setup) -> f64 {
         let start = Instant::now();
         echo(&mut setup.connect().await).await;
         all.push(start.elapsed());
+        // Space the samples, so that each one finds an idle engine.
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
     median_us(all)
@@ -269,6 +270,7 @@ async fn main() {
     let (a, b) = (Arc::new(side(1).await), side(2).await);
     publish(&a, &b);
     while !a.engine.is_warm(b.id) {
+        // The pool has no event for this, so it is polled.
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
     let entry = Arc::new(TcpListener::bind("127.0.0.1:0").await.expect("a free port"));

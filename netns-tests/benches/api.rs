@@ -175,6 +175,7 @@ fn fill(world: &mut World) -> Result<()> {
             "timed out: oslo has {} services, and london has applied {applied}",
             known.len()
         );
+        // Poll rarely, so that listing the services does not slow the agents.
         std::thread::sleep(Duration::from_millis(500));
     }
     println!("all services were applied and replicated after {:.1} s", began.elapsed().as_secs_f64());

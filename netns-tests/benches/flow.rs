@@ -37,6 +37,7 @@ fn main() -> Result<()> {
 
     let mut took: Vec<Duration> = (0..NEW_FLOWS)
         .map(|_| {
+            // Space the flows, so that each one finds idle agents.
             std::thread::sleep(PAUSE);
             let start = Instant::now();
             echo_through(client, echo);

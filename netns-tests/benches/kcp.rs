@@ -55,6 +55,7 @@ fn measure(profile: Profile) -> Result<()> {
     for &(transport, address) in transports {
         let server = at(address, BULK_PORT);
         for direction in ["down", "up"] {
+            // Let the previous transfer leave the queues.
             std::thread::sleep(REST);
             let before = processor_time(&agents)?;
             let client = &world.sites.client;
@@ -63,6 +64,7 @@ fn measure(profile: Profile) -> Result<()> {
                 _ => bulk::upload(client, server, "cubic", WINDOW)?,
             };
             let spent = processor_time(&agents)? - before;
+            // Let the measured transfer leave the queues before the counted one starts.
             std::thread::sleep(REST);
             let counted = count(&world, server, direction)?;
             print_row(profile, transport, direction, &found, spent, &counted);

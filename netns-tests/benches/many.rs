@@ -125,6 +125,7 @@ fn main() -> Result<()> {
                 longest = longest.max(asked_at.elapsed());
             }
             let next = began + Duration::from_secs(second + 1);
+            // The requests repeat once per second, however long they took.
             std::thread::sleep(next.saturating_duration_since(Instant::now()));
         }
         let part = (processor_time(&[agent])? - before).as_secs_f64() / began.elapsed().as_secs_f64() * 100.0;

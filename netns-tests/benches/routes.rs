@@ -76,6 +76,7 @@ fn connect_us(client: &Host, dest: SocketAddr) -> Result<f64> {
             let stream = TcpStream::connect_timeout(&dest, TIMEOUT)?;
             let took = began.elapsed();
             drop(stream);
+            // Space the connections, so that each one finds idle agents.
             thread::sleep(APART);
             Ok(took)
         })

@@ -182,6 +182,7 @@ impl Agent {
                         self.log_tail()
                     )));
                 }
+                // The agent is still starting, so ask again shortly.
                 Ok(_) | Err(_) => thread::sleep(POLL_INTERVAL),
             }
         }

@@ -116,6 +116,7 @@ impl Laboratory {
         let started = Instant::now();
         loop {
             let before = (self.sent_on_wan()?, delivered());
+            // Count the bytes that still move during this time.
             thread::sleep(QUIET_FOR);
             if self.sent_on_wan()? - before.0 < most && delivered() - before.1 < most {
                 return Ok(());
@@ -163,6 +164,7 @@ pub fn until_ready<T>(attempt: impl Fn() -> Result<T>) -> Result<()> {
     let started = Instant::now();
     loop {
         match attempt() {
+            // The programs are still starting, so try again shortly.
             Err(_) if started.elapsed() < READY_WITHIN => thread::sleep(POLL_INTERVAL),
             ended => return ended.map(drop),
         }

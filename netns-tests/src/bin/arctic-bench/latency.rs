@@ -54,6 +54,7 @@ pub fn new_connections(client: &Host, echo: SocketAddr, window: Duration, each: 
     client.run(|| {
         thread::scope(|scope| {
             for n in 0..(window.as_secs_f64() / each.as_secs_f64()) as u32 {
+                // Connections open on a fixed schedule, however late their responses are.
                 thread::sleep((start + n * each).saturating_duration_since(Instant::now()));
                 scope.spawn(|| {
                     let answered = ask_on_new_connection(echo).ok();
@@ -81,6 +82,7 @@ pub fn kept_open(client: &Host, echo: SocketAddr, count: u32, window: Duration, 
                     // The first response is not measured, because it includes the connection setup.
                     let _ = ask(&mut stream);
                     while next < start + ahead + window {
+                        // Wait until the next request is due.
                         thread::sleep(next.saturating_duration_since(Instant::now()));
                         let begun = Instant::now();
                         let answered = ask(&mut stream).is_ok().then(|| begun.elapsed());

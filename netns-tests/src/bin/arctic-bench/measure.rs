@@ -187,6 +187,7 @@ fn loaded(laboratory: &mut Laboratory, plan: &Plan, found: &mut Figures) -> Resu
 
 fn after_pause(laboratory: &mut Laboratory, _: &Plan, found: &mut Figures) -> Result<()> {
     laboratory.download(ONE_FLOW_WINDOW)?;
+    // The idle time is what this measurement is about.
     thread::sleep(PAUSE);
     found.add(Figure::AfterPause, first_second(laboratory)?);
     Ok(())

@@ -28,6 +28,7 @@ pub fn seconds_until(what: &str, mut attempt: impl FnMut() -> Result<()>) -> Res
     let started = Instant::now();
     while let Err(error) = attempt() {
         ensure!(started.elapsed() < DEADLINE, "gave up waiting until {what}: {error:#}");
+        // This polling interval is the resolution of the measured time.
         thread::sleep(Duration::from_millis(20));
     }
     Ok(started.elapsed().as_secs_f64())
