@@ -51,6 +51,7 @@ async fn side(seed: u8) -> Side {
         detours: Arc::new(()),
         known_paths: None,
         parity: true,
+        usage: Arc::default(),
         retired: Arc::new(Vec::new),
     };
     let engine = Engine::start_unprivileged(config, snapshot.subscribe()).await.expect("an engine starts");

@@ -285,6 +285,11 @@ def check_every_page(browser, credential, viewport, scheme, shots):
     page.get_by_role("link", name=SERVICE).click()
     expect(page.locator("main")).to_contain_text("10.73.2.0/24")
     visitor.inspect("service")
+    visitor.open("peers")
+    page.get_by_role("link", name="tokyo").click()
+    for figure in ("RTT", "Packet loss", "Rate on the wire"):
+        expect(page.get_by_role("img", name=f"{figure} for tokyo")).to_be_visible()
+    visitor.inspect("peer")
     for name, texts in {"peers": [MARKUP], "flows": [f"{SERVER}:443", f"{SERVER}:444"]}.items():
         visitor.open(name)
         for text in texts:

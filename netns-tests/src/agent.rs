@@ -42,6 +42,7 @@ fn sibling_binary(variable: &str, name: &str) -> Result<PathBuf> {
 }
 
 /// The settings of one agent (operations.md §1). The agent writes all its files below `directory`.
+#[derive(Clone)]
 pub struct AgentSettings {
     pub directory: PathBuf,
     pub api_port: u16,

@@ -49,6 +49,7 @@ impl Running {
                     detours: Arc::new(()),
                     known_paths: None,
                     parity: true,
+                    usage: Arc::default(),
                     retired: Arc::new(Vec::new),
                 };
                 let engine = Arc::new(Engine::start(config, forwarding).await.unwrap());

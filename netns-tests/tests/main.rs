@@ -42,6 +42,7 @@ mod operator;
 mod operator_verbs;
 mod path_mtu;
 mod paths;
+mod peer_figures;
 mod perf;
 mod ping;
 mod power_loss;

@@ -108,6 +108,7 @@ impl Near {
                     detours: Arc::new(()),
                     known_paths: None,
                     parity: true,
+                    usage: Arc::default(),
                     retired: Arc::new(Vec::new),
                 };
                 let engine = Engine::start(setup, forwarding).await.unwrap();

@@ -2,13 +2,14 @@
 //! which are recognized by their TLS ClientHello.
 
 mod hello;
+mod metered;
 
 use super::{
     names::{bypass_routes, look_up},
     sockets::{WAN_SEGMENT_BYTES, bind_everywhere, listen, local_addresses, tcp_socket, tune_wan},
 };
-use arctic_core::model::Endpoint;
-use arctic_host::env::{BoxFuture, BoxListener, BoxStream, Listener, Net};
+use arctic_core::model::{Endpoint, PeerId};
+use arctic_host::env::{BoxFuture, BoxListener, BoxStream, Listener, Net, UsageMeter};
 use arctic_host::race;
 use hello::{Owner, poll_owner};
 use socket2::SockRef;
@@ -18,6 +19,7 @@ use std::{
     io,
     net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket},
     pin::Pin,
+    sync::Arc,
     task::{Context, Poll, ready},
 };
 use tokio::{
@@ -131,6 +133,10 @@ impl Net for TokioNet {
 
     fn connect_plainly<'a>(&'a self, to: &'a Endpoint) -> BoxFuture<'a, io::Result<BoxStream>> {
         Box::pin(self.dial(to, true))
+    }
+
+    fn meter(&self, stream: &mut BoxStream, peer: PeerId, meter: &Arc<UsageMeter>) {
+        metered::wrap(stream, peer, meter);
     }
 
     fn turn_around(&self, stream: BoxStream) -> BoxFuture<'_, io::Result<(BoxStream, SocketAddr)>> {

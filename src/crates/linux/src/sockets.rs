@@ -8,6 +8,7 @@ mod compat;
 mod liveness;
 mod memory;
 mod queues;
+mod usage;
 
 #[allow(deprecated)]
 pub use compat::{Bbr, BbrPhase, DataSegments, Sending, SendingTime, find_rate_anew, set_rate_max, yield_to_loss};
@@ -17,6 +18,7 @@ pub use queues::{
     acknowledged_bytes, bound_arrivals, has_peer_ended, set_keepalive_time, set_unsent_max, set_window,
     unacknowledged_bytes, undelivered_bytes, unread_bytes,
 };
+pub use usage::usage_collector;
 
 use super::{link, ports, rtnl::Rtnl};
 use rustix::net::netdevice::index_to_name;

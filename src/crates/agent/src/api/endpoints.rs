@@ -243,6 +243,9 @@ pub(super) fn rows() -> Vec<(Endpoint, Handler)> {
                 [201 Json("NewInvitation")] query: DRY, body_max_bytes: JOINING_BODY_MAX_BYTES, codes: &[Conflict];
             GET "/v1/peers/{id}", Read, Scoped(PeersRead), peers::get;
                 getPeer "Get one peer." [200 Json("Peer")];
+            GET "/v1/peers/{id}/history", Read, Scoped(PeersRead), peers::history;
+                getPeerHistory "Get the RTT, the loss and the traffic of a peer over the last 24 hours."
+                [200 Json("PeerHistory")];
             GET "/v1/peers/{id}/ping", Read, Scoped(PeersRead), connectivity::ping;
                 pingPeer "Ping a peer over the API, TCP, kcp and the IP tunnel." [200 Json("Ping")]
                 deadline: LONG_DEADLINE, query: &["count"];

@@ -6,7 +6,7 @@ use super::{
     services::ViewContext,
 };
 use crate::{
-    node::{Node, PeerHealth},
+    node::{Node, PeerFigures, PeerHealth},
     reconcile::Reconciler,
 };
 use arctic_cluster::license::{IP_TUNNEL, State};
@@ -111,10 +111,13 @@ fn peers(page: &mut Page, r: &Request) -> Result<(), Refused> {
     let own = r.node().identity().map(|i| i.peer_id);
     let peers = r.node().store().read(|v| v.trusted_peers())?;
     let others = peers.iter().filter(|p| Some(p.peer_id) != own);
-    let rows: Vec<(String, String, PeerHealth)> =
-        others.map(|p| (p.peer_id.to_string(), p.display_name(), r.node().peer_health(p.peer_id))).collect();
+    let rows: Vec<(String, String, PeerHealth, Option<PeerFigures>)> = others
+        .map(|p| {
+            (p.peer_id.to_string(), p.display_name(), r.node().peer_health(p.peer_id), r.node().peer_figures(p.peer_id))
+        })
+        .collect();
     let samples = |value: fn(&PeerHealth) -> Option<f64>| {
-        rows.iter().filter_map(move |(id, name, health)| {
+        rows.iter().filter_map(move |(id, name, health, _)| {
             Some((vec![("peer", id.as_str()), ("name", name.as_str())], value(health)?))
         })
     };
@@ -128,6 +131,23 @@ fn peers(page: &mut Page, r: &Request) -> Result<(), Refused> {
     );
     let rtt = samples(|h| Some(h.rtt_ms? / 1000.0));
     page.add("peer_rtt_seconds", "gauge", "RTT of the last request to a peer, in seconds.", rtt);
+    let measured = || {
+        rows.iter()
+            .filter_map(|(id, name, _, figures)| Some(([("peer", id.as_str()), ("name", name.as_str())], (*figures)?)))
+    };
+    let loss = measured().filter_map(|(labels, figures)| Some((labels.to_vec(), figures.loss_percent? / 100.0)));
+    let help = "Share of the packets on the path to a peer that were lost in the last minute.";
+    page.add("peer_loss_ratio", "gauge", help, loss);
+    let directed = |values: fn(PeerFigures) -> [u64; 2]| {
+        measured().flat_map(move |(labels, figures)| {
+            let sample = move |(direction, n)| ([&labels[..], &[("direction", direction)]].concat(), n as f64);
+            ["sent", "received"].into_iter().zip(values(figures)).map(sample)
+        })
+    };
+    let help = "Bytes on the wire to and from a peer, with headers, retransmissions and parity.";
+    page.add("peer_wire_bytes_total", "counter", help, directed(|f| [f.bytes_sent, f.bytes_received]));
+    let help = "Current rate on the wire to and from a peer, in bits per second.";
+    page.add("peer_wire_bps", "gauge", help, directed(|f| [f.bps_sent, f.bps_received]));
     if own.is_some() {
         let converged = f64::from(u8::from(r.node().cluster_view().converged));
         page.gauge(

@@ -8,11 +8,11 @@ use super::{
     fields::Fields,
     request::Request,
     requests::{PeerRequest, Settable},
-    responses::{PeerListView, PeerView, sorted},
+    responses::{PeerHistoryView, PeerIntervalView, PeerListView, PeerView, sorted},
     transaction,
 };
 use crate::{
-    node::{AddPeer, Added, Examined, PeerHealth},
+    node::{AddPeer, Added, Examined, PeerHealth, PeerInterval, bits_per_s},
     store::PeerRow,
 };
 use arctic_cluster::membership::Detour;
@@ -35,6 +35,21 @@ pub(super) async fn list(r: Request) -> ApiResult {
 pub(super) async fn get(r: Request) -> ApiResult {
     let row = find(&r)?;
     ApiAnswer::ok(&view(&r, &row)?)
+}
+
+pub(super) async fn history(r: Request) -> ApiResult {
+    let show = |PeerInterval { ended_at, duration, figures }| PeerIntervalView {
+        ended_at,
+        duration_ms: duration.as_millis() as u64,
+        rtt_ms: figures.rtt_ms,
+        loss_percent: figures.loss_percent,
+        bps_sent: bits_per_s(figures.bytes_sent, duration),
+        bps_received: bits_per_s(figures.bytes_received, duration),
+        bytes_sent: figures.bytes_sent,
+        bytes_received: figures.bytes_received,
+    };
+    let intervals = r.node().peer_history(find(&r)?.peer_id).into_iter().map(show).collect();
+    ApiAnswer::ok(&PeerHistoryView { intervals })
 }
 
 pub(super) async fn add(r: Request) -> ApiResult {
@@ -67,6 +82,11 @@ fn would_be(found: Examined, wanted: AddPeer, now: UnixTime) -> PeerView {
         reason: None,
         last_seen: None,
         rtt_ms: None,
+        loss_percent: None,
+        bps_sent: None,
+        bps_received: None,
+        bytes_sent: None,
+        bytes_received: None,
         version: Some(found.version),
         license_id: found.license_id,
         license_state: None,
@@ -164,6 +184,7 @@ fn view(r: &Request, peer: &PeerRow) -> Result<PeerView, Refused> {
     let body = peer.body.as_ref();
     let endpoints = peer.all_endpoints();
     let arrivals = r.node().arrivals_of(peer.peer_id);
+    let figures = r.node().peer_figures(peer.peer_id);
     Ok(PeerView {
         id: peer.peer_id,
         name: peer.display_name(),
@@ -180,6 +201,11 @@ fn view(r: &Request, peer: &PeerRow) -> Result<PeerView, Refused> {
         reason: health.reason,
         last_seen: health.last_seen,
         rtt_ms: health.rtt_ms,
+        loss_percent: figures.and_then(|figures| figures.loss_percent),
+        bps_sent: figures.map(|figures| figures.bps_sent),
+        bps_received: figures.map(|figures| figures.bps_received),
+        bytes_sent: figures.map(|figures| figures.bytes_sent),
+        bytes_received: figures.map(|figures| figures.bytes_received),
         version: health.version.or(body.map(|b| b.version.clone())),
         license_id: body.map(|b| b.license_id).or(peer.license_id),
         license_state: health.license_state,

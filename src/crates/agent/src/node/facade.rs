@@ -15,6 +15,7 @@ use super::{
         view::{ClusterView, PeerHealth},
     },
     diagnostics::{
+        figures::{PeerFigures, PeerInterval},
         perf::{PathPerf, PerfOptions},
         ping::Plane,
     },
@@ -351,6 +352,14 @@ impl Node {
 impl Node {
     pub fn peer_health(&self, peer: PeerId) -> PeerHealth {
         self.inner.cluster.health.peer_health(peer)
+    }
+
+    pub(crate) fn peer_figures(&self, peer: PeerId) -> Option<PeerFigures> {
+        self.inner.diagnostics.figures.of(peer)
+    }
+
+    pub(crate) fn peer_history(&self, peer: PeerId) -> Vec<PeerInterval> {
+        self.inner.diagnostics.figures.history_of(peer)
     }
 
     pub fn cluster_view(&self) -> ClusterView {

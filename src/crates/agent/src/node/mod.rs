@@ -9,7 +9,7 @@
 //! | `cluster` | Membership, handshakes, gossip, the license and the cluster lock |
 //! | `apply` | The reconcilers and the engines |
 //! | `events` | The event log and the audit log |
-//! | `diagnostics` | `ping`, `perf`, `doctor`, and the detection of throttled UDP for `auto` |
+//! | `diagnostics` | `ping`, `perf`, `doctor`, the figures of each peer, and the detection of throttled UDP for `auto` |
 //! | `compat` | Compatibility with agents of earlier releases |
 //!
 //! Each job has a type whose fields list all of its dependencies. None of these types depends on [`Node`], which builds
@@ -43,6 +43,7 @@ pub use cluster::{
     },
     view::{ClusterView, PeerHealth},
 };
+pub(crate) use diagnostics::figures::{PeerFigures, PeerInterval, bits_per_s};
 pub use diagnostics::{
     perf::{Measured, PathPerf, PerfOptions},
     ping::Plane,

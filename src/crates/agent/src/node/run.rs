@@ -135,6 +135,7 @@ impl Node {
         drivers.spawn(cluster.decisions.clone().drive_vouchers(stop.clone()));
         drivers.spawn(reachability.clone().drive_reverse(stop.clone()));
         drivers.spawn(diagnostics.throttling.clone().drive_throttling(stop.clone()));
+        drivers.spawn(diagnostics.figures.clone().drive_figures(stop.clone()));
         if shared.config.advertise_endpoints.is_empty() {
             drivers.spawn(cluster.addresses.clone().drive_addresses(stop.clone()));
         }

@@ -21,6 +21,9 @@ export function roundTrip(ms) {
     return `${ms < 10 ? ms.toFixed(1) : Math.round(ms)} ms`;
 }
 
+export const loss = (percent) =>
+    percent === null || percent === undefined ? "not measured" : `${Number(percent.toFixed(percent < 1 ? 2 : 1))} %`;
+
 export const count = (n, one, many = `${one}s`) => `${number(n)} ${n === 1 ? one : many}`;
 
 export function duration(ms) {

@@ -1,6 +1,6 @@
 // The Overview page: the cluster's health, its issues, its throughput and recent events.
 
-import { chart } from "./chart.js";
+import { throughputChart } from "./chart.js";
 import { h } from "./dom.js";
 import { describeEvent } from "./events.js";
 import { clock, count, date, rate } from "./format.js";
@@ -54,7 +54,7 @@ export default {
                         quiet(`${count(found.length - ISSUES_MAX, "more issue is", "more issues are")} not shown.`),
                 ),
             cluster.samples.length > 0 &&
-                section("Throughput of all services", chart("Throughput of all services", cluster.samples)),
+                section("Throughput of all services", throughputChart("Throughput of all services", cluster.samples)),
             section(
                 "Recent events",
                 cluster.events.length === 0 && quiet("There are no events yet."),

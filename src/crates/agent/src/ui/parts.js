@@ -92,6 +92,9 @@ export function search({ query, go }, hint) {
 
 export const field = (label, props) => h("label", null, label, h("input", props));
 
+/** Returns one entry of a list of facts. */
+export const fact = (name, ...value) => h("div", { key: name }, h("dt", null, name), h("dd", null, value));
+
 export const section = (title, ...content) => h("section", null, h("h2", null, title), content);
 
 export const quiet = (...words) => h("p", { class: "quiet" }, words);

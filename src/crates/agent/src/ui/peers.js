@@ -1,9 +1,23 @@
-// The Peers page: the members of the cluster, and the RTT between each pair of them.
+// The Peers page: the members of the cluster, the RTT between each pair of them, and the history of the path to each.
 
+import { chart } from "./chart.js";
 import { h } from "./dom.js";
-import { ago, clock, count, roundTrip } from "./format.js";
-import { address, empty, head, mark, quiet, section, state, table, unbroken } from "./parts.js";
-import { now } from "./session.js";
+import { ago, bytes, clock, count, loss, rate, roundTrip } from "./format.js";
+import {
+    address,
+    command,
+    empty,
+    fact,
+    head,
+    mark,
+    placeholder,
+    quiet,
+    section,
+    state,
+    table,
+    unbroken,
+} from "./parts.js";
+import { call, now } from "./session.js";
 
 const MATRIX_MAX = 16;
 
@@ -38,9 +52,79 @@ function cell(cluster, from, to) {
     return [roundTrip(view.rtt_ms), relayOf(view) && h("small", null, pathOf(view))];
 }
 
+const link = (peer) => h("a", { href: `#/peers/${encodeURIComponent(peer.id)}` }, unbroken(peer.name));
+
+const HISTORY = [
+    { title: "RTT", series: [["rtt_ms", "RTT"]], format: roundTrip, topMin: 1 },
+    { title: "Packet loss", series: [["loss_percent", "Loss"]], format: loss, topMin: 1 },
+    {
+        title: "Rate on the wire",
+        series: [
+            ["bps_sent", "Sent"],
+            ["bps_received", "Received"],
+        ],
+        format: (bps) => rate(Math.round(bps)),
+        topMin: 1000,
+    },
+];
+
+function history(peer, intervals) {
+    if (intervals.length === 0) return quiet("This agent has exchanged nothing with this peer in the last 24 hours.");
+    const all = intervals.map((interval) => {
+        const at = Date.parse(interval.ended_at);
+        return { ...interval, at, since: at - interval.duration_ms };
+    });
+    const period = [all[0].since, all.at(-1).at];
+    const total = (name) => bytes(all.reduce((sum, interval) => sum + interval[name], 0));
+    return [
+        HISTORY.map(({ title, ...options }) => {
+            const samples = all.filter((sample) => sample[options.series[0][0]] !== null);
+            return section(
+                title,
+                samples.length === 0
+                    ? quiet("This has not been measured, because too few packets were exchanged.")
+                    : chart(`${title} for ${peer.name}`, samples, { ...options, period, resolution: "Per 5 min" }),
+            );
+        }),
+        section(
+            "Bytes on the wire",
+            quiet(`${total("bytes_sent")} sent and ${total("bytes_received")} received since ${clock(period[0])}.`),
+        ),
+    ];
+}
+
+function details({ cluster, path, loaded }) {
+    const peer = cluster.peers.find((peer) => peer.id === path[1]);
+    const back = h("p", { class: "back" }, h("a", { href: "#/peers" }, "All peers"));
+    if (!peer) return [back, head("Peer", null), h("p", null, mark("none"), " This peer is not in the cluster.")];
+    const traffic = (bps, count) => [rate(bps), h("small", null, `${bytes(count)} since this agent started`)];
+    return [
+        back,
+        head(peer.name, command("peers", "get", peer.name)),
+        h(
+            "dl",
+            { class: "facts" },
+            fact("Status", status(peer, cluster)),
+            fact("Path", pathOf(peer)),
+            fact("RTT", roundTrip(peer.rtt_ms)),
+            fact("Loss", loss(peer.loss_percent)),
+            peer.bytes_sent !== null && [
+                fact("Sent", traffic(peer.bps_sent, peer.bytes_sent)),
+                fact("Received", traffic(peer.bps_received, peer.bytes_received)),
+            ],
+        ),
+        placeholder(loaded),
+        loaded.value && history(peer, loaded.value.intervals),
+    ];
+}
+
 export default {
     title: "Peers",
-    view({ cluster }) {
+    every: 15_000,
+    load: async ({ path }) => (path[1] ? call(`v1/peers/${encodeURIComponent(path[1])}/history`) : null),
+    view(page) {
+        if (page.path[1]) return details(page);
+        const { cluster } = page;
         const { peers, license } = cluster;
         const matrix = peers
             .filter((peer) => !["discovered", "handshaking"].includes(peer.status))
@@ -50,13 +134,14 @@ export default {
             table(
                 "Peers",
                 [
-                    { name: "Peer", cell: (peer) => unbroken(peer.name) },
+                    { name: "Peer", cell: (peer) => (peer.is_local ? unbroken(peer.name) : link(peer)) },
                     { name: "Status", cell: (peer) => status(peer, cluster) },
                     {
                         name: "RTT",
                         class: "figure",
                         cell: (peer) => (peer.is_local ? "" : roundTrip(peer.rtt_ms)),
                     },
+                    { name: "Loss", class: "figure", cell: (peer) => (peer.is_local ? "" : loss(peer.loss_percent)) },
                     { name: "Path", cell: (peer) => (peer.is_local ? "" : pathOf(peer)) },
                     { name: "Address", cell: (peer) => peer.address && address(peer.address) },
                     {

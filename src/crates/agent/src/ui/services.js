@@ -1,6 +1,6 @@
 // The Services page: the list of services, and the details of one service.
 
-import { chart } from "./chart.js";
+import { throughputChart } from "./chart.js";
 import { h } from "./dom.js";
 import { bytes, clock, count, number, rate } from "./format.js";
 import { failure } from "./health.js";
@@ -8,6 +8,7 @@ import {
     choice,
     command,
     empty,
+    fact,
     head,
     mark,
     placeholder,
@@ -135,7 +136,6 @@ function list(page) {
 function details(service, { cluster, loaded }) {
     const { traffic } = service;
     const routes = loaded.value?.routes;
-    const fact = (name, ...value) => h("div", { key: name }, h("dt", null, name), h("dd", null, value));
     return [
         h("p", { class: "back" }, h("a", { href: "#/services" }, "All services")),
         head(service.name, command("services", "get", service.name)),
@@ -166,7 +166,11 @@ function details(service, { cluster, loaded }) {
                 !cluster.samplesOf.has(service.id) &&
                 quiet("This service has carried no traffic since you opened the dashboard."),
             cluster.samplesOf.has(service.id) &&
-                chart(`Throughput of ${service.name}`, cluster.samplesOf.get(service.id), service.bandwidth_limit_mbps),
+                throughputChart(
+                    `Throughput of ${service.name}`,
+                    cluster.samplesOf.get(service.id),
+                    service.bandwidth_limit_mbps,
+                ),
             h(
                 "p",
                 null,

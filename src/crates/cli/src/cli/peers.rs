@@ -4,6 +4,7 @@ pub(super) mod approval;
 
 use super::{
     access::{IssuerCredentials, listed},
+    amounts::bytes_text,
     args::{Globals, PeerArgument, PeersAddArgs, PeersCommand, PeersListArgs, PeersUpdateArgs},
     client::ApiCall,
     config::{Config, SharedCredential},
@@ -34,6 +35,11 @@ pub const PEER: Noun<Peer> = Noun {
         Column::new("VERSION", key!(Peer.version), cell_plain),
         Column::new("LAST-SEEN", key!(Peer.last_seen), cell_last_seen),
         Column::wide("REACHED-BY", key!(Peer.reached_by), cell_plain),
+        Column::wide("LOSS", key!(Peer.loss_percent), |peer, _, _| {
+            measured(peer.loss_percent, |loss| format!("{loss}%"))
+        }),
+        Column::wide("SENT", key!(Peer.bytes_sent), |peer, _, _| measured(peer.bytes_sent, bytes_text)),
+        Column::wide("RECEIVED", key!(Peer.bytes_received), |peer, _, _| measured(peer.bytes_received, bytes_text)),
         Column::wide("LOCAL", key!(Peer.is_local), cell_plain),
         Column::wide("ENDPOINTS", key!(Peer.endpoints), cell_plain),
         Column::wide("SERVICES-AT", key!(Peer.services_at), cell_plain),
@@ -50,6 +56,10 @@ fn cell_rtt(peer: &Peer, _: &'static str, _: &View) -> String {
         Some(ms) => format!("{ms:.1}ms{}", path.map(|path| format!(" via {path}")).unwrap_or_default()),
         None => "unknown".to_owned(),
     }
+}
+
+fn measured<T>(figure: Option<T>, text: impl Fn(T) -> String) -> String {
+    figure.map_or_else(|| "unknown".to_owned(), text)
 }
 
 fn cell_last_seen(peer: &Peer, key: &'static str, view: &View) -> String {

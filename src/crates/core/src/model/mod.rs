@@ -20,6 +20,7 @@ mod random;
 mod service;
 mod text;
 mod time;
+mod usage;
 mod way;
 
 pub use build::{build, set_build};
@@ -50,6 +51,7 @@ pub use service::{
 pub use text::{as_text, json_as_text, json_words, words};
 pub use text::{clip, hex, nearest, parse_whole, shell_word, whole_number, without_quotes};
 pub use time::{Mono, TimeError, UnixTime};
+pub use usage::{LossTotals, Usage, UsageByPeer, ip_header_bytes};
 pub use way::Way;
 
 /// The version of this build, with its leading `v` (spec README: `vMAJOR.MINOR.PATCH`).

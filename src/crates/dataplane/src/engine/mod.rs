@@ -167,16 +167,8 @@ impl Engine {
         let (state, tunnel) = watch::channel(TunnelState::Off);
         // An unprivileged engine has no TUN device either.
         if let Some(intercept) = intercept {
-            let (shaper, detours) = (source.shaper.clone(), config.detours);
-            let tunnel = Tunnel {
-                host,
-                forwarding,
-                counters: counters.clone(),
-                shaper,
-                detours,
-                traversal,
-                parity: config.parity,
-            };
+            let (shaper, EngineSetup { detours, parity, usage, .. }) = (source.shaper.clone(), config.clone());
+            let tunnel = Tunnel { host, forwarding, counters: counters.clone(), shaper, detours, traversal, parity, usage };
             lifecycle.spawn_service(tunnel::serve(
                 tunnel,
                 lifecycle.clone(),
@@ -323,7 +315,7 @@ fn assemble(
     let shaper = Arc::new(Shaper::new(local, snapshots(), lifecycle()));
     let kcp = Arc::new(Kcp::new(config, seed()?, budget.clone(), traversal.clone(), lifecycle()));
     let copier = Arc::new(Copier::new(budget, counters.clone(), timing, lifecycle()));
-    let connections = Arc::new(Connections::new(host.own_mark));
+    let connections = Arc::new(Connections::new(host.own_mark, config.usage.clone()));
     let exit = Exit {
         host: host.clone(),
         forwarding: snapshots(),

@@ -20,7 +20,7 @@ use arctic_core::{
     model::{Mono, PeerId, Rng, Transport},
     routing::{Forwarding, PeerPath},
 };
-use arctic_host::env::{Clock, Detours, EngineSetup, SystemClock};
+use arctic_host::env::{Clock, Detours, EngineSetup, SystemClock, UsageSource};
 use arctic_transport::{
     budget::Budget,
     kcp::{connection::Secured, endpoint::Endpoint, session::PacketCounts},
@@ -70,6 +70,7 @@ pub(crate) struct Kcp {
     known_paths: Option<PathBuf>,
     /// The peers whose API is being called over kcp.
     called: Arc<Permits<PeerId>>,
+    _usage: UsageSource,
 }
 
 impl Kcp {
@@ -87,8 +88,11 @@ impl Kcp {
         let relay = Relay::new(setup.key.x25519_secret(), rng.fork());
         let mut endpoint = Endpoint::with_budget(setup.key.x25519_secret(), has_aes(), rng, known, budget);
         endpoint.set_parity(setup.parity);
+        let shared = Arc::new(Shared::new(endpoint, relay));
+        let counted = shared.clone();
         Self {
-            shared: Arc::new(Shared::new(endpoint, relay)),
+            _usage: setup.usage.register(move |used| counted.lock().endpoint.collect_usage(used)),
+            shared,
             lifecycle,
             local: setup.local,
             detours: setup.detours.clone(),

@@ -156,7 +156,7 @@ impl Exit {
     }
 
     async fn admit(self: Arc<Self>, permit: Permit<IpAddr>, tcp: TcpStream, from: SocketAddr) {
-        let (carrier, peer, key) = match timeout(self.timing.handshake, self.handshake(tcp)).await {
+        let (mut carrier, peer, key) = match timeout(self.timing.handshake, self.handshake(tcp)).await {
             Ok(Ok(admitted)) => admitted,
             Ok(Err(e)) => return self.counters.refuse(Refusal::Handshake, format_args!("{from}: {e}")),
             Err(_) => {
@@ -164,7 +164,7 @@ impl Exit {
             }
         };
         drop(permit);
-        self.connections.watch(carrier.tcp(), peer, Origin::Accepted);
+        self.connections.watch(&mut carrier, peer, Origin::Accepted);
         let Some(idle) = self.admission.idle.take(peer) else {
             return self.counters.refuse(Refusal::Busy, format_args!("peer {peer} has too many idle connections"));
         };

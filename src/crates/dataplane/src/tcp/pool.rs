@@ -506,8 +506,8 @@ impl Target {
         let secured = secured.map_err(|source| DialError::Handshake { addr, source })?;
         // From now on, dropping the socket resets it, unless the stream ends cleanly.
         sockets::set_reset_on_drop(&tcp, true).map_err(|source| DialError::Connect { addr, source })?;
-        let stream = TlsStream::new(tcp, secured);
-        self.connections.watch(stream.tcp(), self.peer, origin);
+        let mut stream = TlsStream::new(tcp, secured);
+        self.connections.watch(&mut stream, self.peer, origin);
         self.supports_tickets.store(stream.supports_tickets(), Relaxed);
         if let Ok(Some(round_trip)) = sockets::shortest_round_trip(stream.tcp()) {
             lock(&self.ready).round_trip = Some(round_trip);

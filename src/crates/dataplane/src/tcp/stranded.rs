@@ -3,7 +3,9 @@
 //! The kernel cannot tell such a connection from one that waits out an outage, and would keep both for 15 minutes. A
 //! connection counts as stranded only if there is evidence that the peer is now reached in another way.
 
+use super::TlsStream;
 use arctic_core::model::{PeerId, lock};
+use arctic_host::env::UsageMeter;
 use arctic_linux::sockets;
 use std::{
     collections::BTreeMap,
@@ -50,20 +52,24 @@ struct Watched {
 /// All connections of the `tcp` transport, whether they are idle or carry a flow.
 pub(crate) struct Connections {
     mark: u32,
+    usage: Arc<UsageMeter>,
     /// The connections that have been opened since the last check.
     added: Mutex<Vec<Watched>>,
 }
 
 impl Connections {
-    pub fn new(mark: u32) -> Self {
-        Self { mark, added: Mutex::default() }
+    pub fn new(mark: u32, usage: Arc<UsageMeter>) -> Self {
+        Self { mark, usage, added: Mutex::default() }
     }
 
-    pub fn watch(&self, tcp: &Arc<TcpStream>, peer: PeerId, origin: Origin) {
+    /// Begins to check a connection, and to count it as traffic with the peer.
+    pub fn watch(&self, stream: &mut TlsStream, peer: PeerId, origin: Origin) {
+        let tcp = stream.tcp().clone();
         // This fails only if the connection has failed, which the next read reports.
         let (Ok(local), Ok(remote)) = (tcp.local_addr(), tcp.peer_addr()) else { return };
         let (local, remote) = (local.ip().to_canonical(), SocketAddr::new(remote.ip().to_canonical(), remote.port()));
-        let tcp = Arc::downgrade(tcp);
+        stream.usage = Some(self.usage.register(sockets::usage_collector(tcp.clone(), remote.ip(), peer)));
+        let tcp = Arc::downgrade(&tcp);
         lock(&self.added).push(Watched { tcp, peer, origin, local, remote, replaced_since: None, suspected: None });
     }
 

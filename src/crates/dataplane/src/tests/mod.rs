@@ -133,6 +133,7 @@ impl Peer {
             detours: Arc::new(()),
             known_paths: None,
             parity: true,
+            usage: Arc::default(),
             retired: Arc::new(Vec::new),
         };
         self.engine = Some(Engine::start_with(config, self.snapshot.subscribe(), timing, None, retired).unwrap());

@@ -18,7 +18,7 @@ use arctic_core::{
     routing::Forwarding,
     wire::detour::DatagramPort,
 };
-use arctic_host::env::{Clock, Detours, SystemClock, TunnelState};
+use arctic_host::env::{Clock, Detours, SystemClock, TunnelState, UsageMeter};
 use arctic_linux::{
     datagram::{Buffers, Datagrams},
     since_boot, sockets,
@@ -70,6 +70,7 @@ pub(crate) struct Tunnel {
     pub detours: Arc<dyn Detours>,
     pub traversal: Arc<Traversal>,
     pub parity: bool,
+    pub usage: Arc<UsageMeter>,
 }
 
 /// The reason why the IP tunnel is not running.
@@ -185,7 +186,10 @@ impl TunnelDriver {
                     let resolved = iter::successors(Some(first), |_| resolving.try_join_next());
                     self.locate(tunnel, resolved.flatten().map(|(peer, _, found)| (peer, found)));
                 }
-                _ = tick.tick() => self.sessions.tick(now(), self.wall.unix(), &mut self.out),
+                _ = tick.tick() => {
+                    self.sessions.tick(now(), self.wall.unix(), &mut self.out);
+                    tunnel.usage.add(self.sessions.take_usage());
+                }
                 _ = check_timer.tick() => {
                     device.check().map_err(TunnelError::DeviceGone)?;
                     self.exchanges.expire_idle();

@@ -1,4 +1,4 @@
-use super::{BoxFuture, BoxStream};
+use super::{BoxFuture, BoxStream, UsageMeter};
 use arctic_core::wire::perf::Sent;
 use arctic_core::{
     model::{DataPorts, Findings, FlowCarrier, FlowState, PeerId, ServiceId, SigningKey, Transport, UnixTime},
@@ -65,6 +65,8 @@ pub struct EngineSetup {
     /// The shared list of findings to which the data plane reports the problems that it detects.
     pub findings: Findings,
     pub detours: Arc<dyn Detours>,
+    /// The meter to which the data plane reports what it exchanges with each peer.
+    pub usage: Arc<UsageMeter>,
     /// The file in which the data plane saves its bandwidth estimate for each peer, so that it can reuse the estimates
     /// after a restart.
     pub known_paths: Option<PathBuf>,

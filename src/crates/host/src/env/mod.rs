@@ -5,6 +5,7 @@
 mod clock;
 mod engines;
 mod net;
+mod usage;
 
 pub use clock::{Clock, SystemClock};
 pub use engines::{
@@ -13,6 +14,7 @@ pub use engines::{
     Throttle, Traffic, TunnelLoss, TunnelMtu, TunnelState,
 };
 pub use net::{BoxFuture, BoxListener, BoxStream, Listener, Net, Stream};
+pub use usage::{UsageMeter, UsageSource};
 
 use crate::kernel::Kernel;
 use arctic_core::model::Rng;

@@ -1,8 +1,10 @@
-use arctic_core::model::Endpoint;
+use super::UsageMeter;
+use arctic_core::model::{Endpoint, PeerId};
 use std::{
     any::Any,
     io,
     net::{IpAddr, Ipv4Addr, SocketAddr},
+    sync::Arc,
 };
 use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncWrite, BufReader};
 
@@ -12,9 +14,13 @@ pub use crate::kernel::BoxFuture;
 pub trait Stream: AsyncRead + AsyncWrite + Send + Unpin + 'static {
     /// Converts the stream to `Any`, so that a caller that knows the concrete type can downcast it.
     fn into_any(self: Box<Self>) -> Box<dyn Any + Send>;
+    fn as_any(&self) -> &dyn Any;
 }
 impl<T: AsyncRead + AsyncWrite + Send + Unpin + 'static> Stream for T {
     fn into_any(self: Box<Self>) -> Box<dyn Any + Send> {
+        self
+    }
+    fn as_any(&self) -> &dyn Any {
         self
     }
 }
@@ -49,6 +55,9 @@ pub trait Net: Send + Sync + 'static {
     fn connect_plainly<'a>(&'a self, to: &'a Endpoint) -> BoxFuture<'a, io::Result<BoxStream>> {
         self.connect(to)
     }
+    /// Counts a TCP connection as traffic with `peer`, from its first packet until it is dropped. The stream can no
+    /// longer be converted to its socket afterwards. Any other kind of stream is left alone.
+    fn meter(&self, _stream: &mut BoxStream, _peer: PeerId, _meter: &Arc<UsageMeter>) {}
     /// Turns a connection that this agent opened into a reverse connection, on which this agent acts as the server.
     /// Waits until the remote peer sends its first bytes, and then returns the connection as if a listener had accepted
     /// it.

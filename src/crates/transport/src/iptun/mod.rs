@@ -8,6 +8,7 @@
 //! | `gate`, `flows`, `packet` | Which packets may pass, and how their addresses are translated. |
 //! | `train`, `outbox` | Segmentation and coalescing at the TUN device, and batches at the UDP socket. |
 //! | `repair`, `parity`, `backoff` | Forward error correction, which pauses while it causes congestion. |
+//! | `usage` | The bytes and losses of each peer. |
 //! | `compat` | Handshakes with earlier releases. |
 //!
 //! The data plane and the simulator drive [`Gate`] and [`Sessions`] in the same way.
@@ -31,6 +32,7 @@ pub mod sessions;
 #[cfg(test)]
 mod tests;
 pub mod train;
+mod usage;
 mod wireguard;
 
 pub use gate::{Gate, Passed, Stop, TunnelRefusal};

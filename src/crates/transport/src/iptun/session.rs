@@ -9,6 +9,7 @@ use super::{
     packet::Ecn,
     paths::{Evidence, Path, Paths},
     repair::{Repair, is_repair_message},
+    usage::Counts,
     wireguard::{DATA_OVERHEAD_BYTES, Due, Initiation, Instance, MessageId, Opened, Peer},
 };
 use crate::{
@@ -87,6 +88,7 @@ pub(super) struct Session {
     fragments: Fragments,
     /// The state of forward error correction with the peer, or `None` if the peer has never announced support for it.
     pub repair: Option<Box<Repair>>,
+    pub usage: Counts,
 }
 
 impl Session {
@@ -107,6 +109,7 @@ impl Session {
             waiting: vec![],
             fragments: Fragments::new(first_fragment),
             repair: None,
+            usage: Counts::default(),
         }
     }
 
@@ -136,6 +139,9 @@ impl Session {
         out: &mut Outbox,
     ) -> Option<MessageId> {
         out.push(to, self.payload_max() + DATA_OVERHEAD_BYTES, |bytes| self.peer.seal(now, payload, padded, bytes))
+            .inspect(|_| {
+                self.usage.bytes.count_sent(to.path.way.remote, payload.len().max(padded) + DATA_OVERHEAD_BYTES)
+            })
     }
 
     /// Sends a message without padding on the current path.
@@ -313,6 +319,7 @@ impl Session {
         if self.has_initiated_plainly && self.local.parity {
             compat::announce_repair(&mut initiation);
         }
+        self.usage.bytes.count_sent(path.way.remote, initiation.len());
         out.push_alone(path, &initiation);
     }
 
@@ -348,11 +355,14 @@ impl Session {
                 compat::announce_repair(&mut response);
             }
         }
+        self.usage.bytes.count_received(path.way.remote, initiation.len());
+        self.usage.bytes.count_sent(path.way.remote, response.len());
         out.push_alone(path, &response);
     }
 
     /// Handles a response that has completed a handshake.
     pub fn on_response(&mut self, now: Mono, path: Path, response: &[u8], results: &mut Results, out: &mut Outbox) {
+        self.usage.bytes.count_received(path.way.remote, response.len());
         self.on_authentic(now, path, Evidence::Response);
         if !self.has_initiated_plainly {
             self.hello_due.get_or_insert(now + self.liveness.timeout() + HELLO_MARGIN);
@@ -393,6 +403,7 @@ impl Session {
     ) -> Option<Option<&'a mut [u8]>> {
         let Opened { payload, confirms, initiator } = self.peer.open(now, id, datagram)?;
         let control = Control::decode(payload).filter(|_| self.local.instance.is_some());
+        self.usage.on_message(path, id, control, payload.len());
         match (control, initiator.filter(|_| self.local.instance.is_some())) {
             (Some(Control::Probe { hello, .. } | Control::Ack { hello, .. }), _) => {
                 (self.dialect, self.hello_due) = (Dialect::Extended(hello.instance), None);

@@ -11,7 +11,7 @@ use super::{
 };
 use crate::{Way, noise::StaticKey};
 use arctic_core::{
-    model::{Mono, PeerId, Rng, SigningKey, UnixTime},
+    model::{Mono, PeerId, Rng, SigningKey, UnixTime, Usage, UsageByPeer},
     routing::PeerPath,
 };
 use std::{
@@ -332,6 +332,12 @@ impl Sessions {
     /// Returns the number of parity bytes sent since the last call.
     pub fn take_parity_bytes(&mut self) -> u64 {
         std::mem::take(&mut self.results.parity_bytes)
+    }
+
+    /// Returns what has been exchanged with each peer since the last call.
+    pub fn take_usage(&mut self) -> UsageByPeer {
+        let used = self.peers.iter_mut().map(|(peer, session)| (*peer, session.usage.take()));
+        used.filter(|(_, usage)| *usage != Usage::default()).collect()
     }
 
     /// Runs the timers for handshakes, keepalives and probes. Call this four times per second.

@@ -3,6 +3,7 @@
 mod handshakes;
 mod limits;
 mod succession;
+mod usage;
 
 use super::{
     EPHEMERALS_MAX, KnownPaths, MTU_BYTES, REJECT_AFTER, UNNEEDED_AGE,
@@ -108,6 +109,7 @@ pub struct Endpoint {
     pub handshakes: u64,
     /// The memory budget for the receive windows of new sessions.
     budget: Arc<Budget>,
+    usage: usage::Counts,
 }
 
 impl Endpoint {
@@ -144,6 +146,7 @@ impl Endpoint {
             payload: Vec::with_capacity(MTU_BYTES),
             handshakes: 0,
             budget,
+            usage: usage::Counts::default(),
         }
     }
 
@@ -374,7 +377,7 @@ impl Endpoint {
         sealed: &[u8],
     ) -> Result<(), Reject> {
         let connection = self.connections.get_mut(&handle).ok_or(Reject::Index)?;
-        let Connection { key, role, ref mut dialler, ref mut state, .. } = *connection;
+        let Connection { key, peer, role, ref mut dialler, ref mut state, .. } = *connection;
         let (State::Established(secured) | State::Closing(secured)) = state else { return Err(Reject::Index) };
         let Secured { session, keys, .. } = secured;
         let phase = keys.as_ref().and_then(|keys| keys.find(header.index));
@@ -384,6 +387,7 @@ impl Endpoint {
             return Err(Reject::Replay);
         }
         phase.keys.open(number, sealed, &mut self.payload).ok_or(Reject::Seal)?;
+        self.usage.of(peer).count_received(path.remote, header.bytes() + sealed.len());
         let is_newest = session.largest_received().is_none_or(|largest| number > largest);
         session.receive(now, number, &self.payload)?;
         // A packet from another address moves no session by itself. The target peer first sends a challenge there, and
@@ -477,8 +481,9 @@ impl Endpoint {
         let mut from = self.cursor;
         for _ in 0..self.connections.len() {
             let next = self.connections.range(from..).next().or_else(|| self.connections.first_key_value());
-            let handle = *next?.0;
+            let (handle, peer, before) = (*next?.0, next?.1.peer, out.len());
             if let Some(path) = self.transmit_of(now, handle, out) {
+                self.usage.of(peer).count_sent(path.remote, out.len() - before);
                 self.cursor = handle;
                 return Some(path);
             }

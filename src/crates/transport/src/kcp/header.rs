@@ -52,6 +52,10 @@ pub(super) fn read(datagram: &[u8]) -> Option<(Header, &[u8])> {
 }
 
 impl Header {
+    pub fn bytes(self) -> usize {
+        if self.is_short { SHORT_BYTES } else { LONG_BYTES }
+    }
+
     /// Returns the full packet number. A short header expands to the number nearest to the largest one received (RFC
     /// 9000 §17.1). The number is the nonce, so a wrong guess fails decryption.
     pub fn number(&self, largest: Option<u64>) -> u64 {

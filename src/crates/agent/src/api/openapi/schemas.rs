@@ -107,6 +107,8 @@ fn peers() -> Schemas {
     Vec::from(fields! {
         Peer: extended::<AppliedView>(PeerView::schema()),
         PeerList: PeerListView::schema(),
+        PeerInterval: PeerIntervalView::schema(),
+        PeerHistory: PeerHistoryView::schema(),
         AddPeer: add_peer,
         AddedPeer: PeerView::schema(),
         UpdatePeer: request(&[], PeerSettings::properties()),

@@ -34,6 +34,16 @@ view! {
         last_seen: Option<UnixTime>,
         /// RTT of this agent's API requests to the peer, such as heartbeats, in milliseconds
         rtt_ms: Option<f64>,
+        /// Share of the packets on the path to the peer that were lost in the last minute; none if too few were observed
+        loss_percent: Option<f64>,
+        /// Current rate on the wire to the peer, in bits per second
+        bps_sent: Option<u64>,
+        /// Current rate on the wire from the peer, in bits per second
+        bps_received: Option<u64>,
+        /// Bytes on the wire to the peer since this agent started, with headers, retransmissions and parity
+        bytes_sent: Option<u64>,
+        /// Bytes on the wire from the peer since this agent started
+        bytes_received: Option<u64>,
         /// Arctic version that the peer runs
         version: Option<String>,
         /// Whether this agent applies bandwidth limits to traffic that it sends to the peer
@@ -55,6 +65,21 @@ view! {
 
     pub struct PeerListView => PeerList {
         peers: Vec<PeerView> = list(refer("Peer")),
+    }
+
+    pub struct PeerIntervalView => PeerInterval {
+        ended_at: UnixTime,
+        duration_ms: u64,
+        rtt_ms: Option<f64>,
+        loss_percent: Option<f64>,
+        bps_sent: u64,
+        bps_received: u64,
+        bytes_sent: u64,
+        bytes_received: u64,
+    }
+
+    pub struct PeerHistoryView => PeerHistory {
+        intervals: Vec<PeerIntervalView> = list(refer("PeerInterval")),
     }
 
     /// A newly created invitation. In a dry run, both fields are null.

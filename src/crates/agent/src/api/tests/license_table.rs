@@ -100,6 +100,7 @@ const ROWS: &[Row] = &[
     with_body(row("POST", "/v1/peers", UntilReadOnlyForAll, [401, 400, 400]), "{}"),
     Row { query: "?dry_run=true", ..row("POST", "/v1/invitations", UntilReadOnlyForAll, [401, 201, 201]) },
     row("GET", "/v1/peers/{id}", UntilSuspended, [401, 404, 404]),
+    row("GET", "/v1/peers/{id}/history", UntilSuspended, [401, 404, 404]),
     row("GET", "/v1/peers/{id}/ping", UntilSuspended, [401, 404, 404]),
     with_body(row("POST", "/v1/peers/{id}/perf", UntilSuspended, [401, 404, 404]), "{}"),
     row("DELETE", "/v1/peers/{id}", UntilReadOnly, [401, 404, 404]),

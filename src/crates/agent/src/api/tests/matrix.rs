@@ -97,7 +97,7 @@ const ACCESS_RULES: &[(&str, &[&str])] = &[
     ),
     ("client", &["GET /v1/license"]),
     ("peers.read", &["GET /v1/peers", "GET /v1/peers/{id}", "GET /v1/cluster/status", "GET /v1/cluster/lock"]),
-    ("peers.read", &["GET /v1/events", "GET /v1/doctor", "GET /v1/peers/{id}/ping"]),
+    ("peers.read", &["GET /v1/events", "GET /v1/doctor", "GET /v1/peers/{id}/history", "GET /v1/peers/{id}/ping"]),
     ("peers.write", &["POST /v1/peers", "PUT /v1/peers/{id}", "DELETE /v1/peers/{id}"]),
     ("services.read", &["GET /v1/services", "GET /v1/services/{sid}", "GET /v1/services/{sid}/routes"]),
     ("services.read", &["POST /v1/routes/explain", "GET /v1/flows", "GET /v1/traffic"]),

@@ -19,7 +19,7 @@ use arctic_core::{
     routing::{Forwarding, Paths},
 };
 use arctic_host::{
-    env::{Detours, EngineSetup, Env, InterceptPorts, RunningEngines, TunnelState},
+    env::{Detours, EngineSetup, Env, InterceptPorts, RunningEngines, TunnelState, UsageMeter},
     kernel::{Intercept, Kernel, KernelError, MarkMask, PolicyRouting},
 };
 use std::{
@@ -69,6 +69,7 @@ pub struct Applier {
     local: Arc<LocalPeer>,
     engines: Arc<EngineHandle>,
     status: Arc<watch::Sender<Status>>,
+    usage: Arc<UsageMeter>,
     detours: Arc<dyn Detours>,
     paths: Arc<PathWatcher>,
     predecessors: Arc<Predecessors>,
@@ -91,6 +92,7 @@ impl Applier {
             local: shared.local.clone(),
             engines: shared.engines.clone(),
             status: shared.status.clone(),
+            usage: shared.usage.clone(),
             detours,
             paths: paths.clone(),
             predecessors: predecessors.clone(),
@@ -208,7 +210,7 @@ impl Applier {
         drop(reserved);
         let setup = engine_setup(&self.config, &identity, self.findings.clone());
         let retired = self.predecessors.engines();
-        let setup = EngineSetup { detours: self.detours.clone(), retired, ..setup };
+        let setup = EngineSetup { detours: self.detours.clone(), usage: self.usage.clone(), retired, ..setup };
         let mut pause = ENGINE_RETRY_FIRST;
         loop {
             let started = self.env.engines.start(setup.clone(), forwarding.clone()).await;
@@ -271,6 +273,7 @@ fn engine_setup(config: &Config, identity: &Identity, findings: Findings) -> Eng
         forbidden_ports: vec![config.api_bind.port(), ports.tproxy, ports.kcp, ports.iptun],
         findings,
         detours: Arc::new(()),
+        usage: Arc::default(),
         known_paths: Some(config.data_dir.join("paths.json")),
         parity: config.parity,
         retired: Arc::new(Vec::new),

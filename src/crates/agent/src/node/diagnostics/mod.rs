@@ -1,13 +1,15 @@
-//! The agent's side of `arctic ping`, `arctic perf` and `arctic doctor`, and the measurements by which `auto` detects
-//! throttled UDP.
+//! The agent's side of `arctic ping`, `arctic perf` and `arctic doctor`, the figures of each peer, and the
+//! measurements by which `auto` detects throttled UDP.
 
 pub mod doctor;
+pub mod figures;
 pub mod perf;
 pub mod ping;
 mod throttling;
 
 use super::{cluster::view::HealthView, reachability::Reachability, state::Shared};
 use doctor::Doctor;
+use figures::Figures;
 use perf::PerfRunner;
 use ping::Pinger;
 use std::sync::Arc;
@@ -17,6 +19,7 @@ pub struct Diagnostics {
     pub pinger: Arc<Pinger>,
     pub perf: Arc<PerfRunner>,
     pub doctor: Arc<Doctor>,
+    pub figures: Arc<Figures>,
     pub throttling: Arc<ThrottleWatcher>,
 }
 
@@ -24,6 +27,12 @@ impl Diagnostics {
     pub fn new(shared: &Shared, reachability: &Arc<Reachability>, health: &Arc<HealthView>) -> Self {
         let pinger = Pinger::new(shared, reachability);
         let perf = PerfRunner::new(shared, reachability, health, &pinger);
-        Self { throttling: ThrottleWatcher::new(shared, &perf), doctor: Doctor::new(shared, health), perf, pinger }
+        Self {
+            throttling: ThrottleWatcher::new(shared, &perf),
+            doctor: Doctor::new(shared, health),
+            figures: Figures::new(shared, reachability),
+            perf,
+            pinger,
+        }
     }
 }

@@ -260,7 +260,7 @@ impl PerfRunner {
         connection: Connection,
         asked: &Perf,
     ) -> io::Result<MeasuredStream> {
-        self.begin(self.request(peer, connection, asked).await?, asked).await
+        self.begin(peer, self.request(peer, connection, asked).await?, asked).await
     }
 
     /// Handles `POST /v1/gossip/perf`, a peer's request for a throughput measurement, by sending or receiving test data
@@ -273,16 +273,17 @@ impl PerfRunner {
         let this = self.clone();
         tokio::spawn(async move {
             let longest = Duration::from_millis(Perf::START_MS) + Duration::from_secs(asked.seconds.into());
-            let served = timeout(longest + 2 * SILENCE_MAX, this.take_part(&asked, switched)).await;
+            let served = timeout(longest + 2 * SILENCE_MAX, this.take_part(from, &asked, switched)).await;
             tracing::debug!(%from, ?served, "finished a throughput measurement for a peer");
             drop(guard);
         });
         Ok(())
     }
 
-    async fn take_part(&self, asked: &Perf, switched: Switched) -> io::Result<()> {
+    async fn take_part(&self, peer: PeerId, asked: &Perf, switched: Switched) -> io::Result<()> {
         let clock = &*self.clock;
         let mut line = self.data_plane.prepare_measurement(switched.ready().await?, asked.bbr)?;
+        self.reachability.meter.count(peer, &mut line.stream);
         if asked.sends {
             return Err(send(&mut line.stream, &line.counters, asked.max_mbps, clock).await);
         }
@@ -378,7 +379,7 @@ impl PerfRunner {
         let mut loaded = Vec::new();
         let transferred = tokio::select! {
             biased;
-            transferred = self.transfer(stream, &asked) => transferred,
+            transferred = self.transfer(peer, stream, &asked) => transferred,
             () = self.watch_round_trip(peer, usize::MAX, &mut loaded) => Err(io::ErrorKind::TimedOut.into()),
         };
         let (Arrived { bytes, micros }, sent) = transferred.map_err(|e| Failure::Transport(e.to_string()))?;
@@ -396,18 +397,19 @@ impl PerfRunner {
 
     /// Tells the peer that the upgraded connection is ready. If this agent is the sender, waits until the peer is ready
     /// too.
-    async fn begin(&self, mut stream: BoxStream, asked: &Perf) -> io::Result<MeasuredStream> {
+    async fn begin(&self, peer: PeerId, mut stream: BoxStream, asked: &Perf) -> io::Result<MeasuredStream> {
         stream.write_all(&[READY]).await?;
         let mut line = self.data_plane.prepare_measurement(stream, asked.bbr && !asked.sends)?;
+        self.reachability.meter.count(peer, &mut line.stream);
         if !asked.sends {
             timeout(SILENCE_MAX, line.stream.read_u8()).await??;
         }
         Ok(line)
     }
 
-    async fn transfer(&self, stream: BoxStream, asked: &Perf) -> io::Result<(Arrived, Sent)> {
+    async fn transfer(&self, peer: PeerId, stream: BoxStream, asked: &Perf) -> io::Result<(Arrived, Sent)> {
         let clock = &*self.clock;
-        let MeasuredStream { mut stream, counters, .. } = self.begin(stream, asked).await?;
+        let MeasuredStream { mut stream, counters, .. } = self.begin(peer, stream, asked).await?;
         if asked.sends {
             return count(&mut stream, asked.seconds, clock).await;
         }

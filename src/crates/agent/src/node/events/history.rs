@@ -1,7 +1,7 @@
-//! A persistent list of recent entries, used for the event log and the audit log (operations.md §1). The latest entries
-//! are kept in memory and appended to a file of JSON lines. Rotation keeps one previous file and drops older entries.
-//! Writes are not synced to disk. If a write fails, the entries are written later, provided that they are still in
-//! memory.
+//! A persistent list of recent entries, used for the event log, the audit log and the history of the peers
+//! (operations.md §1). The latest entries are kept in memory and appended to a file of JSON lines. Rotation keeps one
+//! previous file and drops older entries. Writes are not synced to disk. If a write fails, the entries are written later,
+//! provided that they are still in memory.
 
 use crate::store::allowed_to_block;
 use arctic_core::model::lock;
@@ -37,6 +37,7 @@ pub struct Numbered<T> {
 
 pub struct History<T> {
     kept: Mutex<VecDeque<Arc<Numbered<T>>>>,
+    capacity: usize,
     newest: watch::Sender<u64>,
     files: Mutex<Files>,
     /// Whether some entries of the event log or the audit log may not have been written to its file yet.
@@ -59,13 +60,17 @@ impl<T: Serialize + DeserializeOwned> History<T> {
     /// Loads the event or audit log entries that earlier runs of the agent wrote. Unreadable lines are skipped, because
     /// a power failure can damage the last lines.
     pub fn open(path: PathBuf) -> Self {
+        Self::open_with_capacity(path, HISTORY_MAX)
+    }
+
+    /// Opens a list that keeps its last `capacity` entries.
+    pub(crate) fn open_with_capacity(path: PathBuf, capacity: usize) -> Self {
         let mut files = Files { current: path, lines: 0, written: 0, is_torn: false, is_refused: false };
         let mut kept = VecDeque::new();
         for path in [files.older(), files.current.clone()] {
             let text = fs::read(&path).unwrap_or_else(|error| {
                 if error.kind() != io::ErrorKind::NotFound {
-                    tracing::warn!(path = %path.display(), %error, "cannot read the history file of the event log or audit log, so its entries from before \
-                         the agent started are unavailable");
+                    tracing::warn!(path = %path.display(), %error, "cannot read a history file, so its entries from before the agent started are unavailable");
                 }
                 Vec::new()
             });
@@ -78,14 +83,14 @@ impl<T: Serialize + DeserializeOwned> History<T> {
                 if let Some(entry) = read.filter(|entry| entry.number > files.written) {
                     files.written = entry.number;
                     kept.push_back(Arc::new(entry));
-                    if kept.len() > HISTORY_MAX {
+                    if kept.len() > capacity {
                         kept.pop_front();
                     }
                 }
             }
         }
         let newest = watch::Sender::new(files.written);
-        Self { kept: Mutex::new(kept), newest, files: Mutex::new(files), is_dirty: AtomicBool::new(false) }
+        Self { kept: Mutex::new(kept), capacity, newest, files: Mutex::new(files), is_dirty: AtomicBool::new(false) }
     }
 
     pub fn record(&self, entries: impl IntoIterator<Item = T>) {
@@ -94,7 +99,7 @@ impl<T: Serialize + DeserializeOwned> History<T> {
         for entry in entries {
             number += 1;
             kept.push_back(Arc::new(Numbered { number, entry }));
-            if kept.len() > HISTORY_MAX {
+            if kept.len() > self.capacity {
                 kept.pop_front();
             }
         }
@@ -120,7 +125,7 @@ impl<T: Serialize + DeserializeOwned> History<T> {
                     if batch.is_empty() {
                         return Ok(());
                     }
-                    files.append(&batch)?;
+                    files.append(&batch, self.capacity)?;
                 }
             });
             files.log_outcome(outcome);
@@ -153,9 +158,9 @@ impl Files {
         name.into()
     }
 
-    fn append<T: Serialize>(&mut self, batch: &[Arc<Numbered<T>>]) -> io::Result<()> {
+    fn append<T: Serialize>(&mut self, batch: &[Arc<Numbered<T>>], lines_max: usize) -> io::Result<()> {
         let mut file = self.open()?;
-        if self.lines >= HISTORY_MAX || file.metadata()?.len() >= FILE_MAX_BYTES {
+        if self.lines >= lines_max || file.metadata()?.len() >= FILE_MAX_BYTES {
             fs::rename(&self.current, self.older())?;
             (self.lines, self.is_torn) = (0, false);
             file = self.open()?;
@@ -182,11 +187,10 @@ impl Files {
         let path = self.current.display();
         match &outcome {
             Err(error) if !self.is_refused => {
-                tracing::warn!(%path, %error, "cannot write the history file of the event log or audit log; new entries are kept in memory \
-                     until it can be written");
+                tracing::warn!(%path, %error, "cannot write a history file; new entries are kept in memory until it can be written");
             }
             Ok(()) if self.is_refused => {
-                tracing::info!(%path, "the history file can be written again, so new event or audit log entries are saved to disk")
+                tracing::info!(%path, "the history file can be written again, so new entries are saved to disk")
             }
             _ => {}
         }

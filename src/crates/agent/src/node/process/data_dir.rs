@@ -54,7 +54,7 @@ pub fn check_data_dir(path: &Path) -> Result<(), DataDirError> {
 /// Returns the files that agents have created in `directory`, followed by the directory itself, in an order in which
 /// they can be removed. Other files are not included.
 pub fn made_in(directory: &Path) -> Vec<PathBuf> {
-    const BEGINNINGS: [&str; 11] = [
+    const BEGINNINGS: [&str; 12] = [
         "agent.lock",
         "api.crt",
         "api.key",
@@ -65,6 +65,7 @@ pub fn made_in(directory: &Path) -> Vec<PathBuf> {
         "events.jsonl",
         "host-settings.",
         "paths.",
+        "peer-history.jsonl",
         "peer.key",
     ];
     let entries = |of: &Path| fs::read_dir(of).into_iter().flatten().flatten().map(|entry| entry.path());

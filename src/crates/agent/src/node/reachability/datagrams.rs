@@ -79,7 +79,8 @@ impl Reachability {
             while let Some(this) = weak.upgrade().filter(is_wanted) {
                 let link = this.link(peer);
                 let carrying = async {
-                    let stream = this.open_datagrams(peer, port).await?;
+                    let mut stream = this.open_datagrams(peer, port).await?;
+                    this.meter.count(peer, &mut stream);
                     drop(this);
                     pass(stream, &socket, None).await
                 };
@@ -109,8 +110,14 @@ impl Reachability {
             Refused::new(Code::Internal, format!("cannot open a local UDP port for relayed datagrams: {e}"))
         })?;
         let permit = self.relayed.take(Purpose::Flow)?;
+        let meter = self.meter.clone();
         tokio::spawn(async move {
-            if let Err(e) = async { pass(switched.connection().await?, &socket, Some(engine)).await }.await {
+            let carrying = async {
+                let mut connection = switched.connection().await?;
+                meter.count(from, &mut connection.stream);
+                pass(connection, &socket, Some(engine)).await
+            };
+            if let Err(e) = carrying.await {
                 tracing::debug!(%from, error = %e, "the relayed datagram stream from the peer ended");
             }
             drop(permit);

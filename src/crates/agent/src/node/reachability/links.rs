@@ -6,6 +6,7 @@ use super::{
     link::PeerLink,
     peer_client::CallError,
     relay::Purpose,
+    switched::Prefixed,
 };
 use crate::store::{PeerRow, Revision};
 use arctic_cluster::{
@@ -25,7 +26,6 @@ use std::{
     time::Duration,
 };
 use tokio::{
-    io::{AsyncRead, AsyncWrite},
     sync::mpsc,
     time::{sleep, timeout},
 };
@@ -180,11 +180,12 @@ impl Reachability {
 
     async fn dial(self: Arc<Self>, link: &PeerLink, path: &Path) -> Result<BoxStream, CallError> {
         let identity = self.local.identity().ok_or(CallError::NotAnotherHost)?;
-        let (stream, relay) = match path {
+        let (mut stream, relay) = match path {
             Path::Endpoint(endpoint) => (self.client.connect(endpoint).await?.stream, None),
             Path::Relay(relay) => (self.connect_via(*relay, link.peer, Purpose::Call).await?, Some(*relay)),
             Path::Reverse => unreachable!("only the peer dials a reverse path"),
         };
+        self.meter.count(link.peer, &mut stream);
         let mut secured = self.tls.connect(&identity, link.key, stream).await?;
         let hello = Frame::Hello(Hello { peer_id: identity.peer_id, relay });
         write_frame(&mut secured, &hello).await.map_err(CallError::Io)?;
@@ -193,11 +194,7 @@ impl Reachability {
 
     /// Accepts a channel at the API port. If the caller is not trusted, this runs the channel for a short time, and so
     /// within the API server's limit on connections.
-    pub async fn accept_channel(
-        &self,
-        begun: StartHandshake<impl AsyncRead + AsyncWrite + Send + Unpin + 'static>,
-        source: IpAddr,
-    ) -> io::Result<()> {
+    pub async fn accept_channel(&self, begun: StartHandshake<Prefixed>, source: IpAddr) -> io::Result<()> {
         let identity = self.local.identity().ok_or(io::ErrorKind::NotConnected)?;
         let greeted = async {
             let (mut secured, key) = self.tls.accept(&identity, begun).await?;
@@ -206,7 +203,7 @@ impl Reachability {
                 _ => Err(io::Error::other("the channel does not begin with the id of another peer")),
             }
         };
-        let (secured, key, hello) = timeout(STRANGER_TIMEOUT, greeted).await??;
+        let (mut secured, key, hello) = timeout(STRANGER_TIMEOUT, greeted).await??;
         let (mut revision, mut row) = (self.store.revision(), None);
         let trusted = async {
             loop {
@@ -225,6 +222,7 @@ impl Reachability {
             drop(channel);
             return timeout(STRANGER_TIMEOUT, pump.run(secured, |_| {})).await?;
         };
+        self.meter.count(row.peer_id, &mut secured.get_mut().0.stream);
         let link = self.link_of(&row);
         let permit = link
             .accepted
@@ -240,7 +238,7 @@ impl Reachability {
         let path = hello.relay.map_or(Path::Reverse, Path::Relay);
         let running = Running { this: self.this.clone(), link, id, path, abort };
         tokio::spawn(async move {
-            running.carry(pump, secured).await;
+            running.carry(pump, Box::new(secured)).await;
             drop(permit);
         });
         Ok(())

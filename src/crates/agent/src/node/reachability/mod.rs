@@ -36,7 +36,7 @@ use arctic_core::{
     model::{DataPorts, Endpoint, PeerId, lock},
     wire::detour::DatagramPort,
 };
-use arctic_host::env::{BoxFuture, BoxListener, BoxStream, Clock, Detours, Net};
+use arctic_host::env::{BoxFuture, BoxListener, BoxStream, Clock, Detours, Net, UsageMeter};
 use compat::reverse::Reverse;
 use connections::Arrivals;
 use datagrams::Bridges;
@@ -67,6 +67,7 @@ pub struct Reachability {
     member: Arc<SharedMember>,
     client: PeerClient,
     tls: Tls,
+    pub meter: ConnectionMeter,
     pub links: Links,
     pub tickets: Tickets,
     arrivals: Arrivals,
@@ -76,6 +77,19 @@ pub struct Reachability {
     /// What is known about the peers that have no link.
     reached: Mutex<Reached>,
     reverse: Reverse,
+}
+
+/// Counts the control plane's TCP connections as traffic with a peer. The engines count those that they take over.
+#[derive(Clone)]
+pub struct ConnectionMeter {
+    net: Arc<dyn Net>,
+    usage: Arc<UsageMeter>,
+}
+
+impl ConnectionMeter {
+    pub fn count(&self, peer: PeerId, stream: &mut BoxStream) {
+        self.net.meter(stream, peer, &self.usage);
+    }
 }
 
 /// How a peer is reached.
@@ -100,6 +114,7 @@ impl Reachability {
             member: shared.member.clone(),
             client: PeerClient::new(shared.env.clone()),
             tls: Tls::new(shared.env.rng("channels")),
+            meter: ConnectionMeter { net: shared.env.net.clone(), usage: shared.usage.clone() },
             links: Links::default(),
             tickets: Tickets::default(),
             arrivals: Arrivals::default(),

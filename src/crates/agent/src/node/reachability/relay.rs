@@ -61,9 +61,12 @@ impl Reachability {
         }
         let permit = self.relayed.take(purpose)?;
         let mut onward = self.connect_directly(to).await.map_err(|e| unreachable(&e.to_string()))?.stream;
+        let meter = self.meter.clone();
+        meter.count(to, &mut onward);
         tokio::spawn(async move {
             let copied: io::Result<_> = async {
                 let mut caller = switched.connection().await?;
+                meter.count(from, &mut caller.stream);
                 copy_bidirectional_with_sizes(&mut caller, &mut onward, BUFFER_BYTES, BUFFER_BYTES).await
             }
             .await;

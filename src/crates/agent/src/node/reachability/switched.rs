@@ -31,7 +31,7 @@ const SWITCH_TIMEOUT: Duration = Duration::from_secs(10);
 /// A connection from which some bytes have already been read. It returns those bytes first.
 pub struct Prefixed {
     head: Bytes,
-    stream: BoxStream,
+    pub(super) stream: BoxStream,
 }
 
 impl Prefixed {

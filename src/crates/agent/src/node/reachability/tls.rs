@@ -1,6 +1,6 @@
 //! The TLS handshake of a channel, in which both peers prove their identity keys.
 
-use super::peer_client::CallError;
+use super::{peer_client::CallError, switched::Prefixed};
 use crate::store::Author;
 use arctic_cluster::handshake::ANSWER_TIMEOUT;
 use arctic_core::{
@@ -23,11 +23,8 @@ use std::{
     net::{IpAddr, Ipv4Addr},
     sync::{Arc, Mutex},
 };
-use tokio::{
-    io::{AsyncRead, AsyncWrite},
-    time::timeout,
-};
-use tokio_rustls::{StartHandshake, TlsConnector};
+use tokio::time::timeout;
+use tokio_rustls::{StartHandshake, TlsConnector, server::TlsStream};
 use x25519_dalek::StaticSecret;
 
 /// Supplies the handshake's random values and its ephemeral key from the agent's own source of randomness, so that a
@@ -120,14 +117,14 @@ impl Tls {
     pub async fn accept(
         &self,
         own: &Author,
-        begun: StartHandshake<impl AsyncRead + AsyncWrite + Send + Unpin + 'static>,
-    ) -> io::Result<(BoxStream, PublicKey)> {
+        begun: StartHandshake<Prefixed>,
+    ) -> io::Result<(TlsStream<Prefixed>, PublicKey)> {
         let config = RawKey::new(&own.key, self.provider.clone()).and_then(|key| key.server(|_| true));
         let mut config = config.map_err(io::Error::other)?;
         config.alpn_protocols = vec![ALPN.to_vec()];
         let secured = begun.into_stream(Arc::new(config)).await?;
         let key = secured.get_ref().1.peer_certificates().and_then(<[_]>::first).and_then(presented_key);
-        Ok((Box::new(secured), key.ok_or(io::ErrorKind::InvalidData)?))
+        Ok((secured, key.ok_or(io::ErrorKind::InvalidData)?))
     }
 }
 

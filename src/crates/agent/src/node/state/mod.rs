@@ -16,7 +16,7 @@ use super::{
 use crate::{reconcile::Status, store::Store};
 use arctic_cluster::license::TrustRoots;
 use arctic_core::model::Findings;
-use arctic_host::env::Env;
+use arctic_host::env::{Env, UsageMeter};
 use std::{sync::Arc, time::Duration};
 use tokio::sync::watch;
 
@@ -35,6 +35,7 @@ pub struct Shared {
     pub member: Arc<SharedMember>,
     pub ids: Arc<Ids>,
     pub engines: Arc<EngineHandle>,
+    pub usage: Arc<UsageMeter>,
     /// The status that the reconcilers report. It has the default value until they run.
     pub status: Arc<watch::Sender<Status>>,
     pub events: Arc<Events>,
@@ -50,6 +51,7 @@ impl Shared {
             member: Arc::new(SharedMember::new(env.clock.clone(), local.clone())),
             ids: Arc::new(Ids::new(&env)),
             engines: Arc::default(),
+            usage: Arc::default(),
             status: Arc::default(),
             events: Arc::new(Events::open(&config.data_dir, local.start_id(), env.clock.clone())),
             audit: Arc::new(AuditLog::new(&config.data_dir)),

@@ -16,6 +16,7 @@ use crate::{
     stream::{Carrier, RoundTrip},
 };
 use arctic_core::model::Transport;
+use arctic_host::env::UsageSource;
 use arctic_linux::sockets;
 use std::{
     io,
@@ -89,6 +90,8 @@ pub(crate) struct TlsStream {
     most_carried: u64,
     /// The value of `sent` at which congestion control restarts, if the connection has carried an earlier stream.
     restart_at: Option<u64>,
+    /// Counts the connection as traffic with its peer until it is dropped.
+    pub(super) usage: Option<UsageSource>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -118,6 +121,7 @@ impl TlsStream {
             carried_before: 0,
             most_carried: 0,
             restart_at: None,
+            usage: None,
         };
         let round_trip = sockets::shortest_round_trip(&stream.tcp).ok().flatten();
         let is_long = round_trip.is_some_and(|round_trip| round_trip >= FIRST_WINDOW_FROM_RTT);

@@ -56,6 +56,10 @@ impl Endpoint {
         });
         let (answered, response) = answer.ok_or(if is_elsewhere { Reject::Elsewhere } else { Reject::Handshake })?;
         self.ephemerals.insert(ephemeral);
+        if let Some(usage) = self.trusted.get(&answered.peer).map(|peer| self.usage.of(*peer)) {
+            usage.count_received(path.remote, datagram.len());
+            usage.count_sent(path.remote, response.len());
+        }
         let order = self.handshakes + self.pending.len() as u64;
         let of_peer: Vec<u32> =
             self.pending.iter().filter(|(_, p)| p.answered.peer == answered.peer).map(|(i, _)| *i).collect();
@@ -182,6 +186,7 @@ impl Endpoint {
         let (phase, path, round_trip) = (KeyPhase { index, remote_index, keys, since: now }, route.path, now - at);
         let session = self.new_session(now, key, Role::Source, path, round_trip);
         let connection = self.connections.get_mut(&handle).ok_or(Reject::Index)?;
+        self.usage.of(connection.peer).count_received(path.remote, datagram.len());
         connection.peer_keeps_both = found.keeps_both;
         connection.dialler.on_success(now, route, silent_since);
         if let State::Established(secured) = &mut connection.state {

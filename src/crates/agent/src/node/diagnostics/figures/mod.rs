@@ -1,0 +1,113 @@
+//! Keeps the loss, the rates and the bytes on the wire of each peer, and their history with that of the RTT. The API, the
+//! metrics and the dashboard all read them here (operations.md §4).
+
+mod ledger;
+
+pub use ledger::{IntervalFigures, PeerFigures, bits_per_s};
+
+use crate::{
+    node::{
+        events::history::History,
+        reachability::Reachability,
+        state::{Shared, SharedMember, peers},
+    },
+    store::{Store, allowed_to_block},
+};
+use arctic_core::model::{PeerId, UnixTime, lock};
+use arctic_host::env::{Clock, UsageMeter};
+use ledger::{Interval, Ledger};
+use std::{
+    sync::{Arc, Mutex},
+    time::Duration,
+};
+use tokio::time::sleep;
+use tokio_util::sync::CancellationToken;
+
+const SAMPLE_INTERVAL: Duration = Duration::from_secs(2);
+const HISTORY_INTERVAL: Duration = Duration::from_secs(5 * 60);
+const HISTORY_SPAN: Duration = Duration::from_secs(24 * 60 * 60);
+/// A day has 288 intervals, and each restart adds a short one.
+const INTERVALS_MAX: usize = 400;
+
+/// One interval in the history of one peer.
+#[derive(Debug, Clone, Copy, PartialEq)]
+pub struct PeerInterval {
+    pub ended_at: UnixTime,
+    pub duration: Duration,
+    pub figures: IntervalFigures,
+}
+
+pub struct Figures {
+    clock: Arc<dyn Clock>,
+    store: Store,
+    member: Arc<SharedMember>,
+    reachability: Arc<Reachability>,
+    usage: Arc<UsageMeter>,
+    ledger: Mutex<Ledger>,
+    history: History<Interval>,
+}
+
+impl Figures {
+    pub fn new(shared: &Shared, reachability: &Arc<Reachability>) -> Arc<Self> {
+        Arc::new(Self {
+            clock: shared.env.clock.clone(),
+            store: shared.store.clone(),
+            member: shared.member.clone(),
+            reachability: reachability.clone(),
+            usage: shared.usage.clone(),
+            ledger: Mutex::new(Ledger::new(shared.env.clock.mono())),
+            history: History::open_with_capacity(shared.config.data_dir.join("peer-history.jsonl"), INTERVALS_MAX),
+        })
+    }
+
+    /// Returns the figures as of the last sample, or `None` if nothing has been exchanged with the peer.
+    pub fn of(&self, peer: PeerId) -> Option<PeerFigures> {
+        lock(&self.ledger).figures(peer)
+    }
+
+    /// Returns the intervals of the last 24 hours, oldest first. The last one is still open.
+    pub fn history_of(&self, peer: PeerId) -> Vec<PeerInterval> {
+        let now = self.clock.unix();
+        // In this order, an interval that is closed meanwhile is left out instead of listed twice.
+        let closed = self.history.after(0);
+        let open = lock(&self.ledger).open_interval((self.clock.mono(), now));
+        let intervals = closed.iter().map(|numbered| &numbered.entry).chain([&open]);
+        let of_peer = |Interval { ended_at, duration_ms, peers }: &Interval| {
+            let (_, figures) = *peers.iter().find(|(id, _)| *id == peer)?;
+            Some(PeerInterval { ended_at: *ended_at, duration: Duration::from_millis(*duration_ms), figures })
+        };
+        let is_shown = |interval: &&Interval| interval.duration_ms > 0 && interval.ended_at > now.minus(HISTORY_SPAN);
+        intervals.filter(is_shown).filter_map(of_peer).collect()
+    }
+
+    /// Samples the meter until the agent stops, and then saves the open interval.
+    pub async fn drive_figures(self: Arc<Self>, stop: CancellationToken) {
+        if stop.run_until_cancelled(self.usage.first_source()).await.is_none() {
+            return;
+        }
+        *lock(&self.ledger) = Ledger::new(self.clock.mono());
+        loop {
+            let is_stopping = stop.run_until_cancelled(sleep(SAMPLE_INTERVAL)).await.is_none();
+            let closed = allowed_to_block(|| self.sample(is_stopping));
+            if let Some(closed) = closed.filter(|closed| !closed.peers.is_empty()) {
+                self.history.record([closed]);
+            }
+            if is_stopping {
+                return;
+            }
+        }
+    }
+
+    /// Takes a sample, and returns the interval that ends with it, if any.
+    fn sample(&self, is_last: bool) -> Option<Interval> {
+        let (used, now) = (self.usage.take(), self.clock.mono());
+        // The link keeps its last RTT through an outage.
+        let round_trip = |peer| self.reachability.view(peer).round_trip.filter(|_| self.member.is_healthy(peer));
+        let mut ledger = lock(&self.ledger);
+        ledger.handle_sample(used, round_trip, now);
+        (is_last || ledger.interval_length() >= HISTORY_INTERVAL).then(|| {
+            ledger.retain(|peer| peers::is_trusted(&self.store, peer));
+            ledger.close_interval((now, self.clock.unix()))
+        })
+    }
+}

@@ -1,0 +1,37 @@
+//! Counts what the sessions with each peer use of the network.
+
+use super::{Endpoint, Handle};
+use crate::kcp::session::PacketCounts;
+use arctic_core::model::{LossTotals, PeerId, Usage, UsageByPeer};
+use std::collections::BTreeMap;
+
+#[derive(Default)]
+pub(super) struct Counts {
+    bytes: UsageByPeer,
+    /// What has been collected of each session's losses.
+    losses: BTreeMap<Handle, LossTotals>,
+}
+
+impl Counts {
+    pub fn of(&mut self, peer: PeerId) -> &mut Usage {
+        self.bytes.entry(peer).or_default()
+    }
+}
+
+impl Endpoint {
+    /// Adds to `used` what has been exchanged with each peer since the last call.
+    pub fn collect_usage(&mut self, used: &mut UsageByPeer) {
+        let Counts { bytes, losses } = &mut self.usage;
+        std::mem::take(bytes).into_iter().for_each(|(peer, usage)| *used.entry(peer).or_default() += usage);
+        losses.retain(|handle, _| self.connections.contains_key(handle));
+        for (handle, connection) in &self.connections {
+            let Some(secured) = connection.secured() else { continue };
+            let PacketCounts { settled, lost } = secured.session.packet_counts();
+            let more = losses.entry(*handle).or_default().advance(settled, lost);
+            // On a bridge, TCP hides the path's loss from the session.
+            if !secured.path.is_loopback() {
+                *used.entry(connection.peer).or_default() += more;
+            }
+        }
+    }
+}
