@@ -4,7 +4,8 @@
 //! them.
 
 use std::fs;
-use std::net::IpAddr;
+use std::io::{Read, Write};
+use std::net::{IpAddr, Shutdown, TcpStream};
 use std::path::Path;
 use std::time::Duration;
 
@@ -17,7 +18,7 @@ use netns_tests::probe::require;
 use netns_tests::service::{TcpService, seen_from_within};
 use netns_tests::topology::{API_PORT, ThreeSites, at};
 use netns_tests::vendor::{Grant, Vendor};
-use netns_tests::world::{ATTEMPT, DEADLINE, DNS, ECHO_PORT, MIRROR_PORT, PRODUCT, SHORT, wait};
+use netns_tests::world::{ATTEMPT, DEADLINE, DNS, ECHO_PORT, MIRROR_PORT, PRODUCT, SHORT, connections, wait};
 use serde_json::{Value, json};
 
 /// How long a target peer that was down must keep responding before the source peer sends new flows to it again.
@@ -94,6 +95,45 @@ impl TwoTargets {
         }
     }
 
+    /// Makes the exchange apply these nftables rules to the packets that it receives or forwards.
+    fn filter(&self, rules: &str) {
+        let chain = format!("chain wall {{ type filter hook prerouting priority 0; {rules}; }}");
+        self.sites.exchange.sh(&format!("nft 'table ip wall {{ {chain}; }}'")).unwrap();
+    }
+
+    fn remove_filter(&self) {
+        self.sites.exchange.sh("nft delete table ip wall").unwrap();
+    }
+
+    fn block_udp_to_tokyo(&self) {
+        self.filter(&format!("ip saddr {} ip daddr {} meta l4proto udp drop", ThreeSites::LONDON, ThreeSites::TOKYO));
+    }
+
+    /// Adds or deletes the routes that keep tokyo from reaching the servers.
+    fn unreachable_routes(&self, verb: &str) {
+        for (_, _, net) in SERVERS {
+            self.sites.tokyo.ip(&format!("route {verb} unreachable {net}")).unwrap();
+        }
+    }
+
+    /// Checks that a connection whose client sends first gets its bytes back once, at the first attempt.
+    fn assert_echoed(&self, server: &str) {
+        let mut stream = self.sites.london.run(|| TcpStream::connect(at(ip(server), ECHO_PORT))).unwrap();
+        stream.set_read_timeout(Some(DEADLINE)).unwrap();
+        stream.write_all(b"sent early").unwrap();
+        stream.shutdown(Shutdown::Write).unwrap();
+        let mut echoed = String::new();
+        stream.read_to_string(&mut echoed).unwrap();
+        assert_eq!(echoed, "sent early");
+    }
+
+    /// Returns the causes that `doctor` gives for the check `service.delivery`.
+    fn undelivered(&self) -> Vec<String> {
+        let checks: Vec<Value> = serde_json::from_str(&self.operator.run(&["doctor", "-j"]).unwrap().stdout).unwrap();
+        let found = checks.iter().filter(|check| check["id"] == "service.delivery");
+        found.filter_map(|check| Some(check["cause"].as_str()?.to_owned())).collect()
+    }
+
     fn fail_over(&mut self) {
         self.wait_for_exit(ThreeSites::TOKYO);
         self.tokyo.take().unwrap().kill().unwrap();
@@ -131,14 +171,59 @@ fn a_target_that_has_lost_udp_is_passed_over() {
     }
     let targets = TwoTargets::new("failover-udp");
     targets.wait_for_exit(ThreeSites::TOKYO);
-    let tokyo = ThreeSites::TOKYO;
-    let rules = format!("ip saddr {} ip daddr {tokyo} meta l4proto udp drop", ThreeSites::LONDON);
-    targets
-        .sites
-        .exchange
-        .sh(&format!("nft 'table ip wall {{ chain f {{ type filter hook forward priority 0; {rules}; }}; }}'"))
-        .unwrap();
+    targets.block_udp_to_tokyo();
     targets.wait_for_exit(ThreeSites::OSLO);
+}
+
+#[test]
+fn a_target_that_has_lost_its_lan_is_passed_over_and_loses_no_connection() {
+    if !require(&PRODUCT) {
+        return;
+    }
+    let targets = TwoTargets::new("failover-lan");
+    targets.wait_for_exit(ThreeSites::TOKYO);
+    targets.unreachable_routes("add");
+    SERVERS.iter().for_each(|(_, server, _)| targets.assert_echoed(server));
+    for (_, server, _) in SERVERS {
+        wait("datagrams follow that one connection", DEADLINE, || {
+            let seen = ask_udp(&targets.sites.london, at(ip(server), DNS), b"who asks", SHORT)?;
+            ensure!(seen == ThreeSites::OSLO, "UDP exits at {seen}");
+            Ok(())
+        });
+    }
+    targets.wait_for_exit(ThreeSites::OSLO);
+    let causes = targets.undelivered();
+    assert!(causes.len() == 2 && causes.iter().all(|cause| cause.starts_with("tokyo failed to reach")), "{causes:?}");
+}
+
+#[test]
+fn a_dead_host_a_port_scan_and_a_host_that_filters_the_first_target_move_no_traffic() {
+    if !require(&PRODUCT) {
+        return;
+    }
+    let targets = TwoTargets::new("failover-scan");
+    targets.wait_for_exit(ThreeSites::TOKYO);
+    let (sites, (_, server, _)) = (&targets.sites, SERVERS[0]);
+    let (dead, picky) = ("10.71.20.2", "10.71.20.3");
+    sites.exchange.ip(&format!("addr add {picky}/32 dev lo")).unwrap();
+    let _picky = TcpService::mirror(&sites.exchange, at(ip(picky), MIRROR_PORT)).unwrap();
+    for (host, address) in [(&sites.tokyo, dead), (&sites.oslo, dead), (&sites.tokyo, picky)] {
+        host.ip(&format!("route add unreachable {address}")).unwrap();
+    }
+    let opened_at_tokyo = || connections(&sites.tokyo, "opened");
+    let before = opened_at_tokyo();
+    // No client connects to a working server through tokyo, so the next connection there is london's test of it.
+    wait("london has tested tokyo", DEADLINE, || {
+        assert!(seen_from_within(&sites.london, at(ip(dead), MIRROR_PORT), DEADLINE).is_err());
+        assert_eq!(seen_from_within(&sites.london, at(ip(picky), MIRROR_PORT), DEADLINE).unwrap(), ThreeSites::OSLO);
+        for port in 100..110 {
+            assert!(seen_from_within(&sites.london, at(ip(picky), port), DEADLINE).is_err());
+        }
+        ensure!(opened_at_tokyo() > before);
+        Ok(())
+    });
+    assert_eq!(targets.undelivered(), [""; 0]);
+    assert_eq!(ask_udp(&sites.london, at(ip(server), DNS), b"who asks", DEADLINE).unwrap(), ThreeSites::TOKYO);
 }
 
 mod slow {
@@ -146,9 +231,36 @@ mod slow {
     #![allow(clippy::disallowed_methods)]
 
     use super::*;
-    use std::io::{Read, Write};
-    use std::net::TcpStream;
     use std::time::Instant;
+
+    #[test]
+    fn traffic_returns_to_the_first_target_once_its_udp_is_back() {
+        if !require(&PRODUCT) {
+            return;
+        }
+        let targets = TwoTargets::new("failback-udp");
+        targets.wait_for_exit(ThreeSites::TOKYO);
+        targets.block_udp_to_tokyo();
+        targets.wait_for_exit(ThreeSites::OSLO);
+        targets.remove_filter();
+        targets.wait_for_exit(ThreeSites::TOKYO);
+    }
+
+    #[test]
+    fn traffic_leaves_a_target_whose_lan_is_silent_and_returns_after_the_hold_down() {
+        if !require(&PRODUCT) {
+            return;
+        }
+        let targets = TwoTargets::new("failback-lan");
+        targets.wait_for_exit(ThreeSites::TOKYO);
+        targets.filter(&format!("ip saddr {} ip daddr 10.71.20.0/23 drop", ThreeSites::TOKYO));
+        targets.wait_for_exit(ThreeSites::OSLO);
+        let repaired = Instant::now();
+        targets.remove_filter();
+        targets.wait_for_exit(ThreeSites::TOKYO);
+        assert!(repaired.elapsed() >= HOLD_DOWN, "flows returned after only {:?}", repaired.elapsed());
+        assert_eq!(targets.undelivered(), [""; 0]);
+    }
 
     #[test]
     fn new_flows_return_to_the_first_target_after_the_hold_down_and_open_flows_stay() {

@@ -11,6 +11,7 @@ use arctic_core::{
     routing::{CompiledRoute, ForwardedService, Forwarding, Onward, PathState, Paths, PeerPath, choose, sort_routes},
     wire::ip::{TCP, UDP},
 };
+use arctic_host::env::CutOff;
 use arctic_host::kernel::{BoxFuture, Capture, Family, Intercept, MarkMask, PeerSocket, Ruleset};
 use ipnet::IpNet;
 use std::{
@@ -51,6 +52,7 @@ pub struct Desired {
     pub own_networks: BTreeSet<IpNet>,
     /// The state of the path to each target peer of a service whose source is this peer.
     pub paths: Paths,
+    pub cut_off: CutOff,
 }
 
 impl Desired {
@@ -68,13 +70,18 @@ impl Desired {
             addresses: BTreeMap::new(),
             own_networks: BTreeSet::new(),
             paths: Paths::new(),
+            cut_off: CutOff::new(),
         }
     }
 
     /// Builds the desired state of the peer `local` from the stored services and trusted peers.
     pub fn from_rows(local: PeerId, services: Vec<Service>, trusted: Vec<PeerRow>, paths: Paths) -> Self {
-        let mut desired = Self { services, paths, ..Self::idle(Some(local)) };
-        for row in trusted.into_iter().filter(|row| row.peer_id != local) {
+        Self { services, paths, ..Self::idle(Some(local)) }.with_peers(trusted)
+    }
+
+    fn with_peers(self, trusted: Vec<PeerRow>) -> Self {
+        let (local, mut desired) = (self.local, self);
+        for row in trusted.into_iter().filter(|row| Some(row.peer_id) != local) {
             if !row.qos_enabled {
                 desired.unshaped.insert(row.peer_id);
             }
@@ -95,7 +102,11 @@ impl Desired {
     pub(super) fn with_active_targets(mut self) -> Self {
         for service in self.services.iter_mut().filter(|s| !s.body.fallback_peer_ids.is_empty()) {
             let target = if Some(service.body.source_peer_id) == self.local {
-                choose(service.body.targets().filter(|target| self.peers.contains_key(target)), &self.paths)
+                let trusted = service.body.targets().filter(|target| self.peers.contains_key(target));
+                let delivers = |target: &PeerId| {
+                    !self.cut_off.contains(&(service.id, *target)) && self.paths.get(target) != Some(&PathState::Down)
+                };
+                choose(trusted.clone().filter(delivers), &self.paths).or_else(|| choose(trusted, &self.paths))
             } else {
                 service.body.targets().find(|target| Some(*target) == self.local)
             };
@@ -139,6 +150,7 @@ pub struct StoreSource {
     entitlement: watch::Receiver<Option<Arc<Entitlement>>>,
     addresses: watch::Receiver<BTreeMap<String, BTreeSet<IpAddr>>>,
     paths: watch::Receiver<Paths>,
+    cut_off: watch::Receiver<CutOff>,
 }
 
 impl StoreSource {
@@ -152,7 +164,13 @@ impl StoreSource {
         addresses: watch::Receiver<BTreeMap<String, BTreeSet<IpAddr>>>,
         paths: watch::Receiver<Paths>,
     ) -> Self {
-        Self { revision: store.revision(), store, local, entitlement, addresses, paths }
+        let cut_off = watch::Sender::default().subscribe();
+        Self { revision: store.revision(), store, local, entitlement, addresses, paths, cut_off }
+    }
+
+    /// Makes each service pass over its targets in `cut_off` while it has another that works.
+    pub fn with_cut_off(self, cut_off: watch::Receiver<CutOff>) -> Self {
+        Self { cut_off, ..self }
     }
 }
 
@@ -164,13 +182,14 @@ impl Source for StoreSource {
         let features = entitlement.map(|e| e.document.features().clone()).unwrap_or_default();
         let addresses = self.addresses.borrow_and_update().clone();
         let paths = self.paths.borrow_and_update().clone();
+        let cut_off = self.cut_off.borrow_and_update().clone();
         let Some(local) = *self.local.borrow_and_update() else {
             return Ok(Desired { revision, ..Desired::idle(None) });
         };
         let (services, rows, contested) = self
             .store
             .read(|v| Ok::<_, StoreError>((v.services()?.to_vec(), v.trusted_peers()?, v.is_contested()?)))?;
-        let said = Desired::from_rows(local, services, rows, paths);
+        let said = Desired { services, paths, cut_off, ..Desired::idle(Some(local)) }.with_peers(rows);
         Ok(Desired { revision, data_plane_runs, features, contested, addresses, ..said })
     }
 
@@ -183,6 +202,7 @@ impl Source for StoreSource {
                 () = change_of(&mut self.revision) => Change::State,
                 () = change_of(&mut self.entitlement) => Change::State,
                 () = change_of(&mut self.paths) => Change::State,
+                () = change_of(&mut self.cut_off) => Change::State,
             }
         })
     }

@@ -40,6 +40,7 @@ pub const OF_AGENT: &[(&str, Verdict, &str)] = &[
     ("path.loss", Warn, "no path to a peer loses packets"),
     ("reconcile.state", Fail, "the kernel and the data plane match the configuration"),
     ("service.state", Fail, "every service has both of its peers, and this host has applied its part"),
+    ("service.delivery", Warn, "no target peer is cut off from the destinations of its service"),
     ("service.routes", Warn, "every service has a route"),
     ("route.shadowed", Warn, "no route is shadowed by another route"),
     ("service.limit", Warn, "no service is at its bandwidth limit"),

@@ -10,7 +10,7 @@ use crate::{
     lifecycle::{Control, Duty, Phase},
     proxy::{
         Admission, Chooser, Copier, Destinations, Exit, Intercept, ListenError, Reachability, Source, SynAckGate,
-        synack,
+        Targets, synack,
     },
     shaper::Shaper,
     snapshots::{self, Snapshots},
@@ -353,6 +353,7 @@ fn assemble(
         chooser,
         copier,
         destinations: Destinations::default(),
+        targets: Targets::default(),
         next_ticket: AtomicU64::new(Rng::from_seed(seed()?).u64()),
     };
     Ok(Parts { source: Arc::new(source), exit: Arc::new(exit), prober })
@@ -365,10 +366,11 @@ fn seed() -> Result<[u8; 32], EngineError> {
 /// Applies each forwarding snapshot to the engine's state for peers and services, and samples the traffic rates, until
 /// a reload or shutdown.
 async fn maintain(source: Arc<Source>) {
-    let Source { forwarding, lifecycle, counters, shaper, pools, chooser, .. } = &*source;
+    let Source { forwarding, lifecycle, counters, shaper, pools, chooser, targets, .. } = &*source;
     let follow = |snapshot: Arc<Forwarding>| {
         pools.follow(&snapshot);
         chooser.prune(&snapshot);
+        targets.prune(&snapshot);
         counters.prune(&snapshot);
         shaper.prune(&snapshot);
         ready(())

@@ -6,7 +6,7 @@ use arctic_core::{
     wire::stream::StreamRefusal,
 };
 use arctic_host::env::{
-    BoxFuture, BoxStream, Choice, Delivered, Dialled, Echo, EchoError, FlowFilter, Flows, NotOpened, Questions,
+    BoxFuture, BoxStream, Choice, CutOff, Delivered, Dialled, Echo, EchoError, FlowFilter, Flows, NotOpened, Questions,
     Throttle, Traffic, TunnelLoss, TunnelMtu,
 };
 use std::{
@@ -47,6 +47,10 @@ impl Questions for Queries {
 
     fn choice(&self, peer: PeerId) -> Option<Choice> {
         self.source.upgrade()?.chooser.choice(peer)
+    }
+
+    fn cut_off(&self) -> CutOff {
+        self.source.upgrade().map(|source| source.targets.cut_off()).unwrap_or_default()
     }
 
     fn delivered(&self, peer: PeerId, to_target: bool) -> Option<Delivered> {

@@ -3,7 +3,8 @@
 //! On the source peer, `synack` decides when a client gets its SYN-ACK, based on what `destinations` and `reachability`
 //! know. `intercept` accepts the connection, and `source` finds its service and target peer. `choice` picks the
 //! transport of an `auto` service. `hedge` decides over which connections to try the stream, `attempt` carries out
-//! those decisions, and `opening` buffers the client's bytes in the meantime.
+//! those decisions, and `opening` buffers the client's bytes in the meantime. `cut_off` finds the targets that cannot
+//! reach a service's destinations.
 //!
 //! On the target peer, `exit` checks the stream and connects to its destination. `copy` then moves the bytes on both
 //! peers, and `deliveries` lets flows finish before the engine shuts down. `carrier` adds the stream operations that
@@ -13,6 +14,7 @@ mod attempt;
 mod carrier;
 mod choice;
 mod copy;
+mod cut_off;
 mod deliveries;
 mod destinations;
 pub(crate) mod exit;
@@ -25,6 +27,7 @@ pub(crate) mod synack;
 
 pub(crate) use choice::Chooser;
 pub(crate) use copy::Copier;
+pub(crate) use cut_off::Targets;
 pub(crate) use destinations::Destinations;
 pub(crate) use exit::{Admission, Exit};
 pub(crate) use intercept::{Intercept, ListenError};

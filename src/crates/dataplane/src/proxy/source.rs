@@ -1,10 +1,13 @@
 //! The source peer's side of a flow, from the captured connection to the target peer's reply.
 
+mod diversion;
+
 use super::{
     attempt::{Attempt, Receipts, Stream, Via},
     carrier::ProxyCarrier,
     choice::Chooser,
     copy::{Copier, Shape, Start, flows_max, start_small},
+    cut_off::{Outcome, Targets},
     deliveries::Delivery,
     destinations::Destinations,
     hedge::{NotOpened, refused},
@@ -60,6 +63,7 @@ pub(crate) struct Source {
     pub copier: Arc<Copier>,
     pub reachability: Arc<Reachability>,
     pub destinations: Destinations,
+    pub targets: Targets,
     /// The next stream ticket, which is the number by which a target peer detects a stream that was sent twice. Each
     /// engine starts at a random number, so that its tickets differ from those of the previous process.
     pub next_ticket: AtomicU64,
@@ -82,6 +86,13 @@ pub(super) enum Ahead {
     Refused,
     /// The target peer did not respond, so the client gets no response either and retransmits its SYN.
     Unanswered,
+}
+
+/// Whether a stream goes on to the service's other targets if its target cannot reach the destination.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Divert {
+    Yes,
+    No,
 }
 
 impl Source {
@@ -142,7 +153,7 @@ impl Source {
             let opened = match opened {
                 Some(opened) => *opened,
                 // Boxing frees this future's memory before the flow is forwarded.
-                None => Box::pin(self.open(service, source, dest, Some(&client))).await?,
+                None => Box::pin(self.open(service, source, dest, Some(&client), Divert::Yes)).await?,
             };
             Ok((permit, opened))
         };
@@ -186,7 +197,7 @@ impl Source {
     ///
     /// If the target peer may be down, first waits for a probe for at most `probe_limit`.
     pub(super) async fn open_ahead(
-        &self,
+        self: &Arc<Self>,
         mark: u32,
         client: SocketAddr,
         dest: SocketAddr,
@@ -196,7 +207,7 @@ impl Source {
         let Some((service, known)) = service_with_mark(&forwarding, self.local, mark) else { return Ahead::Refused };
         let opened = if self.reachability.confirm(known, probe_limit).await {
             let Some(_permit) = self.copier.take_permit() else { return Ahead::Refused };
-            self.open(service, client, dest, None).await
+            self.open(service, client, dest, None, Divert::Yes).await
         } else {
             Err(refused(
                 Refusal::TargetUnreachable,
@@ -213,11 +224,15 @@ impl Source {
         }
     }
 
-    /// Tests whether a client at `client` could connect to `dest`, by opening a stream through the matching service and
-    /// aborting it again. Returns `None` if no route matches.
-    pub async fn try_out(&self, client: SocketAddr, dest: SocketAddr) -> Option<Result<(), (Refusal, String)>> {
+    /// Tests whether a client at `client` could connect to `dest`, by opening a stream at the current target of the matching
+    /// service and aborting it again. Returns `None` if no route matches.
+    pub async fn try_out(
+        self: &Arc<Self>,
+        client: SocketAddr,
+        dest: SocketAddr,
+    ) -> Option<Result<(), (Refusal, String)>> {
         let service = self.forwarding.borrow().select(client.ip(), dest.ip(), None)?.service;
-        match self.open(service, client, dest, None).await {
+        match self.open(service, client, dest, None, Divert::No).await {
             Ok(opened) => {
                 self.release(opened);
                 Some(Ok(()))
@@ -227,23 +242,26 @@ impl Source {
         }
     }
 
+    fn opening(&self, service: ServiceId, source: SocketAddr, dest: SocketAddr) -> Opening {
+        let ticket = Some(self.next_ticket.fetch_add(1, Relaxed));
+        let header = StreamHeader { service, source, dest, transparent: false, limited: false, ticket };
+        Opening::new(header, self.shaper.lanes(service).quota_to_target(), self.counters.service(service))
+    }
+
     /// Opens a stream at the service's current target peer, which is its primary target or a fallback. If that peer
     /// goes down before it has acknowledged any of the stream, the stream moves to the target that takes over. If the
     /// client has already sent data, keeps retrying for up to `OUTAGE_MAX` while no target is reachable.
     async fn open(
-        &self,
+        self: &Arc<Self>,
         service: ServiceId,
         source: SocketAddr,
         dest: SocketAddr,
         client: Option<&TcpStream>,
+        divert: Divert,
     ) -> Result<Opened, NotOpened> {
         let started = Instant::now();
-        let ticket = Some(self.next_ticket.fetch_add(1, Relaxed));
-        let header = StreamHeader { service, source, dest, transparent: false, limited: false, ticket };
-        let quota = self.shaper.lanes(service).quota_to_target();
-        let counters = self.counters.service(service);
-        counters.attempted.fetch_add(1, Relaxed);
-        let mut opening = Opening::new(header, quota, counters);
+        self.counters.service(service).attempted.fetch_add(1, Relaxed);
+        let mut opening = self.opening(service, source, dest);
         let receipts = Mutex::new(Receipts::default());
         let mut previous = None;
         loop {
@@ -280,6 +298,18 @@ impl Source {
                     *lock(&receipts) = Receipts::default();
                     continue;
                 }
+            };
+            let outcome = diversion::outcome(opened.as_ref().err());
+            if can_move && outcome == Outcome::Reached {
+                self.targets.handle_reached(service, target, diversion::example(&opening.header));
+            }
+            let opened = match opened {
+                Err(failure) if can_move && outcome == Outcome::Failed && divert == Divert::Yes => {
+                    let diverted = Box::pin(self.divert(known, opening, client, failure)).await;
+                    self.learn(known, dest, diverted.as_ref().err());
+                    return diverted;
+                }
+                opened => opened,
             };
             self.learn(known, dest, opened.as_ref().err());
             let not_opened = match opened {

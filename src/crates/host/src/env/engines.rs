@@ -178,6 +178,9 @@ pub struct ServiceTraffic {
 
 pub type Traffic = BTreeMap<ServiceId, ServiceTraffic>;
 
+/// The target peers that respond but cannot reach the destinations of a service, each with that service.
+pub type CutOff = BTreeSet<(ServiceId, PeerId)>;
+
 /// The client and the destination of a flow, and the service, target peer and transport that carry it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct FlowEnds {
@@ -338,6 +341,9 @@ pub trait Questions: Send + Sync + 'static {
     /// Returns the address at which each transport has reached the peer.
     fn arrivals(&self, peer: PeerId) -> Vec<(Transport, SocketAddr)>;
     fn choice(&self, peer: PeerId) -> Option<Choice>;
+    fn cut_off(&self) -> CutOff {
+        CutOff::new()
+    }
     /// Returns what has been delivered to a target peer or from it, or `None` if there is no `kcp` session with it.
     fn delivered(&self, peer: PeerId, to_target: bool) -> Option<Delivered>;
     /// Tells `auto` whether UDP is throttled on the path to a target peer.

@@ -9,9 +9,9 @@ mod usage;
 
 pub use clock::{Clock, SystemClock};
 pub use engines::{
-    Carried, Choice, Delivered, Detours, Dialled, Echo, EchoError, EngineSetup, Engines, Flow, FlowEnds, FlowFilter,
-    Flows, InterceptPorts, MeasuredStream, NotOpened, Questions, ReachRetired, RunningEngines, ServiceTraffic,
-    Throttle, Traffic, TunnelLoss, TunnelMtu, TunnelState,
+    Carried, Choice, CutOff, Delivered, Detours, Dialled, Echo, EchoError, EngineSetup, Engines, Flow, FlowEnds,
+    FlowFilter, Flows, InterceptPorts, MeasuredStream, NotOpened, Questions, ReachRetired, RunningEngines,
+    ServiceTraffic, Throttle, Traffic, TunnelLoss, TunnelMtu, TunnelState,
 };
 pub use net::{BoxFuture, BoxListener, BoxStream, Listener, Net, Stream};
 pub use usage::{UsageMeter, UsageSource};

@@ -121,8 +121,10 @@ impl Applier {
         let (local, member) = watch::channel(self.local.identity().map(|identity| identity.peer_id));
         let (state, engine_state) = watch::channel(EngineState::Off);
         let (paths, path_states) = watch::channel(Paths::new());
+        let cut_off = watch::Sender::default();
         let entitlement = self.local.entitlement_watch();
-        let source = StoreSource::new(self.store.clone(), member, entitlement, resolved, path_states);
+        let source = StoreSource::new(self.store.clone(), member, entitlement, resolved, path_states)
+            .with_cut_off(cut_off.subscribe());
         let (tunnel, tunnel_state) = watch::channel(TunnelState::Off);
         let (answers, engine_answers) = watch::channel(false);
         let settings = Settings {
@@ -170,7 +172,7 @@ impl Applier {
             biased;
             () = reconcile.run(engine_state, stop.clone()) => {}
             () = self.resolve_endpoints(addresses) => {}
-            () = self.paths.watch_paths(forwarded, tunnel.subscribe(), paths) => {}
+            () = self.paths.watch_paths(forwarded, tunnel.subscribe(), paths, cut_off) => {}
             () = engines => {}
         }
         if self.lifecycle.phase().exit() == Some(Exit::Leave) {

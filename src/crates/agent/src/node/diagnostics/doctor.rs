@@ -126,6 +126,7 @@ impl Doctor {
         found.extend(self.bypass_checks(&services).await);
         found.extend(self.kcp_checks(&status, &ours, &peers));
         found.extend(self.throttle_checks(&status, &ours));
+        found.extend(self.delivery_checks(&ours));
         found.extend(self.path_checks(&services, own).await);
         let conditions = Conditions { health: &self.health, status: &status, services: &services, peers: &peers, own };
         found.extend(conditions.checks(&found));

@@ -11,7 +11,7 @@ use arctic_core::{
     model::{PeerId, ServiceId, Transport},
     routing::{Forwarding, PathState, Paths},
 };
-use arctic_host::env::{ServiceTraffic, TunnelState};
+use arctic_host::env::{CutOff, ServiceTraffic, TunnelState};
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::Arc,
@@ -56,12 +56,13 @@ impl PathWatcher {
         })
     }
 
-    /// Publishes the state of each target of an active outgoing service.
+    /// Publishes the state of each target of an active outgoing service, and which targets are cut off.
     pub async fn watch_paths(
         &self,
         mut forwarding: watch::Receiver<Arc<Forwarding>>,
         tunnel: watch::Receiver<TunnelState>,
         paths: watch::Sender<Paths>,
+        cut_off: watch::Sender<CutOff>,
     ) {
         let (mut targets, mut seen) = (BTreeMap::<PeerId, Target>::new(), BTreeMap::new());
         let mut has_changed = true;
@@ -89,6 +90,8 @@ impl PathWatcher {
                 self.report_traffic(own_id, &current, &targets, &mut seen);
                 targets.iter_mut().for_each(|(peer, target)| self.report_delivery(*peer, target, &tunnel.borrow()));
             }
+            let latest = self.engines.cut_off();
+            cut_off.send_if_modified(|known| std::mem::replace(known, latest) != *known);
             has_changed = tokio::select! {
                 biased;
                 Ok(()) = forwarding.changed() => true,

@@ -2,7 +2,7 @@
 
 use crate::reconcile::Publisher;
 use arctic_core::model::{PeerId, Transport, lock};
-use arctic_host::env::{Choice, Dialled, FlowFilter, Flows, Questions, RunningEngines, Traffic};
+use arctic_host::env::{Choice, CutOff, Dialled, FlowFilter, Flows, Questions, RunningEngines, Traffic};
 use std::{
     net::SocketAddr,
     sync::{Arc, Mutex},
@@ -55,6 +55,10 @@ impl EngineHandle {
     /// Returns the transport that `auto` selects for new flows to the target peer, and the reason.
     pub fn choice_for(&self, target: PeerId) -> Option<Choice> {
         self.questions()?.choice(target)
+    }
+
+    pub fn cut_off(&self) -> CutOff {
+        self.questions().map(|engines| engines.cut_off()).unwrap_or_default()
     }
 
     /// Tests a route by opening and closing a connection to `dest` through the matching service, as if a client at the

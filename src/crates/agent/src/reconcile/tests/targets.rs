@@ -37,6 +37,24 @@ fn the_source_peer_uses_the_first_reachable_target() {
 }
 
 #[test]
+fn a_target_that_is_cut_off_is_used_only_if_no_other_works() {
+    for (cut_off, other, used) in [
+        (&[(10, THERE)][..], PathState::Up, OTHER),
+        (&[(10, THERE)], PathState::Recovering, OTHER),
+        (&[(10, THERE)], PathState::Down, THERE),
+        (&[(10, THERE), (10, OTHER)], PathState::Up, THERE),
+        (&[(11, THERE)], PathState::Up, THERE),
+    ] {
+        let mut input = desired(vec![between(HERE, [THERE, OTHER])]);
+        input.peers.insert(peer_id(OTHER), path("192.0.2.3"));
+        input.paths.insert(peer_id(OTHER), other);
+        input.cut_off = cut_off.iter().map(|(service, peer)| (service_id(*service), peer_id(*peer))).collect();
+        let target = compiled(&input.with_active_targets()).forwarding.services[&service_id(10)].target;
+        assert_eq!(target, peer_id(used), "{cut_off:?}, {other:?}");
+    }
+}
+
+#[test]
 fn skips_a_target_that_is_not_trusted() {
     let stranger = 9;
     let compiled = with_paths(between(HERE, [stranger, OTHER]), &[]);

@@ -1,4 +1,5 @@
-//! Probes the IP tunnel's path to each peer of this host's services for an MTU black hole and for packet loss.
+//! Probes the IP tunnel's path to each peer of this host's services for an MTU black hole and for packet loss, and
+//! reports the targets that cannot deliver.
 
 use super::Doctor;
 use crate::node::state::peers;
@@ -35,6 +36,24 @@ impl Doctor {
         let mut found: Vec<Finding> = probed.join_all().await.into_iter().flatten().flatten().collect();
         found.sort();
         found.into_iter().map(Check::from).collect()
+    }
+
+    /// Reports the targets of this agent's outgoing services that are cut off from their destinations.
+    pub(super) fn delivery_checks(&self, ours: &[&Service]) -> Vec<Check> {
+        let check = |(id, peer)| {
+            let service = &ours.iter().find(|service| service.id == id)?.body.name;
+            let peer = peers::name_of(&self.store, peer);
+            let cause = format!(
+                "{peer} failed to reach the destinations of service {service}, which prefers its other targets for now"
+            );
+            let fix = format!(
+                "Check the link and the routes from {peer} to the servers. The service returns by itself once they work. \
+                 `arctic flows --state refused --peer {}` lists the connections that failed.",
+                shell_word(&peer)
+            );
+            Some(Finding::new("service.delivery", cause, fix).into())
+        };
+        self.engines.cut_off().into_iter().filter_map(check).collect()
     }
 }
 
