@@ -26,7 +26,7 @@ fn tokyo(world: &World) -> Result<Value> {
 /// Returns the bytes that a host has sent and received, as its agent and as its WAN interface count them.
 fn counters(host: &Host, other: &str) -> Result<[[u64; 2]; 2]> {
     let by_agent = ["sent", "received"].map(|direction| metric(host, "arctic_peer_wire_bytes_total", &[direction]));
-    let link: Value = serde_json::from_str(&host.ip(&format!("-j -s link show dev to-{other}"))?)?;
+    let link: Value = serde_json::from_str(&host.ip(&format!("-j -s link show dev wan-{other}"))?)?;
     Ok([by_agent, ["tx", "rx"].map(|direction| link[0]["stats64"][direction]["bytes"].as_u64().unwrap())])
 }
 
@@ -144,6 +144,48 @@ fn the_history_of_a_clean_path_survives_a_restart() {
     assert!(first["rtt_ms"].as_f64() >= Some(10.0) && first["loss_percent"].is_number(), "{history}");
 }
 
+#[test]
+fn the_first_status_after_an_outage_of_an_idle_service_reports_it() {
+    if !require(&PRODUCT) {
+        return;
+    }
+    let world = World::new("figures-probe", PATH);
+    let (wan, operator) = (world.sites.wan.as_ref().unwrap(), &world.cluster.operator);
+    let wait_until_ready = || wait("the cluster is ready", DEADLINE, || operator.ok(&["status"]).map(drop));
+    wait_until_ready();
+    assert_eq!(tokyo(&world).unwrap()["responds"], true);
+    wan.cut();
+    let status = operator.run(&["status"]).unwrap();
+    assert!(status.exit == 6 && status.stdout.contains("0 of 2 active"), "{}", status.stdout);
+    wan.heal();
+    wait_until_ready();
+    wan.cut();
+    assert_eq!(tokyo(&world).unwrap()["responds"], false);
+}
+
+#[test]
+fn reading_the_figures_sends_nothing_to_the_peer() {
+    if !require(&PRODUCT) {
+        return;
+    }
+    const READS: u64 = 100;
+    let world = World::new("figures-quiet", PATH);
+    let id = tokyo(&world).unwrap()["id"].as_str().unwrap().to_owned();
+    let sent = || {
+        world.sites.london.sh("cat /proc/net/dev").map(|table| {
+            let line = table.lines().find_map(|line| line.trim().strip_prefix("wan-tokyo:")).unwrap();
+            line.split_whitespace().nth(9).unwrap().parse::<u64>().unwrap()
+        })
+    };
+    let before = sent().unwrap();
+    for path in ["/v1/peers", &format!("/v1/peers/{id}"), &format!("/v1/peers/{id}/history")] {
+        (0..READS).for_each(|_| drop(world.cluster.operator.ok(&["api", "GET", path]).unwrap()));
+    }
+    (0..READS).for_each(|_| drop(metrics(&world).unwrap()));
+    let packets = sent().unwrap() - before;
+    assert!(packets < READS, "{packets} packets were sent");
+}
+
 mod slow {
     use super::*;
 
@@ -166,7 +208,7 @@ mod slow {
             (0..100).for_each(|_| drop(operator.ok(&["services", "list", "--peer", "tokyo"]).unwrap()));
         });
         let wall = "nft 'table inet wall { chain out { type filter hook output priority 0; \
-                    oifname to-tokyo meta l4proto udp drop; }; }'";
+                    oifname wan-tokyo meta l4proto udp drop; }; }'";
         world.sites.london.sh(wall).unwrap();
         world.wait_until_carried(DEADLINE);
         assert_counted(&world, "kcp over a bridge", || both_ways(&world, SERVER_DIRECT));

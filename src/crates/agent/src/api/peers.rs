@@ -34,7 +34,8 @@ pub(super) async fn list(r: Request) -> ApiResult {
 
 pub(super) async fn get(r: Request) -> ApiResult {
     let row = find(&r)?;
-    ApiAnswer::ok(&view(&r, &row)?)
+    let responds = if r.prefers("probe") { r.node().probe_peer(row.peer_id).await } else { None };
+    ApiAnswer::ok(&PeerView { responds, ..view(&r, &row)? })
 }
 
 pub(super) async fn history(r: Request) -> ApiResult {
@@ -91,6 +92,7 @@ fn would_be(found: Examined, wanted: AddPeer, now: UnixTime) -> PeerView {
         license_id: found.license_id,
         license_state: None,
         created_at: now,
+        responds: None,
         warnings: Some(found.warnings),
     }
 }
@@ -210,6 +212,7 @@ fn view(r: &Request, peer: &PeerRow) -> Result<PeerView, Refused> {
         license_id: body.map(|b| b.license_id).or(peer.license_id),
         license_state: health.license_state,
         created_at: peer.created_at,
+        responds: None,
         warnings: None,
     })
 }

@@ -90,6 +90,11 @@ impl Request {
     pub(super) fn param(&self, name: &str) -> &str {
         self.params.iter().find(|(k, _)| k == name).map_or("", |(_, v)| v.as_str())
     }
+    /// Returns whether the `Prefer` header (RFC 7240) holds this preference.
+    pub(super) fn prefers(&self, wanted: &str) -> bool {
+        let values = self.headers.get_all(PREFER).iter().filter_map(|value| value.to_str().ok());
+        values.flat_map(|value| value.split(',')).any(|preference| preference.trim().eq_ignore_ascii_case(wanted))
+    }
     pub(super) fn identity(&self) -> Result<Arc<Identity>, Refused> {
         self.node().identity().ok_or_else(not_bootstrapped)
     }

@@ -439,6 +439,14 @@ impl Node {
         self.inner.diagnostics.perf.perf(peer, options).await
     }
 
+    pub(crate) async fn probe_peer(&self, peer: PeerId) -> Option<bool> {
+        self.inner.diagnostics.liveness.probe_peer(peer).await
+    }
+
+    pub(crate) async fn probe_targets(&self) {
+        self.inner.diagnostics.liveness.probe_targets().await;
+    }
+
     pub async fn ping(&self, peer: PeerId, count: u32) -> [Plane; 4] {
         self.inner.diagnostics.pinger.ping(peer, count).await
     }

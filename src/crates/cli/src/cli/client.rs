@@ -58,9 +58,8 @@ pub struct ApiCall {
     /// Whether the CLI must not fail over to another agent for this API request, even though it is a read.
     no_failover: bool,
     if_match: Option<u64>,
-    /// Whether a list response should contain full objects, as if each had been requested individually. Older agents
-    /// ignore this preference.
-    whole: bool,
+    /// The value of the `Prefer` header. Older agents ignore it.
+    preference: Option<&'static str>,
     /// Whether `--wait` applies to this API request, so that the agent delays its response until the change has taken
     /// effect (api.md §2).
     pub waits: bool,
@@ -133,9 +132,13 @@ impl ApiCall {
         self.if_match = Some(version);
         self
     }
-    pub fn whole(mut self) -> Self {
-        self.whole = true;
-        self
+    /// Asks for full objects in a list, as if each had been requested individually.
+    pub fn whole(self) -> Self {
+        Self { preference: Some("return=representation"), ..self }
+    }
+    /// Asks the agent to probe the peers concerned before it responds.
+    pub fn probing(self) -> Self {
+        Self { preference: Some("probe"), ..self }
     }
     /// Marks the API request as a change that the agents apply in the background, so that `--wait` can wait until it
     /// has taken effect.
@@ -447,8 +450,8 @@ impl Client {
         if let Some(version) = call.if_match {
             headers.insert(IF_MATCH, HeaderValue::from(version));
         }
-        if call.whole {
-            headers.insert("prefer", HeaderValue::from_static("return=representation"));
+        if let Some(preference) = call.preference {
+            headers.insert("prefer", HeaderValue::from_static(preference));
         }
         if let (Some(token), false) = (&*self.lock.borrow(), call.is_get()) {
             headers.insert(LOCK_HEADER, secret(token.reveal().to_owned(), "the lock token")?);

@@ -89,7 +89,7 @@ async fn collect_checks(session: &CliSession, globals: &Globals) -> Result<(Vec<
         }
         return Ok((checks, true));
     }
-    match session.client.json(ApiCall::get("/v1/doctor").no_failover()).await {
+    match session.client.json(ApiCall::get("/v1/doctor").probing().no_failover()).await {
         Ok(CheckList { checks, .. }) => Ok((checks, true)),
         Err(e) if e.code == "LICENSE_SUSPENDED" => Ok((one("license.state", &e.text, RENEWAL_COMMAND), true)),
         Err(e) if e.code == "NOT_FOUND" => Ok((only(compat::missing_doctor(session, &identity)), true)),

@@ -93,7 +93,7 @@ async fn list(session: &CliSession, args: &PeersListArgs) -> Result<(), CliError
 
 async fn get(session: &CliSession, peer: &str) -> Result<(), CliError> {
     let id = session.peer_id("peer", peer).await?;
-    let peer = session.call(ApiCall::get(format!("/v1/peers/{id}"))).await?;
+    let peer = session.call(ApiCall::get(format!("/v1/peers/{id}")).probing()).await?;
     session.print_one(&PEER, peer)
 }
 

@@ -189,8 +189,9 @@ async fn add_cluster(session: &CliSession, report: &mut Report) -> Result<(), Cl
     cluster.warnings.iter().for_each(|warning| report.warn(warning.clone()));
     report.findings.clone_from(&cluster.findings);
     report.cluster = Some(cluster);
-    // The status is useful without the `doctor` checks, so it is not an error if the agent cannot provide them.
-    if let Ok(CheckList { checks, .. }) = session.client.json(ApiCall::get("/v1/doctor")).await {
+    // The status is useful without the `doctor` checks, so it is not an error if the agent cannot provide them. They
+    // come before the services, whose state the probes bring up to date.
+    if let Ok(CheckList { checks, .. }) = session.client.json(ApiCall::get("/v1/doctor").probing()).await {
         report.worst = checks.first().filter(|check| matches!(check.status.as_str(), "fail" | "warn")).cloned();
         add_failed_checks(report, checks);
     }

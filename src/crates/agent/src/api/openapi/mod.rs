@@ -89,6 +89,10 @@ fn parameters(endpoint: &Endpoint) -> Vec<Value> {
         let text = "Send `return=representation` to get the routes of each service instead of only their count.";
         parameters.push(header("Prefer", json!({"type": "string"}), text));
     }
+    if matches!(endpoint.id, "getPeer" | "runDoctor") {
+        let text = "Send `probe` to have the peer, or for `doctor` the targets of the services, probed first. That takes up to 5 s.";
+        parameters.push(header("Prefer", json!({"type": "string"}), text));
+    }
     if endpoint.streams {
         parameters.push(header(
             "Last-Event-ID",

@@ -9,7 +9,7 @@ use super::{
     answer::{ApiAnswer, ApiResult, clip, invalid, not_found},
     applied::{WrittenService, wait_until_applied},
     forward,
-    request::{PREFER, Request},
+    request::Request,
     responses::{NoticesView, ServiceListView, sorted},
     transaction,
 };
@@ -45,17 +45,11 @@ pub(super) async fn list(r: Request) -> ApiResult {
             && target.is_none_or(|p| p == s.body.target_peer_id)
             && interface.is_none_or(|i| i == s.body.requires_interface)
     };
-    let whole = wants_whole(&r);
+    let whole = r.prefers("return=representation");
     ViewContext::with(&r, |context| {
         let show = |s| if whole { context.show_whole(s) } else { context.show_in_list(s) };
         ApiAnswer::ok(&ServiceListView { services: services.iter().filter(wanted).map(show).collect() })
     })
-}
-
-/// Returns whether the `Prefer` header (RFC 7240) asks for full services with their routes instead of summaries.
-fn wants_whole(r: &Request) -> bool {
-    let preferences = r.headers.get_all(PREFER).iter().filter_map(|v| v.to_str().ok()).flat_map(|v| v.split(','));
-    preferences.into_iter().any(|preference| preference.trim().eq_ignore_ascii_case("return=representation"))
 }
 
 pub(super) async fn get(r: Request) -> ApiResult {

@@ -3,6 +3,7 @@
 
 pub mod doctor;
 pub mod figures;
+mod liveness;
 pub mod perf;
 pub mod ping;
 mod throttling;
@@ -10,6 +11,7 @@ mod throttling;
 use super::{cluster::view::HealthView, reachability::Reachability, state::Shared};
 use doctor::Doctor;
 use figures::Figures;
+use liveness::Liveness;
 use perf::PerfRunner;
 use ping::Pinger;
 use std::sync::Arc;
@@ -20,6 +22,7 @@ pub struct Diagnostics {
     pub perf: Arc<PerfRunner>,
     pub doctor: Arc<Doctor>,
     pub figures: Arc<Figures>,
+    pub liveness: Liveness,
     pub throttling: Arc<ThrottleWatcher>,
 }
 
@@ -31,6 +34,7 @@ impl Diagnostics {
             throttling: ThrottleWatcher::new(shared, &perf),
             doctor: Doctor::new(shared, health),
             figures: Figures::new(shared, reachability),
+            liveness: Liveness::new(shared, reachability),
             perf,
             pinger,
         }

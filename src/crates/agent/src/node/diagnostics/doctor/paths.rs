@@ -26,7 +26,8 @@ impl Doctor {
             }
         }
         let mut probed = JoinSet::new();
-        for peer in others.into_iter().filter(|peer| self.member.is_healthy(*peer)) {
+        let down = self.engines.forwarding.subscribe().borrow().unreachable.clone();
+        for peer in others.into_iter().filter(|peer| self.member.is_healthy(*peer) && !down.contains(peer)) {
             let (engines, name) = (engines.clone(), peers::name_of(&self.store, peer));
             probed.spawn(async move {
                 let (mtu, loss) = tokio::join!(engines.tunnel_mtu(peer), engines.tunnel_loss(peer));

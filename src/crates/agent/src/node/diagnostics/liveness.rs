@@ -1,0 +1,72 @@
+//! Probes peers when an operator asks for their state, because an idle link notices an outage only with its next
+//! heartbeat (docs/internals/reachability.md).
+
+use crate::{
+    node::{
+        reachability::{Reachability, link::PeerLink},
+        state::{EngineHandle, LocalPeer, Shared},
+    },
+    reconcile::{Status, TARGET_UNREACHABLE},
+};
+use arctic_core::{model::PeerId, routing::PathState};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
+use tokio::{sync::watch, task::JoinSet, time::timeout};
+
+/// The longest wait for a probe and its consequences. A link declares its peer down after at most 4 s.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
+
+pub struct Liveness {
+    local: Arc<LocalPeer>,
+    engines: Arc<EngineHandle>,
+    status: Arc<watch::Sender<Status>>,
+    reachability: Arc<Reachability>,
+}
+
+impl Liveness {
+    pub fn new(shared: &Shared, reachability: &Arc<Reachability>) -> Self {
+        Self {
+            local: shared.local.clone(),
+            engines: shared.engines.clone(),
+            status: shared.status.clone(),
+            reachability: reachability.clone(),
+        }
+    }
+
+    /// Returns whether a peer responds now, or `None` if there is no link to probe.
+    pub async fn probe_peer(&self, peer: PeerId) -> Option<bool> {
+        self.local.identity().filter(|own| own.peer_id != peer)?;
+        let link = self.reachability.link(peer)?;
+        Some(timeout(PROBE_TIMEOUT, responds(&link)).await.unwrap_or(false))
+    }
+
+    /// Probes the targets of this host's services, and waits until the state of the services reflects the result.
+    pub async fn probe_targets(&self) {
+        let Some(own) = self.local.identity() else { return };
+        let targets = self.engines.forwarding.subscribe().borrow().targets_of(own.peer_id);
+        let mut probes = JoinSet::new();
+        for link in targets.into_iter().filter_map(|peer| self.reachability.link(peer)) {
+            probes.spawn(async move { (!responds(&link).await).then_some(link.peer) });
+        }
+        let reflected = async {
+            let silent: BTreeSet<PeerId> = probes.join_all().await.into_iter().flatten().collect();
+            let is_reflected = |status: &Status| {
+                let mut affected = status.targets.iter().filter(|(_, target)| silent.contains(target));
+                affected.all(|(id, _)| {
+                    status.conditions.get(id).into_iter().flatten().any(|c| c.reason == TARGET_UNREACHABLE)
+                })
+            };
+            drop(self.status.subscribe().wait_for(is_reflected).await);
+        };
+        drop(timeout(PROBE_TIMEOUT, reflected).await);
+    }
+}
+
+/// Probes a link. The link to a target gives up on its peer sooner than a call would.
+async fn responds(link: &PeerLink) -> bool {
+    let down = link.until(|state| (state.machine.state() == PathState::Down).then_some(()));
+    tokio::select! {
+        biased;
+        probed = link.probe() => probed.is_ok(),
+        () = down => false,
+    }
+}
