@@ -3,7 +3,7 @@
 use super::Doctor;
 use crate::node::{Config, is_public_address};
 use arctic_cluster::membership::PeerRow;
-use arctic_core::model::{ApiAccess, Check, Finding};
+use arctic_core::model::{ApiAccess, Check, Family, Finding, alias_network};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 const ID: &str = "api.exposed";
@@ -37,7 +37,9 @@ fn exposure(config: &Config, address: IpAddr) -> Option<Finding> {
     };
     let cause = format!("the API listens on the public address {address}, where any client may {open}");
     let fix = format!("Set {setting}=private for this agent and reload it. Peers and HTTPS clients keep working.");
-    is_public_address(address).then(|| Finding::new(ID, cause, fix))
+    // The IP tunnel's device has an address in the alias network, which no other host can reach.
+    let is_alias = alias_network(Family::V4).contains(&address);
+    (is_public_address(address) && !is_alias).then(|| Finding::new(ID, cause, fix))
 }
 
 #[cfg(test)]
@@ -51,7 +53,8 @@ mod tests {
 
     #[test]
     fn only_what_is_open_to_everyone_on_a_public_address_is_reported() {
-        for address in ["127.0.0.1", "10.0.0.1", "100.64.0.1", "169.254.0.1", "::1", "fd00::1", "fe80::1"] {
+        for address in ["127.0.0.1", "10.0.0.1", "100.64.0.1", "169.254.0.1", "251.97.0.0", "::1", "fd00::1", "fe80::1"]
+        {
             assert_eq!(fix(&[], address), None, "{address}");
         }
         for address in ["203.0.113.1", "2001:db8::1"] {
