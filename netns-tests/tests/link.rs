@@ -300,3 +300,51 @@ fn a_relay_forwards_datagrams_as_datagrams_and_over_tcp_while_udp_is_blocked() {
     drop_at_input(&hub.host, "tcp dport 8080");
     bulk::fetch_exactly(&source.host, at(server(), BULK_PORT), 1, 2_000_000).unwrap();
 }
+
+mod slow {
+    // The cost of idling is measured over real time.
+    #![allow(clippy::disallowed_methods)]
+
+    use super::*;
+    use std::time::{Duration, Instant};
+
+    /// This covers one renewal of the keys of both `kcp` and the IP tunnel.
+    const WATCHED_FOR: Duration = Duration::from_secs(120);
+    const SETTLING: Duration = Duration::from_secs(15);
+    const POLL_INTERVAL: Duration = Duration::from_secs(3);
+    const DAILY_BYTES_MAX: f64 = 10e6;
+
+    #[test]
+    fn an_idle_target_behind_nat_stays_reachable_for_less_than_10_mb_a_day_while_it_is_monitored() {
+        if !require(&PRODUCT) {
+            return;
+        }
+        let mut internet = Internet::new("link-idle");
+        let (public, nat) = (internet.public("source"), internet.nat("nat"));
+        let closed = internet.attach("target", &nat);
+        let [source, target] = internet.cluster([public, closed]);
+        let _servers = serve(&source, &target);
+        wait_for_path(&source, "target", |path| path == "reverse");
+        let monitor = |lasts| {
+            let began = Instant::now();
+            while began.elapsed() < lasts {
+                let peers: Value = source.cli.json(&["peers", "list", "--remote"]).unwrap();
+                assert_eq!(peers[0]["reached_by"], "reverse");
+                assert_eq!(netns_tests::world::metric(&source.host, "arctic_peer_up", &[]), 1);
+                std::thread::sleep(POLL_INTERVAL);
+            }
+        };
+        monitor(SETTLING);
+        let began = Instant::now();
+        let counting = "nft 'table ip meter { chain all { type filter hook forward priority 0; counter; }; }'";
+        internet.router.sh(counting).unwrap();
+        monitor(WATCHED_FOR);
+        let counted = internet.router.sh("nft list table ip meter").unwrap();
+        let bytes: f64 =
+            counted.split_whitespace().skip_while(|word| *word != "bytes").nth(1).unwrap().parse().unwrap();
+        let daily = bytes * 86_400.0 / began.elapsed().as_secs_f64();
+        println!("{:.1} MB a day", daily / 1e6);
+        assert!(daily > 0.0 && daily <= DAILY_BYTES_MAX, "{daily} bytes a day");
+        source.cli.ok(&["services", "list", "--peer", "target"]).unwrap();
+    }
+}
