@@ -301,6 +301,35 @@ fn a_relay_forwards_datagrams_as_datagrams_and_over_tcp_while_udp_is_blocked() {
     bulk::fetch_exactly(&source.host, at(server(), BULK_PORT), 1, 2_000_000).unwrap();
 }
 
+#[test]
+fn a_relay_and_both_ends_count_the_datagrams_that_it_forwards() {
+    if !require(&PRODUCT) {
+        return;
+    }
+    const BYTES: u64 = 4_000_000;
+    let mut internet = Internet::new("link-relay-bytes");
+    let nats = ["nat1", "nat2"].map(|name| internet.nat_with(name, "masquerade fully-random"));
+    let hosts = [internet.public("hub"), internet.attach("source", &nats[0]), internet.attach("target", &nats[1])];
+    let [hub, source, target] = internet.cluster(hosts);
+    let _servers = serve(&source, &target);
+    wait_for_udp_path(&source, "10.71.3.2:");
+    let _flow = open_kcp_flow(&source, &target, "kcp");
+    let _bulk = bulk::server(&target.host, at(server(), BULK_PORT)).unwrap();
+    bulk::push_exactly(&source.host, at(server(), BULK_PORT), 1, BYTES).unwrap();
+    for (member, peer, field) in [
+        (&source, "target", "bytes_sent"),
+        (&hub, "source", "bytes_received"),
+        (&hub, "target", "bytes_sent"),
+        (&target, "source", "bytes_received"),
+    ] {
+        wait(&format!("{} counts the transfer once", member.host), DEADLINE, || {
+            let peer: Value = member.cli.json(&["peers", "get", peer])?;
+            ensure!(peer[field].as_u64().is_some_and(|bytes| (BYTES..2 * BYTES).contains(&bytes)), "{field}: {peer}");
+            Ok(())
+        });
+    }
+}
+
 mod slow {
     // The cost of idling is measured over real time.
     #![allow(clippy::disallowed_methods)]

@@ -135,6 +135,7 @@ impl Engine {
             ports: DataPorts { kcp: kcp_port, ..config.ports },
             forwarding: forwarding.clone(),
             detours: config.detours.clone(),
+            usage: config.usage.clone(),
             lifecycle: lifecycle.clone(),
             peers: Default::default(),
         });
@@ -168,7 +169,8 @@ impl Engine {
         // An unprivileged engine has no TUN device either.
         if let Some(intercept) = intercept {
             let (shaper, EngineSetup { detours, parity, usage, .. }) = (source.shaper.clone(), config.clone());
-            let tunnel = Tunnel { host, forwarding, counters: counters.clone(), shaper, detours, traversal, parity, usage };
+            let tunnel =
+                Tunnel { host, forwarding, counters: counters.clone(), shaper, detours, traversal, parity, usage };
             lifecycle.spawn_service(tunnel::serve(
                 tunnel,
                 lifecycle.clone(),

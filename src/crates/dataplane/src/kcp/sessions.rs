@@ -89,9 +89,14 @@ impl Kcp {
         let mut endpoint = Endpoint::with_budget(setup.key.x25519_secret(), has_aes(), rng, known, budget);
         endpoint.set_parity(setup.parity);
         let shared = Arc::new(Shared::new(endpoint, relay));
-        let counted = shared.clone();
+        let (counted, routes) = (shared.clone(), traversal.clone());
+        let collect = move |used: &mut _| {
+            let mut state = counted.lock();
+            state.endpoint.collect_usage(used, |peer| routes.route(peer).is_some());
+            state.relay.collect_usage(used);
+        };
         Self {
-            _usage: setup.usage.register(move |used| counted.lock().endpoint.collect_usage(used)),
+            _usage: setup.usage.register(collect),
             shared,
             lifecycle,
             local: setup.local,

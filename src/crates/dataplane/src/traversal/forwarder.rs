@@ -6,7 +6,7 @@ use crate::{
     lifecycle::Phase,
 };
 use arctic_core::{
-    model::{Mono, PeerId, Rng, lock},
+    model::{Mono, PeerId, Rng, Usage, lock},
     routing::PeerPath,
     wire::detour::DatagramPort,
 };
@@ -67,6 +67,8 @@ pub(super) struct Forwarder {
     resolving: JoinSet<Member>,
     /// The relay's addresses on the IP tunnel's port, to which datagrams need a tag.
     tagged: Vec<SocketAddr>,
+    /// What has passed the socket of the UDP path since the last tick.
+    usage: Usage,
 }
 
 impl Forwarder {
@@ -88,6 +90,7 @@ impl Forwarder {
             relay: None,
             resolving: JoinSet::new(),
             tagged: vec![],
+            usage: Usage::default(),
             traversal,
         })
     }
@@ -112,6 +115,7 @@ impl Forwarder {
             tokio::select! {
                 biased;
                 _ = tick.tick() => {
+                    self.traversal.usage.add([(self.peer, std::mem::take(&mut self.usage))].into());
                     if self.end_if_unneeded() {
                         return;
                     }
@@ -190,6 +194,7 @@ impl Forwarder {
         // An error concerns an earlier datagram, as ICMP's port unreachable does.
         let (Ok(()), now) = (self.wan.receive(&mut self.buffers), self.now()) else { return };
         for (Way { remote, .. }, datagram) in self.buffers.datagrams() {
+            self.usage.count_received(remote, datagram.len());
             if let Some((port, payload)) = self.paths.handle_datagram(now, remote, datagram)
                 && let Some(lane) = self.lanes.iter_mut().find(|lane| lane.port == port)
             {
@@ -215,6 +220,7 @@ impl Forwarder {
                 if self.tagged.contains(&to) {
                     switch_tag(&mut header);
                 }
+                self.usage.count_sent(to, header.len() + datagram.len());
                 self.out.push(to, &header, datagram);
             } else if let Some(bridge) = bridges[at] {
                 lane.out.push(bridge, &[], datagram);
@@ -230,6 +236,7 @@ impl Forwarder {
                     if self.tagged.contains(&to) {
                         switch_tag(&mut datagram);
                     }
+                    self.usage.count_sent(to, datagram.len());
                     send_alone(&self.wan, to, &datagram, hop_limit).await
                 }
             };

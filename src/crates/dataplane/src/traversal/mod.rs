@@ -16,7 +16,7 @@ use arctic_core::{
     model::{DataPorts, PeerId, SigningKey, lock},
     wire::detour::DatagramPort,
 };
-use arctic_host::env::Detours;
+use arctic_host::env::{Detours, UsageMeter};
 use arctic_transport::{kcp::COMMON_MTU_BYTES, traversal::Route};
 use forwarder::Forwarder;
 use std::{
@@ -40,6 +40,7 @@ pub(crate) struct Traversal {
     pub ports: DataPorts,
     pub forwarding: Snapshots,
     pub detours: Arc<dyn Detours>,
+    pub usage: Arc<UsageMeter>,
     pub lifecycle: Lifecycle,
     pub peers: Mutex<BTreeMap<PeerId, Forwarded>>,
 }

@@ -188,7 +188,7 @@ impl TunnelDriver {
                 }
                 _ = tick.tick() => {
                     self.sessions.tick(now(), self.wall.unix(), &mut self.out);
-                    tunnel.usage.add(self.sessions.take_usage());
+                    tunnel.usage.add(self.sessions.take_usage(|peer| tunnel.traversal.route(peer).is_some()));
                 }
                 _ = check_timer.tick() => {
                     device.check().map_err(TunnelError::DeviceGone)?;

@@ -334,9 +334,13 @@ impl Sessions {
         std::mem::take(&mut self.results.parity_bytes)
     }
 
-    /// Returns what has been exchanged with each peer since the last call.
-    pub fn take_usage(&mut self) -> UsageByPeer {
-        let used = self.peers.iter_mut().map(|(peer, session)| (*peer, session.usage.take()));
+    /// Returns what has been exchanged with each peer since the last call. `goes_by_udp` says whether the
+    /// datagrams that are sent to a peer's loopback address leave this host as datagrams.
+    pub fn take_usage(&mut self, goes_by_udp: impl Fn(PeerId) -> bool) -> UsageByPeer {
+        let used = self.peers.iter_mut().map(|(peer, session)| {
+            let by_udp = session.paths.current().is_some_and(|path| !path.is_bridge() || goes_by_udp(*peer));
+            (*peer, session.usage.take(by_udp))
+        });
         used.filter(|(_, usage)| *usage != Usage::default()).collect()
     }
 

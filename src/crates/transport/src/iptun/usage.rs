@@ -21,11 +21,6 @@ impl Counts {
     /// Counts an authentic data message whose payload has `len` bytes.
     pub fn on_message(&mut self, path: Path, id: MessageId, control: Option<Control<'_>>, len: usize) {
         self.bytes.count_received(path.way.remote, len + DATA_OVERHEAD_BYTES);
-        if path.is_bridge() {
-            // TCP hides the path's loss.
-            self.newest = None;
-            return;
-        }
         let excused = match control {
             // MTU probes are meant to get lost, so the small probe that follows them stands for them all.
             Some(Control::Probe { .. }) if len > PROBE_BYTES => return,
@@ -42,10 +37,13 @@ impl Counts {
         }
     }
 
-    /// Returns the usage since the last call.
-    pub fn take(&mut self) -> Usage {
+    /// Returns the usage since the last call. Loss is left out unless the messages came `by_udp`, because TCP hides it.
+    pub fn take(&mut self, by_udp: bool) -> Usage {
         let mut usage = std::mem::take(&mut self.bytes);
-        usage += self.collected.advance(self.expected, self.expected.saturating_sub(self.arrived));
+        let loss = self.collected.advance(self.expected, self.expected.saturating_sub(self.arrived));
+        if by_udp {
+            usage += loss;
+        }
         usage
     }
 }
@@ -61,8 +59,8 @@ mod tests {
         for &(index, number, control, len) in messages {
             counts.on_message(path, MessageId { index, number }, control, len);
         }
-        let usage = counts.take();
-        assert_eq!(counts.take(), Usage::default());
+        let usage = counts.take(true);
+        assert_eq!(counts.take(true), Usage::default());
         (usage.packets_observed, usage.packets_lost)
     }
 

@@ -8,7 +8,7 @@ use super::{
     wire::{Kind, Message, PairKeys, Pseudonym, Subject, pseudonym_in},
 };
 use crate::{kcp::connection::NetworkPath, noise::StaticKey};
-use arctic_core::model::{Mono, PeerId, Rng};
+use arctic_core::model::{Mono, PeerId, Rng, UsageByPeer};
 use std::{collections::BTreeMap, net::SocketAddr, time::Duration};
 use x25519_dalek::StaticSecret;
 
@@ -33,13 +33,14 @@ pub struct Relay {
     by_pseudonym: BTreeMap<Pseudonym, PeerId>,
     registrations: BTreeMap<Pair, Registration>,
     by_address: BTreeMap<SocketAddr, Pair>,
+    usage: UsageByPeer,
 }
 
 impl Relay {
     pub fn new(secret: StaticSecret, mut rng: Rng) -> Self {
         let tokens = Tokens::new(&mut rng);
-        let (members, by_pseudonym, registrations, by_address) = Default::default();
-        Self { secret, rng, tokens, members, by_pseudonym, registrations, by_address }
+        let (members, by_pseudonym, registrations, by_address, usage) = Default::default();
+        Self { secret, rng, tokens, members, by_pseudonym, registrations, by_address, usage }
     }
 
     /// Sets the members that the relay serves. The registrations of all others end at once.
@@ -57,16 +58,26 @@ impl Relay {
     pub fn handle_datagram(&mut self, now: Mono, from: NetworkPath, datagram: &[u8]) -> Option<(NetworkPath, Vec<u8>)> {
         match Kind::of(datagram)? {
             Kind::Register => self.register(now, from, datagram).map(|response| (from, response)),
-            Kind::Probe | Kind::Payload(_) => self.destination(now, from.remote).map(|to| (to, datagram.to_vec())),
+            Kind::Probe | Kind::Payload(_) => {
+                self.destination(now, from.remote, datagram.len()).map(|to| (to, datagram.to_vec()))
+            }
             Kind::Observed => None,
         }
     }
 
-    fn destination(&mut self, now: Mono, from: SocketAddr) -> Option<NetworkPath> {
+    /// Adds to `used` what has been exchanged with each member since the last call.
+    pub fn collect_usage(&mut self, used: &mut UsageByPeer) {
+        std::mem::take(&mut self.usage).into_iter().for_each(|(peer, usage)| *used.entry(peer).or_default() += usage);
+    }
+
+    fn destination(&mut self, now: Mono, from: SocketAddr, bytes: usize) -> Option<NetworkPath> {
         let (sender, receiver) = *self.by_address.get(&from)?;
         let is_valid = |registration: &&mut Registration| now - registration.heard_at < REGISTRATION_LIFETIME;
         self.registrations.get_mut(&(sender, receiver)).filter(is_valid)?.heard_at = now;
-        self.registrations.get_mut(&(receiver, sender)).filter(is_valid).map(|registration| registration.path)
+        self.usage.entry(sender).or_default().count_received(from, bytes);
+        let to = self.registrations.get_mut(&(receiver, sender)).filter(is_valid)?.path;
+        self.usage.entry(receiver).or_default().count_sent(to.remote, bytes);
+        Some(to)
     }
 
     fn register(&mut self, now: Mono, path: NetworkPath, datagram: &[u8]) -> Option<Vec<u8>> {
@@ -78,9 +89,13 @@ impl Relay {
         if receiver == sender || !self.members.contains_key(&receiver) {
             return None;
         }
+        let usage = self.usage.entry(sender).or_default();
+        usage.count_received(path.remote, datagram.len());
         if challenge.is_some() {
             let (token, subject) = (self.tokens.issue(now, path.remote), Subject::Observed(path.remote));
-            return Some(keys.seal(&Message { challenge: Some(token), echo: challenge, subject }, &mut self.rng));
+            let response = keys.seal(&Message { challenge: Some(token), echo: challenge, subject }, &mut self.rng);
+            usage.count_sent(path.remote, response.len());
+            return Some(response);
         }
         let (pair, proved_at) = ((sender, receiver), self.tokens.verify(now, echo?, path.remote)?);
         if self.registrations.get(&pair).is_none_or(|known| known.proved_at < proved_at) {

@@ -339,7 +339,7 @@ fn the_packet_counts_show_the_loss_of_the_path_despite_parity() {
         let measured = counts.lost as f64 / counts.settled as f64;
         assert!((measured - loss).abs() <= loss / 4.0, "{counts:?} at a loss of {loss}");
         let mut used = arctic_core::model::UsageByPeer::new();
-        (0..2).for_each(|_| world.ends[0].collect_usage(&mut used));
+        (0..2).for_each(|_| world.ends[0].collect_usage(&mut used, |_| false));
         let collected: Vec<_> = used.values().map(|usage| (usage.packets_observed, usage.packets_lost)).collect();
         assert_eq!(collected, [(counts.settled, counts.lost)]);
     }
