@@ -47,7 +47,9 @@ impl Method {
             Method::Arctic(_) => 0.016,
             Method::Rival(_) => 0.025,
         };
-        IDLE_LOAD + factor * link.rate_mbps().unwrap_or(f64::INFINITY).powf(0.8)
+        // A policer passes its bucket at the rate of the line, and the emulator must keep up with that too.
+        let peak_mbps = link.emulated.down.rate_bps.map_or(f64::INFINITY, |bps| bps as f64 / 1e6);
+        IDLE_LOAD + factor * peak_mbps.powf(0.8)
     }
 
     pub fn server(&self, port: u16) -> SocketAddr {
