@@ -44,8 +44,8 @@ fn the_check_tests_whether_the_data_directory_can_be_created_without_creating_it
 fn each_line_of_text_begins_with_its_result_and_a_bad_setting_fails() {
     let ran = Workstation::new().command(&["agent", "check"]).env("API_PORT", "none").output().unwrap();
     let (out, err) = (String::from_utf8(ran.stdout).unwrap(), String::from_utf8(ran.stderr).unwrap());
-    assert!(out.starts_with("FAIL   setting API_PORT=none: not a port"), "{out}");
-    assert!(out.lines().all(|l| ["ok     ", "FAIL   ", "       "].iter().any(|start| l.starts_with(start))), "{out}");
+    assert!(out.starts_with("WRONG  setting API_PORT=none: not a port"), "{out}");
+    assert!(out.lines().all(|l| ["ok     ", "WRONG  ", "       "].iter().any(|start| l.starts_with(start))), "{out}");
     assert_eq!(ran.status.code(), Some(1));
     assert!(err.starts_with("Error: this host cannot run the agent"), "{err}");
 }

@@ -87,7 +87,8 @@ impl Line {
     fn for_people(&self) -> String {
         match &self.fix {
             None => format!("ok     {}\n", self.text),
-            Some(fix) => format!("FAIL   {}\n       {}\n", self.text, Finding::labelled(fix)),
+            // Scripts look for this word, which the manual of version 0.2.0 names.
+            Some(fix) => format!("WRONG  {}\n       {}\n", self.text, Finding::labelled(fix)),
         }
     }
 
