@@ -12,6 +12,7 @@ use crate::throttled::UDP_KBYTES_PER_S;
 const PACKET_BYTES: u64 = 1500;
 /// The fraction of a full packet that is TCP payload.
 const PAYLOAD: f64 = 1448.0 / PACKET_BYTES as f64;
+const SHORT_QUEUE: Duration = Duration::from_millis(10);
 /// Profiles that are calibrated to real paths (Yan et al., Pantheon, 2018). Each has a name, a rate in kbit/s, a
 /// one-way delay in ms, a loss rate and a queue size in packets.
 const PANTHEON: [(&str, u64, u64, f64, usize); 6] = [
@@ -150,6 +151,13 @@ impl Link {
     pub fn rate_mbps(&self) -> Option<f64> {
         let down = self.emulated.down;
         down.policer.map(|policer| policer.rate_bps).or(down.rate_bps).map(|bps| bps as f64 / 1e6)
+    }
+
+    /// Returns whether the queue overflows if the emulator or a sender waits a few milliseconds for a processor.
+    pub fn has_short_queue(&self) -> bool {
+        let down = self.emulated.down;
+        let queue = down.queue_limit_bytes().zip(down.rate_bps);
+        queue.is_some_and(|(bytes, bps)| bytes as f64 * 8.0 / bps as f64 <= SHORT_QUEUE.as_secs_f64())
     }
 
     /// Returns the payload of the full TCP packets that the link can send in its first `time`.

@@ -29,6 +29,10 @@ const COLUMNS: [(&str, Figure); 7] = [
     ("CPU s/GB", Figure::SecondsPerGb),
 ];
 
+/// The share of the usual load at which links with a short queue are measured. At the full load, a method lost up to a
+/// fifth of its throughput on such a link.
+const SHORT_QUEUE_LOAD: f64 = 0.4;
+
 /// The results of all methods on one link.
 struct Found<'a> {
     link: &'a Link,
@@ -45,18 +49,22 @@ impl Found<'_> {
 /// failed.
 pub fn run(links: &[Link], plan: &Plan) -> usize {
     let methods = plan.sustained_methods();
-    let pairs = links.iter().flat_map(|link| methods.iter().map(move |method| (link, *method)));
-    let jobs: Vec<_> = pairs.flat_map(|(link, method)| plan.seeded(link).map(move |link| (link, method))).collect();
-    let mut results = schedule::run(
-        &jobs,
-        plan.processors(),
-        |(link, method)| method.expected_load(link),
-        |(link, method)| measure(link, *method, plan.sustained_window(link)),
-    )
-    .into_iter();
+    let (delicate, robust): (Vec<&Link>, Vec<&Link>) = links.iter().partition(|link| link.has_short_queue());
+    let measure_all = |links: &[&Link], processors: f64| {
+        let pairs = links.iter().flat_map(|link| methods.iter().map(move |method| (*link, *method)));
+        let jobs: Vec<_> = pairs.flat_map(|(link, method)| plan.seeded(link).map(move |link| (link, method))).collect();
+        schedule::run(
+            &jobs,
+            processors,
+            |(link, method)| method.expected_load(link),
+            |(link, method)| measure(link, *method, plan.sustained_window(link)),
+        )
+    };
+    let results = measure_all(&robust, plan.processors()).into_iter();
+    let mut results = results.chain(measure_all(&delicate, plan.processors() * SHORT_QUEUE_LOAD));
 
     let (mut all, mut failures) = (vec![], 0);
-    for link in links {
+    for link in robust.into_iter().chain(delicate) {
         let (mut found, mut verdicts) = (Found { link, methods: vec![] }, Verdicts::default());
         for method in &methods {
             let mut figures = Figures::default();
