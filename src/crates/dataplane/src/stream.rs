@@ -64,6 +64,10 @@ pub(crate) trait Carrier: Send + 'static {
         None
     }
     fn set_window(&mut self, _bytes: usize) {}
+    /// Returns the memory of the receive buffer that holds data beyond a gap.
+    fn out_of_order_memory(&self) -> usize {
+        0
+    }
     /// Marks the stream as idle. A carrier that sizes its own receive window returns the window's memory to the budget
     /// that all flows share.
     fn release_window(&mut self) {}

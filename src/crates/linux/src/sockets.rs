@@ -15,8 +15,8 @@ pub use compat::{Bbr, BbrPhase, DataSegments, Sending, SendingTime, find_rate_an
 pub use liveness::{abandon, has_route, probe_soon, set_wan_keepalive, unanswered};
 pub use memory::memory_bytes;
 pub use queues::{
-    acknowledged_bytes, bound_arrivals, has_peer_ended, set_keepalive_time, set_unsent_max, set_window,
-    unacknowledged_bytes, undelivered_bytes, unread_bytes,
+    acknowledged_bytes, bound_arrivals, has_peer_ended, out_of_order_memory, set_keepalive_time, set_unsent_max,
+    set_window, unacknowledged_bytes, undelivered_bytes, unread_bytes,
 };
 pub use usage::usage_collector;
 

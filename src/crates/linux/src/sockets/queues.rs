@@ -1,6 +1,6 @@
 //! Reads and limits the amount of data that is queued in a TCP socket.
 
-use super::{info, set_option, set_receive_buffer};
+use super::{info, read_option, set_option, set_receive_buffer};
 use socket2::{SockRef, TcpKeepalive};
 use std::{io, os::fd::AsRawFd, time::Duration};
 use tokio::net::TcpStream;
@@ -41,6 +41,14 @@ pub fn undelivered_bytes(stream: &TcpStream) -> usize {
 /// Returns the number of bytes that have arrived and have not been read.
 pub fn unread_bytes(stream: &TcpStream) -> usize {
     rustix::io::ioctl_fionread(stream).map_or(0, |bytes| bytes as usize)
+}
+
+/// Estimates the memory that holds segments which have arrived out of order, and wait for a lost one.
+pub fn out_of_order_memory(stream: &TcpStream) -> usize {
+    /// A segment takes at most about this many times its size in memory.
+    const OVERHEAD: usize = 3;
+    let memory = read_option::<1>(stream, libc::SOL_SOCKET, libc::SO_MEMINFO).map_or(0, |([bytes], _)| bytes as usize);
+    memory.saturating_sub(OVERHEAD * unread_bytes(stream))
 }
 
 /// Returns whether a FIN or a reset has arrived, even if unread data comes before it.

@@ -402,6 +402,7 @@ impl<S: Carrier, E: Edge> CopyLoop<S, E> {
             undelivered: self.carrier.undelivered_bytes(),
             just_read: bytes,
             window: Some(self.outward.sizing.window()),
+            out_of_order: 0,
         };
         if let Some(sizes) = self.outward.sizing.resize(self.now, &observed) {
             self.edge.set_window(sizes.window);
@@ -506,6 +507,7 @@ impl<S: Carrier, E: Edge> CopyLoop<S, E> {
             undelivered: self.edge.undelivered_bytes(),
             just_read: bytes,
             window: self.carrier.window(),
+            out_of_order: self.carrier.out_of_order_memory(),
         };
         if let Some(sizes) = self.inward.sizing.resize(self.now, &observed) {
             self.carrier.set_window(sizes.window);

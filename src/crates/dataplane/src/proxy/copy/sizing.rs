@@ -37,6 +37,10 @@ const WINDOW_ROUND_TRIPS: f64 = 8.0;
 /// product (`ASSUMED_RATE` times the RTT). This minimum lets the sender finish slow start without being limited by the
 /// window.
 const ASSUMED_ROUND_TRIPS: f64 = 2.0;
+/// The minimum receive window as a multiple of the memory that waits for a lost segment, which slow start triples in
+/// each RTT. A new connection has advertised far more than its buffer holds. If that buffer overflows, the kernel discards
+/// data that it has acknowledged by SACK, and the sender takes many seconds to recover.
+const OUT_OF_ORDER_FACTOR: usize = 2;
 const UNSENT_ROUND_TRIPS: f64 = 2.0;
 /// The lowest RTT that is used to size a flow's socket buffers. On shorter paths, the agent's scheduling delay matters
 /// more than the RTT.
@@ -54,6 +58,7 @@ pub(super) struct Sizes {
 }
 
 /// The RTTs and buffer levels of the two sockets between which one direction of a flow copies data.
+#[derive(Default)]
 pub(super) struct Observed {
     pub source_round_trip: Option<Duration>,
     pub sink_round_trip: Option<Duration>,
@@ -64,6 +69,8 @@ pub(super) struct Observed {
     /// The current receive window of the socket from which one direction of a flow reads, or `None` if that socket or
     /// stream sizes its own window.
     pub window: Option<usize>,
+    /// The memory in bytes that this socket uses for data that waits for a lost segment.
+    pub out_of_order: usize,
 }
 
 struct Sample {
@@ -170,7 +177,7 @@ impl Sizing {
         let keeps_up = observed.undelivered < UNSENT_MIN_BYTES;
         let in_flight =
             (rate * WINDOW_ROUND_TRIPS).max(if keeps_up { ASSUMED_RATE * ASSUMED_ROUND_TRIPS } else { 0.0 });
-        let window = (in_flight * source.as_secs_f64()) as usize;
+        let window = ((in_flight * source.as_secs_f64()) as usize).max(OUT_OF_ORDER_FACTOR * observed.out_of_order);
         let unsent = ((rate * sink.as_secs_f64() * UNSENT_ROUND_TRIPS) as usize).min(UNSENT_MAX_BYTES);
         self.share.earn(if observed.window.is_some() { self.cost_of(window).max(3 * unsent) } else { unsent });
         let (before, affordable) = (self.sizes, self.affordable(observed.window.is_some()));
@@ -247,10 +254,7 @@ mod tests {
             if sizing.count(now, bytes) {
                 let window = Some(sizing.window());
                 let source_round_trip = Some(ROUND_TRIP);
-                sizing.resize(
-                    now,
-                    &Observed { source_round_trip, sink_round_trip: None, undelivered: 0, just_read: 0, window },
-                );
+                sizing.resize(now, &Observed { source_round_trip, window, ..Observed::default() });
             }
             (left, round_trips) = (left - bytes, round_trips + 1);
         }
@@ -274,25 +278,26 @@ mod tests {
             for second in 0..10 {
                 let (now, window) = (start + Duration::from_secs(second), Some(sizing.window()));
                 sizing.count(now, 128 << 10);
-                sizing.resize(
-                    now,
-                    &Observed { source_round_trip, sink_round_trip: None, undelivered, just_read: 0, window },
-                );
+                sizing.resize(now, &Observed { source_round_trip, undelivered, window, ..Observed::default() });
             }
             assert_eq!(sizing.window() >= 6_000_000, gets_room, "{:?}", sizing.sizes);
         }
     }
 
     #[test]
+    fn the_window_stays_ahead_of_the_data_that_waits_for_a_lost_segment() {
+        let (mut sizing, _) = download(&Budget::for_memory(4 << 30), 256 << 10, 1 << 20);
+        let (window, out_of_order) = (Some(sizing.window()), 10 << 20);
+        assert!(sizing.window() < out_of_order);
+        let observed = Observed { source_round_trip: Some(ROUND_TRIP), window, out_of_order, ..Observed::default() };
+        sizing.resize(Instant::now() + 10 * ROUND_TRIP, &observed);
+        assert!(sizing.window() >= 2 * out_of_order, "{:?}", sizing.sizes);
+    }
+
+    #[test]
     fn slow_readers_that_inherit_pooled_windows_do_not_exhaust_the_budget() {
         let (budget, window) = (Budget::for_memory(1 << 30), Some(WAN_BUFFER_BYTES));
-        let observed = Observed {
-            source_round_trip: Some(ROUND_TRIP),
-            sink_round_trip: None,
-            undelivered: 0,
-            just_read: 0,
-            window,
-        };
+        let observed = Observed { source_round_trip: Some(ROUND_TRIP), window, ..Observed::default() };
         let mut stalled: Vec<Sizing> = (0..30).map(|_| Sizing::to_edge(budget.share(Pool::Sockets))).collect();
         for sizing in &mut stalled {
             sizing.resize(Instant::now(), &observed);
@@ -309,8 +314,7 @@ mod tests {
     #[test]
     fn few_unproven_readers_keep_an_inherited_window_however_large_the_budget_is() {
         let (budget, window) = (Budget::for_memory(1 << 40), Some(1 << 20));
-        let observed =
-            Observed { source_round_trip: None, sink_round_trip: None, undelivered: 0, just_read: 0, window };
+        let observed = Observed { window, ..Observed::default() };
         let mut stalled: Vec<Sizing> = (0..500).map(|_| Sizing::to_edge(budget.share(Pool::Sockets))).collect();
         for sizing in &mut stalled {
             sizing.resize(Instant::now(), &observed);
@@ -322,7 +326,7 @@ mod tests {
     #[test]
     fn an_edge_window_stays_small_until_data_is_consumed_unless_the_rtt_is_high() {
         let (source_round_trip, window) = (Some(ROUND_TRIP), Some(WINDOW_MIN_BYTES));
-        let observed = Observed { source_round_trip, sink_round_trip: None, undelivered: 0, just_read: 0, window };
+        let observed = Observed { source_round_trip, window, ..Observed::default() };
         for is_client in [true, false] {
             let mut sizing =
                 Sizing::to_carrier(Budget::for_memory(4 << 30).share(Pool::Sockets)).with_client(is_client);

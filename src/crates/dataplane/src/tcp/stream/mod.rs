@@ -366,6 +366,10 @@ impl Carrier for TlsStream {
         Some(self.window)
     }
 
+    fn out_of_order_memory(&self) -> usize {
+        sockets::out_of_order_memory(&self.tcp)
+    }
+
     fn set_window(&mut self, bytes: usize) {
         self.window = bytes;
         self.apply_window();
