@@ -31,7 +31,7 @@ impl Diagnostics {
         let pinger = Pinger::new(shared, reachability);
         let perf = PerfRunner::new(shared, reachability, health, &pinger);
         Self {
-            throttling: ThrottleWatcher::new(shared, &perf),
+            throttling: ThrottleWatcher::new(shared, reachability, &perf),
             doctor: Doctor::new(shared, health),
             figures: Figures::new(shared, reachability),
             liveness: Liveness::new(shared, reachability),

@@ -22,6 +22,11 @@ const SIMILAR_RATIO: f64 = 3.0;
 /// A limit is rechecked only when flows have carried this many bytes between two samples, so that the keepalives of
 /// idle flows cause no test data.
 const ACTIVE_BYTES: u64 = 16 << 10;
+/// TCP waits in a queue if the median of its last `SAMPLES_MIN` RTTs exceeds its lowest RTT by this much.
+const QUEUE_DELAY: Duration = Duration::from_millis(20);
+/// A queue in which TCP waits too is hardly that of a limit on UDP, but jitter looks the same. A comparison therefore
+/// only waits until `kcp` has delivered this many bytes, of which its test data is about 1 %.
+const QUEUED_BYTES: u64 = 8 << 20;
 const PAUSE_FIRST: Duration = Duration::from_secs(60);
 const PAUSE_MAX: Duration = Duration::from_secs(30 * 60);
 
@@ -54,6 +59,8 @@ struct Direction {
     /// The rates that are not compared again until the backoff is over.
     compared: Option<RangeInclusive<f64>>,
     backoff: Backoff,
+    /// The bytes that `kcp` had delivered at the last comparison.
+    compared_at_bytes: u64,
 }
 
 impl Direction {
@@ -107,11 +114,25 @@ pub(super) struct Detector {
     recheck: Backoff,
     /// The bytes of flows over `tcp` at the last sample, in both directions together.
     tcp_bytes: u64,
+    /// The latest RTTs of the link's channel, which goes over TCP, and the lowest of all.
+    tcp_round_trips: VecDeque<Duration>,
+    lowest_tcp_round_trip: Option<Duration>,
 }
 
 impl Detector {
     pub fn throttle(&self) -> Option<Throttle> {
         self.throttle
+    }
+
+    pub fn handle_tcp_round_trip(&mut self, sample: Duration) {
+        self.lowest_tcp_round_trip = Some(self.lowest_tcp_round_trip.map_or(sample, |lowest| lowest.min(sample)));
+        self.tcp_round_trips.push_front(sample);
+        self.tcp_round_trips.truncate(SAMPLES_MIN);
+    }
+
+    fn is_tcp_queued(&self) -> bool {
+        let limit = self.lowest_tcp_round_trip.unwrap_or_default() + QUEUE_DELAY;
+        self.tcp_round_trips.iter().filter(|sample| **sample >= limit).count() > SAMPLES_MIN / 2
     }
 
     /// Handles the bytes delivered from the target peer and to it, and returns a comparison if one is due. `allowed` is
@@ -123,11 +144,18 @@ impl Detector {
         if let Some(throttle) = self.throttle {
             return (is_active && self.recheck.is_over(now)).then(|| Comparison::new(throttle, round_trip, true));
         }
+        let bytes_min = if self.is_tcp_queued() { QUEUED_BYTES } else { 0 };
         [false, true].into_iter().find_map(|to_target| {
-            let direction = &mut self.directions[usize::from(to_target)];
-            let rate = direction.steady_rate(now, delivered[usize::from(to_target)])?;
-            let is_due = SUSPECT_RATES.contains(&rate) && rate * FASTER <= allowed && direction.is_due(now, rate);
-            is_due.then(|| Comparison::new(Throttle { to_target, bytes_per_s: rate as u64 }, round_trip, false))
+            let (direction, delivered) =
+                (&mut self.directions[usize::from(to_target)], delivered[usize::from(to_target)]);
+            let rate = direction.steady_rate(now, delivered)?;
+            // A new session counts from zero again.
+            let bytes = delivered.kcp.checked_sub(direction.compared_at_bytes).unwrap_or(delivered.kcp);
+            let is_suspect = SUSPECT_RATES.contains(&rate) && rate * FASTER <= allowed && bytes >= bytes_min;
+            (is_suspect && direction.is_due(now, rate)).then(|| {
+                direction.compared_at_bytes = delivered.kcp;
+                Comparison::new(Throttle { to_target, bytes_per_s: rate as u64 }, round_trip, false)
+            })
         })
     }
 

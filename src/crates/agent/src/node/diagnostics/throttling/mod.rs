@@ -9,7 +9,10 @@ mod detector;
 mod tests;
 
 use super::perf::{PerfRunner, send};
-use crate::node::state::{EngineHandle, LocalPeer, Shared};
+use crate::node::{
+    reachability::Reachability,
+    state::{EngineHandle, LocalPeer, Shared},
+};
 use arctic_core::{
     model::{PeerId, Transport},
     routing::Forwarding,
@@ -36,15 +39,17 @@ pub struct ThrottleWatcher {
     clock: Arc<dyn Clock>,
     local: Arc<LocalPeer>,
     engines: Arc<EngineHandle>,
+    reachability: Arc<Reachability>,
     perf: Arc<PerfRunner>,
 }
 
 impl ThrottleWatcher {
-    pub fn new(shared: &Shared, perf: &Arc<PerfRunner>) -> Arc<Self> {
+    pub fn new(shared: &Shared, reachability: &Arc<Reachability>, perf: &Arc<PerfRunner>) -> Arc<Self> {
         Arc::new(Self {
             clock: shared.env.clock.clone(),
             local: shared.local.clone(),
             engines: shared.engines.clone(),
+            reachability: reachability.clone(),
             perf: perf.clone(),
         })
     }
@@ -84,6 +89,9 @@ impl ThrottleWatcher {
 
     /// Gives the detector a sample, and runs a comparison if it asks for one.
     async fn examine(&self, engine: &dyn Questions, peer: PeerId, allowed: f64, detector: &mut Detector) {
+        if let Some(round_trip) = self.reachability.view(peer).round_trip {
+            detector.handle_tcp_round_trip(round_trip);
+        }
         let matters = engine.choice(peer).is_some_and(|now| now.transport == Transport::Kcp || now.throttle.is_some());
         let delivered = engine.delivered(peer, false).zip(engine.delivered(peer, true));
         let Some(delivered) = delivered.filter(|_| matters && !self.perf.is_measuring()) else {

@@ -31,6 +31,8 @@ struct Model<F> {
     to_target: bool,
     allowed: f64,
     is_peer_busy: bool,
+    /// The time that TCP waits in a queue from the first second on.
+    tcp_delay: Duration,
     detector: Detector,
     now: Mono,
     kcp_bytes: f64,
@@ -51,6 +53,7 @@ impl<F: Fn(f64) -> Path> Model<F> {
             to_target: false,
             allowed: UNLIMITED,
             is_peer_busy: false,
+            tcp_delay: Duration::ZERO,
             detector: Detector::default(),
             now: Mono::default(),
             kcp_bytes: 0.0,
@@ -114,6 +117,8 @@ impl<F: Fn(f64) -> Path> Model<F> {
             let mut delivered = [Delivered { kcp: 0, tcp: 0, round_trip: self.round_trip }; 2];
             let busy = &mut delivered[usize::from(self.to_target)];
             (busy.kcp, busy.tcp) = (self.kcp_bytes as u64, self.tcp_flow_bytes as u64);
+            let has_queue = self.now >= Mono::from_ms(1000);
+            self.detector.handle_tcp_round_trip(self.round_trip + self.tcp_delay * u32::from(has_queue));
             if let Some(mut comparison) = self.detector.handle_sample(self.now, delivered, self.allowed) {
                 self.comparisons.push(self.now.since_start().as_secs());
                 let outcome = loop {
@@ -169,6 +174,14 @@ fn a_shared_bottleneck_stays_on_kcp_and_loses_about_one_percent_of_thirty_second
             assert!(model.cost() <= limit, "{link} Mbit/s, {round_trip_ms} ms: {}", model.cost());
         }
     }
+}
+
+#[test]
+fn a_queue_that_delays_tcp_too_spares_a_slow_link_the_test_data_but_hides_no_limit_for_good() {
+    let queued = |path| Model { tcp_delay: Duration::from_millis(40), ..Model::new(100, move |_| path) };
+    assert_eq!(queued(Path { link: 0.5, ..FREE }).run(120).comparisons, [0; 0]);
+    let limited = queued(THROTTLED).run(120);
+    assert!(matches!(limited.changes[..], [(67..=75, true)]), "{:?}", limited.changes);
 }
 
 #[test]
