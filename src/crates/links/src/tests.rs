@@ -110,6 +110,15 @@ fn parity_displaces_no_data_on_a_slow_policed_link() {
     assert!(share >= 0.93, "{share:.3}");
 }
 
+// The echo beside the transfer takes 3 % of these links, which have less than 1 Mbit/s.
+#[test]
+fn little_of_a_very_slow_link_is_lost_to_parity_acks_and_pauses() {
+    for link in [467_063_872, 467_063_873, 467_063_876].map(Link::generated) {
+        let share = (1..=5).map(|seed| Transfer::new(&link, seed).run(seconds(20)).share).sum::<f64>() / 5.0;
+        assert!(share >= 0.935, "{}: {share:.3}", link.name);
+    }
+}
+
 #[test]
 fn random_loss_that_sets_in_later_is_not_taken_for_congestion() {
     let clean = Link::constant("rain", 10.0, 80);

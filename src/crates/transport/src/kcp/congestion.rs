@@ -128,6 +128,11 @@ impl CongestionController {
         self.next_send() <= now && self.has_room()
     }
 
+    /// Returns whether the window has room, and the pacer is at most one packet away from sending.
+    pub fn may_send_early(&self, now: Mono) -> bool {
+        self.has_room() && self.next_send() <= now + self.pacer.packet_time()
+    }
+
     pub fn has_room(&self) -> bool {
         self.pacer.has_room(self.in_flight)
     }

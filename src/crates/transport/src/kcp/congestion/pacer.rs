@@ -50,6 +50,10 @@ impl Pacer {
         self.next_send.max(self.next_batch)
     }
 
+    pub fn packet_time(&self) -> Duration {
+        Duration::from_secs_f64(PACKET_BYTES / self.limits.rate)
+    }
+
     pub fn has_room(&self, in_flight: u64) -> bool {
         in_flight == 0 || (!self.is_full && self.room(in_flight) >= PACKET_BYTES)
     }

@@ -17,6 +17,9 @@ const FIRST_TIME: Duration = Duration::from_millis(1500);
 /// within `FIRST_TIME`. On a slower link the parity groups would be so small that parity would cost more time than it
 /// saves.
 const FIRST_MIN_BYTES: u64 = 1 << 20;
+/// On a path with fewer bytes per second than this, a short message beside a transfer gets no parity. At 0.5 Mbit/s, the
+/// parity of ten messages a second would take 4 % of the link.
+const SLOW_RATE: f64 = 250_000.0;
 /// The number of bytes in flight above which a stream counts as a bulk transfer.
 const LONG_BYTES: u64 = 64 << 10;
 /// The lowest RTT at which retransmissions get parity, because losing data twice would stall the stream for another
@@ -108,8 +111,11 @@ impl Session {
         {
             return Some(self.send_mtu_probe(now, payload, out));
         }
-        let work = may_send && self.has_work();
-        if !work && self.acks.due().is_none_or(|due| due > now) {
+        let is_ack_due = self.acks.due().is_some_and(|due| due <= now);
+        // On a slow path, data leaves a little early if that saves a datagram with only an ACK.
+        let joins_ack = is_ack_due && self.is_slow_and_full() && self.congestion.may_send_early(now);
+        let work = (may_send || joins_ack) && self.has_work();
+        if !work && !is_ack_due {
             if !self.has_work() {
                 self.congestion.on_app_limited();
             }
@@ -174,7 +180,8 @@ impl Session {
         let is_ungrouped = !self.encoder.is_open() && self.paused.is_empty() && frames.is_empty();
         let next = self.sendable_first.front().or(self.sendable.front());
         let is_alone = is_ungrouped && next.and_then(|id| self.streams.get(id)).is_some_and(is_middle);
-        let may_get_parity = self.encoder.wants(&self.loss, true);
+        let is_crowded = is_ungrouped && self.is_slow_and_full();
+        let may_get_parity = !is_crowded && self.encoder.wants(&self.loss, true);
         let room = if is_alone || !may_get_parity { self.mtu.payload_max() } else { self.mtu.source_max() };
         let mut urgency = Urgency::Low;
         while room - out.len() > STREAM_OVERHEAD_BYTES {
@@ -200,7 +207,7 @@ impl Session {
                 } else if range.offset < sent && urgency < Urgency::High {
                     urgency = Urgency::Retransmission { more: stream.sending.has_lost_data() };
                 }
-                if is_last && is_long {
+                if is_last && is_long && !is_crowded {
                     // The writer may only be late rather than finished.
                     self.paused.push((id, stream.sending.sent()));
                 }
@@ -214,7 +221,14 @@ impl Session {
                 self.sendable.push_back(id);
             }
         }
-        urgency
+        if is_crowded { Urgency::Low } else { urgency }
+    }
+
+    /// Returns whether the path is slow, and a stream has more than the next packet to send.
+    fn is_slow_and_full(&self) -> bool {
+        let has_backlog = |id| self.streams.get(id).is_some_and(|s| s.sending.unsent() > self.mtu.payload_max());
+        self.saved_rate().is_some_and(|rate| rate.bytes_per_second < SLOW_RATE)
+            && self.sendable.front().is_some_and(has_backlog)
     }
 
     /// Returns whether retransmissions are batched and get parity.
