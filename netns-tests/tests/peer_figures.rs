@@ -10,6 +10,7 @@ use netns_tests::lab::Host;
 use netns_tests::probe::require;
 use netns_tests::service::seen_from;
 use netns_tests::topology::{API_PORT, Profile, SERVER, SERVER_DIRECT, at};
+use netns_tests::wan::Direction;
 use netns_tests::world::{BULK_PORT, DEADLINE, MIRROR_PORT, PRODUCT, World, metric, wait};
 use serde_json::Value;
 
@@ -118,7 +119,12 @@ fn the_loss_of_each_carrier_is_measured() {
             Some(server) => push_exactly(&world.sites.client, at(server, BULK_PORT), 1, BULK_BYTES).unwrap(),
             None => ping(&world, 1500, 100),
         }
-        wait_for_loss(&world, 2.5..=7.5);
+        // A transfer also overflows the queue. The tunnel sees the loss of the packets that it receives.
+        let direction = if server.is_some() { Direction::AToB } else { Direction::BToA };
+        let counted = world.sites.wan.as_ref().unwrap().counters(direction);
+        let percent = 100.0 * (1.0 - counted.delivered as f64 / counted.offered as f64);
+        println!("{carrier}: the emulator dropped {percent:.2} %");
+        wait_for_loss(&world, 0.7 * percent..=1.3 * percent);
     }
 }
 
