@@ -365,10 +365,10 @@ mod slow {
         };
         monitor(SETTLING);
         let began = Instant::now();
-        let counting = "nft 'table ip meter { chain all { type filter hook forward priority 0; counter; }; }'";
+        let counting = "nft 'table ip tally { chain forwarded { type filter hook forward priority 0; counter; }; }'";
         internet.router.sh(counting).unwrap();
         monitor(WATCHED_FOR);
-        let counted = internet.router.sh("nft list table ip meter").unwrap();
+        let counted = internet.router.sh("nft list table ip tally").unwrap();
         let bytes: f64 =
             counted.split_whitespace().skip_while(|word| *word != "bytes").nth(1).unwrap().parse().unwrap();
         let daily = bytes * 86_400.0 / began.elapsed().as_secs_f64();

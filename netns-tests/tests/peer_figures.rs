@@ -214,7 +214,7 @@ mod slow {
             (0..100).for_each(|_| drop(operator.ok(&["services", "list", "--peer", "tokyo"]).unwrap()));
         });
         let wall = "nft 'table inet wall { chain out { type filter hook output priority 0; \
-                    oifname wan-tokyo meta l4proto udp drop; }; }'";
+                    oifname wan-tokyo udp dport { 61000, 51840 } drop; }; }'";
         world.sites.london.sh(wall).unwrap();
         world.wait_until_carried(DEADLINE);
         assert_counted(&world, "kcp over a bridge", || both_ways(&world, SERVER_DIRECT));
