@@ -262,6 +262,11 @@ impl TunnelDriver {
             self.sessions.lead(*peer, tunnel.traversal.datagrams_to(*peer, DatagramPort::Iptun));
             self.sessions.keep_open(*peer, tunnel.detours.keeps_open(*peer), now(), &mut self.out);
         }
+        // A target that is passed over gets no traffic, and its services return only once its UDP is seen to work.
+        let outgoing = snapshot.services.values().filter(|s| s.source == tunnel.host.id);
+        for peer in outgoing.flat_map(|s| &s.other_targets).filter(|peer| located.contains(peer)) {
+            self.sessions.retry_udp(*peer, now());
+        }
         self.sessions.greet(others.into_iter(), now(), &mut self.out);
     }
 

@@ -211,6 +211,13 @@ impl Sessions {
         }
     }
 
+    /// Makes a peer that does not respond over UDP try all its candidates once, as traffic would.
+    pub fn retry_udp(&mut self, peer: PeerId, now: Mono) {
+        if let Some(session) = self.peers.get_mut(&peer).filter(|session| session.paths.is_silent()) {
+            session.paths.on_traffic(now);
+        }
+    }
+
     /// Sends a keepalive if a stateful firewall may have to be kept open for the peer's packets. That is so if
     /// `is_closed` says that the peer cannot connect to this host, and on the spare port, which no operator has opened.
     pub fn keep_open(&mut self, peer: PeerId, is_closed: bool, now: Mono, out: &mut Outbox) {
