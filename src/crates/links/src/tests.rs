@@ -85,6 +85,15 @@ fn little_is_sent_in_vain_into_a_policer_whatever_its_bucket() {
     }
 }
 
+// These paths are long, and their policers pass only ten packets of a train.
+#[test]
+fn the_sender_gives_up_packet_trains_that_the_path_drops() {
+    for link in [888_119_909, 276, 841, 2197].map(Link::generated) {
+        let Outcome { share, .. } = Transfer::new(&link, 1).run(seconds(19));
+        assert!(share >= 0.85, "{}: {share:.3}", link.name);
+    }
+}
+
 #[test]
 fn a_short_queue_on_a_varying_link_is_not_taken_for_a_policer() {
     let Outcome { share, .. } = Transfer::new(&Link::generated(1041), 1).run(seconds(30));

@@ -24,6 +24,8 @@ const OVERSHOOT: f64 = 1.2;
 /// The jump has failed if it multiplies the RTT by this factor, or loses this share in addition to the random loss.
 const FAILED_RTT_FACTOR: u32 = 2;
 const FAILED_LOSS: f64 = 0.2;
+/// A path that loses this share of a train, as a policer with a small bucket does, would lose the next train too.
+const TRAIN_FAILED_LOSS: f64 = 0.35;
 
 /// The rate that a path had in an earlier session.
 #[derive(Debug, Clone, Copy, PartialEq)]
@@ -76,8 +78,11 @@ impl Resume {
         self.validated > INITIAL_WINDOW
     }
 
-    /// Returns whether the jump has caused congestion. `sent` holds the packets of the current round.
+    /// Returns whether a train or the jump has caused congestion. `sent` holds the packets of the current round.
     pub fn has_failed(&self, ack: &Ack, base_rtt: Duration, random_loss: &RandomLoss, sent: Tally) -> bool {
+        if self.estimate.is_none() && random_loss.is_exceeded(sent, TRAIN_FAILED_LOSS) {
+            return true;
+        }
         let has_queue = ack.now - ack.newest.at > base_rtt * FAILED_RTT_FACTOR;
         self.is_validating() && (has_queue || random_loss.is_exceeded(sent, FAILED_LOSS))
     }
