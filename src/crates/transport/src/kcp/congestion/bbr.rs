@@ -26,7 +26,7 @@ const DOWN_PACING_GAIN: f64 = 0.75;
 const CWND_GAIN: f64 = 2.0;
 const PROBE_RTT_CWND_GAIN: f64 = 0.85;
 /// On a very slow link, BBR's four packets would stall the sender after most losses, and between a radio's bursts.
-const MIN_WINDOW: f64 = 8.0 * PACKET_BYTES;
+const MIN_WINDOW: f64 = 6.0 * PACKET_BYTES;
 const MAX_WINDOW: f64 = (64 << 20) as f64;
 /// Startup goes on while the rate grows by this factor, and for `FULL_BW_ROUNDS` rounds without that growth.
 const FULL_BW_GROWTH: f64 = 1.25;
