@@ -35,16 +35,16 @@ pub const PEER: Noun<Peer> = Noun {
         Column::new("VERSION", key!(Peer.version), cell_plain),
         Column::new("LAST-SEEN", key!(Peer.last_seen), cell_last_seen),
         Column::wide("REACHED-BY", key!(Peer.reached_by), cell_plain),
-        Column::wide("LOSS", key!(Peer.loss_percent), |peer, _, _| {
-            measured(peer.loss_percent, |loss| format!("{loss}%"))
-        }),
-        Column::wide("SENT", key!(Peer.bytes_sent), |peer, _, _| measured(peer.bytes_sent, bytes_text)),
-        Column::wide("RECEIVED", key!(Peer.bytes_received), |peer, _, _| measured(peer.bytes_received, bytes_text)),
         Column::wide("LOCAL", key!(Peer.is_local), cell_plain),
         Column::wide("ENDPOINTS", key!(Peer.endpoints), cell_plain),
         Column::wide("SERVICES-AT", key!(Peer.services_at), cell_plain),
         Column::wide("LICENSE", key!(Peer.license_state), cell_plain),
         Column::wide("API-ACCESS", key!(Peer.api_access), cell_plain),
+        Column::wide("LOSS", key!(Peer.loss_percent), |peer, _, _| {
+            measured(peer.loss_percent, |loss| format!("{loss}%"))
+        }),
+        Column::wide("SENT", key!(Peer.bytes_sent), |peer, _, _| measured(peer.bytes_sent, bytes_text)),
+        Column::wide("RECEIVED", key!(Peer.bytes_received), |peer, _, _| measured(peer.bytes_received, bytes_text)),
     ],
 };
 
