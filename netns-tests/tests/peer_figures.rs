@@ -124,6 +124,7 @@ fn the_loss_of_each_carrier_is_measured() {
         let counted = world.sites.wan.as_ref().unwrap().counters(direction);
         let percent = 100.0 * (1.0 - counted.delivered as f64 / counted.offered as f64);
         println!("{carrier}: the emulator dropped {percent:.2} %");
+        assert!(percent >= 2.5, "the link must be lossy, or a reported loss of zero would pass");
         wait_for_loss(&world, 0.7 * percent..=1.3 * percent);
     }
 }
