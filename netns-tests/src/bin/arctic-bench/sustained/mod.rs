@@ -49,7 +49,7 @@ impl Found<'_> {
 /// failed.
 pub fn run(links: &[Link], plan: &Plan) -> usize {
     let methods = plan.sustained_methods();
-    let (delicate, robust): (Vec<&Link>, Vec<&Link>) = links.iter().partition(|link| link.has_short_queue());
+    let (shallow, others): (Vec<&Link>, Vec<&Link>) = links.iter().partition(|link| link.has_short_queue());
     let measure_all = |links: &[&Link], processors: f64| {
         let pairs = links.iter().flat_map(|link| methods.iter().map(move |method| (*link, *method)));
         let jobs: Vec<_> = pairs.flat_map(|(link, method)| plan.seeded(link).map(move |link| (link, method))).collect();
@@ -60,11 +60,11 @@ pub fn run(links: &[Link], plan: &Plan) -> usize {
             |(link, method)| measure(link, *method, plan.sustained_window(link)),
         )
     };
-    let results = measure_all(&robust, plan.processors()).into_iter();
-    let mut results = results.chain(measure_all(&delicate, plan.processors() * SHORT_QUEUE_LOAD));
+    let results = measure_all(&others, plan.processors()).into_iter();
+    let mut results = results.chain(measure_all(&shallow, plan.processors() * SHORT_QUEUE_LOAD));
 
     let (mut all, mut failures) = (vec![], 0);
-    for link in robust.into_iter().chain(delicate) {
+    for link in others.into_iter().chain(shallow) {
         let (mut found, mut verdicts) = (Found { link, methods: vec![] }, Verdicts::default());
         for method in &methods {
             let mut figures = Figures::default();

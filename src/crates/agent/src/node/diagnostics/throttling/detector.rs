@@ -24,8 +24,8 @@ const SIMILAR_RATIO: f64 = 3.0;
 const ACTIVE_BYTES: u64 = 16 << 10;
 /// TCP waits in a queue if the median of its last `SAMPLES_MIN` RTTs exceeds its lowest RTT by this much.
 const QUEUE_DELAY: Duration = Duration::from_millis(20);
-/// A queue in which TCP waits too is hardly that of a limit on UDP, but jitter looks the same. A comparison therefore
-/// only waits until `kcp` has delivered this many bytes, of which its test data is about 1 %.
+/// While TCP waits in a queue, a comparison starts only after `kcp` has delivered this many bytes. Such a queue suggests
+/// that the whole link is full, but it does not rule out throttled UDP, because jitter raises the RTT too.
 const QUEUED_BYTES: u64 = 8 << 20;
 const PAUSE_FIRST: Duration = Duration::from_secs(60);
 const PAUSE_MAX: Duration = Duration::from_secs(30 * 60);

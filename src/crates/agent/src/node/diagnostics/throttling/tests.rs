@@ -177,7 +177,7 @@ fn a_shared_bottleneck_stays_on_kcp_and_loses_about_one_percent_of_thirty_second
 }
 
 #[test]
-fn a_queue_that_delays_tcp_too_spares_a_slow_link_the_test_data_but_hides_no_limit_for_good() {
+fn a_higher_tcp_rtt_postpones_a_comparison_but_does_not_cancel_it() {
     let queued = |path| Model { tcp_delay: Duration::from_millis(40), ..Model::new(100, move |_| path) };
     assert_eq!(queued(Path { link: 0.5, ..FREE }).run(120).comparisons, [0; 0]);
     let limited = queued(THROTTLED).run(120);
