@@ -50,6 +50,8 @@ const DOWN_MIN_BYTES: f64 = 6.0 * PACKET_BYTES;
 const PROBE_RTT_MIN_PACKETS: u32 = 8;
 /// ProbeBwDown is below the path's rate only if the last round delivered this share of `max_bw`.
 const BELOW_RATE_SHARE: f64 = 0.8;
+/// On a steady link, the hosts' timing noise raises `max_bw` above the link's rate by at most this factor.
+const NOISE_FACTOR: f64 = 1.05;
 /// A host that was kept from running catches up at once, for a tenth of the RTT within these bounds. A short path often
 /// has a short queue, which a longer burst would overflow.
 const CATCH_UP_MIN: Duration = Duration::from_millis(2);
@@ -160,8 +162,19 @@ impl Bbr {
     }
 
     /// Returns the bandwidth-delay product, with one spare packet because only whole packets can be in flight.
+    fn bdp_at(&self, delivery_rate: f64) -> f64 {
+        self.send_rate_for(delivery_rate) * self.rtt().as_secs_f64() + PACKET_BYTES
+    }
+
     fn bdp(&self) -> f64 {
-        self.send_rate() * self.rtt().as_secs_f64() + PACKET_BYTES
+        self.bdp_at(self.max_bw())
+    }
+
+    /// Returns the bytes in flight that fill the path without a queue. A steady link's own rate is a better estimate than
+    /// the maximum, which includes noise.
+    fn cruise_target(&self) -> f64 {
+        let max_bw = self.max_bw();
+        self.bdp_at(self.probing.steady_bw().map_or(max_bw, |rate| rate.clamp(max_bw / NOISE_FACTOR, max_bw)))
     }
 
     pub fn limits(&self) -> Limits {
@@ -172,7 +185,9 @@ impl Bbr {
         let (rate, target, window) = match self.state {
             State::Startup { .. } => self.startup_limits(),
             State::Drain => paced(DRAIN_PACING_GAIN * rate, bdp),
-            State::ProbeBwCruise => paced(rate, self.probing.growth_target().map_or(bdp, |target| target.max(bdp))),
+            State::ProbeBwCruise => {
+                paced(rate, self.probing.growth_target().map_or(self.cruise_target(), |target| target.max(bdp)))
+            }
             State::ProbeBwUp { gain } => paced(gain * rate, gain * bdp),
             State::ProbeBwDown { .. } => paced(DOWN_PACING_GAIN * rate, bdp),
             State::ProbeRtt { window, .. } => (rate, f64::MAX, window),
@@ -233,7 +248,7 @@ impl Bbr {
         }
         match self.probing.on_acked(ack.newest.at, self.max_bw()) {
             Some(gain) => self.enter(ack.now, State::ProbeBwUp { gain }),
-            None => self.advance(ack.now, ack.in_flight as f64 <= self.bdp()),
+            None => self.advance(ack.now, ack.in_flight as f64 <= self.cruise_target()),
         }
     }
 
@@ -267,6 +282,9 @@ impl Bbr {
         }
         if !is_app_limited {
             self.max_bw.on_round();
+            if round.min_rtt > self.rtt() {
+                self.probing.on_busy_round(self.mean_bw);
+            }
         }
         let lossy_rounds = self.excess_loss.on_round(&round, &self.random_loss);
         // A single lossy round may be a burst of random loss or a probe. In Startup, it counts once the rate is flat.
