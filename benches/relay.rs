@@ -73,7 +73,15 @@ fn publish(a: &Side, b: &Side) {
     let all = "0.0.0.0/0".parse().ok();
     let now = UnixTime::from_ms(0);
     let body = ServiceBody {
-        routes: vec![Route { id: 1, source_cidr: None, dest_cidr: all, priority: 100, version: 1, created_at: now }],
+        routes: vec![Route {
+            id: 1,
+            source_cidr: None,
+            dest_cidr: all,
+            priority: 100,
+            version: 1,
+            created_at: now,
+            ports: Default::default(),
+        }],
         next_route_id: 2,
         ..ServiceBody::plain("bench", a.id, b.id, now)
     };
@@ -87,6 +95,7 @@ fn publish(a: &Side, b: &Side) {
         mark: None,
         routes: vec![(None, all)],
         whole_interface: false,
+        port_routes: Vec::new(),
     };
     let peers = BTreeMap::from([(a.id, path(a)), (b.id, path(b))]);
     let service = Service { id, version: 1, body };

@@ -39,6 +39,7 @@ PAGES = [
     "overview",
     "topology",
     "services",
+    "sites",
     "flows",
     f"explain?src=10.72.0.1&dst={SERVER}&dport=443",
     "peers",

@@ -49,6 +49,8 @@
 //! | Where is a route validated? | In `check_route` of `model/service.rs`, for both the API and compose. |
 //! | Where is a route stored and ordered? | `store/services.rs` stores it with its service, and `routing::CompiledRoute` orders it. |
 //! | Where does a route become an nftables rule? | `reconcile/desired.rs` turns it into a capture, and `kernel/captures.rs` into a rule. |
+//! | How does an offer become a route? | `routing/offers.rs` judges it, and `node/cluster/sites.rs` writes the automatic service. |
+//! | Where is a policy enforced? | In `Forwarding::check_policy`, which both the proxy's exit and the tunnel's gate call. |
 //! | What happens when a gossip record arrives? | `gossip/admit.rs` validates it, and `Member::commit` in `membership/member.rs` stores it. |
 //! | Which path leads to a peer? | `link` of `arctic-cluster` chooses it, and `node/reachability` opens it. |
 //! | How is packet loss detected? | In `kcp/loss.rs` of `arctic-transport`. |

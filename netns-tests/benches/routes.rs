@@ -166,7 +166,15 @@ fn load() -> Result<bool> {
                     let net = |text: Option<String>| text.map(|t| t.parse().expect("the CIDR is valid"));
                     let (route, mark) = (u32::try_from(n % 10 + 1).ok(), u32::try_from(n / 10 + 1).unwrap_or(1));
                     let (source, dest) = (net(source), net(dest));
-                    Capture { service: services[n / 10], route, source, dest, interface: None, mark }
+                    Capture {
+                        service: services[n / 10],
+                        route,
+                        source,
+                        dest,
+                        interface: None,
+                        mark,
+                        ports: Default::default(),
+                    }
                 };
                 let ruleset = Ruleset {
                     intercept: Intercept { v4: Some("127.0.0.1:50123".parse()?), v6: None },

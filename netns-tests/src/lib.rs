@@ -38,6 +38,7 @@ pub mod api;
 pub mod bulk;
 pub mod clock;
 pub mod cluster;
+pub mod company;
 pub mod content;
 pub mod datagram;
 pub mod deadline;

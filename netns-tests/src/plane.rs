@@ -125,6 +125,7 @@ fn forwarding(ids: [PeerId; 2], keys: &[SigningKey; 2], rng: &mut Rng) -> Forwar
                 priority: 100,
                 version: 1,
                 created_at: now,
+                ports: Default::default(),
             })
             .collect(),
         next_route_id: 3,
@@ -141,6 +142,7 @@ fn forwarding(ids: [PeerId; 2], keys: &[SigningKey; 2], rng: &mut Rng) -> Forwar
         mark: Some(1),
         routes: routes.to_vec(),
         whole_interface: false,
+        port_routes: Vec::new(),
     };
     Forwarding::new(1, peers, BTreeMap::from([(service.id, forwarded)]), [&service])
 }

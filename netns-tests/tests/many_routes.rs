@@ -163,6 +163,7 @@ mod slow {
                 dest: Some(format!("10.{}.{}.0/24", n / 256, n % 256).parse().expect("a network")),
                 interface: None,
                 mark: n / 10 + 1,
+                ports: Default::default(),
             };
             let ruleset = Ruleset {
                 intercept: Intercept { v4: Some("127.0.0.1:50123".parse().expect("an address")), v6: None },

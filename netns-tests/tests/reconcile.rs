@@ -53,6 +53,7 @@ fn desired(revision: u64, count: u64) -> Desired {
             priority: 100,
             version: 1,
             created_at: at,
+            ports: Default::default(),
         };
         let routes = vec![route(1, format!("10.{}.{}.0/24", n / 256, n % 256)), route(2, format!("fd00:{n:x}::/32"))];
         let body = ServiceBody { routes, next_route_id: 3, ..ServiceBody::plain(&format!("s{n}"), here, there, at) };

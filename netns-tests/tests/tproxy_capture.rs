@@ -80,6 +80,7 @@ impl Lab {
             dest: Some(dest.parse().expect("a network")),
             interface: None,
             mark: 1 + route,
+            ports: Default::default(),
         };
         Ruleset {
             intercept: Intercept { v4: as_v4(v4), v6: as_v6(v6) },

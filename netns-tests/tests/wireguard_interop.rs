@@ -124,6 +124,7 @@ impl Near {
                     dest: Some(net.parse().unwrap()),
                     interface: None,
                     mark: 1,
+                    ports: Default::default(),
                 });
                 let ruleset = Ruleset {
                     intercept: Intercept {
@@ -184,6 +185,7 @@ fn forwarding(
         mark: Some(1),
         routes: nets.map(|net| (None, Some(net.parse().unwrap()))).into(),
         whole_interface: false,
+        port_routes: Vec::new(),
     };
     let routes = (1..).zip(STOCK_NETS).map(|(id, net)| Route {
         id,
@@ -192,6 +194,7 @@ fn forwarding(
         priority: 100,
         version: 1,
         created_at: now,
+        ports: Default::default(),
     });
     let body = ServiceBody { routes: routes.collect(), ..ServiceBody::plain("out", ids[0], ids[1], now) };
     let outgoing = Service { id: services[0], version: 1, body };

@@ -37,19 +37,19 @@ pub struct Operator {
     /// The cached access token for each host, with the time at which it was issued.
     tokens: Rc<RefCell<BTreeMap<String, (Duration, String)>>>,
     timeout: Duration,
-    /// The token of the cluster lock, which is sent in the `X-Arctic-Lock` header.
-    lock: Option<String>,
+    /// The headers that are added to every request.
+    headers: Vec<(&'static str, String)>,
 }
 
 impl Operator {
     pub(crate) fn with_timeout(timeout: Duration) -> Self {
-        Self { credentials: Rc::default(), tokens: Rc::default(), timeout, lock: None }
+        Self { credentials: Rc::default(), tokens: Rc::default(), timeout, headers: Vec::new() }
     }
 
     /// Returns a copy of this API client that sends `token` with every request, to prove that it holds the cluster
     /// lock.
     pub fn holding(&self, token: &str) -> Self {
-        Self { lock: Some(token.to_owned()), ..self.clone() }
+        self.with_headers(vec![("x-arctic-lock", token.to_owned())])
     }
 
     /// Bootstraps `host` and keeps its credential.
@@ -74,6 +74,20 @@ impl Operator {
             self.keep_credential(host, &response.body);
         }
         response.status == 201
+    }
+
+    /// Bootstraps a host with an invitation, and adds the inviting peer, as `arctic up --join` does.
+    pub async fn join(&self, host: &str, invitation: &str) -> AgentResponse {
+        let body = serde_json::json!({"invitation": invitation, "name": host});
+        self.keep_credential(host, &self.call(host, Method::POST, "/v1/bootstrap", Some(body), None).await.expect(201));
+        let invitation: arctic_core::model::Invitation = invitation.parse().expect("an invitation");
+        let body = serde_json::json!({"endpoints": invitation.endpoints, "public_key": invitation.public_key});
+        self.post(host, "/v1/peers", body).await
+    }
+
+    /// Returns an operator that adds these headers to every request.
+    pub fn with_headers(&self, headers: Vec<(&'static str, String)>) -> Self {
+        Self { headers, ..self.clone() }
     }
 
     async fn ask_bootstrap(&self, host: &str, license: &Value) -> AgentResponse {
@@ -177,8 +191,8 @@ impl Operator {
             tokio::spawn(async move { drop(connection.await) });
             let mut request =
                 Request::builder().method(method).uri(path).header("host", host).header("content-type", content_type);
-            if let Some(lock) = &self.lock {
-                request = request.header("x-arctic-lock", lock);
+            for (name, value) in &self.headers {
+                request = request.header(*name, value);
             }
             if let Some(token) = token {
                 request = request.header("authorization", format!("Bearer {token}"));

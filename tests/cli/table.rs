@@ -35,6 +35,16 @@ const LINES: &[&str] = &[
     "routes update --service l2t --route 2 --priority 7",
     "routes explain --src 10.0.0.1 --dst 10.0.0.2",
     "routes delete --service l2t --route 2 --yes",
+    "sites list",
+    "sites advertise 10.2.0.0/24",
+    "sites withdraw 10.1.0.0/24",
+    "sites accept-routes",
+    "policy list",
+    "policy allow --to 10.1.0.0/24 --url URL --recovery-token-file SECRETFILE",
+    "policy deny --ports tcp/22 --url URL --recovery-token-file SECRETFILE",
+    "policy delete 1 --url URL --recovery-token-file SECRETFILE",
+    "policy set POLICY --url URL --recovery-token-file SECRETFILE",
+    "policy clear --yes --url URL --recovery-token-file SECRETFILE",
     "credentials list",
     "credentials create --scopes peers.read",
     "credentials revoke CREDENTIAL --yes",
@@ -110,7 +120,13 @@ fn lab() -> (FakeAgent, Workstation) {
     let lease = json!({"holder_name":"london","purpose":"x"});
     let admission = json!({"mode":"approval","reason":"an operator chose this mode","not_enforced_by":[]});
     let lima = json!({"id":"peer_1","name":"lima","status":"waiting"});
+    let site = json!({"peer_id":LONDON,"peer_name":"london","advertise":["10.1.0.0/24"],"accept_routes":false});
+    let policy = json!({"enabled":true,"rules":[{"number":1,"rule":"allow","rule_with_ids":"allow"}]});
     agent
+        .on("GET /v1/sites", 200, json!({"sites":[site],"offers":[]}))
+        .on("PUT /v1/site", 200, site)
+        .on("GET /v1/policy", 200, policy.clone())
+        .on("PUT /v1/policy", 200, policy)
         .on("GET /v1/peers", 200, json!({"peers":[london, tokyo]}))
         .on("GET /v1/services", 200, json!({"services":[service]}))
         .on(&format!("GET /v1/services/{SVC}"), 200, service.clone())
@@ -188,6 +204,7 @@ fn line_of(line: &str, agent: &FakeAgent, station: &Workstation) -> Vec<String> 
             "BACKUP" => path("backup.yaml", &format!("{file}  - {{ name: tokyo, endpoints: [b] }}\nservices:\n  - {{ name: l2t, source_peer: london, target_peer: tokyo, routes: [{{ dest_cidr: 10.0.0.0/8 }}] }}\n")),
             "OUT" => station.path("new.yaml").display().to_string(),
             "SECRETFILE" => path("secret.txt", SECRET),
+            "POLICY" => path("policy.txt", "allow from tokyo\n"),
             "CLUSTER" => CLUSTER.to_owned(),
             "LONDON" => LONDON.to_owned(),
             "CREDENTIAL" => CREDENTIAL.to_owned(),
@@ -294,9 +311,10 @@ fn an_unreachable_agent_is_one_error_object_and_no_output() {
         "support",
     ];
     for line in LINES.iter().filter(|l| !local.contains(&l.split(' ').next().unwrap())) {
+        let line = line.replace("URL --recovery", &format!("http://127.0.0.1:{port} --recovery"));
         let agent = FakeAgent::start();
         let station = Workstation::with_cluster(&[(LONDON, port)]);
-        let mut words = line_of(line, &agent, &station);
+        let mut words = line_of(&line, &agent, &station);
         words.push("-j".to_owned());
         let ran = station.args(&words.iter().map(String::as_str).collect::<Vec<_>>());
         assert_eq!((ran.code, ran.out.as_str()), (4, ""), "{line}: {}", ran.err);

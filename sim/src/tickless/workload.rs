@@ -214,6 +214,7 @@ impl World {
                 priority: 100,
                 version: 1,
                 created_at: wall,
+                ports: Default::default(),
             });
             body.next_route_id = 2;
             tx.put_own(own.author, kind::SERVICE, &id.to_string(), &body)?;

@@ -333,6 +333,7 @@ impl Bench {
             created_at: NOW,
             enforces_admission: true,
             accepts_channels: true,
+            enforces_restrictions: true,
         };
         let of = RecordKey { kind: kind::PEER.into(), id: peer.to_string(), owner: peer };
         let body = serde_json::to_value(body).expect("plain JSON");

@@ -8,6 +8,7 @@ mod crafted_signature;
 mod edge_signatures;
 mod hosts;
 mod removal;
+mod sites;
 mod splits;
 mod stage;
 mod stampede;
@@ -57,6 +58,7 @@ macro_rules! scenarios {
 scenarios![
     removal::what_was_deleted_or_removed_never_returns,
     removal::mentions_do_not_readmit_and_quiet_peers_are_not_reaped,
+    sites::an_offer_reaches_fifty_sites,
     splits::split_heals_without_seed_list,
     splits::one_sick_peer_cannot_fail_the_fleet,
     splits::asymmetric_and_bridge_partition_stays_live,

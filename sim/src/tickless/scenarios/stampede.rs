@@ -221,6 +221,7 @@ fn local(n: usize, license: &Arc<LicenseDocument>, rng: &mut Rng) -> Local {
         created_at: WALL,
         enforces_admission: true,
         accepts_channels: true,
+        enforces_restrictions: true,
     };
     let body = serde_json::to_value(body).expect("plain JSON");
     let record = Record::sign(&key, peer_id, kind::PEER, &peer_id.to_string(), 1, body).expect("a small record");

@@ -16,6 +16,7 @@ const ZONE: u16 = 18;
 const TUPLE_ADDRESSES: u16 = 1;
 const TUPLE_PROTOCOL: u16 = 2;
 const PROTOCOL_NUMBER: u16 = 1;
+const SOURCE_PORT: u16 = 2;
 /// The netlink attribute types of a conntrack entry's source address, for IPv4 and for IPv6.
 const SOURCE: [u16; 2] = [1, 3];
 const DEST: [u16; 2] = [2, 4];
@@ -51,6 +52,7 @@ fn parse(message: &Message) -> Option<TrackedFlow> {
         protocol: *attribute(attribute(original, TUPLE_PROTOCOL)?, PROTOCOL_NUMBER)?.first()?,
         source,
         dest: address(reply, SOURCE)?,
+        ports: source_port(original).zip(source_port(reply)),
         is_masqueraded: address(reply, DEST)? != source,
         mark: attribute(entry, MARK).and_then(|mark| mark.try_into().ok()).map_or(0, u32::from_be_bytes),
     })
@@ -59,4 +61,8 @@ fn parse(message: &Message) -> Option<TrackedFlow> {
 fn address(tuple: &[u8], kinds: [u16; 2]) -> Option<IpAddr> {
     let addresses = attribute(tuple, TUPLE_ADDRESSES)?;
     ip::address(kinds.into_iter().find_map(|kind| attribute(addresses, kind))?)
+}
+
+fn source_port(tuple: &[u8]) -> Option<u16> {
+    attribute(attribute(tuple, TUPLE_PROTOCOL)?, SOURCE_PORT)?.try_into().ok().map(u16::from_be_bytes)
 }

@@ -9,6 +9,7 @@ mod operations;
 mod perf;
 mod reactions;
 mod reuse;
+mod sites;
 mod transports;
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -29,6 +30,8 @@ pub enum Check {
     Limits,
     /// A pooled tcp connection finds a higher rate as quickly as a new one
     Reuse,
+    /// Routes follow the offers of sites quickly, and a large policy does not slow down new connections
+    Sites,
     /// A new connection over a lossy path takes one round trip
     Connections,
     /// auto falls back to tcp quickly when UDP is blocked
@@ -63,6 +66,7 @@ impl Check {
     fn run(self, verdicts: &mut Verdicts) -> Result<()> {
         match self {
             Check::Limits => limits::run(verdicts),
+            Check::Sites => sites::run(verdicts),
             Check::Reuse => reuse::run(verdicts),
             Check::Connections => transports::new_connections(verdicts),
             Check::Auto => transports::fallback(verdicts),

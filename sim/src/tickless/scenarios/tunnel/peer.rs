@@ -179,6 +179,7 @@ fn snapshot(seed: u64, local: usize) -> Forwarding {
             priority: 100,
             version: 1,
             created_at: now,
+            ports: Default::default(),
         });
         let (from, to) = (peer_id(seed, source), peer_id(seed, EXIT));
         let body = ServiceBody { routes: made.collect(), ..ServiceBody::plain("s", from, to, now) };
@@ -195,6 +196,7 @@ fn snapshot(seed: u64, local: usize) -> Forwarding {
             mark: Some(1),
             routes: nets,
             whole_interface: false,
+            port_routes: Vec::new(),
         };
         services.insert(id, forwarded);
     }

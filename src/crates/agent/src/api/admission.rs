@@ -124,6 +124,9 @@ async fn admit_and_handle(
     *caller = proven;
     r.check_api_access()?;
     r.check_scope()?;
+    if r.endpoint.is_cluster_wide || r.target.is_some() {
+        r.check_unrestricted()?;
+    }
     r.check_lock()?;
     r.body = read_body(body, r.endpoint.body_max_bytes).await?;
     r.check_content_type()?;
@@ -293,6 +296,9 @@ impl Request {
     /// object. Only some API endpoints accept forwarded requests.
     fn forwarded(&self, claim: Claim) -> Result<Caller, Refused> {
         let by = claim.sender;
+        if by.is_restricted() {
+            return Err(super::request::restricted(by));
+        }
         let client = claim
             .on_behalf
             .ok_or_else(|| unauthorized("a peer can call this API endpoint only on behalf of a client"))?;
@@ -367,7 +373,13 @@ impl Request {
         }
         let cluster = self.node().store().read(|v| v.cluster())?.ok_or_else(not_bootstrapped)?;
         let audiences: Vec<_> = std::iter::once(cluster.cluster_id).chain(cluster.aliases).collect();
-        let key_of = |id| self.trusted_key(id);
+        // A restricted member could sign a token for any client, so its tokens count only on its own host.
+        let key_of = |id: PeerId| match id.is_restricted() && Some(id) != self.node().peer_id() {
+            true => Err(unauthorized(format!(
+                "the access token is valid only on the restricted member {id}, which issued it"
+            ))),
+            false => self.trusted_key(id),
+        };
         let (client_id, scopes) = token::verify(token.trim(), key_of, &audiences, self.now())?;
         check_credential(&self.api, client_id, &scopes)?;
         Ok(Caller::Client { client_id, scopes })
@@ -392,6 +404,13 @@ impl Request {
 
     fn check_scope(&self) -> Result<(), Refused> {
         match self.endpoint.access {
+            _ if self.endpoint.needs_root && self.caller != Caller::Recovery => {
+                Err(Refused::new(Code::Forbidden, "only root on this agent's host can make this change")
+                    .with_details(serde_json::json!({ "needs": "recovery_token" }))
+                    .with_hint(
+                        "run the command as root on that host (HTTP: send its recovery token in X-Arctic-Recovery)",
+                    ))
+            }
             Access::Scoped(wanted) | Access::ScopedOrForwarded(wanted) if !self.caller.scopes().grants(wanted) => {
                 Err(missing_scope(wanted))
             }
@@ -435,7 +454,7 @@ impl Request {
 /// Checks that a credential still exists and covers `scopes`. A token or forwarded request therefore stops working when
 /// its credential is revoked, and never grants more than the credential does.
 pub(super) fn check_credential(api: &Api, client_id: ClientId, scopes: &ScopeSet) -> Result<(), Refused> {
-    match api.node.store().read(|v| v.credential(client_id))? {
+    match api.node.store().read(|v| v.credential_at(api.node.peer_id(), client_id))? {
         Some((_, body)) if body.scopes.covers(scopes) => {
             lock(&api.used).note(client_id, api.node.env().clock.unix());
             Ok(())

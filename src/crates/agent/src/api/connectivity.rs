@@ -9,7 +9,10 @@ use super::{
     responses::{ConnectionTestView, ExplanationView, PingView, PlaneView, sorted},
 };
 use crate::reconcile::FirstPacket;
-use arctic_core::{model::Endpoint, wire::ip::TCP};
+use arctic_core::{
+    model::Endpoint,
+    wire::{ip::TCP, stream::StreamRefusal},
+};
 use std::net::{IpAddr, SocketAddr};
 
 const COUNT_DEFAULT: u32 = 5;
@@ -89,7 +92,11 @@ pub(super) async fn test(r: Request) -> ApiResult {
         (None, None) => ("not_carried", Some("route"), None, route.message.clone()),
         (Some(dialled), None) => match &dialled.refused {
             None => ("open", None, None, "the server accepted the connection".to_owned()),
-            Some(refused) => ("refused", Some(refused.by), Some(refused.reason), with_name(&refused.message, &route)),
+            Some(refused) => {
+                let rule = route.policy_refusal.clone().filter(|_| refused.reason == StreamRefusal::Policy.label());
+                let message = rule.unwrap_or_else(|| with_name(&refused.message, &route));
+                ("refused", Some(refused.by), Some(refused.reason), message)
+            }
         },
     };
     let ms = |time: std::time::Duration| (time.as_secs_f64() * 10_000.0).round() / 10.0;

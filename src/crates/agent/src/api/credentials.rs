@@ -68,7 +68,7 @@ impl OldSecrets {
 }
 
 pub(super) async fn list(r: Request) -> ApiResult {
-    let credentials = r.node().store().read(|v| v.credentials())?;
+    let credentials = r.node().store().read(|v| v.credentials_at(r.node().peer_id()))?;
     let uses = super::lock(&r.api.used);
     let credentials = credentials.iter().map(|(issuer, body)| view(*issuer, body, &uses)).collect();
     ApiAnswer::ok(&sorted(&CredentialListView { credentials }))
@@ -98,7 +98,11 @@ pub(super) async fn create(r: Request) -> ApiResult {
     let (client_id, secret) = (ClientId::mint(now, &mut rng), Secret::mint(&mut rng));
     let new = NewCredential { client_id, scopes: scopes.clone(), description, license_id };
     let secret = transaction::write(&r, move |tx| {
-        let issued = tx.credentials()?.into_iter().filter(|(issuer, _)| *issuer == author.peer_id).count();
+        let issued = tx
+            .credentials_at(Some(author.peer_id))?
+            .into_iter()
+            .filter(|(issuer, _)| *issuer == author.peer_id)
+            .count();
         if issued >= ISSUED_MAX {
             let text = format!("this agent has reached its limit of {ISSUED_MAX} credentials; revoke some first");
             return Err(invalid(text).with_hint("arctic credentials list"));
@@ -129,8 +133,11 @@ pub(super) async fn revoke(r: Request) -> ApiResult {
         return Err(Refused::new(Code::CannotRevokeCurrent, text)
             .with_hint("revoke it with another credential, or with the recovery token on the agent's host"));
     }
-    let (issuer, _) = r.node().store().read(|v| v.credential(client_id))?.ok_or_else(unknown)?;
+    let (issuer, _) = r.node().store().read(|v| v.credential_at(r.node().peer_id(), client_id))?.ok_or_else(unknown)?;
     let (author, now) = (r.identity()?, r.now());
+    if issuer != author.peer_id {
+        r.check_unrestricted()?;
+    }
     if issuer != author.peer_id && !matches!(r.caller, super::caller::Caller::Recovery) {
         match forward::to_owner(&r, issuer).await {
             Err(e) if e.code == Code::PeerUnreachable => {}

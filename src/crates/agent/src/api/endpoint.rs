@@ -101,6 +101,10 @@ pub(super) struct Endpoint {
     /// Whether the API endpoint accepts `If-Match`, with which a client changes an object only if the object still has
     /// the expected version.
     pub(super) is_versioned: bool,
+    /// Whether the API endpoint changes the cluster as a whole, which a restricted member may not do (sites.md §3).
+    pub(super) is_cluster_wide: bool,
+    /// Whether only root on this host may call the API endpoint, which it proves with the recovery token.
+    pub(super) needs_root: bool,
     /// Whether a client may retry the request on another agent. The default is `Always` for GET and `Never` for every
     /// other method.
     pub(super) failover: Failover,
@@ -133,6 +137,8 @@ impl Endpoint {
             streams: false,
             is_read_only: false,
             is_versioned: false,
+            is_cluster_wide: false,
+            needs_root: false,
         }
     }
     /// Returns the media type of the request body, if the API endpoint takes a body.

@@ -7,15 +7,15 @@ use super::{
         Access::{Client, Login, Peer, Public, PublicUnlessInternal, Scoped, ScopedOrForwarded, WriterOrForwarded},
         Content::{Json, Nothing, Text},
         Endpoint,
-        Failover::{Always, UnlessLocal, WithSourcePeer},
+        Failover::{Always, Never, UnlessLocal, WithSourcePeer},
         GOSSIP_BODY_MAX_BYTES, JOINING_BODY_MAX_BYTES, LONG_DEADLINE, WAITING_DEADLINE,
     },
     events, explain, flows, gossip, health, invitations, license, lock, logs, metrics, oauth, openapi,
     peers::{self, approval},
-    perf,
+    perf, policy,
     rate::RateClass,
     request::{Handler, Request},
-    routes, services, ui,
+    routes, services, sites, ui,
 };
 use arctic_cluster::license::EndpointGroup;
 use arctic_core::{
@@ -123,7 +123,8 @@ pub(super) fn rows() -> Vec<(Endpoint, Handler)> {
                 failover: Always;
             POST "/v1/cluster/init", Administer, Scoped(Admin), cluster::init;
                 initCluster "Get the cluster id or, with force, create a new cluster that contains only this agent."
-                [200 Json("ClusterInit")] query: DRY, request: Some("InitCluster");
+                [200 Json("ClusterInit")] query: DRY, request: Some("InitCluster"),
+                is_cluster_wide: true;
             GET "/v1/cluster/lock", Read, Scoped(PeersRead), lock::get;
                 getLock "Get the current holder of the cluster lock." [200 Json("LockState")];
             // This handler can be cancelled, because it releases the lock itself if the client has gone.
@@ -131,11 +132,13 @@ pub(super) fn rows() -> Vec<(Endpoint, Handler)> {
                 takeLock "Acquire the cluster lock, or renew it with its lock token."
                 [200 Json("LockState"), 201 Json("LockState")]
                 cancel_on_disconnect: true, query: DRY, request: Some("TakeLock"),
-                codes: &[ClusterLocked, IdentityConflict];
+                codes: &[ClusterLocked, IdentityConflict],
+                is_cluster_wide: true;
             DELETE "/v1/cluster/lock", Read, WriterOrForwarded, lock::clear;
                 clearLock "Release the cluster lock. With force, release it even if someone else holds it."
                 [200 Json("ClearedLock")]
-                query: &["dry_run", "force"], codes: &[ClusterLocked, IdentityConflict];
+                query: &["dry_run", "force"], codes: &[ClusterLocked, IdentityConflict],
+                is_cluster_wide: true;
             GET "/v1/cluster/pending-confirm", Read, ScopedOrForwarded(Admin), confirm::get;
                 getPendingConfirm "List the changes to services that will be reverted unless they are confirmed."
                 [200 Json("PendingList")]
@@ -187,7 +190,8 @@ pub(super) fn rows() -> Vec<(Endpoint, Handler)> {
             POST "/v1/cluster/credentials/rotate", Administer, ScopedOrForwarded(CredentialsWrite), credentials::rotate;
                 rotateSharedCredential
                 "Rotate the secret of the shared credential. The old secret stays valid for 24 hours."
-                [200 Json("RotatedCredential")] query: DRY, body_max_bytes: JOINING_BODY_MAX_BYTES, failover: Always;
+                [200 Json("RotatedCredential")] query: DRY, body_max_bytes: JOINING_BODY_MAX_BYTES, failover: Always,
+                is_cluster_wide: true;
         }
         "between peers" {
             POST "/v1/handshake/init", HandshakeKnownPeer, Public, gossip::handshake_init;
@@ -240,7 +244,13 @@ pub(super) fn rows() -> Vec<(Endpoint, Handler)> {
                 deadline: LONG_DEADLINE, query: DRY, request: Some("AddPeer"), codes: HANDSHAKE_CODES;
             POST "/v1/invitations", CreateOrUpdate, Scoped(Admin), invitations::create;
                 createInvitation "Create an invitation that lets one host join the cluster within an hour."
-                [201 Json("NewInvitation")] query: DRY, body_max_bytes: JOINING_BODY_MAX_BYTES, codes: &[Conflict];
+                [201 Json("NewInvitation")] query: DRY, body_max_bytes: JOINING_BODY_MAX_BYTES, codes: &[Conflict],
+                is_cluster_wide: true;
+            POST "/v1/invitations/restricted", CreateOrUpdate, Scoped(Admin), invitations::create_restricted;
+                createRestrictedInvitation
+                "Create an invitation for a host that manages only itself, and set the admission mode to approval."
+                [201 Json("NewInvitation")] query: DRY, body_max_bytes: JOINING_BODY_MAX_BYTES, codes: &[Conflict],
+                deadline: LONG_DEADLINE, is_cluster_wide: true;
             GET "/v1/peers/{id}", Read, Scoped(PeersRead), peers::get;
                 getPeer "Get one peer." [200 Json("Peer")];
             GET "/v1/peers/{id}/history", Read, Scoped(PeersRead), peers::history;
@@ -262,22 +272,26 @@ pub(super) fn rows() -> Vec<(Endpoint, Handler)> {
                 removeSelf "Remove this agent from its cluster and stop it." [200 Json("Departure")] query: DRY;
             DELETE "/v1/peers/{id}", Administer, Scoped(PeersWrite), peers::delete;
                 deletePeer "Remove a peer and its services, and set the admission mode to approval."
-                [204 Nothing] query: DRY, failover: Always;
+                [204 Nothing] query: DRY, failover: Always,
+                is_cluster_wide: true;
             GET "/v1/admission", Read, Scoped(PeersRead), approval::get_mode;
                 getAdmission "Get the cluster's admission mode and the peers that cannot enforce it."
                 [200 Json("Admission")];
             PUT "/v1/admission", Administer, Scoped(Admin), approval::set_mode;
                 setAdmission "Set the cluster's admission mode." [200 Json("Admission")]
-                query: DRY, request: Some("SetAdmission");
+                query: DRY, request: Some("SetAdmission"),
+                is_cluster_wide: true;
             GET "/v1/admission/hosts", Read, Scoped(PeersRead), approval::list;
                 listWaitingHosts "List the hosts that contacted this agent and need approval to join."
                 [200 Json("WaitingHostList")];
             POST "/v1/admission/hosts/{id}/approve", CreateOrUpdate, Scoped(PeersWrite), approval::approve;
                 approveHost "Approve a waiting host, and add it immediately if it is reachable."
-                [200 Json("WaitingHost")] deadline: LONG_DEADLINE, query: DRY, body_max_bytes: JOINING_BODY_MAX_BYTES;
+                [200 Json("WaitingHost")] deadline: LONG_DEADLINE, query: DRY, body_max_bytes: JOINING_BODY_MAX_BYTES,
+                is_cluster_wide: true;
             POST "/v1/admission/hosts/{id}/reject", Administer, Scoped(PeersWrite), approval::reject;
                 rejectHost "Reject a waiting host." [200 Json("WaitingHost")]
-                query: DRY, body_max_bytes: JOINING_BODY_MAX_BYTES;
+                query: DRY, body_max_bytes: JOINING_BODY_MAX_BYTES,
+                is_cluster_wide: true;
         }
         "services" {
             GET "/v1/services", Read, Scoped(ServicesRead), services::list;
@@ -327,6 +341,21 @@ pub(super) fn rows() -> Vec<(Endpoint, Handler)> {
                 testConnection "Open a test connection as a client would, and report where it is refused, if anywhere."
                 [200 Json("Tested")]
                 is_read_only: true, cancel_on_disconnect: true, request: Some("Test");
+        }
+        "sites" {
+            GET "/v1/sites", Read, Scoped(ServicesRead), sites::list;
+                listSites "List what each peer offers, and what this agent does with those offers." [200 Json("SiteList")]
+                failover: Never;
+            PUT "/v1/site", CreateOrUpdate, Scoped(ServicesWrite), sites::update;
+                updateSite "Set the networks that this agent offers, or whether it accepts offers. Omitted fields are unchanged."
+                [200 Json("Site")] query: DRY, request: Some("UpdateSite"), codes: &[InvalidCidr];
+            GET "/v1/policy", Read, Scoped(ServicesRead), policy::get;
+                getPolicy "Get the policy that limits what this agent delivers." [200 Json("Policy")] failover: Never;
+            // Neither the cluster lock nor the license's state may keep root from closing its host.
+            PUT "/v1/policy", License, Scoped(Admin), policy::put;
+                setPolicy "Replace or remove this agent's policy. This needs the recovery token of its host."
+                [200 Json("Policy")] query: WAIT, request: Some("SetPolicy"), needs_root: true,
+                codes: &[IdentityConflict];
         }
         "license" {
             GET "/v1/license", License, Client, license::get;

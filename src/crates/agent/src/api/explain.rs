@@ -4,6 +4,7 @@ use super::{
     answer::{ApiAnswer, ApiResult, clip, invalid},
     bypass::bypass_warnings,
     fields::Fields,
+    policy::TargetPolicies,
     request::Request,
     responses::{CandidateView, ExplanationView, sorted},
 };
@@ -47,9 +48,16 @@ pub(super) async fn explanation(r: &Request, flow: &FirstPacket) -> Result<Expla
         }
         None => None,
     };
+    let policies = TargetPolicies::read(r, winner.map(|(route, _)| route.target))?;
+    let policy_refusal = winner.and_then(|(route, _)| policies.refusal(route.target, flow.destination()));
     let (result, message, plane, mark) = match &explanation.outcome {
         CaptureVerdict::Captured { plane, mark } => {
-            let trouble = explanation.trouble.iter().chain(&bypassed).map(|trouble| format!(", but {trouble}"));
+            let trouble = explanation
+                .trouble
+                .iter()
+                .chain(&policy_refusal)
+                .chain(&bypassed)
+                .map(|trouble| format!(", but {trouble}"));
             let message = format!("a route captures this traffic{}", trouble.collect::<String>());
             ("captured", message, Some(plane_name(*plane)), Some(*mark))
         }
@@ -70,6 +78,7 @@ pub(super) async fn explanation(r: &Request, flow: &FirstPacket) -> Result<Expla
         mark,
         limit_mbps: limit,
         candidates: chosen(&explanation.candidates).map(|c| shown(c, &names)).collect(),
+        policy_refusal,
         candidates_total: explanation.candidates.len(),
     })
 }
@@ -135,6 +144,8 @@ fn shown(candidate: &Candidate, services: &BTreeMap<ServiceId, &Service>) -> Can
         route_id: route.route,
         source_cidr: route.source,
         dest_cidr: route.dest,
+        ports: (!route.ports.is_any()).then(|| route.ports.to_string()),
+        automatic: route.automatic.then_some(true),
         priority: route.priority,
         interface: route.interface.clone(),
         outcome: if *reason == Reason::Wins { "wins" } else { "loses" },

@@ -4,11 +4,15 @@
 use super::{
     answer::{ApiAnswer, ApiResult, invalid},
     explain::PROTOCOLS,
+    policy::TargetPolicies,
     request::Request,
     responses::{FlowListView, FlowView, ServiceTrafficView, TrafficListView, TrafficView},
 };
 use crate::store::StoreError;
-use arctic_core::model::{FlowState, PeerId, ServiceId};
+use arctic_core::{
+    model::{Destination, FlowState, PeerId, ServiceId},
+    wire::stream::StreamRefusal,
+};
 use arctic_host::env::{Carried, Flow, FlowFilter, ServiceTraffic};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -68,7 +72,13 @@ pub(super) async fn list(r: Request) -> ApiResult {
         let found = used.into_iter().filter_map(|id| v.service(id).transpose());
         found.map(|service| service.map(|service| (service.id, service.body.name))).collect()
     })?;
+    let is_denied = |flow: &Flow| flow.reason.as_deref() == Some(StreamRefusal::Policy.text());
+    let denying: BTreeSet<PeerId> =
+        found.flows.iter().filter(|flow| is_denied(flow)).map(|flow| flow.ends.target).collect();
+    let policies = TargetPolicies::read(&r, denying)?;
     let show = |flow: Flow| {
+        let rule =
+            is_denied(&flow).then(|| policies.refusal(flow.ends.target, Destination::tcp(flow.ends.destination)));
         let Carried { bytes_to_target, bytes_to_source, bps_to_target, bps_to_source } = flow.carried;
         FlowView {
             id: format!("{}-{}", r.node().start_id(), flow.number),
@@ -88,7 +98,7 @@ pub(super) async fn list(r: Request) -> ApiResult {
             rtt_ms: flow.round_trip.map(|rtt| (rtt.as_secs_f64() * 100_000.0).round() / 100.0),
             started_at: flow.started_at,
             ended_at: flow.ended_at,
-            reason: flow.reason.map(Into::into),
+            reason: rule.flatten().or(flow.reason.map(Into::into)),
         }
     };
     let flows: Vec<FlowView> = found.flows.into_iter().map(show).collect();

@@ -50,6 +50,7 @@ pub(super) async fn to_owner(r: &Request, owner: PeerId) -> ApiResult {
 /// Forwards an API write request to the object's owner like [`to_owner`], and also returns which record the owner
 /// wrote.
 pub(super) async fn to_owner_of(r: &Request, owner: PeerId) -> Result<(ApiAnswer, Option<Written>), Refused> {
+    r.check_unrestricted()?;
     let client = r.caller.on_behalf(false)?;
     let _place = r.api.proxied.enter(client.client_id)?;
     let answer = r.node().call_peer(owner, &call(r, OWNER_TIMEOUT), Some(&client)).await?;

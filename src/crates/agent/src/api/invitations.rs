@@ -9,10 +9,23 @@ use super::{
 use serde_json::Value;
 
 pub(super) async fn create(r: Request) -> ApiResult {
+    invite(r, false).await
+}
+
+pub(super) async fn create_restricted(r: Request) -> ApiResult {
+    r.node().check_restrictions_enforced()?;
+    invite(r, true).await
+}
+
+async fn invite(r: Request, is_restricted: bool) -> ApiResult {
     if r.dry_run {
         return ApiAnswer::created(&sorted(&NewInvitationView { invitation: None, expires_at: None }));
     }
-    let made = r.node().invite(called_at(&r)).await?;
+    let made = if is_restricted {
+        r.node().invite_restricted(called_at(&r)).await?
+    } else {
+        r.node().invite(called_at(&r)).await?
+    };
     let view =
         NewInvitationView { invitation: Some(made.invitation.reveal().to_string()), expires_at: Some(made.expires_at) };
     Ok(ApiAnswer::created(&sorted(&view))?.uncached())

@@ -82,6 +82,9 @@ pub(super) async fn scrape(r: Request) -> ApiResult {
     page.gauge("up_seconds", "Seconds since the agent started.", up.as_secs_f64());
     peers(&mut page, &r)?;
     services(&mut page, &r)?;
+    let refusals = r.node().policy_refusals();
+    let by_rule = refusals.iter().map(|(rule, count)| (vec![("rule", rule.as_str())], *count as f64));
+    page.add("policy_refusals_total", "counter", "Flows that the policy of this host refused, by rule.", by_rule);
     reconcilers(&mut page, r.node());
     license(&mut page, r.node());
     let mut counts = super::lock(&r.api.counts);

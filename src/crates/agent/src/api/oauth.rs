@@ -132,7 +132,7 @@ fn basic(header: &str) -> Option<(String, Secret)> {
 /// same comparison and give the same error, so that an attacker cannot discover valid client ids.
 fn authenticate(r: &Request, client_id: &str, secret: &Secret) -> Result<CredentialBody, Refused> {
     let found = match client_id.parse::<ClientId>() {
-        Ok(id) => r.node().store().read(|v| v.credential(id))?.map(|(_, body)| body),
+        Ok(id) => r.node().store().read(|v| v.credential_at(r.node().peer_id(), id))?.map(|(_, body)| body),
         Err(_) => None,
     };
     let nothing = [SecretDigest { sha256: "00".repeat(32), not_after: None }];

@@ -105,6 +105,11 @@ impl Request {
             _ => Err(unauthorized("only peers can call the gossip endpoints of the API")),
         }
     }
+    /// Rejects the request if this agent is a restricted member. The other members would ignore the change anyway.
+    pub(super) fn check_unrestricted(&self) -> Result<(), Refused> {
+        self.node().peer_id().filter(|own| own.is_restricted()).map_or(Ok(()), |own| Err(restricted(own)))
+    }
+
     pub(super) fn entitlement(&self) -> Result<Arc<Entitlement>, Refused> {
         self.node().entitlement().ok_or_else(not_bootstrapped)
     }
@@ -135,4 +140,12 @@ pub(super) fn not_bootstrapped() -> Refused {
 
 pub(super) fn missing_scope(wanted: Scope) -> Refused {
     Refused::new(Code::Forbidden, format!("this request needs the scope {wanted}"))
+}
+
+pub(super) fn restricted(peer: PeerId) -> Refused {
+    Refused::new(
+        Code::Forbidden,
+        format!("{peer} is a restricted member, which manages only itself and its own services"),
+    )
+    .with_hint("send this request to a member that is not restricted")
 }

@@ -6,13 +6,14 @@ use super::{
     schema::{Schema, flag, list, nullable, text, text_of, whole},
 };
 use arctic_core::model::{
-    BANDWIDTH_MAX_MBPS, CidrError, Code, ENDPOINTS_MAX, Endpoint, NAME_MAX_CHARS, NameError, PeerId, PeerSettings,
-    PublicKey, Refused, RouteSettings, Scope, ScopeSet, ServiceSettings, TARGETS_PER_SERVICE_MAX, Transport,
-    check_peer_name, check_service_name, parse_host_cidr, parse_route_cidr,
+    BANDWIDTH_MAX_MBPS, CidrError, Code, ENDPOINTS_MAX, Endpoint, NAME_MAX_CHARS, NameError, OFFERS_MAX, PeerId,
+    PeerSettings, Ports, PublicKey, Refused, RouteSettings, Scope, ScopeSet, ServiceSettings, SiteSettings,
+    TARGETS_PER_SERVICE_MAX, Transport, check_peer_name, check_service_name, parse_host_cidr, parse_offer,
+    parse_route_cidr,
 };
 use ipnet::IpNet;
 use serde_json::{Map, Value, json};
-use std::fmt::Display;
+use std::{collections::BTreeSet, fmt::Display};
 
 /// The maximum length of the description in a bootstrap request or a credential.
 pub(super) const DESCRIPTION_MAX_BYTES: usize = 1024;
@@ -59,6 +60,24 @@ const TRANSPORT: Rule<Transport> =
 const HOST_IPV4: Rule<Option<IpNet>> = cidr(|v| network(v, |text| parse_host_cidr(text, true)));
 const HOST_IPV6: Rule<Option<IpNet>> = cidr(|v| network(v, |text| parse_host_cidr(text, false)));
 const ROUTE_CIDR: Rule<Option<IpNet>> = cidr(|v| network(v, parse_route_cidr));
+const PORTS: Rule<Ports> = Rule {
+    read: |v| {
+        if v.is_null() { Ok(Ports::ANY) } else { string(v)?.parse().map_err(|e| broken(Code::InvalidRequest, e)) }
+    },
+    schema: || nullable(text()),
+    is_nullable: true,
+};
+const OFFERS: Rule<Vec<IpNet>> = Rule::new(
+    |v| {
+        let read = |(index, text)| {
+            parse_offer(text).map_err(|e| broken(Code::InvalidCidr, format!("entry {}: {e}", index + 1)))
+        };
+        let networks: Result<BTreeSet<IpNet>, Refused> =
+            strings(v, OFFERS_MAX)?.into_iter().enumerate().map(read).collect();
+        networks.map(Vec::from_iter)
+    },
+    || json!({"type": "array", "items": text(), "maxItems": OFFERS_MAX}),
+);
 const BANDWIDTH: Rule<u32> =
     Rule::new(|v| number(v, BANDWIDTH_MAX_MBPS.into()), || whole(0, BANDWIDTH_MAX_MBPS.into()));
 const PRIORITY: Rule<u16> = Rule::new(|v| number(v, u16::MAX.into()), u16::schema);
@@ -156,7 +175,13 @@ settable!(ServiceSettings {
 settable!(RouteSettings {
     source_cidr = ROUTE_CIDR,
     dest_cidr = ROUTE_CIDR,
+    ports = PORTS,
     priority = PRIORITY,
+});
+
+settable!(SiteSettings {
+    advertise = OFFERS,
+    accept_routes = FLAG,
 });
 settable!(PeerSettings {
     name = PEER_NAME,

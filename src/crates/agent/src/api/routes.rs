@@ -13,7 +13,7 @@ use super::{
 };
 use arctic_core::{
     model::{
-        Code, ROUTES_PER_SERVICE_MAX, Refused, Route, RouteError, RouteId, RouteSettings, Service, ServiceBody,
+        Code, Ports, ROUTES_PER_SERVICE_MAX, Refused, Route, RouteError, RouteId, RouteSettings, Service, ServiceBody,
         UnixTime, check_route, default_priority,
     },
     routing::covers_among_others,
@@ -27,6 +27,7 @@ use std::collections::BTreeSet;
 pub(super) struct RouteRequest {
     source: Option<IpNet>,
     dest: Option<IpNet>,
+    ports: Ports,
     priority: u16,
 }
 
@@ -35,30 +36,31 @@ impl RouteRequest {
         let routes = Fields::parse(body)?.only(&["routes"])?.objects("routes", ROUTES_PER_SERVICE_MAX)?;
         let read = |fields: Fields| {
             let settings = RouteSettings::read(&fields.only(RouteSettings::KEYS)?.without_nulls())?;
-            Self { source: None, dest: None, priority: default_priority() }.with(settings)
+            Self { source: None, dest: None, ports: Ports::ANY, priority: default_priority() }.with(settings)
         };
         routes.into_iter().map(read).collect()
     }
 
     /// Sets the route fields that `settings` contains, keeps the others, and validates the result.
     fn with(self, settings: RouteSettings) -> Result<Self, Refused> {
-        let RouteSettings { source_cidr, dest_cidr, priority } = settings;
+        let RouteSettings { source_cidr, dest_cidr, ports, priority } = settings;
         let source = source_cidr.unwrap_or(self.source);
         let dest = dest_cidr.unwrap_or(self.dest);
         check_route(source, dest).map_err(|e| {
             let code = if e == RouteError::Everything { Code::MissingField } else { Code::InvalidCidr };
             Refused::new(code, e.to_string())
         })?;
-        Ok(Self { source, dest, priority: priority.unwrap_or(self.priority) })
+        Ok(Self { source, dest, ports: ports.unwrap_or(self.ports), priority: priority.unwrap_or(self.priority) })
     }
 
     /// Returns the CIDRs and priority that an existing route has after an update with `settings`.
     fn changing(route: &Route, settings: RouteSettings) -> Result<Self, Refused> {
-        Self { source: route.source_cidr, dest: route.dest_cidr, priority: route.priority }.with(settings)
+        Self { source: route.source_cidr, dest: route.dest_cidr, ports: route.ports.clone(), priority: route.priority }
+            .with(settings)
     }
 
     fn is_of(&self, route: &Route) -> bool {
-        (route.source_cidr, route.dest_cidr) == (self.source, self.dest)
+        (route.source_cidr, route.dest_cidr, &route.ports) == (self.source, self.dest, &self.ports)
     }
 }
 
@@ -154,6 +156,7 @@ fn append(
             id,
             source_cidr: request.source,
             dest_cidr: request.dest,
+            ports: request.ports.clone(),
             priority: request.priority,
             version,
             created_at: now,
@@ -206,7 +209,7 @@ fn change(
     if request.is_of(route) && request.priority == route.priority {
         return Ok(false);
     }
-    (route.source_cidr, route.dest_cidr) = (request.source, request.dest);
+    (route.source_cidr, route.dest_cidr, route.ports) = (request.source, request.dest, request.ports.clone());
     (route.priority, route.version) = (request.priority, version);
     body.updated_at = now;
     Ok(true)
@@ -313,7 +316,7 @@ mod tests {
         let many: Vec<RouteRequest> = (0..1000u32)
             .map(|n| {
                 let dest = format!("10.{}.{}.0/24", n / 256, n % 256).parse().unwrap();
-                RouteRequest { source: None, dest: Some(dest), priority: 100 }
+                RouteRequest { source: None, dest: Some(dest), priority: 100, ports: Default::default() }
             })
             .collect();
         assert!(append(&mut s.body, &many, 1, now).is_ok());

@@ -246,7 +246,32 @@ impl Node {
 /// Methods for creating and redeeming invitations.
 impl Node {
     pub async fn invite(&self, called_at: Option<Endpoint>) -> Result<Invited, Refused> {
-        self.inner.cluster.invites.invite(called_at).await
+        self.inner.cluster.invites.invite(called_at, false).await
+    }
+
+    /// Creates an invitation for a restricted member. That host will learn the license, so the admission mode becomes
+    /// `approval`, and every reachable peer is told so first.
+    pub async fn invite_restricted(&self, called_at: Option<Endpoint>) -> Result<Invited, Refused> {
+        let invited = self.inner.cluster.invites.invite(called_at, true).await?;
+        self.sync().await;
+        Ok(invited)
+    }
+
+    pub fn check_restrictions_enforced(&self) -> Result<(), Refused> {
+        self.inner.cluster.invites.check_restrictions_enforced()
+    }
+
+    /// Returns every offer in the cluster, with what this agent does about it.
+    pub async fn offers(&self) -> Result<Vec<super::SeenOffer>, Refused> {
+        self.inner.cluster.sites.offers().await
+    }
+
+    pub fn policy_refusals(&self) -> std::collections::BTreeMap<String, u64> {
+        self.inner.shared.engines.questions().map(|engines| engines.policy_refusals()).unwrap_or_default()
+    }
+
+    pub fn peer_id(&self) -> Option<PeerId> {
+        self.identity().map(|identity| identity.peer_id)
     }
 
     pub async fn redeem(&self, body: &[u8]) -> Result<Value, Refused> {
@@ -420,7 +445,9 @@ impl Node {
 /// The diagnostics behind `arctic doctor`, `arctic perf` and `arctic ping`.
 impl Node {
     pub async fn examine(&self, seen: Vec<Finding>) -> Result<Vec<Check>, Refused> {
-        self.inner.diagnostics.doctor.examine(seen).await
+        let mut checks = self.inner.diagnostics.doctor.examine(seen).await?;
+        checks.extend(self.inner.cluster.sites.checks().await?);
+        Ok(arctic_core::model::examined(checks))
     }
 
     pub fn member_findings(&self, peers: &[PeerRow]) -> Result<Vec<Finding>, Refused> {

@@ -32,6 +32,7 @@ pub use apply::{
     confirm::{CONFIRM_MAX, CONFIRM_MIN},
     kernel::clear_kernel_state,
 };
+pub(crate) use cluster::sites::publish_policy;
 pub use cluster::{
     gossip::SyncOutcome,
     invite::Invited,
@@ -41,6 +42,7 @@ pub use cluster::{
         bootstrap::{BootstrapRequest, Bootstrapped},
         init::ClusterInit,
     },
+    sites::{OfferStatus, SeenOffer},
     view::{ClusterView, PeerHealth},
 };
 pub(crate) use diagnostics::figures::{PeerFigures, PeerInterval, bits_per_s};

@@ -133,6 +133,7 @@ impl Node {
         drivers.spawn(cluster.licensing.clone().drive_license(stop.clone()));
         drivers.spawn(cluster.upkeep.clone().drive_store(stop.clone()));
         drivers.spawn(cluster.decisions.clone().drive_vouchers(stop.clone()));
+        drivers.spawn(cluster.sites.clone().drive_sites(stop.clone()));
         drivers.spawn(reachability.clone().drive_reverse(stop.clone()));
         drivers.spawn(diagnostics.throttling.clone().drive_throttling(stop.clone()));
         drivers.spawn(diagnostics.figures.clone().drive_figures(stop.clone()));

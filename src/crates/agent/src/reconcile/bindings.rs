@@ -5,7 +5,7 @@
 //! indefinitely, so its conntrack entry must be deleted when a route starts or stops covering it. Its next packet then
 //! gets the right binding.
 
-use arctic_core::{routing::Forwarding, wire::ip::TCP};
+use arctic_core::{model::Destination, routing::Forwarding, wire::ip::TCP};
 use arctic_host::kernel::{Family, FlowFilter, MarkMask, TrackedFlow, alias_network};
 use std::sync::Arc;
 
@@ -14,16 +14,18 @@ use std::sync::Arc;
 /// masqueraded although a route now matches it and should send it through the tunnel.
 pub(super) fn stale(mask: MarkMask, tunnelled: Arc<Forwarding>) -> FlowFilter {
     Box::new(move |flow: &TrackedFlow| {
-        let TrackedFlow { source, dest, .. } = *flow;
-        let is_routed = |from, to| tunnelled.select(from, to, None).is_some();
+        let TrackedFlow { source, dest, protocol, ports, .. } = *flow;
+        let to_server = Destination { ip: dest, protocol, port: ports.map(|(_, port)| port) };
+        let to_client = Destination { ip: source, protocol, port: ports.map(|(port, _)| port) };
+        let is_routed = |from, to| tunnelled.route_for(from, to, None).is_some();
         if flow.protocol == TCP {
             false
         } else if flow.mark & mask.bits() == mask.carried() {
             // Check both directions, because after a conntrack flush the first packet seen may have been the server's.
-            let may_be_routed = |from, to| is_routed(from, to) || tunnelled.select_of_interfaces(from, to).is_some();
-            !may_be_routed(source, dest) && !may_be_routed(dest, source)
+            let may_be_routed = |from, to| is_routed(from, to) || tunnelled.route_of_interfaces_for(from, to).is_some();
+            !may_be_routed(source, to_server) && !may_be_routed(dest, to_client)
         } else {
-            flow.is_masqueraded && !alias_network(Family::of(source)).contains(&source) && is_routed(source, dest)
+            flow.is_masqueraded && !alias_network(Family::of(source)).contains(&source) && is_routed(source, to_server)
         }
     })
 }

@@ -7,7 +7,7 @@ use super::{
 use crate::store::{PeerRow, Revision, Store, StoreError};
 use arctic_cluster::license::{Entitlement, Features, IP_TUNNEL, KCP};
 use arctic_core::{
-    model::{DEFAULT_API_PORT, PeerId, Service, ServiceId, Transport, UnixTime},
+    model::{DEFAULT_API_PORT, PeerId, Policy, Route, Service, ServiceId, Transport, UnixTime},
     routing::{CompiledRoute, ForwardedService, Forwarding, Onward, PathState, Paths, PeerPath, choose, sort_routes},
     wire::ip::{TCP, UDP},
 };
@@ -53,6 +53,10 @@ pub struct Desired {
     /// The state of the path to each target peer of a service whose source is this peer.
     pub paths: Paths,
     pub cut_off: CutOff,
+    /// The policy that limits what this host delivers, if it has one.
+    pub policy: Option<Arc<Policy>>,
+    /// The peers whose release does not know policies.
+    pub earlier_peers: BTreeSet<PeerId>,
 }
 
 impl Desired {
@@ -71,6 +75,8 @@ impl Desired {
             own_networks: BTreeSet::new(),
             paths: Paths::new(),
             cut_off: CutOff::new(),
+            policy: None,
+            earlier_peers: BTreeSet::new(),
         }
     }
 
@@ -87,6 +93,9 @@ impl Desired {
             }
             let endpoints = row.all_endpoints();
             let Some(body) = row.body else { continue };
+            if !body.enforces_restrictions {
+                desired.earlier_peers.insert(row.peer_id);
+            }
             let path = PeerPath {
                 public_key: row.public_key,
                 x25519_key: body.x25519_key,
@@ -186,11 +195,11 @@ impl Source for StoreSource {
         let Some(local) = *self.local.borrow_and_update() else {
             return Ok(Desired { revision, ..Desired::idle(None) });
         };
-        let (services, rows, contested) = self
-            .store
-            .read(|v| Ok::<_, StoreError>((v.services()?.to_vec(), v.trusted_peers()?, v.is_contested()?)))?;
+        let (services, rows, contested, policy) = self.store.read(|v| {
+            Ok::<_, StoreError>((v.services()?.to_vec(), v.trusted_peers()?, v.is_contested()?, v.policy(local)?))
+        })?;
         let said = Desired { services, paths, cut_off, ..Desired::idle(Some(local)) }.with_peers(rows);
-        Ok(Desired { revision, data_plane_runs, features, contested, addresses, ..said })
+        Ok(Desired { revision, data_plane_runs, features, contested, addresses, policy: policy.map(Arc::new), ..said })
     }
 
     fn changed(&mut self) -> BoxFuture<'_, Change> {
@@ -372,6 +381,8 @@ pub fn compile(desired: &Desired, mask: MarkMask, intercept: Intercept, marks: &
     let sources = carried.iter().filter(|s| outgoing.contains(&s.id)).copied();
     let mut forwarding = Forwarding::new(desired.revision, desired.peers.clone(), entries, sources);
     forwarding.own_networks.clone_from(&desired.own_networks);
+    forwarding.policy.clone_from(&desired.policy);
+    forwarding.earlier_peers.clone_from(&desired.earlier_peers);
     let is_down = |target: &PeerId| desired.paths.get(target) == Some(&PathState::Down);
     let targets = desired.local.map(|local| forwarding.targets_of(local)).unwrap_or_default();
     forwarding.unreachable = targets.into_iter().filter(is_down).collect();
@@ -458,6 +469,7 @@ pub(super) fn lacks_feature(message: String) -> Skipped {
 
 fn forwarded(desired: &Desired, service: &Service, marks: &Marks) -> ForwardedService {
     let body = &service.body;
+    let (plain, narrow): (Vec<&Route>, Vec<&Route>) = body.routes.iter().partition(|route| route.ports.is_any());
     ForwardedService {
         source: body.source_peer_id,
         target: body.target_peer_id,
@@ -469,7 +481,8 @@ fn forwarded(desired: &Desired, service: &Service, marks: &Marks) -> ForwardedSe
         transparent: body.fully_transparent,
         limit_mbps: body.limit_towards(!desired.unshaped.contains(&body.target_peer_id)),
         mark: marks.of(service.id),
-        routes: body.routes.iter().map(|r| (r.source_cidr, r.dest_cidr)).collect(),
+        routes: plain.iter().map(|r| (r.source_cidr, r.dest_cidr)).collect(),
+        port_routes: narrow.iter().map(|r| (r.source_cidr, r.dest_cidr, r.ports.clone())).collect(),
         whole_interface: body.requires_interface && body.routes.is_empty(),
     }
 }
@@ -490,6 +503,7 @@ fn marked(route: &CompiledRoute, mark: u32) -> Capture {
         route: route.route,
         source: route.source,
         dest: route.dest,
+        ports: route.ports.clone(),
         interface: route.interface.clone(),
         mark,
     }

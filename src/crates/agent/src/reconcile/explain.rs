@@ -4,7 +4,7 @@
 
 use super::{desired::TARGET_UNREACHABLE, status::Status};
 use arctic_core::{
-    model::{Service, ServiceId, interface_name, special_networks},
+    model::{Destination, Service, ServiceId, interface_name, special_networks},
     routing::{CompiledRoute, Criterion, Mismatch, covers_among_others, network_of, sort_routes},
     wire::ip::{TCP, UDP},
 };
@@ -22,6 +22,12 @@ pub struct FirstPacket {
     pub dest_port: Option<u16>,
     /// The interface on which the packet arrives, or `None` if it originates on this host.
     pub interface: Option<String>,
+}
+
+impl FirstPacket {
+    pub fn destination(&self) -> Destination {
+        Destination { ip: self.dest, protocol: self.protocol, port: self.dest_port }
+    }
 }
 
 /// The part of the data plane that carries a packet: the TCP proxy or the IP tunnel.
@@ -135,6 +141,9 @@ fn judge(
     let reason = |route: &CompiledRoute, first: &mut Option<CompiledRoute>| {
         if let Some(mismatch) = route.mismatch(flow.source, flow.dest, flow.interface.as_deref()) {
             return Reason::Mismatch(mismatch);
+        }
+        if !route.ports.matches(flow.destination()) {
+            return Reason::Mismatch(Mismatch::OtherPorts);
         }
         let covers = |own| covers_among_others(route.source, route.dest, own);
         if route.interface.is_none() && own.is_some_and(covers) {
@@ -268,6 +277,11 @@ mod tests {
         format!("{first}:{}::{}", rng.below(2), rng.below(2)).parse().unwrap()
     }
 
+    fn ports(rng: &mut Rng) -> arctic_core::model::Ports {
+        let lists = ["any", "any", "any", "tcp", "443", "tcp/400-9000", "udp/8080,icmp", "tcp/443,tcp/8080", "udp"];
+        lists[rng.below(lists.len() as u64) as usize].parse().unwrap()
+    }
+
     /// Generates heavily overlapping routes, each within one address family.
     fn routes(rng: &mut Rng) -> Vec<CompiledRoute> {
         let services: Vec<ServiceId> = (0..4).map(|n| ServiceId::mint(UnixTime::from_ms(n), rng)).collect();
@@ -282,7 +296,18 @@ mod tests {
                 let interface = (rng.below(4) == 0).then(|| INTERFACES[rng.below(3) as usize].to_owned());
                 let service = services[rng.below(4) as usize];
                 let priority = rng.below(3) as u16;
-                CompiledRoute { service, target, route: Some(n as u32 + 1), interface, source, dest, priority }
+                let (ports, automatic) = (ports(rng), service == services[0]);
+                CompiledRoute {
+                    service,
+                    target,
+                    route: Some(n as u32 + 1),
+                    interface,
+                    source,
+                    dest,
+                    ports,
+                    priority,
+                    automatic,
+                }
             })
             .collect()
     }
@@ -296,6 +321,7 @@ mod tests {
             route: r.route,
             source: r.source,
             dest: r.dest,
+            ports: r.ports.clone(),
             interface: r.interface.clone(),
             mark: mark(r),
         });
@@ -353,7 +379,7 @@ mod tests {
     proptest! {
         #![proptest_config(ProptestConfig::with_cases(2000))]
         #[test]
-        fn explain_and_the_compiled_rules_agree(seed in any::<[u8; 32]>(), maps in any::<bool>(), tier in 0usize..3) {
+        fn explain_the_compiled_rules_and_the_engines_agree(seed in any::<[u8; 32]>(), maps in any::<bool>(), tier in 0usize..3) {
             let shape =
                 if maps { Shape { list_max_rules: 0, tier_max_rules: tier } } else { Shape::default() };
             let mut rng = Rng::from_seed(seed);
@@ -367,7 +393,10 @@ mod tests {
                 alive: true,
             };
             sort_routes(&mut routes);
-            for _ in 0..5 {
+            let is_installed = |r: &&CompiledRoute| ruleset.captures.iter().any(|c| c.route == r.route);
+            let mut engines = arctic_core::routing::Forwarding::with_routes(routes.iter().filter(is_installed).cloned().collect());
+            engines.own_networks.clone_from(&ruleset.own_networks);
+            for _ in 0..20 {
                 let flow = flow(&mut rng);
                 let explained = judge(routes.clone(), &ruleset, &host, &flow, |_| String::new());
                 let done = by_the_rules(&ruleset, shape, &host, &flow);
@@ -375,6 +404,8 @@ mod tests {
                     (CaptureVerdict::Captured { mark, .. }, Verdict::Captured { mark: set, comment }) => {
                         let winner = explained.winner().unwrap();
                         prop_assert_eq!(mark, set);
+                        let chosen = engines.route_for(flow.source, flow.destination(), flow.interface.as_deref());
+                        prop_assert_eq!(chosen, Some(winner));
                         prop_assert_eq!(&format!("{}/{}", winner.service, winner.route.unwrap()), comment);
                     }
                     (CaptureVerdict::Excluded(_), Verdict::Excluded(_)) => prop_assert!(explained.winner().is_none()),
@@ -407,6 +438,8 @@ mod tests {
             source: source.map(|s| s.parse().unwrap()),
             dest: dest.map(|s| s.parse().unwrap()),
             priority,
+            automatic: false,
+            ports: Default::default(),
         };
         let mut routes = vec![
             route(1, Some("10.1.0.0/16"), Some("192.168.100.0/24"), 200),
@@ -423,6 +456,7 @@ mod tests {
             route: r.route,
             source: r.source,
             dest: r.dest,
+            ports: r.ports.clone(),
             interface: None,
             mark: 1,
         });

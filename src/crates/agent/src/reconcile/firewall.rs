@@ -27,7 +27,7 @@ pub fn plan(applied: Option<&Ruleset>, new: &Ruleset) -> Vec<FirewallStep> {
 
 /// Returns the old firewall ruleset with only those capture rules that the new ruleset also has.
 fn common(old: &Ruleset, new: &Ruleset) -> Ruleset {
-    let key = |c: &Capture| (c.service, c.route, c.source, c.dest, c.interface.clone(), c.mark);
+    let key = |c: &Capture| (c.service, c.route, c.source, c.dest, c.ports.clone(), c.interface.clone(), c.mark);
     let wanted: BTreeSet<_> = new.captures.iter().map(key).collect();
     let captures = old.captures.iter().filter(|c| wanted.contains(&key(c))).cloned().collect();
     Ruleset { captures, ..old.clone() }

@@ -68,7 +68,15 @@ fn net(s: &str) -> Option<IpNet> {
 }
 
 fn route(id: u32, source: Option<IpNet>, dest: Option<IpNet>, priority: u16) -> Route {
-    Route { id, source_cidr: source, dest_cidr: dest, priority, version: 1, created_at: UnixTime::from_secs(1) }
+    Route {
+        id,
+        source_cidr: source,
+        dest_cidr: dest,
+        priority,
+        version: 1,
+        created_at: UnixTime::from_secs(1),
+        ports: Default::default(),
+    }
 }
 
 fn service(seed: u8, source: PeerId, target: PeerId, routes: Vec<Route>) -> Service {

@@ -1,8 +1,8 @@
 //! This host's own metadata, such as its cluster, its license and its counters.
 
 use super::{StoreError, Tx, View};
-use arctic_cluster::membership::{AddressHistory, PendingConfirm};
-use arctic_core::model::{ServiceId, UnixTime};
+use arctic_cluster::membership::{AddressHistory, PendingConfirm, published_policy};
+use arctic_core::model::{PeerId, Policy, ServiceId, UnixTime};
 use rusqlite::OptionalExtension;
 use serde::{Serialize, de::DeserializeOwned};
 use serde_json::Value;
@@ -19,6 +19,7 @@ const PENDING_CONFIRM: &str = "pending_confirm";
 const RESTORED_FROM: &str = "restored_from";
 const PLACES: &str = "places";
 const MARKS: &str = "marks";
+const POLICY: &str = "policy";
 
 impl View<'_> {
     pub(super) fn meta<T: DeserializeOwned>(&self, key: &'static str) -> Result<Option<T>, StoreError> {
@@ -83,6 +84,12 @@ impl View<'_> {
         Ok(self.meta(PLACES)?.unwrap_or_default())
     }
 
+    /// Returns the policy that limits what this host delivers. After the loss of the database, the copy that the host had
+    /// published applies as soon as a peer returns it.
+    pub fn policy(&self, own: PeerId) -> Result<Option<Policy>, StoreError> {
+        self.meta(POLICY)?.map_or_else(|| published_policy(self, own), Ok)
+    }
+
     /// Returns the saved assignment of fwmarks to this host's services.
     pub fn marks(&self) -> Result<BTreeMap<u32, ServiceId>, StoreError> {
         Ok(self.meta(MARKS)?.unwrap_or_default())
@@ -128,7 +135,8 @@ impl Tx<'_> {
     }
 
     /// Empties the database, so that the agent is no longer bootstrapped. The counters are kept, so that any record
-    /// that the agent writes after rejoining is newer than its earlier records.
+    /// that the agent writes after rejoining is newer than its earlier records. The policy is kept too, because only root may
+    /// remove it.
     pub fn clear_membership(&self) -> Result<(), StoreError> {
         let tables: Vec<String> = self
             .connection
@@ -138,7 +146,8 @@ impl Tx<'_> {
         for table in tables.iter().filter(|name| *name != "meta") {
             self.connection.execute(&format!("DELETE FROM \"{table}\""), [])?;
         }
-        self.connection.execute("DELETE FROM meta WHERE key NOT IN (?1, ?2)", [OWN_VERSION, START_COUNTER])?;
+        self.connection
+            .execute("DELETE FROM meta WHERE key NOT IN (?1, ?2, ?3)", [OWN_VERSION, START_COUNTER, POLICY])?;
         Ok(())
     }
 
@@ -152,6 +161,10 @@ impl Tx<'_> {
 
     pub fn set_places(&self, places: &AddressHistory) -> Result<(), StoreError> {
         self.set_meta(PLACES, places)
+    }
+
+    pub fn set_policy(&self, policy: Option<&Policy>) -> Result<(), StoreError> {
+        self.set_meta(POLICY, &policy)
     }
 
     pub fn set_marks(&self, marks: &BTreeMap<u32, ServiceId>) -> Result<(), StoreError> {

@@ -3,11 +3,11 @@
 use super::{StoreError, Tx, View};
 use arctic_cluster::membership::{Author, LedgerView, read_service};
 use arctic_core::{
-    model::{Service, ServiceBody, ServiceId, lock},
+    model::{PeerId, Service, ServiceBody, ServiceId, lock},
     wire::record::{RecordHead, RecordKey, kind},
 };
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     sync::{Arc, Mutex},
 };
 
@@ -48,6 +48,11 @@ impl View<'_> {
         drop(known);
         let counted = self.owners_that_count(found.iter().map(|s| s.body.source_peer_id))?;
         found.retain(|s| counted.contains(&s.body.source_peer_id));
+        // The automatic services of a peer that has left hold nothing that an operator might want to keep.
+        if found.iter().any(|s| s.body.automatic) {
+            let members: BTreeSet<PeerId> = self.trusted_peers()?.iter().map(|peer| peer.peer_id).collect();
+            found.retain(|s| !s.body.automatic || members.contains(&s.body.source_peer_id));
+        }
         Ok(found.iter().map(|s| Service::clone(s)).collect())
     }
 }

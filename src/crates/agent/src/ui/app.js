@@ -17,9 +17,10 @@ import peers from "./peers.js";
 import perf from "./perf.js";
 import services from "./services.js";
 import { callPublic, grants, isSignedIn, resumeSession, signIn, signInWithToken, signOut } from "./session.js";
+import sites from "./sites.js";
 import topology from "./topology.js";
 
-const PAGES = { overview, topology, services, flows, explain, peers, perf, events, audit, doctor };
+const PAGES = { overview, topology, sites, services, flows, explain, peers, perf, events, audit, doctor };
 const BADGES = { live: ["ok", "Live"], reconnecting: ["warn", "Reconnecting"], stale: ["bad", "Offline"] };
 /** The start of the URL fragment in a sign-in link from `arctic dashboard`. The access token follows. */
 const TOKEN_PREFIX = "#token=";

@@ -47,6 +47,7 @@ function explanation(found) {
                     },
                     { name: "Source", cell: (c) => c.source_cidr ?? "any" },
                     { name: "Destination", cell: (c) => c.dest_cidr ?? "any" },
+                    { name: "Ports", cell: (c) => c.ports ?? "any" },
                     { name: "Priority", class: "figure", cell: (c) => c.priority },
                     {
                         name: "Outcome",

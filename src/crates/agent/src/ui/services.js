@@ -207,6 +207,7 @@ function details(service, { cluster, loaded }) {
                         { name: "Route", cell: (route) => route.id },
                         { name: "Source", cell: (route) => route.source_cidr ?? "any" },
                         { name: "Destination", cell: (route) => route.dest_cidr ?? "any" },
+                        { name: "Ports", cell: (route) => route.ports ?? "any" },
                         { name: "Priority", class: "figure", cell: (route) => route.priority },
                     ],
                     routes,

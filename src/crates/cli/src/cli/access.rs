@@ -236,10 +236,19 @@ impl IssuerCredentials {
         let words = |c: &Credential| {
             let (id, scopes, what) = (&c.client_id, c.scopes.join(" "), c.description.clone());
             let about = [scopes, what].into_iter().filter(|w| !w.is_empty()).collect::<Vec<_>>().join(", ");
-            let note = if own.as_ref() == Some(id) { ": this is yours, and a replacement is stored first" } else { "" };
+            let note = if own.as_ref() == Some(id) && !self.are_local() {
+                ": this is yours, and a replacement is stored first"
+            } else {
+                ""
+            };
             format!("credential {id} ({about}){note}")
         };
         self.credentials.iter().map(words).collect()
+    }
+
+    /// Returns whether the credentials work only at their issuer, so that no other peer could replace them.
+    fn are_local(&self) -> bool {
+        self.issuer.parse().is_ok_and(PeerId::is_restricted)
     }
 
     fn has(&self, client_id: Option<String>) -> bool {
@@ -250,7 +259,7 @@ impl IssuerCredentials {
     /// gets a replacement from a remaining peer, if there is one. Fails if the operator would lose access, unless the
     /// session uses a recovery token.
     pub async fn keep_access(&self, session: &CliSession) -> Result<(), CliError> {
-        if session.writing.dry_run {
+        if session.writing.dry_run || self.are_local() {
             return Ok(());
         }
         if self.has(own_client(session)) {

@@ -9,6 +9,7 @@ mod host;
 mod more;
 #[cfg(test)]
 mod reference;
+mod sites;
 
 pub use admission::{AdmissionArgs, WaitingHostArgument};
 pub use compose::{ApplyArgs, ComposeCommand, DiffArgs, EnvArg, ReachArgs};
@@ -20,9 +21,10 @@ pub use more::{
     LoginArgs, LogsArgs, PerfArgs, PingArgs, RoutesDeleteArgs, RoutesExplainArgs, Shell, SupportCommand, TestArgs,
     UpArgs,
 };
+pub use sites::{PolicyCommand, RuleArgs, SitesCommand};
 
 use super::values::{parse_priority, parse_rate_mbps};
-use arctic_core::model::{PeerStatus, PublicKey, Transport, default_priority};
+use arctic_core::model::{PeerStatus, Ports, PublicKey, Transport, default_priority};
 use clap::{
     Arg, Args, CommandFactory, FromArgMatches, Parser, Subcommand, builder::PossibleValuesParser, parser::ValueSource,
 };
@@ -78,6 +80,12 @@ pub enum Command {
     /// Manage routes, which choose the traffic that a service carries
     #[command(subcommand, visible_alias = "route")]
     Routes(RoutesCommand),
+    /// Offer this host's networks to the cluster, and accept those of other hosts
+    #[command(subcommand, visible_alias = "site")]
+    Sites(SitesCommand),
+    /// Limit what this host delivers for other peers
+    #[command(subcommand)]
+    Policy(PolicyCommand),
     /// Manage a cluster's peers, services and routes from one YAML file
     #[command(subcommand)]
     Compose(ComposeCommand),
@@ -216,7 +224,12 @@ pub enum PeersCommand {
     /// Add a bootstrapped agent to the cluster
     Add(PeersAddArgs),
     /// Create an invitation, valid for one host and one hour, and print the command that joins with it
-    Invite,
+    Invite {
+        /// Admit the host as a restricted member, which manages only itself and its own services; this also sets the
+        /// admission mode to approval
+        #[arg(long)]
+        restricted: bool,
+    },
     /// List the hosts that contacted this agent and are waiting for approval
     Pending,
     /// Approve a host that is waiting to join, and add it to the cluster
@@ -455,6 +468,9 @@ pub struct RoutesAddArgs {
     /// Destination network that the route matches [default: any destination]
     #[arg(long, value_name = "CIDR")]
     pub dest_cidr: Option<String>,
+    /// Protocols and destination ports that the route matches, such as tcp/873,udp/5000-5100 [default: all traffic]
+    #[arg(long, value_name = "PORTS")]
+    pub ports: Option<Ports>,
     /// Priority among equally specific routes; the higher value wins
     #[arg(long, value_name = "0-65535", value_parser = parse_priority, default_value_t = default_priority())]
     pub priority: u16,
@@ -474,6 +490,9 @@ pub struct RoutesUpdateArgs {
     /// New destination network of the route, or "" for any destination
     #[arg(long, value_name = "CIDR")]
     pub dest_cidr: Option<String>,
+    /// New protocols and destination ports of the route, such as tcp/873, or "any" for all traffic
+    #[arg(long, value_name = "PORTS")]
+    pub ports: Option<Ports>,
     /// Priority among equally specific routes; the higher value wins
     #[arg(long, value_name = "0-65535", value_parser = parse_priority)]
     pub priority: Option<u16>,

@@ -158,3 +158,13 @@ pub fn warn_of_members_without_admission(session: &CliSession, admission: &Admis
         ));
     }
 }
+
+/// Explains that an agent of an earlier release has no sites, policies or restricted members.
+pub fn explain_missing_sites(error: CliError) -> CliError {
+    match error.code.as_str() {
+        "NOT_FOUND" | "METHOD_NOT_ALLOWED" if !error.text.starts_with("peer ") => error
+            .with_text("the agent runs an earlier release, which has no offers, policies or restricted members")
+            .with_hint("upgrade Arctic on the agent's host"),
+        _ => error,
+    }
+}

@@ -139,7 +139,11 @@ impl ClusterEntry {
     /// Returns the addresses of all peers in the order in which they are tried.
     pub fn addresses(&self) -> Vec<Endpoint> {
         let mut all: Vec<Endpoint> = Vec::new();
-        for address in self.peers_in_order().flat_map(PeerEntry::addresses) {
+        // A restricted member would learn the credential, so the CLI never fails over to one.
+        let is_restricted =
+            |peer: &PeerEntry| peer.peer_id.parse().is_ok_and(arctic_core::model::PeerId::is_restricted);
+        let usable = self.peers_in_order().enumerate().filter(|(place, peer)| *place == 0 || !is_restricted(peer));
+        for address in usable.flat_map(|(_, peer)| peer.addresses()) {
             if !all.contains(&address) {
                 all.push(address);
             }

@@ -5,14 +5,23 @@ use super::{
 };
 use arctic_agent::{api::responses::NewInvitation, node::is_public_address};
 use arctic_core::model::{Endpoint, Invitation};
-use std::ffi::OsString;
+use std::{ffi::OsString, time::Duration};
+
+/// The agent tells every peer of the new admission mode before it responds.
+const RESTRICTED_TIMEOUT: Duration = Duration::from_secs(65);
 
 pub const NEXT_HOST: &str = "To add a host, start its agent and run this command on it:";
 
 /// Creates an invitation and prints the join command.
-pub async fn invite(globals: &Globals) -> Result<(), CliError> {
+pub async fn invite(globals: &Globals, is_restricted: bool) -> Result<(), CliError> {
     let session = CliSession::open(globals).await?;
-    let made = make(&session).await?;
+    let made = match is_restricted {
+        true => session
+            .write(ApiCall::post_empty("/v1/invitations/restricted").min_timeout(RESTRICTED_TIMEOUT))
+            .await
+            .map_err(compat::explain_missing_sites)?,
+        false => make(&session).await?,
+    };
     session.log.hint(NEXT_HOST);
     session.print_result(&line_of(&made), made.json.clone())?;
     explain(&session, &made);

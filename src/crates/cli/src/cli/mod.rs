@@ -55,6 +55,7 @@ mod manual;
 mod names;
 mod output;
 mod peers;
+mod policy;
 mod prompt;
 mod raw_api;
 mod route_choice;
@@ -64,6 +65,7 @@ mod screen;
 mod service_user;
 mod services;
 mod session;
+mod sites;
 mod status;
 mod subscription;
 mod support;
@@ -134,6 +136,8 @@ async fn dispatch(globals: &Globals, command: &Command) -> Result<(), CliError> 
         Command::RemoveSelf => peers::remove_self(globals).await,
         Command::Services(command) => services::run(globals, command).await,
         Command::Routes(command) => routes::run(globals, command).await,
+        Command::Sites(command) => sites::run(globals, command).await,
+        Command::Policy(command) => policy::run(globals, command).await,
         Command::Credentials(command) => credentials::run(globals, command).await,
         Command::Config(command) => config_command::run(globals, command).await,
         Command::Cache(command) => cache::run(globals, command).await,

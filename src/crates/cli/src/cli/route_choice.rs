@@ -7,15 +7,24 @@ use super::{
     values::{network, parsed},
 };
 use arctic_agent::api::responses::Service;
-use arctic_core::model::{RouteId, parse_route_cidr, shell_word};
+use arctic_core::model::{Ports, RouteId, parse_route_cidr, shell_word};
 use ipnet::IpNet;
 
 /// The most candidate routes that an error of `routes delete` lists.
 const LISTED_MAX: usize = 5;
 
 pub enum RouteChoice<'a> {
-    ById { service: &'a str, route: RouteId },
-    ByNetworks { source: Option<IpNet>, dest: Option<IpNet>, service: Option<&'a str>, via: Option<&'a str> },
+    ById {
+        service: &'a str,
+        route: RouteId,
+    },
+    ByNetworks {
+        source: Option<IpNet>,
+        dest: Option<IpNet>,
+        ports: Option<&'a Ports>,
+        service: Option<&'a str>,
+        via: Option<&'a str>,
+    },
 }
 
 impl<'a> RouteChoice<'a> {
@@ -26,7 +35,7 @@ impl<'a> RouteChoice<'a> {
             (cidr(args.source_cidr.as_ref())?, cidr(args.network.as_ref().or(args.dest_cidr.as_ref()))?);
         let (service, via) = (args.service.as_deref(), args.via.as_deref());
         if source.or(dest).is_some() {
-            return Ok(Self::ByNetworks { source, dest, service, via });
+            return Ok(Self::ByNetworks { source, dest, ports: args.ports.as_ref(), service, via });
         }
         if via.is_some() {
             return Err(CliError::missing("--source-cidr or --dest-cidr"));
@@ -39,9 +48,11 @@ impl<'a> RouteChoice<'a> {
 
     /// Finds the route that `routes delete` selects, and returns the id of its service and its own id.
     pub async fn find(&self, session: &CliSession) -> Result<(String, RouteId), CliError> {
-        let (source, dest, service, via) = match *self {
+        let (source, dest, ports, service, via) = match *self {
             Self::ById { service, route } => return Ok((session.service_id(service).await?, route)),
-            Self::ByNetworks { source, dest, service, via } => (source, dest, service, via),
+            Self::ByNetworks { source, dest, ports, service, via } => {
+                (source, dest, ports.cloned().unwrap_or_default(), service, via)
+            }
         };
         // Other peers may route the same network. Their routes match only if `--service` names their service.
         let (service_id, source_peer) = match service {
@@ -56,12 +67,13 @@ impl<'a> RouteChoice<'a> {
         let services = session.services_with_routes().await?;
         let all: Vec<Candidate<'_>> = services.iter().flat_map(Candidate::all_of).collect();
         let is_meant = |c: &&Candidate<'_>| {
-            (c.source, c.dest) == (source, dest)
+            (c.source, c.dest, &c.ports) == (source, dest, &ports)
+                && (c.service.automatic.is_none() || service_id.is_some())
                 && fits(&service_id, &c.service.id)
                 && fits(&source_peer, &c.service.source_peer_id)
                 && fits(&target_peer, &c.service.target_peer_id)
         };
-        let wanted = networks_text(source, dest);
+        let wanted = networks_text(source, dest, &ports);
         match all.iter().filter(is_meant).collect::<Vec<_>>().as_slice() {
             [one] => Ok((one.service.id.clone(), one.id)),
             [] => {
@@ -83,6 +95,7 @@ struct Candidate<'a> {
     id: RouteId,
     source: Option<IpNet>,
     dest: Option<IpNet>,
+    ports: Ports,
 }
 
 impl<'a> Candidate<'a> {
@@ -92,14 +105,16 @@ impl<'a> Candidate<'a> {
             id: route.id,
             source: parsed(&route.source_cidr),
             dest: parsed(&route.dest_cidr),
+            ports: parsed(&route.ports).unwrap_or_default(),
         })
     }
 }
 
 fn with_candidates(mut error: CliError, label: &str, candidates: &[&Candidate<'_>]) -> CliError {
-    for Candidate { service, id, source, dest } in candidates.iter().take(LISTED_MAX) {
+    for Candidate { service, id, source, dest, ports } in candidates.iter().take(LISTED_MAX) {
         let name = &service.name;
-        error = error.with_fact(label, format!("--service {name} --route {id} ({})", networks_text(*source, *dest)));
+        error =
+            error.with_fact(label, format!("--service {name} --route {id} ({})", networks_text(*source, *dest, ports)));
     }
     match candidates {
         [] => error.with_hint("arctic routes list"),
@@ -107,7 +122,7 @@ fn with_candidates(mut error: CliError, label: &str, candidates: &[&Candidate<'_
     }
 }
 
-fn networks_text(source: Option<IpNet>, dest: Option<IpNet>) -> String {
+fn networks_text(source: Option<IpNet>, dest: Option<IpNet>, ports: &Ports) -> String {
     let [source, dest] = [source, dest].map(|cidr| cidr.map_or_else(|| "any".to_owned(), |cidr| cidr.to_string()));
-    format!("{source} to {dest}")
+    if ports.is_any() { format!("{source} to {dest}") } else { format!("{source} to {dest} ports {ports}") }
 }

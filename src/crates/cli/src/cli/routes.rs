@@ -30,7 +30,9 @@ const COLUMNS: [Column<Route>; 6] = [
     Column::new("ID", key!(Route.id), cell_plain),
     Column::new("PRIORITY", key!(Route.priority), cell_plain),
     Column::new("SOURCE-CIDR", key!(Route.source_cidr), |route, _, _| or_else(&route.source_cidr, "any")),
-    Column::new("DEST-CIDR", key!(Route.dest_cidr), |route, _, _| or_else(&route.dest_cidr, "any")),
+    Column::new("DEST-CIDR", key!(Route.dest_cidr), |route, _, _| {
+        with_ports(or_else(&route.dest_cidr, "any"), &route.ports)
+    }),
     Column::new("SERVICE", SERVICE_NAME, cell_plain),
     Column::wide("SERVICE-ID", SERVICE_ID, cell_plain),
 ];
@@ -39,6 +41,10 @@ const ROUTE_OF_SERVICE: Noun<Route> = Noun { keys: RouteView::KEYS, columns: &CO
 const ROUTE: Noun<Route> = Noun { keys: RouteView::KEYS, columns: COLUMNS.split_at(4).0 };
 
 const HINT: &str = "No routes. Add one with: arctic routes add --service SERVICE --dest-cidr CIDR";
+
+fn with_ports(dest: String, ports: &Option<String>) -> String {
+    ports.iter().fold(dest, |dest, ports| format!("{dest} ports {ports}"))
+}
 
 pub async fn run(globals: &Globals, command: &RoutesCommand) -> Result<(), CliError> {
     match command {
@@ -82,7 +88,9 @@ fn compile(service: &Service, route: &Route) -> Option<CompiledRoute> {
         interface: service.interface_name.clone().filter(|_| service.requires_interface),
         source: parsed(&route.source_cidr),
         dest: parsed(&route.dest_cidr),
+        ports: parsed(&route.ports).unwrap_or_default(),
         priority: route.priority,
+        automatic: service.automatic.unwrap_or(false),
     })
 }
 
@@ -139,7 +147,8 @@ async fn add_via(globals: &Globals, args: &RoutesAddArgs, peer: &str) -> Result<
                 .log
                 .hint(&format!("  arctic services create --target-peer {peer} --name {name} --transport {transport}"));
         }
-        session.log.hint(&format!("  arctic routes add --service {name}{}", networks.concat()));
+        let ports = route.ports.as_ref().map(|ports| format!(" --ports {ports}")).unwrap_or_default();
+        session.log.hint(&format!("  arctic routes add --service {name}{}{ports}", networks.concat()));
     }
     added
 }
@@ -165,7 +174,12 @@ pub(super) fn new_route(args: &RoutesAddArgs) -> Result<RouteSettings, CliError>
     if source.or(dest).is_none() {
         return Err(CliError::missing("--source-cidr or --dest-cidr"));
     }
-    Ok(RouteSettings { source_cidr: source.map(Some), dest_cidr: dest.map(Some), priority: Some(args.priority) })
+    Ok(RouteSettings {
+        source_cidr: source.map(Some),
+        dest_cidr: dest.map(Some),
+        ports: args.ports.clone(),
+        priority: Some(args.priority),
+    })
 }
 
 async fn update(globals: &Globals, args: &RoutesUpdateArgs) -> Result<(), CliError> {
@@ -176,6 +190,7 @@ async fn update(globals: &Globals, args: &RoutesUpdateArgs) -> Result<(), CliErr
     let settings = RouteSettings {
         source_cidr: cleared_or(args.source_cidr.as_deref(), parse_route_cidr)?,
         dest_cidr: cleared_or(args.dest_cidr.as_deref(), parse_route_cidr)?,
+        ports: args.ports.clone(),
         priority: args.priority,
     };
     if settings == RouteSettings::default() {
@@ -231,8 +246,9 @@ fn explain_text(response: &Explanation) -> String {
     let given = labels.iter().filter(|(_, key)| !response.json[*key].is_null());
     let mut out = output::labelled(given.map(|(label, key)| (*label, output::plain(&response.json[*key]))));
     let row = |c: &Candidate| {
+        let cell = |key| Some(output::plain(&c.json[key])).filter(|t| !t.is_empty()).unwrap_or("any".to_owned());
         CANDIDATE
-            .map(|key| Some(output::plain(&c.json[key])).filter(|t| !t.is_empty()).unwrap_or("any".to_owned()))
+            .map(|key| if key == key!(Candidate.dest_cidr) { with_ports(cell(key), &c.ports) } else { cell(key) })
             .to_vec()
     };
     let candidates: Vec<Vec<String>> = response.candidates.iter().map(row).collect();

@@ -316,7 +316,8 @@ impl CliSession {
             Ok(peer) => peer.name,
             Err(_) => listed.map(|p| p.name.clone()).unwrap_or_default(),
         };
-        Ok(Peer { id, name, is_local: true, ..Peer::default() })
+        let restricted = id.parse().is_ok_and(arctic_core::model::PeerId::is_restricted).then_some(true);
+        Ok(Peer { id, name, restricted, is_local: true, ..Peer::default() })
     }
 
     /// Keeps a command such as `remove-self` from removing the wrong agent from its cluster. Fails unless the agent was

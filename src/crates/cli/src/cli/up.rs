@@ -11,12 +11,12 @@ use super::{
     invitations::{self, NEXT_HOST},
     license_create, names, peers,
     session::{CliSession, agent_address, given},
-    this_host,
+    sites, this_host,
     values::agent_url,
 };
-use arctic_agent::api::responses::{Bootstrapped, Peer};
+use arctic_agent::api::responses::{Bootstrapped, Peer, Site};
 use arctic_cluster::license::TrustRoots;
-use arctic_core::model::{Endpoint, Invitation, check_peer_name, shell_word};
+use arctic_core::model::{Endpoint, Invitation, SiteSettings, check_peer_name, shell_word};
 use serde_json::{json, value::RawValue};
 use std::{path::Path, time::Duration};
 
@@ -54,9 +54,15 @@ pub async fn run(globals: &Globals, args: &UpArgs) -> Result<(), CliError> {
         session
     };
     warn_of_unused_addresses(&session, &args.public_address).await?;
+    let advertise = Some(args.advertise.clone()).filter(|networks| !networks.is_empty());
+    let site = SiteSettings { advertise, accept_routes: args.accept_routes.then_some(true) };
+    let site = match site == SiteSettings::default() {
+        true => None,
+        false => Some(sites::update(&session, &site).await?),
+    };
     match &invitation {
-        Some(invitation) => join(&session, invitation).await,
-        None => report_membership(&session, is_new).await,
+        Some(invitation) => join(&session, invitation, site.as_ref()).await,
+        None => report_membership(&session, is_new, site.as_ref()).await,
     }
 }
 
@@ -174,13 +180,19 @@ async fn open(globals: &Globals, cluster: &str) -> Result<CliSession, CliError> 
     Ok(session)
 }
 
-async fn join(session: &CliSession, invitation: &Invitation) -> Result<(), CliError> {
+async fn join(session: &CliSession, invitation: &Invitation, site: Option<&Site>) -> Result<(), CliError> {
     let identity = session.identity().await?;
     let membership = membership_of(session.peers().await?, &identity.cluster_id, invitation)?;
     let is_member = !matches!(membership, Membership::Alone);
     let inviter = match membership {
         Membership::WithInviter(inviter) => Some(*inviter),
         Membership::WithOthers => None,
+        Membership::Alone if invitation.is_restricted && session.own_peer().await?.restricted.is_none() => {
+            let text =
+                "the invitation is for a restricted member, but this agent is the administrator of its own cluster";
+            let hint = "run `arctic remove-self`, delete peer.key in the agent's data directory, start the agent and try again";
+            return Err(CliError::new(Exit::General, "CONFLICT", text).with_hint(hint));
+        }
         Membership::Alone => {
             let body = json!({ "endpoints": invitation.endpoints, "public_key": invitation.public_key });
             Some(peers::join(session, &body).await.map_err(with_retry_hint)?)
@@ -189,13 +201,15 @@ async fn join(session: &CliSession, invitation: &Invitation) -> Result<(), CliEr
     let own = session.own_peer().await?;
     let cluster = session.identity().await?.cluster_id;
     let (name, with) = (&own.name, inviter.as_ref().map_or("", |peer| &peer.name));
-    let already = if is_member { " already; nothing was changed" } else { "" };
+    let already = if is_member { already(site) } else { "" };
     let text = format!("{name} is a member of cluster {cluster}{already}");
     let object = json!({ "peer_id": own.id, "name": name, "cluster_id": cluster, 
         "joined": inviter.as_ref().map(|peer| &peer.id),         "invitation": null, "expires_at": null });
     session.print_result(&text, object)?;
-    suggest_route(session, if with.is_empty() { "PEER" } else { with });
-    session.log.hint("To add another host, run: arctic peers invite");
+    suggest_route(session, if with.is_empty() { "PEER" } else { with }, site);
+    if own.restricted.is_none() {
+        session.log.hint("To add another host, run: arctic peers invite");
+    }
     Ok(())
 }
 
@@ -245,26 +259,39 @@ fn with_retry_hint(error: CliError) -> CliError {
     }
 }
 
-fn suggest_route(session: &CliSession, peer: &str) {
+fn already(site: Option<&Site>) -> &'static str {
+    if site.is_some() { " already" } else { " already; nothing was changed" }
+}
+
+fn suggest_route(session: &CliSession, peer: &str, site: Option<&Site>) {
+    if let Some(site) = site {
+        session.log.hint(sites::describe(site).trim_end());
+        return session.log.hint("To see which offers this host has routes for, run: arctic sites list");
+    }
     let peer = shell_word(peer);
     session.log.hint(&format!("To route a network via {peer}, run: arctic routes add NETWORK --via {peer}"));
 }
 
 /// Reports that the agent is a member of its cluster, and prints the command with which the next host joins.
-async fn report_membership(session: &CliSession, is_new: bool) -> Result<(), CliError> {
+async fn report_membership(session: &CliSession, is_new: bool, site: Option<&Site>) -> Result<(), CliError> {
     let own = session.own_peer().await?;
     let cluster = session.identity().await?.cluster_id;
     let name = &own.name;
     let text = match is_new {
         true => format!("{name} is the first member of cluster {cluster}"),
-        false => format!("{name} is a member of cluster {cluster} already; nothing was changed"),
+        false => format!("{name} is a member of cluster {cluster}{}", already(site)),
     };
+    if own.restricted.is_some() {
+        let object = json!({ "peer_id": own.id, "name": name, "cluster_id": cluster, "joined": null,
+            "invitation": null, "expires_at": null });
+        return session.print_result(&text, object);
+    }
     let made = invitations::make(session).await.map_err(|e| e.with_fact("done", &text))?;
     let object = json!({ "peer_id": own.id, "name": name, "cluster_id": cluster, "joined": null,
         "invitation": made.invitation, "expires_at": made.expires_at });
     session.print_result(&format!("{text}\n\n{NEXT_HOST}\n  {}\n\n", invitations::line_of(&made)), object)?;
     invitations::explain(session, &made);
-    suggest_route(session, "NAME");
+    suggest_route(session, "NAME", site);
     Ok(())
 }
 

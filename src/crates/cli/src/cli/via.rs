@@ -54,7 +54,7 @@ pub async fn find_or_create(session: &CliSession, peer: &str) -> Result<ViaServi
     let target = session.peer_id_for_write("peer", peer).await?;
     let own = session.own_peer().await?;
     let mut found = session.services().await?;
-    found.retain(|s| s.source_peer_id == own.id && s.target_peer_id == target);
+    found.retain(|s| s.source_peer_id == own.id && s.target_peer_id == target && s.automatic.is_none());
     match found.len() {
         0 => {
             let (made, transport) = compat::create_with_best_transport(session, &target).await?;

@@ -124,6 +124,9 @@ fn peer_of(peer: &LivePeer, names: &BTreeMap<PeerId, String>, whole: bool, warni
     if peer.api_access == Some(ApiAccess::Internal) {
         value["api_access"] = json!(peer.api_access);
     }
+    for (key, set) in json!(peer.site).as_object().into_iter().flatten().filter(|(_, set)| !set.is_null()) {
+        value[key] = set.clone();
+    }
     if peer.views.values().any(|v| v.name != peer.name) {
         warnings.push(format!(
             "some peers know {} under a different name; applying this file sets the same name on all of them",
@@ -164,7 +167,7 @@ fn service_of(service: &LiveService, [name, source]: [&String; 2], targets: &[&S
         value["qos"] = json!({ "bandwidth_limit_mbps": service.bandwidth_limit_mbps });
     }
     if !service.routes.is_empty() {
-        value["routes"] = service.routes.iter().map(|r| route_body(r.source, r.dest, r.priority)).collect();
+        value["routes"] = service.routes.iter().map(|r| route_body(r.source, r.dest, &r.ports, r.priority)).collect();
     }
     value
 }

@@ -16,6 +16,8 @@ pub enum Kind {
     Cidr,
     Rate,
     Priority,
+    /// A list of strings, which may be empty.
+    Texts,
     One(Table),
     Many(Table),
 }
@@ -87,6 +89,26 @@ const PEER: &[Field] = &[
         Kind::Access,
         "The API access mode that the peer should have: public or internal. A mismatch only causes a warning",
     ),
+    optional(
+        "advertise",
+        Kind::Texts,
+        "The networks that the peer offers to the cluster. If omitted, they are kept unless you pass --prune",
+    ),
+    optional(
+        "accept_routes",
+        Kind::Flag,
+        "Whether the peer routes the networks that others offer. If omitted, it is kept unless you pass --prune",
+    ),
+    optional(
+        "policy",
+        Kind::Texts,
+        "The rules that the peer's policy should have. Only root on that host can change them, so a mismatch only causes a warning",
+    ),
+    optional(
+        "restricted",
+        Kind::Flag,
+        "Whether the peer should be a restricted member. Such a host must join with an invitation",
+    ),
 ];
 
 const SERVICE: &[Field] = &[
@@ -134,6 +156,11 @@ const QOS: &[Field] = &[optional(
 const ROUTE: &[Field] = &[
     optional("source_cidr", Kind::Cidr, "Matches traffic from this network. If omitted, any source matches"),
     optional("dest_cidr", Kind::Cidr, "Matches traffic to this network. If omitted, any destination matches"),
+    optional(
+        "ports",
+        Kind::Text,
+        "Matches these protocols and destination ports, such as tcp/873. If omitted, all traffic matches",
+    ),
     optional(
         "priority",
         Kind::Priority,

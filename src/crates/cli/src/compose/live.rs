@@ -1,7 +1,7 @@
 //! The live state of a cluster as its agents report it, limited to what compose needs to plan its changes.
 
-use super::model::Route;
-use arctic_core::model::{ApiAccess, Endpoint, PeerId, RouteId, ServiceId, ServiceSettings, Transport};
+use super::model::{Route, Site};
+use arctic_core::model::{ApiAccess, Endpoint, PeerId, Ports, RouteId, ServiceId, ServiceSettings, Transport};
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
@@ -24,6 +24,8 @@ pub struct LivePeer {
     pub endpoints: Vec<Endpoint>,
     pub qos_enabled: bool,
     pub api_access: Option<ApiAccess>,
+    #[serde(default, skip_serializing_if = "Site::is_unset")]
+    pub site: Site,
     /// The name and QoS setting that this peer has in the peer list of each queried peer, keyed by the queried peer's
     /// id. The values can differ, because every peer stores them locally.
     pub views: BTreeMap<PeerId, View>,
@@ -61,6 +63,8 @@ pub struct LiveRoute {
     pub version: u64,
     pub source: Option<IpNet>,
     pub dest: Option<IpNet>,
+    #[serde(default, skip_serializing_if = "Ports::is_any")]
+    pub ports: Ports,
     pub priority: u16,
     /// Whether the last `compose apply` on this machine requested this route. If an edit of the compose file replaces
     /// such a route, the next apply deletes it even without `--prune`.
@@ -126,6 +130,6 @@ impl LiveService {
 
 impl LiveRoute {
     pub fn is_like(&self, route: &Route) -> bool {
-        (self.source, self.dest) == (route.source, route.dest)
+        (self.source, self.dest, &self.ports) == (route.source, route.dest, &route.ports)
     }
 }

@@ -1,6 +1,6 @@
 //! The content of a compose file, with all defaults filled in.
 
-use arctic_core::model::{ApiAccess, Endpoint, ServiceSettings, Transport};
+use arctic_core::model::{ApiAccess, Endpoint, Ports, ServiceSettings, Transport};
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 
@@ -21,6 +21,24 @@ pub struct Peer {
     /// The `API_ACCESS` mode, public or internal, that the compose file expects of a peer. Compose compares it with the
     /// live value but never changes it.
     pub api_access: Option<ApiAccess>,
+    #[serde(default, skip_serializing_if = "Site::is_unset")]
+    pub site: Site,
+}
+
+/// What a peer offers, accepts and allows (sites.md). A field is `None` if the file leaves it out, or if the peer has its
+/// default.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Site {
+    pub advertise: Option<Vec<IpNet>>,
+    pub accept_routes: Option<bool>,
+    pub policy: Option<Vec<String>>,
+    pub restricted: Option<bool>,
+}
+
+impl Site {
+    pub fn is_unset(&self) -> bool {
+        *self == Self::default()
+    }
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -52,6 +70,8 @@ pub struct Interface {
 pub struct Route {
     pub source: Option<IpNet>,
     pub dest: Option<IpNet>,
+    #[serde(default, skip_serializing_if = "Ports::is_any")]
+    pub ports: Ports,
     pub priority: u16,
 }
 
@@ -89,11 +109,15 @@ impl Service {
 impl Route {
     /// Describes the route as `10.0.0.0/8 → 192.168.100.0/24`, with `any` for a side that matches everything.
     pub fn words(&self) -> String {
-        route_words(self.source, self.dest)
+        route_words(self.source, self.dest) + &ports_words(&self.ports)
     }
 }
 
 pub fn route_words(source: Option<IpNet>, dest: Option<IpNet>) -> String {
     let side = |net: Option<IpNet>| net.map_or("any".to_owned(), |net| net.to_string());
     format!("{} → {}", side(source), side(dest))
+}
+
+pub(super) fn ports_words(ports: &Ports) -> String {
+    if ports.is_any() { String::new() } else { format!(" ports {ports}") }
 }

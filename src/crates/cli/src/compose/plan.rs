@@ -3,11 +3,12 @@
 
 use super::{
     live::{Contact, Live, LivePeer, LiveRoute, LiveService},
-    model::{ClusterFile, Peer, Route, Service, route_words},
-    steps::{Lane, create_steps, delete_step, join_steps, replace_steps, update_steps},
+    model::{ClusterFile, Peer, Route, Service, Site, ports_words, route_words},
+    sites,
+    steps::{Lane, create_steps, delete_step, join_steps, replace_steps, site_steps, update_steps},
 };
 use arctic_core::model::{
-    PeerId, RouteId, RouteSettings, ServiceId, ServiceSettings, json_words, same_name, shell_word,
+    PeerId, Ports, RouteId, RouteSettings, ServiceId, ServiceSettings, json_words, same_name, shell_word,
 };
 use ipnet::IpNet;
 use serde::Serialize;
@@ -75,6 +76,8 @@ pub struct RouteChange {
     pub symbol: Symbol,
     pub source_cidr: Option<IpNet>,
     pub dest_cidr: Option<IpNet>,
+    #[serde(skip_serializing_if = "Ports::is_any")]
+    pub ports: Ports,
     /// The route's current priority, if the route already exists.
     pub old_priority: Option<u16>,
     pub priority: u16,
@@ -85,7 +88,7 @@ pub struct RouteChange {
 
 impl RouteChange {
     pub fn words(&self) -> String {
-        route_words(self.source_cidr, self.dest_cidr)
+        route_words(self.source_cidr, self.dest_cidr) + &ports_words(&self.ports)
     }
 }
 
@@ -134,6 +137,7 @@ pub fn plan(file: &ClusterFile, live: &Live, contacts: &[Contact], prune: bool) 
     let planning = Planning { file, live, contacts, matched, prune };
     let mut warnings = Vec::new();
     let mut changes = planning.peers(&mut warnings);
+    changes.extend(planning.sites(&changes));
     changes.extend(planning.services());
     Plan { changes, warnings }
 }
@@ -197,6 +201,13 @@ impl Planning<'_> {
                     ));
                     return None;
                 }
+                _ if peer.site.restricted == Some(true) => {
+                    warnings.push(format!(
+                        "peer {} is skipped, because a restricted member joins with `arctic peers invite --restricted`",
+                        peer.name
+                    ));
+                    return None;
+                }
                 Contact::Unbootstrapped => ("bootstrap and add", true),
                 Contact::Bootstrapped(_) => ("add", false),
             };
@@ -206,6 +217,7 @@ impl Planning<'_> {
             return Some(Change { peers: vec![peer.name.clone()], ..change });
         };
         self.compare_fixed(peer, live, warnings);
+        warnings.extend(sites::warnings(peer, live));
         if contact == Contact::Bootstrapped(live.id) && !live.views.contains_key(&live.id) {
             warnings.push(left_alone(&peer.name));
         }
@@ -279,6 +291,24 @@ impl Planning<'_> {
     /// Returns a peer's name in the compose file, or its name in the cluster if the file does not list it.
     fn name_of(&self, id: PeerId) -> String {
         self.listed_name(id).unwrap_or_else(|| self.live.peer_name(id))
+    }
+
+    /// Plans the offers of the listed peers that are members, or that one of `peer_changes` adds.
+    fn sites(&self, peer_changes: &[Change]) -> Vec<Change> {
+        let joins = |peer: &Peer| peer_changes.iter().any(|c| c.symbol == Symbol::Create && c.name == peer.name);
+        let of_peer = |(peer, live): (&Peer, &Option<&LivePeer>)| {
+            let is = live.map(|live| live.site.clone()).or(joins(peer).then(Site::default))?;
+            let (settings, fields) = sites::changes(&peer.site, &is, self.prune);
+            let cuts_flows = settings.accept_routes == Some(false)
+                || settings
+                    .advertise
+                    .as_ref()
+                    .is_some_and(|new| is.advertise.iter().flatten().any(|old| !new.contains(old)));
+            let change =
+                change(Symbol::Change, "site", &peer.name, "offers".to_owned(), site_steps(&peer.name, settings));
+            (!fields.is_empty()).then(|| Change { fields, peers: vec![peer.name.clone()], cuts_flows, ..change })
+        };
+        self.file.peers.iter().zip(&self.matched).filter_map(of_peer).collect()
     }
 
     fn services(&self) -> Vec<Change> {
@@ -469,6 +499,7 @@ fn new_route(route: &Route) -> RouteChange {
         symbol: Symbol::Create,
         source_cidr: route.source,
         dest_cidr: route.dest,
+        ports: route.ports.clone(),
         old_priority: None,
         priority: route.priority,
         id: None,
@@ -481,6 +512,7 @@ fn old_route(live: &LiveRoute, symbol: Symbol) -> RouteChange {
         symbol,
         source_cidr: live.source,
         dest_cidr: live.dest,
+        ports: live.ports.clone(),
         old_priority: Some(live.priority),
         priority: live.priority,
         id: Some(live.id),
@@ -503,6 +535,7 @@ pub fn fields_of(settings: &ServiceSettings) -> Map<String, Value> {
 }
 
 /// Builds the JSON of a route for an API request.
-pub fn route_body(source: Option<IpNet>, dest: Option<IpNet>, priority: u16) -> Value {
-    json!(RouteSettings { source_cidr: source.map(Some), dest_cidr: dest.map(Some), priority: Some(priority) })
+pub fn route_body(source: Option<IpNet>, dest: Option<IpNet>, ports: &Ports, priority: u16) -> Value {
+    let ports = Some(ports.clone()).filter(|ports| !ports.is_any());
+    json!(RouteSettings { source_cidr: source.map(Some), dest_cidr: dest.map(Some), ports, priority: Some(priority) })
 }

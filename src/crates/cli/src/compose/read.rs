@@ -9,9 +9,10 @@ use super::{
     yaml::{Content, Document, Node},
 };
 use arctic_core::model::{
-    ApiAccess, BANDWIDTH_MAX_MBPS, Contradiction, ENDPOINTS_MAX, Endpoint, NameError, ROUTES_PER_SERVICE_MAX,
-    RouteError, ServiceSettings, Transport, check_ends, check_peer_name, check_route, check_service_name,
-    default_priority, name_key, nearest, never_captured, parse_host_cidr, parse_route_cidr, same_name,
+    ApiAccess, BANDWIDTH_MAX_MBPS, Contradiction, ENDPOINTS_MAX, Endpoint, NameError, PortsError,
+    ROUTES_PER_SERVICE_MAX, RouteError, ServiceSettings, Transport, check_ends, check_peer_name, check_route,
+    check_service_name, default_priority, name_key, nearest, never_captured, parse_host_cidr, parse_route_cidr,
+    same_name,
 };
 use ipnet::IpNet;
 use std::collections::BTreeMap;
@@ -147,8 +148,9 @@ impl Reader<'_> {
         };
         let qos_enabled = self.flag(&row, "qos_enabled").unwrap_or(true);
         let api_access = self.text(&row, "api_access").and_then(|t| self.access(&t));
+        let site = self.site(&row);
         let name = name?;
-        let peer = Peer { name: name.value, endpoints, qos_enabled, api_access };
+        let peer = Peer { name: name.value, endpoints, qos_enabled, api_access, site };
         Some((peer, name.place))
     }
 
@@ -348,7 +350,7 @@ impl Reader<'_> {
         let mut routes: Vec<Route> = Vec::with_capacity(nodes.len());
         for node in nodes {
             let Some(route) = self.route(node) else { continue };
-            if routes.iter().any(|r| (r.source, r.dest) == (route.source, route.dest)) {
+            if routes.iter().any(|r| (r.source, r.dest, &r.ports) == (route.source, route.dest, &route.ports)) {
                 self.error(node.place, format!("route {} is listed twice", route.words()));
             } else {
                 routes.push(route);
@@ -368,7 +370,15 @@ impl Reader<'_> {
             Err(e @ RouteError::Families(..)) => self.error(row.key_place("dest_cidr"), e.to_string()),
             Ok(()) => {}
         }
-        Some(Route { source, dest, priority: priority.unwrap_or_else(default_priority) })
+        let ports = self
+            .text(&row, "ports")
+            .and_then(|text| text.value.parse().map_err(|e: PortsError| self.error(text.place, e.to_string())).ok());
+        Some(Route {
+            source,
+            dest,
+            ports: ports.unwrap_or_default(),
+            priority: priority.unwrap_or_else(default_priority),
+        })
     }
 
     fn route_cidr(&mut self, row: &Row<'_>, field: &'static str) -> Option<IpNet> {
@@ -382,10 +392,10 @@ impl Reader<'_> {
     }
 
     fn warn_of_same_routes(&mut self, services: &Vec<Service>, place: TextSpan) {
-        let mut owners: BTreeMap<(&str, Option<IpNet>, Option<IpNet>), &str> = BTreeMap::new();
+        let mut owners: BTreeMap<_, &str> = BTreeMap::new();
         for service in services {
             for route in &service.routes {
-                let key = (service.source_peer.as_str(), route.source, route.dest);
+                let key = (service.source_peer.as_str(), route.source, route.dest, &route.ports);
                 if let Some(other) = owners.insert(key, &service.name) {
                     let text = format!("services {other} and {} both have the route {}", service.name, route.words());
                     self.found.push(Diagnostic::warning(place, text));
@@ -414,7 +424,7 @@ impl Reader<'_> {
         if services.is_empty() {
             return;
         }
-        for (peer, place) in peers {
+        for (peer, place) in peers.iter().filter(|(peer, _)| peer.site.is_unset()) {
             if !services.iter().any(|s| s.source_peer == peer.name || s.targets().any(|target| *target == peer.name)) {
                 self.found.push(Diagnostic::warning(*place, format!("no service uses peer {}", peer.name)));
             }

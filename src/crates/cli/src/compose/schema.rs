@@ -50,6 +50,7 @@ fn of_kind(field: &Field) -> Value {
         }
         Kind::Endpoints => json!({"type": "array", "minItems": 1, "maxItems": ENDPOINTS_MAX,
             "items": {"type": "string", "minLength": 1}}),
+        Kind::Texts => json!({"type": "array", "items": {"type": "string", "minLength": 1}}),
         Kind::Flag => json!({"type": "boolean"}),
         Kind::Access => text("public|internal"),
         Kind::Transport => text("tcp|kcp|auto"),

@@ -7,7 +7,7 @@ use super::{
     model::{ClusterFile, Service},
     plan::{Change, FALLBACKS, Plan, RouteChange, Symbol, ends_of, fields_of, route_body},
 };
-use arctic_core::model::{RouteId, ServiceId};
+use arctic_core::model::{RouteId, ServiceId, SiteSettings};
 use serde_json::{Map, Value, json};
 use std::collections::BTreeMap;
 
@@ -32,7 +32,7 @@ pub type Lane = Vec<Step>;
 impl Step {
     /// Returns whether this step of a compose plan changes peers. Such steps run first, one at a time.
     pub fn is_on_peers(&self) -> bool {
-        matches!(self.work, Work::Bootstrap { .. } | Work::Join { .. } | Work::Views { .. })
+        matches!(self.work, Work::Bootstrap { .. } | Work::Join { .. } | Work::Views { .. } | Work::Site { .. })
     }
 }
 
@@ -61,6 +61,11 @@ pub enum Work {
     /// of the compose file.
     Views {
         viewer: String,
+    },
+    /// Sets the networks that a peer offers, or whether it accepts offers.
+    Site {
+        peer: String,
+        settings: SiteSettings,
     },
     /// Creates a service. `source`, `target` and the [`FALLBACKS`] in `body` are peer names.
     CreateService {
@@ -93,6 +98,7 @@ pub enum Work {
 /// the license allows.
 pub fn steps(file: &ClusterFile, plan: &Plan, spare_services: Option<u64>) -> Vec<Step> {
     let (peers, services): (Vec<&Change>, Vec<&Change>) = plan.changes.iter().partition(|c| c.kind == "peer");
+    let (sites, services): (Vec<&Change>, Vec<&Change>) = services.into_iter().partition(|c| c.kind == "site");
     let mut steps: Vec<Step> = peers.iter().flat_map(|change| change.steps.clone()).collect();
     // If a peer joins, every listed peer needs its name and QoS flag set.
     let viewers: Vec<&String> = match steps.is_empty() {
@@ -104,6 +110,7 @@ pub fn steps(file: &ClusterFile, plan: &Plan, spare_services: Option<u64>) -> Ve
             steps.push(views_step(viewer));
         }
     }
+    steps.extend(sites.iter().flat_map(|change| change.steps.clone()));
     let takes_name = |c: &&&Change| c.symbol == Symbol::Create || c.fields.iter().any(|f| f.field == "name");
     let needed_names: Vec<String> = services.iter().filter(takes_name).map(|c| c.name.to_lowercase()).collect();
     let creates = services.iter().filter(|c| c.symbol == Symbol::Create).count() as u64;
@@ -175,7 +182,7 @@ pub fn create_steps(service: &Service) -> Lane {
     let makes = Some(Need::Service(name.clone()));
     let mut steps = vec![Step { needs, makes, ..step(format!("create service {name}"), create) }];
     if !service.routes.is_empty() {
-        let routes = service.routes.iter().map(|r| route_body(r.source, r.dest, r.priority)).collect();
+        let routes = service.routes.iter().map(|r| route_body(r.source, r.dest, &r.ports, r.priority)).collect();
         let add = Work::AddRoutes { service: name.clone(), id: None, routes };
         let needs = vec![Need::Service(name.clone())];
         steps.push(Step { needs, ..step(format!("add routes to service {name}"), add) });
@@ -225,10 +232,15 @@ pub fn update_steps(name: &str, live: &LiveService, body: Map<String, Value>, ro
         steps.push(step(format!("{verb} route {} of service {name}", change.words()), work));
     }
     let new = routes.iter().filter(|r| r.symbol == Symbol::Create);
-    let new: Vec<Value> = new.map(|r| route_body(r.source_cidr, r.dest_cidr, r.priority)).collect();
+    let new: Vec<Value> = new.map(|r| route_body(r.source_cidr, r.dest_cidr, &r.ports, r.priority)).collect();
     if !new.is_empty() {
         let work = Work::AddRoutes { service: name.to_owned(), id: Some(id), routes: new };
         steps.push(step(format!("add routes to service {name}"), work));
     }
     steps
+}
+
+pub fn site_steps(peer: &str, settings: SiteSettings) -> Lane {
+    let (title, peer) = (format!("set the offers of {peer}"), peer.to_owned());
+    vec![Step { needs: vec![Need::Peer(peer.clone())], ..step(title, Work::Site { peer, settings }) }]
 }

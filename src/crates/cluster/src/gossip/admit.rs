@@ -50,6 +50,8 @@ pub enum Refusal {
     Stale,
     /// The record's owner or sender has exceeded its rate limit.
     OverQuota,
+    /// The record's signer or sender is a restricted member, which may not write or introduce such a record.
+    NotPermitted,
 }
 
 /// Counts of rejected and conflicting records since this process started.
@@ -146,6 +148,11 @@ impl Gossip {
         }
         let owner = record.key.owner;
         let authority = self.authority(&record.key, record);
+        // Anybody can invent an owner that is not a member, and let it leave and then revoke others.
+        let is_of_stranger = owner != from && !matches!(authority, Authority::Key(_));
+        if (from.is_restricted() && is_of_stranger) || !record.is_permitted() {
+            return Err(Refusal::NotPermitted);
+        }
         if held.is_none() && self.is_below_floor(record) {
             self.comparisons.decline(&record.key, entry.head);
             return Err(Refusal::Stale);

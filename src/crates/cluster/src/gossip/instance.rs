@@ -142,7 +142,8 @@ impl Gossip {
     /// identity. The caller must also report the gossip request as failed.
     pub fn handle_identity_refusal(&mut self, from: PeerId, now: Mono) {
         self.now = now;
-        if self.links.contains_key(&from) {
+        // A restricted member must not be able to stop another member's services.
+        if self.links.contains_key(&from) && !from.is_restricted() {
             self.copies.refusals.entry(from).or_insert((now, now)).1 = now;
         }
         self.drive(now);

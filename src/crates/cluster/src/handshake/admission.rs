@@ -46,6 +46,8 @@ words! {
         /// The host presented the license while the admission mode was `license`.
         License, "joinByLicense";
         Invitation, "joinByInvitation";
+        /// The host redeemed an invitation that admits it only as a restricted member.
+        RestrictedInvitation, "joinByRestrictedInvitation";
         Approval, "joinByApproval";
         /// Another peer had already admitted the host and vouches for it.
         Voucher, "joinByVoucher";
@@ -148,7 +150,8 @@ impl KnownPeers {
     /// there are any. A voucher counts only for the key that it names.
     pub fn ground_for(&self, peer: &PeerId, key: &PublicKey) -> Option<Ground> {
         let is_vouched = self.vouched.contains(peer) && self.key_of(peer) == Some(key);
-        self.approved.get(key).copied().or(is_vouched.then_some(Ground::Voucher))
+        let fits = |ground: &Ground| *ground != Ground::RestrictedInvitation || peer.is_restricted();
+        self.approved.get(key).copied().filter(fits).or(is_vouched.then_some(Ground::Voucher))
     }
 
     pub fn key_of(&self, peer: &PeerId) -> Option<&PublicKey> {

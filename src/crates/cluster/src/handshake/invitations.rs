@@ -50,6 +50,7 @@ pub struct Inviter<'a> {
 struct IssuedInvitation {
     proof: Zeroizing<[u8; 32]>,
     until: Mono,
+    is_restricted: bool,
     /// The key of the host that redeemed the invitation. That host may repeat its signed request, because the response
     /// may have been lost.
     redeemed_by: Option<PublicKey>,
@@ -68,8 +69,12 @@ impl Invitations {
             let oldest = self.0.iter().min_by_key(|(_, made)| made.until).map(|(id, _)| *id);
             oldest.map(|id| self.0.remove(&id));
         }
-        let made =
-            IssuedInvitation { proof: proof_of(invitation), until: now + INVITATION_LIFETIME, redeemed_by: None };
+        let made = IssuedInvitation {
+            proof: proof_of(invitation),
+            until: now + INVITATION_LIFETIME,
+            is_restricted: invitation.is_restricted,
+            redeemed_by: None,
+        };
         self.0.insert(id_of(invitation), made);
     }
 
@@ -102,6 +107,11 @@ impl Invitations {
     /// Returns whether this request is for an invitation that has already been redeemed.
     pub fn is_repeated(&mut self, ask: &Redeem) -> bool {
         self.find(ask).is_ok_and(|made| made.redeemed_by.is_some())
+    }
+
+    /// Returns whether this request is for an invitation that admits only a restricted member.
+    pub fn is_restricted(&mut self, ask: &Redeem) -> bool {
+        self.find(ask).is_ok_and(|made| made.is_restricted)
     }
 
     fn find(&mut self, ask: &Redeem) -> Result<&mut IssuedInvitation, Reason> {

@@ -1,7 +1,7 @@
 //! Stores new peers: as trusted peers after a handshake, or as candidates for a handshake after a voucher
 //! (cluster.md §3, §4).
 
-use super::{Author, Ledger, Own, PeerRow, cluster, context::handshake_context, end_approval};
+use super::{Author, Ledger, Own, PeerRow, cluster, context::handshake_context, end_approval, has_restricted_members};
 use crate::handshake::{self, Accepted, Reason};
 use arctic_core::{
     model::{Code, Endpoint, PeerId, Refused, UnixTime},
@@ -51,6 +51,11 @@ pub fn accept<L: Ledger>(ledger: &L, own: Own<'_>, acceptance: &Acceptance) -> R
     if acceptance.begun == By::Peer && !handshake::is_let_in(here, &accepted.peer_id, &accepted.public_key) {
         return Err(refused(Reason::AwaitingApproval));
     }
+    let enforces = accepted.record.body_as::<PeerBody>().is_ok_and(|body| body.enforces_restrictions);
+    if !enforces && !context.held.trusts(&accepted.peer_id) && has_restricted_members(ledger).map_err(Into::into)? {
+        let text = "handshake failed: the cluster has restricted members, and the new peer's release cannot enforce their limits";
+        return Err(Refused::new(Code::HandshakeFailed, text).with_hint("upgrade Arctic on the new peer"));
+    }
     store(ledger, own, &context.local, acceptance).map_err(Into::into)
 }
 
@@ -83,8 +88,10 @@ fn store<L: Ledger>(
         handshake::issue_voucher(local, peer, key, accepted.endpoints.clone(), *now)
     };
     vouch(ledger, author, &voucher, *now)?;
-    cluster::take_ids(ledger, author, &BTreeSet::from([accepted.cluster_id]))?;
-    learn_own_endpoints(ledger, own, &accepted.own_endpoints, we_answered)?;
+    if !peer.is_restricted() {
+        cluster::take_ids(ledger, author, &BTreeSet::from([accepted.cluster_id]))?;
+        learn_own_endpoints(ledger, own, &accepted.own_endpoints, we_answered)?;
+    }
     Ok(brought)
 }
 
@@ -97,7 +104,7 @@ fn vouch<L: Ledger>(ledger: &L, author: &Author, voucher: &Voucher, now: UnixTim
             && held.customer_id == voucher.customer_id
             && is_fresh(&held, now)
     });
-    if !is_current {
+    if !is_current && !author.peer_id.is_restricted() {
         ledger.put_own(author, kind::VOUCHER, &peer.to_string(), voucher)?;
     }
     Ok(())
@@ -121,7 +128,7 @@ fn is_fresh(voucher: &Voucher, now: UnixTime) -> bool {
 /// a duplicate identity.
 pub fn renew_vouchers<L: Ledger>(ledger: &L, own: Own<'_>, now: UnixTime) -> Result<usize, L::Error> {
     let Some(context) = handshake_context(ledger, own)? else { return Ok(0) };
-    if ledger.is_contested()? {
+    if ledger.is_contested()? || own.author.peer_id.is_restricted() {
         return Ok(0);
     }
     let mut due = Vec::new();

@@ -8,7 +8,7 @@ use super::{Author, Ledger, LedgerView};
 use crate::handshake::Ground;
 use arctic_core::{
     model::{PeerId, PublicKey, UnixTime},
-    wire::record::{AdmissionBody, AdmissionMode, ApprovalBody, LiftedRecord, RecordKey, kind},
+    wire::record::{AdmissionBody, AdmissionMode, ApprovalBody, LiftedRecord, Record, RecordKey, kind},
 };
 use std::time::Duration;
 
@@ -43,7 +43,18 @@ pub fn mode_change<L: LedgerView>(ledger: &L) -> Result<Option<ModeChange>, L::E
 }
 
 pub fn admission_mode<L: LedgerView>(ledger: &L) -> Result<AdmissionMode, L::Error> {
+    if has_restricted_members(ledger)? {
+        return Ok(AdmissionMode::Approval);
+    }
     Ok(mode_change(ledger)?.map_or(AdmissionMode::License, |change| change.body.mode))
+}
+
+/// Returns whether the cluster has a restricted member, or a host that is about to join as one. Such a host has the
+/// license, so the license alone must not let anybody in.
+pub fn has_restricted_members<L: LedgerView>(ledger: &L) -> Result<bool, L::Error> {
+    let is_restricted = |record: &Record| record.body_as::<ApprovalBody>().is_ok_and(|body| body.is_restricted);
+    Ok(ledger.peers()?.iter().any(|peer| peer.peer_id.is_restricted())
+        || ledger.records_of(kind::APPROVAL)?.iter().any(is_restricted))
 }
 
 /// Changes the cluster's admission mode. `removed_peer` is the name of the peer whose removal caused the change, if
@@ -72,7 +83,8 @@ pub(super) fn keep_mode<L: Ledger>(ledger: &L, author: &Author, before: Option<M
     // The removed peer may have overridden the record of its own removal in advance, so a mode set by a removal is
     // never reverted here.
     let is_closed_by_removal = mode_change(ledger)?.is_some_and(|now| now.body.removed_peer.is_some());
-    if admission_mode(ledger)? == body.mode || is_closed_by_removal || ledger.is_contested()? {
+    let mode = mode_change(ledger)?.map_or(AdmissionMode::License, |now| now.body.mode);
+    if mode == body.mode || is_closed_by_removal || ledger.is_contested()? || author.peer_id.is_restricted() {
         return Ok(());
     }
     set_admission_mode(ledger, author, body.mode, body.removed_peer, body.changed_at)
@@ -86,7 +98,24 @@ pub fn approve_key<L: Ledger>(
     is_invited: bool,
     now: UnixTime,
 ) -> Result<(), L::Error> {
-    let body = ApprovalBody { public_key: key, is_invited, expires_at: now.plus(APPROVAL_LIFETIME) };
+    let body =
+        ApprovalBody { public_key: key, is_invited, is_restricted: false, expires_at: now.plus(APPROVAL_LIFETIME) };
+    ledger.put_own(author, kind::APPROVAL, &key.to_string(), &body).map(drop)
+}
+
+/// Lets the holder of `key` join through this agent, but only as a restricted member.
+pub fn approve_restricted_key<L: Ledger>(
+    ledger: &L,
+    author: &Author,
+    key: PublicKey,
+    now: UnixTime,
+) -> Result<(), L::Error> {
+    let body = ApprovalBody {
+        public_key: key,
+        is_invited: true,
+        is_restricted: true,
+        expires_at: now.plus(APPROVAL_LIFETIME),
+    };
     ledger.put_own(author, kind::APPROVAL, &key.to_string(), &body).map(drop)
 }
 
@@ -111,7 +140,11 @@ pub(super) fn expire_approvals<L: Ledger>(ledger: &L, author: &Author, now: Unix
 
 /// Returns the public keys of the hosts that this agent has approved to join the cluster, each with the reason.
 pub(super) fn approved_keys<L: LedgerView>(ledger: &L, own: PeerId) -> Result<Vec<(PublicKey, Ground)>, L::Error> {
-    let ground = |approval: &ApprovalBody| if approval.is_invited { Ground::Invitation } else { Ground::Approval };
+    let ground = |approval: &ApprovalBody| match (approval.is_restricted, approval.is_invited) {
+        (true, _) => Ground::RestrictedInvitation,
+        (false, true) => Ground::Invitation,
+        (false, false) => Ground::Approval,
+    };
     Ok(own_approvals(ledger, own)?.iter().map(|approval| (approval.public_key, ground(approval))).collect())
 }
 

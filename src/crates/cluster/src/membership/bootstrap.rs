@@ -47,6 +47,7 @@ impl BootstrapRecords {
         rng: &mut Rng,
     ) -> Self {
         let client_id = ClientId::mint(now, rng);
+        let cluster_id = ClusterId::mint(now, rng);
         Self {
             peer: PeerBody {
                 name: words.name,
@@ -60,9 +61,10 @@ impl BootstrapRecords {
                 created_at: now,
                 enforces_admission: true,
                 accepts_channels: true,
+                enforces_restrictions: true,
             },
             cluster: ClusterBody {
-                cluster_id: ClusterId::mint(now, rng),
+                cluster_id: if author.peer_id.is_restricted() { cluster_id.yielding() } else { cluster_id },
                 created_at: now,
                 client_id,
                 aliases: Vec::new(),
@@ -93,7 +95,9 @@ impl BootstrapRecords {
         row.license_id = Some(peer.license_id);
         ledger.put_peer(&row)?;
         ledger.put_own(author, kind::PEER, &author.peer_id.to_string(), peer)?;
-        ledger.put_own(author, kind::CLUSTER, &cluster.cluster_id.to_string(), cluster)?;
+        if !author.peer_id.is_restricted() {
+            ledger.put_own(author, kind::CLUSTER, &cluster.cluster_id.to_string(), cluster)?;
+        }
         ledger.put_own(author, kind::CREDENTIAL, &self.credential.client_id.to_string(), &self.credential)?;
         Ok(())
     }
@@ -116,6 +120,7 @@ pub fn publish_settings<L: Ledger>(
         license_id,
         enforces_admission: true,
         accepts_channels: true,
+        enforces_restrictions: true,
         ..body.clone()
     };
     if !settings.endpoints.is_empty() {

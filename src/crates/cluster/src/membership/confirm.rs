@@ -217,7 +217,7 @@ mod tests {
                         let id = body.next_route_id;
                         let dest_cidr = format!("10.{id}.0.0/16").parse().ok();
                         let priority = 100;
-                        body.routes.push(Route { id, source_cidr: None, dest_cidr, priority, version: 1, created_at: NOW });
+                        body.routes.push(Route { id, source_cidr: None, dest_cidr, priority, version: 1, created_at: NOW, ports: Default::default(),});
                         body.next_route_id += 1;
                         put(&ledger, &author, s.id, &body);
                     }

@@ -123,7 +123,13 @@ fn held<L: LedgerView>(ledger: &L, peers: &[PeerRow], own: PeerId) -> Result<Kno
         let vouchers = ledger.records_of(kind::VOUCHER)?;
         let live = vouchers.iter().filter(|record| !record.deleted && held.trusts(&record.key.owner));
         let expired: Vec<Voucher> = live.filter(is_of_stranger).filter_map(|record| record.body_as().ok()).collect();
-        expired.into_iter().for_each(|voucher| held.approve(voucher.subject_public_key, Ground::Voucher));
+        for voucher in expired {
+            // A restricted member must not get in with its key under another id.
+            match voucher.subject_peer_id.is_restricted() {
+                true => held.hold(voucher.subject_peer_id, voucher.subject_public_key),
+                false => held.approve(voucher.subject_public_key, Ground::Voucher),
+            }
+        }
     }
     Ok(held)
 }

@@ -92,6 +92,11 @@ impl PeerRow {
         !self.trusted && self.license_id.is_none()
     }
 
+    /// Returns whether the peer is known to enforce the limits of restricted members.
+    pub fn enforces_restrictions(&self) -> bool {
+        self.body.as_ref().is_some_and(|body| body.enforces_restrictions)
+    }
+
     /// Returns the record key (kind, id and owner) under which the peer's `peer` record is stored.
     pub fn record_key(&self) -> RecordKey {
         RecordKey { kind: kind::PEER.into(), id: self.peer_id.to_string(), owner: self.peer_id }

@@ -26,6 +26,7 @@ mod own_records;
 mod reached;
 mod removal;
 mod renamed;
+mod sites;
 #[cfg(test)]
 mod tests;
 
@@ -34,7 +35,8 @@ pub use accept::{
 };
 pub use addresses::{AddressHistory, HostAddresses, follow_host};
 pub use approval::{
-    APPROVAL_LIFETIME, ModeChange, admission_mode, approve_key, end_approval, mode_change, set_admission_mode,
+    APPROVAL_LIFETIME, ModeChange, admission_mode, approve_key, approve_restricted_key, end_approval,
+    has_restricted_members, mode_change, set_admission_mode,
 };
 pub use attempts::{Attempts, JOINS_AT_ONCE_MAX, RENEWAL_PAUSE, RENEWAL_PAUSE_MAX};
 pub use bootstrap::{BootstrapNames, BootstrapRecords, OwnSettings, publish_settings};
@@ -56,3 +58,4 @@ pub use removal::{
     Departure, delete_service_of_departed, grounds, leave, peer_was_revoked, remove_peer, take_grounds, withdraw_trust,
 };
 pub use renamed::*;
+pub use sites::{AutomaticPlan, OfferState, plan_automatic_services, published_policy, sites};

@@ -271,6 +271,7 @@ fn is_about_removal(record_kind: &str) -> bool {
 fn names_its_subject(record: &Record) -> bool {
     let body: Option<RevocationBody> = record.body_as().ok().filter(|_| record.key.kind == kind::REVOCATION);
     !record.deleted
+        && record.is_permitted()
         && body.is_some_and(|body| {
             body.public_key.is_some() && body.peer_id.is_some_and(|peer| peer.to_string() == record.key.id)
         })

@@ -16,6 +16,8 @@ pub enum CidrError {
     OtherFamily { net: IpNet, family: &'static str },
     #[error("{net} is not the address of a host")]
     NoHost { net: IpNet },
+    #[error("{net} is {what}, so no route can lead to it")]
+    NotRoutable { net: IpNet, what: &'static str },
 }
 
 fn parse(input: &str) -> Result<IpNet, CidrError> {
@@ -29,6 +31,15 @@ fn parse(input: &str) -> Result<IpNet, CidrError> {
 pub fn parse_route_cidr(input: &str) -> Result<IpNet, CidrError> {
     let net = parse(input)?;
     if net.trunc() == net { Ok(net) } else { Err(CidrError::HostBits { input: net.to_string(), network: net.trunc() }) }
+}
+
+/// The most networks that one host may offer.
+pub const OFFERS_MAX: usize = 256;
+
+/// Parses a network that a host offers to the cluster.
+pub fn parse_offer(input: &str) -> Result<IpNet, CidrError> {
+    let net = parse_route_cidr(input)?;
+    never_captured(net).map_or(Ok(net), |what| Err(CidrError::NotRoutable { net, what }))
 }
 
 /// Parses an interface address with its prefix length, such as `192.168.100.10/24`. It must be IPv4 if `v4` is set, and

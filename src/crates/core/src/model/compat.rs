@@ -1,4 +1,48 @@
-//! The parts of the data model that exist only for compatibility with the old release 963e031.
+//! The parts of the data model that exist only for compatibility with earlier releases.
+
+use super::{Ports, Route, RouteId, UnixTime};
+use ipnet::IpNet;
+use serde::{Deserialize, Serialize};
+use std::net::{IpAddr, Ipv4Addr};
+
+/// A route as records store it. Earlier releases ignore unknown fields, so they would take a route with ports for one
+/// without. Such a route is therefore stored in `narrow`, and they see a route to a loopback address, which matches nothing.
+#[derive(Serialize, Deserialize)]
+pub(super) struct RecordedRoute {
+    id: RouteId,
+    source_cidr: Option<IpNet>,
+    dest_cidr: Option<IpNet>,
+    priority: u16,
+    version: u64,
+    created_at: UnixTime,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    narrow: Option<(Option<IpNet>, Option<IpNet>, Ports)>,
+}
+
+impl From<Route> for RecordedRoute {
+    fn from(Route { id, source_cidr, dest_cidr, ports, priority, version, created_at }: Route) -> Self {
+        let plain = Self { id, source_cidr, dest_cidr, priority, version, created_at, narrow: None };
+        if ports.is_any() {
+            return plain;
+        }
+        let loopback = IpAddr::V4(Ipv4Addr::from_bits((127 << 24) | (id & 0xff_ffff)));
+        Self {
+            source_cidr: None,
+            dest_cidr: Some(loopback.into()),
+            narrow: Some((source_cidr, dest_cidr, ports)),
+            ..plain
+        }
+    }
+}
+
+impl From<RecordedRoute> for Route {
+    fn from(
+        RecordedRoute { id, source_cidr, dest_cidr, priority, version, created_at, narrow }: RecordedRoute,
+    ) -> Self {
+        let (source_cidr, dest_cidr, ports) = narrow.unwrap_or((source_cidr, dest_cidr, Ports::ANY));
+        Self { id, source_cidr, dest_cidr, ports, priority, version, created_at }
+    }
+}
 
 /// Release 963e031 does not know the transport `auto`. Records therefore store it as `tcp` with the flag `any_transport`,
 /// and an agent of that release carries such a service over TCP.
@@ -22,5 +66,22 @@ pub(super) mod recorded_transport {
     pub fn deserialize<'de, D: Deserializer<'de>>(d: D) -> Result<Transport, D::Error> {
         let Recorded { transport_type, any_transport } = Recorded::deserialize(d)?;
         Ok(if any_transport { Transport::Auto } else { transport_type })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::model::never_captured;
+
+    #[test]
+    fn an_earlier_release_reads_a_route_with_ports_as_one_that_matches_nothing() {
+        let (source_cidr, dest_cidr) = ("10.1.0.0/16".parse().ok(), "10.2.0.0/16".parse().ok());
+        let (ports, created_at) = ("tcp/873".parse().unwrap(), UnixTime::from_secs(1));
+        let route = Route { id: 7, source_cidr, dest_cidr, ports, priority: 100, version: 1, created_at };
+        let recorded = serde_json::json!(route);
+        let seen: IpNet = recorded["dest_cidr"].as_str().unwrap().parse().unwrap();
+        assert_eq!(never_captured(seen), Some("loopback"));
+        assert_eq!(Route::deserialize(recorded).unwrap(), route);
     }
 }

@@ -3,6 +3,7 @@
 
 use super::text::{as_text, clip};
 use super::{Rng, UnixTime};
+use sha2::{Digest, Sha256};
 use std::{fmt, str::FromStr};
 use ulid::Ulid;
 
@@ -71,6 +72,45 @@ id!(/// The ID of the customer to whom a license was issued. All peers of a clus
     CustomerId, "cust", "customer");
 id!(/// The ID of one HTTP request.
     RequestId, "req", "request");
+
+/// The first four of the ten random bytes in the id of a restricted member.
+const RESTRICTED_MARK: [u8; 4] = *b"rstr";
+
+impl PeerId {
+    /// Returns whether this is the id of a restricted member (sites.md §3). The restriction is part of the id, so every
+    /// agent that knows the member knows it too, and no record can lift it.
+    pub fn is_restricted(self) -> bool {
+        self.to_bytes()[6..10] == RESTRICTED_MARK
+    }
+
+    /// Returns the id of a restricted member that has this id's time and last six bytes.
+    pub fn restricted(self) -> Self {
+        let mut bytes = self.to_bytes();
+        bytes[6..10].copy_from_slice(&RESTRICTED_MARK);
+        Self::from_bytes(bytes)
+    }
+}
+
+impl ServiceId {
+    /// Returns this id in the form that `owner` may use. The ids of a restricted member's services end with a digest of
+    /// its own id, so that it cannot publish a service under the id of another peer's.
+    pub fn owned_by(self, owner: PeerId) -> Self {
+        let mut bytes = self.to_bytes();
+        if owner.is_restricted() {
+            bytes[8..].copy_from_slice(&Sha256::digest(owner.to_bytes())[..8]);
+        }
+        Self::from_bytes(bytes)
+    }
+}
+
+impl ClusterId {
+    /// Returns this id with the highest possible time, so that any other cluster's id wins a merge.
+    pub fn yielding(self) -> Self {
+        let mut bytes = self.to_bytes();
+        bytes[..6].fill(0xff);
+        Self::from_bytes(bytes)
+    }
+}
 
 fn parse_ulid(s: &str, prefix: &str) -> Option<Ulid> {
     let bare = match s.strip_prefix(prefix) {

@@ -8,6 +8,8 @@ use zeroize::Zeroizing;
 
 const PREFIX: &str = "inv_";
 const FORM: u8 = 1;
+/// The format version of an invitation for a restricted member, which earlier releases refuse.
+const RESTRICTED_FORM: u8 = 2;
 const CHECKSUM_BYTES: usize = 4;
 /// The maximum number of characters that are parsed as one invitation. The limit is above the length of any valid
 /// invitation, even one with the maximum number of endpoints.
@@ -33,17 +35,19 @@ pub struct Invitation {
     pub secret: Zeroizing<[u8; 16]>,
     /// The endpoints of the inviting peer, in the order in which to try them.
     pub endpoints: Vec<Endpoint>,
+    /// Whether the host joins as a restricted member. The inviting peer enforces that, whatever this field says.
+    pub is_restricted: bool,
 }
 
 impl Invitation {
     pub fn mint(cluster_id: ClusterId, public_key: PublicKey, endpoints: Vec<Endpoint>, rng: &mut Rng) -> Self {
-        Self { cluster_id, public_key, secret: Zeroizing::new(rng.bytes()), endpoints }
+        Self { cluster_id, public_key, secret: Zeroizing::new(rng.bytes()), endpoints, is_restricted: false }
     }
 
     /// Returns the invitation as text, including its secret, so that it can be shown to the user once.
     pub fn reveal(&self) -> Zeroizing<String> {
         let endpoints: Vec<String> = self.endpoints.iter().map(Endpoint::to_string).collect();
-        let mut bytes = Zeroizing::new(vec![FORM]);
+        let mut bytes = Zeroizing::new(vec![if self.is_restricted { RESTRICTED_FORM } else { FORM }]);
         bytes.extend(self.cluster_id.to_bytes());
         bytes.extend(self.public_key.as_bytes());
         bytes.extend(self.secret.iter());
@@ -85,14 +89,14 @@ impl Invitation {
             return Err(InvitationError::Damaged);
         }
         let (form, rest) = content.split_first().ok_or(InvitationError::Damaged)?;
-        if *form != FORM {
+        if ![FORM, RESTRICTED_FORM].contains(form) {
             return Err(InvitationError::Newer);
         }
-        read(rest).ok_or(InvitationError::Damaged)
+        read(rest, *form == RESTRICTED_FORM).ok_or(InvitationError::Damaged)
     }
 }
 
-fn read(bytes: &[u8]) -> Option<Invitation> {
+fn read(bytes: &[u8], is_restricted: bool) -> Option<Invitation> {
     let (cluster_id, rest) = bytes.split_first_chunk()?;
     let (public_key, rest) = rest.split_first_chunk()?;
     let (secret, rest) = rest.split_first_chunk()?;
@@ -102,6 +106,7 @@ fn read(bytes: &[u8]) -> Option<Invitation> {
         cluster_id: ClusterId::from_bytes(*cluster_id),
         public_key: PublicKey::from_bytes(*public_key).ok()?,
         secret: Zeroizing::new(*secret),
+        is_restricted,
         endpoints,
     })
 }

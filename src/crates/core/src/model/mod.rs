@@ -16,6 +16,8 @@ mod invitation;
 mod key;
 mod name;
 mod peer;
+mod policy;
+mod ports;
 mod random;
 mod service;
 mod text;
@@ -25,7 +27,9 @@ mod way;
 
 pub use build::{build, set_build};
 pub use check::{Check, OF_AGENT, OF_HOST, Verdict, examined};
-pub use cidr::{CidrError, never_captured, parse_host_cidr, parse_route_cidr, special_networks};
+pub use cidr::{
+    CidrError, OFFERS_MAX, never_captured, parse_host_cidr, parse_offer, parse_route_cidr, special_networks,
+};
 pub use code::{Code, Refused, with_causes};
 pub use credential::{Scope, ScopeSet, Secret, UnknownScope};
 pub use encoding::{EncodingError, decode};
@@ -40,7 +44,9 @@ pub(crate) use key::base64_bytes;
 pub use key::stub;
 pub use key::{KeyError, PublicKey, SIGNATURE_BYTES, Signature, SigningKey, X25519Public, fixed_base64};
 pub use name::{NAME_MAX_CHARS, NameError, check_peer_name, check_service_name, name_key, same_name};
-pub use peer::{ApiAccess, DataPorts, PeerSettings, PeerStatus};
+pub use peer::{ApiAccess, DataPorts, PeerSettings, PeerStatus, SiteSettings};
+pub use policy::{Denial, FindPeer, POLICY_RULES_MAX, Policy, PolicyError, PolicyPeer, PolicyRule};
+pub use ports::{Destination, PORTS_MAX, Ports, PortsError};
 pub use random::Rng;
 pub use service::{
     BANDWIDTH_MAX_MBPS, Contradiction, EndsError, ROUTES_PER_SERVICE_MAX, Route, RouteError, RouteId, RouteSettings,

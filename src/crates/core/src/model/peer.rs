@@ -50,3 +50,11 @@ settings! {
         qos_enabled: bool,
     }
 }
+
+settings! {
+    /// The networks that a host offers to the cluster, and whether it accepts the offers of others (sites.md §1).
+    pub struct SiteSettings {
+        advertise: Vec<ipnet::IpNet>,
+        accept_routes: bool,
+    }
+}

@@ -1,7 +1,7 @@
 //! A service and its routes, which together form one atomic record (cluster.md §5, api.md §5-6).
 
 use super::{
-    PeerId, ServiceId, UnixTime,
+    PeerId, Ports, ServiceId, UnixTime,
     text::{clip, json_words, settings},
 };
 use ipnet::IpNet;
@@ -56,10 +56,12 @@ pub fn default_priority() -> u16 {
 /// A rule that selects traffic by CIDR. At least one CIDR is set, both have the same address family, and neither has
 /// host bits.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(from = "super::compat::RecordedRoute", into = "super::compat::RecordedRoute")]
 pub struct Route {
     pub id: RouteId,
     pub source_cidr: Option<IpNet>,
     pub dest_cidr: Option<IpNet>,
+    pub ports: Ports,
     pub priority: u16,
     pub version: u64,
     pub created_at: UnixTime,
@@ -86,6 +88,9 @@ pub struct ServiceBody {
     /// agent is down.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub fail_closed: bool,
+    /// Whether the source peer keeps this service in line with the networks that its targets offer (sites.md §1).
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub automatic: bool,
     pub routes: Vec<Route>,
     /// The ID to assign to the next route that is added to this service.
     pub next_route_id: RouteId,
@@ -108,6 +113,7 @@ impl ServiceBody {
             bandwidth_limit_mbps: 0,
             fully_transparent: false,
             fail_closed: false,
+            automatic: false,
             routes: Vec::new(),
             next_route_id: 1,
             created_at: now,
@@ -170,6 +176,7 @@ settings! {
     pub struct RouteSettings {
         source_cidr: Option<IpNet>,
         dest_cidr: Option<IpNet>,
+        ports: Ports,
         priority: u16,
     }
 }

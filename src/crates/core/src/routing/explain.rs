@@ -14,6 +14,7 @@ words! {
         OwnNetwork, "OWN_NETWORK", "the destination is in a local network of this host, which a wider route does not capture";
         OtherFamily, "OTHER_FAMILY", "the route is for the other address family";
         OtherInterface, "OTHER_INTERFACE", "the packet does not arrive on the service's interface";
+        OtherPorts, "OTHER_PORTS", "the protocol or the destination port is not among the route's ports";
     }
 }
 
@@ -22,17 +23,19 @@ words! {
     /// describe the winning route, and cite the numbered precedence rules of dataplane.md §6.
     pub enum Criterion {
         Interface, "it belongs to the interface on which the packet arrives (route precedence rule 1)";
+        Written, "an operator wrote it, and the other route is automatic (route precedence rule 1)";
         Cidrs, "a route with both CIDRs beats one with only a source, which beats one with only a destination \
              (route precedence rule 2)";
         SourceLength, "its source prefix is longer (route precedence rule 3)";
         DestLength, "its destination prefix is longer (route precedence rule 4)";
+        Ports, "it matches fewer protocols and ports (route precedence rule 4)";
         Priority, "its priority is higher (route precedence rule 5)";
         Ids, "the routes are otherwise equal, and its service id and route id sort first (route precedence rule 6)";
     }
 }
 
 impl CompiledRoute {
-    /// Returns why this route does not match a packet, or `None` if it matches.
+    /// Returns why this route does not match a packet's addresses and interface, or `None` if it matches them.
     pub fn mismatch(&self, source: IpAddr, dest: IpAddr, interface: Option<&str>) -> Option<Mismatch> {
         let family = self.source.or(self.dest).is_none_or(|n| n.addr().is_ipv4() == dest.is_ipv4());
         if !family {

@@ -7,7 +7,10 @@ use super::{
     sort_routes,
 };
 use crate::{
-    model::{DataPorts, Endpoint, PeerId, PublicKey, Service, ServiceId, Transport, X25519Public},
+    model::{
+        DataPorts, Denial, Destination, Endpoint, PeerId, Policy, Ports, PublicKey, Service, ServiceId, Transport,
+        X25519Public,
+    },
     wire::stream::StreamRefusal,
 };
 use ipnet::IpNet;
@@ -15,6 +18,7 @@ use std::{
     cmp::Reverse,
     collections::{BTreeMap, BTreeSet},
     net::{IpAddr, SocketAddr},
+    sync::Arc,
 };
 
 /// The keys, endpoints and data ports of a trusted peer.
@@ -44,16 +48,27 @@ pub struct ForwardedService {
     /// `MarkMask::services`. It is set only on the source peer, because only that peer captures packets for the
     /// service.
     pub mark: Option<u32>,
-    /// The source and destination CIDR of each of the service's routes.
+    /// The source and destination CIDR of each route that matches all protocols and ports.
     pub routes: Vec<(Option<IpNet>, Option<IpNet>)>,
+    /// The routes that match only some protocols and ports.
+    pub port_routes: Vec<(Option<IpNet>, Option<IpNet>, Ports)>,
     /// Whether the service has an interface but no routes, so that it carries all traffic that arrives on the
     /// interface.
     pub whole_interface: bool,
 }
 
+type Covered<'a> = (Option<IpNet>, Option<IpNet>, &'a Ports);
+
 impl ForwardedService {
     pub fn targets(&self) -> impl Iterator<Item = PeerId> + '_ {
         std::iter::once(self.target).chain(self.other_targets.iter().copied())
+    }
+
+    /// Returns the source CIDR, the destination CIDR and the ports of every route.
+    fn all_routes(&self) -> impl Iterator<Item = Covered<'_>> {
+        static ANY: Ports = Ports::ANY;
+        let plain = self.routes.iter().map(|(source, dest)| (*source, *dest, &ANY));
+        plain.chain(self.port_routes.iter().map(|(source, dest, ports)| (*source, *dest, ports)))
     }
 }
 
@@ -74,6 +89,10 @@ pub struct Forwarding {
     /// This peer's own routes, as used for chaining: traffic that arrives from another peer and matches one of them
     /// continues through that route's service.
     pub onward: Onward,
+    /// The policy that limits what this host delivers, if it has one.
+    pub policy: Option<Arc<Policy>>,
+    /// The peers of earlier releases, which do not know the refusal [`StreamRefusal::Policy`].
+    pub earlier_peers: BTreeSet<PeerId>,
     /// The routes of the services whose source peer is this agent, most preferred first.
     routes: Vec<CompiledRoute>,
     index: RouteIndex,
@@ -87,21 +106,18 @@ impl Forwarding {
         services: BTreeMap<ServiceId, ForwardedService>,
         outgoing: impl IntoIterator<Item = &'a Service>,
     ) -> Self {
-        let mut routes: Vec<_> = outgoing.into_iter().flat_map(CompiledRoute::of).collect();
-        sort_routes(&mut routes);
-        let index = RouteIndex::new(&routes);
-        let (own_networks, unreachable) = (BTreeSet::new(), BTreeSet::new());
         Self {
             revision,
             peers,
             services,
-            ip_tunnel: true,
-            own_networks,
-            unreachable,
-            onward: Onward::default(),
-            routes,
-            index,
+            ..Self::with_routes(outgoing.into_iter().flat_map(CompiledRoute::of).collect())
         }
+    }
+
+    /// Builds a forwarding table that has only routes.
+    pub fn with_routes(mut routes: Vec<CompiledRoute>) -> Self {
+        sort_routes(&mut routes);
+        Self { ip_tunnel: true, index: RouteIndex::new(&routes), routes, ..Self::default() }
     }
 
     /// Returns the routes of outgoing services, most preferred first.
@@ -123,18 +139,58 @@ impl Forwarding {
     }
 
     /// Returns the most preferred route that matches a packet (dataplane.md §6).
-    pub fn select(&self, source: IpAddr, dest: IpAddr, interface: Option<&str>) -> Option<&CompiledRoute> {
-        let (source, dest) = (source.to_canonical(), dest.to_canonical());
-        let dest_min = network_of(&self.own_networks, dest).map_or(0, |own| own.prefix_len());
-        let at = self.index.first(source, dest, Entered::By(interface), dest_min)?;
-        self.routes.get(at)
+    pub fn route_for(&self, source: IpAddr, to: Destination, interface: Option<&str>) -> Option<&CompiledRoute> {
+        self.first(source, to.ip, Entered::By(interface), |ports| ports.matches(to))
     }
 
     /// Returns the most preferred route for a packet that arrived on some service interface, when the caller does not
     /// know which interface. Only routes that are bound to a service interface are considered.
+    pub fn route_of_interfaces_for(&self, source: IpAddr, to: Destination) -> Option<&CompiledRoute> {
+        self.first(source, to.ip, Entered::Unknown, |ports| ports.matches(to))
+    }
+
+    /// Like [`Self::route_for`], but considers only the routes that match all protocols and ports.
+    pub fn select(&self, source: IpAddr, dest: IpAddr, interface: Option<&str>) -> Option<&CompiledRoute> {
+        self.first(source, dest, Entered::By(interface), Ports::is_any)
+    }
+
+    /// Like [`Self::route_of_interfaces_for`], but considers only the routes that match all protocols and ports.
     pub fn select_of_interfaces(&self, source: IpAddr, dest: IpAddr) -> Option<&CompiledRoute> {
-        let at = self.index.first(source.to_canonical(), dest.to_canonical(), Entered::Unknown, 0)?;
-        self.routes.get(at)
+        self.first(source, dest, Entered::Unknown, Ports::is_any)
+    }
+
+    fn first(
+        &self,
+        source: IpAddr,
+        dest: IpAddr,
+        entered: Entered<'_>,
+        fits: impl Fn(&Ports) -> bool,
+    ) -> Option<&CompiledRoute> {
+        let (source, dest) = (source.to_canonical(), dest.to_canonical());
+        let dest_min = network_of(&self.own_networks, dest).map(|own| own.prefix_len());
+        self.routes.get(self.index.first(source, dest, entered, dest_min, |at| fits(&self.routes[at].ports))?)
+    }
+
+    /// Checks whether this host's policy lets it deliver traffic from the peer `from` (sites.md §2).
+    pub fn check_policy(&self, from: PeerId, to: Destination) -> Result<(), Denial> {
+        match (&self.policy, self.peers.get(&from)) {
+            (Some(policy), Some(peer)) => policy.check(from, &peer.public_key, to),
+            (Some(_), None) => Err(Denial::NotAllowed),
+            // The next peer would take chained traffic for this host's own, and apply the wrong rules to it.
+            (None, _) if from.is_restricted() && self.passes_on(from, to.ip) => Err(Denial::NotAllowed),
+            (None, _) => Ok(()),
+        }
+    }
+
+    /// Returns the rule behind a result of [`Self::check_policy`], and a sentence that explains it.
+    pub fn explain_denial(&self, denial: Denial) -> (String, String) {
+        let none = Policy::default();
+        let policy = self.policy.as_deref().unwrap_or(&none);
+        let reason = match self.policy {
+            Some(_) => policy.describe(denial, "this host"),
+            None => "this host has no policy that lets it pass a restricted member's traffic on to another peer".into(),
+        };
+        (policy.rule_of(denial), reason)
     }
 
     /// Returns whether this target peer forwards traffic that arrives from the peer `from` for `dest` into one of its
@@ -144,8 +200,9 @@ impl Forwarding {
         if !self.onward.covers(dest.into()) {
             return false;
         }
-        let incoming = self.services.values().filter(|service| service.source == from).flat_map(|s| &s.routes);
-        let named = incoming.filter_map(|(_, net)| net.filter(|net| net.contains(&dest)));
+        let incoming =
+            self.services.values().filter(|service| service.source == from).flat_map(ForwardedService::all_routes);
+        let named = incoming.filter_map(|(_, net, _)| net.filter(|net| net.contains(&dest)));
         let arrived_by = named.chain(network_of(&self.own_networks, dest)).map(|net| net.prefix_len()).max();
         self.onward.passes(dest.into(), arrived_by.unwrap_or(0))
     }
@@ -153,7 +210,8 @@ impl Forwarding {
     /// Checks whether this target peer may connect to `dest` for a stream of `service` from peer `from`
     /// (dataplane.md §1).
     pub fn check_exit(&self, from: PeerId, service: ServiceId, dest: SocketAddr) -> Result<(), StreamRefusal> {
-        let dest = dest.ip().to_canonical();
+        let to = Destination::tcp(dest);
+        let dest = to.ip;
         let known = self.services.get(&service).ok_or(StreamRefusal::UnknownService)?;
         if known.source != from {
             return Err(StreamRefusal::NotTheSource);
@@ -161,9 +219,9 @@ impl Forwarding {
         if !dialable(dest) {
             return Err(StreamRefusal::ForbiddenDestination);
         }
-        let covers = |net: &Option<IpNet>| net.is_none_or(|n| n.contains(&dest));
-        if known.whole_interface || known.routes.iter().any(|(_, d)| covers(d)) {
-            Ok(())
+        let covers = |(_, net, ports): Covered<'_>| net.is_none_or(|n| n.contains(&dest)) && ports.matches(to);
+        if known.whole_interface || known.all_routes().any(covers) {
+            self.check_policy(from, to).map_err(|_| StreamRefusal::Policy)
         } else {
             Err(StreamRefusal::OutsideRoutes)
         }
@@ -184,19 +242,41 @@ impl Forwarding {
             return Err(StreamRefusal::TransparentUnavailable);
         }
         let (source, dest) = (source.to_canonical(), dest.to_canonical());
-        let covers = |net: &Option<IpNet>, ip| net.is_none_or(|n| n.contains(&ip));
-        let routed = known.whole_interface || known.routes.iter().any(|(s, d)| covers(s, source) && covers(d, dest));
+        let covers = |net: Option<IpNet>, ip| net.is_none_or(|n| n.contains(&ip));
+        let routed = known.whole_interface || known.all_routes().any(|(s, d, _)| covers(s, source) && covers(d, dest));
         let fit = source.is_ipv4() == dest.is_ipv4() && dialable(source) && routed;
         if !known.transparent || fit { Ok(()) } else { Err(StreamRefusal::ForbiddenSource) }
     }
     /// Returns the service of an IP tunnel packet that peer `from` sent to the target peer `local`. That is the service
     /// with the most specific route that covers the packet's source and destination (dataplane.md §3).
+    pub fn tunnel_service_for(
+        &self,
+        from: PeerId,
+        local: PeerId,
+        source: IpAddr,
+        to: Destination,
+    ) -> Result<ServiceId, StreamRefusal> {
+        self.tunnel_service_where(from, local, source, to.ip, |ports| ports.may_match(to))
+    }
+
+    /// Like [`Self::tunnel_service_for`], but considers only the routes that match all protocols and ports.
     pub fn tunnel_service(
         &self,
         from: PeerId,
         local: PeerId,
         source: IpAddr,
         dest: IpAddr,
+    ) -> Result<ServiceId, StreamRefusal> {
+        self.tunnel_service_where(from, local, source, dest, Ports::is_any)
+    }
+
+    fn tunnel_service_where(
+        &self,
+        from: PeerId,
+        local: PeerId,
+        source: IpAddr,
+        dest: IpAddr,
+        fits: impl Fn(&Ports) -> bool,
     ) -> Result<ServiceId, StreamRefusal> {
         let between = || self.services.iter().filter(|(_, s)| s.source == from && s.target == local);
         if between().next().is_none() {
@@ -205,11 +285,11 @@ impl Forwarding {
         if !dialable(dest) {
             return Err(StreamRefusal::ForbiddenDestination);
         }
-        let covers = |(s, d): &&(Option<IpNet>, Option<IpNet>)| {
-            s.is_none_or(|n| n.contains(&source)) && d.is_none_or(|n| n.contains(&dest))
+        let covers = |(s, d, ports): &Covered<'_>| {
+            s.is_none_or(|n| n.contains(&source)) && d.is_none_or(|n| n.contains(&dest)) && fits(ports)
         };
         // A service with an interface and no routes is used only if no route matches.
-        let best = |s: &ForwardedService| s.routes.iter().filter(covers).map(specificity).max();
+        let best = |s: &ForwardedService| s.all_routes().filter(covers).map(specificity).max();
         let covering = between().filter_map(|(id, s)| Some((best(s)?, Reverse(*id)))).max();
         let whole = || between().find(|(_, s)| s.whole_interface).map(|(id, _)| *id);
         covering.map(|(_, Reverse(id))| id).or_else(whole).ok_or(StreamRefusal::OutsideRoutes)
@@ -217,10 +297,10 @@ impl Forwarding {
 }
 
 /// Returns a sort key that orders routes of different services by specificity: by which CIDRs they have, then by source
-/// prefix length, then by destination prefix length (dataplane.md §6).
-fn specificity((source, dest): &(Option<IpNet>, Option<IpNet>)) -> impl Ord + use<> {
-    let length = |net: &Option<IpNet>| net.map(|n| n.prefix_len());
-    (source.is_some() && dest.is_some(), source.is_some(), length(source), length(dest))
+/// prefix length, then by destination prefix length, then by their ports (dataplane.md §6).
+fn specificity((source, dest, ports): Covered<'_>) -> impl Ord + use<> {
+    let length = |net: Option<IpNet>| net.map(|n| n.prefix_len());
+    (source.is_some() && dest.is_some(), source.is_some(), length(source), length(dest), Reverse(ports.width()))
 }
 
 fn dialable(ip: IpAddr) -> bool {
@@ -251,6 +331,7 @@ mod tests {
             mark: None,
             routes: vec![(net("10.1.0.0/16"), net("10.2.0.0/16")), (None, net("fd02::/16"))],
             whole_interface: false,
+            port_routes: Vec::new(),
         };
         (Forwarding::new(1, BTreeMap::new(), BTreeMap::from([(id, service)]), []), id)
     }

@@ -13,10 +13,10 @@ pub(super) struct RouteIndex(Vec<Tier>);
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Tier {
     kind: Kind,
-    /// The position in the route list of the most preferred route for each key. A key consists of a source network, a
+    /// The positions in the route list of the routes for each key, in order. A key consists of a source network, a
     /// destination network and an interface. A route that is bound to an interface also has a key without the
     /// interface, for lookups that accept any interface.
-    places: BTreeMap<RouteKey, usize>,
+    places: BTreeMap<RouteKey, Vec<usize>>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -56,19 +56,26 @@ impl RouteIndex {
             let (source, dest) = (route.source.map(|n| n.trunc()), route.dest.map(|n| n.trunc()));
             let place = RouteKey { source, dest, interface: route.interface.clone() };
             if kind.of_interface {
-                tier.places.entry(RouteKey { interface: None, ..place.clone() }).or_insert(at);
+                tier.places.entry(RouteKey { interface: None, ..place.clone() }).or_default().push(at);
             }
-            tier.places.entry(place).or_insert(at);
+            tier.places.entry(place).or_default().push(at);
         }
         Self(tiers)
     }
 
     /// Returns the position in the route list of the first route that matches a packet. Routes whose destination prefix
     /// is shorter than `dest_min` bits are skipped, so that a wide route does not capture a local network. Routes that
-    /// are bound to a service interface are exempt from that rule.
-    pub fn first(&self, source: IpAddr, dest: IpAddr, entered: Entered<'_>, dest_min: u8) -> Option<usize> {
+    /// are bound to a service interface are exempt from that rule. `fits` says whether the ports of the route at a position match.
+    pub fn first(
+        &self,
+        source: IpAddr,
+        dest: IpAddr,
+        entered: Entered<'_>,
+        dest_min: Option<u8>,
+        fits: impl Fn(usize) -> bool,
+    ) -> Option<usize> {
         self.0.iter().find_map(|tier| {
-            if !tier.kind.of_interface && tier.kind.dest.unwrap_or(0) < dest_min {
+            if !tier.kind.of_interface && tier.kind.dest < dest_min {
                 return None;
             }
             let interface = match entered {
@@ -80,7 +87,7 @@ impl RouteIndex {
             };
             let place =
                 RouteKey { source: net(source, tier.kind.source)?, dest: net(dest, tier.kind.dest)?, interface };
-            tier.places.get(&place).copied()
+            tier.places.get(&place)?.iter().copied().find(|at| fits(*at))
         })
     }
 }
@@ -114,7 +121,17 @@ mod tests {
             let [_, a, b, _] = n.to_be_bytes();
             let dest = IpNet::new(IpAddr::from([10, a, b, 0]), if n.is_multiple_of(5) { 16 } else { 24 });
             let (interface, source) = (None, None);
-            CompiledRoute { service, target, route: Some(n), interface, source, dest: dest.ok(), priority: 100 }
+            CompiledRoute {
+                service,
+                target,
+                route: Some(n),
+                interface,
+                source,
+                dest: dest.ok(),
+                priority: 100,
+                automatic: false,
+                ports: Default::default(),
+            }
         };
         let mut routes: Vec<_> = (0..1000).map(|n| route(256 * n)).collect();
         sort_routes(&mut routes);
@@ -123,7 +140,7 @@ mod tests {
             let mut n = 0u8;
             print_cost(&format!("routes: the one of 1,000 for a packet, {name}"), || {
                 let dest = IpAddr::from([10, 1, n, 1]);
-                assert!(index.first(source, dest, Entered::By(entered), 0).is_some());
+                assert!(index.first(source, dest, Entered::By(entered), None, |_| true).is_some());
                 n = n.wrapping_add(1);
             });
         }
@@ -148,7 +165,17 @@ mod tests {
             dest
         };
         let service = services[rng.below(services.len() as u64) as usize];
-        CompiledRoute { service, target, route: Some(id), interface, source, dest, priority: rng.below(2) as u16 }
+        CompiledRoute {
+            service,
+            target,
+            route: Some(id),
+            interface,
+            source,
+            dest,
+            priority: rng.below(2) as u16,
+            automatic: false,
+            ports: Default::default(),
+        }
     }
 
     proptest! {
@@ -165,14 +192,14 @@ mod tests {
                 let (source, dest) = (address(&mut rng, v4), address(&mut rng, v4));
                 let interface = [None, Some("svc_0"), Some("svc_1"), Some("eth0")][rng.below(4) as usize];
                 let first = routes.iter().position(|r| r.mismatch(source, dest, interface).is_none());
-                prop_assert_eq!(index.first(source, dest, Entered::By(interface), 0), first);
+                prop_assert_eq!(index.first(source, dest, Entered::By(interface), None, |_| true), first);
                 let named = |r: &CompiledRoute| r.interface.is_some() || r.dest.is_some_and(|d| d.prefix_len() >= 24);
                 let first = routes.iter().position(|r| named(r) && r.mismatch(source, dest, interface).is_none());
-                prop_assert_eq!(index.first(source, dest, Entered::By(interface), 24), first);
+                prop_assert_eq!(index.first(source, dest, Entered::By(interface), Some(24), |_| true), first);
                 let of_any = |r: &CompiledRoute| {
                     r.interface.is_some() && r.mismatch(source, dest, r.interface.as_deref()).is_none()
                 };
-                prop_assert_eq!(index.first(source, dest, Entered::Unknown, 0), routes.iter().position(of_any));
+                prop_assert_eq!(index.first(source, dest, Entered::Unknown, None, |_| true), routes.iter().position(of_any));
             }
         }
     }

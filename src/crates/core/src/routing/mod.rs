@@ -4,6 +4,7 @@
 mod explain;
 mod forwarding;
 mod index;
+mod offers;
 mod onward;
 mod order;
 mod own;
@@ -11,6 +12,7 @@ mod path;
 
 pub use explain::{Criterion, Mismatch};
 pub use forwarding::{ForwardedService, Forwarding, PeerPath};
+pub use offers::{Declined, Offer, judge_offers};
 pub use onward::{Bypass, Onward, bypasses};
 pub use order::{CompiledRoute, sort_routes};
 pub use own::{covers_among_others, network_of};

@@ -23,8 +23,13 @@ impl Onward {
     /// Collects the routes that `peer` can use to forward traffic from other peers. `own` are its usable outgoing
     /// services, and `cluster` are all services of the cluster.
     pub fn new<'a>(peer: PeerId, own: impl IntoIterator<Item = &'a Service>, cluster: &[Service]) -> Self {
+        let (automatic, written): (Vec<&Service>, Vec<&Service>) = own.into_iter().partition(|s| s.body.automatic);
+        let written: Vec<IpNet> = written.iter().flat_map(|service| open_destinations(&service.body)).collect();
+        // A wider route of an operator takes the traffic of an automatic one, so only its prefix length may count.
+        let automatic = automatic.iter().flat_map(|service| open_destinations(&service.body));
+        let automatic = automatic.filter(|net| !written.iter().any(|wider| wider.contains(net)));
         let mut hops: BTreeMap<IpNet, Vec<&ServiceBody>> =
-            own.into_iter().flat_map(|service| open_destinations(&service.body)).map(|net| (net, vec![])).collect();
+            written.iter().copied().chain(automatic).map(|net| (net, vec![])).collect();
         for body in cluster.iter().map(|service| &service.body) {
             for net in open_destinations(body) {
                 hops.entry(net).and_modify(|found| found.push(body));
@@ -204,7 +209,15 @@ mod tests {
     fn service(from: u8, to: u8, source: Option<&str>, dest: &str) -> Service {
         let now = UnixTime::from_secs(1);
         let (source_cidr, dest_cidr) = (source.map(net), Some(net(dest)));
-        let route = Route { id: 1, source_cidr, dest_cidr, priority: 100, version: 1, created_at: now };
+        let route = Route {
+            id: 1,
+            source_cidr,
+            dest_cidr,
+            priority: 100,
+            version: 1,
+            created_at: now,
+            ports: Default::default(),
+        };
         let body = ServiceBody {
             routes: vec![route],
             ..ServiceBody::plain(&format!("{from}-{to}"), peer(from), peer(to), now)

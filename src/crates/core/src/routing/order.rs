@@ -1,6 +1,6 @@
 //! The total order of routes, which the firewall, the engines and `routes explain` share. The first match wins.
 
-use crate::model::{PeerId, Route, RouteId, Service, ServiceId, interface_name};
+use crate::model::{PeerId, Ports, Route, RouteId, Service, ServiceId, interface_name};
 use ipnet::IpNet;
 
 /// One route of a service, in the form that is matched against packets.
@@ -15,7 +15,10 @@ pub struct CompiledRoute {
     pub interface: Option<String>,
     pub source: Option<IpNet>,
     pub dest: Option<IpNet>,
+    pub ports: Ports,
     pub priority: u16,
+    /// Whether the route comes from an offer, and therefore yields to the routes that an operator wrote.
+    pub automatic: bool,
 }
 
 impl CompiledRoute {
@@ -27,7 +30,9 @@ impl CompiledRoute {
             interface: None,
             source: route.source_cidr,
             dest: route.dest_cidr,
+            ports: route.ports.clone(),
             priority: route.priority,
+            automatic: service.body.automatic,
         }
     }
 
@@ -49,7 +54,9 @@ impl CompiledRoute {
                 interface,
                 source: None,
                 dest: None,
+                ports: Ports::ANY,
                 priority: 0,
+                automatic: false,
             });
         }
         found
@@ -57,7 +64,7 @@ impl CompiledRoute {
 
     /// Returns the route's sort key, with one element for each precedence rule ([`Criterion`]) except the final
     /// tie-break by service ID and route ID. A smaller key is preferred.
-    pub(super) fn rank(&self) -> [u32; 5] {
+    pub(super) fn rank(&self) -> [u32; 7] {
         let longer = |net: Option<IpNet>| u32::MAX - net.map_or(0, |net| net.prefix_len().into());
         let cidrs = match (self.source, self.dest) {
             (Some(_), Some(_)) => 0,
@@ -66,7 +73,8 @@ impl CompiledRoute {
             (None, None) => 3,
         };
         let priority = u32::MAX - u32::from(self.priority);
-        [self.interface.is_none().into(), cidrs, longer(self.source), longer(self.dest), priority]
+        let (elsewhere, automatic) = (self.interface.is_none().into(), self.automatic.into());
+        [elsewhere, automatic, cidrs, longer(self.source), longer(self.dest), self.ports.width(), priority]
     }
 }
 
@@ -91,6 +99,8 @@ mod tests {
             source: source.map(|s| s.parse().unwrap()),
             dest: dest.map(|s| s.parse().unwrap()),
             priority,
+            automatic: false,
+            ports: Default::default(),
         }
     }
 

@@ -3,8 +3,8 @@
 use super::canonical::{self, CanonicalError};
 use super::sign::{Domain, Transcript};
 use crate::model::{
-    ApiAccess, ClientId, ClusterId, DataPorts, Endpoint, LicenseId, PeerId, PublicKey, ScopeSet, Signature, SigningKey,
-    UnixTime, X25519Public, json_words,
+    ApiAccess, ClientId, ClusterId, DataPorts, Endpoint, LicenseId, PeerId, PublicKey, ScopeSet, ServiceId, Signature,
+    SigningKey, UnixTime, X25519Public, json_words,
 };
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use serde_json::Value;
@@ -32,6 +32,8 @@ pub mod kind {
     pub const FLOOR: &str = "floor";
     pub const ADMISSION: &str = "admission";
     pub const APPROVAL: &str = "approval";
+    pub const SITE: &str = "site";
+    pub const POLICY: &str = "policy";
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -161,6 +163,29 @@ impl Record {
         if self.transcript()?.verify(owner_key, &self.signature) { Ok(()) } else { Err(RecordError::BadSignature) }
     }
 
+    /// Returns whether the signer may write a record of this kind. A restricted member may write only about itself
+    /// (sites.md §3), and that includes kinds which this build does not know.
+    pub fn is_permitted(&self) -> bool {
+        let owner = self.key.owner;
+        if let Some(signer) = self.deleted_by() {
+            return !signer.is_restricted();
+        }
+        if !owner.is_restricted() {
+            return true;
+        }
+        match self.key.kind.as_str() {
+            kind::PEER | kind::SITE | kind::POLICY | kind::FLOOR => self.key.id == owner.to_string(),
+            kind::SERVICE => self.key.id.parse().is_ok_and(|id: ServiceId| id == id.owned_by(owner)),
+            // Only the member itself accepts these credentials.
+            kind::CREDENTIAL => true,
+            // A revocation also covers the key that it names, so that must be the key which signed it.
+            kind::REVOCATION => self.body_as::<RevocationBody>().is_ok_and(|body| {
+                body.peer_id == Some(owner) && body.public_key.is_some_and(|key| self.verify(&key).is_ok())
+            }),
+            _ => false,
+        }
+    }
+
     pub fn head(&self) -> Result<RecordHead, RecordError> {
         Ok(RecordHead { version: self.version, hash: canonical::digest(&self.body)? })
     }
@@ -191,6 +216,16 @@ pub struct PeerBody {
     /// Whether the peer accepts channels (cluster.md §12). Other peers then never call it in plain HTTP.
     #[serde(default)]
     pub accepts_channels: bool,
+    /// Whether the peer knows restricted members and delivery policies (sites.md).
+    #[serde(default)]
+    pub enforces_restrictions: bool,
+}
+
+/// The body of a `site` record, whose ID is its owner's peer ID (sites.md §1).
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SiteBody {
+    pub advertise: Vec<ipnet::IpNet>,
+    pub accept_routes: bool,
 }
 
 /// The digest of a credential's client secret, and the time at which the secret expires.
@@ -303,6 +338,9 @@ pub struct ApprovalBody {
     /// Whether the host is allowed to join the cluster because it redeemed an invitation. Otherwise an operator
     /// approved it.
     pub is_invited: bool,
+    /// Whether the host may join only as a restricted member.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_restricted: bool,
     pub expires_at: UnixTime,
 }
 

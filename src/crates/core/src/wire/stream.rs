@@ -181,6 +181,7 @@ words! {
             "routing loop: the target peer opened this connection itself, and its packets to the destination \
                  come back to the source peer";
         Repeated = 13, "exit_repeated", "the target peer already received this stream on another connection";
+        Policy = 14, "exit_policy", "the policy of the target peer does not allow the connection";
     }
 }
 

@@ -29,6 +29,10 @@ impl Queries {
 }
 
 impl Questions for Queries {
+    fn policy_refusals(&self) -> std::collections::BTreeMap<String, u64> {
+        self.source.upgrade().map(|source| source.counters.denied()).unwrap_or_default()
+    }
+
     fn traffic(&self) -> Traffic {
         self.source.upgrade().map(|source| source.counters.services()).unwrap_or_default()
     }

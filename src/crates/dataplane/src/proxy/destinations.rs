@@ -105,6 +105,7 @@ pub(super) mod tests {
             mark: Some(1),
             routes: vec![],
             whole_interface: false,
+            port_routes: Vec::new(),
         }
     }
 

@@ -19,7 +19,7 @@ use crate::{
     timing::Timing,
 };
 use arctic_core::{
-    model::{PeerId, PublicKey, Transport, lock},
+    model::{Destination, PeerId, PublicKey, Transport, lock},
     routing::Forwarding,
     wire::{
         ip::TCP,
@@ -300,20 +300,31 @@ impl Exit {
             Err(refusal) => {
                 drop(delivery);
                 self.report(peer, &header, carrier.transport(), refusal);
-                return self.refuse(carrier, refusal).await;
+                // Earlier releases would take the unknown code for a broken connection, and try again.
+                let is_unknown =
+                    refusal == StreamRefusal::Policy && self.forwarding.borrow().earlier_peers.contains(&peer);
+                return self.refuse(carrier, if is_unknown { StreamRefusal::OutsideRoutes } else { refusal }).await;
             }
         };
-        let (ends, counters) = (self.ends_of(&header, carrier.transport()), self.counters.service(service));
+        let by = carrier.transport();
+        let (ends, counters) = (self.ends_of(&header, by), self.counters.service(service));
         let flow = self.counters.flows.open(ends, Some(counters), carrier.round_trip());
         let still_valid =
             |f: &Forwarding| f.services.get(&service).is_some_and(|s| s.source == peer && s.target == self.host.id);
+        let is_denied = |f: &Forwarding| {
+            f.peers.contains_key(&peer) && f.check_policy(peer, Destination::tcp(header.dest)).is_err()
+        };
         let lanes = header.limited.then(|| self.shaper.lanes(service));
         let shape = lanes.map(|lanes| Shape { outward: lanes.quota_to_source(), inward: None });
         let (role, to_carrier) = (Role::Exit, encode_reply(Ok(())).to_vec());
         let start = Start { role, flow, delivery, to_carrier, to_edge: early, shape, edge_was_reset: false };
         tokio::select! {
             biased;
-            () = snapshots::until(&self.forwarding, |f| !still_valid(f)) => {
+            () = snapshots::until(&self.forwarding, |f| !still_valid(f) || is_denied(f)) => {
+                if is_denied(&self.forwarding.borrow().clone()) {
+                    self.report(peer, &header, by, StreamRefusal::Policy);
+                    return None;
+                }
                 tracing::debug!(%service, "reset a flow because its service was removed or now has a different source peer or target peer");
                 None
             }
@@ -336,10 +347,16 @@ impl Exit {
 
     fn report(&self, peer: PeerId, header: &StreamHeader, by: Transport, refusal: StreamRefusal) {
         let StreamHeader { service, source, dest, .. } = header;
-        if self.forwarding.borrow().services.contains_key(service) {
+        let forwarding = self.forwarding.borrow().clone();
+        if forwarding.services.contains_key(service) {
             let detail = format_args!("{source} to {dest}");
             self.counters.refuse_service(*service, peer, Refusal::Exit(refusal), detail);
-            self.counters.flows.refuse(self.ends_of(header, by), refusal.text().into());
+            match forwarding.check_policy(peer, Destination::tcp(*dest)) {
+                Err(denial) if refusal == StreamRefusal::Policy => {
+                    self.counters.deny(self.ends_of(header, by), &forwarding, denial)
+                }
+                _ => self.counters.flows.refuse(self.ends_of(header, by), refusal.text().into()),
+            }
         } else {
             self.counters.refuse(
                 Refusal::Exit(refusal),

@@ -24,7 +24,7 @@ use crate::{
     timing::Timing,
 };
 use arctic_core::{
-    model::{PeerId, PublicKey, ServiceId, Transport, lock},
+    model::{Destination, PeerId, PublicKey, ServiceId, Transport, lock},
     routing::{ForwardedService, Forwarding},
     wire::{ip::TCP, stream::StreamHeader},
 };
@@ -128,7 +128,7 @@ impl Source {
         let forwarding = self.forwarding.borrow().clone();
         let service = opened.as_ref().map(|opened| opened.service).or_else(|| {
             let interface = entered_by(&forwarding, &client);
-            forwarding.select(source.ip(), dest.ip(), interface.as_deref()).map(|route| route.service)
+            forwarding.route_for(source.ip(), Destination::tcp(dest), interface.as_deref()).map(|route| route.service)
         });
         let Some((service, known)) = service.and_then(|id| Some((id, forwarding.services.get(&id)?))) else {
             return self.counters.refuse(Refusal::NoRoute, format_args!("{source} to {dest}"));
@@ -231,7 +231,7 @@ impl Source {
         client: SocketAddr,
         dest: SocketAddr,
     ) -> Option<Result<(), (Refusal, String)>> {
-        let service = self.forwarding.borrow().select(client.ip(), dest.ip(), None)?.service;
+        let service = self.forwarding.borrow().route_for(client.ip(), Destination::tcp(dest), None)?.service;
         match self.open(service, client, dest, None, Divert::No).await {
             Ok(opened) => {
                 self.release(opened);

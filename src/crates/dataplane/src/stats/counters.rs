@@ -7,10 +7,10 @@ use super::{
     service::ServiceCounters,
 };
 use arctic_core::{
-    model::{PeerId, ServiceId, lock},
+    model::{Denial, POLICY_RULES_MAX, PeerId, ServiceId, lock},
     routing::Forwarding,
 };
-use arctic_host::env::Traffic;
+use arctic_host::env::{FlowEnds, Traffic};
 use std::{
     collections::BTreeMap,
     fmt,
@@ -25,6 +25,8 @@ pub struct Counters {
     pub(crate) flows: Arc<FlowTable>,
     /// The counts of refused connections and packets that belong to no known service.
     other: Refusals,
+    /// The flows that this host's policy has refused, by the text of the rule.
+    denied: Mutex<BTreeMap<String, u64>>,
 }
 
 impl Counters {
@@ -33,6 +35,22 @@ impl Counters {
     }
 
     /// Returns the counts, by reason, of refusals that belong to no known service.
+    pub fn denied(&self) -> BTreeMap<String, u64> {
+        lock(&self.denied).clone()
+    }
+
+    /// Lists a flow that this host's policy has refused, and counts it under its rule.
+    pub(crate) fn deny(&self, ends: FlowEnds, forwarding: &Forwarding, denial: Denial) {
+        let (rule, reason) = forwarding.explain_denial(denial);
+        self.flows.refuse(ends, reason.into());
+        let mut denied = lock(&self.denied);
+        // Only the rules of earlier policies can fill the map this far.
+        if denied.len() > 2 * POLICY_RULES_MAX {
+            denied.clear();
+        }
+        *denied.entry(rule).or_default() += 1;
+    }
+
     pub fn refused(&self) -> BTreeMap<&'static str, u64> {
         self.other.counts(false)
     }

@@ -123,6 +123,7 @@ fn everything(pair: &Pair) -> Service {
         priority: 100,
         version: 1,
         created_at: UnixTime::from_ms(0),
+        ports: Default::default(),
     };
     let body = ServiceBody {
         transport_type: Transport::Kcp,

@@ -175,6 +175,7 @@ impl Pair {
             mark: Some(1),
             routes: nets.iter().map(|n| (None, Some(n.parse().unwrap()))).collect(),
             whole_interface: false,
+            port_routes: Vec::new(),
         };
         Self { a, b, service, forwarded }
     }
@@ -214,6 +215,7 @@ impl Pair {
             priority: 100,
             version: 1,
             created_at: UnixTime::from_ms(0),
+            ports: Default::default(),
         });
         let body = ServiceBody {
             name: "s".into(),
@@ -231,6 +233,7 @@ impl Pair {
             next_route_id: 9,
             created_at: UnixTime::from_ms(0),
             updated_at: UnixTime::from_ms(0),
+            automatic: false,
         };
         let peers = BTreeMap::from([(self.a.id, self.a.path()), (self.b.id, self.b.path())]);
         let services = BTreeMap::from([(self.service, self.forwarded.clone())]);

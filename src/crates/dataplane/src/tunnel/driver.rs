@@ -402,7 +402,12 @@ impl TunnelDriver {
         packet: &mut [u8],
         now: Mono,
     ) -> Option<ServiceId> {
-        let passed = self.gate.take_from_peer(peer, packet, now).map_err(|stop| stopped(tunnel, stop)).ok()?;
+        let passed = self.gate.take_from_peer(peer, packet, now);
+        if let Some(denied) = self.gate.poll_denied() {
+            let ends = super::exchanges::ends_of(denied.flow, denied.service, tunnel.host.id);
+            tunnel.counters.deny(ends, self.gate.snapshot(), denied.denial);
+        }
+        let passed = passed.map_err(|stop| stopped(tunnel, stop)).ok()?;
         if self.must_wait(&passed, !passed.to_target) {
             self.wait(tunnel, QueuedPacket { packet: packet[..passed.len].to_vec(), passed });
         } else {

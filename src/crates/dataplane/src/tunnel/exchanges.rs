@@ -2,7 +2,7 @@
 //! so a flow is open from its first packet until it has been idle for a while.
 
 use crate::stats::{FlowTable, OpenFlow};
-use arctic_core::model::FlowCarrier;
+use arctic_core::model::{FlowCarrier, PeerId, ServiceId};
 use arctic_host::env::FlowEnds;
 use arctic_transport::iptun::{flows::FlowKey, gate::Passed};
 use std::{collections::BTreeMap, net::SocketAddr, sync::Arc};
@@ -27,12 +27,20 @@ struct Exchange {
     idle_seconds: u32,
 }
 
+pub(super) fn ends_of(
+    FlowKey { client, server, protocol, numbers }: FlowKey,
+    service: ServiceId,
+    target: PeerId,
+) -> FlowEnds {
+    let (from, to) = numbers.unwrap_or_default();
+    let (client, destination) = (SocketAddr::new(client, from), SocketAddr::new(server, to));
+    FlowEnds { service, target, carrier: FlowCarrier::Tunnel, protocol, client, destination }
+}
+
 impl Exchanges {
     pub fn count(&mut self, table: &Arc<FlowTable>, passed: &Passed) {
-        let Some(FlowKey { client, server, protocol, numbers }) = passed.flow else { return };
-        let (from, to) = numbers.unwrap_or_default();
-        let (client, destination) = (SocketAddr::new(client, from), SocketAddr::new(server, to));
-        let key = (protocol, client, destination);
+        let Some(ends) = passed.flow.map(|flow| ends_of(flow, passed.service, passed.peer)) else { return };
+        let key = (ends.protocol, ends.client, ends.destination);
         let known = self.open.get_mut(&key);
         // The flow's service or target peer may have changed, which starts a new entry.
         if let Some(exchange) = known.filter(|e| (e.passed.service, e.passed.peer) == (passed.service, passed.peer)) {
@@ -42,8 +50,6 @@ impl Exchanges {
         if self.open.len() >= EXCHANGES_MAX && !self.open.contains_key(&key) {
             return;
         }
-        let (service, target, carrier) = (passed.service, passed.peer, FlowCarrier::Tunnel);
-        let ends = FlowEnds { service, target, carrier, protocol, client, destination };
         let flow = table.open(ends, None, Box::new(|| None));
         flow.count(passed.to_target, passed.len);
         self.open.insert(key, Exchange { flow, passed: *passed, idle_seconds: 0 });

@@ -45,11 +45,20 @@ fn records() -> Vec<Vec<Record>> {
             created_at: START,
             enforces_admission: true,
             accepts_channels: true,
+            enforces_restrictions: true,
         };
         about(host, kind::PEER, host, json!(body))
     };
     let (source_cidr, dest_cidr) = ("192.0.2.0/24".parse().ok(), "198.51.100.0/24".parse().ok());
-    let routes = vec![Route { id: 1, source_cidr, dest_cidr, priority: 100, version: 1, created_at: START }];
+    let routes = vec![Route {
+        id: 1,
+        source_cidr,
+        dest_cidr,
+        priority: 100,
+        version: 1,
+        created_at: START,
+        ports: Default::default(),
+    }];
     let service = ServiceBody { routes, ..ServiceBody::plain("web", peer_id(THIRD), peer_id(LOCAL), START) };
     let service = record(THIRD, kind::SERVICE, &ServiceId::from_bytes([4; 16]).to_string(), json!(service));
     let tombstone = Record::sign_tombstone(key(THIRD), service.key.clone(), 6).unwrap();
@@ -95,7 +104,8 @@ fn records() -> Vec<Vec<Record>> {
     let cluster = ClusterBody { cluster_id, created_at: START, client_id, aliases: vec![cluster_id] };
     let lifts = vec![LiftedRecord { owner: peer_id(THIRD), version: 1 }];
     let admission = AdmissionBody { mode: AdmissionMode::Approval, removed_peer: None, changed_at: START, lifts };
-    let approval = ApprovalBody { public_key: key(STRANGER).public(), is_invited: true, expires_at: START };
+    let approval =
+        ApprovalBody { public_key: key(STRANGER).public(), is_invited: true, expires_at: START, is_restricted: false };
 
     vec![
         vec![peer(LOCAL)],

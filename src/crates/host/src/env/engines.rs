@@ -338,6 +338,11 @@ pub struct NotOpened {
 pub trait Questions: Send + Sync + 'static {
     fn traffic(&self) -> Traffic;
     fn flows(&self, filter: &FlowFilter) -> Flows;
+    /// Returns how many connections and datagram flows this host's policy has refused, by rule.
+    fn policy_refusals(&self) -> BTreeMap<String, u64> {
+        BTreeMap::new()
+    }
+
     /// Returns the address at which each transport has reached the peer.
     fn arrivals(&self, peer: PeerId) -> Vec<(Transport, SocketAddr)>;
     fn choice(&self, peer: PeerId) -> Option<Choice>;

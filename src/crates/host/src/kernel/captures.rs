@@ -4,13 +4,18 @@
 //! After the interface and the presence of each CIDR, the order of routes compares prefix lengths. The order therefore
 //! splits into tiers, and within a tier no two different networks of a family overlap. Each tier is one map from
 //! networks to the chain of a service, and tiers with longer prefixes come first. If several routes have the same
-//! networks, the first one gets the map entry and the others never match.
+//! networks, the first one gets the map entry and the others never match. Routes with ports come first in their tier, and
+//! are always rules.
 
 use super::{
     Capture, Family,
     program::{Action, Chain, Covers, Elements, Jump, Key, Match, Rule, Set},
 };
-use std::collections::{BTreeMap, BTreeSet};
+use arctic_core::wire::ip::TCP;
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    ops::RangeInclusive,
+};
 
 /// The thresholds that decide whether routes are compiled into nftables maps or into one rule each.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -65,12 +70,12 @@ pub(super) fn compile<'a>(
     let as_list = entering.len() + others.len() <= shape.list_max_rules;
     let mut compiler = Compiler { prefix, take_of, shape, services: BTreeSet::new(), captured: Captured::default() };
     compiler.captured.by_interface = if as_list || entering.len() <= shape.tier_max_rules {
-        entering.iter().map(|part| part.rule(true)).collect()
+        entering.iter().flat_map(|part| part.rules(true)).collect()
     } else {
         compiler.by_interface(entering)
     };
     compiler.captured.rules =
-        if as_list { others.iter().map(|part| part.rule(true)).collect() } else { compiler.tiers("", &others) };
+        if as_list { others.iter().flat_map(|part| part.rules(true)).collect() } else { compiler.tiers("", &others) };
     compiler.captured
 }
 
@@ -82,6 +87,23 @@ struct Part<'a> {
 }
 
 impl Part<'_> {
+    /// Returns one rule, or one for each entry of the route's ports that the action can apply to.
+    fn rules(&self, with_interface: bool) -> Vec<Rule> {
+        if self.capture.ports.is_any() {
+            return vec![self.rule(with_interface)];
+        }
+        let is_for_tcp = self.take.matches.contains(&Match::Protocol(TCP));
+        let entries = self.capture.ports.entries().filter(|(protocol, _)| !is_for_tcp || *protocol == TCP);
+        let narrowed = |(protocol, range): (u8, Option<RangeInclusive<u16>>)| {
+            let mut rule = self.rule(with_interface);
+            rule.matches.extend((!is_for_tcp).then_some(Match::Protocol(protocol)));
+            rule.matches
+                .extend(range.iter().flat_map(|r| [Match::DestPortFrom(*r.start()), Match::DestPortTo(*r.end())]));
+            rule
+        };
+        entries.map(narrowed).collect()
+    }
+
     fn rule(&self, with_interface: bool) -> Rule {
         let Capture { source, dest, interface, .. } = self.capture;
         let mut matches = Vec::new();
@@ -132,7 +154,7 @@ impl Compiler<'_> {
         let mut jumps = Vec::with_capacity(interfaces.len());
         for (interface, parts) in interfaces {
             let rules = if parts.len() <= self.shape.list_max_rules {
-                parts.iter().map(|part| part.rule(false)).collect()
+                parts.iter().flat_map(|part| part.rules(false)).collect()
             } else {
                 self.tiers(&format!("on_{interface}_"), &parts)
             };
@@ -148,7 +170,9 @@ impl Compiler<'_> {
     /// maps to keep them unique.
     fn tiers(&mut self, infix: &str, parts: &[Part<'_>]) -> Vec<Rule> {
         let mut rules = Vec::new();
-        for tier in parts.chunk_by(|a, b| a.lengths() == b.lengths()) {
+        for tier in
+            parts.chunk_by(|a, b| a.lengths() == b.lengths() && a.capture.ports.is_any() && b.capture.ports.is_any())
+        {
             for family in Family::BOTH {
                 let of_family: Vec<&Part<'_>> = tier.iter().filter(|part| part.family == family).collect();
                 rules.extend(self.tier(infix, &of_family));
@@ -158,9 +182,10 @@ impl Compiler<'_> {
     }
 
     fn tier(&mut self, infix: &str, parts: &[&Part<'_>]) -> Vec<Rule> {
-        let key = parts.first().and_then(|part| part.place()).map(|(key, _)| key);
+        let key =
+            parts.first().filter(|part| part.capture.ports.is_any()).and_then(|part| part.place()).map(|(key, _)| key);
         let Some(key) = key.filter(|_| parts.len() > self.shape.tier_max_rules) else {
-            return parts.iter().map(|part| part.rule(false)).collect();
+            return parts.iter().flat_map(|part| part.rules(false)).collect();
         };
         let mut jumps = BTreeMap::<Covers, Jump>::new();
         for part in parts {

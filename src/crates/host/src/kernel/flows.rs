@@ -12,6 +12,8 @@ pub struct TrackedFlow {
     /// The destination address of the flow's first packet, after destination NAT. Arctic matches the routes of services
     /// against this address.
     pub dest: IpAddr,
+    /// The source port and the destination port, if the protocol has ports.
+    pub ports: Option<(u16, u16)>,
     /// Whether source NAT changes the sender's address.
     pub is_masqueraded: bool,
     pub mark: u32,

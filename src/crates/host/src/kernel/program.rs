@@ -161,6 +161,8 @@ pub enum Match {
     DestPortIsNot(u16),
     /// Matches a packet whose destination port is at least the given number.
     DestPortFrom(u16),
+    /// Matches a packet whose destination port is at most the given number.
+    DestPortTo(u16),
     /// Matches a packet whose destination port is in the named nftables set of the rule's table.
     DestPortIn(&'static str),
     /// Matches a packet whose destination is an address of this host, a broadcast address or a multicast address.

@@ -9,7 +9,7 @@ use super::{
     program::{Action, Chain, ChainKind, Elements, Hook, Match, Rule, Set, Table},
 };
 use arctic_core::{
-    model::{RouteId, ServiceId, special_networks},
+    model::{Ports, RouteId, ServiceId, special_networks},
     wire::ip::{TCP, UDP},
 };
 use ipnet::IpNet;
@@ -112,6 +112,7 @@ pub struct Capture {
     /// The source CIDR of a captured route. If the destination is set too, both have the same address family.
     pub source: Option<IpNet>,
     pub dest: Option<IpNet>,
+    pub ports: Ports,
     /// The service interface to which the route is bound. If it is set, only traffic that arrives on that interface is
     /// captured.
     pub interface: Option<String>,

@@ -297,6 +297,7 @@ impl Expressions {
             Match::DestPort(port) => self.port(2, CMP_EQ, *port),
             Match::DestPortIsNot(port) => self.port(2, CMP_NEQ, *port),
             Match::DestPortFrom(port) => self.port(2, CMP_GTE, *port),
+            Match::DestPortTo(port) => self.port(2, CMP_LTE, *port),
             Match::DestPortIn(set) => {
                 self.payload(REG_1, TRANSPORT_HEADER, 2, 2);
                 self.lookup(set, false);

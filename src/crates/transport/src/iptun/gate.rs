@@ -8,7 +8,7 @@
 //! ```
 //!
 //! The gate finds the service of a packet from the TUN device by repeating the route selection that marked the packet
-//! (`Forwarding::select`). An fwmark does not survive a TUN device, and a device for each service would need a routing
+//! (`Forwarding::route_for`). An fwmark does not survive a TUN device, and a device for each service would need a routing
 //! table for each service, but only ten tables are available.
 
 use super::{
@@ -16,15 +16,18 @@ use super::{
     packet::{End, Header, Part, Role},
 };
 use arctic_core::{
-    model::{Mono, PeerId, ServiceId, words},
+    model::{Denial, Destination, Mono, PeerId, ServiceId, words},
     routing::{CompiledRoute, Forwarding},
     wire::{ip::TCP, stream::StreamRefusal},
 };
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     net::{IpAddr, SocketAddr},
     sync::Arc,
 };
+
+/// The most pairs of hosts for which the gate remembers that their latest fragments were requests.
+const FRAGMENTED_MAX: usize = 4096;
 
 words! {
     /// The reason why the IP tunnel drops a packet. Drops are counted. The sender is not notified, except that a packet
@@ -44,6 +47,7 @@ words! {
         Unreachable, "tunnel_unreachable", "the peer has no known address, or sending to the peer failed on this host";
         OverLimit, "tunnel_over_limit", "the queue for the service's bandwidth limit is full";
         NotAuthentic, "tunnel_not_authentic", "datagram failed authentication or is a replay";
+        Policy, "tunnel_policy", "the policy of this host does not allow the packet";
     }
 }
 
@@ -79,6 +83,14 @@ pub struct Passed {
     pub was_for: IpAddr,
 }
 
+/// A flow from another peer that this host's policy has refused.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Denied {
+    pub service: ServiceId,
+    pub flow: FlowKey,
+    pub denial: Denial,
+}
+
 pub type Forbids = Box<dyn Fn(SocketAddr) -> bool + Send>;
 
 /// Filters and translates this peer's tunnel packets in both directions. It does no I/O.
@@ -96,6 +108,12 @@ pub struct Gate {
     /// peer's flows.
     peer_flows: BTreeMap<PeerId, Flows>,
     aliases: Aliases,
+    /// The flows that the policy has refused, so that each is reported once.
+    denied: Flows,
+    newly_denied: Option<Denied>,
+    /// Hosts may send requests to each other in both directions, and only the first fragment of a datagram shows whether it
+    /// is a request or a reply. This holds the flows whose latest first fragment from a peer was a request.
+    fragmented_requests: BTreeSet<FlowKey>,
     last: Option<CachedVerdict>,
 }
 
@@ -130,6 +148,9 @@ impl Gate {
             local_flows: Flows::default(),
             peer_flows: BTreeMap::new(),
             aliases: Aliases::default(),
+            denied: Flows::default(),
+            newly_denied: None,
+            fragmented_requests: BTreeSet::new(),
             last: None,
         }
     }
@@ -160,6 +181,11 @@ impl Gate {
     /// Checks and translates a packet that was received from a peer.
     pub fn take_from_peer(&mut self, peer: PeerId, packet: &mut [u8], now: Mono) -> Result<Passed, Stop> {
         self.take(Some(peer), packet, now)
+    }
+
+    /// Returns the flow of the last packet from a peer, if the policy has refused that flow for the first time.
+    pub fn poll_denied(&mut self) -> Option<Denied> {
+        self.newly_denied.take()
     }
 
     fn take(&mut self, from: Option<PeerId>, packet: &mut [u8], now: Mono) -> Result<Passed, Stop> {
@@ -203,7 +229,8 @@ impl Gate {
         let (peer, service) = match known.filter(|flow| flow.snapshot == self.snapshots) {
             Some(flow) => (flow.peer, flow.service),
             None => {
-                let route = select(&forwarding, header.source, header.dest).ok_or(TunnelRefusal::NoRoute)?;
+                let route =
+                    select(&forwarding, header.source, destination(header, role)).ok_or(TunnelRefusal::NoRoute)?;
                 (route.target, route.service)
             }
         };
@@ -230,6 +257,10 @@ impl Gate {
         if known.is_none_or(|s| s.source != peer || s.target != self.local) {
             return Err(TunnelRefusal::NoFlow.into());
         }
+        let to = Destination { ip: key.server, protocol: key.protocol, port: key.numbers.map(|(_, to)| to) };
+        if flow.snapshot != self.snapshots && self.forwarding.check_policy(peer, to).is_err() {
+            return Err(Stop::Refused { reason: TunnelRefusal::Policy, service: Some((flow.service, peer)) });
+        }
         if let Some((at, quoted)) = quote {
             quoted.set_address(&mut packet[at..], End::Source, client);
         }
@@ -253,7 +284,16 @@ impl Gate {
             let is_valid = known.source == self.local && known.targets().any(|target| target == peer);
             is_valid.then_some((flow.service, quote.is_none().then_some(key)))
         });
-        match replied {
+        let pair = FlowKey { client: header.source, server: header.dest, protocol: header.protocol, numbers: None };
+        match (header.part, replied) {
+            (Part::First, None) if self.fragmented_requests.len() >= FRAGMENTED_MAX => {
+                self.fragmented_requests = [pair].into()
+            }
+            (Part::First, None) => drop(self.fragmented_requests.insert(pair)),
+            (Part::First, Some(_)) => drop(self.fragmented_requests.remove(&pair)),
+            (Part::Whole | Part::Later, _) => {}
+        }
+        match replied.filter(|_| header.part != Part::Later || !self.fragmented_requests.contains(&pair)) {
             Some((service, flow)) => {
                 Ok(Passed { peer, service, flow, to_target: false, len: header.len, was_for: header.dest })
             }
@@ -274,7 +314,10 @@ impl Gate {
         });
         let service = match known {
             Some(flow) => flow.service,
-            None => self.admit(&forwarding, peer, header, role)?,
+            None => {
+                let service = self.admit(&forwarding, peer, header, role)?;
+                self.check_policy(peer, service, packet, header, now).map(|()| service)?
+            }
         };
         let refused = |reason| Stop::Refused { reason, service: Some((service, peer)) };
         let quote = match role {
@@ -304,13 +347,41 @@ impl Gate {
         header: &Header,
         role: Option<Role>,
     ) -> Result<ServiceId, Stop> {
-        let service = forwarding.tunnel_service(peer, self.local, header.source, header.dest).map_err(reason_of)?;
+        let service = forwarding
+            .tunnel_service_for(peer, self.local, header.source, destination(header, role))
+            .map_err(reason_of)?;
         let own_port = matches!(role, Some(Role::Data { to, .. }) if (self.forbids)((header.dest, to).into()));
         if is_alias(header.dest) || own_port {
             let service = Some((service, peer));
             return Err(Stop::Refused { reason: TunnelRefusal::ForbiddenDestination, service });
         }
         Ok(service)
+    }
+
+    /// Checks a remote client's packet against this host's policy. An ICMP error is judged like the flow that it is about.
+    fn check_policy(
+        &mut self,
+        peer: PeerId,
+        service: ServiceId,
+        packet: &[u8],
+        header: &Header,
+        now: Mono,
+    ) -> Result<(), Stop> {
+        let role = header.role(packet)?;
+        let mut to = destination(header, role);
+        if let Some(Role::ErrorAbout(at)) = role {
+            let reply = header.quoted(packet, at)?;
+            let flow = key_of(&reply, reply.dest, reply.role(&packet[at..])?, true).ok_or(TunnelRefusal::NoFlow)?;
+            (to.protocol, to.port) = (flow.protocol, flow.numbers.map(|(_, port)| port));
+        }
+        let Err(denial) = self.forwarding.check_policy(peer, to) else { return Ok(()) };
+        let denied = Flow { peer, service, client: header.source, snapshot: self.snapshots };
+        let flow = key_of(header, header.source, role, false).filter(|flow| flow.numbers.is_some());
+        if let Some(flow) = flow.filter(|flow| self.denied.get(flow, now) != Some(denied)) {
+            self.denied.insert(flow, denied, now);
+            self.newly_denied = Some(Denied { service, flow, denial });
+        }
+        Err(Stop::Refused { reason: TunnelRefusal::Policy, service: Some((service, peer)) })
     }
 
     /// Handles, on the target peer, a client's ICMP error about a reply. Returns the offset and header of the quoted
@@ -344,8 +415,16 @@ fn reason_of(refusal: StreamRefusal) -> TunnelRefusal {
 
 /// Selects the route for a packet from the TUN device, whose original input interface is no longer known. A route that
 /// is bound to a service interface is used only if no other route matches.
-fn select(forwarding: &Forwarding, source: IpAddr, dest: IpAddr) -> Option<&CompiledRoute> {
-    forwarding.select(source, dest, None).or_else(|| forwarding.select_of_interfaces(source, dest))
+fn select(forwarding: &Forwarding, source: IpAddr, to: Destination) -> Option<&CompiledRoute> {
+    forwarding.route_for(source, to, None).or_else(|| forwarding.route_of_interfaces_for(source, to))
+}
+
+fn destination(header: &Header, role: Option<Role>) -> Destination {
+    let port = match role {
+        Some(Role::Data { to, .. }) => Some(to),
+        Some(Role::ErrorAbout(_)) | None => None,
+    };
+    Destination { ip: header.dest, protocol: header.protocol, port }
 }
 
 /// Returns the flow key of a client's packet or, if `is_reply`, of a server's packet. Returns `None` for ICMP errors,

@@ -35,7 +35,7 @@ pub mod train;
 mod usage;
 mod wireguard;
 
-pub use gate::{Gate, Passed, Stop, TunnelRefusal};
+pub use gate::{Denied, Gate, Passed, Stop, TunnelRefusal};
 pub use outbox::Outbox;
 pub use sessions::{Received, Sessions};
 

@@ -5,6 +5,7 @@ mod costs;
 mod mtu;
 mod network;
 mod paths;
+mod policy;
 mod repair;
 mod timers;
 mod wire;
@@ -123,6 +124,7 @@ fn snapshot(
             priority: 100,
             version: 1,
             created_at: now,
+            ports: Default::default(),
         });
         let body = ServiceBody { routes: made.collect(), ..ServiceBody::plain("s", id(*source), id(target), now) };
         let service = Service { id: service_of(*source), version: 1, body };
@@ -136,6 +138,7 @@ fn snapshot(
             mark: Some(1),
             routes: routes.iter().map(|(s, d)| (net(s), net(d))).collect(),
             whole_interface: false,
+            port_routes: Vec::new(),
         };
         services.insert(service.id, forwarded);
         if *source == local {
@@ -414,20 +417,22 @@ fn a_clients_icmp_error_reaches_the_server_and_quotes_the_original_reply() {
     }
 }
 
+/// Returns the fragment of an IPv4 packet that has the given bytes of its payload.
+fn part(whole: &[u8], from: usize, to: usize, last: bool) -> Vec<u8> {
+    let mut p = whole[..20].to_vec();
+    p.extend(&whole[20 + from..20 + to]);
+    p[2..4].copy_from_slice(&((20 + to - from) as u16).to_be_bytes());
+    p[6..8].copy_from_slice(&((from / 8) as u16 | if last { 0 } else { 0x2000 }).to_be_bytes());
+    p[10..12].fill(0);
+    let sum = !ones(&p[..20], 0);
+    p[10..12].copy_from_slice(&sum.to_be_bytes());
+    p
+}
+
 #[test]
 fn later_fragments_are_translated_like_the_first() {
     let mut three = Three::new(&[V4]);
     let whole = udp("10.1.0.2", "10.9.0.2", 5000, 53, &[7; 64]);
-    let part = |whole: &[u8], from: usize, to: usize, last: bool| {
-        let mut p = whole[..20].to_vec();
-        p.extend(&whole[20 + from..20 + to]);
-        p[2..4].copy_from_slice(&((20 + to - from) as u16).to_be_bytes());
-        p[6..8].copy_from_slice(&((from / 8) as u16 | if last { 0 } else { 0x2000 }).to_be_bytes());
-        p[10..12].fill(0);
-        let sum = !ones(&p[..20], 0);
-        p[10..12].copy_from_slice(&sum.to_be_bytes());
-        p
-    };
     let first = three.there(&part(&whole, 0, 40, false)).unwrap();
     let later = three.there(&part(&whole, 40, 72, true)).unwrap();
     assert_eq!(ends(&first), ends(&later));

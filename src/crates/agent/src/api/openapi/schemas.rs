@@ -89,7 +89,7 @@ type Schemas = Vec<(&'static str, Value)>;
 
 /// Returns all JSON schemas of the OpenAPI document, keyed by name.
 pub(super) fn all() -> Value {
-    let all = [any(), health(), peers(), services(), routes(), credentials(), cluster(), confirm(), license()];
+    let all = [any(), health(), peers(), services(), routes(), sites(), credentials(), cluster(), confirm(), license()];
     all.into_iter().flatten().collect()
 }
 
@@ -142,6 +142,17 @@ fn services() -> Schemas {
         Traffic: TrafficView::schema(),
         TrafficList: TrafficListView::schema(),
         FlowList: FlowListView::schema(),
+    })
+}
+
+fn sites() -> Schemas {
+    let rules = json!({"type": "array", "items": text(), "maxItems": crate::api::policy::LINES_MAX});
+    Vec::from(fields! {
+        Site: SiteView::schema(),
+        SiteList: SiteListView::schema(),
+        UpdateSite: request(&[], arctic_core::model::SiteSettings::properties()),
+        Policy: extended::<AppliedView>(PolicyView::schema()),
+        SetPolicy: request(&["rules"], fields! { rules: nullable(rules) }),
     })
 }
 

@@ -31,6 +31,11 @@ pub(in crate::api) async fn set_mode(r: Request) -> ApiResult {
     let mode = mode.ok_or_else(|| fields.wrong("mode", "license or approval"))?;
     let (author, now) = (r.identity()?, r.now());
     let state = transaction::write(&r, move |tx| {
+        if mode == AdmissionMode::License && membership::has_restricted_members(&**tx)? {
+            let text = "the admission mode must stay approval, because a restricted member could pass the license on";
+            return Err(Refused::new(arctic_core::model::Code::Conflict, text)
+                .with_hint("admit hosts with `arctic peers invite`"));
+        }
         membership::set_admission_mode(tx, &author, mode, None, now)?;
         Ok(State::read(tx)?)
     });
@@ -46,19 +51,26 @@ pub(in crate::api) fn summary(r: &Request) -> Result<(AdmissionMode, Vec<String>
 struct State {
     change: Option<ModeChange>,
     members: Vec<PeerRow>,
+    has_restricted_members: bool,
 }
 
 impl State {
     fn read(ledger: &impl LedgerView<Error = StoreError>) -> Result<Self, StoreError> {
-        Ok(Self { change: membership::mode_change(ledger)?, members: ledger.trusted_peers()? })
+        Ok(Self {
+            change: membership::mode_change(ledger)?,
+            members: ledger.trusted_peers()?,
+            has_restricted_members: membership::has_restricted_members(ledger)?,
+        })
     }
 
     fn mode(&self) -> AdmissionMode {
-        self.change.as_ref().map_or(AdmissionMode::License, |change| change.body.mode)
+        let chosen = self.change.as_ref().map_or(AdmissionMode::License, |change| change.body.mode);
+        if self.has_restricted_members { AdmissionMode::Approval } else { chosen }
     }
 
     fn reason(&self) -> String {
         match self.change.as_ref().map(|change| &change.body) {
+            _ if self.has_restricted_members => "the cluster has restricted members, which know the license".to_owned(),
             None => "this is the default".to_owned(),
             Some(AdmissionBody { removed_peer: None, .. }) => "an operator chose this mode".to_owned(),
             Some(AdmissionBody { removed_peer: Some(name), .. }) => {

@@ -85,6 +85,9 @@ view! {
         limit_mbps: Option<u32>,
         candidates: Vec<CandidateView>,
         candidates_total: usize,
+        ;
+        /// Reason why the policy of the target peer refuses the traffic
+        policy_refusal: String,
     }
 
     /// A candidate route that `routes explain` evaluated for the packet.
@@ -99,6 +102,9 @@ view! {
         outcome: &'static str = one_of(["wins", "loses"]),
         reason: &'static str = one_of(candidate_reasons()),
         message: String,
+        ;
+        ports: String,
+        automatic: bool,
     }
 
     pub struct ConnectionTestView => ConnectionTest {

@@ -20,6 +20,7 @@ mod diagnostics;
 mod peers;
 mod read;
 mod services;
+mod sites;
 
 pub use access::*;
 pub use cluster::*;
@@ -27,6 +28,7 @@ pub use diagnostics::*;
 pub use peers::*;
 pub use read::{Field, FromJson, Malformed, Response, json_key};
 pub use services::*;
+pub use sites::*;
 
 use serde::Serialize;
 use serde_json::{Value, json};

@@ -59,6 +59,8 @@ view! {
         /// Time when this agent first learned of the peer
         created_at: UnixTime,
         ;
+        /// Whether the peer may manage only itself and its own services; absent if it is an administrator
+        restricted: bool,
         /// Whether the peer responded to the probe of `peers get`; its status follows only after 30 s of silence
         responds: bool,
         /// Warnings about a peer that was just added

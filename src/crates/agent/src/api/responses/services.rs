@@ -63,6 +63,8 @@ view! {
         /// Traffic counters on this agent; null if this agent is neither the source peer nor a target peer
         traffic: Option<TrafficView> = nullable(refer("Traffic")),
         ;
+        /// Whether the source peer maintains the service from the networks that its targets offer
+        automatic: bool,
         /// Names of the fallback targets
         fallback_peer_names: Vec<Option<String>>,
         /// Target peer that new flows currently go to, as known to the source peer
@@ -102,6 +104,9 @@ view! {
         version: u64,
         /// Time when the route was added
         created_at: UnixTime,
+        ;
+        /// Protocols and destination ports that the route matches, such as tcp/873; absent if it matches all
+        ports: String,
     }
 
     pub struct RouteListView => RouteList {

@@ -1,7 +1,6 @@
 //! The service API endpoints (api.md §5). Read requests use this agent's copy of a service, and write requests are
 //! forwarded to the owner, which is the source peer.
 
-mod names;
 mod request;
 mod view;
 
@@ -13,7 +12,7 @@ use super::{
     responses::{NoticesView, ServiceListView, sorted},
     transaction,
 };
-use crate::store::{PeerRow, Tx, View};
+use crate::store::{PeerRow, Tx, View, default_service_name, mint_service_id};
 use arctic_cluster::membership;
 use arctic_core::{
     model::{Code, PeerId, Refused, Scope, Service, ServiceBody, ServiceId, UnixTime, check_ends},
@@ -24,7 +23,6 @@ use hyper::{
     Method,
     header::{ETAG, HeaderValue, IF_MATCH},
 };
-use names::{default_name, mint_id};
 pub(super) use request::ServiceRequest;
 use request::{changed, newly_requested, read_change};
 use serde_json::Value;
@@ -95,7 +93,7 @@ pub(super) async fn create(r: Request) -> ApiResult {
         entitlement.document.check_features_of(&body)?;
         entitlement.document.check_services(services.len() + 1)?;
         check_mark_is_left(&services, author.peer_id, mask)?;
-        let id = mint_id(&services, now, &mut rng)?;
+        let id = mint_service_id(&services, author.peer_id, now, &mut rng)?;
         Ok(tx.put_service(&author, id, &body)?)
     });
     let made = made.await?;
@@ -199,11 +197,10 @@ async fn forwarded(
 
 fn body_of(tx: &Tx<'_>, request: &ServiceRequest, source: PeerId, now: UnixTime) -> Result<ServiceBody, Refused> {
     let target = trusted(tx, &request.target, "target")?;
-    let name = match &request.settings.name {
-        Some(name) => name.clone(),
-        None => default_name(tx, source, &target)?,
-    };
-    let body = request.settings.change(&ServiceBody::plain(&name, source, target.peer_id, now));
+    let mut body = request.settings.change(&ServiceBody::plain("", source, target.peer_id, now));
+    if request.settings.name.is_none() {
+        body.name = default_service_name(&body, &tx.trusted_peers()?, &tx.services()?);
+    }
     check_targets(tx, &body)?;
     Ok(body)
 }
@@ -290,9 +287,15 @@ fn unknown(text: &str) -> Refused {
     not_found(format!("service `{}` not found", clip(text)))
 }
 
-/// Finds the service whose id is in the request's URL.
+/// Finds the service whose id is in the request's URL. Fails if the request would change an automatic service.
 pub(super) fn find(r: &Request) -> Result<Service, Refused> {
     let text = r.param("sid");
     let id: ServiceId = text.parse().map_err(|_| unknown(text))?;
-    r.node().store().read(|v| v.service(id))?.ok_or_else(|| unknown(text))
+    let service = r.node().store().read(|v| v.service(id))?.ok_or_else(|| unknown(text))?;
+    if service.body.automatic && r.endpoint.is_write() {
+        let text = format!("service {} is automatic, so it follows the networks that peers offer", service.body.name);
+        return Err(Refused::new(Code::Conflict, text)
+            .with_hint("add a route of your own, which takes precedence, or change the offers with `arctic sites`"));
+    }
+    Ok(service)
 }

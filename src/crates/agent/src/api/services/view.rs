@@ -121,6 +121,7 @@ impl ViewContext<'_> {
             bandwidth_limit_mbps: body.bandwidth_limit_mbps,
             fully_transparent: body.fully_transparent,
             fail_closed: body.fail_closed,
+            automatic: body.automatic.then_some(true),
             interface_name: body.requires_interface.then(|| interface_name(service.id)),
             interface_mac: interface.map(|i| i.mac.to_string()),
             interface_ipv4_cidr: interface.and_then(|i| i.ipv4),
@@ -143,8 +144,9 @@ impl ViewContext<'_> {
 
 impl RouteView {
     pub(in crate::api) fn of(route: &Route) -> Self {
-        let Route { id, source_cidr, dest_cidr, priority, version, created_at } = *route;
-        Self { id, priority, source_cidr, dest_cidr, version, created_at }
+        let Route { id, source_cidr, dest_cidr, priority, version, created_at, .. } = *route;
+        let ports = (!route.ports.is_any()).then(|| route.ports.to_string());
+        Self { ports, id, priority, source_cidr, dest_cidr, version, created_at }
     }
 }
 

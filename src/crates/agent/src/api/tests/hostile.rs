@@ -28,7 +28,7 @@ async fn agent() -> (Agent, Map<String, Value>) {
     let right = json!({
         "target_peer_id": target, "endpoints": ["127.0.0.1:1"], "routes": [{"dest_cidr": "10.1.0.0/16"}],
         "src": "10.0.0.1", "dst": "10.0.0.2", "proto": "tcp", "within_s": 5, "services": ["one"], "purpose": "test",
-        "id": "cfm_x", "dest": "10.0.0.2:80", "mode": "approval",
+        "id": "cfm_x", "dest": "10.0.0.2:80", "mode": "approval", "rules": ["allow"],
     });
     let mut right = right.as_object().unwrap().clone();
     right.insert("sid".into(), made["id"].clone());
@@ -49,6 +49,17 @@ fn writes(right: &Map<String, Value>) -> Vec<(Method, String, Value)> {
         found.push((endpoint.method.clone(), format!("{path}{dry}"), schema));
     }
     found
+}
+
+/// Sends a JSON body with a credential that the path accepts.
+async fn send_as_admin(agent: &Agent, method: &Method, path: &str, body: impl Into<String>) -> super::agent::Reply {
+    let bearer = format!("Bearer {}", agent.caller.token.as_deref().unwrap());
+    let proof = if path.starts_with("/v1/policy") {
+        ("x-arctic-recovery", super::agent::RECOVERY)
+    } else {
+        ("authorization", bearer.as_str())
+    };
+    agent.caller.send(method.clone(), path, &[proof, ("content-type", "application/json")], body.into()).await
 }
 
 fn right_body(schema: &Value, right: &Map<String, Value>) -> Value {
@@ -82,11 +93,8 @@ async fn rejects_wrong_types_unknown_fields_and_huge_numbers_and_names_the_field
     let (agent, right) = agent().await;
     let state = || agent.node.store().read(|v| Ok::<_, StoreError>((v.all_records()?, v.peers()?))).unwrap();
     let before = state();
-    let send = async |method: &Method, path: &str, body: &Value| {
-        let bearer = format!("Bearer {}", agent.caller.token.as_deref().unwrap());
-        let headers = [("authorization", bearer.as_str()), ("content-type", "application/json")];
-        agent.caller.send(method.clone(), path, &headers, body.to_string()).await
-    };
+    let send =
+        async |method: &Method, path: &str, body: &Value| send_as_admin(&agent, method, path, body.to_string()).await;
     let corpus =
         [json!({"a": 1}), json!([[]]), json!(true), json!("x"), json!(1.5), json!(-1), json!(u64::MAX), json!(1e300)];
     for (method, path, schema) in writes(&right) {
@@ -118,18 +126,14 @@ async fn rejects_wrong_types_unknown_fields_and_huge_numbers_and_names_the_field
             assert!(reply.error().contains("unknown field"), "{}", reply.text);
         }
         for broken in ["", "{", "[]", "null", "\"x\"", "{\"a\":1,\"a\":2}", "\u{feff}", "{\"a\":\"\u{1}\"}", "nul"] {
-            let bearer = format!("Bearer {}", agent.caller.token.as_deref().unwrap());
-            let headers = [("authorization", bearer.as_str()), ("content-type", "application/json")];
-            let reply = agent.caller.send(method.clone(), &path, &headers, broken).await;
+            let reply = send_as_admin(&agent, &method, &path, broken).await;
             assert_eq!(reply.refusal(), (400, "INVALID_REQUEST"), "{method} {path} {broken}: {}", reply.text);
         }
         let deep = format!("{{\"name\":{}", "[".repeat(500_000));
-        let bearer = format!("Bearer {}", agent.caller.token.as_deref().unwrap());
-        let headers = [("authorization", bearer.as_str()), ("content-type", "application/json")];
-        let reply = agent.caller.send(method.clone(), &path, &headers, deep).await;
+        let reply = send_as_admin(&agent, &method, &path, deep).await;
         assert_eq!(reply.refusal(), (400, "INVALID_REQUEST"), "{method} {path}");
         let large = format!("{{\"name\":\"{}\"}}", "x".repeat(1024 * 1024));
-        let reply = agent.caller.send(method.clone(), &path, &headers, large).await;
+        let reply = send_as_admin(&agent, &method, &path, large).await;
         assert_eq!(reply.refusal(), (413, "PAYLOAD_TOO_LARGE"), "{method} {path}");
     }
     assert_eq!(state(), before);
@@ -167,9 +171,7 @@ async fn hostile_text_in_any_field_is_treated_as_data() {
             for text in hostile {
                 let mut body = right_body(&schema, &right);
                 body[field] = json!(text);
-                let bearer = format!("Bearer {}", agent.caller.token.as_deref().unwrap());
-                let headers = [("authorization", bearer.as_str()), ("content-type", "application/json")];
-                let reply = agent.caller.send(method.clone(), &path, &headers, body.to_string()).await;
+                let reply = send_as_admin(&agent, &method, &path, body.to_string()).await;
                 let clear = (200..300).contains(&reply.status) || (400..500).contains(&reply.status);
                 assert!(clear, "{method} {path} {body}: {}", reply.text);
                 if reply.status >= 400 {

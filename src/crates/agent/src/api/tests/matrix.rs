@@ -113,6 +113,10 @@ const ACCESS_RULES: &[(&str, &[&str])] = &[
     ("admin", &["GET /v1/cluster/pending-confirm", "POST /v1/cluster/pending-confirm"]),
     ("admin", &["DELETE /v1/cluster/pending-confirm", "POST /v1/invitations", "POST /v1/test"]),
     ("admin", &["POST /v1/peers/{id}/perf", "PUT /v1/admission"]),
+    ("admin", &["POST /v1/invitations/restricted"]),
+    ("services.read", &["GET /v1/sites", "GET /v1/policy"]),
+    ("services.write", &["PUT /v1/site"]),
+    ("root", &["PUT /v1/policy"]),
     ("peers.read", &["GET /v1/admission", "GET /v1/admission/hosts"]),
     ("peers.write", &["POST /v1/admission/hosts/{id}/approve", "POST /v1/admission/hosts/{id}/reject"]),
 ];
@@ -124,7 +128,8 @@ fn expected(endpoint: &Endpoint, caller: &Caller) -> Verdict {
     let wanted: Vec<Scope> = match *rule {
         "anyone" => return Verdict::Allowed,
         "peer" => return Verdict::Unauthenticated,
-        "client" => vec![],
+        "root" if caller.scopes.is_some() && !caller.recovery => return Verdict::Forbidden,
+        "client" | "root" => vec![],
         scopes => scopes.split(' ').map(|scope| scope.parse().unwrap()).collect(),
     };
     match &caller.scopes {

@@ -340,6 +340,7 @@ async fn an_unreachable_peer_is_retried_at_a_new_endpoint_from_gossip() {
         created_at: now,
         enforces_admission: true,
         accepts_channels: true,
+        enforces_restrictions: true,
     };
     let body = serde_json::to_value(body).unwrap();
     let record = Record::sign(&away_key, away, kind::PEER, &away.to_string(), 1, body).unwrap();

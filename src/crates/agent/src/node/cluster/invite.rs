@@ -14,7 +14,7 @@ use arctic_cluster::{
 };
 use arctic_core::{
     model::{Code, Endpoint, Invitation, Refused, UnixTime, lock},
-    wire::{handshake::decode, invitation::Redeem},
+    wire::{handshake::decode, invitation::Redeem, record::AdmissionMode},
 };
 use arctic_host::{
     env::Clock,
@@ -64,16 +64,44 @@ impl Invites {
     /// Creates an invitation for one new host. The invitation lists the endpoints in the setting `ADVERTISE_ENDPOINTS`.
     /// Without that setting, it lists the endpoint at which the operator called this agent, this agent's known
     /// endpoints, and the host's addresses.
-    pub async fn invite(&self, called_at: Option<Endpoint>) -> Result<Invited, Refused> {
+    pub async fn invite(&self, called_at: Option<Endpoint>, is_restricted: bool) -> Result<Invited, Refused> {
         let identity = self.local.participant()?.identity;
         let cluster = self.store.read(|v| v.cluster())?.ok_or_else(not_bootstrapped)?;
         let endpoints = self.reached_at(called_at).await?;
         let mut rng = self.ids.fork_rng();
         let mut invitation = Invitation::mint(cluster.cluster_id, identity.key.public(), endpoints, &mut rng);
+        invitation.is_restricted = is_restricted;
+        if is_restricted {
+            self.decisions
+                .decide(|tx, own, now| {
+                    let is_closed =
+                        membership::mode_change(tx)?.is_some_and(|change| change.body.mode == AdmissionMode::Approval);
+                    if !is_closed {
+                        membership::set_admission_mode(tx, own.author, AdmissionMode::Approval, None, now)?;
+                    }
+                    Ok::<_, Refused>(vec![])
+                })
+                .await?;
+        }
         let clock = &self.clock;
         self.invitations().add(&mut invitation, clock.mono());
         let expires_at = UnixTime::from_secs(clock.unix().plus(INVITATION_LIFETIME).as_secs());
         Ok(Invited { invitation, expires_at })
+    }
+
+    /// Fails if a peer would treat a restricted member as an administrator.
+    pub fn check_restrictions_enforced(&self) -> Result<(), Refused> {
+        let peers = self.store.read(|v| v.peers())?;
+        let older: Vec<String> =
+            peers.iter().filter(|peer| !peer.enforces_restrictions()).map(|peer| peer.display_name()).collect();
+        if older.is_empty() {
+            return Ok(());
+        }
+        let text = format!(
+            "cannot admit a restricted member, because these peers are not known to enforce its limits: {}",
+            older.join(", ")
+        );
+        Err(Refused::new(Code::Conflict, text).with_hint("upgrade Arctic on those peers or delete them, and try again"))
     }
 
     async fn reached_at(&self, called_at: Option<Endpoint>) -> Result<Vec<Endpoint>, Refused> {
@@ -122,12 +150,23 @@ impl Invites {
         // Redeeming approves the host's key. A repeated request must not approve it again, because an operator may have
         // rejected the host since.
         let is_repeated = self.invitations().is_repeated(&ask);
+        let is_restricted = self.invitations().is_restricted(&ask);
+        // The cluster may have changed since the invitation was created, and the host must not get the license then.
+        if is_restricted
+            && (self.check_restrictions_enforced().is_err()
+                || self.store.read(|v| membership::admission_mode(v))? != AdmissionMode::Approval)
+        {
+            return Err(invitation_refused(Reason::InvitationExpired));
+        }
         let answer =
             self.invitations().redeem(&inviter, &ask, now, &mut self.ids.fork_rng()).map_err(invitation_refused)?;
         if !is_known && !is_repeated {
             let key = ask.public_key;
             self.decisions
-                .decide(move |tx, own, now| membership::approve_key(tx, own.author, key, true, now).map(|()| vec![]))
+                .decide(move |tx, own, now| match is_restricted {
+                    true => membership::approve_restricted_key(tx, own.author, key, now).map(|()| vec![]),
+                    false => membership::approve_key(tx, own.author, key, true, now).map(|()| vec![]),
+                })
                 .await?;
         }
         tracing::info!(key = %ask.public_key, "an invitation was redeemed");

@@ -320,6 +320,9 @@ impl ClusterLock {
     /// Handles `POST /v1/gossip/lock`, with which a peer claims the cluster lock or withdraws its claim. The request's
     /// signature has already proved that the peer `from` sent it.
     pub fn lock_message(&self, from: PeerId, body: &[u8]) -> Result<LockReply, Refused> {
+        if from.is_restricted() {
+            return Err(Refused::new(Code::Forbidden, "a restricted member cannot take the cluster lock"));
+        }
         let invalid = |text: String| Refused::new(Code::InvalidRequest, text);
         let request: LockRequest =
             serde_json::from_slice(body).map_err(|e| invalid(format!("invalid cluster lock request: {e}")))?;
@@ -400,7 +403,8 @@ impl ClusterLock {
     /// Returns the healthy trusted peers, excluding this agent.
     fn healthy_peers(&self) -> Result<BTreeSet<PeerId>, StoreError> {
         let (peers, own) = (self.store.read(|v| v.trusted_peers())?, self.local.identity().map(|own| own.peer_id));
-        let healthy = |peer: &PeerId| self.member.is_healthy(*peer);
+        // A restricted member cannot take the lock, and must not be able to withhold it.
+        let healthy = |peer: &PeerId| self.member.is_healthy(*peer) && !peer.is_restricted();
         Ok(peers.into_iter().map(|p| p.peer_id).filter(|peer| Some(*peer) != own && healthy(peer)).collect())
     }
 }

@@ -8,6 +8,7 @@ pub mod join;
 pub mod licensing;
 pub mod lock;
 pub mod membership;
+pub mod sites;
 pub mod upkeep;
 pub mod view;
 
@@ -36,6 +37,7 @@ pub struct Cluster {
     pub gossip: Arc<GossipDriver>,
     pub cluster_lock: Arc<ClusterLock>,
     pub membership: Arc<Membership>,
+    pub sites: Arc<sites::Sites>,
 }
 
 impl Cluster {
@@ -51,6 +53,19 @@ impl Cluster {
         let cluster_lock = ClusterLock::new(shared, reachability, &gossip);
         let membership =
             Membership::new(shared, reachability, &licensing, &upkeep, &handshakes, &gossip, &cluster_lock);
-        Self { health, licensing, upkeep, decisions, addresses, invites, handshakes, gossip, cluster_lock, membership }
+        let sites = sites::Sites::new(shared);
+        Self {
+            sites,
+            health,
+            licensing,
+            upkeep,
+            decisions,
+            addresses,
+            invites,
+            handshakes,
+            gossip,
+            cluster_lock,
+            membership,
+        }
     }
 }

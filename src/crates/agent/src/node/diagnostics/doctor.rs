@@ -22,10 +22,7 @@ use arctic_cluster::{
     membership::{IDENTITY_CONFLICT_HINT, PeerRow},
 };
 use arctic_core::{
-    model::{
-        Check, Finding, Findings, PeerId, PeerStatus, Refused, Service, Transport, VERSION, Verdict, examined,
-        shell_word,
-    },
+    model::{Check, Finding, Findings, PeerId, PeerStatus, Refused, Service, Transport, VERSION, Verdict, shell_word},
     routing::{CompiledRoute, sort_routes},
 };
 use arctic_host::{
@@ -137,7 +134,7 @@ impl Doctor {
         found.extend(orphan_checks(&services, &peers, &departed));
         let incoming: Vec<_> = services.iter().filter(|s| s.body.targets().any(|t| Some(t) == own)).collect();
         found.extend(self.firewall_checks(&status, &incoming).await);
-        Ok(examined(found))
+        Ok(found)
     }
 
     /// Returns the problems with this agent's membership and with its peers, such as an unreachable peer or a duplicate
@@ -449,9 +446,10 @@ fn route_checks(ours: &[&Service]) -> Vec<Check> {
     sort_routes(&mut routes);
     let mut first = BTreeMap::new();
     for route in &routes {
-        let before = *first.entry((route.source, route.dest)).or_insert(route);
+        let before = *first.entry((route.source, route.dest, &route.ports)).or_insert(route);
         if let (Some(id), Some(winner)) = (route.route, before.route)
             && before != route
+            && !route.automatic
         {
             let (name, winning) = (name(route), name(before));
             let cause = format!(

@@ -516,6 +516,7 @@ mod tests {
             priority: 100,
             version,
             created_at: now,
+            ports: Default::default(),
         };
         let mut body = ServiceBody::plain(name, a, b, now);
         (body.routes, body.next_route_id) = ((1..=routes).map(route).collect(), routes + 1);

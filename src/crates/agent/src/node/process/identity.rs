@@ -91,8 +91,18 @@ pub fn parse(path: &Path, text: &str) -> Result<Identity, IdentityError> {
 /// Creates a new peer ID and signing key, and writes them to `peer.key` in `data_dir` with mode 0600 before returning
 /// them.
 pub fn mint(data_dir: &Path, now: UnixTime, rng: &mut Rng) -> Result<Identity, IdentityError> {
+    mint_as(data_dir, now, rng, |id| id)
+}
+
+/// Like [`mint`], but passes the new peer ID through `form`.
+pub fn mint_as(
+    data_dir: &Path,
+    now: UnixTime,
+    rng: &mut Rng,
+    form: fn(PeerId) -> PeerId,
+) -> Result<Identity, IdentityError> {
     let unwritable = |source| IdentityError::Unwritable { path: data_dir.join(FILE_NAME), source };
-    let identity = Identity { peer_id: PeerId::mint(now, rng), key: SigningKey::from_seed(rng.bytes()) };
+    let identity = Identity { peer_id: form(PeerId::mint(now, rng)), key: SigningKey::from_seed(rng.bytes()) };
     let seed = Zeroizing::new(BASE64.encode(identity.key.seed()));
     let file = KeyFile { v: FILE_VERSION, peer_id: identity.peer_id, seed };
     let text = Zeroizing::new(serde_json::to_string(&file).map_err(|e| unwritable(e.into()))?);

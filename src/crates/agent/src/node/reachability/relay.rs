@@ -59,6 +59,15 @@ impl Reachability {
         if !peers::is_trusted(&self.store, to) || !self.member.is_healthy(to) {
             return Err(unreachable("it is not a healthy member of the cluster"));
         }
+        // The owner of a name could point it at a host behind this one, which the relay would then connect to.
+        let is_named = || {
+            self.links
+                .get(to)
+                .is_none_or(|link| link.read(|s| s.machine.endpoint().is_some_and(|at| at.ip().is_none())))
+        };
+        if from.is_restricted() && to.is_restricted() && is_named() {
+            return Err(unreachable("a relay does not dial a host name for two restricted members"));
+        }
         let permit = self.relayed.take(purpose)?;
         let mut onward = self.connect_directly(to).await.map_err(|e| unreachable(&e.to_string()))?.stream;
         let meter = self.meter.clone();

@@ -6,7 +6,15 @@ use clap::Command;
 /// Each command with the arguments of its examples. An unlisted command has one example, without arguments. An entry
 /// that contains the command itself is used as the whole line.
 const EXAMPLES: &[(&str, &[&str])] = &[
-    ("up", &["--name london", "--name london --license-file license.json", "--name tokyo --join INVITATION"]),
+    (
+        "up",
+        &[
+            "--name london",
+            "--name london --license-file license.json",
+            "--name tokyo --join INVITATION",
+            "--join INVITATION --advertise 10.71.2.0/24 --accept-routes",
+        ],
+    ),
     (
         "bootstrap",
         &[
@@ -27,6 +35,14 @@ const EXAMPLES: &[(&str, &[&str])] = &[
     ("peers pending", &["", "--peer tokyo"]),
     ("peers approve", &["lima"]),
     ("peers reject", &["lima"]),
+    ("peers invite", &["", "--restricted"]),
+    ("sites advertise", &["10.71.2.0/24", "10.71.2.0/24 --peer tokyo"]),
+    ("sites withdraw", &["10.71.2.0/24"]),
+    ("sites accept-routes", &["", "false"]),
+    ("policy allow", &["--to 10.71.1.0/24", "--from tokyo,lima --to 10.71.1.0/24 --ports tcp/443,udp/53"]),
+    ("policy deny", &["--from lima --to 10.71.1.5"]),
+    ("policy delete", &["2"]),
+    ("policy set", &["policy.txt", "policy.txt --dry-run"]),
     ("cluster admission", &["", "approval", "license"]),
     ("peers update", &["tokyo --name tokyo-2", "tokyo --qos=false"]),
     ("peers delete", &["tokyo --dry-run", "tokyo --yes"]),

@@ -57,6 +57,12 @@ pub struct UpArgs {
     /// may be repeated
     #[arg(long, value_name = "HOST[:PORT]", value_parser = Endpoint::of_peer)]
     pub public_address: Vec<Endpoint>,
+    /// Networks at this site to offer to the other hosts, separated by commas; they replace earlier offers
+    #[arg(long, value_name = "NETWORK", value_delimiter = ',', value_parser = super::sites::parse_network)]
+    pub advertise: Vec<ipnet::IpNet>,
+    /// Route the networks that other hosts offer through those hosts
+    #[arg(long)]
+    pub accept_routes: bool,
 }
 
 #[derive(Args)]
@@ -302,6 +308,9 @@ pub struct RoutesDeleteArgs {
     /// Id of the route within its service
     #[arg(long, value_name = "ID")]
     pub route: Option<u32>,
+    /// Select the route with exactly these protocols and ports [default: the route for all traffic]
+    #[arg(long, value_name = "PORTS", conflicts_with = "route")]
+    pub ports: Option<arctic_core::model::Ports>,
     /// Select the route to delete by the target peer of its service, instead of with --service
     #[arg(long, value_name = "PEER", conflicts_with_all = ["service", "route"])]
     pub via: Option<String>,

@@ -5,6 +5,7 @@ use crate::{
     cli::files,
     compose::{ClusterFile, Live},
 };
+use arctic_core::model::Ports;
 use ipnet::IpNet;
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -15,8 +16,9 @@ use std::{
 /// The routes that the last `compose apply` on this machine requested, keyed by the service name in lower case.
 type Applied = BTreeMap<String, BTreeSet<Covers>>;
 
-/// The source and destination networks of a route.
-type Covers = (Option<IpNet>, Option<IpNet>);
+/// The source and destination networks of a route, and its ports unless it matches all. Earlier releases wrote no ports.
+#[derive(PartialEq, Eq, PartialOrd, Ord, serde::Serialize, serde::Deserialize)]
+struct Covers(Option<IpNet>, Option<IpNet>, #[serde(default, skip_serializing_if = "Ports::is_any")] Ports);
 
 fn path(cluster_id: &str) -> Option<PathBuf> {
     files::state_dir().map(|state| state.join("applied").join(format!("{cluster_id}.json")))
@@ -33,7 +35,7 @@ pub fn mark(live: &mut Live) {
     for service in &mut live.services {
         let Some(routes) = applied.get(&service.name.to_ascii_lowercase()) else { continue };
         for route in &mut service.routes {
-            route.is_applied = routes.contains(&(route.source, route.dest));
+            route.is_applied = routes.contains(&Covers(route.source, route.dest, route.ports.clone()));
         }
     }
 }
@@ -44,7 +46,7 @@ pub fn remember(cluster_id: &str, file: &ClusterFile, is_complete: bool) -> io::
     let Some(path) = path(cluster_id) else { return Ok(()) };
     let mut applied = if is_complete { Applied::default() } else { read(cluster_id) };
     for service in &file.services {
-        let routes = service.routes.iter().map(|route| (route.source, route.dest));
+        let routes = service.routes.iter().map(|route| Covers(route.source, route.dest, route.ports.clone()));
         applied.entry(service.name.to_ascii_lowercase()).or_default().extend(routes);
     }
     files::write_private(&path, &serde_json::to_string(&applied)?)

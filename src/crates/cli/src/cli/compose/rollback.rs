@@ -103,6 +103,7 @@ mod tests {
             qos_enabled: true,
             api_access: None,
             views: BTreeMap::new(),
+            site: Default::default(),
         };
         Live { peers: peers.iter().map(peer).collect(), ..Live::default() }
     }

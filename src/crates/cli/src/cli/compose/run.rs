@@ -305,6 +305,10 @@ impl<'a> Run<'a> {
             Work::Bootstrap { peer } => self.bootstrap(peer).await,
             Work::Join { peer } => self.join(peer).await,
             Work::Views { viewer } => self.views(viewer).await,
+            Work::Site { peer, settings } => {
+                let call = self.at(ApiCall::put("/v1/site", &json!(settings)), self.peer_id(peer)?);
+                self.session.call::<Value>(call).await.map(drop)
+            }
             on_service => self.write_service(on_service).await,
         }
     }
@@ -356,7 +360,7 @@ impl<'a> Run<'a> {
                 let is_early = |code: &str| code == "RATE_LIMITED" || (is_new && code == "NOT_FOUND");
                 self.write_once_propagated::<Value>(add, is_early).await.map(drop)
             }
-            Work::Bootstrap { peer } | Work::Join { peer } | Work::Views { viewer: peer } => {
+            Work::Bootstrap { peer } | Work::Join { peer } | Work::Views { viewer: peer } | Work::Site { peer, .. } => {
                 let text = format!("a step on peer {peer} was scheduled among the steps on services");
                 Err(CliError::new(Exit::General, "INTERNAL", text))
             }

@@ -14,9 +14,9 @@ use crate::{
         trust::is_member,
         values::parsed,
     },
-    compose::{ClusterFile, Contact, Live, LivePeer, LiveRoute, LiveService, Peer, View},
+    compose::{ClusterFile, Contact, Live, LivePeer, LiveRoute, LiveService, Peer, Site, View},
 };
-use arctic_agent::api::responses::{Identity, Peer as PeerRow, PeerList, Response, Route, Service, key};
+use arctic_agent::api::responses::{Identity, Peer as PeerRow, PeerList, Response, Route, Service, SiteList, key};
 use arctic_core::model::{ApiAccess, Endpoint, PeerId, Secret, same_name};
 use serde::Deserialize;
 use std::{collections::BTreeMap, path::Path};
@@ -417,12 +417,30 @@ pub async fn of_session(session: &CliSession) -> Result<Live, CliError> {
     if let Some(own) = own {
         add_view(&mut live, id_of(&own.id)?, &rows)?;
     }
-    for service in session.services_with_routes().await? {
+    add_sites(session, &mut live).await?;
+    // Automatic services follow from the offers, so a file never lists them.
+    for service in session.services_with_routes().await?.into_iter().filter(|service| service.automatic.is_none()) {
         live.services.push(service_of(service)?);
     }
     live.services.sort_by(|a, b| (&a.name, a.id).cmp(&(&b.name, b.id)));
     applied::mark(&mut live);
     Ok(live)
+}
+
+/// Adds what the peers offer, accept and allow. An agent of an earlier release reports nothing.
+async fn add_sites(session: &CliSession, live: &mut Live) -> Result<(), CliError> {
+    let listed: Option<SiteList> = session.find("/v1/sites".to_owned()).await?;
+    for site in listed.into_iter().flat_map(|listed| listed.sites) {
+        let Some(peer) = live.peers.iter_mut().find(|peer| peer.id.to_string() == site.peer_id) else { continue };
+        let advertise: Vec<_> = site.advertise.iter().filter_map(|network| network.parse().ok()).collect();
+        peer.site = Site {
+            advertise: Some(advertise).filter(|networks| !networks.is_empty()),
+            accept_routes: site.accept_routes.then_some(true),
+            policy: site.policy,
+            restricted: site.restricted.then_some(true),
+        };
+    }
+    Ok(())
 }
 
 fn peer_of(session: &CliSession, row: &PeerRow) -> Result<LivePeer, CliError> {
@@ -433,7 +451,7 @@ fn peer_of(session: &CliSession, row: &PeerRow) -> Result<LivePeer, CliError> {
     }
     let View { name, qos_enabled } = view_of(row);
     let api_access = row.api_access.as_deref().and_then(ApiAccess::from_text);
-    Ok(LivePeer { id, name, endpoints, qos_enabled, api_access, views: BTreeMap::new() })
+    Ok(LivePeer { id, name, endpoints, qos_enabled, api_access, site: Site::default(), views: BTreeMap::new() })
 }
 
 /// Returns a peer's addresses from the config file, because an agent may not know at which addresses others reach it.
@@ -473,6 +491,7 @@ fn route_of(route: &Route) -> LiveRoute {
         version: route.version,
         source: parsed(&route.source_cidr),
         dest: parsed(&route.dest_cidr),
+        ports: parsed(&route.ports).unwrap_or_default(),
         priority: route.priority,
         is_applied: false,
     }

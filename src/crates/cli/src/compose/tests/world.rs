@@ -29,7 +29,15 @@ pub fn live_peer(n: u64, name: &str, all: u64, qos_enabled: bool) -> LivePeer {
     let own = View { name: name.to_owned(), qos_enabled: true };
     let views = (0..all).map(|v| (peer_id(v), if v == n { own.clone() } else { view.clone() })).collect();
     let endpoints = vec![format!("192.0.2.{}:8080", n + 1).parse::<Endpoint>().unwrap()];
-    LivePeer { id: peer_id(n), name: name.to_owned(), endpoints, qos_enabled, api_access: None, views }
+    LivePeer {
+        id: peer_id(n),
+        name: name.to_owned(),
+        endpoints,
+        qos_enabled,
+        api_access: None,
+        views,
+        site: Default::default(),
+    }
 }
 
 fn route() -> impl Strategy<Value = (Option<u8>, Option<u8>, u16)> {
@@ -41,7 +49,15 @@ fn routes(wished: Vec<(Option<u8>, Option<u8>, u16)>) -> Vec<LiveRoute> {
     let mut routes: Vec<LiveRoute> = Vec::new();
     for (i, (source, dest, priority)) in wished.into_iter().enumerate() {
         let (source, dest) = (source.map(net), dest.map(net));
-        let route = LiveRoute { id: i as u32 + 1, version: 1, source, dest, priority, is_applied: false };
+        let route = LiveRoute {
+            id: i as u32 + 1,
+            version: 1,
+            source,
+            dest,
+            priority,
+            is_applied: false,
+            ports: Default::default(),
+        };
         if !routes.iter().any(|r| (r.source, r.dest) == (route.source, route.dest)) {
             routes.push(route);
         }
@@ -177,7 +193,15 @@ fn service_work(live: &mut Live, file: &ClusterFile, work: &Work) {
                 let id = service.routes.iter().map(|r| r.id).max().unwrap_or(0) + 1;
                 let priority = u16::try_from(route["priority"].as_u64().unwrap()).unwrap();
                 let (source, dest) = (cidr("source_cidr"), cidr("dest_cidr"));
-                service.routes.push(LiveRoute { id, version: 1, source, dest, priority, is_applied: false });
+                service.routes.push(LiveRoute {
+                    id,
+                    version: 1,
+                    source,
+                    dest,
+                    priority,
+                    is_applied: false,
+                    ports: Default::default(),
+                });
             }
         }
         Work::Update { id, route: Some(route), body, .. } => {
@@ -188,7 +212,7 @@ fn service_work(live: &mut Live, file: &ClusterFile, work: &Work) {
         Work::Delete { id, route: Some(route), .. } => {
             live.services.iter_mut().find(|s| s.id == *id).unwrap().routes.retain(|r| r.id != *route);
         }
-        Work::Bootstrap { .. } | Work::Join { .. } | Work::Views { .. } => {
+        Work::Bootstrap { .. } | Work::Join { .. } | Work::Views { .. } | Work::Site { .. } => {
             unreachable!("this step does not change a service")
         }
     }

@@ -60,6 +60,7 @@ impl Identity {
             created_at: UnixTime::from_ms(1),
             enforces_admission: true,
             accepts_channels: true,
+            enforces_restrictions: true,
         };
         self.record(kind::PEER, &self.id.to_string(), version, serde_json::to_value(body).unwrap())
     }

@@ -133,6 +133,7 @@ impl Agent {
             created_at: WALL,
             enforces_admission: true,
             accepts_channels: true,
+            enforces_restrictions: true,
         };
         let body = serde_json::to_value(body).unwrap();
         let id = local.peer_id.to_string();

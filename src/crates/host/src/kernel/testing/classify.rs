@@ -154,6 +154,7 @@ fn holds(table: &Table, m: &Match, packet: &Packet, host: &HostView) -> bool {
         Match::Established => packet.connection_mark.is_some() && !packet.opening,
         Match::DestPortIsNot(port) => packet.dest_port != *port,
         Match::DestPortFrom(port) => packet.dest_port >= *port,
+        Match::DestPortTo(port) => packet.dest_port <= *port,
         Match::Dest(net) => net.contains(&packet.dest),
         Match::DestPort(port) => packet.dest_port == *port,
         Match::DestPortIn(name) => table

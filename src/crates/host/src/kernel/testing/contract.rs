@@ -117,7 +117,15 @@ fn many_captures() -> Vec<Capture> {
         let net = |text: String| text.parse().expect("a network");
         let (service, mark) = (services[of], of as u32 + 1);
         let route = Some(captures.len() as u32 + 1);
-        captures.push(Capture { service, route, source: source.map(net), dest: dest.map(net), interface, mark });
+        captures.push(Capture {
+            service,
+            route,
+            source: source.map(net),
+            dest: dest.map(net),
+            interface,
+            mark,
+            ports: Default::default(),
+        });
     };
     for n in 0..8 {
         add(0, Some(format!("svc_01HABCDE{n:03}")), None, Some(format!("10.{n}.0.0/16")));
@@ -158,6 +166,7 @@ fn sample_captures() -> Vec<Capture> {
         dest,
         interface: interface.map(str::to_owned),
         mark: 1,
+        ports: Default::default(),
     };
     vec![
         capture(None, None, None, Some("svc_01HABCDEFGH")),

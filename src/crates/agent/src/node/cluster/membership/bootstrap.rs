@@ -118,6 +118,32 @@ impl Membership {
         Ok(Arc::new(minted))
     }
 
+    /// Returns the identity with which this host redeems an invitation. A restricted member's id says that it is one.
+    fn identity_for(&self, invitation: &Invitation) -> Result<Arc<Identity>, Refused> {
+        let (dir, now) = (&self.config.data_dir, self.env.clock.unix());
+        if invitation.is_restricted && identity::load(dir).map_err(Refused::internal)?.is_none() {
+            identity::mint_as(dir, now, &mut self.env.rng("identity"), PeerId::restricted)
+                .map_err(Refused::internal)?;
+        }
+        let own = self.identity_or_mint(now)?;
+        if own.peer_id.is_restricted() == invitation.is_restricted {
+            return Ok(own);
+        }
+        let text = match invitation.is_restricted {
+            true => {
+                "the invitation is for a restricted member, but this host already has the identity of an administrator"
+            }
+            false => {
+                "the invitation is for an administrator, but this host already has the identity of a restricted member"
+            }
+        };
+        let hint = format!(
+            "to give the host a new identity, delete {} and try again",
+            dir.join(identity::FILE_NAME).display()
+        );
+        Err(Refused::new(Code::Forbidden, text).with_hint(hint))
+    }
+
     /// Returns this peer's initial endpoints: the configured ones, else those in the request, else the address that the
     /// operator called (cluster.md §2). A later handshake may add more.
     fn first_endpoints(&self, request: &BootstrapRequest) -> Vec<Endpoint> {
@@ -137,7 +163,7 @@ impl Membership {
         let own = {
             let _guard = self.local.membership_lock().await;
             self.check_unbootstrapped()?;
-            self.identity_or_mint(self.env.clock.unix())?
+            self.identity_for(invitation)?
         };
         let mut rng = self.ids.fork_rng();
         let (mut refusal, mut tried) = (None, Vec::new());

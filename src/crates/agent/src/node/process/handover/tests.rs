@@ -224,6 +224,7 @@ fn a_draining_agent_applies_the_limits_that_it_is_sent_and_keeps_the_others() {
             mark: None,
             routes: vec![],
             whole_interface: false,
+            port_routes: Vec::new(),
         };
         Forwarding::new(1, BTreeMap::new(), BTreeMap::from([(service, forwarded)]), &[])
     };

@@ -1,7 +1,9 @@
 //! Generates names and ids for new services.
 
-use crate::store::{PeerRow, Tx};
-use arctic_core::model::{Code, PeerId, Refused, Rng, Service, ServiceId, UnixTime, interface_name, looks_like_id};
+use super::PeerRow;
+use arctic_core::model::{
+    Code, PeerId, Refused, Rng, Service, ServiceBody, ServiceId, UnixTime, interface_name, looks_like_id,
+};
 use std::{collections::BTreeSet, time::Duration};
 
 /// The maximum number of characters that each peer's name contributes to a default service name.
@@ -12,14 +14,15 @@ const LABEL_MAX_CHARS: usize = 24;
 const ID_TRIES_PER_MS: u64 = 32;
 const ID_TRIES_MAX: u64 = 4096;
 
-/// Returns the default service name `<source>-to-<target>`, with a number appended if that name is taken.
-pub(super) fn default_name(tx: &Tx<'_>, source: PeerId, target: &PeerRow) -> Result<String, Refused> {
-    let source_label = tx.peer(source)?.map_or_else(|| id_label(source), |row| label(&row));
-    let base = format!("{source_label}-to-{}", label(target));
-    let services = tx.services()?;
+/// Returns the default service name `<source>-to-<target>`, with a number appended if that name is taken. The name of an
+/// automatic service begins with `auto-`.
+pub fn default_service_name(body: &ServiceBody, peers: &[PeerRow], services: &[Service]) -> String {
+    let label_of = |id| peers.iter().find(|peer| peer.peer_id == id).map_or_else(|| id_label(id), label);
+    let prefix = if body.automatic { "auto-" } else { "" };
+    let base = format!("{prefix}{}-to-{}", label_of(body.source_peer_id), label_of(body.target_peer_id));
     let free = |name: &String| !services.iter().any(|s| s.body.name.eq_ignore_ascii_case(name));
     let numbered = (2..=services.len() + 2).map(|n| format!("{base}-{n}"));
-    Ok(std::iter::once(base.clone()).chain(numbered).find(free).unwrap_or(base))
+    std::iter::once(base.clone()).chain(numbered).find(free).unwrap_or(base)
 }
 
 /// Converts a peer's name to the characters that are allowed in a service name.
@@ -40,12 +43,17 @@ fn id_label(id: PeerId) -> String {
 }
 
 /// Generates a service id whose interface name no other service uses.
-pub(super) fn mint_id(services: &[Service], now: UnixTime, rng: &mut Rng) -> Result<ServiceId, Refused> {
+pub fn mint_service_id(
+    services: &[Service],
+    owner: PeerId,
+    now: UnixTime,
+    rng: &mut Rng,
+) -> Result<ServiceId, Refused> {
     let names: BTreeSet<String> = services.iter().map(|s| interface_name(s.id)).collect();
     let taken = |id: &ServiceId| names.contains(&interface_name(*id));
     let mut tries = (0..ID_TRIES_MAX).map(|n| {
         let at = now.plus(Duration::from_millis(n / ID_TRIES_PER_MS));
-        ServiceId::mint(at, rng)
+        ServiceId::mint(at, rng).owned_by(owner)
     });
     tries
         .find(|id| !taken(id))
@@ -63,7 +71,7 @@ mod tests {
         let peer = PeerId::mint(now, &mut rng);
         let mut services: Vec<Service> = Vec::new();
         for _ in 0..100 {
-            let id = mint_id(&services, now, &mut rng).unwrap();
+            let id = mint_service_id(&services, peer, now, &mut rng).unwrap();
             let body = ServiceBody::plain(&id.to_string(), peer, peer, now);
             services.push(Service { id, version: 1, body });
         }

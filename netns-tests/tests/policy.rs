@@ -1,0 +1,119 @@
+//! Tests the policy with which a host limits what it delivers (sites.md §2).
+
+use std::io::{Read, Write};
+use std::net::TcpStream;
+
+use anyhow::ensure;
+use netns_tests::agent::Cli;
+use netns_tests::datagram::ask_udp;
+use netns_tests::probe::require;
+use netns_tests::service::seen_from;
+use netns_tests::topology::{Profile, SERVER, SERVER_DIRECT, SERVER_V6, at};
+use netns_tests::world::{DEADLINE, DNS, ECHO_PORT, MIRROR_PORT, PRODUCT, SHORT, World, assert_carried, metric, wait};
+use serde_json::Value;
+
+const ALLOW_ALL: &str = r#"{"rules":["allow"]}"#;
+
+fn root_of_tokyo(world: &World) -> impl Fn(&[&str]) -> netns_tests::agent::CliOutput + use<> {
+    let cli = Cli::new(&world.sites.tokyo, &world.sites.lab.scratch().join("root")).unwrap();
+    let token = world.cluster.tokyo.settings().recovery_token().display().to_string();
+    move |arguments| {
+        cli.run(&[arguments, &["--url", "http://127.0.0.1:8080", "--recovery-token-file", &token]].concat()).unwrap()
+    }
+}
+
+#[test]
+fn a_policy_applies_to_both_transports_and_the_tunnel_and_ends_open_flows() {
+    if !require(&PRODUCT) {
+        return;
+    }
+    let world = World::new("policy", Profile::CLEAN);
+    let (client, operator, root) = (&world.sites.client, &world.cluster.operator, root_of_tokyo(&world));
+    root(&["policy", "allow", "--from", "london", "--wait"]).ok().unwrap();
+    assert_carried(client);
+    let open = [SERVER, SERVER_DIRECT, SERVER_V6].map(|server| {
+        let mut stream = client.run(|| TcpStream::connect(at(server, ECHO_PORT))).unwrap();
+        stream.set_read_timeout(Some(DEADLINE)).unwrap();
+        stream.write_all(b"x").and_then(|()| stream.read_exact(&mut [0])).unwrap();
+        stream
+    });
+
+    let rule = "deny to 10.71.2.0/23 ports tcp/7,udp/53";
+    root(&["policy", "deny", "--to", "10.71.2.0/23", "--ports", "udp/53,tcp/7", "--wait"]).ok().unwrap();
+    let [by_tcp, by_kcp, mut allowed] = open;
+    for mut stream in [by_tcp, by_kcp] {
+        assert_eq!(stream.read(&mut [0]).unwrap_err().kind(), std::io::ErrorKind::ConnectionReset);
+    }
+    allowed.write_all(b"x").and_then(|()| allowed.read_exact(&mut [0])).unwrap();
+    seen_from(client, at(SERVER, MIRROR_PORT)).unwrap();
+    for server in ["10.71.2.2", "10.71.3.2"] {
+        wait("test names the rule", DEADLINE, || {
+            let tested = operator.run(&["test", &format!("{server}:7")])?;
+            ensure!(tested.exit != 0 && format!("{}{}", tested.stdout, tested.stderr).contains(rule), "{tested:?}");
+            Ok(())
+        });
+    }
+    assert!(seen_from(client, at(SERVER, ECHO_PORT)).is_err());
+    let explained = operator.ok(&[
+        "routes",
+        "explain",
+        "--src",
+        "10.71.1.2",
+        "--dst",
+        "10.71.2.2",
+        "--proto",
+        "udp",
+        "--dport",
+        "53",
+    ]);
+    assert!(explained.unwrap().contains(&format!("rule 2 in the policy of tokyo refuses it: {rule}")));
+    let lists = |peer: &str, protocol: &str| {
+        let flows: Vec<Value> = operator.json(&["flows", "--peer", peer])?;
+        ensure!(
+            flows.iter().any(|flow| flow["protocol"] == protocol && flow["reason"].to_string().contains(rule)),
+            "{flows:?}"
+        );
+        Ok(())
+    };
+    wait("the target lists the refused datagrams", DEADLINE, || {
+        ensure!(ask_udp(client, at(SERVER, DNS), b"who asks", SHORT).is_err(), "UDP is still delivered");
+        lists("tokyo", "udp")
+    });
+    for peer in ["london", "tokyo"] {
+        wait("the refused connection is listed", DEADLINE, || lists(peer, "tcp"));
+    }
+    assert!(metric(&world.sites.tokyo, "arctic_policy_refusals_total", &[rule]) >= 5);
+    root(&["policy", "clear", "--yes", "--wait"]).ok().unwrap();
+    assert_carried(client);
+}
+
+#[test]
+fn only_root_changes_a_policy_and_a_malformed_one_leaves_it_in_force() {
+    if !require(&PRODUCT) {
+        return;
+    }
+    let world = World::new("rules", Profile::CLEAN);
+    let (operator, root) = (&world.cluster.operator, root_of_tokyo(&world));
+    let file = world.sites.lab.scratch().join("policy.txt");
+    let set = |text: &str| {
+        std::fs::write(&file, text).unwrap();
+        root(&["policy", "set", file.to_str().unwrap(), "--wait"])
+    };
+    set("\u{feff}# The web server\r\nallow from london to 10.71.2.2 ports tcp/7000\r\n").ok().unwrap();
+    for (text, position) in [
+        ("allow\n\nallow to 10.71.2.300/24", "line 3, column 10"),
+        ("allow ports tcp/9-8", "line 1, column 13"),
+        ("allow\nallow from lodnon", "line 2, column 12"),
+    ] {
+        let refused = set(text);
+        assert!(refused.exit != 0 && refused.stderr.contains(position), "{refused:?}");
+    }
+    for place in [["--peer", "tokyo"], ["--url", "http://10.71.0.2:8080"]] {
+        let refused = operator.run(&[&["api", "PUT", "/v1/policy", "--data", ALLOW_ALL], &place[..]].concat()).unwrap();
+        assert!(refused.exit != 0 && format!("{refused:?}").contains("only root"), "{refused:?}");
+    }
+    let rules: Vec<Value> = operator.json(&["policy", "list", "--peer", "tokyo"]).unwrap();
+    assert_eq!((rules.len(), &rules[0]["rule"]), (1, &"allow from london to 10.71.2.2/32 ports tcp/7000".into()));
+    seen_from(&world.sites.client, at(SERVER, MIRROR_PORT)).unwrap();
+    assert!(seen_from(&world.sites.client, at(SERVER_DIRECT, MIRROR_PORT)).is_err());
+}

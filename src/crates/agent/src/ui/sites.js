@@ -1,0 +1,63 @@
+// The Sites page: the networks that peers offer, what one host does with them, and that host's policy.
+
+import { empty, peerHead, placeholder, quiet, section, state, table } from "./parts.js";
+import { call } from "./session.js";
+
+const LEVELS = { routed: "ok", local: "ok", ignored: "none", declined: "warn" };
+
+const OFFER_COLUMNS = [
+    { name: "Network", cell: (offer) => offer.network },
+    { name: "Offered by", cell: (offer) => offer.peer_name },
+    { name: "Status", cell: (offer) => state(offer.status, LEVELS[offer.status]) },
+    { name: "Reason", cell: (offer) => offer.reason ?? "" },
+];
+
+const SITE_COLUMNS = [
+    { name: "Peer", cell: (site) => site.peer_name },
+    { name: "Role", cell: (site) => (site.restricted ? "restricted" : "administrator") },
+    { name: "Accepts routes", cell: (site) => (site.accept_routes ? "yes" : "no") },
+    { name: "Delivers", cell: (site) => (site.policy ? "what its policy allows" : "everywhere") },
+];
+
+const RULE_COLUMNS = [
+    { name: "Rule", cell: (rule) => `${rule.number}. ${rule.rule}` },
+    { name: "Refused flows", class: "figure", cell: (rule) => rule.refused_total },
+];
+
+function offerTable(offers) {
+    if (!offers.length) return empty("No peer offers a network.", "arctic sites advertise NETWORK");
+    return table("Offers", OFFER_COLUMNS, offers, (offer) => `${offer.network} ${offer.peer_id}`);
+}
+
+function policyTable({ enabled, rules, refused_by_default_total: refused }) {
+    if (!enabled)
+        return empty("This host has no policy, so it delivers everywhere.", "arctic policy allow --to NETWORK");
+    return [
+        table("Rules", RULE_COLUMNS, rules, (rule) => rule.number),
+        quiet(`Flows that were refused because no rule allows them: ${refused}.`),
+    ];
+}
+
+export default {
+    title: "Sites",
+    every: 5_000,
+    async load({ query }) {
+        const peer = query.get("peer");
+        const [sites, policy] = await Promise.all([call("v1/sites", { peer }), call("v1/policy", { peer })]);
+        return { ...sites, policy };
+    },
+    view(page) {
+        const { value, error } = page.loaded;
+        return [
+            peerHead(page, "Sites", error?.status === 404 ? null : ["sites", "list"]),
+            placeholder(page.loaded, "sites", "Loading sites…"),
+            value && section("Offers", offerTable(value.offers)),
+            value && section("Policy of this host", policyTable(value.policy)),
+            value &&
+                section(
+                    "Peers",
+                    table("Peers", SITE_COLUMNS, value.sites, (site) => site.peer_id),
+                ),
+        ];
+    },
+};

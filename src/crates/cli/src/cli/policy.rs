@@ -1,0 +1,111 @@
+//! `arctic policy …` (sites.md §2).
+
+use super::{
+    access,
+    args::{Globals, PolicyCommand, RuleArgs},
+    client::ApiCall,
+    compat,
+    errors::CliError,
+    files,
+    output::{Column, Noun, cell_plain},
+    prompt::{confirm, must_ask},
+    session::{CliSession, given},
+    this_host,
+    values::agent_url,
+};
+use arctic_agent::api::responses::{Policy, PolicyRule, PolicyRuleView, key};
+use serde_json::json;
+
+const PATH: &str = "/v1/policy";
+
+const RULE: Noun<PolicyRule> = Noun {
+    keys: PolicyRuleView::KEYS,
+    columns: &[
+        Column::new("NUMBER", key!(PolicyRule.number), cell_plain),
+        Column::new("RULE", key!(PolicyRule.rule), cell_plain),
+        Column::new("REFUSED", key!(PolicyRule.refused_total), cell_plain),
+    ],
+};
+
+pub async fn run(globals: &Globals, command: &PolicyCommand) -> Result<(), CliError> {
+    let session = match command {
+        PolicyCommand::List => CliSession::open(globals).await?,
+        _ => open_as_root(globals).await?,
+    };
+    let old: Policy = session.call(ApiCall::get(PATH).no_failover()).await.map_err(compat::explain_missing_sites)?;
+    let mut rules: Vec<String> = old.rules.iter().map(|rule| rule.rule_with_ids.clone()).collect();
+    match command {
+        PolicyCommand::List => return print(&session, old),
+        PolicyCommand::Allow(rule) => rules.push(line_of(&session, "allow", rule).await?),
+        PolicyCommand::Deny(rule) => rules.push(line_of(&session, "deny", rule).await?),
+        PolicyCommand::Delete { number } if (1..=rules.len()).contains(number) => drop(rules.remove(number - 1)),
+        PolicyCommand::Delete { number } => {
+            return Err(CliError::not_found(format!("the policy has no rule {number}")).with_hint("arctic policy list"));
+        }
+        PolicyCommand::Set { file } => {
+            let text =
+                files::read_input(file).map_err(|e| CliError::usage(format!("cannot read {}: {e}", file.display())))?;
+            rules = text.lines().map(str::to_owned).collect();
+        }
+        PolicyCommand::Clear => {
+            if old.enabled && must_ask(globals)? {
+                confirm("Remove the policy, and deliver everywhere?", &[format!("its {} rules", rules.len())])?;
+            }
+            return write(&session, None).await;
+        }
+    }
+    write(&session, Some(rules)).await
+}
+
+/// Opens a session with this host's agent, or the one at `--url`, that presents the agent's recovery token.
+async fn open_as_root(globals: &Globals) -> Result<CliSession, CliError> {
+    let only_root = || CliError::usage("only root on an agent's own host can change its policy");
+    if given(&globals.peer).is_some() {
+        return Err(only_root().with_hint("run the command on that peer, without --peer"));
+    }
+    let url = match given(&globals.url) {
+        Some(url) => url.to_owned(),
+        None => agent_url(&this_host::agent().await?),
+    };
+    let mut session = CliSession::open(&Globals { url: Some(url), ..globals.clone() }).await?;
+    let hint = "run the command as root on that host, or pass its token with --recovery-token-file";
+    access::prove_by_host(&mut session).await.map_err(|e| e.with_text(&only_root().text).with_hint(hint))?;
+    Ok(session)
+}
+
+/// Builds the line of a rule. It names peers by id, because a name may contain spaces.
+async fn line_of(session: &CliSession, action: &str, rule: &RuleArgs) -> Result<String, CliError> {
+    let mut from = Vec::new();
+    for peer in &rule.from {
+        from.push(session.peer_id_for_write("peer", peer.trim()).await?);
+    }
+    // Anything else in a value would change the meaning of the line.
+    if let Some(odd) = rule.to.iter().find(|net| net.trim().is_empty() || net.trim().contains([' ', '\t', '#'])) {
+        return Err(CliError::usage(format!("--to needs a network or an address, not `{odd}`")));
+    }
+    let ports = rule.ports.iter().map(ToString::to_string).collect();
+    let clauses = [("from", from), ("to", rule.to.clone()), ("ports", ports)];
+    let given = clauses.iter().filter(|(_, values)| !values.is_empty());
+    Ok(given.fold(action.to_owned(), |line, (keyword, values)| format!("{line} {keyword} {}", values.join(","))))
+}
+
+async fn write(session: &CliSession, rules: Option<Vec<String>>) -> Result<(), CliError> {
+    let policy: Policy = session.write(ApiCall::put(PATH, &json!({ "rules": rules })).applied()).await?;
+    if policy.enabled && !policy.rules.iter().any(|rule| rule.rule.starts_with("allow")) {
+        session.log.warn("the policy has no allow rule, so this host refuses all traffic from other peers");
+    }
+    session.writing.check(&policy.json)?;
+    print(session, policy)
+}
+
+fn print(session: &CliSession, policy: Policy) -> Result<(), CliError> {
+    if !policy.enabled {
+        let none =
+            "This host has no policy, so it delivers everywhere. Start one with: arctic policy allow --to NETWORK";
+        return session.print_list(&RULE, vec![], none);
+    }
+    session.print_list(&RULE, policy.rules, "The policy has no rules.")?;
+    let refused = policy.refused_by_default_total;
+    session.log.hint(&format!("Traffic that no rule allows is refused. Flows refused in this way: {refused}"));
+    Ok(())
+}

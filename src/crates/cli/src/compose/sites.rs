@@ -1,0 +1,86 @@
+//! Reads and plans what the peers of a compose file offer, accept and allow (sites.md).
+
+use super::{
+    live::LivePeer,
+    model::{Peer, Site},
+    plan::FieldChange,
+    read::Reader,
+    types::{At, Row},
+};
+use arctic_core::model::{
+    OFFERS_MAX, PeerId, Policy, PolicyError, PolicyPeer, SigningKey, SiteSettings, name_key, parse_offer,
+};
+use serde_json::json;
+use std::{cell::RefCell, collections::BTreeSet};
+
+impl Reader<'_> {
+    pub(super) fn site(&mut self, row: &Row<'_>) -> Site {
+        let advertise = self.list_of_texts(row, "advertise").map(|texts| {
+            let read =
+                |text: &At<String>| parse_offer(&text.value).map_err(|e| self.error(text.place, e.to_string())).ok();
+            Vec::from_iter(texts.iter().filter_map(read).collect::<BTreeSet<_>>())
+        });
+        if advertise.as_ref().is_some_and(|networks| networks.len() > OFFERS_MAX) {
+            self.error(row.key_place("advertise"), format!("a peer can offer at most {OFFERS_MAX} networks"));
+        }
+        let policy = self.list_of_texts(row, "policy").map(|texts| {
+            let read = |text: &At<String>| {
+                let refused = |e: PolicyError| {
+                    self.error(text.place, format!("character {} of the rule: {}", e.column, e.problem))
+                };
+                normal_rule(&text.value).map_err(refused).ok()?
+            };
+            texts.iter().filter_map(read).collect()
+        });
+        Site {
+            advertise,
+            accept_routes: self.flag(row, "accept_routes"),
+            policy,
+            restricted: self.flag(row, "restricted"),
+        }
+    }
+
+    fn list_of_texts(&mut self, row: &Row<'_>, field: &'static str) -> Option<Vec<At<String>>> {
+        row.fields.get(field)?;
+        Some(self.items(row, field).into_iter().filter_map(|node| self.scalar_text(node, field)).collect())
+    }
+}
+
+/// Returns a rule as an agent would write it. Any name counts as a peer, because the file need not list all peers.
+fn normal_rule(line: &str) -> Result<Option<String>, PolicyError> {
+    let (count, public_key) = (RefCell::new(0u128), SigningKey::from_seed([0; 32]).public());
+    let policy = Policy::parse([line], &|name| {
+        let id = PeerId::from_bytes(count.replace_with(|count| *count + 1).to_be_bytes());
+        Ok((id, PolicyPeer { name: name.to_owned(), public_key }))
+    })?;
+    Ok(policy.rules.first().map(|rule| policy.text_of(rule)))
+}
+
+/// Returns the settings to send to a peer, and the fields that they change. `is` is the peer's present state.
+pub(super) fn changes(wanted: &Site, is: &Site, prune: bool) -> (SiteSettings, Vec<FieldChange>) {
+    let (offered, accepts) = (is.advertise.clone().unwrap_or_default(), is.accept_routes.unwrap_or(false));
+    let advertise = wanted.advertise.clone().or(prune.then(Vec::new)).filter(|wanted| *wanted != offered);
+    let accept_routes = wanted.accept_routes.or(prune.then_some(false)).filter(|wanted| *wanted != accepts);
+    let fields =
+        [("advertise", json!(offered), json!(advertise)), ("accept_routes", json!(accepts), json!(accept_routes))];
+    let fields = fields.into_iter().filter(|(.., new)| !new.is_null());
+    let fields = fields.map(|(field, old, new)| FieldChange { field: field.to_owned(), old, new }).collect();
+    (SiteSettings { advertise, accept_routes }, fields)
+}
+
+/// Returns warnings about the differences that compose cannot remove.
+pub(super) fn warnings(peer: &Peer, live: &LivePeer) -> Vec<String> {
+    let (name, mut warnings) = (&peer.name, Vec::new());
+    let rules = |site: &Site| Some(site.policy.as_ref()?.iter().map(|rule| name_key(rule)).collect::<BTreeSet<_>>());
+    if peer.site.policy.is_some() && rules(&peer.site) != rules(&live.site) {
+        warnings.push(format!(
+            "peer {name} does not have the policy that the file lists; only root on that host can change it, with `arctic policy set`"
+        ));
+    }
+    if peer.site.restricted.is_some_and(|wanted| wanted != live.id.is_restricted()) {
+        let role = if live.id.is_restricted() { "a restricted member" } else { "an administrator" };
+        warnings
+            .push(format!("peer {name} is {role}; to change that, delete the peer and invite it with a new identity"));
+    }
+    warnings
+}

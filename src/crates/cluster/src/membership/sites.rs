@@ -1,0 +1,226 @@
+//! The networks that peers offer, and the automatic services with which an accepting host reaches them (sites.md §1).
+
+use super::LedgerView;
+use arctic_core::{
+    model::{
+        OFFERS_MAX, PeerId, Policy, Ports, ROUTES_PER_SERVICE_MAX, Route, Service, ServiceBody, ServiceId,
+        TARGETS_PER_SERVICE_MAX, Transport, UnixTime, default_priority,
+    },
+    routing::{Declined, Offer, judge_offers},
+    wire::record::{RecordKey, SiteBody, kind},
+};
+use ipnet::IpNet;
+use std::collections::{BTreeMap, BTreeSet};
+
+const _: () = assert!(OFFERS_MAX <= ROUTES_PER_SERVICE_MAX, "one service must hold the offers of its first target");
+
+/// Returns what each trusted peer offers and whether it accepts offers. Peers that never said so are left out.
+pub fn sites<L: LedgerView>(ledger: &L) -> Result<BTreeMap<PeerId, SiteBody>, L::Error> {
+    let records = ledger.records_of(kind::SITE)?;
+    if records.is_empty() {
+        return Ok(BTreeMap::new());
+    }
+    let trusted: BTreeSet<PeerId> = ledger.trusted_peers()?.iter().map(|peer| peer.peer_id).collect();
+    let own = records.iter().filter(|r| trusted.contains(&r.key.owner) && r.key.id == r.key.owner.to_string());
+    let read = own.filter_map(|record| Some((record.key.owner, record.body_as::<SiteBody>().ok()?)));
+    Ok(read.filter(|(_, site)| site.advertise.len() <= OFFERS_MAX).collect())
+}
+
+/// Returns the copy of a peer's policy with which other hosts explain its refusals.
+pub fn published_policy<L: LedgerView>(ledger: &L, peer: PeerId) -> Result<Option<Policy>, L::Error> {
+    let key = RecordKey { kind: kind::POLICY.into(), id: peer.to_string(), owner: peer };
+    Ok(ledger.record(&key)?.and_then(|record| record.body_as().ok()))
+}
+
+/// What a host does with another peer's offer.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum OfferState {
+    Taken,
+    /// The host does not accept routes.
+    Ignored,
+    Declined(Declined),
+    /// The offer needs another service, and the license allows none.
+    NoService,
+    /// The network already has as many targets as a service can have.
+    NoTarget,
+}
+
+/// The changes that bring a host's automatic services in line with the offers.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct AutomaticPlan {
+    pub offers: BTreeMap<Offer, OfferState>,
+    /// The new services, which still need an id and a name.
+    pub create: Vec<ServiceBody>,
+    pub update: Vec<(ServiceId, ServiceBody)>,
+    pub delete: Vec<ServiceId>,
+}
+
+impl AutomaticPlan {
+    pub fn changes_nothing(&self) -> bool {
+        self.create.is_empty() && self.update.is_empty() && self.delete.is_empty()
+    }
+}
+
+/// Plans one service for each list of peers that offer the same networks. `attached` are the local networks of `host`, and
+/// `spare_services` is the number of further services that the license allows.
+pub fn plan_automatic_services(
+    host: PeerId,
+    sites: &BTreeMap<PeerId, SiteBody>,
+    services: &[Service],
+    attached: &BTreeSet<IpNet>,
+    spare_services: usize,
+    now: UnixTime,
+) -> AutomaticPlan {
+    let mut unused: Vec<&Service> =
+        services.iter().filter(|s| s.body.automatic && s.body.source_peer_id == host).collect();
+    let mut plan = AutomaticPlan::default();
+    let wanted = wanted_services(host, sites, &unused, attached, &mut plan.offers);
+
+    // A service is changed rather than replaced where that is possible, so that its flows continue.
+    let mut others = Vec::new();
+    for (targets, networks) in wanted {
+        match unused.iter().position(|service| service.body.targets().eq(targets.iter().copied())) {
+            Some(at) => plan.change(unused.remove(at), &targets, &networks, now),
+            None => others.push((targets, networks)),
+        }
+    }
+    others.retain(|(targets, networks)| {
+        let at = unused.iter().position(|service| networks_of(&service.body).any(|net| networks.contains(&net)));
+        at.map(|at| plan.change(unused.remove(at), targets, networks, now)).is_none()
+    });
+    plan.delete = unused.iter().map(|service| service.id).collect();
+    for (targets, networks) in others {
+        if plan.create.len() < spare_services + plan.delete.len() {
+            let plain = ServiceBody::plain("", host, targets[0], now);
+            let new = ServiceBody { automatic: true, transport_type: Transport::Auto, ..plain };
+            plan.create.push(with_routes(&new, &targets, &networks, now));
+        } else {
+            let offers = networks.iter().flat_map(|&network| targets.iter().map(move |&peer| Offer { network, peer }));
+            plan.offers.extend(offers.map(|offer| (offer, OfferState::NoService)));
+        }
+    }
+    plan
+}
+
+/// Returns the networks to route, keyed by their targets, and notes the state of each offer in `states`.
+fn wanted_services(
+    host: PeerId,
+    sites: &BTreeMap<PeerId, SiteBody>,
+    existing: &[&Service],
+    attached: &BTreeSet<IpNet>,
+    states: &mut BTreeMap<Offer, OfferState>,
+) -> BTreeMap<Vec<PeerId>, BTreeSet<IpNet>> {
+    let offers =
+        sites.iter().flat_map(|(&peer, site)| site.advertise.iter().map(move |&network| Offer { network, peer }));
+    let taken = existing.iter().flat_map(|Service { body, .. }| {
+        networks_of(body).flat_map(|network| body.targets().map(move |peer| Offer { network, peer }))
+    });
+    let accepts = sites.get(&host).is_some_and(|site| site.accept_routes);
+    let mut targets = BTreeMap::<IpNet, Vec<PeerId>>::new();
+    for (offer, declined) in judge_offers(host, &offers.collect(), attached, &taken.collect()) {
+        let state = match declined {
+            _ if !accepts => OfferState::Ignored,
+            Some(declined) => OfferState::Declined(declined),
+            None if targets.get(&offer.network).is_some_and(|peers| peers.len() >= TARGETS_PER_SERVICE_MAX) => {
+                OfferState::NoTarget
+            }
+            None => {
+                targets.entry(offer.network).or_default().push(offer.peer);
+                OfferState::Taken
+            }
+        };
+        states.insert(offer, state);
+    }
+    let mut wanted = BTreeMap::<_, BTreeSet<IpNet>>::new();
+    for (network, peers) in targets {
+        wanted.entry(peers).or_default().insert(network);
+    }
+    wanted
+}
+
+impl AutomaticPlan {
+    fn change(&mut self, service: &Service, targets: &[PeerId], networks: &BTreeSet<IpNet>, now: UnixTime) {
+        let body = with_routes(&service.body, targets, networks, now);
+        if body != service.body {
+            self.update.push((service.id, ServiceBody { updated_at: now, ..body }));
+        }
+    }
+}
+
+fn networks_of(body: &ServiceBody) -> impl Iterator<Item = IpNet> + '_ {
+    body.routes.iter().filter_map(|route| route.dest_cidr)
+}
+
+/// Returns `old` with these targets, and with one route for each network. New routes have version 0 until they are stored.
+fn with_routes(old: &ServiceBody, targets: &[PeerId], networks: &BTreeSet<IpNet>, now: UnixTime) -> ServiceBody {
+    let mut body = ServiceBody { target_peer_id: targets[0], fallback_peer_ids: targets[1..].to_vec(), ..old.clone() };
+    body.routes.retain(|route| route.dest_cidr.is_some_and(|net| networks.contains(&net)));
+    for network in networks.difference(&networks_of(old).collect()) {
+        let (id, dest_cidr, priority) = (body.next_route_id, Some(*network), default_priority());
+        body.routes.push(Route {
+            id,
+            source_cidr: None,
+            dest_cidr,
+            ports: Ports::ANY,
+            priority,
+            version: 0,
+            created_at: now,
+        });
+        body.next_route_id = id.wrapping_add(1);
+    }
+    body
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn peer(n: u8) -> PeerId {
+        PeerId::from_bytes([n; 16])
+    }
+
+    /// Plans for peer 0, carries out the plan on `services`, and checks that a second plan would change nothing.
+    fn follow(services: &mut Vec<Service>, offers: &[(u8, &str)], spare: usize) -> AutomaticPlan {
+        let mut sites = BTreeMap::from([(peer(0), SiteBody { advertise: vec![], accept_routes: true })]);
+        for (n, network) in offers {
+            sites.entry(peer(*n)).or_default().advertise.push(network.parse().unwrap());
+        }
+        let plan_for = |services: &[Service], spare| {
+            plan_automatic_services(peer(0), &sites, services, &BTreeSet::new(), spare, UnixTime::from_secs(1))
+        };
+        let plan = plan_for(services, spare);
+        services.retain(|service| !plan.delete.contains(&service.id));
+        for (id, body) in &plan.update {
+            services.iter_mut().find(|service| service.id == *id).unwrap().body = body.clone();
+        }
+        for body in plan.create.iter().cloned() {
+            services.push(Service { id: ServiceId::from_bytes(body.target_peer_id.to_bytes()), version: 1, body });
+        }
+        assert!(plan_for(services, 0).changes_nothing());
+        plan
+    }
+
+    #[test]
+    fn a_second_host_of_a_network_becomes_the_second_target_of_the_same_service() {
+        let mut services = vec![];
+        follow(&mut services, &[(1, "10.0.1.0/24")], 9);
+        let id = services[0].id;
+        for (offers, targets) in
+            [(&[(2, "10.0.1.0/24"), (1, "10.0.1.0/24")][..], &[1, 2][..]), (&[(2, "10.0.1.0/24")], &[2])]
+        {
+            follow(&mut services, offers, 9);
+            assert_eq!((services.len(), services[0].id), (1, id));
+            assert!(services[0].body.targets().eq(targets.iter().map(|n| peer(*n))));
+        }
+        assert_eq!(follow(&mut services, &[], 9).delete, [id]);
+    }
+
+    #[test]
+    fn an_offer_beyond_the_license_is_reported_and_takes_the_next_free_place() {
+        let mut services = vec![];
+        let plan = follow(&mut services, &[(1, "10.0.1.0/24"), (1, "fd00:1::/64"), (2, "10.0.2.0/24")], 1);
+        assert!(plan.offers.values().eq(&[OfferState::Taken, OfferState::NoService, OfferState::Taken]));
+        follow(&mut services, &[(2, "10.0.2.0/24")], 0);
+        assert_eq!((services.len(), services[0].body.target_peer_id), (1, peer(2)));
+    }
+}
