@@ -159,6 +159,9 @@ class World:
             invitation = json.loads(self.cli("london", "peers", "invite", "-j"))["invitation"]
             self.cli(host, "up", "--name", name, "--join", invitation)
         self.cli("london", "routes", "add", "10.73.2.0/24", "--via", "tokyo", "--wait")
+        self.cli("tokyo", "sites", "advertise", "10.73.9.0/24")
+        token = str(self.work / "london" / "recovery.token")
+        self.cli("london", "policy", "allow", "--from", "tokyo", "--ports", "tcp/22", "--recovery-token-file", token)
 
     def create_credential(self, scopes, description):
         """Returns the client ID and the secret of a new credential."""
@@ -291,7 +294,12 @@ def check_every_page(browser, credential, viewport, scheme, shots):
     for figure in ("RTT", "Packet loss", "Rate on the wire"):
         expect(page.get_by_role("img", name=f"{figure} for tokyo")).to_be_visible()
     visitor.inspect("peer")
-    for name, texts in {"peers": [MARKUP], "flows": [f"{SERVER}:443", f"{SERVER}:444"]}.items():
+    shown = {
+        "peers": [MARKUP],
+        "sites": ["10.73.9.0/24", "allow from tokyo ports tcp/22"],
+        "flows": [f"{SERVER}:443", f"{SERVER}:444"],
+    }
+    for name, texts in shown.items():
         visitor.open(name)
         for text in texts:
             expect(page.locator("main")).to_contain_text(text)

@@ -104,6 +104,18 @@ pub fn explain_failed_join(error: CliError) -> CliError {
     if error.text.contains("unknown field `invitation`") { without_invitations(error) } else { error }
 }
 
+/// If the owner of a service does not know the field `ports`, changes the error to say that its agent is too old.
+///
+/// Needed for 963e031 and 867fc11, whose routes have no ports.
+pub fn explain_refused_ports(error: CliError) -> CliError {
+    if !(error.text.contains("unknown field") && error.text.contains("ports`")) {
+        return error;
+    }
+    error
+        .with_text("the agent of the service's source peer is too old to support routes with ports")
+        .with_hint("run `arctic agent upgrade --from ./arctic` on that peer")
+}
+
 fn without_invitations(error: CliError) -> CliError {
     error.with_text("this agent runs an older version that does not support invitations").with_hint(
         "upgrade the agent, or run `arctic bootstrap` on the new host and then `arctic peers add` on an \

@@ -156,7 +156,8 @@ async fn add_via(globals: &Globals, args: &RoutesAddArgs, peer: &str) -> Result<
 async fn add_to(session: &CliSession, id: &str, route: &RouteSettings, priority: u16) -> Result<(), CliError> {
     let call = ApiCall::post(format!("/v1/services/{id}/routes"), &json!({ "routes": [route] })).applied();
     let failed = |e: CliError| if e.code == "NOT_FOUND" { e.with_text("service not found") } else { e };
-    let response: AddedRoutes = session.write(call).await.map_err(failed)?;
+    let response: AddedRoutes =
+        session.write(call).await.map_err(failed).map_err(super::compat::explain_refused_ports)?;
     session.log.warn_all(response.warnings.iter().flatten());
     let route_id = response.route_ids.first().map(u32::to_string).unwrap_or_default();
     let text = match session.writing.dry_run {
@@ -199,7 +200,7 @@ async fn update(globals: &Globals, args: &RoutesUpdateArgs) -> Result<(), CliErr
     let session = CliSession::open(globals).await?;
     let id = session.service_id(service).await?;
     let call = ApiCall::put(format!("/v1/services/{id}/routes/{route}"), &json!(settings)).applied();
-    let response: Route = session.write(call).await?;
+    let response: Route = session.write(call).await.map_err(super::compat::explain_refused_ports)?;
     session.print_one(&ROUTE, response.clone())?;
     session.writing.check(&response.json)
 }

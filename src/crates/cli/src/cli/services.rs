@@ -38,7 +38,8 @@ pub const SERVICE: Noun<Service> = Noun {
     ],
 };
 
-const LEGEND: &str = "Flags: I = own interface, T = fully transparent, Q = bandwidth limit, C = fail-closed";
+const LEGEND: &str =
+    "Flags: I = own interface, T = fully transparent, Q = bandwidth limit, C = fail-closed, A = automatic";
 
 /// Lists all target peers of a service. If there are several, an asterisk marks the one in use.
 fn cell_target(service: &Service, _: &'static str, _: &View) -> String {
@@ -60,6 +61,7 @@ fn flags(service: &Service) -> String {
         (service.fully_transparent, 'T'),
         (service.bandwidth_limit_mbps > 0, 'Q'),
         (service.fail_closed, 'C'),
+        (service.automatic == Some(true), 'A'),
     ];
     all.into_iter().filter(|(set, _)| *set).map(|(_, letter)| letter).collect()
 }
@@ -287,9 +289,10 @@ mod tests {
     use arctic_agent::api::responses::FromJson;
 
     #[test]
-    fn flags_show_interface_transparency_and_bandwidth_limit() {
+    fn flags_have_a_letter_for_each_setting() {
         let service = json!({"requires_interface":true,"fully_transparent":true,"bandwidth_limit_mbps":5});
         assert_eq!(flags(&Service::read(&service).unwrap()), "ITQ");
+        assert_eq!(flags(&Service::read(&json!({"automatic":true})).unwrap()), "A");
         assert_eq!(flags(&Service::default()), "");
     }
 
