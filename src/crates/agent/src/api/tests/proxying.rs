@@ -128,6 +128,10 @@ async fn only_operator_endpoints_and_probes_are_proxied() {
             continue; // These requests would break up the cluster.
         }
         let reply = through(&a, &b_id, endpoint.method.clone(), &path_of(&endpoint), json!({"no": 1})).await;
+        if endpoint.needs_root {
+            assert_eq!(reply.refusal(), (403, "FORBIDDEN"), "{name}: {}", reply.text);
+            continue;
+        }
         let operators = endpoint.is_for_operators();
         let probes = ["/livez", "/readyz", "/v1/cluster/identity"].contains(&endpoint.path);
         assert_eq!(reply.headers.contains_key("x-arctic-via"), operators || probes, "{name}: {}", reply.text);
@@ -154,7 +158,7 @@ async fn an_internal_agent_serves_peers_but_rejects_direct_and_proxied_operators
         let operators = !matches!(endpoint.access, Access::Public | Access::PublicUnlessInternal | Access::Peer);
         assert_eq!(direct.refusal().1 == "API_ACCESS_INTERNAL", operators, "direct {name}: {}", direct.text);
         assert_eq!(operators, direct.status == 403, "direct {name}: {}", direct.text);
-        if !operators || endpoint.access == Access::Login {
+        if !operators || endpoint.access == Access::Login || endpoint.needs_root {
             continue;
         }
         let proxied = through(&a, &b_id, endpoint.method.clone(), &path, json!({"no": 1})).await;
