@@ -91,6 +91,7 @@ fn publish(a: &Side, b: &Side) {
         other_targets: vec![],
         transport: Transport::Tcp,
         transparent: false,
+        avoids_metered: false,
         limit_mbps: 0,
         mark: None,
         routes: vec![(None, all)],

@@ -53,6 +53,7 @@
 //! | Where is a policy enforced? | In `Forwarding::check_policy`, which both the proxy's exit and the tunnel's gate call. |
 //! | What happens when a gossip record arrives? | `gossip/admit.rs` validates it, and `Member::commit` in `membership/member.rs` stores it. |
 //! | Which path leads to a peer? | `link` of `arctic-cluster` chooses it, and `node/reachability` opens it. |
+//! | Which uplink does a packet take? | `node/uplinks` chooses the preferred one, and `kcp/session/scheduler.rs` spreads streams. |
 //! | How is packet loss detected? | In `kcp/loss.rs` of `arctic-transport`. |
 //! | Where does a service get its interface? | `reconcile/network.rs` plans it, and `interface.rs` of `arctic-linux` creates it. |
 //!

@@ -282,6 +282,10 @@ impl Cli {
         Cli { shown: true, ..self }
     }
 
+    pub fn hidden(self) -> Cli {
+        Cli { shown: false, ..self }
+    }
+
     /// Returns the environment variables that point the `arctic` CLI to the home directory, configuration and cache of
     /// this simulated operator.
     pub fn environment(&self) -> [(&'static str, PathBuf); 3] {

@@ -5,6 +5,7 @@
 //! | `lab` | [`lab::Lab`] and [`lab::Host`]: network namespaces, veth pairs, processes and packet captures |
 //! | `wan` | [`wan::Wan`]: a user-space WAN emulator with delay, jitter, loss, duplication, rate, queue and MTU |
 //! | `topology` | [`topology::TwoSites`], which is `client - london =WAN= tokyo - server`, and the named WAN profiles |
+//! | `uplinks` | two sites of which london has several uplinks behind NAT, and a download that records its pauses |
 //! | `deadline` | the deadline that all tests use, and the functions that wait with it |
 //! | `content` | reproducible byte streams and their digests, for verifying that data arrives intact |
 //! | `service` | TCP test servers: echo, source address mirror and HTTP files |
@@ -54,6 +55,7 @@ pub mod probe;
 pub mod service;
 pub mod topology;
 pub mod transfer;
+pub mod uplinks;
 pub mod vendor;
 pub mod wan;
 pub mod world;

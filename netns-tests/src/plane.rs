@@ -138,6 +138,7 @@ fn forwarding(ids: [PeerId; 2], keys: &[SigningKey; 2], rng: &mut Rng) -> Forwar
         other_targets: vec![],
         transport: Transport::Tcp,
         transparent: false,
+        avoids_metered: false,
         limit_mbps: 0,
         mark: Some(1),
         routes: routes.to_vec(),

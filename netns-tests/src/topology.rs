@@ -101,7 +101,8 @@ pub struct TwoSites {
 }
 
 impl TwoSites {
-    pub fn build(mut lab: Lab, profile: Profile, seed: u64) -> Result<TwoSites> {
+    /// Builds the LAN of each site, and returns the client, london, tokyo and the server.
+    pub fn lans(lab: &mut Lab) -> Result<[Host; 4]> {
         let client = lab.host("client")?;
         let london = lab.host("london")?;
         let tokyo = lab.host("tokyo")?;
@@ -114,6 +115,16 @@ impl TwoSites {
             &["10.71.2.1/24", "fd71:2::1/64", "10.71.3.1/24", "fd71:3::1/64"],
             &["10.71.2.2/24", "fd71:2::2/64", "10.71.3.2/24", "fd71:3::2/64"],
         )?;
+        for (host, gateways) in [(&client, ["10.71.1.1", "fd71:1::1"]), (&server, ["10.71.2.1", "fd71:2::1"])] {
+            gateways.into_iter().try_for_each(|gateway| host.route("default", gateway))?;
+        }
+        london.forward()?;
+        tokyo.forward()?;
+        Ok([client, london, tokyo, server])
+    }
+
+    pub fn build(mut lab: Lab, profile: Profile, seed: u64) -> Result<TwoSites> {
+        let [client, london, tokyo, server] = TwoSites::lans(&mut lab)?;
         let wan_london: &[&str] = &["10.71.0.1/30", "fd71:0::1/64"];
         let wan_tokyo: &[&str] = &["10.71.0.2/30", "fd71:0::2/64"];
         let wan = if profile.rate_mbps.is_some() {
@@ -123,17 +134,10 @@ impl TwoSites {
             None
         };
 
-        for (host, gateway, gateway_v6) in [
-            (&client, "10.71.1.1", "fd71:1::1"),
-            (&london, "10.71.0.2", "fd71:0::2"),
-            (&tokyo, "10.71.0.1", "fd71:0::1"),
-            (&server, "10.71.2.1", "fd71:2::1"),
-        ] {
+        for (host, gateway, gateway_v6) in [(&london, "10.71.0.2", "fd71:0::2"), (&tokyo, "10.71.0.1", "fd71:0::1")] {
             host.route("default", gateway)?;
             host.route("default", gateway_v6)?;
         }
-        london.forward()?;
-        tokyo.forward()?;
         Ok(TwoSites { client, london, tokyo, server, wan, profile, lab })
     }
 

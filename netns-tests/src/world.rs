@@ -59,6 +59,10 @@ impl World {
 
     pub fn on(sites: TwoSites) -> World {
         let cluster = Cluster::form(&sites, &Grant::default()).unwrap();
+        World::of(sites, cluster)
+    }
+
+    pub fn of(sites: TwoSites, cluster: Cluster) -> World {
         let any = |port| SocketAddr::from((Ipv6Addr::UNSPECIFIED, port));
         let servers = [
             TcpService::mirror(&sites.server, any(MIRROR_PORT)).unwrap(),

@@ -62,4 +62,5 @@ mod tunnel_parity;
 mod tunnel_paths;
 mod tunnel_replay;
 mod two_agents;
+mod uplinks;
 mod wireguard_interop;

@@ -181,6 +181,7 @@ fn forwarding(
         other_targets: vec![],
         transport: Transport::Tcp,
         transparent: false,
+        avoids_metered: false,
         limit_mbps: 0,
         mark: Some(1),
         routes: nets.map(|net| (None, Some(net.parse().unwrap()))).into(),

@@ -25,6 +25,10 @@ const LINES: &[&str] = &[
     "peers delete tokyo --yes",
     "peers remove-self --yes",
     "remove-self --yes",
+    "uplinks list",
+    "uplinks add wan0",
+    "uplinks update wan0 --role backup --allowance 2GB",
+    "uplinks delete wan0",
     "services list",
     "services get l2t",
     "services create --target-peer tokyo",
@@ -120,6 +124,7 @@ fn lab() -> (FakeAgent, Workstation) {
     let lease = json!({"holder_name":"london","purpose":"x"});
     let admission = json!({"mode":"approval","reason":"an operator chose this mode","not_enforced_by":[]});
     let lima = json!({"id":"peer_1","name":"lima","status":"waiting"});
+    let uplink = json!({"name":"wan0","role":"primary","state":"silent","reason":"no peer responds"});
     let site = json!({"peer_id":LONDON,"peer_name":"london","advertise":["10.1.0.0/24"],"accept_routes":false});
     let policy = json!({"enabled":true,"rules":[{"number":1,"rule":"allow","rule_with_ids":"allow"}]});
     agent
@@ -127,6 +132,9 @@ fn lab() -> (FakeAgent, Workstation) {
         .on("PUT /v1/site", 200, site)
         .on("GET /v1/policy", 200, policy.clone())
         .on("PUT /v1/policy", 200, policy)
+        .on("GET /v1/uplinks", 200, json!({"uplinks":[uplink]}))
+        .on("PUT /v1/uplinks/wan0", 200, uplink)
+        .on("DELETE /v1/uplinks/wan0", 200, json!({"deleted":true}))
         .on("GET /v1/peers", 200, json!({"peers":[london, tokyo]}))
         .on("GET /v1/services", 200, json!({"services":[service]}))
         .on(&format!("GET /v1/services/{SVC}"), 200, service.clone())

@@ -29,6 +29,7 @@ mod table;
 mod throttled;
 mod tokio_kcp_proxy;
 mod tunnel;
+mod uplinks;
 mod verdicts;
 mod wireguard;
 
@@ -74,6 +75,10 @@ fn main() -> ExitCode {
 fn run(plan: &Plan) -> Result<()> {
     if let Some(chosen) = &plan.check {
         return check::run(chosen);
+    }
+    if let Some(traces) = &plan.uplinks {
+        println!("{}; throughput in Mbit/s", table::machine()?);
+        return uplinks::run(traces, plan.seconds.unwrap_or(60).into());
     }
     let links = plan.links()?;
     println!("{}; runs: {}\n\n{LEGEND}", table::machine()?, plan.runs);

@@ -52,7 +52,7 @@ pub struct Plan {
     pub seed: u32,
     /// Length of a long download; 30 by default, and 40 on a link whose rate changes
     #[arg(long, value_parser = clap::value_parser!(u32).range(1..))]
-    seconds: Option<u32>,
+    pub seconds: Option<u32>,
     /// Share of the processors that measurements may be expected to use when they run at the same time. With 0, they
     /// run one at a time
     #[arg(long, value_name = "PERCENT", default_value = "70")]
@@ -74,6 +74,10 @@ pub struct Plan {
     #[arg(long, default_value = "3", default_value_if("quick", "true", "1"))]
     #[arg(value_parser = clap::value_parser!(u32).range(1..))]
     pub runs: u32,
+    /// Measure several uplinks against Multipath TCP instead. Up to three recorded links are also measured together,
+    /// for 60 seconds unless --seconds is given
+    #[arg(long, value_name = "FILE", num_args = 0..=3)]
+    pub uplinks: Option<Vec<PathBuf>>,
     /// Check Arctic's own performance claims instead of comparing it with rivals, and fail if one is missed; all groups
     /// by default
     #[arg(long, value_name = "GROUP", value_delimiter = ',', num_args = 0.., exclusive = true)]

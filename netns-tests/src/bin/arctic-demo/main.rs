@@ -11,6 +11,7 @@
 mod bench;
 mod holder;
 mod steps;
+mod uplinks;
 mod world;
 
 use std::process::ExitCode;
@@ -52,6 +53,12 @@ enum Step {
     },
     /// Stop the demo and remove everything that it created
     Down,
+    /// Download over two unequal uplinks, cut one in the middle, and show the rate over time
+    Uplinks {
+        /// Also draw the rate as an SVG chart in this file
+        #[arg(long, value_name = "FILE")]
+        chart: Option<std::path::PathBuf>,
+    },
     #[command(hide = true)]
     Hold,
 }
@@ -98,6 +105,7 @@ fn run(arguments: &Arguments) -> Result<()> {
                 Ok(())
             }
         },
+        Step::Uplinks { chart } => check_kernel().and_then(|()| uplinks::run(chart.as_deref())),
         Step::Hold => holder::run(arguments.profile, arguments.seed),
     }
 }

@@ -1,10 +1,12 @@
 //! Sets up the cluster with the commands that an operator would use (license, bootstrap, peer, service and route), and
 //! then downloads a file through it.
 
+use std::path::Path;
 use std::time::Instant;
 
 use anyhow::{Result, ensure};
 use arctic::license::TrustRoots;
+use netns_tests::agent::Cli;
 use netns_tests::cluster;
 use netns_tests::content::{Content, digest};
 use netns_tests::topology::{self, SERVER_NET};
@@ -19,19 +21,24 @@ pub const SERVICE: &str = "servers";
 pub fn run(world: &World) -> Result<()> {
     let license = world.scratch("license.json");
     let operator = world.operator("london")?.shown();
-    if TrustRoots::embedded().is_open() {
-        let [out, key] = [&license, &world.scratch("license.key")].map(|file| file.display().to_string());
-        operator.ok(&["license", "create", "--name", "demo", "--out", &out, "--key-file", &key])?;
-    } else {
-        Vendor::find()?.issue(&Grant::default(), &license)?;
-        print_step("license", "signed with the vendor key that this build trusts");
-    }
+    create_license(&operator, &license)?;
     cluster::bootstrap_and_join(&operator, &world.operator("tokyo")?.shown(), &license)?;
     cluster::serve_with(&operator, &["--name", SERVICE, "--transport", "auto"], &[SERVER_NET])?;
     print_step("service", &format!("london -> tokyo, route {SERVER_NET}"));
     let table = cluster::wait_for_table(world.host("london")?, SERVER_NET)?;
     fetch(world)?;
     println!("\nlondon # nft list table inet arctic\n{table}");
+    Ok(())
+}
+
+pub fn create_license(operator: &Cli, license: &Path) -> Result<()> {
+    if TrustRoots::embedded().is_open() {
+        let [out, key] = [license, &license.with_extension("key")].map(|file| file.display().to_string());
+        operator.ok(&["license", "create", "--name", "demo", "--out", &out, "--key-file", &key])?;
+    } else {
+        Vendor::find()?.issue(&Grant::default(), license)?;
+        print_step("license", "signed with the vendor key that this build trusts");
+    }
     Ok(())
 }
 

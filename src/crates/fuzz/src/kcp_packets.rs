@@ -8,6 +8,7 @@ use arctic_transport::{
     Role,
     budget::Budget,
     kcp::{
+        PathId,
         frame::End,
         fuzzing::{NUMBER_MAX, PAYLOAD_MAX_BYTES, frames_round_trip, is_fresh},
         session::Session,
@@ -57,6 +58,7 @@ impl Host {
         let now = Mono::from_ms(1000);
         let mut session = Session::new(now, role, Duration::from_millis(20), None, Budget::for_memory(1 << 30));
         session.set_long_groups(true);
+        session.support_multipath(now);
         Self { role, session, now, accepted: 0 }
     }
 
@@ -80,7 +82,7 @@ impl Host {
             self.session.handle_timeout(self.now);
         }
         let (mut sent, mut payload) = (vec![], vec![]);
-        while let Some(number) = self.session.poll_payload(self.now, &mut payload) {
+        while let Some((_, number)) = self.session.poll_packet(self.now, &mut payload) {
             assert!(payload.len() <= PAYLOAD_MAX_BYTES, "the session sends a packet that is too large");
             assert!(frames_round_trip(&payload), "the session sends frames that its peer cannot decode");
             sent.push(steps::numbered(number, &payload));
@@ -94,9 +96,11 @@ impl Host {
         if !is_fresh(&self.session, number) {
             return;
         }
-        let state = |session: &Session| (session.poll_timeout(), session.stream_count(), session.largest_received());
+        let state = |session: &Session| {
+            (session.poll_timeout(), session.stream_count(), session.largest_received(PathId::BASE))
+        };
         let before = state(&self.session);
-        if self.session.receive(self.now, number, payload).is_ok() {
+        if self.session.receive(self.now, PathId::BASE, number, payload).is_ok() {
             assert!(is_well_formed);
             assert!(!is_fresh(&self.session, number), "an accepted packet can be replayed");
             self.accepted += 1;

@@ -22,11 +22,23 @@ pub async fn connect(
     port: u16,
     open: impl Fn(SocketAddr) -> io::Result<TcpSocket>,
 ) -> io::Result<TcpStream> {
-    let attempt = |ip| {
-        let addr = SocketAddr::new(ip, port);
+    let attempt = |addr| {
         let socket = open(addr);
         async move { socket?.connect(addr).await }
     };
+    connect_by(addresses, port, attempt).await
+}
+
+/// Does [`connect`] with a function that makes the whole attempt for one address.
+pub async fn connect_by<F>(
+    addresses: Vec<IpAddr>,
+    port: u16,
+    attempt: impl Fn(SocketAddr) -> F,
+) -> io::Result<TcpStream>
+where
+    F: Future<Output = io::Result<TcpStream>> + Send + 'static,
+{
+    let attempt = |ip| attempt(SocketAddr::new(ip, port));
     let connected = first(interleave_families(addresses), HEAD_START, attempt).await;
     connected.unwrap_or_else(|| Err(io::Error::new(io::ErrorKind::NotFound, "the remote host has no known IP address")))
 }

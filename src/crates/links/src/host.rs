@@ -5,7 +5,7 @@ use crate::{
     random::SplitMix,
 };
 use arctic_core::model::Mono;
-use arctic_transport::kcp::{datagram_bytes, session::Session};
+use arctic_transport::kcp::{PathId, datagram_bytes, session::Session};
 use std::{cmp::Reverse, collections::BinaryHeap, time::Duration};
 
 /// The resolution of the agent's timers.
@@ -58,8 +58,8 @@ impl Host {
         }
         while self.arriving.peek().is_some_and(|Reverse((ns, ..))| *ns <= now) {
             let Some(Reverse((_, number, payload))) = self.arriving.pop() else { break };
-            if self.session.replay.is_fresh(number) {
-                self.session.receive(mono(now), number, &payload).expect("the peer follows the protocol");
+            if self.session.is_fresh(PathId::BASE, number) {
+                self.session.receive(mono(now), PathId::BASE, number, &payload).expect("the peer follows the protocol");
             }
             self.spare_buffers.push(payload);
         }
@@ -70,7 +70,7 @@ impl Host {
     /// Sends one packet to `peer`, and returns false if there is none to send.
     pub fn send(&mut self, now: u64, peer: &mut Host) -> bool {
         let mut payload = peer.spare_buffers.pop().unwrap_or_default();
-        let number = self.session.poll_payload(mono(now), &mut payload);
+        let number = self.session.poll_packet(mono(now), &mut payload).map(|(_, number)| number);
         let verdict = number.map(|number| {
             let bytes = datagram_bytes(payload.len());
             self.sent_bytes += bytes;

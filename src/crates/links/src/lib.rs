@@ -8,7 +8,9 @@
 //! | `link` | Both directions of a link, and the links that have names. |
 //! | `generator` | Random links from a seed. |
 //! | `transfer`, `host`, `cubic` | A transfer by `kcp` in virtual time, its two ends, and a competing flow. |
+//! | `bond` | A download by `kcp` over several uplinks in virtual time. |
 
+mod bond;
 mod cubic;
 mod generator;
 mod host;
@@ -20,5 +22,6 @@ mod tests;
 pub mod trace;
 mod transfer;
 
+pub use bond::{Bond, BondOutcome};
 pub use link::Link;
 pub use transfer::{Outcome, Transfer};

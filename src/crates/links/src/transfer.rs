@@ -27,7 +27,7 @@ const ECHO_STREAM: StreamId = 0;
 const IDLE: Duration = Duration::from_secs(3);
 
 /// The bytes that the bulk stream repeats. The length is prime, so that misplaced data cannot match by alignment.
-static CONTENT: LazyLock<Vec<u8>> = LazyLock::new(|| {
+pub(crate) static CONTENT: LazyLock<Vec<u8>> = LazyLock::new(|| {
     let mut random = SplitMix(1);
     (0..262_139).map(|_| random.next() as u8).collect()
 });

@@ -2,7 +2,7 @@
 
 pub use arctic_core::model::Way;
 
-use super::sockets;
+use super::{egress, sockets};
 use quinn_udp::{BATCH_SIZE, EcnCodepoint, RecvMeta, Transmit, UdpSockRef, UdpSocketState};
 use socket2::{Domain, Protocol, SockRef, Socket, Type};
 use std::{
@@ -134,7 +134,11 @@ impl Datagrams {
             segment_size: (datagrams.len() > size).then_some(size),
             src_ip: way.local,
         };
-        let send = || self.state().try_send(UdpSockRef::from(&self.socket), &transmit);
+        let exit = egress::exit(way.remote.ip(), way.local)?;
+        let send = || match exit {
+            Some(exit) => egress::send(&self.socket, exit, remote, ecn, datagrams, size),
+            None => self.state().try_send(UdpSockRef::from(&self.socket), &transmit),
+        };
         consume_budget().await;
         let sent = match send() {
             Err(e) if e.kind() == io::ErrorKind::WouldBlock => {
@@ -200,6 +204,7 @@ pub fn path_mtu(remote: SocketAddr, mark: u32) -> io::Result<u32> {
     if mark != 0 {
         socket.set_mark(mark)?;
     }
+    egress::bind(&socket, egress::exit(remote.ip(), None)?)?;
     socket.connect(&remote.into())?;
     let (level, option) =
         if remote.is_ipv4() { (libc::IPPROTO_IP, libc::IP_MTU) } else { (libc::IPPROTO_IPV6, libc::IPV6_MTU) };

@@ -8,6 +8,7 @@ mod claim;
 mod conntrack;
 pub mod datagram;
 mod dns;
+pub mod egress;
 mod interface;
 mod link;
 mod monitor;
@@ -25,6 +26,7 @@ mod rule;
 pub mod sockets;
 mod sysctl;
 pub mod tun;
+mod uplinks;
 
 pub use claim::HostClaim;
 #[cfg(feature = "fuzzing")]
@@ -36,7 +38,7 @@ use arctic_core::model::lock;
 use arctic_host::kernel::{
     Barrier, BoxFuture, DefaultRoute, Family, Fingerprint, FlowFilter, FramePort, Hints, HostFacts, HostSetting,
     Interface, InterfaceChange, IpForwarding, Kernel, KernelError, Mac, Neighbours, Owned, PolicyChange, PolicyRouting,
-    Ruleset, SettingsChange, Taken,
+    Ruleset, SettingsChange, Taken, UplinkFacts,
 };
 use monitor::Monitor;
 use netlink::Netlink;
@@ -246,6 +248,10 @@ impl Kernel for LinuxKernel {
 
     fn read_host(&self) -> BoxFuture<'_, Result<HostFacts, KernelError>> {
         self.run("reading links and addresses", |s| link::read(&s.route))
+    }
+
+    fn read_uplinks(&self) -> BoxFuture<'_, Result<Vec<UplinkFacts>, KernelError>> {
+        self.run("reading the state of the uplinks", |s| uplinks::read(&s.route))
     }
 
     fn fingerprint(&self, ruleset: &Ruleset) -> Fingerprint {

@@ -29,7 +29,7 @@ pub fn addresses(rtnl: &Rtnl) -> Result<impl Iterator<Item = (u32, IpNet)> + use
     Ok(listed.into_iter().filter_map(|message| parse_address(&message)))
 }
 
-fn parse_link(message: &LinkMessage) -> Option<(u32, Link)> {
+pub fn parse_link(message: &LinkMessage) -> Option<(u32, Link)> {
     let LinkMessage { header, attributes, .. } = message;
     let lossy = |kind| {
         attributes.iter().find_map(|attribute| match attribute {

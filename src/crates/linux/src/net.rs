@@ -5,10 +5,14 @@ mod hello;
 mod metered;
 
 use super::{
+    egress,
     names::{bypass_routes, look_up},
     sockets::{WAN_SEGMENT_BYTES, bind_everywhere, listen, local_addresses, tcp_socket, tune_wan},
 };
-use arctic_core::model::{Endpoint, PeerId};
+use arctic_core::{
+    model::{Endpoint, PeerId},
+    routing::Egress,
+};
 use arctic_host::env::{BoxFuture, BoxListener, BoxStream, Listener, Net, UsageMeter};
 use arctic_host::race;
 use hello::{Owner, poll_owner};
@@ -77,21 +81,26 @@ impl TokioNet {
             let text = format!("{ip} is not the address of another host");
             return Err(io::Error::new(io::ErrorKind::InvalidInput, text));
         }
-        let open = |addr: SocketAddr| {
+        let (mark, has_engines) = (self.own_mark, self.engines.is_some());
+        let open = move |addr: SocketAddr, exit| {
             let socket = race::plain_socket(addr)?;
-            self.mark(&socket)?;
+            let options = SockRef::from(&socket);
+            mark.map_or(Ok(()), |mark| options.set_mark(mark))?;
+            egress::bind(&socket, exit)?;
             if is_plain {
                 return Ok(socket);
             }
-            let options = SockRef::from(&socket);
-            if self.engines.is_some() {
+            if has_engines {
                 // This connection may become a reverse connection that carries service traffic.
                 tune_wan(&options)?;
             }
             options.set_tcp_mss(WAN_SEGMENT_BYTES)?;
-            Ok(socket)
+            io::Result::Ok(socket)
         };
-        let stream = race::connect(others, to.port(), open).await?;
+        let attempt = move |addr: SocketAddr| {
+            egress::connect(addr.ip(), move |exit| async move { open(addr, exit)?.connect(addr).await })
+        };
+        let stream = race::connect_by(others, to.port(), attempt).await?;
         stream.set_nodelay(true)?;
         Ok(Box::new(stream))
     }
@@ -137,6 +146,14 @@ impl Net for TokioNet {
 
     fn meter(&self, stream: &mut BoxStream, peer: PeerId, meter: &Arc<UsageMeter>) {
         metered::wrap(stream, peer, meter);
+    }
+
+    fn set_egress(&self, egress: Egress) {
+        egress::set(egress);
+    }
+
+    fn take_fallback_uplink(&self) -> Option<u32> {
+        egress::take_fallback()
     }
 
     fn turn_around(&self, stream: BoxStream) -> BoxFuture<'_, io::Result<(BoxStream, SocketAddr)>> {

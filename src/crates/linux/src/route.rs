@@ -10,7 +10,7 @@ use rtnetlink::{
 };
 use std::net::IpAddr;
 
-const TABLE_MAIN: u32 = 254;
+pub const TABLE_MAIN: u32 = 254;
 /// The index of the loopback interface, which is the same in every network namespace.
 const LOOPBACK_INDEX: u32 = 1;
 
@@ -27,7 +27,7 @@ pub fn read(rtnl: &Rtnl, family: Family) -> Result<Vec<(PolicyItem, RouteMessage
 }
 
 /// Lists the routes of one table. The kernel does the filtering, so a million routes in other tables cost nothing.
-fn list(
+pub fn list(
     rtnl: &Rtnl,
     family: Family,
     table: u32,

@@ -20,7 +20,7 @@ pub use queues::{
 };
 pub use usage::usage_collector;
 
-use super::{link, ports, rtnl::Rtnl};
+use super::{egress, link, ports, rtnl::Rtnl};
 use rustix::net::netdevice::index_to_name;
 use socket2::{Domain, Protocol, SockAddr, SockRef, Socket, Type};
 use std::{
@@ -217,12 +217,16 @@ pub fn loopback_datagrams() -> io::Result<UdpSocket> {
 
 /// Opens a tuned data plane connection to a peer.
 pub async fn connect_wan(dest: SocketAddr, mark: u32) -> io::Result<TcpStream> {
-    let open = || {
-        let socket = tcp_socket(dest, mark)?;
-        tune_wan(&socket)?;
-        Ok(socket)
+    let attempt = move |exit| async move {
+        let open = || {
+            let socket = tcp_socket(dest, mark)?;
+            tune_wan(&socket)?;
+            egress::bind(&socket, exit)?;
+            Ok(socket)
+        };
+        ports::connect(open, dest, |_| ()).await.map(|(connected, ())| connected)
     };
-    ports::connect(open, dest, |_| ()).await.map(|(connected, ())| connected)
+    egress::connect(dest.ip(), attempt).await
 }
 
 /// Connects from the target peer to a server, on behalf of a client with the source port `client_port`. `begun` is

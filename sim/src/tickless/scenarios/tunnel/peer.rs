@@ -192,6 +192,7 @@ fn snapshot(seed: u64, local: usize) -> Forwarding {
             other_targets: vec![],
             transport: Transport::Tcp,
             transparent: false,
+            avoids_metered: false,
             limit_mbps: 0,
             mark: Some(1),
             routes: nets,

@@ -15,7 +15,7 @@ use super::{
     perf, policy,
     rate::RateClass,
     request::{Handler, Request},
-    routes, services, sites, ui,
+    routes, services, sites, ui, uplinks,
 };
 use arctic_cluster::license::EndpointGroup;
 use arctic_core::{
@@ -292,6 +292,15 @@ pub(super) fn rows() -> Vec<(Endpoint, Handler)> {
                 rejectHost "Reject a waiting host." [200 Json("WaitingHost")]
                 query: DRY, body_max_bytes: JOINING_BODY_MAX_BYTES,
                 is_cluster_wide: true;
+        }
+        "uplinks" {
+            GET "/v1/uplinks", Read, Scoped(PeersRead), uplinks::list;
+                listUplinks "List this host's uplinks with their state and figures." [200 Json("UplinkList")];
+            PUT "/v1/uplinks/{name}", CreateOrUpdate, Scoped(PeersWrite), uplinks::put;
+                putUplink "Name an interface of this host as an uplink, or change an uplink. Omitted fields are unchanged."
+                [200 Json("Uplink"), 201 Json("Uplink")] query: DRY, request: Some("PutUplink");
+            DELETE "/v1/uplinks/{name}", Administer, Scoped(PeersWrite), uplinks::delete;
+                deleteUplink "Stop using an interface as an uplink." [200 Json("Deleted")] query: DRY;
         }
         "services" {
             GET "/v1/services", Read, Scoped(ServicesRead), services::list;

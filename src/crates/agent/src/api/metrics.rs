@@ -1,5 +1,7 @@
 //! `GET /metrics` (operations.md §4), in the Prometheus text format version 0.0.4.
 
+mod uplinks;
+
 use super::{
     answer::{ApiAnswer, ApiResult},
     request::Request,
@@ -85,6 +87,7 @@ pub(super) async fn scrape(r: Request) -> ApiResult {
     let refusals = r.node().policy_refusals();
     let by_rule = refusals.iter().map(|(rule, count)| (vec![("rule", rule.as_str())], *count as f64));
     page.add("policy_refusals_total", "counter", "Flows that the policy of this host refused, by rule.", by_rule);
+    uplinks::add(&mut page, &r.node().uplinks());
     reconcilers(&mut page, r.node());
     license(&mut page, r.node());
     let mut counts = super::lock(&r.api.counts);

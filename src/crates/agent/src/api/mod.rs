@@ -72,6 +72,7 @@ pub mod tls;
 mod token;
 mod transaction;
 mod ui;
+mod uplinks;
 
 #[cfg(test)]
 pub(crate) mod tests;

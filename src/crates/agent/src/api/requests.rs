@@ -171,6 +171,7 @@ settable!(ServiceSettings {
     bandwidth_limit_mbps = BANDWIDTH,
     fully_transparent = FLAG,
     fail_closed = FLAG,
+    avoid_metered = FLAG,
 });
 settable!(RouteSettings {
     source_cidr = ROUTE_CIDR,

@@ -28,6 +28,7 @@ use super::{
         switched::Switched,
     },
     state::peers,
+    uplinks::UplinkStatus,
 };
 use crate::{
     reconcile::Status,
@@ -118,6 +119,14 @@ impl Node {
 
     pub async fn dial_as_client(&self, client: SocketAddr, dest: SocketAddr) -> Option<Dialled> {
         self.inner.shared.engines.dial_as_client(client, dest).await
+    }
+
+    pub(crate) fn uplinks(&self) -> Vec<UplinkStatus> {
+        self.inner.uplinks.statuses()
+    }
+
+    pub(crate) async fn reload_uplinks(&self) {
+        self.inner.uplinks.reload().await;
     }
 
     pub fn events(&self) -> &EventLog {

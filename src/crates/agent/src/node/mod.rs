@@ -7,6 +7,7 @@
 //! | `state` | Shared state: the identity, the gossip state machine and the handle to the engines |
 //! | `reachability` | The link to each peer, with its direct, reverse and relayed connections |
 //! | `cluster` | Membership, handshakes, gossip, the license and the cluster lock |
+//! | `uplinks` | The state of the host's uplinks, and the choice of the preferred one |
 //! | `apply` | The reconcilers and the engines |
 //! | `events` | The event log and the audit log |
 //! | `diagnostics` | `ping`, `perf`, `doctor`, the figures of each peer, and the detection of throttled UDP for `auto` |
@@ -27,6 +28,7 @@ mod run;
 mod state;
 #[cfg(test)]
 mod tests;
+mod uplinks;
 
 pub use apply::{
     confirm::{CONFIRM_MAX, CONFIRM_MIN},
@@ -76,6 +78,7 @@ pub use reachability::{
 };
 pub(crate) use reachability::{links::Inbound, switched::Prefixed};
 pub use run::RunError;
+pub(crate) use uplinks::{UplinkState, UplinkStatus};
 
 use crate::store::Store;
 use apply::Apply;
@@ -89,6 +92,7 @@ use process::{data_dir, handover::Predecessors, identity};
 use reachability::Reachability;
 use state::Shared;
 use std::sync::Arc;
+use uplinks::Uplinks;
 
 /// The control plane of a running agent. A clone is another handle to the same agent.
 #[derive(Clone)]
@@ -104,6 +108,7 @@ struct Inner {
     apply: Apply,
     observer: Arc<Observer>,
     diagnostics: Diagnostics,
+    uplinks: Arc<Uplinks>,
 }
 
 impl Node {
@@ -123,9 +128,10 @@ impl Node {
         let apply = Apply::new(&shared, &reachability, &predecessors);
         let observer = Observer::new(&shared, &cluster.health, &cluster.cluster_lock);
         let diagnostics = Diagnostics::new(&shared, &reachability, &cluster.health);
+        let uplinks = Uplinks::new(&shared, &reachability);
 
         cluster.membership.resume(identity).await?;
-        let inner = Inner { shared, predecessors, reachability, cluster, apply, observer, diagnostics };
+        let inner = Inner { shared, predecessors, reachability, cluster, apply, observer, diagnostics, uplinks };
         Ok(Self { inner: Arc::new(inner) })
     }
 }

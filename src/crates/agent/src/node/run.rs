@@ -65,6 +65,7 @@ impl Node {
         tracing::info!(%addr, version = arctic_core::model::VERSION, "agent started");
         events.record([NewEvent::new("agent.started", json!({"version": arctic_core::model::VERSION}))]);
 
+        self.inner.uplinks.reload().await;
         // The IP tunnel's port must be open by the time that the API responds.
         let reserved = env.engines.reserve(config.data_ports, config.fwmark_mask.own());
         let mut drivers: JoinSet<Result<(), RunError>> = JoinSet::new();
@@ -117,7 +118,7 @@ impl Node {
     /// Waits until this agent is a member of a cluster, and then runs the background tasks that need a membership, such
     /// as gossip. These tasks retry when the store fails, so a task ends only if it panics or is stopped.
     async fn run_as_member(self, stop: CancellationToken) -> Result<(), RunError> {
-        let Inner { shared, reachability, cluster, apply, observer, diagnostics, .. } = &*self.inner;
+        let Inner { shared, reachability, cluster, apply, observer, diagnostics, uplinks, .. } = &*self.inner;
         let mut identity = shared.local.identity_watch();
         let is_new = identity.borrow().is_none();
         tokio::select! {
@@ -137,6 +138,7 @@ impl Node {
         drivers.spawn(reachability.clone().drive_reverse(stop.clone()));
         drivers.spawn(diagnostics.throttling.clone().drive_throttling(stop.clone()));
         drivers.spawn(diagnostics.figures.clone().drive_figures(stop.clone()));
+        drivers.spawn(uplinks.clone().drive_uplinks(stop.clone()));
         if shared.config.advertise_endpoints.is_empty() {
             drivers.spawn(cluster.addresses.clone().drive_addresses(stop.clone()));
         }

@@ -479,6 +479,7 @@ fn forwarded(desired: &Desired, service: &Service, marks: &Marks) -> ForwardedSe
             transport => transport,
         },
         transparent: body.fully_transparent,
+        avoids_metered: body.avoid_metered,
         limit_mbps: body.limit_towards(!desired.unshaped.contains(&body.target_peer_id)),
         mark: marks.of(service.id),
         routes: plain.iter().map(|r| (r.source_cidr, r.dest_cidr)).collect(),

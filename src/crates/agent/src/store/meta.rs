@@ -2,7 +2,7 @@
 
 use super::{StoreError, Tx, View};
 use arctic_cluster::membership::{AddressHistory, PendingConfirm, published_policy};
-use arctic_core::model::{PeerId, Policy, ServiceId, UnixTime};
+use arctic_core::model::{NamedUplink, PeerId, Policy, ServiceId, Tally, UnixTime};
 use rusqlite::OptionalExtension;
 use serde::{Serialize, de::DeserializeOwned};
 use serde_json::Value;
@@ -20,6 +20,8 @@ const RESTORED_FROM: &str = "restored_from";
 const PLACES: &str = "places";
 const MARKS: &str = "marks";
 const POLICY: &str = "policy";
+const UPLINKS: &str = "uplinks";
+const UPLINK_TALLIES: &str = "uplink_tallies";
 
 impl View<'_> {
     pub(super) fn meta<T: DeserializeOwned>(&self, key: &'static str) -> Result<Option<T>, StoreError> {
@@ -90,6 +92,15 @@ impl View<'_> {
         self.meta(POLICY)?.map_or_else(|| published_policy(self, own), Ok)
     }
 
+    pub fn uplinks(&self) -> Result<Vec<NamedUplink>, StoreError> {
+        Ok(self.meta(UPLINKS)?.unwrap_or_default())
+    }
+
+    /// Returns how much each uplink had carried when that was last saved, by the name of its interface.
+    pub fn uplink_tallies(&self) -> Result<BTreeMap<String, Tally>, StoreError> {
+        Ok(self.meta(UPLINK_TALLIES)?.unwrap_or_default())
+    }
+
     /// Returns the saved assignment of fwmarks to this host's services.
     pub fn marks(&self) -> Result<BTreeMap<u32, ServiceId>, StoreError> {
         Ok(self.meta(MARKS)?.unwrap_or_default())
@@ -157,6 +168,14 @@ impl Tx<'_> {
 
     pub fn set_restored_from(&self, saved_at: Option<UnixTime>) -> Result<(), StoreError> {
         self.set_meta(RESTORED_FROM, &saved_at)
+    }
+
+    pub fn set_uplinks(&self, uplinks: &[NamedUplink]) -> Result<(), StoreError> {
+        self.set_meta(UPLINKS, &uplinks)
+    }
+
+    pub fn set_uplink_tallies(&self, tallies: &BTreeMap<String, Tally>) -> Result<(), StoreError> {
+        self.set_meta(UPLINK_TALLIES, tallies)
     }
 
     pub fn set_places(&self, places: &AddressHistory) -> Result<(), StoreError> {

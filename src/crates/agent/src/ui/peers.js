@@ -118,14 +118,41 @@ function details({ cluster, path, loaded }) {
     ];
 }
 
+const UPLINK_LEVELS = { active: "ok", standby: "ok", untested: "none" };
+
+const UPLINK_COLUMNS = [
+    { name: "Uplink", cell: (uplink) => [unbroken(uplink.name), uplink.preferred && h("small", null, "preferred")] },
+    { name: "Role", cell: (uplink) => uplink.role },
+    {
+        name: "State",
+        cell: (uplink) => [
+            state(uplink.state.replaceAll("_", " "), UPLINK_LEVELS[uplink.state] ?? "bad"),
+            uplink.reason && h("small", null, uplink.reason),
+        ],
+    },
+    { name: "Sent", class: "figure", cell: (uplink) => rate(uplink.bps_sent) },
+    { name: "Received", class: "figure", cell: (uplink) => rate(uplink.bps_received) },
+    { name: "RTT", class: "figure", cell: (uplink) => roundTrip(uplink.rtt_ms) },
+    { name: "Loss", class: "figure", cell: (uplink) => loss(uplink.loss_percent) },
+    {
+        name: "Used this month",
+        class: "figure",
+        cell: (uplink) => [
+            bytes(uplink.used_bytes),
+            uplink.allowance_bytes !== null && h("small", null, `of ${bytes(uplink.allowance_bytes)}`),
+        ],
+    },
+];
+
 export default {
     title: "Peers",
     every: 15_000,
-    load: async ({ path }) => (path[1] ? call(`v1/peers/${encodeURIComponent(path[1])}/history`) : null),
+    load: async ({ path }) => (path[1] ? call(`v1/peers/${encodeURIComponent(path[1])}/history`) : call("v1/uplinks")),
     view(page) {
         if (page.path[1]) return details(page);
         const { cluster } = page;
         const { peers, license } = cluster;
+        const uplinks = page.loaded.value?.uplinks ?? [];
         const matrix = peers
             .filter((peer) => !["discovered", "handshaking"].includes(peer.status))
             .slice(0, MATRIX_MAX);
@@ -162,6 +189,7 @@ export default {
                     "A cluster needs at least two peers to carry traffic. To invite another host, run:",
                     "arctic peers invite",
                 ),
+            uplinks.length > 0 && section("Uplinks of this host", table("Uplinks", UPLINK_COLUMNS, uplinks)),
             matrix.length > 2 &&
                 section(
                     "RTT between peers",

@@ -10,6 +10,7 @@ mod more;
 #[cfg(test)]
 mod reference;
 mod sites;
+mod uplinks;
 
 pub use admission::{AdmissionArgs, WaitingHostArgument};
 pub use compose::{ApplyArgs, ComposeCommand, DiffArgs, EnvArg, ReachArgs};
@@ -22,6 +23,7 @@ pub use more::{
     UpArgs,
 };
 pub use sites::{PolicyCommand, RuleArgs, SitesCommand};
+pub use uplinks::{UplinkArgs, UplinksCommand};
 
 use super::values::{parse_priority, parse_rate_mbps};
 use arctic_core::model::{PeerStatus, Ports, PublicKey, Transport, default_priority};
@@ -86,6 +88,9 @@ pub enum Command {
     /// Limit what this host delivers for other peers
     #[command(subcommand)]
     Policy(PolicyCommand),
+    /// Name the links that a host bonds, or keeps in reserve
+    #[command(subcommand, visible_alias = "uplink")]
+    Uplinks(UplinksCommand),
     /// Manage a cluster's peers, services and routes from one YAML file
     #[command(subcommand)]
     Compose(ComposeCommand),
@@ -366,6 +371,8 @@ pub struct ServiceFields {
     pub fully_transparent: FullyTransparent,
     #[command(flatten)]
     pub fail_closed: FailClosed,
+    #[command(flatten)]
+    pub avoid_metered: AvoidMetered,
     /// IPv4 address of the service's interface, for example 192.168.100.10/24
     #[arg(long, value_name = "CIDR")]
     pub desired_ipv4: Option<String>,
@@ -416,6 +423,12 @@ switch!(
     fail_closed,
     no_fail_closed,
     "Drop traffic that the service cannot carry, instead of routing it normally"
+);
+switch!(
+    AvoidMetered,
+    avoid_metered,
+    no_avoid_metered,
+    "Keep the service's traffic off metered uplinks (needs the transport kcp)"
 );
 
 #[derive(Args)]

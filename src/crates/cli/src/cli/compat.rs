@@ -147,6 +147,18 @@ pub fn explain_missing_admission(error: CliError) -> CliError {
         .with_hint("upgrade the agent")
 }
 
+/// Explains the 404 of an agent that has no `/v1/uplinks`.
+///
+/// Needed for version 0.2.0 and earlier.
+pub fn explain_missing_uplinks(error: CliError) -> CliError {
+    if error.code != "NOT_FOUND" || error.text.starts_with("peer ") {
+        return error;
+    }
+    error
+        .with_text("this agent runs an older release, which does not support named uplinks")
+        .with_hint("upgrade the agent")
+}
+
 /// Warns after `peers delete` that the connected agent cannot stop the deleted host from rejoining.
 ///
 /// Needed for 963e031 and 867fc11, which have no admission mode.

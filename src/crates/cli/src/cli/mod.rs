@@ -77,6 +77,7 @@ mod top;
 mod trust;
 mod typed;
 mod up;
+mod uplinks;
 mod values;
 mod via;
 
@@ -138,6 +139,7 @@ async fn dispatch(globals: &Globals, command: &Command) -> Result<(), CliError> 
         Command::Routes(command) => routes::run(globals, command).await,
         Command::Sites(command) => sites::run(globals, command).await,
         Command::Policy(command) => policy::run(globals, command).await,
+        Command::Uplinks(command) => uplinks::run(globals, command).await,
         Command::Credentials(command) => credentials::run(globals, command).await,
         Command::Config(command) => config_command::run(globals, command).await,
         Command::Cache(command) => cache::run(globals, command).await,

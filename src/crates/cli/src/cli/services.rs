@@ -207,6 +207,7 @@ pub(super) fn settings_of(args: &ServiceFields) -> Result<ServiceSettings, CliEr
         bandwidth_limit_mbps: args.bandwidth_limit,
         fully_transparent: args.fully_transparent.given(),
         fail_closed: args.fail_closed.given(),
+        avoid_metered: args.avoid_metered.given(),
     })
 }
 

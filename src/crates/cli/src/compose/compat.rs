@@ -3,9 +3,9 @@
 
 use serde_json::{Map, Value};
 
-/// Removes `fail_closed` from the request for a new service if it has its default value.
+/// Removes `fail_closed` and `avoid_metered` from the request for a new service if they have their default values.
 ///
-/// Needed for 963e031 and 867fc11, which reject the unknown field whatever its value.
-pub fn omit_default_fail_closed(body: &mut Map<String, Value>) {
-    body.retain(|key, value| key != "fail_closed" || *value == true);
+/// Needed for 963e031 and 867fc11, which reject an unknown field whatever its value.
+pub fn omit_default_flags(body: &mut Map<String, Value>) {
+    body.retain(|key, value| !["fail_closed", "avoid_metered"].contains(&key.as_str()) || *value == true);
 }

@@ -3,6 +3,7 @@
 use super::{
     layout::format,
     live::{Live, LivePeer, LiveService},
+    model::Uplink,
     plan::{one_or_all, route_body},
     yaml::parse,
 };
@@ -127,6 +128,9 @@ fn peer_of(peer: &LivePeer, names: &BTreeMap<PeerId, String>, whole: bool, warni
     for (key, set) in json!(peer.site).as_object().into_iter().flatten().filter(|(_, set)| !set.is_null()) {
         value[key] = set.clone();
     }
+    if !peer.uplinks.is_empty() {
+        value["uplinks"] = peer.uplinks.iter().map(Uplink::exported).collect();
+    }
     if peer.views.values().any(|v| v.name != peer.name) {
         warnings.push(format!(
             "some peers know {} under a different name; applying this file sets the same name on all of them",
@@ -154,6 +158,9 @@ fn service_of(service: &LiveService, [name, source]: [&String; 2], targets: &[&S
     }
     if service.fail_closed {
         value["fail_closed"] = json!(true);
+    }
+    if service.avoid_metered {
+        value["avoid_metered"] = json!(true);
     }
     if service.requires_interface {
         value["interface"] = json!({ "enabled": true });

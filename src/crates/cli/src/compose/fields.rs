@@ -18,6 +18,8 @@ pub enum Kind {
     Priority,
     /// A list of strings, which may be empty.
     Texts,
+    Role,
+    Day,
     One(Table),
     Many(Table),
 }
@@ -26,6 +28,7 @@ pub enum Kind {
 pub enum Table {
     Root,
     Peer,
+    Uplink,
     Service,
     Interface,
     Qos,
@@ -109,6 +112,23 @@ const PEER: &[Field] = &[
         Kind::Flag,
         "Whether the peer should be a restricted member. Such a host must join with an invitation",
     ),
+    optional(
+        "uplinks",
+        Kind::Many(Table::Uplink),
+        "The interfaces that the peer's host uses for the traffic between peers",
+    ),
+];
+
+const UPLINK: &[Field] = &[
+    required("name", Kind::Text, "The name of the network interface"),
+    optional(
+        "role",
+        Kind::Role,
+        "When the uplink carries traffic: primary, overflow or backup. The default is primary",
+    ),
+    optional("metered", Kind::Flag, "Whether the uplink is paid by the byte. One with an allowance always is"),
+    optional("allowance", Kind::Text, "The bytes that the interface may carry in a month, such as 20GB"),
+    optional("renewal_day", Kind::Day, "The day of the month on which the allowance is renewed. The default is 1"),
 ];
 
 const SERVICE: &[Field] = &[
@@ -135,6 +155,11 @@ const SERVICE: &[Field] = &[
         "fail_closed",
         Kind::Flag,
         "Whether traffic that the service cannot carry is dropped instead of routed normally. The default is false",
+    ),
+    optional(
+        "avoid_metered",
+        Kind::Flag,
+        "Whether traffic stays off metered uplinks. This requires kcp. The default is false",
     ),
     optional("interface", Kind::One(Table::Interface), "The service's own MACVLAN interface"),
     optional("qos", Kind::One(Table::Qos), "The service's bandwidth limit"),
@@ -169,7 +194,8 @@ const ROUTE: &[Field] = &[
 ];
 
 impl Table {
-    pub const ALL: [Table; 6] = [Table::Root, Table::Peer, Table::Service, Table::Interface, Table::Qos, Table::Route];
+    pub const ALL: [Table; 7] =
+        [Table::Root, Table::Peer, Table::Uplink, Table::Service, Table::Interface, Table::Qos, Table::Route];
 
     /// Returns three facts about one kind of map in a compose file, such as a peer: its name in the JSON Schema and
     /// `arctic explain`, its name in error messages (`unknown key … in a peer`), and its fields in canonical order.
@@ -177,6 +203,7 @@ impl Table {
         match self {
             Table::Root => ("file", "the file", ROOT),
             Table::Peer => ("peer", "a peer", PEER),
+            Table::Uplink => ("uplink", "an uplink", UPLINK),
             Table::Service => ("service", "a service", SERVICE),
             Table::Interface => ("interface", "an interface", INTERFACE),
             Table::Qos => ("qos", "qos", QOS),

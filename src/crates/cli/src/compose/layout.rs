@@ -85,7 +85,10 @@ impl NodeShape {
     fn fits_one_line(self, node: &Node) -> bool {
         let scalars = |c: &Collection| c.entries.iter().all(|e| matches!(e.value.content, Content::Scalar(_)));
         match (self, &node.content) {
-            (NodeShape::Map(Table::Peer | Table::Interface | Table::Qos | Table::Route), Content::Map(_)) => true,
+            (
+                NodeShape::Map(Table::Peer | Table::Uplink | Table::Interface | Table::Qos | Table::Route),
+                Content::Map(_),
+            ) => true,
             (NodeShape::Other, Content::List(c)) => scalars(c),
             (NodeShape::Other, Content::Map(c)) => c.flow && scalars(c),
             _ => false,

@@ -1,6 +1,6 @@
 //! The live state of a cluster as its agents report it, limited to what compose needs to plan its changes.
 
-use super::model::{Route, Site};
+use super::model::{Route, Site, Uplink};
 use arctic_core::model::{ApiAccess, Endpoint, PeerId, Ports, RouteId, ServiceId, ServiceSettings, Transport};
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
@@ -29,6 +29,9 @@ pub struct LivePeer {
     /// The name and QoS setting that this peer has in the peer list of each queried peer, keyed by the queried peer's
     /// id. The values can differ, because every peer stores them locally.
     pub views: BTreeMap<PeerId, View>,
+    /// The peer's uplinks, if it has been asked for them.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub uplinks: Vec<Uplink>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -50,6 +53,8 @@ pub struct LiveService {
     pub fully_transparent: bool,
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub fail_closed: bool,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub avoid_metered: bool,
     pub requires_interface: bool,
     pub ipv4: Option<IpNet>,
     pub ipv6: Option<IpNet>,
@@ -124,6 +129,7 @@ impl LiveService {
             bandwidth_limit_mbps: Some(self.bandwidth_limit_mbps),
             fully_transparent: Some(self.fully_transparent),
             fail_closed: Some(self.fail_closed),
+            avoid_metered: Some(self.avoid_metered),
         }
     }
 }

@@ -24,6 +24,7 @@ mod schema;
 mod sites;
 mod steps;
 mod types;
+mod uplinks;
 mod yaml;
 
 #[cfg(test)]
@@ -35,7 +36,7 @@ pub use fields::{Field, Table};
 pub use graph::{dot, mermaid};
 pub use layout::{format, text_scalar};
 pub use live::{Contact, Live, LivePeer, LiveRoute, LiveService, View};
-pub use model::{ClusterFile, Interface, Peer, Route, Service, Site};
+pub use model::{ClusterFile, Interface, Peer, Route, Service, Site, Uplink};
 pub use plan::{Change, Counts, FALLBACKS, FieldChange, Plan, RouteChange, Symbol, left_alone, plan};
 pub use read::{Rules, read};
 pub use saved::SavedPlan;

@@ -1,8 +1,9 @@
 //! The content of a compose file, with all defaults filled in.
 
-use arctic_core::model::{ApiAccess, Endpoint, Ports, ServiceSettings, Transport};
+use arctic_core::model::{ApiAccess, Endpoint, Ports, ServiceSettings, Transport, UplinkRole, allowance_text};
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClusterFile {
@@ -21,6 +22,9 @@ pub struct Peer {
     /// The `API_ACCESS` mode, public or internal, that the compose file expects of a peer. Compose compares it with the
     /// live value but never changes it.
     pub api_access: Option<ApiAccess>,
+    /// `None` if the compose file says nothing about the peer's uplinks.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub uplinks: Option<Vec<Uplink>>,
     #[serde(default, skip_serializing_if = "Site::is_unset")]
     pub site: Site,
 }
@@ -54,6 +58,8 @@ pub struct Service {
     pub fully_transparent: bool,
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub fail_closed: bool,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub avoid_metered: bool,
     pub interface: Option<Interface>,
     /// The bandwidth limit in Mbit/s, or 0 for unlimited.
     pub bandwidth_limit_mbps: u32,
@@ -102,6 +108,7 @@ impl Service {
             bandwidth_limit_mbps: Some(self.bandwidth_limit_mbps),
             fully_transparent: Some(self.fully_transparent),
             fail_closed: Some(self.fail_closed),
+            avoid_metered: Some(self.avoid_metered),
         }
     }
 }
@@ -120,4 +127,46 @@ pub fn route_words(source: Option<IpNet>, dest: Option<IpNet>) -> String {
 
 pub(super) fn ports_words(ports: &Ports) -> String {
     if ports.is_any() { String::new() } else { format!(" ports {ports}") }
+}
+
+/// An uplink of a peer, as a compose file lists it or as its host reports it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Uplink {
+    pub name: String,
+    pub role: UplinkRole,
+    /// An uplink with an allowance is always metered.
+    pub metered: bool,
+    pub allowance_bytes: Option<u64>,
+    pub renewal_day: u8,
+}
+
+impl Uplink {
+    /// Returns the body of the request that gives the uplink these settings.
+    pub fn body(&self) -> Value {
+        // Without its allowance, the uplink is to be metered only if the file says so.
+        let metered = self.metered && self.allowance_bytes.is_none();
+        let allowance = allowance_text(self.allowance_bytes.unwrap_or(0));
+        json!({"role": self.role, "metered": metered, "allowance": allowance, "renewal_day": self.renewal_day})
+    }
+
+    /// Returns the uplink as a compose file lists it, without the settings that have their defaults.
+    pub fn exported(&self) -> Value {
+        let mut value = json!({"name": self.name});
+        let settings = [
+            ("role", (self.role != UplinkRole::default()).then(|| json!(self.role))),
+            ("metered", (self.metered && self.allowance_bytes.is_none()).then_some(json!(true))),
+            ("allowance", self.allowance_bytes.map(|bytes| json!(allowance_text(bytes)))),
+            ("renewal_day", (self.renewal_day != 1).then(|| json!(self.renewal_day))),
+        ];
+        settings.into_iter().filter_map(|(key, set)| Some((key, set?))).for_each(|(key, set)| value[key] = set);
+        value
+    }
+
+    pub fn words(&self) -> String {
+        match self.allowance_bytes {
+            Some(bytes) => format!("{}, {} from day {}", self.role, allowance_text(bytes), self.renewal_day),
+            None if self.metered => format!("{}, metered", self.role),
+            None => self.role.to_string(),
+        }
+    }
 }

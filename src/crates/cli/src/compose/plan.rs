@@ -3,9 +3,9 @@
 
 use super::{
     live::{Contact, Live, LivePeer, LiveRoute, LiveService},
-    model::{ClusterFile, Peer, Route, Service, Site, ports_words, route_words},
+    model::{ClusterFile, Peer, Route, Service, Site, Uplink, ports_words, route_words},
     sites,
-    steps::{Lane, create_steps, delete_step, join_steps, replace_steps, site_steps, update_steps},
+    steps::{Lane, create_steps, delete_step, join_steps, replace_steps, site_steps, update_steps, uplink_step},
 };
 use arctic_core::model::{
     PeerId, Ports, RouteId, RouteSettings, ServiceId, ServiceSettings, json_words, same_name, shell_word,
@@ -213,15 +213,18 @@ impl Planning<'_> {
             };
             let endpoints: Vec<String> = peer.endpoints.iter().map(ToString::to_string).collect();
             let about = format!("{}, {about}", endpoints.join(" "));
-            let change = change(Symbol::Create, "peer", &peer.name, about, join_steps(&peer.name, bootstrap));
-            return Some(Change { peers: vec![peer.name.clone()], ..change });
+            let (fields, on_uplinks) = self.uplinks(peer, &[]);
+            let steps = [join_steps(&peer.name, bootstrap), on_uplinks].concat();
+            let change = change(Symbol::Create, "peer", &peer.name, about, steps);
+            return Some(Change { fields, peers: vec![peer.name.clone()], ..change });
         };
         self.compare_fixed(peer, live, warnings);
         warnings.extend(sites::warnings(peer, live));
         if contact == Contact::Bootstrapped(live.id) && !live.views.contains_key(&live.id) {
             warnings.push(left_alone(&peer.name));
         }
-        let mut fields = Vec::new();
+        let is_asked = contact == Contact::Bootstrapped(live.id) && live.views.contains_key(&live.id);
+        let (mut fields, steps) = if is_asked { self.uplinks(peer, &live.uplinks) } else { Default::default() };
         let mut viewers = Vec::new();
         for viewer in self.viewers() {
             let seen = live.views.get(&viewer.id);
@@ -244,8 +247,23 @@ impl Planning<'_> {
         if fields.is_empty() {
             return None;
         }
-        let change = change(Symbol::Change, "peer", &peer.name, live.id.to_string(), Vec::new());
+        let change = change(Symbol::Change, "peer", &peer.name, live.id.to_string(), steps);
         Some(Change { fields, peers: viewers, ..change })
+    }
+
+    /// Returns the changes that give a peer the uplinks that the file lists, and their steps. Deletions come last, so
+    /// that the host always has an uplink.
+    fn uplinks(&self, peer: &Peer, live: &[Uplink]) -> (Vec<FieldChange>, Lane) {
+        let Some(wanted) = &peer.uplinks else { return Default::default() };
+        let find = |all: &[Uplink], name: &str| all.iter().find(|uplink| uplink.name == name).cloned();
+        let unlisted = live.iter().filter(|uplink| self.prune && find(wanted, &uplink.name).is_none());
+        let changed = wanted.iter().chain(unlisted).filter_map(|Uplink { name, .. }| {
+            let (old, new) = (find(live, name), find(wanted, name));
+            let words = |uplink: &Option<Uplink>| json!(uplink.as_ref().map(Uplink::words));
+            let field = field(format!("uplink {name}"), words(&old), words(&new));
+            (old != new).then(|| (field, uplink_step(&peer.name, name, new.as_ref().map(Uplink::body))))
+        });
+        changed.unzip()
     }
 
     /// Warns if a peer's endpoints or API access mode differ from the compose file, because the API cannot change them.

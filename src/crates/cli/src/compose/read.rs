@@ -149,8 +149,9 @@ impl Reader<'_> {
         let qos_enabled = self.flag(&row, "qos_enabled").unwrap_or(true);
         let api_access = self.text(&row, "api_access").and_then(|t| self.access(&t));
         let site = self.site(&row);
+        let uplinks = self.uplinks(&row);
         let name = name?;
-        let peer = Peer { name: name.value, endpoints, qos_enabled, api_access, site };
+        let peer = Peer { name: name.value, endpoints, qos_enabled, api_access, site, uplinks };
         Some((peer, name.place))
     }
 
@@ -162,7 +163,7 @@ impl Reader<'_> {
         access
     }
 
-    fn word(&mut self, place: TextSpan, field: &str, given: &str, known: &[&'static str]) {
+    pub(super) fn word(&mut self, place: TextSpan, field: &str, given: &str, known: &[&'static str]) {
         let text = format!("{field} must be {}, not `{given}`", known.join(" or "));
         let near = nearest(given, known.iter().copied()).map(|near| format!("did you mean {near}?"));
         self.found.push(Diagnostic::error(place, text).suggest(near));
@@ -245,6 +246,7 @@ impl Reader<'_> {
         };
         let fully_transparent = self.flag(&row, "fully_transparent").unwrap_or(false);
         let fail_closed = self.flag(&row, "fail_closed").unwrap_or(false);
+        let avoid_metered = self.flag(&row, "avoid_metered").unwrap_or(false);
         let interface = row.fields.get("interface").and_then(|e| self.interface(&e.value));
         let bandwidth_limit_mbps = row.fields.get("qos").and_then(|e| self.limit(&e.value)).unwrap_or(0);
         let routes = self.routes(&row);
@@ -252,11 +254,13 @@ impl Reader<'_> {
             transport_type: Some(transport),
             requires_interface: Some(interface.is_some()),
             fully_transparent: Some(fully_transparent),
+            avoid_metered: Some(avoid_metered),
             ..ServiceSettings::default()
         };
         for contradiction in together.contradictions() {
             let (field, fix) = match contradiction {
                 Contradiction::TransparentOverUdp => ("transport_type", None),
+                Contradiction::MeteredOverTcp => ("avoid_metered", Some("add `transport_type: kcp`")),
                 _ => ("fully_transparent", Some("add `interface: { enabled: true }`")),
             };
             self.found.push(Diagnostic::error(row.key_place(field), contradiction.to_string()).suggest(fix));
@@ -275,6 +279,7 @@ impl Reader<'_> {
             transport,
             fully_transparent,
             fail_closed,
+            avoid_metered,
             interface,
             bandwidth_limit_mbps,
             routes,

@@ -54,6 +54,8 @@ fn of_kind(field: &Field) -> Value {
         Kind::Flag => json!({"type": "boolean"}),
         Kind::Access => text("public|internal"),
         Kind::Transport => text("tcp|kcp|auto"),
+        Kind::Role => text("primary|overflow|backup"),
+        Kind::Day => json!({"type": "integer", "minimum": 1, "maximum": 31}),
         Kind::Cidr4 => text(r"[0-9.]+/[0-9]{1,2}"),
         Kind::Cidr => text(r"[0-9A-Fa-f:.]+/[0-9]{1,3}"),
         Kind::Rate => json!({"type": "integer", "minimum": 0, "maximum": BANDWIDTH_MAX_MBPS}),

@@ -32,7 +32,10 @@ pub type Lane = Vec<Step>;
 impl Step {
     /// Returns whether this step of a compose plan changes peers. Such steps run first, one at a time.
     pub fn is_on_peers(&self) -> bool {
-        matches!(self.work, Work::Bootstrap { .. } | Work::Join { .. } | Work::Views { .. } | Work::Site { .. })
+        matches!(
+            self.work,
+            Work::Bootstrap { .. } | Work::Join { .. } | Work::Views { .. } | Work::Site { .. } | Work::Uplink { .. }
+        )
     }
 }
 
@@ -67,6 +70,12 @@ pub enum Work {
         peer: String,
         settings: SiteSettings,
     },
+    /// Gives an uplink of a peer the settings in `body`, or deletes it if there are none.
+    Uplink {
+        peer: String,
+        name: String,
+        body: Option<Value>,
+    },
     /// Creates a service. `source`, `target` and the [`FALLBACKS`] in `body` are peer names.
     CreateService {
         name: String,
@@ -99,7 +108,9 @@ pub enum Work {
 pub fn steps(file: &ClusterFile, plan: &Plan, spare_services: Option<u64>) -> Vec<Step> {
     let (peers, services): (Vec<&Change>, Vec<&Change>) = plan.changes.iter().partition(|c| c.kind == "peer");
     let (sites, services): (Vec<&Change>, Vec<&Change>) = services.into_iter().partition(|c| c.kind == "site");
-    let mut steps: Vec<Step> = peers.iter().flat_map(|change| change.steps.clone()).collect();
+    let on_peers = peers.iter().flat_map(|change| change.steps.clone());
+    let (on_uplinks, mut steps): (Vec<Step>, Vec<Step>) =
+        on_peers.partition(|step| matches!(step.work, Work::Uplink { .. }));
     // If a peer joins, every listed peer needs its name and QoS flag set.
     let viewers: Vec<&String> = match steps.is_empty() {
         true => peers.iter().flat_map(|change| &change.peers).collect(),
@@ -111,6 +122,7 @@ pub fn steps(file: &ClusterFile, plan: &Plan, spare_services: Option<u64>) -> Ve
         }
     }
     steps.extend(sites.iter().flat_map(|change| change.steps.clone()));
+    steps.extend(on_uplinks);
     let takes_name = |c: &&&Change| c.symbol == Symbol::Create || c.fields.iter().any(|f| f.field == "name");
     let needed_names: Vec<String> = services.iter().filter(takes_name).map(|c| c.name.to_lowercase()).collect();
     let creates = services.iter().filter(|c| c.symbol == Symbol::Create).count() as u64;
@@ -163,6 +175,12 @@ pub fn join_steps(peer: &str, bootstrap: bool) -> Lane {
     steps
 }
 
+pub fn uplink_step(peer: &str, name: &str, body: Option<Value>) -> Step {
+    let title = format!("{} uplink {name} of {peer}", if body.is_some() { "set" } else { "delete" });
+    let work = Work::Uplink { peer: peer.to_owned(), name: name.to_owned(), body };
+    Step { needs: vec![Need::Peer(peer.to_owned())], ..step(title, work) }
+}
+
 fn views_step(viewer: &str) -> Step {
     let (title, viewer) = (format!("set peer names and QoS on {viewer}"), viewer.to_owned());
     Step { needs: vec![Need::Peer(viewer.clone())], ..step(title, Work::Views { viewer }) }
@@ -173,7 +191,7 @@ pub fn create_steps(service: &Service) -> Lane {
     let needs = ends_of(service).into_iter().map(Need::Peer).collect();
     let mut body = fields_of(&service.settings());
     body.retain(|_, value| !value.is_null());
-    compat::omit_default_fail_closed(&mut body);
+    compat::omit_default_flags(&mut body);
     if !service.fallback_peers.is_empty() {
         body.insert(FALLBACKS.to_owned(), json!(service.fallback_peers));
     }

@@ -207,6 +207,15 @@ impl Link {
         self.advance(now);
     }
 
+    /// Reports that this host now reaches its peers by another uplink. Its channels are dialled again if they are needed.
+    pub fn handle_new_uplink(&mut self, now: Mono) {
+        for channel in self.channels.clone().iter().filter(|channel| channel.is_own) {
+            self.remove(if channel.state == ChannelState::Up { Action::Retire } else { Action::Abort }, channel.id);
+        }
+        self.candidates.iter_mut().for_each(|candidate| (candidate.failures, candidate.dialled_at) = (0, None));
+        self.advance(now);
+    }
+
     /// Reports that the peer has proved its key on a channel that this agent dialled.
     pub fn handle_opened(&mut self, id: ChannelId, now: Mono) {
         let Some(path) = self.channel(id).map(|channel| channel.path.clone()) else { return };

@@ -1,5 +1,6 @@
 //! The data types that describe a cluster. Nothing here does I/O, reads a clock or has its own source of randomness.
 
+mod allowance;
 mod build;
 mod check;
 mod cidr;
@@ -22,9 +23,11 @@ mod random;
 mod service;
 mod text;
 mod time;
+mod uplink;
 mod usage;
 mod way;
 
+pub use allowance::Tally;
 pub use build::{build, set_build};
 pub use check::{Check, OF_AGENT, OF_HOST, Verdict, examined};
 pub use cidr::{
@@ -57,6 +60,7 @@ pub use service::{
 pub use text::{as_text, json_as_text, json_words, words};
 pub use text::{clip, hex, nearest, parse_whole, shell_word, whole_number, without_quotes};
 pub use time::{Mono, TimeError, UnixTime};
+pub use uplink::{NamedUplink, UPLINKS_MAX, Uplink, UplinkPaths, UplinkRole, allowance_text, parse_allowance};
 pub use usage::{LossTotals, Usage, UsageByPeer, ip_header_bytes};
 pub use way::Way;
 

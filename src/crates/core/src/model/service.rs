@@ -91,6 +91,9 @@ pub struct ServiceBody {
     /// Whether the source peer keeps this service in line with the networks that its targets offer (sites.md §1).
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub automatic: bool,
+    /// Whether the service's traffic stays off metered uplinks, and waits or is dropped while no other one works.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub avoid_metered: bool,
     pub routes: Vec<Route>,
     /// The ID to assign to the next route that is added to this service.
     pub next_route_id: RouteId,
@@ -114,6 +117,7 @@ impl ServiceBody {
             fully_transparent: false,
             fail_closed: false,
             automatic: false,
+            avoid_metered: false,
             routes: Vec::new(),
             next_route_id: 1,
             created_at: now,
@@ -169,6 +173,7 @@ settings! {
         bandwidth_limit_mbps: u32,
         fully_transparent: bool,
         fail_closed: bool,
+        avoid_metered: bool,
     }
 }
 
@@ -193,6 +198,7 @@ impl ServiceSettings {
             bandwidth_limit_mbps: Some(body.bandwidth_limit_mbps),
             fully_transparent: Some(body.fully_transparent),
             fail_closed: Some(body.fail_closed),
+            avoid_metered: Some(body.avoid_metered),
         }
     }
 
@@ -208,6 +214,7 @@ impl ServiceSettings {
             bandwidth_limit_mbps,
             fully_transparent,
             fail_closed,
+            avoid_metered,
         } = self;
         ServiceBody {
             name: name.as_ref().unwrap_or(&old.name).clone(),
@@ -219,6 +226,7 @@ impl ServiceSettings {
             bandwidth_limit_mbps: bandwidth_limit_mbps.unwrap_or(old.bandwidth_limit_mbps),
             fully_transparent: fully_transparent.unwrap_or(old.fully_transparent),
             fail_closed: fail_closed.unwrap_or(old.fail_closed),
+            avoid_metered: avoid_metered.unwrap_or(old.avoid_metered),
             ..old.clone()
         }
     }
@@ -232,6 +240,10 @@ impl ServiceSettings {
             (is_transparent && !has_interface, Contradiction::TransparentWithoutInterface),
             (is_transparent && self.transport_type == Some(Transport::Kcp), Contradiction::TransparentOverUdp),
             (has_address && !has_interface, Contradiction::AddressWithoutInterface),
+            (
+                self.avoid_metered == Some(true) && self.transport_type != Some(Transport::Kcp),
+                Contradiction::MeteredOverTcp,
+            ),
         ];
         all.into_iter().filter(|(holds, _)| *holds).map(|(_, contradiction)| contradiction)
     }
@@ -245,6 +257,8 @@ pub enum Contradiction {
     TransparentOverUdp,
     #[error("an IP address can be set only for a service that has an interface")]
     AddressWithoutInterface,
+    #[error("avoid_metered needs transport_type kcp")]
+    MeteredOverTcp,
 }
 
 /// Checks that a service's source peer is not also one of its primary and fallback targets, that no target is listed

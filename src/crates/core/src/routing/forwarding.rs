@@ -42,6 +42,8 @@ pub struct ForwardedService {
     pub other_targets: Vec<PeerId>,
     pub transport: Transport,
     pub transparent: bool,
+    /// Whether the service's traffic stays off metered uplinks.
+    pub avoids_metered: bool,
     /// The service's bandwidth limit in Mbit/s for each direction, or 0 for unlimited.
     pub limit_mbps: u32,
     /// The number that identifies the service in the fwmark of its captured packets, in the range of
@@ -99,6 +101,10 @@ pub struct Forwarding {
 }
 
 impl Forwarding {
+    pub fn avoids_metered(&self, service: ServiceId) -> bool {
+        self.services.get(&service).is_some_and(|service| service.avoids_metered)
+    }
+
     /// Builds a forwarding table. `outgoing` are the active services whose source peer is this agent.
     pub fn new<'a>(
         revision: u64,
@@ -327,6 +333,7 @@ mod tests {
             other_targets: vec![],
             transport: Transport::Tcp,
             transparent,
+            avoids_metered: false,
             limit_mbps: 0,
             mark: None,
             routes: vec![(net("10.1.0.0/16"), net("10.2.0.0/16")), (None, net("fd02::/16"))],

@@ -1,6 +1,7 @@
 //! Selects the service for a packet by a total order of routes (dataplane.md §6), and defines the forwarding table that
 //! the engines read.
 
+mod egress;
 mod explain;
 mod forwarding;
 mod index;
@@ -10,6 +11,7 @@ mod order;
 mod own;
 mod path;
 
+pub use egress::{Egress, EgressLink};
 pub use explain::{Criterion, Mismatch};
 pub use forwarding::{ForwardedService, Forwarding, PeerPath};
 pub use offers::{Declined, Offer, judge_offers};

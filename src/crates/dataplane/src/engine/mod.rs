@@ -169,8 +169,17 @@ impl Engine {
         // An unprivileged engine has no TUN device either.
         if let Some(intercept) = intercept {
             let (shaper, EngineSetup { detours, parity, usage, .. }) = (source.shaper.clone(), config.clone());
-            let tunnel =
-                Tunnel { host, forwarding, counters: counters.clone(), shaper, detours, traversal, parity, usage };
+            let tunnel = Tunnel {
+                host,
+                forwarding,
+                counters: counters.clone(),
+                shaper,
+                detours,
+                traversal,
+                kcp: source.kcp.clone(),
+                parity,
+                usage,
+            };
             lifecycle.spawn_service(tunnel::serve(
                 tunnel,
                 lifecycle.clone(),

@@ -2,7 +2,7 @@
 
 use crate::{diagnostics::Prober, proxy::Source, stats::Refusal, tunnel};
 use arctic_core::{
-    model::{PeerId, Transport},
+    model::{PeerId, Transport, UPLINKS_MAX, Uplink, UplinkPaths},
     wire::stream::StreamRefusal,
 };
 use arctic_host::env::{
@@ -65,6 +65,24 @@ impl Questions for Queries {
         if let Some(source) = self.source.upgrade() {
             source.chooser.set_throttle(peer, throttle);
         }
+    }
+
+    fn set_uplinks(&self, uplinks: Vec<Uplink>) {
+        if let Some(source) = self.source.upgrade()
+            && source.kcp.set_uplinks(uplinks)
+        {
+            // The idle connections are bound to the uplink that was preferred before.
+            let targets = source.forwarding.borrow().targets_of(source.local);
+            targets.into_iter().filter_map(|peer| source.pools.existing(peer)).for_each(|pool| pool.discard_idle());
+        }
+    }
+
+    fn uplink_paths(&self) -> [UplinkPaths; UPLINKS_MAX] {
+        self.source.upgrade().map(|source| source.kcp.uplink_paths()).unwrap_or_default()
+    }
+
+    fn probe_uplinks(&self) {
+        self.source.upgrade().into_iter().for_each(|source| source.kcp.probe_uplinks());
     }
 
     fn ending(&self) -> u64 {

@@ -23,7 +23,7 @@ use arctic_core::{
 use arctic_host::env::{Clock, Detours, EngineSetup, SystemClock, UsageSource};
 use arctic_transport::{
     budget::Budget,
-    kcp::{connection::Secured, endpoint::Endpoint, session::PacketCounts},
+    kcp::{endpoint::Endpoint, session::PacketCounts},
     noise::StaticKey,
     traversal::Relay,
 };
@@ -36,7 +36,10 @@ use std::{
     sync::Arc,
     time::Duration,
 };
-use tokio::time::{sleep, timeout};
+use tokio::{
+    sync::Notify,
+    time::{sleep, timeout},
+};
 
 /// How often the host names of endpoints are resolved again.
 const RESOLVE_INTERVAL: Duration = Duration::from_secs(20);
@@ -54,6 +57,8 @@ pub(crate) struct UdpPath {
     pub is_blocked: bool,
     /// Whether the session's datagrams go straight to a peer that TCP reaches only via a relay.
     pub bypasses_relay: bool,
+    /// Whether the session has paths between uplinks, which only kcp can bond.
+    pub is_bonded: bool,
     /// The bytes of stream data that the peer has acknowledged.
     pub acknowledged_bytes: u64,
     /// The bytes of stream data that have arrived from the peer.
@@ -64,12 +69,14 @@ pub(crate) struct UdpPath {
 pub(crate) struct Kcp {
     pub(super) shared: Arc<Shared>,
     pub(super) lifecycle: Lifecycle,
-    local: PeerId,
+    pub(super) local: PeerId,
     detours: Arc<dyn Detours>,
     pub traversal: Arc<Traversal>,
     known_paths: Option<PathBuf>,
     /// The peers whose API is being called over kcp.
     called: Arc<Permits<PeerId>>,
+    /// Signals that sessions with further peers are needed, because the host has got its first uplink.
+    pub(super) needs_sessions: Notify,
     _usage: UsageSource,
 }
 
@@ -103,6 +110,7 @@ impl Kcp {
             detours: setup.detours.clone(),
             traversal,
             known_paths: setup.known_paths.clone(),
+            needs_sessions: Notify::new(),
             called: Permits::new(usize::MAX, usize::MAX),
         }
     }
@@ -142,6 +150,7 @@ impl Kcp {
             unanswered: blocked.unwrap_or(connection.unanswered(now)),
             is_blocked: blocked.is_some(),
             bypasses_relay: self.traversal.route(connection.peer).is_some_and(|route| !route.is_relayed),
+            is_bonded: session.is_bonded(),
             acknowledged_bytes: session.acknowledged_bytes,
             received_bytes: session.received_bytes,
         })
@@ -163,8 +172,11 @@ impl Kcp {
     /// Returns the peer's address and the path MTU in bytes, if a session with the peer is established.
     pub fn path(&self, key: &StaticKey) -> Option<(SocketAddr, u32)> {
         let state = self.shared.lock();
-        let Secured { session, path, .. } = state.endpoint.connection(key)?.secured()?;
-        Some((path.remote, u32::try_from(session.datagram_max()).ok()?))
+        let secured = state.endpoint.connection(key)?.secured()?;
+        Some((
+            secured.bonded_path().unwrap_or(secured.path).remote,
+            u32::try_from(secured.session.datagram_max()).ok()?,
+        ))
     }
 
     /// Starts a kcp session with a peer for a probe or an API call, unless one is already established. The peer need
@@ -215,7 +227,7 @@ impl Kcp {
             async move {
                 loop {
                     kcp.connect_all(&snapshot).await;
-                    sleep(RESOLVE_INTERVAL).await;
+                    let _ = timeout(RESOLVE_INTERVAL, kcp.needs_sessions.notified()).await;
                 }
             }
         };
@@ -262,7 +274,7 @@ impl Kcp {
             Some(s.source).filter(|source| self.detours.keeps_open(*source)).into_iter().collect()
         });
         let called = snapshot.peers.keys().copied().filter(|peer| self.called.holds(peer));
-        let others: BTreeSet<PeerId> = others.chain(called).collect();
+        let others: BTreeSet<PeerId> = others.chain(called).chain(self.witnesses(snapshot)).collect();
         let paths = || snapshot.peers.iter().filter(|(peer, _)| others.contains(peer));
         let wanted: BTreeSet<StaticKey> = paths().map(|(_, path)| path.x25519_key.0).collect();
         let by_kcp = snapshot.services.values().filter(|s| s.source == self.local && s.transport == Transport::Kcp);

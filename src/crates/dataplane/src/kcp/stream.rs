@@ -106,6 +106,10 @@ impl KcpStream {
         self.0.with_session(|session| session.is_untouched(self.0.stream)) == Some(false)
     }
 
+    pub fn keep_off_metered_paths(&self) {
+        self.0.with_session(|session| session.avoid_metered(self.0.stream));
+    }
+
     /// Returns the session's smoothed RTT, or zero if the session has ended.
     pub fn smoothed_round_trip(&self) -> Duration {
         self.0.with_session(|session| session.round_trip()).unwrap_or_default()

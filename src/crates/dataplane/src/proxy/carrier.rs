@@ -10,6 +10,9 @@ pub(crate) trait ProxyCarrier: Carrier + Sized {
     /// Returns the connection if it can carry another stream.
     fn reuse(self) -> Option<Self>;
 
+    /// Keeps the stream's data off metered uplinks. Only kcp can do that.
+    fn avoid_metered(&self) {}
+
     /// Returns whether the other peer has sent its final frame for the stream. See [`TlsStream::is_over`].
     fn is_over(&self) -> bool {
         self.as_tcp().is_some_and(TlsStream::is_over)
@@ -43,6 +46,10 @@ impl ProxyCarrier for TlsStream {
 }
 
 impl ProxyCarrier for KcpStream {
+    fn avoid_metered(&self) {
+        self.keep_off_metered_paths();
+    }
+
     fn as_tcp(&self) -> Option<&TlsStream> {
         None
     }

@@ -101,6 +101,7 @@ pub(super) mod tests {
             other_targets: vec![],
             transport: Transport::Tcp,
             transparent: false,
+            avoids_metered: false,
             limit_mbps: 0,
             mark: Some(1),
             routes: vec![],

@@ -306,6 +306,9 @@ impl Exit {
                 return self.refuse(carrier, if is_unknown { StreamRefusal::OutsideRoutes } else { refusal }).await;
             }
         };
+        if self.forwarding.borrow().avoids_metered(service) {
+            carrier.avoid_metered();
+        }
         let by = carrier.transport();
         let (ends, counters) = (self.ends_of(&header, by), self.counters.service(service));
         let flow = self.counters.flows.open(ends, Some(counters), carrier.round_trip());

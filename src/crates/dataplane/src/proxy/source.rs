@@ -449,6 +449,9 @@ impl<'a> SourceFlow<'a> {
         delivery: Delivery,
     ) -> Option<S> {
         let StreamHeader { service, source, dest: destination, .. } = opening.header;
+        if self.source.forwarding.borrow().avoids_metered(service) {
+            carrier.avoid_metered();
+        }
         let (target, by) = (self.target, carrier.transport().into());
         let ends = FlowEnds { service, target, carrier: by, protocol: TCP, client: source, destination };
         let mut flow = self.source.counters.flows.open(ends, Some(self.counters.clone()), carrier.round_trip());

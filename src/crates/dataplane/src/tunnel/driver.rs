@@ -8,6 +8,7 @@ use super::{
 use crate::{
     addresses,
     host::Host,
+    kcp::Kcp,
     shaper::{FlowId, Shaper},
     snapshots::Snapshots,
     stats::{Counters, Refusal, ServiceCounters},
@@ -21,7 +22,7 @@ use arctic_core::{
 use arctic_host::env::{Clock, Detours, SystemClock, TunnelState, UsageMeter};
 use arctic_linux::{
     datagram::{Buffers, Datagrams},
-    since_boot, sockets,
+    egress, since_boot, sockets,
     tun::Tun,
 };
 use arctic_transport::iptun::{
@@ -69,6 +70,7 @@ pub(crate) struct Tunnel {
     pub shaper: Arc<Shaper>,
     pub detours: Arc<dyn Detours>,
     pub traversal: Arc<Traversal>,
+    pub kcp: Arc<Kcp>,
     pub parity: bool,
     pub usage: Arc<UsageMeter>,
 }
@@ -112,6 +114,8 @@ pub(super) struct TunnelDriver {
     release: mpsc::UnboundedSender<QueuedPacket>,
     probes: mpsc::Receiver<TunnelProbe>,
     probed: Probes,
+    /// The addresses of each peer's endpoints.
+    endpoints: BTreeMap<PeerId, Vec<IpAddr>>,
 }
 
 /// A packet that was queued by a bandwidth limit (dataplane.md §9).
@@ -142,6 +146,7 @@ impl TunnelDriver {
             release,
             probes,
             probed: Probes::default(),
+            endpoints: BTreeMap::new(),
         }
     }
 
@@ -231,6 +236,7 @@ impl TunnelDriver {
         // While the IP tunnel is off, keep no sessions.
         let peers = if snapshot.ip_tunnel { &snapshot.peers } else { &BTreeMap::new() };
         self.sessions.follow(peers);
+        self.endpoints.retain(|peer, _| peers.contains_key(peer));
         self.gate.follow(snapshot.clone());
         self.services.retain(|id, _| snapshot.services.contains_key(id));
         self.sent_last = self.sent_last.filter(|id| snapshot.services.contains_key(id));
@@ -245,7 +251,9 @@ impl TunnelDriver {
             let mut seen = BTreeSet::new();
             let is_there = |ip: &IpAddr| !local.contains(ip) && !ip.is_loopback() && !ip.is_unspecified();
             let addresses = found.into_iter().map(|(ip, _)| ip).filter(|ip| is_there(ip) && seen.insert(*ip));
-            self.sessions.set_addresses(peer, addresses.take(MAX_ADDRESSES_PER_PEER).collect(), now(), &mut self.out);
+            let addresses: Vec<IpAddr> = addresses.take(MAX_ADDRESSES_PER_PEER).collect();
+            self.endpoints.insert(peer, addresses.clone());
+            self.sessions.set_addresses(peer, addresses, now(), &mut self.out);
             located.insert(peer);
         }
         self.greet(tunnel, &located);
@@ -311,6 +319,9 @@ impl TunnelDriver {
     /// Handles the packet from the TUN device that is in the first `len` bytes of `self.packet`.
     fn take_from_device(&mut self, tunnel: &Tunnel, device: &Tun, len: usize, now: Mono) {
         match self.gate.take_from_device(&mut self.packet[..len], now) {
+            Ok(passed) if self.must_spare_uplink(tunnel, &passed) => {
+                refuse(tunnel, TunnelRefusal::Metered, Some((passed.service, passed.peer)));
+            }
             Ok(passed) if self.must_wait(&passed, passed.to_target) => {
                 let packet = self.packet[..passed.len].to_vec();
                 self.wait(tunnel, QueuedPacket { packet, passed });
@@ -318,6 +329,13 @@ impl TunnelDriver {
             Ok(passed) => self.hand_to_peer(tunnel, device, &passed, now),
             Err(stop) => stopped(tunnel, stop),
         }
+    }
+
+    /// Returns whether a packet's service avoids metered uplinks, and the tunnel to its peer would use one.
+    fn must_spare_uplink(&self, tunnel: &Tunnel, passed: &Passed) -> bool {
+        let snapshot = self.gate.snapshot();
+        snapshot.avoids_metered(passed.service)
+            && snapshot.peers.get(&passed.peer).is_some_and(|path| tunnel.kcp.prefers_metered(&path.x25519_key.0))
     }
 
     fn write_device(&mut self, device: &Tun) {
@@ -369,7 +387,11 @@ impl TunnelDriver {
             Err(e) => return Err(TunnelError::Socket(e)),
         }
         let (now, mut packets) = (now(), 0);
-        for (way, ecn, datagram) in buffers.datagrams_with_ecn() {
+        let mut sender = None;
+        for (mut way, ecn, datagram) in buffers.datagrams_with_ecn() {
+            let from = way.remote.ip();
+            sender = sender.filter(|(ip, _)| *ip == from).or_else(|| Some((from, self.follows_preferred_uplink(from))));
+            way.local = way.local.filter(|_| sender != Some((from, true)));
             match self.sessions.receive_on(Path { way, port }, Ecn::from_bits(ecn), datagram, now, &mut self.out) {
                 Received::Handled => {
                     for (peer, mut packet) in self.sessions.take_reassembled() {
@@ -391,6 +413,12 @@ impl TunnelDriver {
             }
         }
         Ok(())
+    }
+
+    /// Returns whether datagrams to `remote` leave by the preferred uplink, wherever the peer's have arrived. A peer
+    /// that sends from one of its endpoints follows this host to another address, whereas a NAT would not.
+    fn follows_preferred_uplink(&self, remote: IpAddr) -> bool {
+        egress::applies_to(remote) && self.endpoints.values().flatten().any(|ip| *ip == remote)
     }
 
     /// Handles a decrypted packet from a peer. Returns its service if the tunnel's packet filter lets it pass.

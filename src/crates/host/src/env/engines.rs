@@ -1,7 +1,10 @@
 use super::{BoxFuture, BoxStream, UsageMeter};
 use arctic_core::wire::perf::Sent;
 use arctic_core::{
-    model::{DataPorts, Findings, FlowCarrier, FlowState, PeerId, ServiceId, SigningKey, Transport, UnixTime},
+    model::{
+        DataPorts, Findings, FlowCarrier, FlowState, PeerId, ServiceId, SigningKey, Transport, UPLINKS_MAX, UnixTime,
+        Uplink, UplinkPaths,
+    },
     routing::Forwarding,
     wire::detour::DatagramPort,
 };
@@ -174,6 +177,15 @@ pub struct ServiceTraffic {
     pub tunnel_drops: BTreeMap<&'static str, u64>,
     /// The number of rejected flows, by reason.
     pub refused: BTreeMap<&'static str, u64>,
+}
+
+impl ServiceTraffic {
+    /// Returns a number that changes whenever the service carries traffic or tries to.
+    pub fn activity(&self) -> u64 {
+        let Self { carried, attempted, tunnel_packets, tunnel_drops, refused, .. } = self;
+        let counters = [&carried.bytes_to_target, &carried.bytes_to_source, attempted, tunnel_packets];
+        counters.into_iter().chain(tunnel_drops.values()).chain(refused.values()).fold(0, |sum, n| sum.wrapping_add(*n))
+    }
 }
 
 pub type Traffic = BTreeMap<ServiceId, ServiceTraffic>;
@@ -353,6 +365,14 @@ pub trait Questions: Send + Sync + 'static {
     fn delivered(&self, peer: PeerId, to_target: bool) -> Option<Delivered>;
     /// Tells `auto` whether UDP is throttled on the path to a target peer.
     fn set_throttle(&self, peer: PeerId, throttle: Option<Throttle>);
+    /// Tells `kcp` this host's uplinks.
+    fn set_uplinks(&self, _uplinks: Vec<Uplink>) {}
+    /// Returns what `kcp` has measured on each uplink, by slot.
+    fn uplink_paths(&self) -> [UplinkPaths; UPLINKS_MAX] {
+        Default::default()
+    }
+    /// Makes `kcp` test the uplinks that are in use.
+    fn probe_uplinks(&self) {}
     /// Returns the number of connections that would not survive a reload.
     fn ending(&self) -> u64;
     /// Gives the old data plane, which is draining after a reload, a local connection to the data plane of the new

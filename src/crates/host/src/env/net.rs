@@ -1,5 +1,8 @@
 use super::UsageMeter;
-use arctic_core::model::{Endpoint, PeerId};
+use arctic_core::{
+    model::{Endpoint, PeerId},
+    routing::Egress,
+};
 use std::{
     any::Any,
     io,
@@ -58,6 +61,13 @@ pub trait Net: Send + Sync + 'static {
     /// Counts a TCP connection as traffic with `peer`, from its first packet until it is dropped. The stream can no
     /// longer be converted to its socket afterwards. Any other kind of stream is left alone.
     fn meter(&self, _stream: &mut BoxStream, _peer: PeerId, _meter: &Arc<UsageMeter>) {}
+    /// Sets the uplinks by which all sockets of this agent reach its peers, including those of the data plane.
+    fn set_egress(&self, _egress: Egress) {}
+    /// Returns the index of an interface by which a connection has succeeded since the last call, after a more preferred
+    /// uplink had failed it.
+    fn take_fallback_uplink(&self) -> Option<u32> {
+        None
+    }
     /// Turns a connection that this agent opened into a reverse connection, on which this agent acts as the server.
     /// Waits until the remote peer sends its first bytes, and then returns the connection as if a listener had accepted
     /// it.

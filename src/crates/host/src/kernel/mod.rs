@@ -21,6 +21,7 @@ mod setting;
 pub mod testing;
 #[cfg(test)]
 mod tests;
+mod uplinks;
 
 pub use ruleset::{DHCP_PORTS, sets};
 
@@ -46,6 +47,7 @@ pub use testing::{
     contract::sample_rulesets,
     fake::{FakeKernel, Fault, Operation},
 };
+pub use uplinks::UplinkFacts;
 
 use arctic_core::model::hex;
 use ipnet::IpNet;
@@ -150,6 +152,11 @@ pub trait Kernel: Send + Sync + 'static {
 
     /// Reads the host's links and their addresses.
     fn read_host(&self) -> BoxFuture<'_, Result<HostFacts, KernelError>>;
+
+    /// Reads the routes and counters of every interface. A simulated kernel has none.
+    fn read_uplinks(&self) -> BoxFuture<'_, Result<Vec<UplinkFacts>, KernelError>> {
+        Box::pin(async { Ok(vec![]) })
+    }
 
     /// Returns the fingerprint (hash) that Arctic's nftables tables have while exactly `ruleset` is applied.
     /// `read_owned` reports it as `tables`.

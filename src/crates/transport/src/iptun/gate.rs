@@ -46,6 +46,7 @@ words! {
         TooBig, "tunnel_too_big", "packet exceeds the MTU of the path to the peer";
         Unreachable, "tunnel_unreachable", "the peer has no known address, or sending to the peer failed on this host";
         OverLimit, "tunnel_over_limit", "the queue for the service's bandwidth limit is full";
+        Metered, "tunnel_metered", "the service avoids metered uplinks, and one of its peers is using one";
         NotAuthentic, "tunnel_not_authentic", "datagram failed authentication or is a replay";
         Policy, "tunnel_policy", "the policy of this host does not allow the packet";
     }

@@ -134,6 +134,7 @@ fn snapshot(
             other_targets: vec![],
             transport: Transport::Tcp,
             transparent: false,
+            avoids_metered: false,
             limit_mbps: 0,
             mark: Some(1),
             routes: routes.iter().map(|(s, d)| (net(s), net(d))).collect(),

@@ -133,6 +133,10 @@ impl CongestionController {
         self.has_room() && self.next_send() <= now + self.pacer.packet_time()
     }
 
+    pub fn in_flight(&self) -> u64 {
+        self.in_flight
+    }
+
     pub fn has_room(&self) -> bool {
         self.pacer.has_room(self.in_flight)
     }

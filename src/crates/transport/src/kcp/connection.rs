@@ -2,8 +2,10 @@
 
 use super::{
     OUTAGE_MAX, REJECT_AFTER, REKEY_AFTER, SavedRate, UNANSWERED,
+    announcement::PathId,
     dialler::{Dialler, Purpose},
     handshake::SessionId,
+    routes::Routes,
     session::Session,
 };
 use crate::{
@@ -19,7 +21,7 @@ use std::{
 
 /// The most challenges that one packet from a new address causes. Each is no larger than that packet, so this is the
 /// amplification limit of RFC 9000 §8.
-const CHALLENGES_PER_PACKET: u32 = 3;
+pub(super) const CHALLENGES_PER_PACKET: u32 = 3;
 
 /// The remote address of a kcp datagram, and the local address to send from. Without a local address, the kernel
 /// chooses one.
@@ -61,8 +63,10 @@ pub struct Secured {
     pub session: Session,
     /// The keys, or `None` once they have expired. The session then stands still until the next handshake.
     pub(super) keys: Option<KeyPhases>,
+    /// The addresses of the base path.
     pub path: NetworkPath,
     candidate: Option<Candidate>,
+    pub(super) routes: Routes,
 }
 
 /// A new address of the source peer that the target peer is validating (RFC 9000 §8.2). Anybody who sees a packet can
@@ -75,12 +79,17 @@ struct Candidate {
 
 impl Secured {
     pub(super) fn new(session: Session, keys: KeyPhase, path: NetworkPath) -> Self {
-        Self { session, keys: Some(KeyPhases::new(keys)), path, candidate: None }
+        Self { session, keys: Some(KeyPhases::new(keys)), path, candidate: None, routes: Routes::default() }
     }
 
     /// Returns the session's rate for later sessions, with the peer's IP address to which it applies.
     pub fn known_path(&self) -> Option<(IpAddr, SavedRate)> {
         Some((self.path.remote.ip(), self.session.saved_rate()?))
+    }
+
+    /// Returns the addresses of the quickest path, if that is one between uplinks.
+    pub fn bonded_path(&self) -> Option<NetworkPath> {
+        self.routes.current(self.session.quickest_path())
     }
 
     /// Continues with the keys of a new handshake, on the path that the handshake took.
@@ -129,26 +138,37 @@ impl Secured {
         (candidate.challenges_left > 0).then_some(candidate.next_challenge)
     }
 
-    /// Writes the next payload to `out`, and returns its packet number and its path.
-    pub(super) fn poll_payload(&mut self, now: Mono, out: &mut Vec<u8>) -> Option<(u64, NetworkPath)> {
+    /// Writes the next payload to `out`, and returns its path, its packet number and its addresses. `listed` are the
+    /// addresses that the peer has published.
+    pub(super) fn poll_payload(
+        &mut self,
+        now: Mono,
+        listed: &[SocketAddr],
+        out: &mut Vec<u8>,
+    ) -> Option<(PathId, u64, NetworkPath)> {
         if self.challenge_due().is_some_and(|due| due <= now)
             && let Some(candidate) = &mut self.candidate
         {
             candidate.challenges_left -= 1;
             candidate.next_challenge = now + self.session.probe_timeout();
-            return Some((self.session.send_challenge(now, out), candidate.path));
+            return Some((PathId::BASE, self.session.send_challenge(now, out), candidate.path));
         }
-        Some((self.session.poll_payload(now, out)?, self.path))
+        let known = std::iter::once(self.path.remote).chain(listed.iter().copied());
+        if let Some(challenge) = self.routes.poll_challenge(now, &mut self.session, known, out) {
+            return Some(challenge);
+        }
+        let (id, number) = self.session.poll_packet(now, out)?;
+        Some((id, number, self.routes.current(id).unwrap_or(self.path)))
     }
 
     fn is_silent(&self, now: Mono) -> bool {
-        self.keys.is_none() || self.session.unanswered_since.is_some_and(|since| now - since >= UNANSWERED)
+        self.keys.is_none() || self.session.unanswered_since().is_some_and(|since| now - since >= UNANSWERED)
     }
 
     fn poll_timeout(&self) -> Option<Mono> {
         let Some(keys) = &self.keys else { return Some(self.session.last_heard + OUTAGE_MAX) };
         let all = [self.session.poll_timeout(), self.challenge_due(), Some(keys.current.since + REJECT_AFTER)];
-        all.into_iter().flatten().min()
+        all.into_iter().chain([self.routes.poll_timeout(&self.session)]).flatten().min()
     }
 }
 
@@ -212,9 +232,9 @@ impl Connection {
         match &self.state {
             State::Connecting => Some(self.dialler.began()),
             State::Established(Secured { session, keys: None, .. }) => {
-                session.unanswered_since.or(Some(session.last_heard))
+                session.unanswered_since().or(Some(session.last_heard))
             }
-            State::Established(secured) => secured.session.unanswered_since,
+            State::Established(secured) => secured.session.unanswered_since(),
             State::Closing(_) => None,
         }
     }
@@ -294,7 +314,7 @@ impl Connection {
             let purpose = self.dialler.purpose();
             keepalive = secured.session.keepalive_due();
             if purpose != Some(Purpose::Search) {
-                search = secured.session.unanswered_since.map(|since| since + UNANSWERED);
+                search = secured.session.unanswered_since().map(|since| since + UNANSWERED);
                 rekey = (purpose != Some(Purpose::Rekey)).then(|| keys.current.since + REKEY_AFTER);
             }
         }

@@ -1,6 +1,7 @@
 //! The frames inside an encrypted kcp packet. Integers are LEB128, and a payload is a sequence of frames with no
 //! padding.
 
+use super::announcement::{Announcement, PathId};
 use smallvec::{SmallVec, smallvec};
 
 pub type StreamId = u64;
@@ -59,6 +60,17 @@ pub(super) enum Frame<'a> {
     },
     /// A close frame, which tells the peer that the sender has ended the session.
     ConnectionClose,
+    /// The sender's uplinks. This and the next two frames go only to a peer that supports several paths.
+    Uplinks(Announcement),
+    /// An acknowledgement is overdue on this path.
+    Suspect {
+        path: PathId,
+    },
+    /// All of the stream's bytes below `offset` have arrived, on whichever path.
+    Received {
+        stream: StreamId,
+        offset: u64,
+    },
     Stream {
         stream: StreamId,
         offset: u64,
@@ -76,6 +88,9 @@ const CONNECTION_CLOSE: u8 = 6;
 const STREAM: u8 = 8;
 const STREAM_FINISHED: u8 = 9;
 const STREAM_CUT: u8 = 10;
+const UPLINKS: u8 = 11;
+const SUSPECT: u8 = 12;
+const RECEIVED: u8 = 13;
 /// The largest integer that a kcp frame may contain. The sum of two such integers cannot overflow.
 pub(super) const NUMBER_MAX: u64 = (1 << 62) - 1;
 /// The most ranges of packet numbers in one ACK frame.
@@ -84,12 +99,22 @@ pub(super) const ACK_RANGES_MAX: usize = 32;
 pub(super) const STREAM_OVERHEAD_BYTES: usize = 1 + 9 + 9 + 2;
 
 impl Frame<'_> {
+    pub fn is_ack_eliciting(&self) -> bool {
+        !matches!(self, Frame::Ack(_) | Frame::ConnectionClose | Frame::Suspect { .. } | Frame::Received { .. })
+    }
+
     pub fn encode(&self, out: &mut Vec<u8>) {
         match self {
             Frame::Ping => out.push(PING),
             Frame::ConnectionClose => out.push(CONNECTION_CLOSE),
             Frame::ResetStream { stream } => put_all(out, RESET_STREAM, &[*stream]),
             Frame::MaxStreamData { stream, max_data } => put_all(out, MAX_STREAM_DATA, &[*stream, *max_data]),
+            Frame::Uplinks(announcement) => {
+                out.push(UPLINKS);
+                announcement.encode(out);
+            }
+            Frame::Suspect { path } => out.extend([SUSPECT, path.0]),
+            Frame::Received { stream, offset } => put_all(out, RECEIVED, &[*stream, *offset]),
             Frame::Ack(ack) => {
                 let Some(&(low, high)) = ack.ranges.first() else { return };
                 put_all(out, ACK, &[ack.delay_us, ack.recovered, ack.ranges.len() as u64, high, high - low]);
@@ -140,6 +165,9 @@ pub(super) fn decode(mut payload: &[u8]) -> Result<Frames<'_>, FrameError> {
             RESET_STREAM => Frame::ResetStream { stream: take(input)? },
             MAX_STREAM_DATA => Frame::MaxStreamData { stream: take(input)?, max_data: take(input)? },
             ACK => Frame::Ack(take_ack(input)?),
+            UPLINKS => Frame::Uplinks(Announcement::decode(input)?),
+            SUSPECT => Frame::Suspect { path: PathId(take_bytes(input, 1)?[0]) },
+            RECEIVED => Frame::Received { stream: take(input)?, offset: take(input)? },
             PARITY => {
                 let base = take(input)?;
                 let [data, count, index] = take_bytes(input, 3)?.try_into().map_err(|_| FrameError::Short)?;
@@ -186,7 +214,7 @@ fn put_all(out: &mut Vec<u8>, kind: u8, numbers: &[u64]) {
     numbers.iter().for_each(|n| put(out, *n));
 }
 
-fn put(out: &mut Vec<u8>, mut n: u64) {
+pub(super) fn put(out: &mut Vec<u8>, mut n: u64) {
     while n >= 0x80 {
         out.push(n as u8 | 0x80);
         n >>= 7;
@@ -194,7 +222,7 @@ fn put(out: &mut Vec<u8>, mut n: u64) {
     out.push(n as u8);
 }
 
-fn take(input: &mut &[u8]) -> Result<u64, FrameError> {
+pub(super) fn take(input: &mut &[u8]) -> Result<u64, FrameError> {
     let mut n = 0u64;
     for shift in (0..63).step_by(7) {
         let (&byte, rest) = input.split_first().ok_or(FrameError::Short)?;
@@ -212,7 +240,7 @@ fn take_counted<'a>(input: &mut &'a [u8]) -> Result<&'a [u8], FrameError> {
     take_bytes(input, length)
 }
 
-fn take_bytes<'a>(input: &mut &'a [u8], length: usize) -> Result<&'a [u8], FrameError> {
+pub(super) fn take_bytes<'a>(input: &mut &'a [u8], length: usize) -> Result<&'a [u8], FrameError> {
     let (head, rest) = input.split_at_checked(length).ok_or(FrameError::Short)?;
     *input = rest;
     Ok(head)
@@ -241,6 +269,8 @@ mod tests {
                 Frame::MaxStreamData { stream, max_data: offset },
                 Frame::Parity { base: stream, data: 10, count: 3, index: 2, shard: &[1, 2, 3, 4] },
                 Frame::Stream { stream, offset, end, data: &data },
+                Frame::Suspect { path: PathId(3) },
+                Frame::Received { stream, offset },
                 Frame::ConnectionClose,
             ];
             frames.iter().for_each(|f| f.encode(&mut bytes));
@@ -248,7 +278,7 @@ mod tests {
         }
 
         #[test]
-        fn arbitrary_payloads_do_not_panic(bytes: Vec<u8>, kind in 0..12u8) {
+        fn arbitrary_payloads_do_not_panic(bytes: Vec<u8>, kind in 0..15u8) {
             let _ = decode(&[&[kind], &bytes[..]].concat());
         }
     }

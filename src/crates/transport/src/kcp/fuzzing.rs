@@ -1,7 +1,7 @@
 //! Access to the private parts of the `kcp` wire format, for the fuzz targets.
 
 use super::{
-    frame,
+    PathId, frame,
     handshake::{self, AES, INITIATION, Identity, RESPONSE},
     header,
     session::Session,
@@ -29,7 +29,7 @@ pub fn frames_round_trip(payload: &[u8]) -> bool {
 
 /// Returns whether the session's replay window accepts this packet number.
 pub fn is_fresh(session: &Session, number: u64) -> bool {
-    session.replay.is_fresh(number)
+    session.is_fresh(PathId::BASE, number)
 }
 
 /// A kcp peer for the fuzz target. It holds valid keys and authenticates whatever it is given.
@@ -83,7 +83,7 @@ impl Peer {
     /// Builds a packet with this payload, encrypted with the keys of the last handshake.
     pub fn packet(&self, number: u64, payload: &[u8]) -> Option<Vec<u8>> {
         let ((index, keys), mut packet) = (self.keys.as_ref()?, vec![]);
-        header::write(*index, number, payload.len(), &mut packet);
+        header::write(*index, PathId::BASE, number, payload.len(), &mut packet);
         keys.seal(number, payload, &mut packet);
         Some(packet)
     }

@@ -45,6 +45,8 @@ const LONG_GROUPS: u8 = 16;
 const KEEP_PREVIOUS: u8 = 8;
 /// A flag of both kcp handshake messages: the sender has parity turned off, and asks the receiver to send none either.
 const NO_PARITY: u8 = 32;
+/// A flag of both kcp handshake messages: the sender supports a path for each pair of uplinks.
+const MULTIPATH: u8 = 64;
 
 /// A handshake that is waiting for its response.
 pub struct Initiated {
@@ -61,6 +63,8 @@ pub(super) struct Identity {
     aes: bool,
     /// Whether this peer sends and wants parity.
     pub parity: bool,
+    /// Whether this peer announces that it supports several paths.
+    pub multipath: bool,
 }
 
 /// The decrypted payload of a kcp handshake initiation.
@@ -75,6 +79,7 @@ pub(super) struct Hello {
     pub keeps_both: bool,
     pub long_groups: bool,
     pub no_parity: bool,
+    pub multipath: bool,
 }
 
 /// The decrypted flags of a handshake response.
@@ -85,6 +90,7 @@ pub struct Found {
     pub keeps_both: bool,
     pub long_groups: bool,
     pub no_parity: bool,
+    pub multipath: bool,
 }
 
 /// A kcp handshake initiation that has been responded to, with the resulting session keys.
@@ -97,12 +103,12 @@ pub(super) struct Answered {
 impl Identity {
     pub fn new(secret: StaticSecret, aes: bool) -> Self {
         let public = PublicKey::from(&secret).to_bytes();
-        Self { secret, public, aes, parity: true }
+        Self { secret, public, aes, parity: true, multipath: false }
     }
 
     /// Returns the flags that both handshake messages have.
     fn common_flags(&self) -> u8 {
-        KEEPS_BOTH | LONG_GROUPS | if self.parity { 0 } else { NO_PARITY }
+        KEEPS_BOTH | LONG_GROUPS | if self.parity { 0 } else { NO_PARITY } | if self.multipath { MULTIPATH } else { 0 }
     }
 
     pub(super) fn builder(&self, rng: &mut Rng) -> Builder<'_> {
@@ -157,7 +163,8 @@ impl Identity {
         let aes = self.aes && flags & AES != 0;
         let [keep_previous, keeps_both, long_groups, no_parity] =
             [KEEP_PREVIOUS, KEEPS_BOTH, LONG_GROUPS, NO_PARITY].map(|flag| flags & flag != 0);
-        let hello = Hello { session, keep_previous, keeps_both, long_groups, no_parity };
+        let hello =
+            Hello { session, keep_previous, keeps_both, long_groups, no_parity, multipath: flags & MULTIPATH != 0 };
         let peer = StaticKey::try_from(state.get_remote_static()?).ok()?;
         let (index, known) = answer(&peer, &hello)?;
         let mut out = vec![RESPONSE, 0, 0, 0];
@@ -180,7 +187,7 @@ impl Initiated {
         self.aes = flags & AES != 0;
         let [known, keeps_both, long_groups, no_parity] =
             [KNOWN, KEEPS_BOTH, LONG_GROUPS, NO_PARITY].map(|flag| flags & flag != 0);
-        let found = Found { known, keeps_both, long_groups, no_parity };
+        let found = Found { known, keeps_both, long_groups, no_parity, multipath: flags & MULTIPATH != 0 };
         (read == 1 && (self.offers_aes || !self.aes)).then_some(found)
     }
 
@@ -230,7 +237,14 @@ mod tests {
         assert_eq!((answered.peer, second.len()), (a.public, RESPONSE_BYTES));
         assert_eq!(
             answered.hello,
-            Hello { session: [9; 16], keep_previous: true, keeps_both: true, long_groups: true, no_parity: false }
+            Hello {
+                session: [9; 16],
+                keep_previous: true,
+                keeps_both: true,
+                long_groups: true,
+                no_parity: false,
+                multipath: false
+            }
         );
         assert!(a.is_for_us(&second));
         let mut forged = second.clone();
@@ -238,7 +252,7 @@ mod tests {
         assert_eq!(initiated.finish(&forged), None, "a forged response changes nothing");
         assert_eq!(
             initiated.finish(&second),
-            Some(Found { known: true, keeps_both: true, long_groups: true, no_parity: false })
+            Some(Found { known: true, keeps_both: true, long_groups: true, no_parity: false, multipath: false })
         );
         let keys = initiated.into_keys().unwrap();
         assert_eq!([&keys, &answered.keys].map(Keys::is_aes), [aes; 2]);

@@ -18,6 +18,7 @@ pub(super) enum SentFrame {
     Stream(StreamRange),
     ResetStream(StreamId),
     MaxStreamData(StreamId),
+    Uplinks,
 }
 
 /// The retransmittable frames of one packet. Most packets have at most two.
@@ -246,6 +247,25 @@ impl SentPackets {
     /// again after a probe timeout (PTO).
     pub fn oldest(&self) -> Option<&[SentFrame]> {
         self.outstanding().map(|packet| packet.frames.as_slice()).find(|frames| !frames.is_empty())
+    }
+
+    /// Returns when the first packet was sent that is in flight and later than all acknowledged ones.
+    pub fn first_unanswered_at(&self) -> Option<Mono> {
+        self.in_flight_from(self.largest_acked.map_or(0, |largest| largest + 1))
+            .next()
+            .map(|(_, packet)| packet.sent.at)
+    }
+
+    /// Returns the number, the send time and the frames of the first packet in flight from `number` on.
+    pub fn first_from(&self, number: u64) -> Option<(u64, Mono, &SentFrames)> {
+        let (number, packet) = self.in_flight_from(number).find(|(_, packet)| !packet.frames.is_empty())?;
+        Some((number, packet.sent.at, &packet.frames))
+    }
+
+    fn in_flight_from(&self, number: u64) -> impl Iterator<Item = (u64, &Packet)> {
+        let first = number.max(self.cursor);
+        let packets = self.packets.range(((first - self.base) as usize).min(self.packets.len())..);
+        (first..).zip(packets).filter_map(|(number, packet)| Some((number, packet.as_ref().filter(|p| !p.lost)?)))
     }
 
     fn trim(&mut self, now: Mono) {

@@ -1,13 +1,14 @@
 //! The `kcp` transport (dataplane.md §2): many streams in one encrypted UDP session, designed for lossy paths.
 //!
-//! The design and terms follow QUIC (RFC 9000 and RFC 9002). Only the source peer of a session opens streams, and a
-//! single packet number space continues across rekeys.
+//! The design and terms follow QUIC (RFC 9000 and RFC 9002). Only the source peer of a session opens streams, and the
+//! packet numbers of each path continue across rekeys.
 //!
 //! | module | job |
 //! |---|---|
 //! | `endpoint`, `connection` | All connections on one socket: handshakes (`handshake`), key phases, paths and trust. |
 //! | `dialler` | When and where the source peer sends handshakes, in order to rekey or to find a path. |
 //! | `session` | Builds and processes the packets of one connection. |
+//! | `announcement`, `routes` | The uplinks of both ends, and the addresses of the paths between them. |
 //! | `stream`, `header`, `frame` | Ordered byte streams in both directions, and the wire format. |
 //! | `loss`, `reordering`, `congestion`, `mtu` | Loss detection, congestion control and MTU discovery. |
 //! | `fec`, `repair` | Forward error correction. |
@@ -33,6 +34,7 @@
 //! update stalls a stream for 7 s, it sends a whole window without pacing, and each conversation costs 24 bytes per
 //! segment plus an acknowledgement.
 
+mod announcement;
 mod congestion;
 pub mod connection;
 mod dialler;
@@ -48,11 +50,13 @@ mod mtu;
 mod ranges;
 mod reordering;
 mod repair;
+mod routes;
 pub mod session;
 mod stream;
 #[cfg(test)]
 mod tests;
 
+pub use announcement::PathId;
 pub use congestion::{RATE_LIFETIME, SavedRate};
 
 use crate::{

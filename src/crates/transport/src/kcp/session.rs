@@ -1,31 +1,37 @@
 //! The packet layer of one kcp connection: packet numbers, acknowledgements, loss recovery, parity and streams. It
-//! deals with neither keys nor addresses.
+//! deals with neither keys nor addresses. The streams belong to the session, and everything else to one of its paths.
 
 mod acks;
+mod bond;
 mod outgoing;
+mod path_state;
 mod paths;
+mod scheduler;
+mod sharing;
+mod timers;
 mod windows;
 
 pub use super::loss::PacketCounts;
 
 use super::{
-    MAX_STREAMS_PER_SESSION, PTO_MAX, STREAM_AHEAD_MAX, WINDOW_ASSUMED_MAX_BYTES, WINDOW_ASSUMED_RATE,
-    WINDOW_INITIAL_BYTES, WINDOW_MIN_BYTES,
-    congestion::{CongestionController, SavedRate},
+    MAX_STREAMS_PER_SESSION, STREAM_AHEAD_MAX, WINDOW_ASSUMED_MAX_BYTES, WINDOW_ASSUMED_RATE, WINDOW_INITIAL_BYTES,
+    WINDOW_MIN_BYTES,
+    announcement::PathId,
+    congestion::SavedRate,
     datagram_bytes,
-    fec::{LossRate, Parity, ParityDecoder, ParityEncoder},
+    fec::Parity,
     frame::{self, Ack, End, Frame, FrameError, StreamId},
-    loss::{AckReport, SentFrame, SentPackets},
-    mtu::MtuDiscovery,
+    loss::{AckReport, SentFrame},
     ranges::RangeSet,
     stream::{Spare, Stream, StreamState},
 };
-use crate::{Role, budget::Budget, replay::Replay};
-use acks::Acks;
+use crate::{Role, budget::Budget};
 use arctic_core::model::Mono;
+use bond::Bond;
 use bytes::BufMut;
-use outgoing::{Copies, RETRANSMIT_DELAY_DIVISOR, Urgency};
-use paths::Challenges;
+use outgoing::RETRANSMIT_DELAY_DIVISOR;
+use path_state::{Health, Path, Paths};
+use scheduler::Scheduler;
 use std::{
     collections::{BTreeMap, VecDeque},
     sync::Arc,
@@ -44,6 +50,8 @@ pub enum Violation {
     StreamAhead,
     #[error("too many out-of-order ranges are buffered for a stream")]
     Pieces,
+    #[error("packet names a path that the session does not have")]
+    Path,
 }
 
 /// An event that reports that a kcp stream has been opened, or has become readable or writable.
@@ -83,38 +91,17 @@ enum Lifetime {
 /// The number of times that a close frame is sent, because it is never acknowledged. A process that is exiting sends it
 /// only once.
 const CLOSE_FRAME_COUNT: u32 = 3;
-/// The probe timeout grows to the time without an acknowledgement divided by this number. A transfer then resumes soon
-/// after an outage or a long loss burst, whereas doubling the timeout could make it wait as long again.
-const PTO_BACKOFF_DIVISOR: u32 = 8;
 /// The number of consecutive probe timeouts after which lost packets indicate persistent congestion (RFC 9002 §7.6).
 const PERSISTENT_CONGESTION_TIMEOUTS: u32 = 3;
 
 pub struct Session {
     role: Role,
-    next_number: u64,
-    pub replay: Replay,
-    acks: Acks,
-    decoder: ParityDecoder,
-    recovered_reported: u64,
-    loss: LossRate,
-    encoder: ParityEncoder,
-    /// How latency-sensitive the most urgent packet in the open kcp parity group is, which decides whether the group
-    /// gets parity.
-    group_urgency: Urgency,
-    /// The bulk streams that ran out of data during the open parity group, each with the offset at which it stopped.
-    paused: Vec<(StreamId, u64)>,
-    parity: VecDeque<Parity>,
-    /// The parity packets that are scheduled to be sent several times, because one loss burst could drop both a short
-    /// message and its parity. They are ordered by when the next copy is due.
-    copies: VecDeque<Copies>,
-    /// The time until which retransmissions of bulk data are deferred if the RTT is high, so that they are sent
-    /// together and share parity.
-    retransmit_at: Mono,
-    sent_packets: SentPackets,
-    congestion: CongestionController,
+    path: Paths,
+    bond: Bond,
+    scheduler: Scheduler,
+    sharing: sharing::Sharing,
     /// The packets that the last ACK showed to be delivered or lost. The report is kept only to reuse its allocations.
     report: AckReport,
-    mtu: MtuDiscovery,
     streams: BTreeMap<StreamId, Stream>,
     /// The streams that were idle and now have data to send. They are served before the busy streams.
     sendable_first: VecDeque<StreamId>,
@@ -126,22 +113,10 @@ pub struct Session {
     spare: Spare,
     budget: Arc<Budget>,
     learned_window: u64,
-    /// Whether an ack-eliciting packet must be sent.
-    ping_due: bool,
-    /// The number of packets that may still be sent regardless of the congestion window and pacing, after a probe
-    /// timeout (RFC 9002 §6.2.4) or for a ping.
-    probes: u32,
-    /// The number of consecutive probe timeouts.
-    timeouts: u32,
     lifetime: Lifetime,
-    challenges: Challenges,
     pub last_heard: Mono,
-    /// When the peer last showed that it receives this end's packets.
-    last_acked: Mono,
     /// When stream data last arrived or was acknowledged.
     last_data: Mono,
-    /// Since when this end has been waiting for an acknowledgement.
-    pub unanswered_since: Option<Mono>,
     /// Whether the target peer has asked, because of a reload, for new streams to be opened in another kcp session.
     pub is_left: bool,
     /// The bytes of stream data that have arrived from the peer, in any order.
@@ -156,22 +131,11 @@ impl Session {
     pub fn new(now: Mono, role: Role, round_trip: Duration, before: Option<SavedRate>, budget: Arc<Budget>) -> Self {
         Self {
             role,
-            next_number: 0,
-            replay: Replay::new(),
-            acks: Acks::new(now),
-            decoder: ParityDecoder::new(),
-            recovered_reported: 0,
-            loss: LossRate::new(),
-            encoder: ParityEncoder::new(),
-            group_urgency: Urgency::Low,
-            paused: vec![],
-            parity: VecDeque::new(),
-            copies: VecDeque::new(),
-            retransmit_at: now,
-            sent_packets: SentPackets::default(),
-            congestion: CongestionController::new(now, round_trip, before),
+            path: Paths { all: vec![Path::new(now, PathId::BASE, round_trip, before)], selected: 0 },
+            bond: Bond::default(),
+            scheduler: Scheduler::default(),
+            sharing: sharing::Sharing::default(),
             report: AckReport::default(),
-            mtu: MtuDiscovery::new(now),
             streams: BTreeMap::new(),
             sendable_first: VecDeque::new(),
             sendable: VecDeque::new(),
@@ -180,18 +144,10 @@ impl Session {
             max_data_due: VecDeque::new(),
             spare: Spare::default(),
             budget,
-            learned_window: (round_trip * WINDOW_ASSUMED_RATE)
-                .as_secs()
-                .clamp(WINDOW_INITIAL_BYTES, WINDOW_ASSUMED_MAX_BYTES),
-            ping_due: false,
-            probes: 0,
-            timeouts: 0,
+            learned_window: assumed_window(round_trip),
             lifetime: Lifetime::Open,
-            challenges: Challenges::default(),
             last_heard: now,
-            last_acked: now,
             last_data: now,
-            unanswered_since: None,
             is_left: false,
             received_bytes: 0,
             acknowledged_bytes: 0,
@@ -205,24 +161,42 @@ impl Session {
 
     /// Sets whether the peer supports long parity groups, which cover more packets with less parity.
     pub fn set_long_groups(&mut self, known: bool) {
-        self.encoder.set_long(known);
+        self.path.all.iter_mut().for_each(|path| path.encoder.set_long(known));
     }
 
     /// Sets whether this end opens parity groups. Without them it sends neither parity nor copies of parity.
     pub fn set_parity(&mut self, is_enabled: bool) {
-        self.encoder.is_enabled = is_enabled;
+        self.path.all.iter_mut().for_each(|path| path.encoder.is_enabled = is_enabled);
     }
 
-    /// Returns the highest packet number received.
-    pub fn largest_received(&self) -> Option<u64> {
-        self.acks.largest()
+    pub(super) fn role(&self) -> Role {
+        self.role
+    }
+
+    /// Runs `work` with the path at `index` selected.
+    fn on_path<T>(&mut self, index: usize, work: impl FnOnce(&mut Self) -> T) -> T {
+        let before = std::mem::replace(&mut self.path.selected, index);
+        let result = work(self);
+        self.path.selected = before;
+        result
+    }
+
+    /// Returns the highest packet number received on a path.
+    pub fn largest_received(&self, path: PathId) -> Option<u64> {
+        self.path.get(path)?.acks.largest()
+    }
+
+    /// Returns whether the session has this path, and the path's replay window accepts the packet number.
+    pub fn is_fresh(&self, path: PathId, number: u64) -> bool {
+        self.path.get(path).is_some_and(|path| path.replay.is_fresh(number))
     }
 
     /// Returns how many of the sent packets are known to have arrived or been lost, and how many of them were lost. A
     /// packet that the peer rebuilt from parity was lost too.
     pub fn packet_counts(&self) -> PacketCounts {
-        let PacketCounts { settled, lost } = self.sent_packets.counts;
-        PacketCounts { settled, lost: lost + self.recovered_reported }
+        let add =
+            |a: PacketCounts, b: PacketCounts| PacketCounts { settled: a.settled + b.settled, lost: a.lost + b.lost };
+        self.path.all.iter().map(Path::packet_counts).fold(PacketCounts::default(), add)
     }
 
     pub fn poll_event(&mut self) -> Option<StreamEvent> {
@@ -272,7 +246,8 @@ impl Session {
 
     /// Reads at most `max` bytes from a stream and appends them to `out`.
     pub fn read(&mut self, now: Mono, id: StreamId, max: usize, out: &mut impl BufMut) -> Progress {
-        let rtt = self.congestion.rtt.smoothed();
+        // The window must cover the data that is under way on the slowest path.
+        let rtt = self.window_round_trip(now);
         let Some(stream) = self.streams.get_mut(&id) else { return Progress::Reset { untouched: false } };
         let read = stream.receiving.read(max, out, &mut self.spare);
         if stream.is_reset() {
@@ -312,16 +287,16 @@ impl Session {
 
     /// Returns the path's bandwidth estimate, once there is one.
     pub fn saved_rate(&self) -> Option<SavedRate> {
-        self.congestion.saved_rate()
+        self.path.congestion.saved_rate()
     }
 
     pub fn round_trip(&self) -> Duration {
-        self.congestion.rtt.smoothed()
+        self.path.quickest().round_trip()
     }
 
     /// Returns the minimum RTT, which excludes queueing and processing delays.
     pub fn shortest_round_trip(&self) -> Duration {
-        self.congestion.rtt.min()
+        self.path.quickest().congestion.rtt.min()
     }
 
     pub fn is_reset(&self, id: StreamId) -> bool {
@@ -399,12 +374,13 @@ impl Session {
 
     /// Schedules an ack-eliciting packet.
     pub fn ping(&mut self) {
-        (self.ping_due, self.probes) = (true, self.probes.max(1));
+        self.path.ping();
+        self.probe_paths();
     }
 
     /// Returns the size in bytes of the largest datagram that the session sends, including all headers.
     pub fn datagram_max(&self) -> u64 {
-        datagram_bytes(self.mtu.payload_max())
+        datagram_bytes(self.path.quickest().mtu.payload_max())
     }
 
     /// Asks the source peer to open new streams in another session, like GOAWAY (RFC 9113 §6.8). The signal is a reset
@@ -421,29 +397,34 @@ impl Session {
 
     /// Handles the payload of an authenticated packet that is not a replay. A protocol violation leaves the session
     /// unchanged.
-    pub fn receive(&mut self, now: Mono, number: u64, payload: &[u8]) -> Result<(), Violation> {
+    pub fn receive(&mut self, now: Mono, path: PathId, number: u64, payload: &[u8]) -> Result<(), Violation> {
+        let index = self.path.index_of(path).ok_or(Violation::Path)?;
+        self.on_path(index, |session| session.receive_on_selected(now, number, payload))
+    }
+
+    fn receive_on_selected(&mut self, now: Mono, number: u64, payload: &[u8]) -> Result<(), Violation> {
         let frames = frame::decode(payload)?;
         self.check(&frames)?;
-        self.last_heard = now;
+        (self.last_heard, self.path.last_heard) = (now, now);
         let is_parity = frames.iter().any(|f| matches!(f, Frame::Parity { .. }));
         let mut rebuilt = vec![];
         for frame in &frames {
             if let Frame::Parity { base, data, count, index, shard } = *frame {
                 let parity = Parity { base, data, count, index, shard: shard.to_vec() };
-                rebuilt.extend(self.decoder.parity(number, parity));
+                rebuilt.extend(self.path.decoder.parity(number, parity));
             }
         }
-        self.replay.mark(number);
-        if self.acks.contains(number) {
-            self.decoder.on_late_original();
+        self.path.replay.mark(number);
+        if self.path.acks.contains(number) {
+            self.path.decoder.on_late_original();
         }
         self.accept(now, number, &frames);
         if !is_parity {
-            rebuilt.extend(self.decoder.arrived(number, payload));
+            rebuilt.extend(self.path.decoder.arrived(number, payload));
         }
         for (number, payload) in rebuilt {
             // A rebuilt packet is not marked as seen, so that its original is noticed if it was only late.
-            if self.replay.is_fresh(number)
+            if self.path.replay.is_fresh(number)
                 && let Ok(frames) = frame::decode(&payload)
                 && self.check(&frames).is_ok()
             {
@@ -456,7 +437,7 @@ impl Session {
     fn check(&self, frames: &[Frame<'_>]) -> Result<(), Violation> {
         for frame in frames {
             match frame {
-                Frame::Ack(ack) if ack.ranges[0].1 >= self.next_number => return Err(Violation::Acknowledgement),
+                Frame::Ack(ack) if ack.ranges[0].1 >= self.path.next_number => return Err(Violation::Acknowledgement),
                 Frame::Stream { stream, offset, end, data } => match self.streams.get(stream) {
                     Some(known) if !known.is_reset() => {
                         if !known.receiving.permits(*offset, data.len(), *end) {
@@ -472,6 +453,11 @@ impl Session {
                     None => self.check_ahead(*stream)?,
                 },
                 Frame::ResetStream { stream } | Frame::MaxStreamData { stream, .. } => self.check_ahead(*stream)?,
+                Frame::Received { stream, offset }
+                    if self.streams.get(stream).is_some_and(|s| *offset > s.sending.sent()) =>
+                {
+                    return Err(Violation::Acknowledgement);
+                }
                 _ => {}
             }
         }
@@ -488,11 +474,12 @@ impl Session {
     }
 
     fn accept(&mut self, now: Mono, number: u64, frames: &[Frame<'_>]) {
-        let is_ack_eliciting = frames.iter().any(|f| !matches!(f, Frame::Ack(_) | Frame::ConnectionClose));
+        let is_ack_eliciting = frames.iter().any(Frame::is_ack_eliciting);
         // A peer that only downloads sends too little to measure its own loss bursts, and both directions of a path
         // usually behave alike.
-        if let Some(burst) = self.acks.on_packet(now, number, is_ack_eliciting, self.congestion.rtt.smoothed()) {
-            self.loss.record_burst(burst);
+        let rtt = self.path.round_trip();
+        if let Some(burst) = self.path.acks.on_packet(now, number, is_ack_eliciting, rtt) {
+            self.path.loss.record_burst(burst);
         }
         for frame in frames {
             self.apply(now, frame);
@@ -504,6 +491,14 @@ impl Session {
             Frame::Ping | Frame::Parity { .. } => {}
             Frame::Ack(ack) => self.on_ack(now, ack),
             Frame::ConnectionClose => self.abort(),
+            Frame::Uplinks(announcement) => self.on_announcement(now, announcement),
+            Frame::Suspect { path } => self.on_suspect_frame(now, *path),
+            Frame::Received { stream, offset } => {
+                if let Some(known) = self.streams.get_mut(stream) {
+                    known.sending.on_received(*stream, *offset, &mut self.spare);
+                    self.forget_if_delivered(*stream);
+                }
+            }
             Frame::ResetStream { stream: frame::NUMBER_MAX } if self.role == Role::Source => self.is_left = true,
             Frame::ResetStream { stream } => {
                 if self.role == Role::Exit {
@@ -545,6 +540,10 @@ impl Session {
         if !stream.receiving.permits(offset, data.len(), end) {
             return;
         }
+        // The acknowledgements of a path that has failed are lost, so the peer repeats data that has long arrived.
+        if !self.path.is_single() && offset + (data.len() as u64) < stream.receiving.received() {
+            self.bond.received_due.insert(id);
+        }
         if stream.receiving.take(offset, data, end, &mut self.spare) {
             self.events.push_back(StreamEvent::Readable(id));
         }
@@ -554,25 +553,30 @@ impl Session {
         let delay = Duration::from_micros(ack.delay_us);
         let mut report = std::mem::take(&mut self.report);
         report.clear();
-        let recovered = ack.recovered.saturating_sub(self.recovered_reported);
-        self.recovered_reported += recovered;
-        self.sent_packets.on_ack(now, &ack.ranges, delay, recovered, &mut self.congestion, &mut report);
+        let recovered = ack.recovered.saturating_sub(self.path.recovered_reported);
+        self.path.recovered_reported += recovered;
+        let path = &mut *self.path;
+        path.sent_packets.on_ack(now, &ack.ranges, delay, recovered, &mut path.congestion, &mut report);
         // Only an acknowledgement proves that the peer receives our packets.
         if report.acked_packets > 0 {
-            if self.timeouts >= PERSISTENT_CONGESTION_TIMEOUTS && !report.lost_packets.is_empty() {
-                self.congestion.restart(now);
+            if self.path.timeouts >= PERSISTENT_CONGESTION_TIMEOUTS && !report.lost_packets.is_empty() {
+                self.path.congestion.restart(now);
             }
-            (self.timeouts, self.last_acked, self.unanswered_since) = (0, now, None);
+            (self.path.timeouts, self.path.last_acked, self.path.unanswered_since) = (0, now, None);
+            if matches!(self.path.health, Health::Suspect(_)) {
+                self.path.health = Health::Up;
+                self.review_paths(now);
+            }
         }
-        self.challenges.on_ack(now, ack);
+        self.path.challenges.on_ack(now, ack);
         self.on_report(now, &report);
         self.report = report;
     }
 
     fn on_report(&mut self, now: Mono, report: &AckReport) {
-        self.loss.random = self.congestion.loss_for_parity();
-        self.mtu.on_report(now, &report.lost_packets, report.acked_largest);
-        report.bursts.iter().for_each(|packets| self.loss.record_burst(*packets));
+        self.path.loss.random = self.path.congestion.loss_for_parity();
+        self.path.mtu.on_report(now, &report.lost_packets, report.acked_largest);
+        report.bursts.iter().for_each(|packets| self.path.loss.record_burst(*packets));
         for frame in &report.acked {
             if let SentFrame::Stream(range) = *frame
                 && let Some(stream) = self.streams.get_mut(&range.stream)
@@ -582,12 +586,12 @@ impl Session {
                 self.forget_if_delivered(range.stream);
             }
         }
-        let round_trip = self.congestion.rtt.min();
+        let round_trip = self.path.congestion.rtt.min();
         if !report.lost.is_empty()
             && self.protects_retransmissions()
             && !self.streams.values().any(|stream| stream.sending.has_lost_data())
         {
-            self.retransmit_at = now + round_trip / RETRANSMIT_DELAY_DIVISOR;
+            self.path.retransmit_at = now + round_trip / RETRANSMIT_DELAY_DIVISOR;
         }
         for frame in &report.lost {
             self.retransmit(*frame);
@@ -596,6 +600,7 @@ impl Session {
 
     fn retransmit(&mut self, frame: SentFrame) {
         match frame {
+            SentFrame::Uplinks => self.bond.announcement_due = true,
             SentFrame::ResetStream(id) => self.resets_due.push_back(id),
             SentFrame::MaxStreamData(id) => {
                 if let Some(stream) = self.streams.get_mut(&id)
@@ -613,59 +618,9 @@ impl Session {
             }
         }
     }
+}
 
-    // ---- timers
-
-    pub fn handle_timeout(&mut self, now: Mono) {
-        let mut report = AckReport::default();
-        self.sent_packets.find_lost(now, &mut self.congestion, &mut report);
-        self.on_report(now, &report);
-        if self.probe_timeout_due().is_some_and(|due| due <= now) {
-            self.timeouts = (self.timeouts + 1).min(16);
-            self.mtu.on_timeout(now, self.timeouts);
-            self.probes = 2;
-            // Use the probes to retransmit the missing data rather than to send parity.
-            self.copies.clear();
-            for Parity { base, data, .. } in self.parity.drain(..) {
-                self.sent_packets.on_parity_sent(base, data.into(), 0);
-            }
-            match self.sent_packets.oldest().map(<[SentFrame]>::to_vec) {
-                Some(frames) => frames.into_iter().for_each(|frame| self.retransmit(frame)),
-                None => self.ping_due = true,
-            }
-            if !self.has_work() {
-                self.ping_due = true;
-            }
-        }
-    }
-
-    /// Returns when the probe timeout (PTO) expires.
-    fn probe_timeout_due(&self) -> Option<Mono> {
-        let last = self.sent_packets.last_sent_at.filter(|_| self.sent_packets.is_outstanding())?;
-        let silence = self.unanswered_since.map_or(Duration::ZERO, |since| last - since);
-        Some(last + (silence / PTO_BACKOFF_DIVISOR).min(PTO_MAX).max(self.congestion.rtt.probe_timeout()))
-    }
-
-    pub fn poll_timeout(&self) -> Option<Mono> {
-        match self.lifetime {
-            Lifetime::Open => {}
-            Lifetime::Closing { next, .. } => return Some(next),
-            Lifetime::Closed => return None,
-        }
-        let paced = if !self.has_work() {
-            None
-        } else if self.probes > 0 {
-            Some(Mono::default())
-        } else {
-            self.congestion.has_room().then(|| self.congestion.next_send())
-        };
-        // If the congestion window is full, no timer is needed: the next ACK wakes the session.
-        let with_room =
-            |at: Option<Mono>| at.filter(|_| self.congestion.has_room()).map(|at| at.max(self.congestion.next_send()));
-        let mtu_probe = with_room(self.mtu.probe_at());
-        let copy = with_room(self.copies.front().map(|copies| copies.next));
-        let lost = self.sent_packets.loss_due(&self.congestion);
-        let all = [paced, mtu_probe, copy, self.acks.due(), self.encoder.deadline(), lost, self.probe_timeout_due()];
-        all.into_iter().flatten().min()
-    }
+/// Returns the receive window that a stream gets before any read rate has been measured.
+fn assumed_window(round_trip: Duration) -> u64 {
+    (round_trip * WINDOW_ASSUMED_RATE).as_secs().clamp(WINDOW_INITIAL_BYTES, WINDOW_ASSUMED_MAX_BYTES)
 }

@@ -15,6 +15,8 @@ use std::{collections::VecDeque, time::Duration};
 #[derive(Default)]
 pub(super) struct Spare(Vec<VecDeque<u8>>);
 
+/// A stream with this many unsent bytes probably has a writer that is waiting to write more.
+const BACKLOG_BYTES: usize = 32 << 10;
 const SPARE_MAX: usize = 2;
 const SPARE_MAX_BYTES: usize = 256 << 10;
 
@@ -61,6 +63,8 @@ pub(super) struct Sending {
     acked: RangeSet,
     end: Option<(End, EndState)>,
     max_data: u64,
+    /// The stream offset at which the application last began to write after everything had been acknowledged.
+    burst_start: u64,
 }
 
 impl Sending {
@@ -73,6 +77,7 @@ impl Sending {
             acked: RangeSet::default(),
             end: None,
             max_data: WINDOW_INITIAL_BYTES,
+            burst_start: 0,
         }
     }
 
@@ -103,6 +108,9 @@ impl Sending {
     pub fn write(&mut self, data: &[u8], spare: &mut Spare) {
         debug_assert!(self.end.is_none());
         if !data.is_empty() {
+            if self.buffer.is_empty() {
+                self.burst_start = self.next;
+            }
             spare.fill(&mut self.buffer);
             self.buffer.extend(data);
         }
@@ -138,6 +146,35 @@ impl Sending {
     /// Returns whether lost data is waiting for retransmission.
     pub fn has_lost_data(&self) -> bool {
         !self.lost.is_empty()
+    }
+
+    /// Returns whether at least `bytes` of lost data are waiting.
+    pub fn has_lost(&self, bytes: u64) -> bool {
+        let mut sum = 0;
+        bytes == 0
+            || self.lost.descending().any(|(start, end)| {
+                sum += end - start;
+                sum >= bytes
+            })
+    }
+
+    /// Returns whether the stream is expected to send at least `bytes` more without a pause. The send buffer shows only
+    /// the start of a long transfer, which is assumed to go on for as long as it has lasted.
+    pub fn has_backlog(&self, bytes: u64) -> bool {
+        let ready = self.written().min(self.max_data).saturating_sub(self.next);
+        let goes_on = ready > 0 && self.unsent() >= BACKLOG_BYTES && !self.is_ended();
+        ready + if goes_on { self.next - self.burst_start } else { 0 } >= bytes || self.has_lost(bytes)
+    }
+
+    /// Returns whether the stream has sent more since the byte at `offset` than it has flow control credit left.
+    pub fn is_held_up_by(&self, offset: u64) -> bool {
+        self.next - offset > self.max_data - self.next
+    }
+
+    /// Records that the peer has received everything below `offset`.
+    pub fn on_received(&mut self, stream: StreamId, offset: u64, spare: &mut Spare) {
+        let length = u32::try_from(offset.min(self.next).saturating_sub(self.base)).unwrap_or(0);
+        self.on_acked(StreamRange { stream, offset: self.base, length, end: false }, spare);
     }
 
     /// Returns whether retransmission can be deferred: new data is ready, and all lost data starts at or after offset
@@ -319,8 +356,17 @@ impl Receiving {
             self.buffer.resize(at, 0);
             self.buffer.extend(data);
         } else {
-            self.buffer.range_mut(at..).zip(data).for_each(|(place, byte)| *place = *byte);
+            let (front, back) = self.buffer.as_mut_slices();
+            let (split, end) = (front.len(), at + data.len());
+            let (head, tail) = data.split_at(split.clamp(at, end) - at);
+            front[at.min(split)..end.min(split)].copy_from_slice(head);
+            back[at.max(split) - split..end.max(split) - split].copy_from_slice(tail);
         }
+    }
+
+    /// Returns the offset below which everything has arrived.
+    pub fn received(&self) -> u64 {
+        self.next
     }
 
     pub fn is_at_end(&self) -> bool {
@@ -398,6 +444,8 @@ pub(super) struct Stream {
     pub writer_blocked: bool,
     /// The limit on unsent bytes that was set for this one kcp stream, in addition to the session's limit.
     pub unsent_max: usize,
+    /// Whether the stream must not use a path over a metered uplink.
+    pub avoids_metered: bool,
 }
 
 impl Stream {
@@ -410,6 +458,7 @@ impl Stream {
             max_data_due: false,
             writer_blocked: false,
             unsent_max: usize::MAX,
+            avoids_metered: false,
         }
     }
 

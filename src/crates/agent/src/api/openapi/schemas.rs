@@ -9,7 +9,10 @@ use crate::{
     node::EVENT_TYPES,
 };
 use arctic_core::{
-    model::{FlowState, PeerSettings, PeerStatus, ROUTES_PER_SERVICE_MAX, RouteSettings, ScopeSet, ServiceSettings},
+    model::{
+        FlowState, PeerSettings, PeerStatus, ROUTES_PER_SERVICE_MAX, RouteSettings, ScopeSet, ServiceSettings,
+        UplinkRole,
+    },
     wire::{
         perf::{MBPS_MAX, SECONDS_MAX},
         record::AdmissionMode,
@@ -121,6 +124,12 @@ fn peers() -> Schemas {
             action: constant("deactivated"),
             peer_id: id(), public_key: text(), cluster_id: id(),
             version: nullable(count()), deactivated_at: nullable(at()), signature: nullable(text()),
+        }),
+        Uplink: UplinkView::schema(),
+        UplinkList: UplinkListView::schema(),
+        PutUplink: request(&[], fields! {
+            role: one_of(UplinkRole::ALL.map(UplinkRole::text)), metered: flag(),
+            allowance: text(), renewal_day: whole(1, 31),
         }),
         Ping: PingView::schema(),
         MeasurePeer: request(&[], fields! {

@@ -21,6 +21,7 @@ mod peers;
 mod read;
 mod services;
 mod sites;
+mod uplinks;
 
 pub use access::*;
 pub use cluster::*;
@@ -29,6 +30,7 @@ pub use peers::*;
 pub use read::{Field, FromJson, Malformed, Response, json_key};
 pub use services::*;
 pub use sites::*;
+pub use uplinks::*;
 
 use serde::Serialize;
 use serde_json::{Value, json};

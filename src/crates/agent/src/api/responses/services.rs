@@ -38,6 +38,8 @@ view! {
         fully_transparent: bool,
         /// Whether traffic is dropped rather than routed normally while the service is inactive or the agent is down
         fail_closed: bool,
+        /// Whether traffic stays off metered uplinks
+        avoid_metered: bool,
         /// Requested IPv4 address and prefix length for the service's interface
         desired_ipv4_cidr: Option<IpNet>,
         /// Requested IPv6 address and prefix length for the service's interface

@@ -122,6 +122,7 @@ impl ViewContext<'_> {
             fully_transparent: body.fully_transparent,
             fail_closed: body.fail_closed,
             automatic: body.automatic.then_some(true),
+            avoid_metered: body.avoid_metered,
             interface_name: body.requires_interface.then(|| interface_name(service.id)),
             interface_mac: interface.map(|i| i.mac.to_string()),
             interface_ipv4_cidr: interface.and_then(|i| i.ipv4),

@@ -109,6 +109,9 @@ const ROWS: &[Row] = &[
     row("GET", "/v1/peers/{id}/ping", UntilSuspended, [401, 404, 404]),
     with_body(row("POST", "/v1/peers/{id}/perf", UntilSuspended, [401, 404, 404]), "{}"),
     row("DELETE", "/v1/peers/{id}", UntilReadOnly, [401, 404, 404]),
+    row("GET", "/v1/uplinks", UntilSuspended, [401, 200, 200]),
+    with_body(row("PUT", "/v1/uplinks/{name}", UntilReadOnlyForAll, [401, 404, 404]), "{}"),
+    row("DELETE", "/v1/uplinks/{name}", UntilReadOnly, [401, 404, 404]),
     row("GET", "/v1/admission", UntilSuspended, [401, 200, 200]),
     with_body(row("PUT", "/v1/admission", UntilReadOnly, [401, 400, 400]), "{}"),
     row("GET", "/v1/admission/hosts", UntilSuspended, [401, 200, 200]),
@@ -171,6 +174,7 @@ impl Allowed {
 impl Row {
     async fn ask(&self, agent: &Agent, who: Who) -> Reply {
         let path = self.path.replace("{id}", "peer_x").replace("{sid}", "svc_x").replace("{rid}", "1");
+        let path = path.replace("{name}", "wan_x");
         let bearer = format!("Bearer {}", agent.caller.token.as_deref().unwrap_or_default());
         let form = self.path == "/v1/oauth/token";
         let media = if form { "application/x-www-form-urlencoded" } else { "application/json" };

@@ -99,6 +99,8 @@ const ACCESS_RULES: &[(&str, &[&str])] = &[
     ("peers.read", &["GET /v1/peers", "GET /v1/peers/{id}", "GET /v1/cluster/status", "GET /v1/cluster/lock"]),
     ("peers.read", &["GET /v1/events", "GET /v1/doctor", "GET /v1/peers/{id}/history", "GET /v1/peers/{id}/ping"]),
     ("peers.write", &["POST /v1/peers", "PUT /v1/peers/{id}", "DELETE /v1/peers/{id}"]),
+    ("peers.read", &["GET /v1/uplinks"]),
+    ("peers.write", &["PUT /v1/uplinks/{name}", "DELETE /v1/uplinks/{name}"]),
     ("services.read", &["GET /v1/services", "GET /v1/services/{sid}", "GET /v1/services/{sid}/routes"]),
     ("services.read", &["POST /v1/routes/explain", "GET /v1/flows", "GET /v1/traffic"]),
     ("services.write", &["POST /v1/services", "PUT /v1/services/{sid}", "DELETE /v1/services/{sid}"]),

@@ -115,7 +115,8 @@ async fn a_request_is_proxied_for_one_hop_and_only_if_authorized() {
 
 /// Returns the path of an API endpoint with its parameters replaced by plausible but unknown ids.
 pub(super) fn path_of(endpoint: &Endpoint) -> String {
-    endpoint.path.replace("{id}", "peer_x").replace("{sid}", "svc_x").replace("{rid}", "1").replace("{cid}", "cli_x")
+    let path = endpoint.path.replace("{name}", "wan_x");
+    path.replace("{id}", "peer_x").replace("{sid}", "svc_x").replace("{rid}", "1").replace("{cid}", "cli_x")
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

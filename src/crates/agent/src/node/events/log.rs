@@ -8,7 +8,7 @@ use std::{path::Path, sync::Arc};
 use tokio::sync::watch;
 
 /// All types of event that the agent's event log can contain.
-pub const EVENT_TYPES: [&str; 24] = [
+pub const EVENT_TYPES: [&str; 26] = [
     "peer.added",
     "peer.removed",
     "peer.healthy",
@@ -22,6 +22,8 @@ pub const EVENT_TYPES: [&str; 24] = [
     "service.switched",
     "service.transport",
     "route.changed",
+    "uplink.state",
+    "uplink.switched",
     "license.state",
     "credential.created",
     "credential.revoked",

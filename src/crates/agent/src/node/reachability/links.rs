@@ -83,6 +83,12 @@ impl Links {
         lock(&self.by_peer).remove(&peer);
     }
 
+    /// Replaces the channels that this agent has dialled, because it now prefers another uplink.
+    pub fn redial_all(&self) {
+        let links: Vec<_> = lock(&self.by_peer).values().map(|(link, _)| link.clone()).collect();
+        links.iter().for_each(|link| link.update(|state, now| state.machine.handle_new_uplink(now)));
+    }
+
     pub fn end_all(&self) {
         lock(&self.by_peer).clear();
     }

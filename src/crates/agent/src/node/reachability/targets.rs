@@ -11,7 +11,7 @@ use arctic_core::{
     model::{PeerId, ServiceId, Transport},
     routing::{Forwarding, PathState, Paths},
 };
-use arctic_host::env::{CutOff, ServiceTraffic, TunnelState};
+use arctic_host::env::{CutOff, TunnelState};
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::Arc,
@@ -37,13 +37,6 @@ struct Target {
     _task: AbortOnDropHandle<()>,
     /// The transport that `auto` chose when it was last asked.
     choice: Option<Transport>,
-}
-
-/// Returns a number that changes whenever a service carries traffic or tries to.
-fn activity(traffic: &ServiceTraffic) -> u64 {
-    let ServiceTraffic { carried, attempted, tunnel_packets, tunnel_drops, refused, .. } = traffic;
-    let counters = [&carried.bytes_to_target, &carried.bytes_to_source, attempted, tunnel_packets];
-    counters.into_iter().chain(tunnel_drops.values()).chain(refused.values()).fold(0, |sum, n| sum.wrapping_add(*n))
 }
 
 impl PathWatcher {
@@ -134,7 +127,7 @@ impl PathWatcher {
         targets: &BTreeMap<PeerId, Target>,
         seen: &mut BTreeMap<ServiceId, u64>,
     ) {
-        let current: BTreeMap<_, _> = self.engines.traffic().iter().map(|(id, t)| (*id, activity(t))).collect();
+        let current: BTreeMap<_, _> = self.engines.traffic().iter().map(|(id, t)| (*id, t.activity())).collect();
         let active = current.iter().filter(|(id, count)| seen.get(id).unwrap_or(&0) != *count);
         let services = active.filter_map(|(id, _)| forwarding.services.get(id)).filter(|s| s.source == own_id);
         let peers: BTreeSet<PeerId> = services.flat_map(|service| service.targets()).collect();

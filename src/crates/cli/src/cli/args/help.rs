@@ -6,7 +6,7 @@ use std::fmt::Write;
 /// Every visible top-level command, under the heading of its task.
 pub(super) const GROUPS: &[(&str, &[&str])] = &[
     ("Get started", &["up", "bootstrap", "login"]),
-    ("Choose which traffic goes where", &["sites", "policy", "routes", "services", "peers", "compose"]),
+    ("Choose which traffic goes where", &["sites", "policy", "routes", "services", "peers", "uplinks", "compose"]),
     ("Watch the cluster", &["status", "dashboard", "top", "flows", "events", "audit", "logs", "health"]),
     ("Find a problem", &["doctor", "test", "ping", "perf", "support"]),
     ("Maintain hosts and the cluster", &["agent", "backup", "credentials", "license", "cluster", "remove-self"]),

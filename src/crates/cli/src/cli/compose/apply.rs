@@ -2,10 +2,11 @@
 
 use super::{
     PENDING_CONFIRM, applied, backup,
+    interrupts::Interrupts,
     lease::Lease,
     load::{self, Loaded, load, load_text, read_license, read_text},
     offline::cannot_write,
-    run::{Interrupts, Job, Run, RunSummary},
+    run::{Job, Run, RunSummary},
     show::{plan_object, plan_text},
     survey::{self, Survey, survey},
 };

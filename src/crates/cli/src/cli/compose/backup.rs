@@ -1,6 +1,6 @@
 //! `compose export`, the backup that is saved before each apply, and `compose history` (compose.md §5).
 
-use super::{offline::cannot_write, survey};
+use super::{offline::cannot_write, survey, uplinks};
 use crate::{
     cli::{
         args::Globals,
@@ -36,6 +36,11 @@ pub async fn export(globals: &Globals, file: Option<&Path>) -> Result<(), CliErr
     let session = CliSession::open(globals).await?;
     let mut live = survey::of_session(&session).await?;
     survey::all_views(&session, &mut live).await;
+    for id in Vec::from_iter(live.peers.iter().filter(|peer| peer.views.contains_key(&peer.id)).map(|peer| peer.id)) {
+        if let Err(e) = uplinks::read(&session, &mut live, id).await {
+            session.log.debug(&format!("cannot read the uplinks of {id}: {}", e.text));
+        }
+    }
     let export = compose::export(&live, &[SCHEMA_LINE.to_owned()], false);
     for warning in &export.warnings {
         session.log.warn(warning);

@@ -15,6 +15,7 @@
 mod applied;
 mod apply;
 mod backup;
+mod interrupts;
 mod lease;
 mod load;
 mod offline;
@@ -22,6 +23,7 @@ mod rollback;
 mod run;
 mod show;
 mod survey;
+mod uplinks;
 
 use super::{
     args::{ComposeCommand, Globals},

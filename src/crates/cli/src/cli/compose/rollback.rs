@@ -104,6 +104,7 @@ mod tests {
             api_access: None,
             views: BTreeMap::new(),
             site: Default::default(),
+            uplinks: vec![],
         };
         Live { peers: peers.iter().map(peer).collect(), ..Live::default() }
     }

@@ -3,8 +3,10 @@
 
 use super::{
     PENDING_CONFIRM, id_of,
+    interrupts::Interrupts,
     lease::Lease,
     survey::{self, API_ACCESS_INTERNAL, ControlPeer, Survey, view_of},
+    uplinks,
 };
 use crate::{
     cli::{
@@ -29,13 +31,8 @@ use serde_json::{Map, Value, json, value::RawValue};
 use std::{
     cell::{Cell, RefCell},
     collections::{BTreeMap, BTreeSet},
-    sync::{
-        Arc,
-        atomic::{AtomicU8, Ordering},
-    },
     time::Duration,
 };
-use tokio::signal::unix::{SignalKind, signal};
 
 /// The longest time to wait for every peer to learn about a new peer.
 const INTRODUCED_WITHIN: Duration = Duration::from_secs(60);
@@ -100,39 +97,6 @@ struct PendingRevert {
 enum NotDone {
     Skipped(String),
     Failed(CliError),
-}
-
-/// Records SIGINT and SIGTERM, so that the running steps of a compose plan can finish. A second signal exits the
-/// process immediately.
-pub struct Interrupts(Arc<AtomicU8>);
-
-impl Interrupts {
-    pub fn watch() -> Result<Self, CliError> {
-        let seen = Arc::new(AtomicU8::new(0));
-        for (kind, exit) in [(SignalKind::interrupt(), Exit::Interrupted), (SignalKind::terminate(), Exit::Terminated)]
-        {
-            let mut signals = signal(kind).map_err(|e| {
-                CliError::new(Exit::General, "INTERNAL", format!("cannot install signal handlers: {e}"))
-            })?;
-            let seen = Arc::clone(&seen);
-            tokio::spawn(async move {
-                while signals.recv().await.is_some() {
-                    if seen.swap(exit as u8, Ordering::Relaxed) != 0 {
-                        std::process::exit(exit as i32);
-                    }
-                }
-            });
-        }
-        Ok(Self(seen))
-    }
-
-    fn seen(&self) -> Option<Exit> {
-        match self.0.load(Ordering::Relaxed) {
-            0 => None,
-            code if code == Exit::Terminated as u8 => Some(Exit::Terminated),
-            _ => Some(Exit::Interrupted),
-        }
-    }
 }
 
 pub struct Run<'a> {
@@ -309,6 +273,9 @@ impl<'a> Run<'a> {
                 let call = self.at(ApiCall::put("/v1/site", &json!(settings)), self.peer_id(peer)?);
                 self.session.call::<Value>(call).await.map(drop)
             }
+            Work::Uplink { peer, name, body } => {
+                uplinks::write(self.session, self.peer_id(peer)?, name, body.as_ref()).await
+            }
             on_service => self.write_service(on_service).await,
         }
     }
@@ -360,7 +327,11 @@ impl<'a> Run<'a> {
                 let is_early = |code: &str| code == "RATE_LIMITED" || (is_new && code == "NOT_FOUND");
                 self.write_once_propagated::<Value>(add, is_early).await.map(drop)
             }
-            Work::Bootstrap { peer } | Work::Join { peer } | Work::Views { viewer: peer } | Work::Site { peer, .. } => {
+            Work::Bootstrap { peer }
+            | Work::Join { peer }
+            | Work::Views { viewer: peer }
+            | Work::Site { peer, .. }
+            | Work::Uplink { peer, .. } => {
                 let text = format!("a step on peer {peer} was scheduled among the steps on services");
                 Err(CliError::new(Exit::General, "INTERNAL", text))
             }

@@ -1,6 +1,6 @@
 //! Finds the agents at the endpoints listed in a compose file and reads the cluster state (compose.md §4, step 2).
 
-use super::{applied, id_of};
+use super::{applied, id_of, uplinks};
 use crate::{
     cli::{
         args::{Globals, ReachArgs},
@@ -141,7 +141,8 @@ impl Survey {
     }
 
     /// Asks each peer of the compose file which names and bandwidth limit (QoS) flags it has stored for the other
-    /// peers. The connected agent is skipped, because it has already been asked.
+    /// peers. The connected agent is skipped, because it has already been asked. Also reads the uplinks of the peers for
+    /// which the file lists any.
     pub async fn add_listed_views(&mut self, file: &ClusterFile, ignore_unreachable: bool) -> Result<(), CliError> {
         for (contact, peer) in self.contacts.iter_mut().zip(&file.peers) {
             let Contact::Bootstrapped(viewer) = *contact else { continue };
@@ -158,6 +159,13 @@ impl Survey {
                     self.unreached.push((peer.name.clone(), e.text));
                 }
                 Err(e) => return Err(e),
+            }
+        }
+        for (contact, _) in self.contacts.iter().zip(&file.peers).filter(|(_, peer)| peer.uplinks.is_some()) {
+            if let Contact::Bootstrapped(id) = *contact
+                && self.live.peer(id).is_some_and(|peer| peer.views.contains_key(&id))
+            {
+                uplinks::read(&self.session, &mut self.live, id).await?;
             }
         }
         Ok(())
@@ -451,7 +459,16 @@ fn peer_of(session: &CliSession, row: &PeerRow) -> Result<LivePeer, CliError> {
     }
     let View { name, qos_enabled } = view_of(row);
     let api_access = row.api_access.as_deref().and_then(ApiAccess::from_text);
-    Ok(LivePeer { id, name, endpoints, qos_enabled, api_access, site: Site::default(), views: BTreeMap::new() })
+    Ok(LivePeer {
+        id,
+        name,
+        endpoints,
+        qos_enabled,
+        api_access,
+        site: Site::default(),
+        views: BTreeMap::new(),
+        uplinks: vec![],
+    })
 }
 
 /// Returns a peer's addresses from the config file, because an agent may not know at which addresses others reach it.
@@ -477,6 +494,7 @@ fn service_of(row: Service) -> Result<LiveService, CliError> {
         transport: row.transport_type.parse().unwrap_or_default(),
         fully_transparent: row.fully_transparent,
         fail_closed: row.fail_closed,
+        avoid_metered: row.avoid_metered,
         requires_interface: row.requires_interface,
         ipv4: parsed(&row.desired_ipv4_cidr),
         ipv6: parsed(&row.desired_ipv6_cidr),

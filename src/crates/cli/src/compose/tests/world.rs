@@ -36,6 +36,7 @@ pub fn live_peer(n: u64, name: &str, all: u64, qos_enabled: bool) -> LivePeer {
         qos_enabled,
         api_access: None,
         views,
+        uplinks: vec![],
         site: Default::default(),
     }
 }
@@ -99,6 +100,7 @@ fn service_of(n: usize, wished: DrawnService, count: u64, word: &str) -> LiveSer
         transport: if kcp && !fully_transparent { Transport::Kcp } else { Transport::Tcp },
         fully_transparent,
         fail_closed: limit == 1,
+        avoid_metered: false,
         requires_interface,
         ipv4: (requires_interface && limit > 0).then(|| "192.168.7.9/24".parse().unwrap()),
         ipv6: (requires_interface && limit > 1).then(|| "fd00::9/64".parse().unwrap()),
@@ -212,7 +214,7 @@ fn service_work(live: &mut Live, file: &ClusterFile, work: &Work) {
         Work::Delete { id, route: Some(route), .. } => {
             live.services.iter_mut().find(|s| s.id == *id).unwrap().routes.retain(|r| r.id != *route);
         }
-        Work::Bootstrap { .. } | Work::Join { .. } | Work::Views { .. } | Work::Site { .. } => {
+        Work::Bootstrap { .. } | Work::Join { .. } | Work::Views { .. } | Work::Site { .. } | Work::Uplink { .. } => {
             unreachable!("this step does not change a service")
         }
     }
@@ -229,6 +231,7 @@ fn write(service: &mut LiveService, body: &serde_json::Map<String, Value>, fallb
             "requires_interface" => service.requires_interface = flag(),
             "fully_transparent" => service.fully_transparent = flag(),
             "fail_closed" => service.fail_closed = flag(),
+            "avoid_metered" => service.avoid_metered = flag(),
             "desired_ipv4_cidr" => service.ipv4 = cidr(),
             "desired_ipv6_cidr" => service.ipv6 = cidr(),
             "bandwidth_limit_mbps" => service.bandwidth_limit_mbps = value.as_u64().unwrap() as u32,

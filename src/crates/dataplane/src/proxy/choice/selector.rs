@@ -30,11 +30,12 @@ pub(super) enum Reason {
     Throttled(Throttle),
     Far(Duration),
     BypassesRelay,
+    Bonded,
 }
 
 impl Reason {
     pub fn transport(self) -> Transport {
-        if matches!(self, Self::Far(_) | Self::BypassesRelay) { Transport::Kcp } else { Transport::Tcp }
+        if matches!(self, Self::Far(_) | Self::BypassesRelay | Self::Bonded) { Transport::Kcp } else { Transport::Tcp }
     }
 }
 
@@ -48,6 +49,7 @@ impl fmt::Display for Reason {
             Self::Near(round_trip) => write!(f, "the RTT to the target peer is low ({:.1} ms)", ms(round_trip)),
             Self::Throttled(throttle) => write!(f, "{}, and TCP is faster", throttle.describe("the target peer")),
             Self::Far(round_trip) => write!(f, "the RTT to the target peer is high ({:.0} ms)", ms(round_trip)),
+            Self::Bonded => f.write_str("this host or the target peer has named uplinks, which only kcp can bond"),
             Self::BypassesRelay => f.write_str("UDP reaches the target peer directly, whereas TCP needs a relay"),
         }
     }
@@ -68,7 +70,7 @@ impl Selector {
     /// Decides for a new flow. `udp` is the health of the kcp session with the target peer, or `None` if there is no
     /// session. The selector learns about late responses only from these calls, and the agent makes two per second.
     pub fn select(&mut self, now: Instant, udp: Option<UdpPath>) -> Reason {
-        let Some(UdpPath { round_trip, unanswered, is_blocked, bypasses_relay, .. }) = udp else {
+        let Some(UdpPath { round_trip, unanswered, is_blocked, bypasses_relay, is_bonded, .. }) = udp else {
             return Reason::NoSession;
         };
         match self.overdue.take_if(|waited| unanswered < *waited) {
@@ -85,6 +87,7 @@ impl Selector {
         }
         self.is_far = round_trip >= if self.is_far { NEAR } else { FAR };
         match self.throttle {
+            None if is_bonded && !lasts(self.held_until) => Reason::Bonded,
             _ if !self.is_far && !bypasses_relay => Reason::Near(round_trip),
             Some(throttle) => Reason::Throttled(throttle),
             None if lasts(self.held_until) => Reason::HoldDown,
@@ -106,6 +109,7 @@ mod tests {
             unanswered,
             is_blocked: false,
             bypasses_relay: false,
+            is_bonded: false,
             acknowledged_bytes: 0,
             received_bytes: 0,
         })
@@ -164,6 +168,12 @@ mod tests {
     fn a_near_peer_gets_kcp_if_tcp_would_need_a_relay() {
         let direct = udp(1, 0).map(|udp| UdpPath { bypasses_relay: true, ..udp });
         assert_eq!(Selector::default().select(Instant::now(), direct).transport(), Kcp);
+    }
+
+    #[test]
+    fn a_near_peer_gets_kcp_if_either_end_has_uplinks() {
+        let bonded = udp(1, 0).map(|udp| UdpPath { is_bonded: true, ..udp });
+        assert_eq!(Selector::default().select(Instant::now(), bonded).transport(), Kcp);
     }
 
     #[test]

@@ -35,6 +35,10 @@ impl RttEstimator {
         self.smoothed
     }
 
+    pub fn latest(&self) -> Duration {
+        self.latest
+    }
+
     pub fn min(&self) -> Duration {
         self.min
     }

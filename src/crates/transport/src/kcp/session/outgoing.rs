@@ -1,6 +1,6 @@
 //! Builds a session's outgoing packets, and decides which frames are sent first.
 
-use super::{CLOSE_FRAME_COUNT, Lifetime, Session, Stream};
+use super::{CLOSE_FRAME_COUNT, Lifetime, Session, Stream, path_state::Path};
 use crate::kcp::{
     datagram_bytes,
     fec::Parity,
@@ -64,24 +64,31 @@ pub(super) enum Urgency {
     Message,
 }
 
+impl Path {
+    /// Returns whether the path carries the frames that are not stream data, which are short and urgent.
+    fn takes_control(&self) -> bool {
+        self.is_active && self.lead == 0
+    }
+}
+
 impl Session {
-    pub(super) fn has_work(&self) -> bool {
-        let queued = !self.sendable_first.is_empty() || !self.sendable.is_empty();
-        queued
-            || self.ping_due
-            || !self.parity.is_empty()
-            || !self.resets_due.is_empty()
-            || !self.max_data_due.is_empty()
+    pub(super) fn has_work(&self, path: &Path) -> bool {
+        path.ping_due
+            || !path.parity.is_empty()
+            || self.next_for(path, &self.sendable_first).is_some()
+            || self.next_for(path, &self.sendable).is_some()
+            || (path.takes_control()
+                && (!self.resets_due.is_empty() || !self.max_data_due.is_empty() || self.bond.has_frames()))
     }
 
     /// Writes the next payload, of at most `PAYLOAD_MAX_BYTES`, to `out` and returns its packet number. Returns `None`
     /// if nothing can be sent now.
-    pub fn poll_payload(&mut self, now: Mono, out: &mut Vec<u8>) -> Option<u64> {
+    pub(super) fn poll_payload(&mut self, now: Mono, out: &mut Vec<u8>) -> Option<u64> {
         out.clear();
         match self.lifetime {
             Lifetime::Open => {}
             Lifetime::Closing { sent_count, next } if next <= now => {
-                let next = now + self.congestion.rtt.probe_timeout() * 2u32.pow(sent_count);
+                let next = now + self.path.congestion.rtt.probe_timeout() * 2u32.pow(sent_count);
                 let sent_count = sent_count + 1;
                 self.lifetime = if sent_count < CLOSE_FRAME_COUNT {
                     Lifetime::Closing { sent_count, next }
@@ -93,37 +100,36 @@ impl Session {
             }
             Lifetime::Closing { .. } | Lifetime::Closed => return None,
         }
-        if self.encoder.deadline().is_some_and(|due| due <= now) {
+        if self.path.encoder.deadline().is_some_and(|due| due <= now) {
             self.close_group(now);
         }
-        let may_send = self.probes > 0 || self.congestion.may_send(now);
-        if may_send && let Some(parity) = self.parity.pop_front() {
+        let may_send = self.path.probes > 0 || self.path.congestion.may_send(now);
+        if may_send && let Some(parity) = self.path.parity.pop_front() {
             return Some(self.send_parity(now, &parity, out));
         }
         if may_send && let Some(parity) = self.poll_copy(now) {
             return Some(self.send_parity(now, &parity, out));
         }
         // A PTO probe must have a size that is known to arrive, so it takes precedence over MTU probes.
-        let is_ack_eliciting = self.probes > 0 && self.has_work();
+        let is_ack_eliciting = self.path.probes > 0 && self.has_work(&self.path);
         if may_send
             && !is_ack_eliciting
-            && let Some(payload) = self.mtu.poll_probe(now)
+            && self.path.is_active
+            && let Some(payload) = self.path.mtu.poll_probe(now)
         {
             return Some(self.send_mtu_probe(now, payload, out));
         }
-        let is_ack_due = self.acks.due().is_some_and(|due| due <= now);
+        let is_ack_due = self.path.acks.due().is_some_and(|due| due <= now);
         // On a slow path, data leaves a little early if that saves a datagram with only an ACK.
-        let joins_ack = is_ack_due && self.is_slow_and_full() && self.congestion.may_send_early(now);
-        let work = (may_send || joins_ack) && self.has_work();
+        let joins_ack = is_ack_due && self.is_slow_and_full() && self.path.congestion.may_send_early(now);
+        let work = (may_send || joins_ack) && self.has_work(&self.path);
         if !work && !is_ack_due {
-            if !self.has_work() {
-                self.congestion.on_app_limited();
+            if !self.has_work(&self.path) {
+                self.path.congestion.on_app_limited();
             }
             return None;
         }
-        if let Some(ack) = self.acks.poll(now, self.decoder.rebuilt) {
-            Frame::Ack(ack).encode(out);
-        }
+        self.put_ack(now, out);
         let (mut frames, mut urgency) = (SentFrames::new(), Urgency::Low);
         if work {
             self.put_control(&mut frames, out);
@@ -132,7 +138,7 @@ impl Session {
             if is_control {
                 urgency = urgency.max(Urgency::High);
             }
-            if std::mem::take(&mut self.ping_due) && frames.is_empty() {
+            if std::mem::take(&mut self.path.ping_due) && frames.is_empty() {
                 Frame::Ping.encode(out);
                 return Some(self.send(now, Some(frames), urgency, out));
             }
@@ -144,9 +150,20 @@ impl Session {
         Some(self.send(now, packet, urgency, out))
     }
 
+    pub(super) fn put_ack(&mut self, now: Mono, out: &mut Vec<u8>) {
+        let path = &mut *self.path;
+        if let Some(ack) = path.acks.poll(now, path.decoder.rebuilt) {
+            Frame::Ack(ack).encode(out);
+        }
+    }
+
     fn put_control(&mut self, frames: &mut SentFrames, out: &mut Vec<u8>) {
         const CONTROL_MAX_BYTES: usize = 24;
-        while out.len() + CONTROL_MAX_BYTES <= self.mtu.source_max() {
+        if !self.path.takes_control() {
+            return;
+        }
+        self.put_bond_frames(frames, out);
+        while out.len() + CONTROL_MAX_BYTES <= self.path.mtu.source_max() {
             if let Some(stream) = self.resets_due.pop_front() {
                 Frame::ResetStream { stream }.encode(out);
                 frames.push(SentFrame::ResetStream(stream));
@@ -164,39 +181,43 @@ impl Session {
     fn put_streams(&mut self, now: Mono, frames: &mut SentFrames, out: &mut Vec<u8>) -> Urgency {
         let unsent_max = self.unsent_max();
         // The streams that paused have resumed, so nothing in the open group needs parity.
-        if self.encoder.is_open() && self.group_urgency == Urgency::Low && !self.has_end() {
+        if self.path.encoder.is_open() && self.path.group_urgency == Urgency::Low && !self.has_end() {
             self.close_group(now);
         }
         let sending = (self.sendable_first.len() + self.sendable.len()).max(1) as u64;
-        let expected = self.congestion.expected_within(FIRST_TIME);
+        let expected = self.path.congestion.expected_within(FIRST_TIME);
         let first_bytes = if expected < FIRST_MIN_BYTES { 0 } else { expected / sending };
-        let held_from = if now < self.retransmit_at { first_bytes } else { u64::MAX };
+        let held_from = if now < self.path.retransmit_at { first_bytes } else { u64::MAX };
         // A packet with only bulk data gets no parity, so it need not leave space for a parity frame's header.
         let is_middle = |stream: &Stream| {
             let Stream { sending, .. } = stream;
             let is_long = sending.in_flight() > LONG_BYTES && sending.sent() >= first_bytes;
-            is_long && !stream.is_reset() && sending.fills(held_from, self.mtu.payload_max())
+            is_long && !stream.is_reset() && sending.fills(held_from, self.path.mtu.payload_max())
         };
-        let is_ungrouped = !self.encoder.is_open() && self.paused.is_empty() && frames.is_empty();
+        let is_ungrouped = !self.path.encoder.is_open() && self.path.paused.is_empty() && frames.is_empty();
         let next = self.sendable_first.front().or(self.sendable.front());
         let is_alone = is_ungrouped && next.and_then(|id| self.streams.get(id)).is_some_and(is_middle);
         let is_crowded = is_ungrouped && self.is_slow_and_full();
-        let may_get_parity = !is_crowded && self.encoder.wants(&self.loss, true);
-        let room = if is_alone || !may_get_parity { self.mtu.payload_max() } else { self.mtu.source_max() };
+        let may_get_parity = !is_crowded && self.path.encoder.wants(&self.path.loss, true);
+        let room = if is_alone || !may_get_parity { self.path.mtu.payload_max() } else { self.path.mtu.source_max() };
         let mut urgency = Urgency::Low;
         while room - out.len() > STREAM_OVERHEAD_BYTES {
-            let first = self.sendable_first.pop_front();
+            let first = self.next_for(&self.path, &self.sendable_first).and_then(|at| self.sendable_first.remove(at));
             // Parity is as long as the longest packet of its group, so bulk data would multiply a message's parity.
             if first.is_none() && urgency == Urgency::Message && is_ungrouped && may_get_parity {
                 break;
             }
-            let Some(id) = first.or_else(|| self.sendable.pop_front()) else { break };
+            let Some(id) = first.or_else(|| self.sendable.remove(self.next_for(&self.path, &self.sendable)?)) else {
+                break;
+            };
             let Some(stream) = self.streams.get_mut(&id) else { continue };
             stream.is_queued = false;
             if stream.is_reset() {
                 continue;
             }
             let (is_long, sent) = (stream.sending.in_flight() > LONG_BYTES, stream.sending.sent());
+            // The receiver is waiting for lost data, so a slow path leaves it to the quicker ones.
+            let held_from = if stream.sending.has_lost(self.path.lead) { held_from } else { 0 };
             if let Some(range) = stream.sending.poll_frame(id, held_from, room - out.len(), out) {
                 frames.push(SentFrame::Stream(range));
                 let is_last = !stream.sending.is_sendable();
@@ -209,7 +230,7 @@ impl Session {
                 }
                 if is_last && is_long && !is_crowded {
                     // The writer may only be late rather than finished.
-                    self.paused.push((id, stream.sending.sent()));
+                    self.path.paused.push((id, stream.sending.sent()));
                 }
             }
             if stream.writer_blocked && stream.sending.unsent() < unsent_max.min(stream.unsent_max) / 2 {
@@ -226,34 +247,35 @@ impl Session {
 
     /// Returns whether the path is slow, and a stream has more than the next packet to send.
     fn is_slow_and_full(&self) -> bool {
-        let has_backlog = |id| self.streams.get(id).is_some_and(|s| s.sending.unsent() > self.mtu.payload_max());
+        let has_backlog = |id| self.streams.get(id).is_some_and(|s| s.sending.unsent() > self.path.mtu.payload_max());
         self.saved_rate().is_some_and(|rate| rate.bytes_per_second < SLOW_RATE)
             && self.sendable.front().is_some_and(has_backlog)
     }
 
     /// Returns whether retransmissions are batched and get parity.
     pub(super) fn protects_retransmissions(&self) -> bool {
-        self.congestion.rtt.min() >= LONG_ROUND_TRIP && self.congestion.expected_within(FIRST_TIME) >= FIRST_MIN_BYTES
+        self.path.congestion.rtt.min() >= LONG_ROUND_TRIP
+            && self.path.congestion.expected_within(FIRST_TIME) >= FIRST_MIN_BYTES
     }
 
     /// Assigns the payload a packet number, adds it to a parity group if needed, and records it for loss detection.
     fn send(&mut self, now: Mono, frames: Option<SentFrames>, urgency: Urgency, payload: &[u8]) -> u64 {
-        let number = self.next_number;
+        let number = self.path.next_number;
         let urgency = match urgency {
             Urgency::Retransmission { .. } if !self.protects_retransmissions() => Urgency::Low,
             other => other,
         };
-        let grouped = self.encoder.wants(&self.loss, urgency > Urgency::Low || !self.paused.is_empty());
+        let grouped = self.path.encoder.wants(&self.path.loss, urgency > Urgency::Low || !self.path.paused.is_empty());
         if grouped {
-            self.group_urgency = self.group_urgency.max(urgency);
+            self.path.group_urgency = self.path.group_urgency.max(urgency);
         } else {
-            self.paused.clear();
+            self.path.paused.clear();
         }
-        let is_last = urgency == Urgency::Retransmission { more: false } && self.group_urgency < Urgency::High;
+        let is_last = urgency == Urgency::Retransmission { more: false } && self.path.group_urgency < Urgency::High;
         // A message's group closes at once, so that its parity can be repeated without delay and bulk data stays out.
         let is_message = urgency == Urgency::Message
-            && (self.loss.comes_in_bursts() || (!self.encoder.is_open() && !self.sendable.is_empty()));
-        let ends = grouped && (self.encoder.add(now, number, payload) || is_last || is_message);
+            && (self.path.loss.comes_in_bursts() || (!self.path.encoder.is_open() && !self.sendable.is_empty()));
+        let ends = grouped && (self.path.encoder.add(now, number, payload) || is_last || is_message);
         self.sent(now, frames, grouped, payload);
         if ends {
             self.close_group(now);
@@ -264,67 +286,73 @@ impl Session {
     /// Records a sent packet. `frames` is `None` if the packet is not ack-eliciting.
     pub(super) fn sent(&mut self, now: Mono, frames: Option<SentFrames>, grouped: bool, payload: &[u8]) {
         let packet = frames.map(|frames| {
-            self.probes = self.probes.saturating_sub(1);
-            self.unanswered_since.get_or_insert(now);
-            let mut sent = self.congestion.on_sent(now, datagram_bytes(payload.len()));
-            sent.is_mtu_probe = !self.mtu.fits(sent.bytes);
+            self.path.probes = self.path.probes.saturating_sub(1);
+            self.path.unanswered_since.get_or_insert(now);
+            let mut sent = self.path.congestion.on_sent(now, datagram_bytes(payload.len()));
+            sent.is_mtu_probe = !self.path.mtu.fits(sent.bytes);
             (sent, frames, grouped)
         });
-        self.sent_packets.push(now, self.next_number, packet);
-        self.next_number += 1;
+        let path = &mut *self.path;
+        path.sent_packets.push(now, path.next_number, packet);
+        path.next_number += 1;
     }
 
     /// Returns whether the open parity group holds the tail of a transfer, which then needs parity. That is the case if
     /// a stream ran out of data during the group and has had nothing to send since.
     fn has_end(&self) -> bool {
-        self.paused.iter().any(|(id, offset)| {
+        self.path.paused.iter().any(|(id, offset)| {
             self.streams.get(id).is_some_and(|s| !s.sending.is_sendable() && s.sending.sent() == *offset)
         })
     }
 
     pub(super) fn close_group(&mut self, now: Mono) {
-        let urgency = std::mem::replace(&mut self.group_urgency, Urgency::Low);
+        let urgency = std::mem::replace(&mut self.path.group_urgency, Urgency::Low);
         let is_awaited = urgency > Urgency::Low || self.has_end();
-        self.paused.clear();
-        let (base, count, parity) = self.encoder.close(&self.loss, is_awaited);
-        if parity.is_empty() || self.sent_packets.all_acked(base, count) {
-            self.sent_packets.on_parity_sent(base, count, 0);
+        self.path.paused.clear();
+        let path = &mut *self.path;
+        let (base, count, parity) = path.encoder.close(&path.loss, is_awaited);
+        if parity.is_empty() || self.path.sent_packets.all_acked(base, count) {
+            self.path.sent_packets.on_parity_sent(base, count, 0);
         } else {
             if urgency == Urgency::Message {
                 self.copy(now, count, &parity);
             }
-            self.parity.extend(parity);
+            self.path.parity.extend(parity);
         }
     }
 
     fn copy(&mut self, now: Mono, packets: u64, parity: &[Parity]) {
         let Some(first) = parity.first().filter(|_| packets <= COPIED_PACKETS_MAX) else { return };
-        let waiting =
-            self.copies.iter().map(|copies| copies.parity.shard.len() as u64 * u64::from(copies.left)).sum::<u64>();
-        let most = match self.congestion.saved_rate() {
-            Some(_) => self.congestion.delivered_within(COPY_PAUSE * COPIES) / COPIES_PART,
+        let waiting = self
+            .path
+            .copies
+            .iter()
+            .map(|copies| copies.parity.shard.len() as u64 * u64::from(copies.left))
+            .sum::<u64>();
+        let most = match self.path.congestion.saved_rate() {
+            Some(_) => self.path.congestion.delivered_within(COPY_PAUSE * COPIES) / COPIES_PART,
             None => COPIES_FIRST_BYTES,
         };
         // When many messages are waiting, each gets fewer copies.
         let left = (most.saturating_sub(waiting) / 2 / first.shard.len() as u64).min(COPIES.into()) as u32;
-        if self.loss.comes_in_bursts() && !self.congestion.rtt.shows_queue() && left > 0 {
-            self.copies.push_back(Copies { next: now + COPY_PAUSE, left, parity: first.clone() });
+        if self.path.loss.comes_in_bursts() && !self.path.congestion.rtt.shows_queue() && left > 0 {
+            self.path.copies.push_back(Copies { next: now + COPY_PAUSE, left, parity: first.clone() });
         }
     }
 
     /// Returns the next repeat of a parity packet that is due to be sent, and skips parity groups that are fully
     /// acknowledged.
     fn poll_copy(&mut self, now: Mono) -> Option<Parity> {
-        while let Some(mut copies) = self.copies.pop_front_if(|copies| copies.next <= now) {
+        while let Some(mut copies) = self.path.copies.pop_front_if(|copies| copies.next <= now) {
             let Parity { base, data, .. } = copies.parity;
-            if self.sent_packets.all_acked(base, data.into()) {
+            if self.path.sent_packets.all_acked(base, data.into()) {
                 continue;
             }
             let parity = copies.parity.clone();
             copies.left -= 1;
             if copies.left > 0 {
                 copies.next = now + COPY_PAUSE;
-                self.copies.push_back(copies);
+                self.path.copies.push_back(copies);
             }
             return Some(parity);
         }
@@ -335,13 +363,13 @@ impl Session {
         let Parity { base, data, count, index, shard } = parity;
         Frame::Parity { base: *base, data: *data, count: *count, index: *index, shard }.encode(out);
         // The packet numbers of a group must be consecutive, so close any group that has been opened since.
-        if self.encoder.is_open() {
+        if self.path.encoder.is_open() {
             self.close_group(now);
         }
-        let number = self.next_number;
+        let number = self.path.next_number;
         self.sent(now, Some(SentFrames::new()), false, out);
         if index + 1 == *count {
-            self.sent_packets.on_parity_sent(*base, u64::from(*data), number);
+            self.path.sent_packets.on_parity_sent(*base, u64::from(*data), number);
         }
         number
     }
@@ -349,14 +377,14 @@ impl Session {
     /// Sends a packet of PING frames to test whether the path carries larger datagrams.
     fn send_mtu_probe(&mut self, now: Mono, payload: usize, out: &mut Vec<u8>) -> u64 {
         // The packet numbers of a group must be consecutive.
-        if self.encoder.is_open() {
+        if self.path.encoder.is_open() {
             self.close_group(now);
         }
         while out.len() < payload {
             Frame::Ping.encode(out);
         }
         // Follow the probe with a ping, so that an ACK reveals the probe's loss before a timeout does.
-        self.ping_due = true;
+        self.path.ping_due = true;
         self.send(now, Some(SentFrames::new()), Urgency::Low, out)
     }
 }

@@ -9,6 +9,7 @@ use crate::{
     },
 };
 use arctic_core::model::Mono;
+use std::time::Duration;
 
 impl Session {
     pub(super) fn add_stream(&mut self, now: Mono, id: StreamId) {
@@ -23,6 +24,13 @@ impl Session {
             self.max_data_due.push_back(id);
         }
         self.streams.insert(id, stream);
+    }
+
+    /// Returns the RTT by which receive windows are sized, which is the longest among the paths that may carry data.
+    pub(super) fn window_round_trip(&self, now: Mono) -> Duration {
+        // The peer decides by itself when an overflow path joins.
+        let used = self.path.all.iter().filter(|path| path.is_active || now - path.last_heard < path.round_trip());
+        used.map(|path| path.round_trip()).max().unwrap_or_default()
     }
 
     /// Returns the number of unsent bytes that each stream of the session may buffer.

@@ -125,7 +125,7 @@ fn only_an_acknowledgement_shows_that_the_peer_receives() {
     world.run_for(Duration::from_secs(3));
     let session = world.ends[0].session(handle).unwrap();
     assert!(session.last_heard > before, "the peer must keep sending");
-    let unanswered = world.now - session.unanswered_since.unwrap();
+    let unanswered = world.now - session.unanswered_since().unwrap();
     assert!(unanswered + Duration::from_millis(200) > world.now - since, "{unanswered:?}");
 }
 

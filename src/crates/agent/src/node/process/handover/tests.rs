@@ -220,6 +220,7 @@ fn a_draining_agent_applies_the_limits_that_it_is_sent_and_keeps_the_others() {
             other_targets: vec![],
             transport: Transport::Tcp,
             transparent: false,
+            avoids_metered: false,
             limit_mbps,
             mark: None,
             routes: vec![],

@@ -1,0 +1,119 @@
+//! `/v1/uplinks` (api.md §4): the interfaces that this host uses for the traffic between peers.
+
+use super::{
+    answer::{ApiAnswer, ApiResult, clip, invalid, not_found},
+    fields::Fields,
+    request::Request,
+    responses::{UplinkListView, UplinkView, sorted},
+    transaction,
+};
+use crate::node::{UplinkState, UplinkStatus};
+use arctic_core::model::{Finding, NamedUplink, Refused, UPLINKS_MAX, UplinkRole, parse_allowance};
+use arctic_host::kernel::UplinkFacts;
+use serde_json::json;
+
+pub(super) async fn list(r: Request) -> ApiResult {
+    ApiAnswer::ok(&sorted(&UplinkListView { uplinks: r.node().uplinks().iter().map(view).collect() }))
+}
+
+/// Adds an uplink, or changes the settings that the body names.
+pub(super) async fn put(r: Request) -> ApiResult {
+    let fields = Fields::parse(&r.body)?.only(&["role", "metered", "allowance", "renewal_day"])?;
+    let role = |text| UplinkRole::from_text(text).ok_or_else(|| fields.wrong("role", "primary, overflow or backup"));
+    let (role, metered) = (fields.text("role")?.map(role).transpose()?, fields.flag("metered")?);
+    let size = |text| {
+        parse_allowance(text).map_err(|_| fields.wrong("allowance", "a size such as \"20GB\", or \"0\" for unlimited"))
+    };
+    let allowance = fields.text("allowance")?.map(size).transpose()?.map(|bytes| (bytes > 0).then_some(bytes));
+    let day = fields.integer::<u8>("renewal_day", 31).ok().filter(|day| *day != Some(0));
+    let day = day.ok_or_else(|| fields.wrong("renewal_day", "a day of the month from 1 to 31"))?;
+    let interfaces = r.node().env().kernel.read_uplinks().await;
+    let interfaces = interfaces.map_err(Refused::internal)?;
+    let name = r.param("name").to_owned();
+    let known = r.node().uplinks();
+    let mut status = known.iter().find(|uplink| uplink.named.name == name).cloned();
+    let is_new = status.is_none();
+    let status = status.get_or_insert_with(|| UplinkStatus::new(NamedUplink::new(&name, 0)));
+    status.read_facts((r.node().env().clock.mono(), r.now()), &interfaces);
+    if is_new {
+        check_new(status, &known, &interfaces)?;
+    }
+    let named = transaction::write(&r, move |tx| {
+        let mut all = tx.uplinks()?;
+        let at = all.iter().position(|uplink| uplink.name == name).unwrap_or(all.len());
+        if at == all.len() {
+            let free = (0..UPLINKS_MAX as u8).find(|slot| all.iter().all(|uplink| uplink.slot != *slot));
+            let full = || invalid(format!("a host can have at most {UPLINKS_MAX} uplinks; delete one first"));
+            all.push(NamedUplink::new(&name, free.ok_or_else(full)?));
+        }
+        let uplink = &mut all[at];
+        (uplink.role, uplink.metered) = (role.unwrap_or(uplink.role), metered.unwrap_or(uplink.metered));
+        uplink.allowance_bytes = allowance.unwrap_or(uplink.allowance_bytes);
+        uplink.renewal_day = day.unwrap_or(uplink.renewal_day);
+        tx.set_uplinks(&all)?;
+        Ok(all.swap_remove(at))
+    });
+    status.named = named.await?;
+    status.read_facts((r.node().env().clock.mono(), r.now()), &interfaces);
+    r.node().reload_uplinks().await;
+    let applied = r.node().uplinks().into_iter().find(|uplink| uplink.named == status.named);
+    let status = applied.as_ref().unwrap_or(status);
+    let warn = |finding: Finding| format!("{}. {}", finding.cause, Finding::labelled(&finding.fix));
+    let warnings = [status.problem(), status.filter_problem()].into_iter().flatten().map(warn).collect();
+    let shown = sorted(&UplinkView { warnings: Some(warnings), ..view(status) });
+    if is_new { ApiAnswer::created(&shown) } else { ApiAnswer::ok(&shown) }
+}
+
+/// Refuses a mistyped name, and an uplink whose addition would cut this host off from its peers.
+fn check_new(new: &UplinkStatus, known: &[UplinkStatus], interfaces: &[UplinkFacts]) -> Result<(), Refused> {
+    if new.state == UplinkState::Missing {
+        let routed = interfaces.iter().filter(|facts| !facts.default_routes.is_empty());
+        let hint = match routed.map(|facts| facts.link.name.as_str()).collect::<Vec<_>>().join(", ") {
+            names if names.is_empty() => "no interface of this host has a default route".to_owned(),
+            names => format!("these interfaces have a default route: {names}"),
+        };
+        return Err(not_found(format!("this host has no interface `{}`", clip(&new.named.name))).with_hint(hint));
+    }
+    match new.problem().filter(|_| !known.iter().any(|uplink| uplink.state.is_usable())) {
+        Some(Finding { cause, fix, .. }) => {
+            Err(invalid(format!("{cause}; as the only uplink, it would cut this host off from its peers"))
+                .with_hint(fix))
+        }
+        None => Ok(()),
+    }
+}
+
+pub(super) async fn delete(r: Request) -> ApiResult {
+    let name = r.param("name").to_owned();
+    let deleted = transaction::write(&r, move |tx| {
+        let mut all = tx.uplinks()?;
+        let at = all.iter().position(|uplink| uplink.name == name);
+        all.remove(at.ok_or_else(|| not_found(format!("this host has no uplink `{}`", clip(&name))))?);
+        Ok(tx.set_uplinks(&all)?)
+    });
+    deleted.await?;
+    r.node().reload_uplinks().await;
+    ApiAnswer::ok(&json!({"deleted": true}))
+}
+
+fn view(status: &UplinkStatus) -> UplinkView {
+    let (named, [bps_sent, bps_received]) = (&status.named, status.bits_per_second());
+    UplinkView {
+        name: named.name.clone(),
+        role: named.role.text(),
+        state: status.state.text(),
+        reason: status.problem().map(|finding| finding.cause),
+        preferred: status.is_preferred,
+        metered: named.is_metered(),
+        addresses: status.announced().addresses,
+        rtt_ms: status.paths.round_trip.map(|rtt| (rtt.as_secs_f64() * 100_000.0).round() / 100.0),
+        loss_percent: status.loss().map(|loss| (loss * 10_000.0).round() / 100.0),
+        bps_sent,
+        bps_received,
+        allowance_bytes: named.allowance_bytes,
+        used_bytes: status.tally.bytes,
+        renewal_day: named.renewal_day.into(),
+        renews_at: status.tally.renews_at,
+        warnings: None,
+    }
+}

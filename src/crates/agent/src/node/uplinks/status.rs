@@ -1,0 +1,175 @@
+//! The state and the figures of one uplink, and what is wrong with it.
+
+use arctic_core::model::{
+    Finding, Mono, NamedUplink, Tally, UnixTime, Uplink, UplinkPaths, UplinkRole, json_words, shell_word,
+};
+use arctic_host::kernel::UplinkFacts;
+use std::{collections::VecDeque, time::Duration};
+
+/// The periods over which the rates and the loss are averaged.
+const RATE_SPAN: Duration = Duration::from_secs(2);
+const LOSS_SPAN: Duration = Duration::from_secs(60);
+/// The fewest packets from which a loss rate is reported.
+const LOSS_MIN_PACKETS: u64 = 20;
+
+json_words! {
+    pub enum UplinkState {
+        /// The uplink carries traffic, or would if there were any.
+        Active, "active";
+        /// The uplink works, and its role keeps it in reserve.
+        Standby, "standby";
+        /// No kcp path shows whether the uplink works.
+        Untested, "untested";
+        /// The interface is up, but no peer responds through it.
+        Silent, "silent";
+        Exhausted, "exhausted";
+        NoRoute, "no_route";
+        Down, "down";
+        Missing, "missing";
+    }
+}
+
+impl UplinkState {
+    /// Returns whether the agent may send through the uplink.
+    pub fn is_usable(self) -> bool {
+        self <= Self::Silent
+    }
+
+    pub fn is_working(self) -> bool {
+        self <= Self::Standby
+    }
+}
+
+#[derive(Debug, Clone, Copy)]
+struct Sample {
+    at: Mono,
+    bytes: [u64; 2],
+    packets: [u64; 2],
+}
+
+#[derive(Debug, Clone)]
+pub struct UplinkStatus {
+    pub named: NamedUplink,
+    pub state: UplinkState,
+    pub is_preferred: bool,
+    /// What the kernel knows of the interface, or `None` if it does not exist.
+    pub facts: Option<UplinkFacts>,
+    pub paths: UplinkPaths,
+    pub tally: Tally,
+    samples: VecDeque<Sample>,
+}
+
+impl UplinkStatus {
+    pub fn new(named: NamedUplink) -> Self {
+        let (paths, tally, samples) = Default::default();
+        Self { named, state: UplinkState::Missing, is_preferred: false, facts: None, paths, tally, samples }
+    }
+
+    pub fn read_facts(&mut self, (now, unix): (Mono, UnixTime), interfaces: &[UplinkFacts]) {
+        self.facts = interfaces.iter().find(|facts| facts.link.name == self.named.name).cloned();
+        let bytes = self.facts.as_ref().map(|facts| (facts.index, [facts.bytes_sent, facts.bytes_received]));
+        self.tally.update(
+            unix,
+            self.named.renewal_day,
+            bytes.map(|(index, [sent, received])| (index, sent + received)),
+        );
+        let packets = [self.paths.packets_observed, self.paths.packets_lost];
+        self.samples.retain(|sample| now - sample.at <= LOSS_SPAN && sample.packets[0] <= packets[0]);
+        self.samples.push_back(Sample { at: now, bytes: bytes.unwrap_or_default().1, packets });
+        self.judge();
+    }
+
+    pub fn judge(&mut self) {
+        let UplinkPaths { working, silent, is_active, .. } = self.paths;
+        let is_used = self.is_preferred || is_active || self.named.role == UplinkRole::Primary;
+        self.state = match &self.facts {
+            None => UplinkState::Missing,
+            Some(facts) if !facts.link.up || !facts.link.connected => UplinkState::Down,
+            Some(facts) if facts.sources().is_empty() => UplinkState::NoRoute,
+            _ if self.named.allowance_bytes.is_some_and(|bytes| self.tally.bytes >= bytes) => UplinkState::Exhausted,
+            _ if working > 0 && is_used => UplinkState::Active,
+            _ if working > 0 => UplinkState::Standby,
+            _ if silent > 0 => UplinkState::Silent,
+            _ => UplinkState::Untested,
+        };
+    }
+
+    /// Returns the uplink as the data plane needs it.
+    pub fn announced(&self) -> Uplink {
+        let addresses =
+            self.facts.as_ref().filter(|_| self.state.is_usable()).map(UplinkFacts::sources).unwrap_or_default();
+        Uplink {
+            slot: self.named.slot,
+            role: self.named.role,
+            is_metered: self.named.is_metered(),
+            is_preferred: self.is_preferred,
+            addresses,
+        }
+    }
+
+    /// Returns the rates at which the interface sends and receives, in bits per second.
+    pub fn bits_per_second(&self) -> [u64; 2] {
+        let Some(last) = self.samples.back() else { return [0; 2] };
+        let Some(first) = self.samples.iter().rev().find(|sample| last.at - sample.at >= RATE_SPAN) else {
+            return [0; 2];
+        };
+        let seconds = (last.at - first.at).as_secs_f64();
+        [0, 1].map(|n| (last.bytes[n].saturating_sub(first.bytes[n]) as f64 * 8.0 / seconds) as u64)
+    }
+
+    /// Returns the share of the kcp packets that this host sent and that were lost.
+    pub fn loss(&self) -> Option<f64> {
+        let (first, last) = self.samples.front().zip(self.samples.back())?;
+        let [observed, lost] = [0, 1].map(|n| last.packets[n].saturating_sub(first.packets[n]));
+        (observed >= LOSS_MIN_PACKETS).then(|| (lost as f64 / observed as f64).min(1.0))
+    }
+
+    /// Returns why the uplink does not work.
+    pub fn problem(&self) -> Option<Finding> {
+        let (name, word) = (&self.named.name, shell_word(&self.named.name));
+        let (id, cause, fix) = match self.state {
+            UplinkState::Active | UplinkState::Standby | UplinkState::Untested => return None,
+            UplinkState::Missing => (
+                "uplink.state",
+                format!("uplink {name} cannot be used, because this host has no interface of that name"),
+                format!("Connect the device, or remove the uplink with `arctic uplinks delete {word}`."),
+            ),
+            UplinkState::Down => (
+                "uplink.state",
+                format!("uplink {name} cannot be used, because its interface is down or has no carrier"),
+                format!("Check the cable or the modem, and the state that `ip link show {word}` reports."),
+            ),
+            UplinkState::Silent => (
+                "uplink.state",
+                format!("no peer responds over UDP through uplink {name}"),
+                format!("Check that the network behind {name} is connected, and that it allows UDP."),
+            ),
+            UplinkState::NoRoute => (
+                "uplink.route",
+                format!("uplink {name} cannot be used, because it has no default route or no address"),
+                format!(
+                    "Give the interface an address and its own default route. Any metric will do: `ip route add default \
+                     via GATEWAY dev {word} metric {}`.",
+                    1000 + u32::from(self.named.slot)
+                ),
+            ),
+            UplinkState::Exhausted => (
+                "uplink.allowance",
+                format!("uplink {name} has used up its allowance, and is not used until {}", self.tally.renews_at),
+                format!(
+                    "To use it before then, raise the allowance with `arctic uplinks update {word} --allowance SIZE`."
+                ),
+            ),
+        };
+        Some(Finding::new(id, cause, fix))
+    }
+
+    pub fn filter_problem(&self) -> Option<Finding> {
+        self.facts.as_ref().filter(|facts| facts.has_strict_filter)?;
+        let name = &self.named.name;
+        let cause =
+            format!("uplink {name} has a strict reverse-path filter, which drops replies unless it has the best route");
+        let setting = shell_word(&format!("net/ipv4/conf/{name}/rp_filter=2"));
+        Some(Finding::new("uplink.filter", cause, format!("sysctl -w {setting}")))
+    }
+}

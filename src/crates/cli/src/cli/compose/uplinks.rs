@@ -1,0 +1,37 @@
+//! Reads and writes the uplinks of the peers in a compose file. Each host stores its own.
+
+use crate::{
+    cli::{
+        client::ApiCall,
+        compat::explain_missing_uplinks,
+        errors::CliError,
+        session::CliSession,
+        uplinks::{PATH, path_of},
+    },
+    compose::{Live, Uplink},
+};
+use arctic_agent::api::responses::UplinkList;
+use arctic_core::model::{PeerId, UplinkRole};
+use serde_json::Value;
+
+/// Adds the uplinks of a member to the cluster state.
+pub async fn read(session: &CliSession, live: &mut Live, id: PeerId) -> Result<(), CliError> {
+    let Some(peer) = live.peers.iter_mut().find(|peer| peer.id == id) else { return Ok(()) };
+    let list: UplinkList = session.call(ApiCall::get(PATH).at(id)).await.map_err(explain_missing_uplinks)?;
+    let uplinks = list.uplinks.into_iter().map(|uplink| Uplink {
+        role: UplinkRole::from_text(&uplink.role).unwrap_or_default(),
+        metered: uplink.metered,
+        allowance_bytes: uplink.allowance_bytes,
+        renewal_day: uplink.renewal_day as u8,
+        name: uplink.name,
+    });
+    peer.uplinks = uplinks.collect();
+    Ok(())
+}
+
+/// Gives an uplink of a peer the settings in `body`, or deletes it if there are none.
+pub async fn write(session: &CliSession, peer: PeerId, name: &str, body: Option<&Value>) -> Result<(), CliError> {
+    let call =
+        || body.map_or_else(|| ApiCall::delete(path_of(name)), |body| ApiCall::put(path_of(name), body)).at(peer);
+    session.show_notices(&session.call_as_newcomer::<Value>(call).await?)
+}

@@ -1,0 +1,91 @@
+//! `arctic uplinks` (cli.md §3), which names the interfaces that a host uses for the traffic between peers.
+
+use super::{
+    amounts::{bytes_text, rate_text},
+    args::{Globals, UplinkArgs, UplinksCommand},
+    client::{ApiCall, percent_encoded},
+    errors::CliError,
+    output::{Column, Noun, cell_plain},
+    session::CliSession,
+};
+use arctic_agent::api::responses::{Uplink, UplinkList, UplinkView, key};
+use arctic_core::model::allowance_text;
+use serde_json::{Map, Value, json};
+
+pub(super) const PATH: &str = "/v1/uplinks";
+
+const UPLINK: Noun<Uplink> = Noun {
+    keys: UplinkView::KEYS,
+    columns: &[
+        Column::new("NAME", key!(Uplink.name), cell_plain),
+        Column::new("ROLE", key!(Uplink.role), cell_plain),
+        Column::new("STATE", key!(Uplink.state), |uplink, _, _| {
+            format!("{}{}", uplink.state, if uplink.preferred { " *" } else { "" })
+        }),
+        Column::new("SENT", key!(Uplink.bps_sent), |uplink, _, _| rate_text(uplink.bps_sent)),
+        Column::new("RECEIVED", key!(Uplink.bps_received), |uplink, _, _| rate_text(uplink.bps_received)),
+        Column::new("RTT", key!(Uplink.rtt_ms), |uplink, _, _| {
+            uplink.rtt_ms.map_or("-".into(), |ms| format!("{ms:.1}ms"))
+        }),
+        Column::new("LOSS", key!(Uplink.loss_percent), |uplink, _, _| {
+            uplink.loss_percent.map_or("-".into(), |percent| format!("{percent:.1}%"))
+        }),
+        Column::new("USED", key!(Uplink.used_bytes), |uplink, _, _| bytes_text(uplink.used_bytes)),
+        Column::new("ALLOWANCE", key!(Uplink.allowance_bytes), |uplink, _, _| {
+            uplink.allowance_bytes.map_or("-".into(), bytes_text)
+        }),
+        Column::wide("METERED", key!(Uplink.metered), cell_plain),
+        Column::wide("RENEWS", key!(Uplink.renews_at), cell_plain),
+        Column::wide("ADDRESSES", key!(Uplink.addresses), cell_plain),
+    ],
+};
+
+pub async fn run(globals: &Globals, command: &UplinksCommand) -> Result<(), CliError> {
+    let session = CliSession::open(globals).await?;
+    let uplinks = list(&session).await?;
+    let has = |name: &str| uplinks.iter().any(|uplink| uplink.name == name);
+    match command {
+        UplinksCommand::List => {
+            let reasons: Vec<String> = uplinks.iter().filter_map(|uplink| uplink.reason.clone()).collect();
+            let empty = "This host has no named uplinks, so it follows its routing table. To name one, run: arctic \
+                         uplinks add INTERFACE";
+            session.print_list(&UPLINK, uplinks, empty)?;
+            session.log.warn_all(&reasons);
+            Ok(())
+        }
+        UplinksCommand::Update(args) if !has(&args.interface) => {
+            Err(CliError::not_found(format!("this host has no uplink `{}`", args.interface))
+                .with_hint("list the uplinks with: arctic uplinks list"))
+        }
+        UplinksCommand::Add(args) | UplinksCommand::Update(args) => put(&session, args, has(&args.interface)).await,
+        UplinksCommand::Delete { interface } => {
+            let response: Value = session.write(ApiCall::delete(path_of(interface))).await?;
+            session.print_deleted("Uplink", interface, &response)
+        }
+    }
+}
+
+async fn list(session: &CliSession) -> Result<Vec<Uplink>, CliError> {
+    let list = session.call::<UplinkList>(ApiCall::get(PATH).no_failover()).await;
+    list.map(|list| list.uplinks).map_err(super::compat::explain_missing_uplinks)
+}
+
+pub(super) fn path_of(interface: &str) -> String {
+    format!("{PATH}/{}", percent_encoded(interface))
+}
+
+async fn put(session: &CliSession, args: &UplinkArgs, exists: bool) -> Result<(), CliError> {
+    let given = [
+        (key!(Uplink.role), json!(args.role)),
+        (key!(Uplink.metered), json!(args.metered)),
+        ("allowance", json!(args.allowance.map(allowance_text))),
+        (key!(Uplink.renewal_day), json!(args.renewal_day)),
+    ];
+    let body: Map<_, _> = given.into_iter().filter(|(_, value)| !value.is_null()).map(|(k, v)| (k.into(), v)).collect();
+    let uplink: Uplink =
+        session.write(ApiCall::put(path_of(&args.interface), &Value::Object(body)).no_failover()).await?;
+    session.log.warn_all(uplink.warnings.iter().flatten());
+    let (verb, done) =
+        (if session.writing.dry_run { "would be" } else { "was" }, if exists { "updated" } else { "added" });
+    session.print_result(&format!("Uplink {} {verb} {done}, with the role {}", uplink.name, uplink.role), uplink.json)
+}

@@ -1,0 +1,170 @@
+//! Decides which of a session's active paths takes which data (docs/internals/uplinks.md).
+//!
+//! A path takes a stream's data only if the quicker paths could not deliver the stream's whole backlog sooner. That is
+//! the rule of the ECF scheduler (Lim and others, 2017). Where the estimate was wrong, a quicker path sends a copy.
+
+use super::{
+    Session,
+    path_state::{Health, Path},
+};
+use crate::kcp::{
+    announcement::PathId,
+    frame::StreamId,
+    loss::{SentFrame, SentFrames},
+    stream::Stream,
+};
+use arctic_core::model::{Mono, UplinkRole};
+use std::{collections::VecDeque, time::Duration};
+
+/// How long data must have waited for the primary paths before the overflow paths join, and how long these then stay.
+const OVERFLOW_AFTER: Duration = Duration::from_secs(1);
+/// The least backlog that a path takes while one of a more preferred role is active.
+const OVERFLOW_MIN_BYTES: u64 = 16 << 10;
+/// The bytes that a path is assumed to deliver in an RTT before its rate is known.
+const UNMEASURED_BYTES: u64 = 8 << 10;
+/// How much sooner than the original a copy must be expected to arrive.
+const COPY_GAIN_MIN: Duration = Duration::from_millis(10);
+
+#[derive(Default)]
+pub(super) struct Scheduler {
+    /// The index of the path that sent last. It goes on while it can, so that its datagrams form one GSO batch.
+    turn: usize,
+    /// Since when some stream has had data waiting.
+    full_since: Option<Mono>,
+    pub overflow_until: Option<Mono>,
+    /// The stream whose data was last queued for a copy. The next copy waits until that data has left.
+    copied: Option<StreamId>,
+}
+
+impl Session {
+    /// Writes the next payload of any path to `out`, and returns its path and its packet number.
+    pub fn poll_packet(&mut self, now: Mono, out: &mut Vec<u8>) -> Option<(PathId, u64)> {
+        if self.path.is_single() {
+            return Some((PathId::BASE, self.poll_payload(now, out)?));
+        }
+        self.queue_copy(now);
+        self.watch_backlog(now);
+        self.watch_bottlenecks(now);
+        let (count, turn) = (self.path.all.len(), self.scheduler.turn);
+        (turn..turn + count).map(|index| index % count).find_map(|index| {
+            let Path { id, is_active, .. } = self.path.all[index];
+            if self.path.all[index].is_down() || (self.is_closed() && !is_active) {
+                return None;
+            }
+            let number = self.on_path(index, |session| session.poll_payload(now, out))?;
+            self.scheduler.turn = index;
+            Some((id, number))
+        })
+    }
+
+    /// Keeps a stream's data off the paths over metered uplinks. It waits while no other path is active.
+    pub fn avoid_metered(&mut self, id: StreamId) {
+        if let Some(stream) = self.streams.get_mut(&id) {
+            stream.avoids_metered = true;
+        }
+    }
+
+    /// Returns the position in `queue` of the first stream that `path` may serve.
+    pub(super) fn next_for(&self, path: &Path, queue: &VecDeque<StreamId>) -> Option<usize> {
+        if queue.is_empty() || !path.is_active || path.holds_back() {
+            return None;
+        }
+        if path.lead == 0 && !path.is_metered {
+            return Some(0);
+        }
+        // The streams of a queue take turns on the quicker paths.
+        let lead = path.lead / queue.len() as u64;
+        let suits = |stream: &Stream| !(path.is_metered && stream.avoids_metered) && stream.sending.has_backlog(lead);
+        queue.iter().position(|id| self.streams.get(id).is_none_or(suits))
+    }
+
+    /// Works out how far each active path is behind the others. A path never waits for one that costs more.
+    pub(super) fn update_leads(&mut self) {
+        for index in 0..self.path.all.len() {
+            let path = &self.path.all[index];
+            let rivals =
+                self.path.active().filter(|other| other.role <= path.role && other.is_metered <= path.is_metered);
+            let lead_of = |other: &Path| {
+                let (rtt, behind) = (other.round_trip(), path.round_trip().saturating_sub(other.round_trip()) / 2);
+                let assumed = UNMEASURED_BYTES * behind.as_micros() as u64 / rtt.as_micros().max(1) as u64;
+                let least = if other.role < path.role { OVERFLOW_MIN_BYTES } else { 0 };
+                other.congestion.expected_within(behind).max(assumed).max(least)
+            };
+            self.path.all[index].lead = rivals.map(lead_of).sum();
+        }
+    }
+
+    /// Lets the overflow paths join once data has been waiting for a while.
+    fn watch_backlog(&mut self, now: Mono) {
+        if self.sendable.is_empty() && self.sendable_first.is_empty() {
+            self.scheduler.full_since = None;
+            return;
+        }
+        let has_joined = self.scheduler.overflow_until.is_some_and(|until| now < until);
+        let needed = if has_joined { OVERFLOW_AFTER / 10 } else { OVERFLOW_AFTER };
+        if now - *self.scheduler.full_since.get_or_insert(now) >= needed
+            && self.path.all.iter().any(|path| path.role == Some(UplinkRole::Overflow))
+        {
+            self.scheduler.overflow_until = Some(now + OVERFLOW_AFTER);
+            if !has_joined {
+                self.review_paths(now);
+            }
+        }
+    }
+
+    /// Queues the data of one packet in flight to be sent again on another path. Copies are queued one at a time, so
+    /// that they stop as soon as a path that only paused responds again.
+    fn queue_copy(&mut self, now: Mono) {
+        let is_waiting = |session: &Self| {
+            let stream = session.scheduler.copied.and_then(|id| session.streams.get(&id));
+            stream.is_some_and(|stream| stream.sending.has_lost_data() && !stream.is_reset() && !stream.avoids_metered)
+        };
+        while !is_waiting(self)
+            && let Some(frames) = self.next_holding_up(now).or_else(|| self.next_to_overtake(now))
+        {
+            for frame in frames {
+                if let SentFrame::Stream(range) = frame {
+                    self.scheduler.copied = Some(range.stream);
+                }
+                self.retransmit(frame);
+            }
+        }
+    }
+
+    /// Returns the frames of the next packet that is on a suspect path, or that is so far behind on a slow path that its
+    /// stream will run out of flow control credit.
+    fn next_holding_up(&mut self, now: Mono) -> Option<SentFrames> {
+        let (quickest, rtt) = (self.path.quickest().id, self.path.quickest().round_trip());
+        self.path.all.iter_mut().filter(|path| path.id != quickest).find_map(|path| {
+            let (number, sent_at, frames) = path.sent_packets.first_from(path.rescued_to)?;
+            let blocks = |frame: &SentFrame| {
+                matches!(frame, SentFrame::Stream(range)
+                    if self.streams.get(&range.stream).is_some_and(|s| s.sending.is_held_up_by(range.offset)))
+            };
+            let is_stranded = !path.is_active && path.health != Health::Up;
+            let is_behind = now - sent_at > 2 * rtt && frames.iter().any(blocks);
+            let frames = (is_stranded || is_behind).then(|| frames.clone());
+            path.rescued_to = number + u64::from(frames.is_some());
+            frames
+        })
+    }
+
+    /// Returns the frames of the next packet that a copy would overtake, if no stream has anything else to send.
+    fn next_to_overtake(&mut self, now: Mono) -> Option<SentFrames> {
+        let quickest = self.path.quickest();
+        if !self.sendable.is_empty() || !self.sendable_first.is_empty() || quickest.is_metered {
+            return None;
+        }
+        let (quickest, copy_arrives) = (quickest.id, now + quickest.round_trip() / 2 + COPY_GAIN_MIN);
+        self.path.all.iter_mut().filter(|path| path.id != quickest).find_map(|path| {
+            let one_way = path.round_trip().saturating_sub(path.congestion.rtt.min() / 2);
+            loop {
+                let (number, sent_at, frames) = path.sent_packets.first_from(path.overtaken_to.max(path.rescued_to))?;
+                path.overtaken_to = number + 1;
+                if sent_at + one_way > copy_arrives {
+                    return Some(frames.clone());
+                }
+            }
+        })
+    }
+}
