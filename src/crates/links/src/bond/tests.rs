@@ -201,13 +201,7 @@ fn assert_fair(cases: &[(u64, [u64; 2])]) {
 
 #[test]
 fn two_uplinks_that_share_a_bottleneck_take_no_more_than_one() {
-    assert_fair(&[(1, [40, 40]), (4, [40, 40]), (1, [20, 60])]);
-}
-
-#[test]
-#[ignore = "a goal that Arctic misses: see docs/benchmarks.md"]
-fn two_unequal_uplinks_that_share_a_long_queue_take_no_more_than_one() {
-    assert_fair(&[(4, [20, 60])]);
+    assert_fair(&[(1, [40, 40]), (4, [40, 40]), (1, [20, 60]), (4, [20, 60])]);
 }
 
 #[test]

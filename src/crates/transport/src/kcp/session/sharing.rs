@@ -16,6 +16,10 @@ const SAMPLES: u32 = 32;
 /// is kept up to the second limit.
 const SHARED_BELOW: f64 = 0.7;
 const SEPARATE_ABOVE: f64 = 1.2;
+/// A full queue hardly varies. The verdict therefore also stands while both paths wait at least this many seconds, and their
+/// waits differ by less than this share. A path with its own bottleneck would have drained its queue by holding back.
+const LONG_WAIT: f64 = 0.05;
+const LEVEL_WITHIN: f64 = 0.25;
 /// The least mean deviation of an RTT, in seconds, that says anything about a queue.
 const DEVIATION_MIN: f64 = 0.001;
 /// The queueing delay from which a path yields, beyond the time that its own few packets take.
@@ -37,7 +41,7 @@ struct Pair {
 }
 
 impl Pair {
-    fn add(&mut self, first: f64, second: f64) {
+    fn add(&mut self, first: f64, second: f64, floors: [f64; 2]) {
         self.samples = (self.samples + 1).min(SAMPLES);
         let weight = 1.0 / f64::from(self.samples);
         for ((mean, deviation), value) in self.series.iter_mut().zip([first, second, first - second]) {
@@ -46,7 +50,10 @@ impl Pair {
         }
         let [first, second, difference] = self.series.map(|(_, deviation)| deviation);
         let (least, limit) = (first.min(second), if self.is_shared { SEPARATE_ABOVE } else { SHARED_BELOW });
-        self.is_shared = self.samples == SAMPLES && least >= DEVIATION_MIN && difference < limit * least;
+        let vary_together = self.samples == SAMPLES && least >= DEVIATION_MIN && difference < limit * least;
+        let [first, second] = [0, 1].map(|n| self.series[n].0 - floors[n]);
+        let wait_alike = first.min(second) >= LONG_WAIT && (first - second).abs() < LEVEL_WITHIN * first.min(second);
+        self.is_shared = vary_together || (self.is_shared && wait_alike);
     }
 }
 
@@ -83,13 +90,16 @@ impl Session {
         *next_sample = now + SAMPLE_INTERVAL;
         let rank = |path: &Path| (path.congestion.delivered_within(Duration::from_secs(1)), path.id);
         let mut followers = vec![];
+        for path in self.path.active() {
+            let floor = floors.entry(path.id).or_insert(Duration::MAX);
+            *floor = path.congestion.rtt.min().min(*floor);
+        }
         for (n, first) in self.path.active().enumerate() {
-            let floor = floors.entry(first.id).or_insert(Duration::MAX);
-            *floor = first.congestion.rtt.min().min(*floor);
             for second in self.path.active().skip(n + 1) {
                 let pair = pairs.entry((first.id, second.id)).or_default();
                 if [first, second].iter().all(|path| now - path.last_acked <= path.round_trip()) {
-                    pair.add(first.congestion.rtt.latest().as_secs_f64(), second.congestion.rtt.latest().as_secs_f64());
+                    let latest = |path: &Path| path.congestion.rtt.latest().as_secs_f64();
+                    pair.add(latest(first), latest(second), [first, second].map(|path| floors[&path.id].as_secs_f64()));
                 }
                 followers.extend(pair.is_shared.then(|| rank(first).min(rank(second)).1));
             }
