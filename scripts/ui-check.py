@@ -159,6 +159,7 @@ class World:
             invitation = json.loads(self.cli("london", "peers", "invite", "-j"))["invitation"]
             self.cli(host, "up", "--name", name, "--join", invitation)
         self.cli("london", "routes", "add", "10.73.2.0/24", "--via", "tokyo", "--wait")
+        self.cli("london", "uplinks", "add", "eth0", "--allowance", "20GB")
         self.cli("tokyo", "sites", "advertise", "10.73.9.0/24")
         token = str(self.work / "london" / "recovery.token")
         self.cli("london", "policy", "allow", "--from", "tokyo", "--ports", "tcp/22", "--recovery-token-file", token)
@@ -295,7 +296,7 @@ def check_every_page(browser, credential, viewport, scheme, shots):
         expect(page.get_by_role("img", name=f"{figure} for tokyo")).to_be_visible()
     visitor.inspect("peer")
     shown = {
-        "peers": [MARKUP],
+        "peers": [MARKUP, "Uplinks of this host", "eth0"],
         "sites": ["10.73.9.0/24", "allow from tokyo ports tcp/22"],
         "flows": [f"{SERVER}:443", f"{SERVER}:444"],
     }
