@@ -135,6 +135,7 @@ async fn state(op: &Operator, host: &str) -> Value {
 
 /// The invariant: after each attempt, every administrator sees what it saw before the first.
 async fn assert_unchanged(op: &Operator, before: &[Value], attempt: &str) {
+    // No event signals that nothing happened, so virtual time passes in which gossip would spread a change.
     tokio::time::sleep(Duration::from_secs(3)).await;
     for (host, before) in ADMINISTRATORS.into_iter().zip(before) {
         assert_eq!(state(op, host).await, *before, "{host} changed after {attempt}");
@@ -156,6 +157,7 @@ async fn form(op: &Operator, license: &Value) {
     for host in ["n1", "n2", BRANCH] {
         op.eventually(host, "/v1/services", SOON, |response| count(response, "services") == 6).await;
     }
+    // The peers' status and endpoints must have settled before the test records them.
     tokio::time::sleep(SOON / 2).await;
     op.bootstrap(STRANGER, license).await;
 }
@@ -199,6 +201,7 @@ fn a_restricted_member_changes_nothing_of_others_through_the_api_or_with_records
                 op.post(BRANCH, "/v1/peers", json!({"endpoints": [format!("{STRANGER}:8080")]})).await;
                 let offers = json!({"advertise": ["10.3.0.0/16", "10.2.0.0/16", "10.2.5.0/24", "8.8.8.0/24"]});
                 op.put(BRANCH, "/v1/site", offers).await.expect(200);
+                // This leaves time for handshakes and automatic services, if the others wrongly accepted either.
                 tokio::time::sleep(SOON).await;
                 assert_unchanged(&op, &before, "a further host and further offers").await;
                 op.put("n1", "/v1/admission", json!({"mode": "license"})).await.expect(409);
@@ -226,6 +229,7 @@ async fn through_its_own_api(op: &Operator, victim: &Value, client: ClientId) {
     // Its credentials and its tokens work only on its own host, even a token for an administrator's credential.
     let made = op.post(BRANCH, "/v1/credentials", json!({"scopes": ["admin"]})).await.expect(201);
     let secret = Secret::from_input(made["client_secret"].as_str().unwrap());
+    // The credential must have reached n1, so that n1 refuses it for its issuer and not because it is unknown.
     tokio::time::sleep(SOON / 4).await;
     for (host, works) in [(BRANCH, true), ("n1", false)] {
         assert_eq!(op.token_of(host, made["client_id"].as_str().unwrap(), secret.reveal()).await.is_some(), works);

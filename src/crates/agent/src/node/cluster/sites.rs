@@ -25,6 +25,7 @@ use tokio_util::sync::CancellationToken;
 
 /// How long further changes are awaited, so that a burst of them is handled in one pass.
 const COALESCE: Duration = Duration::from_millis(100);
+/// The pause before a failed pass is repeated.
 const RETRY: Duration = Duration::from_secs(5);
 
 pub struct Sites {
