@@ -6,14 +6,18 @@ use crate::{
 };
 use arctic_core::model::Mono;
 use arctic_transport::kcp::{PathId, datagram_bytes, session::Session};
-use std::{cmp::Reverse, collections::BinaryHeap, time::Duration};
+use std::{
+    cmp::Reverse,
+    collections::{BinaryHeap, binary_heap::PeekMut},
+    time::Duration,
+};
 
 /// The resolution of the agent's timers.
 const TIMER_NS: u64 = 1_000_000;
 /// The datagrams that arrive within this time are read in one batch.
 const BATCH_NS: u64 = 250_000;
-/// Other programs keep the agent from running for up to `STALL_NS`, once in about `STALL_EVERY`.
-const STALL_NS: u64 = 3_000_000;
+/// Other programs keep the agent from running for up to `STALL` by default, once in about `STALL_EVERY`.
+const STALL: Duration = Duration::from_millis(3);
 const STALL_EVERY: Duration = Duration::from_millis(100);
 
 /// A packet's arrival time, number and payload. Packets are not encrypted here, because that would only cost time.
@@ -24,6 +28,9 @@ pub(crate) struct Host {
     /// The direction of the link in which this host sends.
     pub path: Path,
     pub sent_bytes: u64,
+    pub longest_stall: Duration,
+    /// The most datagrams that the host reads in one batch.
+    pub batch_max: usize,
     arriving: BinaryHeap<Reverse<Packet>>,
     spare_buffers: Vec<Vec<u8>>,
     /// The start and the end of the next stall.
@@ -38,7 +45,17 @@ pub(crate) fn mono(ns: u64) -> Mono {
 impl Host {
     pub fn new(session: Session, path: Path, seed: u64) -> Host {
         let (arriving, random) = (BinaryHeap::new(), SplitMix(seed));
-        Host { session, path, sent_bytes: 0, arriving, spare_buffers: vec![], stall: (0, 0), random }
+        Host {
+            session,
+            path,
+            sent_bytes: 0,
+            longest_stall: STALL,
+            batch_max: usize::MAX,
+            arriving,
+            spare_buffers: vec![],
+            stall: (0, 0),
+            random,
+        }
     }
 
     /// Returns when the host next wakes up after `now`, for a timer or a packet.
@@ -54,10 +71,11 @@ impl Host {
     pub fn receive(&mut self, now: u64) {
         if now >= self.stall.1 {
             let start = now + self.random.around(STALL_EVERY).as_nanos() as u64;
-            self.stall = (start, start + self.random.below(STALL_NS));
+            self.stall = (start, start + self.random.below(self.longest_stall.as_nanos() as u64));
         }
-        while self.arriving.peek().is_some_and(|Reverse((ns, ..))| *ns <= now) {
-            let Some(Reverse((_, number, payload))) = self.arriving.pop() else { break };
+        for _ in 0..self.batch_max {
+            let Some(next) = self.arriving.peek_mut().filter(|next| next.0.0 <= now) else { break };
+            let Reverse((_, number, payload)) = PeekMut::pop(next);
             if self.session.is_fresh(PathId::BASE, number) {
                 self.session.receive(mono(now), PathId::BASE, number, &payload).expect("the peer follows the protocol");
             }

@@ -76,6 +76,30 @@ fn the_queue_stays_short_on_a_constant_link_however_large_the_buffer() {
 }
 
 #[test]
+fn hosts_that_stall_leave_no_standing_queue_on_a_constant_link() {
+    for seed in 1..=4 {
+        let mut transfer = Transfer::new(&Link::constant("constant", 50.0, 60), seed);
+        transfer.set_stalls(Duration::from_millis(20));
+        transfer.run(seconds(3));
+        let outcome = transfer.run(seconds(6));
+        let median = outcome.added_delay(50).as_millis();
+        assert!(outcome.share >= 0.9 && median <= 6, "seed {seed}: {:.3}, {median} ms", outcome.share);
+    }
+}
+
+// With the first two seeds, a stall stretches the first train. With the third, it makes the train arrive all at once.
+#[test]
+fn a_stall_during_the_first_packet_train_does_not_spoil_the_start() {
+    let link = Link::constant("satellite", 50.0, 600).with(|both| both.loss = 0.01);
+    for seed in [33, 44, 60] {
+        let mut transfer = Transfer::new(&link, seed);
+        transfer.set_stalls(Duration::from_millis(20));
+        let Outcome { mbps, .. } = transfer.run(seconds(8));
+        assert!(mbps >= 28.0, "seed {seed}: {mbps:.1} Mbit/s");
+    }
+}
+
+#[test]
 fn little_is_sent_in_vain_into_a_policer_whatever_its_bucket() {
     for burst_bytes in [30_000, 300_000, 3_000_000] {
         let mut link = Link::constant("policer", 100.0, 80);

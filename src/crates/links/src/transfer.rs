@@ -133,6 +133,14 @@ impl Transfer {
         self.receiver.path.set(self.now, link.up);
     }
 
+    /// Makes both hosts busy. Other programs keep them from running for up to `longest` at a time, and afterwards they
+    /// catch up at only about 150 Mbit/s.
+    pub fn set_stalls(&mut self, longest: Duration) {
+        for host in [&mut self.sender, &mut self.receiver] {
+            (host.longest_stall, host.batch_max) = (longest, 3);
+        }
+    }
+
     /// Starts a CUBIC flow that shares the direction of the transfer.
     pub fn start_cubic(&mut self) {
         self.cubic.insert(Cubic::new(self.link.rtt())).run(self.now, &mut self.sender.path);

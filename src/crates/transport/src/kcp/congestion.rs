@@ -4,7 +4,8 @@
 //! | Module | Job |
 //! |---|---|
 //! | `rtt` | Estimates the RTT, with and without a queue. |
-//! | `rate` | Samples the delivery rate, and keeps its recent maximum. |
+//! | `rate` | Samples the delivery rate. |
+//! | `max_bw` | Estimates the path's rate from those samples. |
 //! | `random_loss` | Tells random loss from the loss that the sender causes. |
 //! | `round` | Collects what was acknowledged and lost in one round trip. |
 //! | `bbr` | The control loop, which turns these estimates into a pacing rate and a window. |
@@ -13,6 +14,7 @@
 //! | `pacer` | Spreads packets over time. |
 
 mod bbr;
+mod max_bw;
 mod pacer;
 mod probing;
 mod random_loss;
@@ -54,6 +56,8 @@ struct Ack {
     now: Mono,
     /// When the frame would have arrived if the peer had not delayed it.
     arrived: Mono,
+    /// The lowest recent RTT, without the peer's delay.
+    min_rtt: Duration,
     /// The packet that was sent last.
     newest: SentPacket,
     delivered: u64,
@@ -190,9 +194,10 @@ impl CongestionController {
         let rebuilt = rebuilt.min(packets);
         self.bbr.count(&newest, Tally { packets: 0.0, lost: rebuilt as f64 });
         let delivered = bytes - bytes * rebuilt / packets;
-        let sample = self.sampler.on_acked(now, &newest, delivered, self.rtt.min());
+        let min_rtt = self.rtt.min();
+        let sample = self.sampler.on_acked(now, &newest, delivered, min_rtt);
         let arrived = Mono::from_duration(now.since_start().saturating_sub(delay));
-        self.bbr.on_ack_frame(&Ack { now, arrived, newest, delivered, sample, in_flight: self.in_flight });
+        self.bbr.on_ack_frame(&Ack { now, arrived, min_rtt, newest, delivered, sample, in_flight: self.in_flight });
         self.update_pacer();
     }
 

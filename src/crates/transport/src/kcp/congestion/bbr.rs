@@ -9,10 +9,10 @@
 
 use super::{
     Ack, INITIAL_WINDOW, PACKET_BYTES, SentPacket,
+    max_bw::MaxBandwidth,
     pacer::Limits,
     probing::Probing,
     random_loss::{ExcessLoss, RandomLoss, Tally},
-    rate::MaxBandwidth,
     resume::{RATE_LIFETIME, Resume, SavedRate},
     round::Round,
     rtt::BaseRtt,
@@ -50,8 +50,6 @@ const DOWN_MIN_BYTES: f64 = 6.0 * PACKET_BYTES;
 const PROBE_RTT_MIN_PACKETS: u32 = 8;
 /// ProbeBwDown is below the path's rate only if the last round delivered this share of `max_bw`.
 const BELOW_RATE_SHARE: f64 = 0.8;
-/// On a steady link, the hosts' timing noise raises `max_bw` above the link's rate by at most this factor.
-const NOISE_FACTOR: f64 = 1.05;
 /// A host that was kept from running catches up at once, for a tenth of the RTT within these bounds. A short path often
 /// has a short queue, which a longer burst would overflow.
 const CATCH_UP_MIN: Duration = Duration::from_millis(2);
@@ -125,7 +123,7 @@ impl Bbr {
             // Flows that never fill the path go on at the rate that they have.
             let mean_bw = self.mean_bw;
             self.restart(now);
-            self.max_bw.add(now, mean_bw, self.rtt());
+            self.max_bw = MaxBandwidth::starting_at(now, mean_bw);
         }
         is_expired
     }
@@ -162,19 +160,8 @@ impl Bbr {
     }
 
     /// Returns the bandwidth-delay product, with one spare packet because only whole packets can be in flight.
-    fn bdp_at(&self, delivery_rate: f64) -> f64 {
-        self.send_rate_for(delivery_rate) * self.rtt().as_secs_f64() + PACKET_BYTES
-    }
-
     fn bdp(&self) -> f64 {
-        self.bdp_at(self.max_bw())
-    }
-
-    /// Returns the bytes in flight that fill the path without a queue. A steady link's own rate is a better estimate than
-    /// the maximum, which includes noise.
-    fn cruise_target(&self) -> f64 {
-        let max_bw = self.max_bw();
-        self.bdp_at(self.probing.steady_bw().map_or(max_bw, |rate| rate.clamp(max_bw / NOISE_FACTOR, max_bw)))
+        self.send_rate() * self.rtt().as_secs_f64() + PACKET_BYTES
     }
 
     pub fn limits(&self) -> Limits {
@@ -185,18 +172,16 @@ impl Bbr {
         let (rate, target, window) = match self.state {
             State::Startup { .. } => self.startup_limits(),
             State::Drain => paced(DRAIN_PACING_GAIN * rate, bdp),
-            State::ProbeBwCruise => {
-                paced(rate, self.probing.growth_target().map_or(self.cruise_target(), |target| target.max(bdp)))
-            }
+            State::ProbeBwCruise => paced(rate, self.probing.growth_target().map_or(bdp, |target| target.max(bdp))),
             State::ProbeBwUp { gain } => paced(gain * rate, gain * bdp),
             State::ProbeBwDown { .. } => paced(DOWN_PACING_GAIN * rate, bdp),
             State::ProbeRtt { window, .. } => (rate, f64::MAX, window),
         };
-        // Without an estimate, the initial window leaves as one train, whose arrival gives the estimate.
-        let sends_train = self.resume.as_ref().is_some_and(|resume| resume.estimate().is_none());
+        let sends_train = self.resume.as_ref().is_some_and(Resume::wants_train);
         let catch_up = (self.rtt() / 10).clamp(CATCH_UP_MIN, CATCH_UP_MAX);
         let burst = (rate * catch_up.as_secs_f64()).max(if sends_train { INITIAL_WINDOW } else { QUANTUM });
-        Limits { rate, target, window: window.clamp(MIN_WINDOW, MAX_WINDOW), burst }
+        let only_bursts = self.resume.as_ref().is_some_and(Resume::wants_only_trains);
+        Limits { rate, target, window: window.clamp(MIN_WINDOW, MAX_WINDOW), burst, only_bursts }
     }
 
     fn startup_limits(&self) -> (f64, f64, f64) {
@@ -239,16 +224,14 @@ impl Bbr {
     pub fn on_ack_frame(&mut self, ack: &Ack) {
         let is_app_limited = ack.newest.delivery.is_app_limited;
         self.round.on_ack_frame(ack);
-        if let Some(rate) = ack.sample.filter(|rate| !is_app_limited || *rate > self.max_bw()) {
-            self.max_bw.add(ack.now, rate, self.rtt());
-        }
+        self.max_bw.on_ack_frame(ack, self.rtt());
         self.check_resume(ack);
         if self.round.ends(ack) {
             self.end_round(ack.now, is_app_limited);
         }
         match self.probing.on_acked(ack.newest.at, self.max_bw()) {
             Some(gain) => self.enter(ack.now, State::ProbeBwUp { gain }),
-            None => self.advance(ack.now, ack.in_flight as f64 <= self.cruise_target()),
+            None => self.advance(ack.now, ack.in_flight as f64 <= self.bdp()),
         }
     }
 
@@ -280,12 +263,7 @@ impl Bbr {
         if has_queue && round.min_rtt > self.rtt().mul_f64(STANDING_QUEUE_FACTOR) {
             self.probing.on_queue();
         }
-        if !is_app_limited {
-            self.max_bw.on_round();
-            if round.min_rtt > self.rtt() {
-                self.probing.on_busy_round(self.mean_bw);
-            }
-        }
+        self.max_bw.on_round(is_app_limited);
         let lossy_rounds = self.excess_loss.on_round(&round, &self.random_loss);
         // A single lossy round may be a burst of random loss or a probe. In Startup, it counts once the rate is flat.
         let is_congested = match self.state {
@@ -329,7 +307,8 @@ impl Bbr {
         if !is_policed && self.max_bw() <= FULL_QUEUE_BW_FACTOR * mean_bw {
             return;
         }
-        self.max_bw.lower(now, if is_policed { mean_bw } else { FULL_QUEUE_BW_FACTOR * mean_bw });
+        let limit = if is_policed { mean_bw } else { FULL_QUEUE_BW_FACTOR * mean_bw };
+        self.max_bw = MaxBandwidth::starting_at(now, limit.min(self.max_bw()));
         self.excess_loss = ExcessLoss::new(now);
         self.probing.postpone(now);
         self.enter(now, State::ProbeBwDown { at_least: self.rtt() / 2 });

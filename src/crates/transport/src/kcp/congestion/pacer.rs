@@ -21,6 +21,8 @@ pub(super) struct Limits {
     pub window: f64,
     /// The bytes that may leave at once after a pause.
     pub burst: f64,
+    /// Whether the sender waits for a whole `burst` when it has used up its rate.
+    pub only_bursts: bool,
 }
 
 pub(super) struct Pacer {
@@ -68,7 +70,9 @@ impl Pacer {
         let rate = if window > target { rate * (room / (window - target)).clamp(SLOWEST, 1.0) } else { rate };
         let earliest = Mono::from_duration(now.since_start().saturating_sub(self.credit));
         self.next_send = self.next_send.max(earliest) + Duration::from_nanos((bytes as f64 * 1e9 / rate) as u64);
-        if self.next_send > now && rate * BATCH.as_secs_f64() >= 2.0 * PACKET_BYTES {
+        if self.next_send > now && self.limits.only_bursts {
+            self.next_batch = self.next_send + self.credit;
+        } else if self.next_send > now && rate * BATCH.as_secs_f64() >= 2.0 * PACKET_BYTES {
             self.next_batch = self.next_send + BATCH;
         }
         self.is_full |= room < PACKET_BYTES;

@@ -35,20 +35,11 @@ pub(super) struct Probing {
     /// The rate at the start of the current cycle, and whether a queue has stood since then.
     cycle_bw: f64,
     had_queue: bool,
-    busy_bw: Option<f64>,
 }
 
 impl Probing {
     pub fn new(now: Mono) -> Self {
-        Self {
-            since: now,
-            pending: None,
-            is_steady: false,
-            is_growing: false,
-            cycle_bw: 0.0,
-            had_queue: false,
-            busy_bw: None,
-        }
+        Self { since: now, pending: None, is_steady: false, is_growing: false, cycle_bw: 0.0, had_queue: false }
     }
 
     /// Starts the wait for the next probe again, and discards the result of the last one.
@@ -58,16 +49,6 @@ impl Probing {
 
     pub fn on_queue(&mut self) {
         self.had_queue = true;
-    }
-
-    /// Records the mean delivery rate of a round in which the link's queue was never empty.
-    pub fn on_busy_round(&mut self, mean_bw: f64) {
-        self.busy_bw = Some(mean_bw);
-    }
-
-    /// Returns the link's rate, if the link is steady and was busy for a whole round of this cycle.
-    pub fn steady_bw(&self) -> Option<f64> {
-        self.busy_bw.filter(|_| self.is_steady)
     }
 
     pub fn is_pending(&self) -> bool {
@@ -82,7 +63,7 @@ impl Probing {
     /// Starts a cycle, and returns the pacing gain of its probe.
     pub fn start_cycle(&mut self, max_bw: f64) -> f64 {
         self.is_steady = !self.had_queue && (self.cycle_bw - max_bw).abs() < STEADY_CHANGE * max_bw;
-        (self.cycle_bw, self.had_queue, self.busy_bw, self.is_growing) = (max_bw, false, None, false);
+        (self.cycle_bw, self.had_queue, self.is_growing) = (max_bw, false, false);
         if self.is_steady { STEADY.0 } else { VARYING.0 }
     }
 

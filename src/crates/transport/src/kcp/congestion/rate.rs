@@ -1,8 +1,8 @@
-//! Rate estimation: samples of the delivery rate (draft-ietf-ccwg-bbr, "Delivery Rate Samples") and their maximum.
+//! Samples of the delivery rate (draft-ietf-ccwg-bbr, "Delivery Rate Samples").
 
 use super::SentPacket;
 use arctic_core::model::Mono;
-use std::{collections::VecDeque, time::Duration};
+use std::time::Duration;
 
 /// The state of the sampler when a packet was sent.
 #[derive(Debug, Clone, Copy)]
@@ -52,55 +52,5 @@ impl RateSampler {
         let interval = (newest.at - then.first_sent_at).max(now - then.delivered_at);
         let is_valid = interval >= min_rtt && !interval.is_zero();
         is_valid.then(|| (self.delivered - then.delivered) as f64 / interval.as_secs_f64())
-    }
-}
-
-/// A sample counts until it is older than all of these: a time, a number of base RTTs and a number of rounds. Time
-/// alone would forget the rate during an outage, and many rounds take very long behind a bloated queue.
-const MAX_BW_TIME: Duration = Duration::from_millis(1500);
-const MAX_BW_RTTS: u32 = 16;
-const MAX_BW_ROUNDS: u64 = 3;
-
-struct Sample {
-    round: u64,
-    at: Mono,
-    rate: f64,
-}
-
-/// The highest recent delivery rate in bytes per second, which is BBR's `max_bw`.
-#[derive(Default)]
-pub(super) struct MaxBandwidth {
-    /// The samples that are or may become the maximum, from the oldest and highest to the newest and lowest.
-    samples: VecDeque<Sample>,
-    /// The number of rounds that were not application-limited.
-    round: u64,
-}
-
-impl MaxBandwidth {
-    /// Returns the rate, or zero before the first sample.
-    pub fn get(&self) -> f64 {
-        self.samples.front().map_or(0.0, |sample| sample.rate)
-    }
-
-    pub fn on_round(&mut self) {
-        self.round += 1;
-    }
-
-    pub fn add(&mut self, now: Mono, rate: f64, base_rtt: Duration) {
-        while self.samples.pop_back_if(|older| older.rate <= rate).is_some() {}
-        // One sample for each round is enough, because those of a round expire at about the same time.
-        if self.samples.back().is_none_or(|higher| higher.round < self.round) {
-            self.samples.push_back(Sample { round: self.round, at: now, rate });
-        }
-        let (lifetime, round) = (MAX_BW_TIME.max(base_rtt * MAX_BW_RTTS), self.round);
-        let is_old = |sample: &mut Sample| sample.round + MAX_BW_ROUNDS < round && now - sample.at > lifetime;
-        while self.samples.pop_front_if(is_old).is_some() {}
-    }
-
-    /// Forgets all samples, and sets the maximum to `rate` if that is lower.
-    pub fn lower(&mut self, now: Mono, rate: f64) {
-        let rate = rate.min(self.get());
-        self.samples.clear();
-        self.samples.push_back(Sample { round: self.round, at: now, rate });
     }
 }

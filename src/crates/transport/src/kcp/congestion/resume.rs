@@ -14,8 +14,11 @@ use std::time::Duration;
 pub const RATE_LIFETIME: Duration = Duration::from_secs(3600);
 /// Packets that are sent within this time form a train.
 const TRAIN_SPREAD: Duration = Duration::from_micros(500);
-/// The bytes of a train that must have arrived for an estimate.
-const TRAIN_MIN_BYTES: f64 = 20.0 * PACKET_BYTES;
+/// The bytes of a train that must have arrived for an estimate, after its first ACK. Two further ACKs cover them.
+const TRAIN_MIN_BYTES: f64 = 15.0 * PACKET_BYTES;
+/// The number of trains that a sender without a saved rate measures. The second corrects the first if a host stalled
+/// for a few milliseconds, which stretches a train to several times its length.
+const TRAINS: u32 = 2;
 /// The resolution with which the arrival of a train can be timed.
 const TRAIN_CLOCK: Duration = Duration::from_millis(1);
 /// The estimate counts as reached at this share of it. Until then, the sender exceeds it by at most `OVERSHOOT`.
@@ -49,6 +52,9 @@ pub(super) struct Resume {
     /// Whether the path may be faster than the estimate, because its train arrived too quickly to be timed.
     is_lower_bound: bool,
     train: Option<Train>,
+    trains_left: u32,
+    /// Whether most of a train has shared one ACK, so that it could not be timed.
+    has_missed_train: bool,
     /// The bytes that were acknowledged since more than the initial window has been in flight.
     validated: f64,
 }
@@ -57,11 +63,23 @@ impl Resume {
     /// Ignores a saved rate that has expired, or whose RTT suggests that it belongs to another path.
     pub fn new(now: Mono, rtt: Duration, saved: Option<SavedRate>) -> Self {
         let estimate = saved.filter(|saved| now < saved.expires && (saved.rtt / 2..=saved.rtt * 10).contains(&rtt));
-        Self { estimate, is_lower_bound: false, train: None, validated: 0.0 }
+        let trains_left = if estimate.is_some() { 0 } else { TRAINS };
+        Self { estimate, is_lower_bound: false, train: None, trains_left, has_missed_train: false, validated: 0.0 }
     }
 
     pub fn estimate(&self) -> Option<SavedRate> {
         self.estimate
+    }
+
+    /// Returns whether the sender should let an initial window leave at once, as a train.
+    pub fn wants_train(&self) -> bool {
+        self.trains_left > 0
+    }
+
+    /// Returns whether the sender should send nothing but trains. It gets several chances in one round that way, and no
+    /// single packet follows a train, shares its last ACK and spoils the measurement again.
+    pub fn wants_only_trains(&self) -> bool {
+        self.has_missed_train && self.estimate.is_none()
     }
 
     /// Returns the estimate in bytes per second, unless it is only a lower bound.
@@ -100,7 +118,14 @@ impl Resume {
     pub fn on_ack_frame(&mut self, ack: &Ack, base_rtt: Duration) {
         let has_jumped = ack.in_flight as f64 > 2.0 * INITIAL_WINDOW;
         self.validated = if has_jumped { self.validated + ack.delivered as f64 } else { 0.0 };
+        if self.wants_train() || self.is_lower_bound {
+            self.measure_train(ack, base_rtt);
+        }
+    }
+
+    fn measure_train(&mut self, ack: &Ack, base_rtt: Duration) {
         let Some(train) = self.train.as_mut().filter(|train| ack.newest.at - train.sent_at <= TRAIN_SPREAD) else {
+            self.has_missed_train |= ack.delivered as f64 >= TRAIN_MIN_BYTES;
             self.train = Some(Train { sent_at: ack.newest.at, first_arrival: ack.arrived, bytes: 0.0 });
             return;
         };
@@ -110,11 +135,22 @@ impl Resume {
         if was_measured || train.bytes < TRAIN_MIN_BYTES {
             return;
         }
+        let train = *train;
+        self.trains_left = self.trains_left.saturating_sub(1);
+        let rate_in = |time: Duration| train.bytes / time.max(TRAIN_CLOCK).as_secs_f64();
         let took = ack.arrived - train.first_arrival;
-        let (rate, is_lower_bound) = (train.bytes / took.max(TRAIN_CLOCK).as_secs_f64(), took < TRAIN_CLOCK);
-        if !is_lower_bound || self.estimate.is_none_or(|known| known.bytes_per_second < rate) {
-            self.estimate = Some(SavedRate { bytes_per_second: rate, rtt: base_rtt, expires: ack.now + RATE_LIFETIME });
-            self.is_lower_bound = is_lower_bound;
-        }
+        let is_timed = took >= TRAIN_CLOCK;
+        // A stall or a radio can squeeze a train, but the bottleneck cannot have needed longer than the train was late.
+        let proven = rate_in((ack.arrived - train.sent_at).saturating_sub(ack.min_rtt));
+        let bytes_per_second = if is_timed && self.full_rate().is_none() {
+            rate_in(took)
+        } else if self.estimate.is_none_or(|known| known.bytes_per_second < proven) {
+            // The sender jumps to half of the estimate, which the train has proved.
+            rate_in(took).min(2.0 * proven)
+        } else {
+            return;
+        };
+        self.estimate = Some(SavedRate { bytes_per_second, rtt: base_rtt, expires: ack.now + RATE_LIFETIME });
+        self.is_lower_bound = !is_timed;
     }
 }
