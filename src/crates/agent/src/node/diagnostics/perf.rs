@@ -42,6 +42,9 @@ const SILENCE_MAX: Duration = Duration::from_secs(5);
 /// How far the sender of a throughput measurement may fall behind its pacing schedule and still catch up by sending
 /// faster. After a longer delay, the schedule restarts from the current time.
 const CREDIT: Duration = Duration::from_millis(20);
+/// The most test data that is written at once, as a time at its rate. On a slow transfer, a whole block would fill the
+/// congestion window of `kcp`, and the requests of real flows would wait for a round trip.
+const PIECE: Duration = Duration::from_millis(20);
 const IDLE_PROBES: usize = 5;
 /// The pause between two RTT probes of `arctic perf`.
 const PAUSE: Duration = Duration::from_millis(100);
@@ -129,18 +132,21 @@ pub(super) async fn send(
     // Random data cannot be compressed anywhere on the path.
     let mut noise = Rng::from_seed([1; 32]);
     let mut block: Vec<u8> = (0..BLOCK_BYTES / 8).flat_map(|_| noise.u64().to_be_bytes()).collect();
-    let pause = Duration::from_secs_f64(BLOCK_BYTES as f64 * 8.0 / (f64::from(max_mbps) * 1e6));
+    let bytes_per_second = f64::from(max_mbps) * 125_000.0;
+    let piece_bytes = (bytes_per_second * PIECE.as_secs_f64()) as usize;
     let mut due = clock.mono();
     loop {
         block[..Sent::BYTES].copy_from_slice(&counters().encode());
-        if let Err(e) = stream.write_all(&block).await {
-            return e;
-        }
-        let now = clock.mono();
-        due = if now - due > CREDIT { now } else { due } + pause;
-        // A sleep lasts at least a millisecond, in which a fast path carries several blocks.
-        if due > now {
-            sleep(due - now).await;
+        for piece in block.chunks(piece_bytes.max(1)) {
+            if let Err(e) = stream.write_all(piece).await {
+                return e;
+            }
+            let (now, pause) = (clock.mono(), Duration::from_secs_f64(piece.len() as f64 / bytes_per_second));
+            due = if now - due > CREDIT { now } else { due } + pause;
+            // A sleep lasts at least a millisecond, in which a fast path carries several blocks.
+            if due > now {
+                sleep(due - now).await;
+            }
         }
     }
 }
@@ -490,6 +496,17 @@ mod tests {
         let mbps = arrived.bytes as f64 * 8.0 / arrived.micros as f64;
         assert!((19.0..21.0).contains(&mbps), "{mbps}");
         assert_eq!(sent, Sent::default());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn slow_test_data_leaves_in_small_pieces() {
+        let (clock, (mut here, mut there)) = (VirtualClock::start(), duplex(2 * BLOCK_BYTES));
+        tokio::select! {
+            e = send(&mut there, &Sent::default, 1, &clock) => panic!("{e}"),
+            () = sleep(Duration::from_millis(90)) => {}
+        }
+        drop(there);
+        assert_eq!(here.read_to_end(&mut vec![]).await.unwrap(), 12_500);
     }
 
     #[tokio::test(start_paused = true)]
