@@ -210,6 +210,22 @@ impl CongestionController {
 mod tests {
     use super::*;
 
+    #[test]
+    fn only_trains_follow_a_train_that_shared_one_ack() {
+        let mut controller = CongestionController::new(Mono::default(), Duration::from_millis(600), None);
+        let send_at = |controller: &mut CongestionController, ms| {
+            let now = Mono::from_ms(ms);
+            let next = || controller.may_send(now).then(|| controller.on_sent(now, MTU_BYTES as u64));
+            std::iter::from_fn(next).collect::<Vec<_>>()
+        };
+        let (train, now) = (send_at(&mut controller, 1000), Mono::from_ms(1615));
+        train.iter().for_each(|packet| controller.on_acked(now, packet, false));
+        controller.on_ack_frame(now, Duration::ZERO, train.len() as u64, 0);
+        let bursts = (1615..2215).map(|ms| send_at(&mut controller, ms).len()).filter(|packets| *packets > 0);
+        let bursts: Vec<usize> = bursts.collect();
+        assert!(bursts.len() >= 2 && bursts.iter().all(|packets| *packets >= 20), "{bursts:?}");
+    }
+
     // The peer acknowledges a packet that it has rebuilt, so only its count of such packets reveals the loss.
     #[test]
     fn packets_that_parity_rebuilt_count_towards_the_loss_rate() {

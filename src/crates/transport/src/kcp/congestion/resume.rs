@@ -145,7 +145,7 @@ impl Resume {
         let bytes_per_second = if is_timed && self.full_rate().is_none() {
             rate_in(took)
         } else if self.estimate.is_none_or(|known| known.bytes_per_second < proven) {
-            // The sender jumps to half of the estimate, which the train has proved.
+            // The sender jumps to half of the estimate, and so to no more than the train has proved.
             rate_in(took).min(2.0 * proven)
         } else {
             return;
