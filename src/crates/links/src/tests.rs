@@ -58,6 +58,13 @@ fn no_seed_collapses_under_jitter_and_loss() {
     }
 }
 
+// With this seed, one loss burst swallows a whole window and the probes that follow it.
+#[test]
+fn a_long_loss_burst_causes_only_a_short_pause() {
+    let Outcome { share, .. } = Transfer::new(&Link::generated(117), 16).run(seconds(30));
+    assert!(share >= 0.78, "{share:.3}");
+}
+
 #[test]
 fn a_transfer_replays_exactly() {
     let run = || format!("{:?}", Transfer::new(&Link::generated(17), 5).run(seconds(5)));

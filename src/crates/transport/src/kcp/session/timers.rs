@@ -10,8 +10,9 @@ use arctic_core::model::Mono;
 use std::time::Duration;
 
 /// The probe timeout grows to the time without an acknowledgement divided by this number. A transfer then resumes soon
-/// after an outage or a long loss burst, whereas doubling the timeout could make it wait as long again.
-const PTO_BACKOFF_DIVISOR: u32 = 8;
+/// after an outage or a long loss burst, whereas doubling the timeout could make it wait as long again. A burst
+/// that lasts for a number of packets ends only when enough probes have been sent.
+const PTO_BACKOFF_DIVISOR: u32 = 32;
 
 impl Path {
     /// Returns when the probe timeout (PTO) expires.
