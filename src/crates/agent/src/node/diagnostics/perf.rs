@@ -502,6 +502,7 @@ mod tests {
     async fn slow_test_data_leaves_in_small_pieces() {
         let (clock, (mut here, mut there)) = (VirtualClock::start(), duplex(2 * BLOCK_BYTES));
         tokio::select! {
+            biased;
             e = send(&mut there, &Sent::default, 1, &clock) => panic!("{e}"),
             () = sleep(Duration::from_millis(90)) => {}
         }
