@@ -49,6 +49,7 @@ mod policy;
 mod power_loss;
 mod reach;
 mod reconcile;
+mod reload_signals;
 mod rtnetlink;
 mod settings;
 mod sites;

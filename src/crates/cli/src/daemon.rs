@@ -82,10 +82,16 @@ async fn serve(replaces: Option<u32>, trust_roots: TrustRoots) -> Result<(), Dae
     if config.default_name.is_empty() {
         config.default_name = host_name();
     }
-    let takeover = match replaces {
-        Some(pid) => Some(take_over(pid, &config, &trust_roots).await?),
-        None => None,
-    };
+    // A signal must not kill this process once the old one has left the kernel state to it.
+    let stop = CancellationToken::new();
+    let signals = stop_on_signal(stop.clone()).map_err(DaemonError::Signals)?;
+    let mut takeover = None;
+    if let Some(pid) = replaces {
+        let checked = stop.run_until_cancelled(check_takeover(pid, &config, &trust_roots)).await;
+        let Some(old) = checked.transpose()? else { return Ok(()) };
+        let taken = NewProcess::take_over(old, pid).await;
+        takeover = Some(taken.map_err(|source| DaemonError::Predecessor { pid, source })?);
+    }
     // Take the host lock before reading or writing anything, because two agents would keep overwriting each other's
     // nftables tables.
     let claim = claim()?;
@@ -99,8 +105,6 @@ async fn serve(replaces: Option<u32>, trust_roots: TrustRoots) -> Result<(), Dae
     );
     let held = lock_data_dir(&config.data_dir)?;
     config.api_certificate = Some(api_certificate(&config, env.kernel.read_host().await?.addresses())?);
-    let stop = CancellationToken::new();
-    let signals = stop_on_signal(stop.clone()).map_err(DaemonError::Signals)?;
     let token = RecoveryToken::renew(&config.recovery_token_path, &mut env.rng("recovery"));
     let node = Node::start(env, config, trust_roots).await?;
     if node.identity().is_none() {
@@ -123,12 +127,12 @@ async fn serve(replaces: Option<u32>, trust_roots: TrustRoots) -> Result<(), Dae
     Ok(outcome?)
 }
 
-/// Makes the agent with process id `pid` drain, after checking that this process can start in its place.
-async fn take_over(pid: u32, config: &Config, roots: &TrustRoots) -> Result<NewProcess, DaemonError> {
+/// Connects to the agent with process id `pid`, and checks that this process can start in its place.
+async fn check_takeover(pid: u32, config: &Config, roots: &TrustRoots) -> Result<Other, DaemonError> {
     let failed = |source| DaemonError::Predecessor { pid, source };
     let mut other = Other::reach(pid).map_err(failed)?;
     preflight::check(config, &other.state().await.map_err(failed)?, roots).await?;
-    NewProcess::take_over(other, pid).await.map_err(failed)
+    Ok(other)
 }
 
 /// Restarts this agent with its current binary and settings after a failed reload, and returns only if the restart
