@@ -231,6 +231,10 @@ fn a_masqueraded_udp_flow_follows_its_route_being_added_and_deleted() {
         return;
     }
     let World { cluster, sites, tcp, .. } = carrying("phone", MASQUERADE);
+    // A real WAN cannot deliver a packet to a private address, but this one can. Such a reply could arrive just after
+    // the agent has deleted the flow's conntrack entry, and would then create a new entry without NAT.
+    let chain = format!("type filter hook prerouting priority raw; iifname to-tokyo ip daddr {CLIENT} drop");
+    nft(&sites.london, &format!("table inet provider {{ chain private {{ {chain}; }}; }}"));
     let other = IpAddr::from([10, 71, 4, 2]);
     sites.tokyo.ip("address add 10.71.4.1/24 dev to-server").unwrap();
     sites.server.ip("address add 10.71.4.2/24 dev to-tokyo").unwrap();
