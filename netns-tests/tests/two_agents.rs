@@ -63,6 +63,7 @@ fn a_peer_announces_its_shutdown_and_does_not_wait_for_an_unreachable_peer() {
     assert!(tokyo.stop().unwrap().success());
     let log = std::fs::read_to_string(log).unwrap();
     assert!(!log.contains("did not stop within"), "the shutdown ran into its timeout:\n{log}");
+    assert!(!log.contains("aborted the API requests"), "the API server waited for the peer:\n{log}");
     drop(london);
 }
 

@@ -28,6 +28,7 @@ mod audit;
 mod bootstrap;
 mod bypass;
 mod caller;
+mod calls;
 mod cluster;
 mod compat;
 mod confirm;

@@ -4,6 +4,7 @@
 use super::{
     Api, admission,
     answer::{not_found, refusal},
+    calls::Calls,
     endpoint::Endpoint,
     endpoints::rows,
     request::{Connected, Handler, connected},
@@ -31,7 +32,7 @@ use hyper::{
     server::conn::{http1, http2},
     service::service_fn,
 };
-use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
+use hyper_util::rt::{TokioIo, TokioTimer};
 use rustls::ServerConfig;
 use std::{
     convert::Infallible,
@@ -149,7 +150,8 @@ async fn serve_channel(api: Arc<Api>, router: Router, inbound: Inbound, shutdown
     let origin = Origin { source, is_tls: true, channel_key: Some(key) };
     let (calls, window) =
         if is_trusted { (CALLS_MAX, WINDOW_BYTES) } else { (UNTRUSTED_CALLS_MAX, UNTRUSTED_WINDOW_BYTES) };
-    let connection = http2::Builder::new(TokioExecutor::new())
+    let running = Calls::default();
+    let connection = http2::Builder::new(running.clone())
         .max_concurrent_streams(calls)
         .initial_connection_window_size(window)
         .initial_stream_window_size(window / 2)
@@ -159,7 +161,12 @@ async fn serve_channel(api: Arc<Api>, router: Router, inbound: Inbound, shutdown
             TokioIo::new(stream),
             service_fn(move |request| answer(api.clone(), router.clone(), origin, request)),
         );
-    if let Err(e) = drain_at(&shutdown, connection, |connection| connection.graceful_shutdown()).await {
+    let drained = tokio::select! {
+        biased;
+        drained = drain_at(&shutdown, connection, |connection| connection.graceful_shutdown()) => drained,
+        () = async { shutdown.cancelled().await; running.finished().await } => Ok(()),
+    };
+    if let Err(e) = drained {
         tracing::debug!(%source, error = %e, "the calls on a channel ended with an error");
     }
 }
