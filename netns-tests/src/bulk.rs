@@ -131,6 +131,8 @@ pub fn upload(client: &Host, server: SocketAddr, congestion: &str, window: Durat
             }
         }
         let answer = read_line(&stream).context("reading the server's byte count")?;
+        // Reset the connection, because the unsent data would otherwise compete with the next measurement.
+        socket2::SockRef::from(&stream).set_linger(Some(Duration::ZERO))?;
         let counted =
             Counted::of_line(&answer).with_context(|| format!("the server sent a malformed response: {answer:?}"))?;
         Ok(counted.throughput())
