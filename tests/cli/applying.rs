@@ -215,3 +215,27 @@ fn a_route_that_existed_before_the_first_apply_is_deleted_when_corrected() {
     assert_eq!(pair.apply(&file, &[]).ok().out, "No changes\n");
     assert!(diff().contains("- route any → 10.0.0.0/8"), "{}", diff());
 }
+
+#[test]
+fn an_export_names_a_departed_target_that_it_leaves_out() {
+    const DEPARTED: &str = "peer_01FFFFFFFFFFFFFFFFFFFFFFFF";
+    let pair = Pair::start();
+    let mut service = whole(SVC, "l2t", &[json!({"id":1,"priority":100,"dest_cidr":"10.0.0.0/8"})]);
+    service["fallback_peer_ids"] = json!([DEPARTED]);
+    pair.london.on("GET /v1/services", 200, json!({ "services": [service] }));
+    pair.station.run("compose export").ok().says(&format!("l2t was exported without its target peer {DEPARTED}"));
+}
+
+#[test]
+fn a_failed_rollback_prints_the_command_that_finishes_it() {
+    let pair = Pair::start();
+    pair.station.run("config set backup_retention 1").ok();
+    pair.apply(&pair.file(NEW_SERVICE), &[]).ok();
+    pair.london.on("GET /v1/services", 200, json!({"services":[]}));
+    pair.london.on("POST /v1/services", 409, json!({"error":"no","code":"CONFLICT"}));
+    let failed = pair.station.run("compose rollback --yes");
+    failed.says("fix the cause and run `arctic compose rollback ");
+    let command = failed.err.split("`arctic ").nth(1).unwrap().split('`').next().unwrap();
+    pair.london.on("POST /v1/services", 201, json!({ "id": SVC2 }));
+    assert!(pair.station.run(&format!("{command} --yes")).ok().out.contains("Applied: 2 of 2 steps"));
+}

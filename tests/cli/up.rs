@@ -94,6 +94,13 @@ fn a_route_via_a_peer_reuses_or_creates_the_service() {
 }
 
 #[test]
+fn the_equivalent_of_a_route_via_a_peer_has_all_its_options() {
+    let (_agent, station) = lab();
+    let added = station.run("routes add 10.9.0.0/16 --via tokyo --priority 7 --ports tcp/22").ok();
+    added.says("  arctic routes add --service l2t --dest-cidr 10.9.0.0/16 --ports tcp/22 --priority 7\n");
+}
+
+#[test]
 fn a_route_via_a_peer_reports_ambiguous_or_invalid_arguments() {
     let (agent, station) = lab();
     let service = |id: &str, name: &str| json!({"id":id,"name":name,"source_peer_id":LONDON,"target_peer_id":TOKYO});

@@ -148,7 +148,9 @@ async fn add_via(globals: &Globals, args: &RoutesAddArgs, peer: &str) -> Result<
                 .hint(&format!("  arctic services create --target-peer {peer} --name {name} --transport {transport}"));
         }
         let ports = route.ports.as_ref().map(|ports| format!(" --ports {ports}")).unwrap_or_default();
-        session.log.hint(&format!("  arctic routes add --service {name}{}{ports}", networks.concat()));
+        let is_default = args.priority == arctic_core::model::default_priority();
+        let priority = if is_default { String::new() } else { format!(" --priority {}", args.priority) };
+        session.log.hint(&format!("  arctic routes add --service {name}{}{ports}{priority}", networks.concat()));
     }
     added
 }

@@ -62,6 +62,12 @@ pub fn export(live: &Live, comments: &[String], whole: bool) -> Export {
             ));
             continue;
         }
+        for target in service.targets().filter(|target| !names.contains_key(target)) {
+            warnings.push(format!(
+                "service {} was exported without its target peer {target}, which has left the cluster",
+                service.name
+            ));
+        }
         let name = free_name(&service.name, &taken);
         if name != service.name {
             warnings.push(format!("two services are named {}, so one was exported as {name}", service.name));

@@ -111,6 +111,7 @@ pub async fn apply(globals: &Globals, args: &ApplyArgs) -> Result<(), CliError> 
     };
     let job = Job {
         purpose: format!("compose apply {}", file_name(&wanted.name)),
+        restores: None,
         may_replan: globals.yes && saved.is_none(),
         only_services: false,
         file: wanted.file,
@@ -221,7 +222,7 @@ pub async fn carry_out(globals: &Globals, mut survey: Survey, mut job: Job) -> R
         remember(&survey, &job, is_complete).await;
     }
     report(&survey.session, &job, &outcome)?;
-    verdict(outcome, &survey.unreached)
+    verdict(outcome, &survey.unreached, &job.retry_advice())
 }
 
 /// Records the compose file's routes on this machine, so that the next `compose apply` can delete the old version of an
@@ -271,7 +272,13 @@ async fn prepare(survey: &mut Survey, job: &mut Job) -> Result<Option<u64>, CliE
         session.log.hint(plan_text(&job.plan).trim_end());
     }
     if let Some(cluster) = &live.cluster_id {
-        let path = backup::save(session, cluster, live, &format!("{}: {}", job.purpose, job.plan.in_brief()))?;
+        let path = backup::save(
+            session,
+            cluster,
+            live,
+            &format!("{}: {}", job.purpose, job.plan.in_brief()),
+            job.restores.as_deref(),
+        )?;
         session.log.verbose(&format!("Backup: {}", path.display()));
     }
     spare_services(session).await
@@ -325,10 +332,10 @@ fn report(session: &CliSession, job: &Job, outcome: &RunSummary) -> Result<(), C
     Ok(())
 }
 
-fn verdict(outcome: RunSummary, unreached: &[(String, String)]) -> Result<(), CliError> {
+fn verdict(outcome: RunSummary, unreached: &[(String, String)], retry: &str) -> Result<(), CliError> {
     let RunSummary { done, failed, skipped, interrupted, not_applied } = outcome;
     if let Some(exit) = interrupted {
-        let text = format!("interrupted after {} steps; apply the file again to finish", done.len());
+        let text = format!("interrupted after {} steps; {retry} to finish", done.len());
         return Err(CliError::new(exit, "INTERRUPTED", text));
     }
     if let Some((title, first)) = failed.first() {
@@ -340,7 +347,7 @@ fn verdict(outcome: RunSummary, unreached: &[(String, String)]) -> Result<(), Cl
         let text = format!("{open} steps were not completed; the first failure was in `{title}`: {}", first.text);
         let error = CliError::new(Exit::Degraded, "PARTIAL_FAILURE", text);
         let error = first.facts.iter().fold(error, |error, (name, fact)| error.with_fact(name, fact));
-        return Err(error.with_hint("fix the cause and apply the file again; only the missing steps will run"));
+        return Err(error.with_hint(format!("fix the cause and {retry}; only the missing steps will run")));
     }
     if !unreached.is_empty() {
         return Err(unreached_error(unreached));

@@ -58,8 +58,14 @@ pub async fn export(globals: &Globals, file: Option<&Path>) -> Result<(), CliErr
 const BEFORE: &str = "# Before: ";
 
 /// Saves the cluster's current state as a backup before compose changes it, and deletes the oldest backups beyond the
-/// retention limit.
-pub fn save(session: &CliSession, cluster_id: &str, live: &Live, change: &str) -> Result<PathBuf, CliError> {
+/// retention limit, except for `in_use`.
+pub fn save(
+    session: &CliSession,
+    cluster_id: &str,
+    live: &Live,
+    change: &str,
+    in_use: Option<&Path>,
+) -> Result<PathBuf, CliError> {
     let dir = directory(cluster_id)?;
     let now = SystemClock::new().unix().to_string();
     let comment = format!("# State of {cluster_id} at {now}, before a change.");
@@ -71,7 +77,9 @@ pub fn save(session: &CliSession, cluster_id: &str, live: &Live, change: &str) -
     })?;
     let retention = session.config.preferences.as_ref().and_then(|p| p.backup_retention).unwrap_or(RETENTION_DEFAULT);
     for old in backups(&dir).into_iter().skip(usize::try_from(retention.max(1)).unwrap_or(usize::MAX)) {
-        if let Err(e) = fs::remove_file(&old) {
+        if Some(old.as_path()) != in_use
+            && let Err(e) = fs::remove_file(&old)
+        {
             session.log.debug(&format!("cannot delete the old backup {}: {e}", old.display()));
         }
     }

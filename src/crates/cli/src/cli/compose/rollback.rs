@@ -38,6 +38,7 @@ pub async fn rollback(globals: &Globals, backup: Option<&str>) -> Result<(), Cli
     let plan = services_of(compose::plan(&file, &live, &contacts, true));
     let job = Job {
         purpose: "compose rollback".to_owned(),
+        restores: Some(path.clone()),
         may_replan: globals.yes,
         only_services: true,
         file,

@@ -25,12 +25,13 @@ use crate::{
     compose::{self, ClusterFile, Contact, FALLBACKS, Lane, Live, Need, Peer, Plan, Step, Work, stages},
 };
 use arctic_agent::api::responses::{self, Confirmed, NewPendingChange, Response, Service};
-use arctic_core::model::{PeerId, PeerSettings, RouteId, ServiceId, same_name};
+use arctic_core::model::{PeerId, PeerSettings, RouteId, ServiceId, same_name, shell_word};
 use arctic_host::env::{Clock, SystemClock};
 use serde_json::{Map, Value, json, value::RawValue};
 use std::{
     cell::{Cell, RefCell},
     collections::{BTreeMap, BTreeSet},
+    path::PathBuf,
     time::Duration,
 };
 
@@ -46,6 +47,8 @@ const LANES_AT_ONCE: usize = 32;
 /// A compose plan that is ready to be executed, with the options of the command.
 pub struct Job {
     pub purpose: String,
+    /// The backup that a rollback restores.
+    pub restores: Option<PathBuf>,
     /// Whether a compose plan that was recomputed because the cluster changed may be executed without the operator
     /// reviewing it.
     pub may_replan: bool,
@@ -61,6 +64,14 @@ pub struct Job {
 }
 
 impl Job {
+    /// Says how to finish an incomplete run. A rollback names its file, because it has saved a newer backup by then.
+    pub fn retry_advice(&self) -> String {
+        match &self.restores {
+            Some(path) => format!("run `arctic compose rollback {}`", shell_word(&path.to_string_lossy())),
+            None => "apply the file again".to_owned(),
+        }
+    }
+
     pub fn plan(&self, live: &Live, contacts: &[Contact]) -> Plan {
         let plan = compose::plan(&self.file, live, contacts, self.reach.prune);
         if self.only_services { services_of(plan) } else { plan }
