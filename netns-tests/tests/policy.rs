@@ -1,10 +1,12 @@
-//! Tests the policy with which a host limits what it delivers (sites.md §2).
+//! Tests the policy with which a host limits what it delivers (sites.md §2), and the credentials that the CLI
+//! withholds from a restricted member (cli.md §5).
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
 
 use anyhow::ensure;
 use netns_tests::agent::Cli;
+use netns_tests::company::{Company, Site, up};
 use netns_tests::datagram::ask_udp;
 use netns_tests::probe::require;
 use netns_tests::service::seen_from;
@@ -116,4 +118,55 @@ fn only_root_changes_a_policy_and_a_malformed_one_leaves_it_in_force() {
     assert_eq!((rules.len(), &rules[0]["rule"]), (1, &"allow from london to 10.71.2.2/32 ports tcp/7000".into()));
     seen_from(&world.sites.client, at(SERVER, MIRROR_PORT)).unwrap();
     assert!(seen_from(&world.sites.client, at(SERVER_DIRECT, MIRROR_PORT)).is_err());
+}
+
+fn run(cli: &Cli, line: &str) -> netns_tests::agent::CliOutput {
+    cli.run(&line.split(' ').collect::<Vec<_>>()).unwrap()
+}
+
+/// Returns the flags with which a command reaches a site's agent with its recovery token.
+fn as_root_of(site: &Site) -> String {
+    format!("--url 10.70.{}.2 --recovery-token-file {}", site.n, site.agent.settings().recovery_token().display())
+}
+
+#[test]
+fn a_restricted_member_gets_its_own_credential_and_no_other_at_any_address() {
+    if !require(&PRODUCT) {
+        return;
+    }
+    let mut company = Company::new("secrets").unwrap();
+    let [first, branch, second, stranger] = [1, 2, 3, 4].map(|n| company.site(n, false).unwrap());
+    company.found(&first).unwrap();
+    company.found(&stranger).unwrap();
+    second.join(&first, &[]).unwrap();
+    let laptop = company.lab.host("laptop").unwrap();
+    company.connect(&laptop, 9).unwrap();
+    let [operator, local] =
+        ["operator", "local"].map(|home| Cli::new(&laptop, &company.lab.scratch().join(home)).unwrap());
+    let ok = |cli: &Cli, line: &str| run(cli, line).ok().unwrap();
+    let assert_withheld = |line: &str| {
+        let refused = run(&operator, line);
+        assert!(refused.exit == 5 && refused.stderr.contains("AGENT_RESTRICTED"), "{line}: {refused:?}");
+    };
+    wait("the first host knows the second", DEADLINE, || first.cli.ok(&["peers", "list", "--peer", "site3"]).map(drop));
+    ok(&operator, &format!("login {}", as_root_of(&first)));
+    assert!(ok(&operator, "license status --url 10.70.4.2").contains("lic_"));
+    up(&local, 2, &["--url", "10.70.2.2", "--join", &first.invite(&["--restricted"]).unwrap()]).unwrap();
+    wait("the operator manages the branch", DEADLINE, || operator.ok(&["peers", "list", "--peer", "laptop"]).map(drop));
+    let link = ok(&operator, "dashboard --no-open");
+    assert_withheld(&format!("peers list --url 10.70.2.2 --token {}", link.trim().rsplit('=').next().unwrap()));
+    assert_withheld("peers list --url 10.70.2.2");
+    for line in ["credentials replace --yes", "up --url 10.70.2.2", "peers list"] {
+        ok(&local, line);
+    }
+    ok(&operator, &format!("login {}", as_root_of(&branch)));
+    ok(&operator, "peers list --url 10.70.2.2");
+    ok(&operator, "peers invite");
+
+    // From now on, the laptop reaches the branch at the address of the first host.
+    laptop.sh("nft 'table ip nat { chain out { type nat hook output priority -100; ip daddr 10.70.1.2 dnat to 10.70.2.2; }; }'").unwrap();
+    assert_withheld("peers invite");
+    assert_withheld(&format!("peers list {}", as_root_of(&first)));
+    let listed = run(&operator, "peers list");
+    assert!(listed.exit == 0 && listed.stderr.contains("is the restricted member"), "{listed:?}");
 }

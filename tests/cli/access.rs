@@ -163,3 +163,13 @@ fn a_forced_init_switches_to_the_new_cluster_with_a_valid_credential() {
     assert_eq!((entry["peers"].as_array().unwrap().len(), &entry["peers"][0]["peer_id"]), (1, &json!(LONDON)));
     assert_eq!(config["clusters"][CLUSTER]["client_id"], "cli_1", "the old cluster's entry keeps its credential");
 }
+
+#[test]
+fn the_license_of_an_agent_that_may_not_get_the_credential_is_shown_without_it() {
+    let (agent, station) = lab(LONDON);
+    station.write_config(&format!("{}    pinned_keys: {{{LONDON}: key}}\n", station.config_text()), 0o600);
+    let shown = station.args(&["license", "status", "--url", &agent.url(), "-j"]).ok().json();
+    assert_eq!(shown, json!({"license_id":"lic_1","cluster_id":CLUSTER,"state":"unknown"}));
+    assert_eq!(station.args(&["license", "status", "--url", &agent.url(), "--peer", TOKYO]).code, 4);
+    assert_eq!(agent.count("POST /v1/oauth/token"), 0);
+}

@@ -10,7 +10,7 @@ use crate::node::MAYBE_DONE_HINT;
 use arctic_core::model::{ClientId, Code, PeerId, Refused, lock};
 use hyper::{
     HeaderMap,
-    header::{CONNECTION, CONTENT_LENGTH, DATE, HeaderName, HeaderValue, TRANSFER_ENCODING},
+    header::{CONNECTION, CONTENT_LENGTH, DATE, HeaderName, HeaderValue, LOCATION, SET_COOKIE, TRANSFER_ENCODING},
 };
 use serde_json::json;
 use std::{
@@ -95,15 +95,22 @@ pub(super) async fn to_target(r: &Request, target: PeerId, deadline: Duration) -
     Ok(ApiAnswer::relayed(answer, is_end_to_end)?.with(HEADER_VIA, via))
 }
 
-/// Returns whether an HTTP header describes the response itself rather than the connection that delivered it.
+/// Returns whether an HTTP header describes the response itself rather than the connection that delivered it. No proxied
+/// endpoint redirects or sets a cookie, and a restricted member could use a redirect to draw the client's token to itself.
 fn is_end_to_end(name: &HeaderName) -> bool {
-    ![CONNECTION, TRANSFER_ENCODING, CONTENT_LENGTH, DATE].contains(name) && name.as_str() != "keep-alive"
+    ![CONNECTION, TRANSFER_ENCODING, CONTENT_LENGTH, DATE, LOCATION, SET_COOKIE].contains(name)
+        && name.as_str() != "keep-alive"
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
     use arctic_core::model::{Rng, UnixTime};
+
+    #[test]
+    fn a_proxied_response_cannot_redirect_the_client_or_set_its_cookies() {
+        assert_eq!([LOCATION, SET_COOKIE, hyper::header::ETAG].each_ref().map(is_end_to_end), [false, false, true]);
+    }
 
     #[test]
     fn limits_requests_in_flight_for_each_credential_separately() {

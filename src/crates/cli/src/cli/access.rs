@@ -7,7 +7,7 @@
 use super::{
     args::{Globals, LoginArgs},
     client::{ApiCall, Auth},
-    config::{ClusterEntry, Config, PeerEntry, peer_entry},
+    config::{ClusterEntry, Config, PeerEntry, peer_entry, restricted_id},
     errors::{CliError, Exit},
     exchange::is_of_this_host,
     names::Named,
@@ -15,11 +15,11 @@ use super::{
     prompt::{confirm, must_ask},
     session::{CliSession, given, secret_in},
     this_host,
+    tokens::claim_of,
     trust::is_member,
 };
 use arctic_agent::api::responses::{Credential, CredentialList, LicenseState, NewCredential, Peer};
 use arctic_core::model::{PeerId, Secret};
-use base64::{Engine, engine::general_purpose::URL_SAFE_NO_PAD};
 use serde_json::{Value, json};
 use std::{collections::BTreeMap, path::PathBuf, slice};
 
@@ -48,7 +48,7 @@ pub async fn login(globals: &Globals, args: &LoginArgs) -> Result<(), CliError> 
     } else {
         prove_by_host(&mut session).await?;
     }
-    let Login { cluster_id, client_id, peer_id, agent, path } = keep_login(globals, &session, None).await?;
+    let Login { cluster_id, client_id, peer_id, agent, path, .. } = keep_login(globals, &session, None).await?;
     let text = format!("Logged in to {cluster_id} at {agent}\nConfiguration saved to {}", path.display());
     session.print_result(&text, json!({ "cluster_id": cluster_id, "client_id": client_id, "peer_id": peer_id }))?;
     if let Some(key) = session.client.agent_key() {
@@ -59,7 +59,9 @@ pub async fn login(globals: &Globals, args: &LoginArgs) -> Result<(), CliError> 
 
 /// Describes a credential that has just been stored in the config file.
 pub struct Login {
-    pub cluster_id: String,
+    /// The key of the entry in the config file.
+    pub entry: String,
+    cluster_id: String,
     client_id: String,
     peer_id: String,
     /// The name and id of the peer that the CLI logged in to.
@@ -108,15 +110,21 @@ pub async fn keep_login(
         let error = CliError::new(Exit::General, "NOT_BOOTSTRAPPED", "this agent is not bootstrapped");
         return Err(error.with_hint("arctic up --name NAME"));
     }
+    let peer_id = session.confirmed_id(&cluster_id, identity.peer_id).await?;
+    let issuer = restricted_id(&peer_id);
     let license: LicenseState = session.call(ApiCall::get("/v1/license")).await?;
     let mut peers = match session.peers().await {
         // The credential may lack the scope to list peers, and a suspended agent lists none. The connected agent alone
         // is enough.
-        Err(e) if cannot_list(&e) => vec![Peer { id: identity.peer_id.clone(), is_local: true, ..Peer::default() }],
+        Err(e) if cannot_list(&e) => vec![Peer { id: peer_id.clone(), is_local: true, ..Peer::default() }],
         peers => peers?,
     };
     // List the connected agent first, because it is known to be reachable from this machine.
     peers.sort_by_key(|p| !p.is_local);
+    if issuer.is_some() {
+        let name = peers.first().map(|own| own.name.clone()).unwrap_or_default();
+        peers = vec![Peer { id: peer_id.clone(), name, is_local: true, ..Peer::default() }];
+    }
     let made = match (known, &session.client.auth) {
         (Some(known), _) => known,
         (None, Auth::Credential { client_id, client_secret }) => {
@@ -128,7 +136,7 @@ pub async fn keep_login(
             made
         }
     };
-    let entry = ClusterEntry {
+    let mut entry = ClusterEntry {
         cluster_id: cluster_id.clone(),
         customer_id: output::plain(&license.license["customer_id"]),
         client_id: made.client_id.clone(),
@@ -137,13 +145,18 @@ pub async fn keep_login(
         pinned_keys: pins(session, &peers),
         ..ClusterEntry::default()
     };
+    entry.set_restricted_issuer(issuer);
     let path = super::config::path_or_default(globals.config.as_ref())?;
-    Config::update(&path, |config| config.log_in(entry)).map_err(|e| e.with_fact("made", made.client_id.clone()))?;
+    let entry = Config::update(&path, |config| config.log_in(entry))
+        .map_err(|e| e.with_fact("made", made.client_id.clone()))?;
+    if entry != cluster_id {
+        session.log.hint(&format!("This credential is valid only on the restricted member, so your other one was kept. Select it with --url or with --cluster {entry}."));
+    }
     if let Some(agent) = session.client.agent() {
         session.client.trust.warn_if_unencrypted(agent, session.log).await;
     }
     let agent = peers.first().map(Peer::title).unwrap_or_default();
-    Ok(Login { cluster_id, client_id: made.client_id, peer_id: identity.peer_id, agent, path })
+    Ok(Login { entry, cluster_id, client_id: made.client_id, peer_id, agent, path })
 }
 
 /// Returns the keys to pin: the one that the connected agent has proved, and those that it lists for the other members
@@ -154,13 +167,18 @@ fn pins(session: &CliSession, peers: &[Peer]) -> BTreeMap<String, String> {
     peers.iter().filter(|peer| peer.is_local || is_member(peer)).map(|peer| (peer.id.clone(), key_of(peer))).collect()
 }
 
-/// Pins the keys of the members of a cluster whose credential is already in the config file.
+/// Pins the keys of the members of a cluster whose credential is already in the config file. What a restricted
+/// member lists is not pinned.
 pub async fn pin_members(session: &CliSession) -> Result<(), CliError> {
     let (Some(path), Some(cluster)) = (&session.config_path, &session.cluster) else { return Ok(()) };
     let pins = match session.peers().await {
         Err(e) if cannot_list(&e) => pins(session, &[session.own_peer().await?]),
         peers => pins(session, &peers?),
     };
+    let claimed = session.identity().await?.peer_id;
+    if restricted_id(&session.confirmed_id(cluster, claimed).await?).is_some() {
+        return Ok(());
+    }
     if session.entry().is_some_and(|entry| pins.iter().all(|(id, key)| entry.pinned_keys.get(id) == Some(key))) {
         return Ok(());
     }
@@ -185,6 +203,8 @@ pub async fn replace(globals: &Globals) -> Result<(), CliError> {
     let Some(old) = own_client(&session) else {
         return Err(CliError::config("the config file has no credential for this cluster").with_hint("arctic login"));
     };
+    let issuer = session.own_peer().await?;
+    session.check_responder()?;
     if asks {
         let removals =
             [format!("credential {old}, for everyone who uses it"), "all of its access tokens, immediately".to_owned()];
@@ -195,7 +215,8 @@ pub async fn replace(globals: &Globals) -> Result<(), CliError> {
         let text = format!("Credential {old} would be replaced");
         return session.print_result(&text, json!({ "client_id": null, "ended": null }));
     }
-    store(&session, &made, &session.own_peer().await?)?;
+    store(&session, &made, &issuer)?;
+    session.client.trust.note_issued(&made.client_id, restricted_id(&issuer.id));
     session.client.auth = made.auth();
     let client_id = made.client_id;
     session.client.prove().await?;
@@ -256,7 +277,7 @@ impl IssuerCredentials {
     }
 
     /// Keeps the operator from being locked out by the removal of a peer. If that peer issued the stored credential,
-    /// gets a replacement from a remaining peer, if there is one. Fails if the operator would lose access, unless the
+    /// gets a replacement from a remaining administrator. Fails if the operator would lose access, unless the
     /// session uses a recovery token.
     pub async fn keep_access(&self, session: &CliSession) -> Result<(), CliError> {
         if session.writing.dry_run || self.are_local() {
@@ -291,8 +312,11 @@ impl IssuerCredentials {
             (!p.is_local, !healthy(p), listed.position(|entry| p.id == entry.peer_id).unwrap_or(usize::MAX))
         };
         staying.sort_by_key(place);
-        let mut outcome = Ok(());
-        for peer in staying.iter().take(PEERS_TRIED_MAX) {
+        let mut outcome = match staying.is_empty() {
+            true => Ok(()),
+            false => Err(CliError::new(Exit::General, "CONFLICT", "only restricted members would remain")),
+        };
+        for peer in staying.iter().filter(|peer| restricted_id(&peer.id).is_none()).take(PEERS_TRIED_MAX) {
             let at = peer.id.parse::<PeerId>().ok().filter(|_| !peer.is_local);
             outcome = issue(session, at).await.and_then(|made| store(session, &made, peer));
             if outcome.is_ok() {
@@ -321,6 +345,7 @@ fn locked_out(reason: &str) -> CliError {
 /// a new one. Returns `None` in a dry run, or if the config file does not list the cluster.
 pub async fn for_new_cluster(session: &CliSession, own: &Peer) -> Result<Option<IssuedCredential>, CliError> {
     let Some(entry) = session.entry().filter(|_| !session.writing.dry_run) else { return Ok(None) };
+    session.check_responder()?;
     let staying = IssuerCredentials::with(session, &own.id).await?;
     if staying.has(own_client(session)) {
         return Ok(Some(IssuedCredential {
@@ -339,7 +364,7 @@ pub fn move_to_new_cluster(
     own: &Peer,
 ) -> Result<(), CliError> {
     let Some(path) = &session.config_path else { return Ok(()) };
-    let entry = ClusterEntry {
+    let mut entry = ClusterEntry {
         cluster_id: cluster_id.to_owned(),
         customer_id: session.entry().map(|c| c.customer_id.clone()).unwrap_or_default(),
         client_id: credential.client_id.clone(),
@@ -348,7 +373,8 @@ pub fn move_to_new_cluster(
         pinned_keys: pins(session, slice::from_ref(own)),
         ..ClusterEntry::default()
     };
-    Config::update(path, |config| config.log_in(entry))
+    entry.set_restricted_issuer(restricted_id(&own.id));
+    Config::update(path, |config| drop(config.log_in(entry)))
 }
 
 /// Returns the description for a credential that the CLI creates for its user, such as `root@london`. The audit log shows
@@ -378,6 +404,7 @@ async fn issue(session: &CliSession, at: Option<PeerId>) -> Result<IssuedCredent
 
 /// Replaces the stored credential with a new one, and adds its issuer to the peers in the config file.
 fn store(session: &CliSession, made: &IssuedCredential, issuer: &Peer) -> Result<(), CliError> {
+    session.check_responder()?;
     let place = session.config_path.as_ref().zip(session.cluster.as_ref());
     let (path, cluster) = place.ok_or_else(|| {
         CliError::config("cannot store the credential because the config file is missing or does not list this cluster")
@@ -386,8 +413,11 @@ fn store(session: &CliSession, made: &IssuedCredential, issuer: &Peer) -> Result
     let peer = listed(session, issuer);
     Config::update_cluster(path, cluster, |entry| {
         (entry.client_id, entry.client_secret) = (client_id, client_secret);
-        entry.pin_new_peer(&issuer.id, &issuer.public_key);
-        entry.list_peer(peer);
+        entry.set_restricted_issuer(session.client.restricted_responder());
+        if entry.restricted_issuer().is_none() {
+            entry.pin_new_peer(&issuer.id, &issuer.public_key);
+            entry.list_peer(peer);
+        }
     })
 }
 
@@ -416,7 +446,5 @@ fn own_client(session: &CliSession) -> Option<String> {
 /// Returns the client id that the access token passed by the operator was issued to.
 fn client_of_token(session: &CliSession) -> Option<String> {
     let Auth::Token(token) = &session.client.auth else { return None };
-    let claims = URL_SAFE_NO_PAD.decode(token.split('.').nth(1)?).ok()?;
-    let claims: Value = serde_json::from_slice(&claims).ok()?;
-    claims["sub"].as_str().map(str::to_owned)
+    claim_of(token, "sub")
 }

@@ -3,7 +3,7 @@
 use super::{
     args::{BootstrapArgs, Globals},
     client::{ApiCall, Client},
-    config::{ClusterEntry, Config, peer_entry},
+    config::{ClusterEntry, Config, peer_entry, restricted_id},
     errors::{CliError, Exit},
     exchange::{is_loopback, is_of_this_host},
     files,
@@ -11,7 +11,6 @@ use super::{
     output,
     session::{CliSession, agent_address, given, print, secret_in},
     this_host,
-    values::parsed,
 };
 use arctic_agent::api::responses::{Bootstrapped, ErrorBody, key};
 use arctic_core::model::{Endpoint, check_peer_name, shell_word};
@@ -54,8 +53,8 @@ pub fn given_recovery_token(globals: &Globals) -> Result<Option<String>, CliErro
 /// Sends a bootstrap request, and makes the client trust the identity key that the agent has created.
 pub async fn send(client: &Client, call: impl Fn() -> ApiCall, token: Option<&str>) -> Result<Bootstrapped, CliError> {
     let made = send_with_token(client, call, token).await?;
-    if let Some((agent, key)) = client.agent().zip(parsed(&made.peer_public_key)) {
-        client.trust.note_bootstrap(agent, key);
+    if let Some(agent) = client.agent().filter(|_| made.peer_public_key.is_some()) {
+        client.trust.note_bootstrap(agent, &made);
         client.trust.warn_if_unencrypted(agent, client.log).await;
     }
     Ok(made)
@@ -198,7 +197,7 @@ pub fn entry_of(
 ) -> ClusterEntry {
     let text = |field: &Option<String>| field.clone().unwrap_or_default();
     let document: Value = serde_json::from_str(license.get()).unwrap_or_default();
-    ClusterEntry {
+    let mut entry = ClusterEntry {
         cluster_id: text(&response.cluster_id),
         customer_id: output::plain(&document["customer_id"]),
         client_id: text(&response.client_id),
@@ -206,7 +205,9 @@ pub fn entry_of(
         peers: vec![peer_entry(&text(&response.peer_id), name, std::slice::from_ref(agent))],
         pinned_keys: client.agent_key().map(|key| (text(&response.peer_id), key.to_string())).into_iter().collect(),
         ..ClusterEntry::default()
-    }
+    };
+    entry.set_restricted_issuer(restricted_id(&text(&response.peer_id)));
+    entry
 }
 
 /// Returns the shell command that adds a newly bootstrapped agent to the config file's current cluster.

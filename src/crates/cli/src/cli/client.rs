@@ -5,7 +5,7 @@ use super::{
     exchange::{Connection, ExchangeError, HttpResponse, PreparedRequest, exchange, trace_request, trace_response},
     log::Log,
     tokens::TokenCache,
-    trust::{Purpose, Trust},
+    trust::{AGENT_RESTRICTED, Purpose, Trust},
     values::agent_url,
 };
 use arctic_agent::api::{
@@ -28,7 +28,7 @@ use std::{
 };
 
 const FORM: &str = "application/x-www-form-urlencoded";
-const RECOVERY_HEADER: &str = "x-arctic-recovery";
+pub const RECOVERY_HEADER: &str = "x-arctic-recovery";
 const TARGET_HEADER: &str = "x-arctic-target-peer";
 const LOCK_HEADER: &str = "x-arctic-lock";
 const LICENSE_HEADER: &str = "x-arctic-license-state";
@@ -234,6 +234,12 @@ impl Client {
         self.trust.key_of(self.agent()?)
     }
 
+    /// Returns the restricted member from which the responses come, directly or through `--peer`.
+    pub fn restricted_responder(&self) -> Option<PeerId> {
+        let connected = self.agent().and_then(|agent| self.trust.restricted_at(agent));
+        connected.or(self.target.filter(|target| target.is_restricted()))
+    }
+
     /// Returns whether the client knows another agent to fail over to.
     pub fn lists_others(&self) -> bool {
         self.agents.len() > self.intended
@@ -248,7 +254,12 @@ impl Client {
 
     fn warn_of_failover(&self) {
         if let Some((intended, other)) = self.failover().filter(|_| !self.warned_of_failover.replace(true)) {
-            self.log.warn(&failover_warning(intended, other));
+            self.log.warn(&match self.trust.restricted_at(intended) {
+                Some(member) => format!(
+                    "the agent at {intended} is the restricted member {member}; using the agent at {other} instead"
+                ),
+                None => failover_warning(intended, other),
+            });
         }
     }
 
@@ -376,7 +387,8 @@ impl Client {
         let token = match &self.auth {
             Auth::Credential { .. } => self.fetch_token(self.agents.len()).await?,
             Auth::Token(token) => {
-                self.send(&ApiCall::identity()).await?;
+                // The request carries the token, so that it ends at an agent to which the browser may send it too.
+                self.send(&ApiCall { public: false, ..ApiCall::identity() }).await?;
                 token.clone()
             }
             Auth::Nobody | Auth::Recovery(_) => {
@@ -481,10 +493,11 @@ impl Client {
         let limit =
             if self.timeout_is_chosen { self.timeout } else { self.timeout.max(min_timeout.unwrap_or_default()) };
         let mut failures = Vec::new();
-        let mut refusal = None;
+        let mut refusal: Option<Box<CliError>> = None;
         for index in self.try_order(candidates) {
-            // A failover would hide that the selected agent cannot be trusted.
-            if index >= self.intended && refusal.is_some() {
+            // A failover would hide that the selected agent cannot be trusted. A restricted member is named in the
+            // warning instead, so that it cannot block the operator by answering at another peer's address.
+            if index >= self.intended && refusal.as_ref().is_some_and(|e| e.code != AGENT_RESTRICTED) {
                 break;
             }
             match self.send_to(index, prepared, is_public, limit).await {

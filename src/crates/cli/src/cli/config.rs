@@ -9,7 +9,7 @@ use super::{
     log::Log,
     values::{agent_url, parse_agent_url, parse_duration},
 };
-use arctic_core::model::{Endpoint, same_name, shell_word};
+use arctic_core::model::{Endpoint, PeerId, same_name, shell_word};
 use serde::{Deserialize, Serialize, de::Error as _};
 use serde_json::Value;
 use std::{
@@ -52,8 +52,23 @@ pub struct ClusterEntry {
     /// that prove one of these keys.
     #[serde(skip_serializing_if = "BTreeMap::is_empty", deserialize_with = "null_as_default")]
     pub pinned_keys: BTreeMap<String, String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub restricted_credential: Option<RestrictedCredential>,
     #[serde(flatten)]
     pub extra: Extra,
+}
+
+/// Records that a restricted member issued a credential. It names the credential, because a CLI of an earlier release
+/// keeps this record when it stores another one.
+#[derive(Clone, Serialize, Deserialize)]
+pub struct RestrictedCredential {
+    pub client_id: String,
+    pub issuer: PeerId,
+}
+
+/// Parses the id of a restricted member, and returns `None` for any other text.
+pub fn restricted_id(peer_id: &str) -> Option<PeerId> {
+    peer_id.parse().ok().filter(|id: &PeerId| id.is_restricted())
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -108,6 +123,10 @@ fn seconds<'de, D: serde::Deserializer<'de>>(d: D) -> Result<Option<u64>, D::Err
 }
 
 impl PeerEntry {
+    pub fn is_restricted(&self) -> bool {
+        restricted_id(&self.peer_id).is_some()
+    }
+
     /// Returns the peer's addresses in order. Invalid addresses are skipped, and [`ClusterEntry::check_addresses`]
     /// reports them.
     pub fn addresses(&self) -> Vec<Endpoint> {
@@ -120,15 +139,37 @@ impl PeerEntry {
     }
 
     /// Returns whether two peer entries of the config file describe the same peer, which means that they share the id
-    /// or an address.
+    /// or an address. A restricted member can announce any address, so only its id counts.
     fn is_same(&self, other: &PeerEntry) -> bool {
         let same_id = !self.peer_id.is_empty() && self.peer_id == other.peer_id;
         let theirs = other.addresses();
-        same_id || self.addresses().iter().any(|a| theirs.contains(a))
+        let are_administrators = !self.is_restricted() && !other.is_restricted();
+        same_id || are_administrators && self.addresses().iter().any(|a| theirs.contains(a))
     }
 }
 
 impl ClusterEntry {
+    /// Returns the restricted member that issued the credential, which is then valid only there.
+    pub fn restricted_issuer(&self) -> Option<PeerId> {
+        self.restricted_credential.as_ref().filter(|noted| noted.client_id == self.client_id).map(|noted| noted.issuer)
+    }
+
+    pub fn set_restricted_issuer(&mut self, issuer: Option<PeerId>) {
+        self.restricted_credential =
+            issuer.map(|issuer| RestrictedCredential { client_id: self.client_id.clone(), issuer });
+    }
+
+    /// Returns whether the credential may be sent to `peer`.
+    pub fn is_for(&self, peer: &PeerEntry) -> bool {
+        restricted_id(&peer.peer_id) == self.restricted_issuer()
+    }
+
+    /// Returns the peers that the CLI tries. The default peer stays first even if it may not get the credential,
+    /// because a write that is meant for it must not go to another host.
+    fn candidates(&self) -> impl Iterator<Item = &PeerEntry> {
+        self.peers_in_order().filter(|peer| self.is_for(peer) || peer.peer_id == self.default_peer)
+    }
+
     /// Returns a cluster's peers from the config file: the default peer first, followed by the others in their listed
     /// order.
     pub fn peers_in_order(&self) -> impl Iterator<Item = &PeerEntry> {
@@ -139,11 +180,7 @@ impl ClusterEntry {
     /// Returns the addresses of all peers in the order in which they are tried.
     pub fn addresses(&self) -> Vec<Endpoint> {
         let mut all: Vec<Endpoint> = Vec::new();
-        // A restricted member would learn the credential, so the CLI never fails over to one.
-        let is_restricted =
-            |peer: &PeerEntry| peer.peer_id.parse().is_ok_and(arctic_core::model::PeerId::is_restricted);
-        let usable = self.peers_in_order().enumerate().filter(|(place, peer)| *place == 0 || !is_restricted(peer));
-        for address in usable.flat_map(|(_, peer)| peer.addresses()) {
+        for address in self.candidates().flat_map(PeerEntry::addresses) {
             if !all.contains(&address) {
                 all.push(address);
             }
@@ -154,7 +191,7 @@ impl ClusterEntry {
     /// Warns about each invalid peer endpoint in a cluster's entry of the config file. Fails instead if no valid
     /// endpoint remains.
     pub fn check_addresses(&self, log: Log) -> Result<(), CliError> {
-        let texts = self.peers_in_order().flat_map(PeerEntry::address_texts);
+        let texts = self.candidates().flat_map(PeerEntry::address_texts);
         let unusable = texts.filter_map(|text| {
             let reason = parse_agent_url(text).err()?;
             Some(format!("the endpoint `{text}` in the config file is invalid: {reason}"))
@@ -172,7 +209,7 @@ impl ClusterEntry {
     /// Returns how many addresses at the start of [`Self::addresses`] belong to the peer that the CLI contacts first.
     /// The remaining addresses are used only for failover.
     pub fn addresses_of_first(&self) -> usize {
-        let first = self.peers_in_order().map(PeerEntry::addresses).find(|a| !a.is_empty()).unwrap_or_default();
+        let first = self.candidates().map(PeerEntry::addresses).find(|a| !a.is_empty()).unwrap_or_default();
         self.addresses().iter().take_while(|address| first.contains(address)).count()
     }
 
@@ -308,11 +345,22 @@ impl Config {
         }
     }
 
-    /// Returns the key of the config file's cluster that has a peer at `address`, preferring the current cluster.
+    /// Returns the key of the config file's cluster that has a peer at `address`. It prefers an entry whose credential
+    /// that peer may get, and then the current cluster.
     pub fn cluster_at(&self, address: &Endpoint) -> Option<&str> {
-        let lists = |c: &ClusterEntry| c.peers.iter().any(|p| p.addresses().contains(address));
         let current = self.current_cluster.as_deref().and_then(|c| self.clusters.get_key_value(c));
-        current.into_iter().chain(self.clusters.iter()).find(|(_, entry)| lists(entry)).map(|(key, _)| key.as_str())
+        let listings = current.into_iter().chain(&self.clusters).flat_map(|(key, entry)| {
+            let there = entry.peers.iter().filter(|peer| peer.addresses().contains(address));
+            there.map(move |peer| (key.as_str(), entry.is_for(peer)))
+        });
+        listings.min_by_key(|(_, is_usable)| !is_usable).map(|(key, _)| key)
+    }
+
+    /// Returns the entry that holds a credential. A restricted member can issue any client id, so another entry with
+    /// the same one takes precedence.
+    pub fn holder_of(&self, client_id: &str) -> Option<(&String, &ClusterEntry)> {
+        let holders = self.clusters.iter().filter(|(_, entry)| entry.client_id == client_id);
+        holders.min_by_key(|(_, entry)| entry.restricted_issuer().is_some())
     }
 
     /// Adds the cluster of a newly bootstrapped agent to the config file (cli.md §5), and returns whether it became the
@@ -335,23 +383,54 @@ impl Config {
     }
 
     /// Stores a verified credential and makes its cluster the current one. The other fields of an existing entry are
-    /// kept.
-    pub fn log_in(&mut self, new: ClusterEntry) {
+    /// kept. Returns the key of the entry.
+    pub fn log_in(&mut self, new: ClusterEntry) -> String {
+        if let Some(issuer) = new.restricted_issuer() {
+            return self.log_in_restricted(new, issuer);
+        }
         let (key, listed) = (new.cluster_id.clone(), new.peers.clone());
+        // Pins and addresses that came from a restricted member must not serve an administrator's credential.
+        if let Some(issuer) = self.clusters.get(&key).and_then(ClusterEntry::restricted_issuer) {
+            let moved = self.clusters.remove(&key).map(|entry| (issuer.to_string(), entry));
+            self.clusters.extend(moved);
+        }
         for (_, other) in self.clusters.iter_mut().filter(|(id, _)| **id != key) {
-            other.peers.retain(|p| !listed.iter().any(|member| member.is_same(p)));
+            other.peers.retain(|p| p.is_restricted() || !listed.iter().any(|member| member.is_same(p)));
         }
         let entry = self.clusters.entry(key.clone()).or_insert_with(|| ClusterEntry { peers: vec![], ..new.clone() });
         (entry.client_id, entry.client_secret) = (new.client_id, new.client_secret);
         entry.pinned_keys.extend(new.pinned_keys);
         listed.into_iter().for_each(|peer| entry.list_peer(peer));
-        self.current_cluster = Some(key);
+        self.current_cluster = Some(key.clone());
+        key
+    }
+
+    /// Stores a restricted member's credential, with no other peer than that member. If the file has another credential
+    /// for the cluster, the new entry has the member's id as its key, and the other entry remains the current one.
+    fn log_in_restricted(&mut self, mut new: ClusterEntry, issuer: PeerId) -> String {
+        let id = issuer.to_string();
+        new.peers.retain(|peer| peer.peer_id == id);
+        new.pinned_keys.retain(|peer, _| *peer == id);
+        for (_, old) in self.clusters.extract_if(.., |_, entry| entry.restricted_issuer() == Some(issuer)) {
+            (new.name, new.extra) = (old.name, old.extra);
+        }
+        let other = self.clusters.get(&new.cluster_id);
+        let key = if other.is_some() { id } else { new.cluster_id.clone() };
+        // The other entry is of no use if its first agent has been set up again as this member.
+        let stays_current = other.is_some_and(|other| {
+            other.restricted_issuer().is_none()
+                && other.addresses().first().is_some_and(|first| !new.addresses().contains(first))
+        });
+        self.current_cluster = Some(if stays_current { &new.cluster_id } else { &key }.clone());
+        self.clusters.insert(key.clone(), new);
+        key
     }
 
     /// Returns the config file's entry for the cluster whose only peer is `peer_id`, as a bootstrap creates it. `peers
     /// add` merges that entry into the entry with the key `caller`, which is therefore never returned.
     pub fn newcomer(&self, caller: &str, peer_id: &str) -> Option<&ClusterEntry> {
-        let is_it = |c: &ClusterEntry| matches!(c.peers.as_slice(), [only] if only.peer_id == peer_id);
+        let is_it =
+            |c: &ClusterEntry| matches!(c.peers.as_slice(), [only] if only.peer_id == peer_id && !only.is_restricted());
         self.clusters.iter().find(|(key, c)| key.as_str() != caller && is_it(c)).map(|(_, c)| c)
     }
 

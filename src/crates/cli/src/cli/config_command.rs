@@ -216,6 +216,7 @@ async fn add_peer(globals: &Globals, urls: &[String], name: Option<&str>) -> Res
         let error = error.with_fact("expected", &config.clusters[&key].cluster_id).with_fact("it says", cluster_id);
         return Err(error.with_hint(format!("arctic peers add {}", shell_word(&endpoints[0].to_string()))));
     }
+    let peer_id = session.confirmed_id(&key, peer_id).await?;
     let entry = peer_entry(&peer_id, name.unwrap_or_default(), &endpoints);
     Config::update_cluster(&path, &key, |cluster| {
         cluster.peers.retain(|p| p.peer_id != peer_id);
@@ -267,7 +268,12 @@ fn change(config: &mut Config, globals: &Globals, key: &str, value: &str) -> Res
         "default_peer" => {
             let cluster = config.choose_cluster(given(&globals.cluster))?.to_owned();
             let peer = listed_peer(&config.clusters[&cluster], value)?;
-            config.clusters.entry(cluster).or_default().default_peer = peer;
+            let entry = config.clusters.entry(cluster).or_default();
+            if super::config::restricted_id(&peer) != entry.restricted_issuer() {
+                return Err(wrong("a peer that may get your credential")
+                    .with_hint("a restricted member gets only its own credentials; reach it with --peer NAME"));
+            }
+            entry.default_peer = peer;
         }
         "output_format" if ["table", "json", "yaml"].contains(&value) => {
             config.preferences.get_or_insert_default().output_format = Some(value.to_owned());

@@ -131,11 +131,13 @@ async fn rotate(globals: &Globals, update_config: bool) -> Result<(), CliError> 
     ];
     show_secret(&session, response.json, &labels)?;
     if let (true, false, Some((path, cluster))) = (update_config, session.writing.dry_run, place) {
+        session.check_responder()?;
         let (id, secret) = (response.client_id, response.client_secret.unwrap_or_default());
         let mut before = id.clone();
         Config::update_cluster(&path, &cluster, |entry| {
             before = std::mem::replace(&mut entry.client_id, id.clone());
             entry.client_secret = secret;
+            entry.set_restricted_issuer(session.client.restricted_responder());
         })?;
         session.log.hint(&format!("Configuration saved to {}", path.display()));
         if before != id && !before.is_empty() {

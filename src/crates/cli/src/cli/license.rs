@@ -9,9 +9,13 @@ use super::{
     names::sort_by_name,
     output::{self, Column, Noun, cell_plain},
     session::{CliSession, given},
+    trust::AGENT_RESTRICTED,
 };
 use arctic_agent::api::responses::{Identity, LicenseState, Peer, Usage};
 use serde_json::{Value, json, value::RawValue};
+
+/// The errors which mean that the agent has rejected the credential, or that the CLI has withheld it.
+const NO_CREDENTIAL: [&str; 4] = ["UNAUTHORIZED", "AGENT_KEY_MISMATCH", "TLS_UNAVAILABLE", AGENT_RESTRICTED];
 
 const DOCUMENT: Noun = Noun {
     keys: &[
@@ -48,14 +52,20 @@ pub async fn run(globals: &Globals, command: &LicenseCommand) -> Result<(), CliE
         LicenseCommand::Create(args) => return license_create::run(globals, args),
         LicenseCommand::Status | LicenseCommand::Show => {}
     }
-    let session = CliSession::open(globals).await?;
+    let mut session = CliSession::open(globals).await?;
     if matches!(command, LicenseCommand::Status) {
         session.client.without_license_warning();
     }
     match (command, session.call::<LicenseState>(ApiCall::get("/v1/license")).await) {
         (LicenseCommand::Show, response) => session.print_one(&DOCUMENT, response?.license),
         (_, Ok(response)) => status(&session, response),
-        (_, Err(e)) if e.code == "UNAUTHORIZED" && given(&globals.url).is_some() => public_status(&session).await,
+        (_, Err(e)) if NO_CREDENTIAL.contains(&e.code.as_str()) && given(&globals.url).is_some() => {
+            // The identity is public and needs no pin, unless it is proxied, which takes the credential.
+            if given(&globals.peer).is_none() {
+                session.client.trust.config.clusters.clear();
+            }
+            public_status(&session, &e).await
+        }
         (_, Err(e)) => Err(e),
     }
 }
@@ -157,9 +167,12 @@ fn status_text(response: &LicenseState) -> String {
 
 /// Prints the license id and the cluster id, which an agent reveals even without a credential (cli.md §5). An operator
 /// can compare these ids to see whether two agents have different licenses.
-async fn public_status(session: &CliSession) -> Result<(), CliError> {
+async fn public_status(session: &CliSession, cause: &CliError) -> Result<(), CliError> {
     let Identity { license_id, cluster_id, .. } = session.identity().await?;
     session.log.warn("you have no credential for this agent, so its license state is unknown");
+    if cause.code != "UNAUTHORIZED" {
+        session.log.hint(&format!("No credential was sent: {}", cause.text));
+    }
     let object = json!({ "license_id": license_id, "cluster_id": cluster_id, "state": "unknown" });
     let text =
         output::labelled([("License ID", license_id), ("Cluster ID", cluster_id), ("State", "unknown".to_owned())]);

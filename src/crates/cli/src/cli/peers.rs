@@ -7,7 +7,7 @@ use super::{
     amounts::bytes_text,
     args::{Globals, PeerArgument, PeersAddArgs, PeersCommand, PeersListArgs, PeersUpdateArgs},
     client::ApiCall,
-    config::{Config, SharedCredential},
+    config::{ClusterEntry, Config, SharedCredential},
     errors::CliError,
     invitations,
     names::{Named, check_name, service_line, sort_by_name},
@@ -114,6 +114,7 @@ pub(super) async fn join(session: &CliSession, body: &Value) -> Result<Peer, Cli
         return Ok(peer);
     }
     let listed = match fold_newcomer(session, &peer.id).await {
+        Ok(_) if session.client.restricted_responder().is_some() => Ok(()),
         Ok(key) => list_in_config(session, key.as_ref().or(session.cluster.as_ref()), &peer),
         Err(e) => Err(e),
     };
@@ -155,6 +156,20 @@ pub async fn fold_newcomer(session: &CliSession, peer_id: &str) -> Result<Option
     let (Some(caller), Some(path)) = (&session.cluster, &session.config_path) else { return Ok(None) };
     let identity = session.identity().await?;
     let surviving = if identity.cluster_id.is_empty() { caller } else { &identity.cluster_id };
+    session.check_responder()?;
+    if let Some(entry) = session.entry().filter(|entry| entry.restricted_issuer().is_some()) {
+        let moved = ClusterEntry { cluster_id: surviving.clone(), ..entry.clone() };
+        return Config::update(path, |config| Some(config.log_in(moved)));
+    }
+    let is_restricted = |key| session.config.clusters.get(key).is_some_and(|entry| entry.restricted_issuer().is_some());
+    if let Some(entry) = session.entry().filter(|_| is_restricted(surviving)) {
+        // The entry of a restricted member is never merged with an administrator's.
+        let moved = ClusterEntry { cluster_id: surviving.clone(), ..entry.clone() };
+        return Config::update(path, |config| {
+            config.clusters.remove(caller);
+            Some(config.log_in(moved))
+        });
+    }
     let newcomer = session.config.newcomer(caller, peer_id);
     if newcomer.is_none() && surviving == caller {
         return Ok(None);
@@ -200,6 +215,7 @@ async fn update(globals: &Globals, args: &PeersUpdateArgs) -> Result<(), CliErro
 fn rename_in_config(session: &CliSession, id: &str, name: &str) -> Result<(), CliError> {
     let listed = session.entry().is_some_and(|c| c.peers.iter().any(|p| p.peer_id == id && p.name != name));
     let (Some(cluster), Some(path), true) = (&session.cluster, &session.config_path, listed) else { return Ok(()) };
+    session.check_responder()?;
     Config::update_cluster(path, cluster, |entry| {
         entry.peers.iter_mut().filter(|p| p.peer_id == id).for_each(|p| name.clone_into(&mut p.name));
     })
@@ -210,6 +226,7 @@ async fn delete(globals: &Globals, peer: &str) -> Result<(), CliError> {
     let session = CliSession::open(globals).await?;
     let id = session.peer_id_for_write("peer", peer).await?;
     let gone = session.find::<Peer>(format!("/v1/peers/{id}")).await?;
+    session.check_responder()?;
     // Read the admission mode first, because deleting the peer may invalidate this session's credential.
     let admission = approval::read_mode(&session).await;
     // Skip the prompt for the agent's own peer and for unknown peers, because the agent rejects those deletions.

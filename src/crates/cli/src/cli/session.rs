@@ -132,8 +132,12 @@ impl CliSession {
                     .map(str::to_owned),
             };
             session.client.call_at(vec![agent], 1);
+            if let Some(key) = session.cluster.clone() {
+                session.settle_issuer(&key).await;
+            }
         } else if wanted.is_some() || !session.config.clusters.is_empty() {
             let key = session.config.choose_cluster(wanted)?.to_owned();
+            session.settle_issuer(&key).await;
             let entry = &session.config.clusters[&key];
             entry.check_addresses(session.log)?;
             session.client.call_at(entry.addresses(), entry.addresses_of_first());
@@ -203,6 +207,33 @@ impl CliSession {
         client.timeout_is_chosen = globals.timeout.is_some();
         let writing = Writing::of(globals)?;
         Ok(CliSession { config, config_path, cluster: None, client, view, log, writing, guessed: false })
+    }
+
+    /// Completes a cluster's entry that an earlier release wrote; see [`Trust::settle_issuer`].
+    pub async fn settle_issuer(&mut self, cluster: &str) {
+        self.client.trust.settle_issuer(cluster, self.client.timeout, self.log).await;
+        self.config = self.client.trust.config.clone();
+    }
+
+    /// Returns the id under which the connected agent may enter the config file's entry `cluster`. A restricted member
+    /// could lie about its id, so `claimed` counts only if nothing else is known.
+    pub async fn confirmed_id(&self, cluster: &str, claimed: String) -> Result<String, CliError> {
+        let Some(agent) = self.client.agent() else { return Ok(claimed) };
+        let confirmed = self.client.trust.id_in(cluster, agent, self.client.timeout, self.log).await?;
+        Ok(confirmed.or(self.client.restricted_responder().map(|id| id.to_string())).unwrap_or(claimed))
+    }
+
+    /// Fails if the responses come from a restricted member that did not issue the stored credential. Commands call
+    /// this before they change the config file according to a response.
+    pub fn check_responder(&self) -> Result<(), CliError> {
+        match self.client.restricted_responder().zip(self.entry()) {
+            Some((member, entry)) if entry.restricted_issuer() != Some(member) => {
+                let text = format!("{member} is a restricted member, whose responses cannot change your config file");
+                Err(CliError::new(Exit::Denied, "FORBIDDEN", text)
+                    .with_hint("send this request to a member that is not restricted"))
+            }
+            _ => Ok(()),
+        }
     }
 
     pub fn entry(&self) -> Option<&ClusterEntry> {
@@ -311,6 +342,7 @@ impl CliSession {
     /// when its license is suspended, the name comes from the config file.
     pub async fn own_peer(&self) -> Result<Peer, CliError> {
         let Identity { peer_id: id, .. } = self.call(ApiCall::identity().no_failover()).await?;
+        let id = self.client.restricted_responder().map_or(id, |member| member.to_string());
         let listed = self.entry().and_then(|c| c.peers.iter().find(|p| p.peer_id == id && !p.name.is_empty()));
         let name = match self.call::<Peer>(ApiCall::get(format!("/v1/peers/{id}")).no_failover()).await {
             Ok(peer) => peer.name,

@@ -5,6 +5,7 @@ use super::{
     files::{self, FileLock},
     log::Log,
 };
+use base64::{Engine, engine::general_purpose::URL_SAFE_NO_PAD};
 use serde::{Deserialize, Serialize};
 use std::{collections::BTreeMap, fs, io, path::PathBuf, time::Duration};
 
@@ -67,6 +68,12 @@ impl TokenCache {
         let text = self.path.as_ref().filter(private).and_then(|path| fs::read_to_string(path).ok());
         text.and_then(|t| serde_json::from_str(&t).ok()).unwrap_or_default()
     }
+}
+
+/// Reads a claim of an access token without verifying the token.
+pub fn claim_of(token: &str, name: &str) -> Option<String> {
+    let claims = URL_SAFE_NO_PAD.decode(token.split('.').nth(1)?).ok()?;
+    serde_json::from_slice::<serde_json::Value>(&claims).ok()?[name].as_str().map(str::to_owned)
 }
 
 #[cfg(test)]

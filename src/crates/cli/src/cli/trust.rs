@@ -1,25 +1,28 @@
 //! Opens connections to agents: chooses between TLS and plain HTTP, and checks the agent's key against the pins in the
 //! config file (cli.md §5).
 
+mod compat;
 mod handshake;
 mod policy;
+mod restricted;
 
 pub use policy::Purpose;
+pub use restricted::AGENT_RESTRICTED;
 
 use super::{
     args::Globals,
     client::{ApiCall, Client},
-    config::{ClusterEntry, Config, PeerEntry},
+    config::{ClusterEntry, Config, PeerEntry, restricted_id},
     errors::{CliError, Exit},
     exchange::{Connection, ExchangeError, PreparedRequest, connect, exchange, is_loopback, is_of_this_host},
     log::Log,
     session::{credential_of, given},
     tokens::TokenCache,
-    values::{agent_url, is_https, parse_agent_url},
+    values::{agent_url, is_https, parse_agent_url, parsed},
 };
-use arctic_agent::api::responses::{FromJson, Identity, Peer, PeerList};
+use arctic_agent::api::responses::{Bootstrapped, FromJson, Identity, Peer, PeerList};
 use arctic_core::{
-    model::{Endpoint, PublicKey},
+    model::{Endpoint, PeerId, PublicKey},
     wire::handshake::IDENTITY_PATH,
 };
 use handshake::handshake;
@@ -52,8 +55,15 @@ pub struct Trust {
     /// The addresses that the operator wrote with `https://`.
     https: BTreeSet<Endpoint>,
     reached: RefCell<BTreeMap<Endpoint, Reached>>,
-    /// Keys that count as pinned, although the config file did not have them when it was read.
-    learned: RefCell<BTreeSet<PublicKey>>,
+    /// Keys that count as pinned, although the config file did not have them when it was read, with the ids of their
+    /// owners.
+    learned: RefCell<BTreeMap<PublicKey, String>>,
+    /// The peer id that each agent has claimed. Nothing proves it, so it is used only to withhold a secret.
+    claimed: RefCell<BTreeMap<Endpoint, String>>,
+    /// The addresses at which this command has met a restricted member.
+    restricted: RefCell<BTreeMap<Endpoint, PeerId>>,
+    /// The client ids that restricted members have issued during this command.
+    issued: RefCell<BTreeMap<String, PeerId>>,
     /// Whether this is the request that asks a member about an unknown key, which must not start another such request.
     is_vouching: bool,
     warned_of: RefCell<BTreeSet<Endpoint>>,
@@ -81,7 +91,7 @@ impl Trust {
 
     /// Returns the trust for a client that sends any credential to an agent that this command has already accepted.
     pub fn for_same_agents(&self) -> Self {
-        Self { reached: self.reached.clone(), ..Self::default() }
+        Self { reached: self.reached.clone(), claimed: self.claimed.clone(), ..Self::default() }
     }
 
     pub fn uses_tls(&self, agent: &Endpoint) -> bool {
@@ -97,10 +107,13 @@ impl Trust {
     }
 
     /// Accepts the key that an agent created in its bootstrap, provided that the response came over TLS.
-    pub fn note_bootstrap(&self, agent: &Endpoint, key: PublicKey) {
-        if self.uses_tls(agent) {
+    pub fn note_bootstrap(&self, agent: &Endpoint, made: &Bootstrapped) {
+        let peer_id = made.peer_id.clone().unwrap_or_default();
+        self.note_issued(made.client_id.as_deref().unwrap_or_default(), restricted_id(&peer_id));
+        self.claimed.borrow_mut().insert(agent.clone(), peer_id.clone());
+        if let Some(key) = parsed(&made.peer_public_key).filter(|_| self.uses_tls(agent)) {
             self.reached.borrow_mut().insert(agent.clone(), Reached::Tls(Some(key)));
-            self.learned.borrow_mut().insert(key);
+            self.learned.borrow_mut().insert(key, peer_id);
         }
     }
 
@@ -130,7 +143,7 @@ impl Trust {
         let needs_tls = is_demanded || is_protected && !self.allows_http;
         let was_plain = self.reached.borrow().get(agent) == Some(&Reached::Plain);
         let prefers_tls = !was_plain && (is_protected || self.is_pinning || !is_loopback(agent));
-        if needs_tls || prefers_tls && offers_tls(agent, limit).await? {
+        if needs_tls || prefers_tls && self.offers_tls(agent, limit).await? {
             let Ok(outcome) = timeout(limit, handshake(connect(agent, limit).await?)).await else {
                 return Err(ExchangeError::unsent(agent, "TLS handshake timeout".to_owned()));
             };
@@ -138,11 +151,17 @@ impl Trust {
                 Ok((stream, key)) => {
                     let checked = self.check_key(agent, key, &required, purpose, limit, log).await;
                     checked.map_err(|e| ExchangeError::refused(agent, e))?;
+                    if let Some(key) = key {
+                        if !purpose.is_public {
+                            self.ask_for_id(agent, key, limit).await?;
+                        }
+                        self.check_restricted(agent, Some(key), request, purpose, is_local)?;
+                    }
                     self.reached.borrow_mut().insert(agent.clone(), Reached::Tls(key));
                     return Ok(Connection::Tls(Box::new(stream)));
                 }
                 Err(e) if needs_tls => {
-                    return Err(match offers_tls(agent, limit).await {
+                    return Err(match self.offers_tls(agent, limit).await {
                         Ok(false) => ExchangeError::refused(agent, no_tls(agent, is_demanded)),
                         _ => ExchangeError::unsent(agent, format!("TLS handshake failed: {e}")),
                     });
@@ -152,6 +171,7 @@ impl Trust {
             }
         }
         let stream = connect(agent, limit).await?;
+        self.check_restricted(agent, None, request, purpose, is_local)?;
         self.reached.borrow_mut().insert(agent.clone(), Reached::Plain);
         let has_secret = !purpose.is_public || !request.body.is_empty();
         if has_secret && !is_local && has_pins {
@@ -198,17 +218,19 @@ impl Trust {
             }
             return Ok(());
         };
-        if cluster.pinned_keys.values().any(|pin| *pin == key.to_string()) || self.learned.borrow().contains(&key) {
+        if cluster.pinned_keys.values().any(|pin| *pin == key.to_string()) || self.learned.borrow().contains_key(&key) {
             return Ok(());
         }
-        let Some(member) = self.member_with_key(cluster, agent, key, limit, log).await else {
-            let text = format!("the key of the agent at {agent} is not pinned for cluster {cluster_key}");
-            return Err(wrong_key(text, Some(key))
-                .with_fact("cause", "the host is new or was set up again, or another machine answers in its place")
-                .with_fact("check", "`arctic cluster identity` on that host shows its key")
-                .with_hint(format!("if the keys match: arctic login --url {} --agent-key {key}", agent_url(agent))));
+        if let Some(issuer) =
+            cluster.restricted_issuer().filter(|_| !cluster.addresses().contains(agent) && purpose.client_id.is_some())
+        {
+            return Err(restricted::valid_only_at(issuer, agent));
+        }
+        let members = self.ask_for_members(cluster, agent, limit, log).await.unwrap_or_default();
+        let Some(member) = members.into_iter().find(|peer| peer.public_key == key.to_string()) else {
+            return Err(not_pinned(agent, key, cluster_key));
         };
-        self.learned.borrow_mut().insert(key);
+        self.learned.borrow_mut().insert(key, member.id.clone());
         let pin = |cluster: &mut ClusterEntry| drop(cluster.pinned_keys.insert(member.id, member.public_key));
         if let Some(Err(e)) = self.config_path.as_ref().map(|path| Config::update_cluster(path, cluster_key, pin)) {
             log.debug(&format!("cannot pin the key of the agent at {agent}: {}", e.text));
@@ -216,28 +238,93 @@ impl Trust {
         Ok(())
     }
 
-    /// Asks the pinned agents of a cluster which member has `key`. This is how the CLI learns the key of a host that
+    /// Returns the id of the agent according to the pins or the administrators of a cluster in the config file. It fails
+    /// if the administrators do not know the agent's key, and returns `None` if none of them can be asked.
+    pub async fn id_in(
+        &self,
+        cluster_key: &str,
+        agent: &Endpoint,
+        limit: Duration,
+        log: Log,
+    ) -> Result<Option<String>, CliError> {
+        let Some((cluster, key)) = self.config.clusters.get(cluster_key).zip(self.key_of(agent)) else {
+            return Ok(None);
+        };
+        if let Some((id, _)) = cluster.pinned_keys.iter().find(|(_, pin)| **pin == key.to_string()) {
+            return Ok(Some(id.clone()));
+        }
+        if let Some(id) = self.learned.borrow().get(&key) {
+            return Ok(Some(id.clone()));
+        }
+        let Some(members) = self.ask_for_members(cluster, agent, limit, log).await else { return Ok(None) };
+        match members.into_iter().find(|peer| peer.public_key == key.to_string()) {
+            None if self.expected_key.is_none() && !is_of_this_host(agent).await => {
+                Err(not_pinned(agent, key, cluster_key))
+            }
+            member => Ok(member.map(|member| member.id)),
+        }
+    }
+
+    /// Asks the pinned administrators of a cluster for its members. This is how the CLI learns the key of a host that
     /// joined after the operator logged in.
-    async fn member_with_key(
+    async fn ask_for_members(
         &self,
         cluster: &ClusterEntry,
         unknown: &Endpoint,
-        key: PublicKey,
         limit: Duration,
         log: Log,
-    ) -> Option<Peer> {
-        if self.is_vouching {
+    ) -> Option<Vec<Peer>> {
+        if self.is_vouching || cluster.restricted_issuer().is_some() {
             return None;
         }
-        let pinned = cluster.peers_in_order().filter(|peer| cluster.pinned_keys.contains_key(&peer.peer_id));
+        let pinned = cluster
+            .peers_in_order()
+            .filter(|peer| !peer.is_restricted() && cluster.pinned_keys.contains_key(&peer.peer_id));
         let agents = pinned.flat_map(PeerEntry::addresses).filter(|address| address != unknown).collect();
+        let client = self.client_for(cluster, agents, limit, log);
+        let listed = Box::pin(client.json::<PeerList>(ApiCall::get("/v1/peers"))).await;
+        let peers = listed.inspect_err(|e| log.debug(&format!("no member confirms the key: {}", e.text))).ok()?.peers;
+        Some(peers.into_iter().filter(is_member).collect())
+    }
+
+    /// Returns a client that uses a cluster's credential, and accepts no key beyond the pins.
+    fn client_for(&self, cluster: &ClusterEntry, agents: Vec<Endpoint>, limit: Duration, log: Log) -> Client {
         let mut client = Client::new(agents, credential_of(cluster), TokenCache::new(None, log), log);
         client.trust = Self { config: self.config.clone(), is_vouching: true, ..Self::default() };
         client.timeout = limit;
         client.without_warnings();
-        let listed = Box::pin(client.json::<PeerList>(ApiCall::get("/v1/peers"))).await;
-        let peers = listed.inspect_err(|e| log.debug(&format!("no member confirms the key: {}", e.text))).ok()?.peers;
-        peers.into_iter().find(|peer| is_member(peer) && peer.public_key == key.to_string())
+        client
+    }
+
+    /// Asks in plain HTTP whether the agent serves TLS to operators. Trying a handshake would not do, because an agent of
+    /// release 0.1.0 that is not bootstrapped never answers a ClientHello.
+    async fn offers_tls(&self, agent: &Endpoint, limit: Duration) -> Result<bool, ExchangeError> {
+        Ok(self.identity_on(Connection::Plain(connect(agent, limit).await?), agent, limit).await?.tls)
+    }
+
+    /// Asks an agent for its id, unless that is already known.
+    async fn ask_for_id(&self, agent: &Endpoint, key: PublicKey, limit: Duration) -> Result<(), ExchangeError> {
+        if self.claimed.borrow().contains_key(agent) || !self.owners_of(key).is_empty() {
+            return Ok(());
+        }
+        let Ok(Ok((stream, _))) = timeout(limit, handshake(connect(agent, limit).await?)).await else {
+            return Err(ExchangeError::unsent(agent, "TLS handshake failed".to_owned()));
+        };
+        self.identity_on(Connection::Tls(Box::new(stream)), agent, limit).await.map(drop)
+    }
+
+    async fn identity_on(
+        &self,
+        connection: Connection,
+        agent: &Endpoint,
+        limit: Duration,
+    ) -> Result<Identity, ExchangeError> {
+        let response = exchange(connection, agent, &PreparedRequest::get(IDENTITY_PATH), limit).await;
+        let body =
+            serde_json::from_slice(&response.map_err(ExchangeError::of_earlier_request)?.body).unwrap_or_default();
+        let identity = Identity::read(&body).unwrap_or_default();
+        self.claimed.borrow_mut().insert(agent.clone(), identity.peer_id.clone());
+        Ok(identity)
     }
 
     fn warn_once(&self, agent: &Endpoint, log: Log, problem: &str) {
@@ -256,13 +343,11 @@ pub fn is_member(row: &Peer) -> bool {
     row.self_name.is_some()
 }
 
-/// Asks in plain HTTP whether the agent serves TLS to operators. Trying a handshake would not do, because an agent of
-/// release 0.2.0 that is not bootstrapped never answers a ClientHello.
-async fn offers_tls(agent: &Endpoint, limit: Duration) -> Result<bool, ExchangeError> {
-    let request = PreparedRequest::get(IDENTITY_PATH);
-    let response = exchange(Connection::Plain(connect(agent, limit).await?), agent, &request, limit).await;
-    let body = serde_json::from_slice(&response.map_err(ExchangeError::of_earlier_request)?.body).unwrap_or_default();
-    Ok(Identity::read(&body).is_ok_and(|identity| identity.tls))
+fn not_pinned(agent: &Endpoint, key: PublicKey, cluster_key: &str) -> CliError {
+    wrong_key(format!("the key of the agent at {agent} is not pinned for cluster {cluster_key}"), Some(key))
+        .with_fact("cause", "the host is new or was set up again, or another machine answers in its place")
+        .with_fact("check", "`arctic cluster identity` on that host shows its key")
+        .with_hint(format!("if the keys match: arctic login --url {} --agent-key {key}", agent_url(agent)))
 }
 
 fn wrong_key(text: String, presented: Option<PublicKey>) -> CliError {
@@ -277,6 +362,6 @@ fn no_tls(agent: &Endpoint, is_demanded: bool) -> CliError {
         false => "upgrade that agent, reach it through another one with --peer NAME, or pass --allow-http",
     };
     CliError::new(Exit::Unreachable, "TLS_UNAVAILABLE", text)
-        .with_fact("cause", "it runs release 0.2.0 or older, or a proxy or another machine answers in its place")
+        .with_fact("cause", "it runs release 0.1.0, or a proxy or another machine answers in its place")
         .with_hint(hint)
 }

@@ -47,6 +47,7 @@ pub async fn run(globals: &Globals, args: &UpArgs) -> Result<(), CliError> {
     let is_new = identity.cluster_id.is_empty();
     let session = if is_new {
         let made = bootstrap(&new, globals, args).await?;
+        check_role(invitation.as_ref(), &made)?;
         enter(globals, new, made).await?
     } else {
         let session = of_member(globals, &agent, &identity.cluster_id).await?;
@@ -64,6 +65,16 @@ pub async fn run(globals: &Globals, args: &UpArgs) -> Result<(), CliError> {
         Some(invitation) => join(&session, invitation, site.as_ref()).await,
         None => report_membership(&session, is_new, site.as_ref()).await,
     }
+}
+
+/// Keeps a host that was invited as a restricted member from being pinned as an administrator.
+fn check_role(invitation: Option<&Invitation>, made: &Bootstrapped) -> Result<(), CliError> {
+    let is_restricted = made.peer_id.as_deref().and_then(config::restricted_id).is_some();
+    if invitation.is_some_and(|invitation| invitation.is_restricted) && !is_restricted {
+        let text = "the invitation is for a restricted member, but the agent claims the identity of an administrator";
+        return Err(CliError::new(Exit::General, "CONFLICT", text).with_hint("run the command on that host"));
+    }
+    Ok(())
 }
 
 /// Warns if the agent does not announce an address from `--public-address`, which only a bootstrap can set.
@@ -145,7 +156,7 @@ async fn enter(globals: &Globals, mut new: CliSession, made: Bootstrapped) -> Re
     new.client.auth = credential.auth();
     use_recovery_token_if_internal(globals, &mut new).await?;
     let login = access::keep_login(globals, &new, Some(credential)).await?;
-    open(globals, &login.cluster_id).await
+    open(globals, &login.entry).await
 }
 
 /// Makes the session use the recovery token if the agent has `API_ACCESS=internal` and therefore accepts no credential.
@@ -165,13 +176,14 @@ async fn use_recovery_token_if_internal(globals: &Globals, session: &mut CliSess
 async fn of_member(globals: &Globals, agent: &Endpoint, cluster_id: &str) -> Result<CliSession, CliError> {
     let mut session = CliSession::open(globals).await?;
     let listed = session.config.cluster_at(agent).map(str::to_owned);
-    if let Some(key) = listed.or_else(|| session.config.clusters.get_key_value(cluster_id).map(|(key, _)| key.clone()))
-    {
+    let stored = listed.or_else(|| session.config.clusters.get_key_value(cluster_id).map(|(key, _)| key.clone()));
+    let restricted = config::restricted_id(&session.identity().await?.peer_id);
+    if let Some(key) = stored.filter(|key| session.config.clusters[key].restricted_issuer() == restricted) {
         return open(globals, &key).await;
     }
     access::prove_by_host(&mut session).await?;
     let login = access::keep_login(globals, &session, None).await?;
-    open(globals, &login.cluster_id).await
+    open(globals, &login.entry).await
 }
 
 async fn open(globals: &Globals, cluster: &str) -> Result<CliSession, CliError> {

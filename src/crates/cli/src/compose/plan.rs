@@ -193,6 +193,8 @@ impl Planning<'_> {
         warnings: &mut Vec<String>,
     ) -> Option<Change> {
         let Some(live) = live else {
+            // A restricted member that poses as a new agent must not be added as an administrator.
+            let is_restricted_namesake = |live: &LivePeer| live.id.is_restricted() && same_name(&live.name, &peer.name);
             let (about, bootstrap) = match contact {
                 Contact::Unreachable => {
                     warnings.push(format!(
@@ -201,7 +203,7 @@ impl Planning<'_> {
                     ));
                     return None;
                 }
-                _ if peer.site.restricted == Some(true) => {
+                _ if peer.site.restricted.unwrap_or_else(|| self.live.peers.iter().any(is_restricted_namesake)) => {
                     warnings.push(format!(
                         "peer {} is skipped, because a restricted member joins with `arctic peers invite --restricted`",
                         peer.name

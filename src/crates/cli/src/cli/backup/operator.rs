@@ -92,7 +92,7 @@ impl Login {
         }
         let issued = backup.issue_credential(now, &mut Rng::from_seed(license_create::seed()?)).map_err(failed)?;
         Ok(issued.map(|(client_id, secret)| {
-            let entry = ClusterEntry {
+            let mut entry = ClusterEntry {
                 cluster_id: cluster_id.to_string(),
                 customer_id: license.customer_id().to_string(),
                 client_id: client_id.to_string(),
@@ -101,6 +101,7 @@ impl Login {
                 pinned_keys: backup.members.iter().map(|p| (p.peer_id.to_string(), p.public_key.to_string())).collect(),
                 ..ClusterEntry::default()
             };
+            entry.set_restricted_issuer(Some(backup.summary.peer_id).filter(|own| own.is_restricted()));
             Self { path, entry }
         }))
     }

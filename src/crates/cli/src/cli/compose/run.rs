@@ -607,7 +607,9 @@ impl<'a> Run<'a> {
     /// Adds the compose file's peers to their cluster's entry in the config file. Creates the entry if the credential
     /// came from `--credentials-file`.
     async fn save_config(&self) {
-        let Some(path) = &self.session.config_path else { return };
+        let (Some(path), None) = (&self.session.config_path, self.session.client.restricted_responder()) else {
+            return;
+        };
         let Some(fresh) = self.entry_to_save().await else { return };
         let known = self.session.config.clusters.get(&fresh.cluster_id).map(|c| c.peers.as_slice()).unwrap_or_default();
         let lists = |e: &PeerEntry| known.iter().any(|p| p.peer_id == e.peer_id && p.name == e.name);

@@ -11,7 +11,7 @@ use crate::{
         session::{CliSession, agent_address, given},
         together::together,
         tokens::TokenCache,
-        trust::is_member,
+        trust::{AGENT_RESTRICTED, is_member},
         values::parsed,
     },
     compose::{ClusterFile, Contact, Live, LivePeer, LiveRoute, LiveService, Peer, Site, View},
@@ -39,7 +39,10 @@ pub struct Survey {
 
 /// Requests the identity of every peer in the compose file, and then reads the cluster state from one of them.
 pub async fn survey(globals: &Globals, file: &ClusterFile, reach: &ReachArgs) -> Result<Survey, CliError> {
-    let session = CliSession::without_agent(globals)?;
+    let mut session = CliSession::without_agent(globals)?;
+    if let Ok(key) = session.config.choose_cluster(given(&globals.cluster)).map(str::to_owned) {
+        session.settle_issuer(&key).await;
+    }
     let identities = identify_all(&session, &file.peers).await;
     let mut survey =
         Survey { session, live: Live::default(), contacts: Vec::new(), unreached: Vec::new(), control_peer: None };
@@ -87,10 +90,15 @@ impl Survey {
     ) -> Result<(), CliError> {
         let credentials = reach.credentials_file.as_deref().map(credentials_of).transpose()?.unwrap_or_default();
         let control_peers = control_peers(globals, &self.session, file, &self.contacts, clusters, &credentials);
-        if control_peers.is_empty() && !self.unreached.is_empty() {
+        let is_restricted = |(peer, contact): (&Peer, &Contact)| matches!(contact, Contact::Bootstrapped(id) if is_restricted(peer, *id));
+        if control_peers.is_empty() && file.peers.iter().zip(&self.contacts).any(is_restricted) {
+            (self.session, self.live) = open_usual_agent(globals).await?;
+            self.control_peer = connected_peer(&self.live);
+        } else if control_peers.is_empty() && !self.unreached.is_empty() {
             self.connect_to_usual_agent(globals, file).await;
         }
-        let is_unusable = |e: &CliError| [API_ACCESS_INTERNAL, "TLS_UNAVAILABLE"].contains(&e.code.as_str());
+        let is_unusable =
+            |e: &CliError| [API_ACCESS_INTERNAL, AGENT_RESTRICTED, "TLS_UNAVAILABLE"].contains(&e.code.as_str());
         let mut control_peers = control_peers.into_iter().peekable();
         while let Some(control_peer) = control_peers.next() {
             self.live = match connect_to(globals, &mut self.session, &control_peer, &credentials).await {
@@ -106,13 +114,7 @@ impl Survey {
     /// Connects to the agent that other commands would use, if its cluster has a peer of the compose file that did not
     /// respond directly. All members that the file lists may be behind NAT, this host included.
     async fn connect_to_usual_agent(&mut self, globals: &Globals, file: &ClusterFile) {
-        let opened = async {
-            let mut session = CliSession::open(&Globals { peer: None, ..globals.clone() }).await?;
-            let live = of_session(&session).await?;
-            session.client.pin_agent();
-            Ok::<_, CliError>((session, live))
-        };
-        match opened.await {
+        match open_usual_agent(globals).await {
             Ok((session, live)) if !hidden_members(file, &self.contacts, &live).is_empty() => {
                 self.control_peer = connected_peer(&live);
                 (self.session, self.live) = (session, live);
@@ -170,6 +172,18 @@ impl Survey {
         }
         Ok(())
     }
+}
+
+async fn open_usual_agent(globals: &Globals) -> Result<(CliSession, Live), CliError> {
+    let mut session = CliSession::open(&Globals { peer: None, ..globals.clone() }).await?;
+    let live = of_session(&session).await?;
+    session.client.pin_agent();
+    Ok((session, live))
+}
+
+/// Returns whether the compose file, or the id with which the peer has responded, makes it a restricted member.
+fn is_restricted(peer: &Peer, id: PeerId) -> bool {
+    id.is_restricted() || peer.site.restricted == Some(true)
 }
 
 /// Returns the place in the compose file and the id of each peer that did not respond directly but is a member. A peer
@@ -242,6 +256,13 @@ fn control_peers<'f>(
         _ => None,
     });
     let mut members: Vec<ControlPeer<'f>> = members.collect();
+    // A restricted member serves only its own credential, and no other peer does.
+    members.retain(|member| {
+        let has_given = credentials.contains_key(&member.peer.name) || credentials.contains_key(&member.id.to_string());
+        let stored = member.entry(&session.config).filter(|_| !is_token && !has_given);
+        let issuer = stored.and_then(|key| session.config.clusters[&key].restricted_issuer());
+        is_at_url || issuer.map_or(!is_restricted(member.peer, member.id), |issuer| issuer == member.id)
+    });
     let is_known = |control_peer: &ControlPeer<'_>| {
         let given =
             [&control_peer.peer.name, &control_peer.id.to_string()].iter().any(|key| credentials.contains_key(*key));
@@ -278,7 +299,8 @@ impl ControlPeer<'_> {
     fn entry(&self, config: &Config) -> Option<String> {
         let id = self.id.to_string();
         let is_it = |c: &ClusterEntry| c.cluster_id == self.cluster_id || c.peers.iter().any(|p| p.peer_id == id);
-        config.clusters.iter().find(|(_, c)| !c.client_secret.is_empty() && is_it(c)).map(|(key, _)| key.clone())
+        let found = config.clusters.iter().filter(|(_, c)| !c.client_secret.is_empty() && is_it(c));
+        found.min_by_key(|(_, c)| c.restricted_issuer().is_some()).map(|(key, _)| key.clone())
     }
 }
 
@@ -374,6 +396,9 @@ pub fn public_client(session: &CliSession, agents: Vec<Endpoint>, is_pinning: bo
 
 async fn identify(client: &Client) -> Result<Identified, CliError> {
     let Identity { peer_id, cluster_id, .. } = client.json(ApiCall::identity()).await?;
+    if let Some(member) = client.restricted_responder().filter(|_| client.agent_key().is_some()) {
+        return Ok((Contact::Bootstrapped(member), cluster_id));
+    }
     let contact = if cluster_id.is_empty() { Contact::Unbootstrapped } else { Contact::Bootstrapped(id_of(&peer_id)?) };
     Ok((contact, cluster_id))
 }

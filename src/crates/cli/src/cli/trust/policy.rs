@@ -15,8 +15,8 @@ pub struct Purpose<'a> {
 }
 
 pub enum Requirement<'a> {
-    /// The agent must own a key that is pinned for the cluster with this key in the config file. Any member will do,
-    /// because every member may receive the cluster's credential.
+    /// The agent must own a key that is pinned for the cluster with this key in the config file. The module
+    /// `restricted` then decides what a restricted member may get.
     Member(&'a str, &'a ClusterEntry),
     /// No key is known for the agent, but the operator relies on TLS, so the request must not fall back to plain HTTP.
     Encryption,
@@ -33,7 +33,7 @@ pub fn requirement<'a>(
     is_pinning: bool,
 ) -> Requirement<'a> {
     let client_id = purpose.client_id.filter(|_| !purpose.is_public);
-    let of_credential = config.clusters.iter().find(|(_, cluster)| Some(cluster.client_id.as_str()) == client_id);
+    let of_credential = client_id.and_then(|id| config.holder_of(id));
     // An operator who sets up the agent of this host again does not need to confirm its new key.
     let at_address = config.cluster_at(agent).filter(|_| !(is_pinning && is_local));
     let Some((key, cluster)) = of_credential.or_else(|| config.clusters.get_key_value(at_address?)) else {
@@ -41,7 +41,8 @@ pub fn requirement<'a>(
         return if config.has_pins() && !is_exempt { Requirement::Encryption } else { Requirement::Nothing };
     };
     let mut listed = cluster.peers.iter().filter(|peer| peer.addresses().contains(agent)).peekable();
-    let was_never_pinned = listed.peek().is_some() && listed.all(|p| !cluster.pinned_keys.contains_key(&p.peer_id));
+    let was_never_pinned =
+        listed.peek().is_some() && listed.all(|p| !p.is_restricted() && !cluster.pinned_keys.contains_key(&p.peer_id));
     if cluster.pinned_keys.is_empty() || was_never_pinned && !purpose.is_failover {
         return Requirement::Nothing;
     }
