@@ -14,7 +14,7 @@ use netns_tests::agent::{Agent, AgentSettings, Cli};
 use netns_tests::cluster::up_and_join;
 use netns_tests::lab::{Host, Lab};
 use netns_tests::probe::require;
-use netns_tests::service::{TcpService, seen_from};
+use netns_tests::service::{TcpService, seen_from, seen_from_within};
 use netns_tests::topology::{Profile, SERVER, SERVER_DIRECT, ThreeSites, at};
 use netns_tests::vendor::{Grant, Vendor};
 use netns_tests::world::{DEADLINE, MIRROR_PORT, PRODUCT, World, exit_towards, wait};
@@ -23,6 +23,7 @@ use rustix::process::Signal;
 /// The servers behind the services with the transports `tcp` and `kcp`.
 const SERVERS: [IpAddr; 2] = [SERVER, SERVER_DIRECT];
 const INBOX_PORT: u16 = 514;
+const ORDERS_PORT: u16 = 515;
 /// A wait that is long enough for a TCP client to retransmit its SYN.
 const TWO_SYNS: Duration = Duration::from_millis(1500);
 
@@ -113,7 +114,7 @@ fn clients_are_served_if_only_the_path_probes_are_blocked() {
 }
 
 #[test]
-fn an_opening_connection_fails_over_to_the_next_target() {
+fn an_opening_connection_fails_over_unless_its_data_has_left() {
     if !require(&PRODUCT) {
         return;
     }
@@ -139,8 +140,35 @@ fn an_opening_connection_fails_over_to_the_next_target() {
     post_all();
     assert_eq!(assert_delivered(&inbox, &servers), [ThreeSites::TOKYO; 3]);
 
-    // The end of the first streams may still be under way, and must not pass for tokyo's receipt of the next ones.
-    drop_input(&sites.tokyo, "");
+    let (report, orders) = mpsc::channel();
+    let serve = move |mut stream: &TcpStream| {
+        stream.read_exact(&mut [0; 5])?;
+        report.send(stream.local_addr()?.ip().to_canonical()).map_err(io::Error::other)
+    };
+    let _orders = TcpService::start(&sites.exchange, at(Ipv6Addr::UNSPECIFIED.into(), ORDERS_PORT), serve).unwrap();
+    let _mirrors = servers.map(|server| TcpService::mirror(&sites.exchange, at(server, MIRROR_PORT)).unwrap());
+    // tokyo still receives streams and passes them on, but its peers no longer hear it.
+    for host in [&sites.oslo, &sites.london] {
+        drop_input(host, &format!("ip saddr {}", ThreeSites::TOKYO));
+    }
+    thread::scope(|scope| {
+        let london = &sites.london;
+        for server in servers {
+            scope.spawn(move || {
+                assert_eq!(seen_from_within(london, at(server, MIRROR_PORT), DEADLINE).unwrap(), ThreeSites::OSLO);
+            });
+            scope.spawn(move || {
+                let mut stream = london.run(|| TcpStream::connect(at(server, ORDERS_PORT))).unwrap();
+                stream.set_read_timeout(Some(DEADLINE)).unwrap();
+                stream.write_all(b"order").unwrap();
+                // An order that is written after the failover is served by oslo.
+                let ended = stream.read(&mut [0]).map_err(|e| e.kind());
+                assert!(matches!(ended, Ok(0) | Err(ErrorKind::ConnectionReset)), "{server}: {ended:?}");
+            });
+        }
+    });
+    let orders: Vec<IpAddr> = orders.try_iter().collect();
+    assert!(servers.iter().all(|server| orders.iter().filter(|at| *at == server).count() <= 1), "{orders:?}");
     post_all();
     assert_eq!(assert_delivered(&inbox, &servers), [ThreeSites::OSLO; 3]);
 }

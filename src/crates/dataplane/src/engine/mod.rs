@@ -9,8 +9,8 @@ use crate::{
     kcp::{self, Kcp},
     lifecycle::{Control, Duty, Phase},
     proxy::{
-        Admission, Chooser, Copier, Destinations, Exit, Intercept, ListenError, Reachability, Source, SynAckGate,
-        Targets, synack,
+        Admission, Chooser, Copier, Destinations, Exit, Intercept, ListenError, Outages, Reachability, Source,
+        SynAckGate, Targets, synack,
     },
     shaper::Shaper,
     snapshots::{self, Snapshots},
@@ -26,7 +26,7 @@ use arctic_core::{
 };
 use arctic_host::env::{EngineSetup, InterceptPorts, TunnelState, system_seed};
 use arctic_linux::sockets;
-use arctic_transport::budget::Budget;
+use arctic_transport::{Instance, budget::Budget};
 use queries::Queries;
 use std::{
     future::ready,
@@ -38,7 +38,7 @@ use std::{
 use tokio::{
     net::{TcpListener, TcpStream},
     sync::{mpsc, watch},
-    time::timeout,
+    time::{Instant, timeout},
 };
 
 /// The time that peers have during a reload to switch to the new process, before the old process closes their kcp
@@ -324,7 +324,8 @@ fn assemble(
     let identity = Identity::new(&config.key, snapshots()).map_err(EngineError::Identity)?;
     let counters = Arc::new(Counters::default());
     let shaper = Arc::new(Shaper::new(local, snapshots(), lifecycle()));
-    let kcp = Arc::new(Kcp::new(config, seed()?, budget.clone(), traversal.clone(), lifecycle()));
+    let instance = Instance(Rng::from_seed(seed()?).bytes());
+    let kcp = Arc::new(Kcp::new(config, seed()?, instance, budget.clone(), traversal.clone(), lifecycle()));
     let copier = Arc::new(Copier::new(budget, counters.clone(), timing, lifecycle()));
     let connections = Arc::new(Connections::new(host.own_mark, config.usage.clone()));
     let exit = Exit {
@@ -338,6 +339,7 @@ fn assemble(
         copier: copier.clone(),
         detours: config.detours.clone(),
         admission: Admission::default(),
+        instance,
         connections: connections.clone(),
     };
     let pools = Arc::new(Pools::new(host.clone(), identity, timing, config.detours.clone(), connections, lifecycle()));
@@ -365,6 +367,7 @@ fn assemble(
         copier,
         destinations: Destinations::default(),
         targets: Targets::default(),
+        outages: Outages::default(),
         next_ticket: AtomicU64::new(Rng::from_seed(seed()?).u64()),
     };
     Ok(Parts { source: Arc::new(source), exit: Arc::new(exit), prober })
@@ -377,9 +380,10 @@ fn seed() -> Result<[u8; 32], EngineError> {
 /// Applies each forwarding snapshot to the engine's state for peers and services, and samples the traffic rates, until
 /// a reload or shutdown.
 async fn maintain(source: Arc<Source>) {
-    let Source { forwarding, lifecycle, counters, shaper, pools, chooser, targets, .. } = &*source;
+    let Source { forwarding, lifecycle, counters, shaper, pools, chooser, targets, outages, .. } = &*source;
     let follow = |snapshot: Arc<Forwarding>| {
         pools.follow(&snapshot);
+        outages.follow(Instant::now(), &snapshot);
         chooser.prune(&snapshot);
         targets.prune(&snapshot);
         counters.prune(&snapshot);

@@ -22,6 +22,7 @@ use arctic_core::{
 };
 use arctic_host::env::{Clock, Detours, EngineSetup, SystemClock, UsageSource};
 use arctic_transport::{
+    Instance,
     budget::Budget,
     kcp::{endpoint::Endpoint, session::PacketCounts},
     noise::StaticKey,
@@ -85,6 +86,7 @@ impl Kcp {
     pub fn new(
         setup: &EngineSetup,
         seed: [u8; 32],
+        instance: Instance,
         budget: Arc<Budget>,
         traversal: Arc<Traversal>,
         lifecycle: Lifecycle,
@@ -95,6 +97,7 @@ impl Kcp {
         let relay = Relay::new(setup.key.x25519_secret(), rng.fork());
         let mut endpoint = Endpoint::with_budget(setup.key.x25519_secret(), has_aes(), rng, known, budget);
         endpoint.set_parity(setup.parity);
+        endpoint.set_instance(instance);
         let shared = Arc::new(Shared::new(endpoint, relay));
         let (counted, routes) = (shared.clone(), traversal.clone());
         let collect = move |used: &mut _| {

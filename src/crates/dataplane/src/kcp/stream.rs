@@ -6,10 +6,13 @@ use crate::{
     stream::{Carrier, RoundTrip},
 };
 use arctic_core::model::{Mono, Transport};
-use arctic_transport::kcp::{
-    endpoint::Handle,
-    frame::{End, StreamId},
-    session::{Progress, Session},
+use arctic_transport::{
+    Instance,
+    kcp::{
+        endpoint::Handle,
+        frame::{End, StreamId},
+        session::{Progress, Session},
+    },
 };
 use std::{
     future::poll_fn,
@@ -64,7 +67,7 @@ impl View {
         });
         match progress {
             Progress::Blocked => Poll::Pending,
-            // The target peer acknowledged none of the stream, so it can be retried in another session.
+            // The target peer acknowledged none of the stream, so it may not have seen it.
             Progress::Reset { untouched: true } => Poll::Ready(Err(io::ErrorKind::NotConnected.into())),
             Progress::Reset { untouched: false } => Poll::Ready(Err(io::ErrorKind::ConnectionReset.into())),
             progress => Poll::Ready(Ok(progress)),
@@ -93,11 +96,14 @@ impl View {
 }
 
 impl KcpStream {
-    /// Returns a function that tells whether the target peer has acknowledged any byte of the kcp stream. The function
-    /// also returns true if the session no longer has that information.
-    pub fn acknowledgement_check(&self) -> impl Fn() -> bool + Send + 'static {
-        let view = self.0.clone();
-        move || view.with_session(|session| session.is_untouched(view.stream)) != Some(true)
+    /// Returns the target peer's process, if it has named itself and the session has not ended.
+    pub fn instance(&self) -> Option<Instance> {
+        self.0.shared.lock().endpoint.peer_instance(self.0.session)
+    }
+
+    /// Returns the time since the session last received a packet.
+    pub fn silence(&self) -> Option<Duration> {
+        self.0.with_session(|session| self.0.shared.now() - session.last_heard)
     }
 
     /// Returns whether the target peer is known to have acknowledged any of the stream. Returns false if the session

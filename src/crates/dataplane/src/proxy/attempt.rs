@@ -5,63 +5,28 @@ use super::{
     copy::Copier,
     hedge::{Action, Connect, Connected, HedgedAttempt, Leg, NotOpened, Outcome, Plan, Reply, Status, refused},
     opening::{Opening, Progress},
+    source::{Source, is_replaced},
 };
 use crate::{
-    kcp::{Kcp, KcpStream},
-    snapshots::Snapshots,
-    stream::Carrier,
+    kcp::KcpStream,
+    stats::Refusal,
     tcp::{DialError, Given, Target, TlsStream},
-    timing::Timing,
 };
-use arctic_core::model::{PeerId, PublicKey, Transport, X25519Public, lock};
+use arctic_core::model::{PeerId, PublicKey, X25519Public};
 use arctic_linux::sockets;
+use arctic_transport::Instance;
 use std::{
     future::poll_fn,
-    sync::{Arc, Mutex},
+    io,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
 };
 use tokio::{
     net::TcpStream,
-    time::{Instant, timeout_at},
+    time::{Instant, timeout, timeout_at},
 };
-
-/// Tracks whether the target peer has acknowledged any part of a stream. After such an acknowledgement the destination
-/// may be acting on the client's bytes, so the stream must not be sent again to a fallback target.
-#[derive(Default)]
-pub(super) struct Receipts {
-    is_acknowledged: bool,
-    /// For each transport connection on which the stream was sent, a function that tells whether the target peer has
-    /// acknowledged any of the stream.
-    checks: Vec<(Transport, Box<dyn Fn() -> bool + Send>)>,
-}
-
-impl Receipts {
-    pub fn is_acknowledged(&mut self) -> bool {
-        self.is_acknowledged |= self.checks.iter().any(|(_, check)| check());
-        self.is_acknowledged
-    }
-
-    fn watch_tcp(&mut self, tcp: &Arc<TcpStream>) {
-        // The end of the previous stream may still await its acknowledgement, which says nothing about this stream. If
-        // that arrives between the two calls, the start comes out too low, which errs on the safe side.
-        let acknowledged = sockets::acknowledged_bytes(tcp).unwrap_or(0);
-        let start = acknowledged + sockets::unacknowledged_bytes(tcp).unwrap_or(0) as u64;
-        // A strong reference would keep an abandoned connection open, and it would deliver its bytes later.
-        let tcp = Arc::downgrade(tcp);
-        let check = move || {
-            tcp.upgrade().is_some_and(|tcp| !sockets::acknowledged_bytes(&tcp).is_ok_and(|bytes| bytes <= start))
-        };
-        self.checks.push((Transport::Tcp, Box::new(check)));
-    }
-
-    /// Records whether the target peer had acknowledged any of the stream on a connection that has failed. Call this
-    /// before dropping the connection, because it cannot be queried afterwards.
-    fn handle_failure(&mut self, transport: Transport) {
-        self.is_acknowledged();
-        if transport == Transport::Kcp {
-            self.checks.retain(|(of, _)| *of != Transport::Kcp);
-        }
-    }
-}
 
 /// The transport that carries a service's flows to its target peer.
 pub(super) enum Via {
@@ -113,6 +78,21 @@ impl Stream {
         }
     }
 
+    fn instance(&self) -> Option<Instance> {
+        match self {
+            Self::Tcp(carrier, _) => carrier.instance(),
+            Self::Kcp(stream) => stream.instance(),
+        }
+    }
+
+    fn last_heard(&self) -> Option<Instant> {
+        let silence = match self {
+            Self::Tcp(carrier, _) => sockets::last_acknowledged(carrier.tcp()).ok(),
+            Self::Kcp(stream) => stream.silence(),
+        };
+        Instant::now().checked_sub(silence?)
+    }
+
     /// Removes the TCP user timeout from the connection to the target peer, so that the kernel keeps retransmitting
     /// during an outage instead of aborting the connection. Does nothing for kcp.
     fn lift_user_timeout(&self) {
@@ -140,27 +120,24 @@ impl Legs {
 
 /// One attempt to open a stream at a target peer.
 pub(super) struct Attempt<'a> {
-    pub kcp: &'a Kcp,
-    pub copier: &'a Arc<Copier>,
-    pub forwarding: &'a Snapshots,
-    pub timing: &'a Timing,
+    pub source: &'a Source,
     pub peer: PeerId,
     pub via: &'a Via,
     /// The client's connection, or `None` while its SYN-ACK is held back.
     pub client: Option<&'a TcpStream>,
     pub opening: &'a mut Opening,
-    /// The record of whether the target peer has acknowledged any of the stream. It is present only if the service has
-    /// another target peer to fail over to.
-    pub receipts: Option<&'a Mutex<Receipts>>,
+    /// Shows [`HedgedAttempt::has_data_left`] to the caller, also while the attempt runs.
+    pub has_data_left: &'a AtomicBool,
 }
 
 impl Attempt<'_> {
     pub async fn run(&mut self) -> Result<(Stream, Progress), NotOpened> {
-        let mut hedged = HedgedAttempt::new(self.via.plan(), self.peer, self.timing);
+        let mut hedged = HedgedAttempt::new(self.via.plan(), self.peer, &self.source.timing);
         let mut legs = Legs::default();
         loop {
+            self.has_data_left.store(hedged.has_data_left(), Relaxed);
             match hedged.poll_action().expect("every result is followed by an action") {
-                Action::Connect(how) => match self.connect(how).await {
+                Action::Connect(how) => match self.connect(how, hedged.needs_instance()).await {
                     Ok(Some((leg, stream))) => {
                         hedged.handle_connected(Instant::now(), self.describe(leg, &stream));
                         legs.0[leg as usize] = Some((stream, Progress::default()));
@@ -168,21 +145,32 @@ impl Attempt<'_> {
                     Ok(None) => hedged.handle_empty_pool(),
                     Err(why) => hedged.handle_connect_failure(Instant::now(), why),
                 },
-                Action::Send { leg, with_ticket } => self.begin(&legs.get(leg).0, with_ticket),
+                Action::Send { leg, with_ticket } => {
+                    if hedged.is_first_copy() {
+                        self.opening.header.ticket = Some(self.source.next_ticket.fetch_add(1, Relaxed));
+                    }
+                    self.opening.begin(with_ticket);
+                    let (stream, progress) = legs.get(leg);
+                    progress.withholds_data = leg != Leg::Fresh && !hedged.has_data_left() && self.is_stale(stream);
+                }
                 Action::Wait { leg, until, reads_client } => {
                     let (stream, progress) = legs.get(leg);
-                    match timeout_at(until, self.reply(stream, progress, reads_client)).await {
+                    match timeout_at(until, self.reply(&mut hedged, stream, progress, reads_client)).await {
                         Ok(reply) => hedged.handle_reply(Instant::now(), reply),
                         Err(_) => {
                             let owes_delivery = || self.opening.owes_delivery(self.client);
                             hedged.handle_timeout(Instant::now(), self.status(stream), owes_delivery);
+                            if hedged.is_connecting() {
+                                // The leg has stayed silent.
+                                self.source.outages.handle_failure(Instant::now(), self.peer);
+                            }
                         }
                     }
                 }
                 Action::Inspect(leg) => hedged.handle_status(Instant::now(), self.status(&legs.get(leg).0)),
                 Action::LiftUserTimeout(leg) => legs.get(leg).0.lift_user_timeout(),
                 Action::Close(leg) => drop(legs.take(leg)),
-                Action::Release(leg) => legs.take(leg).0.release(self.copier),
+                Action::Release(leg) => legs.take(leg).0.release(&self.source.copier),
                 Action::DiscardIdle => self.pool().discard_idle(),
                 Action::Finish(Outcome::Opened(leg)) => {
                     // From now on, the reader at the other end may pause indefinitely.
@@ -200,19 +188,24 @@ impl Attempt<'_> {
 
     /// Gets a TCP connection or a kcp stream to the target peer. Returns `None` if `how` allows only a pooled
     /// connection and the pool is empty.
-    async fn connect(&mut self, how: Connect) -> Result<Option<(Leg, Stream)>, NotOpened> {
+    async fn connect(&mut self, how: Connect, needs_instance: bool) -> Result<Option<(Leg, Stream)>, NotOpened> {
         let unreachable = |e: DialError| refused(e.refusal(), e);
-        let given = match how {
+        let mut given = match how {
             Connect::Session(limit) => {
                 let Via::Kcp { x25519_key, .. } = self.via else { unreachable!("only a plan with kcp uses a session") };
                 let stream =
-                    self.kcp.open(x25519_key.0, limit).await.map_err(|(refusal, why)| refused(refusal, why))?;
+                    self.source.kcp.open(x25519_key.0, limit).await.map_err(|(refusal, why)| refused(refusal, why))?;
                 return Ok(Some((Leg::Kcp, Stream::Kcp(stream))));
             }
             Connect::PoolOrDial => Some(self.pool().give().await.map_err(unreachable)?),
             Connect::Pool => self.pool().take().map(Given::Ready),
             Connect::Dial => Some(Given::Dialled(self.pool().dial_for_flow().await.map_err(unreachable)?)),
         };
+        if needs_instance && let Some(Given::Dialled(carrier)) = &mut given {
+            let greeted = timeout(self.source.timing.handshake, carrier.read_greeting()).await;
+            let greeted = greeted.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));
+            greeted.map_err(|e| refused(Refusal::TargetUnreachable, e))?;
+        }
         Ok(given.map(|given| match given {
             Given::Ready(carrier) => (Leg::Pooled, Stream::Tcp(carrier, self.pool().clone())),
             Given::Dialled(carrier) => (Leg::Fresh, Stream::Tcp(carrier, self.pool().clone())),
@@ -220,39 +213,51 @@ impl Attempt<'_> {
     }
 
     fn describe(&self, leg: Leg, stream: &Stream) -> Connected {
+        let instance = stream.instance();
         let (supports_tickets, round_trip) = match stream {
             Stream::Tcp(carrier, _) => {
                 let round_trip = sockets::shortest_round_trip(carrier.tcp()).ok().flatten();
                 (carrier.supports_tickets(), round_trip.unwrap_or_default())
             }
-            // Only a TLS handshake reveals whether the target peer supports tickets.
+            // Only a TLS handshake reveals whether an earlier release supports tickets.
             Stream::Kcp(stream) => {
                 (self.via.pool().is_some_and(|pool| pool.supports_tickets()), stream.smoothed_round_trip())
             }
         };
-        Connected { leg, supports_tickets, round_trip }
+        Connected { leg, supports_tickets: supports_tickets || instance.is_some(), instance, round_trip }
     }
 
-    fn begin(&mut self, stream: &Stream, with_ticket: bool) {
-        self.opening.begin(with_ticket);
-        let Some(receipts) = self.receipts else { return };
-        match stream {
-            Stream::Tcp(carrier, _) => lock(receipts).watch_tcp(carrier.tcp()),
-            Stream::Kcp(stream) => {
-                lock(receipts).checks.push((Transport::Kcp, Box::new(stream.acknowledgement_check())))
-            }
-        }
+    /// Returns whether there is a sign that the process at the other end of an existing connection has gone.
+    fn is_stale(&self, stream: &Stream) -> bool {
+        let instance = stream.instance();
+        // A process that is killed resets its TCP connections, but its kcp sessions just fall silent.
+        let by_tcp = self.via.pool().filter(|_| matches!(stream, Stream::Kcp(_))).and_then(|pool| pool.instance());
+        (by_tcp.is_some() && by_tcp != instance)
+            || self.source.outages.is_stale(self.peer, instance, || stream.last_heard())
     }
 
-    async fn reply(&mut self, stream: &mut Stream, progress: &mut Progress, reads_client: bool) -> Reply {
+    async fn reply(
+        &mut self,
+        hedged: &mut HedgedAttempt<'_>,
+        stream: &mut Stream,
+        progress: &mut Progress,
+        reads_client: bool,
+    ) -> Reply {
         let client = self.client.filter(|_| reads_client);
-        let (reply, transport) = poll_fn(|cx| match stream {
-            Stream::Tcp(tcp, _) => self.opening.poll(cx, tcp, progress, client).map(|reply| (reply, tcp.transport())),
-            Stream::Kcp(kcp) => self.opening.poll(cx, kcp, progress, client).map(|reply| (reply, kcp.transport())),
+        let reply = poll_fn(|cx| {
+            let (reply, greeted_as) = match stream {
+                Stream::Tcp(tcp, _) => (self.opening.poll(cx, tcp, progress, client), tcp.instance()),
+                Stream::Kcp(kcp) => (self.opening.poll(cx, kcp, progress, client), None),
+            };
+            hedged.handle_progress(progress.has_data, greeted_as);
+            self.has_data_left.store(hedged.has_data_left(), Relaxed);
+            reply
         })
         .await;
-        if let (Reply::Broken(_), Some(receipts)) = (&reply, self.receipts) {
-            lock(receipts).handle_failure(transport);
+        match reply {
+            Reply::Accepted | Reply::Refused(_) => self.source.outages.handle_reply(self.peer, stream.instance()),
+            Reply::Broken(_) => self.source.outages.handle_failure(Instant::now(), self.peer),
+            Reply::Declined | Reply::Malformed(_) | Reply::ClientLeft => {}
         }
         reply
     }
@@ -265,7 +270,10 @@ impl Attempt<'_> {
             }
             Stream::Kcp(stream) => (stream.is_acknowledged(), None),
         };
-        Status { is_acknowledged, last_ack, is_target_down: self.forwarding.borrow().unreachable.contains(&self.peer) }
+        let forwarding = self.source.forwarding.borrow();
+        let can_reconnect =
+            is_replaced(&forwarding, self.opening.header.service, self.peer) && !self.opening.has_client_ended();
+        Status { is_acknowledged, last_ack, is_target_down: forwarding.unreachable.contains(&self.peer), can_reconnect }
     }
 }
 
@@ -273,9 +281,10 @@ impl Attempt<'_> {
 mod tests {
     use super::*;
     use crate::{
-        stats::Refusal,
         tests::{NEVER, Pair, Server, eventually, lasting_port, no_timeouts, read_all},
+        timing::Timing,
     };
+    use arctic_core::model::Transport;
     use std::time::Duration;
     use tokio::io::AsyncWriteExt;
 

@@ -4,6 +4,7 @@
 use super::{
     carrier::ProxyCarrier,
     copy::{Copier, MAX_FLOWS, Shape, Start, start_small},
+    tickets::SeenTickets,
 };
 use crate::{
     diagnostics::Called,
@@ -28,7 +29,7 @@ use arctic_core::{
 };
 use arctic_host::env::{Detours, FlowEnds};
 use arctic_linux::{net::EngineStream, ports, sockets};
-use arctic_transport::{Role, recent::Recent};
+use arctic_transport::{Instance, Role};
 use rustls::ServerConfig;
 use std::{
     future::poll_fn,
@@ -50,10 +51,6 @@ const MAX_HANDSHAKES_PER_ADDRESS: usize = 512;
 /// The limit on one peer's connections that are waiting for a stream header. These are its pooled connections and flows
 /// whose header is still in flight.
 pub(crate) const MAX_IDLE_PER_PEER: usize = 256;
-/// The number of recent stream IDs (tickets) that the target peer remembers, so that a stream that is sent on two
-/// connections is opened only once. An ID needs to be remembered only briefly, because the source peer normally
-/// abandons an unresponsive connection after 15 s.
-const MAX_TICKETS: usize = 131_072;
 /// How long a connection without a stream may stay silent despite keepalive probes. Only a flow is worth waiting out an
 /// outage for, and dead connections would use up `MAX_IDLE_PER_PEER`.
 const IDLE_SILENCE_MAX: Duration = Duration::from_secs(120);
@@ -80,6 +77,8 @@ pub(crate) struct Exit {
     pub copier: Arc<Copier>,
     pub detours: Arc<dyn Detours>,
     pub admission: Admission,
+    /// Tells source peers which connections share the tickets in `admission`.
+    pub instance: Instance,
     pub connections: Arc<Connections>,
 }
 
@@ -91,7 +90,7 @@ pub(crate) struct Admission {
     /// The permits that limit the connections waiting for a stream header, by peer.
     idle: Arc<Permits<PeerId>>,
     dialled: Arc<Permits<Dialled>>,
-    seen_tickets: Mutex<Recent<(PeerId, u64)>>,
+    seen_tickets: Mutex<SeenTickets>,
 }
 
 impl Default for Admission {
@@ -100,7 +99,7 @@ impl Default for Admission {
             handshakes: Permits::new(MAX_HANDSHAKES_PER_ADDRESS, MAX_HANDSHAKES),
             idle: Permits::new(MAX_IDLE_PER_PEER, usize::MAX),
             dialled: Permits::new(usize::MAX, MAX_FLOWS),
-            seen_tickets: Mutex::new(Recent::new(MAX_TICKETS)),
+            seen_tickets: Mutex::default(),
         }
     }
 }
@@ -113,6 +112,21 @@ enum HeaderError {
     Ended,
     #[error("timed out waiting for the stream header")]
     TooSlow,
+}
+
+/// A connection that waits for a stream. If the wait ends without one, even by the cancellation of its task, the source
+/// peer is told that nothing was read.
+struct Idle<'a, S: ProxyCarrier> {
+    carrier: &'a mut S,
+    has_stream: bool,
+}
+
+impl<S: ProxyCarrier> Drop for Idle<'_, S> {
+    fn drop(&mut self) {
+        if let Some(connection) = self.carrier.as_tcp_mut().filter(|_| !self.has_stream) {
+            connection.decline_streams();
+        }
+    }
 }
 
 impl Exit {
@@ -166,6 +180,7 @@ impl Exit {
         drop(permit);
         self.connections.watch(&mut carrier, peer, Origin::Accepted);
         let Some(idle) = self.admission.idle.take(peer) else {
+            carrier.decline_streams();
             return self.counters.refuse(Refusal::Busy, format_args!("peer {peer} has too many idle connections"));
         };
         let revoked =
@@ -181,8 +196,8 @@ impl Exit {
     async fn serve_streams(&self, carrier: TlsStream, peer: PeerId, idle: Permit<PeerId>) {
         let mut next = Some((carrier, idle));
         while let Some((carrier, idle)) = next {
-            let Some(carrier) = self.serve_stream(carrier, peer, Some(idle)).await else { return };
-            let Some(idle) = self.admission.idle.take(peer) else { return carrier.disable_reset_on_drop() };
+            let Some(mut carrier) = self.serve_stream(carrier, peer, Some(idle)).await else { return };
+            let Some(idle) = self.admission.idle.take(peer) else { return carrier.decline_streams() };
             next = Some((carrier, idle));
         }
     }
@@ -195,7 +210,9 @@ impl Exit {
         let forwarding = self.forwarding.borrow().clone();
         let (peer, _) = forwarding.peers.iter().find(|(_, path)| path.public_key == key).ok_or_else(unknown)?;
         sockets::set_reset_on_drop(&tcp, true)?;
-        Ok((TlsStream::new(tcp, secured), *peer, key))
+        let mut carrier = TlsStream::new(tcp, secured);
+        carrier.greet(self.instance)?;
+        Ok((carrier, *peer, key))
     }
 
     /// Serves one stream from an authenticated peer. Until the stream header has arrived, the `idle` permit counts the
@@ -210,11 +227,7 @@ impl Exit {
         drop(idle);
         match read {
             Ok(Some((header, early))) => self.open_and_copy(carrier, peer, header, early).await,
-            Ok(None) => {
-                // The connection was never used: the source peer replaced it or shut down.
-                carrier.disable_reset_on_drop();
-                None
-            }
+            Ok(None) => None,
             Err(e) => {
                 self.counters.refuse(Refusal::Protocol, format_args!("stream from peer {peer}: {e}"));
                 self.refuse(carrier, StreamRefusal::BadHeader).await
@@ -229,13 +242,26 @@ impl Exit {
         carrier: &mut S,
     ) -> Result<Option<(StreamHeader, Vec<u8>)>, HeaderError> {
         let mut arrived = Vec::new();
-        let begun = tokio::select! {
-            biased;
-            begun = timeout(self.timing.unused, receive_when_idle(carrier, &mut arrived)) => begun,
-            () = self.lifecycle.reached(Phase::is_draining) => return Ok(None),
+        let is_kcp = carrier.as_tcp().is_none();
+        let drained = async {
+            self.lifecycle.reached(Phase::is_draining).await;
+            if is_kcp {
+                // A kcp stream is never idle, so its first packet is about to be retransmitted.
+                sleep(self.timing.header).await;
+            }
         };
-        if !matches!(begun, Ok(Ok(Received::Bytes))) {
-            return Ok(None);
+        {
+            let mut idle = Idle { carrier: &mut *carrier, has_stream: false };
+            idle.has_stream = tokio::select! {
+                biased;
+                begun = timeout(self.timing.unused, receive_when_idle(idle.carrier, &mut arrived)) => {
+                    matches!(begun, Ok(Ok(Received::Bytes)))
+                }
+                () = drained => false,
+            };
+            if !idle.has_stream {
+                return Ok(None);
+            }
         }
         let rest = async {
             loop {
@@ -284,7 +310,7 @@ impl Exit {
             }
             return None;
         }
-        if header.ticket.is_some_and(|ticket| !self.is_first(peer, ticket)) {
+        if header.ticket.is_some_and(|ticket| !lock(&self.admission.seen_tickets).insert(peer, ticket)) {
             return self.refuse(carrier, StreamRefusal::Repeated).await;
         }
         let delivery = self.copier.deliveries.track(header.source, header.dest);
@@ -334,13 +360,6 @@ impl Exit {
             // Boxing keeps this memory out of idle connections that wait for their next stream.
             carrier = Box::pin(self.copier.carry( carrier, server, start)) => carrier,
         }
-    }
-
-    fn is_first(&self, peer: PeerId, ticket: u64) -> bool {
-        let mut seen = lock(&self.admission.seen_tickets);
-        let is_first = !seen.contains(&(peer, ticket));
-        seen.insert((peer, ticket));
-        is_first
     }
 
     fn ends_of(&self, header: &StreamHeader, by: Transport) -> FlowEnds {

@@ -4,11 +4,11 @@
 //! know. `intercept` accepts the connection, and `source` finds its service and target peer. `choice` picks the
 //! transport of an `auto` service. `hedge` decides over which connections to try the stream, `attempt` carries out
 //! those decisions, and `opening` buffers the client's bytes in the meantime. `cut_off` finds the targets that cannot
-//! reach a service's destinations.
+//! reach a service's destinations. `outages` knows which connections may lead to a process that has gone.
 //!
 //! On the target peer, `exit` checks the stream and connects to its destination. `copy` then moves the bytes on both
 //! peers, and `deliveries` lets flows finish before the engine shuts down. `carrier` adds the stream operations that
-//! only TCP connections support.
+//! only TCP connections support. `tickets` recognises a stream that arrives twice.
 
 mod attempt;
 mod carrier;
@@ -21,9 +21,11 @@ pub(crate) mod exit;
 mod hedge;
 mod intercept;
 mod opening;
+mod outages;
 mod reachability;
 mod source;
 pub(crate) mod synack;
+mod tickets;
 
 pub(crate) use choice::Chooser;
 pub(crate) use copy::Copier;
@@ -31,6 +33,7 @@ pub(crate) use cut_off::Targets;
 pub(crate) use destinations::Destinations;
 pub(crate) use exit::{Admission, Exit};
 pub(crate) use intercept::{Intercept, ListenError};
+pub(crate) use outages::Outages;
 pub(crate) use reachability::Reachability;
 pub(crate) use source::Source;
 pub(crate) use synack::SynAckGate;

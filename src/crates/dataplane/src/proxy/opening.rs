@@ -1,7 +1,7 @@
 //! A stream that is waiting for the target peer's reply. The header and the client's bytes are sent immediately, and
 //! are buffered in case they must be sent again.
 
-use super::hedge::Reply;
+use super::{carrier::ProxyCarrier, hedge::Reply};
 use crate::{
     buffers::{READ_BYTES, with_plain},
     shaper::SendQuota,
@@ -28,6 +28,10 @@ pub(super) struct Progress {
     /// The number of bytes of the stream header and client data that have been written to this connection to the target
     /// peer.
     pub sent: usize,
+    /// Whether the client's bytes have been passed to this connection. Even a write that fails may have sent some.
+    pub has_data: bool,
+    /// Whether only the stream header is sent before the reply.
+    pub withholds_data: bool,
     /// The bytes received so far: the target peer's reply to the stream header, followed by the server's first bytes.
     pub arrived: Vec<u8>,
 }
@@ -67,8 +71,13 @@ impl Opening {
             || SockRef::from(client).peek(&mut [MaybeUninit::uninit()]).is_ok_and(|bytes| bytes > 0)
     }
 
+    /// Returns whether the client has ended its direction, so that it might not notice a reset.
+    pub fn has_client_ended(&self) -> bool {
+        self.client_ended
+    }
+
     /// Sends the client's data so far, and waits for the target peer's reply.
-    pub fn poll<S: Carrier>(
+    pub fn poll<S: ProxyCarrier>(
         &mut self,
         cx: &mut Context<'_>,
         carrier: &mut S,
@@ -83,13 +92,28 @@ impl Opening {
                 Err(_) => (self.client_ended, self.client_was_reset) = (true, true),
             }
         }
-        let sent = match progress.poll_send(cx, carrier, &self.held) {
+        let sendable = if progress.withholds_data { self.header_bytes } else { self.held.len() };
+        if sendable > self.header_bytes && !progress.has_data {
+            // Data that is written to a connection which has already failed would count as sent.
+            if let Poll::Ready(reply) = progress.poll_reply(cx, carrier) {
+                return Poll::Ready(reply);
+            }
+            progress.has_data = true;
+        }
+        let sent = match progress.poll_send(cx, carrier, &self.held[..sendable]) {
             Poll::Ready(Err(e)) => Poll::Ready(Err(e)),
             _ => carrier.poll_flush(cx),
         };
         // Even if sending failed, the target peer's refusal may already have arrived.
         match (progress.poll_reply(cx, carrier), sent) {
             (Poll::Pending, Poll::Ready(Err(e))) => Poll::Ready(Reply::Broken(e)),
+            (Poll::Ready(Reply::Broken(e)), sent) => {
+                // After a write has reported a reset, a read looks like a FIN. `BrokenPipe` means that a FIN came first.
+                let was_reset = matches!(sent, Poll::Ready(Err(e)) if e.kind() != io::ErrorKind::BrokenPipe);
+                let saw_fin = e.kind() == io::ErrorKind::UnexpectedEof && !was_reset;
+                let was_declined = carrier.as_tcp().is_some_and(|connection| connection.was_declined(saw_fin));
+                Poll::Ready(if was_declined { Reply::Declined } else { Reply::Broken(e) })
+            }
             (reply, _) => reply,
         }
     }

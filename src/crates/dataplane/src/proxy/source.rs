@@ -3,7 +3,7 @@
 mod diversion;
 
 use super::{
-    attempt::{Attempt, Receipts, Stream, Via},
+    attempt::{Attempt, Stream, Via},
     carrier::ProxyCarrier,
     choice::Chooser,
     copy::{Copier, Shape, Start, flows_max, start_small},
@@ -12,6 +12,7 @@ use super::{
     destinations::Destinations,
     hedge::{NotOpened, refused},
     opening::{Opening, Progress},
+    outages::Outages,
     reachability::{Reachability, service_with_mark},
 };
 use crate::{
@@ -24,7 +25,7 @@ use crate::{
     timing::Timing,
 };
 use arctic_core::{
-    model::{Destination, PeerId, PublicKey, ServiceId, Transport, lock},
+    model::{Destination, PeerId, PublicKey, ServiceId, Transport},
     routing::{ForwardedService, Forwarding},
     wire::{ip::TCP, stream::StreamHeader},
 };
@@ -35,8 +36,8 @@ use std::{
     future::pending,
     net::SocketAddr,
     sync::{
-        Arc, Mutex,
-        atomic::{AtomicU64, Ordering::Relaxed},
+        Arc,
+        atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
     },
     time::Duration,
 };
@@ -64,6 +65,7 @@ pub(crate) struct Source {
     pub reachability: Arc<Reachability>,
     pub destinations: Destinations,
     pub targets: Targets,
+    pub outages: Outages,
     /// The next stream ticket, which is the number by which a target peer detects a stream that was sent twice. Each
     /// engine starts at a random number, so that its tickets differ from those of the previous process.
     pub next_ticket: AtomicU64,
@@ -243,13 +245,12 @@ impl Source {
     }
 
     fn opening(&self, service: ServiceId, source: SocketAddr, dest: SocketAddr) -> Opening {
-        let ticket = Some(self.next_ticket.fetch_add(1, Relaxed));
-        let header = StreamHeader { service, source, dest, transparent: false, limited: false, ticket };
+        let header = StreamHeader { service, source, dest, transparent: false, limited: false, ticket: None };
         Opening::new(header, self.shaper.lanes(service).quota_to_target(), self.counters.service(service))
     }
 
     /// Opens a stream at the service's current target peer, which is its primary target or a fallback. If that peer
-    /// goes down before it has acknowledged any of the stream, the stream moves to the target that takes over. If the
+    /// goes down before any of the client's bytes have left, the stream moves to the target that takes over. If the
     /// client has already sent data, keeps retrying for up to `OUTAGE_MAX` while no target is reachable.
     async fn open(
         self: &Arc<Self>,
@@ -262,42 +263,21 @@ impl Source {
         let started = Instant::now();
         self.counters.service(service).attempted.fetch_add(1, Relaxed);
         let mut opening = self.opening(service, source, dest);
-        let receipts = Mutex::new(Receipts::default());
-        let mut previous = None;
         loop {
             let forwarding = self.forwarding.borrow().clone();
             let known = forwarding.services.get(&service).ok_or(NotOpened::Cut)?;
             let target = known.target;
-            if previous.replace(target).is_some_and(|previous| previous != target) && lock(&receipts).is_acknowledged()
-            {
-                return Err(refused(
-                    Refusal::NoReply,
-                    "the target peer failed after it had received the start of the stream",
-                ));
-            }
             (opening.header.transparent, opening.header.limited) = (known.transparent, known.limit_mbps > 0);
             let via = self.choose(&forwarding, known)?;
             let flow = SourceFlow::new(self, service, target, via.public_key());
             let can_move = !known.other_targets.is_empty();
-            let mut attempt = Attempt {
-                kcp: &self.kcp,
-                copier: &self.copier,
-                forwarding: &self.forwarding,
-                timing: &self.timing,
-                peer: target,
-                via: &via,
-                client,
-                opening: &mut opening,
-                receipts: can_move.then_some(&receipts),
-            };
+            let has_data_left = &AtomicBool::new(false);
+            let mut attempt =
+                Attempt { source: self, peer: target, via: &via, client, opening: &mut opening, has_data_left };
             let opened = tokio::select! {
                 biased;
                 opened = flow.while_valid(attempt.run()) => opened,
-                () = flow.should_move(&receipts), if can_move => {
-                    // The abandoned connections are closed, so their checks would now give wrong results.
-                    *lock(&receipts) = Receipts::default();
-                    continue;
-                }
+                () = flow.should_move(has_data_left), if can_move => continue,
             };
             let outcome = diversion::outcome(opened.as_ref().err());
             if can_move && outcome == Outcome::Reached {
@@ -325,7 +305,8 @@ impl Source {
                 (false, _) => Duration::ZERO,
             };
             let may_pass = match &not_opened {
-                NotOpened::Refused { refusal: Refusal::TargetUnreachable, .. } => true,
+                _ if has_data_left.load(Relaxed) => false,
+                failure if failure.blames_path() => true,
                 // During an outage, the connection attempts of waiting flows use up the limit on concurrent attempts.
                 NotOpened::Refused { refusal: Refusal::Busy, .. } => {
                     self.forwarding.borrow().unreachable.contains(&target)
@@ -372,6 +353,12 @@ impl Source {
     }
 }
 
+/// Returns whether a target peer is down, and another target of the service has taken over.
+pub(super) fn is_replaced(forwarding: &Forwarding, service: ServiceId, target: PeerId) -> bool {
+    let is_down = |peer| forwarding.unreachable.contains(&peer);
+    is_down(target) && forwarding.services.get(&service).is_some_and(|service| !is_down(service.target))
+}
+
 /// Returns the input interface of a client's connection, if any route depends on the interface.
 fn entered_by(forwarding: &Forwarding, client: &TcpStream) -> Option<String> {
     if !forwarding.has_interfaces() {
@@ -415,15 +402,11 @@ impl<'a> SourceFlow<'a> {
     }
 
     /// Completes when a stream that is being opened should fail over, because its target peer is down and another
-    /// target of the service has taken over. Never completes if the failed peer has already acknowledged part of the
-    /// stream, because the destination could then get the data twice.
-    async fn should_move(&self, receipts: &Mutex<Receipts>) {
-        let is_replaced = |f: &Forwarding| {
-            f.unreachable.contains(&self.target)
-                && f.services.get(&self.service).is_some_and(|service| !f.unreachable.contains(&service.target))
-        };
-        snapshots::until(&self.source.forwarding, is_replaced).await;
-        if lock(receipts).is_acknowledged() {
+    /// target of the service has taken over. Never completes if the client's bytes have left, because the destination
+    /// could then get them twice.
+    async fn should_move(&self, has_data_left: &AtomicBool) {
+        snapshots::until(&self.source.forwarding, |f| is_replaced(f, self.service, self.target)).await;
+        if has_data_left.load(Relaxed) {
             pending::<()>().await;
         }
     }

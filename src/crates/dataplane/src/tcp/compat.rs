@@ -1,7 +1,8 @@
 //! The variants of the stream protocol, of which two engines choose one in the TLS handshake (ALPN).
 //!
-//! Release 963e031 needs [`Protocol::Plain`]. Release 867fc11 speaks the current variant. It also offers and accepts the two
-//! variants in between, so they are part of its wire format, although two released agents never agree on one of them.
+//! Release 963e031 needs [`Protocol::Plain`]. Releases 867fc11 and 4f41028 speak [`Protocol::FinalFrames`]. They also offer
+//! and accept the two variants in between, so those are part of their wire format, although two released agents never
+//! agree on one of them.
 
 use arctic_core::wire::stream::{LAST_WORDS_PROTOCOL, STREAMS_PROTOCOL, TICKETS_PROTOCOL};
 
@@ -16,13 +17,17 @@ pub(super) enum Protocol {
     /// The protocol variant that adds framing, so that consecutive streams share a connection. An aborted stream ends
     /// the connection.
     Frames,
-    /// The current variant of the stream protocol. Each side ends a stream with a final frame (`DONE` if it ended
+    /// The protocol variant in which each side ends a stream with a final frame (`DONE` if it ended
     /// cleanly, `CUT` if it was aborted), so the connection survives an aborted stream.
     FinalFrames,
+    /// The current variant of the stream protocol. The target peer begins by naming its instance, and sends a TLS
+    /// close_notify when it closes a connection without having read the next stream.
+    Instances,
 }
 
 /// The ALPN names of the stream protocol's variants, in order of preference.
-const NAMES: [(&[u8], Protocol); 3] = [
+const NAMES: [(&[u8], Protocol); 4] = [
+    (b"streams-3", Protocol::Instances),
     (LAST_WORDS_PROTOCOL, Protocol::FinalFrames),
     (STREAMS_PROTOCOL, Protocol::Frames),
     (TICKETS_PROTOCOL, Protocol::Tickets),
@@ -39,6 +44,10 @@ impl Protocol {
 
     pub fn supports_tickets(self) -> bool {
         self >= Self::Tickets
+    }
+
+    pub fn names_instance(self) -> bool {
+        self >= Self::Instances
     }
 
     pub fn has_frames(self) -> bool {
@@ -60,7 +69,11 @@ mod tests {
             let protocol = Protocol::negotiated(alpn.map(str::as_bytes));
             [protocol.supports_tickets(), protocol.has_frames(), protocol.has_final_frames()]
         };
-        assert_eq!(Protocol::offered(), ["streams-2", "streams", "tickets"].map(str::as_bytes));
+        assert_eq!(Protocol::offered(), ["streams-3", "streams-2", "streams", "tickets"].map(str::as_bytes));
+        assert_eq!(
+            [b"streams-3", b"streams-2"].map(|name| Protocol::negotiated(Some(name)).names_instance()),
+            [true, false]
+        );
         assert_eq!(features(Some("streams-2")), [true, true, true]);
         assert_eq!(features(Some("streams")), [true, true, false]);
         assert_eq!(features(Some("tickets")), [true, false, false]);

@@ -16,6 +16,7 @@ use arctic_core::{
 };
 use arctic_host::{env::Detours, race::first};
 use arctic_linux::{net, ports, sockets};
+use arctic_transport::Instance;
 use rustls::ClientConfig;
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
@@ -313,6 +314,11 @@ impl Target {
 
     pub fn supports_tickets(&self) -> bool {
         self.supports_tickets.load(Relaxed)
+    }
+
+    /// Returns the process to which the newest idle connection leads.
+    pub fn instance(&self) -> Option<Instance> {
+        lock(&self.ready).streams.back()?.stream.instance()
     }
 
     /// Takes the idle connection that has carried the largest stream. Among equals, takes the most recently used, which

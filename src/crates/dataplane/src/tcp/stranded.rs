@@ -10,7 +10,10 @@ use arctic_linux::sockets;
 use std::{
     collections::BTreeMap,
     net::{IpAddr, SocketAddr},
-    sync::{Arc, Mutex, Weak},
+    sync::{
+        Arc, Mutex, Weak,
+        atomic::{AtomicBool, Ordering::SeqCst},
+    },
     time::Duration,
 };
 use tokio::{
@@ -39,6 +42,7 @@ pub(crate) enum Origin {
 
 struct Watched {
     tcp: Weak<TcpStream>,
+    is_abandoned: Arc<AtomicBool>,
     peer: PeerId,
     origin: Origin,
     local: IpAddr,
@@ -70,7 +74,16 @@ impl Connections {
         let (local, remote) = (local.ip().to_canonical(), SocketAddr::new(remote.ip().to_canonical(), remote.port()));
         stream.usage = Some(self.usage.register(sockets::usage_collector(tcp.clone(), remote.ip(), peer)));
         let tcp = Arc::downgrade(&tcp);
-        lock(&self.added).push(Watched { tcp, peer, origin, local, remote, replaced_since: None, suspected: None });
+        lock(&self.added).push(Watched {
+            tcp,
+            is_abandoned: stream.is_abandoned.clone(),
+            peer,
+            origin,
+            local,
+            remote,
+            replaced_since: None,
+            suspected: None,
+        });
     }
 
     pub async fn run(self: Arc<Self>) {
@@ -120,6 +133,7 @@ impl Watched {
             return true;
         };
         tracing::debug!(peer = %self.peer, "reset the connection from {} to {}, because {cause}", self.local, self.remote);
+        self.is_abandoned.store(true, SeqCst);
         // This fails only if the connection has already failed.
         let _ = sockets::abandon(&tcp);
         false

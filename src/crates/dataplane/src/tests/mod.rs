@@ -4,6 +4,7 @@
 mod ends;
 mod flows;
 mod kcp;
+mod once;
 mod refusals;
 mod trust;
 

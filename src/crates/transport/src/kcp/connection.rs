@@ -9,7 +9,7 @@ use super::{
     session::Session,
 };
 use crate::{
-    Role,
+    Instance, Role,
     noise::{Keys, StaticKey},
 };
 use arctic_core::model::{Mono, PeerId};
@@ -67,6 +67,8 @@ pub struct Secured {
     pub path: NetworkPath,
     candidate: Option<Candidate>,
     pub(super) routes: Routes,
+    /// The target peer's process, if this is the source peer and the handshake named it.
+    pub(super) instance: Option<Instance>,
 }
 
 /// A new address of the source peer that the target peer is validating (RFC 9000 §8.2). Anybody who sees a packet can
@@ -79,7 +81,22 @@ struct Candidate {
 
 impl Secured {
     pub(super) fn new(session: Session, keys: KeyPhase, path: NetworkPath) -> Self {
-        Self { session, keys: Some(KeyPhases::new(keys)), path, candidate: None, routes: Routes::default() }
+        Self {
+            session,
+            keys: Some(KeyPhases::new(keys)),
+            path,
+            candidate: None,
+            routes: Routes::default(),
+            instance: None,
+        }
+    }
+
+    /// Returns whether the session can go on with a process that does not know it. If no packet ever arrived, the peer
+    /// may just not have started the session. But its packets may also have been lost, so the streams may be
+    /// retransmitted only to the same process.
+    pub(super) fn can_start_over_with(&self, instance: Option<Instance>) -> bool {
+        let is_same_process = instance.is_some() && instance == self.instance;
+        self.session.largest_received(PathId::BASE).is_none() && (is_same_process || self.session.stream_count() == 0)
     }
 
     /// Returns the session's rate for later sessions, with the peer's IP address to which it applies.

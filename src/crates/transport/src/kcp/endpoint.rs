@@ -16,7 +16,7 @@ use super::{
     routes::Routes,
     session::{Session, StreamEvent, Violation},
 };
-use crate::{Role, budget::Budget, noise::StaticKey, recent::Recent};
+use crate::{Instance, Role, budget::Budget, noise::StaticKey, recent::Recent};
 use arctic_core::model::{Mono, PeerId, Rng, Uplink};
 use handshakes::Pending;
 use limits::HandshakeLimits;
@@ -170,6 +170,16 @@ impl Endpoint {
     /// Sets whether sessions use parity. Call this before the first handshake, which tells the peer.
     pub fn set_parity(&mut self, is_enabled: bool) {
         self.identity.parity = is_enabled;
+    }
+
+    /// Sets the instance by which source peers tell this process from others. Call this before the first handshake.
+    pub fn set_instance(&mut self, instance: Instance) {
+        self.identity.instance = Some(instance);
+    }
+
+    /// Returns the process at the other end of an outbound session. Version 0.2.0 and earlier do not name it.
+    pub fn peer_instance(&self, handle: Handle) -> Option<Instance> {
+        self.connections.get(&handle)?.secured()?.instance
     }
 
     /// Sets the trusted peers. Sessions with any other peer end immediately.
@@ -363,7 +373,7 @@ impl Endpoint {
             [handshake::INITIATION, 0, 0, 0] if datagram.len() == handshake::INITIATION_BYTES => {
                 self.on_initiation(now, path, datagram)
             }
-            [handshake::RESPONSE, 0, 0, 0] if datagram.len() == handshake::RESPONSE_BYTES => {
+            [handshake::RESPONSE, 0, 0, 0] if handshake::RESPONSE_SIZES.contains(&datagram.len()) => {
                 self.on_response(now, datagram)
             }
             _ => self.on_data(now, path, datagram),

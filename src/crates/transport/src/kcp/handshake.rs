@@ -3,9 +3,12 @@
 //! The messages are `initiation: kind:4 sender:u32 noise:113 mac:16` and `response: kind:4 sender:u32 receiver:u32
 //! noise:49 mac:16`. The MAC is keyed with the receiver's static public key, so a sender who does not know that key
 //! cannot cause Diffie-Hellman work. The encrypted payloads tell whether each CPU has AES instructions. If both do,
-//! data packets use AES-256-GCM with the same keys.
+//! data packets use AES-256-GCM with the same keys. A response is 8 bytes longer if it names the responder's instance.
 
-use crate::noise::{self, KEY_BYTES, Keys, StaticKey, TAG_BYTES, append};
+use crate::{
+    Instance,
+    noise::{self, KEY_BYTES, Keys, StaticKey, TAG_BYTES, append},
+};
 use arctic_core::model::Rng;
 use aws_lc_rs::hmac;
 use sha2::{Digest, Sha256};
@@ -26,6 +29,8 @@ pub(super) const NOISE_INITIATION_BYTES: usize = KEY_BYTES + (KEY_BYTES + TAG_BY
 pub(super) const NOISE_RESPONSE_BYTES: usize = KEY_BYTES + 1 + TAG_BYTES;
 pub(super) const INITIATION_BYTES: usize = 8 + NOISE_INITIATION_BYTES + MAC_BYTES;
 pub(super) const RESPONSE_BYTES: usize = 12 + NOISE_RESPONSE_BYTES + MAC_BYTES;
+/// The sizes of a response without and with an instance.
+pub(super) const RESPONSE_SIZES: [usize; 2] = [RESPONSE_BYTES, RESPONSE_BYTES + Instance::BYTES];
 pub(super) const INITIATION: u8 = 1;
 pub(super) const RESPONSE: u8 = 2;
 pub(super) const DATA: u8 = 4;
@@ -47,6 +52,8 @@ const KEEP_PREVIOUS: u8 = 8;
 const NO_PARITY: u8 = 32;
 /// A flag of both kcp handshake messages: the sender supports a path for each pair of uplinks.
 const MULTIPATH: u8 = 64;
+/// A flag of a kcp handshake initiation: the responder may append its instance to the flags of its response.
+const WANTS_INSTANCE: u8 = 128;
 
 /// A handshake that is waiting for its response.
 pub struct Initiated {
@@ -65,6 +72,8 @@ pub(super) struct Identity {
     pub parity: bool,
     /// Whether this peer announces that it supports several paths.
     pub multipath: bool,
+    /// This process's instance. Without one, the handshakes are those of version 0.2.0.
+    pub instance: Option<Instance>,
 }
 
 /// The decrypted payload of a kcp handshake initiation.
@@ -91,6 +100,7 @@ pub struct Found {
     pub long_groups: bool,
     pub no_parity: bool,
     pub multipath: bool,
+    pub instance: Option<Instance>,
 }
 
 /// A kcp handshake initiation that has been responded to, with the resulting session keys.
@@ -103,7 +113,7 @@ pub(super) struct Answered {
 impl Identity {
     pub fn new(secret: StaticSecret, aes: bool) -> Self {
         let public = PublicKey::from(&secret).to_bytes();
-        Self { secret, public, aes, parity: true, multipath: false }
+        Self { secret, public, aes, parity: true, multipath: false, instance: None }
     }
 
     /// Returns the flags that both handshake messages have.
@@ -130,8 +140,10 @@ impl Identity {
         out.extend(index.to_be_bytes());
         let mut hello = [0; HELLO_BYTES];
         hello[..session.len()].copy_from_slice(session);
-        hello[session.len()] =
-            self.common_flags() | if self.aes { AES } else { 0 } | if keep_previous { KEEP_PREVIOUS } else { 0 };
+        hello[session.len()] = self.common_flags()
+            | if self.aes { AES } else { 0 }
+            | if keep_previous { KEEP_PREVIOUS } else { 0 }
+            | if self.instance.is_some() { WANTS_INSTANCE } else { 0 };
         append(&mut out, NOISE_INITIATION_BYTES, |noise| state.write_message(&hello, noise))?;
         seal_mac(peer, &mut out);
         Some((Initiated { state, offers_aes: self.aes, aes: false }, out))
@@ -170,8 +182,10 @@ impl Identity {
         let mut out = vec![RESPONSE, 0, 0, 0];
         out.extend(index.to_be_bytes());
         out.extend_from_slice(&initiation[4..8]);
+        let instance = self.instance.as_ref().filter(|_| flags & WANTS_INSTANCE != 0).map_or(&[][..], |own| &own.0);
         let flags = self.common_flags() | if known { KNOWN } else { 0 } | if aes { AES } else { 0 };
-        append(&mut out, NOISE_RESPONSE_BYTES, |noise| state.write_message(&[flags], noise))?;
+        let payload = [&[flags], instance].concat();
+        append(&mut out, NOISE_RESPONSE_BYTES + instance.len(), |noise| state.write_message(&payload, noise))?;
         seal_mac(&peer, &mut out);
         let keys = Keys::new(state, aes)?;
         Some((Answered { peer, hello, keys }, out))
@@ -181,14 +195,16 @@ impl Identity {
 impl Initiated {
     /// Reads a kcp handshake response and returns its flags. An invalid response leaves the state unchanged.
     pub fn finish(&mut self, response: &[u8]) -> Option<Found> {
-        let mut flags = [0];
-        let read = self.state.read_message(response.get(12..12 + NOISE_RESPONSE_BYTES)?, &mut flags).ok()?;
-        let [flags] = flags;
+        let mut payload = [0; 1 + Instance::BYTES];
+        let (message, _mac) = response.split_last_chunk::<MAC_BYTES>()?;
+        let read = self.state.read_message(message.get(12..)?, &mut payload).ok()?;
+        let (&flags, instance) = payload[..read].split_first()?;
+        let instance = instance.try_into().ok().map(Instance);
         self.aes = flags & AES != 0;
         let [known, keeps_both, long_groups, no_parity] =
             [KNOWN, KEEPS_BOTH, LONG_GROUPS, NO_PARITY].map(|flag| flags & flag != 0);
-        let found = Found { known, keeps_both, long_groups, no_parity, multipath: flags & MULTIPATH != 0 };
-        (read == 1 && (self.offers_aes || !self.aes)).then_some(found)
+        let found = Found { known, keeps_both, long_groups, no_parity, multipath: flags & MULTIPATH != 0, instance };
+        (self.offers_aes || !self.aes).then_some(found)
     }
 
     /// Returns the session keys. Call this after [`Initiated::finish`] has succeeded.
@@ -252,7 +268,14 @@ mod tests {
         assert_eq!(initiated.finish(&forged), None, "a forged response changes nothing");
         assert_eq!(
             initiated.finish(&second),
-            Some(Found { known: true, keeps_both: true, long_groups: true, no_parity: false, multipath: false })
+            Some(Found {
+                known: true,
+                keeps_both: true,
+                long_groups: true,
+                no_parity: false,
+                multipath: false,
+                instance: None
+            })
         );
         let keys = initiated.into_keys().unwrap();
         assert_eq!([&keys, &answered.keys].map(Keys::is_aes), [aes; 2]);
@@ -276,6 +299,18 @@ mod tests {
         initiated.into_keys().unwrap().seal(5, b"hello", &mut packet);
         let digests = [first, second, packet].map(|bytes| hex(&Sha256::digest(bytes)[..8]));
         assert_eq!(digests, ["0f9515bd0da44e6e", "dc7b15b99220ccda", "6012f8382723a908"]);
+    }
+
+    #[test]
+    fn a_response_names_the_instance_only_if_both_ends_support_that() {
+        for (asks, names) in [(true, true), (true, false), (false, true)] {
+            let (mut a, mut b, mut rng) = pair();
+            (a.instance, b.instance) = (asks.then_some(Instance([1; 8])), names.then_some(Instance([2; 8])));
+            let (mut initiated, first) = a.initiate(&b.public, 7, &[9; 16], false, &mut rng).unwrap();
+            let (_, second) = b.respond(&first, &mut rng, |_, _| Some((8, false))).unwrap();
+            assert_eq!(second.len(), RESPONSE_SIZES[usize::from(asks && names)]);
+            assert_eq!(initiated.finish(&second).unwrap().instance, b.instance.filter(|_| asks));
+        }
     }
 
     #[test]

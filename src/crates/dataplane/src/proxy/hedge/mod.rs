@@ -12,12 +12,16 @@
 //!  +----silent, and the pool is empty--+
 //! ```
 //!
-//! The target peer recognises the stream by its ticket, accepts the copy that arrives first, and refuses the others as
-//! `Repeated`. So streams to a target peer without ticket support are not hedged.
+//! The client's bytes must reach the server at most once, and neither silence nor a reset shows that they were lost. A
+//! process of the target peer recognises the stream by its ticket, accepts the copy that arrives first, and refuses the
+//! others as `Repeated`. No other process can do that, so a further connection is used as follows:
+//!
+//! | It leads to | No client data has left | Client data has left |
+//! |---|---|---|
+//! | The same [`Instance`] | It gets a copy. | It gets a copy. |
+//! | Another or an unknown one | It replaces all legs. | It is closed. |
 //!
 //! The legs form a stack, and only the newest leg is read. If a hedge fails, the attempt returns to the leg below it.
-//! If the only leg turns out to be dead before the target peer can have seen the stream, the next connection replaces
-//! it.
 //!
 //! The driver takes actions from [`HedgedAttempt::poll_action`] and reports each result to the `handle_*` method that
 //! the action names.
@@ -27,7 +31,7 @@ use arctic_core::{
     model::PeerId,
     wire::stream::{StreamError, StreamRefusal},
 };
-use arctic_transport::kcp::OUTAGE_MAX;
+use arctic_transport::{Instance, kcp::OUTAGE_MAX};
 use smallvec::SmallVec;
 use std::{fmt, io, time::Duration};
 use tokio::time::Instant;
@@ -36,6 +40,10 @@ use tokio::time::Instant;
 /// come more often than the TCP user timeout, so that the source peer can remove that timeout before the kernel aborts
 /// the connection.
 const REPLY_CHECKS: u32 = 4;
+
+const DECLINED: &str = "the target peer closed the connection without reading the stream";
+const MAY_HAVE_ARRIVED: &str =
+    "the target peer failed before it replied, and the client's data is not sent again because the server may have it";
 
 /// The transports that an attempt to open a stream at a target peer may use.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -78,7 +86,8 @@ pub(super) enum Action {
     Connect(Connect),
     /// The action that starts sending the stream, from its first byte, on another connection to the target peer.
     Send { leg: Leg, with_ticket: bool },
-    /// The action that keeps sending the stream and waits for the target peer's reply. The reply goes to
+    /// The action that keeps sending the stream and waits for the target peer's reply. What it sends and learns
+    /// meanwhile goes to [`HedgedAttempt::handle_progress`], and the reply goes to
     /// [`HedgedAttempt::handle_reply`]. If none has arrived by `until`, [`HedgedAttempt::handle_timeout`] is called.
     Wait { leg: Leg, until: Instant, reads_client: bool },
     /// The action that reads a connection's acknowledgement status and passes it to [`HedgedAttempt::handle_status`].
@@ -143,6 +152,8 @@ pub(super) struct Connected {
     pub leg: Leg,
     /// Whether the target peer is known to detect a stream that is sent twice, by the ID (ticket) in its header.
     pub supports_tickets: bool,
+    /// The process at the other end, if it has named itself.
+    pub instance: Option<Instance>,
     pub round_trip: Duration,
 }
 
@@ -154,6 +165,8 @@ pub(super) enum Reply {
     Malformed(StreamError),
     /// The connection or kcp stream ended without a reply.
     Broken(io::Error),
+    /// The target peer closed the connection, and has certainly not read the stream from it.
+    Declined,
     /// The client reset its connection before it had sent any data.
     ClientLeft,
 }
@@ -167,6 +180,8 @@ pub(super) struct Status {
     pub last_ack: Option<Duration>,
     /// Whether path probes have found the target peer to be down.
     pub is_target_down: bool,
+    /// Whether another target has taken over, and the client is still there to notice a reset and connect again.
+    pub can_reconnect: bool,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -195,6 +210,7 @@ struct Wait {
 struct Sent {
     leg: Leg,
     with_ticket: bool,
+    has_data: bool,
 }
 
 pub(super) struct HedgedAttempt<'a> {
@@ -204,7 +220,14 @@ pub(super) struct HedgedAttempt<'a> {
     state: State,
     /// The connections on which the stream has been sent, with the newest one last.
     legs: SmallVec<[Sent; 3]>,
-    has_retried_kcp: bool,
+    /// The process to which all copies of the stream went, if it is known.
+    instance: Option<Instance>,
+    /// The number of connections, open or not, from which that process may have read the client's bytes.
+    copies: u32,
+    /// Whether a new connection reached the target peer while the pooled one stayed silent, so that there is no outage to
+    /// wait out.
+    is_stranded: bool,
+    has_retried: bool,
     actions: SmallVec<[Action; 3]>,
 }
 
@@ -216,7 +239,18 @@ impl<'a> HedgedAttempt<'a> {
             Plan::KcpThenTcp => Connect::Session(Duration::ZERO),
         };
         let (state, actions) = (State::Connecting(first), [Action::Connect(first)].into_iter().collect());
-        Self { plan, target, timing, state, legs: SmallVec::new(), has_retried_kcp: false, actions }
+        Self {
+            plan,
+            target,
+            timing,
+            state,
+            legs: SmallVec::new(),
+            instance: None,
+            copies: 0,
+            is_stranded: false,
+            has_retried: false,
+            actions,
+        }
     }
 
     /// Returns the next I/O action that is needed to open the stream. Returns `None` only while an action's result is
@@ -225,13 +259,41 @@ impl<'a> HedgedAttempt<'a> {
         (!self.actions.is_empty()).then(|| self.actions.remove(0))
     }
 
-    pub fn handle_connected(&mut self, now: Instant, Connected { leg, supports_tickets, round_trip }: Connected) {
-        if !self.legs.is_empty() && !supports_tickets {
-            // Without tickets, the target peer would open the stream twice.
-            self.actions.push(Action::Close(leg));
-            return if leg == Leg::Pooled { self.connect(Connect::Dial) } else { self.fall_back(now) };
+    /// Returns whether the client's bytes may have reached the target peer. No other attempt may send them then, unless
+    /// that peer has refused the stream.
+    pub fn has_data_left(&self) -> bool {
+        self.copies > 0
+    }
+
+    /// Returns whether the newest leg starts the stream afresh. It then needs a new ticket, because the target peer may
+    /// have used up the old one on a connection that is gone.
+    pub fn is_first_copy(&self) -> bool {
+        !self.is_hedging() && !self.has_data_left()
+    }
+
+    /// Returns whether the use of the next connection depends on the process to which it leads.
+    pub fn needs_instance(&self) -> bool {
+        self.instance.is_some() && (self.has_data_left() || !self.legs.is_empty())
+    }
+
+    pub fn is_connecting(&self) -> bool {
+        matches!(self.state, State::Connecting(_))
+    }
+
+    pub fn handle_connected(&mut self, now: Instant, connected: Connected) {
+        let Connected { leg, supports_tickets, instance, round_trip } = connected;
+        if instance.is_none() || instance != self.instance {
+            let is_pool_silent = self.legs.iter().any(|sent| sent.leg == Leg::Pooled);
+            self.actions.extend(is_pool_silent.then_some(Action::DiscardIdle));
+            if self.has_data_left() {
+                self.is_stranded = is_pool_silent;
+                self.actions.push(Action::Close(leg));
+                return if leg == Leg::Pooled { self.connect(Connect::Dial) } else { self.fall_back(now) };
+            }
+            self.actions.extend(self.legs.drain(..).map(|sent| Action::Close(sent.leg)));
+            self.instance = instance;
         }
-        self.legs.push(Sent { leg, with_ticket: supports_tickets });
+        self.legs.push(Sent { leg, with_ticket: supports_tickets, has_data: false });
         self.actions.push(Action::Send { leg, with_ticket: supports_tickets });
         let silence = match leg {
             Leg::Kcp => Some(self.timing.silence + round_trip * 5 / 4),
@@ -239,7 +301,16 @@ impl<'a> HedgedAttempt<'a> {
             // The connection's handshake has just shown that the path works.
             Leg::Fresh => None,
         };
-        self.begin_wait(now, silence.filter(|_| supports_tickets));
+        self.begin_wait(now, silence.filter(|_| supports_tickets && self.plan != Plan::Kcp));
+    }
+
+    /// Records whether the newest leg has been given client data, and the instance that it has named by now.
+    pub fn handle_progress(&mut self, has_data: bool, instance: Option<Instance>) {
+        self.instance = self.instance.or(instance);
+        if let Some(sent) = self.legs.last_mut().filter(|sent| has_data && !sent.has_data) {
+            sent.has_data = true;
+            self.copies += 1;
+        }
     }
 
     pub fn handle_empty_pool(&mut self) {
@@ -251,7 +322,7 @@ impl<'a> HedgedAttempt<'a> {
             State::Connecting(Connect::Session(_)) if self.plan == Plan::KcpThenTcp => {
                 self.connect(Connect::PoolOrDial)
             }
-            _ if self.legs.is_empty() => self.finish(Outcome::Failed(why)),
+            _ if self.legs.is_empty() && !self.has_data_left() => self.finish(Outcome::Failed(why)),
             _ => self.fall_back(now),
         }
     }
@@ -274,6 +345,10 @@ impl<'a> HedgedAttempt<'a> {
             Reply::Refused(refusal) => self.fail(refused(Refusal::Exit(refusal), self.target)),
             Reply::Malformed(e) => self.fail(refused(Refusal::Protocol, e)),
             Reply::Broken(e) => self.replace_broken(now, &e),
+            Reply::Declined => {
+                self.copies -= u32::from(self.newest().has_data);
+                self.replace_broken(now, &io::Error::new(io::ErrorKind::NotConnected, DECLINED));
+            }
             // A health check connects and disconnects immediately. Still wait for the reply, so that the next health
             // check gets the correct result.
             Reply::ClientLeft => {
@@ -290,6 +365,9 @@ impl<'a> HedgedAttempt<'a> {
             if wait.has_client_left {
                 return self.fail(NotOpened::ClientLeft { answers: false });
             }
+            if status.can_reconnect && self.has_data_left() {
+                return self.fail(refused(Refusal::NoReply, MAY_HAVE_ARRIVED));
+            }
             let limit = if owes_delivery() && self.outlast_outage(status) { OUTAGE_MAX } else { self.timing.reply };
             if now - wait.since >= limit {
                 return self.fail(refused(Refusal::NoReply, "timed out waiting for the reply from the target peer"));
@@ -305,7 +383,7 @@ impl<'a> HedgedAttempt<'a> {
             return self.wait(wait);
         }
         if self.newest().leg == Leg::Kcp {
-            return self.connect(Connect::Pool);
+            return if self.can_send_again() { self.connect(Connect::Pool) } else { self.wait(wait) };
         }
         if !self.is_hedging() && owes_delivery() {
             self.outlast_outage(status);
@@ -324,24 +402,32 @@ impl<'a> HedgedAttempt<'a> {
 
     fn replace_broken(&mut self, now: Instant, e: &io::Error) {
         let (leg, is_hedge) = (self.newest().leg, self.is_hedging());
-        // A kcp session reports `NotConnected` only if the target peer has acknowledged no part of the stream.
-        let is_unseen = e.kind() == io::ErrorKind::NotConnected;
+        // `NotConnected` means that the target peer declined the stream, or acknowledged no part of it over kcp.
+        let may_be_unseen = e.kind() == io::ErrorKind::NotConnected;
         self.close_newest();
         match leg {
-            Leg::Kcp if is_unseen && self.plan == Plan::KcpThenTcp => self.connect(Connect::PoolOrDial),
-            Leg::Kcp if is_unseen && !self.has_retried_kcp => {
-                self.has_retried_kcp = true;
+            _ if !self.can_send_again() => self.fall_back(now),
+            Leg::Kcp if may_be_unseen && self.plan == Plan::KcpThenTcp => self.connect(Connect::PoolOrDial),
+            Leg::Kcp if may_be_unseen && !self.has_retried => {
+                self.has_retried = true;
                 self.connect(Connect::Session(self.timing.peer_connect));
             }
             Leg::Pooled if is_hedge || is_dead_connection(e) => self.connect(Connect::Dial),
             Leg::Fresh if is_hedge => self.fall_back(now),
+            Leg::Fresh if may_be_unseen && !self.has_retried => {
+                self.has_retried = true;
+                self.connect(Connect::Dial);
+            }
             _ => self.finish(Outcome::Failed(refused(Refusal::NoReply, e))),
         }
     }
 
-    /// Resumes waiting on an earlier connection after a parallel attempt on a later connection has failed.
+    /// Resumes waiting on an earlier connection after a parallel attempt on a later connection has failed. Without
+    /// an earlier connection, the client is reset.
     fn fall_back(&mut self, now: Instant) {
-        if self.is_hedging() {
+        if self.legs.is_empty() {
+            self.finish(Outcome::Failed(refused(Refusal::NoReply, MAY_HAVE_ARRIVED)));
+        } else if self.is_hedging() {
             self.state = State::Inspecting;
             self.actions.push(Action::Inspect(self.newest().leg));
         } else {
@@ -353,12 +439,12 @@ impl<'a> HedgedAttempt<'a> {
     /// outage. Giving up would lose data that the client considers delivered. Returns false and keeps the timeout if
     /// nothing else could detect a dead connection.
     fn outlast_outage(&mut self, status: Status) -> bool {
-        let Sent { leg, with_ticket } = self.newest();
+        let Sent { leg, with_ticket, .. } = self.newest();
         if leg == Leg::Kcp {
             return true;
         }
         // Without a ticket, the timeout is the only way to notice a connection that a firewall has forgotten.
-        let outlasts = with_ticket || status.is_target_down;
+        let outlasts = (with_ticket && !self.is_stranded) || status.is_target_down;
         if outlasts {
             self.actions.push(Action::LiftUserTimeout(leg));
         }
@@ -398,6 +484,10 @@ impl<'a> HedgedAttempt<'a> {
         self.actions.extend(self.legs.pop().map(|sent| Action::Close(sent.leg)));
     }
 
+    fn can_send_again(&self) -> bool {
+        !self.has_data_left() || self.instance.is_some()
+    }
+
     fn newest(&self) -> Sent {
         *self.legs.last().expect("a leg holds the stream while the attempt waits")
     }
@@ -408,12 +498,14 @@ impl<'a> HedgedAttempt<'a> {
     }
 }
 
-/// Returns whether an error shows that the peer no longer has the connection. A timeout does not show that, because
-/// data may have arrived.
+/// Returns whether an error shows that the peer no longer has the connection. After a timeout, the path is more
+/// likely to be down.
 fn is_dead_connection(e: &io::Error) -> bool {
     use io::ErrorKind::{BrokenPipe, ConnectionReset, NotConnected, UnexpectedEof};
     matches!(e.kind(), BrokenPipe | ConnectionReset | NotConnected | UnexpectedEof)
 }
 
+#[cfg(test)]
+mod model;
 #[cfg(test)]
 mod tests;

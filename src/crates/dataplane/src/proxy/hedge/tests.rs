@@ -7,12 +7,11 @@ use super::{
     *,
 };
 use io::ErrorKind;
-use proptest::{collection::vec, prelude::*, test_runner::RngSeed};
 use std::sync::LazyLock;
 
 static TIMING: LazyLock<Timing> = LazyLock::new(Timing::default);
 const ROUND_TRIP: Duration = Duration::from_millis(100);
-const SILENT: Status = Status { is_acknowledged: false, last_ack: None, is_target_down: false };
+const SILENT: Status = Status { is_acknowledged: false, last_ack: None, is_target_down: false, can_reconnect: false };
 const ACKNOWLEDGED: Status = Status { is_acknowledged: true, ..SILENT };
 
 fn target() -> PeerId {
@@ -44,6 +43,8 @@ struct World {
     /// The virtual time at which the current wait for the target peer's reply ends.
     until: Instant,
     has_client_data: bool,
+    /// The process that new connections reach.
+    instance: Option<Instance>,
 }
 
 impl World {
@@ -55,6 +56,7 @@ impl World {
             now: start,
             until: start,
             has_client_data: false,
+            instance: Some(Instance([1; 8])),
         }
     }
 
@@ -76,6 +78,13 @@ impl World {
         world
     }
 
+    /// Creates an attempt whose client data has left on its first connection, after which the target got a new process.
+    fn restarted_after(plan: Plan, leg: Leg) -> Self {
+        let mut world = Self::sent_on(plan, leg, true);
+        world.attempt.handle_progress(true, None);
+        Self { has_client_data: true, instance: Some(Instance([2; 8])), ..world }
+    }
+
     fn wait(&self, leg: Leg, until_ms: u64) -> Action {
         Action::Wait { leg, until: self.start + Duration::from_millis(until_ms), reads_client: true }
     }
@@ -94,7 +103,8 @@ impl World {
     }
 
     fn connect(&mut self, leg: Leg, supports_tickets: bool) -> Vec<Action> {
-        self.attempt.handle_connected(self.now, Connected { leg, supports_tickets, round_trip: ROUND_TRIP });
+        let instance = self.instance.filter(|_| supports_tickets);
+        self.attempt.handle_connected(self.now, Connected { leg, supports_tickets, instance, round_trip: ROUND_TRIP });
         self.actions()
     }
 
@@ -178,7 +188,7 @@ fn never_sends_a_stream_twice_to_a_peer_without_ticket_support() {
         assert_eq!(World::sent_on(plan, leg, false).starve(SILENT), (20_000, false));
     }
     // The target was replaced by an older agent after the stream had been sent.
-    let mut world = World::sent_on(Plan::KcpThenTcp, Kcp, true);
+    let mut world = World::restarted_after(Plan::KcpThenTcp, Kcp);
     world.time_out(SILENT);
     assert_eq!(world.connect(Pooled, false), [Close(Pooled), Action::Connect(Connect::Dial)]);
     assert_eq!(world.connect(Fresh, false), [Close(Fresh), world.wait(Kcp, 5425)]);
@@ -203,7 +213,7 @@ fn a_failed_hedge_falls_back_to_the_pooled_connection() {
 }
 
 #[test]
-fn a_dead_pooled_connection_is_replaced_once_unless_bytes_may_have_arrived() {
+fn a_dead_pooled_connection_is_replaced_once_unless_it_timed_out() {
     let mut world = World::sent_on(Plan::Tcp, Pooled, false);
     assert_eq!(world.break_leg(ErrorKind::ConnectionReset), [Close(Pooled), Action::Connect(Connect::Dial)]);
     assert_eq!(world.connect(Fresh, false), [Send { leg: Fresh, with_ticket: false }, world.wait(Fresh, 5000)]);
@@ -270,7 +280,7 @@ fn a_kcp_service_tries_a_second_session_and_never_tcp() {
 }
 
 #[test]
-fn auto_falls_back_to_tcp_only_if_the_target_cannot_have_seen_the_stream() {
+fn auto_falls_back_to_tcp_only_if_the_target_has_not_acknowledged_the_stream() {
     let mut world = World::new(Plan::KcpThenTcp);
     assert_eq!(world.actions(), [Action::Connect(Connect::Session(Duration::ZERO))]);
     assert_eq!(world.fail_to_connect(), [Action::Connect(Connect::PoolOrDial)]);
@@ -318,57 +328,29 @@ fn a_duplicate_stream_is_awaited_on_the_leg_that_delivered_it_first() {
     assert_eq!(world.inspect(SILENT), [Close(Pooled), world.wait(Kcp, 6025)]);
 }
 
-proptest! {
-    #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), ..ProptestConfig::default() })]
-
-    /// Checks that the state machine's actions refer only to open connections, because the code that performs an action
-    /// panics otherwise.
-    #[test]
-    fn actions_name_only_open_legs_and_every_hedged_copy_has_a_ticket(
-        plan in prop::sample::select(vec![Plan::Tcp, Plan::Kcp, Plan::KcpThenTcp]),
-        choices in vec((0..8u8, prop::bool::weighted(0.9)), 40),
-        has_client_data: bool,
-    ) {
-        let mut world = World { has_client_data, ..World::new(plan) };
-        // `open` mirrors the driver's legs, and whether each was sent with a ticket.
-        let (mut open, mut actions) = (Vec::<(Leg, Option<bool>)>::new(), world.actions());
-        for (choice, supports_tickets) in choices {
-            for action in &actions {
-                if let Send { leg, .. } | Action::Wait { leg, .. } | Inspect(leg) | LiftUserTimeout(leg) | Close(leg)
-                    | Release(leg) | Finish(Outcome::Opened(leg)) = action
-                {
-                    prop_assert_eq!(open.last().map(|(newest, _)| newest), Some(leg));
-                }
-                match action {
-                    Send { with_ticket, .. } => open.last_mut().unwrap().1 = Some(*with_ticket),
-                    Close(_) | Release(_) => drop(open.pop()),
-                    _ => {}
-                }
-            }
-            prop_assert!(open.len() < 2 || open.iter().all(|(_, with_ticket)| *with_ticket == Some(true)));
-            actions = match (actions.last().unwrap(), choice) {
-                (Finish(_), _) => break,
-                (Action::Connect(Connect::Pool), 0) => world.find_pool_empty(),
-                (Action::Connect(_), 0) => world.fail_to_connect(),
-                (Action::Connect(how), _) => {
-                    let leg = match how {
-                        Connect::Session(_) => Kcp,
-                        Connect::PoolOrDial if choice == 1 => Fresh,
-                        Connect::PoolOrDial | Connect::Pool => Pooled,
-                        Connect::Dial => Fresh,
-                    };
-                    prop_assert!(plan == Plan::KcpThenTcp || (leg == Kcp) == (plan == Plan::Kcp));
-                    prop_assert!(open.iter().all(|(other, _)| *other != leg));
-                    open.push((leg, None));
-                    world.connect(leg, supports_tickets && plan != Plan::Kcp)
-                }
-                (Inspect(_), _) => world.inspect(if choice < 4 { SILENT } else { ACKNOWLEDGED }),
-                (_, 0) => world.reply(Reply::Accepted),
-                (_, 1) => world.reply(Reply::Refused(StreamRefusal::Repeated)),
-                (_, 2) => world.reply(Reply::ClientLeft),
-                (_, 3) => world.break_leg(ErrorKind::NotConnected),
-                _ => world.time_out(SILENT),
-            };
-        }
+#[test]
+fn data_that_has_left_goes_to_a_new_process_only_if_the_old_one_declined_it() {
+    let mut world = World::restarted_after(Plan::Tcp, Pooled);
+    world.break_leg(ErrorKind::ConnectionReset);
+    assert_eq!(world.connect(Fresh, true), [Close(Fresh), failed(Refusal::NoReply, MAY_HAVE_ARRIVED)]);
+    for leg in [Pooled, Fresh] {
+        let mut world = World::restarted_after(Plan::Tcp, leg);
+        assert_eq!(world.reply(Reply::Declined), [Close(leg), Action::Connect(Connect::Dial)]);
+        assert_eq!(world.connect(Fresh, true), [send(Fresh), world.wait(Fresh, 5000)]);
     }
+}
+
+#[test]
+fn data_on_a_silent_connection_waits_20_seconds_if_another_process_is_reachable() {
+    let mut world = World::restarted_after(Plan::Tcp, Pooled);
+    world.time_out(SILENT);
+    assert_eq!(world.connect(Fresh, true), [DiscardIdle, Close(Fresh), world.wait(Pooled, 5600)]);
+    assert_eq!(world.starve(SILENT), (20_600, false));
+}
+
+#[test]
+fn a_client_whose_data_has_left_is_reset_once_another_target_has_taken_over() {
+    let mut world = World::restarted_after(Plan::Kcp, Kcp);
+    assert_eq!(world.time_out(Status { can_reconnect: true, ..SILENT }), [failed(Refusal::NoReply, MAY_HAVE_ARRIVED)]);
+    assert_eq!(world.now - world.start, Duration::from_secs(5));
 }

@@ -19,7 +19,10 @@ use arctic_core::{
     routing::ForwardedService,
     wire::stream::{StreamHeader, StreamRefusal},
 };
-use std::{net::SocketAddr, sync::Arc};
+use std::{
+    net::SocketAddr,
+    sync::{Arc, atomic::AtomicBool},
+};
 use tokio::net::TcpStream;
 
 /// A stream that was not opened, with the client's bytes so far.
@@ -68,7 +71,7 @@ impl Source {
             missed_by.extend((outcome == Outcome::Failed).then_some(target));
             opening = match opened {
                 Err((NotOpened::Refused { refusal: Refusal::Exit(refusal), .. }, opening))
-                    if refusal != StreamRefusal::Repeated =>
+                    if !matches!(refusal, StreamRefusal::Repeated | StreamRefusal::BadHeader) =>
                 {
                     *opening
                 }
@@ -93,15 +96,12 @@ impl Source {
             let via = self.choose(&forwarding, &known)?;
             let flow = SourceFlow::new(self, service, target, via.public_key());
             let mut attempt = Attempt {
-                kcp: &self.kcp,
-                copier: &self.copier,
-                forwarding: &self.forwarding,
-                timing: &self.timing,
+                source: self,
                 peer: target,
                 via: &via,
                 client,
                 opening: &mut opening,
-                receipts: None,
+                has_data_left: &AtomicBool::new(false),
             };
             Ok((flow.while_valid(attempt.run()).await?, flow.key))
         };

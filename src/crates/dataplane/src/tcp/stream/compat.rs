@@ -1,7 +1,8 @@
 //! How a stream ends in the older variants of the `tcp` transport's protocol, in which ending the stream also ends the
 //! connection.
 //!
-//! Release 963e031 needs this module, because it supports neither frames nor final frames.
+//! Release 963e031 needs this module, because it supports neither frames nor final frames. Releases up to 4f41028 close
+//! an idle connection without notice.
 
 use super::{Closing, TlsStream};
 use crate::{buffers::with_sealed, stream::Carrier, tcp::tls::Records};
@@ -12,6 +13,12 @@ use std::{
 };
 
 impl TlsStream {
+    /// Returns whether no byte of the current stream has been acknowledged. A FIN acknowledges all that its sender has
+    /// received, so after a FIN this shows that the socket was closed before the stream arrived.
+    pub(super) fn is_unacknowledged(&self) -> bool {
+        sockets::unacknowledged_bytes(&self.tcp).is_ok_and(|bytes| bytes + self.unsent.rest().len() >= self.sealed)
+    }
+
     /// Cleanly ends the sending direction with a TLS close_notify and a FIN.
     pub(super) fn poll_close_unframed(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         if self.closing == Closing::Open {

@@ -5,6 +5,7 @@
 //! the connection, unless both ends support final frames. An idle connection holds no buffers of its own.
 
 mod compat;
+mod greeting;
 
 use super::{
     compat::Protocol,
@@ -18,9 +19,13 @@ use crate::{
 use arctic_core::model::Transport;
 use arctic_host::env::UsageSource;
 use arctic_linux::sockets;
+use greeting::Greeting;
 use std::{
     io,
-    sync::Arc,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering::SeqCst},
+    },
     task::{Context, Poll, ready},
     time::Duration,
 };
@@ -73,7 +78,8 @@ pub(crate) struct TlsStream {
     unsent: Buffered,
     /// The frame parser, or `None` if the connection carries only one stream.
     frames: Option<Frames>,
-    supports_tickets: bool,
+    protocol: Protocol,
+    greeting: Greeting,
     closing: Closing,
     /// The connection's receive buffer size in bytes, as granted by the memory budget that all flows share. The size
     /// outlives each stream, as the advertised window does.
@@ -82,6 +88,8 @@ pub(crate) struct TlsStream {
     ahead: Option<usize>,
     /// The number of bytes sent in the current stream.
     sent: u64,
+    /// The same after framing and encryption.
+    sealed: usize,
     /// The total bytes that the connection had carried when the current stream began, from which that stream's size is
     /// computed.
     carried_before: u64,
@@ -92,6 +100,8 @@ pub(crate) struct TlsStream {
     restart_at: Option<u64>,
     /// Counts the connection as traffic with its peer until it is dropped.
     pub(super) usage: Option<UsageSource>,
+    /// Whether this host has shut the socket down, after which a read looks as if the peer had sent a FIN.
+    pub(super) is_abandoned: Arc<AtomicBool>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -110,18 +120,21 @@ impl TlsStream {
         let protocol = Protocol::negotiated(protocol.as_deref());
         let stream = Self {
             tcp: Arc::new(tcp),
+            greeting: Greeting::new(protocol.names_instance() && !records.is_server()),
             records: Box::new(records),
             unsent: Buffered::default(),
-            supports_tickets: protocol.supports_tickets(),
+            protocol,
             frames: protocol.has_frames().then(|| Frames::new(protocol.has_final_frames())),
             closing: Closing::Open,
             window: WINDOW_MIN_BYTES,
             ahead: None,
             sent: 0,
+            sealed: 0,
             carried_before: 0,
             most_carried: 0,
             restart_at: None,
             usage: None,
+            is_abandoned: Arc::default(),
         };
         let round_trip = sockets::shortest_round_trip(&stream.tcp).ok().flatten();
         let is_long = round_trip.is_some_and(|round_trip| round_trip >= FIRST_WINDOW_FROM_RTT);
@@ -145,7 +158,7 @@ impl TlsStream {
     /// Returns whether the target peer detects duplicate streams by the IDs (tickets) in their headers, so that it
     /// opens a stream only once even if it is sent twice.
     pub fn supports_tickets(&self) -> bool {
-        self.supports_tickets
+        self.protocol.supports_tickets()
     }
 
     fn has_final_frames(&self) -> bool {
@@ -166,6 +179,7 @@ impl TlsStream {
             let (mut input, mut filled) = (&sealed[..read], 0);
             while !input.is_empty() {
                 let opened = self.records.open(&mut input, &mut out[filled..])?;
+                let opened = self.greeting.strip(&mut out[filled..][..opened]);
                 filled += self.frames.as_mut().map_or(opened, |frames| frames.strip(&mut out[filled..][..opened]));
             }
             Poll::Ready(Ok(filled))
@@ -193,6 +207,7 @@ impl TlsStream {
             let (room, mut rest) = (sealed.len(), &mut *sealed);
             seal(&mut self.records, &mut rest)?;
             let length = room - rest.len();
+            self.sealed = self.sealed.saturating_add(length);
             let written = match self.unsent.rest() {
                 [] => self.tcp.try_write(&sealed[..length]),
                 _ => Ok(0),
@@ -240,6 +255,26 @@ impl TlsStream {
         if self.may_be_followed() { Poll::Ready(()) } else { self.poll_gone(cx) }
     }
 
+    /// Tells the source peer that this process will read no further stream from the connection, like GOAWAY (RFC 9113
+    /// §6.8). A stream that is already under way can then safely go to another process.
+    pub fn decline_streams(&mut self) {
+        if self.protocol.names_instance() {
+            // If the notice is lost, the source peer resets the client of such a stream.
+            let _ = self.send(Records::close);
+        }
+        self.disable_reset_on_drop();
+    }
+
+    /// Returns whether the target peer has certainly not read the current stream, whose connection ended before the
+    /// reply. `saw_fin` tells whether it ended with a FIN.
+    pub fn was_declined(&self, saw_fin: bool) -> bool {
+        if self.protocol.names_instance() {
+            self.records.is_closed()
+        } else {
+            saw_fin && !self.is_abandoned.load(SeqCst) && self.is_unacknowledged()
+        }
+    }
+
     /// Makes a drop close the connection normally instead of resetting it. Call this after the stream has ended
     /// cleanly.
     pub fn disable_reset_on_drop(&self) {
@@ -268,7 +303,7 @@ impl TlsStream {
         }
         self.restart_at = Some(RESTART_AFTER_WINDOWS * sockets::congestion_window_bytes(&self.tcp).ok()?);
         self.frames.as_mut()?.next_stream();
-        (self.closing, self.sent) = (Closing::Open, 0);
+        (self.closing, self.sent, self.sealed) = (Closing::Open, 0, 0);
         self.most_carried = self.most_carried.max(carried - self.carried_before);
         self.carried_before = carried;
         Some(self)

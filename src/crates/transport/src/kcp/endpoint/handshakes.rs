@@ -5,7 +5,6 @@ use crate::{
     Role,
     kcp::{
         PENDING_AGE, PENDING_MAX, PENDING_MAX_PER_PEER,
-        announcement::PathId,
         connection::{Connection, KeyPhase, NetworkPath, Secured, State},
         dialler::{Attempt, Dialler},
         handshake::Answered,
@@ -189,11 +188,8 @@ impl Endpoint {
         let Attempt { initiated, at, route, .. } = connection.dialler.take_attempt(index).ok_or(Reject::Index)?;
         let keys = initiated.into_keys().ok_or(Reject::Handshake)?;
         let (key, silent_since) = (connection.key, connection.unanswered_since().unwrap_or(now));
-        // A peer that has lost the session restarts its packet numbers, so the session must restart here too. If no
-        // packet ever arrived, the peer may not have started the session, and nothing is lost by continuing.
-        if !found.known
-            && connection.secured().is_some_and(|secured| secured.session.largest_received(PathId::BASE).is_some())
-        {
+        // A peer that has lost the session restarts its packet numbers, so the session must restart here too.
+        if !found.known && connection.secured().is_some_and(|secured| !secured.can_start_over_with(found.instance)) {
             let id = connection.id;
             handle = self.restart_session(now, handle, id).ok_or(Reject::Index)?;
         }
@@ -209,7 +205,8 @@ impl Endpoint {
             connection.state = State::Established(Secured::new(session, phase, path));
             self.events.push_back(Event::Established(handle));
         }
-        if let Some(Secured { session, .. }) = connection.secured_mut() {
+        if let Some(Secured { session, instance, .. }) = connection.secured_mut() {
+            *instance = found.instance;
             session.set_long_groups(found.long_groups);
             session.set_parity(self.identity.parity && !found.no_parity);
             if self.identity.multipath && found.multipath {
@@ -252,4 +249,33 @@ impl Endpoint {
 
 fn number_at(datagram: &[u8], at: usize) -> u32 {
     datagram.get(at..at + 4).and_then(|bytes| bytes.try_into().ok()).map_or(0, u32::from_be_bytes)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{
+        Instance,
+        kcp::tests::{Link, World},
+    };
+
+    #[test]
+    fn a_session_that_was_never_acknowledged_is_retransmitted_only_to_the_same_process() {
+        for (before, after, continues) in [(Some(1), Some(1), true), (Some(1), Some(2), false), (None, None, false)] {
+            let (mut world, instance) = (World::new(Link::new(20), 1), |n: u8| Instance([n; 8]));
+            world.ends[0].set_instance(instance(0));
+            world.ends[1].identity.instance = before.map(instance);
+            let handle = world.connect();
+            world.run_until(Duration::from_secs(1), |w| w.ends[0].is_established(handle));
+            world.network.is_udp_blocked[1] = true;
+            world.open(handle, b"request".to_vec(), vec![]);
+            let has_request = |world: &World| world.work[1].values().any(|work| work.got == b"request");
+            world.run_until(Duration::from_secs(1), |w| has_request(w));
+            world.restart_b(Default::default());
+            world.ends[1].identity.instance = after.map(instance);
+            world.network.is_udp_blocked[1] = false;
+            world.run_for(Duration::from_secs(10));
+            assert_eq!((has_request(&world), world.lost[0].is_empty()), (continues, continues), "{before:?} {after:?}");
+        }
+    }
 }
