@@ -1,5 +1,7 @@
 //! Resolves the endpoints of peers to IP addresses, for every transport.
 
+pub(crate) use arctic_transport::kcp::endpoint::switch_tag;
+
 use arctic_core::{
     model::{Endpoint, PeerId},
     routing::PeerPath,
@@ -71,17 +73,6 @@ pub(crate) fn resolve_each<'a>(
 pub(crate) fn distinct(addresses: impl Iterator<Item = SocketAddr>) -> Vec<SocketAddr> {
     let mut seen = BTreeSet::new();
     addresses.filter(|addr| seen.insert(*addr)).take(MAX_DIAL_ADDRESSES).collect()
-}
-
-/// The fourth byte of a kcp datagram on the IP tunnel's port. The kernel uses it to tell kcp from WireGuard packets.
-const TAG: u8 = 1;
-
-/// Toggles the byte that marks a kcp datagram on the IP tunnel's port. A received datagram without the marker becomes
-/// malformed and is rejected.
-pub(crate) fn switch_tag(datagram: &mut [u8]) {
-    if let Some(tag) = datagram.get_mut(3) {
-        *tag ^= TAG;
-    }
 }
 
 #[cfg(test)]

@@ -334,7 +334,13 @@ impl Link {
     /// different channels, but they see the same set of them.
     pub fn datagram_relay(&self) -> Option<PeerId> {
         let relay = |channel: &Channel| if let Path::Relay(relay) = channel.path { Some(relay) } else { None };
-        let lowest = self.channels.iter().filter(|channel| channel.state == ChannelState::Up).filter_map(relay).min();
+        let lowest = self
+            .channels
+            .iter()
+            .filter(|channel| channel.state == ChannelState::Up)
+            .filter_map(relay)
+            .filter(|relay| !relay.is_restricted())
+            .min();
         lowest.filter(|_| matches!(self.chosen(), Some((_, Path::Relay(_)))))
     }
 

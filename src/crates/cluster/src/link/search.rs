@@ -55,7 +55,8 @@ impl Link {
         match path {
             Path::Endpoint(_) => (0, self.candidates.iter().position(|c| c.path == *path).unwrap_or(usize::MAX)),
             Path::Reverse => (1, 0),
-            Path::Relay(_) => (2, 0),
+            // Only a peer of an earlier release dials through a restricted member.
+            Path::Relay(relay) => (2, relay.is_restricted().into()),
         }
     }
 

@@ -3,6 +3,7 @@
 
 use super::{
     coalescing::{COALESCE_DELAY, Coalescing},
+    relayed::Relayed,
     shared::Shared,
     socket::{BATCH_MAX, Socket},
     stream::KcpStream,
@@ -25,12 +26,13 @@ use tokio::{task::yield_now, time::sleep_until};
 const SENT_IN_A_ROW: usize = 4 * BATCH_MAX;
 /// The most batches of kcp datagrams that are read from the UDP socket before sending resumes.
 const RECEIVED_IN_A_ROW: usize = 4;
-/// The most relayed datagrams that wait to be sent. Further ones are dropped, as a router would drop them.
-const RELAYED_WAITING_MAX: usize = 4096;
+/// The most relayed datagrams in one batch. The rest of it is left to this host's own sessions.
+const RELAYED_PER_BATCH: usize = BATCH_MAX / 2;
 
 pub(super) struct Driver<A> {
     pub shared: Arc<Shared>,
     pub socket: Socket,
+    pub relayed: Relayed<(NetworkPath, Vec<u8>)>,
     pub counters: Arc<Counters>,
     /// The callback for each kcp stream that a peer opens.
     pub accept: A,
@@ -107,11 +109,15 @@ impl<A: Fn(KcpStream, PeerId) + Send + Sync + 'static> Driver<A> {
         {
             (received, batches) = (received + datagrams, batches + 1);
         }
-        let Self { shared, socket, .. } = self;
+        let Self { shared, socket, relayed, .. } = self;
         let now = shared.now();
         shared.run_as_driver(|state| state.endpoint.handle_timeout(now));
         let mut sent = 0;
-        while sent < SENT_IN_A_ROW && socket.fill(shared) {
+        while sent < SENT_IN_A_ROW {
+            relayed.take_turn(RELAYED_PER_BATCH, &mut shared.lock().others.leaving);
+            if !socket.fill(shared) {
+                break;
+            }
             sent += socket.parts.len();
             socket.flush().await;
         }
@@ -123,7 +129,7 @@ impl<A: Fn(KcpStream, PeerId) + Send + Sync + 'static> Driver<A> {
 
     /// Receives one batch of kcp datagrams and returns their number, or `None` if no datagram is waiting.
     fn receive(&mut self) -> Option<u32> {
-        let Self { shared, socket, counters, .. } = self;
+        let Self { shared, socket, relayed, counters, .. } = self;
         let port = socket.receive()?;
         let is_tunnel_port = port != socket.ports[0].port();
         let now = shared.now();
@@ -136,8 +142,11 @@ impl<A: Fn(KcpStream, PeerId) + Send + Sync + 'static> Driver<A> {
                     switch_tag(datagram);
                 }
                 if Kind::of(datagram).is_some() {
-                    let onward = state.relay.handle_datagram(now, NetworkPath { remote, local }, datagram);
-                    state.others.leaving.extend(onward.filter(|_| state.others.leaving.len() < RELAYED_WAITING_MAX));
+                    if let Some(onward) = state.relay.handle_datagram(now, NetworkPath { remote, local }, datagram)
+                        && let Some(sender) = state.relay.sender(remote, datagram)
+                    {
+                        relayed.push(sender, onward);
+                    }
                 } else if let Err(reject) = state.endpoint.handle_datagram(now, remote, local, datagram) {
                     if matches!(reject, Reject::Index | Reject::Elsewhere) {
                         state.others.keep(NetworkPath { remote, local }, datagram);

@@ -12,6 +12,7 @@ mod driver;
 mod handover;
 mod known_paths;
 mod processes;
+mod relayed;
 mod sessions;
 mod shared;
 mod socket;

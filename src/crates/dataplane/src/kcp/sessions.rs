@@ -3,6 +3,7 @@
 use super::{
     driver::Driver,
     known_paths::{self, Now},
+    relayed::Relayed,
     shared::Shared,
     socket::Socket,
     stream::KcpStream,
@@ -128,8 +129,13 @@ impl Kcp {
         counters: Arc<Counters>,
         accept: impl Fn(KcpStream, PeerId) + Send + Sync + 'static,
     ) -> io::Result<()> {
-        let driver =
-            Driver { shared: self.shared.clone(), socket: Socket::new(own, on_tunnel_port)?, counters, accept };
+        let driver = Driver {
+            shared: self.shared.clone(),
+            socket: Socket::new(own, on_tunnel_port)?,
+            relayed: Relayed::new(),
+            counters,
+            accept,
+        };
         self.lifecycle.spawn_service(driver.run(self.lifecycle.clone()));
         self.lifecycle.spawn_session(self.clone().follow(forwarding));
         self.lifecycle.spawn_service(self.clone().keep_bridges());
@@ -285,27 +291,25 @@ impl Kcp {
             state.endpoint.keep(self.shared.now(), &wanted);
             state.kcp_targets = by_kcp.flat_map(|service| service.targets()).collect();
         });
-        let (mut resolving, mut on_tunnel_port) = (addresses::resolve_each(paths()), BTreeSet::new());
+        let mut resolving = addresses::resolve_each(paths());
         while let Some(resolved) = resolving.join_next().await {
             if let Ok((_, path, found)) = resolved {
-                on_tunnel_port.extend(self.connect_at(&path, &found));
+                self.connect_at(&path, &found);
             }
         }
-        self.shared.run(|state| state.on_tunnel_port = on_tunnel_port);
     }
 
     /// Starts a kcp session with a peer, or updates the addresses of the existing session. The session may also try the
-    /// peer's IP tunnel port, and the addresses with that port are returned.
-    fn connect_at(&self, path: &PeerPath, found: &[addresses::Found]) -> Vec<SocketAddr> {
+    /// peer's IP tunnel port.
+    fn connect_at(&self, path: &PeerPath, found: &[addresses::Found]) {
         let at = |port| addresses::distinct(found.iter().map(|(ip, _)| SocketAddr::new(*ip, port)));
         let (addresses, mut on_tunnel_port) = (at(path.data_ports.kcp), at(path.data_ports.iptun));
         on_tunnel_port.retain(|addr| !addresses.contains(addr));
         let now = self.shared.now();
         self.shared.run(|state| {
-            state.on_tunnel_port.extend(&on_tunnel_port);
             let addresses = [addresses.as_slice(), &on_tunnel_port].concat();
+            state.endpoint.set_tunnel_ports(path.x25519_key.0, on_tunnel_port);
             state.endpoint.connect(now, path.x25519_key.0, &addresses)
         });
-        on_tunnel_port
     }
 }

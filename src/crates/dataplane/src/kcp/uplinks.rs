@@ -48,7 +48,11 @@ impl Kcp {
             return vec![];
         }
         if snapshot.services.is_empty() {
-            return snapshot.peers.keys().copied().filter(|peer| *peer != self.local).take(WITNESSES_MAX).collect();
+            let mut peers: Vec<_> = snapshot.peers.keys().copied().filter(|peer| *peer != self.local).collect();
+            // A restricted member chooses its own id, and must not win this role with a low one.
+            peers.sort_by_key(|peer| peer.is_restricted());
+            peers.truncate(WITNESSES_MAX);
+            return peers;
         }
         let by_tcp = snapshot.services.values().filter(|service| service.transport == Transport::Tcp);
         by_tcp.flat_map(|s| if s.source == self.local { s.targets().collect() } else { vec![s.source] }).collect()

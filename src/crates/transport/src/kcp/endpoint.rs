@@ -3,8 +3,11 @@
 mod handshakes;
 mod limits;
 mod succession;
+mod tunnel_port;
 mod uplinks;
 mod usage;
+
+pub use tunnel_port::switch_tag;
 
 use super::{
     EPHEMERALS_MAX, KnownPaths, MTU_BYTES, REJECT_AFTER, UNNEEDED_AGE,
@@ -78,6 +81,7 @@ pub struct Endpoint {
     identity: Identity,
     rng: Rng,
     trusted: BTreeMap<StaticKey, PeerId>,
+    tunnel_ports: BTreeMap<StaticKey, Vec<SocketAddr>>,
     connections: BTreeMap<Handle, Connection>,
     /// Ended kcp sessions, which are kept until the code that uses their streams has released them.
     lost: BTreeMap<Handle, Session>,
@@ -134,6 +138,7 @@ impl Endpoint {
             identity,
             rng,
             trusted: BTreeMap::new(),
+            tunnel_ports: BTreeMap::new(),
             connections: BTreeMap::new(),
             lost: BTreeMap::new(),
             known_paths,
@@ -186,6 +191,7 @@ impl Endpoint {
     pub fn trust(&mut self, trusted: BTreeMap<StaticKey, PeerId>) {
         let before = std::mem::replace(&mut self.trusted, trusted);
         self.known_paths.retain(|(key, _), _| self.trusted.contains_key(key) || !before.contains_key(key));
+        self.tunnel_ports.retain(|key, _| self.trusted.contains_key(key));
         let revoked = |connection: &Connection| self.trusted.get(&connection.key) != Some(&connection.peer);
         let gone: Vec<Handle> = self.connections.iter().filter(|(_, c)| revoked(c)).map(|(h, _)| *h).collect();
         gone.into_iter().for_each(|handle| self.remove(handle));
@@ -508,9 +514,10 @@ impl Endpoint {
         let mut from = self.cursor;
         for _ in 0..self.connections.len() {
             let next = self.connections.range(from..).next().or_else(|| self.connections.first_key_value());
-            let (handle, peer, before) = (*next?.0, next?.1.peer, out.len());
+            let (handle, peer, key, before) = (*next?.0, next?.1.peer, next?.1.key, out.len());
             if let Some(path) = self.transmit_of(now, handle, out) {
                 self.usage.of(peer).count_sent(path.remote, out.len() - before);
+                self.tag(&key, path.remote, &mut out[before..]);
                 self.cursor = handle;
                 return Some(path);
             }

@@ -65,6 +65,14 @@ impl Relay {
         }
     }
 
+    /// Returns the member that sent a datagram which [`Self::handle_datagram`] has accepted.
+    pub fn sender(&self, from: SocketAddr, datagram: &[u8]) -> Option<PeerId> {
+        match Kind::of(datagram)? {
+            Kind::Register => self.by_pseudonym.get(&pseudonym_in(datagram)?).copied(),
+            _ => self.by_address.get(&from).map(|(sender, _)| *sender),
+        }
+    }
+
     /// Adds to `used` what has been exchanged with each member since the last call.
     pub fn collect_usage(&mut self, used: &mut UsageByPeer) {
         std::mem::take(&mut self.usage).into_iter().for_each(|(peer, usage)| *used.entry(peer).or_default() += usage);

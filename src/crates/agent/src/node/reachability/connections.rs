@@ -6,6 +6,7 @@ use super::{
     link::{Chosen, Need, PeerLink},
     peer_client::{CallError, Connection, PeerCall, Via},
     relay::Purpose,
+    shares::Shares,
 };
 use crate::node::state::peers;
 use arctic_cluster::link::Path;
@@ -24,11 +25,7 @@ use std::{
     sync::{Arc, Mutex},
     time::Duration,
 };
-use tokio::{
-    io::AsyncWriteExt,
-    sync::{Semaphore, mpsc},
-    time::timeout,
-};
+use tokio::{io::AsyncWriteExt, sync::mpsc, time::timeout};
 
 /// The limit on connections that this agent dials for its peers and that they have not begun to use.
 const CALL_BACKS_MAX: usize = 1024;
@@ -43,13 +40,13 @@ type Arrival = (BoxStream, SocketAddr);
 pub struct Arrivals {
     sender: mpsc::Sender<Arrival>,
     receiver: Mutex<Option<mpsc::Receiver<Arrival>>>,
-    call_backs: Arc<Semaphore>,
+    call_backs: Shares,
 }
 
 impl Default for Arrivals {
     fn default() -> Self {
         let (sender, receiver) = mpsc::channel(WAITING_MAX);
-        Self { sender, receiver: Mutex::new(Some(receiver)), call_backs: Arc::new(Semaphore::new(CALL_BACKS_MAX)) }
+        Self { sender, receiver: Mutex::new(Some(receiver)), call_backs: Shares::new(CALL_BACKS_MAX) }
     }
 }
 
@@ -196,7 +193,7 @@ impl Reachability {
     /// Dials a peer that has asked for a connection because it cannot dial this host.
     pub(super) fn call_back(self: Arc<Self>, link: &PeerLink, endpoint: Endpoint, ticket: Ticket) {
         let (peer, ended) = (link.peer, link.ended.clone());
-        let permit = self.arrivals.call_backs.clone().try_acquire_owned().ok();
+        let permit = self.arrivals.call_backs.take(peer, None);
         let Some(permit) = permit.filter(|_| peers::is_trusted(&self.store, peer)) else {
             return tracing::debug!(%peer, "ignored a request for a reverse connection");
         };

@@ -109,7 +109,7 @@ impl Reachability {
         let socket = bind().map_err(|e| {
             Refused::new(Code::Internal, format!("cannot open a local UDP port for relayed datagrams: {e}"))
         })?;
-        let permit = self.relayed.take(Purpose::Flow)?;
+        let permit = self.relayed.take(Purpose::Flow, from, None)?;
         let meter = self.meter.clone();
         tokio::spawn(async move {
             let carrying = async {

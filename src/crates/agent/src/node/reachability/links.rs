@@ -159,12 +159,13 @@ impl Reachability {
         });
     }
 
-    /// Returns the healthy members that may relay to `peer`: the one that does so now, and then the nearest.
+    /// Returns the healthy members that may relay to `peer`: the one that does so now, and then the nearest. A
+    /// restricted member never relays, because it could answer every probe and still drop the traffic.
     pub(super) fn relays_to(&self, peer: PeerId) -> Vec<PeerId> {
         let own_id = self.local.identity().map(|identity| identity.peer_id);
         let in_use = self.view(peer).detour;
         let mut relays: Vec<_> = (self.trusted_peers().iter().copied())
-            .filter(|id| Some(*id) != own_id && *id != peer && self.member.is_healthy(*id))
+            .filter(|id| Some(*id) != own_id && *id != peer && !id.is_restricted() && self.member.is_healthy(*id))
             .map(|id| (id, self.view(id)))
             .filter(|(_, view)| !matches!(view.detour, Some(Detour::Relay(_))))
             .map(|(id, view)| (in_use != Some(Detour::Relay(id)), view.round_trip.unwrap_or(Duration::MAX), id))

@@ -8,6 +8,7 @@
 //! | `calls`, `peer_client` | Send HTTP requests. |
 //! | `connections`, `switched` | Open further connections on the chosen path. |
 //! | `relay`, `datagrams` | Carry the connections of other members, and datagrams over TCP. |
+//! | `shares` | Keeps one member from using up a limit on connections. |
 //! | `targets` | Publishes which targets the services may use. |
 //! | `handshake` | Provides the reverse connection of a handshake. |
 //! | `compat` | Reaches agents that have no channels. |
@@ -22,6 +23,7 @@ pub mod link;
 pub mod links;
 pub mod peer_client;
 pub mod relay;
+mod shares;
 pub mod switched;
 pub mod targets;
 mod tls;

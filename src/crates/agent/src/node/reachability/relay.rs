@@ -1,14 +1,15 @@
 //! Relays connections between two members (cluster.md §12). The relay only copies bytes, and the two ends authenticate
 //! each other.
 
-use super::{Reachability, switched::Switched};
+use super::{
+    Reachability,
+    shares::{Place, Shares},
+    switched::Switched,
+};
 use crate::node::state::{not_bootstrapped, peers};
 use arctic_core::model::{Code, PeerId, Refused};
-use std::{io, sync::Arc};
-use tokio::{
-    io::copy_bidirectional_with_sizes,
-    sync::{OwnedSemaphorePermit, Semaphore},
-};
+use std::io;
+use tokio::io::copy_bidirectional_with_sizes;
 
 const RELAYED_MAX: usize = 4096;
 /// Further connections that only calls between agents get, so that the flows of clients cannot cut two members off.
@@ -17,8 +18,8 @@ const BUFFER_BYTES: usize = 128 << 10;
 
 /// Limits the connections that this host relays.
 pub struct Relayed {
-    shared: Arc<Semaphore>,
-    reserved: Arc<Semaphore>,
+    shared: Shares,
+    reserved: Shares,
 }
 
 /// What a connection to a peer is for.
@@ -29,18 +30,21 @@ pub enum Purpose {
 }
 
 impl Relayed {
-    pub fn take(&self, purpose: Purpose) -> Result<OwnedSemaphorePermit, Refused> {
-        let place = match self.shared.clone().try_acquire_owned() {
-            Err(_) if purpose == Purpose::Call => self.reserved.clone().try_acquire_owned(),
+    /// Takes a place for a connection. Only its caller knows the purpose, so the reserve has shares too.
+    pub(super) fn take(&self, purpose: Purpose, from: PeerId, to: Option<PeerId>) -> Result<Place, Refused> {
+        let place = match self.shared.take(from, to) {
+            None if purpose == Purpose::Call => self.reserved.take(from, to),
             place => place,
         };
-        place.map_err(|_| Refused::new(Code::RateLimited, "this relay has reached its connection limit"))
+        place.ok_or_else(|| {
+            Refused::new(Code::RateLimited, "this relay has reached its connection limit for these peers")
+        })
     }
 }
 
 impl Default for Relayed {
     fn default() -> Self {
-        Self { shared: Arc::new(Semaphore::new(RELAYED_MAX)), reserved: Arc::new(Semaphore::new(RESERVED_FOR_CALLS)) }
+        Self { shared: Shares::new(RELAYED_MAX), reserved: Shares::new(RESERVED_FOR_CALLS) }
     }
 }
 
@@ -56,6 +60,9 @@ impl Reachability {
                 "the destination of a relayed connection must be a peer other than the caller and the relay",
             ));
         }
+        if own_id.is_restricted() {
+            return Err(Refused::new(Code::Forbidden, "a restricted member does not relay for other peers"));
+        }
         if !peers::is_trusted(&self.store, to) || !self.member.is_healthy(to) {
             return Err(unreachable("it is not a healthy member of the cluster"));
         }
@@ -68,7 +75,7 @@ impl Reachability {
         if from.is_restricted() && to.is_restricted() && is_named() {
             return Err(unreachable("a relay does not dial a host name for two restricted members"));
         }
-        let permit = self.relayed.take(purpose)?;
+        let permit = self.relayed.take(purpose, from, Some(to))?;
         let mut onward = self.connect_directly(to).await.map_err(|e| unreachable(&e.to_string()))?.stream;
         let meter = self.meter.clone();
         meter.count(to, &mut onward);
@@ -92,11 +99,31 @@ impl Reachability {
 mod tests {
     use super::*;
 
+    fn fill(relayed: &Relayed, purpose: Purpose, from: u8, to: Option<u8>) -> Vec<Place> {
+        let peer = |n| PeerId::from_bytes([n; 16]);
+        std::iter::from_fn(|| relayed.take(purpose, peer(from), to.map(peer)).ok()).collect()
+    }
+
     #[test]
     fn flows_that_fill_a_relay_leave_room_for_calls() {
         let relayed = Relayed::default();
-        let fill = |purpose| std::iter::from_fn(|| relayed.take(purpose).ok()).collect::<Vec<_>>();
-        let (flows, calls) = (fill(Purpose::Flow), fill(Purpose::Call));
+        let by_all = |purpose| (0..50).flat_map(|n| fill(&relayed, purpose, n, Some(n + 50))).collect::<Vec<_>>();
+        let (flows, calls) = (by_all(Purpose::Flow), by_all(Purpose::Call));
         assert_eq!((flows.len(), calls.len()), (RELAYED_MAX, RESERVED_FOR_CALLS));
+        drop((flows, calls));
+        assert_eq!(fill(&relayed, Purpose::Flow, 0, Some(50)).len(), RELAYED_MAX / 2);
+    }
+
+    #[test]
+    fn a_member_that_takes_all_it_can_leaves_flows_and_calls_to_the_others() {
+        let relayed = Relayed::default();
+        let ends = (1..20).flat_map(|n| [(0, Some(n)), (n, Some(0)), (0, None)]);
+        let taken: Vec<_> = ends.flat_map(|(from, to)| fill(&relayed, Purpose::Call, from, to)).collect();
+        assert_eq!(taken.len(), (RELAYED_MAX + RESERVED_FOR_CALLS) * 3 / 4);
+        // Most of those connections lead to member 1.
+        for (from, places) in [(1, [256, 64]), (3, [512, 128])] {
+            let held = [Purpose::Flow, Purpose::Call].map(|purpose| fill(&relayed, purpose, from, Some(4)));
+            assert_eq!(held.map(|held| held.len()), places);
+        }
     }
 }

@@ -192,3 +192,16 @@ fn a_channel_that_nothing_needs_is_closed_after_a_minute() {
     link.handle_timeout(start + IDLE_LIMIT);
     assert_eq!(std::iter::from_fn(|| link.poll_action()).last(), Some(Action::Retire(id)));
 }
+
+#[test]
+fn a_channel_through_a_restricted_member_is_replaced_and_carries_no_datagrams() {
+    let (now, restricted, administrator) = (Mono::from_ms(1000), relay(0).restricted(), relay(1));
+    let mut link = Link::new(now);
+    link.handle_accepted(Some(restricted), now);
+    assert_eq!(link.datagram_relay(), None);
+    link.set_candidates(vec![], vec![administrator], now);
+    let dial = |action| if let Action::Dial(id, _) = action { Some(id) } else { None };
+    let id = std::iter::from_fn(|| link.poll_action()).find_map(dial).expect("the link dials the administrator");
+    link.handle_opened(id, now);
+    assert_eq!((link.chosen(), link.datagram_relay()), (Some((id, &Path::Relay(administrator))), Some(administrator)));
+}

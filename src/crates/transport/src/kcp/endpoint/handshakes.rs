@@ -54,8 +54,10 @@ impl Endpoint {
             is_elsewhere = !known && (self.is_replaced || elsewhere.values().any(|ids| ids.contains(&hello.session)));
             (!is_elsewhere).then_some((index, known))
         });
-        let (answered, response) = answer.ok_or(if is_elsewhere { Reject::Elsewhere } else { Reject::Handshake })?;
+        let (answered, mut response) =
+            answer.ok_or(if is_elsewhere { Reject::Elsewhere } else { Reject::Handshake })?;
         self.ephemerals.insert(ephemeral);
+        self.tag(&answered.peer, path.remote, &mut response);
         if let Some(usage) = self.trusted.get(&answered.peer).map(|peer| self.usage.of(*peer)) {
             usage.count_received(path.remote, datagram.len());
             usage.count_sent(path.remote, response.len());
