@@ -216,12 +216,19 @@ pub(super) fn identity(here: Here<'_>, peer: &PeerId, key: &PublicKey, readmit: 
 
 /// Returns whether a host that started a handshake and proved its key and license may join (cluster.md §13). In
 /// `approval` mode, the host must be trusted, invited, approved or vouched for, unless this agent was itself removed
-/// from the cluster.
+/// from the cluster or is a restricted member that knows nobody.
 pub fn is_let_in(here: Here<'_>, peer: &PeerId, key: &PublicKey) -> bool {
     let Here { local, held, .. } = here;
     // A removed agent has forgotten every member, and any of them must be able to take it back.
     let is_removed = held.is_revoked(&local.peer_id, &local.key.public());
-    !held.requires_approval || is_removed || held.trusts(peer) || held.ground_for(peer, key).is_some()
+    // A restricted member is always in `approval` mode. After the loss of its database it needs a first administrator,
+    // which it admits by the license like any newly bootstrapped agent.
+    let is_new = local.peer_id.is_restricted() && held.keys.is_empty() && held.revoked.is_empty();
+    !held.requires_approval
+        || is_removed
+        || (is_new && !peer.is_restricted())
+        || held.trusts(peer)
+        || held.ground_for(peer, key).is_some()
 }
 
 /// Rejects a new peer early in the handshake if the cluster has already reached the node limit of the local license.

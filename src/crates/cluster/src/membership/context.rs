@@ -121,7 +121,11 @@ fn held<L: LedgerView>(ledger: &L, peers: &[PeerRow], own: PeerId) -> Result<Kno
         // may look expired only because its issuer's clock was wrong.
         let is_of_stranger = |record: &&Record| record.key.id.parse().is_ok_and(|id| held.key_of(&id).is_none());
         let vouchers = ledger.records_of(kind::VOUCHER)?;
-        let live = vouchers.iter().filter(|record| !record.deleted && held.trusts(&record.key.owner));
+        // A host that has lost its database may so far know only restricted members, which vouch for nobody. They do
+        // return its own vouchers, which they cannot forge.
+        let knows_administrator = peers.iter().any(|p| held.trusts(&p.peer_id) && !p.peer_id.is_restricted());
+        let counts = |issuer: PeerId| held.trusts(&issuer) || (issuer == own && !knows_administrator);
+        let live = vouchers.iter().filter(|record| !record.deleted && counts(record.key.owner));
         let expired: Vec<Voucher> = live.filter(is_of_stranger).filter_map(|record| record.body_as().ok()).collect();
         for voucher in expired {
             // A restricted member must not get in with its key under another id.
