@@ -1,7 +1,10 @@
 //! Stores new peers: as trusted peers after a handshake, or as candidates for a handshake after a voucher
 //! (cluster.md §3, §4).
 
-use super::{Author, Ledger, Own, PeerRow, cluster, context::handshake_context, end_approval, has_restricted_members};
+use super::{
+    Author, Ledger, Own, PeerRow, cluster, context::handshake_context, end_approval, has_restricted_members,
+    ledger::tunnel_keys,
+};
 use crate::handshake::{self, Accepted, Reason};
 use arctic_core::{
     model::{Code, Endpoint, PeerId, Refused, UnixTime},
@@ -82,6 +85,9 @@ fn store<L: Ledger>(
     ledger.put_peer(&row)?;
     ledger.put_verified(&accepted.record)?;
     end_approval(ledger, author, key)?;
+    if peer.is_restricted() {
+        tunnel_keys::witness(ledger, author, *now)?;
+    }
     let voucher = if we_answered {
         accepted.voucher.clone()
     } else {
@@ -186,7 +192,7 @@ pub(super) fn list_endpoints<L: Ledger>(
     own.endpoints.clone_from(&endpoints);
     let body = PeerBody { endpoints, ..body };
     ledger.put_peer(&own)?;
-    ledger.put_own(author, kind::PEER, &author.peer_id.to_string(), &body).map(drop)
+    tunnel_keys::publish_peer(ledger, author, body)
 }
 
 /// Stores the peer that a voucher names as a candidate, which is known but not trusted yet. Returns its id and the

@@ -1,6 +1,9 @@
 //! Writes a peer's initial records at bootstrap, and updates its `peer` record on later starts (cluster.md §2).
 
-use super::{Author, ClusterFacts, Ledger, PeerRow};
+use super::{
+    Author, ClusterFacts, Ledger, PeerRow,
+    ledger::tunnel_keys::{has_proof, publish_peer},
+};
 use crate::license::LicenseDocument;
 use arctic_core::{
     model::{ApiAccess, ClientId, ClusterId, DataPorts, Endpoint, LicenseId, Rng, ScopeSet, Secret, UnixTime, VERSION},
@@ -94,7 +97,7 @@ impl BootstrapRecords {
         let mut row = PeerRow::trusted(author.peer_id, peer.public_key, peer.endpoints.clone(), peer.created_at);
         row.license_id = Some(peer.license_id);
         ledger.put_peer(&row)?;
-        ledger.put_own(author, kind::PEER, &author.peer_id.to_string(), peer)?;
+        publish_peer(ledger, author, peer.clone())?;
         if !author.peer_id.is_restricted() {
             ledger.put_own(author, kind::CLUSTER, &cluster.cluster_id.to_string(), cluster)?;
         }
@@ -128,8 +131,8 @@ pub fn publish_settings<L: Ledger>(
         own.endpoints.clone_from(&settings.endpoints);
         ledger.put_peer(&own)?;
     }
-    if current != body {
-        ledger.put_own(author, kind::PEER, &author.peer_id.to_string(), &current)?;
+    if current != body || !has_proof(ledger, &own)? {
+        publish_peer(ledger, author, current)?;
     }
     Ok(())
 }

@@ -1,5 +1,7 @@
 //! The ledger, which is the storage interface that membership decisions read and write.
 
+pub(super) mod tunnel_keys;
+
 use super::ClusterFacts;
 use crate::gossip::{RevocationStatus, Revocations};
 use arctic_core::{
@@ -171,9 +173,11 @@ pub trait LedgerView {
     }
 
     /// Returns the trusted peers, including the local peer, ordered by id. These count against the license's node
-    /// limit.
+    /// limit. An X25519 key that several of them publish is left only to its owner (cluster.md §1).
     fn trusted_peers(&self) -> Result<Vec<PeerRow>, Self::Error> {
-        Ok(self.peers()?.into_iter().filter(|p| p.trusted).collect())
+        let mut trusted: Vec<_> = self.peers()?.into_iter().filter(|p| p.trusted).collect();
+        tunnel_keys::settle(self, &mut trusted)?;
+        Ok(trusted)
     }
 
     /// Computes which peers are revoked from the stored revocations and readmissions.

@@ -10,8 +10,8 @@
 
 use super::{
     Acceptance, Attempts, Author, By, IDENTITY_CONFLICT_HINT, Ledger, LedgerView, Own, accept, approval, discovered,
-    forget, forget_unvouched, merge_records, peer_was_revoked, remove_peer, renew_vouchers, resume_writing,
-    retire_revoked_credentials, rewrite_record, take_grounds, trim_tombstones, withdraw_trust,
+    forget, forget_unvouched, ledger::tunnel_keys, merge_records, peer_was_revoked, remove_peer, renew_vouchers,
+    resume_writing, retire_revoked_credentials, rewrite_record, take_grounds, trim_tombstones, withdraw_trust,
 };
 use crate::{
     gossip::{Event, Facts, Gossip, Local, Reject},
@@ -193,6 +193,7 @@ impl Member {
             tracing::debug!(count, "renewed vouchers for trusted peers");
         }
         approval::expire_approvals(ledger, own.author, now)?;
+        tunnel_keys::witness(ledger, own.author, now)?;
         trim_tombstones(ledger, own.author)?;
         forget_unvouched_candidates(ledger, own, now)
     }

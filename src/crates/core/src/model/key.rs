@@ -1,6 +1,7 @@
 //! Ed25519 and X25519 keys. The format of signed messages, `domain || 0x00 || lp(f1) || lp(f2) …`, is in `wire::sign`.
 
 mod knowledge;
+mod possession;
 
 use super::text::as_text;
 use base64::{Engine, engine::general_purpose::STANDARD as BASE64};

@@ -9,6 +9,7 @@ mod member;
 pub(super) mod memory;
 mod merge;
 mod removal;
+mod restricted;
 
 use super::*;
 use crate::{
@@ -126,6 +127,11 @@ impl World {
     fn agent(&self, n: usize, max_nodes: u32, rng: &mut Rng) -> Agent {
         let born_at = NOW.plus(Duration::from_secs(n as u64));
         let author = Author { peer_id: PeerId::mint(born_at, rng), key: SigningKey::from_seed(rng.bytes()) };
+        self.bootstrap(n, author, max_nodes, rng)
+    }
+
+    fn bootstrap(&self, n: usize, author: Author, max_nodes: u32, rng: &mut Rng) -> Agent {
+        let born_at = NOW.plus(Duration::from_secs(n as u64));
         let license = self.license(max_nodes, rng);
         let settings = OwnSettings {
             endpoints: vec![format!("n{n}").parse().unwrap()],

@@ -69,7 +69,7 @@ impl PublicKey {
     }
 }
 
-fn hash_to_scalar(parts: [&[u8]; 3]) -> Scalar {
+pub(super) fn hash_to_scalar(parts: [&[u8]; 3]) -> Scalar {
     let hash = parts.iter().fold(Sha512::new(), |hash, part| hash.chain_update(part));
     Scalar::from_bytes_mod_order_wide(&hash.finalize().into())
 }
