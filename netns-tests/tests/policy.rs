@@ -105,6 +105,10 @@ fn only_root_changes_a_policy_and_a_malformed_one_leaves_it_in_force() {
     for (text, position) in [
         ("allow\n\nallow to 10.71.2.300/24", "line 3, column 10"),
         ("allow ports tcp/9-8", "line 1, column 13"),
+        (
+            &"allow from london to 10.71.100.0/24,10.71.200.0/24,10.71.201.0/24 ports tcp/443\n".repeat(2000),
+            "the limit is 256 KiB",
+        ),
         ("allow\nallow from lodnon", "line 2, column 12"),
     ] {
         let refused = set(text);
@@ -169,4 +173,56 @@ fn a_restricted_member_gets_its_own_credential_and_no_other_at_any_address() {
     assert_withheld(&format!("peers list {}", as_root_of(&first)));
     let listed = run(&operator, "peers list");
     assert!(listed.exit == 0 && listed.stderr.contains("is the restricted member"), "{listed:?}");
+}
+
+#[test]
+fn a_replacement_stays_denied_until_root_decides_and_the_rule_is_marked_everywhere() {
+    if !require(&PRODUCT) {
+        return;
+    }
+    let mut company = Company::new("namesake").unwrap();
+    let [office, old, new] = [1, 2, 3].map(|n| company.site(n, false).unwrap());
+    company.found(&office).unwrap();
+    let root = |line: &str| {
+        let ran = run(&office.cli, &format!("{line} {}", as_root_of(&office)));
+        format!("{}{}", ran.stdout, ran.stderr)
+    };
+    let wait_for = |line: &str, text: &str| {
+        wait(line, DEADLINE, || {
+            let said = root(line);
+            ensure!(said.contains(text), "{said}");
+            Ok(())
+        })
+    };
+    let join = |site: &Site| {
+        let invitation = office.invite(&["--restricted"]).unwrap();
+        let up: Value = site.cli.json(&["up", "--name", "New York", "--accept-routes", "--join", &invitation]).unwrap();
+        wait_for("peers list", "New York");
+        up["peer_id"].as_str().unwrap().to_owned()
+    };
+    let old_id = join(&old);
+    root("policy allow --to 0.0.0.0/0,::/0");
+    assert!(root("policy allow --to ::/0,0.0.0.0/0").contains("already has this rule"));
+    wait_for("doctor", "policy allows everything");
+    root(&format!("policy deny --from {old_id}"));
+    assert!(root(&format!("peers delete {old_id} --yes")).contains("rule 2 in the policy of site1 names this peer"));
+
+    let new_id = join(&new);
+    wait_for("api GET /v1/sites", "its replacement");
+    root(&format!("peers update {new_id} --name boston"));
+    root("policy allow --ports icmp --wait");
+    let file = company.lab.scratch().join("cluster.yaml").display().to_string();
+    for line in ["policy list", "doctor", &format!("compose export --file {file}")] {
+        wait_for(line, "\"New York\" has left the cluster, and the rule now applies to its replacement boston");
+    }
+    let diff = run(&office.cli, &format!("compose diff {file}"));
+    assert!(diff.stderr.contains("has left") && !diff.stderr.contains("does not have the policy"), "{diff:?}");
+    wait("the rule refuses the replacement", DEADLINE, || {
+        assert!(new.reaches(1).is_err());
+        ensure!(root("flows -j").contains("rule 2 in the policy"));
+        Ok(())
+    });
+    assert!(!root("policy delete 2 --wait").contains("Warning"));
+    wait("the replacement is let in", DEADLINE, || new.reaches(1).map(drop));
+    assert!(root("policy deny").contains("Warning: rule 1: it can never match"));
 }

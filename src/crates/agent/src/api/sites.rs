@@ -3,6 +3,7 @@
 use super::{
     answer::{ApiAnswer, ApiResult},
     fields::Fields,
+    policy::annotate_sites,
     request::Request,
     requests::Settable,
     responses::{OfferView, SiteListView, SiteView, sorted},
@@ -27,7 +28,9 @@ pub(super) async fn list(r: Request) -> ApiResult {
         status: seen.status.text(),
         reason: seen.reason,
     });
-    ApiAnswer::ok(&sorted(&SiteListView { sites, offers: offers.collect() }))
+    let mut body = sorted(&SiteListView { sites, offers: offers.collect() });
+    annotate_sites(&r, body["sites"].as_array_mut().map_or(&mut [], Vec::as_mut_slice))?;
+    ApiAnswer::ok(&body)
 }
 
 pub(super) async fn update(r: Request) -> ApiResult {
@@ -43,7 +46,9 @@ pub(super) async fn update(r: Request) -> ApiResult {
         }
         Ok(shown(tx, &tx.peer(author.peer_id)?.ok_or(StoreError::NotAMember)?, new)?)
     });
-    ApiAnswer::ok(&sorted(&site.await?))
+    let mut body = sorted(&site.await?);
+    annotate_sites(&r, std::slice::from_mut(&mut body))?;
+    ApiAnswer::ok(&body)
 }
 
 fn shown(view: &View<'_>, peer: &PeerRow, site: SiteBody) -> Result<SiteView, StoreError> {

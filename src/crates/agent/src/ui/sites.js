@@ -21,8 +21,16 @@ const SITE_COLUMNS = [
 
 const RULE_COLUMNS = [
     { name: "Rule", cell: (rule) => `${rule.number}. ${rule.rule}` },
+    { name: "Status", cell: (rule) => ruleState(rule.warnings) },
+    { name: "Reason", cell: (rule) => rule.warnings?.join("; ") ?? "" },
     { name: "Refused flows", class: "figure", cell: (rule) => rule.refused_total },
 ];
+
+/** An agent of an earlier release does not examine its rules. */
+function ruleState(warnings) {
+    if (!warnings) return state("unknown", "none");
+    return warnings.length ? state("needs attention", "warn") : state("in force", "ok");
+}
 
 function offerTable(offers) {
     if (!offers.length) return empty("No peer offers a network.", "arctic sites advertise NETWORK");

@@ -12,6 +12,7 @@ use super::{
     invitations,
     names::{Named, check_name, service_line, sort_by_name},
     output::{Column, Noun, View, cell_plain, cell_time},
+    policy,
     prompt::{confirm, must_ask},
     session::CliSession,
 };
@@ -229,6 +230,7 @@ async fn delete(globals: &Globals, peer: &str) -> Result<(), CliError> {
     session.check_responder()?;
     // Read the admission mode first, because deleting the peer may invalidate this session's credential.
     let admission = approval::read_mode(&session).await;
+    let stale_rules = policy::warnings_for_removal(&session, &id).await;
     // Skip the prompt for the agent's own peer and for unknown peers, because the agent rejects those deletions.
     if let Some(gone) = gone.as_ref().filter(|peer| peer.has(key!(Peer.is_local)) && !peer.is_local) {
         let ending = IssuerCredentials::with(&session, &id).await?;
@@ -245,6 +247,7 @@ async fn delete(globals: &Globals, peer: &str) -> Result<(), CliError> {
         session.print_name(gone);
     }
     session.print_deleted("Peer", &id, &response)?;
+    session.log.warn_all(&stale_rules);
     approval::report_mode_after_delete(&session, &id, admission);
     Ok(())
 }
@@ -279,9 +282,11 @@ pub async fn remove_self(globals: &Globals) -> Result<(), CliError> {
         confirm(&format!("Remove {title} from its cluster?"), &removals)?;
     }
     ending.keep_access(&session).await?;
+    let stale_rules = policy::warnings_for_removal(&session, &id).await;
     let announcement = session.write(ApiCall::delete("/v1/peers/self")).await?;
     forget_in_config(&session, &id);
     session.print_name(&leaving);
+    session.log.warn_all(&stale_rules);
     let text = match session.writing.dry_run {
         true => format!("Peer {id} would leave the cluster"),
         false => format!("Peer {id} left the cluster, and its agent is shutting down"),

@@ -3,17 +3,20 @@
 use super::{
     access,
     args::{Globals, PolicyCommand, RuleArgs},
-    client::ApiCall,
+    client::{ApiCall, read},
     compat,
     errors::CliError,
     files,
-    output::{Column, Noun, cell_plain},
+    output::{Column, Noun, View, cell_plain},
     prompt::{confirm, must_ask},
     session::{CliSession, given},
     this_host,
     values::agent_url,
 };
-use arctic_agent::api::responses::{Policy, PolicyRule, PolicyRuleView, key};
+use crate::compose::rule_key;
+use arctic_agent::api::responses::{
+    FromJson, Policy, PolicyRule, PolicyRuleView, RuleNotes, Site, SiteList, SiteNotes, key,
+};
 use serde_json::json;
 
 const PATH: &str = "/v1/policy";
@@ -22,10 +25,47 @@ const RULE: Noun<PolicyRule> = Noun {
     keys: PolicyRuleView::KEYS,
     columns: &[
         Column::new("NUMBER", key!(PolicyRule.number), cell_plain),
-        Column::new("RULE", key!(PolicyRule.rule), cell_plain),
+        Column::new("RULE", key!(PolicyRule.rule), cell_rule),
         Column::new("REFUSED", key!(PolicyRule.refused_total), cell_plain),
     ],
 };
+
+fn cell_rule(rule: &PolicyRule, _: &'static str, _: &View) -> String {
+    marked(&rule.rule, &RuleNotes::read(&rule.json).unwrap_or_default())
+}
+
+/// Appends the warnings about a rule to its text, as a comment.
+fn marked(rule: &str, notes: &RuleNotes) -> String {
+    if notes.warnings.is_empty() { rule.to_owned() } else { format!("{rule} # {}", notes.warnings.join("; ")) }
+}
+
+/// Returns the rules of a site's policy, with the warnings about them as comments.
+pub fn marked_rules(site: &Site) -> Result<Option<Vec<String>>, CliError> {
+    let notes = read::<SiteNotes>("GET /v1/sites", &site.json)?.policy_notes;
+    let notes = notes.into_iter().chain(std::iter::repeat_with(RuleNotes::default));
+    Ok(site.policy.as_ref().map(|rules| rules.iter().zip(notes).map(|(rule, notes)| marked(rule, &notes)).collect()))
+}
+
+/// Returns a warning for each rule of another host that names a peer which is about to be removed.
+pub async fn warnings_for_removal(session: &CliSession, peer_id: &str) -> Vec<String> {
+    let sites = match session.find::<SiteList>("/v1/sites".to_owned()).await {
+        Ok(listed) => listed.unwrap_or_default().sites,
+        Err(e) => return vec![format!("cannot check whether a policy names this peer: {}", e.text)],
+    };
+    let mut warnings = Vec::new();
+    for site in sites.iter().filter(|site| site.peer_id != peer_id) {
+        let notes = SiteNotes::read(&site.json).unwrap_or_default().policy_notes;
+        for ((number, rule), notes) in (1..).zip(site.policy.iter().flatten()).zip(notes) {
+            if notes.peer_ids.iter().any(|id| id == peer_id) {
+                let host = &site.peer_name;
+                warnings.push(format!(
+                    "rule {number} in the policy of {host} names this peer, and only root there can change it: {rule}"
+                ));
+            }
+        }
+    }
+    warnings
+}
 
 pub async fn run(globals: &Globals, command: &PolicyCommand) -> Result<(), CliError> {
     let session = match command {
@@ -36,8 +76,8 @@ pub async fn run(globals: &Globals, command: &PolicyCommand) -> Result<(), CliEr
     let mut rules: Vec<String> = old.rules.iter().map(|rule| rule.rule_with_ids.clone()).collect();
     match command {
         PolicyCommand::List => return print(&session, old),
-        PolicyCommand::Allow(rule) => rules.push(line_of(&session, "allow", rule).await?),
-        PolicyCommand::Deny(rule) => rules.push(line_of(&session, "deny", rule).await?),
+        PolicyCommand::Allow(rule) => add(&session, &mut rules, line_of(&session, "allow", rule).await?),
+        PolicyCommand::Deny(rule) => add(&session, &mut rules, line_of(&session, "deny", rule).await?),
         PolicyCommand::Delete { number } if (1..=rules.len()).contains(number) => drop(rules.remove(number - 1)),
         PolicyCommand::Delete { number } => {
             return Err(CliError::not_found(format!("the policy has no rule {number}")).with_hint("arctic policy list"));
@@ -55,6 +95,14 @@ pub async fn run(globals: &Globals, command: &PolicyCommand) -> Result<(), CliEr
         }
     }
     write(&session, Some(rules)).await
+}
+
+fn add(session: &CliSession, rules: &mut Vec<String>, line: String) {
+    let key = rule_key(&line);
+    match rules.iter().position(|rule| rule_key(rule) == key) {
+        Some(index) => session.log.hint(&format!("The policy already has this rule, as number {}.", index + 1)),
+        None => rules.push(line),
+    }
 }
 
 /// Opens a session with this host's agent, or the one at `--url`, that presents the agent's recovery token.
@@ -104,7 +152,12 @@ fn print(session: &CliSession, policy: Policy) -> Result<(), CliError> {
             "This host has no policy, so it delivers everywhere. Start one with: arctic policy allow --to NETWORK";
         return session.print_list(&RULE, vec![], none);
     }
-    session.print_list(&RULE, policy.rules, "The policy has no rules.")?;
+    session.print_list(&RULE, policy.rules.clone(), "The policy has no rules.")?;
+    for rule in &policy.rules {
+        for warning in read::<RuleNotes>(PATH, &rule.json)?.warnings {
+            session.log.warn(&format!("rule {}: {warning}", rule.number));
+        }
+    }
     let refused = policy.refused_by_default_total;
     session.log.hint(&format!("Traffic that no rule allows is refused. Flows refused in this way: {refused}"));
     Ok(())

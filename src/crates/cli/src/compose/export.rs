@@ -5,14 +5,18 @@ use super::{
     live::{Live, LivePeer, LiveService},
     model::Uplink,
     plan::{one_or_all, route_body},
+    sites::{normal_rule, rule_warnings},
     yaml::parse,
 };
-use arctic_core::model::{ApiAccess, Endpoint, PeerId, Transport, name_key};
+use arctic_core::model::{ApiAccess, Endpoint, NAME_MAX_CHARS, PeerId, Transport, check_peer_name, name_key};
 use serde_json::{Value, json};
 use std::{collections::BTreeMap, fmt::Write};
 
 /// The comment that makes an editor validate the file against the schema from `arctic compose schema`.
 pub const SCHEMA_LINE: &str = "# yaml-language-server: $schema=cluster.schema.json";
+
+/// The characters that a name may contain, but that YAML allows only as escapes.
+const NOT_IN_YAML: [char; 3] = ['\u{feff}', '\u{fffe}', '\u{ffff}'];
 
 /// An exported compose file, with warnings about what it could not represent.
 pub struct Export {
@@ -23,8 +27,9 @@ pub struct Export {
 /// Returns the peer ids recorded in a backup, keyed by peer name. Backups from older versions have none.
 pub fn peer_ids(text: &str) -> BTreeMap<String, PeerId> {
     let read = |line: &str| {
-        let (id, name) = line.strip_prefix("# ")?.split_once(" is ")?;
-        Some((name.to_owned(), id.parse().ok()?))
+        let (id, rest) = line.strip_prefix("# ")?.split_once(' ')?;
+        let name = rest.strip_prefix("is ").map(str::to_owned).or_else(|| serde_json::from_str(rest).ok())?;
+        Some((name, id.parse().ok()?))
     };
     text.lines().take_while(|line| line.starts_with('#')).filter_map(read).collect()
 }
@@ -40,7 +45,10 @@ pub fn export(live: &Live, comments: &[String], whole: bool) -> Export {
         let _ = writeln!(text, "{comment}");
     }
     for (id, name) in names.iter().filter(|_| whole) {
-        let _ = writeln!(text, "# {id} is {name}");
+        let _ = match name.contains(NOT_IN_YAML) {
+            true => writeln!(text, "# {id} {}", json!(name)),
+            false => writeln!(text, "# {id} is {name}"),
+        };
     }
     let peers: Vec<Value> = live.peers.iter().map(|peer| peer_of(peer, &names, whole, &mut warnings)).collect();
     let mut services: Vec<Value> = Vec::new();
@@ -81,6 +89,7 @@ pub fn export(live: &Live, comments: &[String], whole: bool) -> Export {
     }
     // JSON is valid YAML, so write JSON and let the formatter turn it into the canonical layout.
     let _ = write!(text, "\n{file:#}");
+    let text = NOT_IN_YAML.iter().fold(text, |text, c| text.replace(*c, &format!("\\u{:04X}", u32::from(*c))));
     let text = parse(&text).map_or(text, |document| format(&document));
     Export { text, warnings }
 }
@@ -94,8 +103,12 @@ fn unique_names(live: &Live, warnings: &mut Vec<String>) -> BTreeMap<PeerId, Str
     let mut taken: Vec<String> = Vec::new();
     let mut names = BTreeMap::new();
     for peer in &live.peers {
-        let name = free_name(&peer.name, &taken);
-        if name != peer.name {
+        // A member chooses its own name, and a peer without one is shown by its id.
+        let is_valid = check_peer_name(&peer.name).is_ok();
+        let name = free_name(if is_valid { &peer.name } else { "unnamed" }, &taken);
+        if !is_valid {
+            warnings.push(format!("{} has no valid name, so it was exported as {name}", peer.id));
+        } else if name != peer.name {
             let text = format!("two peers are named {}, so {} was exported as {name}", peer.name, peer.id);
             warnings.push(text);
         }
@@ -107,7 +120,10 @@ fn unique_names(live: &Live, warnings: &mut Vec<String>) -> BTreeMap<PeerId, Str
 
 /// Returns `name`, with a number appended if the name is already taken.
 fn free_name(name: &str, taken: &[String]) -> String {
-    let numbered = (2..=taken.len() + 2).map(|n| format!("{name}-{n}"));
+    let numbered = (2..=taken.len() + 2).map(|n| {
+        let room = NAME_MAX_CHARS - format!("-{n}").len();
+        format!("{name:.room$}-{n}")
+    });
     let mut all = std::iter::once(name.to_owned()).chain(numbered);
     all.find(|n| !taken.contains(&name_key(n))).unwrap_or_else(|| name.to_owned())
 }
@@ -131,7 +147,16 @@ fn peer_of(peer: &LivePeer, names: &BTreeMap<PeerId, String>, whole: bool, warni
     if peer.api_access == Some(ApiAccess::Internal) {
         value["api_access"] = json!(peer.api_access);
     }
-    for (key, set) in json!(peer.site).as_object().into_iter().flatten().filter(|(_, set)| !set.is_null()) {
+    warnings.extend(rule_warnings(peer));
+    let mut site = peer.site.clone();
+    // An agent of release 0.2.0 does not quote the names in a rule.
+    if site.policy.take_if(|rules| rules.iter().any(|rule| normal_rule(rule).is_err())).is_some() {
+        warnings.push(format!(
+            "the policy of peer {name} was not exported, because a rule cannot be read; upgrade the connected agent"
+        ));
+    }
+    site.policy.iter_mut().flatten().for_each(|rule| *rule = escaped(rule));
+    for (key, set) in json!(site).as_object().into_iter().flatten().filter(|(_, set)| !set.is_null()) {
         value[key] = set.clone();
     }
     if !peer.uplinks.is_empty() {

@@ -41,5 +41,6 @@ pub use plan::{Change, Counts, FALLBACKS, FieldChange, Plan, RouteChange, Symbol
 pub use read::{Rules, read};
 pub use saved::SavedPlan;
 pub use schema::schema;
+pub(crate) use sites::rule_key;
 pub use steps::{Lane, Need, Step, Work, stages, steps};
 pub use yaml::{Document, parse};

@@ -4,7 +4,7 @@ use super::{
     live::LivePeer,
     model::{Peer, Site},
     plan::FieldChange,
-    read::Reader,
+    read::{Reader, Rules},
     types::{At, Row},
 };
 use arctic_core::model::{
@@ -25,6 +25,10 @@ impl Reader<'_> {
         }
         let policy = self.list_of_texts(row, "policy").map(|texts| {
             let read = |text: &At<String>| {
+                // A rollback sets no policy, and release 0.2.0 wrote names into its backups without quotes.
+                if self.rules == Rules::Backup {
+                    return Some(text.value.clone());
+                }
                 let refused = |e: PolicyError| {
                     self.error(text.place, format!("character {} of the rule: {}", e.column, e.problem))
                 };
@@ -46,14 +50,36 @@ impl Reader<'_> {
     }
 }
 
-/// Returns a rule as an agent would write it. Any name counts as a peer, because the file need not list all peers.
-fn normal_rule(line: &str) -> Result<Option<String>, PolicyError> {
+/// Parses one rule. Any name counts as a peer, because a file need not list all peers.
+fn parse_rule(line: &str) -> Result<Policy, PolicyError> {
     let (count, public_key) = (RefCell::new(0u128), SigningKey::from_seed([0; 32]).public());
-    let policy = Policy::parse([line], &|name| {
+    Policy::parse([line], &|name| {
         let id = PeerId::from_bytes(count.replace_with(|count| *count + 1).to_be_bytes());
         Ok((id, PolicyPeer { name: name.to_owned(), public_key }))
-    })?;
+    })
+}
+
+/// Returns a rule as an agent would write it.
+pub(super) fn normal_rule(line: &str) -> Result<Option<String>, PolicyError> {
+    let policy = parse_rule(line)?;
     Ok(policy.rules.first().map(|rule| policy.text_of(rule)))
+}
+
+/// Returns the form in which rules are compared. It ignores comments, case and the order within lists.
+pub(crate) fn rule_key(line: &str) -> String {
+    let mut policy = parse_rule(&name_key(line)).unwrap_or_default();
+    let Some(mut rule) = policy.rules.pop() else { return line.to_owned() };
+    rule.from.sort_by_key(|id| &policy.peers[id].name);
+    rule.to.sort();
+    rule.to.dedup();
+    policy.text_of(&rule)
+}
+
+/// Returns the agent's warnings about a peer's rules, which the live state holds as comments.
+pub(super) fn rule_warnings(live: &LivePeer) -> Vec<String> {
+    let rules = (1..).zip(live.site.policy.iter().flatten());
+    let comments = rules.filter_map(|(number, rule)| Some((number, Policy::comment_in(rule)?)));
+    comments.map(|(number, comment)| format!("rule {number} in the policy of {}: {comment}", live.name)).collect()
 }
 
 /// Returns the settings to send to a peer, and the fields that they change. `is` is the peer's present state.
@@ -70,8 +96,8 @@ pub(super) fn changes(wanted: &Site, is: &Site, prune: bool) -> (SiteSettings, V
 
 /// Returns warnings about the differences that compose cannot remove.
 pub(super) fn warnings(peer: &Peer, live: &LivePeer) -> Vec<String> {
-    let (name, mut warnings) = (&peer.name, Vec::new());
-    let rules = |site: &Site| Some(site.policy.as_ref()?.iter().map(|rule| name_key(rule)).collect::<BTreeSet<_>>());
+    let (name, mut warnings) = (&peer.name, rule_warnings(live));
+    let rules = |site: &Site| Some(site.policy.as_ref()?.iter().map(|rule| rule_key(rule)).collect::<BTreeSet<_>>());
     if peer.site.policy.is_some() && rules(&peer.site) != rules(&live.site) {
         warnings.push(format!(
             "peer {name} does not have the policy that the file lists; only root on that host can change it, with `arctic policy set`"

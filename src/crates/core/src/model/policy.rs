@@ -2,10 +2,17 @@
 //!
 //! A rule is one line: `allow|deny [from PEER,…] [to NETWORK,…] [ports PORTS]`. The order of the rules has no effect.
 
+mod coverage;
+mod namesakes;
+mod warnings;
+
 use super::{Destination, PeerId, Ports, PortsError, PublicKey, clip, parse_route_cidr};
-use ipnet::IpNet;
+use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 use serde::{Deserialize, Serialize};
-use std::{collections::BTreeMap, net::IpAddr};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
+};
 
 pub const POLICY_RULES_MAX: usize = 2000;
 
@@ -13,7 +20,7 @@ pub const POLICY_RULES_MAX: usize = 2000;
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Policy {
     pub rules: Vec<PolicyRule>,
-    /// The peers that the rules name.
+    /// The peers that the rules name, and their namesakes that root has left out of the `deny` rules.
     pub peers: BTreeMap<PeerId, PolicyPeer>,
 }
 
@@ -74,13 +81,25 @@ impl Policy {
     }
 
     pub fn allows_everything(&self) -> bool {
-        let is_total = |rule: &PolicyRule| rule.from.is_empty() && rule.to.is_empty() && rule.ports.is_any();
-        self.rules.iter().all(|rule| rule.allows) && self.rules.iter().any(is_total)
+        [Ipv4Net::default().into(), Ipv6Net::default().into()].into_iter().all(|all| self.allows_all_of(all))
+    }
+
+    /// Returns whether every peer may send anything to every address of a network.
+    pub fn allows_all_of(&self, network: IpNet) -> bool {
+        let mut denied = self.rules.iter().filter(|rule| !rule.allows).flat_map(coverage::areas);
+        let allowed = self.rules.iter().filter(|rule| rule.allows && rule.from.is_empty()).flat_map(coverage::areas);
+        !denied.any(|(net, _)| net.contains(&network) || network.contains(&net))
+            && coverage::Search::new().covers(&Vec::from_iter(allowed), (network, &Ports::ANY))
     }
 
     /// Returns the text of a rule, with the names of its peers.
     pub fn text_of(&self, rule: &PolicyRule) -> String {
-        rule.text(|id| self.peers.get(&id).map_or_else(|| id.to_string(), |peer| peer.name.clone()))
+        rule.text(|id| self.peers.get(&id).map_or_else(|| id.to_string(), |peer| quoted(&peer.name)))
+    }
+
+    /// Returns the comment at the end of a rule's line.
+    pub fn comment_in(line: &str) -> Option<&str> {
+        words(line).1
     }
 
     /// Returns the rule behind a denial, or `default` if no rule matched.
@@ -106,7 +125,7 @@ impl Policy {
         let mut policy = Self::default();
         for (index, line) in lines.into_iter().enumerate() {
             let at = |(column, problem)| PolicyError { line: index + 1, column, problem };
-            let rule = parse_rule(&words(line), find, &mut policy.peers).map_err(at)?;
+            let rule = parse_rule(&words(line).0, find, &mut policy.peers).map_err(at)?;
             policy.rules.extend(rule);
             if policy.rules.len() > POLICY_RULES_MAX {
                 return Err(at((1, format!("a policy has at most {POLICY_RULES_MAX} rules"))));
@@ -122,7 +141,9 @@ impl PolicyRule {
             true => String::new(),
             false => format!(" {keyword} {}", items.join(",")),
         };
-        let from = clause("from", self.from.iter().copied().map(name_of).collect());
+        let mut seen = BTreeSet::new();
+        let names = self.from.iter().copied().map(name_of).filter(|name| seen.insert(name.clone()));
+        let from = clause("from", names.collect());
         let to = clause("to", self.to.iter().map(IpNet::to_string).collect());
         let ports = if self.ports.is_any() { String::new() } else { format!(" ports {}", self.ports) };
         format!("{}{from}{to}{ports}", if self.allows { "allow" } else { "deny" })
@@ -132,21 +153,63 @@ impl PolicyRule {
 /// A word of a rule, or a problem with it, and its column.
 type At<T> = (usize, T);
 
-/// Splits a line at white space, except where that follows a comma.
-fn words(line: &str) -> Vec<At<String>> {
-    let (mut words, mut is_open) = (Vec::<At<String>>::new(), false);
-    for (index, c) in line.chars().enumerate() {
+/// Puts a name in double quotes if it would otherwise not be read as one name.
+fn quoted(name: &str) -> String {
+    let is_plain = !name.contains(|c: char| c.is_whitespace() || c == ',')
+        && !name.starts_with(['#', '"'])
+        && !name.eq_ignore_ascii_case("any");
+    if is_plain { name.to_owned() } else { serde_json::Value::from(name).to_string() }
+}
+
+fn unquoted(item: &str) -> Result<String, String> {
+    if !item.starts_with('"') {
+        return Ok(item.to_owned());
+    }
+    serde_json::from_str(item)
+        .map_err(|_| r#"a quoted name ends with ", and has \" and \\ for a quote and a backslash"#.to_owned())
+}
+
+/// Follows the quotes in a line. A quote is special only at the start of a word or of an item in a list.
+#[derive(Clone, Copy, Default)]
+enum Quotes {
+    #[default]
+    BeforeItem,
+    InPlainItem,
+    Open,
+    AfterBackslash,
+}
+
+impl Quotes {
+    /// Takes the next character, and returns whether it lies within quotes.
+    fn enclose(&mut self, c: char) -> bool {
+        let is_enclosed = matches!(self, Self::Open | Self::AfterBackslash);
+        *self = match (*self, c) {
+            (Self::Open, '\\') => Self::AfterBackslash,
+            (Self::Open, '"') => Self::InPlainItem,
+            (Self::Open | Self::AfterBackslash, _) | (Self::BeforeItem, '"') => Self::Open,
+            _ if c.is_whitespace() || c == ',' => Self::BeforeItem,
+            _ => Self::InPlainItem,
+        };
+        is_enclosed
+    }
+}
+
+/// Splits a line at white space, except where that is quoted or follows a comma. Also returns the line's comment.
+fn words(line: &str) -> (Vec<At<String>>, Option<&str>) {
+    let (mut words, mut is_open, mut quotes) = (Vec::<At<String>>::new(), false, Quotes::default());
+    for (index, (offset, c)) in line.char_indices().enumerate() {
+        let is_quoted = quotes.enclose(c);
         match words.last_mut().filter(|_| is_open) {
-            Some((_, word)) if !c.is_whitespace() || word.trim_end().ends_with(',') => word.push(c),
+            Some((_, word)) if is_quoted || !c.is_whitespace() || word.trim_end().ends_with(',') => word.push(c),
             _ if c.is_whitespace() => is_open = false,
-            _ if c == '#' => break,
+            _ if c == '#' => return (words, Some(line[offset + 1..].trim())),
             _ => {
                 words.push((index + 1, c.to_string()));
                 is_open = true;
             }
         }
     }
-    words
+    (words, None)
 }
 
 fn parse_rule(
@@ -173,7 +236,7 @@ fn parse_rule(
         let (column, value) = clause.get(1).ok_or_else(|| (column, format!("`{keyword}` needs a value")))?;
         match keyword.as_str() {
             "from" => {
-                let found = list(*column, value, find)?;
+                let found = list(*column, value, &|item| find(&unquoted(item)?))?;
                 rule.from = found.iter().map(|(id, _)| *id).collect();
                 peers.extend(found);
             }
@@ -187,7 +250,8 @@ fn parse_rule(
 
 fn list<T>(mut column: usize, text: &str, parse: &dyn Fn(&str) -> Result<T, String>) -> Result<Vec<T>, At<String>> {
     let mut items = Vec::new();
-    for item in text.split(',').filter(|_| !text.eq_ignore_ascii_case("any")) {
+    let mut quotes = Quotes::default();
+    for item in text.split(|c| !quotes.enclose(c) && c == ',').filter(|_| !text.eq_ignore_ascii_case("any")) {
         let indent = item.chars().take_while(|c| c.is_whitespace()).count();
         items.push(parse(item.trim()).map_err(|problem| (column + indent, problem))?);
         column += item.chars().count() + 1;
@@ -209,11 +273,11 @@ mod tests {
     use super::*;
     use crate::model::SigningKey;
 
-    fn peer(n: u8) -> (PeerId, PublicKey) {
+    pub(super) fn peer(n: u8) -> (PeerId, PublicKey) {
         (PeerId::from_bytes([n; 16]), SigningKey::from_seed([n; 32]).public())
     }
 
-    fn parse(text: &str) -> Result<Policy, PolicyError> {
+    pub(super) fn parse(text: &str) -> Result<Policy, PolicyError> {
         Policy::parse(text.lines(), &|name| {
             let n = ["tokyo", "lima"].iter().position(|known| *known == name).ok_or("unknown peer")?;
             let (id, public_key) = peer(n as u8);
@@ -221,7 +285,14 @@ mod tests {
         })
     }
 
-    fn tcp(to: &str) -> Destination {
+    pub(super) fn members(names: &[(u8, &str)]) -> BTreeMap<PeerId, PolicyPeer> {
+        names
+            .iter()
+            .map(|(n, name)| (peer(*n).0, PolicyPeer { name: (*name).to_owned(), public_key: peer(*n).1 }))
+            .collect()
+    }
+
+    pub(super) fn tcp(to: &str) -> Destination {
         Destination::tcp(to.parse().unwrap())
     }
 
@@ -237,6 +308,23 @@ mod tests {
             assert_eq!(check(n, to), Err(Denial::NotAllowed));
         }
         assert_eq!(policy.rule_of(Denial::Rule(1)), "deny from lima to 10.0.0.5/32");
+    }
+
+    #[test]
+    fn a_rule_is_read_back_whatever_its_peers_are_named() {
+        const PARTS: [&str; 9] = ["", "Any", " ", ",", "#", "\"", "\\", "to", "\u{a0}東"];
+        for name in (1..9usize.pow(4)).map(|n| [1, 9, 81, 729].map(|place| PARTS[n / place % 9]).concat()) {
+            for named in [&[(0, name.as_str())][..], &[(0, &name), (1, "x y")]] {
+                let mut policy = parse("deny to 10.0.0.1").unwrap();
+                policy.peers = members(named);
+                policy.rules[0].from = policy.peers.keys().copied().collect();
+                let line = format!("{} # a \"note", policy.text_of(&policy.rules[0]));
+                let find =
+                    |word: &str| members(named).into_iter().find(|(_, peer)| peer.name == word).ok_or(word.to_owned());
+                assert_eq!(Policy::parse([line.as_str()], &find), Ok(policy), "{line}");
+                assert_eq!(Policy::comment_in(&line), Some("a \"note"));
+            }
+        }
     }
 
     #[test]
@@ -256,6 +344,8 @@ mod tests {
             ("allow to 10.0.0.0/8,10.0.0.1/24", 21),
             ("deny to ::ffff:10.0.0.1", 9),
             ("allow ports tcp/22,udp/9-8", 20),
+            ("allow from \"tokyo to 10.0.0.1", 12),
+            ("allow from \"tokyo\"x", 12),
             ("allow to any to any", 14),
         ] {
             let error = parse(&format!("allow\n\n{rule}")).unwrap_err();

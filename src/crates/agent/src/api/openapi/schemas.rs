@@ -156,11 +156,13 @@ fn services() -> Schemas {
 
 fn sites() -> Schemas {
     let rules = json!({"type": "array", "items": text(), "maxItems": crate::api::policy::LINES_MAX});
+    let mut policy = extended::<AppliedView>(PolicyView::schema());
+    policy["properties"]["rules"]["items"] = extended::<RuleNotesView>(PolicyRuleView::schema());
     Vec::from(fields! {
-        Site: SiteView::schema(),
+        Site: extended::<SiteNotesView>(SiteView::schema()),
         SiteList: SiteListView::schema(),
         UpdateSite: request(&[], arctic_core::model::SiteSettings::properties()),
-        Policy: extended::<AppliedView>(PolicyView::schema()),
+        Policy: policy,
         SetPolicy: request(&["rules"], fields! { rules: nullable(rules) }),
     })
 }

@@ -50,6 +50,20 @@ view! {
         refused_total: u64,
     }
 
+    /// Further fields of a rule. `GET /v1/sites` lists them apart from the rule's text.
+    pub struct RuleNotesView => RuleNotes {
+        /// Ids of the peers that the rule names
+        peer_ids: Vec<PeerId>,
+        /// Reasons why the rule does not do what its text suggests
+        warnings: Vec<String>,
+    }
+
+    /// Further fields of a site.
+    pub struct SiteNotesView => SiteNotes {
+        /// Notes on each rule of the peer's policy, in the order of the rules
+        policy_notes: Vec<RuleNotesView>,
+    }
+
     pub struct PolicyView => Policy {
         /// Whether the host has a policy; without one it delivers everywhere
         enabled: bool,

@@ -1,6 +1,7 @@
 //! Keeps this host's automatic services in line with the networks that other peers offer, and publishes its policy
 //! (sites.md).
 
+mod policy;
 mod report;
 
 pub use report::{OfferStatus, SeenOffer};
@@ -52,6 +53,7 @@ impl Sites {
         let (mut revision, mut license) = (self.store.revision(), self.local.entitlement_watch());
         let mut host = self.env.kernel.changes();
         loop {
+            let kept = self.keep_policy().await.inspect_err(|e| tracing::warn!("cannot update the policy: {e}"));
             let followed =
                 self.follow_offers().await.inspect_err(|e| tracing::warn!("cannot update the automatic services: {e}"));
             tokio::select! {
@@ -60,7 +62,7 @@ impl Sites {
                 Ok(()) = revision.changed() => {}
                 Ok(()) = license.changed() => {}
                 Ok(()) = host.changed() => {}
-                () = sleep(RETRY), if followed.is_err() => {}
+                () = sleep(RETRY), if kept.is_err() || followed.is_err() => {}
             }
             sleep(COALESCE).await;
             revision.mark_unchanged();
@@ -70,18 +72,10 @@ impl Sites {
     async fn follow_offers(&self) -> Result<(), Refused> {
         let Ok(participant) = self.local.participant() else { return Ok(()) };
         let own = participant.identity.peer_id;
-        let (has_site, is_published, may_write) = self.store.read::<_, StoreError>(|v| {
+        let (has_site, may_write) = self.store.read::<_, StoreError>(|v| {
             let has_site = !v.records_about(kind::SITE, &own.to_string())?.is_empty();
-            Ok((
-                has_site,
-                v.policy(own)? == published_policy(v, own)?,
-                !v.is_contested()? && v.restored_from()?.is_none(),
-            ))
+            Ok((has_site, !v.is_contested()? && v.restored_from()?.is_none()))
         })?;
-        if may_write && !is_published {
-            let author = participant.identity.clone();
-            self.store.write_as_member(move |tx| publish_policy(tx, &author)).await?;
-        }
         if !may_write || !has_site {
             return Ok(());
         }

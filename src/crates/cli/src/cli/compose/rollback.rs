@@ -138,6 +138,44 @@ mod tests {
     }
 
     #[test]
+    fn any_peer_name_survives_an_export_and_a_rollback() {
+        let longest = "ü".repeat(63);
+        let odd = [
+            "New York",
+            "Paris, France",
+            "any",
+            "#2",
+            "a #b",
+            "\"x\" \\n",
+            "${HOME}",
+            "$${a",
+            "a is b",
+            "a: [b",
+            "no",
+            "a\u{2028}b",
+            "a\u{ffff}",
+            "\u{feff}a",
+        ];
+        for name in odd.into_iter().chain([longest.as_str(), "a\nb: c", "peer_1"]) {
+            let mut then = live(&[(1, name, "h1"), (2, name, "h2")]);
+            then.peers[0].site.policy = Some(vec![format!("deny from {} # it has left", serde_json::json!(name))]);
+            let moved = live(&[(1, "x", "h3"), (2, "y", "h4")]);
+            assert_eq!(found(&then, &moved, true), [Some(id(1)), Some(id(2))], "{name}");
+            let text = compose::export(&then, &[], false).text;
+            let (file, _) = compose::read(&compose::parse(&text).unwrap(), Rules::Full, &|_| None).unwrap();
+            let plan = compose::plan(&file, &then, &[1, 2].map(|n| Contact::Bootstrapped(id(n))), false);
+            let on_policy = Vec::from_iter(plan.warnings.iter().filter(|warning| warning.contains("policy")));
+            assert_eq!(on_policy, [&format!("rule 1 in the policy of {name}: it has left")]);
+        }
+    }
+
+    #[test]
+    fn reads_a_backup_whose_rules_have_unquoted_names() {
+        let text = "version: v1\npeers:\n  - { name: a, endpoints: [h1], policy: [deny from New York] }\n";
+        assert!(compose::read(&compose::parse(text).unwrap(), Rules::Backup, &|_| None).is_ok());
+    }
+
+    #[test]
     fn matches_a_reinstalled_host_but_not_a_removed_one() {
         let then = live(&[(1, "a", "h1"), (2, "b", "h2")]);
         assert_eq!(found(&then, &live(&[(1, "a", "h1"), (3, "new", "h2")]), true), [Some(id(1)), Some(id(3))]);

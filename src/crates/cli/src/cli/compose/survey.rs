@@ -8,6 +8,7 @@ use crate::{
         config::{ClusterEntry, Config},
         errors::{CliError, Exit},
         files,
+        policy::marked_rules,
         session::{CliSession, agent_address, given},
         together::together,
         tokens::TokenCache,
@@ -469,7 +470,7 @@ async fn add_sites(session: &CliSession, live: &mut Live) -> Result<(), CliError
         peer.site = Site {
             advertise: Some(advertise).filter(|networks| !networks.is_empty()),
             accept_routes: site.accept_routes.then_some(true),
-            policy: site.policy,
+            policy: marked_rules(&site)?,
             restricted: site.restricted.then_some(true),
         };
     }

@@ -1,10 +1,10 @@
 //! Describes offers, policies and restricted members for `arctic sites` and `arctic doctor`.
 
-use super::{Sites, plan};
+use super::{Sites, plan, policy::why_open};
 use crate::store::{PeerRow, StoreError};
 use arctic_cluster::membership::{self, AutomaticPlan, OfferState};
 use arctic_core::{
-    model::{Check, Finding, PeerId, Policy, Refused, TARGETS_PER_SERVICE_MAX, shell_word, words},
+    model::{Check, Finding, PeerId, Refused, TARGETS_PER_SERVICE_MAX, shell_word, words},
     routing::{Declined, Offer},
 };
 
@@ -40,7 +40,7 @@ impl Sites {
         Ok(planned.offers.iter().map(|(offer, state)| describe(*offer, *state, &peers)).collect())
     }
 
-    /// Runs the checks `policy.open` and `member.restricted`.
+    /// Runs the checks `policy.rules`, `policy.open` and `member.restricted`.
     pub async fn checks(&self) -> Result<Vec<Check>, Refused> {
         let Ok(participant) = self.local.participant() else { return Ok(vec![]) };
         let own = participant.identity.peer_id;
@@ -49,10 +49,8 @@ impl Sites {
         })?;
         let has_restricted = peers.iter().any(|peer| peer.peer_id.is_restricted());
         let offers = sites.get(&own).is_some_and(|site| !site.advertise.is_empty());
-        let mut checks = Vec::new();
-        if policy.as_ref().is_none_or(Policy::allows_everything) {
-            let why = if policy.is_some() { "this host's policy allows everything" } else { "this host has no policy" };
-            let cause = format!("{why}, so every peer can reach every address that the host can reach");
+        let mut checks = self.rule_checks(own)?;
+        if let Some(cause) = why_open(policy.as_ref()) {
             if has_restricted || offers || policy.is_some() {
                 checks.push(Finding::new("policy.open", cause, "arctic policy allow --to NETWORK").into());
             } else if services.iter().any(|service| service.body.targets().any(|target| target == own)) {
