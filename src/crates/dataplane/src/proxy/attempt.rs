@@ -230,10 +230,17 @@ impl Attempt<'_> {
     /// Returns whether there is a sign that the process at the other end of an existing connection has gone.
     fn is_stale(&self, stream: &Stream) -> bool {
         let instance = stream.instance();
-        // A process that is killed resets its TCP connections, but its kcp sessions just fall silent.
-        let by_tcp = self.via.pool().filter(|_| matches!(stream, Stream::Kcp(_))).and_then(|pool| pool.instance());
-        (by_tcp.is_some() && by_tcp != instance)
-            || self.source.outages.is_stale(self.peer, instance, || stream.last_heard())
+        if let (Stream::Kcp(stream), Via::Kcp { x25519_key, instead, .. }) = (stream, self.via) {
+            // A process that is killed resets its TCP connections, but its kcp sessions just fall silent.
+            let by_tcp = instead.as_ref().and_then(|pool| pool.instance());
+            let overdue = self.source.timing.silence + 2 * stream.smoothed_round_trip();
+            let is_silent =
+                self.source.kcp.health(&x25519_key.0).is_some_and(|udp| !udp.is_blocked && udp.unanswered >= overdue);
+            if is_silent || (by_tcp.is_some() && by_tcp != instance) {
+                return true;
+            }
+        }
+        self.source.outages.is_stale(self.peer, instance, || stream.last_heard())
     }
 
     async fn reply(
