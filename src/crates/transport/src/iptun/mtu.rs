@@ -1,7 +1,11 @@
 //! Path MTU discovery for the IP tunnel, modelled on RFC 8899. All sizes are those of the packet inside the tunnel.
 //!
-//! A round sends padded probes that must not be fragmented, and then a small probe. If only the small one is
-//! acknowledged, the padded ones were too large, so a search needs no timeouts and a dead path lowers nothing.
+//! A round sends padded probes that must not be fragmented, and then a small probe whose acknowledgement ends it. A
+//! search therefore needs no timeouts, and a dead path lowers nothing.
+//!
+//! A full queue or a policer also drops large datagrams and admits small ones. Two probes of half the size therefore
+//! follow the padded ones. A queue without room for the whole has no room for both halves either, so a size has failed
+//! only if both halves arrive. Otherwise the round is inconclusive.
 
 use super::{INNER_MTU, control::FRAGMENT_HEADER_BYTES};
 use arctic_core::model::Mono;
@@ -13,9 +17,11 @@ const BASE_BYTES: u16 = INNER_MTU / 2 + FRAGMENT_HEADER_BYTES as u16;
 const ADVERTISED_MIN: u16 = 1280;
 /// The number of consecutive rounds that must fail before a size counts as too large.
 const FAILED_ROUNDS: u8 = 4;
+/// The number of consecutive inconclusive rounds after which the path counts as congested.
+const CONGESTED_ROUNDS: u8 = 4;
 /// How often the MTU is verified while packets above the base size are sent.
 const VERIFY_INTERVAL: Duration = Duration::from_secs(2);
-/// The pause before a larger MTU is tried again. It doubles each time, because a first result may be due to congestion.
+/// The pause before a larger MTU is tried again. It doubles each time, because a first result may be due to chance.
 const RAISE_PAUSE_MIN: Duration = Duration::from_secs(4);
 const RAISE_PAUSE_MAX: Duration = Duration::from_secs(600);
 
@@ -37,6 +43,7 @@ struct Round {
     token: u64,
     since: Mono,
     has_arrived: bool,
+    halves_arrived: u8,
 }
 
 #[derive(Debug)]
@@ -50,6 +57,7 @@ pub(super) struct PathMtu {
     phase: Phase,
     round: Option<Round>,
     failed_rounds: u8,
+    inconclusive_rounds: u8,
     /// The lowest token of a probe on the current path.
     first_token: u64,
     /// Whether a packet above the base size was sent or refused since the last round.
@@ -69,6 +77,7 @@ impl PathMtu {
             phase: Phase::Searching { too_large: None },
             round: None,
             failed_rounds: 0,
+            inconclusive_rounds: 0,
             first_token: 0,
             is_in_use: false,
             verify_at: Mono::default(),
@@ -88,8 +97,16 @@ impl PathMtu {
     }
 
     /// Returns the size above which a packet must be split.
-    pub fn confirmed(&self) -> u16 {
-        self.confirmed
+    ///
+    /// A full queue rarely admits both fragments of a packet. While congestion keeps a search from getting its first
+    /// result, packets therefore stay whole.
+    pub fn whole_max(&self) -> u16 {
+        let is_blocked = self.phase == Phase::Searching { too_large: None } && self.is_congested();
+        if is_blocked { self.estimate() } else { self.confirmed }
+    }
+
+    fn is_congested(&self) -> bool {
+        self.inconclusive_rounds >= CONGESTED_ROUNDS
     }
 
     pub fn ceiling(&self) -> u16 {
@@ -133,9 +150,9 @@ impl PathMtu {
         }
     }
 
-    /// Starts a round with this token if one is due, and returns the size and the number of its padded probes. A round
-    /// without any acknowledgement is repeated after `timeout`.
-    pub fn poll_round(&mut self, now: Mono, token: u64, timeout: Duration) -> Option<(u16, u16)> {
+    /// Starts a round with this token if one is due, and returns the sizes of its padded probes. A round without any
+    /// acknowledgement is repeated after `timeout`.
+    pub fn poll_round(&mut self, now: Mono, token: u64, timeout: Duration) -> Option<Vec<u16>> {
         if self.round.is_some_and(|round| now - round.since < timeout) {
             return None;
         }
@@ -145,24 +162,37 @@ impl PathMtu {
         let (size, is_likely) = match self.phase {
             Phase::Settled => return None,
             Phase::Verifying => (self.confirmed, self.failed_rounds == 0),
-            Phase::Searching { too_large: None } => (self.ceiling, true),
+            Phase::Searching { too_large: None } => (self.ceiling, self.found.is_none()),
             Phase::Searching { too_large: Some(size) } => (size - (size - self.confirmed) / 2, false),
         };
-        (self.round, self.is_in_use) = (Some(Round { size, token, since: now, has_arrived: false }), false);
-        Some((size, if is_likely { 1 } else { 2 }))
+        self.round = Some(Round { size, token, since: now, has_arrived: false, halves_arrived: 0 });
+        self.is_in_use = false;
+        let half = size.div_ceil(2);
+        Some(if is_likely && self.inconclusive_rounds == 0 { vec![size] } else { vec![size, size, half, half] })
     }
 
     /// Handles the acknowledgement of a padded probe.
     pub fn on_padded_ack(&mut self, now: Mono, token: u64, size: u16) {
         if token >= self.first_token {
-            self.round.iter_mut().for_each(|round| round.has_arrived |= size >= round.size);
+            if let Some(round) = &mut self.round {
+                round.has_arrived |= size >= round.size;
+                let is_half = token == round.token && size < round.size;
+                round.halves_arrived = round.halves_arrived.saturating_add(is_half.into());
+            }
             self.confirm(now, size);
         }
     }
 
     /// Handles the acknowledgement of a small probe, which ends the round that has its token.
     pub fn on_small_ack(&mut self, now: Mono, token: u64) {
-        let Some(Round { size, has_arrived, .. }) = self.round.take_if(|round| round.token == token) else { return };
+        let Some(round) = self.round.take_if(|round| round.token == token) else { return };
+        let Round { size, has_arrived, halves_arrived, .. } = round;
+        // The first round of a verification has no halves, and only raises the suspicion that the others must confirm.
+        let is_first = self.phase == Phase::Verifying && self.failed_rounds == 0;
+        if !has_arrived && halves_arrived < 2 && !is_first {
+            return self.on_inconclusive(now, round);
+        }
+        self.inconclusive_rounds = 0;
         match (self.phase, has_arrived) {
             (Phase::Verifying, true) if now >= self.raise_at && self.confirmed < self.ceiling => {
                 // One more failure confirms what the last search has found.
@@ -193,6 +223,16 @@ impl PathMtu {
         }
     }
 
+    fn on_inconclusive(&mut self, now: Mono, round: Round) {
+        self.inconclusive_rounds = self.inconclusive_rounds.saturating_add(1);
+        if self.is_congested() && self.phase == Phase::Verifying {
+            self.settle(now);
+        } else if self.is_congested() {
+            // The next round waits for this one's timeout, so that probes take little of the full line.
+            self.round = Some(round);
+        }
+    }
+
     /// Records that `size` fits, and restores the invariant `confirmed < too_large <= ceiling`.
     fn confirm(&mut self, now: Mono, size: u16) {
         self.confirmed = self.confirmed.max(size).min(self.ceiling);
@@ -207,7 +247,7 @@ impl PathMtu {
     }
 
     fn enter(&mut self, phase: Phase) {
-        (self.phase, self.failed_rounds, self.round) = (phase, 0, None);
+        (self.phase, self.failed_rounds, self.inconclusive_rounds, self.round) = (phase, 0, 0, None);
     }
 
     fn settle(&mut self, now: Mono) {

@@ -126,7 +126,7 @@ impl Session {
 
     /// Returns the size of the largest payload that fits one unfragmented datagram.
     fn payload_max(&self) -> usize {
-        usize::from(if self.answers_probes() { self.mtu.confirmed() } else { self.mtu.advertised() })
+        usize::from(if self.answers_probes() { self.mtu.whole_max() } else { self.mtu.advertised() })
     }
 
     /// Encrypts and queues a payload, padded with zeros to `padded` bytes. Does nothing if there are no keys.
@@ -233,15 +233,15 @@ impl Session {
     pub fn probe_mtu(&mut self, now: Mono, out: &mut Outbox) -> Option<()> {
         let (path, hello) = (self.paths.working().filter(|_| self.answers_probes())?, self.hello()?);
         let token = self.next_token(now);
-        let (size, copies) = self.mtu.poll_round(now, token, self.liveness.timeout())?;
+        let sizes = self.mtu.poll_round(now, token, self.liveness.timeout())?;
         self.last_token = token;
         let padded = Control::Probe { hello, token, padded_before: 0 }.encode();
-        for _ in 0..copies {
+        for &size in &sizes {
             self.seal_in(Envelope { may_fragment: false, ..path.into() }, now, &padded, size.into(), out);
         }
         // An idle path that has died must be found dead, or the round would be repeated for ever.
         self.liveness.on_probe_sent(now);
-        self.seal(now, &Control::Probe { hello, token, padded_before: copies }.encode(), out).map(drop)
+        self.seal(now, &Control::Probe { hello, token, padded_before: sizes.len() as u16 }.encode(), out).map(drop)
     }
 
     /// Runs the timers, and returns the initiation that is due.

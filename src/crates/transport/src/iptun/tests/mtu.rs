@@ -82,6 +82,42 @@ fn neither_loss_nor_an_outage_lowers_the_mtu() {
     }
 }
 
+/// Overloads a line that carries 100 of the stream's packets in a second.
+fn check_overloaded_line(restarts: bool) {
+    for (seed, len, per_second) in [(1, 1228, 200), (2, 1228, 120), (3, 800, 400), (4, 1400, 200), (5, 300, 200)] {
+        let mut network = Network::started(seed, |_| {});
+        network.line = Some((100.0 * (usize::next_multiple_of(len, 16) + OVERHEAD_BYTES) as f64, 15_000.0));
+        let mut delivered = 0;
+        for second in 0..25 {
+            if restarts && second == 1 {
+                network.start(0);
+            }
+            let arrived = network.stream(len, per_second);
+            delivered += if second >= 5 { arrived } else { 0 };
+            assert_eq!(network.hosts[0].sessions.mtu(id(2)), Some(INNER_MTU), "seed {seed} after {second} s");
+        }
+        assert!(delivered >= 1900, "seed {seed}: {delivered} of 2000");
+    }
+}
+
+#[test]
+fn an_overloaded_line_keeps_its_mtu_and_delivers_what_fits() {
+    check_overloaded_line(false);
+}
+
+#[test]
+fn a_tunnel_that_starts_on_an_overloaded_line_delivers_what_fits() {
+    check_overloaded_line(true);
+}
+
+#[test]
+fn a_black_hole_is_found_on_a_line_that_was_overloaded() {
+    let mut network = Network::started(1, |network| network.line = Some((130_000.0, 15_000.0)));
+    (0..8).for_each(|_| _ = network.stream(1228, 200));
+    network.mtu = 1350;
+    assert!(network.send_until(0, 1400, |network| has_settled_at(network, 1350)) <= secs(8.0));
+}
+
 #[test]
 fn lost_mtu_probes_cause_no_parity_but_lost_fragments_are_repaired() {
     let mut network = Network::started(1, |network| network.mtu = 1300);

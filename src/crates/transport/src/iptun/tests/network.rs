@@ -67,6 +67,9 @@ pub(super) struct Network {
     pub is_relayed: bool,
     /// Whether a router marks every ECN-capable datagram.
     pub is_congested: bool,
+    /// The rate of the first host's line in bytes per second, and the bytes that its drop-tail queue holds.
+    pub line: Option<(f64, f64)>,
+    line_free_at: Mono,
     pub wire_bytes: usize,
     /// Every datagram that was sent over UDP.
     pub captured: Vec<Vec<u8>>,
@@ -91,6 +94,8 @@ impl Network {
             has_tcp: true,
             is_relayed: false,
             is_congested: false,
+            line: None,
+            line_free_at: Mono::default(),
             wire_bytes: 0,
             captured: vec![],
             in_flight: BTreeMap::new(),
@@ -187,10 +192,18 @@ impl Network {
             }
             (to, source, port)
         };
+        let mut leaves = self.now;
+        if let Some((rate, queue)) = self.line.filter(|_| from == 0) {
+            leaves = self.line_free_at.max(self.now) + secs((datagram.len() + HEADERS_BYTES) as f64 / rate);
+            if leaves - self.now > secs(queue / rate) {
+                return;
+            }
+            self.line_free_at = leaves;
+        }
         let ecn = if self.is_congested && ecn != Ecn::NotCapable { Ecn::CongestionExperienced } else { ecn };
         let arrival = Path { way: Way { remote: source, local: Some(remote.ip()) }, port };
         self.numbers += 1;
-        self.in_flight.insert((self.now + self.round_trip / 2, self.numbers), (to, arrival, ecn, datagram.to_vec()));
+        self.in_flight.insert((leaves + self.round_trip / 2, self.numbers), (to, arrival, ecn, datagram.to_vec()));
     }
 
     pub fn pass(&mut self, time: Duration) {
@@ -201,7 +214,24 @@ impl Network {
     }
 
     fn step(&mut self) {
-        let end = self.now + STEP;
+        self.deliver_until(self.now + STEP);
+        (0..self.hosts.len()).for_each(|host| self.run_timers(host));
+    }
+
+    /// Sends evenly spaced packets of `len` bytes from the first host for a second, and returns how many arrive in it.
+    pub fn stream(&mut self, len: usize, per_second: u32) -> usize {
+        let (packet, steps) = (sized(len), secs(1.0).div_duration_f64(STEP) as u32);
+        for _ in 0..steps {
+            for _ in 0..per_second / steps {
+                self.send(0, &packet);
+                self.deliver_until(self.now + secs(1.0) / per_second);
+            }
+            (0..self.hosts.len()).for_each(|host| self.run_timers(host));
+        }
+        std::mem::take(&mut self.hosts[1].delivered).len()
+    }
+
+    fn deliver_until(&mut self, end: Mono) {
         while let Some(next) = self.in_flight.first_entry().filter(|next| next.key().0 <= end) {
             let ((at, _), (to, path, ecn, mut datagram)) = next.remove_entry();
             self.now = at;
@@ -220,7 +250,6 @@ impl Network {
             }
         }
         self.now = end;
-        (0..self.hosts.len()).for_each(|host| self.run_timers(host));
     }
 
     fn run_timers(&mut self, host: usize) {
