@@ -112,7 +112,7 @@ fn kcp_discovers_the_path_mtu_without_fragmentation() {
     let world = World::new("kcp-mtu", Profile::CLEAN);
     let sites = &world.sites;
     world.wait_until_carried(DEADLINE);
-    for (link, expected) in [(1500, 1500), (1492, 1480), (1420, 1378)] {
+    for (link, expected) in [(1500, 1500), (1492, 1480), (1420, 1378), (1280, 1260)] {
         sites.london.ip(&format!("link set to-tokyo mtu {link}")).unwrap();
         wait("kcp has discovered the path MTU", DEADLINE, || {
             bulk::push_exactly(&sites.client, at(SERVER_DIRECT, BULK_PORT), 1, 1_000_000).unwrap();

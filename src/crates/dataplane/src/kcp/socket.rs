@@ -6,6 +6,7 @@ use arctic_linux::datagram::{Buffers, Datagrams};
 use arctic_transport::{
     Way,
     kcp::{BASE_MTU_BYTES, COMMON_MTU_BYTES, MTU_BYTES, connection::NetworkPath},
+    traversal::wire::Kind,
 };
 use std::{io, net::UdpSocket};
 
@@ -123,8 +124,10 @@ impl Socket {
         let port = self.port(&path);
         let way = Way { remote: path.remote, local: path.local.map(|local| local.ip()) };
         // A fragmented MTU probe would wrongly succeed on a path with a smaller MTU. Short datagrams fit regardless.
+        // A relayed datagram may come from a peer that does not probe.
+        let fragmented_max = if Kind::of(contents).is_some() { COMMON_MTU_BYTES } else { BASE_MTU_BYTES };
         if size > BASE_MTU_BYTES / 2
-            && let Err(e) = port.allow_fragments(size <= COMMON_MTU_BYTES)
+            && let Err(e) = port.allow_fragments(size <= fragmented_max)
         {
             return tracing::debug!("cannot send kcp datagrams to {}: {e}", path.remote);
         }

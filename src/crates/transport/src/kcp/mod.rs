@@ -71,8 +71,7 @@ pub type KnownPaths = BTreeMap<(StaticKey, Role), (IpAddr, SavedRate)>;
 
 /// The largest UDP payload (dataplane.md §2), which fills an Ethernet frame with IPv4.
 pub const MTU_BYTES: usize = 1500 - 28;
-/// The UDP payload size that fits through most VPNs and tunnels. kcp allows IP fragmentation only for datagrams up to
-/// this size.
+/// The UDP payload size that fits through most VPNs and tunnels.
 pub const COMMON_MTU_BYTES: usize = 1350;
 /// The UDP payload size that fits every path: IPv6's minimum MTU of 1280 bytes (RFC 8200 §5) minus 48 bytes of headers.
 pub const BASE_MTU_BYTES: usize = 1280 - 48;
