@@ -1,7 +1,7 @@
 //! Generates links that combine impairments at random.
 
 use crate::{
-    Link,
+    Crowd, Link,
     path::{Burst, CrossTraffic, MIN_QUEUE_BYTES, Policer},
     random::SplitMix,
     trace::{Step, Trace},
@@ -43,6 +43,16 @@ impl Link {
             link.down.cross_traffic = Some(CrossTraffic { rate_bps, on, off });
         }
         link
+    }
+}
+
+impl Crowd {
+    /// Returns 2 to 20 senders on the generated link with this seed. They start together, or up to 10 s apart.
+    pub fn generated(seed: u64) -> Crowd {
+        let random = &mut SplitMix(!seed);
+        let senders = random.between(2.0, 21.0) as u32;
+        let stagger = if random.happens(0.3) { Duration::ZERO } else { millis(random.between(500.0, 10_000.0)) };
+        Crowd { link: Link::generated(seed), senders, stagger, connects_late: random.happens(0.5) }
     }
 }
 
@@ -96,6 +106,12 @@ fn add_rate_steps(link: &mut Link, mbps: f64, random: &mut SplitMix) {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn generated_crowds_have_2_to_20_senders() {
+        let senders: std::collections::BTreeSet<u32> = (0..500).map(|seed| Crowd::generated(seed).senders).collect();
+        assert!(senders.into_iter().eq(2..=20));
+    }
 
     #[test]
     fn generated_links_repeat_and_cover_the_whole_range() {

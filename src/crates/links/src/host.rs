@@ -13,7 +13,7 @@ use std::{
 };
 
 /// The resolution of the agent's timers.
-const TIMER_NS: u64 = 1_000_000;
+pub(crate) const TIMER_NS: u64 = 1_000_000;
 /// The datagrams that arrive within this time are read in one batch.
 const BATCH_NS: u64 = 250_000;
 /// Other programs keep the agent from running for up to `STALL` by default, once in about `STALL_EVERY`.
@@ -25,8 +25,8 @@ type Packet = (u64, u64, Vec<u8>);
 
 pub(crate) struct Host {
     pub session: Session,
-    /// The direction of the link in which this host sends.
-    pub path: Path,
+    /// The offset of this host's timer ticks. Hosts that ticked together would always reach a queue in the same order.
+    pub phase_ns: u64,
     pub sent_bytes: u64,
     pub longest_stall: Duration,
     /// The most datagrams that the host reads in one batch.
@@ -43,11 +43,11 @@ pub(crate) fn mono(ns: u64) -> Mono {
 }
 
 impl Host {
-    pub fn new(session: Session, path: Path, seed: u64) -> Host {
+    pub fn new(session: Session, seed: u64) -> Host {
         let (arriving, random) = (BinaryHeap::new(), SplitMix(seed));
         Host {
             session,
-            path,
+            phase_ns: 0,
             sent_bytes: 0,
             longest_stall: STALL,
             batch_max: usize::MAX,
@@ -60,9 +60,10 @@ impl Host {
 
     /// Returns when the host next wakes up after `now`, for a timer or a packet.
     pub fn due_ns(&self, now: u64) -> u64 {
+        let tick = |ns: u64, every: u64| (ns.max(now + 1) + self.phase_ns).next_multiple_of(every) - self.phase_ns;
         let timer = self.session.poll_timeout().map(|at| at.since_start().as_nanos() as u64);
-        let timer = timer.map(|ns| ns.max(now + 1).next_multiple_of(TIMER_NS));
-        let packet = self.arriving.peek().map(|Reverse((ns, ..))| (*ns).max(now + 1).next_multiple_of(BATCH_NS));
+        let timer = timer.map(|ns| tick(ns, TIMER_NS));
+        let packet = self.arriving.peek().map(|Reverse((ns, ..))| tick(*ns, BATCH_NS));
         let due = timer.into_iter().chain(packet).min().unwrap_or(u64::MAX);
         if (self.stall.0..self.stall.1).contains(&due) { self.stall.1 } else { due }
     }
@@ -86,13 +87,13 @@ impl Host {
     }
 
     /// Sends one packet to `peer`, and returns false if there is none to send.
-    pub fn send(&mut self, now: u64, peer: &mut Host) -> bool {
+    pub fn send(&mut self, now: u64, path: &mut Path, peer: &mut Host) -> bool {
         let mut payload = peer.spare_buffers.pop().unwrap_or_default();
         let number = self.session.poll_packet(mono(now), &mut payload).map(|(_, number)| number);
         let verdict = number.map(|number| {
             let bytes = datagram_bytes(payload.len());
             self.sent_bytes += bytes;
-            (number, self.path.offer(now, bytes as usize))
+            (number, path.offer(now, bytes as usize))
         });
         match verdict {
             Some((number, Verdict::Deliver { at_ns })) => peer.arriving.push(Reverse((at_ns, number, payload))),

@@ -8,9 +8,12 @@
 //! | `link` | Both directions of a link, and the links that have names. |
 //! | `generator` | Random links from a seed. |
 //! | `transfer`, `host`, `cubic` | A transfer by `kcp` in virtual time, its two ends, and a competing flow. |
+//! | `crowd`, `bbr` | Several senders at one bottleneck, and the model of Linux's BBR that they are compared with. |
 //! | `bond` | A download by `kcp` over several uplinks in virtual time. |
 
+mod bbr;
 mod bond;
+mod crowd;
 mod cubic;
 mod generator;
 mod host;
@@ -23,5 +26,6 @@ pub mod trace;
 mod transfer;
 
 pub use bond::{Bond, BondOutcome};
+pub use crowd::{Crowd, CrowdOutcome, Sender};
 pub use link::Link;
 pub use transfer::{Outcome, Transfer};

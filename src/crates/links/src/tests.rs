@@ -1,6 +1,9 @@
 //! `kcp` on a small fixed set of links. `scripts/sweep --links` runs thousands.
 
-use crate::{Link, Outcome, Transfer, path::Policer};
+use crate::{
+    Crowd, Link, Outcome, Sender, Transfer,
+    path::{CrossTraffic, Policer},
+};
 use arctic_core::model::Mono;
 use arctic_transport::kcp::{RATE_LIFETIME, SavedRate};
 use std::time::Duration;
@@ -231,5 +234,57 @@ fn kcp_and_cubic_each_keep_a_quarter_of_a_shared_link() {
         transfer.run(seconds(5));
         let Outcome { share, cubic_share, .. } = transfer.run(seconds(15));
         assert!(share.min(cubic_share) >= 0.25, "{bdps} BDP: kcp {share:.2}, CUBIC {cubic_share:.2}");
+    }
+}
+
+fn assert_no_collapse(crowd: &Crowd) {
+    let [kcp, bbr] = [Sender::Kcp, Sender::Bbr].map(|kind| crowd.run(&[kind], 1, seconds(20)));
+    assert!(kcp.loss <= bbr.loss_allowed(), "{crowd}: kcp loses {:.3}, and BBR {:.3}", kcp.loss, bbr.loss);
+    assert!(kcp.share() >= 0.9 && kcp.mtu_reductions == 0, "{crowd}: {kcp:?}");
+}
+
+#[test]
+fn several_senders_lose_little_more_than_bbr_and_keep_their_mtu() {
+    for (senders, queue_ms) in [(2, 60), (3, 30), (6, 9), (6, 240), (20, 30), (20, 240)] {
+        for (stagger, connects_late) in [(seconds(0), false), (seconds(8), true)] {
+            let link = Link::constant("shared", 12.0, 60).with(|both| both.queue_bytes = Some(queue_ms * 1500));
+            assert_no_collapse(&Crowd { link, senders, stagger, connects_late });
+        }
+    }
+}
+
+#[test]
+fn generated_crowds_do_not_collapse() {
+    let crowds = (1..=15).map(Crowd::generated).filter(|crowd| crowd.link.capacity_bytes(seconds(20)) < 20e6);
+    crowds.for_each(|crowd| assert_no_collapse(&crowd));
+}
+
+#[test]
+fn loss_in_a_queue_that_other_traffic_fills_is_not_made_up_for() {
+    let clean = Link::constant("flooded", 10.0, 60);
+    let mut flooded = clean.clone();
+    flooded.down.cross_traffic = Some(CrossTraffic { rate_bps: 10_500_000, on: seconds(10_000), off: Duration::ZERO });
+    let loss = Crowd { link: flooded.clone(), senders: 1, stagger: seconds(0), connects_late: false }
+        .run(&[Sender::Kcp], 1, seconds(20))
+        .loss;
+    assert!(loss <= 0.3, "{loss:.3}");
+    let mut transfer = Transfer::new(&flooded, 1);
+    transfer.run(seconds(15));
+    transfer.set_link(&clean);
+    transfer.run(seconds(4));
+    let Outcome { share, .. } = transfer.run(seconds(3));
+    assert!(share >= 0.9, "{share:.3} after the other traffic has ended");
+}
+
+#[test]
+fn a_lossy_path_that_becomes_longer_is_filled_again() {
+    // Loss that begins together with the delay looks like a full queue, until the old RTT has expired.
+    for (loss_before, wait) in [(0.05, 5), (0.0, 120)] {
+        let mut transfer = Transfer::new(&Link::constant("short", 10.0, 40).with(|both| both.loss = loss_before), 1);
+        transfer.run(seconds(5));
+        transfer.set_link(&Link::constant("long", 10.0, 120).with(|both| both.loss = 0.05));
+        transfer.run(seconds(wait));
+        let Outcome { share, .. } = transfer.run(seconds(20));
+        assert!(share >= 0.93, "{loss_before}: {share:.3}");
     }
 }

@@ -19,7 +19,7 @@ use arctic_transport::{
 use std::{collections::VecDeque, sync::LazyLock, time::Duration};
 
 /// The share of a full packet that is payload with TCP, which is the best that a rival can do.
-const TCP_PAYLOAD: f64 = 1448.0 / 1500.0;
+pub(crate) const TCP_PAYLOAD: f64 = 1448.0 / 1500.0;
 const ECHO_BYTES: usize = 100;
 const ECHO_EVERY_NS: u64 = 100_000_000;
 const ECHO_STREAM: StreamId = 0;
@@ -60,6 +60,8 @@ pub struct Transfer {
     now: u64,
     /// The time at which the link's trace started.
     start: u64,
+    down: Path,
+    up: Path,
     sender: Host,
     receiver: Host,
     cubic: Option<Cubic>,
@@ -86,18 +88,20 @@ impl Transfer {
 
     /// Returns a transfer whose sender has saved a rate in an earlier session.
     pub fn resumed(link: &Link, seed: u64, saved: Option<SavedRate>) -> Transfer {
-        let host = |role, saved, conditions, seed| {
+        let host = |role, saved, seed| {
             let mut session =
                 Session::new(mono(0), role, handshake_rtt(link, seed), saved, Budget::for_memory(4 << 30));
             session.set_long_groups(true);
-            Host::new(session, Path::new(conditions, seed), seed)
+            Host::new(session, seed)
         };
         let mut transfer = Transfer {
             link: link.clone(),
             now: 0,
             start: 0,
-            sender: host(Role::Source, saved, link.down, seed),
-            receiver: host(Role::Exit, None, link.up, !seed),
+            down: Path::new(link.down, seed),
+            up: Path::new(link.up, !seed),
+            sender: host(Role::Source, saved, seed),
+            receiver: host(Role::Exit, None, !seed),
             cubic: None,
             is_sending: false,
             stream: ECHO_STREAM + 1,
@@ -128,9 +132,9 @@ impl Transfer {
     /// Changes the link under the running transfer, and starts its trace.
     pub fn set_link(&mut self, link: &Link) {
         (self.link, self.start) = (link.clone(), self.now);
-        self.sender.path.set(self.now, link.down);
-        self.sender.path.set_trace(self.now, link.trace.clone());
-        self.receiver.path.set(self.now, link.up);
+        self.down.set(self.now, link.down);
+        self.down.set_trace(self.now, link.trace.clone());
+        self.up.set(self.now, link.up);
     }
 
     /// Makes both hosts busy. Other programs keep them from running for up to `longest` at a time, and afterwards they
@@ -143,7 +147,7 @@ impl Transfer {
 
     /// Starts a CUBIC flow that shares the direction of the transfer.
     pub fn start_cubic(&mut self) {
-        self.cubic.insert(Cubic::new(self.link.rtt())).run(self.now, &mut self.sender.path);
+        self.cubic.insert(Cubic::new(self.link.rtt())).run(self.now, &mut self.down);
     }
 
     pub fn sender(&mut self) -> &mut Session {
@@ -167,7 +171,7 @@ impl Transfer {
                 self.run_receiver();
             }
             if let Some(cubic) = &mut self.cubic {
-                cubic.run(self.now, &mut self.sender.path);
+                cubic.run(self.now, &mut self.down);
             }
             (sender_due, receiver_due) = (self.sender.due_ns(self.now), self.receiver.due_ns(self.now));
             let cubic_due = self.cubic.as_ref().and_then(Cubic::due_ns).unwrap_or(end);
@@ -191,7 +195,7 @@ impl Transfer {
             self.read_in_all as f64,
             self.sender.sent_bytes as f64,
             self.link.capacity_bytes(Duration::from_nanos(self.now - self.start)),
-            self.sender.path.counters().cross_bytes as f64,
+            self.down.counters().cross_bytes as f64,
             self.cubic.as_ref().map_or(0, |cubic| cubic.delivered_bytes) as f64,
         ]
     }
@@ -220,7 +224,7 @@ impl Transfer {
             {
                 self.written += bytes;
             }
-            if !(0..BATCH).all(|_| self.sender.send(now, &mut self.receiver)) {
+            if !(0..BATCH).all(|_| self.sender.send(now, &mut self.down, &mut self.receiver)) {
                 return;
             }
         }
@@ -243,12 +247,12 @@ impl Transfer {
             self.read += bytes;
             self.read_in_all += bytes;
         }
-        while self.receiver.send(now, &mut self.sender) {}
+        while self.receiver.send(now, &mut self.up, &mut self.sender) {}
     }
 }
 
 /// Returns the RTT that a handshake measures, with its share of jitter.
-fn handshake_rtt(link: &Link, seed: u64) -> Duration {
+pub(crate) fn handshake_rtt(link: &Link, seed: u64) -> Duration {
     const HANDSHAKE_BYTES: usize = 150;
     let cross = |now, conditions: Conditions, seed| {
         let lossless = Conditions { loss: 0.0, burst: None, cross_traffic: None, ..conditions };

@@ -1,6 +1,6 @@
 //! `scripts/sweep --links` runs `kcp` over many links in virtual time, and lists the links on which it does worst.
 
-use arctic_links::{Link, Outcome, Transfer};
+use arctic_links::{Crowd, CrowdOutcome, Link, Outcome, Sender, Transfer};
 use clap::Parser;
 use std::{
     num::NonZero,
@@ -29,6 +29,9 @@ struct Options {
     /// Also run these recorded links
     #[arg(long, value_name = "FILE", num_args = 1..)]
     trace: Vec<PathBuf>,
+    /// Let 2 to 20 senders share each generated link, and compare their loss with that of as many BBR flows
+    #[arg(long, conflicts_with_all = ["named", "trace"])]
+    shared: bool,
     /// The number of runs on each link, each with another seed for loss and jitter
     #[arg(long, default_value = "1")]
     runs: NonZero<u64>,
@@ -64,6 +67,22 @@ impl Runs<'_> {
     }
 }
 
+struct Comparison<'a> {
+    crowd: &'a Crowd,
+    kcp: CrowdOutcome,
+    bbr: CrowdOutcome,
+}
+
+impl Comparison<'_> {
+    fn margin(&self) -> f64 {
+        self.bbr.loss_allowed() - self.kcp.loss
+    }
+
+    fn holds(&self) -> bool {
+        self.margin() >= 0.0 && self.kcp.mtu_reductions == 0
+    }
+}
+
 fn main() -> ExitCode {
     let options = Options::parse();
     let mut links = if options.named { Link::impaired() } else { vec![] };
@@ -76,32 +95,54 @@ fn main() -> ExitCode {
             }
         }
     }
-    links.extend((0..options.generated).map(|n| Link::generated(options.from.wrapping_add(n))));
+    let seeds = (0..options.generated).map(|n| options.from.wrapping_add(n));
+    links.extend(seeds.clone().map(Link::generated));
     let time = Duration::from_secs(options.seconds.get());
-    links.retain(|link| link.capacity_bytes(time) * 8e-6 / time.as_secs_f64() <= options.up_to);
+    let is_selected = |link: &Link| link.capacity_bytes(time) * 8e-6 / time.as_secs_f64() <= options.up_to;
+    links.retain(is_selected);
     if links.is_empty() {
         eprintln!("Error: no link is selected. Raise --generated or --up-to, or add --named or --trace.");
         return ExitCode::from(2);
     }
-    report(run_all(&links, options.runs.get(), time), options.worst)
+    let runs = || 1..=options.runs.get();
+    if options.shared {
+        let crowds = seeds.map(Crowd::generated).filter(|crowd| is_selected(&crowd.link));
+        let cases: Vec<_> = crowds.flat_map(|crowd| runs().map(move |seed| (crowd.clone(), seed))).collect();
+        let results = run_all(&cases, |(crowd, seed)| {
+            let [kcp, bbr] = [Sender::Kcp, Sender::Bbr].map(|kind| crowd.run(&[kind], *seed, time));
+            Comparison { crowd, kcp, bbr }
+        });
+        return report_shared(results, options.worst);
+    }
+    let results = run_all(&links, |link| {
+        let mut outcomes: Vec<Outcome> = runs().map(|seed| Transfer::new(link, seed).run(time)).collect();
+        outcomes.sort_by(|a, b| a.share.total_cmp(&b.share));
+        Runs(link, outcomes)
+    });
+    report(results, options.worst)
 }
 
-fn run_all(links: &[Link], runs: u64, time: Duration) -> Vec<Runs<'_>> {
+fn run_all<'a, C: Sync, R: Send>(cases: &'a [C], run: impl Fn(&'a C) -> R + Sync) -> Vec<R> {
     let next = AtomicUsize::new(0);
-    let work = || {
-        let taken = std::iter::from_fn(|| links.get(next.fetch_add(1, Ordering::Relaxed)));
-        let results = taken.map(|link| {
-            let mut outcomes: Vec<Outcome> = (1..=runs).map(|seed| Transfer::new(link, seed).run(time)).collect();
-            outcomes.sort_by(|a, b| a.share.total_cmp(&b.share));
-            Runs(link, outcomes)
-        });
-        results.collect::<Vec<_>>()
-    };
+    let work = || std::iter::from_fn(|| cases.get(next.fetch_add(1, Ordering::Relaxed))).map(&run).collect::<Vec<_>>();
     thread::scope(|scope| {
         let threads = thread::available_parallelism().map_or(1, NonZero::get);
         let workers: Vec<_> = (0..threads).map(|_| scope.spawn(work)).collect();
         workers.into_iter().flat_map(|worker| worker.join().expect("every transfer is byte-exact")).collect()
     })
+}
+
+fn report_shared(mut results: Vec<Comparison>, worst: usize) -> ExitCode {
+    results.sort_by(|a, b| a.holds().cmp(&b.holds()).then(a.margin().total_cmp(&b.margin())));
+    println!("The columns are the loss at the bottleneck, the loss allowed, the share of the link's usable capacity,");
+    println!("the slowest sender's part of an equal share, and how often a path MTU fell.\n");
+    for Comparison { crowd, kcp, bbr } in results.iter().take(worst) {
+        let [loss, allowed, share] = [kcp.loss, bbr.loss_allowed(), kcp.share()].map(|share| share * 100.0);
+        println!("{loss:5.1} % {allowed:5.1} % {share:5.1} % {:5.2} {:3}  {crowd}", kcp.fairness(), kcp.mtu_reductions);
+    }
+    let failed = results.iter().filter(|result| !result.holds()).count();
+    println!("\nIn {failed} of {} runs, kcp lost more than allowed or lowered an MTU.", results.len());
+    if failed == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
 fn report(mut results: Vec<Runs>, worst: usize) -> ExitCode {

@@ -6,7 +6,9 @@
 //! | `rtt` | Estimates the RTT, with and without a queue. |
 //! | `rate` | Samples the delivery rate. |
 //! | `max_bw` | Estimates the path's rate from those samples. |
-//! | `random_loss` | Tells random loss from the loss that the sender causes. |
+//! | `queue` | Tells how full the bottleneck's queue is. |
+//! | `random_loss` | Tells random loss from the loss that congestion causes. |
+//! | `overflow` | Bounds the data in flight while the queue keeps overflowing. |
 //! | `round` | Collects what was acknowledged and lost in one round trip. |
 //! | `bbr` | The control loop, which turns these estimates into a pacing rate and a window. |
 //! | `probing` | Decides how often and how hard the control loop probes for more bandwidth. |
@@ -15,8 +17,10 @@
 
 mod bbr;
 mod max_bw;
+mod overflow;
 mod pacer;
 mod probing;
+mod queue;
 mod random_loss;
 mod rate;
 mod resume;
@@ -97,10 +101,12 @@ impl CongestionController {
         self.update_pacer();
     }
 
-    /// Starts again from the initial window after persistent congestion (RFC 9002 §7.6).
+    /// Returns to Startup after an outage. Behind an overflowing queue, that would only add to the congestion.
     pub fn restart(&mut self, now: Mono) {
-        self.bbr.restart(now);
-        self.update_pacer();
+        if !self.bbr.is_bounded() {
+            self.bbr.restart(now);
+            self.update_pacer();
+        }
     }
 
     /// Returns the path's rate for later sessions, once the path has been full.

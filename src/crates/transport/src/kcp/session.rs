@@ -18,7 +18,6 @@ use super::{
     WINDOW_MIN_BYTES,
     announcement::PathId,
     congestion::SavedRate,
-    datagram_bytes,
     fec::Parity,
     frame::{self, Ack, End, Frame, FrameError, StreamId},
     loss::{AckReport, SentFrame},
@@ -380,7 +379,7 @@ impl Session {
 
     /// Returns the size in bytes of the largest datagram that the session sends, including all headers.
     pub fn datagram_max(&self) -> u64 {
-        datagram_bytes(self.path.quickest().mtu.payload_max())
+        self.path.quickest().mtu.confirmed()
     }
 
     /// Asks the source peer to open new streams in another session, like GOAWAY (RFC 9113 §6.8). The signal is a reset
@@ -575,7 +574,7 @@ impl Session {
 
     fn on_report(&mut self, now: Mono, report: &AckReport) {
         self.path.loss.random = self.path.congestion.loss_for_parity();
-        self.path.mtu.on_report(now, &report.lost_packets, report.acked_largest);
+        self.path.mtu.on_report(&report.lost_packets, report.acked_packets, report.acked_largest);
         report.bursts.iter().for_each(|packets| self.path.loss.record_burst(*packets));
         for frame in &report.acked {
             if let SentFrame::Stream(range) = *frame

@@ -10,8 +10,10 @@
 use super::{
     Ack, INITIAL_WINDOW, PACKET_BYTES, SentPacket,
     max_bw::MaxBandwidth,
+    overflow::Overflow,
     pacer::Limits,
     probing::Probing,
+    queue::Queue,
     random_loss::{ExcessLoss, RandomLoss, Tally},
     resume::{RATE_LIFETIME, Resume, SavedRate},
     round::Round,
@@ -31,6 +33,8 @@ const MAX_WINDOW: f64 = (64 << 20) as f64;
 /// Startup goes on while the rate grows by this factor, and for `FULL_BW_ROUNDS` rounds without that growth.
 const FULL_BW_GROWTH: f64 = 1.25;
 const FULL_BW_ROUNDS: u32 = 3;
+/// For this many rounds, every probe makes up for all loss that may be random.
+const CLIMBING_ROUNDS: u64 = 24;
 /// The most RTTs that Drain lasts, because a queue that others fill never drains.
 const DRAIN_RTTS: u32 = 3;
 /// A queue stands if the mean RTT of a round exceeds the base RTT by this factor.
@@ -85,6 +89,8 @@ pub(super) struct Bbr {
     base_rtt: BaseRtt,
     random_loss: RandomLoss,
     excess_loss: ExcessLoss,
+    queue: Queue,
+    overflow: Overflow,
     probing: Probing,
     /// The estimate that Startup jumps to, until it is reached or has proved wrong.
     resume: Option<Resume>,
@@ -103,6 +109,8 @@ impl Bbr {
             base_rtt: BaseRtt::new(now, rtt),
             random_loss: RandomLoss::default(),
             excess_loss: ExcessLoss::new(now),
+            queue: Queue::new(now, rtt),
+            overflow: Overflow::new(rtt),
             probing: Probing::new(now),
             resume: Some(Resume::new(now, rtt, saved)),
             saved_rate: None,
@@ -111,8 +119,8 @@ impl Bbr {
 
     /// Returns to Startup, which treats the last rate like one from an earlier session.
     pub fn restart(&mut self, now: Mono) {
-        let random_loss = std::mem::take(&mut self.random_loss);
-        *self = Self { random_loss, ..Self::new(now, self.base_rtt.get(), self.saved_rate) };
+        let before = std::mem::replace(self, Self::new(now, self.base_rtt.get(), self.saved_rate));
+        (self.random_loss, self.queue, self.overflow) = (before.random_loss, before.queue, before.overflow);
     }
 
     /// Forgets a rate that has not been confirmed for too long, and returns whether it did.
@@ -126,6 +134,11 @@ impl Bbr {
             self.max_bw = MaxBandwidth::starting_at(now, mean_bw);
         }
         is_expired
+    }
+
+    /// Returns whether an overflowing queue limits the data in flight.
+    pub fn is_bounded(&self) -> bool {
+        self.overflow.bound().is_some()
     }
 
     pub fn saved_rate(&self) -> Option<SavedRate> {
@@ -147,7 +160,15 @@ impl Bbr {
 
     /// Returns the rate at which the sender must send so that `delivery_rate` arrives despite random loss.
     fn send_rate_for(&self, delivery_rate: f64) -> f64 {
-        delivery_rate / (1.0 - self.random_loss.get())
+        // A sender that loss holds below the path's rate would never find out whether the queue has room.
+        let is_climbing = match self.state {
+            State::Startup { .. } => true,
+            State::ProbeBwUp { .. } => self.probing.is_growing() || self.max_bw.rounds() < CLIMBING_ROUNDS,
+            _ => false,
+        };
+        delivery_rate
+            / (1.0
+                - if is_climbing && !self.is_bounded() { self.random_loss.at_most() } else { self.random_loss.get() })
     }
 
     fn send_rate(&self) -> f64 {
@@ -181,7 +202,10 @@ impl Bbr {
         let catch_up = (self.rtt() / 10).clamp(CATCH_UP_MIN, CATCH_UP_MAX);
         let burst = (rate * catch_up.as_secs_f64()).max(if sends_train { INITIAL_WINDOW } else { QUANTUM });
         let only_bursts = self.resume.as_ref().is_some_and(Resume::wants_only_trains);
-        Limits { rate, target, window: window.clamp(MIN_WINDOW, MAX_WINDOW), burst, only_bursts }
+        // A full queue drops the tail of a burst, which would cost a slow sender far more than a fast one.
+        let (bound, burst) =
+            self.overflow.bound().map_or((f64::MAX, burst), |bound| (bound, rate * catch_up.as_secs_f64()));
+        Limits { rate, target, window: window.clamp(MIN_WINDOW, MAX_WINDOW), bound, burst, only_bursts }
     }
 
     fn startup_limits(&self) -> (f64, f64, f64) {
@@ -214,6 +238,7 @@ impl Bbr {
     /// Adds to the packets that were acknowledged or lost in this round. They were sent in the same way as `packet`.
     pub fn count(&mut self, packet: &SentPacket, tally: Tally) {
         self.round.count(packet, tally);
+        self.queue.count(tally);
     }
 
     pub fn on_acked(&mut self, now: Mono, packet: &SentPacket) {
@@ -224,6 +249,8 @@ impl Bbr {
     pub fn on_ack_frame(&mut self, ack: &Ack) {
         let is_app_limited = ack.newest.delivery.is_app_limited;
         self.round.on_ack_frame(ack);
+        self.queue.on_ack_frame(ack);
+        self.overflow.on_ack_frame(&self.queue);
         self.max_bw.on_ack_frame(ack, self.rtt());
         self.check_resume(ack);
         if self.round.ends(ack) {
@@ -254,6 +281,8 @@ impl Bbr {
         let mean_rtt = round.rtt.get().unwrap_or(self.base_rtt.get());
         let has_queue = mean_rtt > self.rtt().mul_f64(QUEUE_FACTOR);
         self.random_loss.on_round(round.below_rate, round.at_rate);
+        self.random_loss.on_queue(self.queue.take_with_room(), self.queue.is_standing());
+        self.overflow.on_round(now, &round, &self.queue, &self.random_loss, self.send_rate(), self.bdp());
         if is_app_limited && self.is_idle(round.max_in_flight) {
             self.base_rtt.on_idle_round(mean_rtt);
             self.probing.postpone(now);

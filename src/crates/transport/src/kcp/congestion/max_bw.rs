@@ -48,6 +48,10 @@ impl MaxBandwidth {
         self.estimate
     }
 
+    pub fn rounds(&self) -> u64 {
+        self.round
+    }
+
     pub fn on_round(&mut self, is_app_limited: bool) {
         let sustained = std::mem::take(&mut self.this_round);
         if !is_app_limited {

@@ -19,6 +19,8 @@ pub(super) struct Limits {
     pub target: f64,
     /// The most bytes in flight.
     pub window: f64,
+    /// A further limit on the bytes in flight, which does not affect the pacing rate.
+    pub bound: f64,
     /// The bytes that may leave at once after a pause.
     pub burst: f64,
     /// Whether the sender waits for a whole `burst` when it has used up its rate.
@@ -44,7 +46,9 @@ impl Pacer {
     pub fn set_limits(&mut self, limits: Limits, in_flight: u64) {
         self.limits = limits;
         self.credit = Duration::from_secs_f64(limits.burst / limits.rate);
-        let batch = (limits.rate * BATCH.as_secs_f64()).min(limits.window / 4.0).clamp(PACKET_BYTES, BATCH_MAX_BYTES);
+        let batch = (limits.rate * BATCH.as_secs_f64())
+            .min(limits.window.min(limits.bound) / 4.0)
+            .clamp(PACKET_BYTES, BATCH_MAX_BYTES);
         self.is_full &= self.room(in_flight) < batch;
     }
 
@@ -61,12 +65,12 @@ impl Pacer {
     }
 
     fn room(&self, in_flight: u64) -> f64 {
-        self.limits.window - in_flight as f64
+        self.limits.window.min(self.limits.bound) - in_flight as f64
     }
 
     pub fn on_sent(&mut self, now: Mono, bytes: u64, in_flight: u64) {
         let Limits { rate, target, window, .. } = self.limits;
-        let room = self.room(in_flight);
+        let room = window - in_flight as f64;
         let rate = if window > target { rate * (room / (window - target)).clamp(SLOWEST, 1.0) } else { rate };
         let earliest = Mono::from_duration(now.since_start().saturating_sub(self.credit));
         self.next_send = self.next_send.max(earliest) + Duration::from_nanos((bytes as f64 * 1e9 / rate) as u64);
@@ -75,6 +79,6 @@ impl Pacer {
         } else if self.next_send > now && rate * BATCH.as_secs_f64() >= 2.0 * PACKET_BYTES {
             self.next_batch = self.next_send + BATCH;
         }
-        self.is_full |= room < PACKET_BYTES;
+        self.is_full |= self.room(in_flight) < PACKET_BYTES;
     }
 }

@@ -51,6 +51,10 @@ impl Probing {
         self.had_queue = true;
     }
 
+    pub fn is_growing(&self) -> bool {
+        self.is_growing
+    }
+
     pub fn is_pending(&self) -> bool {
         self.pending.is_some()
     }

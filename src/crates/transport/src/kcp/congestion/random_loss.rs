@@ -1,8 +1,11 @@
-//! Tells random loss from the loss that the sender causes.
+//! Tells random loss from the loss that congestion causes.
 //!
 //! Random loss hits every packet alike, whereas a full queue or a policer drops packets only while the sender is too
 //! fast. The random loss can therefore be no higher than the loss of the packets that were sent well below the path's
-//! rate.
+//! rate. That is the *background* loss.
+//!
+//! A queue that other senders keep full drops those packets too. Background loss therefore counts as random only as far
+//! as it also occurs while the queue has room.
 
 use super::round::Round;
 use arctic_core::model::Mono;
@@ -10,6 +13,16 @@ use std::time::Duration;
 
 /// A higher loss than this is taken for an outage or for congestion, whatever the sending rate was.
 const RANDOM_LOSS_MAX: f64 = 0.45;
+/// So is a loss that exceeds the proven random loss by this much while a queue stands.
+const QUEUED_LOSS_MAX: f64 = 0.22;
+/// The fewest packets that can show either.
+const EXTREME_FROM: f64 = 48.0;
+/// If the RTT shows neither a queue nor room in one, the path may have a policer, or a queue that has always been full. The
+/// background loss then counts as random up to this value.
+const UNPROVEN_LOSS: f64 = 0.02;
+/// Beside a standing queue, only this much needs no proof. Jitter can look like a queue, and making up for so little loss
+/// cannot feed congestion.
+const NEGLIGIBLE_LOSS: f64 = 0.01;
 /// The weight that older packets keep in each cycle of the controller, once there are `FADE_FROM` of them.
 const FADE: f64 = 0.75;
 const FADE_FROM: f64 = 128.0;
@@ -25,7 +38,7 @@ const ASSUMED_PACKETS: f64 = 10.0;
 
 /// The standard deviations by which chance may raise the number of lost packets. Bursts of loss call for several.
 const CHANCE_DEVIATIONS: f64 = 4.0;
-/// A round is lossy if it loses this share of its packets in addition to the random loss.
+/// A round is lossy if it loses this share of its packets in addition to the background loss.
 const LOSS_THRESH: f64 = 0.08;
 
 /// A number of packets, and how many of them were lost.
@@ -56,7 +69,10 @@ impl Tally {
 pub(super) struct RandomLoss {
     all: Tally,
     below_rate: Tally,
+    with_room: Tally,
+    background: f64,
     estimate: f64,
+    has_standing_queue: bool,
     /// The number of packets since the session began.
     counted: f64,
 }
@@ -66,13 +82,20 @@ impl RandomLoss {
         self.estimate
     }
 
+    /// Returns the loss that may be random, although the RTT has not proved it.
+    pub fn at_most(&self) -> f64 {
+        if self.has_standing_queue || self.is_extreme() { self.estimate } else { self.background }
+    }
+
     /// Returns the loss against which parity should protect, or `None` while too few packets have been counted. It is
-    /// zero while the sender itself causes much loss, because parity would then only displace data.
+    /// zero while congestion causes much loss, because parity would then only displace data.
     pub fn for_parity(&self) -> Option<f64> {
-        if self.all.lost >= CONGESTED_PACKETS && self.all.loss() > self.estimate + CONGESTED_LOSS {
+        // A sender of short messages never builds a queue, so it cannot prove that there is room in one.
+        let loss = self.at_most();
+        if self.all.lost >= CONGESTED_PACKETS && self.all.loss() > loss + CONGESTED_LOSS {
             return Some(0.0);
         }
-        (self.counted >= KNOWN_FROM).then_some(self.estimate)
+        (self.counted >= KNOWN_FROM).then_some(loss)
     }
 
     /// Adds the packets of one round: those that were sent well below the path's rate, and the others.
@@ -88,7 +111,30 @@ impl RandomLoss {
         // together give the more exact figure whenever the sender causes no loss.
         let lost = self.below_rate.lost.max(0.0);
         let bound = (lost + lost.sqrt() + 0.5) / (self.below_rate.packets + ASSUMED_PACKETS);
-        self.estimate = self.all.loss().min(bound).min(RANDOM_LOSS_MAX);
+        self.background = self.all.loss().min(bound).min(RANDOM_LOSS_MAX);
+    }
+
+    /// Adds those packets of a round for which the queue had room, and decides how much of the loss is random.
+    pub fn on_queue(&mut self, with_room: Tally, is_standing: bool) {
+        self.with_room.add(with_room);
+        let unproven = if is_standing { NEGLIGIBLE_LOSS } else { UNPROVEN_LOSS };
+        self.estimate = if self.is_extreme() { 0.0 } else { self.background.min(self.proven().max(unproven)) };
+        self.has_standing_queue = is_standing;
+    }
+
+    fn proven(&self) -> f64 {
+        let lost = self.with_room.lost.max(0.0);
+        (lost + lost.sqrt()) / (self.with_room.packets + 2.0 * ASSUMED_PACKETS)
+    }
+
+    /// Returns whether the loss is too high to be random.
+    pub fn is_extreme(&self) -> bool {
+        let most = if self.has_standing_queue {
+            RANDOM_LOSS_MAX.min(self.proven() + QUEUED_LOSS_MAX)
+        } else {
+            RANDOM_LOSS_MAX
+        };
+        self.all.packets >= EXTREME_FROM && self.all.loss() > most
     }
 
     pub fn on_cycle(&mut self) {
@@ -97,17 +143,18 @@ impl RandomLoss {
 
     fn fade_from(&mut self, packets: f64) {
         self.all.fade_from(packets);
+        self.with_room.fade_from(packets);
         self.below_rate.fade_from(packets);
     }
 
-    /// Returns whether the loss of `tally` exceeds the random loss by `threshold`, and by more than chance explains.
+    /// Returns whether the loss of `tally` exceeds the background loss by `threshold`, and by more than chance explains.
     pub fn is_exceeded(&self, tally: Tally, threshold: f64) -> bool {
-        let expected = self.estimate * tally.packets;
+        let expected = self.background * tally.packets;
         tally.lost > expected + threshold * tally.packets + CHANCE_DEVIATIONS * (expected + 1.0).sqrt()
     }
 }
 
-/// Watches for consecutive rounds that lose more than the random loss explains.
+/// Watches for consecutive rounds that lose more than the background loss explains.
 pub(super) struct ExcessLoss {
     /// When the sender last slowed down. Rounds that began before then hold packets that were sent at the old rate.
     since: Mono,
@@ -128,7 +175,7 @@ impl ExcessLoss {
 
     /// Returns the number of lossy rounds in a row that end with this one, or zero if chance could explain their loss.
     pub fn on_round(&mut self, round: &Round, random_loss: &RandomLoss) -> u32 {
-        if round.start > self.since && round.at_rate.loss() > random_loss.get() + LOSS_THRESH {
+        if round.start > self.since && round.at_rate.loss() > random_loss.background + LOSS_THRESH {
             self.lossy.add(round.at_rate);
             self.lossy_rounds += 1;
             self.lossy_since.get_or_insert(round.start);

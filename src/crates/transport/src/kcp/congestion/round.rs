@@ -39,6 +39,12 @@ impl Round {
         if packet.is_below_rate { self.below_rate.add(tally) } else { self.at_rate.add(tally) }
     }
 
+    pub fn all(&self) -> Tally {
+        let mut all = self.at_rate;
+        all.add(self.below_rate);
+        all
+    }
+
     pub fn on_acked(&mut self, rtt: Duration) {
         self.rtt.add(rtt);
         self.min_rtt = self.min_rtt.min(rtt);

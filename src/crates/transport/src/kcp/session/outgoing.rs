@@ -69,6 +69,12 @@ impl Path {
     fn takes_control(&self) -> bool {
         self.is_active && self.lead == 0
     }
+
+    fn poll_mtu_probe(&mut self, now: Mono) -> Option<usize> {
+        // This runs for every packet, and on most paths no probe is ever due.
+        self.mtu.probe_at()?;
+        self.mtu.poll_probe(now, self.congestion.rtt.probe_timeout(), self.loss.random.unwrap_or(0.0))
+    }
 }
 
 impl Session {
@@ -115,7 +121,7 @@ impl Session {
         if may_send
             && !is_ack_eliciting
             && self.path.is_active
-            && let Some(payload) = self.path.mtu.poll_probe(now)
+            && let Some(payload) = self.path.poll_mtu_probe(now)
         {
             return Some(self.send_mtu_probe(now, payload, out));
         }

@@ -44,7 +44,7 @@ impl Session {
         let path = &mut *self.path;
         if path.probe_timeout_due().is_some_and(|due| due <= now) {
             path.timeouts = (path.timeouts + 1).min(16);
-            path.mtu.on_timeout(now, path.timeouts);
+            path.mtu.on_timeout(path.timeouts);
             path.probes = 2;
             // Use the probes to retransmit the missing data rather than to send parity.
             path.copies.clear();

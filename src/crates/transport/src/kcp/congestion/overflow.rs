@@ -1,0 +1,133 @@
+//! Bounds the data in flight while the bottleneck's queue keeps overflowing, like BBRv3's `inflight_longterm`.
+//!
+//! Senders that share a bottleneck each remember their best moment in `max_bw`, so together they send more than it
+//! carries. The bound falls by a factor and grows by packets, which empties the queue and evens out the shares. A single
+//! sender rarely gets a bound, because its queue has room between two overflows.
+
+use super::{PACKET_BYTES, queue::Queue, random_loss::RandomLoss, round::Round};
+use arctic_core::model::Mono;
+use std::time::Duration;
+
+/// The overflow persists if the mean loss of recent rounds exceeds the random loss by this much.
+const PERSISTENT_LOSS: f64 = 0.014;
+/// Above this mean, most rounds have overflowed, and the RTT need not be steady.
+const CERTAIN_LOSS: f64 = 0.035;
+/// The most that one round adds to that mean, so that a single burst of loss is not enough.
+const ROUND_LOSS_MAX: f64 = 0.05;
+/// A round's weight in that mean is its share of this time, within these limits.
+const MEMORY: Duration = Duration::from_secs(4);
+const WEIGHT_MIN: f64 = 1.0 / 16.0;
+const WEIGHT_MAX: f64 = 0.125;
+/// A queue that stays full has a steady RTT, whereas a link whose rate varies has none. A bound begins only after this many
+/// rounds in a row have changed the mean RTT by less than this factor.
+const STEADY_ROUNDS: u32 = 4;
+const STEADY_RTT_FACTOR: f64 = 1.1;
+/// The bound falls only while the queue has room for less than the first share of the time, and ends above the second.
+const FULL_ROOM_SHARE: f64 = 0.3;
+const FREE_ROOM_SHARE: f64 = 0.4;
+/// A round lowers the bound if it loses this share in addition to the random loss.
+const LOSS_THRESH: f64 = 0.02;
+/// A cut takes the sender's part of the queue out of flight, but leaves a share within these limits.
+const BETA_MIN: f64 = 0.7;
+const BETA_MAX: f64 = 0.85;
+const BOUND_MIN: f64 = 3.1 * PACKET_BYTES;
+/// The bound stays above this multiple of the bandwidth-delay product at the drained RTT, so that a single sender still
+/// fills its link. The multiple falls as the mean excess loss rises, and would reach zero at the second value.
+const LEAST_BDPS: f64 = 1.5;
+const LEAST_ENDS_AT: f64 = 0.06;
+/// In that product, the drained RTT is at most this multiple of the RTT with an empty queue.
+const DRAINED_RTT_FACTOR_MAX: f64 = 1.5;
+/// Delay that remains after this many cuts belongs to the path, or to traffic that does not yield.
+const DRAINING_CUTS: u32 = 4;
+/// The bound grows by a step in each round, and the step by a factor.
+const STEP: f64 = 0.5 * PACKET_BYTES;
+const STEP_GROWTH: f64 = 1.15;
+/// Without a queue, the bound grows by this share for each round that has had none.
+const DRAINED_GROWTH: f64 = 0.05;
+/// The bound ends at this multiple of the bandwidth-delay product.
+const BOUND_MAX_BDPS: f64 = 3.0;
+
+struct Bound {
+    bytes: f64,
+    cut_at: Mono,
+    step: f64,
+    drained_rounds: u32,
+}
+
+pub(super) struct Overflow {
+    excess_loss: f64,
+    last_rtt: Duration,
+    steady_rounds: u32,
+    bound: Option<Bound>,
+    cuts: u32,
+    /// The lowest smoothed RTT in the current series of [`DRAINING_CUTS`] cuts, and in the one before.
+    drained_rtts: [Duration; 2],
+}
+
+impl Overflow {
+    pub fn new(rtt: Duration) -> Self {
+        Self { excess_loss: 0.0, last_rtt: rtt, steady_rounds: 0, bound: None, cuts: 0, drained_rtts: [rtt; 2] }
+    }
+
+    /// Returns the most bytes that may be in flight.
+    pub fn bound(&self) -> Option<f64> {
+        self.bound.as_ref().map(|bound| bound.bytes)
+    }
+
+    pub fn on_ack_frame(&mut self, queue: &Queue) {
+        self.drained_rtts[0] = self.drained_rtts[0].min(queue.rtt());
+    }
+
+    /// Adjusts the bound at the end of a round. `rate` and `bdp` are the control loop's estimates.
+    pub fn on_round(&mut self, now: Mono, round: &Round, queue: &Queue, loss: &RandomLoss, rate: f64, bdp: f64) {
+        self.measure(now, round, loss);
+        // The round after a cut holds the packets that were sent before it.
+        if self.bound.as_ref().is_some_and(|bound| round.start <= bound.cut_at) {
+            return;
+        }
+        let (all, drained_rtt) = (round.all(), self.drained_rtts[0].min(self.drained_rtts[1]));
+        let expected = loss.get() * all.packets;
+        let is_lossy = all.lost > expected + expected.sqrt() + LOSS_THRESH * all.packets;
+        let persists = self.excess_loss > PERSISTENT_LOSS
+            && (self.steady_rounds >= STEADY_ROUNDS || self.excess_loss > CERTAIN_LOSS);
+        let overflows = is_lossy && (self.bound.is_some() || persists);
+        let has_queue = queue.is_above(drained_rtt);
+        let bdps = LEAST_BDPS * (1.0 - self.excess_loss.max(0.0) / LEAST_ENDS_AT);
+        let least = bdps * rate * drained_rtt.min(queue.empty_rtt().mul_f64(DRAINED_RTT_FACTOR_MAX)).as_secs_f64();
+        let in_flight = (round.max_in_flight as f64).min(self.bound().unwrap_or(f64::MAX));
+        if overflows && loss.is_extreme() {
+            // A policer that many senders share shows no queue.
+            self.cut(now, queue, BETA_MIN * in_flight);
+        } else if overflows && has_queue && queue.room_share() < FULL_ROOM_SHARE {
+            let beta = queue.empty_rtt().div_duration_f64(queue.rtt()).clamp(BETA_MIN, BETA_MAX);
+            self.cut(now, queue, (beta * in_flight).max(least));
+        } else if let Some(bound) = &mut self.bound {
+            bound.step *= STEP_GROWTH;
+            bound.drained_rounds = if has_queue { 0 } else { bound.drained_rounds + 1 };
+            bound.bytes += bound.step.max(bound.bytes * DRAINED_GROWTH * f64::from(bound.drained_rounds));
+            bound.bytes = bound.bytes.max(least);
+            let is_free = queue.room_share() > FREE_ROOM_SHARE && self.excess_loss < CERTAIN_LOSS;
+            if is_free || bound.bytes > BOUND_MAX_BDPS * bdp {
+                self.bound = None;
+            }
+        }
+    }
+
+    fn measure(&mut self, now: Mono, round: &Round, loss: &RandomLoss) {
+        let rtt = round.rtt.get().unwrap_or(self.last_rtt);
+        let before = std::mem::replace(&mut self.last_rtt, rtt);
+        let is_steady = rtt.max(before) < rtt.min(before).mul_f64(STEADY_RTT_FACTOR);
+        self.steady_rounds = if is_steady { self.steady_rounds.saturating_add(1) } else { 0 };
+        let excess = (round.all().loss() - loss.get()).min(ROUND_LOSS_MAX);
+        let weight = (now - round.start).div_duration_f64(MEMORY).clamp(WEIGHT_MIN, WEIGHT_MAX);
+        self.excess_loss += (excess - self.excess_loss) * weight;
+    }
+
+    fn cut(&mut self, now: Mono, queue: &Queue, bytes: f64) {
+        if self.cuts == 0 {
+            self.drained_rtts = [queue.rtt(), self.drained_rtts[0]];
+        }
+        self.cuts = (self.cuts + 1) % DRAINING_CUTS;
+        self.bound = Some(Bound { bytes: bytes.max(BOUND_MIN), cut_at: now, step: STEP, drained_rounds: 0 });
+    }
+}
