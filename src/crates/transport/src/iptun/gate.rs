@@ -258,7 +258,11 @@ impl Gate {
         if known.is_none_or(|s| s.source != peer || s.target != self.local) {
             return Err(TunnelRefusal::NoFlow.into());
         }
-        let to = Destination { ip: key.server, protocol: key.protocol, port: key.numbers.map(|(_, to)| to) };
+        let to = server_of(key);
+        if flow.snapshot != self.snapshots && self.forwarding.tunnel_service_for(peer, self.local, client, to).is_err()
+        {
+            return Err(TunnelRefusal::NoFlow.into());
+        }
         if flow.snapshot != self.snapshots && self.forwarding.check_policy(peer, to).is_err() {
             return Err(Stop::Refused { reason: TunnelRefusal::Policy, service: Some((flow.service, peer)) });
         }
@@ -283,7 +287,8 @@ impl Gate {
             let flow = self.local_flows.get(&key, now).filter(|flow| flow.peer == peer)?;
             let known = self.forwarding.services.get(&flow.service)?;
             let is_valid = known.source == self.local && known.targets().any(|target| target == peer);
-            is_valid.then_some((flow.service, quote.is_none().then_some(key)))
+            let is_routed = flow.snapshot == self.snapshots || leads_to(&self.forwarding, key, peer);
+            (is_valid && is_routed).then_some((flow.service, quote.is_none().then_some(key)))
         });
         let pair = FlowKey { client: header.source, server: header.dest, protocol: header.protocol, numbers: None };
         match (header.part, replied) {
@@ -418,6 +423,19 @@ fn reason_of(refusal: StreamRefusal) -> TunnelRefusal {
 /// is bound to a service interface is used only if no other route matches.
 fn select(forwarding: &Forwarding, source: IpAddr, to: Destination) -> Option<&CompiledRoute> {
     forwarding.route_for(source, to, None).or_else(|| forwarding.route_of_interfaces_for(source, to))
+}
+
+/// Returns whether a local client's flow still has a route to `peer`. Its replies must stop with that route, or conntrack
+/// would take one of them for the start of a new flow, and the client's packets would then leave without NAT.
+fn leads_to(forwarding: &Forwarding, flow: FlowKey, peer: PeerId) -> bool {
+    let service =
+        select(forwarding, flow.client, server_of(flow)).and_then(|route| forwarding.services.get(&route.service));
+    // A later fragment has no port to choose a route by, and is useless without the first.
+    flow.numbers.is_none() || service.is_some_and(|service| service.targets().any(|target| target == peer))
+}
+
+fn server_of(flow: FlowKey) -> Destination {
+    Destination { ip: flow.server, protocol: flow.protocol, port: flow.numbers.map(|(_, to)| to) }
 }
 
 fn destination(header: &Header, role: Option<Role>) -> Destination {

@@ -55,3 +55,16 @@ fn fragments_of_a_request_are_not_taken_for_replies_to_a_flow_in_the_other_direc
         }
     }
 }
+
+#[test]
+fn replies_stop_as_soon_as_either_peer_learns_that_the_route_is_gone() {
+    for local in [1, 3] {
+        let mut three = Three::new(&[V4]);
+        let reply = answer(&three.there(&udp("10.1.0.2", "10.9.0.2", 5000, 53, b"x")).unwrap(), b"y");
+        for (route, is_carried) in [(V4, true), ((None, Some("10.99.0.0/24")), false)] {
+            let gate = if local == 1 { &mut three.one } else { &mut three.exit };
+            gate.follow(snapshot(local, &[1, 2, 3], &[1, 2], 3, &[route]).into());
+            assert_eq!(three.back(&reply).is_ok(), is_carried, "at peer {local}");
+        }
+    }
+}
