@@ -129,6 +129,10 @@ pub struct Sysctls {
     turned_on: BTreeSet<String>,
     /// How many times this process has turned on a forwarding setting, for `IpForwarding::changes`.
     forwarding_changes: u64,
+    /// The needed settings that have had their value before, so that writing one again is a repair.
+    applied: BTreeSet<HostSetting>,
+    /// The repairs that `hold` has not reported yet. `set` makes some of them in passing.
+    repaired: BTreeSet<String>,
 }
 
 #[derive(Default, Serialize, Deserialize)]
@@ -188,7 +192,9 @@ impl Sysctls {
     pub fn hold(&mut self) -> Result<SettingsChange, KernelError> {
         let wanted = self.wanted();
         let mut change = SettingsChange::default();
-        self.set_all(&wanted, &mut change).map(|()| change)
+        self.set_all(&wanted, &mut change)?;
+        change.set.extend(std::mem::take(&mut self.repaired));
+        Ok(change)
     }
 
     /// Returns the sysctl settings that the agent requires. If `src_valid_mark` has to be turned off, the result also
@@ -206,9 +212,14 @@ impl Sysctls {
 
     fn set_all(&mut self, wanted: &BTreeSet<HostSetting>, change: &mut SettingsChange) -> Result<(), KernelError> {
         let mut result = Ok(());
+        self.applied.retain(|setting| wanted.contains(setting));
         for setting in wanted {
             match self.set_one(setting) {
-                Ok(set) => change.set.extend(set),
+                Ok(set) if self.applied.contains(setting) => self.repaired.extend(set),
+                Ok(set) => {
+                    self.applied.insert(setting.clone());
+                    change.set.extend(set);
+                }
                 // The interface no longer exists.
                 Err(e) if e.is_missing() => {}
                 // If these settings are read-only, so is the IPv6 forwarding setting that needs them.
