@@ -151,3 +151,31 @@ fn nft_lists_cidrs_literally_and_comments_with_the_route() {
         println!("{}", sh("ip rule; ip -6 rule; ip route show table all | grep 610; true"));
     });
 }
+
+#[test]
+fn a_setting_that_another_call_restores_is_reported_as_a_repair() {
+    in_namespace(|| async {
+        let kernel = LinuxKernel::open().expect("netlink sockets open");
+        let repaired = async || kernel.hold_host_settings().await.expect("settings can be read").set;
+        for expected in [&[][..], &["net/ipv4/ip_forward = 1"]] {
+            sh("sysctl -qw net.ipv4.ip_forward=0");
+            kernel.set_forwarding(true).await.expect("forwarding can be turned on");
+            assert_eq!(repaired().await, expected);
+        }
+        assert!(repaired().await.is_empty());
+    });
+}
+
+#[test]
+fn no_packet_without_a_socket_reaches_the_socket_expression_of_an_output_chain() {
+    in_namespace(|| async {
+        let kernel = LinuxKernel::open().expect("netlink sockets open");
+        assert!(kernel.read_neighbours().await.expect("the kernel can be probed").lacks.is_empty());
+        sh("test -z \"$(nft list tables)\"");
+        kernel.replace_tables(&contract::sample_rulesets()[5]).await.expect("the ruleset is accepted");
+        for table in ["arctic", "arctic_iptun"] {
+            let rules = format!("nft list chain inet {table} output | grep -E 'socket (mark|transparent)'");
+            sh(&format!("{rules} && ! {rules} | grep -v 'skuid != [0-9]* socket'"));
+        }
+    });
+}

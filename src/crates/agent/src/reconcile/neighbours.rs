@@ -64,6 +64,15 @@ pub fn lacking(expression: Expression) -> Finding {
         Expression::Masquerade => "non-TCP traffic cannot be delivered from this host",
         Expression::SourceNat => "traffic that other software masquerades may not match routes for its original source",
     };
+    if expression == Expression::Socket {
+        let cause = format!(
+            "the kernel has no nftables expression `socket` (module nft_socket), or only a version from before May 2022 \
+             that can crash the host, so {loss}"
+        );
+        let fix = "Check whether `modprobe nft_socket` succeeds. If not, install the module. If it does, install your \
+                   distribution's kernel updates, or Linux 5.18 or later.";
+        return Finding::new("kernel.expression", cause, fix);
+    }
     let module = format!("nft_{}", expression.text());
     let cause = format!("the kernel has no nftables expression `{}` (module {module}), so {loss}", expression.text());
     // The kernel loads modules on demand, so the module is more likely missing than not loaded.

@@ -3,7 +3,7 @@
 use super::{NF_ACCEPT, NFPROTO_IPV4, NFPROTO_IPV6};
 use crate::netlink::Writer;
 use arctic_core::wire::ip::{ICMP_V6, octets};
-use arctic_host::kernel::{Action, Expression, Family, Key, LOOPBACK, Match, NEIGHBOUR_DISCOVERY, Rule, sets};
+use arctic_host::kernel::{Action, Expression, Family, Hook, Key, LOOPBACK, Match, NEIGHBOUR_DISCOVERY, Rule, sets};
 use ipnet::IpNet;
 
 /// The nftables register numbers. Register 1 is the first 16 bytes of data, and register 8 + n is the n-th group of 4
@@ -18,6 +18,7 @@ const META_PRIORITY: u32 = 2;
 const META_MARK: u32 = 3;
 const META_IIFNAME: u32 = 6;
 const META_OIFNAME: u32 = 7;
+const META_SKUID: u32 = 10;
 const META_NFPROTO: u32 = 15;
 const META_L4PROTO: u32 = 16;
 const META_IIFKIND: u32 = 26;
@@ -91,11 +92,13 @@ struct Offsets {
 struct Expressions {
     writer: Writer,
     family: Option<Family>,
+    /// Whether the rule must check that the packet has a socket before it uses the expression `socket`.
+    needs_socket_check: bool,
 }
 
 /// Encodes an nftables rule as the content of its netlink expression list attribute.
-pub fn expressions(rule: &Rule) -> Vec<u8> {
-    let mut e = Expressions::default();
+pub fn expressions(rule: &Rule, hook: Option<Hook>) -> Vec<u8> {
+    let mut e = Expressions { needs_socket_check: hook == Some(Hook::Output), ..Expressions::default() };
     for m in &rule.matches {
         e.add_match(m);
     }
@@ -172,6 +175,13 @@ impl Expressions {
     }
 
     fn socket(&mut self, key: u32) {
+        // For a packet without a socket, such as an IPv6 reset, `socket` searches by the input interface, which an output
+        // chain lacks. Reading the socket's owner first ends the rule for such a packet, even on a kernel that has only a
+        // part of the fix that `support` looks for.
+        if std::mem::take(&mut self.needs_socket_check) {
+            self.meta(META_SKUID, REG_1);
+            self.compare(CMP_NEQ, &u32::MAX.to_ne_bytes());
+        }
         self.expression(Expression::Socket.text(), |w| {
             w.be32(1, key);
             w.be32(2, REG_1);

@@ -10,25 +10,24 @@ mod element;
 mod expression;
 #[cfg(feature = "fuzzing")]
 pub mod fuzzing;
+mod support;
 mod written;
 
 pub use barrier::find as find_barriers;
 #[allow(deprecated)]
 pub use compat::{Duplicator, Repeater};
 pub use content::{concerns_us, expected, is_deletion_of_our_table};
+pub use support::lacks;
 pub use written::Written;
 
 use super::failed;
 use super::netlink::{NLM_F_ACK, NLM_F_APPEND, NLM_F_CREATE, NLM_F_REQUEST, Netlink, Writer};
-use arctic_core::wire::ip::TCP;
 use arctic_host::kernel::{
-    Action, Base, Chain, ChainKind, Elements, Expression, Family, Hook, KernelError, Match, Rule, Set, TABLE_TCP,
-    TABLE_TUNNEL, Table, sets,
+    Base, Chain, ChainKind, Elements, Hook, KernelError, Set, TABLE_TCP, TABLE_TUNNEL, Table, sets,
 };
 use content::generation;
 use element::{Element, SetShape};
 use expression::{comment, expressions};
-use std::collections::BTreeSet;
 
 pub const NFNLGRP_NFTABLES: u32 = 7;
 const SUBSYSTEM: u16 = 10;
@@ -113,43 +112,6 @@ impl Batch {
     }
 }
 
-/// Returns the nftables expressions that Arctic needs and the kernel does not support, even after trying to load their
-/// modules.
-pub fn lacks(netlink: &Netlink) -> Result<BTreeSet<Expression>, KernelError> {
-    let mut lacking = BTreeSet::new();
-    if !supports(netlink, &Expression::ALL)? {
-        for expression in Expression::ALL {
-            if !supports(netlink, &[expression])? {
-                lacking.insert(expression);
-            }
-        }
-    }
-    Ok(lacking)
-}
-
-/// Returns whether the kernel supports these expressions. They are tried in an unreachable chain, in a table that the
-/// same transaction deletes again.
-fn supports(netlink: &Netlink, tried: &[Expression]) -> Result<bool, KernelError> {
-    let name = "arctic_probe";
-    let rules = tried.iter().map(|expression| match expression {
-        Expression::Socket => Rule::new([Match::TransparentSocket], Action::Accept, ""),
-        Expression::Tproxy => {
-            let to = (std::net::Ipv4Addr::LOCALHOST, 1).into();
-            Rule::new([Match::Protocol(TCP)], Action::Intercept { to, value: 0, mask: 0 }, "")
-        }
-        Expression::Masquerade => Rule::new([], Action::Masquerade, ""),
-        Expression::SourceNat => Rule::new([Match::Family(Family::V4)], Action::KeepSource(Family::V4), ""),
-    });
-    let chain = Chain { name: "probe".to_owned(), base: None, rules: rules.collect() };
-    let mut batch = Batch::new();
-    add_table(&mut batch, &Table { name, sets: vec![], chains: vec![chain] });
-    batch.add(DELTABLE, NLM_F_ACK, name, |w| w.string(1, name));
-    match batch.commit(netlink, "checking which nftables expressions the kernel supports") {
-        Err(e) if e.is_missing() => Ok(false),
-        done => done.map(|()| true),
-    }
-}
-
 /// Replaces both of Arctic's nftables tables in one transaction.
 fn replace(netlink: &Netlink, tables: &[Table]) -> Result<(), KernelError> {
     replacing(tables).commit(netlink, "replacing tables arctic and arctic_iptun")
@@ -222,7 +184,7 @@ fn add_table(batch: &mut Batch, table: &Table) {
             batch.add(NEWRULE, NLM_F_CREATE | NLM_F_APPEND, subject, |w| {
                 w.string(1, name);
                 w.string(2, &chain.name);
-                w.nested(4, |w| w.bytes.extend(expressions(rule)));
+                w.nested(4, |w| w.bytes.extend(expressions(rule, chain.base.map(|base| base.hook))));
                 w.bytes(7, &comment(&rule.comment));
             });
         }

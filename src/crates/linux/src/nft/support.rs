@@ -1,0 +1,74 @@
+//! Finds out which nftables expressions the kernel supports safely.
+
+use super::{Batch, DELTABLE, add_table};
+use crate::netlink::{NLM_F_ACK, Netlink};
+use arctic_core::wire::ip::TCP;
+use arctic_host::kernel::{Action, Base, Chain, ChainKind, Expression, Family, Hook, KernelError, Match, Rule, Table};
+use std::collections::BTreeSet;
+
+const TABLE: &str = "arctic_probe";
+
+/// Returns the nftables expressions that Arctic needs and the kernel does not support, even after trying to load their
+/// modules.
+pub fn lacks(netlink: &Netlink) -> Result<BTreeSet<Expression>, KernelError> {
+    let mut lacking = BTreeSet::new();
+    if !supports(netlink, &Expression::ALL)? {
+        for expression in Expression::ALL {
+            if !supports(netlink, &[expression])? {
+                lacking.insert(expression);
+            }
+        }
+    }
+    if !lacking.contains(&Expression::Socket) && !has_socket_fix(netlink)? {
+        lacking.insert(Expression::Socket);
+    }
+    Ok(lacking)
+}
+
+/// Returns whether the kernel supports these expressions. They are tried in an unreachable chain, in a table that the
+/// same transaction deletes again.
+fn supports(netlink: &Netlink, tried: &[Expression]) -> Result<bool, KernelError> {
+    let name = TABLE;
+    let rules = tried.iter().map(|expression| match expression {
+        Expression::Socket => Rule::new([Match::TransparentSocket], Action::Accept, ""),
+        Expression::Tproxy => {
+            let to = (std::net::Ipv4Addr::LOCALHOST, 1).into();
+            Rule::new([Match::Protocol(TCP)], Action::Intercept { to, value: 0, mask: 0 }, "")
+        }
+        Expression::Masquerade => Rule::new([], Action::Masquerade, ""),
+        Expression::SourceNat => Rule::new([Match::Family(Family::V4)], Action::KeepSource(Family::V4), ""),
+    });
+    let chain = Chain { name: "probe".to_owned(), base: None, rules: rules.collect() };
+    let mut batch = Batch::new();
+    add_table(&mut batch, &Table { name, sets: vec![], chains: vec![chain] });
+    batch.add(DELTABLE, NLM_F_ACK, name, |w| w.string(1, name));
+    match batch.commit(netlink, "checking which nftables expressions the kernel supports") {
+        Err(e) if e.is_missing() => Ok(false),
+        done => done.map(|()| true),
+    }
+}
+
+/// Returns whether the kernel has commit 743b83f15d40 of May 2022, without which `socket` in an output chain can cause a
+/// panic. Distributions backport such fixes, so the kernel's version does not tell. However, the same commit makes the
+/// kernel refuse `socket` in a postrouting chain.
+///
+/// The kernel checks hooks only for rules that outlive their transaction. The first rule therefore keeps all packets from
+/// the second until the table is deleted.
+fn has_socket_fix(netlink: &Netlink) -> Result<bool, KernelError> {
+    let attempted = "checking whether the nftables expression `socket` is safe on this kernel";
+    let rules = vec![Rule::new([], Action::Accept, ""), Rule::new([Match::TransparentSocket], Action::Accept, "")];
+    let base = Some(Base { kind: ChainKind::Filter, hook: Hook::Postrouting, priority: 0 });
+    let mut batch = Batch::new();
+    add_table(
+        &mut batch,
+        &Table { name: TABLE, sets: vec![], chains: vec![Chain { name: "hook".to_owned(), base, rules }] },
+    );
+    batch.add(super::NEWTABLE, NLM_F_ACK, TABLE, |w| w.string(1, TABLE));
+    match batch.commit(netlink, attempted) {
+        Err(e) if e.errno == Some(libc::EOPNOTSUPP) => return Ok(true),
+        other => other?,
+    }
+    let mut batch = Batch::new();
+    batch.add(DELTABLE, NLM_F_ACK, TABLE, |w| w.string(1, TABLE));
+    batch.commit(netlink, attempted).map(|()| false)
+}
