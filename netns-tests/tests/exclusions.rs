@@ -148,16 +148,30 @@ fn local_and_control_traffic_is_not_captured_by_a_default_route() {
     }
     check_link_local_and_multicast(&world).unwrap();
 
-    // Relayed DHCP and connections to an agent's own ports are not captured either.
-    for (server_ip, own, port) in [(SERVER, CLIENT, 67), (SERVER_V6, CLIENT_V6, 547)] {
-        let _dhcp = DatagramService::udp_mirror(server, at(server_ip, port)).unwrap();
-        // The hosts on the WAN may need to resolve each other's link addresses first.
-        assert_eq!(ask_udp(client, at(server_ip, port), b"discover", DEADLINE).unwrap(), own);
+    // The host's own DHCP client and connections to an agent's own ports are not captured either.
+    let dhcp = [at(SERVER, 67), at(SERVER_V6, 547)].map(|to| (to, server.run(|| UdpSocket::bind(to)).unwrap()));
+    let seen_by_dhcp = |index: usize, from: &Host, local: &str| {
+        let (to, socket) = &dhcp[index];
+        from.run(|| UdpSocket::bind(local)).unwrap().send_to(b"request", to).unwrap();
+        socket.set_read_timeout(Some(DEADLINE)).unwrap();
+        socket.recv_from(&mut [0; 16]).unwrap().1.ip()
+    };
+    for (index, local) in [(0, "0.0.0.0:68"), (1, "[::]:546")] {
+        let seen = seen_by_dhcp(index, london, local);
+        assert!(found.iter().any(|(own, _)| *own == seen), "{local}: {seen}");
     }
     assert_eq!(http_get(client, at(TOKYO_WAN, API_PORT), "/livez").unwrap().0, 200);
     assert_only_tls_alert(client, at(TOKYO_WAN, TCP_PORT));
     assert_eq!(carried(&world), before, "none of this traffic may be captured");
     assert_carried(client);
+
+    // Relays, on the gateway or behind it, and clients that renew a lease reach a server at the other site.
+    for (index, from, local) in
+        [(0, london, "0.0.0.0:67"), (0, client, "0.0.0.0:67"), (0, client, "0.0.0.0:68"), (1, london, "[::]:547")]
+    {
+        let exit = netns_tests::world::exit_towards(dhcp[index].0.ip());
+        assert_eq!(seen_by_dhcp(index, from, local), exit, "from {local} of {from}");
+    }
 }
 
 /// Checks that UDP broadcasts, UDP multicasts and TCP connections to IPv6 link-local addresses work between the client

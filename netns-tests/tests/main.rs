@@ -8,6 +8,7 @@ mod auto;
 mod backups;
 mod bundle;
 mod compose;
+mod containment;
 mod delivery;
 mod doctor;
 mod drift;

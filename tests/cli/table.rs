@@ -43,6 +43,8 @@ const LINES: &[&str] = &[
     "sites advertise 10.2.0.0/24",
     "sites withdraw 10.1.0.0/24",
     "sites accept-routes",
+    "sites grant tokyo 10.2.0.0/24",
+    "sites update --fail-closed",
     "policy list",
     "policy allow --to 10.1.0.0/24 --url URL --recovery-token-file SECRETFILE",
     "policy deny --ports tcp/22 --url URL --recovery-token-file SECRETFILE",
@@ -129,6 +131,7 @@ fn lab() -> (FakeAgent, Workstation) {
     let policy = json!({"enabled":true,"rules":[{"number":1,"rule":"allow","rule_with_ids":"allow"}]});
     agent
         .on("GET /v1/sites", 200, json!({"sites":[site],"offers":[]}))
+        .on(&format!("PUT /v1/peers/{TOKYO}/grant"), 200, site.clone())
         .on("PUT /v1/site", 200, site)
         .on("GET /v1/policy", 200, policy.clone())
         .on("PUT /v1/policy", 200, policy)

@@ -1,7 +1,7 @@
 //! What the engine needs to know about its host: the agent's fwmark and ports, the local addresses, and AES support.
 
 use arctic_core::model::PeerId;
-use arctic_linux::sockets;
+use arctic_linux::{is_delivered_locally, translated_destination};
 use std::net::{IpAddr, SocketAddr};
 
 pub(crate) struct Host {
@@ -18,18 +18,34 @@ impl Host {
     pub fn forbids(&self, dest: SocketAddr) -> bool {
         self.own_ports.contains(&dest.port()) && is_local(dest.ip())
     }
-}
 
-/// Returns whether `ip` is an address of this host. Also returns true if the host's addresses cannot be listed, so that
-/// callers refuse the address.
-pub(crate) fn is_local(ip: IpAddr) -> bool {
-    match sockets::local_addresses() {
-        Ok(local) => local.contains(&ip.to_canonical()),
-        Err(e) => {
-            tracing::warn!("cannot list this host's addresses, so {ip} is treated as a local address: {e}");
-            true
+    /// Returns whether destination NAT has led a connection to one of the agent's own ports under another address.
+    pub fn forbids_after_nat(&self, server: &tokio::net::TcpStream, port: u16) -> bool {
+        if !self.own_ports.contains(&port) {
+            return false;
+        }
+        let (Ok(source), Ok(dest)) = (server.local_addr(), server.peer_addr()) else { return false };
+        match translated_destination(source, dest) {
+            Ok(real) => real != dest && self.forbids(real),
+            // Refusing would cut off every server that uses the same port number as the agent.
+            Err(e) => {
+                tracing::warn!(
+                    "cannot tell whether NAT leads {dest} to this agent, so the connection is allowed ({e}); check that \
+                     the kernel module nf_conntrack_netlink is available"
+                );
+                false
+            }
         }
     }
+}
+
+/// Returns whether the kernel delivers packets for `ip` to this host. Also returns true if the kernel cannot be asked, so
+/// that callers refuse the address.
+pub(crate) fn is_local(ip: IpAddr) -> bool {
+    is_delivered_locally(ip).unwrap_or_else(|e| {
+        tracing::warn!("cannot look up the route to {ip}, so it is treated as a local address: {e}");
+        true
+    })
 }
 
 /// Returns whether the CPU has AES instructions.

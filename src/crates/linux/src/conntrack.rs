@@ -1,9 +1,11 @@
-//! Deletes entries from the connection tracking table. The constants come from `linux/netfilter/nfnetlink_conntrack.h`.
+//! Reads and deletes entries of the connection tracking table. The constants come from
+//! `linux/netfilter/nfnetlink_conntrack.h`.
 
-use super::netlink::{Message, NLM_F_DUMP, Netlink, attribute};
+use super::netlink::{Message, NLM_F_ACK, NLM_F_DUMP, Netlink, attribute};
 use arctic_core::wire::ip;
 use arctic_host::kernel::{FlowFilter, KernelError, TrackedFlow};
-use std::net::IpAddr;
+use netlink_sys::protocols::NETLINK_NETFILTER;
+use std::net::{IpAddr, SocketAddr};
 
 const GET: u16 = (1 << 8) | 1;
 const DELETE: u16 = (1 << 8) | 2;
@@ -17,6 +19,7 @@ const TUPLE_ADDRESSES: u16 = 1;
 const TUPLE_PROTOCOL: u16 = 2;
 const PROTOCOL_NUMBER: u16 = 1;
 const SOURCE_PORT: u16 = 2;
+const DEST_PORT: u16 = 3;
 /// The netlink attribute types of a conntrack entry's source address, for IPv4 and for IPv6.
 const SOURCE: [u16; 2] = [1, 3];
 const DEST: [u16; 2] = [2, 4];
@@ -42,6 +45,34 @@ pub fn delete(netlink: &Netlink, is_selected: &FlowFilter) -> Result<usize, Kern
         }
     }
     Ok(selected.len())
+}
+
+/// Returns where this host's TCP connection from `source` to `dest` really leads, after any destination NAT.
+pub fn translated_destination(source: SocketAddr, dest: SocketAddr) -> Result<SocketAddr, KernelError> {
+    let attempted = "reading a tracked connection";
+    let netlink = Netlink::open(NETLINK_NETFILTER).map_err(|e| super::failed(attempted, &e))?;
+    let (from, to) = (source.ip().to_canonical(), dest.ip().to_canonical());
+    let (family, index) = if to.is_ipv4() { (libc::AF_INET, 0) } else { (libc::AF_INET6, 1) };
+    let found = netlink.list(GET, NLM_F_ACK, attempted, |w| {
+        w.raw(&[family as u8, 0, 0, 0]);
+        w.nested(TUPLE_ORIGINAL, |w| {
+            w.nested(TUPLE_ADDRESSES, |w| {
+                w.bytes(SOURCE[index], &ip::octets(from));
+                w.bytes(DEST[index], &ip::octets(to));
+            });
+            w.nested(TUPLE_PROTOCOL, |w| {
+                w.bytes(PROTOCOL_NUMBER, &[ip::TCP]);
+                w.bytes(SOURCE_PORT, &source.port().to_be_bytes());
+                w.bytes(DEST_PORT, &dest.port().to_be_bytes());
+            });
+        });
+    });
+    let flow = match found {
+        // NAT applies only to tracked connections.
+        Err(e) if e.is_missing() => None,
+        found => found?.iter().find_map(parse),
+    };
+    Ok(flow.and_then(|flow| Some(SocketAddr::new(flow.dest, flow.ports?.1))).unwrap_or(dest))
 }
 
 fn parse(message: &Message) -> Option<TrackedFlow> {

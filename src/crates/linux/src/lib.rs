@@ -9,6 +9,7 @@ mod conntrack;
 pub mod datagram;
 mod dns;
 pub mod egress;
+mod host_routes;
 mod interface;
 mod link;
 mod monitor;
@@ -29,12 +30,17 @@ pub mod tun;
 mod uplinks;
 
 pub use claim::HostClaim;
+pub use conntrack::translated_destination;
+pub use host_routes::is_delivered_locally;
 #[cfg(feature = "fuzzing")]
 pub use nft::fuzzing;
 #[allow(deprecated)]
 pub use nft::{Duplicator, Repeater};
 
-use arctic_core::model::lock;
+use arctic_core::{
+    model::lock,
+    routing::{KernelRoute, NextHop},
+};
 use arctic_host::kernel::{
     Barrier, BoxFuture, DefaultRoute, Family, Fingerprint, FlowFilter, FramePort, Hints, HostFacts, HostSetting,
     Interface, InterfaceChange, IpForwarding, Kernel, KernelError, Mac, Neighbours, Owned, PolicyChange, PolicyRouting,
@@ -64,6 +70,8 @@ use tokio::sync::watch;
 pub struct LinuxKernel {
     sockets: Arc<Mutex<Sockets>>,
     sysctls: Arc<Mutex<sysctl::Sysctls>>,
+    /// A large routing table takes seconds to read, and must not hold up the requests on `sockets`.
+    host_routes: Arc<Mutex<Rtnl>>,
     monitor: Monitor,
 }
 
@@ -87,7 +95,7 @@ impl LinuxKernel {
         let sockets = Sockets { netfilter, route, tables: nft::Written::default(), has_all_expressions: false };
         let sockets = Arc::new(Mutex::new(sockets));
         let monitor = Monitor::start(&sockets)?;
-        Ok(Self { sockets, sysctls: Arc::default(), monitor })
+        Ok(Self { sockets, sysctls: Arc::default(), host_routes: Arc::new(Mutex::new(Rtnl::open_strict()?)), monitor })
     }
 
     /// Sets `file` as the place where the original values of changed sysctls are saved, so that they can be restored
@@ -102,13 +110,20 @@ impl LinuxKernel {
         attempted: &'static str,
         work: impl FnOnce(&mut Sockets) -> Result<T, KernelError> + Send + 'static,
     ) -> BoxFuture<'_, Result<T, KernelError>> {
-        let sockets = self.sockets.clone();
-        Box::pin(async move {
-            // At worst, a panic leaves unread responses, which the next request discards.
-            let done = tokio::task::spawn_blocking(move || work(&mut lock(&sockets))).await;
-            done.unwrap_or_else(|e| Err(KernelError::new(attempted, e.to_string())))
-        })
+        run_with(self.sockets.clone(), attempted, work)
     }
+}
+
+fn run_with<S: Send + 'static, T: Send + 'static>(
+    sockets: Arc<Mutex<S>>,
+    attempted: &'static str,
+    work: impl FnOnce(&mut S) -> Result<T, KernelError> + Send + 'static,
+) -> BoxFuture<'static, Result<T, KernelError>> {
+    Box::pin(async move {
+        // At worst, a panic leaves unread responses, which the next request discards.
+        let done = tokio::task::spawn_blocking(move || work(&mut lock(&sockets))).await;
+        done.unwrap_or_else(|e| Err(KernelError::new(attempted, e.to_string())))
+    })
 }
 
 /// Converts an I/O error into a `KernelError` for the operation `attempted`.
@@ -252,6 +267,18 @@ impl Kernel for LinuxKernel {
 
     fn read_uplinks(&self) -> BoxFuture<'_, Result<Vec<UplinkFacts>, KernelError>> {
         self.run("reading the state of the uplinks", |s| uplinks::read(&s.route))
+    }
+
+    fn read_routes(&self) -> BoxFuture<'_, Result<Vec<KernelRoute>, KernelError>> {
+        run_with(self.host_routes.clone(), "reading the host's routes", |rtnl| host_routes::read(rtnl))
+    }
+
+    fn next_hop(&self, ip: IpAddr) -> BoxFuture<'_, Result<Option<NextHop>, KernelError>> {
+        run_with(self.host_routes.clone(), "looking up a route", move |rtnl| host_routes::next_hop(rtnl, ip))
+    }
+
+    fn route_changes(&self) -> watch::Receiver<()> {
+        self.monitor.route_changes()
     }
 
     fn fingerprint(&self, ruleset: &Ruleset) -> Fingerprint {

@@ -2,7 +2,7 @@
 //! then read the actual state. If Arctic's nftables tables were deleted, it restores them before it reports the change.
 
 use super::{
-    Sockets, lock,
+    Sockets, host_routes, lock,
     netlink::{Message, Netlink, messages},
     nft::{self, NFNLGRP_NFTABLES},
     route::table_of,
@@ -29,6 +29,7 @@ use tokio::{
 /// The tasks that listen for kernel changes. Dropping the monitor stops them.
 pub struct Monitor {
     hints: watch::Sender<Hints>,
+    routes: watch::Sender<()>,
     tasks: [JoinHandle<()>; 2],
 }
 
@@ -53,11 +54,16 @@ impl Monitor {
         ])?;
         // SAFETY: both sockets keep the same descriptor open until they are dropped, and `as_raw_fd` always returns it.
         let (netfilter, route) = unsafe { (AsyncFd::register(netfilter)?, AsyncFd::register(route)?) };
+        let routes = watch::Sender::new(());
         let tasks = [
             tokio::spawn(watch_tables(netfilter, netfilter_port, hints.clone(), sockets.clone())),
-            tokio::spawn(watch_routing(route, route_port, hints.clone())),
+            tokio::spawn(watch_routing(route, route_port, hints.clone(), routes.clone())),
         ];
-        Ok(Self { hints, tasks })
+        Ok(Self { hints, routes, tasks })
+    }
+
+    pub fn route_changes(&self) -> watch::Receiver<()> {
+        self.routes.subscribe()
     }
 
     pub fn hints(&self) -> watch::Receiver<Hints> {
@@ -106,17 +112,21 @@ async fn watch_tables(
     }
 }
 
-async fn watch_routing(rtnl: AsyncFd<Rtnl>, own_port: u32, hints: watch::Sender<Hints>) {
+async fn watch_routing(rtnl: AsyncFd<Rtnl>, own_port: u32, hints: watch::Sender<Hints>, routes: watch::Sender<()>) {
     while let Ok(mut ready) = rtnl.readable().await {
         match rtnl.get_ref().notifications() {
             Ok(Some(messages)) => {
                 let foreign = messages.iter().filter(|message| message.header.port_number != own_port);
                 hints.send_if_modified(|h| foreign.fold(false, |noted, m| note_routing(m, h) | noted));
+                routes.send_if_modified(|()| messages.iter().any(changes_host_routes));
                 // A routing daemon can keep this socket readable for a long time.
                 tokio::task::yield_now().await;
             }
             Ok(None) => ready.clear_ready(),
-            Err(_) => hints.send_modify(note_loss),
+            Err(_) => {
+                hints.send_modify(note_loss);
+                routes.send_replace(());
+            }
         }
     }
 }
@@ -150,6 +160,16 @@ fn note_table(message: &Message, hints: &mut Hints) -> bool {
     let noted = nft::concerns_us(message);
     hints.tables += u64::from(noted);
     noted
+}
+
+/// The kernel deletes IPv4 routes without a notification when their link or address goes.
+fn changes_host_routes(message: &NetlinkMessage<RouteNetlinkMessage>) -> bool {
+    use RouteNetlinkMessage::{DelAddress, DelLink, DelRoute, NewLink, NewRoute};
+    match &message.payload {
+        NetlinkPayload::InnerMessage(NewRoute(route) | DelRoute(route)) => host_routes::parse(route).is_some(),
+        NetlinkPayload::InnerMessage(NewLink(_) | DelLink(_) | DelAddress(_)) => true,
+        _ => false,
+    }
 }
 
 /// Counts an rtnetlink notification as a change if it concerns policy rules, Arctic's routing tables, links or

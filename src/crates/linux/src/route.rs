@@ -42,7 +42,7 @@ pub fn list(
     Ok(routes)
 }
 
-fn builder(family: Family, table: u32) -> RouteMessageBuilder {
+pub fn builder(family: Family, table: u32) -> RouteMessageBuilder {
     let mut builder = RouteMessageBuilder::<IpAddr>::new().table_id(table);
     builder.get_mut().header.address_family = address_family(family);
     builder
@@ -86,11 +86,7 @@ fn parse_default(route: &RouteMessage) -> Option<(u32, DefaultRoute)> {
     let attributes = &route.attributes;
     let first_hop = || Some(attribute!(attributes, RouteAttribute::MultiPath)?.first()?.interface_index);
     let link = attribute!(attributes, RouteAttribute::Oif).copied().or_else(first_hop)?;
-    let gateway = match attribute!(attributes, RouteAttribute::Gateway) {
-        Some(RouteAddress::Inet(v4)) => Some(IpAddr::V4(*v4)),
-        Some(RouteAddress::Inet6(v6)) => Some(IpAddr::V6(*v6)),
-        _ => None,
-    };
+    let gateway = gateway(attributes);
     let metric = attribute!(attributes, RouteAttribute::Priority).copied().unwrap_or(0);
     Some((metric, DefaultRoute { link, gateway }))
 }
@@ -112,4 +108,12 @@ fn policy_item(family: Family, table: u32, route: &RouteMessage) -> PolicyItem {
 /// sends the attribute too.
 pub fn table_of(route: &RouteMessage) -> Option<u32> {
     attribute!(route.attributes, RouteAttribute::Table).copied()
+}
+
+pub fn gateway(attributes: &[RouteAttribute]) -> Option<IpAddr> {
+    match attribute!(attributes, RouteAttribute::Gateway)? {
+        RouteAddress::Inet(v4) => Some(IpAddr::V4(*v4)),
+        RouteAddress::Inet6(v6) => Some(IpAddr::V6(*v6)),
+        _ => None,
+    }
 }

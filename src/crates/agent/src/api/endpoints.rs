@@ -251,6 +251,10 @@ pub(super) fn rows() -> Vec<(Endpoint, Handler)> {
                 "Create an invitation for a host that manages only itself, and set the admission mode to approval."
                 [201 Json("NewInvitation")] query: DRY, body_max_bytes: JOINING_BODY_MAX_BYTES, codes: &[Conflict],
                 deadline: LONG_DEADLINE, is_cluster_wide: true;
+            POST "/v1/invitations/granted", CreateOrUpdate, Scoped(Admin), invitations::create_granted;
+                createGrantedInvitation "Create an invitation for a restricted member that may offer only the given networks."
+                [201 Json("NewInvitation")] query: DRY, request: Some("SetGrant"), codes: &[Conflict, InvalidCidr],
+                deadline: LONG_DEADLINE, is_cluster_wide: true;
             GET "/v1/peers/{id}", Read, Scoped(PeersRead), peers::get;
                 getPeer "Get one peer." [200 Json("Peer")];
             GET "/v1/peers/{id}/history", Read, Scoped(PeersRead), peers::history;
@@ -356,8 +360,15 @@ pub(super) fn rows() -> Vec<(Endpoint, Handler)> {
                 listSites "List what each peer offers, and what this agent does with those offers." [200 Json("SiteList")]
                 failover: Never;
             PUT "/v1/site", CreateOrUpdate, Scoped(ServicesWrite), sites::update;
-                updateSite "Set the networks that this agent offers, or whether it accepts offers. Omitted fields are unchanged."
+                updateSite "Set the networks that this agent offers, or how it accepts offers. Omitted fields are unchanged."
                 [200 Json("Site")] query: DRY, request: Some("UpdateSite"), codes: &[InvalidCidr];
+            PUT "/v1/peers/{id}/grant", CreateOrUpdate, Scoped(Admin), sites::set_grant;
+                setGrant "Set the networks that a restricted member may offer."
+                [200 Json("Site")] query: DRY, request: Some("SetGrant"), codes: &[Conflict, InvalidCidr],
+                is_cluster_wide: true;
+            DELETE "/v1/peers/{id}/grant", CreateOrUpdate, Scoped(Admin), sites::delete_grant;
+                deleteGrant "Remove a restricted member's grant, so that each host judges its offers by its own routes."
+                [200 Json("Site")] query: DRY, codes: &[Conflict], is_cluster_wide: true;
             GET "/v1/policy", Read, Scoped(ServicesRead), policy::get;
                 getPolicy "Get the policy that limits what this agent delivers." [200 Json("Policy")] failover: Never;
             // Neither the cluster lock nor the license's state may keep root from closing its host.

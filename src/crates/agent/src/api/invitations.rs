@@ -9,20 +9,26 @@ use super::{
 use serde_json::Value;
 
 pub(super) async fn create(r: Request) -> ApiResult {
-    invite(r, false).await
+    invite(r, false, None).await
 }
 
 pub(super) async fn create_restricted(r: Request) -> ApiResult {
     r.node().check_restrictions_enforced()?;
-    invite(r, true).await
+    invite(r, true, None).await
 }
 
-async fn invite(r: Request, is_restricted: bool) -> ApiResult {
+pub(super) async fn create_granted(r: Request) -> ApiResult {
+    let grant = super::sites::read_grant(&r.body)?;
+    r.node().check_restrictions_enforced()?;
+    invite(r, true, Some(grant)).await
+}
+
+async fn invite(r: Request, is_restricted: bool, grant: Option<Vec<ipnet::IpNet>>) -> ApiResult {
     if r.dry_run {
         return ApiAnswer::created(&sorted(&NewInvitationView { invitation: None, expires_at: None }));
     }
     let made = if is_restricted {
-        r.node().invite_restricted(called_at(&r)).await?
+        r.node().invite_with_grant(called_at(&r), grant).await?
     } else {
         r.node().invite(called_at(&r)).await?
     };

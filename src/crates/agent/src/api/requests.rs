@@ -197,6 +197,17 @@ request! {
     }
 }
 request! {
+    /// The options of the automatic services.
+    struct SiteOptions {
+        fail_closed: bool = FLAG,
+    }
+}
+request! {
+    struct GrantRequest {
+        networks: Vec<IpNet> = OFFERS,
+    }
+}
+request! {
     struct PeerRequest {
         endpoints: Vec<Endpoint> = ENDPOINTS,
         address: String = TEXT,

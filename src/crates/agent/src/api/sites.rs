@@ -1,25 +1,27 @@
-//! `GET /v1/sites` and `PUT /v1/site` (sites.md §1): the networks that peers offer, and whether this agent accepts them.
+//! The networks that peers offer, how this agent accepts them, and the grants of restricted members (sites.md).
 
 use super::{
     answer::{ApiAnswer, ApiResult},
     fields::Fields,
     policy::annotate_sites,
     request::Request,
-    requests::Settable,
-    responses::{OfferView, SiteListView, SiteView, sorted},
+    requests::{GrantRequest, Settable, SiteOptions},
+    responses::{OfferView, SiteLimitsView, SiteListView, SiteView, sorted},
     transaction,
 };
 use crate::store::{PeerRow, StoreError, View};
-use arctic_cluster::membership::{self, published_policy};
+use arctic_cluster::membership::{self, Grants, published_policy};
 use arctic_core::{
-    model::{Refused, SiteSettings},
-    wire::record::{SiteBody, kind},
+    model::{Code, Refused, SiteSettings},
+    wire::record::{SiteBody, SiteRecord, kind},
 };
+use ipnet::IpNet;
+use serde_json::Value;
 
 pub(super) async fn list(r: Request) -> ApiResult {
-    let sites = r.node().store().read::<_, StoreError>(|v| {
-        let mut sites = membership::sites(v)?;
-        v.trusted_peers()?.iter().map(|peer| shown(v, peer, sites.remove(&peer.peer_id).unwrap_or_default())).collect()
+    let mut sites: Vec<Value> = r.node().store().read::<_, StoreError>(|v| {
+        let grants = membership::grants(v)?;
+        v.trusted_peers()?.iter().map(|peer| described(v, peer, &grants)).collect()
     })?;
     let offers = r.node().offers().await?.into_iter().map(|seen| OfferView {
         network: seen.offer.network,
@@ -28,27 +30,68 @@ pub(super) async fn list(r: Request) -> ApiResult {
         status: seen.status.text(),
         reason: seen.reason,
     });
-    let mut body = sorted(&SiteListView { sites, offers: offers.collect() });
-    annotate_sites(&r, body["sites"].as_array_mut().map_or(&mut [], Vec::as_mut_slice))?;
-    ApiAnswer::ok(&body)
+    annotate_sites(&r, &mut sites)?;
+    let mut list = sorted(&SiteListView { sites: vec![], offers: offers.collect() });
+    list["sites"] = sites.into();
+    ApiAnswer::ok(&list)
 }
 
 pub(super) async fn update(r: Request) -> ApiResult {
-    let settings = SiteSettings::read(&Fields::parse(&r.body)?.only(SiteSettings::KEYS)?)?;
+    let fields = Fields::parse(&r.body)?.only(&[SiteSettings::KEYS, SiteOptions::KEYS].concat())?;
+    let (settings, options) = (SiteSettings::read(&fields)?, SiteOptions::read(&fields)?);
     let author = r.identity()?;
     let site = transaction::write(&r, move |tx| -> Result<_, Refused> {
         tx.check_caught_up()?;
-        let old = membership::sites(&**tx)?.remove(&author.peer_id).unwrap_or_default();
-        let advertise = settings.advertise.unwrap_or_else(|| old.advertise.clone());
-        let new = SiteBody { advertise, accept_routes: settings.accept_routes.unwrap_or(old.accept_routes) };
+        let old = membership::site_record(&**tx, author.peer_id)?;
+        let advertise = settings.advertise.unwrap_or_else(|| old.site.advertise.clone());
+        let site = SiteBody { advertise, accept_routes: settings.accept_routes.unwrap_or(old.site.accept_routes) };
+        let new = SiteRecord { site, fail_closed: options.fail_closed.unwrap_or(old.fail_closed) };
         if new != old {
             tx.put_own(&author, kind::SITE, &author.peer_id.to_string(), &new)?;
         }
-        Ok(shown(tx, &tx.peer(author.peer_id)?.ok_or(StoreError::NotAMember)?, new)?)
+        Ok(described(tx, &tx.peer(author.peer_id)?.ok_or(StoreError::NotAMember)?, &membership::grants(&**tx)?)?)
     });
-    let mut body = sorted(&site.await?);
-    annotate_sites(&r, std::slice::from_mut(&mut body))?;
-    ApiAnswer::ok(&body)
+    respond(&r, site.await?)
+}
+
+fn respond(r: &Request, mut site: Value) -> ApiResult {
+    annotate_sites(r, std::slice::from_mut(&mut site))?;
+    ApiAnswer::ok(&site)
+}
+
+pub(super) fn read_grant(body: &[u8]) -> Result<Vec<IpNet>, Refused> {
+    let fields = Fields::parse(body)?.only(GrantRequest::KEYS)?;
+    GrantRequest::read(&fields)?.networks.ok_or_else(|| fields.missing("networks"))
+}
+
+pub(super) async fn set_grant(r: Request) -> ApiResult {
+    write_grant(&r, Some(read_grant(&r.body)?)).await
+}
+
+pub(super) async fn delete_grant(r: Request) -> ApiResult {
+    write_grant(&r, None).await
+}
+
+async fn write_grant(r: &Request, networks: Option<Vec<IpNet>>) -> ApiResult {
+    let (member, author, now) = (super::peers::find_other(r)?, r.identity()?, r.node().env().clock.unix());
+    if !member.peer_id.is_restricted() {
+        let text = format!("{} is an administrator, so it may offer any network", member.display_name());
+        return Err(Refused::new(Code::Conflict, text)
+            .with_hint("only a host that joined with `arctic peers invite --restricted` has a grant"));
+    }
+    let site = transaction::write(r, move |tx| -> Result<_, Refused> {
+        tx.check_caught_up()?;
+        membership::set_grant(tx, &author, member.public_key, networks, now)?;
+        Ok(described(tx, &member, &membership::grants(&**tx)?)?)
+    });
+    respond(r, site.await?)
+}
+
+fn described(view: &View<'_>, peer: &PeerRow, grants: &Grants) -> Result<Value, StoreError> {
+    let SiteRecord { site, fail_closed } = membership::site_record(view, peer.peer_id)?;
+    let limits = SiteLimitsView { fail_closed, granted: grants.get(&peer.peer_id).cloned() };
+    let parts = [sorted(&shown(view, peer, site)?), sorted(&limits)];
+    Ok(Value::Object(parts.iter().filter_map(Value::as_object).flat_map(Clone::clone).collect()))
 }
 
 fn shown(view: &View<'_>, peer: &PeerRow, site: SiteBody) -> Result<SiteView, StoreError> {

@@ -255,13 +255,22 @@ impl Node {
 /// Methods for creating and redeeming invitations.
 impl Node {
     pub async fn invite(&self, called_at: Option<Endpoint>) -> Result<Invited, Refused> {
-        self.inner.cluster.invites.invite(called_at, false).await
+        self.inner.cluster.invites.invite(called_at, false, None).await
     }
 
     /// Creates an invitation for a restricted member. That host will learn the license, so the admission mode becomes
     /// `approval`, and every reachable peer is told so first.
     pub async fn invite_restricted(&self, called_at: Option<Endpoint>) -> Result<Invited, Refused> {
-        let invited = self.inner.cluster.invites.invite(called_at, true).await?;
+        self.invite_with_grant(called_at, None).await
+    }
+
+    /// Like [`Self::invite_restricted`], but may name the networks that the member can offer.
+    pub(crate) async fn invite_with_grant(
+        &self,
+        called_at: Option<Endpoint>,
+        grant: Option<Vec<ipnet::IpNet>>,
+    ) -> Result<Invited, Refused> {
+        let invited = self.inner.cluster.invites.invite(called_at, true, grant).await?;
         self.sync().await;
         Ok(invited)
     }

@@ -7,8 +7,11 @@ use super::{
 use crate::store::{PeerRow, Revision, Store, StoreError};
 use arctic_cluster::license::{Entitlement, Features, IP_TUNNEL, KCP};
 use arctic_core::{
-    model::{DEFAULT_API_PORT, PeerId, Policy, Route, Service, ServiceId, Transport, UnixTime},
-    routing::{CompiledRoute, ForwardedService, Forwarding, Onward, PathState, Paths, PeerPath, choose, sort_routes},
+    model::{DEFAULT_API_PORT, Destination, PeerId, Policy, Route, Service, ServiceId, Transport, UnixTime},
+    routing::{
+        CompiledRoute, ForwardedService, Forwarding, Onward, PathState, Paths, PeerPath, SiteMap, choose,
+        is_default_route, sort_routes,
+    },
     wire::ip::{TCP, UDP},
 };
 use arctic_host::env::CutOff;
@@ -142,6 +145,10 @@ pub trait Source: Send + 'static {
     fn desired(&mut self) -> Result<Desired, StoreError>;
     /// Waits until the desired state should be read again.
     fn changed(&mut self) -> BoxFuture<'_, Change>;
+    /// Returns which site each network belongs to, as far as the cluster's records tell.
+    fn sites(&self) -> Result<SiteMap, StoreError> {
+        Ok(SiteMap::default())
+    }
     /// Returns the fwmarks that services had when the agent last ran.
     fn marks(&self) -> BTreeMap<u32, ServiceId> {
         BTreeMap::new()
@@ -214,6 +221,11 @@ impl Source for StoreSource {
                 () = change_of(&mut self.cut_off) => Change::State,
             }
         })
+    }
+
+    fn sites(&self) -> Result<SiteMap, StoreError> {
+        let Some(local) = *self.local.borrow() else { return Ok(SiteMap::default()) };
+        self.store.read(|v| arctic_cluster::membership::site_map(v, local))
     }
 
     fn marks(&self) -> BTreeMap<u32, ServiceId> {
@@ -398,13 +410,16 @@ pub fn compile(desired: &Desired, mask: MarkMask, intercept: Intercept, marks: &
         skipped.insert((id, Reconciler::Firewall), reason);
     }
     let own_networks = desired.own_networks.clone();
+    let inactive = guarded().filter(|s| !forwarding.services.contains_key(&s.id));
+    let captures = with_blocking_routes(&forwarding, inactive, marks).unwrap_or(captures);
+    let guards = guards(guarded());
     Compiled {
         ruleset: Ruleset {
             mask,
             intercept,
-            peers: peer_sockets(desired),
+            peers: peer_sockets(desired, &guards),
             captures,
-            guards: guards(guarded()),
+            guards,
             own_networks,
             ..Ruleset::default()
         },
@@ -492,6 +507,22 @@ pub(super) fn capture(route: &CompiledRoute, marks: &Marks) -> Option<Capture> {
     Some(marked(route, marks.of(route.service)?))
 }
 
+/// Returns the captures with the routes of the `inactive` fail-closed services among them, or `None` if there are no such
+/// routes. Those that come after all active routes are left out, because nothing could take their traffic.
+fn with_blocking_routes<'a>(
+    active: &Forwarding,
+    inactive: impl Iterator<Item = &'a Service>,
+    marks: &Marks,
+) -> Option<Vec<Capture>> {
+    let mut routes: Vec<_> = inactive.flat_map(CompiledRoute::of).collect();
+    routes.first()?;
+    routes.extend_from_slice(active.routes());
+    sort_routes(&mut routes);
+    let mark = |route: &CompiledRoute| marks.of(route.service).filter(|_| active.services.contains_key(&route.service));
+    let last = routes.iter().rposition(|route| mark(route).is_some())?;
+    Some(routes[..=last].iter().map(|route| marked(route, mark(route).unwrap_or(0))).collect())
+}
+
 fn guards<'a>(services: impl Iterator<Item = &'a Service>) -> Vec<Capture> {
     let mut routes: Vec<_> = services.flat_map(CompiledRoute::of).collect();
     sort_routes(&mut routes);
@@ -529,9 +560,12 @@ pub(super) fn without_listener(captures: &[Capture], intercept: Intercept) -> BT
 
 /// Returns the IP address, protocol and port of every API and data plane listener of the other peers, as far as their
 /// addresses are known. Traffic to these listeners is never captured (dataplane.md §8).
-fn peer_sockets(desired: &Desired) -> BTreeSet<PeerSocket> {
+///
+/// An endpoint is only a peer's claim. It therefore counts neither for a restricted member, nor inside a network that a
+/// fail-closed route names. The agent's own sockets are exempt by their fwmark.
+fn peer_sockets(desired: &Desired, guards: &[Capture]) -> BTreeSet<PeerSocket> {
     let mut sockets = BTreeSet::new();
-    for path in desired.peers.values() {
+    for (_, path) in desired.peers.iter().filter(|(peer, _)| !peer.is_restricted()) {
         for endpoint in &path.endpoints {
             let named = desired.addresses.get(endpoint.host()).into_iter().flatten().copied();
             let ports = path.data_ports;
@@ -543,5 +577,10 @@ fn peer_sockets(desired: &Desired) -> BTreeSet<PeerSocket> {
             }
         }
     }
+    sockets.retain(|&PeerSocket { ip, protocol, port }| {
+        let to = Destination { ip, protocol, port: Some(port) };
+        let names = |net: IpNet| net.contains(&ip) && !is_default_route(net);
+        !guards.iter().any(|guard| guard.dest.is_some_and(names) && guard.ports.matches(to))
+    });
     sockets
 }

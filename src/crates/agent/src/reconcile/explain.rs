@@ -8,7 +8,7 @@ use arctic_core::{
     routing::{CompiledRoute, Criterion, Mismatch, covers_among_others, network_of, sort_routes},
     wire::ip::{TCP, UDP},
 };
-use arctic_host::kernel::{DHCP_PORTS, Family, HostFacts, HostView, Ruleset};
+use arctic_host::kernel::{Family, HostFacts, HostView, Ruleset};
 use ipnet::IpNet;
 use std::net::IpAddr;
 
@@ -47,8 +47,8 @@ pub enum Reason {
     LessPreferred(CompiledRoute, Criterion),
     /// The route's nftables rules are not installed in the kernel, for the given reason.
     Inactive(String),
-    /// The route is the best match, but the packet is exempt from capture, for example because it is DHCP or is
-    /// addressed to this host.
+    /// The route is the best match, but the packet is exempt from capture, for example because it is addressed
+    /// to this host.
     Excluded,
     /// The route is the best match, but the engine for the packet's protocol, which is the TCP proxy or the IP tunnel,
     /// is not available on this host.
@@ -156,6 +156,9 @@ fn judge(
             return Reason::LessPreferred(first.clone(), first.preferred_by(route));
         }
         *first = Some(route.clone());
+        if marks[&(route.service, route.route)] == 0 {
+            return Reason::Inactive(why_inactive(route.service));
+        }
         match (&excluded, &carried) {
             (Some(_), _) => Reason::Excluded,
             (None, Err(_)) => Reason::NotCarried,
@@ -164,7 +167,7 @@ fn judge(
     };
     let candidates: Vec<Candidate> =
         routes.into_iter().map(|route| Candidate { reason: reason(&route, &mut first), route }).collect();
-    let mark = first.and_then(|route| marks.get(&(route.service, route.route)).copied());
+    let mark = first.and_then(|route| marks.get(&(route.service, route.route)).copied()).filter(|mark| *mark != 0);
     let outcome = match (excluded, mark, carried) {
         (Some(why), ..) => CaptureVerdict::Excluded(why),
         (None, None, _) => match own {
@@ -214,10 +217,8 @@ fn exclusion(ruleset: &Ruleset, host: &HostView, flow: &FirstPacket) -> Option<S
         return Some(format!("{dest} port {port} is used by the agent of another peer"));
     }
     let bridge = flow.interface.as_ref().filter(|name| host.bridges.contains(*name));
-    if let Some(bridge) = bridge.filter(|_| flow.protocol == TCP && ruleset.bridged.contains(&Family::of(dest))) {
-        return Some(format!("br_netfilter is enabled, so TCP that arrives on bridge {bridge} cannot be captured"));
-    }
-    (flow.protocol == UDP && DHCP_PORTS.contains(&port)).then(|| "DHCP is never captured".to_owned())
+    let bridge = bridge.filter(|_| flow.protocol == TCP && ruleset.bridged.contains(&Family::of(dest)))?;
+    Some(format!("br_netfilter is enabled, so TCP that arrives on bridge {bridge} cannot be captured"))
 }
 
 /// Collects the facts about this host that the capture rules depend on: its bridges, and the addresses that it does not

@@ -2,7 +2,7 @@
 
 use super::neighbours;
 use arctic_host::kernel::{Capture, Fingerprint, Kernel, KernelError, Owned, PolicyChange, PolicyRouting, Ruleset};
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 
 /// One step of a firewall update. If the update stops after any step, the kernel has the old rules, the new rules, or
 /// only the rules that are in both.
@@ -25,19 +25,36 @@ pub fn plan(applied: Option<&Ruleset>, new: &Ruleset) -> Vec<FirewallStep> {
     shrink.into_iter().chain(rest).collect()
 }
 
-/// Returns the old firewall ruleset with only those capture rules that the new ruleset also has.
+/// Returns the old firewall ruleset with only those capture rules that the new ruleset also has. A route that blocks its
+/// traffic in either ruleset does so here too, so that a less preferred route never gets that traffic.
 fn common(old: &Ruleset, new: &Ruleset) -> Ruleset {
-    let key = |c: &Capture| (c.service, c.route, c.source, c.dest, c.ports.clone(), c.interface.clone(), c.mark);
-    let wanted: BTreeSet<_> = new.captures.iter().map(key).collect();
-    let captures = old.captures.iter().filter(|c| wanted.contains(&key(c))).cloned().collect();
+    let key = |c: &Capture| (c.service, c.route, c.source, c.dest, c.ports.clone(), c.interface.clone());
+    let wanted: BTreeMap<_, _> = new.captures.iter().map(|c| (key(c), c)).collect();
+    let kept = |old: &Capture| match *wanted.get(&key(old))? {
+        new if new.blocks() => Some(new.clone()),
+        new => (old.blocks() || old.mark == new.mark).then(|| old.clone()),
+    };
+    let captures = old.captures.iter().filter_map(kept).collect();
     Ruleset { captures, ..old.clone() }
 }
+
+pub const TABLES_CHANGED: &str = "the nftables tables were changed";
+pub const POLICY_CHANGED: &str = "the policy routing rules or their kernel routes were changed";
 
 /// A summary of the firewall changes in one reconciler pass, for the log.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Applied {
     pub policy: PolicyChange,
     pub transactions: u32,
+}
+
+impl Applied {
+    /// Returns whether the pass found the policy routing different from what the ruleset `before` had left.
+    pub fn repaired_policy_of(&self, before: &Ruleset) -> bool {
+        let left = PolicyRouting::needed_by(before).items;
+        self.policy.added.iter().any(|item| left.contains(item))
+            || self.policy.deleted.iter().any(|item| !left.contains(item))
+    }
 }
 
 /// The firewall state that this agent last wrote to the kernel.
@@ -107,8 +124,8 @@ impl Firewall {
 fn compare(owned: &Owned, tables: Fingerprint, policy: &PolicyRouting) -> Option<&'static str> {
     match owned.tables {
         None => Some("the nftables tables were deleted"),
-        Some(found) if found != tables => Some("the nftables tables were changed"),
-        Some(_) if owned.policy != policy.items => Some("the policy routing rules or their kernel routes were changed"),
+        Some(found) if found != tables => Some(TABLES_CHANGED),
+        Some(_) if owned.policy != policy.items => Some(POLICY_CHANGED),
         Some(_) => None,
     }
 }

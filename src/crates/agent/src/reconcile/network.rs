@@ -230,6 +230,7 @@ pub struct InterfaceOutcome {
     /// The local networks of this host that are exempt from a broad service route. For example, a route for 0.0.0.0/0
     /// contains the host's own LAN, but does not capture traffic to it.
     pub own_networks: BTreeSet<IpNet>,
+    pub addresses: BTreeSet<IpNet>,
     pub findings: Vec<Finding>,
     /// The first error that the kernel returned while the service interfaces were reconciled.
     pub failure: Option<String>,
@@ -264,6 +265,7 @@ impl Network {
         };
         let mut plan = plan_interfaces(&specs, &host, default_route.map(|route| route.link), parent);
         let mut worked = InterfaceOutcome { skipped: unlicensed, ..InterfaceOutcome::default() };
+        worked.addresses = addresses(&host);
         worked.own_networks = own_networks(desired, &host, default_route.and_then(|route| route.gateway));
         worked.skipped.extend(std::mem::take(&mut plan.skipped));
         let requests = requests(&plan, &host, default_route);
@@ -367,6 +369,11 @@ fn own_networks(desired: &Desired, host: &HostFacts, gateway: Option<IpAddr>) ->
     networks.extend(gateway.filter(|ip| network_of(&networks, *ip).is_none()).map(IpNet::from));
     let covered = |net: &IpNet| own_routes(desired).any(|r| covers_among_others(r.source_cidr, r.dest_cidr, *net));
     networks.into_iter().filter(covered).collect()
+}
+
+/// Returns the addresses of the host's interfaces, each with the length of its network's prefix.
+pub(super) fn addresses(host: &HostFacts) -> BTreeSet<IpNet> {
+    host.links.values().flat_map(|link| link.set_addresses()).collect()
 }
 
 /// Builds a request to probe for address conflicts for each service interface that should be up.

@@ -5,19 +5,20 @@ mod pass;
 use super::{
     bindings,
     desired::{Change, Desired, Marks, Source, change_of, compile},
-    firewall::Firewall,
+    firewall::{Firewall, TABLES_CHANGED},
     iptun::IpTunnel,
     lease::{Leased, Leases},
-    network::Network,
+    network::{self, Network},
     pace::{Changes, LinkChecks, Pace, Rewrite},
     probe::{ProbeResults, Probes},
     report::Report,
     status::{Reconciler, Status},
     tproxy::{EngineState, Publisher, publish},
 };
+use crate::store::StoreError;
 use arctic_core::{
     model::{Finding, Findings, Rng, ServiceId},
-    routing::Forwarding,
+    routing::{Forwarding, SiteMap},
 };
 use arctic_host::{
     env::{Clock, TunnelState},
@@ -35,6 +36,8 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 
+/// How long the kernel's notification of a foreign change may take to reach the reconciler loop.
+const NOTIFIED_WITHIN: Duration = Duration::from_secs(1);
 const MARKS_KEPT_WITHIN: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Clone)]
@@ -101,10 +104,16 @@ pub struct Reconcile<S> {
     probes: Probes,
     probe_results: watch::Receiver<ProbeResults>,
     own_networks: BTreeSet<IpNet>,
+    /// The addresses of the host's interfaces.
+    addresses: BTreeSet<IpNet>,
+    /// The site map of the last pass.
+    sites: SiteMap,
     firewall: Firewall,
     tunnel: IpTunnel,
     reports: Reports,
     failures_in_a_row: u32,
+    /// When the last pass ended that replaced the tables without knowing of drift. It may have repaired some in passing.
+    overwrote_at: Option<Instant>,
     /// Whether the service routes have changed since the kernel's NAT bindings (conntrack entries) were last checked
     /// against them.
     has_stale_bindings: bool,
@@ -156,6 +165,8 @@ impl<S: Source> Reconcile<S> {
             probe_results: probes.watch(),
             probes,
             own_networks: BTreeSet::new(),
+            addresses: BTreeSet::new(),
+            sites: SiteMap::default(),
             kernel,
             clock,
             source,
@@ -172,6 +183,7 @@ impl<S: Source> Reconcile<S> {
                 iptun: Report::new(Reconciler::Iptun),
             },
             failures_in_a_row: 0,
+            overwrote_at: None,
             has_stale_bindings: false,
             settled: None,
         }
@@ -191,13 +203,17 @@ impl<S: Source> Reconcile<S> {
         self.reports.tproxy.info("started");
         self.reports.iptun.info("started");
         self.reports.firewall.info(&format!("started with fwmark mask {}", self.settings.mask));
+        if let Ok(host) = self.kernel.read_host().await {
+            self.addresses = network::addresses(&host);
+        }
         if self.settings.awaits_engines {
             // Publish the configuration first, so that the engines trust the right peers as soon as they listen.
-            if let Ok(desired) = self.source.desired() {
+            if let Ok((desired, sites)) = self.read_source() {
                 // Use a copy of the fwmark assignment, because no mark may be assigned permanently until the marks of
                 // other programs' rules are known.
                 let mut marks = self.marks.clone();
-                let compiled = compile(&desired, self.settings.mask, EngineState::Off.intercept(), &mut marks);
+                let mut compiled = compile(&desired, self.settings.mask, EngineState::Off.intercept(), &mut marks);
+                compiled.forwarding.set_sites(sites);
                 publish(&self.settings.forwarding, &compiled.forwarding);
             }
             tokio::select! {
@@ -235,7 +251,7 @@ impl<S: Source> Reconcile<S> {
                         next_pass = self.repairing_pass(&engines, Ok(None), Rewrite::Always).await;
                     } else if !self.check_links().await {
                         next_pass = next_pass.min(Instant::now() + self.settings.pace.retry_first);
-                    } else if self.settled.as_ref().is_some_and(|done| done.own_networks != self.own_networks) {
+                    } else if !self.is_settled() {
                         next_pass = Instant::now();
                     }
                 }
@@ -253,6 +269,7 @@ impl<S: Source> Reconcile<S> {
                     }
                 }
                 Wake::Hint => {
+                    let follows_write = self.overwrote_at.is_some_and(|at| at.elapsed() < NOTIFIED_WITHIN);
                     sleep(self.settings.pace.coalesce).await;
                     let now = *hints.borrow_and_update();
                     if now.put_back != seen.put_back {
@@ -263,8 +280,15 @@ impl<S: Source> Reconcile<S> {
                     if now.links != seen.links {
                         links.ask(self.settings.pace.links);
                     }
+                    // Lost notifications raise every count, and prove no change.
+                    let is_loss = now.policy != seen.policy && now.links != seen.links;
+                    let was_edited = now.tables != seen.tables && now.put_back == seen.put_back && !is_loss;
                     seen = now;
                     let drift = if ours { self.firewall.drift(&*self.kernel).await } else { Ok(None) };
+                    if was_edited && follows_write && matches!(drift, Ok(None)) {
+                        self.reports.firewall.repaired(TABLES_CHANGED);
+                        self.publish(|_| {});
+                    }
                     if !matches!(drift, Ok(None)) || ours && !self.fits().await {
                         next_pass = self.repairing_pass(&engines, drift, Rewrite::Always).await;
                     }
@@ -297,14 +321,26 @@ impl<S: Source> Reconcile<S> {
         }
     }
 
+    /// Reads the desired state and the site map. The map is empty unless a policy or a restricted member needs it, so that
+    /// a new address causes no pass on other hosts.
+    fn read_source(&mut self) -> Result<(Desired, SiteMap), StoreError> {
+        let desired = self.source.desired()?;
+        if desired.policy.is_none() && !desired.peers.keys().any(|peer| peer.is_restricted()) {
+            return Ok((desired, SiteMap::default()));
+        }
+        let mut sites = self.source.sites()?;
+        self.addresses.iter().for_each(|address| sites.insert_address(*address));
+        Ok((desired, sites))
+    }
+
     /// Returns whether no reconciler pass is needed, because the last pass succeeded and the desired state has not
     /// changed since, apart from the store's revision. If so, also reports the new revision as applied. Most commits
     /// change only unrelated data, such as the status of peers.
     fn is_settled(&mut self) -> bool {
-        let (Ok(now), Some(settled)) = (self.source.desired(), &self.settled) else { return false };
+        let (Ok((now, sites)), Some(settled)) = (self.read_source(), &self.settled) else { return false };
         let revision = now.revision;
         let own_networks = self.own_networks.clone();
-        let same = Desired { revision: settled.revision, own_networks, ..now } == *settled;
+        let same = Desired { revision: settled.revision, own_networks, ..now } == *settled && sites == self.sites;
         if same {
             self.settings.status.send_modify(|s| s.applied_revision = revision);
         }

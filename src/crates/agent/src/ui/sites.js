@@ -16,6 +16,8 @@ const SITE_COLUMNS = [
     { name: "Peer", cell: (site) => site.peer_name },
     { name: "Role", cell: (site) => (site.restricted ? "restricted" : "administrator") },
     { name: "Accepts routes", cell: (site) => (site.accept_routes ? "yes" : "no") },
+    { name: "Fails closed", cell: (site) => (site.fail_closed ? "yes" : "no") },
+    { name: "Granted networks", cell: (site) => (site.granted ? site.granted.join(", ") || "none" : "") },
     { name: "Delivers", cell: (site) => (site.policy ? "what its policy allows" : "everywhere") },
 ];
 

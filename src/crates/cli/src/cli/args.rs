@@ -234,6 +234,10 @@ pub enum PeersCommand {
         /// admission mode to approval
         #[arg(long)]
         restricted: bool,
+        /// Networks that the restricted member may offer, separated by commas [default: private networks that are not in
+        /// use elsewhere]
+        #[arg(long, value_name = "NETWORK", requires = "restricted", value_delimiter = ',', value_parser = sites::parse_network)]
+        networks: Vec<ipnet::IpNet>,
     },
     /// List the hosts that contacted this agent and are waiting for approval
     Pending,
@@ -417,6 +421,12 @@ switch!(
     fully_transparent,
     no_fully_transparent,
     "Show the client's own address to the destination (TCP only; needs an interface)"
+);
+switch!(
+    OffersFailClosed,
+    fail_closed,
+    no_fail_closed,
+    "Drop the traffic for accepted offers while it cannot be carried, instead of routing it normally"
 );
 switch!(
     FailClosed,

@@ -192,3 +192,15 @@ pub fn explain_missing_sites(error: CliError) -> CliError {
         _ => error,
     }
 }
+
+/// Explains how release 0.2.0 refuses grants and the options of accepted offers.
+pub fn explain_missing_site_limits(error: CliError) -> CliError {
+    let is_unknown_path =
+        ["NOT_FOUND", "METHOD_NOT_ALLOWED"].contains(&error.code.as_str()) && !error.text.starts_with("peer ");
+    if !is_unknown_path && !error.text.starts_with("unknown field `fail_closed`") {
+        return error;
+    }
+    error
+        .with_text("the agent runs a release before 0.3.0, which has neither grants nor fail-closed offers")
+        .with_hint("upgrade Arctic on the agent's host")
+}

@@ -5,6 +5,8 @@ use super::{
 };
 use arctic_agent::{api::responses::NewInvitation, node::is_public_address};
 use arctic_core::model::{Endpoint, Invitation};
+use ipnet::IpNet;
+use serde_json::json;
 use std::{ffi::OsString, time::Duration};
 
 /// The agent tells every peer of the new admission mode before it responds.
@@ -13,9 +15,16 @@ const RESTRICTED_TIMEOUT: Duration = Duration::from_secs(65);
 pub const NEXT_HOST: &str = "To add a host, start its agent and run this command on it:";
 
 /// Creates an invitation and prints the join command.
-pub async fn invite(globals: &Globals, is_restricted: bool) -> Result<(), CliError> {
+pub async fn invite(globals: &Globals, is_restricted: bool, networks: &[IpNet]) -> Result<(), CliError> {
     let session = CliSession::open(globals).await?;
     let made = match is_restricted {
+        true if !networks.is_empty() => session
+            .write(
+                ApiCall::post("/v1/invitations/granted", &json!({ "networks": networks }))
+                    .min_timeout(RESTRICTED_TIMEOUT),
+            )
+            .await
+            .map_err(compat::explain_missing_site_limits)?,
         true => session
             .write(ApiCall::post_empty("/v1/invitations/restricted").min_timeout(RESTRICTED_TIMEOUT))
             .await

@@ -72,7 +72,7 @@ pub async fn run(globals: &Globals, command: &PeersCommand) -> Result<(), CliErr
         PeersCommand::List(args) => list(&CliSession::open(globals).await?, args).await,
         PeersCommand::Get(PeerArgument { peer }) => get(&CliSession::open(globals).await?, peer).await,
         PeersCommand::Add(args) => add(globals, args).await,
-        PeersCommand::Invite { restricted } => invitations::invite(globals, *restricted).await,
+        PeersCommand::Invite { restricted, networks } => invitations::invite(globals, *restricted, networks).await,
         PeersCommand::Pending => approval::pending(&CliSession::open(globals).await?).await,
         PeersCommand::Approve(args) => approval::approve(&CliSession::open(globals).await?, &args.host).await,
         PeersCommand::Reject(args) => approval::reject(&CliSession::open(globals).await?, &args.host).await,

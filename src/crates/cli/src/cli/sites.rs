@@ -8,7 +8,7 @@ use super::{
     output::{self, Column, Noun, cell_plain},
     session::CliSession,
 };
-use arctic_agent::api::responses::{Offer, OfferView, Site, SiteList, key};
+use arctic_agent::api::responses::{FromJson, Offer, OfferView, Site, SiteLimits, SiteList, key};
 use arctic_core::model::SiteSettings;
 use ipnet::IpNet;
 use serde_json::json;
@@ -25,6 +25,12 @@ const OFFER: Noun<Offer> = Noun {
 };
 
 pub async fn run(globals: &Globals, command: &SitesCommand) -> Result<(), CliError> {
+    let fail_closed = match command {
+        SitesCommand::Update(flag) => Some(flag.given().ok_or_else(|| {
+            CliError::usage("nothing to update").with_hint("add --fail-closed or --fail-closed=false")
+        })?),
+        _ => None,
+    };
     let session = CliSession::open(globals).await?;
     let settings = match command {
         SitesCommand::List => {
@@ -42,8 +48,16 @@ pub async fn run(globals: &Globals, command: &SitesCommand) -> Result<(), CliErr
             advertising(offered.into_iter().filter(|network| !gone.networks.contains(network)).collect())
         }
         SitesCommand::AcceptRoutes { enabled } => SiteSettings { advertise: None, accept_routes: Some(*enabled) },
+        SitesCommand::Update(_) => SiteSettings::default(),
+        SitesCommand::Grant { member, networks, clear } => {
+            let path = format!("/v1/peers/{}/grant", session.peer_id_for_write("peer", member).await?);
+            let call =
+                if *clear { ApiCall::delete(path) } else { ApiCall::put(path, &json!({ "networks": networks })) };
+            let site: Site = session.write(call).await.map_err(compat::explain_missing_site_limits)?;
+            return session.print_result(&describe(&site), site.json);
+        }
     };
-    let site = update(&session, &settings).await?;
+    let site = update(&session, &settings, fail_closed).await?;
     session.print_result(&describe(&site), site.json)
 }
 
@@ -61,12 +75,34 @@ async fn offered(session: &CliSession) -> Result<Vec<IpNet>, CliError> {
     Ok(own.flat_map(|site| site.advertise).filter_map(|network| network.parse().ok()).collect())
 }
 
-pub(super) async fn update(session: &CliSession, settings: &SiteSettings) -> Result<Site, CliError> {
-    session.write(ApiCall::put("/v1/site", &json!(settings))).await.map_err(compat::explain_missing_sites)
+pub(super) async fn update(
+    session: &CliSession,
+    settings: &SiteSettings,
+    fail_closed: Option<bool>,
+) -> Result<Site, CliError> {
+    let mut body = json!(settings);
+    let Some(fail_closed) = fail_closed else {
+        return session.write(ApiCall::put("/v1/site", &body)).await.map_err(compat::explain_missing_sites);
+    };
+    body[key!(SiteLimits.fail_closed)] = fail_closed.into();
+    let site: Site =
+        session.write(ApiCall::put("/v1/site", &body)).await.map_err(compat::explain_missing_site_limits)?;
+    if fail_closed && !site.accept_routes {
+        session.log.warn("--fail-closed has no effect until this host accepts routes; run: arctic sites accept-routes");
+    }
+    Ok(site)
 }
 
 pub(super) fn describe(site: &Site) -> String {
-    let offers = if site.advertise.is_empty() { "nothing".to_owned() } else { site.advertise.join(", ") };
-    let accepts = if site.accept_routes { "yes" } else { "no" };
-    output::labelled([("Peer", site.peer_name.clone()), ("Offers", offers), ("Accepts routes", accepts.to_owned())])
+    let listed = |networks: &[String]| if networks.is_empty() { "nothing".to_owned() } else { networks.join(", ") };
+    let yes_or_no = |flag| if flag { "yes" } else { "no" }.to_owned();
+    let SiteLimits { fail_closed, granted, .. } = SiteLimits::from_json(&site.json).unwrap_or_default();
+    let mut lines = vec![
+        ("Peer", site.peer_name.clone()),
+        ("Offers", listed(&site.advertise)),
+        ("Accepts routes", yes_or_no(site.accept_routes)),
+        ("Fails closed", yes_or_no(fail_closed)),
+    ];
+    lines.extend(granted.map(|networks| ("May offer", listed(&networks))));
+    output::labelled(lines)
 }

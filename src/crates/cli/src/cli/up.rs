@@ -57,9 +57,9 @@ pub async fn run(globals: &Globals, args: &UpArgs) -> Result<(), CliError> {
     warn_of_unused_addresses(&session, &args.public_address).await?;
     let advertise = Some(args.advertise.clone()).filter(|networks| !networks.is_empty());
     let site = SiteSettings { advertise, accept_routes: args.accept_routes.then_some(true) };
-    let site = match site == SiteSettings::default() {
+    let site = match site == SiteSettings::default() && args.fail_closed.given().is_none() {
         true => None,
-        false => Some(sites::update(&session, &site).await?),
+        false => Some(sites::update(&session, &site, args.fail_closed.given()).await?),
     };
     match &invitation {
         Some(invitation) => join(&session, invitation, site.as_ref()).await,

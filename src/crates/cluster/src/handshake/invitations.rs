@@ -10,6 +10,7 @@ use arctic_core::model::{ClusterId, Invitation, Mono, PublicKey, Rng, SigningKey
 use arctic_core::wire::handshake::{InvitationId, decode};
 use arctic_core::wire::invitation::{LicensePart, Redeem, Redeemed, request_transcript, transcript};
 use hkdf::Hkdf;
+use ipnet::IpNet;
 use serde_json::Value;
 use sha2::Sha256;
 use std::{collections::BTreeMap, time::Duration};
@@ -51,6 +52,8 @@ struct IssuedInvitation {
     proof: Zeroizing<[u8; 32]>,
     until: Mono,
     is_restricted: bool,
+    /// The networks that the new host may offer, if the invitation names them.
+    grant: Option<Vec<IpNet>>,
     /// The key of the host that redeemed the invitation. That host may repeat its signed request, because the response
     /// may have been lost.
     redeemed_by: Option<PublicKey>,
@@ -64,6 +67,11 @@ pub struct Invitations(BTreeMap<InvitationId, IssuedInvitation>);
 impl Invitations {
     /// Stores a new invitation, and adds the marker which tells its recipient that this agent accepts signed requests.
     pub fn add(&mut self, invitation: &mut Invitation, now: Mono) {
+        self.add_with_grant(invitation, None, now);
+    }
+
+    /// Like [`Self::add`], and also remembers the networks that the new host may offer.
+    pub fn add_with_grant(&mut self, invitation: &mut Invitation, grant: Option<Vec<IpNet>>, now: Mono) {
         compat::mark_for_signed_requests(invitation);
         while self.0.len() >= INVITATIONS_MAX {
             let oldest = self.0.iter().min_by_key(|(_, made)| made.until).map(|(id, _)| *id);
@@ -73,6 +81,7 @@ impl Invitations {
             proof: proof_of(invitation),
             until: now + INVITATION_LIFETIME,
             is_restricted: invitation.is_restricted,
+            grant,
             redeemed_by: None,
         };
         self.0.insert(id_of(invitation), made);
@@ -112,6 +121,11 @@ impl Invitations {
     /// Returns whether this request is for an invitation that admits only a restricted member.
     pub fn is_restricted(&mut self, ask: &Redeem) -> bool {
         self.find(ask).is_ok_and(|made| made.is_restricted)
+    }
+
+    /// Returns the networks that the invitation of this request lets its host offer, if it names any.
+    pub fn grant(&mut self, ask: &Redeem) -> Option<Vec<IpNet>> {
+        self.find(ask).ok()?.grant.clone()
     }
 
     fn find(&mut self, ask: &Redeem) -> Result<&mut IssuedInvitation, Reason> {

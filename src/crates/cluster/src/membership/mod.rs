@@ -17,8 +17,10 @@ mod attempts;
 mod bootstrap;
 mod cluster;
 mod confirm;
+mod containment;
 mod context;
 mod credentials;
+mod grants;
 mod ledger;
 mod member;
 mod new_cluster;
@@ -42,11 +44,13 @@ pub use attempts::{Attempts, JOINS_AT_ONCE_MAX, RENEWAL_PAUSE, RENEWAL_PAUSE_MAX
 pub use bootstrap::{BootstrapNames, BootstrapRecords, OwnSettings, publish_settings};
 pub use cluster::{ClusterFacts, merge_records};
 pub use confirm::{Kept, KeptService, PendingConfirm, Restored, keep_services, restore_services};
+pub use containment::{Barred, HostRouting, barred_offers, site_map};
 pub use context::{HandshakeContext, Own, handshake_context};
 pub use credentials::{
     Credential, NewCredential, ROTATION_OVERLAP, issue_credential, retire_revoked_credentials, revoke_credential,
     revoked_clients, rotate_credential, shared_credential,
 };
+pub use grants::{Grants, grants, grants_to_copy, set_grant};
 pub use ledger::{
     Author, IDENTITY_CONFLICT_HINT, IdentityConflict, Ledger, LedgerView, Origin, PeerRow, Put, read_service,
 };
@@ -58,4 +62,6 @@ pub use removal::{
     Departure, delete_service_of_departed, grounds, leave, peer_was_revoked, remove_peer, take_grounds, withdraw_trust,
 };
 pub use renamed::*;
-pub use sites::{AutomaticPlan, OfferState, plan_automatic_services, published_policy, sites};
+pub use sites::{
+    AutomaticPlan, OfferState, PlanOptions, plan_automatic_services, published_policy, site_record, sites,
+};

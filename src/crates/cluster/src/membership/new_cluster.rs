@@ -27,8 +27,16 @@ pub fn start_new_cluster<L: Ledger>(
     }
     foreign.iter().try_for_each(|key| ledger.forget_record(key))?;
     let client_id = own_client(ledger, author)?;
-    for gone in [kind::SERVICE, kind::STATUS, kind::VOUCHER, kind::CLUSTER, kind::LOCK, kind::APPROVAL, kind::ADMISSION]
-    {
+    for gone in [
+        kind::SERVICE,
+        kind::STATUS,
+        kind::VOUCHER,
+        kind::CLUSTER,
+        kind::LOCK,
+        kind::APPROVAL,
+        kind::ADMISSION,
+        kind::GRANT,
+    ] {
         for record in ledger.records_of(gone)?.iter().filter(|r| r.key.owner == author.peer_id && !r.deleted) {
             ledger.delete_own(author, gone, &record.key.id)?;
         }

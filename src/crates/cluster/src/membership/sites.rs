@@ -6,8 +6,8 @@ use arctic_core::{
         OFFERS_MAX, PeerId, Policy, Ports, ROUTES_PER_SERVICE_MAX, Route, Service, ServiceBody, ServiceId,
         TARGETS_PER_SERVICE_MAX, Transport, UnixTime, default_priority,
     },
-    routing::{Declined, Offer, judge_offers},
-    wire::record::{RecordKey, SiteBody, kind},
+    routing::{Declined, Offer, judge_granted_offers},
+    wire::record::{RecordKey, SiteBody, SiteRecord, kind},
 };
 use ipnet::IpNet;
 use std::collections::{BTreeMap, BTreeSet};
@@ -24,6 +24,21 @@ pub fn sites<L: LedgerView>(ledger: &L) -> Result<BTreeMap<PeerId, SiteBody>, L:
     let own = records.iter().filter(|r| trusted.contains(&r.key.owner) && r.key.id == r.key.owner.to_string());
     let read = own.filter_map(|record| Some((record.key.owner, record.body_as::<SiteBody>().ok()?)));
     Ok(read.filter(|(_, site)| site.advertise.len() <= OFFERS_MAX).collect())
+}
+
+pub fn site_record<L: LedgerView>(ledger: &L, peer: PeerId) -> Result<SiteRecord, L::Error> {
+    let key = RecordKey { kind: kind::SITE.into(), id: peer.to_string(), owner: peer };
+    let record = ledger.record(&key)?.and_then(|record| record.body_as::<SiteRecord>().ok());
+    Ok(record.filter(|record| record.site.advertise.len() <= OFFERS_MAX).unwrap_or_default())
+}
+
+pub(super) fn offers_of(sites: &BTreeMap<PeerId, SiteBody>) -> impl Iterator<Item = Offer> + '_ {
+    sites.iter().flat_map(|(&peer, site)| site.advertise.iter().map(move |&network| Offer { network, peer }))
+}
+
+/// Returns the offers for which an automatic service has routes.
+pub(super) fn routed_offers(Service { body, .. }: &Service) -> impl Iterator<Item = Offer> + '_ {
+    networks_of(body).flat_map(|network| body.targets().map(move |peer| Offer { network, peer }))
 }
 
 /// Returns the copy of a peer's policy with which other hosts explain its refusals.
@@ -71,35 +86,60 @@ pub fn plan_automatic_services(
     spare_services: usize,
     now: UnixTime,
 ) -> AutomaticPlan {
-    let mut unused: Vec<&Service> =
-        services.iter().filter(|s| s.body.automatic && s.body.source_peer_id == host).collect();
-    let mut plan = AutomaticPlan::default();
-    let wanted = wanted_services(host, sites, &unused, attached, &mut plan.offers);
+    PlanOptions::default().plan(host, sites, services, attached, spare_services, now)
+}
 
-    // A service is changed rather than replaced where that is possible, so that its flows continue.
-    let mut others = Vec::new();
-    for (targets, networks) in wanted {
-        match unused.iter().position(|service| service.body.targets().eq(targets.iter().copied())) {
-            Some(at) => plan.change(unused.remove(at), &targets, &networks, now),
-            None => others.push((targets, networks)),
+#[derive(Debug, Clone, Default)]
+pub struct PlanOptions {
+    /// Whether the automatic services fail closed.
+    pub fail_closed: bool,
+    /// The restricted members whose offers have been checked against a grant.
+    pub granted: BTreeSet<PeerId>,
+}
+
+impl PlanOptions {
+    /// Runs [`plan_automatic_services`] with these options.
+    pub fn plan(
+        &self,
+        host: PeerId,
+        sites: &BTreeMap<PeerId, SiteBody>,
+        services: &[Service],
+        attached: &BTreeSet<IpNet>,
+        spare_services: usize,
+        now: UnixTime,
+    ) -> AutomaticPlan {
+        let fail_closed = self.fail_closed;
+        let mut unused: Vec<&Service> =
+            services.iter().filter(|s| s.body.automatic && s.body.source_peer_id == host).collect();
+        let mut plan = AutomaticPlan::default();
+        let wanted = wanted_services(host, sites, &unused, attached, &self.granted, &mut plan.offers);
+
+        // A service is changed rather than replaced where that is possible, so that its flows continue.
+        let mut others = Vec::new();
+        for (targets, networks) in wanted {
+            match unused.iter().position(|service| service.body.targets().eq(targets.iter().copied())) {
+                Some(at) => plan.change(unused.remove(at), &targets, &networks, fail_closed, now),
+                None => others.push((targets, networks)),
+            }
         }
-    }
-    others.retain(|(targets, networks)| {
-        let at = unused.iter().position(|service| networks_of(&service.body).any(|net| networks.contains(&net)));
-        at.map(|at| plan.change(unused.remove(at), targets, networks, now)).is_none()
-    });
-    plan.delete = unused.iter().map(|service| service.id).collect();
-    for (targets, networks) in others {
-        if plan.create.len() < spare_services + plan.delete.len() {
-            let plain = ServiceBody::plain("", host, targets[0], now);
-            let new = ServiceBody { automatic: true, transport_type: Transport::Auto, ..plain };
-            plan.create.push(with_routes(&new, &targets, &networks, now));
-        } else {
-            let offers = networks.iter().flat_map(|&network| targets.iter().map(move |&peer| Offer { network, peer }));
-            plan.offers.extend(offers.map(|offer| (offer, OfferState::NoService)));
+        others.retain(|(targets, networks)| {
+            let at = unused.iter().position(|service| networks_of(&service.body).any(|net| networks.contains(&net)));
+            at.map(|at| plan.change(unused.remove(at), targets, networks, fail_closed, now)).is_none()
+        });
+        plan.delete = unused.iter().map(|service| service.id).collect();
+        for (targets, networks) in others {
+            if plan.create.len() < spare_services + plan.delete.len() {
+                let plain = ServiceBody::plain("", host, targets[0], now);
+                let new = ServiceBody { automatic: true, transport_type: Transport::Auto, fail_closed, ..plain };
+                plan.create.push(with_routes(&new, &targets, &networks, now));
+            } else {
+                let offers =
+                    networks.iter().flat_map(|&network| targets.iter().map(move |&peer| Offer { network, peer }));
+                plan.offers.extend(offers.map(|offer| (offer, OfferState::NoService)));
+            }
         }
+        plan
     }
-    plan
 }
 
 /// Returns the networks to route, keyed by their targets, and notes the state of each offer in `states`.
@@ -108,16 +148,13 @@ fn wanted_services(
     sites: &BTreeMap<PeerId, SiteBody>,
     existing: &[&Service],
     attached: &BTreeSet<IpNet>,
+    granted: &BTreeSet<PeerId>,
     states: &mut BTreeMap<Offer, OfferState>,
 ) -> BTreeMap<Vec<PeerId>, BTreeSet<IpNet>> {
-    let offers =
-        sites.iter().flat_map(|(&peer, site)| site.advertise.iter().map(move |&network| Offer { network, peer }));
-    let taken = existing.iter().flat_map(|Service { body, .. }| {
-        networks_of(body).flat_map(|network| body.targets().map(move |peer| Offer { network, peer }))
-    });
+    let (offers, taken) = (offers_of(sites), existing.iter().copied().flat_map(routed_offers));
     let accepts = sites.get(&host).is_some_and(|site| site.accept_routes);
     let mut targets = BTreeMap::<IpNet, Vec<PeerId>>::new();
-    for (offer, declined) in judge_offers(host, &offers.collect(), attached, &taken.collect()) {
+    for (offer, declined) in judge_granted_offers(host, &offers.collect(), attached, &taken.collect(), granted) {
         let state = match declined {
             _ if !accepts => OfferState::Ignored,
             Some(declined) => OfferState::Declined(declined),
@@ -139,8 +176,15 @@ fn wanted_services(
 }
 
 impl AutomaticPlan {
-    fn change(&mut self, service: &Service, targets: &[PeerId], networks: &BTreeSet<IpNet>, now: UnixTime) {
-        let body = with_routes(&service.body, targets, networks, now);
+    fn change(
+        &mut self,
+        service: &Service,
+        targets: &[PeerId],
+        networks: &BTreeSet<IpNet>,
+        fail_closed: bool,
+        now: UnixTime,
+    ) {
+        let body = ServiceBody { fail_closed, ..with_routes(&service.body, targets, networks, now) };
         if body != service.body {
             self.update.push((service.id, ServiceBody { updated_at: now, ..body }));
         }

@@ -1,15 +1,15 @@
 //! The forwarding table, an immutable snapshot that the `tproxy` reconciler publishes and the engines read.
 
 use super::{
-    CompiledRoute, Onward,
+    CompiledRoute, Onward, Owner, SiteMap,
     index::{Entered, RouteIndex},
     own::network_of,
     sort_routes,
 };
 use crate::{
     model::{
-        DataPorts, Denial, Destination, Endpoint, PeerId, Policy, Ports, PublicKey, Service, ServiceId, Transport,
-        X25519Public,
+        DataPorts, Denial, Destination, Endpoint, PeerId, Policy, PolicyRule, Ports, PublicKey, Service, ServiceId,
+        Transport, X25519Public,
     },
     wire::stream::StreamRefusal,
 };
@@ -98,6 +98,7 @@ pub struct Forwarding {
     /// The routes of the services whose source peer is this agent, most preferred first.
     routes: Vec<CompiledRoute>,
     index: RouteIndex,
+    sites: SiteMap,
 }
 
 impl Forwarding {
@@ -179,13 +180,31 @@ impl Forwarding {
 
     /// Checks whether this host's policy lets it deliver traffic from the peer `from` (sites.md §2).
     pub fn check_policy(&self, from: PeerId, to: Destination) -> Result<(), Denial> {
-        match (&self.policy, self.peers.get(&from)) {
-            (Some(policy), Some(peer)) => policy.check(from, &peer.public_key, to),
-            (Some(_), None) => Err(Denial::NotAllowed),
-            // The next peer would take chained traffic for this host's own, and apply the wrong rules to it.
-            (None, _) if from.is_restricted() && self.passes_on(from, to.ip) => Err(Denial::NotAllowed),
-            (None, _) => Ok(()),
+        // Another site would take this traffic for this host's own, and apply the wrong rules to it.
+        let needs_own_rule =
+            from.is_restricted() && (self.sites.is_at_another_site(to.ip) || self.passes_on(from, to.ip));
+        let Some(policy) = &self.policy else { return if needs_own_rule { Err(Denial::NotAllowed) } else { Ok(()) } };
+        let key = &self.peers.get(&from).ok_or(Denial::NotAllowed)?.public_key;
+        policy.check(from, key, to)?;
+        self.sites.host_behind(to.ip).try_for_each(|ip| policy.check(from, key, Destination { ip, ..to }))?;
+        let names_it = |rule: &PolicyRule| {
+            let covers = rule.to.is_empty() || rule.to.iter().any(|net| net.contains(&to.ip));
+            rule.allows && rule.from.contains(&from) && covers && rule.ports.may_match(to)
+        };
+        let is_named = || {
+            policy.peers.get(&from).is_some_and(|named| named.public_key == *key) && policy.rules.iter().any(names_it)
+        };
+        if needs_own_rule && !is_named() { Err(Denial::NotAllowed) } else { Ok(()) }
+    }
+
+    /// Tells the checks which site each network belongs to. The routes of this host are added to `sites`.
+    pub fn set_sites(&mut self, mut sites: SiteMap) {
+        for (network, service) in
+            self.routes.iter().filter_map(|route| route.dest.zip(self.services.get(&route.service)))
+        {
+            service.targets().for_each(|target| sites.insert(network, Owner::Peer(target)));
         }
+        self.sites = sites;
     }
 
     /// Returns the rule behind a result of [`Self::check_policy`], and a sentence that explains it.
@@ -193,6 +212,10 @@ impl Forwarding {
         let none = Policy::default();
         let policy = self.policy.as_deref().unwrap_or(&none);
         let reason = match self.policy {
+            Some(_) if denial == Denial::NotAllowed && self.peers.keys().any(|peer| peer.is_restricted()) => format!(
+                "{}; a restricted member's traffic for another site needs a rule that names the member",
+                policy.describe(denial, "this host")
+            ),
             Some(_) => policy.describe(denial, "this host"),
             None => "this host has no policy that lets it pass a restricted member's traffic on to another peer".into(),
         };
@@ -250,7 +273,8 @@ impl Forwarding {
         let (source, dest) = (source.to_canonical(), dest.to_canonical());
         let covers = |net: Option<IpNet>, ip| net.is_none_or(|n| n.contains(&ip));
         let routed = known.whole_interface || known.all_routes().any(|(s, d, _)| covers(s, source) && covers(d, dest));
-        let fit = source.is_ipv4() == dest.is_ipv4() && dialable(source) && routed;
+        let is_its_own = !known.source.is_restricted() || self.sites.belongs_to(known.source, source);
+        let fit = source.is_ipv4() == dest.is_ipv4() && dialable(source) && routed && is_its_own;
         if !known.transparent || fit { Ok(()) } else { Err(StreamRefusal::ForbiddenSource) }
     }
     /// Returns the service of an IP tunnel packet that peer `from` sent to the target peer `local`. That is the service

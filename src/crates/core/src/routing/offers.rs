@@ -2,7 +2,7 @@
 
 use crate::model::{PeerId, never_captured};
 use ipnet::IpNet;
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, net::IpAddr};
 
 /// A network that a peer offers to the cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -37,6 +37,21 @@ pub fn judge_offers(
     attached: &BTreeSet<IpNet>,
     taken: &BTreeSet<Offer>,
 ) -> Vec<(Offer, Option<Declined>)> {
+    judge_granted_offers(host, offers, attached, taken, &BTreeSet::new())
+}
+
+/// Like [`judge_offers`], but the restricted members in `granted` offer only what an administrator has granted them, so
+/// their networks need not be private.
+pub fn judge_granted_offers(
+    host: PeerId,
+    offers: &BTreeSet<Offer>,
+    attached: &BTreeSet<IpNet>,
+    taken: &BTreeSet<Offer>,
+    granted: &BTreeSet<PeerId>,
+) -> Vec<(Offer, Option<Declined>)> {
+    let judge_alone = |offer: &Offer| {
+        judge_alone(offer).filter(|declined| *declined != Declined::Public || !granted.contains(&offer.peer))
+    };
     let own: Vec<IpNet> = offers.iter().filter(|offer| offer.peer == host).map(|offer| offer.network).collect();
     let judge = |offer: &Offer| {
         let Offer { network, peer } = *offer;
@@ -46,6 +61,9 @@ pub fn judge_offers(
         if let Some(declined) = judge_alone(offer) {
             return Some(declined);
         }
+        // A modem may lease an address inside a network that is routed already. Dropping the route would send its traffic
+        // to the provider in clear, and a route leaves out the local networks inside it anyway.
+        let attached = attached.iter().filter(|local| !taken.contains(offer) || local.contains(&network));
         if let Some(local) = own.iter().chain(attached).find(|local| overlap(**local, network)) {
             return Some(Declined::Overlaps(*local));
         }
@@ -61,24 +79,29 @@ pub fn judge_offers(
 }
 
 fn judge_alone(&Offer { network, peer }: &Offer) -> Option<Declined> {
-    let shortest = if network.addr().is_ipv4() { 8 } else { 7 };
-    if network.prefix_len() < shortest {
+    if is_default_route(network) {
         Some(Declined::DefaultRoute)
     } else if network != network.trunc() || never_captured(network).is_some() {
         Some(Declined::NotRoutable)
     } else {
-        (peer.is_restricted() && !is_private(network)).then_some(Declined::Public)
+        (peer.is_restricted() && !private_ranges().any(|range| range.contains(&network))).then_some(Declined::Public)
     }
 }
 
-fn overlap(one: IpNet, other: IpNet) -> bool {
+/// Returns whether a network is a default route, or so large a part of one that a few such networks would replace it.
+pub fn is_default_route(network: IpNet) -> bool {
+    network.prefix_len() < if network.addr().is_ipv4() { 8 } else { 7 }
+}
+
+pub fn overlap(one: IpNet, other: IpNet) -> bool {
     one.contains(&other) || other.contains(&one)
 }
 
-/// Returns whether a network lies in the ranges of RFC 1918, RFC 6598 or RFC 4193.
-fn is_private(network: IpNet) -> bool {
-    let ranges = ["10.0.0.0/8", "172.16.0.0/12", "192.168.0.0/16", "100.64.0.0/10", "fc00::/7"];
-    ranges.iter().any(|range| range.parse::<IpNet>().is_ok_and(|range| range.contains(&network)))
+/// Returns the ranges of RFC 1918, RFC 6598 and RFC 4193.
+pub fn private_ranges() -> impl Iterator<Item = IpNet> {
+    let v4 = [([10, 0], 8), ([172, 16], 12), ([192, 168], 16), ([100, 64], 10)];
+    let v4 = v4.map(|([first, second], length)| IpNet::new_assert(IpAddr::from([first, second, 0, 0]), length));
+    v4.into_iter().chain([IpNet::new_assert(IpAddr::from([0xfc00, 0, 0, 0, 0, 0, 0, 0]), 7)])
 }
 
 #[cfg(test)]
@@ -112,6 +135,13 @@ mod tests {
         }
         assert_eq!(verdict(&[offer(1, "10.0.1.0/24"), offer(HOST, "10.0.1.0/24")], &[]), Some(Declined::SameSite));
         assert_eq!(verdict(&[offer(1, "10.0.2.0/24"), offer(2, "10.0.2.0/24")], &[]), None);
+    }
+
+    #[test]
+    fn a_route_outlives_a_local_network_that_appears_inside_it() {
+        let [wide, equal] = [offer(1, "10.0.0.0/16"), offer(1, "10.0.1.0/24")];
+        assert_eq!(verdict(&[wide], &[wide]), None);
+        assert_eq!(verdict(&[equal], &[equal]), Some(Declined::Overlaps(equal.network)));
     }
 
     #[test]

@@ -30,7 +30,9 @@ impl Onward {
         let automatic = automatic.filter(|net| !written.iter().any(|wider| wider.contains(net)));
         let mut hops: BTreeMap<IpNet, Vec<&ServiceBody>> =
             written.iter().copied().chain(automatic).map(|net| (net, vec![])).collect();
-        for body in cluster.iter().map(|service| &service.body) {
+        // A restricted member could claim a loop to stop an administrator's chaining. It ends a real loop itself.
+        let counts = |body: &&ServiceBody| peer.is_restricted() || !body.source_peer_id.is_restricted();
+        for body in cluster.iter().map(|service| &service.body).filter(counts) {
             for net in open_destinations(body) {
                 hops.entry(net).and_modify(|found| found.push(body));
             }

@@ -34,6 +34,7 @@ pub mod kind {
     pub const APPROVAL: &str = "approval";
     pub const SITE: &str = "site";
     pub const POLICY: &str = "policy";
+    pub const GRANT: &str = "grant";
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -226,6 +227,26 @@ pub struct PeerBody {
 pub struct SiteBody {
     pub advertise: Vec<ipnet::IpNet>,
     pub accept_routes: bool,
+}
+
+/// The whole body of a `site` record. Release 0.2.0 reads only the part in `site`.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SiteRecord {
+    #[serde(flatten)]
+    pub site: SiteBody,
+    /// Whether the owner's automatic services fail closed.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub fail_closed: bool,
+}
+
+/// The body of a `grant` record, which names the networks that a restricted member may offer (sites.md §3). The record's
+/// ID is the member's public key. Of the bodies that different owners have for one member, the greatest applies.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct GrantBody {
+    /// When the grant was made. It is later than that of the grant that it replaces, whatever the clocks say.
+    pub granted_at: UnixTime,
+    /// The networks, or `None` if an earlier grant was removed.
+    pub networks: Option<Vec<ipnet::IpNet>>,
 }
 
 /// The digest of a credential's client secret, and the time at which the secret expires.

@@ -413,6 +413,9 @@ impl Exit {
             false => self.host.own_mark,
         };
         let (server, dialled) = self.dial(header.source, header.dest, transparent, mark).await?;
+        if self.host.forbids_after_nat(&server, header.dest.port()) {
+            return Err(StreamRefusal::ForbiddenDestination);
+        }
         Ok((server, (dialled, permit)))
     }
 

@@ -49,7 +49,10 @@ pub use testing::{
 };
 pub use uplinks::UplinkFacts;
 
-use arctic_core::model::hex;
+use arctic_core::{
+    model::hex,
+    routing::{KernelRoute, NextHop},
+};
 use ipnet::IpNet;
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -123,7 +126,8 @@ pub trait Kernel: Send + Sync + 'static {
         wanted: &'a BTreeSet<HostSetting>,
     ) -> BoxFuture<'a, Result<SettingsChange, KernelError>>;
 
-    /// Reapplies the wanted sysctls that other programs have changed since they were set.
+    /// Reapplies the wanted sysctls that other programs have changed since they were set. The result also
+    /// lists those that another call has restored since the last call of this method.
     fn hold_host_settings(&self) -> BoxFuture<'_, Result<SettingsChange, KernelError>>;
 
     /// Reads Arctic's current nftables tables and policy routing from the kernel. `read_host` reports the interfaces.
@@ -156,6 +160,21 @@ pub trait Kernel: Send + Sync + 'static {
     /// Reads the routes and counters of every interface. A simulated kernel has none.
     fn read_uplinks(&self) -> BoxFuture<'_, Result<Vec<UplinkFacts>, KernelError>> {
         Box::pin(async { Ok(vec![]) })
+    }
+
+    /// Reads the default routes, and the routes for private networks, that other programs have given the host.
+    fn read_routes(&self) -> BoxFuture<'_, Result<Vec<KernelRoute>, KernelError>> {
+        Box::pin(async { Ok(vec![]) })
+    }
+
+    /// Returns a watch channel that signals when the result of `read_routes` may have changed.
+    fn route_changes(&self) -> watch::Receiver<()> {
+        watch::Sender::new(()).subscribe()
+    }
+
+    /// Returns the next hop of plain routing towards another host, if there is a route to it.
+    fn next_hop(&self, _ip: IpAddr) -> BoxFuture<'_, Result<Option<NextHop>, KernelError>> {
+        Box::pin(async { Ok(None) })
     }
 
     /// Returns the fingerprint (hash) that Arctic's nftables tables have while exactly `ruleset` is applied.

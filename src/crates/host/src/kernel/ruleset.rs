@@ -1,6 +1,8 @@
 //! The desired behaviour of Arctic's two nftables tables, and the chains and rules that implement it (dataplane.md §7,
 //! §8).
 
+mod exclusions;
+
 use super::{
     Expression, Family, MarkMask, POLICY_PLACES, alias_network,
     captures::{Captured, Shape, Take},
@@ -9,7 +11,7 @@ use super::{
     program::{Action, Chain, ChainKind, Elements, Hook, Match, Rule, Set, Table},
 };
 use arctic_core::{
-    model::{Ports, RouteId, ServiceId, special_networks},
+    model::{Ports, RouteId, ServiceId},
     wire::ip::{TCP, UDP},
 };
 use ipnet::IpNet;
@@ -116,11 +118,22 @@ pub struct Capture {
     /// The service interface to which the route is bound. If it is set, only traffic that arrives on that interface is
     /// captured.
     pub interface: Option<String>,
-    /// The number that identifies the service within the fwmark. It is in the range `MarkMask::services`.
+    /// The number that identifies the service within the fwmark. It is in the range `MarkMask::services`, or 0
+    /// for a route that [blocks](Self::blocks) its traffic.
     pub mark: u32,
 }
 
 impl Capture {
+    /// Returns whether this is a route of an inactive fail-closed service. It keeps its traffic from the less preferred
+    /// routes, and leaves it to the rules that drop it.
+    pub fn blocks(&self) -> bool {
+        self.mark == 0
+    }
+
+    fn unless_blocked(&self, action: Action) -> Action {
+        if self.blocks() { Action::Accept } else { action }
+    }
+
     /// Returns the address families to which this capture applies.
     pub(super) fn families(&self) -> impl Iterator<Item = Family> + use<> {
         let nets = [self.source, self.dest];
@@ -267,6 +280,8 @@ impl Ruleset {
         output.extend(self.exclusions());
         if !captures.is_empty() {
             prerouting.push(midstream::adopt(self.mask));
+        }
+        if !captures.is_empty() || !self.guards.is_empty() {
             output.extend(self.own_socket());
         }
         if !self.lacks.contains(&Expression::Socket) {
@@ -337,11 +352,6 @@ impl Ruleset {
         let from_tunnel = exempt.len();
         exempt.push(Rule::new([Match::Protocol(TCP)], Action::Accept, "leave TCP to the rules of the proxy"));
         exempt.extend(self.exclusions());
-        exempt.push(Rule::new(
-            [Match::Protocol(UDP), Match::DestPortIn(sets::DHCP)],
-            Action::Accept,
-            "do not capture DHCP",
-        ));
         if self.routed_destinations().any(|net| net.addr().is_ipv6()) {
             // A route that covers one of this host's links must not break neighbour discovery on it.
             exempt.push(Rule::new(
@@ -354,9 +364,11 @@ impl Ruleset {
         let (mut marking, mut output) = (exempt.clone(), exempt[from_tunnel..].to_vec());
         let (mut postrouting, mut keeping, mut returning) = (vec![], vec![], vec![]);
         let mut marks = Captured::default();
+        if self.tunnel.is_some() || !self.guards.is_empty() {
+            output.extend(self.own_socket());
+        }
         if let Some(tunnel) = &self.tunnel {
             marking.push(not_alive());
-            output.extend(self.own_socket());
             output.push(not_alive());
             let own = OwnNetworks { networks: &self.own_networks, last: vec![] };
             marks = own.compile("mark_", &self.captures, &|capture, family| self.mark_tunnel(capture, family), shape);
@@ -408,6 +420,7 @@ impl Ruleset {
         for (name, hook, priority, rules, _) in nat.into_iter().filter(|(.., needed)| !self.lacks.contains(needed)) {
             chains.push(Chain::base(name, ChainKind::Nat, hook, priority, rules));
         }
+        chains.extend(self.own_dhcp_client());
         chains.extend(marks.chains);
         let mut sets = self.sets(UDP);
         sets.extend(marks.maps);
@@ -432,7 +445,12 @@ impl Ruleset {
         let own = OwnNetworks { networks: &self.own_networks, last: vec![] };
         let drops =
             own.compile("guard_", &self.guards, &|_, _| Some(Take { matches: vec![], action: Action::Drop }), shape);
-        let rules = carried.chain(exempt).chain(drops.by_interface).chain(drops.rules).collect();
+        let of_agent = Rule::new(
+            [Match::ConnectionMark { value: self.mask.own(), mask: self.mask.bits() }],
+            Action::Accept,
+            "fail closed: allow the connections of the agent",
+        );
+        let rules = carried.chain([of_agent]).chain(exempt).chain(drops.by_interface).chain(drops.rules).collect();
         table.chains.push(Chain::base("guard", ChainKind::Filter, Hook::Postrouting, 0, rules));
         table.chains.extend(drops.chains);
         table.sets.extend(drops.maps);
@@ -451,72 +469,6 @@ impl Ruleset {
             sets.push(Set::new(sets::DHCP, Elements::Ports(DHCP_PORTS.to_vec())));
         }
         sets
-    }
-
-    /// Returns the nftables rules for traffic that is never captured, whatever the routes say (dataplane.md §8). Every
-    /// rule costs time for every packet, so an exempt destination gets a rule only if some route would otherwise
-    /// capture it.
-    fn exclusions(&self) -> Vec<Rule> {
-        let own = Match::Mark { value: self.mask.own(), mask: self.mask.bits() };
-        let mut rules = vec![
-            Rule::new([own], Action::Accept, "do not capture packets that the agent sends"),
-            Rule::new(
-                [Match::DestNotForwarded],
-                Action::Accept,
-                "do not capture packets to local, broadcast or multicast addresses",
-            ),
-        ];
-        for (special, what) in special_networks() {
-            if self.routed_destinations().any(|net| net.contains(&special) || special.contains(&net)) {
-                rules.push(Rule::new(
-                    [Match::Dest(special)],
-                    Action::Accept,
-                    &format!("do not capture packets to {what} addresses"),
-                ));
-            }
-        }
-        for family in Family::BOTH {
-            if self.routed_destinations().any(|net| Family::of(net.addr()) == family && self.has_peer_in(net)) {
-                rules.push(Rule::new(
-                    [Match::PeerSocket(family)],
-                    Action::Accept,
-                    "do not capture packets to the API port or a data port of a peer",
-                ));
-            }
-        }
-        rules
-    }
-
-    fn routed_destinations(&self) -> impl Iterator<Item = IpNet> {
-        self.captures
-            .iter()
-            .chain(&self.guards)
-            .flat_map(|c| c.families().map(|family| c.dest.unwrap_or(family.everything())))
-    }
-
-    fn has_peer_in(&self, net: IpNet) -> bool {
-        let first = PeerSocket { ip: net.network(), protocol: 0, port: 0 };
-        self.peers.range(first..).next().is_some_and(|peer| net.contains(&peer.ip))
-    }
-
-    /// Returns the rule that exempts the agent's own packets from capture by their socket's mark, which works even if
-    /// other software has overwritten the packet's fwmark.
-    fn own_socket(&self) -> Option<Rule> {
-        let own = Match::SocketMark { value: self.mask.own(), mask: self.mask.bits() };
-        (!self.lacks.contains(&Expression::Socket)).then(|| {
-            Rule::new(
-                [own],
-                Action::Accept,
-                "do not capture packets that the agent sends, even if their fwmark was overwritten",
-            )
-        })
-    }
-
-    /// Returns the rule that exempts reply packets from capture, unless Arctic carries their flow. The exception is
-    /// needed because conntrack treats the client's packets as replies if it first saw the flow in a server's packet.
-    fn plain_reply(&self) -> Rule {
-        let plain = Match::ConnectionMarkIsNot { value: self.mask.carried(), mask: self.mask.bits() };
-        Rule::new([Match::Reply, plain], Action::Accept, "do not capture replies on a connection that was not captured")
     }
 
     /// Returns the nftables rule that drops replies on a captured connection that come from the network instead of
@@ -560,7 +512,7 @@ impl Ruleset {
                 ),
             ]
         };
-        Family::BOTH.into_iter().filter(|_| self.engine_answers).flat_map(of).collect()
+        Family::BOTH.into_iter().filter(|_| self.engine_answers && self.tcp_lacks().is_none()).flat_map(of).collect()
     }
 
     fn divert(&self) -> Rule {
@@ -588,18 +540,18 @@ impl Ruleset {
     fn intercept(&self, capture: &Capture, family: Family) -> Option<Take> {
         let to = self.intercept.of(family)?;
         let action = Action::Intercept { to, value: self.mask.service(capture.mark), mask: self.mask.bits() };
-        Some(Take { matches: vec![Match::Protocol(TCP)], action })
+        Some(Take { matches: vec![Match::Protocol(TCP)], action: capture.unless_blocked(action) })
     }
 
     fn mark_output(&self, capture: &Capture, family: Family) -> Option<Take> {
         let take = self.intercept(capture, family)?;
         let action = Action::Capture { value: self.mask.service(capture.mark), mask: self.mask.bits() };
-        Some(Take { action, ..take })
+        Some(Take { action: capture.unless_blocked(action), ..take })
     }
 
     fn mark_tunnel(&self, capture: &Capture, _: Family) -> Option<Take> {
         let action = Action::SetMark { value: self.mask.tunnel(capture.mark), mask: self.mask.bits() };
-        Some(Take { matches: vec![], action })
+        Some(Take { matches: vec![], action: capture.unless_blocked(action) })
     }
 
     /// Returns the nftables rules that drop direct connections to the listeners of Arctic's TCP proxy, which would

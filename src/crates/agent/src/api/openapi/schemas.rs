@@ -2,7 +2,9 @@
 
 use crate::{
     api::{
-        requests::{CredentialRequest, DESCRIPTION, ENDPOINTS, PeerRequest, ServiceEnds, Settable},
+        requests::{
+            CredentialRequest, DESCRIPTION, ENDPOINTS, GrantRequest, PeerRequest, ServiceEnds, Settable, SiteOptions,
+        },
         responses::*,
         schema::{Schema, answer, at, constant, count, fields, flag, id, list, nullable, one_of, text, text_of, whole},
     },
@@ -159,9 +161,10 @@ fn sites() -> Schemas {
     let mut policy = extended::<AppliedView>(PolicyView::schema());
     policy["properties"]["rules"]["items"] = extended::<RuleNotesView>(PolicyRuleView::schema());
     Vec::from(fields! {
-        Site: extended::<SiteNotesView>(SiteView::schema()),
+        Site: extended::<SiteLimitsView>(extended::<SiteNotesView>(SiteView::schema())),
         SiteList: SiteListView::schema(),
-        UpdateSite: request(&[], arctic_core::model::SiteSettings::properties()),
+        UpdateSite: request(&[], arctic_core::model::SiteSettings::properties().into_iter().chain(SiteOptions::properties())),
+        SetGrant: request(&["networks"], GrantRequest::properties()),
         Policy: policy,
         SetPolicy: request(&["rules"], fields! { rules: nullable(rules) }),
     })

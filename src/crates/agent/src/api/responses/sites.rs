@@ -21,6 +21,14 @@ view! {
         policy: Option<Vec<String>>,
     }
 
+    /// Further fields of a site.
+    pub struct SiteLimitsView => SiteLimits {
+        /// Whether the peer drops the traffic for accepted offers while it cannot carry it
+        fail_closed: bool,
+        /// Networks that an administrator allows the restricted member to offer; null if it has no grant
+        granted: Option<Vec<IpNet>>,
+    }
+
     pub struct OfferView => Offer {
         /// Network that is offered
         network: IpNet,

@@ -295,7 +295,7 @@ pub(super) fn find(r: &Request) -> Result<Service, Refused> {
     if service.body.automatic && r.endpoint.is_write() {
         let text = format!("service {} is automatic, so it follows the networks that peers offer", service.body.name);
         return Err(Refused::new(Code::Conflict, text)
-            .with_hint("add a route of your own, which takes precedence, or change the offers with `arctic sites`"));
+            .with_hint("add a route of your own, which takes precedence, or change the offers and their options with `arctic sites`"));
     }
     Ok(service)
 }

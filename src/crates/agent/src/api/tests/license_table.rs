@@ -100,6 +100,12 @@ const ROWS: &[Row] = &[
     with_body(row("POST", "/v1/peers", UntilReadOnlyForAll, [401, 400, 400]), "{}"),
     Row { query: "?dry_run=true", ..row("POST", "/v1/invitations", UntilReadOnlyForAll, [401, 201, 201]) },
     Row { query: "?dry_run=true", ..row("POST", "/v1/invitations/restricted", UntilReadOnlyForAll, [401, 201, 201]) },
+    with_body(
+        Row { query: "?dry_run=true", ..row("POST", "/v1/invitations/granted", UntilReadOnlyForAll, [401, 201, 201]) },
+        r#"{"networks":[]}"#,
+    ),
+    with_body(row("PUT", "/v1/peers/{id}/grant", UntilReadOnlyForAll, [401, 404, 404]), r#"{"networks":[]}"#),
+    row("DELETE", "/v1/peers/{id}/grant", UntilReadOnlyForAll, [401, 404, 404]),
     row("GET", "/v1/sites", UntilSuspended, [401, 200, 200]),
     with_body(row("PUT", "/v1/site", UntilReadOnlyForAll, [401, 200, 200]), "{}"),
     row("GET", "/v1/policy", UntilSuspended, [401, 200, 200]),

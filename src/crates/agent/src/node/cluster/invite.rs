@@ -20,6 +20,7 @@ use arctic_host::{
     env::Clock,
     kernel::{DefaultRoute, HostFacts, Kernel, Link},
 };
+use ipnet::IpNet;
 use serde_json::Value;
 use std::{
     net::IpAddr,
@@ -64,7 +65,12 @@ impl Invites {
     /// Creates an invitation for one new host. The invitation lists the endpoints in the setting `ADVERTISE_ENDPOINTS`.
     /// Without that setting, it lists the endpoint at which the operator called this agent, this agent's known
     /// endpoints, and the host's addresses.
-    pub async fn invite(&self, called_at: Option<Endpoint>, is_restricted: bool) -> Result<Invited, Refused> {
+    pub async fn invite(
+        &self,
+        called_at: Option<Endpoint>,
+        is_restricted: bool,
+        grant: Option<Vec<IpNet>>,
+    ) -> Result<Invited, Refused> {
         let identity = self.local.participant()?.identity;
         let cluster = self.store.read(|v| v.cluster())?.ok_or_else(not_bootstrapped)?;
         let endpoints = self.reached_at(called_at).await?;
@@ -84,7 +90,7 @@ impl Invites {
                 .await?;
         }
         let clock = &self.clock;
-        self.invitations().add(&mut invitation, clock.mono());
+        self.invitations().add_with_grant(&mut invitation, grant, clock.mono());
         let expires_at = UnixTime::from_secs(clock.unix().plus(INVITATION_LIFETIME).as_secs());
         Ok(Invited { invitation, expires_at })
     }
@@ -161,10 +167,13 @@ impl Invites {
         let answer =
             self.invitations().redeem(&inviter, &ask, now, &mut self.ids.fork_rng()).map_err(invitation_refused)?;
         if !is_known && !is_repeated {
-            let key = ask.public_key;
+            let (key, grant) = (ask.public_key, self.invitations().grant(&ask));
             self.decisions
                 .decide(move |tx, own, now| match is_restricted {
-                    true => membership::approve_restricted_key(tx, own.author, key, now).map(|()| vec![]),
+                    true => {
+                        membership::set_grant(tx, own.author, key, grant, now)?;
+                        membership::approve_restricted_key(tx, own.author, key, now).map(|()| vec![])
+                    }
                     false => membership::approve_key(tx, own.author, key, true, now).map(|()| vec![]),
                 })
                 .await?;

@@ -53,7 +53,7 @@ impl Cluster {
         let cluster_lock = ClusterLock::new(shared, reachability, &gossip);
         let membership =
             Membership::new(shared, reachability, &licensing, &upkeep, &handshakes, &gossip, &cluster_lock);
-        let sites = sites::Sites::new(shared);
+        let sites = sites::Sites::new(shared, reachability);
         Self {
             sites,
             health,

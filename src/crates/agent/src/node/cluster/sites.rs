@@ -3,24 +3,34 @@
 
 mod policy;
 mod report;
+mod routing;
 
 pub use report::{OfferStatus, SeenOffer};
 
 use crate::{
-    node::state::{Ids, LocalPeer, Participant, Shared},
+    node::{
+        reachability::Reachability,
+        state::{Ids, LocalPeer, Participant, Shared},
+    },
     store::{Author, Store, StoreError, Tx, View, default_service_name, mint_service_id},
 };
 use arctic_cluster::{
     license::EndpointGroup,
-    membership::{self, AutomaticPlan, plan_automatic_services, published_policy},
+    membership::{self, AutomaticPlan, Barred, Grants, HostRouting, PlanOptions, published_policy},
 };
 use arctic_core::{
-    model::{Findings, Refused, Rng, ServiceBody, UnixTime},
+    model::{Findings, PeerId, Refused, Rng, ServiceBody, UnixTime},
+    routing::Offer,
     wire::record::kind,
 };
 use arctic_host::env::Env;
 use ipnet::IpNet;
-use std::{collections::BTreeSet, sync::Arc, time::Duration};
+use routing::RoutingWatch;
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
@@ -35,10 +45,11 @@ pub struct Sites {
     local: Arc<LocalPeer>,
     ids: Arc<Ids>,
     findings: Findings,
+    routing: RoutingWatch,
 }
 
 impl Sites {
-    pub fn new(shared: &Shared) -> Arc<Self> {
+    pub fn new(shared: &Shared, reachability: &Reachability) -> Arc<Self> {
         let Shared { env, store, local, ids, findings, .. } = shared;
         Arc::new(Self {
             env: env.clone(),
@@ -46,12 +57,14 @@ impl Sites {
             local: local.clone(),
             ids: ids.clone(),
             findings: findings.clone(),
+            routing: RoutingWatch::new(env.kernel.clone(), reachability.proven_addresses()),
         })
     }
 
     pub async fn drive_sites(self: Arc<Self>, stop: CancellationToken) {
         let (mut revision, mut license) = (self.store.revision(), self.local.entitlement_watch());
         let mut host = self.env.kernel.changes();
+        let (mut routes, mut proven) = (self.env.kernel.route_changes(), self.routing.proven.clone());
         loop {
             let kept = self.keep_policy().await.inspect_err(|e| tracing::warn!("cannot update the policy: {e}"));
             let followed =
@@ -62,6 +75,8 @@ impl Sites {
                 Ok(()) = revision.changed() => {}
                 Ok(()) = license.changed() => {}
                 Ok(()) = host.changed() => {}
+                Ok(()) = routes.changed() => {}
+                Ok(()) = proven.changed() => {}
                 () = sleep(RETRY), if kept.is_err() || followed.is_err() => {}
             }
             sleep(COALESCE).await;
@@ -76,46 +91,80 @@ impl Sites {
             let has_site = !v.records_about(kind::SITE, &own.to_string())?.is_empty();
             Ok((has_site, !v.is_contested()? && v.restored_from()?.is_none()))
         })?;
+        if may_write && !self.store.read(|v| membership::grants_to_copy(v, own))?.is_empty() {
+            let author = participant.identity.clone();
+            self.store.write_as_member(move |tx| copy_grants(tx, &author)).await?;
+        }
         if !may_write || !has_site {
             return Ok(());
         }
-        let (attached, now) = (self.attached().await?, self.env.clock.unix());
+        let (host, now) = (self.read_host(own).await?, self.env.clock.unix());
         let (planned, peers) =
-            self.store.read::<_, StoreError>(|v| Ok((plan(v, &participant, &attached, now)?, v.trusted_peers()?)))?;
+            self.store.read::<_, StoreError>(|v| Ok((plan(v, &participant, &host, now)?, v.trusted_peers()?)))?;
         self.findings.set("sites", report::findings(&planned, &peers));
-        if planned.changes_nothing() {
+        if planned.services.changes_nothing() {
             return Ok(());
         }
         let mut rng = self.ids.fork_rng();
         let write = self.store.write_as_member(move |tx| {
             // The plan is made again, because the records may have changed since they were read.
-            apply(tx, &participant.identity, plan(tx, &participant, &attached, now)?, now, &mut rng)
+            apply(tx, &participant.identity, plan(tx, &participant, &host, now)?.services, now, &mut rng)
         });
         write.await
     }
 
-    async fn attached(&self) -> Result<BTreeSet<IpNet>, Refused> {
-        Ok(self.env.kernel.read_host().await.map_err(Refused::internal)?.networks())
+    async fn read_host(&self, own: PeerId) -> Result<Host, Refused> {
+        let (sites, grants) =
+            self.store.read::<_, StoreError>(|v| Ok((membership::sites(v)?, membership::grants(v)?)))?;
+        let accepts = sites.get(&own).is_some_and(|site| site.accept_routes);
+        let judged = sites.into_keys().filter(|peer| accepts && needs_routing(*peer, own, &grants));
+        let judged: BTreeSet<PeerId> = judged.collect();
+        let routing = self.routing.read(&judged).await.map_err(Refused::internal)?;
+        Ok(Host { attached: self.env.kernel.read_host().await.map_err(Refused::internal)?.networks(), routing, judged })
     }
 }
 
-fn plan(
-    view: &View<'_>,
-    participant: &Participant,
-    attached: &BTreeSet<IpNet>,
-    now: UnixTime,
-) -> Result<AutomaticPlan, StoreError> {
-    let (services, license) = (view.services()?, &participant.entitlement);
+/// What the kernel contributes to a plan.
+struct Host {
+    attached: BTreeSet<IpNet>,
+    routing: HostRouting,
+    /// The members for which `routing` was read.
+    judged: BTreeSet<PeerId>,
+}
+
+struct Planned {
+    services: AutomaticPlan,
+    barred: BTreeMap<Offer, Barred>,
+}
+
+fn plan(view: &View<'_>, participant: &Participant, host: &Host, now: UnixTime) -> Result<Planned, StoreError> {
+    let (services, license, own) = (view.services()?, &participant.entitlement, participant.identity.peer_id);
     let allowed = license.check(EndpointGroup::CreateOrUpdate, false).map_or(0, |()| license.document.max_services());
     let spare = (allowed as usize).saturating_sub(services.len());
-    Ok(plan_automatic_services(
-        participant.identity.peer_id,
-        &membership::sites(view)?,
-        &services,
-        attached,
-        spare,
-        now,
-    ))
+    let (mut sites, grants, record) =
+        (membership::sites(view)?, membership::grants(view)?, membership::site_record(view, own)?);
+    let (mut barred, mut is_outdated) = (BTreeMap::new(), false);
+    if record.site.accept_routes {
+        barred = membership::barred_offers(own, &sites, &grants, &services, &host.routing);
+        // The plan declines a part of a local network by itself, with a plainer reason.
+        barred.retain(|offer, _| !host.attached.iter().any(|local| local.contains(&offer.network)));
+        is_outdated = sites.keys().any(|peer| needs_routing(*peer, own, &grants) && !host.judged.contains(peer));
+    }
+    for (&peer, site) in &mut sites {
+        site.advertise.retain(|&network| !barred.contains_key(&Offer { network, peer }));
+    }
+    let options = PlanOptions { fail_closed: record.fail_closed, granted: grants.into_keys().collect() };
+    let mut services = options.plan(own, &sites, &services, &host.attached, spare, now);
+    if is_outdated {
+        // A record has arrived since the kernel was read. It causes another pass.
+        services = AutomaticPlan { offers: services.offers, ..AutomaticPlan::default() };
+    }
+    Ok(Planned { services, barred })
+}
+
+/// Returns whether the host `own` compares the offers of `peer` with its kernel's routes.
+fn needs_routing(peer: PeerId, own: PeerId, grants: &Grants) -> bool {
+    peer.is_restricted() && peer != own && !grants.contains_key(&peer)
 }
 
 fn apply(tx: &Tx<'_>, author: &Author, plan: AutomaticPlan, now: UnixTime, rng: &mut Rng) -> Result<(), Refused> {
@@ -138,6 +187,11 @@ fn apply(tx: &Tx<'_>, author: &Author, plan: AutomaticPlan, now: UnixTime, rng: 
         services.push(put(id, ServiceBody { name, ..body })?);
     }
     Ok(())
+}
+
+fn copy_grants(tx: &Tx<'_>, author: &Author) -> Result<(), StoreError> {
+    let missing = membership::grants_to_copy(&**tx, author.peer_id)?;
+    missing.iter().try_for_each(|(id, grant)| tx.put_own(author, kind::GRANT, id, grant).map(drop))
 }
 
 /// Makes this host's `policy` record equal to its policy.

@@ -26,7 +26,7 @@ use std::{
     time::Duration,
 };
 use tokio::{
-    sync::mpsc,
+    sync::{mpsc, watch},
     time::{sleep, timeout},
 };
 use tokio_rustls::StartHandshake;
@@ -59,7 +59,12 @@ pub struct Inbound {
     pub is_trusted: bool,
 }
 
+/// The address from or at which each peer has last proved its key. Unlike an endpoint, it is not the peer's own claim. It is
+/// `None` for a peer that has been reached only through a relay or by name.
+pub type ProvenAddresses = BTreeMap<PeerId, Option<IpAddr>>;
+
 pub struct Links {
+    proven: watch::Sender<ProvenAddresses>,
     by_peer: Mutex<BTreeMap<PeerId, (Arc<PeerLink>, DropGuard)>>,
     inbound: mpsc::Sender<Inbound>,
     arrivals: Mutex<Option<mpsc::Receiver<Inbound>>>,
@@ -70,11 +75,24 @@ pub struct Links {
 impl Default for Links {
     fn default() -> Self {
         let (inbound, arrivals) = mpsc::channel(INBOUND_WAITING_MAX);
-        Self { by_peer: Mutex::default(), inbound, arrivals: Mutex::new(Some(arrivals)), trusted: Mutex::default() }
+        Self {
+            proven: watch::Sender::default(),
+            by_peer: Mutex::default(),
+            inbound,
+            arrivals: Mutex::new(Some(arrivals)),
+            trusted: Mutex::default(),
+        }
     }
 }
 
 impl Links {
+    fn note_proof(&self, peer: PeerId, at: Option<IpAddr>) {
+        self.proven.send_if_modified(|proven| {
+            let at = at.map(|ip| ip.to_canonical()).or(proven.get(&peer).copied().flatten());
+            proven.insert(peer, at) != Some(at)
+        });
+    }
+
     pub fn get(&self, peer: PeerId) -> Option<Arc<PeerLink>> {
         lock(&self.by_peer).get(&peer).map(|(link, _)| link.clone())
     }
@@ -104,6 +122,10 @@ fn accepts_channels(row: &PeerRow) -> bool {
 }
 
 impl Reachability {
+    pub fn proven_addresses(&self) -> watch::Receiver<ProvenAddresses> {
+        self.links.proven.subscribe()
+    }
+
     fn row(&self, peer: PeerId) -> Option<PeerRow> {
         self.store.read(|v| v.peer(peer)).ok().flatten()
     }
@@ -194,6 +216,7 @@ impl Reachability {
         };
         self.meter.count(link.peer, &mut stream);
         let mut secured = self.tls.connect(&identity, link.key, stream).await?;
+        self.links.note_proof(link.peer, if let Path::Endpoint(endpoint) = path { endpoint.ip() } else { None });
         let hello = Frame::Hello(Hello { peer_id: identity.peer_id, relay });
         write_frame(&mut secured, &hello).await.map_err(CallError::Io)?;
         Ok(secured)
@@ -229,6 +252,7 @@ impl Reachability {
             drop(channel);
             return timeout(STRANGER_TIMEOUT, pump.run(secured, |_| {})).await?;
         };
+        self.links.note_proof(row.peer_id, hello.relay.is_none().then_some(source));
         self.meter.count(row.peer_id, &mut secured.get_mut().0.stream);
         let link = self.link_of(&row);
         let permit = link

@@ -4,7 +4,7 @@ use super::Reconcile;
 use crate::reconcile::{
     conditions::{set_conditions, set_interface_conditions},
     desired::{Compiled, Desired, Skipped, Source, compile},
-    firewall::{Applied, FirewallStep, plan},
+    firewall::{Applied, FirewallStep, POLICY_CHANGED, plan},
     iptun::{self, TunnelChange},
     neighbours,
     pace::Rewrite,
@@ -43,19 +43,22 @@ impl<S: Source> Reconcile<S> {
     async fn pass(&mut self, engines: &EngineState, intact: bool, rewrite: Rewrite) -> bool {
         let started = self.clock.mono();
         self.settled = None;
-        let mut desired = match self.source.desired() {
-            Ok(desired) => desired,
+        let (mut desired, sites) = match self.read_source() {
+            Ok(read) => read,
             Err(e) => {
                 let reason = format!("cannot read the database: {e}");
-                self.finish(started, None, [Err(reason.as_str()); 4], intact);
+                self.finish([self.took_ms(started); 4], None, [Err(reason.as_str()); 4], intact);
                 return false;
             }
         };
         let network = self.work_on_interfaces(&desired).await;
+        let network_ms = self.took_ms(started);
         let neighbours = self.kernel.read_neighbours().await;
         self.marks.avoid(neighbours.as_ref().map(|found| found.marks(self.settings.mask)).unwrap_or_default());
         desired.own_networks.clone_from(&self.own_networks);
         let mut compiled = compile(&desired, self.settings.mask, engines.intercept(), &mut self.marks);
+        compiled.forwarding.set_sites(sites.clone());
+        self.sites = sites;
         self.keep_marks().await;
         if let EngineState::Failed(reason) = engines {
             without_engines(&mut compiled, reason);
@@ -69,12 +72,18 @@ impl<S: Source> Reconcile<S> {
         let inspected = findings.map(|findings| self.settings.findings.set("firewall", findings));
         compiled.ruleset.engine_answers =
             !compiled.ruleset.captures.is_empty() && *self.settings.engine_answers.borrow();
+        let tunnel_started = self.clock.mono();
         let tunnel = self.tunnel.apply(&*self.kernel, compiled.ruleset.tunnel.as_ref(), &tunnel_state).await;
         if let Ok(ip_forwarding) = self.kernel.read_ip_forwarding().await {
             self.settings.status.send_if_modified(|status| {
                 std::mem::replace(&mut status.ip_forwarding, ip_forwarding.clone()) != ip_forwarding
             });
         }
+        let iptun_ms = self.took_ms(tunnel_started);
+        let update_engines = |this: &Self| {
+            let started = this.clock.mono();
+            (publish(&this.settings.forwarding, &compiled.forwarding), this.took_ms(started))
+        };
         let before = self.firewall.applied().cloned();
         let mut done = Applied::default();
         let mut published = None;
@@ -86,7 +95,7 @@ impl<S: Source> Reconcile<S> {
             }
             // Update the engines after the obsolete captures are removed and before the new rules are installed.
             if !matches!(step, FirewallStep::Shrink(_)) && published.is_none() {
-                published = Some(publish(&self.settings.forwarding, &compiled.forwarding));
+                published = Some(update_engines(self));
             }
             outcome = self.firewall.apply(&*self.kernel, step, &mut done).await;
             if outcome.is_err() {
@@ -94,7 +103,15 @@ impl<S: Source> Reconcile<S> {
             }
         }
         // Update the engines even if a firewall step failed, so that they stop trusting a revoked peer.
-        let published = published.unwrap_or_else(|| publish(&self.settings.forwarding, &compiled.forwarding));
+        let (published, tproxy_ms) = published.unwrap_or_else(|| update_engines(self));
+        // Drift that was known before the pass is reported by the caller.
+        let trusted = before.as_ref().filter(|_| intact && self.failures_in_a_row == 0);
+        if trusted.is_some_and(|before| done.repaired_policy_of(before)) {
+            self.reports.firewall.repaired(POLICY_CHANGED);
+        }
+        if done.transactions > 0 {
+            self.overwrote_at = trusted.map(|_| Instant::now());
+        }
         let new = &compiled.ruleset;
         self.has_stale_bindings |= before.as_ref().is_none_or(|old| {
             (&old.captures, &old.tunnel, &old.own_networks) != (&new.captures, &new.tunnel, &new.own_networks)
@@ -108,7 +125,8 @@ impl<S: Source> Reconcile<S> {
         let device = if let TunnelState::Failed(reason) = tunnel_state { Err(reason) } else { Ok(()) };
         let outcomes = [network, firewall, tproxy, tunnel.map(drop).and(device)];
         let outcomes = outcomes.each_ref().map(|outcome| outcome.as_ref().copied().map_err(String::as_str));
-        self.finish(started, Some(&compiled), outcomes, intact);
+        let firewall_ms = self.took_ms(started).saturating_sub(network_ms + tproxy_ms + iptun_ms);
+        self.finish([network_ms, firewall_ms, tproxy_ms, iptun_ms], Some(&compiled), outcomes, intact);
         self.settled = succeeded.then_some(desired);
         succeeded
     }
@@ -131,6 +149,7 @@ impl<S: Source> Reconcile<S> {
         let (leases, probes) = (&mut self.leases, &mut self.probes);
         let worked = self.network.work(&*self.kernel, leases, probes, desired, parent.as_deref()).await;
         let mut worked = worked.map_err(|e| e.to_string())?;
+        self.addresses = std::mem::take(&mut worked.addresses);
         self.own_networks = std::mem::take(&mut worked.own_networks);
         self.settings.findings.set("network", std::mem::take(&mut worked.findings));
         let report = &mut self.reports.network;
@@ -204,11 +223,17 @@ impl<S: Source> Reconcile<S> {
         ));
     }
 
-    /// Records and publishes the result of a reconciler pass. `outcomes` has the results of the `network`, `firewall`,
-    /// `tproxy` and `iptun` reconcilers, in that order.
-    fn finish(&mut self, started: Mono, compiled: Option<&Compiled>, outcomes: [Result<(), &str>; 4], intact: bool) {
-        let (at, took_ms) = (self.clock.unix(), self.took_ms(started));
-        for (report, outcome) in self.reports.all().into_iter().zip(outcomes) {
+    /// Records and publishes the result of a reconciler pass. `took_ms` and `outcomes` are those of the `network`,
+    /// `firewall`, `tproxy` and `iptun` reconcilers, in that order.
+    fn finish(
+        &mut self,
+        took_ms: [u64; 4],
+        compiled: Option<&Compiled>,
+        outcomes: [Result<(), &str>; 4],
+        intact: bool,
+    ) {
+        let at = self.clock.unix();
+        for ((report, outcome), took_ms) in self.reports.all().into_iter().zip(outcomes).zip(took_ms) {
             report.passed(outcome, at, took_ms);
         }
         let [network, firewall, ..] = outcomes;

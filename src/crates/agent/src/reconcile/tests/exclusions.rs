@@ -151,3 +151,59 @@ fn without_a_listener_a_new_forwarded_connection_is_routed_normally() {
     let verdict = classify(&tables, &later, &HostView { listener_v4: false, ..view() });
     assert_eq!(verdict, Verdict::Dropped, "a captured connection must not continue unencrypted");
 }
+
+fn fail_closed(mut service: Service) -> Service {
+    service.body.fail_closed = true;
+    service
+}
+
+#[test]
+fn an_endpoint_exempts_nothing_if_its_peer_is_restricted_or_a_fail_closed_route_names_its_network() {
+    for (claimant, service, is_exempt) in [
+        (peer_id(3), outgoing(10, "10.2.0.0/24"), true),
+        (peer_id(3), fail_closed(outgoing(10, "0.0.0.0/0")), true),
+        (peer_id(3), fail_closed(outgoing(10, "10.2.0.0/24")), false),
+        (peer_id(3).restricted(), outgoing(10, "10.2.0.0/24"), false),
+        (peer_id(3).restricted(), fail_closed(outgoing(10, "0.0.0.0/0")), false),
+    ] {
+        let mut desired = desired(vec![service]);
+        desired.peers.insert(claimant, path("10.2.0.10"));
+        let request = Packet { dest_port: 8080, ..packet("10.1.0.2", "10.2.0.10") };
+        let verdict = classify(&compiled(&desired).ruleset.tables(), &request, &view());
+        assert_eq!(matches!(verdict, Verdict::Excluded(_)), is_exempt, "{claimant}: {:?}", desired.services);
+    }
+}
+
+#[test]
+fn an_inactive_fail_closed_route_yields_only_to_more_preferred_routes() {
+    let guarded = fail_closed(service(10, peer_id(HERE), peer_id(3), vec![route(1, None, net("10.2.0.0/16"), 100)]));
+    let inactive = desired(vec![guarded, outgoing(11, "10.0.0.0/8"), outgoing(12, "10.2.5.0/24")]);
+    let mut active = inactive.clone();
+    active.peers.insert(peer_id(3), path("192.0.2.3"));
+    let tunnel = Some(arctic_host::kernel::Tunnel { device: "arctic-tun0".into(), index: 7 });
+    let [active, inactive] =
+        [active, inactive].map(|state| Ruleset { tunnel: tunnel.clone(), ..compiled(&state).ruleset });
+    for step in plan(Some(&active), &inactive) {
+        let (FirewallStep::Shrink(ruleset) | FirewallStep::Tables(ruleset)) = step else { continue };
+        for protocol in [TCP, UDP] {
+            let verdict =
+                |dest| classify(&ruleset.tables(), &Packet { protocol, ..packet("192.168.0.2", dest) }, &view());
+            assert_eq!(verdict("10.2.0.1"), Verdict::Dropped);
+            assert!(["10.2.5.1", "10.3.0.1"].iter().all(|dest| matches!(verdict(dest), Verdict::Captured { .. })));
+        }
+    }
+}
+
+#[test]
+fn a_kernel_without_a_safe_socket_expression_gets_no_rule_that_uses_it() {
+    use arctic_host::kernel::{Expression, Match, sample_rulesets};
+    for sample in sample_rulesets() {
+        let tables = Ruleset { lacks: [Expression::Socket].into(), guards: sample.captures.clone(), ..sample }.tables();
+        for rule in tables.iter().flat_map(|table| &table.chains).flat_map(|chain| &chain.rules) {
+            assert!(
+                !rule.matches.iter().any(|m| matches!(m, Match::TransparentSocket | Match::SocketMark { .. })),
+                "{rule:?}"
+            );
+        }
+    }
+}

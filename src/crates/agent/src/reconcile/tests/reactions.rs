@@ -76,3 +76,20 @@ async fn a_deleted_interface_is_recreated_at_once_and_again_within_a_second() {
         assert_within(limit, &mut running, "the repair", |s| s.network.drift_repairs == repairs).await;
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn drift_that_an_unrelated_pass_repairs_is_counted_once() {
+    let edits: [fn(&FakeKernel); 2] = [FakeKernel::foreign_edit, FakeKernel::foreign_policy_flush];
+    for edit in edits {
+        let first = at_revision(1, vec![outgoing(10, "10.1.0.0/16")]);
+        let mut running = Running::new(first.clone());
+        running.in_sync(&first).await;
+        // The loop attends to the engines before it reads the kernel's notifications.
+        running.engines.send_replace(EngineState::Ready(listening()));
+        edit(&running.kernel);
+        running.wait("the repair", |s| s.firewall.drift_repairs > 0).await;
+        running.in_sync(&first).await;
+        let repairs = running.status.borrow().firewall.drift_repairs;
+        assert_eq!(repairs, 1);
+    }
+}

@@ -63,6 +63,8 @@ pub struct UpArgs {
     /// Route the networks that other hosts offer through those hosts
     #[arg(long)]
     pub accept_routes: bool,
+    #[command(flatten)]
+    pub fail_closed: super::OffersFailClosed,
 }
 
 #[derive(Args)]

@@ -24,6 +24,20 @@ pub enum SitesCommand {
         #[arg(value_name = "true|false", action = ArgAction::Set, default_value_t = true)]
         enabled: bool,
     },
+    /// Change the options of the routes for accepted offers
+    Update(super::OffersFailClosed),
+    /// Set the networks that a restricted member may offer; they replace its earlier grant
+    Grant {
+        /// Name or id of the restricted member
+        #[arg(value_name = "PEER")]
+        member: String,
+        /// Networks such as 10.71.2.0/24
+        #[arg(value_name = "NETWORK", required_unless_present = "clear", value_delimiter = ',', value_parser = parse_network)]
+        networks: Vec<IpNet>,
+        /// Remove the grant, so that the member may offer any private network that is not in use elsewhere
+        #[arg(long, conflicts_with = "networks")]
+        clear: bool,
+    },
 }
 
 #[derive(Args)]

@@ -7,6 +7,7 @@ use crate::kernel::{
     Owned, PolicyChange, PolicyItem, PolicyRouting, Rule, Ruleset, SettingsChange, Table,
 };
 use arctic_core::model::lock;
+use arctic_core::routing::KernelRoute;
 use sha2::{Digest, Sha256};
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
@@ -75,6 +76,7 @@ struct State {
     operations: Vec<Operation>,
     host: HostFacts,
     default_route: Option<DefaultRoute>,
+    routes: Vec<KernelRoute>,
     neighbours: Neighbours,
     holders: BTreeMap<IpAddr, Mac>,
     one_mac: bool,
@@ -171,6 +173,11 @@ impl FakeKernel {
 
     pub fn ports_opened(&self) -> u32 {
         self.state().ports_opened
+    }
+
+    /// Sets the routes of other programs. Call it before the agent starts, because it sends no notification.
+    pub fn set_routes(&self, routes: Vec<KernelRoute>) {
+        self.state().routes = routes;
     }
 
     pub fn set_default_route(&self, route: Option<DefaultRoute>) {
@@ -522,6 +529,11 @@ impl Kernel for FakeKernel {
     fn read_host(&self) -> BoxFuture<'_, Result<HostFacts, KernelError>> {
         let host = self.state().host.clone();
         Box::pin(async move { Ok(host) })
+    }
+
+    fn read_routes(&self) -> BoxFuture<'_, Result<Vec<KernelRoute>, KernelError>> {
+        let routes = self.state().routes.clone();
+        Box::pin(async move { Ok(routes) })
     }
 
     fn fingerprint(&self, ruleset: &Ruleset) -> Fingerprint {

@@ -1,8 +1,8 @@
 //! Describes offers, policies and restricted members for `arctic sites` and `arctic doctor`.
 
-use super::{Sites, plan, policy::why_open};
+use super::{Planned, Sites, plan, policy::why_open};
 use crate::store::{PeerRow, StoreError};
-use arctic_cluster::membership::{self, AutomaticPlan, OfferState};
+use arctic_cluster::membership::{self, Barred, OfferState};
 use arctic_core::{
     model::{Check, Finding, PeerId, Refused, TARGETS_PER_SERVICE_MAX, shell_word, words},
     routing::{Declined, Offer},
@@ -29,15 +29,16 @@ pub struct SeenOffer {
 
 impl Sites {
     pub async fn offers(&self) -> Result<Vec<SeenOffer>, Refused> {
-        let (participant, attached, now) = (self.local.participant()?, self.attached().await?, self.env.clock.unix());
+        let (participant, now) = (self.local.participant()?, self.env.clock.unix());
         let own = participant.identity.peer_id;
+        let host = self.read_host(own).await?;
         let (mut planned, mut sites, peers) = self.store.read::<_, StoreError>(|v| {
-            Ok((plan(v, &participant, &attached, now)?, membership::sites(v)?, v.trusted_peers()?))
+            Ok((plan(v, &participant, &host, now)?, membership::sites(v)?, v.trusted_peers()?))
         })?;
         let offered = sites.remove(&own).unwrap_or_default().advertise;
         let local = OfferState::Declined(Declined::SameSite);
-        planned.offers.extend(offered.into_iter().map(|network| (Offer { network, peer: own }, local)));
-        Ok(planned.offers.iter().map(|(offer, state)| describe(*offer, *state, &peers)).collect())
+        planned.services.offers.extend(offered.into_iter().map(|network| (Offer { network, peer: own }, local)));
+        Ok(describe_all(&planned, &peers))
     }
 
     /// Runs the checks `policy.rules`, `policy.open` and `member.restricted`.
@@ -65,17 +66,29 @@ impl Sites {
                 Finding::new("member.restricted", cause, "Upgrade Arctic on that peer, or delete the peer.").into(),
             );
         }
+        let has_grants = !self.store.read(|v| membership::grants(v))?.is_empty();
+        let ignores_grants = |peer: &&PeerRow| peer.body.as_ref().is_some_and(|body| body.version.starts_with("v0.2."));
+        for peer in peers.iter().filter(|_| has_grants).filter(ignores_grants) {
+            let cause = format!(
+                "{} runs a release that ignores which networks a restricted member may offer",
+                peer.display_name()
+            );
+            checks.push(Finding::new("member.restricted", cause, "Upgrade Arctic on that peer.").into());
+        }
         Ok(checks)
     }
 }
 
 /// Returns a finding for each offer that this host should accept and has no route for.
-pub(super) fn findings(plan: &AutomaticPlan, peers: &[PeerRow]) -> Vec<Finding> {
-    let finding = |(offer, state): (&Offer, &OfferState)| {
-        let SeenOffer { peer_name, status, reason, .. } = describe(*offer, *state, peers);
+pub(super) fn findings(plan: &Planned, peers: &[PeerRow]) -> Vec<Finding> {
+    let finding = |SeenOffer { offer, peer_name, status, reason }| {
         let (network, peer) = (offer.network, shell_word(&peer_name));
-        let fix = match state {
-            OfferState::NoService => "arctic license status".to_owned(),
+        let fix = match plan.services.offers.get(&offer) {
+            Some(OfferState::NoService) => "arctic license status".to_owned(),
+            None => format!(
+                "Withdraw the offer on {peer_name}. If the network is at that site, name it with the site's other networks: \
+                 arctic sites grant {peer} NETWORK..."
+            ),
             _ => format!(
                 "Withdraw the offer on {peer_name}. If you want the route, run: arctic routes add {network} --via {peer}"
             ),
@@ -83,12 +96,37 @@ pub(super) fn findings(plan: &AutomaticPlan, peers: &[PeerRow]) -> Vec<Finding> 
         let cause = format!("this host has no route for {network}, which {peer_name} offers, because {}", reason?);
         (status == OfferStatus::Declined).then(|| Finding::new("site.offers", cause, fix))
     };
-    plan.offers.iter().filter_map(finding).collect()
+    describe_all(plan, peers).into_iter().filter_map(finding).collect()
+}
+
+fn describe_all(plan: &Planned, peers: &[PeerRow]) -> Vec<SeenOffer> {
+    let judged = plan.services.offers.iter().map(|(offer, state)| describe(*offer, *state, peers));
+    let barred = plan.barred.iter().map(|(offer, barred)| describe_barred(*offer, barred, peers));
+    let mut all: Vec<SeenOffer> = judged.chain(barred).collect();
+    all.sort_by_key(|seen| seen.offer);
+    all
+}
+
+fn name_of(id: PeerId, peers: &[PeerRow]) -> String {
+    peers.iter().find(|peer| peer.peer_id == id).map_or_else(|| id.to_string(), PeerRow::display_name)
+}
+
+fn describe_barred(offer: Offer, barred: &Barred, peers: &[PeerRow]) -> SeenOffer {
+    let fault = match barred {
+        Barred::NotGranted => "lies outside the networks that were granted to it".to_owned(),
+        Barred::Contested(other) => return describe(offer, OfferState::Declined(Declined::Contested(*other)), peers),
+        Barred::Granted(other) => {
+            format!("overlaps {}, which was granted to {}", other.network, name_of(other.peer, peers))
+        }
+        Barred::FailClosed(service) => format!("overlaps a route of the fail-closed service {service}"),
+        Barred::RoutedElsewhere(network) => format!("overlaps {network}, which this host's kernel routes elsewhere"),
+    };
+    let reason = Some(format!("it comes from a restricted member and {fault}"));
+    SeenOffer { offer, peer_name: name_of(offer.peer, peers), status: OfferStatus::Declined, reason }
 }
 
 fn describe(offer: Offer, state: OfferState, peers: &[PeerRow]) -> SeenOffer {
-    let name =
-        |id: PeerId| peers.iter().find(|peer| peer.peer_id == id).map_or_else(|| id.to_string(), PeerRow::display_name);
+    let name = |id| name_of(id, peers);
     let declined = |reason: &str| (OfferStatus::Declined, Some(reason.to_owned()));
     let (status, reason) = match state {
         OfferState::Taken => (OfferStatus::Routed, None),

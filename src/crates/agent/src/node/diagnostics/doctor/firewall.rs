@@ -168,7 +168,7 @@ fn packets_of_services(status: &Status, incoming: &[&Service], host: &HostFacts)
     let ruleset = &status.ruleset;
     let tunnel = ruleset.tunnel.as_ref().map(|tunnel| vec![(tunnel.index, tunnel.device.clone())]);
     let mut packets = vec![];
-    for capture in ruleset.captures.iter().take(ROUTES_MAX) {
+    for capture in ruleset.captures.iter().filter(|capture| !capture.blocks()).take(ROUTES_MAX) {
         for (source, dest) in networks(capture.source, capture.dest) {
             packets.push(captured(source, dest, ruleset.mask.service(capture.mark), host));
             if let Some(tunnel) = tunnel.clone().filter(|_| !is_own_address(source, host)) {

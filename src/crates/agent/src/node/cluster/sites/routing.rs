@@ -1,0 +1,83 @@
+//! Follows the kernel's routes and the next hops towards restricted members, by which their offers are judged.
+
+use arctic_cluster::membership::HostRouting;
+use arctic_core::{
+    model::{PeerId, lock},
+    routing::{KernelRoute, NextHop},
+};
+use arctic_host::kernel::{Kernel, KernelError};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
+    sync::{Arc, Mutex},
+};
+use tokio::sync::watch;
+
+/// The limit on the next hops that are remembered for one member.
+const NEXT_HOPS_MAX: usize = 16;
+const TABLE_MAIN: u32 = 254;
+
+pub(super) struct RoutingWatch {
+    kernel: Arc<dyn Kernel>,
+    pub proven: watch::Receiver<BTreeMap<PeerId, Option<IpAddr>>>,
+    /// The routes as they were last read, and a watch that shows whether they have changed since.
+    routes: Mutex<Option<(Vec<KernelRoute>, watch::Receiver<()>)>>,
+    /// Earlier next hops stay valid, so that a failover to another line does not end a member's routes.
+    towards: Mutex<BTreeMap<PeerId, BTreeSet<NextHop>>>,
+}
+
+impl RoutingWatch {
+    pub fn new(kernel: Arc<dyn Kernel>, proven: watch::Receiver<BTreeMap<PeerId, Option<IpAddr>>>) -> Self {
+        Self { kernel, proven, routes: Mutex::default(), towards: Mutex::default() }
+    }
+
+    /// Returns what is needed to judge the offers of `members`.
+    pub async fn read(&self, members: &BTreeSet<PeerId>) -> Result<HostRouting, KernelError> {
+        lock(&self.towards).retain(|member, _| members.contains(member));
+        if members.is_empty() {
+            return Ok(HostRouting::default());
+        }
+        let routes = self.routes().await?;
+        let proven = self.proven.borrow().clone();
+        for (member, address) in proven.iter().filter(|(peer, _)| members.contains(peer)) {
+            // A member that calls through an administrator's relay or service arrives from that host's address.
+            let is_borrowed = proven.iter().any(|(other, at)| !other.is_restricted() && at == address);
+            let hops = match address.filter(|_| !is_borrowed) {
+                Some(address) => self.next_hops(address).await?,
+                None => default_hops(&routes),
+            };
+            let mut towards = lock(&self.towards);
+            let known = towards.entry(*member).or_default();
+            if known.len() >= NEXT_HOPS_MAX {
+                known.clear();
+            }
+            known.extend(hops);
+        }
+        Ok(HostRouting { routes, towards: lock(&self.towards).clone() })
+    }
+
+    async fn routes(&self) -> Result<Vec<KernelRoute>, KernelError> {
+        let known = lock(&self.routes).clone();
+        if let Some((routes, _)) = known.filter(|(_, changes)| !changes.has_changed().unwrap_or(false)) {
+            return Ok(routes);
+        }
+        let changes = self.kernel.route_changes();
+        let routes = self.kernel.read_routes().await?;
+        *lock(&self.routes) = Some((routes.clone(), changes));
+        Ok(routes)
+    }
+
+    /// A member on the link can also be the router of a route.
+    async fn next_hops(&self, address: IpAddr) -> Result<Vec<NextHop>, KernelError> {
+        let hop = self.kernel.next_hop(address).await?;
+        Ok(hop.into_iter().flat_map(|hop| [hop, NextHop { gateway: hop.gateway.or(Some(address)), ..hop }]).collect())
+    }
+}
+
+fn default_hops(routes: &[KernelRoute]) -> Vec<NextHop> {
+    let defaults = routes.iter().filter(|route| route.table == TABLE_MAIN && route.network.prefix_len() == 0);
+    let best = |is_v4| {
+        defaults.clone().filter(|route| route.network.addr().is_ipv4() == is_v4).min_by_key(|route| route.metric)
+    };
+    [true, false].into_iter().filter_map(best).flat_map(|route| route.next_hops.clone()).collect()
+}

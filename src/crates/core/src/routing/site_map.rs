@@ -1,0 +1,68 @@
+//! Says which site an address belongs to, so that a host can contain restricted members (sites.md §3).
+
+use super::offers::is_default_route;
+use crate::model::PeerId;
+use ipnet::IpNet;
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
+};
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Owner {
+    ThisHost,
+    Peer(PeerId),
+}
+
+/// The networks whose site this host knows. The longest prefix decides.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct SiteMap {
+    owners: BTreeMap<IpNet, BTreeSet<Owner>>,
+    prefix_lengths: BTreeSet<u8>,
+    /// The broadcast and anycast addresses at which this host receives, each with its own addresses on that network.
+    shared_addresses: BTreeMap<IpAddr, BTreeSet<IpAddr>>,
+}
+
+impl SiteMap {
+    /// Notes a network. A default route is ignored, because it says nothing about a site.
+    pub fn insert(&mut self, network: IpNet, owner: Owner) {
+        if !is_default_route(network) {
+            self.owners.entry(network.trunc()).or_default().insert(owner);
+            self.prefix_lengths.insert(network.prefix_len());
+        }
+    }
+
+    /// Notes an address of one of this host's interfaces, such as 10.0.0.1/24.
+    pub fn insert_address(&mut self, address: IpNet) {
+        self.insert(address, Owner::ThisHost);
+        self.insert(address.addr().into(), Owner::ThisHost);
+        if address.prefix_len() + 1 < address.max_prefix_len() {
+            // The lowest address is the subnet-router anycast address of IPv6, and a broadcast address before Linux 5.14.
+            let broadcast = address.addr().is_ipv4().then(|| address.broadcast());
+            for shared in broadcast.into_iter().chain([address.network()]) {
+                self.shared_addresses.entry(shared).or_default().insert(address.addr());
+            }
+        }
+    }
+
+    /// Returns this host's own addresses for which the broadcast or anycast address `ip` stands.
+    pub fn host_behind(&self, ip: IpAddr) -> impl Iterator<Item = IpAddr> + '_ {
+        self.shared_addresses.get(&ip).into_iter().flatten().copied()
+    }
+
+    pub fn is_at_another_site(&self, ip: IpAddr) -> bool {
+        self.owners_of(ip).is_some_and(|owners| !owners.contains(&Owner::ThisHost))
+    }
+
+    /// Returns whether `ip` belongs to this restricted member, and not to this host or an administrator as well.
+    pub fn belongs_to(&self, member: PeerId, ip: IpAddr) -> bool {
+        let is_restricted = |owner: &Owner| matches!(owner, Owner::Peer(peer) if peer.is_restricted());
+        self.owners_of(ip)
+            .is_some_and(|owners| owners.contains(&Owner::Peer(member)) && owners.iter().all(is_restricted))
+    }
+
+    fn owners_of(&self, ip: IpAddr) -> Option<&BTreeSet<Owner>> {
+        let ip = ip.to_canonical();
+        self.prefix_lengths.iter().rev().find_map(|length| self.owners.get(&IpNet::new(ip, *length).ok()?.trunc()))
+    }
+}

@@ -1,0 +1,99 @@
+//! Reads the routes that other programs have given the host, and asks the kernel where an address leads.
+
+use super::{
+    failed, netlink,
+    route::{self, gateway},
+    rtnl::{Rtnl, address_family, attribute, opaque},
+};
+use arctic_core::{
+    routing::{KernelRoute, NextHop, is_default_route, overlap, private_ranges},
+    wire::ip,
+};
+use arctic_host::kernel::{Family, KernelError};
+use ipnet::IpNet;
+use rtnetlink::{
+    RouteMessageBuilder,
+    packet_core::Emitable,
+    packet_route::route::{RouteAttribute, RouteHeader, RouteMessage, RouteProtocol, RouteType},
+};
+use std::net::IpAddr;
+
+/// Lists the default routes and the routes for private networks, of all tables except Arctic's. The others are dropped
+/// before they are decoded, because the host may hold a full BGP feed.
+pub(crate) fn read(rtnl: &Rtnl) -> Result<Vec<KernelRoute>, KernelError> {
+    let keep = |route: &[u8]| {
+        let Ok(header) = RouteHeader::parse(route) else { return false };
+        let dest = route.get(header.buffer_len()..).and_then(|rest| netlink::attribute(rest, libc::RTA_DST));
+        listed_network(&header, dest).is_some()
+    };
+    let mut found = vec![];
+    for family in Family::BOTH {
+        let all = query(family).build();
+        let routes = rtnl.list_where("reading routes", keep, |handle| handle.route().get(all.clone()).execute())?;
+        found.extend(routes.iter().filter_map(parse));
+    }
+    Ok(found)
+}
+
+/// Returns a route if it is one that [`read`] lists.
+pub(crate) fn parse(route: &RouteMessage) -> Option<KernelRoute> {
+    let dest = route.attributes.iter().find_map(|attribute| match attribute {
+        RouteAttribute::Other(other) => opaque::bytes(other, libc::RTA_DST),
+        _ => None,
+    });
+    let network = listed_network(&route.header, dest.as_deref())?;
+    let hops = attribute!(route.attributes, RouteAttribute::MultiPath).into_iter().flatten();
+    let hops = hops.map(|hop| NextHop { link: hop.interface_index, gateway: gateway(&hop.attributes) });
+    Some(KernelRoute {
+        network,
+        table: route::table_of(route)?,
+        metric: attribute!(route.attributes, RouteAttribute::Priority).copied().unwrap_or(0),
+        next_hops: hops.chain(only_hop(route)).collect(),
+    })
+}
+
+fn listed_network(header: &RouteHeader, dest: Option<&[u8]>) -> Option<IpNet> {
+    let family = Family::BOTH.into_iter().find(|family| address_family(*family) == header.address_family)?;
+    let address = dest.map_or(Some(family.everything().addr()), ip::address)?;
+    let network = IpNet::new(address, header.destination_prefix_length).ok()?;
+    let is_foreign =
+        header.kind == RouteType::Unicast && u8::from(header.protocol) != arctic_host::kernel::POLICY_PROTOCOL;
+    (is_foreign && (is_default_route(network) || private_ranges().any(|range| overlap(range, network))))
+        .then_some(network)
+}
+
+/// Returns the next hop towards another host, or `None` if there is no route to it.
+pub(crate) fn next_hop(rtnl: &Rtnl, ip: IpAddr) -> Result<Option<NextHop>, KernelError> {
+    Ok(look_up(rtnl, ip)?.filter(|route| route.header.kind == RouteType::Unicast).as_ref().and_then(only_hop))
+}
+
+/// Returns whether the kernel delivers packets for `ip` to this host. Besides the addresses of its interfaces, that holds
+/// for broadcast and anycast addresses, and for the networks of `local` routes.
+pub fn is_delivered_locally(ip: IpAddr) -> Result<bool, KernelError> {
+    let rtnl = Rtnl::open().map_err(|e| failed("opening a netlink socket", &e))?;
+    let kind = look_up(&rtnl, ip)?.map(|route| route.header.kind);
+    Ok(matches!(kind, Some(RouteType::Local | RouteType::Broadcast | RouteType::Anycast)))
+}
+
+fn look_up(rtnl: &Rtnl, ip: IpAddr) -> Result<Option<RouteMessage>, KernelError> {
+    let ip = ip.to_canonical();
+    let mut request = query(Family::of(ip)).build();
+    request.header.destination_prefix_length = IpNet::from(ip).prefix_len();
+    request.attributes.push(RouteAttribute::Destination(ip.into()));
+    match rtnl.list("looking up a route", |handle| handle.route().get(request.clone()).execute()) {
+        // These stand for a missing route, and for routes of the types unreachable, prohibit and blackhole.
+        Err(KernelError {
+            errno: Some(libc::ENETUNREACH | libc::EHOSTUNREACH | libc::EACCES | libc::EINVAL), ..
+        }) => Ok(None),
+        found => Ok(found?.pop()),
+    }
+}
+
+/// Returns a request that restricts neither the table, nor the protocol, nor the type of the routes.
+fn query(family: Family) -> RouteMessageBuilder {
+    route::builder(family, 0).protocol(RouteProtocol::Unspec).kind(RouteType::Unspec)
+}
+
+fn only_hop(route: &RouteMessage) -> Option<NextHop> {
+    Some(NextHop { link: *attribute!(route.attributes, RouteAttribute::Oif)?, gateway: gateway(&route.attributes) })
+}
