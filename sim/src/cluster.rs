@@ -4,7 +4,7 @@ use crate::{BlockedAddresses, Names, Operator, SimClock, SimNet, Skew, StreamFau
 use arctic_agent::node::{Config, Node};
 use arctic_cluster::license::{Features, LicenseDocument, Terms, TrustRoots};
 use arctic_core::{
-    model::{CustomerId, LicenseId, Rng, SigningKey, UnixTime},
+    model::{CustomerId, LicenseId, Rng, SigningKey, UnixTime, lock},
     routing::Forwarding,
 };
 use arctic_host::kernel::FakeKernel;
@@ -22,7 +22,7 @@ use std::{
     io,
     path::{Path, PathBuf},
     rc::Rc,
-    sync::Arc,
+    sync::{Arc, Mutex},
     time::{Duration, SystemTime},
 };
 use tempfile::TempDir;
@@ -62,10 +62,16 @@ pub struct SimHost {
     pub streams: Arc<StreamFaults>,
     pub names: Arc<Names>,
     blocked: Arc<BlockedAddresses>,
+    engines: Arc<SimEngines>,
     dir: TempDir,
 }
 
 impl SimHost {
+    /// Returns what the host's engines were last told to forward.
+    pub fn forwarding(&self) -> Arc<Forwarding> {
+        lock(&self.engines.0).as_ref().map(|forwarding| forwarding.borrow().clone()).unwrap_or_default()
+    }
+
     pub fn data_dir(&self) -> &Path {
         self.dir.path()
     }
@@ -105,6 +111,7 @@ impl Cluster {
                 streams: Arc::default(),
                 names: Arc::default(),
                 blocked: Arc::default(),
+                engines: Arc::default(),
                 dir: scratch_directory(),
             };
             let software = HostSoftware {
@@ -115,6 +122,7 @@ impl Cluster {
                 streams: host.streams.clone(),
                 names: host.names.clone(),
                 blocked: host.blocked.clone(),
+                engines: host.engines.clone(),
                 data_dir: host.data_dir().to_owned(),
                 roots: TrustRoots::from_keys([vendor.public()]),
                 starts: Rc::new(Cell::new(0)),
@@ -319,6 +327,7 @@ struct HostSoftware {
     streams: Arc<StreamFaults>,
     names: Arc<Names>,
     blocked: Arc<BlockedAddresses>,
+    engines: Arc<SimEngines>,
     data_dir: PathBuf,
     roots: TrustRoots,
     starts: Rc<Cell<u64>>,
@@ -332,7 +341,7 @@ impl HostSoftware {
             Arc::new(SimNet { faults: self.streams, names: self.names, blocked: self.blocked }),
             self.kernel,
             Arc::new(SimClock { skew: self.skew }),
-            Arc::new(SimEngines),
+            self.engines,
             derive(self.seed, &self.name, start),
         );
         let config = Config { data_dir: self.data_dir, default_name: self.name, ..Config::default() };
@@ -377,7 +386,8 @@ pub(crate) fn derive(seed: u64, label: &str, n: u64) -> [u8; 32] {
 }
 
 /// Stub engines that accept every configuration and carry no traffic, because packets are not simulated.
-struct SimEngines;
+#[derive(Default)]
+struct SimEngines(Mutex<Option<watch::Receiver<Arc<Forwarding>>>>);
 
 impl Engines for SimEngines {
     fn start(
@@ -385,13 +395,12 @@ impl Engines for SimEngines {
         _setup: EngineSetup,
         forwarding: watch::Receiver<Arc<Forwarding>>,
     ) -> BoxFuture<'_, io::Result<Box<dyn RunningEngines>>> {
-        Box::pin(async move { Ok(Box::new(Idle { _forwarding: forwarding }) as Box<dyn RunningEngines>) })
+        *lock(&self.0) = Some(forwarding);
+        Box::pin(async move { Ok(Box::new(Idle) as Box<dyn RunningEngines>) })
     }
 }
 
-struct Idle {
-    _forwarding: watch::Receiver<Arc<Forwarding>>,
-}
+struct Idle;
 
 impl RunningEngines for Idle {
     fn intercept_ports(&self) -> InterceptPorts {

@@ -13,6 +13,7 @@ mod operator;
 pub mod planted;
 mod processes;
 mod seeds;
+pub mod stolen;
 mod streams;
 pub mod tickless;
 mod trace;

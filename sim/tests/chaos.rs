@@ -5,7 +5,7 @@ use sim::{twin_run, twin_run_with};
 use std::time::Duration;
 
 const SEEDS: std::ops::Range<u64> = 1..4;
-const SHORT: Shape = Shape { chaos: Duration::from_secs(60), nodes: None };
+const SHORT: Shape = Shape { chaos: Duration::from_secs(60), nodes: None, checks_containment: false };
 
 #[test]
 fn every_invariant_holds_after_random_faults() {

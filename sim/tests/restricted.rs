@@ -1,119 +1,22 @@
 //! Tests that root on a restricted member cannot change anything of the other members (sites.md §3).
 
 use arctic_core::{
-    model::{
-        ClientId, ClusterId, PeerId, Rng, ScopeSet, Secret, ServiceBody, ServiceId, Signature, SigningKey, UnixTime,
-    },
-    wire::{
-        gossip::{Digest, Digests, PushRequest, Records},
-        record::{Record, Voucher, kind},
-        request::{OnBehalf, SignedRequest},
-    },
+    model::{ClientId, ScopeSet, Secret},
+    wire::request::OnBehalf,
 };
-use base64::{Engine, engine::general_purpose::STANDARD};
 use serde_json::{Value, json};
-use sim::{AgentResponse, Cluster, EPOCH, Operator, Options, twin_run};
-use std::{path::Path, sync::Arc, time::Duration};
+use sim::{
+    AgentResponse, Cluster, Operator, Options,
+    stolen::{Root, identity, parsed},
+    twin_run,
+};
+use std::time::Duration;
 
 const SEEDS: std::ops::Range<u64> = 1..3;
 const ADMINISTRATORS: [&str; 2] = ["n1", "n2"];
 const BRANCH: &str = "n3";
 const STRANGER: &str = "n4";
 const SOON: Duration = Duration::from_secs(60);
-
-fn now() -> UnixTime {
-    EPOCH.plus(turmoil::sim_elapsed().unwrap_or_default())
-}
-
-fn parsed<T: std::str::FromStr>(text: &Value) -> T {
-    text.as_str().and_then(|text| text.parse().ok()).unwrap_or_else(|| panic!("cannot parse {text}"))
-}
-
-fn any_digests() -> Digests {
-    let [peers, services, credentials, revocations, cluster] = [Digest([0; 32]); 5];
-    Digests { peers, services, credentials, revocations, cluster }
-}
-
-async fn identity(op: &Operator, host: &str) -> Value {
-    op.get(host, "/v1/cluster/identity").await.expect(200)
-}
-
-/// Root on the restricted member, who has its key.
-struct Root {
-    id: PeerId,
-    key: SigningKey,
-    rng: Rng,
-}
-
-impl Root {
-    fn of(data_dir: &Path, seed: u64) -> Self {
-        let file: Value = serde_json::from_slice(&std::fs::read(data_dir.join("peer.key")).unwrap()).unwrap();
-        let key = SigningKey::from_seed(STANDARD.decode(file["seed"].as_str().unwrap()).unwrap().try_into().unwrap());
-        Self { id: parsed(&file["peer_id"]), key, rng: Rng::from_seed([seed as u8; 32]) }
-    }
-
-    async fn post(
-        &mut self,
-        op: &Operator,
-        host: &str,
-        path: &str,
-        body: Value,
-        client: Option<&OnBehalf>,
-    ) -> AgentResponse {
-        let (target, text) = (parsed(&identity(op, host).await["peer_id"]), body.to_string());
-        let (timestamp, nonce, sender) = (now(), self.rng.bytes(), self.id);
-        let request = SignedRequest {
-            method: "POST",
-            path,
-            body: text.as_bytes(),
-            timestamp,
-            nonce,
-            sender,
-            target,
-            on_behalf: client,
-        };
-        op.with_headers(request.headers(&self.key)).post_with(host, path, body, None).await
-    }
-
-    fn sign(&self, kind: &str, id: impl ToString, body: Value) -> Record {
-        Record::sign(&self.key, self.id, kind, &id.to_string(), 1_000_000, body).unwrap()
-    }
-
-    /// Returns records that would each change the cluster if an administrator had signed them.
-    fn forgeries(&mut self, victim: &Value, stranger: &Value, client: ClientId, service: ServiceId) -> Vec<Record> {
-        let (victim_id, at): (PeerId, _) = (parsed(&victim["peer_id"]), now());
-        let revocation = |peer: PeerId, key: &Value, reason| json!({"peer_id": peer, "public_key": key, "reason": reason, "revoked_at": at});
-        let mut voucher = Voucher {
-            subject_peer_id: parsed(&stranger["peer_id"]),
-            subject_public_key: parsed(&stranger["public_key"]),
-            subject_endpoints: vec![format!("{STRANGER}:8080").parse().unwrap()],
-            customer_id: parsed(&stranger["customer_id"]),
-            issuer_peer_id: self.id,
-            issued_at: at,
-            expires_at: at.plus(SOON * 60),
-            signature: Signature([0; 64]),
-        };
-        voucher.signature = voucher.transcript().sign(&self.key);
-        let (cluster, invented, its_key) =
-            (ClusterId::from_bytes([0; 16]), PeerId::mint(at, &mut self.rng), SigningKey::from_seed([9; 32]));
-        let by_invented =
-            |id: PeerId, body| Record::sign(&its_key, invented, kind::REVOCATION, &id.to_string(), 1, body).unwrap();
-        vec![
-            self.sign(kind::REVOCATION, victim_id, revocation(victim_id, &victim["public_key"], "deleted")),
-            self.sign(kind::REVOCATION, self.id, revocation(self.id, &victim["public_key"], "deactivated")),
-            self.sign(kind::REVOCATION, client, json!({"client_id": client, "reason": "revoked", "revoked_at": at})),
-            self.sign(kind::VOUCHER, voucher.subject_peer_id, json!(voucher)),
-            self.sign(kind::CLUSTER, cluster, json!({"cluster_id": cluster, "created_at": at, "client_id": client})),
-            self.sign(kind::ADMISSION, "mode", json!({"mode": "license", "changed_at": at, "lifts": []})),
-            self.sign(kind::LOCK, "lease", json!({"holder_peer": self.id})),
-            self.sign(kind::SERVICE, service, json!(ServiceBody::plain("stolen", self.id, victim_id, at))),
-            self.sign(kind::POLICY, victim_id, json!({"rules": [], "peers": {}})),
-            self.sign(kind::SITE, victim_id, json!({"advertise": [], "accept_routes": false})),
-            by_invented(invented, revocation(invented, &json!(its_key.public()), "deactivated")),
-            by_invented(victim_id, revocation(victim_id, &victim["public_key"], "deleted")),
-        ]
-    }
-}
 
 /// Returns what an administrator sees of the cluster, without the restricted member's own objects.
 async fn state(op: &Operator, host: &str) -> Value {
@@ -182,9 +85,7 @@ fn a_restricted_member_changes_nothing_of_others_through_the_api_or_with_records
 
                 for record in root.forgeries(&victim, &stranger, client, service) {
                     let attempt = format!("{:?}", record.key);
-                    let records = Records::shared(vec![Arc::new(record)]);
-                    let push = json!(PushRequest { instance: String::new(), records, hops: 1, digests: any_digests() });
-                    let reply = root.post(&op, "n1", "/v1/gossip/push", push, None).await;
+                    let reply = root.push(&op, "n1", record).await;
                     assert_eq!(reply.expect(200)["dropped"], 1, "{attempt}");
                     assert_unchanged(&op, &before, &attempt).await;
                 }
@@ -251,4 +152,9 @@ fn an_invitation_for_a_restricted_member_does_not_admit_an_administrator() {
             assert!(joined.body["error"].to_string().contains("waiting for approval"), "{joined:?}");
         });
     });
+}
+
+#[test]
+fn a_stolen_member_changes_no_traffic_of_others() {
+    twin_run("a_stolen_member_changes_no_traffic_of_others", SEEDS, sim::chaos::containment::check);
 }

@@ -9,7 +9,7 @@ use sim::{
 use std::{ops::Range, time::Duration};
 
 const SEEDS: Range<u64> = 1..21;
-const SHORT: Shape = Shape { chaos: Duration::from_secs(15), nodes: Some(3) };
+const SHORT: Shape = Shape { chaos: Duration::from_secs(15), nodes: Some(3), checks_containment: false };
 
 #[test]
 fn runs_of_production_nodes_are_equal_in_two_processes() {

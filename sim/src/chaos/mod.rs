@@ -1,6 +1,7 @@
 //! Runs production nodes under random faults. Each seed draws the faults, and an operator keeps writing and remembers
 //! what was acknowledged. After the faults have ended, every invariant must hold within a time limit.
 
+pub mod containment;
 mod errands;
 mod faults;
 mod injector;
@@ -77,11 +78,13 @@ pub struct Shape {
     pub chaos: Duration,
     /// The number of nodes in the simulated cluster. With `None`, a number from 3 to 6 is chosen at random.
     pub nodes: Option<usize>,
+    /// Whether the seed also runs a second cluster, in which a restricted member is stolen.
+    pub checks_containment: bool,
 }
 
 impl Default for Shape {
     fn default() -> Self {
-        Self { chaos: CHAOS, nodes: None }
+        Self { chaos: CHAOS, nodes: None, checks_containment: true }
     }
 }
 
@@ -94,7 +97,7 @@ pub fn run(seed: u64) -> ChaosReport {
 /// Simulates a cluster under the random faults that `seed` generates, and calls `joined` after the nodes have formed
 /// the cluster and before the first fault.
 pub fn run_from_joined(seed: u64, joined: impl Fn()) -> ChaosReport {
-    run_with(seed, Shape::default(), |_| true, joined)
+    run_with(seed, Shape { checks_containment: false, ..Shape::default() }, |_| true, joined)
 }
 
 /// Simulates one seed, injecting only those of its faults whose list position the predicate `keep` accepts.
@@ -104,7 +107,12 @@ pub fn run_part(seed: u64, shape: Shape, keep: impl Fn(usize) -> bool) -> ChaosR
 
 fn run_with(seed: u64, shape: Shape, keep: impl Fn(usize) -> bool, joined: impl Fn()) -> ChaosReport {
     let mut outcome = ChaosReport { seed, chaos: shape.chaos, ..ChaosReport::default() };
-    let ended = catch_unwind(AssertUnwindSafe(|| play(&mut outcome, shape, keep, joined)));
+    let ended = catch_unwind(AssertUnwindSafe(|| {
+        play(&mut outcome, shape, keep, joined);
+        if shape.checks_containment && outcome.violated.is_empty() {
+            containment::check(seed);
+        }
+    }));
     if let Err(panic) = ended {
         outcome.violated.push(format!("panic: {}", panic_text(panic.as_ref())));
     }
