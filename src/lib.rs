@@ -1,8 +1,8 @@
 //! Arctic: an agent that speeds up and encrypts traffic between sites, and its CLI.
 //!
 //! This crate holds the two programs and the license keys of the build. Everything else is in the crates under `src/crates`,
-//! whose modules it re-exports. docs/internals/architecture.md explains how they work together, and docs/glossary.md
-//! defines the terms.
+//! from which it re-exports the items that are listed below. CONTRIBUTING.md says what is promised about those.
+//! docs/internals/architecture.md explains how the crates work together, and docs/glossary.md defines the terms.
 //!
 //! # Crates
 //!
@@ -49,10 +49,10 @@
 //! | Where is a route validated? | In `check_route` of `model/service.rs`, for both the API and compose. |
 //! | Where is a route stored and ordered? | `store/services.rs` stores it with its service, and `routing::CompiledRoute` orders it. |
 //! | Where does a route become an nftables rule? | `reconcile/desired.rs` turns it into a capture, and `kernel/captures.rs` into a rule. |
-//! | How does an offer become a route? | `routing/offers.rs` judges it, and `node/cluster/sites.rs` writes the automatic service. |
+//! | How does an offer become a route? | `membership/containment.rs` and `routing/offers.rs` judge it, and `node/cluster/sites.rs` writes the automatic service. |
 //! | Where is a policy enforced? | In `Forwarding::check_policy`, which both the proxy's exit and the tunnel's gate call. |
 //! | What happens when a gossip record arrives? | `gossip/admit.rs` validates it, and `Member::commit` in `membership/member.rs` stores it. |
-//! | Which path leads to a peer? | `link` of `arctic-cluster` chooses it, and `node/reachability` opens it. |
+//! | Which TCP path leads to a peer? | `link` of `arctic-cluster` chooses it, and `node/reachability` opens it. |
 //! | Which uplink does a packet take? | `node/uplinks` chooses the preferred one, and `kcp/session/scheduler.rs` spreads streams. |
 //! | How is packet loss detected? | In `kcp/loss.rs` of `arctic-transport`. |
 //! | Where does a service get its interface? | `reconcile/network.rs` plans it, and `interface.rs` of `arctic-linux` creates it. |
@@ -80,19 +80,49 @@
 //! - No lock is held across an await, no queue is unbounded, and no retry is unlimited.
 
 #![forbid(unsafe_code)]
-
-pub use arctic_agent::{api, reconcile, store, ui};
-pub use arctic_cli::compose;
-pub use arctic_cluster::{gossip, handshake, lock, membership};
-pub use arctic_core::{dhcp, model, routing, wire};
-pub use arctic_dataplane as dataplane;
-pub use arctic_host::{env, kernel};
+#![allow(deprecated, reason = "released names stay exported after they are deprecated")]
 
 pub mod license;
 
+/// The HTTP API.
+pub mod api {
+    pub use arctic_agent::api::{
+        Api, CredentialView, FlowView, NO_PASS_YET, PeerView, RouteView, ServiceTrafficView, ServiceView, TrafficView,
+        may_fail_over,
+    };
+    pub mod responses {
+        pub use arctic_agent::api::responses::{
+            AddedRoutes, AddedRoutesView, Admission, AdmissionView, Applied, AppliedView, AuditEntry, AuditEntryView,
+            AuditList, AuditListView, Bootstrapped, BootstrappedView, Candidate, CandidateView, Check, CheckList,
+            CheckListView, CheckView, ClearedLock, ClearedLockView, ClusterInit, ClusterInitView, ClusterLock,
+            ClusterLockView, ClusterStatus, ClusterStatusView, Condition, ConditionView, Confirmed, ConfirmedView,
+            ConnectionTest, ConnectionTestView, Credential, CredentialList, CredentialListView, CredentialView,
+            ErrorBody, ErrorView, Event, EventView, Explanation, ExplanationView, Field, Finding, FindingView, Flow,
+            FlowList, FlowListView, FlowView, FromJson, Identity, IdentityView, LicenseState, LicenseStateView,
+            Liveness, LivenessView, LockState, LockStateView, Malformed, Measurement, MeasurementView, NewCredential,
+            NewCredentialView, NewInvitation, NewInvitationView, NewPendingChange, NewPendingChangeView, Notices,
+            NoticesView, Offer, OfferView, Peer, PeerHistory, PeerHistoryView, PeerInterval, PeerIntervalView,
+            PeerList, PeerListView, PeerSummary, PeerSummaryView, PeerView, PendingChange, PendingChangeView,
+            PendingList, PendingListView, Perf, PerfView, Ping, PingView, Plane, PlaneView, Policy, PolicyRule,
+            PolicyRuleView, PolicyView, Readiness, ReadinessCheck, ReadinessCheckView, ReadinessView, Registry,
+            RegistryView, Response, RotatedCredential, RotatedCredentialView, Route, RouteList, RouteListView,
+            RouteView, Service, ServiceList, ServiceListView, ServiceTraffic, ServiceTrafficView, ServiceView,
+            SharedCredential, SharedCredentialView, Site, SiteList, SiteListView, SiteView, Synced, SyncedView, Token,
+            TokenView, Traffic, TrafficList, TrafficListView, TrafficView, Unapplied, UnappliedView, Uplink,
+            UplinkList, UplinkListView, UplinkView, Usage, UsageView, WaitingHost, WaitingHostList,
+            WaitingHostListView, WaitingHostView, json_key, key,
+        };
+    }
+    pub mod tls {
+        pub use arctic_agent::api::tls::{
+            CLI_PROTOCOL, CertificateError, api_certificate, identity_key_in, supplied_certificate,
+        };
+    }
+}
+
 /// The operator's commands.
 pub mod cli {
-    pub use arctic_cli::cli::*;
+    pub use arctic_cli::cli::{AgentCommand, Cli, Command, command, parse};
 
     /// Runs a command with the license keys of this build.
     pub fn run(cli: &Cli) -> std::process::ExitCode {
@@ -100,18 +130,170 @@ pub mod cli {
     }
 }
 
+/// Compose files, and the plans that are made from them.
+pub mod compose {
+    pub use arctic_cli::compose::{
+        Change, ClusterFile, Contact, Counts, Diagnostic, Document, Export, FALLBACKS, Field, FieldChange, Interface,
+        Lane, Live, LivePeer, LiveRoute, LiveService, Need, Peer, Plan, Route, RouteChange, Rules, SCHEMA_LINE,
+        SavedPlan, Service, Severity, Site, Step, Symbol, Table, TextSpan, Uplink, View, Work, dot, export, format,
+        left_alone, mermaid, parse, peer_ids, plan, read, schema, stages, steps, text_scalar,
+    };
+}
+
+/// The engines that carry traffic.
+pub mod dataplane {
+    pub use arctic_dataplane::{
+        Called, Counters, Engine, EngineError, LinuxEngines, Refusal, ServiceCounters, TunnelRefusal, examine_answers,
+    };
+    pub mod iptun {
+        pub use arctic_dataplane::iptun::{Gate, INNER_MTU, Outbox, Passed, Received, Sessions, Stop, TunnelRefusal};
+    }
+}
+
+/// The DHCP client of service interfaces.
+pub mod dhcp {
+    pub use arctic_core::dhcp::{Answering, Asking, Client, Lease, Malformed, Question, Reject, ServerMessage, To};
+}
+
+/// The traits for everything outside the process.
+pub mod env {
+    pub use arctic_host::env::{
+        BoxFuture, BoxListener, BoxStream, Carried, Choice, Clock, CutOff, Delivered, Detours, Dialled, Echo,
+        EchoError, EngineSetup, Engines, Env, Flow, FlowEnds, FlowFilter, Flows, InterceptPorts, Listener,
+        MeasuredStream, Net, NotOpened, Questions, Randomness, ReachRetired, RunningEngines, ServiceTraffic, Stream,
+        SystemClock, Throttle, Traffic, TunnelLoss, TunnelMtu, TunnelState, UsageMeter, UsageSource, system_seed,
+    };
+}
+
+/// The replication of records.
+pub mod gossip {
+    pub use arctic_cluster::gossip::{
+        CallFailed, Drops, EVENTS_MAX, Event, Facts, Gossip, HEARTBEAT_ALL_PEERS, HEARTBEAT_FANOUT_PEERS,
+        HEARTBEAT_INTERVAL, Local, PUSH_ALL_PEERS, PUSH_FANOUT_PEERS, PUSH_QUIET, PeerView, Refusal, RegistryState,
+        Reject, RevocationStatus, Revocations, SILENCE_LIMIT, Transmit,
+    };
+}
+
+/// The handshake with which hosts become peers.
+pub mod handshake {
+    pub use arctic_cluster::handshake::{
+        ANSWER_TIMEOUT, ATTEMPT_OFFSETS, Accepted, Asking, CONNECT_TIMEOUT, Direction, Event, Failure, Ground,
+        HandshakeCall, Here, INVITATION_LIFETIME, INVITATIONS_MAX, Initiator, Invitations, Inviter, KnownPeers,
+        LicenseCheck, Local, PeerLicense, PendingReverse, Purpose, RESERVED_SESSIONS, REVERSE_BUDGET, Reason, Refusal,
+        Reply, Request, Responder, ReverseAnswer, SESSION_LIFETIME, SESSIONS_MAX, SESSIONS_PER_SOURCE_MAX,
+        SPENT_CHALLENGES_MAX, SourcePrefix, Target, Tried, VOUCHER_LIFETIME, WaitingHost, WaitingHosts, accept_voucher,
+        is_let_in, issue_voucher, judge_again,
+    };
+}
+
 /// The state machines of the IP tunnel.
 pub mod iptun {
-    pub use arctic_transport::{Way, iptun::*};
+    pub use arctic_transport::Way;
+    pub use arctic_transport::iptun::{
+        Denied, Gate, INNER_MTU, Outbox, Passed, Received, Sessions, Stop, TunnelRefusal,
+    };
+    pub mod flows {
+        pub use arctic_transport::iptun::flows::FlowKey;
+    }
+    pub mod gate {
+        pub use arctic_transport::iptun::gate::{Denied, Forbids, Gate, Passed, Stop, TunnelRefusal};
+    }
+    pub mod outbox {
+        pub use arctic_transport::iptun::outbox::{Envelope, Outbox};
+    }
+    pub mod packet {
+        pub use arctic_transport::iptun::packet::{Ecn, End, Header, Part, Role, too_big};
+    }
+    pub mod paths {
+        pub use arctic_transport::iptun::paths::{Path, Port};
+    }
+    pub mod sessions {
+        pub use arctic_transport::iptun::sessions::{Answer, PathState, Received, Sessions};
+    }
+    pub mod train {
+        pub use arctic_transport::iptun::train::{FRAME_MAX_BYTES, Pieces, Trains};
+    }
+}
+
+/// The kernel state that Arctic owns, as data.
+pub mod kernel {
+    pub use arctic_host::kernel::{
+        ANSWERS_GROUP, Action, Barrier, BarrierHook, Base, BoxFuture, Capture, Chain, ChainKind, Covers, DHCP_PORTS,
+        DefaultRoute, Elements, Expression, Family, Fingerprint, FlowFilter, ForeignRule, FramePort, Hints, Hook,
+        HostFacts, HostSetting, HostView, Intercept, Interface, InterfaceChange, IpForwarding, Jump, Kernel,
+        KernelError, Key, LIVENESS_REFRESH, LIVENESS_TIMEOUT, LOOPBACK, Link, MACVLAN, Mac, MarkMask, Match,
+        NEIGHBOUR_DISCOVERY, Neighbours, Owned, POLICY_PLACES, POLICY_PROTOCOL, POLICY_TABLES, PeerSocket,
+        PolicyChange, PolicyItem, PolicyRouting, PolicyRule, Rule, Ruleset, SamplePacket, Set, SettingsChange, Shape,
+        TABLE_CAPTURE, TABLE_TCP, TABLE_TUNNEL, TABLE_TUNNEL_DEVICE, Table, Taken, TrackedFlow, Tunnel, UplinkFacts,
+        VOUCHED_FOR, VOUCHING_PRIORITY, alias_network, onward_network, place_before,
+    };
+    pub mod sets {
+        pub use arctic_host::kernel::sets::{
+            DHCP, LIVENESS, MARKS, NOT_FORWARDED, PEERS_V4, PEERS_V6, VOUCHED_V4, VOUCHED_V6, vouched,
+        };
+    }
+}
+
+/// The cluster lock.
+pub mod lock {
+    pub use arctic_cluster::lock::{ASKED_LIFETIME, ActiveLease, CLEARING_MEMORY, Lock, Unsound};
+}
+
+/// The rules of membership.
+pub mod membership {
+    pub use arctic_cluster::membership::{
+        APPROVAL_LIFETIME, Acceptance, AddressHistory, Attempts, Author, AutomaticPlan, Birth, BootstrapNames,
+        BootstrapRecords, By, ClusterFacts, Credential, Departure, Detour, FirstWords, FollowUp, HandshakeContext,
+        HostAddresses, IDENTITY_CONFLICT_HINT, IdentityConflict, JOINS_AT_ONCE_MAX, Kept, KeptService, Ledger,
+        LedgerView, Member, ModeChange, NewCredential, OfferState, Origin, Own, OwnSettings, PeerRow, PendingConfirm,
+        Places, Put, RENEWAL_PAUSE, RENEWAL_PAUSE_MAX, ROTATION_OVERLAP, Reached, Restored, Then,
+        VOUCHER_CHECK_INTERVAL, Whereabouts, accept, admission_mode, approve_key, approve_restricted_key, begin_anew,
+        creator_of, delete_service_of_departed, discovered, end_approval, facts, follow_host, forget, forget_unvouched,
+        grounds, handshake_context, has_restricted_members, issue_credential, keep_services, learn_own_endpoints,
+        leave, merge_records, mode_change, peer_was_revoked, plan_automatic_services, publish_settings,
+        published_policy, read_service, remove_peer, renew_vouchers, restore_services, resume_writing,
+        retire_revoked_credentials, revoke_credential, revoked_clients, rewrite_record, rotate_credential,
+        set_admission_mode, shared_credential, sites, start_new_cluster, take_grounds, trim_tombstones, withdraw_trust,
+        write_anew,
+    };
+}
+
+/// The values that all parts share.
+pub mod model {
+    pub use arctic_core::model::{
+        ApiAccess, BANDWIDTH_MAX_MBPS, Check, CidrError, ClientId, ClusterId, Code, Contradiction, CustomerId,
+        DEFAULT_API_PORT, DataPorts, Denial, Destination, ENDPOINTS_MAX, EncodingError, Endpoint, EndpointError,
+        EndsError, Family, FindPeer, Finding, Findings, FlowCarrier, FlowState, HAS_STUB_SIGNATURES, IdError,
+        Invitation, InvitationError, KeyError, LicenseId, LossTotals, Mono, NAME_MAX_CHARS, NameError, NamedUplink,
+        OF_AGENT, OF_HOST, OFFERS_MAX, POLICY_RULES_MAX, PORTS_MAX, PeerId, PeerSettings, PeerStatus, Policy,
+        PolicyError, PolicyPeer, PolicyRule, Ports, PortsError, PublicKey, ROUTES_PER_SERVICE_MAX, Refused, RequestId,
+        Rng, Route, RouteError, RouteId, RouteSettings, SIGNATURE_BYTES, Scope, ScopeSet, Secret, Service, ServiceBody,
+        ServiceId, ServiceSettings, ServiceState, Signature, SigningKey, SiteSettings, TARGETS_PER_SERVICE_MAX, Tally,
+        TimeError, Transport, UPLINKS_MAX, UnixTime, UnknownScope, UnknownTransport, Uplink, UplinkPaths, UplinkRole,
+        Usage, UsageByPeer, VERSION, Verdict, Way, X25519Public, alias_network, allowance_text, as_text, build,
+        check_ends, check_peer_name, check_route, check_service_name, clip, decode, default_priority, examined,
+        fixed_base64, hex, interface_name, ip_header_bytes, json_as_text, json_words, lock, looks_like_id, name_key,
+        nearest, never_captured, onward_network, parse_allowance, parse_host_cidr, parse_offer, parse_route_cidr,
+        parse_whole, same_name, set_build, shell_word, special_networks, whole_number, with_causes, without_quotes,
+        words,
+    };
 }
 
 /// The control plane of an agent: its lifecycle, and the tasks that do I/O for its state machines.
 pub mod node {
-    pub use arctic_agent::node::*;
-
+    pub use arctic_agent::node::{
+        AddPeer, Added, AuditEntry, BootstrapRequest, Bootstrapped, CONFIRM_MAX, CONFIRM_MIN, CallError, ClusterInit,
+        ClusterView, Config, ConfigError, DataDirError, EVENT_TYPES, Event, EventLog, Examined, History, Identity,
+        IdentityError, Invited, LockOptions, LockView, LogFormat, MAYBE_DONE_HINT, Measured, NewEvent, News, Node,
+        Numbered, OfferStatus, OnStop, PathPerf, PeerAnswer, PeerCall, PeerHealth, PerfOptions, Plane, RecoveryToken,
+        RunError, SETTINGS, SWITCHED_PROTOCOL, SeenOffer, StartError, Switched, SyncOutcome, check_data_dir,
+        clear_kernel_state, is_public_address, lock_data_dir, made_in, notify_stopping, stored_membership,
+    };
     /// Backups of one host.
     pub mod backup {
-        pub use arctic_agent::node::backup::*;
+        pub use arctic_agent::node::backup::{
+            BackupSummary, HostBackup, HostBackupError, RestoreOutcome, inspect, open, restore_from, save, save_with,
+        };
 
         use crate::license::TrustRoots;
         use std::path::{Path, PathBuf};
@@ -124,20 +306,212 @@ pub mod node {
             Ok((backup.summary, outcome.kept))
         }
     }
-
     /// `arctic agent run`: the agent on a real host.
     pub mod daemon {
-        pub use arctic_cli::daemon::*;
+        pub use arctic_cli::daemon::{DaemonError, claim, clear_kernel, clear_kernel_of};
 
         /// Runs the agent with the license keys of this build. It takes over from the process `replaces`, if one is given.
         pub async fn run(replaces: Option<u32>) -> Result<(), DaemonError> {
             arctic_cli::daemon::run(replaces, crate::license::TrustRoots::embedded().into()).await
         }
+        pub mod ports {
+            pub use arctic_cli::daemon::ports::{Available, Port};
+        }
+        pub mod preflight {
+            pub use arctic_cli::daemon::preflight::{Obstacle, check, stored_membership};
+        }
+        pub mod settings_file {
+            pub use arctic_cli::daemon::settings_file::{PATH, PATH_SETTINGS, Problem, SettingsFile, is_setting};
+        }
+    }
+    pub mod handover {
+        pub use arctic_agent::node::handover::{
+            Abandoned, Handover, NewProcess, Other, Running, State, agent_processes,
+        };
     }
 }
 
 /// Access to Linux (netlink, sockets and the TUN device), and process-wide helpers such as logging.
 pub mod os {
-    pub use arctic_host::{log, race, recent, system::*};
-    pub use arctic_linux::*;
+    pub use arctic_host::system::{free_bytes, may_write, own_user};
+    pub use arctic_linux::{
+        Duplicator, HostClaim, LinuxKernel, Repeater, open_files_max, raise_open_files, since_boot,
+    };
+    pub mod answers {
+        pub use arctic_linux::answers::{Answers, Received, SynAck, other_listener};
+    }
+    pub mod capability {
+        pub use arctic_linux::capability::{NET_ADMIN, NET_RAW, has};
+    }
+    pub mod datagram {
+        pub use arctic_linux::datagram::{Buffers, Datagrams, Way, path_mtu};
+    }
+    pub mod egress {
+        pub use arctic_linux::egress::applies_to;
+    }
+    pub mod log {
+        pub use arctic_host::log::{JsonLines, Lines, Output, flush};
+    }
+    pub mod names {
+        pub use arctic_linux::names::{bypass_routes, look_up, look_up_anew, look_up_uncached};
+    }
+    pub mod net {
+        pub use arctic_linux::net::{EngineStream, TokioNet, tcp_of, tcp_of_any};
+    }
+    pub mod ports {
+        pub use arctic_linux::ports::{are_exhausted, connect, connect_like};
+    }
+    pub mod race {
+        pub use arctic_host::race::{connect, connect_by, first, plain_socket};
+    }
+    pub mod recent {
+        pub use arctic_host::recent::{LEVELS, LevelGuard, Line, OneLine, Recent, layer, recent};
+    }
+    pub mod sockets {
+        pub use arctic_linux::sockets::{
+            Bbr, BbrPhase, DataSegments, KEEPALIVE, Sending, SendingTime, WAN_BUFFER_BYTES, WAN_SEGMENT_BYTES,
+            WAN_UNSENT_BYTES, abandon, acknowledged_bytes, allow_fragments, bound_arrivals, carried_bytes, congestion,
+            congestion_window_bytes, connect_edge, connect_wan, entered_by, find_rate_anew, finish_sending,
+            has_peer_ended, has_route, last_acknowledged, local_addresses, loopback_datagrams, memory_bytes,
+            offers_bbr, out_of_order_memory, path_mtu, probe_soon, restart_congestion_control, round_trip, segments,
+            send_plainly, set_keepalive_time, set_priority, set_rate_max, set_receive_buffer, set_reset_on_drop,
+            set_unsent_max, set_user_timeout, set_wan_keepalive, set_window, shortest_round_trip,
+            transparent_edge_socket, transparent_listener, try_read_wan, tune_edge, unacknowledged_bytes, unanswered,
+            undelivered_bytes, unread_bytes, usage_collector, wan_datagrams, wan_datagrams_after,
+            wan_datagrams_beside_tunnel, wan_listener, yield_to_loss,
+        };
+    }
+    pub mod tun {
+        pub use arctic_linux::tun::{NAME_START, Tun, open_clone_device};
+    }
+}
+
+/// The reconcilers, which apply the records to the kernel and the engines.
+pub mod reconcile {
+    pub use arctic_agent::reconcile::{
+        Candidate, CaptureVerdict, Change, Compiled, Condition, ConditionStatus, Desired, EngineState, Explanation,
+        FirewallStep, FirstPacket, InterfaceFacts, InterfacePlan, InterfaceSpec, InterfaceStep, Marks,
+        PEER_UNREACHABLE, Pace, Plane, Publisher, Reason, Reconcile, Reconciler, ReconcilerStatus, Settings, Source,
+        Status, StoreSource, TARGET_UNREACHABLE, bound_to_tunnel, compile, explain, interface_specs, lacking, plan,
+        plan_interfaces, remove_interfaces,
+    };
+}
+
+/// The choice of a route for a packet.
+pub mod routing {
+    pub use arctic_core::routing::{
+        Bypass, CompiledRoute, Criterion, Declined, Egress, EgressLink, ForwardedService, Forwarding, Mismatch, Offer,
+        Onward, PathMonitor, PathState, Paths, PeerPath, bypasses, choose, covers_among_others, judge_offers,
+        network_of, sort_routes,
+    };
+}
+
+/// The database.
+pub mod store {
+    pub use arctic_agent::store::{
+        Author, BEHIND_HINT, Backup, BackupError, ClusterFacts, HostFiles, PeerRow, Put, Revision, Store, StoreError,
+        Tx, View, drop_foreign_log, remove_database, stored_license,
+    };
+}
+
+/// The files of the dashboard.
+pub mod ui {
+    pub use arctic_agent::ui::{File, INDEX, file};
+}
+
+/// The messages between agents.
+pub mod wire {
+    pub mod applied {
+        pub use arctic_core::wire::applied::{AppliedReply, AppliedRequest, PATH, Unapplied, WAIT_MAX_S};
+    }
+    pub mod canonical {
+        pub use arctic_core::wire::canonical::{CanonicalError, digest, to_canonical};
+    }
+    pub mod channel {
+        pub use arctic_core::wire::channel::{
+            ALPN, Frame, HEAD_BYTES, HEADER_TICKET, HEADER_UNCHANGED, Hello, MalformedFrame, PAYLOAD_MAX_BYTES, Probe,
+            TICKET_MARK, Ticket,
+        };
+    }
+    pub mod detour {
+        pub use arctic_core::wire::detour::{
+            DATAGRAMS_PATH, DatagramPort, Datagrams, HANDSHAKE_REVERSE_PATH, HEADER_CALL_BACK, HEADER_FOR_CALL,
+            HandshakeReverse, READY, RELAY_PATH, REVERSE_PATH, Relay,
+        };
+    }
+    pub mod gossip {
+        pub use arctic_core::wire::gossip::{
+            ANSWER_MAX_PARTS, ASKED_MAX_BRANCHES, ASKED_MAX_PARTS, Content, Digest, Digests, ENDPOINTS_MAX,
+            ENVELOPE_MAX_BYTES, Exchange, Facts, GossipError, Heartbeat, MESSAGE_MAX_BYTES, Malformed, Op,
+            PUSH_HOPS_MAX, PushReply, PushRequest, RECORDS_MAX_BYTES, RECORDS_MAX_COUNT, ReconcileReply,
+            ReconcileRequest, Records, Registry, Reply, Request, VERSION_MAX,
+        };
+        pub mod life {
+            pub use arctic_core::wire::gossip::life::{AGE_MAX, HOPS_MAX, LIVES_MAX, Life, Lives, Tail};
+        }
+        pub mod range {
+            pub use arctic_core::wire::gossip::range::{
+                FANOUT, LEAF_MAX_RECORDS, PATH_DIGITS, Part, Prefix, Salt, Short, ShortHead, TriePath,
+            };
+        }
+    }
+    pub mod handshake {
+        pub use arctic_core::wire::handshake::{
+            BODY_MAX_BYTES, Challenge, ENDPOINTS_MAX, ENDPOINTS_TEXT_MAX_BYTES, ErrorBody, FINISH_PATH, Finish,
+            FinishResponse, IDENTITY_PATH, INIT_MAX_BYTES, INIT_PATH, Identity, Init, InitResponse, InitiatorPart,
+            InvitationId, MEMBERS_MAX, Message, MessageError, PROTOCOL, REFUSAL_SIGNATURE, ResponderPart,
+            SEALED_MAX_BYTES, Sealed, SessionId, bounded_endpoints, conflict_transcript, decode, default_api_port,
+            exchange_digest, heartbeat_answer_transcript, initiator_transcript, refusal_transcript,
+            responder_transcript,
+        };
+    }
+    pub mod invitation {
+        pub use arctic_core::wire::invitation::{
+            LicensePart, REDEEM_PATH, Redeem, Redeemed, request_transcript, transcript,
+        };
+    }
+    pub mod ip {
+        pub use arctic_core::wire::ip::{ICMP, ICMP_V6, TCP, UDP, address, checksum, fold, octets, sum_of};
+    }
+    pub mod lock {
+        pub use arctic_core::wire::lock::{
+            CLEARING_ID, LEASE_ID, Lease, LockBody, LockReply, LockRequest, PATH, PURPOSE_MAX_CHARS, TTL_DEFAULT_S,
+            TTL_MAX_S, TTL_MIN_S, is_purpose,
+        };
+    }
+    pub mod nonces {
+        pub use arctic_core::wire::nonces::{NONCE_BYTES, NONCES_PER_PEER_MAX, NonceMemory, NonceRefusal, mint_nonce};
+    }
+    pub mod perf {
+        pub use arctic_core::wire::perf::{Arrived, BLOCK_BYTES, MBPS_MAX, PERF_PATH, Perf, SECONDS_MAX, Sent};
+    }
+    pub mod record {
+        pub use arctic_core::wire::record::{
+            AdmissionBody, AdmissionMode, AnsweredRevocation, ApprovalBody, ClusterBody, CredentialBody, Deactivation,
+            DepartureBody, FloorBody, ID_MAX_BYTES, KIND_MAX_BYTES, LiftedRecord, PeerBody, RECORD_MAX_BYTES,
+            ReadmissionBody, Record, RecordError, RecordHead, RecordKey, RevocationBody, RevocationReason,
+            SecretDigest, SiteBody, Voucher,
+        };
+        pub mod kind {
+            pub use arctic_core::wire::record::kind::{
+                ADMISSION, APPROVAL, CLUSTER, CREDENTIAL, FLOOR, LOCK, PEER, POLICY, READMISSION, REVOCATION, SERVICE,
+                SITE, STATUS, VOUCHER,
+            };
+        }
+    }
+    pub mod request {
+        pub use arctic_core::wire::request::{
+            CLOCK_WINDOW, ClocksApart, HEADER_NONCE, HEADER_ON_BEHALF, HEADER_PEER, HEADER_SIGNATURE, HEADER_TIMESTAMP,
+            HEADER_WRITTEN, NONCE_MEMORY, OnBehalf, REVOCATIONS, SignedRequest, Written, check_clock, parse_nonce,
+        };
+    }
+    pub mod sign {
+        pub use arctic_core::wire::sign::{Domain, Transcript};
+    }
+    pub mod stream {
+        pub use arctic_core::wire::stream::{
+            HEADER_MAX_BYTES, LAST_WORDS_PROTOCOL, REPLY_BYTES, STREAM_VERSION, STREAMS_PROTOCOL, StreamError,
+            StreamHeader, StreamRefusal, StreamReply, TICKETS_PROTOCOL, decode_reply, encode_reply,
+        };
+    }
 }

@@ -1,6 +1,11 @@
 //! The license, and the keys that this build trusts to sign one.
 
-pub use arctic_cluster::license::*;
+pub use arctic_cluster::license::{
+    ClockSnapshot, EffectiveClock, EndpointGroup, Entitlement, Features, FeaturesError, IP_TUNNEL, JsonError, KCP,
+    KNOWN_FEATURES, LICENSE_MAX_BYTES, LicenseDocument, LicenseError, MARK_PERSIST_INTERVAL, OWN_RENEWAL_COMMAND,
+    RENEWAL_COMMAND, State, TICK_INTERVAL, Terms, check_admission, days_left, features_of, grace_ends_at, key_id,
+    median_time, parse_strict_json, read_only_ends_at, state_at, state_since, warning_begins_at,
+};
 
 use arctic_cluster::license::TrustRoots as Keys;
 use arctic_core::model::PublicKey;

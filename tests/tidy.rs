@@ -283,3 +283,26 @@ fn every_page_section_and_row_that_a_comment_cites_exists() {
     }
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));
 }
+
+#[test]
+fn the_library_exports_items_by_name_and_no_whole_module() {
+    let declared = |source: Source| {
+        let lines = source.product().lines().filter_map(|line| line.strip_prefix("pub mod "));
+        lines.map(|rest| rest.trim_end_matches([';', '{', ' ']).to_owned()).collect::<Vec<_>>()
+    };
+    let mut modules: Vec<String> = sources("src/crates").into_iter().flat_map(declared).collect();
+    // These are also the names of exported functions.
+    modules.retain(|name| !["lock", "recent", "sites"].contains(&name.as_str()));
+    for file in ["src/lib.rs", "src/license.rs"] {
+        let text = fs::read_to_string(root().join(file)).unwrap();
+        for export in text.split("pub use ").skip(1).filter_map(|rest| rest.split(';').next()) {
+            for name in export.split(',').filter_map(|path| path.rsplit(['{', ':']).next()) {
+                let name = name.trim_matches(['}', ' ', '\n']);
+                assert!(
+                    !["*", "self"].contains(&name) && !modules.iter().any(|module| module == name),
+                    "{file}: {name}"
+                );
+            }
+        }
+    }
+}
