@@ -149,7 +149,7 @@ pub fn explain_missing_admission(error: CliError) -> CliError {
 
 /// Explains the 404 of an agent that has no `/v1/uplinks`.
 ///
-/// Needed for version 0.2.0 and earlier.
+/// Needed for version 0.1.0.
 pub fn explain_missing_uplinks(error: CliError) -> CliError {
     if error.code != "NOT_FOUND" || error.text.starts_with("peer ") {
         return error;

@@ -1,11 +1,11 @@
-//! Handshakes with agents of version 0.2.0 and earlier, which send no probes and use the mac2 field of WireGuard's
+//! Handshakes with agents of version 0.1.0, which send no probes and use the mac2 field of WireGuard's
 //! handshake messages instead. A receiver checks that field only after it has demanded a cookie (WireGuard whitepaper
 //! §5.4.4). Nothing authenticates its other values, so they are never trusted from an agent that sends probes.
 
 use super::wireguard::MAC_BYTES;
 
 const NO_COOKIE: [u8; MAC_BYTES] = [0; MAC_BYTES];
-/// The mac2 with which version 0.2.0 announces error correction.
+/// The mac2 with which the second 0.1.0 release announces error correction.
 const REPAIRS: [u8; MAC_BYTES] = *b"arctic repairs 1";
 /// The mac2 of a response over a bridge from an agent that will look for a direct path again. Earlier agents stay on a
 /// bridge for as long as it works, so they must be recognised before the first data message makes them roam to it.

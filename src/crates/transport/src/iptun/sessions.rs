@@ -109,7 +109,7 @@ impl Sessions {
         self.with_local(local)
     }
 
-    /// Makes this end send and understand only the messages of version 0.2.0.
+    /// Makes this end send and understand only the messages of the second 0.1.0 release.
     #[cfg(test)]
     pub(super) fn without_control_messages(self) -> Self {
         let local = Local { instance: None, ..self.local };

@@ -39,7 +39,7 @@ view! {
         version: &'static str,
         /// The commit that the agent was built from, or `development` or `unknown`.
         build: &'static str,
-        /// Whether the agent serves HTTPS on its API port. Agents up to release 0.2.0 omit this field.
+        /// Whether the agent serves HTTPS on its API port. Agents of release 0.1.0 omit this field.
         tls: bool,
     }
 
