@@ -151,11 +151,11 @@ impl Trust {
                 Ok((stream, key)) => {
                     let checked = self.check_key(agent, key, &required, purpose, limit, log).await;
                     checked.map_err(|e| ExchangeError::refused(agent, e))?;
-                    if let Some(key) = key {
-                        if !purpose.is_public {
-                            self.ask_for_id(agent, key, limit).await?;
-                        }
-                        self.check_restricted(agent, Some(key), request, purpose, is_local)?;
+                    if let Some(key) = key.filter(|_| !purpose.is_public) {
+                        self.ask_for_id(agent, key, limit).await?;
+                    }
+                    if key.is_some() || !purpose.is_public {
+                        self.check_restricted(agent, key, request, purpose, is_local)?;
                     }
                     self.reached.borrow_mut().insert(agent.clone(), Reached::Tls(key));
                     return Ok(Connection::Tls(Box::new(stream)));
