@@ -192,3 +192,36 @@ fn a_fail_closed_route_for_a_peers_address_spares_the_agent_even_if_its_fwmark_i
     run(&office, "routes add --service wan --dest-cidr 10.70.2.0/24 --wait");
     wait("the branch is reached", DEADLINE, || office.reaches(2).map(drop));
 }
+
+#[test]
+fn the_network_of_a_deleted_peer_fails_closed_until_it_is_granted_again_or_its_service_is_deleted() {
+    if !require(&PRODUCT) {
+        return;
+    }
+    let mut company = Company::new("orphan").unwrap();
+    let [office, _branch] = office_and_branch(&mut company, &[]);
+    let other = company.site(3, false).unwrap();
+    other.join(&office, &["--restricted"]).unwrap();
+    run(&office, "sites update --fail-closed");
+    run(&other, "sites advertise 10.71.2.0/24");
+    let wait_for = |verdict: &str| {
+        wait(verdict, DEADLINE, || {
+            let explained =
+                office.cli.run(&["routes", "explain", "--src", "10.71.1.2", "--dst", "10.71.2.2", "--json"])?;
+            ensure!(explained.stdout.contains(verdict), "{explained:?}");
+            Ok(())
+        })
+    };
+    eventually("the offers fail closed", DEADLINE, || {
+        office.gateway.sh("nft list ruleset").unwrap().contains("chain guard")
+    });
+    run(&office, "peers delete site2 --yes");
+    eventually("the offer is declined", DEADLINE, || run(&office, "sites list --json").contains("fail-closed service"));
+    wait_for("the traffic is dropped");
+    run(&office, "sites grant site3 10.71.2.0/23");
+    wait_for("\"captured\"");
+    run(&office, "peers delete site3 --yes");
+    wait_for("the traffic is dropped");
+    run(&office, "services delete auto-site1-to-site3 --yes");
+    wait_for("no route matches");
+}

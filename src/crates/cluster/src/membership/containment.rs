@@ -3,11 +3,11 @@
 use super::{
     LedgerView,
     grants::{Grants, grants},
-    sites::{offers_of, routed_offers, sites},
+    sites::{has_lost_its_targets, offers_of, routed_offers, sites},
 };
 use arctic_core::{
     model::{PeerId, Service},
-    routing::{KernelRoute, NextHop, Offer, Owner, SiteMap, conflicting_route, overlap},
+    routing::{KernelRoute, NextHop, Offer, Owner, SiteMap, conflicting_route, is_default_route, overlap},
     wire::record::SiteBody,
 };
 use ipnet::IpNet;
@@ -30,12 +30,18 @@ pub enum Barred {
 /// What a host knows of its own routing.
 #[derive(Debug, Clone, Default)]
 pub struct HostRouting {
+    /// The kernel's routes, except those of the attached networks, which every offer is compared with anyway.
     pub routes: Vec<KernelRoute>,
-    /// The next hops towards each member that the host has been connected to since its agent started.
+    /// Those of `routes` that have appeared since the agent started.
+    pub new_routes: Vec<KernelRoute>,
+    /// The next hops of the default routes, which stand in for a member that `towards` lacks.
+    pub default_hops: BTreeSet<NextHop>,
+    /// The next hops towards each member that the host has been directly connected to since its agent started.
     pub towards: BTreeMap<PeerId, BTreeSet<NextHop>>,
 }
 
 /// Returns the offers of restricted members that `host` disregards. They are neither routed nor contest other offers.
+/// `sites` has an entry for every member.
 pub fn barred_offers(
     host: PeerId,
     sites: &BTreeMap<PeerId, SiteBody>,
@@ -55,8 +61,9 @@ pub fn barred_offers(
         || grants.iter().flat_map(|(&peer, networks)| networks.iter().map(move |&network| Offer { network, peer }));
     let is_granted =
         |offer: &Offer| grants.get(&offer.peer).into_iter().flatten().any(|net| net.contains(&offer.network));
+    let is_fixed = |service: &&Service| !service.body.automatic || has_lost_its_targets(service, sites);
     let fail_closed: Vec<&Service> =
-        services.iter().filter(|s| s.body.source_peer_id == host && s.body.fail_closed && !s.body.automatic).collect();
+        services.iter().filter(|s| s.body.source_peer_id == host && s.body.fail_closed).filter(is_fixed).collect();
     let judge = |offer: &Offer| {
         let Offer { network, peer } = *offer;
         let grant = grants.get(&peer);
@@ -80,22 +87,23 @@ pub fn barred_offers(
         if let Some(service) = fail_closed.iter().find(|service| guards_against(service, *offer)) {
             return Some(Barred::FailClosed(service.body.name.clone()));
         }
-        let conflict = match routing.towards.get(&peer) {
-            Some(towards) => conflicting_route(&routing.routes, network, towards),
+        let (routes, towards) = match routing.towards.get(&peer) {
+            Some(towards) => (&routing.routes, towards),
             // A restart during an outage must not end a route, or its traffic would leave in clear.
-            None if taken.contains(offer) => None,
-            None => conflicting_route(&routing.routes, network, &BTreeSet::new()),
+            None if taken.contains(offer) => (&routing.new_routes, &routing.default_hops),
+            None => (&routing.routes, &routing.default_hops),
         };
-        conflict.map(|route| Barred::RoutedElsewhere(route.network))
+        conflicting_route(routes, network, towards).map(|route| Barred::RoutedElsewhere(route.network))
     };
     offers.iter().filter(|offer| offer.peer != host).filter_map(|offer| Some((*offer, judge(offer)?))).collect()
 }
 
 /// Returns whether a service sends some of the traffic for an offered network to other peers than the one that offers it.
 fn guards_against(service: &Service, Offer { network, peer }: Offer) -> bool {
-    let overlaps = service.body.routes.iter().any(|route| match route.dest_cidr {
-        Some(dest) => overlap(dest, network),
-        None => route.source_cidr.is_none_or(|source| source.addr().is_ipv4() == network.addr().is_ipv4()),
+    let overlaps = service.body.routes.iter().any(|route| {
+        // A route for everything from some clients or on some ports does not say where a network is.
+        let is_narrowed = route.source_cidr.is_some() || !route.ports.is_any();
+        route.dest_cidr.is_some_and(|dest| overlap(dest, network) && !(is_default_route(dest) && is_narrowed))
     });
     overlaps && !service.body.targets().any(|target| target == peer)
 }
@@ -111,4 +119,55 @@ pub fn site_map<L: LedgerView>(ledger: &L, host: PeerId) -> Result<SiteMap, L::E
         networks.into_iter().for_each(|network| map.insert(network, owner(peer)));
     }
     Ok(map)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::membership::PlanOptions;
+    use arctic_core::model::{ServiceId, UnixTime};
+
+    fn peer(n: u8) -> PeerId {
+        let id = PeerId::from_bytes([n; 16]);
+        if n == 0 { id } else { id.restricted() }
+    }
+
+    /// Returns the sites of the host 0 and of a restricted member that offers one network.
+    fn offered_by(member: u8) -> BTreeMap<PeerId, SiteBody> {
+        let site = |advertise| SiteBody { advertise, accept_routes: true };
+        [(peer(0), site(vec![])), (peer(member), site(vec!["10.2.0.0/24".parse().unwrap()]))].into()
+    }
+
+    fn service_to(member: u8) -> Service {
+        let options = PlanOptions { fail_closed: true, ..PlanOptions::default() };
+        let mut plan = options.plan(peer(0), &offered_by(member), &[], &BTreeSet::new(), 1, UnixTime::from_secs(1));
+        Service { id: ServiceId::from_bytes([1; 16]), version: 1, body: plan.create.remove(0) }
+    }
+
+    #[test]
+    fn a_route_over_a_private_line_outlives_a_restart_during_which_the_member_is_not_reached() {
+        let line = NextHop { link: 2, gateway: None };
+        let routes =
+            vec![KernelRoute { network: "10.2.0.0/16".parse().unwrap(), table: 254, metric: 0, next_hops: vec![line] }];
+        let mut routing = HostRouting { routes: routes.clone(), ..HostRouting::default() };
+        let is_barred = |services: &[Service], routing: &HostRouting| {
+            !barred_offers(peer(0), &offered_by(1), &Grants::new(), services, routing).is_empty()
+        };
+        assert!(is_barred(&[], &routing) && !is_barred(&[service_to(1)], &routing));
+        routing.new_routes = routes;
+        assert!(is_barred(&[service_to(1)], &routing), "a member gains nothing by hiding behind a relay");
+        routing.towards.insert(peer(1), [line].into());
+        assert!(!is_barred(&[], &routing));
+    }
+
+    #[test]
+    fn only_a_grant_gives_a_restricted_member_the_network_of_a_fail_closed_route() {
+        for automatic in [false, true] {
+            let mut services = [service_to(1)];
+            services[0].body.automatic = automatic;
+            let barred = |grants| barred_offers(peer(0), &offered_by(2), &grants, &services, &HostRouting::default());
+            assert!(matches!(barred(Grants::new()).values().next(), Some(Barred::FailClosed(_))));
+            assert!(barred([(peer(2), vec!["10.2.0.0/16".parse().unwrap()])].into()).is_empty());
+        }
+    }
 }

@@ -167,7 +167,7 @@ pub fn peer_was_revoked<L: Ledger>(
 }
 
 /// Removes a departed or removed peer from the targets of this agent's services. If the peer was removed, services
-/// without another target are deleted.
+/// without another target are deleted, except automatic ones that fail closed.
 fn drop_target<L: Ledger>(
     ledger: &L,
     author: &Author,
@@ -183,9 +183,12 @@ fn drop_target<L: Ledger>(
             continue;
         }
         let id = service.id.to_string();
+        let is_kept = service.body.automatic && service.body.fail_closed;
         match service.body.without_target(target) {
             Some(body) => drop(ledger.put_own(author, kind::SERVICE, &id, &body)?),
-            None if standing == RevocationStatus::Revoked => drop(ledger.delete_own(author, kind::SERVICE, &id)?),
+            None if standing == RevocationStatus::Revoked && !is_kept => {
+                drop(ledger.delete_own(author, kind::SERVICE, &id)?)
+            }
             None => {}
         }
     }

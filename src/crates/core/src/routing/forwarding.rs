@@ -3,6 +3,7 @@
 use super::{
     CompiledRoute, Onward, Owner, SiteMap,
     index::{Entered, RouteIndex},
+    is_default_route,
     own::network_of,
     sort_routes,
 };
@@ -199,10 +200,15 @@ impl Forwarding {
 
     /// Tells the checks which site each network belongs to. The routes of this host are added to `sites`.
     pub fn set_sites(&mut self, mut sites: SiteMap) {
-        for (network, service) in
-            self.routes.iter().filter_map(|route| route.dest.zip(self.services.get(&route.service)))
-        {
-            service.targets().for_each(|target| sites.insert(network, Owner::Peer(target)));
+        let written = self.routes.iter().filter(|route| !route.automatic).filter(|route| route.ports.is_any());
+        let written: Vec<IpNet> =
+            written.filter_map(|route| route.dest).filter(|dest| !is_default_route(*dest)).collect();
+        for route in &self.routes {
+            let Some((network, service)) = route.dest.zip(self.services.get(&route.service)) else { continue };
+            // An operator's route says where a network is, even if an offer names a part of it.
+            if !(route.automatic && written.iter().any(|wider| wider.contains(&network))) {
+                service.targets().for_each(|target| sites.insert(network, Owner::Peer(target)));
+            }
         }
         self.sites = sites;
     }

@@ -21,7 +21,7 @@ impl NextHop {
 }
 
 /// A unicast route that another program has given the kernel.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct KernelRoute {
     pub network: IpNet,
     pub table: u32,

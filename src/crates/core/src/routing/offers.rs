@@ -53,6 +53,12 @@ pub fn judge_granted_offers(
         judge_alone(offer).filter(|declined| *declined != Declined::Public || !granted.contains(&offer.peer))
     };
     let own: Vec<IpNet> = offers.iter().filter(|offer| offer.peer == host).map(|offer| offer.network).collect();
+    // A restricted member's offer that is declined in any case must not block the offers inside it.
+    let is_hopeless = |offer: &Offer| {
+        let trusted = offers.iter().filter(|other| !other.peer.is_restricted() && judge_alone(other).is_none());
+        let local = own.iter().chain(attached.iter().filter(|_| !taken.contains(offer)));
+        trusted.map(|other| &other.network).chain(local).any(|network| overlap(*network, offer.network))
+    };
     let judge = |offer: &Offer| {
         let Offer { network, peer } = *offer;
         if own.contains(&network) {
@@ -70,8 +76,10 @@ pub fn judge_granted_offers(
         if !peer.is_restricted() {
             return None;
         }
-        let prevails =
-            |other: &&Offer| !(other.peer.is_restricted() && taken.contains(offer)) && judge_alone(other).is_none();
+        let prevails = |other: &&Offer| {
+            let yields = other.peer.is_restricted() && (taken.contains(offer) || is_hopeless(other));
+            !yields && judge_alone(other).is_none()
+        };
         let mut rivals = offers.iter().filter(|other| other.peer != peer && overlap(other.network, network));
         rivals.find(prevails).copied().map(Declined::Contested)
     };
@@ -155,6 +163,7 @@ mod tests {
                 assert_eq!(verdict(&[victim, thief], &[victim]), None);
             }
         }
+        assert_eq!(verdict(&[offer(11, "10.0.2.0/24"), offer(10, "10.0.0.0/8")], &[]), None);
         let (early, administrator) = (offer(10, "10.0.2.0/25"), offer(1, "10.0.2.0/24"));
         assert_eq!(verdict(&[early, administrator], &[early]), Some(Declined::Contested(administrator)));
         assert_eq!(verdict(&[offer(10, "10.0.2.0/24"), offer(1, "0.0.0.0/0")], &[]), None);

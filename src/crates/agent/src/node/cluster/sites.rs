@@ -119,8 +119,9 @@ impl Sites {
         let accepts = sites.get(&own).is_some_and(|site| site.accept_routes);
         let judged = sites.into_keys().filter(|peer| accepts && needs_routing(*peer, own, &grants));
         let judged: BTreeSet<PeerId> = judged.collect();
-        let routing = self.routing.read(&judged).await.map_err(Refused::internal)?;
-        Ok(Host { attached: self.env.kernel.read_host().await.map_err(Refused::internal)?.networks(), routing, judged })
+        let attached = self.env.kernel.read_host().await.map_err(Refused::internal)?.networks();
+        let routing = self.routing.read(&judged, &attached).await.map_err(Refused::internal)?;
+        Ok(Host { attached, routing, judged })
     }
 }
 
@@ -143,17 +144,19 @@ fn plan(view: &View<'_>, participant: &Participant, host: &Host, now: UnixTime) 
     let spare = (allowed as usize).saturating_sub(services.len());
     let (mut sites, grants, record) =
         (membership::sites(view)?, membership::grants(view)?, membership::site_record(view, own)?);
-    let (mut barred, mut is_outdated) = (BTreeMap::new(), false);
-    if record.site.accept_routes {
-        barred = membership::barred_offers(own, &sites, &grants, &services, &host.routing);
-        // The plan declines a part of a local network by itself, with a plainer reason.
-        barred.retain(|offer, _| !host.attached.iter().any(|local| local.contains(&offer.network)));
-        is_outdated = sites.keys().any(|peer| needs_routing(*peer, own, &grants) && !host.judged.contains(peer));
-    }
+    let accepts = record.site.accept_routes;
+    let is_outdated =
+        accepts && sites.keys().any(|peer| needs_routing(*peer, own, &grants) && !host.judged.contains(peer));
+    view.trusted_peers()?.iter().for_each(|member| _ = sites.entry(member.peer_id).or_default());
+    let barred = if accepts {
+        membership::barred_offers(own, &sites, &grants, &services, &host.routing)
+    } else {
+        BTreeMap::new()
+    };
     for (&peer, site) in &mut sites {
         site.advertise.retain(|&network| !barred.contains_key(&Offer { network, peer }));
     }
-    let options = PlanOptions { fail_closed: record.fail_closed, granted: grants.into_keys().collect() };
+    let options = PlanOptions { fail_closed: accepts && record.fail_closed, granted: grants.into_keys().collect() };
     let mut services = options.plan(own, &sites, &services, &host.attached, spare, now);
     if is_outdated {
         // A record has arrived since the kernel was read. It causes another pass.

@@ -6,10 +6,11 @@ use arctic_core::{
     routing::{KernelRoute, NextHop},
 };
 use arctic_host::kernel::{Kernel, KernelError};
+use ipnet::IpNet;
 use std::{
     collections::{BTreeMap, BTreeSet},
     net::IpAddr,
-    sync::{Arc, Mutex},
+    sync::{Arc, Mutex, OnceLock},
 };
 use tokio::sync::watch;
 
@@ -22,30 +23,39 @@ pub(super) struct RoutingWatch {
     pub proven: watch::Receiver<BTreeMap<PeerId, Option<IpAddr>>>,
     /// The routes as they were last read, and a watch that shows whether they have changed since.
     routes: Mutex<Option<(Vec<KernelRoute>, watch::Receiver<()>)>>,
+    first_routes: OnceLock<BTreeSet<KernelRoute>>,
     /// Earlier next hops stay valid, so that a failover to another line does not end a member's routes.
     towards: Mutex<BTreeMap<PeerId, BTreeSet<NextHop>>>,
 }
 
 impl RoutingWatch {
     pub fn new(kernel: Arc<dyn Kernel>, proven: watch::Receiver<BTreeMap<PeerId, Option<IpAddr>>>) -> Self {
-        Self { kernel, proven, routes: Mutex::default(), towards: Mutex::default() }
+        Self { kernel, proven, routes: Mutex::default(), first_routes: OnceLock::new(), towards: Mutex::default() }
     }
 
     /// Returns what is needed to judge the offers of `members`.
-    pub async fn read(&self, members: &BTreeSet<PeerId>) -> Result<HostRouting, KernelError> {
+    pub async fn read(
+        &self,
+        members: &BTreeSet<PeerId>,
+        attached: &BTreeSet<IpNet>,
+    ) -> Result<HostRouting, KernelError> {
         lock(&self.towards).retain(|member, _| members.contains(member));
         if members.is_empty() {
             return Ok(HostRouting::default());
         }
-        let routes = self.routes().await?;
+        let mut routes = self.routes().await?;
+        routes.retain(|route| !attached.contains(&route.network));
+        let first = self.first_routes.get_or_init(|| routes.iter().cloned().collect());
+        let new_routes = routes.iter().filter(|route| !first.contains(route)).cloned().collect();
         let proven = self.proven.borrow().clone();
         for (member, address) in proven.iter().filter(|(peer, _)| members.contains(peer)) {
             // A member that calls through an administrator's relay or service arrives from that host's address.
             let is_borrowed = proven.iter().any(|(other, at)| !other.is_restricted() && at == address);
-            let hops = match address.filter(|_| !is_borrowed) {
-                Some(address) => self.next_hops(address).await?,
-                None => default_hops(&routes),
-            };
+            let Some(address) = address.filter(|_| !is_borrowed) else { continue };
+            let hops = self.next_hops(address).await?;
+            if hops.is_empty() {
+                continue;
+            }
             let mut towards = lock(&self.towards);
             let known = towards.entry(*member).or_default();
             if known.len() >= NEXT_HOPS_MAX {
@@ -53,7 +63,12 @@ impl RoutingWatch {
             }
             known.extend(hops);
         }
-        Ok(HostRouting { routes, towards: lock(&self.towards).clone() })
+        Ok(HostRouting {
+            default_hops: default_hops(&routes),
+            routes,
+            new_routes,
+            towards: lock(&self.towards).clone(),
+        })
     }
 
     async fn routes(&self) -> Result<Vec<KernelRoute>, KernelError> {
@@ -74,7 +89,7 @@ impl RoutingWatch {
     }
 }
 
-fn default_hops(routes: &[KernelRoute]) -> Vec<NextHop> {
+fn default_hops(routes: &[KernelRoute]) -> BTreeSet<NextHop> {
     let defaults = routes.iter().filter(|route| route.table == TABLE_MAIN && route.network.prefix_len() == 0);
     let best = |is_v4| {
         defaults.clone().filter(|route| route.network.addr().is_ipv4() == is_v4).min_by_key(|route| route.metric)
