@@ -225,3 +225,21 @@ fn the_network_of_a_deleted_peer_fails_closed_until_it_is_granted_again_or_its_s
     run(&office, "services delete auto-site1-to-site3 --yes");
     wait_for("no route matches");
 }
+
+#[test]
+fn a_restricted_member_relays_when_no_administrator_can() {
+    if !require(&PRODUCT) {
+        return;
+    }
+    let mut company = Company::new("resort").unwrap();
+    let [office, branch] = office_and_branch(&mut company, &[]);
+    let hidden = [3, 4].map(|n| company.site(n, true).unwrap());
+    for site in &hidden {
+        site.join(&office, &[]).unwrap();
+        wait("the branch reaches the site", DEADLINE, || branch.reaches(site.n).map(drop));
+    }
+    wait("the sites reach each other", DEADLINE, || hidden[0].reaches(4).map(drop));
+    office.agent.stop().unwrap();
+    wait("a call is relayed", DEADLINE, || hidden[0].cli.ok(&["sites", "list", "--peer", "site4"]).map(drop));
+    wait("the sites still reach each other", DEADLINE, || hidden[0].reaches(4).map(drop));
+}

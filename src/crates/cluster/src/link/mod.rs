@@ -339,8 +339,7 @@ impl Link {
             .iter()
             .filter(|channel| channel.state == ChannelState::Up)
             .filter_map(relay)
-            .filter(|relay| !relay.is_restricted())
-            .min();
+            .min_by_key(|relay| (relay.is_restricted(), *relay));
         lowest.filter(|_| matches!(self.chosen(), Some((_, Path::Relay(_)))))
     }
 

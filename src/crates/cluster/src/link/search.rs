@@ -55,7 +55,7 @@ impl Link {
         match path {
             Path::Endpoint(_) => (0, self.candidates.iter().position(|c| c.path == *path).unwrap_or(usize::MAX)),
             Path::Reverse => (1, 0),
-            // Only a peer of an earlier release dials through a restricted member.
+            // A restricted member could answer every probe and still drop the traffic.
             Path::Relay(relay) => (2, relay.is_restricted().into()),
         }
     }

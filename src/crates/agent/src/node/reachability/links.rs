@@ -32,7 +32,7 @@ use tokio::{
 use tokio_rustls::StartHandshake;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-/// The number of members that a link may ask to relay.
+/// The number of administrators, and of restricted members, that a link may ask to relay.
 const RELAYS_MAX: usize = 3;
 /// The shortest time between two updates of a link's paths by its driver.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
@@ -182,18 +182,20 @@ impl Reachability {
     }
 
     /// Returns the healthy members that may relay to `peer`: the one that does so now, and then the nearest. A
-    /// restricted member never relays, because it could answer every probe and still drop the traffic.
+    /// restricted member is the last resort, because it could answer every probe and still drop the traffic.
     pub(super) fn relays_to(&self, peer: PeerId) -> Vec<PeerId> {
         let own_id = self.local.identity().map(|identity| identity.peer_id);
         let in_use = self.view(peer).detour;
         let mut relays: Vec<_> = (self.trusted_peers().iter().copied())
-            .filter(|id| Some(*id) != own_id && *id != peer && !id.is_restricted() && self.member.is_healthy(*id))
+            .filter(|id| Some(*id) != own_id && *id != peer && self.member.is_healthy(*id))
             .map(|id| (id, self.view(id)))
             .filter(|(_, view)| !matches!(view.detour, Some(Detour::Relay(_))))
             .map(|(id, view)| (in_use != Some(Detour::Relay(id)), view.round_trip.unwrap_or(Duration::MAX), id))
             .collect();
         relays.sort();
-        relays.into_iter().take(RELAYS_MAX).map(|(.., id)| id).collect()
+        let of_role =
+            |is_restricted| relays.iter().map(|(.., id)| *id).filter(move |id| id.is_restricted() == is_restricted);
+        of_role(false).take(RELAYS_MAX).chain(of_role(true).take(RELAYS_MAX)).collect()
     }
 
     fn trusted_peers(&self) -> Arc<[PeerId]> {

@@ -60,9 +60,6 @@ impl Reachability {
                 "the destination of a relayed connection must be a peer other than the caller and the relay",
             ));
         }
-        if own_id.is_restricted() {
-            return Err(Refused::new(Code::Forbidden, "a restricted member does not relay for other peers"));
-        }
         if !peers::is_trusted(&self.store, to) || !self.member.is_healthy(to) {
             return Err(unreachable("it is not a healthy member of the cluster"));
         }

@@ -194,11 +194,11 @@ fn a_channel_that_nothing_needs_is_closed_after_a_minute() {
 }
 
 #[test]
-fn a_channel_through_a_restricted_member_is_replaced_and_carries_no_datagrams() {
+fn a_channel_through_a_restricted_member_serves_only_until_an_administrator_relays() {
     let (now, restricted, administrator) = (Mono::from_ms(1000), relay(0).restricted(), relay(1));
     let mut link = Link::new(now);
     link.handle_accepted(Some(restricted), now);
-    assert_eq!(link.datagram_relay(), None);
+    assert_eq!(link.datagram_relay(), Some(restricted));
     link.set_candidates(vec![], vec![administrator], now);
     let dial = |action| if let Action::Dial(id, _) = action { Some(id) } else { None };
     let id = std::iter::from_fn(|| link.poll_action()).find_map(dial).expect("the link dials the administrator");
