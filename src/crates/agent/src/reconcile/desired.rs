@@ -203,7 +203,12 @@ impl Source for StoreSource {
             return Ok(Desired { revision, ..Desired::idle(None) });
         };
         let (services, rows, contested, policy) = self.store.read(|v| {
-            Ok::<_, StoreError>((v.services()?.to_vec(), v.trusted_peers()?, v.is_contested()?, v.policy(local)?))
+            Ok::<_, StoreError>((
+                v.services()?.to_vec(),
+                v.trusted_peers()?,
+                v.is_contested()?,
+                v.policy_in_force(local)?,
+            ))
         })?;
         let said = Desired { services, paths, cut_off, ..Desired::idle(Some(local)) }.with_peers(rows);
         Ok(Desired { revision, data_plane_runs, features, contested, addresses, policy: policy.map(Arc::new), ..said })

@@ -3,7 +3,7 @@
 use super::{Sites, publish_policy};
 use crate::store::{StoreError, View};
 use arctic_cluster::membership::published_policy;
-use arctic_core::model::{Check, PeerId, Policy, PolicyPeer, Verdict, clip};
+use arctic_core::model::{Check, Finding, PeerId, Policy, PolicyPeer, clip};
 use ipnet::Ipv4Net;
 use std::collections::BTreeMap;
 
@@ -53,22 +53,16 @@ impl Sites {
         let (policy, members) = self
             .store
             .read::<_, StoreError>(|v| Ok((v.policy_in_force(own)?.unwrap_or_default(), v.policy_peers()?)))?;
-        let passed = Check {
-            summary: "every rule of the policy names current peers and can match",
-            ..Check::passed("policy.rules")
-        };
         let rules = (1..).zip(&policy.rules).zip(policy.warnings(own, &members)).filter(|(_, found)| !found.is_empty());
         let mut causes = rules
             .map(|((number, rule), found)| format!("rule {number} ({}): {}", policy.text_of(rule), found.join("; ")));
         let mut reported = Vec::from_iter(causes.by_ref().take(RULES_REPORTED_MAX));
         reported.extend(causes.next().map(|_| "`arctic policy list` marks further rules".to_owned()));
         if reported.is_empty() {
-            return Ok(vec![passed]);
+            return Ok(vec![Check::passed("policy.rules")]);
         }
         let fix = "As root on this host, run `arctic policy set FILE`, or add the right rule and run `arctic policy delete NUMBER`.";
-        let warned =
-            |cause| Check { status: Verdict::Warn, cause: Some(cause), fix: Some(fix.to_owned()), ..passed.clone() };
-        Ok(reported.into_iter().map(warned).collect())
+        Ok(reported.into_iter().map(|cause| Finding::new("policy.rules", cause, fix).into()).collect())
     }
 }
 
