@@ -40,9 +40,6 @@ pub(super) struct State {
     /// When the task that drives the kcp sockets will next wake up without being notified.
     pub next_wakeup: Option<Mono>,
     pub opened: Vec<(Handle, StreamId)>,
-    /// The addresses of peers' IP tunnel ports. A kcp datagram to one of these addresses gets a marker byte, so that
-    /// the peer can tell it from WireGuard packets.
-    pub on_tunnel_port: BTreeSet<SocketAddr>,
     pub bridges: BTreeMap<PeerId, Bridge>,
     /// The target peers of this host's `kcp` services, whose new flows cannot take `tcp` instead.
     pub kcp_targets: BTreeSet<PeerId>,
@@ -65,7 +62,6 @@ impl Shared {
             wakers: BTreeMap::new(),
             next_wakeup: None,
             opened: vec![],
-            on_tunnel_port: BTreeSet::new(),
             bridges: BTreeMap::new(),
             kcp_targets: BTreeSet::new(),
             others: Others::default(),

@@ -1,7 +1,6 @@
 //! The UDP sockets of the kcp transport, which send and receive datagrams in batches.
 
 use super::shared::Shared;
-use crate::addresses::switch_tag;
 use arctic_linux::datagram::{Buffers, Datagrams};
 use arctic_transport::{
     Way,
@@ -82,9 +81,6 @@ impl Socket {
                     continue;
                 }
                 let Some(path) = state.endpoint.poll_transmit(now, &mut self.out) else { break };
-                if state.on_tunnel_port.contains(&path.remote) {
-                    switch_tag(&mut self.out[before..]);
-                }
                 if path.local.is_some_and(|local| self.ports.iter().all(|port| port.port() != local.port())) {
                     state.others.send(path, &self.out[before..]);
                     self.out.truncate(before);
