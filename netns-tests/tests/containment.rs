@@ -194,7 +194,7 @@ fn a_fail_closed_route_for_a_peers_address_spares_the_agent_even_if_its_fwmark_i
 }
 
 #[test]
-fn the_network_of_a_deleted_peer_fails_closed_until_it_is_granted_again_or_its_service_is_deleted() {
+fn the_network_of_a_deleted_peer_fails_closed_until_it_is_granted_again_or_forgotten() {
     if !require(&PRODUCT) {
         return;
     }
@@ -216,13 +216,19 @@ fn the_network_of_a_deleted_peer_fails_closed_until_it_is_granted_again_or_its_s
         office.gateway.sh("nft list ruleset").unwrap().contains("chain guard")
     });
     run(&office, "peers delete site2 --yes");
-    eventually("the offer is declined", DEADLINE, || run(&office, "sites list --json").contains("fail-closed service"));
+    eventually("the offer is declined", DEADLINE, || {
+        run(&office, "sites list --json").contains("fails closed for another peer")
+    });
     wait_for("the traffic is dropped");
     run(&office, "sites grant site3 10.71.2.0/23");
     wait_for("\"captured\"");
-    run(&office, "peers delete site3 --yes");
+    run(&other, "sites withdraw 10.71.2.0/24");
     wait_for("the traffic is dropped");
-    run(&office, "services delete auto-site1-to-site3 --yes");
+    let sent = ask_udp(&office.gateway, at(address(2, 2), DNS), b"secret", SHORT);
+    assert!(format!("{sent:?}").contains("not permitted"), "{sent:?}");
+    assert!(!run(&office, "services list --json").contains("auto-site1-to-site2"));
+    assert!(run(&office, "sites get site3").contains("10.71.2.0/23"));
+    run(&office, "sites forget 10.71.2.0/24");
     wait_for("no route matches");
 }
 

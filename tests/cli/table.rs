@@ -43,6 +43,8 @@ const LINES: &[&str] = &[
     "sites advertise 10.2.0.0/24",
     "sites withdraw 10.1.0.0/24",
     "sites accept-routes",
+    "sites get london",
+    "sites forget 10.2.0.0/24",
     "sites grant tokyo 10.2.0.0/24",
     "sites update --fail-closed",
     "policy list",

@@ -361,7 +361,7 @@ pub(super) fn rows() -> Vec<(Endpoint, Handler)> {
                 failover: Never;
             PUT "/v1/site", CreateOrUpdate, Scoped(ServicesWrite), sites::update;
                 updateSite "Set the networks that this agent offers, or how it accepts offers. Omitted fields are unchanged."
-                [200 Json("Site")] query: DRY, request: Some("UpdateSite"), codes: &[InvalidCidr];
+                [200 Json("Site")] query: DRY, request: Some("UpdateSite"), codes: &[Conflict, InvalidCidr];
             PUT "/v1/peers/{id}/grant", CreateOrUpdate, Scoped(Admin), sites::set_grant;
                 setGrant "Set the networks that a restricted member may offer."
                 [200 Json("Site")] query: DRY, request: Some("SetGrant"), codes: &[Conflict, InvalidCidr],

@@ -200,6 +200,7 @@ request! {
     /// The options of the automatic services.
     struct SiteOptions {
         fail_closed: bool = FLAG,
+        forget: Vec<IpNet> = OFFERS,
     }
 }
 request! {

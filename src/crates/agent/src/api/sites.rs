@@ -13,6 +13,7 @@ use crate::store::{PeerRow, StoreError, View};
 use arctic_cluster::membership::{self, Grants, published_policy};
 use arctic_core::{
     model::{Code, Refused, SiteSettings},
+    routing::Offer,
     wire::record::{SiteBody, SiteRecord, kind},
 };
 use ipnet::IpNet;
@@ -46,6 +47,18 @@ pub(super) async fn update(r: Request) -> ApiResult {
         let advertise = settings.advertise.unwrap_or_else(|| old.site.advertise.clone());
         let site = SiteBody { advertise, accept_routes: settings.accept_routes.unwrap_or(old.site.accept_routes) };
         let new = SiteRecord { site, fail_closed: options.fail_closed.unwrap_or(old.fail_closed) };
+        let mut held = tx.held_networks()?;
+        for network in options.forget.unwrap_or_default() {
+            let is_inside = |held: &Offer| network.contains(&held.network);
+            let Some(held) = held.as_mut().filter(|held| held.iter().any(is_inside)) else {
+                let text = format!("this host drops no network within {network} that has lost its route");
+                return Err(Refused::new(Code::Conflict, text).with_hint("arctic sites list"));
+            };
+            held.retain(|held| !is_inside(held));
+        }
+        if held.is_some() {
+            tx.set_held_networks(held.as_ref().filter(|_| options.fail_closed != Some(false)))?;
+        }
         if new != old {
             tx.put_own(&author, kind::SITE, &author.peer_id.to_string(), &new)?;
         }

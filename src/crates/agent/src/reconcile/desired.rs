@@ -1,6 +1,7 @@
 //! The desired state of this host, compiled from the cluster's records. Everything here is pure except `StoreSource`.
 
 use super::{
+    held,
     report::log,
     status::{Condition, ConditionStatus, Reconciler},
 };
@@ -203,12 +204,9 @@ impl Source for StoreSource {
             return Ok(Desired { revision, ..Desired::idle(None) });
         };
         let (services, rows, contested, policy) = self.store.read(|v| {
-            Ok::<_, StoreError>((
-                v.services()?.to_vec(),
-                v.trusted_peers()?,
-                v.is_contested()?,
-                v.policy_in_force(local)?,
-            ))
+            let mut services = v.services()?.to_vec();
+            services.extend(v.held_networks()?.and_then(|networks| held::service(local, &networks)));
+            Ok::<_, StoreError>((services, v.trusted_peers()?, v.is_contested()?, v.policy_in_force(local)?))
         })?;
         let said = Desired { services, paths, cut_off, ..Desired::idle(Some(local)) }.with_peers(rows);
         Ok(Desired { revision, data_plane_runs, features, contested, addresses, policy: policy.map(Arc::new), ..said })
@@ -356,7 +354,7 @@ impl Skipped {
 pub fn compile(desired: &Desired, mask: MarkMask, intercept: Intercept, marks: &mut Marks) -> Compiled {
     let local = |peer| Some(peer) == desired.local;
     let ours = |s: &&Service| local(s.body.source_peer_id) || local(s.body.target_peer_id);
-    let involved: Vec<&Service> = desired.services.iter().filter(ours).collect();
+    let involved: Vec<&Service> = desired.services.iter().filter(ours).filter(|s| s.id != held::id()).collect();
     let outgoing: BTreeSet<_> = involved.iter().filter(|s| local(s.body.source_peer_id)).map(|s| s.id).collect();
     marks.assign(mask, &outgoing);
 
@@ -403,7 +401,7 @@ pub fn compile(desired: &Desired, mask: MarkMask, intercept: Intercept, marks: &
     let is_down = |target: &PeerId| desired.paths.get(target) == Some(&PathState::Down);
     let targets = desired.local.map(|local| forwarding.targets_of(local)).unwrap_or_default();
     forwarding.unreachable = targets.into_iter().filter(is_down).collect();
-    let guarded = || involved.iter().copied().filter(|s| s.body.fail_closed && outgoing.contains(&s.id));
+    let guarded = || desired.services.iter().filter(|s| s.body.fail_closed && local(s.body.source_peer_id));
     if let Some(local) = desired.local.filter(|_| carried.iter().any(|s| !outgoing.contains(&s.id))) {
         // Include inactive fail-closed services, so that incoming traffic that matches their routes is dropped instead
         // of routed normally.

@@ -2,7 +2,7 @@
 //! connection, without querying them. The nftables rules implement the same order separately, and a property test
 //! checks that the two agree.
 
-use super::{desired::TARGET_UNREACHABLE, status::Status};
+use super::{desired::TARGET_UNREACHABLE, held, status::Status};
 use arctic_core::{
     model::{Destination, Service, ServiceId, interface_name, special_networks},
     routing::{CompiledRoute, Criterion, Mismatch, covers_among_others, network_of, sort_routes},
@@ -104,9 +104,18 @@ pub fn explain(services: &[Service], status: &Status, host: &HostFacts, flow: &F
         matches!(candidate.reason, Reason::Inactive(_) | Reason::NotCarried | Reason::LessPreferred(..))
             && status.ruleset.guards.iter().any(|guard| guard.service == candidate.route.service)
     };
-    let is_dropped =
-        explanation.candidates.iter().any(is_guarded) && exclusion(&status.ruleset, &view(host), flow).is_none();
+    let is_held = status
+        .ruleset
+        .guards
+        .iter()
+        .any(|guard| guard.service == held::id() && guard.dest.is_some_and(|network| network.contains(&flow.dest)));
+    let is_dropped = (is_held || explanation.candidates.iter().any(is_guarded))
+        && exclusion(&status.ruleset, &view(host), flow).is_none();
     let outcome = match explanation.outcome {
+        CaptureVerdict::NotCaptured(_) if is_held && is_dropped => CaptureVerdict::NotCaptured(
+            "the traffic is dropped, because its offer fails closed and has no route; see `arctic sites list`"
+                .to_owned(),
+        ),
         CaptureVerdict::NotCaptured(_) | CaptureVerdict::Excluded(_) if is_dropped => CaptureVerdict::NotCaptured(
             "the traffic is dropped, because a fail-closed service covers it and cannot carry it at the moment"
                 .to_owned(),

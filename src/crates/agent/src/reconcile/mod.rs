@@ -20,6 +20,7 @@ mod conditions;
 mod desired;
 mod explain;
 mod firewall;
+mod held;
 mod iptun;
 mod lease;
 mod neighbours;

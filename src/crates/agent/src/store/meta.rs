@@ -3,10 +3,12 @@
 use super::{StoreError, Tx, View};
 use arctic_cluster::membership::{AddressHistory, PendingConfirm, published_policy};
 use arctic_core::model::{NamedUplink, PeerId, Policy, ServiceId, Tally, UnixTime};
+use arctic_core::routing::Offer;
+use ipnet::IpNet;
 use rusqlite::OptionalExtension;
 use serde::{Serialize, de::DeserializeOwned};
 use serde_json::Value;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 pub(super) const CLUSTER: &str = "cluster";
 const LICENSE: &str = "license";
@@ -20,6 +22,7 @@ const RESTORED_FROM: &str = "restored_from";
 const PLACES: &str = "places";
 const MARKS: &str = "marks";
 const POLICY: &str = "policy";
+const HELD_NETWORKS: &str = "held_networks";
 const UPLINKS: &str = "uplinks";
 const UPLINK_TALLIES: &str = "uplink_tallies";
 
@@ -90,6 +93,13 @@ impl View<'_> {
     /// published applies as soon as a peer returns it.
     pub fn policy(&self, own: PeerId) -> Result<Option<Policy>, StoreError> {
         self.meta(POLICY)?.map_or_else(|| published_policy(self, own), Ok)
+    }
+
+    /// Returns the networks whose traffic this host drops although it has no route for them, or `None` if its accepted
+    /// offers do not fail closed.
+    pub(crate) fn held_networks(&self) -> Result<Option<BTreeSet<Offer>>, StoreError> {
+        let held = self.meta::<Option<Vec<(IpNet, PeerId)>>>(HELD_NETWORKS)?.flatten();
+        Ok(held.map(|held| held.into_iter().map(|(network, peer)| Offer { network, peer }).collect()))
     }
 
     pub fn uplinks(&self) -> Result<Vec<NamedUplink>, StoreError> {
@@ -168,6 +178,13 @@ impl Tx<'_> {
 
     pub fn set_restored_from(&self, saved_at: Option<UnixTime>) -> Result<(), StoreError> {
         self.set_meta(RESTORED_FROM, &saved_at)
+    }
+
+    pub(crate) fn set_held_networks(&self, held: Option<&BTreeSet<Offer>>) -> Result<(), StoreError> {
+        self.set_meta(
+            HELD_NETWORKS,
+            &held.map(|held| Vec::from_iter(held.iter().map(|held| (held.network, held.peer)))),
+        )
     }
 
     pub fn set_uplinks(&self, uplinks: &[NamedUplink]) -> Result<(), StoreError> {

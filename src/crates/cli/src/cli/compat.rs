@@ -197,7 +197,7 @@ pub fn explain_missing_sites(error: CliError) -> CliError {
 pub fn explain_missing_site_limits(error: CliError) -> CliError {
     let is_unknown_path =
         ["NOT_FOUND", "METHOD_NOT_ALLOWED"].contains(&error.code.as_str()) && !error.text.starts_with("peer ");
-    if !is_unknown_path && !error.text.starts_with("unknown field `fail_closed`") {
+    if !is_unknown_path && !error.text.starts_with("unknown field ") {
         return error;
     }
     error

@@ -69,10 +69,12 @@ fn reached_at(endpoints: &[Endpoint]) -> String {
 }
 
 fn good_for(made: &NewInvitation) -> String {
+    let is_restricted = parsed::<Invitation>(&made.invitation).is_some_and(|invitation| invitation.is_restricted);
     format!(
         "This invitation is valid for one host until {}. That host joins under its host name unless you add \
-             --name. For another invitation, run: arctic peers invite",
-        or_empty(&made.expires_at)
+             --name. For another invitation, run: arctic peers invite{}",
+        or_empty(&made.expires_at),
+        if is_restricted { " --restricted" } else { "" }
     )
 }
 

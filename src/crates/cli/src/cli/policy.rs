@@ -124,7 +124,11 @@ async fn open_as_root(globals: &Globals) -> Result<CliSession, CliError> {
 /// Builds the line of a rule. It names peers by id, because a name may contain spaces.
 async fn line_of(session: &CliSession, action: &str, rule: &RuleArgs) -> Result<String, CliError> {
     let mut from = Vec::new();
-    for peer in &rule.from {
+    let names = rule.from.iter().flat_map(|list| match serde_json::from_str::<Vec<String>>(&format!("[{list}]")) {
+        Ok(quoted) if !quoted.is_empty() => quoted,
+        _ => list.split(',').map(str::to_owned).collect(),
+    });
+    for peer in names {
         from.push(session.peer_id_for_write("peer", peer.trim()).await?);
     }
     // Anything else in a value would change the meaning of the line.

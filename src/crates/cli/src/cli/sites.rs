@@ -37,6 +37,21 @@ pub async fn run(globals: &Globals, command: &SitesCommand) -> Result<(), CliErr
             let empty = "No peer offers a network. Offer one with: arctic sites advertise NETWORK";
             return session.print_list(&OFFER, list(&session).await?.offers, empty);
         }
+        SitesCommand::Get { member } => {
+            let id = match member {
+                Some(member) => session.peer_id("peer", member).await?,
+                None => session.own_peer().await?.id,
+            };
+            let site = list(&session).await?.sites.into_iter().find(|site| site.peer_id == id);
+            let site = site.ok_or_else(|| {
+                CliError::not_found(format!("peer {id} is not a member")).with_hint("arctic peers list")
+            })?;
+            return print(&session, site);
+        }
+        SitesCommand::Forget(held) => {
+            let call = ApiCall::put("/v1/site", &json!({ "forget": held.networks }));
+            return print(&session, session.write(call).await.map_err(compat::explain_missing_site_limits)?);
+        }
         SitesCommand::Advertise(more) => advertising([offered(&session).await?, more.networks.clone()].concat()),
         SitesCommand::Withdraw(gone) => {
             let offered = offered(&session).await?;
@@ -53,11 +68,23 @@ pub async fn run(globals: &Globals, command: &SitesCommand) -> Result<(), CliErr
             let path = format!("/v1/peers/{}/grant", session.peer_id_for_write("peer", member).await?);
             let call =
                 if *clear { ApiCall::delete(path) } else { ApiCall::put(path, &json!({ "networks": networks })) };
-            let site: Site = session.write(call).await.map_err(compat::explain_missing_site_limits)?;
-            return session.print_result(&describe(&site), site.json);
+            return print(&session, session.write(call).await.map_err(compat::explain_missing_site_limits)?);
         }
     };
-    let site = update(&session, &settings, fail_closed).await?;
+    print(&session, update(&session, &settings, fail_closed).await?)
+}
+
+fn print(session: &CliSession, site: Site) -> Result<(), CliError> {
+    if let Some(granted) = SiteLimits::from_json(&site.json).unwrap_or_default().granted {
+        let parsed = |networks: &[String]| Vec::from_iter(networks.iter().filter_map(|net| net.parse::<IpNet>().ok()));
+        let granted = parsed(&granted);
+        for network in parsed(&site.advertise).iter().filter(|offer| !granted.iter().any(|net| net.contains(*offer))) {
+            session.log.warn(&format!(
+                "{} offers {network} outside its grant, so the other hosts decline that offer",
+                site.peer_name
+            ));
+        }
+    }
     session.print_result(&describe(&site), site.json)
 }
 

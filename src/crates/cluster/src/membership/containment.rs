@@ -3,7 +3,7 @@
 use super::{
     LedgerView,
     grants::{Grants, grants},
-    sites::{has_lost_its_targets, offers_of, routed_offers, sites},
+    sites::{offers_of, routed_offers, sites},
 };
 use arctic_core::{
     model::{PeerId, Service},
@@ -23,6 +23,8 @@ pub enum Barred {
     Granted(Offer),
     /// The offer overlaps a route of the fail-closed service with this name.
     FailClosed(String),
+    /// The offer overlaps this network of another peer, which fails closed on this host.
+    Protected(IpNet),
     /// The kernel's route for this network does not lead towards the member.
     RoutedElsewhere(IpNet),
 }
@@ -41,12 +43,13 @@ pub struct HostRouting {
 }
 
 /// Returns the offers of restricted members that `host` disregards. They are neither routed nor contest other offers.
-/// `sites` has an entry for every member.
+/// `protected` are the offers that fail closed on this host.
 pub fn barred_offers(
     host: PeerId,
     sites: &BTreeMap<PeerId, SiteBody>,
     grants: &Grants,
     services: &[Service],
+    protected: &BTreeSet<Offer>,
     routing: &HostRouting,
 ) -> BTreeMap<Offer, Barred> {
     let offers: BTreeSet<Offer> = offers_of(sites).filter(|offer| offer.peer.is_restricted()).collect();
@@ -61,9 +64,8 @@ pub fn barred_offers(
         || grants.iter().flat_map(|(&peer, networks)| networks.iter().map(move |&network| Offer { network, peer }));
     let is_granted =
         |offer: &Offer| grants.get(&offer.peer).into_iter().flatten().any(|net| net.contains(&offer.network));
-    let is_fixed = |service: &&Service| !service.body.automatic || has_lost_its_targets(service, sites);
     let fail_closed: Vec<&Service> =
-        services.iter().filter(|s| s.body.source_peer_id == host && s.body.fail_closed).filter(is_fixed).collect();
+        services.iter().filter(|s| s.body.source_peer_id == host && s.body.fail_closed && !s.body.automatic).collect();
     let judge = |offer: &Offer| {
         let Offer { network, peer } = *offer;
         let grant = grants.get(&peer);
@@ -83,6 +85,11 @@ pub fn barred_offers(
         }
         if let Some(other) = granted().find(is_rival) {
             return Some(Barred::Granted(other));
+        }
+        if !taken.contains(offer)
+            && let Some(other) = protected.iter().copied().find(is_rival)
+        {
+            return Some(Barred::Protected(other.network));
         }
         if let Some(service) = fail_closed.iter().find(|service| guards_against(service, *offer)) {
             return Some(Barred::FailClosed(service.body.name.clone()));
@@ -124,7 +131,7 @@ pub fn site_map<L: LedgerView>(ledger: &L, host: PeerId) -> Result<SiteMap, L::E
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::membership::PlanOptions;
+    use crate::membership::{PlanOptions, protected_offers};
     use arctic_core::model::{ServiceId, UnixTime};
 
     fn peer(n: u8) -> PeerId {
@@ -151,7 +158,7 @@ mod tests {
             vec![KernelRoute { network: "10.2.0.0/16".parse().unwrap(), table: 254, metric: 0, next_hops: vec![line] }];
         let mut routing = HostRouting { routes: routes.clone(), ..HostRouting::default() };
         let is_barred = |services: &[Service], routing: &HostRouting| {
-            !barred_offers(peer(0), &offered_by(1), &Grants::new(), services, routing).is_empty()
+            !barred_offers(peer(0), &offered_by(1), &Grants::new(), services, &BTreeSet::new(), routing).is_empty()
         };
         assert!(is_barred(&[], &routing) && !is_barred(&[service_to(1)], &routing));
         routing.new_routes = routes;
@@ -165,8 +172,14 @@ mod tests {
         for automatic in [false, true] {
             let mut services = [service_to(1)];
             services[0].body.automatic = automatic;
-            let barred = |grants| barred_offers(peer(0), &offered_by(2), &grants, &services, &HostRouting::default());
-            assert!(matches!(barred(Grants::new()).values().next(), Some(Barred::FailClosed(_))));
+            let protected = protected_offers(peer(0), &BTreeSet::new(), &services);
+            let barred = |grants| {
+                barred_offers(peer(0), &offered_by(2), &grants, &services, &protected, &HostRouting::default())
+            };
+            assert!(matches!(
+                barred(Grants::new()).values().next(),
+                Some(Barred::FailClosed(_) | Barred::Protected(_))
+            ));
             assert!(barred([(peer(2), vec!["10.2.0.0/16".parse().unwrap()])].into()).is_empty());
         }
     }

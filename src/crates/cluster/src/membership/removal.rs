@@ -167,7 +167,7 @@ pub fn peer_was_revoked<L: Ledger>(
 }
 
 /// Removes a departed or removed peer from the targets of this agent's services. If the peer was removed, services
-/// without another target are deleted, except automatic ones that fail closed.
+/// without another target are deleted. An automatic one that fails closed stays until its networks are held.
 fn drop_target<L: Ledger>(
     ledger: &L,
     author: &Author,

@@ -36,11 +36,6 @@ pub(super) fn offers_of(sites: &BTreeMap<PeerId, SiteBody>) -> impl Iterator<Ite
     sites.iter().flat_map(|(&peer, site)| site.advertise.iter().map(move |&network| Offer { network, peer }))
 }
 
-/// Returns whether all targets of a service have left the cluster. `sites` has an entry for every member.
-pub(super) fn has_lost_its_targets(service: &Service, sites: &BTreeMap<PeerId, SiteBody>) -> bool {
-    !service.body.targets().any(|target| sites.contains_key(&target))
-}
-
 /// Returns the offers for which an automatic service has routes.
 pub(super) fn routed_offers(Service { body, .. }: &Service) -> impl Iterator<Item = Offer> + '_ {
     networks_of(body).flat_map(|network| body.targets().map(move |peer| Offer { network, peer }))
@@ -103,7 +98,7 @@ pub struct PlanOptions {
 }
 
 impl PlanOptions {
-    /// Runs [`plan_automatic_services`] with these options. `sites` has an entry for every member.
+    /// Runs [`plan_automatic_services`] with these options.
     pub fn plan(
         &self,
         host: PeerId,
@@ -118,19 +113,6 @@ impl PlanOptions {
             services.iter().filter(|s| s.body.automatic && s.body.source_peer_id == host).collect();
         let mut plan = AutomaticPlan::default();
         let wanted = wanted_services(host, sites, &unused, attached, &self.granted, &mut plan.offers);
-
-        // A fail-closed service outlives its targets, and drops the traffic for each network until another offer covers it.
-        unused.retain(|service| {
-            if !(fail_closed && has_lost_its_targets(service, sites)) {
-                return true;
-            }
-            let is_covered = |network: &IpNet| wanted.values().flatten().any(|offered| offered.contains(network));
-            let networks: BTreeSet<IpNet> = networks_of(&service.body).filter(|network| !is_covered(network)).collect();
-            if !networks.is_empty() {
-                plan.change(service, &Vec::from_iter(service.body.targets()), &networks, fail_closed, now);
-            }
-            networks.is_empty()
-        });
 
         // A service is changed rather than replaced where that is possible, so that its flows continue.
         let mut others = Vec::new();

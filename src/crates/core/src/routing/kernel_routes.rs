@@ -29,7 +29,7 @@ pub struct KernelRoute {
     pub next_hops: Vec<NextHop>,
 }
 
-/// Returns a specific route that sends some of the traffic for `offered` to none of the next hops `towards` the member.
+/// Returns the widest specific route that sends traffic for `offered` to none of the next hops `towards` the member.
 /// A route does not count if a better one in its table takes all of that traffic.
 pub fn conflicting_route<'a>(
     routes: &'a [KernelRoute],
@@ -40,12 +40,13 @@ pub fn conflicting_route<'a>(
     let (agreeing, others): (Vec<&KernelRoute>, Vec<&KernelRoute>) =
         relevant.partition(|route| route.next_hops.iter().any(|hop| towards.iter().any(|known| known.is_same_as(hop))));
     let rank = |route: &KernelRoute| (route.network.prefix_len(), Reverse(route.metric));
-    others.into_iter().find(|route| {
+    let conflicts = others.into_iter().filter(|route| {
         let shared = if route.network.contains(&offered) { offered } else { route.network };
         !agreeing
             .iter()
             .any(|better| better.table == route.table && better.network.contains(&shared) && rank(better) > rank(route))
-    })
+    });
+    conflicts.min_by_key(|route| route.network.prefix_len())
 }
 
 #[cfg(test)]

@@ -287,19 +287,12 @@ fn unknown(text: &str) -> Refused {
     not_found(format!("service `{}` not found", clip(text)))
 }
 
-/// Returns whether the request deletes a service whose targets have all left the cluster.
-fn deletes_orphan(r: &Request, service: &Service) -> Result<bool, Refused> {
-    let members = r.node().store().read(|v| v.trusted_peers())?;
-    let is_member = |target| members.iter().any(|member| member.peer_id == target);
-    Ok(r.endpoint.id == "deleteService" && !service.body.targets().any(is_member))
-}
-
 /// Finds the service whose id is in the request's URL. Fails if the request would change an automatic service.
 pub(super) fn find(r: &Request) -> Result<Service, Refused> {
     let text = r.param("sid");
     let id: ServiceId = text.parse().map_err(|_| unknown(text))?;
     let service = r.node().store().read(|v| v.service(id))?.ok_or_else(|| unknown(text))?;
-    if service.body.automatic && r.endpoint.is_write() && !deletes_orphan(r, &service)? {
+    if service.body.automatic && r.endpoint.is_write() {
         let text = format!("service {} is automatic, so it follows the networks that peers offer", service.body.name);
         return Err(Refused::new(Code::Conflict, text)
             .with_hint("add a route of your own, which takes precedence, or change the offers and their options with `arctic sites`"));

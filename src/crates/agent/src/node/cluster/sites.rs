@@ -1,6 +1,7 @@
 //! Keeps this host's automatic services in line with the networks that other peers offer, and publishes its policy
 //! (sites.md).
 
+mod plan;
 mod policy;
 mod report;
 mod routing;
@@ -10,27 +11,19 @@ pub use report::{OfferStatus, SeenOffer};
 use crate::{
     node::{
         reachability::Reachability,
-        state::{Ids, LocalPeer, Participant, Shared},
+        state::{Ids, LocalPeer, Shared},
     },
-    store::{Author, Store, StoreError, Tx, View, default_service_name, mint_service_id},
+    store::{Author, Store, StoreError, Tx},
 };
-use arctic_cluster::{
-    license::EndpointGroup,
-    membership::{self, AutomaticPlan, Barred, Grants, HostRouting, PlanOptions, published_policy},
-};
+use arctic_cluster::membership::{self, published_policy};
 use arctic_core::{
-    model::{Findings, PeerId, Refused, Rng, ServiceBody, UnixTime},
-    routing::Offer,
+    model::{Findings, PeerId, Refused},
     wire::record::kind,
 };
 use arctic_host::env::Env;
-use ipnet::IpNet;
+use plan::{Host, Planned, needs_routing, plan};
 use routing::RoutingWatch;
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    sync::Arc,
-    time::Duration,
-};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
@@ -102,13 +95,13 @@ impl Sites {
         let (planned, peers) =
             self.store.read::<_, StoreError>(|v| Ok((plan(v, &participant, &host, now)?, v.trusted_peers()?)))?;
         self.findings.set("sites", report::findings(&planned, &peers));
-        if planned.services.changes_nothing() {
+        if !planned.should_apply {
             return Ok(());
         }
         let mut rng = self.ids.fork_rng();
         let write = self.store.write_as_member(move |tx| {
             // The plan is made again, because the records may have changed since they were read.
-            apply(tx, &participant.identity, plan(tx, &participant, &host, now)?.services, now, &mut rng)
+            plan(tx, &participant, &host, now)?.apply(tx, &participant.identity, now, &mut rng)
         });
         write.await
     }
@@ -123,73 +116,6 @@ impl Sites {
         let routing = self.routing.read(&judged, &attached).await.map_err(Refused::internal)?;
         Ok(Host { attached, routing, judged })
     }
-}
-
-/// What the kernel contributes to a plan.
-struct Host {
-    attached: BTreeSet<IpNet>,
-    routing: HostRouting,
-    /// The members for which `routing` was read.
-    judged: BTreeSet<PeerId>,
-}
-
-struct Planned {
-    services: AutomaticPlan,
-    barred: BTreeMap<Offer, Barred>,
-}
-
-fn plan(view: &View<'_>, participant: &Participant, host: &Host, now: UnixTime) -> Result<Planned, StoreError> {
-    let (services, license, own) = (view.services()?, &participant.entitlement, participant.identity.peer_id);
-    let allowed = license.check(EndpointGroup::CreateOrUpdate, false).map_or(0, |()| license.document.max_services());
-    let spare = (allowed as usize).saturating_sub(services.len());
-    let (mut sites, grants, record) =
-        (membership::sites(view)?, membership::grants(view)?, membership::site_record(view, own)?);
-    let accepts = record.site.accept_routes;
-    let is_outdated =
-        accepts && sites.keys().any(|peer| needs_routing(*peer, own, &grants) && !host.judged.contains(peer));
-    view.trusted_peers()?.iter().for_each(|member| _ = sites.entry(member.peer_id).or_default());
-    let barred = if accepts {
-        membership::barred_offers(own, &sites, &grants, &services, &host.routing)
-    } else {
-        BTreeMap::new()
-    };
-    for (&peer, site) in &mut sites {
-        site.advertise.retain(|&network| !barred.contains_key(&Offer { network, peer }));
-    }
-    let options = PlanOptions { fail_closed: accepts && record.fail_closed, granted: grants.into_keys().collect() };
-    let mut services = options.plan(own, &sites, &services, &host.attached, spare, now);
-    if is_outdated {
-        // A record has arrived since the kernel was read. It causes another pass.
-        services = AutomaticPlan { offers: services.offers, ..AutomaticPlan::default() };
-    }
-    Ok(Planned { services, barred })
-}
-
-/// Returns whether the host `own` compares the offers of `peer` with its kernel's routes.
-fn needs_routing(peer: PeerId, own: PeerId, grants: &Grants) -> bool {
-    peer.is_restricted() && peer != own && !grants.contains_key(&peer)
-}
-
-fn apply(tx: &Tx<'_>, author: &Author, plan: AutomaticPlan, now: UnixTime, rng: &mut Rng) -> Result<(), Refused> {
-    let put = |id, mut body: ServiceBody| {
-        let version = tx.own_version()? + 1;
-        body.routes.iter_mut().filter(|route| route.version == 0).for_each(|route| route.version = version);
-        tx.put_service(author, id, &body)
-    };
-    plan.delete.iter().try_for_each(|id| tx.delete_service(author, *id))?;
-    let (mut services, peers) = (tx.services()?.to_vec(), tx.trusted_peers()?);
-    for (id, mut body) in plan.update {
-        if services.iter().any(|old| old.id == id && old.body.target_peer_id != body.target_peer_id) {
-            body.name = default_service_name(&body, &peers, &services);
-        }
-        services.push(put(id, body)?);
-    }
-    for body in plan.create {
-        let name = default_service_name(&body, &peers, &services);
-        let id = mint_service_id(&services, author.peer_id, now, rng)?;
-        services.push(put(id, ServiceBody { name, ..body })?);
-    }
-    Ok(())
 }
 
 fn copy_grants(tx: &Tx<'_>, author: &Author) -> Result<(), StoreError> {

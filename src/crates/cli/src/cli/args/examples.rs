@@ -39,6 +39,8 @@ const EXAMPLES: &[(&str, &[&str])] = &[
     ("sites advertise", &["10.71.2.0/24", "10.71.2.0/24 --peer tokyo"]),
     ("sites update", &["--fail-closed", "--fail-closed=false"]),
     ("sites grant", &["lima 10.71.3.0/24,10.71.13.0/24", "lima --clear"]),
+    ("sites get", &["", "tokyo"]),
+    ("sites forget", &["10.71.2.0/24"]),
     ("sites withdraw", &["10.71.2.0/24"]),
     ("sites accept-routes", &["", "false"]),
     ("policy allow", &["--to 10.71.1.0/24", "--from tokyo,lima --to 10.71.1.0/24 --ports tcp/443,udp/53"]),

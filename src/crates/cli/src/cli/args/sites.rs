@@ -14,6 +14,13 @@ pub enum SitesCommand {
     /// List the offered networks, and whether the connected agent has a route for each
     #[command(visible_alias = "ls")]
     List,
+    /// Show what a peer offers, what it may offer, and how it accepts offers
+    #[command(visible_alias = "show")]
+    Get {
+        /// Name or id of the peer [default: the connected agent]
+        #[arg(value_name = "PEER")]
+        member: Option<String>,
+    },
     /// Offer networks at this site to the other hosts
     Advertise(NetworksArgument),
     /// Stop offering networks
@@ -26,6 +33,8 @@ pub enum SitesCommand {
     },
     /// Change the options of the routes for accepted offers
     Update(super::OffersFailClosed),
+    /// Stop dropping the traffic for fail-closed networks that have lost their route
+    Forget(NetworksArgument),
     /// Set the networks that a restricted member may offer; they replace its earlier grant
     Grant {
         /// Name or id of the restricted member
@@ -79,8 +88,9 @@ pub enum PolicyCommand {
 
 #[derive(Args)]
 pub struct RuleArgs {
-    /// Peers that send the traffic, separated by commas [default: every peer]
-    #[arg(long, value_name = "PEER", value_delimiter = ',')]
+    /// Peers that send the traffic, separated by commas; if a name has a comma, put each in double quotes [default:
+    /// every peer]
+    #[arg(long, value_name = "PEER")]
     pub from: Vec<String>,
     /// Destination networks or addresses, separated by commas [default: every destination]
     #[arg(long, value_name = "NETWORK", value_delimiter = ',')]

@@ -38,7 +38,21 @@ impl Sites {
         let offered = sites.remove(&own).unwrap_or_default().advertise;
         let local = OfferState::Declined(Declined::SameSite);
         planned.services.offers.extend(offered.into_iter().map(|network| (Offer { network, peer: own }, local)));
-        Ok(describe_all(&planned, &peers))
+        let mut seen = describe_all(&planned, &peers);
+        for offer in planned.held.into_iter().flatten() {
+            match seen.iter_mut().find(|seen| seen.offer == offer).and_then(|seen| seen.reason.as_mut()) {
+                Some(reason) => reason.push_str("; its traffic is dropped"),
+                None => {
+                    let reason = format!(
+                        "it has lost its route, so its traffic is dropped until you run: arctic sites forget {}",
+                        offer.network
+                    );
+                    let peer_name = name_of(offer.peer, &peers);
+                    seen.push(SeenOffer { offer, peer_name, status: OfferStatus::Declined, reason: Some(reason) });
+                }
+            }
+        }
+        Ok(seen)
     }
 
     /// Runs the checks `policy.rules`, `policy.open` and `member.restricted`.
@@ -66,7 +80,16 @@ impl Sites {
                 Finding::new("member.restricted", cause, "Upgrade Arctic on that peer, or delete the peer.").into(),
             );
         }
-        let has_grants = !self.store.read(|v| membership::grants(v))?.is_empty();
+        let grants = self.store.read(|v| membership::grants(v))?;
+        if let Some((granted, site)) = grants.get(&own).zip(sites.get(&own)) {
+            for network in site.advertise.iter().filter(|offer| !granted.iter().any(|net| net.contains(*offer))) {
+                let cause =
+                    format!("this host offers {network} outside its grant, so the other hosts decline that offer");
+                let fix = "Withdraw the offer, or have an administrator add it to the grant with `arctic sites grant`.";
+                checks.push(Finding::new("site.offers", cause, fix).into());
+            }
+        }
+        let has_grants = !grants.is_empty();
         let ignores_grants = |peer: &&PeerRow| peer.body.as_ref().is_some_and(|body| body.version.starts_with("v0.2."));
         for peer in peers.iter().filter(|_| has_grants).filter(ignores_grants) {
             let cause = format!(
@@ -118,6 +141,7 @@ fn describe_barred(offer: Offer, barred: &Barred, peers: &[PeerRow]) -> SeenOffe
         Barred::Granted(other) => {
             format!("overlaps {}, which was granted to {}", other.network, name_of(other.peer, peers))
         }
+        Barred::Protected(network) => format!("overlaps {network}, which fails closed for another peer"),
         Barred::FailClosed(service) => format!("overlaps a route of the fail-closed service {service}"),
         Barred::RoutedElsewhere(network) => format!("overlaps {network}, which this host's kernel routes elsewhere"),
     };
