@@ -239,9 +239,9 @@ fn secrets_are_compared_in_constant_time() {
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));
 }
 
-/// Returns the numbers of the sections and table rows of each page under `docs`, by file name.
+/// Returns the numbers of the sections and table rows of CONTRIBUTING.md and of each page under `docs`, by file name.
 fn pages() -> BTreeMap<String, (Vec<String>, Vec<String>)> {
-    let mut found = Vec::new();
+    let mut found = vec![root().join("CONTRIBUTING.md")];
     files(&root().join("docs"), "md", &mut found);
     let number = |line: &str, before: &str, after: char| {
         let (number, _) = line.strip_prefix(before)?.split_once(after)?;
