@@ -254,6 +254,16 @@ fn several_senders_lose_little_more_than_bbr_and_keep_their_mtu() {
 }
 
 #[test]
+fn kcp_and_bbr_each_keep_a_third_of_a_shared_link() {
+    for queue_ms in [9, 30, 60, 240] {
+        let link = Link::constant("shared", 20.0, 60).with(|both| both.queue_bytes = Some(queue_ms * 2500));
+        let crowd = Crowd { link, senders: 2, stagger: seconds(2), connects_late: false };
+        let shares = crowd.run(&[Sender::Bbr, Sender::Kcp], 1, seconds(30)).shares;
+        assert!(shares.iter().all(|&share| share >= 1.0 / 3.0), "{crowd}: {shares:.2?}");
+    }
+}
+
+#[test]
 fn generated_crowds_do_not_collapse() {
     let crowds = (1..=15).map(Crowd::generated).filter(|crowd| crowd.link.capacity_bytes(seconds(20)) < 20e6);
     crowds.for_each(|crowd| assert_no_collapse(&crowd));

@@ -31,10 +31,14 @@ const LOSS_THRESH: f64 = 0.02;
 const BETA_MIN: f64 = 0.7;
 const BETA_MAX: f64 = 0.85;
 const BOUND_MIN: f64 = 3.1 * PACKET_BYTES;
-/// The bound stays above this multiple of the bandwidth-delay product at the drained RTT, so that a single sender still
-/// fills its link. The multiple falls as the mean excess loss rises, and would reach zero at the second value.
-const LEAST_BDPS: f64 = 1.5;
-const LEAST_ENDS_AT: f64 = 0.06;
+/// A queue is deep if it multiplies the RTT by more than this factor, or raises it above this time. BBR keeps two
+/// bandwidth-delay products in flight, so it overflows a shallow queue without yielding, but rarely a deep one.
+const DEEP_RTT_FACTOR: f64 = 2.1;
+const DEEP_RTT: Duration = Duration::from_millis(800);
+/// The bound stays above a multiple of the bandwidth-delay product at the drained RTT. At a deep queue, that lets a single
+/// sender fill its link. At a shallow one, it also keeps the sender's share beside BBR.
+const DEEP_FLOOR: Floor = Floor { bdps: 1.5, falls_from: 0.0, ends_at: 0.06 };
+const SHALLOW_FLOOR: Floor = Floor { bdps: 2.5, falls_from: 0.08, ends_at: 0.18 };
 /// In that product, the drained RTT is at most this multiple of the RTT with an empty queue.
 const DRAINED_RTT_FACTOR_MAX: f64 = 1.5;
 /// Delay that remains after this many cuts belongs to the path, or to traffic that does not yield.
@@ -47,6 +51,19 @@ const DRAINED_GROWTH: f64 = 0.05;
 /// The bound ends at this multiple of the bandwidth-delay product.
 const BOUND_MAX_BDPS: f64 = 3.0;
 
+/// A multiple of the bandwidth-delay product that falls to zero between two levels of excess loss.
+struct Floor {
+    bdps: f64,
+    falls_from: f64,
+    ends_at: f64,
+}
+
+impl Floor {
+    fn at(&self, excess_loss: f64) -> f64 {
+        self.bdps * (1.0 - (excess_loss - self.falls_from).max(0.0) / (self.ends_at - self.falls_from))
+    }
+}
+
 struct Bound {
     bytes: f64,
     cut_at: Mono,
@@ -56,6 +73,8 @@ struct Bound {
 
 pub(super) struct Overflow {
     excess_loss: f64,
+    /// The same mean without [`ROUND_LOSS_MAX`].
+    uncapped_loss: f64,
     last_rtt: Duration,
     steady_rounds: u32,
     bound: Option<Bound>,
@@ -66,7 +85,15 @@ pub(super) struct Overflow {
 
 impl Overflow {
     pub fn new(rtt: Duration) -> Self {
-        Self { excess_loss: 0.0, last_rtt: rtt, steady_rounds: 0, bound: None, cuts: 0, drained_rtts: [rtt; 2] }
+        Self {
+            excess_loss: 0.0,
+            uncapped_loss: 0.0,
+            last_rtt: rtt,
+            steady_rounds: 0,
+            bound: None,
+            cuts: 0,
+            drained_rtts: [rtt; 2],
+        }
     }
 
     /// Returns the most bytes that may be in flight.
@@ -92,10 +119,11 @@ impl Overflow {
             && (self.steady_rounds >= STEADY_ROUNDS || self.excess_loss > CERTAIN_LOSS);
         let overflows = is_lossy && (self.bound.is_some() || persists);
         let has_queue = queue.is_above(drained_rtt);
-        let bdps = LEAST_BDPS * (1.0 - self.excess_loss.max(0.0) / LEAST_ENDS_AT);
+        let is_deep = queue.rtt() > queue.empty_rtt().mul_f64(DEEP_RTT_FACTOR).min(DEEP_RTT);
+        let bdps = if is_deep { DEEP_FLOOR.at(self.excess_loss) } else { SHALLOW_FLOOR.at(self.uncapped_loss) };
         let least = bdps * rate * drained_rtt.min(queue.empty_rtt().mul_f64(DRAINED_RTT_FACTOR_MAX)).as_secs_f64();
         let in_flight = (round.max_in_flight as f64).min(self.bound().unwrap_or(f64::MAX));
-        if overflows && loss.is_extreme() {
+        if overflows && (loss.is_extreme() || bdps < 0.0) {
             // A policer that many senders share shows no queue.
             self.cut(now, queue, BETA_MIN * in_flight);
         } else if overflows && has_queue && queue.room_share() < FULL_ROOM_SHARE {
@@ -118,9 +146,10 @@ impl Overflow {
         let before = std::mem::replace(&mut self.last_rtt, rtt);
         let is_steady = rtt.max(before) < rtt.min(before).mul_f64(STEADY_RTT_FACTOR);
         self.steady_rounds = if is_steady { self.steady_rounds.saturating_add(1) } else { 0 };
-        let excess = (round.all().loss() - loss.get()).min(ROUND_LOSS_MAX);
+        let excess = round.all().loss() - loss.get();
         let weight = (now - round.start).div_duration_f64(MEMORY).clamp(WEIGHT_MIN, WEIGHT_MAX);
-        self.excess_loss += (excess - self.excess_loss) * weight;
+        self.excess_loss += (excess.min(ROUND_LOSS_MAX) - self.excess_loss) * weight;
+        self.uncapped_loss += (excess - self.uncapped_loss) * weight;
     }
 
     fn cut(&mut self, now: Mono, queue: &Queue, bytes: f64) {
