@@ -204,7 +204,7 @@ impl PathMtu {
                 self.failed_rounds += 1;
                 if self.failed_rounds >= FAILED_ROUNDS {
                     (self.confirmed, self.raise_pause) = (BASE_BYTES.min(self.ceiling), RAISE_PAUSE_MIN);
-                    self.enter(Phase::Searching { too_large: None });
+                    self.enter(Phase::Searching { too_large: Some(size) });
                     self.confirm(now, self.confirmed);
                 }
             }
@@ -253,5 +253,25 @@ impl PathMtu {
     fn settle(&mut self, now: Mono) {
         (self.found, self.verify_at) = (Some(self.confirmed), now + VERIFY_INTERVAL);
         self.enter(Phase::Settled);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn congestion_does_not_bring_back_a_size_that_has_just_failed() {
+        let (mut mtu, now) = (PathMtu::new(1420), Mono::default());
+        mtu.on_padded_ack(now, 0, 1420);
+        mtu.recheck(now);
+        for round in 0..FAILED_ROUNDS + CONGESTED_ROUNDS {
+            let sizes = mtu.poll_round(now, round.into(), Duration::ZERO).unwrap();
+            for size in sizes.into_iter().filter(|&size| round < FAILED_ROUNDS && size < 1420) {
+                mtu.on_padded_ack(now, round.into(), size);
+            }
+            mtu.on_small_ack(now, round.into());
+        }
+        assert!(mtu.is_congested() && mtu.whole_max() < 1420, "{mtu:?}");
     }
 }
