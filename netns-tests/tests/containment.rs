@@ -228,6 +228,11 @@ fn the_network_of_a_deleted_peer_fails_closed_until_it_is_granted_again_or_forgo
     assert!(format!("{sent:?}").contains("not permitted"), "{sent:?}");
     assert!(!run(&office, "services list --json").contains("auto-site1-to-site2"));
     assert!(run(&office, "sites get site3").contains("10.71.2.0/23"));
+    office.gateway.sh("ip link add modem up type veth peer name modem-end && ip link set modem-end up").unwrap();
+    office.gateway.sh("ip address add 10.71.2.1/25 dev modem").unwrap();
+    wait_for("no route matches");
+    office.gateway.sh("ip link delete modem").unwrap();
+    wait_for("the traffic is dropped");
     run(&office, "sites forget 10.71.2.0/24");
     wait_for("no route matches");
 }

@@ -13,7 +13,7 @@ use crate::store::{PeerRow, StoreError, View};
 use arctic_cluster::membership::{self, Grants, published_policy};
 use arctic_core::{
     model::{Code, Refused, SiteSettings},
-    routing::Offer,
+    routing::{Offer, overlap},
     wire::record::{SiteBody, SiteRecord, kind},
 };
 use ipnet::IpNet;
@@ -49,12 +49,12 @@ pub(super) async fn update(r: Request) -> ApiResult {
         let new = SiteRecord { site, fail_closed: options.fail_closed.unwrap_or(old.fail_closed) };
         let mut held = tx.held_networks()?;
         for network in options.forget.unwrap_or_default() {
-            let is_inside = |held: &Offer| network.contains(&held.network);
-            let Some(held) = held.as_mut().filter(|held| held.iter().any(is_inside)) else {
+            let overlaps = |held: &Offer| overlap(network, held.network);
+            let Some(held) = held.as_mut().filter(|held| held.iter().any(overlaps)) else {
                 let text = format!("this host drops no network within {network} that has lost its route");
                 return Err(Refused::new(Code::Conflict, text).with_hint("arctic sites list"));
             };
-            held.retain(|held| !is_inside(held));
+            *held = membership::held_outside(held, &[network]);
         }
         if held.is_some() {
             tx.set_held_networks(held.as_ref().filter(|_| options.fail_closed != Some(false)))?;

@@ -6,7 +6,10 @@ use super::{
     status::{Condition, ConditionStatus, Reconciler},
 };
 use crate::store::{PeerRow, Revision, Store, StoreError};
-use arctic_cluster::license::{Entitlement, Features, IP_TUNNEL, KCP};
+use arctic_cluster::{
+    license::{Entitlement, Features, IP_TUNNEL, KCP},
+    membership::held_outside,
+};
 use arctic_core::{
     model::{DEFAULT_API_PORT, Destination, PeerId, Policy, Route, Service, ServiceId, Transport, UnixTime},
     routing::{
@@ -205,7 +208,8 @@ impl Source for StoreSource {
         };
         let (services, rows, contested, policy) = self.store.read(|v| {
             let mut services = v.services()?.to_vec();
-            services.extend(v.held_networks()?.and_then(|networks| held::service(local, &networks)));
+            let dropped = held_outside(&v.held_networks()?.unwrap_or_default(), &v.exempt_from_hold()?);
+            services.extend(held::service(local, &dropped));
             Ok::<_, StoreError>((services, v.trusted_peers()?, v.is_contested()?, v.policy_in_force(local)?))
         })?;
         let said = Desired { services, paths, cut_off, ..Desired::idle(Some(local)) }.with_peers(rows);

@@ -22,6 +22,7 @@ const RESTORED_FROM: &str = "restored_from";
 const PLACES: &str = "places";
 const MARKS: &str = "marks";
 const POLICY: &str = "policy";
+const EXEMPT_FROM_HOLD: &str = "exempt_from_hold";
 const HELD_NETWORKS: &str = "held_networks";
 const UPLINKS: &str = "uplinks";
 const UPLINK_TALLIES: &str = "uplink_tallies";
@@ -93,6 +94,11 @@ impl View<'_> {
     /// published applies as soon as a peer returns it.
     pub fn policy(&self, own: PeerId) -> Result<Option<Policy>, StoreError> {
         self.meta(POLICY)?.map_or_else(|| published_policy(self, own), Ok)
+    }
+
+    /// Returns the attached networks whose traffic passes although they are held.
+    pub(crate) fn exempt_from_hold(&self) -> Result<Vec<IpNet>, StoreError> {
+        Ok(self.meta(EXEMPT_FROM_HOLD)?.unwrap_or_default())
     }
 
     /// Returns the networks whose traffic this host drops although it has no route for them, or `None` if its accepted
@@ -185,6 +191,10 @@ impl Tx<'_> {
             HELD_NETWORKS,
             &held.map(|held| Vec::from_iter(held.iter().map(|held| (held.network, held.peer)))),
         )
+    }
+
+    pub(crate) fn set_exempt_from_hold(&self, networks: &[IpNet]) -> Result<(), StoreError> {
+        self.set_meta(EXEMPT_FROM_HOLD, &networks)
     }
 
     pub fn set_uplinks(&self, uplinks: &[NamedUplink]) -> Result<(), StoreError> {

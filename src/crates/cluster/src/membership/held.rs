@@ -2,17 +2,20 @@
 //! no route for them (sites.md §1).
 
 use super::{
-    containment::Barred,
+    containment::{Barred, HostRouting},
     grants::Grants,
     sites::{OfferState, routed_offers},
 };
 use arctic_core::{
     model::{PeerId, ROUTES_PER_SERVICE_MAX, Service},
-    routing::{KernelRoute, Offer},
+    routing::{Offer, conflicting_route},
     wire::record::SiteBody,
 };
 use ipnet::IpNet;
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    slice,
+};
 
 /// Returns what a host has protected so far: the networks that it holds, and the offers that it routes.
 pub fn protected_offers(host: PeerId, held: &BTreeSet<Offer>, services: &[Service]) -> BTreeSet<Offer> {
@@ -27,9 +30,9 @@ pub struct Verdicts<'a> {
     pub grants: &'a Grants,
     pub states: &'a BTreeMap<Offer, OfferState>,
     pub barred: &'a BTreeMap<Offer, Barred>,
-    /// The networks that the host is attached to or offers.
-    pub local: Vec<IpNet>,
-    pub routes: &'a [KernelRoute],
+    /// The networks that the host offers itself.
+    pub own: Vec<IpNet>,
+    pub routing: &'a HostRouting,
 }
 
 impl Verdicts<'_> {
@@ -41,39 +44,61 @@ impl Verdicts<'_> {
                 || in_state(OfferState::Taken).any(|taken| taken.network.contains(&offer.network))
         };
         let mut held = BTreeMap::<PeerId, BTreeSet<IpNet>>::new();
-        for offer in protected.iter().copied().chain(in_state(OfferState::NoService)) {
-            if !is_routed(&offer) && !self.is_given_up(offer) {
-                held.entry(offer.peer).or_default().extend(without(offer.network, &self.holes(offer)));
-            }
+        let candidates = protected.iter().copied().chain(in_state(OfferState::NoService));
+        for offer in candidates.flat_map(|offer| self.still_claimed(offer)).filter(|offer| !is_routed(offer)) {
+            held.entry(offer.peer).or_default().extend(without(offer.network, &self.holes(offer)));
         }
-        let bounded = |(peer, networks): (PeerId, BTreeSet<IpNet>)| {
-            networks.into_iter().take(ROUTES_PER_SERVICE_MAX).map(move |network| Offer { network, peer })
-        };
-        held.into_iter().flat_map(bounded).collect()
+        held.into_iter().flat_map(|(peer, networks)| self.bounded(peer, networks)).collect()
     }
 
-    /// Returns whether a member has withdrawn the network. A restricted member cannot give up what it was granted, or it
-    /// could make other hosts send that traffic in clear.
-    fn is_given_up(&self, Offer { network, peer }: Offer) -> bool {
-        let granted = self.grants.get(&peer).into_iter().flatten();
-        self.sites
-            .get(&peer)
-            .is_some_and(|site| !site.advertise.iter().chain(granted).any(|own| own.contains(&network)))
+    fn granted(&self, peer: PeerId) -> &[IpNet] {
+        self.grants.get(&peer).map_or(&[], Vec::as_slice)
+    }
+
+    /// Returns the parts of a network that its peer has not withdrawn. A restricted member cannot give up what it was
+    /// granted, or it could make other hosts send that traffic in clear.
+    fn still_claimed(&self, offer: Offer) -> Vec<Offer> {
+        let Some(site) = self.sites.get(&offer.peer) else { return vec![offer] };
+        let claims = site.advertise.iter().chain(self.granted(offer.peer));
+        if claims.clone().any(|claim| claim.contains(&offer.network)) {
+            return vec![offer];
+        }
+        claims.filter(|claim| offer.network.contains(*claim)).map(|&network| Offer { network, ..offer }).collect()
+    }
+
+    /// Limits what one peer can make this host store. Its grant stands in for too many parts of it, so that the peer cannot
+    /// displace a granted network by offering and withdrawing others.
+    fn bounded(&self, peer: PeerId, mut networks: BTreeSet<IpNet>) -> impl Iterator<Item = Offer> {
+        let whole = if networks.len() > ROUTES_PER_SERVICE_MAX { self.granted(peer) } else { &[] };
+        networks.retain(|network| !whole.iter().any(|grant| grant.contains(network)));
+        let rest = networks.into_iter().take(ROUTES_PER_SERVICE_MAX.saturating_sub(whole.len()));
+        whole.iter().copied().chain(rest).map(move |network| Offer { network, peer })
     }
 
     /// Returns the networks that must keep their plain routing, because they are not at the peer's site.
     fn holes(&self, held: Offer) -> Vec<IpNet> {
-        let mut holes = self.local.clone();
+        let HostRouting { routes, towards, default_hops, .. } = self.routing;
+        let towards = towards.get(&held.peer).unwrap_or(default_hops);
+        let mut holes = self.own.clone();
         for (offer, barred) in self.barred.iter().filter(|(offer, _)| offer.peer == held.peer) {
             if let Barred::RoutedElsewhere(widest) = barred {
-                let routed = self.routes.iter().map(|route| route.network);
-                holes.extend(
-                    routed.filter(|inner| offer.network.contains(inner) && *inner != offer.network).chain([*widest]),
-                );
+                let inner = routes
+                    .iter()
+                    .filter(|route| offer.network.contains(&route.network) && route.network != offer.network);
+                let elsewhere =
+                    inner.filter_map(|route| conflicting_route(slice::from_ref(route), route.network, towards));
+                holes.extend(elsewhere.map(|route| route.network).chain([*widest]));
             }
         }
         holes
     }
+}
+
+/// Returns the parts of the held networks that lie outside `holes`.
+pub fn held_outside(held: &BTreeSet<Offer>, holes: &[IpNet]) -> BTreeSet<Offer> {
+    let parts =
+        |&Offer { network, peer }| without(network, holes).into_iter().map(move |network| Offer { network, peer });
+    held.iter().flat_map(parts).collect()
 }
 
 /// Returns the fewest networks that make up `network` without `holes`.
@@ -90,6 +115,7 @@ fn without(network: IpNet, holes: &[IpNet]) -> Vec<IpNet> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use arctic_core::routing::{KernelRoute, NextHop};
 
     fn net(text: &str) -> IpNet {
         text.parse().unwrap()
@@ -102,13 +128,16 @@ mod tests {
         let site = |advertise| BTreeMap::from([(peer, SiteBody { advertise, accept_routes: false })]);
         let (offering, withdrawn, departed) = (site(vec![network]), site(vec![]), BTreeMap::new());
         let (grants, states, barred) = (Grants::new(), BTreeMap::new(), BTreeMap::new());
+        let wan = NextHop { link: 1, gateway: None };
+        let routes = vec![KernelRoute { network: net("10.2.0.64/27"), table: 254, metric: 0, next_hops: vec![wan] }];
+        let routing = HostRouting { routes, default_hops: [wan].into(), ..HostRouting::default() };
         let base = || Verdicts {
             sites: &offering,
             grants: &grants,
             states: &states,
             barred: &barred,
-            local: vec![],
-            routes: &[],
+            own: vec![],
+            routing: &routing,
         };
         let held =
             |verdicts: Verdicts<'_>| Vec::from_iter(verdicts.held(&[offer].into()).iter().map(|held| held.network));
@@ -119,7 +148,13 @@ mod tests {
         assert_eq!(held(Verdicts { sites: &departed, ..base() }), [network]);
         assert_eq!(held(Verdicts { barred: &[(offer, Barred::NotGranted)].into(), ..base() }), [network]);
         let inner = [(offer, Barred::RoutedElsewhere(net("10.2.0.128/25")))].into();
-        assert_eq!(held(Verdicts { barred: &inner, local: vec![net("10.2.0.0/26")], ..base() }), [net("10.2.0.64/26")]);
+        assert_eq!(held(Verdicts { barred: &inner, own: vec![net("10.2.0.0/26")], ..base() }), [net("10.2.0.64/26")]);
+        let half = net("10.2.0.0/25");
+        assert_eq!(held(Verdicts { sites: &withdrawn, grants: &[(peer, vec![half])].into(), ..base() }), [half]);
+        let grant = net("10.2.0.0/16");
+        let crumbs = grant.subnets(26).unwrap().map(|network| Offer { network, peer }).collect();
+        let granted = Verdicts { grants: &[(peer, vec![grant])].into(), ..base() };
+        assert_eq!(granted.held(&crumbs), [Offer { network: grant, peer }].into());
         let beyond_the_license = [(offer, OfferState::NoService)].into();
         assert_eq!(Verdicts { states: &beyond_the_license, ..base() }.held(&BTreeSet::new()), [offer].into());
     }

@@ -52,7 +52,7 @@ pub use credentials::{
     revoked_clients, rotate_credential, shared_credential,
 };
 pub use grants::{Grants, grants, grants_to_copy, set_grant};
-pub use held::{Verdicts, protected_offers};
+pub use held::{Verdicts, held_outside, protected_offers};
 pub use ledger::{
     Author, IDENTITY_CONFLICT_HINT, IdentityConflict, Ledger, LedgerView, Origin, PeerRow, Put, read_service,
 };

@@ -10,7 +10,7 @@ use arctic_cluster::{
 };
 use arctic_core::{
     model::{PeerId, Refused, Rng, ServiceBody, UnixTime},
-    routing::Offer,
+    routing::{Offer, overlap},
     wire::record::{SiteRecord, kind},
 };
 use ipnet::IpNet;
@@ -29,6 +29,8 @@ pub(super) struct Planned {
     pub barred: BTreeMap<Offer, Barred>,
     /// The networks to hold, or `None` if the offers do not fail closed.
     pub held: Option<BTreeSet<Offer>>,
+    /// The attached networks that overlap the held ones. They are exempt for as long as they are attached.
+    pub exempt: Vec<IpNet>,
     pub should_apply: bool,
 }
 
@@ -65,18 +67,22 @@ pub(super) fn plan(
     let options = PlanOptions { fail_closed, granted: grants.keys().copied().collect() };
     let services = options.plan(own, &admitted, &services, &host.attached, spare, now);
 
-    let local = host.attached.iter().chain(&record.site.advertise).copied().collect();
     let verdicts = Verdicts {
         sites: &sites,
         grants: &grants,
         states: &services.offers,
         barred: &barred,
-        local,
-        routes: &host.routing.routes,
+        own: record.site.advertise.clone(),
+        routing: &host.routing,
     };
     let held = fail_closed.then(|| verdicts.held(&protected));
-    let has_changes = !services.changes_nothing() || held != was_held || fail_closed != record.fail_closed;
-    Ok(Planned { services, barred, held, should_apply: has_changes && !is_outdated })
+    let is_held = |network: &IpNet| held.iter().flatten().any(|held| overlap(held.network, *network));
+    let exempt: Vec<IpNet> = host.attached.iter().copied().filter(is_held).collect();
+    let has_changes = !services.changes_nothing()
+        || held != was_held
+        || exempt != view.exempt_from_hold()?
+        || fail_closed != record.fail_closed;
+    Ok(Planned { services, barred, held, exempt, should_apply: has_changes && !is_outdated })
 }
 
 /// Returns whether the host `own` compares the offers of `peer` with its kernel's routes.
@@ -88,6 +94,9 @@ impl Planned {
     pub fn apply(self, tx: &Tx<'_>, author: &Author, now: UnixTime, rng: &mut Rng) -> Result<(), Refused> {
         if !self.should_apply {
             return Ok(());
+        }
+        if self.exempt != tx.exempt_from_hold()? {
+            tx.set_exempt_from_hold(&self.exempt)?;
         }
         if let Some(held) = &self.held {
             tx.set_held_networks(Some(held))?;

@@ -39,7 +39,7 @@ impl Sites {
         let local = OfferState::Declined(Declined::SameSite);
         planned.services.offers.extend(offered.into_iter().map(|network| (Offer { network, peer: own }, local)));
         let mut seen = describe_all(&planned, &peers);
-        for offer in planned.held.into_iter().flatten() {
+        for offer in membership::held_outside(&planned.held.unwrap_or_default(), &planned.exempt) {
             match seen.iter_mut().find(|seen| seen.offer == offer).and_then(|seen| seen.reason.as_mut()) {
                 Some(reason) => reason.push_str("; its traffic is dropped"),
                 None => {
