@@ -174,6 +174,22 @@ fn random_loss_that_sets_in_later_is_not_taken_for_congestion() {
     assert!(share >= 0.92, "{share:.3}");
 }
 
+// With these seeds, the loss of the echoes alone looks like an overflowing queue.
+#[test]
+fn light_traffic_on_a_lossy_link_does_not_slow_down_the_next_transfer() {
+    for (loss, stall_ms, seed) in [(0.15, 20, 35), (0.25, 0, 7), (0.25, 0, 9), (0.25, 0, 33)] {
+        let mut transfer = Transfer::new(&Link::constant("lossy", 20.0, 80).with(|both| both.loss = loss), seed);
+        if stall_ms > 0 {
+            transfer.set_stalls(Duration::from_millis(stall_ms));
+        }
+        transfer.is_sending = false;
+        transfer.run(seconds(3));
+        transfer.is_sending = true;
+        let Outcome { share, .. } = transfer.run(seconds(10));
+        assert!(share >= 0.8, "seed {seed}: {share:.3}");
+    }
+}
+
 #[test]
 fn the_sender_starts_again_after_persistent_congestion() {
     let fast = Link::constant("fast", 20.0, 100);

@@ -282,7 +282,10 @@ impl Bbr {
         let has_queue = mean_rtt > self.rtt().mul_f64(QUEUE_FACTOR);
         self.random_loss.on_round(round.below_rate, round.at_rate);
         self.random_loss.on_queue(self.queue.take_with_room(), self.queue.is_standing());
-        self.overflow.on_round(now, &round, &self.queue, &self.random_loss, self.send_rate(), self.bdp());
+        // Light traffic builds no queue, so it cannot prove that its loss is random. A bound would stifle the next transfer.
+        if !is_app_limited || self.is_bounded() {
+            self.overflow.on_round(now, &round, &self.queue, &self.random_loss, self.send_rate(), self.bdp());
+        }
         if is_app_limited && self.is_idle(round.max_in_flight) {
             self.base_rtt.on_idle_round(mean_rtt);
             self.probing.postpone(now);

@@ -119,14 +119,17 @@ impl Overflow {
             && (self.steady_rounds >= STEADY_ROUNDS || self.excess_loss > CERTAIN_LOSS);
         let overflows = is_lossy && (self.bound.is_some() || persists);
         let has_queue = queue.is_above(drained_rtt);
+        // The stall of a host raises the RTT for a moment, so only a standing queue begins a bound.
+        let is_full =
+            has_queue && (self.bound.is_some() || queue.is_standing()) && queue.room_share() < FULL_ROOM_SHARE;
         let is_deep = queue.rtt() > queue.empty_rtt().mul_f64(DEEP_RTT_FACTOR).min(DEEP_RTT);
         let bdps = if is_deep { DEEP_FLOOR.at(self.excess_loss) } else { SHALLOW_FLOOR.at(self.uncapped_loss) };
         let least = bdps * rate * drained_rtt.min(queue.empty_rtt().mul_f64(DRAINED_RTT_FACTOR_MAX)).as_secs_f64();
         let in_flight = (round.max_in_flight as f64).min(self.bound().unwrap_or(f64::MAX));
-        if overflows && (loss.is_extreme() || bdps < 0.0) {
+        if overflows && (loss.is_extreme() || (bdps < 0.0 && queue.is_standing())) {
             // A policer that many senders share shows no queue.
             self.cut(now, queue, BETA_MIN * in_flight);
-        } else if overflows && has_queue && queue.room_share() < FULL_ROOM_SHARE {
+        } else if overflows && is_full {
             let beta = queue.empty_rtt().div_duration_f64(queue.rtt()).clamp(BETA_MIN, BETA_MAX);
             self.cut(now, queue, (beta * in_flight).max(least));
         } else if let Some(bound) = &mut self.bound {
