@@ -220,7 +220,7 @@ impl Link {
     pub fn handle_opened(&mut self, id: ChannelId, now: Mono) {
         let Some(path) = self.channel(id).map(|channel| channel.path.clone()) else { return };
         self.candidates.iter_mut().filter(|c| c.path == path).for_each(|candidate| candidate.failures = 0);
-        self.handle_heard(id, now);
+        self.handle_exchange(id, now);
     }
 
     /// Adds a channel that the peer has dialled, directly or through a relay.
@@ -241,7 +241,7 @@ impl Link {
         }
         let id = self.next_id();
         self.channels.push(Channel::new(id, relay.map_or(Path::Reverse, Path::Relay), false, ChannelState::Up, now));
-        self.handle_heard(id, now);
+        self.handle_exchange(id, now);
         id
     }
 
@@ -268,7 +268,12 @@ impl Link {
     pub fn handle_heard(&mut self, id: ChannelId, now: Mono) {
         let Some(channel) = self.channel(id) else { return };
         (channel.state, channel.heard_at, channel.unanswered_since) = (ChannelState::Up, now, None);
-        self.health.handle_heard(now);
+        if self.health.state == PathState::Down {
+            // The peer may be able to send but not to receive, so it must echo a probe first.
+            self.probe_wanted_at = Some(now);
+        } else {
+            self.health.handle_heard(now);
+        }
         self.advance(now);
     }
 
@@ -286,7 +291,7 @@ impl Link {
         if self.chosen.is_none_or(|chosen| chosen == id) {
             self.round_trips.add(now - sent_at);
         }
-        self.handle_heard(id, now);
+        self.handle_exchange(id, now);
     }
 
     /// Reports how long the response to a request on the chosen channel took, if the peer needed no time to make it.
@@ -366,6 +371,12 @@ impl Link {
 impl Link {
     fn channel(&mut self, id: ChannelId) -> Option<&mut Channel> {
         self.channels.iter_mut().find(|channel| channel.id == id)
+    }
+
+    /// Handles a handshake or an echo, which proves that a channel works in both directions.
+    fn handle_exchange(&mut self, id: ChannelId, now: Mono) {
+        self.health.handle_heard(now);
+        self.handle_heard(id, now);
     }
 
     fn next_id(&mut self) -> ChannelId {

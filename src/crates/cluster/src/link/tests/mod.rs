@@ -205,3 +205,16 @@ fn a_channel_through_a_restricted_member_serves_only_until_an_administrator_rela
     link.handle_opened(id, now);
     assert_eq!((link.chosen(), link.datagram_relay()), (Some((id, &Path::Relay(administrator))), Some(administrator)));
 }
+
+#[test]
+fn a_target_that_sends_but_does_not_receive_stays_down() {
+    let mut network = settled(ms(10), [Inbound::Accept; 2], 0);
+    let (id, _) = network.links[SOURCE].chosen().unwrap();
+    (network.has_traffic, network.is_cut) = (true, true);
+    assert!(network.run_until(secs(3), is_down));
+    assert!(network.links[SOURCE].is_open(id));
+    network.links[SOURCE].handle_heard(id, network.now);
+    assert!(is_down(&network));
+    network.is_cut = false;
+    assert!(network.run_until(secs(5), |network| !is_down(network)));
+}
