@@ -16,6 +16,7 @@ mod id;
 mod invitation;
 mod key;
 mod name;
+mod path;
 mod peer;
 mod policy;
 mod ports;
@@ -47,6 +48,9 @@ pub(crate) use key::base64_bytes;
 pub use key::stub;
 pub use key::{KeyError, PublicKey, SIGNATURE_BYTES, Signature, SigningKey, X25519Public, fixed_base64};
 pub use name::{NAME_MAX_CHARS, NameError, check_peer_name, check_service_name, name_key, same_name};
+pub use path::{
+    Degradation, HostUplinks, InterfaceId, LocalPort, Path, PathChange, PathHealth, PathReport, SessionReport,
+};
 pub use peer::{ApiAccess, DataPorts, PeerSettings, PeerStatus, SiteSettings};
 pub use policy::{Denial, FindPeer, POLICY_RULES_MAX, Policy, PolicyError, PolicyPeer, PolicyRule};
 pub use ports::{Destination, PORTS_MAX, Ports, PortsError};

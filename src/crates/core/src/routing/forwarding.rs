@@ -96,6 +96,8 @@ pub struct Forwarding {
     pub policy: Option<Arc<Policy>>,
     /// The peers of earlier releases, which do not know the refusal [`StreamRefusal::Policy`].
     pub earlier_peers: BTreeSet<PeerId>,
+    /// The peers of version 0.2.0 and earlier, which have no session and speak the protocols of `arctic-compat`.
+    pub released_peers: BTreeSet<PeerId>,
     /// The routes of the services whose source peer is this agent, most preferred first.
     routes: Vec<CompiledRoute>,
     index: RouteIndex,

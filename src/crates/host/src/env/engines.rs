@@ -2,8 +2,8 @@ use super::{BoxFuture, BoxStream, UsageMeter};
 use arctic_core::wire::perf::Sent;
 use arctic_core::{
     model::{
-        DataPorts, Findings, FlowCarrier, FlowState, PeerId, ServiceId, SigningKey, Transport, UPLINKS_MAX, UnixTime,
-        Uplink, UplinkPaths,
+        DataPorts, Findings, FlowCarrier, FlowState, HostUplinks, PathChange, PeerId, ServiceId, SessionReport,
+        SigningKey, Transport, UPLINKS_MAX, UnixTime, Uplink, UplinkPaths,
     },
     routing::Forwarding,
     wire::detour::DatagramPort,
@@ -48,6 +48,19 @@ pub trait Detours: Send + Sync + 'static {
     }
     /// Hands this agent's API server a connection that another peer has opened to it over the `tcp` or `kcp` transport.
     fn take_call(&self, _stream: BoxStream) {}
+
+    /// Returns the members through which the session with a peer may be relayed, best first.
+    fn relays(&self, _peer: PeerId) -> Vec<PeerId> {
+        vec![]
+    }
+
+    /// Returns the peer's private address, if it is known to be in the same network as this host.
+    fn neighbour_address(&self, _peer: PeerId) -> Option<std::net::IpAddr> {
+        None
+    }
+
+    /// Tells the control plane that a path has changed. The caller holds no lock of the data plane.
+    fn on_path_change(&self, _change: PathChange) {}
 }
 
 /// An implementation of the interface for indirect paths that provides no reverse connections or relays.
@@ -365,6 +378,20 @@ pub trait Questions: Send + Sync + 'static {
     fn delivered(&self, peer: PeerId, to_target: bool) -> Option<Delivered>;
     /// Tells `auto` whether UDP is throttled on the path to a target peer.
     fn set_throttle(&self, peer: PeerId, throttle: Option<Throttle>);
+    /// Returns what the path machine knows about each peer with which a session is open or wanted.
+    fn sessions(&self) -> BTreeMap<PeerId, SessionReport> {
+        BTreeMap::new()
+    }
+    /// Returns the entry of [`Self::sessions`] for one peer.
+    fn session(&self, _peer: PeerId) -> Option<SessionReport> {
+        None
+    }
+    /// Makes the session with a peer test its paths for the next second, on behalf of traffic that takes them outside it.
+    fn watch_paths(&self, _peer: PeerId) {}
+    /// Tells the data plane that [`Detours::relays`] or [`Detours::neighbour_address`] has changed for a peer.
+    fn on_detours_changed(&self, _peer: PeerId) {}
+    /// Tells the data plane this host's uplinks.
+    fn set_host_uplinks(&self, _uplinks: HostUplinks) {}
     /// Tells `kcp` this host's uplinks.
     fn set_uplinks(&self, _uplinks: Vec<Uplink>) {}
     /// Returns what `kcp` has measured on each uplink, by slot.

@@ -1,0 +1,152 @@
+//! The paths of the session with a peer, and what the session reports about them (docs/internals/session.md).
+
+use super::{PeerId, UPLINKS_MAX, Uplink, UplinkPaths, text::json_words};
+use ipnet::IpNet;
+use std::{
+    fmt,
+    net::{IpAddr, SocketAddr},
+    time::Duration,
+};
+
+/// The kernel's index of a network interface.
+pub type InterfaceId = u32;
+
+/// One of this host's UDP sockets.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum LocalPort {
+    /// The port that the host announces.
+    Main,
+    /// A random port, for which no NAT holds a stale entry. Each number stands for another socket.
+    Spare(u64),
+}
+
+/// How a packet travels to a peer, or how it has arrived.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Path {
+    Udp {
+        /// The interface to leave by. Without one, the routing table decides.
+        uplink: Option<InterfaceId>,
+        /// The address at which the peer's packets arrive. Without one, the kernel chooses the source address.
+        local: Option<IpAddr>,
+        port: LocalPort,
+        remote: SocketAddr,
+    },
+    /// Inside the sessions that both ends have with a third member.
+    Relayed { relay: PeerId },
+    /// Inside a TLS connection to the peer. This host dials those with even numbers, and has accepted the others.
+    Tcp { connection: u64 },
+}
+
+impl Path {
+    /// Returns the peer's address if the path leads straight there.
+    pub fn remote(self) -> Option<SocketAddr> {
+        if let Self::Udp { remote, .. } = self { Some(remote) } else { None }
+    }
+
+    pub fn is_tcp(self) -> bool {
+        matches!(self, Self::Tcp { .. })
+    }
+}
+
+impl fmt::Display for Path {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Udp { remote, .. } => write!(f, "UDP to {remote}"),
+            Self::Relayed { relay } => write!(f, "the relay {relay}"),
+            Self::Tcp { .. } => f.write_str("TCP"),
+        }
+    }
+}
+
+json_words! {
+    /// Whether the peer responds on a path. The states are in order of preference.
+    pub enum PathHealth {
+        Up, "up";
+        /// The path works, but another one should relieve it.
+        Degraded, "degraded";
+        /// An acknowledgement is overdue.
+        Suspect, "suspect";
+        /// The path carries nothing but challenges.
+        Down, "down";
+    }
+}
+
+json_words! {
+    /// Why a path is degraded.
+    pub enum Degradation {
+        Flapping, "flapping";
+        Lossy, "lossy";
+        Throttled, "throttled";
+    }
+}
+
+impl Degradation {
+    /// Describes the cause as a clause about a path or an uplink.
+    pub fn describe(self) -> &'static str {
+        match self {
+            Self::Flapping => "it has failed several times in a short while",
+            Self::Lossy => "it loses more than a tenth of its packets",
+            Self::Throttled => "it is throttled",
+        }
+    }
+}
+
+/// This host's named uplinks. The default value stands for a host that has named none.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct HostUplinks {
+    /// An uplink that cannot be used has no addresses, and one without an interface has the index 0.
+    pub uplinks: Vec<(InterfaceId, Uplink)>,
+    /// The networks that the host routes through other interfaces. Peers there need no uplink.
+    pub elsewhere: Vec<IpNet>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct PathReport {
+    pub path: Path,
+    /// The slot of this host's uplink, if the path leaves by a named one.
+    pub slot: Option<u8>,
+    pub health: PathHealth,
+    pub degradation: Option<Degradation>,
+    /// Whether the path is given traffic.
+    pub is_active: bool,
+    /// Whether the uplink at either end is metered.
+    pub is_metered: bool,
+    pub round_trip: Duration,
+    pub min_round_trip: Duration,
+    /// The largest UDP payload that is known to arrive, in bytes.
+    pub mtu: usize,
+}
+
+/// What the path machine of one peer knows.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct SessionReport {
+    /// The paths that have been validated, with the preferred one first.
+    pub paths: Vec<PathReport>,
+    /// How long the peer has not responded on any path. It is `None` while the peer responds or is not needed.
+    pub silent_for: Option<Duration>,
+    /// The same without the path inside TCP.
+    pub udp_silent_for: Option<Duration>,
+    /// Whether either end has named uplinks.
+    pub is_bonded: bool,
+    /// The figures of this host's uplinks, by slot. A path that could never be expected to open counts for nothing.
+    pub uplinks: [UplinkPaths; UPLINKS_MAX],
+}
+
+impl SessionReport {
+    /// Returns the path for traffic that is not spread over paths, unless the peer is silent.
+    pub fn preferred(&self) -> Option<&PathReport> {
+        self.paths.first().filter(|_| self.silent_for.is_none())
+    }
+}
+
+/// The event that a path has changed its state, or has become the preferred one.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct PathChange {
+    pub peer: PeerId,
+    pub path: Path,
+    pub slot: Option<u8>,
+    pub health: PathHealth,
+    pub is_preferred: bool,
+    /// A clause that gives the cause.
+    pub reason: &'static str,
+}
