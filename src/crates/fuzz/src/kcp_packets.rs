@@ -58,7 +58,6 @@ impl Host {
         let now = Mono::from_ms(1000);
         let mut session = Session::new(now, role, Duration::from_millis(20), None, Budget::for_memory(1 << 30));
         session.set_long_groups(true);
-        session.support_multipath(now);
         Self { role, session, now, accepted: 0 }
     }
 

@@ -12,7 +12,6 @@
 //! | `bond` | A download by `kcp` over several uplinks in virtual time. |
 
 mod bbr;
-mod bond;
 mod crowd;
 mod cubic;
 mod generator;
@@ -25,7 +24,6 @@ mod tests;
 pub mod trace;
 mod transfer;
 
-pub use bond::{Bond, BondOutcome};
 pub use crowd::{Crowd, CrowdOutcome, Sender};
 pub use link::Link;
 pub use transfer::{Outcome, Transfer};

@@ -1,11 +1,9 @@
 //! The state of one kcp connection: its peer, its keys, its path and its timers.
 
 use super::{
-    OUTAGE_MAX, REJECT_AFTER, REKEY_AFTER, SavedRate, UNANSWERED,
-    announcement::PathId,
+    OUTAGE_MAX, PathId, REJECT_AFTER, REKEY_AFTER, SavedRate, UNANSWERED,
     dialler::{Dialler, Purpose},
     handshake::SessionId,
-    routes::Routes,
     session::Session,
 };
 use crate::{
@@ -66,7 +64,6 @@ pub struct Secured {
     /// The addresses of the base path.
     pub path: NetworkPath,
     candidate: Option<Candidate>,
-    pub(super) routes: Routes,
     /// The target peer's process, if this is the source peer and the handshake named it.
     pub(super) instance: Option<Instance>,
 }
@@ -81,14 +78,7 @@ struct Candidate {
 
 impl Secured {
     pub(super) fn new(session: Session, keys: KeyPhase, path: NetworkPath) -> Self {
-        Self {
-            session,
-            keys: Some(KeyPhases::new(keys)),
-            path,
-            candidate: None,
-            routes: Routes::default(),
-            instance: None,
-        }
+        Self { session, keys: Some(KeyPhases::new(keys)), path, candidate: None, instance: None }
     }
 
     /// Returns whether the session can go on with a process that does not know it. If no packet ever arrived, the peer
@@ -104,9 +94,9 @@ impl Secured {
         Some((self.path.remote.ip(), self.session.saved_rate()?))
     }
 
-    /// Returns the addresses of the quickest path, if that is one between uplinks.
+    /// Returns `None`, because a session with a released peer has no path between uplinks.
     pub fn bonded_path(&self) -> Option<NetworkPath> {
-        self.routes.current(self.session.quickest_path())
+        None
     }
 
     /// Continues with the keys of a new handshake, on the path that the handshake took.
@@ -155,27 +145,16 @@ impl Secured {
         (candidate.challenges_left > 0).then_some(candidate.next_challenge)
     }
 
-    /// Writes the next payload to `out`, and returns its path, its packet number and its addresses. `listed` are the
-    /// addresses that the peer has published.
-    pub(super) fn poll_payload(
-        &mut self,
-        now: Mono,
-        listed: &[SocketAddr],
-        out: &mut Vec<u8>,
-    ) -> Option<(PathId, u64, NetworkPath)> {
+    /// Writes the next payload to `out`, and returns its packet number and its addresses.
+    pub(super) fn poll_payload(&mut self, now: Mono, out: &mut Vec<u8>) -> Option<(u64, NetworkPath)> {
         if self.challenge_due().is_some_and(|due| due <= now)
             && let Some(candidate) = &mut self.candidate
         {
             candidate.challenges_left -= 1;
             candidate.next_challenge = now + self.session.probe_timeout();
-            return Some((PathId::BASE, self.session.send_challenge(now, out), candidate.path));
+            return Some((self.session.send_challenge(now, out), candidate.path));
         }
-        let known = std::iter::once(self.path.remote).chain(listed.iter().copied());
-        if let Some(challenge) = self.routes.poll_challenge(now, &mut self.session, known, out) {
-            return Some(challenge);
-        }
-        let (id, number) = self.session.poll_packet(now, out)?;
-        Some((id, number, self.routes.current(id).unwrap_or(self.path)))
+        Some((self.session.poll_packet(now, out)?.1, self.path))
     }
 
     fn is_silent(&self, now: Mono) -> bool {
@@ -185,7 +164,7 @@ impl Secured {
     fn poll_timeout(&self) -> Option<Mono> {
         let Some(keys) = &self.keys else { return Some(self.session.last_heard + OUTAGE_MAX) };
         let all = [self.session.poll_timeout(), self.challenge_due(), Some(keys.current.since + REJECT_AFTER)];
-        all.into_iter().chain([self.routes.poll_timeout(&self.session)]).flatten().min()
+        all.into_iter().flatten().min()
     }
 }
 

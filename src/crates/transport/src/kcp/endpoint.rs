@@ -1,7 +1,6 @@
 //! All kcp sessions on one UDP socket, with their addresses, timers and trusted peers.
 
 mod handshakes;
-mod limits;
 mod succession;
 mod tunnel_port;
 mod uplinks;
@@ -10,19 +9,16 @@ mod usage;
 pub use tunnel_port::switch_tag;
 
 use super::{
-    EPHEMERALS_MAX, KnownPaths, MTU_BYTES, REJECT_AFTER, UNNEEDED_AGE,
-    announcement::PathId,
+    EPHEMERALS_MAX, HandshakeLimits, KnownPaths, MTU_BYTES, PathId, REJECT_AFTER, UNNEEDED_AGE,
     connection::{Connection, NetworkPath, Secured, State},
     dialler::{Dialler, Purpose},
     handshake::{self, Identity, SessionId},
     header::{self, Header},
-    routes::Routes,
     session::{Session, StreamEvent, Violation},
 };
 use crate::{Instance, Role, budget::Budget, noise::StaticKey, recent::Recent};
-use arctic_core::model::{Mono, PeerId, Rng, Uplink};
+use arctic_core::model::{Mono, PeerId, Rng};
 use handshakes::Pending;
-use limits::HandshakeLimits;
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
     net::{IpAddr, SocketAddr},
@@ -58,8 +54,6 @@ pub enum Reject {
     Elsewhere,
     #[error("packet is a duplicate or too old")]
     Replay,
-    #[error("packet did not arrive on the uplink that its path names")]
-    Uplink,
     #[error("packet failed authentication")]
     Seal,
     #[error("peer violated the kcp protocol: {0}")]
@@ -119,8 +113,6 @@ pub struct Endpoint {
     /// The memory budget for the receive windows of new sessions.
     budget: Arc<Budget>,
     usage: usage::Counts,
-    /// This host's kcp port and its uplinks.
-    uplinks: (u16, Vec<Uplink>),
 }
 
 impl Endpoint {
@@ -132,8 +124,7 @@ impl Endpoint {
         known_paths: KnownPaths,
         budget: Arc<Budget>,
     ) -> Self {
-        let mut identity = Identity::new(secret, aes);
-        identity.multipath = true;
+        let identity = Identity::new(secret, aes);
         Self {
             identity,
             rng,
@@ -161,7 +152,6 @@ impl Endpoint {
             handshakes: 0,
             budget,
             usage: usage::Counts::default(),
-            uplinks: (0, vec![]),
         }
     }
 
@@ -408,24 +398,18 @@ impl Endpoint {
         let Secured { session, keys, .. } = secured;
         let phase = keys.as_ref().and_then(|keys| keys.find(header.index));
         let phase = phase.filter(|phase| now - phase.since < REJECT_AFTER).ok_or(Reject::Index)?;
-        if !Routes::admits(session, header.path, path) {
-            return Err(Reject::Uplink);
-        }
-        let largest = session.largest_received(header.path);
+        let largest = session.largest_received(PathId::BASE);
         let number = header.number(largest);
-        if !session.is_fresh(header.path, number) {
+        if !session.is_fresh(PathId::BASE, number) {
             return Err(Reject::Replay);
         }
-        phase.keys.open(header.path.nonce(number), sealed, &mut self.payload).ok_or(Reject::Seal)?;
+        phase.keys.open(number, sealed, &mut self.payload).ok_or(Reject::Seal)?;
         self.usage.of(peer).count_received(path.remote, header.bytes() + sealed.len());
         let is_newest = largest.is_none_or(|largest| number > largest);
-        session.receive(now, header.path, number, &self.payload)?;
+        session.receive(now, PathId::BASE, number, &self.payload)?;
         // A packet from another address moves no session by itself. The target peer first sends a challenge there, and
         // the source peer an initiation.
         match role {
-            _ if header.path != PathId::BASE => {
-                secured.routes.on_packet(now, &mut secured.session, header.path, path, is_newest)
-            }
             Role::Exit if is_newest => secured.on_newest_packet(now, path),
             Role::Source if is_newest && path.remote != secured.path.remote => dialler.on_packet_from(path),
             _ => {}
@@ -530,20 +514,20 @@ impl Endpoint {
         if let Some(path) = self.poll_initiation(now, handle, out) {
             return Some(path);
         }
-        let Connection { dialler, state, .. } = self.connections.get_mut(&handle)?;
+        let Connection { state, .. } = self.connections.get_mut(&handle)?;
         let (State::Established(secured) | State::Closing(secured)) = state else { return None };
         secured.keys.as_ref().filter(|keys| !keys.are_expired(now))?;
-        let packet = secured.poll_payload(now, dialler.addresses(), &mut self.payload);
+        let packet = secured.poll_payload(now, &mut self.payload);
         Self::collect(handle, &mut secured.session, &mut self.events);
-        let Some((id, number, path)) = packet else {
+        let Some((number, path)) = packet else {
             if secured.session.is_over() {
                 self.remove(handle);
             }
             return None;
         };
         let phase = &secured.keys.as_ref()?.current;
-        header::write(phase.remote_index, id, number, self.payload.len(), out);
-        phase.keys.seal(id.nonce(number), &self.payload, out);
+        header::write(phase.remote_index, number, self.payload.len(), out);
+        phase.keys.seal(number, &self.payload, out);
         Some(path)
     }
 }

@@ -132,10 +132,6 @@ impl ParityEncoder {
         self.packets_max = if long { LONG_GROUP_MAX } else { GROUP_MAX };
     }
 
-    pub fn copy_settings(&mut self, other: &Self) {
-        (self.packets_max, self.is_enabled) = (other.packets_max, other.is_enabled);
-    }
-
     pub fn is_open(&self) -> bool {
         self.packets > 0
     }

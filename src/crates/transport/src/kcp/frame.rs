@@ -1,7 +1,6 @@
 //! The frames inside an encrypted kcp packet. Integers are LEB128, and a payload is a sequence of frames with no
 //! padding.
 
-use super::announcement::{Announcement, PathId};
 use smallvec::{SmallVec, smallvec};
 
 pub type StreamId = u64;
@@ -37,6 +36,15 @@ pub(super) struct Ack {
     pub ranges: AckRanges,
 }
 
+/// A part of a datagram that does not fit into one packet. The parts of a datagram have the same `id` and `count`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct Fragment<'a> {
+    pub id: u32,
+    pub index: u8,
+    pub count: u8,
+    pub data: &'a [u8],
+}
+
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Frame<'a> {
     Ping,
@@ -60,12 +68,9 @@ pub(super) enum Frame<'a> {
     },
     /// A close frame, which tells the peer that the sender has ended the session.
     ConnectionClose,
-    /// The sender's uplinks. This and the next two frames go only to a peer that supports several paths.
-    Uplinks(Announcement),
-    /// An acknowledgement is overdue on this path.
-    Suspect {
-        path: PathId,
-    },
+    /// An IP packet, which is never retransmitted (RFC 9221). Released peers know neither this nor the next two frames.
+    Datagram(&'a [u8]),
+    Fragment(Fragment<'a>),
     /// All of the stream's bytes below `offset` have arrived, on whichever path.
     Received {
         stream: StreamId,
@@ -88,19 +93,24 @@ const CONNECTION_CLOSE: u8 = 6;
 const STREAM: u8 = 8;
 const STREAM_FINISHED: u8 = 9;
 const STREAM_CUT: u8 = 10;
-const UPLINKS: u8 = 11;
-const SUSPECT: u8 = 12;
+const DATAGRAM: u8 = 11;
+const FRAGMENT: u8 = 12;
 const RECEIVED: u8 = 13;
 /// The largest integer that a kcp frame may contain. The sum of two such integers cannot overflow.
-pub(super) const NUMBER_MAX: u64 = (1 << 62) - 1;
+pub const NUMBER_MAX: u64 = (1 << 62) - 1;
 /// The most ranges of packet numbers in one ACK frame.
 pub(super) const ACK_RANGES_MAX: usize = 32;
 /// The maximum size of a STREAM frame's header: type, stream ID, offset and length.
 pub(super) const STREAM_OVERHEAD_BYTES: usize = 1 + 9 + 9 + 2;
+/// The maximum sizes of the headers of DATAGRAM and FRAGMENT frames.
+pub(super) const DATAGRAM_OVERHEAD_BYTES: usize = 1 + 2;
+pub(super) const FRAGMENT_OVERHEAD_BYTES: usize = 1 + 5 + 2 + 2;
+/// The most parts of a datagram, which is enough for the largest IP packet.
+pub(super) const FRAGMENTS_MAX: u8 = 64;
 
 impl Frame<'_> {
     pub fn is_ack_eliciting(&self) -> bool {
-        !matches!(self, Frame::Ack(_) | Frame::ConnectionClose | Frame::Suspect { .. } | Frame::Received { .. })
+        !matches!(self, Frame::Ack(_) | Frame::ConnectionClose | Frame::Received { .. })
     }
 
     pub fn encode(&self, out: &mut Vec<u8>) {
@@ -109,11 +119,14 @@ impl Frame<'_> {
             Frame::ConnectionClose => out.push(CONNECTION_CLOSE),
             Frame::ResetStream { stream } => put_all(out, RESET_STREAM, &[*stream]),
             Frame::MaxStreamData { stream, max_data } => put_all(out, MAX_STREAM_DATA, &[*stream, *max_data]),
-            Frame::Uplinks(announcement) => {
-                out.push(UPLINKS);
-                announcement.encode(out);
+            Frame::Datagram(data) => {
+                put_all(out, DATAGRAM, &[data.len() as u64]);
+                out.extend_from_slice(data);
             }
-            Frame::Suspect { path } => out.extend([SUSPECT, path.0]),
+            Frame::Fragment(Fragment { id, index, count, data }) => {
+                put_all(out, FRAGMENT, &[(*id).into(), (*index).into(), (*count).into(), data.len() as u64]);
+                out.extend_from_slice(data);
+            }
             Frame::Received { stream, offset } => put_all(out, RECEIVED, &[*stream, *offset]),
             Frame::Ack(ack) => {
                 let Some(&(low, high)) = ack.ranges.first() else { return };
@@ -165,8 +178,15 @@ pub(super) fn decode(mut payload: &[u8]) -> Result<Frames<'_>, FrameError> {
             RESET_STREAM => Frame::ResetStream { stream: take(input)? },
             MAX_STREAM_DATA => Frame::MaxStreamData { stream: take(input)?, max_data: take(input)? },
             ACK => Frame::Ack(take_ack(input)?),
-            UPLINKS => Frame::Uplinks(Announcement::decode(input)?),
-            SUSPECT => Frame::Suspect { path: PathId(take_bytes(input, 1)?[0]) },
+            DATAGRAM => Frame::Datagram(take_counted(input)?),
+            FRAGMENT => {
+                let id = u32::try_from(take(input)?).map_err(|_| FrameError::Number)?;
+                let [index, count] = take_bytes(input, 2)?.try_into().map_err(|_| FrameError::Short)?;
+                if index >= count || count > FRAGMENTS_MAX {
+                    return Err(FrameError::Malformed("fragment"));
+                }
+                Frame::Fragment(Fragment { id, index, count, data: take_counted(input)? })
+            }
             RECEIVED => Frame::Received { stream: take(input)?, offset: take(input)? },
             PARITY => {
                 let base = take(input)?;
@@ -214,7 +234,7 @@ fn put_all(out: &mut Vec<u8>, kind: u8, numbers: &[u64]) {
     numbers.iter().for_each(|n| put(out, *n));
 }
 
-pub(super) fn put(out: &mut Vec<u8>, mut n: u64) {
+fn put(out: &mut Vec<u8>, mut n: u64) {
     while n >= 0x80 {
         out.push(n as u8 | 0x80);
         n >>= 7;
@@ -222,7 +242,7 @@ pub(super) fn put(out: &mut Vec<u8>, mut n: u64) {
     out.push(n as u8);
 }
 
-pub(super) fn take(input: &mut &[u8]) -> Result<u64, FrameError> {
+fn take(input: &mut &[u8]) -> Result<u64, FrameError> {
     let mut n = 0u64;
     for shift in (0..63).step_by(7) {
         let (&byte, rest) = input.split_first().ok_or(FrameError::Short)?;
@@ -240,7 +260,7 @@ fn take_counted<'a>(input: &mut &'a [u8]) -> Result<&'a [u8], FrameError> {
     take_bytes(input, length)
 }
 
-pub(super) fn take_bytes<'a>(input: &mut &'a [u8], length: usize) -> Result<&'a [u8], FrameError> {
+fn take_bytes<'a>(input: &mut &'a [u8], length: usize) -> Result<&'a [u8], FrameError> {
     let (head, rest) = input.split_at_checked(length).ok_or(FrameError::Short)?;
     *input = rest;
     Ok(head)
@@ -269,7 +289,8 @@ mod tests {
                 Frame::MaxStreamData { stream, max_data: offset },
                 Frame::Parity { base: stream, data: 10, count: 3, index: 2, shard: &[1, 2, 3, 4] },
                 Frame::Stream { stream, offset, end, data: &data },
-                Frame::Suspect { path: PathId(3) },
+                Frame::Datagram(&data),
+                Frame::Fragment(Fragment { id: stream as u32, index: 1, count: 2, data: &data }),
                 Frame::Received { stream, offset },
                 Frame::ConnectionClose,
             ];

@@ -83,7 +83,7 @@ impl Peer {
     /// Builds a packet with this payload, encrypted with the keys of the last handshake.
     pub fn packet(&self, number: u64, payload: &[u8]) -> Option<Vec<u8>> {
         let ((index, keys), mut packet) = (self.keys.as_ref()?, vec![]);
-        header::write(*index, PathId::BASE, number, payload.len(), &mut packet);
+        header::write(*index, number, payload.len(), &mut packet);
         keys.seal(number, payload, &mut packet);
         Some(packet)
     }

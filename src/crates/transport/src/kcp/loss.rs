@@ -18,7 +18,6 @@ pub(super) enum SentFrame {
     Stream(StreamRange),
     ResetStream(StreamId),
     MaxStreamData(StreamId),
-    Uplinks,
 }
 
 /// The retransmittable frames of one packet. Most packets have at most two.
@@ -63,6 +62,7 @@ pub(super) struct SentPackets {
     /// When the last ack-eliciting packet was sent.
     pub last_sent_at: Option<Mono>,
     pub counts: PacketCounts,
+    pub acked_bytes: u64,
 }
 
 /// The frames and packets that an ACK frame or a timeout showed to be delivered or lost.
@@ -169,6 +169,7 @@ impl SentPackets {
                     }
                     congestion.on_acked(now, &packet.sent, packet.lost);
                     report.acked_packets += 1;
+                    self.acked_bytes += packet.sent.bytes;
                     report.acked_largest = report.acked_largest.max(packet.sent.bytes);
                     report.acked.extend(packet.frames);
                     if number == highest && newly_largest {
@@ -249,10 +250,11 @@ impl SentPackets {
         self.outstanding().map(|packet| packet.frames.as_slice()).find(|frames| !frames.is_empty())
     }
 
-    /// Returns when the first packet was sent that is in flight and later than all acknowledged ones.
+    /// Returns when the first packet was sent that is in flight and later than all acknowledged ones. MTU probes do
+    /// not count.
     pub fn first_unanswered_at(&self) -> Option<Mono> {
         self.in_flight_from(self.largest_acked.map_or(0, |largest| largest + 1))
-            .next()
+            .find(|(_, packet)| !packet.sent.is_mtu_probe)
             .map(|(_, packet)| packet.sent.at)
     }
 

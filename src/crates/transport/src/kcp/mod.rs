@@ -7,8 +7,7 @@
 //! |---|---|
 //! | `endpoint`, `connection` | All connections on one socket: handshakes (`handshake`), key phases, paths and trust. |
 //! | `dialler` | When and where the source peer sends handshakes, in order to rekey or to find a path. |
-//! | `session` | Builds and processes the packets of one connection. |
-//! | `announcement`, `routes` | The uplinks of both ends, and the addresses of the paths between them. |
+//! | `multiplexer` | Builds and processes the packets of one connection. |
 //! | `stream`, `header`, `frame` | Ordered byte streams in both directions, and the wire format. |
 //! | `loss`, `reordering`, `congestion`, `mtu` | Loss detection, congestion control and MTU discovery. |
 //! | `fec`, `repair` | Forward error correction. |
@@ -34,7 +33,6 @@
 //! update stalls a stream for 7 s, it sends a whole window without pacing, and each conversation costs 24 bytes per
 //! segment plus an acknowledgement.
 
-mod announcement;
 mod congestion;
 pub mod connection;
 mod dialler;
@@ -45,19 +43,28 @@ pub mod frame;
 pub mod fuzzing;
 pub mod handshake;
 mod header;
+mod limits;
 mod loss;
 mod mtu;
+pub mod multiplexer;
 mod ranges;
 mod reordering;
 mod repair;
-mod routes;
-pub mod session;
 mod stream;
 #[cfg(test)]
 mod tests;
 
-pub use announcement::PathId;
+/// The names by which the endpoint for released peers knows the packet layer.
+pub mod session {
+    pub use super::{Multiplexer as Session, PacketCounts, Progress, StreamEvent, Violation};
+}
+
 pub use congestion::{RATE_LIFETIME, SavedRate};
+pub use limits::HandshakeLimits;
+pub use multiplexer::{
+    DatagramCounts, DatagramError, DatagramMtu, Duty, Figures, Multiplexer, PacketCounts, PathId, Progress,
+    StreamEvent, Violation,
+};
 
 use crate::{
     Role,
@@ -75,18 +82,21 @@ pub const MTU_BYTES: usize = 1500 - 28;
 pub const COMMON_MTU_BYTES: usize = 1350;
 /// The UDP payload size that fits every path: IPv6's minimum MTU of 1280 bytes (RFC 8200 §5) minus 48 bytes of headers.
 pub const BASE_MTU_BYTES: usize = 1280 - 48;
+pub const SHORT_HEADER_BYTES: usize = 8;
+/// The size of the header that released peers need on datagrams of up to [`COMMON_MTU_BYTES`].
+pub const LONG_HEADER_BYTES: usize = 16;
 /// The maximum total size of the frames in one packet.
-const PAYLOAD_MAX_BYTES: usize = MTU_BYTES - header::SHORT_BYTES - TAG_BYTES;
+pub const PAYLOAD_MAX_BYTES: usize = MTU_BYTES - SHORT_HEADER_BYTES - TAG_BYTES;
 /// The maximum total size of the frames in a kcp packet that parity protects. It is below the normal maximum, because
 /// the parity packet must hold as many bytes plus a 2-byte length and a 12-byte frame header.
 const SOURCE_MAX_BYTES: usize = PAYLOAD_MAX_BYTES - PARITY_OVERHEAD_BYTES;
 const PARITY_OVERHEAD_BYTES: usize = 14;
 /// The limit on open streams in one kcp session, including closed streams that still await acknowledgements.
-const MAX_STREAMS_PER_SESSION: usize = 16_384;
+pub const MAX_STREAMS_PER_SESSION: usize = 16_384;
 /// How far a new stream ID may be ahead of the lowest unopened ID. A target peer rejects a packet that exceeds this.
-const STREAM_AHEAD_MAX: u64 = 65_536;
+pub const STREAM_AHEAD_MAX: u64 = 65_536;
 /// The number of bytes that may be sent on a new stream before the first window update.
-const WINDOW_INITIAL_BYTES: u64 = 256 << 10;
+pub const WINDOW_INITIAL_BYTES: u64 = 256 << 10;
 /// The smallest receive window of a kcp stream, which the stream has even if the shared memory budget is used up.
 const WINDOW_MIN_BYTES: u64 = 96 << 10;
 const WINDOW_MAX_BYTES: u64 = 64 << 20;
@@ -130,7 +140,7 @@ const REJECT_AFTER: Duration = Duration::from_secs(180);
 /// How long flows wait for a peer that does not respond. Linux retransmits for about as long.
 pub const OUTAGE_MAX: Duration = Duration::from_secs(900);
 /// The interval between the keepalives of an idle session. Many NATs forget a UDP flow after 30 s.
-const KEEPALIVE: Duration = Duration::from_secs(25);
+pub const KEEPALIVE: Duration = Duration::from_secs(25);
 /// The interval between keepalives while stream data arrives, and just afterwards.
 const KEEPALIVE_MIN: Duration = Duration::from_secs(1);
 /// The time without an acknowledgement after which a session is silent. The source peer then starts a handshake, to
@@ -152,5 +162,10 @@ const EPHEMERALS_MAX: usize = 8192;
 /// Returns the size on the wire of a packet with this payload, including the kcp header, the tag, and the UDP and IPv4
 /// headers.
 pub const fn datagram_bytes(payload: usize) -> u64 {
-    (header::bytes(payload) + payload + TAG_BYTES + 28) as u64
+    (header_bytes(payload) + payload + TAG_BYTES + 28) as u64
+}
+
+/// Returns the size of the header with which a payload is sent to a released peer.
+pub const fn header_bytes(payload: usize) -> usize {
+    if LONG_HEADER_BYTES + payload + TAG_BYTES > COMMON_MTU_BYTES { SHORT_HEADER_BYTES } else { LONG_HEADER_BYTES }
 }

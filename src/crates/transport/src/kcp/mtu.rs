@@ -5,8 +5,8 @@
 //! probes keep getting lost while small datagrams arrive.
 
 use super::{
-    BASE_MTU_BYTES, COMMON_MTU_BYTES, PARITY_OVERHEAD_BYTES, PAYLOAD_MAX_BYTES, TAG_BYTES, datagram_bytes,
-    header::LONG_BYTES,
+    BASE_MTU_BYTES, COMMON_MTU_BYTES, LONG_HEADER_BYTES, PARITY_OVERHEAD_BYTES, PAYLOAD_MAX_BYTES, TAG_BYTES,
+    datagram_bytes,
 };
 use arctic_core::model::Mono;
 use std::time::Duration;
@@ -14,8 +14,8 @@ use std::time::Duration;
 /// The payload sizes that kcp's MTU discovery chooses from, smallest first. They fit any network, most tunnels,
 /// Ethernet with IPv6 or PPPoE, and Ethernet with IPv4.
 const PAYLOADS: [usize; 4] = [
-    BASE_MTU_BYTES - LONG_BYTES - TAG_BYTES,
-    COMMON_MTU_BYTES - LONG_BYTES - TAG_BYTES,
+    BASE_MTU_BYTES - LONG_HEADER_BYTES - TAG_BYTES,
+    COMMON_MTU_BYTES - LONG_HEADER_BYTES - TAG_BYTES,
     PAYLOAD_MAX_BYTES - 20,
     PAYLOAD_MAX_BYTES,
 ];

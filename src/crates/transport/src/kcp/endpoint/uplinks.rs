@@ -1,38 +1,28 @@
-//! Tells the sessions about this host's uplinks, and collects what their paths have measured.
+//! The answers to the data plane's questions about uplinks. A session with a released peer has one path, and uses none.
 
-use super::{Connection, Endpoint};
+use super::{Endpoint, Session};
 use arctic_core::model::{Mono, UPLINKS_MAX, Uplink, UplinkPaths};
 
 impl Endpoint {
-    /// Sets this host's uplinks, and the port on which it receives datagrams at their addresses.
-    pub fn set_uplinks(&mut self, now: Mono, port: u16, uplinks: Vec<Uplink>) {
-        for secured in self.connections.values_mut().filter_map(Connection::secured_mut) {
-            secured.session.set_uplinks(now, port, &uplinks);
-        }
-        self.uplinks = (port, uplinks);
-    }
+    pub fn set_uplinks(&mut self, _: Mono, _: u16, _: Vec<Uplink>) {}
 
     pub fn uplinks(&self) -> &[Uplink] {
-        &self.uplinks.1
+        &[]
     }
 
-    /// Returns the figures of each uplink, by slot.
-    pub fn measure_uplinks(&self, now: Mono) -> [UplinkPaths; UPLINKS_MAX] {
-        let mut uplinks = Default::default();
-        for secured in self.connections.values().filter_map(Connection::secured) {
-            secured.session.measure_uplinks(now, &mut uplinks);
-        }
-        uplinks
+    pub fn measure_uplinks(&self, _: Mono) -> [UplinkPaths; UPLINKS_MAX] {
+        Default::default()
     }
 
-    /// Tests the uplinks that are in use, so that the failure of one is noticed although no stream has data.
-    pub fn probe_uplinks(&mut self) {
-        self.connections.values_mut().filter_map(Connection::secured_mut).for_each(|s| s.session.probe_paths());
+    pub fn probe_uplinks(&mut self) {}
+}
+
+impl Session {
+    pub fn is_bonded(&self) -> bool {
+        false
     }
 
-    /// Makes this endpoint behave like a release that supports only one path.
-    #[cfg(test)]
-    pub fn disable_multipath(&mut self) {
-        self.identity.multipath = false;
+    pub fn prefers_metered(&self) -> bool {
+        false
     }
 }

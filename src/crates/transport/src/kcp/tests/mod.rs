@@ -11,7 +11,6 @@ mod path_changes;
 mod rate_limited;
 mod reload;
 mod security;
-mod uplinks;
 mod utilization;
 
 use super::{

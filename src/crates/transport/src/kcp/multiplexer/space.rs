@@ -2,14 +2,14 @@
 //! look lost, so multipath QUIC divides its state in the same way.
 
 use super::{
+    Duty, PathId,
     acks::Acks,
     outgoing::{Copies, Urgency},
-    paths::Challenges,
+    single_path::Challenges,
 };
 use crate::{
     kcp::{
-        announcement::PathId,
-        congestion::{CongestionController, SavedRate},
+        congestion::CongestionController,
         fec::{LossRate, Parity, ParityDecoder, ParityEncoder},
         frame::StreamId,
         loss::{PacketCounts, SentPackets},
@@ -17,31 +17,20 @@ use crate::{
     },
     replay::Replay,
 };
-use arctic_core::model::{Mono, UplinkRole};
+use arctic_core::model::Mono;
 use std::{
     collections::VecDeque,
-    ops::{Deref, DerefMut},
+    ops::{Index, IndexMut},
     time::Duration,
 };
 
-/// Whether the peer responds on a path between two uplinks. The base path is always `Up`.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Health {
-    Up,
-    /// An acknowledgement has been due since this time.
-    Suspect(Mono),
-    /// The path has been silent since this time, and carries nothing but challenges.
-    Down(Mono),
-}
-
-pub(super) struct Path {
+/// The packet number space of one path, with its loss recovery and its congestion control.
+pub(super) struct Space {
     pub id: PathId,
-    pub health: Health,
-    /// The less preferred role of the path's two uplinks, or `None` while either of them cannot be used.
-    pub role: Option<UplinkRole>,
-    pub is_metered: bool,
-    /// Whether the path is given stream data.
-    pub is_active: bool,
+    pub is_open: bool,
+    /// Whether the path has ever been open, so that its RTT is known.
+    pub is_measured: bool,
+    pub duty: Duty,
     /// Whether the path shares a congested bottleneck with a faster one.
     pub yields: bool,
     /// When the path's RTT last showed a queue, and when it last showed none.
@@ -49,12 +38,16 @@ pub(super) struct Path {
     pub drained_at: Mono,
     /// The bytes that quicker paths deliver before a packet on this one would arrive.
     pub lead: u64,
+    /// The same for a stream that avoids metered paths.
+    pub unmetered_lead: u64,
     /// The packets below these numbers have been considered for a copy on another path: because they hold up their
     /// stream, and because a copy would arrive sooner.
     pub rescued_to: u64,
     pub overtaken_to: u64,
     pub last_heard: Mono,
     pub replay: Replay,
+    /// The packets whose datagrams have been delivered. A packet can arrive after parity has rebuilt it.
+    pub delivered: Replay,
     pub next_number: u64,
     pub acks: Acks,
     pub decoder: ParityDecoder,
@@ -90,23 +83,24 @@ pub(super) struct Path {
     pub unanswered_since: Option<Mono>,
 }
 
-impl Path {
-    pub fn new(now: Mono, id: PathId, round_trip: Duration, before: Option<SavedRate>) -> Self {
+impl Space {
+    pub fn new(now: Mono, id: PathId, round_trip: Duration) -> Self {
         Self {
             id,
-            health: Health::Up,
-            role: None,
-            is_metered: false,
-            is_active: id == PathId::BASE,
+            is_open: false,
+            is_measured: false,
+            duty: Duty::default(),
             yields: false,
             queued_at: now,
             drained_at: now,
             lead: 0,
+            unmetered_lead: 0,
             rescued_to: 0,
             overtaken_to: 0,
             last_heard: now,
             next_number: 0,
             replay: Replay::new(),
+            delivered: Replay::new(),
             acks: Acks::new(now),
             decoder: ParityDecoder::new(),
             recovered_reported: 0,
@@ -118,7 +112,7 @@ impl Path {
             copies: VecDeque::new(),
             retransmit_at: now,
             sent_packets: SentPackets::default(),
-            congestion: CongestionController::new(now, round_trip, before),
+            congestion: CongestionController::new(now, round_trip, None),
             mtu: MtuDiscovery::new(now),
             ping_due: false,
             probes: 0,
@@ -129,8 +123,12 @@ impl Path {
         }
     }
 
-    pub fn is_down(&self) -> bool {
-        matches!(self.health, Health::Down(_))
+    pub fn takes_streams(&self) -> bool {
+        self.is_open && self.duty.takes_streams
+    }
+
+    pub fn takes_data(&self) -> bool {
+        self.is_open && (self.duty.takes_streams || self.duty.takes_datagrams)
     }
 
     pub fn round_trip(&self) -> Duration {
@@ -147,47 +145,53 @@ impl Path {
     }
 }
 
-/// The paths of a session. It dereferences to the selected path, on which packets are built and processed. That is the
-/// base path except within [`super::Session::on_path`].
-pub(super) struct Paths {
-    /// The base path comes first. No path is ever removed, because its packet numbers must not start again.
-    pub all: Vec<Path>,
-    pub selected: usize,
+#[derive(Default)]
+pub(super) struct Spaces {
+    /// No space is ever removed, because its packet numbers must not start again.
+    pub all: Vec<Space>,
+    /// The position in `all` of each path that has a space.
+    positions: [u8; PathId::MAX.0 as usize + 1],
 }
 
-impl Paths {
+impl Spaces {
     pub fn is_single(&self) -> bool {
         self.all.len() == 1
     }
 
-    pub fn index_of(&self, id: PathId) -> Option<usize> {
-        self.all.iter().position(|path| path.id == id)
+    pub fn add(&mut self, space: Space) {
+        self.positions[usize::from(space.id.0)] = self.all.len() as u8;
+        self.all.push(space);
     }
 
-    pub fn get(&self, id: PathId) -> Option<&Path> {
-        self.all.iter().find(|path| path.id == id)
+    pub fn get(&self, id: PathId) -> Option<&Space> {
+        self.all.iter().find(|space| space.id == id)
     }
 
-    pub fn active(&self) -> impl Iterator<Item = &Path> {
-        self.all.iter().filter(|path| path.is_active)
+    pub fn get_mut(&mut self, id: PathId) -> Option<&mut Space> {
+        self.all.iter_mut().find(|space| space.id == id)
+    }
+
+    /// Returns the paths that are given stream data.
+    pub fn active(&self) -> impl Iterator<Item = &Space> {
+        self.all.iter().filter(|space| space.takes_streams())
     }
 
     /// Returns the path that short messages take.
-    pub fn quickest(&self) -> &Path {
-        self.active().min_by_key(|path| (path.role, path.round_trip())).unwrap_or(&self.all[0])
+    pub fn quickest(&self) -> Option<&Space> {
+        self.active().min_by_key(|space| (space.duty.rank, space.round_trip()))
     }
 }
 
-impl Deref for Paths {
-    type Target = Path;
+impl Index<PathId> for Spaces {
+    type Output = Space;
 
-    fn deref(&self) -> &Path {
-        &self.all[self.selected]
+    fn index(&self, id: PathId) -> &Space {
+        &self.all[usize::from(self.positions[usize::from(id.0)])]
     }
 }
 
-impl DerefMut for Paths {
-    fn deref_mut(&mut self) -> &mut Path {
-        &mut self.all[self.selected]
+impl IndexMut<PathId> for Spaces {
+    fn index_mut(&mut self, id: PathId) -> &mut Space {
+        &mut self.all[usize::from(self.positions[usize::from(id.0)])]
     }
 }

@@ -1,6 +1,6 @@
 //! The buffer limits of a stream: its receive window, which comes from the memory budget, and its unsent bytes.
 
-use super::Session;
+use super::Multiplexer;
 use crate::{
     budget::Pool,
     kcp::{
@@ -11,7 +11,7 @@ use crate::{
 use arctic_core::model::Mono;
 use std::time::Duration;
 
-impl Session {
+impl Multiplexer {
     pub(super) fn add_stream(&mut self, now: Mono, id: StreamId) {
         let mut stream = Stream::new(now, self.budget.share(Pool::Streams));
         // A new stream gets the window that earlier streams of this session needed, as an advance.
@@ -29,8 +29,9 @@ impl Session {
     /// Returns the RTT by which receive windows are sized, which is the longest among the paths that may carry data.
     pub(super) fn window_round_trip(&self, now: Mono) -> Duration {
         // The peer decides by itself when an overflow path joins.
-        let used = self.path.all.iter().filter(|path| path.is_active || now - path.last_heard < path.round_trip());
-        used.map(|path| path.round_trip()).max().unwrap_or_default()
+        let used =
+            self.spaces.all.iter().filter(|space| space.takes_streams() || now - space.last_heard < space.round_trip());
+        used.map(|space| space.round_trip()).max().unwrap_or_default()
     }
 
     /// Returns the number of unsent bytes that each stream of the session may buffer.

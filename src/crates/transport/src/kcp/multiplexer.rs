@@ -1,41 +1,44 @@
-//! The packet layer of one kcp connection: packet numbers, acknowledgements, loss recovery, parity and streams. It
-//! deals with neither keys nor addresses. The streams belong to the session, and everything else to one of its paths.
+//! The packet layer of a session: packet numbers, acknowledgements, loss recovery, parity, streams and datagrams. It knows
+//! no keys or addresses, and its caller decides which paths work. Streams and datagrams belong to the multiplexer, and
+//! everything else to the [`Space`] of one path.
 
 mod acks;
-mod bond;
+mod datagrams;
 mod outgoing;
-mod path_state;
 mod paths;
 mod scheduler;
 mod sharing;
+mod single_path;
+mod space;
+mod stream_ids;
 mod timers;
 mod windows;
 
 pub use super::loss::PacketCounts;
+pub use datagrams::{DatagramCounts, DatagramError, DatagramMtu};
+pub use paths::{Duty, Figures, PathId};
 
 use super::{
-    MAX_STREAMS_PER_SESSION, STREAM_AHEAD_MAX, WINDOW_ASSUMED_MAX_BYTES, WINDOW_ASSUMED_RATE, WINDOW_INITIAL_BYTES,
-    WINDOW_MIN_BYTES,
-    announcement::PathId,
+    MAX_STREAMS_PER_SESSION, WINDOW_ASSUMED_MAX_BYTES, WINDOW_ASSUMED_RATE, WINDOW_INITIAL_BYTES, WINDOW_MIN_BYTES,
     congestion::SavedRate,
     fec::Parity,
     frame::{self, Ack, End, Frame, FrameError, StreamId},
     loss::{AckReport, SentFrame},
-    ranges::RangeSet,
     stream::{Spare, Stream, StreamState},
 };
 use crate::{Role, budget::Budget};
 use arctic_core::model::Mono;
-use bond::Bond;
 use bytes::BufMut;
+use datagrams::Datagrams;
 use outgoing::RETRANSMIT_DELAY_DIVISOR;
-use path_state::{Health, Path, Paths};
 use scheduler::Scheduler;
+use space::{Space, Spaces};
 use std::{
-    collections::{BTreeMap, VecDeque},
+    collections::{BTreeMap, BTreeSet, VecDeque},
     sync::Arc,
     time::Duration,
 };
+use stream_ids::StreamIds;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum Violation {
@@ -93,10 +96,11 @@ const CLOSE_FRAME_COUNT: u32 = 3;
 /// The number of consecutive probe timeouts after which lost packets indicate persistent congestion (RFC 9002 §7.6).
 const PERSISTENT_CONGESTION_TIMEOUTS: u32 = 3;
 
-pub struct Session {
-    role: Role,
-    path: Paths,
-    bond: Bond,
+pub struct Multiplexer {
+    ids: StreamIds,
+    spaces: Spaces,
+    datagrams: Datagrams,
+    sends_parity: bool,
     scheduler: Scheduler,
     sharing: sharing::Sharing,
     /// The packets that the last ACK showed to be delivered or lost. The report is kept only to reuse its allocations.
@@ -106,7 +110,8 @@ pub struct Session {
     sendable_first: VecDeque<StreamId>,
     /// The busy streams that have more data to send, which are served round-robin.
     sendable: VecDeque<StreamId>,
-    opened: RangeSet,
+    /// The streams of which a duplicate has arrived, so that the peer should be told how much has been received.
+    received_due: BTreeSet<StreamId>,
     resets_due: VecDeque<StreamId>,
     max_data_due: VecDeque<StreamId>,
     spare: Spare,
@@ -114,8 +119,7 @@ pub struct Session {
     learned_window: u64,
     lifetime: Lifetime,
     pub last_heard: Mono,
-    /// When stream data last arrived or was acknowledged.
-    last_data: Mono,
+    last_data: Option<Mono>,
     /// Whether the target peer has asked, because of a reload, for new streams to be opened in another kcp session.
     pub is_left: bool,
     /// The bytes of stream data that have arrived from the peer, in any order.
@@ -125,28 +129,44 @@ pub struct Session {
     events: VecDeque<StreamEvent>,
 }
 
-impl Session {
-    /// Creates a session. `before` is the path's bandwidth estimate from an earlier session.
+impl Multiplexer {
+    /// Creates a multiplexer for a released peer, with one open path. Only the source peer opens streams. `before` is the
+    /// path's bandwidth estimate from an earlier session.
     pub fn new(now: Mono, role: Role, round_trip: Duration, before: Option<SavedRate>, budget: Arc<Budget>) -> Self {
+        let mut multiplexer = Self::with_ids(now, StreamIds::one_way(role), budget);
+        multiplexer.open_path(now, PathId::BASE, round_trip, true, before);
+        multiplexer.set_duty(PathId::BASE, Duty { takes_streams: true, ..Duty::default() });
+        multiplexer.last_data = Some(now);
+        multiplexer
+    }
+
+    /// Creates a multiplexer in which both ends open streams and send datagrams. These wait until a path has been opened
+    /// and given a duty. The two ends must differ in `opens_even`.
+    pub fn two_way(now: Mono, opens_even: bool, budget: Arc<Budget>) -> Self {
+        Self::with_ids(now, StreamIds::two_way(opens_even), budget)
+    }
+
+    fn with_ids(now: Mono, ids: StreamIds, budget: Arc<Budget>) -> Self {
         Self {
-            role,
-            path: Paths { all: vec![Path::new(now, PathId::BASE, round_trip, before)], selected: 0 },
-            bond: Bond::default(),
+            ids,
+            spaces: Spaces::default(),
+            datagrams: Datagrams::default(),
+            sends_parity: true,
             scheduler: Scheduler::default(),
             sharing: sharing::Sharing::default(),
             report: AckReport::default(),
             streams: BTreeMap::new(),
             sendable_first: VecDeque::new(),
             sendable: VecDeque::new(),
-            opened: RangeSet::default(),
+            received_due: BTreeSet::new(),
             resets_due: VecDeque::new(),
             max_data_due: VecDeque::new(),
             spare: Spare::default(),
             budget,
-            learned_window: assumed_window(round_trip),
+            learned_window: WINDOW_INITIAL_BYTES,
             lifetime: Lifetime::Open,
             last_heard: now,
-            last_data: now,
+            last_data: None,
             is_left: false,
             received_bytes: 0,
             acknowledged_bytes: 0,
@@ -158,36 +178,20 @@ impl Session {
         self.lifetime != Lifetime::Open
     }
 
-    /// Sets whether the peer supports long parity groups, which cover more packets with less parity.
-    pub fn set_long_groups(&mut self, known: bool) {
-        self.path.all.iter_mut().for_each(|path| path.encoder.set_long(known));
-    }
-
     /// Sets whether this end opens parity groups. Without them it sends neither parity nor copies of parity.
     pub fn set_parity(&mut self, is_enabled: bool) {
-        self.path.all.iter_mut().for_each(|path| path.encoder.is_enabled = is_enabled);
-    }
-
-    pub(super) fn role(&self) -> Role {
-        self.role
-    }
-
-    /// Runs `work` with the path at `index` selected.
-    fn on_path<T>(&mut self, index: usize, work: impl FnOnce(&mut Self) -> T) -> T {
-        let before = std::mem::replace(&mut self.path.selected, index);
-        let result = work(self);
-        self.path.selected = before;
-        result
+        self.sends_parity = is_enabled;
+        self.spaces.all.iter_mut().for_each(|space| space.encoder.is_enabled = is_enabled);
     }
 
     /// Returns the highest packet number received on a path.
     pub fn largest_received(&self, path: PathId) -> Option<u64> {
-        self.path.get(path)?.acks.largest()
+        self.spaces.get(path)?.acks.largest()
     }
 
-    /// Returns whether the session has this path, and the path's replay window accepts the packet number.
+    /// Returns whether the path's replay window accepts the packet number.
     pub fn is_fresh(&self, path: PathId, number: u64) -> bool {
-        self.path.get(path).is_some_and(|path| path.replay.is_fresh(number))
+        self.spaces.get(path).is_none_or(|space| space.replay.is_fresh(number))
     }
 
     /// Returns how many of the sent packets are known to have arrived or been lost, and how many of them were lost. A
@@ -195,7 +199,12 @@ impl Session {
     pub fn packet_counts(&self) -> PacketCounts {
         let add =
             |a: PacketCounts, b: PacketCounts| PacketCounts { settled: a.settled + b.settled, lost: a.lost + b.lost };
-        self.path.all.iter().map(Path::packet_counts).fold(PacketCounts::default(), add)
+        self.spaces.all.iter().map(Space::packet_counts).fold(PacketCounts::default(), add)
+    }
+
+    /// Returns when stream data or a datagram was last sent, acknowledged or received.
+    pub fn last_data(&self) -> Option<Mono> {
+        self.last_data
     }
 
     pub fn poll_event(&mut self) -> Option<StreamEvent> {
@@ -206,11 +215,11 @@ impl Session {
 
     /// Opens a stream. Returns `None` if the session is closed or has reached its stream limit.
     pub fn open(&mut self, now: Mono) -> Option<StreamId> {
-        let id = self.opened.first().map_or(0, |(_, end)| end);
         if self.is_closed() || self.streams.len() >= MAX_STREAMS_PER_SESSION {
             return None;
         }
-        self.opened.insert(id, id + 1);
+        let id = self.ids.open()?;
+        self.last_data = Some(now);
         self.add_stream(now, id);
         Some(id)
     }
@@ -284,18 +293,13 @@ impl Session {
         self.streams.get(&id).is_some_and(|stream| stream.sending.is_untouched())
     }
 
-    /// Returns the path's bandwidth estimate, once there is one.
-    pub fn saved_rate(&self) -> Option<SavedRate> {
-        self.path.congestion.saved_rate()
-    }
-
     pub fn round_trip(&self) -> Duration {
-        self.path.quickest().round_trip()
+        self.spaces.quickest().map_or(paths::INITIAL_RTT, Space::round_trip)
     }
 
     /// Returns the minimum RTT, which excludes queueing and processing delays.
     pub fn shortest_round_trip(&self) -> Duration {
-        self.path.quickest().congestion.rtt.min()
+        self.spaces.quickest().map_or(paths::INITIAL_RTT, |space| space.congestion.rtt.min())
     }
 
     pub fn is_reset(&self, id: StreamId) -> bool {
@@ -360,32 +364,9 @@ impl Session {
         }
     }
 
-    /// Ends the session and schedules close frames to notify the peer.
-    pub fn close(&mut self) {
-        self.abort();
-        self.lifetime = Lifetime::Closing { sent_count: 0, next: Mono::default() };
-    }
-
-    /// Returns whether the session has ended and has no close frames left to send.
-    pub fn is_over(&self) -> bool {
-        self.lifetime == Lifetime::Closed
-    }
-
-    /// Schedules an ack-eliciting packet.
-    pub fn ping(&mut self) {
-        self.path.ping();
-        self.probe_paths();
-    }
-
     /// Returns the size in bytes of the largest datagram that the session sends, including all headers.
     pub fn datagram_max(&self) -> u64 {
-        self.path.quickest().mtu.confirmed()
-    }
-
-    /// Asks the source peer to open new streams in another session, like GOAWAY (RFC 9113 §6.8). The signal is a reset
-    /// of the highest possible stream ID, which older releases ignore.
-    pub fn leave(&mut self) {
-        self.resets_due.push_back(frame::NUMBER_MAX);
+        self.spaces.quickest().map_or(0, |space| space.mtu.confirmed())
     }
 
     pub fn stream_count(&self) -> usize {
@@ -394,49 +375,49 @@ impl Session {
 
     // ---- receiving
 
-    /// Handles the payload of an authenticated packet that is not a replay. A protocol violation leaves the session
-    /// unchanged.
+    /// Handles the payload of an authenticated packet that is not a replay. A protocol violation changes nothing. A path
+    /// that is not open acknowledges the packet once it is.
     pub fn receive(&mut self, now: Mono, path: PathId, number: u64, payload: &[u8]) -> Result<(), Violation> {
-        let index = self.path.index_of(path).ok_or(Violation::Path)?;
-        self.on_path(index, |session| session.receive_on_selected(now, number, payload))
-    }
-
-    fn receive_on_selected(&mut self, now: Mono, number: u64, payload: &[u8]) -> Result<(), Violation> {
         let frames = frame::decode(payload)?;
-        self.check(&frames)?;
-        (self.last_heard, self.path.last_heard) = (now, now);
+        self.check(path, &frames)?;
+        self.add_space(now, path);
+        (self.last_heard, self.spaces[path].last_heard) = (now, now);
         let is_parity = frames.iter().any(|f| matches!(f, Frame::Parity { .. }));
         let mut rebuilt = vec![];
         for frame in &frames {
             if let Frame::Parity { base, data, count, index, shard } = *frame {
                 let parity = Parity { base, data, count, index, shard: shard.to_vec() };
-                rebuilt.extend(self.path.decoder.parity(number, parity));
+                rebuilt.extend(self.spaces[path].decoder.parity(number, parity));
             }
         }
-        self.path.replay.mark(number);
-        if self.path.acks.contains(number) {
-            self.path.decoder.on_late_original();
+        self.spaces[path].replay.mark(number);
+        if self.spaces[path].acks.contains(number) {
+            self.spaces[path].decoder.on_late_original();
         }
-        self.accept(now, number, &frames);
+        self.accept(now, path, number, &frames, false);
         if !is_parity {
-            rebuilt.extend(self.path.decoder.arrived(number, payload));
+            rebuilt.extend(self.spaces[path].decoder.arrived(number, payload));
         }
         for (number, payload) in rebuilt {
             // A rebuilt packet is not marked as seen, so that its original is noticed if it was only late.
-            if self.path.replay.is_fresh(number)
+            if self.spaces[path].replay.is_fresh(number)
                 && let Ok(frames) = frame::decode(&payload)
-                && self.check(&frames).is_ok()
+                && self.check(path, &frames).is_ok()
             {
-                self.accept(now, number, &frames);
+                self.accept(now, path, number, &frames, true);
             }
         }
         Ok(())
     }
 
-    fn check(&self, frames: &[Frame<'_>]) -> Result<(), Violation> {
+    fn check(&self, path: PathId, frames: &[Frame<'_>]) -> Result<(), Violation> {
+        if path > PathId::MAX {
+            return Err(Violation::Path);
+        }
+        let next_number = self.spaces.get(path).map_or(0, |space| space.next_number);
         for frame in frames {
             match frame {
-                Frame::Ack(ack) if ack.ranges[0].1 >= self.path.next_number => return Err(Violation::Acknowledgement),
+                Frame::Ack(ack) if ack.ranges[0].1 >= next_number => return Err(Violation::Acknowledgement),
                 Frame::Stream { stream, offset, end, data } => match self.streams.get(stream) {
                     Some(known) if !known.is_reset() => {
                         if !known.receiving.permits(*offset, data.len(), *end) {
@@ -447,11 +428,14 @@ impl Session {
                         }
                     }
                     Some(_) => {}
-                    None if self.role == Role::Source || self.opened.contains(*stream) => {}
+                    None if !self.ids.is_new(*stream) => {}
                     None if offset + data.len() as u64 > WINDOW_INITIAL_BYTES => return Err(Violation::Stream),
-                    None => self.check_ahead(*stream)?,
+                    None => self.ids.check_ahead(*stream)?,
                 },
-                Frame::ResetStream { stream } | Frame::MaxStreamData { stream, .. } => self.check_ahead(*stream)?,
+                Frame::ResetStream { stream } | Frame::MaxStreamData { stream, .. } => self.ids.check_ahead(*stream)?,
+                Frame::Datagram(_) | Frame::Fragment(_) if !self.ids.is_two_way() => {
+                    return Err(FrameError::Malformed("this session carries no datagrams").into());
+                }
                 Frame::Received { stream, offset }
                     if self.streams.get(stream).is_some_and(|s| *offset > s.sending.sent()) =>
                 {
@@ -463,46 +447,34 @@ impl Session {
         Ok(())
     }
 
-    fn check_ahead(&self, stream: StreamId) -> Result<(), Violation> {
-        let contiguous = self.opened.first().map_or(0, |(start, end)| if start == 0 { end } else { 0 });
-        if self.role == Role::Exit && stream > contiguous + STREAM_AHEAD_MAX {
-            Err(Violation::StreamAhead)
-        } else {
-            Ok(())
-        }
-    }
-
-    fn accept(&mut self, now: Mono, number: u64, frames: &[Frame<'_>]) {
+    fn accept(&mut self, now: Mono, path: PathId, number: u64, frames: &[Frame<'_>], is_rebuilt: bool) {
         let is_ack_eliciting = frames.iter().any(Frame::is_ack_eliciting);
         // A peer that only downloads sends too little to measure its own loss bursts, and both directions of a path
         // usually behave alike.
-        let rtt = self.path.round_trip();
-        if let Some(burst) = self.path.acks.on_packet(now, number, is_ack_eliciting, rtt) {
-            self.path.loss.record_burst(burst);
+        let rtt = self.spaces[path].round_trip();
+        if let Some(burst) = self.spaces[path].acks.on_packet(now, number, is_ack_eliciting, rtt) {
+            self.spaces[path].loss.record_burst(burst);
         }
+        self.receive_datagrams(now, path, number, frames, is_rebuilt);
         for frame in frames {
-            self.apply(now, frame);
+            self.apply(now, path, frame);
         }
     }
 
-    fn apply(&mut self, now: Mono, frame: &Frame<'_>) {
+    fn apply(&mut self, now: Mono, path: PathId, frame: &Frame<'_>) {
         match frame {
-            Frame::Ping | Frame::Parity { .. } => {}
-            Frame::Ack(ack) => self.on_ack(now, ack),
+            Frame::Ping | Frame::Parity { .. } | Frame::Datagram(_) | Frame::Fragment(_) => {}
+            Frame::Ack(ack) => self.on_ack(now, path, ack),
             Frame::ConnectionClose => self.abort(),
-            Frame::Uplinks(announcement) => self.on_announcement(now, announcement),
-            Frame::Suspect { path } => self.on_suspect_frame(now, *path),
             Frame::Received { stream, offset } => {
                 if let Some(known) = self.streams.get_mut(stream) {
                     known.sending.on_received(*stream, *offset, &mut self.spare);
                     self.forget_if_delivered(*stream);
                 }
             }
-            Frame::ResetStream { stream: frame::NUMBER_MAX } if self.role == Role::Source => self.is_left = true,
+            Frame::ResetStream { stream: frame::NUMBER_MAX } if self.ids.opens_all() => self.is_left = true,
             Frame::ResetStream { stream } => {
-                if self.role == Role::Exit {
-                    self.opened.insert(*stream, stream + 1);
-                }
+                self.ids.mark_opened(*stream);
                 self.reset_stream(*stream);
             }
             Frame::MaxStreamData { stream, max_data } => {
@@ -514,18 +486,18 @@ impl Session {
                 }
             }
             Frame::Stream { stream, offset, end, data } => {
-                (self.received_bytes, self.last_data) = (self.received_bytes + data.len() as u64, now);
+                (self.received_bytes, self.last_data) = (self.received_bytes + data.len() as u64, Some(now));
                 self.on_stream(now, *stream, *offset, *end, data);
             }
         }
     }
 
-    /// Opens a stream on the target peer when the stream's first frame arrives.
+    /// Opens one of the peer's streams when its first frame arrives.
     fn open_if_new(&mut self, now: Mono, id: StreamId) {
-        if self.role == Role::Source || self.opened.contains(id) || self.is_closed() {
+        if !self.ids.is_new(id) || self.is_closed() {
             return;
         }
-        self.opened.insert(id, id + 1);
+        self.ids.mark_opened(id);
         if self.streams.len() >= MAX_STREAMS_PER_SESSION {
             return self.resets_due.push_back(id);
         }
@@ -540,57 +512,54 @@ impl Session {
             return;
         }
         // The acknowledgements of a path that has failed are lost, so the peer repeats data that has long arrived.
-        if !self.path.is_single() && offset + (data.len() as u64) < stream.receiving.received() {
-            self.bond.received_due.insert(id);
+        if !self.spaces.is_single() && offset + (data.len() as u64) < stream.receiving.received() {
+            self.received_due.insert(id);
         }
         if stream.receiving.take(offset, data, end, &mut self.spare) {
             self.events.push_back(StreamEvent::Readable(id));
         }
     }
 
-    fn on_ack(&mut self, now: Mono, ack: &Ack) {
+    fn on_ack(&mut self, now: Mono, path: PathId, ack: &Ack) {
         let delay = Duration::from_micros(ack.delay_us);
         let mut report = std::mem::take(&mut self.report);
         report.clear();
-        let recovered = ack.recovered.saturating_sub(self.path.recovered_reported);
-        self.path.recovered_reported += recovered;
-        let path = &mut *self.path;
-        path.sent_packets.on_ack(now, &ack.ranges, delay, recovered, &mut path.congestion, &mut report);
+        let recovered = ack.recovered.saturating_sub(self.spaces[path].recovered_reported);
+        self.spaces[path].recovered_reported += recovered;
+        let space = &mut self.spaces[path];
+        space.sent_packets.on_ack(now, &ack.ranges, delay, recovered, &mut space.congestion, &mut report);
         // Only an acknowledgement proves that the peer receives our packets.
         if report.acked_packets > 0 {
-            if self.path.timeouts >= PERSISTENT_CONGESTION_TIMEOUTS && !report.lost_packets.is_empty() {
-                self.path.congestion.restart(now);
+            if space.timeouts >= PERSISTENT_CONGESTION_TIMEOUTS && !report.lost_packets.is_empty() {
+                space.congestion.restart(now);
             }
-            (self.path.timeouts, self.path.last_acked, self.path.unanswered_since) = (0, now, None);
-            if matches!(self.path.health, Health::Suspect(_)) {
-                self.path.health = Health::Up;
-                self.review_paths(now);
-            }
+            (space.timeouts, space.last_acked, space.unanswered_since) = (0, now, None);
         }
-        self.path.challenges.on_ack(now, ack);
-        self.on_report(now, &report);
+        space.challenges.on_ack(now, ack);
+        self.on_report(now, path, &report);
         self.report = report;
     }
 
-    fn on_report(&mut self, now: Mono, report: &AckReport) {
-        self.path.loss.random = self.path.congestion.loss_for_parity();
-        self.path.mtu.on_report(&report.lost_packets, report.acked_packets, report.acked_largest);
-        report.bursts.iter().for_each(|packets| self.path.loss.record_burst(*packets));
+    fn on_report(&mut self, now: Mono, path: PathId, report: &AckReport) {
+        self.spaces[path].loss.random = self.spaces[path].congestion.loss_for_parity();
+        self.spaces[path].mtu.on_report(&report.lost_packets, report.acked_packets, report.acked_largest);
+        report.bursts.iter().for_each(|packets| self.spaces[path].loss.record_burst(*packets));
         for frame in &report.acked {
             if let SentFrame::Stream(range) = *frame
                 && let Some(stream) = self.streams.get_mut(&range.stream)
             {
-                (self.acknowledged_bytes, self.last_data) = (self.acknowledged_bytes + u64::from(range.length), now);
+                (self.acknowledged_bytes, self.last_data) =
+                    (self.acknowledged_bytes + u64::from(range.length), Some(now));
                 stream.sending.on_acked(range, &mut self.spare);
                 self.forget_if_delivered(range.stream);
             }
         }
-        let round_trip = self.path.congestion.rtt.min();
+        let round_trip = self.spaces[path].congestion.rtt.min();
         if !report.lost.is_empty()
-            && self.protects_retransmissions()
+            && self.protects_retransmissions(path)
             && !self.streams.values().any(|stream| stream.sending.has_lost_data())
         {
-            self.path.retransmit_at = now + round_trip / RETRANSMIT_DELAY_DIVISOR;
+            self.spaces[path].retransmit_at = now + round_trip / RETRANSMIT_DELAY_DIVISOR;
         }
         for frame in &report.lost {
             self.retransmit(*frame);
@@ -599,7 +568,6 @@ impl Session {
 
     fn retransmit(&mut self, frame: SentFrame) {
         match frame {
-            SentFrame::Uplinks => self.bond.announcement_due = true,
             SentFrame::ResetStream(id) => self.resets_due.push_back(id),
             SentFrame::MaxStreamData(id) => {
                 if let Some(stream) = self.streams.get_mut(&id)

@@ -35,7 +35,7 @@ impl Bucket {
     }
 }
 
-pub(super) struct HandshakeLimits {
+pub struct HandshakeLimits {
     announced: BTreeSet<IpAddr>,
     proven: Recent<IpAddr>,
     shared: Bucket,
@@ -43,6 +43,12 @@ pub(super) struct HandshakeLimits {
     /// The buckets that are not full. Only an admitted initiation adds one, so the total rates bound their number.
     by_address: BTreeMap<IpAddr, Bucket>,
     pruned_at: Mono,
+}
+
+impl Default for HandshakeLimits {
+    fn default() -> Self {
+        Self::new()
+    }
 }
 
 impl HandshakeLimits {

@@ -1,12 +1,11 @@
 //! Builds a session's outgoing packets, and decides which frames are sent first.
 
-use super::{CLOSE_FRAME_COUNT, Lifetime, Session, Stream, path_state::Path};
+use super::{CLOSE_FRAME_COUNT, Lifetime, Multiplexer, PathId, Stream, StreamEvent, space::Space};
 use crate::kcp::{
     datagram_bytes,
     fec::Parity,
     frame::{Frame, STREAM_OVERHEAD_BYTES},
     loss::{SentFrame, SentFrames},
-    session::StreamEvent,
 };
 use arctic_core::model::Mono;
 use std::time::Duration;
@@ -64,10 +63,10 @@ pub(super) enum Urgency {
     Message,
 }
 
-impl Path {
+impl Space {
     /// Returns whether the path carries the frames that are not stream data, which are short and urgent.
     fn takes_control(&self) -> bool {
-        self.is_active && self.lead == 0
+        self.duty.takes_streams && self.lead == 0
     }
 
     fn poll_mtu_probe(&mut self, now: Mono) -> Option<usize> {
@@ -77,24 +76,28 @@ impl Path {
     }
 }
 
-impl Session {
-    pub(super) fn has_work(&self, path: &Path) -> bool {
-        path.ping_due
-            || !path.parity.is_empty()
-            || self.next_for(path, &self.sendable_first).is_some()
-            || self.next_for(path, &self.sendable).is_some()
-            || (path.takes_control()
-                && (!self.resets_due.is_empty() || !self.max_data_due.is_empty() || self.bond.has_frames()))
+impl Multiplexer {
+    pub(super) fn has_stream_data(&self, space: &Space) -> bool {
+        self.next_for(space, &self.sendable_first).is_some() || self.next_for(space, &self.sendable).is_some()
+    }
+
+    pub(super) fn has_work(&self, space: &Space) -> bool {
+        space.ping_due
+            || !space.parity.is_empty()
+            || self.has_stream_data(space)
+            || self.has_datagrams(space)
+            || (space.takes_control()
+                && (!self.resets_due.is_empty() || !self.max_data_due.is_empty() || !self.received_due.is_empty()))
     }
 
     /// Writes the next payload, of at most `PAYLOAD_MAX_BYTES`, to `out` and returns its packet number. Returns `None`
     /// if nothing can be sent now.
-    pub(super) fn poll_payload(&mut self, now: Mono, out: &mut Vec<u8>) -> Option<u64> {
+    pub(super) fn poll_payload(&mut self, now: Mono, path: PathId, out: &mut Vec<u8>) -> Option<u64> {
         out.clear();
         match self.lifetime {
             Lifetime::Open => {}
             Lifetime::Closing { sent_count, next } if next <= now => {
-                let next = now + self.path.congestion.rtt.probe_timeout() * 2u32.pow(sent_count);
+                let next = now + self.spaces[path].congestion.rtt.probe_timeout() * 2u32.pow(sent_count);
                 let sent_count = sent_count + 1;
                 self.lifetime = if sent_count < CLOSE_FRAME_COUNT {
                     Lifetime::Closing { sent_count, next }
@@ -102,74 +105,77 @@ impl Session {
                     Lifetime::Closed
                 };
                 Frame::ConnectionClose.encode(out);
-                return Some(self.send(now, None, Urgency::Low, out));
+                return Some(self.send(now, path, None, Urgency::Low, out));
             }
             Lifetime::Closing { .. } | Lifetime::Closed => return None,
         }
-        if self.path.encoder.deadline().is_some_and(|due| due <= now) {
-            self.close_group(now);
+        if self.spaces[path].encoder.deadline().is_some_and(|due| due <= now) {
+            self.close_group(now, path);
         }
-        let may_send = self.path.probes > 0 || self.path.congestion.may_send(now);
-        if may_send && let Some(parity) = self.path.parity.pop_front() {
-            return Some(self.send_parity(now, &parity, out));
+        let may_send = self.spaces[path].probes > 0 || self.spaces[path].congestion.may_send(now);
+        if may_send && let Some(parity) = self.spaces[path].parity.pop_front() {
+            return Some(self.send_parity(now, path, &parity, out));
         }
-        if may_send && let Some(parity) = self.poll_copy(now) {
-            return Some(self.send_parity(now, &parity, out));
+        if may_send && let Some(parity) = self.poll_copy(now, path) {
+            return Some(self.send_parity(now, path, &parity, out));
         }
         // A PTO probe must have a size that is known to arrive, so it takes precedence over MTU probes.
-        let is_ack_eliciting = self.path.probes > 0 && self.has_work(&self.path);
+        let is_ack_eliciting = self.spaces[path].probes > 0 && self.has_work(&self.spaces[path]);
         if may_send
             && !is_ack_eliciting
-            && self.path.is_active
-            && let Some(payload) = self.path.poll_mtu_probe(now)
+            && self.spaces[path].takes_data()
+            && let Some(payload) = self.spaces[path].poll_mtu_probe(now)
         {
-            return Some(self.send_mtu_probe(now, payload, out));
+            return Some(self.send_mtu_probe(now, path, payload, out));
         }
-        let is_ack_due = self.path.acks.due().is_some_and(|due| due <= now);
+        let is_ack_due = self.spaces[path].acks.due().is_some_and(|due| due <= now);
         // On a slow path, data leaves a little early if that saves a datagram with only an ACK.
-        let joins_ack = is_ack_due && self.is_slow_and_full() && self.path.congestion.may_send_early(now);
-        let work = (may_send || joins_ack) && self.has_work(&self.path);
+        let joins_ack = is_ack_due && self.is_slow_and_full(path) && self.spaces[path].congestion.may_send_early(now);
+        let work = (may_send || joins_ack) && self.has_work(&self.spaces[path]);
         if !work && !is_ack_due {
-            if !self.has_work(&self.path) {
-                self.path.congestion.on_app_limited();
+            if !self.has_work(&self.spaces[path]) {
+                self.spaces[path].congestion.on_app_limited();
             }
             return None;
         }
-        self.put_ack(now, out);
+        self.put_ack(now, path, out);
+        if work && self.put_datagrams(path, out) {
+            self.spaces[path].ping_due = false;
+            return Some(self.send(now, path, Some(SentFrames::new()), Urgency::Low, out));
+        }
         let (mut frames, mut urgency) = (SentFrames::new(), Urgency::Low);
         if work {
-            self.put_control(&mut frames, out);
+            self.put_control(path, &mut frames, out);
             let is_control = !frames.is_empty();
-            urgency = self.put_streams(now, &mut frames, out);
+            urgency = self.put_streams(now, path, &mut frames, out);
             if is_control {
                 urgency = urgency.max(Urgency::High);
             }
-            if std::mem::take(&mut self.path.ping_due) && frames.is_empty() {
+            if std::mem::take(&mut self.spaces[path].ping_due) && frames.is_empty() {
                 Frame::Ping.encode(out);
-                return Some(self.send(now, Some(frames), urgency, out));
+                return Some(self.send(now, path, Some(frames), urgency, out));
             }
         }
         if out.is_empty() {
             return None;
         }
         let packet = (!frames.is_empty()).then_some(frames);
-        Some(self.send(now, packet, urgency, out))
+        Some(self.send(now, path, packet, urgency, out))
     }
 
-    pub(super) fn put_ack(&mut self, now: Mono, out: &mut Vec<u8>) {
-        let path = &mut *self.path;
-        if let Some(ack) = path.acks.poll(now, path.decoder.rebuilt) {
+    pub(super) fn put_ack(&mut self, now: Mono, path: PathId, out: &mut Vec<u8>) {
+        let space = &mut self.spaces[path];
+        if let Some(ack) = space.acks.poll(now, space.decoder.rebuilt) {
             Frame::Ack(ack).encode(out);
         }
     }
 
-    fn put_control(&mut self, frames: &mut SentFrames, out: &mut Vec<u8>) {
+    fn put_control(&mut self, path: PathId, frames: &mut SentFrames, out: &mut Vec<u8>) {
         const CONTROL_MAX_BYTES: usize = 24;
-        if !self.path.takes_control() {
+        if !self.spaces[path].takes_control() {
             return;
         }
-        self.put_bond_frames(frames, out);
-        while out.len() + CONTROL_MAX_BYTES <= self.path.mtu.source_max() {
+        while out.len() + CONTROL_MAX_BYTES <= self.spaces[path].mtu.source_max() {
             if let Some(stream) = self.resets_due.pop_front() {
                 Frame::ResetStream { stream }.encode(out);
                 frames.push(SentFrame::ResetStream(stream));
@@ -178,42 +184,53 @@ impl Session {
                 stream.max_data_due = false;
                 Frame::MaxStreamData { stream: id, max_data: stream.receiving.max_data }.encode(out);
                 frames.push(SentFrame::MaxStreamData(id));
+            } else if let Some(stream) = self.received_due.pop_first() {
+                let Some(known) = self.streams.get(&stream) else { continue };
+                Frame::Received { stream, offset: known.receiving.received() }.encode(out);
             } else {
                 return;
             }
         }
     }
 
-    fn put_streams(&mut self, now: Mono, frames: &mut SentFrames, out: &mut Vec<u8>) -> Urgency {
+    fn put_streams(&mut self, now: Mono, path: PathId, frames: &mut SentFrames, out: &mut Vec<u8>) -> Urgency {
         let unsent_max = self.unsent_max();
         // The streams that paused have resumed, so nothing in the open group needs parity.
-        if self.path.encoder.is_open() && self.path.group_urgency == Urgency::Low && !self.has_end() {
-            self.close_group(now);
+        if self.spaces[path].encoder.is_open() && self.spaces[path].group_urgency == Urgency::Low && !self.has_end(path)
+        {
+            self.close_group(now, path);
         }
         let sending = (self.sendable_first.len() + self.sendable.len()).max(1) as u64;
-        let expected = self.path.congestion.expected_within(FIRST_TIME);
+        let expected = self.spaces[path].congestion.expected_within(FIRST_TIME);
         let first_bytes = if expected < FIRST_MIN_BYTES { 0 } else { expected / sending };
-        let held_from = if now < self.path.retransmit_at { first_bytes } else { u64::MAX };
+        let held_from = if now < self.spaces[path].retransmit_at { first_bytes } else { u64::MAX };
         // A packet with only bulk data gets no parity, so it need not leave space for a parity frame's header.
         let is_middle = |stream: &Stream| {
             let Stream { sending, .. } = stream;
             let is_long = sending.in_flight() > LONG_BYTES && sending.sent() >= first_bytes;
-            is_long && !stream.is_reset() && sending.fills(held_from, self.path.mtu.payload_max())
+            is_long && !stream.is_reset() && sending.fills(held_from, self.spaces[path].mtu.payload_max())
         };
-        let is_ungrouped = !self.path.encoder.is_open() && self.path.paused.is_empty() && frames.is_empty();
+        let is_ungrouped =
+            !self.spaces[path].encoder.is_open() && self.spaces[path].paused.is_empty() && frames.is_empty();
         let next = self.sendable_first.front().or(self.sendable.front());
         let is_alone = is_ungrouped && next.and_then(|id| self.streams.get(id)).is_some_and(is_middle);
-        let is_crowded = is_ungrouped && self.is_slow_and_full();
-        let may_get_parity = !is_crowded && self.path.encoder.wants(&self.path.loss, true);
-        let room = if is_alone || !may_get_parity { self.path.mtu.payload_max() } else { self.path.mtu.source_max() };
+        let is_crowded = is_ungrouped && self.is_slow_and_full(path);
+        let may_get_parity = !is_crowded && self.spaces[path].encoder.wants(&self.spaces[path].loss, true);
+        let room = if is_alone || !may_get_parity {
+            self.spaces[path].mtu.payload_max()
+        } else {
+            self.spaces[path].mtu.source_max()
+        };
         let mut urgency = Urgency::Low;
         while room - out.len() > STREAM_OVERHEAD_BYTES {
-            let first = self.next_for(&self.path, &self.sendable_first).and_then(|at| self.sendable_first.remove(at));
+            let first =
+                self.next_for(&self.spaces[path], &self.sendable_first).and_then(|at| self.sendable_first.remove(at));
             // Parity is as long as the longest packet of its group, so bulk data would multiply a message's parity.
             if first.is_none() && urgency == Urgency::Message && is_ungrouped && may_get_parity {
                 break;
             }
-            let Some(id) = first.or_else(|| self.sendable.remove(self.next_for(&self.path, &self.sendable)?)) else {
+            let Some(id) = first.or_else(|| self.sendable.remove(self.next_for(&self.spaces[path], &self.sendable)?))
+            else {
                 break;
             };
             let Some(stream) = self.streams.get_mut(&id) else { continue };
@@ -223,9 +240,12 @@ impl Session {
             }
             let (is_long, sent) = (stream.sending.in_flight() > LONG_BYTES, stream.sending.sent());
             // The receiver is waiting for lost data, so a slow path leaves it to the quicker ones.
-            let held_from = if stream.sending.has_lost(self.path.lead) { held_from } else { 0 };
+            let held_from = if stream.sending.has_lost(self.spaces[path].lead_for(stream)) { held_from } else { 0 };
             if let Some(range) = stream.sending.poll_frame(id, held_from, room - out.len(), out) {
                 frames.push(SentFrame::Stream(range));
+                if self.ids.is_two_way() && range.offset >= sent {
+                    self.last_data = Some(now);
+                }
                 let is_last = !stream.sending.is_sendable();
                 if first.is_some() && is_last && !is_long {
                     urgency = Urgency::Message;
@@ -236,7 +256,7 @@ impl Session {
                 }
                 if is_last && is_long && !is_crowded {
                     // The writer may only be late rather than finished.
-                    self.path.paused.push((id, stream.sending.sent()));
+                    self.spaces[path].paused.push((id, stream.sending.sent()));
                 }
             }
             if stream.writer_blocked && stream.sending.unsent() < unsent_max.min(stream.unsent_max) / 2 {
@@ -252,145 +272,149 @@ impl Session {
     }
 
     /// Returns whether the path is slow, and a stream has more than the next packet to send.
-    fn is_slow_and_full(&self) -> bool {
-        let has_backlog = |id| self.streams.get(id).is_some_and(|s| s.sending.unsent() > self.path.mtu.payload_max());
-        self.saved_rate().is_some_and(|rate| rate.bytes_per_second < SLOW_RATE)
+    fn is_slow_and_full(&self, path: PathId) -> bool {
+        let has_backlog =
+            |id| self.streams.get(id).is_some_and(|s| s.sending.unsent() > self.spaces[path].mtu.payload_max());
+        self.spaces[path].congestion.saved_rate().is_some_and(|rate| rate.bytes_per_second < SLOW_RATE)
             && self.sendable.front().is_some_and(has_backlog)
     }
 
     /// Returns whether retransmissions are batched and get parity.
-    pub(super) fn protects_retransmissions(&self) -> bool {
-        self.path.congestion.rtt.min() >= LONG_ROUND_TRIP
-            && self.path.congestion.expected_within(FIRST_TIME) >= FIRST_MIN_BYTES
+    pub(super) fn protects_retransmissions(&self, path: PathId) -> bool {
+        self.spaces[path].congestion.rtt.min() >= LONG_ROUND_TRIP
+            && self.spaces[path].congestion.expected_within(FIRST_TIME) >= FIRST_MIN_BYTES
     }
 
     /// Assigns the payload a packet number, adds it to a parity group if needed, and records it for loss detection.
-    fn send(&mut self, now: Mono, frames: Option<SentFrames>, urgency: Urgency, payload: &[u8]) -> u64 {
-        let number = self.path.next_number;
+    fn send(&mut self, now: Mono, path: PathId, frames: Option<SentFrames>, urgency: Urgency, payload: &[u8]) -> u64 {
+        let number = self.spaces[path].next_number;
         let urgency = match urgency {
-            Urgency::Retransmission { .. } if !self.protects_retransmissions() => Urgency::Low,
+            Urgency::Retransmission { .. } if !self.protects_retransmissions(path) => Urgency::Low,
             other => other,
         };
-        let grouped = self.path.encoder.wants(&self.path.loss, urgency > Urgency::Low || !self.path.paused.is_empty());
+        let grouped = self.spaces[path]
+            .encoder
+            .wants(&self.spaces[path].loss, urgency > Urgency::Low || !self.spaces[path].paused.is_empty());
         if grouped {
-            self.path.group_urgency = self.path.group_urgency.max(urgency);
+            self.spaces[path].group_urgency = self.spaces[path].group_urgency.max(urgency);
         } else {
-            self.path.paused.clear();
+            self.spaces[path].paused.clear();
         }
-        let is_last = urgency == Urgency::Retransmission { more: false } && self.path.group_urgency < Urgency::High;
+        let is_last =
+            urgency == Urgency::Retransmission { more: false } && self.spaces[path].group_urgency < Urgency::High;
         // A message's group closes at once, so that its parity can be repeated without delay and bulk data stays out.
         let is_message = urgency == Urgency::Message
-            && (self.path.loss.comes_in_bursts() || (!self.path.encoder.is_open() && !self.sendable.is_empty()));
-        let ends = grouped && (self.path.encoder.add(now, number, payload) || is_last || is_message);
-        self.sent(now, frames, grouped, payload);
+            && (self.spaces[path].loss.comes_in_bursts()
+                || (!self.spaces[path].encoder.is_open() && !self.sendable.is_empty()));
+        let ends = grouped && (self.spaces[path].encoder.add(now, number, payload) || is_last || is_message);
+        self.sent(now, path, frames, grouped, payload);
         if ends {
-            self.close_group(now);
+            self.close_group(now, path);
         }
         number
     }
 
     /// Records a sent packet. `frames` is `None` if the packet is not ack-eliciting.
-    pub(super) fn sent(&mut self, now: Mono, frames: Option<SentFrames>, grouped: bool, payload: &[u8]) {
+    pub(super) fn sent(&mut self, now: Mono, path: PathId, frames: Option<SentFrames>, grouped: bool, payload: &[u8]) {
         let packet = frames.map(|frames| {
-            self.path.probes = self.path.probes.saturating_sub(1);
-            self.path.unanswered_since.get_or_insert(now);
-            let mut sent = self.path.congestion.on_sent(now, datagram_bytes(payload.len()));
-            sent.is_mtu_probe = !self.path.mtu.fits(sent.bytes);
+            self.spaces[path].probes = self.spaces[path].probes.saturating_sub(1);
+            self.spaces[path].unanswered_since.get_or_insert(now);
+            let mut sent = self.spaces[path].congestion.on_sent(now, datagram_bytes(payload.len()));
+            sent.is_mtu_probe = !self.spaces[path].mtu.fits(sent.bytes);
             (sent, frames, grouped)
         });
-        let path = &mut *self.path;
-        path.sent_packets.push(now, path.next_number, packet);
-        path.next_number += 1;
+        let space = &mut self.spaces[path];
+        space.sent_packets.push(now, space.next_number, packet);
+        space.next_number += 1;
     }
 
     /// Returns whether the open parity group holds the tail of a transfer, which then needs parity. That is the case if
     /// a stream ran out of data during the group and has had nothing to send since.
-    fn has_end(&self) -> bool {
-        self.path.paused.iter().any(|(id, offset)| {
+    fn has_end(&self, path: PathId) -> bool {
+        self.spaces[path].paused.iter().any(|(id, offset)| {
             self.streams.get(id).is_some_and(|s| !s.sending.is_sendable() && s.sending.sent() == *offset)
         })
     }
 
-    pub(super) fn close_group(&mut self, now: Mono) {
-        let urgency = std::mem::replace(&mut self.path.group_urgency, Urgency::Low);
-        let is_awaited = urgency > Urgency::Low || self.has_end();
-        self.path.paused.clear();
-        let path = &mut *self.path;
-        let (base, count, parity) = path.encoder.close(&path.loss, is_awaited);
-        if parity.is_empty() || self.path.sent_packets.all_acked(base, count) {
-            self.path.sent_packets.on_parity_sent(base, count, 0);
+    pub(super) fn close_group(&mut self, now: Mono, path: PathId) {
+        let urgency = std::mem::replace(&mut self.spaces[path].group_urgency, Urgency::Low);
+        let is_awaited = urgency > Urgency::Low || self.has_end(path);
+        self.spaces[path].paused.clear();
+        let space = &mut self.spaces[path];
+        let (base, count, parity) = space.encoder.close(&space.loss, is_awaited);
+        if parity.is_empty() || self.spaces[path].sent_packets.all_acked(base, count) {
+            self.spaces[path].sent_packets.on_parity_sent(base, count, 0);
         } else {
             if urgency == Urgency::Message {
-                self.copy(now, count, &parity);
+                self.copy(now, path, count, &parity);
             }
-            self.path.parity.extend(parity);
+            self.spaces[path].parity.extend(parity);
         }
     }
 
-    fn copy(&mut self, now: Mono, packets: u64, parity: &[Parity]) {
+    fn copy(&mut self, now: Mono, path: PathId, packets: u64, parity: &[Parity]) {
         let Some(first) = parity.first().filter(|_| packets <= COPIED_PACKETS_MAX) else { return };
-        let waiting = self
-            .path
+        let waiting = self.spaces[path]
             .copies
             .iter()
             .map(|copies| copies.parity.shard.len() as u64 * u64::from(copies.left))
             .sum::<u64>();
-        let most = match self.path.congestion.saved_rate() {
-            Some(_) => self.path.congestion.delivered_within(COPY_PAUSE * COPIES) / COPIES_PART,
+        let most = match self.spaces[path].congestion.saved_rate() {
+            Some(_) => self.spaces[path].congestion.delivered_within(COPY_PAUSE * COPIES) / COPIES_PART,
             None => COPIES_FIRST_BYTES,
         };
         // When many messages are waiting, each gets fewer copies.
         let left = (most.saturating_sub(waiting) / 2 / first.shard.len() as u64).min(COPIES.into()) as u32;
-        if self.path.loss.comes_in_bursts() && !self.path.congestion.rtt.shows_queue() && left > 0 {
-            self.path.copies.push_back(Copies { next: now + COPY_PAUSE, left, parity: first.clone() });
+        if self.spaces[path].loss.comes_in_bursts() && !self.spaces[path].congestion.rtt.shows_queue() && left > 0 {
+            self.spaces[path].copies.push_back(Copies { next: now + COPY_PAUSE, left, parity: first.clone() });
         }
     }
 
     /// Returns the next repeat of a parity packet that is due to be sent, and skips parity groups that are fully
     /// acknowledged.
-    fn poll_copy(&mut self, now: Mono) -> Option<Parity> {
-        while let Some(mut copies) = self.path.copies.pop_front_if(|copies| copies.next <= now) {
+    fn poll_copy(&mut self, now: Mono, path: PathId) -> Option<Parity> {
+        while let Some(mut copies) = self.spaces[path].copies.pop_front_if(|copies| copies.next <= now) {
             let Parity { base, data, .. } = copies.parity;
-            if self.path.sent_packets.all_acked(base, data.into()) {
+            if self.spaces[path].sent_packets.all_acked(base, data.into()) {
                 continue;
             }
             let parity = copies.parity.clone();
             copies.left -= 1;
             if copies.left > 0 {
                 copies.next = now + COPY_PAUSE;
-                self.path.copies.push_back(copies);
+                self.spaces[path].copies.push_back(copies);
             }
             return Some(parity);
         }
         None
     }
 
-    fn send_parity(&mut self, now: Mono, parity: &Parity, out: &mut Vec<u8>) -> u64 {
+    fn send_parity(&mut self, now: Mono, path: PathId, parity: &Parity, out: &mut Vec<u8>) -> u64 {
         let Parity { base, data, count, index, shard } = parity;
         Frame::Parity { base: *base, data: *data, count: *count, index: *index, shard }.encode(out);
         // The packet numbers of a group must be consecutive, so close any group that has been opened since.
-        if self.path.encoder.is_open() {
-            self.close_group(now);
+        if self.spaces[path].encoder.is_open() {
+            self.close_group(now, path);
         }
-        let number = self.path.next_number;
-        self.sent(now, Some(SentFrames::new()), false, out);
+        let number = self.spaces[path].next_number;
+        self.sent(now, path, Some(SentFrames::new()), false, out);
         if index + 1 == *count {
-            self.path.sent_packets.on_parity_sent(*base, u64::from(*data), number);
+            self.spaces[path].sent_packets.on_parity_sent(*base, u64::from(*data), number);
         }
         number
     }
 
     /// Sends a packet of PING frames to test whether the path carries larger datagrams.
-    fn send_mtu_probe(&mut self, now: Mono, payload: usize, out: &mut Vec<u8>) -> u64 {
+    fn send_mtu_probe(&mut self, now: Mono, path: PathId, payload: usize, out: &mut Vec<u8>) -> u64 {
         // The packet numbers of a group must be consecutive.
-        if self.path.encoder.is_open() {
-            self.close_group(now);
+        if self.spaces[path].encoder.is_open() {
+            self.close_group(now, path);
         }
         while out.len() < payload {
             Frame::Ping.encode(out);
         }
         // Follow the probe with a ping, so that an ACK reveals the probe's loss before a timeout does.
-        self.path.ping_due = true;
-        self.send(now, Some(SentFrames::new()), Urgency::Low, out)
+        self.spaces[path].ping_due = true;
+        self.send(now, path, Some(SentFrames::new()), Urgency::Low, out)
     }
 }

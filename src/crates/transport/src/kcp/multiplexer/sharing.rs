@@ -4,8 +4,7 @@
 //! with the lower rate then sends only while that queue is empty. A wrong guess costs little, because a path with its
 //! own bottleneck drains its queue as soon as it holds back.
 
-use super::{Session, path_state::Path};
-use crate::kcp::announcement::PathId;
+use super::{Multiplexer, PathId, space::Space};
 use arctic_core::model::Mono;
 use std::{collections::BTreeMap, time::Duration};
 
@@ -74,47 +73,51 @@ impl Sharing {
     }
 }
 
-impl Path {
+impl Space {
     /// Returns whether the path leaves its share of a bottleneck to another path of the session.
     pub(super) fn holds_back(&self) -> bool {
         self.yields && self.congestion.in_flight() >= TRICKLE_BYTES
     }
 }
 
-impl Session {
+impl Multiplexer {
     pub(super) fn watch_bottlenecks(&mut self, now: Mono) {
         let Sharing { next_sample, pairs, floors } = &mut self.sharing;
         if now < *next_sample {
             return;
         }
         *next_sample = now + SAMPLE_INTERVAL;
-        let rank = |path: &Path| (path.congestion.delivered_within(Duration::from_secs(1)), path.id);
+        let rank = |space: &Space| (space.congestion.delivered_within(Duration::from_secs(1)), space.id);
         let mut followers = vec![];
-        for path in self.path.active() {
-            let floor = floors.entry(path.id).or_insert(Duration::MAX);
-            *floor = path.congestion.rtt.min().min(*floor);
+        for space in self.spaces.active() {
+            let floor = floors.entry(space.id).or_insert(Duration::MAX);
+            *floor = space.congestion.rtt.min().min(*floor);
         }
-        for (n, first) in self.path.active().enumerate() {
-            for second in self.path.active().skip(n + 1) {
+        for (n, first) in self.spaces.active().enumerate() {
+            for second in self.spaces.active().skip(n + 1) {
                 let pair = pairs.entry((first.id, second.id)).or_default();
-                if [first, second].iter().all(|path| now - path.last_acked <= path.round_trip()) {
-                    let latest = |path: &Path| path.congestion.rtt.latest().as_secs_f64();
-                    pair.add(latest(first), latest(second), [first, second].map(|path| floors[&path.id].as_secs_f64()));
+                if [first, second].iter().all(|space| now - space.last_acked <= space.round_trip()) {
+                    let latest = |space: &Space| space.congestion.rtt.latest().as_secs_f64();
+                    pair.add(
+                        latest(first),
+                        latest(second),
+                        [first, second].map(|space| floors[&space.id].as_secs_f64()),
+                    );
                 }
                 followers.extend(pair.is_shared.then(|| rank(first).min(rank(second)).1));
             }
         }
-        for path in &mut self.path.all {
-            let Some(floor) = floors.get(&path.id) else { continue };
-            let delay = path.congestion.rtt.latest().saturating_sub(*floor + QUEUE_MIN);
-            if path.congestion.delivered_within(delay) > 2 * TRICKLE_BYTES {
-                path.queued_at = now;
+        for space in &mut self.spaces.all {
+            let Some(floor) = floors.get(&space.id) else { continue };
+            let delay = space.congestion.rtt.latest().saturating_sub(*floor + QUEUE_MIN);
+            if space.congestion.delivered_within(delay) > 2 * TRICKLE_BYTES {
+                space.queued_at = now;
             } else {
-                path.drained_at = now;
+                space.drained_at = now;
             }
-            let is_standing = now - path.drained_at >= path.round_trip() * STANDING_RTTS;
-            let stays = path.yields && now - path.queued_at < DRAINED_FOR;
-            path.yields = followers.contains(&path.id) && (is_standing || stays);
+            let is_standing = now - space.drained_at >= space.round_trip() * STANDING_RTTS;
+            let stays = space.yields && now - space.queued_at < DRAINED_FOR;
+            space.yields = followers.contains(&space.id) && (is_standing || stays);
         }
     }
 }

@@ -3,22 +3,18 @@
 //! A path takes a stream's data only if the quicker paths could not deliver the stream's whole backlog sooner. That is
 //! the rule of the ECF scheduler (Lim and others, 2017). Where the estimate was wrong, a quicker path sends a copy.
 
-use super::{
-    Session,
-    path_state::{Health, Path},
-};
+use super::{Multiplexer, PathId, space::Space};
 use crate::kcp::{
-    announcement::PathId,
     frame::StreamId,
     loss::{SentFrame, SentFrames},
     stream::Stream,
 };
-use arctic_core::model::{Mono, UplinkRole};
+use arctic_core::model::Mono;
 use std::{collections::VecDeque, time::Duration};
 
 /// How long data must have waited for the primary paths before the overflow paths join, and how long these then stay.
 const OVERFLOW_AFTER: Duration = Duration::from_secs(1);
-/// The least backlog that a path takes while one of a more preferred role is active.
+/// The least backlog that a path takes while one of a better rank is active.
 const OVERFLOW_MIN_BYTES: u64 = 16 << 10;
 /// The bytes that a path is assumed to deliver in an RTT before its rate is known.
 const UNMEASURED_BYTES: u64 = 8 << 10;
@@ -31,27 +27,29 @@ pub(super) struct Scheduler {
     turn: usize,
     /// Since when some stream has had data waiting.
     full_since: Option<Mono>,
-    pub overflow_until: Option<Mono>,
+    overflow_until: Option<Mono>,
     /// The stream whose data was last queued for a copy. The next copy waits until that data has left.
     copied: Option<StreamId>,
 }
 
-impl Session {
+impl Space {
+    pub(super) fn lead_for(&self, stream: &Stream) -> u64 {
+        if stream.avoids_metered { self.unmetered_lead } else { self.lead }
+    }
+}
+
+impl Multiplexer {
     /// Writes the next payload of any path to `out`, and returns its path and its packet number.
     pub fn poll_packet(&mut self, now: Mono, out: &mut Vec<u8>) -> Option<(PathId, u64)> {
-        if self.path.is_single() {
-            return Some((PathId::BASE, self.poll_payload(now, out)?));
-        }
-        self.queue_copy(now);
         self.watch_backlog(now);
-        self.watch_bottlenecks(now);
-        let (count, turn) = (self.path.all.len(), self.scheduler.turn);
+        if !self.spaces.is_single() {
+            self.queue_copy(now);
+            self.watch_bottlenecks(now);
+        }
+        let (count, turn) = (self.spaces.all.len(), self.scheduler.turn);
         (turn..turn + count).map(|index| index % count).find_map(|index| {
-            let Path { id, is_active, .. } = self.path.all[index];
-            if self.path.all[index].is_down() || (self.is_closed() && !is_active) {
-                return None;
-            }
-            let number = self.on_path(index, |session| session.poll_payload(now, out))?;
+            let Space { id, is_open: true, .. } = self.spaces.all[index] else { return None };
+            let number = self.poll_payload(now, id, out)?;
             self.scheduler.turn = index;
             Some((id, number))
         })
@@ -64,33 +62,38 @@ impl Session {
         }
     }
 
-    /// Returns the position in `queue` of the first stream that `path` may serve.
-    pub(super) fn next_for(&self, path: &Path, queue: &VecDeque<StreamId>) -> Option<usize> {
-        if queue.is_empty() || !path.is_active || path.holds_back() {
+    /// Returns the position in `queue` of the first stream that the path may serve.
+    pub(super) fn next_for(&self, space: &Space, queue: &VecDeque<StreamId>) -> Option<usize> {
+        if queue.is_empty() || !space.duty.takes_streams || space.holds_back() {
             return None;
         }
-        if path.lead == 0 && !path.is_metered {
+        if space.lead == 0 && !space.duty.is_metered {
             return Some(0);
         }
         // The streams of a queue take turns on the quicker paths.
-        let lead = path.lead / queue.len() as u64;
-        let suits = |stream: &Stream| !(path.is_metered && stream.avoids_metered) && stream.sending.has_backlog(lead);
+        let lead = |stream: &Stream| space.lead_for(stream) / queue.len() as u64;
+        let suits = |stream: &Stream| {
+            !(space.duty.is_metered && stream.avoids_metered) && stream.sending.has_backlog(lead(stream))
+        };
         queue.iter().position(|id| self.streams.get(id).is_none_or(suits))
     }
 
     /// Works out how far each active path is behind the others. A path never waits for one that costs more.
     pub(super) fn update_leads(&mut self) {
-        for index in 0..self.path.all.len() {
-            let path = &self.path.all[index];
-            let rivals =
-                self.path.active().filter(|other| other.role <= path.role && other.is_metered <= path.is_metered);
-            let lead_of = |other: &Path| {
-                let (rtt, behind) = (other.round_trip(), path.round_trip().saturating_sub(other.round_trip()) / 2);
+        for index in 0..self.spaces.all.len() {
+            let space = &self.spaces.all[index];
+            let cost = |space: &Space| (space.duty.rank, space.duty.is_metered);
+            let rivals = || self.spaces.active().filter(|other| other.id != space.id && cost(other) <= cost(space));
+            let lead_of = |other: &Space| {
+                let (rtt, behind) = (other.round_trip(), space.round_trip().saturating_sub(other.round_trip()) / 2);
                 let assumed = UNMEASURED_BYTES * behind.as_micros() as u64 / rtt.as_micros().max(1) as u64;
-                let least = if other.role < path.role { OVERFLOW_MIN_BYTES } else { 0 };
+                let least = if other.duty.rank < space.duty.rank { OVERFLOW_MIN_BYTES } else { 0 };
                 other.congestion.expected_within(behind).max(assumed).max(least)
             };
-            self.path.all[index].lead = rivals.map(lead_of).sum();
+            let leads =
+                (rivals().map(lead_of).sum(), rivals().filter(|other| !other.duty.is_metered).map(lead_of).sum());
+            let space = &mut self.spaces.all[index];
+            (space.lead, space.unmetered_lead) = leads;
         }
     }
 
@@ -102,14 +105,14 @@ impl Session {
         }
         let has_joined = self.scheduler.overflow_until.is_some_and(|until| now < until);
         let needed = if has_joined { OVERFLOW_AFTER / 10 } else { OVERFLOW_AFTER };
-        if now - *self.scheduler.full_since.get_or_insert(now) >= needed
-            && self.path.all.iter().any(|path| path.role == Some(UplinkRole::Overflow))
-        {
+        if now - *self.scheduler.full_since.get_or_insert(now) >= needed {
             self.scheduler.overflow_until = Some(now + OVERFLOW_AFTER);
-            if !has_joined {
-                self.review_paths(now);
-            }
         }
+    }
+
+    /// Returns until when the overflow paths should take data, because the others do not keep up.
+    pub fn wants_overflow_until(&self) -> Option<Mono> {
+        self.scheduler.overflow_until
     }
 
     /// Queues the data of one packet in flight to be sent again on another path. Copies are queued one at a time, so
@@ -134,33 +137,34 @@ impl Session {
     /// Returns the frames of the next packet that is on a suspect path, or that is so far behind on a slow path that its
     /// stream will run out of flow control credit.
     fn next_holding_up(&mut self, now: Mono) -> Option<SentFrames> {
-        let (quickest, rtt) = (self.path.quickest().id, self.path.quickest().round_trip());
-        self.path.all.iter_mut().filter(|path| path.id != quickest).find_map(|path| {
-            let (number, sent_at, frames) = path.sent_packets.first_from(path.rescued_to)?;
+        let (quickest, rtt) = (self.spaces.quickest()?.id, self.spaces.quickest()?.round_trip());
+        self.spaces.all.iter_mut().filter(|space| space.id != quickest).find_map(|space| {
+            let (number, sent_at, frames) = space.sent_packets.first_from(space.rescued_to)?;
             let blocks = |frame: &SentFrame| {
                 matches!(frame, SentFrame::Stream(range)
                     if self.streams.get(&range.stream).is_some_and(|s| s.sending.is_held_up_by(range.offset)))
             };
-            let is_stranded = !path.is_active && path.health != Health::Up;
+            let is_stranded = !space.duty.takes_streams && space.duty.is_suspect;
             let is_behind = now - sent_at > 2 * rtt && frames.iter().any(blocks);
             let frames = (is_stranded || is_behind).then(|| frames.clone());
-            path.rescued_to = number + u64::from(frames.is_some());
+            space.rescued_to = number + u64::from(frames.is_some());
             frames
         })
     }
 
     /// Returns the frames of the next packet that a copy would overtake, if no stream has anything else to send.
     fn next_to_overtake(&mut self, now: Mono) -> Option<SentFrames> {
-        let quickest = self.path.quickest();
-        if !self.sendable.is_empty() || !self.sendable_first.is_empty() || quickest.is_metered {
+        let quickest = self.spaces.quickest()?;
+        if !self.sendable.is_empty() || !self.sendable_first.is_empty() || quickest.duty.is_metered {
             return None;
         }
         let (quickest, copy_arrives) = (quickest.id, now + quickest.round_trip() / 2 + COPY_GAIN_MIN);
-        self.path.all.iter_mut().filter(|path| path.id != quickest).find_map(|path| {
-            let one_way = path.round_trip().saturating_sub(path.congestion.rtt.min() / 2);
+        self.spaces.all.iter_mut().filter(|space| space.id != quickest).find_map(|space| {
+            let one_way = space.round_trip().saturating_sub(space.congestion.rtt.min() / 2);
             loop {
-                let (number, sent_at, frames) = path.sent_packets.first_from(path.overtaken_to.max(path.rescued_to))?;
-                path.overtaken_to = number + 1;
+                let (number, sent_at, frames) =
+                    space.sent_packets.first_from(space.overtaken_to.max(space.rescued_to))?;
+                space.overtaken_to = number + 1;
                 if sent_at + one_way > copy_arrives {
                     return Some(frames.clone());
                 }

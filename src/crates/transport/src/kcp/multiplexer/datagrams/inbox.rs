@@ -1,0 +1,68 @@
+//! Holds received datagrams until the caller takes them, and joins those that were split.
+
+use crate::kcp::frame::Fragment;
+use arctic_core::model::Mono;
+use std::{collections::VecDeque, time::Duration};
+
+/// The limits on what waits for the caller, who normally takes everything after each batch of packets.
+const WAITING_MAX_BYTES: usize = 8 << 20;
+const WAITING_MAX: usize = 1 << 16;
+/// The limits on the number and the age of fragments that wait for the rest of their datagram.
+const PARTS_MAX: usize = 256;
+const PART_AGE_MAX: Duration = Duration::from_secs(1);
+
+struct Part {
+    /// The ID of the datagram, and its number of fragments.
+    datagram: (u32, u8),
+    index: u8,
+    data: Vec<u8>,
+    arrived: Mono,
+    is_rebuilt: bool,
+}
+
+#[derive(Default)]
+pub(super) struct Inbox {
+    bytes: Vec<u8>,
+    /// Where each datagram ends in `bytes`, and whether parity has repaired it.
+    ends: Vec<(usize, bool)>,
+    parts: VecDeque<Part>,
+}
+
+impl Inbox {
+    pub fn is_full(&self) -> bool {
+        self.bytes.len() >= WAITING_MAX_BYTES || self.ends.len() >= WAITING_MAX
+    }
+
+    pub fn push(&mut self, datagram: &[u8], is_rebuilt: bool) {
+        self.bytes.extend_from_slice(datagram);
+        self.ends.push((self.bytes.len(), is_rebuilt));
+    }
+
+    pub fn push_fragment(&mut self, now: Mono, fragment: Fragment<'_>, mut is_rebuilt: bool) {
+        while self.parts.pop_front_if(|part| now - part.arrived > PART_AGE_MAX).is_some() {}
+        let Fragment { id, index, count, data } = fragment;
+        let datagram = (id, count);
+        let find = |index| self.parts.iter().rfind(|part| (part.datagram, part.index) == (datagram, index));
+        if (0..count).any(|other| other != index && find(other).is_none()) {
+            if self.parts.len() == PARTS_MAX {
+                self.parts.pop_front();
+            }
+            return self.parts.push_back(Part { datagram, index, data: data.to_vec(), arrived: now, is_rebuilt });
+        }
+        for part in (0..count).map(find) {
+            self.bytes.extend_from_slice(part.map_or(data, |part| &part.data));
+            is_rebuilt |= part.is_some_and(|part| part.is_rebuilt);
+        }
+        self.ends.push((self.bytes.len(), is_rebuilt));
+        self.parts.retain(|part| part.datagram != datagram);
+    }
+
+    pub fn take(&mut self, mut each: impl FnMut(&mut [u8], bool)) {
+        let mut start = 0;
+        for (end, is_rebuilt) in self.ends.drain(..) {
+            each(&mut self.bytes[start..end], is_rebuilt);
+            start = end;
+        }
+        self.bytes.clear();
+    }
+}
