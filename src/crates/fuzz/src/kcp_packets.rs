@@ -8,10 +8,9 @@ use arctic_transport::{
     Role,
     budget::Budget,
     kcp::{
-        PathId,
+        Multiplexer, PathId,
         frame::End,
         fuzzing::{NUMBER_MAX, PAYLOAD_MAX_BYTES, frames_round_trip, is_fresh},
-        session::Session,
     },
 };
 use std::time::Duration;
@@ -48,7 +47,7 @@ fn run(input: &[u8]) -> usize {
 
 struct Host {
     role: Role,
-    session: Session,
+    session: Multiplexer,
     now: Mono,
     accepted: usize,
 }
@@ -56,7 +55,7 @@ struct Host {
 impl Host {
     fn new(role: Role) -> Self {
         let now = Mono::from_ms(1000);
-        let mut session = Session::new(now, role, Duration::from_millis(20), None, Budget::for_memory(1 << 30));
+        let mut session = Multiplexer::new(now, role, Duration::from_millis(20), None, Budget::for_memory(1 << 30));
         session.set_long_groups(true);
         Self { role, session, now, accepted: 0 }
     }
@@ -95,7 +94,7 @@ impl Host {
         if !is_fresh(&self.session, number) {
             return;
         }
-        let state = |session: &Session| {
+        let state = |session: &Multiplexer| {
             (session.poll_timeout(), session.stream_count(), session.largest_received(PathId::BASE))
         };
         let before = state(&self.session);

@@ -11,10 +11,7 @@ use crate::{
 use arctic_transport::{
     Role,
     budget::Budget,
-    kcp::{
-        frame::StreamId,
-        session::{Progress, Session},
-    },
+    kcp::{Multiplexer, Progress, frame::StreamId},
 };
 use std::{fmt, time::Duration};
 
@@ -187,7 +184,7 @@ struct Kcp {
 impl Kcp {
     fn new(now: u64, rtt: Duration, random: &mut SplitMix) -> Kcp {
         let [mut sender, receiver] = [Role::Source, Role::Exit].map(|role| {
-            let mut session = Session::new(mono(now), role, rtt, None, Budget::for_memory(4 << 30));
+            let mut session = Multiplexer::new(mono(now), role, rtt, None, Budget::for_memory(4 << 30));
             session.set_long_groups(true);
             let mut host = Host::new(session, random.next());
             host.phase_ns = random.below(TIMER_NS);

@@ -5,7 +5,7 @@ use crate::{
     random::SplitMix,
 };
 use arctic_core::model::Mono;
-use arctic_transport::kcp::{PathId, datagram_bytes, session::Session};
+use arctic_transport::kcp::{Multiplexer, PathId, datagram_bytes};
 use std::{
     cmp::Reverse,
     collections::{BinaryHeap, binary_heap::PeekMut},
@@ -24,7 +24,7 @@ const STALL_EVERY: Duration = Duration::from_millis(100);
 type Packet = (u64, u64, Vec<u8>);
 
 pub(crate) struct Host {
-    pub session: Session,
+    pub session: Multiplexer,
     /// The offset of this host's timer ticks. Hosts that ticked together would always reach a queue in the same order.
     pub phase_ns: u64,
     pub sent_bytes: u64,
@@ -43,7 +43,7 @@ pub(crate) fn mono(ns: u64) -> Mono {
 }
 
 impl Host {
-    pub fn new(session: Session, seed: u64) -> Host {
+    pub fn new(session: Multiplexer, seed: u64) -> Host {
         let (arriving, random) = (BinaryHeap::new(), SplitMix(seed));
         Host {
             session,

@@ -10,11 +10,7 @@ use crate::{
 use arctic_transport::{
     Role,
     budget::Budget,
-    kcp::{
-        SavedRate,
-        frame::StreamId,
-        session::{Progress, Session},
-    },
+    kcp::{Multiplexer, Progress, SavedRate, frame::StreamId},
 };
 use std::{collections::VecDeque, sync::LazyLock, time::Duration};
 
@@ -90,7 +86,7 @@ impl Transfer {
     pub fn resumed(link: &Link, seed: u64, saved: Option<SavedRate>) -> Transfer {
         let host = |role, saved, seed| {
             let mut session =
-                Session::new(mono(0), role, handshake_rtt(link, seed), saved, Budget::for_memory(4 << 30));
+                Multiplexer::new(mono(0), role, handshake_rtt(link, seed), saved, Budget::for_memory(4 << 30));
             session.set_long_groups(true);
             Host::new(session, seed)
         };
@@ -150,7 +146,7 @@ impl Transfer {
         self.cubic.insert(Cubic::new(self.link.rtt())).run(self.now, &mut self.down);
     }
 
-    pub fn sender(&mut self) -> &mut Session {
+    pub fn sender(&mut self) -> &mut Multiplexer {
         &mut self.sender.session
     }
 

@@ -24,7 +24,7 @@ pub mod gate;
 mod mtu;
 pub mod outbox;
 pub mod packet;
-mod parity;
+pub mod parity;
 pub mod paths;
 mod repair;
 mod session;

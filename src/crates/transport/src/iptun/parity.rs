@@ -14,7 +14,7 @@ use std::{
 
 /// How many of the latest tunnel messages one parity message can cover, which is also how far back the receiver tries
 /// to recover lost packets. This is 15 ms at 2,000 packets per second.
-pub(super) const COVERAGE: u64 = 30;
+pub const COVERAGE: u64 = 30;
 /// The maximum age of a packet that parity covers. At low packet rates, older packets would be recovered too late to be
 /// useful.
 const COVERAGE_TIME: Duration = Duration::from_millis(50);
@@ -97,7 +97,7 @@ fn factor(row: u8, number: u64) -> GfElement {
 
 /// A parity message as it appears on the wire.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Parity {
+pub struct Parity {
     row: u8,
     /// The WireGuard counter of the newest packet that a parity message covers.
     newest: u64,
@@ -140,7 +140,7 @@ struct Sent {
 
 /// The recently sent packets that the next parity message covers.
 #[derive(Default)]
-pub(super) struct Window {
+pub struct Window {
     packets: VecDeque<Sent>,
     /// The buffers of packets that are too old for parity to cover, kept for reuse.
     spare: Vec<Chunks>,
@@ -237,7 +237,7 @@ impl Arrived {
 /// Recovers lost tunnel packets by solving the linear equations that parity messages provide. The equations are kept in
 /// reduced row echelon form: the oldest missing packet of each equation appears in no other equation.
 #[derive(Default)]
-pub(super) struct Solver {
+pub struct Solver {
     arrived: Arrived,
     equations: Vec<Equation>,
 }
