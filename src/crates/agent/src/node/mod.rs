@@ -55,7 +55,7 @@ pub use diagnostics::{
 pub use events::{
     audit::AuditEntry,
     history::{History, Numbered},
-    log::{EVENT_TYPES, Event, EventLog, NewEvent},
+    log::{EVENT_TYPES, Event, EventLog, NewEvent, event_types},
 };
 #[cfg(test)]
 pub(crate) use process::identity::mint as mint_identity;

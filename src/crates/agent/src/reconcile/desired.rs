@@ -5,7 +5,7 @@ use super::{
     report::log,
     status::{Condition, ConditionStatus, Reconciler},
 };
-use crate::store::{PeerRow, Revision, Store, StoreError};
+use crate::store::{PeerRow, Revision, Store, StoreError, has_session};
 use arctic_cluster::{
     license::{Entitlement, Features, IP_TUNNEL, KCP},
     membership::held_outside,
@@ -153,6 +153,10 @@ pub trait Source: Send + 'static {
     fn sites(&self) -> Result<SiteMap, StoreError> {
         Ok(SiteMap::default())
     }
+    /// Returns the peers of the last desired state that have no session.
+    fn released_peers(&self) -> BTreeSet<PeerId> {
+        BTreeSet::new()
+    }
     /// Returns the fwmarks that services had when the agent last ran.
     fn marks(&self) -> BTreeMap<u32, ServiceId> {
         BTreeMap::new()
@@ -171,6 +175,7 @@ pub struct StoreSource {
     addresses: watch::Receiver<BTreeMap<String, BTreeSet<IpAddr>>>,
     paths: watch::Receiver<Paths>,
     cut_off: watch::Receiver<CutOff>,
+    released_peers: BTreeSet<PeerId>,
 }
 
 impl StoreSource {
@@ -185,7 +190,16 @@ impl StoreSource {
         paths: watch::Receiver<Paths>,
     ) -> Self {
         let cut_off = watch::Sender::default().subscribe();
-        Self { revision: store.revision(), store, local, entitlement, addresses, paths, cut_off }
+        Self {
+            revision: store.revision(),
+            store,
+            local,
+            entitlement,
+            addresses,
+            paths,
+            cut_off,
+            released_peers: BTreeSet::new(),
+        }
     }
 
     /// Makes each service pass over its targets in `cut_off` while it has another that works.
@@ -212,6 +226,8 @@ impl Source for StoreSource {
             services.extend(held::service(local, &dropped));
             Ok::<_, StoreError>((services, v.trusted_peers()?, v.is_contested()?, v.policy_in_force(local)?))
         })?;
+        let released = rows.iter().filter(|row| row.peer_id != local && row.body.is_some() && !has_session(row));
+        self.released_peers = released.map(|row| row.peer_id).collect();
         let said = Desired { services, paths, cut_off, ..Desired::idle(Some(local)) }.with_peers(rows);
         Ok(Desired { revision, data_plane_runs, features, contested, addresses, policy: policy.map(Arc::new), ..said })
     }
@@ -233,6 +249,10 @@ impl Source for StoreSource {
     fn sites(&self) -> Result<SiteMap, StoreError> {
         let Some(local) = *self.local.borrow() else { return Ok(SiteMap::default()) };
         self.store.read(|v| arctic_cluster::membership::site_map(v, local))
+    }
+
+    fn released_peers(&self) -> BTreeSet<PeerId> {
+        self.released_peers.clone()
     }
 
     fn marks(&self) -> BTreeMap<u32, ServiceId> {

@@ -214,6 +214,7 @@ impl<S: Source> Reconcile<S> {
                 let mut marks = self.marks.clone();
                 let mut compiled = compile(&desired, self.settings.mask, EngineState::Off.intercept(), &mut marks);
                 compiled.forwarding.set_sites(sites);
+                compiled.forwarding.released_peers = self.source.released_peers();
                 publish(&self.settings.forwarding, &compiled.forwarding);
             }
             tokio::select! {
@@ -340,7 +341,9 @@ impl<S: Source> Reconcile<S> {
         let (Ok((now, sites)), Some(settled)) = (self.read_source(), &self.settled) else { return false };
         let revision = now.revision;
         let own_networks = self.own_networks.clone();
-        let same = Desired { revision: settled.revision, own_networks, ..now } == *settled && sites == self.sites;
+        let same = Desired { revision: settled.revision, own_networks, ..now } == *settled
+            && sites == self.sites
+            && self.source.released_peers() == self.settings.forwarding.borrow().released_peers;
         if same {
             self.settings.status.send_modify(|s| s.applied_revision = revision);
         }

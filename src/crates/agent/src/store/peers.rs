@@ -7,6 +7,15 @@ use rusqlite::{Params, Row, params};
 
 const COLUMNS: &str = "peer_id, public_key, trusted, endpoints, license_id, local_name, qos_enabled, created_at";
 
+/// Returns whether a peer's signed record announces the session, which every version from 0.3.0 on has.
+pub(crate) fn has_session(peer: &PeerRow) -> bool {
+    peer.body.as_ref().is_some_and(|body| version_has_session(&body.version))
+}
+
+fn version_has_session(version: &str) -> bool {
+    version.trim_start_matches('v').split('.').map_while(|number| number.parse::<u64>().ok()).ge([0, 3])
+}
+
 impl View<'_> {
     pub(super) fn select_peers(&self, which: &str, parameters: impl Params) -> Result<Vec<PeerRow>, StoreError> {
         let mut statement = self.connection.prepare_cached(&format!("SELECT {COLUMNS} FROM peers {which}"))?;
@@ -62,6 +71,12 @@ mod tests {
     use std::collections::BTreeSet;
 
     const NOW: UnixTime = UnixTime::from_secs(1_800_000_000);
+
+    #[test]
+    fn every_version_after_the_first_releases_has_the_session() {
+        assert!(["v0.3.0", "v0.10.1", "v1.0.0-rc1", arctic_core::model::VERSION].into_iter().all(version_has_session));
+        assert!(!["v0.1.0", "v0.2.9", "v0", ""].into_iter().any(version_has_session));
+    }
 
     fn author(seed: u8) -> Author {
         let key = SigningKey::from_seed([seed; 32]);

@@ -15,6 +15,7 @@ export function describeEvent(event, cluster) {
     const subject =
         {
             peer: `Peer ${event.name}`,
+            path: `The path to ${event.name} over ${event.path}${event.uplink ? ` by ${event.uplink}` : ""}`,
             service: `Service ${event.name}`,
             route: `The routes of ${event.name}`,
             uplink: event.name ? `Uplink ${event.name}` : "The preferred uplink",
@@ -26,6 +27,7 @@ export function describeEvent(event, cluster) {
             agent: `Agent ${event.version ?? ""}`.trim(),
         }[kind] ?? kind;
     const predicate = {
+        "path.changed": `is ${event.state}`,
         "route.changed": `changed (it now has ${count(event.routes ?? 0, "route")})`,
         "license.state": `state changed to ${String(event.state).replaceAll("_", " ")}`,
         "service.failed": "failed",

@@ -1,6 +1,6 @@
 //! One peer's link: its state machine, and the channels that the state machine refers to.
 
-use super::{channel::Channel, peer_client::CallError};
+use super::{channel::Channel, path_events::PathEvents, peer_client::CallError};
 use arctic_cluster::{
     handshake::{ANSWER_TIMEOUT, CONNECT_TIMEOUT},
     link::{Action, ChannelId, Link, Path},
@@ -47,6 +47,9 @@ pub struct State {
     failure: Option<String>,
     /// The private address that the peer has offered.
     pub offered: Option<Endpoint>,
+    /// The members that may relay the session, best first.
+    pub session_relays: Vec<PeerId>,
+    pub path_events: PathEvents,
 }
 
 /// A channel that is open or being dialled.
@@ -139,7 +142,14 @@ impl State {
 
 impl PeerLink {
     pub fn new(peer: PeerId, key: PublicKey, clock: Arc<dyn Clock>) -> Self {
-        let state = State { machine: Link::new(clock.mono()), slots: BTreeMap::new(), failure: None, offered: None };
+        let state = State {
+            machine: Link::new(clock.mono()),
+            slots: BTreeMap::new(),
+            failure: None,
+            offered: None,
+            session_relays: Vec::new(),
+            path_events: PathEvents::default(),
+        };
         let (wake, changed, ended) = Default::default();
         Self {
             peer,

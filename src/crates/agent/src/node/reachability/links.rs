@@ -8,7 +8,7 @@ use super::{
     relay::Purpose,
     switched::Prefixed,
 };
-use crate::store::{PeerRow, Revision};
+use crate::store::{PeerRow, Revision, has_session};
 use arctic_cluster::{
     link::{ChannelId, Path},
     membership::Detour,
@@ -17,7 +17,7 @@ use arctic_core::{
     model::{Endpoint, PeerId, PublicKey, lock},
     wire::channel::{Frame, Hello},
 };
-use arctic_host::env::BoxStream;
+use arctic_host::env::{BoxStream, Detours};
 use std::{
     collections::BTreeMap,
     io,
@@ -34,6 +34,8 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 
 /// The number of administrators, and of restricted members, that a link may ask to relay.
 const RELAYS_MAX: usize = 3;
+/// The number of relays that a session is given, so that one that fails has a successor.
+const SESSION_RELAYS_MAX: usize = 2;
 /// The shortest time between two updates of a link's paths by its driver.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a link outlives the trust in its peer, so that the peer can still be told of its removal.
@@ -63,13 +65,16 @@ pub struct Inbound {
 /// `None` for a peer that has been reached only through a relay or by name.
 pub type ProvenAddresses = BTreeMap<PeerId, Option<IpAddr>>;
 
+/// Each trusted peer, and whether it has the session.
+type TrustedPeers = Arc<BTreeMap<PeerId, bool>>;
+
 pub struct Links {
     proven: watch::Sender<ProvenAddresses>,
     by_peer: Mutex<BTreeMap<PeerId, (Arc<PeerLink>, DropGuard)>>,
     inbound: mpsc::Sender<Inbound>,
     arrivals: Mutex<Option<mpsc::Receiver<Inbound>>>,
     /// The trusted peers as of a revision of the store. Reading them for each call would be slow in a large cluster.
-    trusted: Mutex<Option<(Revision, Arc<[PeerId]>)>>,
+    trusted: Mutex<Option<(Revision, TrustedPeers)>>,
 }
 
 impl Default for Links {
@@ -172,8 +177,16 @@ impl Reachability {
 
     fn refresh(&self, link: &PeerLink, row: &PeerRow) {
         let is_direct = link.read(|state| state.machine.chosen().is_some_and(|(_, p)| !matches!(p, Path::Relay(_))));
-        let relays = if is_direct { Vec::new() } else { self.relays_to(link.peer) };
+        let members = if is_direct { Vec::new() } else { self.possible_relays(link.peer) };
+        let relays = few_of_each_role(&members);
+        let mut for_session: Vec<_> = members.into_iter().filter(|id| self.has_session(*id)).collect();
         link.update(|state, now| {
+            // The session keeps the relays that it has, however their RTTs vary.
+            let place = |id: &PeerId| state.session_relays.iter().position(|given| given == id).unwrap_or(usize::MAX);
+            let is_in_use = |id: &PeerId| state.machine.indirect_path() == Some(&Path::Relay(*id));
+            for_session.sort_by_key(|id| (id.is_restricted(), !is_in_use(id), place(id)));
+            for_session.truncate(SESSION_RELAYS_MAX);
+            state.session_relays = for_session;
             let mut endpoints = row.all_endpoints();
             state.offered.take_if(|offered| endpoints.contains(offered));
             endpoints.extend(state.offered.clone());
@@ -181,30 +194,36 @@ impl Reachability {
         });
     }
 
-    /// Returns the healthy members that may relay to `peer`: the one that does so now, and then the nearest. A
-    /// restricted member is the last resort, because it could answer every probe and still drop the traffic.
     pub(super) fn relays_to(&self, peer: PeerId) -> Vec<PeerId> {
+        few_of_each_role(&self.possible_relays(peer))
+    }
+
+    /// Returns the healthy members that may relay to `peer`: the one that does so now, and then the nearest.
+    fn possible_relays(&self, peer: PeerId) -> Vec<PeerId> {
         let own_id = self.local.identity().map(|identity| identity.peer_id);
         let in_use = self.view(peer).detour;
-        let mut relays: Vec<_> = (self.trusted_peers().iter().copied())
+        let mut relays: Vec<_> = (self.trusted_peers().keys().copied())
             .filter(|id| Some(*id) != own_id && *id != peer && self.member.is_healthy(*id))
             .map(|id| (id, self.view(id)))
             .filter(|(_, view)| !matches!(view.detour, Some(Detour::Relay(_))))
             .map(|(id, view)| (in_use != Some(Detour::Relay(id)), view.round_trip.unwrap_or(Duration::MAX), id))
             .collect();
         relays.sort();
-        let of_role =
-            |is_restricted| relays.iter().map(|(.., id)| *id).filter(move |id| id.is_restricted() == is_restricted);
-        of_role(false).take(RELAYS_MAX).chain(of_role(true).take(RELAYS_MAX)).collect()
+        relays.into_iter().map(|(.., id)| id).collect()
     }
 
-    fn trusted_peers(&self) -> Arc<[PeerId]> {
+    /// Returns whether a trusted peer's signed record announces the session.
+    pub fn has_session(&self, peer: PeerId) -> bool {
+        self.trusted_peers().get(&peer) == Some(&true)
+    }
+
+    fn trusted_peers(&self) -> TrustedPeers {
         let revision = *self.store.revision().borrow();
         if let Some((_, peers)) = lock(&self.links.trusted).clone().filter(|(of, _)| *of == revision) {
             return peers;
         }
         let Ok(rows) = self.store.read(|v| v.trusted_peers()) else { return Arc::default() };
-        let peers: Arc<[PeerId]> = rows.iter().map(|row| row.peer_id).collect();
+        let peers: TrustedPeers = Arc::new(rows.iter().map(|row| (row.peer_id, has_session(row))).collect());
         *lock(&self.links.trusted) = Some((revision, peers.clone()));
         peers
     }
@@ -286,6 +305,13 @@ impl Reachability {
     }
 }
 
+/// Picks the relays to ask. A restricted member is the last resort, because it could answer every probe and still drop the
+/// traffic.
+fn few_of_each_role(members: &[PeerId]) -> Vec<PeerId> {
+    let of_role = |is_restricted| members.iter().copied().filter(move |id| id.is_restricted() == is_restricted);
+    of_role(false).take(RELAYS_MAX).chain(of_role(true).take(RELAYS_MAX)).collect()
+}
+
 fn is_private(ip: IpAddr) -> bool {
     match ip.to_canonical() {
         IpAddr::V4(ip) => ip.is_private(),
@@ -295,19 +321,22 @@ fn is_private(ip: IpAddr) -> bool {
 
 /// Runs one link until it ends. It holds the agent only weakly, because a reload must be able to close the database.
 async fn drive(this: Weak<Reachability>, link: Arc<PeerLink>) {
-    let (mut refreshed_at, mut untrusted_since) = (None, None);
+    let (mut refreshed, mut untrusted_since, mut told) = (None, None, (Vec::new(), None));
     loop {
-        let (now, due, dials) = link.update_as_driver(|state, now| {
+        let (now, due, dials, changes) = link.update_as_driver(|state, now| {
             state.machine.handle_timeout(now);
-            (now, state.machine.poll_timeout(), state.act())
+            let changes = state.path_events.take_due(now);
+            let due = state.machine.poll_timeout().into_iter().chain(state.path_events.poll_timeout()).min();
+            (now, due, state.act(), changes)
         });
         for (id, path, abort) in dials {
             tokio::spawn(Running { this: this.clone(), link: link.clone(), id, path, abort }.dial());
         }
-        if refreshed_at.is_none_or(|at| now - at >= REFRESH_INTERVAL)
+        let chosen = link.read(|state| state.machine.chosen().map(|(id, _)| id));
+        if refreshed.is_none_or(|(at, with)| now - at >= REFRESH_INTERVAL || with != chosen)
             && let Some(this) = this.upgrade()
         {
-            refreshed_at = Some(now);
+            refreshed = Some((now, chosen));
             match this.row(link.peer).filter(|row| row.trusted && accepts_channels(row)) {
                 Some(row) => {
                     untrusted_since = None;
@@ -315,6 +344,14 @@ async fn drive(this: Weak<Reachability>, link: Arc<PeerLink>) {
                 }
                 None if now - *untrusted_since.get_or_insert(now) >= UNTRUSTED_LIFETIME => this.links.end(link.peer),
                 None => {}
+            }
+        }
+        if let Some(this) = this.upgrade() {
+            changes.into_iter().for_each(|(change, skipped)| this.record_path_change(change, skipped));
+            let detours = (this.relays(link.peer), this.neighbour_address(link.peer));
+            if let Some(engines) = this.engines.questions().filter(|_| detours != told) {
+                told = detours;
+                engines.on_detours_changed(link.peer);
             }
         }
         tokio::select! {

@@ -10,6 +10,7 @@
 //! | `relay`, `datagrams` | Carry the connections of other members, and datagrams over TCP. |
 //! | `shares` | Keeps one member from using up a limit on connections. |
 //! | `targets` | Publishes which targets the services may use. |
+//! | `path_events` | Records the changes of the sessions' paths. |
 //! | `handshake` | Provides the reverse connection of a handshake. |
 //! | `compat` | Reaches agents that have no channels. |
 
@@ -21,6 +22,7 @@ mod datagrams;
 mod handshake;
 pub mod link;
 pub mod links;
+mod path_events;
 pub mod peer_client;
 pub mod relay;
 mod shares;
@@ -28,14 +30,17 @@ pub mod switched;
 pub mod targets;
 mod tls;
 
-use super::state::{LocalPeer, Shared, SharedMember};
+use super::{
+    events::Events,
+    state::{EngineHandle, LocalPeer, Shared, SharedMember},
+};
 use crate::store::Store;
 use arctic_cluster::{
     link::Path,
     membership::{Detour, Reached},
 };
 use arctic_core::{
-    model::{DataPorts, Endpoint, PeerId, lock},
+    model::{DataPorts, Endpoint, PathChange, PeerId, lock},
     wire::detour::DatagramPort,
 };
 use arctic_host::env::{BoxFuture, BoxListener, BoxStream, Clock, Detours, Net, UsageMeter};
@@ -54,6 +59,7 @@ use std::{
 };
 use switched::Tickets;
 use tls::Tls;
+use tokio::sync::watch;
 
 /// Knows how each peer is reached, and opens connections to it for the control plane and for the engines.
 pub struct Reachability {
@@ -67,6 +73,10 @@ pub struct Reachability {
     store: Store,
     local: Arc<LocalPeer>,
     member: Arc<SharedMember>,
+    engines: Arc<EngineHandle>,
+    events: Arc<Events>,
+    /// Signals that a path of some session has changed.
+    pub path_changes: watch::Sender<()>,
     client: PeerClient,
     tls: Tls,
     pub meter: ConnectionMeter,
@@ -114,6 +124,9 @@ impl Reachability {
             store: shared.store.clone(),
             local: shared.local.clone(),
             member: shared.member.clone(),
+            engines: shared.engines.clone(),
+            events: shared.events.clone(),
+            path_changes: watch::Sender::default(),
             client: PeerClient::new(shared.env.clone()),
             tls: Tls::new(shared.env.rng("channels")),
             meter: ConnectionMeter { net: shared.env.net.clone(), usage: shared.usage.clone() },
@@ -230,6 +243,21 @@ impl Detours for Reachability {
     fn take_call(&self, stream: BoxStream) {
         self.arrivals.take_call(stream);
     }
+
+    fn relays(&self, peer: PeerId) -> Vec<PeerId> {
+        self.links.get(peer).map(|link| link.read(|state| state.session_relays.clone())).unwrap_or_default()
+    }
+
+    fn neighbour_address(&self, peer: PeerId) -> Option<IpAddr> {
+        self.neighbour(peer)
+    }
+
+    fn on_path_change(&self, change: PathChange) {
+        self.path_changes.send_replace(());
+        if let Some(link) = self.links.get(change.peer).or_else(|| self.link(change.peer)) {
+            link.update(|state, now| state.path_events.push(change, now));
+        }
+    }
 }
 
 /// A weak handle through which the engines use reverse connections and relays. Once the underlying [`Detours`] has been
@@ -264,6 +292,20 @@ impl Detours for WeakDetours {
     fn take_call(&self, stream: BoxStream) {
         if let Some(detours) = self.0.upgrade() {
             detours.take_call(stream);
+        }
+    }
+
+    fn relays(&self, peer: PeerId) -> Vec<PeerId> {
+        self.0.upgrade().map(|detours| detours.relays(peer)).unwrap_or_default()
+    }
+
+    fn neighbour_address(&self, peer: PeerId) -> Option<IpAddr> {
+        self.0.upgrade()?.neighbour_address(peer)
+    }
+
+    fn on_path_change(&self, change: PathChange) {
+        if let Some(detours) = self.0.upgrade() {
+            detours.on_path_change(change);
         }
     }
 }

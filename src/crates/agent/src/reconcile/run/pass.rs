@@ -58,6 +58,7 @@ impl<S: Source> Reconcile<S> {
         desired.own_networks.clone_from(&self.own_networks);
         let mut compiled = compile(&desired, self.settings.mask, engines.intercept(), &mut self.marks);
         compiled.forwarding.set_sites(sites.clone());
+        compiled.forwarding.released_peers = self.source.released_peers();
         self.sites = sites;
         self.keep_marks().await;
         if let EngineState::Failed(reason) = engines {

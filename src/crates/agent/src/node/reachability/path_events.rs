@@ -1,0 +1,89 @@
+//! Records the changes of a session's paths as events, at a rate that a flapping path cannot raise.
+
+use super::Reachability;
+use crate::node::{events::log::NewEvent, state::peers};
+use arctic_core::model::{Mono, Path, PathChange};
+use serde_json::json;
+use std::{collections::VecDeque, time::Duration};
+
+/// A peer may cause this many events at once, and then one in each `INTERVAL`.
+const BURST: u32 = 16;
+const INTERVAL: Duration = Duration::from_secs(300);
+
+/// The changes of one peer's paths that have not been recorded yet.
+#[derive(Default)]
+pub struct PathEvents {
+    /// Each change with the time at which it is due, and the number of changes that it has replaced.
+    waiting: VecDeque<(Mono, PathChange, u32)>,
+    /// When a whole burst is allowed again.
+    refilled_at: Mono,
+}
+
+impl PathEvents {
+    pub fn push(&mut self, change: PathChange, now: Mono) {
+        if let Some((_, held, skipped)) = self.waiting.back_mut().filter(|(due, ..)| *due > now) {
+            (*held, *skipped) = (change, *skipped + 1);
+            return;
+        }
+        self.refilled_at = self.refilled_at.max(now) + INTERVAL;
+        self.waiting.push_back((now + (self.refilled_at - now).saturating_sub(BURST * INTERVAL), change, 0));
+    }
+
+    pub fn take_due(&mut self, now: Mono) -> Vec<(PathChange, u32)> {
+        let count = self.waiting.partition_point(|(due, ..)| *due <= now);
+        self.waiting.drain(..count).map(|(_, change, skipped)| (change, skipped)).collect()
+    }
+
+    pub fn poll_timeout(&self) -> Option<Mono> {
+        self.waiting.front().map(|(due, ..)| *due)
+    }
+}
+
+impl Reachability {
+    pub(super) fn record_path_change(&self, change: PathChange, skipped: u32) {
+        let uplinks = self.store.read(|v| v.uplinks()).unwrap_or_default();
+        let uplink = uplinks.into_iter().find(|uplink| Some(uplink.slot) == change.slot).map(|uplink| uplink.name);
+        let path = match change.path {
+            Path::Relayed { relay } => format!("the relay {}", peers::name_of(&self.store, relay)),
+            path => path.to_string(),
+        };
+        let data = json!({
+            "peer_id": change.peer,
+            "name": peers::name_of(&self.store, change.peer),
+            "path": path,
+            "uplink": uplink,
+            "state": change.health,
+            "preferred": change.is_preferred,
+            "reason": change.reason,
+            "skipped": skipped,
+        });
+        self.events.record([NewEvent::new("path.changed", data)]);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use arctic_core::model::{PathHealth, PeerId};
+
+    #[test]
+    fn a_flapping_path_causes_few_events_and_its_last_change_is_among_them() {
+        let change = |connection| PathChange {
+            peer: PeerId::from_bytes([1; 16]),
+            path: Path::Tcp { connection },
+            slot: None,
+            health: PathHealth::Up,
+            is_preferred: true,
+            reason: "",
+        };
+        let (mut events, mut recorded) = (PathEvents::default(), Vec::new());
+        for second in 0..3600 {
+            events.push(change(second), Mono::from_ms(1000 * second));
+            recorded.extend(events.take_due(Mono::from_ms(1000 * second)));
+        }
+        recorded.extend(events.take_due(events.poll_timeout().unwrap()));
+        assert_eq!(recorded[..16], (0..16).map(|second| (change(second), 0)).collect::<Vec<_>>());
+        assert_eq!((recorded.len(), recorded[27].0), (16 + 12, change(3599)));
+        assert_eq!(recorded.iter().map(|(_, skipped)| 1 + skipped).sum::<u32>(), 3600);
+    }
+}
