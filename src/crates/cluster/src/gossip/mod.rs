@@ -489,6 +489,12 @@ impl Gossip {
         self.index.digests()
     }
 
+    /// Returns whether a peer has vouched for this agent, and has not withdrawn its voucher.
+    pub(crate) fn is_vouched_by(&self, peer: PeerId) -> bool {
+        let key = RecordKey { kind: kind::VOUCHER.to_owned(), id: self.local.peer_id.to_string(), owner: peer };
+        self.record(&key).is_some_and(|record| !record.deleted)
+    }
+
     /// Returns what is known about `peer`, or `None` if the peer is not trusted.
     pub fn peer_view(&self, peer: PeerId) -> Option<PeerView> {
         self.links.get(&peer).map(|link| PeerView {

@@ -298,7 +298,10 @@ impl Member {
 
     /// Returns whether this failure of an automatic handshake ends trust in the peer.
     pub fn ends_trust(&self, peer: PeerId, failure: &Failure) -> bool {
-        failure.ends_trust(self.gossip.peer_view(peer).is_some_and(|view| view.heard.is_some()))
+        // A restart forgets the heartbeats, but the peer's voucher still shows that it has accepted this agent.
+        failure.ends_trust(
+            self.gossip.peer_view(peer).is_some_and(|view| view.heard.is_some()) || self.gossip.is_vouched_by(peer),
+        )
     }
 
     /// Returns the median of the healthy peers' clocks, extrapolated to now, or `None` if no peer is healthy.
