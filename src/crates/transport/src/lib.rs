@@ -14,6 +14,7 @@ mod liveness;
 pub mod noise;
 pub mod recent;
 mod replay;
+pub mod session;
 pub mod traversal;
 
 pub use arctic_core::model::Way;

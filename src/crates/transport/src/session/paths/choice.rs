@@ -1,0 +1,128 @@
+//! Decides which paths carry streams and datagrams. The multiplexer spreads the traffic over those.
+
+use super::{
+    Alarm, Context, Paths, RELAYED, TCP,
+    health::{TAKE_OVER_AFTER, Validated},
+};
+use crate::kcp::Duty;
+use arctic_core::model::{Degradation, UplinkRole};
+use smallvec::SmallVec;
+use std::time::Duration;
+
+/// How long a new session waits for a primary path, so that a backup does not carry data just because it opened first.
+const OPENING_TIME: Duration = Duration::from_secs(1);
+/// A path replaces an equal one as the preferred path if its minimum RTT is lower by half, and by this much.
+const RTT_GAIN_MIN: Duration = Duration::from_millis(20);
+
+/// How far a path can be relied on, best first.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Grade {
+    Sound,
+    Degraded,
+    InsideTcp,
+    Flapping,
+    Overdue,
+    Closed,
+}
+
+/// Paths are ordered by these fields.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Rank {
+    grade: Grade,
+    role: UplinkRole,
+    is_relayed: bool,
+}
+
+/// Datagrams cannot be sent again, so they also avoid a path that has only just returned.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct DatagramRank {
+    grade: Grade,
+    is_held_down: bool,
+    of_streams: Rank,
+    is_metered: bool,
+}
+
+impl Paths {
+    /// Returns the less preferred role of a path's two uplinks, and whether either is metered.
+    pub(super) fn cost(&self, slots: Option<(u8, u8)>) -> (UplinkRole, bool) {
+        let (own, peer) = slots.unzip();
+        let (own, peer) = (self.own.cost(own), self.peer.cost(peer));
+        (own.0.max(peer.0), own.1 || peer.1)
+    }
+
+    fn rank(&self, known: &Validated, alarm: &mut Alarm) -> DatagramRank {
+        let (role, is_metered) = self.cost(known.slots);
+        // An idle session can wait to see whether only a keepalive was lost.
+        let yields_at = if self.is_busy { known.silence.map(|s| s.since + TAKE_OVER_AFTER) } else { known.silent_at() };
+        let mut awaits_primary = || {
+            let has_primary = self.all.iter().any(|other| self.cost(other.slots).0 == UplinkRole::Primary);
+            !has_primary && self.established.is_some_and(|at| !alarm.is_due(at + OPENING_TIME))
+        };
+        let is_closed = !known.is_open || (role != UplinkRole::Primary && awaits_primary());
+        let grade = match known.degradation {
+            _ if is_closed => Grade::Closed,
+            _ if yields_at.is_some_and(|at| alarm.is_due(at)) => Grade::Overdue,
+            _ if known.id == TCP => Grade::InsideTcp,
+            Some(Degradation::Flapping) => Grade::Flapping,
+            Some(_) => Grade::Degraded,
+            None => Grade::Sound,
+        };
+        let is_held_down = !alarm.is_due(known.working_since + known.quality.hold_down());
+        DatagramRank {
+            grade,
+            is_held_down,
+            of_streams: Rank { grade, role, is_relayed: known.id == RELAYED },
+            is_metered,
+        }
+    }
+
+    pub(super) fn choose(&mut self, cx: &mut Context<'_>, alarm: &mut Alarm) {
+        let ranks: SmallVec<[DatagramRank; 8]> = self.all.iter().map(|known| self.rank(known, alarm)).collect();
+        let usable = || ranks.iter().copied().filter(|rank| rank.grade != Grade::Closed);
+        let (for_datagrams, for_streams) = (usable().min(), usable().map(|rank| rank.of_streams).min());
+        let overflows = cx.multiplexer.wants_overflow_until().is_some_and(|until| !alarm.is_due(until));
+        let joins = |rank: Rank| {
+            overflows && rank == Rank { grade: Grade::Sound, role: UplinkRole::Overflow, is_relayed: false }
+        };
+        // A degraded path goes on carrying what it can, unless it costs more than the path that relieves it.
+        let is_wanted = |rank: Rank| {
+            let helps = |best: Rank| rank.grade == Grade::Degraded && Rank { grade: best.grade, ..rank } <= best;
+            joins(rank) || for_streams.is_some_and(|best| rank == best || helps(best))
+        };
+        // With nothing better to turn to, suspect paths go on as a single path would.
+        let has_working =
+            self.all.iter().zip(&ranks).any(|(k, rank)| is_wanted(rank.of_streams) && k.silence.is_none());
+        let mut relieved = SmallVec::<[_; 4]>::new();
+        for (known, rank) in self.all.iter_mut().zip(&ranks) {
+            let (Rank { grade, role, is_relayed }, is_suspect) = (rank.of_streams, known.silence.is_some());
+            let duty = Duty {
+                rank: 8 * grade as u8 + 2 * role as u8 + u8::from(is_relayed),
+                is_metered: rank.is_metered,
+                takes_streams: is_wanted(rank.of_streams) && !(is_suspect && has_working),
+                takes_datagrams: for_datagrams == Some(*rank) || joins(rank.of_streams),
+                is_suspect,
+            };
+            let before = std::mem::replace(&mut known.duty, duty);
+            cx.multiplexer.set_duty(known.id, duty);
+            if before.takes_streams && !duty.takes_streams && is_suspect {
+                relieved.push(known.id);
+            }
+        }
+        for id in relieved {
+            self.warn_peer(id);
+            // Whatever has cut that path may have cut those that take over.
+            self.all.iter_mut().filter(|k| k.is_active() && k.silence.is_none()).for_each(|known| known.ping(cx));
+        }
+
+        let best =
+            || self.all.iter().zip(&ranks).filter(|(_, rank)| for_datagrams == Some(**rank)).map(|(known, _)| known);
+        let nearest = best().min_by_key(|known| known.figures.min_round_trip);
+        let stays = |current: &&Validated| {
+            Some(current.id) == self.preferred
+                && nearest
+                    .is_some_and(|k| current.figures.min_round_trip <= 2 * k.figures.min_round_trip + RTT_GAIN_MIN)
+        };
+        let preferred = best().find(stays).or(nearest).map(|known| known.id);
+        self.report_changes(cx, preferred);
+    }
+}

@@ -1,0 +1,240 @@
+//! Challenges and their responses (RFC 9000 §8.2). Anybody who sees a packet can deliver a copy from another address, so
+//! a packet only causes a challenge. A response names the peer's uplink, and with that the path's ID.
+
+use super::{Context, Paths, RELAYED, RETRY, SLOTS, TCP, health::Validated, quality::Quality};
+use crate::{
+    kcp::{Duty, PathId},
+    session::{
+        Event, Note, Transmit,
+        message::{Message, Probe, UNNAMED},
+    },
+};
+use arctic_core::model::{LocalPort, Mono, Path, PeerId};
+use std::{net::SocketAddr, time::Duration};
+
+const RESPONSE_WITHIN: Duration = Duration::from_secs(10);
+const CHALLENGES_MAX: usize = 512;
+/// The most addresses that received packets can have challenged within `RETRY`, so that a flood displaces no search.
+const REPLIES_MAX: usize = 16;
+/// If the ends have opened a path between different addresses, one follows the other within this time.
+const AGREE_WITHIN: Duration = Duration::from_secs(2);
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Purpose {
+    Search,
+    /// A packet of the peer has arrived on the path.
+    Reply,
+    Announce,
+    Echo,
+    /// The session with another peer wants to know the public address of a spare port.
+    Observe {
+        asker: PeerId,
+        spare: u64,
+    },
+}
+
+pub(super) struct Challenge {
+    token: u64,
+    path: Path,
+    at: Mono,
+    purpose: Purpose,
+}
+
+/// Returns whether two paths are the same, where a missing source address stands for any.
+pub(super) fn is_same(first: Path, second: Path) -> bool {
+    match (first, second) {
+        (Path::Udp { uplink, local: None, port, remote }, other @ Path::Udp { local, .. })
+        | (other @ Path::Udp { local, .. }, Path::Udp { uplink, local: None, port, remote }) => {
+            other == Path::Udp { uplink, local, port, remote }
+        }
+        _ => first == second,
+    }
+}
+
+/// Returns whether two paths have the same bottleneck. A new port alone usually comes from a NAT.
+fn has_same_hosts(first: Path, second: Path) -> bool {
+    match first.remote().zip(second.remote()) {
+        Some((first, second)) => first.ip() == second.ip(),
+        None => first == second,
+    }
+}
+
+fn id_of(cx: &Context<'_>, path: Path, (own, peer): (u8, u8)) -> PathId {
+    match path {
+        Path::Udp { .. } => PathId(if cx.facts.leads() { own * SLOTS + peer } else { peer * SLOTS + own }),
+        Path::Relayed { .. } => RELAYED,
+        Path::Tcp { .. } => TCP,
+    }
+}
+
+/// A restricted member could answer every challenge and still drop the traffic, so any other relay replaces it.
+pub(super) fn has_restricted_relay(path: Path) -> bool {
+    matches!(path, Path::Relayed { relay } if relay.is_restricted())
+}
+
+impl Validated {
+    /// Goes on between addresses that have just been validated.
+    pub(super) fn reopen(&mut self, cx: &mut Context<'_>, path: Path, round_trip: Duration) {
+        // Some firewalls pass the first packets of a flow and drop the rest, so a second try must prove itself.
+        let doubt = self.silence.filter(|_| self.figures.last_acked <= self.opened_at);
+        let saved = cx.facts.saved_rate(self.named_slot(), path);
+        cx.multiplexer.open_path(cx.now, self.id, round_trip, !has_same_hosts(self.path, path), saved);
+        if !self.works(cx.now) {
+            self.working_since = cx.now;
+        }
+        if !is_same(self.path, path) && doubt.is_none() {
+            self.reported = None;
+        }
+        (self.path, self.is_open, self.opened_at, self.silence, self.alternative) = (path, true, cx.now, None, None);
+        self.figures = cx.multiplexer.figures(self.id).unwrap_or(self.figures);
+        doubt.into_iter().for_each(|silence| self.suspect(silence.since));
+        self.ping(cx);
+    }
+}
+
+impl Paths {
+    pub(super) fn challenge(&mut self, cx: &mut Context<'_>, transmit: Transmit, purpose: Purpose) -> Option<u64> {
+        let (token, path) = (cx.facts.rng.u64(), transmit.path);
+        let probe = self.probe(token, cx.facts.slot_of(path)?);
+        while self.challenges.pop_back_if(|oldest| cx.now - oldest.at >= RESPONSE_WITHIN).is_some() {}
+        self.challenges.push_front(Challenge { token, path, at: cx.now, purpose });
+        self.challenges.truncate(CHALLENGES_MAX);
+        self.messages.push_back((transmit, Message::Challenge { probe, is_search: purpose == Purpose::Search }));
+        Some(token)
+    }
+
+    /// Returns the challenges that are too young to be repeated.
+    fn recent(&self, now: Mono) -> impl Iterator<Item = &Challenge> {
+        self.challenges.iter().take_while(move |challenge| now - challenge.at < RETRY)
+    }
+
+    fn probe(&self, token: u64, slot: u8) -> Probe {
+        let announcement = (self.delivered_version < self.own.version).then(|| self.own.clone());
+        Probe { token, slot, seen: self.peer.version, announcement }
+    }
+
+    fn on_probe(&mut self, Probe { seen, announcement, .. }: Probe) {
+        self.delivered_version = self.delivered_version.max(seen.min(self.own.version));
+        announcement.into_iter().for_each(|latest| self.on_announcement(latest));
+        self.review_soon();
+    }
+
+    pub fn on_handshake(&mut self, cx: &mut Context<'_>, path: Path) {
+        self.challenge(cx, path.into(), Purpose::Search);
+    }
+
+    pub fn echo(&mut self, cx: &mut Context<'_>) -> Option<u64> {
+        self.challenge(cx, self.preferred()?.into(), Purpose::Echo)
+    }
+
+    /// Asks the peer at which address it sees a spare port.
+    pub fn observe(&mut self, cx: &mut Context<'_>, asker: PeerId, slot: u8, spare: u64) {
+        let working = self.all.iter().filter(|known| known.works(cx.now)).filter_map(|known| known.path.remote());
+        if let Some(path) = { working }.find_map(|remote| cx.facts.path(slot, LocalPort::Spare(spare), remote)) {
+            self.challenge(cx, path.into(), Purpose::Observe { asker, spare });
+        }
+    }
+
+    pub fn on_challenge(&mut self, cx: &mut Context<'_>, arrival: Path, probe: Probe, is_search: bool) {
+        let Some(slot) = cx.facts.slot_of(arrival) else { return };
+        let (id, token) = (id_of(cx, arrival, (slot, probe.slot)), probe.token);
+        self.on_probe(probe);
+        let response = Message::Response { probe: self.probe(token, slot), observed: arrival.remote() };
+        self.messages.push_back((arrival.into(), response));
+        if is_search && !self.get(id).is_some_and(|known| known.silence.is_none() && is_same(known.path, arrival)) {
+            self.reply(cx, id, arrival);
+        }
+    }
+
+    /// Handles the newest packet of a path.
+    pub fn on_packet(&mut self, cx: &mut Context<'_>, id: PathId, arrival: Path) {
+        let Some(known) = self.all.iter_mut().find(|known| known.id == id && known.is_open) else {
+            return self.reply(cx, id, arrival);
+        };
+        let alternative = known.alternative.filter(|(path, _)| is_same(*path, arrival));
+        known.arrives_by_alternative = alternative.is_some();
+        match alternative {
+            _ if is_same(known.path, arrival) => {}
+            _ if known.silence.is_some() => self.reply(cx, id, arrival),
+            Some((path, round_trip)) => {
+                if !cx.facts.leads() && cx.now - known.working_since < AGREE_WITHIN && id != RELAYED {
+                    known.reopen(cx, path, round_trip);
+                }
+            }
+            None => self.reply(cx, id, arrival),
+        }
+    }
+
+    /// Challenges the path on which a packet has arrived, and tests the one that it might replace.
+    fn reply(&mut self, cx: &mut Context<'_>, id: PathId, arrival: Path) {
+        let replies = || self.recent(cx.now).filter(|challenge| challenge.purpose == Purpose::Reply);
+        if replies().count() >= REPLIES_MAX || replies().any(|challenge| challenge.path == arrival) {
+            return;
+        }
+        self.challenge(cx, arrival.into(), Purpose::Reply);
+        if let Some(known) = self.all.iter_mut().find(|known| known.id == id && known.silence.is_none()) {
+            known.ping(cx);
+        }
+    }
+
+    pub fn on_response(&mut self, cx: &mut Context<'_>, probe: Probe, observed: Option<SocketAddr>) {
+        let (at, peer_slot) = (self.challenges.iter().position(|sent| sent.token == probe.token), probe.slot);
+        self.on_probe(probe);
+        let Some(Challenge { token, path, at, purpose }) = at.and_then(|at| self.challenges.remove(at)) else { return };
+        let round_trip = cx.now - at;
+        match purpose {
+            Purpose::Search | Purpose::Reply => self.on_validated(cx, path, peer_slot, round_trip),
+            Purpose::Announce => {}
+            Purpose::Echo => cx.facts.events.push_back(Event::Echo { token, round_trip }),
+            Purpose::Observe { asker, spare } => {
+                let event = |address| Event::Note { to: asker, note: Note::Observed { spare, address } };
+                cx.facts.events.extend(observed.map(event));
+            }
+        }
+    }
+
+    fn on_validated(&mut self, cx: &mut Context<'_>, path: Path, peer_slot: u8, round_trip: Duration) {
+        let Some(slot) = cx.facts.slot_of(path) else { return };
+        let id = id_of(cx, path, (slot, peer_slot));
+        // The same addresses lead to another slot once the peer has named its uplinks.
+        if self.all.iter().any(|known| known.id != id && known.is_open && is_same(known.path, path)) {
+            self.close_where(cx, "the peer's uplinks have changed", |other| is_same(other, path));
+        }
+        // A peer that has just become reachable is probably reachable in other ways too.
+        if !self.all.is_empty() && !self.all.iter().any(|known| known.works(cx.now)) {
+            self.search.repeat_now();
+        }
+        if let Some(known) = self.all.iter_mut().find(|known| known.id == id) {
+            let is_other = !is_same(known.path, path);
+            let has_failed = known.silence.is_some() && (is_other || !known.works(cx.now));
+            let is_better = has_restricted_relay(known.path) && !has_restricted_relay(path);
+            // The responses to one round arrive together, and the first of them wins.
+            if !known.is_open || is_better || (has_failed && known.opened_at + round_trip < cx.now) {
+                known.reopen(cx, path, round_trip);
+            } else if is_other {
+                (known.alternative, known.arrives_by_alternative) = (Some((path, round_trip)), false);
+            }
+            return;
+        }
+        let saved = cx.facts.saved_rate((slot != UNNAMED).then_some(slot), path);
+        cx.multiplexer.open_path(cx.now, id, round_trip, true, saved);
+        cx.multiplexer.ping_path(id);
+        self.all.extend(cx.multiplexer.figures(id).map(|figures| Validated {
+            id,
+            path,
+            slots: path.remote().map(|_| (slot, peer_slot)),
+            is_open: true,
+            silence: None,
+            opened_at: cx.now,
+            working_since: cx.now,
+            pinged_at: cx.now,
+            alternative: None,
+            arrives_by_alternative: false,
+            figures,
+            quality: Quality::default(),
+            degradation: None,
+            duty: Duty::default(),
+            reported: None,
+        }));
+    }
+}

@@ -1,0 +1,362 @@
+//! Everything that a host has for one peer. That is one session, except while a reload lets an older one drain.
+
+mod handshakes;
+mod relaying;
+
+use super::{
+    Event, Handle, Identity, Reject, Remembered, Transmit,
+    facts::Facts,
+    header::Header,
+    message::{Message, RELAYING_BYTES, RELAYS_MAX},
+    paths::{KEPT_FOR, Paths},
+    state::Session,
+};
+use crate::{
+    Instance,
+    kcp::{DatagramError, Multiplexer},
+    noise::StaticKey,
+};
+use arctic_core::model::{HostUplinks, Mono, Path, PeerId, Rng, SessionReport, Usage};
+use std::{collections::VecDeque, net::SocketAddr, sync::Arc, time::Duration};
+
+/// How long one call of [`Peer::watch`] lasts.
+const WATCHED_FOR: Duration = Duration::from_secs(1);
+const REMEMBERED_MAX: usize = 8;
+
+pub struct Peer {
+    facts: Facts,
+    number: u16,
+    /// The established sessions, oldest first.
+    sessions: Vec<Session>,
+    /// The session that the next handshake will establish.
+    next: Session,
+    /// The sessions that have ended, until their streams have been released.
+    lost: Vec<(Handle, Multiplexer)>,
+    /// The datagrams that are ready to be sent.
+    outbox: VecDeque<(Path, Vec<u8>)>,
+    /// The earlier processes of this host that are still draining.
+    predecessors: Vec<Instance>,
+    is_retired: bool,
+    /// Whether something has changed since the timers last ran.
+    has_news: bool,
+    usage: Usage,
+}
+
+impl Peer {
+    /// `number` must differ from that of every other peer, and `rng` must be cryptographically secure.
+    pub fn new(now: Mono, identity: Arc<Identity>, id: PeerId, key: StaticKey, number: u16, rng: Rng) -> Self {
+        let mut facts = Facts {
+            identity,
+            peer: id,
+            key,
+            host: HostUplinks::default(),
+            addresses: vec![],
+            relays: vec![],
+            remembered: vec![],
+            is_wanted: false,
+            kept_until: now,
+            watched_until: now,
+            is_leaving: false,
+            rng,
+            events: VecDeque::new(),
+        };
+        let next = Session::new(now, 0, &mut facts);
+        let (sessions, lost, outbox, predecessors, usage) = Default::default();
+        Self { facts, number, sessions, next, lost, outbox, predecessors, is_retired: false, has_news: false, usage }
+    }
+
+    // ---- what the host knows and wants
+
+    pub fn set_uplinks(&mut self, _now: Mono, uplinks: &HostUplinks) {
+        if self.facts.host != *uplinks {
+            self.facts.host = uplinks.clone();
+            self.tell_paths(Paths::review_soon);
+        }
+    }
+
+    /// Sets the addresses at which the peer may receive, best first.
+    pub fn set_addresses(&mut self, _now: Mono, addresses: Vec<SocketAddr>) {
+        if addresses.iter().any(|address| !self.facts.addresses.contains(address)) {
+            self.tell_paths(Paths::on_new_candidates);
+        }
+        self.facts.addresses = addresses;
+    }
+
+    /// Sets the members that may relay the session, best first.
+    pub fn set_relays(&mut self, _now: Mono, mut relays: Vec<PeerId>) {
+        relays.truncate(RELAYS_MAX);
+        if self.facts.relays != relays {
+            self.facts.relays = relays;
+            self.tell_paths(Paths::on_new_candidates);
+        }
+    }
+
+    /// Sets whether a session is kept open without traffic.
+    pub fn set_wanted(&mut self, now: Mono, is_wanted: bool) {
+        if std::mem::replace(&mut self.facts.is_wanted, is_wanted) != is_wanted {
+            self.keep(now);
+            self.tell_paths(Paths::review_soon);
+        }
+    }
+
+    /// Opens a session and tests its paths for the next second, because somebody waits for the peer.
+    pub fn watch(&mut self, now: Mono) {
+        self.keep(now);
+        if std::mem::replace(&mut self.facts.watched_until, now + WATCHED_FOR) <= now {
+            self.tell_paths(Paths::review_soon);
+        }
+    }
+
+    fn keep(&mut self, now: Mono) {
+        self.has_news |= !self.facts.is_needed(now);
+        self.facts.kept_until = now + KEPT_FOR;
+    }
+
+    fn tell_paths(&mut self, news: fn(&mut Paths)) {
+        self.sessions.iter_mut().chain([&mut self.next]).for_each(|session| news(&mut session.paths));
+        self.has_news = true;
+    }
+
+    /// Returns the paths that have worked most recently, for [`Self::remember`] of the next process.
+    pub fn remembered(&self) -> Vec<Remembered> {
+        let current = self.sessions.iter().rev().flat_map(|session| session.paths.remembered(&session.multiplexer));
+        let mut all: Vec<Remembered> = vec![];
+        let has_current = current.clone().next().is_some();
+        for (known, is_current) in current.map(|k| (k, true)).chain(self.facts.remembered.iter().map(|k| (*k, false))) {
+            match all.iter_mut().find(|newer| (newer.slot, newer.remote.ip()) == (known.slot, known.remote.ip())) {
+                Some(newer) => newer.rate = newer.rate.or(known.rate),
+                None if is_current || !has_current => all.push(known),
+                None => {}
+            }
+        }
+        all.truncate(REMEMBERED_MAX);
+        all
+    }
+
+    pub fn remember(&mut self, paths: Vec<Remembered>) {
+        self.facts.remembered = paths;
+    }
+
+    // ---- traffic
+
+    /// Returns the established session in which to open streams.
+    pub fn current(&self) -> Option<Handle> {
+        self.sessions.last().map(|session| session.handle)
+    }
+
+    /// Returns the streams of a session. Those of an ended session stay until they are detached.
+    pub fn multiplexer(&mut self, handle: Handle) -> Option<&mut Multiplexer> {
+        match self.sessions.iter_mut().find(|session| session.handle == handle) {
+            Some(session) => Some(&mut session.multiplexer),
+            None => self.lost.iter_mut().find(|(lost, _)| *lost == handle).map(|(_, multiplexer)| multiplexer),
+        }
+    }
+
+    /// Returns the process at the other end of a session that has not ended.
+    pub fn instance(&self, handle: Handle) -> Option<Instance> {
+        Some(self.sessions.iter().find(|session| session.handle == handle)?.peer_tag()?.instance)
+    }
+
+    /// Queues an IP packet. It waits for the next session if there is none, or if the peer's process only drains.
+    pub fn send_datagram(
+        &mut self,
+        now: Mono,
+        packet: &[u8],
+        flow: u64,
+        avoids_metered: bool,
+    ) -> Result<(), DatagramError> {
+        if let Some(session) = self.sessions.last_mut().filter(|session| !session.paths.is_left()) {
+            self.has_news |= !session.paths.is_busy();
+            return session.multiplexer.send_datagram(now, packet, flow, avoids_metered);
+        }
+        self.watch(now);
+        self.next.multiplexer.send_datagram(now, packet, flow, avoids_metered)
+    }
+
+    /// Passes each IP packet that has arrived to `each`, with whether it was rebuilt from parity.
+    pub fn take_datagrams(&mut self, mut each: impl FnMut(&mut [u8], bool)) {
+        self.sessions.iter_mut().for_each(|session| session.multiplexer.take_datagrams(&mut each));
+    }
+
+    /// Sends one probe on the preferred path, and returns the token of its [`Event::Echo`].
+    pub fn echo(&mut self, now: Mono) -> Option<u64> {
+        self.watch(now);
+        self.sessions.last_mut()?.with_paths(now, &mut self.facts, Paths::echo)
+    }
+
+    pub fn report(&self, now: Mono) -> SessionReport {
+        // A new session validates its paths for one RTT, during which the draining one knows more.
+        let informed = self.sessions.iter().rev().find(|session| session.paths.preferred().is_some());
+        let session = informed.or(self.sessions.last()).unwrap_or(&self.next);
+        session.paths.report(now, &session.multiplexer)
+    }
+
+    /// Returns what has been exchanged over UDP since the last call.
+    pub fn take_usage(&mut self) -> Usage {
+        self.sessions.iter_mut().for_each(|session| self.usage += session.paths.take_losses(&session.multiplexer));
+        std::mem::take(&mut self.usage)
+    }
+
+    // ---- reloads
+
+    pub fn set_predecessors(&mut self, predecessors: Vec<Instance>) {
+        self.predecessors = predecessors;
+    }
+
+    /// Stops starting sessions, because a new process takes over.
+    pub fn retire(&mut self) {
+        (self.is_retired, self.has_news) = (true, true);
+        self.next.keys = Default::default();
+    }
+
+    /// Tells the peer to start a session with the new process, and to close this one after its last stream.
+    pub fn leave(&mut self) {
+        self.facts.is_leaving = true;
+        self.tell_paths(Paths::review_soon);
+    }
+
+    pub fn has_sessions(&self) -> bool {
+        !self.sessions.is_empty()
+    }
+
+    /// Ends all sessions for good. The caller must still send what [`Self::poll_transmit`] returns.
+    pub fn close(&mut self) {
+        self.retire();
+        self.end_where(Mono::default(), |_| true);
+    }
+
+    /// Resets the streams of some sessions, and tells the peer unless it knows.
+    fn end_where(&mut self, now: Mono, ends: impl Fn(&Session) -> bool) {
+        while let Some(at) = self.sessions.iter().position(&ends) {
+            self.facts.remembered = self.remembered();
+            let mut session = self.sessions.remove(at);
+            // The message is not acknowledged, so the preferred path carries it twice.
+            let paths: Vec<_> = session.paths.preferred().into_iter().chain(session.paths.open_paths()).collect();
+            for path in if session.is_over { vec![] } else { paths } {
+                let mut datagram = vec![];
+                if session.seal(now, &mut datagram, |out| Message::Close.encode(out)).is_some() {
+                    self.queue(path, datagram);
+                }
+            }
+            self.usage += session.paths.take_losses(&session.multiplexer);
+            if self.sessions.is_empty() && !self.is_retired && self.facts.is_needed(now) {
+                session.with_paths(now, &mut self.facts, |paths, cx| {
+                    paths.close_where(cx, "the session has ended", |_| true)
+                });
+                self.next.paths.inherit_silence(&session.paths);
+            }
+            session.multiplexer.abort();
+            while let Some(event) = session.multiplexer.poll_event() {
+                self.facts.events.push_back(Event::Stream(session.handle, event));
+            }
+            self.facts.events.push_back(Event::Lost(session.handle));
+            self.lost.push((session.handle, session.multiplexer));
+        }
+    }
+
+    // ---- input and output
+
+    /// Handles any datagram but an initiation. A rejected one changes nothing and gets no response.
+    pub fn handle_datagram(&mut self, now: Mono, arrival: Path, datagram: &[u8]) -> Result<(), Reject> {
+        let (header, _) = Header::read(datagram).ok_or(Reject::Malformed)?;
+        let mut all = self.sessions.iter_mut().chain(std::iter::once(&mut self.next));
+        let session = all.find(|session| session.keys.has(header.index)).ok_or(Reject::Index)?;
+        let (arrival, events) = (self.facts.path_back(arrival)?, self.facts.events.len());
+        let handled = session.handle_datagram(now, &mut self.facts, arrival, datagram);
+        if self.next.peer.is_some() {
+            self.establish(now);
+        }
+        handled?;
+        self.has_news = true;
+        // A relayed datagram counts for the member that has sent it.
+        if !matches!(self.facts.events.get(events), Some(Event::Relayed { .. })) {
+            self.usage.bytes_received += wire_bytes(arrival, datagram.len());
+        }
+        Ok(())
+    }
+
+    /// Handles the end of the TCP connection or the socket that a path needs.
+    pub fn handle_path_lost(&mut self, now: Mono, lost: Path) {
+        let is_lost = |path| match (path, lost) {
+            (Path::Udp { port, .. }, Path::Udp { port: closed, .. }) => port == closed,
+            _ => path == lost,
+        };
+        for session in &mut self.sessions {
+            session
+                .with_paths(now, &mut self.facts, |paths, cx| paths.close_where(cx, "its socket has closed", is_lost));
+        }
+        self.has_news = true;
+    }
+
+    pub fn handle_timeout(&mut self, now: Mono) {
+        self.has_news = false;
+        self.lost.retain(|(_, multiplexer)| multiplexer.stream_count() > 0);
+        self.sessions.iter_mut().for_each(|session| session.handle_timeout(now, &mut self.facts));
+        let successor = self.sessions.last().filter(|last| last.paths.preferred().is_some()).map(|last| last.handle);
+        let is_retired = self.is_retired;
+        self.end_where(now, |session| {
+            let is_replaced = session.paths.is_left() && (is_retired || successor > Some(session.handle));
+            session.is_over || (session.multiplexer.stream_count() == 0 && (is_replaced || session.paths.is_unneeded()))
+        });
+        let lacks_session = self.sessions.last().map_or(self.facts.is_needed(now), |last| last.paths.is_left());
+        if lacks_session && !is_retired {
+            if !self.next.paths.has_begun() {
+                self.facts.remembered = self.remembered();
+            }
+            self.next.handle_timeout(now, &mut self.facts);
+        } else if self.next.paths.has_begun() {
+            self.next.paths = Paths::default();
+        }
+    }
+
+    pub fn poll_timeout(&self) -> Option<Mono> {
+        if self.has_news || !self.outbox.is_empty() {
+            return Some(Mono::default());
+        }
+        let next = Some(&self.next).filter(|next| next.paths.has_begun());
+        self.sessions.iter().chain(next).filter_map(Session::poll_timeout).min()
+    }
+
+    /// Appends the next datagram to `out`.
+    pub fn poll_transmit(&mut self, now: Mono, out: &mut Vec<u8>) -> Option<Transmit> {
+        if let Some((path, datagram)) = self.outbox.pop_front() {
+            out.extend_from_slice(&datagram);
+            return Some(path.into());
+        }
+        let start = out.len();
+        let sent = self.sessions.iter_mut().rev().find_map(|session| session.poll_transmit(now, out));
+        let transmit = sent.or_else(|| self.poll_initiation(now, out))?;
+        self.usage.bytes_sent += wire_bytes(transmit.path, out.len() - start);
+        Some(transmit)
+    }
+
+    fn queue(&mut self, path: Path, datagram: Vec<u8>) {
+        self.usage.bytes_sent += wire_bytes(path, datagram.len());
+        self.outbox.push_back((path, datagram));
+    }
+
+    pub fn poll_event(&mut self) -> Option<Event> {
+        let events = &mut self.facts.events;
+        for session in &mut self.sessions {
+            while let Some(event) = session.multiplexer.poll_event() {
+                // Every packet of a batch raises the same event.
+                let event = Event::Stream(session.handle, event);
+                if events.back() != Some(&event) {
+                    events.push_back(event);
+                }
+            }
+        }
+        events.pop_front()
+    }
+}
+
+/// Returns the size of a datagram with its headers. The kernel counts the bytes of TCP connections.
+fn wire_bytes(path: Path, bytes: usize) -> u64 {
+    let mut usage = Usage::default();
+    match path {
+        Path::Udp { remote, .. } => usage.count_sent(remote, bytes),
+        Path::Relayed { .. } => usage.count_sent(([0; 4], 0).into(), bytes + RELAYING_BYTES),
+        Path::Tcp { .. } => {}
+    }
+    usage.bytes_sent
+}

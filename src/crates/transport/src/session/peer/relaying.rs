@@ -1,0 +1,63 @@
+//! Carries the datagrams of other sessions inside the session with this peer. Their own congestion control governs them,
+//! so they leave at once, and a relay keeps no state for them.
+
+use super::Peer;
+use crate::{
+    kcp::MTU_BYTES,
+    session::{
+        Note,
+        message::{Message, RELAYING_BYTES},
+        paths::Paths,
+    },
+};
+use arctic_core::model::{Mono, Path, PeerId};
+
+/// The most datagrams that wait for one peer. Further ones are dropped, as a router would drop them.
+const WAITING_MAX: usize = 2048;
+
+impl Peer {
+    /// Asks this peer to pass a datagram on to another member.
+    pub fn relay(&mut self, now: Mono, to: PeerId, datagram: &[u8]) {
+        let sealed = self.wrap(now, datagram, &Message::ToRelay { to, datagram });
+        self.outbox.extend(sealed);
+    }
+
+    pub fn handle_note(&mut self, now: Mono, from: PeerId, note: Note) {
+        match note {
+            Note::Keep => self.keep(now),
+            Note::Forward(datagram) => {
+                if let Some((path, sealed)) =
+                    self.wrap(now, &datagram, &Message::FromRelay { from, datagram: &datagram })
+                {
+                    self.queue(path, sealed);
+                }
+            }
+            Note::Observe { slot, spare } => {
+                if let Some(session) = self.sessions.last_mut() {
+                    session.with_paths(now, &mut self.facts, |paths, cx| paths.observe(cx, from, slot, spare));
+                }
+            }
+            Note::Observed { spare, address } => {
+                self.sessions.iter_mut().for_each(|session| session.paths.on_observed(spare, address));
+            }
+        }
+    }
+
+    fn wrap(&mut self, now: Mono, datagram: &[u8], message: &Message<'_>) -> Option<(Path, Vec<u8>)> {
+        self.keep(now);
+        let bytes = datagram.len() + RELAYING_BYTES;
+        if bytes > MTU_BYTES || self.outbox.len() >= WAITING_MAX {
+            return None;
+        }
+        let sealed = self.sessions.iter_mut().rev().find_map(|session| {
+            let (path, mut sealed) = (session.with_paths(now, &mut self.facts, Paths::path_for_relaying)?, vec![]);
+            sealed.reserve(bytes);
+            session.seal(now, &mut sealed, |out| message.encode(out))?;
+            Some((path, sealed))
+        });
+        if sealed.is_none() {
+            self.watch(now);
+        }
+        sealed
+    }
+}
