@@ -1,0 +1,128 @@
+//! One Internet connection of a host: its modem's NAT, its queue and its faults.
+
+use arctic_core::model::{Mono, Rng, UplinkRole};
+use std::{
+    collections::BTreeMap,
+    net::{IpAddr, Ipv4Addr, SocketAddr},
+    time::Duration,
+};
+
+const NAT_TIMEOUT: Duration = Duration::from_secs(30);
+const QUEUE_MAX: Duration = Duration::from_millis(150);
+/// Every modem leases the same address.
+const LEASED: IpAddr = IpAddr::V4(Ipv4Addr::new(192, 168, 8, 100));
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Nat {
+    None,
+    /// It keeps the host's port and admits only replies. A packet that arrives unasked takes that port for its sender,
+    /// as on a Linux router without a firewall.
+    KeepsPort,
+    /// It gives each destination another port.
+    Random,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Condition {
+    Good,
+    Dead,
+    /// Packets leave, but none arrive.
+    Deaf,
+    BlocksUdp,
+    /// A captive portal, which here returns each datagram to its sender.
+    Portal,
+}
+
+pub struct Line {
+    pub public: IpAddr,
+    pub nat: Nat,
+    pub role: UplinkRole,
+    pub delay: Duration,
+    pub bits_per_second: u64,
+    pub loss_percent: u64,
+    pub condition: Condition,
+    /// The size of all IP packets that have left and arrived.
+    pub bytes: u64,
+    /// The host's port for each public port and remote address, if there is one, and the time of the last packet.
+    flows: BTreeMap<(u16, SocketAddr), (Option<u16>, Mono)>,
+    /// The flows from the host whose NAT entry is stale, with the time of their last packet.
+    stale: BTreeMap<(u16, SocketAddr), Mono>,
+    free_at: [Mono; 2],
+}
+
+impl Line {
+    pub fn new(nat: Nat, role: UplinkRole, delay_ms: u64) -> Self {
+        Self {
+            public: LEASED,
+            nat,
+            role,
+            delay: Duration::from_millis(delay_ms),
+            bits_per_second: 6_000_000,
+            loss_percent: 0,
+            condition: Condition::Good,
+            bytes: 0,
+            flows: BTreeMap::new(),
+            stale: BTreeMap::new(),
+            free_at: Default::default(),
+        }
+    }
+
+    /// Returns the address of the host's interface.
+    pub fn address(&self) -> IpAddr {
+        if self.nat == Nat::None { self.public } else { LEASED }
+    }
+
+    pub fn carries_tcp(&self) -> bool {
+        matches!(self.condition, Condition::Good | Condition::BlocksUdp)
+    }
+
+    /// Empties the NAT's table. With `keeps_entries`, it goes on translating the known flows to an address that is gone.
+    pub fn forget_flows(&mut self, keeps_entries: bool) {
+        let flows = std::mem::take(&mut self.flows).into_iter().filter(|_| keeps_entries);
+        self.stale.extend(flows.filter_map(|((_, remote), (port, at))| Some(((port?, remote), at))));
+    }
+
+    /// Returns when a packet has crossed the line in one direction, unless it is lost.
+    pub fn cross(&mut self, now: Mono, is_inbound: bool, bytes: usize, rng: &mut Rng) -> Option<Mono> {
+        let bytes = bytes as u64 + 28;
+        let passes = self.condition == Condition::Good || (self.condition == Condition::Deaf && !is_inbound);
+        self.bytes += if passes || !is_inbound { bytes } else { 0 };
+        let free_at = &mut self.free_at[usize::from(is_inbound)];
+        if !passes || *free_at - now > QUEUE_MAX || rng.below(100) < self.loss_percent {
+            return None;
+        }
+        *free_at = now.max(*free_at) + Duration::from_micros(bytes * 8_000_000 / self.bits_per_second);
+        Some(*free_at + self.delay)
+    }
+
+    /// Returns the public address of a packet from the host.
+    pub fn translate_out(&mut self, now: Mono, port: u16, remote: SocketAddr, rng: &mut Rng) -> Option<SocketAddr> {
+        if self.nat == Nat::None {
+            return Some((self.public, port).into());
+        }
+        if let Some(at) = self.stale.get_mut(&(port, remote)).filter(|at| now - **at < NAT_TIMEOUT) {
+            *at = now;
+            return None;
+        }
+        self.flows.retain(|_, (_, at)| now - *at < NAT_TIMEOUT);
+        let known = self.flows.iter().find(|((_, to), (from, _))| (*from, *to) == (Some(port), remote));
+        let outer = match known {
+            Some(((outer, _), _)) => *outer,
+            None if self.nat == Nat::KeepsPort && !self.flows.contains_key(&(port, remote)) => port,
+            None => 20_000 + rng.below(30_000) as u16,
+        };
+        self.flows.insert((outer, remote), (Some(port), now));
+        Some((self.public, outer).into())
+    }
+
+    /// Returns the host's port for a packet from outside.
+    pub fn translate_in(&mut self, now: Mono, outer: u16, remote: SocketAddr) -> Option<u16> {
+        if self.nat == Nat::None {
+            return Some(outer);
+        }
+        let port =
+            self.flows.get(&(outer, remote)).filter(|(_, at)| now - *at < NAT_TIMEOUT).and_then(|(port, _)| *port);
+        self.flows.insert((outer, remote), (port, now));
+        port
+    }
+}
