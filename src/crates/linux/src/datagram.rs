@@ -3,16 +3,18 @@
 pub use arctic_core::model::Way;
 
 use super::{egress, sockets};
-use quinn_udp::{BATCH_SIZE, EcnCodepoint, RecvMeta, Transmit, UdpSockRef, UdpSocketState};
-use socket2::{Domain, Protocol, SockRef, Socket, Type};
+use arctic_core::model::InterfaceId;
+use arctic_host::env::{EgressWatch, no_uplinks};
+use quinn_udp::{BATCH_SIZE, RecvMeta, UdpSockRef, UdpSocketState};
+use socket2::{MsgHdr, SockAddr, SockRef};
 use std::{
     borrow::Borrow,
     future::pending,
-    io::{self, IoSliceMut},
+    io::{self, IoSlice, IoSliceMut},
     net::{IpAddr, SocketAddr, UdpSocket},
     os::fd::AsRawFd,
     sync::{
-        Arc, PoisonError, RwLock, RwLockReadGuard,
+        Arc,
         atomic::{AtomicBool, Ordering::Relaxed},
     },
 };
@@ -30,9 +32,9 @@ pub struct Datagrams {
     /// The UDP socket's registration with the async runtime, or `None` while arriving datagrams wake no task. It covers
     /// only readability, because writability events would wake a thread after every sent datagram.
     watched: Option<AsyncFd<Arc<UdpSocket>>>,
-    /// The UDP library's state for the socket, such as whether GSO works. It is recreated to enable GSO again after the
-    /// library has disabled it because of a temporary error.
-    state: RwLock<UdpSocketState>,
+    /// The UDP library only receives. If it sent too, one interface without GSO would turn off GSO and ECN for all.
+    state: UdpSocketState,
+    egress: EgressWatch,
     bound: SocketAddr,
     allows_fragments: AtomicBool,
 }
@@ -44,11 +46,22 @@ impl Datagrams {
     }
 
     pub fn new(socket: UdpSocket) -> io::Result<Self> {
-        let (state, bound) = (RwLock::new(prepare(&socket)?), socket.local_addr()?);
-        let mut datagrams =
-            Self { socket: Arc::new(socket), watched: None, state, bound, allows_fragments: true.into() };
+        let (state, bound) = (prepare(&socket)?, socket.local_addr()?);
+        let mut datagrams = Self {
+            socket: Arc::new(socket),
+            watched: None,
+            state,
+            egress: no_uplinks(),
+            bound,
+            allows_fragments: true.into(),
+        };
         datagrams.watch(true)?;
         Ok(datagrams)
+    }
+
+    /// Tells the socket this host's uplinks. [`Self::send`] then leaves by the preferred one.
+    pub fn with_egress(self, egress: EgressWatch) -> Self {
+        Self { egress, ..self }
     }
 
     /// Sets whether arriving datagrams wake the receiving task, which is the default. If this is off, `readable` never
@@ -85,7 +98,7 @@ impl Datagrams {
             let mut slices = buffers.bytes.chunks_exact_mut(GSO_MAX_BYTES).map(IoSliceMut::new);
             let mut slices: [IoSliceMut<'_>; BATCH_SIZE] =
                 std::array::from_fn(|_| slices.next().unwrap_or_else(|| IoSliceMut::new(&mut [])));
-            buffers.filled = self.state().recv(UdpSockRef::from(&self.socket), &mut slices, &mut buffers.metas)?;
+            buffers.filled = self.state.recv(UdpSockRef::from(&self.socket), &mut slices, &mut buffers.metas)?;
             // A partial batch means that the queue is empty, which saves another system call.
             if buffers.filled == BATCH_SIZE { Ok(()) } else { Err(io::ErrorKind::WouldBlock.into()) }
         };
@@ -112,7 +125,7 @@ impl Datagrams {
 
     /// Returns how many datagrams of equal size `send` accepts in one GSO batch.
     pub fn train_max(&self) -> usize {
-        self.state().max_gso_segments()
+        self.state.max_gso_segments()
     }
 
     /// Sends datagrams of `size` bytes each, the last of which may be shorter, and waits for buffer space if necessary.
@@ -123,65 +136,108 @@ impl Datagrams {
 
     /// Does [`Self::send`] with the two bits `ecn` in the ECN field of the IP header.
     pub async fn send_with_ecn(&self, way: Way, ecn: u8, datagrams: &[u8], size: usize) -> io::Result<()> {
-        let remote = match way.remote {
-            SocketAddr::V4(v4) if self.bound.is_ipv6() => (v4.ip().to_ipv6_mapped(), v4.port()).into(),
-            other => other,
-        };
-        let transmit = Transmit {
-            destination: remote,
-            ecn: EcnCodepoint::from_bits(ecn),
-            contents: datagrams,
-            segment_size: (datagrams.len() > size).then_some(size),
-            src_ip: way.local,
-        };
-        let exit = egress::exit(way.remote.ip(), way.local)?;
-        let send = || match exit {
-            Some(exit) => egress::send(&self.socket, exit, remote, ecn, datagrams, size),
-            None => self.state().try_send(UdpSockRef::from(&self.socket), &transmit),
-        };
+        let uplink = egress::choose(&self.egress.borrow(), way.remote.ip(), way.local)?;
+        self.send_all(uplink, way, ecn & 0b11, datagrams, size).await
+    }
+
+    /// Does [`Self::send`] through the given interface. Without one, the routing table decides.
+    pub async fn send_by(
+        &self,
+        uplink: Option<InterfaceId>,
+        way: Way,
+        datagrams: &[u8],
+        size: usize,
+    ) -> io::Result<()> {
+        self.send_all(uplink, way, 0, datagrams, size).await
+    }
+
+    /// Does [`Self::send_by`], but fails with `WouldBlock` instead of waiting.
+    pub fn try_send_by(
+        &self,
+        uplink: Option<InterfaceId>,
+        way: Way,
+        mut datagrams: &[u8],
+        size: usize,
+    ) -> io::Result<()> {
+        self.send_some(uplink, way, 0, &mut datagrams, size)
+    }
+
+    async fn send_all(
+        &self,
+        uplink: Option<InterfaceId>,
+        way: Way,
+        ecn: u8,
+        mut datagrams: &[u8],
+        size: usize,
+    ) -> io::Result<()> {
+        let mut send = || self.send_some(uplink, way, ecn, &mut datagrams, size);
         consume_budget().await;
-        let sent = match send() {
+        match send() {
             Err(e) if e.kind() == io::ErrorKind::WouldBlock => {
                 register(self.socket.try_clone()?, Interest::WRITABLE)?.async_io(Interest::WRITABLE, |_| send()).await
             }
             sent => sent,
+        }
+    }
+
+    /// Sends without waiting. After an error, `unsent` holds the datagrams that have not left.
+    fn send_some(
+        &self,
+        uplink: Option<InterfaceId>,
+        way: Way,
+        ecn: u8,
+        unsent: &mut &[u8],
+        size: usize,
+    ) -> io::Result<()> {
+        let remote = SockAddr::from(match way.remote {
+            SocketAddr::V4(v4) if self.bound.is_ipv6() => (v4.ip().to_ipv6_mapped(), v4.port()).into(),
+            other => other,
+        });
+        // Given an IPv6 source address, Linux heeds the interface only among the routes with the lowest metric.
+        let is_heeded = |index| {
+            self.egress.borrow().links.iter().flatten().any(|link| link.index == index && link.has_best_ipv6_route)
         };
-        match sent {
-            Err(e)
-                if e.kind() == io::ErrorKind::InvalidInput
-                    && way.local.is_some_and(|ip| self.recover_if_source_lost(ip)) =>
-            {
-                Err(io::ErrorKind::AddrNotAvailable.into())
+        let source = way.local.filter(|ip| ip.is_ipv4() || uplink.is_none_or(is_heeded));
+        let mut control = egress::control_messages(way.remote.ip().to_canonical(), uplink, source, ecn);
+        let send = |bytes: &[u8], control: &[u8]| {
+            let buffers = [IoSlice::new(bytes)];
+            let message = MsgHdr::new().with_addr(&remote).with_buffers(&buffers).with_control(control);
+            match SockRef::from(&self.socket).sendmsg(&message, 0) {
+                Err(e)
+                    if e.kind() == io::ErrorKind::InvalidInput
+                        && bytes.len() <= size
+                        && source.is_some_and(is_lost) =>
+                {
+                    Err(io::ErrorKind::AddrNotAvailable.into())
+                }
+                sent => sent.map(drop),
+            }
+        };
+        if unsent.len() <= size || size == 0 {
+            return send(unsent, &control);
+        }
+        let unsegmented = control.len();
+        egress::put_control(&mut control, libc::SOL_UDP, libc::UDP_SEGMENT, &[&(size as u16).to_ne_bytes()]);
+        match send(unsent, &control) {
+            // This interface does not support GSO, or not with this segment size. Another one may.
+            Err(e) if matches!(e.raw_os_error(), Some(libc::EIO | libc::EINVAL | libc::EMSGSIZE)) => {
+                unsent.chunks(size).try_for_each(|datagram| {
+                    send(datagram, &control[..unsegmented]).map(|()| *unsent = &unsent[datagram.len()..])
+                })
             }
             sent => sent,
         }
     }
 
-    fn state(&self) -> RwLockReadGuard<'_, UdpSocketState> {
-        self.state.read().unwrap_or_else(PoisonError::into_inner)
-    }
+    /// Does nothing, because a rejected batch no longer disables GSO.
+    pub fn try_trains_again(&self) {}
+}
 
-    /// Returns whether the host no longer has the source address `local`, and if so enables GSO again.
-    ///
-    /// The UDP library disables GSO after any `InvalidInput` error, assuming that the network device does not support
-    /// it. A source address that is gone or not usable yet causes the same error, and says nothing about the device.
-    fn recover_if_source_lost(&self, local: IpAddr) -> bool {
-        // With `ip_nonlocal_bind`, binding succeeds for any address, so the address list is checked too.
-        let is_lost = UdpSocket::bind((local, 0)).is_err_and(|e| e.kind() == io::ErrorKind::AddrNotAvailable)
-            || sockets::local_addresses().is_ok_and(|addresses| !addresses.contains(&local));
-        if is_lost {
-            self.try_trains_again();
-        }
-        is_lost
-    }
-
-    /// Enables GSO again after a batch was rejected for a temporary reason.
-    pub fn try_trains_again(&self) {
-        if let Ok(state) = prepare(&self.socket) {
-            *self.state.write().unwrap_or_else(PoisonError::into_inner) = state;
-            self.allows_fragments.store(true, Relaxed);
-        }
-    }
+/// Returns whether a source address is gone, or is not usable yet.
+fn is_lost(local: IpAddr) -> bool {
+    // With `ip_nonlocal_bind`, binding succeeds for any address, so the address list is checked too.
+    UdpSocket::bind((local, 0)).is_err_and(|e| e.kind() == io::ErrorKind::AddrNotAvailable)
+        || sockets::local_addresses().is_ok_and(|addresses| !addresses.contains(&local))
 }
 
 fn register<S: AsRawFd + Borrow<UdpSocket>>(socket: S, interest: Interest) -> io::Result<AsyncFd<S>> {
@@ -200,12 +256,12 @@ fn prepare(socket: &UdpSocket) -> io::Result<UdpSocketState> {
 /// Returns the path MTU to `remote` as far as the kernel knows it. `mark` is the fwmark for the route lookup, where 0
 /// means no mark.
 pub fn path_mtu(remote: SocketAddr, mark: u32) -> io::Result<u32> {
-    let socket = Socket::new(Domain::for_address(remote), Type::DGRAM.cloexec(), Some(Protocol::UDP))?;
-    if mark != 0 {
-        socket.set_mark(mark)?;
-    }
-    egress::bind(&socket, egress::exit(remote.ip(), None)?)?;
-    socket.connect(&remote.into())?;
+    path_mtu_by(remote, mark, &no_uplinks())
+}
+
+/// Does [`path_mtu`] for the preferred uplink.
+pub fn path_mtu_by(remote: SocketAddr, mark: u32, egress: &EgressWatch) -> io::Result<u32> {
+    let socket = egress::udp_socket_to(remote, mark, egress::choose(&egress.borrow(), remote.ip(), None)?)?;
     let (level, option) =
         if remote.is_ipv4() { (libc::IPPROTO_IP, libc::IP_MTU) } else { (libc::IPPROTO_IPV6, libc::IPV6_MTU) };
     sockets::read_option(&socket, level, option).map(|([mtu], _)| mtu)
@@ -232,12 +288,20 @@ impl Buffers {
 
     /// Returns each datagram with its addresses and the two bits of its ECN field.
     pub fn datagrams_with_ecn(&mut self) -> impl Iterator<Item = (Way, u8, &mut [u8])> {
+        self.each().map(|(way, meta, datagram)| (way, meta.ecn.map_or(0, |ecn| ecn as u8), datagram))
+    }
+
+    /// Returns each datagram with its addresses and the interface on which it arrived.
+    pub fn arrivals(&mut self) -> impl Iterator<Item = (Way, Option<InterfaceId>, &mut [u8])> {
+        self.each().map(|(way, meta, datagram)| (way, meta.interface_index, datagram))
+    }
+
+    fn each(&mut self) -> impl Iterator<Item = (Way, &RecvMeta, &mut [u8])> {
         let filled = self.metas[..self.filled].iter().zip(self.bytes.chunks_exact_mut(GSO_MAX_BYTES));
         filled.flat_map(|(meta, buffer)| {
             let remote = SocketAddr::new(meta.addr.ip().to_canonical(), meta.addr.port());
             let way = Way { remote, local: meta.dst_ip.map(|ip| ip.to_canonical()) };
-            let ecn = meta.ecn.map_or(0, |ecn| ecn as u8);
-            buffer[..meta.len].chunks_mut(meta.stride.max(1)).map(move |datagram| (way, ecn, datagram))
+            buffer[..meta.len].chunks_mut(meta.stride.max(1)).map(move |datagram| (way, meta, datagram))
         })
     }
 }

@@ -5,8 +5,9 @@
 //! own target peer. The queries of this module carry the agent's fwmark, which exempts them from capture, and go
 //! straight to the upstream servers.
 
+use super::egress::udp_socket_to;
+use arctic_core::model::InterfaceId;
 use simple_dns::{CLASS, Name, Packet, PacketFlag, Question, TYPE, rdata::RData};
-use socket2::{Domain, Socket, Type};
 use std::{
     io,
     net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
@@ -60,7 +61,8 @@ impl ResolverConfig {
 }
 
 /// Queries the upstream DNS servers for the addresses of a host name. Returns `None` if no server returns any.
-pub async fn resolve(host: &str, mark: u32) -> Option<Vec<IpAddr>> {
+/// Without an uplink, the queries follow the routing table.
+pub async fn resolve(host: &str, mark: u32, uplink: Option<InterfaceId>) -> Option<Vec<IpAddr>> {
     let mut config = ResolverConfig::default();
     for file in RESOLVER_FILES {
         config.add_file(&String::from_utf8_lossy(&tokio::fs::read(file).await.unwrap_or_default()));
@@ -70,7 +72,7 @@ pub async fn resolve(host: &str, mark: u32) -> Option<Vec<IpAddr>> {
         for server in config.servers.iter().copied().take(MAX_SERVERS) {
             let name = name.clone();
             queries.spawn(async move {
-                let ask = async |kind| timeout(TIMEOUT, query(server, &name, kind, mark)).await.ok()?.ok();
+                let ask = async |kind| timeout(TIMEOUT, query(server, &name, kind, mark, uplink)).await.ok()?.ok();
                 let (v4, v6) = tokio::join!(ask(TYPE::A), ask(TYPE::AAAA));
                 (v4.is_some() || v6.is_some()).then(|| v4.into_iter().chain(v6).flatten().collect::<Vec<_>>())
             });
@@ -90,12 +92,14 @@ pub async fn resolve(host: &str, mark: u32) -> Option<Vec<IpAddr>> {
     None
 }
 
-async fn query(server: IpAddr, name: &str, kind: TYPE, mark: u32) -> io::Result<Vec<IpAddr>> {
-    let server = SocketAddr::new(server, PORT);
-    let socket = Socket::new(Domain::for_address(server), Type::DGRAM.nonblocking().cloexec(), None)?;
-    socket.set_mark(mark)?;
-    socket.connect(&server.into())?;
-    let socket = UdpSocket::from_std(socket.into())?;
+async fn query(
+    server: IpAddr,
+    name: &str,
+    kind: TYPE,
+    mark: u32,
+    uplink: Option<InterfaceId>,
+) -> io::Result<Vec<IpAddr>> {
+    let socket = UdpSocket::from_std(udp_socket_to(SocketAddr::new(server, PORT), mark, uplink)?.into())?;
 
     let mut id = [0; 2];
     aws_lc_rs::rand::fill(&mut id)

@@ -12,6 +12,7 @@ pub mod egress;
 mod host_routes;
 mod interface;
 mod link;
+pub mod listener;
 mod monitor;
 pub mod names;
 pub mod net;

@@ -6,31 +6,37 @@ mod metered;
 
 use super::{
     egress,
-    names::{bypass_routes, look_up},
+    listener::UplinkListener,
+    names::{bypass_routes, look_up_by, look_up_uncached_by},
     sockets::{WAN_SEGMENT_BYTES, bind_everywhere, listen, local_addresses, tcp_socket, tune_wan},
 };
 use arctic_core::{
-    model::{Endpoint, PeerId},
+    model::{Endpoint, InterfaceId, PeerId, lock},
     routing::Egress,
 };
-use arctic_host::env::{BoxFuture, BoxListener, BoxStream, Listener, Net, UsageMeter};
+use arctic_host::env::{BoxFuture, BoxListener, BoxStream, EgressWatch, Listener, Net, UsageMeter};
 use arctic_host::race;
 use hello::{Owner, poll_owner};
+use ipnet::IpNet;
 use socket2::SockRef;
 use std::{
     any::Any,
     collections::BTreeSet,
     io,
-    net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket},
+    net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
     pin::Pin,
-    sync::Arc,
+    sync::{Arc, Mutex},
     task::{Context, Poll, ready},
 };
 use tokio::{
     io::{AsyncRead, AsyncWrite, ReadBuf},
-    net::{TcpListener, TcpStream},
-    sync::mpsc,
+    net::TcpStream,
+    sync::{mpsc, watch},
 };
+
+/// Documentation addresses, which stand for any host in the Internet when the kernel is asked for a route.
+const FAR_AWAY: [IpAddr; 2] =
+    [IpAddr::V4(Ipv4Addr::new(203, 0, 113, 1)), IpAddr::V6(Ipv6Addr::new(0x2001, 0xdb8, 0xffff, 0, 0, 0, 0, 1))];
 
 /// A data plane connection from a peer, with its remote address.
 pub type EngineStream = (TcpStream, SocketAddr);
@@ -39,6 +45,9 @@ pub type EngineStream = (TcpStream, SocketAddr);
 pub struct TokioNet {
     own_mark: Option<u32>,
     engines: Option<mpsc::Sender<EngineStream>>,
+    egress: watch::Sender<Egress>,
+    /// The interface by which a connection last succeeded after a more preferred uplink had failed.
+    fallback: Mutex<Option<InterfaceId>>,
 }
 
 impl TokioNet {
@@ -46,7 +55,7 @@ impl TokioNet {
     /// `None` for agents that share a host, which then need no privileges and may connect to local addresses.
     pub fn new(own_mark: Option<u32>) -> Self {
         own_mark.into_iter().for_each(bypass_routes);
-        Self { own_mark, engines: None }
+        Self { own_mark, engines: None, egress: watch::Sender::default(), fallback: Mutex::default() }
     }
 
     /// Hands accepted connections that begin with the data plane's ClientHello to it through `engines`.
@@ -54,27 +63,21 @@ impl TokioNet {
         Self { engines: Some(engines), ..self }
     }
 
-    fn mark(&self, socket: &impl std::os::fd::AsFd) -> io::Result<()> {
-        match self.own_mark {
-            Some(mark) => socket2::SockRef::from(socket).set_mark(mark),
-            None => Ok(()),
-        }
-    }
-
-    fn bind(&self, addr: SocketAddr) -> io::Result<TcpListener> {
-        let socket = tcp_socket(addr, self.own_mark.unwrap_or(0))?;
+    fn bind(&self, addr: SocketAddr) -> io::Result<UplinkListener> {
+        let (mark, has_engines) = (self.own_mark.unwrap_or(0), self.engines.is_some());
+        let open = move |addr| {
+            let socket = if has_engines { egress::wan_socket(addr, mark) } else { tcp_socket(addr, mark) }?;
+            socket.set_tcp_mss(WAN_SEGMENT_BYTES).map(|()| socket)
+        };
+        let socket = open(addr)?;
         if addr.is_ipv6() {
             socket.set_only_v6(!addr.ip().is_unspecified())?;
         }
-        if self.engines.is_some() {
-            tune_wan(&socket)?;
-        }
-        socket.set_tcp_mss(WAN_SEGMENT_BYTES)?;
-        listen(socket, addr)
+        Ok(UplinkListener::new(listen(socket, addr)?, self.egress(), open))
     }
 
-    async fn dial(&self, to: &Endpoint, is_plain: bool) -> io::Result<BoxStream> {
-        let found = look_up(to.host()).await?;
+    async fn dial(&self, to: &Endpoint, is_plain: bool, only: Option<InterfaceId>) -> io::Result<BoxStream> {
+        let found = self.resolve(to.host()).await?;
         let local = if self.own_mark.is_some() { local_addresses()? } else { BTreeSet::new() };
         let others: Vec<IpAddr> = found.iter().copied().filter(|ip| leads_to_another_host(*ip, &local)).collect();
         if let (Some(ip), true) = (found.first(), others.is_empty()) {
@@ -82,11 +85,11 @@ impl TokioNet {
             return Err(io::Error::new(io::ErrorKind::InvalidInput, text));
         }
         let (mark, has_engines) = (self.own_mark, self.engines.is_some());
-        let open = move |addr: SocketAddr, exit| {
+        let open = move |addr: SocketAddr, uplink| {
             let socket = race::plain_socket(addr)?;
             let options = SockRef::from(&socket);
             mark.map_or(Ok(()), |mark| options.set_mark(mark))?;
-            egress::bind(&socket, exit)?;
+            egress::bind(&socket, uplink)?;
             if is_plain {
                 return Ok(socket);
             }
@@ -97,10 +100,21 @@ impl TokioNet {
             options.set_tcp_mss(WAN_SEGMENT_BYTES)?;
             io::Result::Ok(socket)
         };
-        let attempt = move |addr: SocketAddr| {
-            egress::connect(addr.ip(), move |exit| async move { open(addr, exit)?.connect(addr).await })
+        let uplinks_to = |addr: SocketAddr| {
+            let mut uplinks = self.egress.borrow().interfaces_to(addr.ip());
+            uplinks.retain(|uplink| only.is_none() || *uplink == only);
+            uplinks
+        };
+        let attempt = |addr| {
+            let by = move |uplink| async move { open(addr, uplink)?.connect(addr).await };
+            let racing = race::first(uplinks_to(addr), egress::HEAD_START, by);
+            async { racing.await.unwrap_or_else(|| Err(egress::no_uplink())) }
         };
         let stream = race::connect_by(others, to.port(), attempt).await?;
+        let uplink = egress::uplink_of(&stream);
+        if uplink.is_some() && uplinks_to(stream.peer_addr()?).first() != Some(&uplink) {
+            *lock(&self.fallback) = uplink;
+        }
         stream.set_nodelay(true)?;
         Ok(Box::new(stream))
     }
@@ -118,30 +132,26 @@ impl Net for TokioNet {
     }
 
     fn resolve<'a>(&'a self, host: &'a str) -> BoxFuture<'a, io::Result<Vec<IpAddr>>> {
-        Box::pin(look_up(host))
+        Box::pin(async { look_up_by(host, &self.egress()).await })
     }
 
     fn resolve_uncached<'a>(&'a self, host: &'a str) -> BoxFuture<'a, io::Result<Vec<IpAddr>>> {
-        Box::pin(crate::names::look_up_uncached(host))
+        Box::pin(async { look_up_uncached_by(host, &self.egress()).await })
     }
 
     fn own_address_towards<'a>(&'a self, to: &'a Endpoint) -> BoxFuture<'a, Option<IpAddr>> {
         Box::pin(async {
-            let ip = look_up(to.host()).await.ok()?.into_iter().next()?;
-            let any = if ip.is_ipv4() { IpAddr::V4(Ipv4Addr::UNSPECIFIED) } else { Ipv6Addr::UNSPECIFIED.into() };
-            let socket = UdpSocket::bind((any, 0)).ok()?;
-            self.mark(&socket).ok()?;
-            socket.connect((ip, to.port())).ok()?;
-            Some(socket.local_addr().ok()?.ip())
+            let ip = self.resolve(to.host()).await.ok()?.into_iter().next()?;
+            egress::source_towards((ip, to.port()).into(), self.own_mark.unwrap_or(0), None)
         })
     }
 
     fn connect<'a>(&'a self, to: &'a Endpoint) -> BoxFuture<'a, io::Result<BoxStream>> {
-        Box::pin(self.dial(to, false))
+        Box::pin(self.dial(to, false, None))
     }
 
     fn connect_plainly<'a>(&'a self, to: &'a Endpoint) -> BoxFuture<'a, io::Result<BoxStream>> {
-        Box::pin(self.dial(to, true))
+        Box::pin(self.dial(to, true, None))
     }
 
     fn meter(&self, stream: &mut BoxStream, peer: PeerId, meter: &Arc<UsageMeter>) {
@@ -149,11 +159,24 @@ impl Net for TokioNet {
     }
 
     fn set_egress(&self, egress: Egress) {
-        egress::set(egress);
+        self.egress.send_replace(Egress { elsewhere: IpNet::aggregate(&egress.elsewhere), ..egress });
+    }
+
+    fn egress(&self) -> EgressWatch {
+        self.egress.subscribe()
+    }
+
+    fn connect_by<'a>(&'a self, to: &'a Endpoint, uplink: InterfaceId) -> BoxFuture<'a, io::Result<BoxStream>> {
+        Box::pin(self.dial(to, false, Some(uplink)))
+    }
+
+    fn source_addresses(&self, uplink: InterfaceId) -> Vec<IpAddr> {
+        let source = |ip| egress::source_towards(SocketAddr::new(ip, 9), self.own_mark.unwrap_or(0), Some(uplink));
+        FAR_AWAY.into_iter().filter_map(source).collect()
     }
 
     fn take_fallback_uplink(&self) -> Option<u32> {
-        egress::take_fallback()
+        lock(&self.fallback).take()
     }
 
     fn turn_around(&self, stream: BoxStream) -> BoxFuture<'_, io::Result<(BoxStream, SocketAddr)>> {
@@ -195,7 +218,7 @@ fn leads_to_another_host(ip: IpAddr, local: &BTreeSet<IpAddr>) -> bool {
 }
 
 struct TokioListener {
-    tcp: TcpListener,
+    tcp: UplinkListener,
     engines: Option<mpsc::Sender<EngineStream>>,
 }
 

@@ -4,7 +4,7 @@ use super::text::json_words;
 use serde::{Deserialize, Serialize};
 use std::{net::IpAddr, time::Duration};
 
-/// The limit on the uplinks of one host. kcp's packet header has room for the paths between two such hosts.
+/// The limit on the uplinks of one host. A session's packet header has room for the paths between two such hosts.
 pub const UPLINKS_MAX: usize = 4;
 /// The largest allowance, which is a petabyte.
 const ALLOWANCE_MAX_BYTES: u64 = 1_000_000_000_000_000;
@@ -17,7 +17,7 @@ json_words! {
         Primary, "primary";
         /// The uplink joins while the primary ones are full.
         Overflow, "overflow";
-        /// The uplink is used only while all others are silent.
+        /// The uplink is used only while all others are silent or degraded.
         Backup, "backup";
     }
 }
@@ -71,7 +71,7 @@ pub fn allowance_text(bytes: u64) -> String {
     if bytes == 0 { "0".to_owned() } else { format!("{}{unit}", bytes / size) }
 }
 
-/// An uplink as the data plane sees it, and as kcp announces it to a peer.
+/// An uplink as the data plane sees it, and as a session announces it to a peer.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Uplink {
     /// A number below [`UPLINKS_MAX`], which stays the same while other uplinks are added and removed.
@@ -85,7 +85,7 @@ pub struct Uplink {
     pub addresses: Vec<IpAddr>,
 }
 
-/// What the kcp paths over one uplink have measured.
+/// What the paths of the sessions over one uplink have measured.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct UplinkPaths {
     /// The paths on which the peer responds.

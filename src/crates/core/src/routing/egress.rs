@@ -23,6 +23,21 @@ pub struct Egress {
 }
 
 impl Egress {
+    /// Returns the uplinks that may carry a packet, best first, or `None` if the routing table decides. `elsewhere` must
+    /// be in the form that [`IpNet::aggregate`] gives it.
+    pub fn uplinks_to(&self, remote: IpAddr) -> Option<impl Iterator<Item = &EgressLink> + Clone> {
+        let (links, remote) = (self.links.as_ref()?, remote.to_canonical());
+        let network = self.elsewhere.get(self.elsewhere.partition_point(|net| net.broadcast() < remote));
+        let is_near = remote.is_loopback() || network.is_some_and(|net| net.contains(&remote));
+        let has_family = move |link: &&EgressLink| link.addresses.iter().any(|ip| ip.is_ipv4() == remote.is_ipv4());
+        (!is_near).then(|| links.iter().filter(has_family))
+    }
+
+    /// Returns the interfaces by which to try a connection, best first. `None` stands for the routing table.
+    pub fn interfaces_to(&self, remote: IpAddr) -> Vec<Option<u32>> {
+        self.uplinks_to(remote).map_or(vec![None], |links| links.map(|link| Some(link.index)).collect())
+    }
+
     /// Returns the index and the source address of each interface that may carry a packet, best first. Returns `None`
     /// if the routing table decides. A packet that has a source address leaves by the uplink of that address.
     pub fn exits(&self, remote: IpAddr, local: Option<IpAddr>) -> Option<impl Iterator<Item = (u32, IpAddr)>> {
@@ -57,6 +72,14 @@ mod tests {
         let exits = |egress: &Egress, remote, local: Option<&str>| {
             egress.exits(ip(remote), local.map(ip)).map(|exits| exits.map(|(index, _)| index).collect::<Vec<_>>())
         };
+        let routes = (0..1000).flat_map(|n| [format!("fd00:{n}::/48"), format!("10.{}.{}.0/25", n % 250, n / 250)]);
+        let elsewhere = IpNet::aggregate(&routes.map(|text| text.parse().unwrap()).collect());
+        let routed = Egress { elsewhere, ..egress.clone() };
+        for near in ["10.0.0.0", "10.249.3.127", "fd00:999::1", "::ffff:127.0.0.1"] {
+            assert_eq!(routed.interfaces_to(ip(near)), [None], "{near}");
+        }
+        assert_eq!(routed.interfaces_to(ip("10.9.1.128")), [Some(7), Some(8)]);
+        assert_eq!(routed.interfaces_to(ip("fd00:9:1::")), [Some(8)]);
         assert_eq!(exits(&egress, "192.0.2.1", None), Some(vec![7, 8]));
         assert_eq!(exits(&egress, "192.0.2.1", Some("10.0.8.2")), Some(vec![8]));
         assert_eq!(exits(&egress, "2001:db8:1::1", None), Some(vec![8]));

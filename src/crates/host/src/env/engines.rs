@@ -1,4 +1,4 @@
-use super::{BoxFuture, BoxStream, UsageMeter};
+use super::{BoxFuture, BoxStream, EgressWatch, UsageMeter, no_uplinks};
 use arctic_core::wire::perf::Sent;
 use arctic_core::{
     model::{
@@ -57,6 +57,11 @@ pub trait Detours: Send + Sync + 'static {
     /// Returns the peer's private address, if it is known to be in the same network as this host.
     fn neighbour_address(&self, _peer: PeerId) -> Option<std::net::IpAddr> {
         None
+    }
+
+    /// Returns this host's usable uplinks.
+    fn egress(&self) -> EgressWatch {
+        no_uplinks()
     }
 
     /// Tells the control plane that a path has changed. The caller holds no lock of the data plane.
@@ -392,13 +397,13 @@ pub trait Questions: Send + Sync + 'static {
     fn on_detours_changed(&self, _peer: PeerId) {}
     /// Tells the data plane this host's uplinks.
     fn set_host_uplinks(&self, _uplinks: HostUplinks) {}
-    /// Tells `kcp` this host's uplinks.
+    /// The agent no longer calls this, but [`Self::set_host_uplinks`].
     fn set_uplinks(&self, _uplinks: Vec<Uplink>) {}
-    /// Returns what `kcp` has measured on each uplink, by slot.
+    /// The agent no longer calls this, but [`Self::sessions`].
     fn uplink_paths(&self) -> [UplinkPaths; UPLINKS_MAX] {
         Default::default()
     }
-    /// Makes `kcp` test the uplinks that are in use.
+    /// The agent no longer calls this, but [`Self::watch_paths`].
     fn probe_uplinks(&self) {}
     /// Returns the number of connections that would not survive a reload.
     fn ending(&self) -> u64;

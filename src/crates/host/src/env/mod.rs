@@ -13,7 +13,7 @@ pub use engines::{
     FlowFilter, Flows, InterceptPorts, MeasuredStream, NotOpened, Questions, ReachRetired, RunningEngines,
     ServiceTraffic, Throttle, Traffic, TunnelLoss, TunnelMtu, TunnelState,
 };
-pub use net::{BoxFuture, BoxListener, BoxStream, Listener, Net, Stream};
+pub use net::{BoxFuture, BoxListener, BoxStream, EgressWatch, Listener, Net, Stream, no_uplinks};
 pub use usage::{UsageMeter, UsageSource};
 
 use crate::kernel::Kernel;

@@ -1,6 +1,6 @@
 use super::UsageMeter;
 use arctic_core::{
-    model::{Endpoint, PeerId},
+    model::{Endpoint, InterfaceId, PeerId},
     routing::Egress,
 };
 use std::{
@@ -9,9 +9,20 @@ use std::{
     net::{IpAddr, Ipv4Addr, SocketAddr},
     sync::Arc,
 };
-use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncWrite, BufReader};
+use tokio::{
+    io::{AsyncBufReadExt, AsyncRead, AsyncWrite, BufReader},
+    sync::watch,
+};
 
 pub use crate::kernel::BoxFuture;
+
+/// The usable uplinks of this host, for the sockets whose uplink no session chooses.
+pub type EgressWatch = watch::Receiver<Egress>;
+
+/// Returns the uplinks of a host that names none.
+pub fn no_uplinks() -> EgressWatch {
+    watch::Sender::default().subscribe()
+}
 
 /// A bidirectional connection of the control plane, such as a TCP connection to a peer's API.
 pub trait Stream: AsyncRead + AsyncWrite + Send + Unpin + 'static {
@@ -61,10 +72,22 @@ pub trait Net: Send + Sync + 'static {
     /// Counts a TCP connection as traffic with `peer`, from its first packet until it is dropped. The stream can no
     /// longer be converted to its socket afterwards. Any other kind of stream is left alone.
     fn meter(&self, _stream: &mut BoxStream, _peer: PeerId, _meter: &Arc<UsageMeter>) {}
-    /// Sets the uplinks by which all sockets of this agent reach its peers, including those of the data plane.
+    /// Works like [`Self::connect`], but only through one uplink. It fails if the routing table decides for the endpoint.
+    fn connect_by<'a>(&'a self, _to: &'a Endpoint, _uplink: InterfaceId) -> BoxFuture<'a, io::Result<BoxStream>> {
+        Box::pin(async { Err(io::ErrorKind::Unsupported.into()) })
+    }
+    /// Returns the source address of each family that the kernel chooses on an uplink. No packet is sent.
+    fn source_addresses(&self, _uplink: InterfaceId) -> Vec<IpAddr> {
+        vec![]
+    }
+    /// Sets the uplinks by which connections and DNS queries leave.
     fn set_egress(&self, _egress: Egress) {}
+    /// Returns a watch on what [`Self::set_egress`] sets.
+    fn egress(&self) -> EgressWatch {
+        no_uplinks()
+    }
     /// Returns the index of an interface by which a connection has succeeded since the last call, after a more preferred
-    /// uplink had failed it.
+    /// uplink had failed it. That is no proof of the interface, because a captive portal accepts connections too.
     fn take_fallback_uplink(&self) -> Option<u32> {
         None
     }
