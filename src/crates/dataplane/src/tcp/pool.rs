@@ -1,9 +1,10 @@
 //! A pool of established TLS connections for each target peer, so that a flow's header and first bytes can be sent
 //! without a handshake. A flow that ends cleanly returns its connection, which keeps its grown congestion window.
 
-use super::{Connections, Origin, stream::TlsStream, tls};
+mod dial;
+
+use super::{Connections, stream::TlsStream, tls};
 use crate::{
-    addresses::{HEAD_START, distinct, resolve},
     host::Host,
     lifecycle::{Lifecycle, Phase},
     stats::Refusal,
@@ -11,11 +12,11 @@ use crate::{
     timing::Timing,
 };
 use arctic_core::{
-    model::{PeerId, PublicKey, Rng, Transport, lock},
+    model::{PathChange, PeerId, PublicKey, Rng, SessionReport, Transport, lock},
     routing::{Forwarding, PeerPath},
 };
-use arctic_host::{env::Detours, race::first};
-use arctic_linux::{net, ports, sockets};
+use arctic_host::env::{Detours, EgressWatch};
+use arctic_linux::sockets;
 use arctic_transport::Instance;
 use rustls::ClientConfig;
 use std::{
@@ -31,10 +32,9 @@ use std::{
     time::Duration,
 };
 use tokio::{
-    net::TcpStream,
     sync::{Notify, Semaphore, SemaphorePermit, oneshot, watch},
     task::JoinSet,
-    time::{Instant, sleep, sleep_until, timeout},
+    time::{Instant, sleep_until, timeout},
 };
 use tokio_util::sync::{CancellationToken, DropGuard};
 
@@ -68,8 +68,6 @@ const WARM_PROVEN: Duration = Duration::from_secs(10);
 /// The TCP user timeout of a connection to a target peer, until that peer has replied to the stream header. The target
 /// peer reads a new stream immediately, so data that stays unacknowledged means a dead path.
 const UNANSWERED_TIMEOUT: Duration = Duration::from_secs(15);
-/// How often a refused connection is retried while the target peer may be reloading.
-const RESTART_RETRY_INTERVAL: Duration = Duration::from_millis(25);
 const BACKOFF_MIN: Duration = Duration::from_millis(250);
 const BACKOFF_MAX: Duration = Duration::from_secs(30);
 
@@ -120,6 +118,8 @@ pub(crate) struct Target {
     /// The target peer's address that last accepted a connection, which is tried first. If that address now refuses
     /// connections, the time of the first refusal is stored too, to tell a brief restart from a stopped agent.
     last_good: Mutex<Option<(SocketAddr, Option<Instant>)>>,
+    course: Mutex<dial::Course>,
+    egress: EgressWatch,
     detours: Arc<dyn Detours>,
     connections: Arc<Connections>,
     lifecycle: Lifecycle,
@@ -216,6 +216,17 @@ impl Pools {
         Self { host, identity, timing, detours, connections, lifecycle, targets: Mutex::default() }
     }
 
+    /// Tells the transport where to read what the session with a peer knows. Only the first call has an effect.
+    pub fn read_sessions_from(&self, read: impl Fn(PeerId) -> Option<SessionReport> + Send + Sync + 'static) {
+        self.connections.sessions.get_or_init(|| Box::new(read));
+    }
+
+    pub fn on_path_change(&self, change: PathChange) {
+        if let Some(target) = self.existing(change.peer) {
+            target.follow_session();
+        }
+    }
+
     /// Keeps a connection pool for the current target peer of each outgoing `tcp` or `auto` service, and closes all
     /// other pools.
     pub fn follow(&self, forwarding: &Forwarding) {
@@ -299,6 +310,8 @@ impl Target {
             supports_tickets: AtomicBool::new(false),
             answered: AtomicBool::new(false),
             last_good: Mutex::default(),
+            course: Mutex::default(),
+            egress: pools.detours.egress(),
             detours: pools.detours.clone(),
             connections: pools.connections.clone(),
             lifecycle: pools.lifecycle.clone(),
@@ -386,6 +399,9 @@ impl Target {
 
     /// Returns a connection to the pool after its stream has ended cleanly.
     pub fn give_back(&self, mut stream: TlsStream) {
+        if stream.generation != Some(lock(&self.course).generation) {
+            return stream.disable_reset_on_drop();
+        }
         stream.expect_reads_at(0);
         // If this fails, a later flow only takes longer to notice a dead connection.
         let _ = sockets::set_user_timeout(stream.tcp(), Some(UNANSWERED_TIMEOUT));
@@ -429,95 +445,6 @@ impl Target {
         let stream = self.dial().await?;
         self.answered.store(true, Relaxed);
         self.taken.notify_one();
-        Ok(stream)
-    }
-
-    async fn dial(self: &Arc<Self>) -> Result<TlsStream, DialError> {
-        if self.detours.serves(self.peer)
-            && let Some(stream) = self.dial_around().await
-        {
-            return Ok(stream);
-        }
-        match self.dial_addresses().await {
-            Err(e @ (DialError::Connect { .. } | DialError::NoAddress)) => self.dial_around().await.ok_or(e),
-            dialled => dialled,
-        }
-    }
-
-    /// Connects via a reverse connection or a relay.
-    async fn dial_around(&self) -> Option<TlsStream> {
-        let connected = within(2 * self.timing.peer_connect, self.detours.connect(self.peer)).await;
-        let tcp = connected.and_then(net::tcp_of).ok()?;
-        self.secure(tcp.peer_addr().ok()?, tcp, Origin::Detour).await.ok()
-    }
-
-    /// Connects to whichever address completes the TLS handshake first. A TCP handshake is not enough, because another
-    /// program may listen at an address.
-    async fn dial_addresses(self: &Arc<Self>) -> Result<TlsStream, DialError> {
-        let mut path = self.path.subscribe();
-        loop {
-            let attempt = |addr| {
-                let target = self.clone();
-                async move { Ok((addr, target.connect(addr).await?)) }
-            };
-            let connecting = async { first(self.addresses().await, HEAD_START, attempt).await };
-            tokio::select! {
-                biased;
-                connected = connecting => {
-                    let (addr, stream) = connected.unwrap_or(Err(DialError::NoAddress))?;
-                    *lock(&self.last_good) = Some((addr, None));
-                    return Ok(stream);
-                }
-                Ok(()) = path.changed() => {}
-            }
-        }
-    }
-
-    async fn connect(&self, addr: SocketAddr) -> Result<TlsStream, DialError> {
-        loop {
-            match within(self.timing.peer_connect, sockets::connect_wan(addr, self.mark)).await {
-                Ok(tcp) => return self.secure(addr, tcp, Origin::Direct).await,
-                Err(e) if e.kind() == io::ErrorKind::ConnectionRefused && self.may_be_replaced(addr) => {
-                    sleep(RESTART_RETRY_INTERVAL).await;
-                }
-                Err(source) if ports::are_exhausted(&source) => return Err(DialError::NoPort { addr }),
-                Err(source) => return Err(DialError::Connect { addr, source }),
-            }
-        }
-    }
-
-    /// Returns whether a refused connection may be due to a reload or restart, during which the last working address
-    /// briefly has no listener.
-    fn may_be_replaced(&self, addr: SocketAddr) -> bool {
-        let mut last_good = lock(&self.last_good);
-        let Some((_, refuses_since)) = last_good.as_mut().filter(|(good, _)| *good == addr) else { return false };
-        refuses_since.get_or_insert_with(Instant::now).elapsed() < self.timing.replacement
-    }
-
-    /// Returns the addresses to try: the last one that worked, then each endpoint at the stream port, then each
-    /// endpoint at the API port, which also accepts streams.
-    async fn addresses(&self) -> Vec<SocketAddr> {
-        let PeerPath { endpoints, data_ports, .. } = &self.path.borrow().clone();
-        let found = resolve(endpoints).await;
-        let own = found.iter().map(|(ip, _)| SocketAddr::new(*ip, data_ports.tproxy));
-        distinct(self.last_good().into_iter().chain(own).chain(found.iter().copied().map(SocketAddr::from)))
-    }
-
-    async fn secure(&self, addr: SocketAddr, mut tcp: TcpStream, origin: Origin) -> Result<TlsStream, DialError> {
-        let handshake = async {
-            sockets::set_user_timeout(&tcp, Some(UNANSWERED_TIMEOUT))?;
-            tls::connect(self.tls.clone(), &mut tcp).await
-        };
-        let secured = within(self.timing.handshake, handshake).await;
-        let secured = secured.map_err(|source| DialError::Handshake { addr, source })?;
-        // From now on, dropping the socket resets it, unless the stream ends cleanly.
-        sockets::set_reset_on_drop(&tcp, true).map_err(|source| DialError::Connect { addr, source })?;
-        let mut stream = TlsStream::new(tcp, secured);
-        self.connections.watch(&mut stream, self.peer, origin);
-        self.supports_tickets.store(stream.supports_tickets(), Relaxed);
-        if let Ok(Some(round_trip)) = sockets::shortest_round_trip(stream.tcp()) {
-            lock(&self.ready).round_trip = Some(round_trip);
-        }
         Ok(stream)
     }
 
@@ -592,10 +519,6 @@ fn dials_at_once(round_trip: Duration) -> u32 {
     DIALS_MIN.saturating_add(u32::try_from(in_flight).unwrap_or(u32::MAX)).min(MAX_DIALS_PER_TARGET)
 }
 
-async fn within<T>(limit: Duration, work: impl Future<Output = io::Result<T>>) -> io::Result<T> {
-    timeout(limit, work).await.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
-}
-
 /// Exponential backoff between failed connection attempts, with 50 % jitter.
 struct Backoff {
     wait: Duration,
@@ -627,7 +550,8 @@ impl Backoff {
 async fn keep_ready(target: Arc<Target>, stop: CancellationToken, rng: Rng) {
     let mut dials = JoinSet::new();
     let mut backoff = Backoff { wait: BACKOFF_MIN, until: None, failed: None, rng };
-    let mut down = false;
+    let (mut down, mut egress) = (false, target.egress.clone());
+    target.follow_session();
     let mut retired = pin!(target.lifecycle.reached(Phase::is_retired));
     loop {
         // After a failure, make one attempt at a time until the target peer is back.
@@ -683,6 +607,7 @@ async fn keep_ready(target: Arc<Target>, stop: CancellationToken, rng: Rng) {
                     backoff.reset();
                 }
             }
+            Ok(()) = egress.changed() => target.follow_session(),
             () = timer => target.drop_old(Instant::now()),
         }
     }

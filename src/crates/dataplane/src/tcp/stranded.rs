@@ -1,17 +1,18 @@
-//! Resets the connections between peers that can never work again, because an address at one end is gone.
+//! Resets the connections between peers that cannot go on, because an address or an uplink at one end is gone.
 //!
 //! The kernel cannot tell such a connection from one that waits out an outage, and would keep both for 15 minutes. A
-//! connection counts as stranded only if there is evidence that the peer is now reached in another way.
+//! connection counts as stranded only if there is evidence that the peer is now reached in another way. Both ends
+//! get that evidence from their session, because a reset would not arrive.
 
 use super::TlsStream;
-use arctic_core::model::{PeerId, lock};
+use arctic_core::model::{InterfaceId, Path, PathHealth, PathReport, PeerId, SessionReport, lock};
 use arctic_host::env::UsageMeter;
-use arctic_linux::sockets;
+use arctic_linux::{egress, sockets};
 use std::{
     collections::BTreeMap,
     net::{IpAddr, SocketAddr},
     sync::{
-        Arc, Mutex, Weak,
+        Arc, Mutex, OnceLock, Weak,
         atomic::{AtomicBool, Ordering::SeqCst},
     },
     time::Duration,
@@ -26,7 +27,7 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 const REPLACED_FOR: Duration = Duration::from_secs(3);
 /// How long a connection must stay silent after its peer has been reached at another address.
 const SILENT_FOR: Duration = Duration::from_secs(8);
-/// The number of retransmits or probes that must go unanswered in that time.
+/// The number of retransmits or probes that must go unanswered in that time, unless the session has lost the path too.
 const UNANSWERED_MIN: u8 = 3;
 
 /// How a connection to a peer came about.
@@ -40,6 +41,9 @@ pub(crate) enum Origin {
     Accepted,
 }
 
+/// The remote address and the uplink of a connection, and how it came about.
+type Arrival = (IpAddr, Option<InterfaceId>, Origin);
+
 struct Watched {
     tcp: Weak<TcpStream>,
     is_abandoned: Arc<AtomicBool>,
@@ -47,11 +51,18 @@ struct Watched {
     origin: Origin,
     local: IpAddr,
     remote: SocketAddr,
+    uplink: Option<InterfaceId>,
+    /// The path of the session that has the same uplink and remote address, or else the relayed one that it preferred.
+    twin: Option<PathReport>,
+    /// Whether the session had replaced that path at the last check.
+    is_left_behind: bool,
     /// Since when the host has lacked the local address while it had a route to the peer.
     replaced_since: Option<Instant>,
     /// When the peer was reached at another address, and how many segments were unanswered by then.
     suspected: Option<(Instant, u8)>,
 }
+
+type ReadSession = Box<dyn Fn(PeerId) -> Option<SessionReport> + Send + Sync>;
 
 /// All connections of the `tcp` transport, whether they are idle or carry a flow.
 pub(crate) struct Connections {
@@ -59,11 +70,16 @@ pub(crate) struct Connections {
     usage: Arc<UsageMeter>,
     /// The connections that have been opened since the last check.
     added: Mutex<Vec<Watched>>,
+    pub(super) sessions: OnceLock<ReadSession>,
 }
 
 impl Connections {
     pub fn new(mark: u32, usage: Arc<UsageMeter>) -> Self {
-        Self { mark, usage, added: Mutex::default() }
+        Self { mark, usage, added: Mutex::default(), sessions: OnceLock::new() }
+    }
+
+    pub(super) fn session(&self, peer: PeerId) -> Option<SessionReport> {
+        self.sessions.get()?(peer)
     }
 
     /// Begins to check a connection, and to count it as traffic with the peer.
@@ -73,17 +89,21 @@ impl Connections {
         let (Ok(local), Ok(remote)) = (tcp.local_addr(), tcp.peer_addr()) else { return };
         let (local, remote) = (local.ip().to_canonical(), SocketAddr::new(remote.ip().to_canonical(), remote.port()));
         stream.usage = Some(self.usage.register(sockets::usage_collector(tcp.clone(), remote.ip(), peer)));
-        let tcp = Arc::downgrade(&tcp);
-        lock(&self.added).push(Watched {
-            tcp,
+        let mut watched = Watched {
+            tcp: Arc::downgrade(&tcp),
             is_abandoned: stream.is_abandoned.clone(),
             peer,
             origin,
             local,
             remote,
+            uplink: egress::uplink_of(&tcp),
+            twin: None,
+            is_left_behind: false,
             replaced_since: None,
             suspected: None,
-        });
+        };
+        watched.compare_with(&self.session(peer).unwrap_or_default());
+        lock(&self.added).push(watched);
     }
 
     pub async fn run(self: Arc<Self>) {
@@ -91,12 +111,16 @@ impl Connections {
         loop {
             sleep(CHECK_INTERVAL).await;
             let (now, added) = (Instant::now(), std::mem::take(&mut *lock(&self.added)));
-            let dialled = added.iter().filter(|new| new.origin != Origin::Accepted);
-            let reached = dialled.map(|new| (new.peer, (new.remote.ip(), new.origin))).collect();
+            let reached: BTreeMap<_, _> = added.iter().map(|new| (new.pool(), new.arrival())).collect();
             watched.extend(added);
             watched.retain(|connection: &Watched| connection.tcp.strong_count() > 0);
             self.check_local_addresses(now, &mut watched);
-            watched.retain_mut(|connection| connection.check(now, &reached));
+            let mut reports = BTreeMap::new();
+            watched.retain_mut(|connection| {
+                let report =
+                    reports.entry(connection.peer).or_insert_with_key(|peer| self.session(*peer).unwrap_or_default());
+                connection.check(now, reached.get(&connection.pool()), report)
+            });
         }
     }
 
@@ -121,14 +145,63 @@ impl Connections {
 }
 
 impl Watched {
-    /// Resets the connection if it is stranded, and returns whether it still has to be watched. `reached` tells where
-    /// peers have been dialled since the last check.
-    fn check(&mut self, now: Instant, reached: &BTreeMap<PeerId, (IpAddr, Origin)>) -> bool {
+    /// Identifies the pool, at either end, to which the connection belongs.
+    fn pool(&self) -> (PeerId, bool) {
+        (self.peer, self.origin == Origin::Accepted)
+    }
+
+    fn arrival(&self) -> Arrival {
+        (self.remote.ip(), self.uplink, self.origin)
+    }
+
+    /// Notes whether the session has given up the connection's path, and goes on along another of the same kind or a
+    /// direct one.
+    fn compare_with(&mut self, report: &SessionReport) {
+        let working = || report.paths.iter().filter(|known| known.health != PathHealth::Down);
+        let same = working().find(|known| {
+            matches!(known.path, Path::Udp { uplink, remote, .. } if remote.ip() == self.remote.ip() && (uplink.is_none() || uplink == self.uplink))
+        });
+        let preferred = report.preferred().filter(|preferred| !preferred.path.is_tcp());
+        let relayed = preferred.filter(|preferred| preferred.path.remote().is_none() && self.origin != Origin::Direct);
+        self.twin = same.copied().or(self.twin).or(relayed.copied());
+        self.is_left_behind = self.twin.zip(preferred).is_some_and(|(twin, now)| match twin.path {
+            Path::Udp { .. } => same.is_none() && now.path.remote().is_some(),
+            relay => now.path.remote().is_none() && working().all(|known| known.path != relay),
+        });
+    }
+
+    /// Moves the connection to its uplink's new interface. A PPP link gets one at each login, often with its old address.
+    fn follow_interface(&mut self, tcp: &TcpStream, report: &SessionReport) {
+        let Some(slot) = self.twin.and_then(|twin| twin.slot) else { return };
+        let current = report.paths.iter().find(|known| known.slot == Some(slot) && known.health != PathHealth::Down);
+        if let Some(Path::Udp { uplink: uplink @ Some(_), .. }) = current.map(|known| known.path)
+            && uplink != self.uplink
+            && egress::bind(tcp, uplink).is_ok()
+        {
+            self.uplink = uplink;
+        }
+    }
+
+    /// Returns whether a new connection suggests that this one has lost its path. A detour around a direct path does
+    /// not, because that path may only be in an outage.
+    fn is_replaced_by(&self, &(remote, uplink, origin): &Arrival, report: &SessionReport) -> bool {
+        (remote, uplink) != (self.remote.ip(), self.uplink)
+            && match origin {
+                Origin::Direct => true,
+                Origin::Detour => self.origin == Origin::Detour,
+                Origin::Accepted => report.preferred().is_some_and(|preferred| preferred.path.remote().is_some()),
+            }
+    }
+
+    /// Resets the connection if it is stranded, and returns whether it still has to be watched. `reached` is the newest
+    /// connection that its pool has opened since the last check.
+    fn check(&mut self, now: Instant, reached: Option<&Arrival>, report: &SessionReport) -> bool {
         let Some(tcp) = self.tcp.upgrade() else { return false };
+        self.follow_interface(&tcp, report);
         let cause = if self.replaced_since.is_some_and(|since| now - since >= REPLACED_FOR) {
             "this host no longer has its source address"
-        } else if self.has_peer_moved(now, &tcp, reached.get(&self.peer)) {
-            "the peer now responds only at another address"
+        } else if self.has_peer_moved(now, &tcp, reached, report) {
+            "the peer now responds only at another address or through another uplink"
         } else {
             return true;
         };
@@ -139,26 +212,89 @@ impl Watched {
         false
     }
 
-    fn has_peer_moved(&mut self, now: Instant, tcp: &TcpStream, reached: Option<&(IpAddr, Origin)>) -> bool {
+    fn has_peer_moved(
+        &mut self,
+        now: Instant,
+        tcp: &TcpStream,
+        reached: Option<&Arrival>,
+        report: &SessionReport,
+    ) -> bool {
+        let was_left_behind = self.is_left_behind;
+        self.compare_with(report);
         let Some((since, unanswered_before)) = self.suspected else {
-            if reached.is_some_and(|(at, by)| *at != self.remote.ip() && replaces(*by, self.origin)) {
+            // A path may have failed only for UDP, so a connection that has responded is left alone until it stalls.
+            let is_doubtful =
+                self.is_left_behind && (!was_left_behind || sockets::unanswered(tcp).is_ok_and(|count| count > 0));
+            if is_doubtful || reached.is_some_and(|new| self.is_replaced_by(new, report)) {
                 // An idle connection sends its next keepalive probe at once.
                 self.suspected = sockets::probe_soon(tcp).and(sockets::unanswered(tcp)).ok().map(|count| (now, count));
             }
             return false;
         };
         let unanswered = sockets::unanswered(tcp).unwrap_or(0);
-        if unanswered == 0 || sockets::last_acknowledged(tcp).is_ok_and(|ago| ago <= now - since) {
+        let is_outage = was_left_behind && !self.is_left_behind;
+        if is_outage || unanswered == 0 || sockets::last_acknowledged(tcp).is_ok_and(|ago| ago <= now - since) {
             self.suspected = None;
             let _ = sockets::set_wan_keepalive(tcp);
             return false;
         }
-        now - since >= SILENT_FOR && unanswered.saturating_sub(unanswered_before) >= UNANSWERED_MIN
+        now - since >= SILENT_FOR
+            && (self.is_left_behind || unanswered.saturating_sub(unanswered_before) >= UNANSWERED_MIN)
     }
 }
 
-/// Returns whether a new connection to another address suggests that an older one has lost its address. A detour around
-/// a direct path does not, because that path may only be in an outage.
-fn replaces(new: Origin, old: Origin) -> bool {
-    matches!((new, old), (Origin::Direct, Origin::Direct | Origin::Detour) | (Origin::Detour, Origin::Detour))
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use arctic_core::model::LocalPort;
+
+    const PEER: [u8; 4] = [192, 0, 2, 1];
+
+    fn udp(uplink: InterfaceId, remote: [u8; 4]) -> Path {
+        Path::Udp { uplink: Some(uplink), local: None, port: LocalPort::Main, remote: (remote, 51840).into() }
+    }
+
+    /// Returns the verdict on a connection from `PEER` by uplink 1, after the session's working paths have changed.
+    fn is_left_behind(before: Path, after: &[Path]) -> bool {
+        let mut connection = Watched {
+            tcp: Weak::new(),
+            is_abandoned: Arc::default(),
+            peer: PeerId::from_bytes([1; 16]),
+            origin: Origin::Accepted,
+            local: [10, 0, 0, 1].into(),
+            remote: (PEER, 4000).into(),
+            uplink: Some(1),
+            twin: None,
+            is_left_behind: false,
+            replaced_since: None,
+            suspected: None,
+        };
+        for paths in [&[before], after] {
+            let up = |&path| PathReport {
+                path,
+                slot: None,
+                health: PathHealth::Up,
+                degradation: None,
+                is_active: true,
+                is_metered: false,
+                round_trip: Duration::ZERO,
+                min_round_trip: Duration::ZERO,
+                mtu: 1200,
+            };
+            connection.compare_with(&SessionReport { paths: paths.iter().map(up).collect(), ..Default::default() });
+        }
+        connection.is_left_behind
+    }
+
+    #[test]
+    fn a_connection_is_left_behind_by_a_failover_but_not_by_an_outage() {
+        let (own, relay) = (udp(1, PEER), |n| Path::Relayed { relay: PeerId::from_bytes([n; 16]) });
+        assert!(is_left_behind(own, &[udp(2, PEER)]));
+        assert!(is_left_behind(own, &[udp(1, [192, 0, 2, 2])]));
+        assert!(is_left_behind(relay(2), &[relay(3)]));
+        for after in [&[][..], &[udp(2, PEER), own], &[relay(2)], &[Path::Tcp { connection: 0 }]] {
+            assert!(!is_left_behind(own, after), "{after:?}");
+        }
+        assert!(!is_left_behind(relay(2), &[udp(1, [192, 0, 2, 2])]));
+    }
 }

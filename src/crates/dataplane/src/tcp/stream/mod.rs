@@ -102,6 +102,8 @@ pub(crate) struct TlsStream {
     pub(super) usage: Option<UsageSource>,
     /// Whether this host has shut the socket down, after which a read looks as if the peer had sent a FIN.
     pub(super) is_abandoned: Arc<AtomicBool>,
+    /// The generation of the pool in which the connection may be used again.
+    pub(super) generation: Option<u64>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -135,6 +137,7 @@ impl TlsStream {
             restart_at: None,
             usage: None,
             is_abandoned: Arc::default(),
+            generation: None,
         };
         let round_trip = sockets::shortest_round_trip(&stream.tcp).ok().flatten();
         let is_long = round_trip.is_some_and(|round_trip| round_trip >= FIRST_WINDOW_FROM_RTT);
