@@ -4,3 +4,5 @@
 //! by default.
 
 #![forbid(unsafe_code)]
+
+pub mod control;

@@ -53,6 +53,7 @@ pub(super) async fn push(r: Request) -> ApiResult {
 
 pub(super) async fn reverse(mut r: Request) -> ApiResult {
     let from = r.peer()?;
+    r.node().reachability().check_released(from)?;
     let (switched, answer) = switch(&mut r)?;
     r.node().hold_reverse(from, switched);
     Ok(answer)

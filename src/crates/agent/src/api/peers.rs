@@ -196,7 +196,7 @@ fn view(r: &Request, peer: &PeerRow) -> Result<PeerView, Refused> {
         is_local: peer.peer_id == own_id,
         address: endpoints.first().cloned(),
         endpoints,
-        reached_by: reached_by(r, &health)?,
+        reached_by: reached_by(r, peer.peer_id, &health)?,
         services_at: arrivals.into_iter().map(|(transport, at)| format!("{transport} {at}")).collect(),
         qos_enabled: peer.qos_enabled,
         api_access: body.map(|b| b.api_access),
@@ -219,8 +219,9 @@ fn view(r: &Request, peer: &PeerRow) -> Result<PeerView, Refused> {
     })
 }
 
-fn reached_by(r: &Request, health: &PeerHealth) -> Result<Option<String>, Refused> {
+fn reached_by(r: &Request, peer: PeerId, health: &PeerHealth) -> Result<Option<String>, Refused> {
     Ok(match health.detour {
+        _ if r.node().reachability().has_only_session(peer) => Some("session".to_owned()),
         Some(Detour::Reverse) => Some("reverse".to_owned()),
         Some(Detour::Relay(id)) => {
             let name = r.node().store().read(|v| v.peer(id))?.map(|row| row.display_name());

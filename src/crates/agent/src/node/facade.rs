@@ -196,6 +196,10 @@ impl Node {
         port: DatagramPort,
         switched: impl Into<Switched>,
     ) -> Result<(), Refused> {
+        // The process from before an upgrade may still drain flows of the older protocols.
+        if self.inner.predecessors.still_running().is_empty() {
+            self.inner.reachability.check_released(from)?;
+        }
         self.inner.reachability.take_datagrams(from, port, switched.into())
     }
 
@@ -204,7 +208,7 @@ impl Node {
     }
 
     pub fn must_call_back(&self, peer: PeerId) -> bool {
-        self.inner.reachability.must_call_back(peer)
+        !self.inner.reachability.has_session(peer) && self.inner.reachability.reached().is_silent(peer)
     }
 }
 

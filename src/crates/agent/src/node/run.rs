@@ -118,7 +118,7 @@ impl Node {
     /// Waits until this agent is a member of a cluster, and then runs the background tasks that need a membership, such
     /// as gossip. These tasks retry when the store fails, so a task ends only if it panics or is stopped.
     async fn run_as_member(self, stop: CancellationToken) -> Result<(), RunError> {
-        let Inner { shared, reachability, cluster, apply, observer, diagnostics, uplinks, .. } = &*self.inner;
+        let Inner { shared, cluster, apply, observer, diagnostics, uplinks, .. } = &*self.inner;
         let mut identity = shared.local.identity_watch();
         let is_new = identity.borrow().is_none();
         tokio::select! {
@@ -135,7 +135,8 @@ impl Node {
         drivers.spawn(cluster.upkeep.clone().drive_store(stop.clone()));
         drivers.spawn(cluster.decisions.clone().drive_vouchers(stop.clone()));
         drivers.spawn(cluster.sites.clone().drive_sites(stop.clone()));
-        drivers.spawn(reachability.clone().drive_reverse(stop.clone()));
+        #[cfg(feature = "compat")]
+        drivers.spawn(self.inner.reachability.clone().drive_reverse(stop.clone()));
         drivers.spawn(diagnostics.throttling.clone().drive_throttling(stop.clone()));
         drivers.spawn(diagnostics.figures.clone().drive_figures(stop.clone()));
         drivers.spawn(uplinks.clone().drive_uplinks(stop.clone()));

@@ -185,6 +185,7 @@ async fn adding_a_trusted_peer_is_rejected_only_at_an_endpoint_that_is_already_k
 }
 
 #[tokio::test(start_paused = true)]
+#[cfg_attr(not(feature = "compat"), ignore = "the peer is a released agent")]
 async fn a_stream_to_a_peer_on_an_indirect_path_does_not_try_its_endpoints() {
     let called = Arc::new(Mutex::new(0));
     let count = called.clone();

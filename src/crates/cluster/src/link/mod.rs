@@ -1,14 +1,17 @@
-//! The state machine that owns the paths to one peer (docs/internals/reachability.md).
+//! The state machine that owns the channels to one peer (docs/internals/reachability.md).
 //!
-//! A *path* is a way to the peer: one of its endpoints, a connection that the peer dialled, or a relay. A *channel* is
-//! an authenticated connection over a path. The link dials channels, probes them while something waits, and chooses the
-//! best one that works. Its driver carries out each [`Action`] and reports what happens.
+//! A *channel* is an authenticated connection for calls. It runs over TCP, to one of the peer's endpoints, from the peer
+//! or through a relay, or else in a stream of the peer's session. The link dials channels, probes them while something
+//! waits, and chooses the best one that works. Its driver carries out each [`Action`] and reports what happens.
 
 mod health;
 mod round_trips;
 mod search;
+mod session;
 #[cfg(test)]
 mod tests;
+
+pub use session::SessionState;
 
 use arctic_core::{
     model::{Endpoint, Mono, PeerId},
@@ -34,13 +37,35 @@ const PAUSE_MIN: Duration = Duration::from_millis(500);
 const ACCEPTED_MAX: usize = 4;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Path {
+pub enum ChannelPath {
     /// This agent dials one of the peer's addresses.
     Endpoint(Endpoint),
     /// The peer dials this agent.
     Reverse,
     /// Either side dials through this member.
     Relay(PeerId),
+    /// Either side opens a stream in the session, which chooses its own path.
+    Session,
+}
+
+/// What a caller needs of a channel.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Need {
+    /// The best channel that is believed to work.
+    Any,
+    /// A channel that has just echoed a probe. A request is then not lost in a channel that died unnoticed, which would
+    /// leave open whether the peer has acted on it.
+    Confirmed,
+    /// A TCP channel, beside which another connection can be opened. The session may be waiting for that connection.
+    Tcp,
+    /// A TCP channel that is not relayed. A call to a relay needs one, or links would keep each other dialling.
+    Direct,
+}
+
+impl Need {
+    fn allows_session(self) -> bool {
+        matches!(self, Self::Any | Self::Confirmed)
+    }
 }
 
 /// Identifies a channel within its link. A later channel has a higher id.
@@ -50,7 +75,7 @@ pub struct ChannelId(u64);
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Action {
     /// Open a channel, and then call [`Link::handle_opened`] or [`Link::handle_closed`].
-    Dial(ChannelId, Path),
+    Dial(ChannelId, ChannelPath),
     Probe(ChannelId, Probe),
     /// Close a channel once its calls have ended.
     Retire(ChannelId),
@@ -72,7 +97,7 @@ enum ChannelState {
 #[derive(Debug, Clone)]
 struct Channel {
     id: ChannelId,
-    path: Path,
+    path: ChannelPath,
     /// Whether this agent dialled the channel. Only that side closes a channel that works.
     is_own: bool,
     state: ChannelState,
@@ -86,8 +111,12 @@ struct Channel {
 }
 
 impl Channel {
-    fn new(id: ChannelId, path: Path, is_own: bool, state: ChannelState, now: Mono) -> Self {
+    fn new(id: ChannelId, path: ChannelPath, is_own: bool, state: ChannelState, now: Mono) -> Self {
         Self { id, path, is_own, state, heard_at: now, unanswered_since: None, probed: None, confirmed_at: None }
+    }
+
+    fn is_in_session(&self) -> bool {
+        self.path == ChannelPath::Session
     }
 
     fn is_open(&self) -> bool {
@@ -117,11 +146,18 @@ pub struct Link {
     candidates: Vec<Candidate>,
     channels: Vec<Channel>,
     last_id: u64,
+    /// The best TCP channel that works.
     chosen: Option<ChannelId>,
+    session: SessionState,
+    session_candidate: Candidate,
+    /// Whether either end has named uplinks.
+    is_bonded: bool,
+    /// When the last call began that may use the session.
+    requested_at: Option<Mono>,
     /// The endpoint that worked last.
     endpoint: Option<Endpoint>,
     /// The path that was chosen last.
-    last_path: Option<Path>,
+    last_path: Option<ChannelPath>,
     /// Whether this host can connect to the peer, and whether the peer can connect to this host.
     can_dial: Option<bool>,
     peer_can_dial: Option<bool>,
@@ -133,9 +169,10 @@ pub struct Link {
     traffic_at: Option<Mono>,
     /// When a probe of the chosen channel was last asked for.
     probe_wanted_at: Option<Mono>,
-    /// Since when no path has worked.
+    /// Since when no TCP path has worked.
     searching_since: Option<Mono>,
     round_trips: RoundTrips,
+    tcp_round_trip: Option<Duration>,
     health: Health,
     actions: VecDeque<Action>,
     deadline: Option<Mono>,
@@ -149,6 +186,10 @@ impl Link {
             channels: Vec::new(),
             last_id: 0,
             chosen: None,
+            session: SessionState::Unavailable,
+            session_candidate: Candidate::new(ChannelPath::Session),
+            is_bonded: false,
+            requested_at: None,
             endpoint: None,
             last_path: None,
             can_dial: None,
@@ -160,6 +201,7 @@ impl Link {
             probe_wanted_at: None,
             searching_since: Some(now),
             round_trips: RoundTrips::default(),
+            tcp_round_trip: None,
             health: Health::new(now),
             actions: VecDeque::new(),
             deadline: None,
@@ -168,7 +210,9 @@ impl Link {
 
     /// Sets the paths that this agent may dial, each kind in order of preference.
     pub fn set_candidates(&mut self, endpoints: Vec<Endpoint>, relays: Vec<PeerId>, now: Mono) {
-        self.replace_candidates(endpoints.into_iter().map(Path::Endpoint).chain(relays.into_iter().map(Path::Relay)));
+        self.replace_candidates(
+            endpoints.into_iter().map(ChannelPath::Endpoint).chain(relays.into_iter().map(ChannelPath::Relay)),
+        );
         self.advance(now);
     }
 
@@ -178,26 +222,34 @@ impl Link {
         self.advance(now);
     }
 
-    /// Reports that a call needs a channel. A call to a relay must not itself be relayed, or links would keep each
-    /// other dialling.
-    pub fn handle_call(&mut self, may_relay: bool, now: Mono) {
+    /// Reports that a call needs a channel.
+    pub fn handle_call(&mut self, need: Need, now: Mono) {
         self.called_direct_at = Some(now);
-        if may_relay {
+        if need != Need::Direct {
             self.called_at = Some(now);
+        }
+        if need.allows_session() {
+            self.requested_at = Some(now);
+        }
+        if need == Need::Confirmed {
+            self.probe_wanted_at = Some(now);
         }
         self.advance(now);
     }
 
-    /// Asks for a probe of the chosen channel, after which [`Self::is_confirmed`] shows that it still works.
+    /// Asks for a probe of the channels in use.
     pub fn request_probe(&mut self, now: Mono) {
         self.probe_wanted_at = Some(now);
         self.advance(now);
     }
 
-    /// Reports that a service has sent traffic to the peer, or tries to.
+    /// Reports that a service has sent traffic to the peer, or tries to. A session that responds tests its own paths.
     pub fn handle_traffic(&mut self, now: Mono) {
         self.traffic_at = Some(now);
-        self.request_probe(now);
+        if !self.session.responds() {
+            self.probe_wanted_at = Some(now);
+        }
+        self.advance(now);
     }
 
     /// Reports that the peer responds but does not deliver a service's traffic. Services then prefer their other
@@ -207,9 +259,9 @@ impl Link {
         self.advance(now);
     }
 
-    /// Reports that this host now reaches its peers by another uplink. Its channels are dialled again if they are needed.
+    /// Reports that this host now reaches its peers by another uplink. Its TCP channels are dialled again if needed.
     pub fn handle_new_uplink(&mut self, now: Mono) {
-        for channel in self.channels.clone().iter().filter(|channel| channel.is_own) {
+        for channel in self.channels.clone().iter().filter(|channel| channel.is_own && !channel.is_in_session()) {
             self.remove(if channel.state == ChannelState::Up { Action::Retire } else { Action::Abort }, channel.id);
         }
         self.candidates.iter_mut().for_each(|candidate| (candidate.failures, candidate.dialled_at) = (0, None));
@@ -219,15 +271,15 @@ impl Link {
     /// Reports that the peer has proved its key on a channel that this agent dialled.
     pub fn handle_opened(&mut self, id: ChannelId, now: Mono) {
         let Some(path) = self.channel(id).map(|channel| channel.path.clone()) else { return };
-        self.candidates.iter_mut().filter(|c| c.path == path).for_each(|candidate| candidate.failures = 0);
+        self.candidate(&path).into_iter().for_each(|candidate| candidate.failures = 0);
         self.handle_exchange(id, now);
     }
 
-    /// Adds a channel that the peer has dialled, directly or through a relay.
-    pub fn handle_accepted(&mut self, relay: Option<PeerId>, now: Mono) -> ChannelId {
+    /// Adds a channel that the peer has dialled.
+    pub fn handle_accepted(&mut self, path: ChannelPath, now: Mono) -> ChannelId {
         let accepted = || self.channels.iter().filter(|channel| !channel.is_own).map(|channel| channel.id);
         if accepted().count() >= ACCEPTED_MAX
-            && let Some(oldest) = accepted().find(|id| Some(*id) != self.chosen)
+            && let Some(oldest) = accepted().find(|id| !self.is_in_use(*id))
         {
             self.remove(Action::Abort, oldest);
         }
@@ -240,7 +292,7 @@ impl Link {
             Self::probe(channel, self.can_dial, &mut self.actions, now);
         }
         let id = self.next_id();
-        self.channels.push(Channel::new(id, relay.map_or(Path::Reverse, Path::Relay), false, ChannelState::Up, now));
+        self.channels.push(Channel::new(id, path, false, ChannelState::Up, now));
         self.handle_exchange(id, now);
         id
     }
@@ -250,7 +302,7 @@ impl Link {
         let Some(at) = self.channels.iter().position(|channel| channel.id == id) else { return };
         let closed = self.channels.remove(at);
         if let ChannelState::Probing { since } = closed.state
-            && let Some(candidate) = self.candidates.iter_mut().find(|candidate| candidate.path == closed.path)
+            && let Some(candidate) = self.candidate(&closed.path)
         {
             (candidate.failures, candidate.failed_from) = (candidate.failures.saturating_add(1), Some(since));
         }
@@ -288,8 +340,13 @@ impl Link {
         let Some((last, _)) = channel.probed.filter(|(last, _)| sent_at <= *last) else { return };
         // A probe carries only whole microseconds.
         channel.confirmed_at = Some(if last - sent_at < Duration::from_micros(1) { last } else { sent_at });
-        if self.chosen.is_none_or(|chosen| chosen == id) {
+        if self.chosen == Some(id) {
+            self.tcp_round_trip = Some(now - sent_at);
+        }
+        if self.for_calls().is_none_or(|(used, _)| used == id) {
             self.round_trips.add(now - sent_at);
+        } else if self.chosen == Some(id) {
+            self.round_trips.allow_for(now - sent_at);
         }
         self.handle_exchange(id, now);
     }
@@ -314,8 +371,8 @@ impl Link {
         self.deadline
     }
 
-    /// Returns the best channel that works.
-    pub fn chosen(&self) -> Option<(ChannelId, &Path)> {
+    /// Returns the best TCP channel that works.
+    pub fn chosen(&self) -> Option<(ChannelId, &ChannelPath)> {
         self.channels.iter().find(|channel| Some(channel.id) == self.chosen).map(|channel| (channel.id, &channel.path))
     }
 
@@ -323,29 +380,36 @@ impl Link {
         self.channels.iter().any(|channel| channel.id == id && channel.is_open())
     }
 
-    /// Returns whether the peer has echoed a probe that was sent on the chosen channel at `since` or later.
-    pub fn is_confirmed(&self, since: Mono) -> bool {
-        self.channels.iter().any(|channel| Some(channel.id) == self.chosen && channel.confirmed_at >= Some(since))
+    /// Returns the channel for a call that began at `since`, if one meets its need.
+    pub fn channel_for(&self, need: Need, since: Mono) -> Option<(ChannelId, &ChannelPath)> {
+        let is_confirmed = |id| self.channels.iter().any(|c| c.id == id && c.confirmed_at >= Some(since));
+        match need {
+            Need::Any => self.for_calls(),
+            Need::Confirmed => self.for_calls().filter(|(id, _)| is_confirmed(*id)),
+            Need::Tcp => self.chosen(),
+            Need::Direct => self.chosen().filter(|(_, path)| !matches!(path, ChannelPath::Relay(_))),
+        }
     }
 
     /// Returns the path in use if none of the peer's endpoints works.
-    pub fn indirect_path(&self) -> Option<&Path> {
+    pub fn indirect_path(&self) -> Option<&ChannelPath> {
         // A suspect channel is still the best guess while the link has found nothing else.
-        let is_open = |path: &&Path| self.channels.iter().any(|channel| channel.is_open() && channel.path == **path);
+        let is_open =
+            |path: &&ChannelPath| self.channels.iter().any(|channel| channel.is_open() && channel.path == **path);
         self.last_path.as_ref().filter(is_open).filter(|_| self.can_dial == Some(false))
     }
 
     /// Returns the relay at which both peers register for datagrams, if the chosen channel is relayed. The two may prefer
     /// different channels, but they see the same set of them.
     pub fn datagram_relay(&self) -> Option<PeerId> {
-        let relay = |channel: &Channel| if let Path::Relay(relay) = channel.path { Some(relay) } else { None };
+        let relay = |channel: &Channel| if let ChannelPath::Relay(relay) = channel.path { Some(relay) } else { None };
         let lowest = self
             .channels
             .iter()
             .filter(|channel| channel.state == ChannelState::Up)
             .filter_map(relay)
             .min_by_key(|relay| (relay.is_restricted(), *relay));
-        lowest.filter(|_| matches!(self.chosen(), Some((_, Path::Relay(_)))))
+        lowest.filter(|_| matches!(self.chosen(), Some((_, ChannelPath::Relay(_)))))
     }
 
     /// Returns the endpoint that worked last.
@@ -360,6 +424,11 @@ impl Link {
 
     pub fn round_trip(&self) -> Option<Duration> {
         self.round_trips.latest
+    }
+
+    /// Returns the RTT of the last probe on the TCP channel.
+    pub fn tcp_round_trip(&self) -> Option<Duration> {
+        self.tcp_round_trip
     }
 
     /// Returns whether services may use the peer as their target.
@@ -377,6 +446,10 @@ impl Link {
     fn handle_exchange(&mut self, id: ChannelId, now: Mono) {
         self.health.handle_heard(now);
         self.handle_heard(id, now);
+    }
+
+    fn is_in_use(&self, id: ChannelId) -> bool {
+        self.chosen == Some(id) || self.for_calls().is_some_and(|(used, _)| used == id)
     }
 
     fn next_id(&mut self) -> ChannelId {
@@ -405,16 +478,16 @@ impl Link {
         self.choose(&mut deadline);
         self.dial(&mut deadline);
         self.judge_endpoints(&mut deadline);
+        self.tend_session_channel(&mut deadline);
         self.send_probes(&mut deadline);
         // A probe that has just been sent has a timeout too.
         self.notice_silence(&mut deadline);
-        let chosen = self.channels.iter().find(|channel| Some(channel.id) == self.chosen);
-        let is_waiting = self.is_target && chosen.is_none_or(|channel| channel.unanswered_since.is_some());
-        self.health.advance(is_waiting, &self.round_trips, &mut deadline);
-        if !self.is_target {
+        if self.is_target {
+            self.judge_health(&mut deadline);
+        } else {
             self.health = Health::new(now);
         }
-        if let Some(end) = self.end_of_reverse_wait() {
+        for end in [self.end_of_reverse_wait(), self.end_of_session_wait()].into_iter().flatten() {
             deadline.has_passed(end);
         }
         self.deadline = deadline.next;
@@ -432,17 +505,20 @@ impl Link {
         dead.into_iter().for_each(|id| self.remove(Action::Abort, id));
     }
 
-    /// Chooses the best channel that works, and closes this agent's channels that are not needed.
+    /// Chooses the best TCP channel that works, and closes this agent's channels that are not needed.
     fn choose(&mut self, deadline: &mut Deadline) {
         // Of equal channels the oldest wins, so a second agent with the peer's identity takes nothing from the first.
-        let working = self.channels.iter().filter(|channel| channel.state == ChannelState::Up);
+        let working =
+            self.channels.iter().filter(|channel| channel.state == ChannelState::Up && !channel.is_in_session());
         let best = working.min_by_key(|channel| (self.rank(&channel.path), !channel.is_own, channel.id)).cloned();
         self.chosen = best.as_ref().map(|channel| channel.id);
         let Some(best) = best else {
             self.searching_since.get_or_insert(deadline.now);
             return;
         };
-        for other in self.channels.clone().iter().filter(|other| other.is_own && other.id != best.id) {
+        for other in
+            self.channels.clone().iter().filter(|other| other.is_own && other.id != best.id && !other.is_in_session())
+        {
             match other.state {
                 ChannelState::Up => self.remove(Action::Retire, other.id),
                 ChannelState::Probing { .. } if self.rank(&other.path) >= self.rank(&best.path) => {
@@ -460,13 +536,14 @@ impl Link {
     }
 
     fn send_probes(&mut self, deadline: &mut Deadline) {
-        let is_kept = self.is_kept();
+        let (is_kept, for_calls) = (self.is_kept(), self.for_calls().map(|(id, _)| id));
         for channel in self.channels.iter_mut().filter(|channel| channel.is_open()) {
             let is_chosen = Some(channel.id) == self.chosen;
             let probed_at = channel.probed.map(|(at, _)| at);
             let has_news = channel.probed.is_none_or(|(_, told)| told != self.can_dial);
             let due = match channel.unanswered_since {
                 _ if is_chosen && (has_news || self.probe_wanted_at > probed_at) => Some(deadline.now),
+                _ if Some(channel.id) == for_calls && self.probe_wanted_at > probed_at => Some(deadline.now),
                 // Further segments let TCP detect the loss of the first one without waiting for its timeout.
                 Some(since) => probed_at.max(Some(since + self.round_trips.slowest())).map(|at| at + PROBE_INTERVAL),
                 None if is_chosen && is_kept => Some(channel.heard_at + KEEPALIVE),

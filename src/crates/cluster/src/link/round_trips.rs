@@ -17,9 +17,14 @@ pub(super) struct RoundTrips {
 
 impl RoundTrips {
     pub fn add(&mut self, sample: Duration) {
+        self.allow_for(sample);
+        self.latest = Some(sample);
+    }
+
+    /// Makes the timeouts cover a round trip, which may be of another channel than the one that calls take.
+    pub fn allow_for(&mut self, sample: Duration) {
         // A response that waited through an outage says nothing about the path.
         self.slowest = sample.min(PATIENCE_MAX).max(self.slowest - self.slowest / FORGETTING);
-        self.latest = Some(sample);
     }
 
     pub fn slowest(&self) -> Duration {

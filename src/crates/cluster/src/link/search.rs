@@ -1,6 +1,6 @@
 //! Decides when a link dials which path.
 
-use super::{Action, Channel, ChannelState, Deadline, Link, Path};
+use super::{Action, Channel, ChannelPath, ChannelState, Deadline, Link, Need};
 use crate::gossip::HEARTBEAT_INTERVAL;
 use arctic_core::model::{Endpoint, Mono};
 use std::time::Duration;
@@ -25,7 +25,7 @@ const REVERSE_WAIT: Duration = Duration::from_secs(2);
 /// A path that this agent can dial.
 #[derive(Debug, Clone)]
 pub(super) struct Candidate {
-    pub path: Path,
+    pub path: ChannelPath,
     pub dialled_at: Option<Mono>,
     /// When the last attempt that failed had begun.
     pub failed_from: Option<Mono>,
@@ -33,35 +33,56 @@ pub(super) struct Candidate {
     pub failures: u32,
 }
 
+impl Candidate {
+    pub fn new(path: ChannelPath) -> Self {
+        Self { path, dialled_at: None, failed_from: None, failures: 0 }
+    }
+
+    fn after_pause(&self, limit: Duration) -> Option<Mono> {
+        self.dialled_at.map(|at| at + (PAUSE * (1 << self.failures.min(12))).min(limit))
+    }
+
+    /// Returns when the path may be dialled again, which depends on whether another one works.
+    pub fn end_of_pause(&self, has_path: bool) -> Option<Mono> {
+        self.after_pause(if has_path { PAUSE_TO_IMPROVE } else { PAUSE_IN_OUTAGE })
+    }
+}
+
 impl Link {
+    pub(super) fn candidate(&mut self, path: &ChannelPath) -> Option<&mut Candidate> {
+        self.candidates.iter_mut().chain([&mut self.session_candidate]).find(|candidate| candidate.path == *path)
+    }
+
+    pub(super) fn begin_dial(&mut self, path: ChannelPath, now: Mono) {
+        let id = self.next_id();
+        self.channels.push(Channel::new(id, path.clone(), true, ChannelState::Probing { since: now }, now));
+        self.actions.push_back(Action::Dial(id, path));
+    }
+
     /// Replaces the candidates, and keeps what is known about those that stay.
-    pub(super) fn replace_candidates(&mut self, paths: impl Iterator<Item = Path>) {
+    pub(super) fn replace_candidates(&mut self, paths: impl Iterator<Item = ChannelPath>) {
         let known = std::mem::take(&mut self.candidates);
         for path in paths {
             if self.candidates.iter().all(|candidate| candidate.path != path) {
                 let kept = known.iter().find(|candidate| candidate.path == path).cloned();
-                self.candidates.push(kept.unwrap_or(Candidate {
-                    path,
-                    dialled_at: None,
-                    failed_from: None,
-                    failures: 0,
-                }));
+                self.candidates.push(kept.unwrap_or(Candidate::new(path)));
             }
         }
     }
 
     /// Returns the rank of a path. A lower one is better.
-    pub(super) fn rank(&self, path: &Path) -> (u8, usize) {
+    pub(super) fn rank(&self, path: &ChannelPath) -> (u8, usize) {
         match path {
-            Path::Endpoint(_) => (0, self.candidates.iter().position(|c| c.path == *path).unwrap_or(usize::MAX)),
-            Path::Reverse => (1, 0),
+            ChannelPath::Endpoint(_) => (0, self.candidates.iter().position(|c| c.path == *path).unwrap_or(usize::MAX)),
+            ChannelPath::Reverse => (1, 0),
             // A restricted member could answer every probe and still drop the traffic.
-            Path::Relay(relay) => (2, relay.is_restricted().into()),
+            ChannelPath::Relay(relay) => (2, relay.is_restricted().into()),
+            ChannelPath::Session => (3, 0),
         }
     }
 
     /// Returns when the running attempt to dial `path` began.
-    fn dialling_since(&self, path: &Path) -> Option<Mono> {
+    pub(super) fn dialling_since(&self, path: &ChannelPath) -> Option<Mono> {
         self.channels.iter().filter(|channel| channel.path == *path).find_map(|channel| match channel.state {
             ChannelState::Probing { since } => Some(since),
             _ => None,
@@ -71,13 +92,14 @@ impl Link {
     /// Returns whether the link is dialling one of `endpoints` and has not seen it fail, as when the peer has just
     /// announced a new address.
     pub fn is_trying(&self, endpoints: &[Endpoint]) -> bool {
-        let is_listed = |path: &Path| matches!(path, Path::Endpoint(endpoint) if endpoints.contains(endpoint));
+        let is_listed =
+            |path: &ChannelPath| matches!(path, ChannelPath::Endpoint(endpoint) if endpoints.contains(endpoint));
         self.candidates.iter().any(|c| c.failures == 0 && is_listed(&c.path) && self.dialling_since(&c.path).is_some())
     }
 
     /// Returns when the link stops waiting for the endpoints that it is dialling.
-    fn end_of_direct_head_start(&self) -> Option<Mono> {
-        let hopeful = self.candidates.iter().filter(|c| matches!(c.path, Path::Endpoint(_)) && c.failures == 0);
+    pub(super) fn end_of_direct_head_start(&self) -> Option<Mono> {
+        let hopeful = self.candidates.iter().filter(|c| matches!(c.path, ChannelPath::Endpoint(_)) && c.failures == 0);
         let since = hopeful.filter_map(|candidate| self.dialling_since(&candidate.path)).max()?;
         Some(since + DIRECT_HEAD_START + 2 * self.round_trips.slowest())
     }
@@ -91,14 +113,12 @@ impl Link {
             let rank = self.rank(&path);
             if self.dialling_since(&path).is_none() && in_use.is_none_or(|in_use| rank < in_use) {
                 let turn = previous.filter(|(kind, _)| *kind == rank.0).map(|(_, since)| since + HEAD_START);
-                let direct = self.end_of_direct_head_start().filter(|_| matches!(path, Path::Relay(_)));
+                let direct = self.end_of_direct_head_start().filter(|_| matches!(path, ChannelPath::Relay(_)));
                 let due = self.next_attempt(&self.candidates[at], in_use.is_some(), deadline.now);
                 if due.is_some_and(|due| deadline.has_passed([turn, direct].into_iter().flatten().fold(due, Mono::max)))
                 {
-                    let (id, state) = (self.next_id(), ChannelState::Probing { since: deadline.now });
-                    self.channels.push(Channel::new(id, path.clone(), true, state, deadline.now));
                     self.candidates[at].dialled_at = Some(deadline.now);
-                    self.actions.push_back(Action::Dial(id, path.clone()));
+                    self.begin_dial(path.clone(), deadline.now);
                 }
             }
             previous = self.dialling_since(&path).map(|since| (rank.0, since)).or(previous);
@@ -107,12 +127,10 @@ impl Link {
 
     /// Returns when a candidate should be dialled, or `None` if nothing needs it.
     fn next_attempt(&self, candidate: &Candidate, has_path: bool, now: Mono) -> Option<Mono> {
-        let after = |limit: Duration| {
-            let pause = (PAUSE * (1 << candidate.failures.min(12))).min(limit);
-            Some(candidate.dialled_at.map_or(now, |at| at + pause))
-        };
+        let after = |limit| candidate.after_pause(limit).or(Some(now));
         let is_awaited = |asked: Option<Mono>| asked > candidate.dialled_at;
-        let called_at = if matches!(candidate.path, Path::Relay(_)) { self.called_at } else { self.called_direct_at };
+        let called_at =
+            if matches!(candidate.path, ChannelPath::Relay(_)) { self.called_at } else { self.called_direct_at };
         if has_path {
             // In a large cluster most channels serve one heartbeat, and need no twin in the other direction.
             let is_wanted = self.can_dial != Some(true) || self.is_kept() || is_awaited(called_at);
@@ -136,9 +154,9 @@ impl Link {
     /// Updates whether this host can connect to the peer.
     pub(super) fn judge_endpoints(&mut self, deadline: &mut Deadline) {
         match self.chosen().map(|(_, path)| path.clone()) {
-            Some(Path::Endpoint(endpoint)) => (self.can_dial, self.endpoint) = (Some(true), Some(endpoint)),
+            Some(ChannelPath::Endpoint(endpoint)) => (self.can_dial, self.endpoint) = (Some(true), Some(endpoint)),
             Some(_) => {
-                let endpoints = self.candidates.iter().filter(|c| matches!(c.path, Path::Endpoint(_)));
+                let endpoints = self.candidates.iter().filter(|c| matches!(c.path, ChannelPath::Endpoint(_)));
                 let mut hopeful = endpoints.filter(|candidate| candidate.failures == 0);
                 if hopeful.all(|candidate| self.dialling_since(&candidate.path).is_some())
                     && self.end_of_direct_head_start().is_none_or(|end| deadline.has_passed(end))
@@ -156,10 +174,12 @@ impl Link {
     }
 
     /// Returns whether no path works, and every candidate has failed for a call that began at `since`.
-    pub fn has_failed(&self, since: Mono, may_relay: bool, now: Mono) -> bool {
-        let mut candidates = self.candidates.iter().filter(|c| may_relay || !matches!(c.path, Path::Relay(_)));
-        self.chosen().is_none_or(|(_, path)| !may_relay && matches!(path, Path::Relay(_)))
+    pub fn has_failed(&self, since: Mono, need: Need, now: Mono) -> bool {
+        let may_relay = need != Need::Direct;
+        let mut candidates = self.candidates.iter().filter(|c| may_relay || !matches!(c.path, ChannelPath::Relay(_)));
+        self.channel_for(if need.allows_session() { Need::Any } else { need }, since).is_none()
             && self.end_of_reverse_wait().is_none_or(|end| now >= end)
+            && self.end_of_session_wait().is_none_or(|end| now >= end || !need.allows_session())
             && candidates.all(|candidate| match self.chosen {
                 // While a relay works, the endpoints are dialled only rarely.
                 Some(_) => self.dialling_since(&candidate.path).is_none(),

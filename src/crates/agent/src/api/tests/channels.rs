@@ -5,7 +5,8 @@ use crate::node::{Need, PeerCall};
 use arctic_core::{
     model::PeerId,
     wire::{
-        channel::HEADER_UNCHANGED,
+        channel::{HEADER_TICKET, HEADER_UNCHANGED},
+        detour::{DATAGRAMS_PATH, REVERSE_PATH},
         request::{HEADER_PEER, HEADER_TIMESTAMP},
     },
 };
@@ -72,4 +73,15 @@ async fn a_server_that_refuses_tls_at_a_peers_address_gets_no_plain_http() {
     };
     assert_eq!(refused.details, Some(json!({ "sent": false })), "{refused:?}");
     assert!(!first_bytes.is_empty() && first_bytes.iter().all(|byte| *byte == 22), "{first_bytes:?}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_peer_that_announces_the_session_gets_no_bridge_and_no_spare_connection() {
+    let (a, b) = (LiveAgent::bootstrapped(1, 1).await, LiveAgent::bootstrapped(2, 1).await);
+    add(&a, &b).await;
+    for (path, body) in [(DATAGRAMS_PATH, r#"{"port":"kcp"}"#), (REVERSE_PATH, "")] {
+        let mut call = PeerCall::post(path, body);
+        call.passed_on.push((HEADER_TICKET.parse().unwrap(), "0".repeat(32).parse().unwrap()));
+        assert_eq!(a.node.call_peer(b.id(), &call, None).await.unwrap().status, 409, "{path}");
+    }
 }

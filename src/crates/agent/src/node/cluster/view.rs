@@ -109,6 +109,10 @@ impl HealthView {
         }
     }
 
+    pub fn has_only_session(&self, peer: PeerId) -> bool {
+        self.reachability.has_only_session(peer)
+    }
+
     pub fn cluster_view(&self) -> ClusterView {
         let member = self.member.lock();
         let gossip = member.as_ref().map(|member| &member.gossip);

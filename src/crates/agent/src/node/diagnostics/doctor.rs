@@ -209,6 +209,14 @@ impl Doctor {
                 let status = if apart > CLOCK_SKEW_FAIL { Verdict::Fail } else { Verdict::Warn };
                 found.push(Check::from(Finding::new("clock.skew", cause, fix)).as_bad_as(status));
             }
+            if self.health.has_only_session(peer.peer_id) {
+                let cause = format!("{name} responds in its session, but no TCP connection reaches its API port");
+                let fix = format!(
+                    "Check that this host or {name} accepts TCP connections on its API port, or that a member that \
+                     both can reach is running. Until then, flows by `tcp` may fail."
+                );
+                found.push(Check::from(Finding::new("path.api", cause, fix)).as_bad_as(Verdict::Warn));
+            }
             let version = self.health.peer_health(peer.peer_id).version;
             if let Some(version) = version.filter(|version| version != VERSION) {
                 let cause = format!("{name} runs version {version}, but this host runs {VERSION}");
@@ -280,12 +288,11 @@ impl Doctor {
         let mut found = vec![];
         for service in ours.iter().filter(|service| service.body.transport_type != Transport::Tcp) {
             let target = status.targets.get(&service.id).copied().unwrap_or(service.body.target_peer_id);
-            let is_silent = self.engines.choice_for(target).is_some_and(|choice| choice.unanswered > UDP_SILENT);
+            let is_silent = self.engines.udp_silence(target) > UDP_SILENT;
             let Some(peer) = peers.iter().find(|peer| peer.peer_id == target).filter(|_| is_silent) else { continue };
             if !self.member.is_healthy(target) {
                 continue;
             }
-            // kcp can also use the IP tunnel's port, so opening that port is enough.
             let port = peer.body.as_ref().map(|body| body.data_ports).unwrap_or_default().iptun;
             let falls_back = service.body.transport_type == Transport::Auto;
             let so = if falls_back { "falls back to TCP" } else { "can at best send its datagrams over TCP" };

@@ -1,17 +1,11 @@
 //! Pings a peer over the API, `tcp`, `kcp` and the IP tunnel for `arctic ping`.
 
-use crate::{
-    node::{
-        reachability::{
-            Reachability,
-            compat::monitor::{self, Line},
-        },
-        state::{EngineHandle, Shared},
-    },
-    store::Store,
+use crate::node::{
+    reachability::{Reachability, released::Line},
+    state::{EngineHandle, Shared},
 };
 use arctic_core::model::{PeerId, Transport};
-use arctic_host::env::{Clock, Echo, EchoError};
+use arctic_host::env::{Echo, EchoError};
 use serde::Serialize;
 use std::{io, sync::Arc, time::Duration};
 use tokio::time::{sleep, timeout};
@@ -175,43 +169,22 @@ impl<'a> Prober<'a> {
 
     /// Probes the peer's API. Returns the RTT and the endpoint that responded.
     pub async fn probe_api(&mut self) -> io::Result<(Duration, String)> {
-        let (Pinger { clock, store, reachability, .. }, peer) = (self.pinger, self.peer);
-        if let Some(link) = reachability.link(peer) {
-            return link.probe().await;
+        match self.pinger.reachability.link(self.peer) {
+            Some(link) => link.probe().await,
+            None => self.pinger.reachability.probe_in_plain_http(self.peer, &mut self.line).await,
         }
-        let known = store.read(|v| v.peer(peer)).ok().flatten().map(|row| row.all_endpoints());
-        let endpoints = reachability.reached().in_order(peer, known.unwrap_or_default(), clock.mono());
-        let mut last = io::ErrorKind::AddrNotAvailable.into();
-        for endpoint in endpoints {
-            // An open connection is reused, whichever endpoint it leads to.
-            match monitor::ask(reachability.clone(), peer, self.line.take(), Some(endpoint)).await {
-                Ok((line, round_trip)) => {
-                    let host = self.line.insert(line).host.clone();
-                    return Ok((round_trip, host));
-                }
-                Err(e) => last = e,
-            }
-        }
-        Err(last)
     }
 }
 
 /// Measures round-trip times to a peer over the API and over each transport.
 pub struct Pinger {
-    clock: Arc<dyn Clock>,
-    store: Store,
     engines: Arc<EngineHandle>,
     reachability: Arc<Reachability>,
 }
 
 impl Pinger {
     pub fn new(shared: &Shared, reachability: &Arc<Reachability>) -> Arc<Self> {
-        Arc::new(Self {
-            clock: shared.env.clock.clone(),
-            store: shared.store.clone(),
-            engines: shared.engines.clone(),
-            reachability: reachability.clone(),
-        })
+        Arc::new(Self { engines: shared.engines.clone(), reachability: reachability.clone() })
     }
 
     /// Sends `count` probes each over the API, `tcp`, `kcp` and the IP tunnel, stopping after 20 s. It then

@@ -6,7 +6,7 @@ use super::{
     peer_client::{CallError, PeerAnswer, PeerCall, Via},
 };
 use crate::node::state::not_bootstrapped;
-use arctic_cluster::link::Path;
+use arctic_cluster::link::ChannelPath;
 use arctic_core::{
     model::{Code, PeerId, Refused},
     wire::request::OnBehalf,
@@ -91,12 +91,13 @@ impl Reachability {
 }
 
 impl PeerLink {
-    /// Probes the peer. Returns the RTT, and the endpoint at which it responded or else its id.
+    /// Probes the peer. Returns the RTT, and the endpoint at which TCP reaches it or else its id.
     pub async fn probe(&self) -> io::Result<(Duration, String)> {
-        let place = match self.channel(Need::Confirmed).await?.path {
-            Path::Endpoint(endpoint) => endpoint.to_string(),
+        self.channel(Need::Confirmed).await?;
+        let place = self.read(|state| match state.machine.chosen() {
+            Some((_, ChannelPath::Endpoint(endpoint))) => endpoint.to_string(),
             _ => self.peer.to_string(),
-        };
+        });
         Ok((self.read(|state| state.machine.round_trip()).unwrap_or_default(), place))
     }
 }
@@ -117,7 +118,7 @@ where
         let may_move = channels_tried < CHANNELS_TRIED_MAX;
         let chosen = link.channel(need).await.map_err(|e| unreachable(link.peer, &e, false))?;
         link.update(|state, now| state.machine.handle_sent(chosen.id, now));
-        let replaced = link.until(|state| state.machine.chosen().filter(|(id, _)| *id != chosen.id).map(drop));
+        let replaced = link.until(|state| state.machine.for_calls().filter(|(id, _)| *id != chosen.id).map(drop));
         let outcome = tokio::select! {
             biased;
             outcome = ask(Via::Channel(chosen.channel.requests)) => outcome,

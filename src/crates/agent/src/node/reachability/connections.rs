@@ -9,7 +9,7 @@ use super::{
     shares::Shares,
 };
 use crate::node::state::peers;
-use arctic_cluster::link::Path;
+use arctic_cluster::{link::ChannelPath, membership::Detour};
 use arctic_core::{
     model::{Endpoint, PeerId, lock},
     wire::{
@@ -17,7 +17,10 @@ use arctic_core::{
         detour::{HEADER_FOR_CALL, RELAY_PATH, Relay},
     },
 };
-use arctic_host::env::{BoxFuture, BoxListener, BoxStream, Listener};
+use arctic_host::{
+    env::{BoxFuture, BoxListener, BoxStream, Listener},
+    race::first,
+};
 use hyper::header::{HeaderName, HeaderValue};
 use std::{
     io,
@@ -33,6 +36,9 @@ const CALL_BACKS_MAX: usize = 1024;
 const CALL_BACK_TIMEOUT: Duration = Duration::from_secs(10);
 /// The limit on connections that wait for the API server.
 const WAITING_MAX: usize = 64;
+/// How long one relay is asked alone for a peer that has no link.
+const RELAY_HEAD_START: Duration = Duration::from_millis(250);
+const RELAY_TIMEOUT: Duration = Duration::from_secs(5);
 
 type Arrival = (BoxStream, SocketAddr);
 
@@ -51,7 +57,8 @@ impl Default for Arrivals {
 }
 
 impl Arrivals {
-    /// Hands the API server a stream that came over a transport. It is closed if too many wait.
+    /// Hands the API server a stream that came over a transport, with an unspecified source address. It is closed if too
+    /// many wait.
     pub fn take_call(&self, stream: BoxStream) {
         let _ = self.sender.try_send((stream, (Ipv4Addr::UNSPECIFIED, 0).into()));
     }
@@ -114,9 +121,13 @@ impl Reachability {
                 false => self.connect_to_endpoint(peer, false).await,
             };
         };
-        let chosen = link.channel(Need::Any).await.map_err(CallError::Io)?;
+        let chosen = link.channel(Need::Tcp).await.map_err(CallError::Io)?;
         match chosen.path {
-            Path::Relay(relay) => Ok(Connection::to(peer, self.connect_via(relay, peer, purpose).await?)),
+            ChannelPath::Relay(relay) => {
+                // Calls may be taking the session, and then nothing else would notice that the relay has failed.
+                link.update(|state, now| state.machine.request_probe(now));
+                Ok(Connection::to(peer, self.connect_via(relay, peer, purpose).await?))
+            }
             _ => self.connect_beside(&link, chosen).await,
         }
     }
@@ -127,9 +138,40 @@ impl Reachability {
         self.connect_beside(&link, link.channel(Need::Direct).await.map_err(CallError::Io)?).await
     }
 
+    /// Connects to a peer that has no link, without a relay.
+    async fn connect_near(&self, peer: PeerId) -> Result<Connection, CallError> {
+        let is_around = self.reached().is_called_around(peer, self.clock.mono());
+        if is_around && let Some(stream) = self.take_reverse(peer).await {
+            return Ok(Connection::to(peer, stream));
+        }
+        match self.connect_to_endpoint(peer, false).await {
+            Err(e) if !is_around => self.take_reverse(peer).await.map(|stream| Connection::to(peer, stream)).ok_or(e),
+            connected => connected,
+        }
+    }
+
+    /// Connects to a peer that has no link and responds at none of its endpoints, as in a handshake between two hosts
+    /// behind NAT.
+    pub async fn connect_around(
+        self: &Arc<Self>,
+        peer: PeerId,
+        purpose: Purpose,
+    ) -> Result<(Connection, Detour), CallError> {
+        if let Some(stream) = self.take_reverse(peer).await {
+            return Ok((Connection::to(peer, stream), Detour::Reverse));
+        }
+        let via = |relay| {
+            let this = self.clone();
+            async move { Ok((Connection::to(peer, this.connect_via(relay, peer, purpose).await?), Detour::Relay(relay))) }
+        };
+        let relayed = timeout(RELAY_TIMEOUT, first(self.relays_to(peer), RELAY_HEAD_START, via)).await;
+        let no_relay = || CallError::Io(io::Error::other("no healthy member can relay to the peer"));
+        relayed.map_err(|_| CallError::Timeout)?.unwrap_or_else(|| Err(no_relay()))
+    }
+
     /// Opens a connection in the same direction as a channel that is not relayed.
     async fn connect_beside(&self, link: &PeerLink, chosen: Chosen) -> Result<Connection, CallError> {
-        if let Path::Endpoint(endpoint) = &chosen.path {
+        if let ChannelPath::Endpoint(endpoint) = &chosen.path {
             return self.client.connect(endpoint).await;
         }
         let ticket = self.client.mint_ticket();

@@ -1,9 +1,11 @@
 //! One peer's link: its state machine, and the channels that the state machine refers to.
 
+pub use arctic_cluster::link::Need;
+
 use super::{channel::Channel, path_events::PathEvents, peer_client::CallError};
 use arctic_cluster::{
     handshake::{ANSWER_TIMEOUT, CONNECT_TIMEOUT},
-    link::{Action, ChannelId, Link, Path},
+    link::{Action, ChannelId, ChannelPath, Link},
 };
 use arctic_core::{
     model::{Endpoint, Mono, PeerId, PublicKey, lock},
@@ -58,22 +60,10 @@ struct Slot {
     abort: CancellationToken,
 }
 
-/// What a caller needs of a channel.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Need {
-    /// The best channel that is believed to work.
-    Any,
-    /// A channel that has just echoed a probe. A request is then not lost in a channel that died unnoticed, which would
-    /// leave open whether the peer has acted on it.
-    Confirmed,
-    /// A channel that is not relayed.
-    Direct,
-}
-
 /// The channel that a link has chosen.
 pub struct Chosen {
     pub id: ChannelId,
-    pub path: Path,
+    pub path: ChannelPath,
     pub channel: Channel,
 }
 
@@ -96,16 +86,16 @@ impl State {
         self.machine.handle_closed(id, now);
     }
 
-    pub fn fail(&mut self, id: ChannelId, path: &Path, e: &CallError, now: Mono) {
+    pub fn fail(&mut self, id: ChannelId, path: &ChannelPath, e: &CallError, now: Mono) {
         match path {
-            Path::Endpoint(endpoint) => self.failure = Some(format!("{endpoint}: {e}")),
+            ChannelPath::Endpoint(endpoint) => self.failure = Some(format!("{endpoint}: {e}")),
             _ => drop(self.failure.get_or_insert_with(|| e.to_string())),
         }
         self.close(id, now);
     }
 
     /// Carries out the state machine's actions, and returns the channels to dial.
-    pub fn act(&mut self) -> Vec<(ChannelId, Path, CancellationToken)> {
+    pub fn act(&mut self) -> Vec<(ChannelId, ChannelPath, CancellationToken)> {
         let mut dials = Vec::new();
         while let Some(action) = self.machine.poll_action() {
             match action {
@@ -134,8 +124,8 @@ impl State {
         }
     }
 
-    fn chosen(&self) -> Option<Chosen> {
-        let (id, path) = self.machine.chosen()?;
+    fn chosen(&self, need: Need, since: Mono) -> Option<Chosen> {
+        let (id, path) = self.machine.channel_for(need, since)?;
         Some(Chosen { id, path: path.clone(), channel: self.slots.get(&id)?.channel.clone()? })
     }
 }
@@ -193,22 +183,13 @@ impl PeerLink {
 
     /// Waits for a channel that meets `need`. Fails once every path has been tried.
     pub async fn channel(&self, need: Need) -> io::Result<Chosen> {
-        let may_relay = need != Need::Direct;
         let since = self.update(|state, now| {
-            state.machine.handle_call(may_relay, now);
-            if need == Need::Confirmed {
-                state.machine.request_probe(now);
-            }
+            state.machine.handle_call(need, now);
             now
         });
         let found = self.until(|state| {
-            let meets_need = |chosen: &Chosen| match need {
-                Need::Any => true,
-                Need::Confirmed => state.machine.is_confirmed(since),
-                Need::Direct => !matches!(chosen.path, Path::Relay(_)),
-            };
-            let has_failed = || state.machine.has_failed(since, may_relay, self.clock.mono());
-            state.chosen().filter(meets_need).map(Some).or_else(|| has_failed().then_some(None))
+            let has_failed = || state.machine.has_failed(since, need, self.clock.mono());
+            state.chosen(need, since).map(Some).or_else(|| has_failed().then_some(None))
         });
         let found = timeout(PATH_TIMEOUT, self.ended.run_until_cancelled(found)).await;
         found.ok().flatten().flatten().ok_or_else(|| {

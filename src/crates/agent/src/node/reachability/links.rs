@@ -10,11 +10,12 @@ use super::{
 };
 use crate::store::{PeerRow, Revision, has_session};
 use arctic_cluster::{
-    link::{ChannelId, Path},
+    handshake::CONNECT_TIMEOUT,
+    link::{ChannelId, ChannelPath, SessionState},
     membership::Detour,
 };
 use arctic_core::{
-    model::{Endpoint, PeerId, PublicKey, lock},
+    model::{Endpoint, PeerId, PublicKey, Transport, lock},
     wire::channel::{Frame, Hello},
 };
 use arctic_host::env::{BoxStream, Detours};
@@ -65,16 +66,20 @@ pub struct Inbound {
 /// `None` for a peer that has been reached only through a relay or by name.
 pub type ProvenAddresses = BTreeMap<PeerId, Option<IpAddr>>;
 
-/// Each trusted peer, and whether it has the session.
-type TrustedPeers = Arc<BTreeMap<PeerId, bool>>;
+/// What the links need from the store. Reading it for each call would be slow in a large cluster.
+#[derive(Default)]
+struct Stored {
+    /// Each trusted peer, and whether it has the session.
+    trusted: BTreeMap<PeerId, bool>,
+    has_uplinks: bool,
+}
 
 pub struct Links {
     proven: watch::Sender<ProvenAddresses>,
     by_peer: Mutex<BTreeMap<PeerId, (Arc<PeerLink>, DropGuard)>>,
     inbound: mpsc::Sender<Inbound>,
     arrivals: Mutex<Option<mpsc::Receiver<Inbound>>>,
-    /// The trusted peers as of a revision of the store. Reading them for each call would be slow in a large cluster.
-    trusted: Mutex<Option<(Revision, TrustedPeers)>>,
+    stored: Mutex<Option<(Revision, Arc<Stored>)>>,
 }
 
 impl Default for Links {
@@ -85,7 +90,7 @@ impl Default for Links {
             by_peer: Mutex::default(),
             inbound,
             arrivals: Mutex::new(Some(arrivals)),
-            trusted: Mutex::default(),
+            stored: Mutex::default(),
         }
     }
 }
@@ -131,7 +136,7 @@ impl Reachability {
         self.links.proven.subscribe()
     }
 
-    fn row(&self, peer: PeerId) -> Option<PeerRow> {
+    pub(super) fn row(&self, peer: PeerId) -> Option<PeerRow> {
         self.store.read(|v| v.peer(peer)).ok().flatten()
     }
 
@@ -176,14 +181,15 @@ impl Reachability {
     }
 
     fn refresh(&self, link: &PeerLink, row: &PeerRow) {
-        let is_direct = link.read(|state| state.machine.chosen().is_some_and(|(_, p)| !matches!(p, Path::Relay(_))));
+        let is_direct =
+            link.read(|state| state.machine.chosen().is_some_and(|(_, p)| !matches!(p, ChannelPath::Relay(_))));
         let members = if is_direct { Vec::new() } else { self.possible_relays(link.peer) };
         let relays = few_of_each_role(&members);
         let mut for_session: Vec<_> = members.into_iter().filter(|id| self.has_session(*id)).collect();
         link.update(|state, now| {
             // The session keeps the relays that it has, however their RTTs vary.
             let place = |id: &PeerId| state.session_relays.iter().position(|given| given == id).unwrap_or(usize::MAX);
-            let is_in_use = |id: &PeerId| state.machine.indirect_path() == Some(&Path::Relay(*id));
+            let is_in_use = |id: &PeerId| state.machine.indirect_path() == Some(&ChannelPath::Relay(*id));
             for_session.sort_by_key(|id| (id.is_restricted(), !is_in_use(id), place(id)));
             for_session.truncate(SESSION_RELAYS_MAX);
             state.session_relays = for_session;
@@ -202,7 +208,7 @@ impl Reachability {
     fn possible_relays(&self, peer: PeerId) -> Vec<PeerId> {
         let own_id = self.local.identity().map(|identity| identity.peer_id);
         let in_use = self.view(peer).detour;
-        let mut relays: Vec<_> = (self.trusted_peers().keys().copied())
+        let mut relays: Vec<_> = (self.stored().trusted.keys().copied())
             .filter(|id| Some(*id) != own_id && *id != peer && self.member.is_healthy(*id))
             .map(|id| (id, self.view(id)))
             .filter(|(_, view)| !matches!(view.detour, Some(Detour::Relay(_))))
@@ -214,30 +220,47 @@ impl Reachability {
 
     /// Returns whether a trusted peer's signed record announces the session.
     pub fn has_session(&self, peer: PeerId) -> bool {
-        self.trusted_peers().get(&peer) == Some(&true)
+        self.stored().trusted.get(&peer) == Some(&true)
     }
 
-    fn trusted_peers(&self) -> TrustedPeers {
+    /// Returns the state of the session with a peer, and whether either end has named uplinks.
+    fn session_with(&self, peer: PeerId) -> (SessionState, bool) {
+        let Some(engines) = self.engines.questions().filter(|_| self.has_session(peer)) else {
+            return Default::default();
+        };
+        let report = engines.session(peer).unwrap_or_default();
+        ((&report).into(), report.is_bonded || self.stored().has_uplinks)
+    }
+
+    fn stored(&self) -> Arc<Stored> {
         let revision = *self.store.revision().borrow();
-        if let Some((_, peers)) = lock(&self.links.trusted).clone().filter(|(of, _)| *of == revision) {
-            return peers;
+        if let Some((_, stored)) = lock(&self.links.stored).clone().filter(|(of, _)| *of == revision) {
+            return stored;
         }
         let Ok(rows) = self.store.read(|v| v.trusted_peers()) else { return Arc::default() };
-        let peers: TrustedPeers = Arc::new(rows.iter().map(|row| (row.peer_id, has_session(row))).collect());
-        *lock(&self.links.trusted) = Some((revision, peers.clone()));
-        peers
+        let stored = Arc::new(Stored {
+            trusted: rows.iter().map(|row| (row.peer_id, has_session(row))).collect(),
+            has_uplinks: self.store.read(|v| v.uplinks()).is_ok_and(|uplinks| !uplinks.is_empty()),
+        });
+        *lock(&self.links.stored) = Some((revision, stored.clone()));
+        stored
     }
 
-    async fn dial(self: Arc<Self>, link: &PeerLink, path: &Path) -> Result<BoxStream, CallError> {
+    async fn dial(self: Arc<Self>, link: &PeerLink, path: &ChannelPath) -> Result<BoxStream, CallError> {
         let identity = self.local.identity().ok_or(CallError::NotAnotherHost)?;
         let (mut stream, relay) = match path {
-            Path::Endpoint(endpoint) => (self.client.connect(endpoint).await?.stream, None),
-            Path::Relay(relay) => (self.connect_via(*relay, link.peer, Purpose::Call).await?, Some(*relay)),
-            Path::Reverse => unreachable!("only the peer dials a reverse path"),
+            ChannelPath::Endpoint(endpoint) => (self.client.connect(endpoint).await?.stream, None),
+            ChannelPath::Relay(relay) => (self.connect_via(*relay, link.peer, Purpose::Call).await?, Some(*relay)),
+            ChannelPath::Session => {
+                let engines = self.engines.questions().ok_or(CallError::Io(io::ErrorKind::NotConnected.into()))?;
+                let opened = timeout(CONNECT_TIMEOUT, engines.call(link.peer, Transport::Kcp)).await;
+                (opened.map_err(|_| CallError::Timeout)?.map_err(|e| CallError::Io(io::Error::other(e)))?, None)
+            }
+            ChannelPath::Reverse => unreachable!("only the peer dials a reverse path"),
         };
         self.meter.count(link.peer, &mut stream);
         let mut secured = self.tls.connect(&identity, link.key, stream).await?;
-        self.links.note_proof(link.peer, if let Path::Endpoint(endpoint) = path { endpoint.ip() } else { None });
+        self.links.note_proof(link.peer, if let ChannelPath::Endpoint(endpoint) = path { endpoint.ip() } else { None });
         let hello = Frame::Hello(Hello { peer_id: identity.peer_id, relay });
         write_frame(&mut secured, &hello).await.map_err(CallError::Io)?;
         Ok(secured)
@@ -273,7 +296,12 @@ impl Reachability {
             drop(channel);
             return timeout(STRANGER_TIMEOUT, pump.run(secured, |_| {})).await?;
         };
-        self.links.note_proof(row.peer_id, hello.relay.is_none().then_some(source));
+        let path = match hello.relay {
+            Some(relay) => ChannelPath::Relay(relay),
+            None if source.is_unspecified() => ChannelPath::Session,
+            None => ChannelPath::Reverse,
+        };
+        self.links.note_proof(row.peer_id, (path == ChannelPath::Reverse).then_some(source));
         self.meter.count(row.peer_id, &mut secured.get_mut().0.stream);
         let link = self.link_of(&row);
         let permit = link
@@ -282,12 +310,11 @@ impl Reachability {
             .try_acquire_owned()
             .map_err(|_| io::Error::other("the peer has too many channels"))?;
         let (id, abort) = link.update(|state, now| {
-            let id = state.machine.handle_accepted(hello.relay, now);
+            let id = state.machine.handle_accepted(path.clone(), now);
             let abort = state.add(id);
             state.open(id, channel);
             (id, abort)
         });
-        let path = hello.relay.map_or(Path::Reverse, Path::Relay);
         let running = Running { this: self.this.clone(), link, id, path, abort };
         tokio::spawn(async move {
             running.carry(pump, Box::new(secured)).await;
@@ -301,7 +328,7 @@ impl Reachability {
     async fn private_endpoint(&self, relay: PeerId) -> Option<Endpoint> {
         let towards = self.view(relay).endpoint.or(self.row(relay)?.all_endpoints().into_iter().next())?;
         let ip = self.net.own_address_towards(&towards).await.filter(|ip| is_private(*ip))?;
-        Endpoint::new(&ip.to_string(), self.api_port).ok()
+        Endpoint::new(&ip.to_string(), self.config.api_bind.port()).ok()
     }
 }
 
@@ -323,8 +350,9 @@ fn is_private(ip: IpAddr) -> bool {
 async fn drive(this: Weak<Reachability>, link: Arc<PeerLink>) {
     let (mut refreshed, mut untrusted_since, mut told) = (None, None, (Vec::new(), None));
     loop {
+        let (session, is_bonded) = this.upgrade().map(|this| this.session_with(link.peer)).unwrap_or_default();
         let (now, due, dials, changes) = link.update_as_driver(|state, now| {
-            state.machine.handle_timeout(now);
+            state.machine.set_session(session, is_bonded, now);
             let changes = state.path_events.take_due(now);
             let due = state.machine.poll_timeout().into_iter().chain(state.path_events.poll_timeout()).min();
             (now, due, state.act(), changes)
@@ -368,7 +396,7 @@ struct Running {
     this: Weak<Reachability>,
     link: Arc<PeerLink>,
     id: ChannelId,
-    path: Path,
+    path: ChannelPath,
     abort: CancellationToken,
 }
 
@@ -379,7 +407,7 @@ impl Running {
             let this = this.upgrade().ok_or(CallError::NotAnotherHost)?;
             let secured = this.clone().dial(link, path).await?;
             let (channel, served, pump) = channel::prepare().await.map_err(CallError::Io)?;
-            let source = if let Path::Endpoint(endpoint) = path { endpoint.ip() } else { None };
+            let source = if let ChannelPath::Endpoint(endpoint) = path { endpoint.ip() } else { None };
             let source = source.unwrap_or(Ipv4Addr::UNSPECIFIED.into());
             let _ = this.links.inbound.try_send(Inbound {
                 stream: Box::new(served),
@@ -427,7 +455,7 @@ impl Running {
 
     /// Tells a relayed peer this host's private address, so that it finds out whether the two are neighbours.
     fn offer_address(&self) {
-        let (&Path::Relay(relay), Some(this)) = (&self.path, self.this.upgrade()) else { return };
+        let (&ChannelPath::Relay(relay), Some(this)) = (&self.path, self.this.upgrade()) else { return };
         let (link, id) = (self.link.clone(), self.id);
         tokio::spawn(async move {
             if let Some(Some(endpoint)) = link.ended.run_until_cancelled(this.private_endpoint(relay)).await {
@@ -446,7 +474,7 @@ impl Running {
             _ => state.machine.handle_heard(id, now),
         });
         match (frame, &self.path, self.this.upgrade()) {
-            (Frame::CallBack(ticket), Path::Endpoint(endpoint), Some(this)) => {
+            (Frame::CallBack(ticket), ChannelPath::Endpoint(endpoint), Some(this)) => {
                 this.call_back(&self.link, endpoint.clone(), *ticket);
             }
             (Frame::Address(endpoint), _, Some(this)) if endpoint.ip().is_some_and(is_private) => {

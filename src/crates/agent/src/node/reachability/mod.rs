@@ -1,4 +1,4 @@
-//! Connects to peers directly at their endpoints, over connections that they dial, or via a relay
+//! Connects to peers directly at their endpoints, over connections that they dial, via a relay, or in their session
 //! (docs/internals/reachability.md).
 //!
 //! | Module | Job |
@@ -7,24 +7,24 @@
 //! | `tls`, `channel` | Secure a channel and carry its frames. |
 //! | `calls`, `peer_client` | Send HTTP requests. |
 //! | `connections`, `switched` | Open further connections on the chosen path. |
-//! | `relay`, `datagrams` | Carry the connections of other members, and datagrams over TCP. |
+//! | `relay` | Carries the connections of other members. |
 //! | `shares` | Keeps one member from using up a limit on connections. |
 //! | `targets` | Publishes which targets the services may use. |
 //! | `path_events` | Records the changes of the sessions' paths. |
 //! | `handshake` | Provides the reverse connection of a handshake. |
-//! | `compat` | Reaches agents that have no channels. |
+//! | `released` | Reaches agents that have no session, through `arctic-compat`. |
 
 pub mod calls;
 mod channel;
-pub mod compat;
 mod connections;
-mod datagrams;
 mod handshake;
 pub mod link;
 pub mod links;
 mod path_events;
 pub mod peer_client;
 pub mod relay;
+#[cfg_attr(not(feature = "compat"), path = "unsupported.rs")]
+pub mod released;
 mod shares;
 pub mod switched;
 pub mod targets;
@@ -32,21 +32,20 @@ mod tls;
 
 use super::{
     events::Events,
+    process::config::Config,
     state::{EngineHandle, LocalPeer, Shared, SharedMember},
 };
 use crate::store::Store;
 use arctic_cluster::{
-    link::Path,
+    link::{ChannelPath, Need},
     membership::{Detour, Reached},
 };
 use arctic_core::{
-    model::{DataPorts, Endpoint, PathChange, PeerId, lock},
+    model::{Code, Endpoint, PathChange, PeerId, Refused, lock},
     wire::detour::DatagramPort,
 };
-use arctic_host::env::{BoxFuture, BoxListener, BoxStream, Clock, Detours, Net, UsageMeter};
-use compat::reverse::Reverse;
+use arctic_host::env::{BoxFuture, BoxListener, BoxStream, Clock, Detours, EgressWatch, Net, UsageMeter, no_uplinks};
 use connections::Arrivals;
-use datagrams::Bridges;
 use handshake::CallBacks;
 use links::Links;
 use peer_client::PeerClient;
@@ -68,8 +67,7 @@ pub struct Reachability {
     this: Weak<Self>,
     clock: Arc<dyn Clock>,
     net: Arc<dyn Net>,
-    api_port: u16,
-    data_ports: DataPorts,
+    config: Arc<Config>,
     store: Store,
     local: Arc<LocalPeer>,
     member: Arc<SharedMember>,
@@ -85,10 +83,10 @@ pub struct Reachability {
     arrivals: Arrivals,
     call_backs: CallBacks,
     relayed: Relayed,
-    bridges: Bridges,
     /// What is known about the peers that have no link.
     reached: Mutex<Reached>,
-    reverse: Reverse,
+    #[cfg(feature = "compat")]
+    released: released::Control,
 }
 
 /// Counts the control plane's TCP connections as traffic with a peer. The engines count those that they take over.
@@ -119,8 +117,7 @@ impl Reachability {
             this: this.clone(),
             clock: shared.env.clock.clone(),
             net: shared.env.net.clone(),
-            api_port: shared.config.api_bind.port(),
-            data_ports: shared.config.data_ports,
+            config: shared.config.clone(),
             store: shared.store.clone(),
             local: shared.local.clone(),
             member: shared.member.clone(),
@@ -135,9 +132,9 @@ impl Reachability {
             arrivals: Arrivals::default(),
             call_backs: CallBacks::default(),
             relayed: Relayed::default(),
-            bridges: Bridges::default(),
             reached: Mutex::default(),
-            reverse: Reverse::default(),
+            #[cfg(feature = "compat")]
+            released: Default::default(),
         })
     }
 
@@ -156,7 +153,7 @@ impl Reachability {
         link.read(|state| PathView {
             endpoint: state.machine.endpoint().cloned(),
             detour: state.machine.indirect_path().map(|path| match path {
-                Path::Relay(relay) => Detour::Relay(*relay),
+                ChannelPath::Relay(relay) => Detour::Relay(*relay),
                 _ => Detour::Reverse,
             }),
             round_trip: state.machine.round_trip(),
@@ -171,6 +168,35 @@ impl Reachability {
             };
             state.offered.as_ref().filter(is_used)?.ip()
         })
+    }
+
+    /// Returns whether the peer responds in its session although no TCP connection to it works.
+    pub fn has_only_session(&self, peer: PeerId) -> bool {
+        self.links.get(peer).is_some_and(|link| link.read(|state| state.machine.has_only_session(self.clock.mono())))
+    }
+
+    /// Returns whether no TCP connection without a relay responds, as far as this agent knows.
+    pub fn is_overdue(&self, peer: PeerId) -> bool {
+        match self.links.get(peer) {
+            Some(link) => link.read(|state| state.machine.channel_for(Need::Direct, self.clock.mono()).is_none()),
+            None => self.reached().is_silent(peer) || self.engines.forwarding.borrow().unreachable.contains(&peer),
+        }
+    }
+
+    /// Returns whether the peer is at the other end of a new connection, which is then closed.
+    pub async fn prove(&self, peer: PeerId, endpoint: &Endpoint, stream: BoxStream) -> bool {
+        match self.link(peer).zip(self.local.identity()) {
+            Some((link, identity)) => self.tls.connect(&identity, link.key, stream).await.is_ok(),
+            None => self.prove_in_plain_http(peer, endpoint, stream).await,
+        }
+    }
+
+    /// Refuses a request that only released agents need, if its sender has announced the session.
+    pub fn check_released(&self, peer: PeerId) -> Result<(), Refused> {
+        if self.has_session(peer) {
+            return Err(Refused::new(Code::Conflict, "only agents of version 0.2.0 and earlier may make this request"));
+        }
+        Ok(())
     }
 
     /// Closes the link to a peer that was removed.
@@ -210,17 +236,20 @@ impl Detours for Reachability {
         }
     }
 
+    #[cfg(feature = "compat")]
     fn keeps_open(&self, peer: PeerId) -> bool {
         match self.links.get(peer) {
             Some(link) => link.read(|state| state.machine.is_closed_to_peer()),
-            None => self.is_called_by_reverse(peer),
+            None => self.released.reverse.is_wished(peer),
         }
     }
 
+    #[cfg(feature = "compat")]
     fn datagrams_to(&self, peer: PeerId, port: DatagramPort) -> Option<SocketAddr> {
         self.datagram_address(peer, port)
     }
 
+    #[cfg(feature = "compat")]
     fn fallback_for_datagrams(&self, peer: PeerId, port: DatagramPort) -> Option<SocketAddr> {
         self.open_bridge(peer, port)
     }
@@ -252,10 +281,20 @@ impl Detours for Reachability {
         self.neighbour(peer)
     }
 
+    fn egress(&self) -> EgressWatch {
+        self.net.egress()
+    }
+
     fn on_path_change(&self, change: PathChange) {
         self.path_changes.send_replace(());
         if let Some(link) = self.links.get(change.peer).or_else(|| self.link(change.peer)) {
-            link.update(|state, now| state.path_events.push(change, now));
+            link.update(|state, now| {
+                state.path_events.push(change, now);
+                if change.is_preferred {
+                    // Whatever has moved the session may have cut the TCP channel.
+                    state.machine.request_probe(now);
+                }
+            });
         }
     }
 }
@@ -301,6 +340,10 @@ impl Detours for WeakDetours {
 
     fn neighbour_address(&self, peer: PeerId) -> Option<IpAddr> {
         self.0.upgrade()?.neighbour_address(peer)
+    }
+
+    fn egress(&self) -> EgressWatch {
+        self.0.upgrade().map_or_else(no_uplinks, |detours| detours.egress())
     }
 
     fn on_path_change(&self, change: PathChange) {

@@ -76,6 +76,8 @@ impl Reachability {
         let mut onward = self.connect_directly(to).await.map_err(|e| unreachable(&e.to_string()))?.stream;
         let meter = self.meter.clone();
         meter.count(to, &mut onward);
+        // A channel never ends by itself and is easily dialled again, so a reload does not wait for it.
+        let draining = (purpose == Purpose::Flow).then(|| self.engines.relayed_flows.token());
         tokio::spawn(async move {
             let copied: io::Result<_> = async {
                 let mut caller = switched.connection().await?;
@@ -86,7 +88,7 @@ impl Reachability {
             if let Err(e) = copied {
                 tracing::debug!(%from, %to, error = %e, "a relayed connection ended");
             }
-            drop(permit);
+            drop((permit, draining));
         });
         Ok(())
     }

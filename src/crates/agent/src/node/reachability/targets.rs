@@ -12,15 +12,11 @@ use arctic_core::{
     routing::{Forwarding, PathState, Paths},
 };
 use arctic_host::env::{CutOff, TunnelState};
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    sync::Arc,
-    time::Duration,
-};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use tokio::{sync::watch, time::sleep};
 use tokio_util::task::AbortOnDropHandle;
 
-/// How long `kcp` must get no response before the target counts as having lost UDP.
+/// How long a target must leave UDP without a response before it counts as having lost UDP.
 const UDP_SILENCE: Duration = Duration::from_secs(5);
 
 /// Monitors the targets of outgoing services.
@@ -75,7 +71,7 @@ impl PathWatcher {
                     let is_same =
                         |known: &Target| known.link.as_ref().map(Arc::as_ptr) == link.as_ref().map(Arc::as_ptr);
                     if !targets.get(&peer).is_some_and(is_same) {
-                        targets.insert(peer, self.watch(peer, link, &forwarding, &paths));
+                        targets.insert(peer, self.watch(peer, link, &paths));
                     }
                 }
             }
@@ -94,21 +90,14 @@ impl PathWatcher {
         }
     }
 
-    fn watch(
-        &self,
-        peer: PeerId,
-        link: Option<Arc<PeerLink>>,
-        forwarding: &watch::Receiver<Arc<Forwarding>>,
-        paths: &watch::Sender<Paths>,
-    ) -> Target {
-        let (reachability, watched, forwarding, paths) =
-            (self.reachability.clone(), link.clone(), forwarding.clone(), paths.clone());
+    fn watch(&self, peer: PeerId, link: Option<Arc<PeerLink>>, paths: &watch::Sender<Paths>) -> Target {
+        let (reachability, watched, paths) = (self.reachability.clone(), link.clone(), paths.clone());
         link.iter().for_each(|link| link.update(|state, now| state.machine.set_target(true, now)));
         let task = tokio::spawn(async move {
             let publish = |state: PathState| {
                 paths.send_if_modified(|known| known.insert(peer, state) != Some(state));
             };
-            let Some(link) = watched else { return reachability.poll_target(peer, &forwarding, publish).await };
+            let Some(link) = watched else { return reachability.poll_target(peer, publish).await };
             let mut published = None;
             loop {
                 let state = link.until(|link| Some(link.machine.state()).filter(|now| Some(*now) != published)).await;
@@ -118,33 +107,50 @@ impl PathWatcher {
         Target { link, _task: AbortOnDropHandle::new(task), choice: None }
     }
 
-    /// Makes the links probe every target of the services that were active since the last call. The fallback targets are
-    /// probed too, so that a service never fails over to one that has died unnoticed.
+    /// Has the paths tested to every target of the services that were active since the last call. The fallback targets are
+    /// tested too, so that a service never fails over to one that has died unnoticed.
     fn report_traffic(
         &self,
         own_id: PeerId,
         forwarding: &Forwarding,
         targets: &BTreeMap<PeerId, Target>,
-        seen: &mut BTreeMap<ServiceId, u64>,
+        seen: &mut BTreeMap<ServiceId, (u64, u64)>,
     ) {
-        let current: BTreeMap<_, _> = self.engines.traffic().iter().map(|(id, t)| (*id, t.activity())).collect();
-        let active = current.iter().filter(|(id, count)| seen.get(id).unwrap_or(&0) != *count);
-        let services = active.filter_map(|(id, _)| forwarding.services.get(id)).filter(|s| s.source == own_id);
-        let peers: BTreeSet<PeerId> = services.flat_map(|service| service.targets()).collect();
-        for link in peers.iter().filter_map(|peer| targets.get(peer)?.link.as_ref()) {
-            link.update(|state, now| state.machine.handle_traffic(now));
+        let Some(engines) = self.engines.questions() else { return };
+        let current: BTreeMap<_, _> =
+            engines.traffic().iter().map(|(id, t)| (*id, (t.activity(), t.attempted))).collect();
+        // Each active target, and whether a new flow may need a TCP connection to it. The session does not test those.
+        let mut active = BTreeMap::<PeerId, bool>::new();
+        for (id, (activity, attempts)) in &current {
+            let (last_activity, last_attempts) = seen.get(id).unwrap_or(&(0, 0));
+            let service = forwarding.services.get(id).filter(|s| s.source == own_id && activity != last_activity);
+            let Some(service) = service else { continue };
+            for peer in service.targets() {
+                let choice = targets.get(&peer).and_then(|target| target.choice);
+                let transport = choice.filter(|_| service.transport == Transport::Auto).unwrap_or(service.transport);
+                *active.entry(peer).or_default() |= attempts != last_attempts && transport != Transport::Kcp;
+            }
+        }
+        for (peer, needs_tcp) in active {
+            let Some(link) = targets.get(&peer).and_then(|target| target.link.as_ref()) else { continue };
+            engines.watch_paths(peer);
+            link.update(|state, now| {
+                state.machine.handle_traffic(now);
+                if needs_tcp {
+                    state.machine.request_probe(now);
+                }
+            });
         }
         *seen = current;
     }
 
     /// Tells a link if its peer has lost UDP.
     fn report_delivery(&self, peer: PeerId, target: &mut Target, tunnel: &TunnelState) {
-        let choice = self.engines.choice_for(peer);
-        let transport = choice.as_ref().map(|choice| choice.transport);
+        let transport = self.engines.choice_for(peer).map(|choice| choice.transport);
         if std::mem::replace(&mut target.choice, transport) != transport {
             self.events.wake_observer();
         }
-        let has_lost_udp = choice.is_some_and(|choice| choice.unanswered >= UDP_SILENCE)
+        let has_lost_udp = self.engines.udp_silence(peer) >= UDP_SILENCE
             || matches!(tunnel, TunnelState::Ready { silent, .. } if silent.contains_key(&peer));
         if let Some(link) = target.link.as_ref().filter(|_| has_lost_udp) {
             link.update(|state, now| state.machine.handle_undelivered(now));

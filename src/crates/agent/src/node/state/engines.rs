@@ -6,13 +6,17 @@ use arctic_host::env::{Choice, CutOff, Dialled, FlowFilter, Flows, Questions, Ru
 use std::{
     net::SocketAddr,
     sync::{Arc, Mutex},
+    time::Duration,
 };
+use tokio_util::task::TaskTracker;
 
 #[derive(Default)]
 pub struct EngineHandle {
     /// The forwarding table that the engines read. While this process drains after a reload, it removes peers and
     /// services from the table when the new process reports that they were deleted.
     pub forwarding: Publisher,
+    /// The flows that this host relays for other members. After a reload they drain like those of the engines.
+    pub relayed_flows: TaskTracker,
     questions: Mutex<Option<Arc<dyn Questions>>>,
     /// The engines that are draining after a reload. They have released their ports but still carry open connections.
     retired: Mutex<Option<Box<dyn RunningEngines>>>,
@@ -55,6 +59,14 @@ impl EngineHandle {
     /// Returns the transport that `auto` selects for new flows to the target peer, and the reason.
     pub fn choice_for(&self, target: PeerId) -> Option<Choice> {
         self.questions()?.choice(target)
+    }
+
+    /// Returns how long a target peer has left this agent's UDP packets without a response.
+    pub fn udp_silence(&self, target: PeerId) -> Duration {
+        match self.questions().and_then(|engines| engines.session(target)) {
+            Some(session) => session.udp_silent_for.unwrap_or_default(),
+            None => self.choice_for(target).map_or(Duration::ZERO, |choice| choice.unanswered),
+        }
     }
 
     pub fn cut_off(&self) -> CutOff {

@@ -1,6 +1,7 @@
 //! Tests of the link in virtual time.
 
 mod network;
+mod session;
 
 use super::*;
 use arctic_core::model::Rng;
@@ -51,12 +52,12 @@ fn run_faults(seed: u64) -> Vec<(Mono, usize, Action)> {
             2 => network.forget(|_| true),
             3 => {
                 network.inbound[host] = kinds[below(3)];
-                network.forget(|path| *path == Path::Endpoint(endpoint(host)));
+                network.forget(|path| *path == ChannelPath::Endpoint(endpoint(host)));
             }
             _ if !network.relays.is_empty() => {
                 let number = below(network.relays.len());
                 network.relays[number] ^= true;
-                network.forget(|path| *path == Path::Relay(relay(number)));
+                network.forget(|path| *path == ChannelPath::Relay(relay(number)));
             }
             _ => {}
         }
@@ -66,7 +67,7 @@ fn run_faults(seed: u64) -> Vec<(Mono, usize, Action)> {
         let works = network.has_path() || network.works(SOURCE);
         assert_eq!([network.works(SOURCE), network.works(TARGET), !is_down(&network)], [works; 3], "{context}");
         for (host, link) in network.links.iter().enumerate().filter(|_| works) {
-            let is_direct = matches!(link.chosen(), Some((_, Path::Endpoint(_))));
+            let is_direct = matches!(link.chosen(), Some((_, ChannelPath::Endpoint(_))));
             assert_eq!(link.indirect_path().is_none(), is_direct, "{context}");
             assert_eq!(network.links[1 - host].is_closed_to_peer(), !is_direct, "{context}");
         }
@@ -74,7 +75,7 @@ fn run_faults(seed: u64) -> Vec<(Mono, usize, Action)> {
     network.run(secs(310));
     for host in [SOURCE, TARGET].into_iter().filter(|host| network.inbound[1 - host] == Inbound::Accept) {
         let path = network.links[host].chosen().map(|(_, path)| path.clone());
-        assert_eq!(path, Some(Path::Endpoint(endpoint(1 - host))), "seed {seed}: the best path is found");
+        assert_eq!(path, Some(ChannelPath::Endpoint(endpoint(1 - host))), "seed {seed}: the best path is found");
     }
     network.log
 }
@@ -117,10 +118,10 @@ fn a_host_behind_nat_is_reachable_within_5_s_of_a_restart_or_an_outage() {
 #[test]
 fn another_relay_takes_over_within_3_s() {
     let mut network = settled(ms(100), [Inbound::Drop; 2], 2);
-    let dead = usize::from(network.links[SOURCE].indirect_path() == Some(&Path::Relay(relay(1))));
+    let dead = usize::from(network.links[SOURCE].indirect_path() == Some(&ChannelPath::Relay(relay(1))));
     (network.has_traffic, network.relays[dead]) = (true, false);
     assert!(network.run_until(secs(3), |network| network.works(SOURCE)));
-    assert_eq!(network.links[SOURCE].indirect_path(), Some(&Path::Relay(relay(1 - dead))));
+    assert_eq!(network.links[SOURCE].indirect_path(), Some(&ChannelPath::Relay(relay(1 - dead))));
 }
 
 #[test]
@@ -130,7 +131,7 @@ fn an_idle_link_sends_no_probes_and_rarely_dials() {
     network.log.clear();
     network.run(secs(3600));
     let is_retry =
-        |action: &Action| matches!(action, Action::Dial(_, path) if *path == Path::Endpoint(endpoint(TARGET)));
+        |action: &Action| matches!(action, Action::Dial(_, path) if *path == ChannelPath::Endpoint(endpoint(TARGET)));
     assert!(network.log.iter().all(|(.., action)| is_retry(action)), "{:?}", network.log);
     assert_eq!(network.log.len(), 12);
 }
@@ -148,7 +149,7 @@ fn a_target_is_preferred_again_30_s_after_its_last_trouble() {
 /// Returns a link with one accepted channel, whose first probe has been echoed.
 fn accepted() -> (Link, ChannelId) {
     let (start, mut link) = (Mono::from_ms(0), Link::new(Mono::from_ms(0)));
-    let id = link.handle_accepted(None, start);
+    let id = link.handle_accepted(ChannelPath::Reverse, start);
     link.handle_echo(id, 0, start);
     link.set_target(true, start);
     (link, id)
@@ -159,14 +160,14 @@ fn a_pause_of_this_agent_is_no_silence_of_the_peer() {
     let (mut link, id) = accepted();
     link.handle_sent(id, Mono::from_ms(1000));
     link.handle_timeout(Mono::from_ms(21_000));
-    assert_eq!((link.state(), link.chosen()), (PathState::Up, Some((id, &Path::Reverse))));
+    assert_eq!((link.state(), link.chosen()), (PathState::Up, Some((id, &ChannelPath::Reverse))));
 }
 
 #[test]
 fn further_channels_of_the_peer_displace_neither_the_first_nor_fill_the_memory() {
     let (mut link, first) = accepted();
-    (0..100).for_each(|_| _ = link.handle_accepted(None, Mono::from_ms(1)));
-    assert_eq!((link.chosen(), link.channels.len()), (Some((first, &Path::Reverse)), ACCEPTED_MAX));
+    (0..100).for_each(|_| _ = link.handle_accepted(ChannelPath::Reverse, Mono::from_ms(1)));
+    assert_eq!((link.chosen(), link.channels.len()), (Some((first, &ChannelPath::Reverse)), ACCEPTED_MAX));
 }
 
 #[test]
@@ -174,10 +175,10 @@ fn an_echo_of_a_probe_that_was_never_sent_confirms_nothing() {
     let (mut link, id) = accepted();
     let now = Mono::from_ms(500);
     link.handle_echo(id, 500_000, now);
-    assert!(!link.is_confirmed(now));
+    assert!(link.channel_for(Need::Confirmed, now).is_none());
     link.request_probe(now);
     link.handle_echo(id, 500_000, now + ms(20));
-    assert!(link.is_confirmed(now) && link.round_trip() == Some(ms(20)));
+    assert!(link.channel_for(Need::Confirmed, now).is_some() && link.round_trip() == Some(ms(20)));
 }
 
 #[test]
@@ -185,7 +186,7 @@ fn a_channel_that_nothing_needs_is_closed_after_a_minute() {
     let (start, mut link) = (Mono::from_ms(0), Link::new(Mono::from_ms(0)));
     link.set_candidates(vec![endpoint(TARGET)], vec![], start);
     assert_eq!(link.poll_action(), None, "a link dials only when it is needed");
-    link.handle_call(true, start);
+    link.handle_call(Need::Any, start);
     let Some(Action::Dial(id, _)) = link.poll_action() else { panic!("a call makes the link dial") };
     link.handle_opened(id, start);
     link.handle_echo(id, 0, start);
@@ -197,13 +198,16 @@ fn a_channel_that_nothing_needs_is_closed_after_a_minute() {
 fn a_channel_through_a_restricted_member_serves_only_until_an_administrator_relays() {
     let (now, restricted, administrator) = (Mono::from_ms(1000), relay(0).restricted(), relay(1));
     let mut link = Link::new(now);
-    link.handle_accepted(Some(restricted), now);
+    link.handle_accepted(ChannelPath::Relay(restricted), now);
     assert_eq!(link.datagram_relay(), Some(restricted));
     link.set_candidates(vec![], vec![administrator], now);
     let dial = |action| if let Action::Dial(id, _) = action { Some(id) } else { None };
     let id = std::iter::from_fn(|| link.poll_action()).find_map(dial).expect("the link dials the administrator");
     link.handle_opened(id, now);
-    assert_eq!((link.chosen(), link.datagram_relay()), (Some((id, &Path::Relay(administrator))), Some(administrator)));
+    assert_eq!(
+        (link.chosen(), link.datagram_relay()),
+        (Some((id, &ChannelPath::Relay(administrator))), Some(administrator))
+    );
 }
 
 #[test]

@@ -1,6 +1,6 @@
 //! Two links in virtual time, with a model of the NATs, firewalls and relays between them.
 
-use crate::link::{Action, ChannelId, Link, PROBE_INTERVAL, Path};
+use crate::link::{Action, ChannelId, ChannelPath, Link, Need, PROBE_INTERVAL, SessionState};
 use arctic_core::{
     model::{Endpoint, Mono, PeerId},
     wire::channel::Probe,
@@ -46,7 +46,7 @@ enum Event {
 #[derive(Debug)]
 struct Wire {
     dialler: usize,
-    path: Path,
+    path: ChannelPath,
     /// The channel at each host, while that host knows it.
     ends: [Option<ChannelId>; 2],
     /// Whether a NAT or a relay on the way has forgotten the connection.
@@ -62,6 +62,8 @@ pub struct Network {
     /// Whether the hosts are cut off from everything.
     pub is_cut: bool,
     pub has_traffic: bool,
+    pub blocks_tcp: bool,
+    blocks_session: bool,
     /// Every action of both links.
     pub log: Vec<(Mono, usize, Action)>,
     wires: Vec<Wire>,
@@ -89,6 +91,8 @@ impl Network {
             relays: vec![true; relays],
             is_cut: false,
             has_traffic: false,
+            blocks_tcp: false,
+            blocks_session: false,
             log: Vec::new(),
             wires: Vec::new(),
             events: BTreeMap::new(),
@@ -121,12 +125,21 @@ impl Network {
     }
 
     /// Makes the network forget the connections that `is_hit` selects, as a NAT does when its address changes.
-    pub fn forget(&mut self, is_hit: impl Fn(&Path) -> bool) {
+    pub fn forget(&mut self, is_hit: impl Fn(&ChannelPath) -> bool) {
         self.wires.iter_mut().filter(|wire| is_hit(&wire.path)).for_each(|wire| wire.is_forgotten = true);
     }
 
-    fn carries(&self, path: &Path) -> bool {
-        !self.is_cut && (0..self.relays.len()).all(|n| self.relays[n] || *path != Path::Relay(relay(n)))
+    /// Puts the session between the hosts into a state, and tells both links.
+    pub fn set_session(&mut self, session: SessionState, is_bonded: bool) {
+        self.blocks_session = matches!(session, SessionState::Silent(_));
+        self.links.iter_mut().for_each(|link| link.set_session(session, is_bonded, self.now));
+    }
+
+    fn carries(&self, path: &ChannelPath) -> bool {
+        let is_blocked = if *path == ChannelPath::Session { self.blocks_session } else { self.blocks_tcp };
+        !self.is_cut
+            && !is_blocked
+            && (0..self.relays.len()).all(|n| self.relays[n] || *path != ChannelPath::Relay(relay(n)))
     }
 
     /// Returns whether any new connection between the hosts would succeed.
@@ -136,7 +149,7 @@ impl Network {
 
     /// Returns whether the channel that a host has chosen really reaches the other host.
     pub fn works(&self, host: usize) -> bool {
-        let chosen = self.links[host].chosen().map(|(id, _)| id);
+        let chosen = self.links[host].for_calls().map(|(id, _)| id);
         let wire = self.wires.iter().find(|wire| chosen.is_some() && wire.ends[host] == chosen);
         wire.is_some_and(|wire| wire.ends[1 - host].is_some() && !wire.is_forgotten && self.carries(&wire.path))
     }
@@ -171,7 +184,7 @@ impl Network {
     }
 
     fn begin_heartbeat(&mut self, host: usize) {
-        self.links[host].handle_call(true, self.now);
+        self.links[host].handle_call(Need::Any, self.now);
         self.waits_for_heartbeat[host] = true;
     }
 
@@ -184,7 +197,7 @@ impl Network {
     }
 
     fn act(&mut self, host: usize) {
-        if let Some((id, _)) = self.links[host].chosen().filter(|_| self.waits_for_heartbeat[host]) {
+        if let Some((id, _)) = self.links[host].for_calls().filter(|_| self.waits_for_heartbeat[host]) {
             self.waits_for_heartbeat[host] = false;
             self.links[host].handle_sent(id, self.now);
             self.send(self.wire_of(host, id).unwrap(), host, Message::Request);
@@ -224,7 +237,11 @@ impl Network {
             }
             Event::Syn(wire, began) => {
                 let Wire { dialler, path, .. } = &self.wires[wire];
-                let inbound = if matches!(path, Path::Relay(_)) { Inbound::Accept } else { self.inbound[1 - dialler] };
+                let inbound = if matches!(path, ChannelPath::Relay(_) | ChannelPath::Session) {
+                    Inbound::Accept
+                } else {
+                    self.inbound[1 - dialler]
+                };
                 match if self.carries(path) { inbound } else { Inbound::Drop } {
                     Inbound::Accept => self.after(2 * self.round_trip, Event::Connected(wire)),
                     Inbound::Refuse => self.after(self.round_trip, Event::Failed(wire)),
@@ -235,9 +252,9 @@ impl Network {
             Event::Connected(wire) => {
                 let Wire { dialler, path, ends, is_forgotten } = &mut self.wires[wire];
                 let Some(id) = ends[*dialler] else { return };
-                let relay = if let Path::Relay(relay) = path { Some(*relay) } else { None };
+                let seen = if matches!(path, ChannelPath::Endpoint(_)) { ChannelPath::Reverse } else { path.clone() };
                 (ends[1 - *dialler], *is_forgotten) =
-                    (Some(self.links[1 - *dialler].handle_accepted(relay, now)), false);
+                    (Some(self.links[1 - *dialler].handle_accepted(seen, now)), false);
                 self.links[*dialler].handle_opened(id, now);
             }
             Event::Failed(wire) => {

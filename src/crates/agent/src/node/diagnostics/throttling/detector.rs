@@ -22,6 +22,8 @@ const SIMILAR_RATIO: f64 = 3.0;
 /// A limit is rechecked only when flows have carried this many bytes between two samples, so that the keepalives of
 /// idle flows cause no test data.
 const ACTIVE_BYTES: u64 = 16 << 10;
+/// Every suspect rate delivers at least this many bytes between two samples.
+const TRANSFER_BYTES: u64 = 4 << 10;
 /// TCP waits in a queue if the median of its last `SAMPLES_MIN` RTTs exceeds its lowest RTT by this much.
 const QUEUE_DELAY: Duration = Duration::from_millis(20);
 /// While TCP waits in a queue, a comparison starts only after `kcp` has delivered this many bytes. Such a queue suggests
@@ -114,6 +116,9 @@ pub(super) struct Detector {
     recheck: Backoff,
     /// The bytes of flows over `tcp` at the last sample, in both directions together.
     tcp_bytes: u64,
+    /// The same for `kcp`, and whether they had grown as in a transfer.
+    kcp_bytes: u64,
+    sees_transfer: bool,
     /// The latest RTTs of the link's channel, which goes over TCP, and the lowest of all.
     tcp_round_trips: VecDeque<Duration>,
     lowest_tcp_round_trip: Option<Duration>,
@@ -122,6 +127,11 @@ pub(super) struct Detector {
 impl Detector {
     pub fn throttle(&self) -> Option<Throttle> {
         self.throttle
+    }
+
+    /// Returns whether `kcp` carries a transfer, during which the detector needs fresh RTTs of TCP.
+    pub fn sees_transfer(&self) -> bool {
+        self.sees_transfer
     }
 
     pub fn handle_tcp_round_trip(&mut self, sample: Duration) {
@@ -139,6 +149,8 @@ impl Detector {
     /// the rate in bytes per second that the bandwidth limits of the services allow.
     pub fn handle_sample(&mut self, now: Mono, delivered: [Delivered; 2], allowed: f64) -> Option<Comparison> {
         let round_trip = delivered[0].round_trip;
+        let kcp_bytes = delivered[0].kcp + delivered[1].kcp;
+        self.sees_transfer = std::mem::replace(&mut self.kcp_bytes, kcp_bytes).abs_diff(kcp_bytes) >= TRANSFER_BYTES;
         let tcp_bytes = delivered[0].tcp + delivered[1].tcp;
         let is_active = std::mem::replace(&mut self.tcp_bytes, tcp_bytes).abs_diff(tcp_bytes) >= ACTIVE_BYTES;
         if let Some(throttle) = self.throttle {
@@ -161,6 +173,7 @@ impl Detector {
 
     /// Discards the recent samples, because test data or a gap has made them useless.
     pub fn handle_interruption(&mut self) {
+        self.sees_transfer = false;
         self.directions.iter_mut().for_each(Direction::forget_samples);
     }
 

@@ -89,7 +89,16 @@ impl ThrottleWatcher {
 
     /// Gives the detector a sample, and runs a comparison if it asks for one.
     async fn examine(&self, engine: &dyn Questions, peer: PeerId, allowed: f64, detector: &mut Detector) {
-        if let Some(round_trip) = self.reachability.view(peer).round_trip {
+        let round_trip = match self.reachability.links.get(peer) {
+            Some(link) => {
+                if detector.sees_transfer() {
+                    link.update(|state, now| state.machine.request_probe(now));
+                }
+                link.read(|state| state.machine.tcp_round_trip())
+            }
+            None => self.reachability.view(peer).round_trip,
+        };
+        if let Some(round_trip) = round_trip {
             detector.handle_tcp_round_trip(round_trip);
         }
         let matters = engine.choice(peer).is_some_and(|now| now.transport == Transport::Kcp || now.throttle.is_some());

@@ -82,7 +82,7 @@ impl Predecessors {
         self.0.get().into_iter().flatten().copied()
     }
 
-    pub(super) fn still_running(&self) -> Vec<u32> {
+    pub fn still_running(&self) -> Vec<u32> {
         self.pids().filter(|pid| Other::reach(*pid).is_ok()).collect()
     }
 

@@ -169,6 +169,10 @@ impl OldProcess {
         if let Some(engines) = engines {
             engines.shutdown().await;
         }
+        if outcome.is_ok() {
+            self.engines.relayed_flows.close();
+            stop.run_until_cancelled(self.engines.relayed_flows.wait()).await;
+        }
         outcome
     }
 

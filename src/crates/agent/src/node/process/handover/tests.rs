@@ -84,6 +84,7 @@ impl RunningEngines for RecordingEngines {
 struct Agent {
     process: Arc<OldProcess>,
     engines: RecordingEngines,
+    relayed_flows: tokio_util::task::TaskTracker,
     stop: CancellationToken,
     running: JoinHandle<Result<(), RunError>>,
     _dir: TempDir,
@@ -94,9 +95,10 @@ impl Agent {
         let (engines, stop) = (RecordingEngines::default(), CancellationToken::new());
         let (node, _dir) = member_with_engines(engines.clone()).await;
         let process = Arc::new(OldProcess::new(&node.inner.shared, &node.inner.predecessors, |_| {}));
+        let relayed_flows = node.inner.shared.engines.relayed_flows.clone();
         let running = tokio::spawn(node.run(None, stop.clone()));
         engines.started.notified().await;
-        Self { process, engines, stop, running, _dir }
+        Self { process, engines, relayed_flows, stop, running, _dir }
     }
 
     fn connect(&self) -> Caller {
@@ -160,6 +162,22 @@ async fn the_old_engines_drain_once_the_new_process_serves() {
         });
         assert_eq!((outcome, agent.calls()), (Ok(()), vec!["retire", drain, "shut down"]));
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_old_process_stays_until_the_flows_that_it_relays_have_ended() {
+    let mut agent = Agent::start().await;
+    let mut successor = agent.connect();
+    agent.retire(&mut successor).await;
+    let flow = agent.relayed_flows.token();
+    let draining = async { (agent.process.drain(agent.stop.clone()).await, agent.relayed_flows.len()) };
+    let (outcome, ()) = tokio::join!(draining, async {
+        successor.answer().await;
+        successor.call("serves").await;
+        tokio::time::sleep(10 * ABANDONED_AFTER).await;
+        drop(flow);
+    });
+    assert_eq!(outcome, (Ok(()), 0));
 }
 
 #[tokio::test(start_paused = true)]
