@@ -146,7 +146,9 @@ pub mod dataplane {
         Called, Counters, Engine, EngineError, LinuxEngines, Refusal, ServiceCounters, TunnelRefusal, examine_answers,
     };
     pub mod iptun {
-        pub use arctic_dataplane::iptun::{Gate, INNER_MTU, Outbox, Passed, Received, Sessions, Stop, TunnelRefusal};
+        #[cfg(feature = "compat")]
+        pub use arctic_compat::iptun::{Outbox, Received, Sessions};
+        pub use arctic_transport::iptun::{Gate, INNER_MTU, Passed, Stop, TunnelRefusal};
     }
 }
 
@@ -188,27 +190,30 @@ pub mod handshake {
 
 /// The state machines of the IP tunnel.
 pub mod iptun {
+    #[cfg(feature = "compat")]
+    pub use arctic_compat::iptun::{Outbox, Received, Sessions};
     pub use arctic_transport::Way;
-    pub use arctic_transport::iptun::{
-        Denied, Gate, INNER_MTU, Outbox, Passed, Received, Sessions, Stop, TunnelRefusal,
-    };
+    pub use arctic_transport::iptun::{Denied, Gate, INNER_MTU, Passed, Stop, TunnelRefusal};
     pub mod flows {
         pub use arctic_transport::iptun::flows::FlowKey;
     }
     pub mod gate {
         pub use arctic_transport::iptun::gate::{Denied, Forbids, Gate, Passed, Stop, TunnelRefusal};
     }
+    #[cfg(feature = "compat")]
     pub mod outbox {
-        pub use arctic_transport::iptun::outbox::{Envelope, Outbox};
+        pub use arctic_compat::iptun::outbox::{Envelope, Outbox};
     }
     pub mod packet {
         pub use arctic_transport::iptun::packet::{Ecn, End, Header, Part, Role, too_big};
     }
+    #[cfg(feature = "compat")]
     pub mod paths {
-        pub use arctic_transport::iptun::paths::{Path, Port};
+        pub use arctic_compat::iptun::paths::{Path, Port};
     }
+    #[cfg(feature = "compat")]
     pub mod sessions {
-        pub use arctic_transport::iptun::sessions::{Answer, PathState, Received, Sessions};
+        pub use arctic_compat::iptun::sessions::{Answer, PathState, Received, Sessions};
     }
     pub mod train {
         pub use arctic_transport::iptun::train::{FRAME_MAX_BYTES, Pieces, Trains};
@@ -287,7 +292,7 @@ pub mod node {
         IdentityError, Invited, LockOptions, LockView, LogFormat, MAYBE_DONE_HINT, Measured, NewEvent, News, Node,
         Numbered, OfferStatus, OnStop, PathPerf, PeerAnswer, PeerCall, PeerHealth, PerfOptions, Plane, RecoveryToken,
         RunError, SETTINGS, SWITCHED_PROTOCOL, SeenOffer, StartError, Switched, SyncOutcome, check_data_dir,
-        clear_kernel_state, is_public_address, lock_data_dir, made_in, notify_stopping, stored_membership,
+        clear_kernel_state, event_types, is_public_address, lock_data_dir, made_in, notify_stopping, stored_membership,
     };
     /// Backups of one host.
     pub mod backup {

@@ -1,6 +1,6 @@
 //! Resolves the endpoints of peers to IP addresses, for every transport.
 
-pub(crate) use arctic_transport::kcp::endpoint::switch_tag;
+pub(crate) use arctic_compat::kcp::endpoint::switch_tag;
 
 use arctic_core::{
     model::{Endpoint, PeerId},

@@ -48,17 +48,12 @@ mod timing;
 mod traversal;
 mod tunnel;
 
+pub use arctic_transport::iptun::TunnelRefusal;
 pub use diagnostics::Called;
 pub use engine::{
     Engine, EngineError,
     linux::{LinuxEngines, examine_answers},
 };
-pub use iptun::TunnelRefusal;
 pub use stats::{Counters, Refusal, ServiceCounters};
 #[cfg(feature = "fuzzing")]
 pub use tcp::tls::records::fuzzing;
-
-/// The state machines of the IP tunnel.
-pub mod iptun {
-    pub use arctic_transport::iptun::{Gate, INNER_MTU, Outbox, Passed, Received, Sessions, Stop, TunnelRefusal};
-}

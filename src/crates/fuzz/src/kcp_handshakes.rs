@@ -1,14 +1,14 @@
 //! Fuzzes the `kcp` state machine, which both accepts and opens sessions, with handshake messages and packet headers.
 
 use crate::{Target, key, peer_id, rng, steps};
+use arctic_compat::kcp::{
+    endpoint::{Endpoint, Event, Reject},
+    fuzzing::Peer,
+};
 use arctic_core::model::Mono;
 use arctic_transport::{
     budget::Budget,
-    kcp::{
-        COMMON_MTU_BYTES, MTU_BYTES,
-        endpoint::{Endpoint, Event, Reject},
-        fuzzing::Peer,
-    },
+    kcp::{COMMON_MTU_BYTES, MTU_BYTES},
 };
 use std::{
     net::{IpAddr, Ipv4Addr, SocketAddr},

@@ -1,14 +1,14 @@
 //! Fuzzes a relay and a peer with the datagrams of NAT traversal.
 
 use crate::{Target, key, peer_id, rng, steps};
-use arctic_core::model::Mono;
-use arctic_transport::{
+use arctic_compat::{
     kcp::connection::NetworkPath,
     traversal::{
         Action, Member, Paths, Relay, TICK,
         wire::{Kind, Message, PairKeys, Subject, Token},
     },
 };
+use arctic_core::model::Mono;
 use std::net::SocketAddr;
 
 pub const TARGET: Target = Target { run, seeds };

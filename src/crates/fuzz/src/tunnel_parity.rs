@@ -2,8 +2,8 @@
 //! traffic that loses packets.
 
 use crate::{Target, steps};
+use arctic_compat::iptun::fuzzing::RepairEnd;
 use arctic_core::model::Mono;
-use arctic_transport::iptun::fuzzing::RepairEnd;
 use std::{
     collections::{BTreeMap, BTreeSet},
     time::Duration,

@@ -1,14 +1,12 @@
 //! Fuzzes the sessions of the IP tunnel with the four WireGuard message types.
 
 use crate::{Target, key, peer_id, rng, steps};
+use arctic_compat::iptun::{Outbox, Received, Sessions, fuzzing::WireGuardPeer};
 use arctic_core::{
     model::{DataPorts, Mono, UnixTime},
     routing::PeerPath,
 };
-use arctic_transport::{
-    Way,
-    iptun::{INNER_MTU, Outbox, Received, Sessions, fuzzing::WireGuardPeer},
-};
+use arctic_transport::{Way, iptun::INNER_MTU};
 use std::{
     net::{IpAddr, Ipv4Addr, SocketAddr},
     time::Duration,

@@ -4,6 +4,8 @@
 
 #![expect(clippy::disallowed_methods, reason = "`print_cost` measures real time")]
 
+pub mod packets;
+
 use std::{
     alloc::{GlobalAlloc, Layout, System},
     cell::Cell,

@@ -1,5 +1,5 @@
-//! The two protocols that carry user traffic over UDP: [`kcp`] for TCP streams, and [`iptun`] for all other packets.
-//! [`traversal`] finds a UDP path for both between two peers that are behind NAT.
+//! The protocol that carries user traffic between two peers. [`session`] has its keys and paths, [`kcp`] turns streams
+//! and IP packets into its packets, and [`iptun`] decides which IP packets may pass.
 //!
 //! This crate does no I/O. Datagrams, time and randomness are arguments, so it can be tested, fuzzed and benchmarked without
 //! sockets or a runtime. `arctic-dataplane` drives it on a real host.
@@ -7,15 +7,12 @@
 #![forbid(unsafe_code)]
 
 pub mod budget;
-mod handshake_filter;
 pub mod iptun;
 pub mod kcp;
-mod liveness;
 pub mod noise;
 pub mod recent;
-mod replay;
+pub mod replay;
 pub mod session;
-pub mod traversal;
 
 pub use arctic_core::model::Way;
 

@@ -12,14 +12,14 @@ use snow::{
 use x25519_dalek::{PublicKey, StaticSecret};
 use zeroize::Zeroizing;
 
-pub(super) const KEY_BYTES: usize = 32;
+pub const KEY_BYTES: usize = 32;
 pub type StaticKey = [u8; KEY_BYTES];
 /// The size of the authentication tag that follows a ciphertext.
 pub const TAG_BYTES: usize = 16;
 
 /// Returns a Noise builder for one handshake. `rng` generates the ephemeral key, so it must be cryptographically
 /// secure.
-pub(super) fn builder<'a>(pattern: &str, prologue: &'a [u8], secret: &'a StaticSecret, rng: &mut Rng) -> Builder<'a> {
+pub fn builder<'a>(pattern: &str, prologue: &'a [u8], secret: &'a StaticSecret, rng: &mut Rng) -> Builder<'a> {
     let params = pattern.parse().expect("the Noise pattern name is valid");
     Builder::with_resolver(params, Box::new(Primitives(rng.secret())))
         .prologue(prologue)
@@ -28,11 +28,7 @@ pub(super) fn builder<'a>(pattern: &str, prologue: &'a [u8], secret: &'a StaticS
 }
 
 /// Appends the handshake message that `write` produces. Returns `None` unless it is exactly `length` bytes long.
-pub(super) fn append(
-    out: &mut Vec<u8>,
-    length: usize,
-    write: impl FnOnce(&mut [u8]) -> Result<usize, Error>,
-) -> Option<()> {
+pub fn append(out: &mut Vec<u8>, length: usize, write: impl FnOnce(&mut [u8]) -> Result<usize, Error>) -> Option<()> {
     let start = out.len();
     out.resize(start + length, 0);
     (write(&mut out[start..]).ok()? == length).then_some(())
@@ -86,7 +82,6 @@ impl Keys {
         self.opening.open_in_place((self.nonce)(number), Aad::empty(), sealed).ok()
     }
 
-    #[cfg(test)]
     pub fn is_aes(&self) -> bool {
         self.sealing.algorithm() == &AES_256_GCM
     }

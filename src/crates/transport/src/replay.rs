@@ -10,6 +10,12 @@ pub struct Replay {
     bits: Box<[u64; WORDS]>,
 }
 
+impl Default for Replay {
+    fn default() -> Self {
+        Self::new()
+    }
+}
+
 impl Replay {
     pub fn new() -> Self {
         Self { next: 0, bits: Box::new([0; WORDS]) }

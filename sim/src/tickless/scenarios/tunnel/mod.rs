@@ -8,9 +8,13 @@ mod packet;
 mod peer;
 mod witness;
 
-use super::{super::world::World, stage::RunConfig, stage::Stage};
+use super::{
+    super::world::World,
+    stage::{RunConfig, Stage},
+};
+use arctic_compat::iptun::Outbox;
 use arctic_core::model::Mono;
-use arctic_transport::{Way, iptun::Outbox};
+use arctic_transport::Way;
 use packet::{REQUEST_PORTS, client, server};
 use peer::{EXIT, PEERS, PORT, Peer, Taken, home, peer_id};
 use std::{

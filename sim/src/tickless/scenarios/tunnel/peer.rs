@@ -2,6 +2,7 @@
 //! (`Sessions`) as `dataplane::iptun` does.
 
 use super::super::super::world::derive;
+use arctic_compat::iptun::{Outbox, Received, Sessions};
 use arctic_core::{
     model::{
         DataPorts, Endpoint, Mono, PeerId, Rng, Route, Service, ServiceBody, ServiceId, SigningKey, Transport, UnixTime,
@@ -10,7 +11,7 @@ use arctic_core::{
 };
 use arctic_transport::{
     Way,
-    iptun::{Gate, INNER_MTU, Outbox, Passed, Received, Sessions, Stop},
+    iptun::{Gate, INNER_MTU, Passed, Stop},
 };
 use std::{
     collections::BTreeMap,

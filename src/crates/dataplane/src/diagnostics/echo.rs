@@ -16,7 +16,7 @@ use arctic_core::{
 };
 use arctic_host::env::{BoxStream, Echo, EchoError};
 use arctic_linux::sockets;
-use arctic_transport::kcp::session::PacketCounts;
+use arctic_transport::kcp::PacketCounts;
 use std::{
     collections::BTreeMap,
     io,

@@ -13,12 +13,12 @@ use crate::{
     lifecycle::{Lifecycle, Phase},
     stats::{Counters, Refusal},
 };
-use arctic_core::model::{Mono, PeerId};
-use arctic_transport::{
-    Way,
+use arctic_compat::{
     kcp::{connection::NetworkPath, endpoint::Reject},
     traversal::wire::Kind,
 };
+use arctic_core::model::{Mono, PeerId};
+use arctic_transport::Way;
 use std::{net::SocketAddr, pin::pin, sync::Arc};
 use tokio::{task::yield_now, time::sleep_until};
 

@@ -8,8 +8,8 @@ use super::{
     shared::Shared,
 };
 use crate::lifecycle::Phase;
+use arctic_compat::kcp::{connection::NetworkPath, handshake::SessionId};
 use arctic_host::env::BoxStream;
-use arctic_transport::kcp::{connection::NetworkPath, handshake::SessionId};
 use std::{collections::BTreeSet, io, time::Duration};
 use tokio::{
     io::{AsyncWriteExt, BufReader, split},

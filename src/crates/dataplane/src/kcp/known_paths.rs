@@ -1,9 +1,10 @@
 //! Saves the rates of paths in a file, so that the first flows after a restart begin near their path's rate (RFC 9959).
 
+use arctic_compat::kcp::KnownPaths;
 use arctic_core::model::{Mono, UnixTime, X25519Public};
 use arctic_transport::{
     Role,
-    kcp::{KnownPaths, RATE_LIFETIME, SavedRate},
+    kcp::{RATE_LIFETIME, SavedRate},
 };
 use serde::{Deserialize, Serialize};
 use std::{fs, io, net::IpAddr, path::Path, time::Duration};

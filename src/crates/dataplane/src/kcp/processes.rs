@@ -1,6 +1,6 @@
 //! The message queues between the old and new agent processes of this host during a reload, and the messages in them.
 
-use arctic_transport::kcp::{connection::NetworkPath, handshake::SessionId};
+use arctic_compat::kcp::{connection::NetworkPath, handshake::SessionId};
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
     io,

@@ -17,18 +17,13 @@ use crate::{
     stats::{Counters, Refusal},
     traversal::Traversal,
 };
+use arctic_compat::{kcp::endpoint::Endpoint, traversal::Relay};
 use arctic_core::{
     model::{Mono, PeerId, Rng, Transport},
     routing::{Forwarding, PeerPath},
 };
 use arctic_host::env::{Clock, Detours, EngineSetup, SystemClock, UsageSource};
-use arctic_transport::{
-    Instance,
-    budget::Budget,
-    kcp::{endpoint::Endpoint, session::PacketCounts},
-    noise::StaticKey,
-    traversal::Relay,
-};
+use arctic_transport::{Instance, budget::Budget, kcp::PacketCounts, noise::StaticKey};
 use std::{
     collections::BTreeSet,
     future::ready,
@@ -159,7 +154,7 @@ impl Kcp {
             unanswered: blocked.unwrap_or(connection.unanswered(now)),
             is_blocked: blocked.is_some(),
             bypasses_relay: self.traversal.route(connection.peer).is_some_and(|route| !route.is_relayed),
-            is_bonded: session.is_bonded(),
+            is_bonded: false,
             acknowledged_bytes: session.acknowledged_bytes,
             received_bytes: session.received_bytes,
         })
@@ -182,10 +177,7 @@ impl Kcp {
     pub fn path(&self, key: &StaticKey) -> Option<(SocketAddr, u32)> {
         let state = self.shared.lock();
         let secured = state.endpoint.connection(key)?.secured()?;
-        Some((
-            secured.bonded_path().unwrap_or(secured.path).remote,
-            u32::try_from(secured.session.datagram_max()).ok()?,
-        ))
+        Some((secured.path.remote, u32::try_from(secured.session.datagram_max()).ok()?))
     }
 
     /// Starts a kcp session with a peer for a probe or an API call, unless one is already established. The peer need
@@ -283,7 +275,7 @@ impl Kcp {
             Some(s.source).filter(|source| self.detours.keeps_open(*source)).into_iter().collect()
         });
         let called = snapshot.peers.keys().copied().filter(|peer| self.called.holds(peer));
-        let others: BTreeSet<PeerId> = others.chain(called).chain(self.witnesses(snapshot)).collect();
+        let others: BTreeSet<PeerId> = others.chain(called).collect();
         let paths = || snapshot.peers.iter().filter(|(peer, _)| others.contains(peer));
         let wanted: BTreeSet<StaticKey> = paths().map(|(_, path)| path.x25519_key.0).collect();
         let by_kcp = snapshot.services.values().filter(|s| s.source == self.local && s.transport == Transport::Kcp);

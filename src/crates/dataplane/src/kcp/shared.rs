@@ -2,16 +2,15 @@
 //! of all streams.
 
 use super::{bridges::Bridge, processes::Others};
-use arctic_core::model::{Mono, PeerId, lock};
-use arctic_transport::{
+use arctic_compat::{
     kcp::{
         connection::Connection,
         endpoint::{Endpoint, Event, Handle},
-        frame::StreamId,
-        session::StreamEvent,
     },
     traversal::Relay,
 };
+use arctic_core::model::{Mono, PeerId, lock};
+use arctic_transport::kcp::{StreamEvent, frame::StreamId};
 use smallvec::SmallVec;
 use std::{
     collections::{BTreeMap, BTreeSet},

@@ -1,11 +1,11 @@
 //! The UDP sockets of the kcp transport, which send and receive datagrams in batches.
 
 use super::shared::Shared;
+use arctic_compat::{kcp::connection::NetworkPath, traversal::wire::Kind};
 use arctic_linux::datagram::{Buffers, Datagrams};
 use arctic_transport::{
     Way,
-    kcp::{BASE_MTU_BYTES, COMMON_MTU_BYTES, MTU_BYTES, connection::NetworkPath},
-    traversal::wire::Kind,
+    kcp::{BASE_MTU_BYTES, COMMON_MTU_BYTES, MTU_BYTES},
 };
 use std::{io, net::UdpSocket};
 

@@ -5,13 +5,13 @@ use crate::{
     buffers::{READ_BYTES, with_plain},
     stream::{Carrier, RoundTrip},
 };
+use arctic_compat::kcp::endpoint::Handle;
 use arctic_core::model::{Mono, Transport};
 use arctic_transport::{
     Instance,
     kcp::{
-        endpoint::Handle,
+        Multiplexer, Progress,
         frame::{End, StreamId},
-        session::{Progress, Session},
     },
 };
 use std::{
@@ -41,7 +41,7 @@ impl KcpStream {
 
 impl View {
     /// Runs `work` on the stream's session, if the session still exists.
-    fn with_session<T>(&self, work: impl FnOnce(&mut Session) -> T) -> Option<T> {
+    fn with_session<T>(&self, work: impl FnOnce(&mut Multiplexer) -> T) -> Option<T> {
         self.shared.run_for(self.session, |state| state.endpoint.session(self.session).map(work))
     }
 
@@ -51,7 +51,7 @@ impl View {
         &self,
         cx: &mut Context<'_>,
         slot: impl FnOnce(&mut Wakers) -> &mut Option<Waker>,
-        work: impl FnOnce(&mut Session, Mono) -> Progress,
+        work: impl FnOnce(&mut Multiplexer, Mono) -> Progress,
     ) -> Poll<io::Result<Progress>> {
         let now = self.shared.now();
         let progress = self.shared.run_for(self.session, |state| {
@@ -75,7 +75,7 @@ impl View {
     }
 
     fn poll_read(&self, cx: &mut Context<'_>, mut out: &mut [u8]) -> Poll<io::Result<usize>> {
-        let read = |session: &mut Session, now| session.read(now, self.stream, out.len(), &mut out);
+        let read = |session: &mut Multiplexer, now| session.read(now, self.stream, out.len(), &mut out);
         Poll::Ready(match ready!(self.with(cx, |w| &mut w.reader, read))? {
             Progress::Moved(n) => Ok(n),
             Progress::Ended(End::Finished) => Ok(0),
@@ -173,7 +173,7 @@ impl Carrier for KcpStream {
     fn failed(&self) -> impl Future<Output = ()> + Send + 'static {
         let view = self.0.clone();
         poll_fn(move |cx| {
-            let check = |session: &mut Session, _| match session.is_reset(view.stream) {
+            let check = |session: &mut Multiplexer, _| match session.is_reset(view.stream) {
                 true => Progress::Reset { untouched: false },
                 false => Progress::Blocked,
             };

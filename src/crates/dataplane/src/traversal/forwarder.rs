@@ -5,6 +5,7 @@ use crate::{
     addresses::{self, switch_tag},
     lifecycle::Phase,
 };
+use arctic_compat::traversal::{Action, Member, Paths, TICK, wire::Kind};
 use arctic_core::{
     model::{Mono, PeerId, Rng, Usage, lock},
     routing::PeerPath,
@@ -15,10 +16,7 @@ use arctic_linux::{
     datagram::{Buffers, Datagrams, Way},
     sockets,
 };
-use arctic_transport::{
-    noise::StaticKey,
-    traversal::{Action, Member, Paths, TICK, wire::Kind},
-};
+use arctic_transport::noise::StaticKey;
 use std::{
     collections::BTreeMap,
     io,

@@ -12,12 +12,13 @@ use crate::{
     lifecycle::{Lifecycle, Phase},
     snapshots::Snapshots,
 };
+use arctic_compat::traversal::Route;
 use arctic_core::{
     model::{DataPorts, PeerId, SigningKey, lock},
     wire::detour::DatagramPort,
 };
 use arctic_host::env::{Detours, UsageMeter};
-use arctic_transport::{kcp::COMMON_MTU_BYTES, traversal::Route};
+use arctic_transport::kcp::COMMON_MTU_BYTES;
 use forwarder::Forwarder;
 use std::{
     collections::{BTreeMap, BTreeSet},

@@ -14,6 +14,11 @@ use crate::{
     stats::{Counters, Refusal, ServiceCounters},
     traversal::Traversal,
 };
+use arctic_compat::iptun::{
+    outbox::Outbox,
+    paths::{Path, Port},
+    sessions::{Received, Sessions},
+};
 use arctic_core::{
     model::{Mono, PeerId, Rng, ServiceId, SigningKey},
     routing::Forwarding,
@@ -28,10 +33,7 @@ use arctic_linux::{
 use arctic_transport::iptun::{
     INNER_MTU, TunnelRefusal,
     gate::{Gate, Passed, Stop},
-    outbox::Outbox,
     packet::{Ecn, End, Header, Role, too_big},
-    paths::{Path, Port},
-    sessions::{Received, Sessions},
     train::{FRAME_MAX_BYTES, Pieces, Trains},
 };
 use std::{

@@ -1,10 +1,10 @@
 //! The IP tunnel's UDP sockets: the main one, and a spare one on a random port that exists only while it is of use.
 
-use arctic_linux::{datagram::Datagrams, sockets};
-use arctic_transport::iptun::{
+use arctic_compat::iptun::{
     outbox::Envelope,
     paths::{Path, Port},
 };
+use arctic_linux::{datagram::Datagrams, sockets};
 use std::{future::pending, io, time::Duration};
 use tokio::time::Instant;
 

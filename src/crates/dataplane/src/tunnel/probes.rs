@@ -2,13 +2,13 @@
 //! [`Probes`] answers in the tunnel's task.
 
 use crate::traversal::DATAGRAM_MAX_BYTES;
-use arctic_core::model::{Mono, PeerId};
-use arctic_host::env::{Echo, EchoError, TunnelLoss, TunnelMtu};
-use arctic_linux::datagram::path_mtu;
-use arctic_transport::iptun::{
+use arctic_compat::iptun::{
     Outbox,
     sessions::{Answer, PathState, Sessions},
 };
+use arctic_core::model::{Mono, PeerId};
+use arctic_host::env::{Echo, EchoError, TunnelLoss, TunnelMtu};
+use arctic_linux::datagram::path_mtu;
 use std::{collections::BTreeMap, net::SocketAddr, time::Duration};
 use tokio::{
     sync::{mpsc, oneshot},

@@ -1,25 +1,13 @@
-//! Tests that connect the tunnel's state machines to each other, without a kernel.
+//! Tests that connect the gates of several peers to each other, without a kernel.
 
-mod congestion;
 mod costs;
-mod mtu;
-mod network;
-mod paths;
 mod policy;
-mod repair;
-mod timers;
-mod wire;
 
 use super::{
-    INNER_MTU,
     flows::{Aliases, Flow, FlowKey, Flows, MAX_ALIASES_PER_PEER, MAX_FLOWS, is_alias},
     gate::{Gate, Stop, TunnelRefusal},
-    outbox::Outbox,
     packet::{End, Header, too_big},
-    paths::SILENT_TICKS,
-    sessions::{Received, Sessions},
 };
-use crate::Way;
 use arctic_core::{
     model::{
         DataPorts, Endpoint, Mono, PeerId, Rng, Route, Service, ServiceBody, ServiceId, SigningKey, Transport, UnixTime,
@@ -27,6 +15,7 @@ use arctic_core::{
     routing::{ForwardedService, Forwarding, PeerPath},
     wire::ip::{ICMP, ICMP_V6, UDP},
 };
+use arctic_testing::packets::{checksums_hold, ip, ones, packet, transport_sum, udp};
 use proptest::prelude::*;
 use std::{
     collections::BTreeMap,
@@ -36,10 +25,6 @@ use std::{
 };
 
 const GRE: u8 = 47;
-
-fn ip(text: &str) -> IpAddr {
-    text.parse().unwrap()
-}
 
 fn id(n: u8) -> PeerId {
     PeerId::mint(UnixTime::from_ms(1), &mut Rng::from_seed([n; 32]))
@@ -56,52 +41,6 @@ fn path(n: u8) -> PeerPath {
         endpoints: vec![Endpoint::new(&format!("192.0.2.{n}"), 8080).unwrap()],
         data_ports: DataPorts::default(),
     }
-}
-
-/// Returns the simulated wall-clock time.
-fn wall(now: Mono) -> UnixTime {
-    UnixTime::from_secs(1_800_000_000).plus(now.since_start())
-}
-
-/// Creates the WireGuard session table of test peer `own`, which knows peer `other` and its address.
-fn sessions(own: u8, other: u8, now: Mono, wall: UnixTime) -> Sessions {
-    let mut seed = [own; 32];
-    seed[..8].copy_from_slice(&wall.as_ms().to_be_bytes());
-    let mut sessions = Sessions::new(&key(own), INNER_MTU, Rng::from_seed(seed), now, wall);
-    sessions.follow(&BTreeMap::from([(id(other), path(other))]));
-    sessions.set_addresses(id(other), vec![ip(&format!("192.0.2.{other}"))], now, &mut Outbox::default());
-    sessions
-}
-
-#[derive(Debug, Clone)]
-struct Outgoing {
-    way: Way,
-    datagram: Vec<u8>,
-}
-
-/// Runs `work` and returns the datagrams that it sends.
-fn sent<T>(work: impl FnOnce(&mut Outbox) -> T) -> Vec<Outgoing> {
-    let mut out = Outbox::default();
-    work(&mut out);
-    out.datagrams().map(|(way, datagram)| Outgoing { way, datagram: datagram.to_vec() }).collect()
-}
-
-/// The result of delivering a datagram.
-#[derive(Debug)]
-struct Arrival {
-    is_refused: bool,
-    packet: Option<Vec<u8>>,
-    answers: Vec<Outgoing>,
-}
-
-fn arrive(at: &mut Sessions, from: Way, datagram: &[u8], now: Mono) -> Arrival {
-    let (mut is_refused, mut packet) = (false, None);
-    let answers = sent(|out| match at.receive(from, &mut datagram.to_vec(), now, out) {
-        Received::Packet(_, opened) => packet = Some(opened.to_vec()),
-        Received::Refused => is_refused = true,
-        Received::Handled => {}
-    });
-    Arrival { is_refused, packet, answers }
 }
 
 /// Builds the services and routes as test peer `local` sees them. All `peers` know each other, and each of `sources`
@@ -196,73 +135,6 @@ impl Three {
 
 fn refused(reason: TunnelRefusal) -> impl Fn(&Stop) -> bool {
     move |stop| matches!(stop, Stop::Refused { reason: found, .. } if *found == reason)
-}
-
-/// Builds an IP packet with correct checksums. `payload` includes the layer 4 header.
-fn packet(protocol: u8, source: IpAddr, dest: IpAddr, payload: &[u8]) -> Vec<u8> {
-    let mut packet = match (source, dest) {
-        (IpAddr::V4(s), IpAddr::V4(d)) => {
-            let len = (20 + payload.len()) as u16;
-            let mut p = vec![0x45, 0, 0, 0, 0x12, 0x34, 0, 0, 64, protocol, 0, 0];
-            p[2..4].copy_from_slice(&len.to_be_bytes());
-            p.extend(s.octets());
-            p.extend(d.octets());
-            let sum = !ones(&p, 0);
-            p[10..12].copy_from_slice(&sum.to_be_bytes());
-            p
-        }
-        (IpAddr::V6(s), IpAddr::V6(d)) => {
-            let mut p = vec![0x60, 0, 0, 0, 0, 0, protocol, 64];
-            p[4..6].copy_from_slice(&(payload.len() as u16).to_be_bytes());
-            p.extend(s.octets());
-            p.extend(d.octets());
-            p
-        }
-        _ => panic!("both addresses must be of the same family"),
-    };
-    let at = packet.len();
-    packet.extend(payload);
-    let checksum = match protocol {
-        UDP => at + 6,
-        ICMP | ICMP_V6 => at + 2,
-        _ => return packet,
-    };
-    packet[checksum..checksum + 2].fill(0);
-    let sum = !transport_sum(&packet);
-    packet[checksum..checksum + 2].copy_from_slice(&sum.to_be_bytes());
-    packet
-}
-
-fn ones(bytes: &[u8], start: u32) -> u16 {
-    let mut sum = start;
-    for word in bytes.chunks(2) {
-        sum += u32::from(u16::from_be_bytes([word[0], *word.get(1).unwrap_or(&0)]));
-    }
-    while sum > 0xffff {
-        sum = (sum & 0xffff) + (sum >> 16);
-    }
-    sum as u16
-}
-
-/// Returns 0xffff if the packet's UDP or ICMP checksum is correct.
-fn transport_sum(packet: &[u8]) -> u16 {
-    let (protocol, head, addresses) =
-        if packet[0] >> 4 == 4 { (packet[9], 20, &packet[12..20]) } else { (packet[6], 40, &packet[8..40]) };
-    let payload = &packet[head..];
-    let pseudo = u32::from(ones(addresses, 0)) + u32::from(protocol) + payload.len() as u32;
-    ones(payload, if protocol == ICMP { 0 } else { pseudo })
-}
-
-fn checksums_hold(packet: &[u8]) -> bool {
-    let head = packet[0] >> 4 != 4 || ones(&packet[..20], 0) == 0xffff;
-    let protocol = if packet[0] >> 4 == 4 { packet[9] } else { packet[6] };
-    head && (![UDP, ICMP, ICMP_V6].contains(&protocol) || transport_sum(packet) == 0xffff)
-}
-
-fn udp(source: &str, dest: &str, from: u16, to: u16, text: &[u8]) -> Vec<u8> {
-    let mut payload = [from.to_be_bytes(), to.to_be_bytes(), (8 + text.len() as u16).to_be_bytes(), [0, 0]].concat();
-    payload.extend(text);
-    packet(UDP, ip(source), ip(dest), &payload)
 }
 
 fn ends(packet: &[u8]) -> (IpAddr, IpAddr) {

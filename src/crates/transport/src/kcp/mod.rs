@@ -5,26 +5,10 @@
 //!
 //! | module | job |
 //! |---|---|
-//! | `endpoint`, `connection` | All connections on one socket: handshakes (`handshake`), key phases, paths and trust. |
-//! | `dialler` | When and where the source peer sends handshakes, in order to rekey or to find a path. |
 //! | `multiplexer` | Builds and processes the packets of one connection. |
-//! | `stream`, `header`, `frame` | Ordered byte streams in both directions, and the wire format. |
+//! | `stream`, `frame` | Ordered byte streams in both directions, and the wire format. |
 //! | `loss`, `reordering`, `congestion`, `mtu` | Loss detection, congestion control and MTU discovery. |
 //! | `fec`, `repair` | Forward error correction. |
-//! | `endpoint::succession` | Sessions that drain in the old process during a reload. |
-//!
-//! # Polling order
-//!
-//! This module does no I/O. Time and randomness are arguments, so the same code runs over simulated links. The driver
-//! of an [`endpoint::Endpoint`] repeats these steps:
-//!
-//! 1. Pass in received datagrams ([`handle_datagram`](endpoint::Endpoint::handle_datagram)) and the current time
-//!    ([`handle_timeout`](endpoint::Endpoint::handle_timeout)).
-//! 2. Send datagrams from [`poll_transmit`](endpoint::Endpoint::poll_transmit) until it returns `None`.
-//! 3. Handle events from [`poll_event`](endpoint::Endpoint::poll_event) until it returns `None`. The events name
-//!    streams to read, write or accept via [`session`](endpoint::Endpoint::session).
-//! 4. Sleep until [`poll_timeout`](endpoint::Endpoint::poll_timeout), or until a datagram arrives or a stream is read,
-//!    written, opened or ended. Any of these can change the results of the polls.
 //!
 //! # Why not the `kcp` crate
 //!
@@ -34,15 +18,12 @@
 //! segment plus an acknowledgement.
 
 mod congestion;
-pub mod connection;
-mod dialler;
-pub mod endpoint;
+#[cfg(test)]
+mod costs;
 mod fec;
 pub mod frame;
 #[cfg(feature = "fuzzing")]
 pub mod fuzzing;
-pub mod handshake;
-mod header;
 mod limits;
 mod loss;
 mod mtu;
@@ -51,13 +32,6 @@ mod ranges;
 mod reordering;
 mod repair;
 mod stream;
-#[cfg(test)]
-mod tests;
-
-/// The names by which the endpoint for released peers knows the packet layer.
-pub mod session {
-    pub use super::{Multiplexer as Session, PacketCounts, Progress, StreamEvent, Violation};
-}
 
 pub use congestion::{RATE_LIFETIME, SavedRate};
 pub use limits::HandshakeLimits;
@@ -66,15 +40,8 @@ pub use multiplexer::{
     StreamEvent, Violation,
 };
 
-use crate::{
-    Role,
-    noise::{StaticKey, TAG_BYTES},
-};
-use std::{collections::BTreeMap, net::IpAddr, time::Duration};
-
-/// The saved rate of the latest path to each peer, with the peer's IP address on that path. The key is the peer's key
-/// and whether this end is the source peer or the target peer.
-pub type KnownPaths = BTreeMap<(StaticKey, Role), (IpAddr, SavedRate)>;
+use crate::noise::TAG_BYTES;
+use std::time::Duration;
 
 /// The largest UDP payload (dataplane.md §2), which fills an Ethernet frame with IPv4.
 pub const MTU_BYTES: usize = 1500 - 28;
@@ -129,35 +96,12 @@ const PTO_MAX: Duration = Duration::from_secs(3);
 /// How long after its first packet an incomplete kcp parity group is closed, so that its parity can be sent. A long
 /// group gets twice this time.
 const GROUP_DELAY: Duration = Duration::from_millis(10);
-/// The pause between the rounds of a kcp handshake, at first and for as long as flows are waiting.
-const HANDSHAKE_RETRY: Duration = Duration::from_secs(1);
-/// The longest pause between the rounds of a kcp handshake.
-const HANDSHAKE_RETRY_MAX: Duration = Duration::from_secs(16);
-/// The age of a kcp session's keys at which the source peer starts a handshake to renew them (dataplane.md §2).
-const REKEY_AFTER: Duration = Duration::from_secs(120);
-/// The age at which a kcp session's keys expire. Nothing is sent or accepted with them afterwards.
-const REJECT_AFTER: Duration = Duration::from_secs(180);
 /// How long flows wait for a peer that does not respond. Linux retransmits for about as long.
 pub const OUTAGE_MAX: Duration = Duration::from_secs(900);
 /// The interval between the keepalives of an idle session. Many NATs forget a UDP flow after 30 s.
 pub const KEEPALIVE: Duration = Duration::from_secs(25);
 /// The interval between keepalives while stream data arrives, and just afterwards.
 const KEEPALIVE_MIN: Duration = Duration::from_secs(1);
-/// The time without an acknowledgement after which a session is silent. The source peer then starts a handshake, to
-/// find a path and to learn whether the target peer still has the session.
-const UNANSWERED: Duration = Duration::from_secs(2);
-/// A session that no service needs is closed after this long without a stream. The delay gives a flow that has already
-/// chosen the session time to open its stream.
-const UNNEEDED_AGE: Duration = Duration::from_secs(10);
-/// The limit on inbound kcp handshakes, from all peers together, that await the initiator's first data packet.
-const PENDING_MAX: usize = 1024;
-/// The limit on one peer's inbound kcp handshakes that await its first data packet. A further one evicts the oldest.
-const PENDING_MAX_PER_PEER: usize = 8;
-/// How long an inbound kcp handshake waits for the initiator's first data packet before it is discarded.
-const PENDING_AGE: Duration = Duration::from_secs(10);
-/// The capacity of the set of ephemeral keys that detects replayed initiations. The set always holds at least the
-/// newest half.
-const EPHEMERALS_MAX: usize = 8192;
 
 /// Returns the size on the wire of a packet with this payload, including the kcp header, the tag, and the UDP and IPv4
 /// headers.

@@ -1,7 +1,7 @@
 //! Measures the CPU time and allocations that a packet costs in the IP tunnel, from one peer's TUN device to the
 //! other's.
 
-use super::{wire::Wire, *};
+use super::*;
 use crate::iptun::train::{FRAME_HEADER_BYTES, Pieces, Trains};
 use arctic_testing::{count, print_cost};
 
@@ -10,20 +10,17 @@ const TRAIN: usize = 32;
 /// The state machines of both ends, called in the same order as the data plane's driver calls them.
 struct Passage {
     gates: Three,
-    wire: Wire,
+    peer: PeerId,
     /// A GSO frame as read from the source peer's TUN device.
     frame: Vec<u8>,
     space: Vec<u8>,
-    out: Outbox,
-    answers: Outbox,
     trains: Trains,
     delivered_bytes: usize,
 }
 
 impl Passage {
     fn new() -> Self {
-        let (mut wire, mut trains, mut frame) = (Wire::new(), Trains::default(), vec![]);
-        wire.rekey(0);
+        let (mut trains, mut frame) = (Trains::default(), vec![]);
         let mut packet = udp("10.1.0.2", "10.9.0.2", 5000, 443, &[7; 1200]);
         // Set Don't Fragment, as QUIC does.
         (packet[6], packet[10], packet[11]) = (0x40, 0, 0);
@@ -33,27 +30,19 @@ impl Passage {
         trains.drain(|joined| frame = joined.to_vec());
         assert!(frame.len() > FRAME_HEADER_BYTES + TRAIN * 1200);
         let (gates, space) = (Three::new(&[(None, Some("10.9.0.0/16"))]), vec![0; 2000]);
-        let (out, answers) = Default::default();
-        Self { gates, wire, frame, space, out, answers, trains, delivered_bytes: 0 }
+        Self { gates, peer: id(1), frame, space, trains, delivered_bytes: 0 }
     }
 
     fn carry_train(&mut self) {
-        let Wire { ends: [source, exit], ways, now, .. } = &mut self.wire;
-        let [from, to] = [Wire::peer_of(1), Wire::peer_of(0)];
+        let now = &mut self.gates.now;
         *now = *now + Duration::from_micros(1);
         let mut pieces = Pieces::of(&mut self.frame).unwrap();
         while let Some(len) = pieces.next_into(&mut self.space) {
             self.gates.one.take_from_device(&mut self.space[..len], *now).unwrap();
-            source.send(to, &self.space[..len], *now, &mut self.out);
-        }
-        for (_, datagram) in self.out.datagrams() {
-            let arrived = &mut self.space[..datagram.len()];
-            arrived.copy_from_slice(datagram);
-            let Received::Packet(_, packet) = exit.receive(ways[0], arrived, *now, &mut self.answers) else { panic!() };
-            let passed = self.gates.exit.take_from_peer(from, packet, *now).unwrap();
+            let packet = &mut self.space[..len];
+            let passed = self.gates.exit.take_from_peer(self.peer, packet, *now).unwrap();
             self.trains.push(&packet[..passed.len], true);
         }
-        self.out.clear();
         self.trains.drain(|frame| self.delivered_bytes += frame.len());
     }
 }

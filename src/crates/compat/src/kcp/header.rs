@@ -1,0 +1,94 @@
+//! The unencrypted header of a kcp data packet.
+//!
+//! The two formats are `long: 4,0,0,0 index:u32 number:u64` and `short: 1:1 number:23 0:8 index:u32`. The short header
+//! is used if the long one would make the datagram larger than `COMMON_MTU_BYTES`. Older releases drop packets with
+//! short headers, so larger MTU probes to those peers fail and the datagrams stay within that size.
+
+use super::handshake::DATA;
+use arctic_transport::{
+    kcp::{LONG_HEADER_BYTES as LONG_BYTES, SHORT_HEADER_BYTES as SHORT_BYTES, frame::NUMBER_MAX, header_bytes},
+    noise::TAG_BYTES,
+};
+
+const SHORT: u8 = 0x80;
+/// How many different packet numbers a short header can encode. Far fewer packets can be in flight, so the receiver can
+/// infer the full number.
+const SHORT_NUMBERS: u64 = 1 << 23;
+
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Header {
+    /// The index in a kcp packet header that tells the receiver which session keys decrypt the packet.
+    pub index: u32,
+    number: u64,
+    is_short: bool,
+}
+
+pub(super) fn write(index: u32, number: u64, payload: usize, out: &mut Vec<u8>) {
+    if header_bytes(payload) == SHORT_BYTES {
+        let [.., high, middle, low] = number.to_be_bytes();
+        out.extend([SHORT | high, middle, low, 0]);
+        out.extend(index.to_be_bytes());
+    } else {
+        out.extend([DATA, 0, 0, 0]);
+        out.extend(index.to_be_bytes());
+        out.extend(number.to_be_bytes());
+    }
+}
+
+/// Splits a datagram into its header and its encrypted payload.
+pub(super) fn read(datagram: &[u8]) -> Option<(Header, &[u8])> {
+    let (kind, rest) = datagram.split_first_chunk::<4>()?;
+    let (index, rest) = rest.split_first_chunk()?;
+    let short = |high, middle, low| u64::from(u32::from_be_bytes([0, high, middle, low]));
+    let (number, sealed) = match *kind {
+        [DATA, 0, 0, 0] => rest.split_first_chunk().map(|(number, sealed)| (u64::from_be_bytes(*number), sealed))?,
+        [high @ SHORT..=u8::MAX, middle, low, 0] => (short(high & !SHORT, middle, low), rest),
+        _ => return None,
+    };
+    let header = Header { index: u32::from_be_bytes(*index), number, is_short: kind[0] != DATA };
+    (sealed.len() >= TAG_BYTES && number <= NUMBER_MAX).then_some((header, sealed))
+}
+
+impl Header {
+    pub fn bytes(self) -> usize {
+        if self.is_short { SHORT_BYTES } else { LONG_BYTES }
+    }
+
+    /// Returns the full packet number. A short header expands to the number nearest to the largest one received (RFC
+    /// 9000 §17.1). The number is the nonce, so a wrong guess fails decryption.
+    pub fn number(&self, largest: Option<u64>) -> u64 {
+        if !self.is_short {
+            return self.number;
+        }
+        let lowest = largest.unwrap_or(0).saturating_sub(SHORT_NUMBERS / 2);
+        (lowest + self.number.wrapping_sub(lowest) % SHORT_NUMBERS).min(NUMBER_MAX)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn written(number: u64, payload: usize) -> Vec<u8> {
+        let mut out = vec![];
+        write(0x0a0b_0c0d, number, payload, &mut out);
+        out
+    }
+
+    #[test]
+    fn datagrams_up_to_1350_bytes_use_the_long_header_that_all_releases_read() {
+        assert_eq!(written(0x0102_0304, 1318), [4, 0, 0, 0, 10, 11, 12, 13, 0, 0, 0, 0, 1, 2, 3, 4]);
+        assert_eq!(written(0x0102_0304, 1319), [0x82, 3, 4, 0, 10, 11, 12, 13]);
+    }
+
+    #[test]
+    fn a_short_packet_number_expands_on_either_side_of_the_largest() {
+        for largest in [0u64, 5, (1 << 23) - 1, 1 << 23, (1 << 24) + 3, 1 << 40] {
+            for distance in [-4_000_000, -8192, -1, 0, 1, 8192, 4_000_000] {
+                let Some(number) = largest.checked_add_signed(distance) else { continue };
+                let datagram = [written(number, 1448), vec![0; TAG_BYTES]].concat();
+                assert_eq!(read(&datagram).unwrap().0.number(Some(largest)), number);
+            }
+        }
+    }
+}
