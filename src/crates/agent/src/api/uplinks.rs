@@ -4,16 +4,16 @@ use super::{
     answer::{ApiAnswer, ApiResult, clip, invalid, not_found},
     fields::Fields,
     request::Request,
-    responses::{UplinkListView, UplinkView, sorted},
+    responses::{UplinkView, sorted},
     transaction,
 };
 use crate::node::{UplinkState, UplinkStatus};
 use arctic_core::model::{Finding, NamedUplink, Refused, UPLINKS_MAX, UplinkRole, parse_allowance};
 use arctic_host::kernel::UplinkFacts;
-use serde_json::json;
+use serde_json::{Value, json};
 
 pub(super) async fn list(r: Request) -> ApiResult {
-    ApiAnswer::ok(&sorted(&UplinkListView { uplinks: r.node().uplinks().iter().map(view).collect() }))
+    ApiAnswer::ok(&json!({"uplinks": r.node().uplinks().iter().map(|status| view(status, None)).collect::<Value>()}))
 }
 
 /// Adds an uplink, or changes the settings that the body names.
@@ -60,7 +60,7 @@ pub(super) async fn put(r: Request) -> ApiResult {
     let status = applied.as_ref().unwrap_or(status);
     let warn = |finding: Finding| format!("{}. {}", finding.cause, Finding::labelled(&finding.fix));
     let warnings = [status.problem(), status.filter_problem()].into_iter().flatten().map(warn).collect();
-    let shown = sorted(&UplinkView { warnings: Some(warnings), ..view(status) });
+    let shown = view(status, Some(warnings));
     if is_new { ApiAnswer::created(&shown) } else { ApiAnswer::ok(&shown) }
 }
 
@@ -96,9 +96,9 @@ pub(super) async fn delete(r: Request) -> ApiResult {
     ApiAnswer::ok(&json!({"deleted": true}))
 }
 
-fn view(status: &UplinkStatus) -> UplinkView {
+fn view(status: &UplinkStatus, warnings: Option<Vec<String>>) -> Value {
     let (named, [bps_sent, bps_received]) = (&status.named, status.bits_per_second());
-    UplinkView {
+    let mut shown = sorted(&UplinkView {
         name: named.name.clone(),
         role: named.role.text(),
         state: status.state.text(),
@@ -114,6 +114,9 @@ fn view(status: &UplinkStatus) -> UplinkView {
         used_bytes: status.tally.bytes,
         renewal_day: named.renewal_day.into(),
         renews_at: status.tally.renews_at,
-        warnings: None,
-    }
+        warnings,
+    });
+    // The released struct cannot gain a field.
+    shown["degradation"] = json!(status.degradation);
+    shown
 }

@@ -126,7 +126,9 @@ const UPLINK_COLUMNS = [
     {
         name: "State",
         cell: (uplink) => [
-            state(uplink.state.replaceAll("_", " "), UPLINK_LEVELS[uplink.state] ?? "bad"),
+            uplink.degradation
+                ? state("degraded", "warn")
+                : state(uplink.state.replaceAll("_", " "), UPLINK_LEVELS[uplink.state] ?? "bad"),
             uplink.reason && h("small", null, uplink.reason),
         ],
     },

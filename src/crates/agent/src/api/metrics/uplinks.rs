@@ -10,6 +10,9 @@ pub(super) fn add(page: &mut Page, uplinks: &[UplinkStatus]) {
     gauge("uplink_up", "Whether a peer responds through an uplink (1) or not (0).", |uplink| {
         (uplink.state != UplinkState::Untested).then(|| uplink.state.is_working().into())
     });
+    gauge("uplink_degraded", "Whether an uplink flaps, loses packets or is throttled (1) or not (0).", |uplink| {
+        Some(uplink.degradation.is_some().into())
+    });
     gauge("uplink_preferred", "Whether an uplink carries the traffic that is not bonded (1) or not (0).", |uplink| {
         Some(uplink.is_preferred.into())
     });
@@ -18,7 +21,7 @@ pub(super) fn add(page: &mut Page, uplinks: &[UplinkStatus]) {
     });
     gauge(
         "uplink_loss_ratio",
-        "Share of the kcp packets sent through an uplink that were lost in the last minute.",
+        "Share of the sessions' packets sent through an uplink that were lost in the last minute.",
         |uplink| uplink.loss(),
     );
     gauge("uplink_used_bytes", "Bytes that an uplink has carried since its last day of renewal.", |uplink| {

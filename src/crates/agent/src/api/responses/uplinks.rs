@@ -12,13 +12,13 @@ view! {
     pub struct UplinkView => Uplink {
         /// Name of the network interface
         name: String,
-        /// When the uplink carries traffic: always (primary), while the primary ones are full (overflow), or while all others are silent (backup)
+        /// When the uplink carries traffic: always (primary), while the primary ones are full (overflow), or while all others are silent or degraded (backup)
         role: &'static str = one_of(UplinkRole::ALL.map(UplinkRole::text)),
         /// State of the uplink: active, standby, untested, silent, exhausted, no_route, down or missing
         state: &'static str = one_of(UplinkState::ALL.map(UplinkState::text)),
-        /// Reason why the uplink does not work
+        /// Reason why the uplink does not work, or why it is degraded
         reason: Option<String>,
-        /// Whether the uplink carries the IP tunnel, flows by tcp and the cluster's own traffic
+        /// Whether most sessions prefer the uplink for the traffic that is not spread over uplinks
         preferred: bool,
         /// Whether the uplink is paid by the byte; an uplink with an allowance always is
         metered: bool,
@@ -26,7 +26,7 @@ view! {
         addresses: Vec<IpAddr>,
         /// Lowest smoothed RTT to a peer through the uplink, in milliseconds
         rtt_ms: Option<f64>,
-        /// Share of the kcp packets sent through the uplink that were lost in the last minute; none if too few were sent
+        /// Share of the sessions' packets sent through the uplink that were lost in the last minute; none if too few were sent
         loss_percent: Option<f64>,
         /// Current rate at which the interface sends, in bits per second
         bps_sent: u64,

@@ -3,6 +3,7 @@
 
 mod preference;
 mod status;
+mod trial;
 
 pub use status::{UplinkState, UplinkStatus};
 
@@ -13,33 +14,32 @@ use super::{
 };
 use crate::store::{Store, StoreError};
 use arctic_core::{
-    model::{Findings, Mono, Tally, lock},
+    model::{Degradation, Findings, HostUplinks, Mono, PeerId, Tally, lock},
     routing::{Egress, EgressLink},
 };
 use arctic_host::{
-    env::{Env, ServiceTraffic},
+    env::{Env, Questions},
     kernel::UplinkFacts,
 };
-use preference::Preference;
+use ipnet::IpNet;
 use serde_json::json;
 use std::{
-    collections::BTreeMap,
-    sync::{Arc, Mutex},
+    collections::{BTreeMap, BTreeSet},
+    sync::{Arc, Mutex, Weak},
     time::Duration,
 };
-use tokio::{sync::Notify, time::sleep};
+use tokio::{
+    sync::Notify,
+    time::{Instant, sleep_until},
+};
 use tokio_util::sync::CancellationToken;
 
-/// How often the paths are looked at, and probed while a service has traffic.
-const TICK: Duration = Duration::from_millis(250);
 /// How often routes and counters are read. The kernel announces a change of a link or an address by itself.
 const READ_INTERVAL: Duration = Duration::from_secs(1);
 /// The counts are saved after this time, or after this many bytes. A power failure loses no more than that.
 const SAVE_INTERVAL: Duration = Duration::from_secs(600);
 const SAVE_BYTES: u64 = 100_000_000;
 const SAVE_PAUSE: Duration = Duration::from_secs(10);
-/// How long a channel stays on another uplink than the preferred one before it is dialled again.
-const REDIAL_AFTER: Duration = Duration::from_secs(60);
 
 pub struct Uplinks {
     env: Env,
@@ -58,14 +58,14 @@ pub struct Uplinks {
 struct State {
     uplinks: Vec<UplinkStatus>,
     interfaces: Vec<UplinkFacts>,
-    preference: Preference,
+    elsewhere: Vec<IpNet>,
+    silent_peers: BTreeSet<PeerId>,
+    /// What the sockets and the engines were last told.
     egress: Egress,
+    told: Option<(Weak<dyn Questions>, HostUplinks)>,
     /// The state of each uplink and the name of the preferred one, as the events last reported them.
-    reported: BTreeMap<String, UplinkState>,
+    reported: BTreeMap<String, (UplinkState, Option<Degradation>)>,
     preferred: Option<String>,
-    redial_at: Option<Mono>,
-    /// A number that changes whenever a service carries traffic or tries to.
-    activity: u64,
 }
 
 impl Uplinks {
@@ -97,28 +97,12 @@ impl Uplinks {
     /// Watches the uplinks until the agent stops, and then saves their counts.
     pub async fn drive_uplinks(self: Arc<Self>, stop: CancellationToken) {
         let watch = async {
-            self.changed.notified().await;
-            let mut hints = self.env.kernel.changes();
-            let (mut read_at, mut saved) = (Mono::default(), (Mono::default(), BTreeMap::new()));
             loop {
-                let is_idle = lock(&self.state).uplinks.is_empty();
-                let has_changed = tokio::select! {
+                self.changed.notified().await;
+                tokio::select! {
                     biased;
-                    () = self.changed.notified() => false,
-                    () = sleep(TICK), if !is_idle => false,
-                    Ok(()) = hints.changed(), if !is_idle => true,
-                };
-                let now = self.env.clock.mono();
-                if has_changed || now - read_at >= READ_INTERVAL {
-                    read_at = now;
-                    self.refresh().await;
-                } else {
-                    self.apply(&mut lock(&self.state));
-                }
-                let tallies = self.tallies();
-                if is_save_due(now - saved.0, &saved.1, &tallies) {
-                    saved = (now, tallies.clone());
-                    self.save(tallies).await;
+                    () = self.follow_changes() => {}
+                    () = self.run_trials() => {}
                 }
             }
         };
@@ -126,6 +110,34 @@ impl Uplinks {
         if !self.tallies().is_empty() {
             self.refresh().await;
             self.save(self.tallies()).await;
+        }
+    }
+
+    /// Follows the kernel and the sessions until the last uplink is deleted.
+    async fn follow_changes(&self) {
+        let (mut hints, mut paths) = (self.env.kernel.changes(), self.reachability.path_changes.subscribe());
+        let (mut read_at, mut saved) = (Instant::now(), (Mono::default(), BTreeMap::new()));
+        loop {
+            tokio::select! {
+                biased;
+                () = sleep_until(read_at) => {}
+                () = self.changed.notified() => {}
+                Ok(()) = hints.changed() => {}
+                Ok(()) = paths.changed() => {
+                    self.apply(&mut lock(&self.state), None);
+                    continue;
+                }
+            }
+            self.refresh().await;
+            read_at = Instant::now() + READ_INTERVAL;
+            let (now, tallies) = (self.env.clock.mono(), self.tallies());
+            if is_save_due(now - saved.0, &saved.1, &tallies) {
+                saved = (now, tallies.clone());
+                self.save(tallies).await;
+            }
+            if saved.1.is_empty() {
+                return;
+            }
         }
     }
 
@@ -145,7 +157,14 @@ impl Uplinks {
         let interfaces = self.env.kernel.read_uplinks().await;
         let mut state = lock(&self.state);
         match interfaces {
-            Ok(interfaces) => state.interfaces = interfaces,
+            Ok(mut interfaces) => {
+                let others =
+                    interfaces.iter_mut().filter(|facts| named.iter().all(|uplink| uplink.name != facts.link.name));
+                state.elsewhere =
+                    IpNet::aggregate(&others.flat_map(|facts| std::mem::take(&mut facts.networks)).collect());
+                interfaces.iter_mut().for_each(|facts| facts.networks = vec![]);
+                state.interfaces = interfaces;
+            }
             Err(e) => tracing::debug!("cannot read the state of this host's uplinks: {e}"),
         }
         let before = std::mem::take(&mut state.uplinks);
@@ -157,63 +176,77 @@ impl Uplinks {
             });
             status.named = named;
             status.read_facts((self.env.clock.mono(), self.env.clock.unix()), &state.interfaces);
+            status.chosen_sources = self.env.net.source_addresses(status.index());
             state.uplinks.push(status);
         }
-        self.apply(&mut state);
+        self.apply(&mut state, None);
         true
     }
 
-    /// Chooses the preferred uplink from the latest measurements, and passes the result on.
-    fn apply(&self, state: &mut State) {
-        let (now, engines) = (self.env.clock.mono(), self.engines.questions());
-        let measured = engines.as_ref().map(|engines| engines.uplink_paths()).unwrap_or_default();
+    /// Derives the states and the preferred uplink from the sessions, and passes the result on. `proven` is the slot that
+    /// a trial has just found to work.
+    fn apply(&self, state: &mut State, proven: Option<u8>) {
+        let engines = self.engines.questions();
+        let sessions = engines.as_ref().map(|engines| engines.sessions()).unwrap_or_default();
+        state.silent_peers = sessions.iter().filter_map(|(peer, report)| report.silent_for.map(|_| *peer)).collect();
+        let mut is_disputed = false;
         for uplink in &mut state.uplinks {
-            uplink.paths = measured.get(usize::from(uplink.named.slot)).copied().unwrap_or_default();
+            let silent_before = uplink.paths.silent;
+            uplink.read_sessions(sessions.values());
+            is_disputed |= uplink.preferred_by > 0 && uplink.paths.silent > silent_before;
+        }
+        if is_disputed {
+            self.alert_sessions();
+        }
+        let current = state.uplinks.iter().find(|uplink| uplink.is_preferred).map(|uplink| uplink.named.slot);
+        let preferred = preference::choose(&state.uplinks, proven.or(current));
+        for uplink in &mut state.uplinks {
+            uplink.is_preferred = preferred == Some(uplink.named.slot);
             uplink.judge();
         }
-        let fallback = self.env.net.take_fallback_uplink().and_then(|index| {
-            let is_meant = |uplink: &&UplinkStatus| uplink.facts.as_ref().is_some_and(|facts| facts.index == index);
-            state.uplinks.iter().find(is_meant).map(|uplink| uplink.named.slot)
-        });
-        state.preference.update(now, &state.uplinks, fallback);
-        for uplink in &mut state.uplinks {
-            uplink.is_preferred = state.preference.slot == Some(uplink.named.slot);
-            uplink.judge();
-        }
-        let egress = egress_of(&state.uplinks, &state.interfaces);
-        let first = |egress: &Egress| egress.links.as_ref().map(|links| links.first().map(|link| link.index));
-        // A channel that has fallen back to the uplink that is now preferred is already where it belongs.
-        let has_moved =
-            first(&egress) != first(&state.egress) && (fallback.is_none() || fallback != state.preference.slot);
+        let egress = egress_of(&state.uplinks, &state.elsewhere);
         if egress != state.egress {
             self.env.net.set_egress(egress.clone());
+            let first = |egress: &Egress| egress.links.as_ref().map(|links| links.first().map(|link| link.index));
+            if first(&egress) != first(&state.egress) {
+                self.reachability.links.redial_all();
+            }
             state.egress = egress;
         }
-        if fallback.is_some() && fallback != state.preference.slot {
-            state.redial_at.get_or_insert(now + REDIAL_AFTER);
-        }
-        if state.redial_at.take_if(|at| has_moved || *at <= now).is_some() || has_moved {
-            self.reachability.links.redial_all();
-        }
         if let Some(engines) = engines {
-            engines.set_uplinks(state.uplinks.iter().map(UplinkStatus::announced).collect());
-            let activity = engines.traffic().values().map(ServiceTraffic::activity).fold(0, u64::wrapping_add);
-            if std::mem::replace(&mut state.activity, activity) != activity {
-                engines.probe_uplinks();
+            let uplinks = state.uplinks.iter().map(|uplink| (uplink.index(), uplink.announced())).collect();
+            let (to, host) =
+                (Arc::downgrade(&engines), HostUplinks { uplinks, elsewhere: state.egress.elsewhere.clone() });
+            if !state.told.as_ref().is_some_and(|told| told.0.ptr_eq(&to) && told.1 == host) {
+                engines.set_host_uplinks(host.clone());
+                state.told = Some((to, host));
             }
         }
         self.report(state);
     }
 
+    /// Makes the sessions test their paths, because an idle one would notice a failed uplink only at its next keepalive.
+    fn alert_sessions(&self) {
+        let Some(engines) = self.engines.questions() else { return };
+        for (peer, report) in engines.sessions() {
+            if report.preferred().is_some_and(|path| path.slot.is_some()) {
+                engines.watch_paths(peer);
+            }
+        }
+    }
+
     fn report(&self, state: &mut State) {
         let mut news = vec![];
+        let shown = |uplink: &UplinkStatus| (uplink.state, uplink.degradation);
         for uplink in
-            state.uplinks.iter().filter(|uplink| state.reported.get(&uplink.named.name) != Some(&uplink.state))
+            state.uplinks.iter().filter(|uplink| state.reported.get(&uplink.named.name) != Some(&shown(uplink)))
         {
             let (name, reason) = (&uplink.named.name, uplink.problem().map(|finding| finding.cause));
-            news.push(NewEvent::new("uplink.state", json!({"name": name, "state": uplink.state, "reason": reason})));
+            let fields =
+                json!({"name": name, "state": uplink.state, "degradation": uplink.degradation, "reason": reason});
+            news.push(NewEvent::new("uplink.state", fields));
         }
-        state.reported = state.uplinks.iter().map(|uplink| (uplink.named.name.clone(), uplink.state)).collect();
+        state.reported = state.uplinks.iter().map(|uplink| (uplink.named.name.clone(), shown(uplink))).collect();
         let preferred = state.uplinks.iter().find(|uplink| uplink.is_preferred).map(|uplink| uplink.named.name.clone());
         if preferred != state.preferred {
             tracing::info!(from = state.preferred, to = preferred, "the preferred uplink has changed");
@@ -245,14 +278,13 @@ fn is_save_due(age: Duration, saved: &BTreeMap<String, Tally>, current: &BTreeMa
     !saved.keys().eq(current.keys()) || (has_grown && age >= SAVE_PAUSE) || (saved != current && age >= SAVE_INTERVAL)
 }
 
-fn egress_of(uplinks: &[UplinkStatus], interfaces: &[UplinkFacts]) -> Egress {
+fn egress_of(uplinks: &[UplinkStatus], elsewhere: &[IpNet]) -> Egress {
     if uplinks.is_empty() {
         return Egress::default();
     }
     let mut usable: Vec<_> = uplinks.iter().filter(|uplink| uplink.state.is_usable()).collect();
-    usable.sort_by_key(|uplink| (!uplink.is_preferred, uplink.state == UplinkState::Silent, uplink.named.role));
+    usable.sort_by_key(|uplink| (!uplink.is_preferred, uplink.state == UplinkState::Silent, uplink.cost()));
     let links = usable.into_iter().filter_map(|uplink| uplink.facts.as_ref());
-    let others = interfaces.iter().filter(|facts| uplinks.iter().all(|uplink| uplink.named.name != facts.link.name));
     Egress {
         links: Some(
             links
@@ -263,6 +295,6 @@ fn egress_of(uplinks: &[UplinkStatus], interfaces: &[UplinkFacts]) -> Egress {
                 })
                 .collect(),
         ),
-        elsewhere: others.flat_map(|facts| facts.networks.iter().copied()).collect(),
+        elsewhere: elsewhere.to_vec(),
     }
 }

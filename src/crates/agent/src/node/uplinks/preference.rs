@@ -1,56 +1,60 @@
-//! Chooses the preferred uplink, which carries everything that is not spread over paths: the IP tunnel, the channels to
-//! peers, and flows by `tcp`. It does no I/O.
+//! Chooses the preferred uplink, which carries the traffic for which no session chooses one. It does no I/O.
 
 use super::status::{UplinkState, UplinkStatus};
-use arctic_core::model::Mono;
-use std::{collections::BTreeMap, time::Duration};
+use arctic_core::model::{Mono, PeerId};
+use std::{cmp::Reverse, collections::BTreeSet, time::Duration};
 
-/// How long a better uplink must have worked before traffic returns to it.
-const HOLD_DOWN: Duration = Duration::from_secs(3);
-/// How often a better uplink is tried again if no kcp path shows whether it works.
-const RETRY_UNTESTED: Duration = Duration::from_secs(300);
-/// An uplink of the same role is better if its minimum RTT is lower by half, and by this much.
-const RTT_GAIN_MIN: Duration = Duration::from_millis(20);
+/// The bounds on the pause between two trials while no peer responds.
+const PAUSE_MIN: Duration = Duration::from_secs(2);
+const PAUSE_MAX: Duration = Duration::from_secs(60);
+/// How often the uplinks that cost less than the preferred one are tried.
+const RETURN_INTERVAL: Duration = Duration::from_secs(15);
 
-#[derive(Default)]
-pub(super) struct Preference {
-    /// The slot of the preferred uplink.
-    pub slot: Option<u8>,
-    chosen_at: Mono,
-    working_since: BTreeMap<u8, Mono>,
+/// Returns the slot that most sessions prefer. Without a session that prefers any, the slot `current` stays.
+pub(super) fn choose(uplinks: &[UplinkStatus], current: Option<u8>) -> Option<u8> {
+    let rank = |uplink: &&UplinkStatus| {
+        let is_other = Some(uplink.named.slot) != current;
+        let is_silent = uplink.state == UplinkState::Silent;
+        (Reverse(uplink.preferred_by), is_other && uplink.preferred_by == 0, is_silent, uplink.cost(), is_other)
+    };
+    uplinks.iter().filter(|uplink| uplink.state.is_usable()).min_by_key(rank).map(|uplink| uplink.named.slot)
 }
 
-impl Preference {
-    /// Updates the choice. `fallback` is the slot by which a TCP connection succeeded after the preferred uplink had
-    /// failed it.
-    pub fn update(&mut self, now: Mono, uplinks: &[UplinkStatus], fallback: Option<u8>) {
-        let usable = || uplinks.iter().filter(|uplink| uplink.state.is_usable());
-        let working = || usable().filter(|uplink| uplink.paths.working > 0);
-        let since = |uplink: &UplinkStatus| self.working_since.get(&uplink.named.slot).copied().unwrap_or(now);
-        let cost = |uplink: &&UplinkStatus| (uplink.named.role, uplink.named.is_metered());
-        let rank = |uplink: &&UplinkStatus| (cost(uplink), uplink.paths.min_round_trip);
-        let current = usable().find(|uplink| Some(uplink.named.slot) == self.slot);
-        let next = match (current, working().min_by_key(rank)) {
-            (None, best) => best.or(usable().min_by_key(cost)),
-            (Some(current), Some(best)) if current.state == UplinkState::Silent => Some(best),
-            (Some(current), Some(best)) => {
-                let round_trips = best.paths.min_round_trip.zip(current.paths.min_round_trip);
-                let is_nearer = round_trips.is_some_and(|(best, current)| 2 * best + RTT_GAIN_MIN < current);
-                let is_better = cost(&best) < cost(&current) || (cost(&best) == cost(&current) && is_nearer);
-                Some(if is_better && now - since(best) >= HOLD_DOWN { best } else { current })
-            }
-            (Some(current), None) => {
-                let is_due =
-                    |best: &&UplinkStatus| cost(best) < cost(&current) && now - self.chosen_at >= RETRY_UNTESTED;
-                let proven = usable().find(|uplink| Some(uplink.named.slot) == fallback);
-                proven.or(usable().min_by_key(cost).filter(is_due)).or(Some(current))
-            }
+/// The uplinks that a trial covers.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Trial {
+    All,
+    Cheaper,
+}
+
+/// Decides when the uplinks are tried over TCP.
+#[derive(Default)]
+pub(super) struct Trials {
+    overdue: BTreeSet<PeerId>,
+    /// Since when the preferred uplink has been in doubt, if no trial has succeeded since then.
+    doubted_at: Option<Mono>,
+    tried_at: Mono,
+}
+
+impl Trials {
+    /// `overdue` lists the peers that do not respond, and `has_failed` says whether a connection has failed by the
+    /// preferred uplink.
+    pub fn poll(&mut self, now: Mono, overdue: BTreeSet<PeerId>, has_failed: bool) -> Option<Trial> {
+        let is_news = has_failed || !overdue.is_subset(&self.overdue);
+        self.doubted_at = if is_news { Some(now) } else { self.doubted_at.filter(|_| !overdue.is_empty()) };
+        self.overdue = overdue;
+        let (trial, pause) = match self.doubted_at {
+            Some(since) => (Trial::All, ((now - since) / 4).clamp(PAUSE_MIN, PAUSE_MAX)),
+            None => (Trial::Cheaper, RETURN_INTERVAL),
         };
-        self.working_since = working().map(|uplink| (uplink.named.slot, since(uplink))).collect();
-        let next = next.map(|uplink| uplink.named.slot);
-        if self.slot != next {
-            (self.slot, self.chosen_at) = (next, now);
-        }
+        (is_news || now - self.tried_at >= pause).then(|| {
+            self.tried_at = now;
+            trial
+        })
+    }
+
+    pub fn on_success(&mut self) {
+        self.doubted_at = None;
     }
 }
 
@@ -59,46 +63,27 @@ mod tests {
     use super::*;
     use arctic_core::model::{NamedUplink, UplinkRole};
 
-    fn uplink(slot: u8, role: UplinkRole, state: UplinkState, rtt_ms: u64) -> UplinkStatus {
-        let mut status = UplinkStatus::new(NamedUplink { role, ..NamedUplink::new("wan", slot) });
-        let works = state == UplinkState::Active;
-        (status.state, status.paths.working) = (state, works.into());
-        status.paths.min_round_trip = works.then_some(Duration::from_millis(rtt_ms));
-        status
-    }
-
-    /// Returns each change of the preferred slot within ten minutes, with its second.
-    fn changes(at: impl Fn(u64) -> ([UplinkStatus; 2], Option<u8>)) -> Vec<(u64, Option<u8>)> {
-        let mut preference = Preference::default();
-        let choose = |second| {
-            let (uplinks, fallback) = at(second);
-            preference.update(Mono::from_ms(second * 1000), &uplinks, fallback);
-            (second, preference.slot)
+    #[test]
+    fn the_sessions_choose_and_a_tie_goes_to_the_better_role() {
+        let chosen = |votes: [usize; 2], current| {
+            let uplinks = [(0, UplinkRole::Primary), (1, UplinkRole::Backup)].map(|(slot, role)| {
+                let mut status = UplinkStatus::new(NamedUplink { role, ..NamedUplink::new("wan", slot) });
+                (status.state, status.preferred_by) = (UplinkState::Untested, votes[usize::from(slot)]);
+                status
+            });
+            choose(&uplinks, current).unwrap()
         };
-        let mut chosen: Vec<_> = (0..600).map(choose).collect();
-        chosen.dedup_by_key(|(_, slot)| *slot);
-        chosen
+        assert_eq!([chosen([0, 1], Some(0)), chosen([1, 2], Some(0)), chosen([1, 1], Some(1))], [1, 1, 0]);
+        assert_eq!([chosen([0, 0], None), chosen([0, 0], Some(1))], [0, 1]);
     }
 
     #[test]
-    fn a_backup_takes_over_at_once_and_hands_back_when_the_primary_has_worked_for_a_while() {
-        let primary = |s| if (10..20).contains(&s) || s == 22 { UplinkState::Silent } else { UplinkState::Active };
-        let backup = uplink(1, UplinkRole::Backup, UplinkState::Active, 10);
-        let found = changes(|s| ([uplink(0, UplinkRole::Primary, primary(s), 600), backup.clone()], None));
-        assert_eq!(found, [(0, Some(0)), (10, Some(1)), (26, Some(0))]);
-    }
-
-    #[test]
-    fn only_a_much_lower_rtt_moves_traffic_between_equal_uplinks() {
-        let of = |slot, rtt_ms| uplink(slot, UplinkRole::Primary, UplinkState::Active, rtt_ms);
-        let found = changes(|s| ([of(0, 40 + s / 100 * 50), of(1, 50)], None));
-        assert_eq!(found, [(0, Some(0)), (200, Some(1))]);
-    }
-
-    #[test]
-    fn without_kcp_paths_a_tcp_connection_decides_and_the_primary_is_tried_again() {
-        let of = |slot, role| uplink(slot, role, UplinkState::Untested, 0);
-        let found = changes(|s| ([of(0, UplinkRole::Primary), of(1, UplinkRole::Backup)], (s == 10).then_some(1)));
-        assert_eq!(found, [(0, Some(0)), (10, Some(1)), (310, Some(0))]);
+    fn a_silent_peer_causes_ever_rarer_trials_until_one_succeeds() {
+        let (mut trials, silent) = (Trials::default(), BTreeSet::from([PeerId::from_bytes([1; 16])]));
+        let poll = |trials: &mut Trials, second: u64| trials.poll(Mono::from_ms(second * 1000), silent.clone(), false);
+        let seconds: Vec<_> = (0..3600).filter(|second| poll(&mut trials, *second) == Some(Trial::All)).collect();
+        assert!(seconds.starts_with(&[0, 2, 4]) && seconds.len() < 80, "{seconds:?}");
+        trials.on_success();
+        assert_eq!(poll(&mut trials, 3700), Some(Trial::Cheaper));
     }
 }

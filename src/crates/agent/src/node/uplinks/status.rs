@@ -1,10 +1,11 @@
 //! The state and the figures of one uplink, and what is wrong with it.
 
 use arctic_core::model::{
-    Finding, Mono, NamedUplink, Tally, UnixTime, Uplink, UplinkPaths, UplinkRole, json_words, shell_word,
+    Degradation, Finding, InterfaceId, Mono, NamedUplink, PathHealth, SessionReport, Tally, UnixTime, Uplink,
+    UplinkPaths, UplinkRole, json_words, shell_word,
 };
 use arctic_host::kernel::UplinkFacts;
-use std::{collections::VecDeque, time::Duration};
+use std::{collections::VecDeque, net::IpAddr, time::Duration};
 
 /// The periods over which the rates and the loss are averaged.
 const RATE_SPAN: Duration = Duration::from_secs(2);
@@ -18,7 +19,7 @@ json_words! {
         Active, "active";
         /// The uplink works, and its role keeps it in reserve.
         Standby, "standby";
-        /// No kcp path shows whether the uplink works.
+        /// No session shows whether the uplink works.
         Untested, "untested";
         /// The interface is up, but no peer responds through it.
         Silent, "silent";
@@ -54,15 +55,60 @@ pub struct UplinkStatus {
     pub is_preferred: bool,
     /// What the kernel knows of the interface, or `None` if it does not exist.
     pub facts: Option<UplinkFacts>,
+    /// The source address that the kernel chooses for each family.
+    pub chosen_sources: Vec<IpAddr>,
     pub paths: UplinkPaths,
+    /// The number of sessions whose preferred path leaves by this uplink.
+    pub preferred_by: usize,
+    pub degradation: Option<Degradation>,
     pub tally: Tally,
     samples: VecDeque<Sample>,
 }
 
 impl UplinkStatus {
     pub fn new(named: NamedUplink) -> Self {
-        let (paths, tally, samples) = Default::default();
-        Self { named, state: UplinkState::Missing, is_preferred: false, facts: None, paths, tally, samples }
+        let (is_preferred, facts, chosen_sources, paths, preferred_by, degradation, tally, samples) =
+            Default::default();
+        let state = UplinkState::Missing;
+        Self { named, state, is_preferred, facts, chosen_sources, paths, preferred_by, degradation, tally, samples }
+    }
+
+    /// Returns the index of the interface, or 0 if it does not exist.
+    pub fn index(&self) -> InterfaceId {
+        self.facts.as_ref().map_or(0, |facts| facts.index)
+    }
+
+    pub fn cost(&self) -> (UplinkRole, bool) {
+        (self.named.role, self.named.is_metered())
+    }
+
+    pub fn read_sessions<'a>(&mut self, reports: impl Iterator<Item = &'a SessionReport> + Clone) {
+        let slot = self.named.slot;
+        let each = || reports.clone().filter_map(|report| report.uplinks.get(usize::from(slot)));
+        self.paths = UplinkPaths {
+            working: each().map(|paths| paths.working).sum(),
+            silent: each().map(|paths| paths.silent).sum(),
+            is_active: each().any(|paths| paths.is_active),
+            round_trip: each().filter_map(|paths| paths.round_trip).min(),
+            min_round_trip: each().filter_map(|paths| paths.min_round_trip).min(),
+            packets_observed: each().map(|paths| paths.packets_observed).sum(),
+            packets_lost: each().map(|paths| paths.packets_lost).sum(),
+        };
+        self.preferred_by =
+            reports.clone().filter(|report| report.preferred().is_some_and(|path| path.slot == Some(slot))).count();
+        // An idle session cannot judge, so one verdict is enough. It must single out this uplink, or else all sessions
+        // must share it, because the fault may lie at the peer's end.
+        let verdict = |report: &SessionReport| {
+            let working =
+                report.paths.iter().filter(|path| path.slot == Some(slot) && path.health <= PathHealth::Degraded);
+            working.map(|path| path.degradation).min()
+        };
+        let has_sound = |report: &&SessionReport| {
+            report.paths.iter().any(|path| path.slot.is_some() && path.health == PathHealth::Up)
+        };
+        let singled_out = reports.clone().filter(has_sound).find_map(|report| verdict(report)?);
+        self.degradation = singled_out.or(reports.filter_map(verdict).min().flatten());
+        self.judge();
     }
 
     pub fn read_facts(&mut self, (now, unix): (Mono, UnixTime), interfaces: &[UplinkFacts]) {
@@ -92,12 +138,14 @@ impl UplinkStatus {
             _ if silent > 0 => UplinkState::Silent,
             _ => UplinkState::Untested,
         };
+        self.degradation = self.degradation.filter(|_| self.state.is_working());
     }
 
     /// Returns the uplink as the data plane needs it.
     pub fn announced(&self) -> Uplink {
-        let addresses =
+        let mut addresses =
             self.facts.as_ref().filter(|_| self.state.is_usable()).map(UplinkFacts::sources).unwrap_or_default();
+        addresses.sort_by_key(|ip| !self.chosen_sources.contains(ip));
         Uplink {
             slot: self.named.slot,
             role: self.named.role,
@@ -117,18 +165,24 @@ impl UplinkStatus {
         [0, 1].map(|n| (last.bytes[n].saturating_sub(first.bytes[n]) as f64 * 8.0 / seconds) as u64)
     }
 
-    /// Returns the share of the kcp packets that this host sent and that were lost.
+    /// Returns the share of the sessions' packets that this host sent and that were lost.
     pub fn loss(&self) -> Option<f64> {
         let (first, last) = self.samples.front().zip(self.samples.back())?;
         let [observed, lost] = [0, 1].map(|n| last.packets[n].saturating_sub(first.packets[n]));
         (observed >= LOSS_MIN_PACKETS).then(|| (lost as f64 / observed as f64).min(1.0))
     }
 
-    /// Returns why the uplink does not work.
+    /// Returns why the uplink does not work, or why it is degraded.
     pub fn problem(&self) -> Option<Finding> {
         let (name, word) = (&self.named.name, shell_word(&self.named.name));
         let (id, cause, fix) = match self.state {
-            UplinkState::Active | UplinkState::Standby | UplinkState::Untested => return None,
+            UplinkState::Active | UplinkState::Standby | UplinkState::Untested => (
+                "uplink.state",
+                format!("uplink {name} is degraded, because {}", self.degradation?.describe()),
+                format!(
+                    "Check the signal, the cable and the data plan of {name}. Any other working uplink relieves it."
+                ),
+            ),
             UplinkState::Missing => (
                 "uplink.state",
                 format!("uplink {name} cannot be used, because this host has no interface of that name"),
