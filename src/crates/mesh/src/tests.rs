@@ -10,7 +10,7 @@ use arctic_core::model::{
 use std::time::Duration;
 
 /// Seeds that have once failed.
-const REGRESSIONS: [u64; 0] = [];
+const REGRESSIONS: [u64; 4] = [16, 127, 488, 590];
 
 fn secs(seconds: u64) -> Duration {
     Duration::from_secs(seconds)

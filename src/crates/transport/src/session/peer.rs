@@ -141,7 +141,7 @@ impl Peer {
 
     /// Returns the established session in which to open streams.
     pub fn current(&self) -> Option<Handle> {
-        self.sessions.last().map(|session| session.handle)
+        self.sessions.iter().rfind(|session| session.is_mutual).map(|session| session.handle)
     }
 
     /// Returns the streams of a session. Those of an ended session stay until they are detached.
@@ -206,7 +206,7 @@ impl Peer {
     /// Stops starting sessions, because a new process takes over.
     pub fn retire(&mut self) {
         (self.is_retired, self.has_news) = (true, true);
-        self.next.keys = Default::default();
+        self.next = Session::new(Mono::default(), self.next.handle, &mut self.facts);
     }
 
     /// Tells the peer to start a session with the new process, and to close this one after its last stream.
@@ -293,13 +293,12 @@ impl Peer {
         self.lost.retain(|(_, multiplexer)| multiplexer.stream_count() > 0);
         self.sessions.iter_mut().for_each(|session| session.handle_timeout(now, &mut self.facts));
         let successor = self.sessions.last().filter(|last| last.paths.preferred().is_some()).map(|last| last.handle);
-        let is_retired = self.is_retired;
         self.end_where(now, |session| {
-            let is_replaced = session.paths.is_left() && (is_retired || successor > Some(session.handle));
-            session.is_over || (session.multiplexer.stream_count() == 0 && (is_replaced || session.paths.is_unneeded()))
+            let is_replaced = successor > Some(session.handle);
+            session.is_over || (session.multiplexer.stream_count() == 0 && session.paths.is_unneeded(is_replaced))
         });
         let lacks_session = self.sessions.last().map_or(self.facts.is_needed(now), |last| last.paths.is_left());
-        if lacks_session && !is_retired {
+        if lacks_session && !self.is_retired {
             if !self.next.paths.has_begun() {
                 self.facts.remembered = self.remembered();
             }

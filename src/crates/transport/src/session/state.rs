@@ -26,6 +26,8 @@ pub(super) struct Session {
     pub tag: Tag,
     /// The peer's first handshake message. The session is established once it has one.
     pub peer: Option<Hello>,
+    /// Whether a packet has shown that the peer has the session too. Until then, the peer may still give it up.
+    pub is_mutual: bool,
     pub keys: KeyRing,
     pub paths: Paths,
     pub multiplexer: Multiplexer,
@@ -45,6 +47,7 @@ impl Session {
             handle,
             tag: Tag { instance: facts.identity.instance, random: facts.rng.bytes() },
             peer: None,
+            is_mutual: false,
             keys: KeyRing::default(),
             paths: Paths::default(),
             multiplexer: Multiplexer::two_way(now, facts.leads(), facts.identity.budget.clone()),
@@ -103,12 +106,22 @@ impl Session {
         }
     }
 
-    fn open(&mut self, now: Mono, facts: &Facts, header: Header, is_fresh: bool, sealed: &[u8]) -> Result<(), Reject> {
+    fn open(
+        &mut self,
+        now: Mono,
+        facts: &mut Facts,
+        header: Header,
+        is_fresh: bool,
+        sealed: &[u8],
+    ) -> Result<(), Reject> {
         if !is_fresh {
             return Err(Reject::Replay);
         }
         if let Some(phase) = self.keys.open(now, header, sealed, &mut self.payload)? {
             self.confirm(now, facts, phase);
+        }
+        if !std::mem::replace(&mut self.is_mutual, true) {
+            facts.events.push_back(Event::Established(self.handle));
         }
         self.last_heard = now;
         Ok(())

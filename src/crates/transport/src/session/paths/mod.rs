@@ -52,6 +52,14 @@ pub(super) struct Context<'a> {
     pub multiplexer: &'a mut Multiplexer,
 }
 
+impl Context<'_> {
+    /// A draining process needs its session only for its streams.
+    fn needs_session(&self) -> bool {
+        let is_used = || self.multiplexer.last_data().is_some_and(|at| self.now - at < KEPT_FOR);
+        self.multiplexer.stream_count() > 0 || (!self.facts.is_leaving && (self.facts.is_needed(self.now) || is_used()))
+    }
+}
+
 /// Collects the earliest of the times that have not come yet.
 struct Alarm {
     now: Mono,
@@ -113,7 +121,7 @@ impl Paths {
         self.traffic =
             used_at.map(|at| (self.traffic.filter(|(_, last)| at - *last < BUSY_FOR).map_or(at, |run| run.0), at));
         let is_busy = cx.now < cx.facts.watched_until || used_at.is_some_and(|at| cx.now - at < BUSY_FOR);
-        if std::mem::replace(&mut self.is_busy, is_busy) != is_busy {
+        if std::mem::replace(&mut self.is_busy, is_busy) != is_busy || self.own.is_needed != cx.needs_session() {
             self.review_soon();
         }
         let mut check = Alarm::new(cx.now);
@@ -189,8 +197,9 @@ impl Paths {
         self.peer.is_leaving
     }
 
-    pub fn is_unneeded(&self) -> bool {
-        !self.own.is_needed && !self.peer.is_needed && self.peer.version > 0
+    /// Returns whether neither end needs the session. `is_replaced` says that this end has another for new traffic.
+    pub fn is_unneeded(&self, is_replaced: bool) -> bool {
+        (is_replaced || !self.own.is_needed) && !self.peer.is_needed && self.peer.version > 0
     }
 
     fn get(&self, id: PathId) -> Option<&Validated> {
@@ -211,9 +220,7 @@ impl Paths {
 
     /// Brings this end's announcement up to date, and repeats it until the peer has it.
     fn announce(&mut self, cx: &mut Context<'_>, alarm: &mut Alarm) {
-        let is_used =
-            cx.multiplexer.stream_count() > 0 || cx.multiplexer.last_data().is_some_and(|at| cx.now - at < KEPT_FOR);
-        self.update_announcement(cx.facts, is_used || cx.facts.is_needed(cx.now));
+        self.update_announcement(cx.facts, cx.needs_session());
         if self.delivered_version < self.own.version && alarm.is_due(self.announce_at) {
             let usable = self.all.iter().filter(|known| known.is_open && cx.facts.slot_of(known.path).is_some());
             let Some(best) = usable.min_by_key(|known| (known.silence.is_some(), known.duty.rank)) else { return };

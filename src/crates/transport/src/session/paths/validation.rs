@@ -141,8 +141,15 @@ impl Paths {
         self.on_probe(probe);
         let response = Message::Response { probe: self.probe(token, slot), observed: arrival.remote() };
         self.messages.push_back((arrival.into(), response));
-        if is_search && !self.get(id).is_some_and(|known| known.silence.is_none() && is_same(known.path, arrival)) {
-            self.reply(cx, id, arrival);
+        match self
+            .all
+            .iter_mut()
+            .find(|known| known.id == id && known.silence.is_none() && is_same(known.path, arrival))
+        {
+            _ if !is_search => {}
+            // The peer misses a path that seems to work here, so it may work in only one direction.
+            Some(known) => known.ping(cx),
+            None => self.reply(cx, id, arrival),
         }
     }
 

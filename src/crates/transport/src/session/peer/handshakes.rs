@@ -2,7 +2,7 @@
 
 use super::{Peer, wire_bytes};
 use crate::session::{
-    Event, Initiation, Reject, Transmit,
+    Initiation, Reject, Transmit,
     handshake::{Hello, Tag},
     keys::{Attempt, Phase},
     paths::Paths,
@@ -80,7 +80,6 @@ impl Peer {
         let next = Session::new(now, handle + 1, &mut self.facts);
         self.sessions.push(std::mem::replace(&mut self.next, next));
         self.end_where(now, |session| session.is_over);
-        self.facts.events.push_back(Event::Established(handle));
     }
 
     fn session_with(&mut self, tag: Tag) -> Option<&mut Session> {
