@@ -1,17 +1,18 @@
 //! Tests a host with several uplinks, each behind NAT. The crate `arctic-links` tests rates and pauses in virtual time.
 
-use std::io::{Read, Write};
-use std::net::TcpStream;
+use std::io::{ErrorKind, Read, Write};
+use std::net::{IpAddr, TcpListener, TcpStream};
 
 use anyhow::ensure;
 use arctic_links::Link;
-use netns_tests::agent::Agent;
+use netns_tests::agent::{Agent, AgentSettings, Cli};
 use netns_tests::bulk::fetch_exactly;
-use netns_tests::datagram::ask_udp;
-use netns_tests::lab::Lab;
+use netns_tests::cluster::{Cluster, up_and_join};
+use netns_tests::datagram::{DatagramService, ask_udp};
+use netns_tests::lab::{Host, Lab};
 use netns_tests::probe::require;
-use netns_tests::topology::{SERVER, SERVER_DIRECT, at};
-use netns_tests::uplinks::{Family, UPLINKS, build, form_cluster, received_bytes, wait_for_states};
+use netns_tests::topology::{SERVER, SERVER_DIRECT, TwoSites, at};
+use netns_tests::uplinks::{Family, TOKYO_PUBLIC, UPLINKS, build, form_cluster, received_bytes, wait_for_states};
 use netns_tests::vendor::{Grant, Vendor};
 use netns_tests::wan::{Direction, Wan};
 use netns_tests::world::{BULK_PORT, DEADLINE, DNS, ECHO_PORT, PRODUCT, SHORT, World, is_carried, metric, wait};
@@ -28,6 +29,10 @@ fn site(name: &str, uplinks: usize, family: Family) -> (World, Vec<Wan>) {
     Vendor::find().unwrap().issue(&Grant::default(), &license).unwrap();
     let cluster = form_cluster(&sites, &license).unwrap();
     (World::of(sites, cluster), wans)
+}
+
+fn host<'a>(sites: &'a TwoSites, name: &str) -> &'a Host {
+    sites.lab.hosts().iter().find(|host| host.name() == name).unwrap()
 }
 
 fn add(world: &World, arguments: &[&str]) {
@@ -222,4 +227,207 @@ fn a_compose_file_names_uplinks_and_keeps_a_service_off_the_metered_one() {
     open.read_exact(&mut reply).unwrap();
     assert!(reply == message);
     wait_until_carried(&world);
+}
+
+/// Starts a name server that gives one IPv4 address for every name.
+fn name_server(host: &Host, own: [u8; 4], answer: [u8; 4]) -> DatagramService {
+    let respond = move |query: &[u8], _| {
+        let end = 12 + query.get(12..)?.iter().position(|byte| *byte == 0)? + 5;
+        let is_v4 = query.get(end - 4..end - 2)? == [0, 1];
+        let record = [&[0xc0, 12, 0, 1, 0, 1, 0, 0, 0, 5, 0, 4][..], &answer].concat();
+        let counts = [0x81, 0x80, 0, 1, 0, u8::from(is_v4), 0, 0, 0, 0];
+        Some([&query[..2], &counts, query.get(12..end)?, if is_v4 { &record } else { &[] }].concat())
+    };
+    DatagramService::answering(host, at(own.into(), DNS), respond).unwrap()
+}
+
+/// The portal accepts every TCP connection, gives its own address for every name, and forwards nothing.
+fn starts_beside_a_portal(name: &str, allows_udp: bool) {
+    let links = [20, 40].map(|rtt_ms| Link::constant("uplink", 8.0, rtt_ms));
+    let (sites, _wans) = build(Lab::new(name).unwrap(), &links, Family::V4).unwrap();
+    let scratch = sites.lab.scratch();
+    let (license, resolver) = (scratch.join("license.json"), scratch.join("resolv.conf"));
+    Vendor::find().unwrap().issue(&Grant::default(), &license).unwrap();
+    std::fs::write(&resolver, "nameserver 203.0.113.1\n").unwrap();
+    let names = name_server(host(&sites, "exchange"), [203, 0, 113, 1], [203, 0, 113, 2]);
+    let [london, mut tokyo] = ["london", "tokyo"]
+        .map(|name| AgentSettings { resolver: Some(resolver.clone()), ..AgentSettings::new(scratch, name) });
+    tokyo.environment.insert("ADVERTISE_ENDPOINTS".to_owned(), "gate.test:8080".to_owned());
+    let cluster = Cluster {
+        london: Agent::start(&sites.london, london.clone()).unwrap(),
+        tokyo: Agent::start(&sites.tokyo, tokyo).unwrap(),
+        operator: Cli::new(&sites.london, &scratch.join("operator")).unwrap(),
+    };
+    let inviter = Cli::new(&sites.tokyo, &scratch.join("inviter")).unwrap();
+    up_and_join((&inviter, "tokyo"), &[(&cluster.operator, "london")], &license).unwrap();
+    let mut world = World::of(sites, cluster);
+    add(&world, &[SAT]);
+    add(&world, &[LTE, "--role", "backup"]);
+    world.cluster.london.stop().unwrap();
+
+    let [portal, exchange] = ["sat", "exchange"].map(|name| host(&world.sites, name));
+    let _web = portal.run(|| TcpListener::bind("192.168.1.1:80")).unwrap();
+    let _lies = name_server(portal, [192, 168, 1, 1], [192, 168, 1, 1]);
+    portal
+        .sh("nft 'table ip portal { chain in { type nat hook prerouting priority dstnat; udp dport 53 redirect; \
+               meta l4proto tcp redirect to 80; }; chain on { type filter hook forward priority 0; drop; }; }'")
+        .unwrap();
+    // The peer moves, so that no remembered address leads to it.
+    drop(names);
+    let _names = name_server(exchange, [203, 0, 113, 1], [203, 0, 113, 3]);
+    world.sites.tokyo.ip("addr add 203.0.113.3/24 dev to-exchange").unwrap();
+    let rules =
+        format!("ip daddr {TOKYO_PUBLIC} drop; meta l4proto udp {}", if allows_udp { "accept" } else { "drop" });
+    exchange
+        .sh(&format!("nft 'table ip wall {{ chain on {{ type filter hook forward priority 0; {rules}; }}; }}'"))
+        .unwrap();
+
+    world.cluster.london = Agent::start(&world.sites.london, london).unwrap();
+    wait_until_carried(&world);
+    wait("the working uplink is preferred", DEADLINE, || {
+        ensure!(expect(&world, &["silent", if allows_udp { "active" } else { "silent" }])[1]["preferred"] == true);
+        Ok(())
+    });
+    world.route("10.90.0.0/16");
+}
+
+#[test]
+fn a_site_starts_and_finds_its_peer_by_name_beside_a_captive_portal() {
+    if require(&PRODUCT) {
+        starts_beside_a_portal("uplinks-portal", true);
+    }
+}
+
+#[test]
+fn an_uplink_without_udp_wins_against_a_captive_portal() {
+    if require(&PRODUCT) {
+        starts_beside_a_portal("uplinks-portal-tcp", false);
+    }
+}
+
+#[test]
+fn a_flapping_uplink_is_shown_as_degraded_and_the_backup_relieves_it() {
+    if !require(&PRODUCT) {
+        return;
+    }
+    let (world, wans) = site("uplinks-flap", 2, Family::V4);
+    add(&world, &[SAT]);
+    add(&world, &[LTE, "--role", "backup"]);
+    expect(&world, &["active", "standby"]);
+    let (operator, open) = (&world.cluster.operator, open_echo(&world));
+    let talk_until = |state: &str| {
+        let mut uplinks: Vec<Value> = vec![];
+        wait(state, DEADLINE, || {
+            echo(&open);
+            uplinks = operator.json(&["uplinks", "list"])?;
+            ensure!(uplinks[0]["state"] == state, "{uplinks:?}");
+            Ok(())
+        });
+        uplinks
+    };
+    wait("the failures add up", DEADLINE, || {
+        wans[0].cut();
+        talk_until("silent");
+        wans[0].heal();
+        let uplinks = talk_until("active");
+        ensure!(uplinks[0]["degradation"] == "flapping" && uplinks[1]["preferred"] == true, "{uplinks:?}");
+        ensure!(operator.ok(&["uplinks", "list"])?.contains("active (flapping)"));
+        ensure!(metric(&world.sites.london, "arctic_uplink_degraded", &[SAT]) == 1);
+        ensure!(operator.run(&["doctor", "-j"])?.stdout.contains("is degraded, because it has failed several times"));
+        Ok(())
+    });
+    assert!(operator.ok(&["events", "--type", "uplink.state"]).unwrap().contains("is degraded"));
+}
+
+#[test]
+fn an_uplink_follows_a_new_ipv6_prefix_while_the_old_address_remains() {
+    if !require(&PRODUCT) {
+        return;
+    }
+    let (world, _wans) = site("uplinks-prefix", 1, Family::V6);
+    add(&world, &[SAT]);
+    expect(&world, &["active"]);
+    let (open, london, router) = (open_echo(&world), &world.sites.london, host(&world.sites, "sat"));
+    router.ip("addr add fd68:9::1/64 dev wan-london nodad").unwrap();
+    router
+        .sh("nft 'table ip6 old { chain on { type filter hook forward priority 0; ip6 saddr fd68:1::2 drop; }; }'")
+        .unwrap();
+    london.ip(&format!("addr add fd68:9::2/64 dev {SAT} nodad")).unwrap();
+    london.ip(&format!("addr change fd68:1::2/64 dev {SAT} nodad preferred_lft 0")).unwrap();
+    echo(&open);
+    wait_until_carried(&world);
+    wait("the new address comes first", DEADLINE, || {
+        ensure!(expect(&world, &["active"])[0]["addresses"][0] == "fd68:9::2");
+        Ok(())
+    });
+}
+
+#[test]
+fn uplinks_heed_second_addresses_nexthop_objects_and_every_route() {
+    if !require(&PRODUCT) {
+        return;
+    }
+    let (world, wans) = site("uplinks-routes", 3, Family::V4);
+    let london = &world.sites.london;
+    london.sysctl("net/ipv4/nexthop_compat_mode", "0").unwrap();
+    london.ip(&format!("addr add 10.17.0.5/24 dev {SAT}")).unwrap();
+    london.ip(&format!("nexthop add id 1 via 192.168.1.1 dev {SAT}")).unwrap();
+    london.ip(&format!("nexthop add id 2 via 192.168.2.1 dev {LTE}")).unwrap();
+    for change in
+        ["nexthop add id 3 group 2", "route replace default nhid 1 metric 1", "route replace default nhid 3 metric 2"]
+    {
+        london.ip(change).unwrap();
+    }
+    [SAT, LTE].into_iter().for_each(|uplink| add(&world, &[uplink]));
+    assert_eq!(expect(&world, &["active", "active"])[0]["addresses"][0], "192.168.1.2");
+
+    // The last of many routes leads to the peer through a private line.
+    london.sh("for n in $(seq 0 150); do for m in 1 2; do echo route add 100.$m.$n.0/25 via 192.168.3.1; done; done | ip -b -").unwrap();
+    london.route(TOKYO_PUBLIC, "192.168.3.1").unwrap();
+    wans[..2].iter().for_each(Wan::cut);
+    wait_until_carried(&world);
+}
+
+#[test]
+fn replies_leave_by_the_uplink_on_which_a_connection_arrived() {
+    if !require(&PRODUCT) {
+        return;
+    }
+    for (family, own, router) in [(Family::V4, "192.168.2.2", "198.18.2.2"), (Family::V6, "fd68:2::2", "2001:db8:2::2")]
+    {
+        let (world, wans) = site("uplinks-replies", 2, family);
+        [SAT, LTE].into_iter().for_each(|uplink| add(&world, &[uplink]));
+        host(&world.sites, "exchange").route(own, router).unwrap();
+        wans[0].cut();
+        for port in [8080, arctic::model::DataPorts::default().tproxy] {
+            let address = at(own.parse::<IpAddr>().unwrap(), port);
+            wait("the SYN-ACK arrives", DEADLINE, || {
+                Ok(world.sites.tokyo.run(|| TcpStream::connect_timeout(&address, SHORT).map(drop))?)
+            });
+        }
+    }
+}
+
+#[test]
+fn both_ends_of_an_idle_flow_by_tcp_learn_that_its_uplink_has_failed() {
+    if !require(&PRODUCT) {
+        return;
+    }
+    let (world, wans) = site("uplinks-stranded", 2, Family::V4);
+    add(&world, &[SAT]);
+    add(&world, &[LTE, "--role", "backup"]);
+    expect(&world, &["active", "standby"]);
+    wait_until_carried(&world);
+    let listener = world.sites.server.run(|| TcpListener::bind(at(SERVER, 4000))).unwrap();
+    let client = world.sites.client.run(|| TcpStream::connect_timeout(&at(SERVER, 4000), DEADLINE)).unwrap();
+    let (mut server, _) = listener.accept().unwrap();
+    server.write_all(b"hello").unwrap();
+    echo(&client);
+    server.read_exact(&mut [0; 5]).unwrap();
+    wans[0].cut();
+    wait_until_carried(&world);
+    for mut end in [client, server] {
+        end.set_read_timeout(Some(DEADLINE)).unwrap();
+        assert_eq!(end.read(&mut [0]).map_err(|e| e.kind()), Err(ErrorKind::ConnectionReset));
+    }
 }
