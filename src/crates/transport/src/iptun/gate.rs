@@ -12,7 +12,9 @@
 //! table for each service, but only ten tables are available.
 
 use super::{
+    INNER_MTU,
     flows::{Aliases, Flow, FlowKey, Flows, is_alias, with_onward},
+    fragments::Fragments,
     packet::{End, Header, Part, Role},
 };
 use arctic_core::{
@@ -21,13 +23,10 @@ use arctic_core::{
     wire::{ip::TCP, stream::StreamRefusal},
 };
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::BTreeMap,
     net::{IpAddr, SocketAddr},
     sync::Arc,
 };
-
-/// The most pairs of hosts for which the gate remembers that their latest fragments were requests.
-const FRAGMENTED_MAX: usize = 4096;
 
 words! {
     /// The reason why the IP tunnel drops a packet. Drops are counted. The sender is not notified, except that a packet
@@ -56,7 +55,7 @@ words! {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Stop {
     /// The packet is the kernel's own link-local or multicast traffic on the TUN device, which the IP tunnel does not
-    /// forward.
+    /// forward. Or it is a fragment that waits until [`Gate::poll_fragment`] returns it.
     Ignored,
     Refused {
         reason: TunnelRefusal,
@@ -112,14 +111,14 @@ pub struct Gate {
     /// The flows that the policy has refused, so that each is reported once.
     denied: Flows,
     newly_denied: Option<Denied>,
-    /// Hosts may send requests to each other in both directions, and only the first fragment of a datagram shows whether it
-    /// is a request or a reply. This holds the flows whose latest first fragment from a peer was a request.
-    fragmented_requests: BTreeSet<FlowKey>,
+    fragments: BTreeMap<PeerId, Fragments>,
+    /// The fragments that have waited for the last packet from a peer.
+    freed: Vec<Vec<u8>>,
     last: Option<CachedVerdict>,
 }
 
 /// The key under which the packet filter caches its verdict. It holds every input on which the verdict depends, unless
-/// the packet is an ICMP error.
+/// the packet is an ICMP error or a fragment.
 #[derive(Clone, Copy, PartialEq, Eq)]
 struct CacheKey {
     role: Role,
@@ -151,7 +150,8 @@ impl Gate {
             aliases: Aliases::default(),
             denied: Flows::default(),
             newly_denied: None,
-            fragmented_requests: BTreeSet::new(),
+            fragments: BTreeMap::new(),
+            freed: vec![],
             last: None,
         }
     }
@@ -165,6 +165,7 @@ impl Gate {
             self.peer_flows.remove(&peer);
             self.aliases.forget_peer(peer);
         }
+        self.fragments.retain(|peer, _| forwarding.peers.contains_key(peer));
         self.forwarding = forwarding;
         self.snapshots += 1;
         self.last = None;
@@ -189,9 +190,19 @@ impl Gate {
         self.newly_denied.take()
     }
 
+    /// Returns a fragment that had to wait for the packet that [`Self::take_from_peer`] has just checked. Pass it to that
+    /// method again, with the same peer.
+    pub fn poll_fragment(&mut self) -> Option<Vec<u8>> {
+        self.freed.pop()
+    }
+
     fn take(&mut self, from: Option<PeerId>, packet: &mut [u8], now: Mono) -> Result<Passed, Stop> {
         let header = Header::parse(packet)?;
-        let role = header.role(packet).ok().flatten().filter(|role| matches!(role, Role::Data { .. }));
+        let role = header
+            .role(packet)
+            .ok()
+            .flatten()
+            .filter(|role| matches!(role, Role::Data { .. }) && header.part == Part::Whole);
         let cache_key = role.map(|role| CacheKey { role, header: Header { len: 0, ..header }, from, now });
         if let Some(CachedVerdict { passed, changed, .. }) =
             self.last.as_ref().filter(|last| cache_key == Some(last.cache_key))
@@ -283,23 +294,29 @@ impl Gate {
         if !is_host(header.source) || is_alias(header.source) {
             return Err(TunnelRefusal::ForbiddenSource.into());
         }
-        let replied = reply_key(packet, &header).ok().and_then(|(key, quote)| {
+        let mut replied = reply_key(packet, &header).ok().and_then(|(key, quote)| {
             let flow = self.local_flows.get(&key, now).filter(|flow| flow.peer == peer)?;
             let known = self.forwarding.services.get(&flow.service)?;
             let is_valid = known.source == self.local && known.targets().any(|target| target == peer);
             let is_routed = flow.snapshot == self.snapshots || leads_to(&self.forwarding, key, peer);
             (is_valid && is_routed).then_some((flow.service, quote.is_none().then_some(key)))
         });
-        let pair = FlowKey { client: header.source, server: header.dest, protocol: header.protocol, numbers: None };
-        match (header.part, replied) {
-            (Part::First, None) if self.fragmented_requests.len() >= FRAGMENTED_MAX => {
-                self.fragmented_requests = [pair].into()
+        if let Some(id) = header.identification(packet).map(|id| (id, header.source, header.dest)) {
+            let fragments = self.fragments.entry(peer).or_default();
+            let to = destination(&header, None);
+            if header.part == Part::First {
+                self.freed = fragments.on_first(now, id, replied.is_some());
+            } else if replied.is_some()
+                && self.forwarding.tunnel_service_for(peer, self.local, header.source, to).is_ok()
+            {
+                if header.len > usize::from(INNER_MTU) {
+                    return Err(TunnelRefusal::TooBig.into());
+                }
+                let is_reply = fragments.on_later(now, id, &packet[..header.len]).ok_or(Stop::Ignored)?;
+                replied = replied.filter(|_| is_reply);
             }
-            (Part::First, None) => drop(self.fragmented_requests.insert(pair)),
-            (Part::First, Some(_)) => drop(self.fragmented_requests.remove(&pair)),
-            (Part::Whole | Part::Later, _) => {}
         }
-        match replied.filter(|_| header.part != Part::Later || !self.fragmented_requests.contains(&pair)) {
+        match replied {
             Some((service, flow)) => {
                 Ok(Passed { peer, service, flow, to_target: false, len: header.len, was_for: header.dest })
             }

@@ -2,11 +2,12 @@
 //!
 //! | module | job |
 //! |---|---|
-//! | `gate`, `flows`, `packet` | Which packets may pass, and how their addresses are translated. |
+//! | `gate`, `flows`, `fragments`, `packet` | Which packets may pass, and how their addresses are translated. |
 //! | `train` | Segmentation and coalescing at the TUN device. |
 //! | `parity` | The sliding-window code that recovers lost packets. |
 
 pub mod flows;
+mod fragments;
 pub mod gate;
 pub mod packet;
 pub mod parity;

@@ -177,6 +177,21 @@ impl Header {
         })
     }
 
+    /// Returns the number that the fragments of a datagram share, or `None` if the packet is whole.
+    pub(super) fn identification(&self, packet: &[u8]) -> Option<u32> {
+        if self.part == Part::Whole {
+            return None;
+        }
+        if self.source.is_ipv4() {
+            return Some(u32::from_be_bytes([0, self.protocol, packet[4], packet[5]]));
+        }
+        let (mut next, mut at) = (packet[6], V6_HEADER_BYTES);
+        while next != FRAGMENT {
+            (next, at) = (*packet.get(at)?, at + 8 + usize::from(*packet.get(at + 1)?) * 8);
+        }
+        packet.get(at + 4..)?.first_chunk().copied().map(u32::from_be_bytes)
+    }
+
     /// Returns what identifies the packet's flow: its ports, or the packet that it quotes as an ICMP error. Returns
     /// `None` for a non-first fragment, which has no ports.
     pub fn role(&self, packet: &[u8]) -> Result<Option<Role>, TunnelRefusal> {

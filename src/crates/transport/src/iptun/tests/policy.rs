@@ -47,12 +47,26 @@ fn fragments_of_a_request_are_not_taken_for_replies_to_a_flow_in_the_other_direc
     both.services.extend(snapshot(3, &[1, 3], &[1], 3, &[V4]).services);
     let (mut gate, now) = (gate(3, both), Mono::default());
     gate.take_from_device(&mut udp("10.9.0.2", "10.1.0.2", 6000, 53, b"x"), now).unwrap();
-    let (request, reply) =
-        (udp("10.1.0.2", "10.9.0.2", 5000, 53, &[7; 64]), udp("10.1.0.2", "10.9.0.2", 53, 6000, &[7; 64]));
-    for (whole, to_target) in [(&request, true), (&reply, false), (&request, true)] {
-        for mut fragment in [part(whole, 0, 40, false), part(whole, 40, 72, true)] {
-            assert_eq!(gate.take_from_peer(id(1), &mut fragment, now).unwrap().to_target, to_target);
+    // Each number stands for an order of the six fragments of a reply and two requests.
+    for (mut order, first_id) in (0..720).zip((0u16..).step_by(3)) {
+        let mut fragments = vec![];
+        for ((from, to), id) in [(53, 6000), (5000, 53), (5000, 53)].into_iter().zip(first_id..) {
+            let mut whole = udp("10.1.0.2", "10.9.0.2", from, to, &[7; 64]);
+            whole[4..6].copy_from_slice(&id.to_be_bytes());
+            fragments.extend([part(&whole, 0, 40, false), part(&whole, 40, 72, true)]);
         }
+        let mut passed = 0;
+        for left in (1..=fragments.len()).rev() {
+            let mut next = Some(fragments.remove(order % left));
+            order /= left;
+            while let Some(mut fragment) = next.take().or_else(|| gate.poll_fragment()) {
+                if let Ok(verdict) = gate.take_from_peer(id(1), &mut fragment, now) {
+                    assert_eq!(verdict.to_target, fragment[4..6] != first_id.to_be_bytes());
+                    passed += 1;
+                }
+            }
+        }
+        assert_eq!(passed, 6);
     }
 }
 
