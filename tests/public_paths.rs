@@ -1,6 +1,7 @@
 //! The public Rust import paths of the library that programs may rely on. This file fails to compile if one of them is
 //! lost.
 
+#![cfg(feature = "compat")]
 #![allow(unused_imports, deprecated)]
 
 mod api {

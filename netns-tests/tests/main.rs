@@ -65,4 +65,5 @@ mod tunnel_paths;
 mod tunnel_replay;
 mod two_agents;
 mod uplinks;
+#[cfg(feature = "compat")]
 mod wireguard_interop;

@@ -1,5 +1,5 @@
-//! Tests that the IP tunnel interoperates with a stock WireGuard implementation, whichever side initiates the handshake
-//! (dataplane.md §3).
+//! Tests that the IP tunnel for released peers interoperates with a stock WireGuard implementation, whichever side
+//! initiates the handshake.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -203,7 +203,9 @@ fn forwarding(
         (services[0], forwarded(ids[0], ids[1], STOCK_NETS)),
         (services[1], forwarded(ids[1], ids[0], NEAR_NETS)),
     ]);
-    Forwarding::new(revision, BTreeMap::from([(ids[1], path)]), all, [&outgoing])
+    let mut forwarding = Forwarding::new(revision, BTreeMap::from([(ids[1], path)]), all, [&outgoing]);
+    forwarding.released_peers.insert(ids[1]);
+    forwarding
 }
 
 fn ping(host: &Host, from: &str, to: &str) {

@@ -12,6 +12,7 @@ mod sites;
 mod splits;
 mod stage;
 mod stampede;
+#[cfg(feature = "compat")]
 mod tunnel;
 
 use super::{
@@ -70,6 +71,7 @@ scenarios![
     hosts::bad_disk_degrades,
     hosts::dual_stack_identity_is_one,
     hosts::cloned_disk_is_reported,
+    #[cfg(feature = "compat")]
     tunnel::tunnel_replay_and_roaming,
     clusters::merge_in_any_order_with_crashes,
     clusters::poison_record_is_contained,

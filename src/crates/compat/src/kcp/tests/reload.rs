@@ -107,3 +107,28 @@ fn a_restart_after_a_crash_replaces_the_old_session() {
     world.run_until(Duration::from_secs(5), |w| w.ends[0].is_established(second) && w.lost[1].len() == 1);
     assert_eq!(world.ends[1].served().len(), 1);
 }
+
+#[test]
+fn the_flows_of_an_upgraded_peer_drain_across_rekeys_and_no_session_follows() {
+    for side in 0..2 {
+        let (mut world, handle) = World::connected(Link { rate_mbps: Some(0.1), ..Link::new(20) }, 1);
+        world.open(handle, pattern(2_500_000, 1), vec![]);
+        world.run_for(Duration::from_secs(1));
+        world.ends[side].set_upgraded([world.keys[1 - side]].into());
+        let wanted = world.keys.into_iter().collect();
+        for _ in 0..20 {
+            world.ends[side].keep(world.now, &wanted);
+            world.run_for(Duration::from_secs(20));
+        }
+        assert!(is_whole(&world, 1, 2_500_000, 1) && world.ends[1].handshakes > 1);
+        world.ends[0].connect(world.now, world.keys[1], &[address(1)]);
+        world.run_for(Duration::from_secs(20));
+        assert!(!world.ends[side].has_connections());
+        assert_eq!(world.established[0], [handle]);
+
+        // The peer has been downgraded again.
+        world.ends[side].set_upgraded([].into());
+        let handle = world.connect();
+        world.run_until(Duration::from_secs(30), |w| w.ends[0].is_established(handle));
+    }
+}
