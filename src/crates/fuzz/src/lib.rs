@@ -12,6 +12,7 @@ pub mod invitations;
 pub mod kcp_handshakes;
 pub mod kcp_packets;
 pub mod nftables;
+pub mod session;
 mod steps;
 #[cfg(test)]
 mod tests;

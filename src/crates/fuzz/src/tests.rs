@@ -41,6 +41,7 @@ smoke_tests!(
     kcp_handshakes,
     kcp_packets,
     nftables,
+    session,
     tls_records,
     traversal,
     tunnel_parity,

@@ -1,4 +1,4 @@
-//! Runs the whole session layer of two sites and two relays in virtual time (docs/internals/simulation.md).
+//! Runs the whole session layer of two sites and two relays in virtual time (docs/internals/session.md).
 //!
 //! | Module | Job |
 //! |---|---|

@@ -275,7 +275,7 @@ impl World {
         &mut self,
         host: usize,
         other: usize,
-        Transmit { path, hop_limit }: Transmit,
+        Transmit { path, hop_limit, .. }: Transmit,
         datagram: Vec<u8>,
     ) -> Option<()> {
         let now = self.now;

@@ -48,9 +48,9 @@ impl Facts {
     }
 
     fn follows_routing_table(&self, remote: IpAddr) -> bool {
-        self.host.uplinks.is_empty()
-            || remote.is_loopback()
-            || self.host.elsewhere.iter().any(|net| net.contains(&remote))
+        let HostUplinks { uplinks, elsewhere } = &self.host;
+        let nearest = || elsewhere.get(elsewhere.partition_point(|net| net.broadcast() < remote));
+        uplinks.is_empty() || remote.is_loopback() || nearest().is_some_and(|net| net.contains(&remote))
     }
 
     /// Returns the uplinks that have an address of the same family as `remote`.

@@ -38,11 +38,13 @@ pub type Handle = u64;
 pub struct Transmit {
     pub path: Path,
     pub hop_limit: Option<u8>,
+    /// The two bits of the IP header's ECN field.
+    pub ecn: u8,
 }
 
 impl From<Path> for Transmit {
     fn from(path: Path) -> Self {
-        Self { path, hop_limit: None }
+        Self { path, hop_limit: None, ecn: 0 }
     }
 }
 

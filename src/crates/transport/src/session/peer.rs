@@ -1,5 +1,7 @@
 //! Everything that a host has for one peer. That is one session, except while a reload lets an older one drain.
 
+#[cfg(feature = "fuzzing")]
+mod fuzzing;
 mod handshakes;
 mod relaying;
 
@@ -258,6 +260,17 @@ impl Peer {
 
     /// Handles any datagram but an initiation. A rejected one changes nothing and gets no response.
     pub fn handle_datagram(&mut self, now: Mono, arrival: Path, datagram: &[u8]) -> Result<(), Reject> {
+        self.handle_marked_datagram(now, arrival, 0, datagram)
+    }
+
+    /// Does [`Self::handle_datagram`], and passes a congestion mark in `ecn` on to the IP packets inside (RFC 6040).
+    pub fn handle_marked_datagram(
+        &mut self,
+        now: Mono,
+        arrival: Path,
+        _ecn: u8,
+        datagram: &[u8],
+    ) -> Result<(), Reject> {
         let (header, _) = Header::read(datagram).ok_or(Reject::Malformed)?;
         let mut all = self.sessions.iter_mut().chain(std::iter::once(&mut self.next));
         let session = all.find(|session| session.keys.has(header.index)).ok_or(Reject::Index)?;

@@ -117,7 +117,7 @@ impl Paths {
     fn challenge_through_nat(&mut self, cx: &mut Context<'_>, hop_limit: Option<u8>) {
         for slot in 0..SLOTS {
             for path in self.paths_through_nat(cx, slot) {
-                self.challenge(cx, Transmit { path, hop_limit }, Purpose::Search);
+                self.challenge(cx, Transmit { hop_limit, ..path.into() }, Purpose::Search);
             }
         }
     }

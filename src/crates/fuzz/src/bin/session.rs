@@ -1,0 +1,7 @@
+#![no_main]
+
+use arctic_fuzz::session::TARGET;
+
+libfuzzer_sys::fuzz_target!(init: TARGET.write_seeds(), |input: &[u8]| {
+    (TARGET.run)(input);
+});
