@@ -12,8 +12,8 @@ use crate::{
 };
 use arctic_core::{
     model::{
-        FlowState, PeerSettings, PeerStatus, ROUTES_PER_SERVICE_MAX, RouteSettings, ScopeSet, ServiceSettings,
-        UplinkRole,
+        Degradation, FlowState, PeerSettings, PeerStatus, ROUTES_PER_SERVICE_MAX, RouteSettings, ScopeSet,
+        ServiceSettings, UplinkRole,
     },
     wire::{
         perf::{MBPS_MAX, SECONDS_MAX},
@@ -21,6 +21,13 @@ use arctic_core::{
     },
 };
 use serde_json::{Value, json};
+
+/// Returns the schema of an uplink, with the key that the released struct lacks.
+fn uplink() -> Value {
+    let mut schema = UplinkView::schema();
+    schema["properties"]["degradation"] = json!({"anyOf": [{"enum": Degradation::ALL}, {"type": "null"}]});
+    schema
+}
 
 /// Returns the schema and description of a query parameter.
 pub(super) fn parameter(name: &str) -> Value {
@@ -128,7 +135,7 @@ fn peers() -> Schemas {
             peer_id: id(), public_key: text(), cluster_id: id(),
             version: nullable(count()), deactivated_at: nullable(at()), signature: nullable(text()),
         }),
-        Uplink: UplinkView::schema(),
+        Uplink: uplink(),
         UplinkList: UplinkListView::schema(),
         PutUplink: request(&[], fields! {
             role: one_of(UplinkRole::ALL.map(UplinkRole::text)), metered: flag(),

@@ -225,6 +225,7 @@ impl Applier {
             local.send_if_modified(|known| known.replace(identity.peer_id) != Some(identity.peer_id));
             if let Ok(engines) = started {
                 self.engines.set_started(&*engines);
+                self.paths.reachability.on_engines_started();
                 return engines;
             }
             tokio::time::sleep(pause).await;

@@ -10,6 +10,7 @@ use crate::{
         events::Events,
         reachability::{
             Reachability,
+            link::Need,
             peer_client::{PeerAnswer, PeerCall},
         },
         state::{LocalPeer, Participant, STORE_RETRY, Shared, SharedMember, not_bootstrapped},
@@ -273,7 +274,7 @@ impl GossipDriver {
         let (link, call) = (self.reachability.link(to), PeerCall::post(op.path(), request.encode()));
         let answered = match (&link, &request) {
             (Some(link), Request::Heartbeat(heartbeat)) => self.send_heartbeat(link, heartbeat, &call).await,
-            _ => self.reachability.gossip(to, link.as_deref(), &call).await,
+            _ => self.reachability.gossip(to, link.as_deref(), Need::Any, &call).await,
         };
         let is_proven = |answer, instance: &str| link.is_some() || self.believes(to, &call.body, answer, instance);
         let reply = match &answered {

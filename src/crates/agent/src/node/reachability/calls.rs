@@ -78,12 +78,13 @@ impl Reachability {
         self: &Arc<Self>,
         peer: PeerId,
         link: Option<&PeerLink>,
+        need: Need,
         call: &PeerCall,
     ) -> Result<PeerAnswer, Refused> {
         let identity = self.local.identity().ok_or_else(not_bootstrapped)?;
         let ask = async |via| Ok((self.client.call_as(&identity, peer, via, call, None).await?, ()));
         let asked = match link {
-            Some(link) => ask_on(link, Need::Any, true, ask).await,
+            Some(link) => ask_on(link, need, true, ask).await,
             None => self.ask_in_plain_http(peer, true, ask).await,
         };
         asked.map(|(answer, ())| answer)

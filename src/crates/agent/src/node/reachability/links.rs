@@ -8,7 +8,10 @@ use super::{
     relay::Purpose,
     switched::Prefixed,
 };
-use crate::store::{PeerRow, Revision, has_session};
+use crate::{
+    node::state::peers,
+    store::{PeerRow, Revision, has_session},
+};
 use arctic_cluster::{
     handshake::CONNECT_TIMEOUT,
     link::{ChannelId, ChannelPath, SessionState},
@@ -72,6 +75,8 @@ struct Stored {
     /// Each trusted peer, and whether it has the session.
     trusted: BTreeMap<PeerId, bool>,
     has_uplinks: bool,
+    /// Whether peers reject this agent because another one has the same identity.
+    is_contested: bool,
 }
 
 pub struct Links {
@@ -134,6 +139,12 @@ fn accepts_channels(row: &PeerRow) -> bool {
 impl Reachability {
     pub fn proven_addresses(&self) -> watch::Receiver<ProvenAddresses> {
         self.links.proven.subscribe()
+    }
+
+    /// Wakes everything that reads the sessions, which exist from now on.
+    pub fn on_engines_started(&self) {
+        self.path_changes.send_replace(());
+        lock(&self.links.by_peer).values().for_each(|(link, _)| link.wake.notify_one());
     }
 
     pub(super) fn row(&self, peer: PeerId) -> Option<PeerRow> {
@@ -228,6 +239,10 @@ impl Reachability {
         let Some(engines) = self.engines.questions().filter(|_| self.has_session(peer)) else {
             return Default::default();
         };
+        // A session leads to whichever of two agents with one identity has opened it last, but TCP stays with the first.
+        if self.stored().is_contested || self.member.status_and_view(peer).1.is_some_and(|view| view.has_two_copies) {
+            return Default::default();
+        }
         let report = engines.session(peer).unwrap_or_default();
         ((&report).into(), report.is_bonded || self.stored().has_uplinks)
     }
@@ -240,6 +255,7 @@ impl Reachability {
         let Ok(rows) = self.store.read(|v| v.trusted_peers()) else { return Arc::default() };
         let stored = Arc::new(Stored {
             trusted: rows.iter().map(|row| (row.peer_id, has_session(row))).collect(),
+            is_contested: peers::is_contested(&self.store),
             has_uplinks: self.store.read(|v| v.uplinks()).is_ok_and(|uplinks| !uplinks.is_empty()),
         });
         *lock(&self.links.stored) = Some((revision, stored.clone()));

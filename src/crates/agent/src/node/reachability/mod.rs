@@ -176,7 +176,6 @@ impl Reachability {
     }
 
     /// Returns whether no TCP connection without a relay responds, as far as this agent knows.
-    #[allow(dead_code)]
     pub fn is_overdue(&self, peer: PeerId) -> bool {
         match self.links.get(peer) {
             Some(link) => link.read(|state| state.machine.channel_for(Need::Direct, self.clock.mono()).is_none()),
@@ -185,7 +184,6 @@ impl Reachability {
     }
 
     /// Returns whether the peer is at the other end of a new connection, which is then closed.
-    #[allow(dead_code)]
     pub async fn prove(&self, peer: PeerId, endpoint: &Endpoint, stream: BoxStream) -> bool {
         match self.link(peer).zip(self.local.identity()) {
             Some((link, identity)) => self.tls.connect(&identity, link.key, stream).await.is_ok(),

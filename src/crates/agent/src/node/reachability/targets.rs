@@ -24,7 +24,7 @@ pub struct PathWatcher {
     local: Arc<LocalPeer>,
     engines: Arc<EngineHandle>,
     events: Arc<Events>,
-    reachability: Arc<Reachability>,
+    pub reachability: Arc<Reachability>,
 }
 
 /// The monitoring of one target.
