@@ -137,40 +137,8 @@ impl Datagrams {
     /// Does [`Self::send`] with the two bits `ecn` in the ECN field of the IP header.
     pub async fn send_with_ecn(&self, way: Way, ecn: u8, datagrams: &[u8], size: usize) -> io::Result<()> {
         let uplink = egress::choose(&self.egress.borrow(), way.remote.ip(), way.local)?;
-        self.send_all(uplink, way, ecn & 0b11, datagrams, size).await
-    }
-
-    /// Does [`Self::send`] through the given interface. Without one, the routing table decides.
-    pub async fn send_by(
-        &self,
-        uplink: Option<InterfaceId>,
-        way: Way,
-        datagrams: &[u8],
-        size: usize,
-    ) -> io::Result<()> {
-        self.send_all(uplink, way, 0, datagrams, size).await
-    }
-
-    /// Does [`Self::send_by`], but fails with `WouldBlock` instead of waiting.
-    pub fn try_send_by(
-        &self,
-        uplink: Option<InterfaceId>,
-        way: Way,
-        mut datagrams: &[u8],
-        size: usize,
-    ) -> io::Result<()> {
-        self.send_some(uplink, way, 0, &mut datagrams, size)
-    }
-
-    async fn send_all(
-        &self,
-        uplink: Option<InterfaceId>,
-        way: Way,
-        ecn: u8,
-        mut datagrams: &[u8],
-        size: usize,
-    ) -> io::Result<()> {
-        let mut send = || self.send_some(uplink, way, ecn, &mut datagrams, size);
+        let mut unsent = datagrams;
+        let mut send = || self.send_some(uplink, way, ecn, &mut unsent, size);
         consume_budget().await;
         match send() {
             Err(e) if e.kind() == io::ErrorKind::WouldBlock => {
@@ -178,6 +146,24 @@ impl Datagrams {
             }
             sent => sent,
         }
+    }
+
+    /// Does [`Self::send_with_ecn`] through the given interface, but fails with `WouldBlock` instead of waiting. Without
+    /// an interface, the routing table decides.
+    pub fn try_send_marked(
+        &self,
+        uplink: Option<InterfaceId>,
+        way: Way,
+        ecn: u8,
+        mut datagrams: &[u8],
+        size: usize,
+    ) -> io::Result<()> {
+        self.send_some(uplink, way, ecn, &mut datagrams, size)
+    }
+
+    /// Does [`Self::try_send_marked`] without ECN.
+    pub fn try_send_by(&self, uplink: Option<InterfaceId>, way: Way, datagrams: &[u8], size: usize) -> io::Result<()> {
+        self.try_send_marked(uplink, way, 0, datagrams, size)
     }
 
     /// Sends without waiting. After an error, `unsent` holds the datagrams that have not left.
@@ -198,7 +184,7 @@ impl Datagrams {
             self.egress.borrow().links.iter().flatten().any(|link| link.index == index && link.has_best_ipv6_route)
         };
         let source = way.local.filter(|ip| ip.is_ipv4() || uplink.is_none_or(is_heeded));
-        let mut control = egress::control_messages(way.remote.ip().to_canonical(), uplink, source, ecn);
+        let mut control = egress::control_messages(way.remote.ip().to_canonical(), uplink, source, ecn & 0b11);
         let send = |bytes: &[u8], control: &[u8]| {
             let buffers = [IoSlice::new(bytes)];
             let message = MsgHdr::new().with_addr(&remote).with_buffers(&buffers).with_control(control);
@@ -288,20 +274,22 @@ impl Buffers {
 
     /// Returns each datagram with its addresses and the two bits of its ECN field.
     pub fn datagrams_with_ecn(&mut self) -> impl Iterator<Item = (Way, u8, &mut [u8])> {
-        self.each().map(|(way, meta, datagram)| (way, meta.ecn.map_or(0, |ecn| ecn as u8), datagram))
+        self.marked_arrivals().map(|(way, _, ecn, datagram)| (way, ecn, datagram))
     }
 
     /// Returns each datagram with its addresses and the interface on which it arrived.
     pub fn arrivals(&mut self) -> impl Iterator<Item = (Way, Option<InterfaceId>, &mut [u8])> {
-        self.each().map(|(way, meta, datagram)| (way, meta.interface_index, datagram))
+        self.marked_arrivals().map(|(way, interface, _, datagram)| (way, interface, datagram))
     }
 
-    fn each(&mut self) -> impl Iterator<Item = (Way, &RecvMeta, &mut [u8])> {
+    /// Returns each datagram with its addresses, its interface and its ECN bits.
+    pub fn marked_arrivals(&mut self) -> impl Iterator<Item = (Way, Option<InterfaceId>, u8, &mut [u8])> {
         let filled = self.metas[..self.filled].iter().zip(self.bytes.chunks_exact_mut(GSO_MAX_BYTES));
         filled.flat_map(|(meta, buffer)| {
             let remote = SocketAddr::new(meta.addr.ip().to_canonical(), meta.addr.port());
             let way = Way { remote, local: meta.dst_ip.map(|ip| ip.to_canonical()) };
-            buffer[..meta.len].chunks_mut(meta.stride.max(1)).map(move |datagram| (way, meta, datagram))
+            let (interface, ecn) = (meta.interface_index, meta.ecn.map_or(0, |ecn| ecn as u8));
+            buffer[..meta.len].chunks_mut(meta.stride.max(1)).map(move |datagram| (way, interface, ecn, datagram))
         })
     }
 }

@@ -37,6 +37,7 @@ pub(crate) fn choose(egress: &Egress, remote: IpAddr, local: Option<IpAddr>) -> 
     owner.or(links.next()).map(|link| Some(link.index)).ok_or_else(no_uplink)
 }
 
+#[allow(dead_code)]
 pub(crate) fn connect<F>(_remote: IpAddr, attempt: impl Fn(Option<InterfaceId>) -> F) -> F {
     attempt(None)
 }
