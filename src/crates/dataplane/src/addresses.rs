@@ -1,12 +1,11 @@
 //! Resolves the endpoints of peers to IP addresses, for every transport.
 
-pub(crate) use arctic_compat::kcp::endpoint::switch_tag;
-
 use arctic_core::{
     model::{Endpoint, PeerId},
     routing::PeerPath,
 };
-use arctic_linux::names::look_up;
+use arctic_host::env::EgressWatch;
+use arctic_linux::names::look_up_by;
 use std::{
     collections::BTreeSet,
     net::{IpAddr, SocketAddr},
@@ -26,17 +25,26 @@ pub(crate) type Found = (IpAddr, u16);
 
 /// Resolves endpoints to addresses, in order. Names that do not resolve are skipped, and a slow name server does not
 /// hold up the other addresses. A late DNS response is used the next time.
-pub(crate) async fn resolve(endpoints: &[Endpoint]) -> Vec<Found> {
-    resolve_with(endpoints, |endpoint| async move { look_up(endpoint.host()).await.unwrap_or_default() }).await
+pub(crate) async fn resolve_by(endpoints: &[Endpoint], egress: &EgressWatch) -> Vec<Found> {
+    let look_up = |endpoint: Endpoint| {
+        let egress = egress.clone();
+        async move { look_up_by(endpoint.host(), &egress).await.unwrap_or_default() }
+    };
+    resolve_with(endpoints, look_up).await
 }
 
-async fn resolve_with<F>(endpoints: &[Endpoint], look_up: fn(Endpoint) -> F) -> Vec<Found>
+#[allow(dead_code)]
+pub(crate) async fn resolve(endpoints: &[Endpoint]) -> Vec<Found> {
+    resolve_by(endpoints, &tokio::sync::watch::Sender::default().subscribe()).await
+}
+
+async fn resolve_with<F>(endpoints: &[Endpoint], look_up: impl Fn(Endpoint) -> F) -> Vec<Found>
 where
     F: Future<Output = Vec<IpAddr>> + Send + 'static,
 {
-    let asked = endpoints.iter().cloned().enumerate().map(|(at, endpoint)| async move {
-        let port = endpoint.port();
-        look_up(endpoint).await.into_iter().map(|ip| (at, (ip, port))).collect::<Vec<_>>()
+    let asked = endpoints.iter().cloned().enumerate().map(|(at, endpoint)| {
+        let (port, found) = (endpoint.port(), look_up(endpoint));
+        async move { found.await.into_iter().map(|ip| (at, (ip, port))).collect::<Vec<_>>() }
     });
     let (mut asked, mut found) = (asked.collect::<JoinSet<_>>(), vec![]);
     let mut head_start = pin!(sleep(HEAD_START));
@@ -58,11 +66,12 @@ where
 /// that one slow DNS lookup does not delay the other peers.
 pub(crate) fn resolve_each<'a>(
     paths: impl IntoIterator<Item = (&'a PeerId, &'a PeerPath)>,
+    egress: &EgressWatch,
 ) -> JoinSet<(PeerId, PeerPath, Vec<Found>)> {
     let resolved = |(peer, path): (&PeerId, &PeerPath)| {
-        let (peer, path) = (*peer, path.clone());
+        let (peer, path, egress) = (*peer, path.clone(), egress.clone());
         async move {
-            let found = resolve(&path.endpoints).await;
+            let found = resolve_by(&path.endpoints, &egress).await;
             (peer, path, found)
         }
     };
@@ -108,7 +117,8 @@ mod tests {
                 PeerPath { public_key, x25519_key, endpoints: vec![endpoint(host)], data_ports: DataPorts::default() };
             (PeerId::from_bytes([id; 16]), path)
         });
-        let mut resolving = resolve_each(peers.iter().map(|(id, path)| (id, path)));
+        let mut resolving =
+            resolve_each(peers.iter().map(|(id, path)| (id, path)), &tokio::sync::watch::Sender::default().subscribe());
         let (first, ..) = soon("a peer resolves", resolving.join_next()).await.unwrap().unwrap();
         assert_eq!(first, peers[1].0);
     }

@@ -7,13 +7,14 @@
 //! |---|---|---|
 //! | `engine` | Starts and connects the parts, and takes them through a reload or a shutdown. | [`Engine`], [`LinuxEngines`] |
 //! | `proxy` | Forwards captured TCP connections from the source peer to the target peer (dataplane.md §1-2). | `SynAckGate`, `Source`, `Exit`, `Copier` |
-//! | `diagnostics` | Probes peers and calls their API over the transports of services. | `Prober`, [`Called`] |
-//! | `tcp`, `kcp` | The two transports for streams (dataplane.md §2). | `Pools`, `Kcp` |
+//! | `diagnostics` | Probes peers and calls their API over the transports of services. | `Prober` |
 //! | `tunnel` | Carries all traffic other than TCP (dataplane.md §3). | `Tunnel` |
-//! | `traversal` | Carries the datagrams of `kcp` and the tunnel to relayed peers (cluster.md §12). | `Traversal` |
+//! | `protocols` | Chooses between the session and the protocols of released agents. | `Protocols` |
+//! | `session` | Drives the session with each peer, which carries `kcp` streams and IP packets. | `Sessions`, `Driver` |
+//! | `tcp` | The transport with one TLS connection for each stream (dataplane.md §2). | `Pools` |
 //! | `shaper` | Enforces bandwidth limits on streams and packets (dataplane.md §9). | `Shaper` |
 //! | `stats` | Counts forwarded traffic and refusals. | [`Counters`] |
-//! | `stream` | The byte stream that both transports implement. | `Carrier` |
+//! | `stream`, `call` | The byte stream that both transports implement. | `Carrier`, [`Called`] |
 //! | `lifecycle` | Publishes the engine's phase and tracks its tasks. | `Phase`, `Lifecycle` |
 //! | `addresses`, `buffers`, `host`, `permits`, `snapshots`, `timing` | Small tools that several parts share. | |
 //!
@@ -24,19 +25,21 @@
 //! Every socket is reset when it is dropped, unless its stream ended cleanly. So no failure can make a truncated stream
 //! look complete.
 //!
-//! Code that exists only for agents of earlier releases is in the modules named `compat`.
+//! Code that exists only for agents of earlier releases is in the modules named `compat` and `released`.
 
 #![forbid(unsafe_code)]
 
 mod addresses;
 mod buffers;
+mod call;
 mod diagnostics;
 mod engine;
 mod host;
-mod kcp;
 mod lifecycle;
 mod permits;
+mod protocols;
 mod proxy;
+mod session;
 mod shaper;
 mod snapshots;
 mod stats;
@@ -45,11 +48,10 @@ mod tcp;
 #[cfg(test)]
 mod tests;
 mod timing;
-mod traversal;
 mod tunnel;
 
 pub use arctic_transport::iptun::TunnelRefusal;
-pub use diagnostics::Called;
+pub use call::Called;
 pub use engine::{
     Engine, EngineError,
     linux::{LinuxEngines, examine_answers},

@@ -217,16 +217,7 @@ pub fn loopback_datagrams() -> io::Result<UdpSocket> {
 
 /// Opens a tuned data plane connection to a peer.
 pub async fn connect_wan(dest: SocketAddr, mark: u32) -> io::Result<TcpStream> {
-    let attempt = move |exit| async move {
-        let open = || {
-            let socket = tcp_socket(dest, mark)?;
-            tune_wan(&socket)?;
-            egress::bind(&socket, exit)?;
-            Ok(socket)
-        };
-        ports::connect(open, dest, |_| ()).await.map(|(connected, ())| connected)
-    };
-    egress::connect(dest.ip(), attempt).await
+    egress::connect_wan(dest, mark, None).await
 }
 
 /// Connects from the target peer to a server, on behalf of a client with the source port `client_port`. `begun` is

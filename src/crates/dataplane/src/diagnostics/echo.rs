@@ -1,20 +1,19 @@
 //! Probes a peer or calls its API with the sockets, ports, handshakes and sessions that services use.
 
-use super::{call::Called, compat};
+use super::compat;
 use crate::{
-    kcp::{Kcp, KcpStream},
-    permits::Permit,
+    call::Called,
+    protocols::Protocols,
     snapshots::Snapshots,
     stream::{self, Carrier, Received},
     tcp::{Pools, TlsStream},
-    tunnel::TunnelProbe,
 };
 use arctic_core::{
     model::{PeerId, Transport, lock},
     routing::{Forwarding, PeerPath},
     wire::stream::{REPLY_BYTES, StreamHeader, StreamRefusal, StreamReply, decode_reply},
 };
-use arctic_host::env::{BoxStream, Echo, EchoError};
+use arctic_host::env::{BoxStream, Echo, EchoError, TunnelState};
 use arctic_linux::sockets;
 use arctic_transport::kcp::PacketCounts;
 use std::{
@@ -23,11 +22,7 @@ use std::{
     sync::{Arc, Mutex},
     time::Duration,
 };
-use tokio::{
-    net::TcpStream,
-    sync::{mpsc, oneshot},
-    time::{Instant, timeout},
-};
+use tokio::{net::TcpStream, sync::watch, time::Instant};
 
 /// A kcp probe that begins this soon after the last one belongs to the same series.
 const SERIES_GAP_MAX: Duration = Duration::from_secs(1);
@@ -37,8 +32,8 @@ pub(crate) struct Prober {
     pub local: PeerId,
     pub forwarding: Snapshots,
     pub pools: Arc<Pools>,
-    pub kcp: Arc<Kcp>,
-    pub tunnel: mpsc::Sender<TunnelProbe>,
+    pub protocols: Arc<Protocols>,
+    pub tunnel: watch::Receiver<TunnelState>,
     /// How long a probe or an API call waits for a kcp session or the IP tunnel to reach the peer.
     pub connect_timeout: Duration,
     /// When the last kcp probe of each peer ended, and the session's counts at that time. A loss is often detected only
@@ -55,36 +50,38 @@ impl Prober {
         let header = StreamHeader::echo(compat::probe_service(&forwarding, self.local, peer)).encode();
         match by {
             Some(Transport::Tcp) => self.echo_tcp(peer, path, &header).await,
-            Some(Transport::Kcp | Transport::Auto) => self.echo_kcp(peer, path, &header).await,
+            Some(Transport::Kcp | Transport::Auto) => self.echo_kcp(peer, &header).await,
             None if !forwarding.ip_tunnel => Err(EchoError::Off(TUNNEL_OFF)),
-            None => self.echo_tunnel(peer).await,
+            None if !matches!(*self.tunnel.borrow(), TunnelState::Ready { .. }) => {
+                Err(EchoError::Off("the IP tunnel is not running"))
+            }
+            None => self.protocols.echo_tunnel(peer, self.connect_timeout).await,
         }
     }
 
     /// Probes a peer like [`Self::echo`], for an operator who wants to know which protocols get through. So a response
-    /// does not count for kcp if it came over a bridge because UDP is blocked.
+    /// does not count for kcp if it came inside TCP because UDP is blocked.
     pub async fn ping(&self, peer: PeerId, by: Option<Transport>) -> Result<Echo, EchoError> {
         let echo = self.echo(peer, by).await?;
-        let key = path_to(&self.forwarding.borrow(), peer)?.x25519_key.0;
-        if by.is_some_and(|by| by != Transport::Tcp) && self.kcp.health(&key).is_some_and(|udp| udp.is_blocked) {
+        if by.is_some_and(|by| by != Transport::Tcp) && self.protocols.health(peer).is_some_and(|udp| udp.is_blocked) {
             return Err(EchoError::Silent("UDP is blocked, so kcp's datagrams travel over TCP".to_owned()));
         }
-        // A loopback address only stands for the peer.
-        let route = self.kcp.traversal.route(peer).filter(|_| echo.at.is_some_and(|at| at.ip().is_loopback()));
-        Ok(Echo { at: route.map(|route| route.remote).or(echo.at), ..echo })
+        Ok(echo)
     }
 
     /// Opens a stream to a peer's API over the given transport. `auto` always uses `kcp` here.
     pub async fn call(&self, peer: PeerId, by: Transport) -> Result<BoxStream, EchoError> {
         let forwarding = self.forwarding.borrow().clone();
-        let (path, session) = (path_to(&forwarding, peer)?, self.kcp.keep_session(peer));
+        let path = path_to(&forwarding, peer)?;
         match by {
             Transport::Tcp => {
                 let carrier = self.connect_tcp(peer, path).await?;
                 let tcp = carrier.tcp().clone();
-                lead_to_api(carrier, Some(tcp), None).await
+                lead_to_api(carrier, Some(tcp)).await
             }
-            Transport::Kcp | Transport::Auto => lead_to_api(self.open_kcp(path).await?, None, session).await,
+            Transport::Kcp | Transport::Auto => {
+                lead_to_api(self.protocols.open_any(peer, self.connect_timeout).await?, None).await
+            }
         }
     }
 
@@ -96,12 +93,6 @@ impl Prober {
         target.dial_for_flow().await.map_err(|e| EchoError::Silent(e.to_string()))
     }
 
-    async fn open_kcp(&self, path: &PeerPath) -> Result<KcpStream, EchoError> {
-        self.kcp.connect(path).await;
-        let opened = self.kcp.open(path.x25519_key.0, self.connect_timeout).await;
-        opened.map_err(|(_, detail)| EchoError::Silent(detail.to_owned()))
-    }
-
     async fn echo_tcp(&self, peer: PeerId, path: &PeerPath, header: &[u8]) -> Result<Echo, EchoError> {
         let mut carrier = self.connect_tcp(peer, path).await?;
         let round_trip = exchange(&mut carrier, header).await?;
@@ -111,9 +102,9 @@ impl Prober {
         Ok(Echo { round_trip, at, mtu, sent, lost: repeated })
     }
 
-    async fn echo_kcp(&self, peer: PeerId, path: &PeerPath, header: &[u8]) -> Result<Echo, EchoError> {
-        let (mut stream, key) = (self.open_kcp(path).await?, &path.x25519_key.0);
-        let counts = || self.kcp.packet_counts(key).unwrap_or_default();
+    async fn echo_kcp(&self, peer: PeerId, header: &[u8]) -> Result<Echo, EchoError> {
+        let mut stream = self.protocols.open_any(peer, self.connect_timeout).await?;
+        let counts = || self.protocols.packet_counts(peer).unwrap_or_default();
         let before = {
             let mut counted = lock(&self.counted);
             counted.retain(|_, (at, _)| at.elapsed() < SERIES_GAP_MAX);
@@ -125,18 +116,8 @@ impl Prober {
         lock(&self.counted).insert(peer, (Instant::now(), after));
         let [sent, lost] = [(after.settled, before.settled), (after.lost, before.lost)]
             .map(|(after, before)| u32::try_from(after.saturating_sub(before)).unwrap_or(u32::MAX));
-        let (at, mtu) = self.kcp.path(key).unzip();
+        let (at, mtu) = self.protocols.path(peer).unzip();
         Ok(Echo { round_trip, at, mtu, sent, lost })
-    }
-
-    async fn echo_tunnel(&self, peer: PeerId) -> Result<Echo, EchoError> {
-        let (answer, answered) = oneshot::channel();
-        let asked = self.tunnel.try_send(TunnelProbe::Echo(peer, answer)).is_ok();
-        match timeout(self.connect_timeout, answered).await {
-            Ok(Ok(echo)) => echo,
-            Err(_) if asked => Err(EchoError::Silent("no response".to_owned())),
-            _ => Err(EchoError::Off("the IP tunnel is not running")),
-        }
     }
 }
 
@@ -144,14 +125,10 @@ fn path_to(forwarding: &Forwarding, peer: PeerId) -> Result<&PeerPath, EchoError
     forwarding.peers.get(&peer).ok_or_else(|| EchoError::Silent("this agent does not trust the peer".to_owned()))
 }
 
-async fn lead_to_api<S: Carrier>(
-    mut carrier: S,
-    tcp: Option<Arc<TcpStream>>,
-    session: Option<Permit<PeerId>>,
-) -> Result<BoxStream, EchoError> {
+async fn lead_to_api<S: Carrier>(mut carrier: S, tcp: Option<Arc<TcpStream>>) -> Result<BoxStream, EchoError> {
     let (reply, arrived) = ask(&mut carrier, &StreamHeader::call().encode()).await?;
     compat::check_call_reply(reply)?;
-    Ok(Box::new(Called::new(carrier, tcp, arrived, session)))
+    Ok(Box::new(Called::new(carrier, tcp, arrived)))
 }
 
 /// Measures how long the peer takes to reply to a probe. A probe is a stream header with a destination that the peer is

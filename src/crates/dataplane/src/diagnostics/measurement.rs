@@ -1,6 +1,6 @@
 //! Prepares connections between peers for the throughput measurements of `arctic perf` and `auto`.
 
-use super::call::Called;
+use crate::call::Called;
 use arctic_core::wire::perf::{BLOCK_BYTES, Sent};
 use arctic_host::env::{BoxStream, MeasuredStream};
 use arctic_linux::{net::tcp_of_any, sockets};

@@ -9,7 +9,7 @@ use arctic_core::{
 use arctic_host::env::{
     BoxFuture, BoxStream, EngineSetup, Engines, InterceptPorts, MeasuredStream, Questions, RunningEngines, TunnelState,
 };
-use arctic_linux::{datagram::Datagrams, net::EngineStream, sockets};
+use arctic_linux::{net::EngineStream, sockets};
 use std::{io, sync::Arc};
 use tokio::sync::{mpsc, watch};
 
@@ -44,7 +44,11 @@ impl Engines for LinuxEngines {
     }
 
     fn reserve(&self, ports: DataPorts, own_mark: u32) -> io::Result<Box<dyn Send>> {
-        Ok(Box::new(Datagrams::bind(ports.iptun, own_mark)?))
+        match sockets::wan_datagrams(ports.iptun, own_mark) {
+            Ok(socket) => Ok(Box::new(socket)),
+            // A draining process keeps the port open, and must go on receiving until the engine can pass datagrams to it.
+            Err(_) => sockets::wan_datagrams_after(ports.iptun, own_mark).map(|_| Box::new(()) as _),
+        }
     }
 
     fn start(

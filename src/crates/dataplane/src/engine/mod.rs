@@ -6,38 +6,38 @@ mod queries;
 use crate::{
     diagnostics::Prober,
     host::Host,
-    kcp::{self, Kcp},
     lifecycle::{Control, Duty, Phase},
+    protocols::Protocols,
     proxy::{
         Admission, Chooser, Copier, Destinations, Exit, Intercept, ListenError, Outages, Reachability, Source,
         SynAckGate, Targets, synack,
     },
+    session::{self, Callees, Predecessors, Sessions},
     shaper::Shaper,
     snapshots::{self, Snapshots},
     stats::Counters,
     tcp::{Connections, Pools, tls::Identity},
     timing::Timing,
-    traversal::Traversal,
-    tunnel::{self, MAX_TUNNEL_PROBES, Tunnel, TunnelProbe},
+    tunnel::Tunnel,
 };
 use arctic_core::{
-    model::{DataPorts, Finding, Findings, PeerId, Rng},
+    model::{Finding, Findings, PeerId, Rng},
     routing::Forwarding,
 };
 use arctic_host::env::{EngineSetup, InterceptPorts, TunnelState, system_seed};
-use arctic_linux::sockets;
+use arctic_linux::{listener::UplinkListener, sockets};
 use arctic_transport::{Instance, budget::Budget};
 use queries::Queries;
 use std::{
     future::ready,
     io,
     net::SocketAddr,
-    sync::{Arc, atomic::AtomicU64},
+    sync::{Arc, Weak, atomic::AtomicU64},
     time::Duration,
 };
 use tokio::{
     net::{TcpListener, TcpStream},
-    sync::{mpsc, watch},
+    sync::watch,
     time::{Instant, timeout},
 };
 
@@ -86,8 +86,19 @@ impl Engine {
         let intercept = Intercept::listen(config.own_mark)
             .map_err(|ListenError { addr, source }| EngineError::Intercept { addr, source })?;
         let timing = Timing::default();
-        let retired = kcp::greet((config.retired)(), timing.greeting).await;
-        let engine = Self::start_with(config, forwarding, timing, Some(intercept), retired)?;
+        let predecessors = session::greet(&*config.retired, timing.greeting).await;
+        #[cfg(feature = "compat")]
+        let (predecessors, released) = {
+            let bound = crate::protocols::released::bind(&config, predecessors.released, timing.greeting).await;
+            let bound = bound.map_err(|source| EngineError::ListenKcp { port: config.ports.kcp, source })?;
+            (Predecessors { released: vec![], ..predecessors }, bound)
+        };
+        #[cfg(feature = "compat")]
+        let config =
+            EngineSetup { ports: arctic_core::model::DataPorts { kcp: released.port(), ..config.ports }, ..config };
+        let engine = Self::start_with(&config, forwarding, timing, Some(intercept), predecessors)?;
+        #[cfg(feature = "compat")]
+        engine.source.protocols.start_released(released, &config, seed()?);
         // Wait until the tunnel has started or failed, so that the caller can begin capturing TCP and tunnel traffic
         // together.
         let _ = engine.tunnel.clone().changed().await;
@@ -95,101 +106,81 @@ impl Engine {
     }
 
     /// Starts an engine without TProxy listeners, which needs no privileges. Flows are passed in with
-    /// [`Engine::carry_captured`].
+    /// [`Engine::carry_captured`]. It has no IP tunnel, so its sessions use the `kcp` port of both peers.
     pub async fn start_unprivileged(
         config: EngineSetup,
         forwarding: watch::Receiver<Arc<Forwarding>>,
     ) -> Result<Engine, EngineError> {
-        Self::start_with(config, forwarding, Timing::default(), None, vec![])
+        Self::start_with(&config, forwarding, Timing::default(), None, Predecessors::default())
     }
 
     pub(crate) fn start_with(
-        config: EngineSetup,
+        config: &EngineSetup,
         forwarding: Snapshots,
         timing: Timing,
         intercept: Option<Intercept>,
-        retired: Vec<kcp::Retired>,
+        predecessors: Predecessors,
     ) -> Result<Engine, EngineError> {
-        let (port, tunnel_port) = (config.ports.tproxy, config.ports.iptun);
+        let port = config.ports.tproxy;
         let listen = |source| EngineError::Listen { port, source };
         let wan = sockets::wan_listener(port, config.own_mark).map_err(listen)?;
         let stream_port = wan.local_addr().map_err(listen)?.port();
         report_congestion(&wan, &config.findings);
-        let port = config.ports.kcp;
-        let listen = |source| EngineError::ListenKcp { port, source };
-        let bind = if retired.is_empty() { sockets::wan_datagrams } else { sockets::wan_datagrams_after };
-        let datagrams = bind(port, config.own_mark).map_err(listen)?;
-        let kcp_port = datagrams.local_addr().map_err(listen)?.port();
+        let uses_kcp_port = intercept.is_none();
+        let port = if uses_kcp_port { config.ports.kcp } else { config.ports.iptun };
+        let listen = move |source| EngineError::ListenKcp { port, source };
+        let bind = if predecessors.exist { sockets::wan_datagrams_after } else { sockets::wan_datagrams };
+        let (port, socket) = match bind(port, config.own_mark) {
+            Ok(socket) => (socket.local_addr().map_err(listen)?.port(), Some(socket)),
+            Err(e) if uses_kcp_port => return Err(listen(e)),
+            // The IP tunnel tries again and reports the error, while TCP is already carried.
+            Err(_) => (port, None),
+        };
+        let kcp_port = if uses_kcp_port { port } else { config.ports.kcp };
         let ports = intercept.as_ref().map(Intercept::ports);
         let mut own_ports = config.forbidden_ports.clone();
-        own_ports.extend([stream_port, kcp_port]);
+        own_ports.extend([stream_port, kcp_port, port]);
         own_ports.extend(ports.iter().flat_map(|p| [Some(p.v4), p.v6]).flatten());
         let host = Arc::new(Host { id: config.local, own_mark: config.own_mark, own_ports });
 
         let control = Control::new();
         let lifecycle = control.lifecycle();
-        let (tunnel_probes, probes) = mpsc::channel(MAX_TUNNEL_PROBES);
-        let traversal = Arc::new(Traversal {
-            host: host.clone(),
-            key: config.key.clone(),
-            ports: DataPorts { kcp: kcp_port, ..config.ports },
-            forwarding: forwarding.clone(),
-            detours: config.detours.clone(),
-            usage: config.usage.clone(),
+        let (counters, mut rng) = (Arc::new(Counters::default()), Rng::from_seed(seed()?));
+        let setup = session::Setup {
+            forwarding,
             lifecycle: lifecycle.clone(),
-            peers: Default::default(),
-        });
-        let Parts { source, exit, prober } =
-            assemble(&config, &host, &forwarding, timing, &control, tunnel_probes, &traversal)?;
-        let (counters, kcp) = (&source.counters, &source.kcp);
+            counters: counters.clone(),
+            budget: Budget::for_memory(sockets::memory_bytes().map_err(EngineError::Memory)?),
+            instance: Instance(rng.bytes()),
+            rng,
+            port,
+            uses_kcp_port,
+        };
+        let (sessions, (state, tunnel)) = (Sessions::new(config, setup), watch::channel(TunnelState::Off));
+        let Parts { source, exit, prober } = assemble(config, &host, &sessions, timing, tunnel.clone())?;
         let gate = Arc::new(SynAckGate::new(source.clone(), lifecycle.clone()));
-        let rng = Rng::from_seed(seed()?);
 
-        retired.into_iter().for_each(|process| kcp.forward(process));
-        // kcp must bind the shared port before the IP tunnel does.
-        let on_tunnel_port = ports.map(|_| sockets::wan_datagrams_beside_tunnel(tunnel_port, config.own_mark));
-        let on_tunnel_port = on_tunnel_port.and_then(|bound| {
-            bound
-                .inspect_err(|e| tracing::warn!("cannot share the IP tunnel's port {tunnel_port}, so kcp is reachable only on port {kcp_port}: {e}"))
-                .ok()
+        predecessors.sessions.into_iter().for_each(|(instance, stream)| sessions.serve_predecessor(instance, stream));
+        socket.map(|socket| sessions.listen(socket)).transpose().map_err(listen)?;
+        // An unprivileged engine has no TUN device either.
+        let packets = ports.map(|_| Tunnel::start(host, source.protocols.clone(), source.shaper.clone(), state));
+        let (packets, accepting) = (packets.as_ref().map_or_else(Weak::new, Arc::downgrade), Arc::downgrade(&exit));
+        sessions.start(Callees {
+            accept: Box::new(move |stream, peer| _ = accepting.upgrade().map(|exit| exit.accept_kcp(stream, peer))),
+            deliver: Box::new(move |peer, batch| _ = packets.upgrade().map(|tunnel| tunnel.deliver(peer, batch))),
+            pools: Arc::downgrade(&source.pools),
         });
-        let accepting = exit.clone();
-        let accept = move |stream, peer| accepting.accept_kcp(stream, peer);
-        kcp.start(datagrams, on_tunnel_port, forwarding.clone(), counters.clone(), accept).map_err(listen)?;
+        let wan = UplinkListener::for_data_plane(wan, config.own_mark, sessions.egress.clone());
         lifecycle.spawn_service(exit.clone().serve(wan));
         lifecycle.spawn_service(maintain(source.clone()));
-        lifecycle.spawn_service(traversal.clone().follow_services());
         lifecycle.spawn_background(exit.connections.clone().run());
         let answers = ports.and_then(|_| synack::listen(config.own_mark, &config.findings));
         let answers_clients = answers.is_some();
         if let Some(answers) = answers {
             lifecycle.spawn_service(gate.clone().serve(answers, config.own_mark));
         }
-        let (state, tunnel) = watch::channel(TunnelState::Off);
-        // An unprivileged engine has no TUN device either.
         if let Some(intercept) = intercept {
-            let (shaper, EngineSetup { detours, parity, usage, .. }) = (source.shaper.clone(), config.clone());
-            let tunnel = Tunnel {
-                host,
-                forwarding,
-                counters: counters.clone(),
-                shaper,
-                detours,
-                traversal,
-                kcp: source.kcp.clone(),
-                parity,
-                usage,
-            };
-            lifecycle.spawn_service(tunnel::serve(
-                tunnel,
-                lifecycle.clone(),
-                config.key,
-                rng,
-                tunnel_port,
-                state,
-                probes,
-            ));
-            intercept.accept(&gate, counters, lifecycle);
+            intercept.accept(&gate, &counters, lifecycle);
         }
         Ok(Engine {
             control,
@@ -256,19 +247,20 @@ impl Engine {
     /// have ended. `reached` tells whether the new process has connected to this old process. If not, flows over kcp
     /// are ended, because only the new process could forward their datagrams.
     pub async fn finished(&self, reached: bool) {
-        let (control, kcp) = (&self.control, &self.source.kcp);
+        let (control, protocols) = (&self.control, &self.source.protocols);
         control.hand_over(Duty::Draining);
-        if reached && kcp.is_followed().await {
-            kcp.leave();
+        if reached && protocols.sessions.is_followed().await {
+            protocols.leave();
             tokio::select! {
                 biased;
                 () = control.lifecycle().reached(Phase::has_closed_sessions) => {}
-                () = kcp.abandoned() => {}
+                () = protocols.sessions.abandoned() => {}
                 () = self.emptied() => {}
             }
         }
         control.hand_over(Duty::DrainingTcp);
         control.sessions_ended().await;
+        protocols.sessions.sockets.close();
         control.flows_ended().await;
     }
 
@@ -276,7 +268,7 @@ impl Engine {
     async fn emptied(&self) {
         loop {
             self.control.flows_ended().await;
-            let _ = timeout(LEAVE_WITHIN, self.source.kcp.left()).await;
+            let _ = timeout(LEAVE_WITHIN, self.source.protocols.left()).await;
             if !self.control.has_flows() {
                 return;
             }
@@ -313,20 +305,16 @@ struct Parts {
 fn assemble(
     config: &EngineSetup,
     host: &Arc<Host>,
-    forwarding: &Snapshots,
+    sessions: &Arc<Sessions>,
     timing: Timing,
-    control: &Control,
-    tunnel: mpsc::Sender<TunnelProbe>,
-    traversal: &Arc<Traversal>,
+    tunnel: watch::Receiver<TunnelState>,
 ) -> Result<Parts, EngineError> {
-    let (local, lifecycle, snapshots) = (host.id, || control.lifecycle().clone(), || forwarding.clone());
-    let budget = Budget::for_memory(sockets::memory_bytes().map_err(EngineError::Memory)?);
+    let (local, lifecycle, snapshots) = (host.id, || sessions.lifecycle.clone(), || sessions.forwarding.clone());
     let identity = Identity::new(&config.key, snapshots()).map_err(EngineError::Identity)?;
-    let counters = Arc::new(Counters::default());
+    let counters = sessions.counters.clone();
     let shaper = Arc::new(Shaper::new(local, snapshots(), lifecycle()));
-    let instance = Instance(Rng::from_seed(seed()?).bytes());
-    let kcp = Arc::new(Kcp::new(config, seed()?, instance, budget.clone(), traversal.clone(), lifecycle()));
-    let copier = Arc::new(Copier::new(budget, counters.clone(), timing, lifecycle()));
+    let protocols = Arc::new(Protocols::new(sessions.clone()));
+    let copier = Arc::new(Copier::new(sessions.budget.clone(), counters.clone(), timing, lifecycle()));
     let connections = Arc::new(Connections::new(host.own_mark, config.usage.clone()));
     let exit = Exit {
         host: host.clone(),
@@ -339,20 +327,23 @@ fn assemble(
         copier: copier.clone(),
         detours: config.detours.clone(),
         admission: Admission::default(),
-        instance,
+        instance: sessions.instance,
+        sessions: sessions.clone(),
         connections: connections.clone(),
     };
     let pools = Arc::new(Pools::new(host.clone(), identity, timing, config.detours.clone(), connections, lifecycle()));
+    let reporting = sessions.clone();
+    pools.read_sessions_from(move |peer| reporting.report(peer));
     let prober = Arc::new(Prober {
         local,
         forwarding: snapshots(),
         pools: pools.clone(),
-        kcp: kcp.clone(),
+        protocols: protocols.clone(),
         tunnel,
         connect_timeout: timing.peer_connect,
         counted: Default::default(),
     });
-    let chooser = Arc::new(Chooser::new(snapshots(), kcp.clone()));
+    let chooser = Arc::new(Chooser::new(snapshots(), protocols.clone()));
     let source = Source {
         local,
         forwarding: snapshots(),
@@ -362,7 +353,7 @@ fn assemble(
         counters,
         shaper,
         pools,
-        kcp,
+        protocols,
         chooser,
         copier,
         destinations: Destinations::default(),

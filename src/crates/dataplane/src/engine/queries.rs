@@ -1,8 +1,8 @@
 //! Answers the agent's queries about a running engine.
 
-use crate::{diagnostics::Prober, proxy::Source, stats::Refusal, tunnel};
+use crate::{diagnostics::Prober, proxy::Source, stats::Refusal};
 use arctic_core::{
-    model::{PeerId, Transport, UPLINKS_MAX, Uplink, UplinkPaths},
+    model::{HostUplinks, PeerId, SessionReport, Transport},
     wire::stream::StreamRefusal,
 };
 use arctic_host::env::{
@@ -10,6 +10,7 @@ use arctic_host::env::{
     Throttle, Traffic, TunnelLoss, TunnelMtu,
 };
 use std::{
+    collections::BTreeMap,
     net::SocketAddr,
     sync::{Arc, Weak},
 };
@@ -29,7 +30,7 @@ impl Queries {
 }
 
 impl Questions for Queries {
-    fn policy_refusals(&self) -> std::collections::BTreeMap<String, u64> {
+    fn policy_refusals(&self) -> BTreeMap<String, u64> {
         self.source.upgrade().map(|source| source.counters.denied()).unwrap_or_default()
     }
 
@@ -43,9 +44,8 @@ impl Questions for Queries {
 
     fn arrivals(&self, peer: PeerId) -> Vec<(Transport, SocketAddr)> {
         let Some(source) = self.source.upgrade() else { return vec![] };
-        let key = source.forwarding.borrow().peers.get(&peer).map(|path| path.x25519_key.0);
         let tcp = source.pools.existing(peer).and_then(|target| target.last_good());
-        let kcp = key.and_then(|key| source.kcp.path(&key));
+        let kcp = source.protocols.path(peer);
         [tcp.map(|at| (Transport::Tcp, at)), kcp.map(|(at, _)| (Transport::Kcp, at))].into_iter().flatten().collect()
     }
 
@@ -67,31 +67,33 @@ impl Questions for Queries {
         }
     }
 
-    fn set_uplinks(&self, uplinks: Vec<Uplink>) {
-        if let Some(source) = self.source.upgrade()
-            && source.kcp.set_uplinks(uplinks)
-        {
-            // The idle connections are bound to the uplink that was preferred before.
-            let targets = source.forwarding.borrow().targets_of(source.local);
-            targets.into_iter().filter_map(|peer| source.pools.existing(peer)).for_each(|pool| pool.discard_idle());
-        }
+    fn sessions(&self) -> BTreeMap<PeerId, SessionReport> {
+        self.source.upgrade().map(|source| source.protocols.sessions.reports()).unwrap_or_default()
     }
 
-    fn uplink_paths(&self) -> [UplinkPaths; UPLINKS_MAX] {
-        self.source.upgrade().map(|source| source.kcp.uplink_paths()).unwrap_or_default()
+    fn session(&self, peer: PeerId) -> Option<SessionReport> {
+        self.source.upgrade()?.protocols.sessions.report(peer)
     }
 
-    fn probe_uplinks(&self) {
-        self.source.upgrade().into_iter().for_each(|source| source.kcp.probe_uplinks());
+    fn watch_paths(&self, peer: PeerId) {
+        self.source.upgrade().inspect(|source| source.protocols.sessions.watch(peer));
+    }
+
+    fn on_detours_changed(&self, peer: PeerId) {
+        self.source.upgrade().inspect(|source| source.protocols.sessions.locate(peer));
+    }
+
+    fn set_host_uplinks(&self, uplinks: HostUplinks) {
+        self.source.upgrade().inspect(|source| source.protocols.set_uplinks(uplinks));
     }
 
     fn ending(&self) -> u64 {
-        self.source.upgrade().map_or(0, |source| source.kcp.ending() as u64)
+        self.source.upgrade().map_or(0, |source| source.protocols.ending() as u64)
     }
 
     fn take_next(&self, stream: BoxStream) {
         if let Some(source) = self.source.upgrade() {
-            source.kcp.take_from_next(stream);
+            source.protocols.sessions.accept_successor(stream);
         }
     }
 
@@ -100,11 +102,11 @@ impl Questions for Queries {
     }
 
     fn tunnel_mtu(&self, peer: PeerId) -> BoxFuture<'_, Option<TunnelMtu>> {
-        Box::pin(async move { tunnel::measure_mtu(&self.prober().ok()?.tunnel, peer).await })
+        Box::pin(async move { self.prober().ok()?.protocols.tunnel_mtu(peer).await })
     }
 
     fn tunnel_loss(&self, peer: PeerId) -> BoxFuture<'_, Option<TunnelLoss>> {
-        Box::pin(async move { tunnel::measure_loss(&self.prober().ok()?.tunnel, peer).await })
+        Box::pin(async move { self.prober().ok()?.protocols.tunnel_loss(peer).await })
     }
 
     fn call(&self, peer: PeerId, by: Transport) -> BoxFuture<'_, Result<BoxStream, EchoError>> {

@@ -8,11 +8,11 @@ use super::{
     source::{Source, is_replaced},
 };
 use crate::{
-    kcp::KcpStream,
+    session::KcpStream,
     stats::Refusal,
     tcp::{DialError, Given, Target, TlsStream},
 };
-use arctic_core::model::{PeerId, PublicKey, X25519Public};
+use arctic_core::model::{PeerId, PublicKey};
 use arctic_linux::sockets;
 use arctic_transport::Instance;
 use std::{
@@ -31,10 +31,9 @@ use tokio::{
 /// The transport that carries a service's flows to its target peer.
 pub(super) enum Via {
     Tcp(Arc<Target>),
-    /// The kcp session with the target peer, which is identified by its Ed25519 and X25519 public keys.
+    /// The kcp session with the target peer.
     Kcp {
         public_key: PublicKey,
-        x25519_key: X25519Public,
         /// The TCP pool to fall back to if UDP is blocked. It is set only for services with the `auto` transport.
         instead: Option<Arc<Target>>,
     },
@@ -65,6 +64,7 @@ impl Via {
 }
 
 /// The transport connection that carries a stream. A TCP connection comes with the pool to which it returns.
+#[allow(clippy::large_enum_variant, reason = "a flow holds only one, and a box would cost it an allocation")]
 pub(super) enum Stream {
     Tcp(TlsStream, Arc<Target>),
     Kcp(KcpStream),
@@ -192,9 +192,12 @@ impl Attempt<'_> {
         let unreachable = |e: DialError| refused(e.refusal(), e);
         let mut given = match how {
             Connect::Session(limit) => {
-                let Via::Kcp { x25519_key, .. } = self.via else { unreachable!("only a plan with kcp uses a session") };
-                let stream =
-                    self.source.kcp.open(x25519_key.0, limit).await.map_err(|(refusal, why)| refused(refusal, why))?;
+                let stream = self
+                    .source
+                    .protocols
+                    .open(self.peer, limit)
+                    .await
+                    .map_err(|(refusal, why)| refused(refusal, why))?;
                 return Ok(Some((Leg::Kcp, Stream::Kcp(stream))));
             }
             Connect::PoolOrDial => Some(self.pool().give().await.map_err(unreachable)?),
@@ -230,12 +233,10 @@ impl Attempt<'_> {
     /// Returns whether there is a sign that the process at the other end of an existing connection has gone.
     fn is_stale(&self, stream: &Stream) -> bool {
         let instance = stream.instance();
-        if let (Stream::Kcp(stream), Via::Kcp { x25519_key, instead, .. }) = (stream, self.via) {
+        if let (Stream::Kcp(_), Via::Kcp { instead, .. }) = (stream, self.via) {
             // A process that is killed resets its TCP connections, but its kcp sessions just fall silent.
             let by_tcp = instead.as_ref().and_then(|pool| pool.instance());
-            let overdue = self.source.timing.silence + 2 * stream.smoothed_round_trip();
-            let is_silent =
-                self.source.kcp.health(&x25519_key.0).is_some_and(|udp| !udp.is_blocked && udp.unanswered >= overdue);
+            let is_silent = self.source.protocols.health(self.peer).is_some_and(|udp| udp.is_silent);
             if is_silent || (by_tcp.is_some() && by_tcp != instance) {
                 return true;
             }

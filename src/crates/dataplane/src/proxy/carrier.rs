@@ -1,7 +1,7 @@
 //! The operations that Arctic's TCP proxy needs from a [`Carrier`] in addition to moving bytes. Only TCP connections
 //! are reused and tuned, because a kcp session opens new streams at no cost and has its own congestion control.
 
-use crate::{kcp::KcpStream, stream::Carrier, tcp::TlsStream};
+use crate::{session::KcpStream, stream::Carrier, tcp::TlsStream};
 use std::task::{Context, Poll};
 
 pub(crate) trait ProxyCarrier: Carrier + Sized {

@@ -7,11 +7,11 @@ use super::{
     tickets::SeenTickets,
 };
 use crate::{
-    diagnostics::Called,
+    call::Called,
     host::{Host, is_local},
-    kcp::KcpStream,
     lifecycle::{Lifecycle, Phase},
     permits::{Permit, Permits},
+    session::{KcpStream, Sessions, path_header},
     shaper::Shaper,
     snapshots::{self, Snapshots},
     stats::{Counters, Refusal},
@@ -28,7 +28,7 @@ use arctic_core::{
     },
 };
 use arctic_host::env::{Detours, FlowEnds};
-use arctic_linux::{net::EngineStream, ports, sockets};
+use arctic_linux::{listener::UplinkListener, net::EngineStream, ports, sockets};
 use arctic_transport::{Instance, Role};
 use rustls::ServerConfig;
 use std::{
@@ -39,7 +39,7 @@ use std::{
     time::Duration,
 };
 use tokio::{
-    net::{TcpListener, TcpStream},
+    net::TcpStream,
     sync::{OwnedSemaphorePermit, mpsc},
     time::{sleep, timeout},
 };
@@ -76,6 +76,7 @@ pub(crate) struct Exit {
     pub tls: Arc<ServerConfig>,
     pub copier: Arc<Copier>,
     pub detours: Arc<dyn Detours>,
+    pub sessions: Arc<Sessions>,
     pub admission: Admission,
     /// Tells source peers which connections share the tickets in `admission`.
     pub instance: Instance,
@@ -146,7 +147,7 @@ impl Exit {
     }
 
     /// Accepts connections from other peers until a reload or shutdown closes the listeners.
-    pub async fn serve(self: Arc<Self>, listener: TcpListener) {
+    pub async fn serve(self: Arc<Self>, listener: UplinkListener) {
         while let Some(accepted) = self.lifecycle.run_until(Phase::is_retired, listener.accept()).await {
             match accepted {
                 Ok((tcp, from)) => self.enter(tcp, from),
@@ -303,10 +304,14 @@ impl Exit {
         if header.is_echo() {
             return self.refuse(carrier, StreamRefusal::ForbiddenDestination).await;
         }
+        if header == path_header() && carrier.as_tcp().is_some() {
+            self.sessions.accept_path(peer, carrier, early);
+            return None;
+        }
         if header.is_call() {
             if send(&mut carrier, &encode_reply(Ok(()))).await.is_ok() {
                 let tcp = carrier.as_tcp().map(|stream| stream.tcp().clone());
-                self.detours.take_call(Box::new(Called::new(carrier, tcp, early, None)));
+                self.detours.take_call(Box::new(Called::new(carrier, tcp, early)));
             }
             return None;
         }

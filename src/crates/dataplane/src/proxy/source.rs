@@ -16,8 +16,8 @@ use super::{
     reachability::{Reachability, service_with_mark},
 };
 use crate::{
-    kcp::Kcp,
     lifecycle::Lifecycle,
+    protocols::Protocols,
     shaper::Shaper,
     snapshots::{self, Snapshots},
     stats::{Counters, Refusal, ServiceCounters},
@@ -59,7 +59,7 @@ pub(crate) struct Source {
     pub counters: Arc<Counters>,
     pub shaper: Arc<Shaper>,
     pub pools: Arc<Pools>,
-    pub kcp: Arc<Kcp>,
+    pub protocols: Arc<Protocols>,
     pub chooser: Arc<Chooser>,
     pub copier: Arc<Copier>,
     pub reachability: Arc<Reachability>,
@@ -343,7 +343,7 @@ impl Source {
         let target = known.target;
         let path = forwarding.peers.get(&target).ok_or_else(|| refused(Refusal::UnknownTarget, target))?;
         let by_tcp = || self.pools.target(target, path).ok_or_else(|| refused(Refusal::UnknownTarget, target));
-        let by_kcp = |instead| Via::Kcp { public_key: path.public_key, x25519_key: path.x25519_key, instead };
+        let by_kcp = |instead| Via::Kcp { public_key: path.public_key, instead };
         match known.transport {
             Transport::Tcp => Ok(Via::Tcp(by_tcp()?)),
             Transport::Kcp => Ok(by_kcp(None)),

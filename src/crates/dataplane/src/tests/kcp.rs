@@ -216,9 +216,12 @@ async fn a_stalled_reader_blocks_only_its_own_writer() {
 async fn succeed(peer: &mut Peer) -> Engine {
     let old = peer.engine.take().unwrap();
     soon("the old engine starts draining", old.retire()).await;
-    let (here, there) = tokio::io::duplex(1 << 20);
-    RunningEngines::questions(&old).unwrap().take_next(Box::new(there));
-    let retired = soon("the old engine lists its sessions", greet(vec![Box::new(here)], NEVER)).await;
+    let connect = || {
+        let (here, there) = tokio::io::duplex(1 << 20);
+        RunningEngines::questions(&old).unwrap().take_next(Box::new(there));
+        vec![Box::new(here) as _]
+    };
+    let retired = soon("the old engine responds", greet(connect, NEVER)).await;
     peer.start_after(retired, DataPorts { tproxy: 0, kcp: old.kcp_port(), ..DataPorts::default() }, no_timeouts());
     old
 }

@@ -10,7 +10,7 @@ mod trust;
 
 use crate::{
     Engine, Refusal,
-    kcp::{Retired, greet},
+    session::{Predecessors, greet},
     tcp::{Target, tls},
     timing::Timing,
 };
@@ -121,9 +121,9 @@ impl Peer {
         self.start_at(DataPorts { tproxy: port, kcp: 0, ..DataPorts::default() }, timing);
     }
     pub fn start_at(&mut self, ports: DataPorts, timing: Timing) {
-        self.start_after(vec![], ports, timing);
+        self.start_after(Predecessors::default(), ports, timing);
     }
-    pub fn start_after(&mut self, retired: Vec<Retired>, ports: DataPorts, timing: Timing) {
+    pub fn start_after(&mut self, retired: Predecessors, ports: DataPorts, timing: Timing) {
         let config = EngineSetup {
             local: self.id,
             key: self.key.clone(),
@@ -137,7 +137,7 @@ impl Peer {
             usage: Arc::default(),
             retired: Arc::new(Vec::new),
         };
-        self.engine = Some(Engine::start_with(config, self.snapshot.subscribe(), timing, None, retired).unwrap());
+        self.engine = Some(Engine::start_with(&config, self.snapshot.subscribe(), timing, None, retired).unwrap());
     }
     pub fn path(&self) -> PeerPath {
         let tproxy = self.engine.as_ref().map_or(1, Engine::stream_port);

@@ -132,9 +132,9 @@ async fn a_kcp_service_never_falls_back_to_tcp() {
     let mut pair = Pair::unpublished();
     pair.forwarded.transport = Transport::Kcp;
     pair.a.start_timed(0, Timing { peer_connect: Duration::from_millis(300), ..no_timeouts() });
-    let b = pair.b.id;
-    pair.publish_a(|f| f.peers.get_mut(&b).unwrap().data_ports.kcp = 1);
-    pair.publish_b(|_| {});
+    pair.publish_a(|_| {});
+    // The target peer would accept a stream over `tcp`, but has no session with a released agent.
+    pair.publish_b(|f| _ = f.released_peers.insert(pair.a.id));
     assert_refused(&pair, "198.18.0.9:80", Refusal::TargetUnreachable).await;
 
     pair.forwarded.transparent = true;

@@ -1,84 +1,200 @@
-//! Drives the IP tunnel of [`arctic_transport::iptun`] (dataplane.md §3).
+//! Moves IP packets between the TUN device and the peers (dataplane.md §3).
 //!
-//! `driver` moves packets between the TUN device and the UDP sockets, which `ports` holds. `exchanges` lists the flows
-//! that passed, and `probes` measures paths on demand.
+//! This module keeps the device and reads it. `packets` takes each packet through the gate and the bandwidth limits, and
+//! `exchanges` lists the flows that have passed.
 
-mod driver;
 mod exchanges;
-mod ports;
-mod probes;
+mod packets;
 
-pub(crate) use driver::Tunnel;
-pub(crate) use probes::{TunnelProbe, measure_loss, measure_mtu};
-
-use crate::lifecycle::{Lifecycle, Phase};
-use arctic_core::model::{Rng, SigningKey};
+use crate::{
+    host::Host,
+    lifecycle::Phase,
+    protocols::Protocols,
+    session::{Batch, Sessions},
+    shaper::Shaper,
+};
+use arctic_core::model::{LocalPort, PeerId, lock, with_causes};
 use arctic_host::env::TunnelState;
-use arctic_linux::{datagram::Datagrams, tun::Tun};
-use arctic_transport::iptun::INNER_MTU;
-use driver::{TunnelDriver, TunnelError};
-use std::{convert::Infallible, time::Duration};
+use arctic_linux::{sockets, tun::Tun};
+use arctic_transport::iptun::{
+    INNER_MTU, TunnelRefusal,
+    train::{FRAME_MAX_BYTES, Pieces, Trains},
+};
+use packets::{Output, Packets, QueuedPacket};
+use std::{
+    cell::RefCell,
+    convert::Infallible,
+    io, iter,
+    sync::{Arc, Mutex},
+    time::Duration,
+};
 use tokio::{
     sync::{mpsc, watch},
-    time::sleep,
+    task::yield_now,
+    time::{MissedTickBehavior, interval, sleep},
 };
 
-/// The number of probe requests that may wait for the IP tunnel's task.
-pub(crate) const MAX_TUNNEL_PROBES: usize = 64;
 /// The pause before the first restart of a failed IP tunnel. It doubles with each further failure (operations.md §2).
 const TUNNEL_RETRY_FIRST: Duration = Duration::from_secs(1);
 /// The longest pause between two attempts to restart a failed IP tunnel.
 const TUNNEL_RETRY_LONGEST: Duration = Duration::from_secs(60);
+/// How often the IP tunnel checks that its TUN device exists, publishes its state and expires idle flows.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// The number of packets that are read from the device before they are sent. The last GSO frame may exceed it.
+const BATCH_PACKETS: usize = 64;
+/// The size of the largest packet that the TUN device delivers.
+const PACKET_MAX_BYTES: usize = 65_535;
 
-/// Runs the IP tunnel until a reload or shutdown, and restarts it whenever it fails.
-pub(crate) async fn serve(
-    tunnel: Tunnel,
-    lifecycle: Lifecycle,
-    key: SigningKey,
-    rng: Rng,
-    port: u16,
-    state: watch::Sender<TunnelState>,
-    probes: mpsc::Receiver<TunnelProbe>,
-) {
-    let mut driver = TunnelDriver::new(&tunnel, &key, rng, probes);
-    let mut socket = None;
-    let mut pause = TUNNEL_RETRY_FIRST;
-    loop {
-        let running = run(&tunnel, &mut driver, &mut socket, port, &state);
-        let Some(Err(failed)) = lifecycle.run_until(Phase::is_retired, running).await else { break };
-        if matches!(*state.borrow(), TunnelState::Ready { .. }) {
-            pause = TUNNEL_RETRY_FIRST;
-        }
-        let reason = arctic_core::model::with_causes(&failed);
-        state.send_if_modified(|known| {
-            let now = TunnelState::Failed(reason.clone());
-            std::mem::replace(known, now.clone()) != now
-        });
-        if matches!(failed, TunnelError::Socket(_)) {
-            socket = None;
-        }
-        if lifecycle.run_until(Phase::is_retired, sleep(pause)).await.is_none() {
-            break;
-        }
-        pause = (pause * 2).min(TUNNEL_RETRY_LONGEST);
-    }
-    state.send_replace(TunnelState::Off);
+thread_local! {
+    /// The frames that this thread is about to write to the device. The write holds no lock, so peers do it in parallel.
+    static TRAINS: RefCell<Trains> = RefCell::default();
 }
 
-async fn run(
-    tunnel: &Tunnel,
-    driver: &mut TunnelDriver,
-    socket: &mut Option<Datagrams>,
-    port: u16,
-    state: &watch::Sender<TunnelState>,
-) -> Result<Infallible, TunnelError> {
-    // The socket outlives the TUN device, so that path probes always find an open port.
-    let socket = match socket {
-        Some(socket) => socket,
-        none => none
-            .insert(Datagrams::bind(port, tunnel.host.own_mark).map_err(|source| TunnelError::Bind { port, source })?),
-    };
-    let device = Tun::create(INNER_MTU).map_err(TunnelError::Device)?;
-    state.send_replace(driver.state(&device));
-    driver.carry(tunnel, socket, &device, state).await
+/// The reason why the IP tunnel is not running.
+#[derive(Debug, thiserror::Error)]
+enum TunnelError {
+    #[error("port {port}/udp for the IP tunnel cannot be bound; free it, or set IPTUN_PORT to another port")]
+    Bind { port: u16, source: io::Error },
+    #[error("cannot create the IP tunnel's TUN device")]
+    Device(#[source] io::Error),
+    #[error("the IP tunnel's TUN device has disappeared")]
+    DeviceGone(#[source] io::Error),
+}
+
+pub(crate) struct Tunnel {
+    protocols: Arc<Protocols>,
+    device: Mutex<Option<Arc<Tun>>>,
+    packets: Mutex<Packets>,
+    state: watch::Sender<TunnelState>,
+}
+
+impl Tunnel {
+    /// Runs the IP tunnel until a reload or shutdown, and restarts it whenever it fails.
+    pub fn start(
+        host: Arc<Host>,
+        protocols: Arc<Protocols>,
+        shaper: Arc<Shaper>,
+        state: watch::Sender<TunnelState>,
+    ) -> Arc<Self> {
+        // The bandwidth limits bound how many packets wait.
+        let (admit, admitted) = mpsc::unbounded_channel();
+        let packets = Mutex::new(Packets::new(host, protocols.clone(), shaper, admit));
+        let tunnel = Arc::new(Self { protocols, device: Mutex::default(), packets, state });
+        tunnel.sessions().lifecycle.spawn_service(tunnel.clone().serve(admitted));
+        tunnel
+    }
+
+    fn sessions(&self) -> &Arc<Sessions> {
+        &self.protocols.sessions
+    }
+
+    /// Writes the packets of a peer to the device, if the gate lets them pass.
+    pub fn deliver(&self, peer: PeerId, batch: &mut Batch<bool>) {
+        let Some(device) = lock(&self.device).clone() else { return };
+        self.with_output(&device, |out| {
+            let mut packets = lock(&self.packets);
+            batch.iter_mut().for_each(|(is_repaired, packet)| packets.take_from_peer(out, peer, packet, is_repaired));
+            packets.count();
+        });
+    }
+
+    /// Runs `work`, and then writes and sends the packets that it has let pass.
+    fn with_output<T>(&self, device: &Tun, work: impl FnOnce(&mut Output<'_>) -> T) -> T {
+        let (result, mut unflushed) = TRAINS.with_borrow_mut(|trains| {
+            let (now, joins) = (self.sessions().now(), device.joins_datagrams());
+            let mut out = Output { now, trains, joins, unflushed: Default::default(), fitting: None };
+            let result = work(&mut out);
+            out.trains.drain(|frame| {
+                if let Err(e) = device.write(frame) {
+                    // Either the kernel rejected this frame, or the device has disappeared, which the next read reports.
+                    tracing::debug!("cannot write a frame of {} bytes to the TUN device: {e}", frame.len());
+                }
+            });
+            (result, out.unflushed)
+        });
+        self.protocols.flush(&mut unflushed);
+        result
+    }
+
+    async fn serve(self: Arc<Self>, mut admitted: mpsc::UnboundedReceiver<QueuedPacket>) {
+        let restarting = async {
+            let mut pause = TUNNEL_RETRY_FIRST;
+            loop {
+                let Err(failed) = self.run(&mut admitted).await;
+                if lock(&self.device).take().is_some() {
+                    pause = TUNNEL_RETRY_FIRST;
+                }
+                self.publish(TunnelState::Failed(with_causes(&failed)));
+                sleep(pause).await;
+                pause = (pause * 2).min(TUNNEL_RETRY_LONGEST);
+            }
+        };
+        self.sessions().lifecycle.run_until(Phase::is_retired, restarting).await;
+        lock(&self.device).take();
+        self.state.send_replace(TunnelState::Off);
+    }
+
+    fn publish(&self, latest: TunnelState) {
+        self.state.send_if_modified(|state| std::mem::replace(state, latest) != *state);
+    }
+
+    async fn run(&self, admitted: &mut mpsc::UnboundedReceiver<QueuedPacket>) -> Result<Infallible, TunnelError> {
+        let (sessions, port) = (self.sessions(), self.sessions().sockets.port);
+        if sessions.sockets.get(LocalPort::Main).is_none() {
+            let bound = sockets::wan_datagrams(port, sessions.sockets.mark).and_then(|socket| sessions.listen(socket));
+            bound.map_err(|source| TunnelError::Bind { port, source })?;
+        }
+        let device = Arc::new(Tun::create(INNER_MTU).map_err(TunnelError::Device)?);
+        *lock(&self.device) = Some(device.clone());
+        let (mut forwarding, mut check_timer) = (sessions.forwarding.clone(), interval(CHECK_INTERVAL));
+        lock(&self.packets).follow(forwarding.borrow_and_update().clone());
+        check_timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let (mut frame, mut packet) = (vec![0; FRAME_MAX_BYTES], vec![0; PACKET_MAX_BYTES]);
+        loop {
+            tokio::select! {
+                biased;
+                Ok(()) = forwarding.changed() => lock(&self.packets).follow(forwarding.borrow_and_update().clone()),
+                _ = check_timer.tick() => {
+                    device.check().map_err(TunnelError::DeviceGone)?;
+                    lock(&self.packets).handle_second();
+                    let (silent, over_tcp) = self.protocols.silent();
+                    let (device, index) = (device.name().to_owned(), device.index());
+                    self.publish(TunnelState::Ready { device, index, silent, over_tcp });
+                }
+                Some(first) = admitted.recv() => self.with_output(&device, |out| {
+                    let waiting = iter::once(first).chain(iter::from_fn(|| admitted.try_recv().ok()));
+                    waiting.take(BATCH_PACKETS).for_each(|queued| lock(&self.packets).hand_on(out, queued));
+                }),
+                ready = device.readable() => ready.map_err(TunnelError::DeviceGone)?,
+            }
+            let has_more = self.with_output(&device, |out| self.read_device(&device, out, &mut frame, &mut packet));
+            lock(&self.packets).count();
+            if has_more.map_err(TunnelError::DeviceGone)? {
+                yield_now().await;
+            }
+        }
+    }
+
+    /// Handles one batch of packets from the device, and returns whether there may be more.
+    fn read_device(&self, device: &Tun, out: &mut Output<'_>, frame: &mut [u8], packet: &mut [u8]) -> io::Result<bool> {
+        let mut count = 0;
+        while count < BATCH_PACKETS {
+            let len = match device.try_read(frame) {
+                Err(e) if e.kind() == io::ErrorKind::WouldBlock => return Ok(false),
+                read => read?,
+            };
+            let (mut packets, before) = (lock(&self.packets), count);
+            match Pieces::of(&mut frame[..len]) {
+                Ok(mut pieces) => {
+                    while let Some(len) = pieces.next_into(packet) {
+                        count += 1;
+                        packets.take_from_device(out, &mut packet[..len]);
+                    }
+                }
+                Err(_) => packets.refuse(TunnelRefusal::Malformed, None),
+            }
+            count = count.max(before + 1);
+        }
+        Ok(true)
+    }
 }

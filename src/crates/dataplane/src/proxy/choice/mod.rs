@@ -5,13 +5,12 @@
 
 mod selector;
 
-use crate::{kcp::Kcp, snapshots::Snapshots, stats::Meter};
+use crate::{protocols::Protocols, snapshots::Snapshots, stats::Meter};
 use arctic_core::{
     model::{PeerId, Transport, lock},
     routing::{ForwardedService, Forwarding},
 };
 use arctic_host::env::{Choice, Delivered, Throttle};
-use arctic_transport::noise::StaticKey;
 use selector::{Reason, Selector};
 use std::{
     collections::BTreeMap,
@@ -21,7 +20,7 @@ use tokio::time::Instant;
 
 pub(crate) struct Chooser {
     forwarding: Snapshots,
-    kcp: Arc<Kcp>,
+    protocols: Arc<Protocols>,
     targets: Mutex<BTreeMap<PeerId, Target>>,
 }
 
@@ -32,8 +31,8 @@ struct Target {
 }
 
 impl Chooser {
-    pub fn new(forwarding: Snapshots, kcp: Arc<Kcp>) -> Self {
-        Self { forwarding, kcp, targets: Mutex::default() }
+    pub fn new(forwarding: Snapshots, protocols: Arc<Protocols>) -> Self {
+        Self { forwarding, protocols, targets: Mutex::default() }
     }
 
     /// Returns the transport for a service's new flows, with `auto` resolved to `tcp` or `kcp`.
@@ -41,23 +40,22 @@ impl Chooser {
         if service.transport != Transport::Auto {
             return service.transport;
         }
-        self.key_of(service.target).map_or(Transport::Tcp, |key| self.select(service.target, &key).transport())
+        self.select(service.target).map_or(Transport::Tcp, Reason::transport)
     }
 
     /// Returns what `auto` chooses for a peer, or `None` if the peer is not trusted.
     pub fn choice(&self, peer: PeerId) -> Option<Choice> {
-        let key = self.key_of(peer)?;
-        let reason = self.select(peer, &key);
+        let reason = self.select(peer)?;
         Some(Choice {
             transport: reason.transport(),
             reason: reason.to_string(),
-            unanswered: self.kcp.unanswered(&key),
+            unanswered: self.protocols.unanswered(peer),
             throttle: if let Reason::Throttled(throttle) = reason { Some(throttle) } else { None },
         })
     }
 
     pub fn delivered(&self, peer: PeerId, to_target: bool) -> Option<Delivered> {
-        let udp = self.kcp.health(&self.key_of(peer)?).filter(|udp| !udp.is_blocked)?;
+        let udp = self.protocols.health(peer).filter(|udp| !udp.is_blocked)?;
         let flows = self.tcp_meter(peer).read(Instant::now());
         let (kcp, tcp) = match to_target {
             true => (udp.acknowledged_bytes, flows.bytes_to_target),
@@ -80,12 +78,9 @@ impl Chooser {
         lock(&self.targets).retain(|peer, _| forwarding.peers.contains_key(peer));
     }
 
-    fn key_of(&self, peer: PeerId) -> Option<StaticKey> {
-        self.forwarding.borrow().peers.get(&peer).map(|path| path.x25519_key.0)
-    }
-
-    fn select(&self, peer: PeerId, key: &StaticKey) -> Reason {
-        let udp = self.kcp.health(key);
-        lock(&self.targets).entry(peer).or_default().selector.select(Instant::now(), udp)
+    fn select(&self, peer: PeerId) -> Option<Reason> {
+        self.forwarding.borrow().peers.get(&peer)?;
+        let udp = self.protocols.health(peer);
+        Some(lock(&self.targets).entry(peer).or_default().selector.select(udp))
     }
 }

@@ -1,11 +1,7 @@
 //! A stream that ends at the target peer's API instead of a server. It lets API calls use the same transports as
 //! services.
 
-use crate::{
-    permits::Permit,
-    stream::{Carrier, Received},
-};
-use arctic_core::model::PeerId;
+use crate::stream::{Carrier, Received};
 use arctic_linux::sockets::{WAN_BUFFER_BYTES, WAN_UNSENT_BYTES};
 use std::{
     io,
@@ -26,23 +22,16 @@ pub struct Called {
     tcp: Option<Arc<TcpStream>>,
     arrived: Vec<u8>,
     taken: usize,
-    /// Keeps the kcp session open during the call, even if no service needs it.
-    _needed: Option<Permit<PeerId>>,
 }
 
 impl Called {
     /// Creates an API call from a stream to another peer. `arrived` holds the bytes that were already read from the
     /// stream.
-    pub(crate) fn new(
-        mut carrier: impl Carrier,
-        tcp: Option<Arc<TcpStream>>,
-        arrived: Vec<u8>,
-        needed: Option<Permit<PeerId>>,
-    ) -> Self {
+    pub(crate) fn new(mut carrier: impl Carrier, tcp: Option<Arc<TcpStream>>, arrived: Vec<u8>) -> Self {
         // Calls are rare and their reader is the agent itself, so they do not count against the memory budget of flows.
         carrier.set_window(WAN_BUFFER_BYTES);
         carrier.set_unsent_max(WAN_UNSENT_BYTES as usize);
-        Self { carrier: Box::new(carrier), tcp, arrived, taken: 0, _needed: needed }
+        Self { carrier: Box::new(carrier), tcp, arrived, taken: 0 }
     }
 
     /// Returns a duplicate of the call's TCP socket for reading statistics, or `None` over kcp.

@@ -1,0 +1,249 @@
+//! Gives the rest of the engine streams and IP packets over UDP, whichever protocol a peer speaks. That is the session,
+//! except with the agents of version 0.2.0 and earlier, for which `released` connects the crate `arctic-compat`.
+
+#[cfg(feature = "compat")]
+pub(crate) mod released;
+
+use crate::{
+    TunnelRefusal,
+    session::{Driver, KcpStream, Sessions},
+    stats::Refusal,
+};
+use arctic_core::model::{HostUplinks, Mono, Path, PeerId};
+use arctic_host::env::{Echo, EchoError, TunnelLoss, TunnelMtu};
+use arctic_transport::{
+    iptun::INNER_MTU,
+    kcp::{DatagramCounts, DatagramError, Multiplexer, PacketCounts},
+};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::SocketAddr,
+    sync::Arc,
+    time::Duration,
+};
+use tokio::time::timeout;
+
+/// How long UDP to a peer must have been silent before the services with that peer report it.
+const REPORTED_AFTER: Duration = Duration::from_secs(10);
+const NO_SESSION: &str = "no kcp session: the peer does not respond over UDP, or does not trust this agent";
+const SESSION_FULL: &str = "the kcp session with the peer has reached its limit of open flows";
+
+/// Runs a statement if the released protocols are built in and running, and if the given peer speaks them.
+macro_rules! if_released {
+    ($protocols:expr, $($peer:ident,)? |$released:ident| $statement:expr) => {
+        #[cfg(feature = "compat")]
+        if let Some($released) = $protocols.released.get()
+            $(&& $protocols.sessions.forwarding.borrow().released_peers.contains(&$peer))?
+        {
+            $statement;
+        }
+    };
+}
+
+/// What a peer's session knows about UDP to that peer.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct UdpHealth {
+    /// The session's minimum RTT.
+    pub round_trip: Duration,
+    /// Whether the peer responds on no path at all.
+    pub is_silent: bool,
+    /// Whether the session runs inside TCP, because UDP does not get through.
+    pub is_blocked: bool,
+    /// Whether the session's datagrams go straight to a peer that TCP reaches only via a relay.
+    pub bypasses_relay: bool,
+    /// Whether either end has named uplinks, which only the session can bond.
+    pub is_bonded: bool,
+    /// The bytes of stream data that the peer has acknowledged.
+    pub acknowledged_bytes: u64,
+    /// The bytes of stream data that have arrived from the peer.
+    pub received_bytes: u64,
+}
+
+/// The peers for which IP packets have been queued since the last [`Protocols::flush`].
+#[derive(Default)]
+pub(crate) struct Unflushed(smallvec::SmallVec<[Arc<Driver>; 2]>);
+
+pub(crate) struct Protocols {
+    pub sessions: Arc<Sessions>,
+    #[cfg(feature = "compat")]
+    released: std::sync::OnceLock<Arc<arctic_compat::Released>>,
+}
+
+impl Protocols {
+    pub fn new(sessions: Arc<Sessions>) -> Self {
+        Self {
+            sessions,
+            #[cfg(feature = "compat")]
+            released: Default::default(),
+        }
+    }
+
+    pub fn set_uplinks(&self, uplinks: HostUplinks) {
+        if_released!(self, |released| released.set_uplinks(&uplinks));
+        self.sessions.set_uplinks(uplinks);
+    }
+
+    // ---- streams
+
+    /// Opens a stream to a peer, and waits at most `limit` for a session.
+    pub async fn open(&self, peer: PeerId, limit: Duration) -> Result<KcpStream, (Refusal, &'static str)> {
+        if_released!(self, peer, |released| return released::open(released, peer, limit).await);
+        let unreachable = (Refusal::TargetUnreachable, NO_SESSION);
+        let driver = self.sessions.driver(peer).ok_or(unreachable)?;
+        timeout(limit, driver.open()).await.map_err(|_| unreachable)?.ok_or((Refusal::Busy, SESSION_FULL))
+    }
+
+    /// Does [`Self::open`] for a peer that may share no service with this host.
+    pub async fn open_any(&self, peer: PeerId, limit: Duration) -> Result<KcpStream, EchoError> {
+        if_released!(self, peer, |released| released.connect(peer).await);
+        self.open(peer, limit).await.map_err(|(_, detail)| EchoError::Silent(detail.to_owned()))
+    }
+
+    /// Returns `None` unless a session with the peer has found a path.
+    pub fn health(&self, peer: PeerId) -> Option<UdpHealth> {
+        if_released!(self, peer, |released| return released::health(released, peer));
+        let driver = self.sessions.driver(peer)?;
+        let report = driver.report()?;
+        let (best, is_silent) = (report.paths.first()?, report.silent_for.is_some());
+        let (acknowledged_bytes, received_bytes) = driver.with_session(|s| (s.acknowledged_bytes, s.received_bytes))?;
+        Some(UdpHealth {
+            round_trip: best.min_round_trip,
+            is_silent,
+            is_blocked: !is_silent && report.udp_silent_for.is_some(),
+            bypasses_relay: best.path.remote().is_some() && self.sessions.detours.datagram_relay(peer).is_some(),
+            is_bonded: report.is_bonded,
+            acknowledged_bytes,
+            received_bytes,
+        })
+    }
+
+    /// Returns how long the peer has not responded over UDP, which is zero while it does or is not needed.
+    pub fn unanswered(&self, peer: PeerId) -> Duration {
+        if_released!(self, peer, |released| return released.unanswered(peer));
+        self.sessions.report(peer).and_then(|report| report.udp_silent_for).unwrap_or_default()
+    }
+
+    pub fn packet_counts(&self, peer: PeerId) -> Option<PacketCounts> {
+        if_released!(self, peer, |released| return released.packet_counts(peer));
+        self.sessions.driver(peer)?.with_session(|session| session.packet_counts())
+    }
+
+    /// Returns the address to which the datagrams for a peer go, which may be a relay's, and their largest size.
+    pub fn path(&self, peer: PeerId) -> Option<(SocketAddr, u32)> {
+        if_released!(self, peer, |released| {
+            return released.path(peer).map(|(at, mtu)| (released.real_address(peer, at), mtu));
+        });
+        let best = |peer| self.sessions.report(peer)?.paths.first().copied();
+        let own = best(peer)?;
+        let first_hop = if let Path::Relayed { relay } = own.path { best(relay)? } else { own };
+        Some((first_hop.path.remote()?, u32::try_from(own.mtu).ok()?))
+    }
+
+    // ---- IP packets
+
+    /// Returns the size to which senders must keep their packets for a peer, if `bytes` exceeds it.
+    pub fn exceeded_mtu(&self, peer: PeerId, bytes: usize) -> Option<u16> {
+        if_released!(self, peer, |released| return released.exceeded_mtu(peer, bytes));
+        let mtu = self.sessions.driver(peer)?.with_session(|session| session.datagram_mtu())?;
+        (mtu.is_settled && bytes > mtu.inner.into()).then_some(mtu.inner)
+    }
+
+    pub fn queue_packet(
+        &self,
+        unflushed: &mut Unflushed,
+        now: Mono,
+        peer: PeerId,
+        packet: &[u8],
+        flow: u64,
+        avoids_metered: bool,
+    ) -> Result<(), TunnelRefusal> {
+        let at = unflushed.0.iter().position(|driver| driver.id == peer).unwrap_or(unflushed.0.len());
+        if at == unflushed.0.len() {
+            if_released!(self, peer, |released| return released.send_packet(peer, packet, avoids_metered));
+            unflushed.0.push(self.sessions.driver(peer).ok_or(TunnelRefusal::Unreachable)?);
+        }
+        unflushed.0[at].with_peer(|peer| peer.send_datagram(now, packet, flow, avoids_metered)).map_err(|e| match e {
+            DatagramError::Metered => TunnelRefusal::Metered,
+            DatagramError::QueueFull => TunnelRefusal::Unreachable,
+        })
+    }
+
+    /// Sends the queued packets. Those of several peers are left to their tasks, and so to other cores.
+    pub fn flush(&self, unflushed: &mut Unflushed) {
+        match unflushed.0.as_slice() {
+            [only] => only.pass(&self.sessions),
+            several => several.iter().for_each(|driver| driver.wake()),
+        }
+        unflushed.0.clear();
+    }
+
+    pub fn take_datagram_counts(&self, peer: PeerId) -> Option<DatagramCounts> {
+        if_released!(self, peer, |released| {
+            return Some(DatagramCounts { parity_bytes: released.take_parity_bytes(), dropped: 0 });
+        });
+        self.sessions.driver(peer)?.with_session(Multiplexer::take_datagram_counts)
+    }
+
+    /// Returns the peers that have long been silent over UDP with their first address, and those that respond inside TCP.
+    pub fn silent(&self) -> (BTreeMap<PeerId, SocketAddr>, BTreeSet<PeerId>) {
+        let (mut silent, mut over_tcp) = (BTreeMap::new(), BTreeSet::new());
+        if_released!(self, |released| {
+            let mut theirs = released.silent();
+            silent.append(&mut theirs.0);
+            over_tcp.append(&mut theirs.1);
+        });
+        for driver in self.sessions.drivers() {
+            if let Some(report) = driver.report().filter(|report| report.udp_silent_for >= Some(REPORTED_AFTER))
+                && let Some(address) = driver.first_address()
+            {
+                silent.insert(driver.id, address);
+                over_tcp.extend(report.preferred().map(|_| driver.id));
+            }
+        }
+        (silent, over_tcp)
+    }
+
+    /// Sends one probe that is never repeated, as an IP packet would not be.
+    pub async fn echo_tunnel(&self, peer: PeerId, limit: Duration) -> Result<Echo, EchoError> {
+        if_released!(self, peer, |released| {
+            let echo = released.echo_tunnel(peer, limit).await?;
+            return Ok(Echo { at: echo.at.map(|at| released.real_address(peer, at)), ..echo });
+        });
+        let answered = async { self.sessions.driver(peer)?.echo().await.await.ok() };
+        let silent = |why: &str| EchoError::Silent(why.to_owned());
+        let round_trip = timeout(limit, answered).await.ok().flatten().ok_or_else(|| silent("no response"))?;
+        let (at, _) = self.path(peer).ok_or_else(|| silent("no response over UDP, so datagrams go over TCP"))?;
+        let mtu = self.exceeded_mtu(peer, INNER_MTU.into()).unwrap_or(INNER_MTU);
+        Ok(Echo { round_trip, at: Some(at), mtu: Some(mtu.into()), sent: 1, lost: 0 })
+    }
+
+    pub async fn tunnel_mtu(&self, peer: PeerId) -> Option<TunnelMtu> {
+        if_released!(self, peer, |released| return released.tunnel_mtu(peer).await);
+        self.sessions.driver(peer)?.measure_mtu(self.sessions.sockets.mark).await
+    }
+
+    pub async fn tunnel_loss(&self, peer: PeerId) -> Option<TunnelLoss> {
+        if_released!(self, peer, |released| return released.tunnel_loss(peer).await);
+        self.sessions.driver(peer)?.measure_loss().await
+    }
+
+    // ---- reloads
+
+    /// Returns the number of flows that would not survive a reload. All flows in sessions do.
+    pub fn ending(&self) -> usize {
+        if_released!(self, |released| return released.ending());
+        0
+    }
+
+    /// Tells the peers to open their next streams with the new process.
+    pub fn leave(&self) {
+        self.sessions.leave();
+        if_released!(self, |released| released.leave());
+    }
+
+    /// Waits until the peers have closed all sessions with this process.
+    pub async fn left(&self) {
+        self.sessions.left().await;
+        if_released!(self, |released| released.left().await);
+    }
+}

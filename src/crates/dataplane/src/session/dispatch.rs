@@ -1,0 +1,122 @@
+//! Takes each received datagram to its peer, each sent datagram to its path, and each change of a path to its readers.
+
+use super::Sessions;
+use crate::{TunnelRefusal, stats::Refusal};
+use arctic_core::model::{LocalPort, Path, PathChange, PathHealth, PeerId, Way, lock};
+use arctic_linux::datagram::Buffers;
+use arctic_transport::session::{Addressee, Reject, Transmit, addressee};
+use std::sync::{Arc, Weak};
+
+impl Sessions {
+    /// Handles what one read of a UDP socket has returned, and returns the number of datagrams that belong to sessions.
+    ///
+    /// The datagrams of a single peer are decrypted right here. Those of several go to their tasks, and so to other cores.
+    pub(super) fn receive_batch(self: &Arc<Self>, port: LocalPort, buffers: &mut Buffers) -> u32 {
+        let path = |Way { remote, local }, uplink| Path::Udp { uplink, local, port, remote };
+        let (mut count, mut first, mut is_mixed, mut has_foreign) = (0, None, false, false);
+        for (.., datagram) in buffers.marked_arrivals() {
+            match addressee(datagram) {
+                Some(to) => (count, is_mixed) = (count + 1, is_mixed || *first.get_or_insert(to) != to),
+                None => has_foreign = true,
+            }
+        }
+        let own = buffers.marked_arrivals().filter(|(.., datagram)| addressee(datagram).is_some());
+        let own = own.map(|(way, uplink, ecn, datagram)| ((path(way, uplink), ecn), &*datagram));
+        match first {
+            Some(Addressee::Peer(number)) if !is_mixed => match self.numbered(number) {
+                Some(driver) => driver.receive_and_pass(self, own),
+                None => own.for_each(|((arrival, _), datagram)| self.reject(arrival, datagram, Reject::Index)),
+            },
+            _ => own.for_each(|((arrival, ecn), datagram)| self.receive(arrival, ecn, None, datagram)),
+        }
+        if has_foreign
+            && port == LocalPort::Main
+            && let Some(others) = self.other_protocols.get().and_then(Weak::upgrade)
+        {
+            let foreign = buffers.datagrams_with_ecn().filter(|(.., datagram)| addressee(datagram).is_none());
+            foreign.for_each(|(way, ecn, datagram)| others.receive(way, ecn, datagram));
+        }
+        count
+    }
+
+    /// Hands a datagram to its peer's task. `sender` is the member from which it must come, if its path names one.
+    pub(super) fn receive(&self, arrival: Path, ecn: u8, sender: Option<PeerId>, datagram: &[u8]) {
+        let is_sender = |peer| sender.is_none_or(|sender| sender == peer);
+        let handle = || match addressee(datagram).ok_or(Reject::Malformed)? {
+            Addressee::Peer(number) => {
+                let driver = self.numbered(number).filter(|driver| is_sender(driver.id));
+                driver.map(|driver| driver.enqueue((arrival, ecn), datagram)).ok_or(Reject::Index)
+            }
+            Addressee::Responder => {
+                let initiation = lock(&self.responder).read(self.now(), arrival, datagram)?;
+                let driver = self.with_key(initiation.key()).filter(|driver| is_sender(driver.id));
+                driver.ok_or(Reject::Handshake)?.tell(|peer, now| peer.handle_initiation(now, arrival, initiation))
+            }
+        };
+        if let Err(reject) = handle() {
+            self.reject(arrival, datagram, reject);
+        }
+    }
+
+    pub(super) fn reject(&self, arrival: Path, datagram: &[u8], reject: Reject) {
+        let may_be_elsewhere = matches!(reject, Reject::Index | Reject::Seal | Reject::Elsewhere | Reject::Replay);
+        if may_be_elsewhere && lock(&self.processes).pass_to_predecessors(arrival, datagram) {
+            return;
+        }
+        let refusal = match reject {
+            Reject::Handshake => Refusal::Handshake,
+            Reject::Busy => Refusal::Busy,
+            Reject::Violation(_) => Refusal::Protocol,
+            Reject::Seal | Reject::Replay | Reject::Mac => Refusal::Tunnel(TunnelRefusal::NotAuthentic),
+            _ => return tracing::trace!("dropped a datagram on the path over {arrival}: {reject}"),
+        };
+        self.counters.refuse(refusal, format_args!("on the path over {arrival}: {reject}"));
+    }
+
+    /// Sends datagrams of `size` bytes each, the last of which may be shorter. It never waits, and what cannot be sent
+    /// counts as packet loss.
+    pub(super) fn send(self: &Arc<Self>, to: PeerId, transmit: Transmit, datagrams: &[u8], size: usize) {
+        // A draining process opens nothing, and its relays have moved on to the new process.
+        let is_delegated = || lock(&self.processes).pass_to_successor(to, transmit, datagrams.chunks(size));
+        match transmit.path {
+            Path::Udp { uplink, local, port, remote } => {
+                let socket =
+                    self.sockets.get(port).or_else(|| if is_delegated() { None } else { self.open_spare(port) });
+                let way = Way { remote, local };
+                if let Some(Err(e)) = socket.map(|socket| socket.send(uplink, way, transmit, datagrams, size)) {
+                    tracing::trace!("cannot send datagrams to {remote}: {e}");
+                }
+            }
+            Path::Relayed { relay } => {
+                if let Some(relay) = self.existing(relay).filter(|_| !is_delegated()) {
+                    relay.tell(|relay, now| datagrams.chunks(size).for_each(|datagram| relay.relay(now, to, datagram)));
+                }
+            }
+            Path::Tcp { connection } => {
+                let known = self.connections.get(to, connection);
+                if let Some(connection) =
+                    known.or_else(|| if is_delegated() { None } else { self.dial(to, connection) })
+                {
+                    connection.send(datagrams.chunks(size));
+                }
+            }
+        }
+    }
+
+    pub(super) fn announce(&self, change: PathChange) {
+        let PathChange { peer, path, slot, health, is_preferred, reason } = change;
+        let role = if is_preferred { "preferred path" } else { "path" };
+        tracing::info!(%peer, uplink_slot = slot, "the {role} over {path} is {health}, because {reason}");
+        if let Some(remote) = path.remote().filter(|_| health <= PathHealth::Degraded) {
+            lock(&self.responder).add_proven(remote.ip());
+            self.saved.learned.notify_one();
+        }
+        if !self.lifecycle.phase().is_retired() {
+            self.callees
+                .get()
+                .and_then(|callees| callees.pools.upgrade())
+                .inspect(|pools| pools.on_path_change(change));
+            self.detours.on_path_change(change);
+        }
+    }
+}

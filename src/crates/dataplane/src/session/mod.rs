@@ -1,0 +1,200 @@
+//! Drives the sessions of [`arctic_transport::session`] with sockets and timers (docs/internals/session.md).
+//!
+//! | Module | Job |
+//! |---|---|
+//! | `peers` | Keeps a driver for each trusted peer, and tells it what the host knows and wants. |
+//! | `driver` | The lock, the timer and the task of one peer. |
+//! | `stream` | A task's handle to one stream. |
+//! | `dispatch` | Takes each received datagram to its peer, and each sent one to its path. |
+//! | `udp`, `coalescing` | The UDP sockets, and when arriving datagrams wake their reader. |
+//! | `inside_tcp` | The TLS connections that carry datagrams where UDP is blocked. |
+//! | `handover` | Keeps the sessions of the old process running during a reload. |
+//! | `remembered` | Saves addresses and rates for the next start. |
+//! | `probes` | Measures the MTU and the loss of a path on demand. |
+//! | `batch` | Holds many datagrams in one buffer. |
+//!
+//! Nobody holds the locks of two peers at once, or calls out of this module while holding one.
+
+mod batch;
+mod coalescing;
+mod dispatch;
+mod driver;
+mod handover;
+mod inside_tcp;
+mod peers;
+mod probes;
+mod remembered;
+mod stream;
+mod udp;
+
+pub(crate) use batch::Batch;
+pub(crate) use driver::Driver;
+pub(crate) use handover::{Predecessors, greet};
+pub(crate) use inside_tcp::path_header;
+pub(crate) use stream::KcpStream;
+
+use crate::{
+    host::has_aes,
+    lifecycle::{Lifecycle, Phase},
+    snapshots::Snapshots,
+    stats::Counters,
+    tcp::Pools,
+};
+use arctic_core::model::{Mono, PeerId, Rng, SessionReport, UsageByPeer, Way};
+use arctic_host::env::{BoxStream, Detours, EgressWatch, EngineSetup, UsageMeter};
+use arctic_transport::{
+    Instance,
+    budget::Budget,
+    session::{Identity, Responder},
+};
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, Mutex, OnceLock, Weak},
+};
+use tokio::{sync::Notify, time::Instant};
+
+/// Takes the IP packets of a peer, each with whether it was rebuilt from parity.
+pub(crate) type Deliver = Box<dyn Fn(PeerId, &mut Batch<bool>) + Send + Sync>;
+
+/// The parts of the engine that the sessions call. They own the sessions, so none of these may keep them alive.
+pub(crate) struct Callees {
+    /// Takes each stream that a peer opens.
+    pub accept: Box<dyn Fn(KcpStream, PeerId) + Send + Sync>,
+    pub deliver: Deliver,
+    pub pools: Weak<Pools>,
+}
+
+/// The protocols that share the main port and the handover with the sessions.
+pub(crate) trait OtherProtocols: Send + Sync {
+    fn receive(&self, way: Way, ecn: u8, datagram: &[u8]);
+    fn accept_successor(&self, stream: BoxStream);
+}
+
+/// What the sessions need besides the [`EngineSetup`].
+pub(crate) struct Setup {
+    pub forwarding: Snapshots,
+    pub lifecycle: Lifecycle,
+    pub counters: Arc<Counters>,
+    pub budget: Arc<Budget>,
+    pub instance: Instance,
+    /// It must be cryptographically secure, because keys are derived from it.
+    pub rng: Rng,
+    pub port: u16,
+    /// Whether the peers listen on their `kcp` port, as engines without an IP tunnel do.
+    pub uses_kcp_port: bool,
+}
+
+/// The sessions with all peers.
+pub(crate) struct Sessions {
+    local: PeerId,
+    identity: Arc<Identity>,
+    pub instance: Instance,
+    start: Instant,
+    uses_kcp_port: bool,
+    pub forwarding: Snapshots,
+    pub lifecycle: Lifecycle,
+    pub counters: Arc<Counters>,
+    pub detours: Arc<dyn Detours>,
+    pub egress: EgressWatch,
+    usage: Arc<UsageMeter>,
+    pub budget: Arc<Budget>,
+    pub callees: OnceLock<Callees>,
+    pub other_protocols: OnceLock<Weak<dyn OtherProtocols>>,
+    responder: Mutex<Responder>,
+    peers: Mutex<peers::Peers>,
+    pub sockets: udp::Sockets,
+    connections: inside_tcp::Connections,
+    processes: Mutex<handover::Processes>,
+    saved: remembered::Saved,
+    /// Signals that a session has begun or ended, or that another process of this host has come or gone.
+    changed: Notify,
+}
+
+impl Sessions {
+    pub fn new(config: &EngineSetup, setup: Setup) -> Arc<Self> {
+        let Setup { forwarding, lifecycle, counters, budget, instance, mut rng, port, uses_kcp_port } = setup;
+        let identity =
+            Identity::new(config.key.x25519_secret(), has_aes(), config.parity, instance, port, budget.clone());
+        Arc::new(Self {
+            local: config.local,
+            responder: Mutex::new(Responder::new(identity.clone(), rng.fork())),
+            identity,
+            instance,
+            start: Instant::now(),
+            uses_kcp_port,
+            forwarding,
+            lifecycle,
+            counters,
+            detours: config.detours.clone(),
+            egress: config.detours.egress(),
+            usage: config.usage.clone(),
+            budget,
+            callees: OnceLock::new(),
+            other_protocols: OnceLock::new(),
+            sockets: udp::Sockets::new(port, config.own_mark),
+            connections: inside_tcp::Connections::new(rng.u64()),
+            peers: Mutex::new(peers::Peers::new(rng)),
+            processes: Mutex::default(),
+            saved: remembered::Saved::load(config.known_paths.as_deref()),
+            changed: Notify::new(),
+        })
+    }
+
+    pub fn start(self: &Arc<Self>, callees: Callees) {
+        self.callees.get_or_init(|| callees);
+        self.update_peers();
+        let (sessions, counted) = (self.clone(), self.clone());
+        let usage = self.usage.register(move |used| counted.collect_usage(used));
+        self.lifecycle.spawn_session(async move {
+            sessions.follow().await;
+            drop(usage);
+        });
+        let sessions = self.clone();
+        self.lifecycle.spawn_service(async move {
+            sessions.lifecycle.reached(Phase::is_retired).await;
+            sessions.sockets.share_port();
+            sessions.tell_all(|peer, _| peer.retire());
+        });
+        self.lifecycle.spawn_service(self.clone().keep_saved());
+    }
+
+    pub fn now(&self) -> Mono {
+        Mono::from_duration(self.start.elapsed())
+    }
+
+    /// Returns what is known about the paths to a peer, if a session with it is open or wanted.
+    pub fn report(&self, peer: PeerId) -> Option<SessionReport> {
+        self.existing(peer)?.report()
+    }
+
+    pub fn reports(&self) -> BTreeMap<PeerId, SessionReport> {
+        self.drivers().iter().filter_map(|driver| Some((driver.id, driver.report()?))).collect()
+    }
+
+    /// Makes the session with a peer test its paths for the next second.
+    pub fn watch(&self, peer: PeerId) {
+        self.existing(peer).inspect(|driver| driver.watch());
+    }
+
+    fn collect_usage(&self, used: &mut UsageByPeer) {
+        self.drivers().iter().for_each(|driver| driver.collect_usage(used));
+    }
+
+    /// Spawns a task that ends when the sessions are closed.
+    fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
+        let lifecycle = self.lifecycle.clone();
+        self.lifecycle.spawn_session(async move { _ = lifecycle.run_until(Phase::has_closed_sessions, task).await });
+    }
+}
+
+/// Waits until `check` returns a value. It is called again after each signal.
+async fn until<T>(signal: &Notify, mut check: impl FnMut() -> Option<T>) -> T {
+    loop {
+        // A signal counts from here on, so none is missed during the check.
+        let signalled = signal.notified();
+        if let Some(found) = check() {
+            return found;
+        }
+        signalled.await;
+    }
+}

@@ -1,0 +1,187 @@
+//! Keeps a [`Driver`] for each trusted peer, and tells it where the peer is and whether a session is wanted.
+
+use super::{Driver, Sessions};
+use crate::{addresses, lifecycle::Phase, snapshots};
+use arctic_core::{
+    model::{HostUplinks, Mono, PeerId, Rng, lock},
+    routing::{Forwarding, PeerPath},
+};
+use arctic_linux::sockets;
+use arctic_transport::{noise::StaticKey, session::Peer};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::SocketAddr,
+    sync::Arc,
+    time::Duration,
+};
+use tokio::time::sleep;
+
+/// How often the host names of endpoints are resolved again.
+const RESOLVE_INTERVAL: Duration = Duration::from_secs(20);
+/// The number of peers through which a host without services tests its uplinks.
+const WITNESSES_MAX: usize = 2;
+
+pub(super) struct Peers {
+    by_id: BTreeMap<PeerId, Arc<Driver>>,
+    by_number: BTreeMap<u16, Arc<Driver>>,
+    uplinks: HostUplinks,
+    rng: Rng,
+}
+
+impl Peers {
+    pub fn new(rng: Rng) -> Self {
+        Self { by_id: BTreeMap::new(), by_number: BTreeMap::new(), uplinks: HostUplinks::default(), rng }
+    }
+}
+
+impl Sessions {
+    /// Returns the driver of a peer, even if the caller has seen a new snapshot before this module has.
+    pub fn driver(self: &Arc<Self>, peer: PeerId) -> Option<Arc<Driver>> {
+        self.existing(peer).or_else(|| {
+            self.trusted(&self.forwarding.borrow(), peer)?;
+            self.update_peers();
+            self.existing(peer)
+        })
+    }
+
+    pub(super) fn existing(&self, peer: PeerId) -> Option<Arc<Driver>> {
+        lock(&self.peers).by_id.get(&peer).cloned()
+    }
+
+    pub(super) fn numbered(&self, number: u16) -> Option<Arc<Driver>> {
+        lock(&self.peers).by_number.get(&number).cloned()
+    }
+
+    pub(super) fn with_key(&self, key: StaticKey) -> Option<Arc<Driver>> {
+        lock(&self.peers).by_id.values().find(|driver| driver.key == key).cloned()
+    }
+
+    pub fn drivers(&self) -> Vec<Arc<Driver>> {
+        lock(&self.peers).by_id.values().cloned().collect()
+    }
+
+    pub(super) fn tell_all(&self, news: impl Fn(&mut Peer, Mono)) {
+        self.drivers().iter().for_each(|driver| driver.tell(&news));
+    }
+
+    pub fn set_uplinks(self: &Arc<Self>, uplinks: HostUplinks) {
+        if std::mem::replace(&mut lock(&self.peers).uplinks, uplinks.clone()) != uplinks {
+            self.update_peers();
+        }
+    }
+
+    /// Applies each snapshot. Draining sessions must still follow changes of trust.
+    pub(super) async fn follow(self: &Arc<Self>) {
+        let apply = |snapshot: Arc<Forwarding>| {
+            self.update_peers();
+            async move {
+                loop {
+                    self.resolve(&snapshot).await;
+                    sleep(RESOLVE_INTERVAL).await;
+                }
+            }
+        };
+        snapshots::for_each(self.forwarding.clone(), self.lifecycle.reached(Phase::has_closed_sessions), apply).await;
+    }
+
+    /// Returns a peer's record if this host may have a session with it.
+    fn trusted<'a>(&self, snapshot: &'a Forwarding, peer: PeerId) -> Option<&'a PeerPath> {
+        snapshot.peers.get(&peer).filter(|_| peer != self.local && !snapshot.released_peers.contains(&peer))
+    }
+
+    fn port_of(&self, peer: &PeerPath) -> u16 {
+        if self.uses_kcp_port { peer.data_ports.kcp } else { peer.data_ports.iptun }
+    }
+
+    /// Brings the drivers in line with the latest snapshot and uplinks.
+    pub(super) fn update_peers(self: &Arc<Self>) {
+        let mut peers = lock(&self.peers);
+        let snapshot = self.forwarding.borrow().clone();
+        let Peers { by_id, by_number, .. } = &mut *peers;
+        let key_of = |id| self.trusted(&snapshot, id).map(|path| path.x25519_key.0);
+        for (_, driver) in by_id.extract_if(.., |id, driver| key_of(*id) != Some(driver.key)) {
+            by_number.remove(&driver.number);
+            driver.distrusted.notify_one();
+        }
+        for (id, path) in &snapshot.peers {
+            if key_of(*id).is_some() && !peers.by_id.contains_key(id) && !self.lifecycle.phase().is_retired() {
+                self.add(&mut peers, *id, path);
+            }
+        }
+        let wanted = self.wanted(&snapshot, &peers);
+        for (id, driver) in &peers.by_id {
+            driver.adjust(|peer, now| {
+                peer.set_uplinks(now, &peers.uplinks);
+                peer.set_wanted(now, wanted.contains(id));
+            });
+        }
+    }
+
+    fn add(self: &Arc<Self>, peers: &mut Peers, id: PeerId, path: &PeerPath) {
+        // A random number is unlikely to be one of a draining process, whose datagrams arrive here too.
+        let (first, key) = (peers.rng.u64() as u16, path.x25519_key.0);
+        let Some(number) = (first..=u16::MAX).chain(0..first).find(|number| !peers.by_number.contains_key(number))
+        else {
+            return tracing::error!(peer = %id, "cannot open a session with the peer, because there are too many peers");
+        };
+        let mut peer = Peer::new(self.now(), self.identity.clone(), id, key, number, peers.rng.fork());
+        peer.remember(self.saved.take(key, self.port_of(path)));
+        peer.set_predecessors(lock(&self.processes).predecessors());
+        peer.set_uplinks(self.now(), &peers.uplinks);
+        let driver = Arc::new(Driver::new(id, key, number, peer, self.start));
+        peers.by_id.insert(id, driver.clone());
+        peers.by_number.insert(number, driver.clone());
+        self.lifecycle.spawn_session(driver.run(self.clone()));
+    }
+
+    /// Returns the peers that share a service with this host, or else those whose paths show which uplinks work.
+    fn wanted(&self, snapshot: &Forwarding, peers: &Peers) -> BTreeSet<PeerId> {
+        let ends = snapshot.services.values().flat_map(|service| match service.source == self.local {
+            true => service.targets().collect(),
+            false => vec![service.source],
+        });
+        let mut wanted: Vec<PeerId> = ends.filter(|peer| peers.by_id.contains_key(peer)).collect();
+        if wanted.is_empty() && !peers.uplinks.uplinks.is_empty() {
+            wanted.extend(peers.by_id.keys());
+            // A restricted member chooses its own id, and must not win this role with a low one.
+            wanted.sort_by_key(|peer| peer.is_restricted());
+            wanted.truncate(WITNESSES_MAX);
+        }
+        wanted.into_iter().collect()
+    }
+
+    async fn resolve(&self, snapshot: &Forwarding) {
+        let endpoints = snapshot.peers.values().flat_map(|path| &path.endpoints);
+        lock(&self.responder).set_peer_addresses(endpoints.filter_map(|endpoint| endpoint.host().parse().ok()));
+        // A peer may list an address that this host has too, such as that of a container bridge.
+        let local = sockets::local_addresses().unwrap_or_default();
+        let is_own =
+            |at: &SocketAddr| at.port() == self.sockets.port && (at.ip().is_loopback() || local.contains(&at.ip()));
+        let mut resolving = addresses::resolve_each(
+            snapshot.peers.iter().filter(|(id, _)| self.existing(**id).is_some()),
+            &self.egress,
+        );
+        while let Some(resolved) = resolving.join_next().await {
+            if let Ok((id, path, found)) = resolved
+                && let Some(driver) = self.existing(id)
+            {
+                let found = found.into_iter().map(|(ip, _)| SocketAddr::new(ip, self.port_of(&path)));
+                *lock(&driver.endpoints) =
+                    addresses::distinct(found.filter(|at| !is_own(at) && !at.ip().is_unspecified()));
+                self.locate(id);
+            }
+        }
+    }
+
+    /// Tells a peer's session its addresses and relays. A draining process keeps them, because its control plane is gone.
+    pub fn locate(&self, id: PeerId) {
+        let Some(driver) = self.existing(id).filter(|_| !self.lifecycle.phase().is_retired()) else { return };
+        let port = self.forwarding.borrow().peers.get(&id).map(|path| self.port_of(path));
+        let (neighbour, relays) = (self.detours.neighbour_address(id).zip(port), self.detours.relays(id));
+        let addresses = addresses::distinct(lock(&driver.endpoints).iter().copied().chain(neighbour.map(Into::into)));
+        driver.adjust(|peer, now| {
+            peer.set_addresses(now, addresses);
+            peer.set_relays(now, relays);
+        });
+    }
+}

@@ -1,0 +1,198 @@
+//! Saves the addresses and rates of paths in a file. After a restart, peers are then found without a name server, and the
+//! first flows begin near their path's rate (RFC 9959).
+
+use super::Sessions;
+use crate::lifecycle::Phase;
+use arctic_core::model::{Mono, UnixTime, X25519Public, lock};
+use arctic_host::env::{Clock, SystemClock};
+use arctic_transport::{
+    kcp::{RATE_LIFETIME, SavedRate},
+    noise::StaticKey,
+    session::Remembered,
+};
+use serde::{Deserialize, Serialize};
+use std::{
+    fs, io,
+    net::IpAddr,
+    path::{Path, PathBuf},
+    sync::{Arc, Mutex},
+    time::Duration,
+};
+use tokio::{
+    sync::Notify,
+    task::spawn_blocking,
+    time::{sleep, timeout},
+};
+
+/// The file lies beside the one of the released protocol, which stays as earlier releases can read it.
+const FILE_NAME: &str = "sessions.json";
+/// How often the rates are saved. If the agent is killed, newer ones are lost.
+const SAVE_INTERVAL: Duration = Duration::from_secs(300);
+/// The shortest time between two looks for new addresses.
+const SAVE_PAUSE: Duration = Duration::from_secs(1);
+
+/// One moment on both clocks. The transport's clock starts again with each process, so the file holds wall-clock times.
+#[derive(Clone, Copy)]
+struct Now(Mono, UnixTime);
+
+/// One path. The released file has the same form without `port` and `slot`, and at first had no `address` either.
+#[derive(Serialize, Deserialize)]
+struct Entry {
+    peer: X25519Public,
+    address: Option<IpAddr>,
+    port: Option<u16>,
+    slot: Option<u8>,
+    carried: Option<Carried>,
+    /// When the rate expires.
+    expires_at: Option<UnixTime>,
+}
+
+#[derive(Clone, Copy, Serialize, Deserialize)]
+struct Carried {
+    /// Bytes per second.
+    rate: f64,
+    round_trip: Duration,
+}
+
+impl Entry {
+    fn new(peer: StaticKey, Remembered { slot, remote, rate }: Remembered, Now(mono, wall): Now) -> Self {
+        let rate = rate.filter(|rate| mono < rate.expires);
+        Self {
+            peer: X25519Public(peer),
+            address: Some(remote.ip()),
+            port: Some(remote.port()),
+            slot,
+            carried: rate.map(|saved| Carried { rate: saved.bytes_per_second, round_trip: saved.rtt }),
+            expires_at: rate.map(|saved| wall.plus(saved.expires - mono)),
+        }
+    }
+
+    fn rate(&self, Now(mono, wall): Now) -> Option<SavedRate> {
+        let left = Duration::from_millis(self.expires_at?.as_ms().checked_sub(wall.as_ms())?);
+        let Carried { rate, round_trip } = self.carried?;
+        // More time than a whole lifetime is left only if the clock has been set back.
+        (rate > 0.0 && left <= RATE_LIFETIME).then(|| SavedRate {
+            bytes_per_second: rate,
+            rtt: round_trip,
+            expires: mono + left,
+        })
+    }
+}
+
+pub(super) struct Saved {
+    file: Option<PathBuf>,
+    loaded_at: Now,
+    /// The entries of the peers that have no driver yet.
+    entries: Mutex<Vec<Entry>>,
+    /// Signals that a peer has responded at an address, which may be a new one.
+    pub learned: Notify,
+}
+
+impl Saved {
+    /// Loads the file. The first start after an upgrade finds none, and reads the released one.
+    pub fn load(released_file: Option<&Path>) -> Self {
+        let file = released_file.map(|released| released.with_file_name(FILE_NAME));
+        let entries = file.as_deref().into_iter().chain(released_file).find_map(read).unwrap_or_default();
+        let loaded_at = Now(Mono::default(), SystemClock::new().unix());
+        Self { file, loaded_at, entries: Mutex::new(entries), learned: Notify::new() }
+    }
+
+    /// Returns the paths to a peer that announces `port`.
+    pub fn take(&self, peer: StaticKey, port: u16) -> Vec<Remembered> {
+        let remembered = |entry: Entry| {
+            let remote = (entry.address?, entry.port.unwrap_or(port)).into();
+            // A released agent reached relayed peers through its own loopback address.
+            let is_bridge = entry.port.is_none() && entry.address?.is_loopback();
+            (!is_bridge).then(|| Remembered { slot: entry.slot, remote, rate: entry.rate(self.loaded_at) })
+        };
+        lock(&self.entries).extract_if(.., |entry| entry.peer.0 == peer).filter_map(remembered).collect()
+    }
+}
+
+fn read(file: &Path) -> Option<Vec<Entry>> {
+    let read = fs::read(file).and_then(|text| Ok(serde_json::from_slice(&text)?));
+    if let Some(e) = read.as_ref().err().filter(|e| e.kind() != io::ErrorKind::NotFound) {
+        tracing::info!(file = %file.display(), "cannot load the saved paths, so they will be measured again: {e}");
+    }
+    read.ok()
+}
+
+fn write(file: &Path, paths: &[(StaticKey, Remembered)], now: Now) -> io::Result<()> {
+    let entries: Vec<_> = paths.iter().map(|(peer, path)| Entry::new(*peer, *path, now)).collect();
+    let partial = file.with_extension("partial");
+    fs::write(&partial, serde_json::to_vec(&entries)?)?;
+    fs::rename(&partial, file)
+}
+
+impl Sessions {
+    /// Saves the paths whenever one has a new address, periodically, and at a reload or shutdown.
+    pub(super) async fn keep_saved(self: Arc<Self>) {
+        let Some(file) = &self.saved.file else { return };
+        let mut written: Vec<(StaticKey, Remembered)> = vec![];
+        loop {
+            let learned = timeout(SAVE_INTERVAL, self.saved.learned.notified());
+            let woken = self.lifecycle.run_until(Phase::is_retired, learned).await;
+            let mut paths = vec![];
+            for driver in self.drivers() {
+                paths.extend(driver.with_peer(|peer| peer.remembered()).into_iter().map(|path| (driver.key, path)));
+            }
+            let is_new =
+                |(peer, path): &(_, Remembered)| !written.iter().any(|(p, old)| p == peer && old.remote == path.remote);
+            if paths.iter().any(is_new) || (woken != Some(Ok(())) && paths != written) {
+                written.clone_from(&paths);
+                let (file, now) = (file.clone(), Now(self.now(), SystemClock::new().unix()));
+                if let Ok(Err(e)) = spawn_blocking(move || write(&file, &paths, now)).await {
+                    tracing::debug!("cannot save the addresses and rates of paths: {e}");
+                }
+            }
+            if woken.is_none() {
+                return;
+            }
+            self.lifecycle.run_until(Phase::is_retired, sleep(SAVE_PAUSE)).await;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use serde_json::json;
+
+    const PEER: StaticKey = [1; 32];
+
+    fn at(mono_s: u64, wall_s: u64) -> Now {
+        Now(Mono::from_ms(mono_s * 1000), UnixTime::from_secs(1_800_000_000 + wall_s))
+    }
+
+    fn path(slot: Option<u8>, port: u16, expires_s: Option<u64>) -> Remembered {
+        let rate = |s| SavedRate { bytes_per_second: 2.5e7, rtt: Duration::from_secs(1), expires: at(s, 0).0 };
+        Remembered { slot, remote: ([192, 0, 2, 1], port).into(), rate: expires_s.map(rate) }
+    }
+
+    fn load(directory: &Path, wall_s: u64) -> Vec<Remembered> {
+        Saved { loaded_at: at(0, wall_s), ..Saved::load(Some(&directory.join("paths.json"))) }.take(PEER, 51840)
+    }
+
+    #[test]
+    fn an_address_survives_a_restart_and_its_rate_does_until_it_expires() {
+        let directory = tempfile::tempdir().unwrap();
+        write(&directory.path().join(FILE_NAME), &[(PEER, path(Some(1), 7, Some(3700)))], at(200, 5000)).unwrap();
+        assert_eq!(load(directory.path(), 5100), [path(Some(1), 7, Some(3400))]);
+        assert_eq!(load(directory.path(), 8501), [path(Some(1), 7, None)]);
+        assert_eq!(load(directory.path(), 0), [path(Some(1), 7, None)], "the clock was set back");
+    }
+
+    #[test]
+    fn the_released_file_is_read_if_the_own_one_is_missing_or_damaged() {
+        let directory = tempfile::tempdir().unwrap();
+        assert_eq!(load(directory.path(), 0), []);
+        let (peer, carried) = (X25519Public(PEER), json!({"rate": 2.5e7, "round_trip": {"secs": 1, "nanos": 0}}));
+        let dated = |address| json!({"peer": peer, "role": "exit", "carried": carried, "address": address, "expires_at": at(0, 60).1});
+        let released =
+            json!([{"peer": peer, "role": "exit", "carried": carried}, dated("127.0.0.1"), dated("192.0.2.1")]);
+        fs::write(directory.path().join("paths.json"), released.to_string()).unwrap();
+        assert_eq!(load(directory.path(), 0), [path(None, 51840, Some(60))]);
+        fs::write(directory.path().join(FILE_NAME), "[{\"peer\":").unwrap();
+        assert_eq!(load(directory.path(), 0), [path(None, 51840, Some(60))]);
+    }
+}

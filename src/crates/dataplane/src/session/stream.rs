@@ -1,0 +1,256 @@
+//! A task's handle to one kcp stream.
+
+use super::Driver;
+use crate::{
+    buffers::{READ_BYTES, with_plain},
+    stream::{Carrier, RoundTrip},
+};
+use arctic_core::model::{Mono, Transport};
+use arctic_transport::{
+    Instance,
+    kcp::{
+        Multiplexer, Progress,
+        frame::{End, StreamId},
+    },
+    session::Handle,
+};
+use std::{
+    future::poll_fn,
+    io,
+    sync::Arc,
+    task::{Context, Poll, Waker, ready},
+    time::Duration,
+};
+
+/// A kcp stream. Dropping it resets the stream, unless both directions have ended.
+pub(crate) struct KcpStream {
+    view: View,
+    #[cfg(feature = "compat")]
+    _released: Option<arctic_compat::Stream>,
+}
+
+/// A reference to a stream that does not reset the stream when dropped.
+#[derive(Clone)]
+struct View {
+    owner: Owner,
+    stream: StreamId,
+}
+
+#[derive(Clone)]
+enum Owner {
+    Session(Arc<Driver>, Handle),
+    #[cfg(feature = "compat")]
+    Released(arctic_compat::StreamView),
+}
+
+/// What a task waits for.
+#[derive(Clone, Copy)]
+enum Interest {
+    Read,
+    Write,
+    Failure,
+}
+
+/// The tasks that are waiting to read a stream, to write to it, or for its failure.
+#[derive(Default)]
+pub(super) struct Wakers {
+    pub reader: Option<Waker>,
+    pub writer: Option<Waker>,
+    pub failure: Option<Waker>,
+}
+
+impl View {
+    /// Runs `work` on the stream's session, if the session still exists.
+    fn with_session<T>(&self, work: impl FnOnce(&mut Multiplexer) -> T) -> Option<T> {
+        match &self.owner {
+            Owner::Session(driver, session) => {
+                driver.with_streams(*session, |state| state.peer.multiplexer(*session).map(work))
+            }
+            #[cfg(feature = "compat")]
+            Owner::Released(view) => view.with(work),
+        }
+    }
+
+    /// Runs an operation on the stream, and stores the task's waker if the operation would block.
+    fn with(
+        &self,
+        cx: &mut Context<'_>,
+        interest: Interest,
+        work: impl FnOnce(&mut Multiplexer, Mono) -> Progress,
+    ) -> Poll<io::Result<Progress>> {
+        let progress = match &self.owner {
+            Owner::Session(driver, session) => driver.with_streams(*session, |state| {
+                let progress = state.peer.multiplexer(*session).map(|streams| work(streams, driver.now()));
+                if progress == Some(Progress::Blocked) {
+                    let Wakers { reader, writer, failure } = state.wakers.entry((*session, self.stream)).or_default();
+                    *[reader, writer, failure][interest as usize] = Some(cx.waker().clone());
+                }
+                progress.unwrap_or(Progress::Reset { untouched: false })
+            }),
+            #[cfg(feature = "compat")]
+            Owner::Released(view) => {
+                use arctic_compat::Interest::{Failure, Read, Write};
+                view.poll(cx, [Read, Write, Failure][interest as usize], work)
+            }
+        };
+        match progress {
+            Progress::Blocked => Poll::Pending,
+            // The target peer acknowledged none of the stream, so it may not have seen it.
+            Progress::Reset { untouched: true } => Poll::Ready(Err(io::ErrorKind::NotConnected.into())),
+            Progress::Reset { untouched: false } => Poll::Ready(Err(io::ErrorKind::ConnectionReset.into())),
+            progress => Poll::Ready(Ok(progress)),
+        }
+    }
+
+    fn poll_read(&self, cx: &mut Context<'_>, mut out: &mut [u8]) -> Poll<io::Result<usize>> {
+        let read = |session: &mut Multiplexer, now| session.read(now, self.stream, out.len(), &mut out);
+        Poll::Ready(match ready!(self.with(cx, Interest::Read, read))? {
+            Progress::Moved(n) => Ok(n),
+            Progress::Ended(End::Finished) => Ok(0),
+            _ => Err(io::ErrorKind::UnexpectedEof.into()),
+        })
+    }
+
+    fn poll_write(&self, cx: &mut Context<'_>, data: &[u8]) -> Poll<io::Result<usize>> {
+        match ready!(self.with(cx, Interest::Write, |session, _| session.write(self.stream, data)))? {
+            Progress::Moved(n) => Poll::Ready(Ok(n)),
+            _ => Poll::Ready(Err(io::ErrorKind::BrokenPipe.into())),
+        }
+    }
+
+    fn poll_end(&self, cx: &mut Context<'_>, end: End) -> Poll<io::Result<()>> {
+        self.with(cx, Interest::Write, |session, _| session.end(self.stream, end)).map_ok(drop)
+    }
+}
+
+impl KcpStream {
+    pub(super) fn new(driver: Arc<Driver>, session: Handle, stream: StreamId) -> Self {
+        Self {
+            view: View { owner: Owner::Session(driver, session), stream },
+            #[cfg(feature = "compat")]
+            _released: None,
+        }
+    }
+
+    #[cfg(feature = "compat")]
+    pub fn released(stream: arctic_compat::Stream) -> Self {
+        let view = View { owner: Owner::Released(stream.view().clone()), stream: stream.view().id() };
+        Self { view, _released: Some(stream) }
+    }
+
+    /// Returns the target peer's process, if it has named itself and the session has not ended.
+    pub fn instance(&self) -> Option<Instance> {
+        match &self.view.owner {
+            Owner::Session(driver, session) => driver.with_peer(|peer| peer.instance(*session)),
+            #[cfg(feature = "compat")]
+            Owner::Released(view) => view.instance(),
+        }
+    }
+
+    /// Returns the time since the session last received a packet.
+    pub fn silence(&self) -> Option<Duration> {
+        let now = match &self.view.owner {
+            Owner::Session(driver, _) => driver.now(),
+            #[cfg(feature = "compat")]
+            Owner::Released(view) => view.now(),
+        };
+        self.view.with_session(|session| now - session.last_heard)
+    }
+
+    /// Returns whether the target peer is known to have acknowledged any of the stream. Returns false if the session
+    /// has ended.
+    pub fn is_acknowledged(&self) -> bool {
+        self.view.with_session(|session| session.is_untouched(self.view.stream)) == Some(false)
+    }
+
+    pub fn keep_off_metered_paths(&self) {
+        self.view.with_session(|session| session.avoid_metered(self.view.stream));
+    }
+
+    /// Returns the session's smoothed RTT, or zero if the session has ended.
+    pub fn smoothed_round_trip(&self) -> Duration {
+        self.view.with_session(|session| session.round_trip()).unwrap_or_default()
+    }
+}
+
+impl Carrier for KcpStream {
+    fn transport(&self) -> Transport {
+        Transport::Kcp
+    }
+
+    fn poll_receive(&mut self, cx: &mut Context<'_>, wanted: usize, out: &mut [u8]) -> Poll<io::Result<usize>> {
+        self.view.poll_read(cx, &mut out[..wanted])
+    }
+
+    fn poll_send(&mut self, cx: &mut Context<'_>, data: &[u8]) -> Poll<io::Result<usize>> {
+        self.view.poll_write(cx, data)
+    }
+
+    fn poll_flush(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.view.poll_write(cx, &[]).map_ok(|_| ())
+    }
+
+    fn poll_close(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.view.poll_end(cx, End::Finished)
+    }
+
+    fn poll_cut(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.view.poll_end(cx, End::Cut)
+    }
+
+    fn is_delivered(&self) -> bool {
+        self.view.with_session(|session| session.is_delivered(self.view.stream)).unwrap_or(true)
+    }
+
+    fn undelivered_bytes(&self) -> usize {
+        self.view.with_session(|session| session.undelivered_bytes(self.view.stream)).unwrap_or(0)
+    }
+
+    fn set_unsent_max(&mut self, bytes: usize) {
+        self.view.with_session(|session| session.set_unsent_max(self.view.stream, bytes));
+    }
+
+    fn release_window(&mut self) {
+        self.view.with_session(|session| session.release_window(self.view.stream));
+    }
+
+    fn poll_discard(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        with_plain(|plain| {
+            while let Ok(1..) = ready!(self.view.poll_read(cx, &mut plain[..READ_BYTES])) {}
+            Poll::Ready(())
+        })
+    }
+
+    fn failed(&self) -> impl Future<Output = ()> + Send + 'static {
+        let view = self.view.clone();
+        poll_fn(move |cx| {
+            let check = |session: &mut Multiplexer, _| match session.is_reset(view.stream) {
+                true => Progress::Reset { untouched: false },
+                false => Progress::Blocked,
+            };
+            view.with(cx, Interest::Failure, check).map(|_| ())
+        })
+    }
+
+    fn round_trip(&self) -> RoundTrip {
+        let view = self.view.clone();
+        Box::new(move || view.with_session(|session| session.round_trip()))
+    }
+
+    /// Ignores the bandwidth limit. A kcp stream's receive window grows only if its reader is fast, so it stays small
+    /// anyway.
+    fn expect_reads_at(&mut self, _bytes_per_s: u64) {}
+}
+
+impl Drop for KcpStream {
+    fn drop(&mut self) {
+        match &self.view.owner {
+            Owner::Session(driver, session) => driver.with_streams(*session, |state| {
+                state.wakers.remove(&(*session, self.view.stream));
+                state.peer.multiplexer(*session).into_iter().for_each(|streams| streams.detach(self.view.stream));
+            }),
+            #[cfg(feature = "compat")]
+            Owner::Released(_) => {}
+        }
+    }
+}

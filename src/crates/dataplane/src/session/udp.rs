@@ -1,0 +1,208 @@
+//! The UDP sockets: the main one on the announced port, and spare ones on random ports while paths need them.
+
+use super::{
+    Sessions,
+    coalescing::{COALESCE_DELAY, Coalescing},
+};
+use arctic_core::model::{InterfaceId, LocalPort, Path, Way, lock};
+use arctic_linux::{
+    datagram::{Buffers, Datagrams},
+    sockets,
+};
+use arctic_transport::{kcp::BASE_MTU_BYTES, session::Transmit};
+use std::{
+    cell::RefCell,
+    collections::BTreeMap,
+    io,
+    net::UdpSocket,
+    sync::{Arc, Mutex, PoisonError, RwLock},
+    time::Duration,
+};
+use tokio::{
+    task::yield_now,
+    time::{Instant, sleep, timeout_at},
+};
+
+/// The most batches that are read from a socket before other tasks get their turn.
+const RECEIVED_IN_A_ROW: usize = 4;
+/// How long a spare socket stays open after it has last sent.
+const SPARE_LIFETIME: Duration = Duration::from_secs(60);
+/// How long after its last IP packet a session still counts as one that receive coalescing would delay.
+const IN_USE_FOR: Duration = Duration::from_secs(10);
+
+thread_local! {
+    /// There can be a spare socket for each peer, so they share their receive buffers.
+    static SPARE_BUFFERS: RefCell<Buffers> = RefCell::default();
+}
+
+pub(crate) struct Sockets {
+    pub port: u16,
+    pub mark: u32,
+    /// Each open socket, and when it was opened or, if it is a spare one, has last sent.
+    open: Mutex<BTreeMap<LocalPort, (Arc<Socket>, Instant)>>,
+}
+
+/// A socket through which many tasks send at once.
+pub(crate) struct Socket {
+    datagrams: Datagrams,
+    /// Whether fragments are allowed. Options apply to the whole socket, so a sender that changes one excludes all others.
+    may_fragment: RwLock<bool>,
+}
+
+impl Sockets {
+    pub(super) fn new(port: u16, mark: u32) -> Self {
+        Self { port, mark, open: Mutex::default() }
+    }
+
+    /// Returns a socket in order to send through it.
+    pub fn get(&self, port: LocalPort) -> Option<Arc<Socket>> {
+        let mut open = lock(&self.open);
+        let (socket, used_at) = open.get_mut(&port)?;
+        if port != LocalPort::Main {
+            *used_at = Instant::now();
+        }
+        Some(socket.clone())
+    }
+
+    /// Lets the next process bind the main port. This one receives until then, and can still send afterwards.
+    pub(super) fn share_port(&self) {
+        if let Some(Err(e)) = self.get(LocalPort::Main).map(|socket| socket.datagrams.share_port()) {
+            let port = self.port;
+            tracing::warn!("cannot share port {port}/udp, so the new agent process lacks it until this one exits: {e}");
+        }
+    }
+
+    pub fn close(&self) {
+        lock(&self.open).clear();
+    }
+}
+
+impl Socket {
+    fn new(datagrams: Datagrams) -> Arc<Self> {
+        Arc::new(Self { datagrams, may_fragment: RwLock::new(true) })
+    }
+
+    pub(super) fn send(
+        &self,
+        uplink: Option<InterfaceId>,
+        way: Way,
+        Transmit { hop_limit, ecn, .. }: Transmit,
+        datagrams: &[u8],
+        size: usize,
+    ) -> io::Result<()> {
+        // A fragmented MTU probe would wrongly succeed on a path with a smaller MTU. Short datagrams fit regardless.
+        let may_fragment = (size > BASE_MTU_BYTES / 2).then_some(size <= BASE_MTU_BYTES);
+        self.with_options(may_fragment, hop_limit, |socket| {
+            datagrams
+                .chunks(size * socket.train_max())
+                .try_for_each(|run| socket.try_send_marked(uplink, way, ecn, run, size))
+        })
+    }
+
+    /// Calls `send` while the socket has the given options. It must not wait.
+    pub fn with_options(
+        &self,
+        may_fragment: Option<bool>,
+        hop_limit: Option<u8>,
+        send: impl FnOnce(&Datagrams) -> io::Result<()>,
+    ) -> io::Result<()> {
+        let current = self.may_fragment.read().unwrap_or_else(PoisonError::into_inner);
+        if hop_limit.is_none() && may_fragment.is_none_or(|wanted| wanted == *current) {
+            self.datagrams.allow_fragments(*current)?;
+            return send(&self.datagrams);
+        }
+        drop(current);
+        let mut current = self.may_fragment.write().unwrap_or_else(PoisonError::into_inner);
+        *current = may_fragment.unwrap_or(*current);
+        self.datagrams.allow_fragments(*current)?;
+        if hop_limit.is_none() {
+            return send(&self.datagrams);
+        }
+        let sent = self.datagrams.set_hop_limit(hop_limit).and_then(|()| send(&self.datagrams));
+        self.datagrams.set_hop_limit(None).and(sent)
+    }
+}
+
+impl Sessions {
+    /// Begins to use the socket on the main port. Until then, the sessions make do with their other paths.
+    pub fn listen(self: &Arc<Self>, socket: UdpSocket) -> io::Result<()> {
+        let (mut sender, reader) =
+            (Datagrams::new(socket.try_clone()?)?.with_egress(self.egress.clone()), Datagrams::new(socket)?);
+        sender.watch(false)?;
+        lock(&self.sockets.open).insert(LocalPort::Main, (Socket::new(sender), Instant::now()));
+        self.spawn(self.clone().read_main(reader));
+        Ok(())
+    }
+
+    async fn read_main(self: Arc<Self>, mut socket: Datagrams) {
+        let (mut buffers, mut coalescing) = (Buffers::default(), Coalescing::default());
+        loop {
+            let (received, has_more) = self.read(&socket, LocalPort::Main, &mut buffers);
+            let coalesces = coalescing.fetched(self.now(), received, || self.shortest_round_trip());
+            let is_watched = socket.watch(!coalesces).is_ok() && !coalesces;
+            if has_more {
+                yield_now().await;
+            } else if !is_watched || socket.readable().await.is_err() {
+                sleep(COALESCE_DELAY).await;
+            }
+        }
+    }
+
+    /// Handles the waiting datagrams. Returns their number, and whether there may be more.
+    fn read(self: &Arc<Self>, socket: &Datagrams, port: LocalPort, buffers: &mut Buffers) -> (u32, bool) {
+        let mut received = 0;
+        for _ in 0..RECEIVED_IN_A_ROW {
+            match socket.receive(buffers) {
+                Ok(()) => received += self.receive_batch(port, buffers),
+                Err(e) if e.kind() == io::ErrorKind::WouldBlock => return (received, false),
+                // The error is about an earlier datagram, such as ICMP port unreachable.
+                Err(e) => tracing::trace!("cannot receive datagrams: {e}"),
+            }
+        }
+        (received, true)
+    }
+
+    /// Returns the lowest RTT among the sessions that carry something.
+    fn shortest_round_trip(&self) -> Option<Duration> {
+        let now = self.now();
+        let round_trips = self.drivers().into_iter().filter_map(|driver| {
+            driver.with_session(|session| {
+                let is_used = session.stream_count() > 0 || session.last_data().is_some_and(|at| now < at + IN_USE_FOR);
+                is_used.then(|| session.shortest_round_trip())
+            })?
+        });
+        round_trips.min()
+    }
+
+    pub(super) fn open_spare(self: &Arc<Self>, port: LocalPort) -> Option<Arc<Socket>> {
+        let mut open = lock(&self.sockets.open);
+        if port != LocalPort::Main && !open.contains_key(&port) {
+            let bound = sockets::wan_datagrams(0, self.sockets.mark)
+                .and_then(Datagrams::new)
+                .map(|socket| socket.with_egress(self.egress.clone()));
+            let socket = Socket::new(bound.inspect_err(|e| tracing::warn!("cannot open a spare UDP port: {e}")).ok()?);
+            open.insert(port, (socket.clone(), Instant::now()));
+            self.spawn(self.clone().read_spare(port, socket));
+        }
+        open.get(&port).map(|(socket, _)| socket.clone())
+    }
+
+    async fn read_spare(self: Arc<Self>, port: LocalPort, socket: Arc<Socket>) {
+        let expiry = || lock(&self.sockets.open).get(&port).map(|(_, used_at)| *used_at + SPARE_LIFETIME);
+        while let Some(expiry) = expiry().filter(|expiry| Instant::now() < *expiry) {
+            let reading = async {
+                while socket.datagrams.readable().await.is_ok() {
+                    if SPARE_BUFFERS.with_borrow_mut(|buffers| self.read(&socket.datagrams, port, buffers)).1 {
+                        yield_now().await;
+                    }
+                }
+            };
+            if timeout_at(expiry, reading).await.is_ok() {
+                break;
+            }
+        }
+        lock(&self.sockets.open).remove(&port);
+        let lost = Path::Udp { uplink: None, local: None, port, remote: ([0; 4], 0).into() };
+        self.tell_all(|peer, now| peer.handle_path_lost(now, lost));
+    }
+}

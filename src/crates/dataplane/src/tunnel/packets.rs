@@ -1,0 +1,241 @@
+//! Takes each IP packet through the gate and its service's bandwidth limit, and counts it.
+
+use super::exchanges::{Exchanges, ends_of};
+use crate::{
+    host::Host,
+    protocols::{Protocols, Unflushed},
+    shaper::{FlowId, Shaper},
+    stats::{Counters, Refusal, ServiceCounters},
+};
+use arctic_core::{
+    model::{Mono, PeerId, ServiceId},
+    routing::Forwarding,
+};
+use arctic_transport::iptun::{
+    TunnelRefusal,
+    gate::{Gate, Passed, Stop},
+    packet::{End, Header, Role, too_big},
+    train::Trains,
+};
+use std::{
+    collections::BTreeMap,
+    hash::{DefaultHasher, Hash, Hasher},
+    sync::{Arc, atomic::Ordering::Relaxed},
+};
+use tokio::sync::mpsc;
+
+const IPV6_MTU_MIN: u16 = 1280;
+
+/// The IP tunnel's state, which survives when the TUN device is recreated.
+pub(super) struct Packets {
+    local: PeerId,
+    protocols: Arc<Protocols>,
+    counters: Arc<Counters>,
+    shaper: Arc<Shaper>,
+    gate: Gate,
+    /// The packet count and total size (`len`) of the latest consecutive packets of one flow. They are added to the
+    /// traffic statistics together, which is cheaper than counting each packet.
+    uncounted: Option<(u64, Passed)>,
+    services: BTreeMap<ServiceId, Arc<ServiceCounters>>,
+    /// The service of the last packet that was sent to each peer. Parity and the drops from a session's queue belong to
+    /// no single service, so they count for this one.
+    sent_last: BTreeMap<PeerId, ServiceId>,
+    exchanges: Exchanges,
+    /// Takes the packets that their bandwidth limit lets go on.
+    admit: mpsc::UnboundedSender<QueuedPacket>,
+}
+
+/// Where the packets of one batch go.
+pub(super) struct Output<'a> {
+    pub now: Mono,
+    pub trains: &'a mut Trains,
+    /// Whether the device takes several datagrams in one frame.
+    pub joins: bool,
+    pub unflushed: Unflushed,
+    /// A packet size that has just been found to fit the path to a peer.
+    pub fitting: Option<(PeerId, usize)>,
+}
+
+/// A packet that was queued by a bandwidth limit (dataplane.md §9).
+pub(super) struct QueuedPacket {
+    packet: Vec<u8>,
+    passed: Passed,
+}
+
+impl Packets {
+    pub fn new(
+        host: Arc<Host>,
+        protocols: Arc<Protocols>,
+        shaper: Arc<Shaper>,
+        admit: mpsc::UnboundedSender<QueuedPacket>,
+    ) -> Self {
+        let (local, counters) = (host.id, protocols.sessions.counters.clone());
+        let gate = Gate::new(local, Box::new(move |dest| host.forbids(dest)));
+        let (uncounted, services, sent_last, exchanges) = Default::default();
+        Self { local, protocols, counters, shaper, gate, uncounted, services, sent_last, exchanges, admit }
+    }
+
+    pub fn follow(&mut self, snapshot: Arc<Forwarding>) {
+        self.services.retain(|id, _| snapshot.services.contains_key(id));
+        self.sent_last.retain(|peer, id| snapshot.peers.contains_key(peer) && snapshot.services.contains_key(id));
+        self.gate.follow(snapshot);
+    }
+
+    pub fn handle_second(&mut self) {
+        self.exchanges.expire_idle();
+        for (&peer, &service) in &self.sent_last {
+            let counts = self.protocols.take_datagram_counts(peer).unwrap_or_default();
+            self.counters.service(service).tunnel_parity_bytes.fetch_add(counts.parity_bytes, Relaxed);
+            (0..counts.dropped).for_each(|_| self.refuse(TunnelRefusal::Unreachable, Some((service, peer))));
+        }
+    }
+
+    pub fn take_from_device(&mut self, out: &mut Output<'_>, packet: &mut [u8]) {
+        match self.gate.take_from_device(packet, out.now) {
+            Ok(passed) if !self.gate.snapshot().ip_tunnel => self.drop_passed(TunnelRefusal::Unreachable, &passed),
+            Ok(passed) if self.must_wait(&passed, passed.to_target) => self.wait(packet, passed),
+            Ok(passed) => self.hand_to_peer(out, &mut packet[..passed.len], &passed),
+            Err(stop) => self.stop(stop),
+        }
+    }
+
+    pub fn take_from_peer(&mut self, out: &mut Output<'_>, peer: PeerId, packet: &mut [u8], is_repaired: bool) {
+        if !self.gate.snapshot().ip_tunnel {
+            return self.refuse(TunnelRefusal::UnknownService, None);
+        }
+        self.filter(out, peer, packet, is_repaired);
+        while let Some(mut fragment) = self.gate.poll_fragment() {
+            self.filter(out, peer, &mut fragment, false);
+        }
+    }
+
+    fn filter(&mut self, out: &mut Output<'_>, peer: PeerId, packet: &mut [u8], is_repaired: bool) {
+        let verdict = self.gate.take_from_peer(peer, packet, out.now);
+        if let Some(denied) = self.gate.poll_denied() {
+            self.counters.deny(ends_of(denied.flow, denied.service, self.local), self.gate.snapshot(), denied.denial);
+        }
+        if let (Ok(passed), true) = (verdict, is_repaired) {
+            self.counters_of(passed.service).tunnel_repaired.fetch_add(1, Relaxed);
+        }
+        match verdict {
+            Ok(passed) if self.must_wait(&passed, !passed.to_target) => self.wait(packet, passed),
+            Ok(passed) => self.hand_to_device(out, &packet[..passed.len], &passed),
+            Err(stop) => self.stop(stop),
+        }
+    }
+
+    pub fn hand_on(&mut self, out: &mut Output<'_>, QueuedPacket { mut packet, passed }: QueuedPacket) {
+        match passed.to_target {
+            true => self.hand_to_peer(out, &mut packet, &passed),
+            false => self.hand_to_device(out, &packet, &passed),
+        }
+    }
+
+    fn hand_to_peer(&mut self, out: &mut Output<'_>, packet: &mut [u8], passed: &Passed) {
+        if let Some(error) = self.error_about(out, packet, passed) {
+            // The kernel routes the ICMP error back to the sender, which will then send smaller packets.
+            out.trains.push(&error, out.joins);
+            return self.drop_passed(TunnelRefusal::TooBig, passed);
+        }
+        let (flow, avoids_metered) = (flow_of(packet).0, self.gate.snapshot().avoids_metered(passed.service));
+        match self.protocols.queue_packet(&mut out.unflushed, out.now, passed.peer, packet, flow, avoids_metered) {
+            Ok(()) => {
+                self.sent_last.insert(passed.peer, passed.service);
+                self.note(passed);
+            }
+            Err(reason) => self.drop_passed(reason, passed),
+        }
+    }
+
+    /// Returns the ICMP error for a packet that exceeds the MTU of the path to the peer and must not be fragmented.
+    fn error_about(&self, out: &mut Output<'_>, packet: &mut [u8], passed: &Passed) -> Option<Vec<u8>> {
+        if out.fitting.is_some_and(|(peer, bytes)| peer == passed.peer && passed.len <= bytes) {
+            return None;
+        }
+        let exceeded = self.protocols.exceeded_mtu(passed.peer, passed.len);
+        out.fitting = Some((passed.peer, exceeded.map_or(passed.len, usize::from)));
+        let (mtu, header) = (exceeded?, Header::parse(packet).ok().filter(|h| !h.may_be_fragmented)?);
+        // IPv6 hosts ignore an MTU below their minimum, so the session splits such packets instead.
+        let mtu = Some(if header.dest.is_ipv6() { mtu.max(IPV6_MTU_MIN) } else { mtu })
+            .filter(|mtu| passed.len > (*mtu).into())?;
+        // Restore the destination from before translation, which is the address that the kernel knows.
+        header.set_address(packet, End::Dest, passed.was_for);
+        too_big(packet, &Header { dest: passed.was_for, ..header }, mtu)
+    }
+
+    fn hand_to_device(&mut self, out: &mut Output<'_>, packet: &[u8], passed: &Passed) {
+        out.trains.push(packet, out.joins);
+        self.note(passed);
+    }
+
+    /// Returns whether a packet must queue for its service's bandwidth limit. Only the source peer shapes packets.
+    fn must_wait(&self, passed: &Passed, is_at_source: bool) -> bool {
+        is_at_source && self.gate.snapshot().services.get(&passed.service).is_some_and(|s| s.limit_mbps > 0)
+    }
+
+    fn wait(&self, packet: &[u8], passed: Passed) {
+        let (queued, admit) = (QueuedPacket { packet: packet[..passed.len].to_vec(), passed }, self.admit.clone());
+        let lanes = self.shaper.lanes(passed.service);
+        let lane = if passed.to_target { &lanes.to_target } else { &lanes.to_source };
+        if !lane.pass(flow_of(&queued.packet), passed.len, move || _ = admit.send(queued)) {
+            self.drop_passed(TunnelRefusal::OverLimit, &passed);
+        }
+    }
+
+    fn note(&mut self, passed: &Passed) {
+        match &mut self.uncounted {
+            Some((packets, sum)) if *sum == (Passed { len: sum.len, ..*passed }) => {
+                *packets += 1;
+                sum.len += passed.len;
+            }
+            _ => {
+                self.count();
+                self.uncounted = Some((1, *passed));
+            }
+        }
+    }
+
+    /// Brings the statistics up to date. Call this after each batch.
+    pub fn count(&mut self) {
+        if let Some((packets, sum)) = self.uncounted.take() {
+            self.exchanges.count(&self.counters.flows, &sum);
+            let counters = self.counters_of(sum.service);
+            counters.meter.count(sum.to_target, sum.len as u64);
+            counters.tunnel_packets.fetch_add(packets, Relaxed);
+        }
+    }
+
+    fn counters_of(&mut self, service: ServiceId) -> &ServiceCounters {
+        self.services.entry(service).or_insert_with(|| self.counters.service(service))
+    }
+
+    fn stop(&self, stop: Stop) {
+        if let Stop::Refused { reason, service } = stop {
+            self.refuse(reason, service);
+        }
+    }
+
+    fn drop_passed(&self, reason: TunnelRefusal, passed: &Passed) {
+        self.refuse(reason, Some((passed.service, passed.peer)));
+    }
+
+    pub fn refuse(&self, reason: TunnelRefusal, service: Option<(ServiceId, PeerId)>) {
+        let refusal = Refusal::Tunnel(reason);
+        match service {
+            Some((service, peer)) => self.counters.refuse_service(service, peer, refusal, format_args!("IP tunnel")),
+            None => self.counters.refuse(refusal, format_args!("IP tunnel")),
+        }
+    }
+}
+
+/// Returns the flow of a packet. Non-first fragments have no ports, so they form a separate flow.
+fn flow_of(packet: &[u8]) -> FlowId {
+    let Ok(header) = Header::parse(packet) else { return FlowId(0) };
+    let ports = match header.role(packet) {
+        Ok(Some(Role::Data { from, to })) => (from, to),
+        _ => (0, 0),
+    };
+    let mut hasher = DefaultHasher::new();
+    (header.source, header.dest, header.protocol, ports).hash(&mut hasher);
+    FlowId(hasher.finish() >> 32)
+}
