@@ -1,7 +1,11 @@
-//! Runs a download by `kcp` over several uplinks in virtual time, with a small echo beside it.
+//! Runs a download by `kcp` over several uplinks in virtual time, with a small echo and datagram flows beside it.
 //!
-//! Unlike [`crate::Transfer`], this runs whole endpoints, because paths are opened by address. The *site* is behind a NAT
+//! Unlike [`crate::Transfer`], this runs whole sessions, because paths are opened by address. The *site* is behind a NAT
 //! on each of its uplinks, and downloads from the *hub*.
+
+mod datagrams;
+
+pub use datagrams::{DatagramFlow, FlowOutcome};
 
 use crate::{
     Link,
@@ -10,30 +14,27 @@ use crate::{
     path::{Path, Verdict},
     transfer::CONTENT,
 };
-use arctic_core::model::{PeerId, Rng, SigningKey, UPLINKS_MAX, Uplink, UplinkPaths, UplinkRole};
+use arctic_core::model::{
+    self, HostUplinks, InterfaceId, LocalPort, PeerId, Rng, SigningKey, UPLINKS_MAX, Uplink, UplinkPaths, UplinkRole,
+};
 use arctic_transport::{
+    Instance,
     budget::Budget,
-    kcp::{
-        connection::NetworkPath,
-        endpoint::{Endpoint, Event, Handle},
-        frame::StreamId,
-        session::{Progress, Session},
-    },
+    kcp::{Multiplexer, Progress, frame::StreamId},
+    session::{Addressee, Event, Handle, Identity, Peer, Responder, addressee},
 };
 use std::{
     collections::{BTreeMap, BTreeSet},
-    net::{IpAddr, SocketAddr},
+    net::SocketAddr,
     time::Duration,
 };
 
 const SITE: usize = 0;
 const HUB: usize = 1;
-const PORT: u16 = 61000;
+const PORT: u16 = 51840;
 /// The resolution of the agent's timers, and the time within which arriving datagrams are read in one batch.
 const TIMER_NS: u64 = 1_000_000;
 const BATCH_NS: u64 = 250_000;
-const ECHO: StreamId = 0;
-const BULK: StreamId = 1;
 const ECHO_BYTES: usize = 100;
 const ECHO_EVERY_NS: u64 = 100_000_000;
 const HEADERS_BYTES: usize = 28;
@@ -68,11 +69,20 @@ pub struct BondOutcome {
     /// The most bytes that the hub held for the download.
     pub buffered_max: usize,
     pub cubic_mbps: f64,
+    pub flows: Vec<FlowOutcome>,
+    /// The size of all datagrams that the hub sent, with their headers, and the part of it that was parity for datagrams.
+    pub hub_bytes: u64,
+    pub parity_bytes: u64,
 }
 
 pub struct Bond {
     now: u64,
-    ends: [Endpoint; 2],
+    ends: [Peer; 2],
+    responders: [Responder; 2],
+    echo: StreamId,
+    bulk: StreamId,
+    /// The flows of datagrams from the hub to the site.
+    pub flows: Vec<DatagramFlow>,
     sessions: [Option<Handle>; 2],
     lines: [Vec<Line>; 2],
     /// The last byte of the NATs' public addresses, and the pairs of uplinks for which a NAT lets replies in.
@@ -81,7 +91,7 @@ pub struct Bond {
     queue: BTreeMap<(u64, u64), Datagram>,
     sequence: u64,
     /// The sender and the header of every data packet so far. A header names the keys, the path and the packet number.
-    headers: BTreeSet<(usize, u128)>,
+    headers: BTreeSet<(usize, u64)>,
     cubic: Option<Cubic>,
     /// The size of the download so far. The hub writes until it has reached it.
     pub size: usize,
@@ -111,11 +121,13 @@ impl Bond {
     pub fn between(site: &[(Link, UplinkRole)], hub: &[Link], seed: u64) -> Bond {
         let keys = [1, 2].map(|n| SigningKey::from_seed([n; 32]));
         let mut rng = Rng::from_seed([seed as u8; 32]);
+        let identities = [SITE, HUB].map(|side| {
+            let (instance, budget) = (Instance([side as u8; 8]), Budget::for_memory(4 << 30));
+            Identity::new(keys[side].x25519_secret(), true, true, instance, PORT, budget)
+        });
         let ends = [SITE, HUB].map(|side| {
-            let budget = Budget::for_memory(4 << 30);
-            let mut end = Endpoint::with_budget(keys[side].x25519_secret(), true, rng.fork(), BTreeMap::new(), budget);
-            end.trust([(keys[1 - side].x25519_public().0, PeerId::from_bytes([side as u8; 16]))].into());
-            end
+            let (id, key) = (PeerId::from_bytes([side as u8; 16]), keys[1 - side].x25519_public().0);
+            Peer::new(mono(0), identities[side].clone(), id, key, 1, rng.fork())
         });
         let line = |(n, link): (u64, &Link)| {
             let paths = [Path::new(link.down, seed + n), Path::new(link.up, !(seed + n))];
@@ -126,6 +138,10 @@ impl Bond {
         let mut bond = Bond {
             now: 0,
             ends,
+            responders: identities.map(|identity| Responder::new(identity, rng.fork())),
+            echo: 0,
+            bulk: 0,
+            flows: vec![],
             sessions: [None; 2],
             lines,
             public: 1,
@@ -151,16 +167,16 @@ impl Bond {
                 bond.name_uplinks(side, roles);
             }
         }
-        bond.ends[SITE].connect(mono(0), keys[HUB].x25519_public().0, &[address(HUB, 0)]);
+        bond.ends[SITE].set_addresses(mono(0), vec![address(HUB, 0)]);
+        bond.ends.iter_mut().for_each(|end| end.set_wanted(mono(0), true));
         while bond.sessions.contains(&None) {
             assert!(bond.now < 60_000_000_000, "no session after a minute");
             bond.run(Duration::from_millis(100));
         }
-        for stream in [ECHO, BULK] {
-            let now = mono(bond.now);
-            assert_eq!(bond.session(SITE).and_then(|session| session.open(now)), Some(stream));
-        }
-        bond.session(SITE).map(|session| session.write(BULK, b"?"));
+        let (now, opener) = (mono(bond.now), bond.multiplexer(SITE));
+        let [echo, bulk] = [(); 2].map(|()| opener.open(now).expect("the session is open"));
+        opener.write(bulk, b"?");
+        (bond.echo, bond.bulk) = (echo, bulk);
         bond.run(Duration::from_secs(5));
         (0..site.len()).for_each(|line| bond.set_link(line, &site[line].0));
         bond.size = usize::MAX;
@@ -176,11 +192,12 @@ impl Bond {
             is_preferred: line == 0,
             addresses: vec![address(side, line).ip()],
         };
-        self.ends[side].set_uplinks(mono(self.now), PORT, roles.iter().enumerate().map(uplink).collect());
+        let uplinks = (1..).zip(roles.iter().enumerate().map(uplink)).collect();
+        self.ends[side].set_uplinks(mono(self.now), &HostUplinks { uplinks, elsewhere: vec![] });
     }
 
-    fn session(&mut self, side: usize) -> Option<&mut Session> {
-        self.ends[side].session(self.sessions[side]?)
+    fn multiplexer(&mut self, side: usize) -> &mut Multiplexer {
+        self.sessions[side].and_then(|handle| self.ends[side].multiplexer(handle)).expect("the session is established")
     }
 
     /// Changes one of the site's uplinks, and starts its trace.
@@ -208,7 +225,8 @@ impl Bond {
     }
 
     pub fn avoid_metered(&mut self) {
-        self.session(HUB).into_iter().for_each(|session| session.avoid_metered(BULK));
+        let bulk = self.bulk;
+        self.multiplexer(HUB).avoid_metered(bulk);
     }
 
     /// Starts a CUBIC flow that leaves by the hub's first link.
@@ -217,7 +235,7 @@ impl Bond {
     }
 
     pub fn site_uplinks(&self) -> [UplinkPaths; UPLINKS_MAX] {
-        self.ends[SITE].measure_uplinks(mono(self.now))
+        self.ends[SITE].report(mono(self.now)).uplinks
     }
 
     /// Advances the virtual time.
@@ -232,10 +250,10 @@ impl Bond {
         self.read_at = self.now;
         while self.now < end {
             self.deliver();
+            self.run_flows();
             [SITE, HUB].into_iter().for_each(|side| self.serve(side));
             self.cubic.iter_mut().for_each(|cubic| cubic.run(self.now, &mut self.lines[HUB][0].paths[SITE]));
-            let timers =
-                self.ends.iter().filter_map(Endpoint::poll_timeout).map(|at| at.since_start().as_nanos() as u64);
+            let timers = self.ends.iter().filter_map(Peer::poll_timeout).map(|at| at.since_start().as_nanos() as u64);
             let timers = timers.chain(self.has_echo.then_some(self.next_echo).filter(|at| *at > self.now));
             let timer = timers.min().map(|ns| ns.max(self.now + 1).next_multiple_of(TIMER_NS));
             let packets = self
@@ -244,7 +262,8 @@ impl Bond {
                 .next()
                 .map(|(ns, _)| *ns)
                 .into_iter()
-                .chain(self.cubic.as_ref().and_then(Cubic::due_ns));
+                .chain(self.cubic.as_ref().and_then(Cubic::due_ns))
+                .chain(self.flows.iter().filter_map(DatagramFlow::due_ns));
             let packet = packets.min().map(|ns| ns.max(self.now + 1).next_multiple_of(BATCH_NS));
             self.now = timer.into_iter().chain(packet).fold(end, u64::min);
         }
@@ -257,6 +276,7 @@ impl Bond {
             echo: echoes.get(echoes.len() / 2).copied().unwrap_or(Duration::MAX),
             bytes: self.lines[SITE].iter_mut().map(|line| std::mem::take(&mut line.bytes)).collect(),
             cubic_mbps: mbps(cubic(self) - cubic_before),
+            flows: self.flows.iter_mut().map(|flow| flow.take_outcome(time)).collect(),
             ..outcome
         }
     }
@@ -286,7 +306,14 @@ impl Bond {
             let Datagram { lines, to, bytes, .. } = datagram;
             let from = if to == SITE { address(HUB, lines[HUB]) } else { self.public_address(lines[SITE]) };
             if to == HUB || self.mapped.contains(&lines) {
-                let _ = self.ends[to].handle_datagram(mono(self.now), from, Some(address(to, lines[to])), &bytes);
+                let (uplink, local) = (Some(1 + lines[to] as InterfaceId), Some(address(to, lines[to]).ip()));
+                let (now, arrival) =
+                    (mono(self.now), model::Path::Udp { uplink, local, port: LocalPort::Main, remote: from });
+                if addressee(&bytes) != Some(Addressee::Responder) {
+                    _ = self.ends[to].handle_datagram(now, arrival, &bytes);
+                } else if let Ok(initiation) = self.responders[to].read(now, arrival, &bytes) {
+                    _ = self.ends[to].handle_initiation(now, arrival, initiation);
+                }
             }
         }
     }
@@ -298,7 +325,7 @@ impl Bond {
                 match event {
                     Event::Established(handle) => self.sessions[side] = Some(handle),
                     Event::Lost(_) => panic!("the session was lost"),
-                    Event::Searching(_) | Event::Stream(..) => {}
+                    _ => {}
                 }
             }
             self.run_application(side);
@@ -311,21 +338,23 @@ impl Bond {
 
     fn transmit(&mut self, side: usize) -> bool {
         let mut bytes = Vec::with_capacity(1500);
-        let Some(NetworkPath { remote, local }) = self.ends[side].poll_transmit(mono(self.now), &mut bytes) else {
+        let Some(transmit) = self.ends[side].poll_transmit(mono(self.now), &mut bytes) else {
             return false;
         };
-        let header = u128::from_be_bytes(*bytes.first_chunk().expect("a packet has a tag"));
-        let header = if bytes[0] == 4 { header } else { header >> 64 };
-        // The number in a short header wraps around, long after a packet could be confused with its namesake.
+        let model::Path::Udp { uplink, port: LocalPort::Main, remote, .. } = transmit.path else { return true };
+        self.outcome.hub_bytes += if side == HUB { (bytes.len() + HEADERS_BYTES) as u64 } else { 0 };
+        let header = u64::from_be_bytes(*bytes.first_chunk().expect("a packet has a header"));
+        // The number in a header wraps around, long after a packet could be confused with its namesake.
         if self.headers.len() >= 1 << 17 {
             self.headers.clear();
         }
-        assert!(self.headers.insert((side, header)), "a nonce was used twice");
+        assert!(
+            addressee(&bytes) == Some(Addressee::Responder) || self.headers.insert((side, header)),
+            "a nonce was used twice"
+        );
         let find = |side: usize, is_it: &dyn Fn(usize) -> bool| (0..self.lines[side].len()).find(|line| is_it(*line));
-        let is_from = |line| local.map(|local| local.ip()) == Some::<IpAddr>(address(side, line).ip());
         let is_to = |line| remote == if side == SITE { address(HUB, line) } else { self.public_address(line) };
-        // Without a source address, the agent sends by an uplink that works.
-        let own = find(side, &is_from).or(find(side, &|line| !self.lines[side][line].link.up.cut)).unwrap_or(0);
+        let own = uplink.map_or(0, |interface| interface as usize - 1);
         if let Some(other) = find(1 - side, &is_to) {
             let lines = if side == SITE { [own, other] } else { [other, own] };
             self.mapped.extend((side == SITE).then_some(lines));
@@ -336,33 +365,35 @@ impl Bond {
 
     fn run_application(&mut self, side: usize) {
         let (now, mut buffer) = (mono(self.now), vec![]);
-        let Some(session) = self.sessions[side].and_then(|handle| self.ends[side].session(handle)) else { return };
-        session.read(now, ECHO, usize::MAX, &mut buffer);
+        let Some(session) = self.sessions[side].and_then(|handle| self.ends[side].multiplexer(handle)) else { return };
+        session.read(now, self.echo, usize::MAX, &mut buffer);
         if side == HUB {
+            self.outcome.parity_bytes += session.take_datagram_counts().parity_bytes;
             if !buffer.is_empty() {
-                session.write(ECHO, &buffer);
+                session.write(self.echo, &buffer);
             }
             while self.written < self.size {
                 let rest = &CONTENT[self.written % CONTENT.len()..];
-                let Progress::Moved(bytes) = session.write(BULK, &rest[..rest.len().min(self.size - self.written)])
+                let Progress::Moved(bytes) =
+                    session.write(self.bulk, &rest[..rest.len().min(self.size - self.written)])
                 else {
                     break;
                 };
                 self.written += bytes;
             }
-            self.outcome.buffered_max = self.outcome.buffered_max.max(session.undelivered_bytes(BULK));
+            self.outcome.buffered_max = self.outcome.buffered_max.max(session.undelivered_bytes(self.bulk));
             return;
         }
         let sent_at = self.echo_sent_at.take_if(|_| !buffer.is_empty());
         self.echoes.extend(sent_at.map(|at| Duration::from_nanos(self.now - at)));
         if self.has_echo && self.echo_sent_at.is_none() && self.next_echo <= self.now {
             (self.echo_sent_at, self.next_echo) = (Some(self.now), self.now + ECHO_EVERY_NS);
-            session.write(ECHO, &[0; ECHO_BYTES]);
+            session.write(self.echo, &[0; ECHO_BYTES]);
         }
         while self.read < self.written {
             let expected = &CONTENT[self.read % CONTENT.len()..];
             buffer.clear();
-            let bytes = match session.read(now, BULK, expected.len(), &mut buffer) {
+            let bytes = match session.read(now, self.bulk, expected.len(), &mut buffer) {
                 Progress::Moved(bytes) => bytes,
                 Progress::Blocked => return,
                 ended => panic!("the download ended: {ended:?}"),
@@ -374,5 +405,7 @@ impl Bond {
     }
 }
 
+#[cfg(test)]
+mod datagram_tests;
 #[cfg(test)]
 mod tests;

@@ -8,11 +8,7 @@ use crate::{
     random::SplitMix,
     transfer::{CONTENT, TCP_PAYLOAD, handshake_rtt},
 };
-use arctic_transport::{
-    Role,
-    budget::Budget,
-    kcp::{Multiplexer, Progress, frame::StreamId},
-};
+use arctic_transport::kcp::{Progress, frame::StreamId};
 use std::{fmt, time::Duration};
 
 /// The time before the first transfer, in which the sessions that exist already are idle.
@@ -139,9 +135,9 @@ impl Run<'_> {
             member.due = match flow {
                 Flow::Bbr(bbr) => bbr.run(now, down),
                 Flow::Kcp(kcp) => {
-                    let mtu = kcp.sender.session.datagram_max();
+                    let mtu = kcp.sender.multiplexer.datagram_max();
                     let due = kcp.run(now, member.start, down, up);
-                    *mtu_reductions += u32::from(kcp.sender.session.datagram_max() < mtu);
+                    *mtu_reductions += u32::from(kcp.sender.multiplexer.datagram_max() < mtu);
                     due
                 }
             };
@@ -183,14 +179,12 @@ struct Kcp {
 
 impl Kcp {
     fn new(now: u64, rtt: Duration, random: &mut SplitMix) -> Kcp {
-        let [mut sender, receiver] = [Role::Source, Role::Exit].map(|role| {
-            let mut session = Multiplexer::new(mono(now), role, rtt, None, Budget::for_memory(4 << 30));
-            session.set_long_groups(true);
-            let mut host = Host::new(session, random.next());
+        let [mut sender, receiver] = [true, false].map(|is_sender| {
+            let mut host = Host::new(now, is_sender, rtt, None, random.next());
             host.phase_ns = random.below(TIMER_NS);
             host
         });
-        let stream = sender.session.open(mono(now)).expect("the session is open");
+        let stream = sender.multiplexer.open(mono(now)).expect("the session is open");
         Kcp { sender, receiver, sender_due: now, receiver_due: now, stream, read: 0, buffer: vec![] }
     }
 
@@ -200,7 +194,7 @@ impl Kcp {
         if self.sender_due <= now {
             sender.receive(now);
             loop {
-                while now >= start && matches!(sender.session.write(*stream, &CONTENT), Progress::Moved(_)) {}
+                while now >= start && matches!(sender.multiplexer.write(*stream, &CONTENT), Progress::Moved(_)) {}
                 if !sender.send(now, down, receiver) {
                     break;
                 }
@@ -208,7 +202,7 @@ impl Kcp {
         }
         if self.receiver_due <= now {
             receiver.receive(now);
-            while let Progress::Moved(bytes) = receiver.session.read(mono(now), *stream, usize::MAX, buffer) {
+            while let Progress::Moved(bytes) = receiver.multiplexer.read(mono(now), *stream, usize::MAX, buffer) {
                 self.read += bytes;
                 buffer.clear();
             }

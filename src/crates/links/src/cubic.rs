@@ -13,7 +13,7 @@ const C: f64 = 0.4;
 pub(crate) struct Cubic {
     /// The RTT of the link without a queue.
     rtt_ns: u64,
-    window: f64,
+    pub window: f64,
     /// The window just before the last loss.
     window_max: f64,
     /// The window that Reno would have, below which CUBIC never falls.
@@ -66,7 +66,7 @@ impl Cubic {
         }
     }
 
-    fn on_ack(&mut self, now: u64, sent_at: u64) {
+    pub fn on_ack(&mut self, now: u64, sent_at: u64) {
         self.delivered_bytes += PACKET_BYTES as u64;
         let Some(reduced_at) = self.reduced_at else { return self.window += 1.0 };
         let since = (now - reduced_at + now - sent_at) as f64 / 1e9;
@@ -75,7 +75,7 @@ impl Cubic {
         self.window += (cubic.max(self.reno_window) - self.window).clamp(0.0, self.window / 2.0) / self.window;
     }
 
-    fn on_loss(&mut self, now: u64, sent_at: u64) {
+    pub fn on_loss(&mut self, now: u64, sent_at: u64) {
         if self.reduced_at.is_none_or(|reduced_at| sent_at > reduced_at) {
             self.window_max = self.window;
             self.window = (self.window * BETA).max(2.0);

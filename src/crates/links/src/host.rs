@@ -5,7 +5,10 @@ use crate::{
     random::SplitMix,
 };
 use arctic_core::model::Mono;
-use arctic_transport::kcp::{Multiplexer, PathId, datagram_bytes};
+use arctic_transport::{
+    budget::Budget,
+    kcp::{Duty, Multiplexer, PathId, SavedRate},
+};
 use std::{
     cmp::Reverse,
     collections::{BinaryHeap, binary_heap::PeekMut},
@@ -20,11 +23,14 @@ const BATCH_NS: u64 = 250_000;
 const STALL: Duration = Duration::from_millis(3);
 const STALL_EVERY: Duration = Duration::from_millis(100);
 
+/// The IPv4 and UDP headers, and the session's header and tag.
+const HEADERS_BYTES: u64 = 28 + 8 + 16;
+
 /// A packet's arrival time, number and payload. Packets are not encrypted here, because that would only cost time.
 type Packet = (u64, u64, Vec<u8>);
 
 pub(crate) struct Host {
-    pub session: Multiplexer,
+    pub multiplexer: Multiplexer,
     /// The offset of this host's timer ticks. Hosts that ticked together would always reach a queue in the same order.
     pub phase_ns: u64,
     pub sent_bytes: u64,
@@ -43,10 +49,13 @@ pub(crate) fn mono(ns: u64) -> Mono {
 }
 
 impl Host {
-    pub fn new(session: Multiplexer, seed: u64) -> Host {
+    pub fn new(now: u64, is_sender: bool, rtt: Duration, saved: Option<SavedRate>, seed: u64) -> Host {
+        let mut multiplexer = Multiplexer::two_way(mono(now), is_sender, Budget::for_memory(4 << 30));
+        multiplexer.open_path(mono(now), PathId::BASE, rtt, true, saved);
+        multiplexer.set_duty(PathId::BASE, Duty { takes_streams: true, ..Duty::default() });
         let (arriving, random) = (BinaryHeap::new(), SplitMix(seed));
         Host {
-            session,
+            multiplexer,
             phase_ns: 0,
             sent_bytes: 0,
             longest_stall: STALL,
@@ -61,7 +70,7 @@ impl Host {
     /// Returns when the host next wakes up after `now`, for a timer or a packet.
     pub fn due_ns(&self, now: u64) -> u64 {
         let tick = |ns: u64, every: u64| (ns.max(now + 1) + self.phase_ns).next_multiple_of(every) - self.phase_ns;
-        let timer = self.session.poll_timeout().map(|at| at.since_start().as_nanos() as u64);
+        let timer = self.multiplexer.poll_timeout().map(|at| at.since_start().as_nanos() as u64);
         let timer = timer.map(|ns| tick(ns, TIMER_NS));
         let packet = self.arriving.peek().map(|Reverse((ns, ..))| tick(*ns, BATCH_NS));
         let due = timer.into_iter().chain(packet).min().unwrap_or(u64::MAX);
@@ -77,21 +86,23 @@ impl Host {
         for _ in 0..self.batch_max {
             let Some(next) = self.arriving.peek_mut().filter(|next| next.0.0 <= now) else { break };
             let Reverse((_, number, payload)) = PeekMut::pop(next);
-            if self.session.is_fresh(PathId::BASE, number) {
-                self.session.receive(mono(now), PathId::BASE, number, &payload).expect("the peer follows the protocol");
+            if self.multiplexer.is_fresh(PathId::BASE, number) {
+                self.multiplexer
+                    .receive(mono(now), PathId::BASE, number, &payload)
+                    .expect("the peer follows the protocol");
             }
             self.spare_buffers.push(payload);
         }
-        self.session.handle_timeout(mono(now));
-        while self.session.poll_event().is_some() {}
+        self.multiplexer.handle_timeout(mono(now));
+        while self.multiplexer.poll_event().is_some() {}
     }
 
     /// Sends one packet to `peer`, and returns false if there is none to send.
     pub fn send(&mut self, now: u64, path: &mut Path, peer: &mut Host) -> bool {
         let mut payload = peer.spare_buffers.pop().unwrap_or_default();
-        let number = self.session.poll_packet(mono(now), &mut payload).map(|(_, number)| number);
+        let number = self.multiplexer.poll_packet(mono(now), &mut payload).map(|(_, number)| number);
         let verdict = number.map(|number| {
-            let bytes = datagram_bytes(payload.len());
+            let bytes = HEADERS_BYTES + payload.len() as u64;
             self.sent_bytes += bytes;
             (number, path.offer(now, bytes as usize))
         });

@@ -9,9 +9,10 @@
 //! | `generator` | Random links from a seed. |
 //! | `transfer`, `host`, `cubic` | A transfer by `kcp` in virtual time, its two ends, and a competing flow. |
 //! | `crowd`, `bbr` | Several senders at one bottleneck, and the model of Linux's BBR that they are compared with. |
-//! | `bond` | A download by `kcp` over several uplinks in virtual time. |
+//! | `bond` | A download and datagram flows in a session over several uplinks, in virtual time. |
 
 mod bbr;
+mod bond;
 mod crowd;
 mod cubic;
 mod generator;
@@ -24,6 +25,7 @@ mod tests;
 pub mod trace;
 mod transfer;
 
+pub use bond::{Bond, BondOutcome, DatagramFlow, FlowOutcome};
 pub use crowd::{Crowd, CrowdOutcome, Sender};
 pub use link::Link;
 pub use transfer::{Outcome, Transfer};

@@ -7,11 +7,7 @@ use crate::{
     path::{Conditions, Path, Verdict},
     random::SplitMix,
 };
-use arctic_transport::{
-    Role,
-    budget::Budget,
-    kcp::{Multiplexer, Progress, SavedRate, frame::StreamId},
-};
+use arctic_transport::kcp::{Multiplexer, Progress, SavedRate, frame::StreamId};
 use std::{collections::VecDeque, sync::LazyLock, time::Duration};
 
 /// The share of a full packet that is payload with TCP, which is the best that a rival can do.
@@ -84,20 +80,15 @@ impl Transfer {
 
     /// Returns a transfer whose sender has saved a rate in an earlier session.
     pub fn resumed(link: &Link, seed: u64, saved: Option<SavedRate>) -> Transfer {
-        let host = |role, saved, seed| {
-            let mut session =
-                Multiplexer::new(mono(0), role, handshake_rtt(link, seed), saved, Budget::for_memory(4 << 30));
-            session.set_long_groups(true);
-            Host::new(session, seed)
-        };
+        let host = |is_sender, saved, seed| Host::new(0, is_sender, handshake_rtt(link, seed), saved, seed);
         let mut transfer = Transfer {
             link: link.clone(),
             now: 0,
             start: 0,
             down: Path::new(link.down, seed),
             up: Path::new(link.up, !seed),
-            sender: host(Role::Source, saved, seed),
-            receiver: host(Role::Exit, None, !seed),
+            sender: host(true, saved, seed),
+            receiver: host(false, None, !seed),
             cubic: None,
             is_sending: false,
             stream: ECHO_STREAM + 1,
@@ -110,7 +101,7 @@ impl Transfer {
             added_delays: vec![],
             buffer: vec![],
         };
-        transfer.sender.session.open(mono(0));
+        transfer.sender.multiplexer.open(mono(0));
         transfer.run(IDLE);
         transfer.set_link(link);
         transfer.next_stream();
@@ -119,9 +110,9 @@ impl Transfer {
 
     /// Starts the next bulk transfer in the same session, and abandons the current one.
     pub fn next_stream(&mut self) {
-        self.sender.session.detach(self.stream);
-        self.receiver.session.detach(self.stream);
-        self.stream = self.sender.session.open(mono(self.now)).expect("the session is open");
+        self.sender.multiplexer.detach(self.stream);
+        self.receiver.multiplexer.detach(self.stream);
+        self.stream = self.sender.multiplexer.open(mono(self.now)).expect("the session is open");
         (self.written, self.read, self.is_sending) = (0, 0, true);
     }
 
@@ -147,7 +138,7 @@ impl Transfer {
     }
 
     pub fn sender(&mut self) -> &mut Multiplexer {
-        &mut self.sender.session
+        &mut self.sender.multiplexer
     }
 
     /// Advances the virtual time.
@@ -201,11 +192,11 @@ impl Transfer {
         self.sender.receive(now);
         if self.next_echo <= now {
             self.next_echo = now + ECHO_EVERY_NS;
-            self.sender.session.write(ECHO_STREAM, &[0; ECHO_BYTES]);
+            self.sender.multiplexer.write(ECHO_STREAM, &[0; ECHO_BYTES]);
             self.echoes.push_back(now);
         }
         self.buffer.clear();
-        self.sender.session.read(mono(now), ECHO_STREAM, usize::MAX, &mut self.buffer);
+        self.sender.multiplexer.read(mono(now), ECHO_STREAM, usize::MAX, &mut self.buffer);
         self.echoed += self.buffer.len();
         for sent_at in self.echoes.drain(..self.echoed / ECHO_BYTES) {
             self.added_delays.push(Duration::from_nanos(now - sent_at).saturating_sub(self.link.rtt()));
@@ -216,7 +207,7 @@ impl Transfer {
         loop {
             while self.is_sending
                 && let Progress::Moved(bytes) =
-                    self.sender.session.write(self.stream, &CONTENT[self.written % CONTENT.len()..])
+                    self.sender.multiplexer.write(self.stream, &CONTENT[self.written % CONTENT.len()..])
             {
                 self.written += bytes;
             }
@@ -229,7 +220,7 @@ impl Transfer {
     fn run_receiver(&mut self) {
         let now = self.now;
         self.receiver.receive(now);
-        let session = &mut self.receiver.session;
+        let session = &mut self.receiver.multiplexer;
         self.buffer.clear();
         session.read(mono(now), ECHO_STREAM, usize::MAX, &mut self.buffer);
         session.write(ECHO_STREAM, &self.buffer);

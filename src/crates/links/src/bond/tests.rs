@@ -5,15 +5,15 @@ use crate::Link;
 use arctic_core::model::UplinkRole::{self, Backup, Overflow, Primary};
 use std::time::Duration;
 
-fn seconds(seconds: u64) -> Duration {
+pub(super) fn seconds(seconds: u64) -> Duration {
     Duration::from_secs(seconds)
 }
 
-fn ms(ms: u64) -> Duration {
+pub(super) fn ms(ms: u64) -> Duration {
     Duration::from_millis(ms)
 }
 
-fn link((mbps, rtt_ms): (u32, u64)) -> Link {
+pub(super) fn link((mbps, rtt_ms): (u32, u64)) -> Link {
     Link::constant("constant", mbps.into(), rtt_ms)
 }
 
@@ -26,7 +26,7 @@ fn rate(links: &[Link]) -> f64 {
     settled(Bond::new(links, 1)).run(seconds(5)).mbps
 }
 
-fn with_second(role: UplinkRole) -> Bond {
+pub(super) fn with_second(role: UplinkRole) -> Bond {
     Bond::between(&[(link((10, 40)), Primary), (link((10, 60)), role)], &[link((1000, 0))], 1)
 }
 

@@ -77,6 +77,7 @@ pub(super) struct CongestionController {
     bbr: Bbr,
     pacer: Pacer,
     in_flight: u64,
+    is_exempt: bool,
     /// The packets of the ACK frame that is being processed: the one that was sent last, and the size of all of them.
     newly_acked: Option<(SentPacket, u64)>,
 }
@@ -89,6 +90,7 @@ impl CongestionController {
             bbr: Bbr::new(now, rtt, saved),
             pacer: Pacer::new(now),
             in_flight: 0,
+            is_exempt: false,
             newly_acked: None,
         };
         controller.update_pacer();
@@ -151,13 +153,24 @@ impl CongestionController {
         self.pacer.has_room(self.in_flight)
     }
 
+    /// Sets whether the next packets leave regardless of the controller. They do not use up its pacing rate, and their rate
+    /// is the application's.
+    pub fn set_exempt(&mut self, is_exempt: bool) {
+        self.is_exempt = is_exempt;
+        if is_exempt {
+            self.sampler.on_app_limited(self.in_flight);
+        }
+    }
+
     pub fn on_sent(&mut self, now: Mono, bytes: u64) -> SentPacket {
         if self.bbr.expire(now) {
             self.update_pacer();
         }
         let delivery = self.sampler.on_sent(now, self.in_flight);
         self.in_flight += bytes;
-        self.pacer.on_sent(now, bytes, self.in_flight);
+        if !self.is_exempt {
+            self.pacer.on_sent(now, bytes, self.in_flight);
+        }
         let is_below_rate = self.bbr.is_below_rate(delivery.is_app_limited, self.in_flight);
         let probes_rtt = self.bbr.on_sent(now);
         SentPacket { at: now, bytes, is_mtu_probe: false, delivery, is_below_rate, probes_rtt }

@@ -68,9 +68,15 @@ pub(super) enum Frame<'a> {
     },
     /// A close frame, which tells the peer that the sender has ended the session.
     ConnectionClose,
-    /// An IP packet, which is never retransmitted (RFC 9221). Released peers know neither this nor the next two frames.
+    /// An IP packet, which is never retransmitted (RFC 9221). Released peers know neither this nor the next four frames.
     Datagram(&'a [u8]),
     Fragment(Fragment<'a>),
+    /// DATAGRAM and FRAGMENT frames that REPAIR frames cover. This and the next frame extend to the end of the packet.
+    Protected {
+        number: u32,
+        frames: &'a [u8],
+    },
+    Repair(&'a [u8]),
     /// All of the stream's bytes below `offset` have arrived, on whichever path.
     Received {
         stream: StreamId,
@@ -96,6 +102,8 @@ const STREAM_CUT: u8 = 10;
 const DATAGRAM: u8 = 11;
 const FRAGMENT: u8 = 12;
 const RECEIVED: u8 = 13;
+const PROTECTED: u8 = 14;
+const REPAIR: u8 = 15;
 /// The largest integer that a kcp frame may contain. The sum of two such integers cannot overflow.
 pub const NUMBER_MAX: u64 = (1 << 62) - 1;
 /// The most ranges of packet numbers in one ACK frame.
@@ -113,12 +121,20 @@ impl Frame<'_> {
         !matches!(self, Frame::Ack(_) | Frame::ConnectionClose | Frame::Received { .. })
     }
 
+    pub fn is_for_datagrams(&self) -> bool {
+        matches!(self, Frame::Datagram(_) | Frame::Fragment(_) | Frame::Protected { .. } | Frame::Repair(_))
+    }
+
     pub fn encode(&self, out: &mut Vec<u8>) {
         match self {
             Frame::Ping => out.push(PING),
             Frame::ConnectionClose => out.push(CONNECTION_CLOSE),
             Frame::ResetStream { stream } => put_all(out, RESET_STREAM, &[*stream]),
             Frame::MaxStreamData { stream, max_data } => put_all(out, MAX_STREAM_DATA, &[*stream, *max_data]),
+            Frame::Protected { number, frames } => {
+                out.extend([PROTECTED].iter().chain(&number.to_be_bytes()).chain(*frames))
+            }
+            Frame::Repair(parity) => out.extend([REPAIR].iter().chain(*parity)),
             Frame::Datagram(data) => {
                 put_all(out, DATAGRAM, &[data.len() as u64]);
                 out.extend_from_slice(data);
@@ -179,14 +195,12 @@ pub(super) fn decode(mut payload: &[u8]) -> Result<Frames<'_>, FrameError> {
             MAX_STREAM_DATA => Frame::MaxStreamData { stream: take(input)?, max_data: take(input)? },
             ACK => Frame::Ack(take_ack(input)?),
             DATAGRAM => Frame::Datagram(take_counted(input)?),
-            FRAGMENT => {
-                let id = u32::try_from(take(input)?).map_err(|_| FrameError::Number)?;
-                let [index, count] = take_bytes(input, 2)?.try_into().map_err(|_| FrameError::Short)?;
-                if index >= count || count > FRAGMENTS_MAX {
-                    return Err(FrameError::Malformed("fragment"));
-                }
-                Frame::Fragment(Fragment { id, index, count, data: take_counted(input)? })
+            FRAGMENT => Frame::Fragment(take_fragment(input)?),
+            PROTECTED => {
+                let (number, frames) = std::mem::take(input).split_first_chunk().ok_or(FrameError::Short)?;
+                Frame::Protected { number: u32::from_be_bytes(*number), frames }
             }
+            REPAIR => Frame::Repair(std::mem::take(input)),
             RECEIVED => Frame::Received { stream: take(input)?, offset: take(input)? },
             PARITY => {
                 let base = take(input)?;
@@ -211,6 +225,24 @@ pub(super) fn decode(mut payload: &[u8]) -> Result<Frames<'_>, FrameError> {
         });
     }
     Ok(frames)
+}
+
+/// Decodes the frames inside a PROTECTED frame. They are followed by zeros if parity has repaired them.
+pub(super) fn decode_padded(mut input: &[u8]) -> impl Iterator<Item = Frame<'_>> {
+    std::iter::from_fn(move || match *input.split_off_first()? {
+        DATAGRAM => take_counted(&mut input).ok().map(Frame::Datagram),
+        FRAGMENT => take_fragment(&mut input).ok().map(Frame::Fragment),
+        _ => None,
+    })
+}
+
+fn take_fragment<'a>(input: &mut &'a [u8]) -> Result<Fragment<'a>, FrameError> {
+    let id = u32::try_from(take(input)?).map_err(|_| FrameError::Number)?;
+    let [index, count] = take_bytes(input, 2)?.try_into().map_err(|_| FrameError::Short)?;
+    if index >= count || count > FRAGMENTS_MAX {
+        return Err(FrameError::Malformed("fragment"));
+    }
+    Ok(Fragment { id, index, count, data: take_counted(input)? })
 }
 
 fn take_ack(input: &mut &[u8]) -> Result<Ack, FrameError> {
@@ -293,13 +325,14 @@ mod tests {
                 Frame::Fragment(Fragment { id: stream as u32, index: 1, count: 2, data: &data }),
                 Frame::Received { stream, offset },
                 Frame::ConnectionClose,
+                if end.is_some() { Frame::Repair(&data) } else { Frame::Protected { number: 7, frames: &data } },
             ];
             frames.iter().for_each(|f| f.encode(&mut bytes));
             prop_assert_eq!(decode(&bytes), Ok(frames));
         }
 
         #[test]
-        fn arbitrary_payloads_do_not_panic(bytes: Vec<u8>, kind in 0..15u8) {
+        fn arbitrary_payloads_do_not_panic(bytes: Vec<u8>, kind in 0..17u8) {
             let _ = decode(&[&[kind], &bytes[..]].concat());
         }
     }

@@ -3,23 +3,27 @@
 //!
 //! Congestion and outages lose large datagrams too, so such losses only start a [`Verification`]. The MTU falls if its
 //! probes keep getting lost while small datagrams arrive.
+//!
+//! Streams are content with one of a few common sizes. The senders of IP packets are told the MTU, so a [`Search`] finds
+//! it exactly for them. All sizes include the IPv4 and UDP headers, unless they are those of a payload.
 
 use super::{
-    BASE_MTU_BYTES, COMMON_MTU_BYTES, LONG_HEADER_BYTES, PARITY_OVERHEAD_BYTES, PAYLOAD_MAX_BYTES, TAG_BYTES,
+    BASE_MTU_BYTES, COMMON_MTU_BYTES, LONG_HEADER_BYTES, MTU_BYTES, PARITY_OVERHEAD_BYTES, SHORT_HEADER_BYTES,
     datagram_bytes,
 };
+use crate::noise::TAG_BYTES;
 use arctic_core::model::Mono;
+use smallvec::{SmallVec, smallvec};
 use std::time::Duration;
 
-/// The payload sizes that kcp's MTU discovery chooses from, smallest first. They fit any network, most tunnels,
-/// Ethernet with IPv6 or PPPoE, and Ethernet with IPv4.
-const PAYLOADS: [usize; 4] = [
-    BASE_MTU_BYTES - LONG_HEADER_BYTES - TAG_BYTES,
-    COMMON_MTU_BYTES - LONG_HEADER_BYTES - TAG_BYTES,
-    PAYLOAD_MAX_BYTES - 20,
-    PAYLOAD_MAX_BYTES,
-];
-const LARGEST: usize = PAYLOADS.len() - 1;
+const IP_AND_UDP_BYTES: usize = 28;
+const BASE: u64 = (BASE_MTU_BYTES + IP_AND_UDP_BYTES) as u64;
+const LARGEST: u64 = (MTU_BYTES + IP_AND_UDP_BYTES) as u64;
+/// The sizes that fit Ethernet with IPv4, Ethernet with IPv6 or PPPoE, and most tunnels.
+const COMMON: [u64; 3] = [LARGEST, LARGEST - 20, (COMMON_MTU_BYTES + IP_AND_UDP_BYTES) as u64];
+/// A search ends when one more byte has failed in this many rounds, and gives up after the second number of rounds.
+const FINAL_ROUNDS: u32 = 3;
+const SEARCH_ROUNDS_MAX: u32 = 32;
 /// The number of consecutive lost large datagrams that suggests an MTU black hole.
 const LOST_IN_A_ROW_MAX: u64 = 8;
 /// The number of consecutive probe timeouts that suggests an MTU black hole. If all datagrams are large, no ACK
@@ -44,11 +48,29 @@ struct Verification {
     lost: u64,
 }
 
+/// Narrows the gap between the confirmed size and the smallest one that has failed, to a quarter in each round.
+#[derive(Default)]
+struct Search {
+    rounds: u32,
+    final_rounds: u32,
+}
+
 pub(super) struct MtuDiscovery {
-    /// The index in `PAYLOADS` of the largest payload size that MTU probing has confirmed.
-    known: usize,
-    /// The index in `PAYLOADS` of the size of the next MTU probe.
-    probed: usize,
+    /// Whether the peer is a released one, which needs long headers on small datagrams.
+    is_released: bool,
+    confirmed: u64,
+    /// The sizes of the latest round of probes, how many of them have been sent, and the largest size acknowledged since.
+    round: SmallVec<[u64; 4]>,
+    sent: usize,
+    arrived: u64,
+    /// The smallest size above the confirmed one that the current search has seen fail.
+    too_large: Option<u64>,
+    search: Option<Search>,
+    /// Whether somebody needs the exact size, and whether a search has shown that it is the confirmed one.
+    wants_exact: bool,
+    is_exact: bool,
+    /// Whether large packets have been sent since the last round. An idle path gets no further probes.
+    pub is_needed: bool,
     probe_at: Mono,
     wait: Duration,
     /// The number of lost datagrams above the minimum size, for detecting an MTU black hole. It is reset when a
@@ -60,10 +82,18 @@ pub(super) struct MtuDiscovery {
 }
 
 impl MtuDiscovery {
-    pub fn new(now: Mono) -> Self {
+    pub fn new(now: Mono, is_released: bool) -> Self {
         Self {
-            known: 0,
-            probed: LARGEST,
+            is_released,
+            confirmed: BASE,
+            round: smallvec![],
+            sent: 0,
+            arrived: 0,
+            too_large: None,
+            search: None,
+            wants_exact: false,
+            is_exact: false,
+            is_needed: true,
             probe_at: now,
             wait: PROBE_INTERVAL,
             lost: 0,
@@ -72,14 +102,60 @@ impl MtuDiscovery {
         }
     }
 
-    /// Returns the maximum total size in bytes of the frames in one packet.
-    pub fn payload_max(&self) -> usize {
-        PAYLOADS[if self.verification.is_some() { 0 } else { self.known }]
+    pub fn restart(&mut self, now: Mono) {
+        *self = Self { wants_exact: self.wants_exact, ..Self::new(now, self.is_released) };
     }
 
-    /// Returns the path MTU, as counted by `datagram_bytes`.
+    /// Starts a search for the exact size, unless there has been one.
+    pub fn want_exact(&mut self) {
+        self.is_needed = true;
+        if !std::mem::replace(&mut self.wants_exact, true) {
+            self.probe_at = Mono::default();
+        }
+    }
+
+    /// Tests whether the confirmed size still arrives, and whether a larger one does.
+    pub fn recheck(&mut self, now: Mono) {
+        if self.search.is_none() && self.verification.is_none() {
+            self.verification = (self.confirmed > BASE).then(|| Verification { acked: 1, ..Verification::default() });
+            (self.wants_exact, self.is_exact, self.is_needed, self.probe_at) = (true, false, true, now);
+        }
+    }
+
+    pub fn is_settled(&self) -> bool {
+        self.verification.is_none() && (self.is_exact || self.confirmed == LARGEST)
+    }
+
+    pub fn wire_bytes(&self, payload: usize) -> u64 {
+        if self.is_released {
+            datagram_bytes(payload)
+        } else {
+            (IP_AND_UDP_BYTES + SHORT_HEADER_BYTES + payload + TAG_BYTES) as u64
+        }
+    }
+
+    fn payload_of(&self, bytes: u64) -> usize {
+        let udp_payload = bytes as usize - IP_AND_UDP_BYTES;
+        let is_long = self.is_released && udp_payload <= COMMON_MTU_BYTES;
+        udp_payload - TAG_BYTES - if is_long { LONG_HEADER_BYTES } else { SHORT_HEADER_BYTES }
+    }
+
+    fn usable(&self) -> u64 {
+        if self.verification.is_some() { BASE } else { self.confirmed }
+    }
+
+    pub fn udp_payload(&self) -> usize {
+        self.confirmed as usize - IP_AND_UDP_BYTES
+    }
+
+    /// Returns the maximum total size in bytes of the frames in one packet.
+    pub fn payload_max(&self) -> usize {
+        self.payload_of(self.usable())
+    }
+
+    /// Returns the path MTU.
     pub fn confirmed(&self) -> u64 {
-        datagram_bytes(PAYLOADS[self.known])
+        self.confirmed
     }
 
     /// Returns the maximum total size in bytes of the frames in a packet that parity may cover.
@@ -87,21 +163,23 @@ impl MtuDiscovery {
         self.payload_max() - PARITY_OVERHEAD_BYTES
     }
 
-    /// Returns whether a datagram's size, as counted by `datagram_bytes`, is one that data may have now.
+    /// Returns whether a datagram's size is one that data may have now.
     pub fn fits(&self, bytes: u64) -> bool {
-        bytes <= datagram_bytes(self.payload_max())
+        bytes <= self.usable()
     }
 
     pub fn probe_at(&self) -> Option<Mono> {
         match &self.verification {
             // A silent path gets no probes.
             Some(verification) => (verification.acked > 0).then(|| verification.expires.unwrap_or_default()),
-            None => (self.known < LARGEST).then_some(self.probe_at),
+            None if self.confirmed == LARGEST => None,
+            None if self.sent < self.round.len() => Some(Mono::default()),
+            None if self.search.is_some() => (self.arrived > 0).then_some(self.probe_at),
+            None => (self.is_needed || self.is_released).then_some(self.probe_at),
         }
     }
 
-    /// Returns the payload size of the next MTU probe, if one is due. Each round probes every unconfirmed size, largest
-    /// first. A probe counts as lost after `timeout`.
+    /// Returns the payload size of the next MTU probe, if one is due. A probe counts as lost after `timeout`.
     pub fn poll_probe(&mut self, now: Mono, timeout: Duration, random_loss: f64) -> Option<usize> {
         self.probe_at().filter(|at| *at <= now)?;
         if let Some(Verification { expires, failed_probes, acked, lost }) = self.verification {
@@ -110,35 +188,74 @@ impl MtuDiscovery {
             if failed_probes < FAILED_PROBES {
                 self.verification =
                     Some(Verification { expires: Some(now + timeout), failed_probes, acked: 0, lost: 0 });
-                return Some(PAYLOADS[self.known]);
+                return Some(self.payload_of(self.confirmed));
             }
-            *self = Self::new(now);
+            self.restart(now);
         }
-        let payload = PAYLOADS[self.probed];
-        self.probed -= 1;
-        if self.probed <= self.known {
-            (self.probed, self.probe_at) = (LARGEST, now + self.wait);
-            self.wait = (self.wait * 2).min(PROBE_INTERVAL_MAX);
+        if self.sent == self.round.len() {
+            (self.round, self.sent, self.arrived) = (self.next_round(), 0, 0);
+            if self.search.is_none() {
+                (self.probe_at, self.is_needed) = (now + self.wait, false);
+                self.wait = (self.wait * 2).min(PROBE_INTERVAL_MAX);
+            }
         }
-        Some(payload)
+        if self.search.is_some() {
+            self.probe_at = now + timeout;
+        }
+        let bytes = *self.round.get(self.sent)?;
+        self.sent += 1;
+        Some(self.payload_of(bytes))
+    }
+
+    /// Judges the last round, and returns the sizes of the next. There are none if that ends a search.
+    fn next_round(&mut self) -> SmallVec<[u64; 4]> {
+        let confirmed = self.confirmed;
+        let common = COMMON.into_iter().filter(|bytes| *bytes > confirmed);
+        let Some(search) = &mut self.search else {
+            (self.search, self.too_large) = ((self.wants_exact && !self.is_exact).then(Search::default), None);
+            return common.chain(self.wants_exact.then_some(confirmed + 1)).collect();
+        };
+        search.rounds += 1;
+        // A full queue drops the confirmed size too, so a round counts only if that has arrived.
+        search.final_rounds += u32::from(self.too_large == Some(confirmed + 1) && self.arrived >= confirmed);
+        self.too_large = self.round.iter().copied().chain(self.too_large).filter(|bytes| *bytes > confirmed).min();
+        self.is_exact = search.final_rounds >= FINAL_ROUNDS;
+        match self.too_large.map(|bytes| bytes - confirmed) {
+            _ if self.is_exact || search.rounds >= SEARCH_ROUNDS_MAX => {
+                self.search = None;
+                smallvec![]
+            }
+            None => common.collect(),
+            Some(1) => smallvec![confirmed + 1, confirmed + 1, confirmed],
+            Some(gap) => [3, 2, 1].into_iter().map(|quarters| confirmed + (gap * quarters).div_ceil(4)).collect(),
+        }
     }
 
     /// Records the sizes of lost datagrams, the number of newly acknowledged ones, and the size of the largest of those.
     pub fn on_report(&mut self, lost: &[u64], acked: u64, arrived: u64) {
-        if arrived >= self.confirmed() {
+        self.arrived = self.arrived.max(arrived);
+        if arrived >= self.confirmed {
             self.verification = None;
         } else if let Some(verification) = &mut self.verification {
             verification.acked += acked;
-            verification.lost += lost.iter().filter(|bytes| **bytes <= datagram_bytes(PAYLOADS[0])).count() as u64;
+            verification.lost += lost.iter().filter(|bytes| **bytes <= BASE).count() as u64;
             return;
         }
         for bytes in lost {
-            if *bytes > datagram_bytes(PAYLOADS[0]) && self.fits(*bytes) {
+            if *bytes > BASE && self.fits(*bytes) {
                 (self.lost, self.lost_bytes) = (self.lost + 1, self.lost_bytes.max(*bytes));
             }
         }
-        let proven = PAYLOADS.iter().rposition(|payload| datagram_bytes(*payload) <= arrived);
-        self.known = self.known.max(proven.unwrap_or(0));
+        let proven =
+            if self.wants_exact { arrived } else { COMMON.into_iter().find(|bytes| *bytes <= arrived).unwrap_or(BASE) };
+        if proven > self.confirmed {
+            if self.is_exact {
+                (self.is_needed, self.probe_at) = (true, Mono::default());
+            }
+            (self.confirmed, self.is_exact) = (proven, false);
+            self.search =
+                self.search.take().filter(|_| proven < LARGEST).map(|search| Search { final_rounds: 0, ..search });
+        }
         if arrived >= self.lost_bytes {
             (self.lost, self.lost_bytes) = (0, 0);
         } else if self.lost >= LOST_IN_A_ROW_MAX {
@@ -148,8 +265,11 @@ impl MtuDiscovery {
 
     /// Handles a probe timeout (PTO). `timeouts` is the number of consecutive timeouts.
     pub fn on_timeout(&mut self, timeouts: u32) {
-        if timeouts >= TIMEOUTS_MAX && self.known > 0 {
+        if timeouts >= TIMEOUTS_MAX && self.confirmed > BASE {
             self.verification = Some(Verification::default());
+        } else if self.lost > 0 && !self.is_released {
+            // An occasional large datagram is not retransmitted, so it would take long to lose enough of them.
+            self.lost += LOST_IN_A_ROW_MAX / 2 - 1;
         }
     }
 }
@@ -169,14 +289,14 @@ mod tests {
     }
 
     fn confirmed_at(bytes: u64) -> MtuDiscovery {
-        let mut mtu = MtuDiscovery::new(Mono::default());
+        let mut mtu = MtuDiscovery::new(Mono::default(), true);
         mtu.on_report(&[], 1, bytes);
         mtu
     }
 
     #[test]
     fn uses_large_datagrams_only_if_the_path_carries_them() {
-        let mut mtu = MtuDiscovery::new(Mono::default());
+        let mut mtu = MtuDiscovery::new(Mono::default(), true);
         assert_eq!((sizes(&mtu), probes(&mut mtu, 0)), ((1260, 1260), vec![1500, 1480, 1378]));
         mtu.on_report(&[1500, 1480], 1, 1378);
         assert_eq!((sizes(&mtu), probes(&mut mtu, 999)), ((1378, 1378), vec![]));
@@ -194,6 +314,25 @@ mod tests {
             mtu.on_report(&[1260], 100, 1260);
         }
         assert_eq!((probes(&mut mtu, 3000), sizes(&mtu)), (vec![1500, 1480, 1378], (1260, 1260)));
+    }
+
+    #[test]
+    fn a_search_finds_every_size_exactly_despite_lost_probes_and_then_rests() {
+        for (limit, lost_every) in (BASE..=LARGEST).flat_map(|limit| [(limit, 4), (limit, 1000)]) {
+            let (mut mtu, mut sent) = (MtuDiscovery::new(Mono::default(), false), 0);
+            mtu.want_exact();
+            for now in (0..40).map(|n| Mono::from_ms(100 * n)) {
+                let mut arrived = 60;
+                while let Some(payload) = mtu.poll_probe(now, Duration::from_millis(100), 0.0) {
+                    sent += 1;
+                    if mtu.wire_bytes(payload) <= limit && sent % lost_every != 0 {
+                        arrived = arrived.max(mtu.wire_bytes(payload));
+                    }
+                }
+                mtu.on_report(&[], 1, arrived);
+            }
+            assert_eq!((mtu.confirmed(), mtu.is_settled(), mtu.probe_at()), (limit, true, None));
+        }
     }
 
     #[test]

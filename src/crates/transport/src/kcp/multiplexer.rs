@@ -11,6 +11,8 @@ mod sharing;
 mod single_path;
 mod space;
 mod stream_ids;
+#[cfg(test)]
+mod tests;
 mod timers;
 mod windows;
 
@@ -433,7 +435,7 @@ impl Multiplexer {
                     None => self.ids.check_ahead(*stream)?,
                 },
                 Frame::ResetStream { stream } | Frame::MaxStreamData { stream, .. } => self.ids.check_ahead(*stream)?,
-                Frame::Datagram(_) | Frame::Fragment(_) if !self.ids.is_two_way() => {
+                _ if frame.is_for_datagrams() && !self.ids.is_two_way() => {
                     return Err(FrameError::Malformed("this session carries no datagrams").into());
                 }
                 Frame::Received { stream, offset }
@@ -463,7 +465,8 @@ impl Multiplexer {
 
     fn apply(&mut self, now: Mono, path: PathId, frame: &Frame<'_>) {
         match frame {
-            Frame::Ping | Frame::Parity { .. } | Frame::Datagram(_) | Frame::Fragment(_) => {}
+            Frame::Ping | Frame::Parity { .. } => {}
+            Frame::Datagram(_) | Frame::Fragment(_) | Frame::Protected { .. } | Frame::Repair(_) => {}
             Frame::Ack(ack) => self.on_ack(now, path, ack),
             Frame::ConnectionClose => self.abort(),
             Frame::Received { stream, offset } => {
@@ -534,6 +537,7 @@ impl Multiplexer {
                 space.congestion.restart(now);
             }
             (space.timeouts, space.last_acked, space.unanswered_since) = (0, now, None);
+            space.measure_load(now);
         }
         space.challenges.on_ack(now, ack);
         self.on_report(now, path, &report);

@@ -1,18 +1,42 @@
 //! Carries IP packets as frames that are never retransmitted, and that are delivered at most once (RFC 9221).
+//!
+//! | Module | Job |
+//! |---|---|
+//! | `flows` | Queues the packets of each flow. |
+//! | `placement` | Chooses the path of each flow. |
+//! | `lane` | Builds the packets of one path, and shares it with the streams. |
+//! | `load` | Finds out whether a path is overloaded. |
+//! | `repair` | Adds parity, and repairs lost packets. |
+//! | `inbox` | Holds received packets, and joins their fragments. |
 
+mod flows;
 mod inbox;
+mod lane;
+mod load;
+mod placement;
+mod repair;
 
-use super::{Multiplexer, PathId, space::Space};
+pub(super) use lane::Lane;
+
+use super::{Multiplexer, PathId};
 use crate::{
     iptun::INNER_MTU,
     kcp::{
         BASE_MTU_BYTES,
-        frame::{DATAGRAM_OVERHEAD_BYTES, FRAGMENT_OVERHEAD_BYTES, Fragment, Frame},
+        frame::{self, Frame},
     },
 };
 use arctic_core::model::Mono;
+use flows::Flows;
 use inbox::Inbox;
-use std::collections::VecDeque;
+use repair::Repairer;
+use std::time::Duration;
+
+/// A datagram is dropped as stale after this wait, or after the second one if the session has yet to open its first path.
+const WAIT_MAX: Duration = Duration::from_secs(1);
+const FIRST_WAIT_MAX: Duration = Duration::from_secs(3);
+/// The part of a UDP payload that is kept for the header, the tag and the frame headers.
+const OVERHEAD_BYTES: u16 = 32;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum DatagramError {
@@ -24,7 +48,7 @@ pub enum DatagramError {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct DatagramMtu {
-    /// The size of the largest IP packet that is not split.
+    /// The size up to which an IP packet is not split on any path that datagrams take.
     pub inner: u16,
     /// The largest UDP payload that is known to arrive.
     pub udp_payload: u16,
@@ -42,37 +66,53 @@ pub struct DatagramCounts {
 
 #[derive(Default)]
 pub(super) struct Datagrams {
-    /// Encoded frames, each with whether it avoids metered paths.
-    queue: VecDeque<(Vec<u8>, bool)>,
-    next_split: u32,
+    flows: Flows,
+    /// The ID of the last datagram that was split.
+    last_split: u32,
     inbox: Inbox,
-    counts: DatagramCounts,
+    parity_bytes: u64,
+}
+
+impl Datagrams {
+    pub fn handle_timeout(&mut self, now: Mono) {
+        self.flows.sweep(now);
+    }
 }
 
 impl Multiplexer {
-    /// Queues an IP packet. Packets with the same `flow` stay in order.
+    /// Queues an IP packet of at most 65,535 bytes. Packets with the same `flow` leave in order and on one path.
     pub fn send_datagram(
         &mut self,
         now: Mono,
         packet: &[u8],
-        _flow: u64,
+        flow: u64,
         avoids_metered: bool,
     ) -> Result<(), DatagramError> {
-        if self.datagram_path(avoids_metered).is_none() && self.datagram_path(false).is_some() {
+        let (spaces, flows, key) = (&mut self.spaces, &mut self.datagrams.flows, flows::key(flow, avoids_metered));
+        if avoids_metered && spaces.first_choice(true).is_none() && spaces.first_choice(false).is_some() {
             return Err(DatagramError::Metered);
         }
-        let Datagrams { queue, next_split, .. } = &mut self.datagrams;
-        if queue.len() >= 1024 {
+        self.last_data = Some(now);
+        flows.sweep(now);
+        if !flows.make_room(key) {
             return Err(DatagramError::QueueFull);
         }
-        self.last_data = Some(now);
-        *next_split = next_split.wrapping_add(1);
-        let parts = packet.chunks(1186 - FRAGMENT_OVERHEAD_BYTES);
-        let count = parts.len() as u8;
-        for (index, data) in (0..).zip(parts) {
-            let (mut out, fragment) = (vec![], Fragment { id: *next_split, index, count, data });
-            if count == 1 { Frame::Datagram(data) } else { Frame::Fragment(fragment) }.encode(&mut out);
-            queue.push_back((out, avoids_metered));
+        let flow = flows.all.entry(key).or_default();
+        let wait = if spaces.all.iter().any(|space| space.is_measured) { WAIT_MAX } else { FIRST_WAIT_MAX };
+        flow.push(now, now + wait, packet, &mut flows.buffers);
+        flow.allowance.spend(now, packet.len());
+        flow.path = flow.path.or_else(|| Some(spaces.first_choice(avoids_metered)?.id));
+        if !spaces.is_single() {
+            spaces.review(now, key, flow);
+            // A flow that has moved to an overflow path leaves no backlog behind, but still needs that path.
+            if flow.path.map(|path| spaces[path].duty.rank)
+                > spaces.first_choice(avoids_metered).map(|best| best.duty.rank)
+            {
+                self.scheduler.want_overflow(now);
+            }
+        }
+        if let Some(path) = flow.path {
+            spaces[path].lane.list(key, flow);
         }
         Ok(())
     }
@@ -83,41 +123,21 @@ impl Multiplexer {
     }
 
     pub fn datagram_mtu(&self) -> DatagramMtu {
-        let udp_payload = self.datagram_path(false).map_or(BASE_MTU_BYTES as u16, |s| s.mtu.confirmed() as u16 - 28);
-        let inner = INNER_MTU.min(udp_payload - 24 - DATAGRAM_OVERHEAD_BYTES as u16);
-        DatagramMtu { inner, udp_payload, is_settled: inner == INNER_MTU }
+        let mtu = self.spaces.narrowest().map(|space| &space.mtu);
+        let udp_payload = mtu.map_or(BASE_MTU_BYTES, |mtu| mtu.udp_payload()) as u16;
+        let is_settled = mtu.is_some_and(|mtu| mtu.is_settled());
+        DatagramMtu { inner: INNER_MTU.min(udp_payload - OVERHEAD_BYTES), udp_payload, is_settled }
     }
 
-    /// Tests the MTU again, because the host has refused a datagram as too large.
-    pub fn recheck_mtu(&mut self, _now: Mono) {
-        self.spaces.all.iter_mut().for_each(|space| space.mtu.on_timeout(u32::MAX));
+    /// Finds the exact MTU of the paths in use again. It is not settled until then.
+    pub fn recheck_mtu(&mut self, now: Mono) {
+        self.spaces.all.iter_mut().filter(|space| space.takes_data()).for_each(|space| space.mtu.recheck(now));
     }
 
     pub fn take_datagram_counts(&mut self) -> DatagramCounts {
-        std::mem::take(&mut self.datagrams.counts)
-    }
-
-    fn datagram_path(&self, avoids_metered: bool) -> Option<&Space> {
-        let usable = self.spaces.all.iter().filter(|s| s.takes_data() && !(avoids_metered && s.duty.is_metered));
-        usable.min_by_key(|space| (!space.duty.takes_datagrams, space.duty.rank, space.congestion.rtt.min()))
-    }
-
-    pub(super) fn has_datagrams(&self, space: &Space) -> bool {
-        self.datagrams
-            .queue
-            .front()
-            .and_then(|(_, avoids)| self.datagram_path(*avoids))
-            .is_some_and(|s| s.id == space.id)
-    }
-
-    pub(super) fn put_datagrams(&mut self, path: PathId, out: &mut Vec<u8>) -> bool {
-        let (before, room) = (out.len(), self.spaces[path].mtu.source_max());
-        while self.has_datagrams(&self.spaces[path])
-            && let Some((frame, _)) = self.datagrams.queue.pop_front_if(|(frame, _)| out.len() + frame.len() <= room)
-        {
-            out.extend(frame);
-        }
-        out.len() > before
+        let Datagrams { flows, inbox, parity_bytes, .. } = &mut self.datagrams;
+        let dropped = std::mem::take(&mut flows.buffers.dropped) + std::mem::take(&mut inbox.dropped);
+        DatagramCounts { parity_bytes: std::mem::take(parity_bytes), dropped }
     }
 
     pub(super) fn receive_datagrams(
@@ -128,19 +148,23 @@ impl Multiplexer {
         frames: &[Frame<'_>],
         is_rebuilt: bool,
     ) {
-        let mut frames =
-            frames.iter().filter(|frame| matches!(frame, Frame::Datagram(_) | Frame::Fragment(_))).peekable();
-        if frames.peek().is_none() || !self.spaces[path].delivered.is_fresh(number) {
+        let (space, inbox) = (&mut self.spaces[path], &mut self.datagrams.inbox);
+        if !frames.iter().any(Frame::is_for_datagrams) || !space.delivered.is_fresh(number) {
             return;
         }
-        self.spaces[path].delivered.mark(number);
+        space.delivered.mark(number);
         self.last_data = Some(now);
-        let Datagrams { inbox, counts, .. } = &mut self.datagrams;
+        let repairer = &mut space.lane.repairer;
         for frame in frames {
+            let deliver = |frames: &[u8], is_repaired: bool| {
+                frame::decode_padded(frames).for_each(|frame| inbox.push(now, &frame, is_rebuilt || is_repaired));
+            };
             match *frame {
-                Frame::Datagram(datagram) if !inbox.is_full() => inbox.push(datagram, is_rebuilt),
-                Frame::Fragment(fragment) if !inbox.is_full() => inbox.push_fragment(now, fragment, is_rebuilt),
-                _ => counts.dropped += 1,
+                Frame::Protected { number, frames } => {
+                    repairer.get_or_insert_with(Repairer::new).on_protected(number, frames, deliver)
+                }
+                Frame::Repair(parity) => repairer.get_or_insert_with(Repairer::new).on_parity(parity, deliver),
+                _ => inbox.push(now, frame, is_rebuilt),
             }
         }
     }

@@ -2,7 +2,6 @@
 
 use super::{CLOSE_FRAME_COUNT, Lifetime, Multiplexer, PathId, Stream, StreamEvent, space::Space};
 use crate::kcp::{
-    datagram_bytes,
     fec::Parity,
     frame::{Frame, STREAM_OVERHEAD_BYTES},
     loss::{SentFrame, SentFrames},
@@ -27,6 +26,9 @@ const LONG_ROUND_TRIP: Duration = Duration::from_millis(300);
 /// On a high-RTT path, lost data waits for the RTT divided by this number, so that retransmissions are batched and need
 /// less parity.
 pub(super) const RETRANSMIT_DELAY_DIVISOR: u32 = 8;
+
+/// Payloads above this size show that a larger MTU would be used.
+const LARGE_BYTES: usize = 1000;
 
 /// The most times that kcp repeats the parity of a short message if packets are being lost in bursts.
 const COPIES: u32 = 8;
@@ -77,15 +79,12 @@ impl Space {
 }
 
 impl Multiplexer {
-    pub(super) fn has_stream_data(&self, space: &Space) -> bool {
-        self.next_for(space, &self.sendable_first).is_some() || self.next_for(space, &self.sendable).is_some()
-    }
-
+    /// Returns whether the path has something other than datagrams to send.
     pub(super) fn has_work(&self, space: &Space) -> bool {
         space.ping_due
             || !space.parity.is_empty()
-            || self.has_stream_data(space)
-            || self.has_datagrams(space)
+            || self.next_for(space, &self.sendable_first).is_some()
+            || self.next_for(space, &self.sendable).is_some()
             || (space.takes_control()
                 && (!self.resets_due.is_empty() || !self.max_data_due.is_empty() || !self.received_due.is_empty()))
     }
@@ -112,7 +111,12 @@ impl Multiplexer {
         if self.spaces[path].encoder.deadline().is_some_and(|due| due <= now) {
             self.close_group(now, path);
         }
-        let may_send = self.spaces[path].probes > 0 || self.spaces[path].congestion.may_send(now);
+        let space = &self.spaces[path];
+        // Datagrams that ignore the window must not shut out the short messages beside them.
+        let is_free = self.has_free_datagrams(now, space);
+        let may_send = is_free || space.probes > 0 || space.congestion.may_send(now);
+        let space = &mut self.spaces[path];
+        space.congestion.set_exempt(is_free);
         if may_send && let Some(parity) = self.spaces[path].parity.pop_front() {
             return Some(self.send_parity(now, path, &parity, out));
         }
@@ -128,26 +132,27 @@ impl Multiplexer {
         {
             return Some(self.send_mtu_probe(now, path, payload, out));
         }
+        if !is_ack_eliciting && let Some(number) = self.poll_datagrams(now, path, may_send, out) {
+            return Some(number);
+        }
         let is_ack_due = self.spaces[path].acks.due().is_some_and(|due| due <= now);
         // On a slow path, data leaves a little early if that saves a datagram with only an ACK.
         let joins_ack = is_ack_due && self.is_slow_and_full(path) && self.spaces[path].congestion.may_send_early(now);
         let work = (may_send || joins_ack) && self.has_work(&self.spaces[path]);
         if !work && !is_ack_due {
-            if !self.has_work(&self.spaces[path]) {
+            let space = &self.spaces[path];
+            if !self.has_work(space) && !space.lane.has_work(now) && !space.lane.is_overloaded(now) {
                 self.spaces[path].congestion.on_app_limited();
             }
             return None;
         }
         self.put_ack(now, path, out);
-        if work && self.put_datagrams(path, out) {
-            self.spaces[path].ping_due = false;
-            return Some(self.send(now, path, Some(SentFrames::new()), Urgency::Low, out));
-        }
         let (mut frames, mut urgency) = (SentFrames::new(), Urgency::Low);
         if work {
             self.put_control(path, &mut frames, out);
             let is_control = !frames.is_empty();
             urgency = self.put_streams(now, path, &mut frames, out);
+            self.spaces[path].lane.on_stream_packet(out.len());
             if is_control {
                 urgency = urgency.max(Urgency::High);
             }
@@ -314,16 +319,27 @@ impl Multiplexer {
         number
     }
 
+    /// Sends a payload of datagrams. It joins an open parity group only to keep that group's packet numbers consecutive.
+    pub(super) fn send_datagrams(&mut self, now: Mono, path: PathId, is_ack_eliciting: bool, payload: &[u8]) -> u64 {
+        let space = &mut self.spaces[path];
+        space.mtu.is_needed |= payload.len() > LARGE_BYTES;
+        if space.encoder.is_open() && payload.len() > space.mtu.source_max() {
+            self.close_group(now, path);
+        }
+        self.send(now, path, is_ack_eliciting.then(SentFrames::new), Urgency::Low, payload)
+    }
+
     /// Records a sent packet. `frames` is `None` if the packet is not ack-eliciting.
     pub(super) fn sent(&mut self, now: Mono, path: PathId, frames: Option<SentFrames>, grouped: bool, payload: &[u8]) {
+        let space = &mut self.spaces[path];
         let packet = frames.map(|frames| {
-            self.spaces[path].probes = self.spaces[path].probes.saturating_sub(1);
-            self.spaces[path].unanswered_since.get_or_insert(now);
-            let mut sent = self.spaces[path].congestion.on_sent(now, datagram_bytes(payload.len()));
-            sent.is_mtu_probe = !self.spaces[path].mtu.fits(sent.bytes);
+            space.probes = space.probes.saturating_sub(1);
+            space.unanswered_since.get_or_insert(now);
+            let mut sent = space.congestion.on_sent(now, space.mtu.wire_bytes(payload.len()));
+            sent.is_mtu_probe = !space.mtu.fits(sent.bytes);
+            space.mtu.is_needed |= !frames.is_empty() && payload.len() > LARGE_BYTES;
             (sent, frames, grouped)
         });
-        let space = &mut self.spaces[path];
         space.sent_packets.push(now, space.next_number, packet);
         space.next_number += 1;
     }

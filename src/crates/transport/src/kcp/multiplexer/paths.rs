@@ -1,7 +1,7 @@
 //! The interface to the owner of the paths, which opens and closes them, gives them duties, and reads their figures.
 
 use super::{Multiplexer, PacketCounts, assumed_window, outgoing::Urgency, space::Space};
-use crate::kcp::{SavedRate, congestion::CongestionController, loss::AckReport, mtu::MtuDiscovery};
+use crate::kcp::{SavedRate, congestion::CongestionController, loss::AckReport};
 use arctic_core::model::Mono;
 use std::time::Duration;
 
@@ -52,7 +52,7 @@ pub struct Figures {
     pub random_loss: Option<f64>,
     /// The size of all acknowledged packets, with their headers.
     pub delivered_bytes: u64,
-    /// Whether data waits for the path's window or its pacer.
+    /// Whether bulk data waits for the path's window or its pacer.
     pub is_full: bool,
     /// The largest UDP payload that is known to arrive.
     pub mtu: usize,
@@ -63,7 +63,7 @@ impl Multiplexer {
     /// Gives a path a space unless it has one.
     pub(super) fn add_space(&mut self, now: Mono, path: PathId) {
         if self.spaces.get(path).is_none() {
-            let mut space = Space::new(now, path, INITIAL_RTT);
+            let mut space = Space::new(now, path, INITIAL_RTT, !self.ids.is_two_way());
             space.encoder.set_long(self.ids.is_two_way());
             space.encoder.is_enabled = self.sends_parity;
             self.spaces.add(space);
@@ -76,9 +76,10 @@ impl Multiplexer {
         self.add_space(now, path);
         self.abandon_flight(path);
         let space = &mut self.spaces[path];
+        space.lane.restart(is_new);
         if is_new || !space.is_measured {
             space.congestion = CongestionController::new(now, round_trip, saved);
-            space.mtu = MtuDiscovery::new(now);
+            space.mtu.restart(now);
             self.sharing.forget(path);
         } else {
             space.congestion.rtt.update(now, round_trip);
@@ -88,6 +89,7 @@ impl Multiplexer {
         (self.last_heard, space.last_heard, space.last_acked) = (now, now, now);
         self.learned_window = self.learned_window.max(assumed_window(round_trip));
         self.update_leads();
+        self.place_flows();
     }
 
     /// Stops sending on a path, and leaves its stream data in flight to the others. The path keeps its duty.
@@ -96,6 +98,7 @@ impl Multiplexer {
         (space.is_open, space.unanswered_since, space.ping_due, space.probes) = (false, None, false, 0);
         self.abandon_flight(path);
         self.update_leads();
+        self.place_flows();
     }
 
     /// Sets the duty of a path that has been opened.
@@ -103,6 +106,7 @@ impl Multiplexer {
         if let Some(space) = self.spaces.get_mut(path).filter(|space| space.duty != duty) {
             space.duty = duty;
             self.update_leads();
+            self.place_flows();
         }
     }
 
@@ -124,8 +128,8 @@ impl Multiplexer {
             counts: space.packet_counts(),
             random_loss: space.loss.random,
             delivered_bytes: space.sent_packets.acked_bytes,
-            is_full: space.is_open && (self.has_stream_data(space) || self.has_datagrams(space)),
-            mtu: space.mtu.confirmed() as usize - 28,
+            is_full: space.is_open && (self.next_for(space, &self.sendable).is_some() || space.lane.has_backlog()),
+            mtu: space.mtu.udp_payload(),
             saved_rate: space.congestion.saved_rate(),
         })
     }
@@ -136,6 +140,7 @@ impl Multiplexer {
         let (mut report, space) = (AckReport::default(), &mut self.spaces[path]);
         space.sent_packets.abandon(&mut space.congestion, &mut report);
         space.encoder.close(&space.loss, false);
+        space.paused.clear();
         space.parity.clear();
         space.copies.clear();
         (space.timeouts, space.group_urgency) = (0, Urgency::Low);

@@ -32,6 +32,12 @@ pub(super) struct Scheduler {
     copied: Option<StreamId>,
 }
 
+impl Scheduler {
+    pub fn want_overflow(&mut self, now: Mono) {
+        self.overflow_until = Some(now + OVERFLOW_AFTER);
+    }
+}
+
 impl Space {
     pub(super) fn lead_for(&self, stream: &Stream) -> u64 {
         if stream.avoids_metered { self.unmetered_lead } else { self.lead }
@@ -41,8 +47,8 @@ impl Space {
 impl Multiplexer {
     /// Writes the next payload of any path to `out`, and returns its path and its packet number.
     pub fn poll_packet(&mut self, now: Mono, out: &mut Vec<u8>) -> Option<(PathId, u64)> {
-        self.watch_backlog(now);
         if !self.spaces.is_single() {
+            self.watch_backlog(now);
             self.queue_copy(now);
             self.watch_bottlenecks(now);
         }
@@ -82,8 +88,7 @@ impl Multiplexer {
     pub(super) fn update_leads(&mut self) {
         for index in 0..self.spaces.all.len() {
             let space = &self.spaces.all[index];
-            let cost = |space: &Space| (space.duty.rank, space.duty.is_metered);
-            let rivals = || self.spaces.active().filter(|other| other.id != space.id && cost(other) <= cost(space));
+            let rivals = || self.spaces.active().filter(|other| other.id != space.id && other.cost() <= space.cost());
             let lead_of = |other: &Space| {
                 let (rtt, behind) = (other.round_trip(), space.round_trip().saturating_sub(other.round_trip()) / 2);
                 let assumed = UNMEASURED_BYTES * behind.as_micros() as u64 / rtt.as_micros().max(1) as u64;
@@ -99,14 +104,15 @@ impl Multiplexer {
 
     /// Lets the overflow paths join once data has been waiting for a while.
     fn watch_backlog(&mut self, now: Mono) {
-        if self.sendable.is_empty() && self.sendable_first.is_empty() {
+        let is_full = |space: &Space| space.lane.has_backlog() || space.lane.is_overloaded(now);
+        if self.sendable.is_empty() && self.sendable_first.is_empty() && !self.spaces.all.iter().any(is_full) {
             self.scheduler.full_since = None;
             return;
         }
         let has_joined = self.scheduler.overflow_until.is_some_and(|until| now < until);
         let needed = if has_joined { OVERFLOW_AFTER / 10 } else { OVERFLOW_AFTER };
         if now - *self.scheduler.full_since.get_or_insert(now) >= needed {
-            self.scheduler.overflow_until = Some(now + OVERFLOW_AFTER);
+            self.scheduler.want_overflow(now);
         }
     }
 

@@ -5,7 +5,6 @@ use super::{Lifetime, Multiplexer, PathId};
 use crate::kcp::{
     KEEPALIVE, KEEPALIVE_MIN, SavedRate,
     frame::{self, Ack, Frame},
-    mtu::MtuDiscovery,
 };
 use arctic_core::model::Mono;
 use std::{collections::VecDeque, time::Duration};
@@ -92,7 +91,7 @@ impl Multiplexer {
         self.abandon_flight(PathId::BASE);
         self.spaces[PathId::BASE].congestion.rtt.update(now, round_trip);
         self.spaces[PathId::BASE].congestion.on_new_path(now);
-        self.spaces[PathId::BASE].mtu = MtuDiscovery::new(now);
+        self.spaces[PathId::BASE].mtu.restart(now);
     }
 
     /// Resumes sending on the same path after an outage, from the initial window.

@@ -4,6 +4,7 @@
 use super::{
     Duty, PathId,
     acks::Acks,
+    datagrams::Lane,
     outgoing::{Copies, Urgency},
     single_path::Challenges,
 };
@@ -31,6 +32,7 @@ pub(super) struct Space {
     /// Whether the path has ever been open, so that its RTT is known.
     pub is_measured: bool,
     pub duty: Duty,
+    pub lane: Lane,
     /// Whether the path shares a congested bottleneck with a faster one.
     pub yields: bool,
     /// When the path's RTT last showed a queue, and when it last showed none.
@@ -84,12 +86,13 @@ pub(super) struct Space {
 }
 
 impl Space {
-    pub fn new(now: Mono, id: PathId, round_trip: Duration) -> Self {
+    pub fn new(now: Mono, id: PathId, round_trip: Duration, is_released: bool) -> Self {
         Self {
             id,
             is_open: false,
             is_measured: false,
             duty: Duty::default(),
+            lane: Lane::default(),
             yields: false,
             queued_at: now,
             drained_at: now,
@@ -113,7 +116,7 @@ impl Space {
             retransmit_at: now,
             sent_packets: SentPackets::default(),
             congestion: CongestionController::new(now, round_trip, None),
-            mtu: MtuDiscovery::new(now),
+            mtu: MtuDiscovery::new(now, is_released),
             ping_due: false,
             probes: 0,
             timeouts: 0,
@@ -129,6 +132,11 @@ impl Space {
 
     pub fn takes_data(&self) -> bool {
         self.is_open && (self.duty.takes_streams || self.duty.takes_datagrams)
+    }
+
+    /// Returns what it costs to use the path. Lower is better.
+    pub fn cost(&self) -> (u8, bool) {
+        (self.duty.rank, self.duty.is_metered)
     }
 
     pub fn round_trip(&self) -> Duration {

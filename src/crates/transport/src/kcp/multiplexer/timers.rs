@@ -25,7 +25,10 @@ impl Space {
 
 impl Multiplexer {
     pub fn handle_timeout(&mut self, now: Mono) {
-        self.update_leads();
+        self.datagrams.handle_timeout(now);
+        if !self.spaces.is_single() {
+            self.update_leads();
+        }
         for index in 0..self.spaces.all.len() {
             if let Space { id, is_open: true, .. } = self.spaces.all[index] {
                 self.detect_loss(now, id);
@@ -85,6 +88,6 @@ impl Multiplexer {
         let copy = with_room(space.copies.front().map(|copies| copies.next));
         let lost = space.sent_packets.loss_due(congestion);
         let all = [paced, mtu_probe, copy, space.acks.due(), space.encoder.deadline(), lost, space.probe_timeout_due()];
-        all.into_iter().flatten().min()
+        all.into_iter().chain([space.datagram_timeout()]).flatten().min()
     }
 }

@@ -1,6 +1,6 @@
 //! Holds received datagrams until the caller takes them, and joins those that were split.
 
-use crate::kcp::frame::Fragment;
+use crate::kcp::frame::{Fragment, Frame};
 use arctic_core::model::Mono;
 use std::{collections::VecDeque, time::Duration};
 
@@ -26,19 +26,24 @@ pub(super) struct Inbox {
     /// Where each datagram ends in `bytes`, and whether parity has repaired it.
     ends: Vec<(usize, bool)>,
     parts: VecDeque<Part>,
+    pub dropped: u64,
 }
 
 impl Inbox {
-    pub fn is_full(&self) -> bool {
-        self.bytes.len() >= WAITING_MAX_BYTES || self.ends.len() >= WAITING_MAX
+    pub fn push(&mut self, now: Mono, frame: &Frame<'_>, is_rebuilt: bool) {
+        let is_full = self.bytes.len() >= WAITING_MAX_BYTES || self.ends.len() >= WAITING_MAX;
+        match *frame {
+            Frame::Datagram(_) | Frame::Fragment(_) if is_full => self.dropped += 1,
+            Frame::Datagram(datagram) => {
+                self.bytes.extend_from_slice(datagram);
+                self.ends.push((self.bytes.len(), is_rebuilt));
+            }
+            Frame::Fragment(fragment) => self.push_fragment(now, fragment, is_rebuilt),
+            _ => {}
+        }
     }
 
-    pub fn push(&mut self, datagram: &[u8], is_rebuilt: bool) {
-        self.bytes.extend_from_slice(datagram);
-        self.ends.push((self.bytes.len(), is_rebuilt));
-    }
-
-    pub fn push_fragment(&mut self, now: Mono, fragment: Fragment<'_>, mut is_rebuilt: bool) {
+    fn push_fragment(&mut self, now: Mono, fragment: Fragment<'_>, mut is_rebuilt: bool) {
         while self.parts.pop_front_if(|part| now - part.arrived > PART_AGE_MAX).is_some() {}
         let Fragment { id, index, count, data } = fragment;
         let datagram = (id, count);

@@ -1,0 +1,121 @@
+//! Flows of IP packets from the hub to the site.
+
+use super::{Bond, HUB, SITE};
+use crate::{cubic::Cubic, host::mono};
+use std::{collections::VecDeque, time::Duration};
+
+/// Where a packet has the index of its flow and its own number, after the IPv4 header.
+const FLOW_AT: usize = 20;
+const NUMBER_AT: usize = 21;
+
+/// What happened to one flow during a call of [`Bond::run`].
+#[derive(Debug, Clone, Default)]
+pub struct FlowOutcome {
+    pub arrived: usize,
+    /// The packets that were skipped, and did not arrive later.
+    pub lost: isize,
+    /// The packets that arrived after a later one, without having been repaired.
+    pub reordered: usize,
+    /// The packets with ECN's mark for congestion.
+    pub marked: usize,
+    pub mbps: f64,
+    /// The median and the highest one-way delay.
+    pub delay: Duration,
+    pub delay_max: Duration,
+}
+
+#[derive(Default)]
+pub struct DatagramFlow {
+    bytes: usize,
+    pub is_ecn_capable: bool,
+    /// The number of packets that leave together, as those of a video frame do.
+    pub burst: u64,
+    interval_ns: u64,
+    next_ns: Option<u64>,
+    /// A sender with congestion control, and the time that its acknowledgements take.
+    cubic: Option<(Cubic, u64)>,
+    /// When each acknowledgement arrives, its packet's number, and whether that was marked.
+    acks: VecDeque<(u64, usize, bool)>,
+    acked_to: usize,
+    /// When each packet was sent, and whether it has arrived.
+    sent: Vec<(u64, bool)>,
+    expected: usize,
+    delays: Vec<u64>,
+    outcome: FlowOutcome,
+}
+
+impl DatagramFlow {
+    /// Returns a flow that does not react to loss.
+    pub fn constant(bytes: usize, per_second: u64) -> Self {
+        Self { bytes, burst: 1, interval_ns: 1_000_000_000 / per_second, ..Self::default() }
+    }
+
+    /// Returns a download with CUBIC, as most senders of QUIC run it.
+    pub fn cubic(bytes: usize, rtt: Duration) -> Self {
+        Self { bytes, cubic: Some((Cubic::new(rtt), rtt.as_nanos() as u64 / 2)), ..Self::default() }
+    }
+
+    pub(super) fn due_ns(&self) -> Option<u64> {
+        self.acks.front().map(|(at, ..)| *at).or(self.next_ns)
+    }
+
+    fn packets_due(&mut self, now: u64) -> u64 {
+        let Some((cubic, _)) = &mut self.cubic else {
+            let next = self.next_ns.get_or_insert(now);
+            let packets = (now + 1).saturating_sub(*next).div_ceil(self.interval_ns).next_multiple_of(self.burst);
+            *next += packets * self.interval_ns;
+            return packets;
+        };
+        while let Some((_, number, is_marked)) = self.acks.pop_front_if(|(at, ..)| *at <= now) {
+            if number > self.acked_to || is_marked {
+                cubic.on_loss(now, self.sent[number - 1].0);
+            }
+            cubic.on_ack(now, self.sent[number].0);
+            self.acked_to = self.acked_to.max(number + 1);
+        }
+        (cubic.window as usize).saturating_sub(self.sent.len() - self.acked_to) as u64
+    }
+
+    fn on_packet(&mut self, now: u64, packet: &[u8], is_repaired: bool) {
+        let number = u32::from_be_bytes(*packet[NUMBER_AT..].first_chunk().expect("a packet has a number")) as usize;
+        let ((sent_at, has_arrived), is_marked) = (&mut self.sent[number], packet[1] == 3);
+        assert!(!std::mem::replace(has_arrived, true), "packet {number} arrived twice");
+        assert!(
+            packet[NUMBER_AT + 4..] == vec![number as u8; self.bytes - NUMBER_AT - 4],
+            "packet {number} has changed"
+        );
+        self.delays.push(now - *sent_at);
+        self.outcome.lost += if number < self.expected { -1 } else { (number - self.expected) as isize };
+        self.outcome.reordered += usize::from(number < self.expected && !is_repaired);
+        self.outcome.marked += usize::from(is_marked);
+        self.expected = self.expected.max(number + 1);
+        self.acks.extend(self.cubic.as_ref().map(|(_, delay)| (now + delay, number, is_marked)));
+    }
+
+    pub(super) fn take_outcome(&mut self, time: Duration) -> FlowOutcome {
+        let mut delays = std::mem::take(&mut self.delays);
+        delays.sort();
+        let [delay, delay_max] = [delays.get(delays.len() / 2), delays.last()]
+            .map(|ns| ns.map_or(Duration::MAX, |ns| Duration::from_nanos(*ns)));
+        let mbps = (delays.len() * self.bytes) as f64 * 8e-6 / time.as_secs_f64();
+        FlowOutcome { arrived: delays.len(), mbps, delay, delay_max, ..std::mem::take(&mut self.outcome) }
+    }
+}
+
+impl Bond {
+    pub(super) fn run_flows(&mut self) {
+        let Bond { now, ends, flows, .. } = self;
+        ends[SITE].take_datagrams(|packet, is_repaired| {
+            flows[usize::from(packet[FLOW_AT])].on_packet(*now, packet, is_repaired)
+        });
+        for (index, flow) in (0..).zip(flows) {
+            for _ in 0..flow.packets_due(*now) {
+                let mut packet = vec![flow.sent.len() as u8; flow.bytes];
+                (packet[0], packet[1], packet[FLOW_AT]) = (0x45, 2 * u8::from(flow.is_ecn_capable), index);
+                packet[NUMBER_AT..][..4].copy_from_slice(&(flow.sent.len() as u32).to_be_bytes());
+                flow.sent.push((*now, false));
+                _ = ends[HUB].send_datagram(mono(*now), &packet, index.into(), false);
+            }
+        }
+    }
+}

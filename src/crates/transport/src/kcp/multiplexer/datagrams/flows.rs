@@ -1,0 +1,175 @@
+//! The queues of the datagram flows, each of which CoDel keeps short (RFC 8289 and RFC 8290).
+
+use crate::{iptun::packet::Ecn, kcp::PathId};
+use arctic_core::model::Mono;
+use std::{
+    collections::{BTreeMap, VecDeque},
+    time::Duration,
+};
+
+/// Flows are hashed to 2 to the power of this many queues.
+const QUEUE_BITS: u32 = 10;
+/// The limit on the memory of all waiting packets.
+const QUEUED_MAX_BYTES: usize = 4 << 20;
+/// The number of buffers that are kept for later packets, which covers a batch from the TUN device.
+const SPARE_MAX: usize = 256;
+/// The rate in bytes per second up to which traffic is light. It has room for a voice call and its parity.
+const LIGHT_RATE: u64 = 32_000;
+/// Light traffic may be this far ahead of that rate, and heavy traffic is light again after at most the second time.
+const LIGHT_BURST: Duration = Duration::from_millis(250);
+const HEAVY_MEMORY: Duration = Duration::from_secs(1);
+
+pub(super) type FlowKey = (u16, /* avoids metered paths */ bool);
+
+pub(super) fn key(flow: u64, avoids_metered: bool) -> FlowKey {
+    ((flow.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> (u64::BITS - QUEUE_BITS)) as u16, avoids_metered)
+}
+
+/// A token bucket that tells light traffic from heavy, stored as the time at which it will be full again.
+#[derive(Clone, Copy, Default)]
+pub(super) struct Allowance(Mono);
+
+impl Allowance {
+    pub fn spend(&mut self, now: Mono, bytes: usize) {
+        let time = Duration::from_nanos(bytes as u64 * (1_000_000_000 / LIGHT_RATE));
+        self.0 = (self.0.max(now) + time).min(now + HEAVY_MEMORY);
+    }
+
+    pub fn is_left(self, now: Mono) -> bool {
+        self.0 <= now + LIGHT_BURST
+    }
+}
+
+pub(super) struct Packet {
+    pub bytes: Vec<u8>,
+    pub queued_at: Mono,
+    expires: Mono,
+}
+
+impl Packet {
+    fn memory(&self) -> usize {
+        self.bytes.capacity() + size_of::<Self>()
+    }
+}
+
+/// CoDel signals congestion once packets have waited for more than `target` throughout an `interval`.
+#[derive(Clone, Copy)]
+pub(super) struct Patience {
+    pub target: Duration,
+    pub interval: Duration,
+}
+
+#[derive(Default)]
+pub(super) struct Flow {
+    pub packets: VecDeque<Packet>,
+    pub path: Option<PathId>,
+    pub placed_at: Mono,
+    /// Whether the flow is in one of its path's lists.
+    pub is_listed: bool,
+    pub allowance: Allowance,
+    /// The bytes that the flow has sent in its current turn.
+    pub turn_bytes: usize,
+    /// When CoDel gives its next signal, unless the wait falls below the target before, and how many it has given.
+    next_signal: Option<Mono>,
+    signals: u32,
+}
+
+impl Flow {
+    pub fn is_congested(&self) -> bool {
+        self.signals > 0
+    }
+
+    pub fn forget_congestion(&mut self) {
+        (self.next_signal, self.signals) = (None, 0);
+    }
+
+    /// Drops packets from the head of the queue until one may be sent. Without `patience`, only stale ones are dropped.
+    pub fn prune(&mut self, now: Mono, patience: Option<Patience>, buffers: &mut Buffers) {
+        while self.must_drop(now, patience) {
+            buffers.dropped += 1;
+            self.pop(buffers);
+        }
+    }
+
+    fn must_drop(&mut self, now: Mono, patience: Option<Patience>) -> bool {
+        let is_last = self.packets.len() == 1;
+        let Some(packet) = self.packets.front_mut() else { return false };
+        if now >= packet.expires {
+            return true;
+        }
+        let waited = now - packet.queued_at;
+        let Some(Patience { target, interval }) = patience.filter(|patience| waited > patience.target) else {
+            self.forget_congestion();
+            return false;
+        };
+        if now < *self.next_signal.get_or_insert(now + interval) || is_last {
+            // CoDel alone would take minutes to catch up with a sender that ignores its signals.
+            return self.signals > 1 && waited > 2 * target && !is_last;
+        }
+        self.signals = self.signals.saturating_add(1);
+        self.next_signal = Some(now + interval.div_f64(f64::from(self.signals).sqrt()));
+        Ecn::CongestionExperienced.apply_to(&mut packet.bytes);
+        Ecn::of(&packet.bytes) == Ecn::NotCapable
+    }
+
+    pub fn push(&mut self, now: Mono, expires: Mono, packet: &[u8], buffers: &mut Buffers) {
+        let mut bytes = buffers.spare.pop().unwrap_or_default();
+        packet.clone_into(&mut bytes);
+        let packet = Packet { bytes, queued_at: now, expires };
+        buffers.used_bytes += packet.memory();
+        self.packets.push_back(packet);
+    }
+
+    pub fn pop(&mut self, buffers: &mut Buffers) {
+        let Some(packet) = self.packets.pop_front() else { return };
+        buffers.used_bytes -= packet.memory();
+        if buffers.spare.len() < SPARE_MAX {
+            buffers.spare.push(packet.bytes);
+        }
+    }
+}
+
+#[derive(Default)]
+pub(super) struct Buffers {
+    spare: Vec<Vec<u8>>,
+    used_bytes: usize,
+    pub dropped: u64,
+}
+
+#[derive(Default)]
+pub(super) struct Flows {
+    pub all: BTreeMap<FlowKey, Flow>,
+    pub buffers: Buffers,
+    swept_at: Mono,
+}
+
+impl Flows {
+    /// Makes room for a packet at the cost of the longest queue. Returns false if that is the packet's own.
+    pub fn make_room(&mut self, key: FlowKey) -> bool {
+        while self.buffers.used_bytes >= QUEUED_MAX_BYTES {
+            let longest = self.all.iter_mut().max_by_key(|(_, flow)| flow.packets.len());
+            let Some((_, flow)) = longest.filter(|(longest, _)| **longest != key) else { return false };
+            self.buffers.dropped += 1;
+            flow.pop(&mut self.buffers);
+        }
+        true
+    }
+
+    /// Drops the stale packets that no path has come for, and forgets idle flows. It does so once a second.
+    pub fn sweep(&mut self, now: Mono) {
+        if self.all.is_empty() || now - self.swept_at < HEAVY_MEMORY {
+            return;
+        }
+        self.swept_at = now;
+        self.all.retain(|_, flow| {
+            while flow.packets.front().is_some_and(|packet| now >= packet.expires) {
+                self.buffers.dropped += 1;
+                flow.pop(&mut self.buffers);
+            }
+            flow.is_listed || !flow.packets.is_empty() || now - flow.allowance.0 < HEAVY_MEMORY
+        });
+        if self.all.is_empty() {
+            self.buffers.spare = vec![];
+        }
+    }
+}

@@ -1,0 +1,89 @@
+//! Finds out whether datagrams overload a path.
+//!
+//! A sender of datagrams does not wait for a congestion window to grow, so holding it to one would drop packets that the
+//! path has room for. Datagrams therefore obey the controller only after the path has shown that it is full.
+
+use crate::kcp::{MTU_BYTES, PacketCounts};
+use arctic_core::model::Mono;
+use std::time::Duration;
+
+/// A sample lasts for at least this time and this number of packets.
+const SAMPLE_TIME: Duration = Duration::from_millis(100);
+const SAMPLE_PACKETS: u64 = 12;
+/// The number of samples in a row that must show a full path.
+const FULL_SAMPLES: u32 = 2;
+/// A path is full if all packets of a sample wait for the first time, or if they wait for the second and some are lost.
+const LONG_QUEUE: Duration = Duration::from_millis(60);
+const SHORT_QUEUE: Duration = Duration::from_millis(5);
+const OVERFLOW_LOSS: f64 = 0.02;
+/// A policer has no queue, so this loss is enough by itself.
+const POLICED_LOSS: f64 = 0.25;
+/// How long datagrams obey the controller after the last sign of an overload.
+const LIMITED_FOR: Duration = Duration::from_secs(2);
+/// How long the rate of a full path is remembered.
+const CAPACITY_LIFETIME: Duration = Duration::from_secs(600);
+
+/// The totals of a path at one time.
+#[derive(Clone, Copy, Default)]
+pub(super) struct Totals {
+    pub at: Mono,
+    pub counts: PacketCounts,
+    pub acked_bytes: u64,
+}
+
+#[derive(Default)]
+pub(super) struct Load {
+    start: Totals,
+    /// The shortest and the longest queueing delay of the current sample.
+    delays: Option<(Duration, Duration)>,
+    /// Whether datagrams beyond the allowance for light flows were sent during the current sample.
+    pub is_heavy: bool,
+    full_samples: u32,
+    limited_until: Mono,
+    capacity: Option<(f64, Mono)>,
+    pub packets_per_second: f64,
+}
+
+impl Load {
+    /// Records an acknowledgement whose RTT was `delay` above the minimum.
+    pub fn on_ack(&mut self, totals: Totals, delay: Duration) {
+        let (least, most) = self.delays.map_or((delay, delay), |(least, most)| (least.min(delay), most.max(delay)));
+        self.delays = Some((least, most));
+        let (time, packets) = (totals.at - self.start.at, totals.counts.settled - self.start.counts.settled);
+        if time < SAMPLE_TIME || packets < SAMPLE_PACKETS {
+            return;
+        }
+        let lost = totals.counts.lost.saturating_sub(self.start.counts.lost) as f64;
+        let rate = (totals.acked_bytes - self.start.acked_bytes).max(1) as f64 / time.as_secs_f64();
+        // On a slow path, a large packet takes longer than a small one even without a queue.
+        let queue = least.saturating_sub(Duration::from_secs_f64(MTU_BYTES as f64 / rate));
+        // Jitter delays packets unevenly, whereas a full queue delays them all alike.
+        let overflows = queue > SHORT_QUEUE.max(3 * (most - least)) && lost > OVERFLOW_LOSS * packets as f64;
+        let is_full = overflows || queue > LONG_QUEUE || lost - lost.sqrt() > POLICED_LOSS * packets as f64;
+        self.full_samples = if is_full && self.is_heavy { (self.full_samples + 1).min(FULL_SAMPLES) } else { 0 };
+        if self.full_samples == FULL_SAMPLES {
+            self.capacity = Some((rate, totals.at + CAPACITY_LIFETIME));
+            self.limit(totals.at);
+        }
+        self.packets_per_second = packets as f64 / time.as_secs_f64();
+        (self.start, self.delays, self.is_heavy) = (totals, None, false);
+    }
+
+    pub fn limit(&mut self, now: Mono) {
+        self.limited_until = now + LIMITED_FOR;
+    }
+
+    pub fn is_limited(&self, now: Mono) -> bool {
+        now < self.limited_until
+    }
+
+    /// Returns whether the latest samples have found the path full.
+    pub fn is_overloaded(&self, now: Mono) -> bool {
+        self.full_samples == FULL_SAMPLES && self.is_limited(now)
+    }
+
+    /// Returns the bytes per second that the path delivered when datagrams last filled it.
+    pub fn capacity(&self, now: Mono) -> Option<f64> {
+        self.capacity.filter(|(_, expires)| now < *expires).map(|(rate, _)| rate)
+    }
+}
