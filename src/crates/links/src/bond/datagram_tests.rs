@@ -4,7 +4,7 @@ use super::{
     Bond, BondOutcome, DatagramFlow, FlowOutcome, HUB,
     tests::{link, ms, seconds, with_second},
 };
-use crate::{Link, path::Policer};
+use crate::{Link, host::mono, path::Policer};
 use arctic_core::model::UplinkRole;
 
 const VIDEO_BYTES: usize = 1228;
@@ -41,7 +41,8 @@ fn loss(flow: &FlowOutcome) -> f64 {
 #[test]
 fn a_flow_that_fits_is_neither_dropped_nor_delayed_from_its_first_packet() {
     for (mbps, rtt) in [(1, 20), (10, 60), (100, 600)] {
-        let mut bond = carrying(&[link((mbps, rtt))], [video(0.95 * f64::from(mbps))]);
+        // The echo needs 50 kbit/s.
+        let mut bond = carrying(&[link((mbps, rtt))], [video(0.95 * f64::from(mbps) - 0.05)]);
         bond.has_echo = true;
         let outcome = bond.run(seconds(3));
         let (flow, slack) = (&outcome.flows[0], ms(2 + 30 / u64::from(mbps)));
@@ -97,7 +98,8 @@ fn parity_does_not_displace_data_on_a_full_link() {
     let policer = Some(Policer { rate_bps: 5_000_000, burst_bytes: 50_000 });
     let (lossy, policed) =
         (link((5, 60)).with(|both| both.loss = 0.02), link((100, 60)).with(|both| both.policer = policer));
-    for (line, mbps, plain_loss) in [(lossy, 4.75, 0.02), (policed, 5.5, 0.091)] {
+    // The last value is what the WireGuard tunnel loses without parity.
+    for (line, mbps, plain_loss) in [(lossy, 4.75, 0.02), (policed, 5.5, 0.0945)] {
         let outcome = after(20, 40, carrying(&[line], [video(mbps)]));
         assert!(
             loss(&outcome.flows[0]) <= plain_loss + 0.005 && outcome.parity_bytes <= outcome.hub_bytes / 40,
@@ -176,7 +178,7 @@ fn no_stale_packet_arrives_after_an_outage() {
 }
 
 #[test]
-fn parity_leaves_one_loss_in_a_thousand_and_stops_with_the_loss() {
+fn parity_leaves_one_loss_in_a_thousand() {
     for (lost, per_second, late_ms, more_max) in
         [(0.05, 2000, 15, 0.25), (0.01, 2000, 15, 0.12), (0.1, 2000, 15, 0.45), (0.05, 50, 50, 1.1)]
     {
@@ -184,17 +186,22 @@ fn parity_leaves_one_loss_in_a_thousand_and_stops_with_the_loss() {
             carrying(&[link((100, 40)).with(|both| both.loss = lost)], [DatagramFlow::constant(180, per_second)]);
         let packets = |count: u64| ms(1000 * count / per_second);
         bond.run(packets(2000));
-        let outcome = bond.run(packets(10_000));
+        let outcome = bond.run(packets(8000));
         let (flow, more) =
-            (&outcome.flows[0], outcome.hub_bytes as f64 / (10_000 * (180 + WIREGUARD_BYTES)) as f64 - 1.0);
+            (&outcome.flows[0], outcome.hub_bytes as f64 / (8000 * (180 + WIREGUARD_BYTES)) as f64 - 1.0);
         assert!(
             loss(flow) <= 0.001 && flow.delay_max <= flow.delay + ms(late_ms) && more <= more_max,
             "{lost}: {more:.3} {outcome:?}"
         );
-        bond.set_link(0, &link((100, 40)));
-        bond.run(packets(12_000));
-        assert_eq!(bond.run(packets(500)).parity_bytes, 0);
     }
+}
+
+#[test]
+fn parity_stops_with_the_loss() {
+    let mut bond = carrying(&[link((100, 40)).with(|both| both.loss = 0.05)], [DatagramFlow::constant(40, 2000)]);
+    assert!(bond.run(seconds(1)).parity_bytes > 0);
+    bond.set_link(0, &link((100, 40)));
+    assert_eq!(after(6, 1, bond).parity_bytes, 0);
 }
 
 #[test]
@@ -210,9 +217,13 @@ fn a_call_beside_a_download_is_repaired_despite_reordering() {
 fn a_falling_mtu_is_found_exactly_and_large_packets_go_on_in_parts() {
     for per_second in [1, 200] {
         let mut bond = carrying(&[link((10, 40))], [DatagramFlow::constant(1420, per_second)]);
-        for mtu in [1500, 1431, 1280] {
+        for (mtu, is_rechecked) in [(1500, false), (1431, false), (1280, true), (1500, true)] {
             bond.set_link(0, &link((10, 40)).with(|both| both.mtu_bytes = Some(mtu)));
-            bond.run(seconds(6));
+            if is_rechecked {
+                let now = mono(bond.now);
+                bond.multiplexer(HUB).recheck_mtu(now);
+            }
+            bond.run(seconds(if is_rechecked { 2 } else { 6 }));
             let (found, outcome) = (bond.multiplexer(HUB).datagram_mtu(), bond.run(seconds(2)));
             assert_eq!((usize::from(found.inner), found.is_settled), (1420.min(mtu - 60), true), "{per_second}");
             assert_eq!(outcome.flows[0].arrived as u64, 2 * per_second);

@@ -68,7 +68,9 @@ pub(super) enum Frame<'a> {
     },
     /// A close frame, which tells the peer that the sender has ended the session.
     ConnectionClose,
-    /// An IP packet, which is never retransmitted (RFC 9221). Released peers know neither this nor the next four frames.
+    /// The sender's uplinks, which are exchanged only with released peers. `arctic-compat` reads and writes the content.
+    Uplinks(&'a [u8]),
+    /// An IP packet, which is never retransmitted (RFC 9221). Released peers know neither this nor the next three frames.
     Datagram(&'a [u8]),
     Fragment(Fragment<'a>),
     /// DATAGRAM and FRAGMENT frames that REPAIR frames cover. This and the next frame extend to the end of the packet.
@@ -99,11 +101,14 @@ const CONNECTION_CLOSE: u8 = 6;
 const STREAM: u8 = 8;
 const STREAM_FINISHED: u8 = 9;
 const STREAM_CUT: u8 = 10;
-const DATAGRAM: u8 = 11;
-const FRAGMENT: u8 = 12;
+const UPLINKS: u8 = 11;
+/// A hint from a released peer that a path is silent. It is ignored.
+const SUSPECT: u8 = 12;
 const RECEIVED: u8 = 13;
 const PROTECTED: u8 = 14;
 const REPAIR: u8 = 15;
+const DATAGRAM: u8 = 16;
+const FRAGMENT: u8 = 17;
 /// The largest integer that a kcp frame may contain. The sum of two such integers cannot overflow.
 pub const NUMBER_MAX: u64 = (1 << 62) - 1;
 /// The most ranges of packet numbers in one ACK frame.
@@ -128,6 +133,7 @@ impl Frame<'_> {
     pub fn encode(&self, out: &mut Vec<u8>) {
         match self {
             Frame::Ping => out.push(PING),
+            Frame::Uplinks(content) => out.extend([UPLINKS].iter().chain(*content)),
             Frame::ConnectionClose => out.push(CONNECTION_CLOSE),
             Frame::ResetStream { stream } => put_all(out, RESET_STREAM, &[*stream]),
             Frame::MaxStreamData { stream, max_data } => put_all(out, MAX_STREAM_DATA, &[*stream, *max_data]),
@@ -190,6 +196,8 @@ pub(super) fn decode(mut payload: &[u8]) -> Result<Frames<'_>, FrameError> {
         *input = rest;
         frames.push(match kind {
             PING => Frame::Ping,
+            UPLINKS => Frame::Uplinks(take_uplinks(input)?),
+            SUSPECT => take_bytes(input, 1).map(|_| Frame::Ping)?,
             CONNECTION_CLOSE => Frame::ConnectionClose,
             RESET_STREAM => Frame::ResetStream { stream: take(input)? },
             MAX_STREAM_DATA => Frame::MaxStreamData { stream: take(input)?, max_data: take(input)? },
@@ -266,7 +274,7 @@ fn put_all(out: &mut Vec<u8>, kind: u8, numbers: &[u64]) {
     numbers.iter().for_each(|n| put(out, *n));
 }
 
-fn put(out: &mut Vec<u8>, mut n: u64) {
+pub fn put(out: &mut Vec<u8>, mut n: u64) {
     while n >= 0x80 {
         out.push(n as u8 | 0x80);
         n >>= 7;
@@ -274,7 +282,7 @@ fn put(out: &mut Vec<u8>, mut n: u64) {
     out.push(n as u8);
 }
 
-fn take(input: &mut &[u8]) -> Result<u64, FrameError> {
+pub fn take(input: &mut &[u8]) -> Result<u64, FrameError> {
     let mut n = 0u64;
     for shift in (0..63).step_by(7) {
         let (&byte, rest) = input.split_first().ok_or(FrameError::Short)?;
@@ -285,6 +293,17 @@ fn take(input: &mut &[u8]) -> Result<u64, FrameError> {
         }
     }
     Err(FrameError::Number)
+}
+
+/// Takes `version port:16 count:8 (slot:8 flags:8 [ipv4] [ipv6])*`, in which two flags say which addresses follow.
+fn take_uplinks<'a>(input: &mut &'a [u8]) -> Result<&'a [u8], FrameError> {
+    let all = *input;
+    take(input)?;
+    for _ in 0..take_bytes(input, 3)?[2] {
+        let flags = usize::from(take_bytes(input, 2)?[1]);
+        take_bytes(input, [0, 4, 16, 20][(flags >> 4) & 3])?;
+    }
+    Ok(&all[..all.len() - input.len()])
 }
 
 fn take_counted<'a>(input: &mut &'a [u8]) -> Result<&'a [u8], FrameError> {
@@ -332,7 +351,7 @@ mod tests {
         }
 
         #[test]
-        fn arbitrary_payloads_do_not_panic(bytes: Vec<u8>, kind in 0..17u8) {
+        fn arbitrary_payloads_do_not_panic(bytes: Vec<u8>, kind in 0..19u8) {
             let _ = decode(&[&[kind], &bytes[..]].concat());
         }
     }

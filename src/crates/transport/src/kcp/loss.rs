@@ -18,6 +18,7 @@ pub(super) enum SentFrame {
     Stream(StreamRange),
     ResetStream(StreamId),
     MaxStreamData(StreamId),
+    Uplinks,
 }
 
 /// The retransmittable frames of one packet. Most packets have at most two.

@@ -1,11 +1,11 @@
-//! The `kcp` transport (dataplane.md §2): many streams in one encrypted UDP session, designed for lossy paths.
+//! The packet layer of a session, which is also the `kcp` transport (dataplane.md §2). It is designed for lossy paths.
 //!
-//! The design and terms follow QUIC (RFC 9000 and RFC 9002). Only the source peer of a session opens streams, and the
-//! packet numbers of each path continue across rekeys.
+//! The design and terms follow QUIC (RFC 9000 and RFC 9002). The packet numbers of each path continue across rekeys.
 //!
 //! | module | job |
 //! |---|---|
-//! | `multiplexer` | Builds and processes the packets of one connection. |
+//! | `multiplexer` | Builds and processes the packets of one session, with its streams and datagrams. |
+//! | `limits` | Limits the rate of handshakes. |
 //! | `stream`, `frame` | Ordered byte streams in both directions, and the wire format. |
 //! | `loss`, `reordering`, `congestion`, `mtu` | Loss detection, congestion control and MTU discovery. |
 //! | `fec`, `repair` | Forward error correction. |
@@ -101,7 +101,7 @@ pub const OUTAGE_MAX: Duration = Duration::from_secs(900);
 /// The interval between the keepalives of an idle session. Many NATs forget a UDP flow after 30 s.
 pub const KEEPALIVE: Duration = Duration::from_secs(25);
 /// The interval between keepalives while stream data arrives, and just afterwards.
-const KEEPALIVE_MIN: Duration = Duration::from_secs(1);
+pub const KEEPALIVE_MIN: Duration = Duration::from_secs(1);
 
 /// Returns the size on the wire of a packet with this payload, including the kcp header, the tag, and the UDP and IPv4
 /// headers.

@@ -115,6 +115,7 @@ pub struct Multiplexer {
     /// The streams of which a duplicate has arrived, so that the peer should be told how much has been received.
     received_due: BTreeSet<StreamId>,
     resets_due: VecDeque<StreamId>,
+    uplinks: single_path::UplinkFrames,
     max_data_due: VecDeque<StreamId>,
     spare: Spare,
     budget: Arc<Budget>,
@@ -162,6 +163,7 @@ impl Multiplexer {
             sendable: VecDeque::new(),
             received_due: BTreeSet::new(),
             resets_due: VecDeque::new(),
+            uplinks: Default::default(),
             max_data_due: VecDeque::new(),
             spare: Spare::default(),
             budget,
@@ -469,6 +471,7 @@ impl Multiplexer {
             Frame::Datagram(_) | Frame::Fragment(_) | Frame::Protected { .. } | Frame::Repair(_) => {}
             Frame::Ack(ack) => self.on_ack(now, path, ack),
             Frame::ConnectionClose => self.abort(),
+            Frame::Uplinks(content) => self.uplinks.received = Some(content.to_vec()),
             Frame::Received { stream, offset } => {
                 if let Some(known) = self.streams.get_mut(stream) {
                     known.sending.on_received(*stream, *offset, &mut self.spare);
@@ -572,6 +575,7 @@ impl Multiplexer {
 
     fn retransmit(&mut self, frame: SentFrame) {
         match frame {
+            SentFrame::Uplinks => self.uplinks.is_due = true,
             SentFrame::ResetStream(id) => self.resets_due.push_back(id),
             SentFrame::MaxStreamData(id) => {
                 if let Some(stream) = self.streams.get_mut(&id)

@@ -28,7 +28,7 @@ use crate::{
 };
 use arctic_core::model::Mono;
 use flows::Flows;
-use inbox::Inbox;
+use inbox::{Arrival, Inbox};
 use repair::Repairer;
 use std::time::Duration;
 
@@ -70,6 +70,9 @@ pub(super) struct Datagrams {
     /// The ID of the last datagram that was split.
     last_split: u32,
     inbox: Inbox,
+    pub sent_ecn: u8,
+    /// Whether a router has marked the packet that is being received.
+    is_marked: bool,
     parity_bytes: u64,
 }
 
@@ -122,6 +125,16 @@ impl Multiplexer {
         self.datagrams.inbox.take(each);
     }
 
+    /// Returns the ECN bits for the outer header of the packet that was polled last, which are those of its datagrams.
+    pub fn sent_ecn(&self) -> u8 {
+        self.datagrams.sent_ecn
+    }
+
+    /// Sets whether the next received packet has a congestion mark, which its datagrams inherit (RFC 6040 §4.2).
+    pub fn mark_next(&mut self, is_marked: bool) {
+        self.datagrams.is_marked = is_marked;
+    }
+
     pub fn datagram_mtu(&self) -> DatagramMtu {
         let mtu = self.spaces.narrowest().map(|space| &space.mtu);
         let udp_payload = mtu.map_or(BASE_MTU_BYTES, |mtu| mtu.udp_payload()) as u16;
@@ -148,6 +161,8 @@ impl Multiplexer {
         frames: &[Frame<'_>],
         is_rebuilt: bool,
     ) {
+        let is_marked = std::mem::take(&mut self.datagrams.is_marked);
+        let arrival = |is_repaired| Arrival { is_repaired, is_marked: is_marked && !is_repaired };
         let (space, inbox) = (&mut self.spaces[path], &mut self.datagrams.inbox);
         if !frames.iter().any(Frame::is_for_datagrams) || !space.delivered.is_fresh(number) {
             return;
@@ -157,14 +172,15 @@ impl Multiplexer {
         let repairer = &mut space.lane.repairer;
         for frame in frames {
             let deliver = |frames: &[u8], is_repaired: bool| {
-                frame::decode_padded(frames).for_each(|frame| inbox.push(now, &frame, is_rebuilt || is_repaired));
+                frame::decode_padded(frames)
+                    .for_each(|frame| inbox.push(now, &frame, arrival(is_rebuilt || is_repaired)));
             };
             match *frame {
                 Frame::Protected { number, frames } => {
                     repairer.get_or_insert_with(Repairer::new).on_protected(number, frames, deliver)
                 }
                 Frame::Repair(parity) => repairer.get_or_insert_with(Repairer::new).on_parity(parity, deliver),
-                _ => inbox.push(now, frame, is_rebuilt),
+                _ => inbox.push(now, frame, arrival(is_rebuilt)),
             }
         }
     }

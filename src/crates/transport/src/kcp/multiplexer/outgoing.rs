@@ -86,7 +86,10 @@ impl Multiplexer {
             || self.next_for(space, &self.sendable_first).is_some()
             || self.next_for(space, &self.sendable).is_some()
             || (space.takes_control()
-                && (!self.resets_due.is_empty() || !self.max_data_due.is_empty() || !self.received_due.is_empty()))
+                && (self.uplinks.is_due
+                    || !self.resets_due.is_empty()
+                    || !self.max_data_due.is_empty()
+                    || !self.received_due.is_empty()))
     }
 
     /// Writes the next payload, of at most `PAYLOAD_MAX_BYTES`, to `out` and returns its packet number. Returns `None`
@@ -179,6 +182,10 @@ impl Multiplexer {
         const CONTROL_MAX_BYTES: usize = 24;
         if !self.spaces[path].takes_control() {
             return;
+        }
+        if std::mem::take(&mut self.uplinks.is_due) {
+            Frame::Uplinks(&self.uplinks.own).encode(out);
+            frames.push(SentFrame::Uplinks);
         }
         while out.len() + CONTROL_MAX_BYTES <= self.spaces[path].mtu.source_max() {
             if let Some(stream) = self.resets_due.pop_front() {
@@ -323,7 +330,10 @@ impl Multiplexer {
     pub(super) fn send_datagrams(&mut self, now: Mono, path: PathId, is_ack_eliciting: bool, payload: &[u8]) -> u64 {
         let space = &mut self.spaces[path];
         space.mtu.is_needed |= payload.len() > LARGE_BYTES;
-        if space.encoder.is_open() && payload.len() > space.mtu.source_max() {
+        // Parity is as long as the longest packet of its group, so a datagram stays out of a short message's.
+        if space.encoder.is_open()
+            && (payload.len() > space.mtu.source_max() || space.group_urgency == Urgency::Message)
+        {
             self.close_group(now, path);
         }
         self.send(now, path, is_ack_eliciting.then(SentFrames::new), Urgency::Low, payload)

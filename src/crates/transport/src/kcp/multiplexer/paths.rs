@@ -13,7 +13,7 @@ pub(super) const INITIAL_RTT: Duration = Duration::from_millis(100);
 pub struct PathId(pub u8);
 
 impl PathId {
-    /// The only path to a released peer.
+    /// The path that the handshake with a released peer finds.
     pub const BASE: Self = Self(0);
     pub const MAX: Self = Self(31);
 

@@ -52,6 +52,7 @@ impl Multiplexer {
             self.queue_copy(now);
             self.watch_bottlenecks(now);
         }
+        self.datagrams.sent_ecn = 0;
         let (count, turn) = (self.spaces.all.len(), self.scheduler.turn);
         (turn..turn + count).map(|index| index % count).find_map(|index| {
             let Space { id, is_open: true, .. } = self.spaces.all[index] else { return None };

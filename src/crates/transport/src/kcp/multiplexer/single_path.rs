@@ -1,4 +1,4 @@
-//! What only a multiplexer for a released peer does on its one path: keepalives, challenges to a new address, a fresh start
+//! What only a multiplexer for a released peer does: keepalives, challenges to a new address, a fresh start
 //! after an outage or a move, and closing. These methods need a multiplexer from [`Multiplexer::new`].
 
 use super::{Lifetime, Multiplexer, PathId};
@@ -32,6 +32,13 @@ impl Challenges {
     }
 }
 
+#[derive(Default)]
+pub(super) struct UplinkFrames {
+    pub own: Vec<u8>,
+    pub is_due: bool,
+    pub received: Option<Vec<u8>>,
+}
+
 impl Multiplexer {
     /// Returns when the path has to be tested, unless a packet is already doing that.
     ///
@@ -55,19 +62,44 @@ impl Multiplexer {
     /// Writes the payload of a challenge to `out`, and returns its packet number. Loss detection ignores the packet,
     /// because its loss says nothing about the session's own path.
     pub fn send_challenge(&mut self, now: Mono, out: &mut Vec<u8>) -> u64 {
+        self.send_path_challenge(now, PathId::BASE, out)
+    }
+
+    /// Does [`Self::send_challenge`] on any path.
+    pub fn send_path_challenge(&mut self, now: Mono, path: PathId, out: &mut Vec<u8>) -> u64 {
+        self.add_space(now, path);
         // Parity on the old path must not be able to rebuild the challenge.
-        if self.spaces[PathId::BASE].encoder.is_open() {
-            self.close_group(now, PathId::BASE);
+        if self.spaces[path].encoder.is_open() {
+            self.close_group(now, path);
         }
         out.clear();
-        Frame::Ping.encode(out);
-        let number = self.spaces[PathId::BASE].next_number;
-        self.sent(now, PathId::BASE, None, false, out);
-        if self.spaces[PathId::BASE].challenges.sent.len() == CHALLENGES_MAX {
-            self.spaces[PathId::BASE].challenges.sent.pop_front();
+        // A closed path has no other packet in which to acknowledge the peer's challenge.
+        if !self.spaces[path].is_open {
+            self.put_ack(now, path, out);
         }
-        self.spaces[PathId::BASE].challenges.sent.push_back((number, now));
+        Frame::Ping.encode(out);
+        let number = self.spaces[path].next_number;
+        self.sent(now, path, None, false, out);
+        if self.spaces[path].challenges.sent.len() == CHALLENGES_MAX {
+            self.spaces[path].challenges.sent.pop_front();
+        }
+        self.spaces[path].challenges.sent.push_back((number, now));
         number
+    }
+
+    /// Returns the packet number and the RTT of a challenge that has been acknowledged on a path since the last call.
+    pub fn take_answered_challenge(&mut self, path: PathId) -> Option<(u64, Duration)> {
+        self.spaces.get_mut(path)?.challenges.answered.take()
+    }
+
+    /// Sends an UPLINKS frame with this content of at most 128 bytes until it is acknowledged or replaced.
+    pub fn send_uplinks(&mut self, content: Vec<u8>) {
+        (self.uplinks.own, self.uplinks.is_due) = (content, true);
+    }
+
+    /// Returns the content of the UPLINKS frame that has arrived last.
+    pub fn take_uplinks(&mut self) -> Option<Vec<u8>> {
+        self.uplinks.received.take()
     }
 
     /// Returns the RTT of a challenge, once one has been acknowledged.

@@ -1,6 +1,9 @@
 //! Holds received datagrams until the caller takes them, and joins those that were split.
 
-use crate::kcp::frame::{Fragment, Frame};
+use crate::{
+    iptun::packet::Ecn,
+    kcp::frame::{Fragment, Frame},
+};
 use arctic_core::model::Mono;
 use std::{collections::VecDeque, time::Duration};
 
@@ -11,39 +14,45 @@ const WAITING_MAX: usize = 1 << 16;
 const PARTS_MAX: usize = 256;
 const PART_AGE_MAX: Duration = Duration::from_secs(1);
 
+#[derive(Clone, Copy)]
+pub(super) struct Arrival {
+    pub is_repaired: bool,
+    pub is_marked: bool,
+}
+
 struct Part {
     /// The ID of the datagram, and its number of fragments.
     datagram: (u32, u8),
     index: u8,
     data: Vec<u8>,
     arrived: Mono,
-    is_rebuilt: bool,
+    arrival: Arrival,
 }
 
 #[derive(Default)]
 pub(super) struct Inbox {
     bytes: Vec<u8>,
-    /// Where each datagram ends in `bytes`, and whether parity has repaired it.
-    ends: Vec<(usize, bool)>,
+    /// Where each datagram ends in `bytes`.
+    ends: Vec<(usize, Arrival)>,
     parts: VecDeque<Part>,
     pub dropped: u64,
 }
 
 impl Inbox {
-    pub fn push(&mut self, now: Mono, frame: &Frame<'_>, is_rebuilt: bool) {
+    pub fn push(&mut self, now: Mono, frame: &Frame<'_>, arrival: Arrival) {
         let is_full = self.bytes.len() >= WAITING_MAX_BYTES || self.ends.len() >= WAITING_MAX;
         match *frame {
             Frame::Datagram(_) | Frame::Fragment(_) if is_full => self.dropped += 1,
             Frame::Datagram(datagram) => {
                 self.bytes.extend_from_slice(datagram);
-                self.ends.push((self.bytes.len(), is_rebuilt));
+                self.ends.push((self.bytes.len(), arrival));
             }
-            Frame::Fragment(fragment) => self.push_fragment(now, fragment, is_rebuilt),
+            Frame::Fragment(fragment) => self.push_fragment(now, fragment, arrival),
             _ => {}
         }
     }
 
-    fn push_fragment(&mut self, now: Mono, fragment: Fragment<'_>, mut is_rebuilt: bool) {
+    fn push_fragment(&mut self, now: Mono, fragment: Fragment<'_>, mut arrival: Arrival) {
         while self.parts.pop_front_if(|part| now - part.arrived > PART_AGE_MAX).is_some() {}
         let Fragment { id, index, count, data } = fragment;
         let datagram = (id, count);
@@ -52,20 +61,25 @@ impl Inbox {
             if self.parts.len() == PARTS_MAX {
                 self.parts.pop_front();
             }
-            return self.parts.push_back(Part { datagram, index, data: data.to_vec(), arrived: now, is_rebuilt });
+            return self.parts.push_back(Part { datagram, index, data: data.to_vec(), arrived: now, arrival });
         }
         for part in (0..count).map(find) {
             self.bytes.extend_from_slice(part.map_or(data, |part| &part.data));
-            is_rebuilt |= part.is_some_and(|part| part.is_rebuilt);
+            arrival.is_repaired |= part.is_some_and(|part| part.arrival.is_repaired);
+            arrival.is_marked |= part.is_some_and(|part| part.arrival.is_marked);
         }
-        self.ends.push((self.bytes.len(), is_rebuilt));
+        self.ends.push((self.bytes.len(), arrival));
         self.parts.retain(|part| part.datagram != datagram);
     }
 
     pub fn take(&mut self, mut each: impl FnMut(&mut [u8], bool)) {
         let mut start = 0;
-        for (end, is_rebuilt) in self.ends.drain(..) {
-            each(&mut self.bytes[start..end], is_rebuilt);
+        for (end, arrival) in self.ends.drain(..) {
+            let packet = &mut self.bytes[start..end];
+            if arrival.is_marked {
+                Ecn::CongestionExperienced.apply_to(packet);
+            }
+            each(packet, arrival.is_repaired);
             start = end;
         }
         self.bytes.clear();

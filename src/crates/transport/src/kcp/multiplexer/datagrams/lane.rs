@@ -6,6 +6,7 @@ use super::{
     load::{Load, Totals},
     repair::{self, Protector, Repairer},
 };
+use crate::iptun::packet::Ecn;
 use crate::kcp::{
     MTU_BYTES,
     frame::{DATAGRAM_OVERHEAD_BYTES, FRAGMENT_OVERHEAD_BYTES, Fragment, Frame},
@@ -29,8 +30,8 @@ pub(in crate::kcp::multiplexer) struct Lane {
     /// The flows with waiting packets. The light ones go first, and those of one list take turns.
     pub(super) light: VecDeque<FlowKey>,
     pub(super) heavy: VecDeque<FlowKey>,
-    /// The encoded fragments of the datagram that is being sent.
-    fragments: VecDeque<Vec<u8>>,
+    /// The encoded fragments of the datagram that is being sent, each with its ECN bits.
+    fragments: VecDeque<(Vec<u8>, u8)>,
     /// What the light flows may send together regardless of the controller.
     allowance: Allowance,
     /// How many more bytes datagrams have sent than streams while both were waiting.
@@ -94,17 +95,20 @@ impl Lane {
         out: &mut Vec<u8>,
     ) {
         let (Flows { all, buffers, .. }, is_light) = (&mut datagrams.flows, !self.light.is_empty());
+        let start = out.len();
         while self.fragments.is_empty() {
             let list = if is_light { &mut self.light } else { &mut self.heavy };
             let Some((key, flow)) = list.front().and_then(|key| Some((*key, all.get_mut(key)?))) else { return };
             flow.prune(now, patience, buffers);
             if let Some(packet) = flow.packets.front() {
                 let (bytes, waited) = (DATAGRAM_OVERHEAD_BYTES + packet.bytes.len(), now - packet.queued_at);
-                if out.len() + bytes <= room {
+                let ecn = Ecn::of(&packet.bytes) as u8;
+                if out.len() + bytes <= room && (out.len() == start || ecn == datagrams.sent_ecn) {
+                    datagrams.sent_ecn = ecn;
                     Frame::Datagram(&packet.bytes).encode(out);
                 } else if out.is_empty() {
                     datagrams.last_split = datagrams.last_split.wrapping_add(1);
-                    self.fragments.extend(split(datagrams.last_split, &packet.bytes, room));
+                    self.fragments.extend(split(datagrams.last_split, &packet.bytes, room).map(|frame| (frame, ecn)));
                 } else {
                     return;
                 }
@@ -128,8 +132,9 @@ impl Lane {
                 self.heavy.push_back(key);
             }
         }
-        if out.is_empty() {
-            out.extend(self.fragments.pop_front().unwrap_or_default());
+        if let Some((frame, ecn)) = self.fragments.pop_front_if(|_| out.is_empty()) {
+            out.extend(frame);
+            datagrams.sent_ecn = ecn;
         }
     }
 }
@@ -149,7 +154,7 @@ impl Space {
         let (counts, rtt) = (self.packet_counts(), &self.congestion.rtt);
         let totals = Totals { at: now, counts, acked_bytes: self.sent_packets.acked_bytes };
         self.lane.load.on_ack(totals, rtt.latest().saturating_sub(rtt.min()));
-        self.lane.protector.on_ack(counts);
+        self.lane.protector.on_ack(counts, self.lane.load.is_peak(rtt.smoothed().saturating_sub(rtt.min())));
         if self.lane.is_overloaded(now) {
             self.lane.protector.pause(now);
         }
@@ -166,7 +171,7 @@ impl Space {
     }
 
     fn patience(&self) -> Patience {
-        let rtt = self.congestion.rtt.min();
+        let rtt = self.round_trip();
         Patience { target: (rtt / 2).clamp(TARGET_MIN, TARGET_MAX), interval: (3 * rtt).max(INTERVAL_MIN) }
     }
 }

@@ -38,6 +38,8 @@ pub(super) struct Load {
     delays: Option<(Duration, Duration)>,
     /// Whether datagrams beyond the allowance for light flows were sent during the current sample.
     pub is_heavy: bool,
+    /// The moving average of the samples' queueing delays.
+    usual_delay: Duration,
     full_samples: u32,
     limited_until: Mono,
     capacity: Option<(f64, Mono)>,
@@ -65,8 +67,14 @@ impl Load {
             self.capacity = Some((rate, totals.at + CAPACITY_LIFETIME));
             self.limit(totals.at);
         }
+        self.usual_delay = (7 * self.usual_delay + (least + most) / 2) / 8;
         self.packets_per_second = packets as f64 / time.as_secs_f64();
         (self.start, self.delays, self.is_heavy) = (totals, None, false);
+    }
+
+    /// Returns whether a queueing delay is so far above the usual one that an overflow explains the losses beside it.
+    pub fn is_peak(&self, delay: Duration) -> bool {
+        delay > self.usual_delay * 9 / 8 + SHORT_QUEUE / 2
     }
 
     pub fn limit(&mut self, now: Mono) {

@@ -60,12 +60,13 @@ pub(super) struct Protector {
 }
 
 impl Protector {
-    pub fn on_ack(&mut self, counts: PacketCounts) {
+    /// Updates the loss rate. The packets that met a peak of the queue do not count, because parity cannot help them.
+    pub fn on_ack(&mut self, counts: PacketCounts, is_peak: bool) {
         let Self { older, latest, .. } = self;
         let before = std::mem::replace(&mut self.counted, counts);
         let (packets, lost) = ((counts.settled - before.settled) as f64, counts.lost as f64 - before.lost as f64);
         // A gap that parity could not span is an outage, which says nothing about the usual loss.
-        if lost <= COVERAGE as f64 {
+        if lost <= COVERAGE as f64 && !is_peak {
             *latest = (latest.0 + packets, latest.1 + lost);
         }
         let rate = |(packets, lost): (f64, f64)| if lost < CLEAN_BELOW { 0.0 } else { lost / packets };

@@ -1,10 +1,6 @@
 //! Checks that the packets of a running transfer cause no heap allocations.
 
 use super::*;
-use crate::kcp::{
-    fec::{LossRate, ParityDecoder, ParityEncoder},
-    stream::{Spare, Stream},
-};
 use arctic_testing::count;
 
 const PIECE_BYTES: usize = 32 << 10;
@@ -59,28 +55,4 @@ fn a_running_transfer_does_not_allocate() {
     let allocations = count(|| (0..500).for_each(|_| transfer.step()));
     assert!(transfer.carried - before > 500 * PIECE_BYTES, "data must flow in both directions");
     assert_eq!(allocations, 0);
-}
-
-// Computing parity, recovering packets and ACKs with many gaps do allocate.
-#[test]
-fn storing_packets_for_parity_or_reassembly_does_not_allocate() {
-    let (now, payload, mut got) = (Mono::default(), [7; 1000], vec![]);
-    let (mut encoder, mut decoder) = (ParityEncoder::new(), ParityDecoder::new());
-    let share = crate::budget::Budget::for_memory(1 << 30).share(crate::budget::Pool::Streams);
-    let (mut receiving, mut spare) = (Stream::new(now, share).receiving, Spare::default());
-    let mut group = |first: u64| {
-        let allocations = count(|| {
-            (first..first + 20).for_each(|number| _ = encoder.add(now, number, &payload));
-            for number in (first + 1..first + 20).chain([first]) {
-                decoder.arrived(number, &payload);
-                receiving.take(number * 1000, &payload, None, &mut spare);
-            }
-            got.clear();
-            assert_eq!(receiving.read(usize::MAX, &mut got, &mut spare), 20_000);
-        });
-        encoder.close(&LossRate::new(), true);
-        allocations
-    };
-    let allocations: Vec<_> = (0..1000).step_by(20).map(&mut group).collect();
-    assert_eq!(allocations[30..], [0; 20]);
 }

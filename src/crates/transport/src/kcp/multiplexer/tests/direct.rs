@@ -34,6 +34,9 @@ impl Pair {
             self.now = self.now + Duration::from_micros(500);
             self.ends[from].handle_timeout(self.now);
             while let Some((path, number)) = self.ends[from].poll_packet(self.now, &mut self.payload) {
+                // A router marks every packet that is ECN-capable.
+                let is_capable = self.ends[from].sent_ecn() != 0;
+                self.ends[1 - from].mark_next(is_capable);
                 self.ends[1 - from].receive(self.now, path, number, &self.payload).unwrap();
             }
         }
@@ -54,16 +57,19 @@ impl Pair {
 #[test]
 fn streams_of_both_ends_and_datagrams_of_any_size_wait_for_the_first_path() {
     let mut pair = Pair::new();
-    let packets: Vec<_> =
-        [0, 1, 9000, 65_535].into_iter().chain(1150..1500).map(|size| pattern(size, size as u64)).collect();
+    let packets: Vec<_> = [0, 1, 9000, 65_535]
+        .into_iter()
+        .chain(1150..1500)
+        .map(|size| (0..size).map(|n| n as u8).collect::<Vec<_>>())
+        .collect();
     packets.iter().for_each(|packet| pair.send(packet, 1).unwrap());
     let streams = pair.ends.each_mut().map(|end| end.open(pair.now).unwrap());
     (0..2).for_each(|side| _ = pair.ends[side].write(streams[side], b"hello"));
     pair.run(1500);
     pair.open(PATH, DUTY);
     assert!(pair.arrivals() == packets);
-    for side in 0..2 {
-        assert_eq!(pair.ends[1 - side].poll_event(), Some(StreamEvent::Opened(streams[side])));
+    for (side, stream) in streams.into_iter().enumerate() {
+        assert_eq!(pair.ends[1 - side].poll_event(), Some(StreamEvent::Opened(stream)));
     }
 }
 
@@ -105,4 +111,14 @@ fn a_running_flow_of_datagrams_does_not_allocate() {
     (0..500).for_each(&mut step);
     assert_eq!(arctic_testing::count(|| (0..500).for_each(&mut step)), 0);
     assert_eq!(arrived, 20_000);
+}
+
+#[test]
+fn a_congestion_mark_reaches_the_datagrams_that_are_ecn_capable() {
+    let mut pair = Pair::new();
+    pair.open(PATH, DUTY);
+    for (ecn, size) in [(2, 40), (0, 40), (1, 3000), (0, 3000), (2, 2)] {
+        pair.send(&[vec![0x45, ecn], vec![0; size - 2]].concat(), 1).unwrap();
+    }
+    assert_eq!(pair.arrivals().iter().map(|packet| packet[1]).collect::<Vec<_>>(), [3, 0, 3, 0, 3]);
 }
