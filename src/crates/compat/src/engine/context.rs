@@ -11,14 +11,7 @@ use arctic_core::{
 use arctic_host::env::{BoxFuture, Detours, EgressWatch, UsageMeter};
 use arctic_linux::{datagram::Datagrams, egress, sockets};
 use arctic_transport::{iptun::TunnelRefusal, noise::StaticKey};
-use std::{
-    collections::BTreeSet,
-    fmt,
-    future::pending,
-    io,
-    net::IpAddr,
-    sync::{Arc, atomic::AtomicBool},
-};
+use std::{collections::BTreeSet, fmt, future::pending, io, net::IpAddr, sync::Arc};
 use tokio::{sync::watch, task::JoinSet};
 
 /// The most datagrams that are sent in one system call (GSO).
@@ -78,8 +71,6 @@ pub(super) struct Context {
     pub forwarding: watch::Receiver<Arc<Forwarding>>,
     pub detours: Arc<dyn Detours>,
     pub egress: EgressWatch,
-    /// Whether the preferred uplink, by which released peers are reached, is metered.
-    pub prefers_metered: AtomicBool,
     pub usage: Arc<UsageMeter>,
     pub data_plane: Arc<dyn DataPlane>,
     pub lifecycle: Lifecycle,

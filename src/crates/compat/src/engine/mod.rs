@@ -13,7 +13,7 @@ pub use context::{DataPlane, Packet, Refused};
 pub use kcp::{Interest, OpenError, Retired, Stream, StreamView, UdpPath, greet};
 
 use arctic_core::{
-    model::{DataPorts, HostUplinks, PeerId, Rng, Way},
+    model::{DataPorts, HostUplinks, PeerId, Rng, SessionReport, Way},
     routing::Forwarding,
 };
 use arctic_host::env::{BoxStream, Echo, EchoError, EngineSetup, TunnelLoss, TunnelMtu};
@@ -26,7 +26,7 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     io,
     net::SocketAddr,
-    sync::{Arc, atomic::Ordering::Relaxed},
+    sync::Arc,
     time::Duration,
 };
 use tokio::sync::watch;
@@ -68,16 +68,15 @@ impl Bound {
             forwarding: setup.forwarding.clone(),
             detours: engine.detours.clone(),
             egress: engine.detours.egress(),
-            prefers_metered: false.into(),
             usage: engine.usage.clone(),
             data_plane: setup.data_plane.clone(),
             lifecycle: Lifecycle::new(),
         });
         let (traversal, mut rng) = (Traversal::start(context.clone()), Rng::from_seed(setup.seed));
-        let kcp = Arc::new(Kcp::new(engine, &setup, rng.fork(), traversal.clone()));
+        let kcp = Arc::new(Kcp::new(engine, &setup, rng.fork(), traversal));
         self.retired.into_iter().for_each(|process| kcp.forward(process));
         kcp.start(self.socket);
-        Released { context, kcp, tunnel: Tunnel::start(traversal, engine.parity, rng) }
+        Released { context, tunnel: Tunnel::start(kcp.clone(), engine.parity, rng), kcp }
     }
 }
 
@@ -107,10 +106,17 @@ impl Released {
     }
 
     pub fn set_uplinks(&self, host: &HostUplinks) {
-        let is_metered = host.uplinks.iter().any(|(_, uplink)| uplink.is_preferred && uplink.is_metered);
-        if self.context.prefers_metered.swap(is_metered, Relaxed) != is_metered {
-            self.kcp.wake();
-        }
+        self.kcp.set_uplinks(host.uplinks.iter().map(|(_, uplink)| uplink.clone()).collect());
+    }
+
+    /// Describes the paths through this host's named uplinks, for each released peer that can bond them.
+    pub fn reports(&self) -> BTreeMap<PeerId, SessionReport> {
+        self.kcp.reports()
+    }
+
+    /// Tests the uplinks that lead to a peer, on behalf of traffic outside `kcp`.
+    pub fn watch(&self, peer: PeerId) {
+        self.kcp.probe_uplinks(peer);
     }
 
     // ---- streams
@@ -154,7 +160,7 @@ impl Released {
     // ---- IP packets
 
     pub fn send_packet(&self, peer: PeerId, packet: &[u8], avoids_metered: bool) -> Result<(), TunnelRefusal> {
-        if avoids_metered && self.context.prefers_metered.load(Relaxed) {
+        if avoids_metered && self.context.key_of(peer).is_some_and(|key| self.kcp.prefers_metered(&key)) {
             return Err(TunnelRefusal::Metered);
         }
         self.tunnel.send(peer, packet)

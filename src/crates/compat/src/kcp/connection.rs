@@ -2,13 +2,15 @@
 
 use super::{
     REJECT_AFTER, REKEY_AFTER, UNANSWERED,
+    bond::Bond,
     dialler::{Dialler, Purpose},
     handshake::SessionId,
+    routes::Routes,
 };
 use arctic_core::model::{Mono, PeerId};
 use arctic_transport::{
     Instance, Role,
-    kcp::{Multiplexer, OUTAGE_MAX, PathId, SavedRate},
+    kcp::{OUTAGE_MAX, PathId, SavedRate},
     noise::{Keys, StaticKey},
 };
 use std::{
@@ -58,12 +60,13 @@ pub enum State {
 
 /// The state that a connection has after a successful handshake.
 pub struct Secured {
-    pub session: Multiplexer,
+    pub session: Bond,
     /// The keys, or `None` once they have expired. The session then stands still until the next handshake.
     pub(super) keys: Option<KeyPhases>,
     /// The addresses of the base path.
     pub path: NetworkPath,
     candidate: Option<Candidate>,
+    pub(super) routes: Routes,
     /// The target peer's process, if this is the source peer and the handshake named it.
     pub(super) instance: Option<Instance>,
 }
@@ -77,8 +80,15 @@ struct Candidate {
 }
 
 impl Secured {
-    pub(super) fn new(session: Multiplexer, keys: KeyPhase, path: NetworkPath) -> Self {
-        Self { session, keys: Some(KeyPhases::new(keys)), path, candidate: None, instance: None }
+    pub(super) fn new(session: Bond, keys: KeyPhase, path: NetworkPath) -> Self {
+        Self {
+            session,
+            keys: Some(KeyPhases::new(keys)),
+            path,
+            candidate: None,
+            routes: Routes::default(),
+            instance: None,
+        }
     }
 
     /// Returns whether the session can go on with a process that does not know it. If no packet ever arrived, the peer
@@ -140,16 +150,32 @@ impl Secured {
         (candidate.challenges_left > 0).then_some(candidate.next_challenge)
     }
 
-    /// Writes the next payload to `out`, and returns its packet number and its addresses.
-    pub(super) fn poll_payload(&mut self, now: Mono, out: &mut Vec<u8>) -> Option<(u64, NetworkPath)> {
+    /// Returns the addresses of the quickest path, if that is one between uplinks.
+    pub fn bonded_path(&self) -> Option<NetworkPath> {
+        self.routes.current(self.session.quickest_path()?)
+    }
+
+    /// Writes the next payload to `out`, and returns its path, its packet number and its addresses. `listed` are the
+    /// addresses that the peer has published.
+    pub(super) fn poll_payload(
+        &mut self,
+        now: Mono,
+        listed: &[SocketAddr],
+        out: &mut Vec<u8>,
+    ) -> Option<(PathId, u64, NetworkPath)> {
         if self.challenge_due().is_some_and(|due| due <= now)
             && let Some(candidate) = &mut self.candidate
         {
             candidate.challenges_left -= 1;
             candidate.next_challenge = now + self.session.probe_timeout();
-            return Some((self.session.send_challenge(now, out), candidate.path));
+            return Some((PathId::BASE, self.session.send_challenge(now, out), candidate.path));
         }
-        Some((self.session.poll_packet(now, out)?.1, self.path))
+        let known = std::iter::once(self.path.remote).chain(listed.iter().copied());
+        if let Some(challenge) = self.routes.poll_challenge(now, &mut self.session, known, out) {
+            return Some(challenge);
+        }
+        let (id, number) = self.session.poll_packet(now, out)?;
+        Some((id, number, self.routes.current(id).unwrap_or(self.path)))
     }
 
     fn is_silent(&self, now: Mono) -> bool {
@@ -159,7 +185,7 @@ impl Secured {
     fn poll_timeout(&self) -> Option<Mono> {
         let Some(keys) = &self.keys else { return Some(self.session.last_heard + OUTAGE_MAX) };
         let all = [self.session.poll_timeout(), self.challenge_due(), Some(keys.current.since + REJECT_AFTER)];
-        all.into_iter().flatten().min()
+        all.into_iter().chain([self.routes.poll_timeout(&self.session)]).flatten().min()
     }
 }
 

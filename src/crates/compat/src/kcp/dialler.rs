@@ -104,6 +104,15 @@ impl Dialler {
         self.began
     }
 
+    pub fn addresses(&self) -> &[SocketAddr] {
+        &self.addresses
+    }
+
+    /// Makes the next handshakes try a path that is known to work, instead of that of the last handshake.
+    pub fn prefer(&mut self, path: NetworkPath) {
+        self.current = Some(Route { path, is_bridge: false });
+    }
+
     pub fn has_bridge(&self) -> bool {
         self.bridge.is_some()
     }

@@ -3,22 +3,26 @@
 mod handshakes;
 mod succession;
 mod tunnel_port;
+mod uplinks;
 mod usage;
 
 pub use tunnel_port::switch_tag;
 
 use super::{
     EPHEMERALS_MAX, KnownPaths, REJECT_AFTER, UNNEEDED_AGE,
+    bond::Bond,
     connection::{Connection, NetworkPath, Secured, State},
     dialler::{Dialler, Purpose},
     handshake::{self, Identity, SessionId},
     header::{self, Header},
+    routes::Routes,
 };
+use arctic_core::model::Uplink;
 use arctic_core::model::{Mono, PeerId, Rng};
 use arctic_transport::{
     Instance, Role,
     budget::Budget,
-    kcp::{Duty, HandshakeLimits, MTU_BYTES, Multiplexer, PathId, StreamEvent, Violation},
+    kcp::{HandshakeLimits, MTU_BYTES, PathId, StreamEvent, Violation},
     noise::StaticKey,
     recent::Recent,
 };
@@ -58,6 +62,8 @@ pub enum Reject {
     Elsewhere,
     #[error("packet is a duplicate or too old")]
     Replay,
+    #[error("packet did not arrive on the uplink that its path names")]
+    Uplink,
     #[error("packet failed authentication")]
     Seal,
     #[error("peer violated the kcp protocol: {0}")]
@@ -84,7 +90,7 @@ pub struct Endpoint {
     tunnel_ports: BTreeMap<StaticKey, Vec<SocketAddr>>,
     connections: BTreeMap<Handle, Connection>,
     /// Ended kcp sessions, which are kept until the code that uses their streams has released them.
-    lost: BTreeMap<Handle, Multiplexer>,
+    lost: BTreeMap<Handle, Bond>,
     /// The saved bandwidth estimate for each peer, from which a new kcp session starts instead of probing from scratch.
     known_paths: KnownPaths,
     next_handle: Handle,
@@ -119,6 +125,8 @@ pub struct Endpoint {
     /// The memory budget for the receive windows of new sessions.
     budget: Arc<Budget>,
     usage: usage::Counts,
+    /// This host's kcp port and its uplinks.
+    uplinks: (u16, Vec<Uplink>),
 }
 
 impl Endpoint {
@@ -130,7 +138,8 @@ impl Endpoint {
         known_paths: KnownPaths,
         budget: Arc<Budget>,
     ) -> Self {
-        let identity = Identity::new(secret, aes);
+        let mut identity = Identity::new(secret, aes);
+        identity.multipath = true;
         Self {
             identity,
             rng,
@@ -159,6 +168,7 @@ impl Endpoint {
             handshakes: 0,
             budget,
             usage: usage::Counts::default(),
+            uplinks: (0, vec![]),
         }
     }
 
@@ -224,14 +234,6 @@ impl Endpoint {
         self.outbound_mut(key).for_each(|connection| connection.dialler.is_urgent = true);
     }
 
-    /// Tells each session whether the path to its peer's address is metered.
-    pub fn set_metered(&mut self, is_metered: impl Fn(IpAddr) -> bool) {
-        for Secured { session, path, .. } in self.connections.values_mut().filter_map(Connection::secured_mut) {
-            let is_metered = is_metered(path.remote.ip());
-            session.set_duty(PathId::BASE, Duty { is_metered, takes_streams: true, ..Duty::default() });
-        }
-    }
-
     pub fn has_connections(&self) -> bool {
         !self.connections.is_empty()
     }
@@ -288,7 +290,7 @@ impl Endpoint {
     }
 
     /// Returns the kcp session with the given handle, which gives access to its streams.
-    pub fn session(&mut self, handle: Handle) -> Option<&mut Multiplexer> {
+    pub fn session(&mut self, handle: Handle) -> Option<&mut Bond> {
         match self.connections.get_mut(&handle) {
             Some(connection) => connection.secured_mut().map(|secured| &mut secured.session),
             None => self.lost.get_mut(&handle),
@@ -307,7 +309,7 @@ impl Endpoint {
     /// Returns the lowest minimum RTT among the sessions that have streams.
     pub fn shortest_round_trip(&self) -> Option<Duration> {
         let sessions = self.connections.values().filter_map(Connection::secured).map(|secured| &secured.session);
-        sessions.filter(|session| session.stream_count() > 0).map(Multiplexer::shortest_round_trip).min()
+        sessions.filter(|session| session.stream_count() > 0).map(|session| session.shortest_round_trip()).min()
     }
 
     pub fn poll_event(&mut self) -> Option<Event> {
@@ -416,18 +418,24 @@ impl Endpoint {
         let Secured { session, keys, .. } = secured;
         let phase = keys.as_ref().and_then(|keys| keys.find(header.index));
         let phase = phase.filter(|phase| now - phase.since < REJECT_AFTER).ok_or(Reject::Index)?;
-        let largest = session.largest_received(PathId::BASE);
+        if !Routes::admits(session, header.path, path) {
+            return Err(Reject::Uplink);
+        }
+        let largest = session.largest_received(header.path);
         let number = header.number(largest);
-        if !session.is_fresh(PathId::BASE, number) {
+        if !session.is_fresh(header.path, number) {
             return Err(Reject::Replay);
         }
-        phase.keys.open(number, sealed, &mut self.payload).ok_or(Reject::Seal)?;
+        phase.keys.open(header.path.nonce(number), sealed, &mut self.payload).ok_or(Reject::Seal)?;
         self.usage.of(peer).count_received(path.remote, header.bytes() + sealed.len());
         let is_newest = largest.is_none_or(|largest| number > largest);
-        session.receive(now, PathId::BASE, number, &self.payload)?;
+        session.receive(now, header.path, number, &self.payload)?;
         // A packet from another address moves no session by itself. The target peer first sends a challenge there, and
         // the source peer an initiation.
         match role {
+            _ if header.path != PathId::BASE => {
+                secured.routes.on_packet(now, &mut secured.session, header.path, path, is_newest)
+            }
             Role::Exit if is_newest => secured.on_newest_packet(now, path),
             Role::Source if is_newest && path.remote != secured.path.remote => dialler.on_packet_from(path),
             _ => {}
@@ -448,7 +456,7 @@ impl Endpoint {
         Ok(())
     }
 
-    fn collect(handle: Handle, session: &mut Multiplexer, events: &mut VecDeque<Event>) {
+    fn collect(handle: Handle, session: &mut Bond, events: &mut VecDeque<Event>) {
         while let Some(event) = session.poll_event() {
             // Every packet of a batch raises the same event, so skip duplicates.
             if events.back() != Some(&Event::Stream(handle, event)) {
@@ -532,20 +540,20 @@ impl Endpoint {
         if let Some(path) = self.poll_initiation(now, handle, out) {
             return Some(path);
         }
-        let Connection { state, .. } = self.connections.get_mut(&handle)?;
+        let Connection { dialler, state, .. } = self.connections.get_mut(&handle)?;
         let (State::Established(secured) | State::Closing(secured)) = state else { return None };
         secured.keys.as_ref().filter(|keys| !keys.are_expired(now))?;
-        let packet = secured.poll_payload(now, &mut self.payload);
+        let packet = secured.poll_payload(now, dialler.addresses(), &mut self.payload);
         Self::collect(handle, &mut secured.session, &mut self.events);
-        let Some((number, path)) = packet else {
+        let Some((id, number, path)) = packet else {
             if secured.session.is_over() {
                 self.remove(handle);
             }
             return None;
         };
         let phase = &secured.keys.as_ref()?.current;
-        header::write(phase.remote_index, number, self.payload.len(), out);
-        phase.keys.seal(number, &self.payload, out);
+        header::write(phase.remote_index, id, number, self.payload.len(), out);
+        phase.keys.seal(id.nonce(number), &self.payload, out);
         Some(path)
     }
 }

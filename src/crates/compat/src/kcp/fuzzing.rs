@@ -5,7 +5,10 @@ use super::{
     header,
 };
 use arctic_core::model::{Rng, SigningKey};
-use arctic_transport::noise::{Keys, StaticKey};
+use arctic_transport::{
+    kcp::PathId,
+    noise::{Keys, StaticKey},
+};
 use snow::HandshakeState;
 
 /// The space for the keys and tags that Noise adds to a payload.
@@ -62,7 +65,7 @@ impl Peer {
     /// Builds a packet with this payload, encrypted with the keys of the last handshake.
     pub fn packet(&self, number: u64, payload: &[u8]) -> Option<Vec<u8>> {
         let ((index, keys), mut packet) = (self.keys.as_ref()?, vec![]);
-        header::write(*index, number, payload.len(), &mut packet);
+        header::write(*index, PathId::BASE, number, payload.len(), &mut packet);
         keys.seal(number, payload, &mut packet);
         Some(packet)
     }

@@ -50,6 +50,8 @@ const LONG_GROUPS: u8 = 16;
 const KEEP_PREVIOUS: u8 = 8;
 /// A flag of both kcp handshake messages: the sender has parity turned off, and asks the receiver to send none either.
 const NO_PARITY: u8 = 32;
+/// A flag of both kcp handshake messages: the sender supports a path for each pair of uplinks.
+const MULTIPATH: u8 = 64;
 /// A flag of a kcp handshake initiation: the responder may append its instance to the flags of its response.
 const WANTS_INSTANCE: u8 = 128;
 
@@ -68,6 +70,8 @@ pub(super) struct Identity {
     aes: bool,
     /// Whether this peer sends and wants parity.
     pub parity: bool,
+    /// Whether this peer announces that it supports several paths.
+    pub multipath: bool,
     /// This process's instance. Without one, the handshakes are those of version 0.2.0.
     pub instance: Option<Instance>,
 }
@@ -84,6 +88,7 @@ pub(super) struct Hello {
     pub keeps_both: bool,
     pub long_groups: bool,
     pub no_parity: bool,
+    pub multipath: bool,
 }
 
 /// The decrypted flags of a handshake response.
@@ -94,6 +99,7 @@ pub struct Found {
     pub keeps_both: bool,
     pub long_groups: bool,
     pub no_parity: bool,
+    pub multipath: bool,
     pub instance: Option<Instance>,
 }
 
@@ -107,12 +113,12 @@ pub(super) struct Answered {
 impl Identity {
     pub fn new(secret: StaticSecret, aes: bool) -> Self {
         let public = PublicKey::from(&secret).to_bytes();
-        Self { secret, public, aes, parity: true, instance: None }
+        Self { secret, public, aes, parity: true, multipath: false, instance: None }
     }
 
     /// Returns the flags that both handshake messages have.
     fn common_flags(&self) -> u8 {
-        KEEPS_BOTH | LONG_GROUPS | if self.parity { 0 } else { NO_PARITY }
+        KEEPS_BOTH | LONG_GROUPS | if self.parity { 0 } else { NO_PARITY } | if self.multipath { MULTIPATH } else { 0 }
     }
 
     pub(super) fn builder(&self, rng: &mut Rng) -> Builder<'_> {
@@ -169,7 +175,8 @@ impl Identity {
         let aes = self.aes && flags & AES != 0;
         let [keep_previous, keeps_both, long_groups, no_parity] =
             [KEEP_PREVIOUS, KEEPS_BOTH, LONG_GROUPS, NO_PARITY].map(|flag| flags & flag != 0);
-        let hello = Hello { session, keep_previous, keeps_both, long_groups, no_parity };
+        let hello =
+            Hello { session, keep_previous, keeps_both, long_groups, no_parity, multipath: flags & MULTIPATH != 0 };
         let peer = StaticKey::try_from(state.get_remote_static()?).ok()?;
         let (index, known) = answer(&peer, &hello)?;
         let mut out = vec![RESPONSE, 0, 0, 0];
@@ -196,7 +203,7 @@ impl Initiated {
         self.aes = flags & AES != 0;
         let [known, keeps_both, long_groups, no_parity] =
             [KNOWN, KEEPS_BOTH, LONG_GROUPS, NO_PARITY].map(|flag| flags & flag != 0);
-        let found = Found { known, keeps_both, long_groups, no_parity, instance };
+        let found = Found { known, keeps_both, long_groups, no_parity, multipath: flags & MULTIPATH != 0, instance };
         (self.offers_aes || !self.aes).then_some(found)
     }
 
@@ -246,7 +253,14 @@ mod tests {
         assert_eq!((answered.peer, second.len()), (a.public, RESPONSE_BYTES));
         assert_eq!(
             answered.hello,
-            Hello { session: [9; 16], keep_previous: true, keeps_both: true, long_groups: true, no_parity: false }
+            Hello {
+                session: [9; 16],
+                keep_previous: true,
+                keeps_both: true,
+                long_groups: true,
+                no_parity: false,
+                multipath: false
+            }
         );
         assert!(a.is_for_us(&second));
         let mut forged = second.clone();
@@ -254,7 +268,14 @@ mod tests {
         assert_eq!(initiated.finish(&forged), None, "a forged response changes nothing");
         assert_eq!(
             initiated.finish(&second),
-            Some(Found { known: true, keeps_both: true, long_groups: true, no_parity: false, instance: None })
+            Some(Found {
+                known: true,
+                keeps_both: true,
+                long_groups: true,
+                no_parity: false,
+                multipath: false,
+                instance: None
+            })
         );
         let keys = initiated.into_keys().unwrap();
         assert_eq!([&keys, &answered.keys].map(Keys::is_aes), [aes; 2]);

@@ -1,10 +1,11 @@
-//! The `kcp` transport as released peers speak it: one session for each direction, on one path. The packets inside are
+//! The `kcp` transport as released peers speak it: one session for each direction. The packets inside are
 //! those of [`arctic_transport::kcp`].
 //!
 //! | module | job |
 //! |---|---|
 //! | `endpoint`, `connection` | All connections on one socket: key phases, paths and trust. |
 //! | `handshake`, `header` | The wire format. |
+//! | `bond`, `routes`, `announcement` | The paths between uplinks: which are used, their addresses and their numbers. |
 //! | `dialler` | When and where the source peer sends handshakes, in order to rekey or to find a path. |
 //! | `endpoint::succession` | Sessions that drain during a reload, or after their peer has been upgraded. |
 //!
@@ -21,6 +22,8 @@
 //! 4. Sleep until [`poll_timeout`](endpoint::Endpoint::poll_timeout), or until a datagram arrives or a stream is read,
 //!    written, opened or ended. Any of these can change the results of the polls.
 
+mod announcement;
+pub mod bond;
 pub mod connection;
 mod dialler;
 pub mod endpoint;
@@ -28,6 +31,7 @@ pub mod endpoint;
 pub mod fuzzing;
 pub mod handshake;
 mod header;
+mod routes;
 #[cfg(test)]
 mod tests;
 

@@ -7,6 +7,7 @@ use super::{
     shared::Shared,
     socket::Socket,
     stream::Stream,
+    uplinks::Preferences,
 };
 use crate::{
     engine::{
@@ -21,11 +22,7 @@ use crate::{
 };
 use arctic_core::model::Mono;
 use arctic_transport::Way;
-use std::{
-    net::SocketAddr,
-    pin::pin,
-    sync::{Arc, atomic::Ordering::Relaxed},
-};
+use std::{net::SocketAddr, pin::pin, sync::Arc};
 use tokio::{task::yield_now, time::sleep_until};
 
 /// The most kcp datagrams that are sent before the UDP socket is read again.
@@ -40,8 +37,7 @@ pub(super) struct Driver {
     pub socket: Socket,
     pub relayed: Relayed<(NetworkPath, Vec<u8>)>,
     pub context: Arc<Context>,
-    /// Whether the sessions were last told that the preferred uplink is metered.
-    pub is_metered: bool,
+    pub preferences: Preferences,
 }
 
 struct Iteration {
@@ -115,7 +111,6 @@ impl Driver {
         {
             (received, batches) = (received + datagrams, batches + 1);
         }
-        self.follow_uplink();
         let Self { shared, socket, relayed, .. } = self;
         let now = shared.now();
         shared.run_as_driver(|state| state.endpoint.handle_timeout(now));
@@ -129,6 +124,7 @@ impl Driver {
             socket.flush().await;
         }
         self.accept_streams();
+        self.preferences.review(&self.shared, &self.context);
         let mut state = self.shared.lock();
         state.next_wakeup = state.endpoint.poll_timeout();
         Iteration { received, has_more: batches == RECEIVED_IN_A_ROW || sent >= SENT_IN_A_ROW, due: state.next_wakeup }
@@ -163,8 +159,7 @@ impl Driver {
                         relayed.push(sender, onward);
                     }
                 } else if let Err(reject) = state.endpoint.handle_datagram(now, remote, local, datagram) {
-                    // A draining process of version 0.2.0 also knows the header of bonded paths.
-                    if matches!(reject, Reject::Index | Reject::Elsewhere | Reject::Malformed) {
+                    if matches!(reject, Reject::Index | Reject::Elsewhere) {
                         state.others.keep(NetworkPath { remote, local }, datagram);
                     }
                     rejected.push((remote, reject));
@@ -181,15 +176,6 @@ impl Driver {
             }
         }
         Some(datagrams)
-    }
-
-    /// Tells the sessions whether their path is metered, so that the streams which avoid such paths wait.
-    fn follow_uplink(&mut self) {
-        let is_metered = self.context.prefers_metered.load(Relaxed);
-        if std::mem::replace(&mut self.is_metered, is_metered) || is_metered {
-            let endpoint = &mut self.shared.lock().endpoint;
-            endpoint.set_metered(|remote| is_metered && (remote.is_loopback() || self.context.needs_uplink(remote)));
-        }
     }
 
     fn accept_streams(&self) {

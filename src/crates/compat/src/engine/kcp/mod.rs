@@ -4,7 +4,7 @@
 //! datagrams between the `socket` and the endpoint in `shared`, and `coalescing` decides when arriving datagrams wake
 //! the driver. `handover` keeps the old process's sessions running during a reload, using the messages in `processes`.
 //! `bridges` lets sessions go over TCP while UDP is blocked, and `known_paths` saves the bandwidth estimates of paths
-//! across restarts.
+//! across restarts. `uplinks` tells the sessions about the host's uplinks.
 
 mod bridges;
 mod coalescing;
@@ -17,6 +17,7 @@ mod sessions;
 mod shared;
 mod socket;
 mod stream;
+mod uplinks;
 
 pub use handover::{Retired, greet};
 pub(super) use sessions::Kcp;

@@ -33,7 +33,10 @@ use std::{
     sync::Arc,
     time::Duration,
 };
-use tokio::time::{sleep, timeout};
+use tokio::{
+    sync::Notify,
+    time::{sleep, timeout},
+};
 
 /// How often the host names of endpoints are resolved again.
 const RESOLVE_INTERVAL: Duration = Duration::from_secs(20);
@@ -51,6 +54,8 @@ pub struct UdpPath {
     pub is_blocked: bool,
     /// Whether the session's datagrams go straight to a peer that TCP reaches only via a relay.
     pub bypasses_relay: bool,
+    /// Whether the session has paths between uplinks, which only kcp can bond.
+    pub is_bonded: bool,
     /// The bytes of stream data that the peer has acknowledged.
     pub acknowledged_bytes: u64,
     /// The bytes of stream data that have arrived from the peer.
@@ -80,6 +85,8 @@ pub(in crate::engine) struct Kcp {
     pub(super) context: Arc<Context>,
     pub traversal: Arc<Traversal>,
     known_paths: Option<PathBuf>,
+    /// Signals that sessions with further peers are needed, because the host has got its first uplink.
+    pub(super) needs_sessions: Notify,
     _usage: UsageSource,
 }
 
@@ -104,6 +111,7 @@ impl Kcp {
             state.relay.collect_usage(used);
         };
         Self {
+            needs_sessions: Notify::new(),
             _usage: setup.usage.register(collect),
             shared,
             context: traversal.context.clone(),
@@ -115,7 +123,7 @@ impl Kcp {
     pub fn start(self: &Arc<Self>, own: Datagrams) {
         let (shared, context, lifecycle) = (self.shared.clone(), self.context.clone(), &self.context.lifecycle);
         let socket = Socket::new(own, context.clone());
-        let driver = Driver { shared, socket, relayed: Relayed::new(), context, is_metered: false };
+        let driver = Driver { shared, socket, relayed: Relayed::new(), context, preferences: Default::default() };
         lifecycle.spawn_service(driver.run(lifecycle.clone()));
         lifecycle.spawn_session(self.clone().follow());
         lifecycle.spawn_service(self.clone().keep_bridges());
@@ -131,10 +139,6 @@ impl Kcp {
         });
     }
 
-    pub fn wake(&self) {
-        self.shared.wake.notify_one();
-    }
-
     /// Returns the health of the UDP path to a peer, if a kcp session with that peer is established.
     pub fn health(&self, key: &StaticKey) -> Option<UdpPath> {
         let (state, now) = (self.shared.lock(), self.shared.now());
@@ -145,6 +149,7 @@ impl Kcp {
             unanswered: blocked.unwrap_or(connection.unanswered(now)),
             is_blocked: blocked.is_some(),
             bypasses_relay: self.traversal.route(connection.peer).is_some_and(|route| !route.is_relayed),
+            is_bonded: session.is_bonded(),
             acknowledged_bytes: session.acknowledged_bytes,
             received_bytes: session.received_bytes,
         })
@@ -167,7 +172,10 @@ impl Kcp {
     pub fn path(&self, key: &StaticKey) -> Option<(SocketAddr, u32)> {
         let state = self.shared.lock();
         let secured = state.endpoint.connection(key)?.secured()?;
-        Some((secured.path.remote, u32::try_from(secured.session.datagram_max()).ok()?))
+        Some((
+            secured.bonded_path().unwrap_or(secured.path).remote,
+            u32::try_from(secured.session.datagram_max()).ok()?,
+        ))
     }
 
     /// Starts a kcp session with a peer for a probe or an API call, unless one is already established. The peer need
@@ -224,7 +232,11 @@ impl Kcp {
             async move {
                 loop {
                     kcp.connect_all(&snapshot).await;
-                    kcp.pause(RESOLVE_INTERVAL).await;
+                    tokio::select! {
+                        biased;
+                        () = kcp.needs_sessions.notified() => {}
+                        () = kcp.pause(RESOLVE_INTERVAL) => {}
+                    }
                 }
             }
         };
@@ -276,7 +288,8 @@ impl Kcp {
             }
             Some(s.source).filter(|source| self.context.detours.keeps_open(*source)).into_iter().collect()
         });
-        let others: BTreeSet<PeerId> = others.filter(|peer| snapshot.released_peers.contains(peer)).collect();
+        let others: BTreeSet<PeerId> =
+            others.chain(self.witnesses(snapshot)).filter(|peer| snapshot.released_peers.contains(peer)).collect();
         let paths = || snapshot.peers.iter().filter(|(peer, _)| others.contains(peer));
         let wanted: BTreeSet<StaticKey> = paths().map(|(_, path)| path.x25519_key.0).collect();
         let by_kcp =

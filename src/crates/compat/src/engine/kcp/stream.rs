@@ -55,7 +55,7 @@ impl StreamView {
 
     /// Runs `work` on the stream's multiplexer, if it still exists.
     pub fn with<T>(&self, work: impl FnOnce(&mut Multiplexer) -> T) -> Option<T> {
-        self.shared.run_for(self.session, |state| state.endpoint.session(self.session).map(work))
+        self.shared.run_for(self.session, |state| state.endpoint.session(self.session).map(|bond| work(bond)))
     }
 
     /// Runs an operation on the stream. If it is blocked, the task is woken once it may succeed.

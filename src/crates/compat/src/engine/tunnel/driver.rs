@@ -8,8 +8,8 @@ use super::{
 use crate::{
     engine::{
         context::{BATCH_MAX, Context, Found, Packet, Refused, distinct},
+        kcp::Kcp,
         lifecycle::Phase,
-        traversal::Traversal,
     },
     iptun::{
         Outbox, Received,
@@ -48,7 +48,7 @@ const RECEIVED_IN_A_ROW: usize = 128;
 pub(super) struct Driver {
     tunnel: Arc<Tunnel>,
     context: Arc<Context>,
-    traversal: Arc<Traversal>,
+    kcp: Arc<Kcp>,
     ports: Ports,
     /// The datagrams that are being sent, while the data plane fills the other outbox.
     sending: Outbox,
@@ -60,9 +60,9 @@ pub(super) struct Driver {
 }
 
 impl Driver {
-    pub fn new(tunnel: Arc<Tunnel>, traversal: Arc<Traversal>) -> Self {
-        let (context, (sending, probed, peers, endpoints)) = (traversal.context.clone(), Default::default());
-        Self { tunnel, ports: Ports::new(context.clone()), context, traversal, sending, probed, peers, endpoints }
+    pub fn new(tunnel: Arc<Tunnel>, kcp: Arc<Kcp>) -> Self {
+        let (context, (sending, probed, peers, endpoints)) = (kcp.traversal.context.clone(), Default::default());
+        Self { tunnel, ports: Ports::new(context.clone()), context, kcp, sending, probed, peers, endpoints }
     }
 
     pub async fn run(mut self, arrivals: mpsc::Receiver<Arrival>, requests: mpsc::Receiver<TunnelProbe>) {
@@ -91,9 +91,12 @@ impl Driver {
                 _ = tick.tick(), if has_peers => {
                     let usage = self.tunnel.with(|sessions, out| {
                         sessions.tick(now(), wall.unix(), out);
-                        sessions.take_usage(|peer| self.traversal.route(peer).is_some())
+                        sessions.take_usage(|peer| self.kcp.traversal.route(peer).is_some())
                     });
                     self.context.usage.add(usage);
+                    // The tunnel takes the preferred uplink, and only kcp finds out which one works.
+                    let busy = std::mem::take(&mut self.tunnel.lock().busy);
+                    busy.into_iter().for_each(|peer| self.kcp.probe_uplinks(peer));
                 }
                 _ = resolve.tick(), if has_peers => resolving = self.context.resolve_each(&self.peers),
                 Some(first) = resolving.join_next() => {
@@ -142,7 +145,7 @@ impl Driver {
         let snapshot = self.context.forwarding.borrow().clone();
         let partners = &self.context.partners(&snapshot) & located;
         for &peer in &partners {
-            let relay = self.traversal.datagrams_to(peer, DatagramPort::Iptun);
+            let relay = self.kcp.traversal.datagrams_to(peer, DatagramPort::Iptun);
             let is_closed = self.context.detours.keeps_open(peer);
             let State { sessions, out, .. } = &mut *self.tunnel.lock();
             sessions.lead(peer, relay);
@@ -167,8 +170,8 @@ impl Driver {
             sessions.in_need_of_bridge(now()).collect()
         });
         for (peer, accepts_fallback) in in_need {
-            let relay = self.traversal.datagrams_to(peer, DatagramPort::Iptun);
-            let fallback = || self.traversal.fallback_for_datagrams(peer, DatagramPort::Iptun);
+            let relay = self.kcp.traversal.datagrams_to(peer, DatagramPort::Iptun);
+            let fallback = || self.kcp.traversal.fallback_for_datagrams(peer, DatagramPort::Iptun);
             let fallback = (relay.is_none() && accepts_fallback).then(fallback).flatten();
             let sessions = &mut self.tunnel.lock().sessions;
             sessions.lead(peer, relay);
@@ -207,7 +210,7 @@ impl Driver {
 
     async fn send(&mut self) {
         {
-            let State { sessions, out, queued } = &mut *self.tunnel.lock();
+            let State { sessions, out, queued, .. } = &mut *self.tunnel.lock();
             sessions.repair(now(), out);
             std::mem::swap(out, &mut self.sending);
             *queued = 0;

@@ -9,7 +9,7 @@ mod probes;
 
 pub(super) use probes::{measure_loss, measure_mtu, measure_round_trip};
 
-use super::{context::QUEUED_MAX, traversal::Traversal};
+use super::{context::QUEUED_MAX, kcp::Kcp};
 use crate::iptun::{Outbox, Sessions};
 use arctic_core::model::{Mono, PeerId, Rng, Way, lock};
 use arctic_host::env::{Clock, SystemClock};
@@ -17,7 +17,10 @@ use arctic_linux::since_boot;
 use arctic_transport::iptun::{INNER_MTU, TunnelRefusal};
 use driver::Driver;
 use probes::TunnelProbe;
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::{
+    collections::BTreeSet,
+    sync::{Arc, Mutex, MutexGuard},
+};
 use tokio::sync::{Notify, mpsc};
 
 /// The number of probe requests that may wait for the driver.
@@ -39,17 +42,19 @@ pub(super) struct State {
     out: Outbox,
     /// The number of the data plane's packets in `out`.
     queued: usize,
+    /// The peers that have been sent packets since the last tick.
+    busy: BTreeSet<PeerId>,
 }
 
 impl Tunnel {
-    pub fn start(traversal: Arc<Traversal>, parity: bool, rng: Rng) -> Arc<Self> {
-        let context = traversal.context.clone();
+    pub fn start(kcp: Arc<Kcp>, parity: bool, rng: Rng) -> Arc<Self> {
+        let context = kcp.traversal.context.clone();
         let sessions =
             Sessions::new(&context.key, INNER_MTU, rng, now(), SystemClock::new().unix()).with_parity(parity);
-        let state = Mutex::new(State { sessions, out: Outbox::default(), queued: 0 });
+        let state = Mutex::new(State { sessions, out: Outbox::default(), queued: 0, busy: BTreeSet::new() });
         let ((arrivals, arrived), (probes, requests)) = (mpsc::channel(QUEUED_MAX), mpsc::channel(PROBES_MAX));
         let tunnel = Arc::new(Self { state, wake: Notify::new(), arrivals, probes });
-        context.lifecycle.spawn_service(Driver::new(tunnel.clone(), traversal).run(arrived, requests));
+        context.lifecycle.spawn_service(Driver::new(tunnel.clone(), kcp).run(arrived, requests));
         tunnel
     }
 
@@ -69,11 +74,12 @@ impl Tunnel {
     }
 
     pub fn send(&self, peer: PeerId, packet: &[u8]) -> Result<(), TunnelRefusal> {
-        let State { sessions, out, queued } = &mut *self.lock();
+        let State { sessions, out, queued, busy } = &mut *self.lock();
         if *queued >= QUEUED_MAX || !sessions.send(peer, packet, now(), out) {
             return Err(TunnelRefusal::Unreachable);
         }
         *queued += 1;
+        busy.insert(peer);
         self.wake.notify_one();
         Ok(())
     }

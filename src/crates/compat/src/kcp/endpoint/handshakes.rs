@@ -3,17 +3,14 @@
 use super::{Endpoint, Event, Handle, Reject, succession::find};
 use crate::kcp::{
     PENDING_AGE, PENDING_MAX, PENDING_MAX_PER_PEER,
+    bond::Bond,
     connection::{Connection, KeyPhase, NetworkPath, Secured, State},
     dialler::{Attempt, Dialler},
     handshake::Answered,
     header::Header,
 };
 use arctic_core::model::Mono;
-use arctic_transport::{
-    Role,
-    kcp::{Multiplexer, PathId},
-    noise::StaticKey,
-};
+use arctic_transport::{Role, noise::StaticKey};
 use std::time::Duration;
 
 /// An inbound handshake that this end has responded to.
@@ -97,8 +94,12 @@ impl Endpoint {
         let (key, hello, known) = (pending.answered.peer, pending.answered.hello, pending.known);
         let same = find(&self.connections, &key, &hello.session);
         let largest =
-            same.and_then(|handle| self.connections.get(&handle)?.secured()?.session.largest_received(PathId::BASE));
-        pending.answered.keys.open(header.number(largest), sealed, &mut self.payload).ok_or(Reject::Seal)?;
+            same.and_then(|handle| self.connections.get(&handle)?.secured()?.session.largest_received(header.path));
+        pending
+            .answered
+            .keys
+            .open(header.path.nonce(header.number(largest)), sealed, &mut self.payload)
+            .ok_or(Reject::Seal)?;
         let peer = *self.trusted.get(&key).ok_or(Reject::Handshake)?;
         if (known || !self.starts_sessions_with(&key)) && same.is_none() {
             // The session that the response promised to continue has ended, or this process no longer starts sessions.
@@ -129,10 +130,14 @@ impl Endpoint {
                 handle
             }
         };
+        let multipath = self.identity.multipath && hello.multipath;
         let parity = self.identity.parity && !hello.no_parity;
         if let Some(session) = self.session(handle) {
             session.set_long_groups(hello.long_groups);
             session.set_parity(parity);
+            if multipath {
+                session.support_multipath(now);
+            }
         }
         self.add_index(index, handle);
         self.on_inbound_path(key, proven);
@@ -155,9 +160,11 @@ impl Endpoint {
         let Connection { key, id, ref dialler, .. } = *self.connections.get(&handle)?;
         dialler.poll_timeout().filter(|due| *due <= now)?;
         let inbound = self.by_peer.get(&(key, Role::Exit)).and_then(|from| self.connections.get(from)?.secured());
-        let inbound = inbound.map(|secured| secured.path);
+        let bonded = self.connections.get(&handle)?.secured().and_then(Secured::bonded_path);
+        let inbound = bonded.or(inbound.map(|secured| secured.bonded_path().unwrap_or(secured.path)));
         let (index, keep_previous) = (self.new_index(), self.has_other_processes());
         let dialler = &mut self.connections.get_mut(&handle)?.dialler;
+        bonded.into_iter().for_each(|path| dialler.prefer(path));
         let route = dialler.poll_route(now, inbound, &mut self.rng)?;
         let (initiated, datagram) = self.identity.initiate(&key, index, &id, keep_previous, &mut self.rng)?;
         dialler.on_sent(now, index, initiated, route);
@@ -201,6 +208,9 @@ impl Endpoint {
             *instance = found.instance;
             session.set_long_groups(found.long_groups);
             session.set_parity(self.identity.parity && !found.no_parity);
+            if self.identity.multipath && found.multipath {
+                session.support_multipath(now);
+            }
             // The peer does not use the new keys until it has received a packet encrypted with them.
             session.ping();
         }
@@ -219,16 +229,11 @@ impl Endpoint {
         }
     }
 
-    fn new_session(
-        &self,
-        now: Mono,
-        key: StaticKey,
-        role: Role,
-        path: NetworkPath,
-        round_trip: Duration,
-    ) -> Multiplexer {
+    fn new_session(&self, now: Mono, key: StaticKey, role: Role, path: NetworkPath, round_trip: Duration) -> Bond {
         let known = self.known_paths.get(&(key, role)).filter(|(address, _)| *address == path.remote.ip());
-        Multiplexer::new(now, role, round_trip, known.map(|(_, saved)| *saved), self.budget.clone())
+        let mut session = Bond::new(now, role, round_trip, known.map(|(_, saved)| *saved), self.budget.clone());
+        session.set_uplinks(now, self.uplinks.0, &self.uplinks.1);
+        session
     }
 
     fn new_index(&mut self) -> u32 {

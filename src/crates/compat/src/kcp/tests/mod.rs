@@ -10,6 +10,7 @@ mod path_changes;
 mod rate_limited;
 mod reload;
 mod security;
+mod uplinks;
 mod utilization;
 
 use super::{
