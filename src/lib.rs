@@ -404,10 +404,12 @@ pub mod reconcile {
 
 /// The choice of a route for a packet.
 pub mod routing {
+    #[cfg(feature = "compat")]
+    pub use arctic_compat::PathMonitor;
     pub use arctic_core::routing::{
         Bypass, CompiledRoute, Criterion, Declined, Egress, EgressLink, ForwardedService, Forwarding, Mismatch, Offer,
-        Onward, PathMonitor, PathState, Paths, PeerPath, bypasses, choose, covers_among_others, judge_offers,
-        network_of, sort_routes,
+        Onward, PathState, Paths, PeerPath, bypasses, choose, covers_among_others, judge_offers, network_of,
+        sort_routes,
     };
 }
 

@@ -1,9 +1,10 @@
 //! Probes a target peer twice a second, so that a broken path is noticed within seconds.
 
 use super::Agent;
+use crate::PathMonitor;
 use arctic_core::{
     model::{Endpoint, PeerId},
-    routing::{PathMonitor, PathState},
+    routing::PathState,
     wire::request::HEADER_PEER,
 };
 use arctic_host::env::BoxStream;

@@ -21,5 +21,5 @@ pub use offers::{Declined, Offer, is_default_route, judge_granted_offers, judge_
 pub use onward::{Bypass, Onward, bypasses};
 pub use order::{CompiledRoute, sort_routes};
 pub use own::{covers_among_others, network_of};
-pub use path::{PathMonitor, PathState, Paths, choose};
+pub use path::{PathState, Paths, choose};
 pub use site_map::{Owner, SiteMap};
