@@ -56,6 +56,13 @@ mod handshake {
         is_let_in, issue_voucher, judge_again,
     };
 }
+mod iptun_modules {
+    use arctic::iptun::{
+        outbox::{Envelope, Outbox},
+        paths::{Path, Port},
+        sessions::{Answer, PathState, Received, Sessions},
+    };
+}
 mod iptun {
     use arctic::iptun::{Gate, INNER_MTU, Outbox, Passed, Received, Sessions, Stop, TunnelRefusal, Way};
 }
