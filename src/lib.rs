@@ -13,15 +13,16 @@
 //! |---|---|---|
 //! | `arctic-core` | `model`, `wire`, `routing`, `dhcp` | Shared values, signed messages, route selection and the DHCP client. |
 //! | `arctic-cluster` | `handshake`, `link`, `gossip`, `membership`, `lock`, `license` | The protocols that make hosts a cluster. |
-//! | `arctic-transport` | `kcp`, `iptun`, `traversal` | The `kcp` transport, the IP tunnel, and NAT traversal for both. |
+//! | `arctic-transport` | `session`, `kcp`, `iptun` | The session with a peer, its streams and datagrams, and the gate for IP packets. |
 //! | `arctic-host` | `kernel`, `env`, `log`, `raw_keys` | Traits for everything outside the process, and the nftables rules as data. |
 //! | `arctic-linux` | re-exported as `os` | Netlink, sockets and the TUN device. It has the product's only `unsafe` code. |
-//! | `arctic-dataplane` | re-exported as `dataplane` | The TCP proxy, and the tasks that drive the transports and the tunnel. |
-//! | `arctic-agent` | `store`, `reconcile`, `node`, `api`, `ui` | The control plane. It depends on neither of the two crates above. |
+//! | `arctic-compat` | `kcp`, `iptun`, `traversal`, `control` | The frozen protocols of version 0.2.0 and earlier, behind the default feature `compat`. |
+//! | `arctic-dataplane` | re-exported as `dataplane` | The TCP proxy, and the tasks that drive the sessions and the TUN device. |
+//! | `arctic-agent` | `store`, `reconcile`, `node`, `api`, `ui` | The control plane. It depends on neither `arctic-linux` nor the data plane. |
 //! | `arctic-cli` | `cli`, `compose`, `daemon` | The commands, and the daemon that joins the agent, the data plane and Linux. |
 //!
-//! `arctic-testing`, `arctic-links` and `arctic-fuzz` serve only tests. Code that exists only for agents of an earlier release
-//! is in modules named `compat`.
+//! `arctic-testing`, `arctic-links`, `arctic-mesh` and `arctic-fuzz` serve only tests. Small differences in the formats of
+//! earlier releases are handled in modules named `compat`, beside the code that reads those formats.
 //!
 //! # How a change reaches the traffic
 //!
@@ -35,12 +36,12 @@
 //!                reconcile: Desired --compile--> --plan--> apply --> kernel::Kernel --> os (nftables, rules)
 //!                   | Forwarding (watch, immutable)
 //!                   v
-//!  client --> dataplane: proxy --> TLS connection of the pool, or kcp session --> exit --> server
-//!                   |    what is not TCP: device --> iptun (WireGuard) --> device, masqueraded
+//!  client --> dataplane: proxy --> TLS connection of the pool, or the session --> exit --> server
+//!                   |    what is not TCP: device --> gate --> the session --> gate --> device, masqueraded
 //!  license (pure) --- Entitlement (watch): gates api and reconcile, never the packet path
 //! ```
 //!
-//! Traffic to a peer that cannot be reached directly passes through `node`, which holds the reverse connections and relays.
+//! The session finds its own paths. TCP to a peer that accepts none takes the reverse connections and relays in `node`.
 //!
 //! # Where to look
 //!
@@ -53,7 +54,7 @@
 //! | Where is a policy enforced? | In `Forwarding::check_policy`, which both the proxy's exit and the tunnel's gate call. |
 //! | What happens when a gossip record arrives? | `gossip/admit.rs` validates it, and `Member::commit` in `membership/member.rs` stores it. |
 //! | Which TCP path leads to a peer? | `link` of `arctic-cluster` chooses it, and `node/reachability` opens it. |
-//! | Which uplink does a packet take? | `node/uplinks` chooses the preferred one, and `kcp/session/scheduler.rs` spreads streams. |
+//! | Which path or uplink does a packet take? | `session/paths` of `arctic-transport` chooses the paths, and `kcp/multiplexer/scheduler.rs` spreads streams over them. |
 //! | How is packet loss detected? | In `kcp/loss.rs` of `arctic-transport`. |
 //! | Where does a service get its interface? | `reconcile/network.rs` plans it, and `interface.rs` of `arctic-linux` creates it. |
 //!
@@ -66,7 +67,7 @@
 //! | `link::Link` | One for each peer that this agent has called or been called by. |
 //! | `handshake::Initiator` | One for each handshake that this agent starts. |
 //! | `reconcile::Reconcile`, `dataplane::Engine` | One each once the agent is in a cluster. |
-//! | `kcp` endpoint and socket | One per engine. A pair of peers has one session per direction, plus those of draining processes. |
+//! | `session::Peer` | One for each peer, behind its own lock. It has one session, plus those with draining processes. |
 //! | `routing::Forwarding`, `license::Entitlement` | One current snapshot in a watch channel. Older ones live while a flow uses them. |
 //!
 //! # What is deliberately absent
