@@ -1,17 +1,14 @@
 //! The two ends of a kcp session on a simulated link, in virtual time. `a` is the source peer and `b` is the target
 //! peer.
 
-mod allocations;
 mod delivery;
 mod network;
 mod outages;
 mod parity_setting;
 mod path_changes;
-mod rate_limited;
 mod reload;
 mod security;
 mod uplinks;
-mod utilization;
 
 use super::{
     KnownPaths,

@@ -62,7 +62,8 @@ fn an_uplink_is_reported_as_silent_during_an_outage_and_its_flow_goes_on_afterwa
     let stream = world.open(handle, pattern(300_000, 1), vec![]);
     for (is_blocked, expected) in [(true, (None, 1)), (false, (Some(2), 0))] {
         world.network.is_udp_blocked = [is_blocked; 2];
-        world.run_for(Duration::from_secs(10));
+        // Once the flow has ended on the base path, the uplink is challenged only every 25 s.
+        world.run_for(Duration::from_secs(30));
         let (_, report) = world.ends[0].reports(world.now).pop_first().unwrap();
         assert_eq!((report.preferred().and_then(|path| path.slot), report.uplinks[2].silent), expected);
     }
