@@ -2,7 +2,7 @@
 
 use super::{DialError, Target, UNANSWERED_TIMEOUT};
 use crate::{
-    addresses::{HEAD_START, distinct, resolve},
+    addresses::{HEAD_START, distinct, resolve_by},
     tcp::{Origin, TlsStream, tls},
 };
 use arctic_core::{
@@ -145,7 +145,7 @@ impl Target {
     /// endpoint at the API port, which also accepts streams. The session's address counts as the first endpoint.
     async fn addresses(&self) -> Vec<SocketAddr> {
         let PeerPath { endpoints, data_ports, .. } = &self.path.borrow().clone();
-        let mut found = resolve(endpoints).await;
+        let mut found = resolve_by(endpoints, &self.egress).await;
         if let Some(preferred) = lock(&self.course).remote {
             // A peer without endpoints accepts no connections, and the session has only found its NAT.
             found.extend(endpoints.first().map(|endpoint| (preferred, endpoint.port())));
