@@ -68,7 +68,7 @@ impl Questions for Queries {
     }
 
     fn sessions(&self) -> BTreeMap<PeerId, SessionReport> {
-        self.source.upgrade().map(|source| source.protocols.sessions.reports()).unwrap_or_default()
+        self.source.upgrade().map(|source| source.protocols.reports()).unwrap_or_default()
     }
 
     fn session(&self, peer: PeerId) -> Option<SessionReport> {
@@ -76,7 +76,7 @@ impl Questions for Queries {
     }
 
     fn watch_paths(&self, peer: PeerId) {
-        self.source.upgrade().inspect(|source| source.protocols.sessions.watch(peer));
+        self.source.upgrade().inspect(|source| source.protocols.watch(peer));
     }
 
     fn on_detours_changed(&self, peer: PeerId) {

@@ -9,7 +9,7 @@ use crate::{
     session::{Driver, KcpStream, Sessions},
     stats::Refusal,
 };
-use arctic_core::model::{HostUplinks, Mono, Path, PeerId};
+use arctic_core::model::{HostUplinks, Mono, Path, PeerId, SessionReport};
 use arctic_host::env::{Echo, EchoError, TunnelLoss, TunnelMtu};
 use arctic_transport::{
     iptun::INNER_MTU,
@@ -81,6 +81,17 @@ impl Protocols {
     pub fn set_uplinks(&self, uplinks: HostUplinks) {
         if_released!(self, |released| released.set_uplinks(&uplinks));
         self.sessions.set_uplinks(uplinks);
+    }
+
+    pub fn reports(&self) -> BTreeMap<PeerId, SessionReport> {
+        let reports = self.sessions.reports();
+        if_released!(self, |released| return released.reports().into_iter().chain(reports).collect());
+        reports
+    }
+
+    pub fn watch(&self, peer: PeerId) {
+        if_released!(self, peer, |released| return released.watch(peer));
+        self.sessions.watch(peer);
     }
 
     // ---- streams

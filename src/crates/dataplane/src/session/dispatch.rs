@@ -85,6 +85,9 @@ impl Sessions {
                 let way = Way { remote, local };
                 if let Some(Err(e)) = socket.map(|socket| socket.send(uplink, way, transmit, datagrams, size)) {
                     tracing::trace!("cannot send datagrams to {remote}: {e}");
+                    if e.raw_os_error() == Some(libc::EMSGSIZE) {
+                        self.existing(to).inspect(|driver| driver.handle_too_big(size));
+                    }
                 }
             }
             Path::Relayed { relay } => {

@@ -42,6 +42,16 @@ impl Driver {
         Some(TunnelMtu { inner, outer, is_black_hole })
     }
 
+    /// Tests the MTU again if the host has refused a size that used to fit. A larger datagram is only a probe.
+    pub(super) fn handle_too_big(&self, bytes: usize) {
+        self.with_session(|session| {
+            let DatagramMtu { udp_payload, is_settled, .. } = session.datagram_mtu();
+            if is_settled && bytes <= udp_payload.into() {
+                session.recheck_mtu(self.now());
+            }
+        });
+    }
+
     pub async fn measure_loss(&self) -> Option<TunnelLoss> {
         let first = self.send_series(FIRST_PROBES).await?;
         let further = if first.lost > 0 { self.send_series(FURTHER_PROBES).await } else { None };

@@ -24,7 +24,8 @@ use std::{
 };
 use tokio::sync::mpsc;
 
-const IPV6_MTU_MIN: u16 = 1280;
+/// IPv6 hosts ignore a smaller MTU, so the session splits packets of up to this size if they do not fit.
+const ADVERTISED_MTU_MIN: u16 = 1280;
 
 /// The IP tunnel's state, which survives when the TUN device is recreated.
 pub(super) struct Packets {
@@ -149,15 +150,14 @@ impl Packets {
 
     /// Returns the ICMP error for a packet that exceeds the MTU of the path to the peer and must not be fragmented.
     fn error_about(&self, out: &mut Output<'_>, packet: &mut [u8], passed: &Passed) -> Option<Vec<u8>> {
-        if out.fitting.is_some_and(|(peer, bytes)| peer == passed.peer && passed.len <= bytes) {
+        if passed.len <= ADVERTISED_MTU_MIN.into()
+            || out.fitting.is_some_and(|(peer, bytes)| peer == passed.peer && passed.len <= bytes)
+        {
             return None;
         }
-        let exceeded = self.protocols.exceeded_mtu(passed.peer, passed.len);
+        let exceeded = self.protocols.exceeded_mtu(passed.peer, passed.len).map(|mtu| mtu.max(ADVERTISED_MTU_MIN));
         out.fitting = Some((passed.peer, exceeded.map_or(passed.len, usize::from)));
         let (mtu, header) = (exceeded?, Header::parse(packet).ok().filter(|h| !h.may_be_fragmented)?);
-        // IPv6 hosts ignore an MTU below their minimum, so the session splits such packets instead.
-        let mtu = Some(if header.dest.is_ipv6() { mtu.max(IPV6_MTU_MIN) } else { mtu })
-            .filter(|mtu| passed.len > (*mtu).into())?;
         // Restore the destination from before translation, which is the address that the kernel knows.
         header.set_address(packet, End::Dest, passed.was_for);
         too_big(packet, &Header { dest: passed.was_for, ..header }, mtu)
