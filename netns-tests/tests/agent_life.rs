@@ -288,17 +288,13 @@ fn kcp_connections_survive_a_reload() {
 }
 
 #[test]
-fn kcp_connections_on_the_ip_tunnel_port_survive_a_reload() {
+fn kcp_connections_inside_tcp_survive_a_reload() {
     if !require(&PRODUCT) {
         return;
     }
-    // Block tokyo's kcp port in both directions.
-    assert_kcp_survives_reload("kcpbeside", |sites| {
-        for (host, what) in [(&sites.tokyo, "dport"), (&sites.london, "sport")] {
-            host.sh("nft add table inet closed").unwrap();
-            host.sh("nft 'add chain inet closed input { type filter hook input priority 0; }'").unwrap();
-            host.sh(&format!("nft 'add rule inet closed input udp {what} 61000 drop'")).unwrap();
-        }
+    assert_kcp_survives_reload("kcpinside", |sites| {
+        let chain = "chain input { type filter hook input priority 0; iifname wan-london meta l4proto udp drop; }";
+        sites.tokyo.sh(&format!("nft 'table inet closed {{ {chain}; }}'")).unwrap();
     });
 }
 

@@ -140,7 +140,7 @@ fn non_tcp_traffic_leaves_from_tokyo_and_crosses_the_wan_encrypted_on_port_51840
     sites.tokyo.ip("link set to-london mtu 1400").unwrap();
     let narrowed = || sites.client.sh(&format!("{whole} -W 1; true")).unwrap().contains("1340");
     eventually("the tunnel's MTU follows the WAN's", DEADLINE, narrowed);
-    // Each end checks the MTU of its own WAN interface once per second.
+    // Each end notices the change only when it sends a large datagram.
     let large = vec![7; 5000];
     let asked = || ask_udp(&sites.client, at(SERVER, DNS), &large, SHORT).is_ok_and(|ip| ip == TOKYO_LAN);
     eventually("both ends have lowered their MTU", DEADLINE, asked);

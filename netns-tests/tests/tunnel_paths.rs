@@ -1,7 +1,7 @@
 //! Tests how the IP tunnel measures its path and finds another, on the real kernel (dataplane.md §3, §10). The tests of
 //! its state machines bound the times.
 
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, SocketAddr, TcpStream};
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
@@ -10,11 +10,12 @@ use netns_tests::cluster::up_and_join;
 use netns_tests::datagram::{DatagramService, ask_udp};
 use netns_tests::lab::{Host, Lab};
 use netns_tests::probe::require;
+use netns_tests::service::TcpService;
 use netns_tests::topology::{
     CLIENT, LONDON_LAN, Profile, SERVER, SERVER_NET, SERVER_V6, TOKYO_LAN, ThreeSites, TwoSites, at,
 };
 use netns_tests::vendor::{Grant, Vendor};
-use netns_tests::world::{DEADLINE, DNS, PRODUCT, SHORT, World, metric, wait};
+use netns_tests::world::{DEADLINE, DNS, PRODUCT, SHORT, World, eventually, metric, wait};
 use serde_json::Value;
 
 const PATH: Profile = Profile { name: "quick", rtt: Duration::from_millis(10), rate_mbps: Some(200), ..Profile::CLEAN };
@@ -224,8 +225,8 @@ fn a_clone_of_the_target_gets_no_datagram() {
     let ask = |within| ask_udp(&sites.london, server, b"who asks", within).map(drop);
     wait("datagrams are carried", DEADLINE, || ask(SHORT));
 
-    // Only the data messages of the tunnel begin with these four bytes.
-    filter(&sites.oslo, "input", "udp sport 51840 @th,64,32 0x04000000 counter");
+    // Only the packets that can carry traffic have such a fourth byte.
+    filter(&sites.oslo, "input", "udp sport 51840 @th,88,8 0x80-0x9f counter");
     let scratch = sites.lab.scratch();
     let (copy, original) = (AgentSettings::new(scratch, "copy"), AgentSettings::new(scratch, "tokyo").data_dir());
     sites.oslo.sh(&format!("mkdir -p {0} && cp -a {1}/. {0}", copy.data_dir().display(), original.display())).unwrap();
@@ -243,4 +244,36 @@ fn a_clone_of_the_target_gets_no_datagram() {
         screen.contains("stop the agent on the copy") && !screen.contains(&ThreeSites::TOKYO.to_string()),
         "{screen}"
     );
+}
+
+#[test]
+fn relayed_flows_survive_a_reload_of_both_ends_and_of_the_relay() {
+    if !require(&PRODUCT) {
+        return;
+    }
+    let sites = ThreeSites::build(Lab::new("relay-reload").unwrap()).unwrap();
+    let (agents, [_, london, _]) = form(&sites.lab, [&sites.oslo, &sites.london, &sites.tokyo]);
+    filter(&sites.exchange, "forward", "iifname != to-oslo oifname != to-oslo drop");
+    let server = at(ThreeSites::TOKYO, DNS);
+    let _servers =
+        (TcpService::echo(&sites.tokyo, server).unwrap(), DatagramService::udp_mirror(&sites.tokyo, server).unwrap());
+    wait("london knows tokyo", DEADLINE, || london.ok(&["peers", "get", "tokyo"]).map(drop));
+    london.ok(&["routes", "add", "10.71.12.0/24", "--via", "tokyo", "--transport", "kcp"]).unwrap();
+    let (mut flows, mut processes) = (vec![], vec![]);
+    let mut assert_carried = || {
+        wait("datagrams are relayed", DEADLINE, || ask_udp(&sites.london, server, b"who asks", SHORT).map(drop));
+        let flow = sites.london.run(|| TcpStream::connect_timeout(&server, DEADLINE)).unwrap();
+        flow.set_read_timeout(Some(DEADLINE)).unwrap();
+        flows.push(flow);
+        flows.iter_mut().for_each(crate::kcp::assert_echoes);
+    };
+    assert_carried();
+    for mut old in agents {
+        let mut settings = AgentSettings::new(sites.lab.scratch(), old.host().name());
+        settings.replaces = Some(old.process().pid());
+        let new = Agent::start(&old.host().clone(), settings).unwrap();
+        eventually("the old process is draining", DEADLINE, || new.log().unwrap().contains("draining: "));
+        assert_carried();
+        processes.extend([old, new]);
+    }
 }
