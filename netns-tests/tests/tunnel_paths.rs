@@ -258,7 +258,9 @@ fn relayed_flows_survive_a_reload_of_both_ends_and_of_the_relay() {
     let _servers =
         (TcpService::echo(&sites.tokyo, server).unwrap(), DatagramService::udp_mirror(&sites.tokyo, server).unwrap());
     wait("london knows tokyo", DEADLINE, || london.ok(&["peers", "get", "tokyo"]).map(drop));
-    london.ok(&["routes", "add", "10.71.12.0/24", "--via", "tokyo", "--transport", "kcp"]).unwrap();
+    london.ok(&["routes", "add", "10.71.12.0/24", "--via", "tokyo"]).unwrap();
+    let services: Vec<Value> = london.json(&["services", "list"]).unwrap();
+    london.ok(&["services", "update", services[0]["id"].as_str().unwrap(), "--transport", "kcp"]).unwrap();
     let (mut flows, mut processes) = (vec![], vec![]);
     let mut assert_carried = || {
         wait("datagrams are relayed", DEADLINE, || ask_udp(&sites.london, server, b"who asks", SHORT).map(drop));
