@@ -1,5 +1,5 @@
 //! Tests the IP tunnel on the real kernel against replayed packets, across a restart, and when a host changes its
-//! address (dataplane.md §3). The simulator's counterpart is `tunnel_replay_and_roaming`.
+//! address (dataplane.md §3).
 
 use std::collections::BTreeMap;
 use std::net::UdpSocket;
@@ -16,6 +16,8 @@ use netns_tests::vendor::Grant;
 use netns_tests::world::{DEADLINE, DNS, PRODUCT, SHORT, eventually, wait};
 
 const TUNNEL_PORT: u16 = 51840;
+/// The fourth byte of the session's handshake response.
+const HANDSHAKE_RESPONSE: u8 = 0x80 | 66;
 const REQUESTS: u32 = 300;
 /// How many times the recorded IP tunnel packets are replayed, both before and after the agent's restart.
 const ROUNDS: u32 = 5;
@@ -180,7 +182,7 @@ fn replayed_packets_deliver_nothing_across_a_restart_and_a_peer_can_roam() {
         play();
     }
     let received = attacker.received();
-    assert!(received.iter().all(|datagram| datagram[0] != 4 && datagram.len() <= 148), "{received:?}");
+    assert!(received.iter().all(|datagram| datagram[3] == HANDSHAKE_RESPONSE && datagram.len() <= 148), "{received:?}");
     echo.ask_until_answered();
     echo.assert_no_duplicates();
     println!("{} datagrams replayed", 2 * ROUNDS as usize * (attacker.recorded.len() + to_tokyo as usize));

@@ -6,6 +6,8 @@
 mod context;
 mod kcp;
 mod lifecycle;
+#[cfg(test)]
+mod tests;
 mod traversal;
 mod tunnel;
 
