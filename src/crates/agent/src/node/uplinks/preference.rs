@@ -17,7 +17,13 @@ pub(super) fn choose(uplinks: &[UplinkStatus], current: Option<u8>) -> Option<u8
         let is_silent = uplink.state == UplinkState::Silent;
         (Reverse(uplink.preferred_by), is_other && uplink.preferred_by == 0, is_silent, uplink.cost(), is_other)
     };
-    uplinks.iter().filter(|uplink| uplink.state.is_usable()).min_by_key(rank).map(|uplink| uplink.named.slot)
+    let best = uplinks.iter().filter(|uplink| uplink.state.is_usable()).min_by_key(rank)?;
+    // A session bridges even a short pause with a backup. That is not worth new TCP connections there.
+    let is_sound =
+        |uplink: &UplinkStatus| uplink.state.is_working() && uplink.paths.silent == 0 && uplink.degradation.is_none();
+    let stays =
+        |uplink: &&UplinkStatus| Some(uplink.named.slot) == current && uplink.cost() < best.cost() && is_sound(uplink);
+    Some(uplinks.iter().find(stays).unwrap_or(best).named.slot)
 }
 
 /// The uplinks that a trial covers.
@@ -65,14 +71,16 @@ mod tests {
 
     #[test]
     fn the_sessions_choose_and_a_tie_goes_to_the_better_role() {
-        let chosen = |votes: [usize; 2], current| {
+        let in_state = |state, votes: [usize; 2], current| {
             let uplinks = [(0, UplinkRole::Primary), (1, UplinkRole::Backup)].map(|(slot, role)| {
                 let mut status = UplinkStatus::new(NamedUplink { role, ..NamedUplink::new("wan", slot) });
-                (status.state, status.preferred_by) = (UplinkState::Untested, votes[usize::from(slot)]);
+                (status.state, status.preferred_by) = (state, votes[usize::from(slot)]);
                 status
             });
             choose(&uplinks, current).unwrap()
         };
+        let chosen = |votes, current| in_state(UplinkState::Untested, votes, current);
+        assert_eq!(in_state(UplinkState::Active, [0, 1], Some(0)), 0, "the primary has only paused");
         assert_eq!([chosen([0, 1], Some(0)), chosen([1, 2], Some(0)), chosen([1, 1], Some(1))], [1, 1, 0]);
         assert_eq!([chosen([0, 0], None), chosen([0, 0], Some(1))], [0, 1]);
     }

@@ -6,7 +6,7 @@ use crate::{
     tcp::{Origin, TlsStream, tls},
 };
 use arctic_core::{
-    model::{InterfaceId, Path, lock},
+    model::{InterfaceId, Path, PathHealth, lock},
     routing::PeerPath,
 };
 use arctic_host::race::first;
@@ -39,11 +39,17 @@ impl Target {
     /// replaces the idle connections, and restarts the attempts that are in progress.
     pub(super) fn follow_session(&self) {
         let report = self.connections.session(self.peer).unwrap_or_default();
+        let of_host = self.egress.borrow().links.iter().flatten().next().map(|link| link.index);
         let mut course = lock(&self.course);
         let (remote, uplink) = match report.preferred().map(|preferred| preferred.path) {
             Some(Path::Udp { remote, uplink, .. }) => (Some(remote.ip()), uplink),
-            _ => (course.remote, self.egress.borrow().links.iter().flatten().next().map(|link| link.index)),
+            _ => (course.remote, of_host),
         };
+        // The session bridges even a short pause with a backup. That is not worth new connections there.
+        let mut sound = report.paths.iter().filter(|known| known.health == PathHealth::Up);
+        if uplink != of_host && course.uplink == of_host && sound.any(|known| matches!(known.path, Path::Udp { uplink, remote, .. } if uplink == of_host && Some(remote.ip()) == course.remote)) {
+            return;
+        }
         // Without uplinks, the first path of a session says nothing against the connections that exist.
         let before = course.remote.or(self.last_good().map(|addr| addr.ip()).filter(|_| report.is_bonded));
         let has_moved = remote.zip(before).is_some_and(|(now, before)| now != before);
