@@ -1,7 +1,7 @@
 //! Tests that parity packets restore datagrams that the IP tunnel loses, and that none are sent on a loss-free path, on
 //! a full link, or with `PARITY=off` (dataplane.md §3).
 //!
-//! The transport's unit tests check the remaining loss and the overhead in virtual time, and `scripts/bench --check
+//! The tests of `arctic-links` check the remaining loss and the overhead in virtual time, and `scripts/bench --check
 //! parity` measures both.
 
 use std::collections::BTreeSet;
@@ -103,18 +103,20 @@ fn parity_pauses_on_a_full_link() {
     world.wait_until_carried(DEADLINE);
     let sites = &world.sites;
     let _sink = DatagramService::udp_sink(&sites.server, at(SERVER, PORT)).unwrap();
-    // The link carries about 1,000 of these datagrams per second, and is offered 1,250.
-    while_streaming(sites, PORT, Duration::from_micros(800), || {
+    sites.wan.as_ref().unwrap().change(|conditions| conditions.loss = 0.05);
+    while_streaming(sites, PORT, Duration::from_millis(4), || {
         eventually("the loss starts the parity", DEADLINE, || tunnel_parity(sites)[0] > 0);
+    });
+    // The link carries at most 1,250 of these datagrams per second, and is offered 2,000.
+    while_streaming(sites, PORT, Duration::from_micros(500), || {
         let counters = || sites.wan.as_ref().unwrap().counters(Direction::AToB);
         let (mut parity, mut before) = (0, counters());
-        // This many packets take longer than the first pause, which only measures the loss without parity.
-        eventually("the link overflows for 1,500 packets without any parity", DEADLINE, || {
+        eventually("the link carries 400 kB without any parity", DEADLINE, || {
             let (now, sent) = (counters(), tunnel_parity(sites)[0]);
             if sent != parity {
                 (parity, before) = (sent, counters());
             }
-            now.delivered >= before.delivered + 1500 && now.dropped_queue_full >= before.dropped_queue_full + 150
+            now.delivered_bytes >= before.delivered_bytes + 400_000
         });
     });
 }

@@ -8,9 +8,9 @@ use arctic_transport::{
     Role,
     budget::Budget,
     kcp::{
-        Multiplexer, PathId,
+        Duty, Multiplexer, PathId,
         frame::End,
-        fuzzing::{NUMBER_MAX, PAYLOAD_MAX_BYTES, frames_round_trip, is_fresh},
+        fuzzing::{NUMBER_MAX, PAYLOAD_MAX_BYTES, frames_round_trip},
     },
 };
 use std::time::Duration;
@@ -32,32 +32,57 @@ const READ: u8 = 4;
 const FINISH: u8 = 5;
 /// A fuzz step in which the application drops a `kcp` stream. Its body is an 8-bit stream id.
 const DETACH: u8 = 6;
-const OPERATIONS: u8 = 7;
+/// A fuzz step that sends a datagram. Its body is an 8-bit flow, followed by a 16-bit number of bytes.
+const DATAGRAM: u8 = 7;
+/// A fuzz step that chooses the path of later packets, and opens or closes it. Its body is an 8-bit ID and 8 flags.
+const PATH: u8 = 8;
+const OPERATIONS: u8 = 9;
 
-const ROLES: [Role; 2] = [Role::Source, Role::Exit];
+const ROUND_TRIP: Duration = Duration::from_millis(20);
+/// The ends 0 and 1 are those of a session with a released peer, and 2 and 3 those of a current one.
+const ENDS: u8 = 4;
 
 /// Runs one fuzz input, and returns the number of accepted packets. The input's first byte chooses which end of the
 /// session is tested, and the steps follow.
 fn run(input: &[u8]) -> usize {
-    let Some((role, input)) = input.split_first() else { return 0 };
-    let mut host = Host::new(ROLES[usize::from(role % 2)]);
+    let Some((end, input)) = input.split_first() else { return 0 };
+    let mut host = Host::new(end % ENDS);
     steps::split(input, OPERATIONS).for_each(|(operation, body)| drop(host.step(operation, body)));
     host.accepted
 }
 
 struct Host {
-    role: Role,
+    is_two_way: bool,
+    path: PathId,
     session: Multiplexer,
     now: Mono,
     accepted: usize,
 }
 
 impl Host {
-    fn new(role: Role) -> Self {
-        let now = Mono::from_ms(1000);
-        let mut session = Multiplexer::new(now, role, Duration::from_millis(20), None, Budget::for_memory(1 << 30));
+    fn new(end: u8) -> Self {
+        let (now, budget, path) = (Mono::from_ms(1000), Budget::for_memory(1 << 30), PathId::BASE);
+        let mut session = match [Role::Source, Role::Exit].get(usize::from(end)) {
+            Some(role) => Multiplexer::new(now, *role, ROUND_TRIP, None, budget),
+            None => Multiplexer::two_way(now, end == 2, budget),
+        };
+        session.open_path(now, path, ROUND_TRIP, true, None);
+        session.set_duty(path, Duty { takes_streams: true, takes_datagrams: true, ..Duty::default() });
         session.set_long_groups(true);
-        Self { role, session, now, accepted: 0 }
+        Self { is_two_way: end >= 2, path, session, now, accepted: 0 }
+    }
+
+    fn change_path(&mut self, [id, flags]: [u8; 2]) {
+        let [opens, closes, is_new, is_metered, takes_streams, takes_datagrams, is_suspect] =
+            std::array::from_fn(|bit| flags >> bit & 1 == 1);
+        self.path = PathId(id % 4);
+        if opens {
+            self.session.open_path(self.now, self.path, ROUND_TRIP, is_new, None);
+        } else if closes {
+            self.session.close_path(self.now, self.path);
+        }
+        self.session
+            .set_duty(self.path, Duty { rank: flags >> 7, is_metered, takes_streams, takes_datagrams, is_suspect });
     }
 
     /// Runs one fuzz step, and returns the packets that the `kcp` session then sends, each encoded as the body of a
@@ -68,8 +93,13 @@ impl Host {
         match operation {
             PACKET => self.receive(u64::from_be_bytes(steps::take(&mut body)).min(NUMBER_MAX), body),
             WAIT => self.now = self.now + Duration::from_millis(amount(&mut body).into()),
-            OPEN if self.role == Role::Source => _ = self.session.open(self.now),
-            OPEN => {}
+            OPEN => _ = self.session.open(self.now),
+            DATAGRAM if self.is_two_way => {
+                let flow = stream(&mut body);
+                _ = self.session.send_datagram(self.now, &vec![0x45; amount(&mut body).into()], flow, flow >= 128);
+            }
+            DATAGRAM => {}
+            PATH => self.change_path(steps::take(&mut body)),
             WRITE => _ = self.session.write(stream(&mut body), &vec![7; amount(&mut body).into()]),
             READ => _ = self.session.read(self.now, stream(&mut body), 1 << 16, &mut Vec::new()),
             FINISH => _ = self.session.end(stream(&mut body), End::Finished),
@@ -86,24 +116,25 @@ impl Host {
             sent.push(steps::numbered(number, &payload));
         }
         while self.session.poll_event().is_some() {}
+        self.session.take_datagrams(|_, _| {});
         sent
     }
 
     fn receive(&mut self, number: u64, payload: &[u8]) {
-        let is_well_formed = frames_round_trip(payload);
-        if !is_fresh(&self.session, number) {
+        let (is_well_formed, path) = (frames_round_trip(payload), self.path);
+        if !self.session.is_fresh(path, number) {
             return;
         }
-        let state = |session: &Multiplexer| {
-            (session.poll_timeout(), session.stream_count(), session.largest_received(PathId::BASE))
-        };
+        let state =
+            |session: &Multiplexer| (session.poll_timeout(), session.stream_count(), session.largest_received(path));
+        self.session.mark_next(number.is_multiple_of(3));
         let before = state(&self.session);
-        if self.session.receive(self.now, PathId::BASE, number, payload).is_ok() {
+        if self.session.receive(self.now, path, number, payload).is_ok() {
             assert!(is_well_formed);
-            assert!(!is_fresh(&self.session, number), "an accepted packet can be replayed");
+            assert!(!self.session.is_fresh(path, number), "an accepted packet can be replayed");
             self.accepted += 1;
         } else {
-            assert!(is_fresh(&self.session, number), "a rejected packet has used up its number");
+            assert!(self.session.is_fresh(path, number), "a rejected packet has used up its number");
             assert_eq!((state(&self.session), self.session.poll_event()), (before, None));
         }
     }
@@ -112,41 +143,64 @@ impl Host {
 /// Builds starting inputs for the fuzzer by recording what each end of a real `kcp` exchange does and receives, with
 /// and without a lost packet.
 fn seeds() -> Vec<Vec<u8>> {
-    let mut seeds = vec![];
-    for lost_packet in [None, Some(1), Some(2), Some(3)] {
-        let mut hosts = ROLES.map(Host::new);
-        let mut recorded = [vec![], vec![]];
-        let mut packets = 0;
-        let actions: [(usize, u8, &[u8]); 10] = [
-            (0, OPEN, &[]),
-            (0, WRITE, &[0, 0, 40]),
-            (0, WRITE, &[0, 0, 90]),
-            (1, READ, &[0]),
-            (1, WRITE, &[0, 0, 60]),
-            (0, FINISH, &[0]),
-            (1, FINISH, &[0]),
-            (0, READ, &[0]),
-            (1, DETACH, &[0]),
-            (0, DETACH, &[0]),
-        ];
-        for action in actions {
-            let mut pending: Vec<_> = [action, (0, WAIT, &[0, 6]), (1, WAIT, &[0, 6])]
-                .map(|(side, operation, body)| (side, operation, body.to_vec()))
-                .into();
-            while !pending.is_empty() {
-                let (side, operation, body) = pending.remove(0);
-                // MTU probes are left out, because they would fill most of the seed with padding.
-                let sent = hosts[side].step(operation, &body);
-                for packet in sent.into_iter().filter(|packet| packet.len() < PAYLOAD_MAX_BYTES / 2) {
-                    packets += 1;
-                    if lost_packet != Some(packets) {
-                        pending.push((1 - side, PACKET, packet));
-                    }
-                }
-                recorded[side].push((operation, body));
-            }
-        }
-        seeds.extend((0..).zip(recorded).map(|(role, recorded)| [vec![role], steps::join(recorded)].concat()));
+    let streams: [Action; 10] = [
+        (0, OPEN, &[]),
+        (0, WRITE, &[0, 0, 40]),
+        (0, WRITE, &[0, 0, 90]),
+        (1, READ, &[0]),
+        (1, WRITE, &[0, 0, 60]),
+        (0, FINISH, &[0]),
+        (1, FINISH, &[0]),
+        (0, READ, &[0]),
+        (1, DETACH, &[0]),
+        (0, DETACH, &[0]),
+    ];
+    // Enough of these are lost to start their parity. The first is split.
+    let datagrams: Vec<Action> =
+        [(0, DATAGRAM, &[1u8, 5, 0][..])].into_iter().chain([(0, DATAGRAM, &[1u8, 0, 9][..]); 70]).collect();
+    let mut seeds = record([2, 3], &datagrams, |packet| packet % 5 == 0);
+    for (ends, lost) in (0..4).flat_map(|lost| [([0, 1], lost), ([2, 3], lost)]) {
+        seeds.extend(record(ends, &streams, |packet| packet == lost));
     }
     seeds
+}
+
+/// The side that takes a step, the step's operation, and its body.
+type Action = (usize, u8, &'static [u8]);
+
+fn record(ends: [u8; 2], actions: &[Action], is_lost: impl Fn(u32) -> bool) -> Vec<Vec<u8>> {
+    let (mut hosts, mut recorded, mut packets) = (ends.map(Host::new), [vec![], vec![]], 0);
+    for &action in actions {
+        let mut pending: Vec<_> = [action, (0, WAIT, &[0, 6]), (1, WAIT, &[0, 6])]
+            .map(|(side, operation, body)| (side, operation, body.to_vec()))
+            .into();
+        while !pending.is_empty() {
+            let (side, operation, body) = pending.remove(0);
+            // MTU probes are left out, because they would fill most of the seed with padding.
+            let sent = hosts[side].step(operation, &body);
+            for packet in sent.into_iter().filter(|packet| packet.len() < PAYLOAD_MAX_BYTES / 2) {
+                packets += 1;
+                if !is_lost(packets) {
+                    pending.push((1 - side, PACKET, packet));
+                }
+            }
+            recorded[side].push((operation, body));
+        }
+    }
+    ends.into_iter().zip(recorded).map(|(end, recorded)| [vec![end], steps::join(recorded)].concat()).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_seeds_hold_protected_repair_datagram_and_fragment_frames() {
+        let seeds = seeds();
+        let packets =
+            || seeds.iter().flat_map(|seed| steps::split(&seed[1..], OPERATIONS)).filter(|step| step.0 == PACKET);
+        for kind in 14..=17 {
+            assert!(packets().any(|(_, body)| body[8] == kind), "{kind}");
+        }
+    }
 }

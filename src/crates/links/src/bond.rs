@@ -37,6 +37,8 @@ const TIMER_NS: u64 = 1_000_000;
 const BATCH_NS: u64 = 250_000;
 const ECHO_BYTES: usize = 100;
 const ECHO_EVERY_NS: u64 = 100_000_000;
+/// The fourth byte of an initiation and of a response, which have keys of their own and no packet number.
+const HANDSHAKE_KINDS: [u8; 2] = [0xc1, 0xc2];
 const HEADERS_BYTES: usize = 28;
 
 /// One uplink of the site or of the hub.
@@ -73,6 +75,8 @@ pub struct BondOutcome {
     /// The size of all datagrams that the hub sent, with their headers, and the part of it that was parity for datagrams.
     pub hub_bytes: u64,
     pub parity_bytes: u64,
+    /// The datagrams that the hub dropped from its own queues.
+    pub dropped: u64,
 }
 
 pub struct Bond {
@@ -348,10 +352,7 @@ impl Bond {
         if self.headers.len() >= 1 << 17 {
             self.headers.clear();
         }
-        assert!(
-            addressee(&bytes) == Some(Addressee::Responder) || self.headers.insert((side, header)),
-            "a nonce was used twice"
-        );
+        assert!(HANDSHAKE_KINDS.contains(&bytes[3]) || self.headers.insert((side, header)), "a nonce was used twice");
         let find = |side: usize, is_it: &dyn Fn(usize) -> bool| (0..self.lines[side].len()).find(|line| is_it(*line));
         let is_to = |line| remote == if side == SITE { address(HUB, line) } else { self.public_address(line) };
         let own = uplink.map_or(0, |interface| interface as usize - 1);
@@ -368,7 +369,9 @@ impl Bond {
         let Some(session) = self.sessions[side].and_then(|handle| self.ends[side].multiplexer(handle)) else { return };
         session.read(now, self.echo, usize::MAX, &mut buffer);
         if side == HUB {
-            self.outcome.parity_bytes += session.take_datagram_counts().parity_bytes;
+            let counts = session.take_datagram_counts();
+            self.outcome.parity_bytes += counts.parity_bytes;
+            self.outcome.dropped += counts.dropped;
             if !buffer.is_empty() {
                 session.write(self.echo, &buffer);
             }

@@ -6,8 +6,9 @@ use crate::{
 };
 use arctic_core::model::Mono;
 use arctic_transport::{
+    Role,
     budget::Budget,
-    kcp::{Duty, Multiplexer, PathId, SavedRate},
+    kcp::{Multiplexer, PathId, SavedRate, datagram_bytes},
 };
 use std::{
     cmp::Reverse,
@@ -22,9 +23,6 @@ const BATCH_NS: u64 = 250_000;
 /// Other programs keep the agent from running for up to `STALL` by default, once in about `STALL_EVERY`.
 const STALL: Duration = Duration::from_millis(3);
 const STALL_EVERY: Duration = Duration::from_millis(100);
-
-/// The IPv4 and UDP headers, and the session's header and tag.
-const HEADERS_BYTES: u64 = 28 + 8 + 16;
 
 /// A packet's arrival time, number and payload. Packets are not encrypted here, because that would only cost time.
 type Packet = (u64, u64, Vec<u8>);
@@ -50,9 +48,9 @@ pub(crate) fn mono(ns: u64) -> Mono {
 
 impl Host {
     pub fn new(now: u64, is_sender: bool, rtt: Duration, saved: Option<SavedRate>, seed: u64) -> Host {
-        let mut multiplexer = Multiplexer::two_way(mono(now), is_sender, Budget::for_memory(4 << 30));
-        multiplexer.open_path(mono(now), PathId::BASE, rtt, true, saved);
-        multiplexer.set_duty(PathId::BASE, Duty { takes_streams: true, ..Duty::default() });
+        let role = if is_sender { Role::Source } else { Role::Exit };
+        let mut multiplexer = Multiplexer::new(mono(now), role, rtt, saved, Budget::for_memory(4 << 30));
+        multiplexer.set_long_groups(true);
         let (arriving, random) = (BinaryHeap::new(), SplitMix(seed));
         Host {
             multiplexer,
@@ -102,7 +100,7 @@ impl Host {
         let mut payload = peer.spare_buffers.pop().unwrap_or_default();
         let number = self.multiplexer.poll_packet(mono(now), &mut payload).map(|(_, number)| number);
         let verdict = number.map(|number| {
-            let bytes = HEADERS_BYTES + payload.len() as u64;
+            let bytes = datagram_bytes(payload.len());
             self.sent_bytes += bytes;
             (number, path.offer(now, bytes as usize))
         });

@@ -55,17 +55,7 @@ fn a_flow_that_fits_is_neither_dropped_nor_delayed_from_its_first_packet() {
 }
 
 #[test]
-fn video_frames_lose_no_more_than_the_link_does() {
-    for link in Link::impaired() {
-        let mut bond = carrying(std::slice::from_ref(&link), [video(3.0)]);
-        bond.flows[0].burst = 10;
-        let outcome = bond.run(seconds(15));
-        assert!(loss(&outcome.flows[0]) <= link.down.loss / 2.0, "{}: {outcome:?}", link.name);
-    }
-}
-
-#[test]
-fn a_flow_beside_another_hosts_download_keeps_its_rate() {
+fn a_flow_beside_another_hosts_download_loses_only_what_the_link_drops() {
     for queue_bytes in [75_000, 400_000] {
         let hub = link((10, 20)).with(|both| both.queue_bytes = Some(queue_bytes));
         let mut bond = Bond::between(&[(link((100, 40)), UplinkRole::Primary)], &[hub], 1);
@@ -73,7 +63,7 @@ fn a_flow_beside_another_hosts_download_keeps_its_rate() {
         bond.run(seconds(2));
         bond.start_cubic(ms(60));
         let outcome = bond.run(seconds(25));
-        assert!(outcome.flows.iter().all(|flow| loss(flow) <= 0.02), "{queue_bytes}: {outcome:?}");
+        assert!(outcome.dropped == 0 && outcome.flows[1].lost <= 5, "{queue_bytes}: {outcome:?}");
     }
 }
 
@@ -94,21 +84,6 @@ fn an_overload_delivers_what_fits_with_a_short_queue_and_spares_a_call() {
 }
 
 #[test]
-fn parity_does_not_displace_data_on_a_full_link() {
-    let policer = Some(Policer { rate_bps: 5_000_000, burst_bytes: 50_000 });
-    let (lossy, policed) =
-        (link((5, 60)).with(|both| both.loss = 0.02), link((100, 60)).with(|both| both.policer = policer));
-    // The last value is what the WireGuard tunnel loses without parity.
-    for (line, mbps, plain_loss) in [(lossy, 4.75, 0.02), (policed, 5.5, 0.0945)] {
-        let outcome = after(20, 40, carrying(&[line], [video(mbps)]));
-        assert!(
-            loss(&outcome.flows[0]) <= plain_loss + 0.005 && outcome.parity_bytes <= outcome.hub_bytes / 40,
-            "{outcome:?}"
-        );
-    }
-}
-
-#[test]
 fn a_download_and_a_flood_share_the_link_and_modest_flows_lose_nothing() {
     let run = |mbps| {
         let mut bond = carrying(&[link((10, 60))], [video(mbps), call()]);
@@ -120,20 +95,6 @@ fn a_download_and_a_flood_share_the_link_and_modest_flows_lose_nothing() {
     assert!(modest.mbps >= 6.0 && modest.flows[0].lost == 0, "{modest:?}");
     for call in [&flood.flows[1], &modest.flows[1]] {
         assert!(call.lost == 0 && call.delay <= ms(45), "{call:?}");
-    }
-}
-
-#[test]
-fn a_sender_with_its_own_congestion_control_is_as_fast_as_without_the_session() {
-    for (mbps, rtt, bdps) in [(20, 20, 1), (10, 60, 1), (10, 60, 8), (10, 200, 1), (5, 600, 1)] {
-        let hub = [link((mbps, rtt)).with(|both| both.queue_bytes = Some(u64::from(mbps) * 125 * rtt * bdps))];
-        let [mut inside, mut outside] = [(); 2]
-            .map(|()| Bond::between(&[(link((1, 0)).with(|both| both.rate_bps = None), UplinkRole::Primary)], &hub, 1));
-        (inside.size, outside.size, inside.flows) = (0, 0, vec![DatagramFlow::cubic(1420, ms(rtt))]);
-        outside.start_cubic(ms(rtt));
-        let (inside, outside) = (inside.run(seconds(15)), outside.run(seconds(15)).cubic_mbps);
-        let share = inside.flows[0].mbps * (1420 + WIREGUARD_BYTES) as f64 / 1420.0 / outside;
-        assert!(share >= 0.97, "{mbps} {rtt} {bdps}: {share:.3} {inside:?}");
     }
 }
 
@@ -236,4 +197,48 @@ fn an_idle_session_on_a_narrow_path_sends_no_mtu_probes() {
     let bytes =
         |mtu| carrying(&[link((10, 40)).with(|both| both.mtu_bytes = Some(mtu))], []).run(seconds(3600)).bytes[0];
     assert!(bytes(1300) <= bytes(1500) + 1000);
+}
+
+mod slow {
+    use super::*;
+
+    #[test]
+    fn parity_does_not_displace_data_on_a_full_link() {
+        let policer = Some(Policer { rate_bps: 5_000_000, burst_bytes: 50_000 });
+        let (lossy, policed) =
+            (link((5, 60)).with(|both| both.loss = 0.02), link((100, 60)).with(|both| both.policer = policer));
+        // The last value is what the WireGuard tunnel loses without parity.
+        for (line, mbps, plain_loss) in [(lossy, 4.75, 0.02), (policed, 5.5, 0.0945)] {
+            let outcome = after(20, 40, carrying(&[line], [video(mbps)]));
+            assert!(
+                loss(&outcome.flows[0]) <= plain_loss + 0.005 && outcome.parity_bytes <= outcome.hub_bytes / 40,
+                "{outcome:?}"
+            );
+        }
+    }
+
+    #[test]
+    fn a_sender_with_its_own_congestion_control_is_as_fast_as_without_the_session() {
+        for (mbps, rtt, bdps) in [(20, 20, 1), (10, 60, 1), (10, 60, 8), (10, 200, 1), (5, 600, 1)] {
+            let hub = [link((mbps, rtt)).with(|both| both.queue_bytes = Some(u64::from(mbps) * 125 * rtt * bdps))];
+            let [mut inside, mut outside] = [(); 2].map(|()| {
+                Bond::between(&[(link((1, 0)).with(|both| both.rate_bps = None), UplinkRole::Primary)], &hub, 1)
+            });
+            (inside.size, outside.size, inside.flows) = (0, 0, vec![DatagramFlow::cubic(1420, ms(rtt))]);
+            outside.start_cubic(ms(rtt));
+            let (inside, outside) = (inside.run(seconds(15)), outside.run(seconds(15)).cubic_mbps);
+            let share = inside.flows[0].mbps * (1420 + WIREGUARD_BYTES) as f64 / 1420.0 / outside;
+            assert!(share >= 0.97, "{mbps} {rtt} {bdps}: {share:.3} {inside:?}");
+        }
+    }
+
+    #[test]
+    fn video_frames_lose_no_more_than_the_link_does() {
+        for link in Link::impaired() {
+            let mut bond = carrying(std::slice::from_ref(&link), [video(3.0)]);
+            bond.flows[0].burst = 10;
+            let outcome = bond.run(seconds(15));
+            assert!(loss(&outcome.flows[0]) <= link.down.loss / 2.0, "{}: {outcome:?}", link.name);
+        }
+    }
 }

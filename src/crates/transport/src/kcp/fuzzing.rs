@@ -1,6 +1,6 @@
 //! Access to the private parts of the `kcp` wire format, for the fuzz targets.
 
-use super::{Multiplexer, PathId, frame};
+use super::frame;
 
 /// The highest packet number that a header can carry.
 pub const NUMBER_MAX: u64 = frame::NUMBER_MAX;
@@ -15,9 +15,4 @@ pub fn frames_round_trip(payload: &[u8]) -> bool {
     frames.iter().for_each(|frame| frame.encode(&mut encoded));
     assert_eq!(frame::decode(&encoded), Ok(frames));
     true
-}
-
-/// Returns whether the session's replay window accepts this packet number.
-pub fn is_fresh(session: &Multiplexer, number: u64) -> bool {
-    session.is_fresh(PathId::BASE, number)
 }

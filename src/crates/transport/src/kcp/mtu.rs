@@ -267,8 +267,13 @@ impl MtuDiscovery {
     pub fn on_timeout(&mut self, timeouts: u32) {
         if timeouts >= TIMEOUTS_MAX && self.confirmed > BASE {
             self.verification = Some(Verification::default());
-        } else if self.lost > 0 && !self.is_released {
-            // An occasional large datagram is not retransmitted, so it would take long to lose enough of them.
+        }
+    }
+
+    /// Handles a probe timeout with nothing to retransmit. It would take long to lose enough occasional datagrams, so
+    /// they count for more.
+    pub fn on_datagram_timeout(&mut self) {
+        if self.lost > 0 && !self.is_released {
             self.lost += LOST_IN_A_ROW_MAX / 2 - 1;
         }
     }

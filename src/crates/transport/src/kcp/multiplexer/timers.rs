@@ -52,7 +52,10 @@ impl Multiplexer {
             }
             match space.sent_packets.oldest().map(<[SentFrame]>::to_vec) {
                 Some(frames) => frames.into_iter().for_each(|frame| self.retransmit(frame)),
-                None => space.ping_due = true,
+                None => {
+                    space.mtu.on_datagram_timeout();
+                    space.ping_due = true;
+                }
             }
             // Another path may take the retransmission, and this one must still be probed.
             if !self.has_work(&self.spaces[path]) || !self.spaces.is_single() {

@@ -36,10 +36,8 @@ pub(in crate::kcp::multiplexer) struct Lane {
     allowance: Allowance,
     /// How many more bytes datagrams have sent than streams while both were waiting.
     advance: isize,
-    /// Whether the last datagram of a heavy flow had to wait.
-    has_waited: bool,
-    /// Whether the next packet may be able to leave although the controller has not changed its mind.
-    has_news: bool,
+    /// Whether the next packet may be exempt from the controller. It is false once that packet has had to wait.
+    is_ready: bool,
     /// When the next heavy flow may leave for another path.
     pub(super) next_move: Mono,
     pub(super) load: Load,
@@ -49,7 +47,7 @@ pub(in crate::kcp::multiplexer) struct Lane {
 
 impl Lane {
     pub(super) fn list(&mut self, key: FlowKey, flow: &mut Flow) {
-        self.has_news = true;
+        self.is_ready = true;
         if let Some(packet) = flow.packets.back().filter(|_| !flow.is_listed) {
             (flow.is_listed, flow.turn_bytes) = (true, 0);
             if flow.allowance.is_left(packet.queued_at) { &mut self.light } else { &mut self.heavy }.push_back(key);
@@ -65,7 +63,7 @@ impl Lane {
     }
 
     pub fn has_backlog(&self) -> bool {
-        self.has_waited && !self.heavy.is_empty()
+        self.load.held_since.is_some() && !self.heavy.is_empty()
     }
 
     pub fn is_overloaded(&self, now: Mono) -> bool {
@@ -113,7 +111,8 @@ impl Lane {
                     return;
                 }
                 if !is_light {
-                    self.has_waited = patience.is_some() && waited > TARGET_MIN;
+                    let is_held = patience.is_some() && waited > TARGET_MIN;
+                    self.load.held_since = is_held.then(|| self.load.held_since.unwrap_or(now));
                 }
                 if patience.is_some_and(|patience| waited > patience.target) {
                     self.load.limit(now);
@@ -153,7 +152,7 @@ impl Space {
     pub(in crate::kcp::multiplexer) fn measure_load(&mut self, now: Mono) {
         let (counts, rtt) = (self.packet_counts(), &self.congestion.rtt);
         let totals = Totals { at: now, counts, acked_bytes: self.sent_packets.acked_bytes };
-        self.lane.load.on_ack(totals, rtt.latest().saturating_sub(rtt.min()));
+        self.lane.load.on_ack(totals, rtt.min(), rtt.latest().saturating_sub(rtt.min()));
         self.lane.protector.on_ack(counts, self.lane.load.is_peak(rtt.smoothed().saturating_sub(rtt.min())));
         if self.lane.is_overloaded(now) {
             self.lane.protector.pause(now);
@@ -163,7 +162,7 @@ impl Space {
     /// Returns when datagrams or their parity can next be sent.
     pub(in crate::kcp::multiplexer) fn datagram_timeout(&self) -> Option<Mono> {
         let due = if self.lane.has_packets() { Mono::default() } else { self.lane.protector.due()?.0 };
-        if self.lane.has_news {
+        if self.lane.is_ready {
             Some(due)
         } else {
             self.congestion.has_room().then(|| due.max(self.congestion.next_send()))
@@ -199,8 +198,8 @@ impl Multiplexer {
             let parity = lane.protector.due().filter(|(due, _)| *due <= now);
             let is_light =
                 (!lane.light.is_empty() || parity.is_some_and(|(_, is_light)| is_light)) && lane.allowance.is_left(now);
-            lane.has_news = (is_light && may_overdraw) || (may_send && (!has_rival || lane.advance <= 0));
-            if !lane.has_news {
+            lane.is_ready = (is_light && may_overdraw) || (may_send && (!has_rival || lane.advance <= 0));
+            if !lane.is_ready {
                 return None;
             }
             let is_ack_eliciting = match parity {

@@ -20,6 +20,8 @@ const OVERFLOW_LOSS: f64 = 0.02;
 const POLICED_LOSS: f64 = 0.25;
 /// How long datagrams obey the controller after the last sign of an overload.
 const LIMITED_FOR: Duration = Duration::from_secs(2);
+/// How long a queue without loss is ignored once it has proved to be that of other senders.
+const SHARED_FOR: Duration = Duration::from_secs(30);
 /// How long the rate of a full path is remembered.
 const CAPACITY_LIFETIME: Duration = Duration::from_secs(600);
 
@@ -42,13 +44,16 @@ pub(super) struct Load {
     usual_delay: Duration,
     full_samples: u32,
     limited_until: Mono,
+    /// Since when the controller has been holding datagrams back.
+    pub held_since: Option<Mono>,
+    shared_until: Mono,
     capacity: Option<(f64, Mono)>,
     pub packets_per_second: f64,
 }
 
 impl Load {
-    /// Records an acknowledgement whose RTT was `delay` above the minimum.
-    pub fn on_ack(&mut self, totals: Totals, delay: Duration) {
+    /// Records an acknowledgement whose RTT was `delay` above `min_rtt`.
+    pub fn on_ack(&mut self, totals: Totals, min_rtt: Duration, delay: Duration) {
         let (least, most) = self.delays.map_or((delay, delay), |(least, most)| (least.min(delay), most.max(delay)));
         self.delays = Some((least, most));
         let (time, packets) = (totals.at - self.start.at, totals.counts.settled - self.start.counts.settled);
@@ -61,7 +66,13 @@ impl Load {
         let queue = least.saturating_sub(Duration::from_secs_f64(MTU_BYTES as f64 / rate));
         // Jitter delays packets unevenly, whereas a full queue delays them all alike.
         let overflows = queue > SHORT_QUEUE.max(3 * (most - least)) && lost > OVERFLOW_LOSS * packets as f64;
-        let is_full = overflows || queue > LONG_QUEUE || lost - lost.sqrt() > POLICED_LOSS * packets as f64;
+        let is_lossy = overflows || lost - lost.sqrt() > POLICED_LOSS * packets as f64;
+        // The controller's window cannot hold such a queue, and yielding would only leave more of it to the others.
+        let was_held = self.held_since.is_some_and(|since| since + min_rtt + delay < self.start.at);
+        if was_held && !is_lossy && queue > 2 * min_rtt + LONG_QUEUE {
+            (self.shared_until, self.limited_until) = (totals.at + SHARED_FOR, totals.at);
+        }
+        let is_full = is_lossy || (queue > LONG_QUEUE && totals.at >= self.shared_until);
         self.full_samples = if is_full && self.is_heavy { (self.full_samples + 1).min(FULL_SAMPLES) } else { 0 };
         if self.full_samples == FULL_SAMPLES {
             self.capacity = Some((rate, totals.at + CAPACITY_LIFETIME));

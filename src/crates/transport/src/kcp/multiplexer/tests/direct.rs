@@ -79,10 +79,10 @@ fn a_flood_fills_only_its_own_queue_and_is_counted_when_it_is_stale() {
     pair.open(PATH, Duty::default());
     let queued = (0..5000).take_while(|_| pair.send(&[7; 1400], 1).is_ok()).count() as u64;
     pair.run(900);
-    assert_eq!((pair.send(b"flood", 1), pair.send(b"call", 2)), (Err(DatagramError::QueueFull), Ok(())));
+    assert_eq!((pair.send(b"flood", 1), pair.send(b"voice", 2)), (Err(DatagramError::QueueFull), Ok(())));
     pair.run(200);
     pair.ends[0].set_duty(PATH, DUTY);
-    assert_eq!(pair.arrivals(), [b"call"]);
+    assert_eq!(pair.arrivals(), [b"voice"]);
     assert_eq!(pair.ends[0].take_datagram_counts().dropped, queued);
 }
 
@@ -108,9 +108,9 @@ fn a_running_flow_of_datagrams_does_not_allocate() {
         pair.run(1);
         pair.ends[1].take_datagrams(|_, _| arrived += 1);
     };
-    (0..500).for_each(&mut step);
+    (0..1500).for_each(&mut step);
     assert_eq!(arctic_testing::count(|| (0..500).for_each(&mut step)), 0);
-    assert_eq!(arrived, 20_000);
+    assert_eq!(arrived, 40_000);
 }
 
 #[test]
