@@ -277,11 +277,6 @@ impl Buffers {
         self.marked_arrivals().map(|(way, _, ecn, datagram)| (way, ecn, datagram))
     }
 
-    /// Returns each datagram with its addresses and the interface on which it arrived.
-    pub fn arrivals(&mut self) -> impl Iterator<Item = (Way, Option<InterfaceId>, &mut [u8])> {
-        self.marked_arrivals().map(|(way, interface, _, datagram)| (way, interface, datagram))
-    }
-
     /// Returns each datagram with its addresses, its interface and its ECN bits.
     pub fn marked_arrivals(&mut self) -> impl Iterator<Item = (Way, Option<InterfaceId>, u8, &mut [u8])> {
         let filled = self.metas[..self.filled].iter().zip(self.bytes.chunks_exact_mut(GSO_MAX_BYTES));

@@ -37,11 +37,6 @@ pub(crate) fn choose(egress: &Egress, remote: IpAddr, local: Option<IpAddr>) -> 
     owner.or(links.next()).map(|link| Some(link.index)).ok_or_else(no_uplink)
 }
 
-#[allow(dead_code)]
-pub(crate) fn connect<F>(_remote: IpAddr, attempt: impl Fn(Option<InterfaceId>) -> F) -> F {
-    attempt(None)
-}
-
 pub(crate) fn wan_socket(addr: SocketAddr, mark: u32) -> io::Result<Socket> {
     let socket = sockets::tcp_socket(addr, mark)?;
     sockets::tune_wan(&socket)?;

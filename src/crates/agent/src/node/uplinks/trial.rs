@@ -1,4 +1,4 @@
-//! Finds a working uplink over TCP while no session has a path through any, because the peers are released agents or
+//! Finds a working uplink over TCP while no session has a path through any, because the peers run version 0.1.0 or
 //! UDP is blocked. Only a peer that authenticates itself counts, because a captive portal accepts every connection.
 
 use super::{
