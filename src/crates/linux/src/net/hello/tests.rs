@@ -80,7 +80,8 @@ async fn connection(first: &[u8], is_reverse: bool) -> (TcpStream, BoxStream, mp
     let stream = if is_reverse {
         net.turn_around(Box::new(listener.accept().await.unwrap().0)).await.unwrap().0
     } else {
-        crate::net::TokioListener { tcp: listener, engines: Some(engines) }.accept().await.unwrap().0
+        let tcp = crate::listener::UplinkListener::for_data_plane(listener, 0, arctic_host::env::no_uplinks());
+        crate::net::TokioListener { tcp, engines: Some(engines) }.accept().await.unwrap().0
     };
     (client, stream, queue)
 }
