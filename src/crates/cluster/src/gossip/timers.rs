@@ -57,6 +57,16 @@ impl Gossip {
         }
     }
 
+    /// Reports that a peer's heartbeat and its response held nothing new. One exchange informs both sides, so this agent
+    /// postpones its own heartbeat by the shortest interval, and the two take turns.
+    pub fn handle_unchanged(&mut self, peer: PeerId, now: Mono) {
+        let work = self.links.get_mut(&peer).and_then(|link| link.busy_mut());
+        if let Some(due) = work.and_then(|work| work.heartbeat_at.as_mut()).filter(|due| **due > now) {
+            *due = (*due).max(now + HEARTBEAT_INTERVAL * 4 / 5);
+            self.touch(peer);
+        }
+    }
+
     /// Removes a peer from the gossip timer queue. Call it before the peer's gossip state is dropped.
     pub(super) fn unqueue(&mut self, peer: PeerId) {
         let queued = self.links.get(&peer).and_then(|link| link.work()?.queued);

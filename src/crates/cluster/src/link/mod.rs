@@ -56,6 +56,9 @@ pub enum Need {
     /// A channel that has just echoed a probe. A request is then not lost in a channel that died unnoticed, which would
     /// leave open whether the peer has acted on it.
     Confirmed,
+    /// A TCP channel if one works, and otherwise the session. A heartbeat is not urgent, takes fewer packets over TCP, and
+    /// must not reach a clone of the peer that has taken over the session.
+    Heartbeat,
     /// A TCP channel, beside which another connection can be opened. The session may be waiting for that connection.
     Tcp,
     /// A TCP channel that is not relayed. A call to a relay needs one, or links would keep each other dialling.
@@ -64,7 +67,7 @@ pub enum Need {
 
 impl Need {
     fn allows_session(self) -> bool {
-        matches!(self, Self::Any | Self::Confirmed)
+        matches!(self, Self::Any | Self::Confirmed | Self::Heartbeat)
     }
 }
 
@@ -152,8 +155,9 @@ pub struct Link {
     session_candidate: Candidate,
     /// Whether either end has named uplinks.
     is_bonded: bool,
-    /// When the last call began that may use the session.
+    /// When the last call began that prefers the session, and the last heartbeat.
     requested_at: Option<Mono>,
+    heartbeat_at: Option<Mono>,
     /// The endpoint that worked last.
     endpoint: Option<Endpoint>,
     /// The path that was chosen last.
@@ -190,6 +194,7 @@ impl Link {
             session_candidate: Candidate::new(ChannelPath::Session),
             is_bonded: false,
             requested_at: None,
+            heartbeat_at: None,
             endpoint: None,
             last_path: None,
             can_dial: None,
@@ -228,11 +233,11 @@ impl Link {
         if need != Need::Direct {
             self.called_at = Some(now);
         }
-        if need.allows_session() {
-            self.requested_at = Some(now);
-        }
-        if need == Need::Confirmed {
-            self.probe_wanted_at = Some(now);
+        match need {
+            Need::Any => self.requested_at = Some(now),
+            Need::Confirmed => (self.requested_at, self.probe_wanted_at) = (Some(now), Some(now)),
+            Need::Heartbeat => self.heartbeat_at = Some(now),
+            Need::Tcp | Need::Direct => {}
         }
         self.advance(now);
     }
@@ -386,6 +391,7 @@ impl Link {
         match need {
             Need::Any => self.for_calls(),
             Need::Confirmed => self.for_calls().filter(|(id, _)| is_confirmed(*id)),
+            Need::Heartbeat => self.chosen().or(self.for_calls()),
             Need::Tcp => self.chosen(),
             Need::Direct => self.chosen().filter(|(_, path)| !matches!(path, ChannelPath::Relay(_))),
         }
@@ -547,8 +553,8 @@ impl Link {
                 // Further segments let TCP detect the loss of the first one without waiting for its timeout.
                 Some(since) => probed_at.max(Some(since + self.round_trips.slowest())).map(|at| at + PROBE_INTERVAL),
                 None if is_chosen && is_kept => Some(channel.heard_at + KEEPALIVE),
-                // The peer closes its idle channels, unless it has vanished.
-                None if !channel.is_own => Some(channel.heard_at + 2 * IDLE_LIMIT),
+                // The peer closes its idle channels, unless it has vanished, which a session notices by itself.
+                None if !channel.is_own && !channel.is_in_session() => Some(channel.heard_at + 2 * IDLE_LIMIT),
                 None => None,
             };
             if due.is_some_and(|due| deadline.has_passed(due)) {

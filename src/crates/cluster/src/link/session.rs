@@ -92,9 +92,11 @@ impl Link {
 
     /// Keeps one channel open in the session while calls prefer it.
     pub(super) fn tend_session_channel(&mut self, deadline: &mut Deadline) {
+        // Heartbeats keep a bonded session's channel open, so that a call during a failover need not wait for one.
+        let requested_at = self.requested_at.max(self.heartbeat_at.filter(|_| self.is_bonded || self.chosen.is_none()));
         let is_wanted = self.session != SessionState::Unavailable
             && self.prefers_session()
-            && self.requested_at.is_some_and(|at| !deadline.has_passed(at + IDLE_LIMIT));
+            && requested_at.is_some_and(|at| !deadline.has_passed(at + IDLE_LIMIT));
         let best = self.session_channel().map(|channel| channel.id);
         for own in self.channels.clone().iter().filter(|channel| channel.is_own && channel.is_in_session()) {
             if own.state == ChannelState::Up && (!is_wanted || Some(own.id) != best) {
@@ -103,7 +105,7 @@ impl Link {
         }
         // A silent session is already searching for a path, and reports when it has found one.
         let may_open = self.session.responds()
-            || (self.session == SessionState::Closed && self.requested_at > self.session_candidate.dialled_at);
+            || (self.session == SessionState::Closed && requested_at > self.session_candidate.dialled_at);
         if !is_wanted || !may_open || best.is_some() || self.dialling_since(&ChannelPath::Session).is_some() {
             return;
         }

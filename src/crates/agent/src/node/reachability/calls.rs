@@ -8,7 +8,7 @@ use super::{
 use crate::node::state::not_bootstrapped;
 use arctic_cluster::link::ChannelPath;
 use arctic_core::{
-    model::{Code, PeerId, Refused},
+    model::{Code, Mono, PeerId, Refused},
     wire::request::OnBehalf,
 };
 use bytes::Bytes;
@@ -119,12 +119,14 @@ where
         let may_move = channels_tried < CHANNELS_TRIED_MAX;
         let chosen = link.channel(need).await.map_err(|e| unreachable(link.peer, &e, false))?;
         link.update(|state, now| state.machine.handle_sent(chosen.id, now));
-        let replaced = link.until(|state| state.machine.for_calls().filter(|(id, _)| *id != chosen.id).map(drop));
+        let replaced = link.until(|state| {
+            state.machine.channel_for(need, Mono::default()).filter(|(id, _)| *id != chosen.id).map(drop)
+        });
         let outcome = tokio::select! {
             biased;
             outcome = ask(Via::Channel(chosen.channel.requests)) => outcome,
             // Gossip may be repeated, so it does not wait for its timeout in a channel that has died.
-            () = replaced, if may_move && need == Need::Any => continue,
+            () = replaced, if may_move && need != Need::Confirmed => continue,
         };
         match outcome {
             // The channel had just ended, and the request has not left.

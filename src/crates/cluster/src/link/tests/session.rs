@@ -108,3 +108,13 @@ fn calls_work_whenever_tcp_or_the_session_does() {
         }
     }
 }
+
+#[test]
+fn a_heartbeat_takes_the_session_only_once_tcp_has_failed() {
+    let mut network = with_session(Inbound::Accept, true);
+    let path = |network: &Network| network.links[SOURCE].channel_for(Need::Heartbeat, network.now).map(|c| c.1.clone());
+    assert_eq!(path(&network), Some(ChannelPath::Endpoint(endpoint(TARGET))));
+    network.blocks_tcp = true;
+    network.links[SOURCE].request_probe(network.now);
+    assert!(network.run_until(secs(2), |network| path(network) == Some(ChannelPath::Session)));
+}

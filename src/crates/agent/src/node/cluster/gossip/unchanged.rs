@@ -16,11 +16,6 @@ use arctic_core::{
 };
 use hyper::header::{HeaderName, HeaderValue};
 use sha2::{Digest, Sha256};
-use std::time::Duration;
-use tokio::time::timeout;
-
-/// How long the TCP channel gets to show that a peer's known process still runs.
-const CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Returns 128 bits that identify everything in a heartbeat except its time.
 fn fingerprint(heartbeat: &Heartbeat) -> String {
@@ -45,28 +40,8 @@ impl GossipDriver {
         heartbeat: &Heartbeat,
         whole: &PeerCall,
     ) -> Result<PeerAnswer, Refused> {
+        let send = async |call: &PeerCall| self.reachability.gossip(link.peer, Some(link), Need::Heartbeat, call).await;
         let expected = self.expected_heartbeat(link.peer);
-        let known = expected.as_ref().map(|expected| expected.facts.instance.clone());
-        let answer = self.send_shortened(link, heartbeat, whole, expected).await?;
-        // The response decides which agent holds the peer's identity, and a clone may have taken over the session.
-        if link.read(|state| state.machine.chosen().is_some_and(|tcp| Some(tcp) != state.machine.for_calls()))
-            && let Ok(Reply::Heartbeat(heard)) = Reply::decode(Op::Heartbeat, &answer.body)
-            && known.is_some_and(|known| known != heard.facts.instance)
-        {
-            let over_tcp = self.reachability.gossip(link.peer, Some(link), Need::Tcp, whole);
-            return Ok(timeout(CHECK_TIMEOUT, over_tcp).await.ok().and_then(Result::ok).unwrap_or(answer));
-        }
-        Ok(answer)
-    }
-
-    async fn send_shortened(
-        &self,
-        link: &PeerLink,
-        heartbeat: &Heartbeat,
-        whole: &PeerCall,
-        expected: Option<Heartbeat>,
-    ) -> Result<PeerAnswer, Refused> {
-        let send = async |call: &PeerCall| self.reachability.gossip(link.peer, Some(link), Need::Any, call).await;
         let Some(expected) =
             expected.filter(|theirs| heartbeat.lives.is_empty() && theirs.digests == heartbeat.digests)
         else {
@@ -104,7 +79,10 @@ impl GossipDriver {
         let request = Request::Heartbeat(at(heartbeat.ok_or_else(unknown)?, time));
         let response = self.gossip_message(from, Op::Heartbeat, &request.encode()).await?;
         match Reply::decode(Op::Heartbeat, &response) {
-            Ok(Reply::Heartbeat(own)) if fingerprint(&own) == ours => Ok(None),
+            Ok(Reply::Heartbeat(own)) if fingerprint(&own) == ours => {
+                self.member.with(|member, now| member.gossip.handle_unchanged(from, now));
+                Ok(None)
+            }
             _ => Ok(Some(response)),
         }
     }
