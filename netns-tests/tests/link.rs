@@ -265,13 +265,32 @@ fn two_hosts_behind_different_nats_exchange_datagrams_directly_and_outlast_their
 
     internet.router.ip("link set to-hub down").unwrap();
     assert_echoes(&mut flow);
-    wait("the link has lost its relay", DEADLINE, || {
-        ensure!(source.cli.ok(&["services", "list", "--peer", "target"]).is_err(), "the call still succeeds");
-        Ok(())
-    });
+    wait_for_path(&source, "target", |path| path == "session");
+    source.cli.ok(&["services", "list", "--peer", "target"]).unwrap();
     assert_echoes(&mut flow);
     wait_until_carried(&source);
     bulk::fetch_exactly(&source.host, at(server(), BULK_PORT), 1, 2_000_000).unwrap();
+}
+
+#[test]
+fn peers_without_a_service_call_each_other_in_a_session_while_tcp_is_blocked() {
+    if !require(&PRODUCT) {
+        return;
+    }
+    let mut internet = Internet::new("link-no-tcp");
+    let hosts = [internet.public("source"), internet.public("target")];
+    let [source, target] = internet.cluster(hosts);
+    drop_at_input(&target.host, "meta l4proto tcp");
+    for (from, to) in [(&source, "target"), (&target, "source")] {
+        wait_for_path(from, to, |path| path == "session");
+        from.cli.ok(&["services", "list", "--peer", to]).unwrap();
+    }
+    let events = source.cli.ok(&["events", "--type", "path.changed"]).unwrap();
+    assert!(events.contains("UDP to 10.71.2.2:51840"), "{events}");
+    let checks = source.cli.run(&["doctor"]).unwrap().stdout;
+    assert!(checks.contains("target responds in its session"), "{checks}");
+    target.host.sh("nft delete table inet wall").unwrap();
+    wait_for_path(&source, "target", |path| path == "endpoint");
 }
 
 #[test]
@@ -290,7 +309,8 @@ fn a_relay_forwards_datagrams_as_datagrams_and_over_tcp_while_udp_is_blocked() {
     drop_at_input(&hub.host, "meta l4proto udp");
     assert_echoes(&mut flow);
     wait_until_carried(&source);
-    wait_for_udp_path(&source, "127.0.0.1:");
+    let pinged = source.cli.run(&["ping", "target", "--count", "1"]).unwrap().stdout;
+    assert!(pinged.contains("over TCP") && !pinged.contains("127.0.0.1"), "{pinged}");
 
     // The guide asks only for the IP tunnel's port.
     drop_at_input(&hub.host, "udp dport != 51840");
@@ -337,11 +357,51 @@ mod slow {
     use super::*;
     use std::time::{Duration, Instant};
 
-    /// This covers one renewal of the keys of both `kcp` and the IP tunnel.
+    /// This covers one renewal of a session's keys.
     const WATCHED_FOR: Duration = Duration::from_secs(120);
     const SETTLING: Duration = Duration::from_secs(15);
+    const SEARCHES_SLOW_DOWN: Duration = Duration::from_secs(300);
     const POLL_INTERVAL: Duration = Duration::from_secs(3);
     const DAILY_BYTES_MAX: f64 = 10e6;
+
+    #[test]
+    fn an_idle_branch_with_four_peers_spends_less_than_10_mb_a_day_on_each() {
+        if !require(&PRODUCT) {
+            return;
+        }
+        let mut internet = Internet::new("link-branch");
+        let nats = [internet.nat("nat1"), internet.nat("nat2"), internet.nat_with("nat3", "masquerade fully-random")];
+        let hosts = [
+            internet.public("hub"),
+            internet.public("cloud"),
+            internet.attach("punched", &nats[1]),
+            internet.attach("relayed", &nats[2]),
+            internet.attach("branch", &nats[0]),
+        ];
+        let [peers @ .., branch] = internet.cluster(hosts);
+        branch.cli.ok(&["uplinks", "add", "to-nat1"]).unwrap();
+        for (n, peer) in peers.iter().enumerate() {
+            for (from, to, net) in [(&branch, peer, 100 + n), (peer, &branch, 99)] {
+                wait_for_path(from, to.host.name(), |_| true);
+                from.cli
+                    .ok(&["routes", "add", &format!("10.71.{net}.0/24"), "--via", to.host.name(), "--wait"])
+                    .unwrap();
+            }
+        }
+        let on_interface = || {
+            let links: Value = serde_json::from_str(&branch.host.sh("ip -s -j link show to-nat1").unwrap()).unwrap();
+            ["rx", "tx"].map(|way| links[0]["stats64"][way]["bytes"].as_f64().unwrap()).iter().sum::<f64>()
+        };
+        std::thread::sleep(SEARCHES_SLOW_DOWN);
+        let (began, before) = (Instant::now(), on_interface());
+        std::thread::sleep(WATCHED_FOR);
+        let daily = (on_interface() - before) * 86_400.0 / began.elapsed().as_secs_f64() / peers.len() as f64;
+        println!("{:.1} MB a day for each peer", daily / 1e6);
+        assert!(daily > 0.0 && daily <= DAILY_BYTES_MAX, "{daily} bytes a day for each peer");
+        for peer in &peers {
+            peer.cli.ok(&["services", "list", "--peer", "branch"]).unwrap();
+        }
+    }
 
     #[test]
     fn an_idle_target_behind_nat_stays_reachable_for_less_than_10_mb_a_day_while_it_is_monitored() {

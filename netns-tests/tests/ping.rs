@@ -51,7 +51,7 @@ fn ping_measures_every_transport_and_identifies_a_blocked_one() {
             iifname != lo WHAT drop; }; }";
         tokyo.sh(&format!("nft '{}'", rules.replace("WHAT", what))).unwrap();
     };
-    // With only one of these rules, the tunnel would get through from its spare port.
+    // With only one of these rules, the session would get through from its spare port.
     close("udp sport 51840");
     close("udp dport 51840");
     let (output, planes) = ping(operator, &[]);
@@ -62,7 +62,7 @@ fn ping_measures_every_transport_and_identifies_a_blocked_one() {
         .filter(|plane| plane["status"] == "silent")
         .map(|plane| plane["plane"].as_str().unwrap())
         .collect();
-    assert_eq!(silent, ["tunnel"], "{planes:?}");
+    assert_eq!(silent, ["kcp", "tunnel"], "{planes:?}");
 
     close("meta l4proto { tcp, udp }");
     let (output, _) = ping(operator, &["--count", "1"]);
@@ -112,15 +112,12 @@ fn kcp_discovers_the_path_mtu_without_fragmentation() {
     let world = World::new("kcp-mtu", Profile::CLEAN);
     let sites = &world.sites;
     world.wait_until_carried(DEADLINE);
-    for (link, expected) in [(1500, 1500), (1492, 1480), (1420, 1378), (1280, 1260)] {
+    for link in [1500, 1492, 1420, 1280] {
         sites.london.ip(&format!("link set to-tokyo mtu {link}")).unwrap();
         wait("kcp has discovered the path MTU", DEADLINE, || {
             bulk::push_exactly(&sites.client, at(SERVER_DIRECT, BULK_PORT), 1, 1_000_000).unwrap();
             let planes: Vec<Value> = world.cluster.operator.json(&["ping", "tokyo", "--count", "1"])?;
-            anyhow::ensure!(
-                planes.iter().any(|plane| plane["plane"] == "kcp" && plane["mtu"] == expected),
-                "{planes:?}"
-            );
+            anyhow::ensure!(planes.iter().any(|plane| plane["plane"] == "kcp" && plane["mtu"] == link), "{planes:?}");
             Ok(())
         });
     }

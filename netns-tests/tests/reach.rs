@@ -206,7 +206,7 @@ fn two_hosts_behind_nat_reach_each_other_via_a_relay() {
     let took = wait("kcp carries traffic", DEADLINE, || {
         seen_from_within(&sites.london, server, ATTEMPT)?;
         let tokyo: serde_json::Value = london.json(&["peers", "get", "tokyo"])?;
-        ensure!(tokyo["services_at"].to_string().contains("kcp 127.0.0.1"), "{tokyo}");
+        ensure!(tokyo["services_at"].to_string().contains(&format!("kcp {}:51840", ThreeSites::OSLO)), "{tokyo}");
         Ok(())
     });
     println!("kcp carries traffic after {took:?}");
