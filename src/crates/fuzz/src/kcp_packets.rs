@@ -187,7 +187,13 @@ fn record(ends: [u8; 2], actions: &[Action], is_lost: impl Fn(u32) -> bool) -> V
             recorded[side].push((operation, body));
         }
     }
-    ends.into_iter().zip(recorded).map(|(end, recorded)| [vec![end], steps::join(recorded)].concat()).collect()
+    // Only the first steps of an input are read, so the end of a long exchange is a seed of its own.
+    let tail = recorded[1].rchunks_exact(steps::STEPS_MAX).next().map(|tail| (ends[1], tail.to_vec()));
+    ends.into_iter()
+        .zip(recorded)
+        .chain(tail)
+        .map(|(end, recorded)| [vec![end], steps::join(recorded)].concat())
+        .collect()
 }
 
 #[cfg(test)]

@@ -5,7 +5,7 @@
 
 const SEPARATOR: &[u8] = b"\xf5\xf5>>";
 /// The most steps that are read from one fuzz input. Ignoring later steps bounds the time that an input takes.
-const STEPS_MAX: usize = 48;
+pub const STEPS_MAX: usize = 48;
 
 /// Splits a fuzz input into steps, each an operation code and a body. Operation codes are reduced to `0..operations`.
 pub fn split(input: &[u8], operations: u8) -> impl Iterator<Item = (u8, &[u8])> {
