@@ -33,11 +33,6 @@ pub(crate) async fn resolve_by(endpoints: &[Endpoint], egress: &EgressWatch) -> 
     resolve_with(endpoints, look_up).await
 }
 
-#[allow(dead_code)]
-pub(crate) async fn resolve(endpoints: &[Endpoint]) -> Vec<Found> {
-    resolve_by(endpoints, &tokio::sync::watch::Sender::default().subscribe()).await
-}
-
 async fn resolve_with<F>(endpoints: &[Endpoint], look_up: impl Fn(Endpoint) -> F) -> Vec<Found>
 where
     F: Future<Output = Vec<IpAddr>> + Send + 'static,

@@ -257,10 +257,13 @@ impl Engine {
                 () = protocols.sessions.abandoned() => {}
                 () = self.emptied() => {}
             }
+        } else if reached {
+            // A successor of an earlier release waits for the kcp port, and then tries only once to bind the main one.
+            protocols.sessions.vacate().await;
         }
         control.hand_over(Duty::DrainingTcp);
         control.sessions_ended().await;
-        protocols.sessions.sockets.close();
+        protocols.sessions.sockets.close().await;
         control.flows_ended().await;
     }
 

@@ -205,6 +205,15 @@ impl Sessions {
         }
     }
 
+    /// Ends all sessions and frees the main port, ahead of the engine's other ports.
+    pub async fn vacate(self: &Arc<Self>) {
+        for driver in self.drivers() {
+            driver.with_peer(|peer| peer.close());
+            driver.pass(self);
+        }
+        self.sockets.close().await;
+    }
+
     /// Tells the peers to open their next streams with the new process.
     pub fn leave(&self) {
         self.tell_all(|peer, _| peer.leave());

@@ -19,6 +19,7 @@ use std::{
     time::Duration,
 };
 use tokio::{
+    sync::watch,
     task::yield_now,
     time::{Instant, sleep, timeout_at},
 };
@@ -40,6 +41,8 @@ pub(crate) struct Sockets {
     pub mark: u32,
     /// Each open socket, and when it was opened or, if it is a spare one, has last sent.
     open: Mutex<BTreeMap<LocalPort, (Arc<Socket>, Instant)>>,
+    /// The task that reads the main socket holds a receiver of this until it has ended.
+    is_closed: watch::Sender<bool>,
 }
 
 /// A socket through which many tasks send at once.
@@ -51,7 +54,7 @@ pub(crate) struct Socket {
 
 impl Sockets {
     pub(super) fn new(port: u16, mark: u32) -> Self {
-        Self { port, mark, open: Mutex::default() }
+        Self { port, mark, open: Mutex::default(), is_closed: watch::Sender::default() }
     }
 
     /// Returns a socket in order to send through it.
@@ -72,7 +75,10 @@ impl Sockets {
         }
     }
 
-    pub fn close(&self) {
+    /// Frees the main port.
+    pub async fn close(&self) {
+        self.is_closed.send_replace(true);
+        self.is_closed.closed().await;
         lock(&self.open).clear();
     }
 }
@@ -130,7 +136,14 @@ impl Sessions {
             (Datagrams::new(socket.try_clone()?)?.with_egress(self.egress.clone()), Datagrams::new(socket)?);
         sender.watch(false)?;
         lock(&self.sockets.open).insert(LocalPort::Main, (Socket::new(sender), Instant::now()));
-        self.spawn(self.clone().read_main(reader));
+        let (reading, mut is_closed) = (self.clone().read_main(reader), self.sockets.is_closed.subscribe());
+        self.spawn(async move {
+            tokio::select! {
+                biased;
+                _ = is_closed.wait_for(|is_closed| *is_closed) => {}
+                () = reading => {}
+            }
+        });
         Ok(())
     }
 
