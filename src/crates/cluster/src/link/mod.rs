@@ -408,6 +408,10 @@ impl Link {
     /// Returns the relay at which both peers register for datagrams, if the chosen channel is relayed. The two may prefer
     /// different channels, but they see the same set of them.
     pub fn datagram_relay(&self) -> Option<PeerId> {
+        // A session that outlives the relay still bypasses it, and `auto` must not turn to TCP.
+        if let (None, true, Some(ChannelPath::Relay(lost))) = (self.chosen, self.session.responds(), &self.last_path) {
+            return Some(*lost);
+        }
         let relay = |channel: &Channel| if let ChannelPath::Relay(relay) = channel.path { Some(relay) } else { None };
         let lowest = self
             .channels

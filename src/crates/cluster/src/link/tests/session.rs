@@ -118,3 +118,11 @@ fn a_heartbeat_takes_the_session_only_once_tcp_has_failed() {
     network.links[SOURCE].request_probe(network.now);
     assert!(network.run_until(secs(2), |network| path(network) == Some(ChannelPath::Session)));
 }
+
+#[test]
+fn tcp_still_counts_as_relayed_after_the_only_relay_has_failed() {
+    let mut network = with_session(Inbound::Drop, false);
+    network.relays[0] = false;
+    assert!(!network.run_until(secs(60), |network| network.links[SOURCE].datagram_relay().is_none()));
+    assert!(network.links[SOURCE].has_only_session(network.now));
+}
