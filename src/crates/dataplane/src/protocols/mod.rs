@@ -139,7 +139,7 @@ impl Protocols {
         self.sessions.driver(peer)?.with_session(|session| session.packet_counts())
     }
 
-    /// Returns the address to which the datagrams for a peer go, which may be a relay's, and their largest size.
+    /// Returns the address to which the datagrams for a peer go, which may be a relay's, and the path MTU.
     pub fn path(&self, peer: PeerId) -> Option<(SocketAddr, u32)> {
         if_released!(self, peer, |released| {
             return released.path(peer).map(|(at, mtu)| (released.real_address(peer, at), mtu));
@@ -147,7 +147,9 @@ impl Protocols {
         let best = |peer| self.sessions.report(peer)?.paths.first().copied();
         let own = best(peer)?;
         let first_hop = if let Path::Relayed { relay } = own.path { best(relay)? } else { own };
-        Some((first_hop.path.remote()?, u32::try_from(own.mtu).ok()?))
+        let remote = first_hop.path.remote()?;
+        let ip_and_udp_bytes = if remote.is_ipv4() { 28 } else { 48 };
+        Some((remote, u32::try_from(own.mtu).ok()? + ip_and_udp_bytes))
     }
 
     // ---- IP packets

@@ -139,8 +139,7 @@ impl Sessions {
         let mut datagram = vec![];
         loop {
             let [to @ .., hops] = read_array::<17>(&mut reader).await?;
-            let transmit =
-                Transmit { path: read_path(&mut reader).await?, ecn: 0, hop_limit: (hops > 0).then_some(hops) };
+            let transmit = Transmit { hop_limit: (hops > 0).then_some(hops), ..read_path(&mut reader).await?.into() };
             read_datagram(&mut reader, &mut datagram).await?;
             self.send(PeerId::from_bytes(to), transmit, &datagram, datagram.len().max(1));
         }

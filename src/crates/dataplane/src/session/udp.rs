@@ -92,12 +92,12 @@ impl Socket {
         &self,
         uplink: Option<InterfaceId>,
         way: Way,
-        Transmit { hop_limit, ecn, .. }: Transmit,
+        Transmit { hop_limit, ecn, may_fragment, .. }: Transmit,
         datagrams: &[u8],
         size: usize,
     ) -> io::Result<()> {
         // A fragmented MTU probe would wrongly succeed on a path with a smaller MTU. Short datagrams fit regardless.
-        let may_fragment = (size > BASE_MTU_BYTES / 2).then_some(size <= BASE_MTU_BYTES);
+        let may_fragment = (size > BASE_MTU_BYTES / 2).then_some(may_fragment || size <= BASE_MTU_BYTES);
         self.with_options(may_fragment, hop_limit, |socket| {
             datagrams
                 .chunks(size * socket.train_max())

@@ -40,11 +40,13 @@ pub struct Transmit {
     pub hop_limit: Option<u8>,
     /// The two bits of the IP header's ECN field.
     pub ecn: u8,
+    /// Whether the datagram may be fragmented although it exceeds the base MTU, because relaying has made it longer.
+    pub may_fragment: bool,
 }
 
 impl From<Path> for Transmit {
     fn from(path: Path) -> Self {
-        Self { path, hop_limit: None, ecn: 0 }
+        Self { path, hop_limit: None, ecn: 0, may_fragment: false }
     }
 }
 

@@ -15,7 +15,7 @@ use super::{
 };
 use crate::{
     Instance,
-    kcp::{DatagramError, Multiplexer},
+    kcp::{BASE_MTU_BYTES, DatagramError, Multiplexer},
     noise::StaticKey,
 };
 use arctic_core::model::{HostUplinks, Mono, Path, PeerId, Rng, SessionReport, Usage};
@@ -24,6 +24,7 @@ use std::{collections::VecDeque, net::SocketAddr, sync::Arc, time::Duration};
 /// How long one call of [`Peer::watch`] lasts.
 const WATCHED_FOR: Duration = Duration::from_secs(1);
 const REMEMBERED_MAX: usize = 8;
+const CONGESTION_EXPERIENCED: u8 = 3;
 
 pub struct Peer {
     facts: Facts,
@@ -264,17 +265,12 @@ impl Peer {
     }
 
     /// Does [`Self::handle_datagram`], and passes a congestion mark in `ecn` on to the IP packets inside (RFC 6040).
-    pub fn handle_marked_datagram(
-        &mut self,
-        now: Mono,
-        arrival: Path,
-        _ecn: u8,
-        datagram: &[u8],
-    ) -> Result<(), Reject> {
+    pub fn handle_marked_datagram(&mut self, now: Mono, arrival: Path, ecn: u8, datagram: &[u8]) -> Result<(), Reject> {
         let (header, _) = Header::read(datagram).ok_or(Reject::Malformed)?;
         let mut all = self.sessions.iter_mut().chain(std::iter::once(&mut self.next));
         let session = all.find(|session| session.keys.has(header.index)).ok_or(Reject::Index)?;
         let (arrival, events) = (self.facts.path_back(arrival)?, self.facts.events.len());
+        session.multiplexer.mark_next(ecn == CONGESTION_EXPERIENCED);
         let handled = session.handle_datagram(now, &mut self.facts, arrival, datagram);
         if self.next.peer.is_some() {
             self.establish(now);
@@ -333,7 +329,7 @@ impl Peer {
     pub fn poll_transmit(&mut self, now: Mono, out: &mut Vec<u8>) -> Option<Transmit> {
         if let Some((path, datagram)) = self.outbox.pop_front() {
             out.extend_from_slice(&datagram);
-            return Some(path.into());
+            return Some(Transmit { may_fragment: datagram.len() <= BASE_MTU_BYTES + RELAYING_BYTES, ..path.into() });
         }
         let start = out.len();
         let sent = self.sessions.iter_mut().rev().find_map(|session| session.poll_transmit(now, out));

@@ -212,6 +212,6 @@ impl Session {
         };
         let path = self.paths.path_of(id)?;
         phase.seal(id.0, number, out, |out| out.extend_from_slice(&self.payload));
-        Some(path.into())
+        Some(Transmit { ecn: self.multiplexer.sent_ecn(), ..path.into() })
     }
 }

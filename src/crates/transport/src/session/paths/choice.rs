@@ -52,8 +52,14 @@ impl Paths {
 
     fn rank(&self, known: &Validated, alarm: &mut Alarm) -> DatagramRank {
         let (role, is_metered) = self.cost(known.slots);
-        // An idle session can wait to see whether only a keepalive was lost.
-        let yields_at = if self.is_busy { known.silence.map(|s| s.since + TAKE_OVER_AFTER) } else { known.silent_at() };
+        // An idle session can wait to see whether only a keepalive was lost. So can one whose only other path is TCP,
+        // which would wait in the same queue.
+        let has_relief = || self.all.iter().any(|other| other.id != TCP && other.id != known.id && other.is_open);
+        let yields_at = if self.is_busy && has_relief() {
+            known.silence.map(|s| s.since + TAKE_OVER_AFTER)
+        } else {
+            known.silent_at()
+        };
         let mut awaits_primary = || {
             let has_primary = self.all.iter().any(|other| self.cost(other.slots).0 == UplinkRole::Primary);
             !has_primary && self.established.is_some_and(|at| !alarm.is_due(at + OPENING_TIME))
