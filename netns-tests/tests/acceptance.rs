@@ -154,7 +154,8 @@ fn files(directory: &Path) -> BTreeSet<String> {
         let path = entry.unwrap().path();
         if path.is_dir() {
             found.extend(files(&path).into_iter().map(|f| format!("{}/{f}", path.file_name().unwrap().display())));
-        } else {
+        } else if path.file_stem().unwrap() != "sessions" {
+            // The cache of the peers' addresses is left out, because it appears whenever the first path opens.
             found.insert(path.file_name().unwrap().to_str().unwrap().to_owned());
         }
     }

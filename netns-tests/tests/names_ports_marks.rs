@@ -179,13 +179,19 @@ fn two_ports_suffice_and_the_tunnel_port_must_be_open_in_both_directions() {
     };
     wait("the tunnel", || tunnelled().then_some(()));
     assert_eq!(reached(), (true, true));
+    let responds_over_udp = || {
+        let listed = cluster.operator.run(&["ping", "tokyo", "--count", "1", "-j"]).unwrap().stdout;
+        let planes: Vec<serde_json::Value> = serde_json::from_str(&listed).unwrap();
+        planes.iter().any(|plane| plane["plane"] == "tunnel" && plane["status"] == "ok")
+    };
     let each_reaches_the_other = || (reached() == (true, true)).then_some(());
     for host in [&sites.tokyo, &sites.london] {
         close(host, "udp . 51840");
-        assert!(!tunnelled() && !tunnelled(), "the tunnel must fail while {host} blocks port 51840");
+        assert!(!responds_over_udp(), "the tunnel must have no UDP path while {host} blocks port 51840");
+        wait("datagrams travel inside TCP", || tunnelled().then_some(()));
         assert_eq!(reached(), (true, true));
         open(host);
-        wait("the tunnel again", || tunnelled().then_some(()));
+        wait("the tunnel again", || (responds_over_udp() && tunnelled()).then_some(()));
         close(host, &format!("tcp . {API_PORT}"));
         wait("the peers communicate over a reverse connection", each_reaches_the_other);
         wait("the tunnel works without the API port", || tunnelled().then_some(()));

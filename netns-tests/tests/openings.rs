@@ -107,10 +107,13 @@ fn clients_are_served_if_only_the_path_probes_are_blocked() {
     for peer in [&world.sites.london, &world.sites.tokyo] {
         drop_input(peer, "iifname != to-client iifname != to-server tcp dport 8080");
     }
-    wait_until_down(&world.cluster.operator);
+    // The change reaches the target only once the agent has given up those connections.
+    world.route("10.90.0.0/16");
     for server in SERVERS {
         assert_eq!(seen_from(&world.sites.client, at(server, MIRROR_PORT)).unwrap(), exit_towards(server));
     }
+    let services = world.cluster.operator.ok(&["services", "list", "-j"]).unwrap();
+    assert!(!services.contains("TARGET_UNREACHABLE"), "the target responds in its session: {services}");
 }
 
 #[test]

@@ -230,11 +230,11 @@ fn a_compose_file_names_uplinks_and_keeps_a_service_off_the_metered_one() {
 }
 
 /// Starts a name server that gives one IPv4 address for every name.
-fn name_server(host: &Host, own: [u8; 4], answer: [u8; 4]) -> DatagramService {
+fn name_server(host: &Host, own: [u8; 4], answer: impl Fn() -> [u8; 4] + Send + 'static) -> DatagramService {
     let respond = move |query: &[u8], _| {
         let end = 12 + query.get(12..)?.iter().position(|byte| *byte == 0)? + 5;
         let is_v4 = query.get(end - 4..end - 2)? == [0, 1];
-        let record = [&[0xc0, 12, 0, 1, 0, 1, 0, 0, 0, 5, 0, 4][..], &answer].concat();
+        let record = [&[0xc0, 12, 0, 1, 0, 1, 0, 0, 0, 5, 0, 4][..], &answer()].concat();
         let counts = [0x81, 0x80, 0, 1, 0, u8::from(is_v4), 0, 0, 0, 0];
         Some([&query[..2], &counts, query.get(12..end)?, if is_v4 { &record } else { &[] }].concat())
     };
@@ -249,7 +249,8 @@ fn starts_beside_a_portal(name: &str, allows_udp: bool) {
     let (license, resolver) = (scratch.join("license.json"), scratch.join("resolv.conf"));
     Vendor::find().unwrap().issue(&Grant::default(), &license).unwrap();
     std::fs::write(&resolver, "nameserver 203.0.113.1\n").unwrap();
-    let names = name_server(host(&sites, "exchange"), [203, 0, 113, 1], [203, 0, 113, 2]);
+    let (last_byte, current) = tokio::sync::watch::channel(2);
+    let _names = name_server(host(&sites, "exchange"), [203, 0, 113, 1], move || [203, 0, 113, *current.borrow()]);
     let [london, mut tokyo] = ["london", "tokyo"]
         .map(|name| AgentSettings { resolver: Some(resolver.clone()), ..AgentSettings::new(scratch, name) });
     tokyo.environment.insert("ADVERTISE_ENDPOINTS".to_owned(), "gate.test:8080".to_owned());
@@ -267,14 +268,13 @@ fn starts_beside_a_portal(name: &str, allows_udp: bool) {
 
     let [portal, exchange] = ["sat", "exchange"].map(|name| host(&world.sites, name));
     let _web = portal.run(|| TcpListener::bind("192.168.1.1:80")).unwrap();
-    let _lies = name_server(portal, [192, 168, 1, 1], [192, 168, 1, 1]);
+    let _lies = name_server(portal, [192, 168, 1, 1], || [192, 168, 1, 1]);
     portal
         .sh("nft 'table ip portal { chain in { type nat hook prerouting priority dstnat; udp dport 53 redirect; \
                meta l4proto tcp redirect to 80; }; chain on { type filter hook forward priority 0; drop; }; }'")
         .unwrap();
     // The peer moves, so that no remembered address leads to it.
-    drop(names);
-    let _names = name_server(exchange, [203, 0, 113, 1], [203, 0, 113, 3]);
+    last_byte.send_replace(3);
     world.sites.tokyo.ip("addr add 203.0.113.3/24 dev to-exchange").unwrap();
     let rules =
         format!("ip daddr {TOKYO_PUBLIC} drop; meta l4proto udp {}", if allows_udp { "accept" } else { "drop" });
