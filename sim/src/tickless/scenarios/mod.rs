@@ -50,7 +50,8 @@ macro_rules! scenarios {
     ($($(#[$when:meta])* $module:ident :: $name:ident),* $(,)?) => {
         pub const SCENARIOS: &[Scenario] = &[$($(#[$when])* Scenario {
             name: stringify!($name),
-            seeds: 100,
+            // A run with fifty sites takes longer than all other scenarios together.
+            seeds: if matches!(stringify!($module).as_bytes(), b"sites") { 1 } else { 100 },
             run: |seed, real_crypto, detail| $module::$name(RunConfig { seed, real_crypto, detail }),
         }),*];
     };
