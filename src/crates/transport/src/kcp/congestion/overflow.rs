@@ -39,6 +39,9 @@ const DEEP_RTT: Duration = Duration::from_millis(800);
 /// sender fill its link. At a shallow one, it also keeps the sender's share beside BBR.
 const DEEP_FLOOR: Floor = Floor { bdps: 1.5, falls_from: 0.0, ends_at: 0.06 };
 const SHALLOW_FLOOR: Floor = Floor { bdps: 2.5, falls_from: 0.08, ends_at: 0.18 };
+/// A sender that joins a full link takes a deep queue for a long path. Above this RTT, loss therefore lowers the floor of a
+/// shallow queue in proportion to the RTT.
+const DOUBTFUL_RTT: Duration = Duration::from_millis(180);
 /// In that product, the drained RTT is at most this multiple of the RTT with an empty queue.
 const DRAINED_RTT_FACTOR_MAX: f64 = 1.5;
 /// Delay that remains after this many cuts belongs to the path, or to traffic that does not yield.
@@ -123,7 +126,8 @@ impl Overflow {
         let is_full =
             has_queue && (self.bound.is_some() || queue.is_standing()) && queue.room_share() < FULL_ROOM_SHARE;
         let is_deep = queue.rtt() > queue.empty_rtt().mul_f64(DEEP_RTT_FACTOR).min(DEEP_RTT);
-        let bdps = if is_deep { DEEP_FLOOR.at(self.excess_loss) } else { SHALLOW_FLOOR.at(self.uncapped_loss) };
+        let doubt = queue.rtt().div_duration_f64(DOUBTFUL_RTT).max(1.0);
+        let bdps = if is_deep { DEEP_FLOOR.at(self.excess_loss) } else { SHALLOW_FLOOR.at(doubt * self.uncapped_loss) };
         let least = bdps * rate * drained_rtt.min(queue.empty_rtt().mul_f64(DRAINED_RTT_FACTOR_MAX)).as_secs_f64();
         let in_flight = (round.max_in_flight as f64).min(self.bound().unwrap_or(f64::MAX));
         if overflows && (loss.is_extreme() || (bdps < 0.0 && queue.is_standing())) {
