@@ -18,6 +18,8 @@ pub enum Nat {
     /// It keeps the host's port and admits only replies. A packet that arrives unasked takes that port for its sender,
     /// as on a Linux router without a firewall.
     KeepsPort,
+    /// It keeps the host's port, and its firewall drops a packet that arrives unasked.
+    Firewalled,
     /// It gives each destination another port.
     Random,
 }
@@ -108,7 +110,7 @@ impl Line {
         let known = self.flows.iter().find(|((_, to), (from, _))| (*from, *to) == (Some(port), remote));
         let outer = match known {
             Some(((outer, _), _)) => *outer,
-            None if self.nat == Nat::KeepsPort && !self.flows.contains_key(&(port, remote)) => port,
+            None if self.nat != Nat::Random && !self.flows.contains_key(&(port, remote)) => port,
             None => 20_000 + rng.below(30_000) as u16,
         };
         self.flows.insert((outer, remote), (Some(port), now));
@@ -122,7 +124,9 @@ impl Line {
         }
         let port =
             self.flows.get(&(outer, remote)).filter(|(_, at)| now - *at < NAT_TIMEOUT).and_then(|(port, _)| *port);
-        self.flows.insert((outer, remote), (port, now));
+        if port.is_some() || self.nat != Nat::Firewalled {
+            self.flows.insert((outer, remote), (port, now));
+        }
         port
     }
 }

@@ -4,7 +4,7 @@ use crate::{
     world::{World, id},
 };
 use arctic_core::model::{
-    Degradation, Mono, Path, PathReport,
+    Degradation, HostUplinks, Mono, Path, PathReport, Uplink,
     UplinkRole::{self, Backup, Primary},
 };
 use std::time::Duration;
@@ -34,6 +34,30 @@ fn settled(sites: [Vec<Line>; 2]) -> World {
 impl World {
     fn preferred(&mut self, site: usize) -> PathReport {
         *self.report(site).preferred().unwrap_or_else(|| panic!("no path works:\n{}", self.history.join("\n")))
+    }
+
+    /// Replaces the uplinks of site 0. Its backups are metered.
+    fn name_uplinks(&mut self, slots: &[u8], mut uplinks: HostUplinks) {
+        for &slot in slots {
+            let line = &self.hosts[0].lines[usize::from(slot)];
+            let (role, addresses) = (line.role, vec![line.address()]);
+            let uplink = Uplink { slot, role, is_metered: role == Backup, is_preferred: slot == slots[0], addresses };
+            uplinks.uplinks.push((u32::from(slot) + 1, uplink));
+        }
+        let now = self.now;
+        self.peer(0).set_uplinks(now, &uplinks);
+    }
+
+    /// Fails and mends a site's first line, and checks that the traffic of both directions takes it whenever it works.
+    fn assert_first_line_is_preferred(&mut self, site: usize) {
+        for (condition, used) in [(Condition::Good, 0), (Condition::Dead, 1), (Condition::Good, 0)] {
+            self.hosts[site].lines[0].condition = condition;
+            self.run_for(secs(10));
+            self.hosts[site].lines.iter_mut().for_each(|line| line.bytes = 0);
+            self.run_for(secs(2));
+            let [used, other] = [used, 1 - used].map(|line| self.hosts[site].lines[line].bytes);
+            assert!(used > 40_000 && other < 2000, "{condition:?}: {used} and {other} bytes: {:#?}", self.history);
+        }
     }
 
     fn assert_no_gap(&mut self, since: Mono, most_ms: u64) {
@@ -67,7 +91,8 @@ fn handshakes_that_cross_yield_one_session_which_outlasts_its_keys() {
 
 #[test]
 fn traffic_follows_a_failover_within_the_longer_rtt_and_200_ms() {
-    for (own, other) in [(Nat::Random, Nat::None), (Nat::None, Nat::Random), (Nat::KeepsPort, Nat::KeepsPort)] {
+    let alike = [Nat::KeepsPort, Nat::Firewalled].map(|nat| (nat, nat));
+    for (own, other) in [(Nat::Random, Nat::None), (Nat::None, Nat::Random)].into_iter().chain(alike) {
         for role in UplinkRole::ALL {
             let mut world = settled([two(own, role), one(other)]);
             let since = world.now;
@@ -200,4 +225,54 @@ fn an_idle_session_costs_little() {
         let megabytes_a_day = world.hosts[0].lines[0].bytes as f64 * 24e-6;
         assert!(megabytes_a_day < most_mb, "{own:?} and {other:?}: {megabytes_a_day}");
     }
+}
+
+fn slow_and_quick() -> Vec<Line> {
+    vec![Line::new(Nat::None, Primary, 50), Line::new(Nat::None, Primary, 5)]
+}
+
+// accepts: 000-17
+#[test]
+fn the_first_endpoint_is_used_whenever_it_works_although_a_later_one_is_quicker() {
+    for (site, nat) in [(0, Nat::Random), (1, Nat::Random), (0, Nat::None), (1, Nat::None)] {
+        let mut world = World::new(rng(1), [0, 1].map(|n| if n == site { slow_and_quick() } else { one(nat) }));
+        let now = world.now;
+        world.peer(site).set_uplinks(now, &HostUplinks::default());
+        world.assert_first_line_is_preferred(site);
+    }
+}
+
+#[test]
+fn a_private_line_is_preferred_to_the_uplinks_whenever_it_works() {
+    let mut world = World::new(rng(1), [two(Nat::Random, Primary), slow_and_quick()]);
+    let (now, elsewhere) = (world.now, vec![world.hosts[1].lines[0].public.into()]);
+    world.peer(1).set_uplinks(now, &HostUplinks::default());
+    world.name_uplinks(&[1], HostUplinks { uplinks: vec![], elsewhere });
+    world.assert_first_line_is_preferred(0);
+}
+
+#[test]
+fn traffic_that_avoids_metered_uplinks_keeps_one_that_flaps() {
+    let mut world = World::new(rng(1), [two(Nat::Random, Backup), one(Nat::None)]);
+    world.name_uplinks(&[0, 1], HostUplinks::default());
+    for (condition, seconds) in [(Condition::Dead, 1), (Condition::Good, 4)].repeat(3) {
+        world.hosts[0].lines[0].condition = condition;
+        world.run_for(secs(seconds));
+    }
+    let now = world.now;
+    assert_eq!(world.report(0).paths[1].degradation, Some(Degradation::Flapping));
+    assert_eq!(world.peer(0).send_datagram(now, &[0; 100], 9, true), Ok(()));
+}
+
+#[test]
+fn a_member_cannot_flood_a_peer_through_a_relay() {
+    let mut world = settled([one(Nat::None), one(Nat::None)]);
+    (world.has_traffic, world.hosts[1].lines[0].bytes) = (false, 0);
+    for _ in 0..1000 {
+        let now = world.now;
+        world.newest(0).peers.get_mut(&2).unwrap().relay(now, id(1), &[0; 1200]);
+        world.run_for(Duration::from_millis(5));
+    }
+    let bytes = world.hosts[1].lines[0].bytes;
+    assert!((10_000..100_000).contains(&bytes), "{bytes}");
 }

@@ -144,7 +144,11 @@ impl World {
 
     /// Tells each process what its control plane would. A host names its uplinks if it has several.
     fn gossip(&mut self) {
-        let listed = |host: &Host| host.lines.iter().map(|line| SocketAddr::new(line.public, PORT)).collect::<Vec<_>>();
+        let listed = |host: &Host| {
+            // Nobody learns the address of a further line that admits no connection.
+            let known = host.lines.iter().enumerate().filter(|(n, line)| *n == 0 || line.nat != Nat::Firewalled);
+            known.map(|(_, line)| SocketAddr::new(line.public, PORT)).collect::<Vec<_>>()
+        };
         let endpoints: Vec<_> = self.hosts.iter().map(listed).collect();
         let is_public = |host: &Host| host.lines.iter().all(|line| line.nat == Nat::None);
         let relays: Vec<_> = (2..HOSTS).filter(|_| !self.hosts[..2].iter().any(is_public)).map(id).collect();
@@ -166,10 +170,15 @@ impl World {
         self.hosts[host].processes.last_mut().expect("a host always has a process")
     }
 
+    /// Returns what a site's newest process has for the other site.
+    pub fn peer(&mut self, site: usize) -> &mut Peer {
+        self.newest(site).peers.get_mut(&(1 - site)).expect("the peer exists")
+    }
+
     /// Returns what a site reports about the other.
     pub fn report(&mut self, site: usize) -> SessionReport {
         let now = self.now;
-        self.newest(site).peers[&(1 - site)].report(now)
+        self.peer(site).report(now)
     }
 
     /// Names some traffic of which nothing has arrived that was sent after a time.
@@ -300,7 +309,9 @@ impl World {
                         spares.iter().position(|spare| *spare == number)? as u16 + 1
                     }
                 };
-                let line = &mut lines[uplink.unwrap_or(1) as usize - 1];
+                let by_address = || lines.iter().position(|line| Some(line.address()) == local).unwrap_or(0);
+                let index = uplink.map_or_else(by_address, |uplink| uplink as usize - 1);
+                let line = &mut lines[index];
                 if line.condition == Condition::Portal {
                     self.fly(now + TICK, Flight::Arrival { host, path }, datagram);
                 } else if local.is_none_or(|local| local == line.address()) {

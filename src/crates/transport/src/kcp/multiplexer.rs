@@ -530,7 +530,8 @@ impl Multiplexer {
         let delay = Duration::from_micros(ack.delay_us);
         let mut report = std::mem::take(&mut self.report);
         report.clear();
-        let recovered = ack.recovered.saturating_sub(self.spaces[path].recovered_reported);
+        let recovered =
+            ack.recovered.min(self.spaces[path].next_number).saturating_sub(self.spaces[path].recovered_reported);
         self.spaces[path].recovered_reported += recovered;
         let space = &mut self.spaces[path];
         space.sent_packets.on_ack(now, &ack.ranges, delay, recovered, &mut space.congestion, &mut report);

@@ -47,6 +47,12 @@ impl Facts {
         self.is_wanted || now < self.kept_until
     }
 
+    /// Returns where a path's address stands among the peer's, best first. One that is not listed comes last.
+    pub fn place(&self, path: Path) -> usize {
+        let ip = path.remote().map(|remote| remote.ip());
+        self.addresses.iter().take_while(|listed| Some(listed.ip()) != ip).count()
+    }
+
     fn follows_routing_table(&self, remote: IpAddr) -> bool {
         let HostUplinks { uplinks, elsewhere } = &self.host;
         let nearest = || elsewhere.get(elsewhere.partition_point(|net| net.broadcast() < remote));

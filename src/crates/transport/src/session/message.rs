@@ -21,6 +21,8 @@ pub(super) struct Announcement {
     pub is_needed: bool,
     /// Whether a reload has replaced this end's process.
     pub is_leaving: bool,
+    /// How often this end has moved a working path to a better address, which the other end should follow.
+    pub moves: u8,
     pub uplinks: Vec<Uplink>,
     pub relays: Vec<PeerId>,
     /// The addresses at which a relay sees this end's spare ports.
@@ -148,7 +150,7 @@ impl Announcement {
     fn encode(&self, out: &mut Vec<u8>) {
         out.extend(self.version.to_be_bytes());
         out.extend(self.port.to_be_bytes());
-        out.push(flags(self.is_needed, self.is_leaving));
+        out.extend([flags(self.is_needed, self.is_leaving), self.moves]);
         put_list(out, &self.uplinks, |uplink, out| {
             out.extend([uplink.slot, uplink.role as u8, flags(uplink.is_metered, uplink.is_preferred)]);
             put_list(out, &uplink.addresses, put_ip);
@@ -160,19 +162,19 @@ impl Announcement {
 
     fn decode(input: &mut &[u8]) -> Option<Self> {
         let (version, port) = (u32::from_be_bytes(take(input)?), u16::from_be_bytes(take(input)?));
-        let (is_needed, is_leaving) = take_flags(input)?;
+        let ((is_needed, is_leaving), [moves]) = (take_flags(input)?, take(input)?);
         let uplinks = take_list(input, UPLINKS_MAX, |input| {
             let ([slot, role], (is_metered, is_preferred)) = (take(input)?, take_flags(input)?);
             let (role, addresses) = (*UplinkRole::ALL.get(usize::from(role))?, take_list(input, 2, take_ip)?);
             (slot < UNNAMED).then_some(Uplink { slot, role, is_metered, is_preferred, addresses })
         })?;
         let relays = take_list(input, RELAYS_MAX, |input| take(input).map(PeerId::from_bytes))?;
-        let observed = take_list(input, UPLINKS_MAX + 1, take_address)?;
+        let observed = take_list(input, 2 * (UPLINKS_MAX + 1), take_address)?;
         let degraded = take_list(input, 32, |input| {
             let [id, why] = take(input)?;
             Some((PathId(id), *Degradation::ALL.get(usize::from(why))?))
         })?;
-        Some(Self { version, port, is_needed, is_leaving, uplinks, relays, observed, degraded })
+        Some(Self { version, port, is_needed, is_leaving, moves, uplinks, relays, observed, degraded })
     }
 }
 

@@ -6,7 +6,7 @@ mod handshakes;
 mod relaying;
 
 use super::{
-    Event, Handle, Identity, Reject, Remembered, Transmit,
+    Event, Handle, Identity, Note, Reject, Remembered, Transmit,
     facts::Facts,
     header::Header,
     message::{Message, RELAYING_BYTES, RELAYS_MAX},
@@ -15,11 +15,16 @@ use super::{
 };
 use crate::{
     Instance,
-    kcp::{BASE_MTU_BYTES, DatagramError, Multiplexer},
+    kcp::{BASE_MTU_BYTES, DatagramError, MTU_BYTES, Multiplexer},
     noise::StaticKey,
 };
 use arctic_core::model::{HostUplinks, Mono, Path, PeerId, Rng, SessionReport, Usage};
-use std::{collections::VecDeque, net::SocketAddr, sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeMap, VecDeque},
+    net::SocketAddr,
+    sync::Arc,
+    time::Duration,
+};
 
 /// How long one call of [`Peer::watch`] lasts.
 const WATCHED_FOR: Duration = Duration::from_secs(1);
@@ -39,6 +44,8 @@ pub struct Peer {
     outbox: VecDeque<(Path, Vec<u8>)>,
     /// The earlier processes of this host that are still draining.
     predecessors: Vec<Instance>,
+    /// The members whose datagrams this host has relayed to the peer.
+    senders: BTreeMap<PeerId, relaying::Consent>,
     is_retired: bool,
     /// Whether something has changed since the timers last ran.
     has_news: bool,
@@ -64,8 +71,20 @@ impl Peer {
             events: VecDeque::new(),
         };
         let next = Session::new(now, 0, &mut facts);
-        let (sessions, lost, outbox, predecessors, usage) = Default::default();
-        Self { facts, number, sessions, next, lost, outbox, predecessors, is_retired: false, has_news: false, usage }
+        let (sessions, lost, outbox, predecessors, senders, usage) = Default::default();
+        Self {
+            facts,
+            number,
+            sessions,
+            next,
+            lost,
+            outbox,
+            predecessors,
+            senders,
+            is_retired: false,
+            has_news: false,
+            usage,
+        }
     }
 
     // ---- what the host knows and wants
@@ -79,7 +98,7 @@ impl Peer {
 
     /// Sets the addresses at which the peer may receive, best first.
     pub fn set_addresses(&mut self, _now: Mono, addresses: Vec<SocketAddr>) {
-        if addresses.iter().any(|address| !self.facts.addresses.contains(address)) {
+        if !self.facts.addresses.starts_with(&addresses) {
             self.tell_paths(Paths::on_new_candidates);
         }
         self.facts.addresses = addresses;
@@ -266,7 +285,7 @@ impl Peer {
 
     /// Does [`Self::handle_datagram`], and passes a congestion mark in `ecn` on to the IP packets inside (RFC 6040).
     pub fn handle_marked_datagram(&mut self, now: Mono, arrival: Path, ecn: u8, datagram: &[u8]) -> Result<(), Reject> {
-        let (header, _) = Header::read(datagram).ok_or(Reject::Malformed)?;
+        let (header, _) = Header::read(datagram).filter(|_| datagram.len() <= MTU_BYTES).ok_or(Reject::Malformed)?;
         let mut all = self.sessions.iter_mut().chain(std::iter::once(&mut self.next));
         let session = all.find(|session| session.keys.has(header.index)).ok_or(Reject::Index)?;
         let (arrival, events) = (self.facts.path_back(arrival)?, self.facts.events.len());
@@ -277,6 +296,9 @@ impl Peer {
         }
         handled?;
         self.has_news = true;
+        if let Some(Event::Note { to, note: Note::Forward(_) }) = self.facts.events.back() {
+            self.senders.entry(*to).and_modify(|consent| consent.renew(now));
+        }
         // A relayed datagram counts for the member that has sent it.
         if !matches!(self.facts.events.get(events), Some(Event::Relayed { .. })) {
             self.usage.bytes_received += wire_bytes(arrival, datagram.len());
@@ -309,6 +331,10 @@ impl Peer {
         let lacks_session = self.sessions.last().map_or(self.facts.is_needed(now), |last| last.paths.is_left());
         if lacks_session && !self.is_retired {
             if !self.next.paths.has_begun() {
+                // A successor that neither end needed would end at once, and be opened again and again.
+                if !self.sessions.is_empty() {
+                    self.keep(now);
+                }
                 self.facts.remembered = self.remembered();
             }
             self.next.handle_timeout(now, &mut self.facts);

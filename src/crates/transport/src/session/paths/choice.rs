@@ -4,7 +4,7 @@ use super::{
     Alarm, Context, Paths, RELAYED, TCP,
     health::{TAKE_OVER_AFTER, Validated},
 };
-use crate::kcp::Duty;
+use crate::{kcp::Duty, session::message::UNNAMED};
 use arctic_core::model::{Degradation, UplinkRole};
 use smallvec::SmallVec;
 use std::time::Duration;
@@ -29,6 +29,8 @@ enum Grade {
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct Rank {
     grade: Grade,
+    /// False if an end reaches the other without any of its uplinks, as in a LAN or over a private line.
+    is_far: bool,
     role: UplinkRole,
     is_relayed: bool,
 }
@@ -52,6 +54,9 @@ impl Paths {
 
     fn rank(&self, known: &Validated, alarm: &mut Alarm) -> DatagramRank {
         let (role, is_metered) = self.cost(known.slots);
+        // What cuts a direct path has probably cut the relayed one on the same uplink, so any other direct path goes first.
+        let is_twin = |other: &Validated| other.is_open && other.slots.is_some() && self.cost(other.slots).0 <= role;
+        let role = if known.id == RELAYED && self.all.iter().any(is_twin) { UplinkRole::Backup } else { role };
         // An idle session can wait to see whether only a keepalive was lost. So can one whose only other path is TCP,
         // which would wait in the same queue.
         let has_relief = || self.all.iter().any(|other| other.id != TCP && other.id != known.id && other.is_open);
@@ -74,10 +79,13 @@ impl Paths {
             None => Grade::Sound,
         };
         let is_held_down = !alarm.is_due(known.working_since + known.quality.hold_down());
+        let is_far = known.slots.is_none_or(|(own, peer)| {
+            (own != UNNAMED || self.own.uplinks.is_empty()) && (peer != UNNAMED || self.peer.uplinks.is_empty())
+        });
         DatagramRank {
             grade,
             is_held_down,
-            of_streams: Rank { grade, role, is_relayed: known.id == RELAYED },
+            of_streams: Rank { grade, is_far, role, is_relayed: known.id == RELAYED },
             is_metered,
         }
     }
@@ -88,7 +96,8 @@ impl Paths {
         let (for_datagrams, for_streams) = (usable().min(), usable().map(|rank| rank.of_streams).min());
         let overflows = cx.multiplexer.wants_overflow_until().is_some_and(|until| !alarm.is_due(until));
         let joins = |rank: Rank| {
-            overflows && rank == Rank { grade: Grade::Sound, role: UplinkRole::Overflow, is_relayed: false }
+            overflows
+                && rank == Rank { grade: Grade::Sound, is_far: true, role: UplinkRole::Overflow, is_relayed: false }
         };
         // A degraded path goes on carrying what it can, unless it costs more than the path that relieves it.
         let is_wanted = |rank: Rank| {
@@ -98,13 +107,17 @@ impl Paths {
         // With nothing better to turn to, suspect paths go on as a single path would.
         let has_working =
             self.all.iter().zip(&ranks).any(|(k, rank)| is_wanted(rank.of_streams) && k.silence.is_none());
+        // Traffic that avoids metered uplinks makes do with a path that the rest has left.
+        let unmetered = || usable().filter(|rank| !rank.is_metered && rank.grade == Grade::Flapping);
+        let last_resort = unmetered().min().filter(|_| usable().all(|r| r.is_metered || !is_wanted(r.of_streams)));
         let mut relieved = SmallVec::<[_; 4]>::new();
         for (known, rank) in self.all.iter_mut().zip(&ranks) {
-            let (Rank { grade, role, is_relayed }, is_suspect) = (rank.of_streams, known.silence.is_some());
+            let (Rank { grade, is_far, role, is_relayed }, is_suspect) = (rank.of_streams, known.silence.is_some());
             let duty = Duty {
-                rank: 8 * grade as u8 + 2 * role as u8 + u8::from(is_relayed),
+                rank: 16 * grade as u8 + 8 * u8::from(is_far) + 2 * role as u8 + u8::from(is_relayed),
                 is_metered: rank.is_metered,
-                takes_streams: is_wanted(rank.of_streams) && !(is_suspect && has_working),
+                takes_streams: (is_wanted(rank.of_streams) || last_resort == Some(*rank))
+                    && !(is_suspect && has_working),
                 takes_datagrams: for_datagrams == Some(*rank) || joins(rank.of_streams),
                 is_suspect,
             };
@@ -117,7 +130,10 @@ impl Paths {
         for id in relieved {
             self.warn_peer(id);
             // Whatever has cut that path may have cut those that take over.
-            self.all.iter_mut().filter(|k| k.is_active() && k.silence.is_none()).for_each(|known| known.ping(cx));
+            self.all
+                .iter_mut()
+                .filter(|k| (k.is_active() || k.id == RELAYED) && k.silence.is_none())
+                .for_each(|known| known.ping(cx));
         }
 
         let best =

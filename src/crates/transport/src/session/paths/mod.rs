@@ -96,6 +96,9 @@ pub(super) struct Paths {
     /// The version of this end's announcement that the peer has, and when to send it next.
     delivered_version: u32,
     announce_at: Mono,
+    /// How often this end has moved a path to a better address, and when the peer last did.
+    moves: u8,
+    peer_moved_at: Option<Mono>,
 
     /// When the peer was first needed, and when the handshake succeeded.
     began: Option<Mono>,
@@ -240,6 +243,7 @@ impl Paths {
             port: facts.identity.port,
             is_needed,
             is_leaving: facts.is_leaving,
+            moves: self.moves,
             uplinks: facts.host.uplinks.iter().map(announced).collect(),
             relays: facts.relays.clone(),
             observed: self.traversal.observed().collect(),
@@ -253,11 +257,15 @@ impl Paths {
         }
     }
 
-    fn on_announcement(&mut self, latest: Announcement) {
+    fn on_announcement(&mut self, now: Mono, latest: Announcement) {
         if latest.version <= self.peer.version {
             return;
         }
         if !latest.has_addresses_of(&self.peer) || latest.relays != self.peer.relays {
+            self.on_new_candidates();
+        }
+        if latest.moves != self.peer.moves {
+            self.peer_moved_at = Some(now);
             self.on_new_candidates();
         }
         if latest.observed != self.peer.observed {

@@ -43,6 +43,7 @@ struct Schedule {
 #[derive(Default)]
 pub(super) struct Search {
     by_slot: [Option<Schedule>; SLOTS as usize],
+    better: Option<Schedule>,
     relays: Option<Schedule>,
     tcp: Option<Schedule>,
     /// The TCP connection that is being tried, and since when.
@@ -96,7 +97,10 @@ impl Paths {
     /// Returns whether a path should be kept open. A path through two NATs is fragile, so its relay stands by.
     pub(super) fn needs(&self, now: Mono, id: PathId) -> bool {
         let mut steady = self.working(now).filter(|known| known.degradation != Some(Degradation::Flapping));
+        let has_pairs = self.own.slots().count() * self.peer.slots().count() > 1;
         match id {
+            // Two NATs may have let the main ports meet, but only a relay can introduce the further uplinks.
+            RELAYED if has_pairs && !self.own.relays.is_empty() && !self.peer.relays.is_empty() => true,
             RELAYED => !steady.any(|known| matches!(known.path, Path::Udp { port: LocalPort::Main, .. })),
             TCP => !steady.any(|known| known.id != TCP),
             _ => true,
@@ -131,6 +135,7 @@ impl Paths {
             let Search { by_slot, relays, keep_relays_at, .. } = &mut self.search;
             by_slot.iter_mut().chain([relays]).flatten().for_each(|schedule| schedule.eager_since = now);
             *keep_relays_at = now;
+            self.search.better = None;
             self.search.repeat_now();
             self.ping_working(cx);
         }
@@ -145,6 +150,7 @@ impl Paths {
                 candidates.extend(self.direct_candidates(cx, slot, round));
             }
         }
+        candidates.extend(self.better_candidates(cx, alarm));
         candidates.extend(self.relay_candidates(cx, alarm));
         candidates.extend(self.tcp_candidate(cx, alarm));
         // A peer that has restarted can answer only a handshake.
@@ -208,6 +214,23 @@ impl Paths {
         distinct(candidates)
     }
 
+    /// Returns the paths that would replace a working one: those to an earlier endpoint, and those that need no uplink.
+    fn better_candidates(&mut self, cx: &Context<'_>, alarm: &mut Alarm) -> Vec<Path> {
+        let (addresses, mut better) = (&cx.facts.addresses, vec![]);
+        let direct = || self.working(cx.now).filter_map(|known| Some((known, known.slots?)));
+        for (known, (own, _)) in direct().filter(|(known, (_, peer))| known.is_active() && *peer == UNNAMED) {
+            better.extend(addresses[..cx.facts.place(known.path)].iter().map(|remote| (own, *remote)));
+        }
+        if direct().next().is_some() && direct().all(|(_, (own, _))| own != UNNAMED) {
+            better.extend(addresses.iter().map(|remote| (UNNAMED, *remote)));
+        }
+        let paths =
+            Vec::from_iter(better.into_iter().filter_map(|(slot, to)| cx.facts.path(slot, LocalPort::Main, to)));
+        let since = self.search.better.map(|schedule| schedule.since);
+        let longest = (!paths.is_empty()).then(|| self.longest_pause(cx, since, true));
+        start_round(&mut self.search.better, alarm, Duration::ZERO, longest).map_or(vec![], |_| paths)
+    }
+
     /// Returns the addresses at which the peer's main port may be.
     fn remotes(&self, cx: &Context<'_>) -> Vec<SocketAddr> {
         let by_main = self.all.iter().filter(|known| matches!(known.path, Path::Udp { port: LocalPort::Main, .. }));
@@ -265,7 +288,7 @@ pub(super) fn is_other_host(ip: IpAddr) -> bool {
 }
 
 /// Returns whether an address is private (RFC 1918, RFC 4193) or belongs to a carrier's NAT (RFC 6598).
-fn is_private(ip: IpAddr) -> bool {
+pub(super) fn is_private(ip: IpAddr) -> bool {
     match ip {
         IpAddr::V4(ip) => ip.is_private() || ip.is_link_local() || matches!(ip.octets(), [100, 64..128, ..]),
         IpAddr::V6(ip) => ip.is_unique_local() || ip.is_unicast_link_local(),

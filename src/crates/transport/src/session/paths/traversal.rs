@@ -1,10 +1,17 @@
 //! Opens a direct path between two hosts behind NAT. Each learns the public address of a spare port from the relay and
 //! announces it, and both then challenge each other's at the same time.
 
-use super::{Alarm, Context, Paths, RELAYED, RETRY, SLOTS, search::is_other_host, validation::Purpose};
+use super::{
+    Alarm, Context, Paths, RELAYED, RETRY, SLOTS,
+    search::{is_other_host, is_private},
+    validation::Purpose,
+};
 use crate::session::{Event, Note, Transmit};
 use arctic_core::model::{LocalPort, Mono, Path};
-use std::{net::SocketAddr, time::Duration};
+use std::{
+    net::{IpAddr, SocketAddr},
+    time::Duration,
+};
 
 /// The hop limit of the first challenge. It opens this host's NAT, but does not reach the peer's. A Linux NAT that
 /// receives a packet before its own host has sent one would give that host another port.
@@ -19,7 +26,8 @@ const SPARE_LIFE_MAX: Duration = Duration::from_secs(20);
 struct Spare {
     number: u64,
     since: Mono,
-    observed: Option<SocketAddr>,
+    /// The public IPv4 and IPv6 address.
+    observed: [Option<SocketAddr>; 2],
 }
 
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
@@ -49,7 +57,7 @@ impl Traversal {
     }
 
     pub fn observed(&self) -> impl Iterator<Item = SocketAddr> {
-        self.spares.iter().filter_map(|spare| (*spare)?.observed)
+        self.spares.iter().flatten().flat_map(|spare| spare.observed).flatten()
     }
 
     /// Returns the spare port of a slot. `failing_for` is the age of the search, if no path through the slot works.
@@ -61,7 +69,7 @@ impl Traversal {
             failing_for.is_some_and(|age| (cx.now - spare.since).min(age) >= (age / 2).clamp(SPARE_LIFE_MIN, longest))
         };
         spare.take_if(is_spent);
-        let new = || Spare { number: cx.facts.rng.u64(), since: cx.now, observed: None };
+        let new = || Spare { number: cx.facts.rng.u64(), since: cx.now, observed: [None; 2] };
         LocalPort::Spare(spare.get_or_insert_with(new).number)
     }
 }
@@ -69,7 +77,7 @@ impl Traversal {
 impl Paths {
     pub fn on_observed(&mut self, number: u64, address: SocketAddr) {
         let spare = self.traversal.spares.iter_mut().flatten().find(|spare| spare.number == number);
-        if spare.is_some_and(|spare| spare.observed.replace(address) != Some(address)) {
+        if spare.is_some_and(|spare| spare.observed[usize::from(address.is_ipv6())].replace(address) != Some(address)) {
             self.traversal.start();
             self.review_soon();
         }
@@ -123,10 +131,15 @@ impl Paths {
     }
 
     fn paths_through_nat(&self, cx: &Context<'_>, slot: u8) -> Vec<Path> {
-        let Some(Spare { number, observed: Some(_), .. }) = self.traversal.spares[usize::from(slot)] else {
+        let Some(Spare { number, observed, .. }) = self.traversal.spares[usize::from(slot)] else {
             return vec![];
         };
-        let remotes = self.peer.observed.iter().filter(|remote| is_other_host(remote.ip()) && self.lacks(cx.now, slot));
+        // The peer must not be able to direct challenges into this host's private network.
+        let fits = |ip: IpAddr| {
+            let own = observed[usize::from(ip.is_ipv6())];
+            is_other_host(ip) && own.is_some_and(|own| is_private(own.ip()) || !is_private(ip))
+        };
+        let remotes = self.peer.observed.iter().filter(|remote| fits(remote.ip()) && self.lacks(cx.now, slot));
         remotes.filter_map(|remote| cx.facts.path(slot, LocalPort::Spare(number), *remote)).collect()
     }
 }

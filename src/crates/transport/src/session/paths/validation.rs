@@ -113,9 +113,9 @@ impl Paths {
         Probe { token, slot, seen: self.peer.version, announcement }
     }
 
-    fn on_probe(&mut self, Probe { seen, announcement, .. }: Probe) {
+    fn on_probe(&mut self, now: Mono, Probe { seen, announcement, .. }: Probe) {
         self.delivered_version = self.delivered_version.max(seen.min(self.own.version));
-        announcement.into_iter().for_each(|latest| self.on_announcement(latest));
+        announcement.into_iter().for_each(|latest| self.on_announcement(now, latest));
         self.review_soon();
     }
 
@@ -127,10 +127,15 @@ impl Paths {
         self.challenge(cx, self.preferred()?.into(), Purpose::Echo)
     }
 
-    /// Asks the peer at which address it sees a spare port.
+    /// Asks the peer at which address it sees a spare port, in each address family.
     pub fn observe(&mut self, cx: &mut Context<'_>, asker: PeerId, slot: u8, spare: u64) {
         let working = self.all.iter().filter(|known| known.works(cx.now)).filter_map(|known| known.path.remote());
-        if let Some(path) = { working }.find_map(|remote| cx.facts.path(slot, LocalPort::Spare(spare), remote)) {
+        let remotes = working.chain(cx.facts.addresses.iter().copied());
+        let first = |is_ipv4| {
+            let mut of_family = remotes.clone().filter(|remote| remote.is_ipv4() == is_ipv4);
+            of_family.find_map(|remote| cx.facts.path(slot, LocalPort::Spare(spare), remote))
+        };
+        for path in [true, false].map(first).into_iter().flatten() {
             self.challenge(cx, path.into(), Purpose::Observe { asker, spare });
         }
     }
@@ -138,7 +143,7 @@ impl Paths {
     pub fn on_challenge(&mut self, cx: &mut Context<'_>, arrival: Path, probe: Probe, is_search: bool) {
         let Some(slot) = cx.facts.slot_of(arrival) else { return };
         let (id, token) = (id_of(cx, arrival, (slot, probe.slot)), probe.token);
-        self.on_probe(probe);
+        self.on_probe(cx.now, probe);
         let response = Message::Response { probe: self.probe(token, slot), observed: arrival.remote() };
         self.messages.push_back((arrival.into(), response));
         match self
@@ -164,7 +169,10 @@ impl Paths {
             _ if is_same(known.path, arrival) => {}
             _ if known.silence.is_some() => self.reply(cx, id, arrival),
             Some((path, round_trip)) => {
-                if !cx.facts.leads() && cx.now - known.working_since < AGREE_WITHIN && id != RELAYED {
+                let peer_moved_at = self.peer_moved_at.filter(|at| *at > known.opened_at);
+                let since = peer_moved_at.max((!cx.facts.leads()).then_some(known.working_since));
+                let is_no_worse = cx.facts.place(path) <= cx.facts.place(known.path);
+                if since.is_some_and(|since| cx.now - since < AGREE_WITHIN) && is_no_worse && id != RELAYED {
                     known.reopen(cx, path, round_trip);
                 }
             }
@@ -186,7 +194,7 @@ impl Paths {
 
     pub fn on_response(&mut self, cx: &mut Context<'_>, probe: Probe, observed: Option<SocketAddr>) {
         let (at, peer_slot) = (self.challenges.iter().position(|sent| sent.token == probe.token), probe.slot);
-        self.on_probe(probe);
+        self.on_probe(cx.now, probe);
         let Some(Challenge { token, path, at, purpose }) = at.and_then(|at| self.challenges.remove(at)) else { return };
         let round_trip = cx.now - at;
         match purpose {
@@ -214,7 +222,9 @@ impl Paths {
         if let Some(known) = self.all.iter_mut().find(|known| known.id == id) {
             let is_other = !is_same(known.path, path);
             let has_failed = known.silence.is_some() && (is_other || !known.works(cx.now));
-            let is_better = has_restricted_relay(known.path) && !has_restricted_relay(path);
+            let is_earlier = peer_slot == UNNAMED && cx.facts.place(path) < cx.facts.place(known.path);
+            let is_better = is_earlier || (has_restricted_relay(known.path) && !has_restricted_relay(path));
+            self.moves = self.moves.wrapping_add(is_earlier.into());
             // The responses to one round arrive together, and the first of them wins.
             if !known.is_open || is_better || (has_failed && known.opened_at + round_trip < cx.now) {
                 known.reopen(cx, path, round_trip);

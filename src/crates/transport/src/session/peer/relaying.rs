@@ -1,5 +1,5 @@
 //! Carries the datagrams of other sessions inside the session with this peer. Their own congestion control governs them,
-//! so they leave at once, and a relay keeps no state for them.
+//! so they leave at once.
 
 use super::Peer;
 use crate::{
@@ -11,9 +11,36 @@ use crate::{
     },
 };
 use arctic_core::model::{Mono, Path, PeerId};
+use std::time::Duration;
 
 /// The most datagrams that wait for one peer. Further ones are dropped, as a router would drop them.
 const WAITING_MAX: usize = 2048;
+/// A member may send freely for this long after the receiver has last sent something back.
+const CONSENT_LASTS: Duration = Duration::from_secs(30);
+/// Otherwise each byte takes this long, which is enough for handshakes, and the member may be the second time ahead.
+const UNASKED_BYTE: Duration = Duration::from_micros(250);
+const UNASKED_BURST: Duration = Duration::from_secs(8);
+
+/// Keeps a member from flooding a peer through this host.
+#[derive(Default)]
+pub(super) struct Consent {
+    until: Mono,
+    spent_until: Mono,
+}
+
+impl Consent {
+    pub fn renew(&mut self, now: Mono) {
+        self.until = now + CONSENT_LASTS;
+    }
+
+    fn admits(&mut self, now: Mono, bytes: usize) -> bool {
+        let has_credit = self.spent_until <= now + UNASKED_BURST;
+        if now >= self.until && has_credit {
+            self.spent_until = self.spent_until.max(now) + UNASKED_BYTE * (bytes + RELAYING_BYTES) as u32;
+        }
+        now < self.until || has_credit
+    }
+}
 
 impl Peer {
     /// Asks this peer to pass a datagram on to another member.
@@ -26,8 +53,9 @@ impl Peer {
         match note {
             Note::Keep => self.keep(now),
             Note::Forward(datagram) => {
-                if let Some((path, sealed)) =
-                    self.wrap(now, &datagram, &Message::FromRelay { from, datagram: &datagram })
+                if self.senders.entry(from).or_default().admits(now, datagram.len())
+                    && let Some((path, sealed)) =
+                        self.wrap(now, &datagram, &Message::FromRelay { from, datagram: &datagram })
                 {
                     self.queue(path, sealed);
                 }
