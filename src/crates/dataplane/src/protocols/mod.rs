@@ -51,6 +51,8 @@ pub(crate) struct UdpHealth {
     pub is_blocked: bool,
     /// Whether the session's datagrams go straight to a peer that TCP reaches only via a relay.
     pub bypasses_relay: bool,
+    /// Whether no TCP connection reaches the peer.
+    pub lacks_tcp: bool,
     /// Whether either end has named uplinks, which only the session can bond.
     pub is_bonded: bool,
     /// The bytes of stream data that the peer has acknowledged.
@@ -122,10 +124,16 @@ impl Protocols {
             is_silent,
             is_blocked: !is_silent && report.udp_silent_for.is_some(),
             bypasses_relay: best.path.remote().is_some() && self.sessions.detours.datagram_relay(peer).is_some(),
+            lacks_tcp: self.sessions.detours.lacks_tcp(peer),
             is_bonded: report.is_bonded,
             acknowledged_bytes,
             received_bytes,
         })
+    }
+
+    /// Returns whether this host has a session with the peer, or looks for one, in which either end has named uplinks.
+    pub fn is_bonded(&self, peer: PeerId) -> bool {
+        self.sessions.report(peer).is_some_and(|report| report.is_bonded)
     }
 
     /// Returns how long the peer has not responded over UDP, which is zero while it does or is not needed.

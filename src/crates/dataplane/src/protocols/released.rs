@@ -57,7 +57,8 @@ pub(super) fn health(released: &Released, peer: PeerId) -> Option<UdpHealth> {
         is_silent: !udp.is_blocked && udp.unanswered > OVERDUE + 3 * udp.round_trip,
         is_blocked: udp.is_blocked,
         bypasses_relay: udp.bypasses_relay,
-        is_bonded: udp.is_bonded,
+        lacks_tcp: false,
+        is_bonded: udp.is_bonded && (udp.is_blocked || udp.unanswered <= OVERDUE + 3 * udp.round_trip),
         acknowledged_bytes: udp.acknowledged_bytes,
         received_bytes: udp.received_bytes,
     })

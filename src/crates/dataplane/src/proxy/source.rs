@@ -347,6 +347,7 @@ impl Source {
         match known.transport {
             Transport::Tcp => Ok(Via::Tcp(by_tcp()?)),
             Transport::Kcp => Ok(by_kcp(None)),
+            Transport::Auto if self.chooser.is_bonded(target) => Ok(by_kcp(None)),
             Transport::Auto if self.chooser.transport_of(known) == Transport::Kcp => Ok(by_kcp(Some(by_tcp()?))),
             Transport::Auto => Ok(Via::Tcp(by_tcp()?)),
         }

@@ -64,7 +64,10 @@ impl Sessions {
             return;
         }
         let refusal = match reject {
-            Reject::Handshake => Refusal::Handshake,
+            // A new member's first handshake often arrives before this host has learned of that member.
+            Reject::Handshake => {
+                return self.counters.refuse_quietly(Refusal::Handshake, format_args!("over {arrival}"));
+            }
             Reject::Busy => Refusal::Busy,
             Reject::Violation(_) => Refusal::Protocol,
             Reject::Seal | Reject::Replay | Reject::Mac => Refusal::Tunnel(TunnelRefusal::NotAuthentic),
@@ -106,10 +109,14 @@ impl Sessions {
         }
     }
 
-    pub(super) fn announce(&self, change: PathChange) {
+    pub(super) fn announce(&self, change: PathChange, is_logged: bool) {
         let PathChange { peer, path, slot, health, is_preferred, reason } = change;
         let role = if is_preferred { "preferred path" } else { "path" };
-        tracing::info!(%peer, uplink_slot = slot, "the {role} over {path} is {health}, because {reason}");
+        if is_logged {
+            tracing::info!(%peer, uplink_slot = slot, "the {role} over {path} is {health}, because {reason}");
+        } else {
+            tracing::debug!(%peer, uplink_slot = slot, "the {role} over {path} is {health}, because {reason}");
+        }
         if let Some(remote) = path.remote().filter(|_| health <= PathHealth::Degraded) {
             lock(&self.responder).add_proven(remote.ip());
             self.saved.learned.notify_one();

@@ -41,6 +41,9 @@ const BATCH_MAX: usize = 44;
 const BATCHES_PER_PASS: usize = 4;
 /// How often somebody who waits for a peer says so again. It is shorter than the time for which [`Peer::watch`] lasts.
 const WATCH_INTERVAL: Duration = Duration::from_millis(500);
+/// The changes of one peer's paths get one line of the log in each interval, and may be the second time ahead.
+const LOG_INTERVAL: Duration = Duration::from_secs(1);
+const LOG_BURST: Duration = Duration::from_secs(120);
 
 thread_local! {
     /// The buffers of a pass belong to its thread, so that an idle peer has none.
@@ -72,6 +75,7 @@ pub(super) struct State {
     echoes: BTreeMap<u64, oneshot::Sender<Duration>>,
     /// The events that the next pass hands on.
     events: Vec<Event>,
+    logged_until: Mono,
     is_passing: bool,
     /// Whether another pass was asked for during the current one.
     must_repeat: bool,
@@ -88,6 +92,7 @@ impl Driver {
             wakers: BTreeMap::new(),
             echoes: BTreeMap::new(),
             events: vec![],
+            logged_until: Mono::default(),
             is_passing: false,
             must_repeat: false,
             due: None,
@@ -308,7 +313,8 @@ impl Driver {
             }
             Event::Path(change) => {
                 self.changed.notify_waiters();
-                sessions.announce(change);
+                let is_logged = lock(&self.state).may_log(self.now());
+                sessions.announce(change, is_logged);
             }
             Event::Note { to, note } => {
                 sessions.existing(to).inspect(|other| other.tell(|peer, now| peer.handle_note(now, self.id, note)));
@@ -348,6 +354,12 @@ impl Driver {
 }
 
 impl State {
+    fn may_log(&mut self, now: Mono) -> bool {
+        let has_credit = self.logged_until <= now + LOG_BURST;
+        self.logged_until = self.logged_until.max(now) + LOG_INTERVAL * u32::from(has_credit);
+        has_credit
+    }
+
     /// Returns whether no pass would be made by the given time. A pass that is under way sets the timer at its end.
     fn would_miss(&self, due: Option<Mono>) -> bool {
         !self.is_passing && due.is_some_and(|due| self.due.is_none_or(|set| due < set))

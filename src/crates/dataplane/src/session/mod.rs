@@ -49,7 +49,7 @@ use arctic_transport::{
 };
 use std::{
     collections::BTreeMap,
-    sync::{Arc, Mutex, OnceLock, Weak},
+    sync::{Arc, Mutex, OnceLock, RwLock, Weak},
 };
 use tokio::{sync::Notify, time::Instant};
 
@@ -101,7 +101,7 @@ pub(crate) struct Sessions {
     pub callees: OnceLock<Callees>,
     pub other_protocols: OnceLock<Weak<dyn OtherProtocols>>,
     responder: Mutex<Responder>,
-    peers: Mutex<peers::Peers>,
+    peers: RwLock<peers::Peers>,
     pub sockets: udp::Sockets,
     connections: inside_tcp::Connections,
     processes: Mutex<handover::Processes>,
@@ -133,7 +133,7 @@ impl Sessions {
             other_protocols: OnceLock::new(),
             sockets: udp::Sockets::new(port, config.own_mark),
             connections: inside_tcp::Connections::new(rng.u64()),
-            peers: Mutex::new(peers::Peers::new(rng)),
+            peers: RwLock::new(peers::Peers::new(rng)),
             processes: Mutex::default(),
             saved: remembered::Saved::load(config.known_paths.as_deref()),
             changed: Notify::new(),

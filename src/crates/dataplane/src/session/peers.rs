@@ -11,7 +11,7 @@ use arctic_transport::{noise::StaticKey, session::Peer};
 use std::{
     collections::{BTreeMap, BTreeSet},
     net::SocketAddr,
-    sync::Arc,
+    sync::{Arc, PoisonError, RwLockReadGuard, RwLockWriteGuard},
     time::Duration,
 };
 use tokio::time::sleep;
@@ -44,20 +44,24 @@ impl Sessions {
         })
     }
 
+    fn peers(&self) -> RwLockReadGuard<'_, Peers> {
+        self.peers.read().unwrap_or_else(PoisonError::into_inner)
+    }
+
     pub(super) fn existing(&self, peer: PeerId) -> Option<Arc<Driver>> {
-        lock(&self.peers).by_id.get(&peer).cloned()
+        self.peers().by_id.get(&peer).cloned()
     }
 
     pub(super) fn numbered(&self, number: u16) -> Option<Arc<Driver>> {
-        lock(&self.peers).by_number.get(&number).cloned()
+        self.peers().by_number.get(&number).cloned()
     }
 
     pub(super) fn with_key(&self, key: StaticKey) -> Option<Arc<Driver>> {
-        lock(&self.peers).by_id.values().find(|driver| driver.key == key).cloned()
+        self.peers().by_id.values().find(|driver| driver.key == key).cloned()
     }
 
     pub fn drivers(&self) -> Vec<Arc<Driver>> {
-        lock(&self.peers).by_id.values().cloned().collect()
+        self.peers().by_id.values().cloned().collect()
     }
 
     pub(super) fn tell_all(&self, news: impl Fn(&mut Peer, Mono)) {
@@ -65,7 +69,9 @@ impl Sessions {
     }
 
     pub fn set_uplinks(self: &Arc<Self>, uplinks: HostUplinks) {
-        if std::mem::replace(&mut lock(&self.peers).uplinks, uplinks.clone()) != uplinks {
+        if std::mem::replace(&mut self.peers.write().unwrap_or_else(PoisonError::into_inner).uplinks, uplinks.clone())
+            != uplinks
+        {
             self.update_peers();
         }
     }
@@ -95,7 +101,7 @@ impl Sessions {
 
     /// Brings the drivers in line with the latest snapshot and uplinks.
     pub(super) fn update_peers(self: &Arc<Self>) {
-        let mut peers = lock(&self.peers);
+        let mut peers = self.peers.write().unwrap_or_else(PoisonError::into_inner);
         let snapshot = self.forwarding.borrow().clone();
         let Peers { by_id, by_number, .. } = &mut *peers;
         let key_of = |id| self.trusted(&snapshot, id).map(|path| path.x25519_key.0);
@@ -108,6 +114,8 @@ impl Sessions {
                 self.add(&mut peers, *id, path);
             }
         }
+        // Datagrams find their peers again while this waits for each driver.
+        let peers = RwLockWriteGuard::downgrade(peers);
         let wanted = self.wanted(&snapshot, &peers);
         for (id, driver) in &peers.by_id {
             driver.adjust(|peer, now| {
@@ -178,7 +186,8 @@ impl Sessions {
         let Some(driver) = self.existing(id).filter(|_| !self.lifecycle.phase().is_retired()) else { return };
         let port = self.forwarding.borrow().peers.get(&id).map(|path| self.port_of(path));
         let (neighbour, relays) = (self.detours.neighbour_address(id).zip(port), self.detours.relays(id));
-        let addresses = addresses::distinct(lock(&driver.endpoints).iter().copied().chain(neighbour.map(Into::into)));
+        let addresses =
+            addresses::distinct(neighbour.map(Into::into).into_iter().chain(lock(&driver.endpoints).clone()));
         driver.adjust(|peer, now| {
             peer.set_addresses(now, addresses);
             peer.set_relays(now, relays);

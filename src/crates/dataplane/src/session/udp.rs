@@ -39,7 +39,8 @@ thread_local! {
 pub(crate) struct Sockets {
     pub port: u16,
     pub mark: u32,
-    /// Each open socket, and when it was opened or, if it is a spare one, has last sent.
+    main: watch::Sender<Option<Arc<Socket>>>,
+    /// Each spare socket, and when it has last sent.
     open: Mutex<BTreeMap<LocalPort, (Arc<Socket>, Instant)>>,
     /// The task that reads the main socket holds a receiver of this until it has ended.
     is_closed: watch::Sender<bool>,
@@ -54,16 +55,17 @@ pub(crate) struct Socket {
 
 impl Sockets {
     pub(super) fn new(port: u16, mark: u32) -> Self {
-        Self { port, mark, open: Mutex::default(), is_closed: watch::Sender::default() }
+        Self { port, mark, main: watch::Sender::default(), open: Mutex::default(), is_closed: watch::Sender::default() }
     }
 
     /// Returns a socket in order to send through it.
     pub fn get(&self, port: LocalPort) -> Option<Arc<Socket>> {
+        if port == LocalPort::Main {
+            return self.main.borrow().clone();
+        }
         let mut open = lock(&self.open);
         let (socket, used_at) = open.get_mut(&port)?;
-        if port != LocalPort::Main {
-            *used_at = Instant::now();
-        }
+        *used_at = Instant::now();
         Some(socket.clone())
     }
 
@@ -80,6 +82,7 @@ impl Sockets {
         self.is_closed.send_replace(true);
         self.is_closed.closed().await;
         lock(&self.open).clear();
+        self.main.send_replace(None);
     }
 }
 
@@ -135,7 +138,7 @@ impl Sessions {
         let (mut sender, reader) =
             (Datagrams::new(socket.try_clone()?)?.with_egress(self.egress.clone()), Datagrams::new(socket)?);
         sender.watch(false)?;
-        lock(&self.sockets.open).insert(LocalPort::Main, (Socket::new(sender), Instant::now()));
+        self.sockets.main.send_replace(Some(Socket::new(sender)));
         let (reading, mut is_closed) = (self.clone().read_main(reader), self.sockets.is_closed.subscribe());
         self.spawn(async move {
             tokio::select! {

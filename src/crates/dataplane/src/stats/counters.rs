@@ -72,6 +72,13 @@ impl Counters {
         }
     }
 
+    /// Counts a refusal that also occurs in normal operation.
+    pub(crate) fn refuse_quietly(&self, refusal: Refusal, detail: fmt::Arguments<'_>) {
+        if self.other.add(refusal, Instant::now()) {
+            tracing::info!(reason = refusal.label(), "refused a host that is not a known member: {refusal} {detail}");
+        }
+    }
+
     pub(crate) fn refuse_service(&self, id: ServiceId, peer: PeerId, refusal: Refusal, detail: fmt::Arguments<'_>) {
         if self.service(id).refused.add(refusal, Instant::now()) {
             tracing::warn!(service = %id, peer = %peer, reason = refusal.label(), "flow refused: {refusal}: {detail}");

@@ -49,6 +49,11 @@ pub trait Detours: Send + Sync + 'static {
     /// Hands this agent's API server a connection that another peer has opened to it over the `tcp` or `kcp` transport.
     fn take_call(&self, _stream: BoxStream) {}
 
+    /// Returns whether the peer responds in its session although no TCP connection to it works.
+    fn lacks_tcp(&self, _peer: PeerId) -> bool {
+        false
+    }
+
     /// Returns the members through which the session with a peer may be relayed, best first.
     fn relays(&self, _peer: PeerId) -> Vec<PeerId> {
         vec![]

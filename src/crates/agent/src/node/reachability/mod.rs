@@ -273,6 +273,10 @@ impl Detours for Reachability {
         self.arrivals.take_call(stream);
     }
 
+    fn lacks_tcp(&self, peer: PeerId) -> bool {
+        self.has_only_session(peer)
+    }
+
     fn relays(&self, peer: PeerId) -> Vec<PeerId> {
         self.links.get(peer).map(|link| link.read(|state| state.session_relays.clone())).unwrap_or_default()
     }
@@ -332,6 +336,10 @@ impl Detours for WeakDetours {
         if let Some(detours) = self.0.upgrade() {
             detours.take_call(stream);
         }
+    }
+
+    fn lacks_tcp(&self, peer: PeerId) -> bool {
+        self.0.upgrade().is_some_and(|detours| detours.lacks_tcp(peer))
     }
 
     fn relays(&self, peer: PeerId) -> Vec<PeerId> {

@@ -43,6 +43,11 @@ impl Chooser {
         self.select(service.target).map_or(Transport::Tcp, Reason::transport)
     }
 
+    /// Returns whether flows must wait for the session, which finds a TCP path by itself if it has to.
+    pub(super) fn is_bonded(&self, peer: PeerId) -> bool {
+        self.protocols.is_bonded(peer)
+    }
+
     /// Returns what `auto` chooses for a peer, or `None` if the peer is not trusted.
     pub fn choice(&self, peer: PeerId) -> Option<Choice> {
         let reason = self.select(peer)?;
@@ -81,6 +86,9 @@ impl Chooser {
     fn select(&self, peer: PeerId) -> Option<Reason> {
         self.forwarding.borrow().peers.get(&peer)?;
         let udp = self.protocols.health(peer);
+        if udp.is_none() && self.is_bonded(peer) {
+            return Some(Reason::Bonded);
+        }
         Some(lock(&self.targets).entry(peer).or_default().selector.select(udp))
     }
 }

@@ -18,12 +18,17 @@ pub(super) enum Reason {
     Throttled(Throttle),
     Far(Duration),
     BypassesRelay,
+    NoTcp,
     Bonded,
 }
 
 impl Reason {
     pub fn transport(self) -> Transport {
-        if matches!(self, Self::Far(_) | Self::BypassesRelay | Self::Bonded) { Transport::Kcp } else { Transport::Tcp }
+        if matches!(self, Self::Far(_) | Self::BypassesRelay | Self::NoTcp | Self::Bonded) {
+            Transport::Kcp
+        } else {
+            Transport::Tcp
+        }
     }
 }
 
@@ -37,6 +42,7 @@ impl fmt::Display for Reason {
             Self::Throttled(throttle) => write!(f, "{}, and TCP is faster", throttle.describe("the target peer")),
             Self::Far(round_trip) => write!(f, "the RTT to the target peer is high ({:.0} ms)", ms(round_trip)),
             Self::Bonded => f.write_str("this host or the target peer has named uplinks, which only kcp can bond"),
+            Self::NoTcp => f.write_str("UDP reaches the target peer, whereas TCP does not"),
             Self::BypassesRelay => f.write_str("UDP reaches the target peer directly, whereas TCP needs a relay"),
         }
     }
@@ -51,11 +57,12 @@ pub(super) struct Selector {
 impl Selector {
     /// Decides for a new flow. `udp` is `None` if there is no session with the target peer.
     pub fn select(&mut self, udp: Option<UdpHealth>) -> Reason {
-        let Some(UdpHealth { round_trip, is_silent, is_blocked, bypasses_relay, is_bonded, .. }) = udp else {
+        let Some(UdpHealth { round_trip, is_silent, is_blocked, bypasses_relay, lacks_tcp, is_bonded, .. }) = udp
+        else {
             return Reason::NoSession;
         };
         // A flow over `tcp` would stay on its uplink for good, even on a metered one or after that has failed.
-        if is_bonded && !is_silent {
+        if is_bonded {
             return Reason::Bonded;
         }
         if is_silent || is_blocked {
@@ -63,6 +70,7 @@ impl Selector {
         }
         self.is_far = round_trip >= if self.is_far { NEAR } else { FAR };
         match self.throttle {
+            _ if lacks_tcp => Reason::NoTcp,
             _ if !self.is_far && !bypasses_relay => Reason::Near(round_trip),
             Some(throttle) => Reason::Throttled(throttle),
             None if bypasses_relay => Reason::BypassesRelay,
@@ -99,15 +107,16 @@ mod tests {
     }
 
     #[test]
-    fn a_near_peer_gets_kcp_if_tcp_would_need_a_relay() {
+    fn a_near_peer_gets_kcp_if_tcp_would_need_a_relay_or_is_blocked() {
+        assert_eq!(choices([UdpHealth { lacks_tcp: true, ..udp(1) }]), [Kcp]);
         assert_eq!(choices([UdpHealth { bypasses_relay: true, ..udp(1) }]), [Kcp]);
     }
 
     #[test]
-    fn named_uplinks_get_kcp_whenever_a_path_works() {
+    fn named_uplinks_get_kcp_even_during_an_outage() {
         let bonded = UdpHealth { is_bonded: true, ..udp(1) };
         let (silent, blocked) = (UdpHealth { is_silent: true, ..bonded }, UdpHealth { is_blocked: true, ..bonded });
-        assert_eq!(choices([bonded, silent, bonded, blocked]), [Kcp, Tcp, Kcp, Kcp]);
+        assert_eq!(choices([bonded, silent, bonded, blocked]), [Kcp; 4]);
     }
 
     #[test]
