@@ -15,6 +15,7 @@ use serde::de::DeserializeOwned;
 
 use crate::deadline::DEADLINE;
 use crate::lab::{Host, Process};
+use crate::world::wait;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 const LOG_TAIL_LINES: usize = 20;
@@ -128,6 +129,17 @@ impl Agent {
         let mut agent = Agent { host: host.clone(), settings, process };
         agent.wait_until_live()?;
         Ok(agent)
+    }
+
+    /// Replaces the agent with a new process, and returns the old one.
+    pub fn reload(&mut self) -> Result<Agent> {
+        let settings = AgentSettings { replaces: Some(self.process().pid()), ..self.settings.clone() };
+        let new = Agent::start(&self.host, settings)?;
+        wait("the old process is draining", DEADLINE, || {
+            ensure!(new.log()?.contains("draining: "), "the log does not say so");
+            Ok(())
+        });
+        Ok(std::mem::replace(self, new))
     }
 
     pub fn host(&self) -> &Host {

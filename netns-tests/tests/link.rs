@@ -181,22 +181,62 @@ fn a_target_behind_a_router_that_answers_at_8080_is_reached_again_after_each_res
 
 #[test]
 fn calls_flows_and_datagrams_move_to_another_relay() {
+    replaces_relay("link-relays", |internet, relay, _| {
+        internet.router.ip(&format!("link set to-{} down", relay.host.name())).unwrap();
+    });
+}
+
+#[test]
+fn a_deleted_peer_relays_nothing_more() {
+    replaces_relay("link-deleted", |_, relay, other| {
+        other.cli.ok(&["peers", "delete", relay.host.name(), "--yes"]).unwrap();
+        wait("no connection leads to the deleted peer", DEADLINE, || {
+            let open = relay.host.sh("ss -Htn state established")?;
+            ensure!(!open.contains("10.71."), "{open}");
+            Ok(())
+        });
+    });
+}
+
+#[test]
+fn the_old_process_of_a_relay_does_not_wait_for_idle_connections() {
     if !require(&PRODUCT) {
         return;
     }
-    let mut internet = Internet::new("link-relays");
+    let mut internet = Internet::new("link-reload");
+    let nats = [internet.nat("nat1"), internet.nat("nat2")];
+    let hosts = [internet.public("hub"), internet.attach("source", &nats[0]), internet.attach("target", &nats[1])];
+    let [mut hub, source, target] = internet.cluster(hosts);
+    let _servers = serve(&source, &target);
+    source.cli.ok(&["services", "update", "source-to-target", "--transport", "tcp", "--wait"]).unwrap();
+    wait_until_carried(&source);
+    let planes: Vec<Value> = source.cli.json(&["ping", "target", "--count", "1"]).unwrap();
+    assert!(matches!(planes[0]["endpoint"].as_str(), Some("session" | "relay")), "{planes:?}");
+    let mut old = hub.agent.as_mut().unwrap().reload().unwrap();
+    // A session that was slow to start has tried TCP too, and closes that connection after an idle minute.
+    assert!(old.process().wait(2 * DEADLINE).unwrap().is_some(), "the old process is still running");
+    wait_until_carried(&source);
+}
+
+/// Checks that traffic moves to the other relay after `remove` has taken away the one in use.
+fn replaces_relay(name: &str, remove: fn(&Internet, &Member, &Member)) {
+    if !require(&PRODUCT) {
+        return;
+    }
+    let mut internet = Internet::new(name);
     let nats = [internet.nat("nat1"), internet.nat("nat2")];
     let (source, target) = (internet.attach("source", &nats[0]), internet.attach("target", &nats[1]));
     let hosts = [internet.public("one"), internet.public("two"), source, target];
-    let [_one, two, source, target] = internet.cluster(hosts);
+    let [one, two, source, target] = internet.cluster(hosts);
     for closed in ["source", "target"] {
         wait_for_path(&two, closed, |path| path == "reverse");
     }
     let _servers = serve(&source, &target);
     let path = wait_for_path(&source, "target", |path| path.starts_with("relay "));
-    internet.router.ip(&format!("link set to-{} down", &path["relay ".len()..])).unwrap();
+    let (relay, other) = if path == "relay one" { (&one, &two) } else { (&two, &one) };
+    remove(&internet, relay, other);
     wait_until_carried(&source);
-    wait_for_path(&source, "target", |now| now.starts_with("relay ") && now != path);
+    wait_for_path(&source, "target", |now| now.strip_prefix("relay ") == Some(other.host.name()));
 }
 
 #[test]

@@ -221,6 +221,16 @@ impl Link {
         self.advance(now);
     }
 
+    /// Aborts the channels through relays that are no longer members, whichever side has dialled them.
+    pub fn retain_relays(&mut self, is_member: impl Fn(PeerId) -> bool, now: Mono) {
+        for channel in self.channels.clone() {
+            if matches!(channel.path, ChannelPath::Relay(relay) if !is_member(relay)) {
+                self.remove(Action::Abort, channel.id);
+            }
+        }
+        self.advance(now);
+    }
+
     /// Says whether the peer is the target of a service. The link to a target always keeps a channel open.
     pub fn set_target(&mut self, is_target: bool, now: Mono) {
         self.is_target = is_target;

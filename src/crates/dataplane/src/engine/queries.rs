@@ -83,6 +83,10 @@ impl Questions for Queries {
         self.source.upgrade().inspect(|source| source.protocols.sessions.locate(peer));
     }
 
+    fn on_relay_changed(&self, peer: PeerId) {
+        self.source.upgrade().and_then(|source| source.pools.existing(peer)).inspect(|target| target.renew());
+    }
+
     fn set_host_uplinks(&self, uplinks: HostUplinks) {
         self.source.upgrade().inspect(|source| source.protocols.set_uplinks(uplinks));
     }

@@ -400,6 +400,9 @@ pub trait Questions: Send + Sync + 'static {
     fn watch_paths(&self, _peer: PeerId) {}
     /// Tells the data plane that [`Detours::relays`] or [`Detours::neighbour_address`] has changed for a peer.
     fn on_detours_changed(&self, _peer: PeerId) {}
+
+    /// Reports that the TCP connections to a peer may lead through a relay that new flows should not use.
+    fn on_relay_changed(&self, _peer: PeerId) {}
     /// Tells the data plane this host's uplinks.
     fn set_host_uplinks(&self, _uplinks: HostUplinks) {}
     /// The agent no longer calls this, but [`Self::set_host_uplinks`].

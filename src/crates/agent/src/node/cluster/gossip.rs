@@ -388,6 +388,7 @@ impl GossipDriver {
                 // peer.
                 self.reachability.forget(*peer);
             }
+            self.reachability.refresh_links();
         }
         Ok(())
     }

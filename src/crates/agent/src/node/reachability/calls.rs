@@ -92,12 +92,14 @@ impl Reachability {
 }
 
 impl PeerLink {
-    /// Probes the peer. Returns the RTT, and the endpoint at which TCP reaches it or else its id.
+    /// Probes the peer. Returns the RTT, and the endpoint at which TCP reaches it or else the kind of path.
     pub async fn probe(&self) -> io::Result<(Duration, String)> {
         self.channel(Need::Confirmed).await?;
-        let place = self.read(|state| match state.machine.chosen() {
-            Some((_, ChannelPath::Endpoint(endpoint))) => endpoint.to_string(),
-            _ => self.peer.to_string(),
+        let place = self.read(|state| match (state.machine.chosen(), state.machine.for_calls()) {
+            (Some((_, ChannelPath::Endpoint(endpoint))), _) => endpoint.to_string(),
+            (_, Some((_, ChannelPath::Reverse))) => "reverse".to_owned(),
+            (_, Some((_, ChannelPath::Relay(_)))) => "relay".to_owned(),
+            _ => "session".to_owned(),
         });
         Ok((self.read(|state| state.machine.round_trip()).unwrap_or_default(), place))
     }

@@ -191,11 +191,17 @@ impl Reachability {
         link
     }
 
+    /// Brings the paths of all links up to date, because a member has been removed.
+    pub fn refresh_links(&self) {
+        let peers: Vec<_> = lock(&self.links.by_peer).keys().copied().collect();
+        peers.into_iter().for_each(|peer| drop(self.link(peer)));
+    }
+
     fn refresh(&self, link: &PeerLink, row: &PeerRow) {
         let is_direct =
             link.read(|state| state.machine.chosen().is_some_and(|(_, p)| !matches!(p, ChannelPath::Relay(_))));
         let members = if is_direct { Vec::new() } else { self.possible_relays(link.peer) };
-        let relays = few_of_each_role(&members);
+        let (relays, stored) = (few_of_each_role(&members), self.stored());
         let mut for_session: Vec<_> = members.into_iter().filter(|id| self.has_session(*id)).collect();
         link.update(|state, now| {
             // The session keeps the relays that it has, however their RTTs vary.
@@ -208,6 +214,7 @@ impl Reachability {
             state.offered.take_if(|offered| endpoints.contains(offered));
             endpoints.extend(state.offered.clone());
             state.machine.set_candidates(endpoints, relays, now);
+            state.machine.retain_relays(|relay| stored.trusted.contains_key(&relay), now);
         });
     }
 
@@ -453,6 +460,7 @@ impl Running {
         let Self { link, id, path, abort, .. } = &self;
         tracing::debug!(peer = %link.peer, ?path, "opened a channel to the peer");
         self.offer_address();
+        self.report_relay();
         let overdue = async {
             link.until(|state| (!state.machine.is_open(*id)).then_some(())).await;
             sleep(RETIRED_LIFETIME).await;
@@ -467,6 +475,15 @@ impl Running {
         let error = outcome.err().map(|e| e.to_string());
         tracing::debug!(peer = %link.peer, ?path, error, "a channel to the peer has ended");
         link.update(|state, now| state.close(*id, now));
+        self.report_relay();
+    }
+
+    /// Tells the engines that a relayed channel has opened or ended, so that their pooled connections follow it.
+    fn report_relay(&self) {
+        let engines = self.this.upgrade().and_then(|this| this.engines.questions());
+        if let (ChannelPath::Relay(_), Some(engines)) = (&self.path, engines) {
+            engines.on_relay_changed(self.link.peer);
+        }
     }
 
     /// Tells a relayed peer this host's private address, so that it finds out whether the two are neighbours.

@@ -32,7 +32,7 @@ mod tls;
 
 use super::{
     events::Events,
-    process::config::Config,
+    process::{config::Config, lifecycle::Lifecycle},
     state::{EngineHandle, LocalPeer, Shared, SharedMember},
 };
 use crate::store::Store;
@@ -73,6 +73,7 @@ pub struct Reachability {
     member: Arc<SharedMember>,
     engines: Arc<EngineHandle>,
     events: Arc<Events>,
+    lifecycle: Arc<Lifecycle>,
     /// Signals that a path of some session has changed.
     pub path_changes: watch::Sender<()>,
     client: PeerClient,
@@ -123,6 +124,7 @@ impl Reachability {
             member: shared.member.clone(),
             engines: shared.engines.clone(),
             events: shared.events.clone(),
+            lifecycle: shared.lifecycle.clone(),
             path_changes: watch::Sender::default(),
             client: PeerClient::new(shared.env.clone()),
             tls: Tls::new(shared.env.rng("channels")),

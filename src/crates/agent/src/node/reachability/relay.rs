@@ -6,15 +6,20 @@ use super::{
     shares::{Place, Shares},
     switched::Switched,
 };
-use crate::node::state::{not_bootstrapped, peers};
+use crate::node::{
+    process::lifecycle::Phase,
+    state::{not_bootstrapped, peers},
+};
 use arctic_core::model::{Code, PeerId, Refused};
-use std::io;
-use tokio::io::copy_bidirectional_with_sizes;
+use std::{io, time::Duration};
+use tokio::{io::copy_bidirectional_with_sizes, time::sleep};
 
 const RELAYED_MAX: usize = 4096;
 /// Further connections that only calls between agents get, so that the flows of clients cannot cut two members off.
 const RESERVED_FOR_CALLS: usize = 1024;
 const BUFFER_BYTES: usize = 128 << 10;
+/// How long the old process of a reload still relays channels, while their ends connect to the new one.
+const CHANNELS_KEPT_FOR: Duration = Duration::from_secs(3);
 
 /// Limits the connections that this host relays.
 pub struct Relayed {
@@ -78,19 +83,43 @@ impl Reachability {
         meter.count(to, &mut onward);
         // A channel never ends by itself and is easily dialled again, so a reload does not wait for it.
         let draining = (purpose == Purpose::Flow).then(|| self.engines.relayed_flows.token());
+        let dismissed = self.dismissed(purpose, [from, to]);
         tokio::spawn(async move {
-            let copied: io::Result<_> = async {
+            let copying = async {
                 let mut caller = switched.connection().await?;
                 meter.count(from, &mut caller.stream);
                 copy_bidirectional_with_sizes(&mut caller, &mut onward, BUFFER_BYTES, BUFFER_BYTES).await
-            }
-            .await;
+            };
+            let copied = tokio::select! {
+                biased;
+                reason = dismissed => Err(io::Error::other(reason)),
+                copied = copying => copied,
+            };
             if let Err(e) = copied {
                 tracing::debug!(%from, %to, error = %e, "a relayed connection ended");
             }
             drop((permit, draining));
         });
         Ok(())
+    }
+
+    /// Waits until this process should stop relaying a connection, and returns the reason.
+    fn dismissed(&self, purpose: Purpose, ends: [PeerId; 2]) -> impl Future<Output = &'static str> + use<> {
+        let (lifecycle, engines) = (self.lifecycle.clone(), self.engines.clone());
+        async move {
+            if purpose == Purpose::Call {
+                // Only the ends know which of their connections are idle, and they replace those with their channel.
+                lifecycle.wait_for(|phase| matches!(phase, Phase::Draining { .. })).await;
+                sleep(CHANNELS_KEPT_FOR).await;
+                return "a reload has replaced this process";
+            }
+            // The table may not list a new member yet.
+            let mut table = engines.forwarding.subscribe();
+            for are_listed in [true, false] {
+                drop(table.wait_for(|table| ends.iter().all(|end| table.peers.contains_key(end)) == are_listed).await);
+            }
+            "one of its ends is no longer a peer of this host"
+        }
     }
 }
 

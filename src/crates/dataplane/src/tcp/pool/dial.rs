@@ -35,8 +35,7 @@ pub(super) struct Course {
 }
 
 impl Target {
-    /// Takes over the session's preferred path, or the host's preferred uplink if that path is not direct. A change
-    /// replaces the idle connections, and restarts the attempts that are in progress.
+    /// Takes over the session's preferred path, or the host's preferred uplink if that path is not direct.
     pub(super) fn follow_session(&self) {
         let report = self.connections.session(self.peer).unwrap_or_default();
         let of_host = self.egress.borrow().links.iter().flatten().next().map(|link| link.index);
@@ -54,26 +53,34 @@ impl Target {
         let before = course.remote.or(self.last_good().map(|addr| addr.ip()).filter(|_| report.is_bonded));
         let has_moved = remote.zip(before).is_some_and(|(now, before)| now != before);
         let has_changed = has_moved || uplink != course.uplink;
-        *course = Course { remote, uplink, generation: course.generation + u64::from(has_changed) };
+        (course.remote, course.uplink) = (remote, uplink);
         drop(course);
         if has_changed {
             lock(&self.last_good).take_if(|_| has_moved);
-            self.answered.store(true, Relaxed);
-            self.path.send_modify(|_| ());
-            self.discard_idle();
+            self.renew();
         }
     }
 
+    /// Keeps new flows off all present connections, and restarts the attempts that are in progress.
+    pub fn renew(&self) {
+        lock(&self.course).generation += 1;
+        self.answered.store(true, Relaxed);
+        self.path.send_modify(|_| ());
+        self.discard_idle();
+    }
+
     pub(super) async fn dial(self: &Arc<Self>) -> Result<TlsStream, DialError> {
-        if self.detours.serves(self.peer)
-            && let Some(stream) = self.dial_around().await
-        {
+        if let Some(stream) = self.dial_known_detour().await {
             return Ok(stream);
         }
         match self.dial_addresses().await {
             Err(e @ (DialError::Connect { .. } | DialError::NoAddress)) => self.dial_around().await.ok_or(e),
             dialled => dialled,
         }
+    }
+
+    async fn dial_known_detour(&self) -> Option<TlsStream> {
+        if self.detours.serves(self.peer) { self.dial_around().await } else { None }
     }
 
     /// Connects via a reverse connection or a relay.
@@ -101,6 +108,9 @@ impl Target {
                     return Ok(stream);
                 }
                 Ok(()) = path.changed() => {}
+            }
+            if let Some(stream) = self.dial_known_detour().await {
+                return Ok(stream);
             }
         }
     }
