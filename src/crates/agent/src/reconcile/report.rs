@@ -21,11 +21,12 @@ pub struct Report {
     reconciler: Reconciler,
     pub status: ReconcilerStatus,
     skipped: BTreeMap<String, String>,
+    degraded: BTreeMap<String, String>,
 }
 
 impl Report {
     pub fn new(reconciler: Reconciler) -> Self {
-        Self { reconciler, status: ReconcilerStatus::default(), skipped: BTreeMap::new() }
+        Self { reconciler, status: ReconcilerStatus::default(), skipped: BTreeMap::new(), degraded: BTreeMap::new() }
     }
 
     pub fn info(&self, text: &str) {
@@ -70,15 +71,25 @@ impl Report {
 
     /// Replaces the set of objects that this reconciler skips and the reasons for that, and logs the differences.
     pub fn skipped(&mut self, now: BTreeMap<String, String>) {
-        for (object, reason) in &now {
-            if self.skipped.get(object) != Some(reason) {
-                self.warn(&format!("skipped {object}: {reason}"));
+        self.log_changes("skipped", &self.skipped, &now);
+        self.skipped = now;
+    }
+
+    /// Does the same for the objects that are applied, but do not work as they should.
+    pub fn degraded(&mut self, now: BTreeMap<String, String>) {
+        self.log_changes("degraded", &self.degraded, &now);
+        self.degraded = now;
+    }
+
+    fn log_changes(&self, state: &str, before: &BTreeMap<String, String>, now: &BTreeMap<String, String>) {
+        for (object, reason) in now {
+            if before.get(object) != Some(reason) {
+                self.warn(&format!("{state} {object}: {reason}"));
             }
         }
-        for object in self.skipped.keys().filter(|object| !now.contains_key(*object)) {
-            self.info(&format!("no longer skipped {object}"));
+        for object in before.keys().filter(|object| !now.contains_key(*object)) {
+            self.info(&format!("no longer {state} {object}"));
         }
-        self.skipped = now;
     }
 }
 

@@ -290,7 +290,7 @@ impl Doctor {
             let target = status.targets.get(&service.id).copied().unwrap_or(service.body.target_peer_id);
             let is_silent = self.engines.udp_silence(target) > UDP_SILENT;
             let Some(peer) = peers.iter().find(|peer| peer.peer_id == target).filter(|_| is_silent) else { continue };
-            if !self.member.is_healthy(target) {
+            if !self.member.is_healthy(target) || self.engines.forwarding.borrow().unreachable.contains(&target) {
                 continue;
             }
             let port = peer.body.as_ref().map(|body| body.data_ports).unwrap_or_default().iptun;

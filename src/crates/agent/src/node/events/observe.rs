@@ -13,7 +13,7 @@ use crate::{
     reconcile::{Condition, ConditionStatus, Reconciler, Status},
     store::{Store, StoreError},
 };
-use arctic_cluster::license::State;
+use arctic_cluster::{gossip::SILENCE_LIMIT, license::State};
 use arctic_core::{
     model::{ClientId, ClusterId, Mono, PeerId, PeerStatus, Service, ServiceId, Transport, UnixTime},
     wire::gossip::Digest,
@@ -152,7 +152,8 @@ impl Snapshot {
         let about = |service: &Service| self.held.subject(service);
         let Some(mut data) = self.held.services.get(&id).map(about) else { return Vec::new() };
         let mut news = Vec::new();
-        for failed in new.iter().filter(|c| c.status == ConditionStatus::Failed && !left_out_by_license(c)) {
+        let has_failed = |c: &Condition| c.status == ConditionStatus::Failed && !left_out_by_license(c);
+        for failed in new.iter().filter(|c| has_failed(c)) {
             let same = |c: &&Condition| c.reconciler == failed.reconciler;
             let known = old.iter().find(same).is_some_and(|c| (c.status, &c.reason) == (failed.status, &failed.reason));
             if !known {
@@ -162,8 +163,10 @@ impl Snapshot {
                 news.push(NewEvent::new("service.failed", data.clone()));
             }
         }
+        // A service whose peer is silent has failed, although it stays applied.
+        let has_recovered = old.iter().any(has_failed) && !new.iter().any(has_failed);
         if let Some(version) = applied_version(new)
-            && applied_version(old) != Some(version)
+            && (has_recovered || applied_version(old) != Some(version))
         {
             data["version"] = json!(version);
             data["reconciler"] = Value::Null;
@@ -295,6 +298,8 @@ struct Health {
     name: String,
     status: PeerStatus,
     reason: Option<String>,
+    /// Whether this process has heard from the peer.
+    was_seen: bool,
 }
 
 /// The health of each peer as it was last reported.
@@ -307,7 +312,7 @@ impl HealthReports {
     fn news(&mut self, now: Mono, current: &BTreeMap<PeerId, Health>) -> (Vec<NewEvent>, Option<Mono>) {
         self.0.retain(|peer, _| current.contains_key(peer));
         let (mut news, mut next) = (Vec::new(), None::<Mono>);
-        for (peer, Health { name, status, reason }) in current {
+        for (peer, Health { name, status, reason, was_seen }) in current {
             let kind = match status {
                 PeerStatus::Healthy => "peer.healthy",
                 PeerStatus::Unhealthy => "peer.unhealthy",
@@ -323,7 +328,10 @@ impl HealthReports {
             if reported.is_some_and(|reported| reported.status == *status) {
                 continue;
             }
-            if let Some(due) = reported.map(ReportedHealth::due).filter(|due| *due > now) {
+            // An agent that has just started has not had time to hear from its peers.
+            let is_unknown = *status == PeerStatus::Unhealthy && !was_seen && reason.is_none();
+            let known_at = is_unknown.then(|| Mono::from_duration(SILENCE_LIMIT));
+            if let Some(due) = reported.map(ReportedHealth::due).max(known_at).filter(|due| *due > now) {
                 next = Some(next.map_or(due, |next| next.min(due)));
                 continue;
             }
@@ -490,8 +498,8 @@ impl Observer {
         others
             .map(|p| {
                 let name = held.peers.get(&p.peer_id).cloned().unwrap_or_else(|| p.display_name());
-                let PeerHealth { status, reason, .. } = self.health.peer_health(p.peer_id);
-                (p.peer_id, Health { name, status, reason })
+                let PeerHealth { status, reason, last_seen, .. } = self.health.peer_health(p.peer_id);
+                (p.peer_id, Health { name, status, reason, was_seen: last_seen.is_some() })
             })
             .collect()
     }
@@ -568,14 +576,28 @@ mod tests {
         assert_eq!(kinds(&failed.events_since(&later)), ["service.failed"]);
         assert_eq!(kinds(&seen(condition(ConditionStatus::Failed, "X", 5)).events_since(&failed)), [""; 0]);
         assert_eq!(kinds(&seen(condition(ConditionStatus::Pending, "Y", 5)).events_since(&failed)), [""; 0]);
+        let silent = seen(condition(ConditionStatus::Failed, crate::reconcile::PEER_UNREACHABLE, 4));
+        assert_eq!(kinds(&silent.events_since(&later)), ["service.failed"]);
+        assert_eq!(kinds(&later.events_since(&silent)), ["service.applied"]);
         let repaired = Snapshot { drift_repairs: BTreeMap::from([(Reconciler::Network, 1)]), ..nothing.clone() };
         assert_eq!(kinds(&repaired.events_since(&nothing)), ["drift.repaired"]);
     }
 
     #[test]
+    fn a_new_process_listens_before_it_reports_a_peer_as_unhealthy() {
+        let health = Health { name: "tokyo".to_owned(), status: PeerStatus::Unhealthy, reason: None, was_seen: false };
+        let (mut healths, current) = (HealthReports::default(), [(PeerId::from_bytes([1; 16]), health)].into());
+        let (news, due) = healths.news(Mono::from_ms(100), &current);
+        assert!(news.is_empty());
+        assert_eq!(kinds(&healths.news(due.unwrap(), &current).0), ["peer.unhealthy"]);
+    }
+
+    #[test]
     fn a_flapping_peer_causes_few_events_and_its_final_state_is_reported() {
         let peer = PeerId::mint(UnixTime::from_secs(1), &mut Rng::from_seed([1; 32]));
-        let current = |status| BTreeMap::from([(peer, Health { name: "tokyo".to_owned(), status, reason: None })]);
+        let current = |status| {
+            BTreeMap::from([(peer, Health { name: "tokyo".to_owned(), status, reason: None, was_seen: true })])
+        };
         let (mut healths, mut now, mut reported) = (HealthReports::default(), Mono::from_ms(0), 0);
         assert_eq!(kinds(&healths.news(now, &current(PeerStatus::Healthy)).0), ["peer.healthy"]);
         // A peer becomes unhealthy only after 30 s without a heartbeat.

@@ -10,7 +10,7 @@ pub use status::{UplinkState, UplinkStatus};
 use super::{
     events::{Events, log::NewEvent},
     reachability::Reachability,
-    state::{EngineHandle, Shared},
+    state::{EngineHandle, Shared, SharedMember},
 };
 use crate::store::{Store, StoreError};
 use arctic_core::{
@@ -47,6 +47,7 @@ pub struct Uplinks {
     findings: Findings,
     events: Arc<Events>,
     engines: Arc<EngineHandle>,
+    member: Arc<SharedMember>,
     reachability: Arc<Reachability>,
     state: Mutex<State>,
     /// Lets one reading of the store and the kernel run at a time, so that an older one never replaces a newer one.
@@ -76,6 +77,7 @@ impl Uplinks {
             findings: shared.findings.clone(),
             events: shared.events.clone(),
             engines: shared.engines.clone(),
+            member: shared.member.clone(),
             reachability: reachability.clone(),
             state: Mutex::default(),
             reading: tokio::sync::Mutex::default(),
@@ -187,8 +189,11 @@ impl Uplinks {
     /// a trial has just found to work.
     fn apply(&self, state: &mut State, proven: Option<u8>) {
         let engines = self.engines.questions();
-        let sessions = engines.as_ref().map(|engines| engines.sessions()).unwrap_or_default();
+        let mut sessions = engines.as_ref().map(|engines| engines.sessions()).unwrap_or_default();
         state.silent_peers = sessions.iter().filter_map(|(peer, report)| report.silent_for.map(|_| *peer)).collect();
+        // The silence of a peer that has announced its shutdown says nothing about the uplinks.
+        let has_stopped = |peer| self.member.status_and_view(peer).1.is_some_and(|view| view.has_stopped);
+        sessions.retain(|peer, report| report.silent_for.is_none() || !has_stopped(*peer));
         let mut is_disputed = false;
         for uplink in &mut state.uplinks {
             let silent_before = uplink.paths.silent;

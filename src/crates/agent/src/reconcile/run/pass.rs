@@ -8,7 +8,7 @@ use crate::reconcile::{
     iptun::{self, TunnelChange},
     neighbours,
     pace::Rewrite,
-    status::Reconciler,
+    status::{PEER_UNREACHABLE, Reconciler},
     tproxy::{EngineState, Published, publish},
 };
 use arctic_core::model::Mono;
@@ -208,6 +208,7 @@ impl<S: Source> Reconcile<S> {
     fn report_tunnel(&mut self, compiled: &Compiled, change: &Result<TunnelChange, String>, started: Mono) {
         let report = &mut self.reports.iptun;
         report.skipped(skipped_by(compiled, Reconciler::Iptun));
+        report.degraded(messages(compiled, |_, skipped| skipped.reason == PEER_UNREACHABLE));
         let Ok(change @ (TunnelChange::Applied | TunnelChange::Repaired)) = change else { return };
         if *change == TunnelChange::Repaired {
             report.repaired("the IP tunnel's device was deleted");
@@ -265,6 +266,10 @@ fn without_engines(compiled: &mut Compiled, reason: &str) {
 }
 
 fn skipped_by(compiled: &Compiled, reconciler: Reconciler) -> BTreeMap<String, String> {
-    let of = compiled.skipped.iter().filter(|((_, by), _)| *by == reconciler);
+    messages(compiled, |by, skipped| by == reconciler && skipped.reason != PEER_UNREACHABLE)
+}
+
+fn messages(compiled: &Compiled, is_wanted: impl Fn(Reconciler, &Skipped) -> bool) -> BTreeMap<String, String> {
+    let of = compiled.skipped.iter().filter(|((_, by), skipped)| is_wanted(*by, skipped));
     of.map(|((id, _), skipped)| (format!("service {id}"), skipped.message.clone())).collect()
 }
