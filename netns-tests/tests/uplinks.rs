@@ -409,11 +409,41 @@ fn replies_leave_by_the_uplink_on_which_a_connection_arrived() {
 }
 
 #[test]
-fn both_ends_of_an_idle_flow_by_tcp_learn_that_its_uplink_has_failed() {
+fn a_peer_that_has_stopped_casts_no_doubt_on_the_uplinks_or_on_udp() {
     if !require(&PRODUCT) {
         return;
     }
-    let (world, wans) = site("uplinks-stranded", 2, Family::V4);
+    let (world, _wans) = site("uplinks-stopped", 1, Family::V4);
+    add(&world, &[SAT]);
+    expect(&world, &["active"]);
+    world.cluster.tokyo.stop().unwrap();
+    let operator = &world.cluster.operator;
+    wait("the session is silent", DEADLINE, || {
+        ensure!(world.cluster.london.log()?.contains("degraded service"), "the log does not say so");
+        Ok(())
+    });
+    wait_for_states(operator, &["untested"]).unwrap();
+    let checks = operator.run(&["doctor"]).unwrap().stdout;
+    assert!(checks.contains("shut down cleanly") && !checks.contains("over UDP"), "{checks}");
+}
+
+#[test]
+fn both_ends_of_an_idle_flow_by_tcp_learn_that_its_uplink_has_failed() {
+    strands_a_flow("uplinks-stranded", |_| vec![]);
+}
+
+#[test]
+fn both_ends_of_a_flow_from_before_a_reload_learn_that_its_uplink_has_failed() {
+    strands_a_flow("uplinks-drained", |cluster| {
+        vec![cluster.london.reload().unwrap(), cluster.tokyo.reload().unwrap()]
+    });
+}
+
+fn strands_a_flow(name: &str, reload: fn(&mut Cluster) -> Vec<Agent>) {
+    if !require(&PRODUCT) {
+        return;
+    }
+    let (mut world, wans) = site(name, 2, Family::V4);
     add(&world, &[SAT]);
     add(&world, &[LTE, "--role", "backup"]);
     expect(&world, &["active", "standby"]);
@@ -424,7 +454,13 @@ fn both_ends_of_an_idle_flow_by_tcp_learn_that_its_uplink_has_failed() {
     server.write_all(b"hello").unwrap();
     echo(&client);
     server.read_exact(&mut [0; 5]).unwrap();
+    let draining = reload(&mut world.cluster);
+    expect(&world, &["active", "standby"]);
     wans[0].cut();
+    if !draining.is_empty() {
+        // New flows do not test the paths of an old process, which would wait for its next keepalive.
+        (&client).write_all(b"hello").unwrap();
+    }
     wait_until_carried(&world);
     for mut end in [client, server] {
         end.set_read_timeout(Some(DEADLINE)).unwrap();

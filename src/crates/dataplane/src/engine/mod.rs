@@ -250,12 +250,13 @@ impl Engine {
         let (control, protocols) = (&self.control, &self.source.protocols);
         control.hand_over(Duty::Draining);
         if reached && protocols.sessions.is_followed().await {
+            let holding = protocols.sessions.hold_for(&self.exit.connections);
             protocols.leave();
             tokio::select! {
                 biased;
                 () = control.lifecycle().reached(Phase::has_closed_sessions) => {}
                 () = protocols.sessions.abandoned() => {}
-                () = self.emptied() => {}
+                () = self.emptied(holding) => {}
             }
         } else if reached {
             // A successor of an earlier release waits for the kcp port, and then tries only once to bind the main one.
@@ -268,7 +269,13 @@ impl Engine {
     }
 
     /// Waits during a reload until no flows are left, and peers have moved to the new engine or have had time to do so.
-    async fn emptied(&self) {
+    /// `holding` runs for as long as the flows do.
+    async fn emptied(&self, holding: impl Future<Output = ()>) {
+        tokio::select! {
+            biased;
+            () = self.control.flows_ended() => {}
+            () = holding => {}
+        }
         loop {
             self.control.flows_ended().await;
             let _ = timeout(LEAVE_WITHIN, self.source.protocols.left()).await;

@@ -198,6 +198,15 @@ impl Driver {
         Some(KcpStream::new(self.clone(), session, stream?))
     }
 
+    /// Returns an unused stream, which keeps the current session open until it is dropped.
+    pub(super) fn hold(self: &Arc<Self>) -> Option<KcpStream> {
+        let (session, stream) = self.with_peer(|peer| {
+            let session = peer.current()?;
+            Some((session, peer.multiplexer(session)?.open(self.now())?))
+        })?;
+        Some(KcpStream::new(self.clone(), session, stream))
+    }
+
     /// Waits for a path and sends one probe on it. The result gives the RTT if the peer responds.
     pub async fn echo(&self) -> oneshot::Receiver<Duration> {
         let sent = self.wait_for(|state, now| {

@@ -10,10 +10,12 @@ use super::{
     inside_tcp::{put_datagram, read_datagram},
     until,
 };
+use crate::tcp::Connections;
 use arctic_core::model::{LocalPort, Path, PeerId, lock};
 use arctic_host::env::BoxStream;
 use arctic_transport::{Instance, session::Transmit};
 use std::{
+    collections::BTreeMap,
     convert::Infallible,
     io,
     net::IpAddr,
@@ -22,7 +24,7 @@ use std::{
 };
 use tokio::{
     io::{AsyncBufReadExt, AsyncRead, AsyncReadExt, AsyncWriteExt, BufReader, split},
-    time::timeout,
+    time::{sleep, timeout},
 };
 
 /// Version 0.2.0 and earlier begin with 1 instead, and hang up at once when they read this.
@@ -34,6 +36,8 @@ const READ_BYTES: usize = 64 << 10;
 const BEGINS_WITHIN: Duration = Duration::from_secs(10);
 /// How long a draining process keeps its sessions while no newer process is connected to it.
 const ABANDONED_AFTER: Duration = Duration::from_secs(2);
+/// How often a draining process checks which sessions its flows by `tcp` depend on.
+const HOLD_INTERVAL: Duration = Duration::from_secs(1);
 
 const MAIN_PORT: u8 = 0;
 const SPARE_PORT: u8 = 1;
@@ -211,6 +215,21 @@ impl Sessions {
             driver.pass(self);
         }
         self.sockets.close().await;
+    }
+
+    /// Keeps the session with each peer open while there are TCP connections to it, from this call until the result is
+    /// dropped. Only a session can show that such a connection has lost its path.
+    pub fn hold_for(&self, connections: &Connections) -> impl Future<Output = ()> {
+        let hold = |peer| Some((peer, self.existing(peer)?.hold()?));
+        let mut held: BTreeMap<_, _> = connections.peers().into_keys().filter_map(hold).collect();
+        async move {
+            loop {
+                sleep(HOLD_INTERVAL).await;
+                let peers = connections.peers();
+                held.retain(|peer, _| peers.contains_key(peer));
+                peers.into_iter().filter(|(_, has_stalled)| *has_stalled).for_each(|(peer, _)| self.watch(peer));
+            }
+        }
     }
 
     /// Tells the peers to open their next streams with the new process.

@@ -70,12 +70,13 @@ pub(crate) struct Connections {
     usage: Arc<UsageMeter>,
     /// The connections that have been opened since the last check.
     added: Mutex<Vec<Watched>>,
+    watched: Mutex<Vec<Watched>>,
     pub(super) sessions: OnceLock<ReadSession>,
 }
 
 impl Connections {
     pub fn new(mark: u32, usage: Arc<UsageMeter>) -> Self {
-        Self { mark, usage, added: Mutex::default(), sessions: OnceLock::new() }
+        Self { mark, usage, added: Mutex::default(), watched: Mutex::default(), sessions: OnceLock::new() }
     }
 
     pub(super) fn session(&self, peer: PeerId) -> Option<SessionReport> {
@@ -106,10 +107,20 @@ impl Connections {
         lock(&self.added).push(watched);
     }
 
+    /// Returns the peers that have connections, each with whether one of those has stalled.
+    pub fn peers(&self) -> BTreeMap<PeerId, bool> {
+        let mut peers = BTreeMap::new();
+        for connection in lock(&self.watched).iter().chain(&*lock(&self.added)) {
+            let Some(tcp) = connection.tcp.upgrade() else { continue };
+            *peers.entry(connection.peer).or_default() |= sockets::unanswered(&tcp).is_ok_and(|count| count > 0);
+        }
+        peers
+    }
+
     pub async fn run(self: Arc<Self>) {
-        let mut watched = vec![];
         loop {
             sleep(CHECK_INTERVAL).await;
+            let mut watched = lock(&self.watched);
             let (now, added) = (Instant::now(), std::mem::take(&mut *lock(&self.added)));
             let reached: BTreeMap<_, _> = added.iter().map(|new| (new.pool(), new.arrival())).collect();
             watched.extend(added);
