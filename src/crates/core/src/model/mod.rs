@@ -2,8 +2,10 @@
 
 mod allowance;
 mod build;
+mod call;
 mod check;
 mod cidr;
+mod class;
 mod code;
 mod compat;
 mod credential;
@@ -30,10 +32,12 @@ mod way;
 
 pub use allowance::Tally;
 pub use build::{build, set_build};
+pub use call::{Call, CallQuality};
 pub use check::{Check, OF_AGENT, OF_HOST, Verdict, examined};
 pub use cidr::{
     CidrError, OFFERS_MAX, never_captured, parse_host_cidr, parse_offer, parse_route_cidr, special_networks,
 };
+pub use class::TrafficClass;
 pub use code::{Code, Refused, with_causes};
 pub use credential::{Scope, ScopeSet, Secret, UnknownScope};
 pub use encoding::{EncodingError, decode};
