@@ -81,8 +81,17 @@ impl Host {
         } else if closes {
             self.session.close_path(self.now, self.path);
         }
-        self.session
-            .set_duty(self.path, Duty { rank: flags >> 7, is_metered, takes_streams, takes_datagrams, is_suspect });
+        self.session.set_duty(
+            self.path,
+            Duty {
+                rank: flags >> 7,
+                is_metered,
+                takes_streams,
+                takes_datagrams,
+                takes_copies: takes_streams,
+                is_suspect,
+            },
+        );
     }
 
     /// Runs one fuzz step, and returns the packets that the `kcp` session then sends, each encoded as the body of a
@@ -96,7 +105,13 @@ impl Host {
             OPEN => _ = self.session.open(self.now),
             DATAGRAM if self.is_two_way => {
                 let flow = stream(&mut body);
-                _ = self.session.send_datagram(self.now, &vec![0x45; amount(&mut body).into()], flow, flow >= 128);
+                _ = self.session.send_datagram(
+                    self.now,
+                    &vec![0x45; amount(&mut body).into()],
+                    flow,
+                    flow >= 128,
+                    arctic_core::model::TrafficClass::ALL[flow as usize % 3],
+                );
             }
             DATAGRAM => {}
             PATH => self.change_path(steps::take(&mut body)),

@@ -13,10 +13,16 @@
 //! | `bbr` | The control loop, which turns these estimates into a pacing rate and a window. |
 //! | `probing` | Decides how often and how hard the control loop probes for more bandwidth. |
 //! | `resume` | Starts at a rate that a packet train or an earlier session suggests. |
+//! | `one_way` | Measures the queue in the sender's direction from the receiver's timestamps. |
+//! | `low_delay` | The control loop that replaces `bbr` beside a call, or beside other peers' transfers. |
+//! | `mode` | Chooses between the two loops. |
 //! | `pacer` | Spreads packets over time. |
 
 mod bbr;
+mod low_delay;
 mod max_bw;
+mod mode;
+mod one_way;
 mod overflow;
 mod pacer;
 mod probing;
@@ -29,9 +35,13 @@ mod rtt;
 
 pub use resume::{RATE_LIFETIME, SavedRate};
 
-use super::MTU_BYTES;
+use super::{
+    MTU_BYTES,
+    frame::{Company, Feedback},
+};
 use arctic_core::model::Mono;
 use bbr::Bbr;
+use mode::Mode;
 use pacer::Pacer;
 use random_loss::Tally;
 use rate::{DeliveryState, RateSampler};
@@ -49,6 +59,9 @@ pub(super) struct SentPacket {
     /// Whether the packet exceeds the confirmed MTU. Its loss then says nothing about congestion (RFC 9000 §14.4).
     pub is_mtu_probe: bool,
     delivery: DeliveryState,
+    /// Whether the packet left regardless of the controller, and the size of all packets so far that did not.
+    is_exempt: bool,
+    paced_bytes: u64,
     /// Whether the sender was well below the path's rate, so that it cannot have caused the packet's loss.
     is_below_rate: bool,
     /// Whether the sender had emptied the queue in order to measure the RTT with this packet.
@@ -60,6 +73,8 @@ struct Ack {
     now: Mono,
     /// When the frame would have arrived if the peer had not delayed it.
     arrived: Mono,
+    /// When the highest packet reached the peer, in microseconds on its clock, unless it is a released agent.
+    reached_us: Option<u32>,
     /// The lowest recent RTT, without the peer's delay.
     min_rtt: Duration,
     /// The packet that was sent last.
@@ -75,6 +90,9 @@ pub(super) struct CongestionController {
     pub rtt: RttEstimator,
     sampler: RateSampler,
     bbr: Bbr,
+    mode: Mode,
+    paced_bytes: u64,
+    exempt_in_flight: u64,
     pacer: Pacer,
     in_flight: u64,
     is_exempt: bool,
@@ -88,6 +106,9 @@ impl CongestionController {
             rtt: RttEstimator::new(now, rtt),
             sampler: RateSampler::new(now),
             bbr: Bbr::new(now, rtt, saved),
+            mode: Mode::default(),
+            paced_bytes: 0,
+            exempt_in_flight: 0,
             pacer: Pacer::new(now),
             in_flight: 0,
             is_exempt: false,
@@ -107,6 +128,7 @@ impl CongestionController {
     pub fn restart(&mut self, now: Mono) {
         if !self.bbr.is_bounded() {
             self.bbr.restart(now);
+            self.mode.low_delay = None;
             self.update_pacer();
         }
     }
@@ -150,7 +172,22 @@ impl CongestionController {
     }
 
     pub fn has_room(&self) -> bool {
-        self.pacer.has_room(self.in_flight)
+        self.pacer.has_room(self.in_window())
+    }
+
+    /// Returns the bytes in flight that count against the window.
+    fn in_window(&self) -> u64 {
+        self.in_flight - if self.mode.low_delay.is_some() { self.exempt_in_flight } else { 0 }
+    }
+
+    /// Lets the next packet, which belongs to a call, leave regardless of the controller.
+    pub fn spare_next(&mut self) {
+        self.is_exempt = true;
+    }
+
+    fn leave_flight(&mut self, packet: &SentPacket) {
+        self.in_flight -= packet.bytes;
+        self.exempt_in_flight -= if packet.is_exempt { packet.bytes } else { 0 };
     }
 
     /// Sets whether the next packets leave regardless of the controller. They do not use up its pacing rate, and their rate
@@ -163,17 +200,22 @@ impl CongestionController {
     }
 
     pub fn on_sent(&mut self, now: Mono, bytes: u64) -> SentPacket {
-        if self.bbr.expire(now) {
+        if self.bbr.expire(now) || self.mode.low_delay.as_mut().is_some_and(|low| low.ends_drain(now)) {
             self.update_pacer();
         }
         let delivery = self.sampler.on_sent(now, self.in_flight);
         self.in_flight += bytes;
-        if !self.is_exempt {
-            self.pacer.on_sent(now, bytes, self.in_flight);
+        if self.is_exempt {
+            self.exempt_in_flight += bytes;
+            self.mode.one_way.on_exempt(bytes);
+        } else {
+            self.paced_bytes += bytes;
+            self.pacer.on_sent(now, bytes, self.in_window());
         }
         let is_below_rate = self.bbr.is_below_rate(delivery.is_app_limited, self.in_flight);
         let probes_rtt = self.bbr.on_sent(now);
-        SentPacket { at: now, bytes, is_mtu_probe: false, delivery, is_below_rate, probes_rtt }
+        let Self { is_exempt, paced_bytes, .. } = *self;
+        SentPacket { at: now, bytes, is_mtu_probe: false, delivery, is_exempt, paced_bytes, is_below_rate, probes_rtt }
     }
 
     /// Records that the session has nothing to send.
@@ -184,8 +226,9 @@ impl CongestionController {
     }
 
     pub fn on_lost(&mut self, packet: &SentPacket) {
-        self.in_flight -= packet.bytes;
+        self.leave_flight(packet);
         if !packet.is_mtu_probe {
+            self.mode.loss.on_lost(1);
             self.bbr.count(packet, Tally { packets: 1.0, lost: 1.0 });
         }
     }
@@ -193,9 +236,10 @@ impl CongestionController {
     /// Records one newly acknowledged packet. `was_lost` tells that it had been declared lost, but was only late.
     pub fn on_acked(&mut self, now: Mono, packet: &SentPacket, was_lost: bool) {
         if !was_lost {
-            self.in_flight -= packet.bytes;
+            self.leave_flight(packet);
             self.bbr.count(packet, Tally { packets: 1.0, lost: 0.0 });
         } else if !packet.is_mtu_probe {
+            self.mode.loss.on_late();
             self.bbr.count(packet, Tally { packets: 0.0, lost: -1.0 });
         }
         self.bbr.on_acked(now, packet);
@@ -206,22 +250,59 @@ impl CongestionController {
         }
     }
 
+    /// Records the feedback of the next ACK frame. `own` is the company on this host's uplink.
+    pub fn on_feedback(&mut self, now: Mono, feedback: Feedback, own: Company) {
+        self.mode.on_feedback(now, feedback, own);
+    }
+
+    /// Records that an ACK frame's highest packet is newly acknowledged.
+    pub fn on_highest_acked(&mut self, now: Mono, packet: &SentPacket) {
+        self.mode.on_highest_acked(now, packet);
+    }
+
+    /// Returns whether the peers on this path's uplinks should be asked to keep the queue short.
+    pub fn take_crowded(&mut self) -> bool {
+        std::mem::take(&mut self.mode.finds_crowd)
+    }
+
+    pub fn is_beside_call(&self) -> bool {
+        self.mode.company.has_call
+    }
+
+    /// Returns how long the latest packet waited on its way to the peer.
+    pub fn queue_delay(&self) -> Duration {
+        self.rtt.latest().saturating_sub(self.rtt.min()).min(self.mode.one_way.latest_queue().unwrap_or(Duration::MAX))
+    }
+
     /// Updates the estimates after all packets of an ACK frame have been recorded. The peer held the frame back for
     /// `delay`. It rebuilt `rebuilt` of the `packets` from parity, so the path lost those and did not deliver them.
     pub fn on_ack_frame(&mut self, now: Mono, delay: Duration, packets: u64, rebuilt: u64) {
         let Some((newest, bytes)) = self.newly_acked.take() else { return };
         let rebuilt = rebuilt.min(packets);
         self.bbr.count(&newest, Tally { packets: 0.0, lost: rebuilt as f64 });
+        self.mode.loss.on_lost(rebuilt);
+        self.mode.loss.on_ack_frame(packets - rebuilt);
         let delivered = bytes - bytes * rebuilt / packets;
         let min_rtt = self.rtt.min();
         let sample = self.sampler.on_acked(now, &newest, delivered, min_rtt);
         let arrived = Mono::from_duration(now.since_start().saturating_sub(delay));
-        self.bbr.on_ack_frame(&Ack { now, arrived, min_rtt, newest, delivered, sample, in_flight: self.in_flight });
+        self.bbr.on_ack_frame(&Ack {
+            now,
+            arrived,
+            reached_us: self.mode.arrived_us.take(),
+            min_rtt,
+            newest,
+            delivered,
+            sample,
+            in_flight: self.in_flight,
+        });
+        self.mode.on_ack_frame(now, &mut self.bbr);
         self.update_pacer();
     }
 
     fn update_pacer(&mut self) {
-        self.pacer.set_limits(self.bbr.limits(), self.in_flight);
+        let limits = self.mode.limits().unwrap_or_else(|| self.bbr.limits());
+        self.pacer.set_limits(limits, self.in_window());
     }
 }
 

@@ -27,7 +27,12 @@ fn cost_of_kcp() {
     });
 
     let mut out = Vec::with_capacity(2 * SOURCE_MAX_BYTES);
-    let ack = Frame::Ack(Ack { delay_us: 5, recovered: 9, ranges: smallvec![(90_000, 91_000), (80_000, 89_998)] });
+    let ack = Frame::Ack(Ack {
+        delay_us: 5,
+        recovered: 9,
+        ranges: smallvec![(90_000, 91_000), (80_000, 89_998)],
+        feedback: None,
+    });
     let stream = Frame::Stream { stream: 9, offset: 1 << 30, end: None, data: &payload[40..] };
     print_cost("kcp: frames of a full packet, written", || {
         out.clear();

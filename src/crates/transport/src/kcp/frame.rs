@@ -34,6 +34,27 @@ pub(super) struct Ack {
     /// The number of packets recovered from parity since the session began.
     pub recovered: u64,
     pub ranges: AckRanges,
+    /// Released peers neither send nor understand this.
+    pub feedback: Option<Feedback>,
+}
+
+/// What the receiver knows about the path and about its own uplink.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct Feedback {
+    /// When the highest packet arrived, in microseconds on the receiver's clock. The number wraps around.
+    pub arrived_us: u32,
+    pub company: Company,
+}
+
+/// The other traffic in one direction of an uplink.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(super) struct Company {
+    pub has_call: bool,
+    /// Whether several peers have overloaded the queue, and still have transfers.
+    pub is_crowded: bool,
+    /// The number of peers that have transfers, and their total rate in kB/s. Both are zero unless there are several.
+    pub peers: u16,
+    pub kbytes: u32,
 }
 
 /// A part of a datagram that does not fit into one packet. The parts of a datagram have the same `id` and `count`.
@@ -79,6 +100,14 @@ pub(super) enum Frame<'a> {
         frames: &'a [u8],
     },
     Repair(&'a [u8]),
+    /// The datagram frames of a packet on another path. The frame extends to the end of the packet.
+    Copy {
+        path: u8,
+        number: u64,
+        frames: &'a [u8],
+    },
+    /// The sender finds its queue overloaded while the receiver has other senders.
+    Crowded,
     /// All of the stream's bytes below `offset` have arrived, on whichever path.
     Received {
         stream: StreamId,
@@ -109,6 +138,9 @@ const PROTECTED: u8 = 14;
 const REPAIR: u8 = 15;
 const DATAGRAM: u8 = 16;
 const FRAGMENT: u8 = 17;
+const ACK_WITH_FEEDBACK: u8 = 18;
+const COPY: u8 = 19;
+const CROWDED: u8 = 20;
 /// The largest integer that a kcp frame may contain. The sum of two such integers cannot overflow.
 pub const NUMBER_MAX: u64 = (1 << 62) - 1;
 /// The most ranges of packet numbers in one ACK frame.
@@ -123,16 +155,24 @@ pub(super) const FRAGMENTS_MAX: u8 = 64;
 
 impl Frame<'_> {
     pub fn is_ack_eliciting(&self) -> bool {
-        !matches!(self, Frame::Ack(_) | Frame::ConnectionClose | Frame::Received { .. })
+        !matches!(self, Frame::Ack(_) | Frame::ConnectionClose | Frame::Received { .. } | Frame::Crowded)
     }
 
     pub fn is_for_datagrams(&self) -> bool {
-        matches!(self, Frame::Datagram(_) | Frame::Fragment(_) | Frame::Protected { .. } | Frame::Repair(_))
+        matches!(
+            self,
+            Frame::Datagram(_) | Frame::Fragment(_) | Frame::Protected { .. } | Frame::Repair(_) | Frame::Copy { .. }
+        )
     }
 
     pub fn encode(&self, out: &mut Vec<u8>) {
         match self {
             Frame::Ping => out.push(PING),
+            Frame::Crowded => out.push(CROWDED),
+            Frame::Copy { path, number, frames } => {
+                put_all(out, COPY, &[*number]);
+                out.extend([*path].iter().chain(*frames));
+            }
             Frame::Uplinks(content) => out.extend([UPLINKS].iter().chain(*content)),
             Frame::ConnectionClose => out.push(CONNECTION_CLOSE),
             Frame::ResetStream { stream } => put_all(out, RESET_STREAM, &[*stream]),
@@ -152,12 +192,21 @@ impl Frame<'_> {
             Frame::Received { stream, offset } => put_all(out, RECEIVED, &[*stream, *offset]),
             Frame::Ack(ack) => {
                 let Some(&(low, high)) = ack.ranges.first() else { return };
-                put_all(out, ACK, &[ack.delay_us, ack.recovered, ack.ranges.len() as u64, high, high - low]);
+                let kind = if ack.feedback.is_some() { ACK_WITH_FEEDBACK } else { ACK };
+                put_all(out, kind, &[ack.delay_us, ack.recovered, ack.ranges.len() as u64, high, high - low]);
                 let mut above = low;
                 for (low, high) in &ack.ranges[1..] {
                     put(out, above - high - 2);
                     put(out, high - low);
                     above = *low;
+                }
+                if let Some(Feedback { arrived_us, company }) = ack.feedback {
+                    out.extend(arrived_us.to_be_bytes());
+                    put(
+                        out,
+                        4 * u64::from(company.peers) + 2 * u64::from(company.is_crowded) + u64::from(company.has_call),
+                    );
+                    put(out, company.kbytes.into());
                 }
             }
             Frame::Parity { base, data, count, index, shard } => {
@@ -196,12 +245,18 @@ pub(super) fn decode(mut payload: &[u8]) -> Result<Frames<'_>, FrameError> {
         *input = rest;
         frames.push(match kind {
             PING => Frame::Ping,
+            CROWDED => Frame::Crowded,
+            COPY => Frame::Copy { number: take(input)?, path: take_bytes(input, 1)?[0], frames: std::mem::take(input) },
             UPLINKS => Frame::Uplinks(take_uplinks(input)?),
             SUSPECT => take_bytes(input, 1).map(|_| Frame::Ping)?,
             CONNECTION_CLOSE => Frame::ConnectionClose,
             RESET_STREAM => Frame::ResetStream { stream: take(input)? },
             MAX_STREAM_DATA => Frame::MaxStreamData { stream: take(input)?, max_data: take(input)? },
             ACK => Frame::Ack(take_ack(input)?),
+            ACK_WITH_FEEDBACK => {
+                let ack = take_ack(input)?;
+                Frame::Ack(Ack { feedback: Some(take_feedback(input)?), ..ack })
+            }
             DATAGRAM => Frame::Datagram(take_counted(input)?),
             FRAGMENT => Frame::Fragment(take_fragment(input)?),
             PROTECTED => {
@@ -266,7 +321,18 @@ fn take_ack(input: &mut &[u8]) -> Result<Ack, FrameError> {
         low = high.checked_sub(take(input)?).ok_or(FrameError::Number)?;
         ranges.push((low, high));
     }
-    Ok(Ack { delay_us, recovered, ranges })
+    Ok(Ack { delay_us, recovered, ranges, feedback: None })
+}
+
+fn take_feedback(input: &mut &[u8]) -> Result<Feedback, FrameError> {
+    let arrived_us = u32::from_be_bytes(take_bytes(input, 4)?.try_into().map_err(|_| FrameError::Short)?);
+    let packed = take(input)?;
+    let peers = u16::try_from(packed / 4).map_err(|_| FrameError::Number)?;
+    let kbytes = u32::try_from(take(input)?).map_err(|_| FrameError::Number)?;
+    Ok(Feedback {
+        arrived_us,
+        company: Company { has_call: packed & 1 != 0, is_crowded: packed & 2 != 0, peers, kbytes },
+    })
 }
 
 fn put_all(out: &mut Vec<u8>, kind: u8, numbers: &[u64]) {
@@ -335,7 +401,10 @@ mod tests {
             let mut bytes = vec![];
             let frames: Frames<'_> = smallvec![
                 Frame::Ping,
-                Frame::Ack(Ack { delay_us: offset, recovered: stream, ranges }),
+                Frame::Ack(Ack { delay_us: offset, recovered: stream, ranges, feedback: (offset % 2 == 0).then_some(Feedback {
+                    arrived_us: offset as u32,
+                    company: Company { has_call: stream % 2 == 0, is_crowded: stream % 3 == 0, peers: stream as u16, kbytes: offset as u32 },
+                }) }),
                 Frame::ResetStream { stream },
                 Frame::MaxStreamData { stream, max_data: offset },
                 Frame::Parity { base: stream, data: 10, count: 3, index: 2, shard: &[1, 2, 3, 4] },

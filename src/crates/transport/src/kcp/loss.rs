@@ -174,6 +174,7 @@ impl SentPackets {
                     report.acked_largest = report.acked_largest.max(packet.sent.bytes);
                     report.acked.extend(packet.frames);
                     if number == highest && newly_largest {
+                        congestion.on_highest_acked(now, &packet.sent);
                         let (rtt, delay) = (now - packet.sent.at, delay.min(ACK_DELAY * 2));
                         congestion.rtt.update(now, rtt.checked_sub(delay).filter(|r| !r.is_zero()).unwrap_or(rtt));
                     }

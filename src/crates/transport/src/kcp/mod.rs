@@ -37,7 +37,7 @@ pub use congestion::{RATE_LIFETIME, SavedRate};
 pub use limits::HandshakeLimits;
 pub use multiplexer::{
     DatagramCounts, DatagramError, DatagramMtu, Duty, Figures, Multiplexer, PacketCounts, PathId, Progress,
-    StreamEvent, Violation,
+    StreamEvent, UplinkLoad, Violation,
 };
 
 use crate::noise::TAG_BYTES;

@@ -14,11 +14,14 @@ mod stream_ids;
 #[cfg(test)]
 mod tests;
 mod timers;
+mod turns;
+mod uplink_load;
 mod windows;
 
 pub use super::loss::PacketCounts;
 pub use datagrams::{DatagramCounts, DatagramError, DatagramMtu};
 pub use paths::{Duty, Figures, PathId};
+pub use uplink_load::UplinkLoad;
 
 use super::{
     MAX_STREAMS_PER_SESSION, WINDOW_ASSUMED_MAX_BYTES, WINDOW_ASSUMED_RATE, WINDOW_INITIAL_BYTES, WINDOW_MIN_BYTES,
@@ -41,6 +44,7 @@ use std::{
     time::Duration,
 };
 use stream_ids::StreamIds;
+use turns::Turns;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum Violation {
@@ -109,9 +113,9 @@ pub struct Multiplexer {
     report: AckReport,
     streams: BTreeMap<StreamId, Stream>,
     /// The streams that were idle and now have data to send. They are served before the busy streams.
-    sendable_first: VecDeque<StreamId>,
+    sendable_first: Turns<StreamId>,
     /// The busy streams that have more data to send, which are served round-robin.
-    sendable: VecDeque<StreamId>,
+    sendable: Turns<StreamId>,
     /// The streams of which a duplicate has arrived, so that the peer should be told how much has been received.
     received_due: BTreeSet<StreamId>,
     resets_due: VecDeque<StreamId>,
@@ -159,8 +163,8 @@ impl Multiplexer {
             sharing: sharing::Sharing::default(),
             report: AckReport::default(),
             streams: BTreeMap::new(),
-            sendable_first: VecDeque::new(),
-            sendable: VecDeque::new(),
+            sendable_first: Turns::default(),
+            sendable: Turns::default(),
             received_due: BTreeSet::new(),
             resets_due: VecDeque::new(),
             uplinks: Default::default(),
@@ -342,7 +346,7 @@ impl Multiplexer {
             && stream.sending.is_sendable()
         {
             stream.is_queued = true;
-            self.sendable_first.push_back(id);
+            self.sendable_first.push_back(id, stream.class);
         }
     }
 
@@ -471,6 +475,8 @@ impl Multiplexer {
             Frame::Datagram(_) | Frame::Fragment(_) | Frame::Protected { .. } | Frame::Repair(_) => {}
             Frame::Ack(ack) => self.on_ack(now, path, ack),
             Frame::ConnectionClose => self.abort(),
+            Frame::Crowded => self.spaces[path].presence.is_crowded[uplink_load::Direction::In as usize] = true,
+            Frame::Copy { path, number, frames } => self.receive_copy(now, PathId(*path), *number, frames),
             Frame::Uplinks(content) => self.uplinks.received = Some(content.to_vec()),
             Frame::Received { stream, offset } => {
                 if let Some(known) = self.streams.get_mut(stream) {
@@ -493,6 +499,7 @@ impl Multiplexer {
             }
             Frame::Stream { stream, offset, end, data } => {
                 (self.received_bytes, self.last_data) = (self.received_bytes + data.len() as u64, Some(now));
+                self.spaces[path].presence.count(uplink_load::Direction::In, data.len());
                 self.on_stream(now, *stream, *offset, *end, data);
             }
         }
@@ -534,6 +541,9 @@ impl Multiplexer {
             ack.recovered.min(self.spaces[path].next_number).saturating_sub(self.spaces[path].recovered_reported);
         self.spaces[path].recovered_reported += recovered;
         let space = &mut self.spaces[path];
+        if let Some(feedback) = ack.feedback {
+            space.congestion.on_feedback(now, feedback, space.presence.outbound);
+        }
         space.sent_packets.on_ack(now, &ack.ranges, delay, recovered, &mut space.congestion, &mut report);
         // Only an acknowledgement proves that the peer receives our packets.
         if report.acked_packets > 0 {
@@ -542,6 +552,10 @@ impl Multiplexer {
             }
             (space.timeouts, space.last_acked, space.unanswered_since) = (0, now, None);
             space.measure_load(now);
+            if space.congestion.take_crowded() {
+                space.presence.is_crowded[uplink_load::Direction::Out as usize] = true;
+                space.crowded_due = true;
+            }
         }
         space.challenges.on_ack(now, ack);
         self.on_report(now, path, &report);

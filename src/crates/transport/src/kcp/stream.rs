@@ -7,7 +7,7 @@ use super::{
     ranges::RangeSet,
 };
 use crate::budget::Share;
-use arctic_core::model::Mono;
+use arctic_core::model::{Mono, TrafficClass};
 use bytes::BufMut;
 use std::{collections::VecDeque, time::Duration};
 
@@ -446,6 +446,7 @@ pub(super) struct Stream {
     pub unsent_max: usize,
     /// Whether the stream must not use a path over a metered uplink.
     pub avoids_metered: bool,
+    pub class: TrafficClass,
 }
 
 impl Stream {
@@ -459,6 +460,7 @@ impl Stream {
             writer_blocked: false,
             unsent_max: usize::MAX,
             avoids_metered: false,
+            class: TrafficClass::Normal,
         }
     }
 

@@ -11,11 +11,11 @@ use super::{
 use crate::{
     Instance,
     budget::Budget,
-    kcp::HandshakeLimits,
+    kcp::{HandshakeLimits, UplinkLoad},
     noise::{self, KEY_BYTES, Keys, StaticKey},
     recent::Recent,
 };
-use arctic_core::model::{Mono, Path, Rng};
+use arctic_core::model::{Mono, Path, Rng, UPLINKS_MAX};
 use aws_lc_rs::hmac;
 use snow::HandshakeState;
 use std::{
@@ -42,6 +42,8 @@ pub struct Identity {
     pub(super) instance: Instance,
     pub(super) port: u16,
     pub(super) budget: Arc<Budget>,
+    /// The load of each named uplink, and last that of all other interfaces.
+    pub(super) uplinks: [Arc<UplinkLoad>; UPLINKS_MAX + 1],
 }
 
 /// Names one end of a session. Both ends choose theirs beforehand, so handshakes that cross yield a single session.
@@ -96,7 +98,16 @@ impl Identity {
         port: u16,
         budget: Arc<Budget>,
     ) -> Arc<Self> {
-        Arc::new(Self { public: PublicKey::from(&secret).to_bytes(), secret, aes, parity, instance, port, budget })
+        Arc::new(Self {
+            public: PublicKey::from(&secret).to_bytes(),
+            secret,
+            aes,
+            parity,
+            instance,
+            port,
+            budget,
+            uplinks: Default::default(),
+        })
     }
 
     /// Appends an initiation to `out`. Returns `None` if the peer's key is invalid.

@@ -18,7 +18,7 @@ use crate::{
     kcp::{BASE_MTU_BYTES, DatagramError, MTU_BYTES, Multiplexer},
     noise::StaticKey,
 };
-use arctic_core::model::{HostUplinks, Mono, Path, PeerId, Rng, SessionReport, Usage};
+use arctic_core::model::{HostUplinks, Mono, Path, PeerId, Rng, SessionReport, TrafficClass, Usage};
 use std::{
     collections::{BTreeMap, VecDeque},
     net::SocketAddr,
@@ -187,12 +187,24 @@ impl Peer {
         flow: u64,
         avoids_metered: bool,
     ) -> Result<(), DatagramError> {
+        self.send_classified(now, packet, flow, avoids_metered, TrafficClass::Normal)
+    }
+
+    /// Does [`Self::send_datagram`] for a packet of any class.
+    pub fn send_classified(
+        &mut self,
+        now: Mono,
+        packet: &[u8],
+        flow: u64,
+        avoids_metered: bool,
+        class: TrafficClass,
+    ) -> Result<(), DatagramError> {
         if let Some(session) = self.sessions.last_mut().filter(|session| !session.paths.is_left()) {
             self.has_news |= !session.paths.is_busy();
-            return session.multiplexer.send_datagram(now, packet, flow, avoids_metered);
+            return session.multiplexer.send_datagram(now, packet, flow, avoids_metered, class);
         }
         self.watch(now);
-        self.next.multiplexer.send_datagram(now, packet, flow, avoids_metered)
+        self.next.multiplexer.send_datagram(now, packet, flow, avoids_metered, class)
     }
 
     /// Passes each IP packet that has arrived to `each`, with whether it was rebuilt from parity.

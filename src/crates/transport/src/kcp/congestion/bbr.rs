@@ -123,6 +123,12 @@ impl Bbr {
         (self.random_loss, self.queue, self.overflow) = (before.random_loss, before.queue, before.overflow);
     }
 
+    /// Returns to Startup without an estimate, because the sender has been holding back.
+    pub fn start_afresh(&mut self, now: Mono) {
+        self.saved_rate = None;
+        self.restart(now);
+    }
+
     /// Forgets a rate that has not been confirmed for too long, and returns whether it did.
     pub fn expire(&mut self, now: Mono) -> bool {
         let relied_on = self.saved_rate.or_else(|| self.resume.as_ref()?.estimate());
@@ -152,6 +158,14 @@ impl Bbr {
     pub fn expected_bw(&self) -> f64 {
         let estimate = self.resume.as_ref().and_then(Resume::estimate);
         estimate.map_or(0.0, |estimate| estimate.bytes_per_second).max(self.max_bw())
+    }
+
+    /// Returns the path's rate once Startup has found it, or has a good estimate of it.
+    pub fn known_rate(&self) -> Option<f64> {
+        match self.state {
+            State::Startup { .. } => self.resume.as_ref()?.full_rate(),
+            _ => Some(self.send_rate()),
+        }
     }
 
     pub fn loss_for_parity(&self) -> Option<f64> {

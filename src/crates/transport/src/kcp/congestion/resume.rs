@@ -43,6 +43,7 @@ pub struct SavedRate {
 struct Train {
     sent_at: Mono,
     first_arrival: Mono,
+    first_reached_us: Option<u32>,
     /// The bytes that arrived after `first_arrival`.
     bytes: f64,
 }
@@ -83,7 +84,7 @@ impl Resume {
     }
 
     /// Returns the estimate in bytes per second, unless it is only a lower bound.
-    fn full_rate(&self) -> Option<f64> {
+    pub fn full_rate(&self) -> Option<f64> {
         self.estimate.filter(|_| !self.is_lower_bound).map(|estimate| estimate.bytes_per_second)
     }
 
@@ -126,7 +127,12 @@ impl Resume {
     fn measure_train(&mut self, ack: &Ack, base_rtt: Duration) {
         let Some(train) = self.train.as_mut().filter(|train| ack.newest.at - train.sent_at <= TRAIN_SPREAD) else {
             self.has_missed_train |= ack.delivered as f64 >= TRAIN_MIN_BYTES;
-            self.train = Some(Train { sent_at: ack.newest.at, first_arrival: ack.arrived, bytes: 0.0 });
+            self.train = Some(Train {
+                sent_at: ack.newest.at,
+                first_arrival: ack.arrived,
+                first_reached_us: ack.reached_us,
+                bytes: 0.0,
+            });
             return;
         };
         // A train is measured once, because the delayed ACK of its last packets tells little about their arrival.
@@ -138,7 +144,9 @@ impl Resume {
         let train = *train;
         self.trains_left = self.trains_left.saturating_sub(1);
         let rate_in = |time: Duration| train.bytes / time.max(TRAIN_CLOCK).as_secs_f64();
-        let took = ack.arrived - train.first_arrival;
+        // A queue on the way back squeezes or stretches the ACKs, but not the peer's timestamps.
+        let stamped = ack.reached_us.zip(train.first_reached_us).map(|(last, first)| last.wrapping_sub(first));
+        let took = stamped.map_or(ack.arrived - train.first_arrival, |us| Duration::from_micros(us.into()));
         let is_timed = took >= TRAIN_CLOCK;
         // A stall or a radio can squeeze a train, but the bottleneck cannot have needed longer than the train was late.
         let proven = rate_in((ack.arrived - train.sent_at).saturating_sub(ack.min_rtt));

@@ -3,7 +3,7 @@
 
 use crate::kcp::{
     ACK_DELAY,
-    frame::{ACK_RANGES_MAX, Ack, AckRanges},
+    frame::{ACK_RANGES_MAX, Ack, AckRanges, Company, Feedback},
     ranges::RangeSet,
 };
 use arctic_core::model::Mono;
@@ -86,19 +86,24 @@ impl Acks {
     }
 
     /// Returns an ACK frame if a packet awaits one. `recovered` counts the packets rebuilt from parity so far.
-    pub fn poll(&mut self, now: Mono, recovered: u64) -> Option<Ack> {
+    pub fn poll(&mut self, now: Mono, recovered: u64, company: Option<Company>) -> Option<Ack> {
         let (_, arrived) = self.largest.filter(|_| self.unacked > 0)?;
         let lowest = self.lowest.into_iter().min().unwrap_or(0);
         let recent = || self.received.descending_to(lowest);
         let left_out = recent().len().saturating_sub(ACK_RANGES_MAX);
-        let listed = recent().take(HIGHEST_RANGES).chain(recent().skip(HIGHEST_RANGES + left_out));
+        // A radio's burst can bring many new ranges at once, and the sender would take those left out for lost.
+        let new = Some(self.received.descending_to(self.lowest[0]).len()).filter(|new| *new <= ACK_RANGES_MAX);
+        let highest = new.unwrap_or(0).max(HIGHEST_RANGES);
+        let listed = recent().take(highest).chain(recent().skip(highest + left_out));
         let ranges: AckRanges = listed.map(|(start, end)| (start, end - 1)).collect();
         while self.received.len() > RANGES_KEPT && self.received.first().is_some_and(|(_, end)| end <= lowest) {
             self.received.pop_first();
         }
         self.lowest.rotate_right(1);
         (self.lowest[0], self.unacked, self.due, self.sent_at) = (u64::MAX, 0, None, now);
-        Some(Ack { delay_us: u64::try_from((now - arrived).as_micros()).unwrap_or(0), recovered, ranges })
+        let feedback =
+            company.map(|company| Feedback { arrived_us: arrived.since_start().as_micros() as u32, company });
+        Some(Ack { delay_us: u64::try_from((now - arrived).as_micros()).unwrap_or(0), recovered, ranges, feedback })
     }
 }
 
@@ -114,7 +119,7 @@ mod tests {
         acks.on_packet(now, 0, true, RTT);
         let mut ranges_after = |number| {
             acks.on_packet(now, number, true, RTT);
-            acks.poll(now, 0).unwrap().ranges.len()
+            acks.poll(now, 0, None).unwrap().ranges.len()
         };
         let counts: Vec<usize> = (5..25).map(&mut ranges_after).collect();
         assert_eq!(counts, [[2; REPEATS].as_slice(), &[1; 4]].concat());
@@ -128,7 +133,7 @@ mod tests {
             let now = Mono::from_ms(ms);
             acks.on_packet(now, ms ^ 1, true, RTT);
             if acks.due().is_some_and(|due| due <= now) {
-                sent += usize::from(acks.poll(now, 0).is_some());
+                sent += usize::from(acks.poll(now, 0, None).is_some());
             }
         }
         assert!((150..=200).contains(&sent), "{sent}");

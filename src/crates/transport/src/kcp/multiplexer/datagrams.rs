@@ -2,13 +2,17 @@
 //!
 //! | Module | Job |
 //! |---|---|
+//! | `calls` | Recognizes calls. |
 //! | `flows` | Queues the packets of each flow. |
 //! | `placement` | Chooses the path of each flow. |
 //! | `lane` | Builds the packets of one path, and shares it with the streams. |
 //! | `load` | Finds out whether a path is overloaded. |
 //! | `repair` | Adds parity, and repairs lost packets. |
+//! | `copies` | Copies calls to a second path while the first is doubtful. |
 //! | `inbox` | Holds received packets, and joins their fragments. |
 
+mod calls;
+mod copies;
 mod flows;
 mod inbox;
 mod lane;
@@ -18,7 +22,7 @@ mod repair;
 
 pub(super) use lane::Lane;
 
-use super::{Multiplexer, PathId};
+use super::{Multiplexer, PathId, uplink_load::Direction};
 use crate::{
     iptun::INNER_MTU,
     kcp::{
@@ -26,7 +30,8 @@ use crate::{
         frame::{self, Frame},
     },
 };
-use arctic_core::model::Mono;
+use arctic_core::model::{Mono, TrafficClass};
+use calls::{Calls, Kind};
 use flows::Flows;
 use inbox::{Arrival, Inbox};
 use repair::Repairer;
@@ -66,6 +71,7 @@ pub struct DatagramCounts {
 
 #[derive(Default)]
 pub(super) struct Datagrams {
+    calls: Calls,
     flows: Flows,
     /// The ID of the last datagram that was split.
     last_split: u32,
@@ -90,6 +96,7 @@ impl Multiplexer {
         packet: &[u8],
         flow: u64,
         avoids_metered: bool,
+        class: TrafficClass,
     ) -> Result<(), DatagramError> {
         let (spaces, flows, key) = (&mut self.spaces, &mut self.datagrams.flows, flows::key(flow, avoids_metered));
         if avoids_metered && spaces.first_choice(true).is_none() && spaces.first_choice(false).is_some() {
@@ -104,6 +111,12 @@ impl Multiplexer {
         let wait = if spaces.all.iter().any(|space| space.is_measured) { WAIT_MAX } else { FIRST_WAIT_MAX };
         flow.push(now, now + wait, packet, &mut flows.buffers);
         flow.allowance.spend(now, packet.len());
+        flow.class = class;
+        flow.kind = match (class, self.datagrams.calls.count(now, Direction::Out, packet)) {
+            (TrafficClass::Realtime, Kind::Other) => Kind::Call,
+            (TrafficClass::Realtime | TrafficClass::Normal, kind) => kind,
+            (TrafficClass::Background, _) => Kind::Download,
+        };
         flow.path = flow.path.or_else(|| Some(spaces.first_choice(avoids_metered)?.id));
         if !spaces.is_single() {
             spaces.review(now, key, flow);
@@ -116,6 +129,7 @@ impl Multiplexer {
         }
         if let Some(path) = flow.path {
             spaces[path].lane.list(key, flow);
+            spaces[path].presence.has_call |= flow.kind == Kind::Call || class == TrafficClass::Realtime;
         }
         Ok(())
     }
@@ -169,7 +183,7 @@ impl Multiplexer {
         }
         space.delivered.mark(number);
         self.last_data = Some(now);
-        let repairer = &mut space.lane.repairer;
+        let (repairer, known) = (&mut space.lane.repairer, inbox.len());
         for frame in frames {
             let deliver = |frames: &[u8], is_repaired: bool| {
                 frame::decode_padded(frames)
@@ -182,6 +196,9 @@ impl Multiplexer {
                 Frame::Repair(parity) => repairer.get_or_insert_with(Repairer::new).on_parity(parity, deliver),
                 _ => inbox.push(now, frame, arrival(is_rebuilt)),
             }
+        }
+        for packet in inbox.after(known) {
+            space.presence.has_call |= self.datagrams.calls.count(now, Direction::In, packet) == Kind::Call;
         }
     }
 }

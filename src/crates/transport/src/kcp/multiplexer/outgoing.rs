@@ -1,12 +1,14 @@
 //! Builds a session's outgoing packets, and decides which frames are sent first.
 
-use super::{CLOSE_FRAME_COUNT, Lifetime, Multiplexer, PathId, Stream, StreamEvent, space::Space};
+use super::{
+    CLOSE_FRAME_COUNT, Lifetime, Multiplexer, PathId, Stream, StreamEvent, space::Space, uplink_load::Direction,
+};
 use crate::kcp::{
     fec::Parity,
     frame::{Frame, STREAM_OVERHEAD_BYTES},
     loss::{SentFrame, SentFrames},
 };
-use arctic_core::model::Mono;
+use arctic_core::model::{Mono, TrafficClass};
 use std::time::Duration;
 
 /// The duration at the start of a transfer during which its packets count as latency-sensitive and get parity.
@@ -126,6 +128,9 @@ impl Multiplexer {
         if may_send && let Some(parity) = self.poll_copy(now, path) {
             return Some(self.send_parity(now, path, &parity, out));
         }
+        if let Some(number) = self.poll_call_copy(now, path, out) {
+            return Some(number);
+        }
         // A PTO probe must have a size that is known to arrive, so it takes precedence over MTU probes.
         let is_ack_eliciting = self.spaces[path].probes > 0 && self.has_work(&self.spaces[path]);
         if may_send
@@ -156,6 +161,7 @@ impl Multiplexer {
             let is_control = !frames.is_empty();
             urgency = self.put_streams(now, path, &mut frames, out);
             self.spaces[path].lane.on_stream_packet(out.len());
+            self.spaces[path].presence.count(Direction::Out, out.len());
             if is_control {
                 urgency = urgency.max(Urgency::High);
             }
@@ -173,13 +179,17 @@ impl Multiplexer {
 
     pub(super) fn put_ack(&mut self, now: Mono, path: PathId, out: &mut Vec<u8>) {
         let space = &mut self.spaces[path];
-        if let Some(ack) = space.acks.poll(now, space.decoder.rebuilt) {
+        let company = self.ids.is_two_way().then_some(space.presence.inbound);
+        if let Some(ack) = space.acks.poll(now, space.decoder.rebuilt, company) {
             Frame::Ack(ack).encode(out);
         }
     }
 
     fn put_control(&mut self, path: PathId, frames: &mut SentFrames, out: &mut Vec<u8>) {
         const CONTROL_MAX_BYTES: usize = 24;
+        if std::mem::take(&mut self.spaces[path].crowded_due) {
+            Frame::Crowded.encode(out);
+        }
         if !self.spaces[path].takes_control() {
             return;
         }
@@ -255,6 +265,7 @@ impl Multiplexer {
             let held_from = if stream.sending.has_lost(self.spaces[path].lead_for(stream)) { held_from } else { 0 };
             if let Some(range) = stream.sending.poll_frame(id, held_from, room - out.len(), out) {
                 frames.push(SentFrame::Stream(range));
+                self.spaces[path].presence.has_call |= stream.class == TrafficClass::Realtime;
                 if self.ids.is_two_way() && range.offset >= sent {
                     self.last_data = Some(now);
                 }
@@ -277,7 +288,7 @@ impl Multiplexer {
             }
             if stream.sending.is_sendable() {
                 stream.is_queued = true;
-                self.sendable.push_back(id);
+                self.sendable.push_back(id, stream.class);
             }
         }
         if is_crowded { Urgency::Low } else { urgency }

@@ -31,6 +31,8 @@ pub struct Duty {
     pub is_metered: bool,
     pub takes_streams: bool,
     pub takes_datagrams: bool,
+    /// Whether the path may carry copies of the calls on a doubtful one.
+    pub takes_copies: bool,
     /// If a suspect path takes no streams, its stream data in flight is copied to the paths that do.
     pub is_suspect: bool,
 }

@@ -3,14 +3,14 @@
 //! A path takes a stream's data only if the quicker paths could not deliver the stream's whole backlog sooner. That is
 //! the rule of the ECF scheduler (Lim and others, 2017). Where the estimate was wrong, a quicker path sends a copy.
 
-use super::{Multiplexer, PathId, space::Space};
+use super::{Multiplexer, PathId, space::Space, turns::Turns};
 use crate::kcp::{
     frame::StreamId,
     loss::{SentFrame, SentFrames},
     stream::Stream,
 };
-use arctic_core::model::Mono;
-use std::{collections::VecDeque, time::Duration};
+use arctic_core::model::{Mono, TrafficClass};
+use std::time::Duration;
 
 /// How long data must have waited for the primary paths before the overflow paths join, and how long these then stay.
 const OVERFLOW_AFTER: Duration = Duration::from_secs(1);
@@ -50,6 +50,7 @@ impl Multiplexer {
         if !self.spaces.is_single() {
             self.watch_backlog(now);
             self.queue_copy(now);
+            self.review_copies(now);
             self.watch_bottlenecks(now);
         }
         self.datagrams.sent_ecn = 0;
@@ -69,8 +70,15 @@ impl Multiplexer {
         }
     }
 
+    /// Sets the class of what this end sends on a stream.
+    pub fn set_class(&mut self, id: StreamId, class: TrafficClass) {
+        if let Some(stream) = self.streams.get_mut(&id) {
+            stream.class = class;
+        }
+    }
+
     /// Returns the position in `queue` of the first stream that the path may serve.
-    pub(super) fn next_for(&self, space: &Space, queue: &VecDeque<StreamId>) -> Option<usize> {
+    pub(super) fn next_for(&self, space: &Space, queue: &Turns<StreamId>) -> Option<usize> {
         if queue.is_empty() || !space.duty.takes_streams || space.holds_back() {
             return None;
         }

@@ -7,6 +7,7 @@ use super::{
     datagrams::Lane,
     outgoing::{Copies, Urgency},
     single_path::Challenges,
+    uplink_load::Presence,
 };
 use crate::{
     kcp::{
@@ -33,6 +34,9 @@ pub(super) struct Space {
     pub is_measured: bool,
     pub duty: Duty,
     pub lane: Lane,
+    pub presence: Presence,
+    /// Whether the peer must be told that the queue is overloaded.
+    pub crowded_due: bool,
     /// Whether the path shares a congested bottleneck with a faster one.
     pub yields: bool,
     /// When the path's RTT last showed a queue, and when it last showed none.
@@ -93,6 +97,8 @@ impl Space {
             is_measured: false,
             duty: Duty::default(),
             lane: Lane::default(),
+            crowded_due: false,
+            presence: Presence::default(),
             yields: false,
             queued_at: now,
             drained_at: now,

@@ -26,6 +26,7 @@ impl Space {
 impl Multiplexer {
     pub fn handle_timeout(&mut self, now: Mono) {
         self.datagrams.handle_timeout(now);
+        self.publish_load(now);
         if !self.spaces.is_single() {
             self.update_leads();
         }

@@ -119,6 +119,8 @@ impl Paths {
                 takes_streams: (is_wanted(rank.of_streams) || last_resort == Some(*rank))
                     && !(is_suspect && has_working),
                 takes_datagrams: for_datagrams == Some(*rank) || joins(rank.of_streams),
+                takes_copies: for_datagrams == Some(*rank)
+                    || (grade != Grade::Closed && known.slots.is_some() && role != UplinkRole::Backup),
                 is_suspect,
             };
             let before = std::mem::replace(&mut known.duty, duty);

@@ -236,6 +236,7 @@ impl Paths {
         let saved = cx.facts.saved_rate((slot != UNNAMED).then_some(slot), path);
         cx.multiplexer.open_path(cx.now, id, round_trip, true, saved);
         cx.multiplexer.ping_path(id);
+        cx.multiplexer.set_uplink(id, cx.facts.identity.uplinks[usize::from(slot)].clone());
         self.all.extend(cx.multiplexer.figures(id).map(|figures| Validated {
             id,
             path,

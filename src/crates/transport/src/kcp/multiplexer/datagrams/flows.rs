@@ -1,7 +1,8 @@
 //! The queues of the datagram flows, each of which CoDel keeps short (RFC 8289 and RFC 8290).
 
+use super::calls::Kind;
 use crate::{iptun::packet::Ecn, kcp::PathId};
-use arctic_core::model::Mono;
+use arctic_core::model::{Mono, TrafficClass};
 use std::{
     collections::{BTreeMap, VecDeque},
     time::Duration,
@@ -67,6 +68,8 @@ pub(super) struct Flow {
     /// Whether the flow is in one of its path's lists.
     pub is_listed: bool,
     pub allowance: Allowance,
+    pub kind: Kind,
+    pub class: TrafficClass,
     /// The bytes that the flow has sent in its current turn.
     pub turn_bytes: usize,
     /// When CoDel gives its next signal, unless the wait falls below the target before, and how many it has given.

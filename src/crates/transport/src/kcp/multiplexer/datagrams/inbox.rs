@@ -72,6 +72,16 @@ impl Inbox {
         self.parts.retain(|part| part.datagram != datagram);
     }
 
+    pub fn len(&self) -> usize {
+        self.ends.len()
+    }
+
+    /// Returns the waiting datagrams without the first `count`.
+    pub fn after(&self, count: usize) -> impl Iterator<Item = &[u8]> {
+        let start = |at: usize| at.checked_sub(1).map_or(0, |before| self.ends[before].0);
+        (count..self.len()).map(move |at| &self.bytes[start(at)..self.ends[at].0])
+    }
+
     pub fn take(&mut self, mut each: impl FnMut(&mut [u8], bool)) {
         let mut start = 0;
         for (end, arrival) in self.ends.drain(..) {

@@ -2,6 +2,8 @@
 
 use super::{
     Datagrams,
+    calls::Kind,
+    copies::Copies,
     flows::{Allowance, Flow, FlowKey, Flows, Patience},
     load::{Load, Totals},
     repair::{self, Protector, Repairer},
@@ -10,7 +12,11 @@ use crate::iptun::packet::Ecn;
 use crate::kcp::{
     MTU_BYTES,
     frame::{DATAGRAM_OVERHEAD_BYTES, FRAGMENT_OVERHEAD_BYTES, Fragment, Frame},
-    multiplexer::{Multiplexer, PathId, space::Space},
+    multiplexer::{
+        Multiplexer, PathId,
+        space::Space,
+        turns::{Turns, cost},
+    },
 };
 use arctic_core::model::Mono;
 use std::{collections::VecDeque, time::Duration};
@@ -28,8 +34,8 @@ const PARITY_RATE_MAX: f64 = 20_000.0;
 #[derive(Default)]
 pub(in crate::kcp::multiplexer) struct Lane {
     /// The flows with waiting packets. The light ones go first, and those of one list take turns.
-    pub(super) light: VecDeque<FlowKey>,
-    pub(super) heavy: VecDeque<FlowKey>,
+    pub(super) light: Turns<FlowKey>,
+    pub(super) heavy: Turns<FlowKey>,
     /// The encoded fragments of the datagram that is being sent, each with its ECN bits.
     fragments: VecDeque<(Vec<u8>, u8)>,
     /// What the light flows may send together regardless of the controller.
@@ -38,10 +44,15 @@ pub(in crate::kcp::multiplexer) struct Lane {
     advance: isize,
     /// Whether the next packet may be exempt from the controller. It is false once that packet has had to wait.
     is_ready: bool,
+    /// Whether the last packet belonged to a call, whose parity and fragments must not wait either.
+    was_spared: bool,
     /// When the next heavy flow may leave for another path.
     pub(super) next_move: Mono,
     pub(super) load: Load,
     protector: Protector,
+    pub(super) copies: Copies,
+    /// Whether the packet that is being built holds a call, and whether it holds a flow that avoids metered paths.
+    holds: (bool, bool),
     pub(super) repairer: Option<Repairer>,
 }
 
@@ -50,7 +61,12 @@ impl Lane {
         self.is_ready = true;
         if let Some(packet) = flow.packets.back().filter(|_| !flow.is_listed) {
             (flow.is_listed, flow.turn_bytes) = (true, 0);
-            if flow.allowance.is_left(packet.queued_at) { &mut self.light } else { &mut self.heavy }.push_back(key);
+            if flow.allowance.is_left(packet.queued_at) || self.load.spares(packet.queued_at, flow) {
+                &mut self.light
+            } else {
+                &mut self.heavy
+            }
+            .push_back(key, flow.class);
         }
     }
 
@@ -115,20 +131,22 @@ impl Lane {
                     self.load.held_since = is_held.then(|| self.load.held_since.unwrap_or(now));
                 }
                 if patience.is_some_and(|patience| waited > patience.target) {
-                    self.load.limit(now);
+                    self.load.prolong(now);
                     self.protector.pause(now);
                 }
                 flow.turn_bytes += bytes;
+                self.load.has_download |= flow.kind == Kind::Download;
+                self.holds = (self.holds.0 || flow.kind == Kind::Call, self.holds.1 || key.1);
                 flow.pop(buffers);
             }
             if flow.packets.is_empty() {
-                list.pop_front();
+                list.remove(0);
                 flow.is_listed = false;
             } else if flow.turn_bytes >= MTU_BYTES && (is_light || patience.is_some()) {
                 // While nothing has to wait, a flow's packets stay together, so that the receiver can coalesce them.
                 flow.turn_bytes %= MTU_BYTES;
-                list.pop_front();
-                self.heavy.push_back(key);
+                list.remove(0);
+                if self.load.spares(now, flow) { &mut self.light } else { &mut self.heavy }.push_back(key, flow.class);
             }
         }
         if let Some((frame, ecn)) = self.fragments.pop_front_if(|_| out.is_empty()) {
@@ -152,8 +170,9 @@ impl Space {
     pub(in crate::kcp::multiplexer) fn measure_load(&mut self, now: Mono) {
         let (counts, rtt) = (self.packet_counts(), &self.congestion.rtt);
         let totals = Totals { at: now, counts, acked_bytes: self.sent_packets.acked_bytes };
-        self.lane.load.on_ack(totals, rtt.min(), rtt.latest().saturating_sub(rtt.min()));
-        self.lane.protector.on_ack(counts, self.lane.load.is_peak(rtt.smoothed().saturating_sub(rtt.min())));
+        self.lane.load.on_ack(totals, rtt.min(), self.congestion.queue_delay(), self.congestion.is_beside_call());
+        self.lane.load.delay = rtt.smoothed().saturating_sub(rtt.min());
+        self.lane.protector.on_ack(counts, self.lane.load.is_peak());
         if self.lane.is_overloaded(now) {
             self.lane.protector.pause(now);
         }
@@ -198,10 +217,16 @@ impl Multiplexer {
             let parity = lane.protector.due().filter(|(due, _)| *due <= now);
             let is_light =
                 (!lane.light.is_empty() || parity.is_some_and(|(_, is_light)| is_light)) && lane.allowance.is_left(now);
-            lane.is_ready = (is_light && may_overdraw) || (may_send && (!has_rival || lane.advance <= 0));
+            let first = lane.light.front().and_then(|key| self.datagrams.flows.all.get(key));
+            let is_spared = ((parity.is_some() || !lane.fragments.is_empty()) && lane.was_spared)
+                || first.is_some_and(|flow| lane.load.spares(now, flow));
+            lane.is_ready = is_spared || (is_light && may_overdraw) || (may_send && (!has_rival || lane.advance <= 0));
             if !lane.is_ready {
                 return None;
             }
+            let [own, rival] =
+                [lane.heavy.front_class(), self.sendable.front_class()].map(|class| cost(class.unwrap_or_default()));
+            lane.was_spared = is_spared;
             let is_ack_eliciting = match parity {
                 Some(_) => self.put_repair(now, path, out),
                 None => self.put_datagrams(now, path, is_light, patience, out),
@@ -210,10 +235,13 @@ impl Multiplexer {
             if is_light {
                 lane.allowance.spend(now, out.len());
             } else {
-                lane.load.is_heavy = true;
-                lane.advance += if has_rival { out.len() as isize } else { 0 };
+                lane.load.on_sent(is_spared);
+                lane.advance += if has_rival && !is_spared { (out.len() as u64 * own / rival) as isize } else { 0 };
             }
             if !out.is_empty() {
+                if is_spared {
+                    self.spaces[path].congestion.spare_next();
+                }
                 return Some(self.send_datagrams(now, path, is_ack_eliciting, out));
             }
         }
@@ -249,6 +277,11 @@ impl Multiplexer {
             lane.protector.is_wanted(now, is_light) && (is_light || lane.load.packets_per_second <= PARITY_RATE_MAX);
         if self.sends_parity && is_wanted && (start + 1..=room - repair::OVERHEAD_BYTES).contains(&out.len()) {
             lane.protector.protect(now, is_light, out, start);
+        }
+        let (has_call, avoids_metered) =
+            if lane.fragments.is_empty() { std::mem::take(&mut lane.holds) } else { lane.holds };
+        if has_call && out.len() > start && !self.spaces.is_single() {
+            self.spaces[path].keep_for_copy(now, avoids_metered, &out[start..]);
         }
         out.len() > start
     }

@@ -3,6 +3,7 @@
 //! A sender of datagrams does not wait for a congestion window to grow, so holding it to one would drop packets that the
 //! path has room for. Datagrams therefore obey the controller only after the path has shown that it is full.
 
+use super::{calls::Kind, flows::Flow};
 use crate::kcp::{MTU_BYTES, PacketCounts};
 use arctic_core::model::Mono;
 use std::time::Duration;
@@ -12,6 +13,13 @@ const SAMPLE_TIME: Duration = Duration::from_millis(100);
 const SAMPLE_PACKETS: u64 = 12;
 /// The number of samples in a row that must show a full path.
 const FULL_SAMPLES: u32 = 2;
+/// Calls overload a path by themselves if it is full for this many samples, and loses this share. The other traffic needs
+/// time to make room for them, and the queue of another host's download drops less.
+const CALLS_FULL_SAMPLES: u32 = 15;
+const CALLS_LOSS: f64 = 0.06;
+/// Beside a call, this wait shows a full path, and datagrams then obey the controller for longer.
+const CALL_QUEUE: Duration = Duration::from_millis(10);
+const LIMITED_BESIDE_CALL_FOR: Duration = Duration::from_secs(30);
 /// A path is full if all packets of a sample wait for the first time, or if they wait for the second and some are lost.
 const LONG_QUEUE: Duration = Duration::from_millis(60);
 const SHORT_QUEUE: Duration = Duration::from_millis(5);
@@ -39,11 +47,18 @@ pub(super) struct Load {
     /// The shortest and the longest queueing delay of the current sample.
     delays: Option<(Duration, Duration)>,
     /// Whether datagrams beyond the allowance for light flows were sent during the current sample.
-    pub is_heavy: bool,
-    /// The moving average of the samples' queueing delays.
+    is_heavy: bool,
+    /// Whether any of those did not belong to a call.
+    is_bulk: bool,
+    pub has_download: bool,
+    /// How far the smoothed RTT is above its minimum, and the moving average of that.
+    pub delay: Duration,
     usual_delay: Duration,
+    usual_loss: f64,
+    is_beside_call: bool,
     full_samples: u32,
     limited_until: Mono,
+    calls_limited_until: Mono,
     /// Since when the controller has been holding datagrams back.
     pub held_since: Option<Mono>,
     shared_until: Mono,
@@ -52,8 +67,8 @@ pub(super) struct Load {
 }
 
 impl Load {
-    /// Records an acknowledgement whose RTT was `delay` above `min_rtt`.
-    pub fn on_ack(&mut self, totals: Totals, min_rtt: Duration, delay: Duration) {
+    /// Records an acknowledgement whose packet waited for `delay` on its way to the peer.
+    pub fn on_ack(&mut self, totals: Totals, min_rtt: Duration, delay: Duration, is_beside_call: bool) {
         let (least, most) = self.delays.map_or((delay, delay), |(least, most)| (least.min(delay), most.max(delay)));
         self.delays = Some((least, most));
         let (time, packets) = (totals.at - self.start.at, totals.counts.settled - self.start.counts.settled);
@@ -72,24 +87,50 @@ impl Load {
         if was_held && !is_lossy && queue > 2 * min_rtt + LONG_QUEUE {
             (self.shared_until, self.limited_until) = (totals.at + SHARED_FOR, totals.at);
         }
-        let is_full = is_lossy || (queue > LONG_QUEUE && totals.at >= self.shared_until);
-        self.full_samples = if is_full && self.is_heavy { (self.full_samples + 1).min(FULL_SAMPLES) } else { 0 };
-        if self.full_samples == FULL_SAMPLES {
+        let protects_call = std::mem::take(&mut self.has_download) && is_beside_call;
+        let long_queue = if protects_call { CALL_QUEUE } else { LONG_QUEUE };
+        let is_full = is_lossy || (queue > long_queue && totals.at >= self.shared_until);
+        self.full_samples = if is_full && self.is_heavy { (self.full_samples + 1).min(CALLS_FULL_SAMPLES) } else { 0 };
+        if self.full_samples >= FULL_SAMPLES {
             self.capacity = Some((rate, totals.at + CAPACITY_LIFETIME));
-            self.limit(totals.at);
+            self.limited_until = totals.at + if protects_call { LIMITED_BESIDE_CALL_FOR } else { LIMITED_FOR };
         }
-        self.usual_delay = (7 * self.usual_delay + (least + most) / 2) / 8;
+        self.usual_loss += (lost / packets as f64 - self.usual_loss) / 8.0;
+        self.is_beside_call = is_beside_call;
+        let has_lasted = self.full_samples == CALLS_FULL_SAMPLES && self.usual_loss > CALLS_LOSS;
+        // A flow that overloads the path from its start is not spared when it turns out to be steady.
+        let is_flooded = self.full_samples >= FULL_SAMPLES && lost > POLICED_LOSS * packets as f64 && !is_beside_call;
+        if is_flooded || (has_lasted && !self.is_bulk) {
+            self.calls_limited_until = totals.at + LIMITED_FOR;
+        }
+        self.usual_delay = (7 * self.usual_delay + self.delay) / 8;
         self.packets_per_second = packets as f64 / time.as_secs_f64();
-        (self.start, self.delays, self.is_heavy) = (totals, None, false);
+        (self.start, self.delays, self.is_heavy, self.is_bulk) = (totals, None, false, false);
     }
 
-    /// Returns whether a queueing delay is so far above the usual one that an overflow explains the losses beside it.
-    pub fn is_peak(&self, delay: Duration) -> bool {
-        delay > self.usual_delay * 9 / 8 + SHORT_QUEUE / 2
+    /// Returns whether the delay is so far above the usual one that an overflow explains the losses beside it.
+    pub fn is_peak(&self) -> bool {
+        self.delay > self.usual_delay * 9 / 8 + SHORT_QUEUE / 2
     }
 
-    pub fn limit(&mut self, now: Mono) {
-        self.limited_until = now + LIMITED_FOR;
+    /// Records a packet beyond the allowance for light flows.
+    pub fn on_sent(&mut self, is_call: bool) {
+        (self.is_heavy, self.is_bulk) = (true, self.is_bulk || !is_call);
+    }
+
+    /// Keeps up the limits, because datagrams have a backlog.
+    pub fn prolong(&mut self, now: Mono) {
+        self.limited_until = self.limited_until.max(now + LIMITED_FOR);
+        if now < self.calls_limited_until {
+            self.calls_limited_until = now + LIMITED_FOR;
+        }
+    }
+
+    /// Returns whether a flow leaves at once, and the other traffic makes room for it.
+    pub fn spares(&self, now: Mono, flow: &Flow) -> bool {
+        // Beside a call, the controller yields to any queue, which a flow with a fixed rate cannot do.
+        let is_inelastic = flow.kind == Kind::Call || (flow.kind == Kind::Other && self.is_beside_call);
+        is_inelastic && now >= self.calls_limited_until.min(self.limited_until)
     }
 
     pub fn is_limited(&self, now: Mono) -> bool {
@@ -98,7 +139,7 @@ impl Load {
 
     /// Returns whether the latest samples have found the path full.
     pub fn is_overloaded(&self, now: Mono) -> bool {
-        self.full_samples == FULL_SAMPLES && self.is_limited(now)
+        self.full_samples >= FULL_SAMPLES && self.is_limited(now)
     }
 
     /// Returns the bytes per second that the path delivered when datagrams last filled it.

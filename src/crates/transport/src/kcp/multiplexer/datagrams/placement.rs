@@ -75,8 +75,8 @@ impl Multiplexer {
     /// Finds another path for each flow whose path no longer takes it.
     pub(in crate::kcp::multiplexer) fn place_flows(&mut self) {
         for space in &mut self.spaces.all {
-            space.lane.light.clear();
-            space.lane.heavy.clear();
+            space.lane.light.retain(|_| false);
+            space.lane.heavy.retain(|_| false);
         }
         for (key, flow) in &mut self.datagrams.flows.all {
             if !self.spaces.for_datagrams(key.1).any(|space| Some(space.id) == flow.path) {
