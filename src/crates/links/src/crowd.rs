@@ -8,8 +8,8 @@ use crate::{
     random::SplitMix,
     transfer::{CONTENT, TCP_PAYLOAD, handshake_rtt},
 };
-use arctic_transport::kcp::{Progress, frame::StreamId};
-use std::{fmt, time::Duration};
+use arctic_transport::kcp::{Progress, UplinkLoad, frame::StreamId};
+use std::{fmt, sync::Arc, time::Duration};
 
 /// The time before the first transfer, in which the sessions that exist already are idle.
 const IDLE: Duration = Duration::from_secs(2);
@@ -35,7 +35,10 @@ pub struct Crowd {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Sender {
+    /// A session whose receiver says nothing about its other senders, as a released agent does.
     Kcp,
+    /// A session with a receiver of this release.
+    Session,
     Bbr,
 }
 
@@ -72,10 +75,18 @@ impl Crowd {
         let Crowd { link, senders, stagger, connects_late } = self;
         let members = (0..*senders).zip(kinds.iter().cycle()).map(|(n, &kind)| {
             let start = (IDLE + *stagger * n / *senders).as_nanos() as u64;
-            Member { kind, start, due: if kind == Sender::Kcp && !connects_late { 0 } else { start }, flow: None }
+            Member { kind, start, due: if kind != Sender::Bbr && !connects_late { 0 } else { start }, flow: None }
         });
         let (down, up) = (Path::new(link.down, seed), Path::new(link.up, !seed));
-        let mut run = Run { link, down, up, members: members.collect(), random: SplitMix(seed), mtu_reductions: 0 };
+        let mut run = Run {
+            link,
+            down,
+            up,
+            members: members.collect(),
+            uplink: Arc::default(),
+            random: SplitMix(seed),
+            mtu_reductions: 0,
+        };
         run.down.set_trace(0, link.trace.clone());
         let full_rtt = link.rtt() + time_to_send(link, link.down.queue_limit_bytes().unwrap_or(0));
         let from = IDLE + *stagger + SETTLING.max(full_rtt * SETTLING_RTTS);
@@ -115,13 +126,14 @@ struct Run<'a> {
     down: Path,
     up: Path,
     members: Vec<Member>,
+    uplink: Arc<UplinkLoad>,
     random: SplitMix,
     mtu_reductions: u32,
 }
 
 impl Run<'_> {
     fn until(&mut self, end: Duration) {
-        let Run { link, down, up, members, random, mtu_reductions } = self;
+        let Run { link, down, up, members, uplink, random, mtu_reductions } = self;
         let end = end.as_nanos() as u64;
         while let Some(member) = members.iter_mut().min_by_key(|member| member.due).filter(|member| member.due < end) {
             let now = member.due;
@@ -129,6 +141,10 @@ impl Run<'_> {
                 let rtt = handshake_rtt(link, random.next()) + time_to_send(link, down.waiting_bytes(now));
                 match member.kind {
                     Sender::Kcp => Flow::Kcp(Box::new(Kcp::new(now, rtt, random))),
+                    Sender::Session => {
+                        let [receiver, sender] = Host::pair(now, rtt, uplink, random);
+                        Flow::Kcp(Box::new(Kcp::between(now, sender, receiver)))
+                    }
                     Sender::Bbr => Flow::Bbr(Box::new(Bbr::new(now, rtt, link.up.delay, random.next()))),
                 }
             });
@@ -179,11 +195,15 @@ struct Kcp {
 
 impl Kcp {
     fn new(now: u64, rtt: Duration, random: &mut SplitMix) -> Kcp {
-        let [mut sender, receiver] = [true, false].map(|is_sender| {
+        let [sender, receiver] = [true, false].map(|is_sender| {
             let mut host = Host::new(now, is_sender, rtt, None, random.next());
             host.phase_ns = random.below(TIMER_NS);
             host
         });
+        Kcp::between(now, sender, receiver)
+    }
+
+    fn between(now: u64, mut sender: Host, receiver: Host) -> Kcp {
         let stream = sender.multiplexer.open(mono(now)).expect("the session is open");
         Kcp { sender, receiver, sender_due: now, receiver_due: now, stream, read: 0, buffer: vec![] }
     }

@@ -8,11 +8,12 @@ use arctic_core::model::Mono;
 use arctic_transport::{
     Role,
     budget::Budget,
-    kcp::{Multiplexer, PathId, SavedRate, datagram_bytes},
+    kcp::{Duty, Multiplexer, PathId, SavedRate, UplinkLoad, datagram_bytes},
 };
 use std::{
     cmp::Reverse,
     collections::{BinaryHeap, binary_heap::PeekMut},
+    sync::Arc,
     time::Duration,
 };
 
@@ -51,6 +52,22 @@ impl Host {
         let role = if is_sender { Role::Source } else { Role::Exit };
         let mut multiplexer = Multiplexer::new(mono(now), role, rtt, saved, Budget::for_memory(4 << 30));
         multiplexer.set_long_groups(true);
+        Host::with(multiplexer, seed)
+    }
+
+    /// Returns both ends of a session of this release. The first one shares `uplink` with the host's other sessions.
+    pub fn pair(now: u64, rtt: Duration, uplink: &Arc<UplinkLoad>, random: &mut SplitMix) -> [Host; 2] {
+        [(true, uplink.clone()), (false, Arc::default())].map(|(opens_even, uplink)| {
+            let mut multiplexer = Multiplexer::two_way(mono(now), opens_even, Budget::for_memory(4 << 30));
+            multiplexer.open_path(mono(now), PathId::BASE, rtt, true, None);
+            multiplexer.set_duty(PathId::BASE, Duty { takes_streams: true, takes_datagrams: true, ..Duty::default() });
+            multiplexer.set_uplink(PathId::BASE, uplink);
+            multiplexer.ping_path(PathId::BASE);
+            Host { phase_ns: random.below(TIMER_NS), ..Host::with(multiplexer, random.next()) }
+        })
+    }
+
+    fn with(multiplexer: Multiplexer, seed: u64) -> Host {
         let (arriving, random) = (BinaryHeap::new(), SplitMix(seed));
         Host {
             multiplexer,

@@ -1,6 +1,6 @@
 //! `scripts/sweep --links` runs `kcp` over many links in virtual time, and lists the links on which it does worst.
 
-use arctic_links::{Crowd, CrowdOutcome, Link, Outcome, Sender, Transfer};
+use arctic_links::{CallQuality, Crowd, CrowdOutcome, Link, Office, Outcome, Sender, Transfer};
 use clap::Parser;
 use std::{
     num::NonZero,
@@ -32,6 +32,9 @@ struct Options {
     /// Let 2 to 20 senders share each generated link, and compare their loss with that of as many BBR flows
     #[arg(long, conflicts_with_all = ["named", "trace"])]
     shared: bool,
+    /// Run a call beside transfers in generated offices instead, and list the calls that suffer most
+    #[arg(long, conflicts_with_all = ["trace", "shared"])]
+    office: bool,
     /// The number of runs on each link, each with another seed for loss and jitter
     #[arg(long, default_value = "1")]
     runs: NonZero<u64>,
@@ -85,6 +88,9 @@ impl Comparison<'_> {
 
 fn main() -> ExitCode {
     let options = Options::parse();
+    if options.office {
+        return report_offices(&options);
+    }
     let mut links = if options.named { Link::impaired() } else { vec![] };
     for file in &options.trace {
         match Link::recorded(file) {
@@ -109,7 +115,7 @@ fn main() -> ExitCode {
         let crowds = seeds.map(Crowd::generated).filter(|crowd| is_selected(&crowd.link));
         let cases: Vec<_> = crowds.flat_map(|crowd| runs().map(move |seed| (crowd.clone(), seed))).collect();
         let results = run_all(&cases, |(crowd, seed)| {
-            let [kcp, bbr] = [Sender::Kcp, Sender::Bbr].map(|kind| crowd.run(&[kind], *seed, time));
+            let [kcp, bbr] = [Sender::Session, Sender::Bbr].map(|kind| crowd.run(&[kind], *seed, time));
             Comparison { crowd, kcp, bbr }
         });
         return report_shared(results, options.worst);
@@ -130,6 +136,32 @@ fn run_all<'a, C: Sync, R: Send>(cases: &'a [C], run: impl Fn(&'a C) -> R + Sync
         let workers: Vec<_> = (0..threads).map(|_| scope.spawn(work)).collect();
         workers.into_iter().flat_map(|worker| worker.join().expect("every transfer is byte-exact")).collect()
     })
+}
+
+fn report_offices(options: &Options) -> ExitCode {
+    let generated = (0..options.generated).map(|n| Office::generated(options.from.wrapping_add(n)));
+    let offices = Office::named().into_iter().filter(|_| options.named).chain(generated);
+    let is_selected = |office: &Office| office.link.capacity_bytes(Duration::from_secs(80)) <= options.up_to * 1e7;
+    let runs = |office: Office| (1..=options.runs.get()).map(move |seed| (office.clone(), seed));
+    let cases: Vec<_> = offices.filter(is_selected).flat_map(runs).collect();
+    let mut results = run_all(&cases, |(office, seed)| {
+        let [loaded, idle] = [office, &office.with_only_the_call()].map(|mix| mix.run(*seed, options.seconds.get()));
+        let call = CallQuality::compared(loaded.call, idle.call);
+        (CallQuality::compared(idle.call, idle.call).score - call.score, call, loaded.shares, office)
+    });
+    results.sort_by(|a, b| b.0.total_cmp(&a.0));
+    println!(
+        "The columns are the call's score, how far that is below the idle link's, its added delay in ms (median and"
+    );
+    println!("99th percentile), and the transfers' shares of the link (up and down).\n");
+    for (fall, CallQuality { score, median_ms, p99_ms, .. }, [up, down], office) in results.iter().take(options.worst) {
+        println!("{score:4.2} {fall:5.2} {median_ms:4.0} {p99_ms:4.0} {up:5.2} {down:5.2}  {office}");
+    }
+    results.retain(|(.., office)| office.is_constant());
+    let constant = results.len();
+    results.retain(|(_, call, [up, down], _)| call.median_ms <= 15.0 && call.p99_ms <= 50.0 && up.min(*down) >= 0.75);
+    println!("\nIn {} of {constant} runs on constant links, the delay and the shares meet their goals.", results.len());
+    ExitCode::SUCCESS
 }
 
 fn report_shared(mut results: Vec<Comparison>, worst: usize) -> ExitCode {

@@ -5,7 +5,7 @@ use super::{
     tests::{link, ms, seconds, with_second},
 };
 use crate::{Link, host::mono, path::Policer};
-use arctic_core::model::UplinkRole;
+use arctic_core::model::{TrafficClass, UplinkRole};
 
 const VIDEO_BYTES: usize = 1228;
 /// What the session and the outer headers add to a packet, and what WireGuard adds.
@@ -197,6 +197,55 @@ fn an_idle_session_on_a_narrow_path_sends_no_mtu_probes() {
     let bytes =
         |mtu| carrying(&[link((10, 40)).with(|both| both.mtu_bytes = Some(mtu))], []).run(seconds(3600)).bytes[0];
     assert!(bytes(1300) <= bytes(1500) + 1000);
+}
+
+#[test]
+fn a_call_loses_nothing_when_one_of_two_primary_uplinks_is_cut() {
+    let mut bond = carrying(&[link((10, 40)), link((10, 80))], [call()]);
+    assert!(bond.run(seconds(3)).bytes[1] < 1000, "a sound path needs no copies");
+    bond.set_cut(0, true);
+    let flow = &bond.run(seconds(3)).flows[0];
+    assert!(flow.lost == 0 && flow.delay_max <= ms(150), "{flow:?}");
+}
+
+#[test]
+fn copies_respect_the_role_and_the_price_of_an_uplink() {
+    use UplinkRole::{Backup, Overflow};
+    for (role, avoids_metered, is_copied) in [(Overflow, false, true), (Overflow, true, false), (Backup, false, false)]
+    {
+        let mut bond = with_second(role);
+        (bond.size, bond.flows) = (0, vec![call()]);
+        bond.flows[0].avoids_metered = avoids_metered;
+        bond.run(seconds(2));
+        bond.set_cut(0, true);
+        bond.run(ms(50));
+        bond.set_cut(0, false);
+        let outcome = bond.run(seconds(2));
+        assert_eq!(outcome.bytes[1] > 2000, is_copied, "{role:?} {avoids_metered}: {outcome:?}");
+    }
+}
+
+#[test]
+fn no_class_starves_another() {
+    use TrafficClass::{Background, Realtime};
+    for (class, mbps, download) in [(Realtime, 20.0, 1.7..3.0), (Realtime, 9.5, 1.7..3.0), (Background, 20.0, 7.5..9.0)]
+    {
+        let mut bond = carrying(&[link((10, 40))], [video(mbps)]);
+        (bond.size, bond.flows[0].class) = (usize::MAX, class);
+        let outcome = after(6, 6, bond);
+        assert!(
+            download.contains(&outcome.mbps) && outcome.mbps + outcome.flows[0].mbps >= 8.5,
+            "{class:?}: {outcome:?}"
+        );
+    }
+}
+
+#[test]
+fn a_download_by_datagrams_leaves_a_call_a_short_queue() {
+    let line = link((10, 40)).with(|both| both.queue_bytes = Some(500_000));
+    let outcome = after(4, 10, carrying(&[line], [DatagramFlow::cubic(1420, ms(40)), call()]));
+    let [download, call] = &outcome.flows[..] else { unreachable!() };
+    assert!(download.mbps >= 7.5 && call.lost == 0 && call.delay_max <= ms(20 + 50), "{outcome:?}");
 }
 
 mod slow {

@@ -2,11 +2,12 @@
 
 use super::{Bond, HUB, SITE};
 use crate::{cubic::Cubic, host::mono};
+use arctic_core::model::TrafficClass;
 use std::{collections::VecDeque, time::Duration};
 
-/// Where a packet has the index of its flow and its own number, after the IPv4 header.
-const FLOW_AT: usize = 20;
-const NUMBER_AT: usize = 21;
+/// Where a packet has the index of its flow, which ends its destination address, and its own number.
+const FLOW_AT: usize = 19;
+const NUMBER_AT: usize = 20;
 
 /// What happened to one flow during a call of [`Bond::run`].
 #[derive(Debug, Clone, Default)]
@@ -28,6 +29,8 @@ pub struct FlowOutcome {
 pub struct DatagramFlow {
     bytes: usize,
     pub is_ecn_capable: bool,
+    pub class: TrafficClass,
+    pub avoids_metered: bool,
     /// The number of packets that leave together, as those of a video frame do.
     pub burst: u64,
     interval_ns: u64,
@@ -111,10 +114,11 @@ impl Bond {
         for (index, flow) in (0..).zip(flows) {
             for _ in 0..flow.packets_due(*now) {
                 let mut packet = vec![flow.sent.len() as u8; flow.bytes];
+                packet[..NUMBER_AT].fill(0);
                 (packet[0], packet[1], packet[FLOW_AT]) = (0x45, 2 * u8::from(flow.is_ecn_capable), index);
                 packet[NUMBER_AT..][..4].copy_from_slice(&(flow.sent.len() as u32).to_be_bytes());
                 flow.sent.push((*now, false));
-                _ = ends[HUB].send_datagram(mono(*now), &packet, index.into(), false);
+                _ = ends[HUB].send_classified(mono(*now), &packet, index.into(), flow.avoids_metered, flow.class);
             }
         }
     }

@@ -1,0 +1,86 @@
+use super::{Office, OfficeOutcome};
+use crate::{
+    Call, CallQuality, Crowd, Link, Sender,
+    path::Policer,
+    trace::{Step, Trace},
+};
+use std::time::Duration;
+
+fn shared(mbps: u64, queue_ms: u64) -> Link {
+    Link::constant("shared", mbps as f64, 60).with(|both| both.queue_bytes = Some(mbps * 125 * queue_ms))
+}
+
+fn download(link: Link) -> Office {
+    Office { transfers: [0, 1], has_pages: false, ..Office::on(link) }
+}
+
+fn run(office: &Office, seconds: u64) -> (CallQuality, OfficeOutcome) {
+    let (loaded, idle) = (office.run(1, seconds), office.with_only_the_call().run(1, seconds));
+    (CallQuality::compared(loaded.call, idle.call), loaded)
+}
+
+fn assert_clear(office: &Office) {
+    let (call, OfficeOutcome { shares, .. }) = run(office, 30);
+    assert!(call.median_ms <= 15.0 && call.p99_ms <= 50.0 && call.score >= 4.2, "{office}: {call:?}");
+    assert!(shares.iter().all(|share| *share >= 0.75), "{office}: {shares:?}");
+}
+
+#[test]
+fn a_call_stays_clear_beside_transfers_on_a_dsl_line() {
+    assert_clear(&Office::named()[0]);
+}
+
+#[test]
+fn a_video_call_stays_clear_beside_the_transfers_of_other_peers() {
+    assert_clear(&Office { call: Call::video(2.0), transfers: [2, 2], peers: 3, ..download(shared(8, 300)) });
+}
+
+#[test]
+fn random_loss_and_a_longer_path_are_not_taken_for_a_queue() {
+    let (length, rate_bps) = (Duration::from_secs(7), 8e6);
+    let steps = [20, 70, 40].map(|ms| Step { length, rate_bps, delay: Duration::from_millis(ms), loss: 0.0 });
+    let rerouted = Link::traced("rerouted", Trace::new(steps.into()).unwrap());
+    for link in [rerouted, shared(8, 200).with(|both| both.loss = 0.1)] {
+        let (call, outcome) = run(&download(link), 20);
+        assert!(outcome.shares[1] >= 0.75 && call.median_ms <= 15.0, "{call:?} {outcome:?}");
+    }
+}
+
+#[test]
+fn a_policer_costs_a_voice_call_few_packets() {
+    let policer = Some(Policer { rate_bps: 8_000_000, burst_bytes: 50_000 });
+    let (call, outcome) = run(&download(shared(40, 60).with(|both| both.policer = policer)), 20);
+    assert!(outcome.shares[1] >= 0.75 && call.loss <= 0.01, "{call:?} {outcome:?}");
+}
+
+#[test]
+fn a_transfer_beside_a_call_keeps_a_quarter_of_a_link_that_cubic_fills() {
+    for queue_ms in [60, 240] {
+        let outcome = Office { has_cubic: true, ..download(shared(12, queue_ms)) }.run(1, 30);
+        assert!(outcome.shares[1].min(outcome.cubic_share) >= 0.25, "{queue_ms}: {outcome:?}");
+    }
+}
+
+#[test]
+fn many_senders_to_one_host_share_its_link_and_lose_little() {
+    for (senders, queue_ms) in [(3, 30), (6, 240), (20, 60)] {
+        let crowd = Crowd { link: shared(12, queue_ms), senders, stagger: Duration::ZERO, connects_late: false };
+        let outcome = crowd.run(&[Sender::Session], 1, Duration::from_secs(20));
+        assert!(outcome.loss <= 0.03 && outcome.share() >= 0.9 && outcome.fairness() >= 0.5, "{crowd}: {outcome:?}");
+    }
+}
+
+#[test]
+fn an_office_replays_exactly() {
+    let office = Office { peers: 2, ..Office::on(shared(4, 100).with(|both| both.loss = 0.01)) };
+    assert_eq!(office.run(7, 3), office.run(7, 3));
+}
+
+mod slow {
+    use super::*;
+
+    #[test]
+    fn a_call_stays_clear_on_a_cable_line_and_on_a_long_lossy_path() {
+        Office::named()[1..].iter().for_each(assert_clear);
+    }
+}
