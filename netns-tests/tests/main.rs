@@ -7,6 +7,7 @@ mod agent_life;
 mod auto;
 mod backups;
 mod bundle;
+mod calls;
 mod compose;
 mod containment;
 mod delivery;

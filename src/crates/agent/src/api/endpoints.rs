@@ -267,6 +267,10 @@ pub(super) fn rows() -> Vec<(Endpoint, Handler)> {
                 measurePeer "Measure the throughput to a peer through Arctic and, with compare, also over a direct connection." [200 Json("Perf")]
                 is_read_only: true, cancel_on_disconnect: true, deadline: LONG_DEADLINE, request: Some("MeasurePeer"),
                 codes: &[Conflict];
+            POST "/v1/peers/{id}/perf/call", Read, Scoped(Admin), perf::call::measure;
+                measureCall "Measure a call to a peer on the idle and on the loaded link, with and without Arctic." [200 Json("CallPerf")]
+                is_read_only: true, cancel_on_disconnect: true, deadline: LONG_DEADLINE, request: Some("MeasureCall"),
+                codes: &[Conflict];
             PUT "/v1/peers/{id}", CreateOrUpdate, Scoped(PeersWrite), peers::update;
                 updatePeer
                 "Change this agent's name for a peer, or whether bandwidth limits apply to traffic to that \

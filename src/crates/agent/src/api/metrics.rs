@@ -118,6 +118,7 @@ fn peers(page: &mut Page, r: &Request) -> Result<(), Refused> {
     let peers = r.node().store().read(|v| v.trusted_peers())?;
     let others = peers.iter().filter(|p| Some(p.peer_id) != own);
     let rows: Vec<(String, String, PeerHealth, Option<PeerFigures>)> = others
+        .clone()
         .map(|p| {
             (p.peer_id.to_string(), p.display_name(), r.node().peer_health(p.peer_id), r.node().peer_figures(p.peer_id))
         })
@@ -137,6 +138,11 @@ fn peers(page: &mut Page, r: &Request) -> Result<(), Refused> {
     );
     let rtt = samples(|h| Some(h.rtt_ms? / 1000.0));
     page.add("peer_rtt_seconds", "gauge", "RTT of the last request to a peer, in seconds.", rtt);
+    let delays = others.zip(&rows).filter_map(|(peer, (id, name, ..))| {
+        Some((vec![("peer", id.as_str()), ("name", name.as_str())], r.node().queue_delay(peer.peer_id)?.as_secs_f64()))
+    });
+    let help = "Delay under load: how far the RTT of the session with a peer is above its minimum, in seconds.";
+    page.add("peer_queue_delay_seconds", "gauge", help, delays);
     let measured = || {
         rows.iter()
             .filter_map(|(id, name, _, figures)| Some(([("peer", id.as_str()), ("name", name.as_str())], (*figures)?)))
@@ -229,8 +235,10 @@ fn services(page: &mut Page, r: &Request) -> Result<(), Refused> {
         "Bandwidth limit of a service in bits per second; 0 means unlimited.",
         limits,
     );
+    let classes = r.node().store().read(|v| v.classes())?;
+    let class = |service: &Service| classes.get(&service.id)?.service;
     let transports = ViewContext::with(r, |context| {
-        Ok(split("transport", &|(_, s, _)| vec![(context.effective_transport(s).text(), 1)]))
+        Ok(split("transport", &|(_, s, _)| vec![(context.effective_transport(s, class(s)).text(), 1)]))
     })?;
     page.add(
         "service_effective_transport",

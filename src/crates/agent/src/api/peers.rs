@@ -8,7 +8,7 @@ use super::{
     fields::Fields,
     request::Request,
     requests::{PeerRequest, Settable},
-    responses::{PeerHistoryView, PeerIntervalView, PeerListView, PeerView, sorted},
+    responses::{Extended, PeerDelayView, PeerHistoryView, PeerIntervalView, PeerList, PeerView, key},
     transaction,
 };
 use crate::{
@@ -29,13 +29,19 @@ pub(super) async fn list(r: Request) -> ApiResult {
             && status.is_none_or(|s| s == r.node().peer_health(p.peer_id).status)
     };
     let peers: Vec<PeerView> = rows.iter().filter(wanted).map(|p| view(&r, p)).collect::<Result<_, _>>()?;
-    ApiAnswer::ok(&sorted(&PeerListView { peers }))
+    let peers = Vec::from_iter(peers.into_iter().map(|view| with_delay(&r, view)));
+    ApiAnswer::ok(&json!({ key!(PeerList.peers): peers }))
 }
 
 pub(super) async fn get(r: Request) -> ApiResult {
     let row = find(&r)?;
     let responds = if r.prefers("probe") { r.node().probe_peer(row.peer_id).await } else { None };
-    ApiAnswer::ok(&PeerView { responds, ..view(&r, &row)? })
+    ApiAnswer::ok(&with_delay(&r, PeerView { responds, ..view(&r, &row)? }))
+}
+
+fn with_delay(r: &Request, view: PeerView) -> Extended<PeerView, PeerDelayView> {
+    let queue_delay_ms = r.node().queue_delay(view.id).map(|delay| (delay.as_secs_f64() * 1e4).round() / 10.0);
+    Extended { view, more: PeerDelayView { queue_delay_ms } }
 }
 
 pub(super) async fn history(r: Request) -> ApiResult {

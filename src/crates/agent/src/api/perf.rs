@@ -1,5 +1,7 @@
 //! `POST /v1/peers/{id}/perf` (api.md §4), which measures the throughput of a path and whether Arctic improves it.
 
+pub(super) mod call;
+
 use super::{
     answer::{ApiAnswer, ApiResult},
     fields::Fields,
@@ -9,6 +11,7 @@ use super::{
     responses::{MeasurementView, PerfView, sorted},
 };
 use crate::node::{Measured, PathPerf, PerfOptions};
+use arctic_core::model::Refused;
 use arctic_core::wire::{
     handshake::decode,
     perf::{MBPS_MAX, Perf, SECONDS_MAX},
@@ -24,16 +27,7 @@ const LIMITED: f64 = 0.93;
 pub(super) async fn measure(r: Request) -> ApiResult {
     let peer = peers::find_other(&r)?;
     let fields = Fields::parse(&r.body)?.only(&["compare", "reverse", "seconds", "max_mbps"])?;
-    let from_one = |field, max: u32, usual: u32| match fields.integer(field, max.into())? {
-        Some(0) => Err(fields.wrong(field, &format!("a whole number from 1 to {max}"))),
-        given => Ok(given.unwrap_or(usual)),
-    };
-    let options = PerfOptions {
-        compare: fields.flag("compare")?.unwrap_or(false),
-        reverse: fields.flag("reverse")?.unwrap_or(false),
-        seconds: from_one("seconds", SECONDS_MAX, SECONDS_DEFAULT)?,
-        max_mbps: from_one("max_mbps", MBPS_MAX, MBPS_DEFAULT)?,
-    };
+    let options = read_options(&fields)?;
     let path = r.node().perf(peer.peer_id, options).await?;
     let (verdict, message) = judge(&path, options.max_mbps).unzip();
     ApiAnswer::ok(&sorted(&PerfView {
@@ -47,6 +41,19 @@ pub(super) async fn measure(r: Request) -> ApiResult {
         verdict: verdict.filter(|_| options.compare),
         message: message.filter(|_| options.compare),
     }))
+}
+
+fn read_options(fields: &Fields) -> Result<PerfOptions, Refused> {
+    let from_one = |field, max: u32, usual: u32| match fields.integer(field, max.into())? {
+        Some(0) => Err(fields.wrong(field, &format!("a whole number from 1 to {max}"))),
+        given => Ok(given.unwrap_or(usual)),
+    };
+    Ok(PerfOptions {
+        compare: fields.flag("compare")?.unwrap_or(false),
+        reverse: fields.flag("reverse")?.unwrap_or(false),
+        seconds: from_one("seconds", SECONDS_MAX, SECONDS_DEFAULT)?,
+        max_mbps: from_one("max_mbps", MBPS_MAX, MBPS_DEFAULT)?,
+    })
 }
 
 fn shown(measured: Measured) -> MeasurementView {

@@ -3,13 +3,13 @@
 
 use super::{
     fields::{Fields, Rule, boolean, not, number, string, strings},
-    schema::{Schema, flag, list, nullable, text, text_of, whole},
+    schema::{Schema, flag, list, nullable, one_of, text, text_of, whole},
 };
 use arctic_core::model::{
     BANDWIDTH_MAX_MBPS, CidrError, Code, ENDPOINTS_MAX, Endpoint, NAME_MAX_CHARS, NameError, OFFERS_MAX, PeerId,
     PeerSettings, Ports, PublicKey, Refused, RouteSettings, Scope, ScopeSet, ServiceSettings, SiteSettings,
-    TARGETS_PER_SERVICE_MAX, Transport, check_peer_name, check_service_name, parse_host_cidr, parse_offer,
-    parse_route_cidr,
+    TARGETS_PER_SERVICE_MAX, TrafficClass, Transport, check_peer_name, check_service_name, parse_host_cidr,
+    parse_offer, parse_route_cidr,
 };
 use ipnet::IpNet;
 use serde_json::{Map, Value, json};
@@ -65,6 +65,14 @@ const PORTS: Rule<Ports> = Rule {
         if v.is_null() { Ok(Ports::ANY) } else { string(v)?.parse().map_err(|e| broken(Code::InvalidRequest, e)) }
     },
     schema: || nullable(text()),
+    is_nullable: true,
+};
+const CLASS: Rule<Option<TrafficClass>> = Rule {
+    read: |v| {
+        let class = v.as_str().and_then(TrafficClass::from_text);
+        if class.is_some() || v.is_null() { Ok(class) } else { Err(not("realtime, normal, background or null")) }
+    },
+    schema: || nullable(one_of(TrafficClass::ALL.map(TrafficClass::text))),
     is_nullable: true,
 };
 const OFFERS: Rule<Vec<IpNet>> = Rule::new(
@@ -220,5 +228,11 @@ request! {
     struct CredentialRequest {
         scopes: ScopeSet = SCOPES,
         description: String = DESCRIPTION,
+    }
+}
+request! {
+    /// A further field of a service and of a route. `Some(None)` removes the class.
+    struct ClassSetting {
+        class: Option<TrafficClass> = CLASS,
     }
 }

@@ -6,19 +6,20 @@ use super::{
     bypass::bypass_warnings,
     fields::Fields,
     request::Request,
-    requests::Settable,
-    responses::{AddedRoutesView, RouteListView, RouteView, sorted},
-    services::{check_version, find, finish, if_match, in_order, to_source},
+    requests::{ClassSetting, Settable},
+    responses::{AddedRoutesView, RouteList, RouteView, key, sorted},
+    services::{check_version, class_notice, find, finish, if_match, in_order, to_source, with_class, with_notices},
     transaction,
 };
 use arctic_core::{
     model::{
         Code, Ports, ROUTES_PER_SERVICE_MAX, Refused, Route, RouteError, RouteId, RouteSettings, Service, ServiceBody,
-        UnixTime, check_route, default_priority,
+        TrafficClass, UnixTime, check_route, default_priority,
     },
     routing::covers_among_others,
 };
 use ipnet::IpNet;
+use serde_json::json;
 use std::collections::BTreeSet;
 
 /// A route from an API request whose CIDRs and priority are valid. It has not yet been compared with the service's
@@ -29,14 +30,17 @@ pub(super) struct RouteRequest {
     dest: Option<IpNet>,
     ports: Ports,
     priority: u16,
+    /// The class of a new route.
+    class: Option<TrafficClass>,
 }
 
 impl RouteRequest {
     pub(super) fn read_all(body: &[u8]) -> Result<Vec<Self>, Refused> {
         let routes = Fields::parse(body)?.only(&["routes"])?.objects("routes", ROUTES_PER_SERVICE_MAX)?;
         let read = |fields: Fields| {
-            let settings = RouteSettings::read(&fields.only(RouteSettings::KEYS)?.without_nulls())?;
-            Self { source: None, dest: None, ports: Ports::ANY, priority: default_priority() }.with(settings)
+            let fields = only_known(fields)?.without_nulls();
+            let (settings, class) = (RouteSettings::read(&fields)?, ClassSetting::read(&fields)?.class.flatten());
+            Self { source: None, dest: None, ports: Ports::ANY, priority: default_priority(), class }.with(settings)
         };
         routes.into_iter().map(read).collect()
     }
@@ -50,13 +54,25 @@ impl RouteRequest {
             let code = if e == RouteError::Everything { Code::MissingField } else { Code::InvalidCidr };
             Refused::new(code, e.to_string())
         })?;
-        Ok(Self { source, dest, ports: ports.unwrap_or(self.ports), priority: priority.unwrap_or(self.priority) })
+        Ok(Self {
+            source,
+            dest,
+            ports: ports.unwrap_or(self.ports),
+            priority: priority.unwrap_or(self.priority),
+            ..self
+        })
     }
 
     /// Returns the CIDRs and priority that an existing route has after an update with `settings`.
     fn changing(route: &Route, settings: RouteSettings) -> Result<Self, Refused> {
-        Self { source: route.source_cidr, dest: route.dest_cidr, ports: route.ports.clone(), priority: route.priority }
-            .with(settings)
+        Self {
+            source: route.source_cidr,
+            dest: route.dest_cidr,
+            ports: route.ports.clone(),
+            priority: route.priority,
+            class: None,
+        }
+        .with(settings)
     }
 
     fn is_of(&self, route: &Route) -> bool {
@@ -64,13 +80,19 @@ impl RouteRequest {
     }
 }
 
-fn read_change(body: &[u8]) -> Result<RouteSettings, Refused> {
-    RouteSettings::read(&Fields::parse(body)?.only(RouteSettings::KEYS)?)
+fn read_change(body: &[u8]) -> Result<(RouteSettings, ClassSetting), Refused> {
+    let fields = only_known(Fields::parse(body)?)?;
+    Ok((RouteSettings::read(&fields)?, ClassSetting::read(&fields)?))
+}
+
+fn only_known(fields: Fields) -> Result<Fields, Refused> {
+    fields.only(&[RouteSettings::KEYS, ClassSetting::KEYS].concat())
 }
 
 pub(super) async fn list(r: Request) -> ApiResult {
     let service = find(&r)?;
-    ApiAnswer::ok(&sorted(&RouteListView { routes: in_order(&service) }))
+    let classes = r.node().store().read(|v| v.classes_of(&service))?;
+    ApiAnswer::ok(&json!({ key!(RouteList.routes): in_order(&service, &classes) }))
 }
 
 pub(super) async fn add(r: Request) -> ApiResult {
@@ -84,14 +106,17 @@ pub(super) async fn add(r: Request) -> ApiResult {
     let added = transaction::write(&r, move |tx| {
         let mut body = tx.service(service.id)?.ok_or_else(just_deleted)?.body;
         let ids = append(&mut body, &requests, tx.own_version()? + 1, now)?;
-        Ok((tx.put_service(&author, service.id, &body)?, ids))
+        let mut classes = tx.classes_of(&service)?;
+        classes.routes.extend(ids.iter().zip(&requests).filter_map(|(id, request)| Some((*id, request.class?))));
+        Ok((tx.put_with_classes(&author, service.id, &body, &classes)?, classes, ids))
     });
-    let (service, ids) = added.await?;
+    let (service, classes, ids) = added.await?;
     let new = service.body.routes.iter().filter(|route| ids.contains(&route.id)).cloned().collect();
-    warnings.extend(bypass_warnings(&r, &ServiceBody { routes: new, ..service.body.clone() }, None)?);
+    let new = ServiceBody { routes: new, ..service.body.clone() };
+    warnings.extend(bypass_warnings(&r, &new, None)?);
     let warnings = (!warnings.is_empty()).then_some(warnings);
     let added = sorted(&AddedRoutesView { count: ids.len(), route_ids: ids, warnings });
-    finish(&r, ApiAnswer::created(&added)?, &service).await
+    finish(&r, with_notices(ApiAnswer::created(&added)?, class_notice(&r, &new, &classes)?), &service).await
 }
 
 /// Returns warnings about new routes that overlap a local network of the source peer. A route whose CIDR is wider than
@@ -169,7 +194,7 @@ fn append(
 
 pub(super) async fn update(r: Request) -> ApiResult {
     let if_match = if_match(&r)?;
-    let settings = read_change(&r.body)?;
+    let (settings, ClassSetting { class }) = read_change(&r.body)?;
     let (service, id) = find_route(&r)?;
     let (author, now) = (r.identity()?, r.now());
     if service.body.source_peer_id != author.peer_id {
@@ -181,14 +206,19 @@ pub(super) async fn update(r: Request) -> ApiResult {
         let at = position(&body, id)?;
         check_version(if_match, body.routes[at].version)?;
         let request = RouteRequest::changing(&body.routes[at], settings)?;
-        if !change(&mut body, at, &request, tx.own_version()? + 1, now)? {
-            return Ok(current);
+        let (mut classes, version) = (tx.classes_of(&current)?, tx.own_version()? + 1);
+        let is_changed = change(&mut body, at, &request, version, now)?;
+        if class.is_some_and(|class| classes.set_route(id, class)) {
+            (body.routes[at].version, body.updated_at) = (version, now);
+        } else if !is_changed {
+            return Ok((current, classes));
         }
-        Ok(tx.put_service(&author, service.id, &body)?)
+        Ok((tx.put_with_classes(&author, service.id, &body, &classes)?, classes))
     });
-    let service = updated.await?;
+    let (service, classes) = updated.await?;
     let at = position(&service.body, id)?;
-    let answer = ApiAnswer::ok(&RouteView::of(&service.body.routes[at]))?;
+    let answer = ApiAnswer::ok(&with_class(RouteView::of(&service.body.routes[at]), classes.of_route(id)))?;
+    let answer = with_notices(answer, class_notice(&r, &service.body, &classes)?);
     finish(&r, answer, &service).await
 }
 
@@ -316,7 +346,7 @@ mod tests {
         let many: Vec<RouteRequest> = (0..1000u32)
             .map(|n| {
                 let dest = format!("10.{}.{}.0/24", n / 256, n % 256).parse().unwrap();
-                RouteRequest { source: None, dest: Some(dest), priority: 100, ports: Default::default() }
+                RouteRequest { source: None, dest: Some(dest), priority: 100, ports: Default::default(), class: None }
             })
             .collect();
         assert!(append(&mut s.body, &many, 1, now).is_ok());
@@ -332,7 +362,7 @@ mod tests {
                 {"source_cidr":"10.0.0.0/8","dest_cidr":"0.0.0.0/0"}]}"#,
         );
         append(&mut s.body, &given, 1, now).unwrap();
-        assert_eq!(in_order(&s).iter().map(|r| r.id).collect::<Vec<_>>(), [3, 2, 1]);
+        assert_eq!(in_order(&s, &Default::default()).iter().map(|r| r.view.id).collect::<Vec<_>>(), [3, 2, 1]);
     }
 
     #[test]
@@ -343,7 +373,7 @@ mod tests {
         );
         append(&mut s.body, &two, 1, now).unwrap();
         let mut patched = |at: usize, body: &str| {
-            let settings = read_change(body.as_bytes()).map_err(|e| e.code)?;
+            let (settings, _) = read_change(body.as_bytes()).map_err(|e| e.code)?;
             let request = RouteRequest::changing(&s.body.routes[at], settings).map_err(|e| e.code)?;
             change(&mut s.body, at, &request, 9, now).map_err(|e| e.code)
         };

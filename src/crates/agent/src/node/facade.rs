@@ -16,7 +16,7 @@ use super::{
     },
     diagnostics::{
         figures::{PeerFigures, PeerInterval},
-        perf::{PathPerf, PerfOptions},
+        perf::{MeasuredCall, PathPerf, PerfOptions},
         ping::Plane,
     },
     events::{audit::AuditEntry, history::History, log::EventLog},
@@ -40,7 +40,8 @@ use arctic_cluster::{
 };
 use arctic_core::{
     model::{
-        Check, Endpoint, Finding, Findings, Invitation, PeerId, Refused, Rng, Secret, ServiceId, Transport, UnixTime,
+        Check, Endpoint, Finding, Findings, Invitation, PeerId, Refused, Rng, Secret, ServiceId, TrafficClass,
+        Transport, UnixTime,
     },
     wire::{
         applied::{AppliedReply, AppliedRequest},
@@ -115,6 +116,10 @@ impl Node {
 
     pub fn choice_for(&self, target: PeerId) -> Option<Choice> {
         self.inner.shared.engines.choice_for(target)
+    }
+
+    pub(crate) fn choice_for_class(&self, target: PeerId, class: TrafficClass) -> Option<Choice> {
+        self.inner.shared.engines.questions()?.choice_for_class(target, class)
     }
 
     pub async fn dial_as_client(&self, client: SocketAddr, dest: SocketAddr) -> Option<Dialled> {
@@ -405,6 +410,11 @@ impl Node {
         self.inner.diagnostics.figures.of(peer)
     }
 
+    /// Returns the delay that queues add to the RTT of the session with a peer.
+    pub(crate) fn queue_delay(&self, peer: PeerId) -> Option<Duration> {
+        self.inner.shared.engines.questions()?.session(peer)?.queue_delay()
+    }
+
     pub(crate) fn peer_history(&self, peer: PeerId) -> Vec<PeerInterval> {
         self.inner.diagnostics.figures.history_of(peer)
     }
@@ -486,6 +496,10 @@ impl Node {
 
     pub async fn perf(&self, peer: PeerId, options: PerfOptions) -> Result<PathPerf, Refused> {
         self.inner.diagnostics.perf.perf(peer, options).await
+    }
+
+    pub(crate) async fn perf_call(&self, peer: PeerId, options: PerfOptions) -> Result<Vec<MeasuredCall>, Refused> {
+        self.inner.diagnostics.perf.perf_call(peer, options).await
     }
 
     pub(crate) async fn probe_peer(&self, peer: PeerId) -> Option<bool> {

@@ -48,6 +48,7 @@ pub use cluster::{
     view::{ClusterView, PeerHealth},
 };
 pub(crate) use diagnostics::figures::{PeerFigures, PeerInterval, bits_per_s};
+pub(crate) use diagnostics::perf::{Load, MeasuredCall};
 pub use diagnostics::{
     perf::{Measured, PathPerf, PerfOptions},
     ping::Plane,

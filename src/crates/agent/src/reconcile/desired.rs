@@ -13,7 +13,7 @@ use arctic_cluster::{
 use arctic_core::{
     model::{DEFAULT_API_PORT, Destination, PeerId, Policy, Route, Service, ServiceId, Transport, UnixTime},
     routing::{
-        CompiledRoute, ForwardedService, Forwarding, Onward, PathState, Paths, PeerPath, SiteMap, choose,
+        ClassTable, CompiledRoute, ForwardedService, Forwarding, Onward, PathState, Paths, PeerPath, SiteMap, choose,
         is_default_route, sort_routes,
     },
     wire::ip::{TCP, UDP},
@@ -157,6 +157,10 @@ pub trait Source: Send + 'static {
     fn released_peers(&self) -> BTreeSet<PeerId> {
         BTreeSet::new()
     }
+    /// Returns the classes of the services in the last desired state.
+    fn classes(&self) -> ClassTable {
+        ClassTable::default()
+    }
     /// Returns the fwmarks that services had when the agent last ran.
     fn marks(&self) -> BTreeMap<u32, ServiceId> {
         BTreeMap::new()
@@ -176,6 +180,7 @@ pub struct StoreSource {
     paths: watch::Receiver<Paths>,
     cut_off: watch::Receiver<CutOff>,
     released_peers: BTreeSet<PeerId>,
+    classes: ClassTable,
 }
 
 impl StoreSource {
@@ -199,6 +204,7 @@ impl StoreSource {
             paths,
             cut_off,
             released_peers: BTreeSet::new(),
+            classes: ClassTable::default(),
         }
     }
 
@@ -222,6 +228,7 @@ impl Source for StoreSource {
         };
         let (services, rows, contested, policy) = self.store.read(|v| {
             let mut services = v.services()?.to_vec();
+            self.classes = ClassTable::new(services.iter().filter(|s| s.body.has_end(local)), v.classes()?);
             let dropped = held_outside(&v.held_networks()?.unwrap_or_default(), &v.exempt_from_hold()?);
             services.extend(held::service(local, &dropped));
             Ok::<_, StoreError>((services, v.trusted_peers()?, v.is_contested()?, v.policy_in_force(local)?))
@@ -253,6 +260,10 @@ impl Source for StoreSource {
 
     fn released_peers(&self) -> BTreeSet<PeerId> {
         self.released_peers.clone()
+    }
+
+    fn classes(&self) -> ClassTable {
+        self.classes.clone()
     }
 
     fn marks(&self) -> BTreeMap<u32, ServiceId> {

@@ -215,6 +215,7 @@ impl<S: Source> Reconcile<S> {
                 let mut compiled = compile(&desired, self.settings.mask, EngineState::Off.intercept(), &mut marks);
                 compiled.forwarding.set_sites(sites);
                 compiled.forwarding.released_peers = self.source.released_peers();
+                compiled.forwarding.classes = self.source.classes();
                 publish(&self.settings.forwarding, &compiled.forwarding);
             }
             tokio::select! {
@@ -343,6 +344,7 @@ impl<S: Source> Reconcile<S> {
         let own_networks = self.own_networks.clone();
         let same = Desired { revision: settled.revision, own_networks, ..now } == *settled
             && sites == self.sites
+            && self.source.classes() == self.settings.forwarding.borrow().classes
             && self.source.released_peers() == self.settings.forwarding.borrow().released_peers;
         if same {
             self.settings.status.send_modify(|s| s.applied_revision = revision);

@@ -2,11 +2,11 @@
 
 use super::{StoreError, Tx, View};
 use arctic_cluster::membership::{AddressHistory, PendingConfirm, published_policy};
-use arctic_core::model::{NamedUplink, PeerId, Policy, ServiceId, Tally, UnixTime};
+use arctic_core::model::{ClassesByService, NamedUplink, PeerId, Policy, ServiceId, Tally, UnixTime};
 use arctic_core::routing::Offer;
 use ipnet::IpNet;
 use rusqlite::OptionalExtension;
-use serde::{Serialize, de::DeserializeOwned};
+use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -26,6 +26,13 @@ const EXEMPT_FROM_HOLD: &str = "exempt_from_hold";
 const HELD_NETWORKS: &str = "held_networks";
 const UPLINKS: &str = "uplinks";
 const UPLINK_TALLIES: &str = "uplink_tallies";
+
+/// The key that an unconfirmed change has in the store besides those of [`PendingConfirm`].
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct KeptClasses {
+    classes: ClassesByService,
+}
 
 impl View<'_> {
     pub(super) fn meta<T: DeserializeOwned>(&self, key: &'static str) -> Result<Option<T>, StoreError> {
@@ -71,6 +78,11 @@ impl View<'_> {
     /// operator confirms it in time (compose.md §5).
     pub fn pending_confirm(&self) -> Result<Option<PendingConfirm>, StoreError> {
         Ok(self.meta::<Option<PendingConfirm>>(PENDING_CONFIRM)?.flatten())
+    }
+
+    /// Returns the classes that the services of [`Self::pending_confirm`] had.
+    pub(crate) fn kept_classes(&self) -> Result<ClassesByService, StoreError> {
+        Ok(self.meta::<Option<KeptClasses>>(PENDING_CONFIRM)?.flatten().unwrap_or_default().classes)
     }
 
     /// Returns the time at which the backup was taken, if this database was restored from one and has not caught up
@@ -179,7 +191,15 @@ impl Tx<'_> {
     }
 
     pub fn set_pending_confirm(&self, pending: Option<&PendingConfirm>) -> Result<(), StoreError> {
-        self.set_meta(PENDING_CONFIRM, &pending)
+        let mut stored = serde_json::json!(pending);
+        if let Some(pending) = pending {
+            // A service that was saved earlier keeps the classes that it had then.
+            let (earlier, current) = (self.kept_classes()?, self.classes()?);
+            let ids = pending.kept.iter().filter_map(|kept| Some(kept.was.as_ref()?.id));
+            let classes = ids.map(|id| (id, earlier.get(&id).or(current.get(&id)).cloned().unwrap_or_default()));
+            stored["classes"] = serde_json::json!(ClassesByService::from_iter(classes));
+        }
+        self.set_meta(PENDING_CONFIRM, &stored)
     }
 
     pub fn set_restored_from(&self, saved_at: Option<UnixTime>) -> Result<(), StoreError> {

@@ -3,7 +3,7 @@
 
 use super::{StoreError, View};
 use arctic_cluster::membership::PeerRow;
-use arctic_core::model::Service;
+use arctic_core::model::{Service, ServiceClasses, ServiceId};
 use std::{cell::RefCell, sync::Arc};
 
 #[derive(Default)]
@@ -13,6 +13,7 @@ pub(super) struct ReadCache(RefCell<Lists>);
 pub(super) struct Lists {
     state: i64,
     pub services: Option<Arc<[Service]>>,
+    pub classes: Option<Arc<[(ServiceId, ServiceClasses)]>>,
     pub peers: Option<Arc<[PeerRow]>>,
 }
 

@@ -1,9 +1,9 @@
 //! Services, which are stored as records of their source peers.
 
 use super::{StoreError, Tx, View};
-use arctic_cluster::membership::{Author, LedgerView, read_service};
+use arctic_cluster::membership::{Author, LedgerView, read_classes, read_service, stored_classes, write_service};
 use arctic_core::{
-    model::{PeerId, Service, ServiceBody, ServiceId, lock},
+    model::{ClassesByService, PeerId, Service, ServiceBody, ServiceClasses, ServiceId, lock},
     wire::record::{RecordHead, RecordKey, kind},
 };
 use std::{
@@ -20,6 +20,7 @@ struct Parsed {
     head: RecordHead,
     /// The parsed service, or `None` if the record is not a valid service of its owner.
     service: Option<Arc<Service>>,
+    classes: ServiceClasses,
 }
 
 impl View<'_> {
@@ -29,7 +30,27 @@ impl View<'_> {
         self.cached_or_read(|lists| &mut lists.services, || self.read_services())
     }
 
-    fn read_services(&self) -> Result<Arc<[Service]>, StoreError> {
+    /// Returns the classes of the services that have any.
+    pub(crate) fn classes(&self) -> Result<ClassesByService, StoreError> {
+        let read = || {
+            let mut found = self
+                .parse_services(|service, classes| (!classes.is_empty()).then(|| (service.clone(), classes.clone())))?;
+            let counted = self.owners_that_count(found.iter().map(|(s, _)| s.body.source_peer_id))?;
+            found.retain(|(s, _)| counted.contains(&s.body.source_peer_id));
+            Ok(found.into_iter().map(|(service, classes)| (service.id, classes)).collect())
+        };
+        Ok(self.cached_or_read(|lists| &mut lists.classes, read)?.iter().cloned().collect())
+    }
+
+    pub(crate) fn classes_of(&self, service: &Service) -> Result<ServiceClasses, StoreError> {
+        stored_classes(self, service.body.source_peer_id, service.id)
+    }
+
+    /// Brings the cache up to date, and returns what `pick` takes from each service in it.
+    fn parse_services<T>(
+        &self,
+        pick: impl Fn(&Arc<Service>, &ServiceClasses) -> Option<T>,
+    ) -> Result<Vec<T>, StoreError> {
         let mut known = lock(&self.parsed.0);
         let mut now = BTreeMap::new();
         let mut found = Vec::new();
@@ -38,14 +59,19 @@ impl View<'_> {
                 Some(parsed) => parsed,
                 None => {
                     let record = self.record(&key)?;
-                    Parsed { head, service: record.as_ref().and_then(read_service).map(Arc::new) }
+                    let classes = record.as_ref().map(read_classes).unwrap_or_default();
+                    Parsed { head, classes, service: record.as_ref().and_then(read_service).map(Arc::new) }
                 }
             };
-            found.extend(parsed.service.clone());
+            found.extend(parsed.service.as_ref().and_then(|service| pick(service, &parsed.classes)));
             now.insert(key, parsed);
         }
         *known = now;
-        drop(known);
+        Ok(found)
+    }
+
+    fn read_services(&self) -> Result<Arc<[Service]>, StoreError> {
+        let mut found = self.parse_services(|service, _| Some(service.clone()))?;
         let counted = self.owners_that_count(found.iter().map(|s| s.body.source_peer_id))?;
         found.retain(|s| counted.contains(&s.body.source_peer_id));
         // The automatic services of a peer that has left hold nothing that an operator might want to keep.
@@ -58,11 +84,20 @@ impl View<'_> {
 }
 
 impl Tx<'_> {
-    /// Writes a service whose source peer is `author`.
+    /// Writes a service whose source peer is `author`. It keeps its classes.
     pub fn put_service(&self, author: &Author, id: ServiceId, body: &ServiceBody) -> Result<Service, StoreError> {
+        self.put_with_classes(author, id, body, &stored_classes(self, author.peer_id, id)?)
+    }
+
+    pub(crate) fn put_with_classes(
+        &self,
+        author: &Author,
+        id: ServiceId,
+        body: &ServiceBody,
+        classes: &ServiceClasses,
+    ) -> Result<Service, StoreError> {
         self.check_caught_up()?;
-        let record = self.put_own(author, kind::SERVICE, &id.to_string(), body)?;
-        Ok(Service { id, version: record.version, body: body.clone() })
+        write_service(self, author, id, body, classes)
     }
 
     pub fn delete_service(&self, author: &Author, id: ServiceId) -> Result<(), StoreError> {

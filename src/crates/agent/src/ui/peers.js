@@ -107,6 +107,7 @@ function details({ cluster, path, loaded }) {
             fact("Status", status(peer, cluster)),
             fact("Path", pathOf(peer)),
             fact("RTT", roundTrip(peer.rtt_ms)),
+            fact("Delay under load", roundTrip(peer.queue_delay_ms)),
             fact("Loss", loss(peer.loss_percent)),
             peer.bytes_sent !== null && [
                 fact("Sent", traffic(peer.bps_sent, peer.bytes_sent)),
@@ -169,6 +170,11 @@ export default {
                         name: "RTT",
                         class: "figure",
                         cell: (peer) => (peer.is_local ? "" : roundTrip(peer.rtt_ms)),
+                    },
+                    {
+                        name: "Delay under load",
+                        class: "figure",
+                        cell: (peer) => (peer.is_local ? "" : roundTrip(peer.queue_delay_ms)),
                     },
                     { name: "Loss", class: "figure", cell: (peer) => (peer.is_local ? "" : loss(peer.loss_percent)) },
                     { name: "Path", cell: (peer) => (peer.is_local ? "" : pathOf(peer)) },

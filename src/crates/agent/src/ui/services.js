@@ -146,6 +146,7 @@ function details(service, { cluster, loaded }) {
             fact("Source peer", service.source_peer_name ?? "a removed peer"),
             fact("Target peer", target(service, cluster)),
             fact("Transport", service.effective_transport),
+            service.class && fact("Class", service.class),
             fact("Limit", limit(service)),
             traffic && fact("Transferred", bytes(traffic.bytes_to_target + traffic.bytes_to_source)),
             traffic &&
@@ -209,6 +210,7 @@ function details(service, { cluster, loaded }) {
                         { name: "Destination", cell: (route) => route.dest_cidr ?? "any" },
                         { name: "Ports", cell: (route) => route.ports ?? "any" },
                         { name: "Priority", class: "figure", cell: (route) => route.priority },
+                        { name: "Class", cell: (route) => route.class ?? service.class ?? "none" },
                     ],
                     routes,
                 ),

@@ -1,6 +1,7 @@
 //! The definition of the command line (cli.md §1 and §3). Doc comments on commands and arguments are their help texts.
 
 mod admission;
+mod class;
 mod compose;
 mod examples;
 mod globals;
@@ -13,6 +14,7 @@ mod sites;
 mod uplinks;
 
 pub use admission::{AdmissionArgs, WaitingHostArgument};
+pub use class::ClassArg;
 pub use compose::{ApplyArgs, ComposeCommand, DiffArgs, EnvArg, ReachArgs};
 pub use globals::{ColorWhen, Format, Globals};
 pub use help::global_options_help;
@@ -129,7 +131,7 @@ pub enum Command {
     /// The exit code is 4 if the peer responds over none of them, and 6 if it responds over only some of those that are
     /// available.
     Ping(PingArgs),
-    /// Measure the throughput from or to a peer
+    /// Measure the throughput from or to a peer, or the quality of a call
     Perf(PerfArgs),
     /// Open a test connection as a client would, and show where it fails
     Test(TestArgs),
@@ -386,6 +388,8 @@ pub struct ServiceFields {
     /// Bandwidth limit of the service in Mbit/s, or with a unit such as 500Mbit or 1.5G; 0 means unlimited
     #[arg(long, value_name = "RATE", value_parser = parse_rate_mbps)]
     pub bandwidth_limit: Option<u32>,
+    #[command(flatten)]
+    pub class: ClassArg,
 }
 
 /// Defines a boolean option that accepts `--flag`, `--flag=false` and `--no-flag` (cli.md §1). The last one given wins.
@@ -465,7 +469,7 @@ pub enum RoutesCommand {
     },
     /// Add a route to a service
     Add(RoutesAddArgs),
-    /// Change the networks or the priority of a route
+    /// Change the networks, the priority or the class of a route
     Update(RoutesUpdateArgs),
     /// Show which service would carry a packet, and why
     Explain(RoutesExplainArgs),
@@ -497,6 +501,8 @@ pub struct RoutesAddArgs {
     /// Priority among equally specific routes; the higher value wins
     #[arg(long, value_name = "0-65535", value_parser = parse_priority, default_value_t = default_priority())]
     pub priority: u16,
+    #[command(flatten)]
+    pub class: ClassArg,
 }
 
 #[derive(Args)]
@@ -519,6 +525,8 @@ pub struct RoutesUpdateArgs {
     /// Priority among equally specific routes; the higher value wins
     #[arg(long, value_name = "0-65535", value_parser = parse_priority)]
     pub priority: Option<u16>,
+    #[command(flatten)]
+    pub class: ClassArg,
 }
 
 #[derive(Subcommand)]

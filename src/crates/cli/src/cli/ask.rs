@@ -16,7 +16,7 @@ use std::time::Duration;
 const PING_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long `arctic perf` waits for the agent's API response. It exceeds the minute that the throughput measurement may
 /// take.
-const PERF_TIMEOUT: Duration = Duration::from_secs(65);
+pub(super) const PERF_TIMEOUT: Duration = Duration::from_secs(65);
 /// The request timeout for `test`. The agent waits 10 s for an unresponsive server and 20 s for an unresponsive target
 /// peer.
 const TEST_TIMEOUT: Duration = Duration::from_secs(30);

@@ -104,15 +104,19 @@ pub fn explain_failed_join(error: CliError) -> CliError {
     if error.text.contains("unknown field `invitation`") { without_invitations(error) } else { error }
 }
 
-/// If the owner of a service does not know the field `ports`, changes the error to say that its agent is too old.
+/// If the owner of a service does not know the field `ports` or `class`, changes the error to say that it is too old.
 ///
-/// Needed for 963e031 and 867fc11, whose routes have no ports.
-pub fn explain_refused_ports(error: CliError) -> CliError {
-    if !(error.text.contains("unknown field") && error.text.contains("ports`")) {
-        return error;
-    }
+/// Needed for 963e031 and 867fc11, whose routes have no ports, and for 0.2.0, which has no classes.
+pub fn explain_refused_field(error: CliError) -> CliError {
+    let field =
+        error.text.split_once("unknown field `").and_then(|(_, rest)| rest.split('`').next()?.rsplit('.').next());
+    let feature = match field {
+        Some("ports") => "routes with ports",
+        Some("class") => "classes",
+        _ => return error,
+    };
     error
-        .with_text("the agent of the service's source peer is too old to support routes with ports")
+        .with_text(&format!("the connected agent or that of the service's source peer is too old to support {feature}"))
         .with_hint("run `arctic agent upgrade --from ./arctic` on that peer")
 }
 

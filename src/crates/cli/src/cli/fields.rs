@@ -7,7 +7,10 @@ use super::{
     session::{output_of, print_list},
 };
 use crate::compose::Table;
-use arctic_agent::api::{FlowView, PeerView, RouteView, ServiceView, TrafficView};
+use arctic_agent::api::{
+    FlowView, PeerView, RouteView, ServiceView, TrafficView,
+    responses::{ClassView, PeerDelayView},
+};
 use serde_json::{Value, json};
 
 const FIELD: Noun = Noun {
@@ -56,8 +59,11 @@ type Known = (&'static str, String, &'static str);
 fn all() -> Vec<Known> {
     let api = [
         ("peer", PeerView::ABOUT),
+        ("peer", PeerDelayView::ABOUT),
         ("service", ServiceView::ABOUT),
+        ("service", ClassView::ABOUT),
         ("route", RouteView::ABOUT),
+        ("route", ClassView::ABOUT),
         ("traffic", TrafficView::ABOUT),
         ("flow", FlowView::ABOUT),
         ("license", LICENSE),

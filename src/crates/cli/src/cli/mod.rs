@@ -55,6 +55,7 @@ mod manual;
 mod names;
 mod output;
 mod peers;
+mod perf_call;
 mod policy;
 mod prompt;
 mod raw_api;
@@ -147,6 +148,7 @@ async fn dispatch(globals: &Globals, command: &Command) -> Result<(), CliError> 
         Command::Dashboard { no_open } => dashboard::run(globals, *no_open).await,
         Command::Doctor => doctor::run(globals).await,
         Command::Ping(args) => ask::ping(globals, args).await,
+        Command::Perf(args) if args.call => perf_call::run(globals, args).await,
         Command::Perf(args) => ask::perf(globals, args).await,
         Command::Test(args) => ask::test(globals, args).await,
         Command::Events(args) => events::events(globals, args).await,

@@ -12,7 +12,9 @@ use super::{
     values::{cleared_or, network, parsed},
     via::{self, ViaService},
 };
-use arctic_agent::api::responses::{AddedRoutes, Candidate, Explanation, Route, RouteList, RouteView, Service, key};
+use arctic_agent::api::responses::{
+    AddedRoutes, Candidate, Class, Explanation, Route, RouteList, RouteView, Service, key,
+};
 use arctic_core::{
     model::{RouteSettings, parse_route_cidr, shell_word},
     routing::{CompiledRoute, sort_routes},
@@ -31,7 +33,8 @@ const COLUMNS: [Column<Route>; 6] = [
     Column::new("PRIORITY", key!(Route.priority), cell_plain),
     Column::new("SOURCE-CIDR", key!(Route.source_cidr), |route, _, _| or_else(&route.source_cidr, "any")),
     Column::new("DEST-CIDR", key!(Route.dest_cidr), |route, _, _| {
-        with_ports(or_else(&route.dest_cidr, "any"), &route.ports)
+        let class = route.json[key!(Class.class)].as_str().map(|class| format!(" class {class}"));
+        with_ports(or_else(&route.dest_cidr, "any"), &route.ports) + &class.unwrap_or_default()
     }),
     Column::new("SERVICE", SERVICE_NAME, cell_plain),
     Column::wide("SERVICE-ID", SERVICE_ID, cell_plain),
@@ -115,7 +118,7 @@ async fn add(globals: &Globals, args: &RoutesAddArgs) -> Result<(), CliError> {
     let route = new_route(args)?;
     let session = CliSession::open(globals).await?;
     let id = session.service_id(service).await?;
-    add_to(&session, &id, &route, args.priority).await
+    add_to(&session, &id, &route, args).await
 }
 
 async fn add_via(globals: &Globals, args: &RoutesAddArgs, peer: &str) -> Result<(), CliError> {
@@ -133,7 +136,7 @@ async fn add_via(globals: &Globals, args: &RoutesAddArgs, peer: &str) -> Result<
     if is_new {
         session.log.hint(&format!("Service {name} created."));
     }
-    let added = match add_to(&session, &id, &route, args.priority).await {
+    let added = match add_to(&session, &id, &route, args).await {
         Err(error) if is_new => Err(via::withdraw(&session, &id, error).await),
         added => added,
     };
@@ -148,18 +151,20 @@ async fn add_via(globals: &Globals, args: &RoutesAddArgs, peer: &str) -> Result<
                 .hint(&format!("  arctic services create --target-peer {peer} --name {name} --transport {transport}"));
         }
         let ports = route.ports.as_ref().map(|ports| format!(" --ports {ports}")).unwrap_or_default();
+        let class = args.class.class.as_ref().map(|class| format!(" --class {class}")).unwrap_or_default();
         let is_default = args.priority == arctic_core::model::default_priority();
         let priority = if is_default { String::new() } else { format!(" --priority {}", args.priority) };
-        session.log.hint(&format!("  arctic routes add --service {name}{}{ports}{priority}", networks.concat()));
+        session.log.hint(&format!("  arctic routes add --service {name}{}{ports}{priority}{class}", networks.concat()));
     }
     added
 }
 
-async fn add_to(session: &CliSession, id: &str, route: &RouteSettings, priority: u16) -> Result<(), CliError> {
+async fn add_to(session: &CliSession, id: &str, route: &RouteSettings, args: &RoutesAddArgs) -> Result<(), CliError> {
+    let (route, priority) = (args.class.added_to(json!(route)), args.priority);
     let call = ApiCall::post(format!("/v1/services/{id}/routes"), &json!({ "routes": [route] })).applied();
     let failed = |e: CliError| if e.code == "NOT_FOUND" { e.with_text("service not found") } else { e };
     let response: AddedRoutes =
-        session.write(call).await.map_err(failed).map_err(super::compat::explain_refused_ports)?;
+        session.write(call).await.map_err(failed).map_err(super::compat::explain_refused_field)?;
     session.log.warn_all(response.warnings.iter().flatten());
     let route_id = response.route_ids.first().map(u32::to_string).unwrap_or_default();
     let text = match session.writing.dry_run {
@@ -196,13 +201,14 @@ async fn update(globals: &Globals, args: &RoutesUpdateArgs) -> Result<(), CliErr
         ports: args.ports.clone(),
         priority: args.priority,
     };
-    if settings == RouteSettings::default() {
+    if settings == RouteSettings::default() && args.class.class.is_none() {
         return Err(CliError::missing("--source-cidr, --dest-cidr or --priority"));
     }
     let session = CliSession::open(globals).await?;
     let id = session.service_id(service).await?;
-    let call = ApiCall::put(format!("/v1/services/{id}/routes/{route}"), &json!(settings)).applied();
-    let response: Route = session.write(call).await.map_err(super::compat::explain_refused_ports)?;
+    let call =
+        ApiCall::put(format!("/v1/services/{id}/routes/{route}"), &args.class.added_to(json!(settings))).applied();
+    let response: Route = session.write(call).await.map_err(super::compat::explain_refused_field)?;
     session.print_one(&ROUTE, response.clone())?;
     session.writing.check(&response.json)
 }

@@ -7,6 +7,7 @@ use super::{
         ServicesUpdateArgs,
     },
     client::ApiCall,
+    compat::explain_refused_field,
     errors::{CliError, Exit},
     names::{check_name, service_line, sort_by_name},
     output::{self, Column, Noun, View, cell_plain, or_else},
@@ -14,7 +15,7 @@ use super::{
     session::{CliSession, print},
     values::cleared_or,
 };
-use arctic_agent::api::responses::{Service, ServiceView, key};
+use arctic_agent::api::responses::{Class, Service, ServiceView, key};
 use arctic_core::model::{ServiceSettings, check_service_name, parse_host_cidr};
 use serde_json::{Value, json};
 
@@ -38,8 +39,8 @@ pub const SERVICE: Noun<Service> = Noun {
     ],
 };
 
-const LEGEND: &str =
-    "Flags: I = own interface, T = fully transparent, Q = bandwidth limit, C = fail-closed, A = automatic";
+const LEGEND: &str = "Flags: I = own interface, T = fully transparent, Q = bandwidth limit, C = fail-closed, A = automatic, \
+     R = realtime, B = background";
 
 /// Lists all target peers of a service. If there are several, an asterisk marks the one in use.
 fn cell_target(service: &Service, _: &'static str, _: &View) -> String {
@@ -62,6 +63,8 @@ fn flags(service: &Service) -> String {
         (service.bandwidth_limit_mbps > 0, 'Q'),
         (service.fail_closed, 'C'),
         (service.automatic == Some(true), 'A'),
+        (service.json[key!(Class.class)] == "realtime", 'R'),
+        (service.json[key!(Class.class)] == "background", 'B'),
     ];
     all.into_iter().filter(|(set, _)| *set).map(|(_, letter)| letter).collect()
 }
@@ -136,7 +139,7 @@ async fn create(globals: &Globals, args: &ServicesCreateArgs) -> Result<(), CliE
     let Some(target) = &args.target_peer else {
         return Err(CliError::missing("--target-peer").with_hint("arctic peers list"));
     };
-    let mut body = json!(settings_of(&args.fields)?);
+    let mut body = args.fields.class.added_to(json!(settings_of(&args.fields)?));
     let session = CliSession::open(globals).await?;
     let target = session.peer_id_for_write("target peer", target).await?;
     body["target_peer_id"] = json!(target);
@@ -145,7 +148,8 @@ async fn create(globals: &Globals, args: &ServicesCreateArgs) -> Result<(), CliE
         let source = session.peer_id_for_write("source peer", source).await?;
         body["source_peer_id"] = json!(source);
     }
-    let service: Service = session.write(ApiCall::post("/v1/services", &body).applied()).await?;
+    let service: Service =
+        session.write(ApiCall::post("/v1/services", &body).applied()).await.map_err(explain_refused_field)?;
     let Service { id, name, .. } = &service;
     if session.view.is_structured() {
         session.print_one(&SERVICE, service.clone())?;
@@ -163,16 +167,16 @@ async fn create(globals: &Globals, args: &ServicesCreateArgs) -> Result<(), CliE
 
 async fn update(globals: &Globals, args: &ServicesUpdateArgs) -> Result<(), CliError> {
     let settings = settings_of(&args.fields)?;
-    if settings == ServiceSettings::default() && args.fields.fallbacks.is_empty() {
+    if settings == ServiceSettings::default() && args.fields.fallbacks.is_empty() && args.fields.class.class.is_none() {
         let error = CliError::usage("nothing to update: pass at least one option to change");
         return Err(error.with_hint("arctic services update --help"));
     }
     let session = CliSession::open(globals).await?;
     let id = session.service_id(&args.service).await?;
-    let mut body = json!(settings);
+    let mut body = args.fields.class.added_to(json!(settings));
     add_fallbacks(&session, &args.fields, &mut body).await?;
     let call = ApiCall::put(format!("/v1/services/{id}"), &body).applied();
-    let service: Service = session.write(call).await?;
+    let service: Service = session.write(call).await.map_err(explain_refused_field)?;
     print_service(&session, service.clone())?;
     session.writing.check(&service.json)
 }

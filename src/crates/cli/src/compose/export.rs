@@ -1,6 +1,7 @@
 //! Exports the cluster's current state as a compose file. Applying the exported file changes nothing.
 
 use super::{
+    classes::with_class,
     layout::format,
     live::{Live, LivePeer, LiveService},
     model::Uplink,
@@ -8,7 +9,9 @@ use super::{
     sites::{normal_rule, rule_warnings},
     yaml::parse,
 };
-use arctic_core::model::{ApiAccess, Endpoint, NAME_MAX_CHARS, PeerId, Transport, check_peer_name, name_key};
+use arctic_core::model::{
+    ApiAccess, ClassesByService, Endpoint, NAME_MAX_CHARS, PeerId, ServiceClasses, Transport, check_peer_name, name_key,
+};
 use serde_json::{Value, json};
 use std::{collections::BTreeMap, fmt::Write};
 
@@ -38,6 +41,11 @@ pub fn peer_ids(text: &str) -> BTreeMap<String, PeerId> {
 /// ordinary file cannot have: services without routes or an interface, and the peer ids. The ids are written as
 /// comments, which every version ignores.
 pub fn export(live: &Live, comments: &[String], whole: bool) -> Export {
+    export_with_classes(live, &ClassesByService::new(), comments, whole)
+}
+
+/// Does [`export`] for a cluster whose services may have classes.
+pub fn export_with_classes(live: &Live, classes: &ClassesByService, comments: &[String], whole: bool) -> Export {
     let mut warnings = Vec::new();
     let names = unique_names(live, &mut warnings);
     let mut text = String::new();
@@ -81,7 +89,8 @@ pub fn export(live: &Live, comments: &[String], whole: bool) -> Export {
             warnings.push(format!("two services are named {}, so one was exported as {name}", service.name));
         }
         taken.push(name_key(&name));
-        services.push(service_of(service, [&name, source], &targets));
+        let classes = classes.get(&service.id).cloned().unwrap_or_default();
+        services.push(service_of(service, &classes, [&name, source], &targets));
     }
     let mut file = json!({ "version": "v1", "peers": peers });
     if !services.is_empty() {
@@ -178,7 +187,12 @@ fn peer_of(peer: &LivePeer, names: &BTreeMap<PeerId, String>, whole: bool, warni
     value
 }
 
-fn service_of(service: &LiveService, [name, source]: [&String; 2], targets: &[&String]) -> Value {
+fn service_of(
+    service: &LiveService,
+    classes: &ServiceClasses,
+    [name, source]: [&String; 2],
+    targets: &[&String],
+) -> Value {
     let targets = one_or_all(targets.iter().map(|target| escaped(target)).collect());
     let mut value = json!({ "name": escaped(name), "source_peer": escaped(source), "target_peer": targets });
     if service.transport != Transport::default() {
@@ -205,7 +219,11 @@ fn service_of(service: &LiveService, [name, source]: [&String; 2], targets: &[&S
         value["qos"] = json!({ "bandwidth_limit_mbps": service.bandwidth_limit_mbps });
     }
     if !service.routes.is_empty() {
-        value["routes"] = service.routes.iter().map(|r| route_body(r.source, r.dest, &r.ports, r.priority)).collect();
+        value["routes"] = service
+            .routes
+            .iter()
+            .map(|r| with_class(route_body(r.source, r.dest, &r.ports, r.priority), classes.of_route(r.id)))
+            .collect();
     }
-    value
+    with_class(value, classes.service)
 }

@@ -161,6 +161,11 @@ const SERVICE: &[Field] = &[
         Kind::Flag,
         "Whether traffic stays off metered uplinks. This requires kcp. The default is false",
     ),
+    optional(
+        "class",
+        Kind::Text,
+        "The share of a full link: realtime, normal or background. It has no effect on connections that use tcp",
+    ),
     optional("interface", Kind::One(Table::Interface), "The service's own MACVLAN interface"),
     optional("qos", Kind::One(Table::Qos), "The service's bandwidth limit"),
     optional("routes", Kind::Many(Table::Route), "The routes that select which traffic the service carries"),
@@ -190,6 +195,11 @@ const ROUTE: &[Field] = &[
         "priority",
         Kind::Priority,
         "Among equally specific routes, the one with the higher priority wins. The default is 100",
+    ),
+    optional(
+        "class",
+        Kind::Text,
+        "The share of a full link: realtime, normal or background. The default is the class of the service",
     ),
 ];
 

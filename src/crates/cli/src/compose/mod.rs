@@ -8,6 +8,7 @@
 //!                         canonical text <--export--           \--saved: SavedPlan
 //! ```
 
+mod classes;
 mod comments;
 mod compat;
 mod diagnostic;
@@ -44,3 +45,4 @@ pub use schema::schema;
 pub(crate) use sites::rule_key;
 pub use steps::{Lane, Need, Step, Work, stages, steps};
 pub use yaml::{Document, parse};
+pub(crate) use {classes::FileClasses, export::export_with_classes, plan::plan_with_classes, read::read_with_classes};

@@ -2,13 +2,15 @@
 //! inputs always give the same plan.
 
 use super::{
+    classes::{CLASS, ClassChanges, FileClasses},
     live::{Contact, Live, LivePeer, LiveRoute, LiveService},
     model::{ClusterFile, Peer, Route, Service, Site, Uplink, ports_words, route_words},
     sites,
     steps::{Lane, create_steps, delete_step, join_steps, replace_steps, site_steps, update_steps, uplink_step},
 };
 use arctic_core::model::{
-    PeerId, Ports, RouteId, RouteSettings, ServiceId, ServiceSettings, json_words, same_name, shell_word,
+    ClassesByService, PeerId, Ports, RouteId, RouteSettings, ServiceId, ServiceSettings, json_words, same_name,
+    shell_word,
 };
 use ipnet::IpNet;
 use serde::Serialize;
@@ -132,9 +134,19 @@ impl Plan {
 /// Computes the changes that make the cluster state `live` match the compose file `file`. `contacts` has one entry for
 /// each peer in the file, in the same order.
 pub fn plan(file: &ClusterFile, live: &Live, contacts: &[Contact], prune: bool) -> Plan {
+    plan_with_classes((file, &FileClasses::new()), (live, &ClassesByService::new()), contacts, prune)
+}
+
+/// Does [`plan`], and also compares the classes.
+pub fn plan_with_classes(
+    (file, file_classes): (&ClusterFile, &FileClasses),
+    (live, live_classes): (&Live, &ClassesByService),
+    contacts: &[Contact],
+    prune: bool,
+) -> Plan {
     let matched: Vec<Option<&LivePeer>> =
         file.peers.iter().zip(contacts).map(|(peer, contact)| find_peer(peer, *contact, live)).collect();
-    let planning = Planning { file, live, contacts, matched, prune };
+    let planning = Planning { file, live, file_classes, live_classes, contacts, matched, prune };
     let mut warnings = Vec::new();
     let mut changes = planning.peers(&mut warnings);
     changes.extend(planning.sites(&changes));
@@ -158,6 +170,8 @@ fn find_peer<'l>(peer: &Peer, contact: Contact, live: &'l Live) -> Option<&'l Li
 struct Planning<'a> {
     file: &'a ClusterFile,
     live: &'a Live,
+    file_classes: &'a FileClasses,
+    live_classes: &'a ClassesByService,
     contacts: &'a [Contact],
     matched: Vec<Option<&'a LivePeer>>,
     prune: bool,
@@ -373,9 +387,10 @@ impl Planning<'_> {
     }
 
     fn create(&self, service: &Service) -> Change {
+        let classes = ClassChanges::new(service, self.file_classes, None);
         let routes = service.routes.iter().map(new_route).collect();
-        let change = change(Symbol::Create, "service", &service.name, about(service), create_steps(service));
-        Change { routes, peers: ends_of(service), ..change }
+        let change = change(Symbol::Create, "service", &service.name, about(service), create_steps(service, &classes));
+        Change { fields: classes.fields, routes, peers: ends_of(service), ..change }
     }
 
     fn update(&self, service: &Service, live: &LiveService) -> Option<Change> {
@@ -391,7 +406,10 @@ impl Planning<'_> {
             fields.push(field(TARGET.to_owned(), self.live_targets(live), targets_of(service)));
             body.insert(FALLBACKS.to_owned(), json!(service.fallback_peers));
         }
-        let routes = self.compare_routes(service, live);
+        let classes = ClassChanges::new(service, self.file_classes, Some(live).zip(self.live_classes.get(&live.id)));
+        fields.extend_from_slice(&classes.fields);
+        body.extend(classes.service_field());
+        let routes = self.compare_routes(service, live, &classes);
         let touched = routes.iter().any(|r| r.symbol != Symbol::Keep);
         if fields.is_empty() && !touched {
             let kept = routes.len();
@@ -399,11 +417,10 @@ impl Planning<'_> {
             let change = change(Symbol::Keep, "service", &service.name, about, Vec::new());
             return (kept > 0).then_some(Change { routes, ..change });
         }
-        let harmless = ["name", "bandwidth_limit_mbps"];
-        let cuts =
-            |f: &FieldChange| if f.field == TARGET { loses_target } else { !harmless.contains(&f.field.as_str()) };
+        let is_harmless = |field: &str| ["name", "bandwidth_limit_mbps"].contains(&field) || field.starts_with(CLASS);
+        let cuts = |f: &FieldChange| if f.field == TARGET { loses_target } else { !is_harmless(&f.field) };
         let cuts_flows = fields.iter().any(cuts) || routes.iter().any(|r| r.symbol == Symbol::Delete);
-        let steps = update_steps(&service.name, live, body, &routes);
+        let steps = update_steps(&service.name, live, body, &routes, &classes);
         let change = change(Symbol::Change, "service", &service.name, about(service), steps);
         Some(Change { fields, routes, peers: ends_of(service), cuts_flows, ..change })
     }
@@ -413,15 +430,18 @@ impl Planning<'_> {
             ("source_peer", json!(self.name_of(live.source)), json!(service.source_peer)),
             (TARGET, self.live_targets(live), targets_of(service)),
         ];
+        let classes = ClassChanges::new(service, self.file_classes, None);
         let fields = ends.into_iter().filter(|(_, old, new)| old != new);
-        let fields = fields.map(|(name, old, new)| field(name.to_owned(), old, new)).collect();
+        let fields =
+            fields.map(|(name, old, new)| field(name.to_owned(), old, new)).chain(classes.fields.clone()).collect();
         let mut peers = ends_of(service);
         for old in self.live_ends(live) {
             if !peers.contains(&old) {
                 peers.push(old);
             }
         }
-        let change = change(Symbol::Replace, "service", &service.name, about(service), replace_steps(service, live));
+        let change =
+            change(Symbol::Replace, "service", &service.name, about(service), replace_steps(service, live, &classes));
         Change { fields, routes: service.routes.iter().map(new_route).collect(), peers, cuts_flows: true, ..change }
     }
 
@@ -434,12 +454,12 @@ impl Planning<'_> {
         one_or_all(live.targets().map(|id| self.name_of(id)).collect())
     }
 
-    fn compare_routes(&self, service: &Service, live: &LiveService) -> Vec<RouteChange> {
+    fn compare_routes(&self, service: &Service, live: &LiveService, classes: &ClassChanges) -> Vec<RouteChange> {
         let mut changes = Vec::new();
         for route in &service.routes {
             match live.routes.iter().find(|l| l.is_like(route)) {
                 None => changes.push(new_route(route)),
-                Some(l) if l.priority != route.priority => {
+                Some(l) if l.priority != route.priority || classes.of_route(&new_route(route)).is_some() => {
                     changes.push(RouteChange { priority: route.priority, ..old_route(l, Symbol::Change) });
                 }
                 Some(_) => {}
@@ -514,7 +534,7 @@ fn about(service: &Service) -> String {
     format!("{} → {targets}, {}", service.source_peer, service.transport)
 }
 
-fn new_route(route: &Route) -> RouteChange {
+pub fn new_route(route: &Route) -> RouteChange {
     RouteChange {
         symbol: Symbol::Create,
         source_cidr: route.source,

@@ -2,6 +2,7 @@
 //! compose.md §1. It reports all problems, not only the first.
 
 use super::{
+    classes::FileClasses,
     diagnostic::{Diagnostic, TextSpan},
     fields::Table,
     model::{ClusterFile, Interface, Peer, Route, Service},
@@ -10,9 +11,9 @@ use super::{
 };
 use arctic_core::model::{
     ApiAccess, BANDWIDTH_MAX_MBPS, Contradiction, ENDPOINTS_MAX, Endpoint, NameError, PortsError,
-    ROUTES_PER_SERVICE_MAX, RouteError, ServiceSettings, Transport, check_ends, check_peer_name, check_route,
-    check_service_name, default_priority, name_key, nearest, never_captured, parse_host_cidr, parse_route_cidr,
-    same_name,
+    ROUTES_PER_SERVICE_MAX, RouteError, RouteId, ServiceClasses, ServiceSettings, TrafficClass, Transport, check_ends,
+    check_peer_name, check_route, check_service_name, default_priority, name_key, nearest, never_captured,
+    parse_host_cidr, parse_route_cidr, same_name,
 };
 use ipnet::IpNet;
 use std::collections::BTreeMap;
@@ -45,13 +46,22 @@ pub fn read(
     rules: Rules,
     variable: &dyn Fn(&str) -> Option<String>,
 ) -> Result<(ClusterFile, Vec<Diagnostic>), Vec<Diagnostic>> {
+    read_with_classes(document, rules, variable).map(|(file, _, warnings)| (file, warnings))
+}
+
+/// Does [`read`], and also returns the classes in the file.
+pub fn read_with_classes(
+    document: &Document,
+    rules: Rules,
+    variable: &dyn Fn(&str) -> Option<String>,
+) -> Result<(ClusterFile, FileClasses, Vec<Diagnostic>), Vec<Diagnostic>> {
     let nodes_left = NODES_MAX.max(document.root.end);
-    let mut reader = Reader { found: Vec::new(), variable, nodes_left, rules };
+    let mut reader = Reader { found: Vec::new(), variable, nodes_left, rules, classes: FileClasses::new() };
     let file = reader.file(&document.root);
     let mut found = reader.found;
     found.sort_by_key(|d| d.place);
     match file {
-        Some(file) if !found.iter().any(Diagnostic::is_error) => Ok((file, found)),
+        Some(file) if !found.iter().any(Diagnostic::is_error) => Ok((file, reader.classes, found)),
         _ => Err(found),
     }
 }
@@ -61,6 +71,7 @@ pub(super) struct Reader<'a> {
     pub(super) variable: &'a dyn Fn(&str) -> Option<String>,
     pub(super) nodes_left: usize,
     pub(super) rules: Rules,
+    classes: FileClasses,
 }
 
 /// A service parsed from the compose file. It keeps the positions of its name and its peers in the file, so that later
@@ -249,7 +260,8 @@ impl Reader<'_> {
         let avoid_metered = self.flag(&row, "avoid_metered").unwrap_or(false);
         let interface = row.fields.get("interface").and_then(|e| self.interface(&e.value));
         let bandwidth_limit_mbps = row.fields.get("qos").and_then(|e| self.limit(&e.value)).unwrap_or(0);
-        let routes = self.routes(&row);
+        let mut classes = ServiceClasses { service: self.class(&row), ..ServiceClasses::default() };
+        let routes = self.routes(&row, &mut classes);
         let together = ServiceSettings {
             transport_type: Some(transport),
             requires_interface: Some(interface.is_some()),
@@ -269,6 +281,9 @@ impl Reader<'_> {
             self.error(row.place, "a service must have a route or `interface.enabled: true`");
         }
         let (name, source) = (name?, source?);
+        if !classes.is_empty() {
+            self.classes.insert(name.value.clone(), classes);
+        }
         let places = targets.iter().map(|target| target.place).collect();
         let mut targets = targets.into_iter().map(|target| target.value);
         let service = Service {
@@ -342,7 +357,7 @@ impl Reader<'_> {
         self.integer(&row, "bandwidth_limit_mbps", BANDWIDTH_MAX_MBPS)
     }
 
-    fn routes(&mut self, row: &Row<'_>) -> Vec<Route> {
+    fn routes(&mut self, row: &Row<'_>, classes: &mut ServiceClasses) -> Vec<Route> {
         let nodes = self.items(row, "routes");
         if nodes.is_empty() && row.fields.contains_key("routes") && self.rules == Rules::Full {
             self.found.push(Diagnostic::warning(row.key_place("routes"), "the service has no routes"));
@@ -354,17 +369,18 @@ impl Reader<'_> {
         }
         let mut routes: Vec<Route> = Vec::with_capacity(nodes.len());
         for node in nodes {
-            let Some(route) = self.route(node) else { continue };
+            let Some((route, class)) = self.route(node) else { continue };
             if routes.iter().any(|r| (r.source, r.dest, &r.ports) == (route.source, route.dest, &route.ports)) {
                 self.error(node.place, format!("route {} is listed twice", route.words()));
             } else {
+                classes.set_route(routes.len() as RouteId, class);
                 routes.push(route);
             }
         }
         routes
     }
 
-    fn route(&mut self, node: &Node) -> Option<Route> {
+    fn route(&mut self, node: &Node) -> Option<(Route, Option<TrafficClass>)> {
         let row = self.row(node, Table::Route)?;
         let (source, dest) = (self.route_cidr(&row, "source_cidr"), self.route_cidr(&row, "dest_cidr"));
         let priority = self.integer(&row, "priority", u16::MAX.into()).and_then(|p| u16::try_from(p).ok());
@@ -378,12 +394,13 @@ impl Reader<'_> {
         let ports = self
             .text(&row, "ports")
             .and_then(|text| text.value.parse().map_err(|e: PortsError| self.error(text.place, e.to_string())).ok());
-        Some(Route {
+        let route = Route {
             source,
             dest,
             ports: ports.unwrap_or_default(),
             priority: priority.unwrap_or_else(default_priority),
-        })
+        };
+        Some((route, self.class(&row)))
     }
 
     fn route_cidr(&mut self, row: &Row<'_>, field: &'static str) -> Option<IpNet> {

@@ -2,6 +2,7 @@
 //! computed.
 
 use super::{
+    classes::FileClasses,
     live::{Contact, Live},
     model::ClusterFile,
 };
@@ -18,6 +19,8 @@ pub struct SavedPlan {
     pub directory: String,
     pub file: ClusterFile,
     pub prune: bool,
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub(crate) classes: FileClasses,
     /// The result of contacting each peer in the compose file when the plan was saved, keyed by peer name.
     contacts: BTreeMap<String, Contact>,
     digests: BTreeMap<String, String>,
@@ -30,6 +33,7 @@ impl SavedPlan {
             directory,
             file: file.clone(),
             prune,
+            classes: FileClasses::new(),
             contacts: by_name(file, contacts),
             digests: live.digests(),
         }

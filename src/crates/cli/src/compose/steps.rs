@@ -2,10 +2,11 @@
 //! dependents of a failed step can be skipped.
 
 use super::{
+    classes::{CLASS, ClassChanges, with_class},
     compat,
     live::LiveService,
     model::{ClusterFile, Service},
-    plan::{Change, FALLBACKS, Plan, RouteChange, Symbol, ends_of, fields_of, route_body},
+    plan::{Change, FALLBACKS, Plan, RouteChange, Symbol, ends_of, fields_of, new_route, route_body},
 };
 use arctic_core::model::{RouteId, ServiceId, SiteSettings};
 use serde_json::{Map, Value, json};
@@ -186,12 +187,13 @@ fn views_step(viewer: &str) -> Step {
     Step { needs: vec![Need::Peer(viewer.clone())], ..step(title, Work::Views { viewer }) }
 }
 
-pub fn create_steps(service: &Service) -> Lane {
+pub(super) fn create_steps(service: &Service, classes: &ClassChanges) -> Lane {
     let name = &service.name;
     let needs = ends_of(service).into_iter().map(Need::Peer).collect();
     let mut body = fields_of(&service.settings());
     body.retain(|_, value| !value.is_null());
     compat::omit_default_flags(&mut body);
+    body.extend(classes.service_field());
     if !service.fallback_peers.is_empty() {
         body.insert(FALLBACKS.to_owned(), json!(service.fallback_peers));
     }
@@ -200,12 +202,19 @@ pub fn create_steps(service: &Service) -> Lane {
     let makes = Some(Need::Service(name.clone()));
     let mut steps = vec![Step { needs, makes, ..step(format!("create service {name}"), create) }];
     if !service.routes.is_empty() {
-        let routes = service.routes.iter().map(|r| route_body(r.source, r.dest, &r.ports, r.priority)).collect();
+        let routes = service.routes.iter().map(|r| new_route_body(&new_route(r), classes)).collect();
         let add = Work::AddRoutes { service: name.clone(), id: None, routes };
         let needs = vec![Need::Service(name.clone())];
         steps.push(Step { needs, ..step(format!("add routes to service {name}"), add) });
     }
     steps
+}
+
+fn new_route_body(route: &RouteChange, classes: &ClassChanges) -> Value {
+    with_class(
+        route_body(route.source_cidr, route.dest_cidr, &route.ports, route.priority),
+        classes.of_route(route).flatten(),
+    )
 }
 
 pub fn delete_step(live: &LiveService) -> Step {
@@ -214,9 +223,9 @@ pub fn delete_step(live: &LiveService) -> Step {
 
 /// Returns the steps that replace a service: delete the old one, then create the new one. The deletion is skipped if a
 /// source or target peer of the new service is unreachable or has not joined.
-pub fn replace_steps(service: &Service, live: &LiveService) -> Lane {
+pub(super) fn replace_steps(service: &Service, live: &LiveService, classes: &ClassChanges) -> Lane {
     let gone = Need::Gone(service.name.clone());
-    let mut steps = create_steps(service);
+    let mut steps = create_steps(service, classes);
     steps[0].needs.insert(0, gone.clone());
     let delete = Step {
         title: format!("delete service {} to replace it", service.name),
@@ -228,7 +237,13 @@ pub fn replace_steps(service: &Service, live: &LiveService) -> Lane {
     steps
 }
 
-pub fn update_steps(name: &str, live: &LiveService, body: Map<String, Value>, routes: &[RouteChange]) -> Lane {
+pub(super) fn update_steps(
+    name: &str,
+    live: &LiveService,
+    body: Map<String, Value>,
+    routes: &[RouteChange],
+    classes: &ClassChanges,
+) -> Lane {
     let id = live.id;
     let mut steps = Vec::new();
     if !body.is_empty() {
@@ -241,7 +256,8 @@ pub fn update_steps(name: &str, live: &LiveService, body: Map<String, Value>, ro
         let (route @ Some(_), version) = (change.id, change.version) else { continue };
         let (verb, work) = match change.symbol {
             Symbol::Change => {
-                let body = Map::from_iter([("priority".to_owned(), json!(change.priority))]);
+                let mut body = Map::from_iter([("priority".to_owned(), json!(change.priority))]);
+                body.extend(classes.of_route(change).map(|class| (CLASS.to_owned(), json!(class))));
                 ("change", Work::Update { id, route, version, body })
             }
             Symbol::Delete => ("delete", Work::Delete { id, route, version }),
@@ -250,7 +266,7 @@ pub fn update_steps(name: &str, live: &LiveService, body: Map<String, Value>, ro
         steps.push(step(format!("{verb} route {} of service {name}", change.words()), work));
     }
     let new = routes.iter().filter(|r| r.symbol == Symbol::Create);
-    let new: Vec<Value> = new.map(|r| route_body(r.source_cidr, r.dest_cidr, &r.ports, r.priority)).collect();
+    let new: Vec<Value> = new.map(|r| new_route_body(r, classes)).collect();
     if !new.is_empty() {
         let work = Work::AddRoutes { service: name.to_owned(), id: Some(id), routes: new };
         steps.push(step(format!("add routes to service {name}"), work));

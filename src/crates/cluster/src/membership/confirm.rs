@@ -1,10 +1,10 @@
 //! Commit-confirm (compose.md §5). A peer saves the state of its services before they are changed, and reverts the
 //! change unless it is confirmed in time.
 
-use super::{Author, Ledger, LedgerView};
+use super::{Author, Ledger, LedgerView, stored_classes, write_service};
 use crate::gossip::RevocationStatus;
 use arctic_core::{
-    model::{ClientId, Code, PeerId, Refused, Service, ServiceBody, ServiceId, UnixTime},
+    model::{ClassesByService, ClientId, Code, PeerId, Refused, Service, ServiceBody, ServiceId, UnixTime},
     wire::record::kind,
 };
 use serde::{Deserialize, Serialize};
@@ -107,6 +107,17 @@ pub fn restore_services<L: Ledger>(
     pending: &PendingConfirm,
     now: UnixTime,
 ) -> Result<Restored, L::Error> {
+    restore_with_classes(ledger, author, pending, &ClassesByService::new(), now)
+}
+
+/// Does [`restore_services`], and also restores the saved `classes`. A service without an entry keeps those it has.
+pub fn restore_with_classes<L: Ledger>(
+    ledger: &L,
+    author: &Author,
+    pending: &PendingConfirm,
+    classes: &ClassesByService,
+    now: UnixTime,
+) -> Result<Restored, L::Error> {
     let mut restored = Restored::default();
     let revocations = ledger.revocations()?;
     let is_removed = |peer: &PeerId| revocations.standing(*peer, None) == RevocationStatus::Revoked;
@@ -115,7 +126,9 @@ pub fn restore_services<L: Ledger>(
         let left = removed.into_iter().try_fold(was.body.clone(), ServiceBody::without_target);
         let Some(body) = left else { continue };
         let current = ledger.service(was.id)?;
-        if current.as_ref().is_some_and(|current| current.body == body) {
+        let stored = stored_classes(ledger, author.peer_id, was.id)?;
+        let classes = classes.get(&was.id).unwrap_or(&stored);
+        if current.as_ref().is_some_and(|current| current.body == body) && *classes == stored {
             continue;
         }
         let used = match current {
@@ -123,7 +136,7 @@ pub fn restore_services<L: Ledger>(
             None => was.body.next_route_id.saturating_add(ROUTE_IDS_SKIPPED),
         };
         let body = ServiceBody { next_route_id: body.next_route_id.max(used), updated_at: now, ..body };
-        ledger.put_own(author, kind::SERVICE, &was.id.to_string(), &body)?;
+        write_service(ledger, author, was.id, &body, classes)?;
         restored.put_back += 1;
     }
     let took_a_name = |s: &Service| {

@@ -15,6 +15,7 @@ mod addresses;
 mod approval;
 mod attempts;
 mod bootstrap;
+mod classes;
 mod cluster;
 mod confirm;
 mod containment;
@@ -43,8 +44,9 @@ pub use approval::{
 };
 pub use attempts::{Attempts, JOINS_AT_ONCE_MAX, RENEWAL_PAUSE, RENEWAL_PAUSE_MAX};
 pub use bootstrap::{BootstrapNames, BootstrapRecords, OwnSettings, publish_settings};
+pub use classes::{read_classes, stored_classes, write_service};
 pub use cluster::{ClusterFacts, merge_records};
-pub use confirm::{Kept, KeptService, PendingConfirm, Restored, keep_services, restore_services};
+pub use confirm::{Kept, KeptService, PendingConfirm, Restored, keep_services, restore_services, restore_with_classes};
 pub use containment::{Barred, HostRouting, barred_offers, site_map};
 pub use context::{HandshakeContext, Own, handshake_context};
 pub use credentials::{

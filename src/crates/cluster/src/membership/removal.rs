@@ -1,6 +1,6 @@
 //! Handles peers that leave the cluster or are removed from it (cluster.md §8).
 
-use super::{Author, Ledger, LedgerView, Origin, PeerRow, Put, read_service};
+use super::{Author, Ledger, LedgerView, Origin, PeerRow, Put, read_service, stored_classes, write_service};
 use crate::gossip::RevocationStatus;
 use arctic_core::{
     model::{PeerId, PublicKey, ServiceId, UnixTime},
@@ -185,7 +185,10 @@ fn drop_target<L: Ledger>(
         let id = service.id.to_string();
         let is_kept = service.body.automatic && service.body.fail_closed;
         match service.body.without_target(target) {
-            Some(body) => drop(ledger.put_own(author, kind::SERVICE, &id, &body)?),
+            Some(body) => {
+                let classes = stored_classes(ledger, author.peer_id, service.id)?;
+                write_service(ledger, author, service.id, &body, &classes)?;
+            }
             None if standing == RevocationStatus::Revoked && !is_kept => {
                 drop(ledger.delete_own(author, kind::SERVICE, &id)?)
             }

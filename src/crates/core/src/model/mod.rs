@@ -37,7 +37,7 @@ pub use check::{Check, OF_AGENT, OF_HOST, Verdict, examined};
 pub use cidr::{
     CidrError, OFFERS_MAX, never_captured, parse_host_cidr, parse_offer, parse_route_cidr, special_networks,
 };
-pub use class::TrafficClass;
+pub use class::{ClassesByService, ServiceClasses, TrafficClass};
 pub use code::{Code, Refused, with_causes};
 pub use credential::{Scope, ScopeSet, Secret, UnknownScope};
 pub use encoding::{EncodingError, decode};

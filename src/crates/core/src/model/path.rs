@@ -133,6 +133,12 @@ pub struct SessionReport {
 }
 
 impl SessionReport {
+    /// Returns how far the RTT is above its minimum on the worst path that is given traffic, unless the peer is silent.
+    pub fn queue_delay(&self) -> Option<Duration> {
+        let used = self.paths.iter().filter(|path| path.is_active).chain([self.preferred()?]);
+        used.map(|path| path.round_trip.saturating_sub(path.min_round_trip)).max()
+    }
+
     /// Returns the path for traffic that is not spread over paths, unless the peer is silent.
     pub fn preferred(&self) -> Option<&PathReport> {
         self.paths.first().filter(|_| self.silent_for.is_none())

@@ -1,7 +1,7 @@
 //! The forwarding table, an immutable snapshot that the `tproxy` reconciler publishes and the engines read.
 
 use super::{
-    CompiledRoute, Onward, Owner, SiteMap,
+    ClassTable, CompiledRoute, Onward, Owner, SiteMap,
     index::{Entered, RouteIndex},
     is_default_route,
     own::network_of,
@@ -98,6 +98,7 @@ pub struct Forwarding {
     pub earlier_peers: BTreeSet<PeerId>,
     /// The peers of version 0.2.0 and earlier, which have no session and speak the protocols of `arctic-compat`.
     pub released_peers: BTreeSet<PeerId>,
+    pub classes: ClassTable,
     /// The routes of the services whose source peer is this agent, most preferred first.
     routes: Vec<CompiledRoute>,
     index: RouteIndex,

@@ -1,6 +1,7 @@
 //! Selects the service for a packet by a total order of routes (dataplane.md §6), and defines the forwarding table that
 //! the engines read.
 
+mod classes;
 mod egress;
 mod explain;
 mod forwarding;
@@ -13,6 +14,7 @@ mod own;
 mod path;
 mod site_map;
 
+pub use classes::ClassTable;
 pub use egress::{Egress, EgressLink};
 pub use explain::{Criterion, Mismatch};
 pub use forwarding::{ForwardedService, Forwarding, PeerPath};

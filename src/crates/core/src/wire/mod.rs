@@ -17,3 +17,4 @@ pub mod record;
 pub mod request;
 pub mod sign;
 pub mod stream;
+pub mod test_call;

@@ -2,8 +2,8 @@
 
 use crate::{diagnostics::Prober, proxy::Source, stats::Refusal};
 use arctic_core::{
-    model::{HostUplinks, PeerId, SessionReport, Transport},
-    wire::stream::StreamRefusal,
+    model::{HostUplinks, PeerId, SessionReport, TrafficClass, Transport},
+    wire::{stream::StreamRefusal, test_call::Trip},
 };
 use arctic_host::env::{
     BoxFuture, BoxStream, Choice, CutOff, Delivered, Dialled, Echo, EchoError, FlowFilter, Flows, NotOpened, Questions,
@@ -14,7 +14,7 @@ use std::{
     net::SocketAddr,
     sync::{Arc, Weak},
 };
-use tokio::time::Instant;
+use tokio::{sync::watch, time::Instant};
 
 /// A handle for querying the engine's status, which does not keep the engine alive. Queries return empty results once
 /// the engine has stopped.
@@ -50,7 +50,11 @@ impl Questions for Queries {
     }
 
     fn choice(&self, peer: PeerId) -> Option<Choice> {
-        self.source.upgrade()?.chooser.choice(peer)
+        self.choice_for_class(peer, TrafficClass::Normal)
+    }
+
+    fn choice_for_class(&self, peer: PeerId, class: TrafficClass) -> Option<Choice> {
+        self.source.upgrade()?.chooser.choice(peer, class)
     }
 
     fn cut_off(&self) -> CutOff {
@@ -111,6 +115,10 @@ impl Questions for Queries {
 
     fn tunnel_loss(&self, peer: PeerId) -> BoxFuture<'_, Option<TunnelLoss>> {
         Box::pin(async move { self.prober().ok()?.protocols.tunnel_loss(peer).await })
+    }
+
+    fn test_call(&self, peer: PeerId, is_direct: bool) -> BoxFuture<'_, Result<watch::Receiver<Vec<Trip>>, EchoError>> {
+        Box::pin(async move { self.prober()?.protocols.sessions.start_test_call(peer, is_direct).await })
     }
 
     fn call(&self, peer: PeerId, by: Transport) -> BoxFuture<'_, Result<BoxStream, EchoError>> {

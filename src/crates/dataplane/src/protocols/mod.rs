@@ -9,7 +9,7 @@ use crate::{
     session::{Driver, KcpStream, Sessions},
     stats::Refusal,
 };
-use arctic_core::model::{HostUplinks, Mono, Path, PeerId, SessionReport};
+use arctic_core::model::{HostUplinks, Mono, Path, PeerId, SessionReport, TrafficClass};
 use arctic_host::env::{Echo, EchoError, TunnelLoss, TunnelMtu};
 use arctic_transport::{
     iptun::INNER_MTU,
@@ -59,6 +59,13 @@ pub(crate) struct UdpHealth {
     pub acknowledged_bytes: u64,
     /// The bytes of stream data that have arrived from the peer.
     pub received_bytes: u64,
+}
+
+/// What the scheduler needs to know about an IP packet.
+pub(crate) struct Treatment {
+    pub flow: u64,
+    pub avoids_metered: bool,
+    pub class: TrafficClass,
 }
 
 /// The peers for which IP packets have been queued since the last [`Protocols::flush`].
@@ -175,17 +182,18 @@ impl Protocols {
         now: Mono,
         peer: PeerId,
         packet: &[u8],
-        flow: u64,
-        avoids_metered: bool,
+        Treatment { flow, avoids_metered, class }: Treatment,
     ) -> Result<(), TunnelRefusal> {
         let at = unflushed.0.iter().position(|driver| driver.id == peer).unwrap_or(unflushed.0.len());
         if at == unflushed.0.len() {
             if_released!(self, peer, |released| return released.send_packet(peer, packet, avoids_metered));
             unflushed.0.push(self.sessions.driver(peer).ok_or(TunnelRefusal::Unreachable)?);
         }
-        unflushed.0[at].with_peer(|peer| peer.send_datagram(now, packet, flow, avoids_metered)).map_err(|e| match e {
-            DatagramError::Metered => TunnelRefusal::Metered,
-            DatagramError::QueueFull => TunnelRefusal::Unreachable,
+        unflushed.0[at].with_peer(|peer| peer.send_classified(now, packet, flow, avoids_metered, class)).map_err(|e| {
+            match e {
+                DatagramError::Metered => TunnelRefusal::Metered,
+                DatagramError::QueueFull => TunnelRefusal::Unreachable,
+            }
         })
     }
 

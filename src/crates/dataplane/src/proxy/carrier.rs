@@ -2,6 +2,7 @@
 //! are reused and tuned, because a kcp session opens new streams at no cost and has its own congestion control.
 
 use crate::{session::KcpStream, stream::Carrier, tcp::TlsStream};
+use arctic_core::model::TrafficClass;
 use std::task::{Context, Poll};
 
 pub(crate) trait ProxyCarrier: Carrier + Sized {
@@ -12,6 +13,9 @@ pub(crate) trait ProxyCarrier: Carrier + Sized {
 
     /// Keeps the stream's data off metered uplinks. Only kcp can do that.
     fn avoid_metered(&self) {}
+
+    /// Sets the class of what this end sends. Only kcp has a scheduler.
+    fn set_class(&self, _class: TrafficClass) {}
 
     /// Returns whether the other peer has sent its final frame for the stream. See [`TlsStream::is_over`].
     fn is_over(&self) -> bool {
@@ -46,6 +50,10 @@ impl ProxyCarrier for TlsStream {
 }
 
 impl ProxyCarrier for KcpStream {
+    fn set_class(&self, class: TrafficClass) {
+        self.schedule_as(class);
+    }
+
     fn avoid_metered(&self) {
         self.keep_off_metered_paths();
     }

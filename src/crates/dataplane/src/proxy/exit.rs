@@ -340,6 +340,8 @@ impl Exit {
         if self.forwarding.borrow().avoids_metered(service) {
             carrier.avoid_metered();
         }
+        let class = self.forwarding.borrow().classes.of_stream(&header);
+        carrier.set_class(class);
         let by = carrier.transport();
         let (ends, counters) = (self.ends_of(&header, by), self.counters.service(service));
         let flow = self.counters.flows.open(ends, Some(counters), carrier.round_trip());

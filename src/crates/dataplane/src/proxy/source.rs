@@ -182,7 +182,8 @@ impl Source {
         (client, destination): (SocketAddr, SocketAddr),
     ) {
         if let NotOpened::Refused { refusal, detail } = not_opened {
-            let (target, carrier) = (known.target, self.chooser.transport_of(known).into());
+            let class = self.forwarding.borrow().classes.of_flow(service, client.ip(), Destination::tcp(destination));
+            let (target, carrier) = (known.target, self.chooser.transport_for(known, class.unwrap_or_default()).into());
             let said = format_args!("{client} to {destination}: {detail}");
             self.counters.refuse_service(service, target, refusal, said);
             let reason = match refusal {
@@ -268,7 +269,7 @@ impl Source {
             let known = forwarding.services.get(&service).ok_or(NotOpened::Cut)?;
             let target = known.target;
             (opening.header.transparent, opening.header.limited) = (known.transparent, known.limit_mbps > 0);
-            let via = self.choose(&forwarding, known)?;
+            let via = self.choose(&forwarding, known, &opening.header)?;
             let flow = SourceFlow::new(self, service, target, via.public_key());
             let can_move = !known.other_targets.is_empty();
             let has_data_left = &AtomicBool::new(false);
@@ -333,7 +334,12 @@ impl Source {
         self.destinations.learn(known, dest, answers, Instant::now());
     }
 
-    fn choose(&self, forwarding: &Forwarding, known: &ForwardedService) -> Result<Via, NotOpened> {
+    fn choose(
+        &self,
+        forwarding: &Forwarding,
+        known: &ForwardedService,
+        header: &StreamHeader,
+    ) -> Result<Via, NotOpened> {
         if known.transparent && known.transport != Transport::Tcp {
             return Err(refused(
                 Refusal::TransportUnavailable,
@@ -344,11 +350,14 @@ impl Source {
         let path = forwarding.peers.get(&target).ok_or_else(|| refused(Refusal::UnknownTarget, target))?;
         let by_tcp = || self.pools.target(target, path).ok_or_else(|| refused(Refusal::UnknownTarget, target));
         let by_kcp = |instead| Via::Kcp { public_key: path.public_key, instead };
+        let class = forwarding.classes.of_stream(header);
         match known.transport {
             Transport::Tcp => Ok(Via::Tcp(by_tcp()?)),
             Transport::Kcp => Ok(by_kcp(None)),
             Transport::Auto if self.chooser.is_bonded(target) => Ok(by_kcp(None)),
-            Transport::Auto if self.chooser.transport_of(known) == Transport::Kcp => Ok(by_kcp(Some(by_tcp()?))),
+            Transport::Auto if self.chooser.transport_for(known, class) == Transport::Kcp => {
+                Ok(by_kcp(Some(by_tcp()?)))
+            }
             Transport::Auto => Ok(Via::Tcp(by_tcp()?)),
         }
     }
@@ -436,6 +445,8 @@ impl<'a> SourceFlow<'a> {
         if self.source.forwarding.borrow().avoids_metered(service) {
             carrier.avoid_metered();
         }
+        let class = self.source.forwarding.borrow().classes.of_stream(&opening.header);
+        carrier.set_class(class);
         let (target, by) = (self.target, carrier.transport().into());
         let ends = FlowEnds { service, target, carrier: by, protocol: TCP, client: source, destination };
         let mut flow = self.source.counters.flows.open(ends, Some(self.counters.clone()), carrier.round_trip());

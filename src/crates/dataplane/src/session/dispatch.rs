@@ -1,8 +1,9 @@
 //! Takes each received datagram to its peer, each sent datagram to its path, and each change of a path to its readers.
 
-use super::Sessions;
+use super::{Sessions, test_calls::Line};
 use crate::{TunnelRefusal, stats::Refusal};
 use arctic_core::model::{LocalPort, Path, PathChange, PathHealth, PeerId, Way, lock};
+use arctic_core::wire::test_call::TestPacket;
 use arctic_linux::datagram::Buffers;
 use arctic_transport::session::{Addressee, Reject, Transmit, addressee};
 use std::sync::{Arc, Weak};
@@ -14,9 +15,12 @@ impl Sessions {
     pub(super) fn receive_batch(self: &Arc<Self>, port: LocalPort, buffers: &mut Buffers) -> u32 {
         let path = |Way { remote, local }, uplink| Path::Udp { uplink, local, port, remote };
         let (mut count, mut first, mut is_mixed, mut has_foreign) = (0, None, false, false);
-        for (.., datagram) in buffers.marked_arrivals() {
+        for (way, uplink, _, datagram) in buffers.marked_arrivals() {
             match addressee(datagram) {
                 Some(to) => (count, is_mixed) = (count + 1, is_mixed || *first.get_or_insert(to) != to),
+                None if TestPacket::is_one(datagram) => {
+                    self.receive_test_packet(Line::Direct { port, uplink, way }, datagram)
+                }
                 None => has_foreign = true,
             }
         }
@@ -33,7 +37,9 @@ impl Sessions {
             && port == LocalPort::Main
             && let Some(others) = self.other_protocols.get().and_then(Weak::upgrade)
         {
-            let foreign = buffers.datagrams_with_ecn().filter(|(.., datagram)| addressee(datagram).is_none());
+            let foreign = buffers
+                .datagrams_with_ecn()
+                .filter(|(.., datagram)| addressee(datagram).is_none() && !TestPacket::is_one(datagram));
             foreign.for_each(|(way, ecn, datagram)| others.receive(way, ecn, datagram));
         }
         count

@@ -8,10 +8,12 @@ use super::{
     Sessions,
     batch::{Batch, WAITING_MAX_BYTES},
     stream::{KcpStream, Wakers},
+    test_calls::Line,
     until,
 };
 use crate::lifecycle::Phase;
 use arctic_core::model::{Mono, Path, PeerId, SessionReport, Usage, UsageByPeer, lock};
+use arctic_core::wire::test_call::TestPacket;
 use arctic_transport::{
     kcp::{Multiplexer, StreamEvent, frame::StreamId},
     noise::StaticKey,
@@ -253,6 +255,7 @@ impl Driver {
         datagrams: impl Iterator<Item = (Arrival, &'a [u8])>,
     ) {
         let (mut rejected, (mut out, mut packets)) = (Batch::<(Path, Reject)>::default(), BUFFERS.take());
+        let mut test_packets = Batch::default();
         let may_pass = self.with_state(|state| {
             let (now, mut earlier) = (self.now(), take(&mut *lock(&self.inbox)));
             let may_pass = !replace(&mut state.is_passing, true);
@@ -267,12 +270,16 @@ impl Driver {
             if may_pass {
                 let now = self.now();
                 state.peer.handle_timeout(now);
-                state.peer.take_datagrams(|packet, is_repaired| packets.push(is_repaired, packet));
+                state.peer.take_datagrams(|packet, is_repaired| match TestPacket::is_one(packet) {
+                    true => test_packets.push((), packet),
+                    false => packets.push(is_repaired, packet),
+                });
                 state.fill(now, &mut out);
             }
             may_pass
         });
         rejected.iter_mut().for_each(|((arrival, reject), datagram)| sessions.reject(arrival, datagram, reject));
+        test_packets.iter_mut().for_each(|((), packet)| sessions.receive_test_packet(Line::Session(self.id), packet));
         if may_pass {
             self.finish_pass(sessions, &mut out, &mut packets);
         }

@@ -11,6 +11,7 @@
 //! | `handover` | Keeps the sessions of the old process running during a reload. |
 //! | `remembered` | Saves addresses and rates for the next start. |
 //! | `probes` | Measures the MTU and the loss of a path on demand. |
+//! | `test_calls` | Sends and reflects the packets of `arctic perf --call`. |
 //! | `batch` | Holds many datagrams in one buffer. |
 //!
 //! Nobody holds the locks of two peers at once, or calls out of this module while holding one.
@@ -25,6 +26,7 @@ mod peers;
 mod probes;
 mod remembered;
 mod stream;
+mod test_calls;
 mod udp;
 
 pub(crate) use batch::Batch;
@@ -106,6 +108,7 @@ pub(crate) struct Sessions {
     connections: inside_tcp::Connections,
     processes: Mutex<handover::Processes>,
     saved: remembered::Saved,
+    test_calls: Mutex<test_calls::TestCalls>,
     /// Signals that a session has begun or ended, or that another process of this host has come or gone.
     changed: Notify,
 }
@@ -133,6 +136,7 @@ impl Sessions {
             other_protocols: OnceLock::new(),
             sockets: udp::Sockets::new(port, config.own_mark),
             connections: inside_tcp::Connections::new(rng.u64()),
+            test_calls: Mutex::new(test_calls::TestCalls::new(rng.fork())),
             peers: RwLock::new(peers::Peers::new(rng)),
             processes: Mutex::default(),
             saved: remembered::Saved::load(config.known_paths.as_deref()),

@@ -5,7 +5,7 @@ use crate::{
     buffers::{READ_BYTES, with_plain},
     stream::{Carrier, RoundTrip},
 };
-use arctic_core::model::{Mono, Transport};
+use arctic_core::model::{Mono, TrafficClass, Transport};
 use arctic_transport::{
     Instance,
     kcp::{
@@ -165,6 +165,10 @@ impl KcpStream {
 
     pub fn keep_off_metered_paths(&self) {
         self.view.with_session(|session| session.avoid_metered(self.view.stream));
+    }
+
+    pub fn schedule_as(&self, class: TrafficClass) {
+        self.view.with_session(|session| session.set_class(self.view.stream, class));
     }
 
     /// Returns the session's smoothed RTT, or zero if the session has ended.

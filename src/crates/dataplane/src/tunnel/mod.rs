@@ -1,10 +1,11 @@
 //! Moves IP packets between the TUN device and the peers (dataplane.md §3).
 //!
 //! This module keeps the device and reads it. `packets` takes each packet through the gate and the bandwidth limits, and
-//! `exchanges` lists the flows that have passed.
+//! `exchanges` lists the flows that have passed. `treatment` finds the flow and the class of a packet.
 
 mod exchanges;
 mod packets;
+mod treatment;
 
 use crate::{
     host::Host,

@@ -1,6 +1,9 @@
 //! Takes each IP packet through the gate and its service's bandwidth limit, and counts it.
 
-use super::exchanges::{Exchanges, ends_of};
+use super::{
+    exchanges::{Exchanges, ends_of},
+    treatment::treatment_of,
+};
 use crate::{
     host::Host,
     protocols::{Protocols, Unflushed},
@@ -14,12 +17,11 @@ use arctic_core::{
 use arctic_transport::iptun::{
     TunnelRefusal,
     gate::{Gate, Passed, Stop},
-    packet::{End, Header, Role, too_big},
+    packet::{End, Header, too_big},
     train::Trains,
 };
 use std::{
     collections::BTreeMap,
-    hash::{DefaultHasher, Hash, Hasher},
     sync::{Arc, atomic::Ordering::Relaxed},
 };
 use tokio::sync::mpsc;
@@ -138,8 +140,8 @@ impl Packets {
             out.trains.push(&error, out.joins);
             return self.drop_passed(TunnelRefusal::TooBig, passed);
         }
-        let (flow, avoids_metered) = (flow_of(packet).0, self.gate.snapshot().avoids_metered(passed.service));
-        match self.protocols.queue_packet(&mut out.unflushed, out.now, passed.peer, packet, flow, avoids_metered) {
+        let treatment = treatment_of(self.gate.snapshot(), passed.service, passed.to_target, packet);
+        match self.protocols.queue_packet(&mut out.unflushed, out.now, passed.peer, packet, treatment) {
             Ok(()) => {
                 self.sent_last.insert(passed.peer, passed.service);
                 self.note(passed);
@@ -177,7 +179,8 @@ impl Packets {
         let (queued, admit) = (QueuedPacket { packet: packet[..passed.len].to_vec(), passed }, self.admit.clone());
         let lanes = self.shaper.lanes(passed.service);
         let lane = if passed.to_target { &lanes.to_target } else { &lanes.to_source };
-        if !lane.pass(flow_of(&queued.packet), passed.len, move || _ = admit.send(queued)) {
+        let flow = treatment_of(self.gate.snapshot(), passed.service, passed.to_target, &queued.packet).flow;
+        if !lane.pass(FlowId(flow), passed.len, move || _ = admit.send(queued)) {
             self.drop_passed(TunnelRefusal::OverLimit, &passed);
         }
     }
@@ -226,16 +229,4 @@ impl Packets {
             None => self.counters.refuse(refusal, format_args!("IP tunnel")),
         }
     }
-}
-
-/// Returns the flow of a packet. Non-first fragments have no ports, so they form a separate flow.
-fn flow_of(packet: &[u8]) -> FlowId {
-    let Ok(header) = Header::parse(packet) else { return FlowId(0) };
-    let ports = match header.role(packet) {
-        Ok(Some(Role::Data { from, to })) => (from, to),
-        _ => (0, 0),
-    };
-    let mut hasher = DefaultHasher::new();
-    (header.source, header.dest, header.protocol, ports).hash(&mut hasher);
-    FlowId(hasher.finish() >> 32)
 }

@@ -1,9 +1,9 @@
 use super::{BoxFuture, BoxStream, EgressWatch, UsageMeter, no_uplinks};
-use arctic_core::wire::perf::Sent;
+use arctic_core::wire::{perf::Sent, test_call::Trip};
 use arctic_core::{
     model::{
         DataPorts, Findings, FlowCarrier, FlowState, HostUplinks, PathChange, PeerId, ServiceId, SessionReport,
-        SigningKey, Transport, UPLINKS_MAX, UnixTime, Uplink, UplinkPaths,
+        SigningKey, TrafficClass, Transport, UPLINKS_MAX, UnixTime, Uplink, UplinkPaths,
     },
     routing::Forwarding,
     wire::detour::DatagramPort,
@@ -381,6 +381,10 @@ pub trait Questions: Send + Sync + 'static {
     /// Returns the address at which each transport has reached the peer.
     fn arrivals(&self, peer: PeerId) -> Vec<(Transport, SocketAddr)>;
     fn choice(&self, peer: PeerId) -> Option<Choice>;
+    /// Does [`Self::choice`] for the flows of any class.
+    fn choice_for_class(&self, peer: PeerId, _class: TrafficClass) -> Option<Choice> {
+        self.choice(peer)
+    }
     fn cut_off(&self) -> CutOff {
         CutOff::new()
     }
@@ -427,6 +431,15 @@ pub trait Questions: Send + Sync + 'static {
     /// Measures the loss on the IP tunnel's path. Returns `None` if the peer answers no probes.
     fn tunnel_loss(&self, _peer: PeerId) -> BoxFuture<'_, Option<TunnelLoss>> {
         Box::pin(async { None })
+    }
+    /// Starts a test call with a peer, in the session or, with `is_direct`, in plain UDP beside it. The result lists the
+    /// packets sent so far, and the call ends when it is dropped.
+    fn test_call(
+        &self,
+        _peer: PeerId,
+        _is_direct: bool,
+    ) -> BoxFuture<'_, Result<watch::Receiver<Vec<Trip>>, EchoError>> {
+        Box::pin(async { Err(EchoError::Off("this data plane cannot make test calls")) })
     }
     /// Opens a connection to the peer's API over the transport `by`.
     fn call(&self, peer: PeerId, by: Transport) -> BoxFuture<'_, Result<BoxStream, EchoError>>;

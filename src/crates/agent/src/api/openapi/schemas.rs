@@ -3,7 +3,8 @@
 use crate::{
     api::{
         requests::{
-            CredentialRequest, DESCRIPTION, ENDPOINTS, GrantRequest, PeerRequest, ServiceEnds, Settable, SiteOptions,
+            ClassSetting, CredentialRequest, DESCRIPTION, ENDPOINTS, GrantRequest, PeerRequest, ServiceEnds, Settable,
+            SiteOptions,
         },
         responses::*,
         schema::{Schema, answer, at, constant, count, fields, flag, id, list, nullable, one_of, text, text_of, whole},
@@ -118,7 +119,7 @@ fn peers() -> Schemas {
     let mut add_peer = request(&[], PeerRequest::properties());
     add_peer["anyOf"] = json!([{"required": ["endpoints"]}, {"required": ["address"]}]);
     Vec::from(fields! {
-        Peer: extended::<AppliedView>(PeerView::schema()),
+        Peer: extended::<AppliedView>(extended::<PeerDelayView>(PeerView::schema())),
         PeerList: PeerListView::schema(),
         PeerInterval: PeerIntervalView::schema(),
         PeerHistory: PeerHistoryView::schema(),
@@ -147,16 +148,21 @@ fn peers() -> Schemas {
             seconds: whole(1, SECONDS_MAX.into()), max_mbps: whole(1, MBPS_MAX.into()),
         }),
         Perf: PerfView::schema(),
+        MeasureCall: request(&[], fields! { seconds: whole(1, SECONDS_MAX.into()), max_mbps: whole(1, MBPS_MAX.into()) }),
+        CallPerf: CallPerfView::schema(),
     })
 }
 
 fn services() -> Schemas {
-    let create = ServiceEnds::properties().into_iter().chain(ServiceSettings::properties());
+    let settings = || ServiceSettings::properties().into_iter().chain(ClassSetting::properties());
+    let (service, mut list) = (extended::<ClassView>(ServiceView::schema()), ServiceListView::schema());
+    list["properties"]["services"]["items"] = service.clone();
+    let create = ServiceEnds::properties().into_iter().chain(settings());
     Vec::from(fields! {
-        Service: extended::<AppliedView>(extended::<NoticesView>(ServiceView::schema())),
-        ServiceList: ServiceListView::schema(),
+        Service: extended::<AppliedView>(extended::<NoticesView>(service)),
+        ServiceList: list,
         CreateService: request(&["target_peer_id"], create),
-        UpdateService: request(&[], ServiceSettings::properties()),
+        UpdateService: request(&[], settings()),
         Applied: AppliedView::schema(),
         Traffic: TrafficView::schema(),
         TrafficList: TrafficListView::schema(),
@@ -179,14 +185,14 @@ fn sites() -> Schemas {
 }
 
 fn routes() -> Schemas {
-    let route = || request(&[], RouteSettings::properties());
+    let route = || request(&[], RouteSettings::properties().into_iter().chain(ClassSetting::properties()));
     let routes = json!({"type": "array", "items": route(), "minItems": 1, "maxItems": ROUTES_PER_SERVICE_MAX});
     let address = || json!({"anyOf": [{"type": "string", "format": "ipv4"}, {"type": "string", "format": "ipv6"}]});
     Vec::from(fields! {
-        Route: extended::<AppliedView>(RouteView::schema()),
+        Route: extended::<AppliedView>(extended::<NoticesView>(extended::<ClassView>(RouteView::schema()))),
         RouteList: RouteListView::schema(),
         AddRoutes: request(&["routes"], fields! { routes: routes }),
-        AddedRoutes: extended::<AppliedView>(AddedRoutesView::schema()),
+        AddedRoutes: extended::<AppliedView>(extended::<NoticesView>(AddedRoutesView::schema())),
         UpdateRoute: route(),
         Packet: request(&["src", "dst", "proto"], fields! {
             src: address(), dst: address(),

@@ -70,6 +70,28 @@ view! {
         reason: Option<String>,
     }
 
+    pub struct CallPerfView => CallPerf {
+        peer_id: PeerId,
+        peer_name: String,
+        seconds: u32,
+        max_mbps: u32,
+        calls: Vec<CallMeasurementView>,
+        message: Option<String>,
+    }
+
+    /// The worse figures of the two directions of a call. The delays are one-way.
+    pub struct CallMeasurementView => CallMeasurement {
+        way: &'static str = one_of(["direct", "arctic"]),
+        load: &'static str = one_of(["idle", "download", "upload"]),
+        status: &'static str = one_of(["ok", "failed"]),
+        load_mbps: Option<f64>,
+        delay_ms: Option<f64>,
+        delay_p99_ms: Option<f64>,
+        loss_percent: Option<f64>,
+        score: Option<f64>,
+        reason: Option<String>,
+    }
+
     /// An explanation of what this agent would do with a packet, and why.
     pub struct ExplanationView => Explanation {
         result: &'static str = one_of(["captured", "excluded", "not_captured"]),

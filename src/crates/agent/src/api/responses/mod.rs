@@ -48,6 +48,15 @@ macro_rules! response_key {
 #[doc(inline)]
 pub use response_key as key;
 
+/// A released view, followed by the keys of a second one.
+#[derive(Serialize)]
+pub(super) struct Extended<V, More> {
+    #[serde(flatten)]
+    pub view: V,
+    #[serde(flatten)]
+    pub more: More,
+}
+
 /// Serializes a view (the agent's struct for an API response) with its keys in alphabetical order, which is how most
 /// API endpoints send them. A view that is serialized directly has its keys in the order of its definition.
 pub(super) fn sorted(view: &impl Serialize) -> Value {

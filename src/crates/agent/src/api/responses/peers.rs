@@ -67,6 +67,13 @@ view! {
         warnings: Vec<String>,
     }
 
+    /// A further key of a peer.
+    pub struct PeerDelayView => PeerDelay {
+        ;
+        /// Delay under load: how far the RTT of the session with the peer is above its minimum, in milliseconds
+        queue_delay_ms: f64,
+    }
+
     pub struct PeerListView => PeerList {
         peers: Vec<PeerView> = list(refer("Peer")),
     }

@@ -5,7 +5,9 @@ use crate::{
     api::schema::{list, nullable, one_of, refer},
     reconcile::{ConditionStatus, Reconciler},
 };
-use arctic_core::model::{FlowCarrier, FlowState, PeerId, RouteId, ServiceId, ServiceState, Transport, UnixTime};
+use arctic_core::model::{
+    FlowCarrier, FlowState, PeerId, RouteId, ServiceId, ServiceState, TrafficClass, Transport, UnixTime,
+};
 use ipnet::IpNet;
 
 view! {
@@ -109,6 +111,13 @@ view! {
         ;
         /// Protocols and destination ports that the route matches, such as tcp/873; absent if it matches all
         ports: String,
+    }
+
+    /// A further key of a service and of a route.
+    pub struct ClassView => Class {
+        ;
+        /// Share of a full link: realtime, normal or background; a route's class wins over its service's, and that over DSCP
+        class: &'static str = one_of(TrafficClass::ALL.map(TrafficClass::text)),
     }
 
     pub struct RouteListView => RouteList {

@@ -1,6 +1,7 @@
 //! The service API endpoints (api.md §5). Read requests use this agent's copy of a service, and write requests are
 //! forwarded to the owner, which is the source peer.
 
+mod classes;
 mod request;
 mod view;
 
@@ -9,16 +10,18 @@ use super::{
     applied::{WrittenService, wait_until_applied},
     forward,
     request::Request,
-    responses::{NoticesView, ServiceListView, sorted},
+    requests::ClassSetting,
+    responses::{ServiceList, key, sorted},
     transaction,
 };
 use crate::store::{PeerRow, Tx, View, default_service_name, mint_service_id};
 use arctic_cluster::membership;
 use arctic_core::{
-    model::{Code, PeerId, Refused, Scope, Service, ServiceBody, ServiceId, UnixTime, check_ends},
+    model::{Code, PeerId, Refused, Scope, Service, ServiceBody, ServiceClasses, ServiceId, UnixTime, check_ends},
     wire::{record::kind, request::Written},
 };
 use arctic_host::kernel::MarkMask;
+pub(super) use classes::{class_notice, with_class, with_notices};
 use hyper::{
     Method,
     header::{ETAG, HeaderValue, IF_MATCH},
@@ -26,6 +29,7 @@ use hyper::{
 pub(super) use request::ServiceRequest;
 use request::{changed, newly_requested, read_change};
 use serde_json::Value;
+use std::collections::BTreeMap;
 pub(super) use view::{ViewContext, in_order};
 
 pub(super) async fn list(r: Request) -> ApiResult {
@@ -37,7 +41,7 @@ pub(super) async fn list(r: Request) -> ApiResult {
     };
     let (source, target) = (peer("source_peer_id")?, peer("target_peer_id")?);
     let interface = r.query.flag("requires_interface")?;
-    let services = r.node().store().read(|v| v.services())?;
+    let (services, mut classes) = r.node().store().read::<_, Refused>(|v| Ok((v.services()?, v.classes()?)))?;
     let wanted = |s: &&Service| {
         source.is_none_or(|p| p == s.body.source_peer_id)
             && target.is_none_or(|p| p == s.body.target_peer_id)
@@ -45,14 +49,19 @@ pub(super) async fn list(r: Request) -> ApiResult {
     };
     let whole = r.prefers("return=representation");
     ViewContext::with(&r, |context| {
-        let show = |s| if whole { context.show_whole(s) } else { context.show_in_list(s) };
-        ApiAnswer::ok(&ServiceListView { services: services.iter().filter(wanted).map(show).collect() })
+        let show = |s: &Service| {
+            let classes = classes.remove(&s.id).unwrap_or_default();
+            if whole { context.show_whole(s, &classes) } else { context.show_in_list(s, &classes) }
+        };
+        let shown = Vec::from_iter(services.iter().filter(wanted).map(show));
+        ApiAnswer::ok(&BTreeMap::from([(key!(ServiceList.services), shown)]))
     })
 }
 
 pub(super) async fn get(r: Request) -> ApiResult {
     let service = find(&r)?;
-    tagged(ApiAnswer::ok(&whole(&r, &service)?)?, &service)
+    let classes = r.node().store().read(|v| v.classes_of(&service))?;
+    tagged(ApiAnswer::ok(&whole(&r, &service, &classes)?)?, &service)
 }
 
 /// Adds the service's version as the `ETag`, which a client can send back in `If-Match`.
@@ -62,8 +71,8 @@ fn tagged(answer: ApiAnswer, service: &Service) -> ApiResult {
 }
 
 /// Returns the JSON view of a service, including its routes.
-fn whole(r: &Request, service: &Service) -> Result<Value, Refused> {
-    ViewContext::with(r, |context| Ok(sorted(&context.show_whole(service))))
+fn whole(r: &Request, service: &Service, classes: &ServiceClasses) -> Result<Value, Refused> {
+    ViewContext::with(r, |context| Ok(sorted(&context.show_whole(service, classes))))
 }
 
 pub(super) async fn create(r: Request) -> ApiResult {
@@ -94,13 +103,12 @@ pub(super) async fn create(r: Request) -> ApiResult {
         entitlement.document.check_services(services.len() + 1)?;
         check_mark_is_left(&services, author.peer_id, mask)?;
         let id = mint_service_id(&services, author.peer_id, now, &mut rng)?;
-        Ok(tx.put_service(&author, id, &body)?)
+        let classes = ServiceClasses { service: request.class, ..ServiceClasses::default() };
+        Ok((tx.put_with_classes(&author, id, &body, &classes)?, classes))
     });
-    let made = made.await?;
-    let mut answer = ApiAnswer::created(&whole(&r, &made)?)?.about(made.id);
-    if !notices.is_empty() {
-        answer = answer.with_fields(sorted(&NoticesView { notices }));
-    }
+    let (made, classes) = made.await?;
+    let answer = ApiAnswer::created(&whole(&r, &made, &classes)?)?.about(made.id);
+    let answer = with_notices(answer, notices.into_iter().chain(class_notice(&r, &made.body, &classes)?));
     finish(&r, answer, &made).await
 }
 
@@ -126,7 +134,7 @@ fn check_name_is_free<'a>(others: impl IntoIterator<Item = &'a Service>, name: &
 
 pub(super) async fn update(r: Request) -> ApiResult {
     let if_match = if_match(&r)?;
-    let settings = read_change(&r.body)?;
+    let (settings, ClassSetting { class }) = read_change(&r.body)?;
     let (service, author, entitlement, now) = (find(&r)?, r.identity()?, r.entitlement()?, r.now());
     if service.body.source_peer_id != author.peer_id {
         return to_source(&r, &service).await;
@@ -135,9 +143,11 @@ pub(super) async fn update(r: Request) -> ApiResult {
         let current = tx.service(service.id)?.ok_or_else(|| unknown(&service.id.to_string()))?;
         check_version(if_match, current.version)?;
         let mut body = changed(&current.body, &settings)?;
-        if body == current.body {
-            return Ok(current);
+        let mut classes = tx.classes_of(&current)?;
+        if body == current.body && class.is_none_or(|class| class == classes.service) {
+            return Ok((current, classes));
         }
+        classes.service = class.unwrap_or(classes.service);
         if body.fallback_peer_ids != current.body.fallback_peer_ids {
             check_targets(tx, &body)?;
         }
@@ -146,11 +156,11 @@ pub(super) async fn update(r: Request) -> ApiResult {
         }
         entitlement.document.check_features_of(&newly_requested(&current.body, &body))?;
         body.updated_at = now;
-        Ok(tx.put_service(&author, current.id, &body)?)
+        Ok((tx.put_with_classes(&author, current.id, &body, &classes)?, classes))
     });
-    let updated = updated.await?;
-    let answer = tagged(ApiAnswer::ok(&whole(&r, &updated)?)?, &updated)?;
-    finish(&r, answer, &updated).await
+    let (updated, classes) = updated.await?;
+    let answer = tagged(ApiAnswer::ok(&whole(&r, &updated, &classes)?)?, &updated)?;
+    finish(&r, with_notices(answer, class_notice(&r, &updated.body, &classes)?), &updated).await
 }
 
 /// Returns the source peer and the active target peer of a service. Only the source peer knows whether a fallback

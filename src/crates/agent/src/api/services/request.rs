@@ -3,9 +3,9 @@
 use super::super::{
     answer::invalid,
     fields::Fields,
-    requests::{ServiceEnds, Settable},
+    requests::{ClassSetting, ServiceEnds, Settable},
 };
-use arctic_core::model::{Refused, ServiceBody, ServiceSettings, Transport, check_ends};
+use arctic_core::model::{Refused, ServiceBody, ServiceSettings, TrafficClass, Transport, check_ends};
 
 /// A request to create a service.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -13,11 +13,12 @@ pub(in crate::api) struct ServiceRequest {
     pub(super) target: String,
     pub(super) source: Option<String>,
     pub(super) settings: ServiceSettings,
+    pub(super) class: Option<TrafficClass>,
 }
 
 impl ServiceRequest {
     pub(in crate::api) fn read(body: &[u8]) -> Result<Self, Refused> {
-        let known = [ServiceEnds::KEYS, ServiceSettings::KEYS].concat();
+        let known = [ServiceEnds::KEYS, ServiceSettings::KEYS, ClassSetting::KEYS].concat();
         let fields = Fields::parse(body)?.only(&known)?.without_nulls();
         let ServiceEnds { target_peer_id, source_peer_id } = ServiceEnds::read(&fields)?;
         let target = target_peer_id.ok_or_else(|| fields.missing("target_peer_id"))?;
@@ -26,17 +27,18 @@ impl ServiceRequest {
         let fallbacks = settings.fallback_peer_ids.iter().flatten().map(ToString::to_string);
         let targets: Vec<String> = std::iter::once(target.clone()).chain(fallbacks).collect();
         check_ends(source_peer_id.as_ref(), &targets).map_err(|e| invalid(e.to_string()))?;
-        Ok(Self { target, source: source_peer_id, settings })
+        Ok(Self { target, source: source_peer_id, settings, class: ClassSetting::read(&fields)?.class.flatten() })
     }
 }
 
-pub(super) fn read_change(body: &[u8]) -> Result<ServiceSettings, Refused> {
+pub(super) fn read_change(body: &[u8]) -> Result<(ServiceSettings, ClassSetting), Refused> {
     let fields = Fields::parse(body)?;
     if let Some(end) = ServiceEnds::KEYS.iter().find(|end| fields.has(end)) {
         return Err(invalid(format!("the {end} of a service cannot be changed"))
             .with_hint("delete the service and create a new one between the peers that you want"));
     }
-    ServiceSettings::read(&fields.only(ServiceSettings::KEYS)?)
+    let fields = fields.only(&[ServiceSettings::KEYS, ClassSetting::KEYS].concat())?;
+    Ok((ServiceSettings::read(&fields)?, ClassSetting::read(&fields)?))
 }
 
 /// Returns the service with `settings` applied, and fails if the resulting fields contradict each other.
@@ -129,7 +131,7 @@ mod tests {
     }
 
     fn patched(old: &ServiceBody, body: &Value) -> Result<ServiceBody, Code> {
-        let settings = read_change(body.to_string().as_bytes()).map_err(|e| e.code)?;
+        let (settings, _) = read_change(body.to_string().as_bytes()).map_err(|e| e.code)?;
         changed(old, &settings).map_err(|e| e.code)
     }
 
@@ -149,6 +151,8 @@ mod tests {
         assert_eq!(patched(&addressed, &bare).unwrap(), plain);
         for bad in [
             json!({"name": null}),
+            json!({"class": "urgent"}),
+            json!({"class": 1}),
             json!({"bandwidth_limit_mbps": null}),
             json!({"transport_type": null}),
             json!({"target_peer_id": "x"}),

@@ -2,26 +2,38 @@
 
 use super::super::{
     request::Request,
-    responses::{ConditionView, RouteView, ServiceView, TrafficView},
+    responses::{ClassView, ConditionView, Extended, RouteView, ServiceView, TrafficView},
 };
+use super::classes::with_class;
 use crate::{
     node::Node,
     reconcile::{Condition, Status, TARGET_UNREACHABLE},
 };
 use arctic_cluster::license::{Entitlement, KCP};
 use arctic_core::{
-    model::{PeerId, Refused, Route, RouteId, Service, ServiceState, Transport, interface_name},
+    model::{
+        PeerId, Refused, Route, RouteId, Service, ServiceClasses, ServiceState, TrafficClass, Transport, interface_name,
+    },
     routing::{CompiledRoute, sort_routes},
 };
 use arctic_host::env::{Choice, Traffic};
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
+#[derive(serde::Serialize)]
+pub(super) struct ShownService {
+    #[serde(flatten)]
+    service: Extended<ServiceView, ClassView>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    routes: Option<Vec<Extended<RouteView, ClassView>>>,
+}
+
 /// Returns the routes of a service, most preferred first (dataplane.md §6).
-pub(in crate::api) fn in_order(service: &Service) -> Vec<RouteView> {
+pub(in crate::api) fn in_order(service: &Service, classes: &ServiceClasses) -> Vec<Extended<RouteView, ClassView>> {
     let mut compiled: Vec<_> = service.body.routes.iter().map(|r| CompiledRoute::new(service, r)).collect();
     sort_routes(&mut compiled);
     let by_id: BTreeMap<RouteId, &Route> = service.body.routes.iter().map(|r| (r.id, r)).collect();
-    compiled.iter().filter_map(|c| by_id.get(&c.route?).copied().map(RouteView::of)).collect()
+    let routes = compiled.iter().filter_map(|c| by_id.get(&c.route?));
+    routes.map(|route| with_class(RouteView::of(route), classes.of_route(route.id))).collect()
 }
 
 /// The state, besides the service itself, that is needed to build a service's API representation.
@@ -50,25 +62,27 @@ impl ViewContext<'_> {
     }
 
     /// Builds the summary of a service for a list response, which has the number of routes instead of the routes.
-    pub(super) fn show_in_list(&self, service: &Service) -> ServiceView {
-        ServiceView { route_count: Some(service.body.routes.len()), ..self.show(service) }
+    pub(super) fn show_in_list(&self, service: &Service, classes: &ServiceClasses) -> ShownService {
+        let view = ServiceView { route_count: Some(service.body.routes.len()), ..self.show(service, classes.service) };
+        ShownService { service: with_class(view, classes.service), routes: None }
     }
 
     /// Builds the full API view of a service, which includes its routes.
-    pub(super) fn show_whole(&self, service: &Service) -> ServiceView {
-        ServiceView { routes: Some(in_order(service)), ..self.show(service) }
+    pub(super) fn show_whole(&self, service: &Service, classes: &ServiceClasses) -> ShownService {
+        let routes = Some(in_order(service, classes));
+        ShownService { service: with_class(self.show(service, classes.service), classes.service), routes }
     }
 
     /// Returns the transport that new connections of a service use. Only the source peer knows what `auto` has chosen,
     /// so any other agent returns the configured transport.
-    pub(in crate::api) fn effective_transport(&self, service: &Service) -> Transport {
-        self.choice(service).map_or(service.body.transport_type, |choice| choice.transport)
+    pub(in crate::api) fn effective_transport(&self, service: &Service, class: Option<TrafficClass>) -> Transport {
+        self.choice(service, class).map_or(service.body.transport_type, |choice| choice.transport)
     }
 
     /// Returns the transport that `auto` has chosen for a service, and the reason. The choice is always `tcp` if the
     /// service is fully transparent or the license lacks `kcp`. Returns `None` unless the service uses `auto` and this
     /// agent is its source peer.
-    fn choice(&self, service: &Service) -> Option<Choice> {
+    fn choice(&self, service: &Service, class: Option<TrafficClass>) -> Option<Choice> {
         let Service { id, body, .. } = service;
         let is_here = self.node.identity().is_some_and(|own| own.peer_id == body.source_peer_id);
         if body.transport_type != Transport::Auto || !is_here {
@@ -88,11 +102,12 @@ impl ViewContext<'_> {
         if !self.entitlement.document.features().allows(KCP) {
             return by_tcp("the license does not include kcp");
         }
-        self.node.choice_for(self.status.targets.get(id).copied().unwrap_or(body.target_peer_id))
+        let target = self.status.targets.get(id).copied().unwrap_or(body.target_peer_id);
+        self.node.choice_for_class(target, class.unwrap_or_default())
     }
 
-    fn show(&self, service: &Service) -> ServiceView {
-        let choice = self.choice(service);
+    fn show(&self, service: &Service, class: Option<TrafficClass>) -> ServiceView {
+        let choice = self.choice(service, class);
         let Self { names, entitlement, status, own_id, traffic, .. } = self;
         let body = &service.body;
         let is_trusted = |peer: PeerId| names.contains_key(&peer);

@@ -114,6 +114,7 @@ const ROWS: &[Row] = &[
     row("GET", "/v1/peers/{id}/history", UntilSuspended, [401, 404, 404]),
     row("GET", "/v1/peers/{id}/ping", UntilSuspended, [401, 404, 404]),
     with_body(row("POST", "/v1/peers/{id}/perf", UntilSuspended, [401, 404, 404]), "{}"),
+    with_body(row("POST", "/v1/peers/{id}/perf/call", UntilSuspended, [401, 404, 404]), "{}"),
     row("DELETE", "/v1/peers/{id}", UntilReadOnly, [401, 404, 404]),
     row("GET", "/v1/uplinks", UntilSuspended, [401, 200, 200]),
     with_body(row("PUT", "/v1/uplinks/{name}", UntilReadOnlyForAll, [401, 404, 404]), "{}"),

@@ -114,7 +114,7 @@ const ACCESS_RULES: &[(&str, &[&str])] = &[
     ("admin", &["GET /v1/cluster/credentials", "GET /v1/audit", "GET /v1/logs", "PUT /v1/license"]),
     ("admin", &["GET /v1/cluster/pending-confirm", "POST /v1/cluster/pending-confirm"]),
     ("admin", &["DELETE /v1/cluster/pending-confirm", "POST /v1/invitations", "POST /v1/test"]),
-    ("admin", &["POST /v1/peers/{id}/perf", "PUT /v1/admission"]),
+    ("admin", &["POST /v1/peers/{id}/perf", "POST /v1/peers/{id}/perf/call", "PUT /v1/admission"]),
     ("admin", &["POST /v1/invitations/restricted", "POST /v1/invitations/granted"]),
     ("admin", &["PUT /v1/peers/{id}/grant", "DELETE /v1/peers/{id}/grant"]),
     ("services.read", &["GET /v1/sites", "GET /v1/policy"]),

@@ -85,7 +85,7 @@ impl ConfirmTimer {
             let Some(pending) = tx.pending_confirm()?.filter(|p| (&p.id, p.deadline) == (&due.id, due.deadline)) else {
                 return Ok::<_, StoreError>(None);
             };
-            let restored = membership::restore_services(tx, &author, &pending, now)?;
+            let restored = membership::restore_with_classes(tx, &author, &pending, &tx.kept_classes()?, now)?;
             tx.set_pending_confirm(None)?;
             Ok(Some(restored))
         });

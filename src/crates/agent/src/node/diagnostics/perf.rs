@@ -2,6 +2,10 @@
 //! connection and over the transports that services use. Each agent takes part in one measurement at a time, whichever
 //! peer requested it.
 
+mod call;
+
+pub use call::{Load, MeasuredCall};
+
 use super::ping::{Pinger, Prober};
 use crate::{
     node::{

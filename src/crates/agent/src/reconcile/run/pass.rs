@@ -59,6 +59,7 @@ impl<S: Source> Reconcile<S> {
         let mut compiled = compile(&desired, self.settings.mask, engines.intercept(), &mut self.marks);
         compiled.forwarding.set_sites(sites.clone());
         compiled.forwarding.released_peers = self.source.released_peers();
+        compiled.forwarding.classes = self.source.classes();
         self.sites = sites;
         self.keep_marks().await;
         if let EngineState::Failed(reason) = engines {

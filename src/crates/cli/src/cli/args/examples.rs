@@ -108,7 +108,7 @@ const EXAMPLES: &[(&str, &[&str])] = &[
     ("remove-self", &["--yes", "--url http://lima:8080 --yes"]),
     ("doctor", &["", "-j | jq -r '.[] | select(.status == \"fail\").fix'"]),
     ("ping", &["tokyo", "tokyo --count 50"]),
-    ("perf", &["tokyo", "tokyo --compare", "tokyo --compare --reverse"]),
+    ("perf", &["tokyo", "tokyo --compare", "tokyo --compare --reverse", "tokyo --call"]),
     ("test", &["10.71.2.10:443", "10.71.2.10:443 --src 10.71.1.10"]),
     ("flows", &["", "lon-tyo --state refused", "-f"]),
     ("dashboard", &["", "--no-open --url http://tokyo:8080"]),

@@ -201,6 +201,10 @@ pub struct PerfArgs {
     /// Measure the upload to the peer instead of the download from it
     #[arg(long)]
     pub reverse: bool,
+    /// Measure a voice call on the idle link, beside a download and beside an upload, with and without Arctic. Delays are
+    /// one-way. The score runs from 1 to 4.4, and a call sounds good from 4.0
+    #[arg(long, conflicts_with_all = ["compare", "reverse"])]
+    pub call: bool,
     /// Duration of each throughput measurement in seconds, after a 2-second warm-up
     #[arg(long, value_name = "N", default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=i64::from(SECONDS_MAX)))]
     pub seconds: u32,

@@ -19,7 +19,7 @@ use crate::{
         prompt::{confirm, must_ask},
         session::{CliSession, print},
     },
-    compose::{self, Plan, Rules, SavedPlan, Symbol, Work, steps},
+    compose::{Plan, Rules, SavedPlan, Symbol, Work, steps},
 };
 use arctic_agent::api::responses::{LicenseState, PendingList, Response, Usage, key};
 use serde_json::{Value, json};
@@ -30,12 +30,13 @@ pub async fn diff(globals: &Globals, args: &DiffArgs) -> Result<(), CliError> {
     let loaded = load(globals, &args.file.path, &args.reach.env, Rules::Full)?;
     load::show_findings(globals, &loaded.name, &loaded.text, &loaded.warnings);
     let survey = survey(globals, &loaded.file, &args.reach).await?;
-    let plan = compose::plan(&loaded.file, &survey.live, &survey.contacts, args.reach.prune);
+    let plan = survey.plan(&loaded.file, &loaded.classes, args.reach.prune);
     warn(&survey, &plan);
     if let Some(path) = &args.out {
         let directory = std::path::absolute(&loaded.directory).unwrap_or_else(|_| loaded.directory.clone());
         let directory = directory.display().to_string();
-        let saved = SavedPlan::new(directory, &loaded.file, &survey.live, &survey.contacts, args.reach.prune);
+        let mut saved = SavedPlan::new(directory, &loaded.file, &survey.live, &survey.contacts, args.reach.prune);
+        saved.classes = loaded.classes;
         let text = serde_json::to_string_pretty(&saved).map_err(|e| {
             CliError::new(Exit::General, "INTERNAL", format!("cannot write the compose plan as JSON: {e}"))
         })?;
@@ -103,7 +104,7 @@ pub async fn apply(globals: &Globals, args: &ApplyArgs) -> Result<(), CliError> 
     if let Some(saved) = &saved {
         refuse_stale(saved, &survey)?;
     }
-    let plan = compose::plan(&wanted.file, &survey.live, &survey.contacts, reach.prune);
+    let plan = survey.plan(&wanted.file, &wanted.classes, reach.prune);
     warn(&survey, &plan);
     let license = match needs_license(&plan) {
         true => Some(license_path(args, &wanted).and_then(|path| read_license(&path))?),
@@ -115,6 +116,7 @@ pub async fn apply(globals: &Globals, args: &ApplyArgs) -> Result<(), CliError> 
         may_replan: globals.yes && saved.is_none(),
         only_services: false,
         file: wanted.file,
+        classes: wanted.classes,
         plan,
         reach,
         license,
@@ -138,7 +140,8 @@ fn wanted(globals: &Globals, args: &ApplyArgs) -> Result<(Loaded, Option<SavedPl
         let saved = SavedPlan::parse(&text)
             .map_err(|e| CliError::new(Exit::General, "FILE_INVALID", format!("{name} is not valid: {e}")))?;
         let (file, directory) = (saved.file.clone(), PathBuf::from(&saved.directory));
-        return Ok((Loaded { name, text, file, warnings: Vec::new(), directory }, Some(saved)));
+        let classes = saved.classes.clone();
+        return Ok((Loaded { name, text, file, classes, warnings: Vec::new(), directory }, Some(saved)));
     }
     let loaded = load_text(globals, &args.path, text, &args.reach.env, Rules::Full)?;
     if args.strict && !loaded.warnings.is_empty() {
@@ -252,12 +255,12 @@ async fn prepare(survey: &mut Survey, job: &mut Job) -> Result<Option<u64>, CliE
         refuse_unconfirmed(&survey.session).await?;
     }
     survey.session.call::<Value>(ApiCall::sync()).await?;
-    survey.live = survey::of_session(&survey.session).await?;
+    (survey.live, survey.classes) = survey::of_session(&survey.session).await?;
     if !job.only_services {
         survey.add_listed_views(&job.file, job.reach.ignore_unreachable).await?;
     }
-    let Survey { session, live, contacts, .. } = survey;
-    let plan = job.plan(live, contacts);
+    let Survey { session, live, classes, contacts, .. } = survey;
+    let plan = job.plan((live, classes), contacts);
     if plan.changes != job.plan.changes {
         if !job.may_replan {
             let error = CliError::new(
@@ -276,6 +279,7 @@ async fn prepare(survey: &mut Survey, job: &mut Job) -> Result<Option<u64>, CliE
             session,
             cluster,
             live,
+            classes,
             &format!("{}: {}", job.purpose, job.plan.in_brief()),
             job.restores.as_deref(),
         )?;

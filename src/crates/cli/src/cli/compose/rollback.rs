@@ -23,9 +23,9 @@ use std::collections::BTreeMap;
 pub async fn rollback(globals: &Globals, backup: Option<&str>) -> Result<(), CliError> {
     super::refuse_peer_flag(globals)?;
     let path = choose(globals, backup)?;
-    let Loaded { mut file, text, .. } = load(globals, &path, &EnvArg::default(), Rules::Backup)?;
+    let Loaded { mut file, classes: wanted, text, .. } = load(globals, &path, &EnvArg::default(), Rules::Backup)?;
     let mut session = CliSession::open(globals).await?;
-    let live = survey::of_session(&session).await?;
+    let (live, classes) = survey::of_session(&session).await?;
     // Disable failover, because the lock and the writes under it must go to the same agent.
     session.client.pin_agent();
     let then = Members { ids: compose::peer_ids(&text), live: &live };
@@ -35,13 +35,14 @@ pub async fn rollback(globals: &Globals, backup: Option<&str>) -> Result<(), Cli
             .warn(&format!("peer {name} was removed after this backup was saved, so its services cannot be restored"));
     }
     let contacts: Vec<Contact> = file.peers.iter().filter_map(|p| then.find(p)).map(Contact::Bootstrapped).collect();
-    let plan = services_of(compose::plan(&file, &live, &contacts, true));
+    let plan = services_of(compose::plan_with_classes((&file, &wanted), (&live, &classes), &contacts, true));
     let job = Job {
         purpose: "compose rollback".to_owned(),
         restores: Some(path.clone()),
         may_replan: globals.yes,
         only_services: true,
         file,
+        classes: wanted,
         plan,
         reach: ReachArgs { prune: true, ..ReachArgs::default() },
         license: None,
@@ -50,7 +51,7 @@ pub async fn rollback(globals: &Globals, backup: Option<&str>) -> Result<(), Cli
     };
     session.log.hint(&format!("Rolling back to the compose backup {}", path.display()));
     let control_peer = survey::connected_peer(&live);
-    let survey = Survey { session, live, contacts, unreached: Vec::new(), control_peer };
+    let survey = Survey { session, live, classes, contacts, unreached: Vec::new(), control_peer };
     carry_out(globals, survey, job).await
 }
 

@@ -25,7 +25,7 @@ use crate::{
     compose::{self, ClusterFile, Contact, FALLBACKS, Lane, Live, Need, Peer, Plan, Step, Work, stages},
 };
 use arctic_agent::api::responses::{self, Confirmed, NewPendingChange, Response, Service};
-use arctic_core::model::{PeerId, PeerSettings, RouteId, ServiceId, same_name, shell_word};
+use arctic_core::model::{ClassesByService, PeerId, PeerSettings, RouteId, ServiceId, same_name, shell_word};
 use arctic_host::env::{Clock, SystemClock};
 use serde_json::{Map, Value, json, value::RawValue};
 use std::{
@@ -56,6 +56,7 @@ pub struct Job {
     /// respond.
     pub only_services: bool,
     pub file: ClusterFile,
+    pub classes: compose::FileClasses,
     pub plan: Plan,
     pub reach: ReachArgs,
     pub license: Option<Box<RawValue>>,
@@ -72,8 +73,8 @@ impl Job {
         }
     }
 
-    pub fn plan(&self, live: &Live, contacts: &[Contact]) -> Plan {
-        let plan = compose::plan(&self.file, live, contacts, self.reach.prune);
+    pub fn plan(&self, live: (&Live, &ClassesByService), contacts: &[Contact]) -> Plan {
+        let plan = compose::plan_with_classes((&self.file, &self.classes), live, contacts, self.reach.prune);
         if self.only_services { services_of(plan) } else { plan }
     }
 }

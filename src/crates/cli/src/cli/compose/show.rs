@@ -57,8 +57,10 @@ fn route_text(route: &RouteChange) -> String {
     match (route.symbol, route.old_priority) {
         (Symbol::Keep, _) => format!("{symbol} route {words}, not in the file, kept"),
         (Symbol::Delete, _) => format!("{symbol} route {words}"),
-        (_, Some(old)) => format!("{symbol} route {words}, priority {old} → {}", route.priority),
-        (_, None) => format!("{symbol} route {words}, priority {}", route.priority),
+        (_, Some(old)) if old != route.priority => {
+            format!("{symbol} route {words}, priority {old} → {}", route.priority)
+        }
+        _ => format!("{symbol} route {words}, priority {}", route.priority),
     }
 }
 

@@ -15,10 +15,17 @@ use crate::{
         trust::{AGENT_RESTRICTED, is_member},
         values::parsed,
     },
-    compose::{ClusterFile, Contact, Live, LivePeer, LiveRoute, LiveService, Peer, Site, View},
+    compose::{
+        ClusterFile, Contact, FileClasses, Live, LivePeer, LiveRoute, LiveService, Peer, Plan, Site, View,
+        plan_with_classes,
+    },
 };
-use arctic_agent::api::responses::{Identity, Peer as PeerRow, PeerList, Response, Route, Service, SiteList, key};
-use arctic_core::model::{ApiAccess, Endpoint, PeerId, Secret, same_name};
+use arctic_agent::api::responses::{
+    Class, Identity, Peer as PeerRow, PeerList, Response, Route, Service, SiteList, key,
+};
+use arctic_core::model::{
+    ApiAccess, ClassesByService, Endpoint, PeerId, Secret, ServiceClasses, TrafficClass, same_name,
+};
 use serde::Deserialize;
 use std::{collections::BTreeMap, path::Path};
 
@@ -29,6 +36,7 @@ pub const API_ACCESS_INTERNAL: &str = "API_ACCESS_INTERNAL";
 pub struct Survey {
     pub session: CliSession,
     pub live: Live,
+    pub classes: ClassesByService,
     /// The result of contacting each peer of the compose file, in the file's order.
     pub contacts: Vec<Contact>,
     /// The name of each peer in the compose file that did not respond, with the reason.
@@ -45,8 +53,14 @@ pub async fn survey(globals: &Globals, file: &ClusterFile, reach: &ReachArgs) ->
         session.settle_issuer(&key).await;
     }
     let identities = identify_all(&session, &file.peers).await;
-    let mut survey =
-        Survey { session, live: Live::default(), contacts: Vec::new(), unreached: Vec::new(), control_peer: None };
+    let mut survey = Survey {
+        session,
+        live: Live::default(),
+        classes: ClassesByService::new(),
+        contacts: Vec::new(),
+        unreached: Vec::new(),
+        control_peer: None,
+    };
     let mut clusters = Vec::new();
     for (peer, response) in file.peers.iter().zip(identities) {
         let (contact, cluster) = response.unwrap_or_else(|e| {
@@ -80,6 +94,10 @@ pub async fn survey(globals: &Globals, file: &ClusterFile, reach: &ReachArgs) ->
 }
 
 impl Survey {
+    pub fn plan(&self, file: &ClusterFile, classes: &FileClasses, prune: bool) -> Plan {
+        plan_with_classes((file, classes), (&self.live, &self.classes), &self.contacts, prune)
+    }
+
     /// Chooses the agent that compose sends its requests to, and reads the cluster state from it. `clusters` holds the
     /// cluster id of each peer in the compose file.
     async fn connect(
@@ -93,7 +111,7 @@ impl Survey {
         let control_peers = control_peers(globals, &self.session, file, &self.contacts, clusters, &credentials);
         let is_restricted = |(peer, contact): (&Peer, &Contact)| matches!(contact, Contact::Bootstrapped(id) if is_restricted(peer, *id));
         if control_peers.is_empty() && file.peers.iter().zip(&self.contacts).any(is_restricted) {
-            (self.session, self.live) = open_usual_agent(globals).await?;
+            (self.session, (self.live, self.classes)) = open_usual_agent(globals).await?;
             self.control_peer = connected_peer(&self.live);
         } else if control_peers.is_empty() && !self.unreached.is_empty() {
             self.connect_to_usual_agent(globals, file).await;
@@ -102,7 +120,8 @@ impl Survey {
             |e: &CliError| [API_ACCESS_INTERNAL, AGENT_RESTRICTED, "TLS_UNAVAILABLE"].contains(&e.code.as_str());
         let mut control_peers = control_peers.into_iter().peekable();
         while let Some(control_peer) = control_peers.next() {
-            self.live = match connect_to(globals, &mut self.session, &control_peer, &credentials).await {
+            (self.live, self.classes) = match connect_to(globals, &mut self.session, &control_peer, &credentials).await
+            {
                 Err(e) if is_unusable(&e) && control_peers.peek().is_some() => continue,
                 live => live?,
             };
@@ -116,9 +135,9 @@ impl Survey {
     /// respond directly. All members that the file lists may be behind NAT, this host included.
     async fn connect_to_usual_agent(&mut self, globals: &Globals, file: &ClusterFile) {
         match open_usual_agent(globals).await {
-            Ok((session, live)) if !hidden_members(file, &self.contacts, &live).is_empty() => {
+            Ok((session, (live, classes))) if !hidden_members(file, &self.contacts, &live).is_empty() => {
                 self.control_peer = connected_peer(&live);
-                (self.session, self.live) = (session, live);
+                (self.session, self.live, self.classes) = (session, live, classes);
             }
             Ok(_) => {}
             Err(e) => self.session.log.debug(&format!("cannot look for the peers in the current cluster: {}", e.text)),
@@ -175,7 +194,7 @@ impl Survey {
     }
 }
 
-async fn open_usual_agent(globals: &Globals) -> Result<(CliSession, Live), CliError> {
+async fn open_usual_agent(globals: &Globals) -> Result<(CliSession, (Live, ClassesByService)), CliError> {
     let mut session = CliSession::open(&Globals { peer: None, ..globals.clone() }).await?;
     let live = of_session(&session).await?;
     session.client.pin_agent();
@@ -210,7 +229,7 @@ async fn connect_to(
     session: &mut CliSession,
     control_peer: &ControlPeer<'_>,
     credentials: &BTreeMap<String, GivenCredential>,
-) -> Result<Live, CliError> {
+) -> Result<(Live, ClassesByService), CliError> {
     use_agent_of(globals, session, control_peer)?;
     if let Some(given) =
         credentials.get(&control_peer.peer.name).or_else(|| credentials.get(&control_peer.id.to_string()))
@@ -440,7 +459,7 @@ pub fn view_of(row: &PeerRow) -> View {
 }
 
 /// Reads the cluster state from the connected agent: its view of the peers, and the services with their routes.
-pub async fn of_session(session: &CliSession) -> Result<Live, CliError> {
+pub async fn of_session(session: &CliSession) -> Result<(Live, ClassesByService), CliError> {
     let mut live = Live { cluster_id: Some(session.identity().await?.cluster_id), ..Live::default() };
     let rows = session.peers().await?;
     let own = rows.iter().find(|row| row.is_local);
@@ -452,13 +471,15 @@ pub async fn of_session(session: &CliSession) -> Result<Live, CliError> {
         add_view(&mut live, id_of(&own.id)?, &rows)?;
     }
     add_sites(session, &mut live).await?;
+    let mut classes = ClassesByService::new();
     // Automatic services follow from the offers, so a file never lists them.
     for service in session.services_with_routes().await?.into_iter().filter(|service| service.automatic.is_none()) {
+        classes.insert(id_of(&service.id)?, classes_of(&service));
         live.services.push(service_of(service)?);
     }
     live.services.sort_by(|a, b| (&a.name, a.id).cmp(&(&b.name, b.id)));
     applied::mark(&mut live);
-    Ok(live)
+    Ok((live, classes))
 }
 
 /// Adds what the peers offer, accept and allow. An agent of an earlier release reports nothing.
@@ -527,6 +548,12 @@ fn service_of(row: Service) -> Result<LiveService, CliError> {
         bandwidth_limit_mbps: row.bandwidth_limit_mbps,
         routes: row.routes.iter().flatten().map(route_of).collect(),
     })
+}
+
+fn classes_of(service: &Service) -> ServiceClasses {
+    let class = |json: &serde_json::Value| TrafficClass::from_text(json[key!(Class.class)].as_str()?);
+    let routes = service.routes.iter().flatten().filter_map(|route| Some((route.id, class(&route.json)?)));
+    ServiceClasses { service: class(&service.json), routes: routes.collect() }
 }
 
 fn route_of(route: &Route) -> LiveRoute {

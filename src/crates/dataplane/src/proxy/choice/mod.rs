@@ -7,7 +7,7 @@ mod selector;
 
 use crate::{protocols::Protocols, snapshots::Snapshots, stats::Meter};
 use arctic_core::{
-    model::{PeerId, Transport, lock},
+    model::{PeerId, TrafficClass, Transport, lock},
     routing::{ForwardedService, Forwarding},
 };
 use arctic_host::env::{Choice, Delivered, Throttle};
@@ -37,10 +37,15 @@ impl Chooser {
 
     /// Returns the transport for a service's new flows, with `auto` resolved to `tcp` or `kcp`.
     pub(super) fn transport_of(&self, service: &ForwardedService) -> Transport {
+        self.transport_for(service, TrafficClass::Normal)
+    }
+
+    /// Does [`Self::transport_of`] for the flows of any class.
+    pub(super) fn transport_for(&self, service: &ForwardedService, class: TrafficClass) -> Transport {
         if service.transport != Transport::Auto {
             return service.transport;
         }
-        self.select(service.target).map_or(Transport::Tcp, Reason::transport)
+        self.select(service.target).map_or(Transport::Tcp, |reason| reason.for_class(class).transport())
     }
 
     /// Returns whether flows must wait for the session, which finds a TCP path by itself if it has to.
@@ -49,8 +54,8 @@ impl Chooser {
     }
 
     /// Returns what `auto` chooses for a peer, or `None` if the peer is not trusted.
-    pub fn choice(&self, peer: PeerId) -> Option<Choice> {
-        let reason = self.select(peer)?;
+    pub fn choice(&self, peer: PeerId, class: TrafficClass) -> Option<Choice> {
+        let reason = self.select(peer)?.for_class(class);
         Some(Choice {
             transport: reason.transport(),
             reason: reason.to_string(),

@@ -1,7 +1,7 @@
 //! The decision of `auto` for one target peer. Whether UDP works is for the session to say.
 
 use crate::protocols::UdpHealth;
-use arctic_core::model::Transport;
+use arctic_core::model::{TrafficClass, Transport};
 use arctic_host::env::Throttle;
 use std::{fmt, time::Duration};
 
@@ -20,11 +20,17 @@ pub(super) enum Reason {
     BypassesRelay,
     NoTcp,
     Bonded,
+    Class(TrafficClass),
 }
 
 impl Reason {
+    /// A class outweighs a low RTT, but not UDP that is blocked or throttled.
+    pub fn for_class(self, class: TrafficClass) -> Self {
+        if matches!(self, Self::Near(_)) && class != TrafficClass::Normal { Self::Class(class) } else { self }
+    }
+
     pub fn transport(self) -> Transport {
-        if matches!(self, Self::Far(_) | Self::BypassesRelay | Self::NoTcp | Self::Bonded) {
+        if matches!(self, Self::Far(_) | Self::BypassesRelay | Self::NoTcp | Self::Bonded | Self::Class(_)) {
             Transport::Kcp
         } else {
             Transport::Tcp
@@ -42,6 +48,7 @@ impl fmt::Display for Reason {
             Self::Throttled(throttle) => write!(f, "{}, and TCP is faster", throttle.describe("the target peer")),
             Self::Far(round_trip) => write!(f, "the RTT to the target peer is high ({:.0} ms)", ms(round_trip)),
             Self::Bonded => f.write_str("this host or the target peer has named uplinks, which only kcp can bond"),
+            Self::Class(class) => write!(f, "the class {class} has an effect only with kcp"),
             Self::NoTcp => f.write_str("UDP reaches the target peer, whereas TCP does not"),
             Self::BypassesRelay => f.write_str("UDP reaches the target peer directly, whereas TCP needs a relay"),
         }

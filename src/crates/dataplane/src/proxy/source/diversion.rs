@@ -93,7 +93,7 @@ impl Source {
         let attempting = async {
             let known = ForwardedService { target, ..forwarding.services.get(&service).ok_or(NotOpened::Cut)?.clone() };
             (opening.header.transparent, opening.header.limited) = (known.transparent, known.limit_mbps > 0);
-            let via = self.choose(&forwarding, &known)?;
+            let via = self.choose(&forwarding, &known, &opening.header)?;
             let flow = SourceFlow::new(self, service, target, via.public_key());
             let mut attempt = Attempt {
                 source: self,

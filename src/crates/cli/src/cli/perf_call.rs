@@ -1,0 +1,44 @@
+//! `arctic perf --call` (cli.md §3).
+
+use super::{
+    args::{Globals, PerfArgs},
+    ask::PERF_TIMEOUT,
+    client::ApiCall,
+    compat::explain_missing_endpoint,
+    errors::{CliError, Exit},
+    output,
+    session::CliSession,
+};
+use arctic_agent::api::responses::{CallMeasurement, CallPerf};
+use serde_json::json;
+
+/// Exits with 0 if at least one measurement succeeded, and with 4 otherwise.
+pub async fn run(globals: &Globals, args: &PerfArgs) -> Result<(), CliError> {
+    let session = CliSession::open(globals).await?;
+    let peer = session.peer_id("peer", &args.peer).await?;
+    let body = json!({ "seconds": args.seconds, "max_mbps": args.max_mbps });
+    let call = ApiCall::post(format!("/v1/peers/{peer}/perf/call"), &body).min_timeout(PERF_TIMEOUT);
+    let response: CallPerf = session.call(call).await.map_err(|e| explain_missing_endpoint(&session, e))?;
+    let rows = Vec::from_iter(response.calls.iter().map(row));
+    let mut text = output::lines(&["PATH", "LOAD", "RATE", "DELAY", "P99 DELAY", "LOSS", "SCORE"], &rows);
+    text.extend(response.message.iter().map(|message| format!("\n{message}\n")));
+    session.print_result(&text, response.json.clone())?;
+    if response.calls.iter().any(|call| call.status == "ok") {
+        return Ok(());
+    }
+    let text = format!("cannot measure a call to {}: every attempt failed", response.peer_name);
+    Err(CliError::new(Exit::Unreachable, "PEER_UNREACHABLE", text).with_hint("arctic doctor"))
+}
+
+fn row(call: &CallMeasurement) -> Vec<String> {
+    let figure = |value: Option<f64>, unit| value.map_or("none".to_owned(), |value| format!("{value:.1}{unit}"));
+    vec![
+        call.way.clone(),
+        call.load.clone(),
+        figure(call.load_mbps, " Mbit/s"),
+        figure(call.delay_ms, " ms"),
+        figure(call.delay_p99_ms, " ms"),
+        figure(call.loss_percent, " %"),
+        call.reason.clone().unwrap_or_else(|| figure(call.score, "")),
+    ]
+}
