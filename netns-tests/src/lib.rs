@@ -6,6 +6,8 @@
 //! | `wan` | [`wan::Wan`]: a user-space WAN emulator with delay, jitter, loss, duplication, rate, queue and MTU |
 //! | `topology` | [`topology::TwoSites`], which is `client - london =WAN= tokyo - server`, and the named WAN profiles |
 //! | `uplinks` | two sites of which london has several uplinks behind NAT, and a download that records its pauses |
+//! | `office` | one link that carries a call, transfers and pages between an office and its peers |
+//! | `call` | a call between two hosts, with the one-way delay of each packet |
 //! | `deadline` | the deadline that all tests use, and the functions that wait with it |
 //! | `content` | reproducible byte streams and their digests, for verifying that data arrives intact |
 //! | `service` | TCP test servers: echo, source address mirror and HTTP files |
@@ -37,6 +39,7 @@
 pub mod agent;
 pub mod api;
 pub mod bulk;
+pub mod call;
 pub mod clock;
 pub mod cluster;
 pub mod company;
@@ -50,6 +53,7 @@ pub mod interfaces;
 pub mod lab;
 pub mod lines;
 pub mod observer;
+pub mod office;
 pub mod plane;
 pub mod probe;
 pub mod service;

@@ -13,6 +13,7 @@ use std::thread::{self, JoinHandle};
 
 use anyhow::{Context, Result};
 use arctic_links::Link;
+use arctic_links::trace::Trace;
 use rustix::event::{EventfdFlags, eventfd};
 
 use crate::lab::Host;
@@ -69,7 +70,14 @@ impl Wan {
 
     /// Emulates `link`, whose data flows from host b to host a. Its trace starts again at each call.
     pub fn set_link(&self, link: &Link) {
-        self.update(|shared| (shared.conditions, shared.new_trace) = ([link.up, link.down], Some(link.trace.clone())));
+        self.update(|shared| {
+            (shared.conditions, shared.new_traces) = ([link.up, link.down], Some([None, link.trace.clone()]))
+        });
+    }
+
+    /// Starts the traces from host a to host b, and from host b to host a.
+    pub fn set_traces(&self, traces: [Option<Arc<Trace>>; 2]) {
+        self.update(|shared| shared.new_traces = Some(traces));
     }
 
     /// Changes the conditions, such as delay, loss and rate, of both directions of the emulated link.

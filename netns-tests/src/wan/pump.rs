@@ -26,8 +26,8 @@ const NS_PER_S: u64 = 1_000_000_000;
 pub(super) struct Shared {
     pub conditions: [Conditions; 2],
     pub conditions_changed: bool,
-    /// A change of the trace from host b to host a that the emulator thread has yet to apply.
-    pub new_trace: Option<Option<Arc<Trace>>>,
+    /// A change of the traces of both directions that the emulator thread has yet to apply.
+    pub new_traces: Option<[Option<Arc<Trace>>; 2]>,
     pub is_held: bool,
     pub stop: bool,
     pub counters: [Counters; 2],
@@ -105,8 +105,8 @@ impl Pump {
                 lane.path.set(now_ns, conditions);
             }
         }
-        if let Some(trace) = shared.new_trace.take() {
-            self.lanes[1].path.set_trace(now_ns, trace);
+        for (lane, trace) in self.lanes.iter_mut().zip(shared.new_traces.take().into_iter().flatten()) {
+            lane.path.set_trace(now_ns, trace);
         }
         self.is_held = shared.is_held;
         !shared.stop

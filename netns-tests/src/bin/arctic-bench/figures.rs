@@ -21,7 +21,7 @@ pub enum Figure {
     Wire,
     /// The payload that arrived, in percent of what the link can carry.
     Utilization,
-    /// This percentile of the milliseconds by which an echo beside a download takes longer than on the idle link.
+    /// This percentile of the milliseconds by which an echo or a call beside a download takes longer than on the idle link.
     AddedDelay(usize),
     /// How close the processors came to limiting a measurement. From 1 on, they limited it.
     Contention,
@@ -33,6 +33,19 @@ pub enum Figure {
     /// The UDP throughput when the sender passes this many datagrams per system call.
     Datagrams(u16),
     DatagramSecondsPerGb(u16),
+    /// A call's mean opinion score (MOS).
+    Score,
+    IdleScore,
+    /// The percentage of packets that were lost.
+    Loss,
+    /// The percentage of an office's link that its transfers get. Direction 0 is up, and 1 is down.
+    Share(usize),
+    /// What the slowest sender got, divided by an equal share.
+    Slowest,
+    PageMs,
+    IdlePageMs,
+    GapMs,
+    Duplicates,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -44,8 +57,8 @@ pub enum Load {
 }
 
 impl Figure {
-    /// Returns true if this benchmark figure is a throughput, where higher is better. For all other figures,
-    /// lower is better.
+    /// Returns true if this benchmark figure is a throughput, where higher is better. For all other figures
+    /// whose table names the best rival, lower is better.
     pub fn is_throughput(self) -> bool {
         use Figure::*;
         matches!(
@@ -114,6 +127,10 @@ impl Runs {
     pub fn add(&mut self, value: f64) {
         self.0.push(value);
         self.0.sort_by(f64::total_cmp);
+    }
+
+    pub fn sum(&self) -> f64 {
+        self.0.iter().sum()
     }
 
     pub fn median(&self) -> f64 {

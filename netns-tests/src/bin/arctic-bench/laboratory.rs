@@ -22,7 +22,7 @@ use netns_tests::world::{BULK_PORT, ECHO_PORT};
 use crate::latency;
 use crate::links::Link;
 use crate::methods::Method;
-use crate::rivals::tune_tcp;
+use crate::rivals::{tune_tcp, wait_for_links};
 
 const READY_WITHIN: Duration = Duration::from_secs(20);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -177,9 +177,7 @@ fn sites(link: &Link) -> Result<TwoSites> {
     let sites = TwoSites::build(Lab::new("bench")?, profile, link.seed)?;
     for gateway in [&sites.london, &sites.tokyo] {
         gateway.sysctl("net/ipv4/tcp_congestion_control", "bbr").context("cannot enable BBR on the gateways")?;
-        // Wait until the links are up. The kernel reports that up to a second late, and sing-box closes its connections
-        // when it does.
-        until_ready(|| gateway.sh("! ip -o link show up type veth | grep -v 'state UP'"))?;
+        wait_for_links(gateway)?;
     }
     Ok(sites)
 }

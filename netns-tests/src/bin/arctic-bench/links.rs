@@ -1,9 +1,9 @@
 //! The WAN profiles that can be named on the command line.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use anyhow::Result;
+use anyhow::{Context, Result};
 use netns_tests::topology::Profile;
 use netns_tests::wan::path::Conditions;
 
@@ -50,6 +50,10 @@ pub enum Subject {
     Fairness,
     File,
     Tunnel,
+}
+
+pub fn read_traces(files: &[PathBuf]) -> Result<Vec<arctic_links::Link>> {
+    files.iter().map(|file| arctic_links::Link::recorded(file).with_context(|| file.display().to_string())).collect()
 }
 
 impl Link {

@@ -8,6 +8,7 @@
 #![allow(clippy::disallowed_methods)]
 
 mod check;
+mod contention;
 mod crowd;
 mod fairness;
 mod figures;
@@ -20,6 +21,7 @@ mod links;
 mod many;
 mod measure;
 mod methods;
+mod office;
 mod plan;
 mod repair;
 mod rivals;
@@ -29,17 +31,20 @@ mod table;
 mod throttled;
 mod tokio_kcp_proxy;
 mod tunnel;
+mod uplink_call;
 mod uplinks;
 mod verdicts;
 mod wireguard;
 
+use std::path::PathBuf;
 use std::process::ExitCode;
+use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use clap::Parser;
 
 use links::Subject;
-use plan::Plan;
+use plan::{Measure, Plan};
 use verdicts::Verdicts;
 
 const LEGEND: &str = "\
@@ -76,15 +81,40 @@ fn run(plan: &Plan) -> Result<()> {
     if let Some(chosen) = &plan.check {
         return check::run(chosen);
     }
-    if let Some(traces) = &plan.uplinks {
-        println!("{}; throughput in Mbit/s", table::machine()?);
-        return uplinks::run(traces, plan.seconds.unwrap_or(60).into());
+    let failures = if let Some(traces) = &plan.uplinks {
+        over_uplinks(traces, plan)?
+    } else if let Some(counts) = &plan.senders {
+        office::senders::run(counts, plan)?
+    } else if plan.office.is_some() {
+        office::run(plan)?
+    } else {
+        over_links(plan)?
+    };
+    ensure!(
+        failures == 0,
+        "{failures} of the measurements could not be completed; see the lines that start with \"failed\""
+    );
+    Ok(())
+}
+
+/// Returns the number of measurements that failed.
+fn over_uplinks(traces: &[PathBuf], plan: &Plan) -> Result<usize> {
+    ensure!(
+        plan.has(Measure::One) || plan.has(Measure::Call),
+        "--uplinks has two measurements; pass --only one or --only call"
+    );
+    let (recorded, window) = (links::read_traces(traces)?, Duration::from_secs(plan.seconds.unwrap_or(60).into()));
+    println!("{}; throughput in Mbit/s", table::machine()?);
+    if plan.has(Measure::One) {
+        uplinks::run(&recorded, window.as_secs_f64())?;
     }
+    Ok(if plan.has(Measure::Call) { uplink_call::run(&recorded, window, plan) } else { 0 })
+}
+
+/// Returns the number of measurements that failed.
+fn over_links(plan: &Plan) -> Result<usize> {
     let links = plan.links()?;
-    println!("{}; runs: {}\n\n{LEGEND}", table::machine()?, plan.runs);
-    if let Some(count) = plan.generated {
-        println!("\nTo repeat the generated links, pass --generated {count} --seed {}.", plan.seed);
-    }
+    plan.print_preamble(LEGEND)?;
     let long: Vec<_> = links.iter().filter(|link| plan.is_sustained_on(link)).cloned().collect();
     let mut failures = sustained::run(&long, plan);
     for link in links.into_iter().filter(|link| link.subject != Subject::Sustained && !plan.is_only_sustained()) {
@@ -109,9 +139,5 @@ fn run(plan: &Plan) -> Result<()> {
         verdicts.print();
         failures += verdicts.failures;
     }
-    ensure!(
-        failures == 0,
-        "{failures} of the measurements could not be completed; see the lines that start with \"failed\""
-    );
-    Ok(())
+    Ok(failures)
 }

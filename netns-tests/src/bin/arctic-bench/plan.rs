@@ -4,14 +4,16 @@ use std::hash::{BuildHasher, RandomState};
 use std::path::PathBuf;
 use std::time::Duration;
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
+use arctic_links::Office;
 use clap::builder::PossibleValuesParser;
 use clap::{Parser, ValueEnum};
 
 use crate::check::Check;
-use crate::links::{Link, Subject};
-use crate::methods::{CONGESTIONS, Method, TRANSPORTS};
+use crate::links::{Link, Subject, read_traces};
+use crate::methods::{CONGESTIONS, Method, SHAPER, TRANSPORTS};
 use crate::rivals::Rival;
+use crate::table;
 use crate::wireguard::WireGuard;
 
 const PANTHEON: &str = "pantheon";
@@ -26,6 +28,13 @@ const SUSTAINED_METHODS: [Method; 5] = [
     Method::Rival(Rival::Hysteria),
     Method::Arctic("tcp"),
     Method::Arctic("auto"),
+];
+/// The rivals that can carry an office. All but the last are compared unless others are named.
+const OFFICE_RIVALS: [(&str, Method); 4] = [
+    ("cubic", Method::Direct("cubic")),
+    (SHAPER, Method::Shaper),
+    ("hysteria2", Method::Rival(Rival::Hysteria)),
+    ("bbr", Method::Direct("bbr")),
 ];
 
 #[derive(Clone, Parser)]
@@ -50,7 +59,7 @@ pub struct Plan {
     /// Seed of the first random link; a fresh one by default
     #[arg(long, requires = "generated", default_value_t = fresh_seed(), hide_default_value = true)]
     pub seed: u32,
-    /// Length of a long download; 30 by default, and 40 on a link whose rate changes
+    /// Length of a long download or of a call; 30 by default, and 40 for a download on a link whose rate changes
     #[arg(long, value_parser = clap::value_parser!(u32).range(1..))]
     pub seconds: Option<u32>,
     /// Share of the processors that measurements may be expected to use when they run at the same time. With 0, they
@@ -58,7 +67,8 @@ pub struct Plan {
     #[arg(long, value_name = "PERCENT", default_value = "70")]
     load: u16,
     /// Rivals to compare with; all by default, and cubic, bbr and hysteria2 for a long download. cubic and bbr are
-    /// direct connections. haproxy has no TLS and runs only on the `clean` profile
+    /// direct connections. haproxy has no TLS and runs only on the `clean` profile, and shaper only with --office and
+    /// --senders
     #[arg(long, value_name = "RIVAL", value_delimiter = ',', num_args = 1.., value_parser = rivals())]
     with: Vec<String>,
     /// Arctic transports to measure; all by default, and tcp and auto for a long download
@@ -74,8 +84,17 @@ pub struct Plan {
     #[arg(long, default_value = "3", default_value_if("quick", "true", "1"))]
     #[arg(value_parser = clap::value_parser!(u32).range(1..))]
     pub runs: u32,
-    /// Measure several uplinks against Multipath TCP instead. Up to three recorded links are also measured together,
-    /// for 60 seconds unless --seconds is given
+    /// Measure a call beside transfers and pages instead, with auto against cubic, shaper and hysteria2. --generated
+    /// draws the traffic too, and --trace takes pairs of files, up and then down. Without either, all names are the default
+    #[arg(long, value_name = "NAME", num_args = 0.., value_parser = offices())]
+    #[arg(conflicts_with_all = ["profiles", "queue_packets", "only", "quick", "senders", "uplinks"])]
+    pub office: Option<Vec<String>>,
+    /// Measure this many peers that send through one bottleneck instead, alone and beside a call; 3, 6 and 20 by default
+    #[arg(long, value_name = "N", num_args = 0.., value_parser = clap::value_parser!(u8).range(2..=50))]
+    #[arg(conflicts_with_all = ["profiles", "trace", "generated", "only", "quick", "uplinks"])]
+    pub senders: Option<Vec<u8>>,
+    /// Measure a download, against Multipath TCP, and a call over several uplinks instead. Up to three recorded links
+    /// are also measured together, for 60 seconds unless --seconds is given
     #[arg(long, value_name = "FILE", num_args = 0..=3)]
     pub uplinks: Option<Vec<PathBuf>>,
     /// Check Arctic's own performance claims instead of comparing it with rivals, and fail if one is missed; all groups
@@ -126,6 +145,8 @@ pub enum Measure {
     Datagrams,
     /// Loss that remains after the IP tunnel's repair at 5 % packet loss (`tunnel` profile)
     Repair,
+    /// Gaps and late packets of a call over uplinks that fail (--uplinks)
+    Call,
 }
 
 impl Plan {
@@ -133,13 +154,67 @@ impl Plan {
         Plan { runs: 1, ..self.clone() }
     }
 
+    pub fn print_preamble(&self, legend: &str) -> Result<()> {
+        println!("{}; runs: {}\n\n{legend}", table::machine()?, self.runs);
+        if let Some(count) = self.generated {
+            println!("\nTo repeat the generated links, pass --generated {count} --seed {}.", self.seed);
+        }
+        Ok(())
+    }
+
+    fn seeds(&self) -> impl Iterator<Item = u64> {
+        (u64::from(self.seed)..).take(self.generated.unwrap_or(0) as usize)
+    }
+
+    pub fn offices(&self) -> Result<Vec<Office>> {
+        self.check_office_rivals()?;
+        ensure!(self.trace.len().is_multiple_of(2), "an office needs a trace for each direction; pass --trace UP DOWN");
+        let mut offices = Office::named();
+        offices.retain(|office| self.office.iter().flatten().any(|name| *name == office.link.name));
+        offices
+            .extend(read_traces(&self.trace)?.chunks(2).map(|pair| Office::recorded(pair[0].clone(), pair[1].clone())));
+        offices.extend(self.seeds().map(Office::generated));
+        Ok(if offices.is_empty() { Office::named() } else { offices })
+    }
+
+    pub fn check_office_rivals(&self) -> Result<()> {
+        let known = [&OFFICE_RIVALS.map(|(name, _)| name)[..], &["direct", "none"]].concat();
+        for name in &self.with {
+            ensure!(
+                known.contains(&name.as_str()),
+                "--office and --senders cannot measure {name}; choose from {}",
+                known.join(", ")
+            );
+        }
+        Ok(())
+    }
+
+    /// Returns the rivals, and then Arctic's transports.
+    pub fn office_methods(&self) -> Vec<Method> {
+        let is_chosen = |name| if self.with.is_empty() { name != "bbr" } else { self.is_with(name) };
+        let rivals = OFFICE_RIVALS.into_iter().filter(|(name, _)| is_chosen(*name));
+        rivals.map(|(_, method)| method).chain(self.office_transports()).collect()
+    }
+
+    pub fn office_transports(&self) -> impl Iterator<Item = Method> {
+        self.transports().filter(|method| !self.transports.is_empty() || *method == Method::Arctic("auto"))
+    }
+
+    pub fn office_window(&self) -> Duration {
+        Duration::from_secs(self.seconds.unwrap_or(30).into())
+    }
+
     pub fn links(&self) -> Result<Vec<Link>> {
+        ensure!(
+            !self.with.iter().any(|name| name == SHAPER),
+            "the shaper runs only beside a call; add --office or --senders"
+        );
+        ensure!(!self.only.contains(&Measure::Call), "--only call is a measurement of uplinks; add --uplinks");
         let mut links: Vec<Link> = self.profiles.iter().flat_map(|name| named(name)).collect();
         for file in &self.trace {
             links.push(Link::recorded(file, self.queue_packets).with_context(|| format!("{}", file.display()))?);
         }
-        let seeds = (u64::from(self.seed)..).take(self.generated.unwrap_or(0) as usize);
-        links.extend(seeds.map(Link::generated));
+        links.extend(self.seeds().map(Link::generated));
         Ok(match links[..] {
             [] if self.quick => named(QUICK_PROFILE),
             [] => Link::usual().into_iter().chain(Link::impaired()).collect(),
@@ -245,8 +320,12 @@ fn profiles() -> PossibleValuesParser {
     all_links().map(|link| &*link.emulated.name.leak()).chain([IMPAIRED, PANTHEON]).into()
 }
 
+fn offices() -> PossibleValuesParser {
+    Office::named().into_iter().map(|office| &*office.link.name.leak()).into()
+}
+
 fn rivals() -> PossibleValuesParser {
-    [&["none", "direct"][..], &CONGESTIONS, &Rival::ALL.map(Rival::name), &WireGuard::ALL.map(WireGuard::name)]
+    [&["none", "direct", SHAPER][..], &CONGESTIONS, &Rival::ALL.map(Rival::name), &WireGuard::ALL.map(WireGuard::name)]
         .concat()
         .into()
 }

@@ -10,7 +10,9 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
+use netns_tests::deadline::{DEADLINE, poll};
 use netns_tests::lab::{Host, Process};
+use netns_tests::office::OfficeSites;
 use netns_tests::topology::{LONDON_LAN, SERVER_DIRECT, TOKYO_WAN, TwoSites, at};
 use netns_tests::world::{BULK_PORT, ECHO_PORT};
 
@@ -80,11 +82,7 @@ impl Rival {
         }
         let mut processes = vec![];
         for (host, command) in self.commands(sites, link, &scratch)? {
-            let [program, arguments @ ..] = &command[..] else { bail!("the rival's command is empty") };
-            let mut command = host.command(program);
-            let log = fs::File::create(scratch.join(format!("{host}-{}.log", processes.len())))?;
-            command.args(arguments).stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
-            processes.push(host.spawn(command)?);
+            processes.push(spawn(host, &command, &scratch.join(format!("{host}-{}.log", processes.len())))?);
         }
         for port in [BULK_PORT, ECHO_PORT] {
             let (entry, start) = (self.entry(port), Instant::now());
@@ -158,9 +156,6 @@ impl Rival {
                 Ok(pairs.into_iter().flatten().collect())
             }
             Rival::Hysteria | Rival::HysteriaBrutal => {
-                let program = sing_box()?;
-                let pem = certificate(scratch)?;
-                let pem = pem.display();
                 let rate = match (self, link.rate_mbps()) {
                     (Rival::HysteriaBrutal, rate) => {
                         // sing-box accepts only whole Mbit/s.
@@ -169,29 +164,74 @@ impl Rival {
                     }
                     _ => String::new(),
                 };
-                let listen = self.first_port() + 50;
-                let far = format!(
-                    r#"{{"log":{{"level":"warn"}},"inbounds":[{{"type":"hysteria2","listen":"0.0.0.0","listen_port":{listen},{rate}{HYSTERIA_WINDOWS}
-                    "users":[{{"password":"bench"}}],"tls":{{"enabled":true,"certificate_path":"{pem}","key_path":"{pem}"}}}}],
-                    "outbounds":[{{"type":"direct"}}]}}"#
-                );
-                let inbounds = ports.map(|(port, entry, _)| {
-                    format!(
-                        r#"{{"type":"direct","tag":"to-{port}","listen":"0.0.0.0","listen_port":{entry},"network":"tcp","override_address":"{SERVER_DIRECT}","override_port":{port}}}"#
-                    )
-                });
-                let near = format!(
-                    r#"{{"log":{{"level":"warn"}},"inbounds":[{}],"outbounds":[{{"type":"hysteria2","server":"{TOKYO_WAN}","server_port":{listen},{rate}{HYSTERIA_WINDOWS}
-                    "password":"bench","tls":{{"enabled":true,"insecure":true,"server_name":"bench"}}}}]}}"#,
-                    inbounds.join(",")
-                );
-                let (far, near) = (file("far.json", far)?, file("near.json", near)?);
-                let run =
-                    |config: String| vec![program.display().to_string(), "run".to_owned(), "-c".to_owned(), config];
-                Ok(vec![(tokyo, run(far)), (london, run(near))])
+                let forwards = ports.map(|(port, entry, _)| (entry, at(SERVER_DIRECT, port)));
+                let [far, near] = hysteria(scratch, at(TOKYO_WAN, self.first_port() + 50), &forwards, &rate)?;
+                Ok(vec![(tokyo, far), (london, near)])
             }
         }
     }
+}
+
+/// Starts a pair of hysteria2 proxies for each of an office's peers, and directs the client's connections to them.
+pub fn start_hysteria(sites: &mut OfficeSites) -> Result<Vec<Process>> {
+    let mut processes = vec![];
+    for (port, branch) in (Rival::Hysteria.first_port()..).zip(&mut sites.branches) {
+        let scratch = sites.lab.scratch().join(branch.gateway.name());
+        fs::create_dir_all(&scratch)?;
+        let commands = hysteria(&scratch, at(branch.gateway_address, port), &[(port, branch.server_address)], "")?;
+        for (host, command) in [&branch.gateway, &sites.london].into_iter().zip(commands) {
+            wait_for_links(host)?;
+            processes.push(spawn(host, &command, &scratch.join(format!("{host}.log")))?);
+        }
+        branch.entry = at(LONDON_LAN, port);
+    }
+    Ok(processes)
+}
+
+/// Returns the commands of hysteria2's server and client. `forwards` has the client's ports with their destinations, and
+/// `rate` has further JSON members for both.
+fn hysteria(
+    scratch: &Path,
+    server: SocketAddr,
+    forwards: &[(u16, SocketAddr)],
+    rate: &str,
+) -> Result<[Vec<String>; 2]> {
+    let (pem, address, listen) = (certificate(scratch)?.display().to_string(), server.ip(), server.port());
+    let far = format!(
+        r#"{{"log":{{"level":"warn"}},"inbounds":[{{"type":"hysteria2","listen":"0.0.0.0","listen_port":{listen},{rate}{HYSTERIA_WINDOWS}
+        "users":[{{"password":"bench"}}],"tls":{{"enabled":true,"certificate_path":"{pem}","key_path":"{pem}"}}}}],
+        "outbounds":[{{"type":"direct"}}]}}"#
+    );
+    let inbounds = Vec::from_iter(forwards.iter().map(|(entry, to)| {
+        let (ip, port) = (to.ip(), to.port());
+        format!(
+            r#"{{"type":"direct","tag":"to-{port}","listen":"0.0.0.0","listen_port":{entry},"network":"tcp","override_address":"{ip}","override_port":{port}}}"#
+        )
+    }));
+    let near = format!(
+        r#"{{"log":{{"level":"warn"}},"inbounds":[{}],"outbounds":[{{"type":"hysteria2","server":"{address}","server_port":{listen},{rate}{HYSTERIA_WINDOWS}
+        "password":"bench","tls":{{"enabled":true,"insecure":true,"server_name":"bench"}}}}]}}"#,
+        inbounds.join(",")
+    );
+    let command = |name: &str, config: String| -> Result<Vec<String>> {
+        let file = scratch.join(name);
+        fs::write(&file, config)?;
+        Ok(vec![sing_box()?.display().to_string(), "run".to_owned(), "-c".to_owned(), file.display().to_string()])
+    };
+    Ok([command("far.json", far)?, command("near.json", near)?])
+}
+
+fn spawn(host: &Host, words: &[String], log: &Path) -> Result<Process> {
+    let [program, arguments @ ..] = words else { bail!("the rival's command is empty") };
+    let (mut command, log) = (host.command(program), fs::File::create(log)?);
+    command.args(arguments).stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
+    host.spawn(command)
+}
+
+/// Waits until a host's links are up. The kernel reports that up to a second late, and sing-box closes its connections
+/// when it does.
+pub fn wait_for_links(host: &Host) -> Result<()> {
+    poll(DEADLINE, || host.sh("! ip -o link show up type veth | grep -v 'state UP'")).map(drop)
 }
 
 /// Tunes a host's TCP as an operator would for a long, fast path: with BBR, and with buffers that can fill the path.

@@ -3,6 +3,7 @@
 use anyhow::Result;
 
 use crate::figures::{Figure, Figures, Runs};
+use crate::methods::Method;
 
 pub struct Row<'a> {
     pub name: String,
@@ -59,6 +60,20 @@ pub fn print(columns: &[(&str, Figure)], rows: &[Row]) {
     }
 }
 
+/// Prints a table without its empty columns, in which every cell has the spread of its runs.
+pub fn print_spreads(columns: &[(&str, Figure)], rows: &[(Method, Figures)]) {
+    let is_measured = |(_, figure): &(&str, Figure)| rows.iter().any(|(_, figures)| figures.runs(*figure).is_some());
+    let (titles, columns): (Vec<&str>, Vec<Figure>) = columns.iter().copied().filter(is_measured).unzip();
+    print_head(&titles);
+    for (method, figures) in rows {
+        print_row(&method.name(), columns.iter().map(|figure| spread_of(figures, *figure)));
+    }
+}
+
+pub fn spread_of(figures: &Figures, figure: Figure) -> String {
+    figures.runs(figure).map_or("-".to_owned(), with_spread)
+}
+
 pub fn print_head(titles: &[&str]) {
     print_head_of("method", titles);
 }
@@ -95,8 +110,8 @@ fn cell(figures: &Figures, figure: Figure) -> Option<String> {
 pub fn with_spread(runs: &Runs) -> String {
     let median = number(runs.median());
     match runs.spread() {
-        Some((least, most)) => format!("{median} ({}-{})", number(least), number(most)),
-        None => median,
+        Some((least, most)) if least < most => format!("{median} ({}-{})", number(least), number(most)),
+        _ => median,
     }
 }
 

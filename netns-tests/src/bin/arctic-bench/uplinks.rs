@@ -2,7 +2,6 @@
 
 use std::io::Write;
 use std::net::{SocketAddr, TcpStream};
-use std::path::PathBuf;
 use std::thread;
 
 use anyhow::{Context, Result};
@@ -23,7 +22,7 @@ const PAIRS: [[(f64, u64); 2]; 3] = [[(100.0, 20), (100.0, 20)], [(300.0, 20), (
 /// The seconds of a download over constant links that count.
 const STEADY: std::ops::Range<f64> = 8.0..16.0;
 /// The links of which the first fails, and the seconds at which it fails and returns.
-const FAILING: [(f64, u64); 2] = [(50.0, 40), (20.0, 80)];
+pub const FAILING: [(f64, u64); 2] = [(50.0, 40), (20.0, 80)];
 const CUT_AT: f64 = 5.0;
 const HEALED_AT: f64 = 15.0;
 
@@ -33,17 +32,15 @@ enum Method {
     MultipathTcp,
 }
 
-pub fn run(traces: &[PathBuf], trace_seconds: f64) -> Result<()> {
+pub fn run(recorded: &[Link], trace_seconds: f64) -> Result<()> {
     println!(
         "\n| Links | Arctic on each alone | Arctic | Of the sum | Of the better | Multipath TCP |\n|---|--:|--:|--:|--:|--:|"
     );
     for pair in PAIRS {
         compare(&pair.map(constant), STEADY)?;
     }
-    let recorded = traces.iter().map(|file| Link::recorded(file).with_context(|| file.display().to_string()));
-    let recorded = recorded.collect::<Result<Vec<_>>>()?;
     if !recorded.is_empty() {
-        compare(&recorded, 0.0..trace_seconds)?;
+        compare(recorded, 0.0..trace_seconds)?;
     }
     let links = FAILING.map(constant);
     println!("\nThe first of {} drops everything for {} s:", names(&links), HEALED_AT - CUT_AT);
@@ -64,11 +61,11 @@ pub fn run(traces: &[PathBuf], trace_seconds: f64) -> Result<()> {
     Ok(())
 }
 
-fn constant((mbps, rtt_ms): (f64, u64)) -> Link {
+pub fn constant((mbps, rtt_ms): (f64, u64)) -> Link {
     Link::constant(&format!("{mbps} Mbit/s at {rtt_ms} ms"), mbps, rtt_ms)
 }
 
-fn names(links: &[Link]) -> String {
+pub fn names(links: &[Link]) -> String {
     links.iter().map(|link| link.name.as_str()).collect::<Vec<_>>().join(" and ")
 }
 

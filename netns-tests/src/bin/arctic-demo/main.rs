@@ -9,6 +9,7 @@
 #![allow(clippy::disallowed_methods)]
 
 mod bench;
+mod call;
 mod holder;
 mod steps;
 mod uplinks;
@@ -59,6 +60,8 @@ enum Step {
         #[arg(long, value_name = "FILE")]
         chart: Option<std::path::PathBuf>,
     },
+    /// Make a call on a DSL line that transfers fill, and compare its delay with and without Arctic
+    Call,
     #[command(hide = true)]
     Hold,
 }
@@ -106,6 +109,7 @@ fn run(arguments: &Arguments) -> Result<()> {
             }
         },
         Step::Uplinks { chart } => check_kernel().and_then(|()| uplinks::run(chart.as_deref())),
+        Step::Call => check_kernel().and_then(|()| call::run()),
         Step::Hold => holder::run(arguments.profile, arguments.seed),
     }
 }

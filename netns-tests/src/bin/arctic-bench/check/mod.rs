@@ -26,39 +26,48 @@ use crate::{latency, repair, table};
 /// A group of performance claims that `scripts/bench --check` can verify separately from the other groups.
 #[derive(Debug, Clone, Copy, PartialEq, ValueEnum)]
 pub enum Check {
-    /// Bandwidth limits are accurate and fair, and keep latency low
+    /// Rates are 95 to 101 % of a limit, for streams and datagrams together. A change acts within 2 s. Eight flows get
+    /// equal shares within 10 %. Under that load, the p99 RTT of an interactive flow grows by at most 20 ms
     Limits,
-    /// A pooled tcp connection finds a higher rate as quickly as a new one
+    /// After the link has become 20 times as fast, a download on a pooled `tcp` connection gets 0.9 of direct BBR
     Reuse,
-    /// Routes follow the offers of sites quickly, and a large policy does not slow down new connections
+    /// Routes follow within 5 s when a sixth site joins, leaves or withdraws an offer. A policy of 1,000 rules makes a
+    /// new connection at most 5 % slower
     Sites,
-    /// A new connection over a lossy path takes one round trip
+    /// At 100 ms and 10 % loss, the median new connection is answered in 1.2 RTTs. Direct TCP takes at least 1.5 times
+    /// as long at the 90th percentile
     Connections,
-    /// auto falls back to tcp quickly when UDP is blocked
+    /// When UDP is blocked on a path of 600 ms, the next connection is answered within 2 s
     Auto,
-    /// The IP tunnel restores lost datagrams
+    /// At 5 % loss, at most 0.1 % of the tunnel's datagrams stay lost, for at most 25 % more bytes
     Parity,
-    /// `arctic perf` reports accurate throughput
+    /// `arctic perf` finds `kcp` three times as fast as Reno on a long, lossy path. On a clean path it reports `--max-
+    /// mbps` within 10 %, and no gain
     Perf,
-    /// Outages and recoveries are reported quickly
+    /// An outage is reported within 5 s, and so is its end
     Outages,
-    /// New flows fail over to a second target peer quickly
+    /// New flows use the second target within 2 s of the first one's death
     Failover,
-    /// Removing a peer resets its flows quickly
+    /// Removing a peer resets its `kcp` flows within 2 s
     Revocation,
-    /// Kernel rules that another program changes are repaired quickly
+    /// With 1,000 services, another program's change to Arctic's rules or routes is repaired within 5 s
     Drift,
-    /// Changes to services and peers take effect quickly
+    /// A route enters or leaves the kernel within 2 s, and the other peer knows of a deletion 3 s later. A deleted peer
+    /// loses the tunnel within 1 s and its `tcp` flows within 5 s. A new peer is healthy at both ends within 5 s
     Changes,
-    /// Traffic recovers quickly from changes to the host's links, settings and addresses
+    /// Traffic is carried again within 5 s of another program's change to a link, a setting or a policy rule, and of a
+    /// new address at either end
     Host,
-    /// An agent stops and starts quickly, and traffic falls back quickly when it dies
+    /// Traffic takes the plain route within 10 s of the agent's freeze or death. A start or a stop takes at most 5 s. A
+    /// stop takes at most 2 s if the peer is dead, and 20 s if a reader is stalled
     Restarts,
-    /// A client learns quickly that its connection has failed
+    /// A connection is reset within 5 s if its port is closed or its target dies, within 13 s if its server is silent,
+    /// and within 25 s if the WAN is silent
     Errors,
-    /// Commands respond quickly, and `arctic ping` reports an accurate RTT
+    /// On a path of 60 ms, `arctic ping` reports at most 100 ms and no loss, and names a closed port within 15 s. Shell
+    /// completion takes at most 100 ms, a support bundle 15 s, and a name whose first address is dead 1 s
     Commands,
-    /// Connections whose receivers never read use little memory
+    /// 500 receivers that never read stay within the documented memory, on a LAN and over `continent`
     Memory,
 }
 

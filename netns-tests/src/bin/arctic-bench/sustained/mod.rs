@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use anyhow::Result;
 use netns_tests::lab::processor_time;
 
-use self::contention::Sample;
+use crate::contention::Sample;
 use crate::figures::{Figure, Figures};
 use crate::laboratory::Laboratory;
 use crate::links::Link;
@@ -16,7 +16,6 @@ use crate::table::{self, Row, Side};
 use crate::verdicts::Verdicts;
 use crate::{latency, schedule};
 
-mod contention;
 mod goals;
 
 const COLUMNS: [(&str, Figure); 7] = [
