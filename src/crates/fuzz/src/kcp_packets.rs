@@ -89,6 +89,7 @@ impl Host {
                 takes_streams,
                 takes_datagrams,
                 takes_copies: takes_streams,
+                slots: (id % 2, id / 2 % 2),
                 is_suspect,
             },
         );
@@ -174,6 +175,8 @@ fn seeds() -> Vec<Vec<u8>> {
     let datagrams: Vec<Action> =
         [(0, DATAGRAM, &[1u8, 5, 0][..])].into_iter().chain([(0, DATAGRAM, &[1u8, 0, 9][..]); 70]).collect();
     let mut seeds = record([2, 3], &datagrams, |packet| packet % 5 == 0);
+    // A CROWDED frame, and a COPY of a DATAGRAM frame from packet 5 of path 0.
+    seeds.extend(record([2, 3], &[(0, PACKET, &[0, 0, 0, 0, 0, 0, 0, 9, 20, 19, 5, 0, 16, 1, 0x45])], |_| false));
     for (ends, lost) in (0..4).flat_map(|lost| [([0, 1], lost), ([2, 3], lost)]) {
         seeds.extend(record(ends, &streams, |packet| packet == lost));
     }

@@ -112,7 +112,8 @@ impl Multiplexer {
         flow.push(now, now + wait, packet, &mut flows.buffers);
         flow.allowance.spend(now, packet.len());
         flow.class = class;
-        flow.kind = match (class, self.datagrams.calls.count(now, Direction::Out, packet)) {
+        let seen = self.datagrams.calls.count(now, Direction::Out, packet);
+        flow.kind = match (class, seen) {
             (TrafficClass::Realtime, Kind::Other) => Kind::Call,
             (TrafficClass::Realtime | TrafficClass::Normal, kind) => kind,
             (TrafficClass::Background, _) => Kind::Download,
@@ -129,7 +130,9 @@ impl Multiplexer {
         }
         if let Some(path) = flow.path {
             spaces[path].lane.list(key, flow);
-            spaces[path].presence.has_call |= flow.kind == Kind::Call || class == TrafficClass::Realtime;
+            // A marked packet now and then, as from NTP, is no reason to slow transfers down.
+            spaces[path].presence.has_call |=
+                seen != Kind::Other && (flow.kind == Kind::Call || class == TrafficClass::Realtime);
         }
         Ok(())
     }

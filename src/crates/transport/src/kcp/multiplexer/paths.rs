@@ -33,6 +33,8 @@ pub struct Duty {
     pub takes_datagrams: bool,
     /// Whether the path may carry copies of the calls on a doubtful one.
     pub takes_copies: bool,
+    /// The uplinks of this end and of the peer.
+    pub slots: (u8, u8),
     /// If a suspect path takes no streams, its stream data in flight is copied to the paths that do.
     pub is_suspect: bool,
 }

@@ -59,8 +59,9 @@ impl<T> Turns<T> {
     pub fn remove(&mut self, mut at: usize) -> Option<T> {
         for class in self.order {
             if let Some(flow) = self.flows[class as usize].remove(at) {
-                self.now = self.due[class as usize];
-                self.due[class as usize] += cost(class);
+                // A class that had to wait for another path saves up no turns either.
+                self.now = self.now.max(self.due[class as usize]);
+                self.due[class as usize] = self.now + cost(class);
                 self.sort();
                 return Some(flow);
             }
@@ -83,6 +84,21 @@ impl<T> Turns<T> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_class_that_was_skipped_does_not_catch_up() {
+        use TrafficClass::{Background, Normal};
+        let mut turns = Turns::default();
+        turns.push_back(Background, Background);
+        for _ in 0..100 {
+            turns.push_back(Normal, Normal);
+            let at = turns.iter().position(|class| *class == Normal).unwrap();
+            turns.remove(at);
+        }
+        assert_eq!(turns.remove(0), Some(Background));
+        [Background, Normal].into_iter().for_each(|class| turns.push_back(class, class));
+        assert_eq!(turns.remove(0), Some(Normal));
+    }
 
     #[test]
     fn the_classes_share_by_weight_however_many_flows_they_have() {

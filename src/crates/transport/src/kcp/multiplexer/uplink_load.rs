@@ -17,8 +17,10 @@ pub(super) const PERIOD: Duration = Duration::from_millis(500);
 const CALL_PERIODS: u64 = 10;
 /// An uplink stays crowded for this many periods after it last had several transfers.
 const CROWDED_PERIODS: u64 = 4;
-/// A peer has a transfer if its streams carry this much in a period.
+/// A peer has a transfer if its streams carry this much in a period, and the mean of those peers divided by the second
+/// number. A trickle beside one transfer thus makes no crowd.
 const TRANSFER_MIN_BYTES: u64 = 4000;
+const TRICKLE_DIVISOR: u64 = 10;
 /// A sum holds its period, the number of peers and their kilobytes, from the highest bits to the lowest.
 const PERIOD_SHIFT: u32 = 40;
 const PEERS_SHIFT: u32 = 24;
@@ -50,8 +52,18 @@ impl UplinkLoad {
         _ = self.sums[direction as usize][period as usize % 2].fetch_update(Relaxed, Relaxed, add);
     }
 
+    fn sum(&self, direction: Direction, period: u64) -> u64 {
+        counts(self.sums[direction as usize][period as usize % 2].load(Relaxed), period)
+    }
+
+    fn is_transfer(&self, direction: Direction, period: u64, bytes: u64) -> bool {
+        let sum = self.sum(direction, period.wrapping_sub(1));
+        let mean = 1000 * (sum % (1 << PEERS_SHIFT)) / (sum >> PEERS_SHIFT).max(1);
+        bytes >= TRANSFER_MIN_BYTES.max(mean / TRICKLE_DIVISOR)
+    }
+
     fn company(&self, direction: Direction, period: u64) -> Company {
-        let sum = |period: u64| counts(self.sums[direction as usize][period as usize % 2].load(Relaxed), period);
+        let sum = |period| self.sum(direction, period);
         let (current, complete) = (sum(period), sum(period.wrapping_sub(1)));
         let has_call = period < self.call_until.load(Relaxed);
         let is_crowded = period < self.crowded_until[direction as usize].load(Relaxed);
@@ -124,6 +136,11 @@ impl Multiplexer {
         }
     }
 
+    /// Returns whether a call shares an uplink with the session's streams, at either end.
+    pub fn is_beside_call(&self) -> bool {
+        self.spaces.active().any(|space| space.presence.outbound.has_call || space.congestion.is_beside_call())
+    }
+
     pub(super) fn publish_load(&mut self, now: Mono) {
         let (period, all) = (period_of(now), &mut self.spaces.all);
         all.iter_mut().for_each(|space| space.presence.enter(period));
@@ -132,7 +149,9 @@ impl Multiplexer {
                 let (own, way) = (&all[index].presence, direction as usize);
                 // A peer counts once, however many of its paths use the uplink.
                 let has_counted = |path: &Presence| path.is_counted[way] && Arc::ptr_eq(&path.uplink, &own.uplink);
-                if own.bytes[way] >= TRANSFER_MIN_BYTES && !all.iter().any(|space| has_counted(&space.presence)) {
+                if !all.iter().any(|space| has_counted(&space.presence))
+                    && own.uplink.is_transfer(direction, period, own.bytes[way])
+                {
                     own.uplink.add(direction, period, 1, 0);
                     all[index].presence.is_counted[way] = true;
                 }

@@ -119,6 +119,7 @@ impl Paths {
                 takes_streams: (is_wanted(rank.of_streams) || last_resort == Some(*rank))
                     && !(is_suspect && has_working),
                 takes_datagrams: for_datagrams == Some(*rank) || joins(rank.of_streams),
+                slots: known.slots.unwrap_or((UNNAMED, UNNAMED)),
                 takes_copies: for_datagrams == Some(*rank)
                     || (grade != Grade::Closed && known.slots.is_some() && role != UplinkRole::Backup),
                 is_suspect,

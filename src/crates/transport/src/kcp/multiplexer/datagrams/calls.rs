@@ -4,8 +4,9 @@
 use crate::kcp::multiplexer::uplink_load::{Direction, period_of};
 use arctic_core::model::Mono;
 
-/// Exchanges are hashed to 2 to the power of this many counters.
-const COUNTER_BITS: u32 = 7;
+/// Exchanges are hashed to 2 to the power of this many sets of counters, each of this size.
+const SET_BITS: u32 = 5;
+const SET_SIZE: usize = 4;
 /// In each period, a call has at least this many packets in one direction, and at most this many bytes in either. That is 14
 /// packets a second, and 4 Mbit/s.
 const PACKETS_MIN: u32 = 7;
@@ -28,6 +29,7 @@ pub(super) enum Kind {
 
 #[derive(Clone, Copy, Default)]
 struct Exchange {
+    hash: u32,
     period: u64,
     packets: [u32; 2],
     bytes: [u32; 2],
@@ -51,18 +53,33 @@ impl Exchange {
 }
 
 #[derive(Default)]
-pub(super) struct Calls(Vec<Exchange>);
+pub(super) struct Calls(Vec<[Exchange; SET_SIZE]>);
 
 impl Calls {
+    /// Returns the counter of an exchange. A new one replaces the least busy of its set.
+    fn find(&mut self, hash: u32, period: u64) -> &mut Exchange {
+        self.0.resize_with(1 << SET_BITS, Default::default);
+        let set = &mut self.0[(hash >> (u32::BITS - SET_BITS)) as usize];
+        let at = set.iter().position(|known| known.hash == hash).unwrap_or_else(|| {
+            let worth = |old: &Exchange| {
+                (old.period + 1 >= period, old.steady_periods, old.packets[0] + old.packets[1], old.period)
+            };
+            let at = (0..SET_SIZE).min_by_key(|at| worth(&set[*at])).unwrap_or(0);
+            set[at] = Exchange { hash, period, ..Exchange::default() };
+            at
+        });
+        &mut set[at]
+    }
+
     /// Counts an IP packet, and returns the kind of its exchange.
     pub fn count(&mut self, now: Mono, direction: Direction, packet: &[u8]) -> Kind {
-        self.0.resize(1 << COUNTER_BITS, Exchange::default());
-        let (exchange, period, way) = (&mut self.0[index_of(packet)], period_of(now), direction as usize);
+        let (hash, period, way) = (hash_of(packet), period_of(now), direction as usize);
+        let exchange = self.find(hash, period);
         if exchange.period != period {
             let goes_on = exchange.period + 1 == period && exchange.is_steady();
             let steady_periods = if goes_on { exchange.steady_periods.saturating_add(1) } else { 0 };
             let was_download = !exchange.is_moderate() || (exchange.is_lopsided() && !exchange.packets.contains(&0));
-            *exchange = Exchange { period, steady_periods, was_download, ..Exchange::default() };
+            *exchange = Exchange { hash, period, steady_periods, was_download, ..Exchange::default() };
         }
         exchange.packets[way] += 1;
         exchange.bytes[way] = exchange.bytes[way].saturating_add(packet.len() as u32);
@@ -76,14 +93,14 @@ impl Calls {
 }
 
 /// Hashes the addresses of a packet and its UDP ports, with the same result for both directions.
-fn index_of(packet: &[u8]) -> usize {
+fn hash_of(packet: &[u8]) -> u32 {
     const UDP: u8 = 17;
     let (protocol_at, start, end) =
         if packet.first().is_some_and(|byte| byte >> 4 == 6) { (6, 8, 40) } else { (9, 12, 20) };
     let end = if packet.get(protocol_at) == Some(&UDP) { end + 4 } else { end };
     let words = packet.get(start..end).unwrap_or_default().as_chunks().0;
     let sum: u32 = words.iter().map(|word| u32::from(u16::from_be_bytes(*word))).sum();
-    (sum.wrapping_mul(0x9e37_79b9) >> (u32::BITS - COUNTER_BITS)) as usize
+    sum.wrapping_mul(0x9e37_79b9)
 }
 
 #[cfg(test)]

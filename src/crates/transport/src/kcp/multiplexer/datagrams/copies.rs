@@ -72,8 +72,11 @@ impl Multiplexer {
             }
             for _ in 0..if now < *doubtful_until { originals.len() } else { 0 } {
                 let Some(original) = all[index].lane.copies.originals.pop_front() else { break };
+                // The trouble may lie with the uplink at either end.
+                let (own, peer) = all[index].duty.slots;
+                let is_related = |other: &Space| other.duty.slots.0 == own || other.duty.slots.1 == peer;
                 let others = all.iter_mut().filter(|other| other.may_copy(now, &original));
-                match others.min_by_key(|other| (other.cost(), other.round_trip())) {
+                match others.min_by_key(|other| (is_related(other), other.cost(), other.round_trip())) {
                     Some(other) => other.lane.copies.due.push_back(original),
                     None => all[index].lane.copies.originals.push_back(original),
                 }
@@ -92,6 +95,7 @@ impl Multiplexer {
         Frame::Copy { path: original.path.0, number: original.number, frames: &original.frames }.encode(out);
         space.presence.has_call = true;
         space.congestion.spare_next();
+        space.lane.load.on_sent(true);
         Some(self.send_datagrams(now, path, true, out))
     }
 

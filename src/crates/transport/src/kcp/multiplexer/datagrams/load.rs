@@ -48,8 +48,8 @@ pub(super) struct Load {
     delays: Option<(Duration, Duration)>,
     /// Whether datagrams beyond the allowance for light flows were sent during the current sample.
     is_heavy: bool,
-    /// Whether any of those did not belong to a call.
-    is_bulk: bool,
+    /// How many more of those belonged to calls than did not.
+    call_majority: i64,
     pub has_download: bool,
     /// How far the smoothed RTT is above its minimum, and the moving average of that.
     pub delay: Duration,
@@ -100,12 +100,12 @@ impl Load {
         let has_lasted = self.full_samples == CALLS_FULL_SAMPLES && self.usual_loss > CALLS_LOSS;
         // A flow that overloads the path from its start is not spared when it turns out to be steady.
         let is_flooded = self.full_samples >= FULL_SAMPLES && lost > POLICED_LOSS * packets as f64 && !is_beside_call;
-        if is_flooded || (has_lasted && !self.is_bulk) {
+        if is_flooded || (has_lasted && self.call_majority > 0) {
             self.calls_limited_until = totals.at + LIMITED_FOR;
         }
         self.usual_delay = (7 * self.usual_delay + self.delay) / 8;
         self.packets_per_second = packets as f64 / time.as_secs_f64();
-        (self.start, self.delays, self.is_heavy, self.is_bulk) = (totals, None, false, false);
+        (self.start, self.delays, self.is_heavy, self.call_majority) = (totals, None, false, 0);
     }
 
     /// Returns whether the delay is so far above the usual one that an overflow explains the losses beside it.
@@ -115,7 +115,7 @@ impl Load {
 
     /// Records a packet beyond the allowance for light flows.
     pub fn on_sent(&mut self, is_call: bool) {
-        (self.is_heavy, self.is_bulk) = (true, self.is_bulk || !is_call);
+        (self.is_heavy, self.call_majority) = (true, self.call_majority + if is_call { 1 } else { -1 });
     }
 
     /// Keeps up the limits, because datagrams have a backlog.

@@ -11,6 +11,7 @@ const DUTY: Duty = Duty {
     takes_streams: true,
     takes_datagrams: true,
     takes_copies: true,
+    slots: (0, 0),
     is_suspect: false,
 };
 
