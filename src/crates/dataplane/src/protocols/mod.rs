@@ -143,6 +143,11 @@ impl Protocols {
         self.sessions.report(peer).is_some_and(|report| report.is_bonded)
     }
 
+    pub fn is_beside_call(&self, peer: PeerId) -> bool {
+        self.sessions.driver(peer).and_then(|driver| driver.with_session(|session| session.is_beside_call()))
+            == Some(true)
+    }
+
     /// Returns how long the peer has not responded over UDP, which is zero while it does or is not needed.
     pub fn unanswered(&self, peer: PeerId) -> Duration {
         if_released!(self, peer, |released| return released.unanswered(peer));

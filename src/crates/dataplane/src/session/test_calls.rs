@@ -144,6 +144,17 @@ impl Sessions {
             return lock(&self.test_calls).handle_reply(self.now(), &packet);
         }
         let sender = if let Line::Session(peer) = line { Some(peer) } else { None };
+        // The source address of plain UDP can be forged, so the reply goes only to where the caller is known to be.
+        if let Line::Direct { way, .. } = line {
+            let caller = lock(&self.test_calls)
+                .incoming
+                .iter()
+                .find_map(|(peer, call)| (call.token == packet.token).then_some(*peer));
+            let paths = caller.and_then(|peer| self.report(peer)).unwrap_or_default().paths;
+            if !paths.iter().filter_map(|known| known.path.remote()).any(|remote| remote.ip() == way.remote.ip()) {
+                return;
+            }
+        }
         let reply = lock(&self.test_calls).reflect(self.now(), sender, &packet);
         if let Some(reply) = reply {
             self.send_test_packet(line, &reply.encode(datagram.len().min(Call::VOICE.bytes)));
