@@ -27,7 +27,7 @@ const COLUMNS: [(&str, Figure); 9] = [
 pub fn jobs(office: &Office, plan: &Plan) -> Vec<Job> {
     let methods = plan.office_methods();
     let loaded = methods.iter().map(|&method| Job { office: office.clone(), method, runs: plan.runs });
-    let idle = carriers(&methods).into_iter().map(|method| Job { office: idle(office), method, runs: 1 });
+    let idle = carriers(&methods).into_iter().map(|method| Job { office: idle(office), method, runs: plan.runs });
     let browsing = methods.iter().filter(|method| office.has_pages && matches!(method, Method::Arctic(_)));
     loaded
         .chain(idle)
@@ -59,7 +59,10 @@ impl<'a> Comparison<'a> {
     pub fn of(office: &'a Office, plan: &Plan, results: &mut Results, verdicts: &mut Verdicts) -> Self {
         let (all, mut methods) = (plan.office_methods(), vec![]);
         for carried_by in carriers(&all) {
-            let idle = results.take(&idle(office), carried_by, verdicts).pop().map(|run| run.quality(office.call));
+            // The calmest idle run counts, because a stall of this machine in it would hide delay that the transfers add.
+            let idle =
+                results.take(&idle(office), carried_by, verdicts).into_iter().map(|run| run.quality(office.call));
+            let idle = idle.min_by(|a, b| (a[0].p99_ms + a[1].p99_ms).total_cmp(&(b[0].p99_ms + b[1].p99_ms)));
             for &method in all.iter().filter(|method| carrier(**method) == carried_by) {
                 let mut figures = Figures::default();
                 for run in results.take(office, method, verdicts) {

@@ -16,8 +16,9 @@ use crate::{rivals, schedule};
 
 /// An office keeps the processors about twice as busy as one download at the same rate.
 const LOAD_FACTOR: f64 = 2.0;
-/// The processors that the program of one further peer uses, chiefly to start.
-const PEER_LOAD: f64 = 0.01;
+/// The load of starting the programs, divided by the square of the number of peers. Twenty agents that form a cluster
+/// keep two processors busy, and would spoil any measurement beside them.
+const START_LOAD: f64 = 0.005;
 const PAGE_MBPS: f64 = (Office::PAGE_CONNECTIONS * Office::OBJECT_BYTES) as f64 * 8e-6;
 
 pub struct Job {
@@ -66,8 +67,8 @@ impl Job {
         let minute = self.office.usable_bytes(Duration::from_secs(60), 0);
         let bulk: f64 = (0..2).filter(|way| transfers[*way] > 0).map(|way| minute[way] / 60.0).sum();
         let mbps = (bulk + 2.0 * call.bytes_per_second()) * 8e-6 + if has_pages { PAGE_MBPS } else { 0.0 };
-        let further_peers = if matches!(self.method, Method::Arctic(_) | Method::Rival(_)) { peers - 1 } else { 0 };
-        LOAD_FACTOR * (self.method.load_at(mbps) + PEER_LOAD * further_peers as f64)
+        let pairs = if matches!(self.method, Method::Arctic(_) | Method::Rival(_)) { peers * peers } else { 0 };
+        LOAD_FACTOR * self.method.load_at(mbps) + START_LOAD * pairs as f64
     }
 
     fn run(&self, seed: u64, settling: Duration, window: Duration) -> Result<Run> {
