@@ -176,7 +176,7 @@ fn seeds() -> Vec<Vec<u8>> {
         [(0, DATAGRAM, &[1u8, 5, 0][..])].into_iter().chain([(0, DATAGRAM, &[1u8, 0, 9][..]); 70]).collect();
     let mut seeds = record([2, 3], &datagrams, |packet| packet % 5 == 0);
     // A CROWDED frame, and a COPY of a DATAGRAM frame from packet 5 of path 0.
-    seeds.extend(record([2, 3], &[(0, PACKET, &[0, 0, 0, 0, 0, 0, 0, 9, 20, 19, 5, 0, 16, 1, 0x45])], |_| false));
+    seeds.push([vec![2], steps::join([(PACKET, [&[0; 8][..], &[20, 19, 5, 0, 16, 1, 0x45]].concat())])].concat());
     for (ends, lost) in (0..4).flat_map(|lost| [([0, 1], lost), ([2, 3], lost)]) {
         seeds.extend(record(ends, &streams, |packet| packet == lost));
     }

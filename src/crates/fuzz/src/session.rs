@@ -89,7 +89,7 @@ fn run(input: &[u8]) -> usize {
 fn seeds() -> Vec<Vec<u8>> {
     let (probe, ip, port) = ([7, 7, 7, 7, 7, 7, 7, 7, 0, 0, 0, 0, 1], [4, 203, 0, 113, 1], [15, 160]);
     let (uplinks, relays, observed) = ([&[1, 0, 2, 1, 1][..], &ip].concat(), [1; 17], [&[1][..], &ip, &port].concat());
-    let announcement = [&[1, 0, 0, 0, 9][..], &port, &[1], &uplinks, &relays, &observed, &[1, 24, 1]].concat();
+    let announcement = [&[1, 0, 0, 0, 9][..], &port, &[1, 1], &uplinks, &relays, &observed, &[1, 24, 1]].concat();
     let (challenge, response) =
         ([&[1, 1][..], &probe, &announcement].concat(), [&[2][..], &observed, &probe, &[0]].concat());
     let messages = [challenge, response, vec![3, 24], vec![5; 40], vec![6; 40], vec![4]];

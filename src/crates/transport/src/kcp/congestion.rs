@@ -73,7 +73,7 @@ struct Ack {
     now: Mono,
     /// When the frame would have arrived if the peer had not delayed it.
     arrived: Mono,
-    /// When the highest packet reached the peer, in microseconds on its clock, unless it is a released agent.
+    /// When the highest packet reached the peer, in microseconds on its clock, if other traffic shares an uplink.
     reached_us: Option<u32>,
     /// The lowest recent RTT, without the peer's delay.
     min_rtt: Duration,
@@ -289,7 +289,7 @@ impl CongestionController {
         self.bbr.on_ack_frame(&Ack {
             now,
             arrived,
-            reached_us: self.mode.arrived_us.take(),
+            reached_us: self.mode.arrived_us.take().filter(|_| self.mode.company != Company::default()),
             min_rtt,
             newest,
             delivered,
