@@ -8,6 +8,7 @@ use std::{fmt, net::IpAddr, ops::RangeInclusive, str::FromStr};
 pub const PORTS_MAX: usize = 32;
 
 const PROTOCOL_NAMES: [(&str, u8); 3] = [("tcp", TCP), ("udp", UDP), ("icmp", ICMP)];
+const COMMAS: &str = "separate the entries with commas, as in tcp/80,tcp/443";
 const EVERY_PORT: (u16, u16) = (0, u16::MAX);
 
 /// Where a packet is going.
@@ -121,6 +122,9 @@ fn parse_entry(text: &str) -> Result<Vec<Entry>, &'static str> {
     const FORMS: &str =
         "write tcp/443, udp/5000-5100, 53 for both TCP and UDP, a protocol alone such as icmp, or ip/47";
     let text = text.to_ascii_lowercase();
+    if text.matches('/').count() > 1 || text.contains(';') {
+        return Err(COMMAS);
+    }
     let named = |name: &str| PROTOCOL_NAMES.iter().find(|(known, _)| *known == name).map(|(_, number)| *number);
     let (protocols, (first, last)) = match text.split_once('/') {
         Some(("ip", number)) => {
@@ -139,8 +143,16 @@ fn parse_entry(text: &str) -> Result<Vec<Entry>, &'static str> {
 }
 
 fn parse_range(text: &str) -> Result<(u16, u16), &'static str> {
-    let port = |text: &str| text.parse().ok().filter(|port| *port > 0).ok_or("a port is a number from 1 to 65535");
-    let (first, last) = text.split_once('-').unwrap_or((text, text));
+    // A colon is a range to iptables and a mapping to Docker.
+    if text.contains(':') || text.contains("..") {
+        return Err("write a range with a hyphen, as in tcp/5000-5100");
+    }
+    let port = |text: &str| match text.trim() {
+        several if several.contains(char::is_whitespace) => Err(COMMAS),
+        one => one.parse().ok().filter(|port| *port > 0).ok_or("a port is a number from 1 to 65535"),
+    };
+    // Word processors turn a hyphen into a dash.
+    let (first, last) = text.split_once(['-', '\u{2011}', '–', '—']).unwrap_or((text, text));
     let (first, last) = (port(first)?, port(last)?);
     if first <= last { Ok((first, last)) } else { Err("a range begins with its lower port") }
 }
@@ -171,6 +183,18 @@ as_text!(Ports);
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn other_separators_are_read_or_named() {
+        for range in ["tcp/8000 - 8100", "tcp/8000–8100"] {
+            assert_eq!(range.parse::<Ports>(), "tcp/8000-8100".parse());
+        }
+        for (text, cause) in
+            [("tcp/80 tcp/443", "commas"), ("80 443", "commas"), ("80;443", "commas"), ("tcp/80:90", "hyphen")]
+        {
+            assert!(text.parse::<Ports>().unwrap_err().to_string().contains(cause), "{text}");
+        }
+    }
 
     #[test]
     fn lists_that_match_the_same_traffic_are_written_in_the_same_way() {

@@ -28,7 +28,6 @@ const OWN_CERTIFICATE_FILE: &str = "api.crt";
 const OWN_KEY_FILE: &str = "api.key";
 /// A long certificate chain has about 10 KiB.
 const FILE_MAX_BYTES: u64 = 256 << 10;
-const BYTE_ORDER_MARK: &[u8] = b"\xef\xbb\xbf";
 
 #[derive(Debug, thiserror::Error)]
 pub enum CertificateError {
@@ -153,9 +152,12 @@ fn read(path: &Path) -> Result<Zeroizing<Vec<u8>>, String> {
     if bytes.len() as u64 > FILE_MAX_BYTES {
         return Err(format!("the file is larger than {FILE_MAX_BYTES} bytes; name the PEM file of this server only"));
     }
-    // Files that were joined with `cat` have a byte order mark at the start of each part.
-    let lines = bytes.split_inclusive(|byte| *byte == b'\n');
-    Ok(Zeroizing::new(lines.flat_map(|line| line.strip_prefix(BYTE_ORDER_MARK).unwrap_or(line)).copied().collect()))
+    // In UTF-16 too, PEM data is ASCII. Files that were joined with `cat` have a byte order mark at the start of each part.
+    let ascii =
+        Zeroizing::new(String::from_iter(bytes.iter().filter(|b| b.is_ascii() && **b != 0).map(|b| *b as char)));
+    // A part may lack its last newline, and one that was copied from YAML is indented.
+    let parted = Zeroizing::new(ascii.replace("----------BEGIN", "-----\n-----BEGIN"));
+    Ok(Zeroizing::new(parted.lines().flat_map(|line| line.trim().bytes().chain(*b"\n")).collect()))
 }
 
 fn chain_in(text: &[u8]) -> Result<Vec<CertificateDer<'static>>, String> {
@@ -244,6 +246,17 @@ mod tests {
         assert_eq!(supplied(&windows(&certificate), &windows(&key)).unwrap(), own(dir.path()));
         let all = [&certificate, &issuer, &key].map(|text| windows(text)).concat();
         assert_eq!(supplied(&all, &all).unwrap().len(), 2);
+    }
+
+    #[test]
+    fn supplied_files_may_be_indented_in_utf16_or_joined_without_a_newline() {
+        let ((_, certificate, key), (_, issuer, _)) = (created(), created());
+        let chain = [certificate.trim_end(), &issuer].concat();
+        for text in
+            [format!("  {}", chain.replace('\n', "\n  ")), chain.chars().flat_map(|c| [c, '\0']).collect(), chain]
+        {
+            assert_eq!(supplied(&text, &key).unwrap().len(), 2);
+        }
     }
 
     #[test]
