@@ -138,9 +138,9 @@ mod slow {
         sites.tokyo.sh(&format!("nft '{block}'")).unwrap();
         assert_identifies(
             &operator,
-            "a blocked tunnel port",
+            "a blocked UDP port",
             "ping tokyo",
-            &["tunnel", "silent", "does not respond to 1 of"],
+            &["UDP is blocked", "no response over UDP", "does not respond to 2 of"],
         );
         sites.tokyo.sh("nft delete table inet closed").unwrap();
 
