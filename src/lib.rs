@@ -51,7 +51,7 @@
 //! | Where is a route stored and ordered? | `store/services.rs` stores it with its service, and `routing::CompiledRoute` orders it. |
 //! | Where does a route become an nftables rule? | `reconcile/desired.rs` turns it into a capture, and `kernel/captures.rs` into a rule. |
 //! | How does an offer become a route? | `membership/containment.rs` and `routing/offers.rs` judge it, and `node/cluster/sites.rs` writes the automatic service. |
-//! | Where is a policy enforced? | In `Forwarding::check_policy`, which both the proxy's exit and the tunnel's gate call. |
+//! | Where is a policy enforced? | In `Forwarding::check_delivery`, which both the proxy's exit and the tunnel's gate call. |
 //! | What happens when a gossip record arrives? | `gossip/admit.rs` validates it, and `Member::commit` in `membership/member.rs` stores it. |
 //! | Which TCP path leads to a peer? | `link` of `arctic-cluster` chooses it, and `node/reachability` opens it. |
 //! | Which path or uplink does a packet take? | `session/paths` of `arctic-transport` chooses the paths, and `kcp/multiplexer/scheduler.rs` spreads streams over them. |

@@ -26,7 +26,7 @@ pub struct Site {
 
 /// The internet between the sites has no route to their networks.
 pub struct Company {
-    internet: Host,
+    pub internet: Host,
     pub lab: Lab,
 }
 

@@ -65,6 +65,7 @@ mod tunnel_parity;
 mod tunnel_paths;
 mod tunnel_replay;
 mod two_agents;
+mod untidy_sites;
 mod uplinks;
 #[cfg(feature = "compat")]
 mod wireguard_interop;

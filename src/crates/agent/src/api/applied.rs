@@ -8,7 +8,7 @@ use super::{
 };
 use arctic_core::{
     model::{PeerId, PeerStatus, ServiceId},
-    wire::applied::{AppliedReply, AppliedRequest, Unapplied},
+    wire::applied::{AppliedReply, AppliedRequest, PolicyApplied, Unapplied},
 };
 use serde_json::Value;
 use tokio::task::JoinSet;
@@ -65,6 +65,20 @@ pub(super) async fn wait_until_applied_locally(r: &Request, answer: ApiAnswer) -
     Ok(answer.with_fields(outcome(shown(own_id, &name, reply).collect())))
 }
 
+/// Delays the API response until every member enforces the cluster's policy, if the client asked to wait.
+pub(super) async fn wait_for_cluster_policy(r: &Request, answer: ApiAnswer) -> ApiResult {
+    let (Some(within), Some(latest)) = (r.wait, r.node().store().read(|v| v.latest_cluster_policy())?) else {
+        return wait_until_applied_locally(r, answer).await;
+    };
+    let query = PolicyApplied { cluster_policy_at: latest.set_at, wait_ms: within.as_millis() as u64 };
+    let mut calls = JoinSet::new();
+    for member in r.node().store().read(|v| v.trusted_peers())? {
+        let (node, peer, name) = (r.node().clone(), member.peer_id, member.display_name());
+        calls.spawn(async move { Vec::from_iter(shown(peer, &name, node.policy_applied(peer, query).await)) });
+    }
+    Ok(answer.with_fields(outcome(calls.join_all().await.into_iter().flatten().collect())))
+}
+
 fn shown(peer: PeerId, name: &str, reply: AppliedReply) -> impl Iterator<Item = UnappliedView> {
     reply.waiting_for.into_iter().map(move |Unapplied { reconciler, status, reason, message }| UnappliedView {
         peer_id: peer,
@@ -80,9 +94,12 @@ fn outcome(waiting_for: Vec<UnappliedView>) -> Value {
     sorted(&AppliedView { applied: waiting_for.is_empty(), waiting_for })
 }
 
-/// Handles `POST /v1/gossip/applied`, with which a peer waits for this agent to apply a service.
+/// Handles `POST /v1/gossip/applied`, with which a peer waits for this agent to apply a service or the cluster's policy.
 pub(super) async fn serve_peer(r: Request) -> ApiResult {
     r.peer()?;
+    if let Ok(query) = serde_json::from_slice::<PolicyApplied>(&r.body) {
+        return ApiAnswer::ok(&r.node().policy_applied(r.identity()?.peer_id, query).await);
+    }
     let query: AppliedRequest =
         serde_json::from_slice(&r.body).map_err(|e| invalid(format!("malformed request: {e}")))?;
     ApiAnswer::ok(&r.node().applied_here(&query).await)

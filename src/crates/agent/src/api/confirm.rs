@@ -93,7 +93,7 @@ async fn call_other_peers<T: FromJson>(
 }
 
 pub(super) async fn begin(r: Request) -> ApiResult {
-    let fields = Fields::parse(&r.body)?.only(&["within_s", "services", "id"])?;
+    let fields = Fields::parse(&r.body)?.only(&["within_s", "services", "site", "cluster_policy", "id"])?;
     let within_s =
         fields.integer::<u64>("within_s", CONFIRM_MAX.as_secs())?.ok_or_else(|| fields.missing("within_s"))?;
     if within_s < CONFIRM_MIN.as_secs() {
@@ -102,7 +102,11 @@ pub(super) async fn begin(r: Request) -> ApiResult {
     }
     let services = fields.texts("services", SERVICES_MAX)?.ok_or_else(|| fields.missing("services"))?;
     let services: Vec<String> = services.into_iter().map(str::to_owned).collect();
-    if services.is_empty() || services.iter().any(|s| s.is_empty() || s.len() > ID_MAX_BYTES) {
+    let (site, policy) = (fields.flag("site")? == Some(true), fields.flag("cluster_policy")? == Some(true));
+    if policy && r.identity()?.peer_id.is_restricted() {
+        return Err(Refused::new(Code::Forbidden, "a restricted member cannot change the policy of the cluster"));
+    }
+    if services.is_empty() && !site && !policy || services.iter().any(|s| s.is_empty() || s.len() > ID_MAX_BYTES) {
         return Err(fields.wrong("services", "a list of service ids or names"));
     }
     let id = fields.text("id")?.map(str::to_owned);
@@ -130,6 +134,7 @@ pub(super) async fn begin(r: Request) -> ApiResult {
         };
         pending.deadline = deadline;
         pending.add(kept);
+        tx.keep_site(&pending.id, own_id, site, policy)?;
         tx.set_pending_confirm(Some(&pending))?;
         Ok(pending)
     });

@@ -380,6 +380,12 @@ pub(super) fn rows() -> Vec<(Endpoint, Handler)> {
                 setPolicy "Replace or remove this agent's policy. This needs the recovery token of its host."
                 [200 Json("Policy")] query: WAIT, request: Some("SetPolicy"), needs_root: true,
                 codes: &[IdentityConflict];
+            GET "/v1/cluster/policy", Read, Scoped(ServicesRead), policy::get_of_cluster;
+                getClusterPolicy "Get the policy that every agent enforces besides its own." [200 Json("Policy")];
+            PUT "/v1/cluster/policy", Administer, Scoped(Admin), policy::put_of_cluster;
+                setClusterPolicy "Replace or remove the policy that every agent enforces besides its own."
+                [200 Json("Policy")] query: WAIT, request: Some("SetPolicy"), codes: &[Conflict, IdentityConflict],
+                is_cluster_wide: true;
         }
         "license" {
             GET "/v1/license", License, Client, license::get;

@@ -3,16 +3,17 @@
 use super::{
     answer::{ApiAnswer, ApiResult, clip, invalid},
     bypass::bypass_warnings,
+    decisions::{Crossing, Policies},
     fields::Fields,
-    policy::TargetPolicies,
     request::Request,
-    responses::{CandidateView, ExplanationView, sorted},
+    responses::{CandidateView, DecisionsView, ExplanationView, sorted},
 };
 use crate::reconcile::{Candidate, CaptureVerdict, FirstPacket, Plane, Reason, explain};
 use arctic_core::{
-    model::{Refused, Service, ServiceBody, ServiceId},
+    model::{PeerId, Refused, Service, ServiceBody, ServiceId},
     routing::CompiledRoute,
 };
+use arctic_host::kernel::HostFacts;
 use serde_json::Value;
 use std::{collections::BTreeMap, net::IpAddr};
 
@@ -22,7 +23,34 @@ const INTERFACE_NAME_MAX_BYTES: usize = 15;
 pub(super) const PROTOCOLS: [(&str, u8); 4] = [("icmp", 1), ("tcp", 6), ("udp", 17), ("icmpv6", 58)];
 
 pub(super) async fn explain_route(r: Request) -> ApiResult {
-    ApiAnswer::ok(&sorted(&explanation(&r, &read(&r.body)?).await?))
+    let flow = read(&r.body)?;
+    let (explained, policies) = (explanation(&r, &flow).await?, Policies::read(&r)?);
+    let host = r.node().env().kernel.read_host().await.map_err(Refused::internal)?;
+    let crossing = crossing(&r, &policies, &flow, explained.target_peer_id, &host)?;
+    let policy_decisions = crossing.map(|crossing| policies.decisions(crossing)).unwrap_or_default();
+    Ok(ApiAnswer::ok(&sorted(&explained))?.with_fields(sorted(&DecisionsView { policy_decisions })))
+}
+
+/// Returns between which peers a packet would travel. It starts at this host, which routes it to `routed_to`, unless its
+/// source address is at another site.
+fn crossing(
+    r: &Request,
+    policies: &Policies,
+    flow: &FirstPacket,
+    routed_to: Option<PeerId>,
+    host: &HostFacts,
+) -> Result<Option<Crossing>, Refused> {
+    let (own, mut local) = (r.identity()?.peer_id, r.node().store().read(|v| v.own_site())?.left_out);
+    local.extend(host.networks());
+    let site_of = |ip| match policies.offerers.longest_match(ip) {
+        Some(offered) if !local.iter().any(|net| net.contains(&ip) && offered.contains(net)) => {
+            policies.offerers.of(ip).min_by_key(|peer| *peer != own).unwrap_or(own)
+        }
+        _ => own,
+    };
+    let from = site_of(flow.source);
+    let target = if from == own { routed_to } else { Some(site_of(flow.dest)).filter(|target| *target != from) };
+    Ok(target.map(|target| Crossing { from, target, client: flow.source, to: flow.destination() }))
 }
 
 /// Explains what this agent would do with a packet, and why.
@@ -48,8 +76,9 @@ pub(super) async fn explanation(r: &Request, flow: &FirstPacket) -> Result<Expla
         }
         None => None,
     };
-    let policies = TargetPolicies::read(r, winner.map(|(route, _)| route.target))?;
-    let policy_refusal = winner.and_then(|(route, _)| policies.refusal(route.target, flow.destination()));
+    let policies = Policies::read(r)?;
+    let crossing = crossing(r, &policies, flow, winner.map(|(route, _)| route.target), &host)?;
+    let policy_refusal = crossing.and_then(|crossing| policies.refusal(crossing));
     let (result, message, plane, mark) = match &explanation.outcome {
         CaptureVerdict::Captured { plane, mark } => {
             let trouble = explanation

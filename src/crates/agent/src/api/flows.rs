@@ -3,8 +3,8 @@
 
 use super::{
     answer::{ApiAnswer, ApiResult, invalid},
+    decisions::{Crossing, Policies},
     explain::PROTOCOLS,
-    policy::TargetPolicies,
     request::Request,
     responses::{FlowListView, FlowView, ServiceTrafficView, TrafficListView, TrafficView},
 };
@@ -73,12 +73,11 @@ pub(super) async fn list(r: Request) -> ApiResult {
         found.map(|service| service.map(|service| (service.id, service.body.name))).collect()
     })?;
     let is_denied = |flow: &Flow| flow.reason.as_deref() == Some(StreamRefusal::Policy.text());
-    let denying: BTreeSet<PeerId> =
-        found.flows.iter().filter(|flow| is_denied(flow)).map(|flow| flow.ends.target).collect();
-    let policies = TargetPolicies::read(&r, denying)?;
+    let policies = found.flows.iter().any(is_denied).then(|| Policies::read(&r)).transpose()?;
+    let from = r.identity()?.peer_id;
     let show = |flow: Flow| {
-        let rule =
-            is_denied(&flow).then(|| policies.refusal(flow.ends.target, Destination::tcp(flow.ends.destination)));
+        let (target, client, to) = (flow.ends.target, flow.ends.client.ip(), Destination::tcp(flow.ends.destination));
+        let rule = is_denied(&flow).then(|| policies.as_ref()?.refusal(Crossing { from, target, client, to }));
         let Carried { bytes_to_target, bytes_to_source, bps_to_target, bps_to_source } = flow.carried;
         FlowView {
             id: format!("{}-{}", r.node().start_id(), flow.number),

@@ -34,6 +34,7 @@ mod compat;
 mod confirm;
 mod connectivity;
 mod credentials;
+mod decisions;
 mod endpoint;
 mod endpoints;
 mod events;

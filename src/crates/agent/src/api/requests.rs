@@ -205,8 +205,13 @@ request! {
     }
 }
 request! {
-    /// The options of the automatic services.
-    struct SiteOptions {
+    /// Further fields of a site.
+    struct SiteRequest {
+        keep_addresses: bool = FLAG,
+        transport_type: Transport = TRANSPORT,
+        bandwidth_limit_mbps: u32 = BANDWIDTH,
+        class: Option<TrafficClass> = CLASS,
+        avoid_metered: bool = FLAG,
         fail_closed: bool = FLAG,
         forget: Vec<IpNet> = OFFERS,
     }

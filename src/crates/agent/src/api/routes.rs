@@ -114,6 +114,7 @@ pub(super) async fn add(r: Request) -> ApiResult {
     let new = service.body.routes.iter().filter(|route| ids.contains(&route.id)).cloned().collect();
     let new = ServiceBody { routes: new, ..service.body.clone() };
     warnings.extend(bypass_warnings(&r, &new, None)?);
+    warnings.extend(r.node().store().read(|v| crate::node::hiding_warnings(v, &service, &ids))?);
     let warnings = (!warnings.is_empty()).then_some(warnings);
     let added = sorted(&AddedRoutesView { count: ids.len(), route_ids: ids, warnings });
     finish(&r, with_notices(ApiAnswer::created(&added)?, class_notice(&r, &new, &classes)?), &service).await
@@ -218,7 +219,8 @@ pub(super) async fn update(r: Request) -> ApiResult {
     let (service, classes) = updated.await?;
     let at = position(&service.body, id)?;
     let answer = ApiAnswer::ok(&with_class(RouteView::of(&service.body.routes[at]), classes.of_route(id)))?;
-    let answer = with_notices(answer, class_notice(&r, &service.body, &classes)?);
+    let hidden = r.node().store().read(|v| crate::node::hiding_warnings(v, &service, &[id]))?;
+    let answer = with_notices(answer, class_notice(&r, &service.body, &classes)?.into_iter().chain(hidden));
     finish(&r, answer, &service).await
 }
 

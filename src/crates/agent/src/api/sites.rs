@@ -1,20 +1,20 @@
 //! The networks that peers offer, how this agent accepts them, and the grants of restricted members (sites.md).
 
 use super::{
-    answer::{ApiAnswer, ApiResult},
+    answer::{ApiAnswer, ApiResult, invalid},
     fields::Fields,
     policy::annotate_sites,
     request::Request,
-    requests::{GrantRequest, Settable, SiteOptions},
+    requests::{GrantRequest, Settable, SiteRequest},
     responses::{OfferView, SiteLimitsView, SiteListView, SiteView, sorted},
     transaction,
 };
 use crate::store::{PeerRow, StoreError, View};
 use arctic_cluster::membership::{self, Grants, published_policy};
 use arctic_core::{
-    model::{Code, Refused, SiteSettings},
+    model::{Code, Refused, ServiceBody, SiteOptions, SiteSettings, Transport},
     routing::{Offer, overlap},
-    wire::record::{SiteBody, SiteRecord, kind},
+    wire::record::{SiteBody, SiteRecord},
 };
 use ipnet::IpNet;
 use serde_json::Value;
@@ -38,15 +38,18 @@ pub(super) async fn list(r: Request) -> ApiResult {
 }
 
 pub(super) async fn update(r: Request) -> ApiResult {
-    let fields = Fields::parse(&r.body)?.only(&[SiteSettings::KEYS, SiteOptions::KEYS].concat())?;
-    let (settings, options) = (SiteSettings::read(&fields)?, SiteOptions::read(&fields)?);
+    let fields = Fields::parse(&r.body)?.only(&[SiteSettings::KEYS, SiteRequest::KEYS].concat())?;
+    let (settings, options) = (SiteSettings::read(&fields)?, SiteRequest::read(&fields)?);
     let author = r.identity()?;
+    let requested = ServiceBody::plain("", author.peer_id, author.peer_id, r.now());
+    r.entitlement()?.document.check_features_of(&changed(SiteOptions::default(), &options)?.applied_to(requested))?;
     let site = transaction::write(&r, move |tx| -> Result<_, Refused> {
         tx.check_caught_up()?;
         let old = membership::site_record(&**tx, author.peer_id)?;
         let advertise = settings.advertise.unwrap_or_else(|| old.site.advertise.clone());
         let site = SiteBody { advertise, accept_routes: settings.accept_routes.unwrap_or(old.site.accept_routes) };
-        let new = SiteRecord { site, fail_closed: options.fail_closed.unwrap_or(old.fail_closed) };
+        let keep_addresses = options.keep_addresses.unwrap_or(old.keep_addresses);
+        let new = SiteRecord { site, options: changed(old.options, &options)?, keep_addresses, ..old };
         let mut held = tx.held_networks()?;
         for network in options.forget.unwrap_or_default() {
             let overlaps = |held: &Offer| overlap(network, held.network);
@@ -59,12 +62,28 @@ pub(super) async fn update(r: Request) -> ApiResult {
         if held.is_some() {
             tx.set_held_networks(held.as_ref().filter(|_| options.fail_closed != Some(false)))?;
         }
-        if new != old {
-            tx.put_own(&author, kind::SITE, &author.peer_id.to_string(), &new)?;
-        }
+        tx.put_site(&author, &new)?;
         Ok(described(tx, &tx.peer(author.peer_id)?.ok_or(StoreError::NotAMember)?, &membership::grants(&**tx)?)?)
     });
     respond(&r, site.await?)
+}
+
+/// Applies a request to the options. Only `kcp` can avoid metered uplinks, so that option chooses it in place of `auto`.
+fn changed(old: SiteOptions, request: &SiteRequest) -> Result<SiteOptions, Refused> {
+    let avoid_metered = request.avoid_metered.unwrap_or(old.avoid_metered);
+    let kept = if avoid_metered && old.transport_type == Transport::Auto { Transport::Kcp } else { old.transport_type };
+    let transport_type = request.transport_type.unwrap_or(kept);
+    if avoid_metered && transport_type != Transport::Kcp {
+        return Err(invalid(format!("the transport {transport_type} cannot avoid metered uplinks"))
+            .with_hint("add --transport kcp or --avoid-metered=false"));
+    }
+    Ok(SiteOptions {
+        fail_closed: request.fail_closed.unwrap_or(old.fail_closed),
+        transport_type,
+        bandwidth_limit_mbps: request.bandwidth_limit_mbps.unwrap_or(old.bandwidth_limit_mbps),
+        class: request.class.unwrap_or(old.class),
+        avoid_metered,
+    })
 }
 
 fn respond(r: &Request, mut site: Value) -> ApiResult {
@@ -101,8 +120,18 @@ async fn write_grant(r: &Request, networks: Option<Vec<IpNet>>) -> ApiResult {
 }
 
 fn described(view: &View<'_>, peer: &PeerRow, grants: &Grants) -> Result<Value, StoreError> {
-    let SiteRecord { site, fail_closed } = membership::site_record(view, peer.peer_id)?;
-    let limits = SiteLimitsView { fail_closed, granted: grants.get(&peer.peer_id).cloned() };
+    let SiteRecord { site, options, keep_addresses, .. } = membership::site_record(view, peer.peer_id)?;
+    let SiteOptions { fail_closed, transport_type, bandwidth_limit_mbps, class, avoid_metered } = options;
+    let (class, granted) = (class.map(|class| class.text().to_owned()), grants.get(&peer.peer_id).cloned());
+    let limits = SiteLimitsView {
+        fail_closed,
+        keep_addresses,
+        transport_type,
+        bandwidth_limit_mbps,
+        class,
+        avoid_metered,
+        granted,
+    };
     let parts = [sorted(&shown(view, peer, site)?), sorted(&limits)];
     Ok(Value::Object(parts.iter().filter_map(Value::as_object).flat_map(Clone::clone).collect()))
 }

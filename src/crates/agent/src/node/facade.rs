@@ -44,7 +44,7 @@ use arctic_core::{
         Transport, UnixTime,
     },
     wire::{
-        applied::{AppliedReply, AppliedRequest},
+        applied::{AppliedReply, AppliedRequest, PolicyApplied},
         detour::DatagramPort,
         gossip::Op,
         handshake::SessionId,
@@ -467,6 +467,10 @@ impl Node {
 
     pub async fn applied_all_here(&self, within: Duration) -> AppliedReply {
         self.inner.apply.progress.applied_all_here(within).await
+    }
+
+    pub(crate) async fn policy_applied(&self, peer: PeerId, request: PolicyApplied) -> AppliedReply {
+        self.inner.apply.progress.policy_applied(peer, request).await
     }
 
     pub async fn applied_at(&self, peer: PeerId, request: &AppliedRequest) -> AppliedReply {

@@ -13,8 +13,8 @@ use arctic_cluster::{
 use arctic_core::{
     model::{DEFAULT_API_PORT, Destination, PeerId, Policy, Route, Service, ServiceId, Transport, UnixTime},
     routing::{
-        ClassTable, CompiledRoute, ForwardedService, Forwarding, Onward, PathState, Paths, PeerPath, SiteMap, choose,
-        is_default_route, sort_routes,
+        ClassTable, CompiledRoute, DeliveryLimits, ForwardedService, Forwarding, Onward, PathState, Paths, PeerPath,
+        SiteMap, choose, is_default_route, sort_routes,
     },
     wire::ip::{TCP, UDP},
 };
@@ -153,6 +153,10 @@ pub trait Source: Send + 'static {
     fn sites(&self) -> Result<SiteMap, StoreError> {
         Ok(SiteMap::default())
     }
+    /// Returns what limits deliveries besides the policy in the last desired state.
+    fn limits(&self) -> DeliveryLimits {
+        DeliveryLimits::default()
+    }
     /// Returns the peers of the last desired state that have no session.
     fn released_peers(&self) -> BTreeSet<PeerId> {
         BTreeSet::new()
@@ -181,6 +185,7 @@ pub struct StoreSource {
     cut_off: watch::Receiver<CutOff>,
     released_peers: BTreeSet<PeerId>,
     classes: ClassTable,
+    limits: DeliveryLimits,
 }
 
 impl StoreSource {
@@ -205,6 +210,7 @@ impl StoreSource {
             cut_off,
             released_peers: BTreeSet::new(),
             classes: ClassTable::default(),
+            limits: DeliveryLimits::default(),
         }
     }
 
@@ -226,16 +232,19 @@ impl Source for StoreSource {
         let Some(local) = *self.local.borrow_and_update() else {
             return Ok(Desired { revision, ..Desired::idle(None) });
         };
-        let (services, rows, contested, policy) = self.store.read(|v| {
+        let (services, rows, contested, policy, own_networks) = self.store.read(|v| {
             let mut services = v.services()?.to_vec();
             self.classes = ClassTable::new(services.iter().filter(|s| s.body.has_end(local)), v.classes()?);
+            let (site, policy) = (v.own_site()?, v.policy_in_force(local)?);
+            site.yield_to_wider_offers(local, &mut services, &paths);
+            self.limits = v.delivery_limits(policy.as_ref())?;
             let dropped = held_outside(&v.held_networks()?.unwrap_or_default(), &v.exempt_from_hold()?);
             services.extend(held::service(local, &dropped));
-            Ok::<_, StoreError>((services, v.trusted_peers()?, v.is_contested()?, v.policy_in_force(local)?))
+            Ok::<_, StoreError>((services, v.trusted_peers()?, v.is_contested()?, policy, site.left_out))
         })?;
         let released = rows.iter().filter(|row| row.peer_id != local && row.body.is_some() && !has_session(row));
         self.released_peers = released.map(|row| row.peer_id).collect();
-        let said = Desired { services, paths, cut_off, ..Desired::idle(Some(local)) }.with_peers(rows);
+        let said = Desired { services, paths, cut_off, own_networks, ..Desired::idle(Some(local)) }.with_peers(rows);
         Ok(Desired { revision, data_plane_runs, features, contested, addresses, policy: policy.map(Arc::new), ..said })
     }
 
@@ -256,6 +265,10 @@ impl Source for StoreSource {
     fn sites(&self) -> Result<SiteMap, StoreError> {
         let Some(local) = *self.local.borrow() else { return Ok(SiteMap::default()) };
         self.store.read(|v| arctic_cluster::membership::site_map(v, local))
+    }
+
+    fn limits(&self) -> DeliveryLimits {
+        self.limits.clone()
     }
 
     fn released_peers(&self) -> BTreeSet<PeerId> {

@@ -327,10 +327,15 @@ impl<S: Source> Reconcile<S> {
     /// a new address causes no pass on other hosts.
     fn read_source(&mut self) -> Result<(Desired, SiteMap), StoreError> {
         let desired = self.source.desired()?;
-        if desired.policy.is_none() && !desired.peers.keys().any(|peer| peer.is_restricted()) {
+        let limits = self.source.limits();
+        if desired.policy.is_none()
+            && limits == Default::default()
+            && !desired.peers.keys().any(|peer| peer.is_restricted())
+        {
             return Ok((desired, SiteMap::default()));
         }
         let mut sites = self.source.sites()?;
+        sites.limits = limits;
         self.addresses.iter().for_each(|address| sites.insert_address(*address));
         Ok((desired, sites))
     }
@@ -341,7 +346,7 @@ impl<S: Source> Reconcile<S> {
     fn is_settled(&mut self) -> bool {
         let (Ok((now, sites)), Some(settled)) = (self.read_source(), &self.settled) else { return false };
         let revision = now.revision;
-        let own_networks = self.own_networks.clone();
+        let own_networks = &self.own_networks | &now.own_networks;
         let same = Desired { revision: settled.revision, own_networks, ..now } == *settled
             && sites == self.sites
             && self.source.classes() == self.settings.forwarding.borrow().classes

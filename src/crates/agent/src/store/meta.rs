@@ -198,6 +198,8 @@ impl Tx<'_> {
             let ids = pending.kept.iter().filter_map(|kept| Some(kept.was.as_ref()?.id));
             let classes = ids.map(|id| (id, earlier.get(&id).or(current.get(&id)).cloned().unwrap_or_default()));
             stored["classes"] = serde_json::json!(ClassesByService::from_iter(classes));
+        } else {
+            self.forget_kept_site()?;
         }
         self.set_meta(PENDING_CONFIRM, &stored)
     }

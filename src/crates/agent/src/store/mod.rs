@@ -17,6 +17,7 @@ mod peers;
 mod read_cache;
 mod service_names;
 mod services;
+mod sites;
 
 pub use backup::{Backup, BackupError, HostFiles, drop_foreign_log, remove_database, stored_license};
 pub(crate) use group_commit::allowed_to_block;

@@ -17,8 +17,10 @@ const SITE_COLUMNS = [
     { name: "Role", cell: (site) => (site.restricted ? "restricted" : "administrator") },
     { name: "Accepts routes", cell: (site) => (site.accept_routes ? "yes" : "no") },
     { name: "Fails closed", cell: (site) => (site.fail_closed ? "yes" : "no") },
+    { name: "Keeps addresses", cell: (site) => (site.keep_addresses ? "yes" : "no") },
+    { name: "Transport", cell: (site) => site.transport_type ?? "auto" },
     { name: "Granted networks", cell: (site) => (site.granted ? site.granted.join(", ") || "none" : "") },
-    { name: "Delivers", cell: (site) => (site.policy ? "what its policy allows" : "everywhere") },
+    { name: "Own policy", cell: (site) => (site.policy ? "yes" : "no") },
 ];
 
 const RULE_COLUMNS = [
@@ -39,7 +41,8 @@ function offerTable(offers) {
     return table("Offers", OFFER_COLUMNS, offers, (offer) => `${offer.network} ${offer.peer_id}`);
 }
 
-function policyTable({ enabled, rules, refused_by_default_total: refused }) {
+function policyTable({ enabled, rules, refused_by_default_total: refused }, ofCluster) {
+    if (!enabled && ofCluster?.enabled) return quiet("This host has no policy of its own.");
     if (!enabled)
         return empty("This host has no policy, so it delivers everywhere.", "arctic policy allow --to NETWORK");
     return [
@@ -54,7 +57,9 @@ export default {
     async load({ query }) {
         const peer = query.get("peer");
         const [sites, policy] = await Promise.all([call("v1/sites", { peer }), call("v1/policy", { peer })]);
-        return { ...sites, policy };
+        // An agent of an earlier release knows no policy of the cluster.
+        const isCurrent = sites.sites.some((site) => site.transport_type);
+        return { ...sites, policy, ofCluster: isCurrent ? await call("v1/cluster/policy", { peer }) : null };
     },
     view(page) {
         const { value, error } = page.loaded;
@@ -62,7 +67,8 @@ export default {
             peerHead(page, "Sites", error?.status === 404 ? null : ["sites", "list"]),
             placeholder(page.loaded, "sites", "Loading sites…"),
             value && section("Offers", offerTable(value.offers)),
-            value && section("Policy of this host", policyTable(value.policy)),
+            value && section("Policy of this host", policyTable(value.policy, value.ofCluster)),
+            value?.ofCluster?.enabled && section("Policy of the cluster", policyTable(value.ofCluster)),
             value &&
                 section(
                     "Peers",

@@ -11,6 +11,7 @@ mod more;
 #[cfg(test)]
 mod reference;
 mod sites;
+mod switches;
 mod uplinks;
 
 pub use admission::{AdmissionArgs, WaitingHostArgument};
@@ -25,6 +26,7 @@ pub use more::{
     UpArgs,
 };
 pub use sites::{PolicyCommand, RuleArgs, SitesCommand};
+pub use switches::*;
 pub use uplinks::{UplinkArgs, UplinksCommand};
 
 use super::values::{parse_priority, parse_rate_mbps};
@@ -53,7 +55,10 @@ impl Cli {
             if is_empty { arg.env(None::<&str>) } else { arg }
         };
         let mut command = command().mut_args(without_empty_variable);
-        let matches = command.try_get_matches_from_mut(args)?;
+        let matches = command.try_get_matches_from_mut(&args).or_else(|error| {
+            let respelled = sites::as_cluster_wide(&args).filter(|_| error.use_stderr());
+            command.try_get_matches_from_mut(respelled.ok_or(error)?)
+        })?;
         let mut cli = Cli::from_arg_matches(&matches)?;
         let is_typed = |arg: &&Arg| matches.value_source(arg.get_id().as_str()) == Some(ValueSource::CommandLine);
         let variables = command.get_arguments().filter(is_typed).filter_map(Arg::get_env);
@@ -391,59 +396,6 @@ pub struct ServiceFields {
     #[command(flatten)]
     pub class: ClassArg,
 }
-
-/// Defines a boolean option that accepts `--flag`, `--flag=false` and `--no-flag` (cli.md §1). The last one given wins.
-macro_rules! switch {
-    ($name:ident, $field:ident, $no:ident, $help:literal) => {
-        #[derive(Args)]
-        pub struct $name {
-            #[doc = $help]
-            #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true)]
-            #[arg(default_missing_value = "true", overrides_with = stringify!($no))]
-            $field: Option<bool>,
-            #[arg(long, hide = true, overrides_with = stringify!($field))]
-            $no: bool,
-        }
-
-        impl $name {
-            pub fn given(&self) -> Option<bool> {
-                if self.$no { Some(false) } else { self.$field }
-            }
-        }
-    };
-}
-
-switch!(Qos, qos, no_qos, "Apply the services' bandwidth limits to traffic with this peer; --no-qos turns that off");
-switch!(
-    RequiresInterface,
-    requires_interface,
-    no_requires_interface,
-    "Whether the service has its own MACVLAN interface; --no-requires-interface means false"
-);
-switch!(
-    FullyTransparent,
-    fully_transparent,
-    no_fully_transparent,
-    "Show the client's own address to the destination (TCP only; needs an interface)"
-);
-switch!(
-    OffersFailClosed,
-    fail_closed,
-    no_fail_closed,
-    "Drop the traffic for accepted offers while it cannot be carried, instead of routing it normally"
-);
-switch!(
-    FailClosed,
-    fail_closed,
-    no_fail_closed,
-    "Drop traffic that the service cannot carry, instead of routing it normally"
-);
-switch!(
-    AvoidMetered,
-    avoid_metered,
-    no_avoid_metered,
-    "Keep the service's traffic off metered uplinks (needs the transport kcp)"
-);
 
 #[derive(Args)]
 pub struct ServicesDeleteArgs {

@@ -205,6 +205,6 @@ pub fn explain_missing_site_limits(error: CliError) -> CliError {
         return error;
     }
     error
-        .with_text("the agent runs a release before 0.3.0, which has neither grants nor fail-closed offers")
+        .with_text("the agent runs a release before 0.3.0, which has no grants, options of sites or cluster policy")
         .with_hint("upgrade Arctic on the agent's host")
 }

@@ -17,9 +17,11 @@ use crate::compose::rule_key;
 use arctic_agent::api::responses::{
     FromJson, Policy, PolicyRule, PolicyRuleView, RuleNotes, Site, SiteList, SiteNotes, key,
 };
+use arctic_core::model::is_source_network;
 use serde_json::json;
 
 const PATH: &str = "/v1/policy";
+pub const CLUSTER_PATH: &str = "/v1/cluster/policy";
 
 const RULE: Noun<PolicyRule> = Noun {
     keys: PolicyRuleView::KEYS,
@@ -46,6 +48,13 @@ pub fn marked_rules(site: &Site) -> Result<Option<Vec<String>>, CliError> {
     Ok(site.policy.as_ref().map(|rules| rules.iter().zip(notes).map(|(rule, notes)| marked(rule, &notes)).collect()))
 }
 
+/// Like [`marked_rules`], for the cluster's policy. An agent of an earlier release knows none.
+pub async fn marked_cluster_rules(session: &CliSession) -> Result<Option<Vec<String>>, CliError> {
+    let policy = session.find::<Policy>(CLUSTER_PATH.to_owned()).await?.filter(|policy| policy.enabled);
+    let text = |rule: &PolicyRule| marked(&rule.rule, &RuleNotes::read(&rule.json).unwrap_or_default());
+    Ok(policy.map(|policy| policy.rules.iter().map(text).collect()))
+}
+
 /// Returns a warning for each rule of another host that names a peer which is about to be removed.
 pub async fn warnings_for_removal(session: &CliSession, peer_id: &str) -> Vec<String> {
     let sites = match session.find::<SiteList>("/v1/sites".to_owned()).await {
@@ -53,6 +62,11 @@ pub async fn warnings_for_removal(session: &CliSession, peer_id: &str) -> Vec<St
         Err(e) => return vec![format!("cannot check whether a policy names this peer: {}", e.text)],
     };
     let mut warnings = Vec::new();
+    for rule in session.find::<Policy>(CLUSTER_PATH.to_owned()).await.ok().flatten().unwrap_or_default().rules {
+        if RuleNotes::read(&rule.json).unwrap_or_default().peer_ids.iter().any(|id| id == peer_id) {
+            warnings.push(format!("rule {} in the policy of the cluster names this peer: {}", rule.number, rule.rule));
+        }
+    }
     for site in sites.iter().filter(|site| site.peer_id != peer_id) {
         let notes = SiteNotes::read(&site.json).unwrap_or_default().policy_notes;
         for ((number, rule), notes) in (1..).zip(site.policy.iter().flatten()).zip(notes) {
@@ -68,33 +82,33 @@ pub async fn warnings_for_removal(session: &CliSession, peer_id: &str) -> Vec<St
 }
 
 pub async fn run(globals: &Globals, command: &PolicyCommand) -> Result<(), CliError> {
-    let session = match command {
-        PolicyCommand::List => CliSession::open(globals).await?,
-        _ => open_as_root(globals).await?,
-    };
-    let old: Policy = session.call(ApiCall::get(PATH).no_failover()).await.map_err(compat::explain_missing_sites)?;
+    let path = if command.is_cluster_wide() { CLUSTER_PATH } else { PATH };
+    let needs_root = path == PATH && !matches!(command, PolicyCommand::List(_));
+    let session = if needs_root { open_as_root(globals).await? } else { CliSession::open(globals).await? };
+    let explain = if path == PATH { compat::explain_missing_sites } else { compat::explain_missing_site_limits };
+    let old: Policy = session.call(ApiCall::get(path).no_failover()).await.map_err(explain)?;
     let mut rules: Vec<String> = old.rules.iter().map(|rule| rule.rule_with_ids.clone()).collect();
     match command {
-        PolicyCommand::List => return print(&session, old),
+        PolicyCommand::List(_) => return print(&session, path, old).await,
         PolicyCommand::Allow(rule) => add(&session, &mut rules, line_of(&session, "allow", rule).await?),
         PolicyCommand::Deny(rule) => add(&session, &mut rules, line_of(&session, "deny", rule).await?),
-        PolicyCommand::Delete { number } if (1..=rules.len()).contains(number) => drop(rules.remove(number - 1)),
-        PolicyCommand::Delete { number } => {
+        PolicyCommand::Delete { number, .. } if (1..=rules.len()).contains(number) => drop(rules.remove(number - 1)),
+        PolicyCommand::Delete { number, .. } => {
             return Err(CliError::not_found(format!("the policy has no rule {number}")).with_hint("arctic policy list"));
         }
-        PolicyCommand::Set { file } => {
+        PolicyCommand::Set { file, .. } => {
             let text =
                 files::read_input(file).map_err(|e| CliError::usage(format!("cannot read {}: {e}", file.display())))?;
             rules = text.lines().map(str::to_owned).collect();
         }
-        PolicyCommand::Clear => {
+        PolicyCommand::Clear(_) => {
             if old.enabled && must_ask(globals)? {
-                confirm("Remove the policy, and deliver everywhere?", &[format!("its {} rules", rules.len())])?;
+                confirm("Remove the policy, and deliver what it refuses?", &[format!("its {} rules", rules.len())])?;
             }
-            return write(&session, None).await;
+            return write(&session, path, None).await;
         }
     }
-    write(&session, Some(rules)).await
+    write(&session, path, Some(rules)).await
 }
 
 fn add(session: &CliSession, rules: &mut Vec<String>, line: String) {
@@ -124,16 +138,20 @@ async fn open_as_root(globals: &Globals) -> Result<CliSession, CliError> {
 /// Builds the line of a rule. It names peers by id, because a name may contain spaces.
 async fn line_of(session: &CliSession, action: &str, rule: &RuleArgs) -> Result<String, CliError> {
     let mut from = Vec::new();
-    let names = rule.from.iter().flat_map(|list| match serde_json::from_str::<Vec<String>>(&format!("[{list}]")) {
-        Ok(quoted) if !quoted.is_empty() => quoted,
-        _ => list.split(',').map(str::to_owned).collect(),
-    });
-    for peer in names {
-        from.push(session.peer_id_for_write("peer", peer.trim()).await?);
+    let mut networks = Vec::from_iter(rule.to.iter().map(|network| ("--to", network.trim())));
+    for list in &rule.from {
+        let quoted = serde_json::from_str::<Vec<String>>(&format!("[{list}]")).unwrap_or_default();
+        let items = list.split(',').map(str::trim).filter(|_| quoted.is_empty());
+        let (sources, names): (Vec<&str>, Vec<&str>) = items.partition(|item| is_source_network(item));
+        for peer in quoted.iter().map(|name| name.trim()).chain(names) {
+            from.push(session.peer_id_for_write("peer", peer).await?);
+        }
+        from.extend(sources.iter().map(|source| source.to_string()));
+        networks.extend(sources.into_iter().map(|source| ("--from", source)));
     }
     // Anything else in a value would change the meaning of the line.
-    if let Some(odd) = rule.to.iter().find(|net| net.trim().is_empty() || net.trim().contains([' ', '\t', '#'])) {
-        return Err(CliError::usage(format!("--to needs a network or an address, not `{odd}`")));
+    if let Some((flag, odd)) = networks.iter().find(|(_, net)| net.is_empty() || net.contains([' ', '\t', '#'])) {
+        return Err(CliError::usage(format!("{flag} needs a network or an address, not `{odd}`")));
     }
     let ports = rule.ports.iter().map(ToString::to_string).collect();
     let clauses = [("from", from), ("to", rule.to.clone()), ("ports", ports)];
@@ -141,19 +159,29 @@ async fn line_of(session: &CliSession, action: &str, rule: &RuleArgs) -> Result<
     Ok(given.fold(action.to_owned(), |line, (keyword, values)| format!("{line} {keyword} {}", values.join(","))))
 }
 
-async fn write(session: &CliSession, rules: Option<Vec<String>>) -> Result<(), CliError> {
-    let policy: Policy = session.write(ApiCall::put(PATH, &json!({ "rules": rules })).applied()).await?;
+async fn write(session: &CliSession, path: &str, rules: Option<Vec<String>>) -> Result<(), CliError> {
+    let policy: Policy = session.write(ApiCall::put(path, &json!({ "rules": rules })).applied()).await?;
     if policy.enabled && !policy.rules.iter().any(|rule| rule.rule.starts_with("allow")) {
-        session.log.warn("the policy has no allow rule, so this host refuses all traffic from other peers");
+        let host = if path == PATH { "this host" } else { "every host" };
+        session.log.warn(&format!("the policy has no allow rule, so {host} refuses all traffic from other peers"));
     }
     session.writing.check(&policy.json)?;
-    print(session, policy)
+    print(session, path, policy).await
 }
 
-fn print(session: &CliSession, policy: Policy) -> Result<(), CliError> {
+async fn print(session: &CliSession, path: &str, policy: Policy) -> Result<(), CliError> {
+    let has_other = path == PATH && marked_cluster_rules(session).await.is_ok_and(|rules| rules.is_some());
+    if has_other {
+        session
+            .log
+            .hint("This host also enforces the policy of the cluster. See it with: arctic policy list --cluster");
+    }
     if !policy.enabled {
-        let none =
-            "This host has no policy, so it delivers everywhere. Start one with: arctic policy allow --to NETWORK";
+        let none = match path {
+            CLUSTER_PATH => "The cluster has no policy. Set one with: arctic policy set --cluster FILE",
+            _ if has_other => "This host has no policy of its own.",
+            _ => "This host has no policy, so it delivers everywhere. Start one with: arctic policy allow --to NETWORK",
+        };
         return session.print_list(&RULE, vec![], none);
     }
     session.print_list(&RULE, policy.rules.clone(), "The policy has no rules.")?;

@@ -13,7 +13,7 @@ use super::{
     via::{self, ViaService},
 };
 use arctic_agent::api::responses::{
-    AddedRoutes, Candidate, Class, Explanation, Route, RouteList, RouteView, Service, key,
+    AddedRoutes, Candidate, Class, Decisions, Explanation, Route, RouteList, RouteView, Service, key,
 };
 use arctic_core::{
     model::{RouteSettings, parse_route_cidr, shell_word},
@@ -253,7 +253,9 @@ fn explain_text(response: &Explanation) -> String {
         ("Limit (Mbit/s)", key!(Explanation.limit_mbps)),
     ];
     let given = labels.iter().filter(|(_, key)| !response.json[*key].is_null());
-    let mut out = output::labelled(given.map(|(label, key)| (*label, output::plain(&response.json[*key]))));
+    let given = given.map(|(label, key)| (*label, output::plain(&response.json[*key])));
+    let decisions = response.json[key!(Decisions.policy_decisions)].as_array().into_iter().flatten();
+    let mut out = output::labelled(given.chain(decisions.map(|decision| ("Policy", output::plain(decision)))));
     let row = |c: &Candidate| {
         let cell = |key| Some(output::plain(&c.json[key])).filter(|t| !t.is_empty()).unwrap_or("any".to_owned());
         CANDIDATE

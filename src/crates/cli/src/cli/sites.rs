@@ -9,9 +9,12 @@ use super::{
     session::CliSession,
 };
 use arctic_agent::api::responses::{FromJson, Offer, OfferView, Site, SiteLimits, SiteList, key};
-use arctic_core::model::SiteSettings;
+use arctic_core::{
+    model::{SiteSettings, shell_word},
+    routing::is_default_route,
+};
 use ipnet::IpNet;
-use serde_json::json;
+use serde_json::{Value, json};
 
 const OFFER: Noun<Offer> = Noun {
     keys: OfferView::KEYS,
@@ -25,12 +28,19 @@ const OFFER: Noun<Offer> = Noun {
 };
 
 pub async fn run(globals: &Globals, command: &SitesCommand) -> Result<(), CliError> {
-    let fail_closed = match command {
-        SitesCommand::Update(flag) => Some(flag.given().ok_or_else(|| {
-            CliError::usage("nothing to update").with_hint("add --fail-closed or --fail-closed=false")
-        })?),
-        _ => None,
-    };
+    let mut options = json!({});
+    if let SitesCommand::Update(args) = command {
+        options = args.class.added_to(given_options(json!({
+            "fail_closed": args.fail_closed.given(),
+            "keep_addresses": args.keep_addresses.given(),
+            "transport_type": args.transport,
+            "bandwidth_limit_mbps": args.bandwidth_limit,
+            "avoid_metered": args.avoid_metered.given(),
+        })));
+        if options == json!({}) {
+            return Err(CliError::usage("nothing to update").with_hint("arctic sites update --help"));
+        }
+    }
     let session = CliSession::open(globals).await?;
     let settings = match command {
         SitesCommand::List => {
@@ -71,7 +81,11 @@ pub async fn run(globals: &Globals, command: &SitesCommand) -> Result<(), CliErr
             return print(&session, session.write(call).await.map_err(compat::explain_missing_site_limits)?);
         }
     };
-    print(&session, update(&session, &settings, fail_closed).await?)
+    let site = update(&session, &settings, &options).await?;
+    if let SitesCommand::Advertise(more) = command {
+        review_offers(&session, &site, &more.networks).await?;
+    }
+    print(&session, site)
 }
 
 fn print(session: &CliSession, site: Site) -> Result<(), CliError> {
@@ -102,34 +116,73 @@ async fn offered(session: &CliSession) -> Result<Vec<IpNet>, CliError> {
     Ok(own.flat_map(|site| site.advertise).filter_map(|network| network.parse().ok()).collect())
 }
 
-pub(super) async fn update(
-    session: &CliSession,
-    settings: &SiteSettings,
-    fail_closed: Option<bool>,
-) -> Result<Site, CliError> {
+/// Removes the options that were not given from the body of a request.
+pub(super) fn given_options(mut options: Value) -> Value {
+    options.as_object_mut().into_iter().for_each(|options| options.retain(|_, value| !value.is_null()));
+    options
+}
+
+pub(super) async fn update(session: &CliSession, settings: &SiteSettings, options: &Value) -> Result<Site, CliError> {
     let mut body = json!(settings);
-    let Some(fail_closed) = fail_closed else {
-        return session.write(ApiCall::put("/v1/site", &body)).await.map_err(compat::explain_missing_sites);
-    };
-    body[key!(SiteLimits.fail_closed)] = fail_closed.into();
-    let site: Site =
-        session.write(ApiCall::put("/v1/site", &body)).await.map_err(compat::explain_missing_site_limits)?;
-    if fail_closed && !site.accept_routes {
-        session.log.warn("--fail-closed has no effect until this host accepts routes; run: arctic sites accept-routes");
+    options.as_object().into_iter().flatten().for_each(|(key, value)| body[key] = value.clone());
+    let has_options = *options != json!({});
+    let explain = if has_options { compat::explain_missing_site_limits } else { compat::explain_missing_sites };
+    let site: Site = session.write(ApiCall::put("/v1/site", &body)).await.map_err(explain)?;
+    if has_options && !site.accept_routes {
+        session
+            .log
+            .warn("these options have no effect until this host accepts routes; run: arctic sites accept-routes");
+    }
+    let SiteLimits { class, transport_type, .. } = SiteLimits::from_json(&site.json).unwrap_or_default();
+    if has_options && class.is_some() && transport_type == "tcp" {
+        session.log.warn("a class has no effect on TCP connections while the transport is tcp; add --transport auto");
     }
     Ok(site)
+}
+
+/// Warns about new offers of the peer `own` that no host takes, or that another peer makes too.
+pub(super) async fn review_offers(session: &CliSession, own: &Site, networks: &[IpNet]) -> Result<(), CliError> {
+    let sites = if networks.is_empty() { vec![] } else { list(session).await?.sites };
+    for network in networks {
+        let twin =
+            sites.iter().find(|site| site.peer_id != own.peer_id && site.advertise.contains(&network.to_string()));
+        let warning = match twin {
+            _ if is_default_route(*network) => format!(
+                "no host takes the offer of {network}, because it is a default route or a large part of one; on a host \
+                 that should use it, run: arctic routes add {network} --via {}",
+                shell_word(&own.peer_name)
+            ),
+            Some(twin) if twin.restricted || own.restricted => {
+                format!("{} offers {network} too, and a restricted member cannot share a network", twin.peer_name)
+            }
+            Some(twin) => format!(
+                "{} offers {network} too, so the two hosts stand in for each other; if they are at different sites, \
+                 run: arctic sites withdraw {network}",
+                twin.peer_name
+            ),
+            None => continue,
+        };
+        session.log.warn(&warning);
+    }
+    Ok(())
 }
 
 pub(super) fn describe(site: &Site) -> String {
     let listed = |networks: &[String]| if networks.is_empty() { "nothing".to_owned() } else { networks.join(", ") };
     let yes_or_no = |flag| if flag { "yes" } else { "no" }.to_owned();
-    let SiteLimits { fail_closed, granted, .. } = SiteLimits::from_json(&site.json).unwrap_or_default();
+    let limits = SiteLimits::from_json(&site.json).unwrap_or_default();
     let mut lines = vec![
         ("Peer", site.peer_name.clone()),
         ("Offers", listed(&site.advertise)),
         ("Accepts routes", yes_or_no(site.accept_routes)),
-        ("Fails closed", yes_or_no(fail_closed)),
+        ("Fails closed", yes_or_no(limits.fail_closed)),
+        ("Keeps addresses", yes_or_no(limits.keep_addresses)),
     ];
-    lines.extend(granted.map(|networks| ("May offer", listed(&networks))));
+    lines.extend(Some(("Transport", limits.transport_type)).filter(|(_, transport)| !transport.is_empty()));
+    let limit = limits.bandwidth_limit_mbps;
+    lines.extend((limit > 0).then(|| ("Bandwidth limit", format!("{limit} Mbit/s for each site"))));
+    lines.extend(limits.class.map(|class| ("Class", class)));
+    lines.extend(limits.avoid_metered.then(|| ("Avoids metered", yes_or_no(true))));
+    lines.extend(limits.granted.map(|networks| ("May offer", listed(&networks))));
     output::labelled(lines)
 }

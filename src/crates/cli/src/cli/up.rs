@@ -57,14 +57,21 @@ pub async fn run(globals: &Globals, args: &UpArgs) -> Result<(), CliError> {
     warn_of_unused_addresses(&session, &args.public_address).await?;
     let advertise = Some(args.advertise.clone()).filter(|networks| !networks.is_empty());
     let site = SiteSettings { advertise, accept_routes: args.accept_routes.then_some(true) };
-    let site = match site == SiteSettings::default() && args.fail_closed.given().is_none() {
+    let options = json!({ "fail_closed": args.fail_closed.given(), "keep_addresses": args.keep_addresses.given() });
+    let options = sites::given_options(options);
+    let site = match site == SiteSettings::default() && options == json!({}) {
         true => None,
-        false => Some(sites::update(&session, &site, args.fail_closed.given()).await?),
+        false => Some(sites::update(&session, &site, &options).await?),
     };
     match &invitation {
-        Some(invitation) => join(&session, invitation, site.as_ref()).await,
-        None => report_membership(&session, is_new, site.as_ref()).await,
+        Some(invitation) => join(&session, invitation, site.as_ref()).await?,
+        None => report_membership(&session, is_new, site.as_ref()).await?,
     }
+    let Some(site) = site.filter(|_| !args.advertise.is_empty()) else { return Ok(()) };
+    if is_new && invitation.is_some() {
+        access::sync_cluster(&session, None).await;
+    }
+    sites::review_offers(&session, &site, &args.advertise).await
 }
 
 /// Keeps a host that was invited as a restricted member from being pinned as an administrator.

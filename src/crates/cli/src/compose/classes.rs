@@ -1,4 +1,4 @@
-//! The classes of services and routes. They travel beside the file and the live state, whose released types lack them.
+//! Reads and compares the classes of services and routes.
 
 use super::{
     live::LiveService,

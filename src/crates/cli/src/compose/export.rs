@@ -2,6 +2,7 @@
 
 use super::{
     classes::with_class,
+    extras::LiveExtras,
     layout::format,
     live::{Live, LivePeer, LiveService},
     model::Uplink,
@@ -10,7 +11,7 @@ use super::{
     yaml::parse,
 };
 use arctic_core::model::{
-    ApiAccess, ClassesByService, Endpoint, NAME_MAX_CHARS, PeerId, ServiceClasses, Transport, check_peer_name, name_key,
+    ApiAccess, Endpoint, NAME_MAX_CHARS, PeerId, ServiceClasses, Transport, check_peer_name, name_key,
 };
 use serde_json::{Value, json};
 use std::{collections::BTreeMap, fmt::Write};
@@ -41,11 +42,11 @@ pub fn peer_ids(text: &str) -> BTreeMap<String, PeerId> {
 /// ordinary file cannot have: services without routes or an interface, and the peer ids. The ids are written as
 /// comments, which every version ignores.
 pub fn export(live: &Live, comments: &[String], whole: bool) -> Export {
-    export_with_classes(live, &ClassesByService::new(), comments, whole)
+    export_with_extras(live, &LiveExtras::default(), comments, whole)
 }
 
-/// Does [`export`] for a cluster whose services may have classes.
-pub fn export_with_classes(live: &Live, classes: &ClassesByService, comments: &[String], whole: bool) -> Export {
+/// Does [`export`] with the further settings of the cluster.
+pub fn export_with_extras(live: &Live, extras: &LiveExtras, comments: &[String], whole: bool) -> Export {
     let mut warnings = Vec::new();
     let names = unique_names(live, &mut warnings);
     let mut text = String::new();
@@ -58,7 +59,10 @@ pub fn export_with_classes(live: &Live, classes: &ClassesByService, comments: &[
             false => writeln!(text, "# {id} is {name}"),
         };
     }
-    let peers: Vec<Value> = live.peers.iter().map(|peer| peer_of(peer, &names, whole, &mut warnings)).collect();
+    let mut peers: Vec<Value> = live.peers.iter().map(|peer| peer_of(peer, &names, whole, &mut warnings)).collect();
+    for (value, peer) in peers.iter_mut().zip(&live.peers) {
+        extras.sites.get(&peer.id).into_iter().flatten().for_each(|(key, set)| value[key] = set.clone());
+    }
     let mut services: Vec<Value> = Vec::new();
     let mut taken: Vec<String> = Vec::new();
     for service in &live.services {
@@ -89,10 +93,13 @@ pub fn export_with_classes(live: &Live, classes: &ClassesByService, comments: &[
             warnings.push(format!("two services are named {}, so one was exported as {name}", service.name));
         }
         taken.push(name_key(&name));
-        let classes = classes.get(&service.id).cloned().unwrap_or_default();
+        let classes = extras.classes.get(&service.id).cloned().unwrap_or_default();
         services.push(service_of(service, &classes, [&name, source], &targets));
     }
     let mut file = json!({ "version": "v1", "peers": peers });
+    if let Some(rules) = &extras.cluster_policy {
+        file["policy"] = rules.iter().map(|rule| escaped(rule)).collect();
+    }
     if !services.is_empty() {
         file["services"] = json!(services);
     }

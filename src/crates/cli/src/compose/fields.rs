@@ -58,6 +58,11 @@ const ROOT: &[Field] = &[
         Kind::Text,
         "The license file used to bootstrap new peers. A relative path starts at the compose file's directory",
     ),
+    optional(
+        "policy",
+        Kind::Texts,
+        "The rules that every peer enforces besides its own. If omitted, they are kept unless you pass --prune",
+    ),
     required("peers", Kind::Many(Table::Peer), "The peers of the cluster. Peers that are not listed here are kept"),
     optional(
         "services",
@@ -101,6 +106,32 @@ const PEER: &[Field] = &[
         "accept_routes",
         Kind::Flag,
         "Whether the peer routes the networks that others offer. If omitted, it is kept unless you pass --prune",
+    ),
+    optional(
+        "keep_addresses",
+        Kind::Flag,
+        "Whether the servers at the peer's site see the real addresses of remote clients",
+    ),
+    optional(
+        "transport_type",
+        Kind::Transport,
+        "The transport for accepted offers: tcp, kcp or auto. The default is auto",
+    ),
+    optional(
+        "fail_closed",
+        Kind::Flag,
+        "Whether the traffic for accepted offers is dropped while it cannot be carried",
+    ),
+    optional(
+        "avoid_metered",
+        Kind::Flag,
+        "Whether the traffic for accepted offers stays off metered uplinks. This requires kcp",
+    ),
+    optional("class", Kind::Text, "The share of a full link for accepted offers: realtime, normal or background"),
+    optional(
+        "bandwidth_limit_mbps",
+        Kind::Rate,
+        "The bandwidth limit towards each other site in Mbit/s, or 0 for unlimited",
     ),
     optional(
         "policy",

@@ -105,7 +105,7 @@ impl Live {
     }
 }
 
-fn digest(record: &impl Serialize) -> String {
+pub(super) fn digest(record: &impl Serialize) -> String {
     // Serialization cannot fail, because all map keys in these types serialize as JSON strings.
     let text = serde_json::to_vec(record).unwrap_or_default();
     Sha256::digest(text).iter().map(|byte| format!("{byte:02x}")).collect()

@@ -13,6 +13,7 @@ mod comments;
 mod compat;
 mod diagnostic;
 mod export;
+mod extras;
 mod fields;
 mod graph;
 mod layout;
@@ -45,4 +46,11 @@ pub use schema::schema;
 pub(crate) use sites::rule_key;
 pub use steps::{Lane, Need, Step, Work, stages, steps};
 pub use yaml::{Document, parse};
-pub(crate) use {classes::FileClasses, export::export_with_classes, plan::plan_with_classes, read::read_with_classes};
+pub(crate) use {
+    export::export_with_extras,
+    extras::{FileExtras, LiveExtras},
+    plan::lasting_differences,
+    plan::plan_with_extras,
+    read::read_with_extras,
+    steps::Extra,
+};

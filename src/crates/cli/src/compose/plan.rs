@@ -2,15 +2,17 @@
 //! inputs always give the same plan.
 
 use super::{
-    classes::{CLASS, ClassChanges, FileClasses},
+    classes::{CLASS, ClassChanges},
+    extras::{FileExtras, LiveExtras},
     live::{Contact, Live, LivePeer, LiveRoute, LiveService},
     model::{ClusterFile, Peer, Route, Service, Site, Uplink, ports_words, route_words},
     sites,
-    steps::{Lane, create_steps, delete_step, join_steps, replace_steps, site_steps, update_steps, uplink_step},
+    steps::{
+        Lane, create_steps, delete_step, join_steps, policy_steps, replace_steps, site_steps, update_steps, uplink_step,
+    },
 };
 use arctic_core::model::{
-    ClassesByService, PeerId, Ports, RouteId, RouteSettings, ServiceId, ServiceSettings, json_words, same_name,
-    shell_word,
+    PeerId, Ports, RouteId, RouteSettings, ServiceId, ServiceSettings, json_words, same_name, shell_word,
 };
 use ipnet::IpNet;
 use serde::Serialize;
@@ -47,7 +49,7 @@ pub struct Plan {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Change {
     pub symbol: Symbol,
-    /// The kind of object that changes: `peer` or `service`.
+    /// The kind of object that changes: `peer`, `policy`, `site` or `service`.
     pub kind: &'static str,
     pub name: String,
     /// A short description of a planned change, or of the peer or service that it affects.
@@ -134,24 +136,49 @@ impl Plan {
 /// Computes the changes that make the cluster state `live` match the compose file `file`. `contacts` has one entry for
 /// each peer in the file, in the same order.
 pub fn plan(file: &ClusterFile, live: &Live, contacts: &[Contact], prune: bool) -> Plan {
-    plan_with_classes((file, &FileClasses::new()), (live, &ClassesByService::new()), contacts, prune)
+    plan_with_extras((file, &FileExtras::default()), (live, &LiveExtras::default()), contacts, prune)
 }
 
-/// Does [`plan`], and also compares the classes.
-pub fn plan_with_classes(
-    (file, file_classes): (&ClusterFile, &FileClasses),
-    (live, live_classes): (&Live, &ClassesByService),
+/// Does [`plan`], and also compares the further settings.
+pub fn plan_with_extras(
+    (file, file_extras): (&ClusterFile, &FileExtras),
+    (live, live_extras): (&Live, &LiveExtras),
     contacts: &[Contact],
     prune: bool,
 ) -> Plan {
     let matched: Vec<Option<&LivePeer>> =
         file.peers.iter().zip(contacts).map(|(peer, contact)| find_peer(peer, *contact, live)).collect();
-    let planning = Planning { file, live, file_classes, live_classes, contacts, matched, prune };
+    let planning = Planning { file, live, file_extras, live_extras, contacts, matched, prune };
     let mut warnings = Vec::new();
     let mut changes = planning.peers(&mut warnings);
+    warnings.extend(sites::comments_on(&live_extras.cluster_policy, "the cluster"));
+    // The policy comes first, so that it is in force when new offers appear.
+    changes.extend(planning.policy());
     changes.extend(planning.sites(&changes));
     changes.extend(planning.services());
     Plan { changes, warnings }
+}
+
+/// Returns the differences between the file and the cluster that remain after the plan has been carried out.
+pub fn lasting_differences(
+    file: &ClusterFile,
+    (live, extras): (&Live, &LiveExtras),
+    plan: &Plan,
+    prune: bool,
+) -> Vec<String> {
+    let mut remarks = sites::comments_on(&extras.cluster_policy, "the cluster");
+    remarks.extend(live.peers.iter().flat_map(sites::rule_warnings));
+    remarks.extend(file.peers.iter().map(|peer| left_alone(&peer.name)));
+    let has_policy = |name: &str| file.peers.iter().any(|peer| peer.name == name && peer.site.policy.is_some());
+    let of_peer = |Change { name, symbol, .. }: &Change| match symbol {
+        Symbol::Keep if prune => Some(format!("peer {name} is a member, but the file does not list it")),
+        Symbol::Create if has_policy(name) => {
+            Some(format!("peer {name} is new, and only root there can set its policy"))
+        }
+        _ => None,
+    };
+    let of_peers = plan.changes.iter().filter(|change| change.kind == "peer").filter_map(of_peer);
+    plan.warnings.iter().filter(|warning| !remarks.contains(warning)).cloned().chain(of_peers).collect()
 }
 
 /// A predicate that decides whether a service in the compose file corresponds to a service that exists in the cluster.
@@ -170,8 +197,8 @@ fn find_peer<'l>(peer: &Peer, contact: Contact, live: &'l Live) -> Option<&'l Li
 struct Planning<'a> {
     file: &'a ClusterFile,
     live: &'a Live,
-    file_classes: &'a FileClasses,
-    live_classes: &'a ClassesByService,
+    file_extras: &'a FileExtras,
+    live_extras: &'a LiveExtras,
     contacts: &'a [Contact],
     matched: Vec<Option<&'a LivePeer>>,
     prune: bool,
@@ -327,19 +354,37 @@ impl Planning<'_> {
         self.listed_name(id).unwrap_or_else(|| self.live.peer_name(id))
     }
 
+    fn policy(&self) -> Option<Change> {
+        let wanted = Some(&self.file_extras.cluster_policy).filter(|wanted| wanted.is_some() || self.prune)?;
+        let fields = sites::policy_changes(wanted, &self.live_extras.cluster_policy);
+        let symbol = if wanted.is_some() { Symbol::Change } else { Symbol::Delete };
+        let change =
+            change(symbol, "policy", "cluster", "enforced by every peer".to_owned(), policy_steps(wanted.clone()));
+        (!fields.is_empty()).then_some(Change { fields, cuts_flows: wanted.is_some(), ..change })
+    }
+
     /// Plans the offers of the listed peers that are members, or that one of `peer_changes` adds.
     fn sites(&self, peer_changes: &[Change]) -> Vec<Change> {
         let joins = |peer: &Peer| peer_changes.iter().any(|c| c.symbol == Symbol::Create && c.name == peer.name);
         let of_peer = |(peer, live): (&Peer, &Option<&LivePeer>)| {
             let is = live.map(|live| live.site.clone()).or(joins(peer).then(Site::default))?;
-            let (settings, fields) = sites::changes(&peer.site, &is, self.prune);
+            let (settings, mut fields) = sites::changes(&peer.site, &is, self.prune);
+            let has = live.and_then(|live| self.live_extras.sites.get(&live.id));
+            let changed = sites::option_changes(self.file_extras.sites.get(&peer.name), has, self.prune);
+            let options = changed.iter().map(|change| (change.field.clone(), change.new.clone())).collect();
+            fields.extend(changed);
             let cuts_flows = settings.accept_routes == Some(false)
                 || settings
                     .advertise
                     .as_ref()
                     .is_some_and(|new| is.advertise.iter().flatten().any(|old| !new.contains(old)));
-            let change =
-                change(Symbol::Change, "site", &peer.name, "offers".to_owned(), site_steps(&peer.name, settings));
+            let change = change(
+                Symbol::Change,
+                "site",
+                &peer.name,
+                "offers".to_owned(),
+                site_steps(&peer.name, settings, options),
+            );
             (!fields.is_empty()).then(|| Change { fields, peers: vec![peer.name.clone()], cuts_flows, ..change })
         };
         self.file.peers.iter().zip(&self.matched).filter_map(of_peer).collect()
@@ -387,7 +432,7 @@ impl Planning<'_> {
     }
 
     fn create(&self, service: &Service) -> Change {
-        let classes = ClassChanges::new(service, self.file_classes, None);
+        let classes = ClassChanges::new(service, &self.file_extras.classes, None);
         let routes = service.routes.iter().map(new_route).collect();
         let change = change(Symbol::Create, "service", &service.name, about(service), create_steps(service, &classes));
         Change { fields: classes.fields, routes, peers: ends_of(service), ..change }
@@ -406,7 +451,11 @@ impl Planning<'_> {
             fields.push(field(TARGET.to_owned(), self.live_targets(live), targets_of(service)));
             body.insert(FALLBACKS.to_owned(), json!(service.fallback_peers));
         }
-        let classes = ClassChanges::new(service, self.file_classes, Some(live).zip(self.live_classes.get(&live.id)));
+        let classes = ClassChanges::new(
+            service,
+            &self.file_extras.classes,
+            Some(live).zip(self.live_extras.classes.get(&live.id)),
+        );
         fields.extend_from_slice(&classes.fields);
         body.extend(classes.service_field());
         let routes = self.compare_routes(service, live, &classes);
@@ -430,7 +479,7 @@ impl Planning<'_> {
             ("source_peer", json!(self.name_of(live.source)), json!(service.source_peer)),
             (TARGET, self.live_targets(live), targets_of(service)),
         ];
-        let classes = ClassChanges::new(service, self.file_classes, None);
+        let classes = ClassChanges::new(service, &self.file_extras.classes, None);
         let fields = ends.into_iter().filter(|(_, old, new)| old != new);
         let fields =
             fields.map(|(name, old, new)| field(name.to_owned(), old, new)).chain(classes.fields.clone()).collect();

@@ -2,8 +2,8 @@
 //! compose.md §1. It reports all problems, not only the first.
 
 use super::{
-    classes::FileClasses,
     diagnostic::{Diagnostic, TextSpan},
+    extras::FileExtras,
     fields::Table,
     model::{ClusterFile, Interface, Peer, Route, Service},
     types::{At, Row},
@@ -46,22 +46,22 @@ pub fn read(
     rules: Rules,
     variable: &dyn Fn(&str) -> Option<String>,
 ) -> Result<(ClusterFile, Vec<Diagnostic>), Vec<Diagnostic>> {
-    read_with_classes(document, rules, variable).map(|(file, _, warnings)| (file, warnings))
+    read_with_extras(document, rules, variable).map(|(file, _, warnings)| (file, warnings))
 }
 
-/// Does [`read`], and also returns the classes in the file.
-pub fn read_with_classes(
+/// Does [`read`], and also returns the further settings in the file.
+pub fn read_with_extras(
     document: &Document,
     rules: Rules,
     variable: &dyn Fn(&str) -> Option<String>,
-) -> Result<(ClusterFile, FileClasses, Vec<Diagnostic>), Vec<Diagnostic>> {
+) -> Result<(ClusterFile, FileExtras, Vec<Diagnostic>), Vec<Diagnostic>> {
     let nodes_left = NODES_MAX.max(document.root.end);
-    let mut reader = Reader { found: Vec::new(), variable, nodes_left, rules, classes: FileClasses::new() };
+    let mut reader = Reader { found: Vec::new(), variable, nodes_left, rules, extras: FileExtras::default() };
     let file = reader.file(&document.root);
     let mut found = reader.found;
     found.sort_by_key(|d| d.place);
     match file {
-        Some(file) if !found.iter().any(Diagnostic::is_error) => Ok((file, reader.classes, found)),
+        Some(file) if !found.iter().any(Diagnostic::is_error) => Ok((file, reader.extras, found)),
         _ => Err(found),
     }
 }
@@ -71,7 +71,7 @@ pub(super) struct Reader<'a> {
     pub(super) variable: &'a dyn Fn(&str) -> Option<String>,
     pub(super) nodes_left: usize,
     pub(super) rules: Rules,
-    classes: FileClasses,
+    extras: FileExtras,
 }
 
 /// A service parsed from the compose file. It keeps the positions of its name and its peers in the file, so that later
@@ -98,6 +98,7 @@ impl Reader<'_> {
             self.found.push(Diagnostic::error(version.place, text).suggest(Some("use `version: v1`")));
         }
         let license = self.text(&row, "license").map(|t| t.value);
+        self.extras.cluster_policy = self.policy(&row);
         let peers = self.items(&row, "peers");
         if peers.is_empty() && row.fields.contains_key("peers") {
             self.error(row.key_place("peers"), "the file must list at least one peer");
@@ -161,9 +162,19 @@ impl Reader<'_> {
         let api_access = self.text(&row, "api_access").and_then(|t| self.access(&t));
         let site = self.site(&row);
         let uplinks = self.uplinks(&row);
+        let options = self.site_options(&row);
         let name = name?;
+        self.extras.sites.extend((!options.is_empty()).then(|| (name.value.clone(), options)));
         let peer = Peer { name: name.value, endpoints, qos_enabled, api_access, site, uplinks };
         Some((peer, name.place))
+    }
+
+    pub(super) fn transport(&mut self, row: &Row<'_>) -> Option<Transport> {
+        let text = self.text(row, "transport_type")?;
+        text.value
+            .parse()
+            .map_err(|_| self.word(text.place, "transport_type", &text.value, &["tcp", "kcp", "auto"]))
+            .ok()
     }
 
     fn access(&mut self, text: &At<String>) -> Option<ApiAccess> {
@@ -248,13 +259,7 @@ impl Reader<'_> {
         if let Some(name) = &name {
             self.check_name(name, check_service_name);
         }
-        let transport = match self.text(&row, "transport_type") {
-            None => Transport::default(),
-            Some(text) => text.value.parse().unwrap_or_else(|_| {
-                self.word(text.place, "transport_type", &text.value, &["tcp", "kcp", "auto"]);
-                Transport::default()
-            }),
-        };
+        let transport = self.transport(&row).unwrap_or_default();
         let fully_transparent = self.flag(&row, "fully_transparent").unwrap_or(false);
         let fail_closed = self.flag(&row, "fail_closed").unwrap_or(false);
         let avoid_metered = self.flag(&row, "avoid_metered").unwrap_or(false);
@@ -282,7 +287,7 @@ impl Reader<'_> {
         }
         let (name, source) = (name?, source?);
         if !classes.is_empty() {
-            self.classes.insert(name.value.clone(), classes);
+            self.extras.classes.insert(name.value.clone(), classes);
         }
         let places = targets.iter().map(|target| target.place).collect();
         let mut targets = targets.into_iter().map(|target| target.value);

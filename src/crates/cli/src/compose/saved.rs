@@ -2,7 +2,7 @@
 //! computed.
 
 use super::{
-    classes::FileClasses,
+    extras::{FileExtras, LiveExtras},
     live::{Contact, Live},
     model::ClusterFile,
 };
@@ -19,8 +19,8 @@ pub struct SavedPlan {
     pub directory: String,
     pub file: ClusterFile,
     pub prune: bool,
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub(crate) classes: FileClasses,
+    #[serde(default, skip_serializing_if = "FileExtras::is_empty")]
+    pub(crate) extras: FileExtras,
     /// The result of contacting each peer in the compose file when the plan was saved, keyed by peer name.
     contacts: BTreeMap<String, Contact>,
     digests: BTreeMap<String, String>,
@@ -33,10 +33,15 @@ impl SavedPlan {
             directory,
             file: file.clone(),
             prune,
-            classes: FileClasses::new(),
+            extras: FileExtras::default(),
             contacts: by_name(file, contacts),
             digests: live.digests(),
         }
+    }
+
+    pub(crate) fn set_extras(&mut self, file: FileExtras, live: &LiveExtras) {
+        self.extras = file;
+        self.digests.extend(live.digests());
     }
 
     /// Returns whether `text` looks like a saved plan rather than a compose file.
@@ -54,7 +59,12 @@ impl SavedPlan {
     /// Returns what has changed since the saved compose plan was computed: the ids of changed peers and services, and
     /// the names of peers whose reachability or bootstrap state differs. If the list is not empty, the plan is stale.
     pub fn moved(&self, live: &Live, contacts: &[Contact]) -> Vec<String> {
-        let (records, answers) = (live.digests(), by_name(&self.file, contacts));
+        self.moved_with_extras(live, &LiveExtras::default(), contacts)
+    }
+
+    pub(crate) fn moved_with_extras(&self, live: &Live, extras: &LiveExtras, contacts: &[Contact]) -> Vec<String> {
+        let records = live.digests().into_iter().chain(extras.digests()).collect();
+        let answers = by_name(&self.file, contacts);
         let mut moved = differing(&self.digests, &records);
         moved.extend(differing(&self.contacts, &answers));
         moved

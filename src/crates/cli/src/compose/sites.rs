@@ -1,6 +1,7 @@
 //! Reads and plans what the peers of a compose file offer, accept and allow (sites.md).
 
 use super::{
+    extras::{SiteKeys, site_defaults},
     live::LivePeer,
     model::{Peer, Site},
     plan::FieldChange,
@@ -8,7 +9,8 @@ use super::{
     types::{At, Row},
 };
 use arctic_core::model::{
-    OFFERS_MAX, PeerId, Policy, PolicyError, PolicyPeer, SigningKey, SiteSettings, name_key, parse_offer,
+    BANDWIDTH_MAX_MBPS, OFFERS_MAX, PeerId, Policy, PolicyError, PolicyPeer, SigningKey, SiteSettings, name_key,
+    parse_offer,
 };
 use serde_json::json;
 use std::{cell::RefCell, collections::BTreeSet};
@@ -23,9 +25,32 @@ impl Reader<'_> {
         if advertise.as_ref().is_some_and(|networks| networks.len() > OFFERS_MAX) {
             self.error(row.key_place("advertise"), format!("a peer can offer at most {OFFERS_MAX} networks"));
         }
-        let policy = self.list_of_texts(row, "policy").map(|texts| {
+        Site {
+            advertise,
+            accept_routes: self.flag(row, "accept_routes"),
+            policy: self.policy(row),
+            restricted: self.flag(row, "restricted"),
+        }
+    }
+
+    pub(super) fn site_options(&mut self, row: &Row<'_>) -> SiteKeys {
+        let flags = ["keep_addresses", "fail_closed", "avoid_metered"];
+        let mut options = SiteKeys::from_iter(flags.map(|key| (key.to_owned(), json!(self.flag(row, key)))));
+        options.insert("transport_type".to_owned(), json!(self.transport(row)));
+        options.insert("class".to_owned(), json!(self.class(row)));
+        let limit = self.integer(row, "bandwidth_limit_mbps", BANDWIDTH_MAX_MBPS);
+        options.insert("bandwidth_limit_mbps".to_owned(), json!(limit));
+        if options["avoid_metered"] == true && options["transport_type"] != "kcp" {
+            self.error(row.key_place("avoid_metered"), "avoid_metered needs `transport_type: kcp`");
+        }
+        options.retain(|_, value| !value.is_null());
+        options
+    }
+
+    pub(super) fn policy(&mut self, row: &Row<'_>) -> Option<Vec<String>> {
+        self.list_of_texts(row, "policy").map(|texts| {
             let read = |text: &At<String>| {
-                // A rollback sets no policy, and release 0.2.0 wrote names into its backups without quotes.
+                // Release 0.2.0 wrote names into its backups without quotes.
                 if self.rules == Rules::Backup {
                     return Some(text.value.clone());
                 }
@@ -35,13 +60,7 @@ impl Reader<'_> {
                 normal_rule(&text.value).map_err(refused).ok()?
             };
             texts.iter().filter_map(read).collect()
-        });
-        Site {
-            advertise,
-            accept_routes: self.flag(row, "accept_routes"),
-            policy,
-            restricted: self.flag(row, "restricted"),
-        }
+        })
     }
 
     fn list_of_texts(&mut self, row: &Row<'_>, field: &'static str) -> Option<Vec<At<String>>> {
@@ -54,7 +73,8 @@ impl Reader<'_> {
 fn parse_rule(line: &str) -> Result<Policy, PolicyError> {
     let (count, public_key) = (RefCell::new(0u128), SigningKey::from_seed([0; 32]).public());
     Policy::parse([line], &|name| {
-        let id = PeerId::from_bytes(count.replace_with(|count| *count + 1).to_be_bytes());
+        // With a restricted id, a bare address is read as a network.
+        let id = PeerId::from_bytes(count.replace_with(|count| *count + 1).to_le_bytes()).restricted();
         Ok((id, PolicyPeer { name: name.to_owned(), public_key }))
     })
 }
@@ -77,9 +97,13 @@ pub(crate) fn rule_key(line: &str) -> String {
 
 /// Returns the agent's warnings about a peer's rules, which the live state holds as comments.
 pub(super) fn rule_warnings(live: &LivePeer) -> Vec<String> {
-    let rules = (1..).zip(live.site.policy.iter().flatten());
+    comments_on(&live.site.policy, &live.name)
+}
+
+pub(super) fn comments_on(policy: &Option<Vec<String>>, owner: &str) -> Vec<String> {
+    let rules = (1..).zip(policy.iter().flatten());
     let comments = rules.filter_map(|(number, rule)| Some((number, Policy::comment_in(rule)?)));
-    comments.map(|(number, comment)| format!("rule {number} in the policy of {}: {comment}", live.name)).collect()
+    comments.map(|(number, comment)| format!("rule {number} in the policy of {owner}: {comment}")).collect()
 }
 
 /// Returns the settings to send to a peer, and the fields that they change. `is` is the peer's present state.
@@ -92,6 +116,29 @@ pub(super) fn changes(wanted: &Site, is: &Site, prune: bool) -> (SiteSettings, V
     let fields = fields.into_iter().filter(|(.., new)| !new.is_null());
     let fields = fields.map(|(field, old, new)| FieldChange { field: field.to_owned(), old, new }).collect();
     (SiteSettings { advertise, accept_routes }, fields)
+}
+
+/// Like [`changes`], for the options of a site.
+pub(super) fn option_changes(wanted: Option<&SiteKeys>, is: Option<&SiteKeys>, prune: bool) -> Vec<FieldChange> {
+    let change = |(field, default)| {
+        let old = is.and_then(|is| is.get(&field)).unwrap_or(&default).clone();
+        let new = wanted.and_then(|wanted| wanted.get(&field)).cloned().or(prune.then_some(default))?;
+        (old != new).then_some(FieldChange { field, old, new })
+    };
+    site_defaults().into_iter().filter_map(change).collect()
+}
+
+/// Returns the rules that the cluster's policy loses and gains.
+pub(super) fn policy_changes(wanted: &Option<Vec<String>>, is: &Option<Vec<String>>) -> Vec<FieldChange> {
+    let only_in = |one: &Option<Vec<String>>, other: &Option<Vec<String>>| {
+        let others = BTreeSet::from_iter(other.iter().flatten().map(|rule| rule_key(rule)));
+        Vec::from_iter(one.iter().flatten().filter(|rule| !others.contains(&rule_key(rule))).map(|rule| json!(rule)))
+    };
+    let mut changes = vec![("enabled", json!(is.is_some()), json!(wanted.is_some()))];
+    changes.extend(only_in(is, wanted).into_iter().map(|rule| ("rule", rule, json!(null))));
+    changes.extend(only_in(wanted, is).into_iter().map(|rule| ("rule", json!(null), rule)));
+    changes.retain(|(_, old, new)| old != new);
+    changes.into_iter().map(|(field, old, new)| FieldChange { field: field.to_owned(), old, new }).collect()
 }
 
 /// Returns warnings about the differences that compose cannot remove.

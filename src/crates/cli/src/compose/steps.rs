@@ -25,6 +25,15 @@ pub struct Step {
     /// When this step of a compose plan runs, as (stage, lane). Stages run one after another. A lane holds the steps
     /// for one service, and the lanes of a stage run concurrently.
     position: (usize, usize),
+    pub(crate) extra: Extra,
+}
+
+/// What a step of [`Work::Site`] writes besides its settings.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Extra {
+    Options(Map<String, Value>),
+    /// The step sets or removes the cluster's policy, and leaves the site alone.
+    ClusterPolicy(Option<Vec<String>>),
 }
 
 /// The steps of a compose plan that change one service, which run in order.
@@ -108,7 +117,7 @@ pub enum Work {
 /// the license allows.
 pub fn steps(file: &ClusterFile, plan: &Plan, spare_services: Option<u64>) -> Vec<Step> {
     let (peers, services): (Vec<&Change>, Vec<&Change>) = plan.changes.iter().partition(|c| c.kind == "peer");
-    let (sites, services): (Vec<&Change>, Vec<&Change>) = services.into_iter().partition(|c| c.kind == "site");
+    let (sites, services): (Vec<&Change>, Vec<&Change>) = services.into_iter().partition(|c| c.kind != "service");
     let on_peers = peers.iter().flat_map(|change| change.steps.clone());
     let (on_uplinks, mut steps): (Vec<Step>, Vec<Step>) =
         on_peers.partition(|step| matches!(step.work, Work::Uplink { .. }));
@@ -161,7 +170,7 @@ pub fn stages(steps: Vec<Step>) -> Vec<Vec<Lane>> {
 }
 
 fn step(title: String, work: Work) -> Step {
-    Step { title, work, needs: Vec::new(), makes: None, position: (0, 0) }
+    Step { title, work, needs: Vec::new(), makes: None, position: (0, 0), extra: Extra::Options(Map::new()) }
 }
 
 pub fn join_steps(peer: &str, bootstrap: bool) -> Lane {
@@ -274,7 +283,16 @@ pub(super) fn update_steps(
     steps
 }
 
-pub fn site_steps(peer: &str, settings: SiteSettings) -> Lane {
+pub fn site_steps(peer: &str, settings: SiteSettings, options: Map<String, Value>) -> Lane {
     let (title, peer) = (format!("set the offers of {peer}"), peer.to_owned());
-    vec![Step { needs: vec![Need::Peer(peer.clone())], ..step(title, Work::Site { peer, settings }) }]
+    vec![Step {
+        needs: vec![Need::Peer(peer.clone())],
+        extra: Extra::Options(options),
+        ..step(title, Work::Site { peer, settings })
+    }]
+}
+
+pub fn policy_steps(rules: Option<Vec<String>>) -> Lane {
+    let work = Work::Site { peer: String::new(), settings: SiteSettings::default() };
+    vec![Step { extra: Extra::ClusterPolicy(rules), ..step("set the policy of the cluster".to_owned(), work) }]
 }

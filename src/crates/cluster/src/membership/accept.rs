@@ -2,7 +2,10 @@
 //! (cluster.md §3, §4).
 
 use super::{
-    Author, Ledger, Own, PeerRow, cluster, context::handshake_context, end_approval, has_restricted_members,
+    Author, Ledger, Own, PeerRow, cluster,
+    cluster_policy::{enforces_cluster_policy, has_cluster_policy},
+    context::handshake_context,
+    end_approval, has_restricted_members,
     ledger::tunnel_keys,
 };
 use crate::handshake::{self, Accepted, Reason};
@@ -57,6 +60,11 @@ pub fn accept<L: Ledger>(ledger: &L, own: Own<'_>, acceptance: &Acceptance) -> R
     let enforces = accepted.record.body_as::<PeerBody>().is_ok_and(|body| body.enforces_restrictions);
     if !enforces && !context.held.trusts(&accepted.peer_id) && has_restricted_members(ledger).map_err(Into::into)? {
         let text = "handshake failed: the cluster has restricted members, and the new peer's release cannot enforce their limits";
+        return Err(Refused::new(Code::HandshakeFailed, text).with_hint("upgrade Arctic on the new peer"));
+    }
+    let enforces = accepted.record.body_as().is_ok_and(|body| enforces_cluster_policy(&body));
+    if !enforces && !context.held.trusts(&accepted.peer_id) && has_cluster_policy(ledger).map_err(Into::into)? {
+        let text = "handshake failed: the cluster has a policy, and the new peer's release cannot enforce it";
         return Err(Refused::new(Code::HandshakeFailed, text).with_hint("upgrade Arctic on the new peer"));
     }
     store(ledger, own, &context.local, acceptance).map_err(Into::into)

@@ -3,11 +3,14 @@
 use super::{
     LedgerView,
     grants::{Grants, grants},
-    sites::{offers_of, routed_offers, sites},
+    sites::{offers_of, routed_by_administrators, routed_offers, sites},
 };
 use arctic_core::{
     model::{PeerId, Service},
-    routing::{KernelRoute, NextHop, Offer, Owner, SiteMap, conflicting_route, is_default_route, overlap},
+    routing::{
+        KernelRoute, NextHop, Offer, OfferFacts, Offerers, Owner, SiteMap, conflicting_route, is_default_route,
+        is_granted_within, is_part_of, is_single_address, overlap,
+    },
     wire::record::SiteBody,
 };
 use ipnet::IpNet;
@@ -74,7 +77,11 @@ pub fn barred_offers(
         }
         let is_rival = |other: &Offer| other.peer != peer && overlap(other.network, network);
         // An earlier offer does not prevail over a grant unless it is granted too.
-        let mut earlier = established.iter().copied().filter(|other| grant.is_none() || is_granted(other));
+        let nests = |other: &Offer| {
+            is_granted_within(grants, *offer, other.network) || is_granted_within(grants, *other, network)
+        };
+        let mut earlier =
+            established.iter().copied().filter(|other| grant.is_none() || is_granted(other) && !nests(other));
         if !established.contains(offer)
             && let Some(other) = earlier.find(is_rival)
         {
@@ -86,8 +93,15 @@ pub fn barred_offers(
         if let Some(other) = granted().find(is_rival) {
             return Some(Barred::Granted(other));
         }
+        // While an administrator offers a summary or its own address, the rules for nested offers protect that.
+        let is_judged_later = |other: &Offer| {
+            let is_offered = sites.get(&other.peer).is_some_and(|site| site.advertise.contains(&other.network));
+            is_offered
+                && !other.peer.is_restricted()
+                && (is_part_of(network, other.network) || is_single_address(other.network))
+        };
         if !taken.contains(offer)
-            && let Some(other) = protected.iter().copied().find(is_rival)
+            && let Some(other) = protected.iter().copied().filter(|other| !is_judged_later(other)).find(is_rival)
         {
             return Some(Barred::Protected(other.network));
         }
@@ -113,6 +127,19 @@ fn guards_against(service: &Service, Offer { network, peer }: Offer) -> bool {
         route.dest_cidr.is_some_and(|dest| overlap(dest, network) && !(is_default_route(dest) && is_narrowed))
     });
     overlaps && !service.body.targets().any(|target| target == peer)
+}
+
+/// Returns who offers which address, without the offers that the cluster's records speak against. Every host comes to the
+/// same result, whether or not it accepts routes.
+pub fn offerers<L: LedgerView>(ledger: &L, services: &[Service]) -> Result<Offerers, L::Error> {
+    let (sites, grants, routed_by) = (sites(ledger)?, grants(ledger)?, routed_by_administrators(services));
+    let bystander = PeerId::from_bytes([0; 16]);
+    let barred = barred_offers(bystander, &sites, &grants, services, &BTreeSet::new(), &HostRouting::default());
+    let offers = offers_of(&sites).filter(|offer| !barred.contains_key(offer)).collect();
+    let taken = routed_by.iter().map(|(_, offer)| *offer).collect();
+    let judged =
+        OfferFacts { grants, routed_by, ..OfferFacts::default() }.judge(None, &offers, &BTreeSet::new(), &taken);
+    Ok(judged.into_iter().filter(|(_, declined)| declined.is_none()).map(|(offer, _)| offer).collect())
 }
 
 /// Returns which site each network belongs to, by the word of `host` itself and of the administrators.
@@ -146,7 +173,8 @@ mod tests {
     }
 
     fn service_to(member: u8) -> Service {
-        let options = PlanOptions { fail_closed: true, ..PlanOptions::default() };
+        let mut options = PlanOptions::default();
+        options.services.fail_closed = true;
         let mut plan = options.plan(peer(0), &offered_by(member), &[], &BTreeSet::new(), 1, UnixTime::from_secs(1));
         Service { id: ServiceId::from_bytes([1; 16]), version: 1, body: plan.create.remove(0) }
     }

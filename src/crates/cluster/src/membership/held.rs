@@ -8,7 +8,7 @@ use super::{
 };
 use arctic_core::{
     model::{PeerId, ROUTES_PER_SERVICE_MAX, Service},
-    routing::{Offer, conflicting_route},
+    routing::{Offer, conflicting_route, is_part_of, without},
     wire::record::SiteBody,
 };
 use ipnet::IpNet;
@@ -30,7 +30,7 @@ pub struct Verdicts<'a> {
     pub grants: &'a Grants,
     pub states: &'a BTreeMap<Offer, OfferState>,
     pub barred: &'a BTreeMap<Offer, Barred>,
-    /// The networks that the host offers itself.
+    /// The networks that the host or another member at its site offers.
     pub own: Vec<IpNet>,
     pub routing: &'a HostRouting,
 }
@@ -79,7 +79,7 @@ impl Verdicts<'_> {
     fn holes(&self, held: Offer) -> Vec<IpNet> {
         let HostRouting { routes, towards, default_hops, .. } = self.routing;
         let towards = towards.get(&held.peer).unwrap_or(default_hops);
-        let mut holes = self.own.clone();
+        let mut holes = Vec::from_iter(self.own.iter().copied().filter(|own| !is_part_of(held.network, *own)));
         for (offer, barred) in self.barred.iter().filter(|(offer, _)| offer.peer == held.peer) {
             if let Barred::RoutedElsewhere(widest) = barred {
                 let inner = routes
@@ -99,17 +99,6 @@ pub fn held_outside(held: &BTreeSet<Offer>, holes: &[IpNet]) -> BTreeSet<Offer> 
     let parts =
         |&Offer { network, peer }| without(network, holes).into_iter().map(move |network| Offer { network, peer });
     held.iter().flat_map(parts).collect()
-}
-
-/// Returns the fewest networks that make up `network` without `holes`.
-fn without(network: IpNet, holes: &[IpNet]) -> Vec<IpNet> {
-    if holes.iter().any(|hole| hole.contains(&network)) {
-        vec![]
-    } else if holes.iter().any(|hole| network.contains(hole)) {
-        network.subnets(network.prefix_len() + 1).into_iter().flatten().flat_map(|half| without(half, holes)).collect()
-    } else {
-        vec![network]
-    }
 }
 
 #[cfg(test)]

@@ -17,6 +17,7 @@ mod attempts;
 mod bootstrap;
 mod classes;
 mod cluster;
+mod cluster_policy;
 mod confirm;
 mod containment;
 mod context;
@@ -46,8 +47,9 @@ pub use attempts::{Attempts, JOINS_AT_ONCE_MAX, RENEWAL_PAUSE, RENEWAL_PAUSE_MAX
 pub use bootstrap::{BootstrapNames, BootstrapRecords, OwnSettings, publish_settings};
 pub use classes::{read_classes, stored_classes, write_service};
 pub use cluster::{ClusterFacts, merge_records};
+pub use cluster_policy::{ClusterPolicy, enforces_cluster_policy, published_cluster_policies};
 pub use confirm::{Kept, KeptService, PendingConfirm, Restored, keep_services, restore_services, restore_with_classes};
-pub use containment::{Barred, HostRouting, barred_offers, site_map};
+pub use containment::{Barred, HostRouting, barred_offers, offerers, site_map};
 pub use context::{HandshakeContext, Own, handshake_context};
 pub use credentials::{
     Credential, NewCredential, ROTATION_OVERLAP, issue_credential, retire_revoked_credentials, revoke_credential,
@@ -67,5 +69,6 @@ pub use removal::{
 };
 pub use renamed::*;
 pub use sites::{
-    AutomaticPlan, OfferState, PlanOptions, plan_automatic_services, published_policy, site_record, sites,
+    AutomaticPlan, OfferState, PlanOptions, plan_automatic_services, published_policy, routed_by_administrators,
+    site_record, sites, surplus_services,
 };

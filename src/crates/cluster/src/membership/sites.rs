@@ -3,14 +3,17 @@
 use super::LedgerView;
 use arctic_core::{
     model::{
-        OFFERS_MAX, PeerId, Policy, Ports, ROUTES_PER_SERVICE_MAX, Route, Service, ServiceBody, ServiceId,
-        TARGETS_PER_SERVICE_MAX, Transport, UnixTime, default_priority,
+        OFFERS_MAX, PeerId, Policy, Ports, ROUTES_PER_SERVICE_MAX, Route, Service, ServiceBody, ServiceId, SiteOptions,
+        TARGETS_PER_SERVICE_MAX, UnixTime, default_priority,
     },
-    routing::{Declined, Offer, judge_granted_offers},
+    routing::{Declined, Offer, OfferFacts},
     wire::record::{RecordKey, SiteBody, SiteRecord, kind},
 };
 use ipnet::IpNet;
 use std::collections::{BTreeMap, BTreeSet};
+
+/// How long a new service may take to reach the other hosts.
+const CREATION_RACE: std::time::Duration = std::time::Duration::from_secs(30);
 
 const _: () = assert!(OFFERS_MAX <= ROUTES_PER_SERVICE_MAX, "one service must hold the offers of its first target");
 
@@ -39,6 +42,25 @@ pub(super) fn offers_of(sites: &BTreeMap<PeerId, SiteBody>) -> impl Iterator<Ite
 /// Returns the offers for which an automatic service has routes.
 pub(super) fn routed_offers(Service { body, .. }: &Service) -> impl Iterator<Item = Offer> + '_ {
     networks_of(body).flat_map(|network| body.targets().map(move |peer| Offer { network, peer }))
+}
+
+/// Returns the offers of restricted members that each administrator has routes for.
+pub fn routed_by_administrators(services: &[Service]) -> BTreeSet<(PeerId, Offer)> {
+    let automatic = services.iter().filter(|s| s.body.automatic && !s.body.source_peer_id.is_restricted());
+    let routed = automatic.flat_map(|s| routed_offers(s).map(|offer| (s.body.source_peer_id, offer)));
+    routed.filter(|(_, offer)| offer.peer.is_restricted()).collect()
+}
+
+/// Returns the new automatic services of `host` that exceed the license, because several hosts took its last places at
+/// once. Every host ranks them in the same way, by their ids.
+pub fn surplus_services(host: PeerId, services: &[Service], allowed: usize, now: UnixTime) -> Vec<ServiceId> {
+    let by_id = BTreeMap::from_iter(services.iter().map(|service| (service.id, &service.body)));
+    let is_new = |body: &ServiceBody| body.created_at <= now && now.saturating_since(body.created_at) < CREATION_RACE;
+    let surplus = by_id.into_iter().skip(allowed);
+    surplus
+        .filter(|(_, body)| body.automatic && body.source_peer_id == host && is_new(body))
+        .map(|(id, _)| id)
+        .collect()
 }
 
 /// Returns the copy of a peer's policy with which other hosts explain its refusals.
@@ -91,10 +113,8 @@ pub fn plan_automatic_services(
 
 #[derive(Debug, Clone, Default)]
 pub struct PlanOptions {
-    /// Whether the automatic services fail closed.
-    pub fail_closed: bool,
-    /// The restricted members whose offers have been checked against a grant.
-    pub granted: BTreeSet<PeerId>,
+    pub services: SiteOptions,
+    pub facts: OfferFacts,
 }
 
 impl PlanOptions {
@@ -108,29 +128,29 @@ impl PlanOptions {
         spare_services: usize,
         now: UnixTime,
     ) -> AutomaticPlan {
-        let fail_closed = self.fail_closed;
+        let options = self.services;
         let mut unused: Vec<&Service> =
             services.iter().filter(|s| s.body.automatic && s.body.source_peer_id == host).collect();
         let mut plan = AutomaticPlan::default();
-        let wanted = wanted_services(host, sites, &unused, attached, &self.granted, &mut plan.offers);
+        let wanted = wanted_services(host, sites, &unused, attached, &self.facts, &mut plan.offers);
 
         // A service is changed rather than replaced where that is possible, so that its flows continue.
         let mut others = Vec::new();
         for (targets, networks) in wanted {
             match unused.iter().position(|service| service.body.targets().eq(targets.iter().copied())) {
-                Some(at) => plan.change(unused.remove(at), &targets, &networks, fail_closed, now),
+                Some(at) => plan.change(unused.remove(at), &targets, &networks, options, now),
                 None => others.push((targets, networks)),
             }
         }
         others.retain(|(targets, networks)| {
             let at = unused.iter().position(|service| networks_of(&service.body).any(|net| networks.contains(&net)));
-            at.map(|at| plan.change(unused.remove(at), targets, networks, fail_closed, now)).is_none()
+            at.map(|at| plan.change(unused.remove(at), targets, networks, options, now)).is_none()
         });
         plan.delete = unused.iter().map(|service| service.id).collect();
         for (targets, networks) in others {
             if plan.create.len() < spare_services + plan.delete.len() {
                 let plain = ServiceBody::plain("", host, targets[0], now);
-                let new = ServiceBody { automatic: true, transport_type: Transport::Auto, fail_closed, ..plain };
+                let new = options.applied_to(ServiceBody { automatic: true, ..plain });
                 plan.create.push(with_routes(&new, &targets, &networks, now));
             } else {
                 let offers =
@@ -148,13 +168,13 @@ fn wanted_services(
     sites: &BTreeMap<PeerId, SiteBody>,
     existing: &[&Service],
     attached: &BTreeSet<IpNet>,
-    granted: &BTreeSet<PeerId>,
+    facts: &OfferFacts,
     states: &mut BTreeMap<Offer, OfferState>,
 ) -> BTreeMap<Vec<PeerId>, BTreeSet<IpNet>> {
     let (offers, taken) = (offers_of(sites), existing.iter().copied().flat_map(routed_offers));
     let accepts = sites.get(&host).is_some_and(|site| site.accept_routes);
     let mut targets = BTreeMap::<IpNet, Vec<PeerId>>::new();
-    for (offer, declined) in judge_granted_offers(host, &offers.collect(), attached, &taken.collect(), granted) {
+    for (offer, declined) in facts.judge(Some(host), &offers.collect(), attached, &taken.collect()) {
         let state = match declined {
             _ if !accepts => OfferState::Ignored,
             Some(declined) => OfferState::Declined(declined),
@@ -181,10 +201,10 @@ impl AutomaticPlan {
         service: &Service,
         targets: &[PeerId],
         networks: &BTreeSet<IpNet>,
-        fail_closed: bool,
+        options: SiteOptions,
         now: UnixTime,
     ) {
-        let body = ServiceBody { fail_closed, ..with_routes(&service.body, targets, networks, now) };
+        let body = options.applied_to(with_routes(&service.body, targets, networks, now));
         if body != service.body {
             self.update.push((service.id, ServiceBody { updated_at: now, ..body }));
         }
@@ -257,6 +277,14 @@ mod tests {
             assert!(services[0].body.targets().eq(targets.iter().map(|n| peer(*n))));
         }
         assert_eq!(follow(&mut services, &[], 9).delete, [id]);
+    }
+
+    #[test]
+    fn of_services_that_raced_for_the_last_place_the_later_one_gives_way_while_it_is_new() {
+        let mut services = vec![];
+        follow(&mut services, &[(1, "10.0.1.0/24"), (2, "10.0.2.0/24")], 2);
+        assert_eq!(surplus_services(peer(0), &services, 1, UnixTime::from_secs(2)), [services[1].id]);
+        assert_eq!(surplus_services(peer(0), &services, 1, UnixTime::from_secs(60)), []);
     }
 
     #[test]

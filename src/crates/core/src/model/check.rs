@@ -53,6 +53,7 @@ pub const OF_AGENT: &[(&str, Verdict, &str)] = &[
     ("route.bypassed", Warn, "traffic from other peers follows this host's routes for its destination"),
     ("site.offers", Warn, "this host has a route for every offer that it should accept"),
     ("policy.rules", Warn, "every rule of the policy names current peers and can match"),
+    ("policy.cluster", Fail, "every member enforces the policy of the cluster"),
     ("policy.open", Warn, "a policy limits what this host delivers"),
     ("member.restricted", Fail, "every peer enforces the limits of restricted members"),
     ("fw.input_drop", Fail, "the host's firewall accepts captured TCP connections"),

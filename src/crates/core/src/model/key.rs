@@ -72,6 +72,9 @@ thread_local! {
 pub struct PublicKey([u8; 32]);
 
 impl PublicKey {
+    /// Marks the entries of a policy that are networks. This text is a valid key, so nobody knows its private key.
+    pub(super) const OF_NETWORKS: Self = Self(*b"Arctic policy: source network 11");
+
     pub fn from_bytes(bytes: [u8; 32]) -> Result<Self, KeyError> {
         #[cfg(feature = "simulation")]
         if stub::is_on() {

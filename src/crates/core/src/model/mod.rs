@@ -24,6 +24,7 @@ mod policy;
 mod ports;
 mod random;
 mod service;
+mod site;
 mod text;
 mod time;
 mod uplink;
@@ -56,7 +57,9 @@ pub use path::{
     Degradation, HostUplinks, InterfaceId, LocalPort, Path, PathChange, PathHealth, PathReport, SessionReport,
 };
 pub use peer::{ApiAccess, DataPorts, PeerSettings, PeerStatus, SiteSettings};
-pub use policy::{Denial, FindPeer, POLICY_RULES_MAX, Policy, PolicyError, PolicyPeer, PolicyRule};
+pub use policy::{
+    Denial, FindPeer, POLICY_RULES_MAX, Policy, PolicyError, PolicyPeer, PolicyRule, Sender, is_source_network,
+};
 pub use ports::{Destination, PORTS_MAX, Ports, PortsError};
 pub use random::Rng;
 pub use service::{
@@ -65,6 +68,7 @@ pub use service::{
     check_ends, check_route, default_priority, interface_name,
 };
 #[doc(hidden)]
+pub use site::SiteOptions;
 pub use text::{as_text, json_as_text, json_words, words};
 pub use text::{clip, hex, nearest, parse_whole, shell_word, whole_number, without_quotes};
 pub use time::{Mono, TimeError, UnixTime};

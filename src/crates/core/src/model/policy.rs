@@ -1,10 +1,13 @@
 //! The delivery policy, with which a host limits the traffic that it delivers for other peers (sites.md §2).
 //!
-//! A rule is one line: `allow|deny [from PEER,…] [to NETWORK,…] [ports PORTS]`. The order of the rules has no effect.
+//! A rule is one line: `allow|deny [from PEER|NETWORK,…] [to NETWORK,…] [ports PORTS]`. The order of the rules has no effect.
 
 mod coverage;
 mod namesakes;
+mod sources;
 mod warnings;
+
+pub use sources::{Sender, is_source_network};
 
 use super::{Destination, PeerId, Ports, PortsError, PublicKey, clip, parse_route_cidr};
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
@@ -63,21 +66,22 @@ pub type FindPeer<'a> = &'a dyn Fn(&str) -> Result<(PeerId, PolicyPeer), String>
 impl Policy {
     /// Checks traffic from the peer that has this id and key.
     pub fn check(&self, from: PeerId, key: &PublicKey, to: Destination) -> Result<(), Denial> {
-        let is_same_host = self.peers.get(&from).is_some_and(|named| named.public_key == *key);
-        let mut is_allowed = false;
+        self.decide(&Sender { peer: from, key: *key, client: None, offers_client: false }, to).map(drop)
+    }
+
+    /// Returns the index of the first rule that allows the traffic, or why it is refused.
+    pub fn decide(&self, sender: &Sender, to: Destination) -> Result<usize, Denial> {
+        let mut allowed = Err(Denial::NotAllowed);
         for (index, rule) in self.rules.iter().enumerate() {
-            if !(rule.to.is_empty() || rule.to.iter().any(|net| net.contains(&to.ip))) {
-                continue;
-            }
-            let is_from = |may_be_named| rule.from.is_empty() || (may_be_named && rule.from.contains(&from));
             // A fragment without a port is useless without the first fragment, whose port is checked.
-            if rule.allows {
-                is_allowed = is_allowed || (is_from(is_same_host) && rule.ports.may_match(to));
-            } else if is_from(true) && rule.ports.matches(to) {
-                return Err(Denial::Rule(index));
+            let counts =
+                || if rule.allows { allowed.is_err() && rule.ports.may_match(to) } else { rule.ports.matches(to) };
+            let covers = rule.to.is_empty() || rule.to.iter().any(|net| net.contains(&to.ip));
+            if covers && counts() && self.is_from(rule, sender) {
+                allowed = if rule.allows { Ok(index) } else { return Err(Denial::Rule(index)) };
             }
         }
-        if is_allowed { Ok(()) } else { Err(Denial::NotAllowed) }
+        allowed
     }
 
     pub fn allows_everything(&self) -> bool {
@@ -94,7 +98,8 @@ impl Policy {
 
     /// Returns the text of a rule, with the names of its peers.
     pub fn text_of(&self, rule: &PolicyRule) -> String {
-        rule.text(|id| self.peers.get(&id).map_or_else(|| id.to_string(), |peer| quoted(&peer.name)))
+        let name = |entry: &PolicyPeer| entry.network().map_or_else(|| quoted(&entry.name), |net| net.to_string());
+        rule.text(|id| self.peers.get(&id).map_or_else(|| id.to_string(), name))
     }
 
     /// Returns the comment at the end of a rule's line.
@@ -108,6 +113,11 @@ impl Policy {
             Denial::Rule(index) => self.text_of(&self.rules[index]),
             Denial::NotAllowed => "default".to_owned(),
         }
+    }
+
+    /// Like [`Self::rule_of`], with a prefix that tells the cluster's rules from those of a host.
+    pub fn cluster_rule_of(&self, denial: Denial) -> String {
+        format!("cluster: {}", self.rule_of(denial))
     }
 
     /// Describes a denial as a clause, in which `host` names the peer whose policy this is.
@@ -157,6 +167,7 @@ type At<T> = (usize, T);
 fn quoted(name: &str) -> String {
     let is_plain = !name.contains(|c: char| c.is_whitespace() || c == ',')
         && !name.starts_with(['#', '"'])
+        && !is_source_network(name)
         && !name.eq_ignore_ascii_case("any");
     if is_plain { name.to_owned() } else { serde_json::Value::from(name).to_string() }
 }
@@ -228,7 +239,8 @@ fn parse_rule(
     for clause in clauses.chunks(2) {
         let (column, keyword) = (clause[0].0, clause[0].1.to_ascii_lowercase());
         if !["from", "to", "ports"].contains(&keyword.as_str()) {
-            return Err((column, format!("expected from, to or ports, not `{}`", clip(&keyword))));
+            let advice = if seen.is_empty() { "" } else { "; separate the items of a list with commas" };
+            return Err((column, format!("expected from, to or ports, not `{}`{advice}", clip(&keyword))));
         }
         if seen.contains(&keyword) {
             return Err((column, format!("`{keyword}` occurs twice; separate its values with commas")));
@@ -236,9 +248,14 @@ fn parse_rule(
         let (column, value) = clause.get(1).ok_or_else(|| (column, format!("`{keyword}` needs a value")))?;
         match keyword.as_str() {
             "from" => {
-                let found = list(*column, value, &|item| find(&unquoted(item)?))?;
+                let found = list(*column, value, &|item| sources::parse_source(item, find))?;
                 rule.from = found.iter().map(|(id, _)| *id).collect();
-                peers.extend(found);
+                for (id, entry) in found {
+                    let network = entry.network();
+                    if peers.insert(id, entry).is_some_and(|other| other.network() != network) {
+                        return Err((*column, format!("peer {id} has taken an id that is reserved; delete that peer")));
+                    }
+                }
             }
             "to" => rule.to = list(*column, value, &parse_network)?,
             _ => rule.ports = value.parse().map_err(|e: PortsError| (column + e.offset, e.to_string()))?,

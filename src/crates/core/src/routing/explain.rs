@@ -54,7 +54,7 @@ impl CompiledRoute {
     /// Returns the criterion by which this route takes precedence over `other`. This route must be the preferred one.
     pub fn preferred_by(&self, other: &CompiledRoute) -> Criterion {
         let ranks = self.rank().into_iter().zip(other.rank());
-        let differing = Criterion::ALL.into_iter().zip(ranks).find(|(_, (ours, theirs))| ours != theirs);
+        let differing = Criterion::ALL.into_iter().zip(ranks).find(|(_, (ours, theirs))| ours < theirs);
         differing.map_or(Criterion::Ids, |(criterion, _)| criterion)
     }
 }

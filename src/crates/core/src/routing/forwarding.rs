@@ -1,7 +1,7 @@
 //! The forwarding table, an immutable snapshot that the `tproxy` reconciler publishes and the engines read.
 
 use super::{
-    ClassTable, CompiledRoute, Onward, Owner, SiteMap,
+    ClassTable, CompiledRoute, Onward, Owner, Precedence, SiteMap,
     index::{Entered, RouteIndex},
     is_default_route,
     own::network_of,
@@ -9,8 +9,7 @@ use super::{
 };
 use crate::{
     model::{
-        DataPorts, Denial, Destination, Endpoint, PeerId, Policy, PolicyRule, Ports, PublicKey, Service, ServiceId,
-        Transport, X25519Public,
+        DataPorts, Destination, Endpoint, PeerId, Policy, Ports, PublicKey, Service, ServiceId, Transport, X25519Public,
     },
     wire::stream::StreamRefusal,
 };
@@ -102,7 +101,7 @@ pub struct Forwarding {
     /// The routes of the services whose source peer is this agent, most preferred first.
     routes: Vec<CompiledRoute>,
     index: RouteIndex,
-    sites: SiteMap,
+    pub(super) sites: SiteMap,
 }
 
 impl Forwarding {
@@ -182,53 +181,19 @@ impl Forwarding {
         self.routes.get(self.index.first(source, dest, entered, dest_min, |at| fits(&self.routes[at].ports))?)
     }
 
-    /// Checks whether this host's policy lets it deliver traffic from the peer `from` (sites.md §2).
-    pub fn check_policy(&self, from: PeerId, to: Destination) -> Result<(), Denial> {
-        // Another site would take this traffic for this host's own, and apply the wrong rules to it.
-        let needs_own_rule =
-            from.is_restricted() && (self.sites.is_at_another_site(to.ip) || self.passes_on(from, to.ip));
-        let Some(policy) = &self.policy else { return if needs_own_rule { Err(Denial::NotAllowed) } else { Ok(()) } };
-        let key = &self.peers.get(&from).ok_or(Denial::NotAllowed)?.public_key;
-        policy.check(from, key, to)?;
-        self.sites.host_behind(to.ip).try_for_each(|ip| policy.check(from, key, Destination { ip, ..to }))?;
-        let names_it = |rule: &PolicyRule| {
-            let covers = rule.to.is_empty() || rule.to.iter().any(|net| net.contains(&to.ip));
-            rule.allows && rule.from.contains(&from) && covers && rule.ports.may_match(to)
-        };
-        let is_named = || {
-            policy.peers.get(&from).is_some_and(|named| named.public_key == *key) && policy.rules.iter().any(names_it)
-        };
-        if needs_own_rule && !is_named() { Err(Denial::NotAllowed) } else { Ok(()) }
-    }
-
     /// Tells the checks which site each network belongs to. The routes of this host are added to `sites`.
     pub fn set_sites(&mut self, mut sites: SiteMap) {
-        let written = self.routes.iter().filter(|route| !route.automatic).filter(|route| route.ports.is_any());
-        let written: Vec<IpNet> =
-            written.filter_map(|route| route.dest).filter(|dest| !is_default_route(*dest)).collect();
+        let precedence = Precedence::new(&self.routes);
+        let locates =
+            |route: &CompiledRoute| route.ports.is_any() && route.dest.is_some_and(|net| !is_default_route(net));
         for route in &self.routes {
             let Some((network, service)) = route.dest.zip(self.services.get(&route.service)) else { continue };
             // An operator's route says where a network is, even if an offer names a part of it.
-            if !(route.automatic && written.iter().any(|wider| wider.contains(&network))) {
+            if !(route.automatic && precedence.hiding(network).any(locates)) {
                 service.targets().for_each(|target| sites.insert(network, Owner::Peer(target)));
             }
         }
         self.sites = sites;
-    }
-
-    /// Returns the rule behind a result of [`Self::check_policy`], and a sentence that explains it.
-    pub fn explain_denial(&self, denial: Denial) -> (String, String) {
-        let none = Policy::default();
-        let policy = self.policy.as_deref().unwrap_or(&none);
-        let reason = match self.policy {
-            Some(_) if denial == Denial::NotAllowed && self.peers.keys().any(|peer| peer.is_restricted()) => format!(
-                "{}; a restricted member's traffic for another site needs a rule that names the member",
-                policy.describe(denial, "this host")
-            ),
-            Some(_) => policy.describe(denial, "this host"),
-            None => "this host has no policy that lets it pass a restricted member's traffic on to another peer".into(),
-        };
-        (policy.rule_of(denial), reason)
     }
 
     /// Returns whether this target peer forwards traffic that arrives from the peer `from` for `dest` into one of its
@@ -248,6 +213,17 @@ impl Forwarding {
     /// Checks whether this target peer may connect to `dest` for a stream of `service` from peer `from`
     /// (dataplane.md §1).
     pub fn check_exit(&self, from: PeerId, service: ServiceId, dest: SocketAddr) -> Result<(), StreamRefusal> {
+        self.check_exit_for(from, service, None, dest)
+    }
+
+    /// Like [`Self::check_exit`], but the policies also see the address of the `client`.
+    pub fn check_exit_for(
+        &self,
+        from: PeerId,
+        service: ServiceId,
+        client: Option<IpAddr>,
+        dest: SocketAddr,
+    ) -> Result<(), StreamRefusal> {
         let to = Destination::tcp(dest);
         let dest = to.ip;
         let known = self.services.get(&service).ok_or(StreamRefusal::UnknownService)?;
@@ -259,7 +235,10 @@ impl Forwarding {
         }
         let covers = |(_, net, ports): Covered<'_>| net.is_none_or(|n| n.contains(&dest)) && ports.matches(to);
         if known.whole_interface || known.all_routes().any(covers) {
-            self.check_policy(from, to).map_err(|_| StreamRefusal::Policy)
+            let refusal = |why: super::Withheld| {
+                if why.is_by_policy() { StreamRefusal::Policy } else { StreamRefusal::Unreachable }
+            };
+            self.check_delivery(from, client, to).map_err(refusal)
         } else {
             Err(StreamRefusal::OutsideRoutes)
         }

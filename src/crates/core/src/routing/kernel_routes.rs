@@ -1,6 +1,6 @@
 //! Compares a restricted member's offer with the routes of the host's kernel (sites.md §3).
 
-use super::offers::{is_default_route, overlap};
+use super::{is_default_route, overlap};
 use ipnet::IpNet;
 use std::{cmp::Reverse, collections::BTreeSet, net::IpAddr};
 

@@ -2,26 +2,34 @@
 //! the engines read.
 
 mod classes;
+mod delivery;
 mod egress;
 mod explain;
 mod forwarding;
 mod index;
 mod kernel_routes;
+mod networks;
+mod offerers;
 mod offers;
 mod onward;
 mod order;
 mod own;
+mod own_site;
 mod path;
 mod site_map;
 
 pub use classes::ClassTable;
+pub use delivery::{DeliveryLimits, Withheld};
 pub use egress::{Egress, EgressLink};
 pub use explain::{Criterion, Mismatch};
 pub use forwarding::{ForwardedService, Forwarding, PeerPath};
 pub use kernel_routes::{KernelRoute, NextHop, conflicting_route};
-pub use offers::{Declined, Offer, is_default_route, judge_granted_offers, judge_offers, overlap, private_ranges};
+pub use networks::{is_default_route, is_part_of, is_single_address, overlap, private_ranges, without};
+pub use offerers::Offerers;
+pub use offers::{Declined, Offer, OfferFacts, is_granted_within, judge_offers};
 pub use onward::{Bypass, Onward, bypasses};
-pub use order::{CompiledRoute, sort_routes};
+pub use order::{CompiledRoute, Precedence, sort_routes};
 pub use own::{covers_among_others, network_of};
+pub use own_site::{HostNetworks, OwnSite};
 pub use path::{PathState, Paths, choose};
 pub use site_map::{Owner, SiteMap};

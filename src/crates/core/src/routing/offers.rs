@@ -1,8 +1,9 @@
 //! Decides which of the networks that other peers offer a host takes (sites.md §1).
 
+use super::{is_default_route, is_part_of, is_single_address, overlap, private_ranges};
 use crate::model::{PeerId, never_captured};
 use ipnet::IpNet;
-use std::{collections::BTreeSet, net::IpAddr};
+use std::collections::{BTreeMap, BTreeSet};
 
 /// A network that a peer offers to the cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -14,7 +15,7 @@ pub struct Offer {
 /// Why a host that accepts routes does not take an offer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Declined {
-    /// The host offers the same network, as the other half of a gateway pair does.
+    /// The network is at the host's own site, as that of the other half of a gateway pair is.
     SameSite,
     /// The offer overlaps this network, which the host offers or is attached to.
     Overlaps(IpNet),
@@ -27,6 +28,21 @@ pub enum Declined {
     Contested(Offer),
 }
 
+/// What a host knows about the offers besides their networks and peers.
+#[derive(Debug, Clone, Default)]
+pub struct OfferFacts {
+    /// The grants of restricted members. Their offers have been checked against these.
+    pub grants: BTreeMap<PeerId, Vec<IpNet>>,
+    /// The offers of restricted members that each administrator has routes for.
+    pub routed_by: BTreeSet<(PeerId, Offer)>,
+    /// The offers of other members at the host's own site.
+    pub same_site: BTreeSet<Offer>,
+    /// The attached networks that belong to a provider, and not to the host's site.
+    pub uplinks: BTreeSet<IpNet>,
+    /// The parts of the host's own offers that have never been in use at its site.
+    pub unused: Vec<IpNet>,
+}
+
 /// Judges the offers of all peers except `host`, and returns them ordered by network and peer.
 ///
 /// `attached` are the host's local networks, and `taken` the offers that it has routes for. A restricted member must not be
@@ -37,53 +53,111 @@ pub fn judge_offers(
     attached: &BTreeSet<IpNet>,
     taken: &BTreeSet<Offer>,
 ) -> Vec<(Offer, Option<Declined>)> {
-    judge_granted_offers(host, offers, attached, taken, &BTreeSet::new())
+    OfferFacts::default().judge(Some(host), offers, attached, taken)
 }
 
-/// Like [`judge_offers`], but the restricted members in `granted` offer only what an administrator has granted them, so
-/// their networks need not be private.
-pub fn judge_granted_offers(
-    host: PeerId,
-    offers: &BTreeSet<Offer>,
-    attached: &BTreeSet<IpNet>,
-    taken: &BTreeSet<Offer>,
-    granted: &BTreeSet<PeerId>,
-) -> Vec<(Offer, Option<Declined>)> {
-    let judge_alone = |offer: &Offer| {
-        judge_alone(offer).filter(|declined| *declined != Declined::Public || !granted.contains(&offer.peer))
-    };
-    let own: Vec<IpNet> = offers.iter().filter(|offer| offer.peer == host).map(|offer| offer.network).collect();
-    // A restricted member's offer that is declined in any case must not block the offers inside it.
-    let is_hopeless = |offer: &Offer| {
-        let trusted = offers.iter().filter(|other| !other.peer.is_restricted() && judge_alone(other).is_none());
-        let local = own.iter().chain(attached.iter().filter(|_| !taken.contains(offer)));
-        trusted.map(|other| &other.network).chain(local).any(|network| overlap(*network, offer.network))
-    };
-    let judge = |offer: &Offer| {
-        let Offer { network, peer } = *offer;
-        if own.contains(&network) {
+impl OfferFacts {
+    /// Runs [`judge_offers`] with these facts. Without a `host`, it judges as a bystander would.
+    pub fn judge(
+        &self,
+        host: Option<PeerId>,
+        offers: &BTreeSet<Offer>,
+        attached: &BTreeSet<IpNet>,
+        taken: &BTreeSet<Offer>,
+    ) -> Vec<(Offer, Option<Declined>)> {
+        let valid = Vec::from_iter(offers.iter().copied().filter(|offer| self.judge_alone(offer).is_none()));
+        let (own, others): (Vec<Offer>, Vec<Offer>) = offers.iter().partition(|offer| Some(offer.peer) == host);
+        let judge = Judge { facts: self, valid, own, attached, taken };
+        others.into_iter().map(|offer| (offer, judge.verdict(offer))).collect()
+    }
+
+    fn judge_alone(&self, offer: &Offer) -> Option<Declined> {
+        judge_alone(offer).filter(|declined| *declined != Declined::Public || !self.is_vetted(offer.peer))
+    }
+
+    /// Returns whether an administrator answers for what `peer` offers.
+    fn is_vetted(&self, peer: PeerId) -> bool {
+        !peer.is_restricted() || self.grants.contains_key(&peer)
+    }
+}
+
+struct Judge<'a> {
+    facts: &'a OfferFacts,
+    /// The offers that could be taken if there were no others.
+    valid: Vec<Offer>,
+    own: Vec<Offer>,
+    attached: &'a BTreeSet<IpNet>,
+    taken: &'a BTreeSet<Offer>,
+}
+
+impl Judge<'_> {
+    fn verdict(&self, offer: Offer) -> Option<Declined> {
+        if self.own.iter().any(|own| own.network == offer.network) || self.facts.same_site.contains(&offer) {
             return Some(Declined::SameSite);
         }
-        if let Some(declined) = judge_alone(offer) {
-            return Some(declined);
+        let declined = self.facts.judge_alone(&offer).or_else(|| self.local_rival(offer).map(Declined::Overlaps));
+        if declined.is_some() || !offer.peer.is_restricted() {
+            return declined;
         }
-        // A modem may lease an address inside a network that is routed already. Dropping the route would send its traffic
-        // to the provider in clear, and a route leaves out the local networks inside it anyway.
-        let attached = attached.iter().filter(|local| !taken.contains(offer) || local.contains(&network));
-        if let Some(local) = own.iter().chain(attached).find(|local| overlap(**local, network)) {
-            return Some(Declined::Overlaps(*local));
-        }
-        if !peer.is_restricted() {
-            return None;
-        }
-        let prevails = |other: &&Offer| {
-            let yields = other.peer.is_restricted() && (taken.contains(offer) || is_hopeless(other));
-            !yields && judge_alone(other).is_none()
+        let yields =
+            |other: Offer| other.peer.is_restricted() && (self.taken.contains(&offer) || self.is_hopeless(other));
+        self.rivals(offer).find(|other| !yields(*other)).map(Declined::Contested)
+    }
+
+    /// Returns the local network whose traffic the offer would draw. A route leaves out the local networks inside it.
+    fn local_rival(&self, offer: Offer) -> Option<IpNet> {
+        let Offer { network, peer } = offer;
+        let (is_vetted, is_taken) = (self.facts.is_vetted(peer), self.taken.contains(&offer));
+        let own = || self.own.iter().copied().filter(|own| !is_default_route(own.network));
+        let is_drawn = |local: &IpNet| {
+            let is_uplink = self.facts.uplinks.contains(local);
+            if local.contains(&network) {
+                return *local == network || !is_uplink || !(is_vetted || is_taken);
+            }
+            // The other hosts would follow this one's route, and they do not leave its networks out.
+            let is_offered = || !is_uplink && own().any(|own| own.network.contains(local));
+            network.contains(local) && !is_vetted && (!is_taken || is_offered())
         };
-        let mut rivals = offers.iter().filter(|other| other.peer != peer && overlap(other.network, network));
-        rivals.find(prevails).copied().map(Declined::Contested)
-    };
-    offers.iter().filter(|offer| offer.peer != host).map(|offer| (*offer, judge(offer))).collect()
+        let offered = own().find(|own| peer.is_restricted() && self.conflict(offer, *own));
+        offered.map(|own| own.network).or_else(|| self.attached.iter().copied().find(is_drawn))
+    }
+
+    fn rivals(&self, offer: Offer) -> impl Iterator<Item = Offer> {
+        self.valid.iter().copied().filter(move |other| other.peer != offer.peer && self.conflict(offer, *other))
+    }
+
+    /// A restricted member's offer that is declined in any case must not block the offers inside it.
+    fn is_hopeless(&self, offer: Offer) -> bool {
+        self.local_rival(offer).is_some() || self.rivals(offer).any(|other| !other.peer.is_restricted())
+    }
+
+    fn conflict(&self, one: Offer, other: Offer) -> bool {
+        overlap(one.network, other.network) && !self.nests(one, other) && !self.nests(other, one)
+    }
+
+    /// Returns whether the longest prefix may decide between two offers.
+    fn nests(&self, inner: Offer, outer: Offer) -> bool {
+        is_part_of(inner.network, outer.network)
+            && (self.facts.is_vetted(outer.peer) || is_single_address(inner.network))
+            && (!inner.peer.is_restricted()
+                || is_granted_within(&self.facts.grants, inner, outer.network)
+                || self.is_ceded(inner, outer))
+    }
+
+    /// Only the administrator with the wider offer can tell that a part of it is not at its site. The others follow it.
+    fn is_ceded(&self, inner: Offer, outer: Offer) -> bool {
+        let is_owner = |offer: &&Offer| offer.network == outer.network && !offer.peer.is_restricted();
+        if self.own.iter().any(|own| is_owner(&own)) {
+            return self.taken.contains(&inner) || self.facts.unused.iter().any(|part| part.contains(&inner.network));
+        }
+        self.valid.iter().filter(is_owner).any(|owner| self.facts.routed_by.contains(&(owner.peer, inner)))
+    }
+}
+
+/// Returns whether an administrator has set a part of `outer` aside for this offer.
+pub fn is_granted_within(grants: &BTreeMap<PeerId, Vec<IpNet>>, offer: Offer, outer: IpNet) -> bool {
+    let mut granted = grants.get(&offer.peer).into_iter().flatten();
+    granted.any(|grant| grant.contains(&offer.network) && is_part_of(*grant, outer))
 }
 
 fn judge_alone(&Offer { network, peer }: &Offer) -> Option<Declined> {
@@ -94,22 +168,6 @@ fn judge_alone(&Offer { network, peer }: &Offer) -> Option<Declined> {
     } else {
         (peer.is_restricted() && !private_ranges().any(|range| range.contains(&network))).then_some(Declined::Public)
     }
-}
-
-/// Returns whether a network is a default route, or so large a part of one that a few such networks would replace it.
-pub fn is_default_route(network: IpNet) -> bool {
-    network.prefix_len() < if network.addr().is_ipv4() { 8 } else { 7 }
-}
-
-pub fn overlap(one: IpNet, other: IpNet) -> bool {
-    one.contains(&other) || other.contains(&one)
-}
-
-/// Returns the ranges of RFC 1918, RFC 6598 and RFC 4193.
-pub fn private_ranges() -> impl Iterator<Item = IpNet> {
-    let v4 = [([10, 0], 8), ([172, 16], 12), ([192, 168], 16), ([100, 64], 10)];
-    let v4 = v4.map(|([first, second], length)| IpNet::new_assert(IpAddr::from([first, second, 0, 0]), length));
-    v4.into_iter().chain([IpNet::new_assert(IpAddr::from([0xfc00, 0, 0, 0, 0, 0, 0, 0]), 7)])
 }
 
 #[cfg(test)]
@@ -138,7 +196,8 @@ mod tests {
         for network in ["0.0.0.0/0", "128.0.0.0/1", "::/0", "2000::/3"] {
             assert_eq!(verdict(&[offer(1, network)], &[]), Some(Declined::DefaultRoute));
         }
-        for network in ["10.0.0.0/8", "10.0.1.0/24", "10.0.1.128/25"] {
+        assert_eq!(verdict(&[offer(1, "10.0.0.0/8")], &[]), None);
+        for network in ["10.0.1.0/24", "10.0.1.128/25"] {
             assert_eq!(verdict(&[offer(1, network)], &[]), Some(Declined::Overlaps("10.0.1.0/24".parse().unwrap())));
         }
         assert_eq!(verdict(&[offer(1, "10.0.1.0/24"), offer(HOST, "10.0.1.0/24")], &[]), Some(Declined::SameSite));
@@ -150,6 +209,23 @@ mod tests {
         let [wide, equal] = [offer(1, "10.0.0.0/16"), offer(1, "10.0.1.0/24")];
         assert_eq!(verdict(&[wide], &[wide]), None);
         assert_eq!(verdict(&[equal], &[equal]), Some(Declined::Overlaps(equal.network)));
+    }
+
+    #[test]
+    fn a_restricted_member_gets_a_part_of_a_summary_only_by_a_grant_or_from_its_owner() {
+        let (summary, part) = (offer(1, "10.1.0.0/16"), offer(10, "10.1.2.0/24"));
+        let is_taken = |facts: OfferFacts, host| {
+            facts.judge(host, &[summary, part].into(), &BTreeSet::new(), &BTreeSet::new()).contains(&(part, None))
+        };
+        let none = OfferFacts::default;
+        let granted = |network| OfferFacts { grants: [(part.peer, vec![network])].into(), ..none() };
+        for host in [None, Some(summary.peer)] {
+            assert!(!is_taken(none(), host) && !is_taken(granted(summary.network), host));
+            assert!(is_taken(granted(part.network), host));
+        }
+        assert!(is_taken(OfferFacts { unused: vec![part.network], ..none() }, Some(summary.peer)));
+        let routed_by = |peer| OfferFacts { routed_by: [(peer, part)].into(), ..none() };
+        assert!(is_taken(routed_by(summary.peer), None) && !is_taken(routed_by(PeerId::from_bytes([2; 16])), None));
     }
 
     #[test]

@@ -5,6 +5,7 @@
 //! network does. Prefix lengths therefore never decrease along a chain, and only routes for exactly the same network
 //! could form a loop. Such loops are detected from the cluster's state.
 
+use super::{CompiledRoute, Precedence};
 use crate::model::{PeerId, Route, Service, ServiceBody};
 use ipnet::IpNet;
 use std::collections::{BTreeMap, BTreeSet};
@@ -23,13 +24,15 @@ impl Onward {
     /// Collects the routes that `peer` can use to forward traffic from other peers. `own` are its usable outgoing
     /// services, and `cluster` are all services of the cluster.
     pub fn new<'a>(peer: PeerId, own: impl IntoIterator<Item = &'a Service>, cluster: &[Service]) -> Self {
-        let (automatic, written): (Vec<&Service>, Vec<&Service>) = own.into_iter().partition(|s| s.body.automatic);
-        let written: Vec<IpNet> = written.iter().flat_map(|service| open_destinations(&service.body)).collect();
-        // A wider route of an operator takes the traffic of an automatic one, so only its prefix length may count.
-        let automatic = automatic.iter().flat_map(|service| open_destinations(&service.body));
-        let automatic = automatic.filter(|net| !written.iter().any(|wider| wider.contains(net)));
-        let mut hops: BTreeMap<IpNet, Vec<&ServiceBody>> =
-            written.iter().copied().chain(automatic).map(|net| (net, vec![])).collect();
+        let own = Vec::from_iter(own);
+        let routes = Vec::from_iter(own.iter().copied().flat_map(CompiledRoute::of));
+        let precedence = Precedence::new(&routes);
+        // If an operator's route takes the traffic of an automatic one, only its prefix length may count.
+        let is_hidden = |net| precedence.hiding(net).any(|route| route.source.is_none_or(|all| all.prefix_len() == 0));
+        let destinations = own.iter().flat_map(|Service { body, .. }| {
+            open_destinations(body).filter(move |net| !(body.automatic && is_hidden(*net)))
+        });
+        let mut hops: BTreeMap<IpNet, Vec<&ServiceBody>> = destinations.map(|net| (net, vec![])).collect();
         // A restricted member could claim a loop to stop an administrator's chaining. It ends a real loop itself.
         let counts = |body: &&ServiceBody| peer.is_restricted() || !body.source_peer_id.is_restricted();
         for body in cluster.iter().map(|service| &service.body).filter(counts) {
@@ -164,6 +167,10 @@ pub fn bypasses(service: &ServiceBody, exit: PeerId, cluster: &[Service]) -> BTr
     for (other, next) in elsewhere.flat_map(|other| other.body.routes.iter().map(move |route| (&other.body, route))) {
         for route in &service.routes {
             let Some((network, cause)) = judge(route, next, &onward, service.fully_transparent) else { continue };
+            // By offering a network, the target peer has said that it is at its site.
+            if service.automatic && cause == BypassCause::WiderRoute {
+                continue;
+            }
             found.insert(Bypass { exit, network, incoming: service.name.clone(), outgoing: other.name.clone(), cause });
         }
     }

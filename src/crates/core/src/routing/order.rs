@@ -1,7 +1,9 @@
 //! The total order of routes, which the firewall, the engines and `routes explain` share. The first match wins.
 
+use super::{covers_among_others, is_default_route, is_part_of};
 use crate::model::{PeerId, Ports, Route, RouteId, Service, ServiceId, interface_name};
 use ipnet::IpNet;
+use std::collections::BTreeSet;
 
 /// One route of a service, in the form that is matched against packets.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -17,7 +19,7 @@ pub struct CompiledRoute {
     pub dest: Option<IpNet>,
     pub ports: Ports,
     pub priority: u16,
-    /// Whether the route comes from an offer, and therefore yields to the routes that an operator wrote.
+    /// Whether the route comes from an offer, and therefore yields to most routes that an operator wrote.
     pub automatic: bool,
 }
 
@@ -78,9 +80,50 @@ impl CompiledRoute {
     }
 }
 
+/// Decides between one host's automatic routes and those that an operator wrote.
+pub struct Precedence<'a> {
+    /// The written routes that apply on every interface.
+    written: Vec<&'a CompiledRoute>,
+    /// The networks that an administrator offers and a written route repeats, unless a wider one hides both.
+    repeated: BTreeSet<IpNet>,
+}
+
+impl<'a> Precedence<'a> {
+    pub fn new(routes: &'a [CompiledRoute]) -> Self {
+        let written = Vec::from_iter(routes.iter().filter(|route| !route.automatic && route.interface.is_none()));
+        let offered = routes.iter().filter(|route| route.automatic && !route.target.is_restricted());
+        let offered = BTreeSet::from_iter(offered.filter_map(|route| route.dest));
+        let named = written.iter().filter(|route| route.source.is_none()).filter_map(|route| route.dest);
+        let (mut repeated, others): (BTreeSet<IpNet>, BTreeSet<IpNet>) =
+            named.filter(|dest| !is_default_route(*dest)).partition(|dest| offered.contains(dest));
+        repeated.retain(|network| !others.iter().any(|wider| is_part_of(*network, *wider)));
+        Self { written, repeated }
+    }
+
+    /// Returns whether a route yields to more specific offers. A default route says nothing about where a network is, and
+    /// a route for exactly an offered network takes the place of that offer.
+    fn yields(&self, route: &CompiledRoute) -> bool {
+        let is_plain = route.source.is_none() && route.interface.is_none();
+        route.automatic
+            || is_plain && route.dest.is_some_and(|dest| is_default_route(dest) || self.repeated.contains(&dest))
+    }
+
+    /// Returns the written routes that cover all of an offered network and take precedence over the offer.
+    pub fn hiding(&self, offered: IpNet) -> impl Iterator<Item = &'a CompiledRoute> {
+        self.written.iter().copied().filter(move |route| {
+            route.dest == Some(offered) || covers_among_others(route.source, route.dest, offered) && !self.yields(route)
+        })
+    }
+}
+
 /// Sorts routes so that the most preferred comes first.
 pub fn sort_routes(routes: &mut [CompiledRoute]) {
-    routes.sort_by_cached_key(|route| (route.rank(), route.service, route.route));
+    let precedence = Precedence { written: vec![], repeated: Precedence::new(routes).repeated };
+    routes.sort_by_cached_key(|route| {
+        let [elsewhere, automatic, cidrs, source, dest, ports, priority] = route.rank();
+        let rank = [elsewhere, precedence.yields(route).into(), cidrs, source, dest, automatic, ports, priority];
+        (rank, route.service, route.route)
+    });
 }
 
 #[cfg(test)]
@@ -139,6 +182,16 @@ mod tests {
             route(Some("0.0.0.0/0"), Some("0.0.0.0/0"), 0, 1),
         ];
         assert_eq!(order(given), [1, 2, 3]);
+    }
+
+    #[test]
+    fn a_default_route_and_a_repeated_offer_yield_to_more_specific_offers_and_other_routes_hide_them() {
+        let offer = |network, id| CompiledRoute { automatic: true, ..route(None, Some(network), 100, id) };
+        for (written, expected) in [("0.0.0.0/0", [1, 2, 3]), ("10.1.0.0/16", [1, 3, 2]), ("10.0.0.0/8", [3, 1, 2])] {
+            let routes = vec![offer("10.1.2.0/24", 1), offer("10.1.0.0/16", 2), route(None, Some(written), 1, 3)];
+            let is_hidden = Precedence::new(&routes).hiding(routes[0].dest.unwrap()).next().is_some();
+            assert_eq!((order(routes), is_hidden), (expected.to_vec(), expected[0] == 3));
+        }
     }
 
     proptest! {

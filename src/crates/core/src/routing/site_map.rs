@@ -1,6 +1,6 @@
 //! Says which site an address belongs to, so that a host can contain restricted members (sites.md §3).
 
-use super::offers::is_default_route;
+use super::{DeliveryLimits, is_default_route};
 use crate::model::PeerId;
 use ipnet::IpNet;
 use std::{
@@ -17,6 +17,7 @@ pub enum Owner {
 /// The networks whose site this host knows. The longest prefix decides.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct SiteMap {
+    pub limits: DeliveryLimits,
     owners: BTreeMap<IpNet, BTreeSet<Owner>>,
     prefix_lengths: BTreeSet<u8>,
     /// The broadcast and anycast addresses at which this host receives, each with its own addresses on that network.

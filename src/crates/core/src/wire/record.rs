@@ -35,6 +35,7 @@ pub mod kind {
     pub const SITE: &str = "site";
     pub const POLICY: &str = "policy";
     pub const GRANT: &str = "grant";
+    pub const CLUSTER_POLICY: &str = "cluster_policy";
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -234,9 +235,14 @@ pub struct SiteBody {
 pub struct SiteRecord {
     #[serde(flatten)]
     pub site: SiteBody,
-    /// Whether the owner's automatic services fail closed.
+    #[serde(flatten)]
+    pub options: crate::model::SiteOptions,
+    /// Whether the owner delivers traffic with the addresses of its clients.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub fail_closed: bool,
+    pub keep_addresses: bool,
+    /// The members that have proved their keys to the owner from an address at its site.
+    #[serde(default, skip_serializing_if = "std::collections::BTreeMap::is_empty")]
+    pub inside: std::collections::BTreeMap<PeerId, std::net::IpAddr>,
 }
 
 /// The body of a `grant` record, which names the networks that a restricted member may offer (sites.md §3). The record's

@@ -348,7 +348,8 @@ impl Exit {
         let still_valid =
             |f: &Forwarding| f.services.get(&service).is_some_and(|s| s.source == peer && s.target == self.host.id);
         let is_denied = |f: &Forwarding| {
-            f.peers.contains_key(&peer) && f.check_policy(peer, Destination::tcp(header.dest)).is_err()
+            let checked = f.check_delivery(peer, Some(header.source.ip()), Destination::tcp(header.dest));
+            f.peers.contains_key(&peer) && checked.is_err_and(|why| why.is_by_policy())
         };
         let lanes = header.limited.then(|| self.shaper.lanes(service));
         let shape = lanes.map(|lanes| Shape { outward: lanes.quota_to_source(), inward: None });
@@ -380,9 +381,9 @@ impl Exit {
         if forwarding.services.contains_key(service) {
             let detail = format_args!("{source} to {dest}");
             self.counters.refuse_service(*service, peer, Refusal::Exit(refusal), detail);
-            match forwarding.check_policy(peer, Destination::tcp(*dest)) {
-                Err(denial) if refusal == StreamRefusal::Policy => {
-                    self.counters.deny(self.ends_of(header, by), &forwarding, denial)
+            match forwarding.check_delivery(peer, Some(source.ip()), Destination::tcp(*dest)) {
+                Err(why) if matches!(refusal, StreamRefusal::Policy | StreamRefusal::Unreachable) => {
+                    self.counters.deny(self.ends_of(header, by), &forwarding, why)
                 }
                 _ => self.counters.flows.refuse(self.ends_of(header, by), refusal.text().into()),
             }
@@ -430,7 +431,7 @@ impl Exit {
     /// not known yet, first waits briefly for gossip to deliver it.
     async fn permitting(&self, peer: PeerId, header: &StreamHeader) -> Result<Arc<Forwarding>, StreamRefusal> {
         let check = |f: &Forwarding| {
-            f.check_exit(peer, header.service, header.dest)?;
+            f.check_exit_for(peer, header.service, Some(header.source.ip()), header.dest)?;
             f.check_source(header.service, header.transparent, header.source.ip(), header.dest.ip())
         };
         let behind =

@@ -7,8 +7,8 @@ use super::{
     service::ServiceCounters,
 };
 use arctic_core::{
-    model::{Denial, POLICY_RULES_MAX, PeerId, ServiceId, lock},
-    routing::Forwarding,
+    model::{POLICY_RULES_MAX, PeerId, ServiceId, lock},
+    routing::{Forwarding, Withheld},
 };
 use arctic_host::env::{FlowEnds, Traffic};
 use std::{
@@ -39,10 +39,11 @@ impl Counters {
         lock(&self.denied).clone()
     }
 
-    /// Lists a flow that this host's policy has refused, and counts it under its rule.
-    pub(crate) fn deny(&self, ends: FlowEnds, forwarding: &Forwarding, denial: Denial) {
-        let (rule, reason) = forwarding.explain_denial(denial);
+    /// Lists a flow that this host does not deliver, and counts it under its rule.
+    pub(crate) fn deny(&self, ends: FlowEnds, forwarding: &Forwarding, why: Withheld) {
+        let (rule, reason) = forwarding.explain_withheld(why);
         self.flows.refuse(ends, reason.into());
+        let Some(rule) = rule else { return };
         let mut denied = lock(&self.denied);
         // Only the rules of earlier policies can fill the map this far.
         if denied.len() > 2 * POLICY_RULES_MAX {

@@ -11,7 +11,7 @@ use crate::{
     stats::{Counters, Refusal, ServiceCounters},
 };
 use arctic_core::{
-    model::{Mono, PeerId, ServiceId},
+    model::{Destination, Mono, PeerId, ServiceId},
     routing::Forwarding,
 };
 use arctic_transport::iptun::{
@@ -115,7 +115,11 @@ impl Packets {
     fn filter(&mut self, out: &mut Output<'_>, peer: PeerId, packet: &mut [u8], is_repaired: bool) {
         let verdict = self.gate.take_from_peer(peer, packet, out.now);
         if let Some(denied) = self.gate.poll_denied() {
-            self.counters.deny(ends_of(denied.flow, denied.service, self.local), self.gate.snapshot(), denied.denial);
+            let (ends, forwarding) = (ends_of(denied.flow, denied.service, self.local), self.gate.snapshot());
+            let to = Destination { protocol: ends.protocol, ..Destination::tcp(ends.destination) };
+            if let Err(why) = forwarding.check_delivery(peer, Some(ends.client.ip()), to) {
+                self.counters.deny(ends, forwarding, why);
+            }
         }
         if let (Ok(passed), true) = (verdict, is_repaired) {
             self.counters_of(passed.service).tunnel_repaired.fetch_add(1, Relaxed);

@@ -274,7 +274,7 @@ impl Gate {
         {
             return Err(TunnelRefusal::NoFlow.into());
         }
-        if flow.snapshot != self.snapshots && self.forwarding.check_policy(peer, to).is_err() {
+        if flow.snapshot != self.snapshots && self.forwarding.check_delivery(peer, Some(client), to).is_err() {
             return Err(Stop::Refused { reason: TunnelRefusal::Policy, service: Some((flow.service, peer)) });
         }
         if let Some((at, quoted)) = quote {
@@ -391,20 +391,21 @@ impl Gate {
         now: Mono,
     ) -> Result<(), Stop> {
         let role = header.role(packet)?;
-        let mut to = destination(header, role);
+        let (mut client, mut to) = (header.source, destination(header, role));
         if let Some(Role::ErrorAbout(at)) = role {
             let reply = header.quoted(packet, at)?;
             let flow = key_of(&reply, reply.dest, reply.role(&packet[at..])?, true).ok_or(TunnelRefusal::NoFlow)?;
-            (to.protocol, to.port) = (flow.protocol, flow.numbers.map(|(_, port)| port));
+            (client, to.protocol, to.port) = (reply.dest, flow.protocol, flow.numbers.map(|(_, port)| port));
         }
-        let Err(denial) = self.forwarding.check_policy(peer, to) else { return Ok(()) };
+        let Err(why) = self.forwarding.check_delivery(peer, Some(client), to) else { return Ok(()) };
         let denied = Flow { peer, service, client: header.source, snapshot: self.snapshots };
         let flow = key_of(header, header.source, role, false).filter(|flow| flow.numbers.is_some());
         if let Some(flow) = flow.filter(|flow| self.denied.get(flow, now) != Some(denied)) {
             self.denied.insert(flow, denied, now);
-            self.newly_denied = Some(Denied { service, flow, denial });
+            self.newly_denied = Some(Denied { service, flow, denial: why.denial() });
         }
-        Err(Stop::Refused { reason: TunnelRefusal::Policy, service: Some((service, peer)) })
+        let reason = if why.is_by_policy() { TunnelRefusal::Policy } else { TunnelRefusal::OutsideRoutes };
+        Err(Stop::Refused { reason, service: Some((service, peer)) })
     }
 
     /// Handles, on the target peer, a client's ICMP error about a reply. Returns the offset and header of the quoted

@@ -4,7 +4,7 @@ use crate::{
     api::{
         requests::{
             ClassSetting, CredentialRequest, DESCRIPTION, ENDPOINTS, GrantRequest, PeerRequest, ServiceEnds, Settable,
-            SiteOptions,
+            SiteRequest,
         },
         responses::*,
         schema::{Schema, answer, at, constant, count, fields, flag, id, list, nullable, one_of, text, text_of, whole},
@@ -177,7 +177,7 @@ fn sites() -> Schemas {
     Vec::from(fields! {
         Site: extended::<SiteLimitsView>(extended::<SiteNotesView>(SiteView::schema())),
         SiteList: SiteListView::schema(),
-        UpdateSite: request(&[], arctic_core::model::SiteSettings::properties().into_iter().chain(SiteOptions::properties())),
+        UpdateSite: request(&[], arctic_core::model::SiteSettings::properties().into_iter().chain(SiteRequest::properties())),
         SetGrant: request(&["networks"], GrantRequest::properties()),
         Policy: policy,
         SetPolicy: request(&["rules"], fields! { rules: nullable(rules) }),
@@ -200,7 +200,7 @@ fn routes() -> Schemas {
             dport: nullable(whole(0, 65_535)),
             iface: nullable(json!({"type": "string", "minLength": 1, "maxLength": 15})),
         }),
-        Explanation: ExplanationView::schema(),
+        Explanation: extended::<DecisionsView>(ExplanationView::schema()),
         Test: request(&["dest"], fields! { dest: text(), src: text() }),
         Tested: ConnectionTestView::schema(),
     })
@@ -259,14 +259,14 @@ fn cluster() -> Schemas {
 }
 
 fn confirm() -> Schemas {
-    let services = json!({"type": "array", "items": text_of(64), "minItems": 1, "maxItems": 1000});
+    let services = json!({"type": "array", "items": text_of(64), "maxItems": 1000});
     Vec::from(fields! {
         PendingConfirm: PendingChangeView::schema(),
         Pending: NewPendingChangeView::schema(),
         PendingList: PendingListView::schema(),
         Confirmed: ConfirmedView::schema(),
         BeginConfirm: request(&["within_s", "services"], fields! {
-            within_s: whole(5, 3600), services: services, id: text_of(64),
+            within_s: whole(5, 3600), services: services, site: flag(), cluster_policy: flag(), id: text_of(64),
         }),
     })
 }

@@ -2,7 +2,7 @@
 
 use super::view;
 use crate::api::schema::{list, one_of, refer};
-use arctic_core::model::PeerId;
+use arctic_core::model::{PeerId, Transport};
 use ipnet::IpNet;
 
 view! {
@@ -25,6 +25,16 @@ view! {
     pub struct SiteLimitsView => SiteLimits {
         /// Whether the peer drops the traffic for accepted offers while it cannot carry it
         fail_closed: bool,
+        /// Whether the peer delivers traffic with the addresses of its clients
+        keep_addresses: bool,
+        /// Transport of the peer's automatic services
+        transport_type: Transport,
+        /// Bandwidth limit of each automatic service in Mbit/s; 0 means unlimited
+        bandwidth_limit_mbps: u32,
+        /// Class of the automatic services: realtime, normal, background or null
+        class: Option<String>,
+        /// Whether the automatic services stay off metered uplinks
+        avoid_metered: bool,
         /// Networks that an administrator allows the restricted member to offer; null if it has no grant
         granted: Option<Vec<IpNet>>,
     }
@@ -38,7 +48,7 @@ view! {
         peer_name: String,
         /// What the connected agent does with the offer: routed, local, ignored or declined
         status: &'static str = one_of(["routed", "local", "ignored", "declined"]),
-        /// Reason why the connected agent has no route for the offer
+        /// Reason why the connected agent has no route for the offer, or does not use it for all traffic
         reason: Option<String>,
     }
 
@@ -70,6 +80,12 @@ view! {
     pub struct SiteNotesView => SiteNotes {
         /// Notes on each rule of the peer's policy, in the order of the rules
         policy_notes: Vec<RuleNotesView>,
+    }
+
+    /// A further field of the explanation of a route.
+    pub struct DecisionsView => Decisions {
+        /// What the policies of the delivering peer and of the cluster do with the packet, and by which rule
+        policy_decisions: Vec<String>,
     }
 
     pub struct PolicyView => Policy {

@@ -108,6 +108,8 @@ const ROWS: &[Row] = &[
     row("DELETE", "/v1/peers/{id}/grant", UntilReadOnlyForAll, [401, 404, 404]),
     row("GET", "/v1/sites", UntilSuspended, [401, 200, 200]),
     with_body(row("PUT", "/v1/site", UntilReadOnlyForAll, [401, 200, 200]), "{}"),
+    row("GET", "/v1/cluster/policy", UntilSuspended, [401, 200, 200]),
+    with_body(row("PUT", "/v1/cluster/policy", UntilReadOnly, [401, 400, 400]), "{}"),
     row("GET", "/v1/policy", UntilSuspended, [401, 200, 200]),
     with_body(row("PUT", "/v1/policy", Always, [401, 403, 400]), "{}"),
     row("GET", "/v1/peers/{id}", UntilSuspended, [401, 404, 404]),

@@ -120,6 +120,8 @@ const ACCESS_RULES: &[(&str, &[&str])] = &[
     ("services.read", &["GET /v1/sites", "GET /v1/policy"]),
     ("services.write", &["PUT /v1/site"]),
     ("root", &["PUT /v1/policy"]),
+    ("services.read", &["GET /v1/cluster/policy"]),
+    ("admin", &["PUT /v1/cluster/policy"]),
     ("peers.read", &["GET /v1/admission", "GET /v1/admission/hosts"]),
     ("peers.write", &["POST /v1/admission/hosts/{id}/approve", "POST /v1/admission/hosts/{id}/reject"]),
 ];

@@ -11,7 +11,7 @@ use crate::{
 use arctic_cluster::license::IP_TUNNEL;
 use arctic_core::{
     model::{PeerId, Refused, ServiceId},
-    wire::applied::{AppliedReply, AppliedRequest, PATH, Unapplied, WAIT_MAX_S},
+    wire::applied::{AppliedReply, AppliedRequest, PATH, PolicyApplied, Unapplied, WAIT_MAX_S},
 };
 use arctic_host::kernel::{HostSetting, Kernel};
 use serde_json::json;
@@ -114,8 +114,30 @@ impl ApplyProgress {
 
     /// Asks `peer` to wait until it has applied a version of a service, and returns what the peer has not applied.
     pub async fn applied_at(&self, peer: PeerId, request: &AppliedRequest) -> AppliedReply {
-        let answer_timeout = Duration::from_millis(request.wait_ms) + RESPONSE_MARGIN;
-        let call = PeerCall { answer_timeout, ..PeerCall::post(PATH, json!(request).to_string()) };
+        self.ask(peer, json!(request), request.wait_ms).await
+    }
+
+    /// Waits until `peer`, which may be this agent, enforces a policy of the cluster.
+    pub async fn policy_applied(&self, peer: PeerId, request: PolicyApplied) -> AppliedReply {
+        if self.local.identity().is_none_or(|own| own.peer_id != peer) {
+            return self.ask(peer, json!(request), request.wait_ms).await;
+        }
+        let within = Duration::from_millis(request.wait_ms).min(Duration::from_secs(WAIT_MAX_S));
+        let set_at = || Some(self.store.read(|v| v.latest_cluster_policy()).ok()??.set_at);
+        let applied = async {
+            let mut revision = self.store.revision();
+            while set_at() < Some(request.cluster_policy_at) {
+                revision.changed().await.ok()?;
+            }
+            Some(self.applied_all_here(within).await)
+        };
+        let waiting_for = vec![pending(None, "OLD_REVISION", "the policy is not in force yet")];
+        timeout(within, applied).await.ok().flatten().unwrap_or(AppliedReply { waiting_for, ..AppliedReply::default() })
+    }
+
+    async fn ask(&self, peer: PeerId, request: serde_json::Value, wait_ms: u64) -> AppliedReply {
+        let answer_timeout = Duration::from_millis(wait_ms) + RESPONSE_MARGIN;
+        let call = PeerCall { answer_timeout, ..PeerCall::post(PATH, request.to_string()) };
         let silent = |why: String| AppliedReply {
             waiting_for: vec![pending(None, PEER_UNREACHABLE, &why)],
             ..AppliedReply::default()

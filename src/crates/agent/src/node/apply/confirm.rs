@@ -86,6 +86,7 @@ impl ConfirmTimer {
                 return Ok::<_, StoreError>(None);
             };
             let restored = membership::restore_with_classes(tx, &author, &pending, &tx.kept_classes()?, now)?;
+            tx.restore_site(&pending.id, &author, now)?;
             tx.set_pending_confirm(None)?;
             Ok(Some(restored))
         });

@@ -1,11 +1,14 @@
 //! Keeps this host's automatic services in line with the networks that other peers offer, and publishes its policy
 //! (sites.md).
 
+mod notes;
 mod plan;
 mod policy;
 mod report;
 mod routing;
 
+pub(crate) use notes::hiding_warnings;
+pub(crate) use policy::RuleContext;
 pub use report::{OfferStatus, SeenOffer};
 
 use crate::{
@@ -59,7 +62,8 @@ impl Sites {
         let mut host = self.env.kernel.changes();
         let (mut routes, mut proven) = (self.env.kernel.route_changes(), self.routing.proven.clone());
         loop {
-            let kept = self.keep_policy().await.inspect_err(|e| tracing::warn!("cannot update the policy: {e}"));
+            let kept = self.keep_policy().await.and(self.keep_cluster_policy().await);
+            let kept = kept.inspect_err(|e| tracing::warn!("cannot update the policy: {e}"));
             let followed =
                 self.follow_offers().await.inspect_err(|e| tracing::warn!("cannot update the automatic services: {e}"));
             tokio::select! {
@@ -112,9 +116,12 @@ impl Sites {
         let accepts = sites.get(&own).is_some_and(|site| site.accept_routes);
         let judged = sites.into_keys().filter(|peer| accepts && needs_routing(*peer, own, &grants));
         let judged: BTreeSet<PeerId> = judged.collect();
-        let attached = self.env.kernel.read_host().await.map_err(Refused::internal)?.networks();
+        let facts = self.env.kernel.read_host().await.map_err(Refused::internal)?;
+        let up = facts.links.iter().filter(|(_, link)| link.up);
+        let addresses = up.flat_map(|(index, link)| link.addresses.iter().map(|address| (*index, *address))).collect();
+        let (attached, proven) = (facts.networks(), self.routing.proven.borrow().clone());
         let routing = self.routing.read(&judged, &attached).await.map_err(Refused::internal)?;
-        Ok(Host { attached, routing, judged })
+        Ok(Host { attached, addresses, routing, judged, proven })
     }
 }
 

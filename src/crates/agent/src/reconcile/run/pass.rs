@@ -55,7 +55,7 @@ impl<S: Source> Reconcile<S> {
         let network_ms = self.took_ms(started);
         let neighbours = self.kernel.read_neighbours().await;
         self.marks.avoid(neighbours.as_ref().map(|found| found.marks(self.settings.mask)).unwrap_or_default());
-        desired.own_networks.clone_from(&self.own_networks);
+        desired.own_networks.extend(&self.own_networks);
         let mut compiled = compile(&desired, self.settings.mask, engines.intercept(), &mut self.marks);
         compiled.forwarding.set_sites(sites.clone());
         compiled.forwarding.released_peers = self.source.released_peers();

@@ -57,8 +57,8 @@ pub enum ComposeCommand {
     },
     /// List the backups of the cluster state that were saved before each apply, newest first
     History,
-    /// Restore the services and routes of a backup from `compose history`, and delete those that the backup does not
-    /// list; peers are not changed
+    /// Restore the services, routes, sites and cluster policy of a backup from `compose history`, and delete what the
+    /// backup does not list; peers are not changed
     Rollback {
         /// Backup to restore: a number from `compose history`, or a file [default: 1, the newest]
         #[arg(value_name = "N|FILE")]
@@ -86,8 +86,8 @@ pub struct EnvArg {
 /// The options that `compose diff` and `compose apply` share.
 #[derive(Args, Default)]
 pub struct ReachArgs {
-    /// Delete the cluster's services and routes that the compose file does not list; `compose diff` only shows these
-    /// deletions
+    /// Delete the services, routes, settings of sites and cluster policy that the compose file does not list;
+    /// `compose diff` only shows these deletions
     #[arg(long)]
     pub prune: bool,
     /// Skip peers that do not respond, and exit with code 6 if any were skipped
@@ -136,7 +136,11 @@ pub struct ApplyArgs {
     /// Refuse a compose file that has warnings
     #[arg(long)]
     pub strict: bool,
-    /// Revert the changes to services and routes unless you run `compose confirm` within this time (5s to 1h)
+    /// Exit with code 6 if a difference remains that compose cannot remove, such as one in a host's own policy
+    #[arg(long)]
+    pub require_match: bool,
+    /// Revert the changes to services, routes, sites and the cluster's policy
+    /// unless you run `compose confirm` within this time (5s to 1h)
     #[arg(long, value_name = "TIME", value_parser = parse_confirm_within)]
     pub confirm_within: Option<Duration>,
 }

@@ -65,6 +65,8 @@ pub struct UpArgs {
     pub accept_routes: bool,
     #[command(flatten)]
     pub fail_closed: super::OffersFailClosed,
+    #[command(flatten)]
+    pub keep_addresses: super::KeepAddresses,
 }
 
 #[derive(Args)]

@@ -19,7 +19,7 @@ use crate::{
         prompt::{confirm, must_ask},
         session::{CliSession, print},
     },
-    compose::{Plan, Rules, SavedPlan, Symbol, Work, steps},
+    compose::{Plan, Rules, SavedPlan, Symbol, Work, lasting_differences, steps},
 };
 use arctic_agent::api::responses::{LicenseState, PendingList, Response, Usage, key};
 use serde_json::{Value, json};
@@ -30,13 +30,13 @@ pub async fn diff(globals: &Globals, args: &DiffArgs) -> Result<(), CliError> {
     let loaded = load(globals, &args.file.path, &args.reach.env, Rules::Full)?;
     load::show_findings(globals, &loaded.name, &loaded.text, &loaded.warnings);
     let survey = survey(globals, &loaded.file, &args.reach).await?;
-    let plan = survey.plan(&loaded.file, &loaded.classes, args.reach.prune);
+    let plan = survey.plan(&loaded.file, &loaded.extras, args.reach.prune);
     warn(&survey, &plan);
     if let Some(path) = &args.out {
         let directory = std::path::absolute(&loaded.directory).unwrap_or_else(|_| loaded.directory.clone());
         let directory = directory.display().to_string();
         let mut saved = SavedPlan::new(directory, &loaded.file, &survey.live, &survey.contacts, args.reach.prune);
-        saved.classes = loaded.classes;
+        saved.set_extras(loaded.extras, &survey.extras);
         let text = serde_json::to_string_pretty(&saved).map_err(|e| {
             CliError::new(Exit::General, "INTERNAL", format!("cannot write the compose plan as JSON: {e}"))
         })?;
@@ -104,26 +104,36 @@ pub async fn apply(globals: &Globals, args: &ApplyArgs) -> Result<(), CliError> 
     if let Some(saved) = &saved {
         refuse_stale(saved, &survey)?;
     }
-    let plan = survey.plan(&wanted.file, &wanted.classes, reach.prune);
+    let plan = survey.plan(&wanted.file, &wanted.extras, reach.prune);
     warn(&survey, &plan);
     let license = match needs_license(&plan) {
         true => Some(license_path(args, &wanted).and_then(|path| read_license(&path))?),
         false => None,
     };
+    let lasting = lasting_differences(&wanted.file, (&survey.live, &survey.extras), &plan, reach.prune);
     let job = Job {
         purpose: format!("compose apply {}", file_name(&wanted.name)),
         restores: None,
         may_replan: globals.yes && saved.is_none(),
-        only_services: false,
+        is_rollback: false,
         file: wanted.file,
-        classes: wanted.classes,
+        extras: wanted.extras,
         plan,
         reach,
         license,
         save_config: args.save_config,
         confirm_within: args.confirm_within,
     };
-    carry_out(globals, survey, job).await
+    carry_out(globals, survey, job).await?;
+    if !args.require_match || lasting.is_empty() {
+        return Ok(());
+    }
+    let error = CliError::new(
+        Exit::Degraded,
+        "PARTIAL_FAILURE",
+        "the cluster differs from the file in ways that compose cannot change",
+    );
+    Err(lasting.iter().fold(error, |error, difference| error.with_fact("difference", difference)))
 }
 
 /// Loads the compose file for `compose apply`. If the file is a plan saved by `compose diff --out`, returns that plan
@@ -140,8 +150,8 @@ fn wanted(globals: &Globals, args: &ApplyArgs) -> Result<(Loaded, Option<SavedPl
         let saved = SavedPlan::parse(&text)
             .map_err(|e| CliError::new(Exit::General, "FILE_INVALID", format!("{name} is not valid: {e}")))?;
         let (file, directory) = (saved.file.clone(), PathBuf::from(&saved.directory));
-        let classes = saved.classes.clone();
-        return Ok((Loaded { name, text, file, classes, warnings: Vec::new(), directory }, Some(saved)));
+        let extras = saved.extras.clone();
+        return Ok((Loaded { name, text, file, extras, warnings: Vec::new(), directory }, Some(saved)));
     }
     let loaded = load_text(globals, &args.path, text, &args.reach.env, Rules::Full)?;
     if args.strict && !loaded.warnings.is_empty() {
@@ -159,7 +169,7 @@ fn file_name(name: &str) -> String {
 }
 
 fn refuse_stale(saved: &SavedPlan, survey: &Survey) -> Result<(), CliError> {
-    let moved = saved.moved(&survey.live, &survey.contacts);
+    let moved = saved.moved_with_extras(&survey.live, &survey.extras, &survey.contacts);
     if moved.is_empty() {
         return Ok(());
     }
@@ -188,7 +198,7 @@ pub async fn carry_out(globals: &Globals, mut survey: Survey, mut job: Job) -> R
     if job.plan.is_empty() || globals.dry_run {
         if !job.plan.is_empty() {
             survey.session.log.hint("Dry run: nothing was changed.");
-        } else if !globals.dry_run && !job.only_services {
+        } else if !globals.dry_run && !job.is_rollback {
             // Record the routes even though nothing changed, so that a later edit can replace a route that already
             // existed.
             remember(&survey, &job, false).await;
@@ -220,7 +230,7 @@ pub async fn carry_out(globals: &Globals, mut survey: Survey, mut job: Job) -> R
         survey.session.log.warn(&format!("cannot release the cluster lock, so it stays until it expires: {}", e.text));
     }
     let outcome = outcome?;
-    if !job.only_services {
+    if !job.is_rollback {
         let is_complete = outcome.failed.is_empty() && outcome.skipped.is_empty() && outcome.interrupted.is_none();
         remember(&survey, &job, is_complete).await;
     }
@@ -251,16 +261,16 @@ async fn remember(Survey { session, live, .. }: &Survey, job: &Job, is_complete:
 /// change. The plan is then recomputed. If the operator confirmed the old plan at the prompt or loaded it from a file,
 /// this function fails instead.
 async fn prepare(survey: &mut Survey, job: &mut Job) -> Result<Option<u64>, CliError> {
-    if !job.only_services {
+    if !job.is_rollback {
         refuse_unconfirmed(&survey.session).await?;
     }
     survey.session.call::<Value>(ApiCall::sync()).await?;
-    (survey.live, survey.classes) = survey::of_session(&survey.session).await?;
-    if !job.only_services {
+    (survey.live, survey.extras) = survey::of_session(&survey.session).await?;
+    if !job.is_rollback {
         survey.add_listed_views(&job.file, job.reach.ignore_unreachable).await?;
     }
-    let Survey { session, live, classes, contacts, .. } = survey;
-    let plan = job.plan((live, classes), contacts);
+    let Survey { session, live, extras, contacts, .. } = survey;
+    let plan = job.plan((live, extras), contacts);
     if plan.changes != job.plan.changes {
         if !job.may_replan {
             let error = CliError::new(
@@ -279,7 +289,7 @@ async fn prepare(survey: &mut Survey, job: &mut Job) -> Result<Option<u64>, CliE
             session,
             cluster,
             live,
-            classes,
+            extras,
             &format!("{}: {}", job.purpose, job.plan.in_brief()),
             job.restores.as_deref(),
         )?;
@@ -302,7 +312,7 @@ async fn refuse_unconfirmed(session: &CliSession) -> Result<(), CliError> {
 
 fn removals_of(plan: &Plan) -> Vec<String> {
     let gone = plan.changes.iter().filter(|c| matches!(c.symbol, Symbol::Delete | Symbol::Replace));
-    let services = gone.map(|c| format!("service {} ({})", c.name, c.about));
+    let services = gone.map(|c| format!("{} {} ({})", c.kind, c.name, c.about));
     let routes = plan.changes.iter().filter(|c| c.symbol == Symbol::Change).flat_map(|c| {
         let deleted = c.routes.iter().filter(|r| r.symbol == Symbol::Delete);
         deleted.map(|r| format!("route {} of service {}", r.words(), c.name))

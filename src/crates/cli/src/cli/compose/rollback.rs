@@ -1,10 +1,10 @@
-//! `compose rollback` (compose.md §5): restores services and routes from a backup.
+//! `compose rollback` (compose.md §5): restores services, routes, sites and the policy of the cluster from a backup.
 
 use super::{
     apply::carry_out,
     backup::choose,
     load::{Loaded, load},
-    run::{Job, services_of},
+    run::{Job, without_peers},
     survey::{self, Survey},
 };
 use crate::{
@@ -18,14 +18,14 @@ use crate::{
 use arctic_core::model::{PeerId, same_name};
 use std::collections::BTreeMap;
 
-/// Restores the services and routes of a compose backup. Peers are not changed. The services of a peer that has since
+/// Restores a compose backup. Peers are not changed. The services of a peer that has since
 /// left the cluster cannot be restored, which causes a warning.
 pub async fn rollback(globals: &Globals, backup: Option<&str>) -> Result<(), CliError> {
     super::refuse_peer_flag(globals)?;
     let path = choose(globals, backup)?;
-    let Loaded { mut file, classes: wanted, text, .. } = load(globals, &path, &EnvArg::default(), Rules::Backup)?;
+    let Loaded { mut file, extras: wanted, text, .. } = load(globals, &path, &EnvArg::default(), Rules::Backup)?;
     let mut session = CliSession::open(globals).await?;
-    let (live, classes) = survey::of_session(&session).await?;
+    let (live, extras) = survey::of_session(&session).await?;
     // Disable failover, because the lock and the writes under it must go to the same agent.
     session.client.pin_agent();
     let then = Members { ids: compose::peer_ids(&text), live: &live };
@@ -35,14 +35,14 @@ pub async fn rollback(globals: &Globals, backup: Option<&str>) -> Result<(), Cli
             .warn(&format!("peer {name} was removed after this backup was saved, so its services cannot be restored"));
     }
     let contacts: Vec<Contact> = file.peers.iter().filter_map(|p| then.find(p)).map(Contact::Bootstrapped).collect();
-    let plan = services_of(compose::plan_with_classes((&file, &wanted), (&live, &classes), &contacts, true));
+    let plan = without_peers(compose::plan_with_extras((&file, &wanted), (&live, &extras), &contacts, true));
     let job = Job {
         purpose: "compose rollback".to_owned(),
         restores: Some(path.clone()),
         may_replan: globals.yes,
-        only_services: true,
+        is_rollback: true,
         file,
-        classes: wanted,
+        extras: wanted,
         plan,
         reach: ReachArgs { prune: true, ..ReachArgs::default() },
         license: None,
@@ -51,7 +51,7 @@ pub async fn rollback(globals: &Globals, backup: Option<&str>) -> Result<(), Cli
     };
     session.log.hint(&format!("Rolling back to the compose backup {}", path.display()));
     let control_peer = survey::connected_peer(&live);
-    let survey = Survey { session, live, classes, contacts, unreached: Vec::new(), control_peer };
+    let survey = Survey { session, live, extras, contacts, unreached: Vec::new(), control_peer };
     carry_out(globals, survey, job).await
 }
 

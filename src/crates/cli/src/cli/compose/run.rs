@@ -1,8 +1,10 @@
 //! Executes the steps of a plan (compose.md §4). Steps on different services run concurrently. If a step fails, the
 //! steps that depend on it are skipped and the others continue.
 
+mod revert;
+
 use super::{
-    PENDING_CONFIRM, id_of,
+    id_of,
     interrupts::Interrupts,
     lease::Lease,
     survey::{self, API_ACCESS_INTERNAL, ControlPeer, Survey, view_of},
@@ -14,18 +16,22 @@ use crate::{
         args::{Globals, ReachArgs},
         bootstrap::{self, BootstrapRequest, entry_of},
         client::{ApiCall, Auth},
+        compat,
         config::{ClusterEntry, Config, PeerEntry, peer_entry},
         errors::{CliError, Exit},
         output::{self, or_empty},
         peers::{ADD_TIMEOUT, fold_newcomer},
+        policy,
         session::CliSession,
         together::together,
         trust::is_member,
     },
-    compose::{self, ClusterFile, Contact, FALLBACKS, Lane, Live, Need, Peer, Plan, Step, Work, stages},
+    compose::{
+        self, ClusterFile, Contact, Extra, FALLBACKS, Lane, Live, LiveExtras, Need, Peer, Plan, Step, Work, stages,
+    },
 };
-use arctic_agent::api::responses::{self, Confirmed, NewPendingChange, Response, Service};
-use arctic_core::model::{ClassesByService, PeerId, PeerSettings, RouteId, ServiceId, same_name, shell_word};
+use arctic_agent::api::responses::{self, Response, Service};
+use arctic_core::model::{PeerId, PeerSettings, RouteId, ServiceId, same_name, shell_word};
 use arctic_host::env::{Clock, SystemClock};
 use serde_json::{Map, Value, json, value::RawValue};
 use std::{
@@ -52,11 +58,11 @@ pub struct Job {
     /// Whether a compose plan that was recomputed because the cluster changed may be executed without the operator
     /// reviewing it.
     pub may_replan: bool,
-    /// Whether this compose run changes only services, as a rollback does. If so, peers stay unchanged and need not
+    /// Whether this compose run is a rollback. If so, peers stay unchanged and need not
     /// respond.
-    pub only_services: bool,
+    pub is_rollback: bool,
     pub file: ClusterFile,
-    pub classes: compose::FileClasses,
+    pub extras: compose::FileExtras,
     pub plan: Plan,
     pub reach: ReachArgs,
     pub license: Option<Box<RawValue>>,
@@ -73,15 +79,15 @@ impl Job {
         }
     }
 
-    pub fn plan(&self, live: (&Live, &ClassesByService), contacts: &[Contact]) -> Plan {
-        let plan = compose::plan_with_classes((&self.file, &self.classes), live, contacts, self.reach.prune);
-        if self.only_services { services_of(plan) } else { plan }
+    pub fn plan(&self, live: (&Live, &LiveExtras), contacts: &[Contact]) -> Plan {
+        let plan = compose::plan_with_extras((&self.file, &self.extras), live, contacts, self.reach.prune);
+        if self.is_rollback { without_peers(plan) } else { plan }
     }
 }
 
-/// Reduces a compose plan to its changes of services, dropping the changes of peers.
-pub fn services_of(plan: Plan) -> Plan {
-    let changes = plan.changes.into_iter().filter(|c| c.kind == "service").collect();
+/// Drops the changes of peers from a compose plan.
+pub fn without_peers(plan: Plan) -> Plan {
+    let changes = plan.changes.into_iter().filter(|c| c.kind != "peer").collect();
     Plan { changes, warnings: Vec::new() }
 }
 
@@ -96,13 +102,6 @@ pub struct RunSummary {
     /// The first `--wait` timeout of this compose run. The error says that a change was saved but has not taken effect
     /// yet.
     pub not_applied: Option<CliError>,
-}
-
-/// The automatic revert that `compose apply --confirm-within` schedules. The source peers of the changed services undo
-/// the changes unless the operator confirms them in time.
-struct PendingRevert {
-    id: String,
-    owners: Vec<PeerId>,
 }
 
 /// Why a step of a compose plan was not completed.
@@ -188,19 +187,16 @@ impl<'a> Run<'a> {
     pub async fn all(&mut self, steps: Vec<Step>) -> Result<RunSummary, CliError> {
         self.total = steps.len();
         let (on_peers, on_services): (Vec<Step>, Vec<Step>) = steps.into_iter().partition(Step::is_on_peers);
-        for step in &on_peers {
-            let result = match self.begin(step, &self.unmet).await {
-                Ok(()) => self.change_peers(&step.work).await.map_err(NotDone::Failed),
-                Err(reason) => Err(NotDone::Skipped(reason)),
-            };
-            self.note(step, result);
-        }
+        let (on_sites, on_peers): (Vec<Step>, Vec<Step>) =
+            on_peers.into_iter().partition(|step| matches!(step.work, Work::Site { .. }));
+        self.one_by_one(&on_peers).await;
         let mut revert = None;
-        if self.job.confirm_within.is_some() && !on_services.is_empty() && self.may_go_on().await.is_ok() {
-            // Every source peer must have stored its revert before any service changes.
-            revert = self.arm(&on_services).await?;
+        if self.job.confirm_within.is_some() && self.total > on_peers.len() && self.may_go_on().await.is_ok() {
+            // Every peer must have stored its revert before any site or service changes.
+            revert = self.arm(on_sites.iter().chain(&on_services)).await?;
         }
         let before = (self.outcome.done.len(), self.outcome.failed.len());
+        self.one_by_one(&on_sites).await;
         for lanes in stages(on_services) {
             let ended = together(lanes.iter().map(|lane| self.change_service(lane)), LANES_AT_ONCE).await;
             ended.into_iter().flatten().for_each(|(step, result)| self.note(step, result));
@@ -276,15 +272,35 @@ impl<'a> Run<'a> {
         released
     }
 
-    async fn change_peers(&mut self, work: &Work) -> Result<(), CliError> {
-        match work {
+    async fn one_by_one(&mut self, steps: &[Step]) {
+        for step in steps {
+            let result = match self.begin(step, &self.unmet).await {
+                Ok(()) => self.change_peers(step).await.map_err(NotDone::Failed),
+                Err(reason) => Err(NotDone::Skipped(reason)),
+            };
+            self.note(step, result);
+        }
+    }
+
+    async fn change_peers(&mut self, step: &Step) -> Result<(), CliError> {
+        match &step.work {
             Work::Bootstrap { peer } => self.bootstrap(peer).await,
             Work::Join { peer } => self.join(peer).await,
             Work::Views { viewer } => self.views(viewer).await,
-            Work::Site { peer, settings } => {
-                let call = self.at(ApiCall::put("/v1/site", &json!(settings)), self.peer_id(peer)?);
-                self.session.call::<Value>(call).await.map(drop)
+            Work::Site { peer, settings } => match &step.extra {
+                Extra::ClusterPolicy(rules) => {
+                    self.write::<Value>(ApiCall::put(policy::CLUSTER_PATH, &json!({ "rules": rules }))).await.map(drop)
+                }
+                Extra::Options(options) => {
+                    let mut body = json!(settings);
+                    options.iter().for_each(|(key, value)| body[key] = value.clone());
+                    self.session
+                        .call::<Value>(self.at(ApiCall::put("/v1/site", &body), self.peer_id(peer)?))
+                        .await
+                        .map(drop)
+                }
             }
+            .map_err(compat::explain_missing_site_limits),
             Work::Uplink { peer, name, body } => {
                 uplinks::write(self.session, self.peer_id(peer)?, name, body.as_ref()).await
             }
@@ -537,65 +553,6 @@ impl<'a> Run<'a> {
                     .with_hint("run `arctic cluster sync`, then apply the file again"));
             }
             tokio::time::sleep(POLL_INTERVAL).await;
-        }
-    }
-
-    /// Makes every affected source peer schedule the automatic revert of `compose apply --confirm-within`
-    /// (compose.md §5). If one peer fails, cancels the reverts on all of them.
-    async fn arm(&self, steps: &[Step]) -> Result<Option<PendingRevert>, CliError> {
-        let Some(within) = self.job.confirm_within else { return Ok(None) };
-        let mut by_owner: BTreeMap<PeerId, Vec<String>> = BTreeMap::new();
-        for step in steps {
-            let (owner, service) = match &step.work {
-                Work::CreateService { name, source, .. } => (self.peers.get(source).copied(), name.clone()),
-                Work::Update { id, .. } | Work::Delete { id, .. } | Work::AddRoutes { id: Some(id), .. } => {
-                    (self.owners.get(id).copied(), id.to_string())
-                }
-                _ => continue,
-            };
-            if let Some(owner) = owner {
-                let services = by_owner.entry(owner).or_default();
-                if !services.contains(&service) {
-                    services.push(service);
-                }
-            }
-        }
-        let mut revert: Option<PendingRevert> = None;
-        for (owner, services) in by_owner {
-            let mut body = json!({ "within_s": within.as_secs(), "services": services });
-            if let Some(revert) = &revert {
-                body["id"] = json!(revert.id);
-            }
-            let call = ApiCall::post(PENDING_CONFIRM, &body);
-            match self.session.call::<NewPendingChange>(self.at(call, owner)).await {
-                Ok(armed) => {
-                    let new = || PendingRevert { id: armed.pending.id, owners: Vec::new() };
-                    revert.get_or_insert_with(new).owners.push(owner);
-                }
-                Err(e) => {
-                    if let Some(mut revert) = revert {
-                        // If the peer did not respond, it may have stored the revert anyway.
-                        revert.owners.push(owner);
-                        self.disarm(&revert).await;
-                    }
-                    return Err(e);
-                }
-            }
-        }
-        Ok(revert)
-    }
-
-    /// Cancels the automatic revert of `--confirm-within` after a compose run that changed nothing. If it stayed
-    /// scheduled, the revert would undo changes that others make before its deadline.
-    async fn disarm(&self, revert: &PendingRevert) {
-        let ended =
-            self.session.call::<Confirmed>(ApiCall::delete(format!("{PENDING_CONFIRM}?id={}", revert.id))).await;
-        let is_kept_at = |response: &Confirmed, owner: &PeerId| response.unreached.contains(&owner.to_string());
-        let is_ended = ended.is_ok_and(|response| !revert.owners.iter().any(|owner| is_kept_at(&response, owner)));
-        if !is_ended {
-            let text = "the automatic revert of this apply is still pending and would revert later changes; to cancel \
-                 it, run:";
-            self.session.log.warn(&format!("{text} arctic compose confirm"));
         }
     }
 

@@ -8,7 +8,7 @@ use crate::{
         config::{ClusterEntry, Config},
         errors::{CliError, Exit},
         files,
-        policy::marked_rules,
+        policy::{marked_cluster_rules, marked_rules},
         session::{CliSession, agent_address, given},
         together::together,
         tokens::TokenCache,
@@ -16,16 +16,14 @@ use crate::{
         values::parsed,
     },
     compose::{
-        ClusterFile, Contact, FileClasses, Live, LivePeer, LiveRoute, LiveService, Peer, Plan, Site, View,
-        plan_with_classes,
+        ClusterFile, Contact, FileExtras, Live, LiveExtras, LivePeer, LiveRoute, LiveService, Peer, Plan, Site, View,
+        plan_with_extras,
     },
 };
 use arctic_agent::api::responses::{
     Class, Identity, Peer as PeerRow, PeerList, Response, Route, Service, SiteList, key,
 };
-use arctic_core::model::{
-    ApiAccess, ClassesByService, Endpoint, PeerId, Secret, ServiceClasses, TrafficClass, same_name,
-};
+use arctic_core::model::{ApiAccess, Endpoint, PeerId, Secret, ServiceClasses, TrafficClass, same_name};
 use serde::Deserialize;
 use std::{collections::BTreeMap, path::Path};
 
@@ -36,7 +34,7 @@ pub const API_ACCESS_INTERNAL: &str = "API_ACCESS_INTERNAL";
 pub struct Survey {
     pub session: CliSession,
     pub live: Live,
-    pub classes: ClassesByService,
+    pub extras: LiveExtras,
     /// The result of contacting each peer of the compose file, in the file's order.
     pub contacts: Vec<Contact>,
     /// The name of each peer in the compose file that did not respond, with the reason.
@@ -56,7 +54,7 @@ pub async fn survey(globals: &Globals, file: &ClusterFile, reach: &ReachArgs) ->
     let mut survey = Survey {
         session,
         live: Live::default(),
-        classes: ClassesByService::new(),
+        extras: LiveExtras::default(),
         contacts: Vec::new(),
         unreached: Vec::new(),
         control_peer: None,
@@ -94,8 +92,8 @@ pub async fn survey(globals: &Globals, file: &ClusterFile, reach: &ReachArgs) ->
 }
 
 impl Survey {
-    pub fn plan(&self, file: &ClusterFile, classes: &FileClasses, prune: bool) -> Plan {
-        plan_with_classes((file, classes), (&self.live, &self.classes), &self.contacts, prune)
+    pub fn plan(&self, file: &ClusterFile, extras: &FileExtras, prune: bool) -> Plan {
+        plan_with_extras((file, extras), (&self.live, &self.extras), &self.contacts, prune)
     }
 
     /// Chooses the agent that compose sends its requests to, and reads the cluster state from it. `clusters` holds the
@@ -111,7 +109,7 @@ impl Survey {
         let control_peers = control_peers(globals, &self.session, file, &self.contacts, clusters, &credentials);
         let is_restricted = |(peer, contact): (&Peer, &Contact)| matches!(contact, Contact::Bootstrapped(id) if is_restricted(peer, *id));
         if control_peers.is_empty() && file.peers.iter().zip(&self.contacts).any(is_restricted) {
-            (self.session, (self.live, self.classes)) = open_usual_agent(globals).await?;
+            (self.session, (self.live, self.extras)) = open_usual_agent(globals).await?;
             self.control_peer = connected_peer(&self.live);
         } else if control_peers.is_empty() && !self.unreached.is_empty() {
             self.connect_to_usual_agent(globals, file).await;
@@ -120,8 +118,7 @@ impl Survey {
             |e: &CliError| [API_ACCESS_INTERNAL, AGENT_RESTRICTED, "TLS_UNAVAILABLE"].contains(&e.code.as_str());
         let mut control_peers = control_peers.into_iter().peekable();
         while let Some(control_peer) = control_peers.next() {
-            (self.live, self.classes) = match connect_to(globals, &mut self.session, &control_peer, &credentials).await
-            {
+            (self.live, self.extras) = match connect_to(globals, &mut self.session, &control_peer, &credentials).await {
                 Err(e) if is_unusable(&e) && control_peers.peek().is_some() => continue,
                 live => live?,
             };
@@ -135,9 +132,9 @@ impl Survey {
     /// respond directly. All members that the file lists may be behind NAT, this host included.
     async fn connect_to_usual_agent(&mut self, globals: &Globals, file: &ClusterFile) {
         match open_usual_agent(globals).await {
-            Ok((session, (live, classes))) if !hidden_members(file, &self.contacts, &live).is_empty() => {
+            Ok((session, (live, extras))) if !hidden_members(file, &self.contacts, &live).is_empty() => {
                 self.control_peer = connected_peer(&live);
-                (self.session, self.live, self.classes) = (session, live, classes);
+                (self.session, self.live, self.extras) = (session, live, extras);
             }
             Ok(_) => {}
             Err(e) => self.session.log.debug(&format!("cannot look for the peers in the current cluster: {}", e.text)),
@@ -194,7 +191,7 @@ impl Survey {
     }
 }
 
-async fn open_usual_agent(globals: &Globals) -> Result<(CliSession, (Live, ClassesByService)), CliError> {
+async fn open_usual_agent(globals: &Globals) -> Result<(CliSession, (Live, LiveExtras)), CliError> {
     let mut session = CliSession::open(&Globals { peer: None, ..globals.clone() }).await?;
     let live = of_session(&session).await?;
     session.client.pin_agent();
@@ -229,7 +226,7 @@ async fn connect_to(
     session: &mut CliSession,
     control_peer: &ControlPeer<'_>,
     credentials: &BTreeMap<String, GivenCredential>,
-) -> Result<(Live, ClassesByService), CliError> {
+) -> Result<(Live, LiveExtras), CliError> {
     use_agent_of(globals, session, control_peer)?;
     if let Some(given) =
         credentials.get(&control_peer.peer.name).or_else(|| credentials.get(&control_peer.id.to_string()))
@@ -459,7 +456,7 @@ pub fn view_of(row: &PeerRow) -> View {
 }
 
 /// Reads the cluster state from the connected agent: its view of the peers, and the services with their routes.
-pub async fn of_session(session: &CliSession) -> Result<(Live, ClassesByService), CliError> {
+pub async fn of_session(session: &CliSession) -> Result<(Live, LiveExtras), CliError> {
     let mut live = Live { cluster_id: Some(session.identity().await?.cluster_id), ..Live::default() };
     let rows = session.peers().await?;
     let own = rows.iter().find(|row| row.is_local);
@@ -470,24 +467,25 @@ pub async fn of_session(session: &CliSession) -> Result<(Live, ClassesByService)
     if let Some(own) = own {
         add_view(&mut live, id_of(&own.id)?, &rows)?;
     }
-    add_sites(session, &mut live).await?;
-    let mut classes = ClassesByService::new();
+    let mut extras = LiveExtras { cluster_policy: marked_cluster_rules(session).await?, ..LiveExtras::default() };
+    add_sites(session, &mut live, &mut extras).await?;
     // Automatic services follow from the offers, so a file never lists them.
     for service in session.services_with_routes().await?.into_iter().filter(|service| service.automatic.is_none()) {
-        classes.insert(id_of(&service.id)?, classes_of(&service));
+        extras.classes.insert(id_of(&service.id)?, classes_of(&service));
         live.services.push(service_of(service)?);
     }
     live.services.sort_by(|a, b| (&a.name, a.id).cmp(&(&b.name, b.id)));
     applied::mark(&mut live);
-    Ok((live, classes))
+    Ok((live, extras))
 }
 
 /// Adds what the peers offer, accept and allow. An agent of an earlier release reports nothing.
-async fn add_sites(session: &CliSession, live: &mut Live) -> Result<(), CliError> {
+async fn add_sites(session: &CliSession, live: &mut Live, extras: &mut LiveExtras) -> Result<(), CliError> {
     let listed: Option<SiteList> = session.find("/v1/sites".to_owned()).await?;
     for site in listed.into_iter().flat_map(|listed| listed.sites) {
         let Some(peer) = live.peers.iter_mut().find(|peer| peer.id.to_string() == site.peer_id) else { continue };
         let advertise: Vec<_> = site.advertise.iter().filter_map(|network| network.parse().ok()).collect();
+        extras.add_site(peer.id, &site.json);
         peer.site = Site {
             advertise: Some(advertise).filter(|networks| !networks.is_empty()),
             accept_routes: site.accept_routes.then_some(true),

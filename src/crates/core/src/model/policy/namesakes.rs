@@ -50,7 +50,8 @@ impl Policy {
     }
 
     pub(super) fn name_keys(&self) -> BTreeMap<PeerId, String> {
-        self.peers.iter().map(|(id, peer)| (*id, name_key(&peer.name))).collect()
+        let peers = self.peers.iter().filter(|(_, entry)| entry.network().is_none());
+        peers.map(|(id, peer)| (*id, name_key(&peer.name))).collect()
     }
 }
 

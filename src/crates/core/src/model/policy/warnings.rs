@@ -27,11 +27,13 @@ impl Policy {
         let never: Vec<IpNet> = NEVER_DELIVERED.iter().filter_map(|net| net.parse().ok()).collect();
         let mut denied: BTreeMap<Option<PeerId>, Vec<Area<'_>>> = BTreeMap::new();
         for rule in self.rules.iter().filter(|rule| !rule.allows) {
-            sources(rule, members).into_iter().for_each(|source| denied.entry(source).or_default().extend(areas(rule)));
+            self.sources(rule, members)
+                .into_iter()
+                .for_each(|source| denied.entry(source).or_default().extend(areas(rule)));
         }
         let mut search = Search::new();
         let mut is_overridden = |rule: &PolicyRule| {
-            let sources = sources(rule, members);
+            let sources = self.sources(rule, members);
             !sources.is_empty()
                 && sources.iter().all(|source| {
                     let lists = [denied.get(&None), source.and(denied.get(source))];
@@ -84,12 +86,13 @@ impl Policy {
         };
         by_name.into_iter().filter_map(about).collect()
     }
-}
 
-/// Returns the members that a rule names. `None` stands for every peer.
-fn sources(rule: &PolicyRule, members: &BTreeMap<PeerId, PolicyPeer>) -> BTreeSet<Option<PeerId>> {
-    let named = rule.from.iter().filter(|id| members.contains_key(id)).map(|id| Some(*id));
-    named.chain(rule.from.is_empty().then_some(None)).collect()
+    /// Returns the members and the networks that a rule names. `None` stands for every peer.
+    fn sources(&self, rule: &PolicyRule, members: &BTreeMap<PeerId, PolicyPeer>) -> BTreeSet<Option<PeerId>> {
+        let counts =
+            |id: &&PeerId| members.contains_key(id) || self.peers.get(id).and_then(PolicyPeer::network).is_some();
+        rule.from.iter().filter(counts).map(|id| Some(*id)).chain(rule.from.is_empty().then_some(None)).collect()
+    }
 }
 
 #[cfg(test)]

@@ -6,31 +6,61 @@ use crate::{
 };
 use arctic_cluster::{
     license::EndpointGroup,
-    membership::{self, AutomaticPlan, Barred, Grants, HostRouting, PlanOptions, Verdicts},
+    membership::{self, AutomaticPlan, Barred, Grants, HostRouting, OfferState, PlanOptions, Verdicts},
 };
 use arctic_core::{
-    model::{PeerId, Refused, Rng, ServiceBody, UnixTime},
-    routing::{Offer, overlap},
-    wire::record::{SiteRecord, kind},
+    model::{PeerId, Refused, Rng, Service, ServiceBody, ServiceClasses, UnixTime},
+    routing::{HostNetworks, Offer, OfferFacts, OwnSite, is_default_route, is_part_of, overlap},
+    wire::record::{SiteBody, SiteRecord},
 };
 use ipnet::IpNet;
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
+};
+
+#[cfg(test)]
+mod tests;
 
 /// What the kernel contributes to a plan.
+#[derive(Default)]
 pub(super) struct Host {
     pub attached: BTreeSet<IpNet>,
+    pub addresses: Vec<(u32, IpNet)>,
     pub routing: HostRouting,
     /// The members for which `routing` was read.
     pub judged: BTreeSet<PeerId>,
+    /// The address at which each member has last proved its key.
+    pub proven: BTreeMap<PeerId, Option<IpAddr>>,
+}
+
+/// What a plan writes besides services.
+#[derive(Default, PartialEq)]
+pub(super) struct SiteState {
+    pub record: SiteRecord,
+    pub site: OwnSite,
+    /// The networks to hold, or `None` if the offers do not fail closed.
+    pub held: Option<BTreeSet<Offer>>,
+    /// The local networks that overlap the held ones. They are exempt for as long as they are local.
+    pub exempt: Vec<IpNet>,
+}
+
+/// What the store contributes to a plan.
+#[derive(Default)]
+struct Stored<'a> {
+    /// The record of every member, including those that never wrote one.
+    records: BTreeMap<PeerId, SiteRecord>,
+    grants: Grants,
+    services: &'a [Service],
+    /// The number of further services that the license allows.
+    spare: usize,
+    state: SiteState,
 }
 
 pub(super) struct Planned {
     pub services: AutomaticPlan,
     pub barred: BTreeMap<Offer, Barred>,
-    /// The networks to hold, or `None` if the offers do not fail closed.
-    pub held: Option<BTreeSet<Offer>>,
-    /// The attached networks that overlap the held ones. They are exempt for as long as they are attached.
-    pub exempt: Vec<IpNet>,
+    pub state: SiteState,
     pub should_apply: bool,
 }
 
@@ -40,49 +70,129 @@ pub(super) fn plan(
     host: &Host,
     now: UnixTime,
 ) -> Result<Planned, StoreError> {
-    let (services, license, own) = (view.services()?, &participant.entitlement, participant.identity.peer_id);
-    let allowed = license.check(EndpointGroup::CreateOrUpdate, false).map_or(0, |()| license.document.max_services());
-    let spare = (allowed as usize).saturating_sub(services.len());
-    let (mut sites, grants, record) =
-        (membership::sites(view)?, membership::grants(view)?, membership::site_record(view, own)?);
-    let (accepts, was_held) = (record.site.accept_routes, view.held_networks()?);
-    // Release 0.2.0 drops the option from the record when it writes that, but it leaves the held networks alone.
-    let fail_closed = record.fail_closed || was_held.is_some();
-    // A record that has arrived since the kernel was read causes another pass.
-    let is_outdated =
-        accepts && sites.keys().any(|peer| needs_routing(*peer, own, &grants) && !host.judged.contains(peer));
-    view.trusted_peers()?.iter().for_each(|member| _ = sites.entry(member.peer_id).or_default());
-
-    let (mut protected, mut barred) = Default::default();
-    if accepts && fail_closed {
-        protected = membership::protected_offers(own, &was_held.clone().unwrap_or_default(), &services);
-    }
-    if accepts {
-        barred = membership::barred_offers(own, &sites, &grants, &services, &protected, &host.routing);
-    }
-    let mut admitted = sites.clone();
-    for (&peer, site) in &mut admitted {
-        site.advertise.retain(|&network| !barred.contains_key(&Offer { network, peer }));
-    }
-    let options = PlanOptions { fail_closed, granted: grants.keys().copied().collect() };
-    let services = options.plan(own, &admitted, &services, &host.attached, spare, now);
-
-    let verdicts = Verdicts {
-        sites: &sites,
-        grants: &grants,
-        states: &services.offers,
-        barred: &barred,
-        own: record.site.advertise.clone(),
-        routing: &host.routing,
+    let (all, license, own) = (view.services()?, &participant.entitlement, participant.identity.peer_id);
+    let allowed = license.document.max_services() as usize;
+    let spare = license.check(EndpointGroup::CreateOrUpdate, false).map_or(0, |()| allowed.saturating_sub(all.len()));
+    let surplus = membership::surplus_services(own, &all, allowed, now);
+    // Of other hosts' services, only the routes of administrators to restricted members matter.
+    let counts = |body: &ServiceBody| {
+        body.source_peer_id == own
+            || body.targets().any(|peer| peer.is_restricted()) && !body.source_peer_id.is_restricted()
     };
-    let held = fail_closed.then(|| verdicts.held(&protected));
-    let is_held = |network: &IpNet| held.iter().flatten().any(|held| overlap(held.network, *network));
-    let exempt: Vec<IpNet> = host.attached.iter().copied().filter(is_held).collect();
-    let has_changes = !services.changes_nothing()
-        || held != was_held
-        || exempt != view.exempt_from_hold()?
-        || fail_closed != record.fail_closed;
-    Ok(Planned { services, barred, held, exempt, should_apply: has_changes && !is_outdated })
+    let services = Vec::from_iter(all.iter().filter(|s| counts(&s.body) && !surplus.contains(&s.id)).cloned());
+    let mut records = BTreeMap::new();
+    for member in view.trusted_peers()? {
+        records.insert(member.peer_id, membership::site_record(view, member.peer_id)?);
+    }
+    let state = SiteState {
+        record: membership::site_record(view, own)?,
+        site: view.own_site()?,
+        held: view.held_networks()?,
+        exempt: view.exempt_from_hold()?,
+    };
+    let stored = Stored { records, grants: membership::grants(view)?, services: &services, spare, state };
+    let mut planned = stored.plan(own, host, now);
+    let AutomaticPlan { update, delete, .. } = &mut planned.services;
+    delete.extend(surplus);
+    for Service { id, body, .. } in services.iter().filter(|s| s.body.automatic && s.body.source_peer_id == own) {
+        let is_written = delete.contains(id) || update.iter().any(|(updated, _)| updated == id);
+        if !is_written && membership::stored_classes(view, own, *id)? != stored.state.record.options.classes() {
+            update.push((*id, ServiceBody { updated_at: now, ..body.clone() }));
+        }
+    }
+    // A record that has arrived since the kernel was read causes another pass.
+    let mut offering = stored.records.iter().filter(|(_, record)| !record.site.advertise.is_empty());
+    let is_outdated = stored.state.record.site.accept_routes
+        && offering.any(|(peer, _)| needs_routing(*peer, own, &stored.grants) && !host.judged.contains(peer));
+    planned.should_apply = !is_outdated && (!planned.services.changes_nothing() || planned.state != stored.state);
+    Ok(planned)
+}
+
+impl Stored<'_> {
+    fn plan(&self, own: PeerId, host: &Host, now: UnixTime) -> Planned {
+        let (Self { grants, services, state: old, .. }, routing) = (self, &host.routing);
+        let mut record = old.record.clone();
+        // Release 0.2.0 drops the option from the record when it writes that, but it leaves the held networks alone.
+        record.options.fail_closed |= old.held.is_some();
+        let (accepts, fail_closed) = (record.site.accept_routes, record.options.fail_closed);
+        let offers = Vec::from_iter(record.site.advertise.iter().copied().filter(|offer| !is_default_route(*offer)));
+        let HostRouting { routes, default_hops, .. } = routing;
+        let networks = HostNetworks { offers: &offers, addresses: &host.addresses, routes, default_hops };
+        record.inside = self.members_inside(host, &networks);
+        let mut site = networks.survey(&old.site.used);
+
+        let sites = BTreeMap::from_iter(self.records.iter().map(|(peer, record)| (*peer, record.site.clone())));
+        let (mut protected, mut barred) = Default::default();
+        if accepts && fail_closed {
+            protected = membership::protected_offers(own, &old.held.clone().unwrap_or_default(), services);
+        }
+        if accepts {
+            barred = membership::barred_offers(own, &sites, grants, services, &protected, routing);
+        }
+        let mut admitted = sites.clone();
+        for (&peer, site) in &mut admitted {
+            site.advertise.retain(|&network| !barred.contains_key(&Offer { network, peer }));
+        }
+        let facts = OfferFacts {
+            grants: grants.clone(),
+            routed_by: membership::routed_by_administrators(services),
+            same_site: self.offers_at_same_site(own, &record, &admitted, &networks),
+            uplinks: networks.uplinks(),
+            unused: site.unused(),
+        };
+        let options = PlanOptions { services: record.options, facts };
+        let services = options.plan(own, &admitted, services, &host.attached, self.spare, now);
+
+        // What a restricted member without a grant offers must not take traffic out of the route to another site.
+        let same_site = options.facts.same_site.iter().filter(|offer| !needs_routing(offer.peer, own, grants));
+        let offered_here = Vec::from_iter(same_site.map(|offer| offer.network).chain(offers.iter().copied()));
+        let taken = services.offers.iter().filter(|(_, state)| **state == OfferState::Taken);
+        let taken = BTreeSet::from_iter(taken.map(|(offer, _)| offer.network));
+        let behind = networks.behind_own_routers(&protected.iter().map(|o| o.network).chain(taken.clone()).collect());
+        let is_covered = |local: &&IpNet| taken.iter().any(|wider| is_part_of(**local, *wider));
+        let uplinks = options.facts.uplinks.iter().filter(|uplink| taken.iter().any(|inner| uplink.contains(inner)));
+        site.left_out = offered_here.iter().chain(&behind).chain(uplinks).filter(is_covered).copied().collect();
+        site.standby = taken.iter().copied().filter(|offer| !fail_closed && networks.can_stand_in(*offer)).collect();
+
+        let verdicts =
+            Verdicts { sites: &sites, grants, states: &services.offers, barred: &barred, own: offered_here, routing };
+        let held = fail_closed.then(|| verdicts.held(&protected));
+        let is_held = |network: &IpNet| held.iter().flatten().any(|held| overlap(held.network, *network));
+        let exempt = host.attached.iter().copied().chain(behind).filter(is_held).collect();
+        Planned { services, barred, state: SiteState { record, site, held, exempt }, should_apply: true }
+    }
+
+    /// Returns the members at the site of this gateway. One stays there until it is seen elsewhere, so that an outage or a
+    /// connection in the other address family changes nothing.
+    fn members_inside(&self, host: &Host, networks: &HostNetworks<'_>) -> BTreeMap<PeerId, IpAddr> {
+        let address = |member: &PeerId| {
+            let (known, seen) =
+                (self.state.record.inside.get(member).copied(), host.proven.get(member).copied().flatten());
+            let stays = known.filter(|known| seen.is_none_or(|seen| seen.is_ipv4() != known.is_ipv4()));
+            Some((*member, stays.or(seen).filter(|ip| networks.is_gateway_of(*ip))?))
+        };
+        self.records.keys().filter_map(address).collect()
+    }
+
+    /// Returns the offers of this machine's gateways, and the addresses that machines at this gateway's site offer.
+    fn offers_at_same_site(
+        &self,
+        own: PeerId,
+        record: &SiteRecord,
+        admitted: &BTreeMap<PeerId, SiteBody>,
+        networks: &HostNetworks<'_>,
+    ) -> BTreeSet<Offer> {
+        let mut offers = BTreeSet::new();
+        for (&peer, SiteBody { advertise, .. }) in admitted {
+            let offered =
+                advertise.iter().filter(|net| !is_default_route(**net)).map(|&network| Offer { network, peer });
+            let is_here = |ip: &IpAddr| networks.is_machine_at(*ip) && offered.clone().any(|o| o.network.contains(ip));
+            let is_gateway = self.records[&peer].inside.get(&own).is_some_and(is_here);
+            let address = record.inside.get(&peer).map(|ip| IpNet::from(*ip));
+            offers.extend(offered.filter(|offer| is_gateway || Some(offer.network) == address));
+        }
+        offers
+    }
 }
 
 /// Returns whether the host `own` compares the offers of `peer` with its kernel's routes.
@@ -95,22 +205,12 @@ impl Planned {
         if !self.should_apply {
             return Ok(());
         }
-        if self.exempt != tx.exempt_from_hold()? {
-            tx.set_exempt_from_hold(&self.exempt)?;
-        }
-        if let Some(held) = &self.held {
-            tx.set_held_networks(Some(held))?;
-            let record = membership::site_record(&**tx, author.peer_id)?;
-            if !record.fail_closed {
-                tx.put_own(
-                    author,
-                    kind::SITE,
-                    &author.peer_id.to_string(),
-                    &SiteRecord { fail_closed: true, ..record },
-                )?;
-            }
-        }
-        write_services(tx, author, self.services, now, rng)
+        let SiteState { record, site, held, exempt } = self.state;
+        tx.set_exempt_from_hold(&exempt)?;
+        tx.set_held_networks(held.as_ref())?;
+        tx.set_own_site(&site)?;
+        tx.put_site(author, &record)?;
+        write_services(tx, author, self.services, &record.options.classes(), now, rng)
     }
 }
 
@@ -118,13 +218,14 @@ fn write_services(
     tx: &Tx<'_>,
     author: &Author,
     plan: AutomaticPlan,
+    classes: &ServiceClasses,
     now: UnixTime,
     rng: &mut Rng,
 ) -> Result<(), Refused> {
     let put = |id, mut body: ServiceBody| {
         let version = tx.own_version()? + 1;
         body.routes.iter_mut().filter(|route| route.version == 0).for_each(|route| route.version = version);
-        tx.put_service(author, id, &body)
+        tx.put_with_classes(author, id, &body, classes)
     };
     plan.delete.iter().try_for_each(|id| tx.delete_service(author, *id))?;
     let (mut services, peers) = (tx.services()?.to_vec(), tx.trusted_peers()?);

@@ -1,9 +1,10 @@
-//! Keeps this host's policy in line with the members of the cluster, and checks its rules for `arctic doctor`.
+//! Keeps the policies in line with the members of the cluster, and checks their rules for `arctic doctor`.
 
 use super::{Sites, publish_policy};
 use crate::store::{StoreError, View};
-use arctic_cluster::membership::published_policy;
+use arctic_cluster::membership::{offerers, published_policy};
 use arctic_core::model::{Check, Finding, PeerId, Policy, PolicyPeer, clip};
+use arctic_core::routing::Offerers;
 use ipnet::Ipv4Net;
 use std::collections::BTreeMap;
 
@@ -48,21 +49,78 @@ impl Sites {
         Ok(())
     }
 
-    /// Runs the check `policy.rules`.
-    pub(super) fn rule_checks(&self, own: PeerId) -> Result<Vec<Check>, StoreError> {
-        let (policy, members) = self
-            .store
-            .read::<_, StoreError>(|v| Ok((v.policy_in_force(own)?.unwrap_or_default(), v.policy_peers()?)))?;
-        let rules = (1..).zip(&policy.rules).zip(policy.warnings(own, &members)).filter(|(_, found)| !found.is_empty());
-        let mut causes = rules
-            .map(|((number, rule), found)| format!("rule {number} ({}): {}", policy.text_of(rule), found.join("; ")));
-        let mut reported = Vec::from_iter(causes.by_ref().take(RULES_REPORTED_MAX));
-        reported.extend(causes.next().map(|_| "`arctic policy list` marks further rules".to_owned()));
-        if reported.is_empty() {
-            return Ok(vec![Check::passed("policy.rules")]);
+    /// Stores the cluster's policy, and publishes it if that falls to this host.
+    pub(super) async fn keep_cluster_policy(&self) -> Result<(), StoreError> {
+        let Some(author) = self.local.identity() else { return Ok(()) };
+        if !self.store.read(|v| v.has_stored_cluster_policy())? {
+            self.store.write_as_member(|tx| tx.store_cluster_policy()).await?;
         }
-        let fix = "As root on this host, run `arctic policy set FILE`, or add the right rule and run `arctic policy delete NUMBER`.";
-        Ok(reported.into_iter().map(|cause| Finding::new("policy.rules", cause, fix).into()).collect())
+        if self.store.read(|v| v.cluster_policy_to_publish(author.peer_id))?.is_some() {
+            self.store.write_as_member(move |tx| tx.publish_cluster_policy(&author)).await?;
+        }
+        Ok(())
+    }
+
+    /// Runs the checks `policy.rules` and `policy.cluster`.
+    pub(super) fn rule_checks(&self, own: PeerId) -> Result<Vec<Check>, StoreError> {
+        let (of_host, of_cluster) =
+            self.store.read::<_, StoreError>(|v| Ok((v.policy_in_force(own)?, v.cluster_policy()?)))?;
+        // A restricted member can do nothing about the cluster's policy.
+        let of_cluster = of_cluster.filter(|_| !own.is_restricted());
+        let mut checks = vec![];
+        for (policy, host) in of_host.iter().zip([Some(own)]).chain(of_cluster.iter().zip([None])) {
+            checks.extend(self.store.read(RuleContext::read)?.findings(policy, host).into_iter().map(Check::from));
+        }
+        if checks.is_empty() {
+            checks.push(Check::passed("policy.rules"));
+        }
+        if of_cluster.is_some() {
+            let earlier = self.store.read(|v| v.members_without_cluster_policy())?.join(", ");
+            let cause = format!("these peers run a release that ignores the policy of the cluster: {earlier}");
+            let finding = Finding::new("policy.cluster", cause, "Upgrade Arctic on them, or delete them.");
+            checks.push(if earlier.is_empty() { Check::passed("policy.cluster") } else { finding.into() });
+        }
+        Ok(checks)
+    }
+}
+
+/// What the rules of a policy are compared with, to find those that do not do what they say.
+pub(crate) struct RuleContext {
+    members: BTreeMap<PeerId, PolicyPeer>,
+    offerers: Offerers,
+}
+
+impl RuleContext {
+    pub fn read(view: &View<'_>) -> Result<Self, StoreError> {
+        Ok(Self { members: view.policy_peers()?, offerers: offerers(view, &view.services()?)? })
+    }
+
+    /// Returns the warnings about each rule in the policy of `host`, or in that of the cluster.
+    pub fn warnings(&self, policy: &Policy, host: Option<PeerId>) -> Vec<Vec<String>> {
+        let mut all = policy.warnings(host.unwrap_or(PeerId::from_bytes([0; 16])), &self.members);
+        for (rule, warnings) in policy.rules.iter().zip(&mut all).filter(|(rule, _)| rule.allows) {
+            let unknown = policy.source_networks(rule).find(|network| !self.offerers.offer_any_of(*network));
+            warnings
+                .extend(unknown.map(|network| format!("no peer offers {network}, so it allows nothing from there")));
+        }
+        all
+    }
+
+    fn findings(&self, policy: &Policy, host: Option<PeerId>) -> Vec<Finding> {
+        let (whose, flag, who) = match host {
+            Some(_) => ("", "", "As root on this host"),
+            None => (" of the cluster's policy", " --cluster", "As an administrator"),
+        };
+        let rules = (1..).zip(&policy.rules).zip(self.warnings(policy, host)).filter(|(_, found)| !found.is_empty());
+        let mut causes = rules.map(|((number, rule), found)| {
+            format!("rule {number}{whose} ({}): {}", policy.text_of(rule), found.join("; "))
+        });
+        let mut reported = Vec::from_iter(causes.by_ref().take(RULES_REPORTED_MAX));
+        reported.extend(causes.next().map(|_| format!("`arctic policy list{flag}` marks further rules")));
+        let fix = format!(
+            "{who}, run `arctic policy set{flag} FILE`, or add the right rule and run `arctic policy delete{flag} NUMBER`."
+        );
+        reported.into_iter().map(|cause| Finding::new("policy.rules", cause, fix.clone())).collect()
     }
 }
 

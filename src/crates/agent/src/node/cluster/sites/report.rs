@@ -1,6 +1,6 @@
 //! Describes offers, policies and restricted members for `arctic sites` and `arctic doctor`.
 
-use super::{Planned, Sites, plan, policy::why_open};
+use super::{Planned, Sites, notes, plan, policy::why_open};
 use crate::store::{PeerRow, StoreError};
 use arctic_cluster::membership::{self, Barred, OfferState};
 use arctic_core::{
@@ -32,14 +32,14 @@ impl Sites {
         let (participant, now) = (self.local.participant()?, self.env.clock.unix());
         let own = participant.identity.peer_id;
         let host = self.read_host(own).await?;
-        let (mut planned, mut sites, peers) = self.store.read::<_, StoreError>(|v| {
-            Ok((plan(v, &participant, &host, now)?, membership::sites(v)?, v.trusted_peers()?))
-        })?;
-        let offered = sites.remove(&own).unwrap_or_default().advertise;
+        let (mut planned, services, peers) = self
+            .store
+            .read::<_, StoreError>(|v| Ok((plan(v, &participant, &host, now)?, v.services()?, v.trusted_peers()?)))?;
+        let offered = planned.state.record.site.advertise.clone();
         let local = OfferState::Declined(Declined::SameSite);
         planned.services.offers.extend(offered.into_iter().map(|network| (Offer { network, peer: own }, local)));
         let mut seen = describe_all(&planned, &peers);
-        for offer in membership::held_outside(&planned.held.unwrap_or_default(), &planned.exempt) {
+        for offer in membership::held_outside(&planned.state.held.unwrap_or_default(), &planned.state.exempt) {
             match seen.iter_mut().find(|seen| seen.offer == offer).and_then(|seen| seen.reason.as_mut()) {
                 Some(reason) => reason.push_str("; its traffic is dropped"),
                 None => {
@@ -52,10 +52,11 @@ impl Sites {
                 }
             }
         }
+        notes::annotate(&mut seen, own, &services, &planned.state.site, &host.attached);
         Ok(seen)
     }
 
-    /// Runs the checks `policy.rules`, `policy.open` and `member.restricted`.
+    /// Runs the checks `policy.rules`, `policy.cluster`, `policy.open` and `member.restricted`.
     pub async fn checks(&self) -> Result<Vec<Check>, Refused> {
         let Ok(participant) = self.local.participant() else { return Ok(vec![]) };
         let own = participant.identity.peer_id;
@@ -65,7 +66,8 @@ impl Sites {
         let has_restricted = peers.iter().any(|peer| peer.peer_id.is_restricted());
         let offers = sites.get(&own).is_some_and(|site| !site.advertise.is_empty());
         let mut checks = self.rule_checks(own)?;
-        if let Some(cause) = why_open(policy.as_ref()) {
+        let of_cluster = self.store.read(|v| v.cluster_policy())?;
+        if let Some(cause) = why_open(of_cluster.as_ref()).and(why_open(policy.as_ref())) {
             if has_restricted || offers || policy.is_some() {
                 checks.push(Finding::new("policy.open", cause, "arctic policy allow --to NETWORK").into());
             } else if services.iter().any(|service| service.body.targets().any(|target| target == own)) {
@@ -102,13 +104,13 @@ impl Sites {
     }
 }
 
-/// Returns a finding for each offer that this host should accept and has no route for.
+/// Returns a finding for each offer that this host makes or should accept, and has no route for.
 pub(super) fn findings(plan: &Planned, peers: &[PeerRow]) -> Vec<Finding> {
     let finding = |SeenOffer { offer, peer_name, status, reason }| {
         let (network, peer) = (offer.network, shell_word(&peer_name));
         let fix = match plan.services.offers.get(&offer) {
             Some(OfferState::NoService) => "arctic license status".to_owned(),
-            None => format!(
+            None | Some(OfferState::Declined(Declined::Contested(_))) => format!(
                 "Withdraw the offer on {peer_name}. If the network is at that site, name it with the site's other networks: \
                  arctic sites grant {peer} NETWORK..."
             ),
@@ -119,7 +121,14 @@ pub(super) fn findings(plan: &Planned, peers: &[PeerRow]) -> Vec<Finding> {
         let cause = format!("this host has no route for {network}, which {peer_name} offers, because {}", reason?);
         (status == OfferStatus::Declined).then(|| Finding::new("site.offers", cause, fix))
     };
-    describe_all(plan, peers).into_iter().filter_map(finding).collect()
+    let own = plan.state.record.site.advertise.iter();
+    let stale = own.filter(|offer| plan.state.site.unrouted.iter().any(|part| part.contains(*offer))).map(|network| {
+        let cause =
+            format!("this host offers {network}, but has lost its route to that network and refuses its traffic");
+        let fix = format!("Restore the interface or the route, or run: arctic sites withdraw {network}");
+        Finding::new("site.offers", cause, fix)
+    });
+    describe_all(plan, peers).into_iter().filter_map(finding).chain(stale).collect()
 }
 
 fn describe_all(plan: &Planned, peers: &[PeerRow]) -> Vec<SeenOffer> {

@@ -1,4 +1,4 @@
-//! Follows the kernel's routes and the next hops towards restricted members, by which their offers are judged.
+//! Follows the kernel's routes and the next hops towards restricted members, by which offers are judged.
 
 use arctic_cluster::membership::HostRouting;
 use arctic_core::{
@@ -33,16 +33,13 @@ impl RoutingWatch {
         Self { kernel, proven, routes: Mutex::default(), first_routes: OnceLock::new(), towards: Mutex::default() }
     }
 
-    /// Returns what is needed to judge the offers of `members`.
+    /// Returns the kernel's routes, and the next hops towards `members`.
     pub async fn read(
         &self,
         members: &BTreeSet<PeerId>,
         attached: &BTreeSet<IpNet>,
     ) -> Result<HostRouting, KernelError> {
         lock(&self.towards).retain(|member, _| members.contains(member));
-        if members.is_empty() {
-            return Ok(HostRouting::default());
-        }
         let mut routes = self.routes().await?;
         routes.retain(|route| !attached.contains(&route.network));
         let first = self.first_routes.get_or_init(|| routes.iter().cloned().collect());

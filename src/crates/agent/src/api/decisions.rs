@@ -1,0 +1,67 @@
+//! Explains what the policies do with a flow, from the copies that the peers publish (sites.md §2).
+
+use super::request::Request;
+use crate::store::StoreError;
+use arctic_cluster::membership::{offerers, published_policy};
+use arctic_core::{
+    model::{Destination, PeerId, Policy, PolicyPeer, Refused},
+    routing::Offerers,
+};
+use std::{collections::BTreeMap, net::IpAddr};
+
+pub(super) struct Policies {
+    members: BTreeMap<PeerId, PolicyPeer>,
+    of_hosts: BTreeMap<PeerId, Policy>,
+    of_cluster: Option<Policy>,
+    pub offerers: Offerers,
+}
+
+/// A flow that the peer `from` sends to the peer `target`.
+#[derive(Clone, Copy)]
+pub(super) struct Crossing {
+    pub from: PeerId,
+    pub target: PeerId,
+    pub client: IpAddr,
+    pub to: Destination,
+}
+
+impl Policies {
+    pub(super) fn read(r: &Request) -> Result<Self, Refused> {
+        let read = r.node().store().read::<_, StoreError>(|v| {
+            let (members, mut of_hosts) = (v.policy_peers()?, BTreeMap::new());
+            for host in members.keys() {
+                of_hosts.extend(published_policy(v, *host)?.map(|policy| (*host, policy)));
+            }
+            Ok(Self { members, of_hosts, of_cluster: v.cluster_policy()?, offerers: offerers(v, &v.services()?)? })
+        });
+        Ok(read?)
+    }
+
+    /// Returns why a policy refuses the flow, if one does.
+    pub(super) fn refusal(&self, flow: Crossing) -> Option<String> {
+        self.verdicts(flow).into_iter().find_map(Result::err)
+    }
+
+    /// Returns one sentence for each policy that applies to the flow.
+    pub(super) fn decisions(&self, flow: Crossing) -> Vec<String> {
+        let name = |peer| self.members.get(&peer).map_or("", |member| &member.name);
+        let sentence =
+            |(Ok(verdict) | Err(verdict))| format!("from {} to {}, {verdict}", name(flow.from), name(flow.target));
+        self.verdicts(flow).into_iter().map(sentence).collect()
+    }
+
+    fn verdicts(&self, Crossing { from, target, client, to }: Crossing) -> Vec<Result<String, String>> {
+        let Some((source, host)) = self.members.get(&from).zip(self.members.get(&target)) else { return vec![] };
+        let sender = self.offerers.sender(from, source.public_key, Some(client));
+        let verdict = |policy: &Policy, owner: &str| {
+            let index = policy.decide(&sender, to).map_err(|denial| policy.describe(denial, owner))?;
+            Ok(format!(
+                "rule {} in the policy of {owner} allows it: {}",
+                index + 1,
+                policy.text_of(&policy.rules[index])
+            ))
+        };
+        let policies = [(self.of_hosts.get(&target), host.name.as_str()), (self.of_cluster.as_ref(), "the cluster")];
+        policies.into_iter().filter_map(|(policy, owner)| Some(verdict(policy?, owner))).collect()
+    }
+}

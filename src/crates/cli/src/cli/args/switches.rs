@@ -1,0 +1,62 @@
+//! The boolean options that can also be turned off.
+
+use clap::Args;
+
+/// Defines a boolean option that accepts `--flag`, `--flag=false` and `--no-flag` (cli.md §1). The last one given wins.
+macro_rules! switch {
+    ($name:ident, $field:ident, $no:ident, $help:literal) => {
+        #[derive(Args)]
+        pub struct $name {
+            #[doc = $help]
+            #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true)]
+            #[arg(default_missing_value = "true", overrides_with = stringify!($no))]
+            $field: Option<bool>,
+            #[arg(long, hide = true, overrides_with = stringify!($field))]
+            $no: bool,
+        }
+
+        impl $name {
+            pub fn given(&self) -> Option<bool> {
+                if self.$no { Some(false) } else { self.$field }
+            }
+        }
+    };
+}
+
+switch!(Qos, qos, no_qos, "Apply the services' bandwidth limits to traffic with this peer; --no-qos turns that off");
+switch!(
+    RequiresInterface,
+    requires_interface,
+    no_requires_interface,
+    "Whether the service has its own MACVLAN interface; --no-requires-interface means false"
+);
+switch!(
+    FullyTransparent,
+    fully_transparent,
+    no_fully_transparent,
+    "Show the client's own address to the destination (TCP only; needs an interface)"
+);
+switch!(
+    OffersFailClosed,
+    fail_closed,
+    no_fail_closed,
+    "Drop the traffic for accepted offers while it cannot be carried, instead of routing it normally"
+);
+switch!(
+    FailClosed,
+    fail_closed,
+    no_fail_closed,
+    "Drop traffic that the service cannot carry, instead of routing it normally"
+);
+switch!(
+    AvoidMetered,
+    avoid_metered,
+    no_avoid_metered,
+    "Keep the service's traffic off metered uplinks (needs the transport kcp)"
+);
+switch!(
+    KeepAddresses,
+    keep_addresses,
+    no_keep_addresses,
+    "Show this site's servers the real addresses of clients at other sites, instead of this host's"
+);

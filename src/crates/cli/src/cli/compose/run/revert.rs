@@ -1,0 +1,95 @@
+//! Schedules and cancels the automatic revert of `compose apply --confirm-within` (compose.md §5).
+
+use super::{super::PENDING_CONFIRM, Run};
+use crate::{
+    cli::{client::ApiCall, errors::CliError},
+    compose::{Extra, Step, Work},
+};
+use arctic_agent::api::responses::{Confirmed, NewPendingChange};
+use arctic_core::model::PeerId;
+use serde_json::{Value, json};
+use std::collections::BTreeMap;
+
+/// The peers that undo their part of the changes unless the operator confirms them in time.
+pub(super) struct PendingRevert {
+    id: String,
+    owners: Vec<PeerId>,
+}
+
+impl Run<'_> {
+    /// Makes every affected peer schedule the automatic revert of `compose apply --confirm-within`
+    /// (compose.md §5). If one peer fails, cancels the reverts on all of them.
+    pub(super) async fn arm(&self, steps: impl Iterator<Item = &Step>) -> Result<Option<PendingRevert>, CliError> {
+        let Some(within) = self.job.confirm_within else { return Ok(None) };
+        let mut by_owner: BTreeMap<PeerId, (Vec<String>, Value)> = BTreeMap::new();
+        for step in steps {
+            let (owner, service) = match &step.work {
+                Work::CreateService { name, source, .. } => (self.peers.get(source).copied(), name.clone()),
+                Work::Update { id, .. } | Work::Delete { id, .. } | Work::AddRoutes { id: Some(id), .. } => {
+                    (self.owners.get(id).copied(), id.to_string())
+                }
+                Work::Site { peer, .. } if !step.needs.iter().any(|need| self.unmet.contains(need)) => {
+                    let (owner, key) = match step.extra {
+                        Extra::Options(_) => (self.peers.get(peer).copied(), "site"),
+                        Extra::ClusterPolicy(_) => (self.control_peer, "cluster_policy"),
+                    };
+                    owner.into_iter().for_each(|owner| by_owner.entry(owner).or_default().1[key] = json!(true));
+                    continue;
+                }
+                _ => continue,
+            };
+            if let Some(owner) = owner {
+                let (services, _) = by_owner.entry(owner).or_default();
+                if !services.contains(&service) {
+                    services.push(service);
+                }
+            }
+        }
+        let mut revert: Option<PendingRevert> = None;
+        for (owner, (services, mut body)) in by_owner {
+            (body["within_s"], body["services"]) = (json!(within.as_secs()), json!(services));
+            if let Some(revert) = &revert {
+                body["id"] = json!(revert.id);
+            }
+            let call = ApiCall::post(PENDING_CONFIRM, &body);
+            match self.session.call::<NewPendingChange>(self.at(call, owner)).await {
+                Ok(armed) => {
+                    let new = || PendingRevert { id: armed.pending.id, owners: Vec::new() };
+                    revert.get_or_insert_with(new).owners.push(owner);
+                }
+                Err(e) => {
+                    if let Some(mut revert) = revert {
+                        // If the peer did not respond, it may have stored the revert anyway.
+                        revert.owners.push(owner);
+                        self.disarm(&revert).await;
+                    }
+                    return Err(explain_earlier_release(e));
+                }
+            }
+        }
+        Ok(revert)
+    }
+
+    /// Cancels the automatic revert of `--confirm-within` after a compose run that changed nothing. If it stayed
+    /// scheduled, the revert would undo changes that others make before its deadline.
+    pub(super) async fn disarm(&self, revert: &PendingRevert) {
+        let ended =
+            self.session.call::<Confirmed>(ApiCall::delete(format!("{PENDING_CONFIRM}?id={}", revert.id))).await;
+        let is_kept_at = |response: &Confirmed, owner: &PeerId| response.unreached.contains(&owner.to_string());
+        let is_ended = ended.is_ok_and(|response| !revert.owners.iter().any(|owner| is_kept_at(&response, owner)));
+        if !is_ended {
+            let text = "the automatic revert of this apply is still pending and would revert later changes; to cancel \
+                 it, run:";
+            self.session.log.warn(&format!("{text} arctic compose confirm"));
+        }
+    }
+}
+
+fn explain_earlier_release(error: CliError) -> CliError {
+    if !error.text.starts_with("unknown field ") {
+        return error;
+    }
+    error
+        .with_text("a peer runs a release before 0.3.0, which cannot revert a change of its offers")
+        .with_hint("upgrade Arctic on that peer, or leave out --confirm-within")
+}

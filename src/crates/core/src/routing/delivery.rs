@@ -1,0 +1,103 @@
+//! Decides whether this host delivers the traffic that a peer sends it (sites.md §2).
+
+use super::{Forwarding, Offerers};
+use crate::model::{Denial, Destination, PeerId, Policy, PolicyRule, Sender};
+use ipnet::IpNet;
+use std::{collections::BTreeSet, net::IpAddr};
+
+/// What limits a host's deliveries besides its own policy.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct DeliveryLimits {
+    pub cluster_policy: Option<Policy>,
+    /// This is empty unless a policy names source networks.
+    pub offerers: Offerers,
+    /// See [`super::OwnSite::unrouted`].
+    pub unrouted: BTreeSet<IpNet>,
+}
+
+/// Why a host does not deliver traffic.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Withheld {
+    ByHost(Denial),
+    ByCluster(Denial),
+    /// The host offers the address, but could only send the traffic to its provider.
+    NoRoute,
+}
+
+impl Withheld {
+    pub fn is_by_policy(self) -> bool {
+        self != Self::NoRoute
+    }
+
+    /// Returns the reason in terms of the host's own policy.
+    pub fn denial(self) -> Denial {
+        if let Self::ByHost(denial) = self { denial } else { Denial::NotAllowed }
+    }
+}
+
+impl Forwarding {
+    /// Like [`Self::check_delivery`], for a client whose address is not known.
+    pub fn check_policy(&self, from: PeerId, to: Destination) -> Result<(), Denial> {
+        self.check_delivery(from, None, to).map_err(Withheld::denial)
+    }
+
+    /// Checks whether this host may deliver the traffic of a client behind the peer `from`.
+    pub fn check_delivery(&self, from: PeerId, client: Option<IpAddr>, to: Destination) -> Result<(), Withheld> {
+        let DeliveryLimits { cluster_policy, offerers, unrouted } = &self.sites.limits;
+        let check = |policy: &Policy| {
+            let sender = offerers.sender(from, self.peers.get(&from).ok_or(Denial::NotAllowed)?.public_key, client);
+            let mut addresses = [to.ip].into_iter().chain(self.sites.host_behind(to.ip));
+            addresses.try_for_each(|ip| policy.decide(&sender, Destination { ip, ..to }).map(drop)).map(|()| sender)
+        };
+        let sender = self.policy.as_deref().map(check).transpose().map_err(Withheld::ByHost)?;
+        // Another site would take this traffic for this host's own, and apply the wrong rules to it.
+        let needs_own_rule =
+            from.is_restricted() && (self.sites.is_at_another_site(to.ip) || self.passes_on(from, to.ip));
+        if needs_own_rule && !self.policy.as_deref().zip(sender).is_some_and(|(own, sender)| names(own, &sender, to)) {
+            return Err(Withheld::ByHost(Denial::NotAllowed));
+        }
+        cluster_policy.as_ref().map(check).transpose().map_err(Withheld::ByCluster)?;
+        let is_unrouted = unrouted.range(..=IpNet::from(to.ip)).next_back().is_some_and(|net| net.contains(&to.ip));
+        if is_unrouted && !self.passes_on(from, to.ip) { Err(Withheld::NoRoute) } else { Ok(()) }
+    }
+
+    /// Returns the rule under which a refused flow is counted, if a policy refused it, and a sentence that explains why.
+    pub fn explain_withheld(&self, why: Withheld) -> (Option<String>, String) {
+        match (why, &self.sites.limits.cluster_policy) {
+            (Withheld::ByHost(denial), _) => {
+                let (rule, reason) = self.explain_denial(denial);
+                (Some(rule), reason)
+            }
+            (Withheld::ByCluster(denial), Some(policy)) => {
+                (Some(policy.cluster_rule_of(denial)), policy.describe(denial, "the cluster"))
+            }
+            _ => (None, "this host offers the address, but has only a default route for it".to_owned()),
+        }
+    }
+
+    /// Returns the rule behind a result of [`Self::check_policy`], and a sentence that explains it.
+    pub fn explain_denial(&self, denial: Denial) -> (String, String) {
+        let none = Policy::default();
+        let policy = self.policy.as_deref().unwrap_or(&none);
+        let reason = match self.policy {
+            Some(_) if denial == Denial::NotAllowed && self.peers.keys().any(|peer| peer.is_restricted()) => format!(
+                "{}; a restricted member's traffic for another site needs a rule that names the member",
+                policy.describe(denial, "this host")
+            ),
+            Some(_) => policy.describe(denial, "this host"),
+            None => "this host has no policy that lets it pass a restricted member's traffic on to another peer".into(),
+        };
+        (policy.rule_of(denial), reason)
+    }
+}
+
+/// Returns whether an `allow` rule for this traffic names the sending peer.
+fn names(policy: &Policy, sender: &Sender, to: Destination) -> bool {
+    let names_it = |rule: &PolicyRule| {
+        let covers = rule.to.is_empty() || rule.to.iter().any(|net| net.contains(&to.ip));
+        rule.allows && rule.from.contains(&sender.peer) && covers && rule.ports.may_match(to)
+    };
+    policy.peers.get(&sender.peer).is_some_and(|named| named.public_key == sender.key)
+        && policy.rules.iter().any(names_it)
+}

@@ -1,0 +1,41 @@
+//! Comparisons and arithmetic of networks.
+
+use ipnet::IpNet;
+use std::net::IpAddr;
+
+/// Returns whether a network is a default route, or so large a part of one that a few such networks would replace it.
+pub fn is_default_route(network: IpNet) -> bool {
+    network.prefix_len() < if network.addr().is_ipv4() { 8 } else { 7 }
+}
+
+pub fn overlap(one: IpNet, other: IpNet) -> bool {
+    one.contains(&other) || other.contains(&one)
+}
+
+/// Returns the ranges of RFC 1918, RFC 6598 and RFC 4193.
+pub fn private_ranges() -> impl Iterator<Item = IpNet> {
+    let v4 = [([10, 0], 8), ([172, 16], 12), ([192, 168], 16), ([100, 64], 10)];
+    let v4 = v4.map(|([first, second], length)| IpNet::new_assert(IpAddr::from([first, second, 0, 0]), length));
+    v4.into_iter().chain([IpNet::new_assert(IpAddr::from([0xfc00, 0, 0, 0, 0, 0, 0, 0]), 7)])
+}
+
+/// Returns whether `inner` lies within `outer` and is smaller.
+pub fn is_part_of(inner: IpNet, outer: IpNet) -> bool {
+    inner != outer && outer.contains(&inner)
+}
+
+pub fn is_single_address(network: IpNet) -> bool {
+    network.prefix_len() == network.max_prefix_len()
+}
+
+/// Returns the fewest networks that make up `network` without `holes`.
+pub fn without(network: IpNet, holes: &[IpNet]) -> Vec<IpNet> {
+    let holes = Vec::from_iter(holes.iter().copied().filter(|hole| overlap(*hole, network)));
+    if holes.is_empty() {
+        vec![network]
+    } else if holes.iter().any(|hole| hole.contains(&network)) {
+        vec![]
+    } else {
+        network.subnets(network.prefix_len() + 1).into_iter().flatten().flat_map(|half| without(half, &holes)).collect()
+    }
+}
