@@ -47,6 +47,7 @@ const EXEMPT: &[(&str, &str)] = &[
     ("arctic agent uninstall *", "needs systemd: scripts/systemd-check"),
     ("arctic backup *", "acts on a host's installed service: scripts/systemd-check"),
     ("arctic peers approve *", "needs a waiting host: tests/admission.rs"),
+    ("arctic peers invitations revoke *", "needs the id of an invitation: tests/images.rs"),
     ("arctic peers reject *", "needs a waiting host: tests/admission.rs"),
     ("arctic test *", "needs a server: tests/ping.rs"),
     ("arctic uplinks add *", "needs a host with several interfaces: tests/uplinks.rs"),

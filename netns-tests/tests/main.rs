@@ -28,6 +28,7 @@ mod foreign_rules;
 mod harness;
 mod history;
 mod https;
+mod images;
 mod iptun;
 mod kcp;
 mod kernel_contract;

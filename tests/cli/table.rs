@@ -18,6 +18,8 @@ const LINES: &[&str] = &[
     "peers get tokyo",
     "peers add 10.0.0.2",
     "peers invite",
+    "peers invitations list",
+    "peers invitations revoke 0a1b",
     "peers pending",
     "peers approve lima",
     "peers reject lima",
@@ -157,6 +159,8 @@ fn lab() -> (FakeAgent, Workstation) {
             201,
             json!({"peer_id":LONDON,"cluster_id":CLUSTER,"client_id":"cli_2","client_secret":"sec_2"}),
         )
+        .on("GET /v1/invitations", 200, json!({"invitations":[{"id":"0a1b","status":"valid"}]}))
+        .on("DELETE /v1/invitations/0a1b", 200, json!({}))
         .on("POST /v1/invitations", 201, json!({"invitation":"inv_1","expires_at":"2026-01-01T00:00:00Z"}))
         .on("GET /v1/admission", 200, admission.clone())
         .on("PUT /v1/admission", 200, admission)

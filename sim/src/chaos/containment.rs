@@ -90,8 +90,8 @@ fn form(cluster: &mut Cluster, rng: &mut Rng) {
         offer(&op, 0).await;
         join(&op, 1, "/v1/invitations", json!({})).await;
         for (n, has_grant) in branches {
-            let path = if has_grant { "/v1/invitations/granted" } else { "/v1/invitations/restricted" };
-            join(&op, n, path, json!({"networks": [network_of(n)]})).await;
+            let path = if has_grant { "/v1/invitations/custom" } else { "/v1/invitations/restricted" };
+            join(&op, n, path, json!({"restricted": true, "networks": [network_of(n)]})).await;
         }
         let service = json!({"target_peer_id": identity(&op, "n2").await["peer_id"], "fail_closed": true});
         let service: ServiceId = parsed(&op.post("n1", "/v1/services", service).await.expect(201)["id"]);

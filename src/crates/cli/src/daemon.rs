@@ -1,6 +1,7 @@
 //! `arctic agent run`: runs the agent on the real operating system. [`arctic_agent::node::handover`] describes the
 //! sequence of a reload.
 
+mod first_start;
 pub mod ports;
 pub mod preflight;
 pub mod settings_file;
@@ -113,8 +114,10 @@ async fn serve(replaces: Option<u32>, trust_roots: TrustRoots) -> Result<(), Dae
     node.findings().set("recovery", token.as_ref().err().cloned().into_iter().collect());
     let checking = tokio::spawn(report_settings(node.findings().clone()));
     let handover = node.start_handover(takeover);
+    let joining = tokio::spawn(first_start::join(node.clone()));
     let outcome = node.run(token.ok(), stop.clone()).await;
     checking.abort();
+    joining.abort();
     if outcome.is_ok() && handover.is_retiring() {
         // From here on, the new process owns the data directory, the host lock and the kernel state.
         drop((held, claim));

@@ -251,10 +251,16 @@ pub(super) fn rows() -> Vec<(Endpoint, Handler)> {
                 "Create an invitation for a host that manages only itself, and set the admission mode to approval."
                 [201 Json("NewInvitation")] query: DRY, body_max_bytes: JOINING_BODY_MAX_BYTES, codes: &[Conflict],
                 deadline: LONG_DEADLINE, is_cluster_wide: true;
-            POST "/v1/invitations/granted", CreateOrUpdate, Scoped(Admin), invitations::create_granted;
-                createGrantedInvitation "Create an invitation for a restricted member that may offer only the given networks."
-                [201 Json("NewInvitation")] query: DRY, request: Some("SetGrant"), codes: &[Conflict, InvalidCidr],
+            POST "/v1/invitations/custom", CreateOrUpdate, Scoped(Admin), invitations::create_custom;
+                createCustomInvitation "Create an invitation with a grant, for several hosts or for another length of time."
+                [201 Json("NewInvitation")] query: DRY, request: Some("CustomInvitation"), codes: &[Conflict, InvalidCidr],
                 deadline: LONG_DEADLINE, is_cluster_wide: true;
+            GET "/v1/invitations", Read, Scoped(Admin), invitations::list;
+                listInvitations "List the invitations that this agent has created." [200 Json("InvitationList")]
+                failover: Never;
+            // Neither the cluster lock nor a read-only license may keep an operator from ending a leaked invitation.
+            DELETE "/v1/invitations/{id}", Read, Scoped(Admin), invitations::revoke;
+                revokeInvitation "Revoke an invitation that this agent has created." [204 Nothing] query: DRY;
             GET "/v1/peers/{id}", Read, Scoped(PeersRead), peers::get;
                 getPeer "Get one peer." [200 Json("Peer")];
             GET "/v1/peers/{id}/history", Read, Scoped(PeersRead), peers::history;

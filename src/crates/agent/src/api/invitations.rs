@@ -1,40 +1,93 @@
-//! Invitations (api.md §4), which are single-use tokens that each let one host join the cluster.
+//! Invitations (api.md §4), which are tokens that let hosts join the cluster.
 
 use super::{
-    answer::{ApiAnswer, ApiResult},
+    answer::{ApiAnswer, ApiResult, clip, invalid, not_found},
     bootstrap::called_at,
+    fields::Fields,
     request::Request,
-    responses::{NewInvitationView, sorted},
+    requests::{InvitationRequest, Settable},
+    responses::{InvitationIdView, InvitationListView, IssuedView, NewInvitationView, sorted},
+    transaction,
 };
+use arctic_cluster::{
+    handshake::{INVITATION_LIFETIME, InvitationTerms, IssuedInvitation},
+    membership::end_approval,
+};
+use arctic_core::model::Refused;
 use serde_json::Value;
+use std::time::Duration;
 
 pub(super) async fn create(r: Request) -> ApiResult {
-    invite(r, false, None).await
+    invite(r, false, InvitationTerms::default()).await
 }
 
 pub(super) async fn create_restricted(r: Request) -> ApiResult {
-    r.node().check_restrictions_enforced()?;
-    invite(r, true, None).await
+    invite(r, true, InvitationTerms::default()).await
 }
 
-pub(super) async fn create_granted(r: Request) -> ApiResult {
-    let grant = super::sites::read_grant(&r.body)?;
-    r.node().check_restrictions_enforced()?;
-    invite(r, true, Some(grant)).await
+/// This has a path of its own, because earlier releases ignore the body on the others.
+pub(super) async fn create_custom(r: Request) -> ApiResult {
+    let request = InvitationRequest::read(&Fields::parse(&r.body)?.only(InvitationRequest::KEYS)?)?;
+    let is_restricted = request.restricted.unwrap_or(false);
+    if request.networks.is_some() && !is_restricted {
+        return Err(invalid("field `networks` needs `restricted`, because an administrator may offer any network"));
+    }
+    let valid_for = request.valid_for_s.map_or(INVITATION_LIFETIME, Duration::from_secs);
+    let terms = InvitationTerms { uses: request.uses.unwrap_or(1) as usize, valid_for, grant: request.networks };
+    invite(r, is_restricted, terms).await
 }
 
-async fn invite(r: Request, is_restricted: bool, grant: Option<Vec<ipnet::IpNet>>) -> ApiResult {
+async fn invite(r: Request, is_restricted: bool, terms: InvitationTerms) -> ApiResult {
+    if is_restricted {
+        r.node().check_restrictions_enforced()?;
+    }
     if r.dry_run {
         return ApiAnswer::created(&sorted(&NewInvitationView { invitation: None, expires_at: None }));
     }
-    let made = if is_restricted {
-        r.node().invite_with_grant(called_at(&r), grant).await?
-    } else {
-        r.node().invite(called_at(&r)).await?
-    };
+    let (made, id) = r.node().invite_on(called_at(&r), is_restricted, terms).await?;
     let view =
         NewInvitationView { invitation: Some(made.invitation.reveal().to_string()), expires_at: Some(made.expires_at) };
-    Ok(ApiAnswer::created(&sorted(&view))?.uncached())
+    Ok(ApiAnswer::created(&sorted(&view))?.about(&id).with_fields(sorted(&InvitationIdView { id })).uncached())
+}
+
+pub(super) async fn list(r: Request) -> ApiResult {
+    let (book, members) = r.node().store().read::<_, Refused>(|v| Ok((v.invitations()?, v.trusted_peers()?)))?;
+    let shown = |issued: IssuedInvitation| IssuedView {
+        id: issued.name(),
+        status: match (issued.is_used_up(), issued.is_expired(r.now())) {
+            (true, _) => "used",
+            (_, true) => "expired",
+            _ => "valid",
+        },
+        restricted: issued.is_restricted,
+        uses: issued.terms.uses,
+        used: issued.used_by.len(),
+        peer_ids: members
+            .iter()
+            .filter(|peer| issued.used_by.contains(&peer.public_key))
+            .map(|peer| peer.peer_id)
+            .collect(),
+        created_at: issued.created_at,
+        expires_at: issued.expires_at(),
+        networks: issued.terms.grant,
+    };
+    ApiAnswer::ok(&sorted(&InvitationListView { invitations: book.0.into_iter().map(shown).collect() }))
+}
+
+pub(super) async fn revoke(r: Request) -> ApiResult {
+    let (id, author) = (r.param("id").to_ascii_lowercase(), r.identity()?);
+    let revoked = transaction::write(&r, move |tx| {
+        let mut book = tx.invitations()?;
+        let place = book.0.iter().position(|issued| issued.name() == id).ok_or_else(|| {
+            not_found(format!("this agent has no invitation `{}`", clip(&id)))
+                .with_hint("see `arctic peers invitations list`, with --peer for those that another host has created")
+        })?;
+        // A host may have redeemed the invitation, and not joined yet.
+        book.0.remove(place).used_by.into_iter().try_for_each(|key| end_approval(tx, &author, key))?;
+        tx.set_invitations(&book)?;
+        Ok(id)
+    });
+    Ok(ApiAnswer::no_content().about(revoked.await?))
 }
 
 /// Redeems an invitation. The caller is not a peer yet, so the invitation itself authenticates the request.

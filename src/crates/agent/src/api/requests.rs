@@ -5,6 +5,7 @@ use super::{
     fields::{Fields, Rule, boolean, not, number, string, strings},
     schema::{Schema, flag, list, nullable, one_of, text, text_of, whole},
 };
+use arctic_cluster::handshake::{INVITATION_LIFETIME_MAX, INVITATION_USES_MAX};
 use arctic_core::model::{
     BANDWIDTH_MAX_MBPS, CidrError, Code, ENDPOINTS_MAX, Endpoint, NAME_MAX_CHARS, NameError, OFFERS_MAX, PeerId,
     PeerSettings, Ports, PublicKey, Refused, RouteSettings, Scope, ScopeSet, ServiceSettings, SiteSettings,
@@ -43,6 +44,13 @@ fn network(value: &Value, parse: impl Fn(&str) -> Result<IpNet, CidrError>) -> R
         return Ok(None);
     }
     parse(string(value)?).map(Some).map_err(|e| broken(Code::InvalidCidr, e))
+}
+
+fn from_one_to<const MAX: u64>() -> Rule<u64> {
+    Rule::new(
+        |v| v.as_u64().filter(|n| (1..=MAX).contains(n)).ok_or_else(|| not(&format!("a whole number from 1 to {MAX}"))),
+        || whole(1, MAX),
+    )
 }
 
 const TEXT: Rule<String> = Rule::new(|v| string(v).map(str::to_owned), text);
@@ -214,6 +222,14 @@ request! {
         avoid_metered: bool = FLAG,
         fail_closed: bool = FLAG,
         forget: Vec<IpNet> = OFFERS,
+    }
+}
+request! {
+    struct InvitationRequest {
+        restricted: bool = FLAG,
+        networks: Vec<IpNet> = OFFERS,
+        uses: u64 = from_one_to::<{ INVITATION_USES_MAX as u64 }>(),
+        valid_for_s: u64 = from_one_to::<{ INVITATION_LIFETIME_MAX.as_secs() }>(),
     }
 }
 request! {

@@ -91,7 +91,7 @@ fn respond(r: &Request, mut site: Value) -> ApiResult {
     ApiAnswer::ok(&site)
 }
 
-pub(super) fn read_grant(body: &[u8]) -> Result<Vec<IpNet>, Refused> {
+fn read_grant(body: &[u8]) -> Result<Vec<IpNet>, Refused> {
     let fields = Fields::parse(body)?.only(GrantRequest::KEYS)?;
     GrantRequest::read(&fields)?.networks.ok_or_else(|| fields.missing("networks"))
 }

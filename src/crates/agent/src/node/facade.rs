@@ -264,23 +264,26 @@ impl Node {
 /// Methods for creating and redeeming invitations.
 impl Node {
     pub async fn invite(&self, called_at: Option<Endpoint>) -> Result<Invited, Refused> {
-        self.inner.cluster.invites.invite(called_at, false, None).await
+        Ok(self.invite_on(called_at, false, Default::default()).await?.0)
     }
 
     /// Creates an invitation for a restricted member. That host will learn the license, so the admission mode becomes
     /// `approval`, and every reachable peer is told so first.
     pub async fn invite_restricted(&self, called_at: Option<Endpoint>) -> Result<Invited, Refused> {
-        self.invite_with_grant(called_at, None).await
+        Ok(self.invite_on(called_at, true, Default::default()).await?.0)
     }
 
-    /// Like [`Self::invite_restricted`], but may name the networks that the member can offer.
-    pub(crate) async fn invite_with_grant(
+    /// Creates an invitation of either kind, and also returns its short id.
+    pub(crate) async fn invite_on(
         &self,
         called_at: Option<Endpoint>,
-        grant: Option<Vec<ipnet::IpNet>>,
-    ) -> Result<Invited, Refused> {
-        let invited = self.inner.cluster.invites.invite(called_at, true, grant).await?;
-        self.sync().await;
+        is_restricted: bool,
+        terms: arctic_cluster::handshake::InvitationTerms,
+    ) -> Result<(Invited, String), Refused> {
+        let invited = self.inner.cluster.invites.invite(called_at, is_restricted, terms).await?;
+        if is_restricted {
+            self.sync().await;
+        }
         Ok(invited)
     }
 
@@ -299,6 +302,12 @@ impl Node {
 
     pub fn peer_id(&self) -> Option<PeerId> {
         self.identity().map(|identity| identity.peer_id)
+    }
+
+    /// Redeems an invitation although this agent has its license already, so that the inviting peer lets it in.
+    pub async fn present(&self, invitation: &Invitation) -> Result<(), Refused> {
+        let own = self.inner.shared.local.participant()?.identity;
+        self.inner.cluster.membership.redeem_as(&own, invitation).await.map(drop)
     }
 
     pub async fn redeem(&self, body: &[u8]) -> Result<Value, Refused> {

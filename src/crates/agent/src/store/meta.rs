@@ -1,6 +1,7 @@
 //! This host's own metadata, such as its cluster, its license and its counters.
 
 use super::{StoreError, Tx, View};
+use arctic_cluster::handshake::InvitationBook;
 use arctic_cluster::membership::{AddressHistory, PendingConfirm, published_policy};
 use arctic_core::model::{ClassesByService, NamedUplink, PeerId, Policy, ServiceId, Tally, UnixTime};
 use arctic_core::routing::Offer;
@@ -24,6 +25,7 @@ const MARKS: &str = "marks";
 const POLICY: &str = "policy";
 const EXEMPT_FROM_HOLD: &str = "exempt_from_hold";
 const HELD_NETWORKS: &str = "held_networks";
+const INVITATIONS: &str = "invitations";
 const UPLINKS: &str = "uplinks";
 const UPLINK_TALLIES: &str = "uplink_tallies";
 
@@ -118,6 +120,10 @@ impl View<'_> {
     pub(crate) fn held_networks(&self) -> Result<Option<BTreeSet<Offer>>, StoreError> {
         let held = self.meta::<Option<Vec<(IpNet, PeerId)>>>(HELD_NETWORKS)?.flatten();
         Ok(held.map(|held| held.into_iter().map(|(network, peer)| Offer { network, peer }).collect()))
+    }
+
+    pub(crate) fn invitations(&self) -> Result<InvitationBook, StoreError> {
+        Ok(self.meta(INVITATIONS)?.unwrap_or_default())
     }
 
     pub fn uplinks(&self) -> Result<Vec<NamedUplink>, StoreError> {
@@ -217,6 +223,10 @@ impl Tx<'_> {
 
     pub(crate) fn set_exempt_from_hold(&self, networks: &[IpNet]) -> Result<(), StoreError> {
         self.set_meta(EXEMPT_FROM_HOLD, &networks)
+    }
+
+    pub(crate) fn set_invitations(&self, book: &InvitationBook) -> Result<(), StoreError> {
+        self.set_meta(INVITATIONS, book)
     }
 
     pub fn set_uplinks(&self, uplinks: &[NamedUplink]) -> Result<(), StoreError> {

@@ -7,6 +7,7 @@ mod examples;
 mod globals;
 mod help;
 mod host;
+mod invitations;
 mod more;
 #[cfg(test)]
 mod reference;
@@ -20,6 +21,7 @@ pub use compose::{ApplyArgs, ComposeCommand, DiffArgs, EnvArg, ReachArgs};
 pub use globals::{ColorWhen, Format, Globals};
 pub use help::global_options_help;
 pub use host::{AgentCommand, BackupCommand, BackupRestoreArgs, BackupSaveArgs};
+pub use invitations::{InvitationsCommand, InviteArgs};
 pub use more::{
     ApiArgs, AuditCommand, CacheCommand, CompleteArgs, ConfigCommand, CredentialsCommand, EventsArgs, FlowsArgs,
     LoginArgs, LogsArgs, PerfArgs, PingArgs, RoutesDeleteArgs, RoutesExplainArgs, Shell, SupportCommand, TestArgs,
@@ -235,17 +237,11 @@ pub enum PeersCommand {
     Get(PeerArgument),
     /// Add a bootstrapped agent to the cluster
     Add(PeersAddArgs),
-    /// Create an invitation, valid for one host and one hour, and print the command that joins with it
-    Invite {
-        /// Admit the host as a restricted member, which manages only itself and its own services; this also sets the
-        /// admission mode to approval
-        #[arg(long)]
-        restricted: bool,
-        /// Networks that the restricted member may offer, separated by commas [default: private networks that are not in
-        /// use elsewhere]
-        #[arg(long, value_name = "NETWORK", requires = "restricted", value_delimiter = ',', value_parser = sites::parse_network)]
-        networks: Vec<ipnet::IpNet>,
-    },
+    /// Create an invitation, and print the command that joins with it
+    Invite(InviteArgs),
+    /// List or revoke invitations
+    #[command(subcommand)]
+    Invitations(InvitationsCommand),
     /// List the hosts that contacted this agent and are waiting for approval
     Pending,
     /// Approve a host that is waiting to join, and add it to the cluster

@@ -197,7 +197,7 @@ pub fn explain_missing_sites(error: CliError) -> CliError {
     }
 }
 
-/// Explains how release 0.2.0 refuses grants and the options of accepted offers.
+/// Explains how release 0.2.0 refuses the paths and fields that came later.
 pub fn explain_missing_site_limits(error: CliError) -> CliError {
     let is_unknown_path =
         ["NOT_FOUND", "METHOD_NOT_ALLOWED"].contains(&error.code.as_str()) && !error.text.starts_with("peer ");
@@ -205,6 +205,6 @@ pub fn explain_missing_site_limits(error: CliError) -> CliError {
         return error;
     }
     error
-        .with_text("the agent runs a release before 0.3.0, which has no grants, options of sites or cluster policy")
+        .with_text("the agent runs a release before 0.3.0, which does not support this command or one of its options")
         .with_hint("upgrade Arctic on the agent's host")
 }

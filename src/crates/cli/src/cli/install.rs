@@ -13,7 +13,7 @@ use super::{
 };
 use crate::daemon::{
     self,
-    settings_file::{PATH as SETTINGS, PATH_SETTINGS, SettingsFile, is_setting},
+    settings_file::{PATH as SETTINGS, PATH_SETTINGS, SettingsFile, all_settings, is_setting},
 };
 use arctic_agent::node::{self, Config, ConfigError, made_in};
 use serde_json::json;
@@ -349,7 +349,7 @@ impl Settings {
                 )));
             };
             if !is_setting(name) {
-                let names = BTreeSet::from(node::SETTINGS.map(|(known, ..)| known));
+                let names = BTreeSet::from_iter(all_settings().map(|(known, ..)| known));
                 let names = names.into_iter().collect::<Vec<_>>().join(", ");
                 return Err(CliError::usage(format!("the agent has no setting {name}")).with_fact("settings", names));
             }

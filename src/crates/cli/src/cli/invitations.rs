@@ -1,12 +1,21 @@
-//! `arctic peers invite` (cli.md §6): prints the command with which another host joins the cluster.
+//! `arctic peers invite` and `arctic peers invitations` (cli.md §6), for the tokens with which hosts join the cluster.
 
 use super::{
-    args::Globals, client::ApiCall, compat, errors::CliError, output::or_empty, session::CliSession, values::parsed,
+    args::{Globals, InvitationsCommand, InviteArgs},
+    client::ApiCall,
+    compat,
+    errors::CliError,
+    output::{Column, Noun, cell_plain, or_empty},
+    session::CliSession,
+    sites::given_options,
+    values::parsed,
 };
-use arctic_agent::{api::responses::NewInvitation, node::is_public_address};
+use arctic_agent::{
+    api::responses::{InvitationList, Issued, IssuedView, NewInvitation, key},
+    node::is_public_address,
+};
 use arctic_core::model::{Endpoint, Invitation};
-use ipnet::IpNet;
-use serde_json::json;
+use serde_json::{Value, json};
 use std::{ffi::OsString, time::Duration};
 
 /// The agent tells every peer of the new admission mode before it responds.
@@ -14,27 +23,78 @@ const RESTRICTED_TIMEOUT: Duration = Duration::from_secs(65);
 
 pub const NEXT_HOST: &str = "To add a host, start its agent and run this command on it:";
 
+const ISSUED: Noun<Issued> = Noun {
+    keys: IssuedView::KEYS,
+    columns: &[
+        Column::new("ID", key!(Issued.id), cell_plain),
+        Column::new("STATUS", key!(Issued.status), cell_plain),
+        Column::new("RESTRICTED", key!(Issued.restricted), cell_plain),
+        Column::new("USED", key!(Issued.used), cell_plain),
+        Column::new("USES", key!(Issued.uses), cell_plain),
+        Column::new("EXPIRES", key!(Issued.expires_at), cell_plain),
+        Column::wide("NETWORKS", key!(Issued.networks), cell_plain),
+    ],
+};
+
 /// Creates an invitation and prints the join command.
-pub async fn invite(globals: &Globals, is_restricted: bool, networks: &[IpNet]) -> Result<(), CliError> {
+pub async fn invite(globals: &Globals, args: &InviteArgs) -> Result<(), CliError> {
     let session = CliSession::open(globals).await?;
-    let made = match is_restricted {
-        true if !networks.is_empty() => session
-            .write(
-                ApiCall::post("/v1/invitations/granted", &json!({ "networks": networks }))
-                    .min_timeout(RESTRICTED_TIMEOUT),
-            )
-            .await
-            .map_err(compat::explain_missing_site_limits)?,
-        true => session
-            .write(ApiCall::post_empty("/v1/invitations/restricted").min_timeout(RESTRICTED_TIMEOUT))
-            .await
-            .map_err(compat::explain_missing_sites)?,
-        false => make(&session).await?,
+    let networks = Some(&args.networks).filter(|networks| !networks.is_empty());
+    let mut terms = given_options(json!({ "networks": networks, "uses": args.uses, "valid_for_s": args.valid_for }));
+    let made = if terms != json!({}) {
+        terms["restricted"] = json!(args.restricted);
+        let call = ApiCall::post("/v1/invitations/custom", &terms).min_timeout(RESTRICTED_TIMEOUT);
+        session.write(call).await.map_err(compat::explain_missing_site_limits)?
+    } else if args.restricted {
+        let call = ApiCall::post_empty("/v1/invitations/restricted").min_timeout(RESTRICTED_TIMEOUT);
+        session.write(call).await.map_err(compat::explain_missing_sites)?
+    } else {
+        make(&session).await?
     };
     session.log.hint(NEXT_HOST);
     session.print_result(&line_of(&made), made.json.clone())?;
-    explain(&session, &made);
+    explain(&session, &made, args.uses.unwrap_or(1));
+    if let Some(id) = made.json[key!(Issued.id)].as_str().filter(|_| args.uses.or(args.valid_for).is_some()) {
+        session.log.hint(&format!("To end it earlier, run: arctic peers invitations revoke {id}"));
+        if !args.restricted {
+            session.log.warn("whoever has this invitation can become an administrator; for branches, add --restricted");
+        }
+    }
     Ok(())
+}
+
+pub async fn run(globals: &Globals, command: &InvitationsCommand) -> Result<(), CliError> {
+    let session = CliSession::open(globals).await?;
+    let invitations = list(&session).await?;
+    let InvitationsCommand::Revoke { id } = command else {
+        return session.print_list(
+            &ISSUED,
+            invitations,
+            "This agent has no invitations. Create one with: arctic peers invite",
+        );
+    };
+    // The argument is not repeated or sent, because it may be the invitation itself.
+    let Some(Issued { id, .. }) = invitations.into_iter().find(|issued| issued.id.eq_ignore_ascii_case(id.trim()))
+    else {
+        return Err(CliError::not_found("this agent has no invitation with that id")
+            .with_hint("see `arctic peers invitations list`, with --peer for those that another host has created"));
+    };
+    let response: Value = session.write(ApiCall::delete(format!("/v1/invitations/{id}"))).await?;
+    session.print_deleted("Invitation", id, &response)
+}
+
+async fn list(session: &CliSession) -> Result<Vec<Issued>, CliError> {
+    let listed = session.call::<InvitationList>(ApiCall::get("/v1/invitations").no_failover()).await;
+    Ok(listed.map_err(compat::explain_missing_site_limits)?.invitations)
+}
+
+/// Returns a warning if a peer that is about to be removed has an invitation with which it could return.
+pub async fn warning_for_removal(session: &CliSession, peer_id: &str) -> Option<String> {
+    let has_it = |issued: &Issued| issued.status == "valid" && issued.peer_ids.iter().any(|id| id == peer_id);
+    let id = list(session).await.ok()?.into_iter().find(has_it)?.id;
+    Some(format!(
+        "this peer has an invitation that is still valid; to keep it out, run: arctic peers invitations revoke {id}"
+    ))
 }
 
 pub async fn make(session: &CliSession) -> Result<NewInvitation, CliError> {
@@ -48,11 +108,11 @@ pub fn line_of(made: &NewInvitation) -> String {
 }
 
 /// Tells the operator which addresses the new host will try, and how long the invitation is valid.
-pub fn explain(session: &CliSession, made: &NewInvitation) {
+pub fn explain(session: &CliSession, made: &NewInvitation, uses: u64) {
     if let Some(invitation) = parsed::<Invitation>(&made.invitation) {
         session.log.hint(&reached_at(&invitation.endpoints));
     }
-    session.log.hint(&good_for(made));
+    session.log.hint(&good_for(made, uses));
 }
 
 fn reached_at(endpoints: &[Endpoint]) -> String {
@@ -68,10 +128,11 @@ fn reached_at(endpoints: &[Endpoint]) -> String {
     format!("The new host will contact this agent at {listed}.{advice}")
 }
 
-fn good_for(made: &NewInvitation) -> String {
+fn good_for(made: &NewInvitation, uses: u64) -> String {
+    let (hosts, each) = if uses == 1 { ("one host".to_owned(), "That") } else { (format!("{uses} hosts"), "Each") };
     let is_restricted = parsed::<Invitation>(&made.invitation).is_some_and(|invitation| invitation.is_restricted);
     format!(
-        "This invitation is valid for one host until {}. That host joins under its host name unless you add \
+        "This invitation is valid for {hosts} until {}. {each} host joins under its host name unless you add \
              --name. For another invitation, run: arctic peers invite{}",
         or_empty(&made.expires_at),
         if is_restricted { " --restricted" } else { "" }

@@ -72,7 +72,8 @@ pub async fn run(globals: &Globals, command: &PeersCommand) -> Result<(), CliErr
         PeersCommand::List(args) => list(&CliSession::open(globals).await?, args).await,
         PeersCommand::Get(PeerArgument { peer }) => get(&CliSession::open(globals).await?, peer).await,
         PeersCommand::Add(args) => add(globals, args).await,
-        PeersCommand::Invite { restricted, networks } => invitations::invite(globals, *restricted, networks).await,
+        PeersCommand::Invite(args) => invitations::invite(globals, args).await,
+        PeersCommand::Invitations(command) => invitations::run(globals, command).await,
         PeersCommand::Pending => approval::pending(&CliSession::open(globals).await?).await,
         PeersCommand::Approve(args) => approval::approve(&CliSession::open(globals).await?, &args.host).await,
         PeersCommand::Reject(args) => approval::reject(&CliSession::open(globals).await?, &args.host).await,
@@ -230,7 +231,8 @@ async fn delete(globals: &Globals, peer: &str) -> Result<(), CliError> {
     session.check_responder()?;
     // Read the admission mode first, because deleting the peer may invalidate this session's credential.
     let admission = approval::read_mode(&session).await;
-    let stale_rules = policy::warnings_for_removal(&session, &id).await;
+    let mut warnings = policy::warnings_for_removal(&session, &id).await;
+    warnings.extend(invitations::warning_for_removal(&session, &id).await);
     // Skip the prompt for the agent's own peer and for unknown peers, because the agent rejects those deletions.
     if let Some(gone) = gone.as_ref().filter(|peer| peer.has(key!(Peer.is_local)) && !peer.is_local) {
         let ending = IssuerCredentials::with(&session, &id).await?;
@@ -247,7 +249,7 @@ async fn delete(globals: &Globals, peer: &str) -> Result<(), CliError> {
         session.print_name(gone);
     }
     session.print_deleted("Peer", &id, &response)?;
-    session.log.warn_all(&stale_rules);
+    session.log.warn_all(&warnings);
     approval::report_mode_after_delete(&session, &id, admission);
     Ok(())
 }
@@ -282,11 +284,11 @@ pub async fn remove_self(globals: &Globals) -> Result<(), CliError> {
         confirm(&format!("Remove {title} from its cluster?"), &removals)?;
     }
     ending.keep_access(&session).await?;
-    let stale_rules = policy::warnings_for_removal(&session, &id).await;
+    let warnings = policy::warnings_for_removal(&session, &id).await;
     let announcement = session.write(ApiCall::delete("/v1/peers/self")).await?;
     forget_in_config(&session, &id);
     session.print_name(&leaving);
-    session.log.warn_all(&stale_rules);
+    session.log.warn_all(&warnings);
     let text = match session.writing.dry_run {
         true => format!("Peer {id} would leave the cluster"),
         false => format!("Peer {id} left the cluster, and its agent is shutting down"),

@@ -309,7 +309,7 @@ async fn report_membership(session: &CliSession, is_new: bool, site: Option<&Sit
     let object = json!({ "peer_id": own.id, "name": name, "cluster_id": cluster, "joined": null,
         "invitation": made.invitation, "expires_at": made.expires_at });
     session.print_result(&format!("{text}\n\n{NEXT_HOST}\n  {}\n\n", invitations::line_of(&made)), object)?;
-    invitations::explain(session, &made);
+    invitations::explain(session, &made, 1);
     suggest_route(session, "NAME", site);
     Ok(())
 }

@@ -3,6 +3,7 @@
 //! systemd passes the file to the agent as its environment, and silently skips lines that it cannot parse. This module
 //! finds the lines that do not have their intended effect. Such a line never stops the agent from starting.
 
+use super::first_start::{FirstStart, JOIN_SETTINGS};
 use arctic_agent::node::{Config, SETTINGS};
 use arctic_core::model::{Finding, nearest};
 use std::{io, ops::Range};
@@ -55,8 +56,13 @@ impl std::fmt::Display for Problem {
     }
 }
 
+/// Returns the variable name, the default and the description of every setting, including those for the first start.
+pub fn all_settings() -> impl Iterator<Item = (&'static str, &'static str, &'static str)> {
+    SETTINGS.into_iter().chain(JOIN_SETTINGS)
+}
+
 pub fn is_setting(name: &str) -> bool {
-    SETTINGS.iter().any(|(known, ..)| *known == name)
+    all_settings().any(|(known, ..)| known == name)
 }
 
 impl SettingsFile {
@@ -191,7 +197,8 @@ impl SettingsFile {
                 "the comment becomes part of the value of {name}; put the comment on a line of its own"
             ));
         }
-        if let Err(e) = Config::read(|variable| (variable == name).then(|| value.text.clone())) {
+        let alone = |variable: &str| (variable == name).then(|| value.text.clone());
+        if let Err(e) = Config::read(alone).and(FirstStart::read(alone)) {
             return Some(e.to_string());
         }
         let is_relative = PATH_SETTINGS.contains(&name) && !value.text.is_empty() && !value.text.starts_with('/');
@@ -206,7 +213,7 @@ fn not_a_setting(name: &str) -> String {
     if !name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_') {
         return "the text before the equals sign is not a valid variable name, so the line is ignored".to_owned();
     }
-    match nearest(name, SETTINGS.map(|(known, ..)| known)) {
+    match nearest(name, all_settings().map(|(known, ..)| known)) {
         Some(meant) => format!("the agent has no setting {name}; did you mean {meant}?"),
         None => format!("the agent has no setting {name}; `arctic agent run --help` lists the settings"),
     }

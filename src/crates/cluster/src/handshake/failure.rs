@@ -71,10 +71,10 @@ impl Reason {
                  refuses to send the license to an unverified host"
             }
             Reason::InvitationUnknown => {
-                "the invitation is unknown: it belongs to another cluster, or the agent that created it has restarted"
+                "the invitation is unknown: it was revoked, belongs to another cluster, or was lost by its agent"
             }
-            Reason::InvitationUsed => "the invitation was used by another host, and is valid for only one host",
-            Reason::InvitationExpired => "the invitation has expired: invitations are valid for 1 hour",
+            Reason::InvitationUsed => "the invitation was used by another host, and has no use left",
+            Reason::InvitationExpired => "the invitation has expired",
             _ => self.text(),
         }
     }

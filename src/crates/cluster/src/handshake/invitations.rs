@@ -1,24 +1,25 @@
-//! Invitations (cluster.md §11). An invitation lets one new host fetch the cluster's license from the peer that created
+//! Invitations (cluster.md §11). An invitation lets a new host fetch the cluster's license from the peer that created
 //! it.
 
+mod book;
 #[cfg(feature = "fuzzing")]
 pub mod fuzzing;
 
+pub use book::{INVITATION_LIFETIME_MAX, INVITATION_USES_MAX, InvitationBook, InvitationTerms, IssuedInvitation};
+
 use super::failure::Reason;
 use super::seal::{DirectionKey, Ephemeral};
-use arctic_core::model::{ClusterId, Invitation, Mono, PublicKey, Rng, SigningKey};
+use arctic_core::model::{ClusterId, Invitation, Mono, Rng, SigningKey, UnixTime};
 use arctic_core::wire::handshake::{InvitationId, decode};
 use arctic_core::wire::invitation::{LicensePart, Redeem, Redeemed, request_transcript, transcript};
 use hkdf::Hkdf;
-use ipnet::IpNet;
 use serde_json::Value;
 use sha2::Sha256;
-use std::{collections::BTreeMap, time::Duration};
-use subtle::ConstantTimeEq;
+use std::time::Duration;
 use zeroize::Zeroizing;
 
 pub const INVITATION_LIFETIME: Duration = Duration::from_secs(60 * 60);
-/// The number of invitations that an agent remembers. Beyond it, the oldest is dropped.
+/// The number of invitations for one host and one hour that an agent remembers. Beyond it, the oldest is dropped.
 pub const INVITATIONS_MAX: usize = 64;
 
 /// Release 867fc11 neither sends nor accepts signed requests, so an invitation must say whether the agent that created
@@ -48,43 +49,14 @@ pub struct Inviter<'a> {
     pub license: &'a Value,
 }
 
-struct IssuedInvitation {
-    proof: Zeroizing<[u8; 32]>,
-    until: Mono,
-    is_restricted: bool,
-    /// The networks that the new host may offer, if the invitation names them.
-    grant: Option<Vec<IpNet>>,
-    /// The key of the host that redeemed the invitation. That host may repeat its signed request, because the response
-    /// may have been lost.
-    redeemed_by: Option<PublicKey>,
-}
-
-/// The invitations that this agent process created. They are kept in memory only, so a restart invalidates them. Their
-/// secrets are not stored, only an id and a key derived from each secret.
+/// Invitations for one host and one hour, kept in memory and timed by the monotonic clock.
 #[derive(Default)]
-pub struct Invitations(BTreeMap<InvitationId, IssuedInvitation>);
+pub struct Invitations(InvitationBook);
 
 impl Invitations {
     /// Stores a new invitation, and adds the marker which tells its recipient that this agent accepts signed requests.
     pub fn add(&mut self, invitation: &mut Invitation, now: Mono) {
-        self.add_with_grant(invitation, None, now);
-    }
-
-    /// Like [`Self::add`], and also remembers the networks that the new host may offer.
-    pub fn add_with_grant(&mut self, invitation: &mut Invitation, grant: Option<Vec<IpNet>>, now: Mono) {
-        compat::mark_for_signed_requests(invitation);
-        while self.0.len() >= INVITATIONS_MAX {
-            let oldest = self.0.iter().min_by_key(|(_, made)| made.until).map(|(id, _)| *id);
-            oldest.map(|id| self.0.remove(&id));
-        }
-        let made = IssuedInvitation {
-            proof: proof_of(invitation),
-            until: now + INVITATION_LIFETIME,
-            is_restricted: invitation.is_restricted,
-            grant,
-            redeemed_by: None,
-        };
-        self.0.insert(id_of(invitation), made);
+        self.0.add(invitation, InvitationTerms::default(), as_date(now));
     }
 
     pub fn redeem(
@@ -94,52 +66,24 @@ impl Invitations {
         now: Mono,
         rng: &mut Rng,
     ) -> Result<Redeemed, Reason> {
-        let made = self.find(ask)?;
-        // An unsigned request does not prove its key, and the key of the first host is public.
-        if made.redeemed_by.is_some_and(|key| key != ask.public_key || ask.signature.is_none()) {
-            return Err(Reason::InvitationUsed);
-        }
-        if now >= made.until {
-            return Err(Reason::InvitationExpired);
-        }
-        let own = Ephemeral::mint(rng);
-        let ephemeral = own.public();
-        let shared = own.shared(&ask.ephemeral).ok_or(Reason::MalformedMessage)?;
-        let part = LicensePart { license: inviter.license.clone() };
-        let key = DirectionKey::of_secret(made.proof.as_slice(), &shared);
-        let sealed = key.seal(&part, ask.public_key.as_bytes(), rng)?;
-        let signature = transcript(ask, inviter.cluster_id, &ephemeral, &sealed).sign(inviter.key);
-        made.redeemed_by = Some(ask.public_key);
-        Ok(Redeemed { ephemeral, sealed, signature })
+        let issued = self.0.find(ask)?;
+        let answer = issued.answer(inviter, ask, rng)?;
+        issued.take_use(ask, as_date(now)).map(|_| answer)
     }
 
     /// Returns whether this request is for an invitation that has already been redeemed.
     pub fn is_repeated(&mut self, ask: &Redeem) -> bool {
-        self.find(ask).is_ok_and(|made| made.redeemed_by.is_some())
+        self.0.find(ask).is_ok_and(|issued| !issued.used_by.is_empty())
     }
 
     /// Returns whether this request is for an invitation that admits only a restricted member.
     pub fn is_restricted(&mut self, ask: &Redeem) -> bool {
-        self.find(ask).is_ok_and(|made| made.is_restricted)
+        self.0.find(ask).is_ok_and(|issued| issued.is_restricted)
     }
+}
 
-    /// Returns the networks that the invitation of this request lets its host offer, if it names any.
-    pub fn grant(&mut self, ask: &Redeem) -> Option<Vec<IpNet>> {
-        self.find(ask).ok()?.grant.clone()
-    }
-
-    fn find(&mut self, ask: &Redeem) -> Result<&mut IssuedInvitation, Reason> {
-        let Some(signature) = &ask.signature else {
-            return self.0.get_mut(&ask.invitation).ok_or(Reason::InvitationUnknown);
-        };
-        let fits = |made: &&mut IssuedInvitation| bool::from(mac_of(&made.proof, ask).0.ct_eq(&ask.invitation.0));
-        let made = self.0.values_mut().find(fits).ok_or(Reason::InvitationUnknown)?;
-        if request_transcript(ask).verify(&ask.public_key, signature) {
-            Ok(made)
-        } else {
-            Err(Reason::InvalidSignature)
-        }
-    }
+fn as_date(now: Mono) -> UnixTime {
+    UnixTime::from_ms(0).plus(now.since_start())
 }
 
 /// The state of a new host's request to exchange an invitation for the cluster's license.
@@ -352,7 +296,7 @@ mod tests {
         let mut member = Member::new(1);
         let invitations: Vec<Invitation> =
             (0..=INVITATIONS_MAX as u64).map(|ms| member.invite(NOW + Duration::from_millis(ms))).collect();
-        assert_eq!(member.made.0.len(), INVITATIONS_MAX);
+        assert_eq!(member.made.0.0.len(), INVITATIONS_MAX);
         let mut is_known = |i: usize| member.answer(&host(7, &invitations[i]).ask, NOW).is_ok();
         assert_eq!([0, 1, INVITATIONS_MAX].map(&mut is_known), [false, true, true]);
     }

@@ -26,7 +26,10 @@ pub use initiator::{
 };
 #[cfg(feature = "fuzzing")]
 pub use invitations::fuzzing;
-pub use invitations::{Asking, INVITATION_LIFETIME, INVITATIONS_MAX, Invitations, Inviter};
+pub use invitations::{
+    Asking, INVITATION_LIFETIME, INVITATION_LIFETIME_MAX, INVITATION_USES_MAX, INVITATIONS_MAX, InvitationBook,
+    InvitationTerms, Invitations, Inviter, IssuedInvitation,
+};
 pub use responder::{PendingReverse, REVERSE_BUDGET, ReverseAnswer};
 pub use sessions::{
     RESERVED_SESSIONS, Responder, SESSION_LIFETIME, SESSIONS_MAX, SESSIONS_PER_SOURCE_MAX, SPENT_CHALLENGES_MAX,

@@ -3,8 +3,8 @@
 use crate::{
     api::{
         requests::{
-            ClassSetting, CredentialRequest, DESCRIPTION, ENDPOINTS, GrantRequest, PeerRequest, ServiceEnds, Settable,
-            SiteRequest,
+            ClassSetting, CredentialRequest, DESCRIPTION, ENDPOINTS, GrantRequest, InvitationRequest, PeerRequest,
+            ServiceEnds, Settable, SiteRequest,
         },
         responses::*,
         schema::{Schema, answer, at, constant, count, fields, flag, id, list, nullable, one_of, text, text_of, whole},
@@ -130,7 +130,9 @@ fn peers() -> Schemas {
         SetAdmission: request(&["mode"], fields! { mode: AdmissionMode::schema() }),
         WaitingHost: WaitingHostView::schema(),
         WaitingHostList: WaitingHostListView::schema(),
-        NewInvitation: NewInvitationView::schema(),
+        NewInvitation: extended::<InvitationIdView>(NewInvitationView::schema()),
+        CustomInvitation: request(&[], InvitationRequest::properties()),
+        InvitationList: InvitationListView::schema(),
         Departure: answer(fields! {
             action: constant("deactivated"),
             peer_id: id(), public_key: text(), cluster_id: id(),

@@ -17,6 +17,7 @@
 mod access;
 mod cluster;
 mod diagnostics;
+mod invitations;
 mod peers;
 mod read;
 mod services;
@@ -26,6 +27,7 @@ mod uplinks;
 pub use access::*;
 pub use cluster::*;
 pub use diagnostics::*;
+pub use invitations::*;
 pub use peers::*;
 pub use read::{Field, FromJson, Malformed, Response, json_key};
 pub use services::*;

@@ -101,9 +101,11 @@ const ROWS: &[Row] = &[
     Row { query: "?dry_run=true", ..row("POST", "/v1/invitations", UntilReadOnlyForAll, [401, 201, 201]) },
     Row { query: "?dry_run=true", ..row("POST", "/v1/invitations/restricted", UntilReadOnlyForAll, [401, 201, 201]) },
     with_body(
-        Row { query: "?dry_run=true", ..row("POST", "/v1/invitations/granted", UntilReadOnlyForAll, [401, 201, 201]) },
-        r#"{"networks":[]}"#,
+        Row { query: "?dry_run=true", ..row("POST", "/v1/invitations/custom", UntilReadOnlyForAll, [401, 201, 201]) },
+        r#"{"uses":2}"#,
     ),
+    row("GET", "/v1/invitations", UntilSuspended, [401, 200, 200]),
+    row("DELETE", "/v1/invitations/{id}", UntilSuspended, [401, 404, 404]),
     with_body(row("PUT", "/v1/peers/{id}/grant", UntilReadOnlyForAll, [401, 404, 404]), r#"{"networks":[]}"#),
     row("DELETE", "/v1/peers/{id}/grant", UntilReadOnlyForAll, [401, 404, 404]),
     row("GET", "/v1/sites", UntilSuspended, [401, 200, 200]),

@@ -9,23 +9,19 @@ use crate::{
     store::Store,
 };
 use arctic_cluster::{
-    handshake::{INVITATION_LIFETIME, Invitations, Inviter, Reason},
+    handshake::{InvitationTerms, Inviter, Reason},
     membership,
 };
 use arctic_core::{
-    model::{Code, Endpoint, Invitation, Refused, UnixTime, lock},
+    model::{Code, Endpoint, Invitation, Refused, UnixTime},
     wire::{handshake::decode, invitation::Redeem, record::AdmissionMode},
 };
 use arctic_host::{
     env::Clock,
     kernel::{DefaultRoute, HostFacts, Kernel, Link},
 };
-use ipnet::IpNet;
 use serde_json::Value;
-use std::{
-    net::IpAddr,
-    sync::{Arc, Mutex},
-};
+use std::{net::IpAddr, sync::Arc};
 
 /// The maximum number of endpoints in an invitation. Each unreachable endpoint delays the new host by 3 s, and a
 /// bootstrap times out after 30 s.
@@ -36,7 +32,7 @@ pub struct Invited {
     pub expires_at: UnixTime,
 }
 
-/// Creates and redeems invitations. They are kept only in memory, so a restart of the agent invalidates them.
+/// Creates and redeems invitations.
 pub struct Invites {
     clock: Arc<dyn Clock>,
     kernel: Arc<dyn Kernel>,
@@ -45,7 +41,6 @@ pub struct Invites {
     local: Arc<LocalPeer>,
     ids: Arc<Ids>,
     decisions: Arc<Decisions>,
-    invitations: Mutex<Invitations>,
 }
 
 impl Invites {
@@ -58,19 +53,18 @@ impl Invites {
             local: shared.local.clone(),
             ids: shared.ids.clone(),
             decisions: decisions.clone(),
-            invitations: Mutex::default(),
         })
     }
 
-    /// Creates an invitation for one new host. The invitation lists the endpoints in the setting `ADVERTISE_ENDPOINTS`.
+    /// Creates an invitation, and also returns its short id. It lists the endpoints in the setting `ADVERTISE_ENDPOINTS`.
     /// Without that setting, it lists the endpoint at which the operator called this agent, this agent's known
     /// endpoints, and the host's addresses.
     pub async fn invite(
         &self,
         called_at: Option<Endpoint>,
         is_restricted: bool,
-        grant: Option<Vec<IpNet>>,
-    ) -> Result<Invited, Refused> {
+        terms: InvitationTerms,
+    ) -> Result<(Invited, String), Refused> {
         let identity = self.local.participant()?.identity;
         let cluster = self.store.read(|v| v.cluster())?.ok_or_else(not_bootstrapped)?;
         let endpoints = self.reached_at(called_at).await?;
@@ -89,10 +83,18 @@ impl Invites {
                 })
                 .await?;
         }
-        let clock = &self.clock;
-        self.invitations().add_with_grant(&mut invitation, grant, clock.mono());
-        let expires_at = UnixTime::from_secs(clock.unix().plus(INVITATION_LIFETIME).as_secs());
-        Ok(Invited { invitation, expires_at })
+        let now = UnixTime::from_secs(self.clock.unix().as_secs());
+        let stored = self.store.write_as_member(move |tx| {
+            let mut book = tx.invitations()?;
+            let issued = book.add(&mut invitation, terms, now).ok_or_else(|| {
+                Refused::new(Code::Conflict, "this agent has too many valid invitations")
+                    .with_hint("revoke some of those that `arctic peers invitations list` shows")
+            })?;
+            let made = (Invited { invitation, expires_at: issued.expires_at() }, issued.name());
+            tx.set_invitations(&book)?;
+            Ok(made)
+        });
+        stored.await
     }
 
     /// Fails if a peer would treat a restricted member as an administrator.
@@ -150,13 +152,14 @@ impl Invites {
         if !is_known && license.check_nodes(trusted.len() + 1).is_err() {
             return Err(invitation_refused(Reason::NodeLimitExceeded));
         }
-        let inviter =
-            Inviter { cluster_id: cluster.cluster_id, key: &participant.identity.key, license: license.as_value() };
-        let now = self.clock.mono();
-        // Redeeming approves the host's key. A repeated request must not approve it again, because an operator may have
-        // rejected the host since.
-        let is_repeated = self.invitations().is_repeated(&ask);
-        let is_restricted = self.invitations().is_restricted(&ask);
+        // The request is first tried on a copy, so that one which is refused causes no write.
+        let mut book = self.store.read(|v| v.invitations())?;
+        let issued = book.find(&ask).map_err(invitation_refused)?;
+        issued.take_use(&ask, self.clock.unix()).map_err(invitation_refused)?;
+        let (cluster_id, is_restricted) = (issued.cluster_id, issued.is_restricted);
+        if cluster_id != cluster.cluster_id && !cluster.aliases.contains(&cluster_id) {
+            return Err(invitation_refused(Reason::InvitationUnknown));
+        }
         // The cluster may have changed since the invitation was created, and the host must not get the license then.
         if is_restricted
             && (self.check_restrictions_enforced().is_err()
@@ -164,26 +167,26 @@ impl Invites {
         {
             return Err(invitation_refused(Reason::InvitationExpired));
         }
-        let answer =
-            self.invitations().redeem(&inviter, &ask, now, &mut self.ids.fork_rng()).map_err(invitation_refused)?;
-        if !is_known && !is_repeated {
-            let (key, grant) = (ask.public_key, self.invitations().grant(&ask));
-            self.decisions
-                .decide(move |tx, own, now| match is_restricted {
-                    true => {
-                        membership::set_grant(tx, own.author, key, grant, now)?;
-                        membership::approve_restricted_key(tx, own.author, key, now).map(|()| vec![])
-                    }
-                    false => membership::approve_key(tx, own.author, key, true, now).map(|()| vec![]),
-                })
-                .await?;
-        }
-        tracing::info!(key = %ask.public_key, "an invitation was redeemed");
+        let inviter = Inviter { cluster_id, key: &participant.identity.key, license: license.as_value() };
+        let answer = issued.answer(&inviter, &ask, &mut self.ids.fork_rng()).map_err(invitation_refused)?;
+        let (key, grant) = (ask.public_key, issued.terms.grant.clone());
+        // One transaction counts the use and approves the key, so that only one of two racing hosts gets the last use.
+        let counted = self.decisions.decide(move |tx, own, now| {
+            let mut book = tx.invitations()?;
+            let is_new = book.find(&ask).and_then(|issued| issued.take_use(&ask, now)).map_err(invitation_refused)?;
+            tx.set_invitations(&book)?;
+            // A repeated request must not approve the key again, because an operator may have rejected the host since.
+            if is_new && !is_known && is_restricted {
+                membership::set_grant(tx, own.author, key, grant, now)?;
+                membership::approve_restricted_key(tx, own.author, key, now)?;
+            } else if is_new && !is_known {
+                membership::approve_key(tx, own.author, key, true, now)?;
+            }
+            Ok::<_, Refused>(vec![])
+        });
+        counted.await?;
+        tracing::info!(%key, invitation = issued.name(), "an invitation was redeemed");
         serde_json::to_value(answer).map_err(Refused::internal)
-    }
-
-    fn invitations(&self) -> std::sync::MutexGuard<'_, arctic_cluster::handshake::Invitations> {
-        lock(&self.invitations)
     }
 }
 

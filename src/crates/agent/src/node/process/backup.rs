@@ -184,6 +184,8 @@ pub fn restore_from(
         // A change that was awaiting confirmation at the time of the backup may have been confirmed since, so it must
         // not be reverted.
         tx.set_pending_confirm(None)?;
+        // They may have been revoked or used up since.
+        tx.set_invitations(&Default::default())?;
         tx.set_restored_from(is_behind.then_some(backup.summary.saved_at))?;
         let Some((license, own)) = newer_license.as_ref().zip(tx.peer(backup.identity.peer_id)?) else { return Ok(()) };
         tx.put_peer(&PeerRow { license_id: Some(license.license_id()), ..own })?;

@@ -1,6 +1,6 @@
 //! The examples in each command's help. Words in capitals are placeholders.
 
-use arctic_agent::node::SETTINGS;
+use crate::daemon::settings_file::all_settings;
 use clap::Command;
 
 /// Each command with the arguments of its examples. An unlisted command has one example, without arguments. An entry
@@ -35,7 +35,10 @@ const EXAMPLES: &[(&str, &[&str])] = &[
     ("peers pending", &["", "--peer tokyo"]),
     ("peers approve", &["lima"]),
     ("peers reject", &["lima"]),
-    ("peers invite", &["", "--restricted", "--restricted --networks 10.71.3.0/24"]),
+    (
+        "peers invite",
+        &["", "--restricted", "--restricted --networks 10.71.3.0/24", "--restricted --uses 50 --valid-for 30d"],
+    ),
     ("sites advertise", &["10.71.2.0/24", "10.71.2.0/24 --peer tokyo"]),
     ("sites update", &["--fail-closed", "--fail-closed=false"]),
     ("sites grant", &["lima 10.71.3.0/24,10.71.13.0/24", "lima --clear"]),
@@ -169,9 +172,9 @@ fn examples(path: &str) -> Vec<String> {
 }
 
 fn about_settings() -> String {
-    let width = SETTINGS.iter().map(|(variable, ..)| variable.len()).max().unwrap_or(0);
-    let line = |(variable, default, what): &(&str, &str, &str)| format!("  {variable:width$}  {what} [{default}]\n");
-    let lines: String = SETTINGS.iter().map(line).collect();
+    let width = all_settings().map(|(variable, ..)| variable.len()).max().unwrap_or(0);
+    let line = |(variable, default, what): (&str, &str, &str)| format!("  {variable:width$}  {what} [{default}]\n");
+    let lines: String = all_settings().map(line).collect();
     format!(
         "Run the agent in the foreground (needs root)\n\nThe agent reads these settings from the environment, and from /etc/arctic/agent.env once it is installed:\n\n{lines}"
     )

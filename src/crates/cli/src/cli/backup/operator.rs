@@ -58,7 +58,8 @@ pub fn warn_of_settings(backup: &HostBackup, log: &Log) {
 
 fn missing_settings<'a>(saved: &'a str, present: &str) -> Vec<&'a str> {
     let settings = saved.lines().map(str::trim).filter(|line| !line.is_empty() && !line.starts_with(['#', ';']));
-    settings.filter(|line| !present.lines().any(|other| other.trim() == *line)).collect()
+    // A restored host has joined already, and the invitation is a secret.
+    settings.filter(|line| !line.starts_with("JOIN") && !present.lines().any(|other| other.trim() == *line)).collect()
 }
 
 /// A new credential that lets the operator use an agent restored from a backup, and the path of the CLI config file in

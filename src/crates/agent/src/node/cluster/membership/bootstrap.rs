@@ -165,6 +165,11 @@ impl Membership {
             self.check_unbootstrapped()?;
             self.identity_for(invitation)?
         };
+        self.redeem_as(&own, invitation).await
+    }
+
+    /// Redeems an invitation for the identity `own`, which also makes the inviting peer approve its key.
+    pub async fn redeem_as(&self, own: &Identity, invitation: &Invitation) -> Result<Value, Refused> {
         let mut rng = self.ids.fork_rng();
         let (mut refusal, mut tried) = (None, Vec::new());
         for endpoint in &invitation.endpoints {
