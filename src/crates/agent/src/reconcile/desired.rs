@@ -236,7 +236,7 @@ impl Source for StoreSource {
             let mut services = v.services()?.to_vec();
             self.classes = ClassTable::new(services.iter().filter(|s| s.body.has_end(local)), v.classes()?);
             let (site, policy) = (v.own_site()?, v.policy_in_force(local)?);
-            site.yield_to_wider_offers(local, &mut services, &paths);
+            v.yield_to_wider_offers(local, &mut services, &paths)?;
             self.limits = v.delivery_limits(policy.as_ref())?;
             let dropped = held_outside(&v.held_networks()?.unwrap_or_default(), &v.exempt_from_hold()?);
             services.extend(held::service(local, &dropped));

@@ -3,11 +3,12 @@
 use super::{Author, StoreError, Tx, View};
 use arctic_cluster::membership::{self, ClusterPolicy, published_cluster_policies};
 use arctic_core::{
-    model::{PeerId, Policy, UnixTime},
-    routing::{DeliveryLimits, OwnSite},
+    model::{PeerId, Policy, Service, UnixTime},
+    routing::{DeliveryLimits, OwnSite, PathState, Paths},
     wire::record::{SiteRecord, kind},
 };
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
 
 const OWN_SITE: &str = "own_site";
 const CLUSTER_POLICY: &str = "cluster_policy";
@@ -28,11 +29,34 @@ impl View<'_> {
         Ok(self.meta(OWN_SITE)?.unwrap_or_default())
     }
 
+    /// Runs [`OwnSite::yield_to_wider_offers`]. Nobody stands in for a peer with a policy, which a detour would evade.
+    pub(crate) fn yield_to_wider_offers(
+        &self,
+        own: PeerId,
+        services: &mut [Service],
+        paths: &Paths,
+    ) -> Result<(), StoreError> {
+        let mut down = BTreeSet::new();
+        for (&peer, _) in paths.iter().filter(|(_, state)| **state == PathState::Down) {
+            down.extend(membership::published_policy(self, peer)?.is_none().then_some(peer));
+        }
+        if !down.is_empty() {
+            // Earlier releases decline the offers inside their own.
+            let (sites, current) =
+                (membership::sites(self)?, self.trusted_peers()?.into_iter().filter(super::has_session));
+            let informed =
+                current.map(|peer| peer.peer_id).filter(|id| sites.get(id).is_some_and(|site| site.accept_routes));
+            self.own_site()?.yield_to_wider_offers(own, services, &down, &informed.collect());
+        }
+        Ok(())
+    }
+
     /// Returns the latest policy for the cluster that this host has seen, with the namesakes of denied peers.
     pub(crate) fn latest_cluster_policy(&self) -> Result<Option<ClusterPolicy>, StoreError> {
-        // The last of equal policies wins, and the stored one knows the namesakes that have been renamed since.
         let known = published_cluster_policies(self)?.into_values().chain(self.meta(CLUSTER_POLICY)?);
-        let mut latest = known.max_by_key(ClusterPolicy::stamp);
+        // Copies of one policy differ only in the namesakes that their hosts have seen.
+        let named = |policy: &Policy| policy.rules.iter().map(|rule| rule.from.len()).sum::<usize>();
+        let mut latest = known.max_by_key(|copy| (copy.stamp(), copy.policy.as_ref().map(named)));
         if let Some(policy) = latest.as_mut().and_then(|latest| latest.policy.as_mut()) {
             policy.deny_namesakes(&self.policy_peers()?);
         }

@@ -48,11 +48,12 @@ pub fn marked_rules(site: &Site) -> Result<Option<Vec<String>>, CliError> {
     Ok(site.policy.as_ref().map(|rules| rules.iter().zip(notes).map(|(rule, notes)| marked(rule, &notes)).collect()))
 }
 
-/// Like [`marked_rules`], for the cluster's policy. An agent of an earlier release knows none.
-pub async fn marked_cluster_rules(session: &CliSession) -> Result<Option<Vec<String>>, CliError> {
+/// Returns the rules of the cluster's policy as [`marked_rules`] does, and again with ids. An earlier release has none.
+pub async fn marked_cluster_rules(session: &CliSession) -> Result<Option<(Vec<String>, Vec<String>)>, CliError> {
     let policy = session.find::<Policy>(CLUSTER_PATH.to_owned()).await?.filter(|policy| policy.enabled);
-    let text = |rule: &PolicyRule| marked(&rule.rule, &RuleNotes::read(&rule.json).unwrap_or_default());
-    Ok(policy.map(|policy| policy.rules.iter().map(text).collect()))
+    let texts =
+        |rule: PolicyRule| (marked(&rule.rule, &RuleNotes::read(&rule.json).unwrap_or_default()), rule.rule_with_ids);
+    Ok(policy.map(|policy| policy.rules.into_iter().map(texts).unzip()))
 }
 
 /// Returns a warning for each rule of another host that names a peer which is about to be removed.

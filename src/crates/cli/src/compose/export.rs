@@ -98,6 +98,7 @@ pub fn export_with_extras(live: &Live, extras: &LiveExtras, comments: &[String],
     }
     let mut file = json!({ "version": "v1", "peers": peers });
     if let Some(rules) = &extras.cluster_policy {
+        let rules = if whole { &extras.rules_with_ids } else { rules };
         file["policy"] = rules.iter().map(|rule| escaped(rule)).collect();
     }
     if !services.is_empty() {

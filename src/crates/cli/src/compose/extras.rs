@@ -1,6 +1,6 @@
 //! The settings that travel beside the file and the live state, whose released types lack them.
 
-use super::classes::FileClasses;
+use super::{classes::FileClasses, rule_key};
 use arctic_core::model::{ClassesByService, PeerId, SiteOptions};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
@@ -30,6 +30,8 @@ pub struct LiveExtras {
     pub sites: BTreeMap<PeerId, SiteKeys>,
     /// The rules, with the agent's warnings as comments.
     pub cluster_policy: Option<Vec<String>>,
+    /// The same rules with the ids of their peers, which stay true when peers are renamed.
+    pub rules_with_ids: Vec<String>,
 }
 
 impl LiveExtras {
@@ -38,6 +40,14 @@ impl LiveExtras {
         let set =
             |(key, default): (String, Value)| site.get(&key).filter(|is| **is != default).map(|is| (key, is.clone()));
         self.sites.insert(peer, site_defaults().into_iter().filter_map(set).collect());
+    }
+
+    /// Rewrites each of `rules` that the cluster already has, either with the ids or with the names of its peers.
+    pub(super) fn respelled(&self, rules: &Option<Vec<String>>, with_ids: bool) -> Option<Vec<String>> {
+        let pairs = self.cluster_policy.iter().flatten().zip(&self.rules_with_ids);
+        let pairs = pairs.map(|(names, ids)| if with_ids { (rule_key(names), ids) } else { (rule_key(ids), names) });
+        let known = BTreeMap::from_iter(pairs);
+        Some(rules.as_ref()?.iter().map(|rule| known.get(&rule_key(rule)).copied().unwrap_or(rule).clone()).collect())
     }
 
     /// Adds to [`super::Live::digests`]. A class needs none, because it changes the version of its service.

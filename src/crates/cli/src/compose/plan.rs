@@ -356,10 +356,16 @@ impl Planning<'_> {
 
     fn policy(&self) -> Option<Change> {
         let wanted = Some(&self.file_extras.cluster_policy).filter(|wanted| wanted.is_some() || self.prune)?;
-        let fields = sites::policy_changes(wanted, &self.live_extras.cluster_policy);
+        let fields =
+            sites::policy_changes(&self.live_extras.respelled(wanted, false), &self.live_extras.cluster_policy);
         let symbol = if wanted.is_some() { Symbol::Change } else { Symbol::Delete };
-        let change =
-            change(symbol, "policy", "cluster", "enforced by every peer".to_owned(), policy_steps(wanted.clone()));
+        let change = change(
+            symbol,
+            "policy",
+            "cluster",
+            "enforced by every peer".to_owned(),
+            policy_steps(self.live_extras.respelled(wanted, true)),
+        );
         (!fields.is_empty()).then_some(Change { fields, cuts_flows: wanted.is_some(), ..change })
     }
 

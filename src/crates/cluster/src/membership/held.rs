@@ -8,7 +8,7 @@ use super::{
 };
 use arctic_core::{
     model::{PeerId, ROUTES_PER_SERVICE_MAX, Service},
-    routing::{Offer, conflicting_route, is_part_of, without},
+    routing::{Offer, conflicting_route, is_part_of, is_single_address, without},
     wire::record::SiteBody,
 };
 use ipnet::IpNet;
@@ -40,8 +40,12 @@ impl Verdicts<'_> {
     pub fn held(&self, protected: &BTreeSet<Offer>) -> BTreeSet<Offer> {
         let in_state = |wanted| self.states.iter().filter(move |(_, state)| **state == wanted).map(|(offer, _)| *offer);
         let is_routed = |offer: &Offer| {
+            // The host of a summary could send a branch's traffic to its provider.
+            let replaces = |taken: Offer| {
+                taken.peer == offer.peer || taken.network == offer.network || is_single_address(offer.network)
+            };
             self.states.get(offer) == Some(&OfferState::Taken)
-                || in_state(OfferState::Taken).any(|taken| taken.network.contains(&offer.network))
+                || in_state(OfferState::Taken).any(|taken| taken.network.contains(&offer.network) && replaces(taken))
         };
         let mut held = BTreeMap::<PeerId, BTreeSet<IpNet>>::new();
         let candidates = protected.iter().copied().chain(in_state(OfferState::NoService));

@@ -105,7 +105,7 @@ impl<'a> Precedence<'a> {
     fn yields(&self, route: &CompiledRoute) -> bool {
         let is_plain = route.source.is_none() && route.interface.is_none();
         route.automatic
-            || is_plain && route.dest.is_some_and(|dest| is_default_route(dest) || self.repeated.contains(&dest))
+            || is_plain && route.dest.is_none_or(|dest| is_default_route(dest) || self.repeated.contains(&dest))
     }
 
     /// Returns the written routes that cover all of an offered network and take precedence over the offer.

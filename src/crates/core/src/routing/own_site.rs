@@ -1,9 +1,6 @@
 //! Works out from a host's addresses and kernel routes which networks are at its own site (sites.md §1).
 
-use super::{
-    KernelRoute, NextHop, PathState, Paths, is_default_route, is_part_of, is_single_address, overlap, private_ranges,
-    without,
-};
+use super::{KernelRoute, NextHop, is_default_route, is_part_of, is_single_address, overlap, private_ranges, without};
 use crate::model::{PeerId, Service};
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
@@ -35,15 +32,23 @@ impl OwnSite {
         self.unrouted.iter().flat_map(|part| without(*part, &self.used)).collect()
     }
 
-    /// Removes the automatic routes of `host` whose peers are all down, where a wider offer can take their traffic. A
-    /// restricted member never stands in for another site.
-    pub fn yield_to_wider_offers(&self, host: PeerId, services: &mut [Service], paths: &Paths) {
+    /// Removes the automatic routes of `host` whose peers are all `down`, where a wider offer can take their traffic. A
+    /// restricted member never stands in for another site. For a route that fails closed, only a peer in `informed` does,
+    /// because any other could send the traffic on in clear.
+    pub fn yield_to_wider_offers(
+        &self,
+        host: PeerId,
+        services: &mut [Service],
+        down: &BTreeSet<PeerId>,
+        informed: &BTreeSet<PeerId>,
+    ) {
         let is_own = |service: &Service| service.body.automatic && service.body.source_peer_id == host;
-        let is_down = |service: &Service| service.body.targets().all(|peer| paths.get(&peer) == Some(&PathState::Down));
+        let is_down = |service: &Service| service.body.targets().all(|peer| down.contains(&peer));
         let mut stands_in = BTreeMap::from_iter(self.left_out.iter().map(|local| (*local, false)));
         for Service { body, .. } in services.iter().filter(|service| is_own(service) && !is_down(service)) {
-            let is_trusted = !body.targets().any(|peer| peer.is_restricted());
-            stands_in.extend(body.routes.iter().filter_map(|route| Some((route.dest_cidr?, is_trusted))));
+            let is_fit =
+                body.targets().all(|peer| !peer.is_restricted() && (!body.fail_closed || informed.contains(&peer)));
+            stands_in.extend(body.routes.iter().filter_map(|route| Some((route.dest_cidr?, is_fit))));
         }
         let yields = |network: IpNet| {
             let wider = successors(network.supernet(), IpNet::supernet).find_map(|wider| stands_in.get(&wider));
@@ -89,26 +94,33 @@ impl HostNetworks<'_> {
         defaults.flat_map(|route| &route.next_hops).map(|hop| hop.link).collect()
     }
 
-    fn addresses_towards_default(&self) -> impl Iterator<Item = IpAddr> {
+    fn addresses_towards_default(&self) -> impl Iterator<Item = IpNet> {
         let found = self.addresses.iter().filter(|(link, _)| self.default_hops.iter().any(|hop| hop.link == *link));
-        found.map(|(_, address)| address.addr())
+        found.map(|(_, address)| *address)
     }
 
-    /// Returns the attached networks by which a gateway reaches its providers.
+    /// Returns the attached networks by which a gateway reaches its providers. One with a single interface has none.
     pub fn uplinks(&self) -> BTreeSet<IpNet> {
         let links = self.default_links();
         let networks = self.addresses.iter().filter(|(link, _)| links.contains(link)).map(|(_, net)| net.trunc());
-        networks.filter(|network| self.is_gateway() && !self.offers.contains(network)).collect()
+        let is_inner =
+            |(link, net): (u32, IpNet)| !links.contains(&link) && self.offers.iter().any(|own| overlap(*own, net));
+        let routed =
+            self.specific_routes().flat_map(|route| route.next_hops.iter().map(|hop| (hop.link, route.network)));
+        let has_inner_side = self.addresses.iter().copied().chain(routed).any(is_inner);
+        networks.filter(|network| self.is_gateway() && has_inner_side && !self.offers.contains(network)).collect()
     }
 
-    /// Returns whether this host is a gateway, and `ip` an address at its site.
-    pub fn is_gateway_of(&self, ip: IpAddr) -> bool {
-        self.is_gateway() && self.offers(ip) && self.specific().any(|network| network.contains(&ip))
+    /// Returns a test of whether this host is a gateway, and an address is at its site. `remote` are other sites' offers.
+    pub fn is_gateway_of(&self, remote: &BTreeSet<IpNet>) -> impl Fn(IpAddr) -> bool + use<'_> {
+        let (mut networks, uplinks) = (self.behind_own_routers(remote), self.uplinks());
+        networks.extend(self.addresses.iter().map(|(_, net)| net.trunc()).filter(|net| !uplinks.contains(net)));
+        move |ip| self.is_gateway() && self.offers(ip) && networks.iter().any(|network| network.contains(&ip))
     }
 
     /// Returns whether this host is an ordinary machine that reaches other networks from the address `ip`.
     pub fn is_machine_at(&self, ip: IpAddr) -> bool {
-        !self.is_gateway() && self.addresses_towards_default().any(|own| own == ip)
+        !self.is_gateway() && self.addresses_towards_default().any(|own| own.addr() == ip)
     }
 
     /// Returns which parts of the host's offers are in use and which lead nowhere, given what was in use `earlier`.
@@ -134,7 +146,9 @@ impl HostNetworks<'_> {
         let (judged, mut reached): (Vec<IpNet>, Vec<IpNet>) = self.offers.iter().partition(|offer| {
             private_ranges().any(|range| range.contains(*offer)) && used.iter().any(|part| overlap(*part, **offer))
         });
-        if self.addresses_towards_default().any(|ip| self.offers(ip)) {
+        // A modem leases a network of a few addresses, which may lie in a summary by chance.
+        let is_lease = |own: IpNet| own.addr().is_ipv4() && (29..32).contains(&own.prefix_len());
+        if self.addresses_towards_default().any(|own| self.offers(own.addr()) && !is_lease(own)) {
             return OwnSite { used, ..OwnSite::default() };
         }
         reached.extend(self.specific());
@@ -200,6 +214,7 @@ mod tests {
             ("a summary", "10.1.0.0/22", "192.0.2.2/24 10.1.0.1/24", "10.1.1.0/24 10.1.2.0/23"),
             ("a mapped range in it", "10.1.0.0/22 10.1.1.0/24", "192.0.2.2/24 10.1.0.1/24", "10.1.2.0/23"),
             ("a cloud network with a container bridge", "10.1.0.0/22", "10.1.1.5/24 10.1.0.1/24", ""),
+            ("a modem in a summary", "10.1.0.0/28", "10.1.0.9/30 10.1.0.1/29", "10.1.0.12/30"),
             ("a gateway in a DMZ", "10.1.0.0/22", "192.168.9.2/24", ""),
         ] {
             assert_eq!(ask(offers, addresses, &[], |host| host.survey(&[]).unrouted), nets(unrouted), "{case}");

@@ -55,6 +55,8 @@ pub async fn export(globals: &Globals, file: Option<&Path>) -> Result<(), CliErr
     }
 }
 
+/// Marks a backup in which a missing setting of a site means that it had its default. Earlier releases left some out.
+pub const WITH_SITES: &str = "# This backup includes the sites and the policy of the cluster.";
 const BEFORE: &str = "# Before: ";
 
 /// Saves the cluster's current state as a backup before compose changes it, and deletes the oldest backups beyond the
@@ -72,7 +74,9 @@ pub fn save(
     let comment = format!("# State of {cluster_id} at {now}, before a change.");
     let path = dir.join(format!("{}.yaml", now.replace([':', '-'], "")));
     let change: String = change.chars().filter(|c| !c.is_control()).collect();
-    let text = compose::export_with_extras(live, extras, &[comment, format!("{BEFORE}{change}")], true).text;
+    let text =
+        compose::export_with_extras(live, extras, &[comment, format!("{BEFORE}{change}"), WITH_SITES.to_owned()], true)
+            .text;
     files::write_private(&path, &text).map_err(|e| {
         cannot_write(&path, &e).with_hint("the cluster was not changed, because this backup must be saved first")
     })?;

@@ -2,7 +2,7 @@
 
 use super::{
     apply::carry_out,
-    backup::choose,
+    backup::{WITH_SITES, choose},
     load::{Loaded, load},
     run::{Job, without_peers},
     survey::{self, Survey},
@@ -23,7 +23,7 @@ use std::collections::BTreeMap;
 pub async fn rollback(globals: &Globals, backup: Option<&str>) -> Result<(), CliError> {
     super::refuse_peer_flag(globals)?;
     let path = choose(globals, backup)?;
-    let Loaded { mut file, extras: wanted, text, .. } = load(globals, &path, &EnvArg::default(), Rules::Backup)?;
+    let Loaded { mut file, extras: mut wanted, text, .. } = load(globals, &path, &EnvArg::default(), Rules::Backup)?;
     let mut session = CliSession::open(globals).await?;
     let (live, extras) = survey::of_session(&session).await?;
     // Disable failover, because the lock and the writes under it must go to the same agent.
@@ -35,6 +35,16 @@ pub async fn rollback(globals: &Globals, backup: Option<&str>) -> Result<(), Cli
             .warn(&format!("peer {name} was removed after this backup was saved, so its services cannot be restored"));
     }
     let contacts: Vec<Contact> = file.peers.iter().filter_map(|p| then.find(p)).map(Contact::Bootstrapped).collect();
+    if !text.lines().any(|line| line == WITH_SITES) {
+        // What such a backup does not mention stays as it is.
+        wanted.cluster_policy = wanted.cluster_policy.or(extras.cluster_policy.clone());
+        for peer in &mut file.peers {
+            let Some(now) = then.find(peer).and_then(|id| live.peer(id)) else { continue };
+            peer.site.advertise = peer.site.advertise.take().or(now.site.advertise.clone());
+            peer.site.accept_routes = peer.site.accept_routes.or(now.site.accept_routes);
+            wanted.sites.entry(peer.name.clone()).or_insert(extras.sites.get(&now.id).cloned().unwrap_or_default());
+        }
+    }
     let plan = without_peers(compose::plan_with_extras((&file, &wanted), (&live, &extras), &contacts, true));
     let job = Job {
         purpose: "compose rollback".to_owned(),

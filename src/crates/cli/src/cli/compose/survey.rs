@@ -467,7 +467,9 @@ pub async fn of_session(session: &CliSession) -> Result<(Live, LiveExtras), CliE
     if let Some(own) = own {
         add_view(&mut live, id_of(&own.id)?, &rows)?;
     }
-    let mut extras = LiveExtras { cluster_policy: marked_cluster_rules(session).await?, ..LiveExtras::default() };
+    let (cluster_policy, with_ids) = marked_cluster_rules(session).await?.unzip();
+    let mut extras =
+        LiveExtras { cluster_policy, rules_with_ids: with_ids.unwrap_or_default(), ..LiveExtras::default() };
     add_sites(session, &mut live, &mut extras).await?;
     // Automatic services follow from the offers, so a file never lists them.
     for service in session.services_with_routes().await?.into_iter().filter(|service| service.automatic.is_none()) {

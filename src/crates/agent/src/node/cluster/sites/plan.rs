@@ -10,7 +10,7 @@ use arctic_cluster::{
 };
 use arctic_core::{
     model::{PeerId, Refused, Rng, Service, ServiceBody, ServiceClasses, UnixTime},
-    routing::{HostNetworks, Offer, OfferFacts, OwnSite, is_default_route, is_part_of, overlap},
+    routing::{HostNetworks, Offer, OfferFacts, OwnSite, is_default_route, is_part_of, is_single_address, overlap},
     wire::record::{SiteBody, SiteRecord},
 };
 use ipnet::IpNet;
@@ -165,11 +165,14 @@ impl Stored<'_> {
     /// Returns the members at the site of this gateway. One stays there until it is seen elsewhere, so that an outage or a
     /// connection in the other address family changes nothing.
     fn members_inside(&self, host: &Host, networks: &HostNetworks<'_>) -> BTreeMap<PeerId, IpAddr> {
+        let offers = self.records.values().flat_map(|record| record.site.advertise.iter().copied());
+        let remote = offers.filter(|offer| !is_single_address(*offer) && !networks.offers.contains(offer));
+        let is_inside = networks.is_gateway_of(&remote.collect());
         let address = |member: &PeerId| {
             let (known, seen) =
                 (self.state.record.inside.get(member).copied(), host.proven.get(member).copied().flatten());
             let stays = known.filter(|known| seen.is_none_or(|seen| seen.is_ipv4() != known.is_ipv4()));
-            Some((*member, stays.or(seen).filter(|ip| networks.is_gateway_of(*ip))?))
+            Some((*member, stays.or(seen).filter(|ip| is_inside(*ip))?))
         };
         self.records.keys().filter_map(address).collect()
     }
@@ -187,7 +190,8 @@ impl Stored<'_> {
             let offered =
                 advertise.iter().filter(|net| !is_default_route(**net)).map(|&network| Offer { network, peer });
             let is_here = |ip: &IpAddr| networks.is_machine_at(*ip) && offered.clone().any(|o| o.network.contains(ip));
-            let is_gateway = self.records[&peer].inside.get(&own).is_some_and(is_here);
+            // Another peer's word must not make traffic that fails closed leave in clear.
+            let is_gateway = !record.options.fail_closed && self.records[&peer].inside.get(&own).is_some_and(is_here);
             let address = record.inside.get(&peer).map(|ip| IpNet::from(*ip));
             offers.extend(offered.filter(|offer| is_gateway || Some(offer.network) == address));
         }

@@ -1,7 +1,7 @@
 use super::*;
 use arctic_core::{
     model::ServiceId,
-    routing::{CompiledRoute, Forwarding, NextHop, PathState, Paths},
+    routing::{CompiledRoute, Forwarding, NextHop},
 };
 use proptest::prelude::*;
 
@@ -36,8 +36,8 @@ proptest! {
         let Planned { services, state, .. } = stored(&offers).plan(peer(0), &Host::default(), NOW);
         let with_id = |(n, body)| Service { id: ServiceId::from_bytes([n; 16]), version: 1, body };
         let mut services = Vec::from_iter((1..).zip(services.create).map(with_id));
-        let paths = Paths::from_iter(down.iter().map(|n| (peer(*n), PathState::Down)));
-        state.site.yield_to_wider_offers(peer(0), &mut services, &paths);
+        let ids = down.iter().map(|n| peer(*n)).collect();
+        state.site.yield_to_wider_offers(peer(0), &mut services, &ids, &BTreeSet::new());
         let mut routes = Vec::from_iter(services.iter().flat_map(CompiledRoute::of));
         if let Some(model) = routes.first().filter(|_| has_default_route) {
             routes.push(CompiledRoute { automatic: false, dest: Some(IpNet::default()), ..model.clone() });
@@ -71,4 +71,20 @@ fn a_machine_is_at_a_site_only_if_its_gateway_has_seen_it_there() {
     assert_eq!(stored.plan(peer(0), &host, NOW).services.create.len(), 1, "a home network can have the same numbers");
     stored.records.get_mut(&peer(1)).unwrap().inside.insert(peer(0), address.addr());
     assert_eq!(stored.plan(peer(0), &host, NOW).services.create, []);
+}
+
+#[test]
+fn a_route_that_fails_closed_yields_only_to_a_peer_that_knows_where_the_network_is() {
+    let mut stored = stored(&[(1, "10.1.0.0/16".parse().unwrap()), (2, "10.1.2.0/24".parse().unwrap())]);
+    stored.state.record.options.fail_closed = true;
+    let with_id = |(n, body)| Service { id: ServiceId::from_bytes([n; 16]), version: 1, body };
+    let services = Vec::from_iter((1..).zip(stored.plan(peer(0), &Host::default(), NOW).services.create).map(with_id));
+    for informed in [BTreeSet::new(), [peer(1)].into()] {
+        let mut services = services.clone();
+        OwnSite::default().yield_to_wider_offers(peer(0), &mut services, &[peer(2)].into(), &informed);
+        assert_eq!(services[1].body.routes.len(), 1 - informed.len());
+    }
+    stored.records.remove(&peer(2));
+    let held = Stored { services: &services, ..stored }.plan(peer(0), &Host::default(), NOW).state.held;
+    assert_eq!(held.unwrap().len(), 1, "the network of a deleted peer does not pass to the summary");
 }
