@@ -35,6 +35,7 @@ const EXAMPLES: &[(&str, &[&str])] = &[
     ("peers pending", &["", "--peer tokyo"]),
     ("peers approve", &["lima"]),
     ("peers reject", &["lima"]),
+    ("peers invitations revoke", &["3f9c01ab7e"]),
     (
         "peers invite",
         &["", "--restricted", "--restricted --networks 10.71.3.0/24", "--restricted --uses 50 --valid-for 30d"],
