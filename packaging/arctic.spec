@@ -1,5 +1,4 @@
 # Packs the tree that scripts/package has made.
-%global _binary_payload w6.xzdio
 %global __os_install_post %{nil}
 %global debug_package %{nil}
 %global _build_id_links none
@@ -25,7 +24,9 @@ rmdir %{buildroot}/usr/share/zsh/vendor-completions
 %dir /etc/arctic
 # `arctic agent prepare` lets the group of the agent read the settings.
 %config(noreplace) %verify(not group mode) %attr(0600,root,root) /etc/arctic/agent.env
+%config(noreplace) /etc/ufw/applications.d/arctic
 /usr/bin/arctic
+/usr/lib/firewalld/services/arctic.xml
 /usr/lib/systemd/system/arctic.service
 /usr/share/bash-completion/completions/arctic
 /usr/share/doc/arctic
