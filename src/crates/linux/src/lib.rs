@@ -258,6 +258,10 @@ impl Kernel for LinuxKernel {
         self.run("checking the host's firewall rules", move |s| nft::find_barriers(&s.netfilter, &taken))
     }
 
+    fn has_ufw(&self) -> BoxFuture<'_, Result<bool, KernelError>> {
+        self.run("checking the host's firewall rules", |s| nft::has_ufw(&s.netfilter))
+    }
+
     fn delete_flows(&self, is_selected: FlowFilter) -> BoxFuture<'_, Result<usize, KernelError>> {
         self.run("deleting tracked connections", move |s| conntrack::delete(&s.netfilter, &is_selected))
     }

@@ -148,6 +148,11 @@ pub trait Kernel: Send + Sync + 'static {
         Box::pin(async { Ok(vec![]) })
     }
 
+    /// Returns whether the firewall ufw is enabled.
+    fn has_ufw(&self) -> BoxFuture<'_, Result<bool, KernelError>> {
+        Box::pin(async { Ok(false) })
+    }
+
     /// Deletes the selected entries of the connection tracking table, and returns how many it deleted. A simulated
     /// kernel has no entries.
     fn delete_flows(&self, _is_selected: FlowFilter) -> BoxFuture<'_, Result<usize, KernelError>> {

@@ -13,7 +13,7 @@ use super::{FAMILY_INET, NFPROTO_IPV4, NFPROTO_IPV6, content};
 use crate::netlink::{Message, Netlink};
 use arctic_host::kernel::{Barrier, BarrierHook, KernelError, SamplePacket, Taken};
 use evaluate::Evaluation;
-use ruleset::{Base, ForeignRules};
+use ruleset::{Base, ForeignRules, Id};
 use std::fs;
 
 const HOOK_PREROUTING: u32 = 0;
@@ -33,6 +33,13 @@ pub fn find(netlink: &Netlink, taken: &Taken) -> Result<Vec<Barrier>, KernelErro
         return Err(KernelError::new("checking the firewall", "the rules of iptables-legacy cannot be read"));
     }
     Ok(found)
+}
+
+/// Returns whether ufw is enabled. Disabling it leaves its chains behind, but empty.
+pub fn has_ufw(netlink: &Netlink) -> Result<bool, KernelError> {
+    let dump: Dump<'_> = &|kind, family, filter| content::dump(netlink, kind, family, |w| w.raw(filter));
+    let chain = Id { family: NFPROTO_IPV4, table: "filter".to_owned(), name: "ufw-before-input".to_owned() };
+    Ok(!ForeignRules::read(dump)?.rules_of(&chain).is_empty())
 }
 
 /// Returns the chains that are certain to drop each sample packet, among the nftables rules that `dump` lists.

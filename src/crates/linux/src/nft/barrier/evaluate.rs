@@ -27,6 +27,8 @@ pub(super) const ROUTE_UNICAST: u32 = 1;
 /// A prerouting chain with a priority above this value runs after conntrack and after Arctic has marked the packet. For
 /// other prerouting chains, the firewall check treats the fwmark and the conntrack state as unknown.
 const PRIORITY_MARKED: i32 = -149;
+/// The flags of `fib saddr . iif`.
+const FIB_STRICT: u32 = 1 | 8;
 const REGISTER_BYTES: usize = 80;
 const INTERFACE_NAME_BYTES: usize = 16;
 /// The maximum depth of jumps between chains, which matches the kernel's limit.
@@ -163,6 +165,10 @@ impl<'a> Evaluation<'a> {
                 "fib" if number(2) == 3 && number(3) == 2 => {
                     registers.write(number(1), known(&ROUTE_UNICAST.to_ne_bytes()));
                 }
+                // A strict reverse-path check finds no interface for a reply from the tunnel, whose source is routed elsewhere.
+                "fib" if number(2) == 1 && number(3) & FIB_STRICT == FIB_STRICT && self.is_reply_from_tunnel() => {
+                    registers.write(number(1), word(Some(0)));
+                }
                 "bitwise" if number(6) == 0 => {
                     registers.write(number(2), masked(&registers.read(number(1), bytes(4).len()), bytes(4), bytes(5)));
                 }
@@ -229,6 +235,10 @@ impl<'a> Evaluation<'a> {
             verdicts.extend(element.verdict.iter().filter(|_| matches != Holds::No).cloned());
         }
         (holds.inverted_if(number(5).unwrap_or_default() & 1 != 0), verdicts)
+    }
+
+    fn is_reply_from_tunnel(&self) -> bool {
+        self.packet.is_reply && self.enters_by.is_some_and(|(_, name)| name.starts_with(crate::tun::NAME_START))
     }
 
     fn meta(&self, key: u32) -> Vec<Byte> {

@@ -1,14 +1,16 @@
 //! Checks whether the host's firewall drops Arctic's traffic, and whether it lets outsiders use the host as a router.
 
+mod advice;
+
 use super::Doctor;
 use crate::reconcile::Status;
+use advice::Advisor;
 use arctic_core::{
     model::{Check, Finding, Service, ServiceId},
     wire::ip::{TCP, UDP},
 };
 use arctic_host::kernel::{
-    Barrier, BarrierHook, Family, HostFacts, HostSetting, KernelError, LOOPBACK, Link, SamplePacket, Taken,
-    alias_network,
+    BarrierHook, Family, HostFacts, HostSetting, KernelError, LOOPBACK, Link, SamplePacket, Taken, alias_network,
 };
 use ipnet::IpNet;
 use std::{
@@ -70,10 +72,33 @@ impl Doctor {
             return Ok(vec![]);
         }
         let taken = Taken { packets };
-        let barriers = self.kernel.read_barriers(&taken).await?;
-        let mask = self.config.fwmark_mask.bits();
-        let findings = barriers.iter().map(|barrier| dropped_by(barrier, taken.packets[barrier.packet].hook, mask));
+        let mut dropped = vec![];
+        for barrier in self.kernel.read_barriers(&taken).await? {
+            let packet = &taken.packets[barrier.packet];
+            if barrier.hook != BarrierHook::Prerouting || !self.has_reverse_path_into_tunnel(packet).await? {
+                dropped.push((barrier, packet));
+            }
+        }
+        if dropped.is_empty() {
+            return Ok(vec![]);
+        }
+        let captured = dropped.iter().filter(|(barrier, _)| barrier.hook == BarrierHook::Input);
+        let advisor = Advisor {
+            mask: self.config.fwmark_mask.bits(),
+            has_ufw: self.kernel.has_ufw().await?,
+            destinations: IpNet::aggregate(&captured.map(|(_, packet)| packet.dest).collect()),
+            own_addresses: self.kernel.read_host().await?.addresses().collect(),
+        };
+        let findings = dropped.iter().map(|(barrier, packet)| advisor.finding(barrier, packet));
         Ok(findings.collect::<BTreeSet<_>>().into_iter().collect())
+    }
+
+    /// Returns whether a reply from the tunnel passes a strict reverse-path check, as it does on a host that has no
+    /// other route to its source.
+    async fn has_reverse_path_into_tunnel(&self, packet: &SamplePacket) -> Result<bool, KernelError> {
+        let tunnel = packet.enters_by.iter().find(|(_, name)| packet.is_reply && name.starts_with("arctic-tun"));
+        let Some((tunnel, _)) = tunnel else { return Ok(false) };
+        Ok(self.kernel.next_hop(packet.source.addr()).await?.is_some_and(|hop| hop.link == *tunnel))
     }
 
     /// Reports a host that outsiders can use as a router because Arctic enabled IP forwarding. A host that already had
@@ -209,40 +234,4 @@ fn packets_of_strangers(families: &BTreeSet<Family>, uplink: Option<u32>, host: 
     }
     packets.truncate(ROUTES_MAX);
     packets
-}
-
-/// Returns the finding for a firewall chain that drops Arctic's traffic. `path` says which traffic is dropped: `Input`
-/// means a captured TCP connection, and any other hook means a packet of the IP tunnel.
-///
-/// The suggested fix inserts an accept rule at the top of the base chain, ahead of the rule that drops the traffic. For
-/// a prerouting chain, the fix only says how to find the dropping rule.
-fn dropped_by(barrier: &Barrier, path: BarrierHook, mask: u32) -> Finding {
-    let Barrier { family, table, chain, hook, .. } = barrier;
-    // iptables cannot read rules that nft has added to its tables.
-    let iptables = match (*family, table.as_str(), chain.as_str()) {
-        ("ip", "filter", "INPUT" | "FORWARD") => Some("iptables"),
-        ("ip6", "filter", "INPUT" | "FORWARD") => Some("ip6tables"),
-        _ => None,
-    };
-    let fix = match (hook, iptables) {
-        (BarrierHook::Prerouting, _) => {
-            format!("Check which rule drops the traffic: `nft list chain {family} {table} {chain}`.")
-        }
-        (BarrierHook::Input, Some(tool)) => format!("{tool} -I INPUT -m mark ! --mark 0/{mask:#x} -j ACCEPT"),
-        (BarrierHook::Input, None) => {
-            format!("nft insert rule {family} {table} {chain} meta mark and {mask:#x} != 0 accept")
-        }
-        (BarrierHook::Forward, Some(tool)) => {
-            ["-i", "-o"].map(|side| format!("{tool} -I FORWARD {side} arctic-tun+ -j ACCEPT")).join(" && ")
-        }
-        (BarrierHook::Forward, None) => {
-            let rule = |side| format!("insert rule {family} {table} {chain} {side} \"arctic-tun*\" accept");
-            format!("nft '{}; {}'", rule("iifname"), rule("oifname"))
-        }
-    };
-    let (id, what) = match path {
-        BarrierHook::Input => ("fw.input_drop", "the TCP connections of clients"),
-        _ => ("fw.forward_drop", "the UDP and ICMP packets of clients"),
-    };
-    Finding::new(id, format!("the host's firewall drops {what} in chain {chain} of table {family} {table}"), fix)
 }
