@@ -152,7 +152,7 @@ async fn connect_from<T>(
     Err(io::ErrorKind::AddrNotAvailable.into())
 }
 
-async fn connect_socket<T>(
+pub(crate) async fn connect_socket<T>(
     socket: Socket,
     dest: SocketAddr,
     begun: &impl Fn(SocketAddr) -> T,

@@ -1,7 +1,9 @@
 //! Reads and writes Arctic's policy routing rules, and reads those of other programs.
 
 use super::rtnl::{Rtnl, address_family, attribute, opaque};
-use arctic_host::kernel::{Family, ForeignRule, KernelError, POLICY_PROTOCOL, POLICY_TABLES, PolicyItem, PolicyRule};
+use arctic_host::kernel::{
+    Family, ForeignRule, KernelError, POLICY_LAST_RESORT, POLICY_PROTOCOL, POLICY_TABLES, PolicyItem, PolicyRule,
+};
 use ipnet::IpNet;
 use rtnetlink::{
     IpVersion,
@@ -70,6 +72,7 @@ pub fn add(rtnl: &Rtnl, family: Family, priority: u32, rule: PolicyRule) -> Resu
                 request.fw_mark(value).action(RuleAction::ToTable).table_id(table)
             }
             PolicyRule::LookupDest { net, table } => {
+                attributes.extend((priority == POLICY_LAST_RESORT).then_some(RuleAttribute::FwMask(u32::MAX)));
                 header.dst_len = net.prefix_len();
                 attributes.push(RuleAttribute::Destination(net.network()));
                 request.action(RuleAction::ToTable).table_id(table)
@@ -153,9 +156,10 @@ impl Listed {
     /// Converts one of Arctic's policy rules from the kernel's form into a `PolicyRule`. A rule that does not have a
     /// form that `add` writes becomes `Unknown`, which makes the reconciler delete it.
     fn policy(&self) -> PolicyRule {
+        let unmarked = (self.priority() == POLICY_LAST_RESORT).then_some((0, u32::MAX));
         match (self.table().filter(|_| !self.has_extra_condition()), self.mark(), self.dest()) {
             (Some(table), Some((value, mask)), None) => PolicyRule::Lookup { value, mask, table },
-            (Some(table), None, Some(net)) => PolicyRule::LookupDest { net, table },
+            (Some(table), mark, Some(net)) if mark == unmarked => PolicyRule::LookupDest { net, table },
             _ => PolicyRule::Unknown,
         }
     }

@@ -235,13 +235,33 @@ pub async fn connect_edge<T>(
 /// port if that is free, and any port otherwise. Replies reach the socket only if an nftables rule steers them to it.
 /// It needs CAP_NET_ADMIN.
 pub fn transparent_edge_socket(source: SocketAddr, mark: u32) -> io::Result<TcpSocket> {
-    match transparently_bound(source, mark) {
+    let bound = match transparently_bound(source, mark) {
         Err(e) if e.kind() == io::ErrorKind::AddrInUse => transparently_bound(SocketAddr::new(source.ip(), 0), mark),
         bound => bound,
+    };
+    Ok(TcpSocket::from_std_stream(bound?.into()))
+}
+
+/// Like [`connect_edge`], but connects from the client's address, and from its port if that is free. It is not while the
+/// client's previous connection from that port is still being delivered.
+pub async fn connect_edge_as<T>(
+    client: SocketAddr,
+    dest: SocketAddr,
+    mark: u32,
+    begun: impl Fn(SocketAddr) -> T,
+) -> io::Result<(TcpStream, T)> {
+    use io::ErrorKind::{AddrInUse, AddrNotAvailable, PermissionDenied};
+    let begun = &begun;
+    let from = |source| async move { ports::connect_socket(transparently_bound(source, mark)?, dest, begun).await };
+    match from(client).await {
+        Err(e) if matches!(e.kind(), AddrInUse | AddrNotAvailable | PermissionDenied) => {
+            from(SocketAddr::new(client.ip(), 0)).await
+        }
+        connected => connected,
     }
 }
 
-fn transparently_bound(source: SocketAddr, mark: u32) -> io::Result<TcpSocket> {
+fn transparently_bound(source: SocketAddr, mark: u32) -> io::Result<Socket> {
     let socket = tcp_socket(source, mark)?;
     match source {
         SocketAddr::V4(_) => socket.set_ip_transparent_v4(true)?,
@@ -253,7 +273,7 @@ fn transparently_bound(source: SocketAddr, mark: u32) -> io::Result<TcpSocket> {
         set_option(&socket, libc::SOL_IP, libc::IP_BIND_ADDRESS_NO_PORT, 1)?;
     }
     socket.bind(&SockAddr::from(source))?;
-    Ok(TcpSocket::from_std_stream(socket.into()))
+    Ok(socket)
 }
 
 /// Tunes a socket that faces a client or server. It disables Nagle's algorithm, enables keepalive probes, keeps urgent

@@ -157,6 +157,10 @@ pub trait Source: Send + 'static {
     fn limits(&self) -> DeliveryLimits {
         DeliveryLimits::default()
     }
+    /// Returns the networks that this host offers, if it keeps the addresses of their clients.
+    fn keeps_addresses_in(&self) -> Result<Option<Vec<IpNet>>, StoreError> {
+        Ok(None)
+    }
     /// Returns the peers of the last desired state that have no session.
     fn released_peers(&self) -> BTreeSet<PeerId> {
         BTreeSet::new()
@@ -269,6 +273,14 @@ impl Source for StoreSource {
 
     fn limits(&self) -> DeliveryLimits {
         self.limits.clone()
+    }
+
+    fn keeps_addresses_in(&self) -> Result<Option<Vec<IpNet>>, StoreError> {
+        let Some(local) = *self.local.borrow() else { return Ok(None) };
+        let record = self.store.read(|v| arctic_cluster::membership::site_record(v, local))?;
+        let offered =
+            record.site.advertise.into_iter().filter(|net| record.site.accept_routes && !is_default_route(*net));
+        Ok(record.keep_addresses.then(|| offered.collect()))
     }
 
     fn released_peers(&self) -> BTreeSet<PeerId> {

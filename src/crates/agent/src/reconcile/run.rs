@@ -323,12 +323,20 @@ impl<S: Source> Reconcile<S> {
         }
     }
 
-    /// Reads the desired state and the site map. The map is empty unless a policy or a restricted member needs it, so that
-    /// a new address causes no pass on other hosts.
+    /// Reads the desired state and the site map. The map is empty unless a policy, a restricted member or kept
+    /// addresses need it, so that a new address causes no pass on other hosts.
     fn read_source(&mut self) -> Result<(Desired, SiteMap), StoreError> {
         let desired = self.source.desired()?;
+        let keeping = self.source.keeps_addresses_in()?;
+        let idle = keeping.iter().filter(|networks| networks.is_empty()).map(|_| {
+            let cause = "this host keeps no client addresses, because it must both offer a network and accept routes";
+            let fix = "Check the offers and the settings of this host with `arctic sites get`.";
+            arctic_core::model::Finding::new("route.return", cause, fix)
+        });
+        self.settings.findings.set("kept addresses", idle.collect());
         let limits = self.source.limits();
         if desired.policy.is_none()
+            && keeping.is_none()
             && limits == Default::default()
             && !desired.peers.keys().any(|peer| peer.is_restricted())
         {
@@ -336,6 +344,7 @@ impl<S: Source> Reconcile<S> {
         }
         let mut sites = self.source.sites()?;
         sites.limits = limits;
+        sites.keep_addresses_in(keeping.unwrap_or_default());
         self.addresses.iter().for_each(|address| sites.insert_address(*address));
         Ok((desired, sites))
     }

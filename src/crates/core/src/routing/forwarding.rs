@@ -210,6 +210,27 @@ impl Forwarding {
         self.onward.passes(dest.into(), arrived_by.unwrap_or(0))
     }
 
+    /// Returns whether this host delivers a new flow of the peer `from` with the client's own address (dataplane.md §4).
+    pub fn keeps_address(&self, from: PeerId, client: IpAddr, server: IpAddr) -> bool {
+        self.sites.keeps_addresses_for(server)
+            && client.is_ipv4() == server.is_ipv4()
+            && dialable(client)
+            && self.sites.is_at_another_site(client)
+            && self.routes_back(from, client, server)
+            && !self.passes_on(from, server)
+    }
+
+    /// Returns whether the most specific accepted offer for `client` comes from `peer`, and no route of an operator
+    /// sends the replies of `server` elsewhere. Either gateway of a pair counts.
+    pub fn routes_back(&self, peer: PeerId, client: IpAddr, server: IpAddr) -> bool {
+        let dest_min = network_of(&self.own_networks, client).map(|own| own.prefix_len());
+        let offer = self.index.first(server, client, Entered::By(None), dest_min, |at| self.routes[at].automatic);
+        [offer.map(|at| &self.routes[at]), self.select(server, client, None)].into_iter().all(|route| {
+            let service = route.and_then(|route| self.services.get(&route.service));
+            service.is_some_and(|service| service.targets().any(|target| target == peer))
+        })
+    }
+
     /// Checks whether this target peer may connect to `dest` for a stream of `service` from peer `from`
     /// (dataplane.md §1).
     pub fn check_exit(&self, from: PeerId, service: ServiceId, dest: SocketAddr) -> Result<(), StreamRefusal> {

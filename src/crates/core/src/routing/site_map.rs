@@ -1,4 +1,5 @@
-//! Says which site an address belongs to, so that a host can contain restricted members (sites.md §3).
+//! Says which site an address belongs to, so that a host can contain restricted members (sites.md §3) and keep
+//! the addresses of clients (dataplane.md §4).
 
 use super::{DeliveryLimits, is_default_route};
 use crate::model::PeerId;
@@ -22,6 +23,8 @@ pub struct SiteMap {
     prefix_lengths: BTreeSet<u8>,
     /// The broadcast and anycast addresses at which this host receives, each with its own addresses on that network.
     shared_addresses: BTreeMap<IpAddr, BTreeSet<IpAddr>>,
+    /// The networks whose servers see the addresses of their clients.
+    keeping: Vec<IpNet>,
 }
 
 impl SiteMap {
@@ -44,6 +47,15 @@ impl SiteMap {
                 self.shared_addresses.entry(shared).or_default().insert(address.addr());
             }
         }
+    }
+
+    /// Lets the servers in `networks` see the addresses of their clients.
+    pub fn keep_addresses_in(&mut self, networks: Vec<IpNet>) {
+        self.keeping = networks;
+    }
+
+    pub(super) fn keeps_addresses_for(&self, server: IpAddr) -> bool {
+        self.keeping.iter().any(|network| network.contains(&server))
     }
 
     /// Returns this host's own addresses for which the broadcast or anycast address `ip` stands.

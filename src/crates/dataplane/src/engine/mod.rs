@@ -9,8 +9,8 @@ use crate::{
     lifecycle::{Control, Duty, Phase},
     protocols::Protocols,
     proxy::{
-        Admission, Chooser, Copier, Destinations, Exit, Intercept, ListenError, Outages, Reachability, Source,
-        SynAckGate, Targets, synack,
+        Admission, Chooser, Copier, Destinations, Exit, Intercept, ListenError, Outages, Reachability, ReturnRoutes,
+        Source, SynAckGate, Targets, synack,
     },
     session::{self, Callees, Predecessors, Sessions},
     shaper::Shaper,
@@ -174,6 +174,7 @@ impl Engine {
         lifecycle.spawn_service(exit.clone().serve(wan));
         lifecycle.spawn_service(maintain(source.clone()));
         lifecycle.spawn_background(exit.connections.clone().run());
+        lifecycle.spawn_background(exit.return_routes.clone().expire(exit.forwarding.clone()));
         let answers = ports.and_then(|_| synack::listen(config.own_mark, &config.findings));
         let answers_clients = answers.is_some();
         if let Some(answers) = answers {
@@ -336,6 +337,7 @@ fn assemble(
         tls: identity.server.clone(),
         copier: copier.clone(),
         detours: config.detours.clone(),
+        return_routes: ReturnRoutes::new(config.findings.clone()),
         admission: Admission::default(),
         instance: sessions.instance,
         sessions: sessions.clone(),

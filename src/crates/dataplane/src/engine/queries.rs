@@ -133,7 +133,15 @@ impl Questions for Queries {
             let refused = refused.map(|(refusal, detail)| NotOpened {
                 by: refuser(refusal),
                 reason: refusal.label(),
-                message: format!("{refusal} ({detail})"),
+                message: match refusal {
+                    // The target peer has no code of its own for this, because older source peers would not know it.
+                    Refusal::Exit(StreamRefusal::TransparentUnavailable) => format!(
+                        "the server responds to the target peer but not to {}, so it has no return route through that \
+                         peer, or a firewall drops this client",
+                        client.ip()
+                    ),
+                    _ => format!("{refusal} ({detail})"),
+                },
             });
             Some(Dialled { took: asked_at.elapsed(), refused })
         })

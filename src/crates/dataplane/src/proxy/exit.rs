@@ -4,6 +4,7 @@
 use super::{
     carrier::ProxyCarrier,
     copy::{Copier, MAX_FLOWS, Shape, Start, start_small},
+    return_routes::ReturnRoutes,
     tickets::SeenTickets,
 };
 use crate::{
@@ -58,7 +59,7 @@ const IDLE_SILENCE_MAX: Duration = Duration::from_secs(120);
 pub(super) const ACCEPT_RETRY: Duration = Duration::from_millis(100);
 
 /// The local and destination address of the target peer's connection to a server, tracked to detect forwarding loops.
-/// Connections that use the client's address are not tracked.
+/// Connections that use the client's address and port are not tracked.
 type Dialled = (SocketAddr, SocketAddr);
 
 /// The permits that a connection to a destination server holds while it is open: its entry for loop detection, and its
@@ -81,6 +82,7 @@ pub(crate) struct Exit {
     /// Tells source peers which connections share the tickets in `admission`.
     pub instance: Instance,
     pub connections: Arc<Connections>,
+    pub return_routes: Arc<ReturnRoutes>,
 }
 
 /// The concurrency limits and recently seen stream IDs (tickets) by which the target peer admits connections and
@@ -420,7 +422,16 @@ impl Exit {
             true => 0,
             false => self.host.own_mark,
         };
-        let (server, dialled) = self.dial(header.source, header.dest, transparent, mark).await?;
+        let client = header.source.ip();
+        let is_kept = transparent || forwarding.keeps_address(peer, client, header.dest.ip()) && !is_local(client);
+        let (server, dialled) = tokio::select! {
+            biased;
+            connected = self.dial(header.source, header.dest, is_kept, mark) => connected?,
+            refusal = self.return_routes.examine(peer, header, mark), if is_kept => return Err(refusal),
+        };
+        if is_kept {
+            self.return_routes.confirm(peer, header.dest.ip());
+        }
         if self.host.forbids_after_nat(&server, header.dest.port()) {
             return Err(StreamRefusal::ForbiddenDestination);
         }
@@ -454,7 +465,8 @@ impl Exit {
         let dest = dialled(named);
         let connect = async {
             let (server, permit) = if transparent {
-                (sockets::transparent_edge_socket(client, mark)?.connect(dest).await?, None)
+                let begun = |own| (own != client).then(|| self.admission.dialled.take((own, named))).flatten();
+                sockets::connect_edge_as(client, dest, mark, begun).await?
             } else {
                 // Register the connection before it completes, because a source peer that captures it opens a stream
                 // here before sending the SYN-ACK.

@@ -8,7 +8,8 @@
 //!
 //! On the target peer, `exit` checks the stream and connects to its destination. `copy` then moves the bytes on both
 //! peers, and `deliveries` lets flows finish before the engine shuts down. `carrier` adds the stream operations that
-//! only TCP connections support. `tickets` recognises a stream that arrives twice.
+//! only TCP connections support. `tickets` recognises a stream that arrives twice. `return_routes` finds the servers
+//! whose replies miss this host.
 
 mod attempt;
 mod carrier;
@@ -23,6 +24,7 @@ mod intercept;
 mod opening;
 mod outages;
 mod reachability;
+mod return_routes;
 mod source;
 pub(crate) mod synack;
 mod tickets;
@@ -35,5 +37,6 @@ pub(crate) use exit::{Admission, Exit};
 pub(crate) use intercept::{Intercept, ListenError};
 pub(crate) use outages::Outages;
 pub(crate) use reachability::Reachability;
+pub(crate) use return_routes::ReturnRoutes;
 pub(crate) use source::Source;
 pub(crate) use synack::SynAckGate;

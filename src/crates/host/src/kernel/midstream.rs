@@ -34,6 +34,17 @@ pub(super) fn adopt(mask: MarkMask) -> Rule {
     )
 }
 
+/// Like [`adopt`], but also marks a connection that the proxy opens from a client's address. The server's segments then
+/// stay on this host even if the server runs here or the socket has closed, instead of following the route to the client.
+pub(super) fn adopt_outgoing(mask: MarkMask) -> Rule {
+    let mut rule = adopt(mask);
+    rule.matches.retain(|condition| *condition != Match::NotOpening);
+    Rule {
+        comment: "mark a connection of a transparent socket of the proxy that is new to conntrack".to_owned(),
+        ..rule
+    }
+}
+
 /// Returns the nftables rule that delivers packets to Arctic's TCP proxy if conntrack had lost their connection and the
 /// `adopt` rule has marked it as captured again.
 pub(super) fn deliver_adopted(mask: MarkMask) -> Rule {

@@ -32,8 +32,8 @@ pub use interface::{DefaultRoute, Interface, InterfaceChange, Link, MACVLAN, Mac
 pub use mark::MarkMask;
 pub use neighbours::{Barrier, BarrierHook, Expression, ForeignRule, Neighbours, SamplePacket, Taken};
 pub use policy::{
-    POLICY_PLACES, POLICY_PROTOCOL, POLICY_TABLES, PolicyChange, PolicyItem, PolicyRouting, PolicyRule, TABLE_CAPTURE,
-    TABLE_TUNNEL_DEVICE, place_before,
+    POLICY_LAST_RESORT, POLICY_PLACES, POLICY_PROTOCOL, POLICY_TABLES, PolicyChange, PolicyItem, PolicyRouting,
+    PolicyRule, TABLE_CAPTURE, TABLE_TUNNEL_DEVICE, place_before,
 };
 pub use program::{Action, Base, Chain, ChainKind, Covers, Elements, Hook, Jump, Key, Match, Rule, Set, Table};
 pub use ruleset::{

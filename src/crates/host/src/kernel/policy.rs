@@ -1,6 +1,7 @@
 //! Policy routing, which decides where marked packets go.
 
 use super::{Family, ForeignRule, MarkMask, Ruleset, alias_network};
+use arctic_core::routing::is_default_route;
 use ipnet::IpNet;
 use std::{collections::BTreeSet, ops::RangeInclusive};
 
@@ -8,6 +9,10 @@ use std::{collections::BTreeSet, ops::RangeInclusive};
 /// that would divert its packets (dataplane.md §7). Priorities below 8 are left free: the kernel gives a rule that is
 /// added without a priority the next lower number, and needs unused numbers to keep such rules in order.
 pub const POLICY_PLACES: RangeInclusive<u32> = 8..=10_000;
+/// The priority of the rules that apply only if no table of the host has a route. It follows `main` and `default`.
+pub const POLICY_LAST_RESORT: u32 = 61_000;
+/// The most rules at that priority. The kernel searches them one by one.
+const LAST_RESORTS_MAX: usize = 256;
 /// The numbers of Arctic's routing tables.
 pub const POLICY_TABLES: RangeInclusive<u32> = 610..=619;
 /// The routing protocol number with which Arctic tags its policy rules and kernel routes. A rule or kernel route
@@ -20,12 +25,14 @@ pub const TABLE_CAPTURE: u32 = 610;
 /// table is empty and the kernel continues with the next policy rule.
 pub const TABLE_TUNNEL_DEVICE: u32 = 611;
 
-/// The match and the action of a policy rule. No packet matches two of Arctic's rules, so they all share one priority.
+/// The match and the action of a policy rule. No packet matches two of Arctic's rules before the main table, so those
+/// share one priority.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum PolicyRule {
     /// The rule `fwmark <value>/<mask> lookup <table>`.
     Lookup { value: u32, mask: u32, table: u32 },
-    /// The rule `to <net> lookup <table>`.
+    /// The rule `to <net> lookup <table>`. At the priority 61000 it also has `fwmark 0`, so that it never leads the
+    /// agent's own sockets into the tunnel.
     LookupDest { net: IpNet, table: u32 },
     /// A policy rule that has Arctic's protocol number but not a form that Arctic writes. The reconciler deletes such a
     /// rule.
@@ -100,10 +107,27 @@ fn items(ruleset: &Ruleset, family: Family) -> Vec<PolicyItem> {
         // Route replies to the target peer's alias addresses back into the tunnel.
         rules.push(PolicyRule::LookupDest { net: alias_network(family), table });
         items.push(PolicyItem::DeviceDefault { family, table, device: tunnel.index });
+        if family == Family::V6 {
+            items.extend(last_resorts(ruleset));
+        }
     }
     let priority = ruleset.place;
     items.extend(rules.into_iter().map(|rule| PolicyItem::Rule { family, priority, rule }));
     items
+}
+
+/// Returns the rules that give the host itself a route to the captured IPv6 networks. Many providers offer no IPv6, and
+/// without any route a program's `connect` fails before nftables sees a packet.
+fn last_resorts(ruleset: &Ruleset) -> impl Iterator<Item = PolicyItem> {
+    let whole = ruleset.captures.iter().filter(|c| c.source.is_none() && c.ports.is_any() && !c.blocks());
+    let networks = whole.filter_map(|c| c.dest).filter(|net| net.addr().is_ipv6() && !is_default_route(*net));
+    let mut networks = IpNet::aggregate(&networks.collect());
+    networks.sort_by_key(IpNet::prefix_len);
+    networks.into_iter().take(LAST_RESORTS_MAX).map(|net| PolicyItem::Rule {
+        family: Family::V6,
+        priority: POLICY_LAST_RESORT,
+        rule: PolicyRule::LookupDest { net, table: TABLE_TUNNEL_DEVICE },
+    })
 }
 
 /// Returns a priority for Arctic's policy rules that precedes every foreign rule which might divert Arctic's packets.

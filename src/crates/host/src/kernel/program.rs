@@ -247,6 +247,8 @@ pub enum Action {
         value: u32,
         mask: u32,
     },
+    /// Gives the packet a source address of this host. An input chain has no outgoing interface to take it from, and uses
+    /// the packet's destination unless that is a broadcast or anycast address. Its rule must have a [`Match::Source`].
     Masquerade,
     /// Applies source NAT that maps the packet's source address to itself, which prevents later NAT rules from
     /// masquerading it.

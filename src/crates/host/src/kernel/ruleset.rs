@@ -12,7 +12,7 @@ use super::{
 };
 use arctic_core::{
     model::{Ports, RouteId, ServiceId},
-    wire::ip::{TCP, UDP},
+    wire::ip::{ICMP, ICMP_V6, TCP, UDP},
 };
 use ipnet::IpNet;
 use std::{
@@ -44,7 +44,6 @@ pub const VOUCHED_FOR: Duration = Duration::from_millis(200);
 /// the whole mark.
 const PRIORITY_TCP: i32 = 200;
 const PRIORITY_TUNNEL: i32 = 201;
-const PRIORITY_DSTNAT: i32 = -100;
 const PRIORITY_SRCNAT: i32 = 100;
 pub const LOOPBACK: &str = "lo";
 pub const DHCP_PORTS: [u16; 4] = [67, 68, 546, 547];
@@ -273,7 +272,7 @@ impl Ruleset {
         let (mut prerouting, mut output) = (vec![other.clone()], vec![other.clone()]);
         if !captures.is_empty() {
             prerouting.extend([self.drop_outside_replies(), self.divert_captured()]);
-            output.push(midstream::adopt(self.mask));
+            output.push(midstream::adopt_outgoing(self.mask));
         }
         prerouting.extend(self.exclusions());
         output.extend(self.answers());
@@ -362,12 +361,14 @@ impl Ruleset {
         }
         exempt.push(self.plain_reply());
         let (mut marking, mut output) = (exempt.clone(), exempt[from_tunnel..].to_vec());
-        let (mut postrouting, mut keeping, mut returning) = (vec![], vec![], vec![]);
+        let (mut postrouting, mut keeping, mut input) = (vec![], vec![], vec![]);
         let mut marks = Captured::default();
         if self.tunnel.is_some() || !self.guards.is_empty() {
             output.extend(self.own_socket());
         }
         if let Some(tunnel) = &self.tunnel {
+            marking.splice(..0, self.carry_from(tunnel));
+            marking.extend(self.divert_errors());
             marking.push(not_alive());
             output.push(not_alive());
             let own = OwnNetworks { networks: &self.own_networks, last: vec![] };
@@ -379,13 +380,9 @@ impl Ruleset {
             let (entered, leaves) = (Match::EnteredBy(tunnel.device.clone()), Match::LeavesBy(tunnel.device.clone()));
             // NAT chains see only the first packet of a flow, so marking the flow there adds no cost to later packets.
             let carried = Action::MarkConnection { value: self.mask.carried(), mask: self.mask.bits() };
-            keeping.push(Rule::new(
-                [leaves.clone()],
-                carried.clone(),
-                "mark the connection as carried by the IP tunnel",
-            ));
+            keeping.push(Rule::new([leaves.clone()], carried, "mark the connection as carried by the IP tunnel"));
             for family in Family::BOTH {
-                // Masquerade only packets from an alias address. Replies that come out of the tunnel keep their source.
+                // Masquerade only packets from an alias address. Replies and kept addresses stay as they are.
                 let matches = [entered.clone(), Match::Source(alias_network(family))];
                 postrouting.push(Rule::new(
                     matches,
@@ -400,11 +397,10 @@ impl Ruleset {
                     Action::KeepSource(family),
                     "keep the client address on packets into the IP tunnel, whatever other NAT rules say",
                 ));
-                let matches = [entered.clone(), Match::SourceOutside(alias_network(family))];
-                returning.push(Rule::new(
-                    matches,
-                    carried.clone(),
-                    "mark a flow as carried by the IP tunnel again if conntrack has lost it",
+                input.push(Rule::new(
+                    [entered.clone(), Match::Source(alias_network(family)), Match::Protocol(UDP)],
+                    Action::Masquerade,
+                    "let a server on this host see its own address instead of an alias",
                 ));
             }
         }
@@ -413,7 +409,7 @@ impl Ruleset {
             Chain::base("output", ChainKind::Route, Hook::Output, PRIORITY_TUNNEL, output),
         ];
         let nat = [
-            ("replies", Hook::Prerouting, PRIORITY_DSTNAT - 1, returning, Expression::SourceNat),
+            ("input", Hook::Input, PRIORITY_SRCNAT, input, Expression::SourceNat),
             ("source", Hook::Postrouting, PRIORITY_SRCNAT - 1, keeping, Expression::SourceNat),
             ("postrouting", Hook::Postrouting, PRIORITY_SRCNAT, postrouting, Expression::Masquerade),
         ];
@@ -425,6 +421,33 @@ impl Ruleset {
         let mut sets = self.sets(UDP);
         sets.extend(marks.maps);
         self.guarded(Table { name: TABLE_TUNNEL, sets, chains }, exempt, shape)
+    }
+
+    /// Returns the rules that mark a flow as carried if its packets leave the tunnel with their real source, so that the
+    /// routes apply to both of its directions. A NAT chain would miss a flow that began by plain routing.
+    fn carry_from(&self, tunnel: &Tunnel) -> [Rule; 2] {
+        Family::BOTH.map(|family| {
+            Rule::new(
+                [Match::EnteredBy(tunnel.device.clone()), Match::SourceOutside(alias_network(family))],
+                Action::MarkConnection { value: self.mask.carried(), mask: self.mask.bits() },
+                "mark a flow that comes out of the IP tunnel with its real source as carried",
+            )
+        })
+    }
+
+    /// Returns the rules that deliver ICMP errors to the proxy's connections from a client's address, whose path MTU
+    /// discovery needs them.
+    fn divert_errors(&self) -> Vec<Rule> {
+        let mask = self.mask.bits();
+        let rule = |protocol| {
+            let carried = Match::ConnectionMark { value: self.mask.carried(), mask };
+            Rule::new(
+                [Match::Protocol(protocol), carried, Match::TransparentSocket],
+                Action::SetMark { value: self.mask.established(), mask },
+                "deliver an ICMP error to the transparent socket that it is about",
+            )
+        };
+        [ICMP, ICMP_V6].into_iter().filter(|_| self.tcp_lacks().is_none()).map(rule).collect()
     }
 
     /// Adds the nftables chain that drops the traffic of fail-closed services, except traffic that matches `exempt`.

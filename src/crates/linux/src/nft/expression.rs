@@ -102,7 +102,14 @@ pub fn expressions(rule: &Rule, hook: Option<Hook>) -> Vec<u8> {
     for m in &rule.matches {
         e.add_match(m);
     }
-    e.add_action(&rule.action);
+    let source = rule.matches.iter().find_map(|m| if let Match::Source(net) = m { Some(net.addr()) } else { None });
+    if let (Action::Masquerade, Some(Hook::Input), Some(source)) = (&rule.action, hook, source) {
+        e.dest_type();
+        e.compare(CMP_EQ, &u32::from(libc::RTN_LOCAL).to_ne_bytes());
+        e.source_nat(Family::of(source), DEST);
+    } else {
+        e.add_action(&rule.action);
+    }
     e.writer.bytes
 }
 
@@ -133,6 +140,26 @@ pub fn repeating(family: Family, priority: u32, largest: u16, per_second: u32) -
 }
 
 impl Expressions {
+    /// Replaces the source address with the address at `from` in the same packet.
+    fn source_nat(&mut self, family: Family, from: Offsets) {
+        self.address(REG_1, family, from);
+        self.expression(Expression::SourceNat.text(), |w| {
+            w.be32(1, NAT_SOURCE);
+            w.be32(2, u32::from(nfproto(family)));
+            w.be32(3, REG_1);
+            w.be32(4, REG_1);
+            w.be32(7, NAT_MAP_ADDRESS);
+        });
+    }
+
+    fn dest_type(&mut self) {
+        self.expression("fib", |w| {
+            w.be32(1, REG_1);
+            w.be32(2, 3 /* address type */);
+            w.be32(3, 2 /* destination */);
+        });
+    }
+
     fn expression(&mut self, name: &str, body: impl FnOnce(&mut Writer)) {
         self.writer.nested(1, |w| {
             w.string(1, name);
@@ -313,11 +340,7 @@ impl Expressions {
                 self.lookup(set, false);
             }
             Match::DestNotForwarded => {
-                self.expression("fib", |w| {
-                    w.be32(1, REG_1);
-                    w.be32(2, 3 /* address type */);
-                    w.be32(3, 2 /* destination */);
-                });
+                self.dest_type();
                 self.lookup(sets::NOT_FORWARDED, false);
             }
             Match::PeerSocket(family) => self.peer_socket(*family),
@@ -490,16 +513,7 @@ impl Expressions {
                 self.verdict(NF_ACCEPT);
             }
             Action::Masquerade => self.expression(Expression::Masquerade.text(), |_| {}),
-            Action::KeepSource(family) => {
-                self.address(REG_1, *family, SOURCE);
-                self.expression(Expression::SourceNat.text(), |w| {
-                    w.be32(1, NAT_SOURCE);
-                    w.be32(2, u32::from(nfproto(*family)));
-                    w.be32(3, REG_1);
-                    w.be32(4, REG_1);
-                    w.be32(7, NAT_MAP_ADDRESS);
-                });
-            }
+            Action::KeepSource(family) => self.source_nat(*family, SOURCE),
             Action::JumpBy { map, key } => {
                 match *key {
                     Key::Interface => self.meta(META_IIFNAME, REG_1),

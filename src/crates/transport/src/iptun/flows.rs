@@ -11,6 +11,9 @@ use std::{
 /// How often the IP tunnel expires idle flows. A flow is forgotten after it has been idle for one to two times this
 /// duration, which equals conntrack's timeout for unknown protocols.
 pub(super) const FLOW_IDLE: Duration = Duration::from_secs(600);
+/// The pause after which the same ports count as a new flow, which may get another source address. It is conntrack's
+/// timeout for UDP, and shorter than the interval of NTP, whose hosts ask each other from the same port.
+pub(super) const FLOW_PAUSE: Duration = Duration::from_secs(30);
 /// The capacity of one of the IP tunnel's flow tables. Local clients share one table, and each source peer has another.
 /// A full table drops its less recently used half.
 pub(super) const MAX_FLOWS: usize = 65_536;
@@ -56,20 +59,41 @@ pub(super) struct Flow {
 /// sees no packet for a whole generation is dropped when the next one starts.
 #[derive(Debug, Default)]
 pub(super) struct Flows {
-    young: BTreeMap<FlowKey, Flow>,
-    old: BTreeMap<FlowKey, Flow>,
+    /// Each flow has the time of its last packet.
+    young: BTreeMap<FlowKey, (Flow, Mono)>,
+    old: BTreeMap<FlowKey, (Flow, Mono)>,
     since: Option<Mono>,
 }
 
 impl Flows {
     pub fn get(&mut self, key: &FlowKey, now: Mono) -> Option<Flow> {
         self.rotate(now);
-        if let Some(flow) = self.young.get(key) {
+        if let Some((flow, used)) = self.young.get_mut(key) {
+            *used = now;
             return Some(*flow);
         }
-        let flow = self.old.remove(key)?;
+        let (flow, _) = self.old.remove(key)?;
         self.insert(*key, flow, now);
         Some(flow)
+    }
+
+    /// Returns whether the flow is known and has not paused for `FLOW_PAUSE`. A flow that has is forgotten.
+    pub fn keep_if_active(&mut self, key: &FlowKey, now: Mono) -> bool {
+        let is_active = self.young.get(key).or(self.old.get(key)).is_some_and(|(_, used)| now - *used < FLOW_PAUSE);
+        if !is_active {
+            self.remove(key);
+        }
+        is_active
+    }
+
+    pub fn remove(&mut self, key: &FlowKey) {
+        self.young.remove(key);
+        self.old.remove(key);
+    }
+
+    /// Like [`Self::get`], but does not count as a packet of the flow.
+    pub fn peek(&self, key: &FlowKey) -> Option<Flow> {
+        self.young.get(key).or_else(|| self.old.get(key)).map(|(flow, _)| *flow)
     }
 
     pub fn insert(&mut self, key: FlowKey, flow: Flow, now: Mono) {
@@ -77,7 +101,7 @@ impl Flows {
         if self.young.len() >= MAX_FLOWS / 2 {
             self.old = std::mem::take(&mut self.young);
         }
-        self.young.insert(key, flow);
+        self.young.insert(key, (flow, now));
     }
 
     fn rotate(&mut self, now: Mono) {

@@ -1,4 +1,4 @@
-//! Tells whether a peer's IP fragment belongs to a request or to a reply.
+//! Tells which kind of flow an IP fragment belongs to.
 //!
 //! Two hosts may send requests to each other, and only the first fragment of a datagram has the ports that show which it
 //! is. The other fragments share its IP identification, and may overtake it.
@@ -15,18 +15,28 @@ const HELD_MAX: usize = 256;
 /// The IP identification, source and destination of a datagram.
 pub(super) type DatagramId = (u32, IpAddr, IpAddr);
 
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Kind {
+    /// A reply to a local client.
+    Reply,
+    /// The flow of a remote client that gets an alias.
+    Translated,
+    /// The flow of a remote client that keeps its address.
+    Kept,
+}
+
 /// Both queues have their oldest entry first.
 #[derive(Default)]
 pub(super) struct Fragments {
-    is_reply: VecDeque<(Mono, DatagramId, bool)>,
+    kinds: VecDeque<(Mono, DatagramId, Kind)>,
     held: VecDeque<(Mono, DatagramId, Vec<u8>)>,
 }
 
 impl Fragments {
     /// Records a first fragment, and returns the fragments that have waited for it.
-    pub fn on_first(&mut self, now: Mono, id: DatagramId, is_reply: bool) -> Vec<Vec<u8>> {
+    pub fn on_first(&mut self, now: Mono, id: DatagramId, kind: Kind) -> Vec<Vec<u8>> {
         self.expire(now);
-        self.is_reply.push_back((now, id, is_reply));
+        self.kinds.push_back((now, id, kind));
         let mut freed = vec![];
         self.held.retain_mut(|(_, of, fragment)| {
             freed.extend((*of == id).then(|| std::mem::take(fragment)));
@@ -35,14 +45,14 @@ impl Fragments {
         freed
     }
 
-    /// Returns whether a later fragment belongs to a reply, or holds it if its first fragment has not arrived.
-    pub fn on_later(&mut self, now: Mono, id: DatagramId, fragment: &[u8]) -> Option<bool> {
+    /// Returns the kind of a later fragment, or holds it if its first fragment has not arrived.
+    pub fn on_later(&mut self, now: Mono, id: DatagramId, fragment: &[u8]) -> Option<Kind> {
         self.expire(now);
-        let is_reply = self.is_reply.iter().rfind(|(_, of, _)| *of == id).map(|(.., is_reply)| *is_reply);
-        if is_reply.is_none() {
+        let kind = self.kinds.iter().rfind(|(_, of, _)| *of == id).map(|(.., kind)| *kind);
+        if kind.is_none() {
             self.held.push_back((now, id, fragment.to_vec()));
         }
-        is_reply
+        kind
     }
 
     fn expire(&mut self, now: Mono) {
@@ -50,7 +60,7 @@ impl Fragments {
             let expired = queue.partition_point(|(at, ..)| now - *at >= LIFETIME);
             queue.drain(..expired.max(queue.len().saturating_sub(most - 1)));
         }
-        trim(&mut self.is_reply, now, DATAGRAMS_MAX);
+        trim(&mut self.kinds, now, DATAGRAMS_MAX);
         trim(&mut self.held, now, HELD_MAX);
     }
 }
@@ -66,12 +76,12 @@ mod tests {
         let (mut fragments, now) = (Fragments::default(), Mono::default());
         let id = |n| (n, ip("10.0.0.1"), ip("10.0.0.2"));
         for n in 0..2000 {
-            fragments.on_first(now, id(2 * n), true);
+            fragments.on_first(now, id(2 * n), Kind::Reply);
             fragments.on_later(now, id(2 * n + 1), b"x");
         }
-        assert!(fragments.is_reply.len() <= DATAGRAMS_MAX && fragments.held.len() <= HELD_MAX);
-        assert_eq!(fragments.on_first(now, id(3999), false), [b"x"]);
-        assert!(fragments.on_first(now + LIFETIME, id(3997), false).is_empty());
+        assert!(fragments.kinds.len() <= DATAGRAMS_MAX && fragments.held.len() <= HELD_MAX);
+        assert_eq!(fragments.on_first(now, id(3999), Kind::Translated), [b"x"]);
+        assert!(fragments.on_first(now + LIFETIME, id(3997), Kind::Translated).is_empty());
         assert_eq!(fragments.on_later(now + LIFETIME, id(3998), b"x"), None);
     }
 

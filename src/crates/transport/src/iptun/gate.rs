@@ -7,14 +7,18 @@
 //! source peer   peer ──reply to a flow──> device       unchanged
 //! ```
 //!
+//! A client that keeps its address gets no alias; `kept` handles its flows on the target peer.
+//!
 //! The gate finds the service of a packet from the TUN device by repeating the route selection that marked the packet
 //! (`Forwarding::route_for`). An fwmark does not survive a TUN device, and a device for each service would need a routing
 //! table for each service, but only ten tables are available.
 
+mod kept;
+
 use super::{
     INNER_MTU,
     flows::{Aliases, Flow, FlowKey, Flows, is_alias, with_onward},
-    fragments::Fragments,
+    fragments::{Fragments, Kind},
     packet::{End, Header, Part, Role},
 };
 use arctic_core::{
@@ -108,6 +112,7 @@ pub struct Gate {
     /// peer's flows.
     peer_flows: BTreeMap<PeerId, Flows>,
     aliases: Aliases,
+    kept: kept::KeptFlows,
     /// The flows that the policy has refused, so that each is reported once.
     denied: Flows,
     newly_denied: Option<Denied>,
@@ -148,6 +153,7 @@ impl Gate {
             local_flows: Flows::default(),
             peer_flows: BTreeMap::new(),
             aliases: Aliases::default(),
+            kept: kept::KeptFlows::default(),
             denied: Flows::default(),
             newly_denied: None,
             fragments: BTreeMap::new(),
@@ -229,7 +235,10 @@ impl Gate {
         if header.protocol == TCP {
             return Err(TunnelRefusal::Tcp.into());
         }
-        if is_alias(header.dest) { self.server_reply(packet, &header, now) } else { self.request(packet, &header, now) }
+        if is_alias(header.dest) {
+            return self.server_reply(packet, &header, now);
+        }
+        self.kept_reply(packet, &header, now).unwrap_or_else(|| self.request(packet, &header, now))
     }
 
     /// Checks, on the source peer, a local client's packet that is to enter the IP tunnel, and selects its service.
@@ -265,6 +274,20 @@ impl Gate {
         let flows = self.peer_flows.get_mut(&peer).ok_or(TunnelRefusal::NoFlow)?;
         let (key, quote) = reply_key(packet, header)?;
         let flow = flows.get(&key, now).filter(|flow| flow.client == client).ok_or(TunnelRefusal::NoFlow)?;
+        self.check_reply(key, flow)?;
+        if let Some((at, quoted)) = quote {
+            quoted.set_address(&mut packet[at..], End::Source, client);
+        }
+        header.set_address(packet, End::Dest, client);
+        if quote.is_some() {
+            Header { dest: client, ..*header }.seal_icmp(packet);
+        }
+        Ok(Passed { peer, service: flow.service, flow: None, to_target: false, len: header.len, was_for: header.dest })
+    }
+
+    /// Checks, on the target peer, that the services and the policy still allow a flow on which the server replies.
+    fn check_reply(&self, key: FlowKey, flow: Flow) -> Result<(), Stop> {
+        let Flow { peer, client, .. } = flow;
         let known = self.forwarding.services.get(&flow.service);
         if known.is_none_or(|s| s.source != peer || s.target != self.local) {
             return Err(TunnelRefusal::NoFlow.into());
@@ -277,14 +300,7 @@ impl Gate {
         if flow.snapshot != self.snapshots && self.forwarding.check_delivery(peer, Some(client), to).is_err() {
             return Err(Stop::Refused { reason: TunnelRefusal::Policy, service: Some((flow.service, peer)) });
         }
-        if let Some((at, quoted)) = quote {
-            quoted.set_address(&mut packet[at..], End::Source, client);
-        }
-        header.set_address(packet, End::Dest, client);
-        if quote.is_some() {
-            Header { dest: client, ..*header }.seal_icmp(packet);
-        }
-        Ok(Passed { peer, service: flow.service, flow: None, to_target: false, len: header.len, was_for: header.dest })
+        Ok(())
     }
 
     fn check_from_peer(&mut self, peer: PeerId, packet: &mut [u8], header: Header, now: Mono) -> Result<Passed, Stop> {
@@ -294,34 +310,55 @@ impl Gate {
         if !is_host(header.source) || is_alias(header.source) {
             return Err(TunnelRefusal::ForbiddenSource.into());
         }
-        let mut replied = reply_key(packet, &header).ok().and_then(|(key, quote)| {
+        let replied = reply_key(packet, &header).ok().and_then(|(key, quote)| {
             let flow = self.local_flows.get(&key, now).filter(|flow| flow.peer == peer)?;
             let known = self.forwarding.services.get(&flow.service)?;
             let is_valid = known.source == self.local && known.targets().any(|target| target == peer);
             let is_routed = flow.snapshot == self.snapshots || leads_to(&self.forwarding, key, peer);
             (is_valid && is_routed).then_some((flow.service, quote.is_none().then_some(key)))
         });
+        let mut kind = self.kind_of(peer, packet, &header, replied.is_some(), now);
         if let Some(id) = header.identification(packet).map(|id| (id, header.source, header.dest)) {
             let fragments = self.fragments.entry(peer).or_default();
             let to = destination(&header, None);
             if header.part == Part::First {
-                self.freed = fragments.on_first(now, id, replied.is_some());
-            } else if replied.is_some()
+                self.freed = fragments.on_first(now, id, kind);
+            } else if kind != Kind::Translated
                 && self.forwarding.tunnel_service_for(peer, self.local, header.source, to).is_ok()
             {
                 if header.len > usize::from(INNER_MTU) {
                     return Err(TunnelRefusal::TooBig.into());
                 }
-                let is_reply = fragments.on_later(now, id, &packet[..header.len]).ok_or(Stop::Ignored)?;
-                replied = replied.filter(|_| is_reply);
+                kind = fragments.on_later(now, id, &packet[..header.len]).ok_or(Stop::Ignored)?;
             }
         }
-        match replied {
-            Some((service, flow)) => {
+        match kind {
+            Kind::Reply => {
+                let (service, flow) = replied.ok_or(TunnelRefusal::NoFlow)?;
                 Ok(Passed { peer, service, flow, to_target: false, len: header.len, was_for: header.dest })
             }
-            None => self.peer_request(peer, packet, &header, now),
+            Kind::Translated => self.peer_request(peer, packet, &header, now),
+            Kind::Kept => self.kept_request(peer, packet, &header, now),
         }
+    }
+
+    /// Decides how a peer's packet is delivered. An active flow stays as it began, even if the opposite flow appears or
+    /// the settings change, because receivers such as phones keep to the first source address that they see.
+    fn kind_of(&mut self, peer: PeerId, packet: &[u8], header: &Header, fits_reply: bool, now: Mono) -> Kind {
+        let key = request_key(packet, header);
+        let new = match key {
+            Some(key) if self.is_kept(peer, key, now) => return Kind::Kept,
+            _ if fits_reply => Kind::Reply,
+            Some(key) if self.forwarding.keeps_address(peer, key.client, key.server) => Kind::Kept,
+            _ => return Kind::Translated,
+        };
+        // The ends of a protocol without ports, such as GRE, know each other only by their real addresses.
+        let translated = key.filter(|key| key.numbers.is_some_and(|ports| ports != (0, 0))).and_then(|key| {
+            let alias = self.aliases.existing(peer, key.client)?;
+            Some(FlowKey { client: with_onward(alias, self.forwarding.passes_on(peer, key.server)), ..key })
+        });
+        let flows = translated.zip(self.peer_flows.get_mut(&peer));
+        if flows.is_some_and(|(key, flows)| flows.keep_if_active(&key, now)) { Kind::Translated } else { new }
     }
 
     /// Checks, on the target peer, a remote client's packet from the IP tunnel, and translates its source to the
@@ -474,6 +511,17 @@ fn key_of(header: &Header, client: IpAddr, role: Option<Role>, is_reply: bool) -
     };
     let server = if is_reply { header.source } else { header.dest };
     Some(FlowKey { client, server, protocol: header.protocol, numbers })
+}
+
+/// Returns the flow of a client's packet. For an ICMP error, returns the flow of the quoted reply.
+fn request_key(packet: &[u8], header: &Header) -> Option<FlowKey> {
+    match header.role(packet).ok()? {
+        Some(Role::ErrorAbout(at)) => {
+            let reply = header.quoted(packet, at).ok().filter(|reply| reply.source == header.dest)?;
+            key_of(&reply, reply.dest, reply.role(&packet[at..]).ok()?, true)
+        }
+        role => key_of(header, header.source, role, false),
+    }
 }
 
 /// Returns the key of the flow that a packet replies to. For an ICMP error, returns the flow of the quoted packet,

@@ -1,6 +1,7 @@
 //! Tests that connect the gates of several peers to each other, without a kernel.
 
 mod costs;
+mod kept;
 mod policy;
 
 use super::{

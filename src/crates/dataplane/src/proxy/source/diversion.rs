@@ -132,6 +132,10 @@ impl Source {
                 self.release(opened);
                 Outcome::Reached
             }
+            // The server's replies miss that target; see `ReturnRoutes::examine`.
+            Err((NotOpened::Refused { refusal: Refusal::Exit(StreamRefusal::TransparentUnavailable), .. }, _)) => {
+                Outcome::Failed
+            }
             Err((why, _)) => outcome(Some(&why)),
         }
     }

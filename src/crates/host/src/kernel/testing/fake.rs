@@ -357,15 +357,16 @@ impl FramePort for Silence {
 
 /// Returns the optional nftables expressions that a table needs.
 fn needs(table: &Table) -> BTreeSet<Expression> {
-    let rules = table.chains.iter().flat_map(|chain| &chain.rules);
+    let rules = table.chains.iter().flat_map(|chain| chain.rules.iter().map(move |rule| (chain, rule)));
     let by_match = |rule: &Rule| rule.matches.contains(&Match::TransparentSocket).then_some(Expression::Socket);
-    let by_action = |rule: &Rule| match rule.action {
+    let by_action = |chain: &str, rule: &Rule| match rule.action {
         Action::Intercept { .. } => Some(Expression::Tproxy),
+        Action::Masquerade if chain == "input" => Some(Expression::SourceNat),
         Action::Masquerade => Some(Expression::Masquerade),
         Action::KeepSource(_) => Some(Expression::SourceNat),
         _ => None,
     };
-    rules.flat_map(|rule| [by_match(rule), by_action(rule)]).flatten().collect()
+    rules.flat_map(|(chain, rule)| [by_match(rule), by_action(&chain.name, rule)]).flatten().collect()
 }
 
 impl Kernel for FakeKernel {
