@@ -74,7 +74,7 @@ impl Link {
         flows
             .into_iter()
             .map(|profile| Link::new(profile, Subject::Flows))
-            .chain([shared, throttled, uneven, tunnel])
+            .chain([shared, throttled, uneven, tunnel, Link::sustained(arctic_links::Link::long_bursts())])
             .collect()
     }
 

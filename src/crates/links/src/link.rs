@@ -1,7 +1,7 @@
 //! Both directions of a link, and the links that have names.
 
 use crate::{
-    path::{Conditions, CrossTraffic, MIN_QUEUE_BYTES, Policer},
+    path::{Burst, Conditions, CrossTraffic, MIN_QUEUE_BYTES, Policer},
     trace::{Step, Trace, TraceError},
 };
 use std::{fmt, sync::Arc, time::Duration};
@@ -63,6 +63,12 @@ impl Link {
             cross,
             Link::traced("rate-steps", steps),
         ]
+    }
+
+    /// Returns a link that loses about 100 packets in a row after every 2,000, in each direction.
+    pub fn long_bursts() -> Link {
+        let burst = Burst { enter: 0.0005, leave: 0.01, loss: 1.0 };
+        Link::constant("long-bursts", 30.0, 120).with(|both| both.burst = Some(burst))
     }
 
     /// Reads a recorded link from a trace file, and names it after the file.

@@ -68,6 +68,15 @@ fn a_long_loss_burst_causes_only_a_short_pause() {
     assert!(share >= 0.78, "{share:.3}");
 }
 
+// With these seeds, a burst swallows the last packets of a window, or all of their ACKs.
+#[test]
+fn a_stalled_transfer_resumes_soon() {
+    for seed in [2, 7] {
+        let Outcome { share, .. } = Transfer::new(&Link::long_bursts(), seed).run(seconds(12));
+        assert!(share >= 0.6, "seed {seed}: {share:.3}");
+    }
+}
+
 #[test]
 fn a_transfer_replays_exactly() {
     let run = || format!("{:?}", Transfer::new(&Link::generated(17), 5).run(seconds(5)));

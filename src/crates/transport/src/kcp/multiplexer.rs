@@ -541,6 +541,7 @@ impl Multiplexer {
             ack.recovered.min(self.spaces[path].next_number).saturating_sub(self.spaces[path].recovered_reported);
         self.spaces[path].recovered_reported += recovered;
         let space = &mut self.spaces[path];
+        space.stall_ping_at = None;
         if let Some(feedback) = ack.feedback {
             space.congestion.on_feedback(now, feedback, space.presence.outbound);
         }

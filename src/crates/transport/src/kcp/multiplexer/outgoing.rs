@@ -148,6 +148,11 @@ impl Multiplexer {
         let joins_ack = is_ack_due && self.is_slow_and_full(path) && self.spaces[path].congestion.may_send_early(now);
         let work = (may_send || joins_ack) && self.has_work(&self.spaces[path]);
         if !work && !is_ack_due {
+            if self.spaces[path].poll_stall_ping(now) {
+                // It is not counted as in flight, so it neither postpones the probe timeout nor adds to the loss.
+                Frame::Ping.encode(out);
+                return Some(self.send(now, path, None, Urgency::Low, out));
+            }
             let space = &self.spaces[path];
             if !self.has_work(space) && !space.lane.has_work(now) && !space.lane.is_overloaded(now) {
                 self.spaces[path].congestion.on_app_limited();

@@ -100,6 +100,7 @@ impl Multiplexer {
     pub fn close_path(&mut self, _now: Mono, path: PathId) {
         let Some(space) = self.spaces.get_mut(path) else { return };
         (space.is_open, space.unanswered_since, space.ping_due, space.probes) = (false, None, false, 0);
+        space.stall_ping_at = None;
         self.abandon_flight(path);
         self.update_leads();
         self.place_flows();

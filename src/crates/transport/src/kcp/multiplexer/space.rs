@@ -82,6 +82,8 @@ pub(super) struct Space {
     pub probes: u32,
     /// The number of consecutive probe timeouts.
     pub timeouts: u32,
+    /// When a stalled transfer sends its next PING between two probe timeouts.
+    pub stall_ping_at: Option<Mono>,
     pub challenges: Challenges,
     /// When the peer last showed that it receives this end's packets.
     pub last_acked: Mono,
@@ -126,6 +128,7 @@ impl Space {
             ping_due: false,
             probes: 0,
             timeouts: 0,
+            stall_ping_at: None,
             challenges: Challenges::default(),
             last_acked: now,
             unanswered_since: None,

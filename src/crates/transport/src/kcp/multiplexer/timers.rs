@@ -13,8 +13,27 @@ use std::time::Duration;
 /// after an outage or a long loss burst, whereas doubling the timeout could make it wait as long again. A burst
 /// that lasts for a number of packets ends only when enough probes have been sent.
 const PTO_BACKOFF_DIVISOR: u32 = 32;
+/// A transfer has stalled if this much of it, or its window update, waits through this many probe timeouts in a row. It then
+/// sends PINGs between them, and so resumes as soon as the path works again.
+const STALLED_BYTES: usize = 64 << 10;
+const STALLED_TIMEOUTS: u32 = 2;
+/// After a longer silence, one more RTT hardly matters.
+const STALL_MAX: Duration = Duration::from_secs(10);
+/// The PINGs of one RTT have about as many bytes as its two probes. They are at least this far apart.
+const STALL_PINGS_PER_RTT: u32 = 32;
+const STALL_PING_INTERVAL: Duration = Duration::from_millis(2);
 
 impl Space {
+    /// Returns whether a stalled transfer sends a PING now.
+    pub(super) fn poll_stall_ping(&mut self, now: Mono) -> bool {
+        let is_due = self.stall_ping_at.is_some_and(|at| at <= now);
+        if is_due {
+            let interval = self.round_trip() / STALL_PINGS_PER_RTT;
+            self.stall_ping_at = Some(now + interval.max(STALL_PING_INTERVAL));
+        }
+        is_due
+    }
+
     /// Returns when the probe timeout (PTO) expires.
     fn probe_timeout_due(&self) -> Option<Mono> {
         let last = self.sent_packets.last_sent_at.filter(|_| self.sent_packets.is_outstanding())?;
@@ -62,7 +81,19 @@ impl Multiplexer {
             if !self.has_work(&self.spaces[path]) || !self.spaces.is_single() {
                 self.spaces[path].ping_due = true;
             }
+            self.spaces[path].stall_ping_at = self.has_stalled(now, path).then_some(now);
         }
+    }
+
+    /// Returns whether a transfer waits for this path, and has no other.
+    fn has_stalled(&self, now: Mono, path: PathId) -> bool {
+        let space = &self.spaces[path];
+        let is_update = |frame: &SentFrame| matches!(frame, SentFrame::MaxStreamData(_));
+        space.timeouts >= STALLED_TIMEOUTS
+            && space.unanswered_since.is_some_and(|since| now - since < STALL_MAX)
+            && self.spaces.active().map(|space| space.id).eq([path])
+            && (space.sent_packets.oldest().is_some_and(|frames| frames.iter().any(is_update))
+                || self.streams.keys().any(|id| self.undelivered_bytes(*id) >= STALLED_BYTES))
     }
 
     pub fn poll_timeout(&self) -> Option<Mono> {
@@ -92,6 +123,6 @@ impl Multiplexer {
         let copy = with_room(space.copies.front().map(|copies| copies.next));
         let lost = space.sent_packets.loss_due(congestion);
         let all = [paced, mtu_probe, copy, space.acks.due(), space.encoder.deadline(), lost, space.probe_timeout_due()];
-        all.into_iter().chain([space.datagram_timeout()]).flatten().min()
+        all.into_iter().chain([space.datagram_timeout(), space.stall_ping_at]).flatten().min()
     }
 }
