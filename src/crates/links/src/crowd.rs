@@ -39,6 +39,8 @@ pub enum Sender {
     Kcp,
     /// A session with a receiver of this release.
     Session,
+    /// The same on a host whose other programs often keep it from running.
+    BusySession,
     Bbr,
 }
 
@@ -141,8 +143,11 @@ impl Run<'_> {
                 let rtt = handshake_rtt(link, random.next()) + time_to_send(link, down.waiting_bytes(now));
                 match member.kind {
                     Sender::Kcp => Flow::Kcp(Box::new(Kcp::new(now, rtt, random))),
-                    Sender::Session => {
-                        let [receiver, sender] = Host::pair(now, rtt, uplink, random);
+                    Sender::Session | Sender::BusySession => {
+                        let [mut receiver, mut sender] = Host::pair(now, rtt, uplink, random);
+                        if member.kind == Sender::BusySession {
+                            [&mut receiver, &mut sender].into_iter().for_each(Host::make_busy);
+                        }
                         Flow::Kcp(Box::new(Kcp::between(now, sender, receiver)))
                     }
                     Sender::Bbr => Flow::Bbr(Box::new(Bbr::new(now, rtt, link.up.delay, random.next()))),

@@ -24,6 +24,8 @@ const BATCH_NS: u64 = 250_000;
 /// Other programs keep the agent from running for up to `STALL` by default, once in about `STALL_EVERY`.
 const STALL: Duration = Duration::from_millis(3);
 const STALL_EVERY: Duration = Duration::from_millis(100);
+/// The same two times on a busy host.
+const BUSY: (Duration, Duration) = (Duration::from_millis(12), Duration::from_millis(10));
 
 /// A packet's arrival time, number and payload. Packets are not encrypted here, because that would only cost time.
 type Packet = (u64, u64, Vec<u8>);
@@ -34,6 +36,7 @@ pub(crate) struct Host {
     pub phase_ns: u64,
     pub sent_bytes: u64,
     pub longest_stall: Duration,
+    stall_every: Duration,
     /// The most datagrams that the host reads in one batch.
     pub batch_max: usize,
     arriving: BinaryHeap<Reverse<Packet>>,
@@ -74,12 +77,17 @@ impl Host {
             phase_ns: 0,
             sent_bytes: 0,
             longest_stall: STALL,
+            stall_every: STALL_EVERY,
             batch_max: usize::MAX,
             arriving,
             spare_buffers: vec![],
             stall: (0, 0),
             random,
         }
+    }
+
+    pub fn make_busy(&mut self) {
+        (self.longest_stall, self.stall_every) = BUSY;
     }
 
     /// Returns when the host next wakes up after `now`, for a timer or a packet.
@@ -95,7 +103,7 @@ impl Host {
     /// Handles the packets that have arrived and the timers that have expired.
     pub fn receive(&mut self, now: u64) {
         if now >= self.stall.1 {
-            let start = now + self.random.around(STALL_EVERY).as_nanos() as u64;
+            let start = now + self.random.around(self.stall_every).as_nanos() as u64;
             self.stall = (start, start + self.random.below(self.longest_stall.as_nanos() as u64));
         }
         for _ in 0..self.batch_max {

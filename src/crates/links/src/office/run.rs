@@ -213,3 +213,25 @@ impl<'a> Run<'a> {
         (due[end], due[1 - end]) = (own.due_ns(now), due[1 - end].min(other.due_ns(now)));
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{Call, Link};
+
+    // The test data of `auto` would take the other peers' shares, and so make UDP look throttled.
+    #[test]
+    fn both_ends_know_of_a_crowd_in_either_direction() {
+        for (transfers, is_crowded) in [([4, 0], true), ([0, 4], true), ([1, 1], false)] {
+            let (link, call) = (Link::constant("shared", 6.0, 60), Call { burst: 0, ..Call::VOICE });
+            let office = Office { call, transfers, peers: 4, ..Office::on(link) };
+            let mut run = Run::new(&office, 1);
+            run.until(MARGIN_NS);
+            run.start_transfers(MARGIN_NS);
+            run.until(10 * SECOND_NS);
+            for end in run.peers.iter().flat_map(|peer| &peer.ends) {
+                assert_eq!(end.multiplexer.is_beside_call(), is_crowded, "{transfers:?}");
+            }
+        }
+    }
+}

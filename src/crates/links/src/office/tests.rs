@@ -71,6 +71,27 @@ fn many_senders_to_one_host_share_its_link_and_lose_little() {
 }
 
 #[test]
+fn senders_on_busy_hosts_get_equal_shares() {
+    let crowd = Crowd { link: shared(12, 30), senders: 6, stagger: Duration::ZERO, connects_late: false };
+    let outcome = crowd.run(&[Sender::Session, Sender::BusySession, Sender::Session], 2, Duration::from_secs(30));
+    assert!(outcome.share() >= 0.9 && outcome.fairness() >= 0.75, "{outcome:?}");
+}
+
+#[test]
+fn senders_share_a_queue_that_jitter_hides() {
+    let link = shared(12, 15).with(|both| (both.jitter, both.reorder) = (Duration::from_millis(25), true));
+    let crowd = Crowd { link, senders: 20, stagger: Duration::ZERO, connects_late: false };
+    let [own, bbr] = [Sender::Session, Sender::Bbr].map(|kind| crowd.run(&[kind], 1, Duration::from_secs(30)));
+    assert!(own.loss <= 0.6 * bbr.loss && own.share() >= 0.9 && own.fairness() >= 0.5, "{own:?} {bbr:?}");
+}
+
+#[test]
+fn a_crowd_keeps_using_a_link_whose_delay_jumps() {
+    let outcome = Crowd::generated(15).run(&[Sender::Session], 1, Duration::from_secs(20));
+    assert!(outcome.share() >= 0.5, "{outcome:?}");
+}
+
+#[test]
 fn an_office_replays_exactly() {
     let office = Office { peers: 2, ..Office::on(shared(4, 100).with(|both| both.loss = 0.01)) };
     assert_eq!(office.run(7, 3), office.run(7, 3));

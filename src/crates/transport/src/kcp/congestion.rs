@@ -265,8 +265,9 @@ impl CongestionController {
         std::mem::take(&mut self.mode.finds_crowd)
     }
 
-    pub fn is_beside_call(&self) -> bool {
-        self.mode.company.has_call
+    /// Returns the other traffic at both ends of the path, as of the latest ACK frame.
+    pub fn company(&self) -> Company {
+        self.mode.company
     }
 
     /// Returns how long the latest packet waited on its way to the peer.

@@ -52,6 +52,8 @@ pub(super) struct Company {
     pub has_call: bool,
     /// Whether several peers have overloaded the queue, and still have transfers.
     pub is_crowded: bool,
+    /// The same for the opposite direction.
+    pub is_return_crowded: bool,
     /// The number of peers that have transfers, and their total rate in kB/s. Both are zero unless there are several.
     pub peers: u16,
     pub kbytes: u32,
@@ -202,10 +204,8 @@ impl Frame<'_> {
                 }
                 if let Some(Feedback { arrived_us, company }) = ack.feedback {
                     out.extend(arrived_us.to_be_bytes());
-                    put(
-                        out,
-                        4 * u64::from(company.peers) + 2 * u64::from(company.is_crowded) + u64::from(company.has_call),
-                    );
+                    let flags = [company.is_return_crowded, company.is_crowded, company.has_call];
+                    put(out, flags.into_iter().fold(company.peers.into(), |packed, flag| 2 * packed + u64::from(flag)));
                     put(out, company.kbytes.into());
                 }
             }
@@ -327,12 +327,10 @@ fn take_ack(input: &mut &[u8]) -> Result<Ack, FrameError> {
 fn take_feedback(input: &mut &[u8]) -> Result<Feedback, FrameError> {
     let arrived_us = u32::from_be_bytes(take_bytes(input, 4)?.try_into().map_err(|_| FrameError::Short)?);
     let packed = take(input)?;
-    let peers = u16::try_from(packed / 4).map_err(|_| FrameError::Number)?;
+    let peers = u16::try_from(packed / 8).map_err(|_| FrameError::Number)?;
     let kbytes = u32::try_from(take(input)?).map_err(|_| FrameError::Number)?;
-    Ok(Feedback {
-        arrived_us,
-        company: Company { has_call: packed & 1 != 0, is_crowded: packed & 2 != 0, peers, kbytes },
-    })
+    let [has_call, is_crowded, is_return_crowded] = [1, 2, 4].map(|bit| packed & bit != 0);
+    Ok(Feedback { arrived_us, company: Company { has_call, is_crowded, is_return_crowded, peers, kbytes } })
 }
 
 fn put_all(out: &mut Vec<u8>, kind: u8, numbers: &[u64]) {
@@ -403,7 +401,13 @@ mod tests {
                 Frame::Ping,
                 Frame::Ack(Ack { delay_us: offset, recovered: stream, ranges, feedback: (offset % 2 == 0).then_some(Feedback {
                     arrived_us: offset as u32,
-                    company: Company { has_call: stream % 2 == 0, is_crowded: stream % 3 == 0, peers: stream as u16, kbytes: offset as u32 },
+                    company: Company {
+                        has_call: stream % 2 == 0,
+                        is_crowded: stream % 3 == 0,
+                        is_return_crowded: stream % 5 == 0,
+                        peers: stream as u16,
+                        kbytes: offset as u32,
+                    },
                 }) }),
                 Frame::ResetStream { stream },
                 Frame::MaxStreamData { stream, max_data: offset },

@@ -60,7 +60,10 @@ const ACCELERATION: f64 = 23.0;
 const GROWTH_MAX: f64 = 0.25;
 const OVERSHOOT: f64 = 0.03;
 /// Beside a call, the rate waits this long after loss has shown the bottleneck, because each probe costs the call packets.
+/// The wait doubles up to the second number while the bottleneck's rate stays within the third factor.
 const PLATEAU: f64 = 4.0;
+const PLATEAU_MAX: f64 = 16.0;
+const SAME_RATE: f64 = 1.2;
 /// A link varies as far as its rate changes by more than this share between cuts, on the average of this many. Each unit of
 /// variation multiplies the slope by the third number.
 const STEADY: f64 = 0.08;
@@ -73,7 +76,7 @@ const PEAK_MEMORY: f64 = 30.0;
 /// these powers of it, which evens out the shares within a few cycles.
 const BIAS_MAX: f64 = 4.0;
 const CUT_BIAS: f64 = 0.15;
-const GROWTH_BIAS: f64 = 0.7;
+const GROWTH_BIAS: f64 = 1.2;
 
 /// The path has become longer if this many cuts in a row leave this share of the queue.
 const FUTILE_CUTS: f64 = 3.0;
@@ -82,6 +85,10 @@ const QUEUE_STAYS: f64 = 0.6;
 const FUTILE_LOSS_CUTS: f64 = 4.0;
 const FALLING: f64 = 0.97;
 const RANDOM_PASSES: f64 = 0.75;
+/// A higher tolerance than this can hide a whole queue, which other peers keep overflowing.
+const CLEAR_TOLERANCE: f64 = 0.01;
+/// Without a call, a short queue is not worth more than this share of the peers' best recent rate.
+const SACRIFICE_MAX: f64 = 0.5;
 /// After futile cuts, the rate returns by at most this factor.
 const RESTORED: f64 = 3.0;
 /// Other traffic contests the link after this many cuts that leave this share of the rate. Each unit of growth forgives
@@ -101,10 +108,14 @@ pub(super) struct LowDelay {
     capacity: f64,
     variation: f64,
     peak: f64,
+    /// The rate of all peers when a queue last appeared, and its recent peak.
+    total: f64,
+    total_peak: f64,
     is_draining: bool,
     /// Packets that were sent before this time say nothing about the present rate.
     settled_at: Mono,
     grows_from: Mono,
+    plateau: f64,
     /// The growth since the last cut, without the acceleration.
     grown: f64,
     /// The cuts since the queue was last empty, and the shortest queue among them.
@@ -169,11 +180,18 @@ impl LowDelay {
         self.contest.cuts >= cuts && has_yielded
     }
 
+    /// Returns whether a crowd leaves most of its link unused, because the path's own delay keeps changing.
+    pub fn wastes_link(&self, company: Company) -> bool {
+        let has_fallen = company.total().max(self.rate) < (1.0 - SACRIFICE_MAX) * self.total_peak;
+        !company.has_call && self.episode.cuts > 0.0 && has_fallen
+    }
+
     pub fn on_reading(&mut self, now: Mono, company: Company, one_way: &mut OneWay, loss: &mut LossSignal) {
         let reading = one_way.reading();
         let has_queue = reading.queue > reading.tolerance + (PACKET_BYTES / self.rate).min(PACKET_TIME_MAX);
         let is_idle = reading.is_app_limited && reading.paced_rate < IDLE_BELOW * self.rate;
-        self.peak /= 1.0 + reading.length / PEAK_MEMORY;
+        let fading = 1.0 + reading.length / PEAK_MEMORY;
+        (self.peak, self.total_peak) = (self.peak / fading, company.total().max(self.total_peak / fading));
         self.review_cut(now, &reading, loss);
         if is_idle || reading.start < self.settled_at {
             return loss.skip(reading.paced_rate < RATE_MIN && !has_queue && company.peers == 0);
@@ -211,11 +229,13 @@ impl LowDelay {
     ) {
         let capacity = self.arrived(reading, 1.0);
         if self.episode.cuts == 0.0 {
-            let change =
-                if self.starting_among.is_some() { 0.0 } else { (capacity / self.capacity).ln().abs().min(0.5) };
-            self.variation += (change - self.variation) / VARIATION_CUTS;
+            self.measure_variation(capacity, company.total());
             (self.peak, self.episode_queue, self.lossy) = (self.peak.max(capacity), reading.queue, Retreat::default());
-            loss.on_room();
+            if company.peers == 0 || reading.tolerance < CLEAR_TOLERANCE {
+                loss.on_room();
+            } else {
+                loss.on_overload();
+            }
         }
         self.episode.on_cut(self.rate, company);
         let stays = reading.queue > QUEUE_STAYS * self.episode_queue && (1.0 / STEEP..STEEP).contains(&reading.stretch);
@@ -229,12 +249,23 @@ impl LowDelay {
         }
     }
 
+    /// A sender's rate also changes when it takes from its peers. If that counted, the fastest would grow fastest.
+    fn measure_variation(&mut self, capacity: f64, total: f64) {
+        let change = |from: f64, to: f64| if from > 0.0 { (to / from).ln().abs() } else { f64::INFINITY };
+        let most = if self.starting_among.is_some() { 0.0 } else { 0.5 };
+        let change = change(self.capacity, capacity).min(change(self.total, total)).min(most);
+        self.variation += (change - self.variation) / VARIATION_CUTS;
+        self.total = total;
+    }
+
     fn on_loss(&mut self, now: Mono, reading: &Reading, company: Company, passed: f64, loss: &mut LossSignal) {
         let capacity = self.arrived(reading, passed);
         if passed < RANDOM_PASSES || capacity > FALLING * self.capacity || reading.queue > reading.tolerance {
             loss.on_overload();
             if company.has_call && self.lossy.cuts > 0.0 && reading.queue < reading.tolerance {
-                self.grows_from = now + Duration::from_secs_f64(PLATEAU);
+                let is_same = (1.0 / SAME_RATE..SAME_RATE).contains(&(capacity / self.capacity));
+                self.plateau = if is_same { (2.0 * self.plateau).clamp(PLATEAU, PLATEAU_MAX) } else { PLATEAU };
+                self.grows_from = now + Duration::from_secs_f64(self.plateau);
             }
             self.lossy = Retreat::default();
         }
@@ -269,7 +300,10 @@ impl LowDelay {
             self.contest.on_cut(self.rate, company);
         }
         self.last_cut = Some(Cut { at: now, rate_before: self.rate, grown_before: self.grown, is_for_loss });
-        self.rate = capacity * (BETA * self.bias(company).powf(CUT_BIAS)).min(1.0);
+        let bias = self.bias(company);
+        let kept = capacity / self.rate * (BETA * bias.powf(CUT_BIAS)).min(1.0);
+        // A queue that faster peers keep full drops a slow sender's packets however far it yields.
+        self.rate *= if is_for_loss && !company.has_call { kept.powf(1.0 / bias.max(1.0)) } else { kept };
         // The queue has gone on growing while the acknowledgement was under way, until the window was full.
         let queue =
             (reading.queue - reading.tolerance / 2.0).max(0.0) + (reading.stretch - 1.0).clamp(0.0, 0.2) * reading.rtt;

@@ -46,7 +46,8 @@ impl Mode {
         let own_clock = now.since_start().as_micros() as u32;
         let (busier, clock) = if company.peers >= own.peers { (company, arrived_us) } else { (own, own_clock) };
         let (has_call, is_crowded) = (company.has_call || own.has_call, company.is_crowded || own.is_crowded);
-        self.company = Company { has_call, is_crowded, ..busier };
+        let is_return_crowded = company.is_return_crowded || own.is_return_crowded;
+        self.company = Company { has_call, is_crowded, is_return_crowded, ..busier };
         (self.arrived_us, self.shared_clock_us) = (Some(arrived_us), clock);
     }
 
@@ -73,7 +74,7 @@ impl Mode {
         };
         low_delay.on_reading(now, company, &mut self.one_way, &mut self.loss);
         let was_contested = self.competes_until.is_some_and(|until| now < until + RECURS_WITHIN);
-        if low_delay.is_contested(company, was_contested) {
+        if low_delay.is_contested(company, was_contested) || low_delay.wastes_link(company) {
             let period = 1 << PERIOD_BITS[usize::from(was_contested)];
             let left = Duration::from_micros((period - self.shared_clock_us % period).into());
             (self.low_delay, self.competes_until) = (None, Some(now + left));

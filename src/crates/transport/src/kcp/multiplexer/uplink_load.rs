@@ -66,11 +66,12 @@ impl UplinkLoad {
         let sum = |period| self.sum(direction, period);
         let (current, complete) = (sum(period), sum(period.wrapping_sub(1)));
         let has_call = period < self.call_until.load(Relaxed);
-        let is_crowded = period < self.crowded_until[direction as usize].load(Relaxed);
+        let [is_crowded, is_return_crowded] =
+            [direction as usize, 1 - direction as usize].map(|way| period < self.crowded_until[way].load(Relaxed));
         let peers = (current.max(complete) >> PEERS_SHIFT) as u16;
         let kbytes = ((complete % (1 << PEERS_SHIFT)) as f64 / PERIOD.as_secs_f64()) as u32;
         let (peers, kbytes) = if peers > 1 { (peers, kbytes) } else { (0, 0) };
-        Company { has_call, is_crowded, peers, kbytes }
+        Company { has_call, is_crowded, is_return_crowded, peers, kbytes }
     }
 }
 
@@ -136,9 +137,11 @@ impl Multiplexer {
         }
     }
 
-    /// Returns whether a call shares an uplink with the session's streams, at either end.
+    /// Returns whether a call or a crowd of senders shares an uplink with the session's streams, at either end.
     pub fn is_beside_call(&self) -> bool {
-        self.spaces.active().any(|space| space.presence.outbound.has_call || space.congestion.is_beside_call())
+        let mut companies =
+            self.spaces.active().flat_map(|space| [space.presence.outbound, space.congestion.company()]);
+        companies.any(|company| company.has_call || company.is_crowded || company.is_return_crowded)
     }
 
     pub(super) fn publish_load(&mut self, now: Mono) {

@@ -170,7 +170,7 @@ impl Space {
     pub(in crate::kcp::multiplexer) fn measure_load(&mut self, now: Mono) {
         let (counts, rtt) = (self.packet_counts(), &self.congestion.rtt);
         let totals = Totals { at: now, counts, acked_bytes: self.sent_packets.acked_bytes };
-        self.lane.load.on_ack(totals, rtt.min(), self.congestion.queue_delay(), self.congestion.is_beside_call());
+        self.lane.load.on_ack(totals, rtt.min(), self.congestion.queue_delay(), self.congestion.company().has_call);
         self.lane.load.delay = rtt.smoothed().saturating_sub(rtt.min());
         self.lane.protector.on_ack(counts, self.lane.load.is_peak());
         if self.lane.is_overloaded(now) {
