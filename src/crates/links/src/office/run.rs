@@ -218,6 +218,30 @@ impl<'a> Run<'a> {
 mod tests {
     use super::*;
     use crate::{Call, Link};
+    use arctic_transport::kcp::PathId;
+
+    #[test]
+    fn a_sender_whose_idle_path_was_noisy_gains_nothing() {
+        let (link, call) = (Link::constant("shared", 6.0, 60), Call { burst: 0, ..Call::VOICE });
+        let office = Office { call, transfers: [0, 2], peers: 2, ..Office::on(link) };
+        let (mut run, start) = (Run::new(&office, 1), 10 * SECOND_NS);
+        run.until(MARGIN_NS);
+        run.paths[1] = Path::new(office.link.clone().with(|both| both.jitter = Duration::from_millis(25)).down, 1);
+        for now in (MARGIN_NS..start).step_by(SECOND_NS as usize / 10) {
+            run.until(now);
+            run.peers[0].ends[1].multiplexer.ping_path(PathId::BASE);
+            run.peers[0].due[1] = now;
+        }
+        run.until(start);
+        run.paths[1] = Path::new(office.link.down, 1);
+        run.start_transfers(start);
+        let [before, after] = [15, 30].map(|seconds| {
+            run.until(start + seconds * SECOND_NS);
+            [0, 1].map(|peer| run.peers[peer].connections[0].read[0] as f64)
+        });
+        let ratio = (after[0] - before[0]) / (after[1] - before[1]);
+        assert!((0.7..1.4).contains(&ratio), "{ratio}");
+    }
 
     // The test data of `auto` would take the other peers' shares, and so make UDP look throttled.
     #[test]

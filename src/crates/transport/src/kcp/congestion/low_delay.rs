@@ -77,6 +77,8 @@ const PEAK_MEMORY: f64 = 30.0;
 const BIAS_MAX: f64 = 4.0;
 const CUT_BIAS: f64 = 0.15;
 const GROWTH_BIAS: f64 = 1.2;
+/// Below this bias, the sender may be ahead because it tolerates a longer queue than its peers.
+const AHEAD_BELOW: f64 = 0.85;
 
 /// The path has become longer if this many cuts in a row leave this share of the queue.
 const FUTILE_CUTS: f64 = 3.0;
@@ -195,6 +197,9 @@ impl LowDelay {
         self.review_cut(now, &reading, loss);
         if is_idle || reading.start < self.settled_at {
             return loss.skip(reading.paced_rate < RATE_MIN && !has_queue && company.peers == 0);
+        }
+        if self.bias(company) < AHEAD_BELOW {
+            one_way.fade_idle_noise();
         }
         match loss.test(reading.queue > reading.tolerance, self.rate * reading.rtt / PACKET_BYTES) {
             Some(passed) => self.on_loss(now, &reading, company, passed, loss),

@@ -26,6 +26,8 @@ const RTT_SAMPLES: f64 = 16.0;
 /// Jitter makes closely spaced packets wait for each other. That looks like a queue, and calms the delay, so the noise is
 /// at least this multiple of the idle path's.
 const IDLE_NOISES: f64 = 1.3;
+/// The idle path's noise fades within this time while it is in doubt.
+const IDLE_NOISE_FADING: f64 = 3.0;
 /// A delay of up to this time and this multiple of the noise is no queue.
 const TOLERANCE: f64 = 0.004;
 const TOLERANCE_NOISES: f64 = 3.0;
@@ -106,6 +108,11 @@ impl OneWay {
     /// Takes the present delay as that of the empty queue.
     pub fn rebase(&mut self) {
         self.base = self.recent[0].max(self.recent[1]);
+    }
+
+    /// Forgets a part of the idle path's noise. It may have come from a busy host, and a transfer cannot measure it again.
+    pub fn fade_idle_noise(&mut self) {
+        self.idle_noise.value /= 1.0 + self.reading.length / IDLE_NOISE_FADING;
     }
 
     /// Returns how long the latest packet waited, if the peer sends timestamps.
