@@ -90,6 +90,22 @@ fn handshakes_that_cross_yield_one_session_which_outlasts_its_keys() {
 }
 
 #[test]
+fn a_transfer_finds_its_only_path_soon_after_an_outage() {
+    for outage_ms in [4000, 4300, 4600] {
+        let mut world = settled([one(Nat::None), one(Nat::None)]);
+        let (since, peer) = (world.now, world.peer(0));
+        let streams = peer.multiplexer(peer.current().unwrap()).unwrap();
+        let id = streams.open(since).unwrap();
+        streams.write(id, &vec![0; 64 << 10]);
+        world.hosts[0].lines[0].condition = Condition::Dead;
+        world.run_for(Duration::from_millis(outage_ms));
+        world.hosts[0].lines[0].condition = Condition::Good;
+        world.run_for(secs(1));
+        world.assert_no_gap(since, outage_ms + 250);
+    }
+}
+
+#[test]
 fn traffic_follows_a_failover_within_the_longer_rtt_and_200_ms() {
     let alike = [Nat::KeepsPort, Nat::Firewalled].map(|nat| (nat, nat));
     for (own, other) in [(Nat::Random, Nat::None), (Nat::None, Nat::Random)].into_iter().chain(alike) {

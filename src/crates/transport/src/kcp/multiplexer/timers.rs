@@ -85,6 +85,10 @@ impl Multiplexer {
         }
     }
 
+    pub(crate) fn has_waiting_transfer(&self) -> bool {
+        self.streams.keys().any(|id| self.undelivered_bytes(*id) >= STALLED_BYTES)
+    }
+
     /// Returns whether a transfer waits for this path, and has no other.
     fn has_stalled(&self, now: Mono, path: PathId) -> bool {
         let space = &self.spaces[path];
@@ -93,7 +97,7 @@ impl Multiplexer {
             && space.unanswered_since.is_some_and(|since| now - since < STALL_MAX)
             && self.spaces.active().map(|space| space.id).eq([path])
             && (space.sent_packets.oldest().is_some_and(|frames| frames.iter().any(is_update))
-                || self.streams.keys().any(|id| self.undelivered_bytes(*id) >= STALLED_BYTES))
+                || self.has_waiting_transfer())
     }
 
     pub fn poll_timeout(&self) -> Option<Mono> {

@@ -18,6 +18,9 @@ use std::{
 
 /// The pause between two rounds is half the search's age, up to a limit. This one applies while traffic would gain.
 const URGENT_PAUSE: Duration = Duration::from_secs(1);
+/// While a transfer has no path, those that have gone down within the second time are also challenged between the rounds.
+const RESUME_PAUSE: Duration = Duration::from_millis(100);
+const RESUME_WITHIN: Duration = Duration::from_secs(10);
 /// The limit while no path works and nothing waits, and while traffic would gain from a path that has long been missing.
 const PATIENT_PAUSE: Duration = Duration::from_secs(5);
 /// From this age on, a search for a path that has never worked slows down further.
@@ -49,6 +52,7 @@ pub(super) struct Search {
     /// The TCP connection that is being tried, and since when.
     connection: Option<(u64, Mono)>,
     keep_relays_at: Mono,
+    resume_at: Mono,
     has_news: bool,
 }
 
@@ -161,6 +165,24 @@ impl Paths {
                 self.challenge(cx, path.into(), Purpose::Search);
             }
             self.initiations.extend(may_be_forgotten.then_some(path));
+        }
+        self.try_to_resume(cx, alarm);
+    }
+
+    /// A mobile link often returns after a few seconds, and would then stay unused until the next round.
+    fn try_to_resume(&mut self, cx: &mut Context<'_>, alarm: &mut Alarm) {
+        if self.working(cx.now).next().is_some() || !cx.multiplexer.has_waiting_transfer() {
+            return;
+        }
+        let down = self.all.iter().filter(|known| !known.is_open && known.slots.is_some());
+        let recent = down.filter(|known| known.silence.is_some_and(|silence| cx.now - silence.since < RESUME_WITHIN));
+        let paths = Vec::from_iter(recent.map(|known| known.path));
+        if !paths.is_empty() && alarm.is_due(self.search.resume_at) {
+            self.search.resume_at = cx.now + RESUME_PAUSE;
+            alarm.ring_in(RESUME_PAUSE);
+            for path in paths {
+                self.challenge(cx, path.into(), Purpose::Search);
+            }
         }
     }
 
