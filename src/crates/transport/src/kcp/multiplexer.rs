@@ -500,6 +500,7 @@ impl Multiplexer {
             Frame::Stream { stream, offset, end, data } => {
                 (self.received_bytes, self.last_data) = (self.received_bytes + data.len() as u64, Some(now));
                 self.spaces[path].presence.count(uplink_load::Direction::In, data.len());
+                self.spaces[path].last_stream_data = Some(now);
                 self.on_stream(now, *stream, *offset, *end, data);
             }
         }

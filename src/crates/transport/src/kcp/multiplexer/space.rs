@@ -51,6 +51,8 @@ pub(super) struct Space {
     pub rescued_to: u64,
     pub overtaken_to: u64,
     pub last_heard: Mono,
+    /// When stream data last arrived on the path.
+    pub last_stream_data: Option<Mono>,
     pub replay: Replay,
     /// The packets whose datagrams have been delivered. A packet can arrive after parity has rebuilt it.
     pub delivered: Replay,
@@ -128,6 +130,7 @@ impl Space {
             ping_due: false,
             probes: 0,
             timeouts: 0,
+            last_stream_data: None,
             stall_ping_at: None,
             challenges: Challenges::default(),
             last_acked: now,

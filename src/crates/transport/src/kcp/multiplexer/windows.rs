@@ -1,6 +1,6 @@
 //! The buffer limits of a stream: its receive window, which comes from the memory budget, and its unsent bytes.
 
-use super::Multiplexer;
+use super::{Multiplexer, space::Space};
 use crate::{
     budget::Pool,
     kcp::{
@@ -28,10 +28,12 @@ impl Multiplexer {
 
     /// Returns the RTT by which receive windows are sized, which is the longest among the paths that may carry data.
     pub(super) fn window_round_trip(&self, now: Mono) -> Duration {
-        // The peer decides by itself when an overflow path joins.
-        let used =
-            self.spaces.all.iter().filter(|space| space.takes_streams() || now - space.last_heard < space.round_trip());
-        used.map(|space| space.round_trip()).max().unwrap_or_default()
+        // The peer decides by itself when an overflow path joins. Other packets do not count, because a path that
+        // opened during an outage has an RTT of seconds, and a window grows only once in each.
+        let brings_data = |space: &Space| space.last_stream_data.is_some_and(|at| now - at < space.round_trip());
+        let used = self.spaces.all.iter().filter(|space| space.takes_streams() || brings_data(space));
+        // A receiver has few samples, so one that has measured an outage stays in the mean for long.
+        used.map(|space| space.round_trip().min(2 * space.congestion.rtt.latest())).max().unwrap_or_default()
     }
 
     /// Returns the number of unsent bytes that each stream of the session may buffer.
@@ -58,5 +60,28 @@ impl Multiplexer {
     /// as one byte.
     pub fn undelivered_bytes(&self, id: StreamId) -> usize {
         self.streams.get(&id).filter(|stream| !stream.is_reset()).map_or(0, |stream| stream.sending.unacknowledged())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{
+        budget::Budget,
+        kcp::{Duty, PathId, frame::Frame},
+    };
+
+    #[test]
+    fn a_standby_path_sizes_windows_only_once_it_brings_data() {
+        let (now, standby) = (Mono::default(), PathId(1));
+        let [short, long] = [50, 2000].map(Duration::from_millis);
+        let mut session = Multiplexer::two_way(now, true, Budget::for_memory(1 << 30));
+        for (path, rtt) in [(PathId::BASE, short), (standby, long)] {
+            session.open_path(now, path, rtt, true, None);
+            session.set_duty(path, Duty { takes_streams: path != standby, ..Duty::default() });
+        }
+        assert_eq!(session.window_round_trip(now), short);
+        session.apply(now, standby, &Frame::Stream { stream: 1, offset: 0, end: None, data: &[0] });
+        assert_eq!(session.window_round_trip(now), long);
     }
 }
