@@ -24,9 +24,14 @@ pub(super) const PROTOCOLS: [(&str, u8); 4] = [("icmp", 1), ("tcp", 6), ("udp", 
 
 pub(super) async fn explain_route(r: Request) -> ApiResult {
     let flow = read(&r.body)?;
-    let (explained, policies) = (explanation(&r, &flow).await?, Policies::read(&r)?);
+    let (mut explained, policies) = (explanation(&r, &flow).await?, Policies::read(&r)?);
     let host = r.node().env().kernel.read_host().await.map_err(Refused::internal)?;
     let crossing = crossing(&r, &policies, &flow, explained.target_peer_id, &host)?;
+    if crossing.is_some_and(|crossing| r.identity().is_ok_and(|own| own.peer_id != crossing.from)) {
+        explained
+            .message
+            .push_str("; the source is at another site, so that site's routes apply instead of this host's");
+    }
     let policy_decisions = crossing.map(|crossing| policies.decisions(crossing)).unwrap_or_default();
     Ok(ApiAnswer::ok(&sorted(&explained))?.with_fields(sorted(&DecisionsView { policy_decisions })))
 }

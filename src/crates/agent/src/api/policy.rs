@@ -6,6 +6,7 @@ use super::{
     fields::Fields,
     request::Request,
     responses::{PolicyRuleView, PolicyView, RuleNotesView, SiteNotesView, sorted},
+    services::with_notices,
     transaction,
 };
 use crate::{
@@ -13,7 +14,7 @@ use crate::{
     store::{StoreError, View},
 };
 use arctic_cluster::membership::published_policy;
-use arctic_core::model::{Code, Denial, PeerId, Policy, PolicyPeer, Refused, same_name};
+use arctic_core::model::{Code, Denial, PeerId, PeerStatus, Policy, PolicyPeer, Refused, same_name};
 use arctic_core::wire::record::{RECORD_MAX_BYTES, RecordError};
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
@@ -57,7 +58,13 @@ pub(super) async fn put_of_cluster(r: Request) -> ApiResult {
         Ok(policy)
     });
     let answer = shown(&r, None, policy.await?)?;
-    wait_for_cluster_policy(&r, answer).await
+    let mut absent = r.node().store().read(|v| v.trusted_peers())?;
+    absent.retain(|peer| {
+        matches!(r.node().peer_health(peer.peer_id).status, PeerStatus::Unhealthy | PeerStatus::Unreachable)
+    });
+    let names = Vec::from_iter(absent.iter().map(|peer| peer.display_name())).join(", ");
+    let notice = format!("these peers do not respond, and keep the earlier policy until they have caught up: {names}");
+    wait_for_cluster_policy(&r, with_notices(answer, (!absent.is_empty()).then_some(notice))).await
 }
 
 fn lines_of(r: &Request) -> Result<Option<Vec<String>>, Refused> {

@@ -186,12 +186,17 @@ async fn print(session: &CliSession, path: &str, policy: Policy) -> Result<(), C
         return session.print_list(&RULE, vec![], none);
     }
     session.print_list(&RULE, policy.rules.clone(), "The policy has no rules.")?;
+    warn_of_rules(session, &policy)?;
+    let refused = policy.refused_by_default_total;
+    session.log.hint(&format!("Traffic that no rule allows is refused. Flows refused in this way: {refused}"));
+    Ok(())
+}
+
+pub fn warn_of_rules(session: &CliSession, policy: &Policy) -> Result<(), CliError> {
     for rule in &policy.rules {
         for warning in read::<RuleNotes>(PATH, &rule.json)?.warnings {
             session.log.warn(&format!("rule {}: {warning}", rule.number));
         }
     }
-    let refused = policy.refused_by_default_total;
-    session.log.hint(&format!("Traffic that no rule allows is refused. Flows refused in this way: {refused}"));
     Ok(())
 }

@@ -89,6 +89,11 @@ pub async fn run(globals: &Globals, command: &SitesCommand) -> Result<(), CliErr
 }
 
 fn print(session: &CliSession, site: Site) -> Result<(), CliError> {
+    warn_of_grant(session, &site);
+    session.print_result(&describe(&site), site.json)
+}
+
+pub(super) fn warn_of_grant(session: &CliSession, site: &Site) {
     if let Some(granted) = SiteLimits::from_json(&site.json).unwrap_or_default().granted {
         let parsed = |networks: &[String]| Vec::from_iter(networks.iter().filter_map(|net| net.parse::<IpNet>().ok()));
         let granted = parsed(&granted);
@@ -99,7 +104,6 @@ fn print(session: &CliSession, site: Site) -> Result<(), CliError> {
             ));
         }
     }
-    session.print_result(&describe(&site), site.json)
 }
 
 fn advertising(networks: Vec<IpNet>) -> SiteSettings {

@@ -151,9 +151,12 @@ pub fn plan_with_extras(
     let planning = Planning { file, live, file_extras, live_extras, contacts, matched, prune };
     let mut warnings = Vec::new();
     let mut changes = planning.peers(&mut warnings);
-    warnings.extend(sites::comments_on(&live_extras.cluster_policy, "the cluster"));
+    let policy = planning.policy();
+    if policy.is_none() {
+        warnings.extend(sites::comments_on(&live_extras.cluster_policy, "the cluster"));
+    }
     // The policy comes first, so that it is in force when new offers appear.
-    changes.extend(planning.policy());
+    changes.extend(policy);
     changes.extend(planning.sites(&changes));
     changes.extend(planning.services());
     Plan { changes, warnings }
@@ -313,7 +316,10 @@ impl Planning<'_> {
     fn compare_fixed(&self, peer: &Peer, live: &LivePeer, warnings: &mut Vec<String>) {
         let words =
             |list: &[arctic_core::model::Endpoint]| list.iter().map(ToString::to_string).collect::<Vec<_>>().join(" ");
-        if !live.endpoints.is_empty() && !peer.endpoints.iter().all(|e| live.endpoints.contains(e)) {
+        // An agent that does not know its own address is listed with the one at which the CLI has called it.
+        if live.endpoints.iter().any(|known| known.host() != "localhost")
+            && !peer.endpoints.iter().all(|e| live.endpoints.contains(e))
+        {
             let (live, file) = (words(&live.endpoints), words(&peer.endpoints));
             warnings.push(format!(
                 "peer {} has the endpoints {live}, but the file lists {file}; compose does not change endpoints",

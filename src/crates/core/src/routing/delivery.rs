@@ -23,11 +23,12 @@ pub enum Withheld {
     ByCluster(Denial),
     /// The host offers the address, but could only send the traffic to its provider.
     NoRoute,
+    SiteDown,
 }
 
 impl Withheld {
     pub fn is_by_policy(self) -> bool {
-        self != Self::NoRoute
+        matches!(self, Self::ByHost(_) | Self::ByCluster(_))
     }
 
     /// Returns the reason in terms of the host's own policy.
@@ -55,7 +56,9 @@ impl Forwarding {
         let needs_own_rule =
             from.is_restricted() && (self.sites.is_at_another_site(to.ip) || self.passes_on(from, to.ip));
         if needs_own_rule && !self.policy.as_deref().zip(sender).is_some_and(|(own, sender)| names(own, &sender, to)) {
-            return Err(Withheld::ByHost(Denial::NotAllowed));
+            // The member has turned to this host's summary because the site is down, so that is the cause to name.
+            let is_down = self.select(to.ip, to.ip, None).is_some_and(|route| self.unreachable.contains(&route.target));
+            return Err(if is_down { Withheld::SiteDown } else { Withheld::ByHost(Denial::NotAllowed) });
         }
         cluster_policy.as_ref().map(check).transpose().map_err(Withheld::ByCluster)?;
         let is_unrouted = unrouted.range(..=IpNet::from(to.ip)).next_back().is_some_and(|net| net.contains(&to.ip));
@@ -72,6 +75,7 @@ impl Forwarding {
             (Withheld::ByCluster(denial), Some(policy)) => {
                 (Some(policy.cluster_rule_of(denial)), policy.describe(denial, "the cluster"))
             }
+            (Withheld::SiteDown, _) => (None, "the address is at another site, which is down".to_owned()),
             _ => (None, "this host offers the address, but has only a default route for it".to_owned()),
         }
     }

@@ -174,7 +174,7 @@ fn services() -> Schemas {
 
 fn sites() -> Schemas {
     let rules = json!({"type": "array", "items": text(), "maxItems": crate::api::policy::LINES_MAX});
-    let mut policy = extended::<AppliedView>(PolicyView::schema());
+    let mut policy = extended::<NoticesView>(extended::<AppliedView>(PolicyView::schema()));
     policy["properties"]["rules"]["items"] = extended::<RuleNotesView>(PolicyRuleView::schema());
     Vec::from(fields! {
         Site: extended::<SiteLimitsView>(extended::<SiteNotesView>(SiteView::schema())),

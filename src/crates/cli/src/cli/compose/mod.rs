@@ -69,7 +69,10 @@ async fn confirm(globals: &Globals) -> Result<(), CliError> {
         ));
     }
     let text = match response.confirmed.len() {
-        0 => "No changes are waiting for confirmation".to_owned(),
+        0 => {
+            session.log.hint("A change whose time has run out has been reverted. To check, run: arctic compose diff");
+            "No changes are waiting for confirmation".to_owned()
+        }
         1 => "Confirmed the changes on 1 peer".to_owned(),
         n => format!("Confirmed the changes on {n} peers"),
     };

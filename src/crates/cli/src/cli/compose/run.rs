@@ -23,6 +23,7 @@ use crate::{
         peers::{ADD_TIMEOUT, fold_newcomer},
         policy,
         session::CliSession,
+        sites,
         together::together,
         trust::is_member,
     },
@@ -289,15 +290,14 @@ impl<'a> Run<'a> {
             Work::Views { viewer } => self.views(viewer).await,
             Work::Site { peer, settings } => match &step.extra {
                 Extra::ClusterPolicy(rules) => {
-                    self.write::<Value>(ApiCall::put(policy::CLUSTER_PATH, &json!({ "rules": rules }))).await.map(drop)
+                    let written = self.write(ApiCall::put(policy::CLUSTER_PATH, &json!({ "rules": rules }))).await;
+                    written.and_then(|written| policy::warn_of_rules(self.session, &written))
                 }
                 Extra::Options(options) => {
                     let mut body = json!(settings);
                     options.iter().for_each(|(key, value)| body[key] = value.clone());
-                    self.session
-                        .call::<Value>(self.at(ApiCall::put("/v1/site", &body), self.peer_id(peer)?))
-                        .await
-                        .map(drop)
+                    let call = self.at(ApiCall::put("/v1/site", &body), self.peer_id(peer)?);
+                    self.session.call(call).await.map(|site| sites::warn_of_grant(self.session, &site))
                 }
             }
             .map_err(compat::explain_missing_site_limits),
