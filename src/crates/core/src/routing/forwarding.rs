@@ -216,6 +216,7 @@ impl Forwarding {
             && client.is_ipv4() == server.is_ipv4()
             && dialable(client)
             && self.sites.is_at_another_site(client)
+            && (!from.is_restricted() || self.sites.belongs_to(from, client))
             && self.routes_back(from, client, server)
             && !self.passes_on(from, server)
     }

@@ -30,6 +30,7 @@ const CT_INVALID_OR_NEW: u32 = 0x09;
 const CT_ESTABLISHED_OR_RELATED: u32 = 0x06;
 const CT_UNTRACKED: u32 = 0x40;
 const SOCKET_TRANSPARENT: u32 = 0;
+const NAT_RANDOM_PORT: u32 = 16;
 const SOCKET_MARK: u32 = 1;
 const TCP_FLAGS_OFFSET: u32 = 13;
 const TCP_SYN: u8 = 0x02;
@@ -106,7 +107,8 @@ pub fn expressions(rule: &Rule, hook: Option<Hook>) -> Vec<u8> {
     if let (Action::Masquerade, Some(Hook::Input), Some(source)) = (&rule.action, hook, source) {
         e.dest_type();
         e.compare(CMP_EQ, &u32::from(libc::RTN_LOCAL).to_ne_bytes());
-        e.source_nat(Family::of(source), DEST);
+        // With its own port as well, an NTP or SIP server would take the packet for one of its own.
+        e.source_nat(Family::of(source), DEST, NAT_RANDOM_PORT);
     } else {
         e.add_action(&rule.action);
     }
@@ -141,14 +143,14 @@ pub fn repeating(family: Family, priority: u32, largest: u16, per_second: u32) -
 
 impl Expressions {
     /// Replaces the source address with the address at `from` in the same packet.
-    fn source_nat(&mut self, family: Family, from: Offsets) {
+    fn source_nat(&mut self, family: Family, from: Offsets, flags: u32) {
         self.address(REG_1, family, from);
         self.expression(Expression::SourceNat.text(), |w| {
             w.be32(1, NAT_SOURCE);
             w.be32(2, u32::from(nfproto(family)));
             w.be32(3, REG_1);
             w.be32(4, REG_1);
-            w.be32(7, NAT_MAP_ADDRESS);
+            w.be32(7, NAT_MAP_ADDRESS | flags);
         });
     }
 
@@ -513,7 +515,7 @@ impl Expressions {
                 self.verdict(NF_ACCEPT);
             }
             Action::Masquerade => self.expression(Expression::Masquerade.text(), |_| {}),
-            Action::KeepSource(family) => self.source_nat(*family, SOURCE),
+            Action::KeepSource(family) => self.source_nat(*family, SOURCE, 0),
             Action::JumpBy { map, key } => {
                 match *key {
                     Key::Interface => self.meta(META_IIFNAME, REG_1),

@@ -6,6 +6,8 @@ use arctic_host::kernel::{Barrier, BarrierHook, SamplePacket};
 use ipnet::IpNet;
 use std::net::IpAddr;
 
+const RELOAD: &str = "firewall-cmd --reload # ANY includes the uplink; replace it with the zone of your clients";
+
 pub(super) struct Advisor {
     pub mask: u32,
     pub has_ufw: bool,
@@ -60,7 +62,7 @@ impl Advisor {
         };
         let rules = remote.iter().map(rule).collect::<Vec<_>>().join(" ");
         let policy = define("policy", "arctic-tcp", &["--add-ingress-zone=ANY", "--add-egress-zone=HOST", &rules]);
-        format!("{policy} && firewall-cmd --reload")
+        format!("{policy} && {RELOAD}")
     }
 }
 
@@ -71,7 +73,7 @@ fn firewalld_forward() -> String {
         "arctic-tunnel",
         &["--add-ingress-zone=ANY", "--add-egress-zone=arctic", "--set-target=ACCEPT"],
     );
-    format!("{zone} && {policy} && firewall-cmd --reload")
+    format!("{zone} && {policy} && {RELOAD}")
 }
 
 /// Returns the commands that create a zone or a policy, which may exist already. Each call takes one kind of option.
