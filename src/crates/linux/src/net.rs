@@ -76,8 +76,19 @@ impl TokioNet {
         Ok(UplinkListener::new(listen(socket, addr)?, self.egress(), open))
     }
 
+    /// Returns the usable uplinks together with the one at `index`, which may have used up its allowance.
+    fn egress_with(&self, index: InterfaceId) -> EgressWatch {
+        let mut egress = self.egress.borrow().clone();
+        if let Some(links) = egress.links.as_mut().filter(|links| links.iter().all(|link| link.index != index)) {
+            let addresses = self.source_addresses(index);
+            links.push(arctic_core::routing::EgressLink { index, addresses, has_best_ipv6_route: false });
+        }
+        watch::Sender::new(egress).subscribe()
+    }
+
     async fn dial(&self, to: &Endpoint, is_plain: bool, only: Option<InterfaceId>) -> io::Result<BoxStream> {
-        let found = self.resolve(to.host()).await?;
+        let usable = only.map_or_else(|| self.egress(), |uplink| self.egress_with(uplink));
+        let found = look_up_by(to.host(), &usable).await?;
         let local = if self.own_mark.is_some() { local_addresses()? } else { BTreeSet::new() };
         let others: Vec<IpAddr> = found.iter().copied().filter(|ip| leads_to_another_host(*ip, &local)).collect();
         if let (Some(ip), true) = (found.first(), others.is_empty()) {
@@ -101,7 +112,7 @@ impl TokioNet {
             io::Result::Ok(socket)
         };
         let uplinks_to = |addr: SocketAddr| {
-            let mut uplinks = self.egress.borrow().interfaces_to(addr.ip());
+            let mut uplinks = usable.borrow().interfaces_to(addr.ip());
             uplinks.retain(|uplink| only.is_none() || *uplink == only);
             uplinks
         };
@@ -152,6 +163,17 @@ impl Net for TokioNet {
 
     fn connect_plainly<'a>(&'a self, to: &'a Endpoint) -> BoxFuture<'a, io::Result<BoxStream>> {
         Box::pin(self.dial(to, true, None))
+    }
+
+    fn connect_to_server<'a>(&'a self, to: &'a Endpoint) -> BoxFuture<'a, io::Result<BoxStream>> {
+        Box::pin(async {
+            let (found, local) = (self.resolve(to.host()).await?, local_addresses()?);
+            if found.iter().any(|ip| leads_to_another_host(*ip, &local)) {
+                return self.dial(to, true, None).await;
+            }
+            let attempt = |addr| async move { race::plain_socket(addr)?.connect(addr).await };
+            Ok(Box::new(race::connect_by(found, to.port(), attempt).await?) as BoxStream)
+        })
     }
 
     fn meter(&self, stream: &mut BoxStream, peer: PeerId, meter: &Arc<UsageMeter>) {

@@ -69,6 +69,10 @@ pub trait Net: Send + Sync + 'static {
     fn connect_plainly<'a>(&'a self, to: &'a Endpoint) -> BoxFuture<'a, io::Result<BoxStream>> {
         self.connect(to)
     }
+    /// Connects to a server that the operator has named, such as a webhook. Unlike a peer, it may run on this host.
+    fn connect_to_server<'a>(&'a self, to: &'a Endpoint) -> BoxFuture<'a, io::Result<BoxStream>> {
+        self.connect_plainly(to)
+    }
     /// Counts a TCP connection as traffic with `peer`, from its first packet until it is dropped. The stream can no
     /// longer be converted to its socket afterwards. Any other kind of stream is left alone.
     fn meter(&self, _stream: &mut BoxStream, _peer: PeerId, _meter: &Arc<UsageMeter>) {}
