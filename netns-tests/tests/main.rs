@@ -53,6 +53,7 @@ mod power_loss;
 mod reach;
 mod reconcile;
 mod reload_signals;
+mod reports;
 mod rtnetlink;
 mod settings;
 mod sites;

@@ -22,7 +22,7 @@ const SAT: &str = UPLINKS[0];
 const LTE: &str = UPLINKS[1];
 const FILE_BYTES: u64 = 2_000_000;
 
-fn site(name: &str, uplinks: usize, family: Family) -> (World, Vec<Wan>) {
+pub fn site(name: &str, uplinks: usize, family: Family) -> (World, Vec<Wan>) {
     let links = [40, 60, 20].map(|rtt_ms| Link::constant("uplink", 8.0, rtt_ms));
     let (sites, wans) = build(Lab::new(name).unwrap(), &links[..uplinks], family).unwrap();
     let license = sites.lab.scratch().join("license.json");
@@ -144,6 +144,70 @@ fn a_backup_uplink_takes_over_until_its_allowance_is_used_up_and_the_count_survi
     let uplinks = expect(&world, &["active", "exhausted"]);
     assert!(uplinks[1]["used_bytes"].as_u64().unwrap() >= FILE_BYTES, "{uplinks:?}");
     wait_until_carried(&world);
+}
+
+#[test]
+fn the_head_office_sees_a_dead_uplink_and_raises_a_used_up_allowance_through_the_reserve() {
+    if !require(&PRODUCT) {
+        return;
+    }
+    let (mut world, wans) = site("uplinks-reserve", 2, Family::V4);
+    let office = Cli::new(&world.sites.tokyo, &world.sites.lab.scratch().join("tokyo-operator")).unwrap();
+    let sees = |command: &[&str], text: &str| {
+        wait(text, DEADLINE, || {
+            let shown = office.run(command)?.stdout;
+            ensure!(shown.contains(text), "{shown}");
+            Ok(())
+        })
+    };
+    let allow = |size: &str| office.ok(&["uplinks", "update", LTE, "--allowance", size, "--peer", "london"]);
+    add(&world, &[SAT]);
+    add(&world, &[LTE, "--role", "backup", "--allowance", "1GB"]);
+    expect(&world, &["active", "standby"]);
+    wans[0].cut();
+    fetch(&world, &wans);
+    wait_until_carried(&world);
+    sees(&["status"], "london: no peer responds over UDP through uplink wan-sat");
+    sees(&["api", "GET", "/metrics", "--peer", "london"], "arctic_uplink_up{uplink=\"wan-sat\",role=\"primary\"} 0");
+    let used = expect(&world, &["silent", "active"])[1]["used_bytes"].as_u64().unwrap();
+    allow(&format!("{}B", used * 6 / 5)).unwrap();
+    sees(&["doctor", "--all"], "uplink wan-lte has passed 80 %");
+
+    add(&world, &[LTE, "--allowance", "1MB"]);
+    sees(&["doctor", "--all"], "london (on its reserve)");
+    for server in [SERVER, SERVER_DIRECT] {
+        let echoed = world.sites.client.run(|| {
+            let mut stream = TcpStream::connect_timeout(&at(server, ECHO_PORT), SHORT)?;
+            stream.set_read_timeout(Some(SHORT))?;
+            stream.write_all(b"hello")?;
+            stream.read_exact(&mut [0; 5])
+        });
+        assert!(echoed.is_err(), "the reserve has carried a flow to {server}");
+    }
+    let settings = world.cluster.london.settings().clone();
+    world.cluster.london.stop().unwrap();
+    world.cluster.london = Agent::start(&world.sites.london, settings).unwrap();
+    wait("the allowance is raised", DEADLINE, || allow("1GB").map(drop));
+    wait_until_carried(&world);
+}
+
+#[test]
+fn a_peer_that_ends_during_an_outage_casts_no_doubt_on_the_uplinks() {
+    if !require(&PRODUCT) {
+        return;
+    }
+    let (world, wans) = site("uplinks-unheard", 1, Family::V4);
+    add(&world, &[SAT]);
+    expect(&world, &["active"]);
+    wans[0].cut();
+    world.cluster.tokyo.stop().unwrap();
+    wans[0].heal();
+    wait("only the peer is blamed", DEADLINE, || {
+        let is_judged = !world.cluster.operator.ok(&["uplinks", "list"])?.contains("active");
+        let checks = world.cluster.operator.run(&["doctor"])?.stdout;
+        ensure!(is_judged && checks.contains("path.api") && !checks.contains("uplink.state"), "{checks}");
+        Ok(())
+    });
 }
 
 #[test]

@@ -62,6 +62,7 @@ pub struct SimHost {
     pub streams: Arc<StreamFaults>,
     pub names: Arc<Names>,
     blocked: Arc<BlockedAddresses>,
+    sent: Arc<crate::net::SentBytes>,
     engines: Arc<SimEngines>,
     dir: TempDir,
 }
@@ -70,6 +71,11 @@ impl SimHost {
     /// Returns what the host's engines were last told to forward.
     pub fn forwarding(&self) -> Arc<Forwarding> {
         lock(&self.engines.0).as_ref().map(|forwarding| forwarding.borrow().clone()).unwrap_or_default()
+    }
+
+    /// Returns the bytes that the host has sent to a peer since the last call, with estimated headers.
+    pub fn take_bytes_to(&self, peer: arctic_core::model::PeerId) -> u64 {
+        lock(&self.sent).get(&peer).map_or(0, |sent| sent.swap(0, std::sync::atomic::Ordering::Relaxed))
     }
 
     pub fn data_dir(&self) -> &Path {
@@ -111,6 +117,7 @@ impl Cluster {
                 streams: Arc::default(),
                 names: Arc::default(),
                 blocked: Arc::default(),
+                sent: Arc::default(),
                 engines: Arc::default(),
                 dir: scratch_directory(),
             };
@@ -122,6 +129,7 @@ impl Cluster {
                 streams: host.streams.clone(),
                 names: host.names.clone(),
                 blocked: host.blocked.clone(),
+                sent: host.sent.clone(),
                 engines: host.engines.clone(),
                 data_dir: host.data_dir().to_owned(),
                 roots: TrustRoots::from_keys([vendor.public()]),
@@ -187,6 +195,21 @@ impl Cluster {
     pub fn redirect(&mut self, gateway: &str, to: &str) {
         crate::record(format_args!("redirect {gateway} to {to}"));
         self.gateways[gateway].send_replace(to.to_owned());
+    }
+
+    /// Adds a host that receives notifications on port 80.
+    pub fn webhook(&mut self, name: &str) -> crate::Posts {
+        let posts = crate::Posts::default();
+        let served = posts.clone();
+        self.sim.host(name, move || served.clone().serve());
+        posts
+    }
+
+    /// Like [`Self::act`], with an operator who is as close to `host` as the simulated network allows.
+    pub fn act_on<Fut: Future<Output = ()> + 'static>(&mut self, host: &str, script: impl FnOnce(Operator) -> Fut) {
+        self.act_while(script, |cluster| {
+            cluster.sim.set_link_latency(format!("operator-{}", cluster.acts), host, Duration::ZERO)
+        });
     }
 
     pub fn host(&self, name: &str) -> &SimHost {
@@ -327,6 +350,7 @@ struct HostSoftware {
     streams: Arc<StreamFaults>,
     names: Arc<Names>,
     blocked: Arc<BlockedAddresses>,
+    sent: Arc<crate::net::SentBytes>,
     engines: Arc<SimEngines>,
     data_dir: PathBuf,
     roots: TrustRoots,
@@ -338,7 +362,7 @@ impl HostSoftware {
         let start = self.starts.get();
         self.starts.set(start + 1);
         let env = Env::new(
-            Arc::new(SimNet { faults: self.streams, names: self.names, blocked: self.blocked }),
+            Arc::new(SimNet { faults: self.streams, names: self.names, blocked: self.blocked, sent: self.sent }),
             self.kernel,
             Arc::new(SimClock { skew: self.skew }),
             self.engines,

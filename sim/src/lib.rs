@@ -17,6 +17,8 @@ pub mod stolen;
 mod streams;
 pub mod tickless;
 mod trace;
+mod webhook;
+mod wire;
 
 pub use clock::{EPOCH, SimClock, Skew};
 pub use cluster::{Cluster, Options, SimHost, captures, verdict};
@@ -26,6 +28,7 @@ pub use processes::equal_in_two_processes;
 pub use seeds::{KnownSeed, known_seeds};
 pub use streams::{StreamFault, StreamFaults};
 pub use trace::{Trace, record};
+pub use webhook::Posts;
 
 use std::{ops::Range, process::Command};
 

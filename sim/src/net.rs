@@ -1,9 +1,9 @@
-use crate::StreamFaults;
-use arctic_core::model::Endpoint;
-use arctic_host::env::{BoxFuture, BoxListener, BoxStream, Listener, Net};
+use crate::{StreamFaults, wire::Counted};
+use arctic_core::model::{Endpoint, PeerId};
+use arctic_host::env::{BoxFuture, BoxListener, BoxStream, Listener, Net, UsageMeter};
 use std::{
     borrow::Cow,
-    collections::BTreeSet,
+    collections::{BTreeMap, BTreeSet},
     io,
     net::{IpAddr, Ipv4Addr, SocketAddr},
     sync::{
@@ -13,6 +13,9 @@ use std::{
 };
 use turmoil::net::{TcpListener, TcpStream};
 
+/// The bytes that a host has sent to each peer, with estimated headers.
+pub type SentBytes = Mutex<BTreeMap<PeerId, Arc<AtomicU64>>>;
+
 /// The simulated network as one host sees it. `faults` affects the connections that the host opens, and `names` affects
 /// its DNS lookups.
 #[derive(Default)]
@@ -20,6 +23,7 @@ pub struct SimNet {
     pub faults: Arc<StreamFaults>,
     pub names: Arc<Names>,
     pub blocked: Arc<BlockedAddresses>,
+    pub sent: Arc<SentBytes>,
 }
 
 /// The addresses to which a host cannot open connections. Its connection attempts are silently dropped.
@@ -78,6 +82,12 @@ impl Names {
 }
 
 impl Net for SimNet {
+    fn meter(&self, stream: &mut BoxStream, peer: PeerId, _: &Arc<UsageMeter>) {
+        let sent = self.sent.lock().unwrap_or_else(PoisonError::into_inner).entry(peer).or_default().clone();
+        let inner = std::mem::replace(stream, Box::new(tokio::io::empty()));
+        *stream = Box::new(Counted { inner, sent });
+    }
+
     fn listen(&self, addr: SocketAddr) -> BoxFuture<'_, io::Result<BoxListener>> {
         Box::pin(async move {
             let addr = SocketAddr::new(IpAddr::V4(Ipv4Addr::UNSPECIFIED), addr.port());

@@ -7,6 +7,7 @@ mod endpoints;
 mod lock;
 mod membership;
 mod one_way;
+mod reports;
 mod restricted;
 mod scenarios;
 mod tickless_scenarios;

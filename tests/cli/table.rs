@@ -96,6 +96,11 @@ const LINES: &[&str] = &[
     "cache clear",
     "status",
     "doctor",
+    "doctor --all",
+    "notifications list",
+    "notifications add https://chat.example.com/hooks/1",
+    "notifications test",
+    "notifications delete 5f0c1a2b",
     "dashboard --no-open",
     "ping tokyo",
     "perf tokyo",
@@ -139,6 +144,11 @@ fn lab() -> (FakeAgent, Workstation) {
         .on("PUT /v1/site", 200, site)
         .on("GET /v1/policy", 200, policy.clone())
         .on("PUT /v1/policy", 200, policy)
+        .on("GET /v1/cluster/hosts", 200, json!({"hosts":[{"id":"peer_1","name":"london","is_local":true}]}))
+        .on("GET /v1/notifications", 200, json!({"webhooks":[{"id":"5f0c1a2b"}]}))
+        .on("POST /v1/notifications", 201, json!({"id":"5f0c1a2b"}))
+        .on("POST /v1/notifications/5f0c1a2b/test", 200, json!({"id":"5f0c1a2b"}))
+        .on("DELETE /v1/notifications/5f0c1a2b", 200, json!({"deleted":true}))
         .on("GET /v1/uplinks", 200, json!({"uplinks":[uplink]}))
         .on("PUT /v1/uplinks/wan0", 200, uplink)
         .on("DELETE /v1/uplinks/wan0", 200, json!({"deleted":true}))
@@ -243,7 +253,7 @@ fn leaves(command: &clap::Command, path: &str, found: &mut BTreeSet<String>) {
 #[test]
 fn the_table_has_a_line_for_every_command() {
     let mut commands = BTreeSet::new();
-    leaves(&Cli::command(), "", &mut commands);
+    leaves(&arctic::cli::command(), "", &mut commands);
     // These commands act on the local host or on files and send no request to an agent. `top` needs a terminal.
     commands.retain(|c| !["agent ", "backup ", "license create", "top"].iter().any(|local| c.starts_with(local)));
     let begins = |command: &String| LINES.iter().any(|line| format!("{line} ").starts_with(&format!("{command} ")));
@@ -277,7 +287,7 @@ fn every_command_of_the_specification_exists() {
     let mut checked = 0;
     for row in table.lines().filter(|l| l.starts_with("| `")) {
         for path in paths_of(row.replace("\\|", "\u{1}").split(" | ").next().unwrap().replace('\u{1}', "|").as_str()) {
-            let mut command = Cli::command();
+            let mut command = arctic::cli::command();
             for word in path.split(' ') {
                 match command.find_subcommand(word) {
                     Some(inner) => command = inner.clone(),

@@ -147,6 +147,8 @@ async fn admit_and_handle(
         audit_context.object_name = audit::name_in(r.node(), &audit_context.path);
     }
     match r.target {
+        // A scraper may have no credential to act on behalf of, so the handler fetches the metrics itself.
+        Some(_) if r.endpoint.access == Access::PublicUnlessInternal => handler(r).await,
         Some(target) => proxy::to_target(&r, target, deadline).await,
         None if r.endpoint.cancel_on_disconnect => handler(r).await,
         None => run_to_completion(handler, r, audit_context.take()).await,
@@ -262,6 +264,20 @@ impl Request {
         let is_open = match self.endpoint.access {
             Access::Login => true,
             Access::Public => self.target.is_none(),
+            Access::PublicUnlessInternal if self.channel_key.is_some() => {
+                let (Claim { sender, .. }, body) = self.signed(body).await?;
+                return if sender.is_restricted() {
+                    Err(super::request::restricted(sender))
+                } else {
+                    Ok((Caller::Peer(sender), body))
+                };
+            }
+            // The metrics of other hosts are not open by default, because each scrape uses their uplinks.
+            Access::PublicUnlessInternal if self.endpoint.is_cluster_wide || self.target.is_some() => {
+                let config = self.node().config();
+                config.may_read_metrics(self.source)
+                    && (config.metrics_from.is_some() || self.source.to_canonical().is_loopback())
+            }
             Access::PublicUnlessInternal => self.node().config().may_read_metrics(self.source),
             Access::Peer => {
                 return match self.signed(body).await? {

@@ -73,10 +73,14 @@ pub(super) async fn status(r: Request) -> ApiResult {
 
 /// Runs the `doctor` checks and returns their results, worst first.
 pub(super) async fn doctor(r: Request) -> ApiResult {
-    if r.prefers("probe") {
-        r.node().probe_targets().await;
-    }
-    let found = super::lock(&r.api.old_secrets).findings(r.now());
+    let targets = async {
+        if r.prefers("probe") {
+            r.node().probe_targets().await;
+        }
+    };
+    let others = async { if r.prefers("probe-others") { r.node().probe_others().await } else { Ok(vec![]) } };
+    let mut found = tokio::join!(targets, others).1?;
+    found.extend(super::lock(&r.api.old_secrets).findings(r.now()));
     let checks = r.node().examine(found).await?.into_iter().map(CheckView::from).collect();
     ApiAnswer::ok(&sorted(&CheckListView { checks }))
 }

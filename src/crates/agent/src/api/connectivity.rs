@@ -94,7 +94,10 @@ pub(super) async fn test(r: Request) -> ApiResult {
             None => ("open", None, None, "the server accepted the connection".to_owned()),
             Some(refused) => {
                 let rule = route.policy_refusal.clone().filter(|_| refused.reason == StreamRefusal::Policy.label());
-                let message = rule.unwrap_or_else(|| with_name(&refused.message, &route));
+                let mut message = rule.unwrap_or_else(|| with_name(&refused.message, &route));
+                if refused.reason == StreamRefusal::ConnectionTimedOut.label() {
+                    message += "; the server is off, is behind a firewall, or has no return route to the target peer";
+                }
                 ("refused", Some(refused.by), Some(refused.reason), message)
             }
         },

@@ -150,7 +150,9 @@ impl Endpoint {
     /// Returns whether a client may ask this agent to proxy a request for this API endpoint to another peer, as
     /// `--peer` does (api.md §2).
     pub(super) fn is_proxied(&self) -> bool {
-        self.is_for_operators() || (self.access == Access::Public && self.group == EndpointGroup::Probe)
+        self.is_for_operators()
+            || self.id == "metrics"
+            || (self.access == Access::Public && self.group == EndpointGroup::Probe)
     }
     /// Returns whether this API endpoint is meant for authenticated operators, as opposed to a public endpoint, the
     /// token endpoint, `/metrics` or an endpoint that only peers call.

@@ -10,13 +10,15 @@ use super::{
         Failover::{Always, Never, UnlessLocal, WithSourcePeer},
         GOSSIP_BODY_MAX_BYTES, JOINING_BODY_MAX_BYTES, LONG_DEADLINE, WAITING_DEADLINE,
     },
-    events, explain, flows, gossip, health, invitations, license, lock, logs, metrics, oauth, openapi,
+    events, explain, flows, gossip, health, hosts, invitations, license, lock, logs, metrics, notifications, oauth,
+    openapi,
     peers::{self, approval},
     perf, policy,
     rate::RateClass,
     request::{Handler, Request},
     routes, services, sites, ui, uplinks,
 };
+use crate::node::{Notifier, Reports};
 use arctic_cluster::license::EndpointGroup;
 use arctic_core::{
     model::{
@@ -85,6 +87,12 @@ pub(super) fn rows() -> Vec<(Endpoint, Handler)> {
             GET "/metrics", Published, PublicUnlessInternal, metrics::scrape;
                 metrics "Get metrics in the Prometheus text format." [200 Text(&["text/plain"])]
                 before_bootstrap: true, codes: &[TokenExpired];
+            GET "/metrics/targets", Published, PublicUnlessInternal, metrics::cluster::targets;
+                listScrapeTargets "List every member as a target for Prometheus's HTTP service discovery."
+                [200 Json("ScrapeTargets")] is_cluster_wide: true, codes: &[TokenExpired];
+            GET "/metrics/peers/{id}", Published, PublicUnlessInternal, metrics::cluster::scrape_peer;
+                peerMetrics "Get the metrics of any member through this agent." [200 Text(&["text/plain"])]
+                is_cluster_wide: true, codes: &[TokenExpired, NotFound, PeerUnreachable];
             GET "/v1/openapi.json", Published, Public, document;
                 openapi "Get this OpenAPI document." [200 Json("Anything")] before_bootstrap: true;
         }
@@ -114,6 +122,10 @@ pub(super) fn rows() -> Vec<(Endpoint, Handler)> {
                     NodeLimitExceeded, PeerUnreachable];
             GET "/v1/cluster/status", Read, Scoped(PeersRead), cluster::status;
                 getClusterStatus "Get the cluster status as this agent sees it." [200 Json("ClusterStatus")];
+            GET "/v1/cluster/hosts", Read, Scoped(PeersRead), hosts::list;
+                listHosts "List the problems and the uplinks of every member, without contacting any." [200 Json("HostList")];
+            GET "/v1/history", Read, Scoped(PeersRead), peers::total_history;
+                getHistory "Get this agent's traffic with all peers over the last 24 hours." [200 Json("PeerHistory")];
             GET "/v1/doctor", Read, Scoped(PeersRead), cluster::doctor;
                 runDoctor "Check this host, its peers and its services for problems, and suggest fixes."
                 [200 Json("Checks")];
@@ -227,6 +239,12 @@ pub(super) fn rows() -> Vec<(Endpoint, Handler)> {
                 gossipDatagrams "Upgrade this connection to carry data plane datagrams." [101 Nothing];
             POST PERF_PATH, Gossip, Peer, perf::serve_peer;
                 gossipPerf "Upgrade this connection to run a throughput test." [101 Nothing] codes: &[Conflict];
+            POST Reports::PATH, Gossip, Peer, hosts::serve_peer;
+                gossipReport "Report the caller's problems and uplinks to an administrator." [204 Nothing]
+                is_cluster_wide: true;
+            POST Notifier::PATH, Gossip, Peer, notifications::serve_peer;
+                gossipNotifications "Tell another administrator the webhooks and what was posted to them." [204 Nothing]
+                body_max_bytes: GOSSIP_BODY_MAX_BYTES, is_cluster_wide: true;
             POST "/v1/gossip/lock", Gossip, Peer, lock::serve_peer;
                 gossipLock "Claim the cluster lock for the calling peer, or withdraw such a claim."
                 [200 Json("Anything")] codes: GOSSIP_CODES;
@@ -306,6 +324,18 @@ pub(super) fn rows() -> Vec<(Endpoint, Handler)> {
                 rejectHost "Reject a waiting host." [200 Json("WaitingHost")]
                 query: DRY, body_max_bytes: JOINING_BODY_MAX_BYTES,
                 is_cluster_wide: true;
+        }
+        "notifications" {
+            GET "/v1/notifications", Read, Scoped(Admin), notifications::list;
+                listWebhooks "List the webhooks, without their secrets." [200 Json("WebhookList")] is_cluster_wide: true;
+            POST "/v1/notifications", Administer, Scoped(Admin), notifications::add;
+                addWebhook "Add a webhook, to which the cluster posts when a problem begins or ends." [201 Json("Webhook")]
+                query: DRY, request: Some("AddWebhook"), is_cluster_wide: true;
+            DELETE "/v1/notifications/{id}", Administer, Scoped(Admin), notifications::delete;
+                deleteWebhook "Delete a webhook." [200 Json("Deleted")] query: DRY, is_cluster_wide: true;
+            POST "/v1/notifications/{id}/test", Read, Scoped(Admin), notifications::test;
+                testWebhook "Post a test message from this agent." [200 Json("Webhook")]
+                query: DRY, body_max_bytes: JOINING_BODY_MAX_BYTES, is_cluster_wide: true;
         }
         "uplinks" {
             GET "/v1/uplinks", Read, Scoped(PeersRead), uplinks::list;

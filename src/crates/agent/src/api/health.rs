@@ -50,7 +50,10 @@ pub(super) async fn ready(r: Request) -> ApiResult {
 }
 
 fn database(node: &Node) -> Result<String, String> {
-    node.store().read(|v| v.own_version()).map(|_| "readable".into()).map_err(|e| Refused::from(e).text)
+    // An agent with a full disk still carries traffic, so a load balancer must not take it out.
+    let refusal = node.findings().all().into_iter().find(|finding| finding.id == "database.disk");
+    let state = refusal.map_or("readable".into(), |finding| format!("readable, but {}", finding.cause));
+    node.store().read(|v| v.own_version()).map(|_| state).map_err(|e| Refused::from(e).text)
 }
 
 fn identity(node: &Node) -> Result<String, String> {

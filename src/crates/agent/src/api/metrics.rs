@@ -1,5 +1,7 @@
 //! `GET /metrics` (operations.md §4), in the Prometheus text format version 0.0.4.
 
+pub(super) mod cluster;
+mod host;
 mod uplinks;
 
 use super::{
@@ -78,12 +80,21 @@ fn escaped(label: &str) -> String {
 
 pub(super) async fn scrape(r: Request) -> ApiResult {
     r.query.only(&[])?;
+    match r.target {
+        Some(peer) => cluster::fetch(&r, peer).await,
+        None if r.channel_key.is_some() => cluster::for_peer(&r),
+        None => Ok(ApiAnswer::of_type(MEDIA_TYPE, own_page(&r)?)),
+    }
+}
+
+fn own_page(r: &Request) -> Result<String, Refused> {
     let mut page = Page::default();
     page.add("build_info", "gauge", "Version of the agent.", [(vec![("version", VERSION)], 1.0)]);
     let up = r.node().env().clock.mono() - r.api.started_at;
     page.gauge("up_seconds", "Seconds since the agent started.", up.as_secs_f64());
-    peers(&mut page, &r)?;
-    services(&mut page, &r)?;
+    peers(&mut page, r)?;
+    host::add(&mut page, r.node())?;
+    services(&mut page, r)?;
     let refusals = r.node().policy_refusals();
     let by_rule = refusals.iter().map(|(rule, count)| (vec![("rule", rule.as_str())], *count as f64));
     page.add("policy_refusals_total", "counter", "Flows that the policy of this host refused, by rule.", by_rule);
@@ -110,7 +121,7 @@ pub(super) async fn scrape(r: Request) -> ApiResult {
         "Event and log streams that were closed because the client stopped reading.",
         [(vec![], dropped)],
     );
-    Ok(ApiAnswer::of_type(MEDIA_TYPE, page.0))
+    Ok(page.0)
 }
 
 fn peers(page: &mut Page, r: &Request) -> Result<(), Refused> {
@@ -138,6 +149,15 @@ fn peers(page: &mut Page, r: &Request) -> Result<(), Refused> {
     );
     let rtt = samples(|h| Some(h.rtt_ms? / 1000.0));
     page.add("peer_rtt_seconds", "gauge", "RTT of the last request to a peer, in seconds.", rtt);
+    let offsets = others.clone().zip(&rows).filter_map(|(peer, (id, name, ..))| {
+        Some((vec![("peer", id.as_str()), ("name", name.as_str())], r.node().clock_offset(peer.peer_id)?))
+    });
+    page.add(
+        "peer_clock_offset_seconds",
+        "gauge",
+        "How far a peer's clock is ahead of this host's, in seconds.",
+        offsets,
+    );
     let delays = others.zip(&rows).filter_map(|(peer, (id, name, ..))| {
         Some((vec![("peer", id.as_str()), ("name", name.as_str())], r.node().queue_delay(peer.peer_id)?.as_secs_f64()))
     });

@@ -16,7 +16,7 @@ use crate::{
     store::PeerRow,
 };
 use arctic_cluster::membership::Detour;
-use arctic_core::model::{Endpoint, PeerId, PeerSettings, PeerStatus, Refused, Scope, UnixTime};
+use arctic_core::model::{Endpoint, Path, PeerId, PeerSettings, PeerStatus, Refused, Scope, UnixTime};
 use serde_json::json;
 
 pub(super) async fn list(r: Request) -> ApiResult {
@@ -41,10 +41,29 @@ pub(super) async fn get(r: Request) -> ApiResult {
 
 fn with_delay(r: &Request, view: PeerView) -> Extended<PeerView, PeerDelayView> {
     let queue_delay_ms = r.node().queue_delay(view.id).map(|delay| (delay.as_secs_f64() * 1e4).round() / 10.0);
-    Extended { view, more: PeerDelayView { queue_delay_ms } }
+    let best = r.node().session(view.id).and_then(|session| session.preferred().copied());
+    let session_path = best.map(|best| match best.path {
+        Path::Udp { .. } => "udp",
+        Path::Relayed { .. } => "relay",
+        Path::Tcp { .. } => "tcp",
+    });
+    let uplink =
+        r.node().uplinks().into_iter().find(|uplink| best.is_some_and(|best| best.slot == Some(uplink.named.slot)));
+    Extended {
+        view,
+        more: PeerDelayView { queue_delay_ms, session_path, uplink: uplink.map(|uplink| uplink.named.name) },
+    }
 }
 
 pub(super) async fn history(r: Request) -> ApiResult {
+    intervals(r.node().peer_history(find(&r)?.peer_id))
+}
+
+pub(super) async fn total_history(r: Request) -> ApiResult {
+    intervals(r.node().total_history())
+}
+
+fn intervals(history: Vec<PeerInterval>) -> ApiResult {
     let show = |PeerInterval { ended_at, duration, figures }| PeerIntervalView {
         ended_at,
         duration_ms: duration.as_millis() as u64,
@@ -55,7 +74,7 @@ pub(super) async fn history(r: Request) -> ApiResult {
         bytes_sent: figures.bytes_sent,
         bytes_received: figures.bytes_received,
     };
-    let intervals = r.node().peer_history(find(&r)?.peer_id).into_iter().map(show).collect();
+    let intervals = history.into_iter().map(show).collect();
     ApiAnswer::ok(&PeerHistoryView { intervals })
 }
 

@@ -428,6 +428,26 @@ impl Node {
         self.inner.diagnostics.figures.history_of(peer)
     }
 
+    pub(crate) fn total_history(&self) -> Vec<PeerInterval> {
+        self.inner.diagnostics.figures.total_history()
+    }
+
+    pub(crate) fn session(&self, peer: PeerId) -> Option<arctic_core::model::SessionReport> {
+        self.inner.shared.engines.questions()?.session(peer)
+    }
+
+    pub(crate) fn clock_offset(&self, peer: PeerId) -> Option<f64> {
+        self.inner.cluster.health.clock_offset(peer)
+    }
+
+    pub(crate) fn reports(&self) -> &super::Reports {
+        &self.inner.reports
+    }
+
+    pub(crate) fn notifier(&self) -> &super::Notifier {
+        &self.inner.notifier
+    }
+
     pub fn cluster_view(&self) -> ClusterView {
         self.inner.cluster.health.cluster_view()
     }
@@ -517,6 +537,11 @@ impl Node {
 
     pub(crate) async fn probe_peer(&self, peer: PeerId) -> Option<bool> {
         self.inner.diagnostics.liveness.probe_peer(peer).await
+    }
+
+    pub(crate) async fn probe_others(&self) -> Result<Vec<Finding>, StoreError> {
+        let silent = self.inner.diagnostics.liveness.probe_others(self.store().read(|v| v.trusted_peers())?).await;
+        Ok(silent.iter().map(|peer| self.inner.diagnostics.doctor.silence_of(peer)).collect())
     }
 
     pub(crate) async fn probe_targets(&self) {

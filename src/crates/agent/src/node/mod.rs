@@ -11,6 +11,8 @@
 //! | `apply` | The reconcilers and the engines |
 //! | `events` | The event log and the audit log |
 //! | `diagnostics` | `ping`, `perf`, `doctor`, the figures of each peer, and the detection of throttled UDP for `auto` |
+//! | `reports` | The problems and uplinks that each host reports to the administrators |
+//! | `notifications` | The webhooks, and the messages that are posted to them |
 //! | `compat` | Compatibility with agents of earlier releases |
 //!
 //! Each job has a type whose fields list all of its dependencies. None of these types depends on [`Node`], which builds
@@ -22,8 +24,10 @@ mod compat;
 mod diagnostics;
 mod events;
 mod facade;
+mod notifications;
 mod process;
 mod reachability;
+mod reports;
 mod run;
 mod state;
 #[cfg(test)]
@@ -47,6 +51,7 @@ pub use cluster::{
     sites::{OfferStatus, SeenOffer},
     view::{ClusterView, PeerHealth},
 };
+pub(crate) use diagnostics::doctor::certificate::validity as certificate_validity;
 pub(crate) use diagnostics::figures::{PeerFigures, PeerInterval, bits_per_s};
 pub(crate) use diagnostics::perf::{Load, MeasuredCall};
 pub use diagnostics::{
@@ -58,6 +63,7 @@ pub use events::{
     history::{History, Numbered},
     log::{EVENT_TYPES, Event, EventLog, NewEvent, event_types},
 };
+pub(crate) use notifications::{Notifier, Webhook};
 #[cfg(test)]
 pub(crate) use process::identity::mint as mint_identity;
 pub use process::{
@@ -78,6 +84,8 @@ pub use reachability::{
     switched::Switched,
 };
 pub(crate) use reachability::{links::Inbound, switched::Prefixed};
+pub use reports::report::is_advisory;
+pub(crate) use reports::{Host, Reports, Severity};
 pub use run::RunError;
 pub(crate) use uplinks::{UplinkState, UplinkStatus};
 
@@ -110,6 +118,8 @@ struct Inner {
     observer: Arc<Observer>,
     diagnostics: Diagnostics,
     uplinks: Arc<Uplinks>,
+    reports: Arc<Reports>,
+    notifier: Arc<Notifier>,
 }
 
 impl Node {
@@ -131,8 +141,21 @@ impl Node {
         let diagnostics = Diagnostics::new(&shared, &reachability, &cluster.health);
         let uplinks = Uplinks::new(&shared, &reachability);
 
+        let reports = Reports::new(&shared, &reachability, &cluster, &diagnostics, &uplinks);
+        let notifier = Notifier::new(&shared, &reachability, &reports);
         cluster.membership.resume(identity).await?;
-        let inner = Inner { shared, predecessors, reachability, cluster, apply, observer, diagnostics, uplinks };
+        let inner = Inner {
+            shared,
+            predecessors,
+            reachability,
+            cluster,
+            apply,
+            observer,
+            diagnostics,
+            uplinks,
+            reports,
+            notifier,
+        };
         Ok(Self { inner: Arc::new(inner) })
     }
 }

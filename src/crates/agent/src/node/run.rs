@@ -94,6 +94,8 @@ impl Node {
         if stop.is_cancelled() {
             lifecycle.handle(Event::StopSignal);
             let _ = tokio::join!(delivered, timeout(RETIRED_STOP_TIMEOUT, self.inner.predecessors.exited()));
+            // A notice may travel in a session, so it must leave before the engines close those.
+            self.inner.cluster.gossip.send_shutdown_notices().await;
             lifecycle.handle(Event::Delivered);
         } else {
             // This changes the phase only if a driver has ended. Every other reason has changed it already.
@@ -101,13 +103,7 @@ impl Node {
         }
         ending.cancel();
         let outcome = first.map_or(Ok(()), |ended| ended?);
-        let all_ended = async {
-            // Send no shutdown notice if another process takes over, or if this peer has left the cluster.
-            if stop.is_cancelled() {
-                self.inner.cluster.gossip.send_shutdown_notices().await;
-            }
-            while drivers.join_next().await.is_some() {}
-        };
+        let all_ended = async { while drivers.join_next().await.is_some() {} };
         if timeout(STOP_TIMEOUT, all_ended).await.is_err() {
             tracing::warn!("some background tasks did not stop within {} s", STOP_TIMEOUT.as_secs());
         }
@@ -118,7 +114,7 @@ impl Node {
     /// Waits until this agent is a member of a cluster, and then runs the background tasks that need a membership, such
     /// as gossip. These tasks retry when the store fails, so a task ends only if it panics or is stopped.
     async fn run_as_member(self, stop: CancellationToken) -> Result<(), RunError> {
-        let Inner { shared, cluster, apply, observer, diagnostics, uplinks, .. } = &*self.inner;
+        let Inner { shared, cluster, apply, observer, diagnostics, uplinks, reports, notifier, .. } = &*self.inner;
         let mut identity = shared.local.identity_watch();
         let is_new = identity.borrow().is_none();
         tokio::select! {
@@ -140,6 +136,8 @@ impl Node {
         drivers.spawn(diagnostics.throttling.clone().drive_throttling(stop.clone()));
         drivers.spawn(diagnostics.figures.clone().drive_figures(stop.clone()));
         drivers.spawn(uplinks.clone().drive_uplinks(stop.clone()));
+        drivers.spawn(reports.clone().drive_reports(stop.clone()));
+        drivers.spawn(notifier.clone().drive_notifications(stop.clone()));
         if shared.config.advertise_endpoints.is_empty() {
             drivers.spawn(cluster.addresses.clone().drive_addresses(stop.clone()));
         }

@@ -18,11 +18,13 @@ mod read_cache;
 mod service_names;
 mod services;
 mod sites;
+mod webhooks;
 
 pub use backup::{Backup, BackupError, HostFiles, drop_foreign_log, remove_database, stored_license};
 pub(crate) use group_commit::allowed_to_block;
 pub(crate) use peers::has_session;
 pub(crate) use service_names::{default_service_name, mint_service_id};
+pub(crate) use webhooks::Webhooks;
 
 pub use arctic_cluster::membership::{Author, ClusterFacts, PeerRow, Put};
 

@@ -1,5 +1,6 @@
 //! The definition of the command line (cli.md §1 and §3). Doc comments on commands and arguments are their help texts.
 
+mod added;
 mod admission;
 mod class;
 mod compose;
@@ -15,6 +16,7 @@ mod sites;
 mod switches;
 mod uplinks;
 
+pub use added::{AddedCommand, NotificationsCommand};
 pub use admission::{AdmissionArgs, WaitingHostArgument};
 pub use class::ClassArg;
 pub use compose::{ApplyArgs, ComposeCommand, DiffArgs, EnvArg, ReachArgs};
@@ -33,9 +35,7 @@ pub use uplinks::{UplinkArgs, UplinksCommand};
 
 use super::values::{parse_priority, parse_rate_mbps};
 use arctic_core::model::{PeerStatus, Ports, PublicKey, Transport, default_priority};
-use clap::{
-    Arg, Args, CommandFactory, FromArgMatches, Parser, Subcommand, builder::PossibleValuesParser, parser::ValueSource,
-};
+use clap::{Arg, Args, CommandFactory, Parser, Subcommand, builder::PossibleValuesParser, parser::ValueSource};
 use std::{ffi::OsString, path::PathBuf};
 
 /// Arctic speeds up and encrypts traffic between sites, with no change to clients or servers.
@@ -61,7 +61,7 @@ impl Cli {
             let respelled = sites::as_cluster_wide(&args).filter(|_| error.use_stderr());
             command.try_get_matches_from_mut(respelled.ok_or(error)?)
         })?;
-        let mut cli = Cli::from_arg_matches(&matches)?;
+        let mut cli = added::read(&matches)?;
         let is_typed = |arg: &&Arg| matches.value_source(arg.get_id().as_str()) == Some(ValueSource::CommandLine);
         let variables = command.get_arguments().filter(is_typed).filter_map(Arg::get_env);
         cli.globals.overridden = variables.map(Into::into).collect();
@@ -71,7 +71,7 @@ impl Cli {
 
 /// Returns the command tree with its examples and the layout of its help.
 pub fn command() -> clap::Command {
-    help::with_layout(examples::with_examples(Cli::command()))
+    help::with_layout(examples::with_examples(added::augment(Cli::command())))
 }
 
 #[derive(Subcommand)]

@@ -140,6 +140,10 @@ impl ApiCall {
     pub fn probing(self) -> Self {
         Self { preference: Some("probe"), ..self }
     }
+    /// Asks `doctor` to probe every peer, which takes longer if one has just failed.
+    pub fn probing_all(self) -> Self {
+        Self { preference: Some("probe, probe-others"), ..self }
+    }
     /// Marks the API request as a change that the agents apply in the background, so that `--wait` can wait until it
     /// has taken effect.
     pub fn applied(mut self) -> Self {

@@ -8,13 +8,16 @@ use super::{
     compat,
     errors::{CliError, Exit},
     exchange::is_of_this_host,
+    hosts,
     install::command_to_start,
     output::{self, Column, Noun, cell_plain, or_else, or_empty},
     session::{CliSession, print},
 };
-use arctic_agent::api::responses::{Check, CheckList, CheckView, Identity, key};
+use arctic_agent::api::responses::{Check, CheckList, CheckView, FromJson, Host, HostView, Identity, Problem, key};
+use arctic_agent::node::is_advisory;
 use arctic_cluster::license::RENEWAL_COMMAND;
 use arctic_core::model::{self, Finding};
+use serde_json::{Value, json};
 
 const CHECK: Noun<Check> = Noun {
     keys: CheckView::KEYS,
@@ -47,6 +50,85 @@ pub async fn run(globals: &Globals) -> Result<(), CliError> {
         _ if !has_agent => Err(CliError::new(Exit::Unreachable, "AGENT_UNREACHABLE", "the agent does not respond")),
         _ => Err(CliError::new(Exit::Degraded, "NOT_READY", format!("{failed} of {total} checks failed"))),
     }
+}
+
+const HOST: Noun<Host> = Noun {
+    keys: HostView::KEYS,
+    columns: &[
+        Column::new("NAME", key!(Host.name), |host, _, _| hosts::title(host)),
+        Column::new("UPLINKS", key!(Host.uplinks), |host, _, _| hosts::uplinks_text(host)),
+        Column::new("PROBLEMS", key!(Host.problems), |host, _, _| {
+            host.problems.iter().map(|problem| problem.id.as_str()).collect::<Vec<_>>().join(", ")
+        }),
+    ],
+};
+
+/// Runs the checks of the connected agent, and adds what the other hosts have reported to it.
+pub async fn run_for_all(globals: &Globals) -> Result<(), CliError> {
+    let session = CliSession::open(globals).await?;
+    session.client.without_warnings();
+    let probed = session.call(ApiCall::get("/v1/doctor").probing_all()).await;
+    let explain = |e| compat::explain_missing_endpoint(&session, e);
+    let CheckList { checks, .. } = probed.map_err(explain)?;
+    let mut hosts = hosts::list(&session).await.map_err(explain)?;
+    add_own_checks(&mut hosts, checks);
+    let failed = hosts.iter().filter(|host| host.problems.iter().any(|problem| problem.severity == "fail")).count();
+    let text = format!("checks failed on {failed} of {} hosts", hosts.len());
+    if session.view.is_structured()
+        || !session.view.columns.is_empty()
+        || session.view.format == super::args::Format::Wide
+    {
+        session.print_list(&HOST, hosts, "")?;
+    } else {
+        print(&screen_of_all(&hosts));
+    }
+    if failed == 0 { Ok(()) } else { Err(CliError::new(Exit::Degraded, "NOT_READY", text)) }
+}
+
+/// Replaces the connected agent's report by its fresh checks, except for those that are listed under another host.
+fn add_own_checks(hosts: &mut [Host], mut checks: Vec<Check>) {
+    checks.sort_by_key(|check| check.status != "fail" && is_advisory(&check.id));
+    let others = || hosts.iter().filter(|host| !host.is_local).flat_map(|host| &host.problems);
+    let is_listed = |check: &Check| {
+        matches!(&*check.id, "path.api" | "clock.skew")
+            && others().any(|problem| Some(&problem.fix) == check.fix.as_ref())
+    };
+    let problem = |Check { id, status, cause, fix, .. }| {
+        let severity = if status == "warn" && is_advisory(&id) { "advice" } else { &status };
+        json!({"id": id, "severity": severity, "cause": cause, "fix": fix})
+    };
+    let wrong = checks.into_iter().filter(|check| matches!(&*check.status, "fail" | "warn") && !is_listed(check));
+    let problems: Value = wrong.map(problem).collect();
+    if let Some(own) = hosts.iter_mut().find(|host| host.is_local) {
+        own.problems = Vec::read(&problems).expect("the fields of a check are those of a problem");
+        own.json[key!(Host.problems)] = problems;
+    }
+}
+
+fn screen_of_all(hosts: &[Host]) -> String {
+    let mut out = String::new();
+    for host in hosts {
+        let state = match host.problems.iter().filter(|problem| problem.severity != "advice").count() {
+            0 if host.as_of.is_none() && !host.is_local => "no report".to_owned(),
+            0 => "ok".to_owned(),
+            1 => "1 problem".to_owned(),
+            count => format!("{count} problems"),
+        };
+        let uplinks =
+            if host.uplinks.is_empty() { String::new() } else { format!("; uplinks: {}", hosts::uplinks_text(host)) };
+        out.push_str(&format!("{}: {state}{uplinks}\n", hosts::title(host)));
+        for (place, Problem { id, severity, cause, fix, .. }) in host.problems.iter().enumerate() {
+            let [severity, id, cause] = [severity, id, cause].map(|text| output::visible(text));
+            out.push_str(&format!("  {:6}  {id}  {cause}\n", severity.to_uppercase()));
+            if host.problems.get(place + 1).is_none_or(|next| next.fix != *fix) {
+                out.push_str(&format!("          {}\n", Finding::labelled(&output::visible(fix))));
+            }
+        }
+    }
+    if hosts.iter().any(|host| host.as_of.is_none() && !host.is_local) {
+        out.push_str("\nHosts report only to administrators, and only from version 0.3.0 on.\n");
+    }
+    out
 }
 
 /// Returns the results of all checks of `arctic doctor`, and whether an agent responded.
@@ -89,7 +171,7 @@ async fn collect_checks(session: &CliSession, globals: &Globals) -> Result<(Vec<
         }
         return Ok((checks, true));
     }
-    match session.client.json(ApiCall::get("/v1/doctor").probing().no_failover()).await {
+    match session.client.json(ApiCall::get("/v1/doctor").probing_all().no_failover()).await {
         Ok(CheckList { checks, .. }) => Ok((checks, true)),
         Err(e) if e.code == "LICENSE_SUSPENDED" => Ok((one("license.state", &e.text, RENEWAL_COMMAND), true)),
         Err(e) if e.code == "NOT_FOUND" => Ok((only(compat::missing_doctor(session, &identity)), true)),

@@ -215,7 +215,17 @@ fn masked_body(body: &[u8]) -> String {
 }
 
 fn is_secret_key(key: &str) -> bool {
-    matches!(key, "client_secret" | "access_token" | "token" | "signature" | "seed" | "recovery_token" | "private_key")
+    matches!(
+        key,
+        "client_secret"
+            | "access_token"
+            | "token"
+            | "signature"
+            | "seed"
+            | "recovery_token"
+            | "private_key"
+            | "webhook_url"
+    )
 }
 
 fn mask_value(value: &mut Value) {

@@ -45,6 +45,7 @@ mod files;
 mod flows;
 mod health;
 mod help_topics;
+mod hosts;
 mod install;
 mod invitations;
 mod license;
@@ -53,6 +54,7 @@ mod log;
 mod logs;
 mod manual;
 mod names;
+mod notifications;
 mod output;
 mod peers;
 mod perf_call;
@@ -130,6 +132,11 @@ pub fn run(cli: &Cli, trust_roots: TrustRoots) -> ExitCode {
 }
 
 async fn dispatch(globals: &Globals, command: &Command) -> Result<(), CliError> {
+    match &globals.added {
+        Some(args::AddedCommand::Notifications(command)) => return notifications::run(globals, command).await,
+        Some(args::AddedCommand::DoctorAll) => return doctor::run_for_all(globals).await,
+        None => {}
+    }
     match command {
         Command::Up(args) => up::run(globals, args).await,
         Command::Bootstrap(args) => bootstrap::run(globals, args).await,

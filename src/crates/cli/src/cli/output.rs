@@ -359,7 +359,7 @@ pub fn cell_time<T: Response>(item: &T, key: &'static str, view: &View) -> Strin
     age.unwrap_or_else(|| text.to_owned())
 }
 
-fn age_text(seconds: u64) -> String {
+pub fn age_text(seconds: u64) -> String {
     match seconds {
         0 => "now".to_owned(),
         1..60 => format!("{seconds}s ago"),

@@ -4,6 +4,7 @@ use super::{
     args::Globals,
     client::{ApiCall, failover_warning},
     errors::{CliError, Exit},
+    hosts,
     names::Named,
     output::{self, or_empty},
     session::CliSession,
@@ -11,15 +12,17 @@ use super::{
 use arctic_agent::api::{
     NO_PASS_YET,
     responses::{
-        Check, CheckList, ClusterStatus, Finding, FromJson, Identity, LicenseState, Peer, Readiness, ReadinessCheck,
-        Response, Service, key,
+        Check, CheckList, ClusterStatus, Finding, FromJson, Host, Identity, LicenseState, Peer, Readiness,
+        ReadinessCheck, Response, Service, key,
     },
 };
+use arctic_agent::{node::is_advisory, reconcile::PEER_UNREACHABLE};
 use arctic_core::model;
 use serde_json::{Value, json};
 
 /// The most lines of warnings that `arctic status` shows, so that its output fits in 24 lines.
 const WARNING_LINES_MAX: usize = 12;
+const SCREEN_LINES: usize = 24;
 const LINE_MAX_CHARS: usize = 80;
 
 /// The values of `state` in the JSON output of `arctic status`, which scripts rely on.
@@ -48,6 +51,9 @@ struct Report {
     services: Option<Count>,
     findings: Vec<Finding>,
     warnings: Vec<String>,
+    /// The warnings about services, which are mostly the consequences of the others.
+    service_warnings: Vec<String>,
+    hosts: Vec<Host>,
 }
 
 /// A count that `arctic status` shows, such as "2 of 3 healthy". `good` counts the healthy peers or the working
@@ -91,7 +97,8 @@ impl Report {
             "services": count(self.services, "active"),
             "checks": self.readiness.json[key!(Readiness.checks)],
             "findings": self.findings.iter().map(Finding::json).collect::<Vec<_>>(),
-            "warnings": self.warnings,
+            "warnings": self.warnings.iter().chain(&self.service_warnings).collect::<Vec<_>>(),
+            "hosts": self.hosts.iter().map(Host::json).collect::<Vec<_>>(),
         });
         if let Some(cluster) = &self.cluster {
             object["converged"] = cluster.json[key!(ClusterStatus.converged)].clone();
@@ -158,6 +165,8 @@ fn state_of(report: &Report, ready: bool) -> &'static str {
         _ if !ready && is_starting(&report.readiness.checks) => STARTING,
         _ if !ready || !all_good(report.peers) || !all_good(report.services) => DEGRADED,
         _ if report.worst.as_ref().is_some_and(|check| check.status == "fail") => DEGRADED,
+        _ if !report.service_warnings.is_empty() => DEGRADED,
+        _ if hosts::alerts(&report.hosts).iter().any(|(_, problem)| problem.severity == "fail") => DEGRADED,
         _ => READY,
     }
 }
@@ -192,7 +201,10 @@ async fn add_cluster(session: &CliSession, report: &mut Report) -> Result<(), Cl
     // The status is useful without the `doctor` checks, so it is not an error if the agent cannot provide them. They
     // come before the services, whose state the probes bring up to date.
     if let Ok(CheckList { checks, .. }) = session.client.json(ApiCall::get("/v1/doctor").probing()).await {
-        report.worst = checks.first().filter(|check| matches!(check.status.as_str(), "fail" | "warn")).cloned();
+        report.worst = checks
+            .iter()
+            .find(|check| check.status == "fail" || (check.status == "warn" && !is_advisory(&check.id)))
+            .cloned();
         add_failed_checks(report, checks);
     }
     let peers = session.peers().await?;
@@ -200,9 +212,14 @@ async fn add_cluster(session: &CliSession, report: &mut Report) -> Result<(), Cl
     let healthy = peers.iter().filter(|p| p.is_local || p.status == "healthy").count();
     report.peers = Some(Count { good: healthy, total: peers.len() });
     let services = session.services().await?;
-    let problems: Vec<String> = services.iter().filter_map(problem_of).collect();
-    report.services = Some(Count { good: services.len() - problems.len(), total: services.len() });
-    problems.into_iter().for_each(|problem| report.warn(problem));
+    report.services =
+        Some(Count { good: services.iter().filter(|service| carries_traffic(service)).count(), total: services.len() });
+    report.service_warnings = services.iter().filter_map(problem_of).collect();
+    report.hosts = match hosts::list(session).await {
+        // Agents before version 0.3.0 get no reports.
+        Err(e) if e.code == "NOT_FOUND" => vec![],
+        hosts => hosts?,
+    };
     Ok(())
 }
 
@@ -227,7 +244,30 @@ fn problem_of(Service { name, state, conditions, .. }: &Service) -> Option<Strin
     }
 }
 
+/// A service whose peer is silent only over UDP may have fallen back to TCP, which only the message tells.
+fn carries_traffic(Service { state, conditions, .. }: &Service) -> bool {
+    state == "active"
+        && conditions
+            .iter()
+            .all(|c| c.status != "failed" || (c.reason == PEER_UNREACHABLE && c.message.contains("over TCP")))
+}
+
+/// Counts the uplinks of all hosts. Those of an unreachable host do not count as working.
+fn uplinks(hosts: &[Host]) -> Option<Count> {
+    let reachable = hosts.iter().filter(|host| host.reachable).flat_map(|host| &host.uplinks);
+    let good = reachable.filter(|uplink| matches!(&*uplink.state, "active" | "standby")).count();
+    Some(Count { good, total: hosts.iter().map(|host| host.uplinks.len()).sum() }).filter(|count| count.total > 0)
+}
+
 fn screen(report: &Report) -> String {
+    let alerts = hosts::alerts(&report.hosts);
+    let of_others: Vec<String> = alerts
+        .iter()
+        .map(|(host, problem)| format!("{}: {}", hosts::title(host), output::visible(&problem.cause)))
+        .collect();
+    let fails_elsewhere = alerts.first().is_some_and(|(_, problem)| problem.severity == "fail");
+    let own = report.worst.as_ref().filter(|check| check.status == "fail" || !fails_elsewhere);
+    let problem = own.and_then(|check| check.cause.clone()).or(of_others.first().cloned());
     let Identity { peer_id, version, cluster_id, .. } = report.identity.clone().unwrap_or_default();
     let peer = Peer { id: peer_id, name: or_empty(&report.name).to_owned(), ..Peer::default() };
     let license = report.license.as_ref().map(|license| match license.has(key!(LicenseState.days_left)) {
@@ -237,7 +277,6 @@ fn screen(report: &Report) -> String {
     let of = |count: Option<Count>, good: &str| count.map(|c| format!("{} of {} {good}", c.good, c.total));
     let rows = [
         ("State", Some(report.state.to_owned())),
-        ("Problem", report.worst.as_ref().and_then(|check| check.cause.clone())),
         ("Agent", report.url.clone()),
         ("Peer", Some(peer.title())),
         ("Version", Some(version)),
@@ -245,10 +284,16 @@ fn screen(report: &Report) -> String {
         ("License", license),
         ("Peers", of(report.peers, "healthy")),
         ("Services", of(report.services, "active")),
+        ("Uplinks", of(uplinks(&report.hosts), "working")),
         ("Engines", Some(planes(&report.readiness.checks))),
         ("Lock", report.cluster.as_ref().and_then(|cluster| cluster.lock.as_ref()?.holder_name.clone())),
     ];
     let rows = rows.into_iter().filter_map(|(label, value)| Some((label, clipped(&value.filter(|v| !v.is_empty())?))));
+    let mut rows: Vec<_> = rows.collect();
+    let problem = problem.map(|text| wrapped_at(&text, LINE_MAX_CHARS - 10)).unwrap_or_default();
+    let labels = std::iter::once("Problem").chain(std::iter::repeat(""));
+    rows.splice(1..1, labels.zip(problem.iter().map(|line| line.trim_start().to_owned())));
+    let lines_left = WARNING_LINES_MAX.min(SCREEN_LINES.saturating_sub(rows.len() + 3));
     let mut out = output::labelled(rows);
     let findings = report.findings.iter().map(|Finding { cause, fix, .. }| {
         let mut lines = wrapped(cause);
@@ -260,18 +305,24 @@ fn screen(report: &Report) -> String {
         }
         lines
     });
-    let entries: Vec<_> = findings.chain(report.warnings.iter().map(|warning| wrapped(warning))).collect();
+    let is_told =
+        |warning: &&String| alerts.iter().any(|(host, _)| **warning == format!("peer {} is unhealthy", host.name));
+    let warnings = of_others
+        .iter()
+        .chain(report.warnings.iter().filter(|warning| !is_told(warning)))
+        .chain(&report.service_warnings);
+    let entries: Vec<_> = findings.chain(warnings.map(|warning| wrapped(warning))).collect();
     if !entries.is_empty() {
         out.push_str("\nWarnings\n");
     }
-    let (mut shown, mut space) = (0, WARNING_LINES_MAX);
+    let (mut shown, mut space) = (0, lines_left);
     for lines in &entries {
         let Some(left) = space.checked_sub(lines.len()) else { break };
         (shown, space) = (shown + 1, left);
         lines.iter().for_each(|line| out.push_str(&format!("{line}\n")));
     }
     if shown < entries.len() {
-        out.push_str(&format!("  and {} more; see `arctic doctor`\n", entries.len() - shown));
+        out.push_str(&format!("  and {} more; see `arctic doctor --all`\n", entries.len() - shown));
     }
     out
 }
@@ -284,11 +335,15 @@ fn planes(checks: &[ReadinessCheck]) -> String {
 
 /// Wraps text to the screen width, and indents the continuation lines.
 fn wrapped(text: &str) -> Vec<String> {
+    wrapped_at(text, LINE_MAX_CHARS)
+}
+
+fn wrapped_at(text: &str, width: usize) -> Vec<String> {
     let mut lines = vec!["  ".to_owned()];
     for word in text.split_whitespace() {
         let last = lines.last_mut().expect("the list starts with one line");
         let is_new = last.trim().is_empty();
-        if is_new || last.chars().count() + 1 + word.chars().count() <= LINE_MAX_CHARS {
+        if is_new || last.chars().count() + 1 + word.chars().count() <= width {
             *last += if is_new { "" } else { " " };
             *last += word;
         } else {

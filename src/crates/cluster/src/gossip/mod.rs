@@ -424,8 +424,8 @@ impl Gossip {
         self.drive(now);
     }
 
-    /// Returns the heartbeats that tell all reachable peers that this agent is shutting down. The driver must send
-    /// nothing afterwards, and can ignore the responses.
+    /// Returns the heartbeats that tell all reachable peers that this agent is shutting down. The driver can
+    /// ignore the responses. The peers take no later message of this instance as a sign of life.
     pub fn last_words(&mut self, now: Mono) -> Vec<Transmit> {
         self.now = now;
         let last = Heartbeat { stopping: true, ..self.heartbeat(Lives::default()) };

@@ -90,7 +90,7 @@ fn parameters(endpoint: &Endpoint) -> Vec<Value> {
         parameters.push(header("Prefer", json!({"type": "string"}), text));
     }
     if matches!(endpoint.id, "getPeer" | "runDoctor") {
-        let text = "Send `probe` to have the peer, or for `doctor` the targets of the services, probed first. That takes up to 5 s.";
+        let text = "Send `probe` to have the peer, or for `doctor` the targets of the services, probed first. With `probe-others`, `doctor` probes the remaining peers. That takes up to 5 s.";
         parameters.push(header("Prefer", json!({"type": "string"}), text));
     }
     if endpoint.streams {

@@ -17,6 +17,7 @@
 mod access;
 mod cluster;
 mod diagnostics;
+mod hosts;
 mod invitations;
 mod peers;
 mod read;
@@ -27,6 +28,7 @@ mod uplinks;
 pub use access::*;
 pub use cluster::*;
 pub use diagnostics::*;
+pub use hosts::*;
 pub use invitations::*;
 pub use peers::*;
 pub use read::{Field, FromJson, Malformed, Response, json_key};

@@ -67,11 +67,15 @@ view! {
         warnings: Vec<String>,
     }
 
-    /// A further key of a peer.
+    /// Further keys of a peer.
     pub struct PeerDelayView => PeerDelay {
         ;
         /// Delay under load: how far the RTT of the session with the peer is above its minimum, in milliseconds
         queue_delay_ms: f64,
+        /// How the session with the peer carries traffic: udp, relay or tcp
+        session_path: &'static str,
+        /// Uplink of this host that the session prefers
+        uplink: String,
     }
 
     pub struct PeerListView => PeerList {

@@ -3,7 +3,7 @@
 
 mod unchanged;
 
-use super::{decisions::Decisions, join::Handshakes, upkeep::StoreUpkeep};
+use super::{decisions::Decisions, join::Handshakes, upkeep::StoreUpkeep, view::HealthView};
 use crate::{
     node::{
         compat,
@@ -64,6 +64,7 @@ pub struct GossipDriver {
     member: Arc<SharedMember>,
     events: Arc<Events>,
     reachability: Arc<Reachability>,
+    health: Arc<HealthView>,
     upkeep: Arc<StoreUpkeep>,
     decisions: Arc<Decisions>,
     handshakes: Arc<Handshakes>,
@@ -73,6 +74,7 @@ impl GossipDriver {
     pub fn new(
         shared: &Shared,
         reachability: &Arc<Reachability>,
+        health: &Arc<HealthView>,
         upkeep: &Arc<StoreUpkeep>,
         decisions: &Arc<Decisions>,
         handshakes: &Arc<Handshakes>,
@@ -84,6 +86,7 @@ impl GossipDriver {
             member: shared.member.clone(),
             events: shared.events.clone(),
             reachability: reachability.clone(),
+            health: health.clone(),
             upkeep: upkeep.clone(),
             decisions: decisions.clone(),
             handshakes: handshakes.clone(),
@@ -438,7 +441,10 @@ impl GossipDriver {
                     calls.join_next().await;
                 }
                 let (this, call) = (self.clone(), PeerCall::post(notice.request.op().path(), notice.request.encode()));
-                calls.spawn(async move { this.reachability.call_peer(notice.to, &call, None).await });
+                calls.spawn(async move {
+                    let link = this.reachability.link(notice.to);
+                    this.reachability.gossip(notice.to, link.as_deref(), Need::Any, &call).await
+                });
             }
             while calls.join_next().await.is_some() {}
         };

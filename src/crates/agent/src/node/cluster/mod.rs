@@ -49,7 +49,7 @@ impl Cluster {
         let addresses = AddressTracker::new(shared, &decisions);
         let invites = Invites::new(shared, &decisions);
         let handshakes = Handshakes::new(shared, reachability, &decisions, &addresses);
-        let gossip = GossipDriver::new(shared, reachability, &upkeep, &decisions, &handshakes);
+        let gossip = GossipDriver::new(shared, reachability, &health, &upkeep, &decisions, &handshakes);
         let cluster_lock = ClusterLock::new(shared, reachability, &gossip);
         let membership =
             Membership::new(shared, reachability, &licensing, &upkeep, &handshakes, &gossip, &cluster_lock);

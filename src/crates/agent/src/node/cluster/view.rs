@@ -94,8 +94,10 @@ impl HealthView {
         PeerHealth {
             status,
             reason: match view.status {
-                PeerStatus::Unhealthy if view.has_stopped => Some("stopped".to_owned()),
-                PeerStatus::Unhealthy => self.clocks_apart(peer),
+                // An agent that restarts with a wrong clock gets no heartbeat through, so its shutdown notice still stands.
+                PeerStatus::Unhealthy => {
+                    self.clocks_apart(peer).or_else(|| view.has_stopped.then(|| "stopped".to_owned()))
+                }
                 _ => None,
             },
             last_seen: view.last_seen.map(|at| self.wall_time_of(at)),
@@ -107,6 +109,14 @@ impl HealthView {
             version: view.heard.as_ref().map(|h| h.version.clone()),
             license_state: view.heard.map(|h| h.license_state),
         }
+    }
+
+    pub fn is_dialled_from_outside(&self) -> bool {
+        self.reachability.links.is_dialled_from_outside()
+    }
+
+    pub fn has_only_reserve(&self, peer: PeerId) -> bool {
+        self.reachability.has_only_reserve(peer)
     }
 
     pub fn has_only_session(&self, peer: PeerId) -> bool {
@@ -139,6 +149,11 @@ impl HealthView {
         let known = lock(&self.clocks);
         let (signed_at, now, at) = *known.get(&peer)?;
         (self.clock.mono() - at < SILENCE_LIMIT).then_some((signed_at, now))
+    }
+
+    /// Returns how many seconds the peer's clock is ahead of this host's.
+    pub fn clock_offset(&self, peer: PeerId) -> Option<f64> {
+        self.clocks(peer).map(|(theirs, ours)| (theirs.as_ms() as f64 - ours.as_ms() as f64) / 1000.0)
     }
 
     fn clocks_apart(&self, peer: PeerId) -> Option<String> {

@@ -1,7 +1,9 @@
 //! The agent's side of `arctic doctor`, which reports known problems with the host, the peers and the services
 //! (operations.md §4).
 
+pub mod background;
 mod bypass;
+pub mod certificate;
 mod exposure;
 mod firewall;
 mod paths;
@@ -82,6 +84,9 @@ pub struct Doctor {
 
 impl Doctor {
     pub fn new(shared: &Shared, health: &Arc<HealthView>) -> Arc<Self> {
+        shared
+            .findings
+            .set("certificate", Vec::from_iter(certificate::finding(&shared.config, shared.env.clock.unix())));
         Arc::new(Self {
             clock: shared.env.clock.clone(),
             net: shared.env.net.clone(),
@@ -103,31 +108,52 @@ impl Doctor {
     pub async fn examine(&self, seen: Vec<Finding>) -> Result<Vec<Check>, Refused> {
         let (peers, services) = self.store.read::<_, Refused>(|v| Ok((v.peers()?, v.services()?)))?;
         let own = self.local.identity().map(|identity| identity.peer_id);
-        let mut found: Vec<Check> = self.findings.all().into_iter().chain(seen).map(Check::from).collect();
-        found.extend(self.license_checks(&peers, services.len()));
-        found.extend(self.member_findings(&peers)?.into_iter().map(Check::from));
-        found.extend(self.peer_checks(&peers));
-        found.extend(self.convergence_check(&peers).await);
-        found.extend(self.disk_check());
-        found.extend(self.exposure_check(&peers).await);
-        found.extend(permission_checks([
-            &self.config.data_dir.join(identity::FILE_NAME),
-            &self.config.recovery_token_path,
-        ]));
-        found.extend(resolution_checks(&self.net, &peers, own).await);
         let status = self.status.borrow().clone();
         let ours = services.iter().filter(|s| Some(s.body.source_peer_id) == own).collect::<Vec<_>>();
-        found.extend(route_checks(&ours));
+        let mut found = self.state_checks(&status, &peers, services.len(), &ours);
+        found.extend(seen.into_iter().chain(self.member_findings(&peers)?).map(Check::from));
+        found.extend(self.peer_checks(&peers));
+        let (convergence, resolution, paths) = tokio::join!(
+            self.convergence_check(&peers),
+            resolution_checks(&self.net, &peers, own),
+            self.path_checks(&services, own)
+        );
+        found.extend(convergence.into_iter().chain(resolution).chain(paths));
+        let status = self.status.borrow().clone();
         found.extend(limit_checks(&ours, &self.engines.traffic()));
-        found.extend(self.overlap_checks(&ours).await);
-        found.extend(self.bypass_checks(&services).await);
         found.extend(self.kcp_checks(&status, &ours, &peers));
-        found.extend(self.throttle_checks(&status, &ours));
-        found.extend(self.delivery_checks(&ours));
-        found.extend(self.path_checks(&services, own).await);
         let conditions = Conditions { health: &self.health, status: &status, services: &services, peers: &peers, own };
         found.extend(conditions.checks(&found));
         found.extend(reconciler_checks(&status, &found));
+        found.extend(self.configuration_checks().await?);
+        Ok(found)
+    }
+
+    /// Runs the checks of this host that cost next to nothing.
+    fn state_checks(&self, status: &Status, peers: &[PeerRow], services: usize, ours: &[&Service]) -> Vec<Check> {
+        let now = self.clock.unix();
+        self.findings.set("certificate", Vec::from_iter(certificate::finding(&self.config, now)));
+        let graded = |finding: Finding| certificate::graded(finding.into(), &self.config, now);
+        let mut found: Vec<Check> = self.findings.all().into_iter().map(graded).collect();
+        found.extend(self.license_checks(peers, services));
+        found.extend(self.disk_check());
+        found.extend(self.throttle_checks(status, ours));
+        found.extend(self.delivery_checks(ours));
+        found
+    }
+
+    /// Runs the checks that read all routes or the kernel's configuration. They send nothing.
+    pub async fn configuration_checks(&self) -> Result<Vec<Check>, Refused> {
+        let (peers, services) = self.store.read::<_, Refused>(|v| Ok((v.peers()?, v.services()?)))?;
+        let own = self.local.identity().map(|identity| identity.peer_id);
+        let status = self.status.borrow().clone();
+        let ours = services.iter().filter(|s| Some(s.body.source_peer_id) == own).collect::<Vec<_>>();
+        let mut found =
+            permission_checks([&self.config.data_dir.join(identity::FILE_NAME), &self.config.recovery_token_path]);
+        found.extend(self.exposure_check(&peers).await);
+        found.extend(route_checks(&ours));
+        found.extend(self.overlap_checks(&ours).await);
+        found.extend(self.bypass_checks(&services).await);
         let revocations = self.store.read(|v| v.revocations())?;
         let ends = services.iter().flat_map(|s| s.body.targets().chain([s.body.source_peer_id]));
         let departed = ends.filter(|peer| revocations.left_at(*peer).is_some()).collect();
@@ -235,7 +261,7 @@ impl Doctor {
     async fn convergence_check(&self, peers: &[PeerRow]) -> Option<Check> {
         let out_of_sync = || {
             let ours = self.health.cluster_view().registries;
-            let settled_at = self.events.log().newest_at().map(|at| at.plus(PROPAGATION_TIME));
+            let settled_at = self.events.log().last_change_at().map(|at| at.plus(PROPAGATION_TIME));
             let is_overdue = settled_at.is_none_or(|at| self.clock.unix() > at.plus(HEARTBEAT_INTERVAL));
             let differs = |peer: &&PeerRow| {
                 let health = self.health.peer_health(peer.peer_id);
@@ -288,7 +314,7 @@ impl Doctor {
         let mut found = vec![];
         for service in ours.iter().filter(|service| service.body.transport_type != Transport::Tcp) {
             let target = status.targets.get(&service.id).copied().unwrap_or(service.body.target_peer_id);
-            let is_silent = self.engines.udp_silence(target) > UDP_SILENT;
+            let is_silent = self.engines.udp_silence(target) > UDP_SILENT && !self.health.has_only_reserve(target);
             let Some(peer) = peers.iter().find(|peer| peer.peer_id == target).filter(|_| is_silent) else { continue };
             if !self.member.is_healthy(target) || self.engines.forwarding.borrow().unreachable.contains(&target) {
                 continue;
@@ -328,8 +354,11 @@ impl Doctor {
         match free_bytes(directory) {
             Ok(free) if free >= FREE_MIN_BYTES => None,
             Ok(free) => {
-                let cause =
-                    format!("the disk that holds {} has only {} MB free", directory.display(), free / 1_000_000);
+                let state = match free / 1_000_000 {
+                    0 => "is full".to_owned(),
+                    megabytes => format!("has only {megabytes} MB free"),
+                };
+                let cause = format!("the disk that holds {} {state}", directory.display());
                 let fix =
                     format!("Free some space on that disk. `df -h {}` shows which disk it is.", directory.display());
                 Some(Finding::new("disk.free", cause, fix).into())
@@ -541,6 +570,10 @@ impl Conditions<'_> {
             (TARGET_UNREACHABLE, Some(peer)) => {
                 let advice = silent_peer_advice(peer, &self.health.peer_health(other));
                 Finding::new("path.api", format!("service {name}: {message}"), advice)
+            }
+            (PEER_UNREACHABLE, Some(peer)) if self.health.has_only_reserve(other) => {
+                let cause = format!("no traffic reaches {}, because an allowance is used up", peer.display_name());
+                Finding::new("path.tunnel", cause, "Raise the allowance that `arctic doctor --all` names.")
             }
             (PEER_UNREACHABLE, Some(peer)) => {
                 let port = peer.body.as_ref().map(|body| body.data_ports).unwrap_or_default().iptun;

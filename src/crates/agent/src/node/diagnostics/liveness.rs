@@ -4,9 +4,10 @@
 use crate::{
     node::{
         reachability::{Reachability, link::PeerLink},
-        state::{EngineHandle, LocalPeer, Shared},
+        state::{EngineHandle, LocalPeer, Shared, SharedMember},
     },
     reconcile::{Status, TARGET_UNREACHABLE},
+    store::PeerRow,
 };
 use arctic_core::{model::PeerId, routing::PathState};
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
@@ -17,6 +18,7 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub struct Liveness {
     local: Arc<LocalPeer>,
+    member: Arc<SharedMember>,
     engines: Arc<EngineHandle>,
     status: Arc<watch::Sender<Status>>,
     reachability: Arc<Reachability>,
@@ -26,6 +28,7 @@ impl Liveness {
     pub fn new(shared: &Shared, reachability: &Arc<Reachability>) -> Self {
         Self {
             local: shared.local.clone(),
+            member: shared.member.clone(),
             engines: shared.engines.clone(),
             status: shared.status.clone(),
             reachability: reachability.clone(),
@@ -37,6 +40,23 @@ impl Liveness {
         self.local.identity().filter(|own| own.peer_id != peer)?;
         let link = self.reachability.link(peer)?;
         Some(timeout(PROBE_TIMEOUT, responds(&link)).await.unwrap_or(false))
+    }
+
+    /// Probes the peers that count as healthy and are no targets of this host, and returns those that do not respond.
+    pub async fn probe_others(&self, mut peers: Vec<PeerRow>) -> Vec<PeerRow> {
+        let Some(own) = self.local.identity().map(|own| own.peer_id) else { return vec![] };
+        let targets = self.engines.forwarding.borrow().targets_of(own);
+        let others = peers.iter().map(|row| row.peer_id).filter(|peer| *peer != own && !targets.contains(peer));
+        let mut probes = JoinSet::new();
+        for link in others.filter(|peer| self.member.is_healthy(*peer)).filter_map(|peer| self.reachability.link(peer))
+        {
+            probes.spawn(async move {
+                (!matches!(timeout(PROBE_TIMEOUT, link.probe()).await, Ok(Ok(_)))).then_some(link.peer)
+            });
+        }
+        let silent = probes.join_all().await;
+        peers.retain(|row| silent.contains(&Some(row.peer_id)) && self.member.is_healthy(row.peer_id));
+        peers
     }
 
     /// Probes the targets of this host's services, and waits until the state of the services reflects the result.

@@ -9,7 +9,7 @@ use tokio::sync::watch;
 
 /// Returns all types of event that the agent's event log can contain.
 pub fn event_types() -> Vec<&'static str> {
-    [&EVENT_TYPES[..], &["path.changed"]].concat()
+    [&EVENT_TYPES[..], &["path.changed", "problem.began", "problem.ended"]].concat()
 }
 
 /// The types of event of version 0.2.0. The length of the array is part of the Rust interface, so it cannot grow.
@@ -103,6 +103,13 @@ impl EventLog {
     /// Returns the time of the latest event.
     pub fn newest_at(&self) -> Option<UnixTime> {
         self.history.kept().back().map(|event| event.entry.at)
+    }
+
+    /// Returns the time of the latest event that may stand for a changed record.
+    pub(crate) fn last_change_at(&self) -> Option<UnixTime> {
+        let is_observation =
+            |kind: &str| ["path.", "uplink.", "problem."].iter().any(|family| kind.starts_with(family));
+        self.history.kept().iter().rfind(|event| !is_observation(&event.entry.kind)).map(|event| event.entry.at)
     }
 
     pub fn after(&self, number: u64) -> Vec<Arc<Numbered<Event>>> {

@@ -89,6 +89,10 @@ impl Listener for Joined {
     }
 }
 
+fn allowance_used_up() -> CallError {
+    CallError::Io(io::Error::other("the only working uplink has used up its allowance"))
+}
+
 impl Reachability {
     /// Connects to the first of the peer's endpoints that accepts. `is_plain` asks for the socket options of an ordinary
     /// application.
@@ -174,6 +178,9 @@ impl Reachability {
         if let ChannelPath::Endpoint(endpoint) = &chosen.path {
             return self.client.connect(endpoint).await;
         }
+        if self.has_only_reserve(link.peer) {
+            return Err(allowance_used_up());
+        }
         let ticket = self.client.mint_ticket();
         let received = self.tickets.receive(ticket);
         let asked = chosen.channel.control.send(Frame::CallBack(ticket)).await;
@@ -200,7 +207,17 @@ impl Reachability {
         if purpose == Purpose::Call {
             call.passed_on.push((HeaderName::from_static(HEADER_FOR_CALL), HeaderValue::from_static("1")));
         }
-        self.switch_as(relay, Need::Direct, self.connect_directly(relay), call).await
+        let takes_reserve = self.is_on_reserve() && self.has_only_reserve(relay);
+        if takes_reserve && (purpose != Purpose::Call || peer.is_restricted() || !self.has_session(peer)) {
+            return Err(allowance_used_up());
+        }
+        let connecting = async {
+            match self.view(relay).endpoint.filter(|_| takes_reserve) {
+                Some(endpoint) => self.connect_for_calls(peer, &endpoint).await,
+                None => self.connect_directly(relay).await,
+            }
+        };
+        self.switch_as(relay, Need::Direct, connecting, call).await
     }
 
     /// Makes a request that dedicates a connection to the peer to some job, and returns that connection.

@@ -26,7 +26,10 @@ use std::{
     collections::BTreeMap,
     io,
     net::{IpAddr, Ipv4Addr},
-    sync::{Arc, Mutex, Weak},
+    sync::{
+        Arc, Mutex, Weak,
+        atomic::{AtomicBool, Ordering},
+    },
     time::Duration,
 };
 use tokio::{
@@ -80,6 +83,7 @@ struct Stored {
 }
 
 pub struct Links {
+    is_dialled_from_outside: AtomicBool,
     proven: watch::Sender<ProvenAddresses>,
     by_peer: Mutex<BTreeMap<PeerId, (Arc<PeerLink>, DropGuard)>>,
     inbound: mpsc::Sender<Inbound>,
@@ -91,6 +95,7 @@ impl Default for Links {
     fn default() -> Self {
         let (inbound, arrivals) = mpsc::channel(INBOUND_WAITING_MAX);
         Self {
+            is_dialled_from_outside: AtomicBool::default(),
             proven: watch::Sender::default(),
             by_peer: Mutex::default(),
             inbound,
@@ -106,6 +111,11 @@ impl Links {
             let at = at.map(|ip| ip.to_canonical()).or(proven.get(&peer).copied().flatten());
             proven.insert(peer, at) != Some(at)
         });
+    }
+
+    /// Returns whether a peer has connected to the API port from an address that is not private.
+    pub fn is_dialled_from_outside(&self) -> bool {
+        self.is_dialled_from_outside.load(Ordering::Relaxed)
     }
 
     pub fn get(&self, peer: PeerId) -> Option<Arc<PeerLink>> {
@@ -272,7 +282,7 @@ impl Reachability {
     async fn dial(self: Arc<Self>, link: &PeerLink, path: &ChannelPath) -> Result<BoxStream, CallError> {
         let identity = self.local.identity().ok_or(CallError::NotAnotherHost)?;
         let (mut stream, relay) = match path {
-            ChannelPath::Endpoint(endpoint) => (self.client.connect(endpoint).await?.stream, None),
+            ChannelPath::Endpoint(endpoint) => (self.connect_for_calls(link.peer, endpoint).await?.stream, None),
             ChannelPath::Relay(relay) => (self.connect_via(*relay, link.peer, Purpose::Call).await?, Some(*relay)),
             ChannelPath::Session => {
                 let engines = self.engines.questions().ok_or(CallError::Io(io::ErrorKind::NotConnected.into()))?;
@@ -324,6 +334,9 @@ impl Reachability {
             None if source.is_unspecified() => ChannelPath::Session,
             None => ChannelPath::Reverse,
         };
+        self.links
+            .is_dialled_from_outside
+            .fetch_or(path == ChannelPath::Reverse && !is_private(source), Ordering::Relaxed);
         self.links.note_proof(row.peer_id, (path == ChannelPath::Reverse).then_some(source));
         self.meter.count(row.peer_id, &mut secured.get_mut().0.stream);
         let link = self.link_of(&row);

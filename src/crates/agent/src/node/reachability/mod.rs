@@ -8,6 +8,7 @@
 //! | `calls`, `peer_client` | Send HTTP requests. |
 //! | `connections`, `switched` | Open further connections on the chosen path. |
 //! | `relay` | Carries the connections of other members. |
+//! | `reserve` | Reaches the administrators through an uplink that has used up its allowance. |
 //! | `shares` | Keeps one member from using up a limit on connections. |
 //! | `targets` | Publishes which targets the services may use. |
 //! | `path_events` | Records the changes of the sessions' paths. |
@@ -25,6 +26,7 @@ pub mod peer_client;
 pub mod relay;
 #[cfg_attr(not(feature = "compat"), path = "unsupported.rs")]
 pub mod released;
+mod reserve;
 mod shares;
 pub mod switched;
 pub mod targets;
@@ -84,6 +86,8 @@ pub struct Reachability {
     arrivals: Arrivals,
     call_backs: CallBacks,
     relayed: Relayed,
+    reserve: Mutex<reserve::Reserve>,
+    peers_on_reserve: Mutex<std::collections::BTreeSet<PeerId>>,
     /// What is known about the peers that have no link.
     reached: Mutex<Reached>,
     #[cfg(feature = "compat")]
@@ -134,6 +138,8 @@ impl Reachability {
             arrivals: Arrivals::default(),
             call_backs: CallBacks::default(),
             relayed: Relayed::default(),
+            reserve: Mutex::default(),
+            peers_on_reserve: Mutex::default(),
             reached: Mutex::default(),
             #[cfg(feature = "compat")]
             released: Default::default(),

@@ -123,7 +123,10 @@ pub struct Connection {
 }
 
 impl Connection {
-    async fn once(opened: BoxFuture<'_, io::Result<BoxStream>>, endpoint: &Endpoint) -> Result<Self, CallError> {
+    pub(super) async fn once(
+        opened: BoxFuture<'_, io::Result<BoxStream>>,
+        endpoint: &Endpoint,
+    ) -> Result<Self, CallError> {
         let stream = timeout(CONNECT_TIMEOUT, opened).await.map_err(|_| CallError::Timeout)?.map_err(connect_error)?;
         Ok(Self { stream, host: endpoint.to_string() })
     }

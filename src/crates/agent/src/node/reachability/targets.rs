@@ -131,6 +131,7 @@ impl PathWatcher {
                 *active.entry(peer).or_default() |= attempts != last_attempts && transport != Transport::Kcp;
             }
         }
+        active.retain(|peer, _| !self.reachability.has_only_reserve(*peer));
         for (peer, needs_tcp) in active {
             let Some(link) = targets.get(&peer).and_then(|target| target.link.as_ref()) else { continue };
             engines.watch_paths(peer);

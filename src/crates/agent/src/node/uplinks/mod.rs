@@ -2,6 +2,7 @@
 //! (docs/internals/uplinks.md). Nothing here runs on a host without named uplinks.
 
 mod preference;
+mod reserve;
 mod status;
 mod trial;
 
@@ -14,7 +15,7 @@ use super::{
 };
 use crate::store::{Store, StoreError};
 use arctic_core::{
-    model::{Degradation, Findings, HostUplinks, Mono, PeerId, Tally, lock},
+    model::{Degradation, Findings, HostUplinks, InterfaceId, Mono, PeerId, Tally, lock},
     routing::{Egress, EgressLink},
 };
 use arctic_host::{
@@ -61,6 +62,11 @@ struct State {
     interfaces: Vec<UplinkFacts>,
     elsewhere: Vec<IpNet>,
     silent_peers: BTreeSet<PeerId>,
+    /// Whether the only session is with a peer that responds in no way, which may as well be the peer's fault.
+    lacks_witness: bool,
+    ration: reserve::Ration,
+    /// The period of the reserve and its uplinks, while it is open.
+    reserve: Option<(Mono, Vec<InterfaceId>)>,
     /// What the sockets and the engines were last told.
     egress: Egress,
     told: Option<(Weak<dyn Questions>, HostUplinks)>,
@@ -194,6 +200,8 @@ impl Uplinks {
         // The silence of a peer that has announced its shutdown says nothing about the uplinks.
         let has_stopped = |peer| self.member.status_and_view(peer).1.is_some_and(|view| view.has_stopped);
         sessions.retain(|peer, report| report.silent_for.is_none() || !has_stopped(*peer));
+        let is_gone = |peer: &PeerId| state.silent_peers.contains(peer) && self.reachability.is_overdue(*peer);
+        state.lacks_witness = sessions.len() == 1 && sessions.keys().all(is_gone);
         let mut is_disputed = false;
         for uplink in &mut state.uplinks {
             let silent_before = uplink.paths.silent;
@@ -227,7 +235,26 @@ impl Uplinks {
                 state.told = Some((to, host));
             }
         }
+        self.offer_reserve(state);
         self.report(state);
+    }
+
+    /// Lets the channels take the exhausted uplinks while no other works. Each new period tries the others again.
+    fn offer_reserve(&self, state: &mut State) {
+        let exhausted = || state.uplinks.iter().filter(|uplink| uplink.state == UplinkState::Exhausted);
+        let period = if exhausted().next().is_none() {
+            state.ration = reserve::Ration::default();
+            None
+        } else if state.uplinks.iter().any(|uplink| uplink.state.is_working()) {
+            None
+        } else {
+            state.ration.poll(self.env.clock.mono(), exhausted().map(|uplink| uplink.tally.bytes).sum())
+        };
+        let reserve = period.map(|since| (since, exhausted().map(UplinkStatus::index).collect()));
+        if reserve != state.reserve {
+            self.reachability.set_reserve(reserve.clone().unwrap_or_default().1);
+            state.reserve = reserve;
+        }
     }
 
     /// Makes the sessions test their paths, because an idle one would notice a failed uplink only at its next keepalive.
@@ -261,7 +288,10 @@ impl Uplinks {
         if !news.is_empty() {
             self.events.record(news);
         }
-        let problems = state.uplinks.iter().flat_map(|uplink| [uplink.problem(), uplink.filter_problem()]);
+        let problems = state.uplinks.iter().flat_map(|uplink| {
+            let is_unproven = uplink.state == UplinkState::Silent && state.lacks_witness;
+            [uplink.problem().filter(|_| !is_unproven), uplink.filter_problem(), uplink.allowance_warning()]
+        });
         self.findings.set("uplinks", problems.flatten().collect());
     }
 

@@ -2,7 +2,7 @@
 
 use arctic_core::model::{
     Degradation, Finding, InterfaceId, Mono, NamedUplink, PathHealth, SessionReport, Tally, UnixTime, Uplink,
-    UplinkPaths, UplinkRole, json_words, shell_word,
+    UplinkPaths, UplinkRole, allowance_text, json_words, shell_word,
 };
 use arctic_host::kernel::UplinkFacts;
 use std::{collections::VecDeque, net::IpAddr, time::Duration};
@@ -12,6 +12,8 @@ const RATE_SPAN: Duration = Duration::from_secs(2);
 const LOSS_SPAN: Duration = Duration::from_secs(60);
 /// The fewest packets from which a loss rate is reported.
 const LOSS_MIN_PACKETS: u64 = 20;
+
+const ALLOWANCE_WARN_PERCENT: u64 = 80;
 
 json_words! {
     pub enum UplinkState {
@@ -209,13 +211,30 @@ impl UplinkStatus {
             ),
             UplinkState::Exhausted => (
                 "uplink.allowance",
-                format!("uplink {name} has used up its allowance, and is not used until {}", self.tally.renews_at),
+                format!(
+                    "uplink {name} has used up its allowance, and carries no services until {}",
+                    self.tally.renews_at
+                ),
                 format!(
                     "To use it before then, raise the allowance with `arctic uplinks update {word} --allowance SIZE`."
                 ),
             ),
         };
         Some(Finding::new(id, cause, fix))
+    }
+
+    /// Warns that the allowance is running out. The warning stands when it has run out, so that it is not reported as over.
+    pub fn allowance_warning(&self) -> Option<Finding> {
+        let allowance =
+            self.named.allowance_bytes.filter(|bytes| self.tally.bytes >= bytes * ALLOWANCE_WARN_PERCENT / 100)?;
+        let (name, size) = (&self.named.name, allowance_text(allowance));
+        let cause = format!("uplink {name} has passed {ALLOWANCE_WARN_PERCENT} % of its allowance of {size}");
+        let fix = format!(
+            "If it will not last until {}, raise it with `arctic uplinks update {} --allowance SIZE`.",
+            self.tally.renews_at,
+            shell_word(name)
+        );
+        Some(Finding::new("uplink.allowance", cause, fix))
     }
 
     pub fn filter_problem(&self) -> Option<Finding> {

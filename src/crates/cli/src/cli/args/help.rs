@@ -7,7 +7,10 @@ use std::fmt::Write;
 pub(super) const GROUPS: &[(&str, &[&str])] = &[
     ("Get started", &["up", "bootstrap", "login"]),
     ("Choose which traffic goes where", &["sites", "policy", "routes", "services", "peers", "uplinks", "compose"]),
-    ("Watch the cluster", &["status", "dashboard", "top", "flows", "events", "audit", "logs", "health"]),
+    (
+        "Watch the cluster",
+        &["status", "dashboard", "top", "flows", "events", "notifications", "audit", "logs", "health"],
+    ),
     ("Find a problem", &["doctor", "test", "ping", "perf", "support"]),
     ("Maintain hosts and the cluster", &["agent", "backup", "credentials", "license", "cluster", "remove-self"]),
     ("Use the CLI", &["config", "completion", "cache", "api", "explain", "man", "version", "help"]),

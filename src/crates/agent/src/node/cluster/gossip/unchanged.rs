@@ -55,6 +55,8 @@ impl GossipDriver {
         let time = answer.headers.get(HEADER_TIMESTAMP).and_then(|text| text.to_str().ok()?.parse().ok());
         match (answer.status, time) {
             (204, Some(time)) => {
+                // Only one of two idle peers sends heartbeats, so this response may be the only sight of the other's clock.
+                self.health.note_clock(link.peer, UnixTime::from_ms(time), self.env.clock.unix());
                 link.update(|state, _| state.machine.handle_round_trip(answer.round_trip));
                 let body = Reply::Heartbeat(at(expected, UnixTime::from_ms(time))).encode().into();
                 Ok(PeerAnswer { status: 200, body, ..answer })

@@ -16,7 +16,10 @@ impl Doctor {
         };
         // A public address that NAT maps to this host appears only among the endpoints of its record.
         let own = self.local.identity().and_then(|own| peers.iter().find(|peer| peer.peer_id == own.peer_id));
-        let mapped = own.map(PeerRow::all_endpoints).unwrap_or_default();
+        // Peers also record the address of a router that forwards nothing, so it takes the operator's word or a connection.
+        let is_forwarded =
+            peers.len() == 1 || !self.config.advertise_endpoints.is_empty() || self.health.is_dialled_from_outside();
+        let mapped = own.filter(|_| is_forwarded).map(PeerRow::all_endpoints).unwrap_or_default();
         let bind = self.config.api_bind.ip();
         let listens_on = |ip: &IpAddr| *ip == bind || bind.is_unspecified() && (bind.is_ipv6() || ip.is_ipv4());
         let mapped = mapped.iter().filter_map(|endpoint| endpoint.ip()).filter(|_| !bind.is_loopback());

@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 use tokio::task::JoinSet;
 
 /// The share of round trips that a path must lose before `doctor` warns. It is about 1 % in each direction.
-const LOSSY_PERCENT: u32 = 2;
+pub(super) const LOSSY_PERCENT: u32 = 2;
 /// The fewest lost probes that `doctor` reports, because one or two may be chance.
 const LOST_MIN: u32 = 3;
 
@@ -25,6 +25,8 @@ impl Doctor {
                 others.insert(body.source_peer_id);
             }
         }
+        // Probes would wait in vain for a session that is silent.
+        others.retain(|peer| engines.session(*peer).is_none_or(|session| session.silent_for < Some(super::UDP_SILENT)));
         let mut probed = JoinSet::new();
         let down = self.engines.forwarding.subscribe().borrow().unreachable.clone();
         for peer in others.into_iter().filter(|peer| self.member.is_healthy(*peer) && !down.contains(peer)) {
@@ -58,7 +60,7 @@ impl Doctor {
     }
 }
 
-fn black_hole(peer: &str, TunnelMtu { inner, outer, is_black_hole }: TunnelMtu) -> Option<Finding> {
+pub(super) fn black_hole(peer: &str, TunnelMtu { inner, outer, is_black_hole }: TunnelMtu) -> Option<Finding> {
     let cause = format!(
         "the path to {peer} is an MTU black hole: it drops packets of more than {outer} bytes without an ICMP error, \
          so the IP tunnel has lowered its MTU to {inner}"
@@ -70,7 +72,7 @@ fn black_hole(peer: &str, TunnelMtu { inner, outer, is_black_hole }: TunnelMtu) 
     is_black_hole.then(|| Finding::new("path.mtu", cause, fix))
 }
 
-fn lossy_path(peer: &str, TunnelLoss { sent, lost }: TunnelLoss) -> Option<Finding> {
+pub(super) fn lossy_path(peer: &str, TunnelLoss { sent, lost }: TunnelLoss) -> Option<Finding> {
     (lost >= LOST_MIN && lost * 100 >= sent * LOSSY_PERCENT).then(|| {
         let percent = f64::from(lost) * 100.0 / f64::from(sent);
         let cause =

@@ -67,17 +67,33 @@ impl Figures {
 
     /// Returns the intervals of the last 24 hours, oldest first. The last one is still open.
     pub fn history_of(&self, peer: PeerId) -> Vec<PeerInterval> {
+        self.intervals(|peers| peers.iter().find(|(id, _)| *id == peer).map(|(_, figures)| *figures))
+    }
+
+    /// Returns the same intervals with the bytes of all peers together.
+    pub fn total_history(&self) -> Vec<PeerInterval> {
+        self.intervals(|peers| {
+            (!peers.is_empty()).then(|| IntervalFigures {
+                bytes_sent: peers.iter().map(|(_, figures)| figures.bytes_sent).sum(),
+                bytes_received: peers.iter().map(|(_, figures)| figures.bytes_received).sum(),
+                loss_percent: None,
+                rtt_ms: None,
+            })
+        })
+    }
+
+    fn intervals(&self, select: impl Fn(&[(PeerId, IntervalFigures)]) -> Option<IntervalFigures>) -> Vec<PeerInterval> {
         let now = self.clock.unix();
         // In this order, an interval that is closed meanwhile is left out instead of listed twice.
         let closed = self.history.after(0);
         let open = lock(&self.ledger).open_interval((self.clock.mono(), now));
         let intervals = closed.iter().map(|numbered| &numbered.entry).chain([&open]);
-        let of_peer = |Interval { ended_at, duration_ms, peers }: &Interval| {
-            let (_, figures) = *peers.iter().find(|(id, _)| *id == peer)?;
+        let selected = |Interval { ended_at, duration_ms, peers }: &Interval| {
+            let figures = select(peers)?;
             Some(PeerInterval { ended_at: *ended_at, duration: Duration::from_millis(*duration_ms), figures })
         };
         let is_shown = |interval: &&Interval| interval.duration_ms > 0 && interval.ended_at > now.minus(HISTORY_SPAN);
-        intervals.filter(is_shown).filter_map(of_peer).collect()
+        intervals.filter(is_shown).filter_map(selected).collect()
     }
 
     /// Samples the meter until the agent stops, and then saves the open interval.

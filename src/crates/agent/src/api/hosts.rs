@@ -1,0 +1,46 @@
+//! `/v1/cluster/hosts` (api.md §8): the problems and the uplinks of every member.
+
+use super::{
+    answer::{ApiAnswer, ApiResult},
+    request::Request,
+    responses::{HostListView, HostUplinkView, HostView, ProblemView},
+};
+use crate::node::Host;
+
+pub(super) async fn list(r: Request) -> ApiResult {
+    let own = r.identity()?.peer_id;
+    let view = |Host { id, name, is_reachable, as_of, report }| {
+        let problems = report.problems.into_iter().map(|p| ProblemView {
+            id: p.id,
+            severity: p.severity.text(),
+            cause: p.cause,
+            fix: p.fix,
+        });
+        let uplinks = report.uplinks.into_iter().map(|u| HostUplinkView {
+            name: u.name,
+            role: u.role,
+            state: u.state,
+            degradation: u.degradation,
+            metered: u.metered,
+        });
+        HostView {
+            id,
+            name,
+            is_local: id == own,
+            reachable: is_reachable,
+            as_of,
+            age_s: as_of.map(|at| r.now().saturating_since(at).as_secs()),
+            on_reserve: report.on_reserve,
+            problems: problems.collect(),
+            uplinks: uplinks.collect(),
+        }
+    };
+    let mut hosts: Vec<_> = r.node().reports().hosts()?.into_iter().map(view).collect();
+    hosts.sort_by(|a, b| a.name.cmp(&b.name));
+    ApiAnswer::ok(&HostListView { hosts })
+}
+
+pub(super) async fn serve_peer(r: Request) -> ApiResult {
+    r.node().reports().receive(r.peer()?, &r.body)?;
+    Ok(ApiAnswer::no_content())
+}

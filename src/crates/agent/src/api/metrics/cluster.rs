@@ -1,0 +1,96 @@
+//! Lets Prometheus scrape every member through one administrator, including the members behind NAT.
+
+use super::{MEDIA_TYPE, own_page};
+use crate::{
+    api::{
+        answer::{ApiAnswer, ApiResult, clip, invalid, not_found},
+        request::Request,
+    },
+    node::PeerCall,
+    store::PeerRow,
+};
+use arctic_core::model::{Code, PeerId, PeerStatus, Refused};
+use flate2::{
+    Compression,
+    read::{GzDecoder, GzEncoder},
+};
+use hyper::header::{CONTENT_ENCODING, HOST, HeaderValue};
+use serde_json::{Value, json};
+use std::{io::Read, time::Duration};
+use tokio::time::timeout;
+
+/// This is below Prometheus's default timeout, so that it gets the reason.
+const FETCH_TIMEOUT: Duration = Duration::from_secs(8);
+const PAGE_MAX_BYTES: u64 = 16 << 20;
+
+pub(in crate::api) async fn targets(r: Request) -> ApiResult {
+    r.query.only(&[])?;
+    let address = r.headers.get(HOST).and_then(|host| host.to_str().ok());
+    let address =
+        address.ok_or_else(|| invalid("the request needs a Host header, which becomes the address of the targets"))?;
+    let peers = r.node().store().read(|v| v.trusted_peers())?;
+    let names: Vec<String> = peers.iter().map(PeerRow::display_name).collect();
+    let target = |(PeerRow { peer_id: id, .. }, name): (&PeerRow, &String)| {
+        // Two targets with the same labels would write to the same series.
+        let is_ambiguous = names.iter().filter(|other| *other == name).count() > 1 || name.parse::<PeerId>().is_ok();
+        let instance = if is_ambiguous { id.to_string() } else { name.clone() };
+        json!({"targets": [address], "labels": {"__metrics_path__": format!("/metrics/peers/{id}"), "instance": instance}})
+    };
+    ApiAnswer::ok(&peers.iter().zip(&names).map(target).collect::<Value>())
+}
+
+pub(in crate::api) async fn scrape_peer(r: Request) -> ApiResult {
+    r.query.only(&[])?;
+    fetch(&r, r.param("id").parse().map_err(|_| unknown(r.param("id")))?).await
+}
+
+fn unknown(id: &str) -> Refused {
+    not_found(format!("peer `{}` not found", clip(id)))
+}
+
+pub(super) async fn fetch(r: &Request, peer: PeerId) -> ApiResult {
+    if r.node().peer_id() == Some(peer) {
+        return Ok(ApiAnswer::of_type(MEDIA_TYPE, own_page(r)?));
+    }
+    let name = r.node().store().read(|v| v.peer(peer))?.ok_or_else(|| unknown(&peer.to_string()))?.display_name();
+    let failed = |why: &str| {
+        Refused::new(Code::PeerUnreachable, format!("cannot get the metrics of {name}: {why}"))
+            .with_hint("arctic doctor --all")
+    };
+    if r.node().peer_health(peer).status != PeerStatus::Healthy {
+        return Err(failed("it is not healthy"));
+    }
+    let call = PeerCall { answer_timeout: FETCH_TIMEOUT, ..PeerCall::get("/metrics") };
+    let answer = timeout(FETCH_TIMEOUT, r.node().call_peer(peer, &call, None))
+        .await
+        .map_err(|_| failed("it does not respond"))??;
+    if answer.status != 200 {
+        let body: Value = serde_json::from_slice(&answer.body).unwrap_or_default();
+        return Err(failed(&format!(
+            "HTTP status {}: {}",
+            answer.status,
+            clip(body["error"].as_str().unwrap_or_default())
+        )));
+    }
+    // Earlier releases do not compress.
+    if !answer.headers.contains_key(CONTENT_ENCODING) {
+        return Ok(ApiAnswer::of_type(MEDIA_TYPE, answer.body));
+    }
+    let mut page = vec![];
+    match GzDecoder::new(&answer.body[..]).take(PAGE_MAX_BYTES).read_to_end(&mut page) {
+        Ok(bytes) if (bytes as u64) < PAGE_MAX_BYTES => Ok(ApiAnswer::of_type(MEDIA_TYPE, page)),
+        _ => Err(failed("its response is damaged or too large")),
+    }
+}
+
+/// Responds to an administrator. The page is compressed, because it may cross a metered uplink.
+pub(super) fn for_peer(r: &Request) -> ApiResult {
+    if r.node().reachability().is_on_reserve() {
+        return Err(Refused::new(Code::Conflict, "the host has used up its allowance"));
+    }
+    let mut compressed = vec![];
+    GzEncoder::new(own_page(r)?.as_bytes(), Compression::default())
+        .read_to_end(&mut compressed)
+        .map_err(Refused::internal)?;
+    Ok(ApiAnswer::of_type(MEDIA_TYPE, compressed).with(CONTENT_ENCODING, HeaderValue::from_static("gzip")))
+}

@@ -1,0 +1,56 @@
+//! The response types for the state of all hosts, and for webhooks.
+
+use super::view;
+use crate::{api::schema::one_of, node::Severity};
+use arctic_core::model::{PeerId, UnixTime};
+
+view! {
+    pub struct HostView => Host {
+        id: PeerId,
+        name: String,
+        is_local: bool,
+        /// Whether the host is healthy; if not, its problems and uplinks are the last known ones
+        reachable: bool,
+        /// Last time at which the host's report was known to hold; none if the host has not reported to this agent
+        as_of: Option<UnixTime>,
+        /// Seconds since then
+        age_s: Option<u64>,
+        /// Whether the host is reached only through the reserve of an exhausted uplink
+        on_reserve: bool,
+        problems: Vec<ProblemView>,
+        uplinks: Vec<HostUplinkView>,
+    }
+
+    pub struct ProblemView => Problem {
+        id: String,
+        severity: &'static str = one_of(Severity::ALL.map(Severity::text)),
+        cause: String,
+        fix: String,
+    }
+
+    pub struct HostUplinkView => HostUplink {
+        name: String,
+        role: String,
+        state: String,
+        degradation: Option<String>,
+        metered: bool,
+    }
+
+    pub struct HostListView => HostList {
+        hosts: Vec<HostView>,
+    }
+
+    pub struct WebhookView => Webhook {
+        id: String,
+        /// Scheme and host of the URL; the rest is never shown
+        origin: String,
+        /// Name of the administrator that posts
+        posted_by: Option<String>,
+        /// Reason why its posts fail
+        failure: Option<String>,
+    }
+
+    pub struct WebhookListView => WebhookList {
+        webhooks: Vec<WebhookView>,
+    }
+}

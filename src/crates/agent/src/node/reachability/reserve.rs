@@ -1,0 +1,64 @@
+//! Dials the channels to administrators through an uplink that has used up its allowance. No other socket and no session
+//! knows of that uplink, so the traffic of services cannot take it.
+
+use super::{
+    Reachability,
+    peer_client::{CallError, Connection},
+};
+use arctic_core::model::{Endpoint, InterfaceId, PeerId, lock};
+use std::{collections::BTreeSet, time::Duration};
+use tokio::time::timeout;
+
+/// How long the usable uplinks are tried first. One that is silent over UDP may still carry TCP.
+const HEAD_START: Duration = Duration::from_secs(2);
+
+#[derive(Default)]
+pub struct Reserve {
+    uplinks: Vec<InterfaceId>,
+    is_in_use: bool,
+}
+
+impl Reachability {
+    /// Sets the exhausted uplinks that channels may take, and moves the channels accordingly.
+    pub fn set_reserve(&self, uplinks: Vec<InterfaceId>) {
+        let is_offered = !uplinks.is_empty();
+        let before = std::mem::replace(&mut *lock(&self.reserve), Reserve { uplinks, is_in_use: false });
+        if is_offered || before.is_in_use {
+            self.links.redial_all();
+        }
+    }
+
+    pub fn is_on_reserve(&self) -> bool {
+        lock(&self.reserve).is_in_use
+    }
+
+    pub fn set_peers_on_reserve(&self, peers: BTreeSet<PeerId>) {
+        *lock(&self.peers_on_reserve) = peers;
+    }
+
+    /// Returns whether only a reserve, at either end, leads to a peer. Probes and requests for flows would use it up.
+    pub fn has_only_reserve(&self, peer: PeerId) -> bool {
+        let session = || self.engines.questions()?.session(peer)?.preferred().copied();
+        (self.is_on_reserve() || lock(&self.peers_on_reserve).contains(&peer)) && session().is_none()
+    }
+
+    /// Connects for a channel to `peer`. The endpoint is that of the peer or of a relay.
+    pub(super) async fn connect_for_calls(&self, peer: PeerId, endpoint: &Endpoint) -> Result<Connection, CallError> {
+        let uplinks = lock(&self.reserve).uplinks.clone();
+        if uplinks.is_empty() || peer.is_restricted() {
+            return self.client.connect(endpoint).await;
+        }
+        let mut connected = timeout(HEAD_START, self.client.connect(endpoint)).await.unwrap_or(Err(CallError::Timeout));
+        for uplink in uplinks {
+            if connected.is_err() {
+                connected = Connection::once(self.net.connect_by(endpoint, uplink), endpoint).await;
+                let mut reserve = lock(&self.reserve);
+                if !reserve.uplinks.contains(&uplink) {
+                    return Err(CallError::Timeout);
+                }
+                reserve.is_in_use |= connected.is_ok();
+            }
+        }
+        connected
+    }
+}

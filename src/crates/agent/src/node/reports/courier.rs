@@ -1,0 +1,98 @@
+//! Keeps every administrator supplied with the latest version of a message, and sends nothing while they all have it.
+
+use crate::node::{
+    reachability::{Reachability, link::Need, peer_client::PeerCall},
+    state::SharedMember,
+};
+use arctic_core::model::{Mono, PeerId};
+use bytes::Bytes;
+use serde_json::Value;
+use std::{
+    cell::LazyCell,
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
+use tokio::task::JoinSet;
+
+const IN_FLIGHT_MAX: usize = 64;
+const RETRY_FIRST: Duration = Duration::from_secs(5);
+const RETRY_LONGEST: Duration = Duration::from_secs(10 * 60);
+
+pub struct Courier {
+    path: &'static str,
+    member: Arc<SharedMember>,
+    reachability: Arc<Reachability>,
+    recipients: BTreeMap<PeerId, Recipient>,
+    in_flight: BTreeSet<PeerId>,
+    calls: JoinSet<(PeerId, Option<u16>)>,
+}
+
+/// One run of an administrator's agent, for as long as it is healthy.
+#[derive(Default)]
+struct Recipient {
+    instance: String,
+    sent: Option<u64>,
+    is_too_old: bool,
+    failures: u32,
+    retry_at: Mono,
+}
+
+impl Courier {
+    pub fn new(path: &'static str, member: &Arc<SharedMember>, reachability: &Arc<Reachability>) -> Self {
+        let (recipients, in_flight, calls) = Default::default();
+        Self { path, member: member.clone(), reachability: reachability.clone(), recipients, in_flight, calls }
+    }
+
+    /// Starts a call to each administrator among `peers` that lacks `version`. It never waits for one.
+    pub fn deliver(
+        &mut self,
+        now: Mono,
+        peers: impl Iterator<Item = PeerId>,
+        version: u64,
+        message: impl FnOnce() -> Value,
+    ) {
+        self.collect_responses(now);
+        let body = LazyCell::new(|| Bytes::from(message().to_string()));
+        let mut before = std::mem::take(&mut self.recipients);
+        for peer in peers.filter(|peer| !peer.is_restricted() && self.member.is_healthy(*peer)) {
+            let Some(heard) = self.member.status_and_view(peer).1.and_then(|view| view.heard) else { continue };
+            let known = before.remove(&peer).filter(|known| known.instance == heard.instance);
+            let recipient = known.unwrap_or(Recipient { instance: heard.instance, ..Recipient::default() });
+            let recipient = self.recipients.entry(peer).or_insert(recipient);
+            let is_due = recipient.sent != Some(version) && !recipient.is_too_old && recipient.retry_at <= now;
+            // Without a link the call would be in plain HTTP.
+            if is_due
+                && self.calls.len() < IN_FLIGHT_MAX
+                && let Some(link) = self.reachability.link(peer)
+                && self.in_flight.insert(peer)
+            {
+                recipient.sent = Some(version);
+                let (reachability, call) = (self.reachability.clone(), PeerCall::post(self.path, (*body).clone()));
+                self.calls.spawn(async move {
+                    (
+                        peer,
+                        reachability.gossip(peer, Some(&link), Need::Any, &call).await.ok().map(|answer| answer.status),
+                    )
+                });
+            }
+        }
+    }
+
+    fn collect_responses(&mut self, now: Mono) {
+        while let Some(Ok((peer, status))) = self.calls.try_join_next() {
+            self.in_flight.remove(&peer);
+            let Some(recipient) = self.recipients.get_mut(&peer) else { continue };
+            match status {
+                Some(204) => recipient.failures = 0,
+                Some(404) => recipient.is_too_old = true,
+                _ => {
+                    tracing::debug!(%peer, path = self.path, status, "an administrator did not take a message");
+                    let pause = RETRY_FIRST.saturating_mul(2u32.saturating_pow(recipient.failures) - 1);
+                    recipient.retry_at = now + pause.min(RETRY_LONGEST);
+                    (recipient.sent, recipient.failures) = (None, recipient.failures + 1);
+                }
+            }
+        }
+    }
+}

@@ -1,0 +1,28 @@
+//! The cluster's webhooks. They are not records, because restricted members get every record.
+
+use super::{StoreError, Tx, View};
+use std::collections::BTreeMap;
+
+const WEBHOOKS: &str = "webhooks";
+
+/// The URL of each webhook by its ID. A deleted one keeps its ID, so that no administrator brings it back.
+pub(crate) type Webhooks = BTreeMap<String, Option<String>>;
+
+impl View<'_> {
+    pub(crate) fn webhooks(&self) -> Result<Webhooks, StoreError> {
+        Ok(self.meta(WEBHOOKS)?.unwrap_or_default())
+    }
+}
+
+impl Tx<'_> {
+    /// Takes the additions and the deletions in `others`, and returns whether any was new.
+    pub(crate) fn merge_webhooks(&self, mut others: Webhooks) -> Result<bool, StoreError> {
+        let mut all = self.webhooks()?;
+        others.retain(|id, url| all.get(id).is_none_or(|known| known.is_some() && url.is_none()));
+        if others.is_empty() {
+            return Ok(false);
+        }
+        all.append(&mut others);
+        self.set_meta(WEBHOOKS, &all).map(|()| true)
+    }
+}

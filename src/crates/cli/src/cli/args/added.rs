@@ -1,0 +1,60 @@
+//! The commands that were added after [`Command`] was released. A new variant there would break an exhaustive `match`.
+
+use super::{Cli, Command, Globals};
+use clap::{Arg, ArgAction, ArgMatches, FromArgMatches, Subcommand};
+
+#[derive(Subcommand, Clone)]
+#[non_exhaustive]
+pub enum AddedCommand {
+    /// Post the cluster's problems to a chat service or another webhook
+    #[command(subcommand, visible_alias = "notification")]
+    Notifications(NotificationsCommand),
+    #[command(skip)]
+    DoctorAll,
+}
+
+#[derive(Subcommand, Clone)]
+#[non_exhaustive]
+pub enum NotificationsCommand {
+    /// List the webhooks, without the secret part of their URLs
+    #[command(visible_alias = "ls")]
+    List,
+    /// Post to a URL whenever a problem begins or ends on any host
+    ///
+    /// One administrator posts for the whole cluster. The body is JSON with the field `text`.
+    Add {
+        /// URL of the webhook, or - to read it from stdin
+        #[arg(value_name = "URL")]
+        webhook_url: String,
+    },
+    /// Post a test message from the connected agent
+    ///
+    /// The exit code is 6 if a webhook does not accept it.
+    Test {
+        /// Id of the webhook [default: all]
+        id: Option<String>,
+    },
+    /// Stop posting to a webhook
+    #[command(visible_alias = "rm")]
+    Delete {
+        /// Id of the webhook
+        id: String,
+    },
+}
+
+pub(super) fn augment(root: clap::Command) -> clap::Command {
+    let help = "Also show the problems and the uplinks that the other hosts have reported";
+    let all = Arg::new("all").long("all").action(ArgAction::SetTrue).help(help);
+    AddedCommand::augment_subcommands(root)
+        .mut_subcommands(|command| if command.get_name() == "doctor" { command.arg(&all) } else { command })
+}
+
+/// Reads any command. An added one goes into [`Globals::added`], and `doctor` stands in for it.
+pub(super) fn read(matches: &ArgMatches) -> Result<Cli, clap::Error> {
+    let added = match matches.subcommand() {
+        Some(("doctor", doctor)) if doctor.get_flag("all") => AddedCommand::DoctorAll,
+        Some((name, _)) if AddedCommand::has_subcommand(name) => AddedCommand::from_arg_matches(matches)?,
+        _ => return Cli::from_arg_matches(matches),
+    };
+    Ok(Cli { globals: Globals { added: Some(added), ..Globals::from_arg_matches(matches)? }, command: Command::Doctor })
+}
