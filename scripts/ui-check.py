@@ -311,6 +311,65 @@ def check_every_page(browser, credential, viewport, scheme, shots):
     print(f"every page passes in the {scheme} theme at {viewport['width']} px")
 
 
+def check_problem_of_another_host(browser, world, credential):
+    visitor = Visitor(browser)
+    page = visitor.page
+    world.cli("tokyo", "uplinks", "add", "eth0")
+    run("ip", "-n", "tokyo", "link", "add", "wwan0", "type", "veth")
+    world.cli("tokyo", "uplinks", "add", "wwan0", "--role", "backup")
+    visitor.sign_in(*credential)
+    expect(page.get_by_role("img", name="Traffic with all peers")).to_be_visible()
+    page.locator(".issues li", has_text="tokyo: uplink wwan0 cannot be used").get_by_role("link").click()
+    expect(page.locator("tr", has_text="wwan0")).to_contain_text("down")
+    for uplink in ("wwan0", "eth0"):
+        world.cli("tokyo", "uplinks", "delete", uplink)
+    expect(page.locator("main")).not_to_contain_text("wwan0")
+    visitor.finish()
+    print("the overview opens with history, and leads to another host's dead uplink")
+
+
+def check_many_sites(browser, world, credential, screen, sites, shots):
+    """Shows `sites` sites, by adding copies of tokyo to london's responses. Every fifth is down, and some have problems."""
+    peers = json.loads(world.cli("london", "api", "GET", "/v1/peers"))["peers"]
+    hosts = json.loads(world.cli("london", "api", "GET", "/v1/cluster/hosts"))["hosts"]
+    peer, host = (next(one for one in listed if one["name"] == "tokyo") for listed in (peers, hosts))
+    for number in range(len(peers) + 1, sites + 1):
+        named = {"id": f"peer_{number:026}", "name": f"branch-{number:02}"}
+        is_down, is_faulty = number % 5 == 0, number % 11 in (4, 5)
+        problems = [("fail", "its agent does not respond")] * is_down
+        problems += [("warn", "no peer responds over UDP through uplink sat0")] * is_faulty
+        states = ("silent", "active") if is_faulty else ("active", "standby")
+        figures = {"rtt_ms": 11 * number, "loss_percent": 4.2 * is_faulty}
+        peers.append({**peer, **named, **figures, "status": "unhealthy" if is_down else "healthy"})
+        report = {
+            "reachable": not is_down,
+            "age_s": 400 * is_down,
+            "problems": [{"severity": level, "cause": cause, "fix": "Check the link."} for level, cause in problems],
+            "uplinks": [
+                {"name": name, "role": role, "state": state}
+                for name, role, state in zip(("sat0", "wwan0"), ("primary", "backup"), states)
+            ],
+        }
+        hosts.append({**host, **named, **report})
+    visitor = Visitor(browser, *screen, shots)
+    page = visitor.page
+    page.route("**/v1/peers", lambda route: route.fulfill(json={"peers": peers}))
+    page.route("**/v1/cluster/hosts", lambda route: route.fulfill(json={"hosts": hosts}))
+    page.route("**/v1/peers/*/history", lambda route: route.fulfill(json={"intervals": []}))
+    visitor.sign_in(*credential)
+    for name, path, text in (
+        ("overview", "overview", "branch-05: its agent does not respond (last heard 6 min 40 s ago)"),
+        ("topology", "topology", "4.2 %"),
+        ("peers", "peers", "sat0 silent"),
+        ("peer", f"peers/peer_{5:026}", "Uplinks (last heard 6 min 40 s ago)"),
+    ):
+        visitor.open(path)
+        expect(page.locator("main")).to_contain_text(text)
+        visitor.inspect(f"{name}-{sites}-sites")
+    visitor.finish()
+    print(f"{sites} sites pass in the {screen[1]} theme at {screen[0]['width']} px")
+
+
 def check_reload_and_sign_out(browser, credential):
     visitor = Visitor(browser)
     page = visitor.page
@@ -522,6 +581,9 @@ def main():
             browser = driver.chromium.launch(executable_path=shutil.which("chromium"), args=["--no-sandbox"])
             for viewport, scheme in screens:
                 check_every_page(browser, credential, viewport, scheme, options.shots)
+                for sites in (5, 50):
+                    check_many_sites(browser, world, credential, (viewport, scheme), sites, options.shots)
+            check_problem_of_another_host(browser, world, credential)
             check_reload_and_sign_out(browser, credential)
             check_sign_in_link(browser, world)
             check_rejected_tokens(browser, world, options.shots)

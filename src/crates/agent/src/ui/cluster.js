@@ -19,12 +19,12 @@ export class Cluster {
     peers = [];
     services = [];
     license = null;
+    /** The problems and the uplinks that each host has reported, by peer ID. */
+    hosts = new Map();
     /** The peer list that each polled peer reported, by the ID of the reporting peer. */
     views = new Map();
     /** When each peer stopped responding, by peer ID. It holds only peers that this agent still lists as healthy. */
     unresponsive = new Map();
-    /** The results of the doctor's checks, once a page has loaded them. */
-    checks = [];
     /** Recent events, newest first. */
     events = [];
     /** The total throughput of all services over time, as `{at, toTarget, toSource}` with rates in bit/s. */
@@ -57,6 +57,12 @@ export class Cluster {
             this.unresponsive.has(id) ||
             this.peers.some((peer) => peer.id === id && ["unhealthy", "unreachable"].includes(peer.status))
         );
+    }
+
+    /** Returns whether polling a peer would use up its allowance. */
+    isMetered(id) {
+        const host = this.hosts.get(id);
+        return Boolean(host?.on_reserve || host?.uplinks.some(({ metered, state }) => metered && state === "active"));
     }
 
     async run() {
@@ -95,13 +101,14 @@ export class Cluster {
         try {
             // The license is fetched first, because the agent serves it in every license state and for every scope.
             this.license = await call("v1/license");
-            const [status, { peers }, { services }] = await Promise.all([
+            const [status, { peers }, { hosts }, { services }] = await Promise.all([
                 call("v1/cluster/status"),
                 call("v1/peers"),
+                call("v1/cluster/hosts"),
                 grants("services.read") ? call("v1/services") : { services: [] },
             ]);
             this.#latency = Date.now() - began;
-            Object.assign(this, { status, peers, failure: null });
+            Object.assign(this, { status, peers, hosts: new Map(hosts.map((host) => [host.id, host])), failure: null });
             this.changed();
             await this.#pollPeers(services);
         } catch (e) {
@@ -113,7 +120,7 @@ export class Cluster {
     /** Polls the healthy peers to check that they respond, and to get what only they know: their paths and their services' state. */
     async #pollPeers(services) {
         const others = this.peers.filter((peer) => !peer.is_local).slice(0, POLLED_PEERS_MAX);
-        const polled = others.filter((peer) => peer.status === "healthy");
+        const polled = others.filter((peer) => peer.status === "healthy" && !this.isMetered(peer.id));
         for (const id of [...this.unresponsive.keys(), ...this.views.keys()]) {
             if (!polled.some((peer) => peer.id === id)) {
                 this.unresponsive.delete(id);

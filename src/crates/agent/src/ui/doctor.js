@@ -30,9 +30,8 @@ function check(level, { id, summary, cause, fix }) {
 export default {
     title: "Doctor",
     every: 30_000,
-    async load({ cluster, query }) {
+    async load({ query }) {
         const { checks } = await call("v1/doctor", { peer: query.get("peer"), timeoutMs: 30_000 });
-        if (!query.get("peer")) cluster.checks = checks;
         return checks;
     },
     view(page) {

@@ -5,8 +5,8 @@ import { clock, count, credentialLabel } from "./format.js";
 import { choice, code, command, empty, head, mark, quiet, table } from "./parts.js";
 
 const SHOWN_MAX = 200;
-const BAD = ["peer.unhealthy", "peer.unreachable", "service.failed", "cluster.locked"];
-const GOOD = ["peer.healthy", "service.applied"];
+const BAD = ["peer.unhealthy", "peer.unreachable", "service.failed", "cluster.locked", "problem.began"];
+const GOOD = ["peer.healthy", "service.applied", "problem.ended"];
 
 /** Describes an event in one sentence that starts with the event's subject. */
 export function describeEvent(event, cluster) {
@@ -19,6 +19,7 @@ export function describeEvent(event, cluster) {
             service: `Service ${event.name}`,
             route: `The routes of ${event.name}`,
             uplink: event.name ? `Uplink ${event.name}` : "The preferred uplink",
+            problem: `A problem on ${event.name}`,
             license: "The license",
             credential: `Credential ${event.description ? `“${event.description}”` : credentialLabel(event.client_id ?? "")}`,
             drift: "Arctic's kernel configuration",
@@ -30,6 +31,8 @@ export function describeEvent(event, cluster) {
         "path.changed": `is ${event.state}`,
         "route.changed": `changed (it now has ${count(event.routes ?? 0, "route")})`,
         "license.state": `state changed to ${String(event.state).replaceAll("_", " ")}`,
+        "problem.began": "began",
+        "problem.ended": "ended",
         "service.failed": "failed",
         "service.transport": `switched to the ${event.effective_transport} transport`,
         "service.switched": `switched to the target peer ${event.current_target_peer_name ?? cluster.peerName(event.current_target_peer_id)}`,

@@ -1,37 +1,47 @@
 // Collects the cluster's issues, and summarizes its health in one sentence.
 
-import { clock, count, date, names } from "./format.js";
+import { clock, count, date, duration, names } from "./format.js";
 
 export const RENEW = "arctic license update --license-file license.json --all";
 const RENEW_SELF_ISSUED = "arctic license create --renew --out - | arctic license update --license-file - --all";
-/** The doctor's checks that are left out, because the dashboard has fresher data on peers, services and the license. */
-const SHOWN_LIVE = ["path.api", "service.state", "license.state"];
+/** This host's problems that are left out, because the dashboard has fresher data on services and the license. */
+const SHOWN_LIVE = ["service.state", "license.state"];
+export const SEVERITY_LEVELS = { fail: "bad", warn: "warn", advice: "none" };
 const RANK = { bad: 0, warn: 1 };
 
 export const failure = (service) => service.conditions.find((condition) => condition.status === "failed");
 
-/** Returns everything that needs attention as `{level: "bad"|"warn", text, fix}`, with the most severe issues first. */
+/** A service whose peer is silent only over UDP falls back to TCP. */
+const stoppage = (service) =>
+    service.conditions.find(({ status, message }) => status === "failed" && !message.includes("go over TCP"));
+
+export const alerts = (host) => host?.problems.filter(({ severity }) => severity !== "advice") ?? [];
+
+/** Says how old the state of an unreachable host is. */
+export const lastHeard = (host) =>
+    host && !host.reachable && host.age_s !== null ? `last heard ${duration(host.age_s * 1000)} ago` : null;
+
+/** Returns everything that needs attention as `{level: "bad"|"warn", text, fix, host}`, with the most severe issues first. */
 export function issues(cluster) {
-    const { license, status, peers, services, unresponsive } = cluster;
+    const { license, status, peers, hosts, services, unresponsive } = cluster;
     const found = [];
-    const add = (level, text, fix = null) => found.push({ level, text, fix });
-    const lost = peers.filter((peer) => ["unhealthy", "unreachable"].includes(peer.status));
-    for (const peer of lost) add("bad", `${peer.name} is ${peer.status}${peer.reason ? `: ${peer.reason}` : ""}`);
+    const add = (level, text, fix = null, host = null) => found.push({ level, text, fix, host });
+    for (const host of hosts.values()) {
+        for (const { id, severity, cause, fix } of alerts(host)) {
+            if (!host.is_local || !SHOWN_LIVE.includes(id)) add(SEVERITY_LEVELS[severity], cause, fix, host);
+        }
+    }
+    for (const { name, status } of peers) if (status === "unreachable") add("bad", `${name} is unreachable`);
     for (const [id, since] of unresponsive) {
         add("bad", `${cluster.peerName(id)} has not responded since ${clock(since)}`);
     }
-    for (const service of services) {
-        const failed = failure(service);
-        if (failed) add("bad", `${service.name}: ${failed.message}`, `arctic services get ${service.name}`);
-        else if (service.state !== "active")
-            add("bad", `${service.name} is inactive`, `arctic services get ${service.name}`);
+    for (const service of services.filter((service) => service.state !== "active" || stoppage(service))) {
+        const ends = [service.source_peer_id, service.target_peer_id];
+        if (ends.some((id) => cluster.isDown(id) || hosts.get(id)?.on_reserve)) continue;
+        const why = stoppage(service) ? `: ${stoppage(service).message}` : " is inactive";
+        add("bad", service.name + why, `arctic services get ${service.name}`);
     }
     const isNew = (text) => !found.some((issue) => issue.text === text);
-    for (const { id, status, summary, cause, fix } of cluster.checks) {
-        const level = { fail: "bad", warn: "warn" }[status];
-        if (level && !SHOWN_LIVE.includes(id) && isNew(cause)) add(level, cause ?? summary, fix);
-    }
-    for (const { cause, fix } of status?.findings ?? []) if (isNew(cause)) add("warn", cause, fix);
     const isShown = (text) => /^peer .* is (unhealthy|unreachable)/.test(text) || license?.warnings.includes(text);
     for (const text of status?.warnings ?? []) if (!isShown(text) && isNew(text)) add("warn", text);
     if (license?.license.public_key && license.state !== "valid") {
@@ -64,7 +74,7 @@ export function headline(cluster, found = issues(cluster)) {
             text: `${names(down.map((peer) => peer.name))} ${down.length === 1 ? "is" : "are"} not responding${what}.`,
         };
     }
-    const broken = services.filter((service) => service.state !== "active" || failure(service));
+    const broken = services.filter((service) => service.state !== "active" || stoppage(service));
     if (broken.length) {
         return {
             level: "bad",
@@ -72,10 +82,15 @@ export function headline(cluster, found = issues(cluster)) {
         };
     }
     if (found[0]?.level === "bad") {
+        const worst = (found[0].host ? `${found[0].host.name}: ` : "") + found[0].text;
         return {
             level: "bad",
-            text: `${found[0].text.replace(/\.$/, "")}${found.length > 1 ? `. ${needAttention(found.length - 1, "more ")}` : ""}.`,
+            text: `${worst.replace(/\.$/, "")}${found.length > 1 ? `. ${needAttention(found.length - 1, "more ")}` : ""}.`,
         };
+    }
+    const troubled = [...new Set(found.map(({ host }) => host?.name))].filter(Boolean);
+    if (troubled.length) {
+        return { level: "warn", text: `${names(troubled)} ${troubled.length === 1 ? "needs" : "need"} attention.` };
     }
     const members = peers.filter((peer) => peer.is_local || peer.status === "healthy").length;
     const subject = [

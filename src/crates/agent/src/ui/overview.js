@@ -1,11 +1,11 @@
-// The Overview page: the cluster's health, its issues, its throughput and recent events.
+// The Overview page: the cluster's health, its issues, its traffic and recent events.
 
-import { throughputChart } from "./chart.js";
 import { h } from "./dom.js";
 import { describeEvent } from "./events.js";
 import { clock, count, date, rate } from "./format.js";
-import { headline, issues } from "./health.js";
+import { headline, issues, lastHeard } from "./health.js";
 import { fixAdvice, head, mark, quiet, section, state, verdict } from "./parts.js";
+import { link, trafficChart } from "./peers.js";
 import { call } from "./session.js";
 
 const ISSUES_MAX = 12;
@@ -16,6 +16,9 @@ function facts(cluster) {
     const active = services.filter((service) => service.state === "active" && !service.isSourceDown);
     const measured = services.filter((service) => service.traffic);
     const open = measured.reduce((sum, service) => sum + service.traffic.connections, 0);
+    const uplinks = [...cluster.hosts.values()].flatMap((host) =>
+        host.uplinks.map((uplink) => host.reachable && ["active", "standby"].includes(uplink.state)),
+    );
     const last = samples.at(-1);
     const fact = (name, value, more) =>
         h("div", { key: name }, h("dt", null, name), h("dd", null, value, more && h("small", null, more)));
@@ -24,22 +27,25 @@ function facts(cluster) {
         { class: "facts" },
         fact("Peers", `${healthy.length} of ${peers.length}`, "healthy"),
         fact("Services", `${active.length} of ${services.length}`, "active"),
+        uplinks.length > 0 && fact("Uplinks", `${uplinks.filter(Boolean).length} of ${uplinks.length}`, "working"),
         last && fact("Throughput", rate(last.toTarget + last.toSource), count(open, "connection")),
         license && fact("License", state(license.state), `expiry date ${date(license.expires_at)}`),
     );
 }
 
-function issue({ level, text, fix }) {
-    return h("li", { key: text }, mark(level), h("div", null, h("p", null, text), fix && fixAdvice(fix)));
+function issue({ level, text, fix, host }) {
+    const age = lastHeard(host) && h("span", { class: "quiet" }, ` (${lastHeard(host)})`);
+    const line = h("p", null, host && [link(host), ": "], text, age);
+    // With many hosts down, the advice for each would fill the page. The host's own page has it.
+    const advice = fix && host?.reachable !== false && fixAdvice(fix);
+    return h("li", { key: `${host?.id} ${text}` }, mark(level), h("div", null, line, advice));
 }
 
 export default {
     title: "Overview",
-    every: 60_000,
-    async load({ cluster }) {
-        cluster.checks = (await call("v1/doctor")).checks;
-    },
-    view({ cluster }) {
+    every: 15_000,
+    load: async () => (await call("v1/history")).intervals,
+    view({ cluster, loaded }) {
         const found = issues(cluster);
         const { level, text } = headline(cluster, found);
         return [
@@ -51,10 +57,12 @@ export default {
                     "Needs attention",
                     h("ul", { class: "issues" }, found.slice(0, ISSUES_MAX).map(issue)),
                     found.length > ISSUES_MAX &&
-                        quiet(`${count(found.length - ISSUES_MAX, "more issue is", "more issues are")} not shown.`),
+                        quiet(
+                            `${count(found.length - ISSUES_MAX, "more issue is", "more issues are")} not shown. `,
+                            h("a", { href: "#/peers" }, "All peers"),
+                        ),
                 ),
-            cluster.samples.length > 0 &&
-                section("Throughput of all services", throughputChart("Throughput of all services", cluster.samples)),
+            loaded.value?.length > 0 && section("Traffic of this host with all peers", trafficChart(loaded.value)),
             section(
                 "Recent events",
                 cluster.events.length === 0 && quiet("There are no events yet."),

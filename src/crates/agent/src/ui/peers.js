@@ -3,11 +3,13 @@
 import { chart } from "./chart.js";
 import { h } from "./dom.js";
 import { ago, bytes, clock, count, loss, rate, roundTrip } from "./format.js";
+import { SEVERITY_LEVELS, alerts, lastHeard } from "./health.js";
 import {
     address,
     command,
     empty,
     fact,
+    fixAdvice,
     head,
     mark,
     placeholder,
@@ -19,7 +21,8 @@ import {
 } from "./parts.js";
 import { call, now } from "./session.js";
 
-const MATRIX_MAX = 16;
+/** The most peers whose RTTs fit in a matrix. The Topology page has the links of a larger cluster. */
+const MATRIX_MAX = 8;
 
 /** Returns the entry for the peer `to` in the peer list of `from`, or null if that list is not available. */
 export function viewOf(cluster, from, to) {
@@ -28,17 +31,25 @@ export function viewOf(cluster, from, to) {
 }
 
 /** Returns the name of the relay through which a peer is reached, or null if the path has no relay. */
-export const relayOf = (peer) => peer.reached_by?.match(/^relay (.+)/s)?.[1] ?? null;
+export const relayOf = (peer) =>
+    peer.session_path === "udp" ? null : (peer.reached_by?.match(/^relay (.+)/s)?.[1] ?? null);
 
 /** Describes the path by which a peer is reached. */
 export function pathOf(peer) {
+    const by = peer.uplink ? ` by ${peer.uplink}` : "";
+    if (peer.session_path === "udp") return `direct${by}`;
+    if (peer.session_path === "tcp") return `${relayOf(peer) ? `via relay ${relayOf(peer)}, ` : ""}TCP fallback`;
     if (relayOf(peer)) return `via relay ${relayOf(peer)}`;
     return { endpoint: "direct", reverse: "reverse connection" }[peer.reached_by] ?? peer.reached_by ?? "none";
 }
 
 function status(peer, cluster) {
-    if (peer.is_local) return state("this agent", "ok");
     const since = cluster.unresponsive.get(peer.id);
+    const problems = alerts(cluster.hosts.get(peer.id));
+    if (problems.length && !cluster.isDown(peer.id)) {
+        return state(count(problems.length, "problem"), SEVERITY_LEVELS[problems[0].severity]);
+    }
+    if (peer.is_local) return state("this agent", "ok");
     if (since) return [state("not responding", "bad"), h("small", null, `since ${clock(since)}`)];
     return [state(peer.status), peer.reason && h("small", null, peer.reason)];
 }
@@ -52,7 +63,7 @@ function cell(cluster, from, to) {
     return [roundTrip(view.rtt_ms), relayOf(view) && h("small", null, pathOf(view))];
 }
 
-const link = (peer) => h("a", { href: `#/peers/${encodeURIComponent(peer.id)}` }, unbroken(peer.name));
+export const link = (peer) => h("a", { href: `#/peers/${encodeURIComponent(peer.id)}` }, unbroken(peer.name));
 
 const HISTORY = [
     { title: "RTT", series: [["rtt_ms", "RTT"]], format: roundTrip, topMin: 1 },
@@ -68,12 +79,43 @@ const HISTORY = [
     },
 ];
 
+function sampleOf(interval) {
+    const at = Date.parse(interval.ended_at);
+    return { ...interval, at, since: at - interval.duration_ms };
+}
+
+export function trafficChart(intervals) {
+    const all = intervals.map(sampleOf);
+    const period = [all[0].since, all.at(-1).at];
+    return chart("Traffic with all peers", all, { ...HISTORY.at(-1), period, resolution: "Per 5 min" });
+}
+
+/** Shows what a host has reported about itself. */
+function report(host) {
+    const age = lastHeard(host) ? ` (${lastHeard(host)})` : "";
+    const problem = ({ severity, cause, fix }) =>
+        h("li", { key: cause }, mark(SEVERITY_LEVELS[severity]), h("div", null, h("p", null, cause), fixAdvice(fix)));
+    const list = (title, all) => all.length > 0 && section(title, h("ul", { class: "issues" }, all.map(problem)));
+    return [
+        host.as_of === null && quiet("This host has not reported its problems and uplinks to this agent."),
+        host.on_reserve && quiet("Only the reserve of an exhausted uplink connects this host, so it carries no services."),
+        list(`Problems${age}`, alerts(host)),
+        host.uplinks.length > 0 &&
+            section(`Uplinks${age}`, table("Uplinks", UPLINK_COLUMNS.slice(0, 3), host.uplinks, ({ name }) => name)),
+        list("Advice", host.problems.filter(({ severity }) => severity === "advice")),
+    ];
+}
+
+function uplinksOf(host) {
+    return host?.uplinks.map(({ name, state: word, degradation }) => {
+        const level = degradation ? "warn" : (UPLINK_LEVELS[word] ?? "bad");
+        return h("div", null, state(`${name} ${degradation ?? word}`, host.reachable ? level : "none"));
+    });
+}
+
 function history(peer, intervals) {
     if (intervals.length === 0) return quiet("This agent has exchanged nothing with this peer in the last 24 hours.");
-    const all = intervals.map((interval) => {
-        const at = Date.parse(interval.ended_at);
-        return { ...interval, at, since: at - interval.duration_ms };
-    });
+    const all = intervals.map(sampleOf);
     const period = [all[0].since, all.at(-1).at];
     const total = (name) => bytes(all.reduce((sum, interval) => sum + interval[name], 0));
     return [
@@ -97,6 +139,8 @@ function details({ cluster, path, loaded }) {
     const peer = cluster.peers.find((peer) => peer.id === path[1]);
     const back = h("p", { class: "back" }, h("a", { href: "#/peers" }, "All peers"));
     if (!peer) return [back, head("Peer", null), h("p", null, mark("none"), " This peer is not in the cluster.")];
+    const reported = cluster.hosts.has(peer.id) && report(cluster.hosts.get(peer.id));
+    if (peer.is_local) return [back, head(peer.name, "arctic doctor"), reported];
     const traffic = (bps, count) => [rate(bps), h("small", null, `${bytes(count)} since this agent started`)];
     return [
         back,
@@ -114,6 +158,7 @@ function details({ cluster, path, loaded }) {
                 fact("Received", traffic(peer.bps_received, peer.bytes_received)),
             ],
         ),
+        reported,
         placeholder(loaded),
         loaded.value && history(peer, loaded.value.intervals),
     ];
@@ -156,16 +201,16 @@ export default {
         const { cluster } = page;
         const { peers, license } = cluster;
         const uplinks = page.loaded.value?.uplinks ?? [];
-        const matrix = peers
-            .filter((peer) => !["discovered", "handshaking"].includes(peer.status))
-            .slice(0, MATRIX_MAX);
+        const urgency = ({ id }) => (cluster.isDown(id) ? 2 : Math.min(1, alerts(cluster.hosts.get(id)).length));
+        const matrix = peers.filter((peer) => !["discovered", "handshaking"].includes(peer.status));
         return [
             head("Peers", "arctic peers list"),
             table(
                 "Peers",
                 [
-                    { name: "Peer", cell: (peer) => (peer.is_local ? unbroken(peer.name) : link(peer)) },
+                    { name: "Peer", cell: (peer) => [link(peer), peer.address && h("small", null, address(peer.address))] },
                     { name: "Status", cell: (peer) => status(peer, cluster) },
+                    { name: "Uplinks", cell: (peer) => uplinksOf(cluster.hosts.get(peer.id)) },
                     {
                         name: "RTT",
                         class: "figure",
@@ -178,7 +223,6 @@ export default {
                     },
                     { name: "Loss", class: "figure", cell: (peer) => (peer.is_local ? "" : loss(peer.loss_percent)) },
                     { name: "Path", cell: (peer) => (peer.is_local ? "" : pathOf(peer)) },
-                    { name: "Address", cell: (peer) => peer.address && address(peer.address) },
                     {
                         name: "Last seen",
                         class: "time",
@@ -186,7 +230,7 @@ export default {
                     },
                     { name: "Version", cell: (peer) => peer.version ?? "unknown" },
                 ],
-                peers,
+                [...peers].sort((a, b) => urgency(b) - urgency(a) || a.name.localeCompare(b.name)),
             ),
             license &&
                 quiet(
@@ -199,6 +243,7 @@ export default {
                 ),
             uplinks.length > 0 && section("Uplinks of this host", table("Uplinks", UPLINK_COLUMNS, uplinks)),
             matrix.length > 2 &&
+                matrix.length <= MATRIX_MAX &&
                 section(
                     "RTT between peers",
                     table(

@@ -1,16 +1,20 @@
 // The Topology page: a map and a table of the links between peers.
 
 import { h } from "./dom.js";
-import { count, rate, roundTrip } from "./format.js";
-import { head, mark, quiet, table, unbroken } from "./parts.js";
+import { count, loss, rate, roundTrip } from "./format.js";
+import { errorMessage, head, mark, peerHead, quiet, table, unbroken } from "./parts.js";
 import { pathOf, relayOf, viewOf } from "./peers.js";
 import { totalRate } from "./services.js";
+import { call } from "./session.js";
 
-/** The most peers for which every link is shown, as `[narrow page, wide page]`. Larger clusters show only this agent's links. */
+/** The most peers for which every link is shown, as `[narrow page, wide page]`. Larger clusters show the links of one peer. */
 const MESH_MAX = [5, 8];
 /** The most peers that fit on the map, as `[narrow page, wide page]`. Larger clusters show only the table. */
 const MAP_MAX = [12, 30];
 const NODES_MAX = 200;
+/** The loss and the delay under load from which a link is marked. */
+const LOSSY_PERCENT = 2;
+const DELAYED_MS = 100;
 const NARROW = 600;
 /** The approximate width of one character of a label, in pixels. */
 const CHARACTER_WIDTH = 7;
@@ -18,8 +22,9 @@ const CHARACTER_WIDTH = 7;
 const shortened = (name, most) => (name.length > most ? `${name.slice(0, most - 1)}…` : name);
 
 /** Combines what the peers `a` and `b` report about the link between them. */
-function linkBetween(cluster, a, b) {
-    const views = [viewOf(cluster, a, b), viewOf(cluster, b, a)].filter(Boolean);
+function linkBetween(cluster, a, b, peersOfA) {
+    const fromA = peersOfA?.find(({ id }) => id === b.id) ?? viewOf(cluster, a, b);
+    const views = [fromA, viewOf(cluster, b, a)].filter(Boolean);
     const services = cluster.services.filter(
         (s) => [a.id, b.id].includes(s.source_peer_id) && [a.id, b.id].includes(s.target_peer_id),
     );
@@ -32,15 +37,24 @@ function linkBetween(cluster, a, b) {
     // If only one direction uses a relay, the two RTTs belong to different paths, and their average would describe neither.
     const isMixed = relayed.length === 1 && times.length === 2;
     const measured = isMixed ? times.map(roundTrip).join(" / ") : roundTrip(rtt);
+    const worst = (name) => {
+        const values = views.map((view) => view[name] ?? null).filter((value) => value !== null);
+        return lost || values.length === 0 ? null : Math.max(...values);
+    };
+    const [lossPercent, delay] = [worst("loss_percent"), worst("queue_delay_ms")];
+    const isPoor =
+        lossPercent >= LOSSY_PERCENT || delay >= DELAYED_MS || views.some((view) => view.session_path === "tcp");
     return {
         key: `${a.id} ${b.id}`,
         a,
         b,
         services,
         throughput,
+        lossPercent,
+        delay,
         views: lost ? [] : views.filter((view) => view.reached_by),
         relay: relayed.length ? relayOf(relayed[0]) : null,
-        level: lost ? "bad" : views.length ? "ok" : "none",
+        level: lost ? "bad" : isPoor ? "warn" : views.length ? "ok" : "none",
         text: lost ?? (views.length ? measured : "unknown"),
     };
 }
@@ -51,7 +65,7 @@ function path({ a, b, views }) {
     return views.map((view) => h("div", null, `to ${view.id === a.id ? a.name : b.name}: ${pathOf(view)}`));
 }
 
-/** Draws the map: a ring with every link if `isMesh` is set, and otherwise a star with this agent in the centre. */
+/** Draws the map: a ring with every link if `isMesh` is set, and otherwise a star with the first node in the centre. */
 function map(cluster, nodes, edges, isMesh, width) {
     const wide = Math.max(300, Math.min(width, 900));
     const high = nodes.length < 3 ? 160 : nodes.length < 6 ? 340 : 520;
@@ -79,11 +93,12 @@ function map(cluster, nodes, edges, isMesh, width) {
     );
 }
 
-function edge({ key, a, b, level, text, throughput, relay }, at, isMesh) {
+function edge({ key, a, b, level, text, throughput, relay, lossPercent }, at, isMesh) {
     const [[x1, y1], [x2, y2]] = [at.get(a.id), at.get(b.id)];
     // The label is off-centre, so that the labels of crossing links do not overlap.
     const [x, y] = [x1 + (x2 - x1) * 0.44, y1 + (y2 - y1) * 0.44];
     const lines = [text, relay && `via ${shortened(relay, 12)}`, throughput > 0 && rate(throughput)].filter(Boolean);
+    if (lossPercent >= LOSSY_PERCENT) lines.push(`${loss(lossPercent)} loss`);
     const wide = Math.max(...lines.map((line) => line.length)) * CHARACTER_WIDTH + 8;
     return h(
         "g",
@@ -101,7 +116,7 @@ function edge({ key, a, b, level, text, throughput, relay }, at, isMesh) {
     );
 }
 
-/** Draws a peer. In a star, `link` is the peer's link to this agent, and the link's RTT appears below the peer's name. */
+/** Draws a peer. In a star, `link` is the peer's link to the centre, and the link's RTT appears below the peer's name. */
 function node(peer, [x, y], cluster, link, isNameAbove) {
     const most = link ? 10 : 16;
     return h(
@@ -116,17 +131,26 @@ function node(peer, [x, y], cluster, link, isNameAbove) {
 
 export default {
     title: "Topology",
-    view({ cluster, width }) {
+    every: 30_000,
+    load: async ({ query }) => query.get("peer") && (await call("v1/peers", { peer: query.get("peer") })).peers,
+    view(page) {
+        const { cluster, width, query, loaded } = page;
+        const isCentre = (peer) => peer.id === (query.get("peer") ?? cluster.own?.id);
         const nodes = [...cluster.peers]
-            .sort((a, b) => b.is_local - a.is_local || a.name.localeCompare(b.name))
+            .sort((a, b) => isCentre(b) - isCentre(a) || a.name.localeCompare(b.name))
             .slice(0, NODES_MAX);
         const isWide = Number(width >= NARROW);
         const isMesh = nodes.length <= MESH_MAX[isWide];
         const pairs = nodes.flatMap((a, i) => nodes.slice(i + 1).map((b) => [a, b]));
-        const edges = pairs.filter(([a]) => isMesh || a === nodes[0]).map(([a, b]) => linkBetween(cluster, a, b));
-        const worstFirst = [...edges].sort((a, b) => (b.level === "bad") - (a.level === "bad"));
+        const edges = pairs
+            .filter(([a]) => isMesh || a === nodes[0])
+            .map(([a, b]) => linkBetween(cluster, a, b, isCentre(a) ? loaded.value : null));
+        const rank = ({ level }) => ["warn", "bad"].indexOf(level);
+        const measured = (value, format) => (value === null ? h("span", { class: "quiet" }, "–") : format(value));
+        const worstFirst = [...edges].sort((a, b) => rank(b) - rank(a));
         return [
-            head("Topology", "arctic cluster status"),
+            isMesh ? head("Topology", "arctic cluster status") : peerHead(page, "Topology", ["peers", "list"]),
+            loaded.error && errorMessage(loaded.error),
             nodes.length <= MAP_MAX[isWide] && map(cluster, nodes, edges, isMesh, width),
             cluster.peers.length > NODES_MAX &&
                 quiet(`Showing the first ${NODES_MAX} of ${cluster.peers.length} peers.`),
@@ -137,6 +161,8 @@ export default {
                         { name: "Link", cell: ({ a, b }) => [unbroken(a.name), " – ", unbroken(b.name)] },
                         { name: "Path", cell: path },
                         { name: "RTT", cell: ({ level, text }) => [mark(level), " ", text] },
+                        { name: "Loss", class: "figure", cell: ({ lossPercent }) => measured(lossPercent, loss) },
+                        { name: "Delay under load", class: "figure", cell: ({ delay }) => measured(delay, roundTrip) },
                         { name: "Services", class: "figure", cell: ({ services }) => services.length },
                         {
                             name: "Throughput",
