@@ -63,3 +63,64 @@ groups:
         annotations:
           summary: "The license expires in {{ $value | humanizeDuration }}"
           fix: arctic license status
+      - alert: ArcticUplinkDown
+        expr: arctic_uplink_up == 0
+        for: 1m
+        labels: { severity: warning }
+        annotations:
+          summary: "Uplink {{ $labels.uplink }} of {{ $labels.instance }} does not work"
+          fix: arctic doctor --all
+      - alert: ArcticUplinkDegraded
+        expr: arctic_uplink_degraded == 1
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "Uplink {{ $labels.uplink }} of {{ $labels.instance }} flaps, loses packets or is throttled"
+          fix: arctic doctor --all
+      - alert: ArcticAllowanceLow
+        expr: arctic_uplink_used_bytes / arctic_uplink_allowance_bytes > 0.8
+        labels: { severity: warning }
+        annotations:
+          summary: "Uplink {{ $labels.uplink }} of {{ $labels.instance }} has used {{ $value | humanizePercentage }} of its allowance"
+          fix: arctic uplinks update --help
+      - alert: ArcticPathLosesPackets
+        expr: arctic_peer_loss_ratio > 0.02
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "The path from {{ $labels.instance }} to {{ $labels.name }} loses {{ $value | humanizePercentage }} of its packets"
+          fix: arctic doctor --all
+      - alert: ArcticDelayUnderLoad
+        expr: arctic_peer_queue_delay_seconds > 0.1
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: "Queues add {{ $value | humanizeDuration }} to the RTT from {{ $labels.instance }} to {{ $labels.name }}"
+          fix: arctic top
+      - alert: ArcticCertificateEnds
+        expr: arctic_certificate_expires_seconds < clamp_max(arctic_certificate_lifetime_seconds / 4, 14 * 86400)
+        labels: { severity: warning }
+        annotations:
+          summary: "The TLS certificate of {{ $labels.instance }} has expired or will soon"
+          fix: arctic doctor --all
+      - alert: ArcticClockWrong
+        expr: abs(quantile by (job, name) (0.5, arctic_peer_clock_offset_seconds)) > 5
+        for: 2m
+        labels: { severity: warning }
+        annotations:
+          summary: "The clock of {{ $labels.name }} is {{ $value | humanizeDuration }} off"
+          fix: timedatectl
+      - alert: ArcticDiskFull
+        expr: arctic_disk_free_bytes < 128 * 1024 * 1024
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: "The disk of {{ $labels.instance }} is full or nearly so"
+          fix: df -h
+      - alert: ArcticCheckFails
+        expr: sum without (severity) (arctic_problems{severity="fail"}) > 0
+        for: 2m
+        labels: { severity: critical }
+        annotations:
+          summary: "A check fails on {{ $labels.instance }}"
+          fix: arctic doctor --all

@@ -10,8 +10,9 @@ use anyhow::{Result, ensure};
 use netns_tests::agent::http_get;
 use netns_tests::lab::Host;
 use netns_tests::probe::require;
-use netns_tests::topology::{API_PORT, LONDON_WAN, Profile, SERVER, TOKYO_WAN, at};
-use netns_tests::world::{DEADLINE, PRODUCT, World, wait};
+use netns_tests::topology::{API_PORT, SERVER, at};
+use netns_tests::uplinks::{Family, UPLINKS};
+use netns_tests::world::{DEADLINE, PRODUCT, wait};
 use serde_json::Value;
 
 const CLOSED_PORT: u16 = 81;
@@ -60,12 +61,16 @@ fn every_query_has_data_and_metric_names_pass_promtool() {
     if !require(&PRODUCT) {
         return;
     }
-    let world = World::new("monitoring", Profile::CLEAN);
+    // Prometheus runs at tokyo, and cannot connect to london, which is behind NAT.
+    let (world, wans) = crate::uplinks::site("monitoring", 2, Family::V4);
     let (london, operator) = (&world.sites.london, &world.cluster.operator);
     operator.ok(&["services", "update", &world.tcp, "--bandwidth-limit", "100"]).unwrap();
+    let tokyo = &world.sites.tokyo;
+    operator.ok(&["uplinks", "add", UPLINKS[0]]).unwrap();
+    operator.ok(&["uplinks", "add", UPLINKS[1], "--role", "backup", "--allowance", "1GB"]).unwrap();
     world.wait_until_carried(DEADLINE);
 
-    let (_, page) = http_get(london, at(LONDON_WAN, API_PORT), "/metrics").unwrap();
+    let (_, page) = http_get(london, ([127, 0, 0, 1], API_PORT).into(), "/metrics").unwrap();
     let mut lint = london.command(program("promtool"));
     lint.args(["check", "metrics"]).stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut lint = lint.spawn().unwrap();
@@ -78,25 +83,28 @@ fn every_query_has_data_and_metric_names_pass_promtool() {
     fs::create_dir(&directory).unwrap();
     let config = format!(
         "global: {{ scrape_interval: 1s, evaluation_interval: 1s }}\nrule_files: ['{}']\nscrape_configs:\n  \
-         - job_name: arctic\n    static_configs: [{{ targets: ['{LONDON_WAN}:{API_PORT}', '{TOKYO_WAN}:{API_PORT}'] }}]\n",
+         - job_name: arctic\n    http_sd_configs: [{{ url: 'http://127.0.0.1:{API_PORT}/metrics/targets' }}]\n",
         documents().join("arctic-alerts.yml").display()
     );
     fs::write(directory.join("prometheus.yml"), config).unwrap();
-    let mut prometheus = london.command(program("prometheus"));
+    let mut prometheus = tokyo.command(program("prometheus"));
     prometheus.arg(format!("--config.file={}", directory.join("prometheus.yml").display()));
     prometheus.arg(format!("--storage.tsdb.path={}", directory.join("data").display()));
     prometheus.args(["--web.listen-address=127.0.0.1:9090", "--log.level=warn"]);
-    let _prometheus = london.spawn(prometheus).unwrap();
+    let _prometheus = tokyo.spawn(prometheus).unwrap();
     let queries = queries();
     for query in &queries {
         wait(query, DEADLINE, || {
             world.wait_until_carried(DEADLINE);
             // The connection is refused, or reset on the first attempt.
             let _ = world.sites.client.run(|| TcpStream::connect(at(SERVER, CLOSED_PORT)));
-            ask(london, query)
+            ask(tokyo, query)
         });
     }
     println!("{} queries have data", queries.len());
-    world.cluster.tokyo.stop().unwrap();
-    wait("an alert", DEADLINE, || ask(london, "ALERTS{alertname=\"ArcticAgentDown\"}"));
+    wans[0].cut();
+    let firing = r#"ALERTS{alertname="ArcticUplinkDown", alertstate="firing", instance="london", uplink="wan-sat"}"#;
+    wait("the alert about the uplink fires", 3 * DEADLINE, || ask(tokyo, firing));
+    world.cluster.london.stop().unwrap();
+    wait("an alert", DEADLINE, || ask(tokyo, "ALERTS{alertname=\"ArcticAgentDown\"}"));
 }
