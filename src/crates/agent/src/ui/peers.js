@@ -51,7 +51,8 @@ function status(peer, cluster) {
     }
     if (peer.is_local) return state("this agent", "ok");
     if (since) return [state("not responding", "bad"), h("small", null, `since ${clock(since)}`)];
-    return [state(peer.status), peer.reason && h("small", null, peer.reason)];
+    const seen = peer.status !== "healthy" && h("small", null, `last seen ${ago(peer.last_seen, now())}`);
+    return [state(peer.status), peer.reason && h("small", null, peer.reason), seen];
 }
 
 function cell(cluster, from, to) {
@@ -223,11 +224,6 @@ export default {
                     },
                     { name: "Loss", class: "figure", cell: (peer) => (peer.is_local ? "" : loss(peer.loss_percent)) },
                     { name: "Path", cell: (peer) => (peer.is_local ? "" : pathOf(peer)) },
-                    {
-                        name: "Last seen",
-                        class: "time",
-                        cell: (peer) => (peer.is_local ? "" : ago(peer.last_seen, now())),
-                    },
                     { name: "Version", cell: (peer) => peer.version ?? "unknown" },
                 ],
                 [...peers].sort((a, b) => urgency(b) - urgency(a) || a.name.localeCompare(b.name)),

@@ -68,7 +68,7 @@ function path({ a, b, views }) {
 /** Draws the map: a ring with every link if `isMesh` is set, and otherwise a star with the first node in the centre. */
 function map(cluster, nodes, edges, isMesh, width) {
     const wide = Math.max(300, Math.min(width, 900));
-    const high = nodes.length < 3 ? 160 : nodes.length < 6 ? 340 : 520;
+    const high = nodes.length < 3 ? 160 : nodes.length < 5 ? 340 : 520;
     const [middle, radius] = [
         [wide / 2, high / 2 - 8],
         [wide / 2 - (isMesh ? 76 : 52), high / 2 - 46],
@@ -95,8 +95,9 @@ function map(cluster, nodes, edges, isMesh, width) {
 
 function edge({ key, a, b, level, text, throughput, relay, lossPercent }, at, isMesh) {
     const [[x1, y1], [x2, y2]] = [at.get(a.id), at.get(b.id)];
-    // The label is off-centre, so that the labels of crossing links do not overlap.
-    const [x, y] = [x1 + (x2 - x1) * 0.44, y1 + (y2 - y1) * 0.44];
+    // In a ring of an even size, links cross at their middles, so their labels are off-centre.
+    const along = at.size % 2 ? 0.5 : 0.44;
+    const [x, y] = [x1 + (x2 - x1) * along, y1 + (y2 - y1) * along];
     const lines = [text, relay && `via ${shortened(relay, 12)}`, throughput > 0 && rate(throughput)].filter(Boolean);
     if (lossPercent >= LOSSY_PERCENT) lines.push(`${loss(lossPercent)} loss`);
     const wide = Math.max(...lines.map((line) => line.length)) * CHARACTER_WIDTH + 8;
