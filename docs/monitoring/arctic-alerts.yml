@@ -104,7 +104,7 @@ groups:
           summary: "The TLS certificate of {{ $labels.instance }} has expired or will soon"
           fix: arctic doctor --all
       - alert: ArcticClockWrong
-        expr: abs(quantile by (job, name) (0.5, arctic_peer_clock_offset_seconds)) > 5
+        expr: abs(quantile by (job, name) (0.5, avg by (job, instance, name) (arctic_peer_clock_offset_seconds))) > 5
         for: 2m
         labels: { severity: warning }
         annotations:

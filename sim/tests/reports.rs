@@ -109,7 +109,7 @@ fn webhooks_that_hang_redirect_or_fail_delay_no_other() {
         });
         pass(&mut cluster, 50);
         assert_eq!((posts.take(HOOK).len(), posts.take("/200/moved").len()), (1, 0));
-        pass(&mut cluster, 100);
+        pass(&mut cluster, 160);
         assert_eq!(posts.take(HOOK).concat().matches("Warning on n1: the last posts to webhook").count(), 3);
     });
 }
@@ -142,6 +142,9 @@ fn a_restricted_member_reports_only_text_about_itself_and_learns_nothing() {
             }
             assert_eq!(op.get("n3", HOSTS).await.expect(200)["hosts"][0]["as_of"], Value::Null);
             op.get_with("n1", "/metrics/targets", "").await.expect(401);
+            let target =
+                vec![("x-arctic-target-peer", identity(&op, "n3").await["peer_id"].as_str().unwrap().to_owned())];
+            op.with_headers(target).post("n1", WEBHOOKS, json!({"webhook_url": "http://chat/200"})).await.expect(400);
             let mut root = Root::of(&data_dir, seed);
             let webhooks = json!({"webhooks": {"1": "http://chat/200"}, "journals": {}, "failing": {}});
             root.post(&op, "n1", "/v1/gossip/notifications", webhooks, None).await.expect(403);
@@ -181,8 +184,8 @@ mod slow {
     const IDLE_S: u64 = 60;
 
     #[test]
-    fn a_failing_webhook_is_given_up() {
-        twin_run("a_failing_webhook_is_given_up", 1..2, |seed| {
+    fn the_attempts_at_a_failing_webhook_are_limited() {
+        twin_run("the_attempts_at_a_failing_webhook_are_limited", 1..2, |seed| {
             let mut cluster = form(seed, 3);
             let posts = cluster.webhook("chat");
             cluster.act(|op| async move {
@@ -190,7 +193,7 @@ mod slow {
                 add_empty_service(&op).await;
             });
             pass(&mut cluster, 1600);
-            assert_eq!(posts.take("/500").len(), 8 + 3, "n1 makes all its attempts, and n2 three");
+            assert_eq!(posts.take("/500").len(), 2 * 8, "each administrator makes eight attempts");
         });
     }
 

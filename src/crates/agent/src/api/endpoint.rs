@@ -150,6 +150,10 @@ impl Endpoint {
     /// Returns whether a client may ask this agent to proxy a request for this API endpoint to another peer, as
     /// `--peer` does (api.md §2).
     pub(super) fn is_proxied(&self) -> bool {
+        // The target would see the secret URL, even if it is a restricted member.
+        if self.id == "addWebhook" {
+            return false;
+        }
         self.is_for_operators()
             || self.id == "metrics"
             || (self.access == Access::Public && self.group == EndpointGroup::Probe)

@@ -166,7 +166,6 @@ fn state_of(report: &Report, ready: bool) -> &'static str {
         _ if !ready || !all_good(report.peers) || !all_good(report.services) => DEGRADED,
         _ if report.worst.as_ref().is_some_and(|check| check.status == "fail") => DEGRADED,
         _ if !report.service_warnings.is_empty() => DEGRADED,
-        _ if hosts::alerts(&report.hosts).iter().any(|(_, problem)| problem.severity == "fail") => DEGRADED,
         _ => READY,
     }
 }

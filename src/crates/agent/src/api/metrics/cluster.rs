@@ -1,6 +1,6 @@
 //! Lets Prometheus scrape every member through one administrator, including the members behind NAT.
 
-use super::{MEDIA_TYPE, own_page};
+use super::{MEDIA_TYPE, Page, host, own_page, uplinks};
 use crate::{
     api::{
         answer::{ApiAnswer, ApiResult, clip, invalid, not_found},
@@ -21,7 +21,7 @@ use tokio::time::timeout;
 
 /// This is below Prometheus's default timeout, so that it gets the reason.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(8);
-const PAGE_MAX_BYTES: u64 = 16 << 20;
+const PAGE_MAX_BYTES: u64 = 4 << 20;
 
 pub(in crate::api) async fn targets(r: Request) -> ApiResult {
     r.query.only(&[])?;
@@ -72,25 +72,30 @@ pub(super) async fn fetch(r: &Request, peer: PeerId) -> ApiResult {
             clip(body["error"].as_str().unwrap_or_default())
         )));
     }
+    let mut page = String::new();
     // Earlier releases do not compress.
-    if !answer.headers.contains_key(CONTENT_ENCODING) {
-        return Ok(ApiAnswer::of_type(MEDIA_TYPE, answer.body));
-    }
-    let mut page = vec![];
-    match GzDecoder::new(&answer.body[..]).take(PAGE_MAX_BYTES).read_to_end(&mut page) {
-        Ok(bytes) if (bytes as u64) < PAGE_MAX_BYTES => Ok(ApiAnswer::of_type(MEDIA_TYPE, page)),
+    let read = match answer.headers.contains_key(CONTENT_ENCODING) {
+        true => GzDecoder::new(&answer.body[..]).take(PAGE_MAX_BYTES).read_to_string(&mut page),
+        false => (&answer.body[..]).read_to_string(&mut page),
+    };
+    let is_arctic = page.lines().all(|line| line.starts_with("arctic_") || line.starts_with("# "));
+    match read {
+        Ok(bytes) if (bytes as u64) < PAGE_MAX_BYTES && is_arctic => Ok(ApiAnswer::of_type(MEDIA_TYPE, page)),
         _ => Err(failed("its response is damaged or too large")),
     }
 }
 
-/// Responds to an administrator. The page is compressed, because it may cross a metered uplink.
+/// Responds to an administrator. The page is compressed, because it may cross a metered uplink, and is short on the reserve.
 pub(super) fn for_peer(r: &Request) -> ApiResult {
-    if r.node().reachability().is_on_reserve() {
-        return Err(Refused::new(Code::Conflict, "the host has used up its allowance"));
-    }
+    let page = if r.node().reachability().is_on_reserve() {
+        let mut page = Page::default();
+        host::add(&mut page, r.node())?;
+        uplinks::add(&mut page, &r.node().uplinks());
+        page.0
+    } else {
+        own_page(r)?
+    };
     let mut compressed = vec![];
-    GzEncoder::new(own_page(r)?.as_bytes(), Compression::default())
-        .read_to_end(&mut compressed)
-        .map_err(Refused::internal)?;
+    GzEncoder::new(page.as_bytes(), Compression::default()).read_to_end(&mut compressed).map_err(Refused::internal)?;
     Ok(ApiAnswer::of_type(MEDIA_TYPE, compressed).with(CONTENT_ENCODING, HeaderValue::from_static("gzip")))
 }

@@ -133,7 +133,11 @@ async fn only_operator_endpoints_and_probes_are_proxied() {
             assert_eq!(reply.refusal(), (403, "FORBIDDEN"), "{name}: {}", reply.text);
             continue;
         }
-        let operators = endpoint.is_for_operators();
+        if endpoint.id == "metrics" {
+            assert!(reply.text.contains(&format!("arctic_peer_up{{peer=\"{}\"", a.id())), "{}", reply.text);
+            continue;
+        }
+        let operators = endpoint.is_for_operators() && endpoint.id != "addWebhook";
         let probes = ["/livez", "/readyz", "/v1/cluster/identity"].contains(&endpoint.path);
         assert_eq!(reply.headers.contains_key("x-arctic-via"), operators || probes, "{name}: {}", reply.text);
         if !operators && !probes {
@@ -159,7 +163,7 @@ async fn an_internal_agent_serves_peers_but_rejects_direct_and_proxied_operators
         let operators = !matches!(endpoint.access, Access::Public | Access::PublicUnlessInternal | Access::Peer);
         assert_eq!(direct.refusal().1 == "API_ACCESS_INTERNAL", operators, "direct {name}: {}", direct.text);
         assert_eq!(operators, direct.status == 403, "direct {name}: {}", direct.text);
-        if !operators || endpoint.access == Access::Login || endpoint.needs_root {
+        if !operators || endpoint.access == Access::Login || endpoint.needs_root || !endpoint.is_proxied() {
             continue;
         }
         let proxied = through(&a, &b_id, endpoint.method.clone(), &path, json!({"no": 1})).await;

@@ -33,9 +33,9 @@ use tokio_util::sync::CancellationToken;
 const WEBHOOKS_MAX: usize = 4;
 /// The pause after the first failed post. It doubles with each further one, up to `ATTEMPTS_MAX`.
 const RETRY_FIRST: Duration = Duration::from_secs(5);
-/// After this many failures in a row, only a different message is tried.
+/// After this many failures in a row, the same message is tried only once in `FAILURE_MEMORY`.
 const ATTEMPTS_MAX: u32 = 8;
-/// After this many, the agent reports the webhook and leaves it to another administrator.
+/// After this many, the agent leaves the webhook to another administrator.
 const ATTEMPTS_BEFORE_HANDOVER: u32 = 3;
 /// How long failures are remembered if nothing is left to post.
 const FAILURE_MEMORY: Duration = Duration::from_secs(60 * 60);
@@ -202,14 +202,19 @@ impl Notifier {
     }
 
     fn describe(&self, id: &str, url: &Url) -> Webhook {
-        let poster = self.poster(id);
-        let failure = poster.and_then(|poster| lock(&self.failing).get(&poster)?.get(id).cloned());
+        let (poster, failure) = (self.poster(id), self.failure(id));
         Webhook {
             id: id.to_owned(),
             origin: url.origin(),
             posted_by: poster.map(|poster| peers::name_of(&self.store, poster)),
             failure,
         }
+    }
+
+    /// Returns a reason if no administrator can post to a webhook. Each of them then keeps trying.
+    fn failure(&self, id: &str) -> Option<String> {
+        let poster = self.poster(id)?;
+        lock(&self.failing).get(&poster)?.get(id).cloned()
     }
 
     /// Returns the reachable administrator with the lowest ID, preferring those whose posts do not fail.
@@ -227,14 +232,14 @@ impl Notifier {
         loop {
             let mut attempts = Ok(vec![]);
             tokio::select! {
-                            biased;
-                            Some(Ok((attempt, outcome))) = posts.join_next() => drop(busy.take(&self.conclude(attempt, outcome))),
-                            () = stop.cancelled() => return self.journals.flush(),
-                            () = &mut tick => {
-                                tick.set(sleep(CHECK_INTERVAL));
-                                attempts = self.due_attempts();
-                            }
-                            Ok(()) = changes.changed() => {}
+                biased;
+                Some(Ok((attempt, outcome))) = posts.join_next() => drop(busy.take(&self.conclude(attempt, outcome))),
+                () = stop.cancelled() => return self.journals.flush(),
+                () = &mut tick => {
+                    tick.set(sleep(CHECK_INTERVAL));
+                    attempts = self.due_attempts();
+                }
+                Ok(()) = changes.changed() => {}
             }
             let attempts = self.publish(&mut courier).and(attempts);
             let attempts = attempts.inspect_err(|e| tracing::warn!("cannot read the webhooks: {e}"));
@@ -258,8 +263,10 @@ impl Notifier {
                 lock(&self.failures).retain(|of, failures| *of != id || now - failures.retry_at < FAILURE_MEMORY);
                 continue;
             }
-            let may_try = |last: &Failures| last.retry_at <= now && (last.count < ATTEMPTS_MAX || last.due != due);
-            if self.poster(&id) == Some(own) && lock(&self.failures).get(&id).is_none_or(may_try) {
+            let is_new = |last: &Failures| last.due != due || now - last.retry_at >= FAILURE_MEMORY;
+            let may_try = |last: &Failures| last.retry_at <= now && (last.count < ATTEMPTS_MAX || is_new(last));
+            let is_own_turn = self.poster(&id) == Some(own) || self.failure(&id).is_some();
+            if is_own_turn && lock(&self.failures).get(&id).is_none_or(may_try) {
                 attempts.push((url, Attempt { id, notices, due }));
             }
         }
@@ -293,14 +300,14 @@ impl Notifier {
         };
         let failing: BTreeMap<_, _> = lock(&self.failures).iter().filter_map(lasting).collect();
         if lock(&self.failing).insert(own, failing.clone()).unwrap_or_default() != failing {
-            let finding = |(id, reason)| {
-                let fix =
-                    "Check the webhook and this host's way to it. Then run `arctic notifications test` on this host.";
-                Finding::new("notification.delivery", format!("the last posts to webhook {id} failed: {reason}"), fix)
-            };
-            self.findings.set("notifications", failing.iter().map(finding).collect());
             self.tell_others();
         }
+        let finding = |(id, reason)| {
+            let fix = "Check the webhook and this host's way to it. Then run `arctic notifications test` on this host.";
+            Finding::new("notification.delivery", format!("the last posts to webhook {id} failed: {reason}"), fix)
+        };
+        let undelivered = failing.iter().filter(|(id, _)| self.failure(id).is_some());
+        self.findings.set("notifications", undelivered.map(finding).collect());
         if !webhooks.is_empty() || !failing.is_empty() {
             let (version, message) = (*self.version.borrow(), || {
                 json!(Message { webhooks, journals: self.journals.lock().clone(), failing })

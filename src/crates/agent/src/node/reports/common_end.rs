@@ -34,10 +34,6 @@ pub(super) fn summarize(hosts: &mut [Host]) {
     }
 }
 
-pub(super) fn is_summarized(host: &Host) -> bool {
-    host.report.problems.iter().any(|problem| problem.peer == Some(host.id))
-}
-
 /// Returns the most paths of one host that fail a check, and that host.
 fn commonest_end(hosts: &[Host], check: &str) -> Option<(usize, PeerId)> {
     let mut others = BTreeMap::<PeerId, BTreeSet<PeerId>>::new();

@@ -18,6 +18,8 @@ const END_AFTER_MAX: Duration = Duration::from_secs(30 * 60);
 const FLAP_MEMORY: Duration = Duration::from_secs(60 * 60);
 /// The limit on one host's problems that are open or have ended within `FLAP_MEMORY`.
 const PER_HOST_MAX: usize = 64;
+/// The least time before an open problem is announced again with another cause, unless it has become a failure.
+const UPDATE_AFTER: Duration = Duration::from_secs(10 * 60);
 const ENDED_MAX: usize = 256;
 
 /// The beginning or the end of a problem.
@@ -73,7 +75,7 @@ pub struct Sightings {
     first_at: Option<Mono>,
     present: BTreeMap<String, (Mono, Notice)>,
     gone: BTreeMap<String, Mono>,
-    /// The hosts whose paths cannot be judged now.
+    /// The hosts that cannot be judged now.
     unsettled: BTreeSet<PeerId>,
 }
 
@@ -103,13 +105,24 @@ impl Sightings {
             if now - *since >= BEGIN_AFTER && last.map_or_else(has_room, |last| !last.is_open) {
                 let flaps = last.filter(is_recent).map_or(0, |last| last.flaps.saturating_add(1));
                 due.push(Notice { at: last.map_or(unix, after), flaps, ..notice.clone() });
+            } else if let Some(last) = last.filter(|last| last.is_open) {
+                let (old, new) = (&last.problem, &notice.problem);
+                let has_changed = unix.saturating_since(last.at) >= UPDATE_AFTER && new.wording() != old.wording();
+                if new.severity < old.severity || has_changed {
+                    due.push(Notice { at: after(last), flaps: last.flaps, ..notice.clone() });
+                }
             }
         }
         due.sort_by_key(|notice| (notice.problem.severity, notice.host));
         for (key, last) in told.iter().filter(|(key, last)| last.is_open && !self.present.contains_key(*key)) {
             let hold = END_AFTER.saturating_mul(4u32.saturating_pow(last.flaps)).min(END_AFTER_MAX);
-            let is_hidden =
-                last.problem.peer.is_some_and(|peer| [peer, last.host].iter().any(|end| self.unsettled.contains(end)));
+            let ends = [Some(last.host), last.problem.peer];
+            // The problem of a path has not ended while one problem stands for all paths of either end.
+            let stands_for_it = |(_, Notice { host, problem, .. }): &(Mono, Notice)| {
+                problem.peer == Some(*host) && problem.id == last.problem.id && ends.contains(&problem.peer)
+            };
+            let is_hidden = ends.iter().flatten().any(|end| self.unsettled.contains(end))
+                || self.present.values().any(stands_for_it);
             if !is_hidden && self.gone.get(key).copied().or(self.first_at).is_some_and(|since| now - since >= hold) {
                 due.push(Notice { is_open: false, at: after(last), ..last.clone() });
             }
@@ -152,6 +165,12 @@ mod tests {
         assert_eq!(notices(&mut journal, |_| None), [(45, false)]);
         journal.merge(stale);
         assert_eq!(notices(&mut journal, |_| None), []);
+    }
+
+    #[test]
+    fn a_problem_that_gets_worse_has_not_ended() {
+        let cause = |second| Some(format!("uplink sat0 is {}", if second < 100 { "degraded" } else { "down" }));
+        assert_eq!(notices(&mut Journal::default(), cause), [(30, true), (630, true)]);
     }
 
     #[test]

@@ -141,6 +141,9 @@ impl Reports {
     pub fn receive(&self, from: PeerId, body: &[u8]) -> Result<(), Refused> {
         let malformed = |_| Refused::new(Code::InvalidRequest, "the report is malformed");
         let message: Message = serde_json::from_slice(body).map_err(malformed)?;
+        if !self.reachability.has_session(from) {
+            return Err(Refused::new(Code::Conflict, "this agent has not learned of the caller's upgrade yet"));
+        }
         let reports = &mut self.known.edit().reports;
         if reports
             .get(&from)
@@ -151,7 +154,7 @@ impl Reports {
         Ok(())
     }
 
-    /// Returns every member, in the order of their IDs.
+    /// Returns every member, beginning with the administrators.
     pub fn hosts(&self) -> Result<Vec<Host>, Refused> {
         let (own, peers) = (self.local.participant()?.identity.peer_id, self.store.read(|v| v.trusted_peers())?);
         let mut clocks = self.doctor.clock_checks(own, &peers);
@@ -165,12 +168,12 @@ impl Reports {
             hosts.iter().filter(|host| !host.is_reachable || host.report.on_reserve).map(|host| (host.id, now)),
         );
         let mut listed = std::collections::BTreeSet::new();
-        for Host { id, report, .. } in &mut hosts {
+        hosts.sort_by_key(|host| host.id.is_restricted());
+        for Host { id, report, is_reachable, .. } in &mut hosts {
             report.problems.retain(|problem| match problem.peer {
                 Some(peer) => !unsettled.contains_key(&peer) && !unsettled.contains_key(id),
                 None if !CLUSTER_WIDE.contains(&problem.id.as_str()) => true,
-                None if id.is_restricted() => !listed.contains(&problem.cause),
-                None => listed.insert(problem.cause.clone()),
+                None => *is_reachable && listed.insert(problem.cause.clone()),
             });
         }
         common_end::summarize(&mut hosts);
@@ -274,9 +277,6 @@ impl Reports {
         let hosts = self.hosts()?;
         self.reachability
             .set_peers_on_reserve(hosts.iter().filter(|host| host.report.on_reserve).map(|host| host.id).collect());
-        // The problems of a host's paths have not ended while one problem stands for them all.
-        let summarized: Vec<_> =
-            hosts.iter().filter(|host| common_end::is_summarized(host)).map(|host| host.id).collect();
         for Host { id, name, as_of, report, .. } in hosts {
             // The event about a host's silence saves this time.
             if let Some(((_, at), as_of)) = self.known.lock().reports.get_mut(&id).zip(as_of) {
@@ -285,7 +285,7 @@ impl Reports {
             let alerting = report.problems.into_iter().filter(|problem| problem.severity != Severity::Advice);
             current.extend(alerting.map(|problem| Notice::new(id, &name, problem)));
         }
-        let unsettled = lock(&self.unsettled).keys().copied().chain(summarized).collect();
+        let unsettled = lock(&self.unsettled).keys().copied().collect();
         lock(&self.sightings).observe(self.clock.mono(), current, unsettled);
         let due = self.due(&self.known.lock().journal);
         if !due.is_empty() {

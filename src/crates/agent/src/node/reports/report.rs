@@ -48,8 +48,21 @@ impl Problem {
         Some(Self { id: check.id.to_owned(), severity, cause: check.cause?, fix: check.fix?, peer })
     }
 
-    /// Identifies the problem on its host. Causes that differ only in their figures and times are the same problem.
+    /// Identifies the problem on its host. The key stays the same when the problem gets worse.
     pub fn key(&self) -> String {
+        let word_after = |noun: &str| self.cause.split(' ').skip_while(|word| *word != noun).nth(1).map(str::to_owned);
+        let subject = match (self.id.as_str(), self.peer) {
+            (_, Some(peer)) => Some(peer.to_string()),
+            ("api.certificate" | "clock.skew" | "disk.free" | "license.state" | "path.api", _) => Some(String::new()),
+            ("uplink.state", _) => word_after("uplink"),
+            ("notification.delivery", _) => word_after("webhook"),
+            _ => None,
+        };
+        subject.map_or_else(|| self.wording(), |subject| format!("{} {subject}", self.id))
+    }
+
+    /// Returns the check and the cause without its figures and times.
+    pub fn wording(&self) -> String {
         let is_figure = |word: &&str| {
             let word = word.trim_matches(['(', ')', ',', ';', ':']);
             word.parse::<f64>().is_ok() || word.parse::<UnixTime>().is_ok()
@@ -114,7 +127,8 @@ impl Report {
 
     /// Returns whether the reports differ in nothing but figures.
     pub fn is_like(&self, other: &Self) -> bool {
-        let [own, others] = [self, other].map(|report| report.problems.iter().map(|p| (p.severity, p.key())));
+        let [own, others] =
+            [self, other].map(|report| report.problems.iter().map(|p| (p.severity, p.peer, p.wording())));
         own.eq(others) && (&self.uplinks, self.on_reserve) == (&other.uplinks, other.on_reserve)
     }
 }

@@ -24,11 +24,11 @@ impl<T: Default + Serialize + DeserializeOwned> Saved<T> {
     pub fn open(path: PathBuf) -> Self {
         let read = fs::read(&path).and_then(|bytes| Ok(serde_json::from_slice(&bytes)?));
         let value = read.unwrap_or_else(|error| {
-if error.kind() != io::ErrorKind::NotFound {
-tracing::warn!(path = %path.display(), %error, "cannot read a file, so known problems may be announced again");
-}
-T::default()
-});
+            if error.kind() != io::ErrorKind::NotFound {
+                tracing::warn!(path = %path.display(), %error, "cannot read which problems were announced");
+            }
+            T::default()
+        });
         Self { path, value: Mutex::new(value), is_dirty: AtomicBool::new(false) }
     }
 
