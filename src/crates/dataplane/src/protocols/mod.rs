@@ -143,8 +143,8 @@ impl Protocols {
         self.sessions.report(peer).is_some_and(|report| report.is_bonded)
     }
 
-    pub fn is_beside_call(&self, peer: PeerId) -> bool {
-        self.sessions.driver(peer).and_then(|driver| driver.with_session(|session| session.is_beside_call()))
+    pub fn keeps_queue_short(&self, peer: PeerId) -> bool {
+        self.sessions.driver(peer).and_then(|driver| driver.with_session(|session| session.keeps_queue_short()))
             == Some(true)
     }
 

@@ -254,7 +254,7 @@ mod tests {
             run.start_transfers(MARGIN_NS);
             run.until(10 * SECOND_NS);
             for end in run.peers.iter().flat_map(|peer| &peer.ends) {
-                assert_eq!(end.multiplexer.is_beside_call(), is_crowded, "{transfers:?}");
+                assert_eq!(end.multiplexer.keeps_queue_short(), is_crowded, "{transfers:?}");
             }
         }
     }

@@ -64,9 +64,10 @@ impl Chooser {
         })
     }
 
-    /// Returns `None` while the transports must not be compared. Test data over TCP would delay a call.
+    /// Returns `None` while the transports must not be compared. Test data over TCP would harm a call or other peers.
     pub fn delivered(&self, peer: PeerId, to_target: bool) -> Option<Delivered> {
-        let udp = self.protocols.health(peer).filter(|udp| !udp.is_blocked && !self.protocols.is_beside_call(peer))?;
+        let udp =
+            self.protocols.health(peer).filter(|udp| !udp.is_blocked && !self.protocols.keeps_queue_short(peer))?;
         let flows = self.tcp_meter(peer).read(Instant::now());
         let (kcp, tcp) = match to_target {
             true => (udp.acknowledged_bytes, flows.bytes_to_target),

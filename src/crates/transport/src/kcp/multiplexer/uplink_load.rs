@@ -138,7 +138,7 @@ impl Multiplexer {
     }
 
     /// Returns whether a call or a crowd of senders shares an uplink with the session's streams, at either end.
-    pub fn is_beside_call(&self) -> bool {
+    pub fn keeps_queue_short(&self) -> bool {
         let mut companies =
             self.spaces.active().flat_map(|space| [space.presence.outbound, space.congestion.company()]);
         companies.any(|company| company.has_call || company.is_crowded || company.is_return_crowded)
