@@ -154,8 +154,8 @@ fn files(directory: &Path) -> BTreeSet<String> {
         let path = entry.unwrap().path();
         if path.is_dir() {
             found.extend(files(&path).into_iter().map(|f| format!("{}/{f}", path.file_name().unwrap().display())));
-        } else if path.file_stem().unwrap() != "sessions" {
-            // The cache of the peers' addresses is left out, because it appears whenever the first path opens.
+        } else if !["sessions", "reports"].contains(&path.file_prefix().unwrap().to_str().unwrap()) {
+            // The caches of the peers' addresses and reports are left out, because they appear once a peer is heard.
             found.insert(path.file_name().unwrap().to_str().unwrap().to_owned());
         }
     }
