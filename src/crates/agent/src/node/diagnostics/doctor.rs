@@ -453,6 +453,9 @@ fn orphan_checks(services: &[Service], peers: &[PeerRow], departed: &BTreeSet<Pe
         };
         let (why, fix) = if missing.iter().all(|peer| departed.contains(peer)) {
             ("has left the cluster", format!("arctic services delete {}", service.id))
+        } else if body.automatic {
+            // Such a service can arrive before this host has met a new member, and that peer has its own check.
+            return None;
         } else {
             ("is not trusted by this agent", format!("Check the state of {} in `arctic peers list`.", missing[0]))
         };
