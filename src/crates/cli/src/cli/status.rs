@@ -51,6 +51,8 @@ struct Report {
     services: Option<Count>,
     findings: Vec<Finding>,
     warnings: Vec<String>,
+    /// The causes of the checks that warn, without mere advice.
+    check_warnings: Vec<String>,
     /// The warnings about services, which are mostly the consequences of the others.
     service_warnings: Vec<String>,
     hosts: Vec<Host>,
@@ -204,6 +206,8 @@ async fn add_cluster(session: &CliSession, report: &mut Report) -> Result<(), Cl
             .iter()
             .find(|check| check.status == "fail" || (check.status == "warn" && !is_advisory(&check.id)))
             .cloned();
+        let warning = checks.iter().filter(|check| check.status == "warn" && !is_advisory(&check.id));
+        report.check_warnings = warning.filter_map(|check| check.cause.clone()).collect();
         add_failed_checks(report, checks);
     }
     let peers = session.peers().await?;
@@ -306,9 +310,16 @@ fn screen(report: &Report) -> String {
     });
     let is_told =
         |warning: &&String| alerts.iter().any(|(host, _)| **warning == format!("peer {} is unhealthy", host.name));
+    let is_shown = |cause: &String| {
+        let findings = report.findings.iter().map(|finding| &finding.cause);
+        let mut shown =
+            findings.chain(own.and_then(|check| check.cause.as_ref())).chain(&of_others).chain(&report.warnings);
+        shown.any(|text| text.contains(cause))
+    };
     let warnings = of_others
         .iter()
         .chain(report.warnings.iter().filter(|warning| !is_told(warning)))
+        .chain(report.check_warnings.iter().filter(|cause| !is_shown(cause)))
         .chain(&report.service_warnings);
     let entries: Vec<_> = findings.chain(warnings.map(|warning| wrapped(warning))).collect();
     if !entries.is_empty() {

@@ -40,8 +40,13 @@ impl Notice {
         Self { host, name: name.to_owned(), problem, is_open: true, at: UnixTime::default(), flaps: 0 }
     }
 
+    /// Identifies the problem in the cluster. Both ends of a path report the same one.
     pub fn key(&self) -> String {
-        hex(&Sha256::digest(format!("{} {}", self.host, self.problem.key()))[..12])
+        let text = match self.problem.peer {
+            Some(peer) => format!("{} {} {}", self.host.min(peer), self.problem.id, self.host.max(peer)),
+            None => format!("{} {}", self.host, self.problem.key()),
+        };
+        hex(&Sha256::digest(text)[..12])
     }
 }
 
@@ -147,6 +152,15 @@ mod tests {
             journal.record(due);
         }
         all
+    }
+
+    #[test]
+    fn a_path_is_announced_once_although_both_ends_report_it() {
+        let id = |n| PeerId::from_bytes([n; 16]);
+        let notice = |(host, peer)| Notice::new(id(host), "", Problem { peer: Some(id(peer)), ..problem("loss") });
+        let mut sightings = Sightings::default();
+        sightings.observe(Mono::from_ms(0), [(1, 2), (2, 1), (1, 3)].map(notice), BTreeSet::new());
+        assert_eq!(sightings.due(&Journal::default(), Mono::from_ms(60_000), UnixTime::from_secs(60)).len(), 2);
     }
 
     #[test]
