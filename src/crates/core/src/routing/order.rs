@@ -97,6 +97,9 @@ impl<'a> Precedence<'a> {
         let (mut repeated, others): (BTreeSet<IpNet>, BTreeSet<IpNet>) =
             named.filter(|dest| !is_default_route(*dest)).partition(|dest| offered.contains(dest));
         repeated.retain(|network| !others.iter().any(|wider| is_part_of(*network, *wider)));
+        // Without an offer inside it, such a route keeps its place in the listed order.
+        let inner = || routes.iter().filter(|route| route.automatic).filter_map(|route| route.dest);
+        repeated.retain(|network| inner().any(|offer| is_part_of(offer, *network)));
         Self { written, repeated }
     }
 
