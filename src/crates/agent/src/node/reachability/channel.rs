@@ -22,6 +22,9 @@ const BUFFER_BYTES: usize = 64 * 1024;
 const CONTROL_FRAMES_MAX: usize = 64;
 /// How long a channel that has ended waits for the peer to close too. Closing first could discard the last response.
 const LINGER: Duration = Duration::from_secs(2);
+/// How long a late response to a cancelled call is ignored. The library measures this in real time, so its default of
+/// seconds can make a simulation depend on the load of the machine.
+const CANCELLED_CALL_MEMORY: Duration = Duration::from_secs(600);
 
 /// The means to call the peer on a channel. Once all copies are dropped and the peer has done the same, the channel
 /// ends with its last call.
@@ -42,8 +45,11 @@ pub struct Pump {
 /// Prepares a channel. The stream that it also returns carries the peer's calls, for the API server.
 pub async fn prepare() -> io::Result<(Channel, DuplexStream, Pump)> {
     let ((client, calls), (server, served)) = (duplex(BUFFER_BYTES), duplex(BUFFER_BYTES));
-    let (requests, connection) =
-        http2::handshake(TokioExecutor::new(), TokioIo::new(client)).await.map_err(io::Error::other)?;
+    let (requests, connection) = http2::Builder::new(TokioExecutor::new())
+        .reset_stream_duration(CANCELLED_CALL_MEMORY)
+        .handshake(TokioIo::new(client))
+        .await
+        .map_err(io::Error::other)?;
     tokio::spawn(connection);
     let (echoes, control) = mpsc::channel(CONTROL_FRAMES_MAX);
     Ok((Channel { requests, control: echoes.clone() }, server, Pump { calls, served, echoes, control }))
