@@ -61,6 +61,8 @@ const EXEMPT: &[(&str, &str)] = &[
     ("systemd-analyze *", "needs systemd"),
     ("arctic top *", "needs a terminal: tests/cli/top.rs"),
     ("curl --cacert *", "needs the agent's certificate: tests/https.rs"),
+    ("curl -fsS -o /etc/apt/*", "needs a package repository: scripts/systemd-check"),
+    ("dig *", "needs the name servers of two sites: tests/transparent.rs"),
     ("ssh *", "needs an SSH server"),
     ("iptables *", "a firewall tool that may not be installed"),
     ("firewall-cmd *", "a firewall tool that may not be installed"),

@@ -147,7 +147,7 @@ mod slow {
         assert!(london.stop().unwrap().success());
         let full = AgentSettings { disk: Some(SmallDisk::Full), ..settings("london") };
         let _london = Agent::start(&sites.london, full).unwrap();
-        let screen = assert_identifies(&operator, "a full disk", "doctor", &["disk.free", "MB free"]);
+        let screen = assert_identifies(&operator, "a full disk", "doctor", &["disk.free", "is full"]);
         assert!(
             !screen.contains("path.api"),
             "an agent that has just started must not report its peers as unreachable:\n{screen}"
