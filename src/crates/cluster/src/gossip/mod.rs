@@ -425,7 +425,7 @@ impl Gossip {
     }
 
     /// Returns the heartbeats that tell all reachable peers that this agent is shutting down. The driver can
-    /// ignore the responses. The peers take no later message of this instance as a sign of life.
+    /// ignore the responses. The peers count this instance as stopped even if a later message arrives.
     pub fn last_words(&mut self, now: Mono) -> Vec<Transmit> {
         self.now = now;
         let last = Heartbeat { stopping: true, ..self.heartbeat(Lives::default()) };
