@@ -192,3 +192,25 @@ fn the_tunnel_device_is_configured_and_notices_each_kind_of_damage() {
         assert_eq!(after(format!("ip link del {name}")).to_string(), "No such device (os error 19)");
     });
 }
+
+// accepts: 059-5
+#[test]
+fn a_full_routing_table_is_summarized_and_a_new_default_route_is_still_seen() {
+    in_namespace(|| async {
+        sh(LAN);
+        sh(
+            "seq 0 119999 | awk '{print \"route add 198.\" 18 + int($1 / 65536) \".\" int($1 / 256) % 256 \".\" $1 % 256 \
+            \" via 192.0.2.2\"}' | ip -batch - && ip route add 10.9.0.0/16 via 192.0.2.2",
+        );
+        let kernel = open();
+        let facts = async || kernel.read_uplinks().await.unwrap().into_iter().find(|f| f.link.name == "lan0").unwrap();
+        let networks = facts().await.networks.into_iter().filter(|net| net.addr().is_ipv4()).take(3);
+        assert_eq!(Vec::from_iter(networks.map(|net| net.to_string())), ["10.9.0.0/16", "192.0.2.0/24"]);
+
+        let mut changes = kernel.route_changes();
+        sh("ip route add default nexthop via 192.0.2.2 nexthop via 192.0.2.3");
+        while facts().await.default_routes.is_empty() {
+            tokio::time::timeout(DEADLINE, changes.changed()).await.expect("the new route is seen").unwrap();
+        }
+    });
+}

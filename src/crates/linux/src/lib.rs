@@ -13,6 +13,7 @@ mod host_routes;
 mod interface;
 mod link;
 pub mod listener;
+mod main_table;
 mod monitor;
 pub mod names;
 pub mod net;
@@ -47,6 +48,7 @@ use arctic_host::kernel::{
     Interface, InterfaceChange, IpForwarding, Kernel, KernelError, Mac, Neighbours, Owned, PolicyChange, PolicyRouting,
     Ruleset, SettingsChange, Taken, UplinkFacts,
 };
+use main_table::MainTableReader;
 use monitor::Monitor;
 use netlink::Netlink;
 use netlink_sys::protocols::NETLINK_NETFILTER;
@@ -73,6 +75,7 @@ pub struct LinuxKernel {
     sysctls: Arc<Mutex<sysctl::Sysctls>>,
     /// A large routing table takes seconds to read, and must not hold up the requests on `sockets`.
     host_routes: Arc<Mutex<Rtnl>>,
+    main_table: Arc<Mutex<MainTableReader>>,
     monitor: Monitor,
 }
 
@@ -96,7 +99,9 @@ impl LinuxKernel {
         let sockets = Sockets { netfilter, route, tables: nft::Written::default(), has_all_expressions: false };
         let sockets = Arc::new(Mutex::new(sockets));
         let monitor = Monitor::start(&sockets)?;
-        Ok(Self { sockets, sysctls: Arc::default(), host_routes: Arc::new(Mutex::new(Rtnl::open_strict()?)), monitor })
+        let host_routes = Arc::new(Mutex::new(Rtnl::open_strict()?));
+        let main_table = Arc::new(Mutex::new(MainTableReader::new(Rtnl::open_strict()?, monitor.route_changes())));
+        Ok(Self { sockets, sysctls: Arc::default(), host_routes, main_table, monitor })
     }
 
     /// Sets `file` as the place where the original values of changed sysctls are saved, so that they can be restored
@@ -188,12 +193,7 @@ impl Kernel for LinuxKernel {
     }
 
     fn default_route(&self) -> BoxFuture<'_, Result<Option<DefaultRoute>, KernelError>> {
-        self.run("reading the default route", |s| {
-            Ok(match route::default_route(&s.route, Family::V4)? {
-                None => route::default_route(&s.route, Family::V6)?,
-                found => found,
-            })
-        })
+        run_with(self.main_table.clone(), "reading the default route", |reader| Ok(reader.read()?.1.default_route()))
     }
 
     fn who_has<'a>(&'a self, link: &'a str, address: IpAddr) -> BoxFuture<'a, Result<Option<Mac>, KernelError>> {
@@ -271,7 +271,9 @@ impl Kernel for LinuxKernel {
     }
 
     fn read_uplinks(&self) -> BoxFuture<'_, Result<Vec<UplinkFacts>, KernelError>> {
-        self.run("reading the state of the uplinks", |s| uplinks::read(&s.route))
+        run_with(self.main_table.clone(), "reading the state of the uplinks", |reader| {
+            reader.read().and_then(|(rtnl, table)| uplinks::read(rtnl, table))
+        })
     }
 
     fn read_routes(&self) -> BoxFuture<'_, Result<Vec<KernelRoute>, KernelError>> {

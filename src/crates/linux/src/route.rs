@@ -1,7 +1,7 @@
-//! Reads and writes the routes in Arctic's routing tables, and reads the host's default route.
+//! Reads and writes the routes in Arctic's routing tables.
 
 use super::rtnl::{Rtnl, address_family, attribute};
-use arctic_host::kernel::{DefaultRoute, Family, KernelError, POLICY_PROTOCOL, POLICY_TABLES, PolicyItem};
+use arctic_host::kernel::{Family, KernelError, POLICY_PROTOCOL, POLICY_TABLES, PolicyItem};
 use rtnetlink::{
     RouteMessageBuilder,
     packet_route::route::{
@@ -31,7 +31,7 @@ pub fn list(
     rtnl: &Rtnl,
     family: Family,
     table: u32,
-    keep: fn(&[u8]) -> bool,
+    keep: impl Fn(&[u8]) -> bool,
     attempted: &str,
 ) -> Result<Vec<RouteMessage>, KernelError> {
     // The builder's defaults would restrict the dump to static unicast routes.
@@ -68,27 +68,6 @@ pub fn add_default(rtnl: &Rtnl, family: Family, table: u32, device: Option<u32>)
 /// Deletes a route from the kernel, identifying it by the netlink message in which the kernel listed it.
 pub fn delete(rtnl: &Rtnl, item: &PolicyItem, route: &RouteMessage) -> Result<(), KernelError> {
     rtnl.change(format!("deleting route {item:?}"), |handle| handle.route().del(route.clone()).execute())
-}
-
-/// Returns the default route with the lowest metric in the main table.
-pub fn default_route(rtnl: &Rtnl, family: Family) -> Result<Option<DefaultRoute>, KernelError> {
-    // The kernel cannot filter by prefix length, and the main table may hold a full BGP feed.
-    let is_default = |route: &[u8]| {
-        RouteHeader::parse(route).is_ok_and(|h| h.destination_prefix_length == 0 && h.kind == RouteType::Unicast)
-    };
-    let routes = list(rtnl, family, TABLE_MAIN, is_default, "reading the default route")?;
-    let preferred = routes.iter().filter_map(parse_default).min_by_key(|(metric, route)| (*metric, route.link));
-    Ok(preferred.map(|(_, route)| route))
-}
-
-/// Returns the metric and the next hop of a default route.
-fn parse_default(route: &RouteMessage) -> Option<(u32, DefaultRoute)> {
-    let attributes = &route.attributes;
-    let first_hop = || Some(attribute!(attributes, RouteAttribute::MultiPath)?.first()?.interface_index);
-    let link = attribute!(attributes, RouteAttribute::Oif).copied().or_else(first_hop)?;
-    let gateway = gateway(attributes);
-    let metric = attribute!(attributes, RouteAttribute::Priority).copied().unwrap_or(0);
-    Some((metric, DefaultRoute { link, gateway }))
 }
 
 fn policy_item(family: Family, table: u32, route: &RouteMessage) -> PolicyItem {

@@ -13,7 +13,7 @@ pub struct UplinkFacts {
     pub default_routes: BTreeSet<Family>,
     /// Whether no IPv6 default route has a lower metric than this interface's.
     pub has_best_ipv6_route: bool,
-    /// The destinations of the interface's other routes in that table.
+    /// The destinations of the interface's other routes in that table, except for a full Internet routing table.
     pub networks: Vec<IpNet>,
     /// Whether the reverse-path filter drops IPv4 packets unless the best route to their sender uses this interface.
     pub has_strict_filter: bool,

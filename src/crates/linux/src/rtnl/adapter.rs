@@ -16,7 +16,7 @@ use std::{
 
 /// A filter for the objects in a netlink dump. It gets the payload of each message, which starts with the header of the
 /// link, address, route or rule.
-pub type Filter = fn(&[u8]) -> bool;
+pub type Filter<'a> = &'a dyn Fn(&[u8]) -> bool;
 
 /// The status flags and errors that were seen on the netlink socket since the last request was sent.
 #[derive(Default)]
@@ -67,13 +67,13 @@ impl Observed {
 /// task. A read returns `Pending` if there is nothing more to read, or if `Observed::error` is set.
 pub struct Adapter<'a> {
     socket: &'a mut NetlinkSocket,
-    keep: Filter,
+    keep: Filter<'a>,
     datagrams_left: Cell<usize>,
     observed: RefCell<Observed>,
 }
 
 impl<'a> Adapter<'a> {
-    pub fn new(socket: &'a mut NetlinkSocket, keep: Filter, datagrams_max: usize) -> Self {
+    pub fn new(socket: &'a mut NetlinkSocket, keep: Filter<'a>, datagrams_max: usize) -> Self {
         Self { socket, keep, datagrams_left: Cell::new(datagrams_max), observed: RefCell::default() }
     }
 
@@ -155,7 +155,7 @@ mod tests {
         let (kept, dropped) = (message(libc::RTM_NEWROUTE, 0, &[0; 12]), [1; 12]);
         let datagram = [message(libc::RTM_NEWROUTE, NLM_F_DUMP_INTR, &dropped), kept.clone()].concat();
         let mut observed = Observed::default();
-        assert_eq!(observed.receive(&datagram, |payload| payload[0] == 0), kept);
+        assert_eq!(observed.receive(&datagram, &|payload| payload[0] == 0), kept);
         assert_eq!((observed.is_interrupted, observed.objects), (true, 1));
     }
 
@@ -163,14 +163,14 @@ mod tests {
     fn the_end_of_a_dump_can_report_an_error_or_an_interruption() {
         let done = message(NLMSG_DONE, NLM_F_DUMP_INTR, &(-libc::EMSGSIZE).to_ne_bytes());
         let mut observed = Observed::default();
-        assert_eq!(observed.receive(&done, |_| false), done);
+        assert_eq!(observed.receive(&done, &|_| false), done);
         assert_eq!((observed.dump_errno, observed.is_interrupted), (Some(libc::EMSGSIZE), true));
     }
 
     proptest! {
         #[test]
         fn no_payload_causes_a_panic(kind in 0u16..36, payload in proptest::collection::vec(0u8..24, 0..100)) {
-            Observed::default().receive(&message(kind, 0, &payload), |_| true);
+            Observed::default().receive(&message(kind, 0, &payload), &|_| true);
         }
     }
 }

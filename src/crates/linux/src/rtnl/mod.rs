@@ -77,7 +77,7 @@ impl Rtnl {
         attempted: String,
         request: impl FnOnce(Handle) -> F,
     ) -> Result<(), KernelError> {
-        match self.run(|_| true, request) {
+        match self.run(&|_| true, request) {
             Ok((Ok(()), _)) => Ok(()),
             Ok((Err(Error::NetlinkError(e)), _)) => Err(refused(attempted, errno(&e), explanation(&e))),
             Ok((Err(e), _)) => Err(KernelError::new(attempted, e.to_string())),
@@ -98,11 +98,11 @@ impl Rtnl {
     pub fn list_where<T, S: Stream<Item = Result<T, Error>>>(
         &self,
         attempted: &str,
-        keep: Filter,
+        keep: impl Fn(&[u8]) -> bool,
         request: impl Fn(Handle) -> S,
     ) -> Result<Vec<T>, KernelError> {
         consistent_dump(attempted, || {
-            let (answer, observed) = self.run(keep, |handle| request(handle).try_collect::<Vec<T>>())?;
+            let (answer, observed) = self.run(&keep, |handle| request(handle).try_collect::<Vec<T>>())?;
             match (answer, observed.dump_errno) {
                 (Err(Error::NetlinkError(e)), _) => Ok(Dump::Refused(errno(&e))),
                 (Err(e), _) => Err(io::Error::other(e)),
@@ -117,7 +117,7 @@ impl Rtnl {
     /// `ENOBUFS` means that some were lost.
     pub fn notifications(&self) -> io::Result<Option<Vec<NetlinkMessage<RouteNetlinkMessage>>>> {
         let mut socket = lock(&self.socket);
-        let adapter = Adapter::new(&mut socket, |_| true, NOTIFICATIONS_MAX);
+        let adapter = Adapter::new(&mut socket, &|_| true, NOTIFICATIONS_MAX);
         let (mut connection, _handle, mut received) = rtnetlink::from_socket(adapter);
         (&mut connection).now_or_never();
         let observed = connection.socket_mut().observed();
