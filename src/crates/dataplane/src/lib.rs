@@ -54,7 +54,7 @@ pub use arctic_transport::iptun::TunnelRefusal;
 pub use call::Called;
 pub use engine::{
     Engine, EngineError,
-    linux::{LinuxEngines, examine_answers},
+    linux::{LinuxEngines, examine_answers, examine_buffers},
 };
 pub use stats::{Counters, Refusal, ServiceCounters};
 #[cfg(feature = "fuzzing")]

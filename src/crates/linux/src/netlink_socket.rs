@@ -39,8 +39,8 @@ impl NetlinkSocket {
         socket.set_ext_ack(true)?;
         // The buffers exceed the host's limits if the process may force that. An unprivileged container gets at most
         // those limits.
-        sockets::set_send_buffer(&socket, SEND_BUFFER_BYTES)?;
-        sockets::set_receive_buffer(&socket, RECEIVE_BUFFER_BYTES)?;
+        sockets::Buffer::Send.set(&socket, SEND_BUFFER_BYTES)?;
+        sockets::Buffer::Receive.set(&socket, RECEIVE_BUFFER_BYTES)?;
         Ok(Self { socket, port })
     }
 

@@ -4,12 +4,14 @@
 //! "WAN" sockets connect two peers, and "edge" sockets face clients and servers. The buffers of both are resized while
 //! they carry a flow, to fit the memory budget.
 
+mod buffers;
 mod compat;
 mod liveness;
 mod memory;
 mod queues;
 mod usage;
 
+pub use buffers::{Buffer, set_receive_buffer};
 #[allow(deprecated)]
 pub use compat::{Bbr, BbrPhase, DataSegments, Sending, SendingTime, find_rate_anew, set_rate_max, yield_to_loss};
 pub use liveness::{abandon, has_route, probe_soon, set_wan_keepalive, unanswered};
@@ -52,7 +54,7 @@ pub const WAN_UNSENT_BYTES: u32 = 512 << 10;
 /// 1500 bytes.
 pub const WAN_SEGMENT_BYTES: u32 = 1280 - 60;
 /// The send and receive buffer size of a UDP socket. It holds the datagrams that arrive while the data plane is busy.
-const DATAGRAM_BUFFER_BYTES: usize = 4 << 20;
+pub const DATAGRAM_BUFFER_BYTES: usize = 4 << 20;
 /// The idle time before the first TCP keepalive probe (dataplane.md §1).
 pub const KEEPALIVE: Duration = Duration::from_secs(60);
 /// The listen backlog of the agent's TCP listeners. The specification fixes this value (operations.md §7).
@@ -157,8 +159,8 @@ fn wan_datagrams_with(port: u16, mark: u32, shared: Shared) -> io::Result<UdpSoc
         }
         socket.set_reuse_port(shared == Shared::Tunnel)?;
         socket.set_reuse_address(shared == Shared::Before)?;
-        set_send_buffer(&socket, DATAGRAM_BUFFER_BYTES)?;
-        set_receive_buffer(&socket, DATAGRAM_BUFFER_BYTES)?;
+        Buffer::Send.set(&socket, DATAGRAM_BUFFER_BYTES)?;
+        Buffer::Receive.set(&socket, DATAGRAM_BUFFER_BYTES)?;
         socket.bind(&SockAddr::from(addr))?;
         Ok(socket.into())
     })
@@ -210,8 +212,8 @@ pub(super) fn set_hop_limit(socket: &UdpSocket, hops: Option<u8>) -> io::Result<
 pub fn loopback_datagrams() -> io::Result<UdpSocket> {
     let socket = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0))?;
     socket.set_nonblocking(true)?;
-    set_send_buffer(&socket, DATAGRAM_BUFFER_BYTES)?;
-    set_receive_buffer(&socket, DATAGRAM_BUFFER_BYTES)?;
+    Buffer::Send.set(&socket, DATAGRAM_BUFFER_BYTES)?;
+    Buffer::Receive.set(&socket, DATAGRAM_BUFFER_BYTES)?;
     Ok(socket)
 }
 
@@ -291,30 +293,12 @@ pub fn tune_edge(socket: &impl AsFd) -> io::Result<()> {
 pub(super) fn tune_wan(socket: &Socket) -> io::Result<()> {
     socket.set_tcp_nodelay(true)?;
     set_wan_keepalive(socket)?;
-    set_send_buffer(socket, WAN_BUFFER_BYTES)?;
-    set_receive_buffer(socket, WAN_BUFFER_BYTES)?;
+    Buffer::Send.set_for_tcp(socket, WAN_BUFFER_BYTES)?;
+    Buffer::Receive.set_for_tcp(socket, WAN_BUFFER_BYTES)?;
     socket.set_tcp_mss(WAN_SEGMENT_BYTES)?;
     socket.set_tcp_notsent_lowat(WAN_UNSENT_BYTES)?;
     // Some kernels lack BBR and use the system's default instead. `congestion` reports which algorithm is in use.
     let _ = socket.set_tcp_congestion(CONGESTION);
-    Ok(())
-}
-
-/// Sets a socket's send buffer size. With CAP_NET_ADMIN the size may exceed net.core.wmem_max; otherwise it is capped
-/// at that value.
-pub(super) fn set_send_buffer(socket: &impl AsFd, bytes: usize) -> io::Result<()> {
-    if set_option(&socket.as_fd(), libc::SOL_SOCKET, libc::SO_SNDBUFFORCE, bytes as i32).is_err() {
-        SockRef::from(socket).set_send_buffer_size(bytes)?;
-    }
-    Ok(())
-}
-
-/// Sets a socket's receive buffer size. With CAP_NET_ADMIN the size may exceed net.core.rmem_max. On a connection, it
-/// limits how far the sender may get ahead of the reader, but a window that was already advertised stays valid.
-pub fn set_receive_buffer(socket: &impl AsFd, bytes: usize) -> io::Result<()> {
-    if set_option(&socket.as_fd(), libc::SOL_SOCKET, libc::SO_RCVBUFFORCE, bytes as i32).is_err() {
-        SockRef::from(socket).set_recv_buffer_size(bytes)?;
-    }
     Ok(())
 }
 
@@ -429,10 +413,7 @@ pub fn send_plainly(stream: &impl AsFd, by_bbr: bool, unsent_max: u32) -> io::Re
     let usual = usual.split(|b| *b == 0).next().unwrap_or_default();
     options.set_tcp_congestion(if by_bbr { CONGESTION } else { usual })?;
     options.set_tcp_notsent_lowat(unsent_max)?;
-    let sizes = std::fs::read_to_string("/proc/sys/net/ipv4/tcp_wmem")?;
-    let largest = sizes.split_whitespace().last().and_then(|size| size.parse::<usize>().ok());
-    // The kernel doubles the requested size.
-    largest.map_or(Ok(()), |largest| set_send_buffer(stream, largest / 2))
+    Buffer::Send.set_for_tcp(stream, Buffer::Send.autotuned_max()?)
 }
 
 /// Sets how long sent data may stay unacknowledged before the kernel aborts the connection (`TCP_USER_TIMEOUT`). `None`

@@ -20,6 +20,8 @@ const POOL_DIVISOR: usize = 8;
 /// A flow can borrow at most the pool's free memory divided by this number at a time, so that later flows also get
 /// initial buffer memory.
 const ADVANCE_DIVISOR: usize = 8;
+/// Flows that are already open may overdraw the memory budget by the budget divided by this number.
+const OVERDRAFT_DIVISOR: usize = 4;
 
 /// The pool from which a flow borrows its initial buffer memory (its advance).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -71,6 +73,13 @@ impl Budget {
     /// Returns whether the memory budget is used up, in which case new flows must be refused.
     pub fn is_spent(&self) -> bool {
         self.taken_bytes() >= self.total_bytes
+    }
+
+    /// Charges memory that is in use until the returned share is dropped.
+    pub fn charge(self: &Arc<Self>, bytes: usize) -> Share {
+        let mut share = self.share(Pool::Sockets);
+        share.set_backlog(bytes);
+        share
     }
 
     pub fn share(self: &Arc<Self>, pool: Pool) -> Share {
@@ -139,6 +148,16 @@ impl Share {
             taken.backlog = taken.backlog - self.backlog + beyond;
             self.backlog = beyond;
         }
+    }
+
+    pub fn has_backlog(&self) -> bool {
+        self.backlog > 0
+    }
+
+    /// Returns whether so many flows have full buffers that the host has no memory for one more.
+    pub fn is_budget_overdrawn(&self) -> bool {
+        let total = self.budget.total_bytes;
+        lock(&self.budget.taken).backlog.saturating_sub(total) >= total / OVERDRAFT_DIVISOR
     }
 
     pub fn release_advance(&mut self) {

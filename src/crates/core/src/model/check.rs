@@ -62,6 +62,7 @@ pub const OF_AGENT: &[(&str, Verdict, &str)] = &[
     ("rule.before", Fail, "no other program's policy rule diverts captured packets"),
     ("bridge.netfilter", Warn, "TCP that arrives on a bridge can be captured"),
     ("kernel.expression", Fail, "the kernel supports every nftables expression that Arctic needs"),
+    ("kernel.buffers", Warn, "the agent may set large socket buffers"),
     ("kernel.cc", Warn, "the kernel supports BBR congestion control"),
     ("answers.unheard", Warn, "clients can tell when a destination port is closed"),
     ("address.in_use", Fail, "no other host uses the address of a service interface"),

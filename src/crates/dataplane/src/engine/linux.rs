@@ -9,7 +9,10 @@ use arctic_core::{
 use arctic_host::env::{
     BoxFuture, BoxStream, EngineSetup, Engines, InterceptPorts, MeasuredStream, Questions, RunningEngines, TunnelState,
 };
-use arctic_linux::{net::EngineStream, sockets};
+use arctic_linux::{
+    net::EngineStream,
+    sockets::{self, Buffer},
+};
 use std::{io, sync::Arc};
 use tokio::sync::{mpsc, watch};
 
@@ -19,6 +22,20 @@ pub fn examine_answers(own_mark: u32) -> Option<Finding> {
     let findings = Findings::default();
     drop(synack::listen(own_mark, &findings));
     findings.all().pop()
+}
+
+/// Returns a finding if this process may not set the socket buffers that a fast or long path needs.
+pub fn examine_buffers() -> Option<Finding> {
+    let granted = [Buffer::Send, Buffer::Receive].into_iter().flat_map(Buffer::granted_max).min()?;
+    let cause = format!(
+        "this unprivileged container limits socket buffers to {} KiB, so Arctic gains less on fast or long paths",
+        granted >> 10
+    );
+    let fix = format!(
+        "On the container's host, run `sysctl -w net.core.rmem_max={0} net.core.wmem_max={0}`. Then reload the agent.",
+        sockets::WAN_BUFFER_BYTES
+    );
+    (granted < sockets::DATAGRAM_BUFFER_BYTES).then(|| Finding::new("kernel.buffers", cause, fix))
 }
 
 /// Starts data plane engines on a real Linux host.
@@ -57,6 +74,7 @@ impl Engines for LinuxEngines {
         forwarding: watch::Receiver<Arc<Forwarding>>,
     ) -> BoxFuture<'_, io::Result<Box<dyn RunningEngines>>> {
         Box::pin(async move {
+            setup.findings.set("buffers", Vec::from_iter(examine_buffers()));
             let engine = Engine::start(setup, forwarding).await.map_err(io::Error::other)?;
             engine.control.lifecycle().spawn_service(engine.exit.clone().serve_api_port(self.streams.clone()));
             Ok(Box::new(engine) as Box<dyn RunningEngines>)

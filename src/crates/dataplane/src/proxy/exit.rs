@@ -398,9 +398,10 @@ impl Exit {
     }
 
     async fn open(&self, peer: PeerId, header: &StreamHeader) -> Result<(TcpStream, Taken), StreamRefusal> {
-        if self.lifecycle.phase().refuses_streams() || !self.copier.has_memory(header.source, header.dest) {
+        if self.lifecycle.phase().refuses_streams() {
             return Err(StreamRefusal::Busy);
         }
+        let _memory = self.copier.reserve_memory(header.source, header.dest).ok_or(StreamRefusal::Busy)?;
         let permit = self.copier.take_permit().ok_or(StreamRefusal::Busy)?;
         let forwarding = self.permitting(peer, header).await?;
         if self.host.forbids(header.dest) {

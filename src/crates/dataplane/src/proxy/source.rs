@@ -136,9 +136,7 @@ impl Source {
             return self.counters.refuse(Refusal::NoRoute, format_args!("{source} to {dest}"));
         };
         self.destinations.client_connected(known, dest);
-        if !self.copier.has_memory(source, dest) {
-            return;
-        }
+        let Some(memory) = self.copier.reserve_memory(source, dest) else { return };
         // This fails only if the connection has failed, which the first read reports.
         let _ = start_small(&client);
         let permit = self.copier.take_permit();
@@ -165,7 +163,7 @@ impl Source {
         };
 
         // Do not keep an outdated snapshot in memory for the life of the flow.
-        drop(forwarding);
+        drop((forwarding, memory));
         let flow = SourceFlow::new(&self, service, opened.target, opened.target_key);
         let carried = async {
             flow.copy(Arc::new(client), opened, delivery).await;

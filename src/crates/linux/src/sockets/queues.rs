@@ -1,6 +1,6 @@
 //! Reads and limits the amount of data that is queued in a TCP socket.
 
-use super::{info, read_option, set_option, set_receive_buffer};
+use super::{Buffer, info, read_option, set_option};
 use socket2::{SockRef, TcpKeepalive};
 use std::{io, os::fd::AsRawFd, time::Duration};
 use tokio::net::TcpStream;
@@ -60,7 +60,7 @@ pub fn has_peer_ended(stream: &TcpStream) -> bool {
 /// for its own overhead. Do not call this before the handshake, because a small buffer would then negotiate a small
 /// window scale for the whole connection.
 pub fn set_window(stream: &TcpStream, bytes: usize) -> io::Result<()> {
-    set_receive_buffer(stream, bytes)?;
+    Buffer::Receive.set_for_tcp(stream, bytes)?;
     // The kernel does not raise the window clamp together with the buffer. While the window is at the clamp, the kernel
     // acknowledges every second segment, so the clamp is set out of reach.
     set_option(stream, libc::IPPROTO_TCP, libc::TCP_WINDOW_CLAMP, 2 * bytes as i32)
@@ -70,7 +70,7 @@ pub fn set_window(stream: &TcpStream, bytes: usize) -> io::Result<()> {
 /// reader. `None` restores the full buffer size of a socket between peers.
 pub fn bound_arrivals(stream: &TcpStream, bytes: impl Into<Option<usize>>) -> io::Result<()> {
     let Some(bytes) = bytes.into() else { return set_window(stream, super::WAN_BUFFER_BYTES) };
-    set_receive_buffer(stream, bytes)?;
+    Buffer::Receive.set_for_tcp(stream, bytes)?;
     set_option(stream, libc::IPPROTO_TCP, libc::TCP_WINDOW_CLAMP, bytes as i32)
 }
 

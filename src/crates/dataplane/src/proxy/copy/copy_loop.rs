@@ -89,6 +89,8 @@ pub(super) enum End {
     /// The outcome in which the flow is reset to unblock an application: one end has closed, and the other end keeps
     /// writing without reading the data that is left for it.
     WriterBlocked,
+    /// The outcome in which the flow is reset because the host has no memory for its buffers.
+    OutOfMemory,
 }
 
 impl End {
@@ -100,6 +102,7 @@ impl End {
             (Self::EdgeReset, Role::Exit) => "reset by the destination",
             (Self::CarrierReset, Role::Source) => "reset by the destination, the target peer or the network",
             (Self::CarrierReset, Role::Exit) => "reset by the client, the source peer or the network",
+            (Self::OutOfMemory, _) => "reset because this host had no memory left for its buffers",
             (Self::WriterBlocked, _) => "reset because one end closed while the other kept writing without reading",
         }
     }
@@ -158,6 +161,10 @@ impl Direction {
 
     fn has_backlog(&self) -> bool {
         !self.held.rest().is_empty() || (self.state == State::Open && !self.is_caught_up)
+    }
+
+    fn lacks_memory(&mut self, is_check_due: bool) -> bool {
+        self.has_backlog() && (is_check_due || self.sizing.is_transferring()) && !self.sizing.admit_backlog()
     }
 
     fn is_idle(&self) -> bool {
@@ -286,6 +293,9 @@ impl<S: Carrier, E: Edge> CopyLoop<S, E> {
         }
         if let Some(end) = self.poll_end(cx) {
             return Poll::Ready(end);
+        }
+        if self.outward.lacks_memory(is_check_due) || self.inward.lacks_memory(is_check_due) {
+            return Poll::Ready(End::OutOfMemory);
         }
         if has_more || failed_before != (self.edge_failed, self.carrier_failed) {
             cx.waker().wake_by_ref();

@@ -26,10 +26,11 @@ use crate::{
     timing::Timing,
 };
 use arctic_linux::{open_files_max, sockets};
-use arctic_transport::budget::{Budget, Pool};
+use arctic_transport::budget::{Budget, Pool, Share};
 use copy_loop::{CopyLoop, End};
 use linger::{Backoff, Linger};
 use std::{
+    fmt,
     future::poll_fn,
     io,
     net::SocketAddr,
@@ -46,6 +47,8 @@ use tokio::{
 };
 
 pub(super) const MAX_FLOWS: usize = 65_536;
+/// The memory of an idle flow, in the agent and in the kernel.
+const FLOW_BYTES: usize = 16 << 10;
 /// How often an aborted stream checks whether the data sent before the abort has reached the other peer (see
 /// [`Copier::cut`]).
 const DELIVERY_POLL_INTERVAL: Duration = Duration::from_millis(10);
@@ -95,30 +98,36 @@ impl Copier {
         });
     }
 
-    /// Returns whether the memory budget for connection buffers allows another flow. If not, counts and logs the
-    /// refusal.
-    pub(super) fn has_memory(&self, source: SocketAddr, dest: SocketAddr) -> bool {
-        if !self.budget.is_spent() {
-            return true;
+    /// Reserves the memory that a new flow can take while its stream opens. If there is none, counts and logs the refusal.
+    pub(super) fn reserve_memory(&self, source: SocketAddr, dest: SocketAddr) -> Option<Share> {
+        if self.budget.is_spent() {
+            self.report_shortage(format_args!("{source} to {dest}"));
+            return None;
         }
+        Some(self.budget.charge(FLOW_BYTES + 2 * WINDOW_MIN_BYTES))
+    }
+
+    fn report_shortage(&self, flow: fmt::Arguments<'_>) {
         let mebibytes = self.budget.total_bytes() >> 20;
         self.counters.refuse(
             Refusal::Busy,
             format_args!(
-                "{source} to {dest}: connections with slow readers have used up the memory budget of \
-                     {mebibytes} MiB; find them with `arctic flows`, or give the agent more memory"
+                "{flow}: the open connections have used up the memory budget of {mebibytes} MiB; look for slow \
+                 readers with `arctic flows`, or give the agent more memory"
             ),
         );
-        false
     }
 
     /// Forwards a flow until it ends. Returns the connection to the other peer if that connection can carry another
     /// stream.
     pub(super) async fn carry<S: ProxyCarrier>(&self, carrier: S, edge: Arc<TcpStream>, start: Start) -> Option<S> {
-        let role = start.role;
+        let (role, _memory) = (start.role, self.budget.charge(FLOW_BYTES));
         let (end, (carrier, edge, mut flow, delivery)) = self.copy(carrier, edge, start).await;
         flow.ends(end.reason(role));
         drop(flow);
+        if end == End::OutOfMemory {
+            self.report_shortage(format_args!("an open connection was reset"));
+        }
         if end.leaves_data_for_edge() && sockets::undelivered_bytes(&edge) > 0 {
             self.linger(edge, delivery.split());
         } else {
@@ -215,7 +224,7 @@ impl Copier {
 /// Sets the receive window of a client's or server's socket to the minimum before the first read. The kernel's
 /// autotuning would otherwise grow the window outside the memory budget.
 pub(super) fn start_small(edge: &TcpStream) -> io::Result<()> {
-    sockets::set_receive_buffer(edge, WINDOW_MIN_BYTES)
+    sockets::Buffer::Receive.set_for_tcp(edge, WINDOW_MIN_BYTES)
 }
 
 /// Finishes a stream after both directions have ended cleanly, and returns the connection to the other peer if it can

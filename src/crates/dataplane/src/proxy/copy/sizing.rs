@@ -220,16 +220,34 @@ impl Sizing {
         self.share.set_backlog(2 * self.sizes.window + self.sizes.unsent + PACKET_MAX_BYTES + self.read_max());
     }
 
+    pub fn is_transferring(&self) -> bool {
+        self.sample.is_some()
+    }
+
+    /// Charges for full buffers as soon as they begin to fill, and returns whether the host has the memory. Many idle flows
+    /// can begin at once, so refusing new flows is not enough. A transfer that is well under way always goes on.
+    pub fn admit_backlog(&mut self) -> bool {
+        if self.share.has_backlog() {
+            return true;
+        }
+        let is_under_way = self.moved > self.unproven_bytes && self.share.bytes() >= ADVANCE_MIN_BYTES;
+        let is_admitted = is_under_way || !self.share.is_budget_overdrawn();
+        if is_admitted {
+            self.on_backlog();
+        }
+        is_admitted
+    }
+
     /// Records that a flow's buffers are empty because the socket from which it reads has no data. Returns whether a
     /// bulk transfer has ended.
     pub fn on_caught_up(&mut self, is_idle: bool) -> bool {
-        self.share.set_backlog(0);
         if is_idle || self.moved > self.unproven_bytes {
             self.share.release_advance();
         }
         if !is_idle {
             return false;
         }
+        self.share.set_backlog(0);
         self.share.release_earned();
         self.moved = 0;
         self.sample.take().is_some()
@@ -348,5 +366,21 @@ mod tests {
         assert!(budget.taken_bytes() < 170 << 20, "{}", budget.taken_bytes());
         let contended = download(&budget, 2 << 20, 100 << 20).1;
         assert!(contended <= alone + 6, "{contended} RTTs instead of {alone}");
+    }
+
+    // accepts: 059-3
+    #[test]
+    fn flows_that_all_begin_at_once_overdraw_the_budget_by_a_quarter_at_most() {
+        let budget = Budget::for_memory(128 << 20);
+        let (mut fast, _) = download(&budget, 256 << 10, 4 << 20);
+        let before = budget.taken_bytes();
+        let mut crowd: Vec<_> = (0..2000).map(|_| Sizing::to_edge(budget.share(Pool::Sockets))).collect();
+        crowd.retain_mut(Sizing::admit_backlog);
+        assert!(budget.is_spent() && budget.taken_bytes() - before < budget.total_bytes() * 13 / 10);
+        assert!(fast.admit_backlog(), "a transfer that was under way goes on");
+        crowd[0].on_caught_up(false);
+        assert!(crowd.iter_mut().all(Sizing::admit_backlog), "so does each that was admitted");
+        crowd.iter_mut().for_each(|sizing| _ = sizing.on_caught_up(true));
+        assert!(!budget.is_spent());
     }
 }
