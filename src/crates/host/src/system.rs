@@ -14,6 +14,12 @@ pub fn free_bytes(directory: &Path) -> io::Result<u64> {
     Ok(found.f_bavail.saturating_mul(found.f_frsize))
 }
 
+/// Returns the size of the file system of a directory.
+pub fn disk_bytes(directory: &Path) -> io::Result<u64> {
+    let found = statvfs(directory)?;
+    Ok(found.f_blocks.saturating_mul(found.f_frsize))
+}
+
 /// Returns the effective user ID of this process.
 pub fn own_user() -> u32 {
     rustix::process::geteuid().as_raw()

@@ -6,8 +6,8 @@ use std::time::Duration;
 /// How often the agent updates the clock that license checks use (licensing.md §3).
 pub const TICK_INTERVAL: Duration = Duration::from_secs(60);
 /// How often the agent saves the state of the clock that license checks use. The state is also saved at shutdown, and
-/// when a suspect forward jump of the wall clock begins or ends (licensing.md §4).
-pub const MARK_PERSIST_INTERVAL: Duration = Duration::from_secs(60 * 60);
+/// when a suspect forward jump of the wall clock begins or ends (licensing.md §4). Saving more often wears flash.
+pub const MARK_PERSIST_INTERVAL: Duration = Duration::from_secs(6 * 60 * 60);
 /// How far the wall clock may be ahead of the expected time before license checks suspect that it is wrong. The
 /// expected time is the last confirmed time plus the uptime since then.
 const LEAD_ALLOWED: Duration = Duration::from_secs(24 * 60 * 60);

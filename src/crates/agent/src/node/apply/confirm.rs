@@ -63,8 +63,10 @@ impl ConfirmTimer {
         *counted = pending.map(|pending| match counted.take() {
             Some((old, due)) if (&old.id, old.deadline) == (&pending.id, pending.deadline) => (pending, due),
             _ => {
-                let left = pending.deadline.saturating_since(clock.unix()).min(CONFIRM_MAX);
-                (pending, now + left)
+                let left = pending.deadline.saturating_since(clock.unix());
+                // The host has booted without its time, perhaps because the change has locked its operator out.
+                let is_clock_unset = left > 2 * CONFIRM_MAX;
+                (pending, now + if is_clock_unset { Duration::ZERO } else { left.min(CONFIRM_MAX) })
             }
         });
         let Some((pending, due)) = counted else { return Ok(IDLE_WAIT) };

@@ -216,7 +216,7 @@ impl Licensing {
     pub async fn persist_license_clock(self: &Arc<Self>) {
         let this = self.clone();
         if let Err(e) = self.store.write(move |tx| this.write_kept(tx)).await {
-            tracing::error!(error = %e, "cannot save the license clock to the database; retrying within an hour");
+            tracing::error!(error = %e, "cannot save the license clock to the database; it is tried again later");
         }
     }
 

@@ -30,7 +30,7 @@ use arctic_core::{
 use arctic_host::{
     env::{Carried, Clock, Net, Traffic},
     kernel::Kernel,
-    system::free_bytes,
+    system::{disk_bytes, free_bytes},
 };
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -351,8 +351,10 @@ impl Doctor {
 
     fn disk_check(&self) -> Option<Check> {
         let directory = &self.config.data_dir;
+        // A router's whole flash can be smaller than what a server should keep free.
+        let needed = (disk_bytes(directory).unwrap_or(u64::MAX) / 8).clamp(FREE_MIN_BYTES / 8, FREE_MIN_BYTES);
         match free_bytes(directory) {
-            Ok(free) if free >= FREE_MIN_BYTES => None,
+            Ok(free) if free >= needed => None,
             Ok(free) => {
                 let state = match free / 1_000_000 {
                     0 => "is full".to_owned(),

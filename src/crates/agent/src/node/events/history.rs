@@ -94,6 +94,13 @@ impl<T: Serialize + DeserializeOwned> History<T> {
     }
 
     pub fn record(&self, entries: impl IntoIterator<Item = T>) {
+        self.record_in_memory(entries);
+        self.is_dirty.store(true, SeqCst);
+        self.write();
+    }
+
+    /// Adds entries that reach the file only with the next [`Self::record`].
+    pub(crate) fn record_in_memory(&self, entries: impl IntoIterator<Item = T>) {
         let mut kept = self.kept();
         let mut number = *self.newest.borrow();
         for entry in entries {
@@ -104,9 +111,6 @@ impl<T: Serialize + DeserializeOwned> History<T> {
             }
         }
         self.newest.send_replace(number);
-        drop(kept);
-        self.is_dirty.store(true, SeqCst);
-        self.write();
     }
 
     /// Appends the unwritten entries of the event log or the audit log to its file. Only one thread waits for the disk,

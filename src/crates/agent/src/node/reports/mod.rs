@@ -144,14 +144,21 @@ impl Reports {
         if !self.reachability.has_session(from) {
             return Err(Refused::new(Code::Conflict, "this agent has not learned of the caller's upgrade yet"));
         }
-        let reports = &mut self.known.edit().reports;
-        if reports
-            .get(&from)
-            .is_none_or(|(last, _)| last.instance != message.instance || last.version < message.version)
-        {
-            reports.insert(from, (Message { report: message.report.bounded(), ..message }, self.clock.unix()));
-        }
+        self.keep(from, Message { report: message.report.bounded(), ..message });
         Ok(())
+    }
+
+    /// Keeps a host's latest report. New figures alone are not worth a write to flash.
+    fn keep(&self, host: PeerId, message: Message) {
+        let mut known = self.known.lock();
+        let last = known.reports.get(&host).map(|(last, _)| last);
+        if last.is_some_and(|last| last.instance == message.instance && last.version >= message.version) {
+            return;
+        }
+        if !last.is_some_and(|last| last.report.is_like(&message.report)) {
+            self.known.mark_edited();
+        }
+        known.reports.insert(host, (message, self.clock.unix()));
     }
 
     /// Returns every member, beginning with the administrators.
@@ -245,7 +252,7 @@ impl Reports {
         courier.deliver(now, others.iter().map(|peer| peer.peer_id), rounds.version, || json!(message));
         if has_changed {
             rounds.last = Some((now, message.report.clone()));
-            self.known.edit().reports.insert(own, (message, self.clock.unix()));
+            self.keep(own, message);
         }
         Ok(())
     }

@@ -39,8 +39,13 @@ impl<T: Default + Serialize + DeserializeOwned> Saved<T> {
 
     pub fn edit(&self) -> MutexGuard<'_, T> {
         let value = self.lock();
-        self.is_dirty.store(true, SeqCst);
+        self.mark_edited();
         value
+    }
+
+    /// Makes the next flush save what is changed under the lock that the caller holds.
+    pub fn mark_edited(&self) {
+        self.is_dirty.store(true, SeqCst);
     }
 
     /// Writes the file if there are unsaved edits. If that fails, the next call tries again.

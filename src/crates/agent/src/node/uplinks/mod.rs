@@ -3,6 +3,7 @@
 
 mod preference;
 mod reserve;
+mod saving;
 mod status;
 mod trial;
 
@@ -37,10 +38,6 @@ use tokio_util::sync::CancellationToken;
 
 /// How often routes and counters are read. The kernel announces a change of a link or an address by itself.
 const READ_INTERVAL: Duration = Duration::from_secs(1);
-/// The counts are saved after this time, or after this many bytes. A power failure loses no more than that.
-const SAVE_INTERVAL: Duration = Duration::from_secs(600);
-const SAVE_BYTES: u64 = 100_000_000;
-const SAVE_PAUSE: Duration = Duration::from_secs(10);
 
 pub struct Uplinks {
     env: Env,
@@ -139,7 +136,7 @@ impl Uplinks {
             self.refresh().await;
             read_at = Instant::now() + READ_INTERVAL;
             let (now, tallies) = (self.env.clock.mono(), self.tallies());
-            if is_save_due(now - saved.0, &saved.1, &tallies) {
+            if saving::is_due(now - saved.0, &saved.1, &lock(&self.state).uplinks) {
                 saved = (now, tallies.clone());
                 self.save(tallies).await;
             }
@@ -305,12 +302,6 @@ impl Uplinks {
             tracing::debug!("cannot save how much the uplinks have carried: {e}");
         }
     }
-}
-
-fn is_save_due(age: Duration, saved: &BTreeMap<String, Tally>, current: &BTreeMap<String, Tally>) -> bool {
-    let has_grown =
-        saved.values().zip(current.values()).any(|(saved, now)| now.bytes.abs_diff(saved.bytes) >= SAVE_BYTES);
-    !saved.keys().eq(current.keys()) || (has_grown && age >= SAVE_PAUSE) || (saved != current && age >= SAVE_INTERVAL)
 }
 
 fn egress_of(uplinks: &[UplinkStatus], elsewhere: &[IpNet]) -> Egress {

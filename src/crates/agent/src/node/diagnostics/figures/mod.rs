@@ -28,6 +28,8 @@ const HISTORY_INTERVAL: Duration = Duration::from_secs(5 * 60);
 const HISTORY_SPAN: Duration = Duration::from_secs(24 * 60 * 60);
 /// A day has 288 intervals, and each restart adds a short one.
 const INTERVALS_MAX: usize = 400;
+/// An interval in which no peer has exchanged more than this is not worth a write to flash of its own.
+const IDLE_MAX_BYTES: u64 = 1_000_000;
 
 /// One interval in the history of one peer.
 #[derive(Debug, Clone, Copy, PartialEq)]
@@ -105,8 +107,12 @@ impl Figures {
         loop {
             let is_stopping = stop.run_until_cancelled(sleep(SAMPLE_INTERVAL)).await.is_none();
             let closed = allowed_to_block(|| self.sample(is_stopping));
-            if let Some(closed) = closed.filter(|closed| !closed.peers.is_empty()) {
-                self.history.record([closed]);
+            let closed = closed.filter(|closed| !closed.peers.is_empty());
+            let mut peers = closed.iter().flat_map(|closed| &closed.peers);
+            if is_stopping || peers.any(|(_, used)| used.bytes_sent + used.bytes_received > IDLE_MAX_BYTES) {
+                self.history.record(closed);
+            } else {
+                self.history.record_in_memory(closed);
             }
             if is_stopping {
                 return;
