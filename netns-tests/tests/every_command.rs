@@ -41,6 +41,8 @@ const EXEMPT: &[(&str, &str)] = &[
     ("arctic agent run", "starts every agent in this test"),
     ("arctic license create *", "for builds without vendor keys; run by the demo"),
     ("arctic agent check *", "checks the host, not a cluster: scripts/systemd-check, tests/cli/host.rs"),
+    ("arctic agent supervise *", "needs a file system of its own: tests/small_hosts.rs"),
+    ("arctic agent reload", "needs a supervisor: tests/small_hosts.rs"),
     ("arctic agent clear", "needs a stopped agent: tests/leaks.rs"),
     ("arctic agent install *", "needs systemd: scripts/systemd-check"),
     ("arctic agent upgrade *", "needs systemd: scripts/systemd-check"),

@@ -57,6 +57,7 @@ mod reports;
 mod rtnetlink;
 mod settings;
 mod sites;
+mod small_hosts;
 mod support;
 mod tcp_sockets;
 mod ten_faults;

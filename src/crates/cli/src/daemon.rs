@@ -5,6 +5,7 @@ mod first_start;
 pub mod ports;
 pub mod preflight;
 pub mod settings_file;
+pub(crate) mod supervisor;
 
 use arctic_agent::api::tls::{CertificateError, api_certificate};
 use arctic_agent::node::{
@@ -86,6 +87,7 @@ async fn serve(replaces: Option<u32>, trust_roots: TrustRoots) -> Result<(), Dae
     // A signal must not kill this process once the old one has left the kernel state to it.
     let stop = CancellationToken::new();
     let signals = stop_on_signal(stop.clone()).map_err(DaemonError::Signals)?;
+    supervisor::stop_with_parent().map_err(DaemonError::Signals)?;
     let mut takeover = None;
     if let Some(pid) = replaces {
         let checked = stop.run_until_cancelled(check_takeover(pid, &config, &trust_roots)).await;
@@ -160,8 +162,9 @@ fn restore_process_name() {
 /// Periodically reports a finding for each line of the settings file that has no effect on this agent.
 async fn report_settings(findings: Findings) {
     let apply = match std::env::var_os("NOTIFY_SOCKET") {
+        Some(_) if supervisor::is_parent() => "arctic agent reload",
         Some(_) => "systemctl reload arctic",
-        None => "only the systemd unit reads this file; set the variable in the environment of `arctic agent run`",
+        None => "only the service reads this file; set the variable in the environment of `arctic agent run`",
     };
     loop {
         match SettingsFile::read() {

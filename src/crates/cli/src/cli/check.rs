@@ -21,7 +21,7 @@ use arctic_agent::{
 };
 use arctic_cluster::license::TrustRoots;
 use arctic_core::model::{Check, Finding, UnixTime, with_causes};
-use arctic_dataplane::examine_answers;
+use arctic_dataplane::{examine_answers, examine_buffers};
 use arctic_host::{
     env::{Clock, SystemClock},
     kernel::{Expression, Kernel, KernelError},
@@ -34,6 +34,8 @@ const CAPABILITIES: [(u32, &str); 2] = [(capability::NET_ADMIN, "CAP_NET_ADMIN")
 /// How far the system clock may be behind the binary's modification time before `arctic agent check` reports a wrong
 /// clock. The modification time comes from the build machine, whose clock may be slightly ahead.
 const CLOCK_TOLERANCE: Duration = Duration::from_secs(24 * 60 * 60);
+/// No build is older than the start of 2026. A file can be, if it was copied before the clock was set.
+const EARLIEST_BUILD: UnixTime = UnixTime::from_secs(1_767_225_600);
 
 const NOUN: Noun = Noun {
     keys: &["check", "ok", "text", "fix"],
@@ -77,7 +79,7 @@ impl Line {
             "IPTUN_PORT" => "port.iptun",
             "DATA_DIR" => "data.writable",
             "clock" => "clock.host",
-            // The remaining line, about systemd, is informational and cannot fail.
+            // The remaining lines are informational and cannot fail.
             _ => return None,
         };
         let found = |fix: &String| Finding::new(id, self.text.as_str(), fix.as_str()).into();
@@ -139,6 +141,7 @@ async fn examine(roots: &TrustRoots) -> Vec<Line> {
     lines.push(privileges);
     if may_ask {
         lines.extend(expressions(lacks().await));
+        lines.extend(examine_buffers().map(|limit| Line::ok("buffers", format!("{}. {}", limit.cause, limit.fix))));
         // Only one process can intercept the SYN-ACKs, so skip this check while an agent is running.
         let finding = if runs { None } else { examine_answers(config.fwmark_mask.own()) };
         lines.push(match finding {
@@ -269,7 +272,18 @@ fn data(config: &Config, roots: &TrustRoots) -> Line {
 fn program_made() -> UnixTime {
     let modified = std::env::current_exe().and_then(fs::metadata).and_then(|found| found.modified());
     let since_1970 = modified.ok().and_then(|time| time.duration_since(std::time::UNIX_EPOCH).ok()).unwrap_or_default();
-    UnixTime::from_secs(since_1970.as_secs())
+    UnixTime::from_secs(since_1970.as_secs()).max(EARLIEST_BUILD)
+}
+
+/// Fails if the clock has evidently not been set, as after the boot of a host that has no battery for it.
+pub fn require_clock() -> Result<(), CliError> {
+    let now = SystemClock::new().unix();
+    if now >= EARLIEST_BUILD {
+        return Ok(());
+    }
+    let error =
+        CliError::new(Exit::General, "HOST_UNFIT", format!("this host's clock has not been set: it shows {now}"));
+    Err(error.with_hint("wait for NTP, or set the time with `date -u -s`, and run the command again"))
 }
 
 fn clock(now: UnixTime, made: UnixTime) -> Line {
@@ -289,8 +303,8 @@ fn supervisor() -> Line {
         match sd_notify::booted() {
             Ok(true) => "this host runs systemd, so `arctic agent install` is available",
             _ => {
-                "this host does not run systemd, so `arctic agent install` is unavailable; start `arctic agent \
-                 run` from your own supervisor"
+                "this host does not run systemd, so `arctic agent install` is unavailable; have your init system \
+                 start `arctic agent supervise`"
             }
         },
     )

@@ -31,6 +31,7 @@ const PROGRAM: &str = "/usr/local/bin/arctic";
 const SETTINGS_DIR: &str = "/etc/arctic";
 /// The initial content of the settings file, which the packages install too.
 const FIRST_SETTINGS: &str = include_str!("agent.env");
+const SERVICE_SCRIPT: &str = "/etc/init.d/arctic";
 const PACKAGED_UNIT: &str = "/usr/lib/systemd/system/arctic.service";
 
 /// The agent's settings: the settings file and the configuration parsed from it.
@@ -254,11 +255,13 @@ pub fn settings_in_force() -> Result<Config, CliError> {
 
 /// Returns a shell command that applies `setting`, given as `NAME=VALUE`, to the local agent.
 pub fn command_to_set(setting: &str) -> String {
-    if !sd_notify::booted().unwrap_or(false) {
+    let name = setting.split('=').next().unwrap_or_default();
+    let edit = format!("sed -i '/^{name}=/d' {SETTINGS} && echo {setting} >>{SETTINGS}");
+    if is_supervised() {
+        edit
+    } else if !sd_notify::booted().unwrap_or(false) {
         format!("{setting} arctic agent run")
     } else if Path::new(PACKAGED_UNIT).exists() {
-        let name = setting.split('=').next().unwrap_or_default();
-        let edit = format!("sed -i '/^{name}=/d' {SETTINGS} && echo {setting} >>{SETTINGS}");
         format!("{edit} && systemctl reload-or-restart {SERVICE}")
     } else {
         format!("arctic agent install --env {setting}")
@@ -267,7 +270,9 @@ pub fn command_to_set(setting: &str) -> String {
 
 /// Returns the shell command that starts an agent on this host.
 pub fn command_to_start() -> &'static str {
-    if is_installed() {
+    if is_supervised() {
+        if Path::new(SERVICE_SCRIPT).exists() { "/etc/init.d/arctic start" } else { "arctic agent supervise" }
+    } else if is_installed() {
         "systemctl start arctic"
     } else if sd_notify::booted().unwrap_or(false) {
         "arctic agent install"
@@ -276,8 +281,14 @@ pub fn command_to_start() -> &'static str {
     }
 }
 
+/// Returns whether this host runs the agent with `arctic agent supervise`.
+pub fn is_supervised() -> bool {
+    let has_script = || fs::read_to_string(SERVICE_SCRIPT).is_ok_and(|script| script.contains("agent supervise"));
+    !sd_notify::booted().unwrap_or(false) && (daemon::supervisor::is_in_use() || has_script())
+}
+
 fn is_installed() -> bool {
-    [PACKAGED_UNIT, UNIT_FILE].iter().any(|unit| Path::new(unit).exists())
+    is_supervised() || [PACKAGED_UNIT, UNIT_FILE].iter().any(|unit| Path::new(unit).exists())
 }
 
 /// Returns whether systemd started this process as part of the agent's unit, and therefore with the agent's
@@ -459,7 +470,9 @@ fn needs_systemd_and_root() -> Result<(), CliError> {
             "CONFLICT",
             "this command requires systemd, which is not running on this host",
         );
-        return Err(error.with_hint("start `arctic agent run` from your own process supervisor"));
+        return Err(error.with_hint(
+            "run `./install` of the archive for routers, or have your init system start `arctic agent supervise`",
+        ));
     }
     if !fs::metadata("/proc/self").is_ok_and(|own| own.uid() == 0) {
         return Err(CliError::new(Exit::Denied, "FORBIDDEN", "this command must be run as root")

@@ -93,6 +93,7 @@ pub fn own(config: &Path) -> Result<PathBuf, CliError> {
 
 /// Creates a license, and returns it with the path of its signing key. A dry run writes no files.
 fn make(args: &LicenseCreateArgs, dry_run: bool) -> Result<(LicenseDocument, PathBuf), CliError> {
+    super::check::require_clock()?;
     let key_file = args.key_file.clone().map_or_else(default_key_file, Ok)?;
     if !args.renew && key_file == args.out {
         return Err(CliError::usage("--out and --key-file must name different files"));

@@ -44,7 +44,7 @@ pub async fn run(globals: &Globals, args: &LogsArgs) -> Result<(), CliError> {
     if !session.view.is_structured() {
         session.log.hint(
             "The agent keeps only recent log lines from its current run. For older lines, run this on its \
-                 host: journalctl -u arctic",
+                 host: journalctl -u arctic, or logread on a router",
         );
     }
     Ok(())

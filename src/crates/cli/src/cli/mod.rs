@@ -135,6 +135,7 @@ async fn dispatch(globals: &Globals, command: &Command) -> Result<(), CliError> 
     match &globals.added {
         Some(args::AddedCommand::Notifications(command)) => return notifications::run(globals, command).await,
         Some(args::AddedCommand::DoctorAll) => return doctor::run_for_all(globals).await,
+        Some(args::AddedCommand::Supervise { syslog }) => return running::supervise(globals, *syslog).await,
         None => {}
     }
     match command {
@@ -183,7 +184,7 @@ async fn dispatch(globals: &Globals, command: &Command) -> Result<(), CliError> 
         Command::Agent(AgentCommand::Install { env }) => install::install(globals, env),
         Command::Agent(AgentCommand::Upgrade { from }) => install::upgrade(globals, from.as_deref()).await,
         Command::Agent(AgentCommand::Uninstall { purge }) => install::uninstall(globals, *purge).await,
-        Command::Agent(AgentCommand::Reload) => running::reload(&globals.trust_roots).await,
+        Command::Agent(AgentCommand::Reload) => running::reload(globals).await,
         Command::Agent(AgentCommand::Prepare) => install::prepare(globals),
         Command::Agent(AgentCommand::Clear) => install::clear(globals).await,
         Command::Agent(AgentCommand::Run { .. }) => {

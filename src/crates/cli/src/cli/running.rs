@@ -1,4 +1,4 @@
-//! Replaces the running systemd service with a new binary or new settings. If both versions support a reload, the old
+//! Replaces the running service with a new binary or new settings. If both versions support a reload, the old
 //! process keeps serving its open connections (`node::handover`).
 
 use super::{
@@ -6,17 +6,20 @@ use super::{
     client::ApiCall,
     compat,
     errors::{CliError, Exit},
-    session::{CliSession, agent_address},
+    install::{command_to_start, is_supervised},
+    session::{CliSession, agent_address, given, output_of, print_result},
     systemd::{SERVICE, failed, property, started, systemctl},
 };
-use crate::daemon::preflight;
+use crate::daemon::{preflight, supervisor};
 use arctic_agent::node::{
     Config,
     handover::{Other, State},
 };
 use arctic_cluster::license::TrustRoots;
 use arctic_core::model::with_causes;
+use serde_json::json;
 use std::{
+    io,
     process::{Child, Command},
     time::Duration,
 };
@@ -89,8 +92,7 @@ async fn check_successor(config: &Config, state: &State, roots: &TrustRoots) -> 
 /// Builds the error for a new agent that cannot take over from the running agent. The error must not have the exit code
 /// of a usage error. [`Running::begin`] reads that code as "this binary cannot reload and needs a restart".
 fn cannot_take_over(reason: &dyn std::error::Error) -> CliError {
-    let text = format!("the new agent cannot start, so the running agent continues: {}", with_causes(reason));
-    CliError::new(Exit::General, "HOST_UNFIT", text).with_hint("arctic agent check")
+    host_unfit(format!("the new agent cannot start, so the running agent continues: {}", with_causes(reason)))
 }
 
 /// Counts the connections that run through the local agent. Returns `None` if its metrics are unavailable, as with
@@ -105,14 +107,42 @@ async fn open_connections(globals: &Globals, port: u16) -> Option<u64> {
     Some(of_services.filter_map(|line| line.rsplit(' ').next()?.parse::<u64>().ok()).sum())
 }
 
-/// Runs `arctic agent reload`, which `systemctl reload arctic` calls. Starts a new agent process and returns once it is
-/// serving.
-pub async fn reload(roots: &TrustRoots) -> Result<(), CliError> {
-    let pid = std::env::var("MAINPID").ok().and_then(|pid| pid.parse().ok());
-    let Some(pid) = pid else {
-        return Err(CliError::usage("`arctic agent reload` can only be run by the systemd unit")
-            .with_hint("systemctl reload arctic"));
-    };
+pub async fn supervise(globals: &Globals, to_syslog: bool) -> Result<(), CliError> {
+    refuse_other_targets(globals)?;
+    supervisor::run(to_syslog).await.map_err(host_unfit)
+}
+
+fn host_unfit(reason: impl ToString) -> CliError {
+    CliError::new(Exit::General, "HOST_UNFIT", reason.to_string()).with_hint("arctic agent check")
+}
+
+fn refuse_other_targets(globals: &Globals) -> Result<(), CliError> {
+    match globals.dry_run || given(&globals.peer).is_some() {
+        true => Err(CliError::usage("this command acts on the local agent, and does not support --peer or --dry-run")),
+        false => Ok(()),
+    }
+}
+
+async fn reload_supervised(globals: &Globals) -> Result<(), CliError> {
+    refuse_other_targets(globals)?;
+    let (view, _) = output_of(globals)?;
+    match supervisor::reload().await {
+        Ok(Ok(())) => print_result(&view, "The agent was reloaded", json!({ "reloaded": true })),
+        Ok(Err(reason)) => Err(host_unfit("the agent was not reloaded").with_fact("reason", reason)),
+        Err(e) if e.kind() == io::ErrorKind::PermissionDenied => {
+            Err(CliError::new(Exit::Denied, "FORBIDDEN", "this command must be run as root"))
+        }
+        Err(_) => {
+            let hint = if is_supervised() { command_to_start() } else { "systemctl reload arctic" };
+            Err(CliError::usage("no agent is running under `arctic agent supervise`").with_hint(hint))
+        }
+    }
+}
+
+/// Runs `arctic agent reload`, which `systemctl reload arctic` calls too. Returns once a new agent process is serving.
+pub async fn reload(globals: &Globals) -> Result<(), CliError> {
+    let (pid, roots) = (std::env::var("MAINPID").ok().and_then(|pid| pid.parse().ok()), &globals.trust_roots);
+    let Some(pid) = pid else { return reload_supervised(globals).await };
     let state = async { Other::reach(pid)?.state().await }.await.map_err(|e| {
         let error = failed("the running agent", &e);
         error.with_hint("systemctl restart arctic")

@@ -46,6 +46,7 @@ pub async fn run(globals: &Globals, args: &UpArgs) -> Result<(), CliError> {
     let identity = new.identity().await.map_err(not_running)?;
     let is_new = identity.cluster_id.is_empty();
     let session = if is_new {
+        super::check::require_clock()?;
         let made = bootstrap(&new, globals, args).await?;
         check_role(invitation.as_ref(), &made)?;
         enter(globals, new, made).await?

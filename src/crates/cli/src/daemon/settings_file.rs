@@ -120,6 +120,13 @@ impl SettingsFile {
         self.last(name)?.value.as_ref().map(|value| value.text.as_str())
     }
 
+    /// Returns the assignments that systemd passes on, in their order.
+    pub(super) fn variables(&self) -> impl Iterator<Item = (&str, &str)> {
+        let is_name = |name: &str| !name.is_empty() && name.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'_');
+        let assigned = self.entries.iter().filter_map(|e| Some((e.name.as_str(), e.value.as_ref()?.text.as_str())));
+        assigned.filter(move |(name, value)| is_name(name) && !value.contains('\0'))
+    }
+
     /// Returns the number of the line in the settings file that determines the value of the variable `name`.
     pub fn line_of(&self, name: &str) -> Option<usize> {
         self.last(name).map(|entry| entry.line)

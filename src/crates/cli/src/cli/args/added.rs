@@ -11,6 +11,8 @@ pub enum AddedCommand {
     Notifications(NotificationsCommand),
     #[command(skip)]
     DoctorAll,
+    #[command(skip)]
+    Supervise { syslog: bool },
 }
 
 #[derive(Subcommand, Clone)]
@@ -45,14 +47,24 @@ pub enum NotificationsCommand {
 pub(super) fn augment(root: clap::Command) -> clap::Command {
     let help = "Also show the problems and the uplinks that the other hosts have reported";
     let all = Arg::new("all").long("all").action(ArgAction::SetTrue).help(help);
-    AddedCommand::augment_subcommands(root)
-        .mut_subcommands(|command| if command.get_name() == "doctor" { command.arg(&all) } else { command })
+    let help = "Send the log to syslog instead of stdout";
+    let supervise = clap::Command::new("supervise")
+        .about("Run the agent for an init system other than systemd, with the settings in /etc/arctic/agent.env")
+        .arg(Arg::new("syslog").long("syslog").action(ArgAction::SetTrue).help(help));
+    AddedCommand::augment_subcommands(root).mut_subcommands(|command| match command.get_name() {
+        "doctor" => command.arg(&all),
+        "agent" => command.subcommand(&supervise),
+        _ => command,
+    })
 }
 
 /// Reads any command. An added one goes into [`Globals::added`], and `doctor` stands in for it.
 pub(super) fn read(matches: &ArgMatches) -> Result<Cli, clap::Error> {
     let added = match matches.subcommand() {
         Some(("doctor", doctor)) if doctor.get_flag("all") => AddedCommand::DoctorAll,
+        Some(("agent", agent)) if let Some(flags) = agent.subcommand_matches("supervise") => {
+            AddedCommand::Supervise { syslog: flags.get_flag("syslog") }
+        }
         Some((name, _)) if AddedCommand::has_subcommand(name) => AddedCommand::from_arg_matches(matches)?,
         _ => return Cli::from_arg_matches(matches),
     };

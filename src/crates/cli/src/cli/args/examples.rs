@@ -142,6 +142,8 @@ const EXAMPLES: &[(&str, &[&str])] = &[
     ("backup save", &["", "/srv/backups/london.backup"]),
     ("backup inspect", &["london.backup"]),
     ("backup restore", &["london.backup --dry-run", "london.backup --yes"]),
+    ("agent supervise", &["", "--syslog"]),
+    ("agent reload", &[""]),
     ("agent check", &["", "-j"]),
     ("agent install", &["", "--env API_PORT=9090"]),
     ("agent upgrade", &["--from ./arctic"]),

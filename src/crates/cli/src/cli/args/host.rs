@@ -31,8 +31,7 @@ pub enum AgentCommand {
         #[arg(long)]
         purge: bool,
     },
-    /// Used by the systemd unit: start a new agent process that takes over without breaking connections
-    #[command(hide = true)]
+    /// Apply new settings or a new binary without breaking connections, on a host that runs `arctic agent supervise`
     Reload,
     /// Used by the systemd unit, as root: create the agent's user and make it the owner of the agent's files
     #[command(hide = true)]

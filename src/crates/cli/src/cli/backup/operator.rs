@@ -52,7 +52,7 @@ pub fn warn_of_settings(backup: &HostBackup, log: &Log) {
         log.warn(&format!("the backup has this setting, but this host does not: {line}"));
     }
     if !missing.is_empty() {
-        log.hint(&format!("Add the settings that still apply to {SETTINGS}, then run: systemctl reload arctic"));
+        log.hint(&format!("Add the settings that still apply to {SETTINGS}, then reload the agent"));
     }
 }
 
