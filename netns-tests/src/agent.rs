@@ -60,6 +60,10 @@ pub struct AgentSettings {
     pub read_only_sysctls: bool,
     /// The process id of a running agent that the new agent takes over from in a reload.
     pub replaces: Option<u32>,
+    /// A program to run instead of [`arctic_binary`].
+    pub program: Option<PathBuf>,
+    /// The directory of the cgroup in which the agent starts.
+    pub cgroup: Option<PathBuf>,
 }
 
 /// Whether a test agent's data directory has free space, is full or is read-only when the agent starts. The directory
@@ -85,6 +89,8 @@ impl AgentSettings {
             resolver: None,
             read_only_sysctls: false,
             replaces: None,
+            program: None,
+            cgroup: None,
         }
     }
 
@@ -209,7 +215,12 @@ impl Agent {
 }
 
 fn agent_command(host: &Host, settings: &AgentSettings) -> Result<Command> {
-    let binary = arctic_binary()?;
+    let binary = settings.program.clone().map_or_else(arctic_binary, Ok)?;
+    if let Some(cgroup) = &settings.cgroup {
+        let mut command = host.command("sh");
+        command.args(["-c", "echo $$ >\"$1/cgroup.procs\" && exec \"$0\" agent run"]).arg(binary).arg(cgroup);
+        return Ok(command);
+    }
     let replaced = [(&settings.hosts, "/etc/hosts"), (&settings.resolver, "/etc/resolv.conf")];
     if let Some((Some(file), place)) = replaced.into_iter().find(|(file, _)| file.is_some()) {
         let mut command = host.command("unshare");

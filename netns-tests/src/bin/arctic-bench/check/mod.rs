@@ -3,6 +3,7 @@
 //! These claims hold only for a release build on a quiet machine, so no test asserts them. The tests verify the same
 //! algorithms in virtual time, and verify in network namespaces that the algorithms are connected to the kernel.
 
+mod cgroup;
 mod limits;
 mod memory;
 mod operations;
@@ -10,6 +11,7 @@ mod perf;
 mod reactions;
 mod reuse;
 mod sites;
+mod small_hosts;
 mod transports;
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -69,6 +71,10 @@ pub enum Check {
     Commands,
     /// 500 receivers that never read stay within the documented memory, on a LAN and over `continent`
     Memory,
+    /// The static program has at most 20 MB. With five peers, its idle agent uses 25 MiB and writes 1 MB a day at most
+    Footprint,
+    /// In a cgroup of 128 MiB, that agent carries 90 % of 100 Mbit/s at 150 ms, and survives 2,000 stalled connections
+    Cgroup,
 }
 
 impl Check {
@@ -90,6 +96,8 @@ impl Check {
             Check::Restarts => operations::restarts(verdicts),
             Check::Errors => operations::errors(verdicts),
             Check::Memory => memory::run(verdicts),
+            Check::Footprint => small_hosts::footprint(verdicts),
+            Check::Cgroup => small_hosts::in_a_cgroup(verdicts),
             Check::Commands => operations::commands(verdicts),
         }
     }
