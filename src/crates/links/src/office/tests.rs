@@ -53,6 +53,16 @@ fn a_policer_costs_a_voice_call_few_packets() {
     assert!(outcome.shares[1] >= 0.75 && call.loss <= 0.01, "{call:?} {outcome:?}");
 }
 
+// A policer's full bucket makes the first estimate several times too high. The sender must not return to it.
+#[test]
+fn a_policer_beside_a_video_call_is_not_taken_for_random_loss() {
+    // Most of the remaining loss comes from the first round trips, of up to 743 ms.
+    for (seed, loss_max) in [(19, 0.05), (30, 0.12), (83, 0.08), (166, 0.12)] {
+        let outcome = Office::generated(seed).run(1, 30);
+        assert!(outcome.shares[1] >= 0.75 && outcome.call[1].loss <= loss_max, "{seed}: {outcome:?}");
+    }
+}
+
 #[test]
 fn a_transfer_beside_a_call_keeps_a_quarter_of_a_link_that_cubic_fills() {
     for queue_ms in [60, 240] {

@@ -40,6 +40,8 @@ const PACKET_TIME_MAX: f64 = 0.004;
 /// A cut ends at this share of the rate that has arrived, but takes that for no less than the second share of the old rate.
 const BETA: f64 = 0.89;
 const CUT_MIN: f64 = 0.4;
+/// Loss measures that rate better than delay does, so it may cut down to this share.
+const LOSS_CUT_MIN: f64 = 0.15;
 /// Above this stretch the queue grows quickly, so the window may have held the sender below its rate.
 const STEEP: f64 = 1.1;
 /// After a cut, the sender drains this share of the queue at this share of its rate, for at most one RTT and this time.
@@ -87,6 +89,8 @@ const QUEUE_STAYS: f64 = 0.6;
 const FUTILE_LOSS_CUTS: f64 = 4.0;
 const FALLING: f64 = 0.97;
 const RANDOM_PASSES: f64 = 0.75;
+/// Beside a call, this much growth between two such cuts shows that the loss had ended, and so has a bottleneck as its cause.
+const LOSSLESS_GROWTH: f64 = 0.04;
 /// A higher tolerance than this can hide a whole queue, which other peers keep overflowing.
 const CLEAR_TOLERANCE: f64 = 0.01;
 /// Without a call, a short queue is not worth more than this share of the peers' best recent rate.
@@ -113,6 +117,7 @@ pub(super) struct LowDelay {
     /// The rate of all peers when a queue last appeared, and its recent peak.
     total: f64,
     total_peak: f64,
+    peers: u16,
     is_draining: bool,
     /// Packets that were sent before this time say nothing about the present rate.
     settled_at: Mono,
@@ -156,6 +161,10 @@ impl LowDelay {
 
     /// Makes room for peers that begin at the same time, each of which has measured the whole link.
     pub fn on_company(&mut self, company: Company) {
+        // The rate of a peer that has finished is not wasted.
+        if company.peers < std::mem::replace(&mut self.peers, company.peers) {
+            self.total_peak = 0.0;
+        }
         if let Some(before) = self.starting_among.as_mut().filter(|before| **before < company.peers.into()) {
             self.rate = (self.rate * *before / f64::from(company.peers)).max(RATE_MIN);
             *before = company.peers.into();
@@ -265,7 +274,12 @@ impl LowDelay {
 
     fn on_loss(&mut self, now: Mono, reading: &Reading, company: Company, passed: f64, loss: &mut LossSignal) {
         let capacity = self.arrived(reading, passed);
-        if passed < RANDOM_PASSES || capacity > FALLING * self.capacity || reading.queue > reading.tolerance {
+        let had_ended = company.has_call && self.lossy.cuts > 0.0 && self.grown > LOSSLESS_GROWTH;
+        if passed < RANDOM_PASSES
+            || had_ended
+            || capacity > FALLING * self.capacity
+            || reading.queue > reading.tolerance
+        {
             loss.on_overload();
             if company.has_call && self.lossy.cuts > 0.0 && reading.queue < reading.tolerance {
                 let is_same = (1.0 / SAME_RATE..SAME_RATE).contains(&(capacity / self.capacity));
@@ -292,7 +306,7 @@ impl LowDelay {
         } else {
             self.rate / reading.stretch.max(1.0)
         };
-        (arrived * passed).clamp(CUT_MIN * self.rate, self.rate)
+        (arrived * passed).clamp(passed.clamp(LOSS_CUT_MIN, CUT_MIN) * self.rate, self.rate)
     }
 
     fn cut(&mut self, now: Mono, reading: &Reading, company: Company, capacity: f64) {

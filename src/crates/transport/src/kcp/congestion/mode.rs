@@ -34,6 +34,8 @@ pub(super) struct Mode {
     /// The clock of the host with the most peers. They all stop competing at once, or they would keep each other at it.
     shared_clock_us: u32,
     competes_until: Option<Mono>,
+    /// Whether BBR has taken over only to fill the link, which matters less than a call.
+    yields_to_call: bool,
 }
 
 impl Mode {
@@ -58,6 +60,9 @@ impl Mode {
 
     pub fn on_ack_frame(&mut self, now: Mono, bbr: &mut Bbr) {
         let (company, reading) = (self.company, self.one_way.reading());
+        if company.has_call && std::mem::take(&mut self.yields_to_call) {
+            self.competes_until = None;
+        }
         if !company.has_call && !company.is_crowded {
             let is_overloaded = bbr.is_bounded() || reading.standing_for > CROWDED_AFTER;
             self.finds_crowd = self.has_reading && company.peers > 1 && !reading.is_app_limited && is_overloaded;
@@ -74,7 +79,9 @@ impl Mode {
         };
         low_delay.on_reading(now, company, &mut self.one_way, &mut self.loss);
         let was_contested = self.competes_until.is_some_and(|until| now < until + RECURS_WITHIN);
-        if low_delay.is_contested(company, was_contested) || low_delay.wastes_link(company) {
+        let is_contested = low_delay.is_contested(company, was_contested);
+        if is_contested || low_delay.wastes_link(company) {
+            self.yields_to_call = !is_contested;
             let period = 1 << PERIOD_BITS[usize::from(was_contested)];
             let left = Duration::from_micros((period - self.shared_clock_us % period).into());
             (self.low_delay, self.competes_until) = (None, Some(now + left));

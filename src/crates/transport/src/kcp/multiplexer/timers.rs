@@ -29,7 +29,8 @@ impl Space {
         let is_due = self.stall_ping_at.is_some_and(|at| at <= now);
         if is_due {
             let interval = self.round_trip() / STALL_PINGS_PER_RTT;
-            self.stall_ping_at = Some(now + interval.max(STALL_PING_INTERVAL));
+            let goes_on = self.unanswered_since.is_some_and(|since| now - since < STALL_MAX);
+            self.stall_ping_at = goes_on.then(|| now + interval.max(STALL_PING_INTERVAL));
         }
         is_due
     }
