@@ -191,7 +191,11 @@ impl Workload {
 
     async fn readmit_leaver(&mut self) -> bool {
         let (Some(leaving_host), Some(called)) = (self.leaving_host.clone(), self.called()) else { return true };
-        let (outcome, _) = self.send(&called, Method::POST, "/v1/peers", Some(endpoint_of(&leaving_host))).await;
+        let (outcome, added) = self.send(&called, Method::POST, "/v1/peers", Some(endpoint_of(&leaving_host))).await;
+        // A fault can lead the host's name to another host, which is then added instead.
+        if added.body["id"].as_str().is_some_and(|id| id != self.peer_ids[&leaving_host]) {
+            return false;
+        }
         self.memory.borrow_mut().peer_readmitted(&leaving_host, outcome);
         true
     }
