@@ -20,8 +20,6 @@ const POOL_DIVISOR: usize = 8;
 /// A flow can borrow at most the pool's free memory divided by this number at a time, so that later flows also get
 /// initial buffer memory.
 const ADVANCE_DIVISOR: usize = 8;
-/// Flows that are already open may overdraw the memory budget by the budget divided by this number.
-const OVERDRAFT_DIVISOR: usize = 4;
 
 /// The pool from which a flow borrows its initial buffer memory (its advance).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -150,14 +148,14 @@ impl Share {
         }
     }
 
-    pub fn has_backlog(&self) -> bool {
-        self.backlog > 0
-    }
-
-    /// Returns whether so many flows have full buffers that the host has no memory for one more.
-    pub fn is_budget_overdrawn(&self) -> bool {
-        let total = self.budget.total_bytes;
-        lock(&self.budget.taken).backlog.saturating_sub(total) >= total / OVERDRAFT_DIVISOR
+    /// Does [`Self::set_backlog`], unless the charge would grow while the part `used_max` of the budget is taken.
+    pub fn try_set_backlog(&mut self, bytes: usize, used_max: f64) -> bool {
+        let is_granted = bytes.saturating_sub(self.bytes()) <= self.backlog
+            || (self.budget.taken_bytes() as f64) < used_max * self.budget.total_bytes as f64;
+        if is_granted {
+            self.set_backlog(bytes);
+        }
+        is_granted
     }
 
     pub fn release_advance(&mut self) {

@@ -92,7 +92,7 @@ impl Deliveries {
                 connections,
                 bytes,
                 "not all data was delivered within {seconds} s of the shutdown request, because a reader or \
-                     the path was too slow; repeat these transfers, and use `systemctl reload arctic` to replace \
+                     the path was too slow; repeat these transfers, and use a reload to replace \
                      an agent without closing connections"
             );
         }

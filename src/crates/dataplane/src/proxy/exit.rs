@@ -401,7 +401,7 @@ impl Exit {
         if self.lifecycle.phase().refuses_streams() {
             return Err(StreamRefusal::Busy);
         }
-        let _memory = self.copier.reserve_memory(header.source, header.dest).ok_or(StreamRefusal::Busy)?;
+        let _memory = self.copier.reserve_memory(header.source, header.dest, 0).ok_or(StreamRefusal::Busy)?;
         let permit = self.copier.take_permit().ok_or(StreamRefusal::Busy)?;
         let forwarding = self.permitting(peer, header).await?;
         if self.host.forbids(header.dest) {

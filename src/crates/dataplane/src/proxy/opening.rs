@@ -9,6 +9,7 @@ use crate::{
     stream::{Carrier, Received},
 };
 use arctic_core::wire::stream::{REPLY_BYTES, StreamHeader, decode_reply};
+use arctic_transport::budget::Share;
 use socket2::SockRef;
 use std::{
     io,
@@ -21,6 +22,9 @@ use tokio::net::TcpStream;
 /// The most client bytes that the source peer sends before the target peer replies. These bytes are buffered, so that
 /// they can be sent again if the connection is dead. The limit exceeds what a new connection can send in one RTT.
 const HELD_MAX_BYTES: usize = 256 << 10;
+/// More than this is read only while less than this part of the memory budget is taken. The carrier has a second copy.
+const HELD_MIN_BYTES: usize = 16 << 10;
+const BUDGET_USED_MAX: f64 = 0.5;
 
 /// The progress, on one connection, of a stream that is waiting for the target peer's reply.
 #[derive(Default)]
@@ -46,11 +50,21 @@ pub(super) struct Opening {
     /// socket again would show a clean end.
     pub client_was_reset: bool,
     client_ended: bool,
+    pub memory: Share,
 }
 
 impl Opening {
-    pub fn new(header: StreamHeader, quota: SendQuota, counters: Arc<ServiceCounters>) -> Self {
-        Self { counters, quota, header, header_bytes: 0, held: vec![], client_was_reset: false, client_ended: false }
+    pub fn new(header: StreamHeader, quota: SendQuota, counters: Arc<ServiceCounters>, memory: Share) -> Self {
+        Self {
+            counters,
+            quota,
+            header,
+            header_bytes: 0,
+            held: vec![],
+            client_was_reset: false,
+            client_ended: false,
+            memory,
+        }
     }
 
     /// Encodes the stream header again before the stream is sent on another connection to the target peer.
@@ -118,15 +132,21 @@ impl Opening {
         }
     }
 
+    fn held_max(&mut self) -> usize {
+        let has_more =
+            self.held.len() >= HELD_MIN_BYTES && self.memory.try_set_backlog(2 * HELD_MAX_BYTES, BUDGET_USED_MAX);
+        if has_more { HELD_MAX_BYTES } else { HELD_MIN_BYTES }
+    }
+
     fn read_client(&mut self, cx: &mut Context<'_>, client: &TcpStream) -> io::Result<()> {
-        while !self.client_ended && self.held.len() < HELD_MAX_BYTES {
+        while !self.client_ended && self.held.len() < self.held_max() {
             let Poll::Ready(granted) = self.quota.poll_quota(cx) else { return Ok(()) };
             match client.poll_read_ready(cx) {
                 Poll::Ready(ready) => ready?,
                 Poll::Pending => return Ok(()),
             }
             let read = with_plain(|plain| {
-                let room = granted.min(READ_BYTES).min(HELD_MAX_BYTES - self.held.len());
+                let room = granted.min(READ_BYTES).min(self.held_max() - self.held.len());
                 let read = client.try_read(&mut plain[..room]);
                 if let Ok(n) = read {
                     self.quota.consume(n);

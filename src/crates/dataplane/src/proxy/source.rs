@@ -6,7 +6,7 @@ use super::{
     attempt::{Attempt, Stream, Via},
     carrier::ProxyCarrier,
     choice::Chooser,
-    copy::{Copier, Shape, Start, flows_max, start_small},
+    copy::{Copier, Shape, Start, charge_while_opening, flows_max, start_small},
     cut_off::{Outcome, Targets},
     deliveries::Delivery,
     destinations::Destinations,
@@ -16,6 +16,7 @@ use super::{
     reachability::{Reachability, service_with_mark},
 };
 use crate::{
+    buffers::WINDOW_MIN_BYTES,
     lifecycle::Lifecycle,
     protocols::Protocols,
     shaper::Shaper,
@@ -31,6 +32,7 @@ use arctic_core::{
 };
 use arctic_host::env::FlowEnds;
 use arctic_linux::sockets;
+use arctic_transport::budget::Share;
 use arctic_transport::{Role, kcp::OUTAGE_MAX};
 use std::{
     future::pending,
@@ -107,8 +109,10 @@ impl Source {
         dest: SocketAddr,
         opened: Option<Box<Opened>>,
     ) {
+        // A crowd of clients can be accepted before any of their tasks runs.
+        let Some(memory) = self.copier.reserve_memory(source, dest, WINDOW_MIN_BYTES) else { return };
         let delivery = self.copier.deliveries.track(source, dest);
-        self.lifecycle.spawn_flow(self.clone().carry(client, source, dest, opened, delivery));
+        self.lifecycle.spawn_flow(self.clone().carry(client, source, dest, opened, delivery, memory));
     }
 
     /// Aborts a stream that was opened at the target peer but will not be used, for example because its client never
@@ -126,6 +130,7 @@ impl Source {
         dest: SocketAddr,
         opened: Option<Box<Opened>>,
         delivery: Delivery,
+        memory: Share,
     ) {
         let forwarding = self.forwarding.borrow().clone();
         let service = opened.as_ref().map(|opened| opened.service).or_else(|| {
@@ -136,7 +141,6 @@ impl Source {
             return self.counters.refuse(Refusal::NoRoute, format_args!("{source} to {dest}"));
         };
         self.destinations.client_connected(known, dest);
-        let Some(memory) = self.copier.reserve_memory(source, dest) else { return };
         // This fails only if the connection has failed, which the first read reports.
         let _ = start_small(&client);
         let permit = self.copier.take_permit();
@@ -152,8 +156,12 @@ impl Source {
             })?;
             let opened = match opened {
                 Some(opened) => *opened,
-                // Boxing frees this future's memory before the flow is forwarded.
-                None => Box::pin(self.open(service, source, dest, Some(&client), Divert::Yes)).await?,
+                // Boxing frees the memory of these futures before the flow is forwarded.
+                None => tokio::select! {
+                    biased;
+                    never = Box::pin(charge_while_opening(&client, memory)) => match never {},
+                    opened = Box::pin(self.open(service, source, dest, Some(&client), Divert::Yes)) => opened?,
+                },
             };
             Ok((permit, opened))
         };
@@ -163,7 +171,7 @@ impl Source {
         };
 
         // Do not keep an outdated snapshot in memory for the life of the flow.
-        drop((forwarding, memory));
+        drop(forwarding);
         let flow = SourceFlow::new(&self, service, opened.target, opened.target_key);
         let carried = async {
             flow.copy(Arc::new(client), opened, delivery).await;
@@ -245,7 +253,12 @@ impl Source {
 
     fn opening(&self, service: ServiceId, source: SocketAddr, dest: SocketAddr) -> Opening {
         let header = StreamHeader { service, source, dest, transparent: false, limited: false, ticket: None };
-        Opening::new(header, self.shaper.lanes(service).quota_to_target(), self.counters.service(service))
+        Opening::new(
+            header,
+            self.shaper.lanes(service).quota_to_target(),
+            self.counters.service(service),
+            self.copier.budget.charge(0),
+        )
     }
 
     /// Opens a stream at the service's current target peer, which is its primary target or a fallback. If that peer
@@ -453,6 +466,7 @@ impl<'a> SourceFlow<'a> {
         let mut inward = self.source.shaper.lanes(self.service).quota_to_source();
         // The data that arrived with the reply bypassed the bandwidth limit, so charge for it now.
         inward.consume(progress.arrived.len());
+        drop(opening.memory);
         let mut unsent = opening.held;
         unsent.drain(..progress.sent);
         let start = Start {

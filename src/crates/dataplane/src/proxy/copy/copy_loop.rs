@@ -32,7 +32,7 @@ use tokio::time::Instant;
 /// The number of reads in one direction of a flow before the loop that copies its bytes yields to other tasks.
 const ROUNDS: usize = 8;
 /// How often an active flow checks how full its buffers are, to update its share of the memory budget.
-const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+pub(super) const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// How often a flow reports, during a shutdown, whether it still has data to deliver.
 const STOP_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 
@@ -139,6 +139,10 @@ struct Direction {
     /// The total bytes read in this direction at the flow's last periodic check, which shows whether it has since been
     /// idle.
     bytes_at_check: u64,
+    /// The bytes that the receiver had not acknowledged at that check.
+    queued_at_check: usize,
+    /// Whether the receiver has held this direction up at that check, or since.
+    is_full: bool,
     /// The number of bytes read in this direction of the flow since the opposite direction last carried data. A
     /// shutdown uses it to recognise a one-way transfer.
     unanswered_bytes: u64,
@@ -147,7 +151,17 @@ struct Direction {
 impl Direction {
     fn new(held: Vec<u8>, sizing: Sizing) -> Self {
         let (bytes, held) = (held.len() as u64, Buffered::new(held));
-        Self { state: State::Open, held, sizing, is_caught_up: true, bytes, bytes_at_check: 0, unanswered_bytes: bytes }
+        Self {
+            state: State::Open,
+            held,
+            sizing,
+            is_caught_up: true,
+            bytes,
+            bytes_at_check: 0,
+            queued_at_check: 0,
+            is_full: false,
+            unanswered_bytes: bytes,
+        }
     }
 
     /// Counts bytes that were read in one direction of a flow, and returns whether its socket buffers are due to be
@@ -163,25 +177,25 @@ impl Direction {
         !self.held.rest().is_empty() || (self.state == State::Open && !self.is_caught_up)
     }
 
-    fn lacks_memory(&mut self, is_check_due: bool) -> bool {
-        self.has_backlog() && (is_check_due || self.sizing.is_transferring()) && !self.sizing.admit_backlog()
+    /// Charges the buffers to the memory budget, and returns whether there is room. Small exchanges are free.
+    fn charge(&mut self) -> bool {
+        let unconfirmed = (self.bytes - self.bytes_at_check) as usize + self.queued_at_check;
+        let is_small = unconfirmed < TRANSFER_BYTES as usize;
+        self.is_full |= !is_small && self.has_backlog();
+        let queued = if is_small { 0 } else { unconfirmed.min(self.sizing.queue_bytes()) };
+        self.sizing.charge(if self.is_full { self.sizing.full_bytes() } else { queued }, self.bytes)
     }
 
     fn is_idle(&self) -> bool {
         self.bytes == self.bytes_at_check && !self.has_backlog()
     }
 
-    /// Reports the bytes buffered in one direction of a flow to the memory budget that all flows share. Returns whether
-    /// a bulk transfer in that direction has ended.
-    fn check_buffers(&mut self) -> bool {
+    /// Records what is buffered in one direction of a flow. Returns whether a bulk transfer in that direction has ended.
+    fn check_buffers(&mut self, undelivered: usize) -> bool {
         // A flow that was fast once and now only trickles must not keep its memory.
         let is_idle = self.bytes - self.bytes_at_check < TRANSFER_BYTES;
-        self.bytes_at_check = self.bytes;
-        if self.has_backlog() {
-            self.sizing.on_backlog();
-            return false;
-        }
-        self.sizing.on_caught_up(is_idle)
+        (self.bytes_at_check, self.queued_at_check, self.is_full) = (self.bytes, undelivered, self.has_backlog());
+        !self.is_full && self.sizing.on_caught_up(is_idle)
     }
 }
 
@@ -294,9 +308,6 @@ impl<S: Carrier, E: Edge> CopyLoop<S, E> {
         if let Some(end) = self.poll_end(cx) {
             return Poll::Ready(end);
         }
-        if self.outward.lacks_memory(is_check_due) || self.inward.lacks_memory(is_check_due) {
-            return Poll::Ready(End::OutOfMemory);
-        }
         if has_more || failed_before != (self.edge_failed, self.carrier_failed) {
             cx.waker().wake_by_ref();
         }
@@ -305,7 +316,7 @@ impl<S: Carrier, E: Edge> CopyLoop<S, E> {
         } else if self.next_check.is_none() {
             self.next_check = Some(now + self.check_interval());
         }
-        Poll::Pending
+        if self.outward.charge() && self.inward.charge() { Poll::Pending } else { Poll::Ready(End::OutOfMemory) }
     }
 
     fn poll_end(&mut self, cx: &mut Context<'_>) -> Option<End> {
@@ -574,11 +585,13 @@ impl<S: Carrier, E: Edge> CopyLoop<S, E> {
             self.is_keepalive_postponed = true;
         }
         let is_idle = self.outward.is_idle() && self.inward.is_idle();
-        self.outward.check_buffers();
-        if self.inward.check_buffers() {
+        self.outward.check_buffers(self.carrier.undelivered_bytes());
+        if self.inward.check_buffers(self.edge.undelivered_bytes()) {
             self.carrier.release_window();
         }
-        has_failed || !is_idle
+        has_failed
+            || !is_idle
+            || self.outward.queued_at_check.max(self.inward.queued_at_check) >= TRANSFER_BYTES as usize
     }
 
     /// Returns whether the local client or server has finished sending.

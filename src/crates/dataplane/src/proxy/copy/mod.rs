@@ -30,6 +30,7 @@ use arctic_transport::budget::{Budget, Pool, Share};
 use copy_loop::{CopyLoop, End};
 use linger::{Backoff, Linger};
 use std::{
+    convert::Infallible,
     fmt,
     future::poll_fn,
     io,
@@ -98,13 +99,13 @@ impl Copier {
         });
     }
 
-    /// Reserves the memory that a new flow can take while its stream opens. If there is none, counts and logs the refusal.
-    pub(super) fn reserve_memory(&self, source: SocketAddr, dest: SocketAddr) -> Option<Share> {
+    /// Reserves the memory of a new flow while its stream opens. If there is none, counts and logs the refusal.
+    pub(super) fn reserve_memory(&self, source: SocketAddr, dest: SocketAddr, queued: usize) -> Option<Share> {
         if self.budget.is_spent() {
             self.report_shortage(format_args!("{source} to {dest}"));
             return None;
         }
-        Some(self.budget.charge(FLOW_BYTES + 2 * WINDOW_MIN_BYTES))
+        Some(self.budget.charge(FLOW_BYTES + 2 * queued))
     }
 
     fn report_shortage(&self, flow: fmt::Arguments<'_>) {
@@ -221,8 +222,17 @@ impl Copier {
     }
 }
 
+/// Charges for what a client sends while its stream opens, and never returns. A new client may fill its buffer at once, but
+/// those that wait through an outage must not take the memory of other services.
+pub(super) async fn charge_while_opening(client: &TcpStream, mut memory: Share) -> Infallible {
+    loop {
+        sleep(copy_loop::CHECK_INTERVAL).await;
+        memory.set_backlog(FLOW_BYTES + sockets::unread_bytes(client));
+    }
+}
+
 /// Sets the receive window of a client's or server's socket to the minimum before the first read. The kernel's
-/// autotuning would otherwise grow the window outside the memory budget.
+/// autotuning would otherwise grow the window outside the memory budget, as it still does in an unprivileged container.
 pub(super) fn start_small(edge: &TcpStream) -> io::Result<()> {
     sockets::Buffer::Receive.set_for_tcp(edge, WINDOW_MIN_BYTES)
 }

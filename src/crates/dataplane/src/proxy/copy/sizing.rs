@@ -47,6 +47,10 @@ const UNSENT_ROUND_TRIPS: f64 = 2.0;
 const ROUND_TRIP_MIN: Duration = Duration::from_millis(4);
 /// The most bytes by which the kernel may exceed a socket's limit on unsent data, which is the size of one GSO packet.
 const PACKET_MAX_BYTES: usize = 64 << 10;
+/// Open flows may fill their buffers until this multiple of the budget is used. The second one applies to a flow that has
+/// carried the bytes below, so that a crowd of newcomers cannot end it.
+const OVERDRAFT: [f64; 2] = [1.25, 1.75];
+const ESTABLISHED_BYTES: u64 = 2 << 20;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Sizes {
@@ -215,31 +219,23 @@ impl Sizing {
         }
     }
 
-    /// Records that a flow's buffers are full because the socket to which it writes does not keep up.
-    pub fn on_backlog(&mut self) {
-        self.share.set_backlog(2 * self.sizes.window + self.sizes.unsent + PACKET_MAX_BYTES + self.read_max());
+    /// Returns the memory that a flow's buffers take if the socket to which it writes does not keep up.
+    pub fn full_bytes(&self) -> usize {
+        2 * self.sizes.window + self.queue_bytes() + self.read_max()
     }
 
-    pub fn is_transferring(&self) -> bool {
-        self.sample.is_some()
+    /// Returns the part of that which can fill before a write blocks.
+    pub fn queue_bytes(&self) -> usize {
+        self.sizes.unsent + PACKET_MAX_BYTES
     }
 
-    /// Charges for full buffers as soon as they begin to fill, and returns whether the host has the memory. Many idle flows
-    /// can begin at once, so refusing new flows is not enough. A transfer that is well under way always goes on.
-    pub fn admit_backlog(&mut self) -> bool {
-        if self.share.has_backlog() {
-            return true;
-        }
-        let is_under_way = self.moved > self.unproven_bytes && self.share.bytes() >= ADVANCE_MIN_BYTES;
-        let is_admitted = is_under_way || !self.share.is_budget_overdrawn();
-        if is_admitted {
-            self.on_backlog();
-        }
-        is_admitted
+    /// Charges for buffered bytes, and returns whether the host has the memory. Many idle flows can begin at once, so
+    /// refusing new flows is not enough. `carried` is what this direction has read in its life.
+    pub fn charge(&mut self, bytes: usize, carried: u64) -> bool {
+        self.share.try_set_backlog(bytes, OVERDRAFT[usize::from(carried >= ESTABLISHED_BYTES)])
     }
 
-    /// Records that a flow's buffers are empty because the socket from which it reads has no data. Returns whether a
-    /// bulk transfer has ended.
+    /// Records that the socket from which a flow reads has no data. Returns whether a bulk transfer has ended.
     pub fn on_caught_up(&mut self, is_idle: bool) -> bool {
         if is_idle || self.moved > self.unproven_bytes {
             self.share.release_advance();
@@ -247,7 +243,6 @@ impl Sizing {
         if !is_idle {
             return false;
         }
-        self.share.set_backlog(0);
         self.share.release_earned();
         self.moved = 0;
         self.sample.take().is_some()
@@ -319,7 +314,7 @@ mod tests {
         let mut stalled: Vec<Sizing> = (0..30).map(|_| Sizing::to_edge(budget.share(Pool::Sockets))).collect();
         for sizing in &mut stalled {
             sizing.resize(Instant::now(), &observed);
-            sizing.on_backlog();
+            assert!(fill(sizing));
         }
         assert_eq!(
             stalled[0].window(),
@@ -362,25 +357,27 @@ mod tests {
         let budget = Budget::for_memory(4 << 30);
         let alone = download(&budget, 2 << 20, 100 << 20).1;
         let mut stalled: Vec<Sizing> = (0..500).map(|_| download(&budget, 2 << 20, 200 << 10).0).collect();
-        stalled.iter_mut().for_each(Sizing::on_backlog);
+        stalled.iter_mut().for_each(|sizing| assert!(fill(sizing)));
         assert!(budget.taken_bytes() < 170 << 20, "{}", budget.taken_bytes());
         let contended = download(&budget, 2 << 20, 100 << 20).1;
         assert!(contended <= alone + 6, "{contended} RTTs instead of {alone}");
+    }
+
+    fn fill(sizing: &mut Sizing) -> bool {
+        sizing.charge(sizing.full_bytes(), 0)
     }
 
     // accepts: 059-3
     #[test]
     fn flows_that_all_begin_at_once_overdraw_the_budget_by_a_quarter_at_most() {
         let budget = Budget::for_memory(128 << 20);
-        let (mut fast, _) = download(&budget, 256 << 10, 4 << 20);
-        let before = budget.taken_bytes();
-        let mut crowd: Vec<_> = (0..2000).map(|_| Sizing::to_edge(budget.share(Pool::Sockets))).collect();
-        crowd.retain_mut(Sizing::admit_backlog);
-        assert!(budget.is_spent() && budget.taken_bytes() - before < budget.total_bytes() * 13 / 10);
-        assert!(fast.admit_backlog(), "a transfer that was under way goes on");
-        crowd[0].on_caught_up(false);
-        assert!(crowd.iter_mut().all(Sizing::admit_backlog), "so does each that was admitted");
-        crowd.iter_mut().for_each(|sizing| _ = sizing.on_caught_up(true));
-        assert!(!budget.is_spent());
+        let flow = || Sizing::to_edge(budget.share(Pool::Sockets));
+        let mut crowd: Vec<_> = std::iter::repeat_with(flow).take(2000).collect();
+        crowd.retain_mut(fill);
+        assert!(budget.is_spent() && budget.taken_bytes() < budget.total_bytes() * 13 / 10);
+        assert!(flow().charge(1 << 20, 10 << 20), "a transfer that was under way goes on");
+        assert!(crowd.iter_mut().all(fill), "so does each that was admitted");
+        crowd.iter_mut().for_each(|sizing| assert!(sizing.charge(0, 0)));
+        assert_eq!(budget.taken_bytes(), 0);
     }
 }
