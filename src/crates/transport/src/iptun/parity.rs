@@ -5,8 +5,9 @@
 //! them too. So the next parity message recovers most lost packets, and the one after it recovers packets for which one
 //! was not enough.
 
+use crate::field::Field;
 use arctic_core::model::Mono;
-use reed_solomon_simd::engine::{DefaultEngine, Engine, GF_MODULUS, GfElement, tables, utils};
+use reed_solomon_simd::engine::{Engine, GF_MODULUS, GfElement, tables, utils};
 use std::{
     collections::{BTreeMap, VecDeque},
     time::Duration,
@@ -54,20 +55,19 @@ fn bytes_of(chunks: &[Chunk]) -> Vec<u8> {
 
 /// Multiplies packets by Galois field coefficients and adds them to a sum.
 struct Adder {
-    engine: DefaultEngine,
     scaled: Chunks,
 }
 
 impl Adder {
     fn new() -> Self {
-        Self { engine: DefaultEngine::new(), scaled: vec![] }
+        Self { scaled: vec![] }
     }
 
     /// Adds `packet` times `factor` to the parity in `sum`, using Galois field arithmetic. `factor` must not be 0.
     fn add(&mut self, sum: &mut Chunks, packet: &[Chunk], factor: GfElement) {
         self.scaled.clear();
         self.scaled.extend_from_slice(packet);
-        self.engine.mul(&mut self.scaled, log(factor));
+        Field.mul(&mut self.scaled, log(factor));
         if sum.len() < packet.len() {
             sum.resize(packet.len(), [0; 64]);
         }

@@ -3,8 +3,9 @@
 //! A shard is a two-byte length followed by the payload, padded with zeros to the longest shard of its group.
 
 use super::{GROUP_DELAY, SOURCE_MAX_BYTES, repair};
+use crate::field;
 use arctic_core::model::Mono;
-use reed_solomon_simd::ReedSolomonEncoder;
+use reed_solomon_simd::rate::RateEncoder;
 use std::collections::BTreeMap;
 
 /// The most data packets in a short kcp parity group, which every peer supports.
@@ -112,7 +113,7 @@ pub(super) struct ParityEncoder {
     /// The maximum number of data packets in a parity group.
     packets_max: usize,
     pub is_enabled: bool,
-    encoder: Option<ReedSolomonEncoder>,
+    encoder: Option<field::Encoder>,
 }
 
 impl ParityEncoder {
@@ -179,7 +180,7 @@ impl ParityEncoder {
                 encoder.reset(payloads.len(), count, size).ok()?;
                 encoder
             }
-            none => none.insert(ReedSolomonEncoder::new(payloads.len(), count, size).ok()?),
+            none => none.insert(field::encoder(payloads.len(), count, size)?),
         };
         let mut shard = Vec::with_capacity(size);
         for payload in payloads {

@@ -5,9 +5,10 @@
 //! however few shards are lost. Parity is linear in the shards, so the crate's encoder can supply the equations
 //! instead.
 
+use crate::field::{Field, encoder};
 use reed_solomon_simd::{
-    ReedSolomonEncoder,
-    engine::{DefaultEngine, Engine, GF_MODULUS, GfElement, tables, utils},
+    engine::{Engine, GF_MODULUS, GfElement, tables, utils},
+    rate::RateEncoder,
 };
 use std::collections::BTreeMap;
 
@@ -45,7 +46,7 @@ pub(super) fn restore(
 }
 
 fn encode(shards: &[u8], count: usize, size: usize) -> Option<Vec<Vec<u8>>> {
-    let mut encoder = ReedSolomonEncoder::new(shards.len() / size, count, size).ok()?;
+    let mut encoder = encoder(shards.len() / size, count, size)?;
     for shard in shards.chunks(size) {
         encoder.add_original_shard(shard).ok()?;
     }
@@ -78,7 +79,7 @@ fn coefficients(
 /// Solves the linear equations for the lost Reed-Solomon shards by Gauss-Jordan elimination, and leaves the solution in
 /// `right`.
 fn solve(left: &mut [Vec<GfElement>], right: &mut [Vec<Chunk>]) -> Option<()> {
-    let (engine, field) = (DefaultEngine::new(), tables::get_exp_log());
+    let (engine, field) = (Field, tables::get_exp_log());
     let times = |x: GfElement, log: GfElement| tables::mul(x, log, &field.exp, &field.log);
     for column in 0..left.len() {
         let pivot = (column..left.len()).find(|row| left[*row][column] != 0)?;
