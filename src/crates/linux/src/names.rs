@@ -10,7 +10,7 @@ use arctic_host::{
 use std::{
     collections::{BTreeMap, BTreeSet},
     io,
-    net::IpAddr,
+    net::{IpAddr, Ipv4Addr, Ipv6Addr},
     pin::pin,
     sync::{Mutex, MutexGuard, OnceLock},
     time::Duration,
@@ -98,6 +98,10 @@ pub async fn look_up_uncached(host: &str) -> io::Result<Vec<IpAddr>> {
 }
 
 pub(crate) async fn look_up_uncached_by(host: &str, egress: &EgressWatch) -> io::Result<Vec<IpAddr>> {
+    // Without `/etc/hosts`, the system's resolver would leave this name to a DNS server (RFC 6761 §6.3).
+    if host.eq_ignore_ascii_case("localhost") {
+        return Ok(vec![Ipv4Addr::LOCALHOST.into(), Ipv6Addr::LOCALHOST.into()]);
+    }
     let mut answer = start_lookup(host, egress);
     let answered = timeout(LOOKUP_TIMEOUT, answer.wait_for(Option::is_some)).await;
     match answered.ok().and_then(|answer| answer.ok()?.clone()) {
