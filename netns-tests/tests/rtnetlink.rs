@@ -207,10 +207,12 @@ fn a_full_routing_table_is_summarized_and_a_new_default_route_is_still_seen() {
         let networks = facts().await.networks.into_iter().filter(|net| net.addr().is_ipv4()).take(3);
         assert_eq!(Vec::from_iter(networks.map(|net| net.to_string())), ["10.9.0.0/16", "192.0.2.0/24"]);
 
-        let mut changes = kernel.route_changes();
+        let mut polls = tokio::time::interval(Duration::from_millis(100));
         sh("ip route add default nexthop via 192.0.2.2 nexthop via 192.0.2.3");
+        // Without the notification, the summary of so many routes would be kept for 40 s.
+        let deadline = polls.tick().await + Duration::from_secs(30);
         while facts().await.default_routes.is_empty() {
-            tokio::time::timeout(DEADLINE, changes.changed()).await.expect("the new route is seen").unwrap();
+            assert!(polls.tick().await < deadline, "the new route is not seen");
         }
     });
 }

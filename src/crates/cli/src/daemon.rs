@@ -29,7 +29,7 @@ use tokio::{
     sync::mpsc,
 };
 use tokio_util::sync::CancellationToken;
-use tracing_subscriber::{EnvFilter, Layer, fmt, layer::SubscriberExt, util::SubscriberInitExt};
+use tracing_subscriber::{Layer, filter::Targets, fmt, layer::SubscriberExt, util::SubscriberInitExt};
 
 /// The most data plane connections from other peers that can be queued between the API port and the engines.
 const STREAMS_WAITING_MAX: usize = 1024;
@@ -231,7 +231,7 @@ fn stop_on_signal(stop: CancellationToken) -> std::io::Result<tokio::task::JoinH
 }
 
 fn start_log(config: &Config) {
-    let filter = EnvFilter::new(format!("warn,arctic={}", config.log_level));
+    let filter = Targets::new().with_default(tracing::Level::WARN).with_target("arctic", config.log_level);
     let registry = tracing_subscriber::registry().with(recent::layer(config.log_level));
     let layer = fmt::layer().with_writer(log::Output::start());
     let usual = if std::io::stdout().is_terminal() { LogFormat::Text } else { LogFormat::Json };

@@ -38,13 +38,16 @@ const HOP_BYTES: usize = 8;
 const PUBLIC_ROUTES_MAX: usize = 10_000;
 /// A summary is kept for one second for each so many routes, which holds the cost below 1 % of a core.
 const ROUTES_PER_SECOND: u64 = 3_000;
+/// After a change that cannot wait, it is kept for this many times less.
+const HASTE: u32 = 30;
 
 pub struct MainTableReader {
     rtnl: Rtnl,
-    /// Announces the changes that cannot wait: those of links, default routes and private networks.
+    /// Announces the changes that cannot wait: those of links, default routes, and private or connected networks.
     changes: watch::Receiver<()>,
     table: MainTable,
-    expires: Duration,
+    read_at: Duration,
+    has_changed: bool,
 }
 
 #[derive(Default)]
@@ -52,6 +55,8 @@ pub struct MainTable {
     routes: u64,
     /// The family and the metric of each next hop of a default route.
     defaults: Vec<(Family, u32, DefaultRoute)>,
+    /// The same for only the first next hop of each.
+    first_hops: Vec<(Family, u32, DefaultRoute)>,
     by_link: BTreeMap<u32, Networks>,
 }
 
@@ -64,16 +69,14 @@ struct Networks {
 
 impl MainTableReader {
     pub fn new(rtnl: Rtnl, changes: watch::Receiver<()>) -> Self {
-        Self { rtnl, changes, table: MainTable::default(), expires: Duration::ZERO }
+        Self { rtnl, changes, table: MainTable::default(), read_at: Duration::ZERO, has_changed: false }
     }
 
     pub fn read(&mut self) -> Result<(&Rtnl, &MainTable), KernelError> {
-        if self.changes.borrow_and_update().has_changed() {
-            self.expires = Duration::ZERO;
-        }
-        if since_boot() >= self.expires {
-            self.table = MainTable::read(&self.rtnl)?;
-            self.expires = since_boot() + Duration::from_secs(self.table.routes / ROUTES_PER_SECOND);
+        self.has_changed |= self.changes.borrow_and_update().has_changed();
+        let lifetime = Duration::from_secs(self.table.routes / ROUTES_PER_SECOND);
+        if since_boot() >= self.read_at + if self.has_changed { lifetime / HASTE } else { lifetime } {
+            (self.table, self.read_at, self.has_changed) = (MainTable::read(&self.rtnl)?, since_boot(), false);
         }
         Ok((&self.rtnl, &self.table))
     }
@@ -106,10 +109,12 @@ impl MainTable {
         let network =
             value(libc::RTA_DST).and_then(|to| IpNet::new(ip::address(to)?, header.destination_prefix_length).ok());
         let hops = links_of_hops(value(libc::RTA_MULTIPATH).unwrap_or_default());
-        for link in hops.chain(number(libc::RTA_OIF)).chain(number(RTA_NH_ID).and_then(links_of).unwrap_or_default()) {
+        let of_object = number(RTA_NH_ID).and_then(links_of).unwrap_or_default();
+        for (n, link) in hops.chain(number(libc::RTA_OIF)).chain(of_object).enumerate() {
             let Some(network) = network.filter(|network| network.prefix_len() > 0) else {
                 let route = DefaultRoute { link, gateway: value(libc::RTA_GATEWAY).and_then(ip::address) };
                 self.defaults.push((family, number(libc::RTA_PRIORITY).unwrap_or(0), route));
+                self.first_hops.extend(self.defaults.last().filter(|_| n == 0));
                 continue;
             };
             let known = self.by_link.entry(link).or_default();
@@ -127,10 +132,11 @@ impl MainTable {
         self.defaults.iter().filter(move |(of, ..)| *of == family).map(|(_, metric, route)| (*metric, *route))
     }
 
-    /// Returns the default route with the lowest metric, of IPv4 if there is one. The kernel lists its own choice first.
+    /// Returns the default route with the lowest metric, of IPv4 if there is one.
     pub fn default_route(&self) -> Option<DefaultRoute> {
-        let best = |family| self.default_routes(family).min_by_key(|(metric, _)| *metric);
-        best(Family::V4).or_else(|| best(Family::V6)).map(|(_, route)| route)
+        let best =
+            self.first_hops.iter().min_by_key(|(family, metric, route)| (*family != Family::V4, *metric, route.link));
+        best.map(|(.., route)| *route)
     }
 
     pub fn networks_of(&self, link: u32) -> Vec<IpNet> {

@@ -13,7 +13,7 @@ use netlink_sys::protocols::NETLINK_NETFILTER;
 use rtnetlink::{
     MulticastGroup,
     packet_core::{NetlinkMessage, NetlinkPayload},
-    packet_route::RouteNetlinkMessage,
+    packet_route::{RouteNetlinkMessage, route::RouteProtocol},
 };
 use std::{
     io,
@@ -166,7 +166,9 @@ fn note_table(message: &Message, hints: &mut Hints) -> bool {
 fn changes_host_routes(message: &NetlinkMessage<RouteNetlinkMessage>) -> bool {
     use RouteNetlinkMessage::{DelAddress, DelLink, DelRoute, NewLink, NewRoute};
     match &message.payload {
-        NetlinkPayload::InnerMessage(NewRoute(route) | DelRoute(route)) => host_routes::parse(route).is_some(),
+        NetlinkPayload::InnerMessage(NewRoute(route) | DelRoute(route)) => {
+            route.header.protocol == RouteProtocol::Kernel || host_routes::parse(route).is_some()
+        }
         NetlinkPayload::InnerMessage(NewLink(_) | DelLink(_) | DelAddress(_)) => true,
         _ => false,
     }

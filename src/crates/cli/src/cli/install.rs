@@ -258,7 +258,7 @@ pub fn command_to_set(setting: &str) -> String {
     let name = setting.split('=').next().unwrap_or_default();
     let edit = format!("sed -i '/^{name}=/d' {SETTINGS} && echo {setting} >>{SETTINGS}");
     if is_supervised() {
-        edit
+        format!("{edit} && arctic agent reload")
     } else if !sd_notify::booted().unwrap_or(false) {
         format!("{setting} arctic agent run")
     } else if Path::new(PACKAGED_UNIT).exists() {

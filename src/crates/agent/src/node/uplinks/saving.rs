@@ -7,16 +7,15 @@ use std::{collections::BTreeMap, time::Duration};
 
 const INTERVAL: Duration = Duration::from_secs(12 * 60 * 60);
 const PAUSE: Duration = Duration::from_secs(10);
-/// A metered uplink is also saved after a hundredth of its allowance, or after this much if it has none.
-const METERED_BYTES: u64 = 100_000_000;
+/// A metered uplink is also saved after a hundredth of its allowance, within these bounds.
+const STEP_MIN_BYTES: u64 = 10_000_000;
+const STEP_MAX_BYTES: u64 = 100_000_000;
 
 pub(super) fn is_due(age: Duration, saved: &BTreeMap<String, Tally>, uplinks: &[UplinkStatus]) -> bool {
     let is_due = |UplinkStatus { named, tally, .. }: &UplinkStatus| {
         let Some(saved) = saved.get(&named.name) else { return true };
-        let step = named.allowance_bytes.map_or(METERED_BYTES, |allowance| allowance / 100);
-        // Beyond the allowance, the exact count decides nothing.
-        let counted = |tally: &Tally| tally.bytes.min(named.allowance_bytes.unwrap_or(u64::MAX).saturating_add(step));
-        let has_grown = named.is_metered() && counted(tally).abs_diff(counted(saved)) >= step;
+        let step = (named.allowance_bytes.unwrap_or(u64::MAX) / 100).clamp(STEP_MIN_BYTES, STEP_MAX_BYTES);
+        let has_grown = named.is_metered() && tally.bytes.abs_diff(saved.bytes) >= step;
         saved != tally && age >= if has_grown { PAUSE } else { INTERVAL }
     };
     saved.len() != uplinks.len() || uplinks.iter().any(is_due)
@@ -48,6 +47,6 @@ mod tests {
         assert_eq!(saves_in_a_day(Some(5_000_000_000), 25_000), 2);
         assert_eq!(saves_in_a_day(None, 100_000_000), 2);
         assert_eq!(saves_in_a_day(Some(5_000_000_000), 1_000_000), 28);
-        assert_eq!(saves_in_a_day(Some(5_000_000_000), 50_000_000), 102);
+        assert_eq!(saves_in_a_day(Some(500_000_000_000), 1_000_000), 14);
     }
 }

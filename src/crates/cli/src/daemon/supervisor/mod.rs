@@ -7,7 +7,7 @@
 mod agent;
 mod log;
 
-use agent::Agent;
+use agent::{Agent, Heard};
 use log::Log;
 use rustix::process::{Signal, set_parent_process_death_signal, umask};
 use std::{
@@ -19,16 +19,15 @@ use std::{
 };
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
-    net::{UnixDatagram, UnixListener, UnixStream},
+    net::{UnixListener, UnixStream},
     signal::unix::{SignalKind, signal},
-    time::{Instant, timeout, timeout_at},
+    time::{Instant, timeout_at},
 };
 
 /// OpenWrt has no `/run`.
 const DIRECTORY: &str = "/var/run/arctic";
 /// Each connection to this socket asks for a reload. The response is [`RELOADED`] or the reason for a failure.
 const RELOAD_SOCKET: &str = "/var/run/arctic/reload";
-const NOTIFY_SOCKET: &str = "/var/run/arctic/notify";
 const RELOADED: &str = "reloaded";
 const START_TIMEOUT: Duration = Duration::from_secs(90);
 const WATCHDOG_TIMEOUT: Duration = Duration::from_secs(30);
@@ -38,7 +37,7 @@ struct Supervisor {
     /// The path is taken at the start, because an upgrade replaces the file.
     program: PathBuf,
     log: Log,
-    notifications: UnixDatagram,
+    starts: u64,
     /// The agents in the order in which they were started. The last one is starting or serving, and the others drain.
     agents: Vec<Agent>,
 }
@@ -56,8 +55,8 @@ async fn supervise(log: Log) -> io::Result<()> {
         drop(signal(ignored)?);
     }
     let _lock = claim_directory()?;
-    let (requests, notifications) = (UnixListener::bind(RELOAD_SOCKET)?, UnixDatagram::bind(NOTIFY_SOCKET)?);
-    let mut supervisor = Supervisor { program: std::env::current_exe()?, log, notifications, agents: vec![] };
+    let requests = UnixListener::bind(RELOAD_SOCKET)?;
+    let mut supervisor = Supervisor { program: std::env::current_exe()?, log, starts: 0, agents: vec![] };
     let outcome = tokio::select! {
         biased;
         _ = terminate.recv() => Ok(()),
@@ -75,9 +74,7 @@ fn claim_directory() -> io::Result<File> {
         directory.map_err(|e| io::Error::other(format!("cannot open {DIRECTORY}, which needs root: {e}")))?;
     directory.try_lock().map_err(|_| io::Error::other("`arctic agent supervise` is already running on this host"))?;
     umask(0o077.into());
-    for socket in [RELOAD_SOCKET, NOTIFY_SOCKET].into_iter().filter(|socket| Path::new(socket).exists()) {
-        fs::remove_file(socket)?;
-    }
+    fs::read_dir(DIRECTORY)?.try_for_each(|socket| fs::remove_file(socket?.path()))?;
     Ok(directory)
 }
 
@@ -99,39 +96,32 @@ impl Supervisor {
 
     /// Starts an agent, in place of the serving one if there is one, and waits until it serves.
     async fn start(&mut self) -> io::Result<()> {
-        let agent = Agent::spawn(&self.program, self.agents.last(), self.log)?;
-        let agent = self.agents.push_mut(agent);
-        let outcome = tokio::select! {
-            biased;
-            exit = agent.exited() => exit.and(Err(io::Error::other("the agent was stopped while it started"))),
-            ready = timeout(START_TIMEOUT, notified(&self.notifications, "READY=1")) => {
-                ready.unwrap_or_else(|_| Err(io::Error::other(format!("the agent did not start within {START_TIMEOUT:?}"))))
-            }
+        self.starts += 1;
+        let socket = Path::new(DIRECTORY).join(format!("notify-{}", self.starts));
+        let agent = Agent::spawn(&self.program, self.agents.last(), socket, self.log)?;
+        let failure = match self.agents.push_mut(agent).wait_for("READY=1", START_TIMEOUT).await {
+            Ok(Heard::State) => return Ok(()),
+            Ok(Heard::Exit) => io::Error::other("the agent was stopped while it started"),
+            Err(e) => e,
         };
-        if outcome.is_err() {
-            self.agents.pop();
-        }
-        outcome
+        self.agents.pop();
+        Err(failure)
     }
 
     /// Returns when the serving agent has exited or hangs.
     async fn watch(&mut self) -> io::Result<()> {
+        // After a failed reload, that agent may be starting again.
+        let started_by = Instant::now() + START_TIMEOUT;
         loop {
             let draining = self.agents.len() - 1;
+            self.agents[..draining].iter().for_each(Agent::ignore_notifications);
             self.agents.extract_if(..draining, |agent| agent.has_exited()).for_each(drop);
             let serving = self.agents.last_mut().expect("an agent has been started");
-            let alive = tokio::select! {
-                biased;
-                exit = serving.exited() => return exit,
-                alive = timeout(WATCHDOG_TIMEOUT, notified(&self.notifications, "WATCHDOG=1")) => alive,
-            };
-            let Ok(received) = alive else {
-                serving.signal(Signal::KILL);
-                return Err(io::Error::other(format!(
-                    "the agent did not respond for {WATCHDOG_TIMEOUT:?}, and was killed"
-                )));
-            };
-            received?;
+            if let Heard::Exit =
+                serving.wait_for("WATCHDOG=1", WATCHDOG_TIMEOUT.max(started_by - Instant::now())).await?
+            {
+                return Ok(());
+            }
         }
     }
 
@@ -140,17 +130,6 @@ impl Supervisor {
         self.agents.iter().for_each(|agent| agent.signal(Signal::TERM));
         for agent in &mut self.agents {
             drop(timeout_at(deadline, agent.exited()).await);
-        }
-    }
-}
-
-/// Waits for a notification of sd_notify(3).
-async fn notified(socket: &UnixDatagram, state: &str) -> io::Result<()> {
-    let mut message = [0; 64];
-    loop {
-        let length = socket.recv(&mut message).await?;
-        if message[..length].trim_ascii_end() == state.as_bytes() {
-            return Ok(());
         }
     }
 }
@@ -173,7 +152,7 @@ pub fn is_in_use() -> bool {
 
 /// Returns whether a supervisor has started this process.
 pub(super) fn is_parent() -> bool {
-    std::env::var_os("NOTIFY_SOCKET").is_some_and(|socket| socket == NOTIFY_SOCKET)
+    std::env::var_os("NOTIFY_SOCKET").is_some_and(|socket| Path::new(&socket).starts_with(DIRECTORY))
 }
 
 /// Makes this agent stop if its supervisor is killed. It would otherwise keep the next supervisor's agent from starting.

@@ -146,7 +146,7 @@ struct World {
     clock: EffectiveClock,
     license: Arc<LicenseDocument>,
     reference: Reference,
-    /// The state that survives a crash. It is saved hourly, at shutdown, and when the license state or the clock's
+    /// The state that survives a crash. It is saved periodically, at shutdown, and when the license state or the clock's
     /// suspect flag changes (licensing.md §4).
     kept: (ClockSnapshot, Reference),
     kept_at: u64,
@@ -194,7 +194,9 @@ impl World {
         self.clock.handle_tick(UnixTime::from_ms(self.wall), Mono::from_ms(self.mono), peers);
         self.reference.tick(elapsed, self.wall, median);
         self.honest &= self.clock.mark() == mark || self.clock.mark().as_ms() <= self.real;
-        if before != (self.state(), self.clock.is_suspect()) || self.mono - self.kept_at >= HOUR_S * SECOND_MS {
+        if before != (self.state(), self.clock.is_suspect())
+            || self.mono - self.kept_at >= crate::license::MARK_PERSIST_INTERVAL.as_secs() * SECOND_MS
+        {
             self.keep();
         }
     }
@@ -283,7 +285,7 @@ fn state_follows_from_the_times(world: &World) -> Result<(), TestCaseError> {
     Ok(())
 }
 
-/// Checks that only a renewal improves a confirmed license state, and that a crash loses at most an hour of license
+/// Checks that only a renewal improves a confirmed license state, and that a crash loses at most one interval of license
 /// time and no state change (invariant L2).
 fn nothing_is_gained(before: &Past, world: &World, step: &Step) -> Result<(), TestCaseError> {
     let crashed = matches!(step, Step::Reboot { stopped: false, .. });
