@@ -4,7 +4,7 @@
 use super::{
     args::Globals,
     errors::{CliError, Exit},
-    install::{Settings, command_to_set},
+    install::{Settings, command_to_set, is_supervised},
     output::{Column, Noun, cell_plain, render_list},
     session::{output_of, print},
 };
@@ -302,6 +302,7 @@ fn supervisor() -> Line {
         "systemd",
         match sd_notify::booted() {
             Ok(true) => "this host runs systemd, so `arctic agent install` is available",
+            _ if is_supervised() => "this host does not run systemd, and uses `arctic agent supervise` instead",
             _ => {
                 "this host does not run systemd, so `arctic agent install` is unavailable; have your init system \
                  start `arctic agent supervise`"
