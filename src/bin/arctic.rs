@@ -13,6 +13,10 @@ use arctic::{
 };
 use std::process::ExitCode;
 
+#[cfg(target_env = "musl")]
+#[global_allocator]
+static ALLOCATOR: arctic_linux::musl::Allocator = arctic_linux::musl::Allocator;
+
 fn main() -> ExitCode {
     arctic::model::set_build(env!("ARCTIC_BUILD"));
     let cli = match cli::parse(std::env::args_os()) {

@@ -15,6 +15,8 @@ mod link;
 pub mod listener;
 mod main_table;
 mod monitor;
+#[cfg(any(target_env = "musl", test))]
+pub mod musl;
 pub mod names;
 pub mod net;
 mod netlink;
