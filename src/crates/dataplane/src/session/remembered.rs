@@ -125,7 +125,7 @@ fn write(file: &Path, paths: &[(StaticKey, Remembered)], now: Now) -> io::Result
 }
 
 impl Sessions {
-    /// Saves the paths whenever one has a new address, periodically, and at a reload or shutdown.
+    /// Saves the paths whenever one has a new address, periodically if one has a new rate, and at a reload or shutdown.
     pub(super) async fn keep_saved(self: Arc<Self>) {
         let Some(file) = &self.saved.file else { return };
         let mut written: Vec<(StaticKey, Remembered)> = vec![];
@@ -138,7 +138,13 @@ impl Sessions {
             }
             let is_new =
                 |(peer, path): &(_, Remembered)| !written.iter().any(|(p, old)| p == peer && old.remote == path.remote);
-            if paths.iter().any(is_new) || (woken != Some(Ok(())) && paths != written) {
+            let has_changed = match woken {
+                Some(Ok(())) => false,
+                // The paths of an idle agent come and go too, which is not worth a write to flash.
+                Some(Err(_)) => paths.iter().any(|known| known.1.rate.is_some() && !written.contains(known)),
+                None => paths != written,
+            };
+            if has_changed || paths.iter().any(is_new) {
                 written.clone_from(&paths);
                 let (file, now) = (file.clone(), Now(self.now(), SystemClock::new().unix()));
                 if let Ok(Err(e)) = spawn_blocking(move || write(&file, &paths, now)).await {
