@@ -137,7 +137,7 @@ impl Memory {
     }
 
     /// An owner that got an old copy of a service back can edit it before the newer copy arrives, and the edit wins
-    /// (cluster.md §7).
+    /// (cluster.md §5).
     fn before_edit(&mut self, name: &str, outcome: WriteOutcome) {
         let Some(ServiceMemory { id: Some(id), source, routes, .. }) = self.services.get_mut(name) else { return };
         if outcome != WriteOutcome::Refused && self.stale_copies.remove(&(source.clone(), id.clone())) {
