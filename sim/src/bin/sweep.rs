@@ -562,15 +562,31 @@ fn canaries(args: &Args, names: &[String]) -> bool {
 /// it, the scenario, and the violated invariant. `None` means that the bug went undetected.
 type Found = Option<(u64, &'static str, String)>;
 
+/// Begins where the bug usually shows, because one seed of all scenarios takes minutes.
 fn found_by_machines(args: &Args, bug: Bug) -> Found {
+    let usual = match bug {
+        Bug::TombstonesForgotten => "what_was_deleted_or_removed_never_returns",
+        Bug::UnhealthyPeersNotCalled => "mentions_do_not_readmit_and_quiet_peers_are_not_reaped",
+        Bug::NoRateLimit => "dual_stack_identity_is_one",
+        Bug::LaxSignatureCheck => "crafted_signature_has_one_verdict",
+        Bug::ToldBeforeCallBack => "merge_in_any_order_with_crashes",
+        Bug::SmallerHashWins | Bug::DamageServed => "bad_disk_degrades",
+        Bug::WritesPastGrace => "future_clock_wins_nothing",
+        _ => "chaos",
+    };
+    let (first, others): (Vec<_>, Vec<_>) = std::iter::once(RunKind::Chaos)
+        .chain(SCENARIOS.iter().map(RunKind::Scenario))
+        .partition(|kind| kind.name() == usual);
+    found_in(args, bug, &first).or_else(|| found_in(args, bug, &others))
+}
+
+fn found_in(args: &Args, bug: Bug, run_kinds: &[RunKind]) -> Found {
     let found = Mutex::new(None);
     let seeds: Vec<u64> = (args.from..args.from + CANARY_SEEDS).collect();
     let with_bug = Args { plant: Some(bug.name().to_owned()), ..Args::parse_from(["sweep"]) };
     let with_bug = Args { threads: args.threads, ..with_bug };
-    let run_kinds: Vec<RunKind> =
-        std::iter::once(RunKind::Chaos).chain(SCENARIOS.iter().map(RunKind::Scenario)).collect();
     on_threads(&with_bug, &seeds, |seed| {
-        for run_kind in &run_kinds {
+        for run_kind in run_kinds {
             if is_found_before(&found, seed) {
                 return false;
             }
