@@ -36,10 +36,10 @@ const HOP_BYTES: usize = 8;
 /// An interface with more routes to public networks than this leads to the Internet. Like a default route, they do not
 /// count as its networks.
 const PUBLIC_ROUTES_MAX: usize = 10_000;
-/// A summary is kept for one second for each so many routes, which holds the cost below 1 % of a core.
+/// The number of routes divided by this is the lifetime of a summary in seconds. Reading then takes under 1 % of a core.
 const ROUTES_PER_SECOND: u64 = 3_000;
-/// After a change that cannot wait, it is kept for this many times less.
-const HASTE: u32 = 30;
+/// A change that cannot wait divides that lifetime by this.
+const URGENT_DIVISOR: u32 = 30;
 
 pub struct MainTableReader {
     rtnl: Rtnl,
@@ -75,7 +75,7 @@ impl MainTableReader {
     pub fn read(&mut self) -> Result<(&Rtnl, &MainTable), KernelError> {
         self.has_changed |= self.changes.borrow_and_update().has_changed();
         let lifetime = Duration::from_secs(self.table.routes / ROUTES_PER_SECOND);
-        if since_boot() >= self.read_at + if self.has_changed { lifetime / HASTE } else { lifetime } {
+        if since_boot() >= self.read_at + if self.has_changed { lifetime / URGENT_DIVISOR } else { lifetime } {
             (self.table, self.read_at, self.has_changed) = (MainTable::read(&self.rtnl)?, since_boot(), false);
         }
         Ok((&self.rtnl, &self.table))

@@ -12,7 +12,7 @@ use std::sync::{
     atomic::{AtomicUsize, Ordering::Relaxed},
 };
 
-/// The plain engine takes about as long for this many chunks of 64 bytes as the table takes to build.
+/// The table is built only after the plain engine has processed this many chunks of 64 bytes.
 const PLAIN_CHUNKS: usize = 1 << 18;
 
 pub struct Field;

@@ -22,8 +22,9 @@ use tokio::net::TcpStream;
 /// The most client bytes that the source peer sends before the target peer replies. These bytes are buffered, so that
 /// they can be sent again if the connection is dead. The limit exceeds what a new connection can send in one RTT.
 const HELD_MAX_BYTES: usize = 256 << 10;
-/// More than this is read only while less than this part of the memory budget is taken. The carrier has a second copy.
+/// The same limit while memory is scarce. Each of these bytes is stored twice, because the carrier has its own copy.
 const HELD_MIN_BYTES: usize = 16 << 10;
+/// Memory counts as scarce once this share of the budget is in use.
 const BUDGET_USED_MAX: f64 = 0.5;
 
 /// The progress, on one connection, of a stream that is waiting for the target peer's reply.
