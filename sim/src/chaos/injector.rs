@@ -361,9 +361,6 @@ impl FaultInjector {
         for record in records_of(cluster.host(host).data_dir()).iter().filter(|r| !elsewhere(r)) {
             self.memory.borrow_mut().lost(&record.key);
         }
-        let is_stale = |r: &Record| held.iter().any(|h| h.key == r.key && h.version > r.version);
-        let stale = held.iter().filter(|r| is_stale(r)).map(|r| (host.to_owned(), r.key.id.clone()));
-        self.memory.borrow_mut().stale_copies.extend(stale);
     }
 }
 

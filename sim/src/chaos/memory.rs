@@ -69,8 +69,6 @@ pub(super) struct Memory {
     /// The hosts whose database was restored from an old backup, and that have not yet caught up by gossip. The
     /// simulated operator sends them no writes.
     pub recovering: BTreeSet<String>,
-    /// Each host that lost its database, with the id of each record of which its peers then had different versions.
-    pub stale_copies: BTreeSet<(String, String)>,
     pub acknowledged: u64,
     /// The errands (API requests injected as faults) that have yet to run, each with the host to send it to.
     pub errands: VecDeque<(String, Errand)>,
@@ -136,18 +134,8 @@ impl Memory {
         self.change(name, |s| s.presence = s.presence.after_deletion(outcome));
     }
 
-    /// An owner that got an old copy of a service back can edit it before the newer copy arrives, and the edit wins
-    /// (cluster.md §5).
-    fn before_edit(&mut self, name: &str, outcome: WriteOutcome) {
-        let Some(ServiceMemory { id: Some(id), source, routes, .. }) = self.services.get_mut(name) else { return };
-        if outcome != WriteOutcome::Refused && self.stale_copies.remove(&(source.clone(), id.clone())) {
-            routes.values_mut().for_each(|route| route.presence = Presence::Maybe);
-        }
-    }
-
     pub fn route_added(&mut self, name: &str, dest: String, id: Option<u64>, outcome: WriteOutcome) {
         self.count(outcome);
-        self.before_edit(name, outcome);
         let presence = Presence::after_addition(outcome);
         self.change(name, |s| {
             s.routes.insert(dest, RouteMemory { presence, id });
@@ -156,7 +144,6 @@ impl Memory {
 
     pub fn route_deleted(&mut self, name: &str, dest: &str, outcome: WriteOutcome) {
         self.count(outcome);
-        self.before_edit(name, outcome);
         self.change(name, |s| {
             if let Some(route) = s.routes.get_mut(dest) {
                 route.presence = route.presence.after_deletion(outcome);
