@@ -33,6 +33,8 @@ use tokio::time::Instant;
 const ROUNDS: usize = 8;
 /// How often an active flow checks how full its buffers are, to update its share of the memory budget.
 pub(super) const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// A flow that has carried this much in one direction is among the last to be reset for lack of memory.
+const ESTABLISHED_BYTES: u64 = 2 << 20;
 /// How often a flow reports, during a shutdown, whether it still has data to deliver.
 const STOP_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 
@@ -183,7 +185,9 @@ impl Direction {
         let is_small = unconfirmed < TRANSFER_BYTES as usize;
         self.is_full |= !is_small && self.has_backlog();
         let queued = if is_small { 0 } else { unconfirmed.min(self.sizing.queue_bytes()) };
-        self.sizing.charge(if self.is_full { self.sizing.full_bytes() } else { queued }, self.bytes)
+        // A sender that has closed may never learn of a reset.
+        let is_established = self.bytes >= ESTABLISHED_BYTES || self.state != State::Open;
+        self.sizing.charge(if self.is_full { self.sizing.full_bytes() } else { queued }, is_established)
     }
 
     fn is_idle(&self) -> bool {
@@ -613,5 +617,38 @@ impl<S: Carrier, E: Edge> CopyLoop<S, E> {
             || self.now < stopping.grace_until;
         let may_have_finished = is_moving && outward.bytes + inward.bytes - stopping.bytes_before < BUFFERED_MAX_BYTES;
         (has_finished_outward || has_finished_inward || may_have_finished).then_some(to_carrier + to_edge)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const UPLOAD_BYTES: usize = 50 << 10;
+
+    fn upload(budget: &Arc<Budget>, advance: usize) -> Direction {
+        let mut share = budget.share(Pool::Sockets);
+        share.advance(advance);
+        Direction { bytes: UPLOAD_BYTES as u64, ..Direction::new(vec![], Sizing::to_carrier(share)) }
+    }
+
+    #[test]
+    fn a_crowd_does_not_end_an_upload_whose_sender_has_closed() {
+        let budget = Budget::for_memory(128 << 20);
+        let _crowd = budget.charge(budget.total_bytes() * 13 / 10);
+        assert!(!upload(&budget, 0).charge());
+        assert!(Direction { state: State::Closed, ..upload(&budget, 0) }.charge());
+    }
+
+    #[test]
+    fn a_flow_is_not_reset_for_returning_its_advance() {
+        let budget = Budget::for_memory(128 << 20);
+        let mut flow = upload(&budget, 1 << 20);
+        assert!(flow.charge());
+        let _crowd = budget.charge(budget.total_bytes() * 2);
+        for _ in 0..2 {
+            flow.check_buffers(UPLOAD_BYTES);
+            assert!(flow.charge());
+        }
     }
 }

@@ -47,10 +47,9 @@ const UNSENT_ROUND_TRIPS: f64 = 2.0;
 const ROUND_TRIP_MIN: Duration = Duration::from_millis(4);
 /// The most bytes by which the kernel may exceed a socket's limit on unsent data, which is the size of one GSO packet.
 const PACKET_MAX_BYTES: usize = 64 << 10;
-/// Open flows may fill their buffers until this multiple of the budget is used. The second one applies to a flow that has
-/// carried the bytes below, so that a crowd of newcomers cannot end it.
+/// Open flows may fill their buffers until this multiple of the budget is used. The second one applies to an
+/// established flow, so that a crowd of newcomers cannot end it.
 const OVERDRAFT: [f64; 2] = [1.25, 1.75];
-const ESTABLISHED_BYTES: u64 = 2 << 20;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Sizes {
@@ -87,6 +86,7 @@ struct Sample {
 
 pub(super) struct Sizing {
     share: Share,
+    charged: usize,
     sizes: Sizes,
     window_max: usize,
     unproven_bytes: u64,
@@ -122,6 +122,7 @@ impl Sizing {
         let sizes = Sizes { window: WINDOW_MIN_BYTES, unsent: UNSENT_MIN_BYTES };
         Self {
             share,
+            charged: 0,
             sizes,
             window_max,
             unproven_bytes,
@@ -230,9 +231,15 @@ impl Sizing {
     }
 
     /// Charges for buffered bytes, and returns whether the host has the memory. Many idle flows can begin at once, so
-    /// refusing new flows is not enough. `carried` is what this direction has read in its life.
-    pub fn charge(&mut self, bytes: usize, carried: u64) -> bool {
-        self.share.try_set_backlog(bytes, OVERDRAFT[usize::from(carried >= ESTABLISHED_BYTES)])
+    /// refusing new flows is not enough.
+    pub fn charge(&mut self, bytes: usize, is_established: bool) -> bool {
+        // When an advance is returned, the same bytes exceed the flow's share by more, but they take no new memory.
+        let used_max = if bytes <= self.charged { f64::INFINITY } else { OVERDRAFT[usize::from(is_established)] };
+        let is_granted = self.share.try_set_backlog(bytes, used_max);
+        if is_granted {
+            self.charged = bytes;
+        }
+        is_granted
     }
 
     /// Records that the socket from which a flow reads has no data. Returns whether a bulk transfer has ended.
@@ -364,7 +371,7 @@ mod tests {
     }
 
     fn fill(sizing: &mut Sizing) -> bool {
-        sizing.charge(sizing.full_bytes(), 0)
+        sizing.charge(sizing.full_bytes(), false)
     }
 
     // accepts: 059-3
@@ -375,9 +382,9 @@ mod tests {
         let mut crowd: Vec<_> = std::iter::repeat_with(flow).take(2000).collect();
         crowd.retain_mut(fill);
         assert!(budget.is_spent() && budget.taken_bytes() < budget.total_bytes() * 13 / 10);
-        assert!(flow().charge(1 << 20, 10 << 20), "a transfer that was under way goes on");
+        assert!(flow().charge(1 << 20, true), "a transfer that was under way goes on");
         assert!(crowd.iter_mut().all(fill), "so does each that was admitted");
-        crowd.iter_mut().for_each(|sizing| assert!(sizing.charge(0, 0)));
+        crowd.iter_mut().for_each(|sizing| assert!(sizing.charge(0, false)));
         assert_eq!(budget.taken_bytes(), 0);
     }
 }
