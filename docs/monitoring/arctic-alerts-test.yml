@@ -161,6 +161,9 @@ tests:
     input_series:
       - { series: 'arctic_disk_free_bytes{instance="faulty"}', values: 0+0x30 }
       - { series: 'arctic_disk_free_bytes{instance="sound"}', values: 200000000x30 }
+      - { series: 'arctic_disk_size_bytes{instance="faulty"}', values: 100000000x30 }
+      - { series: 'arctic_disk_size_bytes{instance="router"}', values: 100000000x30 }
+      - { series: 'arctic_disk_free_bytes{instance="router"}', values: 60000000x30 }
     promql_expr_test:
       - expr: count by (instance) (ALERTS{alertname="ArcticDiskFull",alertstate="firing"})
         eval_time: 30m

@@ -111,7 +111,9 @@ groups:
           summary: "The clock of {{ $labels.name }} is {{ $value | humanizeDuration }} off"
           fix: timedatectl
       - alert: ArcticDiskFull
-        expr: arctic_disk_free_bytes < 128 * 1024 * 1024
+        expr: >-
+          arctic_disk_free_bytes < 128 * 1024 * 1024
+          unless arctic_disk_free_bytes >= clamp_min(arctic_disk_size_bytes / 8, 16 * 1024 * 1024)
         for: 1m
         labels: { severity: critical }
         annotations:

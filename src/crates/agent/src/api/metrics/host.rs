@@ -3,11 +3,14 @@
 use super::Page;
 use crate::node::{Node, Severity, certificate_validity};
 use arctic_core::model::Refused;
-use arctic_host::system::free_bytes;
+use arctic_host::system::{disk_bytes, free_bytes};
 
 pub(super) fn add(page: &mut Page, node: &Node) -> Result<(), Refused> {
     if let Ok(free) = free_bytes(&node.config().data_dir) {
         page.gauge("disk_free_bytes", "Free space on the disk that holds the database.", free as f64);
+    }
+    if let Ok(size) = disk_bytes(&node.config().data_dir) {
+        page.gauge("disk_size_bytes", "Size of the disk that holds the database.", size as f64);
     }
     if let Some(valid) = certificate_validity(node.config()) {
         let left = valid.end().as_secs() as f64 - node.env().clock.unix().as_secs() as f64;
