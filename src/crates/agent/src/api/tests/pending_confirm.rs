@@ -4,7 +4,7 @@ use super::{
     agent::{LiveAgent, TestClock, client_of},
     peer_requests::until,
 };
-use arctic_core::model::ServiceId;
+use arctic_core::model::{ServiceId, UnixTime};
 use hyper::Method;
 use serde_json::{Value, json};
 use std::time::Duration;
@@ -78,14 +78,24 @@ async fn an_unconfirmed_change_is_rolled_back() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_deadline_that_passes_while_the_agent_is_stopped_rolls_back_at_startup() {
+    rolls_back_after_a_restart_at(|now| now.plus(Duration::from_secs(3601))).await;
+}
+
+// accepts: 059-2
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_host_that_boots_without_its_time_rolls_back_at_startup() {
+    rolls_back_after_a_restart_at(|_| UnixTime::from_secs(60)).await;
+}
+
+async fn rolls_back_after_a_restart_at(time: fn(UnixTime) -> UnixTime) {
     let (a, b) = pair().await;
     let make = json!({"target_peer_id": b.id(), "name": "kept"});
     let made = a.caller.post("/v1/services", make).await.expect(201);
     a.caller.post(PATH, json!({"within_s": 3600, "services": ["kept", "fresh"]})).await.expect(201);
     a.caller.post("/v1/services", json!({"target_peer_id": b.id(), "name": "fresh"})).await.expect(201);
     assert_eq!(a.caller.delete(&format!("/v1/services/{}", made["id"].as_str().unwrap())).await.status, 204);
-    let later = a.node.env().clock.unix().plus(Duration::from_secs(3601));
-    let a = a.restarted_with(TestClock::at(later)).await;
+    let clock = TestClock::at(time(a.node.env().clock.unix()));
+    let a = a.restarted_with(clock).await;
     let names = || services(&a).into_iter().map(|(id, body)| (id.to_string(), body.name)).collect::<Vec<_>>();
     let kept = (made["id"].as_str().unwrap().to_owned(), "kept".to_owned());
     until(|| names() == [kept.clone()]).await;
