@@ -7,6 +7,7 @@ mod endpoints;
 mod lock;
 mod membership;
 mod one_way;
+mod recovery;
 mod reports;
 mod restricted;
 mod scenarios;

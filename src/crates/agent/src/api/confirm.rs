@@ -118,8 +118,13 @@ pub(super) async fn begin(r: Request) -> ApiResult {
     {
         return Err(already_pending(other));
     }
-    let (author, now, client_id) = (r.identity()?, r.now(), r.caller.client_id());
+    let (author, client_id) = (r.identity()?, r.caller.client_id());
     let own_id = author.peer_id;
+    let named = r.node().store().read(|v| membership::keep_services(v, &author, &services))?;
+    let ids = named.iter().filter_map(|kept| Some(kept.was.as_ref()?.id.to_string()));
+    let ids = Vec::from_iter(ids.chain(site.then(|| own_id.to_string())));
+    r.node().check_editable(|id| ids.iter().any(|named| named == id)).await?;
+    let now = r.now();
     let id = id.unwrap_or_else(|| format!("cfm_{:032x}", r.api.fork_rng().u128()));
     let deadline = now.plus(Duration::from_secs(within_s));
     let pending = transaction::write(&r, move |tx| {

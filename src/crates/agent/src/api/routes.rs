@@ -101,6 +101,7 @@ pub(super) async fn add(r: Request) -> ApiResult {
     if service.body.source_peer_id != author.peer_id {
         return to_source(&r, &service).await;
     }
+    r.node().check_editable(|id| id == service.id.to_string()).await?;
     let host = r.node().env().kernel.read_host().await.map_err(Refused::internal)?;
     let mut warnings = warnings(&requests, &host.networks());
     let added = transaction::write(&r, move |tx| {
@@ -201,6 +202,7 @@ pub(super) async fn update(r: Request) -> ApiResult {
     if service.body.source_peer_id != author.peer_id {
         return to_source(&r, &service).await;
     }
+    r.node().check_editable(|id| id == service.id.to_string()).await?;
     let updated = transaction::write(&r, move |tx| {
         let current = tx.service(service.id)?.ok_or_else(just_deleted)?;
         let mut body = current.body.clone();
@@ -254,6 +256,7 @@ pub(super) async fn delete(r: Request) -> ApiResult {
     if service.body.source_peer_id != author.peer_id {
         return to_source(&r, &service).await;
     }
+    r.node().check_editable(|id| id == service.id.to_string()).await?;
     let left = transaction::write(&r, move |tx| {
         let mut body = tx.service(service.id)?.ok_or_else(just_deleted)?.body;
         let at = position(&body, id)?;

@@ -43,13 +43,18 @@ pub(super) async fn update(r: Request) -> ApiResult {
     let author = r.identity()?;
     let requested = ServiceBody::plain("", author.peer_id, author.peer_id, r.now());
     r.entitlement()?.document.check_features_of(&changed(SiteOptions::default(), &options)?.applied_to(requested))?;
+    let editable = r.node().check_editable(|id| id == author.peer_id.to_string()).await;
     let site = transaction::write(&r, move |tx| -> Result<_, Refused> {
         tx.check_caught_up()?;
         let old = membership::site_record(&**tx, author.peer_id)?;
         let advertise = settings.advertise.unwrap_or_else(|| old.site.advertise.clone());
         let site = SiteBody { advertise, accept_routes: settings.accept_routes.unwrap_or(old.site.accept_routes) };
         let keep_addresses = options.keep_addresses.unwrap_or(old.keep_addresses);
-        let new = SiteRecord { site, options: changed(old.options, &options)?, keep_addresses, ..old };
+        let new = SiteRecord { site, options: changed(old.options, &options)?, keep_addresses, ..old.clone() };
+        // An operator who rebuilds a host repeats `arctic up` with the same settings, which overwrites nothing.
+        if new != old {
+            editable?;
+        }
         let mut held = tx.held_networks()?;
         for network in options.forget.unwrap_or_default() {
             let overlaps = |held: &Offer| overlap(network, held.network);

@@ -219,6 +219,10 @@ impl Node {
 
 /// Methods for joining and leaving a cluster.
 impl Node {
+    pub(crate) async fn check_editable(&self, is_edited: impl Fn(&str) -> bool) -> Result<(), Refused> {
+        self.inner.cluster.upkeep.check_editable(is_edited).await
+    }
+
     pub async fn leave_cluster(&self) -> Result<Deactivation, Refused> {
         self.inner.cluster.membership.leave_cluster().await
     }

@@ -87,6 +87,9 @@ macro_rules! reads {
             pub fn is_behind(&self) -> Result<bool, StoreError> {
                 Ok(self.restored_from()?.is_some())
             }
+            pub fn recovered(&self, own: PeerId) -> Result<BTreeSet<String>, StoreError> {
+                self.select_recovered(own)
+            }
             pub fn starts(&self) -> Result<u64, StoreError> {
                 Ok(self.meta(meta::START_COUNTER)?.unwrap_or(0))
             }

@@ -15,6 +15,7 @@ mod meta;
 mod migrate;
 mod peers;
 mod read_cache;
+mod recovered;
 mod service_names;
 mod services;
 mod sites;

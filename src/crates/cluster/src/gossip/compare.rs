@@ -119,9 +119,6 @@ pub(super) struct Comparisons {
     /// The versions and content hashes of rejected records, such as those whose owner is untrusted, revoked or over its
     /// storage limit. They are remembered so that gossip comparisons do not fetch them again.
     declined: BTreeMap<(Registry, TriePath), RecordHead>,
-    /// Whether a gossip comparison of records with any peer has completed, or found no difference, since this process
-    /// started.
-    has_completed: bool,
 }
 
 impl Comparisons {
@@ -178,11 +175,16 @@ impl RecordBatch {
 }
 
 impl Gossip {
-    /// Returns whether this agent has caught up with the cluster state since it started: it has completed a gossip
-    /// comparison of records with some peer, or a peer has reported the same digests as its own.
+    /// Returns whether this agent has caught up with at least one peer.
     pub fn has_caught_up(&self) -> bool {
+        self.links.keys().any(|peer| self.has_caught_up_with(peer))
+    }
+
+    /// Returns whether this process has completed a comparison of records with `peer`, or the peer has reported the same
+    /// digests as its own.
+    pub fn has_caught_up_with(&self, peer: PeerId) -> bool {
         let ours = self.index.shared_digests();
-        self.comparisons.has_completed || self.links.values().any(|link| link.digests() == Some(&ours))
+        self.links.get(&peer).is_some_and(|link| link.was_compared() || link.digests() == Some(&ours))
     }
 
     /// Starts or queues a gossip comparison of records with `peer` if the registry digests in its heartbeat response
@@ -193,7 +195,7 @@ impl Gossip {
         let work = link.work_mut();
         if differing.is_empty() {
             (work.empty_comparisons, work.skip) = (0, 0);
-            self.comparisons.has_completed = true;
+            link.set_compared();
             return;
         }
         let skipped = work.skip > 0;
@@ -431,7 +433,9 @@ impl Gossip {
             comparison.registries.pop_front();
             comparison.todo.push(Prefix::ROOT);
         }
-        self.comparisons.has_completed |= comparison.registries.is_empty();
+        if let Some(link) = self.links.get_mut(&from).filter(|_| comparison.registries.is_empty()) {
+            link.set_compared();
+        }
         let is_over = comparison.registries.is_empty()
             || comparison.steps >= STEPS_MAX
             || comparison.idle_steps >= IDLE_STEPS_MAX;

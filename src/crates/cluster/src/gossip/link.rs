@@ -54,6 +54,7 @@ const _: () = assert!(size_of::<Link>() <= 64, "idle links are compact");
 struct Rest {
     heard: Option<Heard>,
     digests: Option<Arc<Digests>>,
+    was_compared: bool,
     work: Option<Box<Work>>,
 }
 
@@ -189,6 +190,15 @@ impl Link {
     pub fn set_digests(&mut self, digests: &Digests, ours: &Arc<Digests>) {
         let shared = if **ours == *digests { ours.clone() } else { Arc::new(*digests) };
         self.rest_mut().digests = Some(shared);
+    }
+
+    /// Returns whether a comparison with the peer has completed, or found no difference, since this process started.
+    pub fn was_compared(&self) -> bool {
+        self.rest.as_ref().is_some_and(|rest| rest.was_compared)
+    }
+
+    pub fn set_compared(&mut self) {
+        self.rest_mut().was_compared = true;
     }
 
     pub fn hear(&mut self, heartbeat: &Heartbeat, ours: &Arc<Digests>, now: Mono) {

@@ -168,6 +168,12 @@ pub trait LedgerView {
         Ok(false)
     }
 
+    /// Returns the ids of the services and the site that peers have returned to their owner `own`, and of which another
+    /// peer may still have a newer version (cluster.md §5).
+    fn recovered(&self, _own: PeerId) -> Result<BTreeSet<String>, Self::Error> {
+        Ok(BTreeSet::new())
+    }
+
     fn record_head(&self, key: &RecordKey) -> Result<Option<RecordHead>, Self::Error> {
         Ok(self.record(key)?.map(|record| record.head()).transpose()?)
     }

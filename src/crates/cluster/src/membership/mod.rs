@@ -62,7 +62,7 @@ pub use ledger::{
 };
 pub use member::{FollowUp, Member, facts};
 pub use new_cluster::{creator_of, start_new_cluster};
-pub use own_records::{forget, resume_writing, rewrite_record, trim_tombstones};
+pub use own_records::{drop_removed_targets, forget, resume_writing, rewrite_record, trim_tombstones};
 pub use reached::{Detour, Reached};
 pub use removal::{
     Departure, delete_service_of_departed, grounds, leave, peer_was_revoked, remove_peer, take_grounds, withdraw_trust,

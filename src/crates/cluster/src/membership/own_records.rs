@@ -24,6 +24,11 @@ pub fn resume_writing<L: Ledger>(ledger: &L, author: &Author) -> Result<(), L::E
     clean_up_after_removed(ledger, author, &own)
 }
 
+/// Removes the peers that are no longer members from the targets of this peer's services.
+pub fn drop_removed_targets<L: Ledger>(ledger: &L, author: &Author) -> Result<(), L::Error> {
+    clean_up_after_removed(ledger, author, &ledger.records_of(kind::SERVICE)?)
+}
+
 /// Rewrites one of this peer's records with a new version, to supersede outdated content that peers still have.
 pub fn rewrite_record<L: Ledger>(ledger: &L, author: &Author, key: &RecordKey) -> Result<(), L::Error> {
     match ledger.record(key)?.filter(|held| !held.deleted) {

@@ -185,6 +185,8 @@ fn drop_target<L: Ledger>(
         let id = service.id.to_string();
         let is_kept = service.body.automatic && service.body.fail_closed;
         match service.body.without_target(target) {
+            // `drop_removed_targets` does this later. Meanwhile, traffic goes only to trusted targets.
+            Some(body) if !body.automatic && ledger.recovered(author.peer_id)?.contains(&id) => {}
             Some(body) => {
                 let classes = stored_classes(ledger, author.peer_id, service.id)?;
                 write_service(ledger, author, service.id, &body, &classes)?;

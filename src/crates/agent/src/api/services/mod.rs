@@ -139,6 +139,7 @@ pub(super) async fn update(r: Request) -> ApiResult {
     if service.body.source_peer_id != author.peer_id {
         return to_source(&r, &service).await;
     }
+    let editable = r.node().check_editable(|id| id == service.id.to_string()).await;
     let updated = transaction::write(&r, move |tx| {
         let current = tx.service(service.id)?.ok_or_else(|| unknown(&service.id.to_string()))?;
         check_version(if_match, current.version)?;
@@ -147,6 +148,7 @@ pub(super) async fn update(r: Request) -> ApiResult {
         if body == current.body && class.is_none_or(|class| class == classes.service) {
             return Ok((current, classes));
         }
+        editable?;
         classes.service = class.unwrap_or(classes.service);
         if body.fallback_peer_ids != current.body.fallback_peer_ids {
             check_targets(tx, &body)?;

@@ -1,5 +1,6 @@
 //! Routine maintenance of the database: recording each start of the agent, and checkpointing when the database is idle.
 
+mod recovered;
 mod restored;
 
 use crate::{
@@ -24,7 +25,7 @@ const IDLE_BEFORE_CHECKPOINT: Duration = Duration::from_secs(2);
 const REFUSED_RETRY: Duration = Duration::from_secs(10);
 
 /// Records each start of the agent, checkpoints an idle database, and allows changes to services again once a restored
-/// database has caught up.
+/// or lost database has caught up.
 pub struct StoreUpkeep {
     store: Store,
     findings: Findings,
@@ -71,7 +72,11 @@ impl StoreUpkeep {
     }
 
     pub async fn drive_store(self: Arc<Self>, stop: CancellationToken) {
-        tokio::join!(stop.run_until_cancelled(self.catch_up_after_restore()), self.settle_when_quiet(&stop));
+        tokio::join!(
+            stop.run_until_cancelled(self.catch_up_after_restore()),
+            stop.run_until_cancelled(self.complete_recoveries()),
+            self.settle_when_quiet(&stop)
+        );
     }
 
     async fn settle_when_quiet(&self, stop: &CancellationToken) {

@@ -213,7 +213,10 @@ impl Planned {
         tx.set_exempt_from_hold(&exempt)?;
         tx.set_held_networks(held.as_ref())?;
         tx.set_own_site(&site)?;
-        tx.put_site(author, &record)?;
+        // A peer may have a newer version of a recovered record, which this write would replace.
+        if !tx.recovered(author.peer_id)?.contains(&author.peer_id.to_string()) {
+            tx.put_site(author, &record)?;
+        }
         write_services(tx, author, self.services, &record.options.classes(), now, rng)
     }
 }

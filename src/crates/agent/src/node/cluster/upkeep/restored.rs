@@ -12,7 +12,7 @@ use arctic_core::model::Finding;
 use std::time::Duration;
 
 /// How often the agent checks whether a database that was restored from a backup has caught up with the cluster.
-const POLL_INTERVAL: Duration = Duration::from_millis(100);
+pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 impl StoreUpkeep {
     /// Returns whether a database that was restored from a backup is still behind the cluster, and sets or clears the
@@ -60,7 +60,11 @@ impl StoreUpkeep {
         if has_caught_up != Some(true) && !is_alone {
             return Ok(());
         }
+        let has_heard_all = self.awaited_members()?.is_empty();
         let write = self.store.write_as_member(move |tx| {
+            if has_heard_all {
+                tx.adopt_recovered(author.peer_id)?;
+            }
             tx.set_restored_from(None)?;
             membership::resume_writing(tx, &author)
         });
