@@ -4,7 +4,7 @@
 use super::conformance;
 use crate::{
     api::{Api, token},
-    node::{Config, Node, RecoveryToken, RunError, StartError},
+    node::{Config, Node, RecoveryToken, StartError},
     store::{StoreError, View},
 };
 use arctic_cluster::license::{EffectiveClock, Features, LicenseDocument, Terms, TrustRoots};
@@ -33,7 +33,7 @@ use std::{
     time::Duration,
 };
 use tempfile::TempDir;
-use tokio::{net::TcpStream, sync::watch, task::JoinHandle};
+use tokio::{net::TcpStream, sync::watch};
 use tokio_util::sync::CancellationToken;
 
 pub(super) const START: UnixTime = UnixTime::from_secs(1_800_000_000);
@@ -241,7 +241,6 @@ pub(super) fn own_address() -> SocketAddr {
 pub(super) struct LiveAgent {
     pub(super) caller: Caller,
     pub(super) node: Node,
-    running: JoinHandle<Result<(), RunError>>,
     stop: CancellationToken,
     dir: Arc<TempDir>,
     seed: u8,
@@ -276,7 +275,7 @@ impl LiveAgent {
         })
         .await;
         let stop = CancellationToken::new();
-        let running = tokio::spawn(node.clone().run(Some(RecoveryToken::of(RECOVERY)), stop.clone()));
+        tokio::spawn(node.clone().run(Some(RecoveryToken::of(RECOVERY)), stop.clone()));
         let mut caller = Caller { addr, token: None };
         caller.wait_until_listening().await;
         let license = license(terms_at(now, customer));
@@ -284,13 +283,23 @@ impl LiveAgent {
             ApiAccess::Public => drop(caller.bootstrap(license).await),
             ApiAccess::Internal => drop(caller.bootstrap_with_recovery_token(RECOVERY, license).await.expect(201)),
         }
-        Self { caller, node, running, stop, dir, seed }
+        Self { caller, node, stop, dir, seed }
     }
 
-    /// Aborts the agent without a clean shutdown, so its peers are not notified.
-    pub(super) async fn kill(mut self) {
-        self.running.abort();
-        assert!((&mut self.running).await.is_err_and(|ended| ended.is_cancelled()));
+    /// Adds a peer and kills it without notice. Returns its id and its address, which is free again.
+    ///
+    /// The peer has a runtime of its own, because the tasks of its channels would outlive an abort of its main task.
+    pub(super) async fn add_dead_peer(&self, seed: u8, customer: u8) -> (PeerId, SocketAddr) {
+        let caller = self.caller.clone();
+        let life = tokio::task::spawn_blocking(move || {
+            let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
+            let peer = runtime.block_on(Self::bootstrapped(seed, customer));
+            let address = peer.caller.addr;
+            runtime.block_on(caller.post("/v1/peers", json!({"endpoints": [address.to_string()]}))).expect(201);
+            drop(runtime);
+            (peer.id(), address)
+        });
+        life.await.unwrap()
     }
 
     /// Stops the agent and starts it again with the same address and data directory.
@@ -310,10 +319,10 @@ impl LiveAgent {
         })
         .await;
         let stop = CancellationToken::new();
-        let running = tokio::spawn(node.clone().run(Some(RecoveryToken::of(RECOVERY)), stop.clone()));
+        tokio::spawn(node.clone().run(Some(RecoveryToken::of(RECOVERY)), stop.clone()));
         let caller = Caller { addr, token };
         caller.wait_until_listening().await;
-        Self { caller, node, running, stop, dir, seed }
+        Self { caller, node, stop, dir, seed }
     }
 }
 

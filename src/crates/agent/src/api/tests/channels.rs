@@ -49,10 +49,8 @@ async fn a_member_cannot_call_in_the_name_of_another() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_server_that_refuses_tls_at_a_peers_address_gets_no_plain_http() {
-    let (a, b) = (LiveAgent::bootstrapped(1, 1).await, LiveAgent::bootstrapped(2, 1).await);
-    add(&a, &b).await;
-    let (peer, address) = (b.id(), b.caller.addr);
-    b.kill().await;
+    let a = LiveAgent::bootstrapped(1, 1).await;
+    let (peer, address) = a.add_dead_peer(2, 1).await;
     let link = a.node.reachability().link(peer).unwrap();
     until(|| link.read(|state| state.machine.chosen().is_none())).await;
     let stranger = TcpListener::bind(address).await.unwrap();

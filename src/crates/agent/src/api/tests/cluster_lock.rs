@@ -12,7 +12,6 @@ use arctic_core::wire::{
 use hyper::Method;
 use serde_json::{Value, json};
 use std::time::Duration;
-use tokio::net::TcpStream;
 
 const JSON: (&str, &str) = ("content-type", "application/json");
 const PATH: &str = "/v1/cluster/lock";
@@ -169,13 +168,8 @@ async fn renewal_and_release_apply_only_if_the_lock_record_is_unchanged() {
 /// from a peer that has just died but still counts as healthy.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn clearing_the_lock_ends_a_waiting_claim_immediately() {
-    let (a, b) = (LiveAgent::bootstrapped(1, 1).await, LiveAgent::bootstrapped(2, 1).await);
-    let other = b.caller.addr;
-    a.caller.post("/v1/peers", json!({"endpoints": [other.to_string()]})).await.expect(201);
-    b.kill().await;
-    while TcpStream::connect(other).await.is_ok() {
-        tokio::task::yield_now().await;
-    }
+    let a = LiveAgent::bootstrapped(1, 1).await;
+    a.add_dead_peer(2, 1).await;
     let caller = a.caller.clone();
     let claim = tokio::spawn(async move { caller.post(PATH, json!({"purpose": "compose apply"})).await });
     until(|| a.node.lock_view().unwrap().is_some()).await;
