@@ -1,10 +1,10 @@
 //! A test agent on loopback, with the production `Node` and API, an in-memory kernel and a clock that the test
 //! controls.
 
-use super::conformance;
+use super::{conformance, peer_requests::until};
 use crate::{
     api::{Api, token},
-    node::{Config, Node, RecoveryToken, StartError},
+    node::{Config, Node, RecoveryToken, RunError, StartError},
     store::{StoreError, View},
 };
 use arctic_cluster::license::{EffectiveClock, Features, LicenseDocument, Terms, TrustRoots};
@@ -33,7 +33,7 @@ use std::{
     time::Duration,
 };
 use tempfile::TempDir;
-use tokio::{net::TcpStream, sync::watch};
+use tokio::{net::TcpStream, sync::watch, task::JoinHandle};
 use tokio_util::sync::CancellationToken;
 
 pub(super) const START: UnixTime = UnixTime::from_secs(1_800_000_000);
@@ -241,6 +241,7 @@ pub(super) fn own_address() -> SocketAddr {
 pub(super) struct LiveAgent {
     pub(super) caller: Caller,
     pub(super) node: Node,
+    running: JoinHandle<Result<(), RunError>>,
     stop: CancellationToken,
     dir: Arc<TempDir>,
     seed: u8,
@@ -275,7 +276,7 @@ impl LiveAgent {
         })
         .await;
         let stop = CancellationToken::new();
-        tokio::spawn(node.clone().run(Some(RecoveryToken::of(RECOVERY)), stop.clone()));
+        let running = tokio::spawn(node.clone().run(Some(RecoveryToken::of(RECOVERY)), stop.clone()));
         let mut caller = Caller { addr, token: None };
         caller.wait_until_listening().await;
         let license = license(terms_at(now, customer));
@@ -283,7 +284,20 @@ impl LiveAgent {
             ApiAccess::Public => drop(caller.bootstrap(license).await),
             ApiAccess::Internal => drop(caller.bootstrap_with_recovery_token(RECOVERY, license).await.expect(201)),
         }
-        Self { caller, node, stop, dir, seed }
+        Self { caller, node, running, stop, dir, seed }
+    }
+
+    /// Stops the agent and waits for its end. Its listener closes earlier, so a refused connection does not show that.
+    pub(super) async fn stop(mut self) {
+        self.stop.cancel();
+        (&mut self.running).await.unwrap().unwrap();
+    }
+
+    /// Stops a peer, and waits until this agent has no channel to it.
+    pub(super) async fn stop_peer(&self, peer: Self) {
+        let link = self.node.reachability().link(peer.id()).unwrap();
+        peer.stop().await;
+        until(|| link.read(|state| state.machine.chosen().is_none())).await;
     }
 
     /// Adds a peer and kills it without notice. Returns its id and its address, which is free again.
@@ -309,20 +323,17 @@ impl LiveAgent {
 
     pub(super) async fn restarted_with(self, clock: Arc<dyn Clock>) -> Self {
         let (addr, token, dir, seed) = (self.caller.addr, self.caller.token.clone(), self.dir.clone(), self.seed);
-        drop(self);
-        while TcpStream::connect(addr).await.is_ok() {
-            tokio::task::yield_now().await;
-        }
+        self.stop().await;
         let node = start_node(clock, dir.path(), seed, |c| {
             c.api_bind = addr;
             c.advertise_endpoints = vec![addr.to_string().parse().unwrap()];
         })
         .await;
         let stop = CancellationToken::new();
-        tokio::spawn(node.clone().run(Some(RecoveryToken::of(RECOVERY)), stop.clone()));
+        let running = tokio::spawn(node.clone().run(Some(RecoveryToken::of(RECOVERY)), stop.clone()));
         let caller = Caller { addr, token };
         caller.wait_until_listening().await;
-        Self { caller, node, stop, dir, seed }
+        Self { caller, node, running, stop, dir, seed }
     }
 }
 

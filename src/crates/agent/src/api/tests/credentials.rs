@@ -230,9 +230,7 @@ async fn a_credential_can_be_revoked_while_its_issuer_is_unreachable() {
     until(|| b.node.store().read(|v| v.credential(id)).unwrap().is_some()).await;
     let token = b.caller.token_for(&form_of(&made)).await;
     let client = Caller { token: Some(token), ..b.caller.clone() };
-    let a_addr = a.caller.addr;
-    drop(a);
-    until(|| std::net::TcpStream::connect(a_addr).is_err()).await;
+    b.stop_peer(a).await;
     client.get("/v1/services").await.expect(200);
     b.caller.delete(&format!("/v1/credentials/{id}")).await.expect(200);
     assert_eq!(client.get("/v1/services").await.refusal(), (401, "UNAUTHORIZED"));

@@ -53,7 +53,7 @@ async fn an_expired_or_unusable_invitation_leaves_the_agent_unchanged() {
 
     // Create the invitation directly, because the API token has expired by now.
     let invitation = member.node.invite(None).await.unwrap().invitation.reveal().to_string();
-    drop(member);
+    member.stop().await;
     let unreached = bootstrap(&newcomer, &invitation).await;
     assert_eq!(unreached.refusal(), (422, "PEER_UNREACHABLE"), "{}", unreached.text);
 }

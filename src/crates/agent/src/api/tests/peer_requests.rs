@@ -236,9 +236,7 @@ async fn a_write_for_another_source_peer_is_forwarded_to_that_peer() {
     assert_eq!(a.caller.delete(&format!("{routes}/1")).await.status, 204);
     assert_eq!(a.caller.get(&routes).await.expect(200), json!({ "routes": [] }));
 
-    let b_addr = b.caller.addr;
-    drop(b);
-    until(|| std::net::TcpStream::connect(b_addr).is_err()).await;
+    a.stop_peer(b).await;
     let refused = a.caller.delete(&format!("/v1/services/{id}")).await;
     assert_eq!(refused.refusal(), (422, "PEER_UNREACHABLE"));
     assert_eq!(refused.body["details"]["sent"], false, "nothing has changed: {}", refused.text);

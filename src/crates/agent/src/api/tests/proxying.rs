@@ -107,9 +107,7 @@ async fn a_request_is_proxied_for_one_hop_and_only_if_authorized() {
     assert_eq!(again.refusal(), (409, "CONFLICT"));
     assert!(again.body["hint"].as_str().unwrap().contains("--peer"), "{}", again.text);
 
-    let b_addr = b.caller.addr;
-    drop(b);
-    until(|| std::net::TcpStream::connect(b_addr).is_err()).await;
+    a.stop_peer(b).await;
     assert_eq!(get(&b_id, &[]).await.refusal(), (422, "PEER_UNREACHABLE"));
 }
 

@@ -273,9 +273,8 @@ async fn wait_applied_covers_both_peers_even_for_a_forwarded_write() {
     // The response names a target peer that is unreachable.
     let made = a.caller.post("/v1/services", json!({ "target_peer_id": b.id() })).await.expect(201);
     let path = format!("/v1/services/{}", made["id"].as_str().unwrap());
-    let (b_id, b_addr) = (b.id(), b.caller.addr);
-    drop(b);
-    until(|| std::net::TcpStream::connect(b_addr).is_err()).await;
+    let b_id = b.id();
+    a.stop_peer(b).await;
     let late = a.caller.put(&format!("{path}?wait=applied&timeout_s=1"), json!({"name": "late"})).await.expect(200);
     assert_eq!((&late["applied"], &late["name"]), (&json!(false), &json!("late")));
     let silent = late["waiting_for"].as_array().unwrap().iter().find(|w| w["peer_id"] == json!(b_id)).unwrap();
