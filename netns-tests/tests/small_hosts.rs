@@ -2,7 +2,7 @@
 
 use std::fs;
 use std::os::unix::net::UnixDatagram;
-use std::process::Stdio;
+use std::process::{Command, Stdio};
 
 use anyhow::Result;
 use netns_tests::agent::arctic_binary;
@@ -95,31 +95,114 @@ fn neither_the_agent_nor_its_supervisor_outlives_the_other() {
     eventually("the agent stops", DEADLINE, || service.serves_on(8080).is_err());
 }
 
+/// A bootstrapped agent in a user namespace, as in LXC, at 10.0.0.2. Its host has 10.0.0.1.
+struct Container {
+    agent: Process,
+    host: Host,
+    lab: Lab,
+}
+
+impl Container {
+    fn start(name: &str, tcp_wmem: &str) -> Self {
+        let mut lab = Lab::new(name).unwrap();
+        let (host, license) = (lab.host("host").unwrap(), lab.scratch().join("license.json"));
+        netns_tests::vendor::Vendor::find().unwrap().issue(&Default::default(), &license).unwrap();
+        let script = r#"ip link set lo up && sysctl -qw "net.ipv4.tcp_wmem=$1" && exec "$0" agent run"#;
+        let mut command = host.command("unshare");
+        command.args(["--map-root-user", "--net", "sh", "-c", script]).arg(arctic_binary().unwrap()).arg(tcp_wmem);
+        let this = Self { agent: host.spawn(agent_at("10.0.0.2", &lab, command)).unwrap(), host, lab };
+        wait("the agent serves", DEADLINE, || this.sh(LIVEZ).map(drop));
+        let wire = format!("ip link add eth0 type veth peer name eth0 netns {}", this.agent.pid());
+        this.host.sh(&format!("{wire} && ip address add 10.0.0.1/24 dev eth0 && ip link set eth0 up")).unwrap();
+        this.sh("sh -c 'ip address add 10.0.0.2/24 dev eth0 && ip link set eth0 up'").unwrap();
+        this.sh(&this.bootstrap("10.0.0.2")).unwrap();
+        this
+    }
+
+    fn sh(&self, line: &str) -> Result<String> {
+        self.host.sh(&format!("nsenter --net --target {} {line}", self.agent.pid()))
+    }
+
+    /// Returns the command line of the CLI that belongs to the agent at `address`.
+    fn cli(&self, address: &str, arguments: &str) -> String {
+        format!("env -i HOME={:?} {:?} {arguments}", self.lab.scratch().join(address), arctic_binary().unwrap())
+    }
+
+    fn bootstrap(&self, address: &str) -> String {
+        let license = self.lab.scratch().join("license.json");
+        self.cli(address, &format!("bootstrap --url http://127.0.0.1:8080 --license-file {license:?}"))
+    }
+
+    /// Starts a peer on the host, and creates the service `s` to it.
+    fn add_service(&self) -> Process {
+        let mut command = self.host.command(arctic_binary().unwrap());
+        command.args(["agent", "run"]);
+        let peer = self.host.spawn(agent_at("10.0.0.1", &self.lab, command)).unwrap();
+        wait("the peer serves", DEADLINE, || self.host.sh(LIVEZ).map(drop));
+        self.host.sh(&self.bootstrap("10.0.0.1")).unwrap();
+        for step in [
+            "peers add 10.0.0.1:8080 --name far",
+            "services create --name s --target-peer far",
+            "routes add --service s --dest-cidr 10.9.0.0/24 --wait",
+        ] {
+            self.sh(&self.cli("10.0.0.2", step)).unwrap();
+        }
+        peer
+    }
+
+    fn tcp_wmem(&self) -> String {
+        self.sh("sysctl -n net.ipv4.tcp_wmem").unwrap().trim().replace('\t', " ")
+    }
+
+    /// Asserts that the `tcp` transport has the kernel's initial send buffer, unless it can set a full one.
+    fn assert_autotuned(&self) {
+        let expected = if are_buffers_capped() { 12345 } else { 64 << 20 };
+        let listener = self.sh("ss -Htlm sport = :61000").unwrap();
+        assert!(listener.contains(&format!(",tb{expected},")), "{listener}");
+    }
+}
+
+const LIVEZ: &str = "curl --noproxy '*' -fs http://127.0.0.1:8080/livez";
+
+fn agent_at(address: &str, lab: &Lab, mut command: Command) -> Command {
+    let home = lab.scratch().join(address);
+    fs::create_dir(&home).unwrap();
+    command.env("DATA_DIR", home.join("data")).env("RECOVERY_TOKEN_PATH", home.join("token"));
+    command.env("ADVERTISE_ENDPOINTS", format!("{address}:8080")).stdout(Stdio::null());
+    command
+}
+
+/// This limit belongs to the whole machine, so a test cannot choose it.
+fn are_buffers_capped() -> bool {
+    fs::read_to_string("/proc/sys/net/core/wmem_max").unwrap().trim().parse::<usize>().unwrap() < 32 << 20
+}
+
 // accepts: 059-5
 #[test]
-fn an_unprivileged_container_leaves_tcp_buffers_to_autotuning_if_that_allows_more() {
+fn an_unprivileged_container_leaves_tcp_buffers_to_autotuning_and_keeps_the_operators_limit() {
     if !require(&PRODUCT) {
         return;
     }
-    let mut lab = Lab::new("container").unwrap();
-    let (host, license) = (lab.host("host").unwrap(), lab.scratch().join("license.json"));
-    netns_tests::vendor::Vendor::find().unwrap().issue(&Default::default(), &license).unwrap();
-    let script = r#"ip link set lo up && sysctl -qw net.ipv4.tcp_wmem='4096 12345 1000000000' && exec "$0" agent run"#;
-    let mut command = host.command("unshare");
-    command.args(["--map-root-user", "--net", "sh", "-c", script]).arg(arctic_binary().unwrap()).stdout(Stdio::null());
-    command.env("DATA_DIR", lab.scratch().join("data")).env("RECOVERY_TOKEN_PATH", lab.scratch().join("token"));
-    let agent = host.spawn(command).unwrap();
-    let inside = |line: &str| host.sh(&format!("nsenter --net --target {} {line}", agent.pid()));
-    wait("the agent serves", DEADLINE, || inside("curl --noproxy '*' -fs http://127.0.0.1:8080/livez").map(drop));
-    let (home, arctic) = (lab.scratch(), arctic_binary().unwrap());
-    inside(&format!(
-        "env -i HOME={home:?} {arctic:?} bootstrap --url http://127.0.0.1:8080 --license-file {license:?}"
-    ))
-    .unwrap();
+    let container = Container::start("container", "4096 12345 1000000000");
+    let _peer = container.add_service();
+    container.assert_autotuned();
+    assert_eq!(container.tcp_wmem(), "4096 12345 1000000000");
+}
 
-    let cap: usize = fs::read_to_string("/proc/sys/net/core/wmem_max").unwrap().trim().parse().unwrap();
-    let expected = if cap < 32 << 20 { 12345 } else { 64 << 20 };
-    let listener = || inside("ss -Htlm sport = :61000").unwrap();
-    eventually("the engine listens", DEADLINE, || !listener().trim().is_empty());
-    assert!(listener().contains(&format!(",tb{expected},")), "{}", listener());
+// accepts: 059-5
+#[test]
+fn an_unprivileged_container_raises_the_default_limit_of_send_buffers_while_a_service_exists() {
+    const DEFAULT: &str = "4096 12345 4194304";
+    if !require(&PRODUCT) {
+        return;
+    }
+    let container = Container::start("wmem", DEFAULT);
+    container.host.sysctl("net/ipv4/tcp_wmem", DEFAULT).unwrap();
+    assert_eq!(container.tcp_wmem(), DEFAULT);
+    let _peer = container.add_service();
+    assert_eq!(container.tcp_wmem(), if are_buffers_capped() { "4096 12345 67108864" } else { DEFAULT });
+    container.assert_autotuned();
+    assert!(container.host.sh("sysctl -n net.ipv4.tcp_wmem").unwrap().contains("4194304"), "a host needs no change");
+    container.sh(&container.cli("10.0.0.2", "services delete s --yes")).unwrap();
+    eventually("the limit is restored", DEADLINE, || container.tcp_wmem() == DEFAULT);
 }

@@ -1,5 +1,5 @@
 //! Reads and writes the sysctl settings of the network namespace, and remembers their original values. A key is a path
-//! below `/proc/sys`.
+//! below `/proc/sys`. With the suffix `:max`, it means the last number of a setting that has several.
 
 use super::{failed, sockets, tun};
 use arctic_host::kernel::{Family, HostSetting, IpForwarding, KernelError, SettingsChange};
@@ -15,6 +15,9 @@ use std::{
 const V4_LINKS: &str = "/proc/sys/net/ipv4/conf";
 const V6_LINKS: &str = "/proc/sys/net/ipv6/conf";
 const V6_IS_OFF: &str = "net/ipv6/conf/all/disable_ipv6";
+/// The largest send buffer that autotuning gives a TCP socket, and the kernel's default for it.
+const SEND_BUFFER_MAX: &str = "net/ipv4/tcp_wmem:max";
+const SEND_BUFFER_MAX_DEFAULT: u32 = 4 << 20;
 const BOOT_ID: &str = "/proc/sys/kernel/random/boot_id";
 /// This socket option comes from `linux/socket.h`. The libc crate lacks it.
 const SO_NETNS_COOKIE: libc::c_int = 71;
@@ -62,7 +65,25 @@ pub fn set_optional(key: &str, value: u32) {
 }
 
 fn write(key: &str, value: u32) -> Result<(), KernelError> {
-    fs::write(path(key), value.to_string()).map_err(|e| failed(format!("setting {key} to {value}"), &e))
+    let written = fs::read_to_string(path(key)).and_then(|old| {
+        let others = old.trim_end().trim_end_matches(|c: char| !c.is_whitespace());
+        fs::write(path(key), format!("{others}{value}"))
+    });
+    written.map_err(|e| failed(format!("setting {key} to {value}"), &e))
+}
+
+/// Returns whether the agent lets autotuning grow TCP send buffers further, because it cannot set large ones itself.
+///
+/// A full send buffer marks BBR's samples as application-limited. BBR then stays in its startup phase, and keeps
+/// overflowing the queue. A limit other than the kernel's default is the operator's choice, and is kept.
+pub fn raises_send_buffers() -> bool {
+    are_send_buffers_capped()
+        && read(SEND_BUFFER_MAX).is_ok_and(|max| max == SEND_BUFFER_MAX_DEFAULT)
+        && fs::OpenOptions::new().write(true).open(path(SEND_BUFFER_MAX)).is_ok()
+}
+
+fn are_send_buffers_capped() -> bool {
+    sockets::Buffer::Send.granted_max().is_ok_and(|granted| granted < sockets::WAN_BUFFER_BYTES)
 }
 
 fn serves(setting: &HostSetting) -> Result<bool, KernelError> {
@@ -73,13 +94,15 @@ fn serves(setting: &HostSetting) -> Result<bool, KernelError> {
 pub fn read(key: &str) -> Result<u32, KernelError> {
     let attempted = || format!("reading {key}");
     let text = fs::read_to_string(path(key)).map_err(|e| failed(attempted(), &e))?;
-    text.trim()
+    text.split_whitespace()
+        .last()
+        .unwrap_or_default()
         .parse()
         .map_err(|_| KernelError::new(attempted(), format!("the value {:?} is not a number", text.trim())))
 }
 
 fn path(key: &str) -> String {
-    format!("/proc/sys/{key}")
+    format!("/proc/sys/{}", key.trim_end_matches(":max"))
 }
 
 /// Returns the address families whose bridged frames br_netfilter passes to the IP firewall hooks. The set is empty if
@@ -170,7 +193,8 @@ impl Sysctls {
         let wanted = self.wanted();
         let mut change = SettingsChange::default();
         let mut result = self.set_all(&wanted, &mut change);
-        let wanted: BTreeSet<String> = wanted.iter().map(HostSetting::key).collect();
+        let buffers = (is_for_tcp(&wanted) && are_send_buffers_capped()).then(|| SEND_BUFFER_MAX.to_owned());
+        let wanted: BTreeSet<String> = wanted.iter().map(HostSetting::key).chain(buffers).collect();
         let unwanted: Vec<String> = self.changed.keys().filter(|key| !wanted.contains(*key)).cloned().collect();
         for key in unwanted {
             match self.restore(&key) {
@@ -230,6 +254,17 @@ impl Sysctls {
                 }
                 Err(e) if e.is_forbidden() => drop(change.refused.insert(setting.clone())),
                 Err(e) => result = result.and(Err(e)),
+            }
+        }
+        if is_for_tcp(wanted) && raises_send_buffers() {
+            let ours = 2 * sockets::WAN_BUFFER_BYTES as u32;
+            let raised = Changed { was: SEND_BUFFER_MAX_DEFAULT, ours };
+            if self.changed.insert(SEND_BUFFER_MAX.to_owned(), raised).is_none() {
+                self.save();
+            }
+            match write(SEND_BUFFER_MAX, ours) {
+                Ok(()) => change.set.push(format!("{SEND_BUFFER_MAX} = {ours}")),
+                Err(e) => tracing::debug!(error = %e, "cannot allow larger send buffers; tcp will be slower"),
             }
         }
         result
@@ -322,6 +357,12 @@ impl Sysctls {
             tracing::warn!(file = %file.display(), error = %e, "cannot save the original sysctl values; they will not be restored if the agent is killed");
         }
     }
+}
+
+/// Returns whether the settings include those for the `tcp` transport. The limit on send buffers goes with them, because
+/// the released type `HostSetting` cannot get another variant.
+fn is_for_tcp(wanted: &BTreeSet<HostSetting>) -> bool {
+    wanted.contains(&HostSetting::FewerSacks)
 }
 
 fn links_in(folder: &str) -> impl Iterator<Item = String> + use<> {

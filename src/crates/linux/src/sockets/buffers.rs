@@ -3,7 +3,8 @@
 //! In an unprivileged container, no size can exceed `net.core.wmem_max` or `rmem_max` of the container's host.
 
 use super::{WAN_BUFFER_BYTES, plain, read_option, set_option};
-use std::{fs, io, os::fd::AsFd, sync::OnceLock};
+use crate::sysctl;
+use std::{io, os::fd::AsFd, sync::OnceLock};
 
 #[derive(Clone, Copy)]
 pub enum Buffer {
@@ -26,7 +27,9 @@ impl Buffer {
         let known = &IS_AUTOTUNED[self as usize];
         if known.get().is_none() {
             let granted = self.granted_max()?;
-            known.get_or_init(|| granted < self.autotuned_max().unwrap_or(usize::MAX).min(WAN_BUFFER_BYTES));
+            let will_be_raised = matches!(self, Self::Send) && sysctl::raises_send_buffers();
+            let autotuned = self.autotuned_max().unwrap_or(usize::MAX).min(WAN_BUFFER_BYTES);
+            known.get_or_init(|| will_be_raised || granted < autotuned);
         }
         if known.get() == Some(&true) { Ok(()) } else { self.set(socket, bytes) }
     }
@@ -40,12 +43,11 @@ impl Buffer {
 
     /// Returns the largest size that autotuning gives a TCP socket.
     pub(super) fn autotuned_max(self) -> io::Result<usize> {
-        let sizes = fs::read_to_string(match self {
-            Self::Send => "/proc/sys/net/ipv4/tcp_wmem",
-            Self::Receive => "/proc/sys/net/ipv4/tcp_rmem",
-        })?;
-        let doubled = sizes.split_whitespace().last().unwrap_or_default().parse::<usize>();
-        Ok(doubled.map_err(io::Error::other)? / 2)
+        let doubled = sysctl::read(match self {
+            Self::Send => "net/ipv4/tcp_wmem:max",
+            Self::Receive => "net/ipv4/tcp_rmem:max",
+        });
+        Ok(doubled.map_err(io::Error::other)? as usize / 2)
     }
 
     fn options(self) -> (i32, i32) {
