@@ -181,6 +181,33 @@ fn deleting_an_old_target_on_a_restored_host_keeps_a_service_that_has_moved() {
 }
 
 #[test]
+fn a_host_that_lost_its_database_guards_its_settings_until_the_last_peer_returns() {
+    let Some(sites) = sites("wiped") else { return };
+    let (mut london, tokyo) = pair(&sites);
+    let mut oslo = Site::on(&sites, &sites.oslo);
+    let join = |name| format!("up --name {name} --join {}", tokyo.json("peers invite")["invitation"].as_str().unwrap());
+    oslo.ok(&join("oslo"));
+    london.ok("policy deny --to 10.9.0.1");
+    london.ok("routes add --service s --dest-cidr 10.3.0.0/24");
+    eventually("tokyo has the route, and so the earlier policy", DEADLINE, || tokyo.routes() == 2);
+    [&mut oslo, &mut london].into_iter().for_each(Site::stop);
+    fs::remove_file(london.settings().data_dir().join("arctic.db")).unwrap();
+    london.start();
+    london.ok(&join("london"));
+    eventually("the settings return", DEADLINE, || {
+        london.routes() == 2 && london.ok("policy list").contains("10.9.0.1")
+    });
+
+    let add = "routes add --service s --dest-cidr 10.2.0.0/24";
+    let refused = london.run(add);
+    assert!(refused.exit != 0 && refused.stderr.contains("london has recovered"), "{}", refused.stderr);
+    let denied = london.run("policy deny --to 10.9.0.2");
+    assert!(denied.exit == 0 && denied.stderr.contains("any newer rules"), "{}", denied.stderr);
+    oslo.start();
+    eventually("the route can be added", DEADLINE, || london.run(add).exit == 0);
+}
+
+#[test]
 fn a_restored_host_without_peers_is_unblocked_by_allow_changes_or_deleting_them() {
     let Some(sites) = sites("gone") else { return };
     let (mut london, mut tokyo) = pair(&sites);

@@ -15,7 +15,7 @@ use crate::{
 };
 use arctic_cluster::membership::published_policy;
 use arctic_core::model::{Code, Denial, PeerId, PeerStatus, Policy, PolicyPeer, Refused, same_name};
-use arctic_core::wire::record::{RECORD_MAX_BYTES, RecordError};
+use arctic_core::wire::record::{RECORD_MAX_BYTES, RecordError, kind};
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 
@@ -34,6 +34,12 @@ pub(super) async fn get_of_cluster(r: Request) -> ApiResult {
 pub(super) async fn put(r: Request) -> ApiResult {
     let (lines, author) = (lines_of(&r)?, r.identity()?);
     let own = author.peer_id;
+    // Unlike other edits of recovered records, this one never waits, because root must be able to block access.
+    let notice = r.node().store().read(|v| v.recovered(own))?.contains(kind::POLICY).then(|| {
+        "this host has recovered its policy from its peers, but has not caught up with all of them, so this change \
+         replaces any newer rules that only they have; check `arctic policy list`"
+            .to_owned()
+    });
     let policy = transaction::write(&r, move |tx| {
         let policy = parse(tx, lines, tx.policy_in_force(own)?)?;
         tx.set_policy(policy.as_ref())?;
@@ -41,7 +47,7 @@ pub(super) async fn put(r: Request) -> ApiResult {
         Ok(policy)
     });
     let answer = shown(&r, Some(own), policy.await?)?;
-    wait_until_applied_locally(&r, answer).await
+    wait_until_applied_locally(&r, with_notices(answer, notice)).await
 }
 
 pub(super) async fn put_of_cluster(r: Request) -> ApiResult {

@@ -169,7 +169,7 @@ pub trait LedgerView {
     }
 
     /// Returns the ids of the services and the site that peers have returned to their owner `own`, and of which another
-    /// peer may still have a newer version (cluster.md §5).
+    /// peer may still have a newer version (cluster.md §5). A policy has the site's id, so it is listed as `policy`.
     fn recovered(&self, _own: PeerId) -> Result<BTreeSet<String>, Self::Error> {
         Ok(BTreeSet::new())
     }

@@ -28,13 +28,14 @@ impl StoreUpkeep {
         let deadline = Instant::now() + EDIT_WAIT;
         while let Some(awaited) = self.awaited_names().await? {
             if Instant::now() >= deadline {
+                let owner = self.name_of(self.own_id()?)?;
                 let text = format!(
-                    "the host that owns these settings has recovered them from its peers, and has not caught up with \
+                    "{owner} has recovered these settings from its peers, and has not caught up with \
                      {awaited}, which may have a newer version"
                 );
                 let minutes = RECOVERY_MAX.as_secs() / 60;
                 let hint =
-                    format!("try again when every peer is reachable, or when that agent has waited {minutes} minutes");
+                    format!("try again when every peer is reachable, or when {owner} has waited {minutes} minutes");
                 return Err(Refused::new(Code::Conflict, text).with_hint(hint));
             }
             sleep(POLL_INTERVAL).await;
@@ -108,12 +109,14 @@ impl StoreUpkeep {
     async fn awaited_names(&self) -> Result<Option<String>, StoreError> {
         let _commits = self.member.commit_lock().await;
         let awaited = self.awaited_members()?;
-        let mut names = Vec::new();
-        for &peer in awaited.iter().take(NAMED_MAX) {
-            names.push(self.store.read(|v| v.peer(peer))?.map_or(peer.to_string(), |row| clip(&row.display_name())));
-        }
+        let mut names =
+            awaited.iter().take(NAMED_MAX).map(|peer| self.name_of(*peer)).collect::<Result<Vec<_>, _>>()?;
         names.extend((awaited.len() > NAMED_MAX).then(|| format!("and {} more", awaited.len() - NAMED_MAX)));
         Ok((!names.is_empty()).then(|| names.join(", ")))
+    }
+
+    fn name_of(&self, peer: PeerId) -> Result<String, StoreError> {
+        Ok(self.store.read(|v| v.peer(peer))?.map_or(peer.to_string(), |row| clip(&row.display_name())))
     }
 
     fn ask_members(&self) {
