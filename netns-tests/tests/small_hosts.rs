@@ -206,3 +206,23 @@ fn an_unprivileged_container_raises_the_default_limit_of_send_buffers_while_a_se
     container.sh(&container.cli("10.0.0.2", "services delete s --yes")).unwrap();
     eventually("the limit is restored", DEADLINE, || container.tcp_wmem() == DEFAULT);
 }
+
+mod slow {
+    use super::*;
+
+    // accepts: 059-2
+    #[test]
+    fn the_supervisor_kills_an_agent_that_hangs_and_keeps_one_that_works() {
+        if !require(&PRODUCT) {
+            return;
+        }
+        // The working agent starts first, so its first timeout has passed when the other's has.
+        let working = Supervised::start();
+        let mut hanging = Supervised::start();
+        let agent = hanging.host.sh(&format!("ps -o pid= --ppid {}", hanging.process.pid())).unwrap();
+        hanging.host.sh(&format!("kill -STOP {agent}")).unwrap();
+        assert_eq!(hanging.process.wait(3 * DEADLINE).unwrap().unwrap().code(), Some(1));
+        assert!(!fs::exists(format!("/proc/{}", agent.trim())).unwrap());
+        working.serves_on(8080).unwrap();
+    }
+}

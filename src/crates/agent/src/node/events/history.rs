@@ -262,6 +262,19 @@ mod tests {
         assert_eq!(entries_of(&open(&missing)), (1..=301).map(entry).collect::<Vec<_>>());
     }
 
+    // accepts: 059-2
+    #[test]
+    fn entries_in_memory_are_listed_at_once_and_reach_the_file_with_the_next_write() {
+        let directory = tempfile::tempdir().unwrap();
+        let open = || History::open_with_capacity(directory.path().join("log.jsonl"), 3);
+        let history = open();
+        (1..=5).for_each(|number| history.record_in_memory([entry(number).1]));
+        assert_eq!(entries_of(&history), [3, 4, 5].map(entry));
+        assert_eq!(fs::read_dir(directory.path()).unwrap().count(), 0);
+        history.record([]);
+        assert_eq!(entries_of(&open()), [3, 4, 5].map(entry));
+    }
+
     #[test]
     fn entries_from_concurrent_threads_are_all_written() {
         let directory = tempfile::tempdir().unwrap();
