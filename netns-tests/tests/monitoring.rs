@@ -36,8 +36,9 @@ fn compared(alert: &str) -> &str {
 
 fn queries() -> Vec<String> {
     let rules = fs::read_to_string(documents().join("arctic-alerts.yml")).unwrap();
-    let alerts = rules.lines().filter_map(|line| line.trim().strip_prefix("expr: "));
-    let mut all: Vec<String> = alerts.map(|alert| compared(alert).to_owned()).collect();
+    let rules: Value = serde_saphyr::from_str(&rules).unwrap();
+    let alerts = rules["groups"].as_array().unwrap().iter().flat_map(|group| group["rules"].as_array().unwrap());
+    let mut all: Vec<String> = alerts.map(|alert| compared(alert["expr"].as_str().unwrap()).to_owned()).collect();
     let board: Value = serde_json::from_slice(&fs::read(documents().join("arctic-dashboard.json")).unwrap()).unwrap();
     for target in board["panels"].as_array().unwrap().iter().flat_map(|panel| panel["targets"].as_array().unwrap()) {
         let query = target["expr"].as_str().unwrap();
