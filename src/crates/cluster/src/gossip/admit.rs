@@ -2,7 +2,7 @@
 //! record enters the in-memory index.
 
 use super::{
-    Event, Gossip,
+    Event, Gossip, REJOIN_GRACE,
     index::{Entry, Load},
     revocation::{RevocationStatus, is_about_its_id},
     tombstones::floor_of,
@@ -391,12 +391,16 @@ impl Gossip {
     /// them from this agent. Revocations and readmissions are kept. Nothing is dropped if `owner` left or was removed,
     /// or if this agent was removed, because the rules for removals apply instead.
     pub(super) fn forget_untrusted(&mut self, owner: PeerId) {
+        self.forget_untrusted_except(owner, &[]);
+    }
+
+    fn forget_untrusted_except(&mut self, owner: PeerId, kinds: &[&str]) {
         let is_removed = self.locally_revoked || self.revocations.standing(owner, None) != RevocationStatus::Clear;
         if is_removed || self.revocations.left_at(owner).is_some() {
             return;
         }
         let mut keys = self.index.keys_of_owners(&BTreeSet::from([owner]));
-        keys.retain(|key| Registry::of(&key.kind) != Registry::Revocations);
+        keys.retain(|key| Registry::of(&key.kind) != Registry::Revocations && !kinds.contains(&key.kind.as_str()));
         let entries = keys.into_iter().filter_map(|key| self.index.remove(&key));
         let gone: Vec<_> = entries.map(|entry| (entry.record.key.clone(), entry.head.version)).collect();
         if !gone.is_empty() {
@@ -405,12 +409,25 @@ impl Gossip {
         self.index.refresh_digests();
     }
 
+    /// Drops the records that this agent has kept through its removal, unless it trusts their owners again. It would
+    /// accept no update of them, so they would stay outdated for good.
+    pub(super) fn forget_former_peers(&mut self) {
+        let owners = self.index.owners().map(|(owner, _)| owner);
+        let former: Vec<_> = owners.filter(|id| *id != self.local.peer_id && !self.links.contains_key(id)).collect();
+        // Without the admission mode, this agent would let in any host that has the license.
+        former.into_iter().for_each(|owner| self.forget_untrusted_except(owner, &[kind::ADMISSION]));
+        self.recount_untrusted_load();
+    }
+
     /// Drops all peers when this agent first learns that it was revoked, which leaves it a cluster of one. A later
     /// handshake can add peers again.
     fn check_local_revocation(&mut self, now: Mono) {
         let standing = self.revocations.standing(self.local.peer_id, Some(&self.local.public_key));
         let newly = standing != RevocationStatus::Clear && !self.locally_revoked;
         self.locally_revoked = standing != RevocationStatus::Clear;
+        // This also holds at every later start, so a restart during the wait does not skip the clean-up.
+        let is_readmitted = !self.locally_revoked && self.revocations.keys_of(self.local.peer_id).next().is_some();
+        self.rejoins_until = is_readmitted.then(|| self.rejoins_until.unwrap_or(now + REJOIN_GRACE));
         if newly {
             self.now = now;
             let peers: Vec<_> = self.links.keys().collect();

@@ -79,6 +79,8 @@ pub const PUSH_FANOUT_PEERS: usize = 4;
 /// together with the trust, but may reach gossip slightly later. If the record does not arrive in time, gossip reports
 /// the peer as revoked.
 const TRUST_GRACE: Duration = Duration::from_secs(5);
+/// How long a readmitted agent keeps the records of a former peer while it waits for a new handshake with that peer.
+const REJOIN_GRACE: Duration = Duration::from_secs(30);
 /// The time, in milliseconds, over which a starting agent randomly spreads its first heartbeats to its peers, so that
 /// they are not all sent at once.
 const START_SPREAD_MS: u64 = 1000;
@@ -192,6 +194,8 @@ pub struct Gossip {
     index: Index,
     revocations: Revocations,
     locally_revoked: bool,
+    /// When this readmitted agent drops the records of the former peers that it does not trust again.
+    rejoins_until: Option<Mono>,
     links: Links,
     timers: Timers,
     /// The earliest time at which a healthy peer can become unhealthy because it has been silent for too long.
@@ -249,6 +253,7 @@ impl Gossip {
             index: Index::default(),
             revocations: Revocations::default(),
             locally_revoked: false,
+            rejoins_until: None,
             links,
             timers: Timers::starting(is_large.then_some(now)),
             silence_at: None,
@@ -459,6 +464,9 @@ impl Gossip {
 
     pub fn handle_timeout(&mut self, now: Mono) {
         self.now = now;
+        if self.rejoins_until.take_if(|until| *until <= now).is_some() {
+            self.forget_former_peers();
+        }
         self.drive(now);
     }
 
@@ -477,7 +485,8 @@ impl Gossip {
         }
         let withheld = self.withheld.values().map(|(_, until)| (*until, "trust in a revoked peer"));
         let silence = self.silence_at.map(|at| (at, "peer silent"));
-        withheld.chain(silence).chain(self.timers.next()).min()
+        let rejoining = self.rejoins_until.map(|until| (until, "records of former peers"));
+        withheld.chain(silence).chain(rejoining).chain(self.timers.next()).min()
     }
 
     /// Returns the record count and digest of each local registry.

@@ -37,10 +37,13 @@ pub fn rewrite_record<L: Ledger>(ledger: &L, author: &Author, key: &RecordKey) -
     }
 }
 
-/// Deletes records without leaving tombstones. A record is kept if its stored version is higher than the given version.
+/// Deletes records without leaving tombstones. A record is kept if its stored version is higher than the given version,
+/// or if it is the live `peer` record of a trusted peer.
 pub fn forget<L: Ledger>(ledger: &L, gone: &[(RecordKey, u64)]) -> Result<(), L::Error> {
     for (key, version) in gone {
-        if ledger.record(key)?.is_some_and(|held| held.version <= *version) {
+        // A handshake may have brought this record again since gossip dropped it.
+        let is_back = key.kind == kind::PEER && ledger.peer(key.owner)?.is_some_and(|row| row.trusted);
+        if ledger.record(key)?.is_some_and(|held| held.version <= *version && (held.deleted || !is_back)) {
             ledger.forget_record(key)?;
         }
     }

@@ -1,7 +1,7 @@
 //! Tests which records and messages are accepted, with one rule per test.
 
 use super::network::{Identity, keys, machine};
-use crate::gossip::{CallFailed, Drops, Event, Gossip, HEARTBEAT_INTERVAL, Refusal, Reject, TRUST_GRACE};
+use crate::gossip::{CallFailed, Drops, Event, Gossip, HEARTBEAT_INTERVAL, REJOIN_GRACE, Refusal, Reject, TRUST_GRACE};
 use arctic_core::{
     model::{CustomerId, Endpoint, Mono, Rng, UnixTime},
     wire::{
@@ -267,6 +267,44 @@ fn a_revocation_ends_trust_and_drops_records_until_a_readmission_cancels_it() {
     // A second removal has a new version, which the earlier readmission does not cancel.
     give(&mut gossip, &c.a, vec![c.a.revocation(&c.b, 20, RevocationReason::Deleted)]);
     assert!(gossip.peer_view(c.b.id).is_none());
+}
+
+#[test]
+fn a_readmitted_agent_drops_the_records_of_peers_that_it_does_not_meet_again() {
+    let c = cast();
+    let services = [&c.local, &c.a, &c.b, &c.stranger].map(|owner| owner.service("s", 2));
+    let held = |gossip: &Gossip| services.each_ref().map(|service| gossip.record(&service.key).is_some());
+    let mode = c.stranger.record(kind::ADMISSION, "mode", 3, json!({"mode": "approval"}));
+    let removed = [&services[..], &[mode.clone(), c.a.revocation(&c.local, 3, RevocationReason::Deleted)]].concat();
+    let body = ReadmissionBody {
+        peer_id: c.local.id,
+        public_key: c.local.key.public(),
+        answers: vec![AnsweredRevocation { issuer: c.a.id, version: 3 }],
+        readmitted_at: UnixTime::from_ms(1),
+    };
+    let readmission = vec![c.a.record(kind::READMISSION, &c.local.id.to_string(), 4, json!(body))];
+
+    let mut alone = machine(&c.local, removed.clone(), &[]);
+    alone.handle_timeout(T + REJOIN_GRACE);
+    assert_eq!(held(&alone), [true; 4]);
+
+    let mut running = machine(&c.local, removed.clone(), &[]);
+    running.handle_trust(&keys(&[&c.a]), T);
+    give(&mut running, &c.a, readmission.clone());
+    let restarted = machine(&c.local, [removed, readmission].concat(), &[&c.a]);
+    for mut gossip in [running, restarted] {
+        gossip.handle_timeout(T + REJOIN_GRACE / 2);
+        gossip.handle_trust(&keys(&[&c.a, &c.b]), T + REJOIN_GRACE / 2);
+        gossip.handle_timeout(T + REJOIN_GRACE);
+        assert_eq!(held(&gossip), [true, true, true, false]);
+        let forgotten = Event::Forgotten(vec![(services[3].key.clone(), 2)]);
+        assert!(std::iter::from_fn(|| gossip.poll_event()).any(|event| event == forgotten));
+        assert!(gossip.record(&mode.key).is_some());
+
+        gossip.handle_trust(&keys(&[&c.a, &c.b, &c.stranger]), T + REJOIN_GRACE);
+        gossip.handle_request(c.a.id, &push(&gossip, services.to_vec()), T + REJOIN_GRACE).unwrap();
+        assert_eq!(held(&gossip), [true; 4]);
+    }
 }
 
 #[test]

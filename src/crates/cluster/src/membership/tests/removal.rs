@@ -23,6 +23,18 @@ fn withdrawing_trust_drops_the_voucher_and_the_peers_records_except_revocations(
 }
 
 #[test]
+fn forgetting_a_peers_records_spares_the_one_that_a_new_handshake_has_brought() {
+    let world = World::of(2);
+    world.add(0, 1).unwrap();
+    world.gossip();
+    let [zero, one] = &world.agents[..] else { unreachable!() };
+    let owned = || zero.ledger.records_since(one.id(), 0).unwrap().into_iter();
+    let gone = owned().map(|record| (record.key, record.version)).collect();
+    Member::commit(&zero.ledger, zero.own(), &crate::gossip::Event::Forgotten(gone), NOW).unwrap();
+    assert_eq!(owned().map(|record| record.key.kind).collect::<Vec<_>>(), [kind::PEER]);
+}
+
+#[test]
 fn every_member_withdraws_its_voucher_for_a_removed_peer() {
     let world = World::of(3);
     world.add(0, 1).unwrap();
