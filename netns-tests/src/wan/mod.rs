@@ -16,6 +16,7 @@ use arctic_links::Link;
 use arctic_links::trace::Trace;
 use rustix::event::{EventfdFlags, eventfd};
 
+use crate::deadline::DEADLINE;
 use crate::lab::Host;
 use path::{Conditions, Counters};
 use pump::{Pump, Shared};
@@ -112,13 +113,18 @@ impl Wan {
         self.shared.lock().expect("the mutex is not poisoned").counters[direction as usize]
     }
 
+    /// Returns when the change is in force. Until then, the emulator thread may read new packets under the old conditions.
     fn update(&self, change: impl FnOnce(&mut Shared)) {
+        let (waiting, applied) = mpsc::channel();
         let mut shared = self.shared.lock().expect("the mutex is not poisoned");
         change(&mut shared);
         shared.conditions_changed = true;
+        shared.waiting.push(waiting);
         drop(shared);
         // The write fails only if a wake-up is already pending.
         let _ = rustix::io::write(&*self.wake, &1u64.to_ne_bytes());
+        // This times out only if the thread has failed, which `drop` reports.
+        let _ = applied.recv_timeout(DEADLINE);
     }
 }
 

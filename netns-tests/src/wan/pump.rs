@@ -5,7 +5,7 @@ use std::collections::BinaryHeap;
 use std::fs::File;
 use std::io::{self, Read, Write};
 use std::os::fd::OwnedFd;
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, mpsc};
 use std::time::Instant;
 
 use arctic_links::trace::Trace;
@@ -28,6 +28,8 @@ pub(super) struct Shared {
     pub conditions_changed: bool,
     /// A change of the traces of both directions that the emulator thread has yet to apply.
     pub new_traces: Option<[Option<Arc<Trace>>; 2]>,
+    /// The emulator thread closes these channels when it has applied the changes.
+    pub waiting: Vec<mpsc::Sender<()>>,
     pub is_held: bool,
     pub stop: bool,
     pub counters: [Counters; 2],
@@ -109,6 +111,7 @@ impl Pump {
             lane.path.set_trace(now_ns, trace);
         }
         self.is_held = shared.is_held;
+        shared.waiting.clear();
         !shared.stop
     }
 }
