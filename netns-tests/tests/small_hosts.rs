@@ -219,6 +219,8 @@ mod slow {
         // The working agent starts first, so its first timeout has passed when the other's has.
         let working = Supervised::start();
         let mut hanging = Supervised::start();
+        // The supervisor responds to a reload only after the agent has started, so what follows tests the watchdog.
+        hanging.reload_with("API_PORT=none").unwrap_err();
         let agent = hanging.host.sh(&format!("ps -o pid= --ppid {}", hanging.process.pid())).unwrap();
         hanging.host.sh(&format!("kill -STOP {agent}")).unwrap();
         assert_eq!(hanging.process.wait(3 * DEADLINE).unwrap().unwrap().code(), Some(1));
