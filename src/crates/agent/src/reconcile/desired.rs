@@ -11,7 +11,9 @@ use arctic_cluster::{
     membership::held_outside,
 };
 use arctic_core::{
-    model::{DEFAULT_API_PORT, Destination, PeerId, Policy, Route, Service, ServiceId, Transport, UnixTime},
+    model::{
+        DEFAULT_API_PORT, Destination, PeerId, Policy, Route, Service, ServiceId, TcpCapture, Transport, UnixTime,
+    },
     routing::{
         ClassTable, CompiledRoute, DeliveryLimits, ForwardedService, Forwarding, Onward, PathState, Paths, PeerPath,
         SiteMap, choose, is_default_route, sort_routes,
@@ -169,6 +171,10 @@ pub trait Source: Send + 'static {
     fn classes(&self) -> ClassTable {
         ClassTable::default()
     }
+    /// Returns how this host captures TCP, if that had been decided when the desired state was last read.
+    fn tcp_capture(&self) -> Option<TcpCapture> {
+        Some(TcpCapture::Input)
+    }
     /// Returns the fwmarks that services had when the agent last ran.
     fn marks(&self) -> BTreeMap<u32, ServiceId> {
         BTreeMap::new()
@@ -190,6 +196,7 @@ pub struct StoreSource {
     released_peers: BTreeSet<PeerId>,
     classes: ClassTable,
     limits: DeliveryLimits,
+    tcp_capture: Option<TcpCapture>,
 }
 
 impl StoreSource {
@@ -215,6 +222,7 @@ impl StoreSource {
             released_peers: BTreeSet::new(),
             classes: ClassTable::default(),
             limits: DeliveryLimits::default(),
+            tcp_capture: None,
         }
     }
 
@@ -242,6 +250,7 @@ impl Source for StoreSource {
             let (site, policy) = (v.own_site()?, v.policy_in_force(local)?);
             v.yield_to_wider_offers(local, &mut services, &paths)?;
             self.limits = v.delivery_limits(policy.as_ref())?;
+            self.tcp_capture = v.tcp_capture()?;
             let dropped = held_outside(&v.held_networks()?.unwrap_or_default(), &v.exempt_from_hold()?);
             services.extend(held::service(local, &dropped));
             Ok::<_, StoreError>((services, v.trusted_peers()?, v.is_contested()?, policy, site.left_out))
@@ -289,6 +298,10 @@ impl Source for StoreSource {
 
     fn classes(&self) -> ClassTable {
         self.classes.clone()
+    }
+
+    fn tcp_capture(&self) -> Option<TcpCapture> {
+        self.tcp_capture
     }
 
     fn marks(&self) -> BTreeMap<u32, ServiceId> {

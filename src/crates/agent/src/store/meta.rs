@@ -3,7 +3,7 @@
 use super::{StoreError, Tx, View};
 use arctic_cluster::handshake::InvitationBook;
 use arctic_cluster::membership::{AddressHistory, PendingConfirm, published_policy};
-use arctic_core::model::{ClassesByService, NamedUplink, PeerId, Policy, ServiceId, Tally, UnixTime};
+use arctic_core::model::{ClassesByService, NamedUplink, PeerId, Policy, ServiceId, Tally, TcpCapture, UnixTime};
 use arctic_core::routing::Offer;
 use ipnet::IpNet;
 use rusqlite::OptionalExtension;
@@ -22,6 +22,7 @@ const PENDING_CONFIRM: &str = "pending_confirm";
 const RESTORED_FROM: &str = "restored_from";
 const PLACES: &str = "places";
 const MARKS: &str = "marks";
+const TCP_CAPTURE: &str = "tcp_capture";
 const POLICY: &str = "policy";
 const EXEMPT_FROM_HOLD: &str = "exempt_from_hold";
 const HELD_NETWORKS: &str = "held_networks";
@@ -133,6 +134,11 @@ impl View<'_> {
     /// Returns how much each uplink had carried when that was last saved, by the name of its interface.
     pub fn uplink_tallies(&self) -> Result<BTreeMap<String, Tally>, StoreError> {
         Ok(self.meta(UPLINK_TALLIES)?.unwrap_or_default())
+    }
+
+    /// Returns how this host captures TCP, or `None` if that has not been decided yet.
+    pub(crate) fn tcp_capture(&self) -> Result<Option<TcpCapture>, StoreError> {
+        self.meta(TCP_CAPTURE)
     }
 
     /// Returns the saved assignment of fwmarks to this host's services.

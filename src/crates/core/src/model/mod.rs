@@ -3,6 +3,7 @@
 mod allowance;
 mod build;
 mod call;
+mod capture;
 mod check;
 mod cidr;
 mod class;
@@ -34,6 +35,7 @@ mod way;
 pub use allowance::Tally;
 pub use build::{build, set_build};
 pub use call::{Call, CallQuality};
+pub use capture::TcpCapture;
 pub use check::{Check, OF_AGENT, OF_HOST, Verdict, examined};
 pub use cidr::{
     CidrError, OFFERS_MAX, never_captured, parse_host_cidr, parse_offer, parse_route_cidr, special_networks,
