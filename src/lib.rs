@@ -50,6 +50,7 @@
 //! | Where is a route validated? | In `check_route` of `model/service.rs`, for both the API and compose. |
 //! | Where is a route stored and ordered? | `store/services.rs` stores it with its service, and `routing::CompiledRoute` orders it. |
 //! | Where does a route become an nftables rule? | `reconcile/desired.rs` turns it into a capture, and `kernel/captures.rs` into a rule. |
+//! | How does the host's firewall judge captured TCP? | `kernel/ruleset/forward.rs` forwards the SYN to the TUN device, and `proxy/synack` reinjects it. |
 //! | How does an offer become a route? | `membership/containment.rs` and `routing/offers.rs` judge it, and `node/cluster/sites.rs` writes the automatic service. |
 //! | Where is a policy enforced? | In `Forwarding::check_delivery`, which both the proxy's exit and the tunnel's gate call. |
 //! | What happens when a gossip record arrives? | `gossip/admit.rs` validates it, and `Member::commit` in `membership/member.rs` stores it. |
@@ -223,15 +224,16 @@ pub mod iptun {
 
 /// The kernel state that Arctic owns, as data.
 pub mod kernel {
+    pub use arctic_host::kernel::compat::{Action, Base, Chain, Hook, Rule, Table};
     pub use arctic_host::kernel::{
-        ANSWERS_GROUP, Action, Barrier, BarrierHook, Base, BoxFuture, Capture, Chain, ChainKind, Covers, DHCP_PORTS,
-        DefaultRoute, Elements, Expression, Family, Fingerprint, FlowFilter, ForeignRule, FramePort, Hints, Hook,
-        HostFacts, HostSetting, HostView, Intercept, Interface, InterfaceChange, IpForwarding, Jump, Kernel,
-        KernelError, Key, LIVENESS_REFRESH, LIVENESS_TIMEOUT, LOOPBACK, Link, MACVLAN, Mac, MarkMask, Match,
-        NEIGHBOUR_DISCOVERY, Neighbours, Owned, POLICY_PLACES, POLICY_PROTOCOL, POLICY_TABLES, PeerSocket,
-        PolicyChange, PolicyItem, PolicyRouting, PolicyRule, Rule, Ruleset, SamplePacket, Set, SettingsChange, Shape,
-        TABLE_CAPTURE, TABLE_TCP, TABLE_TUNNEL, TABLE_TUNNEL_DEVICE, Table, Taken, TrackedFlow, Tunnel, UplinkFacts,
-        VOUCHED_FOR, VOUCHING_PRIORITY, alias_network, onward_network, place_before,
+        ANSWERS_GROUP, Barrier, BarrierHook, BoxFuture, Capture, ChainKind, Covers, DHCP_PORTS, DefaultRoute, Elements,
+        Expression, Family, Fingerprint, FlowFilter, ForeignRule, FramePort, Hints, HostFacts, HostSetting, HostView,
+        Intercept, Interface, InterfaceChange, IpForwarding, Jump, Kernel, KernelError, Key, LIVENESS_REFRESH,
+        LIVENESS_TIMEOUT, LOOPBACK, Link, MACVLAN, Mac, MarkMask, Match, NEIGHBOUR_DISCOVERY, Neighbours, Owned,
+        POLICY_PLACES, POLICY_PROTOCOL, POLICY_TABLES, PeerSocket, PolicyChange, PolicyItem, PolicyRouting, PolicyRule,
+        Ruleset, SamplePacket, Set, SettingsChange, Shape, TABLE_CAPTURE, TABLE_TCP, TABLE_TUNNEL, TABLE_TUNNEL_DEVICE,
+        Taken, TrackedFlow, Tunnel, UplinkFacts, VOUCHED_FOR, VOUCHING_PRIORITY, alias_network, onward_network,
+        place_before,
     };
     pub mod sets {
         pub use arctic_host::kernel::sets::{

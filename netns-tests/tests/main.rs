@@ -25,6 +25,7 @@ mod first_minutes;
 mod first_packet;
 mod flows;
 mod foreign_rules;
+mod forward_rules;
 mod harness;
 mod history;
 mod https;

@@ -44,6 +44,7 @@ mod shaper;
 mod snapshots;
 mod stats;
 mod stream;
+mod syn_queue;
 mod tcp;
 #[cfg(test)]
 mod tests;

@@ -6,7 +6,7 @@ use super::{
     netlink::{NLM_F_ACK, NLM_F_REQUEST, Netlink, Writer, attribute, messages},
     nft, sockets,
 };
-use arctic_core::wire::ip::{self, TCP, checksum};
+use arctic_core::wire::ip::{self, ICMP, ICMP_V6, TCP, checksum};
 use arctic_host::kernel::{ANSWERS_GROUP, MarkMask, Ruleset, VOUCHING_PRIORITY};
 use netlink_sys::protocols::NETLINK_NETFILTER;
 use socket2::{Domain, Protocol, SockAddr, Socket, Type};
@@ -29,7 +29,9 @@ const MESSAGE_BYTES: u32 = 512;
 const NFGENMSG_BYTES: usize = 4;
 
 const HOP_LIMIT: u8 = 64;
+const V4_HEADER_BYTES: u16 = 20;
 const TCP_HEADER_BYTES: usize = 20;
+const TCP_SYN: u8 = 0x02;
 const TCP_RST: u8 = 0x04;
 const TCP_ACK: u8 = 0x10;
 
@@ -116,7 +118,7 @@ impl Answers {
     pub fn open(mask: MarkMask) -> io::Result<Self> {
         let netlink = Netlink::open(NETLINK_NETFILTER)?;
         let handing_over = Ruleset { engine_answers: true, ..Ruleset::default() };
-        nft::check(&netlink, &handing_over.tables()).map_err(io::Error::other)?;
+        nft::check(&netlink, &handing_over.program(Default::default())).map_err(io::Error::other)?;
         let mut w = Writer::default();
         w.message((SUBSYSTEM << 8) | CONFIGURE, NLM_F_REQUEST | NLM_F_ACK, 0, |w| {
             let [high, low] = ANSWERS_GROUP.to_be_bytes();
@@ -181,12 +183,27 @@ impl Answers {
     /// Rejects the connection of an intercepted SYN-ACK. The client gets a reset as if the port were closed, and the
     /// kernel gets a reset that discards the half-open connection.
     pub fn deny(&self, answer: &SynAck) -> io::Result<()> {
-        let acknowledged = answer.acknowledged();
-        let left = segment(answer.client, answer.dest, acknowledged, [0; 4], TCP_RST);
-        // The kernel is reset first, or the client might reconnect before its old half-open connection is gone.
-        self.to_listener.send(answer.client, answer.dest, left)?;
-        let closed = segment(answer.dest, answer.client, [0; 4], acknowledged, TCP_RST | TCP_ACK);
+        self.discard(answer)?;
+        let closed = segment(answer.dest, answer.client, [0; 4], answer.acknowledged(), TCP_RST | TCP_ACK);
         self.to_clients.send(answer.dest, answer.client, closed)
+    }
+
+    /// Like [`Self::deny`], but the client gets the ICMP error for an unreachable host. A reset would show a live one.
+    #[doc(hidden)]
+    pub fn deny_as_unreachable(&self, answer: &SynAck) -> io::Result<()> {
+        self.discard(answer)?;
+        let (client, dest) = (answer.client.ip(), answer.dest.ip());
+        let number = u32::from_be_bytes(answer.acknowledged()).wrapping_sub(1).to_be_bytes();
+        let syn = packet(client, dest, TCP, segment(answer.client, answer.dest, number, [0; 4], TCP_SYN))?;
+        let (protocol, type_and_code) = if client.is_ipv4() { (ICMP, [3, 1]) } else { (ICMP_V6, [1, 3]) };
+        let error = [&type_and_code[..], &[0; 6], &syn].concat();
+        self.to_clients.send_packet(&packet(dest, client, protocol, error)?, client)
+    }
+
+    /// Resets the half-open connection. This precedes the response to the client, which might otherwise reconnect too soon.
+    fn discard(&self, answer: &SynAck) -> io::Result<()> {
+        let reset = segment(answer.client, answer.dest, answer.acknowledged(), [0; 4], TCP_RST);
+        self.to_listener.send(answer.client, answer.dest, reset)
     }
 }
 
@@ -202,14 +219,14 @@ fn segment(from: SocketAddr, to: SocketAddr, number: [u8; 4], acknowledged: [u8;
 }
 
 /// Raw sockets that send complete IP packets from any source address.
-struct Sender {
+pub(crate) struct Sender {
     v4: Socket,
     /// The IPv6 socket, or `None` if IPv6 is disabled.
     v6: Option<Socket>,
 }
 
 impl Sender {
-    fn open(mark: u32, priority: u32) -> io::Result<Self> {
+    pub fn open(mark: u32, priority: u32) -> io::Result<Self> {
         let open = |domain| {
             let socket =
                 Socket::new(domain, Type::RAW.nonblocking().cloexec(), Some(Protocol::from(libc::IPPROTO_RAW)))?;
@@ -220,26 +237,41 @@ impl Sender {
         Ok(Self { v4: open(Domain::IPV4)?, v6: open(Domain::IPV6).ok() })
     }
 
-    fn send(&self, from: SocketAddr, to: SocketAddr, mut segment: Vec<u8>) -> io::Result<()> {
-        let length = u16::try_from(segment.len()).map_err(io::Error::other)?.to_be_bytes();
-        let addresses = match (from.ip(), to.ip()) {
-            (IpAddr::V4(from), IpAddr::V4(to)) => [from.octets(), to.octets()].concat(),
-            (IpAddr::V6(from), IpAddr::V6(to)) => [from.octets(), to.octets()].concat(),
-            _ => return Err(io::ErrorKind::InvalidInput.into()),
-        };
-        segment[16..18].fill(0);
-        let sum = checksum(&[&addresses[..], &[0, TCP], &length, &segment].concat());
-        segment[16..18].copy_from_slice(&sum.to_be_bytes());
-        let (socket, header) = match (to.ip(), &self.v6) {
-            // The kernel fills in the length, id and checksum of the IPv4 header.
-            (IpAddr::V4(_), _) => (&self.v4, vec![0x45, 0, 0, 0, 0, 0, 0x40, 0, HOP_LIMIT, TCP, 0, 0]),
-            (IpAddr::V6(_), Some(v6)) => (v6, [&[0x60, 0, 0, 0][..], &length, &[TCP, HOP_LIMIT]].concat()),
-            (IpAddr::V6(_), None) => return Err(io::ErrorKind::Unsupported.into()),
-        };
-        // The port must be zero, because a raw socket interprets it as a protocol number.
-        let to = SockAddr::from(SocketAddr::new(to.ip(), 0));
-        socket.send_to(&[header, addresses, segment].concat(), &to).map(drop)
+    fn send(&self, from: SocketAddr, to: SocketAddr, segment: Vec<u8>) -> io::Result<()> {
+        self.send_packet(&packet(from.ip(), to.ip(), TCP, segment)?, to.ip())
     }
+
+    pub fn send_packet(&self, packet: &[u8], to: IpAddr) -> io::Result<()> {
+        let socket = if to.is_ipv4() { &self.v4 } else { self.v6.as_ref().ok_or(io::ErrorKind::Unsupported)? };
+        // The port must be zero, because a raw socket interprets it as a protocol number.
+        socket.send_to(packet, &SockAddr::from(SocketAddr::new(to, 0))).map(drop)
+    }
+}
+
+/// Builds the IP packet for a TCP segment or an ICMP message, and computes its checksums.
+fn packet(from: IpAddr, to: IpAddr, protocol: u8, mut payload: Vec<u8>) -> io::Result<Vec<u8>> {
+    let length = u16::try_from(payload.len()).map_err(io::Error::other)?;
+    let addresses = [ip::octets(from), ip::octets(to)].concat();
+    let pseudo_header =
+        if protocol == ICMP { vec![] } else { [&addresses[..], &[0, protocol], &length.to_be_bytes()].concat() };
+    let field = if protocol == TCP { 16..18 } else { 2..4 };
+    payload[field.clone()].fill(0);
+    let sum = checksum(&[&pseudo_header[..], &payload].concat());
+    payload[field].copy_from_slice(&sum.to_be_bytes());
+    let header = match (from, to) {
+        (IpAddr::V4(_), IpAddr::V4(_)) => {
+            let [high, low] = length.saturating_add(V4_HEADER_BYTES).to_be_bytes();
+            let mut header = [&[0x45, 0, high, low, 0, 0, 0x40, 0, HOP_LIMIT, protocol, 0, 0][..], &addresses].concat();
+            let sum = checksum(&header);
+            header[10..12].copy_from_slice(&sum.to_be_bytes());
+            header
+        }
+        (IpAddr::V6(_), IpAddr::V6(_)) => {
+            [&[0x60, 0, 0, 0][..], &length.to_be_bytes(), &[protocol, HOP_LIMIT], &addresses].concat()
+        }
+        _ => return Err(io::ErrorKind::InvalidInput.into()),
+    };
+    Ok([header, payload].concat())
 }
 
 #[cfg(test)]

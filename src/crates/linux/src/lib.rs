@@ -25,6 +25,7 @@ mod nft;
 mod packet;
 mod policy;
 pub mod ports;
+pub mod reinject;
 mod route;
 mod rtnl;
 mod rule;
@@ -48,7 +49,7 @@ use arctic_core::{
 use arctic_host::kernel::{
     Barrier, BoxFuture, DefaultRoute, Family, Fingerprint, FlowFilter, FramePort, Hints, HostFacts, HostSetting,
     Interface, InterfaceChange, IpForwarding, Kernel, KernelError, Mac, Neighbours, Owned, PolicyChange, PolicyRouting,
-    Ruleset, SettingsChange, Taken, UplinkFacts,
+    Ruleset, SettingsChange, Taken, TcpEntry, UplinkFacts,
 };
 use main_table::MainTableReader;
 use monitor::Monitor;
@@ -141,7 +142,15 @@ fn failed(attempted: impl Into<String>, e: &io::Error) -> KernelError {
 
 impl Kernel for LinuxKernel {
     fn replace_tables<'a>(&'a self, ruleset: &'a Ruleset) -> BoxFuture<'a, Result<(), KernelError>> {
-        let tables = ruleset.tables();
+        self.replace_tables_for(ruleset, TcpEntry::Input)
+    }
+
+    fn replace_tables_for<'a>(
+        &'a self,
+        ruleset: &'a Ruleset,
+        entry: TcpEntry,
+    ) -> BoxFuture<'a, Result<(), KernelError>> {
+        let tables = ruleset.program(entry);
         self.run("replacing the nftables tables", move |s| s.tables.replace(&s.netfilter, tables))
     }
 
@@ -150,7 +159,10 @@ impl Kernel for LinuxKernel {
     }
 
     fn remove_tables(&self) -> BoxFuture<'_, Result<(), KernelError>> {
-        self.run("removing the nftables tables", |s| s.tables.remove(&s.netfilter))
+        self.run("removing the nftables tables", |s| {
+            tun::remove_parked(&s.route);
+            s.tables.remove(&s.netfilter)
+        })
     }
 
     fn set_policy<'a>(&'a self, policy: &'a PolicyRouting) -> BoxFuture<'a, Result<PolicyChange, KernelError>> {
@@ -212,10 +224,19 @@ impl Kernel for LinuxKernel {
         })
     }
 
+    fn can_forward_tcp(&self) -> BoxFuture<'_, bool> {
+        Box::pin(async { reinject::is_permitted() })
+    }
+
     fn set_forwarding(&self, on: bool) -> BoxFuture<'_, Result<bool, KernelError>> {
+        self.set_forwarding_for(on, TcpEntry::Input)
+    }
+
+    fn set_forwarding_for(&self, on: bool, entry: TcpEntry) -> BoxFuture<'_, Result<bool, KernelError>> {
         let sysctls = self.sysctls.clone();
         self.run("configuring IP forwarding", move |_| {
             let mut sysctls = lock(&sysctls);
+            sysctls.forwards_tcp = on && entry != TcpEntry::Input;
             let wanted = if on { sysctls.forwarding_settings() } else { BTreeSet::new() };
             let SettingsChange { set, restored, refused } = sysctls.set(NeededBy::Tunnel, wanted)?;
             // Only IPv4 forwarding is required. It works even if IPv6 forwarding cannot be enabled.
@@ -291,7 +312,11 @@ impl Kernel for LinuxKernel {
     }
 
     fn fingerprint(&self, ruleset: &Ruleset) -> Fingerprint {
-        nft::expected(&ruleset.tables())
+        self.fingerprint_for(ruleset, TcpEntry::Input)
+    }
+
+    fn fingerprint_for(&self, ruleset: &Ruleset, entry: TcpEntry) -> Fingerprint {
+        nft::expected(&ruleset.program(entry))
     }
 
     fn changes(&self) -> watch::Receiver<Hints> {

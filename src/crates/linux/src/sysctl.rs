@@ -18,6 +18,8 @@ const V6_IS_OFF: &str = "net/ipv6/conf/all/disable_ipv6";
 /// The largest send buffer that autotuning gives a TCP socket, and the kernel's default for it.
 const SEND_BUFFER_MAX: &str = "net/ipv4/tcp_wmem:max";
 const SEND_BUFFER_MAX_DEFAULT: u32 = 4 << 20;
+/// With early demultiplexing, the kernel refuses to forward a segment that matches a local socket, even one in TIME-WAIT.
+const EARLY_DEMUX: &str = "net/ipv4/tcp_early_demux";
 const BOOT_ID: &str = "/proc/sys/kernel/random/boot_id";
 /// This socket option comes from `linux/socket.h`. The libc crate lacks it.
 const SO_NETNS_COOKIE: libc::c_int = 71;
@@ -82,6 +84,15 @@ pub fn raises_send_buffers() -> bool {
         && fs::OpenOptions::new().write(true).open(path(SEND_BUFFER_MAX)).is_ok()
 }
 
+pub fn can_turn_off_early_demux() -> bool {
+    read(EARLY_DEMUX) == Ok(0) || fs::OpenOptions::new().write(true).open(path(EARLY_DEMUX)).is_ok()
+}
+
+/// Returns the names of Arctic's TUN devices.
+pub fn tunnel_devices() -> impl Iterator<Item = String> {
+    links_in(V4_LINKS).filter(|link| link.starts_with(tun::NAME_START))
+}
+
 fn are_send_buffers_capped() -> bool {
     sockets::Buffer::Send.granted_max().is_ok_and(|granted| granted < sockets::WAN_BUFFER_BYTES)
 }
@@ -142,6 +153,8 @@ struct Changed {
 /// restore them on its next run.
 #[derive(Debug, Default)]
 pub struct Sysctls {
+    /// Whether the SYNs of captured connections are forwarded to the TUN device.
+    pub forwards_tcp: bool,
     file: Option<PathBuf>,
     /// The kernel's unique ID (`SO_NETNS_COOKIE`) of the network namespace in which the settings were changed.
     place: Option<u64>,
@@ -194,7 +207,8 @@ impl Sysctls {
         let mut change = SettingsChange::default();
         let mut result = self.set_all(&wanted, &mut change);
         let buffers = (is_for_tcp(&wanted) && are_send_buffers_capped()).then(|| SEND_BUFFER_MAX.to_owned());
-        let wanted: BTreeSet<String> = wanted.iter().map(HostSetting::key).chain(buffers).collect();
+        let demux = self.forwards_tcp.then(|| EARLY_DEMUX.to_owned());
+        let wanted: BTreeSet<String> = wanted.iter().map(HostSetting::key).chain(buffers).chain(demux).collect();
         let unwanted: Vec<String> = self.changed.keys().filter(|key| !wanted.contains(*key)).cloned().collect();
         for key in unwanted {
             match self.restore(&key) {
@@ -231,6 +245,10 @@ impl Sysctls {
         if wanted.contains(&unmarked) && is_heeded(&unmarked.key()) {
             wanted.extend(links_in(V4_LINKS).map(|link| HostSetting::LooseReversePath { link }));
         }
+        if self.needed.get(&NeededBy::Tunnel).is_some_and(|needed| !needed.is_empty()) {
+            // Replies leave the tunnel from sources that the main table routes elsewhere.
+            wanted.extend(tunnel_devices().map(|link| HostSetting::LooseReversePath { link }));
+        }
         wanted
     }
 
@@ -255,6 +273,14 @@ impl Sysctls {
                 Err(e) if e.is_forbidden() => drop(change.refused.insert(setting.clone())),
                 Err(e) => result = result.and(Err(e)),
             }
+        }
+        if self.forwards_tcp
+            && let Ok(was @ 1..) = read(EARLY_DEMUX)
+            && can_turn_off_early_demux()
+        {
+            self.changed.insert(EARLY_DEMUX.to_owned(), Changed { was, ours: 0 });
+            self.save();
+            result = result.and(write(EARLY_DEMUX, 0).map(|()| change.set.push(format!("{EARLY_DEMUX} = 0"))));
         }
         if is_for_tcp(wanted) && raises_send_buffers() {
             let ours = 2 * sockets::WAN_BUFFER_BYTES as u32;

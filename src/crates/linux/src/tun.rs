@@ -1,4 +1,7 @@
 //! The TUN device of the IP tunnel, which is deleted when it is dropped. Each packet is preceded by a `virtio_net_hdr`.
+//!
+//! At a reload, the old process parks the device and the new one attaches to it. Its routes therefore stay, and no captured
+//! packet takes plain routing meanwhile.
 
 use super::{rtnl::Rtnl, sysctl};
 use arctic_host::kernel::{Family, HostSetting, KernelError, alias_network};
@@ -18,7 +21,7 @@ use std::{
 use tokio::io::unix::AsyncFd;
 
 /// The name pattern of the TUN device. The kernel replaces `%d` with the first free number.
-const NAME_PATTERN: &[u8] = b"arctic-tun%d";
+const NAME_PATTERN: &str = "arctic-tun%d";
 /// The prefix of the names of Arctic's TUN devices.
 pub const NAME_START: &str = "arctic-tun";
 /// The length of the device's queue of packets that wait to be read. The default of 500 holds only one burst.
@@ -35,10 +38,12 @@ pub struct Tun {
 }
 
 impl Tun {
-    /// Creates the TUN device and brings it up. It needs CAP_NET_ADMIN.
+    /// Creates the TUN device, or takes over a parked one, and brings it up. It needs CAP_NET_ADMIN.
     pub fn create(mtu: u16) -> io::Result<Self> {
         let file = open_clone_device()?;
-        let name = attach_device(&file)?;
+        let parked = sysctl::tunnel_devices().find_map(|name| attach_device(&file, &name).ok());
+        let name = parked.map_or_else(|| attach_device(&file, NAME_PATTERN), Ok)?;
+        set_persistent(&file, false)?;
         let rtnl = Rtnl::open_strict()?;
         let index = read_link(&rtnl, &name)?.index;
         set_up(&rtnl, index, &name, mtu)?;
@@ -47,6 +52,13 @@ impl Tun {
         // SAFETY: the `File` keeps the same descriptor open until it is dropped, and `as_raw_fd` always returns it.
         let file = unsafe { AsyncFd::register(file) }?;
         Ok(Self { file, rtnl, name, index, joins_datagrams })
+    }
+
+    /// Lets the device outlive this value, for the next process.
+    #[doc(hidden)]
+    pub fn park(&self) -> io::Result<Parked> {
+        let parked = Parked { rtnl: Rtnl::open_strict()?, name: self.name.clone() };
+        set_persistent(self.file.get_ref(), true).map(|()| parked)
     }
 
     pub fn name(&self) -> &str {
@@ -64,7 +76,7 @@ impl Tun {
     }
 
     /// Checks the IP tunnel's TUN device. Fails if another program has removed the device, set it down or removed its
-    /// address, because the kernel routes into the device are then gone.
+    /// address, because the kernel routes into the device are then gone. Turns its forwarding on again.
     pub fn check(&self) -> io::Result<()> {
         if !read_link(&self.rtnl, &self.name)?.flags.contains(LinkFlags::Up) {
             return Err(io::ErrorKind::NetworkDown.into());
@@ -79,6 +91,8 @@ impl Tun {
         if addresses.map_err(os_error)?.is_empty() {
             return Err(io::Error::from_raw_os_error(libc::EADDRNOTAVAIL));
         }
+        // Without this, the kernel would drop the packets for other hosts that come out of the tunnel.
+        sysctl::set_optional(&format!("net/ipv4/conf/{}/forwarding", self.name), 1);
         Ok(())
     }
 
@@ -97,6 +111,51 @@ impl Tun {
     pub fn write(&self, frame: &[u8]) -> io::Result<()> {
         self.file.get_ref().write(frame).map(drop)
     }
+}
+
+/// A device that waits for the next process. Dropping this value deletes the device, unless it has been taken over.
+pub struct Parked {
+    rtnl: Rtnl,
+    name: String,
+}
+
+impl Parked {
+    /// Returns whether a process uses this device, or has created another, as version 0.3.0 and earlier do.
+    pub fn has_successor(&self) -> bool {
+        sysctl::tunnel_devices().any(|name| read_link(&self.rtnl, &name).is_ok_and(|link| is_attached(&link)))
+    }
+}
+
+impl Drop for Parked {
+    fn drop(&mut self) {
+        remove_if_parked(&self.rtnl, &self.name);
+    }
+}
+
+/// Deletes the device that an agent has left behind if it was killed during a reload.
+pub(crate) fn remove_parked(rtnl: &Rtnl) {
+    sysctl::tunnel_devices().for_each(|name| remove_if_parked(rtnl, &name));
+}
+
+fn remove_if_parked(rtnl: &Rtnl, name: &str) {
+    if let Ok(link) = read_link(rtnl, name)
+        && link.flags.contains(LinkFlags::Up)
+        && !is_attached(&link)
+        && let Err(e) = rtnl.change(format!("deleting {name}"), |handle| handle.link().del(link.index).execute())
+    {
+        tracing::warn!("cannot delete an unused tunnel device: {e}");
+    }
+}
+
+/// A TUN device has a carrier while a process has it open.
+fn is_attached(link: &LinkHeader) -> bool {
+    link.flags.contains(LinkFlags::LowerUp)
+}
+
+fn set_persistent(file: &File, is_persistent: bool) -> io::Result<()> {
+    // SAFETY: TUNSETPERSIST takes an integer rather than a pointer, and the descriptor is open.
+    let rc = unsafe { libc::ioctl(file.as_raw_fd(), libc::TUNSETPERSIST, libc::c_ulong::from(is_persistent)) };
+    if rc < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
 }
 
 /// Opens `/dev/net/tun` without creating a device yet.
@@ -149,7 +208,7 @@ fn set_up(rtnl: &Rtnl, index: u32, name: &str, mtu: u16) -> io::Result<()> {
 /// without an IPv4 address (`fib_validate_source`). Replies from the tunnel would fail that check.
 fn add_address(rtnl: &Rtnl, index: u32) -> io::Result<()> {
     let added = rtnl.change("adding the address of the tunnel device".to_owned(), |handle| {
-        let mut request = handle.address().add(index, alias_network(Family::V4).network(), 32);
+        let mut request = handle.address().add(index, alias_network(Family::V4).network(), 32).replace();
         // With host scope, the address is never chosen as the source of packets that leave by the device.
         request.message_mut().header.scope = AddressScope::Host;
         request.execute()
@@ -168,11 +227,11 @@ fn os_error(error: KernelError) -> io::Error {
     error.errno.map_or_else(|| io::Error::other(error), io::Error::from_raw_os_error)
 }
 
-/// Creates the device behind `file` and returns its name. The kernel does not create TUN devices over netlink.
-fn attach_device(file: &File) -> io::Result<String> {
+/// Attaches `file` to a new or parked device, and returns its name. Netlink cannot create TUN devices.
+fn attach_device(file: &File, name: &str) -> io::Result<String> {
     // SAFETY: all-zero is a valid ifreq.
     let mut request: libc::ifreq = unsafe { std::mem::zeroed() };
-    for (to, from) in request.ifr_name.iter_mut().zip(NAME_PATTERN) {
+    for (to, from) in request.ifr_name.iter_mut().zip(name.bytes()) {
         // `c_char` is signed on amd64 and unsigned on arm64.
         *to = libc::c_char::from_ne_bytes(from.to_ne_bytes());
     }

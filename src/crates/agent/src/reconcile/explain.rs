@@ -258,7 +258,8 @@ mod tests {
     use super::*;
     use arctic_core::model::{PeerId, Rng, UnixTime};
     use arctic_host::kernel::{
-        Arrival, Capture, Expression, Intercept, MarkMask, Packet, PeerSocket, Shape, Tunnel, Verdict, classify,
+        Arrival, Capture, Expression, Intercept, MarkMask, Packet, PeerSocket, Shape, TcpEntry, Tunnel, Verdict,
+        classify,
     };
     use proptest::prelude::*;
     use std::collections::BTreeSet;
@@ -367,7 +368,7 @@ mod tests {
     }
 
     /// Returns the verdict of the compiled nftables rules for `flow`.
-    fn by_the_rules(ruleset: &Ruleset, shape: Shape, host: &HostView, flow: &FirstPacket) -> Verdict {
+    fn by_the_rules(ruleset: &Ruleset, entry: TcpEntry, shape: Shape, host: &HostView, flow: &FirstPacket) -> Verdict {
         let packet = Packet {
             arrival: match flow.interface.clone() {
                 Some(interface) => Arrival::Entered { interface },
@@ -383,7 +384,7 @@ mod tests {
             connection_mark: Some(0),
             transparent_socket: false,
         };
-        classify(&ruleset.tables_in(shape), &packet, host)
+        classify(&ruleset.program_in(entry, shape), &packet, host)
     }
 
     proptest! {
@@ -408,8 +409,10 @@ mod tests {
             engines.own_networks.clone_from(&ruleset.own_networks);
             for _ in 0..20 {
                 let flow = flow(&mut rng);
-                let explained = judge(routes.clone(), &ruleset, &host, &flow, |_| String::new());
-                let done = by_the_rules(&ruleset, shape, &host, &flow);
+                let entry = [TcpEntry::Input, TcpEntry::Forward][rng.below(2) as usize];
+                let effect = crate::reconcile::tcp_entry::effect_of(&ruleset, entry);
+                let explained = judge(routes.clone(), &effect, &host, &flow, |_| String::new());
+                let done = by_the_rules(&ruleset, entry, shape, &host, &flow);
                 match (&explained.outcome, &done) {
                     (CaptureVerdict::Captured { mark, .. }, Verdict::Captured { mark: set, comment }) => {
                         let winner = explained.winner().unwrap();

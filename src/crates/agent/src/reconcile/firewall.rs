@@ -1,7 +1,9 @@
 //! The `firewall` reconciler, which owns the two nftables tables and the policy routing.
 
 use super::neighbours;
-use arctic_host::kernel::{Capture, Fingerprint, Kernel, KernelError, Owned, PolicyChange, PolicyRouting, Ruleset};
+use arctic_host::kernel::{
+    Capture, Fingerprint, Kernel, KernelError, Owned, PolicyChange, PolicyRouting, Ruleset, TcpEntry,
+};
 use std::collections::BTreeMap;
 
 /// One step of a firewall update. If the update stops after any step, the kernel has the old rules, the new rules, or
@@ -61,6 +63,7 @@ impl Applied {
 #[derive(Debug, Default)]
 pub struct Firewall {
     applied: Option<Ruleset>,
+    entry: TcpEntry,
     /// The hash of the applied firewall ruleset, which is used to detect drift. It is computed on first use.
     fingerprint: Option<Fingerprint>,
 }
@@ -70,13 +73,19 @@ impl Firewall {
         self.applied.as_ref()
     }
 
+    pub fn entry(&self) -> TcpEntry {
+        self.entry
+    }
+
     /// Applies one step of a firewall update. After an error, the kernel keeps the result of the earlier steps.
     pub async fn apply(
         &mut self,
         kernel: &dyn Kernel,
         step: FirewallStep,
+        entry: TcpEntry,
         done: &mut Applied,
     ) -> Result<(), KernelError> {
+        let entry = if matches!(step, FirewallStep::Shrink(_)) { self.entry } else { entry };
         match step {
             FirewallStep::Policy(policy) => {
                 let change = kernel.set_policy(&policy).await?;
@@ -84,10 +93,10 @@ impl Firewall {
                 done.policy.deleted.extend(change.deleted);
             }
             FirewallStep::Shrink(ruleset) | FirewallStep::Tables(ruleset) => {
-                kernel.replace_tables(&ruleset).await?;
+                kernel.replace_tables_for(&ruleset, entry).await?;
                 done.transactions += 1;
-                if self.applied.as_ref() != Some(&ruleset) {
-                    (self.applied, self.fingerprint) = (Some(ruleset), None);
+                if (self.applied.as_ref(), self.entry) != (Some(&ruleset), entry) {
+                    *self = Self { applied: Some(ruleset), entry, fingerprint: None };
                 }
             }
         }
@@ -98,7 +107,7 @@ impl Firewall {
     pub async fn drift(&mut self, kernel: &dyn Kernel) -> Result<Option<&'static str>, KernelError> {
         let Some(applied) = &self.applied else { return Ok(None) };
         let owned = kernel.read_owned().await?;
-        let tables = *self.fingerprint.get_or_insert_with(|| kernel.fingerprint(applied));
+        let tables = *self.fingerprint.get_or_insert_with(|| kernel.fingerprint_for(applied, self.entry));
         Ok(compare(&owned, tables, &PolicyRouting::needed_by(applied)))
     }
 

@@ -8,7 +8,7 @@ use super::{
 use arctic_cluster::license::IP_TUNNEL;
 use arctic_host::{
     env::TunnelState,
-    kernel::{Kernel, Tunnel},
+    kernel::{Kernel, TcpEntry, Tunnel},
 };
 
 /// Adds the IP tunnel to the compiled firewall rules and engine configuration if the tunnel is licensed, running and
@@ -68,6 +68,7 @@ impl IpTunnel {
         kernel: &dyn Kernel,
         wanted: Option<&Tunnel>,
         state: &TunnelState,
+        entry: TcpEntry,
     ) -> Result<TunnelChange, String> {
         let before = std::mem::replace(&mut self.applied, wanted.cloned());
         self.lost = match (&before, wanted, state) {
@@ -77,7 +78,8 @@ impl IpTunnel {
             _ => self.lost.take(),
         };
         let forward = wanted.is_some() || self.lost.is_some();
-        let changed = kernel.set_forwarding(forward).await.map_err(|e| e.to_string())? || before.as_ref() != wanted;
+        let changed =
+            kernel.set_forwarding_for(forward, entry).await.map_err(|e| e.to_string())? || before.as_ref() != wanted;
         Ok(match (wanted, &self.lost) {
             (Some(_), Some(_)) => {
                 self.lost = None;
@@ -120,7 +122,7 @@ mod tests {
             (Some(6), ready(6), TunnelChange::Applied, vec![Operation::SetForwarding(true)]),
         ];
         for (n, (wanted, state, change, operations)) in steps.into_iter().enumerate() {
-            let done = applied.apply(&kernel, wanted.map(tunnel).as_ref(), &state).await;
+            let done = applied.apply(&kernel, wanted.map(tunnel).as_ref(), &state, TcpEntry::Input).await;
             assert_eq!((done, kernel.take_operations()), (Ok(change), operations), "step {n}");
         }
     }

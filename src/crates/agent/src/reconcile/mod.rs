@@ -11,6 +11,7 @@
 //! - `firewall` owns the two nftables tables and the policy routing.
 //! - `neighbours` adapts the firewall rules to other software on the host.
 //! - `iptun` adds the tunnel device to the rules and enables IP forwarding.
+//! - `tcp_entry` sends the SYNs of clients through that device.
 //!
 //! One loop (`run`) runs them all in a single pass (`run/pass`), because their order matters. An engine must know a
 //! service before its first packet arrives and until its last packet has arrived.
@@ -30,6 +31,7 @@ mod probe;
 mod report;
 mod run;
 mod status;
+mod tcp_entry;
 mod tproxy;
 
 #[cfg(test)]

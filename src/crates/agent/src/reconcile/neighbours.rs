@@ -7,19 +7,14 @@ use super::{
 use arctic_core::model::{Finding, PeerId, ServiceId};
 use arctic_host::kernel::{
     Expression, Family, ForeignRule, HostFacts, Kernel, KernelError, Link, Neighbours, POLICY_PLACES, Ruleset,
-    place_before,
+    TcpEntry, place_before,
 };
 use ipnet::IpNet;
 use std::collections::BTreeSet;
 
 /// Adapts the compiled firewall rules to the kernel features and the other software that were found on the host, and
 /// returns the findings for the operator.
-pub(super) async fn complete(
-    compiled: &mut Compiled,
-    found: &Neighbours,
-    kernel: &dyn Kernel,
-    local: Option<PeerId>,
-) -> Result<Vec<Finding>, KernelError> {
+pub(super) fn complete(compiled: &mut Compiled, found: &Neighbours, local: Option<PeerId>) -> Vec<Finding> {
     let ruleset = &mut compiled.ruleset;
     let (place, before) = place_before(&found.rules, ruleset.mask);
     (ruleset.place, ruleset.bridged, ruleset.lacks) = (place, found.bridged.clone(), found.lacks.clone());
@@ -32,10 +27,19 @@ pub(super) async fn complete(
     }
     let mut findings: Vec<Finding> = before.map(|rule| preempting_rule(compiled, rule)).into_iter().collect();
     findings.extend(found.lacks.iter().map(|expression| without(compiled, *expression, local)));
-    if !found.bridged.is_empty() && !compiled.ruleset.captures.is_empty() {
-        findings.extend(hidden_by_bridges(compiled, &kernel.read_host().await?));
+    findings
+}
+
+/// Reports the traffic that br_netfilter hides from the rules.
+pub(super) async fn check_bridges(
+    compiled: &mut Compiled,
+    kernel: &dyn Kernel,
+    entry: TcpEntry,
+) -> Result<Option<Finding>, KernelError> {
+    if compiled.ruleset.bridged.is_empty() || compiled.ruleset.captures.is_empty() {
+        return Ok(None);
     }
-    Ok(findings)
+    Ok(hidden_by_bridges(compiled, &kernel.read_host().await?, entry))
 }
 
 /// Returns whether an applied firewall ruleset is still compatible with the kernel features and the other software that
@@ -98,12 +102,13 @@ fn without(compiled: &mut Compiled, expression: Expression, local: Option<PeerId
 }
 
 /// Returns a finding if TCP that arrives on a Linux bridge bypasses Arctic, and marks the affected services as failed.
-/// While br_netfilter is enabled, Arctic does not capture such TCP, because the captured packets would be lost.
-fn hidden_by_bridges(compiled: &mut Compiled, host: &HostFacts) -> Option<Finding> {
+/// While br_netfilter is enabled, TProxy cannot take such TCP as it arrives. A forwarded SYN needs no TProxy there, but
+/// the rules still see the bridge instead of a service interface on it.
+fn hidden_by_bridges(compiled: &mut Compiled, host: &HostFacts, entry: TcpEntry) -> Option<Finding> {
     let bridged = compiled.ruleset.bridged.clone();
     let is_bridged = |net: &IpNet| bridged.contains(&Family::of(net.addr()));
     let served = |link: &Link| link.up && link.is_bridge() && link.set_addresses().any(|net| is_bridged(&net));
-    let bridges: Vec<&Link> = host.links.values().filter(|link| served(link)).collect();
+    let bridges: Vec<&Link> = host.links.values().filter(|link| entry == TcpEntry::Input && served(link)).collect();
     let behind_one = |source: IpNet| {
         is_bridged(&source) && bridges.iter().any(|link| link.set_addresses().any(|net| net.contains(&source)))
     };
@@ -125,8 +130,9 @@ fn hidden_by_bridges(compiled: &mut Compiled, host: &HostFacts) -> Option<Findin
         Family::V6 => "net.bridge.bridge-nf-call-ip6tables",
     };
     let settings: Vec<&str> = bridged.iter().map(setting).collect();
+    let by = if entry == TcpEntry::Input { "" } else { " by a service interface" };
     let cause = format!(
-        "TCP cannot be captured when it arrives on a bridge{names}: {}=1 is set, typically by a container \
+        "TCP cannot be captured{by} when it arrives on a bridge{names}: {}=1 is set, typically by a container \
              engine or a virtual machine firewall. This TCP traffic therefore bypasses Arctic",
         settings.join("=1, "),
     );

@@ -17,12 +17,12 @@ use super::{
 };
 use crate::store::StoreError;
 use arctic_core::{
-    model::{Finding, Findings, Rng, ServiceId},
+    model::{Finding, Findings, Rng, ServiceId, TcpCapture},
     routing::{Forwarding, SiteMap},
 };
 use arctic_host::{
     env::{Clock, TunnelState},
-    kernel::{FlowFilter, Hints, HostSetting, Kernel, KernelError, MarkMask},
+    kernel::{FlowFilter, Hints, HostSetting, Kernel, KernelError, MarkMask, TcpEntry},
 };
 use ipnet::IpNet;
 use std::{
@@ -108,6 +108,8 @@ pub struct Reconcile<S> {
     addresses: BTreeSet<IpNet>,
     /// The site map of the last pass.
     sites: SiteMap,
+    /// The stored setting that the last pass saw.
+    tcp_capture: Option<TcpCapture>,
     firewall: Firewall,
     tunnel: IpTunnel,
     reports: Reports,
@@ -174,6 +176,7 @@ impl<S: Source> Reconcile<S> {
             marks: Marks::given(kept_marks.clone()),
             kept_marks,
             network: Network::default(),
+            tcp_capture: None,
             firewall: Firewall::default(),
             tunnel: IpTunnel::default(),
             reports: Reports {
@@ -358,6 +361,7 @@ impl<S: Source> Reconcile<S> {
         let own_networks = &self.own_networks | &now.own_networks;
         let same = Desired { revision: settled.revision, own_networks, ..now } == *settled
             && sites == self.sites
+            && self.source.tcp_capture() == self.tcp_capture
             && self.source.classes() == self.settings.forwarding.borrow().classes
             && self.source.released_peers() == self.settings.forwarding.borrow().released_peers;
         if same {
@@ -428,7 +432,7 @@ impl<S: Source> Reconcile<S> {
     /// reconciler pass.
     async fn delete_stale_bindings(&mut self) {
         if std::mem::take(&mut self.has_stale_bindings) {
-            let has_tunnel = self.firewall.applied().is_some_and(|ruleset| ruleset.tunnel.is_some());
+            let has_tunnel = self.settings.status.borrow().ruleset.tunnel.is_some();
             let tunnelled = if has_tunnel { self.settings.forwarding.borrow().clone() } else { Arc::default() };
             self.delete_flows(bindings::stale(self.settings.mask, tunnelled)).await;
         }
@@ -465,7 +469,7 @@ impl<S: Source> Reconcile<S> {
         }
         self.delete_flows(bindings::bound_to_tunnel(self.settings.mask)).await;
         if self.settings.clear_on_stop
-            && let Err(reason) = self.tunnel.apply(&*self.kernel, None, &TunnelState::Off).await
+            && let Err(reason) = self.tunnel.apply(&*self.kernel, None, &TunnelState::Off, TcpEntry::Input).await
         {
             self.reports.iptun.failure(&reason);
         }

@@ -186,7 +186,7 @@ proptest! {
                 None => Verdict::Plain,
             };
             let left_alone = Verdict::Excluded("do not capture traffic to a local network unless a route names that network".to_owned());
-            let done = classify(&compiled.ruleset.tables(), &packet, &view());
+            let done = classify(&compiled.ruleset.program(Default::default()), &packet, &view());
             prop_assert_eq!(if done == left_alone { Verdict::Plain } else { done }, expected);
         }
     }
@@ -260,7 +260,7 @@ fn a_service_that_cannot_be_carried_has_a_reason_and_no_rules() {
     assert_eq!(reason(&suspended, 10), Some("LICENSE_SUSPENDED"));
     assert!(suspended.ruleset.captures.is_empty() && suspended.forwarding.services.is_empty());
     let base = Ruleset { captures: vec![], ..suspended.ruleset.clone() };
-    assert_eq!(suspended.ruleset.tables(), base.tables());
+    assert_eq!(suspended.ruleset.program(Default::default()), base.program(Default::default()));
 }
 
 #[test]

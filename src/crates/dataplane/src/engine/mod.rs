@@ -163,7 +163,8 @@ impl Engine {
         predecessors.sessions.into_iter().for_each(|(instance, stream)| sessions.serve_predecessor(instance, stream));
         socket.map(|socket| sessions.listen(socket)).transpose().map_err(listen)?;
         // An unprivileged engine has no TUN device either.
-        let packets = ports.map(|_| Tunnel::start(host, source.protocols.clone(), source.shaper.clone(), state));
+        let packets = ports
+            .map(|_| Tunnel::start(host, source.protocols.clone(), source.shaper.clone(), gate.syns.clone(), state));
         let (packets, accepting) = (packets.as_ref().map_or_else(Weak::new, Arc::downgrade), Arc::downgrade(&exit));
         sessions.start(Callees {
             accept: Box::new(move |stream, peer| _ = accepting.upgrade().map(|exit| exit.accept_kcp(stream, peer))),
@@ -177,10 +178,8 @@ impl Engine {
         lifecycle.spawn_background(exit.return_routes.clone().expire(exit.forwarding.clone()));
         let answers = ports.and_then(|_| synack::listen(config.own_mark, &config.findings));
         let answers_clients = answers.is_some();
-        if let Some(answers) = answers {
-            lifecycle.spawn_service(gate.clone().serve(answers, config.own_mark));
-        }
         if let Some(intercept) = intercept {
+            lifecycle.spawn_service(gate.clone().serve(answers, config.own_mark));
             intercept.accept(&gate, &counters, lifecycle);
         }
         Ok(Engine {

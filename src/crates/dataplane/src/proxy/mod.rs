@@ -1,7 +1,7 @@
 //! The transparent TCP proxy (dataplane.md §1-2).
 //!
-//! On the source peer, `synack` decides when a client gets its SYN-ACK, based on what `destinations` and `reachability`
-//! know. `intercept` accepts the connection, and `source` finds its service and target peer. `choice` picks the
+//! On the source peer, `synack` decides when a client gets its SYN-ACK, based on what `destinations`, `guesses` and
+//! `reachability` know. `intercept` accepts the connection, and `source` finds its service and target peer. `choice` picks the
 //! transport of an `auto` service. `hedge` decides over which connections to try the stream, `attempt` carries out
 //! those decisions, and `opening` buffers the client's bytes in the meantime. `cut_off` finds the targets that cannot
 //! reach a service's destinations. `outages` knows which connections may lead to a process that has gone.
@@ -19,6 +19,7 @@ mod cut_off;
 mod deliveries;
 mod destinations;
 pub(crate) mod exit;
+mod guesses;
 mod hedge;
 mod intercept;
 mod opening;

@@ -28,7 +28,10 @@ use crate::{
 use arctic_core::{
     model::{Destination, PeerId, PublicKey, ServiceId, Transport},
     routing::{ForwardedService, Forwarding},
-    wire::{ip::TCP, stream::StreamHeader},
+    wire::{
+        ip::TCP,
+        stream::{StreamHeader, StreamRefusal},
+    },
 };
 use arctic_host::env::FlowEnds;
 use arctic_linux::sockets;
@@ -88,7 +91,9 @@ pub(super) enum Ahead {
     Opened(Box<Opened>),
     /// The stream could not be opened, so the client's connection must be refused.
     Refused,
-    /// The target peer did not respond, so the client gets no response either and retransmits its SYN.
+    /// The target peer has no way to the destination's host.
+    Unreachable,
+    /// The target peer or the destination did not respond, so the client gets no response either.
     Unanswered,
 }
 
@@ -226,7 +231,14 @@ impl Source {
         match opened {
             Ok(opened) => Ahead::Opened(Box::new(opened)),
             Err(not_opened) => {
-                let ahead = if not_opened.blames_path() { Ahead::Unanswered } else { Ahead::Refused };
+                let ahead = match &not_opened {
+                    NotOpened::Refused { refusal: Refusal::Exit(StreamRefusal::Unreachable), .. } => Ahead::Unreachable,
+                    NotOpened::Refused { refusal: Refusal::Exit(StreamRefusal::ConnectionTimedOut), .. } => {
+                        Ahead::Unanswered
+                    }
+                    failure if failure.blames_path() => Ahead::Unanswered,
+                    _ => Ahead::Refused,
+                };
                 self.report(service, known, not_opened, (client, dest));
                 ahead
             }
@@ -298,12 +310,12 @@ impl Source {
             let opened = match opened {
                 Err(failure) if can_move && outcome == Outcome::Failed && divert == Divert::Yes => {
                     let diverted = Box::pin(self.divert(known, opening, client, failure)).await;
-                    self.learn(known, dest, diverted.as_ref().err());
+                    self.learn(known, source, dest, diverted.as_ref().err());
                     return diverted;
                 }
                 opened => opened,
             };
-            self.learn(known, dest, opened.as_ref().err());
+            self.learn(known, source, dest, opened.as_ref().err());
             let not_opened = match opened {
                 Ok((stream, progress)) => {
                     return Ok(Opened { service, target, target_key: flow.key, stream, opening, progress });
@@ -334,7 +346,7 @@ impl Source {
 
     /// Records what an attempt to open a stream has shown: whether the target peer is reachable, and whether the
     /// destination accepts connections.
-    fn learn(&self, known: &ForwardedService, dest: SocketAddr, failure: Option<&NotOpened>) {
+    fn learn(&self, known: &ForwardedService, client: SocketAddr, dest: SocketAddr, failure: Option<&NotOpened>) {
         let answers = match failure {
             None => true,
             Some(not_opened) if not_opened.blames_path() => return self.reachability.handle_failure(known),
@@ -342,7 +354,7 @@ impl Source {
             Some(NotOpened::Refused { refusal, .. }) if !refusal.is_transient() => false,
             Some(NotOpened::Refused { .. } | NotOpened::Cut) => return,
         };
-        self.destinations.learn(known, dest, answers, Instant::now());
+        self.destinations.learn(known, client.ip(), dest, answers, Instant::now());
     }
 
     fn choose(

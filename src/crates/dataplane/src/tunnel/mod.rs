@@ -13,12 +13,18 @@ use crate::{
     protocols::Protocols,
     session::{Batch, Sessions},
     shaper::Shaper,
+    stats::Refusal,
+    syn_queue::SynQueue,
 };
-use arctic_core::model::{LocalPort, PeerId, lock, with_causes};
+use arctic_core::{
+    model::{Family, LocalPort, PeerId, alias_network, lock, with_causes},
+    wire::ip::TCP,
+};
 use arctic_host::env::TunnelState;
 use arctic_linux::{sockets, tun::Tun};
 use arctic_transport::iptun::{
     INNER_MTU, TunnelRefusal,
+    packet::Header,
     train::{FRAME_MAX_BYTES, Pieces, Trains},
 };
 use packets::{Output, Packets, QueuedPacket};
@@ -32,7 +38,7 @@ use std::{
 use tokio::{
     sync::{mpsc, watch},
     task::yield_now,
-    time::{MissedTickBehavior, interval, sleep},
+    time::{MissedTickBehavior, interval, sleep, timeout},
 };
 
 /// The pause before the first restart of a failed IP tunnel. It doubles with each further failure (operations.md §2).
@@ -41,6 +47,9 @@ const TUNNEL_RETRY_FIRST: Duration = Duration::from_secs(1);
 const TUNNEL_RETRY_LONGEST: Duration = Duration::from_secs(60);
 /// How often the IP tunnel checks that its TUN device exists, publishes its state and expires idle flows.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// How long a parked device waits for the next process, and how often that is checked.
+const PARKED_MAX: Duration = Duration::from_secs(10);
+const PARKED_POLL: Duration = Duration::from_millis(20);
 /// The number of packets that are read from the device before they are sent. The last GSO frame may exceed it.
 const BATCH_PACKETS: usize = 64;
 /// The size of the largest packet that the TUN device delivers.
@@ -66,6 +75,7 @@ pub(crate) struct Tunnel {
     protocols: Arc<Protocols>,
     device: Mutex<Option<Arc<Tun>>>,
     packets: Mutex<Packets>,
+    syns: Arc<SynQueue>,
     state: watch::Sender<TunnelState>,
 }
 
@@ -75,12 +85,13 @@ impl Tunnel {
         host: Arc<Host>,
         protocols: Arc<Protocols>,
         shaper: Arc<Shaper>,
+        syns: Arc<SynQueue>,
         state: watch::Sender<TunnelState>,
     ) -> Arc<Self> {
         // The bandwidth limits bound how many packets wait.
         let (admit, admitted) = mpsc::unbounded_channel();
         let packets = Mutex::new(Packets::new(host, protocols.clone(), shaper, admit));
-        let tunnel = Arc::new(Self { protocols, device: Mutex::default(), packets, state });
+        let tunnel = Arc::new(Self { protocols, device: Mutex::default(), packets, syns, state });
         tunnel.sessions().lifecycle.spawn_service(tunnel.clone().serve(admitted));
         tunnel
     }
@@ -131,8 +142,44 @@ impl Tunnel {
             }
         };
         self.sessions().lifecycle.run_until(Phase::is_retired, restarting).await;
-        lock(&self.device).take();
+        let device = lock(&self.device).take();
+        if let Some(device) = device.filter(|_| !self.sessions().lifecycle.phase().is_stopping()) {
+            self.park(device);
+        }
         self.state.send_replace(TunnelState::Off);
+    }
+
+    /// Keeps the device until the next process has its tunnel.
+    fn park(&self, device: Arc<Tun>) {
+        let parked = match device.park() {
+            Ok(parked) => parked,
+            Err(e) => {
+                return tracing::warn!("cannot keep the TUN device, so plain routing applies during the reload: {e}");
+            }
+        };
+        let in_use = Arc::downgrade(&device);
+        drop(device);
+        self.sessions().lifecycle.spawn_flow(async move {
+            let _ = timeout(PARKED_MAX, async {
+                // A peer's task may still be writing to the device.
+                while in_use.strong_count() > 0 || !parked.has_successor() {
+                    sleep(PARKED_POLL).await;
+                }
+            })
+            .await;
+        });
+    }
+
+    /// Queues a client's TCP segment for the proxy. Returns false if the packet is something else.
+    fn queue_tcp(&self, packet: &[u8]) -> bool {
+        let Ok(Header { protocol: TCP, source, dest, len, .. }) = Header::parse(packet) else { return false };
+        if alias_network(Family::of(dest)).contains(&dest) {
+            return false;
+        }
+        if !self.syns.push(source, dest, &packet[..len]) {
+            self.sessions().counters.refuse(Refusal::Busy, format_args!("too many SYNs of {source} are waiting"));
+        }
+        true
     }
 
     fn publish(&self, latest: TunnelState) {
@@ -189,7 +236,9 @@ impl Tunnel {
                 Ok(mut pieces) => {
                     while let Some(len) = pieces.next_into(packet) {
                         count += 1;
-                        packets.take_from_device(out, &mut packet[..len]);
+                        if !self.queue_tcp(&packet[..len]) {
+                            packets.take_from_device(out, &mut packet[..len]);
+                        }
                     }
                 }
                 Err(_) => packets.refuse(TunnelRefusal::Malformed, None),

@@ -3,10 +3,11 @@
 //!
 //! The `Kernel` trait has two implementations: `os::LinuxKernel` uses netlink, and `FakeKernel` keeps the same state in
 //! memory. Both pass the suite in `testing/contract.rs`. The contents of the tables are defined once, in
-//! `Ruleset::tables`. The real kernel encodes that program, and the fake and the tests interpret it
+//! `Ruleset::program`. The real kernel encodes that program, and the fake and the tests interpret it
 //! (`testing/classify.rs`).
 
 mod captures;
+pub mod compat;
 mod flows;
 mod interface;
 mod mark;
@@ -23,7 +24,7 @@ pub mod testing;
 mod tests;
 mod uplinks;
 
-pub use ruleset::{DHCP_PORTS, sets};
+pub use ruleset::{DHCP_PORTS, REINJECTED_PRIORITY, TcpEntry, sets};
 
 pub use arctic_core::model::{Family, alias_network, onward_network};
 pub use captures::Shape;
@@ -80,6 +81,34 @@ pub trait Kernel: Send + Sync + 'static {
     /// Replaces both of Arctic's nftables tables in one transaction, so that every packet sees either the old or the
     /// new rules. The same transaction refreshes the liveness element, which tells the rules that the agent is running.
     fn replace_tables<'a>(&'a self, ruleset: &'a Ruleset) -> BoxFuture<'a, Result<(), KernelError>>;
+
+    /// Like `replace_tables`, with a choice of how the TCP of clients enters the proxy.
+    #[doc(hidden)]
+    fn replace_tables_for<'a>(
+        &'a self,
+        ruleset: &'a Ruleset,
+        _entry: TcpEntry,
+    ) -> BoxFuture<'a, Result<(), KernelError>> {
+        self.replace_tables(ruleset)
+    }
+
+    /// Like `fingerprint`, for the tables of `replace_tables_for`.
+    #[doc(hidden)]
+    fn fingerprint_for(&self, ruleset: &Ruleset, _entry: TcpEntry) -> Fingerprint {
+        self.fingerprint(ruleset)
+    }
+
+    /// Like `set_forwarding`, and also applies or restores the settings that `entry` needs.
+    #[doc(hidden)]
+    fn set_forwarding_for(&self, on: bool, _entry: TcpEntry) -> BoxFuture<'_, Result<bool, KernelError>> {
+        self.set_forwarding(on)
+    }
+
+    /// Returns whether the agent has the permissions that `TcpEntry::Forward` needs.
+    #[doc(hidden)]
+    fn can_forward_tcp(&self) -> BoxFuture<'_, bool> {
+        Box::pin(async { true })
+    }
 
     /// Resets the timeout of the nftables liveness element, which tells the rules that the agent is running, to
     /// `LIVENESS_TIMEOUT`. If the tables do not exist, the error satisfies `KernelError::is_missing`.

@@ -87,6 +87,7 @@ pub enum ChainKind {
 pub enum Hook {
     Prerouting,
     Input,
+    Forward,
     Output,
     Postrouting,
 }
@@ -110,6 +111,10 @@ pub struct Base {
 impl Chain {
     pub(crate) fn base(name: &str, kind: ChainKind, hook: Hook, priority: i32, rules: Vec<Rule>) -> Self {
         Self { name: name.to_owned(), base: Some(Base { kind, hook, priority }), rules }
+    }
+
+    pub(crate) fn regular(name: &str, rules: Vec<Rule>) -> Self {
+        Self { name: name.to_owned(), base: None, rules }
     }
 }
 
@@ -219,11 +224,22 @@ pub enum Match {
     NotAlive,
 }
 
-/// The action of an nftables rule. Every action ends the chain, except `MarkConnection` and `JumpBy`.
+/// The action of an nftables rule. Every action ends the chain, except `MarkConnection`, `Untrack` and the jumps.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Action {
     Accept,
     Drop,
+    /// Runs another chain of the table. If that returns or ends without a verdict, the next rule follows.
+    Jump(&'static str),
+    Return,
+    /// Exempts the packet from connection tracking.
+    Untrack,
+    /// Like `Intercept`, for a packet that has no tracked connection.
+    Redirect {
+        to: SocketAddr,
+        value: u32,
+        mask: u32,
+    },
     /// Sets the packet's fwmark to `mark & !mask | value`.
     SetMark {
         value: u32,

@@ -2,17 +2,21 @@
 //! §8).
 
 mod exclusions;
+mod forward;
+mod tunnel;
+
+pub use forward::{REINJECTED_PRIORITY, TcpEntry};
 
 use super::{
-    Expression, Family, MarkMask, POLICY_PLACES, alias_network,
-    captures::{Captured, Shape, Take},
-    midstream, onward_network,
+    Expression, Family, MarkMask, POLICY_PLACES,
+    captures::{Shape, Take},
+    midstream,
     own::OwnNetworks,
     program::{Action, Chain, ChainKind, Elements, Hook, Match, Rule, Set, Table},
 };
 use arctic_core::{
     model::{Ports, RouteId, ServiceId},
-    wire::ip::{ICMP, ICMP_V6, TCP, UDP},
+    wire::ip::{TCP, UDP},
 };
 use ipnet::IpNet;
 use std::{
@@ -217,14 +221,16 @@ impl Default for Ruleset {
 
 impl Ruleset {
     /// Compiles the ruleset into both nftables tables.
-    pub fn tables(&self) -> [Table; 2] {
-        self.tables_in(Shape::default())
+    #[doc(hidden)]
+    pub fn program(&self, entry: TcpEntry) -> [Table; 2] {
+        self.program_in(entry, Shape::default())
     }
 
     /// Compiles the ruleset into both nftables tables. `shape` sets the number of routes above which maps are used
     /// instead of one rule per route. Both forms treat packets identically.
-    pub fn tables_in(&self, shape: Shape) -> [Table; 2] {
-        [self.tcp_table(shape), self.tunnel_table(shape)]
+    #[doc(hidden)]
+    pub fn program_in(&self, entry: TcpEntry, shape: Shape) -> [Table; 2] {
+        [self.tcp_table(entry, shape), self.tunnel_table(entry, shape)]
     }
 
     /// Returns the fail-closed rules that must stay in the kernel after the agent has stopped, if there are any.
@@ -262,7 +268,7 @@ impl Ruleset {
         [Expression::Socket, Expression::Tproxy].into_iter().find(|needed| self.lacks.contains(needed))
     }
 
-    fn tcp_table(&self, shape: Shape) -> Table {
+    fn tcp_table(&self, entry: TcpEntry, shape: Shape) -> Table {
         let other = Rule::new(
             [Match::ProtocolIsNot(TCP)],
             Action::Accept,
@@ -274,9 +280,12 @@ impl Ruleset {
             prerouting.extend([self.drop_outside_replies(), self.divert_captured()]);
             output.push(midstream::adopt_outgoing(self.mask));
         }
+        let is_forwarded = self.device_for_tcp(entry).is_some();
+        prerouting.extend(is_forwarded.then(forward::take_reinjected));
         prerouting.extend(self.exclusions());
         output.extend(self.answers());
         output.extend(self.exclusions());
+        output.extend(is_forwarded.then(|| self.keep_reinjected_local()));
         if !captures.is_empty() {
             prerouting.push(midstream::adopt(self.mask));
         }
@@ -307,6 +316,7 @@ impl Ruleset {
         let own = OwnNetworks { last: vec![midstream::deliver_without_route(self.mask)], ..own };
         let starting = own.compile("mark_", elsewhere, &|capture, family| self.mark_output(capture, family), shape);
         if !captures.is_empty() {
+            prerouting.extend(is_forwarded.then(forward::defer_clients));
             prerouting.extend(entering.by_interface);
             prerouting.extend(entering.rules);
             prerouting.push(self.ended());
@@ -315,6 +325,7 @@ impl Ruleset {
         }
         let mut input = self.direct_dials();
         input.extend((!captures.is_empty()).then(|| midstream::drop_invalid(self.mask)));
+        input.extend((self.must_forward_tcp(entry) && !is_forwarded).then(|| self.drop_unjudged()));
         let mut chains = vec![
             Chain::base("prerouting", ChainKind::Filter, Hook::Prerouting, PRIORITY_TCP, prerouting),
             Chain::base("output", ChainKind::Route, Hook::Output, PRIORITY_TCP, output),
@@ -334,120 +345,17 @@ impl Ruleset {
             });
             chains.push(Chain::base("source", ChainKind::Nat, Hook::Postrouting, PRIORITY_SRCNAT - 1, keeping.into()));
         }
+        if is_forwarded {
+            chains.extend(self.reinjection_chains());
+        }
         chains.extend(entering.chains.into_iter().chain(starting.chains));
-        let mut sets = self.sets(TCP);
-        let marks = (1..=self.last_mark()).map(|mark| self.mask.service(mark)).collect();
-        sets.push(Set::new(sets::MARKS, Elements::Marks(marks)));
+        let mut sets = self.sets(&[TCP]);
         if self.engine_answers {
             sets.extend(Family::BOTH.map(|family| Set::new(sets::vouched(family), Elements::Vouched(family))));
         }
         sets.extend(entering.maps.into_iter().chain(starting.maps));
         let exempt = [other].into_iter().chain(self.exclusions()).chain([self.plain_reply()]);
         self.guarded(Table { name: TABLE_TCP, sets, chains }, exempt.collect(), shape)
-    }
-
-    fn tunnel_table(&self, shape: Shape) -> Table {
-        let mut exempt = self.tunnel.iter().flat_map(out_of_the_tunnel).collect::<Vec<_>>();
-        let from_tunnel = exempt.len();
-        exempt.push(Rule::new([Match::Protocol(TCP)], Action::Accept, "leave TCP to the rules of the proxy"));
-        exempt.extend(self.exclusions());
-        if self.routed_destinations().any(|net| net.addr().is_ipv6()) {
-            // A route that covers one of this host's links must not break neighbour discovery on it.
-            exempt.push(Rule::new(
-                [Match::NeighbourDiscovery],
-                Action::Accept,
-                "do not capture IPv6 neighbour discovery",
-            ));
-        }
-        exempt.push(self.plain_reply());
-        let (mut marking, mut output) = (exempt.clone(), exempt[from_tunnel..].to_vec());
-        let (mut postrouting, mut keeping, mut input) = (vec![], vec![], vec![]);
-        let mut marks = Captured::default();
-        if self.tunnel.is_some() || !self.guards.is_empty() {
-            output.extend(self.own_socket());
-        }
-        if let Some(tunnel) = &self.tunnel {
-            marking.splice(..0, self.carry_from(tunnel));
-            marking.extend(self.divert_errors());
-            marking.push(not_alive());
-            output.push(not_alive());
-            let own = OwnNetworks { networks: &self.own_networks, last: vec![] };
-            marks = own.compile("mark_", &self.captures, &|capture, family| self.mark_tunnel(capture, family), shape);
-            // Both chains have the same rules, except that a locally generated packet has no input interface.
-            output.extend(marks.rules.clone());
-            marking.append(&mut marks.by_interface);
-            marking.append(&mut marks.rules);
-            let (entered, leaves) = (Match::EnteredBy(tunnel.device.clone()), Match::LeavesBy(tunnel.device.clone()));
-            // NAT chains see only the first packet of a flow, so marking the flow there adds no cost to later packets.
-            let carried = Action::MarkConnection { value: self.mask.carried(), mask: self.mask.bits() };
-            keeping.push(Rule::new([leaves.clone()], carried, "mark the connection as carried by the IP tunnel"));
-            for family in Family::BOTH {
-                // Masquerade only packets from an alias address. Replies and kept addresses stay as they are.
-                let matches = [entered.clone(), Match::Source(alias_network(family))];
-                postrouting.push(Rule::new(
-                    matches,
-                    Action::Masquerade,
-                    "give packets from the IP tunnel a source address of this host",
-                ));
-                // Another program's rule that masquerades all outgoing traffic would hide the client's address from its
-                // route.
-                let matches = [leaves.clone(), Match::SourceOutside(onward_network(family))];
-                keeping.push(Rule::new(
-                    matches,
-                    Action::KeepSource(family),
-                    "keep the client address on packets into the IP tunnel, whatever other NAT rules say",
-                ));
-                input.push(Rule::new(
-                    [entered.clone(), Match::Source(alias_network(family)), Match::Protocol(UDP)],
-                    Action::Masquerade,
-                    "let a server on this host see its own address instead of an alias",
-                ));
-            }
-        }
-        let mut chains = vec![
-            Chain::base("prerouting", ChainKind::Filter, Hook::Prerouting, PRIORITY_TUNNEL, marking),
-            Chain::base("output", ChainKind::Route, Hook::Output, PRIORITY_TUNNEL, output),
-        ];
-        let nat = [
-            ("input", Hook::Input, PRIORITY_SRCNAT, input, Expression::SourceNat),
-            ("source", Hook::Postrouting, PRIORITY_SRCNAT - 1, keeping, Expression::SourceNat),
-            ("postrouting", Hook::Postrouting, PRIORITY_SRCNAT, postrouting, Expression::Masquerade),
-        ];
-        for (name, hook, priority, rules, _) in nat.into_iter().filter(|(.., needed)| !self.lacks.contains(needed)) {
-            chains.push(Chain::base(name, ChainKind::Nat, hook, priority, rules));
-        }
-        chains.extend(self.own_dhcp_client());
-        chains.extend(marks.chains);
-        let mut sets = self.sets(UDP);
-        sets.extend(marks.maps);
-        self.guarded(Table { name: TABLE_TUNNEL, sets, chains }, exempt, shape)
-    }
-
-    /// Returns the rules that mark a flow as carried if its packets leave the tunnel with their real source, so that the
-    /// routes apply to both of its directions. A NAT chain would miss a flow that began by plain routing.
-    fn carry_from(&self, tunnel: &Tunnel) -> [Rule; 2] {
-        Family::BOTH.map(|family| {
-            Rule::new(
-                [Match::EnteredBy(tunnel.device.clone()), Match::SourceOutside(alias_network(family))],
-                Action::MarkConnection { value: self.mask.carried(), mask: self.mask.bits() },
-                "mark a flow that comes out of the IP tunnel with its real source as carried",
-            )
-        })
-    }
-
-    /// Returns the rules that deliver ICMP errors to the proxy's connections from a client's address, whose path MTU
-    /// discovery needs them.
-    fn divert_errors(&self) -> Vec<Rule> {
-        let mask = self.mask.bits();
-        let rule = |protocol| {
-            let carried = Match::ConnectionMark { value: self.mask.carried(), mask };
-            Rule::new(
-                [Match::Protocol(protocol), carried, Match::TransparentSocket],
-                Action::SetMark { value: self.mask.established(), mask },
-                "deliver an ICMP error to the transparent socket that it is about",
-            )
-        };
-        [ICMP, ICMP_V6].into_iter().filter(|_| self.tcp_lacks().is_none()).map(rule).collect()
     }
 
     /// Adds the nftables chain that drops the traffic of fail-closed services, except traffic that matches `exempt`.
@@ -480,15 +388,20 @@ impl Ruleset {
         table
     }
 
-    fn sets(&self, protocol: u8) -> Vec<Set> {
-        let of = |family| self.peers.iter().filter(move |p| p.protocol == protocol && Family::of(p.ip) == family);
+    fn sets(&self, protocols: &[u8]) -> Vec<Set> {
+        let of =
+            |family| self.peers.iter().filter(move |p| protocols.contains(&p.protocol) && Family::of(p.ip) == family);
         let mut sets = vec![
             Set::new(sets::LIVENESS, Elements::Liveness),
             Set::new(sets::NOT_FORWARDED, Elements::NotForwarded),
             Set::new(sets::PEERS_V4, Elements::PeersV4(of(Family::V4).copied().collect())),
             Set::new(sets::PEERS_V6, Elements::PeersV6(of(Family::V6).copied().collect())),
         ];
-        if protocol == UDP {
+        if protocols.contains(&TCP) {
+            let marks = (1..=self.last_mark()).map(|mark| self.mask.service(mark)).collect();
+            sets.push(Set::new(sets::MARKS, Elements::Marks(marks)));
+        }
+        if protocols.contains(&UDP) {
             sets.push(Set::new(sets::DHCP, Elements::Ports(DHCP_PORTS.to_vec())));
         }
         sets
@@ -593,19 +506,6 @@ impl Ruleset {
     }
 }
 
-/// Returns the rules that prevent the capture of packets that come out of the IP tunnel. The exception is a packet that
-/// this peer must forward through another service. The tunnel gives such a packet a source address in `onward_network`.
-fn out_of_the_tunnel(tunnel: &Tunnel) -> [Rule; 2] {
-    Family::BOTH.map(|family| {
-        let matches = [Match::EnteredBy(tunnel.device.clone()), Match::SourceOutside(onward_network(family))];
-        Rule::new(
-            matches,
-            Action::Accept,
-            "do not capture packets from the IP tunnel, unless they continue through another service",
-        )
-    })
-}
-
 fn not_alive() -> Rule {
     Rule::new([Match::NotAlive], Action::Accept, "do not capture new traffic while the agent is not running")
 }
@@ -627,6 +527,6 @@ mod tests {
     #[test]
     fn the_rules_of_a_few_routes() {
         let few = &sample_rulesets()[5];
-        insta::assert_snapshot!(few.tables().iter().map(written).collect::<String>());
+        insta::assert_snapshot!(few.program(TcpEntry::Input).iter().map(written).collect::<String>());
     }
 }

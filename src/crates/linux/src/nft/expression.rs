@@ -5,6 +5,7 @@ use crate::netlink::Writer;
 use arctic_core::wire::ip::{ICMP_V6, octets};
 use arctic_host::kernel::{Action, Expression, Family, Hook, Key, LOOPBACK, Match, NEIGHBOUR_DISCOVERY, Rule, sets};
 use ipnet::IpNet;
+use std::net::SocketAddr;
 
 /// The nftables register numbers. Register 1 is the first 16 bytes of data, and register 8 + n is the n-th group of 4
 /// bytes.
@@ -45,6 +46,7 @@ const CMP_GTE: u32 = 5;
 const DYNSET_UPDATE: u32 = 1;
 const NF_DROP: u32 = 0;
 pub const NFT_JUMP: u32 = (-3i32).cast_unsigned();
+const NFT_RETURN: u32 = (-5i32).cast_unsigned();
 const SOURCE: Offsets = Offsets { v4: 12, v6: 8 };
 const DEST: Offsets = Offsets { v4: 16, v6: 24 };
 const NETWORK_HEADER: u32 = 1;
@@ -473,10 +475,34 @@ impl Expressions {
         self.verdict(NF_ACCEPT);
     }
 
+    fn tproxy(&mut self, to: SocketAddr) {
+        let family = Family::of(to.ip());
+        self.family(family);
+        self.immediate(REG_1, &octets(to.ip()));
+        self.immediate(REG_2, &to.port().to_be_bytes());
+        self.expression(Expression::Tproxy.text(), |w| {
+            w.be32(1, u32::from(nfproto(family)));
+            w.be32(2, REG_1);
+            w.be32(3, REG_2);
+        });
+    }
+
     fn add_action(&mut self, action: &Action) {
         match action {
             Action::Accept => self.verdict(NF_ACCEPT),
             Action::Drop => self.verdict(NF_DROP),
+            Action::Jump(chain) => self.expression("immediate", |w| {
+                w.be32(1, REG_VERDICT);
+                w.nested(2, |w| jump_verdict(w, chain));
+            }),
+            Action::Return => self.verdict(NFT_RETURN),
+            // The kernel dumps this expression without a data attribute.
+            Action::Untrack => self.writer.nested(1, |w| w.string(1, "notrack")),
+            Action::Redirect { to, value, mask } => {
+                self.tproxy(*to);
+                self.set_mark(*value, *mask);
+                self.verdict(NF_ACCEPT);
+            }
             Action::SetMark { value, mask } => {
                 self.set_mark(*value, *mask);
                 self.verdict(NF_ACCEPT);
@@ -486,15 +512,7 @@ impl Expressions {
             }
             Action::MarkConnection { value, mask } => self.set_connection_mark(*value, *mask),
             Action::Intercept { to, value, mask } => {
-                let family = Family::of(to.ip());
-                self.family(family);
-                self.immediate(REG_1, &octets(to.ip()));
-                self.immediate(REG_2, &to.port().to_be_bytes());
-                self.expression(Expression::Tproxy.text(), |w| {
-                    w.be32(1, u32::from(nfproto(family)));
-                    w.be32(2, REG_1);
-                    w.be32(3, REG_2);
-                });
+                self.tproxy(*to);
                 self.capture(*value, *mask);
             }
             Action::HandOver { group } => {

@@ -9,10 +9,14 @@ use crate::reconcile::{
     neighbours,
     pace::Rewrite,
     status::{PEER_UNREACHABLE, Reconciler},
+    tcp_entry,
     tproxy::{EngineState, Published, publish},
 };
-use arctic_core::model::Mono;
-use arctic_host::{env::TunnelState, kernel::KernelError};
+use arctic_core::model::{Mono, TcpCapture};
+use arctic_host::{
+    env::TunnelState,
+    kernel::{KernelError, TcpEntry},
+};
 use std::{collections::BTreeMap, sync::Arc};
 use tokio::{sync::watch, time::Instant};
 
@@ -67,15 +71,21 @@ impl<S: Source> Reconcile<S> {
         }
         let tunnel_state = self.settings.tunnel.borrow_and_update().clone();
         iptun::complete(&mut compiled, &desired, &tunnel_state);
-        let findings = match &neighbours {
-            Ok(found) => neighbours::complete(&mut compiled, found, &*self.kernel, desired.local).await,
-            Err(e) => Err(e.clone()),
-        };
-        let inspected = findings.map(|findings| self.settings.findings.set("firewall", findings));
+        let findings = neighbours.map(|found| neighbours::complete(&mut compiled, &found, desired.local));
         compiled.ruleset.engine_answers =
             !compiled.ruleset.captures.is_empty() && *self.settings.engine_answers.borrow();
+        self.tcp_capture = self.source.tcp_capture();
+        let capture = self.tcp_capture.unwrap_or(TcpCapture::Forward);
+        let (ruleset, entry) = tcp_entry::rules_for(&mut compiled, capture, &tunnel_state);
+        let bridges = neighbours::check_bridges(&mut compiled, &*self.kernel, entry).await;
+        let is_hindered = entry != TcpEntry::Input && !self.kernel.can_forward_tcp().await;
+        let inspected = findings.and_then(|mut findings| {
+            findings.extend(bridges?.into_iter().chain(is_hindered.then(tcp_entry::not_permitted)));
+            self.settings.findings.set("firewall", findings);
+            Ok(())
+        });
         let tunnel_started = self.clock.mono();
-        let tunnel = self.tunnel.apply(&*self.kernel, compiled.ruleset.tunnel.as_ref(), &tunnel_state).await;
+        let tunnel = self.tunnel.apply(&*self.kernel, ruleset.tunnel.as_ref(), &tunnel_state, entry).await;
         if let Ok(ip_forwarding) = self.kernel.read_ip_forwarding().await {
             self.settings.status.send_if_modified(|status| {
                 std::mem::replace(&mut status.ip_forwarding, ip_forwarding.clone()) != ip_forwarding
@@ -90,8 +100,9 @@ impl<S: Source> Reconcile<S> {
         let mut done = Applied::default();
         let mut published = None;
         let mut outcome = Ok(());
-        let there = rewrite == Rewrite::IfChanged && intact && before.as_ref() == Some(&compiled.ruleset);
-        for step in plan(before.as_ref(), &compiled.ruleset) {
+        let is_same = (before.as_ref(), self.firewall.entry()) == (Some(&ruleset), entry);
+        let there = rewrite == Rewrite::IfChanged && intact && is_same;
+        for step in plan(before.as_ref(), &ruleset) {
             if there && matches!(step, FirewallStep::Tables(_)) {
                 continue;
             }
@@ -99,7 +110,7 @@ impl<S: Source> Reconcile<S> {
             if !matches!(step, FirewallStep::Shrink(_)) && published.is_none() {
                 published = Some(update_engines(self));
             }
-            outcome = self.firewall.apply(&*self.kernel, step, &mut done).await;
+            outcome = self.firewall.apply(&*self.kernel, step, entry, &mut done).await;
             if outcome.is_err() {
                 break;
             }
@@ -114,11 +125,8 @@ impl<S: Source> Reconcile<S> {
         if done.transactions > 0 {
             self.overwrote_at = trusted.map(|_| Instant::now());
         }
-        let new = &compiled.ruleset;
-        self.has_stale_bindings |= before.as_ref().is_none_or(|old| {
-            (&old.captures, &old.tunnel, &old.own_networks) != (&new.captures, &new.tunnel, &new.own_networks)
-        });
-        let changed = before.as_ref() != self.firewall.applied() || !done.policy.is_empty();
+        self.has_stale_bindings |= before.is_none() || self.changes_datagrams(&compiled);
+        let changed = !is_same || !done.policy.is_empty();
         self.report(&compiled, published, &done, changed && outcome.is_ok(), started);
         let firewall = inspected.and(outcome).map_err(|e| e.to_string());
         self.report_tunnel(&compiled, &tunnel, started);
@@ -131,6 +139,12 @@ impl<S: Source> Reconcile<S> {
         self.finish([network_ms, firewall_ms, tproxy_ms, iptun_ms], Some(&compiled), outcomes, intact);
         self.settled = succeeded.then_some(desired);
         succeeded
+    }
+
+    /// Returns whether other datagrams are captured than after the last pass.
+    fn changes_datagrams(&self, compiled: &Compiled) -> bool {
+        let (old, new) = (self.settings.status.borrow().ruleset.clone(), &compiled.ruleset);
+        (&old.captures, &old.tunnel, &old.own_networks) != (&new.captures, &new.tunnel, &new.own_networks)
     }
 
     /// Reconciles only the service interfaces after a link change, and returns whether that succeeded.
@@ -241,10 +255,10 @@ impl<S: Source> Reconcile<S> {
         }
         let [network, firewall, ..] = outcomes;
         let (mask, marks) = (self.settings.mask, &self.marks);
-        let applied = self.firewall.applied();
+        let applied = self.firewall.applied().map(|applied| tcp_entry::effect_of(applied, self.firewall.entry()));
         self.publish(|status| {
-            if let Some(applied) = applied.filter(|applied| **applied != *status.ruleset) {
-                status.ruleset = Arc::new(applied.clone());
+            if let Some(applied) = applied.filter(|applied| *applied != *status.ruleset) {
+                status.ruleset = Arc::new(applied);
             }
             let Some(compiled) = compiled else { return };
             set_conditions(status, compiled, firewall, intact, at);

@@ -1,6 +1,9 @@
 //! Tests for how other software on the host and missing kernel features restrict the firewall rules.
 
-use super::{super::neighbours::complete, *};
+use super::{
+    super::neighbours::{check_bridges, complete},
+    *,
+};
 use arctic_core::model::Finding;
 use arctic_host::kernel::{Expression, ForeignRule, Link, Neighbours, Tunnel};
 
@@ -14,7 +17,8 @@ async fn beside(kernel: &FakeKernel, found: Neighbours, services: Vec<Service>) 
     kernel.set_neighbours(found.clone());
     let mut compiled = compiled(&desired(services));
     compiled.ruleset.tunnel = Some(Tunnel { device: "arctic-tun0".into(), index: 1 });
-    let findings = complete(&mut compiled, &found, kernel, Some(peer_id(HERE))).await.unwrap();
+    let mut findings = complete(&mut compiled, &found, Some(peer_id(HERE)));
+    findings.extend(check_bridges(&mut compiled, kernel, Default::default()).await.unwrap());
     (compiled, findings)
 }
 

@@ -12,22 +12,34 @@
 //!
 //! Two kinds of SYN-ACK are never released, so that the client retransmits its SYN: those for a target peer that is
 //! down (`reachability`), and those whose connection the kernel has forgotten (`freshness`).
+//!
+//! The same task reinjects the SYNs that the host has forwarded to the TUN device. It does so only while no SYN-ACK is
+//! waiting, so that a flood backs up in the fair `SynQueue` instead of overflowing the kernel's queue of SYN-ACKs.
 
 mod freshness;
+mod shares;
 
 use super::{
     destinations::{CLIENT_WITHIN, Destinations},
     source::{Ahead, Opened, Source},
 };
-use crate::lifecycle::{Lifecycle, Phase};
+use crate::{
+    lifecycle::{Lifecycle, Phase},
+    stats::Refusal,
+    syn_queue::SynQueue,
+};
 use arctic_core::model::{Finding, Findings, lock};
 use arctic_host::kernel::{ANSWERS_GROUP, MarkMask};
-use arctic_linux::answers::{Answers, Received, SynAck, other_listener};
+use arctic_linux::{
+    answers::{Answers, Received, SynAck, other_listener},
+    reinject::Reinjector,
+};
 use freshness::{Freshness, POLL_INTERVAL, SYNACK_LIFETIME};
+use shares::{Share, Shares};
 use std::{
     collections::BTreeMap,
     convert::Infallible,
-    io,
+    io, iter,
     net::SocketAddr,
     sync::{Arc, Mutex},
     time::Duration,
@@ -35,7 +47,7 @@ use std::{
 use tokio::{
     net::TcpStream,
     sync::oneshot,
-    task::coop::consume_budget,
+    task::{coop::consume_budget, yield_now},
     time::{Instant, MissedTickBehavior, interval, timeout},
 };
 
@@ -45,6 +57,8 @@ type Ends = (SocketAddr, SocketAddr);
 /// How long a stream that is already open waits for its client to retransmit the SYN, after the held SYN-ACK became too
 /// old to send. The client retransmits twice in this time.
 const SYN_RETRANSMIT_WAIT: Duration = Duration::from_secs(4);
+/// The number of SYNs that are reinjected before their SYN-ACKs are read and other tasks run.
+const REINJECT_BATCH: usize = 16;
 
 /// Listens on the nflog group that receives held SYN-ACKs, and reports a finding on failure. Without a listener, every
 /// client gets its SYN-ACK immediately.
@@ -81,6 +95,8 @@ pub(crate) struct SynAckGate {
     source: Arc<Source>,
     lifecycle: Lifecycle,
     waiting: Waiting,
+    shares: Shares,
+    pub syns: Arc<SynQueue>,
 }
 
 #[derive(Default)]
@@ -146,31 +162,61 @@ impl Waiting {
 
 impl SynAckGate {
     pub fn new(source: Arc<Source>, lifecycle: Lifecycle) -> Self {
-        Self { source, lifecycle, waiting: Waiting::default() }
+        Self { source, lifecycle, waiting: Waiting::default(), shares: Shares::default(), syns: Arc::default() }
     }
 
     /// Starts forwarding a captured connection in a new task, over the stream that was already opened for it, if any.
     pub fn admit(&self, client: TcpStream, from: SocketAddr, dest: SocketAddr) {
+        self.syns.prove(from.ip());
         self.source.spawn(client, from, dest, self.waiting.take(from, dest));
     }
 
-    /// Reads the SYN-ACKs that nftables has held back, and decides when each is released to its client, until a reload
-    /// or shutdown.
-    pub async fn serve(self: Arc<Self>, answers: Answers, own_mark: u32) {
+    /// Reinjects SYNs, and decides when each SYN-ACK that nftables has held back is released, until a reload or shutdown.
+    pub async fn serve(self: Arc<Self>, answers: Option<Answers>, own_mark: u32) {
         let Some(mask) = MarkMask::new(own_mark) else { return };
-        let answers = Arc::new(answers);
-        if let Some(Err(e)) = self.lifecycle.run_until(Phase::is_retired, self.decide_all(&answers, mask)).await {
-            tracing::error!(
-                "cannot read held SYN-ACKs any more, so new connections will fail until the agent is \
-                     restarted: {e}"
-            );
+        let serving = async {
+            let reinjector = Reinjector::open(mask)?;
+            match answers {
+                Some(answers) => self.decide_all(&Arc::new(answers), &reinjector, mask).await,
+                None => loop {
+                    if !self.reinject(&reinjector).await {
+                        self.syns.arrival().await;
+                    }
+                },
+            }
+        };
+        if let Some(Err(e)) = self.lifecycle.run_until(Phase::is_retired, serving).await {
+            tracing::error!("cannot pass on SYNs and SYN-ACKs, so new connections can fail until a restart: {e}");
         }
     }
 
-    async fn decide_all(self: &Arc<Self>, answers: &Arc<Answers>, mask: MarkMask) -> io::Result<Infallible> {
+    /// Reinjects one batch of SYNs, and returns whether more may be waiting.
+    async fn reinject(&self, reinjector: &Reinjector) -> bool {
+        let mut count = 0;
+        for segment in iter::from_fn(|| self.syns.pop()).take(REINJECT_BATCH) {
+            count += 1;
+            if let Err(e) = reinjector.send(&segment.packet, segment.dest) {
+                let detail =
+                    format_args!("cannot send a SYN for {} by loopback; check the output chains: {e}", segment.dest);
+                self.source.counters.refuse(Refusal::Busy, detail);
+            }
+        }
+        if count == REINJECT_BATCH {
+            yield_now().await;
+        }
+        count == REINJECT_BATCH
+    }
+
+    async fn decide_all(
+        self: &Arc<Self>,
+        answers: &Arc<Answers>,
+        reinjector: &Reinjector,
+        mask: MarkMask,
+    ) -> io::Result<Infallible> {
         let mut freshness = Freshness::new(Instant::now());
         let mut poll_timer = interval(POLL_INTERVAL);
         poll_timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut has_syns = false;
         loop {
             // Take the time before the read, so that a delay between the two counts towards the age of packets that
             // arrive during it.
@@ -187,11 +233,15 @@ impl SynAckGate {
                 Received::Overflow => freshness.handle_overflow(Instant::now()),
                 Received::Empty => {
                     freshness.handle_empty(polled_at);
-                    tokio::select! {
-                        biased;
-                        arrived = answers.arrival() => arrived?,
-                        _ = poll_timer.tick() => {}
+                    if !has_syns {
+                        tokio::select! {
+                            biased;
+                            () = self.syns.arrival() => {}
+                            arrived = answers.arrival() => arrived?,
+                            _ = poll_timer.tick() => {}
+                        }
                     }
+                    has_syns = self.reinject(reinjector).await;
                 }
             }
         }
@@ -199,14 +249,19 @@ impl SynAckGate {
 
     fn decide(self: &Arc<Self>, answers: &Arc<Answers>, mark: u32, answer: SynAck, made_at: Instant) {
         let (destinations, now) = (&self.source.destinations, Instant::now());
+        let client = answer.client.ip();
         let is_in_doubt = self.source.reachability.is_in_doubt(mark);
         let may_release = match self.waiting.update_synack(&answer, made_at) {
             Some(false) => return,
             Some(true) => true,
-            None => !is_in_doubt && destinations.may_send_synack_early(mark, answer.dest, now),
+            None => !is_in_doubt && destinations.may_send_synack_early(mark, client, answer.dest, now),
         };
         if !may_release {
-            self.lifecycle.spawn_flow(self.clone().connect_first(answers.clone(), answer, mark, made_at));
+            let Some(share) = self.shares.take(client, self.syns.is_proven(client), answer.dest.ip()) else {
+                let detail = format_args!("too many SYNs of {client} are waiting for their destinations");
+                return self.source.counters.refuse(Refusal::Busy, detail);
+            };
+            self.lifecycle.spawn_flow(self.clone().connect_first(answers.clone(), answer, mark, made_at, share));
         } else if !is_in_doubt && self.waiting.may_use_fast_path(destinations, mark, answer.dest, now) {
             log_failure(answers.vouch(&answer), &answer);
         } else {
@@ -216,7 +271,14 @@ impl SynAckGate {
 
     /// Asks the target peer to connect to the destination while the client's SYN-ACK is held back. Accepts the client
     /// if the destination accepts the connection, and refuses the client if the destination refuses it.
-    async fn connect_first(self: Arc<Self>, answers: Arc<Answers>, answer: SynAck, mark: u32, made_at: Instant) {
+    async fn connect_first(
+        self: Arc<Self>,
+        answers: Arc<Answers>,
+        answer: SynAck,
+        mark: u32,
+        made_at: Instant,
+        _share: Share,
+    ) {
         let ends = (answer.client, answer.dest);
         let Some(free) = self.waiting.begin(&answer, made_at) else { return };
         match self.source.open_ahead(mark, answer.client, answer.dest, SYNACK_LIFETIME).await {
@@ -232,6 +294,10 @@ impl SynAckGate {
                 }
             }
             Ahead::Unanswered => drop(self.waiting.take(answer.client, answer.dest)),
+            Ahead::Unreachable => {
+                self.waiting.take(answer.client, answer.dest);
+                log_failure(answers.deny_as_unreachable(&answer), &answer);
+            }
             Ahead::Refused => {
                 self.waiting.take(answer.client, answer.dest);
                 log_failure(answers.deny(&answer), &answer);
@@ -250,14 +316,14 @@ fn log_failure(sent: io::Result<()>, answer: &SynAck) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::proxy::destinations::tests::service;
+    use crate::proxy::destinations::tests::{CLIENT, service};
 
     #[test]
     fn the_fast_path_stays_off_while_a_client_waits_for_the_destination() {
         let (destinations, waiting, now) = (Destinations::default(), Waiting::default(), Instant::now());
         let [client, dest, other] = ["10.0.0.1:4000", "192.0.2.1:80", "192.0.2.2:80"].map(|at| at.parse().unwrap());
         for dest in [dest, other].repeat(8) {
-            destinations.learn(&service(), dest, true, now);
+            destinations.learn(&service(), CLIENT, dest, true, now);
         }
         let fast_paths = || [dest, other].map(|dest| waiting.may_use_fast_path(&destinations, 1, dest, now));
         let _place = waiting.begin(&SynAck::between(client, dest), now);

@@ -66,12 +66,25 @@ pub fn classify(tables: &[Table], packet: &Packet, host: &HostView) -> Verdict {
     };
     let verdict = match run(TABLE_TCP) {
         Some(Verdict::Captured { mark, comment }) => Verdict::Captured { mark, comment },
-        first if packet.protocol == TCP => first.unwrap_or(Verdict::Plain),
+        Some(first @ (Verdict::Dropped | Verdict::Diverted)) if packet.protocol == TCP => first,
+        first if packet.protocol == TCP => match run(TABLE_TUNNEL) {
+            Some(Verdict::Captured { mark, comment }) => Verdict::Captured { mark: forwarded(tables, mark), comment },
+            Some(second @ (Verdict::Plain | Verdict::Dropped)) => second,
+            _ => first.unwrap_or(Verdict::Plain),
+        },
         _ => run(TABLE_TUNNEL).unwrap_or(Verdict::Plain),
     };
     let guard = |table: &Table| run_chain(table, chain(table, "guard")?, packet, host, None);
     let leaves = matches!(verdict, Verdict::Plain | Verdict::Excluded(_));
     if leaves && tables.iter().any(|table| guard(table) == Some(Verdict::Dropped)) { Verdict::Dropped } else { verdict }
+}
+
+/// Returns the fwmark that the host's forward chains see on a TCP segment that is routed to the tunnel's device.
+fn forwarded(tables: &[Table], mark: u32) -> u32 {
+    match tables.iter().find_map(|table| chain(table, "forwarded_tcp")?.rules.last()) {
+        Some(Rule { action: Action::SetMark { value, mask }, .. }) => mark & !mask | value,
+        _ => mark,
+    }
 }
 
 fn chain<'a>(table: &'a Table, name: &str) -> Option<&'a Chain> {
@@ -103,24 +116,25 @@ fn covers(key: Key, covers: &Covers, packet: &Packet) -> bool {
 /// Evaluates an nftables chain for a test packet, and returns `None` if the packet reaches its end. `route` is the
 /// comment of the map entry that jumped to the chain.
 fn run_chain(table: &Table, chain: &Chain, packet: &Packet, host: &HostView, route: Option<&str>) -> Option<Verdict> {
-    chain.rules.iter().find_map(|rule| run_rule(table, rule, packet, host, route))
+    let matching = chain.rules.iter().filter(|rule| rule.matches.iter().all(|m| holds(table, m, packet, host)));
+    matching
+        .take_while(|rule| rule.action != Action::Return)
+        .find_map(|rule| run_rule(table, rule, packet, host, route))
 }
 
 fn run_rule(table: &Table, rule: &Rule, packet: &Packet, host: &HostView, route: Option<&str>) -> Option<Verdict> {
-    if !rule.matches.iter().all(|m| holds(table, m, packet, host)) {
-        return None;
-    }
     let comment = || route.unwrap_or(&rule.comment).to_owned();
     let captured = |value, mask: u32| Verdict::Captured { mark: packet.mark & !mask | value, comment: comment() };
     match &rule.action {
         Action::Accept | Action::Masquerade | Action::KeepSource(_) | Action::Vouch(_) => {
             Some(Verdict::Excluded(rule.comment.clone()))
         }
-        Action::MarkConnection { .. } => None,
+        Action::MarkConnection { .. } | Action::Untrack | Action::Return => None,
+        Action::Jump(name) => run_chain(table, chain(table, name)?, packet, host, route),
         Action::Drop | Action::HandOver { .. } => Some(Verdict::Dropped),
         Action::SetMark { .. } if rule.matches.contains(&Match::TransparentSocket) => Some(Verdict::Diverted),
         Action::SetMark { value, mask } | Action::Capture { value, mask } => Some(captured(*value, *mask)),
-        Action::Intercept { to, value, mask } => {
+        Action::Intercept { to, value, mask } | Action::Redirect { to, value, mask } => {
             let listening = if to.is_ipv4() { host.listener_v4 } else { host.listener_v6 };
             listening.then(|| captured(*value, *mask))
         }

@@ -4,7 +4,7 @@
 
 use crate::kernel::{
     Capture, Expression, Family, Hints, Intercept, Interface, InterfaceChange, Kernel, Link, Mac, MarkMask, Owned,
-    PeerSocket, PolicyChange, PolicyRouting, Ruleset, Tunnel,
+    PeerSocket, PolicyChange, PolicyRouting, Ruleset, TcpEntry, Tunnel,
 };
 use arctic_core::model::{Rng, ServiceId, UnixTime};
 use std::{collections::BTreeSet, net::IpAddr, time::Duration};
@@ -196,6 +196,11 @@ async fn an_applied_ruleset_reads_back_unchanged(kernel: &dyn Kernel) {
         let expected = kernel.fingerprint(&ruleset);
         assert_eq!(owned.tables, Some(expected), "a ruleset with {} captures", ruleset.captures.len());
         assert!(seen.insert(expected.0), "different rulesets have different fingerprints");
+        for entry in [TcpEntry::Forward, TcpEntry::ForwardOnlyTcp] {
+            kernel.replace_tables_for(&ruleset, entry).await.expect("the ruleset is accepted");
+            let owned = kernel.read_owned().await.expect("own state can be read");
+            assert_eq!(owned.tables, Some(kernel.fingerprint_for(&ruleset, entry)), "{entry:?}");
+        }
     }
     clear(kernel).await;
 }

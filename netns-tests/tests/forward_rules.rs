@@ -1,0 +1,285 @@
+//! Tests that the host's forward rules decide for captured TCP, and that its input chain and its settings do not.
+
+use std::io::{ErrorKind, Read, Write};
+use std::net::{IpAddr, SocketAddr, TcpStream};
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::thread;
+
+use anyhow::ensure;
+use netns_tests::cluster::{serve_with, wait_for_table};
+use netns_tests::datagram::packet_sender;
+use netns_tests::interfaces::{self, sysctl};
+use netns_tests::lab::Host;
+use netns_tests::probe::require;
+use netns_tests::service::seen_from;
+use netns_tests::topology::{CLIENT, Profile, SERVER, SERVER_V6, TOKYO_LAN, at};
+use netns_tests::world::{
+    DEADLINE, ECHO_PORT, MIRROR_PORT, PRODUCT, SetOnDrop, World, assert_carried, eventually, exit_towards, wait,
+};
+use socket2::{Domain, Socket, Type};
+
+const SERVERS: [IpAddr; 2] = [SERVER, SERVER_V6];
+
+/// Gives london a firewall that refuses all input from its clients, and forwards only from `lan` into the tunnel.
+fn guard(world: &World, lan: &str) {
+    let rules = format!(
+        r#"table inet fw {{ counter leaked {{ }}; counter dropped {{ }}; chain blocks {{ }}
+        chain input {{ type filter hook input priority 0; iif lo accept; ct state established,related accept
+            iifname != to-tokyo meta l4proto tcp reject with tcp reset; }}
+        chain forward {{ type filter hook forward priority 0; policy drop; oifname to-tokyo counter name leaked
+            ct state established,related accept; jump blocks; iifname "{lan}" oifname "arctic-tun0" accept; }}
+        }}"#
+    );
+    nft(world, &rules);
+}
+
+fn guarded(name: &str) -> World {
+    let world = World::new(name, Profile::CLEAN);
+    world.wait_until_carried(DEADLINE);
+    guard(&world, "to-client");
+    world
+}
+
+fn nft(world: &World, commands: &str) -> String {
+    world.sites.london.sh(&format!("nft '{commands}'")).unwrap()
+}
+
+fn block(world: &World, rule: &str) {
+    nft(world, &format!("flush chain inet fw blocks; add rule inet fw blocks {rule}"));
+}
+
+fn has_counted(world: &World, counter: &str) -> bool {
+    !nft(world, &format!("list counter inet fw {counter}")).contains("packets 0 ")
+}
+
+fn connect(client: &Host, to: SocketAddr) -> Result<TcpStream, ErrorKind> {
+    let stream = client.run(|| TcpStream::connect_timeout(&to, DEADLINE)).map_err(|e| e.kind())?;
+    stream.set_read_timeout(Some(DEADLINE)).unwrap();
+    Ok(stream)
+}
+
+fn echo(mut stream: &TcpStream) -> Result<(), ErrorKind> {
+    stream.write_all(&[7; 5000]).and_then(|()| stream.read_exact(&mut [0; 5000])).map_err(|e| e.kind())
+}
+
+#[track_caller]
+fn assert_rejected(world: &World) {
+    for server in SERVERS {
+        assert_eq!(connect(&world.sites.client, at(server, ECHO_PORT)).err(), Some(ErrorKind::ConnectionRefused));
+    }
+}
+
+#[test]
+fn forward_rules_accept_reject_and_drop_captured_tcp() {
+    if !require(&PRODUCT) {
+        return;
+    }
+    let world = guarded("judged");
+    let client = &world.sites.client;
+    assert_carried(client);
+    let open = SERVERS.map(|server| connect(client, at(server, ECHO_PORT)).unwrap());
+    for stream in &open {
+        echo(stream).unwrap();
+        world.sites.london.sh("conntrack -F").unwrap();
+        assert_eq!(echo(stream), Ok(()), "the forward chain accepts a connection that conntrack has lost");
+    }
+    block(&world, "tcp dport 7 reject with tcp reset");
+    assert_rejected(&world);
+    assert_carried(client);
+    for stream in &open {
+        // A late acknowledgement of the proxy can restore the entry, as that of a server does with plain routing.
+        eventually("the rule ends a connection without an entry", DEADLINE, || {
+            world.sites.london.sh("conntrack -F").unwrap();
+            echo(stream).is_err()
+        });
+    }
+
+    block(&world, &format!("ip saddr {CLIENT} tcp dport 7 counter name dropped drop"));
+    let dropped = netns_tests::observer::open(client, (CLIENT, SERVER, ECHO_PORT)).unwrap();
+    eventually("the rule has seen the SYN", DEADLINE, || has_counted(&world, "dropped"));
+    assert_carried(client);
+    assert!(dropped.peer_addr().is_err() && dropped.take_error().unwrap().is_none());
+    assert!(!has_counted(&world, "leaked"));
+}
+
+#[test]
+fn a_port_in_time_wait_and_a_port_forward_pass_the_forward_rules() {
+    if !require(&PRODUCT) {
+        return;
+    }
+    let world = guarded("reused");
+    let (client, london) = (&world.sites.client, &world.sites.london);
+    nft(
+        &world,
+        "table inet fw { chain nat { type nat hook prerouting priority dstnat; tcp dport 70 dnat ip to 10.71.2.2:7000
+         tcp dport 70 dnat ip6 to [fd71:2::2]:7000; }; }",
+    );
+    let forwarded = ["10.71.1.1:70", "[fd71:1::1]:70"].map(|to| to.parse::<SocketAddr>().unwrap());
+    for (port, to) in (20_000..).zip(SERVERS.map(|server| at(server, MIRROR_PORT)).into_iter().chain(forwarded)) {
+        for _ in 0..3 {
+            let mut socket = client.run(|| Socket::new(Domain::for_address(to), Type::STREAM, None)).unwrap();
+            let any = if to.is_ipv4() { IpAddr::from([0; 4]) } else { IpAddr::from([0u16; 8]) };
+            wait("the port is free", DEADLINE, || Ok(socket.bind(&at(any, port).into())?));
+            // This is shorter than TIME-WAIT.
+            socket.connect_timeout(&to.into(), DEADLINE / 2).unwrap();
+            let mut seen = String::new();
+            socket.read_to_string(&mut seen).unwrap();
+            assert_eq!(seen.trim(), exit_towards(SERVERS[usize::from(to.is_ipv6())]).to_string());
+        }
+        wait("the proxy has closed first", DEADLINE, || {
+            ensure!(london.sh("ss -Htn state time-wait")?.contains(&format!(":{port}")));
+            Ok(())
+        });
+    }
+    block(&world, "ct status dnat tcp dport 7000 reject with tcp reset");
+    assert_eq!(forwarded.map(|to| connect(client, to).err()), [Some(ErrorKind::ConnectionRefused); 2]);
+}
+
+#[test]
+fn clients_on_a_bridge_are_judged_and_carried_with_and_without_br_netfilter() {
+    if !require(&PRODUCT) {
+        return;
+    }
+    let world = World::prepared("bridge", Profile::CLEAN, |sites| {
+        let bridge = "ip link add br0 up type bridge && ip addr flush to-client && ip link set to-client master br0 \
+                      && ip addr add 10.71.1.1/24 dev br0 && ip addr add fd71:1::1/64 dev br0 nodad";
+        sites.london.sh(bridge).unwrap();
+    });
+    let london = &world.sites.london;
+    guard(&world, "br0");
+    block(&world, "tcp dport 7 reject with tcp reset");
+    let has_module = sysctl(london, "net/bridge/bridge-nf-call-iptables").is_ok();
+    for on in 0..=u8::from(has_module) {
+        london
+            .sh(&format!("sysctl -ew net.bridge.bridge-nf-call-iptables={on} net.bridge.bridge-nf-call-ip6tables={on}"))
+            .unwrap();
+        eventually("the rules follow the setting", DEADLINE, || {
+            nft(&world, "list table inet arctic_iptun").matches("br_netfilter").count() == 2 * usize::from(on)
+        });
+        world.wait_until_carried(DEADLINE);
+        for syn_cookies in [2, 1] {
+            london.sh(&format!("sysctl -w net.ipv4.tcp_syncookies={syn_cookies}")).unwrap();
+            assert_carried(&world.sites.client);
+            assert_rejected(&world);
+        }
+    }
+}
+
+#[test]
+fn forward_rules_see_a_service_interface() {
+    if !require(&interfaces::PRODUCT) {
+        return;
+    }
+    let world = World::new("own-link", Profile::CLEAN);
+    let (client, london) = (&world.sites.client, &world.sites.london);
+    let flags = ["--requires-interface", "--desired-ipv4", "10.71.1.50/24"];
+    let id = serve_with(&world.cluster.operator, &flags, &["10.71.0.0/16"]).unwrap();
+    wait_for_table(london, &id[..15]).unwrap();
+    wait("the interface has its address", DEADLINE, || client.sh("ping -c1 -W1 10.71.1.50").map(drop));
+    guard(&world, &id[..15]);
+    client.route("10.71.2.0/24", "10.71.1.50").unwrap();
+    assert_eq!(seen_from(client, at(SERVER, MIRROR_PORT)).unwrap(), TOKYO_LAN);
+    let opened = || netns_tests::world::metric(london, "arctic_service_connections_total", &[&id, "opened"]);
+    netns_tests::world::wait_for_metric("the service of the interface has carried it", 1, opened);
+    block(&world, &format!("iifname {} meta l4proto tcp reject with tcp reset", &id[..15]));
+    assert_eq!(connect(client, at(SERVER, MIRROR_PORT)).err(), Some(ErrorKind::ConnectionRefused));
+}
+
+#[test]
+fn during_a_reload_the_rules_stay_in_force_and_nothing_takes_plain_routing() {
+    if !require(&PRODUCT) {
+        return;
+    }
+    let mut world = guarded("reloaded");
+    block(&world, "tcp dport 7 reject with tcp reset");
+    let (client, done) = (&world.sites.client, AtomicBool::new(false));
+    let datagrams = client.run(|| std::net::UdpSocket::bind("0.0.0.0:0")).unwrap();
+    let _old = thread::scope(|scope| {
+        let _done = SetOnDrop(&done);
+        scope.spawn(|| {
+            while !done.load(Relaxed) {
+                datagrams.send_to(b"x", at(SERVER, 9)).unwrap();
+                assert_eq!(connect(client, at(SERVER, ECHO_PORT)).err(), Some(ErrorKind::ConnectionRefused));
+            }
+        });
+        [(); 2].map(|()| {
+            let old = world.cluster.london.reload().unwrap();
+            assert_eq!(seen_from(client, at(SERVER, MIRROR_PORT)).unwrap(), TOKYO_LAN);
+            old
+        })
+    });
+    world.wait_until_carried(DEADLINE);
+    assert!(!has_counted(&world, "leaked"));
+    world.cluster.london.kill().unwrap();
+    assert_eq!(interfaces::link(&world.sites.london, "arctic-tun0"), None, "the device ends with its process");
+}
+
+#[test]
+fn settings_that_would_stop_traffic_are_repaired_and_restored() {
+    if !require(&PRODUCT) {
+        return;
+    }
+    let world = guarded("hardened");
+    let london = &world.sites.london;
+    for hardening in [
+        "sysctl -w net.ipv4.conf.all.rp_filter=1 net.ipv4.tcp_early_demux=1",
+        "for f in /proc/sys/net/ipv4/conf/*/rp_filter; do echo 1 > $f; done",
+        "sysctl -w net.ipv4.ip_forward=0 net.ipv6.conf.all.forwarding=0",
+        "sysctl -w net.ipv4.conf.arctic-tun0.forwarding=0",
+    ] {
+        london.sh(hardening).unwrap();
+        world.wait_until_carried(DEADLINE);
+    }
+    let settings = || {
+        ["tcp_early_demux", "conf/to-client/rp_filter"].map(|key| sysctl(london, &format!("net/ipv4/{key}")).unwrap())
+    };
+    assert_eq!(settings(), ["0", "1"]);
+    world.cluster.london.stop().unwrap();
+    assert_eq!(settings(), ["1", "1"]);
+}
+
+#[test]
+fn a_scan_sees_closed_ports_and_dead_hosts() {
+    if !require(&PRODUCT) {
+        return;
+    }
+    let world = guarded("scanned");
+    let client = &world.sites.client;
+    let results = (1000..1200).map(|port| connect(client, at(SERVER, port)).err());
+    let wrong = results.filter(|error| *error != Some(ErrorKind::ConnectionRefused)).count();
+    assert!((1..=16).contains(&wrong), "{wrong} closed ports look open");
+    echo(&connect(client, at(SERVER, ECHO_PORT)).unwrap()).unwrap();
+    for dead in ["10.71.2.99", "fd71:2::99"] {
+        world.sites.tokyo.ip(&format!("route add unreachable {dead}")).unwrap();
+        assert_eq!(connect(client, at(dead.parse().unwrap(), 80)).err(), Some(ErrorKind::HostUnreachable));
+    }
+}
+
+#[test]
+fn clients_are_served_beside_a_flood_of_syns() {
+    if !require(&PRODUCT) {
+        return;
+    }
+    let world = guarded("flooded");
+    let client = &world.sites.client;
+    // The flood's streams stay open, because its destination never responds.
+    let silence = "nft 'table ip quiet { chain in { type filter hook input priority 0; tcp dport 81 drop; }; }'";
+    world.sites.server.sh(silence).unwrap();
+    let (flooder, mut ports) = (packet_sender(client).unwrap(), (1024..u16::MAX).cycle());
+    eventually("the flood has used up its share", DEADLINE, || {
+        for port in ports.by_ref().take(50) {
+            flooder.send_to(&syn(port), &at(SERVER, 0).into()).unwrap();
+        }
+        world.cluster.london.log().unwrap().contains("too many SYNs of 10.71.1.66")
+    });
+    assert_carried(client);
+}
+
+/// Returns a SYN from 10.71.1.66 to port 81 of the server.
+fn syn(port: u16) -> Vec<u8> {
+    let addresses = [10, 71, 1, 66, 10, 71, 2, 2];
+    let mut tcp = [&port.to_be_bytes()[..], &[0, 81, 0, 0, 0, 1, 0, 0, 0, 0, 0x50, 2, 0xff, 0xff, 0, 0, 0, 0]].concat();
+    let sum = arctic::wire::ip::checksum(&[&addresses[..], &[0, 6, 0, 20], &tcp].concat());
+    tcp[16..18].copy_from_slice(&sum.to_be_bytes());
+    [&[0x45, 0, 0, 40, 0, 0, 0x40, 0, 64, 6, 0, 0][..], &addresses, &tcp].concat()
+}

@@ -1,0 +1,57 @@
+//! Adapts the firewall rules to the way in which this host captures TCP (dataplane.md §7).
+
+use super::{
+    desired::{Compiled, Skipped},
+    status::Reconciler,
+};
+use arctic_core::model::{Finding, TcpCapture};
+use arctic_host::{
+    env::TunnelState,
+    kernel::{Ruleset, TcpEntry, Tunnel},
+};
+
+/// Returns the rules to install. They have the tunnel's device if TCP needs it, even if the license lacks the IP tunnel.
+pub(super) fn rules_for(compiled: &mut Compiled, capture: TcpCapture, tunnel: &TunnelState) -> (Ruleset, TcpEntry) {
+    let ruleset = compiled.ruleset.clone();
+    if capture == TcpCapture::Input || !ruleset.must_forward_tcp(TcpEntry::Forward) {
+        return (ruleset, TcpEntry::Input);
+    }
+    match tunnel {
+        TunnelState::Ready { device, index, .. } if ruleset.tunnel.is_none() => {
+            let tunnel = Some(Tunnel { device: device.clone(), index: *index });
+            return (Ruleset { tunnel, ..ruleset }, TcpEntry::ForwardOnlyTcp);
+        }
+        TunnelState::Failed(reason) => {
+            let message = format!(
+                "new TCP connections of clients are dropped, because they need the IP tunnel's device: {reason}. If \
+                 this host cannot have one, run `arctic capture set input`"
+            );
+            for capture in &ruleset.captures {
+                let failed = || Skipped::failed("ENGINE_UNAVAILABLE", message.as_str());
+                compiled.skipped.entry((capture.service, Reconciler::Firewall)).or_insert_with(failed);
+            }
+        }
+        TunnelState::Ready { .. } | TunnelState::Off => {}
+    }
+    (ruleset, TcpEntry::Forward)
+}
+
+/// Returns what the installed rules capture, for readers such as `routes explain` that do not know how TCP enters.
+pub(super) fn effect_of(installed: &Ruleset, entry: TcpEntry) -> Ruleset {
+    let mut effect = installed.clone();
+    if installed.device_for_tcp(entry).is_some() {
+        effect.bridged.clear();
+    }
+    effect.tunnel.take_if(|_| entry == TcpEntry::ForwardOnlyTcp);
+    effect
+}
+
+pub(super) fn not_permitted() -> Finding {
+    Finding::new(
+        "setting.read_only",
+        "TCP connections of clients can fail, because the agent lacks CAP_NET_RAW or may not set \
+         net.ipv4.tcp_early_demux to 0",
+        "Grant the capability, and change the setting from outside the agent. For a container, start it with \
+         --cap-add NET_RAW --sysctl net.ipv4.tcp_early_demux=0",
+    )
+}

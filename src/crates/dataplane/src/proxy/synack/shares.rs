@@ -1,0 +1,57 @@
+//! Limits the streams that are opened for a mere SYN, so that a scan or a flood leaves streams for other clients.
+
+use crate::permits::{Permit, Permits};
+use std::{net::IpAddr, sync::Arc};
+
+const PER_CLIENT: usize = 256;
+/// Beyond its share, a client gets this many for each server. A scan that waits for dead hosts then still finds live ones.
+const PER_SERVER: usize = 2;
+const BEYOND_SHARES_MAX: usize = 1024;
+/// The limit for all clients together whose addresses may be forged.
+const UNPROVEN_MAX: usize = 4 * PER_CLIENT;
+
+pub(super) struct Shares {
+    proven: Arc<Permits<IpAddr>>,
+    unproven: Arc<Permits<IpAddr>>,
+    beyond: Arc<Permits<(IpAddr, IpAddr)>>,
+}
+
+#[expect(dead_code, reason = "the permits are only held")]
+pub(super) enum Share {
+    Own(Permit<IpAddr>),
+    Beyond(Permit<(IpAddr, IpAddr)>),
+}
+
+impl Default for Shares {
+    fn default() -> Self {
+        Self {
+            proven: Permits::new(PER_CLIENT, usize::MAX),
+            unproven: Permits::new(PER_CLIENT, UNPROVEN_MAX),
+            beyond: Permits::new(PER_SERVER, BEYOND_SHARES_MAX),
+        }
+    }
+}
+
+impl Shares {
+    pub fn take(&self, client: IpAddr, is_proven: bool, server: IpAddr) -> Option<Share> {
+        let own = if is_proven { &self.proven } else { &self.unproven };
+        own.take(client).map(Share::Own).or_else(|| self.beyond.take((client, server)).map(Share::Beyond))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::net::Ipv4Addr;
+
+    #[test]
+    fn a_flood_leaves_streams_for_other_clients_and_other_servers() {
+        let (shares, host) = (Shares::default(), |n: u32| IpAddr::from(Ipv4Addr::from(n)));
+        let flood: Vec<_> = (0..5000).filter_map(|_| shares.take(host(1), false, host(9))).collect();
+        assert_eq!(flood.len(), PER_CLIENT + PER_SERVER);
+        assert!(shares.take(host(2), false, host(9)).is_some() && shares.take(host(1), false, host(8)).is_some());
+        let forged: Vec<_> = (10..5000).filter_map(|n| shares.take(host(n), false, host(9))).collect();
+        assert_eq!(flood.len() + forged.len(), UNPROVEN_MAX + BEYOND_SHARES_MAX);
+        assert!(shares.take(host(2), true, host(9)).is_some());
+    }
+}

@@ -1,0 +1,128 @@
+//! The released form of the nftables tables, whose enums cannot get the hooks and actions that `program` has.
+
+use super::{ChainKind, Family, Key, Match, Ruleset, Set, Shape, TcpEntry, program};
+use std::net::SocketAddr;
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Table {
+    pub name: &'static str,
+    pub sets: Vec<Set>,
+    pub chains: Vec<Chain>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Hook {
+    Prerouting,
+    Input,
+    Output,
+    Postrouting,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Chain {
+    pub name: String,
+    pub base: Option<Base>,
+    pub rules: Vec<Rule>,
+}
+
+/// The type, hook and priority of a base chain. Its policy is to accept.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Base {
+    pub kind: ChainKind,
+    pub hook: Hook,
+    pub priority: i32,
+}
+
+/// An nftables rule, which applies its action if all matches succeed. The matches are evaluated in order.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Rule {
+    pub matches: Vec<Match>,
+    pub action: Action,
+    pub comment: String,
+}
+
+impl Rule {
+    pub fn new<const N: usize>(matches: [Match; N], action: Action, comment: &str) -> Self {
+        Self { matches: matches.into(), action, comment: comment.to_owned() }
+    }
+}
+
+/// The action of an nftables rule. Every action ends the chain, except `MarkConnection` and `JumpBy`.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Action {
+    Accept,
+    Drop,
+    SetMark { value: u32, mask: u32 },
+    Capture { value: u32, mask: u32 },
+    MarkConnection { value: u32, mask: u32 },
+    Intercept { to: SocketAddr, value: u32, mask: u32 },
+    Masquerade,
+    KeepSource(Family),
+    HandOver { group: u16 },
+    Vouch(Family),
+    JumpBy { map: String, key: Key },
+}
+
+impl Ruleset {
+    /// Compiles the ruleset into both nftables tables, in which TProxy takes a client's SYN as it arrives.
+    pub fn tables(&self) -> [Table; 2] {
+        self.tables_in(Shape::default())
+    }
+
+    /// Like [`Self::tables`]. `shape` sets the number of routes above which maps are used instead of one rule per route.
+    pub fn tables_in(&self, shape: Shape) -> [Table; 2] {
+        self.program_in(TcpEntry::Input, shape).map(|program::Table { name, sets, chains }| Table {
+            name,
+            sets,
+            chains: chains.into_iter().map(chain).collect(),
+        })
+    }
+}
+
+fn chain(program::Chain { name, base, rules }: program::Chain) -> Chain {
+    let base = base.map(|base| Base { kind: base.kind, hook: hook(base.hook), priority: base.priority });
+    let rule = |rule: program::Rule| Rule { matches: rule.matches, action: action(rule.action), comment: rule.comment };
+    Chain { name, base, rules: rules.into_iter().map(rule).collect() }
+}
+
+fn hook(hook: program::Hook) -> Hook {
+    match hook {
+        program::Hook::Prerouting => Hook::Prerouting,
+        program::Hook::Input => Hook::Input,
+        program::Hook::Output => Hook::Output,
+        program::Hook::Postrouting => Hook::Postrouting,
+        program::Hook::Forward => unreachable!("`TcpEntry::Input` has no forward chain"),
+    }
+}
+
+fn action(action: program::Action) -> Action {
+    use program::Action as Own;
+    match action {
+        Own::Accept => Action::Accept,
+        Own::Drop => Action::Drop,
+        Own::SetMark { value, mask } => Action::SetMark { value, mask },
+        Own::Capture { value, mask } => Action::Capture { value, mask },
+        Own::MarkConnection { value, mask } => Action::MarkConnection { value, mask },
+        Own::Intercept { to, value, mask } => Action::Intercept { to, value, mask },
+        Own::Masquerade => Action::Masquerade,
+        Own::KeepSource(family) => Action::KeepSource(family),
+        Own::HandOver { group } => Action::HandOver { group },
+        Own::Vouch(family) => Action::Vouch(family),
+        Own::JumpBy { map, key } => Action::JumpBy { map, key },
+        Own::Jump(_) | Own::Return | Own::Untrack | Own::Redirect { .. } => {
+            unreachable!("`TcpEntry::Input` has no such rule")
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::kernel::{TcpEntry, sample_rulesets};
+
+    #[test]
+    fn the_released_tables_have_every_rule() {
+        for ruleset in sample_rulesets() {
+            assert_eq!(format!("{:?}", ruleset.tables()), format!("{:?}", ruleset.program(TcpEntry::Input)));
+        }
+    }
+}

@@ -1,0 +1,179 @@
+//! The rules by which the host's forward chains judge captured TCP (dataplane.md §7).
+//!
+//! ```text
+//! SYN            client ──forward──> the tunnel's device ──agent──> loopback ──TProxy──> listener
+//! later segments client ──input, as an established connection──> socket
+//! ```
+//!
+//! The SYN is marked by the same rules as a datagram, and conntrack records its connection on that first pass. The second
+//! pass is untracked, because after destination NAT conntrack would take it for another connection.
+
+use super::{LOOPBACK, Ruleset, Tunnel};
+use crate::kernel::{Action, Chain, ChainKind, Family, Hook, Match, Rule, midstream};
+use arctic_core::wire::ip::TCP;
+
+/// The socket priority of the segments that the agent reinjects.
+pub const REINJECTED_PRIORITY: u32 = 0xa7c7_0000;
+/// Precedes conntrack and the usual chains of other programs.
+const PRIORITY_FIRST: i32 = -350;
+
+const REINJECTED: &str = "reinjected";
+const FROM_CLIENT: &str = "from_client";
+const NEW_TCP: &str = "new_tcp";
+const FORWARDED_TCP: &str = "forwarded_tcp";
+
+/// How the TCP connections of other hosts reach the proxy.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub enum TcpEntry {
+    /// TProxy takes the SYN as it arrives.
+    #[default]
+    Input,
+    /// The SYN is first forwarded to the tunnel's device. If the ruleset has none, the SYN is dropped.
+    Forward,
+    /// Like `Forward`, but the device serves only this purpose, because the license lacks the IP tunnel.
+    ForwardOnlyTcp,
+}
+
+impl Ruleset {
+    /// Returns the device to which the SYNs of clients are forwarded.
+    #[doc(hidden)]
+    pub fn device_for_tcp(&self, entry: TcpEntry) -> Option<&Tunnel> {
+        self.tunnel.as_ref().filter(|_| self.must_forward_tcp(entry))
+    }
+
+    /// Returns whether there is TCP to capture, and the forward chains must see it.
+    #[doc(hidden)]
+    pub fn must_forward_tcp(&self, entry: TcpEntry) -> bool {
+        entry != TcpEntry::Input && !self.captures.is_empty() && self.tcp_lacks().is_none()
+    }
+
+    pub(super) fn drop_unjudged(&self) -> Rule {
+        let captured = Match::MarkOfService { mask: self.mask.bits() };
+        Rule::new(
+            [Match::FirstSeen, captured, Match::Protocol(TCP), Match::EnteredFromOutside],
+            Action::Drop,
+            "discard new connections that the forward chains cannot judge, because the device of the IP tunnel is missing",
+        )
+    }
+
+    pub(super) fn keep_reinjected_local(&self) -> Rule {
+        let (value, mask) = (self.mask.established(), self.mask.bits());
+        Rule::new(
+            [Match::Untracked, Match::SocketMark { value, mask }],
+            Action::SetMark { value, mask },
+            "keep a reinjected segment on this host, even if its fwmark was overwritten",
+        )
+    }
+
+    /// Returns the chains of the table `arctic` that take a segment on its second pass, and not on its first.
+    pub(super) fn reinjection_chains(&self) -> [Chain; 3] {
+        let untrack = Rule::new(
+            [Match::Priority(REINJECTED_PRIORITY)],
+            Action::Untrack,
+            "do not track a segment that has already passed the forward chains",
+        );
+        let mut reinjected =
+            vec![Rule::new([Match::DestNotForwarded], Action::Return, "skip the loopback traffic of other programs")];
+        for to in Family::BOTH.into_iter().filter_map(|family| self.intercept.of(family)) {
+            reinjected.push(Rule::new(
+                [Match::Protocol(TCP)],
+                Action::Redirect { to, value: self.mask.established(), mask: self.mask.bits() },
+                "deliver the segment to the proxy",
+            ));
+        }
+        reinjected.push(Rule::new([], Action::Drop, "keep the segment from the servers of this host"));
+        let from_client = vec![
+            Rule::new(
+                [Match::Established, Match::NotOpening],
+                Action::Return,
+                "apply the routes to a connection that the firewall has accepted, such as one with a SYN cookie",
+            ),
+            Rule::new([], Action::Accept, "leave a new connection to the table arctic_iptun"),
+        ];
+        [
+            Chain::base("untrack", ChainKind::Filter, Hook::Output, PRIORITY_FIRST, vec![untrack]),
+            Chain::regular(REINJECTED, reinjected),
+            Chain::regular(FROM_CLIENT, from_client),
+        ]
+    }
+
+    /// Returns the chains of the table `arctic_iptun` that handle a segment's first pass.
+    pub(super) fn forwarding_chains(&self, tunnel: &Tunnel) -> [Chain; 3] {
+        let forwarded = Rule::new(
+            [Match::Protocol(TCP), Match::LeavesBy(tunnel.device.clone())],
+            Action::Jump(FORWARDED_TCP),
+            "record the service of a new TCP connection",
+        );
+        [
+            Chain::regular(NEW_TCP, self.select_new_tcp()),
+            Chain::base("forward", ChainKind::Filter, Hook::Forward, PRIORITY_FIRST, vec![forwarded]),
+            Chain::regular(FORWARDED_TCP, self.record_service()),
+        ]
+    }
+
+    /// Returns the rules that let a segment go on to the routes only if it is a SYN, or if conntrack has lost its
+    /// connection. A stateful firewall judges both as new.
+    fn select_new_tcp(&self) -> Vec<Rule> {
+        let diverted = |state| {
+            let mark = Match::Mark { value: self.mask.established(), mask: self.mask.bits() };
+            Rule::new([mark, state, Match::NotOpening], Action::Accept, "skip a segment that has found its socket")
+        };
+        let mut rules = vec![
+            diverted(Match::Established),
+            diverted(Match::Invalid),
+            Rule::new([Match::EnteredBy(LOOPBACK.to_owned())], Action::Accept, "skip the segments of this host"),
+        ];
+        rules.extend(midstream::uncaptured(self.mask));
+        for family in Family::BOTH {
+            if self.intercept.of(family).is_none() {
+                rules.push(Rule::new([Match::Family(family)], Action::Accept, "skip a family that has no listener"));
+            } else if self.bridged.contains(&family) {
+                rules.push(Rule::new(
+                    [Match::Family(family), Match::EnteredByBridge],
+                    Action::Return,
+                    "forward any segment from a bridge that needs the listener, because br_netfilter undoes TProxy",
+                ));
+            }
+        }
+        let accepted = [Match::Established, Match::NotOpening];
+        rules.push(Rule::new(accepted, Action::Accept, "skip a connection that the firewall has accepted"));
+        rules
+    }
+
+    /// Returns the rules that give a forwarded segment and its connection the service's fwmark. That must wait until after
+    /// routing, because a marked segment may only cross a bridge, or take plain routing after the agent was killed.
+    fn record_service(&self) -> Vec<Rule> {
+        let (mask, tunnel_bit) = (self.mask.bits(), self.mask.tunnel_bit());
+        let finish = Action::SetMark { value: 0, mask: tunnel_bit };
+        let mut rules = vec![
+            Rule::new([Match::Mark { value: 0, mask: tunnel_bit }], Action::Drop, "discard TCP that no route captures"),
+            Rule::new([Match::Invalid], Action::Drop, "discard invalid segments, so that they cause no reset"),
+            Rule::new([Match::NotOpening, Match::Captured { mask }], finish.clone(), "keep the mark of the connection"),
+            Rule::new([], Action::MarkConnection { value: 0, mask }, "clear the mark of the connection"),
+        ];
+        // Before Linux 6.13, one rule cannot combine some bits of the fwmark with the other bits of the connection mark.
+        let bits = (0..u32::BITS - self.last_mark().leading_zeros()).map(|n| self.mask.service(1 << n));
+        rules.extend(bits.map(|bit| {
+            Rule::new(
+                [Match::Mark { value: bit, mask: bit }],
+                Action::MarkConnection { value: bit, mask: bit },
+                "copy one bit of the fwmark to the connection",
+            )
+        }));
+        rules.push(Rule::new([], finish, "give the segment the fwmark of its service"));
+        rules
+    }
+}
+
+pub(super) fn take_reinjected() -> Rule {
+    let matches = [Match::Untracked, Match::EnteredBy(LOOPBACK.to_owned())];
+    Rule::new(matches, Action::Jump(REINJECTED), "take a segment that has passed the forward chains")
+}
+
+pub(super) fn defer_clients() -> Rule {
+    Rule::new([Match::EnteredFromOutside], Action::Jump(FROM_CLIENT), "let the forward chains judge a client first")
+}
+
+pub(super) fn admit_new_tcp() -> Rule {
+    Rule::new([Match::Protocol(TCP)], Action::Jump(NEW_TCP), "route the first segment of a connection like a datagram")
+}

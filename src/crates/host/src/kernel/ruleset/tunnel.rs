@@ -1,0 +1,145 @@
+//! The table `arctic_iptun`, which routes packets into the IP tunnel and translates those that come out of it.
+
+use super::{PRIORITY_SRCNAT, PRIORITY_TUNNEL, Ruleset, TABLE_TUNNEL, TcpEntry, Tunnel, forward, not_alive};
+use crate::kernel::{
+    Action, Chain, ChainKind, Expression, Family, Hook, Match, Rule, Shape, Table, alias_network, captures::Captured,
+    onward_network, own::OwnNetworks,
+};
+use arctic_core::wire::ip::{ICMP, ICMP_V6, TCP, UDP};
+
+impl Ruleset {
+    pub(super) fn tunnel_table(&self, entry: TcpEntry, shape: Shape) -> Table {
+        let mut exempt = self.tunnel.iter().flat_map(out_of_the_tunnel).collect::<Vec<_>>();
+        let from_tunnel = exempt.len();
+        exempt.push(Rule::new([Match::Protocol(TCP)], Action::Accept, "leave TCP to the rules of the proxy"));
+        exempt.extend(self.exclusions());
+        if self.routed_destinations().any(|net| net.addr().is_ipv6()) {
+            // A route that covers one of this host's links must not break neighbour discovery on it.
+            exempt.push(Rule::new(
+                [Match::NeighbourDiscovery],
+                Action::Accept,
+                "do not capture IPv6 neighbour discovery",
+            ));
+        }
+        exempt.push(self.plain_reply());
+        let (mut marking, mut output) = (exempt.clone(), exempt[from_tunnel..].to_vec());
+        let for_tcp = self.device_for_tcp(entry);
+        if for_tcp.is_some() {
+            marking.remove(from_tunnel);
+        }
+        let (mut postrouting, mut keeping, mut input) = (vec![], vec![], vec![]);
+        let mut marks = Captured::default();
+        if self.tunnel.is_some() || !self.guards.is_empty() {
+            output.extend(self.own_socket());
+        }
+        if let Some(tunnel) = &self.tunnel {
+            marking.splice(..0, self.carry_from(tunnel));
+            marking.extend(self.divert_errors());
+            marking.splice(..0, for_tcp.map(|_| forward::admit_new_tcp()));
+            if entry == TcpEntry::ForwardOnlyTcp {
+                let other = Rule::new([Match::ProtocolIsNot(TCP)], Action::Accept, "capture only TCP");
+                marking.push(other.clone());
+                output.push(other);
+            }
+            marking.push(not_alive());
+            output.push(not_alive());
+            let own = OwnNetworks { networks: &self.own_networks, last: vec![] };
+            marks = own.compile("mark_", &self.captures, &|capture, family| self.mark_tunnel(capture, family), shape);
+            // Both chains have the same rules, except that a locally generated packet has no input interface.
+            output.extend(marks.rules.clone());
+            marking.append(&mut marks.by_interface);
+            marking.append(&mut marks.rules);
+            if for_tcp.is_some() && !self.bridged.is_empty() {
+                let mut ended = self.ended();
+                ended.matches.push(Match::Established);
+                marking.push(ended);
+            }
+            let (entered, leaves) = (Match::EnteredBy(tunnel.device.clone()), Match::LeavesBy(tunnel.device.clone()));
+            // NAT chains see only the first packet of a flow, so marking the flow there adds no cost to later packets.
+            let carried = Action::MarkConnection { value: self.mask.carried(), mask: self.mask.bits() };
+            let mut carry = Rule::new([leaves.clone()], carried, "mark the connection as carried by the IP tunnel");
+            carry.matches.extend(for_tcp.map(|_| Match::ProtocolIsNot(TCP)));
+            keeping.push(carry);
+            for family in Family::BOTH {
+                // Masquerade only packets from an alias address. Replies and kept addresses stay as they are.
+                let matches = [entered.clone(), Match::Source(alias_network(family))];
+                postrouting.push(Rule::new(
+                    matches,
+                    Action::Masquerade,
+                    "give packets from the IP tunnel a source address of this host",
+                ));
+                // Another program's rule that masquerades all outgoing traffic would hide the client's address from its
+                // route.
+                let matches = [leaves.clone(), Match::SourceOutside(onward_network(family))];
+                keeping.push(Rule::new(
+                    matches,
+                    Action::KeepSource(family),
+                    "keep the client address on packets into the IP tunnel, whatever other NAT rules say",
+                ));
+                input.push(Rule::new(
+                    [entered.clone(), Match::Source(alias_network(family)), Match::Protocol(UDP)],
+                    Action::Masquerade,
+                    "let a server on this host see its own address instead of an alias",
+                ));
+            }
+        }
+        let mut chains = vec![
+            Chain::base("prerouting", ChainKind::Filter, Hook::Prerouting, PRIORITY_TUNNEL, marking),
+            Chain::base("output", ChainKind::Route, Hook::Output, PRIORITY_TUNNEL, output),
+        ];
+        let nat = [
+            ("input", Hook::Input, PRIORITY_SRCNAT, input, Expression::SourceNat),
+            ("source", Hook::Postrouting, PRIORITY_SRCNAT - 1, keeping, Expression::SourceNat),
+            ("postrouting", Hook::Postrouting, PRIORITY_SRCNAT, postrouting, Expression::Masquerade),
+        ];
+        for (name, hook, priority, rules, _) in nat.into_iter().filter(|(.., needed)| !self.lacks.contains(needed)) {
+            chains.push(Chain::base(name, ChainKind::Nat, hook, priority, rules));
+        }
+        chains.extend(self.own_dhcp_client());
+        chains.extend(for_tcp.into_iter().flat_map(|tunnel| self.forwarding_chains(tunnel)));
+        chains.extend(marks.chains);
+        let mut sets = self.sets(if for_tcp.is_some() { &[TCP, UDP] } else { &[UDP] });
+        sets.extend(marks.maps);
+        self.guarded(Table { name: TABLE_TUNNEL, sets, chains }, exempt, shape)
+    }
+
+    /// Returns the rules that mark a flow as carried if its packets leave the tunnel with their real source, so that the
+    /// routes apply to both of its directions. A NAT chain would miss a flow that began by plain routing.
+    fn carry_from(&self, tunnel: &Tunnel) -> [Rule; 2] {
+        Family::BOTH.map(|family| {
+            Rule::new(
+                [Match::EnteredBy(tunnel.device.clone()), Match::SourceOutside(alias_network(family))],
+                Action::MarkConnection { value: self.mask.carried(), mask: self.mask.bits() },
+                "mark a flow that comes out of the IP tunnel with its real source as carried",
+            )
+        })
+    }
+
+    /// Returns the rules that deliver ICMP errors to the proxy's connections from a client's address, whose path MTU
+    /// discovery needs them.
+    fn divert_errors(&self) -> Vec<Rule> {
+        let mask = self.mask.bits();
+        let rule = |protocol| {
+            let carried = Match::ConnectionMark { value: self.mask.carried(), mask };
+            Rule::new(
+                [Match::Protocol(protocol), carried, Match::TransparentSocket],
+                Action::SetMark { value: self.mask.established(), mask },
+                "deliver an ICMP error to the transparent socket that it is about",
+            )
+        };
+        [ICMP, ICMP_V6].into_iter().filter(|_| self.tcp_lacks().is_none()).map(rule).collect()
+    }
+}
+
+/// Returns the rules that prevent the capture of packets that come out of the IP tunnel. The exception is a packet that
+/// this peer must forward through another service. The tunnel gives such a packet a source address in `onward_network`.
+fn out_of_the_tunnel(tunnel: &Tunnel) -> [Rule; 2] {
+    Family::BOTH.map(|family| {
+        let matches = [Match::EnteredBy(tunnel.device.clone()), Match::SourceOutside(onward_network(family))];
+        Rule::new(
+            matches,
+            Action::Accept,
+            "do not capture packets from the IP tunnel, unless they continue through another service",
+        )
+    })
+}
