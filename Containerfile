@@ -8,8 +8,11 @@
 #   docker exec arctic arctic up --name NAME
 #
 # The agent always needs CAP_NET_ADMIN and CAP_NET_RAW. It needs CAP_NET_BIND_SERVICE to reach servers that accept only
-# source ports below 1024, and /dev/net/tun to carry traffic other than TCP. To find out whether anything is missing,
-# run `docker exec arctic arctic agent check`.
+# source ports below 1024, and /dev/net/tun to carry traffic other than TCP and to let the host's forward rules judge TCP.
+# To find out whether anything is missing, run `docker exec arctic arctic agent check`.
+#
+# The container cannot write to /proc/sys, so set net.ipv4.ip_forward=1, net.ipv6.conf.all.forwarding=1 and
+# net.ipv4.tcp_early_demux=0 on the host.
 #
 # Pass settings as environment variables, such as `--env API_PORT=9090`. The agent does not read agent.env here.
 #

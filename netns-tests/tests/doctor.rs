@@ -104,14 +104,18 @@ fn faults_of_hosts_peers_and_services_are_reported_until_the_fix_is_applied() {
         chain forward { type filter hook forward priority 0; ct state established accept; reject; }; }";
     london.sh(&format!("nft '{strict}'")).unwrap();
     assert!(seen_from_within(&world.sites.client, at(SERVER, MIRROR_PORT), DROPPED).is_err());
-    assert_reported_until_fixed(operator, "fw.input_drop", "input of table inet filter", |fix_text| {
-        drop(london.sh(fix_text).unwrap())
-    });
-    seen_from(&world.sites.client, at(SERVER, MIRROR_PORT)).unwrap();
+    assert!(wrong(operator, "fw.input_drop").unwrap().is_empty());
     assert_reported_until_fixed(operator, "fw.forward_drop", "forward of table inet filter", |fix_text| {
         drop(london.sh(fix_text).unwrap())
     });
     ask_udp(&world.sites.client, at(SERVER, DNS), b"who asks", DEADLINE).unwrap();
+    seen_from(&world.sites.client, at(SERVER, MIRROR_PORT)).unwrap();
+    operator.ok(&["capture", "set", "input", "--wait"]).unwrap();
+    assert!(seen_from_within(&world.sites.client, at(SERVER, MIRROR_PORT), DROPPED).is_err());
+    assert_reported_until_fixed(operator, "fw.input_drop", "input of table inet filter", |fix_text| {
+        drop(london.sh(fix_text).unwrap())
+    });
+    seen_from(&world.sites.client, at(SERVER, MIRROR_PORT)).unwrap();
 
     operator.ok(&["services", "create", "--target-peer", "tokyo", "--name", "idle"]).unwrap();
     assert_reported_until_fixed(operator, "service.routes", "service idle has no route", |fix_text| {
@@ -419,7 +423,20 @@ fn doctor_status_and_test_fail_if_and_only_if_a_firewall_drops_clients() {
     let chain = |family: &str, flags: &str, base: &str| {
         format!("nft 'table {family} filter {{ {flags} chain c {{ type filter hook {base}; }}; }}'")
     };
-    for (firewall, clients) in [
+    let forward = |rules: &str| chain("inet", "", &format!("forward priority 0; policy drop; {rules}"));
+    let by_forward = [
+        (input(""), Pass),
+        (iptables("-p icmp -j ACCEPT"), Pass),
+        (forward("iifname to-client oifname \"arctic-tun*\" accept"), Pass),
+        (forward("iifname to-client oifname to-tokyo accept; meta l4proto udp accept"), AllDropped),
+        (forward(&format!("ip saddr {CLIENT} reject; accept")), OneDropped),
+        (forward(&format!("tcp dport {MIRROR_PORT} drop; accept")), OneDropped),
+        (forward("tcp dport 443 accept"), OneDropped),
+        (chain("inet", "", "input priority 0; iifname to-client meta l4proto tcp drop"), AllDropped),
+        (chain("inet", "", "output priority 0; ct state untracked meta l4proto tcp drop"), AllDropped),
+        ("iptables-nft -A INPUT -m conntrack --ctstate UNTRACKED -j DROP".to_owned(), AllDropped),
+    ];
+    let by_input = [
         (input(""), AllDropped),
         (input("iifname docker0 accept; ct status dnat accept; fib daddr type local accept;"), AllDropped),
         (input("iifname vmap { to-client : jump none, eth9 : accept };"), AllDropped),
@@ -436,7 +453,10 @@ fn doctor_status_and_test_fail_if_and_only_if_a_firewall_drops_clients() {
         (iptables("-i to-client -p tcp --syn -m conntrack --ctstate NEW -j ACCEPT"), Pass),
         (input(&format!("tcp dport {MIRROR_PORT} accept;")), OnePasses),
         (input(&format!("ip saddr {CLIENT} drop; accept;")), OneDropped),
-    ] {
+    ];
+    let cases = by_forward.map(|case| ("forward", case)).into_iter().chain(by_input.map(|case| ("input", case)));
+    for (mode, (firewall, clients)) in cases {
+        operator.ok(&["capture", "set", mode, "--wait"]).unwrap();
         sites.london.sh(&firewall).unwrap();
         let (this_passes, route_passes) = (matches!(clients, Pass | OnePasses), matches!(clients, Pass | OneDropped));
         let seen = seen_from_within(&sites.client, server, if this_passes { DEADLINE } else { DROPPED });

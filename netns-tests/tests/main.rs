@@ -8,6 +8,7 @@ mod auto;
 mod backups;
 mod bundle;
 mod calls;
+mod capture_mode;
 mod compose;
 mod containment;
 mod delivery;

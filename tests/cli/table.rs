@@ -97,6 +97,8 @@ const LINES: &[&str] = &[
     "status",
     "doctor",
     "doctor --all",
+    "capture get",
+    "capture set forward",
     "notifications list",
     "notifications add https://chat.example.com/hooks/1",
     "notifications test",
@@ -145,6 +147,8 @@ fn lab() -> (FakeAgent, Workstation) {
         .on("GET /v1/policy", 200, policy.clone())
         .on("PUT /v1/policy", 200, policy)
         .on("GET /v1/cluster/hosts", 200, json!({"hosts":[{"id":"peer_1","name":"london","is_local":true}]}))
+        .on("GET /v1/capture", 200, json!({"mode":"input"}))
+        .on("PUT /v1/capture", 200, json!({"mode":"forward"}))
         .on("GET /v1/notifications", 200, json!({"webhooks":[{"id":"5f0c1a2b"}]}))
         .on("POST /v1/notifications", 201, json!({"id":"5f0c1a2b"}))
         .on("POST /v1/notifications/5f0c1a2b/test", 200, json!({"id":"5f0c1a2b"}))

@@ -48,8 +48,8 @@ use arctic_core::{
 };
 use arctic_host::kernel::{
     Barrier, BoxFuture, DefaultRoute, Family, Fingerprint, FlowFilter, FramePort, Hints, HostFacts, HostSetting,
-    Interface, InterfaceChange, IpForwarding, Kernel, KernelError, Mac, Neighbours, Owned, PolicyChange, PolicyRouting,
-    Ruleset, SettingsChange, Taken, TcpEntry, UplinkFacts,
+    Interface, InterfaceChange, IpForwarding, Kernel, KernelError, Mac, Neighbours, Obstacle, Owned, PolicyChange,
+    PolicyRouting, Ruleset, Sample, SettingsChange, Taken, TcpEntry, UplinkFacts,
 };
 use main_table::MainTableReader;
 use monitor::Monitor;
@@ -279,6 +279,15 @@ impl Kernel for LinuxKernel {
     fn read_barriers<'a>(&'a self, taken: &'a Taken) -> BoxFuture<'a, Result<Vec<Barrier>, KernelError>> {
         let taken = taken.clone();
         self.run("checking the host's firewall rules", move |s| nft::find_barriers(&s.netfilter, &taken))
+    }
+
+    fn read_obstacles<'a>(&'a self, samples: &'a [Sample]) -> BoxFuture<'a, Result<Vec<Obstacle>, KernelError>> {
+        let samples = samples.to_vec();
+        self.run("checking the host's firewall rules", move |s| nft::find_obstacles(&s.netfilter, &samples))
+    }
+
+    fn check_firewall_is_readable(&self) -> BoxFuture<'_, Result<(), KernelError>> {
+        self.run("checking the host's firewall rules", |_| nft::check_readable())
     }
 
     fn has_ufw(&self) -> BoxFuture<'_, Result<bool, KernelError>> {

@@ -2,7 +2,7 @@
 
 use super::{
     answer::{ApiAnswer, ApiResult},
-    applied, audit, bootstrap, cluster, confirm, connectivity, credentials,
+    applied, audit, bootstrap, capture, cluster, confirm, connectivity, credentials,
     endpoint::{
         Access::{Client, Login, Peer, Public, PublicUnlessInternal, Scoped, ScopedOrForwarded, WriterOrForwarded},
         Content::{Json, Nothing, Text},
@@ -336,6 +336,14 @@ pub(super) fn rows() -> Vec<(Endpoint, Handler)> {
             POST "/v1/notifications/{id}/test", Read, Scoped(Admin), notifications::test;
                 testWebhook "Post a test message from this agent." [200 Json("Webhook")]
                 query: DRY, body_max_bytes: JOINING_BODY_MAX_BYTES, is_cluster_wide: true;
+        }
+        "capture" {
+            GET "/v1/capture", Read, Scoped(PeersRead), capture::get;
+                getCaptureMode "Get how this host captures TCP, and the rules that its firewall lacks."
+                [200 Json("CaptureMode")] failover: Never;
+            PUT "/v1/capture", Administer, Scoped(Admin), capture::put;
+                setCaptureMode "Set how this host captures TCP." [200 Json("CaptureMode")]
+                query: WAIT, request: Some("SetCaptureMode");
         }
         "uplinks" {
             GET "/v1/uplinks", Read, Scoped(PeersRead), uplinks::list;

@@ -29,6 +29,7 @@ mod bootstrap;
 mod bypass;
 mod caller;
 mod calls;
+mod capture;
 mod cluster;
 mod compat;
 mod confirm;

@@ -116,6 +116,7 @@ pub(super) async fn add(r: Request) -> ApiResult {
     let new = ServiceBody { routes: new, ..service.body.clone() };
     warnings.extend(bypass_warnings(&r, &new, None)?);
     warnings.extend(r.node().store().read(|v| crate::node::hiding_warnings(v, &service, &ids))?);
+    warnings.extend(r.node().doctor().missing_rules_for(&Service { body: new.clone(), ..service.clone() }).await?);
     let warnings = (!warnings.is_empty()).then_some(warnings);
     let added = sorted(&AddedRoutesView { count: ids.len(), route_ids: ids, warnings });
     finish(&r, with_notices(ApiAnswer::created(&added)?, class_notice(&r, &new, &classes)?), &service).await

@@ -524,7 +524,11 @@ impl Node {
     }
 
     pub async fn firewall_against(&self, service: ServiceId, client: IpAddr, dest: SocketAddr) -> Option<Finding> {
-        self.inner.diagnostics.doctor.firewall_against(service, client, dest).await
+        self.doctor().firewall_against(service, client, dest).await
+    }
+
+    pub(crate) fn doctor(&self) -> &super::diagnostics::doctor::Doctor {
+        &self.inner.diagnostics.doctor
     }
 
     pub async fn serve_perf(&self, from: PeerId, asked: Perf, switched: impl Into<Switched>) -> Result<(), Refused> {

@@ -1,7 +1,7 @@
 //! The desired state of this host, compiled from the cluster's records. Everything here is pure except `StoreSource`.
 
 use super::{
-    held,
+    CaptureSetting, held,
     report::log,
     status::{Condition, ConditionStatus, Reconciler},
 };
@@ -197,6 +197,7 @@ pub struct StoreSource {
     classes: ClassTable,
     limits: DeliveryLimits,
     tcp_capture: Option<TcpCapture>,
+    capture: Option<Arc<CaptureSetting>>,
 }
 
 impl StoreSource {
@@ -223,7 +224,13 @@ impl StoreSource {
             classes: ClassTable::default(),
             limits: DeliveryLimits::default(),
             tcp_capture: None,
+            capture: None,
         }
+    }
+
+    /// Makes the capture mode apply from the moment of its decision, even if it cannot be saved.
+    pub(crate) fn with_capture(self, capture: Arc<CaptureSetting>) -> Self {
+        Self { capture: Some(capture), ..self }
     }
 
     /// Makes each service pass over its targets in `cut_off` while it has another that works.
@@ -301,7 +308,7 @@ impl Source for StoreSource {
     }
 
     fn tcp_capture(&self) -> Option<TcpCapture> {
-        self.tcp_capture
+        self.tcp_capture.or_else(|| self.capture.as_ref()?.unsaved())
     }
 
     fn marks(&self) -> BTreeMap<u32, ServiceId> {

@@ -17,6 +17,7 @@
 //! service before its first packet arrives and until its last packet has arrived.
 
 mod bindings;
+mod capture;
 mod conditions;
 mod desired;
 mod explain;
@@ -30,6 +31,7 @@ mod pace;
 mod probe;
 mod report;
 mod run;
+pub(crate) mod samples;
 mod status;
 mod tcp_entry;
 mod tproxy;
@@ -38,6 +40,7 @@ mod tproxy;
 mod tests;
 
 pub use bindings::bound_to_tunnel;
+pub(crate) use capture::CaptureSetting;
 pub use desired::{Change, Compiled, Desired, Marks, Source, StoreSource, TARGET_UNREACHABLE, compile};
 pub use explain::{Candidate, CaptureVerdict, Explanation, FirstPacket, Plane, Reason, explain};
 pub use firewall::{FirewallStep, plan};

@@ -4,6 +4,7 @@ mod pass;
 
 use super::{
     bindings,
+    capture::CaptureSetting,
     desired::{Change, Desired, Marks, Source, change_of, compile},
     firewall::{Firewall, TABLES_CHANGED},
     iptun::IpTunnel,
@@ -93,6 +94,7 @@ pub struct Reconcile<S> {
     kernel: Arc<dyn Kernel>,
     clock: Arc<dyn Clock>,
     source: S,
+    capture: Option<Arc<CaptureSetting>>,
     settings: Settings,
     marks: Marks,
     /// The assignment of fwmarks to services as it was last saved in the store, so that an unchanged assignment is not
@@ -172,6 +174,7 @@ impl<S: Source> Reconcile<S> {
             kernel,
             clock,
             source,
+            capture: None,
             settings,
             marks: Marks::given(kept_marks.clone()),
             kept_marks,
@@ -190,6 +193,11 @@ impl<S: Source> Reconcile<S> {
             has_stale_bindings: false,
             settled: None,
         }
+    }
+
+    /// Lets the reconcilers decide the capture mode if the store has none.
+    pub(crate) fn with_capture(self, capture: Arc<CaptureSetting>) -> Self {
+        Self { capture: Some(capture), ..self }
     }
 
     /// Returns the watch from which the engines read their configuration. The caller starts the engines with this

@@ -187,7 +187,7 @@ impl Tx<'_> {
 
     /// Empties the database, so that the agent is no longer bootstrapped. The counters are kept, so that any record
     /// that the agent writes after rejoining is newer than its earlier records. The policy is kept too, because only root may
-    /// remove it.
+    /// remove it, and so is the capture mode, which belongs to the host's firewall.
     pub fn clear_membership(&self) -> Result<(), StoreError> {
         let tables: Vec<String> = self
             .connection
@@ -197,8 +197,10 @@ impl Tx<'_> {
         for table in tables.iter().filter(|name| *name != "meta") {
             self.connection.execute(&format!("DELETE FROM \"{table}\""), [])?;
         }
-        self.connection
-            .execute("DELETE FROM meta WHERE key NOT IN (?1, ?2, ?3)", [OWN_VERSION, START_COUNTER, POLICY])?;
+        self.connection.execute(
+            "DELETE FROM meta WHERE key NOT IN (?1, ?2, ?3, ?4)",
+            [OWN_VERSION, START_COUNTER, POLICY, TCP_CAPTURE],
+        )?;
         Ok(())
     }
 
@@ -249,6 +251,10 @@ impl Tx<'_> {
 
     pub fn set_policy(&self, policy: Option<&Policy>) -> Result<(), StoreError> {
         self.set_meta(POLICY, &policy)
+    }
+
+    pub(crate) fn set_tcp_capture(&self, capture: TcpCapture) -> Result<(), StoreError> {
+        self.set_meta(TCP_CAPTURE, &capture)
     }
 
     pub fn set_marks(&self, marks: &BTreeMap<u32, ServiceId>) -> Result<(), StoreError> {

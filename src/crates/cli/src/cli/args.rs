@@ -16,7 +16,7 @@ mod sites;
 mod switches;
 mod uplinks;
 
-pub use added::{AddedCommand, NotificationsCommand};
+pub use added::{AddedCommand, CaptureCommand, NotificationsCommand};
 pub use admission::{AdmissionArgs, WaitingHostArgument};
 pub use class::ClassArg;
 pub use compose::{ApplyArgs, ComposeCommand, DiffArgs, EnvArg, ReachArgs};

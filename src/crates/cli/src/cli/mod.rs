@@ -26,6 +26,7 @@ mod ask;
 mod backup;
 mod bootstrap;
 mod cache;
+mod capture;
 mod check;
 mod client;
 mod cluster;
@@ -134,6 +135,7 @@ pub fn run(cli: &Cli, trust_roots: TrustRoots) -> ExitCode {
 async fn dispatch(globals: &Globals, command: &Command) -> Result<(), CliError> {
     match &globals.added {
         Some(args::AddedCommand::Notifications(command)) => return notifications::run(globals, command).await,
+        Some(args::AddedCommand::Capture(command)) => return capture::run(globals, command).await,
         Some(args::AddedCommand::DoctorAll) => return doctor::run_for_all(globals).await,
         Some(args::AddedCommand::Supervise { syslog }) => return running::supervise(globals, *syslog).await,
         None => {}

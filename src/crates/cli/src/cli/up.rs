@@ -68,6 +68,7 @@ pub async fn run(globals: &Globals, args: &UpArgs) -> Result<(), CliError> {
         Some(invitation) => join(&session, invitation, site.as_ref()).await?,
         None => report_membership(&session, is_new, site.as_ref()).await?,
     }
+    super::capture::warn_of_missing_rules(&session).await;
     let Some(site) = site.filter(|_| !args.advertise.is_empty()) else { return Ok(()) };
     if is_new && invitation.is_some() {
         access::sync_cluster(&session, None).await;

@@ -17,6 +17,7 @@ mod own;
 mod policy;
 mod program;
 mod ruleset;
+mod sample;
 mod setting;
 #[cfg(any(test, feature = "test-support"))]
 pub mod testing;
@@ -41,6 +42,7 @@ pub use ruleset::{
     ANSWERS_GROUP, Capture, Intercept, LOOPBACK, NEIGHBOUR_DISCOVERY, PeerSocket, Ruleset, TABLE_TCP, TABLE_TUNNEL,
     Tunnel, VOUCHED_FOR, VOUCHING_PRIORITY,
 };
+pub use sample::{DropPoint, Obstacle, Sample, SampleStage};
 pub use setting::{HostSetting, IpForwarding, SettingsChange};
 #[cfg(any(test, feature = "test-support"))]
 pub use testing::{
@@ -175,6 +177,18 @@ pub trait Kernel: Send + Sync + 'static {
     /// are certain to drop them. The default implementation, for simulated kernels, returns none.
     fn read_barriers<'a>(&'a self, _taken: &'a Taken) -> BoxFuture<'a, Result<Vec<Barrier>, KernelError>> {
         Box::pin(async { Ok(vec![]) })
+    }
+
+    /// Returns the nftables chains of other programs that drop each sample. A simulated kernel has none.
+    #[doc(hidden)]
+    fn read_obstacles<'a>(&'a self, _samples: &'a [Sample]) -> BoxFuture<'a, Result<Vec<Obstacle>, KernelError>> {
+        Box::pin(async { Ok(vec![]) })
+    }
+
+    /// Fails if the host has firewall rules that `read_obstacles` cannot see.
+    #[doc(hidden)]
+    fn check_firewall_is_readable(&self) -> BoxFuture<'_, Result<(), KernelError>> {
+        Box::pin(async { Ok(()) })
     }
 
     /// Returns whether the firewall ufw is enabled.

@@ -11,7 +11,7 @@ mod values;
 
 use super::{FAMILY_INET, NFPROTO_IPV4, NFPROTO_IPV6, content};
 use crate::netlink::{Message, Netlink};
-use arctic_host::kernel::{Barrier, BarrierHook, KernelError, SamplePacket, Taken};
+use arctic_host::kernel::{Barrier, BarrierHook, KernelError, Obstacle, Sample, SampleStage, Taken};
 use evaluate::Evaluation;
 use ruleset::{Base, ForeignRules, Id};
 use std::fs;
@@ -19,6 +19,7 @@ use std::fs;
 const HOOK_PREROUTING: u32 = 0;
 const HOOK_INPUT: u32 = 1;
 const HOOK_FORWARD: u32 = 2;
+const HOOK_OUTPUT: u32 = 3;
 
 /// A function that lists nftables objects with a netlink dump request. Its arguments are the message type, the address
 /// family, and the attributes that select objects.
@@ -29,10 +30,24 @@ type Dump<'a> = &'a dyn Fn(u16, u8, &[u8]) -> Result<Vec<Message>, KernelError>;
 /// packets.
 pub fn find(netlink: &Netlink, taken: &Taken) -> Result<Vec<Barrier>, KernelError> {
     let found = find_in(&|kind, family, filter| content::dump(netlink, kind, family, |w| w.raw(filter)), taken)?;
-    if found.is_empty() && has_legacy_filter() {
-        return Err(KernelError::new("checking the firewall", "the rules of iptables-legacy cannot be read"));
+    if found.is_empty() {
+        check_readable()?;
     }
     Ok(found)
+}
+
+pub fn check_readable() -> Result<(), KernelError> {
+    if has_legacy_filter() {
+        return Err(KernelError::new("checking the firewall", "the rules of iptables-legacy cannot be read"));
+    }
+    Ok(())
+}
+
+pub fn find_obstacles(netlink: &Netlink, samples: &[Sample]) -> Result<Vec<Obstacle>, KernelError> {
+    if samples.is_empty() {
+        return Ok(vec![]);
+    }
+    obstacles_in(&|kind, family, filter| content::dump(netlink, kind, family, |w| w.raw(filter)), samples)
 }
 
 /// Returns whether ufw is enabled. Disabling it leaves its chains behind, but empty.
@@ -44,22 +59,29 @@ pub fn has_ufw(netlink: &Netlink) -> Result<bool, KernelError> {
 
 /// Returns the chains that are certain to drop each sample packet, among the nftables rules that `dump` lists.
 pub(super) fn find_in(dump: Dump<'_>, taken: &Taken) -> Result<Vec<Barrier>, KernelError> {
+    let samples: Vec<Sample> = taken.packets.iter().cloned().map(Sample::from).collect();
+    Ok(obstacles_in(dump, &samples)?.into_iter().map(|found| found.barrier).collect())
+}
+
+fn obstacles_in(dump: Dump<'_>, samples: &[Sample]) -> Result<Vec<Obstacle>, KernelError> {
     let rules = ForeignRules::read(dump)?;
     let mut found = vec![];
     for (id, base) in rules.base_chains() {
-        for (index, packet) in taken.packets.iter().enumerate() {
-            let Some(hook) = hook_for(packet, id.family, base) else { continue };
-            let may_pass = choices(&packet.enters_by).any(|enters_by| {
-                choices(&packet.leaves_by)
-                    .any(|leaves_by| Evaluation::new(&rules, id, base, packet, enters_by, leaves_by).may_pass())
-            });
-            if !may_pass {
+        for (index, sample) in samples.iter().enumerate() {
+            let Some(hook) = hook_for(sample, id.family, base) else { continue };
+            let packet = &sample.packet;
+            let ways = choices(&packet.enters_by).flat_map(|from| choices(&packet.leaves_by).map(move |to| (from, to)));
+            let points: Option<Vec<_>> =
+                ways.map(|(from, to)| Evaluation::new(&rules, id, base, sample, from, to).drop_point()).collect();
+            // An accept rule at the latest point leaves a rule in force that blocks one of the interfaces.
+            if let Some(at) = points.into_iter().flatten().max() {
                 let family = match id.family {
                     NFPROTO_IPV4 => "ip",
                     NFPROTO_IPV6 => "ip6",
                     _ => "inet",
                 };
-                found.push(Barrier { family, table: id.table.clone(), chain: id.name.clone(), hook, packet: index });
+                let barrier = Barrier { family, table: id.table.clone(), chain: id.name.clone(), hook, packet: index };
+                found.push(Obstacle { barrier, is_output: base.hook == HOOK_OUTPUT, at });
             }
         }
     }
@@ -68,10 +90,12 @@ pub(super) fn find_in(dump: Dump<'_>, taken: &Taken) -> Result<Vec<Barrier>, Ker
 
 /// Returns the netfilter hook at which a sample packet traverses a base chain of the host's firewall, or `None` if it
 /// does not.
-fn hook_for(packet: &SamplePacket, family: u8, base: Base) -> Option<BarrierHook> {
+fn hook_for(sample: &Sample, family: u8, base: Base) -> Option<BarrierHook> {
+    let packet = &sample.packet;
     let hook = match (base.hook, packet.hook) {
         (HOOK_PREROUTING, _) => BarrierHook::Prerouting,
         (HOOK_INPUT, BarrierHook::Input) | (HOOK_FORWARD, BarrierHook::Forward) => packet.hook,
+        (HOOK_OUTPUT, _) if sample.stage == SampleStage::Reinjected => packet.hook,
         _ => return None,
     };
     [FAMILY_INET, evaluate::family_of(packet)].contains(&family).then_some(hook)

@@ -13,7 +13,7 @@ pub mod fuzzing;
 mod support;
 mod written;
 
-pub use barrier::{find as find_barriers, has_ufw};
+pub use barrier::{check_readable, find as find_barriers, find_obstacles, has_ufw};
 #[allow(deprecated)]
 pub use compat::{Duplicator, Repeater};
 pub use content::{concerns_us, expected, is_deletion_of_our_table};

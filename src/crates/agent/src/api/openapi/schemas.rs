@@ -14,7 +14,7 @@ use crate::{
 use arctic_core::{
     model::{
         Degradation, FlowState, PeerSettings, PeerStatus, ROUTES_PER_SERVICE_MAX, RouteSettings, ScopeSet,
-        ServiceSettings, UplinkRole,
+        ServiceSettings, TcpCapture, UplinkRole,
     },
     wire::{
         perf::{MBPS_MAX, SECONDS_MAX},
@@ -250,6 +250,8 @@ fn cluster() -> Schemas {
         ClusterStatus: ClusterStatusView::schema(),
         Checks: CheckListView::schema(),
         HostList: HostListView::schema(),
+        CaptureMode: extended::<AppliedView>(CaptureModeView::schema()),
+        SetCaptureMode: request(&["mode"], fields! { mode: one_of(TcpCapture::ALL.map(TcpCapture::text)) }),
         Webhook: WebhookView::schema(),
         WebhookList: WebhookListView::schema(),
         AddWebhook: request(&["webhook_url"], fields! { webhook_url: text_of(2048) }),

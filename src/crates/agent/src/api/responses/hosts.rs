@@ -1,8 +1,8 @@
-//! The response types for the state of all hosts, and for webhooks.
+//! The response types for the state of all hosts, for the capture mode, and for webhooks.
 
 use super::view;
 use crate::{api::schema::one_of, node::Severity};
-use arctic_core::model::{PeerId, UnixTime};
+use arctic_core::model::{PeerId, TcpCapture, UnixTime};
 
 view! {
     pub struct HostView => Host {
@@ -38,6 +38,13 @@ view! {
 
     pub struct HostListView => HostList {
         hosts: Vec<HostView>,
+    }
+
+    pub struct CaptureModeView => CaptureMode {
+        /// Hook at which the host's firewall judges a client's new TCP connection
+        mode: &'static str = one_of(TcpCapture::ALL.map(TcpCapture::text)),
+        /// Rules that the host's firewall lacks in this mode
+        warnings: Vec<String>,
     }
 
     pub struct WebhookView => Webhook {

@@ -130,6 +130,8 @@ const ROWS: &[Row] = &[
     with_body(row("POST", "/v1/peers/{id}/perf", UntilSuspended, [401, 404, 404]), "{}"),
     with_body(row("POST", "/v1/peers/{id}/perf/call", UntilSuspended, [401, 404, 404]), "{}"),
     row("DELETE", "/v1/peers/{id}", UntilReadOnly, [401, 404, 404]),
+    row("GET", "/v1/capture", UntilSuspended, [401, 200, 200]),
+    with_body(row("PUT", "/v1/capture", UntilReadOnly, [401, 400, 400]), "{}"),
     row("GET", "/v1/uplinks", UntilSuspended, [401, 200, 200]),
     with_body(row("PUT", "/v1/uplinks/{name}", UntilReadOnlyForAll, [401, 404, 404]), "{}"),
     row("DELETE", "/v1/uplinks/{name}", UntilReadOnly, [401, 404, 404]),

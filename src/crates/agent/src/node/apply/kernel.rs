@@ -11,7 +11,9 @@ use crate::{
         reachability::targets::PathWatcher,
         state::{EngineHandle, LocalPeer, Shared},
     },
-    reconcile::{EngineState, Reconcile, Settings, Status, StoreSource, bound_to_tunnel, remove_interfaces},
+    reconcile::{
+        CaptureSetting, EngineState, Reconcile, Settings, Status, StoreSource, bound_to_tunnel, remove_interfaces,
+    },
     store::Store,
 };
 use arctic_core::{
@@ -64,6 +66,7 @@ pub struct Applier {
     env: Env,
     config: Arc<Config>,
     store: Store,
+    capture: Arc<CaptureSetting>,
     findings: Findings,
     lifecycle: Arc<Lifecycle>,
     local: Arc<LocalPeer>,
@@ -87,6 +90,7 @@ impl Applier {
             env: shared.env.clone(),
             config: shared.config.clone(),
             store: shared.store.clone(),
+            capture: shared.capture.clone(),
             findings: shared.findings.clone(),
             lifecycle: shared.lifecycle.clone(),
             local: shared.local.clone(),
@@ -124,7 +128,8 @@ impl Applier {
         let cut_off = watch::Sender::default();
         let entitlement = self.local.entitlement_watch();
         let source = StoreSource::new(self.store.clone(), member, entitlement, resolved, path_states)
-            .with_cut_off(cut_off.subscribe());
+            .with_cut_off(cut_off.subscribe())
+            .with_capture(self.capture.clone());
         let (tunnel, tunnel_state) = watch::channel(TunnelState::Off);
         let (answers, engine_answers) = watch::channel(false);
         let settings = Settings {
@@ -141,7 +146,8 @@ impl Applier {
             engine_answers,
             ..Settings::default()
         };
-        let reconcile = Reconcile::new(env.kernel.clone(), env.clock.clone(), source, settings);
+        let reconcile =
+            Reconcile::new(env.kernel.clone(), env.clock.clone(), source, settings).with_capture(self.capture.clone());
         let (forwarding, forwarded) = (reconcile.forwarding(), reconcile.forwarding());
         let mut running = None;
         let engines = async {

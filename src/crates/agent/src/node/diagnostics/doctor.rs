@@ -15,7 +15,7 @@ use crate::{
         process::{config::Config, identity, recovery::is_private},
         state::{EngineHandle, LocalPeer, Shared, SharedMember, peers},
     },
-    reconcile::{Condition, ConditionStatus, PEER_UNREACHABLE, Reconciler, Status, TARGET_UNREACHABLE},
+    reconcile::{CaptureSetting, Condition, ConditionStatus, PEER_UNREACHABLE, Reconciler, Status, TARGET_UNREACHABLE},
     store::Store,
 };
 use arctic_cluster::{
@@ -73,6 +73,7 @@ pub struct Doctor {
     kernel: Arc<dyn Kernel>,
     config: Arc<Config>,
     store: Store,
+    capture: Arc<CaptureSetting>,
     findings: Findings,
     local: Arc<LocalPeer>,
     member: Arc<SharedMember>,
@@ -93,6 +94,7 @@ impl Doctor {
             kernel: shared.env.kernel.clone(),
             config: shared.config.clone(),
             store: shared.store.clone(),
+            capture: shared.capture.clone(),
             findings: shared.findings.clone(),
             local: shared.local.clone(),
             member: shared.member.clone(),
@@ -159,7 +161,7 @@ impl Doctor {
         let departed = ends.filter(|peer| revocations.left_at(*peer).is_some()).collect();
         found.extend(orphan_checks(&services, &peers, &departed));
         let incoming: Vec<_> = services.iter().filter(|s| s.body.targets().any(|t| Some(t) == own)).collect();
-        found.extend(self.firewall_checks(&status, &incoming).await);
+        found.extend(self.firewall_checks(&status, &ours, &incoming).await?);
         Ok(found)
     }
 

@@ -11,8 +11,17 @@ const PROBLEMS_PER_CHECK_MAX: usize = 8;
 const TEXT_MAX_BYTES: usize = 400;
 const WORD_MAX_BYTES: usize = 32;
 /// The checks whose warnings describe how a host was set up, and not something that has gone wrong.
-const ADVISORY: [&str; 6] =
-    ["policy.open", "fw.forward_open", "api.exposed", "license.limits", "recovery.token", "kernel.buffers"];
+const ADVISORY: [&str; 9] = [
+    "policy.open",
+    "fw.forward_open",
+    "fw.capture",
+    "fw.uplink_open",
+    "fw.delivery_open",
+    "api.exposed",
+    "license.limits",
+    "recovery.token",
+    "kernel.buffers",
+];
 
 json_words! {
     pub enum Severity {

@@ -13,7 +13,10 @@ use super::{
     events::{Events, audit::AuditLog},
     process::{config::Config, lifecycle::Lifecycle},
 };
-use crate::{reconcile::Status, store::Store};
+use crate::{
+    reconcile::{CaptureSetting, Status},
+    store::Store,
+};
 use arctic_cluster::license::TrustRoots;
 use arctic_core::model::Findings;
 use arctic_host::env::{Env, UsageMeter};
@@ -29,6 +32,7 @@ pub struct Shared {
     pub env: Env,
     pub config: Arc<Config>,
     pub store: Store,
+    pub capture: Arc<CaptureSetting>,
     pub findings: Findings,
     pub lifecycle: Arc<Lifecycle>,
     pub local: Arc<LocalPeer>,
@@ -50,6 +54,7 @@ impl Shared {
             lifecycle: Arc::default(),
             member: Arc::new(SharedMember::new(env.clock.clone(), local.clone())),
             ids: Arc::new(Ids::new(&env)),
+            capture: Arc::new(CaptureSetting::new(store.clone())),
             engines: Arc::default(),
             usage: Arc::default(),
             status: Arc::default(),

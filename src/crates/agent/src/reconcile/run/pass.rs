@@ -2,6 +2,7 @@
 
 use super::Reconcile;
 use crate::reconcile::{
+    capture::Situation,
     conditions::{set_conditions, set_interface_conditions},
     desired::{Compiled, Desired, Skipped, Source, compile},
     firewall::{Applied, FirewallStep, POLICY_CHANGED, plan},
@@ -70,6 +71,11 @@ impl<S: Source> Reconcile<S> {
             without_engines(&mut compiled, reason);
         }
         let tunnel_state = self.settings.tunnel.borrow_and_update().clone();
+        if let Some(capture) = &self.capture {
+            let (mask, was_member) = (self.settings.mask, self.settings.awaits_engines);
+            let host = Situation { kernel: &*self.kernel, mask, desired: &desired, tunnel: &tunnel_state, was_member };
+            capture.settle(host, &self.reports.firewall).await;
+        }
         iptun::complete(&mut compiled, &desired, &tunnel_state);
         let findings = neighbours.map(|found| neighbours::complete(&mut compiled, &found, desired.local));
         compiled.ruleset.engine_answers =

@@ -1,7 +1,8 @@
 //! The commands that were added after [`Command`] was released. A new variant there would break an exhaustive `match`.
 
 use super::{Cli, Command, Globals};
-use clap::{Arg, ArgAction, ArgMatches, FromArgMatches, Subcommand};
+use arctic_core::model::TcpCapture;
+use clap::{Arg, ArgAction, ArgMatches, FromArgMatches, Subcommand, builder::PossibleValuesParser};
 
 #[derive(Subcommand, Clone)]
 #[non_exhaustive]
@@ -13,6 +14,25 @@ pub enum AddedCommand {
     DoctorAll,
     #[command(skip)]
     Supervise { syslog: bool },
+    /// Choose which chain of a host's firewall judges captured TCP
+    #[command(subcommand)]
+    Capture(CaptureCommand),
+}
+
+#[derive(Subcommand, Clone)]
+#[non_exhaustive]
+pub enum CaptureCommand {
+    /// Show the host's capture mode, and the rules that its firewall lacks
+    Get,
+    /// Set the host's capture mode
+    ///
+    /// With forward, the host's forward rules decide which clients may connect, as they do for UDP. With input, those
+    /// rules do not apply to TCP, and the input chain must accept it. Use --dry-run first to see the missing rules.
+    Set {
+        /// Hook at which the firewall judges a client's new connection
+        #[arg(value_name = "MODE", value_parser = PossibleValuesParser::new(TcpCapture::ALL.map(TcpCapture::text)))]
+        mode: String,
+    },
 }
 
 #[derive(Subcommand, Clone)]

@@ -6,7 +6,10 @@ use std::fmt::Write;
 /// Every visible top-level command, under the heading of its task.
 pub(super) const GROUPS: &[(&str, &[&str])] = &[
     ("Get started", &["up", "bootstrap", "login"]),
-    ("Choose which traffic goes where", &["sites", "policy", "routes", "services", "peers", "uplinks", "compose"]),
+    (
+        "Choose which traffic goes where",
+        &["sites", "policy", "routes", "services", "peers", "uplinks", "capture", "compose"],
+    ),
     (
         "Watch the cluster",
         &["status", "dashboard", "top", "flows", "events", "notifications", "audit", "logs", "health"],

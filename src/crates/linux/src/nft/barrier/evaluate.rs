@@ -11,7 +11,7 @@ use crate::{
     nft::{NFPROTO_IPV4, NFPROTO_IPV6, content::be32},
 };
 use arctic_core::wire::ip::TCP;
-use arctic_host::kernel::{BarrierHook, SamplePacket};
+use arctic_host::kernel::{BarrierHook, DropPoint, Sample, SamplePacket, SampleStage};
 use std::collections::BTreeMap;
 
 const DROP: u32 = 0;
@@ -22,6 +22,7 @@ const RETURN: u32 = (-5i32).cast_unsigned();
 
 const STATE_ESTABLISHED: u32 = 2;
 const STATE_NEW: u32 = 8;
+pub(super) const STATE_UNTRACKED: u32 = 64;
 const STATUS_DEST_NAT: u32 = 0x20;
 pub(super) const ROUTE_UNICAST: u32 = 1;
 /// A prerouting chain with a priority above this value runs after conntrack and after Arctic has marked the packet. For
@@ -38,9 +39,14 @@ pub(super) fn family_of(packet: &SamplePacket) -> u8 {
     if packet.dest.addr().is_ipv4() { NFPROTO_IPV4 } else { NFPROTO_IPV6 }
 }
 
-/// Returns the TCP flags of a sample packet: SYN-ACK for a reply, and SYN otherwise.
-pub(super) fn tcp_flags(packet: &SamplePacket) -> u8 {
-    if packet.is_reply { 0x12 } else { 0x02 }
+pub(super) fn tcp_flags(sample: &Sample) -> u8 {
+    const SYN: u8 = 0x02;
+    const ACK: u8 = 0x10;
+    match sample.stage {
+        SampleStage::Established => ACK,
+        _ if sample.packet.is_reply => SYN | ACK,
+        _ => SYN,
+    }
 }
 
 /// What a chain of the host's firewall may do with a sample packet: accept it, or return to the calling chain. If
@@ -49,6 +55,10 @@ pub(super) fn tcp_flags(packet: &SamplePacket) -> u8 {
 struct Ends {
     accepts: bool,
     returns: bool,
+    /// Whether a rule drops the packet for some of its possible addresses or ports.
+    drops: bool,
+    /// The rule that the packet never gets past.
+    last: Option<DropPoint>,
 }
 
 struct Registers([Byte; REGISTER_BYTES]);
@@ -80,6 +90,8 @@ pub(super) struct Evaluation<'a> {
     rules: &'a ForeignRules<'a>,
     chain: &'a Id,
     policy: u32,
+    sample: &'a Sample,
+    any_drop: bool,
     packet: &'a SamplePacket,
     enters_by: Option<&'a (u32, String)>,
     leaves_by: Option<&'a (u32, String)>,
@@ -96,19 +108,39 @@ impl<'a> Evaluation<'a> {
         rules: &'a ForeignRules<'a>,
         chain: &'a Id,
         base: Base,
-        packet: &'a SamplePacket,
+        sample: &'a Sample,
         enters_by: Option<&'a (u32, String)>,
         leaves_by: Option<&'a (u32, String)>,
     ) -> Self {
         let is_marked = base.hook != super::HOOK_PREROUTING || base.priority > PRIORITY_MARKED;
-        let state = is_marked.then_some(if packet.is_reply { STATE_ESTABLISHED } else { STATE_NEW });
+        let (packet, any_drop) = (&sample.packet, sample.any_drop && base.hook != super::HOOK_PREROUTING);
+        let state = is_marked.then_some(match sample.stage {
+            SampleStage::First if !packet.is_reply => STATE_NEW,
+            SampleStage::First | SampleStage::Established => STATE_ESTABLISHED,
+            SampleStage::Reinjected => STATE_UNTRACKED,
+        });
         let (policy, mark) = (base.policy, is_marked.then_some(packet.mark));
-        Self { rules, chain, policy, packet, enters_by, leaves_by, mark, state, walked: BTreeMap::new() }
+        Self {
+            rules,
+            chain,
+            policy,
+            sample,
+            any_drop,
+            packet,
+            enters_by,
+            leaves_by,
+            mark,
+            state,
+            walked: BTreeMap::new(),
+        }
     }
 
-    pub fn may_pass(mut self) -> bool {
+    /// Returns where the base chain drops the sample, if it does.
+    pub fn drop_point(mut self) -> Option<DropPoint> {
         let ends = self.walk(self.chain.name.clone(), 0);
-        ends.accepts || ends.returns && self.policy != DROP
+        let may_pass = ends.accepts || ends.returns && self.policy != DROP;
+        let may_drop = ends.drops || ends.returns && self.policy == DROP;
+        (!may_pass || self.any_drop && may_drop).then(|| ends.last.unwrap_or(DropPoint::Policy))
     }
 
     fn walk(&mut self, name: String, depth: usize) -> Ends {
@@ -116,36 +148,40 @@ impl<'a> Evaluation<'a> {
         if let Some(ends) = self.walked.get(&key) {
             return *ends;
         }
-        let (rules, mut ends) = (self.rules, Ends { accepts: depth > JUMPS_MAX, returns: false });
+        let (rules, mut ends) = (self.rules, Ends { accepts: depth > JUMPS_MAX, ..Ends::default() });
         let mut goes_on = true;
-        for rule in rules.rules_of(&self.chain.sibling(name)) {
-            if ends.accepts || !goes_on {
+        for (rule, number) in rules.rules_of(&self.chain.sibling(name)).iter().zip(1..) {
+            if ends.accepts && !self.any_drop || !goes_on {
                 break;
             }
-            let (holds, verdicts) = self.run(rule);
+            let (holds, verdicts, is_opaque) = self.run(&rule.expressions);
+            let jumps = verdicts.iter().any(|(code, _)| [JUMP, GOTO].contains(code));
             goes_on = holds != Holds::Yes || verdicts.is_empty();
             for (code, to) in verdicts {
                 match code {
-                    DROP => {}
+                    DROP => ends.drops |= !is_opaque,
                     ACCEPT => ends.accepts = true,
                     RETURN => ends.returns = true,
                     JUMP | GOTO => {
                         let inner = self.walk(to, depth + 1);
                         ends.accepts |= inner.accepts;
+                        ends.drops |= inner.drops && !is_opaque;
                         *if code == JUMP { &mut goes_on } else { &mut ends.returns } |= inner.returns;
                     }
                     _ => goes_on = true,
                 }
             }
+            ends.last = (!goes_on).then_some(DropPoint::Rule { number, handle: rule.handle, jumps });
         }
         ends.returns |= goes_on;
         self.walked.insert(key, ends);
         ends
     }
 
-    /// Evaluates one rule of the host's firewall for a sample packet. Returns whether its conditions hold, and the
-    /// verdicts that it may then give.
-    fn run(&mut self, rule: &[u8]) -> (Holds, Vec<Verdict>) {
+    /// Evaluates one rule of the host's firewall for a sample packet. Returns whether its conditions hold, the verdicts
+    /// that it may then give, and whether it depends on something that no sample describes, such as a rate or a MAC address.
+    fn run(&mut self, rule: &[u8]) -> (Holds, Vec<Verdict>, bool) {
+        let mut is_opaque = false;
         let (mut holds, mut verdicts, mut registers) = (Holds::Yes, vec![], Registers::new());
         let plain = |code| vec![(code, String::new())];
         for (_, expression) in attributes(rule) {
@@ -158,7 +194,11 @@ impl<'a> Evaluation<'a> {
             match name.as_str() {
                 "meta" if is_load => registers.write(number(1), self.meta(number(2))),
                 "ct" if is_load => registers.write(number(1), self.conntrack(number(2))),
-                "payload" if is_load => registers.write(number(1), self.payload(number(2), number(3), number(4))),
+                "payload" if is_load => {
+                    // Base 0 is the link-layer header.
+                    is_opaque |= number(2) == 0;
+                    registers.write(number(1), self.payload(number(2), number(3), number(4)));
+                }
                 // Key 3 is the mark, both of a packet and of its connection.
                 "meta" | "ct" if number(2) == 3 => self.mark = None,
                 // This loads the address type of the destination.
@@ -187,9 +227,10 @@ impl<'a> Evaluation<'a> {
                 // A userspace program decides, so the packet may be accepted.
                 "queue" => verdicts = plain(ACCEPT),
                 "match" => {
-                    let seen = Seen { packet: self.packet, mark: self.mark, state: self.state };
+                    let seen = Seen { sample: self.sample, mark: self.mark, state: self.state };
                     let name = attribute(data, 1).map(text).unwrap_or_default();
                     condition = iptables::matches(&name, number(2), attribute(data, 3).unwrap_or_default(), &seen);
+                    is_opaque |= condition == Holds::Perhaps && !iptables::selects_endpoints(&name);
                 }
                 "target" => match attribute(data, 1).map(text).as_deref() {
                     Some("REJECT") => verdicts = plain(DROP),
@@ -198,14 +239,14 @@ impl<'a> Evaluation<'a> {
                     _ => {}
                 },
                 "meta" | "ct" | "payload" | "counter" | "log" | "notrack" => {}
-                _ => (condition, registers) = (Holds::Perhaps, Registers::new()),
+                _ => (condition, registers, is_opaque) = (Holds::Perhaps, Registers::new(), true),
             }
             holds = holds.min(condition);
             if holds == Holds::No {
-                return (holds, vec![]);
+                return (holds, vec![], is_opaque);
             }
         }
-        (holds, verdicts)
+        (holds, verdicts, is_opaque)
     }
 
     /// Evaluates a set lookup. Returns whether the key is in the set and, for a verdict map, the verdicts that it may
@@ -269,8 +310,9 @@ impl<'a> Evaluation<'a> {
             0 => word(self.state),
             1 => known(&[u8::from(self.packet.is_reply)]),
             2 => STATUS_DEST_NAT.to_ne_bytes().map(|known| Byte { value: 0, known }).into(),
+            3 if self.sample.stage == SampleStage::Reinjected => word(Some(0)),
             // Only a captured connection has the same mark as its packets.
-            3 if self.packet.hook == BarrierHook::Input => word(self.mark),
+            3 if self.packet.hook == BarrierHook::Input && self.sample.stage == SampleStage::First => word(self.mark),
             _ => unknown(16),
         }
     }
@@ -280,7 +322,8 @@ impl<'a> Evaluation<'a> {
         const TRANSPORT: u32 = 2;
         let packet = self.packet;
         let (protocol, addresses) = (known(&[packet.protocol]), [packet.source, packet.dest].map(address_in).concat());
-        let ports = known([packet.source_port, packet.dest_port].map(u16::to_be_bytes).as_flattened());
+        let dest_port = if self.sample.any_port { unknown(2) } else { known(&packet.dest_port.to_be_bytes()) };
+        let ports = [known(&packet.source_port.to_be_bytes()), dest_port].concat();
         let header = match base {
             // Bytes 6 and 7 say that the packet is not a fragment. The "don't fragment" flag is unknown.
             NETWORK if family_of(packet) == NFPROTO_IPV4 => {
@@ -288,7 +331,7 @@ impl<'a> Evaluation<'a> {
                 [unknown(6), fragment, unknown(1), protocol, unknown(2), addresses].concat()
             }
             NETWORK => [unknown(6), protocol, unknown(1), addresses].concat(),
-            TRANSPORT if packet.protocol == TCP => [ports, unknown(9), known(&[tcp_flags(packet)])].concat(),
+            TRANSPORT if packet.protocol == TCP => [ports, unknown(9), known(&[tcp_flags(self.sample)])].concat(),
             TRANSPORT => ports,
             _ => vec![],
         };

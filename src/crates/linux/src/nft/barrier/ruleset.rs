@@ -53,6 +53,11 @@ pub(super) struct Base {
 /// An nftables verdict code, with the name of the target chain for a jump.
 pub(super) type Verdict = (u32, String);
 
+pub(super) struct Rule {
+    pub handle: u64,
+    pub expressions: Vec<u8>,
+}
+
 pub(super) struct Element {
     pub key: Vec<u8>,
     /// The exclusive end of the element's range in an interval set, or `None` if the range has no upper bound.
@@ -76,8 +81,7 @@ impl Set {
 pub(super) struct ForeignRules<'a> {
     dump: Dump<'a>,
     bases: BTreeMap<Id, Base>,
-    /// The nftables expressions of each rule, for each chain of the host's firewall.
-    rules: BTreeMap<Id, Vec<Vec<u8>>>,
+    rules: BTreeMap<Id, Vec<Rule>>,
     sets: BTreeMap<Id, Set>,
 }
 
@@ -103,7 +107,9 @@ impl<'a> ForeignRules<'a> {
         for rule in list(GETRULE)? {
             let id = Id::of(&rule, 2);
             if counts(&id) {
-                found.rules.entry(id).or_default().push(field(&rule, 4).unwrap_or_default().to_vec());
+                let handle = field(&rule, 3).and_then(|bytes| bytes.try_into().ok()).map_or(0, u64::from_be_bytes);
+                let expressions = field(&rule, 4).unwrap_or_default().to_vec();
+                found.rules.entry(id).or_default().push(Rule { handle, expressions });
             }
         }
         for set in list(GETSET)? {
@@ -121,7 +127,7 @@ impl<'a> ForeignRules<'a> {
         self.bases.iter().map(|(id, base)| (id, *base))
     }
 
-    pub fn rules_of(&self, chain: &Id) -> &[Vec<u8>] {
+    pub fn rules_of(&self, chain: &Id) -> &[Rule] {
         self.rules.get(chain).map(Vec::as_slice).unwrap_or_default()
     }
 

@@ -1,237 +1,210 @@
-//! Checks whether the host's firewall drops Arctic's traffic, and whether it lets outsiders use the host as a router.
+//! Checks whether the host's firewall drops Arctic's traffic. `openings` checks whether it lets too much through.
 
 mod advice;
+mod openings;
 
 use super::Doctor;
-use crate::reconcile::Status;
-use advice::Advisor;
+use crate::reconcile::{
+    Status,
+    samples::{Gateway, Interfaces, Leg, Need, Role, Traffic, passing},
+};
+use advice::{Advisor, Dropped};
+use arctic_cluster::membership::site_record;
 use arctic_core::{
-    model::{Check, Finding, Service, ServiceId},
+    model::{Check, Code, Finding, Refused, Service, ServiceId, TcpCapture, Verdict},
     wire::ip::{TCP, UDP},
 };
-use arctic_host::kernel::{
-    BarrierHook, Family, HostFacts, HostSetting, KernelError, LOOPBACK, Link, SamplePacket, Taken, alias_network,
-};
-use ipnet::IpNet;
+use arctic_host::kernel::{BarrierHook, Family, KernelError, Sample};
 use std::{
     collections::BTreeSet,
-    net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
+    net::{IpAddr, SocketAddr},
 };
 
-/// The source port of the sample packets against which `doctor` evaluates the host's firewall rules. No firewall is
-/// likely to name this port, so rules for specific ports do not affect the result.
-const SOURCE_PORT: u16 = 54_317;
-/// The destination port of the sample packets against which `doctor` evaluates the host's firewall rules. No firewall
-/// is likely to name this port.
-const DEST_PORT: u16 = 47_113;
-/// The maximum number of routes for which the firewall check of `doctor` evaluates sample packets, so that it stays
-/// fast.
-const ROUTES_MAX: usize = 64;
-/// The maximum number of network interfaces through which the firewall check of `doctor` assumes that one sample packet
-/// may enter or leave. If more interfaces are possible, the packet's interface is treated as unknown.
-const INTERFACES_MAX: usize = 16;
-/// The IPv4 source address of the sample packets with which the firewall check of `doctor` imitates an outsider. The
-/// address is reserved for documentation, so no firewall has a reason to trust it.
-const STRANGER_V4: Ipv4Addr = Ipv4Addr::new(198, 51, 100, 77);
-/// The IPv6 source address of the sample packets with which the firewall check of `doctor` imitates an outsider. The
-/// address is reserved for documentation.
-const STRANGER_V6: Ipv6Addr = Ipv6Addr::new(0x2001, 0xdb8, 0x77, 0, 0, 0, 0, 0x77);
+/// The checks that cannot be run if the firewall cannot be read.
+const DROP_CHECKS: [&str; 2] = ["fw.input_drop", "fw.forward_drop"];
 
-type Interfaces = Vec<(u32, String)>;
+/// A sample on the interfaces that its traffic most likely uses, and the same sample on the other possible ones.
+struct Expectation {
+    likely: Need,
+    /// If this passes, the firewall is taken to know better where the hosts are.
+    other: Option<Need>,
+    /// If this passes, containers or the clients of a VPN can use the route.
+    of_virtual: Option<Need>,
+}
+
+impl Expectation {
+    fn on([likely, other, of_virtual]: [Interfaces; 3], needs: impl Fn(&Interfaces) -> Vec<Need>) -> Vec<Self> {
+        let [mut other, mut of_virtual] =
+            [other, of_virtual].map(|on| if on.is_empty() { vec![] } else { needs(&on) }.into_iter());
+        let all = needs(&likely).into_iter();
+        all.map(|likely| Self { likely, other: other.next(), of_virtual: of_virtual.next() }).collect()
+    }
+}
 
 impl Doctor {
-    /// Runs the `doctor` checks of the host's firewall. `incoming` are the services for which this agent is a target
-    /// peer.
-    pub async fn firewall_checks(&self, status: &Status, incoming: &[&Service]) -> Vec<Check> {
-        let checked = async {
-            let host = self.kernel.read_host().await?;
-            self.findings_for(packets_of_services(status, incoming, &host)).await
+    /// Runs the checks of the host's firewall, for the services of which this agent is the source and a target.
+    pub async fn firewall_checks(
+        &self,
+        status: &Status,
+        ours: &[&Service],
+        incoming: &[&Service],
+    ) -> Result<Vec<Check>, Refused> {
+        let active = status.ruleset.captures.iter().filter(|capture| !capture.blocks());
+        let active: BTreeSet<_> = active.map(|capture| capture.service).collect();
+        let outgoing = Traffic::of(ours.iter().copied().filter(|service| active.contains(&service.id)));
+        let incoming = Traffic::of(incoming.iter().copied().filter(|_| status.ruleset.tunnel.is_some()));
+        let capture = self.capture.get()?;
+        let mut found = match self.drop_checks(&outgoing, &incoming, capture).await {
+            Ok(checks) => checks,
+            Err(e) => DROP_CHECKS.map(|id| Check::skipped(id, e.to_string())).into(),
         };
-        let mut found: Vec<Check> = match checked.await {
-            Ok(findings) => findings.into_iter().map(Check::from).collect(),
-            Err(e) => ["fw.input_drop", "fw.forward_drop"].map(|id| Check::skipped(id, e.to_string())).into(),
-        };
-        match self.open_forwarding().await {
-            Ok(finding) => found.extend(finding.map(Check::from)),
-            Err(e) => found.push(Check::skipped("fw.forward_open", e.to_string())),
-        }
-        found
+        found.extend(self.opening_checks(&outgoing, &incoming, capture).await?);
+        Ok(found)
     }
 
-    /// Returns a finding if the host's firewall would drop a connection from `client` to `dest` that `service`
-    /// captures.
+    /// Returns a finding if the host's firewall would drop a connection from `client` to `dest` that `service` captures.
     pub async fn firewall_against(&self, service: ServiceId, client: IpAddr, dest: SocketAddr) -> Option<Finding> {
-        let mark = self.status.borrow().fwmarks.get(&service).copied()?;
-        let host = self.kernel.read_host().await.ok()?;
-        let packet = SamplePacket { dest_port: dest.port(), ..captured(client.into(), dest.ip().into(), mark, &host) };
-        self.findings_for(vec![packet]).await.ok()?.pop()
+        self.status.borrow().fwmarks.get(&service)?;
+        let (gateway, capture) = (self.gateway().await.ok()?, self.capture.get().ok()?);
+        let traffic = Traffic::between(client.into(), dest.ip().into());
+        let expected = Expectation::on(client_interfaces(&gateway, &traffic), |from| {
+            let mut needs = gateway.connection(&traffic, from, capture);
+            needs.iter_mut().for_each(|need| need.sample.packet.dest_port = dest.port());
+            needs
+        });
+        let Check { id, cause, fix, .. } = self.unmet(&gateway, &expected).await.ok()?.pop()?;
+        Some(Finding::new(id, cause?, fix?))
     }
 
-    async fn findings_for(&self, packets: Vec<SamplePacket>) -> Result<Vec<Finding>, KernelError> {
-        if packets.is_empty() {
-            return Ok(vec![]);
-        }
-        let taken = Taken { packets };
-        let mut dropped = vec![];
-        for barrier in self.kernel.read_barriers(&taken).await? {
-            let packet = &taken.packets[barrier.packet];
-            if barrier.hook != BarrierHook::Prerouting || !self.has_reverse_path_into_tunnel(packet).await? {
-                dropped.push((barrier, packet));
+    /// Returns a warning for each rule that the firewall lacks for the routes of `service`, which need not be applied yet.
+    pub async fn missing_rules_for(&self, service: &Service) -> Result<Vec<String>, Refused> {
+        Ok(warnings(self.drop_checks(&Traffic::of([service]), &[], self.capture.get()?).await))
+    }
+
+    pub fn tcp_capture(&self) -> Result<TcpCapture, Refused> {
+        Ok(self.capture.get()?)
+    }
+
+    /// Refuses a capture mode in which this host could carry no TCP of its clients, whatever its firewall says.
+    pub async fn check_capture(&self, capture: TcpCapture) -> Result<(), Refused> {
+        match self.capture.why_not_forward(&*self.kernel).await.filter(|_| capture == TcpCapture::Forward) {
+            Some(reason) => {
+                Err(Refused::new(Code::Conflict, format!("this host cannot forward TCP, because {reason}")))
             }
+            None => Ok(()),
         }
-        if dropped.is_empty() {
+    }
+
+    /// Returns a warning for each rule that the firewall lacks in this capture mode. A host without routes is judged by
+    /// those that it is likely to get.
+    pub async fn missing_rules(&self, capture: TcpCapture) -> Result<Vec<String>, Refused> {
+        let Some(own) = self.local.identity().map(|own| own.peer_id) else { return Ok(vec![]) };
+        let (services, site) = self.store.read::<_, Refused>(|v| Ok((v.services()?, site_record(v, own)?.site)))?;
+        let mut outgoing = Traffic::of(services.iter().filter(|s| s.body.source_peer_id == own));
+        let mut incoming = Traffic::of(services.iter().filter(|s| s.body.targets().any(|target| target == own)));
+        incoming.extend(site.advertise.into_iter().map(Traffic::to));
+        let has_lan = self.gateway().await.map_err(Refused::internal)?.has_lan();
+        if outgoing.is_empty() && (site.accept_routes || has_lan && incoming.is_empty()) {
+            outgoing.push(Traffic::to(Family::V4.everything()));
+        }
+        Ok(warnings(self.drop_checks(&outgoing, &incoming, capture).await))
+    }
+
+    async fn gateway(&self) -> Result<Gateway, KernelError> {
+        Gateway::read(&*self.kernel, self.config.fwmark_mask).await
+    }
+
+    async fn drop_checks(
+        &self,
+        outgoing: &[Traffic],
+        incoming: &[Traffic],
+        capture: TcpCapture,
+    ) -> Result<Vec<Check>, KernelError> {
+        if outgoing.is_empty() && incoming.is_empty() {
             return Ok(vec![]);
         }
-        let captured = dropped.iter().filter(|(barrier, _)| barrier.hook == BarrierHook::Input);
-        let advisor = Advisor {
-            mask: self.config.fwmark_mask.bits(),
-            has_ufw: self.kernel.has_ufw().await?,
-            destinations: IpNet::aggregate(&captured.map(|(_, packet)| packet.dest).collect()),
-            own_addresses: self.kernel.read_host().await?.addresses().collect(),
-        };
-        let findings = dropped.iter().map(|(barrier, packet)| advisor.finding(barrier, packet));
-        Ok(findings.collect::<BTreeSet<_>>().into_iter().collect())
+        let (gateway, has_tunnel) = (self.gateway().await?, self.capture.has_tunnel());
+        let mut expected = vec![];
+        for traffic in outgoing {
+            expected.extend(Expectation::on(client_interfaces(&gateway, traffic), |from| {
+                let mut needs = gateway.connection(traffic, from, capture);
+                // A forward chain that admits only some TCP ports does its job.
+                needs.iter_mut().for_each(|need| need.sample.any_port = need.leg == Leg::IntoTunnel);
+                needs.extend(gateway.datagrams(traffic, from).into_iter().filter(|_| has_tunnel));
+                needs
+            }));
+        }
+        for traffic in incoming.iter().filter(|_| has_tunnel) {
+            expected
+                .extend(Expectation::on(server_interfaces(&gateway, traffic), |to| gateway.delivery(traffic, UDP, to)));
+        }
+        let found = self.unmet(&gateway, &expected).await?;
+        if found.is_empty() {
+            self.kernel.check_firewall_is_readable().await?;
+        }
+        Ok(found)
+    }
+
+    async fn unmet(&self, gateway: &Gateway, expected: &[Expectation]) -> Result<Vec<Check>, KernelError> {
+        let samples: Vec<Sample> = expected.iter().map(|expected| expected.likely.sample.clone()).collect();
+        let obstacles = self.kernel.read_obstacles(&samples).await?;
+        if obstacles.is_empty() {
+            return Ok(vec![]);
+        }
+        let others = obstacles.iter().map(|found| &expected[found.barrier.packet]);
+        let others: Vec<_> = others.flat_map(|e| [e.other.clone(), e.of_virtual.clone()]).map(Vec::from_iter).collect();
+        let passes = passing(&*self.kernel, &others).await?;
+        let mut dropped = vec![];
+        for (obstacle, &[other_passes, virtual_passes]) in obstacles.into_iter().zip(passes.as_chunks().0) {
+            let Expectation { likely: need, other, of_virtual } = &expected[obstacle.barrier.packet];
+            if other.is_some() && other_passes
+                || obstacle.barrier.hook == BarrierHook::Prerouting && self.has_reverse_path_into_tunnel(need).await?
+            {
+                continue;
+            }
+            let cuts_lan = gateway.has_lan() && need.leg == Leg::IntoTunnel && need.sample.packet.protocol == TCP;
+            let verdict =
+                if of_virtual.is_some() && virtual_passes && !cuts_lan { Verdict::Warn } else { Verdict::Fail };
+            dropped.push(Dropped { obstacle, need, verdict });
+        }
+        Ok(Advisor { gateway, has_ufw: self.kernel.has_ufw().await? }.checks(dropped))
     }
 
     /// Returns whether a reply from the tunnel passes a strict reverse-path check, as it does on a host that has no
     /// other route to its source.
-    async fn has_reverse_path_into_tunnel(&self, packet: &SamplePacket) -> Result<bool, KernelError> {
-        let tunnel = packet.enters_by.iter().find(|(_, name)| packet.is_reply && name.starts_with("arctic-tun"));
-        let Some((tunnel, _)) = tunnel else { return Ok(false) };
+    async fn has_reverse_path_into_tunnel(&self, need: &Need) -> Result<bool, KernelError> {
+        let packet = &need.sample.packet;
+        let (Leg::ReplyFromTunnel, [(tunnel, _)]) = (need.leg, &packet.enters_by[..]) else { return Ok(false) };
         Ok(self.kernel.next_hop(packet.source.addr()).await?.is_some_and(|hop| hop.link == *tunnel))
     }
-
-    /// Reports a host that outsiders can use as a router because Arctic enabled IP forwarding. A host that already had
-    /// forwarding enabled is a router on purpose, and is not reported.
-    async fn open_forwarding(&self) -> Result<Option<Finding>, KernelError> {
-        let kernel = &self.kernel;
-        let families = kernel.read_ip_forwarding().await?.turned_on;
-        if families.is_empty() {
-            return Ok(None);
-        }
-        let uplink = kernel.default_route().await?.map(|route| route.link);
-        let taken = Taken { packets: packets_of_strangers(&families, uplink, &kernel.read_host().await?) };
-        let dropped: BTreeSet<usize> = kernel.read_barriers(&taken).await?.iter().map(|b| b.packet).collect();
-        let passing = taken.packets.iter().enumerate().find(|(index, _)| !dropped.contains(index));
-        Ok(passing.map(|(_, packet)| {
-            let setting = HostSetting::forwarding(Family::of(packet.dest.addr())).assignment();
-            let cause = format!(
-                "Arctic turned on IP forwarding ({setting}), and the host's firewall lets anyone who can send packets \
-                 to {} reach {} through this host",
-                packet.enters_by[0].1, packet.dest
-            );
-            let fix = "Check whether this host should be a router. If not, give its firewall a forward chain with \
-                       policy drop that accepts only the interfaces arctic-tun*.";
-            Finding::new("fw.forward_open", cause, fix)
-        }))
-    }
 }
 
-/// Returns this host's network interfaces that are up and lead to other hosts, which excludes loopback and Arctic's
-/// tunnel devices.
-fn outer_links(host: &HostFacts) -> impl Iterator<Item = (u32, &Link)> {
-    let is_outer = |link: &Link| link.up && link.name != LOOPBACK && !link.name.starts_with("arctic-tun");
-    host.links.iter().filter(move |(_, link)| is_outer(link)).map(|(index, link)| (*index, link))
-}
-
-/// Returns the interfaces through which this host may reach the network `net`: those that are attached to it, or else
-/// every interface that leads to other hosts. The list is empty if there are too many to check.
-fn interfaces_towards(net: IpNet, host: &HostFacts) -> Interfaces {
-    let is_attached = |link: &Link| link.set_addresses().any(|own| own.contains(&net));
-    let any_is_attached = outer_links(host).any(|(_, link)| is_attached(link));
-    let links = outer_links(host).filter(|(_, link)| !any_is_attached || is_attached(link));
-    let found: Interfaces = links.map(|(index, link)| (index, link.name.clone())).collect();
-    if found.len() > INTERFACES_MAX { vec![] } else { found }
-}
-
-fn is_own_address(net: IpNet, host: &HostFacts) -> bool {
-    host.addresses().any(|own| IpNet::from(own) == net)
-}
-
-fn forwarded(source: IpNet, dest: IpNet, enters_by: Interfaces, leaves_by: Interfaces) -> SamplePacket {
-    SamplePacket {
-        hook: BarrierHook::Forward,
-        protocol: UDP,
-        source,
-        dest,
-        source_port: SOURCE_PORT,
-        dest_port: DEST_PORT,
-        is_reply: false,
-        mark: 0,
-        enters_by,
-        leaves_by,
-    }
-}
-
-/// Returns a sample SYN of a captured connection, against which `doctor` evaluates the host's firewall rules. If the
-/// client is this host itself, the SYN enters through the loopback interface.
-fn captured(source: IpNet, dest: IpNet, mark: u32, host: &HostFacts) -> SamplePacket {
-    let enters_by =
-        if is_own_address(source, host) { vec![(1, LOOPBACK.to_owned())] } else { interfaces_towards(source, host) };
-    SamplePacket { hook: BarrierHook::Input, protocol: TCP, mark, ..forwarded(source, dest, enters_by, vec![]) }
-}
-
-fn with_reply(packet: SamplePacket) -> [SamplePacket; 2] {
-    let reply = SamplePacket {
-        source_port: packet.dest_port,
-        dest_port: packet.source_port,
-        is_reply: true,
-        ..forwarded(packet.dest, packet.source, packet.leaves_by.clone(), packet.enters_by.clone())
+/// Returns the interfaces of a route's clients for each field of an [`Expectation`].
+fn client_interfaces(gateway: &Gateway, traffic: &Traffic) -> [Interfaces; 3] {
+    let roles: [&[Role]; 3] = match gateway.clients_of(traffic) {
+        Some(known) => return [known, vec![], vec![]],
+        None if gateway.has_lan() => [&[Role::Lan, Role::Service], &[Role::Uplink], &[Role::Virtual]],
+        None => [&[Role::Uplink, Role::Service], &[], &[Role::Virtual]],
     };
-    [packet, reply]
+    roles.map(|roles| gateway.interfaces(roles))
 }
 
-/// Returns the source and destination networks of a route, for each address family that the route covers.
-fn networks(source: Option<IpNet>, dest: Option<IpNet>) -> impl Iterator<Item = (IpNet, IpNet)> {
-    let covers = move |family: &Family| [source, dest].iter().flatten().all(|net| Family::of(net.addr()) == *family);
-    let whole = move |family: Family| (source.unwrap_or(family.everything()), dest.unwrap_or(family.everything()));
-    Family::BOTH.into_iter().filter(covers).map(whole)
+/// Returns the interfaces of a route's servers for each field of an [`Expectation`].
+fn server_interfaces(gateway: &Gateway, traffic: &Traffic) -> [Interfaces; 3] {
+    if let Some(known) = gateway.towards(traffic.dest) {
+        return [known, vec![], vec![]];
+    }
+    let within =
+        gateway.attachments.iter().filter(|a| a.networks.iter().any(|net| traffic.remote_dest().contains(net)));
+    let within: Interfaces = within.map(|found| found.id.clone()).collect();
+    let likely = if within.is_empty() { gateway.interfaces(&[Role::Uplink]) } else { within };
+    [likely, gateway.interfaces(&[Role::Lan, Role::Uplink, Role::Virtual]), vec![]]
 }
 
-/// Returns sample packets that must pass this host's firewall for the routes of its services to work.
-fn packets_of_services(status: &Status, incoming: &[&Service], host: &HostFacts) -> Vec<SamplePacket> {
-    let ruleset = &status.ruleset;
-    let tunnel = ruleset.tunnel.as_ref().map(|tunnel| vec![(tunnel.index, tunnel.device.clone())]);
-    let mut packets = vec![];
-    for capture in ruleset.captures.iter().filter(|capture| !capture.blocks()).take(ROUTES_MAX) {
-        for (source, dest) in networks(capture.source, capture.dest) {
-            packets.push(captured(source, dest, ruleset.mask.service(capture.mark), host));
-            if let Some(tunnel) = tunnel.clone().filter(|_| !is_own_address(source, host)) {
-                let packet = forwarded(source, dest, interfaces_towards(source, host), tunnel);
-                packets.extend(with_reply(SamplePacket { mark: ruleset.mask.tunnel(capture.mark), ..packet }));
-            }
-        }
+fn warnings(checked: Result<Vec<Check>, KernelError>) -> Vec<String> {
+    let warning = |check: Check| Some(format!("{}. {}", check.cause?, Finding::labelled(&check.fix?)));
+    match checked {
+        Ok(checks) => checks.into_iter().filter_map(warning).collect(),
+        Err(e) => vec![format!("{e}; make sure that the firewall forwards between the clients and arctic-tun*")],
     }
-    let Some(tunnel) = tunnel else { return packets };
-    let routes = incoming.iter().flat_map(|service| {
-        let whole_interface =
-            (service.body.requires_interface && service.body.routes.is_empty()).then_some((None, None));
-        service.body.routes.iter().map(|route| (route.source_cidr, route.dest_cidr)).chain(whole_interface)
-    });
-    for (_, dest) in routes.take(ROUTES_MAX).flat_map(|(source, dest)| networks(source, dest)) {
-        if !is_own_address(dest, host) {
-            let client = alias_network(Family::of(dest.addr()));
-            packets.extend(with_reply(forwarded(client, dest, tunnel.clone(), interfaces_towards(dest, host))));
-        }
-    }
-    packets
-}
-
-/// Returns sample SYN packets from an outsider on the uplink interface to the host's other networks, with which
-/// `doctor` checks whether the firewall lets outsiders use the host as a router. If the kernel has no default route,
-/// each interface is tried as the uplink.
-fn packets_of_strangers(families: &BTreeSet<Family>, uplink: Option<u32>, host: &HostFacts) -> Vec<SamplePacket> {
-    let named = |(index, link): (u32, &Link)| vec![(index, link.name.clone())];
-    let mut packets = vec![];
-    for from in outer_links(host).filter(|(index, _)| uplink.is_none_or(|uplink| uplink == *index)) {
-        for to in outer_links(host).filter(|(index, _)| *index != from.0) {
-            for dest in to.1.set_addresses().filter(|net| families.contains(&Family::of(net.addr()))) {
-                let stranger = if dest.addr().is_ipv4() { IpAddr::V4(STRANGER_V4) } else { IpAddr::V6(STRANGER_V6) };
-                let packet = forwarded(stranger.into(), dest.trunc(), named(from), named(to));
-                packets.push(SamplePacket { protocol: TCP, ..packet });
-            }
-        }
-    }
-    packets.truncate(ROUTES_MAX);
-    packets
 }

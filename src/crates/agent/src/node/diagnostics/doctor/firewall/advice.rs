@@ -1,114 +1,256 @@
-//! Says how to let Arctic's traffic through a firewall, in the terms of the program that manages it. firewalld and ufw
-//! discard other rules at a reload.
+//! Says how to let Arctic's traffic through a firewall, in the terms of the program that manages it. firewalld, ufw and
+//! OpenWrt's fw4 discard other rules at a reload. A new rule goes as late as it can, so that rules that block stay in force.
 
-use arctic_core::model::Finding;
-use arctic_host::kernel::{Barrier, BarrierHook, SamplePacket};
+use crate::reconcile::samples::{Gateway, Leg, Need, Role};
+use arctic_core::{
+    model::{Check, Finding, Verdict, shell_word},
+    wire::ip::TCP,
+};
+use arctic_host::kernel::{Barrier, BarrierHook, DropPoint, LOOPBACK, Obstacle};
 use ipnet::IpNet;
-use std::net::IpAddr;
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
+};
 
-const RELOAD: &str = "firewall-cmd --reload # ANY includes the uplink; replace it with the zone of your clients";
+/// The tunnel's devices, in the notation of every tool but nft.
+const TUNNEL: &str = "arctic-tun+";
+/// The priority of Arctic's firewalld policies. An operator's policy has -1 by default, and so runs earlier.
+const LATE: &str = "--set-priority=30000";
 
-pub(super) struct Advisor {
-    pub mask: u32,
-    pub has_ufw: bool,
-    /// The destinations of the captured connections that are dropped.
-    pub destinations: Vec<IpNet>,
-    pub own_addresses: Vec<IpAddr>,
+pub(super) struct Dropped<'a> {
+    pub obstacle: Obstacle,
+    pub need: &'a Need,
+    pub verdict: Verdict,
 }
 
-impl Advisor {
-    pub fn finding(&self, barrier: &Barrier, packet: &SamplePacket) -> Finding {
-        let Barrier { family, table, chain, hook, .. } = barrier;
+/// An accept rule that a chain lacks.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Accept<'a> {
+    leg: Leg,
+    from: Option<&'a str>,
+    to: Option<&'a str>,
+}
+
+impl<'a> Accept<'a> {
+    fn of(dropped: &Dropped<'a>) -> Vec<Self> {
+        let (leg, packet) = (dropped.need.leg, &dropped.need.sample.packet);
+        let rule = |from, to| Self { leg, from, to };
+        let each = |interfaces: &'a [(u32, String)]| {
+            interfaces.iter().map(|(_, name)| Some(name.as_str())).chain(interfaces.is_empty().then_some(None))
+        };
+        match leg {
+            Leg::ToProxy => each(&packet.enters_by).map(|from| rule(from, None)).collect(),
+            Leg::IntoTunnel => each(&packet.enters_by).map(|from| rule(from, Some(TUNNEL))).collect(),
+            Leg::OutOfTunnel => each(&packet.leaves_by).map(|to| rule(Some(TUNNEL), to)).collect(),
+            Leg::Loopback if dropped.obstacle.is_output => vec![rule(None, Some(LOOPBACK))],
+            Leg::Loopback => vec![rule(Some(LOOPBACK), None)],
+            Leg::Established => vec![rule(None, None)],
+            Leg::ReplyFromTunnel => vec![rule(Some(TUNNEL), None)],
+            Leg::ReplyIntoTunnel => vec![rule(None, Some(TUNNEL))],
+        }
+    }
+
+    fn client(&self) -> Option<&'a str> {
+        self.from.filter(|_| matches!(self.leg, Leg::ToProxy | Leg::IntoTunnel))
+    }
+
+    fn is_for_established(&self) -> bool {
+        matches!(self.leg, Leg::Established | Leg::ReplyFromTunnel | Leg::ReplyIntoTunnel)
+    }
+
+    fn interfaces(&self, keywords: [&str; 2], quote: impl Fn(&str) -> String) -> String {
+        let named = keywords.into_iter().zip([self.from, self.to]);
+        named.filter_map(|(keyword, name)| Some(format!("{keyword} {} ", quote(name?)))).collect()
+    }
+
+    fn nft(&self, mask: u32) -> String {
+        let quote = |name: &str| format!("\"{}\"", if name == TUNNEL { "arctic-tun*" } else { name });
+        let interfaces = self.interfaces(["iifname", "oifname"], quote);
+        match self.leg {
+            Leg::ToProxy => format!("{interfaces}meta mark and {mask:#x} != 0 accept"),
+            _ if self.is_for_established() => format!("{interfaces}ct state established,related accept"),
+            _ => format!("{interfaces}accept"),
+        }
+    }
+
+    fn iptables(&self, mask: u32) -> String {
+        let interfaces = self.interfaces(["-i", "-o"], shell_word);
+        match self.leg {
+            Leg::ToProxy => format!("{interfaces}-m mark ! --mark 0/{mask:#x} -j ACCEPT"),
+            _ if self.is_for_established() => {
+                format!("{interfaces}-m conntrack --ctstate ESTABLISHED,RELATED -j ACCEPT")
+            }
+            _ => format!("{interfaces}-j ACCEPT"),
+        }
+    }
+
+    fn ufw(&self) -> String {
+        format!("ufw route allow {}", self.interfaces(["in on", "out on"], shell_word).trim_end())
+    }
+}
+
+fn joined(parts: impl IntoIterator<Item = String>, separator: &str) -> String {
+    Vec::from_iter(parts).join(separator)
+}
+
+pub(super) struct Advisor<'a> {
+    pub gateway: &'a Gateway,
+    pub has_ufw: bool,
+}
+
+impl Advisor<'_> {
+    /// Returns one result for each chain and check.
+    pub fn checks(&self, dropped: Vec<Dropped<'_>>) -> Vec<Check> {
+        let mut by_chain = BTreeMap::<_, Vec<_>>::new();
+        for one in dropped {
+            let Barrier { family, table, chain, .. } = &one.obstacle.barrier;
+            let id =
+                if one.need.sample.packet.hook == BarrierHook::Input { "fw.input_drop" } else { "fw.forward_drop" };
+            by_chain.entry((id, format!("chain {chain} of table {family} {table}"))).or_default().push(one);
+        }
+        let check = |((id, chain), dropped): ((_, String), Vec<Dropped<'_>>)| {
+            let what = match dropped.iter().filter(|one| one.need.sample.packet.protocol == TCP).count() {
+                0 => "the UDP and ICMP packets",
+                tcp if tcp == dropped.len() => "the TCP connections",
+                _ => "the TCP connections and the other packets",
+            };
+            let cause = format!("the host's firewall drops {what} of clients in {chain}");
+            let verdict = dropped.iter().map(|one| one.verdict).fold(Verdict::Warn, Verdict::min);
+            Check::from(Finding::new(id, cause, self.fix(&dropped))).as_bad_as(verdict)
+        };
+        by_chain.into_iter().map(check).collect()
+    }
+
+    fn fix(&self, dropped: &[Dropped<'_>]) -> String {
+        let barrier @ Barrier { family, table, chain, hook, .. } = &dropped[0].obstacle.barrier;
+        let rules: BTreeSet<Accept<'_>> = dropped.iter().flat_map(Accept::of).collect();
+        let clients: BTreeSet<&str> = rules.iter().filter_map(Accept::client).collect();
+        let (mask, is_firewalld) = (self.gateway.mask.bits(), table == "firewalld");
         let is_ufw = self.has_ufw && table == "filter" && *family != "inet";
-        let is_firewalld = table == "firewalld";
+        let needs_mark = rules.iter().all(|rule| rule.leg == Leg::ToProxy);
+        let mut packets = dropped.iter().map(|one| &one.need.sample.packet);
         let fix = match hook {
-            BarrierHook::Input if is_firewalld => self.firewalld_input(),
-            BarrierHook::Forward if is_firewalld => firewalld_forward(),
-            BarrierHook::Prerouting if is_firewalld && packet.is_reply && packet.source.addr().is_ipv6() => {
+            BarrierHook::Prerouting if is_firewalld && packets.any(|p| p.is_reply && p.source.addr().is_ipv6()) => {
                 "sed -i 's/^IPv6_rpfilter=.*/IPv6_rpfilter=no/' /etc/firewalld/firewalld.conf && firewall-cmd --reload"
                     .to_owned()
             }
-            BarrierHook::Input if is_ufw => {
+            BarrierHook::Prerouting => {
+                format!("Check which rule drops the traffic: `nft list chain {family} {table} {chain}`.")
+            }
+            BarrierHook::Forward if is_firewalld => firewalld_forward(&clients),
+            BarrierHook::Forward if is_ufw && !rules.iter().any(Accept::is_for_established) => {
+                joined(rules.iter().map(Accept::ufw), " && ")
+            }
+            BarrierHook::Forward if table == "fw4" => {
+                let sides = rules.iter().flat_map(|rule| [rule.from, rule.to]).flatten().filter(|name| *name != TUNNEL);
+                return format!(
+                    "uci add_list firewall.@zone[0].device='{TUNNEL}' && uci commit firewall && service firewall reload \
+                     # zone 0 is lan by default; it needs a forwarding for any other zone of {}",
+                    Vec::from_iter(BTreeSet::from_iter(sides)).join(", ")
+                );
+            }
+            BarrierHook::Input if needs_mark && is_firewalld => {
+                let destinations = IpNet::aggregate(&packets.map(|packet| packet.dest).collect());
+                firewalld_input(&clients, &destinations, &self.gateway.addresses)
+            }
+            BarrierHook::Input if needs_mark && is_ufw => {
                 // ufw drops packets for other hosts' addresses before it reaches the rules of `ufw allow`.
                 let six = if *family == "ip6" { "6" } else { "" };
-                let rule = format!("-A ufw{six}-before-input -m mark ! --mark 0/{:#x} -j ACCEPT", self.mask);
-                format!("sed -i '/^# End required lines/a {rule}' /etc/ufw/before{six}.rules && ufw reload")
+                let edit = |rule: &Accept<'_>| {
+                    let script = format!("/^# End required lines/a -A ufw{six}-before-input {}", rule.iptables(mask));
+                    format!("sed -i {} /etc/ufw/before{six}.rules", shell_word(&script))
+                };
+                format!("{} && ufw reload", joined(rules.iter().map(edit), " && "))
             }
-            BarrierHook::Forward if is_ufw => {
-                "ufw route allow in on arctic-tun+ && ufw route allow out on arctic-tun+".to_owned()
+            BarrierHook::Input if table == "fw4" => format!(
+                "Put `{}` into a .nft file in /usr/share/nftables.d/chain-pre/{chain}, and reload the firewall.",
+                joined(rules.iter().map(|rule| rule.nft(mask)), "; ")
+            ),
+            _ => {
+                let at = dropped.iter().map(|one| one.obstacle.at).fold(DropPoint::Policy, DropPoint::min);
+                plain_rules(barrier, at, &rules, mask)
             }
-            _ => plain_rule(barrier, self.mask),
         };
-        let (id, what) = match packet.hook {
-            BarrierHook::Input => ("fw.input_drop", "the TCP connections of clients"),
-            _ => ("fw.forward_drop", "the UDP and ICMP packets of clients"),
-        };
-        Finding::new(id, format!("the host's firewall drops {what} in chain {chain} of table {family} {table}"), fix)
-    }
-
-    /// firewalld cannot match a fwmark, so these rules name the destinations. None may open the host's own ports.
-    fn firewalld_input(&self) -> String {
-        let (wide, remote): (Vec<&IpNet>, Vec<&IpNet>) =
-            self.destinations.iter().partition(|net| self.own_addresses.iter().any(|own| net.contains(own)));
-        if let ([wide, ..], []) = (&wide[..], &remote[..]) {
-            return format!(
-                "Allow TCP to {wide} in the firewalld zone of the clients, as the guide on firewalls shows. That network \
-                 contains an address of this host, so the rule also opens this host's ports to that zone."
-            );
+        match self.gateway.with_role(Role::Uplink).find(|uplink| clients.contains(uplink.id.1.as_str())) {
+            _ if !Finding::is_command(&fix) => fix,
+            Some(uplink) => format!("{fix} # only if the machines on {} are your clients", uplink.id.1),
+            None if clients.len() > 1 => format!("{fix} # leave out any interface whose clients may not use Arctic"),
+            None => fix,
         }
-        let rule = |net: &&IpNet| {
-            let version = if net.addr().is_ipv4() { 4 } else { 6 };
-            format!("--add-rich-rule='rule family=ipv{version} destination address={net} protocol value=tcp accept'")
-        };
-        let rules = remote.iter().map(rule).collect::<Vec<_>>().join(" ");
-        let policy = define("policy", "arctic-tcp", &["--add-ingress-zone=ANY", "--add-egress-zone=HOST", &rules]);
-        format!("{policy} && {RELOAD}")
     }
 }
 
-fn firewalld_forward() -> String {
-    let zone = define("zone", "arctic", &["--set-target=ACCEPT", "--add-interface=arctic-tun+"]);
-    let policy = define(
-        "policy",
-        "arctic-tunnel",
-        &["--add-ingress-zone=ANY", "--add-egress-zone=arctic", "--set-target=ACCEPT"],
-    );
-    format!("{zone} && {policy} && {RELOAD}")
+/// firewalld cannot match a fwmark, so these rules name the destinations. None may open the host's own ports.
+fn firewalld_input(clients: &BTreeSet<&str>, destinations: &[IpNet], own_addresses: &[IpAddr]) -> String {
+    let (wide, remote): (Vec<&IpNet>, Vec<&IpNet>) =
+        destinations.iter().partition(|net| own_addresses.iter().any(|own| net.contains(own)));
+    if let ([wide, ..], []) = (&wide[..], &remote[..]) {
+        return format!(
+            "Allow TCP to {wide} with a rich rule in the firewalld zone of the clients. That network contains an address \
+             of this host, so the rule also opens this host's ports to that zone."
+        );
+    }
+    let rule = |net: &&IpNet| {
+        let version = if net.addr().is_ipv4() { 4 } else { 6 };
+        format!("--add-rich-rule='rule family=ipv{version} destination address={net} protocol value=tcp accept'")
+    };
+    let options = ["--add-egress-zone=HOST", &joined(remote.iter().map(rule), " ")];
+    format!("{} && firewall-cmd --reload", policy("arctic-tcp", clients, &options))
+}
+
+fn firewalld_forward(clients: &BTreeSet<&str>) -> String {
+    let mut steps = vec![define("zone", "arctic", &["--set-target=ACCEPT", "--add-interface=arctic-tun+"])];
+    if !clients.is_empty() {
+        steps.push(policy("arctic-tunnel", clients, &[LATE, "--add-egress-zone=arctic", "--set-target=ACCEPT"]));
+    }
+    format!("{} && firewall-cmd --reload", steps.join(" && "))
+}
+
+/// Returns the commands for a policy that applies to the zones of `clients`. A policy ignores an interface that is in
+/// the default zone only implicitly, so each interface is added to its zone.
+fn policy(name: &str, clients: &BTreeSet<&str>, options: &[&str]) -> String {
+    let ingress = clients.iter().map(|client| shell_word(client)).map(|client| {
+        format!(
+            "zone=$(firewall-cmd --get-zone-of-interface={client} 2>/dev/null || firewall-cmd --get-default-zone) && \
+             firewall-cmd -q --permanent --zone=$zone --add-interface={client} && \
+             firewall-cmd --permanent --policy={name} --add-ingress-zone=$zone"
+        )
+    });
+    joined([define("policy", name, options)].into_iter().chain(ingress), " && ")
 }
 
 /// Returns the commands that create a zone or a policy, which may exist already. Each call takes one kind of option.
 fn define(kind: &str, name: &str, options: &[&str]) -> String {
-    let changes: Vec<_> =
-        options.iter().map(|option| format!("firewall-cmd --permanent --{kind}={name} {option}")).collect();
-    format!("firewall-cmd -q --permanent --new-{kind}={name}; {}", changes.join(" && "))
+    let changes = options.iter().map(|option| format!("firewall-cmd --permanent --{kind}={name} {option}"));
+    format!("firewall-cmd -q --permanent --new-{kind}={name}; {}", joined(changes, " && "))
 }
 
-/// Returns the command that inserts an accept rule at the top of the base chain. For a prerouting chain, it only says how
-/// to find the dropping rule.
-fn plain_rule(barrier: &Barrier, mask: u32) -> String {
-    let Barrier { family, table, chain, hook, .. } = barrier;
+/// Returns the command that puts the rules just before the point at which the base chain drops the traffic.
+fn plain_rules(barrier: &Barrier, at: DropPoint, rules: &BTreeSet<Accept<'_>>, mask: u32) -> String {
+    let Barrier { family, table, chain, .. } = barrier;
     // iptables cannot read rules that nft has added to its tables.
     let iptables = match (*family, table.as_str(), chain.as_str()) {
-        ("ip", "filter", "INPUT" | "FORWARD") => Some("iptables"),
-        ("ip6", "filter", "INPUT" | "FORWARD") => Some("ip6tables"),
+        ("ip", "filter", "INPUT" | "FORWARD" | "OUTPUT") => Some("iptables"),
+        ("ip6", "filter", "INPUT" | "FORWARD" | "OUTPUT") => Some("ip6tables"),
         _ => None,
     };
-    match (hook, iptables) {
-        (BarrierHook::Prerouting, _) => {
-            format!("Check which rule drops the traffic: `nft list chain {family} {table} {chain}`.")
+    let texts = rules.iter().map(|rule| if iptables.is_some() { rule.iptables(mask) } else { rule.nft(mask) });
+    let verb = match (at, iptables) {
+        (DropPoint::Rule { number, jumps: true, .. }, _) => {
+            return format!(
+                "Rule {number} of that chain jumps to a chain that drops the traffic. Add `{}` before the drop, but after \
+                 your rules that block clients.",
+                joined(texts, "` and `")
+            );
         }
-        (BarrierHook::Input, Some(tool)) => format!("{tool} -I INPUT -m mark ! --mark 0/{mask:#x} -j ACCEPT"),
-        (BarrierHook::Input, None) => {
-            format!("nft insert rule {family} {table} {chain} meta mark and {mask:#x} != 0 accept")
-        }
-        (BarrierHook::Forward, Some(tool)) => {
-            ["-i", "-o"].map(|side| format!("{tool} -I FORWARD {side} arctic-tun+ -j ACCEPT")).join(" && ")
-        }
-        (BarrierHook::Forward, None) => {
-            let rule = |side| format!("insert rule {family} {table} {chain} {side} \"arctic-tun*\" accept");
-            format!("nft '{}; {}'", rule("iifname"), rule("oifname"))
-        }
-    }
+        (DropPoint::Rule { number, .. }, Some(tool)) => format!("{tool} -I {chain} {number}"),
+        (DropPoint::Policy, Some(tool)) => format!("{tool} -A {chain}"),
+        (DropPoint::Rule { handle, .. }, None) => format!("insert rule {family} {table} {chain} position {handle}"),
+        (DropPoint::Policy, None) => format!("add rule {family} {table} {chain}"),
+    };
+    let commands = texts.map(|text| format!("{verb} {text}"));
+    if iptables.is_some() { joined(commands, " && ") } else { format!("nft {}", shell_word(&joined(commands, "; "))) }
 }
 
 #[cfg(test)]
@@ -118,9 +260,8 @@ mod tests {
     #[test]
     fn no_command_for_firewalld_opens_the_ports_of_the_host() {
         let fix = |networks: &[&str]| {
-            let destinations = networks.iter().map(|net| net.parse().unwrap()).collect();
-            Advisor { mask: 0, has_ufw: false, destinations, own_addresses: vec![[10, 0, 0, 1].into()] }
-                .firewalld_input()
+            let destinations: Vec<IpNet> = networks.iter().map(|net| net.parse().unwrap()).collect();
+            firewalld_input(&["lan0"].into(), &destinations, &[[10, 0, 0, 1].into()])
         };
         let mixed = fix(&["10.0.0.0/8", "fd00::/64"]);
         assert!(Finding::is_command(&mixed) && mixed.contains("fd00::/64") && !mixed.contains("10.0.0.0"));

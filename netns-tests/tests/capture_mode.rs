@@ -1,0 +1,265 @@
+//! Tests how a host gets its capture mode, and what the commands say about the host's firewall.
+
+use std::time::Duration;
+
+use anyhow::ensure;
+use netns_tests::agent::{Agent, AgentSettings, Cli, SmallDisk};
+use netns_tests::cluster::Cluster;
+use netns_tests::datagram::ask_udp;
+use netns_tests::lab::{Host, Lab};
+use netns_tests::probe::require;
+use netns_tests::service::{seen_from, seen_from_within};
+use netns_tests::topology::{Profile, SERVER, SERVER_DIRECT, SERVER_NET, TOKYO_LAN, TwoSites, at};
+use netns_tests::vendor::Grant;
+use netns_tests::world::{DEADLINE, DNS, MIRROR_PORT, PRODUCT, World, wait};
+use rusqlite::{Connection, OptionalExtension};
+use serde_json::Value;
+
+/// How long a test waits for a packet that it expects to be dropped.
+const DROPPED: Duration = Duration::from_millis(200);
+const NO_FIREWALL: &str = "for f in inet ip ip6; do nft add table $f filter && nft delete table $f filter; done";
+const DOCKER: &str = "ip link add docker0 up type bridge && ip address add 172.17.0.1/16 dev docker0";
+const MARK_RULE: &str = "meta mark & 0xfff00000 != 0 accept;";
+const LAN_RULE: &str = "iifname to-client oifname \"arctic-tun*\" accept;";
+
+/// Gives the host input and forward chains that drop by default, with these rules after the usual ones.
+fn firewall(host: &Host, input: &str, forward: &str) {
+    let chain = |hook: &str, rules: &str| {
+        format!(
+            "chain {hook} {{ type filter hook {hook} priority 0; policy drop; ct state established accept; {rules} }};"
+        )
+    };
+    let usual = "iif lo accept; th dport { 8080, 51840, 61000 } accept; meta l4proto ipv6-icmp accept;";
+    let chains = chain("input", &format!("{usual} {input}")) + &chain("forward", forward);
+    host.sh(&format!("{NO_FIREWALL}; nft 'table inet filter {{ {chains} }}'")).unwrap();
+}
+
+fn mode(operator: &Cli) -> Value {
+    operator.json::<Value>(&["capture", "get"]).unwrap()["mode"].take()
+}
+
+fn check(operator: &Cli, id: &str) -> Value {
+    let checks: Vec<Value> = serde_json::from_str(&operator.run(&["doctor", "-j"]).unwrap().stdout).unwrap();
+    checks.into_iter().find(|check| check["id"] == id).unwrap()
+}
+
+fn database(settings: &AgentSettings) -> Connection {
+    Connection::open(settings.data_dir().join("arctic.db")).unwrap()
+}
+
+fn stored_mode(agent: &Agent) -> String {
+    let mut stored: Option<String> = None;
+    wait("the capture mode is stored", DEADLINE, || {
+        let query = "SELECT value FROM meta WHERE key = 'tcp_capture'";
+        stored = database(agent.settings()).query_row(query, [], |row| row.get(0)).optional()?;
+        ensure!(stored.is_some());
+        Ok(())
+    });
+    serde_json::from_str(&stored.unwrap()).unwrap()
+}
+
+/// Restarts an agent with a database that has no capture mode, like that of 0.3.0.
+fn upgraded(agent: Agent, settings: AgentSettings) -> Agent {
+    let host = agent.host().clone();
+    assert!(agent.stop().unwrap().success());
+    database(&settings).execute("DELETE FROM meta WHERE key = 'tcp_capture'", []).unwrap();
+    Agent::start(&host, settings).unwrap()
+}
+
+fn wait_for_tcp(client: &Host) {
+    wait("TCP is carried", DEADLINE, || {
+        ensure!(seen_from_within(client, at(SERVER, MIRROR_PORT), Duration::from_secs(2))? == TOKYO_LAN);
+        Ok(())
+    });
+}
+
+#[test]
+fn an_upgraded_host_keeps_the_input_mode_only_if_its_clients_would_lose_all_tcp() {
+    if !require(&PRODUCT) {
+        return;
+    }
+    let mut world = World::prepared("upgraded", Profile::CLEAN, |sites| drop(sites.london.sh(DOCKER).unwrap()));
+    let settings = world.cluster.london.settings().clone();
+    for (forward, expected) in [
+        ("iifname \"arctic-tun*\" accept; oifname \"arctic-tun*\" accept;", "forward"),
+        (LAN_RULE, "forward"),
+        (&format!("tcp dport {MIRROR_PORT} accept;"), "forward"),
+        ("iifname docker0 accept; ip saddr 10.42.0.0/16 accept; meta nfproto ipv6 accept;", "input"),
+        ("iifname to-client oifname to-tokyo accept; meta l4proto udp accept;", "input"),
+        ("meta nfproto ipv4 accept;", "input"),
+    ] {
+        firewall(&world.sites.london, MARK_RULE, forward);
+        world.cluster.london = upgraded(world.cluster.london, settings.clone());
+        assert_eq!(stored_mode(&world.cluster.london), expected, "{forward}");
+        wait_for_tcp(&world.sites.client);
+    }
+}
+
+#[test]
+fn only_the_operator_changes_the_mode_once_it_is_decided() {
+    if !require(&PRODUCT) {
+        return;
+    }
+    let mut world = World::new("decided", Profile::CLEAN);
+    let (london, client, operator) = (&world.sites.london, &world.sites.client, &world.cluster.operator);
+    let settings = world.cluster.london.settings().clone();
+    assert_eq!(stored_mode(&world.cluster.london), "forward");
+    firewall(london, MARK_RULE, "");
+    assert!(world.cluster.london.stop().unwrap().success());
+    world.cluster.london = Agent::start(london, settings.clone()).unwrap();
+    wait_for_tcp(london);
+    assert_eq!(mode(operator), "forward");
+    assert!(seen_from_within(client, at(SERVER, MIRROR_PORT), DROPPED).is_err());
+
+    operator.ok(&["capture", "set", "input", "--wait"]).unwrap();
+    wait_for_tcp(client);
+    assert_eq!(check(operator, "fw.capture")["status"], "warn");
+    assert!(operator.ok(&["audit", "list"]).unwrap().contains("setCaptureMode"));
+    assert_eq!(operator.json::<Value>(&["capture", "get", "--peer", "tokyo"]).unwrap()["mode"], "forward");
+
+    let tried = operator.run(&["capture", "set", "forward", "--dry-run"]).unwrap();
+    london.sh(fix_in(&tried.stderr)).unwrap();
+    assert_eq!(mode(operator), "input");
+    operator.ok(&["capture", "set", "forward", "--wait"]).unwrap();
+    wait_for_tcp(client);
+    assert_eq!(check(operator, "fw.capture")["status"], "pass");
+
+    // A decision that cannot be saved applies all the same, and outlasts a change of the firewall.
+    firewall(london, MARK_RULE, "meta l4proto udp accept;");
+    world.cluster.london = upgraded(world.cluster.london, AgentSettings { disk: Some(SmallDisk::Full), ..settings });
+    world.wait_until_carried(DEADLINE);
+    london.sh(&format!("{NO_FIREWALL}; nft flush chain inet arctic prerouting")).unwrap();
+    wait_for_tcp(client);
+    assert_eq!(mode(operator), "input");
+}
+
+#[test]
+fn a_host_without_a_tunnel_or_without_the_permissions_gets_the_input_mode() {
+    if !require(&PRODUCT) {
+        return;
+    }
+    for (features, is_read_only) in [("kcp", false), ("*", true)] {
+        let sites = TwoSites::build(Lab::new("untunnelled").unwrap(), Profile::CLEAN, 1).unwrap();
+        let mut cluster = Cluster::form(&sites, &Grant { features: features.into(), ..Grant::default() }).unwrap();
+        if is_read_only {
+            let settings = AgentSettings { read_only_sysctls: true, ..cluster.london.settings().clone() };
+            cluster.london = upgraded(cluster.london, settings);
+        }
+        assert_eq!(stored_mode(&cluster.london), "input");
+        let set = cluster.operator.run(&["capture", "set", "forward"]).unwrap();
+        assert_eq!((set.exit != 0, set.stderr.contains("tcp_early_demux")), (is_read_only, is_read_only), "{set:?}");
+    }
+}
+
+#[track_caller]
+fn fix_in(warnings: &str) -> &str {
+    warnings.lines().find_map(|line| line.split_once("Fix: ")).unwrap_or_else(|| panic!("no fix in {warnings:?}")).1
+}
+
+#[test]
+fn up_and_a_new_route_name_the_missing_rule() {
+    if !require(&PRODUCT) {
+        return;
+    }
+    let sites = TwoSites::build(Lab::new("missing").unwrap(), Profile::CLEAN, 1).unwrap();
+    firewall(&sites.london, MARK_RULE, "");
+    let cluster = Cluster::form(&sites, &Grant::default()).unwrap();
+    assert_eq!(stored_mode(&cluster.london), "forward");
+    let fix = "nft 'add rule inet filter forward iifname \"to-client\" oifname \"arctic-tun*\" accept'";
+    for command in [&["up"][..], &["routes", "add", SERVER_NET, "--via", "tokyo"]] {
+        let output = cluster.operator.run(command).unwrap();
+        assert_eq!((output.exit, fix_in(&output.stderr)), (0, fix));
+    }
+    sites.london.sh(fix).unwrap();
+    for command in [&["up"][..], &["routes", "add", "10.71.3.0/24", "--via", "tokyo"]] {
+        let output = cluster.operator.run(command).unwrap();
+        assert!(output.exit == 0 && !output.stderr.contains("firewall"), "{output:?}");
+    }
+}
+
+#[test]
+fn the_advised_rules_admit_only_the_lan_and_leave_block_rules_in_force() {
+    if !require(&PRODUCT) {
+        return;
+    }
+    let world = World::prepared("advised", Profile::CLEAN, |sites| drop(sites.london.sh(DOCKER).unwrap()));
+    world.wait_until_carried(DEADLINE);
+    let (london, client, operator) = (&world.sites.london, &world.sites.client, &world.cluster.operator);
+    let nft = |policy: &str, last: &str| {
+        let rules = format!("iifname docker0 accept; ip daddr {SERVER_DIRECT} drop; {last}");
+        format!(
+            "nft 'table inet filter {{ chain c {{ type filter hook forward priority 0; policy {policy}; {rules} }}; }}'"
+        )
+    };
+    let iptables = |last: &str| {
+        let rules = ["-A FORWARD -i docker0 -j ACCEPT", &format!("-A FORWARD -d {SERVER_DIRECT} -j DROP"), last];
+        rules.map(|rule| format!("iptables-nft {rule} && ")).concat() + "ip6tables-nft -A FORWARD -i to-tokyo -j DROP"
+    };
+    for rules in [
+        nft("drop", ""),
+        nft("accept", "meta l4proto tcp reject with tcp reset; reject;"),
+        iptables("-P FORWARD DROP"),
+        iptables("-A FORWARD -j DROP"),
+    ] {
+        london.sh(&format!("{NO_FIREWALL}; {rules}")).unwrap();
+        let found = check(operator, "fw.forward_drop");
+        assert_eq!(found["status"], "fail", "{rules}");
+        london.sh(&found["fix"].as_str().unwrap().replace("iptables ", "iptables-nft ")).unwrap();
+        assert_eq!(seen_from(client, at(SERVER, MIRROR_PORT)).unwrap(), TOKYO_LAN);
+        ask_udp(client, at(SERVER, DNS), b"who asks", DEADLINE).unwrap();
+        assert!(seen_from_within(client, at(SERVER_DIRECT, MIRROR_PORT), DROPPED).is_err(), "{found}");
+        for id in ["fw.forward_drop", "fw.uplink_open"] {
+            assert_eq!(check(operator, id)["status"], "pass", "{id} after {found}");
+        }
+    }
+}
+
+#[test]
+fn an_uplink_is_reported_only_if_its_network_can_use_a_route_that_is_not_meant_for_it() {
+    if !require(&PRODUCT) {
+        return;
+    }
+    let sites = TwoSites::build(Lab::new("neighbour").unwrap(), Profile::CLEAN, 1).unwrap();
+    let cluster = Cluster::form(&sites, &Grant::default()).unwrap();
+    let (london, operator) = (&sites.london, &cluster.operator);
+    let status = || check(operator, "fw.uplink_open")["status"].take();
+    for (source, expected) in [("10.71.1.0/24", "pass"), ("10.71.0.0/30", "pass"), ("10.0.0.0/8", "warn")] {
+        operator.ok(&["routes", "add", SERVER_NET, "--source-cidr", source, "--via", "tokyo", "--wait"]).unwrap();
+        assert_eq!(status(), expected, "{source}");
+    }
+    wait("the warning changes no exit code", DEADLINE, || {
+        operator.ok(&["doctor"]).and(operator.ok(&["status"])).map(drop)
+    });
+    firewall(london, MARK_RULE, "oifname \"arctic-tun*\" accept;");
+    assert_eq!(status(), "warn");
+    firewall(london, MARK_RULE, LAN_RULE);
+    assert_eq!(status(), "pass");
+    operator.ok(&["capture", "set", "input"]).unwrap();
+    assert_eq!(status(), "warn", "the rule with the mark names no interface");
+    london.sh(&format!("ip link delete to-client && {DOCKER}")).unwrap();
+    assert_eq!(status(), "pass", "a host with one interface has its clients there");
+}
+
+#[test]
+fn forward_rules_that_restrict_the_tunnel_at_the_target_are_reported_until_it_has_a_policy() {
+    if !require(&PRODUCT) {
+        return;
+    }
+    let world = World::new("farend", Profile::CLEAN);
+    world.wait_until_carried(DEADLINE);
+    let tokyo = &world.sites.tokyo;
+    let root = Cli::new(tokyo, &world.sites.lab.scratch().join("root")).unwrap();
+    let token = world.cluster.tokyo.settings().recovery_token().display().to_string();
+    root.ok(&["up", "--recovery-token-file", &token]).unwrap();
+    for (forward, expected) in [
+        ("iifname \"arctic-tun*\" oifname to-server accept;", "pass"),
+        ("ct state invalid drop; ether saddr 2:0:0:0:0:1 drop; limit rate over 900/second drop; accept;", "pass"),
+        (&format!("ip daddr {SERVER} drop; accept;"), "warn"),
+        ("tcp dport 22 reject; accept;", "warn"),
+    ] {
+        firewall(tokyo, "", forward);
+        assert_eq!(check(&root, "fw.delivery_open")["status"], expected, "{forward}");
+    }
+    root.ok(&["policy", "allow", "--to", SERVER_NET, "--ports", "tcp/443", "--recovery-token-file", &token]).unwrap();
+    assert_eq!(check(&root, "fw.delivery_open")["status"], "pass");
+}

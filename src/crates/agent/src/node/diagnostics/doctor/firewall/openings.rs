@@ -1,0 +1,179 @@
+//! Warns where Arctic lets traffic pass that the host's firewall is probably meant to stop.
+
+use super::{Doctor, server_interfaces};
+use crate::{
+    node::is_public_address,
+    reconcile::samples::{Leg, NETWORKS_MAX, ROUTES_MAX, Role, Traffic, passing, stranger},
+};
+use arctic_cluster::membership::site_record;
+use arctic_core::{
+    model::{Check, Finding, Policy, Refused, TcpCapture},
+    routing::{is_default_route, overlap},
+    wire::ip::TCP,
+};
+use arctic_host::kernel::{Barrier, BarrierHook, Family, HostSetting, KernelError, Taken};
+use ipnet::IpNet;
+use std::collections::BTreeSet;
+
+impl Doctor {
+    pub(super) async fn opening_checks(
+        &self,
+        outgoing: &[Traffic],
+        incoming: &[Traffic],
+        capture: TcpCapture,
+    ) -> Result<Vec<Check>, Refused> {
+        let Some(own) = self.local.identity().map(|own| own.peer_id) else { return Ok(vec![]) };
+        let (offers, policies) = self
+            .store
+            .read::<_, Refused>(|v| Ok((site_record(v, own)?.site.advertise, [v.policy(own)?, v.cluster_policy()?])))?;
+        let results = [
+            ("fw.forward_open", self.open_forwarding().await),
+            ("fw.uplink_open", self.open_uplink(outgoing, &offers, capture).await),
+            ("fw.delivery_open", self.open_delivery(incoming, &policies).await),
+        ];
+        let check = |(id, result): (_, Result<Option<Finding>, KernelError>)| match result {
+            Ok(finding) => finding.map(Check::from),
+            Err(e) => Some(Check::skipped(id, e.to_string())),
+        };
+        let mut found: Vec<Check> = results.into_iter().filter_map(check).collect();
+        if capture == TcpCapture::Input && !outgoing.is_empty() {
+            found.push(self.bypassed_forward_rules().await.into());
+        }
+        Ok(found)
+    }
+
+    async fn bypassed_forward_rules(&self) -> Finding {
+        let cause = "the capture mode is input, so the host's forward rules do not apply to captured TCP, and a client \
+                     that they block can still connect through Arctic";
+        let steps = "`arctic capture set forward --dry-run`, add the firewall rules that it names, and run it again \
+                     without --dry-run.";
+        let fix = match self.capture.why_not_forward(&*self.kernel).await {
+            Some(reason) => format!("This host cannot forward TCP, because {reason}. Fix that, then run {steps}"),
+            None => format!("Run {steps}"),
+        };
+        Finding::new("fw.capture", cause, fix)
+    }
+
+    /// Reports an uplink whose neighbours can use a route. They count as clients if the route or an offer names their
+    /// network, or if this host has no LAN and their network is not a public IPv4 network.
+    async fn open_uplink(
+        &self,
+        outgoing: &[Traffic],
+        offers: &[IpNet],
+        capture: TcpCapture,
+    ) -> Result<Option<Finding>, KernelError> {
+        let (gateway, has_tunnel) = (self.gateway().await?, self.capture.has_tunnel());
+        let is_foreign = |net: &&IpNet| {
+            (gateway.has_lan() || net.addr().is_ipv4() && is_public_address(net.addr()))
+                && !offers.iter().any(|offer| !is_default_route(*offer) && overlap(*offer, **net))
+        };
+        let (mut flows, mut subjects) = (vec![], vec![]);
+        for uplink in gateway.with_role(Role::Uplink) {
+            for net in uplink.attached.iter().filter(is_foreign).take(NETWORKS_MAX) {
+                let neighbour = if gateway.is_own(*net) { stranger(Family::of(net.addr())) } else { *net };
+                let covers = |route: &&Traffic| route.source.contains(&neighbour) && route.source != neighbour;
+                for route in outgoing.iter().filter(|route| route.interface.is_none()).filter(covers) {
+                    let traffic =
+                        Traffic { source: neighbour, dest: route.remote_dest().addr().into(), ..route.clone() };
+                    let from = vec![uplink.id.clone()];
+                    let mut datagram = gateway.datagrams(&traffic, &from);
+                    datagram.retain(|need| has_tunnel && need.leg == Leg::IntoTunnel);
+                    for flow in [gateway.connection(&traffic, &from, capture), datagram] {
+                        subjects.push((!flow.is_empty()).then_some((&uplink.id.1, route.dest)));
+                        flows.push(flow);
+                    }
+                }
+            }
+        }
+        flows.iter_mut().flatten().for_each(|need| need.sample.any_drop = true);
+        let passes = passing(&*self.kernel, &flows).await?;
+        let open = subjects.into_iter().zip(passes).find_map(|(subject, passes)| subject.filter(|_| passes));
+        let Some((uplink, dest)) = open else { return Ok(None) };
+        self.kernel.check_firewall_is_readable().await?;
+        let cause = format!(
+            "the host's firewall lets machines in the network of the uplink {uplink} reach {dest} through Arctic"
+        );
+        let also = if capture == TcpCapture::Input { ", and accept captured TCP only from them" } else { "" };
+        let fix = format!(
+            "Check whether those machines are your clients. If not, let the firewall forward to arctic-tun* only from \
+             the interfaces of your clients{also}."
+        );
+        Ok(Some(Finding::new("fw.uplink_open", cause, fix)))
+    }
+
+    /// Reports forward rules that would restrict TCP from the tunnel. They never see it, because the agent dials.
+    async fn open_delivery(
+        &self,
+        incoming: &[Traffic],
+        policies: &[Option<Policy>],
+    ) -> Result<Option<Finding>, KernelError> {
+        let gateway = self.gateway().await?;
+        let (mut samples, mut subjects) = (vec![], vec![]);
+        for route in incoming {
+            let lans = gateway.with_role(Role::Lan).flat_map(|lan| &lan.attached);
+            let lans = lans.copied().filter(|net| is_default_route(route.dest) && route.dest.contains(net));
+            for dest in lans.take(NETWORKS_MAX).chain([route.dest]) {
+                if policies.iter().flatten().any(|policy| !policy.allows_all_of(dest)) {
+                    continue;
+                }
+                let traffic = Traffic { dest: Traffic::to(dest).remote_dest(), ..route.clone() };
+                let [to, ..] = server_interfaces(&gateway, &traffic);
+                let Some(mut need) = gateway.delivery(&traffic, TCP, &to).into_iter().next() else { continue };
+                (need.sample.any_port, need.sample.any_drop) = (route.ports.is_any(), true);
+                samples.push(need.sample);
+                subjects.push(dest);
+            }
+        }
+        let mut barriers = self.kernel.read_obstacles(&samples).await?.into_iter().map(|found| found.barrier);
+        let Some(Barrier { family, table, chain, packet, .. }) = barriers.find(|b| b.hook == BarrierHook::Forward)
+        else {
+            return if samples.is_empty() {
+                Ok(None)
+            } else {
+                self.kernel.check_firewall_is_readable().await.map(|()| None)
+            };
+        };
+        let cause = format!(
+            "chain {chain} of table {family} {table} restricts what the IP tunnel delivers to {}, but TCP from other \
+             sites does not pass that chain, and no policy restricts it",
+            subjects[packet]
+        );
+        let fix = "Give this host a policy with the same limits, with `arctic policy allow --to NETWORK`.";
+        Ok(Some(Finding::new("fw.delivery_open", cause, fix)))
+    }
+
+    /// Reports a host that outsiders can use as a router because Arctic enabled IP forwarding. A host that already had
+    /// forwarding enabled is a router on purpose. Without a default route, each interface is tried as the uplink.
+    async fn open_forwarding(&self) -> Result<Option<Finding>, KernelError> {
+        let kernel = &self.kernel;
+        let families = kernel.read_ip_forwarding().await?.turned_on;
+        if families.is_empty() {
+            return Ok(None);
+        }
+        let (uplink, links) =
+            (kernel.default_route().await?.map(|route| route.link), self.gateway().await?.attachments);
+        let mut taken = Taken::default();
+        for from in links.iter().filter(|from| uplink.is_none_or(|uplink| uplink == from.id.0)) {
+            for to in links.iter().filter(|to| to.id != from.id) {
+                for dest in to.attached.iter().filter(|net| families.contains(&Family::of(net.addr()))) {
+                    let traffic = Traffic::between(stranger(Family::of(dest.addr())), *dest);
+                    taken.packets.extend(traffic.packet(TCP, vec![from.id.clone()], vec![to.id.clone()]));
+                }
+            }
+        }
+        taken.packets.truncate(ROUTES_MAX);
+        let dropped: BTreeSet<usize> = kernel.read_barriers(&taken).await?.iter().map(|b| b.packet).collect();
+        let open = taken.packets.iter().enumerate().find(|(index, _)| !dropped.contains(index));
+        Ok(open.map(|(_, packet)| {
+            let setting = HostSetting::forwarding(Family::of(packet.dest.addr())).assignment();
+            let cause = format!(
+                "Arctic turned on IP forwarding ({setting}), and the host's firewall lets anyone who can send packets \
+                 to {} reach {} through this host",
+                packet.enters_by[0].1, packet.dest
+            );
+            let fix = "Check whether this host should be a router. If not, give its firewall a forward chain with \
+                       policy drop that accepts only traffic between the interfaces of your clients and arctic-tun*.";
+            Finding::new("fw.forward_open", cause, fix)
+        }))
+    }
+}

@@ -1,0 +1,51 @@
+//! The questions that the agent asks about the host's firewall, and their answers.
+
+use super::{Barrier, SamplePacket};
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Sample {
+    pub packet: SamplePacket,
+    pub stage: SampleStage,
+    /// Whether the destination port is unknown, so that the packet stands for every port.
+    pub any_port: bool,
+    /// Whether an input or forward chain counts even if it drops only some of the addresses or ports.
+    pub any_drop: bool,
+}
+
+impl From<SamplePacket> for Sample {
+    fn from(packet: SamplePacket) -> Self {
+        Self { packet, stage: SampleStage::First, any_port: false, any_drop: false }
+    }
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum SampleStage {
+    /// The first packet in its direction.
+    First,
+    /// The untracked copy of a client's SYN, which passes the output hook and then enters by loopback.
+    Reinjected,
+    /// A client's segment after the handshake.
+    Established,
+}
+
+/// A base chain that drops a sample.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Obstacle {
+    pub barrier: Barrier,
+    /// Whether the chain is at the output hook, which `BarrierHook` cannot name.
+    pub is_output: bool,
+    pub at: DropPoint,
+}
+
+/// The point of a base chain that the sample does not get past. An earlier point compares as less.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum DropPoint {
+    /// `number` counts from 1, as iptables does. A rule that `jumps` leaves the verdict to another chain.
+    Rule {
+        number: usize,
+        handle: u64,
+        jumps: bool,
+    },
+    Policy,
+}
