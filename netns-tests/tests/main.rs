@@ -4,6 +4,7 @@
 mod acceptance;
 mod admission;
 mod agent_life;
+mod aliases;
 mod auto;
 mod backups;
 mod bundle;

@@ -3,7 +3,7 @@
 
 use super::netlink::{Message, NLM_F_ACK, NLM_F_DUMP, Netlink, attribute};
 use arctic_core::wire::ip;
-use arctic_host::kernel::{FlowFilter, KernelError, TrackedFlow};
+use arctic_host::kernel::{FlowFilter, KernelError, MarkMask, TrackedFlow};
 use netlink_sys::protocols::NETLINK_NETFILTER;
 use std::net::{IpAddr, SocketAddr};
 
@@ -24,16 +24,56 @@ const DEST_PORT: u16 = 3;
 const SOURCE: [u16; 2] = [1, 3];
 const DEST: [u16; 2] = [2, 4];
 
-/// Deletes the selected conntrack entries, and returns how many there were.
-pub fn delete(netlink: &Netlink, is_selected: &FlowFilter) -> Result<usize, KernelError> {
-    let keep = |message: &Message| parse(message).is_some_and(|flow| is_selected(&flow));
+/// The addresses and ports of one direction of a flow. The ports are 0 if the protocol has none.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Tuple {
+    pub source: SocketAddr,
+    pub dest: SocketAddr,
+}
+
+/// A conntrack entry. Each tuple describes packets as they arrive, before NAT.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Entry {
+    pub id: u32,
+    pub protocol: u8,
+    pub original: Tuple,
+    pub reply: Tuple,
+    /// Whether the entry has the mark [`MarkMask::carried`].
+    pub is_carried: bool,
+}
+
+/// Returns the selected entries of all protocols other than TCP.
+pub fn list_datagram_flows(mask: Option<MarkMask>, is_selected: fn(&Entry) -> bool) -> Result<Vec<Entry>, KernelError> {
+    let selected = |message: &Message| parse_entry(message, mask).filter(|e| e.protocol != ip::TCP && is_selected(e));
+    Ok(list(&open()?, |message| selected(message).is_some())?.iter().filter_map(selected).collect())
+}
+
+/// Deletes an entry, unless it has expired.
+pub fn delete_entry(entry: Entry) -> Result<(), KernelError> {
+    let is_same = |found: Entry| (found.id, found.original) == (entry.id, entry.original);
+    delete_where(&open()?, |message| parse_entry(message, None).is_some_and(is_same)).map(drop)
+}
+
+fn open() -> Result<Netlink, KernelError> {
+    Netlink::open(NETLINK_NETFILTER).map_err(|e| super::failed("opening the connection tracking table", &e))
+}
+
+fn list(netlink: &Netlink, keep: impl Fn(&Message) -> bool) -> Result<Vec<Message>, KernelError> {
     let all_families = [0; HEADER_BYTES];
-    let selected =
-        netlink.list_where(GET, NLM_F_DUMP, "listing tracked connections", |w| w.raw(&all_families), keep)?;
+    netlink.list_where(GET, NLM_F_DUMP, "listing tracked connections", |w| w.raw(&all_families), keep)
+}
+
+/// Deletes the selected conntrack entries, and returns how many there were.
+pub(crate) fn delete(netlink: &Netlink, is_selected: &FlowFilter) -> Result<usize, KernelError> {
+    delete_where(netlink, |message| parse(message).is_some_and(|flow| is_selected(&flow)))
+}
+
+fn delete_where(netlink: &Netlink, is_selected: impl Fn(&Message) -> bool) -> Result<usize, KernelError> {
+    let selected = list(netlink, is_selected)?;
     for (header, attributes) in selected.iter().filter_map(|entry| entry.payload.split_at_checked(HEADER_BYTES)) {
         let deleted = netlink.change(DELETE, 0, "deleting a tracked connection".to_owned(), |w| {
             w.raw(header);
-            // `parse` has found the tuple. A request without one would flush the whole table.
+            // The filter has parsed the tuple. A request without one would flush the whole table.
             for kind in [TUPLE_ORIGINAL, ZONE, ID] {
                 attribute(attributes, kind).into_iter().for_each(|value| w.bytes(kind, value));
             }
@@ -50,7 +90,7 @@ pub fn delete(netlink: &Netlink, is_selected: &FlowFilter) -> Result<usize, Kern
 /// Returns where this host's TCP connection from `source` to `dest` really leads, after any destination NAT.
 pub fn translated_destination(source: SocketAddr, dest: SocketAddr) -> Result<SocketAddr, KernelError> {
     let attempted = "reading a tracked connection";
-    let netlink = Netlink::open(NETLINK_NETFILTER).map_err(|e| super::failed(attempted, &e))?;
+    let netlink = open()?;
     let (from, to) = (source.ip().to_canonical(), dest.ip().to_canonical());
     let (family, index) = if to.is_ipv4() { (libc::AF_INET, 0) } else { (libc::AF_INET6, 1) };
     let found = netlink.list(GET, NLM_F_ACK, attempted, |w| {
@@ -83,9 +123,25 @@ fn parse(message: &Message) -> Option<TrackedFlow> {
         protocol: *attribute(attribute(original, TUPLE_PROTOCOL)?, PROTOCOL_NUMBER)?.first()?,
         source,
         dest: address(reply, SOURCE)?,
-        ports: source_port(original).zip(source_port(reply)),
+        ports: port(original, SOURCE_PORT).zip(port(reply, SOURCE_PORT)),
         is_masqueraded: address(reply, DEST)? != source,
         mark: attribute(entry, MARK).and_then(|mark| mark.try_into().ok()).map_or(0, u32::from_be_bytes),
+    })
+}
+
+fn parse_entry(message: &Message, mask: Option<MarkMask>) -> Option<Entry> {
+    let (TrackedFlow { protocol, mark, .. }, entry) = (parse(message)?, message.payload.get(HEADER_BYTES..)?);
+    let tuple = |kind| {
+        let tuple = attribute(entry, kind)?;
+        let end = |ip, number| Some(SocketAddr::new(address(tuple, ip)?, port(tuple, number).unwrap_or(0)));
+        Some(Tuple { source: end(SOURCE, SOURCE_PORT)?, dest: end(DEST, DEST_PORT)? })
+    };
+    Some(Entry {
+        id: u32::from_be_bytes(attribute(entry, ID)?.try_into().ok()?),
+        protocol,
+        original: tuple(TUPLE_ORIGINAL)?,
+        reply: tuple(TUPLE_REPLY)?,
+        is_carried: mask.is_some_and(|mask| mark & mask.bits() == mask.carried()),
     })
 }
 
@@ -94,6 +150,6 @@ fn address(tuple: &[u8], kinds: [u16; 2]) -> Option<IpAddr> {
     ip::address(kinds.into_iter().find_map(|kind| attribute(addresses, kind))?)
 }
 
-fn source_port(tuple: &[u8]) -> Option<u16> {
-    attribute(attribute(tuple, TUPLE_PROTOCOL)?, SOURCE_PORT)?.try_into().ok().map(u16::from_be_bytes)
+fn port(tuple: &[u8], kind: u16) -> Option<u16> {
+    attribute(attribute(tuple, TUPLE_PROTOCOL)?, kind)?.try_into().ok().map(u16::from_be_bytes)
 }

@@ -5,7 +5,7 @@ mod announce;
 pub mod answers;
 pub mod capability;
 mod claim;
-mod conntrack;
+pub mod conntrack;
 pub mod datagram;
 mod dns;
 pub mod egress;

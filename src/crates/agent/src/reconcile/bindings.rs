@@ -9,23 +9,28 @@ use arctic_core::{model::Destination, routing::Forwarding, wire::ip::TCP};
 use arctic_host::kernel::{Family, FlowFilter, MarkMask, TrackedFlow, alias_network};
 use std::sync::Arc;
 
-/// Returns a filter that selects the conntrack entries to delete after a route change. It selects two kinds of non-TCP
+/// Returns a filter that selects the conntrack entries to delete after a route change. It selects three kinds of non-TCP
 /// flow. The first uses the IP tunnel although no route in `tunnelled` matches it any more. The second is still
-/// masqueraded although a route now matches it and should send it through the tunnel.
+/// masqueraded although a route now matches it and should send it through the tunnel. The third comes from an alias
+/// and is not masqueraded, because it began while the rules were missing.
 pub(super) fn stale(mask: MarkMask, tunnelled: Arc<Forwarding>) -> FlowFilter {
     Box::new(move |flow: &TrackedFlow| {
         let TrackedFlow { source, dest, protocol, ports, .. } = *flow;
         let to_server = Destination { ip: dest, protocol, port: ports.map(|(_, port)| port) };
         let to_client = Destination { ip: source, protocol, port: ports.map(|(port, _)| port) };
         let is_routed = |from, to| tunnelled.route_for(from, to, None).is_some();
+        let is_alias = alias_network(Family::of(source)).contains(&source);
         if flow.protocol == TCP {
             false
+        } else if is_alias && !flow.is_masqueraded {
+            true
         } else if flow.mark & mask.bits() == mask.carried() {
             // Check both directions, because after a conntrack flush the first packet seen may have been the server's.
             let may_be_routed = |from, to| is_routed(from, to) || tunnelled.route_of_interfaces_for(from, to).is_some();
             !may_be_routed(source, to_server) && !may_be_routed(dest, to_client)
         } else {
-            flow.is_masqueraded && !alias_network(Family::of(source)).contains(&source) && is_routed(source, to_server)
+            // The entry of an alias must stay, or another client could get the port to which the server still sends.
+            flow.is_masqueraded && !is_alias && is_routed(source, to_server)
         }
     })
 }
@@ -34,4 +39,36 @@ pub(super) fn stale(mask: MarkMask, tunnelled: Arc<Forwarding>) -> FlowFilter {
 /// are removed.
 pub fn bound_to_tunnel(mask: MarkMask) -> FlowFilter {
     stale(mask, Arc::default())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use arctic_core::{
+        model::{PeerId, Rng, Route, Service, ServiceBody, ServiceId, UnixTime},
+        wire::ip::UDP,
+    };
+
+    #[test]
+    fn the_entry_of_an_alias_is_deleted_only_if_it_is_not_masqueraded() {
+        let (now, rng, mask) = (UnixTime::from_ms(1), &mut Rng::from_seed([1; 32]), MarkMask::default());
+        let (dest_cidr, ports) = ("10.9.0.0/16".parse().ok(), Default::default());
+        let mut body = ServiceBody::plain("s", PeerId::mint(now, rng), PeerId::mint(now, rng), now);
+        body.routes.push(Route {
+            id: 1,
+            source_cidr: None,
+            dest_cidr,
+            priority: 1,
+            version: 1,
+            created_at: now,
+            ports,
+        });
+        let service = Service { id: ServiceId::mint(now, rng), version: 1, body };
+        let is_stale = stale(mask, Forwarding::new(1, [].into(), [].into(), &[service]).into());
+        for (is_masqueraded, mark) in [(false, 0), (true, 0), (false, mask.carried()), (true, mask.carried())] {
+            let (source, dest) = ([251, 97, 128, 1].into(), [10, 9, 0, 2].into());
+            let flow = TrackedFlow { protocol: UDP, source, dest, ports: Some((5060, 5060)), is_masqueraded, mark };
+            assert_eq!(is_stale(&flow), !is_masqueraded, "{flow:?}");
+        }
+    }
 }

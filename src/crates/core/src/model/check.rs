@@ -48,6 +48,7 @@ pub const OF_AGENT: &[(&str, Verdict, &str)] = &[
     ("service.routes", Warn, "every service has a route"),
     ("route.shadowed", Warn, "no route is shadowed by another route"),
     ("service.limit", Warn, "no service is at its bandwidth limit"),
+    ("tunnel.aliases", Warn, "the IP tunnel has an alias for every client of other peers"),
     ("route.return", Warn, "replies to the kept addresses of clients return through this host"),
     ("route.overlap", Warn, "no route captures a local network of this host"),
     ("route.bypassed", Warn, "traffic from other peers follows this host's routes for its destination"),

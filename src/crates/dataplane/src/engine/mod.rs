@@ -18,7 +18,7 @@ use crate::{
     stats::Counters,
     tcp::{Connections, Pools, tls::Identity},
     timing::Timing,
-    tunnel::Tunnel,
+    tunnel::{Tunnel, tracking::Tracking},
 };
 use arctic_core::{
     model::{Finding, Findings, PeerId, Rng},
@@ -162,9 +162,11 @@ impl Engine {
 
         predecessors.sessions.into_iter().for_each(|(instance, stream)| sessions.serve_predecessor(instance, stream));
         socket.map(|socket| sessions.listen(socket)).transpose().map_err(listen)?;
+        let tracking = Tracking::new(config, sessions.clone());
         // An unprivileged engine has no TUN device either.
-        let packets = ports
-            .map(|_| Tunnel::start(host, source.protocols.clone(), source.shaper.clone(), gate.syns.clone(), state));
+        let packets = ports.map(|_| {
+            Tunnel::start(host, source.protocols.clone(), source.shaper.clone(), gate.syns.clone(), tracking, state)
+        });
         let (packets, accepting) = (packets.as_ref().map_or_else(Weak::new, Arc::downgrade), Arc::downgrade(&exit));
         sessions.start(Callees {
             accept: Box::new(move |stream, peer| _ = accepting.upgrade().map(|exit| exit.accept_kcp(stream, peer))),

@@ -1,10 +1,13 @@
 //! Moves IP packets between the TUN device and the peers (dataplane.md §3).
 //!
 //! This module keeps the device and reads it. `packets` takes each packet through the gate and the bandwidth limits, and
-//! `exchanges` lists the flows that have passed. `treatment` finds the flow and the class of a packet.
+//! `exchanges` lists the flows that have passed. `treatment` finds the flow and the class of a packet. `tracking` and
+//! `saved` carry the aliases and flows over to the next process.
 
 mod exchanges;
 mod packets;
+mod saved;
+pub(crate) mod tracking;
 mod treatment;
 
 use crate::{
@@ -40,6 +43,7 @@ use tokio::{
     task::yield_now,
     time::{MissedTickBehavior, interval, sleep, timeout},
 };
+use tracking::Tracking;
 
 /// The pause before the first restart of a failed IP tunnel. It doubles with each further failure (operations.md §2).
 const TUNNEL_RETRY_FIRST: Duration = Duration::from_secs(1);
@@ -86,13 +90,14 @@ impl Tunnel {
         protocols: Arc<Protocols>,
         shaper: Arc<Shaper>,
         syns: Arc<SynQueue>,
+        tracking: Tracking,
         state: watch::Sender<TunnelState>,
     ) -> Arc<Self> {
         // The bandwidth limits bound how many packets wait.
         let (admit, admitted) = mpsc::unbounded_channel();
         let packets = Mutex::new(Packets::new(host, protocols.clone(), shaper, admit));
         let tunnel = Arc::new(Self { protocols, device: Mutex::default(), packets, syns, state });
-        tunnel.sessions().lifecycle.spawn_service(tunnel.clone().serve(admitted));
+        tunnel.sessions().lifecycle.spawn_service(tunnel.clone().serve(tracking, admitted));
         tunnel
     }
 
@@ -128,7 +133,8 @@ impl Tunnel {
         result
     }
 
-    async fn serve(self: Arc<Self>, mut admitted: mpsc::UnboundedReceiver<QueuedPacket>) {
+    async fn serve(self: Arc<Self>, mut tracking: Tracking, mut admitted: mpsc::UnboundedReceiver<QueuedPacket>) {
+        tracking.restore(&self.packets).await;
         let restarting = async {
             let mut pause = TUNNEL_RETRY_FIRST;
             loop {
@@ -141,8 +147,10 @@ impl Tunnel {
                 pause = (pause * 2).min(TUNNEL_RETRY_LONGEST);
             }
         };
-        self.sessions().lifecycle.run_until(Phase::is_retired, restarting).await;
+        let serving = async { tokio::join!(restarting, tracking.maintain(&self.packets)) };
+        self.sessions().lifecycle.run_until(Phase::is_retired, serving).await;
         let device = lock(&self.device).take();
+        tracking.save(&self.packets).await;
         if let Some(device) = device.filter(|_| !self.sessions().lifecycle.phase().is_stopping()) {
             self.park(device);
         }

@@ -14,14 +14,17 @@ use arctic_core::{
     model::{Destination, Mono, PeerId, ServiceId},
     routing::Forwarding,
 };
+use arctic_linux::conntrack;
 use arctic_transport::iptun::{
     TunnelRefusal,
-    gate::{Gate, Passed, Stop},
+    aliases::number_of,
+    gate::{Gate, Passed, Stop, tables::Tables},
     packet::{End, Header, too_big},
     train::Trains,
 };
 use std::{
     collections::BTreeMap,
+    net::IpAddr,
     sync::{Arc, atomic::Ordering::Relaxed},
 };
 use tokio::sync::mpsc;
@@ -36,6 +39,8 @@ pub(super) struct Packets {
     counters: Arc<Counters>,
     shaper: Arc<Shaper>,
     gate: Gate,
+    /// The conntrack entries for protocols without ports whose alias has no known owner, by server and protocol.
+    pub occupied: BTreeMap<(IpAddr, u8), conntrack::Entry>,
     /// The packet count and total size (`len`) of the latest consecutive packets of one flow. They are added to the
     /// traffic statistics together, which is cheaper than counting each packet.
     uncounted: Option<(u64, Passed)>,
@@ -74,14 +79,19 @@ impl Packets {
     ) -> Self {
         let (local, counters) = (host.id, protocols.sessions.counters.clone());
         let gate = Gate::new(local, Box::new(move |dest| host.forbids(dest)));
-        let (uncounted, services, sent_last, exchanges) = Default::default();
-        Self { local, protocols, counters, shaper, gate, uncounted, services, sent_last, exchanges, admit }
+        let (occupied, uncounted, services, sent_last, exchanges) = Default::default();
+        Self { local, protocols, counters, shaper, gate, occupied, uncounted, services, sent_last, exchanges, admit }
     }
 
     pub fn follow(&mut self, snapshot: Arc<Forwarding>) {
         self.services.retain(|id, _| snapshot.services.contains_key(id));
         self.sent_last.retain(|peer, id| snapshot.peers.contains_key(peer) && snapshot.services.contains_key(id));
         self.gate.follow(snapshot);
+        Tables(&mut self.gate).resume(self.protocols.sessions.now());
+    }
+
+    pub fn tables(&mut self) -> Tables<'_> {
+        Tables(&mut self.gate)
     }
 
     pub fn handle_second(&mut self) {
@@ -170,8 +180,23 @@ impl Packets {
     }
 
     fn hand_to_device(&mut self, out: &mut Output<'_>, packet: &[u8], passed: &Passed) {
+        if !self.occupied.is_empty() {
+            self.vacate_for(packet);
+        }
         out.trains.push(packet, out.joins);
         self.note(passed);
+    }
+
+    /// Deletes the entry that would keep a client from its server forever. Without ports, NAT has room for one client of
+    /// each server. If the entry were deleted any earlier, the server's next packet would take its place.
+    fn vacate_for(&mut self, packet: &[u8]) {
+        if let Ok(Header { source, dest, protocol, .. }) = Header::parse(packet)
+            && number_of(source).is_some()
+            && let Some(entry) = self.occupied.remove(&(dest, protocol))
+            && let Err(e) = conntrack::delete_entry(entry)
+        {
+            tracing::warn!("IP protocol {protocol} cannot reach {dest} until its old NAT binding has expired: {e}");
+        }
     }
 
     /// Returns whether a packet must queue for its service's bandwidth limit. Only the source peer shapes packets.

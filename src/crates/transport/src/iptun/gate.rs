@@ -14,10 +14,12 @@
 //! table for each service, but only ten tables are available.
 
 mod kept;
+pub mod tables;
 
 use super::{
     INNER_MTU,
-    flows::{Aliases, Flow, FlowKey, Flows, is_alias, with_onward},
+    aliases::{Aliases, Owner, is_alias, with_onward},
+    flows::{Flow, FlowKey, Flows},
     fragments::{Fragments, Kind},
     packet::{End, Header, Part, Role},
 };
@@ -112,6 +114,7 @@ pub struct Gate {
     /// peer's flows.
     peer_flows: BTreeMap<PeerId, Flows>,
     aliases: Aliases,
+    upkeep: tables::Upkeep,
     kept: kept::KeptFlows,
     /// The flows that the policy has refused, so that each is reported once.
     denied: Flows,
@@ -153,6 +156,7 @@ impl Gate {
             local_flows: Flows::default(),
             peer_flows: BTreeMap::new(),
             aliases: Aliases::default(),
+            upkeep: tables::Upkeep::default(),
             kept: kept::KeptFlows::default(),
             denied: Flows::default(),
             newly_denied: None,
@@ -165,12 +169,7 @@ impl Gate {
     /// Switches the IP tunnel's packet filter to a new version of the peers, services and routes. The flows of removed
     /// peers end immediately.
     pub fn follow(&mut self, forwarding: Arc<Forwarding>) {
-        let gone: Vec<_> =
-            self.peer_flows.keys().filter(|peer| !forwarding.peers.contains_key(peer)).copied().collect();
-        for peer in gone {
-            self.peer_flows.remove(&peer);
-            self.aliases.forget_peer(peer);
-        }
+        self.peer_flows.retain(|peer, _| forwarding.peers.contains_key(peer));
         self.fragments.retain(|peer, _| forwarding.peers.contains_key(peer));
         self.forwarding = forwarding;
         self.snapshots += 1;
@@ -270,7 +269,9 @@ impl Gate {
     /// already restored the client's alias address as the destination.
     fn server_reply(&mut self, packet: &mut [u8], header: &Header, now: Mono) -> Result<Passed, Stop> {
         let alias = header.dest;
-        let (peer, client) = self.aliases.client(alias).ok_or(TunnelRefusal::NoFlow)?;
+        // Even a reply that is refused keeps its conntrack entry alive.
+        self.aliases.touch(alias, now);
+        let Owner { peer, client } = self.aliases.owner(alias).ok_or(TunnelRefusal::NoFlow)?;
         let flows = self.peer_flows.get_mut(&peer).ok_or(TunnelRefusal::NoFlow)?;
         let (key, quote) = reply_key(packet, header)?;
         let flow = flows.get(&key, now).filter(|flow| flow.client == client).ok_or(TunnelRefusal::NoFlow)?;
@@ -367,6 +368,7 @@ impl Gate {
         let forwarding = self.forwarding.clone();
         let role = header.role(packet)?;
         let client = header.source;
+        self.expire_aliases_by_time(now);
         let is_onward = forwarding.passes_on(peer, header.dest);
         let known = self.aliases.existing(peer, client).and_then(|alias| {
             let key = key_of(header, with_onward(alias, is_onward), role, false)?;
@@ -384,8 +386,8 @@ impl Gate {
             Some(Role::ErrorAbout(at)) => Some(self.quoted_reply(peer, packet, header, at, now).map_err(refused)?),
             _ => None,
         };
-        let alias = self.aliases.of(peer, client, now).ok_or(refused(TunnelRefusal::Busy))?;
-        let alias = with_onward(alias, is_onward);
+        let alias = self.aliases.of(Owner { peer, client }, forwarding.peers.len(), now);
+        let alias = with_onward(alias.ok_or(refused(TunnelRefusal::Busy))?, is_onward);
         if let Some((at, quoted, for_client)) = quote {
             quoted.set_address(&mut packet[at..], End::Dest, for_client);
         }

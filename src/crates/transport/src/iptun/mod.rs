@@ -2,10 +2,11 @@
 //!
 //! | module | job |
 //! |---|---|
-//! | `gate`, `flows`, `fragments`, `packet` | Which packets may pass, and how their addresses are translated. |
+//! | `gate`, `flows`, `aliases`, `fragments`, `packet` | Which packets may pass, and how their addresses are translated. |
 //! | `train` | Segmentation and coalescing at the TUN device. |
 //! | `parity` | The sliding-window code that recovers lost packets. |
 
+pub mod aliases;
 pub mod flows;
 mod fragments;
 pub mod gate;

@@ -93,6 +93,10 @@ pub enum Role {
     ErrorAbout(usize),
 }
 
+pub fn has_ports(protocol: u8) -> bool {
+    matches!(protocol, UDP | TCP | DCCP | SCTP | UDP_LITE)
+}
+
 impl Header {
     /// Parses a whole packet. A packet is malformed if it is truncated, has an unknown IP version or is source-routed.
     pub fn parse(packet: &[u8]) -> Result<Self, TunnelRefusal> {
@@ -201,7 +205,7 @@ impl Header {
         let transport = packet.get(self.transport..).ok_or(Malformed)?;
         let number = |at: usize| transport.get(at..at + 2).map(|b| u16::from_be_bytes([b[0], b[1]])).ok_or(Malformed);
         let role = match self.protocol {
-            UDP | TCP | DCCP | SCTP | UDP_LITE => Role::Data { from: number(0)?, to: number(2)? },
+            protocol if has_ports(protocol) => Role::Data { from: number(0)?, to: number(2)? },
             ICMP | ICMP_V6 => {
                 let kind = *transport.first().ok_or(Malformed)?;
                 match icmp_kind(self.protocol, kind) {

@@ -1,11 +1,13 @@
 //! Tests that connect the gates of several peers to each other, without a kernel.
 
+mod aliases;
 mod costs;
 mod kept;
 mod policy;
 
 use super::{
-    flows::{Aliases, Flow, FlowKey, Flows, MAX_ALIASES_PER_PEER, MAX_FLOWS, is_alias},
+    aliases::is_alias,
+    flows::{Flow, FlowKey, Flows, MAX_FLOWS},
     gate::{Gate, Stop, TunnelRefusal},
     packet::{End, Header, too_big},
 };
@@ -336,7 +338,7 @@ fn rejects_source_routed_packets() {
 }
 
 #[test]
-fn flow_and_alias_tables_are_bounded_and_evict_idle_entries_first() {
+fn flow_tables_are_bounded_and_evict_idle_entries_first() {
     let (mut flows, now) = (Flows::default(), Mono::default());
     let flow = Flow { peer: id(1), service: service_of(1), client: ip("10.1.0.2"), snapshot: 1 };
     let key = |n: u32| FlowKey {
@@ -352,18 +354,6 @@ fn flow_and_alias_tables_are_bounded_and_evict_idle_entries_first() {
     assert!(flows.len() <= MAX_FLOWS);
     assert_eq!(flows.get(&key(1), now), None);
     assert_eq!(flows.get(&key(0), now + Duration::from_secs(4000)), None);
-
-    let mut aliases = Aliases::default();
-    let client = |n: u32| IpAddr::from((0x0a01_0000 + n).to_be_bytes());
-    for n in 0..MAX_ALIASES_PER_PEER as u32 + 10 {
-        let alias = aliases.of(id(1), client(n), now + Duration::from_secs(u64::from(n))).unwrap();
-        assert_eq!(aliases.client(alias), Some((id(1), client(n))));
-    }
-    assert_eq!((aliases.existing(id(1), client(9)), aliases.existing(id(1), client(10)).is_some()), (None, true));
-    assert!(aliases.of(id(2), client(0), now).is_some(), "each peer has its own limit");
-    aliases.forget_peer(id(1));
-    assert_eq!(aliases.existing(id(1), client(100)), None);
-    assert!(aliases.existing(id(2), client(0)).is_some());
 }
 
 #[test]

@@ -54,7 +54,7 @@ pub fn check_data_dir(path: &Path) -> Result<(), DataDirError> {
 /// Returns the files that agents have created in `directory`, followed by the directory itself, in an order in which
 /// they can be removed. Other files are not included.
 pub fn made_in(directory: &Path) -> Vec<PathBuf> {
-    const BEGINNINGS: [&str; 15] = [
+    const BEGINNINGS: [&str; 16] = [
         "agent.lock",
         "api.crt",
         "api.key",
@@ -70,6 +70,7 @@ pub fn made_in(directory: &Path) -> Vec<PathBuf> {
         "notifications.json",
         "peer.key",
         "sessions.",
+        "tunnel.json",
     ];
     let entries = |of: &Path| fs::read_dir(of).into_iter().flatten().flatten().map(|entry| entry.path());
     let is_own = |path: &PathBuf| {

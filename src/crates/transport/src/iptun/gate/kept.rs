@@ -18,7 +18,7 @@ const FRAGMENTED_REPLIES_MAX: usize = 64;
 #[derive(Default)]
 pub(super) struct KeptFlows {
     /// All peers share this table. A reply to an evicted flow still arrives, as a request by the route of the offer.
-    flows: Flows,
+    pub flows: Flows,
     /// The flows of the latest replies whose first fragment has passed.
     fragmented: VecDeque<(DatagramId, FlowKey)>,
 }

@@ -1,7 +1,10 @@
 //! Tests of the source address with which a gateway delivers the datagrams of other sites.
 
 use super::*;
-use crate::iptun::flows::FLOW_PAUSE;
+use crate::iptun::{
+    flows::FLOW_PAUSE,
+    gate::tables::{Inherited, Tables},
+};
 use arctic_core::{
     model::Policy,
     routing::{CompiledRoute, Owner, SiteMap},
@@ -127,6 +130,20 @@ fn a_server_cannot_keep_a_flow_open_that_the_policy_has_ended() {
         assert!(is_denied(&gate.take_from_device(&mut answer(&request(), b"y"), now).unwrap_err()));
     }
     assert!(is_denied(&gate.take_from_peer(id(1), &mut request(), now).unwrap_err()));
+}
+
+#[test]
+fn the_policy_ends_an_inherited_flow_only_if_the_other_site_began_it() {
+    for (client, server) in [(CLIENT, SERVER), (SERVER, CLIENT)] {
+        let mut closed = site(true);
+        closed.policy = Some(Policy::default().into());
+        let (mut gate, now) = (gate(3, closed), Mono::default());
+        let key = FlowKey { client: ip(client), server: ip(server), protocol: UDP, numbers: Some((5000, 5000)) };
+        Tables(&mut gate).inherit(&[], vec![Inherited::Remote(key, None), Inherited::Local(key)], 0, now);
+        Tables(&mut gate).resume(now);
+        assert_eq!(gate.take_from_device(&mut answer(&request(), b"y"), now).is_err(), client == CLIENT);
+        assert_eq!(gate.take_from_peer(id(1), &mut request(), now).is_err(), client == CLIENT);
+    }
 }
 
 #[test]
