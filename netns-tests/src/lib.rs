@@ -21,6 +21,7 @@
 //! | `disk` | a SQLite VFS that records writes, injects failures and simulates power cuts |
 //! | `clock` | a shifted or stopped wall clock for one program |
 //! | `cluster` | functions that form a cluster and create services with the CLI |
+//! | `comparison` | generated gateways, on which Arctic is compared with a plain routed interface |
 //! | `interfaces` | a fixture for services that have their own network interface |
 //! | `lines` | the example commands in the documents and in `--help` |
 //! | `observer` | the fwmarks that the kernel gives to SYN packets |
@@ -43,6 +44,7 @@ pub mod call;
 pub mod clock;
 pub mod cluster;
 pub mod company;
+pub mod comparison;
 pub mod content;
 pub mod datagram;
 pub mod deadline;

@@ -10,6 +10,7 @@ mod backups;
 mod bundle;
 mod calls;
 mod capture_mode;
+mod comparison;
 mod compose;
 mod containment;
 mod delivery;

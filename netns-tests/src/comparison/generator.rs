@@ -1,0 +1,293 @@
+//! Generates the configuration of a gateway from a seed.
+
+use std::fmt;
+
+use arctic::model::Rng;
+
+use super::drops::DROP;
+use super::plan::{
+    Address, CAMERA, FAMILIES, Family, GATEWAY_LAN, GUEST, LAPTOP, PRINTER, PROVIDER, REROUTED, SERVER, STRANGER, port,
+};
+
+/// How many flows the rate limit admits. It refills so slowly that the speed of the machine does not matter.
+pub const RATE_LIMIT_BURST: usize = 3;
+const TUNNEL: &str = "\"arctic-tun*\"";
+const PORT: &str = "meta l4proto { tcp, udp } th dport";
+const ESTABLISHED: &str = "ct state established,related accept";
+
+pub struct Configuration {
+    pub settings: Settings,
+    /// Arguments of `ip` for the gateway's static and policy routes.
+    pub routes: Vec<String>,
+    pub firewall: Table,
+    pub far_firewall: Table,
+}
+
+#[derive(Debug)]
+pub struct Settings {
+    pub transport: &'static str,
+    pub bridges: bool,
+    pub br_netfilter: bool,
+    pub rp_filter: u8,
+    pub later_rp_filter: u8,
+    pub src_valid_mark: bool,
+    /// True if the forward rule for marked packets compares the whole fwmark.
+    pub unmasked_mark_rule: bool,
+    /// True if a rule against forged sources, if there is one, also applies to loopback.
+    pub spoofing_rule_covers_lo: bool,
+    pub lan_mtu: u16,
+    pub wan_mtu: u16,
+    pub far_lan_mtu: u16,
+    pub far_end_reloads_first: bool,
+}
+
+impl Configuration {
+    pub fn generate(seed: u64) -> Configuration {
+        let dice = &mut Dice::new(seed);
+        let settings = Settings {
+            transport: dice.pick(&["tcp", "kcp", "auto"]),
+            bridges: !dice.one_in(3),
+            br_netfilter: dice.one_in(2),
+            rp_filter: dice.pick(&[0, 1, 2]),
+            later_rp_filter: dice.pick(&[0, 1, 1, 2]),
+            src_valid_mark: dice.one_in(4),
+            unmasked_mark_rule: dice.one_in(3),
+            lan_mtu: dice.pick(&[1500, 1500, 1400, 9000]),
+            wan_mtu: dice.pick(&[1500, 1500, 1492, 1300]),
+            far_lan_mtu: dice.pick(&[1500, 1500, 1300]),
+            far_end_reloads_first: dice.one_in(2),
+            spoofing_rule_covers_lo: seed.is_multiple_of(2),
+        };
+        let (mut firewall, mut far_firewall) = (Table::new(), Table::new());
+        forward(dice, &mut firewall, &settings);
+        input(dice, &mut firewall);
+        output(dice, &mut firewall);
+        prerouting(dice, &mut firewall, &settings);
+        nat(dice, &mut firewall);
+        marks(dice, &mut firewall);
+        for part in [far_forward, input, marks] {
+            part(dice, &mut far_firewall);
+        }
+        Configuration { settings, routes: routes(dice), firewall, far_firewall }
+    }
+}
+
+impl fmt::Display for Configuration {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        writeln!(f, "{:#?}\n# The gateway", self.settings)?;
+        self.routes.iter().try_for_each(|route| writeln!(f, "ip {route}"))?;
+        write!(f, "{}\n# The far end\n{}", self.firewall, self.far_firewall)
+    }
+}
+
+fn forward(dice: &mut Dice, table: &mut Table, settings: &Settings) {
+    table.chain("forward", "filter hook forward priority filter");
+    table.rule_if(dice.one_in(2), "tcp flags syn tcp option maxseg size set rt mtu");
+    table.rule_if(dice.one_in(2), format!("tcp dport {} quota over 20 kbytes {DROP}", port::WITH_QUOTA));
+    table.rule(ESTABLISHED);
+    table.rule_if(dice.one_in(2), "ct state invalid drop");
+    if !dice.one_in(4) {
+        let verdict = dice.refusal();
+        table.rules(|family| format!("{} {verdict}", address(family, "saddr", CAMERA)));
+    }
+    if !dice.one_in(4) {
+        // The set keeps a retransmit from using a second token.
+        let limited = format!("{PORT} {} th sport != @admitted", port::RATE_LIMITED);
+        table.rule(format!("{limited} limit rate over 1/day burst {RATE_LIMIT_BURST} packets {}", dice.refusal()));
+        table.rule(format!("{limited} add @admitted {{ th sport }}"));
+    }
+    let mask = if settings.unmasked_mark_rule { "" } else { "& 0xff00 " };
+    table.rule(format!("meta mark {mask}== 0x200 {}", dice.refusal()));
+    for _ in 0..dice.pick(&[0, 2, 4, 8]) {
+        table.rule(random_rule(dice));
+    }
+    table.rule_if(!dice.one_in(4), "ct status dnat accept");
+    table.rule("iifname { lan, guests } oifname wan accept");
+    table.rule(format!("iifname lan oifname {TUNNEL} accept"));
+    table.rule_if(dice.one_in(3), format!("iifname guests oifname {TUNNEL} accept"));
+    table.rule_if(!dice.one_in(5), dice.refusal());
+}
+
+fn random_rule(dice: &mut Dice) -> String {
+    let (family, client) = (dice.pick(&FAMILIES), dice.pick(&[LAPTOP, CAMERA, GUEST, STRANGER]));
+    let zone = format!("iifname {}", dice.pick(&["lan", "guests", "wan"]));
+    let from = dice.pick(&[zone, address(family, "saddr", client)]);
+    let to = dice.pick(&[format!("oifname {TUNNEL}"), "oifname != wan".into(), address(family, "daddr", PRINTER)]);
+    let port = dice.pick(&port::FILTERED);
+    let what = dice.pick(&[
+        format!("tcp dport {port}"),
+        format!("udp dport {port}"),
+        format!("{PORT} {port} ct state new"),
+        "meta l4proto { icmp, icmpv6 }".into(),
+    ]);
+    format!("{from} {to} {what} {}", if dice.one_in(3) { "accept" } else { dice.refusal() })
+}
+
+fn far_forward(dice: &mut Dice, table: &mut Table) {
+    table.chain("forward", "filter hook forward priority filter");
+    table.rule(ESTABLISHED);
+    table.rule_if(!dice.one_in(4), format!("{PORT} {} {}", port::BLOCKED_AT_FAR_END, dice.refusal()));
+    table.rule(format!("iifname {TUNNEL} accept"));
+    table.rule_if(dice.one_in(2), dice.refusal());
+}
+
+fn input(dice: &mut Dice, table: &mut Table) {
+    table.chain("input", "filter hook input priority filter");
+    table.rule("iif lo accept");
+    table.rule(ESTABLISHED);
+    table.rule_if(dice.one_in(2), "ct state invalid drop");
+    table.rule("icmpv6 type { nd-neighbor-solicit, nd-neighbor-advert } accept");
+    table.rule(format!("iifname wan {PORT} {{ 8080, 51840, 61000 }} accept"));
+    // Probes of the host itself get their verdict before the SYN limit, whose tokens depend on time.
+    table.rule(format!("iifname {TUNNEL} accept"));
+    table.rule(format!("iifname lan {PORT} {} accept", port::LOCAL));
+    table.rule(format!("fib daddr type local {}", if dice.one_in(3) { "accept" } else { dice.refusal() }));
+    let syn_limit = "tcp flags & (fin | syn | rst | ack) == syn limit rate over 25/second burst 50 packets";
+    table.rule_if(!dice.one_in(3), format!("{syn_limit} {DROP}"));
+    table.rule_if(!dice.one_in(3), "iifname lan accept");
+    table.rule_if(!dice.one_in(3), dice.refusal());
+}
+
+fn output(dice: &mut Dice, table: &mut Table) {
+    table.chain("output", "filter hook output priority filter");
+    table.rule("oif lo accept");
+    table.rule(ESTABLISHED);
+    table.rule_if(dice.one_in(2), "oifname wan ct state invalid drop");
+    table.rule_if(dice.one_in(2), format!("oifname {TUNNEL} tcp dport {} {DROP}", port::BLOCKED_IN_OUTPUT));
+    if dice.one_in(2) {
+        table.rules(|family| format!("{} tcp dport {} {DROP}", address(family, "daddr", PRINTER), port::FILTERED[1]));
+    }
+    table.rule_if(dice.one_in(3), format!("oifname {{ lan, guests }} meta l4proto {{ tcp, udp }} ct state new {DROP}"));
+}
+
+fn prerouting(dice: &mut Dice, table: &mut Table, settings: &Settings) {
+    table.chain("prerouting", "filter hook prerouting priority raw");
+    table.rule_if(!settings.spoofing_rule_covers_lo, "iif lo accept");
+    if dice.one_in(3) {
+        table.rules(|family| format!("iifname != guests {} {DROP}", address(family, "saddr", GUEST)));
+    }
+}
+
+fn nat(dice: &mut Dice, table: &mut Table) {
+    let dnat = |family: Family, from: u16, to: Address, port: u16| {
+        let to = std::net::SocketAddr::new(to.ip(family), port);
+        format!("{PORT} {from} dnat {} to {to}", family.select("ip", "ip6"))
+    };
+    table.chain("destination_nat", "nat hook prerouting priority dstnat");
+    if !dice.one_in(4) {
+        table.rules(|family| dnat(family, port::FORWARDED, SERVER, port::OPEN));
+    }
+    if dice.one_in(2) {
+        table.rules(|family| format!("iifname lan {}", dnat(family, port::LOCAL, GATEWAY_LAN, port::LOCAL)));
+    }
+    table.chain("source_nat", "nat hook postrouting priority srcnat");
+    let which = dice.pick(&["oifname wan", "oifname wan meta nfproto ipv4", "oifname != { lo, lan, guests }"]);
+    table.rule_if(!dice.one_in(4), format!("{which} masquerade"));
+}
+
+/// Marks packets as software for several uplinks or for QoS does, which often ignores the bits of other programs.
+fn marks(dice: &mut Dice, table: &mut Table) {
+    let set = dice.pick(&["meta mark set", "meta mark set meta mark & 0xffff00ff |"]);
+    let saves = dice.pick(&[None, None, Some("prerouting"), Some("postrouting")]);
+    table.chain("marks", "filter hook prerouting priority mangle");
+    table.rule_if(saves.is_some(), "meta mark set ct mark");
+    table.rule_if(dice.one_in(2), format!("{}{set} 0x100", dice.pick(&["", "iifname lan ", "ct state new "])));
+    table.rule(format!("iifname lan {PORT} {} {set} 0x200", port::BLOCKED_BY_MARK));
+    if let Some(hook) = saves {
+        table.chain("save_marks", &format!("filter hook {hook} priority mangle + 1"));
+        table.rule("ct mark set meta mark");
+        table.chain("restore_marks", "route hook output priority mangle");
+        table.rule_if(dice.one_in(2), "ct mark != 0 meta mark set ct mark");
+    }
+}
+
+fn routes(dice: &mut Dice) -> Vec<String> {
+    let mut all = vec![];
+    for family in FAMILIES {
+        let (provider, rerouted) = (PROVIDER.ip(family), REROUTED.ip(family));
+        let priority = dice.pick(&[1000, 30_000]);
+        let mut routes = vec![format!("route add default via {provider} table 100")];
+        routes.extend(dice.pick(&[
+            None,
+            Some(format!("route add {rerouted} via {provider}")),
+            Some(format!("rule add pref {priority} from {} to {rerouted} lookup 100", LAPTOP.subnet(family))),
+        ]));
+        if dice.one_in(2) {
+            let which = dice.pick(&["fwmark 0x100/0xff00", "not fwmark 0xca6c"]);
+            routes.push(format!("rule add pref {} lookup main suppress_prefixlength 0", priority + 1));
+            routes.push(format!("rule add pref {} {which} lookup 100", priority + 2));
+        }
+        all.extend(routes.iter().map(|route| format!("{} {route}", family.select("-4", "-6"))));
+    }
+    all
+}
+
+fn address(family: Family, field: &str, address: Address) -> String {
+    format!("{} {field} {}", family.select("ip", "ip6"), address.ip(family))
+}
+
+/// The nftables table `inet host`. A rule is appended to the chain that was begun last.
+pub struct Table(Vec<String>);
+
+impl Table {
+    fn new() -> Table {
+        let mut table = Table(vec!["  chain refuse {".into()]);
+        table.rule("meta l4proto tcp reject with tcp reset");
+        table.rule("reject");
+        table
+    }
+
+    fn chain(&mut self, name: &str, kind: &str) {
+        self.0.push(format!("  }}\n  chain {name} {{ type {kind};"));
+    }
+
+    fn rule(&mut self, rule: impl fmt::Display) {
+        self.0.push(format!("    {rule}"));
+    }
+
+    fn rule_if(&mut self, wanted: bool, rule: impl fmt::Display) {
+        if wanted {
+            self.rule(rule);
+        }
+    }
+
+    fn rules(&mut self, rule: impl Fn(Family) -> String) {
+        FAMILIES.into_iter().for_each(|family| self.rule(rule(family)));
+    }
+}
+
+impl fmt::Display for Table {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        writeln!(f, "table inet host {{\n  set admitted {{ type inet_service; flags dynamic; }}")?;
+        write!(f, "{}\n  }}\n}}", self.0.join("\n"))
+    }
+}
+
+struct Dice(Rng);
+
+impl Dice {
+    fn new(seed: u64) -> Dice {
+        let mut key = [0; 32];
+        key[..8].copy_from_slice(&seed.to_le_bytes());
+        Dice(Rng::from_seed(key))
+    }
+
+    fn one_in(&mut self, cases: u64) -> bool {
+        self.0.below(cases) == 0
+    }
+
+    fn pick<T: Clone>(&mut self, choices: &[T]) -> T {
+        choices[self.0.below(choices.len() as u64) as usize].clone()
+    }
+
+    fn refusal(&mut self) -> &'static str {
+        self.pick(&[
+            DROP,
+            DROP,
+            "jump refuse",
+            "reject",
+            "reject with icmpx admin-prohibited",
+            "reject with icmpx no-route",
+        ])
+    }
+}

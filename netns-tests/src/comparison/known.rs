@@ -1,0 +1,112 @@
+//! The differences that docs/guide/limits.md lists. Each is recognised as narrowly as possible, so that it hides no other.
+
+use super::flow::Outcome::{self, Answered, Dropped, Failed, OpenedThenReset};
+use super::flow::{Kind, Probe};
+use super::generator::Settings;
+use super::plan::{DEAD_HOST, FAR_LAN, GATEWAY_WAN, GUEST, MISPLACED, REROUTED, port};
+
+/// What has happened before a probe, as far as a known difference depends on it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Situation {
+    Ordinary,
+    /// The running agent has not tried this destination yet.
+    FirstAttempt,
+    /// A forward rule for the flow was added after it had opened. Conntrack still knows the flow, or has learned it again
+    /// from the server's data.
+    BlockedWhileOpen,
+}
+
+pub struct Difference<'a> {
+    pub settings: &'a Settings,
+    pub situation: Situation,
+    pub probe: Probe,
+    pub plain: &'a Outcome,
+    pub arctic: &'a Outcome,
+}
+
+impl Difference<'_> {
+    fn is_tcp(&self) -> bool {
+        self.probe.kind == Kind::Tcp
+    }
+
+    fn only_arctic_delivers(&self) -> bool {
+        matches!(self.plain, Dropped | Failed(_)) && is_answered_by(self.arctic, "servers")
+    }
+}
+
+fn is_answered_by(outcome: &Outcome, host: &str) -> bool {
+    matches!(outcome, Answered { by, .. } if by == host)
+}
+
+pub struct Known {
+    /// The first cell of the row in the guide's table.
+    pub row: &'static str,
+    pub(super) explains: fn(&Difference) -> bool,
+}
+
+pub const KNOWN: &[Known] = &[
+    Known {
+        row: "The server sees the target peer's address.",
+        explains: |d| {
+            matches!(d.arctic, Answered { by, source }
+                if is_answered_by(d.plain, by) && *source == FAR_LAN.ip(d.probe.family))
+        },
+    },
+    Known {
+        row: "A first connection to a closed port or a dead host can open, and is then reset.",
+        explains: |d| {
+            d.situation == Situation::FirstAttempt
+                && (d.probe.port == port::CLOSED || d.probe.to == DEAD_HOST)
+                && matches!((d.plain, d.arctic), (Failed(_), OpenedThenReset))
+        },
+    },
+    Known {
+        row: "`forward` rules see only the first packet of a TCP connection.",
+        explains: |d| {
+            (d.situation == Situation::BlockedWhileOpen || d.probe.port == port::WITH_QUOTA)
+                && d.is_tcp()
+                && d.only_arctic_delivers()
+        },
+    },
+    Known {
+        row: "The target peer's `forward` rules do not see TCP.",
+        explains: |d| d.probe.port == port::BLOCKED_AT_FAR_END && d.is_tcp() && d.only_arctic_delivers(),
+    },
+    Known {
+        row: "`prerouting` rules see a client's SYN a second time, from `lo`.",
+        explains: |d| {
+            d.settings.spoofing_rule_covers_lo
+                && d.probe.from == GUEST
+                && d.is_tcp()
+                && is_answered_by(d.plain, "servers")
+                && *d.arctic == Dropped
+        },
+    },
+    Known {
+        row: "`output` rules do not see the tunnel as the outgoing interface.",
+        explains: |d| {
+            d.probe.port == port::BLOCKED_IN_OUTPUT && d.probe.from == GATEWAY_WAN && d.only_arctic_delivers()
+        },
+    },
+    Known {
+        row: "A rule that compares the whole fwmark does not match.",
+        explains: |d| {
+            d.settings.unmasked_mark_rule && d.probe.port == port::BLOCKED_BY_MARK && d.only_arctic_delivers()
+        },
+    },
+    Known {
+        row: "Arctic's routes come before the host's static and policy routes.",
+        explains: |d| {
+            d.probe.to == REROUTED && is_answered_by(d.plain, "provider") && is_answered_by(d.arctic, "servers")
+        },
+    },
+    Known {
+        row: "With `src_valid_mark`, a strict `rp_filter` becomes loose.",
+        explains: |d| {
+            d.settings.src_valid_mark
+                && d.probe.from == MISPLACED
+                && *d.plain == Dropped
+                && is_answered_by(d.arctic, "provider")
+        },
+    },
+];

@@ -1,0 +1,246 @@
+//! Builds the hosts around a generated gateway.
+//!
+//! ```text
+//! lan ----+          +== arctic-tun0 ==+
+//!         +- gateway +                 + far - servers
+//! guests -+          +--- provider ----+
+//!                            |
+//!                         stranger
+//! ```
+//!
+//! The provider also answers at the servers' addresses, so a packet that misses the tunnel gets a telling response.
+
+use std::sync::atomic::{AtomicU16, Ordering};
+
+use anyhow::{Result, ensure};
+
+use super::drops::DropLog;
+use super::generator::{Configuration, Settings};
+use super::plan::*;
+use super::server::Server;
+use crate::agent::{Agent, AgentSettings, Cli};
+use crate::cluster::{serve_with, up_and_join, wait_for_route};
+use crate::lab::{Host, Lab};
+use crate::vendor::{Grant, Vendor};
+
+const TUNNEL: &str = "arctic-tun0";
+const TUNNEL_MTU: u16 = 1420;
+
+pub struct Network {
+    pub gateway: Host,
+    pub far: Host,
+    lan: Host,
+    guests: Host,
+    stranger: Host,
+    pub server: Server,
+    pub public_server: Server,
+    _gateway_servers: [Server; 2],
+    drops: [DropLog; 2],
+    next_port: AtomicU16,
+    // This field is last, so that everything else is dropped before the lab looks for leftover processes.
+    lab: Lab,
+}
+
+impl Network {
+    /// Builds everything except the tunnel.
+    pub fn build(name: &str, configuration: &Configuration) -> Result<Network> {
+        let mut lab = Lab::new(name)?;
+        let settings = &configuration.settings;
+        let mut host = |name| new_host(&mut lab, name);
+        let (gateway, far, provider, servers) = (host("gateway")?, host("far")?, host("provider")?, host("servers")?);
+        let (lan, guests, stranger) = (host("lan")?, host("guests")?, host("stranger")?);
+
+        let mut script = Script::default().bridge("wan").up("wan", &[PROVIDER]).route(LAPTOP, GATEWAY_WAN);
+        for customer in [&gateway, &far, &stranger] {
+            script = script.port("wan", customer, "wan", settings.wan_mtu);
+        }
+        let public = [PUBLIC_SERVER, SERVER, PRINTER, REROUTED, FAR_LAN, DEAD_HOST];
+        script.loopback(&public).run(&provider)?;
+
+        let mut script = Script::default().up("wan", &[GATEWAY_WAN]).default_route(PROVIDER);
+        for (zone, address) in [(&lan, GATEWAY_LAN), (&guests, GATEWAY_GUESTS)] {
+            script = match settings.bridges {
+                true => script.bridge(zone.name()).port(zone.name(), zone, "eth0", settings.lan_mtu),
+                false => script.veth(zone.name(), zone, "eth0", settings.lan_mtu),
+            };
+            script = script.up(zone.name(), &[address]);
+        }
+        script.run(&gateway)?;
+        configuration.routes.iter().try_for_each(|route| gateway.ip(route).map(drop))?;
+
+        let script = Script::default().up("wan", &[FAR_WAN]).default_route(PROVIDER);
+        let script = script.veth("lan", &servers, "eth0", settings.far_lan_mtu).up("lan", &[FAR_LAN]);
+        script.veth("empty", &far, "nobody", 1500).up("nobody", &[]).up("empty", &[FAR_EMPTY_LAN]).run(&far)?;
+        for version in ["ipv4", "ipv6"] {
+            far.sysctl(&format!("net/{version}/neigh/empty/retrans_time_ms"), "30")?;
+        }
+
+        let leaf = |addresses: &[Address], router| Script::default().up("eth0", addresses).default_route(router);
+        leaf(&[LAPTOP, CAMERA, PHONES[0], PHONES[1]], GATEWAY_LAN).run(&lan)?;
+        leaf(&[GUEST], GATEWAY_GUESTS).loopback(&[MISPLACED]).run(&guests)?;
+        leaf(&[SERVER, PRINTER, REROUTED], FAR_LAN).run(&servers)?;
+        Script::default().up("wan", &[STRANGER]).default_route(PROVIDER).route(SERVER, GATEWAY_WAN).run(&stranger)?;
+
+        let drops = [DropLog::open(&gateway)?, DropLog::open(&far)?];
+        for (router, firewall) in [(&gateway, &configuration.firewall), (&far, &configuration.far_firewall)] {
+            router.sh(&format!("nft '{firewall}'"))?;
+            configure_router(router, settings)?;
+        }
+        let network = Network {
+            server: Server::start(&servers, &[SERVER, PRINTER, REROUTED])?,
+            public_server: Server::start(&provider, &public)?,
+            _gateway_servers: [Server::start(&gateway, &[GATEWAY_LAN, GATEWAY_WAN])?, Server::start(&far, &[FAR_LAN])?],
+            next_port: AtomicU16::new(port::SOURCES.start),
+            gateway,
+            far,
+            lan,
+            guests,
+            stranger,
+            drops,
+            lab,
+        };
+        network.set_rp_filter(settings.rp_filter)?;
+        Ok(network)
+    }
+
+    /// Connects the two sites with a veth pair that has the name and the MTU of Arctic's tunnel.
+    pub fn connect_plainly(&self) -> Result<()> {
+        let script = Script::default().veth(TUNNEL, &self.far, TUNNEL, TUNNEL_MTU);
+        script.up(TUNNEL, &[GATEWAY_TUNNEL]).route(SERVER, FAR_TUNNEL).run(&self.gateway)?;
+        let script = Script::default().up(TUNNEL, &[FAR_TUNNEL]).route(LAPTOP, GATEWAY_TUNNEL);
+        script
+            .both(|family| format!("route add {} via {}", STRANGER.ip(family), GATEWAY_TUNNEL.ip(family)))
+            .run(&self.far)
+    }
+
+    /// Connects the two sites with Arctic, and returns the agents of the gateway and of the far end.
+    pub fn connect_with_arctic(&self, transport: &str) -> Result<[Agent; 2]> {
+        let scratch = self.lab.scratch();
+        let license = scratch.join("license.json");
+        Vendor::find()?.issue(&Grant::default(), &license)?;
+        let start = |host: &Host, address: Address| -> Result<_> {
+            let mut settings = AgentSettings::new(scratch, host.name());
+            let endpoint = format!("{}:{}", address.ip(Family::V4), settings.api_port);
+            settings.environment.insert("ADVERTISE_ENDPOINTS".into(), endpoint);
+            Ok((Agent::start(host, settings)?, Cli::new(host, &scratch.join(format!("{host}-home")))?))
+        };
+        let ((gateway, operator), (far, far_operator)) =
+            (start(&self.gateway, GATEWAY_WAN)?, start(&self.far, FAR_WAN)?);
+        up_and_join((&operator, "london"), &[(&far_operator, "tokyo")], &license)?;
+        let [v4, v6] = FAMILIES.map(|family| SERVER.site(family));
+        serve_with(&operator, &["--transport", transport], &[&v4, &v6])?;
+        wait_for_route(&self.gateway, &v6)?;
+        Ok([gateway, far])
+    }
+
+    pub fn set_rp_filter(&self, mode: u8) -> Result<()> {
+        for router in [&self.gateway, &self.far] {
+            router.sh(&format!("for file in /proc/sys/net/ipv4/conf/*/rp_filter; do echo {mode} >$file; done"))?;
+        }
+        Ok(())
+    }
+
+    pub fn host_of(&self, client: Address) -> &Host {
+        match client {
+            GATEWAY_WAN => &self.gateway,
+            STRANGER => &self.stranger,
+            GUEST | MISPLACED => &self.guests,
+            _ => &self.lan,
+        }
+    }
+
+    pub fn unused_port(&self) -> Result<u16> {
+        let port = self.next_port.fetch_add(1, Ordering::Relaxed);
+        ensure!(port::SOURCES.contains(&port), "the probes have used all their source ports");
+        Ok(port)
+    }
+
+    /// Returns true if either firewall has dropped a packet from or to this port.
+    pub fn has_dropped(&self, port: u16) -> Result<bool> {
+        Ok(self.drops[0].contains(port)? || self.drops[1].contains(port)?)
+    }
+}
+
+fn new_host(lab: &mut Lab, name: &str) -> Result<Host> {
+    let host = lab.host(name)?;
+    for (key, value) in [
+        ("ipv6/conf/default/accept_dad", "0"),
+        ("ipv4/conf/all/rp_filter", "0"),
+        ("ipv4/conf/default/rp_filter", "0"),
+        ("ipv4/ping_group_range", "0 0"),
+        // With a rate limit, the speed of the machine would decide which probes get an ICMP error.
+        ("ipv4/icmp_ratemask", "0"),
+        ("ipv6/icmp/ratemask", "\n"),
+    ] {
+        host.sysctl(&format!("net/{key}"), value)?;
+    }
+    Ok(host)
+}
+
+fn configure_router(router: &Host, settings: &Settings) -> Result<()> {
+    let flag = |on| if on { "1" } else { "0" };
+    router.forward()?;
+    router.sysctl("net/ipv4/conf/all/src_valid_mark", flag(settings.src_valid_mark))?;
+    for tables in ["iptables", "ip6tables"] {
+        router.sysctl(&format!("net/bridge/bridge-nf-call-{tables}"), flag(settings.br_netfilter))?;
+    }
+    // A flow must not expire between two steps on a slow machine.
+    router.sysctl("net/netfilter/nf_conntrack_udp_timeout", "3600")?;
+    router.sysctl("net/netfilter/nf_conntrack_udp_timeout_stream", "3600")
+}
+
+/// Commands for one run of `ip -batch`, which costs much less than a process for each.
+#[derive(Default)]
+struct Script(Vec<String>);
+
+impl Script {
+    fn line(mut self, line: String) -> Script {
+        self.0.push(line);
+        self
+    }
+
+    fn both(self, line: impl Fn(Family) -> String) -> Script {
+        self.line(line(Family::V4)).line(line(Family::V6))
+    }
+
+    fn bridge(self, name: &str) -> Script {
+        self.line(format!("link add {name} type bridge mcast_snooping 0"))
+    }
+
+    fn veth(self, name: &str, peer: &Host, peer_name: &str, mtu: u16) -> Script {
+        let path = peer.namespace().path();
+        self.line(format!(
+            "link add {name} mtu {mtu} type veth peer name {peer_name} mtu {mtu} netns {}",
+            path.display()
+        ))
+    }
+
+    fn port(self, bridge: &str, peer: &Host, peer_name: &str, mtu: u16) -> Script {
+        self.veth(&format!("to-{peer}"), peer, peer_name, mtu).line(format!("link set to-{peer} master {bridge} up"))
+    }
+
+    fn up(self, device: &str, addresses: &[Address]) -> Script {
+        addresses.iter().fold(self.line(format!("link set {device} up")), |script, address| {
+            script.both(|f| format!("address add {} dev {device}{}", address.cidr(f), f.select("", " nodad")))
+        })
+    }
+
+    fn loopback(self, addresses: &[Address]) -> Script {
+        addresses.iter().fold(self, |script, address| {
+            script.both(|f| format!("address add {} dev lo{}", address.ip(f), f.select("", " nodad")))
+        })
+    }
+
+    /// Adds a route for the whole site that has the address `to`.
+    fn route(self, to: Address, via: Address) -> Script {
+        self.both(|family| format!("route add {} via {}", to.site(family), via.ip(family)))
+    }
+
+    fn default_route(self, via: Address) -> Script {
+        self.both(|family| format!("route add {} via {}", family.select("0.0.0.0/0", "::/0"), via.ip(family)))
+    }
+
+    fn run(self, host: &Host) -> Result<()> {
+        host.sh(&format!("ip -batch - <<END\n{}\nEND", self.0.join("\n"))).map(drop)
+    }
+}

@@ -1,0 +1,88 @@
+//! The addresses and ports, which are the same for every seed.
+
+use std::net::IpAddr;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Family {
+    V4,
+    V6,
+}
+
+pub const FAMILIES: [Family; 2] = [Family::V4, Family::V6];
+
+impl Family {
+    pub fn select<T>(self, v4: T, v6: T) -> T {
+        if self == Family::V4 { v4 } else { v6 }
+    }
+}
+
+/// A site, a subnet and a host: `Address(71, 1, 10)` stands for both 10.71.1.10 and fd71:1::10.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Address(u8, u8, u8);
+
+impl Address {
+    pub fn ip(self, family: Family) -> IpAddr {
+        let Address(site, subnet, host) = self;
+        let text = family.select(format!("10.{site}.{subnet}.{host}"), format!("fd{site}:{subnet}::{host}"));
+        text.parse().expect("a site has two digits")
+    }
+
+    pub fn cidr(self, family: Family) -> String {
+        format!("{}/{}", self.ip(family), family.select(24, 64))
+    }
+
+    pub fn subnet(self, family: Family) -> String {
+        Address(self.0, self.1, 0).cidr(family)
+    }
+
+    pub fn site(self, family: Family) -> String {
+        format!("{}/16", Address(self.0, 0, 0).ip(family))
+    }
+}
+
+pub const GATEWAY_WAN: Address = Address(70, 0, 1);
+pub const FAR_WAN: Address = Address(70, 0, 2);
+pub const PROVIDER: Address = Address(70, 0, 3);
+/// Another customer in the uplink's network, who uses the gateway as a router.
+pub const STRANGER: Address = Address(70, 0, 4);
+pub const PUBLIC_SERVER: Address = Address(70, 8, 10);
+
+pub const GATEWAY_LAN: Address = Address(71, 1, 1);
+pub const LAPTOP: Address = Address(71, 1, 10);
+pub const PHONES: [Address; 2] = [Address(71, 1, 20), Address(71, 1, 21)];
+pub const CAMERA: Address = Address(71, 1, 66);
+/// An address of the LAN on a machine in the guests' network.
+pub const MISPLACED: Address = Address(71, 1, 99);
+pub const GATEWAY_GUESTS: Address = Address(71, 2, 1);
+pub const GUEST: Address = Address(71, 2, 10);
+pub const GATEWAY_TUNNEL: Address = Address(71, 9, 1);
+pub const FAR_TUNNEL: Address = Address(71, 9, 2);
+
+pub const FAR_LAN: Address = Address(72, 1, 1);
+pub const SERVER: Address = Address(72, 1, 10);
+pub const PRINTER: Address = Address(72, 1, 11);
+/// A server for which the gateway may have a static or policy route to the provider.
+pub const REROUTED: Address = Address(72, 1, 12);
+pub const FAR_EMPTY_LAN: Address = Address(72, 2, 1);
+pub const DEAD_HOST: Address = Address(72, 2, 10);
+
+pub mod port {
+    /// The laptop, the phones and the gateway may always reach this port.
+    pub const OPEN: u16 = 7000;
+    /// The random forward rules choose among these.
+    pub const FILTERED: [u16; 2] = [7001, 7002];
+    pub const RATE_LIMITED: u16 = 7003;
+    pub const WITH_QUOTA: u16 = 7004;
+    pub const BLOCKED_AT_FAR_END: u16 = 7005;
+    pub const BLOCKED_IN_OUTPUT: u16 = 7006;
+    pub const BLOCKED_BY_MARK: u16 = 7007;
+    /// The gateway's own service. DNAT may lead other destinations to it, as routers do with DNS.
+    pub const LOCAL: u16 = 7008;
+    pub const SERVED: std::ops::RangeInclusive<u16> = OPEN..=LOCAL;
+    /// DNAT may lead this port of any address to the server.
+    pub const FORWARDED: u16 = 7100;
+    pub const CLOSED: u16 = 7101;
+    pub const SIP: u16 = 5060;
+    /// Each probe has its own source port, which identifies its packets. The kernel's ephemeral ports begin above.
+    pub const SOURCES: std::ops::Range<u16> = 10_000..32_768;
+}

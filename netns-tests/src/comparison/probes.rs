@@ -1,0 +1,267 @@
+//! The probes and their order. A probe states no expected outcome, because plain routing supplies it.
+
+use std::panic::resume_unwind;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+use std::{slice, thread};
+
+use anyhow::{Context, Result, bail, ensure};
+
+use super::drops::{DROP, reverse_path_drops};
+use super::flow::Kind::{self, Ping, Tcp, Udp, UnfragmentedUdp};
+use super::flow::{Flow, Outcome, Probe};
+use super::generator::RATE_LIMIT_BURST;
+use super::known::Situation::{BlockedWhileOpen, FirstAttempt, Ordinary};
+use super::pair::{Pair, Twins, in_parallel};
+use super::plan::*;
+use crate::agent::Agent;
+use crate::deadline::{DEADLINE, SHORT, SetOnDrop, poll};
+
+type Step = fn(&mut Pair) -> Result<()>;
+
+/// These steps run at the start, and again after each change of a host.
+const REPEATED: &[Step] = &[access, special_rules, large_payloads, unreachable_servers];
+/// These steps run once, because they are costly or use up a limit.
+const ONCE: &[Step] = &[burst, limits, misplaced_source, later_block_rules];
+
+const CLIENTS: [Address; 5] = [LAPTOP, CAMERA, GUEST, STRANGER, GATEWAY_WAN];
+const LARGE_STREAM_BYTES: usize = 100_000;
+/// The pause between the probes of one client during a reload.
+const RELOAD_PROBE_INTERVAL: Duration = Duration::from_millis(50);
+
+pub fn run(pair: &mut Pair, agents: &mut [Agent; 2]) -> Result<()> {
+    wait_for_tunnel(pair)?;
+    let mut phones = phones(pair)?;
+    let mut open = pair.flows(&probes(&[Tcp, Udp], &[LAPTOP, GATEWAY_WAN], SERVER, port::OPEN))?;
+    let mut round = |pair: &mut Pair| {
+        call_phones(pair, &mut phones)?;
+        pair.ask("an open flow", Ordinary, &mut open)?;
+        REPEATED.iter().try_for_each(|step| step(pair))
+    };
+    round(pair)?;
+    ONCE.iter().try_for_each(|step| step(pair))?;
+
+    if pair.settings.far_end_reloads_first {
+        agents.reverse();
+    }
+    let mut draining = vec![];
+    for agent in agents {
+        pair.phase = format!("during the reload of {}", agent.host());
+        draining.push(reload(pair, agent)?);
+        pair.phase = format!("after the reload of {}", agent.host());
+        wait_for_tunnel(pair)?;
+        round(pair)?;
+    }
+
+    pair.phase = "after the change of rp_filter".into();
+    pair.networks.iter().try_for_each(|network| network.set_rp_filter(pair.settings.later_rp_filter))?;
+    wait_for_tunnel(pair)?;
+    round(pair)?;
+
+    pair.phase = "at the end".into();
+    for twins in std::mem::take(&mut pair.dropped) {
+        let outcomes =
+            twins.each_ref().map(|flow| if flow.is_connected() { Outcome::Opened } else { Outcome::Dropped });
+        pair.record("the retransmits of a dropped SYN", Ordinary, twins[0].probe, &outcomes);
+    }
+    Ok(())
+}
+
+/// Returns a probe of each kind from each client, for both address families.
+fn probes(kinds: &[Kind], clients: &[Address], to: Address, port: u16) -> Vec<Probe> {
+    let mut all = vec![];
+    for &kind in kinds {
+        for &from in clients {
+            all.extend(FAMILIES.map(|family| Probe { kind, family, from, to, port, padding_bytes: 0 }));
+        }
+    }
+    all
+}
+
+fn padded(padding_bytes: usize, probes: Vec<Probe>) -> Vec<Probe> {
+    probes.into_iter().map(|probe| Probe { padding_bytes, ..probe }).collect()
+}
+
+fn wait_for_tunnel(pair: &Pair) -> Result<()> {
+    for (network, name) in pair.networks.into_iter().zip(["by plain routing", "with Arctic"]) {
+        for probe in probes(&[Udp], &[LAPTOP], SERVER, port::OPEN) {
+            poll(DEADLINE, || match Flow::new(network, probe)?.ask_within(SHORT)? {
+                Outcome::Answered { by, .. } if by == "servers" => Ok(()),
+                outcome => bail!("{probe}: {outcome:?} {name}"),
+            })?;
+        }
+    }
+    Ok(())
+}
+
+fn access(pair: &mut Pair) -> Result<()> {
+    let all = [
+        probes(&[Tcp, Udp, Ping], &CLIENTS, SERVER, port::FILTERED[0]),
+        probes(&[Tcp, Udp, Ping], &CLIENTS, PRINTER, port::FILTERED[1]),
+        probes(&[Tcp, Udp, Ping], &[LAPTOP, CAMERA], FAR_LAN, port::OPEN),
+        probes(&[Tcp, Udp], &[LAPTOP, CAMERA, GUEST], PUBLIC_SERVER, port::OPEN),
+        probes(&[Tcp, Udp], &[LAPTOP, GUEST, STRANGER], GATEWAY_WAN, port::LOCAL),
+    ];
+    pair.compare("access", &all.concat())
+}
+
+fn special_rules(pair: &mut Pair) -> Result<()> {
+    let laptop = |to, port| probes(&[Tcp, Udp], &[LAPTOP], to, port);
+    // With br_netfilter, a rule's TCP reset for a translated connection does not reach its client even by plain routing.
+    let is_bridged = pair.settings.bridges && pair.settings.br_netfilter;
+    let clients: &[Address] = if is_bridged { &[LAPTOP, STRANGER] } else { &[LAPTOP, STRANGER, CAMERA] };
+    pair.compare("a port forward", &probes(&[Tcp, Udp], clients, GATEWAY_WAN, port::FORWARDED))?;
+    pair.compare("DNAT into the route", &laptop(PUBLIC_SERVER, port::FORWARDED))?;
+    pair.compare("DNAT out of the route", &laptop(SERVER, port::LOCAL))?;
+    pair.compare("the host's routes", &laptop(REROUTED, port::OPEN))?;
+    pair.compare("a rule for a mark", &laptop(SERVER, port::BLOCKED_BY_MARK))?;
+    pair.compare("a rule at the far end", &laptop(SERVER, port::BLOCKED_AT_FAR_END))?;
+    pair.compare("an output rule", &probes(&[Tcp], &[LAPTOP, GATEWAY_WAN], SERVER, port::BLOCKED_IN_OUTPUT))
+}
+
+fn large_payloads(pair: &mut Pair) -> Result<()> {
+    let of = |kind, bytes| padded(bytes, probes(&[kind], &[LAPTOP, CAMERA, GATEWAY_WAN], SERVER, port::OPEN));
+    // The first unfragmented datagram fits every link, and the second fits Ethernet but not the tunnel.
+    let all = [of(Tcp, LARGE_STREAM_BYTES), of(Udp, 4000), of(UnfragmentedUdp, 1150), of(UnfragmentedUdp, 1400)];
+    pair.compare("a large payload", &all.concat())
+}
+
+fn unreachable_servers(pair: &mut Pair) -> Result<()> {
+    let clients = [LAPTOP, GATEWAY_WAN];
+    let closed = probes(&[Tcp, Udp], &clients, SERVER, port::CLOSED);
+    let all = [closed, probes(&[Tcp, Udp, Ping], &clients, DEAD_HOST, port::OPEN)].concat();
+    pair.ask("a first attempt", FirstAttempt, &mut pair.flows(&all)?)?;
+    pair.compare("a second attempt", &all)
+}
+
+/// Opens more connections at once than OpenWrt's SYN limit admits.
+fn burst(pair: &mut Pair) -> Result<()> {
+    pair.compare("a burst", &probes(&[Tcp], &[LAPTOP; 50], SERVER, port::OPEN))
+}
+
+fn limits(pair: &mut Pair) -> Result<()> {
+    for probe in probes(&[Tcp, Udp], &[LAPTOP], SERVER, port::RATE_LIMITED).repeat(RATE_LIMIT_BURST) {
+        pair.compare("a rate limit", &[probe])?;
+    }
+    pair.compare("a quota", &padded(LARGE_STREAM_BYTES, probes(&[Tcp], &[LAPTOP], SERVER, port::WITH_QUOTA)))
+}
+
+/// Sends a datagram that a strict reverse-path filter drops. No reply can return, so the server says if it arrived.
+fn misplaced_source(pair: &mut Pair) -> Result<()> {
+    let probe =
+        Probe { kind: Udp, family: Family::V4, from: MISPLACED, to: PUBLIC_SERVER, port: port::OPEN, padding_bytes: 0 };
+    let [plain, arctic] = pair.networks.map(|network| {
+        let (before, mut flow) = (reverse_path_drops(&network.gateway)?, Flow::new(network, probe)?);
+        poll(DEADLINE, || {
+            flow.ask_within(Duration::ZERO)?;
+            if let Some(source) = network.public_server.source_of(&flow.name()) {
+                return Ok(Outcome::Answered { by: "provider".into(), source: source.ip() });
+            }
+            ensure!(reverse_path_drops(&network.gateway)? > before, "{probe} was lost");
+            Ok(Outcome::Dropped)
+        })
+    });
+    pair.record("the reverse-path filter", Ordinary, probe, &[plain?, arctic?]);
+    Ok(())
+}
+
+/// Blocks flows that are open, with and without deleting their conntrack entries.
+fn later_block_rules(pair: &mut Pair) -> Result<()> {
+    let mut flows = open_and_block(pair, &[Tcp, Udp], &["prerouting th sport"])?;
+    pair.ask("a later block rule in prerouting", Ordinary, &mut flows)?;
+
+    // Once conntrack has forgotten a masqueraded flow, the server's packets are addressed to the gateway itself.
+    let forward = ["forward th sport", "forward th dport", "input fib daddr type local th dport"];
+    let mut flows = open_and_block(pair, &[Tcp, Udp], &forward)?;
+    pair.ask("a later block rule", BlockedWhileOpen, &mut flows)?;
+
+    for (what, server_sends_first) in [("a deleted flow", false), ("a deleted flow whose server sends first", true)] {
+        let mut flows = open_and_block(pair, &[Tcp], &forward)?;
+        for flow in flows.as_flattened_mut().iter_mut().filter(|flow| flow.is_connected()) {
+            let (network, port) = (flow.network, flow.source_port);
+            network.gateway.sh(&format!("conntrack -D -s {} -p tcp --sport {port}", LAPTOP.ip(flow.probe.family)))?;
+            if server_sends_first {
+                network.server.push(&flow.name(), "news\n")?;
+                poll(DEADLINE, || {
+                    ensure!(network.has_dropped(port)? || flow.has_received("news\n")?, "{what}: its data was lost");
+                    Ok(())
+                })?;
+            }
+        }
+        pair.ask(what, if server_sends_first { BlockedWhileOpen } else { Ordinary }, &mut flows)?;
+    }
+    Ok(())
+}
+
+/// Opens flows, and then drops their packets. Each of `places` is a chain and the field that has the client's port.
+fn open_and_block<'a>(pair: &mut Pair<'a>, kinds: &[Kind], places: &[&str]) -> Result<Vec<Twins<'a>>> {
+    let mut flows = pair.flows(&probes(kinds, &[LAPTOP], SERVER, port::OPEN))?;
+    pair.ask("before a block rule", Ordinary, &mut flows)?;
+    for (side, network) in pair.networks.into_iter().enumerate() {
+        let ports: Vec<_> = flows.iter().map(|twins| twins[side].source_port.to_string()).collect();
+        let ports = ports.join(", ");
+        let rule = |place| format!("insert rule inet host {place} {{ {ports} }} meta l4proto {{ tcp, udp }} {DROP}");
+        let rules: Vec<_> = places.iter().map(rule).collect();
+        network.gateway.sh(&format!("nft '{}'", rules.join("; ")))?;
+    }
+    Ok(flows)
+}
+
+/// Returns flows that differ only in the client's address.
+fn phones<'a>(pair: &Pair<'a>) -> Result<Vec<Twins<'a>>> {
+    let twins = |probe| {
+        let [plain, arctic] = pair.networks.map(|network| Flow::from_port(network, probe, port::SIP));
+        Ok([plain?, arctic?])
+    };
+    probes(&[Udp], &PHONES, SERVER, port::OPEN).into_iter().map(twins).collect()
+}
+
+/// Lets the phones register in another order than last time. The server then calls each at its first address.
+fn call_phones(pair: &mut Pair, phones: &mut [Twins]) -> Result<()> {
+    phones.rotate_left(FAMILIES.len());
+    for phone in phones.iter_mut() {
+        pair.ask("a phone's registration", Ordinary, slice::from_mut(phone))?;
+    }
+    for called in 0..phones.len() {
+        let name = phones[called][0].name();
+        let call = format!("a call for {name} {}\n", pair.phase);
+        let [plain, arctic] = [0, 1].map(|side| {
+            poll(DEADLINE, || {
+                pair.networks[side].server.push(&name, &call)?;
+                for phone in phones.iter_mut().map(|twins| &mut twins[side]) {
+                    if phone.has_received(&call)? {
+                        return Ok(Outcome::ReceivedBy(phone.probe.from.ip(phone.probe.family)));
+                    }
+                }
+                bail!("no phone has received the call for {name}")
+            })
+        });
+        let outcomes = [plain.context("by plain routing")?, arctic.context("with Arctic")?];
+        pair.record("the server's call", Ordinary, phones[called][0].probe, &outcomes);
+    }
+    Ok(())
+}
+
+/// Reloads an agent while clients keep opening flows, and returns the old process.
+fn reload(pair: &mut Pair, agent: &mut Agent) -> Result<Agent> {
+    let ([plain, arctic], done) = (pair.networks, AtomicBool::new(false));
+    let repeat = |probe: Probe| {
+        let (expected, mut all) = (probe.run(plain)?, vec![]);
+        while !done.load(Ordering::Relaxed) {
+            all.push((probe, [expected.clone(), probe.run(arctic)?]));
+            thread::sleep(RELOAD_PROBE_INTERVAL);
+        }
+        Ok(all)
+    };
+    let (old, outcomes) = thread::scope(|scope| {
+        let clients = scope.spawn(|| in_parallel(probes(&[Tcp, Udp], &[LAPTOP, CAMERA], SERVER, port::OPEN), repeat));
+        let stop = SetOnDrop(&done);
+        let old = agent.reload();
+        drop(stop);
+        (old, clients.join().unwrap_or_else(|panic| resume_unwind(panic)))
+    });
+    for (probe, outcomes) in outcomes?.concat() {
+        pair.record("a new flow", Ordinary, probe, &outcomes);
+    }
+    old
+}

@@ -1,0 +1,32 @@
+//! Compares Arctic with a plain routed interface on a few generated gateways. `scripts/sweep --gateways` runs more.
+
+use std::collections::BTreeSet;
+
+use netns_tests::comparison::{Comparison, KNOWN};
+use netns_tests::probe::require;
+use netns_tests::world::PRODUCT;
+
+/// Together, these seeds show every known difference, so a row that is no longer true fails the test.
+const SEEDS: [u64; 3] = [1, 2, 3];
+
+#[test]
+fn a_route_through_arctic_differs_from_plain_routing_in_exactly_the_known_ways() {
+    if !require(&PRODUCT) {
+        return;
+    }
+    let mut seen = BTreeSet::new();
+    for seed in SEEDS {
+        let comparison = Comparison::run(seed);
+        assert!(comparison.passed(), "{comparison}");
+        seen.extend(comparison.findings.known);
+    }
+    assert_eq!(seen, KNOWN.iter().map(|known| known.row).collect());
+}
+
+#[test]
+fn the_guide_lists_exactly_the_known_differences() {
+    let guide = std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/guide/limits.md")).unwrap();
+    let rows = guide.lines().skip_while(|line| !line.starts_with("| Difference |")).skip(2);
+    let listed: Vec<_> = rows.map_while(|row| row.split('|').nth(1)).map(str::trim).collect();
+    assert_eq!(listed, KNOWN.iter().map(|known| known.row).collect::<Vec<_>>());
+}
