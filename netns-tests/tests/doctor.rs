@@ -432,7 +432,8 @@ fn doctor_status_and_test_fail_if_and_only_if_a_firewall_drops_clients() {
         (forward(&format!("ip saddr {CLIENT} reject; accept")), OneDropped),
         (forward(&format!("tcp dport {MIRROR_PORT} drop; accept")), OneDropped),
         (forward("tcp dport 443 accept"), OneDropped),
-        (chain("inet", "", "input priority 0; iifname to-client meta l4proto tcp drop"), AllDropped),
+        (chain("inet", "", "input priority 0; iifname to-client meta l4proto tcp drop"), OneDropped),
+        (chain("inet", "", "input priority 0; iifname != lo ip daddr 10.71.2.0/24 drop"), AllDropped),
         (chain("inet", "", "output priority 0; ct state untracked meta l4proto tcp drop"), AllDropped),
         ("iptables-nft -A INPUT -m conntrack --ctstate UNTRACKED -j DROP".to_owned(), AllDropped),
     ];
