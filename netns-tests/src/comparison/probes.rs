@@ -26,6 +26,8 @@ const ONCE: &[Step] = &[burst, limits, misplaced_source, later_block_rules];
 
 const CLIENTS: [Address; 5] = [LAPTOP, CAMERA, GUEST, STRANGER, GATEWAY_WAN];
 const LARGE_STREAM_BYTES: usize = 100_000;
+/// This exceeds every MTU, so the client fragments it whether or not it has learned the path's MTU.
+const LARGE_DATAGRAM_BYTES: usize = 10_000;
 /// The pause between the probes of one client during a reload.
 const RELOAD_PROBE_INTERVAL: Duration = Duration::from_millis(50);
 
@@ -122,7 +124,12 @@ fn special_rules(pair: &mut Pair) -> Result<()> {
 fn large_payloads(pair: &mut Pair) -> Result<()> {
     let of = |kind, bytes| padded(bytes, probes(&[kind], &[LAPTOP, CAMERA, GATEWAY_WAN], SERVER, port::OPEN));
     // The first unfragmented datagram fits every link, and the second fits Ethernet but not the tunnel.
-    let all = [of(Tcp, LARGE_STREAM_BYTES), of(Udp, 4000), of(UnfragmentedUdp, 1150), of(UnfragmentedUdp, 1400)];
+    let all = [
+        of(Tcp, LARGE_STREAM_BYTES),
+        of(Udp, LARGE_DATAGRAM_BYTES),
+        of(UnfragmentedUdp, 1150),
+        of(UnfragmentedUdp, 1400),
+    ];
     pair.compare("a large payload", &all.concat())
 }
 
