@@ -224,12 +224,12 @@ pub mod iptun {
 
 /// The kernel state that Arctic owns, as data.
 pub mod kernel {
-    pub use arctic_host::kernel::compat::{Action, Base, Chain, Hook, Rule, Table};
+    pub use arctic_host::kernel::compat::{Action, Base, Chain, Hook, Match, Rule, Table};
     pub use arctic_host::kernel::{
         ANSWERS_GROUP, Barrier, BarrierHook, BoxFuture, Capture, ChainKind, Covers, DHCP_PORTS, DefaultRoute, Elements,
         Expression, Family, Fingerprint, FlowFilter, ForeignRule, FramePort, Hints, HostFacts, HostSetting, HostView,
         Intercept, Interface, InterfaceChange, IpForwarding, Jump, Kernel, KernelError, Key, LIVENESS_REFRESH,
-        LIVENESS_TIMEOUT, LOOPBACK, Link, MACVLAN, Mac, MarkMask, Match, NEIGHBOUR_DISCOVERY, Neighbours, Owned,
+        LIVENESS_TIMEOUT, LOOPBACK, Link, MACVLAN, Mac, MarkMask, NEIGHBOUR_DISCOVERY, Neighbours, Owned,
         POLICY_PLACES, POLICY_PROTOCOL, POLICY_TABLES, PeerSocket, PolicyChange, PolicyItem, PolicyRouting, PolicyRule,
         Ruleset, SamplePacket, Set, SettingsChange, Shape, TABLE_CAPTURE, TABLE_TCP, TABLE_TUNNEL, TABLE_TUNNEL_DEVICE,
         Taken, TrackedFlow, Tunnel, UplinkFacts, VOUCHED_FOR, VOUCHING_PRIORITY, alias_network, onward_network,

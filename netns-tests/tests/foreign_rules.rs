@@ -12,7 +12,9 @@ use netns_tests::service::{TcpService, seen_from, seen_from_within};
 use netns_tests::topology::{
     CLIENT, LONDON_LAN, Profile, SERVER, SERVER_DIRECT, SERVER_DIRECT_V6, SERVER_V6, TwoSites, at,
 };
-use netns_tests::world::{ATTEMPT, DEADLINE, DNS, MIRROR_PORT, PRODUCT, SHORT, World, exit_towards, is_carried, wait};
+use netns_tests::world::{
+    ATTEMPT, DEADLINE, DNS, MIRROR_PORT, PRODUCT, SHORT, World, assert_carried, exit_towards, is_carried, wait,
+};
 
 /// The rules that a container engine writes with iptables: published ports, masquerading, and forwarding only for
 /// containers. The chain `DOCKER-USER` has the operator's rules.
@@ -267,6 +269,14 @@ fn with_foreign_rules(
     assert!(!sites.london.sh("nft list tables").unwrap().contains("arctic"));
 }
 
+fn capture_in_input(world: &World) {
+    world.cluster.operator.ok(&["capture", "set", "input"]).unwrap();
+    wait("no SYN is forwarded any more", DEADLINE, || {
+        ensure!(!world.sites.london.sh("nft list table inet arctic")?.contains("notrack"));
+        Ok(())
+    });
+}
+
 /// Asserts that Arctic carries a TCP flow to `server`, so that the flow reaches the server from the target peer.
 #[track_caller]
 fn carries_tcp(from: &Host, server: IpAddr) {
@@ -319,11 +329,13 @@ fn works_alongside_the_rules_of_a_container_engine() {
             let _web = TcpService::mirror(guest, SocketAddr::from((Ipv6Addr::UNSPECIFIED, MIRROR_PORT))).unwrap();
             assert_eq!(seen_from(client, at(LONDON_LAN, 8081)).unwrap(), CLIENT);
 
-            // The operator must allow forwarding. Without it, the client's packets cannot enter the tunnel, but TCP
-            // still works.
+            // The operator must allow forwarding. Without it, the client's packets cannot enter the tunnel, and TCP
+            // works only with the capture `input`.
             london.sh("nft flush chain ip filter DOCKER-USER").unwrap();
             refuses_udp(client, SERVER);
             carries_udp(london, SERVER);
+            refuses_tcp(client, SERVER);
+            capture_in_input(world);
             carries_tcp(client, SERVER);
             carries_tcp(client, SERVER_DIRECT);
             let dropped = london.sh("nft list chain ip filter FORWARD").unwrap();
@@ -369,7 +381,7 @@ fn works_alongside_vpn_and_uplink_rules_added_before_or_after_it() {
 }
 
 #[test]
-fn traffic_from_a_bridge_with_br_netfilter_is_not_captured_and_is_reported() {
+fn br_netfilter_hides_tcp_only_from_the_capture_input_and_that_is_reported() {
     if !require(&PRODUCT) {
         return;
     }
@@ -394,6 +406,9 @@ fn traffic_from_a_bridge_with_br_netfilter_is_not_captured_and_is_reported() {
         let status: serde_json::Value = world.cluster.operator.json(&["status"]).unwrap();
         status["findings"].as_array().unwrap().iter().any(|finding| finding["id"] == "bridge.netfilter")
     };
+    carries_tcp(&guest, SERVER);
+    assert!(!is_reported());
+    capture_in_input(&world);
     assert!(is_reported());
     assert_eq!(seen_from(&guest, at(SERVER, MIRROR_PORT)).unwrap(), IpAddr::from([172, 17, 0, 2]));
     carries_udp(&guest, SERVER);
@@ -429,9 +444,10 @@ fn works_alongside_a_zone_based_firewall() {
             assert!(!counted.contains("packets 0 "), "{counted}");
             london.sh("nft flush chain inet firewalld filter_PREROUTING").unwrap();
 
-            // A captured connection is delivered locally with its original destination, so the zone's input chain
-            // filters it.
+            // The zone's input chain filters a captured connection only with the capture `input`.
             london.sh("nft flush chain inet firewalld filter_IN_internal_allow").unwrap();
+            assert_carried(client);
+            capture_in_input(world);
             for server in [SERVER, SERVER_V6, SERVER_DIRECT, SERVER_DIRECT_V6] {
                 refuses_tcp(client, server);
                 carries_tcp(london, server);
@@ -455,6 +471,9 @@ fn works_alongside_a_default_drop_firewall() {
         |world, _| {
             let (client, london) = (&world.sites.client, &world.sites.london);
             london.sh("nft flush chain ip filter ufw-user-first").unwrap();
+            assert_carried(client);
+            capture_in_input(world);
+            carries_tcp(client, SERVER_V6);
             refuses_tcp(client, SERVER);
             carries_tcp(london, SERVER);
             // The IP tunnel uses the forward chain, so the input chain does not affect it.

@@ -16,6 +16,7 @@ use netns_tests::topology::{CLIENT, Profile, SERVER, SERVER_V6, TOKYO_LAN, at};
 use netns_tests::world::{
     DEADLINE, ECHO_PORT, MIRROR_PORT, PRODUCT, SetOnDrop, World, assert_carried, eventually, exit_towards, wait,
 };
+use rustix::process::Signal;
 use socket2::{Domain, Socket, Type};
 
 const SERVERS: [IpAddr; 2] = [SERVER, SERVER_V6];
@@ -212,6 +213,44 @@ fn during_a_reload_the_rules_stay_in_force_and_nothing_takes_plain_routing() {
     assert!(!has_counted(&world, "leaked"));
     world.cluster.london.kill().unwrap();
     assert_eq!(interfaces::link(&world.sites.london, "arctic-tun0"), None, "the device ends with its process");
+}
+
+#[test]
+fn a_connection_opens_with_a_syn_that_waited_until_the_kernel_had_forgotten_the_first() {
+    if !require(&PRODUCT) {
+        return;
+    }
+    let mut world = guarded("late-syn");
+    let (client, london, agent) = (&world.sites.client, &world.sites.london, world.cluster.london.process());
+    let half_open = || london.sh("ss -Htn state syn-recv sport = 7").unwrap().lines().count();
+    client.sh("nft 'table inet lossy { chain in { type filter hook input priority 0; tcp sport 7 drop; }; }'").unwrap();
+    thread::scope(|scope| {
+        let clients = [(); 7].map(|()| scope.spawn(|| echo(&connect(client, at(SERVER, ECHO_PORT))?)));
+        eventually("the listener has the SYNs", DEADLINE, || half_open() > 0);
+        agent.signal(Signal::STOP).unwrap();
+        eventually("the kernel has forgotten them", DEADLINE, || half_open() == 0);
+        client.sh("nft delete table inet lossy").unwrap();
+        agent.signal(Signal::CONT).unwrap();
+        assert_eq!(clients.map(|client| client.join().unwrap()), [Ok(()); 7]);
+    });
+}
+
+#[test]
+fn a_firewall_may_save_and_restore_the_whole_fwmark() {
+    if !require(&PRODUCT) {
+        return;
+    }
+    let world = guarded("connmark");
+    block(&world, "tcp dport 7 reject");
+    for chain in [
+        "chain save { type filter hook postrouting priority mangle; ct mark set meta mark; }",
+        "chain restore { type filter hook prerouting priority mangle; meta mark set ct mark; }",
+        "chain restore_own { type route hook output priority mangle; ct mark != 0 meta mark set ct mark; }",
+    ] {
+        nft(&world, &format!("table inet fw {{ {chain}; }}"));
+        [&world.sites.client, &world.sites.london].into_iter().for_each(assert_carried);
+        assert_rejected(&world);
+    }
 }
 
 #[test]

@@ -1,7 +1,7 @@
 //! Reads and deletes entries of the connection tracking table. The constants come from
 //! `linux/netfilter/nfnetlink_conntrack.h`.
 
-use super::netlink::{Message, NLM_F_ACK, NLM_F_DUMP, Netlink, attribute};
+use super::netlink::{Message, NLM_F_ACK, NLM_F_DUMP, Netlink, Writer, attribute};
 use arctic_core::wire::ip;
 use arctic_host::kernel::{FlowFilter, KernelError, MarkMask, TrackedFlow};
 use netlink_sys::protocols::NETLINK_NETFILTER;
@@ -90,29 +90,47 @@ fn delete_where(netlink: &Netlink, is_selected: impl Fn(&Message) -> bool) -> Re
 /// Returns where this host's TCP connection from `source` to `dest` really leads, after any destination NAT.
 pub fn translated_destination(source: SocketAddr, dest: SocketAddr) -> Result<SocketAddr, KernelError> {
     let attempted = "reading a tracked connection";
-    let netlink = open()?;
-    let (from, to) = (source.ip().to_canonical(), dest.ip().to_canonical());
-    let (family, index) = if to.is_ipv4() { (libc::AF_INET, 0) } else { (libc::AF_INET6, 1) };
-    let found = netlink.list(GET, NLM_F_ACK, attempted, |w| {
-        w.raw(&[family as u8, 0, 0, 0]);
-        w.nested(TUPLE_ORIGINAL, |w| {
-            w.nested(TUPLE_ADDRESSES, |w| {
-                w.bytes(SOURCE[index], &ip::octets(from));
-                w.bytes(DEST[index], &ip::octets(to));
-            });
-            w.nested(TUPLE_PROTOCOL, |w| {
-                w.bytes(PROTOCOL_NUMBER, &[ip::TCP]);
-                w.bytes(SOURCE_PORT, &source.port().to_be_bytes());
-                w.bytes(DEST_PORT, &dest.port().to_be_bytes());
-            });
-        });
-    });
+    let found = open()?.list(GET, NLM_F_ACK, attempted, |w| select_tcp(w, TUPLE_ORIGINAL, source, dest));
     let flow = match found {
         // NAT applies only to tracked connections.
         Err(e) if e.is_missing() => None,
         found => found?.iter().find_map(parse),
     };
     Ok(flow.and_then(|flow| Some(SocketAddr::new(flow.dest, flow.ports?.1))).unwrap_or(dest))
+}
+
+/// Stops conntrack from checking the sequence numbers of the TCP connection whose replies go from `server` to `client`.
+pub(crate) fn skip_window_checks(netlink: &Netlink, server: SocketAddr, client: SocketAddr) -> Result<(), KernelError> {
+    const CHANGE: u16 = 1 << 8;
+    const PROTOCOL_INFO: u16 = 4;
+    const INFO_TCP: u16 = 1;
+    const FLAGS_OF_EACH_DIRECTION: [u16; 2] = [4, 5];
+    const BE_LIBERAL: u8 = 0x08;
+    netlink.change(CHANGE, 0, "changing a tracked connection".to_owned(), |w| {
+        select_tcp(w, TUPLE_REPLY, server, client);
+        // Each attribute holds the flags and their mask.
+        w.nested(PROTOCOL_INFO, |w| {
+            w.nested(INFO_TCP, |w| FLAGS_OF_EACH_DIRECTION.into_iter().for_each(|kind| w.bytes(kind, &[BE_LIBERAL; 2])))
+        });
+    })
+}
+
+/// Begins a request about the TCP connection that has these ends in the given direction.
+fn select_tcp(w: &mut Writer, direction: u16, source: SocketAddr, dest: SocketAddr) {
+    let (from, to) = (source.ip().to_canonical(), dest.ip().to_canonical());
+    let (family, index) = if to.is_ipv4() { (libc::AF_INET, 0) } else { (libc::AF_INET6, 1) };
+    w.raw(&[family as u8, 0, 0, 0]);
+    w.nested(direction, |w| {
+        w.nested(TUPLE_ADDRESSES, |w| {
+            w.bytes(SOURCE[index], &ip::octets(from));
+            w.bytes(DEST[index], &ip::octets(to));
+        });
+        w.nested(TUPLE_PROTOCOL, |w| {
+            w.bytes(PROTOCOL_NUMBER, &[ip::TCP]);
+            w.bytes(SOURCE_PORT, &source.port().to_be_bytes());
+            w.bytes(DEST_PORT, &dest.port().to_be_bytes());
+        });
+    });
 }
 
 fn parse(message: &Message) -> Option<TrackedFlow> {

@@ -1,20 +1,38 @@
 //! Passes a client's TCP segment to the proxy's listener by loopback, after the host has forwarded it to the TUN device.
 
-use super::{answers::Sender, sysctl};
-use arctic_host::kernel::{MarkMask, REINJECTED_PRIORITY};
+use super::{
+    answers::{Sender, SynAck},
+    conntrack,
+    netlink::Netlink,
+    sysctl,
+};
+use arctic_host::kernel::{KernelError, MarkMask, REINJECTED_PRIORITY};
+use netlink_sys::protocols::NETLINK_NETFILTER;
 use std::{io, net::IpAddr};
 
-pub struct Reinjector(Sender);
+pub struct Reinjector {
+    sender: Sender,
+    conntrack: Netlink,
+}
 
 impl Reinjector {
     /// Opens raw sockets in the network namespace of the calling thread, which needs CAP_NET_RAW.
     pub fn open(mask: MarkMask) -> io::Result<Self> {
-        Sender::open(mask.established(), REINJECTED_PRIORITY).map(Self)
+        Ok(Self {
+            sender: Sender::open(mask.established(), REINJECTED_PRIORITY)?,
+            conntrack: Netlink::open(NETLINK_NETFILTER)?,
+        })
     }
 
     /// Sends a whole IP packet whose destination is `dest`.
     pub fn send(&self, packet: &[u8], dest: IpAddr) -> io::Result<()> {
-        self.0.send_packet(packet, dest)
+        self.sender.send_packet(packet, dest)
+    }
+
+    /// Lets the connection of a discarded SYN-ACK open with another sequence number. Conntrack accepts a new one only right
+    /// after a SYN, and does not see the reinjected SYNs. The proxy's socket still checks every segment.
+    pub fn allow_another(&self, answer: &SynAck) -> Result<(), KernelError> {
+        conntrack::skip_window_checks(&self.conntrack, answer.dest, answer.client)
     }
 }
 

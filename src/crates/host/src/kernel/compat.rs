@@ -1,6 +1,7 @@
-//! The released form of the nftables tables, whose enums cannot get the hooks and actions that `program` has.
+//! The released form of the nftables tables, whose enums cannot get the hooks, matches and actions that `program` has.
 
-use super::{ChainKind, Family, Key, Match, Ruleset, Set, Shape, TcpEntry, program};
+use super::{ChainKind, Family, Key, Ruleset, Set, Shape, TcpEntry, program};
+use ipnet::IpNet;
 use std::net::SocketAddr;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -47,6 +48,48 @@ impl Rule {
     }
 }
 
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Match {
+    Family(Family),
+    Protocol(u8),
+    ProtocolIsNot(u8),
+    Mark { value: u32, mask: u32 },
+    SocketMark { value: u32, mask: u32 },
+    ConnectionMark { value: u32, mask: u32 },
+    ConnectionMarkIsNot { value: u32, mask: u32 },
+    Source(IpNet),
+    SourceOutside(IpNet),
+    Dest(IpNet),
+    SourcePortBelow(u16),
+    DestPort(u16),
+    DestPortIsNot(u16),
+    DestPortFrom(u16),
+    DestPortTo(u16),
+    DestPortIn(&'static str),
+    DestNotForwarded,
+    PeerSocket(Family),
+    EnteredBy(String),
+    EnteredByBridge,
+    EnteredFromOutside,
+    LeavesBy(String),
+    NeighbourDiscovery,
+    Reply,
+    NotOpening,
+    Answering,
+    NotVouched(Family),
+    Priority(u32),
+    NotCaptured { mask: u32 },
+    Captured { mask: u32 },
+    Untracked,
+    Invalid,
+    MarkOfService { mask: u32 },
+    Established,
+    FirstSeen,
+    TransparentSocket,
+    Alive,
+    NotAlive,
+}
+
 /// The action of an nftables rule. Every action ends the chain, except `MarkConnection` and `JumpBy`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Action {
@@ -81,7 +124,11 @@ impl Ruleset {
 
 fn chain(program::Chain { name, base, rules }: program::Chain) -> Chain {
     let base = base.map(|base| Base { kind: base.kind, hook: hook(base.hook), priority: base.priority });
-    let rule = |rule: program::Rule| Rule { matches: rule.matches, action: action(rule.action), comment: rule.comment };
+    let rule = |rule: program::Rule| Rule {
+        matches: rule.matches.into_iter().map(condition).collect(),
+        action: action(rule.action),
+        comment: rule.comment,
+    };
     Chain { name, base, rules: rules.into_iter().map(rule).collect() }
 }
 
@@ -92,6 +139,51 @@ fn hook(hook: program::Hook) -> Hook {
         program::Hook::Output => Hook::Output,
         program::Hook::Postrouting => Hook::Postrouting,
         program::Hook::Forward => unreachable!("`TcpEntry::Input` has no forward chain"),
+    }
+}
+
+fn condition(condition: program::Match) -> Match {
+    use program::Match as Own;
+    match condition {
+        Own::Family(value) => Match::Family(value),
+        Own::Protocol(value) => Match::Protocol(value),
+        Own::ProtocolIsNot(value) => Match::ProtocolIsNot(value),
+        Own::Mark { value, mask } => Match::Mark { value, mask },
+        Own::SocketMark { value, mask } => Match::SocketMark { value, mask },
+        Own::ConnectionMark { value, mask } => Match::ConnectionMark { value, mask },
+        Own::ConnectionMarkIsNot { value, mask } => Match::ConnectionMarkIsNot { value, mask },
+        Own::Source(value) => Match::Source(value),
+        Own::SourceOutside(value) => Match::SourceOutside(value),
+        Own::Dest(value) => Match::Dest(value),
+        Own::SourcePortBelow(value) => Match::SourcePortBelow(value),
+        Own::DestPort(value) => Match::DestPort(value),
+        Own::DestPortIsNot(value) => Match::DestPortIsNot(value),
+        Own::DestPortFrom(value) => Match::DestPortFrom(value),
+        Own::DestPortTo(value) => Match::DestPortTo(value),
+        Own::DestPortIn(value) => Match::DestPortIn(value),
+        Own::DestNotForwarded => Match::DestNotForwarded,
+        Own::PeerSocket(value) => Match::PeerSocket(value),
+        Own::EnteredBy(value) => Match::EnteredBy(value),
+        Own::EnteredByBridge => Match::EnteredByBridge,
+        Own::EnteredFromOutside => Match::EnteredFromOutside,
+        Own::LeavesBy(value) => Match::LeavesBy(value),
+        Own::NeighbourDiscovery => Match::NeighbourDiscovery,
+        Own::Reply => Match::Reply,
+        Own::NotOpening => Match::NotOpening,
+        Own::Answering => Match::Answering,
+        Own::NotVouched(value) => Match::NotVouched(value),
+        Own::Priority(value) => Match::Priority(value),
+        Own::NotCaptured { mask } => Match::NotCaptured { mask },
+        Own::Captured { mask } => Match::Captured { mask },
+        Own::Untracked => Match::Untracked,
+        Own::Invalid => Match::Invalid,
+        Own::MarkOfService { mask } => Match::MarkOfService { mask },
+        Own::Established => Match::Established,
+        Own::FirstSeen => Match::FirstSeen,
+        Own::TransparentSocket => Match::TransparentSocket,
+        Own::Alive => Match::Alive,
+        Own::NotAlive => Match::NotAlive,
+        Own::SourceNotLocal => unreachable!("`TcpEntry::Input` has no such rule"),
     }
 }
 

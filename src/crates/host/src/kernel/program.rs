@@ -160,6 +160,8 @@ pub enum Match {
     Source(IpNet),
     /// Matches a packet whose source address is outside the given network, but of the same address family.
     SourceOutside(IpNet),
+    /// The source is not an address of this host, as in the packets that the proxy sends for a server or a client.
+    SourceNotLocal,
     Dest(IpNet),
     SourcePortBelow(u16),
     DestPort(u16),

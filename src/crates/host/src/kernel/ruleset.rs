@@ -3,6 +3,7 @@
 
 mod exclusions;
 mod forward;
+mod saved_marks;
 mod tunnel;
 
 pub use forward::{REINJECTED_PRIORITY, TcpEntry};
@@ -284,6 +285,7 @@ impl Ruleset {
         prerouting.extend(is_forwarded.then(forward::take_reinjected));
         prerouting.extend(self.exclusions());
         output.extend(self.answers());
+        output.extend(is_forwarded.then(|| self.undo_restored_mark()));
         output.extend(self.exclusions());
         output.extend(is_forwarded.then(|| self.keep_reinjected_local()));
         if !captures.is_empty() {

@@ -51,6 +51,8 @@ const SOURCE: Offsets = Offsets { v4: 12, v6: 8 };
 const DEST: Offsets = Offsets { v4: 16, v6: 24 };
 const NETWORK_HEADER: u32 = 1;
 const TRANSPORT_HEADER: u32 = 2;
+const FIB_SOURCE: u32 = 1;
+const FIB_DEST: u32 = 2;
 const NAT_SOURCE: u32 = 0;
 const NAT_MAP_ADDRESS: u32 = 1;
 const IFNAME_BYTES: usize = 16;
@@ -107,7 +109,7 @@ pub fn expressions(rule: &Rule, hook: Option<Hook>) -> Vec<u8> {
     }
     let source = rule.matches.iter().find_map(|m| if let Match::Source(net) = m { Some(net.addr()) } else { None });
     if let (Action::Masquerade, Some(Hook::Input), Some(source)) = (&rule.action, hook, source) {
-        e.dest_type();
+        e.address_type(FIB_DEST);
         e.compare(CMP_EQ, &u32::from(libc::RTN_LOCAL).to_ne_bytes());
         // With its own port as well, an NTP or SIP server would take the packet for one of its own.
         e.source_nat(Family::of(source), DEST, NAT_RANDOM_PORT);
@@ -156,11 +158,11 @@ impl Expressions {
         });
     }
 
-    fn dest_type(&mut self) {
+    fn address_type(&mut self, of: u32) {
         self.expression("fib", |w| {
             w.be32(1, REG_1);
             w.be32(2, 3 /* address type */);
-            w.be32(3, 2 /* destination */);
+            w.be32(3, of);
         });
     }
 
@@ -333,6 +335,10 @@ impl Expressions {
             Match::ConnectionMarkIsNot { value, mask } => self.connection_mark(CMP_NEQ, *value, *mask),
             Match::Source(net) => self.network(*net, SOURCE, CMP_EQ),
             Match::SourceOutside(net) => self.network(*net, SOURCE, CMP_NEQ),
+            Match::SourceNotLocal => {
+                self.address_type(FIB_SOURCE);
+                self.compare(CMP_NEQ, &u32::from(libc::RTN_LOCAL).to_ne_bytes());
+            }
             Match::Dest(net) => self.network(*net, DEST, CMP_EQ),
             Match::SourcePortBelow(port) => self.port(0, CMP_LT, *port),
             Match::DestPort(port) => self.port(2, CMP_EQ, *port),
@@ -344,7 +350,7 @@ impl Expressions {
                 self.lookup(set, false);
             }
             Match::DestNotForwarded => {
-                self.dest_type();
+                self.address_type(FIB_DEST);
                 self.lookup(sets::NOT_FORWARDED, false);
             }
             Match::PeerSocket(family) => self.peer_socket(*family),

@@ -226,6 +226,8 @@ impl SynAckGate {
                     for answer in received {
                         if let Some(made_at) = freshness.admit(&answer, Instant::now()) {
                             self.decide(answers, mask.number(answer.mark), answer, made_at);
+                        } else if let Err(e) = reinjector.allow_another(&answer) {
+                            tracing::debug!("the connection from {} to {} may stall: {e}", answer.client, answer.dest);
                         }
                     }
                     consume_budget().await;

@@ -26,6 +26,8 @@ impl Ruleset {
         let for_tcp = self.device_for_tcp(entry);
         if for_tcp.is_some() {
             marking.remove(from_tunnel);
+            // This is for the ICMP errors about a SYN.
+            output.insert(1, self.undo_restored_mark());
         }
         let (mut postrouting, mut keeping, mut input) = (vec![], vec![], vec![]);
         let mut marks = Captured::default();
@@ -97,6 +99,7 @@ impl Ruleset {
         }
         chains.extend(self.own_dhcp_client());
         chains.extend(for_tcp.into_iter().flat_map(|tunnel| self.forwarding_chains(tunnel)));
+        chains.extend(for_tcp.map(|tunnel| self.repair_saved_marks(tunnel)));
         chains.extend(marks.chains);
         let mut sets = self.sets(if for_tcp.is_some() { &[TCP, UDP] } else { &[UDP] });
         sets.extend(marks.maps);

@@ -169,6 +169,7 @@ fn holds(table: &Table, m: &Match, packet: &Packet, host: &HostView) -> bool {
         Match::DestPortIsNot(port) => packet.dest_port != *port,
         Match::DestPortFrom(port) => packet.dest_port >= *port,
         Match::DestPortTo(port) => packet.dest_port <= *port,
+        Match::SourceNotLocal => !host.not_forwarded.contains(&packet.source),
         Match::Dest(net) => net.contains(&packet.dest),
         Match::DestPort(port) => packet.dest_port == *port,
         Match::DestPortIn(name) => table

@@ -1,0 +1,37 @@
+//! Keeps traffic flowing beside a firewall that saves the whole fwmark in the connection and restores it, as `CONNMARK`
+//! does without a mask. Most of Arctic's marks choose a route, so they are wrong for the other direction of a connection.
+
+use super::{PRIORITY_SRCNAT, Ruleset, Tunnel};
+use crate::kernel::{Action, Chain, ChainKind, Hook, Match, Rule};
+
+impl Ruleset {
+    /// Returns the rule for a packet to a client to which the firewall has given the service's fwmark.
+    pub(super) fn undo_restored_mark(&self) -> Rule {
+        let mask = self.mask.bits();
+        Rule::new(
+            [Match::MarkOfService { mask }, Match::Reply, Match::Captured { mask }],
+            Action::SetMark { value: self.mask.own(), mask },
+            "route a reply to its client, even if it was given the mark of its connection",
+        )
+    }
+
+    /// Returns the chain that replaces a saved fwmark with the connection mark that no policy rule matches. It precedes
+    /// source NAT, which gives the replies of a port forward a local address.
+    pub(super) fn repair_saved_marks(&self, tunnel: &Tunnel) -> Chain {
+        let (mask, top) = (self.mask.bits(), self.mask.tunnel_bit());
+        let carried = Action::MarkConnection { value: self.mask.carried(), mask };
+        let saved = |value| Match::ConnectionMark { value, mask };
+        let comment = "replace an fwmark that another program has saved in the connection";
+        let rules = vec![
+            Rule::new(
+                [Match::ConnectionMark { value: 0, mask: top }],
+                Action::Accept,
+                "skip an intact connection mark",
+            ),
+            Rule::new([Match::LeavesBy(tunnel.device.clone())], carried.clone(), comment),
+            Rule::new([saved(self.mask.established())], carried.clone(), comment),
+            Rule::new([saved(self.mask.own()), Match::SourceNotLocal], carried, comment),
+        ];
+        Chain::base("saved_marks", ChainKind::Filter, Hook::Postrouting, PRIORITY_SRCNAT - 2, rules)
+    }
+}
