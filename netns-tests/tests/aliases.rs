@@ -22,7 +22,11 @@ enum Change {
 
 fn replace(site: &mut Site, change: Change) {
     match change {
-        Change::Reload => return drop(site.agent.reload().unwrap()),
+        Change::Reload => {
+            // Dropping the old process would kill it in the middle of the handover.
+            let ended = site.agent.reload().unwrap().process().wait(DEADLINE).unwrap();
+            return assert!(ended.is_some_and(|status| status.success()), "{ended:?}");
+        }
         Change::Restart => assert!(site.agent.process().stop(DEADLINE).unwrap().success()),
         Change::Kill => _ = site.agent.process().kill().unwrap(),
     }
