@@ -16,12 +16,12 @@ use crate::vendor::Grant;
 
 /// The nftables commands with which a test records the addresses, destination port and fwmark of each TCP SYN. They
 /// ignore retransmitted SYNs, because the agent's rules give those the fwmark for established connections instead of
-/// the service's fwmark. A SYN that is routed to the tunnel's device has the service's fwmark from the forward hook on.
+/// the service's fwmark. A SYN that is routed to the tunnel's device has the service's fwmark after the forward hook.
 const OBSERVER: &str = "add table inet observer; \
     add set inet observer seen { type ipv4_addr . ipv4_addr . inet_service . mark; flags dynamic; size 65535; }; \
     add chain inet observer pre { type filter hook prerouting priority 300; }; \
     add chain inet observer out { type filter hook output priority 300; }; \
-    add chain inet observer forwarded { type filter hook forward priority 0; }; \
+    add chain inet observer forwarded { type filter hook postrouting priority 0; }; \
     add rule inet observer forwarded oifname arctic-tun0 tcp flags & (syn | ack) == syn \
         update @seen { ip saddr . ip daddr . tcp dport . meta mark }; \
     add rule inet observer pre iifname to-client meta mark & 0x80000000 == 0 tcp flags & (syn | ack) == syn \

@@ -7,14 +7,14 @@ use std::thread;
 
 use anyhow::ensure;
 use netns_tests::cluster::{serve_with, wait_for_table};
-use netns_tests::datagram::packet_sender;
+use netns_tests::datagram::{ask_udp, packet_sender};
 use netns_tests::interfaces::{self, sysctl};
 use netns_tests::lab::Host;
 use netns_tests::probe::require;
 use netns_tests::service::seen_from;
 use netns_tests::topology::{CLIENT, Profile, SERVER, SERVER_V6, TOKYO_LAN, at};
 use netns_tests::world::{
-    DEADLINE, ECHO_PORT, MIRROR_PORT, PRODUCT, SetOnDrop, World, assert_carried, eventually, exit_towards, wait,
+    DEADLINE, DNS, ECHO_PORT, MIRROR_PORT, PRODUCT, SetOnDrop, World, assert_carried, eventually, exit_towards, wait,
 };
 use rustix::process::Signal;
 use socket2::{Domain, Socket, Type};
@@ -251,6 +251,8 @@ fn a_firewall_may_save_and_restore_the_whole_fwmark() {
         [&world.sites.client, &world.sites.london].into_iter().for_each(assert_carried);
         assert_rejected(&world);
     }
+    world.sites.london.sh("sysctl -w net.ipv4.tcp_syncookies=2").unwrap();
+    assert_carried(&world.sites.client);
 }
 
 #[test]
@@ -304,14 +306,40 @@ fn clients_are_served_beside_a_flood_of_syns() {
     // The flood's streams stay open, because its destination never responds.
     let silence = "nft 'table ip quiet { chain in { type filter hook input priority 0; tcp dport 81 drop; }; }'";
     world.sites.server.sh(silence).unwrap();
-    let (flooder, mut ports) = (packet_sender(client).unwrap(), (1024..u16::MAX).cycle());
-    eventually("the flood has used up its share", DEADLINE, || {
-        for port in ports.by_ref().take(50) {
-            flooder.send_to(&syn(port), &at(SERVER, 0).into()).unwrap();
-        }
-        world.cluster.london.log().unwrap().contains("too many SYNs of 10.71.1.66")
+    let (flooder, done) = (packet_sender(client).unwrap(), AtomicBool::new(false));
+    thread::scope(|scope| {
+        let _done = SetOnDrop(&done);
+        scope.spawn(|| {
+            for port in (1024..9000).cycle().take_while(|_| !done.load(Relaxed)) {
+                flooder.send_to(&syn(port), &at(SERVER, 0).into()).unwrap();
+                // A datagram after each batch shows that none is lost, and paces the flood on a slow machine.
+                if port % 1000 == 0 {
+                    ask_udp(client, at(SERVER, DNS), b"who asks", DEADLINE).unwrap();
+                }
+            }
+        });
+        eventually("the flood has used up its share", DEADLINE, || {
+            world.cluster.london.log().unwrap().contains("too many SYNs of 10.71.1.66")
+        });
+        assert_carried(client);
     });
-    assert_carried(client);
+}
+
+#[test]
+fn tcp_is_judged_and_carried_while_the_udp_port_is_taken() {
+    if !require(&PRODUCT) {
+        return;
+    }
+    let mut holder = None;
+    let world = World::prepared("no-port", Profile::CLEAN, |sites| {
+        holder = Some(sites.london.run(|| std::net::UdpSocket::bind("[::]:51840")).unwrap());
+    });
+    guard(&world, "to-client");
+    block(&world, "tcp dport 7 reject with tcp reset");
+    assert_eq!(seen_from(&world.sites.client, at(SERVER, MIRROR_PORT)).unwrap(), TOKYO_LAN);
+    assert_rejected(&world);
+    drop(holder);
+    world.wait_until_carried(DEADLINE);
 }
 
 /// Returns a SYN from 10.71.1.66 to port 81 of the server.

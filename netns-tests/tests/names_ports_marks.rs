@@ -232,7 +232,7 @@ fn an_operators_rules_can_match_the_packets_of_a_service_by_its_fwmark() {
             counter datagram {{ }}
             counter outside {{ }}
             chain forwarded {{
-                type filter hook forward priority 0;
+                type filter hook postrouting priority 0;
                 iifname \"to-client\" tcp dport {MIRROR_PORT} meta mark & {mask:#x} == {mark:#x} counter name opening
                 iifname \"to-client\" tcp dport {MIRROR_PORT} ct mark & {mask:#x} == {mark:#x} counter name there
             }}

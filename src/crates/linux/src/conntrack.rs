@@ -99,6 +99,20 @@ pub fn translated_destination(source: SocketAddr, dest: SocketAddr) -> Result<So
     Ok(flow.and_then(|flow| Some(SocketAddr::new(flow.dest, flow.ports?.1))).unwrap_or(dest))
 }
 
+/// Reads the marks of TCP connections, over a socket that is opened at the first use.
+#[derive(Default)]
+pub struct MarkReader(Option<Netlink>);
+
+impl MarkReader {
+    /// Returns the mark of the connection whose replies go from `server` to `client`, if it is tracked.
+    pub fn read(&mut self, server: SocketAddr, client: SocketAddr) -> Result<Option<u32>, KernelError> {
+        let netlink = self.0.take().map_or_else(open, Ok)?;
+        let select = |w: &mut Writer| select_tcp(w, TUPLE_REPLY, server, client);
+        let found = self.0.insert(netlink).list(GET, NLM_F_ACK, "reading the mark of a connection", select)?;
+        Ok(found.iter().find_map(parse).map(|flow| flow.mark))
+    }
+}
+
 /// Stops conntrack from checking the sequence numbers of the TCP connection whose replies go from `server` to `client`.
 pub(crate) fn skip_window_checks(netlink: &Netlink, server: SocketAddr, client: SocketAddr) -> Result<(), KernelError> {
     const CHANGE: u16 = 1 << 8;

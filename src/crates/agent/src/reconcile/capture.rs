@@ -44,6 +44,7 @@ pub(super) struct Situation<'a> {
     pub mask: MarkMask,
     pub desired: &'a Desired,
     pub tunnel: &'a TunnelState,
+    pub has_device: bool,
     /// Whether the agent was a member when it started. Without a stored value, an earlier release has set it up.
     pub was_member: bool,
 }
@@ -120,7 +121,7 @@ impl Situation<'_> {
 
     fn tunnel_failure(&self) -> Option<String> {
         let TunnelState::Failed(reason) = self.tunnel else { return None };
-        Some(format!("the IP tunnel has failed ({reason})"))
+        (!self.has_device).then(|| format!("the IP tunnel has failed ({reason})"))
     }
 
     async fn why_input(&self) -> Option<String> {

@@ -21,7 +21,7 @@ pub const ROUTES_MAX: usize = 64;
 pub const NETWORKS_MAX: usize = 8;
 /// The most interfaces of containers and VPNs that are sampled. A host may have one for each container.
 const VIRTUAL_MAX: usize = 16;
-const TUNNEL_PREFIX: &str = "arctic-tun";
+pub const TUNNEL_PREFIX: &str = "arctic-tun";
 /// How the managers of containers and virtual machines name their interfaces.
 const VIRTUAL_PREFIXES: [&str; 9] = ["docker", "podman", "cni", "virbr", "lxc", "lxdbr", "incusbr", "cali", "flannel"];
 

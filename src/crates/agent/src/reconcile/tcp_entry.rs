@@ -2,36 +2,51 @@
 
 use super::{
     desired::{Compiled, Skipped},
+    samples::TUNNEL_PREFIX,
     status::Reconciler,
 };
 use arctic_core::model::{Finding, TcpCapture};
 use arctic_host::{
     env::TunnelState,
-    kernel::{Ruleset, TcpEntry, Tunnel},
+    kernel::{Kernel, Ruleset, TcpEntry, Tunnel},
 };
 
-/// Returns the rules to install. They have the tunnel's device if TCP needs it, even if the license lacks the IP tunnel.
-pub(super) fn rules_for(compiled: &mut Compiled, capture: TcpCapture, tunnel: &TunnelState) -> (Ruleset, TcpEntry) {
+/// Returns the tunnel's device. It also exists while the tunnel has failed only because its UDP port is taken.
+pub(super) async fn device(kernel: &dyn Kernel, tunnel: &TunnelState) -> Option<Tunnel> {
+    match tunnel {
+        TunnelState::Off => None,
+        TunnelState::Ready { device, index, .. } => Some(Tunnel { device: device.clone(), index: *index }),
+        TunnelState::Failed(_) => {
+            let mut links = kernel.read_host().await.ok()?.links.into_iter();
+            let (index, link) = links.find(|(_, link)| link.up && link.name.starts_with(TUNNEL_PREFIX))?;
+            Some(Tunnel { device: link.name, index })
+        }
+    }
+}
+
+/// Returns the rules to install. They have the tunnel's device if TCP needs it, even if the tunnel carries no datagrams.
+pub(super) fn rules_for(
+    compiled: &mut Compiled,
+    capture: TcpCapture,
+    tunnel: &TunnelState,
+    device: Option<Tunnel>,
+) -> (Ruleset, TcpEntry) {
     let ruleset = compiled.ruleset.clone();
     if capture == TcpCapture::Input || !ruleset.must_forward_tcp(TcpEntry::Forward) {
         return (ruleset, TcpEntry::Input);
     }
-    match tunnel {
-        TunnelState::Ready { device, index, .. } if ruleset.tunnel.is_none() => {
-            let tunnel = Some(Tunnel { device: device.clone(), index: *index });
-            return (Ruleset { tunnel, ..ruleset }, TcpEntry::ForwardOnlyTcp);
+    if ruleset.tunnel.is_none() && device.is_some() {
+        return (Ruleset { tunnel: device, ..ruleset }, TcpEntry::ForwardOnlyTcp);
+    }
+    if let TunnelState::Failed(reason) = tunnel {
+        let message = format!(
+            "new TCP connections of clients are dropped, because they need the IP tunnel's device: {reason}. If \
+             this host cannot have one, run `arctic capture set input`"
+        );
+        for capture in &ruleset.captures {
+            let failed = || Skipped::failed("ENGINE_UNAVAILABLE", message.as_str());
+            compiled.skipped.entry((capture.service, Reconciler::Firewall)).or_insert_with(failed);
         }
-        TunnelState::Failed(reason) => {
-            let message = format!(
-                "new TCP connections of clients are dropped, because they need the IP tunnel's device: {reason}. If \
-                 this host cannot have one, run `arctic capture set input`"
-            );
-            for capture in &ruleset.captures {
-                let failed = || Skipped::failed("ENGINE_UNAVAILABLE", message.as_str());
-                compiled.skipped.entry((capture.service, Reconciler::Firewall)).or_insert_with(failed);
-            }
-        }
-        TunnelState::Ready { .. } | TunnelState::Off => {}
     }
     (ruleset, TcpEntry::Forward)
 }

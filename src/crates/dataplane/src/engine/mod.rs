@@ -370,6 +370,7 @@ fn assemble(
         chooser,
         copier,
         destinations: Destinations::default(),
+        marks: Default::default(),
         targets: Targets::default(),
         outages: Outages::default(),
         next_ticket: AtomicU64::new(Rng::from_seed(seed()?).u64()),

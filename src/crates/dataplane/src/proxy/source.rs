@@ -26,22 +26,22 @@ use crate::{
     timing::Timing,
 };
 use arctic_core::{
-    model::{Destination, PeerId, PublicKey, ServiceId, Transport},
+    model::{Destination, PeerId, PublicKey, ServiceId, Transport, lock},
     routing::{ForwardedService, Forwarding},
     wire::{
         ip::TCP,
         stream::{StreamHeader, StreamRefusal},
     },
 };
-use arctic_host::env::FlowEnds;
-use arctic_linux::sockets;
+use arctic_host::{env::FlowEnds, kernel::MarkMask};
+use arctic_linux::{conntrack::MarkReader, sockets};
 use arctic_transport::budget::Share;
 use arctic_transport::{Role, kcp::OUTAGE_MAX};
 use std::{
     future::pending,
     net::SocketAddr,
     sync::{
-        Arc,
+        Arc, Mutex,
         atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
     },
     time::Duration,
@@ -69,6 +69,7 @@ pub(crate) struct Source {
     pub copier: Arc<Copier>,
     pub reachability: Arc<Reachability>,
     pub destinations: Destinations,
+    pub marks: Mutex<MarkReader>,
     pub targets: Targets,
     pub outages: Outages,
     /// The next stream ticket, which is the number by which a target peer detects a stream that was sent twice. Each
@@ -138,10 +139,16 @@ impl Source {
         memory: Share,
     ) {
         let forwarding = self.forwarding.borrow().clone();
-        let service = opened.as_ref().map(|opened| opened.service).or_else(|| {
-            let interface = entered_by(&forwarding, &client);
-            forwarding.route_for(source.ip(), Destination::tcp(dest), interface.as_deref()).map(|route| route.service)
-        });
+        let service = opened
+            .as_ref()
+            .map(|opened| opened.service)
+            .or_else(|| self.service_of_syn(&forwarding, source, dest))
+            .or_else(|| {
+                let interface = entered_by(&forwarding, &client);
+                forwarding
+                    .route_for(source.ip(), Destination::tcp(dest), interface.as_deref())
+                    .map(|route| route.service)
+            });
         let Some((service, known)) = service.and_then(|id| Some((id, forwarding.services.get(&id)?))) else {
             return self.counters.refuse(Refusal::NoRoute, format_args!("{source} to {dest}"));
         };
@@ -183,6 +190,14 @@ impl Source {
             Ok(())
         };
         let _ = flow.while_valid(carried).await;
+    }
+
+    /// Returns the service that the rules chose for a connection's SYN, if the interface matters. The socket knows only the
+    /// interface of the final ACK, which the forward rules have not judged.
+    fn service_of_syn(&self, forwarding: &Forwarding, client: SocketAddr, dest: SocketAddr) -> Option<ServiceId> {
+        let mask = MarkMask::new(self.protocols.sessions.sockets.mark).filter(|_| forwarding.has_interfaces())?;
+        let mark = lock(&self.marks).read(dest, client).inspect_err(|e| tracing::debug!("{e}")).ok()??;
+        service_with_mark(forwarding, self.local, mask.number(mark)).map(|(service, _)| service)
     }
 
     fn report(

@@ -194,12 +194,20 @@ impl Tunnel {
         self.state.send_if_modified(|state| std::mem::replace(state, latest) != *state);
     }
 
-    async fn run(&self, admitted: &mut mpsc::UnboundedReceiver<QueuedPacket>) -> Result<Infallible, TunnelError> {
+    fn bind(&self) -> Result<(), TunnelError> {
         let (sessions, port) = (self.sessions(), self.sessions().sockets.port);
         if sessions.sockets.get(LocalPort::Main).is_none() {
             let bound = sockets::wan_datagrams(port, sessions.sockets.mark).and_then(|socket| sessions.listen(socket));
             bound.map_err(|source| TunnelError::Bind { port, source })?;
         }
+        Ok(())
+    }
+
+    /// Serves the device, which TCP needs even while the port cannot be bound.
+    async fn run(&self, admitted: &mut mpsc::UnboundedReceiver<QueuedPacket>) -> Result<Infallible, TunnelError> {
+        let sessions = self.sessions();
+        // The sessions need the port even without a device. The timer below tries again and reports a failure.
+        let _ = self.bind();
         let device = Arc::new(Tun::create(INNER_MTU).map_err(TunnelError::Device)?);
         *lock(&self.device) = Some(device.clone());
         let (mut forwarding, mut check_timer) = (sessions.forwarding.clone(), interval(CHECK_INTERVAL));
@@ -215,7 +223,10 @@ impl Tunnel {
                     lock(&self.packets).handle_second();
                     let (silent, over_tcp) = self.protocols.silent();
                     let (device, index) = (device.name().to_owned(), device.index());
-                    self.publish(TunnelState::Ready { device, index, silent, over_tcp });
+                    self.publish(match self.bind() {
+                        Ok(()) => TunnelState::Ready { device, index, silent, over_tcp },
+                        Err(failed) => TunnelState::Failed(with_causes(&failed)),
+                    });
                 }
                 Some(first) = admitted.recv() => self.with_output(&device, |out| {
                     let waiting = iter::once(first).chain(iter::from_fn(|| admitted.try_recv().ok()));

@@ -304,6 +304,7 @@ impl Ruleset {
                 "do not capture bridged frames, because the proxy cannot receive them",
             )
         }));
+        prerouting.extend(is_forwarded.then(|| self.accept_repaired_cookie()));
         // These rules follow the divert rule, because replies to a transparent connection are also in the reply
         // direction, and belong to the engine's socket.
         for chain in [&mut prerouting, &mut output] {

@@ -71,9 +71,17 @@ impl<S: Source> Reconcile<S> {
             without_engines(&mut compiled, reason);
         }
         let tunnel_state = self.settings.tunnel.borrow_and_update().clone();
+        let device = tcp_entry::device(&*self.kernel, &tunnel_state).await;
         if let Some(capture) = &self.capture {
             let (mask, was_member) = (self.settings.mask, self.settings.awaits_engines);
-            let host = Situation { kernel: &*self.kernel, mask, desired: &desired, tunnel: &tunnel_state, was_member };
+            let host = Situation {
+                kernel: &*self.kernel,
+                mask,
+                desired: &desired,
+                tunnel: &tunnel_state,
+                has_device: device.is_some(),
+                was_member,
+            };
             capture.settle(host, &self.reports.firewall).await;
         }
         iptun::complete(&mut compiled, &desired, &tunnel_state);
@@ -82,7 +90,7 @@ impl<S: Source> Reconcile<S> {
             !compiled.ruleset.captures.is_empty() && *self.settings.engine_answers.borrow();
         self.tcp_capture = self.source.tcp_capture();
         let capture = self.tcp_capture.unwrap_or(TcpCapture::Forward);
-        let (ruleset, entry) = tcp_entry::rules_for(&mut compiled, capture, &tunnel_state);
+        let (ruleset, entry) = tcp_entry::rules_for(&mut compiled, capture, &tunnel_state, device);
         let bridges = neighbours::check_bridges(&mut compiled, &*self.kernel, entry).await;
         let is_hindered = entry != TcpEntry::Input && !self.kernel.can_forward_tcp().await;
         let inspected = findings.and_then(|mut findings| {

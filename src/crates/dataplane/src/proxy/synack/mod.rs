@@ -175,6 +175,10 @@ impl SynAckGate {
     pub async fn serve(self: Arc<Self>, answers: Option<Answers>, own_mark: u32) {
         let Some(mask) = MarkMask::new(own_mark) else { return };
         let serving = async {
+            if answers.is_none() {
+                // The agent may lack raw sockets, which is no error until a SYN is forwarded.
+                self.syns.arrival().await;
+            }
             let reinjector = Reinjector::open(mask)?;
             match answers {
                 Some(answers) => self.decide_all(&Arc::new(answers), &reinjector, mask).await,

@@ -12,12 +12,13 @@ use super::{LOOPBACK, Ruleset, Tunnel};
 use crate::kernel::{Action, Chain, ChainKind, Family, Hook, Match, Rule, midstream};
 use arctic_core::wire::ip::TCP;
 
-/// The socket priority of the segments that the agent reinjects.
-pub const REINJECTED_PRIORITY: u32 = 0xa7c7_0000;
+/// The socket priority of the segments that the agent reinjects. A released version uses `0xa7c7_0000`.
+pub const REINJECTED_PRIORITY: u32 = 0xa7c8_0000;
 /// Precedes conntrack and the usual chains of other programs.
 const PRIORITY_FIRST: i32 = -350;
+const PRIORITY_LAST: i32 = 350;
 
-const REINJECTED: &str = "reinjected";
+pub(super) const REINJECTED: &str = "reinjected";
 const FROM_CLIENT: &str = "from_client";
 const NEW_TCP: &str = "new_tcp";
 const FORWARDED_TCP: &str = "forwarded_tcp";
@@ -30,7 +31,7 @@ pub enum TcpEntry {
     Input,
     /// The SYN is first forwarded to the tunnel's device. If the ruleset has none, the SYN is dropped.
     Forward,
-    /// Like `Forward`, but the device serves only this purpose, because the license lacks the IP tunnel.
+    /// Like `Forward`, but the device serves only this purpose, because the IP tunnel lacks its license or its port.
     ForwardOnlyTcp,
 }
 
@@ -98,16 +99,23 @@ impl Ruleset {
     }
 
     /// Returns the chains of the table `arctic_iptun` that handle a segment's first pass.
-    pub(super) fn forwarding_chains(&self, tunnel: &Tunnel) -> [Chain; 3] {
+    pub(super) fn forwarding_chains(&self, tunnel: &Tunnel) -> [Chain; 4] {
         let forwarded = Rule::new(
             [Match::Protocol(TCP), Match::LeavesBy(tunnel.device.clone())],
             Action::Jump(FORWARDED_TCP),
             "record the service of a new TCP connection",
         );
+        // Any earlier, a reverse-path check that uses the fwmark would find the local route and drop the segment.
+        let judged = Rule {
+            action: Action::SetMark { value: 0, mask: self.mask.tunnel_bit() },
+            comment: "give the segment the fwmark of its service".to_owned(),
+            ..forwarded.clone()
+        };
         [
             Chain::regular(NEW_TCP, self.select_new_tcp()),
             Chain::base("forward", ChainKind::Filter, Hook::Forward, PRIORITY_FIRST, vec![forwarded]),
             Chain::regular(FORWARDED_TCP, self.record_service()),
+            Chain::base("judged", ChainKind::Filter, Hook::Forward, PRIORITY_LAST, vec![judged]),
         ]
     }
 
@@ -140,18 +148,17 @@ impl Ruleset {
         rules
     }
 
-    /// Returns the rules that give a forwarded segment and its connection the service's fwmark. That must wait until after
+    /// Returns the rules that give a forwarded segment's connection the service's fwmark. That must wait until after
     /// routing, because a marked segment may only cross a bridge, or take plain routing after the agent was killed.
     fn record_service(&self) -> Vec<Rule> {
         let (mask, tunnel_bit) = (self.mask.bits(), self.mask.tunnel_bit());
-        let finish = Action::SetMark { value: 0, mask: tunnel_bit };
         let mut rules = vec![
             Rule::new([Match::Mark { value: 0, mask: tunnel_bit }], Action::Drop, "discard TCP that no route captures"),
             Rule::new([Match::Invalid], Action::Drop, "discard invalid segments, so that they cause no reset"),
-            Rule::new([Match::NotOpening, Match::Captured { mask }], finish.clone(), "keep the mark of the connection"),
+            Rule::new([Match::NotOpening, Match::Captured { mask }], Action::Accept, "keep the mark of the connection"),
             Rule::new([], Action::MarkConnection { value: 0, mask }, "clear the mark of the connection"),
         ];
-        // Before Linux 6.13, one rule cannot combine some bits of the fwmark with the other bits of the connection mark.
+        // On older kernels, one rule cannot combine some bits of the fwmark with the other bits of the connection mark.
         let bits = (0..u32::BITS - self.last_mark().leading_zeros()).map(|n| self.mask.service(1 << n));
         rules.extend(bits.map(|bit| {
             Rule::new(
@@ -160,7 +167,6 @@ impl Ruleset {
                 "copy one bit of the fwmark to the connection",
             )
         }));
-        rules.push(Rule::new([], finish, "give the segment the fwmark of its service"));
         rules
     }
 }

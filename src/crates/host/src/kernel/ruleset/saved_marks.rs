@@ -1,7 +1,7 @@
 //! Keeps traffic flowing beside a firewall that saves the whole fwmark in the connection and restores it, as `CONNMARK`
 //! does without a mask. Most of Arctic's marks choose a route, so they are wrong for the other direction of a connection.
 
-use super::{PRIORITY_SRCNAT, Ruleset, Tunnel};
+use super::{PRIORITY_SRCNAT, Ruleset, Tunnel, forward::REINJECTED};
 use crate::kernel::{Action, Chain, ChainKind, Hook, Match, Rule};
 
 impl Ruleset {
@@ -12,6 +12,16 @@ impl Ruleset {
             [Match::MarkOfService { mask }, Match::Reply, Match::Captured { mask }],
             Action::SetMark { value: self.mask.own(), mask },
             "route a reply to its client, even if it was given the mark of its connection",
+        )
+    }
+
+    /// Returns the rule for the ACK of a SYN cookie on a repaired connection, which has no socket yet.
+    pub(super) fn accept_repaired_cookie(&self) -> Rule {
+        let carried = Match::ConnectionMark { value: self.mask.carried(), mask: self.mask.bits() };
+        Rule::new(
+            [carried, Match::Established, Match::NotOpening, Match::Alive],
+            Action::Jump(REINJECTED),
+            "pass a segment without a socket to the listener",
         )
     }
 

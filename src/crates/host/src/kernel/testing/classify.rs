@@ -79,9 +79,9 @@ pub fn classify(tables: &[Table], packet: &Packet, host: &HostView) -> Verdict {
     if leaves && tables.iter().any(|table| guard(table) == Some(Verdict::Dropped)) { Verdict::Dropped } else { verdict }
 }
 
-/// Returns the fwmark that the host's forward chains see on a TCP segment that is routed to the tunnel's device.
+/// Returns the fwmark with which a TCP segment enters the tunnel's device.
 fn forwarded(tables: &[Table], mark: u32) -> u32 {
-    match tables.iter().find_map(|table| chain(table, "forwarded_tcp")?.rules.last()) {
+    match tables.iter().find_map(|table| chain(table, "judged")?.rules.last()) {
         Some(Rule { action: Action::SetMark { value, mask }, .. }) => mark & !mask | value,
         _ => mark,
     }
