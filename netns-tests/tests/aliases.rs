@@ -182,6 +182,31 @@ fn after_a_crash_no_phone_gets_the_stream_of_another_and_protocols_without_ports
 }
 
 #[test]
+fn no_phone_gets_the_stream_of_another_when_a_hub_between_the_sites_is_replaced() {
+    if !require(&PRODUCT) {
+        return;
+    }
+    let mut company = Company::new("alias-hub").unwrap();
+    let [mut hub, branch] = two_sites(&mut company);
+    let far = company.site(3, false).unwrap();
+    far.join(&hub, &[]).unwrap();
+    wait("the hub reaches the third site", DEADLINE, || hub.reaches(3).map(drop));
+    for site in [&hub, &far] {
+        site.gateway.sysctl("net/netfilter/nf_conntrack_udp_timeout", "600").unwrap();
+    }
+    run(&branch, "routes add 10.71.3.0/24 --via site1 --wait");
+    for (port, change) in (SIP..).zip([Change::Reload, Change::Restart, Change::Kill]) {
+        let calls = Calls::new(&far.host, "10.71.3.2", &branch, port);
+        let seen = [0, 1].map(|n| calls.register(n, "start"));
+        replace(&mut hub, change);
+        if change == Change::Reload {
+            (0..2).for_each(|n| calls.hears(n, seen[n], "before it sends"));
+        }
+        calls.stay_apart(seen, &format!("{change:?}"));
+    }
+}
+
+#[test]
 fn a_deny_rule_ends_a_kept_stream_that_began_before_the_agent_did() {
     if !require(&PRODUCT) {
         return;

@@ -267,6 +267,7 @@ pub enum Action {
     },
     /// Gives the packet a source address of this host. An input chain has no outgoing interface to take it from, and uses
     /// the packet's destination unless that is a broadcast or anycast address. Its rule must have a [`Match::Source`].
+    /// The source port is random in an input chain, and if that match names the onward network.
     Masquerade,
     /// Applies source NAT that maps the packet's source address to itself, which prevents later NAT rules from
     /// masquerading it.

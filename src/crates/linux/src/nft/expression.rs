@@ -3,7 +3,9 @@
 use super::{NF_ACCEPT, NFPROTO_IPV4, NFPROTO_IPV6};
 use crate::netlink::Writer;
 use arctic_core::wire::ip::{ICMP_V6, octets};
-use arctic_host::kernel::{Action, Expression, Family, Hook, Key, LOOPBACK, Match, NEIGHBOUR_DISCOVERY, Rule, sets};
+use arctic_host::kernel::{
+    Action, Expression, Family, Hook, Key, LOOPBACK, Match, NEIGHBOUR_DISCOVERY, Rule, onward_network, sets,
+};
 use ipnet::IpNet;
 use std::net::SocketAddr;
 
@@ -113,6 +115,9 @@ pub fn expressions(rule: &Rule, hook: Option<Hook>) -> Vec<u8> {
         e.compare(CMP_EQ, &u32::from(libc::RTN_LOCAL).to_ne_bytes());
         // With its own port as well, an NTP or SIP server would take the packet for one of its own.
         e.source_nat(Family::of(source), DEST, NAT_RANDOM_PORT);
+    } else if rule.action == Action::Masquerade && source.is_some_and(|ip| onward_network(Family::of(ip)).contains(&ip))
+    {
+        e.expression(Expression::Masquerade.text(), |w| w.be32(1, NAT_RANDOM_PORT));
     } else {
         e.add_action(&rule.action);
     }

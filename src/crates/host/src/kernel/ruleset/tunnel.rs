@@ -63,6 +63,13 @@ impl Ruleset {
             carry.matches.extend(for_tcp.map(|_| Match::ProtocolIsNot(TCP)));
             keeping.push(carry);
             for family in Family::BOTH {
+                // The kernel deletes these entries with the device, while the next peer still sends to their ports. If
+                // ports were preserved, the first client to send afterwards would receive the stream of another.
+                postrouting.push(Rule::new(
+                    [entered.clone(), leaves.clone(), Match::Source(onward_network(family))],
+                    Action::Masquerade,
+                    "give packets that continue to another peer a source address of this host and a random port",
+                ));
                 // Masquerade only packets from an alias address. Replies and kept addresses stay as they are.
                 let matches = [entered.clone(), Match::Source(alias_network(family))];
                 postrouting.push(Rule::new(
