@@ -7,7 +7,7 @@ use netns_tests::probe::require;
 use netns_tests::world::PRODUCT;
 
 /// Together, these seeds show every known difference, so a row that is no longer true fails the test.
-const SEEDS: [u64; 3] = [4, 10, 14];
+const SEEDS: [u64; 4] = [4, 10, 13, 14];
 
 #[test]
 fn a_route_through_arctic_differs_from_plain_routing_in_exactly_the_known_ways() {

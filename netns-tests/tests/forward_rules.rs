@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::thread;
 
 use anyhow::ensure;
+use netns_tests::agent::Agent;
 use netns_tests::cluster::{serve_with, wait_for_table};
 use netns_tests::datagram::{ask_udp, packet_sender};
 use netns_tests::interfaces::{self, sysctl};
@@ -248,7 +249,7 @@ fn a_firewall_may_save_and_restore_the_whole_fwmark() {
         "chain restore_own { type route hook output priority mangle; ct mark != 0 meta mark set ct mark; }",
     ] {
         nft(&world, &format!("table inet fw {{ {chain}; }}"));
-        [&world.sites.client, &world.sites.london].into_iter().for_each(assert_carried);
+        assert_carried(&world.sites.client);
         assert_rejected(&world);
     }
     world.sites.london.sh("sysctl -w net.ipv4.tcp_syncookies=2").unwrap();
@@ -330,13 +331,13 @@ fn tcp_is_judged_and_carried_while_the_udp_port_is_taken() {
     if !require(&PRODUCT) {
         return;
     }
-    let mut holder = None;
-    let world = World::prepared("no-port", Profile::CLEAN, |sites| {
-        holder = Some(sites.london.run(|| std::net::UdpSocket::bind("[::]:51840")).unwrap());
-    });
-    guard(&world, "to-client");
+    let mut world = guarded("no-port");
     block(&world, "tcp dport 7 reject with tcp reset");
-    assert_eq!(seen_from(&world.sites.client, at(SERVER, MIRROR_PORT)).unwrap(), TOKYO_LAN);
+    let (london, settings) = (&world.sites.london, world.cluster.london.settings().clone());
+    world.cluster.london.process().stop(DEADLINE).unwrap();
+    let holder = london.run(|| std::net::UdpSocket::bind("[::]:51840")).unwrap();
+    world.cluster.london = Agent::start(london, settings).unwrap();
+    netns_tests::world::wait_until_seen_from(&world.sites.client, SERVER, TOKYO_LAN);
     assert_rejected(&world);
     drop(holder);
     world.wait_until_carried(DEADLINE);

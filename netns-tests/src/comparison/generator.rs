@@ -35,6 +35,8 @@ pub struct Settings {
     pub unmasked_mark_rule: bool,
     /// True if a rule against forged sources, if there is one, also applies to loopback.
     pub spoofing_rule_covers_lo: bool,
+    /// True if the gateway saves the whole fwmark in the connection.
+    pub saves_marks: bool,
     pub lan_mtu: u16,
     pub wan_mtu: u16,
     pub far_lan_mtu: u16,
@@ -44,7 +46,7 @@ pub struct Settings {
 impl Configuration {
     pub fn generate(seed: u64) -> Configuration {
         let dice = &mut Dice::new(seed);
-        let settings = Settings {
+        let mut settings = Settings {
             transport: dice.pick(&["tcp", "kcp", "auto"]),
             bridges: !dice.one_in(3),
             br_netfilter: dice.one_in(2),
@@ -57,6 +59,7 @@ impl Configuration {
             far_lan_mtu: dice.pick(&[1500, 1500, 1300]),
             far_end_reloads_first: dice.one_in(2),
             spoofing_rule_covers_lo: seed.is_multiple_of(2),
+            saves_marks: false,
         };
         let (mut firewall, mut far_firewall) = (Table::new(), Table::new());
         forward(dice, &mut firewall, &settings);
@@ -64,10 +67,10 @@ impl Configuration {
         output(dice, &mut firewall);
         prerouting(dice, &mut firewall, &settings);
         nat(dice, &mut firewall);
-        marks(dice, &mut firewall);
-        for part in [far_forward, input, marks] {
-            part(dice, &mut far_firewall);
-        }
+        settings.saves_marks = marks(dice, &mut firewall);
+        far_forward(dice, &mut far_firewall);
+        input(dice, &mut far_firewall);
+        marks(dice, &mut far_firewall);
         Configuration { settings, routes: routes(dice), firewall, far_firewall }
     }
 }
@@ -186,7 +189,8 @@ fn nat(dice: &mut Dice, table: &mut Table) {
 }
 
 /// Marks packets as software for several uplinks or for QoS does, which often ignores the bits of other programs.
-fn marks(dice: &mut Dice, table: &mut Table) {
+/// Returns whether the rules save the fwmark in the connection.
+fn marks(dice: &mut Dice, table: &mut Table) -> bool {
     let set = dice.pick(&["meta mark set", "meta mark set meta mark & 0xffff00ff |"]);
     let saves = dice.pick(&[None, None, Some("prerouting"), Some("postrouting")]);
     table.chain("marks", "filter hook prerouting priority mangle");
@@ -199,6 +203,7 @@ fn marks(dice: &mut Dice, table: &mut Table) {
         table.chain("restore_marks", "route hook output priority mangle");
         table.rule_if(dice.one_in(2), "ct mark != 0 meta mark set ct mark");
     }
+    saves.is_some()
 }
 
 fn routes(dice: &mut Dice) -> Vec<String> {

@@ -95,6 +95,15 @@ pub const KNOWN: &[Known] = &[
         },
     },
     Known {
+        row: "A rule that overwrites the whole connection mark can reset the gateway's own TCP.",
+        explains: |d| {
+            d.settings.saves_marks
+                && d.probe.from == GATEWAY_WAN
+                && d.is_tcp()
+                && matches!(d.arctic, OpenedThenReset | Failed(_))
+        },
+    },
+    Known {
         row: "Arctic's routes come before the host's static and policy routes.",
         explains: |d| {
             d.probe.to == REROUTED && is_answered_by(d.plain, "provider") && is_answered_by(d.arctic, "servers")

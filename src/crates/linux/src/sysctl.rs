@@ -209,7 +209,12 @@ impl Sysctls {
         let buffers = (is_for_tcp(&wanted) && are_send_buffers_capped()).then(|| SEND_BUFFER_MAX.to_owned());
         let demux = self.forwards_tcp.then(|| EARLY_DEMUX.to_owned());
         let wanted: BTreeSet<String> = wanted.iter().map(HostSetting::key).chain(buffers).chain(demux).collect();
-        let unwanted: Vec<String> = self.changed.keys().filter(|key| !wanted.contains(*key)).cloned().collect();
+        // A new process keeps the tunnel's settings from its predecessor until it knows whether it needs them.
+        let is_open = |key: &str| {
+            !self.needed.contains_key(&NeededBy::Tunnel) && (key == EARLY_DEMUX || key.contains(tun::NAME_START))
+        };
+        let unwanted: Vec<String> =
+            self.changed.keys().filter(|key| !wanted.contains(*key) && !is_open(key)).cloned().collect();
         for key in unwanted {
             match self.restore(&key) {
                 Ok(restored) => change.restored.extend(restored),

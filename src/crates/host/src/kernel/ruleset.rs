@@ -282,7 +282,9 @@ impl Ruleset {
             output.push(midstream::adopt_outgoing(self.mask));
         }
         let is_forwarded = self.device_for_tcp(entry).is_some();
-        prerouting.extend(is_forwarded.then(forward::take_reinjected));
+        if is_forwarded {
+            prerouting.extend([forward::take_reinjected(), self.divert_restored()]);
+        }
         prerouting.extend(self.exclusions());
         output.extend(self.answers());
         output.extend(is_forwarded.then(|| self.undo_restored_mark()));

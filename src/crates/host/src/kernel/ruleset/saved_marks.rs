@@ -15,6 +15,14 @@ impl Ruleset {
         )
     }
 
+    /// Returns the rule for a client's segment that was given the agent's fwmark, just before that was repaired.
+    pub(super) fn divert_restored(&self) -> Rule {
+        let mut rule = self.divert();
+        let own = Match::Mark { value: self.mask.own(), mask: self.mask.bits() };
+        rule.matches.splice(..0, [own, Match::EnteredFromOutside]);
+        rule
+    }
+
     /// Returns the rule for the ACK of a SYN cookie on a repaired connection, which has no socket yet.
     pub(super) fn accept_repaired_cookie(&self) -> Rule {
         let carried = Match::ConnectionMark { value: self.mask.carried(), mask: self.mask.bits() };
