@@ -1,5 +1,5 @@
-//! Opens 2,000 new connections per second for 30 s. The client and the server use one thread each, because a thread per
-//! connection would use more CPU than the software being measured.
+//! Opens 2,000 new connections per second for 30 s, or as many as possible. The client and the server use one thread each,
+//! because a thread per connection would use more CPU than the software being measured.
 
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr, TcpListener};
@@ -19,6 +19,8 @@ use crate::latency::{Latency, REQUEST_BYTES, REQUEST_TIMEOUT};
 
 const CONNECTIONS: u32 = 60_000;
 const INTERVAL: Duration = Duration::from_micros(500);
+const PEAK_CONNECTIONS: u32 = 12_000;
+const PEAK_CLIENTS: u32 = 32;
 const ECHO: SocketAddr = at(SERVER, 7002);
 const BACKLOG: i32 = 4096;
 /// The client's source addresses. Every connection needs its own address and port, because the side that closes first
@@ -31,6 +33,27 @@ const fn client(host: u8) -> Ipv4Addr {
 }
 
 pub fn run(sites: &TwoSites) -> Result<Latency> {
+    with_server(sites, ask_all()).map(Latency::of)
+}
+
+/// Returns how many connections complete in a second if each client opens its next one at once (closed loop).
+pub fn peak_rate(sites: &TwoSites) -> Result<f64> {
+    with_server(sites, async {
+        let (start, mut clients) = (Instant::now(), JoinSet::new());
+        for first in 0..PEAK_CLIENTS {
+            clients.spawn(async move {
+                for n in (first..PEAK_CONNECTIONS).step_by(PEAK_CLIENTS as usize) {
+                    timeout_at(Instant::now() + REQUEST_TIMEOUT, ask(n)).await??;
+                }
+                anyhow::Ok(())
+            });
+        }
+        clients.join_all().await.into_iter().collect::<Result<()>>()?;
+        Ok(f64::from(PEAK_CONNECTIONS) / start.elapsed().as_secs_f64())
+    })?
+}
+
+fn with_server<T: Send>(sites: &TwoSites, client: impl Future<Output = T> + Send) -> Result<T> {
     for address in CLIENTS {
         sites.client.sh(&format!(
             "ip address replace {address}/32 dev $(ip -o route get {LONDON_LAN} | sed 's/.* dev //; s/ .*//')"
@@ -44,7 +67,7 @@ pub fn run(sites: &TwoSites) -> Result<Latency> {
     thread::scope(|scope| {
         let _over = over.drop_guard_ref();
         scope.spawn(|| serving.block_on(over.run_until_cancelled(serve(listener))));
-        Ok(Latency::of(sites.client.run(|| asking.block_on(ask_all()))))
+        Ok(sites.client.run(|| asking.block_on(client)))
     })
 }
 

@@ -18,6 +18,14 @@ pub fn run(link: &Link, plan: &Plan, verdicts: &mut Verdicts) {
         if plan.has(Measure::Idle) {
             verdicts.attempt(&goal, |verdicts| idle(&mut Laboratory::build(link, method)?, &goal, verdicts));
         }
+        if plan.has(Measure::Rate) {
+            verdicts.attempt(&goal, |_| {
+                let laboratory = Laboratory::build(link, method)?;
+                laboratory.wait_for_quiet()?;
+                println!("{}: {:.0} new connections per second", method.name(), crowd::peak_rate(&laboratory.sites)?);
+                Ok(())
+            });
+        }
         if plan.has(Measure::Crowd) {
             verdicts.attempt(&goal, |verdicts| crowd(&Laboratory::build(link, method)?, &goal, verdicts));
         }

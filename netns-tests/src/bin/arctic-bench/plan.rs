@@ -133,6 +133,8 @@ pub enum Measure {
     Idle,
     /// Failures at 2,000 new connections per second (`clean` profile)
     Crowd,
+    /// The highest rate of new connections from 32 clients (`clean` profile)
+    Rate,
     /// Fairness towards a competing direct CUBIC flow (`shared` profile)
     Fair,
     /// Fairness between two flows through Arctic (`shared` profile)
