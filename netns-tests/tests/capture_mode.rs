@@ -178,6 +178,25 @@ fn up_and_a_new_route_name_the_missing_rule() {
 }
 
 #[test]
+fn no_advised_command_admits_a_guest_network() {
+    if !require(&PRODUCT) {
+        return;
+    }
+    let sites = TwoSites::build(Lab::new("guests").unwrap(), Profile::CLEAN, 1).unwrap();
+    sites.london.sh(&DOCKER.replace("docker0", "guest0")).unwrap();
+    firewall(&sites.london, "", "");
+    let cluster = Cluster::form(&sites, &Grant::default()).unwrap();
+    let asked = cluster.operator.run(&["routes", "add", SERVER_NET, "--via", "tokyo"]).unwrap().stderr;
+    assert!(
+        asked.contains("iifname \"INTERFACE\" oifname \"arctic-tun*\" accept'") && !asked.contains("Fix: "),
+        "{asked}"
+    );
+    let told = cluster.operator.run(&["up", "--advertise", "10.71.1.0/24"]).unwrap().stderr;
+    assert!(told.contains("iifname \"to-client\"") && !told.contains("guest0"), "{told}");
+    sites.london.sh(fix_in(&told)).unwrap();
+}
+
+#[test]
 fn the_advised_rules_admit_only_the_lan_and_leave_block_rules_in_force() {
     if !require(&PRODUCT) {
         return;

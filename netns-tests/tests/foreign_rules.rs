@@ -270,11 +270,7 @@ fn with_foreign_rules(
 }
 
 fn capture_in_input(world: &World) {
-    world.cluster.operator.ok(&["capture", "set", "input"]).unwrap();
-    wait("no SYN is forwarded any more", DEADLINE, || {
-        ensure!(!world.sites.london.sh("nft list table inet arctic")?.contains("notrack"));
-        Ok(())
-    });
+    world.cluster.operator.ok(&["capture", "set", "input", "--wait"]).unwrap();
 }
 
 /// Asserts that Arctic carries a TCP flow to `server`, so that the flow reaches the server from the target peer.
@@ -410,6 +406,10 @@ fn br_netfilter_hides_tcp_only_from_the_capture_input_and_that_is_reported() {
     assert!(!is_reported());
     capture_in_input(&world);
     assert!(is_reported());
+    for command in [&["capture", "get"][..], &["test", "10.71.2.2:7000", "--src", "172.17.0.2"]] {
+        let output = format!("{:?}", world.cluster.operator.run(command).unwrap());
+        assert!(output.contains("docker0 bypasses Arctic"), "{output}");
+    }
     assert_eq!(seen_from(&guest, at(SERVER, MIRROR_PORT)).unwrap(), IpAddr::from([172, 17, 0, 2]));
     carries_udp(&guest, SERVER);
     watch(&world.sites.london, 0);

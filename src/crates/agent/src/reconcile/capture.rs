@@ -70,7 +70,12 @@ impl CaptureSetting {
     /// Returns why the mode `forward` cannot work here. It needs the tunnel's device, but not its license feature.
     pub async fn why_not_forward(&self, kernel: &dyn Kernel) -> Option<String> {
         let not_permitted = (!kernel.can_forward_tcp().await).then(|| NOT_PERMITTED.to_owned());
-        lock(&self.state).tunnel_failure.clone().or(not_permitted)
+        self.tunnel_failure().or(not_permitted)
+    }
+
+    /// Returns why the tunnel has no device, if it has none.
+    pub fn tunnel_failure(&self) -> Option<String> {
+        lock(&self.state).tunnel_failure.clone()
     }
 
     /// Gives the setting a value if it has none.

@@ -206,7 +206,11 @@ fn detail_text(value: &Value) -> String {
 
 /// Makes untrusted text safe to print on one line: replaces control characters with spaces and limits the length.
 pub fn one_line(text: &str) -> String {
-    text.chars().take(FACT_MAX_CHARS).map(|c| if c.is_control() { ' ' } else { c }).collect()
+    one_line_of(text, FACT_MAX_CHARS)
+}
+
+pub fn one_line_of(text: &str, max_chars: usize) -> String {
+    text.chars().take(max_chars).map(|c| if c.is_control() { ' ' } else { c }).collect()
 }
 
 #[cfg(test)]

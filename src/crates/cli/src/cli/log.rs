@@ -2,9 +2,12 @@
 
 use super::{
     args::{ColorWhen, Globals},
-    errors::one_line,
+    errors::one_line_of,
 };
 use std::io::{self, IsTerminal, Write};
+
+/// A warning can end with commands for a firewall, which must not be cut.
+const WARNING_MAX_CHARS: usize = 8000;
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Level {
@@ -33,7 +36,7 @@ impl Log {
     }
     /// Prints a warning, even with `-q`.
     pub fn warn(&self, text: &str) {
-        write_line(&format!("Warning: {}", one_line(text)));
+        write_line(&format!("Warning: {}", one_line_of(text, WARNING_MAX_CHARS)));
     }
     /// Prints each warning from an agent's response.
     pub fn warn_all<'a>(&self, warnings: impl IntoIterator<Item = &'a String>) {

@@ -123,6 +123,10 @@ impl Report {
         self.problems.retain_mut(|problem| {
             clean(&mut problem.id, WORD_MAX_BYTES);
             clean(&mut problem.cause, TEXT_MAX_BYTES);
+            if problem.fix.len() > TEXT_MAX_BYTES {
+                // Half of a command could do harm.
+                problem.fix = "Run `arctic doctor` on that host for the steps.".to_owned();
+            }
             clean(&mut problem.fix, TEXT_MAX_BYTES);
             keys.insert(problem.key())
                 && *counts.entry(problem.id.clone()).and_modify(|n| *n += 1).or_insert(1) <= PROBLEMS_PER_CHECK_MAX

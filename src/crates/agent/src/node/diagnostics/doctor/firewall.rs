@@ -67,6 +67,17 @@ impl Doctor {
         self.status.borrow().fwmarks.get(&service)?;
         let (gateway, capture) = (self.gateway().await.ok()?, self.capture.get().ok()?);
         let traffic = Traffic::between(client.into(), dest.ip().into());
+        if !gateway.is_own(traffic.source) {
+            let from = gateway.clients_of(&traffic).unwrap_or_default();
+            let hidden = self.hidden_bridges(capture).await.ok()?.into_iter().find(|bridge| from.contains(bridge));
+            if let Some((_, bridge)) = hidden {
+                return Some(Finding::new("bridge.netfilter", bypass_warning(&bridge), "arctic capture set forward"));
+            }
+            if let Some(reason) = self.capture.tunnel_failure().filter(|_| capture == TcpCapture::Forward) {
+                let cause = format!("new TCP connections of clients are dropped, because {reason}");
+                return Some(Finding::new("service.state", cause, "arctic doctor"));
+            }
+        }
         let expected = Expectation::on(client_interfaces(&gateway, &traffic), |from| {
             let mut needs = gateway.connection(&traffic, from, capture);
             needs.iter_mut().for_each(|need| need.sample.packet.dest_port = dest.port());
@@ -107,7 +118,22 @@ impl Doctor {
         if outgoing.is_empty() && (site.accept_routes || has_lan && incoming.is_empty()) {
             outgoing.push(Traffic::to(Family::V4.everything()));
         }
-        Ok(warnings(self.drop_checks(&outgoing, &incoming, capture).await))
+        let mut found = warnings(self.drop_checks(&outgoing, &incoming, capture).await);
+        let hidden = self.hidden_bridges(capture).await.map_err(Refused::internal)?;
+        found.extend(hidden.iter().map(|(_, bridge)| bypass_warning(bridge)));
+        Ok(found)
+    }
+
+    /// Returns the bridges whose TCP is not captured in this mode.
+    async fn hidden_bridges(&self, capture: TcpCapture) -> Result<Interfaces, KernelError> {
+        if capture == TcpCapture::Forward {
+            return Ok(vec![]);
+        }
+        let bridged = self.kernel.read_neighbours().await?.bridged;
+        let links = self.kernel.read_host().await?.links.into_iter().filter(|(_, link)| {
+            link.up && link.is_bridge() && link.set_addresses().any(|net| bridged.contains(&Family::of(net.addr())))
+        });
+        Ok(links.map(|(index, link)| (index, link.name)).collect())
     }
 
     async fn gateway(&self) -> Result<Gateway, KernelError> {
@@ -167,7 +193,10 @@ impl Doctor {
                 if of_virtual.is_some() && virtual_passes && !cuts_lan { Verdict::Warn } else { Verdict::Fail };
             dropped.push(Dropped { obstacle, need, verdict });
         }
-        Ok(Advisor { gateway, has_ufw: self.kernel.has_ufw().await? }.checks(dropped))
+        // Without the offers, the advice only asks the operator for more.
+        let record = self.local.identity().and_then(|own| self.store.read(|v| site_record(v, own.peer_id)).ok());
+        let offers = record.into_iter().flat_map(|record| record.site.advertise).collect();
+        Ok(Advisor { gateway, has_ufw: self.kernel.has_ufw().await?, offers }.checks(dropped))
     }
 
     /// Returns whether a reply from the tunnel passes a strict reverse-path check, as it does on a host that has no
@@ -199,6 +228,10 @@ fn server_interfaces(gateway: &Gateway, traffic: &Traffic) -> [Interfaces; 3] {
     let within: Interfaces = within.map(|found| found.id.clone()).collect();
     let likely = if within.is_empty() { gateway.interfaces(&[Role::Uplink]) } else { within };
     [likely, gateway.interfaces(&[Role::Lan, Role::Uplink, Role::Virtual]), vec![]]
+}
+
+fn bypass_warning(bridge: &str) -> String {
+    format!("in the capture mode input, TCP from the bridge {bridge} bypasses Arctic, because br_netfilter is on")
 }
 
 fn warnings(checked: Result<Vec<Check>, KernelError>) -> Vec<String> {

@@ -4,6 +4,7 @@
 use crate::reconcile::samples::{Gateway, Leg, Need, Role};
 use arctic_core::{
     model::{Check, Finding, Verdict, shell_word},
+    routing::overlap,
     wire::ip::TCP,
 };
 use arctic_host::kernel::{Barrier, BarrierHook, DropPoint, LOOPBACK, Obstacle};
@@ -97,6 +98,8 @@ fn joined(parts: impl IntoIterator<Item = String>, separator: &str) -> String {
 pub(super) struct Advisor<'a> {
     pub gateway: &'a Gateway,
     pub has_ufw: bool,
+    /// The networks that this host offers to other sites.
+    pub offers: Vec<IpNet>,
 }
 
 impl Advisor<'_> {
@@ -122,9 +125,32 @@ impl Advisor<'_> {
         by_chain.into_iter().map(check).collect()
     }
 
+    /// Of several LANs, one may be for guests. A command therefore admits only those that the host offers, and without an
+    /// offer the operator must name the interface.
     fn fix(&self, dropped: &[Dropped<'_>]) -> String {
+        let mut rules: BTreeSet<Accept<'_>> = dropped.iter().flat_map(Accept::of).collect();
+        let lans =
+            self.gateway.with_role(Role::Lan).filter(|lan| rules.iter().any(|rule| rule.client() == Some(&lan.id.1)));
+        let is_offered = |net: &IpNet| self.offers.iter().any(|offer| offer.prefix_len() > 0 && overlap(*offer, *net));
+        let (offered, others): (Vec<_>, Vec<_>) = lans.partition(|lan| lan.networks.iter().any(is_offered));
+        if offered.len() + others.len() < 2 {
+            return self.fix_with(dropped, rules);
+        }
+        let others: Vec<&str> = others.iter().map(|lan| lan.id.1.as_str()).collect();
+        let is_other = |rule: &Accept<'_>| rule.client().is_some_and(|client| others.contains(&client));
+        if !offered.is_empty() {
+            rules.retain(|rule| !is_other(rule));
+            return self.fix_with(dropped, rules);
+        }
+        let unnamed = rules
+            .into_iter()
+            .map(|rule| if is_other(&rule) { Accept { from: Some("INTERFACE"), ..rule } } else { rule });
+        let fix = self.fix_with(dropped, unnamed.collect());
+        format!("Decide which of {} may use Arctic, and do this for each such INTERFACE: {fix}", others.join(", "))
+    }
+
+    fn fix_with(&self, dropped: &[Dropped<'_>], rules: BTreeSet<Accept<'_>>) -> String {
         let barrier @ Barrier { family, table, chain, hook, .. } = &dropped[0].obstacle.barrier;
-        let rules: BTreeSet<Accept<'_>> = dropped.iter().flat_map(Accept::of).collect();
         let clients: BTreeSet<&str> = rules.iter().filter_map(Accept::client).collect();
         let (mask, is_firewalld) = (self.gateway.mask.bits(), table == "firewalld");
         let is_ufw = self.has_ufw && table == "filter" && *family != "inet";
@@ -175,7 +201,6 @@ impl Advisor<'_> {
         match self.gateway.with_role(Role::Uplink).find(|uplink| clients.contains(uplink.id.1.as_str())) {
             _ if !Finding::is_command(&fix) => fix,
             Some(uplink) => format!("{fix} # only if the machines on {} are your clients", uplink.id.1),
-            None if clients.len() > 1 => format!("{fix} # leave out any interface whose clients may not use Arctic"),
             None => fix,
         }
     }
