@@ -423,6 +423,12 @@ mod tests {
                     }
                     (CaptureVerdict::Excluded(_), Verdict::Excluded(_)) => prop_assert!(explained.winner().is_none()),
                     (CaptureVerdict::NotCaptured(_), Verdict::Plain) => prop_assert!(explained.winner().is_none()),
+                    // A forwarded SYN shares the routes of datagrams, so a rule must exempt a family without a listener.
+                    (CaptureVerdict::NotCaptured(why), Verdict::Excluded(_))
+                        if ruleset.device_for_tcp(entry).is_some() && flow.protocol == TCP && plane(&ruleset, &flow).is_err() =>
+                    {
+                        prop_assert!(explained.winner().is_none(), "{}", why);
+                    }
                     // An exclusion needs no rule if no route would capture the packet.
                     (CaptureVerdict::Excluded(_), Verdict::Plain)
                         if explained.candidates.iter().all(|c| matches!(c.reason, Reason::Mismatch(_) | Reason::Inactive(_))) => {}
