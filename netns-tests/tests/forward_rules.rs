@@ -224,10 +224,20 @@ fn a_connection_opens_with_a_syn_that_waited_until_the_kernel_had_forgotten_the_
     let mut world = guarded("late-syn");
     let (client, london, agent) = (&world.sites.client, &world.sites.london, world.cluster.london.process());
     let half_open = || london.sh("ss -Htn state syn-recv sport = 7").unwrap().lines().count();
-    client.sh("nft 'table inet lossy { chain in { type filter hook input priority 0; tcp sport 7 drop; }; }'").unwrap();
+    client
+        .sh("nft 'table inet lossy { chain in { type filter hook input priority 0; tcp sport 7 counter drop; }; }'")
+        .unwrap();
+    agent.signal(Signal::STOP).unwrap();
     thread::scope(|scope| {
         let clients = [(); 7].map(|()| scope.spawn(|| echo(&connect(client, at(SERVER, ECHO_PORT))?)));
-        eventually("the listener has the SYNs", DEADLINE, || half_open() > 0);
+        // With this delay, the clients retransmit their SYNs before the listener retransmits its SYN-ACKs.
+        #[allow(clippy::disallowed_methods)]
+        thread::sleep(netns_tests::world::SHORT);
+        agent.signal(Signal::CONT).unwrap();
+        eventually("each client has lost a SYN-ACK", DEADLINE, || {
+            let counted = client.sh("nft list table inet lossy").unwrap();
+            (0..clients.len()).all(|fewer| !counted.contains(&format!("packets {fewer} ")))
+        });
         agent.signal(Signal::STOP).unwrap();
         eventually("the kernel has forgotten them", DEADLINE, || half_open() == 0);
         client.sh("nft delete table inet lossy").unwrap();
