@@ -7,6 +7,7 @@
 #![forbid(unsafe_code)]
 
 pub mod budget;
+pub mod coalescing;
 mod field;
 pub mod iptun;
 pub mod kcp;

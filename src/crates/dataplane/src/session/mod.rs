@@ -6,7 +6,7 @@
 //! | `driver` | The lock, the timer and the task of one peer. |
 //! | `stream` | A task's handle to one stream. |
 //! | `dispatch` | Takes each received datagram to its peer, and each sent one to its path. |
-//! | `udp`, `coalescing` | The UDP sockets, and when arriving datagrams wake their reader. |
+//! | `udp` | The UDP sockets. |
 //! | `inside_tcp` | The TLS connections that carry datagrams where UDP is blocked. |
 //! | `handover` | Keeps the sessions of the old process running during a reload. |
 //! | `remembered` | Saves addresses and rates for the next start. |
@@ -17,7 +17,6 @@
 //! Nobody holds the locks of two peers at once, or calls out of this module while holding one.
 
 mod batch;
-mod coalescing;
 mod dispatch;
 mod driver;
 mod handover;

@@ -1,15 +1,16 @@
 //! The UDP sockets: the main one on the announced port, and spare ones on random ports while paths need them.
 
-use super::{
-    Sessions,
-    coalescing::{COALESCE_DELAY, Coalescing},
-};
+use super::Sessions;
 use arctic_core::model::{InterfaceId, LocalPort, Path, Way, lock};
 use arctic_linux::{
     datagram::{Buffers, Datagrams},
     sockets,
 };
-use arctic_transport::{kcp::BASE_MTU_BYTES, session::Transmit};
+use arctic_transport::{
+    coalescing::{COALESCE_DELAY, Coalescing},
+    kcp::BASE_MTU_BYTES,
+    session::Transmit,
+};
 use std::{
     cell::RefCell,
     collections::BTreeMap,

@@ -1,14 +1,7 @@
 //! The kcp driver: the task that moves datagrams between the UDP sockets and the kcp state machine, and runs that state
 //! machine's timers.
 
-use super::{
-    coalescing::{COALESCE_DELAY, Coalescing},
-    relayed::Relayed,
-    shared::Shared,
-    socket::Socket,
-    stream::Stream,
-    uplinks::Preferences,
-};
+use super::{relayed::Relayed, shared::Shared, socket::Socket, stream::Stream, uplinks::Preferences};
 use crate::{
     engine::{
         context::{BATCH_MAX, Context, Refused},
@@ -21,7 +14,10 @@ use crate::{
     traversal::wire::Kind,
 };
 use arctic_core::model::Mono;
-use arctic_transport::Way;
+use arctic_transport::{
+    Way,
+    coalescing::{COALESCE_DELAY, Coalescing},
+};
 use std::{net::SocketAddr, pin::pin, sync::Arc};
 use tokio::{task::yield_now, time::sleep_until};
 

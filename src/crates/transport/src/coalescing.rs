@@ -6,7 +6,7 @@ use std::time::Duration;
 
 /// The delay between two reads of the kcp socket during a bulk transfer, when the socket is polled on a timer to save a
 /// wakeup for each datagram. Tokio's timers round the delay up to the next millisecond.
-pub(super) const COALESCE_DELAY: Duration = Duration::from_micros(100);
+pub const COALESCE_DELAY: Duration = Duration::from_micros(100);
 /// The lowest RTT at which the kcp socket may be polled once per millisecond instead of on each datagram's arrival. The
 /// polling adds at most 1 % to this RTT.
 const FAR: Duration = Duration::from_millis(100);
@@ -16,7 +16,7 @@ const COUNTED_FOR: Duration = Duration::from_millis(8);
 const BULK_EVERY: Duration = Duration::from_micros(400);
 
 #[derive(Default)]
-pub(super) struct Coalescing {
+pub struct Coalescing {
     since: Mono,
     datagrams: u32,
     is_on: bool,
