@@ -376,12 +376,12 @@ mod tests {
 
     // accepts: 059-3
     #[test]
-    fn flows_that_all_begin_at_once_overdraw_the_budget_by_a_quarter_at_most() {
+    fn flows_that_all_begin_at_once_overdraw_the_budget_by_a_quarter_and_one_flow_at_most() {
         let budget = Budget::for_memory(128 << 20);
         let flow = || Sizing::to_edge(budget.share(Pool::Sockets));
         let mut crowd: Vec<_> = std::iter::repeat_with(flow).take(2000).collect();
         crowd.retain_mut(fill);
-        assert!(budget.is_spent() && budget.taken_bytes() < budget.total_bytes() * 13 / 10);
+        assert!(budget.is_spent() && budget.taken_bytes() < budget.total_bytes() * 5 / 4 + flow().full_bytes());
         assert!(flow().charge(1 << 20, true), "a transfer that was under way goes on");
         assert!(crowd.iter_mut().all(fill), "so does each that was admitted");
         crowd.iter_mut().for_each(|sizing| assert!(sizing.charge(0, false)));
