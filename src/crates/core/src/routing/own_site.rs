@@ -156,8 +156,8 @@ impl HostNetworks<'_> {
         OwnSite { used, unrouted, ..OwnSite::default() }
     }
 
-    /// Returns the networks behind the routers of the host's own site. A router that has a route for a whole offer of
-    /// another site, one of `remote`, leads out of the site.
+    /// Returns the networks behind the routers of the host's own site. `remote` holds the offers of other sites. A
+    /// router does not count if it is the next hop of a default route, or of a route that covers one of those offers.
     pub fn behind_own_routers(&self, remote: &BTreeSet<IpNet>) -> Vec<IpNet> {
         let is_offered = |net: IpNet| self.offers.iter().any(|offer| overlap(*offer, net));
         let hops = |counts: &dyn Fn(IpNet) -> bool| {

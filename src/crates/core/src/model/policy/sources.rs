@@ -44,8 +44,8 @@ impl Policy {
         rule.text(|id| self.peers.get(&id).and_then(PolicyPeer::network).map_or(id.to_string(), |net| net.to_string()))
     }
 
-    /// Returns whether the `from` clause of a rule matches. A sender gains nothing from an id or an address that is not
-    /// its own, and escapes no `deny` rule by them.
+    /// Returns whether the `from` clause of a rule matches. An `allow` rule matches a peer's id only together with its
+    /// key, and a client's address only if the peer offers that address. A `deny` rule matches without these checks.
     pub(super) fn is_from(&self, rule: &PolicyRule, sender: &Sender) -> bool {
         let has_key = || self.peers.get(&sender.peer).is_some_and(|named| named.public_key == sender.key);
         let client = sender.client.filter(|_| !rule.allows || sender.offers_client);

@@ -108,7 +108,7 @@ impl LossSignal {
         ((count + ASSUMED_LOSS * ASSUMED_PACKETS) / (self.background.delivered + ASSUMED_PACKETS)).min(BACKGROUND_MAX)
     }
 
-    /// Records that the bottleneck had room for the unproven packets.
+    /// Counts the loss in `unproven` as background loss, because the bottleneck has turned out not to be full.
     pub(super) fn on_room(&mut self) {
         self.background.add(std::mem::take(&mut self.unproven));
     }

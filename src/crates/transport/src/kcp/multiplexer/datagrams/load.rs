@@ -48,7 +48,7 @@ pub(super) struct Load {
     delays: Option<(Duration, Duration)>,
     /// Whether datagrams beyond the allowance for light flows were sent during the current sample.
     is_heavy: bool,
-    /// How many more of those belonged to calls than did not.
+    /// Of the datagrams beyond that allowance, the number from voice or video calls minus the number from other flows.
     call_majority: i64,
     pub has_download: bool,
     /// How far the smoothed RTT is above its minimum, and the moving average of that.
