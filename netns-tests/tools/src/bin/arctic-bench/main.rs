@@ -15,6 +15,7 @@ mod figures;
 mod file;
 mod flows;
 mod goals;
+mod idle;
 mod laboratory;
 mod latency;
 mod links;
@@ -23,6 +24,7 @@ mod measure;
 mod methods;
 mod office;
 mod plan;
+mod relayed;
 mod repair;
 mod rivals;
 mod schedule;
@@ -66,7 +68,7 @@ fn main() -> ExitCode {
     let outcome = if std::env::args().nth(1).as_deref() == Some(tokio_kcp_proxy::COMMAND) {
         tokio_kcp_proxy::Proxy::parse_from(std::env::args().skip(1)).run()
     } else {
-        netns_tests::idle::prepare().and_then(|()| run(&Plan::parse()))
+        idle::prepare().and_then(|()| run(&Plan::parse()))
     };
     match outcome {
         Ok(()) => ExitCode::SUCCESS,
@@ -124,6 +126,7 @@ fn over_links(plan: &Plan) -> Result<usize> {
             Subject::Flows => {
                 flows::run(&link, plan, &mut verdicts);
                 if link.is_clean() {
+                    relayed::run(plan, &mut verdicts);
                     many::run(&link, plan, &mut verdicts);
                 }
             }

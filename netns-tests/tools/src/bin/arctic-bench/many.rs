@@ -1,10 +1,10 @@
 //! Measures how agents scale to many idle flows and to a high rate of new connections.
 
 use anyhow::Result;
-use netns_tests::idle::{FLOWS, IdleFlows};
 use rustix::process::{Resource, getrlimit};
 
 use crate::crowd;
+use crate::idle::{FLOWS, IdleFlows};
 use crate::laboratory::Laboratory;
 use crate::links::Link;
 use crate::plan::{Measure, Plan};

@@ -129,6 +129,8 @@ pub enum Measure {
     Latency,
     /// Time that auto needs to fall back after UDP is blocked
     Blocked,
+    /// Throughput and CPU cost of one flow through a relaying agent (`clean` profile)
+    Relayed,
     /// Memory use of 10,000 idle flows (`clean` profile)
     Idle,
     /// Failures at 2,000 new connections per second (`clean` profile)

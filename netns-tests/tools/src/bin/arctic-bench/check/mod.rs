@@ -10,6 +10,7 @@ mod operations;
 mod perf;
 mod reactions;
 mod reuse;
+mod routes;
 mod sites;
 mod small_hosts;
 mod transports;
@@ -33,6 +34,8 @@ pub enum Check {
     Limits,
     /// After the link has become 20 times as fast, a download on a pooled `tcp` connection gets 0.9 of direct BBR
     Reuse,
+    /// With 10,000 routes, connections, datagrams and a download take at most 10 % longer than with 10
+    Routes,
     /// Routes follow within 5 s when a sixth site joins, leaves or withdraws an offer. A policy of 1,000 rules makes a
     /// new connection at most 5 % slower
     Sites,
@@ -82,6 +85,7 @@ impl Check {
         match self {
             Check::Limits => limits::run(verdicts),
             Check::Sites => sites::run(verdicts),
+            Check::Routes => routes::run(verdicts),
             Check::Reuse => reuse::run(verdicts),
             Check::Connections => transports::new_connections(verdicts),
             Check::Auto => transports::fallback(verdicts),
