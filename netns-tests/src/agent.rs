@@ -140,9 +140,12 @@ impl Agent {
     /// Replaces the agent with a new process, and returns the old one.
     pub fn reload(&mut self) -> Result<Agent> {
         let settings = AgentSettings { replaces: Some(self.process().pid()), ..self.settings.clone() };
+        // All processes of an agent append to one log, which may show an earlier reload.
+        let reloads = || self.log().map(|log| log.matches("draining: ").count());
+        let before = reloads()?;
         let new = Agent::start(&self.host, settings)?;
         wait("the old process is draining", DEADLINE, || {
-            ensure!(new.log()?.contains("draining: "), "the log does not say so");
+            ensure!(reloads()? > before, "the log does not say so");
             Ok(())
         });
         Ok(std::mem::replace(self, new))

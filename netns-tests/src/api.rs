@@ -15,8 +15,6 @@ pub struct Client {
     stream: BufReader<TcpStream>,
     host: String,
     token: String,
-    /// The id of a peer that the connected agent should forward the requests to.
-    peer: Option<String>,
 }
 
 impl Client {
@@ -42,25 +40,19 @@ impl Client {
         Ok(client)
     }
 
-    /// Directs all later requests to the peer `id`, via the connected agent.
-    pub fn for_peer(self, id: &str) -> Client {
-        Client { peer: Some(id.to_owned()), ..self }
-    }
-
     fn open(host: &Host, address: IpAddr, token: &str) -> Result<Client> {
         let stream = host.run(|| TcpStream::connect(at(address, API_PORT)))?;
         stream.set_nodelay(true)?;
         let host = format!("{address}:{API_PORT}");
-        Ok(Client { stream: BufReader::new(stream), host, token: token.to_owned(), peer: None })
+        Ok(Client { stream: BufReader::new(stream), host, token: token.to_owned() })
     }
 
     /// Sends an HTTP request to the agent's API, and returns the response's status and body.
-    pub fn call(&mut self, method: &str, path: &str, body: &str, kind: &str) -> Result<(u16, Vec<u8>)> {
-        let mut proof = match self.token.as_str() {
+    fn call(&mut self, method: &str, path: &str, body: &str, kind: &str) -> Result<(u16, Vec<u8>)> {
+        let proof = match self.token.as_str() {
             "" => String::new(),
             token => format!("Authorization: Bearer {token}\r\n"),
         };
-        proof.extend(self.peer.iter().map(|id| format!("X-Arctic-Target-Peer: {id}\r\n")));
         let request = format!(
             "{method} {path} HTTP/1.1\r\nHost: {}\r\n{proof}Content-Type: {kind}\r\nContent-Length: {}\r\n\r\n{body}",
             self.host,

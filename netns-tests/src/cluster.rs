@@ -6,9 +6,9 @@ use anyhow::{Context, Result, ensure};
 
 use crate::agent::{Agent, AgentSettings, Cli};
 use crate::deadline::{DEADLINE, poll};
-use crate::lab::Host;
+use crate::lab::{Host, Lab};
 use crate::topology::{API_PORT, LONDON_WAN, TOKYO_WAN, TwoSites};
-use crate::vendor::{Grant, Vendor};
+use crate::vendor::{Grant, Vendor, default_license};
 
 /// A cluster of two agents, london and tokyo, that has no services yet. The operator's CLI runs on london.
 pub struct Cluster {
@@ -42,6 +42,15 @@ pub fn bootstrap_and_join(london: &Cli, tokyo: &Cli, license: &Path) -> Result<(
         operator.ok(&["bootstrap", "--url", &url, "--license-file", license, "--name", name])?;
     }
     london.ok(&["peers", "add", &format!("{TOKYO_WAN}:{API_PORT}"), "--name", "tokyo"]).map(drop)
+}
+
+/// Starts an agent and a CLI on each host. The first host creates a cluster, and the others join it by invitation.
+pub fn form<const N: usize>(lab: &Lab, hosts: [&Host; N]) -> ([Agent; N], [Cli; N]) {
+    let agents = hosts.map(|host| Agent::start(host, AgentSettings::new(lab.scratch(), host.name())).unwrap());
+    let operators = hosts.map(|host| Cli::new(host, &lab.scratch().join(format!("{host}-home"))).unwrap());
+    let named: Vec<_> = operators.iter().zip(hosts.map(Host::name)).collect();
+    up_and_join(named[0], &named[1..], &default_license(lab.scratch())).unwrap();
+    (agents, operators)
 }
 
 /// Creates a cluster on the first host, and joins the other hosts to it by invitation, each under its given name.

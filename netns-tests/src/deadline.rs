@@ -62,3 +62,13 @@ impl Drop for SetOnDrop<'_> {
         self.0.store(true, Ordering::Relaxed);
     }
 }
+
+/// Lets this thread, and the threads and processes that it starts from now on, run ahead of the machine's other work.
+///
+/// An agent judges its paths by the clock, and cannot tell a peer that waits for a processor from a bad path. A test of
+/// such a judgement calls this first. It must have its own process, as under cargo-nextest, and must compute little.
+pub fn take_priority() {
+    if let Err(error) = rustix::process::setpriority_process(None, -15) {
+        eprintln!("cannot raise the priority of this test, so it may fail on a busy machine: {error}");
+    }
+}

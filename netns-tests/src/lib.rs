@@ -15,7 +15,6 @@
 //! | `dns` | a DNS server that returns each client's own address, and clients for it |
 //! | `bulk` | bulk TCP transfers with a chosen congestion control, measured at the receiver |
 //! | `transfer` | connections with both ends in hand, and the memory use of stalled readers |
-//! | `idle` | 10,000 idle connections, and a measurement of their memory use |
 //! | `agent` | the real `arctic agent run` and the real CLI, inside a host |
 //! | `api` | a minimal client for an agent's HTTP API |
 //! | `disk` | a SQLite VFS that records writes, injects failures and simulates power cuts |
@@ -25,7 +24,6 @@
 //! | `interfaces` | a fixture for services that have their own network interface |
 //! | `lines` | the example commands in the documents and in `--help` |
 //! | `observer` | the fwmarks that the kernel gives to SYN packets |
-//! | `plane` | two data plane engines without agents, with fixed nftables rules |
 //! | `vendor` | temporary licenses for tests |
 //! | `world` | the standard fixture: two agents, a `tcp` service, a `kcp` service and test servers |
 //! | `probe` | detection of kernel features, and `require`, which reports every skipped test |
@@ -50,13 +48,11 @@ pub mod datagram;
 pub mod deadline;
 pub mod disk;
 pub mod dns;
-pub mod idle;
 pub mod interfaces;
 pub mod lab;
 pub mod lines;
 pub mod observer;
 pub mod office;
-pub mod plane;
 pub mod probe;
 pub mod service;
 pub mod topology;

@@ -80,13 +80,6 @@ impl fmt::Display for Feature {
 /// Returns true if all `features` are available. Otherwise it prints what is missing and why on stderr, and returns
 /// false. With `NETNS_REQUIRE=1` it panics instead, so that a machine that is meant to run these tests cannot skip
 /// them.
-///
-/// ```no_run
-/// # use netns_tests::probe::{Feature, require};
-/// if !require(&[Feature::Root, Feature::Veth]) {
-///     return;
-/// }
-/// ```
 pub fn require(features: &[Feature]) -> bool {
     // A probe creates a namespace and starts programs, so a feature that was found is not probed again.
     static FOUND: Mutex<BTreeSet<Feature>> = Mutex::new(BTreeSet::new());

@@ -93,3 +93,10 @@ impl Vendor {
         Ok(())
     }
 }
+
+/// Writes a license with the default terms to `license.json` in a directory, and returns its path.
+pub fn default_license(directory: &Path) -> PathBuf {
+    let path = directory.join("license.json");
+    Vendor::find().unwrap().issue(&Grant::default(), &path).unwrap();
+    path
+}

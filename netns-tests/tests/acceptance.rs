@@ -12,18 +12,15 @@ use arctic::model::PublicKey;
 use netns_tests::agent::{Agent, AgentSettings, Cli, CliOutput, arctic_binary, http_get, license_binary};
 use netns_tests::cluster::{Cluster, bootstrap_and_join, wait_for_route};
 use netns_tests::lab::{Host, Lab, contains};
-use netns_tests::probe::{Feature, require};
 use netns_tests::service::{TcpService, seen_from};
 use netns_tests::topology::{API_PORT, LONDON_WAN, Profile, SERVER, SERVER_NET, TOKYO_LAN, ThreeSites, TwoSites, at};
 use netns_tests::vendor::{Grant, Vendor};
-use netns_tests::world::{DEADLINE, eventually};
+use netns_tests::world::{DEADLINE, MIRROR_PORT, PRODUCT, eventually};
 use rusqlite::{Connection, OpenFlags};
 use rustix::process::Signal;
 use serde_json::{Value, json};
 
-const PRODUCT: [Feature; 5] = [Feature::Root, Feature::Veth, Feature::Tun, Feature::NftTproxy, Feature::NftSocket];
 const DATA_PORT: u16 = 61000;
-const MIRROR_PORT: u16 = 7000;
 const LOOPBACK: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
 
 fn url(address: IpAddr) -> String {
@@ -68,9 +65,7 @@ fn probe(host: &Host, to: IpAddr) -> ErrorKind {
 // accepts: 000-31, 001-15, 001-52, 001-55, 001-56, 003-01, 003-17
 #[test]
 fn adding_a_peer_needs_the_same_customer_and_an_api_port_open_in_both_directions() {
-    if !require(&PRODUCT) {
-        return;
-    }
+    require!(PRODUCT);
     let sites = ThreeSites::build(Lab::new("ports").unwrap()).unwrap();
     let ours = license(&sites.lab, "ours.json", None);
     let again = license(&sites.lab, "again.json", Some(&field(&ours, "customer_id")));
@@ -174,9 +169,7 @@ fn is_stored(agent: &Agent, text: &str) -> bool {
 // accepts: 001-02, 001-04, 001-09, 001-62, 001-67, 001-79
 #[test]
 fn a_change_is_stored_first_and_applied_by_the_agent_without_writing_files() {
-    if !require(&PRODUCT) {
-        return;
-    }
+    require!(PRODUCT);
     let sites = TwoSites::build(Lab::new("applied").unwrap(), Profile::CLEAN, 1).unwrap();
     // The host has its own firewall, in the table that iptables-nft uses.
     let own = "add table ip filter; add chain ip filter INPUT { type filter hook input priority 0; policy accept; }; \
@@ -255,9 +248,7 @@ fn a_change_is_stored_first_and_applied_by_the_agent_without_writing_files() {
 // accepts: 001-60, 001-61
 #[test]
 fn deleting_the_database_keeps_the_identity_and_peers_restore_the_shared_state() {
-    if !require(&PRODUCT) {
-        return;
-    }
+    require!(PRODUCT);
     let sites = TwoSites::build(Lab::new("resort").unwrap(), Profile::CLEAN, 1).unwrap();
     let Cluster { london, mut tokyo, operator } = Cluster::form(&sites, &Grant::default()).unwrap();
     operator.ok(&["services", "create", "--target-peer", "tokyo", "--name", "l2t"]).unwrap();
@@ -301,9 +292,7 @@ fn deleting_the_database_keeps_the_identity_and_peers_restore_the_shared_state()
 // accepts: 003-03, 003-04, 003-05
 #[test]
 fn a_license_is_verified_offline_by_embedded_keys_and_no_setting_adds_a_key() {
-    if !require(&PRODUCT) {
-        return;
-    }
+    require!(PRODUCT);
     let mut lab = Lab::new("roots").unwrap();
     let host = lab.host("london").unwrap();
     assert_eq!(host.sh("ip -o link | wc -l").unwrap().trim(), "1", "the host has only a loopback interface");
@@ -397,9 +386,7 @@ impl BehindNat {
 // accepts: 001-58
 #[test]
 fn a_peer_behind_nat_is_added_by_its_public_address_and_uses_forwarded_ports() {
-    if !require(&PRODUCT) {
-        return;
-    }
+    require!(PRODUCT);
     let net = BehindNat::build();
     let _mirror = TcpService::mirror(&net.server, SocketAddr::from((Ipv4Addr::UNSPECIFIED, MIRROR_PORT))).unwrap();
     let _agents = [&net.london, &net.tokyo].map(|host| start_without_path(&net.lab, host));

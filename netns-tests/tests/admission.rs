@@ -4,12 +4,10 @@ use std::net::IpAddr;
 
 use netns_tests::agent::{Agent, AgentSettings, Cli};
 use netns_tests::lab::{Host, Lab};
-use netns_tests::probe::{Feature, require};
 use netns_tests::topology::{API_PORT, ThreeSites};
 use netns_tests::vendor::{Grant, Vendor};
+use netns_tests::world::PRODUCT;
 use serde_json::Value;
-
-const PRODUCT: [Feature; 5] = [Feature::Root, Feature::Veth, Feature::Tun, Feature::NftTproxy, Feature::NftSocket];
 
 /// Starts a single-peer cluster on `host`, and returns its agent and a CLI with a separate config file.
 fn bootstrapped(sites: &ThreeSites, host: &Host, address: IpAddr) -> (Agent, Cli) {
@@ -27,9 +25,7 @@ fn bootstrapped(sites: &ThreeSites, host: &Host, address: IpAddr) -> (Agent, Cli
 
 #[test]
 fn after_a_peer_is_deleted_a_licensed_host_needs_approval_to_join() {
-    if !require(&PRODUCT) {
-        return;
-    }
+    require!(PRODUCT);
     let sites = ThreeSites::build(Lab::new("approval").unwrap()).unwrap();
     let (_london, london) = bootstrapped(&sites, &sites.london, ThreeSites::LONDON);
     let (_tokyo, _) = bootstrapped(&sites, &sites.tokyo, ThreeSites::TOKYO);
@@ -59,9 +55,7 @@ fn after_a_peer_is_deleted_a_licensed_host_needs_approval_to_join() {
 
 #[test]
 fn license_show_prints_the_signature_only_for_the_admin_scope() {
-    if !require(&PRODUCT) {
-        return;
-    }
+    require!(PRODUCT);
     let sites = ThreeSites::build(Lab::new("signature").unwrap()).unwrap();
     let (_london, admin) = bootstrapped(&sites, &sites.london, ThreeSites::LONDON);
     let document: Value = admin.json(&["license", "show"]).unwrap();

@@ -15,18 +15,17 @@ use anyhow::ensure;
 use netns_tests::agent::{Agent, AgentSettings, Cli, http_get};
 use netns_tests::cluster::{Cluster, serve_through_tokyo, wait_for_route, wait_for_table};
 use netns_tests::content::Content;
+use netns_tests::datagram::{DatagramService, ask_udp};
 use netns_tests::lab::{Capture, Host, Lab, contains};
-use netns_tests::probe::{Feature, require};
 use netns_tests::service::{TcpService, seen_from, seen_from_within};
 use netns_tests::topology::{
     self, API_PORT, Profile, SERVER, SERVER_DIRECT, SERVER_NET, SERVER_NET_V6, SERVER_V6, TwoSites, at,
 };
 use netns_tests::vendor::Grant;
-use netns_tests::world::{self, DEADLINE, SHORT, SetOnDrop, eventually, wait, wait_until_seen_from};
+use netns_tests::world::{
+    self, DEADLINE, ECHO_PORT, MIRROR_PORT, PRODUCT, SHORT, SetOnDrop, eventually, wait, wait_until_seen_from,
+};
 
-const PRODUCT: [Feature; 5] = [Feature::Root, Feature::Veth, Feature::Tun, Feature::NftTproxy, Feature::NftSocket];
-const MIRROR_PORT: u16 = 7000;
-const ECHO_PORT: u16 = 7;
 const DATA_PORT: u16 = 61000;
 const PIECE_BYTES: usize = 100_000;
 const PIECES_AFTER_HANDOVER: u64 = 10;
@@ -113,9 +112,7 @@ fn assert_reset(flow: &mut TcpStream) {
 
 #[test]
 fn an_agent_that_is_not_bootstrapped_keeps_base_tables() {
-    if !require(&PRODUCT) {
-        return;
-    }
+    require!(PRODUCT);
     let mut lab = Lab::new("base").unwrap();
     let host = lab.host("london").unwrap();
     let agent = Agent::start(&host, AgentSettings::new(lab.scratch(), "london")).unwrap();
@@ -135,9 +132,7 @@ fn an_agent_that_is_not_bootstrapped_keeps_base_tables() {
 
 #[test]
 fn a_data_port_in_use_is_reported_with_its_setting_until_it_is_free() {
-    if !require(&PRODUCT) {
-        return;
-    }
+    require!(PRODUCT);
     let World { cluster: Cluster { london, tokyo: _tokyo, operator }, sites, _servers } = World::serving("port");
     assert!(london.stop().unwrap().success());
     let port_holder = sites.london.run(|| TcpListener::bind((Ipv6Addr::UNSPECIFIED, DATA_PORT))).unwrap();
@@ -166,9 +161,7 @@ fn a_data_port_in_use_is_reported_with_its_setting_until_it_is_free() {
 
 #[test]
 fn a_second_agent_on_a_host_exits_without_disturbing_the_first() {
-    if !require(&PRODUCT) {
-        return;
-    }
+    require!(PRODUCT);
     let world = World::serving("second");
     let (before, rules) = (tables(&world.sites.london), policy(&world.sites.london));
     let token = std::fs::read(world.cluster.london.settings().recovery_token()).unwrap();
@@ -184,10 +177,8 @@ fn a_second_agent_on_a_host_exits_without_disturbing_the_first() {
 }
 
 #[test]
-fn a_shutdown_resets_idle_flows_without_waiting_for_them() {
-    if !require(&PRODUCT) {
-        return;
-    }
+fn a_shutdown_resets_idle_flows_at_once_and_leaves_the_kernel_clean() {
+    require!(PRODUCT);
     let World { cluster: Cluster { london, tokyo, .. }, sites, _servers } = World::serving("flows");
     let mut captured = flows(&sites);
     let log = london.settings().log();
@@ -199,14 +190,16 @@ fn a_shutdown_resets_idle_flows_without_waiting_for_them() {
     );
     captured.iter_mut().for_each(assert_reset);
     assert!(!sites.london.kernel_state().unwrap().contains("arctic"));
+    // The client host never ran an agent, so its policy rules are those of a clean host.
+    let [left, clean] = [&sites.london, &sites.client].map(|host| host.sh("ip -4 rule; ip -6 rule").unwrap());
+    assert_eq!(left, clean);
+    assert_eq!(seen_from(&sites.client, at(SERVER, MIRROR_PORT)).unwrap(), topology::CLIENT);
     assert!(tokyo.stop().unwrap().success());
 }
 
 #[test]
 fn connections_survive_a_reload() {
-    if !require(&PRODUCT) {
-        return;
-    }
+    require!(PRODUCT);
     let world = World::new("over");
     // Create an older service and delete it again. Its fwmark is then free, but the remaining service must keep its
     // own.
@@ -220,11 +213,8 @@ fn connections_survive_a_reload() {
     let mut carried = flows(&sites);
     let mut draining = vec![];
     let mut agents = vec![];
-    for (name, mut old) in [("london", london), ("tokyo", tokyo)] {
-        let mut settings = settings(&sites, name, &[]);
-        settings.replaces = Some(old.process().pid());
-        let new = Agent::start(&old.host().clone(), settings).unwrap();
-        eventually("the old process is draining", DEADLINE, || new.log().unwrap().contains("draining: "));
+    for mut new in [london, tokyo] {
+        let mut old = new.reload().unwrap();
         carried.iter_mut().for_each(|flow| echo(flow).unwrap());
         wait_until_seen_from(&sites.client, SERVER, topology::TOKYO_LAN);
         carried.extend(flows(&sites));
@@ -281,17 +271,13 @@ fn send_exactly(flow: &mut TcpStream, is_over: &AtomicBool) {
 
 #[test]
 fn kcp_connections_survive_a_reload() {
-    if !require(&PRODUCT) {
-        return;
-    }
+    require!(PRODUCT);
     assert_kcp_survives_reload("kcpover", |_| ());
 }
 
 #[test]
 fn kcp_connections_inside_tcp_survive_a_reload() {
-    if !require(&PRODUCT) {
-        return;
-    }
+    require!(PRODUCT);
     assert_kcp_survives_reload("kcpinside", |sites| {
         let chain = "chain input { type filter hook input priority 0; iifname wan-london meta l4proto udp drop; }";
         sites.tokyo.sh(&format!("nft 'table inet closed {{ {chain}; }}'")).unwrap();
@@ -309,12 +295,9 @@ fn assert_kcp_survives_reload(name: &str, prepare: impl FnOnce(&TwoSites)) {
     std::thread::scope(|scope| {
         let sending = scope.spawn(|| send_exactly(&mut flow, &is_over));
         let over = SetOnDrop(&is_over);
-        for (name, mut old) in [("london", london), ("tokyo", tokyo)] {
-            assert_eq!(connections_lost_by_reload(&mut old), 0, "connections that a reload of {name} would end");
-            let mut settings = settings(&sites, name, &[]);
-            settings.replaces = Some(old.process().pid());
-            let new = Agent::start(&old.host().clone(), settings).unwrap();
-            eventually("the old process is draining", DEADLINE, || new.log().unwrap().contains("draining: "));
+        for (name, mut new) in [("london", london), ("tokyo", tokyo)] {
+            assert_eq!(connections_lost_by_reload(&mut new), 0, "connections that a reload of {name} would end");
+            let mut old = new.reload().unwrap();
             wait_until_seen_from(&sites.client, SERVER_DIRECT, world::exit_towards(SERVER_DIRECT));
             assert!(old.process().ended().unwrap().is_none(), "the old process must run while its connection is open");
             draining.push(old);
@@ -341,9 +324,7 @@ fn assert_kcp_survives_reload(name: &str, prepare: impl FnOnce(&TwoSites)) {
 
 #[test]
 fn the_agent_keeps_running_if_its_successor_cannot_start() {
-    if !require(&PRODUCT) {
-        return;
-    }
+    require!(PRODUCT);
     let World { cluster: Cluster { mut london, tokyo: _tokyo, .. }, sites, _servers } = World::serving("stays");
     let mut carried = flows(&sites);
     let mut fails = |setting| {
@@ -364,9 +345,7 @@ fn the_agent_keeps_running_if_its_successor_cannot_start() {
 
 #[test]
 fn the_next_start_adopts_the_kernel_state_that_on_stop_keep_left() {
-    if !require(&PRODUCT) {
-        return;
-    }
+    require!(PRODUCT);
     let World { cluster: Cluster { london, tokyo: _tokyo, .. }, sites, _servers } = World::serving("keep");
     assert!(london.stop().unwrap().success());
     let keeping = Agent::start(&sites.london, settings(&sites, "london", &[("ON_STOP", "keep")])).unwrap();
@@ -386,15 +365,18 @@ fn the_next_start_adopts_the_kernel_state_that_on_stop_keep_left() {
 
 // accepts: 001-72, 001-78
 #[test]
-fn local_traffic_of_a_killed_agent_falls_back_and_a_restart_rebuilds_everything() {
-    if !require(&PRODUCT) {
-        return;
-    }
+fn traffic_of_a_killed_agent_falls_back_and_a_restart_rebuilds_everything() {
+    require!(PRODUCT);
     let World { cluster: Cluster { london, tokyo: _tokyo, .. }, sites, _servers } = World::serving("back");
     let rules = policy(&sites.london);
     let mut captured = flows(&sites);
     london.kill().unwrap();
     captured.iter_mut().for_each(assert_reset);
+    wait_until_seen_from(&sites.client, SERVER, topology::CLIENT);
+    let _mirror = DatagramService::udp_mirror(&sites.server, at(SERVER, MIRROR_PORT)).unwrap();
+    eventually("datagrams use plain routing", DEADLINE, || {
+        ask_udp(&sites.client, at(SERVER, MIRROR_PORT), b"who asks", SHORT).is_ok_and(|ip| ip == topology::CLIENT)
+    });
     let plain = [(SERVER, topology::LONDON_WAN), (SERVER_V6, "fd71::1".parse().unwrap())];
     for (server, source) in plain {
         wait("plain routing", DEADLINE, || {
@@ -414,9 +396,7 @@ fn local_traffic_of_a_killed_agent_falls_back_and_a_restart_rebuilds_everything(
 
 #[test]
 fn a_host_with_ipv6_disabled_still_captures_ipv4() {
-    if !require(&PRODUCT) {
-        return;
-    }
+    require!(PRODUCT);
     // IPv6 is disabled on all interfaces, only on new ones (as in some containers), or while the agent runs (as VPN
     // clients do).
     for (name, off, on, off_later) in [
@@ -446,9 +426,7 @@ fn a_host_with_ipv6_disabled_still_captures_ipv4() {
 
 #[test]
 fn deleting_a_peer_closes_its_flows_at_both_ends() {
-    if !require(&PRODUCT) {
-        return;
-    }
+    require!(PRODUCT);
     // First the source peer deletes its target peer, and then the target peer deletes its source peer.
     for remover in ["london", "tokyo"] {
         let world = World::serving(&format!("revoke-{remover}"));
@@ -471,9 +449,7 @@ fn deleting_a_peer_closes_its_flows_at_both_ends() {
 // accepts: 001-86
 #[test]
 fn an_operators_session_survives_a_route_that_covers_it() {
-    if !require(&PRODUCT) {
-        return;
-    }
+    require!(PRODUCT);
     let world = World::new("session");
     let shell = TcpService::echo(&world.sites.tokyo, SocketAddr::from((Ipv6Addr::UNSPECIFIED, 22))).unwrap();
     // Sessions go from london to tokyo, from the client to london, and from the client and london to the server.
@@ -500,9 +476,7 @@ fn an_operators_session_survives_a_route_that_covers_it() {
 
 #[test]
 fn a_captured_flow_leaks_no_plaintext_when_its_agent_is_killed() {
-    if !require(&PRODUCT) {
-        return;
-    }
+    require!(PRODUCT);
     const PATTERN: &[u8] = b"secret words of a captured flow ";
     let World { cluster: Cluster { london, tokyo: _tokyo, .. }, sites, _servers } = World::serving("clear");
     // The client drops resets to imitate a distant client, which keeps sending after the gateway has reset the flow.
@@ -524,9 +498,7 @@ fn a_captured_flow_leaks_no_plaintext_when_its_agent_is_killed() {
 // accepts: 000-56, 000-57, 000-59, 000-60, 000-63, 000-64
 #[test]
 fn an_agent_that_leaves_its_cluster_cleans_up_and_restarts_unbootstrapped() {
-    if !require(&PRODUCT) {
-        return;
-    }
+    require!(PRODUCT);
     let World { cluster: Cluster { london, tokyo: _tokyo, operator }, sites, _servers } = World::serving("leave");
     assert!(london.stop().unwrap().success());
     let keeping = || settings(&sites, "london", &[("ON_STOP", "keep")]);

@@ -6,7 +6,6 @@ use netns_tests::company::{Company, Site, address};
 use netns_tests::datagram::{DatagramService, ask_raw};
 use netns_tests::deadline::poll;
 use netns_tests::lab::Host;
-use netns_tests::probe::require;
 use netns_tests::topology::at;
 use netns_tests::world::{DEADLINE, PRODUCT, SHORT, wait};
 use std::net::{SocketAddr, UdpSocket};
@@ -139,9 +138,7 @@ fn start_calls(office: &Site, branch: &Site) -> Vec<(Calls, [SocketAddr; 2])> {
 
 /// Replaces the agents of the head office (0) and the branch (1), and checks that the phones need not send first.
 fn streams_continue(name: &str, changes: &[(usize, Change)]) {
-    if !require(&PRODUCT) {
-        return;
-    }
+    require!(PRODUCT);
     let mut company = Company::new(name).unwrap();
     let mut sites = two_sites(&mut company);
     let all = start_calls(&sites[0], &sites[1]);
@@ -167,9 +164,7 @@ fn each_phone_keeps_its_stream_when_its_own_gateway_is_killed_restarted_or_reloa
 
 #[test]
 fn after_a_crash_no_phone_gets_the_stream_of_another_and_protocols_without_ports_recover() {
-    if !require(&PRODUCT) {
-        return;
-    }
+    require!(PRODUCT);
     let mut company = Company::new("alias-crash").unwrap();
     let [mut office, branch] = two_sites(&mut company);
     let all = start_calls(&office, &branch);
@@ -183,9 +178,7 @@ fn after_a_crash_no_phone_gets_the_stream_of_another_and_protocols_without_ports
 
 #[test]
 fn no_phone_gets_the_stream_of_another_when_a_hub_between_the_sites_is_replaced() {
-    if !require(&PRODUCT) {
-        return;
-    }
+    require!(PRODUCT);
     let mut company = Company::new("alias-hub").unwrap();
     let [mut hub, branch] = two_sites(&mut company);
     let far = company.site(3, false).unwrap();
@@ -208,9 +201,7 @@ fn no_phone_gets_the_stream_of_another_when_a_hub_between_the_sites_is_replaced(
 
 #[test]
 fn a_deny_rule_ends_a_kept_stream_that_began_before_the_agent_did() {
-    if !require(&PRODUCT) {
-        return;
-    }
+    require!(PRODUCT);
     let mut company = Company::new("alias-kept").unwrap();
     let [mut office, branch] = two_sites(&mut company);
     run(&office, "sites update --keep-addresses");

@@ -7,8 +7,7 @@
 use anyhow::{Result, ensure};
 use netns_tests::agent::Cli;
 use netns_tests::bulk;
-use netns_tests::deadline::SetOnDrop;
-use netns_tests::probe::require;
+use netns_tests::deadline::{SetOnDrop, take_priority};
 use netns_tests::service::seen_from_within;
 use netns_tests::topology::{Profile, SERVER, TOKYO_LAN, at};
 use netns_tests::world::{BULK_PORT, DEADLINE, MIRROR_PORT, PRODUCT, World, wait};
@@ -22,7 +21,7 @@ const FAR: Profile = Profile { name: "far", rtt: Duration::from_millis(20), rate
 /// Waits until the `auto` service has chosen `transport`, and the reason that it reports for the choice contains
 /// `words`.
 #[track_caller]
-fn wait_for_choice(operator: &Cli, service: &str, transport: &str, words: &str) {
+pub fn wait_for_choice(operator: &Cli, service: &str, transport: &str, words: &str) {
     wait(&format!("the service uses {transport} because {words}"), DEADLINE, || -> Result<()> {
         let found: Value = operator.json(&["services", "get", service])?;
         let reason = found["transport_reason"].as_str().unwrap_or_default();
@@ -33,9 +32,7 @@ fn wait_for_choice(operator: &Cli, service: &str, transport: &str, words: &str) 
 
 #[test]
 fn a_distant_target_uses_kcp_and_falls_back_to_tcp_if_udp_is_blocked_inbound() {
-    if !require(&PRODUCT) {
-        return;
-    }
+    require!(PRODUCT);
     let world = World::new("auto", FAR);
     let (operator, client) = (&world.cluster.operator, &world.sites.client);
     let assert_carried = || assert_eq!(seen_from_within(client, at(SERVER, MIRROR_PORT), DEADLINE).unwrap(), TOKYO_LAN);
@@ -61,6 +58,8 @@ fn a_distant_target_uses_kcp_and_falls_back_to_tcp_if_udp_is_blocked_inbound() {
 /// Polices UDP to 1 Mbit/s in one direction, and transfers data in that direction until `auto` has noticed. Then runs
 /// `afterwards` while the transfers go on.
 fn with_throttled_udp(name: &str, is_upload: bool, afterwards: impl FnOnce(&World)) {
+    // A comparison needs a steady rate, and gives up if `kcp` falls 100 ms behind it.
+    take_priority();
     let world = World::new(name, FAR);
     let (operator, client) = (&world.cluster.operator, &world.sites.client);
     operator.ok(&["services", "update", &world.tcp, "--transport", "auto", "--wait"]).unwrap();
@@ -97,9 +96,8 @@ fn with_throttled_udp(name: &str, is_upload: bool, afterwards: impl FnOnce(&Worl
 
 #[test]
 fn an_upload_reveals_throttled_udp_and_the_service_changes_to_tcp() {
-    if require(&PRODUCT) {
-        with_throttled_udp("auto-upload", true, |_| ());
-    }
+    require!(PRODUCT);
+    with_throttled_udp("auto-upload", true, |_| ());
 }
 
 mod slow {
@@ -107,9 +105,7 @@ mod slow {
 
     #[test]
     fn a_download_reveals_throttled_udp_and_the_service_returns_to_kcp_when_the_limit_ends() {
-        if !require(&PRODUCT) {
-            return;
-        }
+        require!(PRODUCT);
         with_throttled_udp("auto-download", false, |world| {
             world.sites.london.sh("nft delete table inet police").unwrap();
             wait("the limit is checked again", 4 * DEADLINE, || {

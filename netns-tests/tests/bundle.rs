@@ -11,7 +11,6 @@ use anyhow::ensure;
 use netns_tests::agent::{AgentSettings, Cli};
 use netns_tests::cluster::{Cluster, serve_through_tokyo, wait_for_route};
 use netns_tests::lab::Lab;
-use netns_tests::probe::require;
 use netns_tests::topology::{Profile, SERVER_NET, TwoSites};
 use netns_tests::vendor::Grant;
 use netns_tests::world::{DEADLINE, PRODUCT, wait};
@@ -46,9 +45,7 @@ fn words(path: &Path) -> Vec<String> {
 
 #[test]
 fn a_bundle_has_diagnostics_and_no_secrets_with_or_without_a_running_agent() {
-    if !require(&PRODUCT) {
-        return;
-    }
+    require!(PRODUCT);
     let sites = TwoSites::build(Lab::new("bundle").unwrap(), Profile::CLEAN, 1).unwrap();
     let Cluster { london, tokyo, operator } = Cluster::form(&sites, &Grant::default()).unwrap();
     serve_through_tokyo(&operator, &[SERVER_NET]).unwrap();
@@ -103,9 +100,7 @@ fn a_bundle_has_diagnostics_and_no_secrets_with_or_without_a_running_agent() {
 
 #[test]
 fn debug_lines_are_recorded_only_while_a_client_follows_the_log() {
-    if !require(&PRODUCT) {
-        return;
-    }
+    require!(PRODUCT);
     let sites = TwoSites::build(Lab::new("logs").unwrap(), Profile::CLEAN, 1).unwrap();
     let Cluster { london, tokyo: _tokyo, operator } = Cluster::form(&sites, &Grant::default()).unwrap();
     let kept = operator.ok(&["logs"]).unwrap();

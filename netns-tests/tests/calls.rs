@@ -5,7 +5,6 @@ use std::{thread, time::Duration};
 use netns_tests::agent::http_get;
 use netns_tests::bulk;
 use netns_tests::cluster::shorten_confirm_deadlines;
-use netns_tests::probe::require;
 use netns_tests::service::seen_from;
 use netns_tests::topology::{API_PORT, Profile, SERVER, SERVER_DIRECT, SERVER_DIRECT_V6, at};
 use netns_tests::world::{BULK_PORT, DEADLINE, MIRROR_PORT, PRODUCT, World, eventually};
@@ -27,9 +26,7 @@ fn read(world: &World, line: &str) -> Value {
 
 #[test]
 fn compose_exports_changes_and_restores_classes() {
-    if !require(&PRODUCT) {
-        return;
-    }
+    require!(PRODUCT);
     let world = World::new("calls-compose", Profile::CLEAN);
     let classes = || {
         let service = read(&world, "services get back");
@@ -71,9 +68,7 @@ fn compose_exports_changes_and_restores_classes() {
 
 #[test]
 fn a_class_warns_of_tcp_and_makes_auto_choose_kcp() {
-    if !require(&PRODUCT) {
-        return;
-    }
+    require!(PRODUCT);
     let world = World::new("calls-auto", Profile::CLEAN);
     let (id, warns) = (&world.tcp, |line: String| run(&world, &line).contains("a class has no effect"));
     assert!(!warns(format!("routes add --service {id} 10.71.2.0/24 --ports udp/5060 --class realtime")));
@@ -92,9 +87,7 @@ fn a_class_warns_of_tcp_and_makes_auto_choose_kcp() {
 
 #[test]
 fn a_background_transfer_yields_in_both_directions() {
-    if !require(&PRODUCT) {
-        return;
-    }
+    require!(PRODUCT);
     let world = World::new("calls-shares", NARROW);
     run(&world, &format!("services update {} --class background", world.kcp));
     run(&world, &format!("routes update --service {} --route 2 --class realtime --wait", world.kcp));
@@ -111,9 +104,7 @@ fn a_background_transfer_yields_in_both_directions() {
 
 #[test]
 fn perf_measures_a_call_with_and_without_arctic_and_the_delay_under_load_is_shown() {
-    if !require(&PRODUCT) {
-        return;
-    }
+    require!(PRODUCT);
     let world = World::new("calls-perf", NARROW);
     let found = read(&world, "perf tokyo --call --seconds 2");
     println!("{found}");

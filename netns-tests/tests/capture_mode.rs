@@ -7,12 +7,11 @@ use netns_tests::agent::{Agent, AgentSettings, Cli, SmallDisk};
 use netns_tests::cluster::Cluster;
 use netns_tests::datagram::ask_udp;
 use netns_tests::lab::{Host, Lab};
-use netns_tests::probe::require;
 use netns_tests::service::{seen_from, seen_from_within};
 use netns_tests::topology::{Profile, SERVER, SERVER_DIRECT, SERVER_NET, TOKYO_LAN, TwoSites, at};
 use netns_tests::vendor::Grant;
 use netns_tests::world::{DEADLINE, DNS, MIRROR_PORT, PRODUCT, World, wait};
-use rusqlite::{Connection, OptionalExtension};
+use rusqlite::Connection;
 use serde_json::Value;
 
 /// How long a test waits for a packet that it expects to be dropped.
@@ -75,9 +74,7 @@ fn wait_for_tcp(client: &Host) {
 
 #[test]
 fn an_upgraded_host_keeps_the_input_mode_only_if_its_clients_would_lose_all_tcp() {
-    if !require(&PRODUCT) {
-        return;
-    }
+    require!(PRODUCT);
     let mut world = World::prepared("upgraded", Profile::CLEAN, |sites| drop(sites.london.sh(DOCKER).unwrap()));
     let settings = world.cluster.london.settings().clone();
     for (forward, expected) in [
@@ -97,9 +94,7 @@ fn an_upgraded_host_keeps_the_input_mode_only_if_its_clients_would_lose_all_tcp(
 
 #[test]
 fn only_the_operator_changes_the_mode_once_it_is_decided() {
-    if !require(&PRODUCT) {
-        return;
-    }
+    require!(PRODUCT);
     let mut world = World::new("decided", Profile::CLEAN);
     let (london, client, operator) = (&world.sites.london, &world.sites.client, &world.cluster.operator);
     let settings = world.cluster.london.settings().clone();
@@ -135,9 +130,7 @@ fn only_the_operator_changes_the_mode_once_it_is_decided() {
 
 #[test]
 fn a_host_without_a_tunnel_or_without_the_permissions_gets_the_input_mode() {
-    if !require(&PRODUCT) {
-        return;
-    }
+    require!(PRODUCT);
     for (features, is_read_only) in [("kcp", false), ("*", true)] {
         let sites = TwoSites::build(Lab::new("untunnelled").unwrap(), Profile::CLEAN, 1).unwrap();
         let mut cluster = Cluster::form(&sites, &Grant { features: features.into(), ..Grant::default() }).unwrap();
@@ -158,9 +151,7 @@ fn fix_in(warnings: &str) -> &str {
 
 #[test]
 fn up_and_a_new_route_name_the_missing_rule() {
-    if !require(&PRODUCT) {
-        return;
-    }
+    require!(PRODUCT);
     let sites = TwoSites::build(Lab::new("missing").unwrap(), Profile::CLEAN, 1).unwrap();
     firewall(&sites.london, MARK_RULE, "");
     let cluster = Cluster::form(&sites, &Grant::default()).unwrap();
@@ -179,9 +170,7 @@ fn up_and_a_new_route_name_the_missing_rule() {
 
 #[test]
 fn no_advised_command_admits_a_guest_network() {
-    if !require(&PRODUCT) {
-        return;
-    }
+    require!(PRODUCT);
     let sites = TwoSites::build(Lab::new("guests").unwrap(), Profile::CLEAN, 1).unwrap();
     sites.london.sh(&DOCKER.replace("docker0", "guest0")).unwrap();
     firewall(&sites.london, "", "");
@@ -198,9 +187,7 @@ fn no_advised_command_admits_a_guest_network() {
 
 #[test]
 fn the_advised_rules_admit_only_the_lan_and_leave_block_rules_in_force() {
-    if !require(&PRODUCT) {
-        return;
-    }
+    require!(PRODUCT);
     let world = World::prepared("advised", Profile::CLEAN, |sites| drop(sites.london.sh(DOCKER).unwrap()));
     world.wait_until_carried(DEADLINE);
     let (london, client, operator) = (&world.sites.london, &world.sites.client, &world.cluster.operator);
@@ -235,9 +222,7 @@ fn the_advised_rules_admit_only_the_lan_and_leave_block_rules_in_force() {
 
 #[test]
 fn an_uplink_is_reported_only_if_its_network_can_use_a_route_that_is_not_meant_for_it() {
-    if !require(&PRODUCT) {
-        return;
-    }
+    require!(PRODUCT);
     let sites = TwoSites::build(Lab::new("neighbour").unwrap(), Profile::CLEAN, 1).unwrap();
     let cluster = Cluster::form(&sites, &Grant::default()).unwrap();
     let (london, operator) = (&sites.london, &cluster.operator);
@@ -261,9 +246,7 @@ fn an_uplink_is_reported_only_if_its_network_can_use_a_route_that_is_not_meant_f
 
 #[test]
 fn forward_rules_that_restrict_the_tunnel_at_the_target_are_reported_until_it_has_a_policy() {
-    if !require(&PRODUCT) {
-        return;
-    }
+    require!(PRODUCT);
     let world = World::new("farend", Profile::CLEAN);
     world.wait_until_carried(DEADLINE);
     let tokyo = &world.sites.tokyo;

@@ -3,7 +3,6 @@
 use std::collections::BTreeSet;
 
 use netns_tests::comparison::{Comparison, KNOWN};
-use netns_tests::probe::require;
 use netns_tests::world::PRODUCT;
 
 /// Together, these seeds show every known difference, so a row that is no longer true fails the test.
@@ -11,9 +10,7 @@ const SEEDS: [u64; 4] = [4, 10, 13, 14];
 
 #[test]
 fn a_route_through_arctic_differs_from_plain_routing_in_exactly_the_known_ways() {
-    if !require(&PRODUCT) {
-        return;
-    }
+    require!(PRODUCT);
     let mut seen = BTreeSet::new();
     for seed in SEEDS {
         let comparison = Comparison::run(seed);

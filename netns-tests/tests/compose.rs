@@ -13,14 +13,11 @@ use anyhow::ensure;
 use netns_tests::agent::{Agent, AgentSettings, Cli, CliOutput};
 use netns_tests::cluster::{shorten_confirm_deadlines, wait_for_table};
 use netns_tests::lab::{Host, Lab};
-use netns_tests::probe::{Feature, require};
 use netns_tests::topology::ThreeSites;
 use netns_tests::vendor::{Grant, Vendor};
-use netns_tests::world::{DEADLINE, eventually, wait};
+use netns_tests::world::{DEADLINE, PRODUCT, eventually, wait};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
-
-const PRODUCT: [Feature; 5] = [Feature::Root, Feature::Veth, Feature::Tun, Feature::NftTproxy, Feature::NftSocket];
 
 /// Three unbootstrapped agents, and a CLI on london that can reach all of them.
 struct Trio {
@@ -119,9 +116,7 @@ fn service(name: &str, source: &str, target: &str, routes: &[&str]) -> String {
 // accepts: 000-01, 000-02
 #[test]
 fn one_file_creates_a_cluster_of_three_and_a_second_apply_changes_nothing() {
-    if !require(&PRODUCT) {
-        return;
-    }
+    require!(PRODUCT);
     let trio = Trio::start("compose");
     let services =
         service("l2t", "london", "tokyo", &["10.91.0.0/16"]) + &service("o2t", "oslo", "tokyo", &["10.92.0.0/16"]);
@@ -194,9 +189,7 @@ fn one_file_creates_a_cluster_of_three_and_a_second_apply_changes_nothing() {
 
 #[test]
 fn a_concurrent_apply_fails_and_names_the_lock_holder() {
-    if !require(&PRODUCT) {
-        return;
-    }
+    require!(PRODUCT);
     let trio = Trio::start("applies");
     let many: String =
         (0..8).map(|i| service(&format!("s{i}"), "london", "tokyo", &[&format!("10.9{i}.0.0/16")])).collect();
@@ -223,9 +216,7 @@ fn a_concurrent_apply_fails_and_names_the_lock_holder() {
 
 #[test]
 fn an_unreachable_peer_blocks_an_apply_but_not_a_service_deletion() {
-    if !require(&PRODUCT) {
-        return;
-    }
+    require!(PRODUCT);
     let mut trio = Trio::start("away");
     let to_oslo = service("to-oslo", "london", "oslo", &["10.93.0.0/16"]);
     let file = trio.file("cluster.yaml", &(service("l2t", "london", "tokyo", &["10.91.0.0/16"]) + &to_oslo));
@@ -253,9 +244,7 @@ fn an_unreachable_peer_blocks_an_apply_but_not_a_service_deletion() {
 // accepts: 000-04, 000-18
 #[test]
 fn an_already_bootstrapped_peer_joins_and_gets_the_files_name_and_qos_everywhere() {
-    if !require(&PRODUCT) {
-        return;
-    }
+    require!(PRODUCT);
     let trio = Trio::start("elsewhere");
     let license = trio.directory.join("license.json");
     let stranger = Cli::new(&trio.sites.tokyo, &trio.directory.join("stranger")).unwrap();
@@ -294,36 +283,9 @@ fn an_already_bootstrapped_peer_joins_and_gets_the_files_name_and_qos_everywhere
     }
 }
 
-// accepts: 000-11
-#[test]
-fn any_member_can_add_a_peer() {
-    if !require(&PRODUCT) {
-        return;
-    }
-    let trio = Trio::start("any");
-    let file = trio.file("cluster.yaml", &service("l2t", "london", "tokyo", &["10.91.0.0/16"]));
-    let text = fs::read_to_string(&file).unwrap();
-    let two: String = text.lines().filter(|l| !l.contains("name: oslo")).map(|l| format!("{l}\n")).collect();
-    fs::write(&file, two).unwrap();
-    trio.apply(&file);
-    let license = trio.directory.join("license.json");
-    let url = |address: IpAddr| format!("http://{address}:8080");
-    let bootstrap = ["bootstrap", "--url", &url(ThreeSites::OSLO), "--license-file", license.to_str().unwrap()];
-    trio.operator.ok(&bootstrap).unwrap();
-    let add = ["peers", "add", &format!("{}:8080", ThreeSites::OSLO), "--url", &url(ThreeSites::TOKYO)];
-    trio.operator.ok(&add).unwrap();
-    let healthy = || {
-        let peers: Vec<Value> = trio.operator.json(&["peers", "list", "--url", &url(ThreeSites::LONDON)]).unwrap();
-        peers.iter().filter(|p| p["status"] == "healthy").count()
-    };
-    eventually("london knows oslo", DEADLINE, || healthy() == 3);
-}
-
 #[test]
 fn a_credentials_file_grants_access_and_is_saved_after_a_change() {
-    if !require(&PRODUCT) {
-        return;
-    }
+    require!(PRODUCT);
     let trio = Trio::start("given");
     let file = trio.file("cluster.yaml", &service("l2t", "london", "tokyo", &["10.91.0.0/16"]));
     trio.apply(&file);
@@ -354,28 +316,32 @@ fn a_credentials_file_grants_access_and_is_saved_after_a_change() {
 
 #[test]
 fn a_change_via_another_peer_is_rolled_back_unless_confirmed() {
-    if !require(&PRODUCT) {
-        return;
-    }
+    require!(PRODUCT);
     let trio = Trio::start("way-back");
-    let first = trio.file("first.yaml", &service("l2t", "london", "tokyo", &["10.91.0.0/16"]));
-    let second = trio.file("second.yaml", &service("l2t", "london", "tokyo", &["10.92.0.0/16"]));
-    trio.apply(&first);
+    let both_ways = |net| service("l2t", "london", "tokyo", &[net]) + &service("t2l", "tokyo", "london", &[net]);
+    let first = trio.file("first.yaml", &both_ways("10.91.0.0/16"));
+    let second = trio.file("second.yaml", &both_ways("10.92.0.0/16"));
+    let is = |file: &str| trio.ok(&["diff", file, "--prune"]).ends_with("No changes\n");
+    trio.ok(&["apply", &first, "--yes", "--wait"]);
+    assert!(is(&first));
     let url = format!("http://{}:8080", ThreeSites::TOKYO);
     trio.ok(&["apply", &second, "--prune", "--yes", "--url", &url, "--confirm-within", "3600s"]);
     let refused = trio.run(&["apply", &first, "--prune", "--yes"]);
     assert!(refused.exit == 1 && refused.stderr.contains("hint: run `arctic compose confirm`"), "{refused:?}");
+    eventually("the change is applied", DEADLINE, || is(&second));
     shorten_confirm_deadlines(&trio.operator).unwrap();
-    eventually("the change is rolled back", DEADLINE, || {
-        trio.ok(&["diff", &first, "--prune"]).ends_with("No changes\n")
-    });
+    eventually("the change is rolled back on every peer", DEADLINE, || is(&first));
+
+    trio.ok(&["apply", &second, "--prune", "--yes", "--confirm-within", "3600s"]);
+    assert!(is(&second));
+    assert_eq!(trio.ok(&["confirm"]), "Confirmed the changes on 2 peers\n");
+    assert!(is(&second));
+    assert_eq!(trio.ok(&["confirm"]), "No changes are waiting for confirmation\n");
 }
 
 #[test]
 fn compose_manages_the_services_of_a_peer_with_internal_api_access() {
-    if !require(&PRODUCT) {
-        return;
-    }
+    require!(PRODUCT);
     let trio = Trio::start_with("internal", Some("tokyo"));
     let services =
         service("t2l", "tokyo", "london", &["10.91.0.0/16"]) + &service("o2t", "oslo", "tokyo", &["10.92.0.0/16"]);
@@ -395,9 +361,7 @@ mod slow {
 
     #[test]
     fn the_next_apply_completes_one_that_was_killed_or_interrupted_at_any_step() {
-        if !require(&PRODUCT) {
-            return;
-        }
+        require!(PRODUCT);
         let trio = Trio::start("killed");
         let one = trio.file(
             "one.yaml",

@@ -4,7 +4,6 @@ use anyhow::ensure;
 use netns_tests::agent::http_get;
 use netns_tests::company::{Company, Site, address};
 use netns_tests::datagram::{DatagramService, ask_udp};
-use netns_tests::probe::require;
 use netns_tests::service::seen_from;
 use netns_tests::topology::at;
 use netns_tests::world::{DEADLINE, DNS, MIRROR_PORT, PRODUCT, SHORT, eventually, wait};
@@ -41,9 +40,7 @@ fn wait_for_offer(site: &Site, n: u8, declined: Option<&str>) {
 
 #[test]
 fn a_restricted_members_offer_is_taken_only_while_the_kernel_routes_it_towards_that_member() {
-    if !require(&PRODUCT) {
-        return;
-    }
+    require!(PRODUCT);
     let mut company = Company::new("routed").unwrap();
     let [office, branch] = office_and_branch(&mut company, &[]);
     let elsewhere = Some("kernel routes elsewhere");
@@ -63,9 +60,7 @@ fn a_restricted_members_offer_is_taken_only_while_the_kernel_routes_it_towards_t
 
 #[test]
 fn the_networks_of_an_invitation_bind_the_member_after_the_inviting_host_is_deleted() {
-    if !require(&PRODUCT) {
-        return;
-    }
+    require!(PRODUCT);
     let mut company = Company::new("granted").unwrap();
     let [office, branch] = office_and_branch(&mut company, &["--networks", "10.71.2.0/23"]);
     let other = company.site(4, false).unwrap();
@@ -84,9 +79,7 @@ fn the_networks_of_an_invitation_bind_the_member_after_the_inviting_host_is_dele
 
 #[test]
 fn a_hub_passes_a_restricted_members_traffic_on_only_by_a_rule_that_names_it() {
-    if !require(&PRODUCT) {
-        return;
-    }
+    require!(PRODUCT);
     let mut company = Company::new("hubrule").unwrap();
     let [hub, branch] = office_and_branch(&mut company, &[]);
     let other = company.site(3, false).unwrap();
@@ -103,9 +96,7 @@ fn a_hub_passes_a_restricted_members_traffic_on_only_by_a_rule_that_names_it() {
 
 #[test]
 fn a_restricted_member_keeps_only_the_client_addresses_of_its_own_networks() {
-    if !require(&PRODUCT) {
-        return;
-    }
+    require!(PRODUCT);
     let mut company = Company::new("spoof").unwrap();
     let [_office, branch] = office_and_branch(&mut company, &[]);
     run(
@@ -122,9 +113,7 @@ fn a_restricted_member_keeps_only_the_client_addresses_of_its_own_networks() {
 
 #[test]
 fn the_gateway_is_not_reached_by_broadcast_and_its_agent_not_under_another_address() {
-    if !require(&PRODUCT) {
-        return;
-    }
+    require!(PRODUCT);
     let mut company = Company::new("itself").unwrap();
     let [office, branch] = office_and_branch(&mut company, &[]);
     let mapping = "table ip mapping { chain out { type nat hook output priority -100; ip daddr 10.71.1.101 dnat to 10.71.1.1; }; }";
@@ -152,9 +141,7 @@ fn the_gateway_is_not_reached_by_broadcast_and_its_agent_not_under_another_addre
 
 #[test]
 fn accepted_offers_that_fail_closed_leak_nothing_while_the_agent_is_stopped() {
-    if !require(&PRODUCT) {
-        return;
-    }
+    require!(PRODUCT);
     let mut company = Company::new("closed").unwrap();
     let [office, branch] = office_and_branch(&mut company, &[]);
     let is_guarded = || branch.gateway.sh("nft list ruleset").unwrap().contains("chain guard");
@@ -179,9 +166,7 @@ fn accepted_offers_that_fail_closed_leak_nothing_while_the_agent_is_stopped() {
 
 #[test]
 fn a_fail_closed_route_for_a_peers_address_spares_the_agent_even_if_its_fwmark_is_overwritten() {
-    if !require(&PRODUCT) {
-        return;
-    }
+    require!(PRODUCT);
     let mut company = Company::new("remark").unwrap();
     let [office, _branch] = office_and_branch(&mut company, &[]);
     office
@@ -195,9 +180,7 @@ fn a_fail_closed_route_for_a_peers_address_spares_the_agent_even_if_its_fwmark_i
 
 #[test]
 fn the_network_of_a_deleted_peer_fails_closed_until_it_is_granted_again_or_forgotten() {
-    if !require(&PRODUCT) {
-        return;
-    }
+    require!(PRODUCT);
     let mut company = Company::new("orphan").unwrap();
     let [office, _branch] = office_and_branch(&mut company, &[]);
     let other = company.site(3, false).unwrap();
@@ -239,9 +222,7 @@ fn the_network_of_a_deleted_peer_fails_closed_until_it_is_granted_again_or_forgo
 
 #[test]
 fn a_restricted_member_relays_when_no_administrator_can() {
-    if !require(&PRODUCT) {
-        return;
-    }
+    require!(PRODUCT);
     let mut company = Company::new("resort").unwrap();
     let [office, branch] = office_and_branch(&mut company, &[]);
     let hidden = [3, 4].map(|n| company.site(n, true).unwrap());

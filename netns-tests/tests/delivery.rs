@@ -4,10 +4,8 @@
 // These tests depend on real time.
 #![allow(clippy::disallowed_methods)]
 
-use netns_tests::agent::{Agent, AgentSettings};
 use netns_tests::bulk;
 use netns_tests::content::Content;
-use netns_tests::probe::require;
 use netns_tests::topology::{Profile, SERVER, SERVER_DIRECT, at};
 use netns_tests::transfer::{Transfer, connect, gateway_memory_mib, stall_readers};
 use netns_tests::world::{BULK_PORT, DEADLINE, PRODUCT, World, eventually};
@@ -81,16 +79,14 @@ fn reset_before_the_reader_begins(lab: &str, sends_fin: bool) {
 /// and therefore responds to the gateway's keepalive probe with RST.
 #[test]
 fn a_slow_reader_gets_all_data_after_the_sender_has_discarded_its_socket() {
-    if require(&PRODUCT) {
-        reset_before_the_reader_begins("slow-reader", true);
-    }
+    require!(PRODUCT);
+    reset_before_the_reader_begins("slow-reader", true);
 }
 
 #[test]
 fn a_reset_does_not_overtake_acknowledged_data() {
-    if require(&PRODUCT) {
-        reset_before_the_reader_begins("late-reset", false);
-    }
+    require!(PRODUCT);
+    reset_before_the_reader_begins("late-reset", false);
 }
 
 fn shut_down_during_delivery(lab: &str, stops_source: bool) {
@@ -117,23 +113,19 @@ fn shut_down_during_delivery(lab: &str, stops_source: bool) {
 
 #[test]
 fn a_source_peer_delivers_finished_transfers_before_it_shuts_down() {
-    if require(&PRODUCT) {
-        shut_down_during_delivery("source-stops", true);
-    }
+    require!(PRODUCT);
+    shut_down_during_delivery("source-stops", true);
 }
 
 #[test]
 fn a_target_peer_delivers_finished_transfers_before_it_shuts_down() {
-    if require(&PRODUCT) {
-        shut_down_during_delivery("target-stops", false);
-    }
+    require!(PRODUCT);
+    shut_down_during_delivery("target-stops", false);
 }
 
 #[test]
 fn a_shutdown_times_out_after_15_s_and_logs_undelivered_data() {
-    if !require(&PRODUCT) {
-        return;
-    }
+    require!(PRODUCT);
     let world = World::prepared("stop-timeout", Profile::CLEAN, |sites| {
         sites.client.sysctl("net/ipv4/tcp_rmem", &format!("4096 {READER_BUFFER_BYTES} {READER_BUFFER_BYTES}")).unwrap();
     });
@@ -172,32 +164,25 @@ mod slow {
 
     #[test]
     fn five_hundred_stalled_tcp_downloads_use_bounded_memory() {
-        if require(&PRODUCT) {
-            assert_bounded("stalled-tcp", BY_TCP, true);
-        }
+        require!(PRODUCT);
+        assert_bounded("stalled-tcp", BY_TCP, true);
     }
 
     #[test]
     fn five_hundred_stalled_kcp_uploads_use_bounded_memory() {
-        if require(&PRODUCT) {
-            assert_bounded("stalled-kcp", BY_KCP, false);
-        }
+        require!(PRODUCT);
+        assert_bounded("stalled-kcp", BY_KCP, false);
     }
 }
 
 #[test]
 fn a_shutdown_after_a_reload_lets_the_draining_process_deliver_its_data() {
-    if !require(&PRODUCT) {
-        return;
-    }
+    require!(PRODUCT);
     let world = World::new("reload-stop", NARROW);
     let data = Content::bytes(3, 400_000);
     let transfers = open_transfers(&world);
-    let mut old = world.cluster.london;
-    let replaces = Some(old.process().pid());
-    let settings = AgentSettings { replaces, ..AgentSettings::new(world.sites.lab.scratch(), "london") };
-    let new = Agent::start(&world.sites.london, settings).unwrap();
-    eventually("the new process has taken over", DEADLINE, || new.log().unwrap().contains("draining: "));
+    let mut new = world.cluster.london;
+    let old = new.reload().unwrap();
     thread::scope(|scope| {
         let data = &data;
         let mut senders = vec![];

@@ -10,14 +10,13 @@ use std::time::Duration;
 use anyhow::{Result, ensure};
 use netns_tests::agent::{Agent, AgentSettings, Cli, SmallDisk, arctic_binary};
 use netns_tests::clock;
-use netns_tests::cluster::{Cluster, bootstrap_and_join, serve_through_tokyo, up_and_join};
+use netns_tests::cluster::{Cluster, bootstrap_and_join, form, serve_through_tokyo, up_and_join};
 use netns_tests::datagram::ask_udp;
 use netns_tests::lab::Lab;
-use netns_tests::probe::require;
 use netns_tests::service::{TcpService, seen_from, seen_from_within};
 use netns_tests::topology::{CLIENT, Profile, SERVER, SERVER_NET, ThreeSites, TwoSites, at};
-use netns_tests::vendor::{Grant, Vendor};
-use netns_tests::world::{DEADLINE, DNS, MIRROR_PORT, PRODUCT, World, wait};
+use netns_tests::vendor::{Grant, Vendor, default_license};
+use netns_tests::world::{DEADLINE, DNS, MIRROR_PORT, PRODUCT, World, eventually, wait};
 use serde_json::Value;
 
 /// Runs `arctic doctor`, and returns its results for the given check id that do not pass.
@@ -74,9 +73,7 @@ fn assert_is_advice(fix: &str) {
 
 #[test]
 fn faults_of_hosts_peers_and_services_are_reported_until_the_fix_is_applied() {
-    if !require(&PRODUCT) {
-        return;
-    }
+    require!(PRODUCT);
     let world = World::prepared("doctor", Profile::CLEAN, |sites| {
         let closed = "table inet filter { chain input { type filter hook input priority 0; policy accept; \
             iifname to-london udp dport { 51840, 61000 } drop; udp sport 51840 drop; }; }";
@@ -89,9 +86,16 @@ fn faults_of_hosts_peers_and_services_are_reported_until_the_fix_is_applied() {
         assert_is_advice(&advice);
         assert!(advice.contains("UDP port 51840"), "{advice}");
     }
+    eventually("status names the port", DEADLINE, || {
+        let status = operator.run(&["status"]).unwrap();
+        status.exit == 6 && status.stdout.contains("no response from 10.71.0.2:51840/udp")
+    });
+    // Both peers apply this change, so `--wait` must not wait for the blocked port.
+    world.route("10.90.0.0/16");
     tokyo.sh("nft insert rule inet filter input udp dport 51840 accept").unwrap();
     wait_until_cleared(operator, "path.kcp");
     wait_until_cleared(operator, "path.tunnel");
+    wait("status reports no problem", DEADLINE, || operator.ok(&["status"]).map(drop));
 
     london.sh("ip rule add priority 5 lookup 52").unwrap();
     assert_reported_until_fixed(operator, "rule.before", "5: from all lookup 52", |fix_text| {
@@ -134,13 +138,10 @@ fn faults_of_hosts_peers_and_services_are_reported_until_the_fix_is_applied() {
 
 #[test]
 fn problems_with_names_secrets_and_networks_are_reported() {
-    if !require(&PRODUCT) {
-        return;
-    }
+    require!(PRODUCT);
     let sites = TwoSites::build(Lab::new("untidy").unwrap(), Profile::CLEAN, 1).unwrap();
     let scratch = sites.lab.scratch();
-    let (license, hosts) = (scratch.join("license.json"), scratch.join("hosts"));
-    Vendor::find().unwrap().issue(&Grant::default(), &license).unwrap();
+    let (license, hosts) = (default_license(scratch), scratch.join("hosts"));
     fs::write(&hosts, "10.71.0.2 tokyo.test\n").unwrap();
     let mut london = AgentSettings::new(scratch, "london");
     london.hosts = Some(hosts.clone());
@@ -182,9 +183,7 @@ fn problems_with_names_secrets_and_networks_are_reported() {
 
 #[test]
 fn a_stopped_agent_a_full_disk_and_an_expiring_license_are_reported() {
-    if !require(&PRODUCT) {
-        return;
-    }
+    require!(PRODUCT);
     let sites = TwoSites::build(Lab::new("ailing").unwrap(), Profile::CLEAN, 1).unwrap();
     let scratch = sites.lab.scratch();
     let license = scratch.join("license.json");
@@ -236,9 +235,7 @@ fn failed_host_checks(operator: &Cli, by: &[&str], variables: &[(&str, &str)]) -
 
 #[test]
 fn problems_that_would_prevent_an_agent_from_starting_are_reported() {
-    if !require(&PRODUCT) {
-        return;
-    }
+    require!(PRODUCT);
     let mut lab = Lab::new("unfit").unwrap();
     let host = lab.host("london").unwrap();
     let operator = Cli::new(&host, &lab.scratch().join("operator")).unwrap();
@@ -265,9 +262,7 @@ fn problems_that_would_prevent_an_agent_from_starting_are_reported() {
 
 #[test]
 fn a_reached_license_limit_and_an_interface_without_a_parent_are_reported() {
-    if !require(&PRODUCT) {
-        return;
-    }
+    require!(PRODUCT);
     let sites = TwoSites::build(Lab::new("members").unwrap(), Profile::CLEAN, 1).unwrap();
     let cluster = Cluster::form(&sites, &Grant { max_nodes: 2, max_services: 2, ..Grant::default() }).unwrap();
     let operator = &cluster.operator;
@@ -287,13 +282,10 @@ fn a_reached_license_limit_and_an_interface_without_a_parent_are_reported() {
 
 #[test]
 fn removed_cloned_and_lagging_peers_are_reported() {
-    if !require(&PRODUCT) {
-        return;
-    }
+    require!(PRODUCT);
     let sites = ThreeSites::build(Lab::new("strays").unwrap()).unwrap();
     let scratch = sites.lab.scratch();
-    let license = scratch.join("license.json");
-    Vendor::find().unwrap().issue(&Grant::default(), &license).unwrap();
+    let license = default_license(scratch);
     let settings = |name: &str| AgentSettings::new(scratch, name);
     let _agents = [&sites.london, &sites.tokyo].map(|host| Agent::start(host, settings(host.name())).unwrap());
     sites.oslo.sysctl("net/ipv4/ip_forward", "1").unwrap();
@@ -348,9 +340,7 @@ fn removed_cloned_and_lagging_peers_are_reported() {
 
 #[test]
 fn another_listener_on_the_nflog_group_is_reported() {
-    if !require(&PRODUCT) {
-        return;
-    }
+    require!(PRODUCT);
     let sites = TwoSites::build(Lab::new("unheard").unwrap(), Profile::CLEAN, 1).unwrap();
     let mut listener = sites.london.command("tcpdump");
     listener.args(["-i", "nflog:61000", "-w", "/dev/null"]).stderr(Stdio::piped());
@@ -410,9 +400,7 @@ fn iptables(rule: &str) -> String {
 #[test]
 fn doctor_status_and_test_fail_if_and_only_if_a_firewall_drops_clients() {
     use Clients::{AllDropped, OneDropped, OnePasses, Pass};
-    if !require(&PRODUCT) {
-        return;
-    }
+    require!(PRODUCT);
     let sites = TwoSites::build(Lab::new("firewalls").unwrap(), Profile::CLEAN, 1).unwrap();
     let cluster = Cluster::form(&sites, &Grant::default()).unwrap();
     let operator = &cluster.operator;
@@ -479,9 +467,7 @@ fn doctor_status_and_test_fail_if_and_only_if_a_firewall_drops_clients() {
 
 #[test]
 fn a_forward_chain_that_accepts_outbound_tunnel_traffic_and_replies_passes() {
-    if !require(&PRODUCT) {
-        return;
-    }
+    require!(PRODUCT);
     let world = World::new("oneway", Profile::CLEAN);
     world.wait_until_carried(DEADLINE);
     let operator = &world.cluster.operator;
@@ -496,9 +482,7 @@ fn a_forward_chain_that_accepts_outbound_tunnel_traffic_and_replies_passes() {
 
 #[test]
 fn enabling_ip_forwarding_is_announced_and_an_open_router_causes_a_warning() {
-    if !require(&PRODUCT) {
-        return;
-    }
+    require!(PRODUCT);
     let sites = TwoSites::build(Lab::new("router").unwrap(), Profile::CLEAN, 1).unwrap();
     for host in [&sites.london, &sites.tokyo] {
         host.sysctl("net/ipv4/ip_forward", "0").unwrap();
@@ -534,17 +518,9 @@ fn enabling_ip_forwarding_is_announced_and_an_open_router_causes_a_warning() {
 
 #[test]
 fn a_new_member_knows_peer_names_at_once_and_a_departed_target_is_reported() {
-    if !require(&PRODUCT) {
-        return;
-    }
+    require!(PRODUCT);
     let sites = ThreeSites::at_a_distance(Lab::new("newcomer").unwrap(), Duration::from_millis(25)).unwrap();
-    let (scratch, hosts) = (sites.lab.scratch(), [&sites.london, &sites.tokyo, &sites.oslo]);
-    let license = scratch.join("license.json");
-    Vendor::find().unwrap().issue(&Grant::default(), &license).unwrap();
-    let _agents = hosts.map(|host| Agent::start(host, AgentSettings::new(scratch, host.name())).unwrap());
-    let [at_london, at_tokyo, at_oslo] =
-        hosts.map(|host| Cli::new(host, &scratch.join(format!("operator-{}", host.name()))).unwrap());
-    up_and_join((&at_london, "london"), &[(&at_tokyo, "tokyo"), (&at_oslo, "oslo")], &license).unwrap();
+    let (_agents, [at_london, at_tokyo, at_oslo]) = form(&sites.lab, [&sites.london, &sites.tokyo, &sites.oslo]);
     at_oslo.ok(&["routes", "add", SERVER_NET, "--via", "tokyo"]).unwrap();
 
     // The other peers have not yet told london that they have this change, which must not count as a fault.

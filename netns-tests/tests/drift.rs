@@ -4,7 +4,6 @@ use anyhow::ensure;
 use netns_tests::agent::Agent;
 use netns_tests::interfaces::{PRODUCT, link};
 use netns_tests::lab::Host;
-use netns_tests::probe::require;
 use netns_tests::topology::Profile;
 use netns_tests::world::{DEADLINE, World, is_carried, wait};
 
@@ -58,9 +57,7 @@ const FORWARDING: &str = "echo 0 > /proc/sys/net/ipv4/ip_forward; echo 0 > /proc
 // accepts: 002-44
 #[test]
 fn external_changes_to_the_kernel_state_are_repaired_and_reported() {
-    if !require(&PRODUCT) {
-        return;
-    }
+    require!(PRODUCT);
     let world = World::new("drift", Profile::CLEAN);
     let (client, london, tokyo) = (&world.sites.client, &world.sites.london, &world.sites.tokyo);
     let create =
@@ -76,6 +73,8 @@ fn external_changes_to_the_kernel_state_are_repaired_and_reported() {
         format!("ip link set {name} address 02:00:00:00:00:77 && ip link set {name} mtu 1300"),
         format!("ip link del {name}"),
         "ip link del arctic-tun0".to_owned(),
+        "ip link set arctic-tun0 down".to_owned(),
+        "ip route flush table 611".to_owned(),
         "ip address del 251.97.0.0/32 dev arctic-tun0".to_owned(),
         format!("{FORWARDING}; echo 0 > /proc/sys/net/ipv4/conf/to-client/arp_ignore"),
     ];

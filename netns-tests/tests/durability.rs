@@ -18,16 +18,13 @@ use anyhow::{Context, Result, ensure};
 use netns_tests::agent::{Agent, AgentSettings, SmallDisk, http_get};
 use netns_tests::cluster::{Cluster, serve_through_tokyo, wait_for_route};
 use netns_tests::lab::{Host, Lab};
-use netns_tests::probe::{Feature, require};
 use netns_tests::service::{TcpService, seen_from};
 use netns_tests::topology::{API_PORT, Profile, SERVER, SERVER_NET, TOKYO_LAN, TwoSites, at};
 use netns_tests::vendor::Grant;
-use netns_tests::world::{DEADLINE, eventually, wait};
+use netns_tests::world::{DEADLINE, MIRROR_PORT, PRODUCT, eventually, wait};
 use serde_json::{Value, json};
 
-const PRODUCT: [Feature; 5] = [Feature::Root, Feature::Veth, Feature::Tun, Feature::NftTproxy, Feature::NftSocket];
 const WRITERS: usize = 4;
-const MIRROR_PORT: u16 = 7000;
 
 fn api() -> SocketAddr {
     SocketAddr::from(([127, 0, 0, 1], API_PORT))
@@ -130,9 +127,7 @@ fn sigkill_loses_no_acknowledged_write() {
 }
 
 fn kill_under_write_load(kills: usize) {
-    if !require(&PRODUCT) {
-        return;
-    }
+    require!(PRODUCT);
     let sites = TwoSites::build(Lab::new("kill9").unwrap(), Profile::CLEAN, 1).unwrap();
     let Cluster { london, tokyo: _tokyo, operator } = Cluster::form(&sites, &Grant::default()).unwrap();
     let writers: Vec<Arc<Writer>> = (0..WRITERS)
@@ -168,9 +163,7 @@ fn kill_under_write_load(kills: usize) {
 
 #[test]
 fn a_full_disk_rejects_writes_with_a_reason_and_the_agent_keeps_running() {
-    if !require(&PRODUCT) {
-        return;
-    }
+    require!(PRODUCT);
     let sites = TwoSites::build(Lab::new("full").unwrap(), Profile::CLEAN, 1).unwrap();
     let Cluster { london, tokyo: _tokyo, operator } = Cluster::form(&sites, &Grant::default()).unwrap();
     let service: Value = operator.json(&["services", "create", "--target-peer", "tokyo"]).unwrap();
@@ -212,9 +205,7 @@ fn a_full_disk_rejects_writes_with_a_reason_and_the_agent_keeps_running() {
 
 #[test]
 fn an_agent_starts_on_a_full_or_read_only_disk_and_runs_its_stored_services() {
-    if !require(&PRODUCT) {
-        return;
-    }
+    require!(PRODUCT);
     let sites = TwoSites::build(Lab::new("nospace").unwrap(), Profile::CLEAN, 1).unwrap();
     let Cluster { london, tokyo: _tokyo, operator } = Cluster::form(&sites, &Grant::default()).unwrap();
     let any = SocketAddr::from((Ipv6Addr::UNSPECIFIED, MIRROR_PORT));

@@ -13,13 +13,11 @@ use std::time::{Duration, Instant};
 use netns_tests::agent::{Agent, AgentSettings, Cli, arctic_binary};
 use netns_tests::lab::{Host, Lab};
 use netns_tests::lines::{Line, of_document, of_help, with_word};
-use netns_tests::probe::{Feature, require};
 use netns_tests::topology::{API_PORT, ThreeSites};
-use netns_tests::vendor::{Grant, Vendor};
-use netns_tests::world::{DEADLINE, eventually};
+use netns_tests::vendor::default_license;
+use netns_tests::world::{DEADLINE, PRODUCT, eventually};
 use serde_json::Value;
 
-const PRODUCT: [Feature; 5] = [Feature::Root, Feature::Veth, Feature::Tun, Feature::NftTproxy, Feature::NftSocket];
 const LIMA: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(10, 71, 14, 2));
 /// The exit status of `timeout` when it has ended a command.
 const CUT_OFF: i32 = 124;
@@ -183,8 +181,7 @@ impl World {
         sites.lab.veth(&lima, &sites.exchange, &["10.71.14.2/24"], &["10.71.14.1/24"]).unwrap();
         lima.route("default", "10.71.14.1").unwrap();
         let scratch = sites.lab.scratch();
-        let license = scratch.join("license.json");
-        Vendor::find().unwrap().issue(&Grant::default(), &license).unwrap();
+        let license = default_license(scratch);
         let start = |host: &Host| Agent::start(host, AgentSettings::new(scratch, host.name())).unwrap();
         let agents = [start(&sites.london), start(&sites.tokyo), start(&sites.oslo)];
         let operator = Cli::new(&sites.london, &scratch.join("operator")).unwrap();
@@ -438,9 +435,7 @@ mod slow {
 
     #[test]
     fn every_command_in_the_documents_and_help_works_as_written() {
-        if !require(&PRODUCT) {
-            return;
-        }
+        require!(PRODUCT);
         let mut lines = documents();
         let is_first = |line: &Line| line.place.starts_with("README.md") && exemption(&line.text).is_none();
         let (first, rest): (Vec<Line>, Vec<Line>) =

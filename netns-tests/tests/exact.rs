@@ -9,8 +9,8 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use netns_tests::bulk;
-use netns_tests::lab::Host;
-use netns_tests::probe::require;
+use netns_tests::content::Content;
+use netns_tests::lab::{Capture, Host, contains};
 use netns_tests::topology::{Profile, SERVER, SERVER_DIRECT, SERVER_DIRECT_V6, SERVER_V6, at};
 use netns_tests::wan::Direction;
 use netns_tests::wan::path::Conditions;
@@ -61,9 +61,7 @@ fn transfers_arrive_intact_over_both_transports_and_families() {
 /// `tcp`, and of `by_kcp` bytes over `kcp`, while the WAN's delay, rate and MTU change. It then runs `flows` small
 /// transfers.
 fn carry_exactly(by_tcp: u64, by_kcp: u64, flows: u64) {
-    if !require(&PRODUCT) {
-        return;
-    }
+    require!(PRODUCT);
     let world = World::new("exact", HARD);
     let (client, wan) = (&world.sites.client, world.sites.wan.as_ref().unwrap());
     world.wait_until_carried(DEADLINE);
@@ -105,6 +103,56 @@ fn carry_exactly(by_tcp: u64, by_kcp: u64, flows: u64) {
         assert!(counters.dropped_random > 5 && counters.copied > 5);
         assert_eq!(counters.dropped_emulator, 0);
     }
+}
+
+/// Transfers `bytes` to and from each server, and checks that no piece of them shows on the WAN.
+fn assert_encrypted(world: &World, servers: &[IpAddr], bytes: u64) {
+    const SEEDS: [u64; 2] = [21, 22];
+    let capture = Capture::start(&world.sites.london, "wan-tokyo", world.sites.lab.scratch()).unwrap();
+    for server in servers {
+        SEEDS.into_iter().for_each(|seed| transfer(&world.sites.client, *server, seed, bytes));
+    }
+    let seen = capture.stop().unwrap();
+    assert!(seen.len() as u64 > 4 * bytes, "the capture lacks the transfers");
+    for seed in SEEDS {
+        for piece in Content::bytes(seed, bytes as usize).chunks_exact(bytes as usize / 50) {
+            assert!(!contains(&seen, &piece[..16]), "the payload crossed the WAN unencrypted");
+        }
+    }
+}
+
+#[test]
+fn tcp_is_intact_and_encrypted_on_a_long_lossy_path() {
+    require!(PRODUCT);
+    assert_encrypted(&World::new("exact-tcp", Profile::OCEAN), &SERVERS[..2], 3_000_001);
+}
+
+// accepts: 001-31
+#[test]
+fn kcp_is_intact_and_encrypted_despite_loss_and_reordering() {
+    require!(PRODUCT);
+    let world = World::new("exact-kcp", crate::kcp::NEAR);
+    let (client, wan) = (&world.sites.client, world.sites.wan.as_ref().unwrap());
+    wan.change(|conditions| {
+        (conditions.loss, conditions.jitter, conditions.reorder) = (0.02, Duration::from_millis(10), true);
+    });
+    assert_encrypted(&world, &SERVERS[2..], 500_000);
+
+    // Twenty flows run at a time, with every combination of size, address family and direction.
+    thread::scope(|scope| {
+        for worker in 0..20u64 {
+            scope.spawn(move || {
+                let server = at(SERVERS[2 + worker as usize % 2], BULK_PORT);
+                for (seed, bytes) in (1000 + 4 * worker..).zip([0, 1 + worker, 3000 + worker, 20_000 + 4999 * worker]) {
+                    // The server treats a download of 0 bytes as endless.
+                    let transfer = if bytes == 0 || worker % 4 < 2 { bulk::push_exactly } else { bulk::fetch_exactly };
+                    transfer(client, server, seed, bytes).unwrap();
+                }
+            });
+        }
+    });
+    let dropped = [Direction::AToB, Direction::BToA].map(|direction| wan.counters(direction).dropped_random);
+    assert!(dropped.iter().all(|count| *count > 0), "the WAN lost no packets: {dropped:?}");
 }
 
 /// A test that is slow because it carries 64 MiB through debug builds of the agent.

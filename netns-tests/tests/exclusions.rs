@@ -11,7 +11,6 @@ use anyhow::{Result, ensure};
 use netns_tests::agent::http_get;
 use netns_tests::datagram::{DatagramService, ask_udp};
 use netns_tests::lab::Host;
-use netns_tests::probe::require;
 use netns_tests::service::{TcpService, seen_from};
 use netns_tests::topology::{
     API_PORT, CLIENT, CLIENT_V6, LONDON_LAN, Profile, SERVER, SERVER_V6, TOKYO_LAN, TOKYO_WAN, TwoSites, at,
@@ -119,9 +118,7 @@ fn settled_counts(world: &World) -> (u64, u64) {
 
 #[test]
 fn local_and_control_traffic_is_not_captured_by_a_default_route() {
-    if !require(&PRODUCT) {
-        return;
-    }
+    require!(PRODUCT);
     let world = World::prepared("exclusions", Profile::CLEAN, prepare);
     let (client, london, server) = (&world.sites.client, &world.sites.london, &world.sites.server);
     ["0.0.0.0/0", "::/0"].into_iter().for_each(|net| world.route(net));
@@ -224,9 +221,7 @@ fn check_link_local_and_multicast(world: &World) -> Result<()> {
 
 #[test]
 fn neither_end_of_a_service_is_an_open_proxy_and_no_traffic_loops() {
-    if !require(&PRODUCT) {
-        return;
-    }
+    require!(PRODUCT);
     let world = World::prepared("noproxy", Profile::CLEAN, prepare);
     world.wait_until_carried(DEADLINE);
     assert_forged_marks_give_no_access(&world);

@@ -7,11 +7,10 @@ use std::net::IpAddr;
 use arctic::model::Rng;
 use netns_tests::api::Client;
 use netns_tests::observer::{self, Watched};
-use netns_tests::probe::{Feature, require};
 use netns_tests::topology::{LONDON_WAN, TOKYO_WAN};
+use netns_tests::world::PRODUCT;
 use serde_json::{Value, json};
 
-const PRODUCT: [Feature; 5] = [Feature::Root, Feature::Veth, Feature::Tun, Feature::NftTproxy, Feature::NftSocket];
 const FLOWS_EACH: u64 = 12;
 
 const SOURCES: [&str; 6] = ["", "0.0.0.0/0", "10.0.0.0/8", "10.1.0.0/16", "10.1.1.0/24", "10.1.1.1/32"];
@@ -82,9 +81,7 @@ fn explain_agrees_with_the_kernel_on_every_flow() {
 }
 
 fn compare_with_the_kernel(rule_sets: u64) {
-    if !require(&PRODUCT) {
-        return;
-    }
+    require!(PRODUCT);
     let of_client: Vec<IpAddr> = CLIENTS[..3].iter().map(|address| address.parse().unwrap()).collect();
     let Watched { sites, cluster: _cluster, mut api, tokyo } = Watched::new("explain", &of_client).unwrap();
     let mut rng = Rng::from_seed([7; 32]);

@@ -14,10 +14,9 @@ use netns_tests::agent::{Agent, AgentSettings, Cli};
 use netns_tests::cluster::wait_for_route;
 use netns_tests::datagram::{DatagramService, ask_udp};
 use netns_tests::lab::{Host, Lab};
-use netns_tests::probe::require;
 use netns_tests::service::{TcpService, seen_from_within};
 use netns_tests::topology::{API_PORT, ThreeSites, at};
-use netns_tests::vendor::{Grant, Vendor};
+use netns_tests::vendor::default_license;
 use netns_tests::world::{ATTEMPT, DEADLINE, DNS, ECHO_PORT, MIRROR_PORT, PRODUCT, SHORT, connections, wait};
 use serde_json::{Value, json};
 
@@ -54,8 +53,7 @@ struct TwoTargets {
 impl TwoTargets {
     fn new(name: &str) -> TwoTargets {
         let sites = ThreeSites::build(Lab::new(name).unwrap()).unwrap();
-        let license = sites.lab.scratch().join("license.json");
-        Vendor::find().unwrap().issue(&Grant::default(), &license).unwrap();
+        let license = default_license(sites.lab.scratch());
         let (london, operator) = started(&sites, &sites.london, ThreeSites::LONDON, &license);
         let (tokyo, _) = started(&sites, &sites.tokyo, ThreeSites::TOKYO, &license);
         let (oslo, _) = started(&sites, &sites.oslo, ThreeSites::OSLO, &license);
@@ -143,9 +141,7 @@ impl TwoTargets {
 
 #[test]
 fn new_flows_use_the_second_target_when_the_first_one_fails() {
-    if !require(&PRODUCT) {
-        return;
-    }
+    require!(PRODUCT);
     let mut targets = TwoTargets::new("failover");
     change_targets(&targets.operator, targets.sites.lab.scratch());
     targets.fail_over();
@@ -165,21 +161,8 @@ fn new_flows_use_the_second_target_when_the_first_one_fails() {
 }
 
 #[test]
-fn a_target_that_has_lost_udp_is_passed_over() {
-    if !require(&PRODUCT) {
-        return;
-    }
-    let targets = TwoTargets::new("failover-udp");
-    targets.wait_for_exit(ThreeSites::TOKYO);
-    targets.block_udp_to_tokyo();
-    targets.wait_for_exit(ThreeSites::OSLO);
-}
-
-#[test]
 fn a_target_that_has_lost_its_lan_is_passed_over_and_loses_no_connection() {
-    if !require(&PRODUCT) {
-        return;
-    }
+    require!(PRODUCT);
     let targets = TwoTargets::new("failover-lan");
     targets.wait_for_exit(ThreeSites::TOKYO);
     targets.unreachable_routes("add");
@@ -198,9 +181,7 @@ fn a_target_that_has_lost_its_lan_is_passed_over_and_loses_no_connection() {
 
 #[test]
 fn a_dead_host_a_port_scan_and_a_host_that_filters_the_first_target_move_no_traffic() {
-    if !require(&PRODUCT) {
-        return;
-    }
+    require!(PRODUCT);
     let targets = TwoTargets::new("failover-scan");
     targets.wait_for_exit(ThreeSites::TOKYO);
     let (sites, (_, server, _)) = (&targets.sites, SERVERS[0]);
@@ -234,10 +215,8 @@ mod slow {
     use std::time::Instant;
 
     #[test]
-    fn traffic_returns_to_the_first_target_once_its_udp_is_back() {
-        if !require(&PRODUCT) {
-            return;
-        }
+    fn traffic_leaves_a_target_that_has_lost_udp_and_returns_once_that_is_back() {
+        require!(PRODUCT);
         let targets = TwoTargets::new("failback-udp");
         targets.wait_for_exit(ThreeSites::TOKYO);
         targets.block_udp_to_tokyo();
@@ -248,9 +227,7 @@ mod slow {
 
     #[test]
     fn traffic_leaves_a_target_whose_lan_is_silent_and_returns_after_the_hold_down() {
-        if !require(&PRODUCT) {
-            return;
-        }
+        require!(PRODUCT);
         let targets = TwoTargets::new("failback-lan");
         targets.wait_for_exit(ThreeSites::TOKYO);
         targets.filter(&format!("ip saddr {} ip daddr 10.71.20.0/23 drop", ThreeSites::TOKYO));
@@ -264,9 +241,7 @@ mod slow {
 
     #[test]
     fn new_flows_return_to_the_first_target_after_the_hold_down_and_open_flows_stay() {
-        if !require(&PRODUCT) {
-            return;
-        }
+        require!(PRODUCT);
         let mut targets = TwoTargets::new("failback");
         targets.fail_over();
         let sites = &targets.sites;

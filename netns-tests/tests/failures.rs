@@ -16,7 +16,6 @@ use netns_tests::bulk;
 use netns_tests::cluster::{Cluster, wait_for_route};
 use netns_tests::datagram::ask_udp;
 use netns_tests::lab::Host;
-use netns_tests::probe::require;
 use netns_tests::service::{TcpService, seen_from, seen_from_within};
 use netns_tests::topology::{API_PORT, CLIENT, Profile, SERVER, SERVER_DIRECT, SERVER_DIRECT_V6, SERVER_V6, at};
 use netns_tests::world::{
@@ -72,9 +71,7 @@ fn end_of(host: &Host, to: SocketAddr) -> (ErrorKind, Duration) {
 /// know these connections.
 #[test]
 fn busy_connections_survive_a_flush_of_all_rules() {
-    if !require(&PRODUCT) {
-        return;
-    }
+    require!(PRODUCT);
     let world = World::new("flush", QUICK);
     world.wait_until_carried(DEADLINE);
     let (client, london) = (&world.sites.client, &world.sites.london);
@@ -113,9 +110,7 @@ fn busy_connections_survive_a_flush_of_all_rules() {
 
 #[test]
 fn traffic_falls_back_while_the_agent_is_frozen_and_is_captured_again_afterwards() {
-    if !require(&PRODUCT) {
-        return;
-    }
+    require!(PRODUCT);
     let mut world = World::new("frozen", Profile::CLEAN);
     world.wait_until_carried(DEADLINE);
     let mut old = flows(&world.sites.client);
@@ -145,9 +140,7 @@ fn traffic_falls_back_while_the_agent_is_frozen_and_is_captured_again_afterwards
 
 #[test]
 fn a_flow_that_the_target_peer_cannot_connect_is_reset_and_counted() {
-    if !require(&PRODUCT) {
-        return;
-    }
+    require!(PRODUCT);
     let world = World::prepared("refusing", QUICK, |sites| {
         sites.tokyo.ip("route add unreachable 10.71.2.77/32").unwrap();
     });
@@ -197,9 +190,7 @@ fn visit(client: &Host, from: u16, to: SocketAddr, say: impl Fn(&TcpStream) -> s
 
 #[test]
 fn clients_see_a_closed_port_as_closed_until_its_server_listens() {
-    if !require(&PRODUCT) {
-        return;
-    }
+    require!(PRODUCT);
     let world = World::new("closed", QUICK);
     let (client, london) = (&world.sites.client, &world.sites.london);
     world.wait_until_carried(DEADLINE);
@@ -241,9 +232,7 @@ fn clients_see_a_closed_port_as_closed_until_its_server_listens() {
 
 #[test]
 fn the_kernel_sends_syn_acks_for_a_busy_destination_until_its_port_closes() {
-    if !require(&PRODUCT) {
-        return;
-    }
+    require!(PRODUCT);
     let world = World::new("steady", Profile::CLEAN);
     let (client, london) = (&world.sites.client, &world.sites.london);
     world.wait_until_carried(DEADLINE);
@@ -282,9 +271,7 @@ fn the_kernel_sends_syn_acks_for_a_busy_destination_until_its_port_closes() {
 /// source peer's kernel keeps the half-open connection.
 #[test]
 fn a_client_connects_although_the_target_peer_takes_over_a_second() {
-    if !require(&PRODUCT) {
-        return;
-    }
+    require!(PRODUCT);
     let world = World::new("slow", QUICK);
     world.wait_until_carried(DEADLINE);
     world.sites.wan.as_ref().unwrap().change(|conditions| conditions.delay = Duration::from_millis(530));
@@ -295,9 +282,7 @@ fn a_client_connects_although_the_target_peer_takes_over_a_second() {
 
 #[test]
 fn privileged_ports_and_urgent_data_are_preserved_and_ports_are_not_exhausted() {
-    if !require(&PRODUCT) {
-        return;
-    }
+    require!(PRODUCT);
     let world = World::prepared("ports", Profile::CLEAN, |sites| {
         for host in [&sites.london, &sites.tokyo] {
             host.sysctl("net/ipv4/ip_local_port_range", "50000 50039").unwrap();
@@ -328,9 +313,7 @@ fn privileged_ports_and_urgent_data_are_preserved_and_ports_are_not_exhausted() 
 
 #[test]
 fn a_request_arrives_once_after_a_firewall_drops_the_pooled_connections() {
-    if !require(&PRODUCT) {
-        return;
-    }
+    require!(PRODUCT);
     let world = World::new("forgotten", QUICK);
     let (client, tokyo) = (&world.sites.client, &world.sites.tokyo);
     world.wait_until_carried(DEADLINE);
@@ -353,9 +336,7 @@ fn a_request_arrives_once_after_a_firewall_drops_the_pooled_connections() {
 
 #[test]
 fn a_dead_target_peer_resets_its_flows_and_no_traffic_bypasses_it() {
-    if !require(&PRODUCT) {
-        return;
-    }
+    require!(PRODUCT);
     let world = World::new("dead", Profile::CLEAN);
     world.wait_until_carried(DEADLINE);
     let mut old = flows(&world.sites.client);
@@ -407,9 +388,7 @@ fn load(client: &Host, server: IpAddr, stop: &AtomicBool, rounds: &AtomicU64) ->
 
 #[test]
 fn a_restart_does_not_disturb_flows_of_other_agents_and_new_flows_work() {
-    if !require(&PRODUCT) {
-        return;
-    }
+    require!(PRODUCT);
     let server = "10.71.4.2".parse().unwrap();
     let world = World::prepared("restart", Profile::CLEAN, |sites| {
         sites.tokyo.ip("address add 10.71.4.1/24 dev to-server").unwrap();
@@ -461,9 +440,7 @@ mod slow {
 
     #[test]
     fn connections_time_out_if_the_server_or_the_wan_drops_all_packets() {
-        if !require(&PRODUCT) {
-            return;
-        }
+        require!(PRODUCT);
         let world = World::prepared("silent", QUICK, |sites| {
             sites.server.sh("nft add table inet deaf").unwrap();
             sites.server.sh("nft 'add chain inet deaf input { type filter hook input priority 0; }'").unwrap();

@@ -7,14 +7,11 @@ use netns_tests::agent::{Agent, AgentSettings, Cli, CliOutput};
 use netns_tests::cluster::wait_for_route;
 use netns_tests::lab::{Host, Lab};
 use netns_tests::lines::of_document;
-use netns_tests::probe::{Feature, require};
 use netns_tests::service::{TcpService, seen_from};
 use netns_tests::topology::{self, API_PORT, Profile, SERVER, SERVER_NET, TOKYO_WAN, TwoSites, at};
 use netns_tests::vendor::{Grant, Vendor};
+use netns_tests::world::{MIRROR_PORT, PRODUCT};
 use serde_json::Value;
-
-const PRODUCT: [Feature; 5] = [Feature::Root, Feature::Veth, Feature::Tun, Feature::NftTproxy, Feature::NftSocket];
-const MIRROR_PORT: u16 = 7000;
 
 /// An unbootstrapped agent and a CLI on the same host.
 struct Fresh {
@@ -70,9 +67,7 @@ fn assert_refused(output: &CliOutput, exit: i32, text: &str) {
 
 #[test]
 fn the_three_commands_of_the_readme_carry_a_clients_traffic() {
-    if !require(&PRODUCT) {
-        return;
-    }
+    require!(PRODUCT);
     let sites = TwoSites::build(Lab::new("up").unwrap(), Profile::CLEAN, 1).unwrap();
     let mirror = SocketAddr::from((Ipv6Addr::UNSPECIFIED, MIRROR_PORT));
     let _mirror = TcpService::mirror(&sites.server, mirror).unwrap();
@@ -116,9 +111,7 @@ fn the_three_commands_of_the_readme_carry_a_clients_traffic() {
 
 #[test]
 fn a_bad_join_command_says_why_and_an_interrupted_join_can_be_repeated() {
-    if !require(&PRODUCT) {
-        return;
-    }
+    require!(PRODUCT);
     let sites = TwoSites::build(Lab::new("invite").unwrap(), Profile::CLEAN, 1).unwrap();
     let (london, tokyo) = (Fresh::on(&sites, &sites.london), Fresh::on(&sites, &sites.tokyo));
     let (late, stranger) = (Fresh::on(&sites, &sites.server), Fresh::on(&sites, &sites.client));

@@ -11,7 +11,6 @@ use anyhow::{Result, ensure};
 use netns_tests::agent::Cli;
 use netns_tests::datagram::ask_udp;
 use netns_tests::lab::Host;
-use netns_tests::probe::require;
 use netns_tests::topology::{CLIENT, Profile, SERVER, SERVER_DIRECT, at};
 use netns_tests::world::{DEADLINE, DNS, ECHO_PORT, PRODUCT, World, wait};
 use serde_json::Value;
@@ -43,9 +42,7 @@ fn is_within_1_percent(reported: &Value, counted: u64) -> bool {
 
 #[test]
 fn flows_shows_clients_byte_counts_and_the_reason_for_a_refusal() {
-    if !require(&PRODUCT) {
-        return;
-    }
+    require!(PRODUCT);
     let world = World::new("flows", Profile::CLEAN);
     let (client, operator) = (&world.sites.client, &world.cluster.operator);
     world.wait_until_carried(DEADLINE);
@@ -120,9 +117,7 @@ mod slow {
 
     #[test]
     fn a_thousand_connections_are_listed_and_forgotten() {
-        if !require(&PRODUCT) {
-            return;
-        }
+        require!(PRODUCT);
         let world = World::new("many-flows", Profile::CLEAN);
         let (client, operator) = (&world.sites.client, &world.cluster.operator);
         world.wait_until_carried(DEADLINE);

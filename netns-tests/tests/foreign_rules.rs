@@ -7,7 +7,6 @@ use anyhow::ensure;
 use netns_tests::datagram::ask_udp;
 use netns_tests::interfaces::sysctl;
 use netns_tests::lab::{Host, Lab};
-use netns_tests::probe::require;
 use netns_tests::service::{TcpService, seen_from, seen_from_within};
 use netns_tests::topology::{
     CLIENT, LONDON_LAN, Profile, SERVER, SERVER_DIRECT, SERVER_DIRECT_V6, SERVER_V6, TwoSites, at,
@@ -298,9 +297,7 @@ fn refuses_udp(from: &Host, server: IpAddr) {
 
 #[test]
 fn works_alongside_the_rules_of_a_container_engine() {
-    if !require(&PRODUCT) {
-        return;
-    }
+    require!(PRODUCT);
     with_foreign_rules(
         "containers",
         CONTAINERS,
@@ -352,9 +349,7 @@ const OF_UPLINKS: &str = "for f in -4 -6; do ip $f rule add pref 1001 iif to-cli
 
 #[test]
 fn works_alongside_vpn_and_uplink_rules_added_before_or_after_it() {
-    if !require(&PRODUCT) {
-        return;
-    }
+    require!(PRODUCT);
     let checks = ["all/src_valid_mark", "all/rp_filter", "to-client/rp_filter"];
     let checks = |host: &Host| checks.map(|key| sysctl(host, &format!("net/ipv4/conf/{key}")).unwrap());
     let world = World::prepared("vpns", Profile::CLEAN, |sites| {
@@ -378,9 +373,7 @@ fn works_alongside_vpn_and_uplink_rules_added_before_or_after_it() {
 
 #[test]
 fn br_netfilter_hides_tcp_only_from_the_capture_input_and_that_is_reported() {
-    if !require(&PRODUCT) {
-        return;
-    }
+    require!(PRODUCT);
     let mut lab = Lab::new("bridged").unwrap();
     let guest = lab.host("guest").unwrap();
     let sites = TwoSites::build(lab, Profile::CLEAN, 1).unwrap();
@@ -422,9 +415,7 @@ fn br_netfilter_hides_tcp_only_from_the_capture_input_and_that_is_reported() {
 
 #[test]
 fn works_alongside_a_zone_based_firewall() {
-    if !require(&PRODUCT) {
-        return;
-    }
+    require!(PRODUCT);
     with_foreign_rules(
         "zones",
         ZONES,
@@ -461,9 +452,7 @@ fn works_alongside_a_zone_based_firewall() {
 
 #[test]
 fn works_alongside_a_default_drop_firewall() {
-    if !require(&PRODUCT) {
-        return;
-    }
+    require!(PRODUCT);
     with_foreign_rules(
         "dropping",
         DROPPING,

@@ -11,7 +11,6 @@ use netns_tests::cluster::{serve_with, wait_for_table};
 use netns_tests::datagram::{ask_udp, packet_sender};
 use netns_tests::interfaces::{self, sysctl};
 use netns_tests::lab::Host;
-use netns_tests::probe::require;
 use netns_tests::service::seen_from;
 use netns_tests::topology::{CLIENT, Profile, SERVER, SERVER_V6, TOKYO_LAN, at};
 use netns_tests::world::{
@@ -73,9 +72,7 @@ fn assert_rejected(world: &World) {
 
 #[test]
 fn forward_rules_accept_reject_and_drop_captured_tcp() {
-    if !require(&PRODUCT) {
-        return;
-    }
+    require!(PRODUCT);
     let world = guarded("judged");
     let client = &world.sites.client;
     assert_carried(client);
@@ -106,9 +103,7 @@ fn forward_rules_accept_reject_and_drop_captured_tcp() {
 
 #[test]
 fn a_port_in_time_wait_and_a_port_forward_pass_the_forward_rules() {
-    if !require(&PRODUCT) {
-        return;
-    }
+    require!(PRODUCT);
     let world = guarded("reused");
     let (client, london) = (&world.sites.client, &world.sites.london);
     nft(
@@ -139,9 +134,7 @@ fn a_port_in_time_wait_and_a_port_forward_pass_the_forward_rules() {
 
 #[test]
 fn clients_on_a_bridge_are_judged_and_carried_with_and_without_br_netfilter() {
-    if !require(&PRODUCT) {
-        return;
-    }
+    require!(PRODUCT);
     let world = World::prepared("bridge", Profile::CLEAN, |sites| {
         let bridge = "ip link add br0 up type bridge && ip addr flush to-client && ip link set to-client master br0 \
                       && ip addr add 10.71.1.1/24 dev br0 && ip addr add fd71:1::1/64 dev br0 nodad";
@@ -169,9 +162,7 @@ fn clients_on_a_bridge_are_judged_and_carried_with_and_without_br_netfilter() {
 
 #[test]
 fn forward_rules_see_a_service_interface() {
-    if !require(&interfaces::PRODUCT) {
-        return;
-    }
+    require!(interfaces::PRODUCT);
     let world = World::new("own-link", Profile::CLEAN);
     let (client, london) = (&world.sites.client, &world.sites.london);
     let flags = ["--requires-interface", "--desired-ipv4", "10.71.1.50/24"];
@@ -189,9 +180,7 @@ fn forward_rules_see_a_service_interface() {
 
 #[test]
 fn during_a_reload_the_rules_stay_in_force_and_nothing_takes_plain_routing() {
-    if !require(&PRODUCT) {
-        return;
-    }
+    require!(PRODUCT);
     let mut world = guarded("reloaded");
     block(&world, "tcp dport 7 reject with tcp reset");
     let (client, done) = (&world.sites.client, AtomicBool::new(false));
@@ -218,9 +207,7 @@ fn during_a_reload_the_rules_stay_in_force_and_nothing_takes_plain_routing() {
 
 #[test]
 fn a_connection_opens_with_a_syn_that_waited_until_the_kernel_had_forgotten_the_first() {
-    if !require(&PRODUCT) {
-        return;
-    }
+    require!(PRODUCT);
     let mut world = guarded("late-syn");
     let (client, london, agent) = (&world.sites.client, &world.sites.london, world.cluster.london.process());
     let half_open = || london.sh("ss -Htn state syn-recv sport = 7").unwrap().lines().count();
@@ -248,9 +235,7 @@ fn a_connection_opens_with_a_syn_that_waited_until_the_kernel_had_forgotten_the_
 
 #[test]
 fn a_firewall_may_save_and_restore_the_whole_fwmark() {
-    if !require(&PRODUCT) {
-        return;
-    }
+    require!(PRODUCT);
     let world = guarded("connmark");
     block(&world, "tcp dport 7 reject");
     for chain in [
@@ -268,9 +253,7 @@ fn a_firewall_may_save_and_restore_the_whole_fwmark() {
 
 #[test]
 fn settings_that_would_stop_traffic_are_repaired_and_restored() {
-    if !require(&PRODUCT) {
-        return;
-    }
+    require!(PRODUCT);
     let world = guarded("hardened");
     let london = &world.sites.london;
     for hardening in [
@@ -292,9 +275,7 @@ fn settings_that_would_stop_traffic_are_repaired_and_restored() {
 
 #[test]
 fn a_scan_sees_closed_ports_and_dead_hosts() {
-    if !require(&PRODUCT) {
-        return;
-    }
+    require!(PRODUCT);
     let world = guarded("scanned");
     let client = &world.sites.client;
     let results = (1000..1200).map(|port| connect(client, at(SERVER, port)).err());
@@ -309,9 +290,7 @@ fn a_scan_sees_closed_ports_and_dead_hosts() {
 
 #[test]
 fn clients_are_served_beside_a_flood_of_syns() {
-    if !require(&PRODUCT) {
-        return;
-    }
+    require!(PRODUCT);
     let world = guarded("flooded");
     let client = &world.sites.client;
     // The flood's streams stay open, because its destination never responds.
@@ -338,9 +317,7 @@ fn clients_are_served_beside_a_flood_of_syns() {
 
 #[test]
 fn tcp_is_judged_and_carried_while_the_udp_port_is_taken() {
-    if !require(&PRODUCT) {
-        return;
-    }
+    require!(PRODUCT);
     let mut world = guarded("no-port");
     block(&world, "tcp dport 7 reject with tcp reset");
     let (london, settings) = (&world.sites.london, world.cluster.london.settings().clone());

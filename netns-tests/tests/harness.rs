@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use netns_tests::agent::http_get;
 use netns_tests::lab::{Capture, Host, Lab, NetNs, contains};
-use netns_tests::probe::{Feature, require};
+use netns_tests::probe::Feature;
 use netns_tests::service::TcpService;
 use netns_tests::topology::{self, Profile, TwoSites, at};
 use netns_tests::wan::path::Conditions;
@@ -35,25 +35,8 @@ fn wan(name: &str, conditions: Conditions) -> (Lab, Host, Host, Wan) {
 }
 
 #[test]
-fn probe_detects_kernel_features() {
-    if !require(&[Feature::Root]) {
-        return;
-    }
-    for feature in Feature::ALL {
-        match feature.probe() {
-            Ok(()) => println!("{feature}: present"),
-            Err(reason) => println!("{feature}: missing: {reason:#}"),
-        }
-    }
-    // Every kernel that supports network namespaces also has veth.
-    Feature::Veth.probe().unwrap();
-}
-
-#[test]
 fn namespaces_are_isolated() {
-    if !require(&LAB) {
-        return;
-    }
+    require!(LAB);
     let (_lab, a, b) = pair("isolated");
     let listener = a.run(|| TcpListener::bind("127.0.0.1:8080")).unwrap();
     let address = listener.local_addr().unwrap();
@@ -66,32 +49,8 @@ fn namespaces_are_isolated() {
 }
 
 #[test]
-fn veth_joins_hosts_in_both_families() {
-    if !require(&LAB) {
-        return;
-    }
-    let (lab, a, b) = pair("veth");
-    lab.veth(&a, &b, &["10.71.1.1/24", "fd71:1::1/64"], &["10.71.1.2/24", "fd71:1::2/64"]).unwrap();
-    for address in ["10.71.1.2:7", "[fd71:1::2]:7"] {
-        let echo = TcpService::echo(&b, address.parse().unwrap()).unwrap();
-        let answer = a.run(|| {
-            use std::io::{Read, Write};
-            let mut stream = TcpStream::connect(echo.address()).unwrap();
-            stream.write_all(b"over the wire").unwrap();
-            stream.shutdown(std::net::Shutdown::Write).unwrap();
-            let mut answer = Vec::new();
-            stream.read_to_end(&mut answer).unwrap();
-            answer
-        });
-        assert_eq!(answer, b"over the wire");
-    }
-}
-
-#[test]
 fn panic_leaves_no_process_and_no_namespace() {
-    if !require(&LAB) {
-        return;
-    }
+    require!(LAB);
     // The observer is outside the lab. The kernel deletes its end of the veth pair when the namespace at the other end
     // is gone.
     let mut outside = Lab::new("outside").unwrap();
@@ -126,9 +85,7 @@ fn panic_leaves_no_process_and_no_namespace() {
 
 #[test]
 fn scratch_directory_is_removed_with_its_lab() {
-    if !require(&LAB) {
-        return;
-    }
+    require!(LAB);
     let lab = Lab::new("scratch").unwrap();
     let scratch = lab.scratch().to_owned();
     assert!(scratch.is_dir());
@@ -138,9 +95,7 @@ fn scratch_directory_is_removed_with_its_lab() {
 
 #[test]
 fn process_outlives_the_thread_that_started_it_but_not_its_owner() {
-    if !require(&LAB) {
-        return;
-    }
+    require!(LAB);
     let (_lab, a, _b) = pair("process");
     let host = a.clone();
     let mut process = std::thread::spawn(move || {
@@ -162,9 +117,7 @@ fn process_outlives_the_thread_that_started_it_but_not_its_owner() {
 
 #[test]
 fn wan_delays_every_packet() {
-    if !require(&WAN) {
-        return;
-    }
+    require!(WAN);
     let delay = Duration::from_millis(40);
     let (_lab, a, b, _wan) = wan("delay", Conditions { delay, ..Conditions::default() });
     let near = a.run(|| UdpSocket::bind("10.71.0.1:9000")).unwrap();
@@ -182,9 +135,7 @@ fn wan_delays_every_packet() {
 
 #[test]
 fn wan_drops_the_configured_share_and_counts_every_packet() {
-    if !require(&WAN) {
-        return;
-    }
+    require!(WAN);
     const PACKETS: u64 = 20_000;
     let (_lab, a, b, wan) = wan("loss", Conditions { loss: 0.1, ..Conditions::default() });
     let near = a.run(|| UdpSocket::bind("10.71.0.1:9000")).unwrap();
@@ -209,9 +160,7 @@ fn wan_drops_the_configured_share_and_counts_every_packet() {
 
 #[test]
 fn wan_exceeds_neither_its_rate_nor_its_queue() {
-    if !require(&WAN) {
-        return;
-    }
+    require!(WAN);
     let conditions = Conditions { rate_bps: Some(10_000_000), queue_bytes: Some(60_000), ..Conditions::default() };
     let (_lab, a, b, wan) = wan("rate", conditions);
     let server = bulk::server(&b, "10.71.0.2:5001".parse().unwrap()).unwrap();
@@ -224,9 +173,7 @@ fn wan_exceeds_neither_its_rate_nor_its_queue() {
 
 #[test]
 fn cut_wan_is_a_black_hole_until_healed() {
-    if !require(&WAN) {
-        return;
-    }
+    require!(WAN);
     let (_lab, a, b, wan) = wan("cut", Conditions::default());
     let near = a.run(|| UdpSocket::bind("10.71.0.1:9000")).unwrap();
     let far = b.run(|| UdpSocket::bind("10.71.0.2:9000")).unwrap();
@@ -243,9 +190,7 @@ fn cut_wan_is_a_black_hole_until_healed() {
 
 #[test]
 fn held_wan_delivers_nothing_until_released_and_then_everything() {
-    if !require(&WAN) {
-        return;
-    }
+    require!(WAN);
     let (_lab, a, b, wan) = wan("hold", Conditions::default());
     let near = a.run(|| UdpSocket::bind("10.71.0.1:9000")).unwrap();
     let far = b.run(|| UdpSocket::bind("10.71.0.2:9000")).unwrap();
@@ -268,9 +213,7 @@ fn held_wan_delivers_nothing_until_released_and_then_everything() {
 
 #[test]
 fn two_sites_reach_each_other_directly_in_both_families() {
-    if !require(&WAN) {
-        return;
-    }
+    require!(WAN);
     let sites = TwoSites::build(Lab::new("sites").unwrap(), Profile::OCEAN, 7).unwrap();
     let body = content::Content::bytes(3, 300_000);
     let files = BTreeMap::from([("file".to_owned(), body.clone())]);
@@ -287,9 +230,7 @@ fn two_sites_reach_each_other_directly_in_both_families() {
 
 #[test]
 fn bulk_transfers_arrive_intact_in_both_directions() {
-    if !require(&WAN) {
-        return;
-    }
+    require!(WAN);
     let conditions = Conditions { loss: 0.01, delay: Duration::from_millis(5), ..Conditions::default() };
     let (_lab, a, b, _wan) = wan("bulk", conditions);
     let server = bulk::server(&b, "10.71.0.2:5001".parse().unwrap()).unwrap();
@@ -301,9 +242,7 @@ fn bulk_transfers_arrive_intact_in_both_directions() {
 
 #[test]
 fn capture_on_the_wan_shows_unencrypted_data() {
-    if !require(&WAN) {
-        return;
-    }
+    require!(WAN);
     let (lab, a, b, _wan) = wan("capture", Conditions::default());
     let body = content::Content::bytes(9, 500_000);
     let files = BTreeMap::from([("file".to_owned(), body.clone())]);

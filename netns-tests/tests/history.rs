@@ -3,16 +3,14 @@
 use anyhow::ensure;
 use netns_tests::agent::{Agent, AgentSettings, Cli, SmallDisk};
 use netns_tests::lab::Lab;
-use netns_tests::probe::require;
-use netns_tests::vendor::{Grant, Vendor};
+use netns_tests::vendor::default_license;
 use netns_tests::world::{DEADLINE, PRODUCT, wait};
 use serde_json::Value;
 
 /// Starts a single-peer cluster, and returns its agent and a CLI.
 fn single_peer(lab: &mut Lab) -> (Agent, Cli) {
     let host = lab.host("london").unwrap();
-    let license = lab.scratch().join("license.json");
-    Vendor::find().unwrap().issue(&Grant::default(), &license).unwrap();
+    let license = default_license(lab.scratch());
     let agent = Agent::start(&host, AgentSettings::new(lab.scratch(), "london")).unwrap();
     let operator = Cli::new(&host, &lab.scratch().join("operator")).unwrap();
     let license = license.to_str().unwrap();
@@ -26,9 +24,7 @@ fn list(operator: &Cli, command: &[&str]) -> Vec<Value> {
 
 #[test]
 fn events_and_audit_entries_survive_a_kill_and_an_upgrade() {
-    if !require(&PRODUCT) {
-        return;
-    }
+    require!(PRODUCT);
     let mut lab = Lab::new("history").unwrap();
     let (mut agent, operator) = single_peer(&mut lab);
     let settings = |replaces| AgentSettings { replaces, ..AgentSettings::new(lab.scratch(), "london") };
@@ -57,9 +53,7 @@ fn events_and_audit_entries_survive_a_kill_and_an_upgrade() {
 
 #[test]
 fn events_survive_a_full_or_read_only_disk() {
-    if !require(&PRODUCT) {
-        return;
-    }
+    require!(PRODUCT);
     let mut lab = Lab::new("forgetful").unwrap();
     let (agent, operator) = single_peer(&mut lab);
     let (host, events) = (agent.host().clone(), list(&operator, &["events"]));

@@ -11,7 +11,6 @@ use netns_tests::agent::{Agent, AgentSettings, Cli, CliOutput, arctic_binary};
 use netns_tests::cluster::up_and_join;
 use netns_tests::deadline::eventually;
 use netns_tests::lab::{Capture, Host, Lab, contains};
-use netns_tests::probe::require;
 use netns_tests::topology::{API_PORT, LONDON_LAN, LONDON_WAN, Profile, SERVER_NET, TOKYO_WAN, TwoSites, at};
 use netns_tests::vendor::{Grant, Vendor};
 use netns_tests::world::{DEADLINE, PRODUCT, SetOnDrop};
@@ -82,9 +81,7 @@ fn dashboard_status(sites: &Sites, trusted: &Path) -> u16 {
 
 #[test]
 fn a_capture_at_the_workstation_holds_no_secret_even_after_a_failover() {
-    if !require(&PRODUCT) {
-        return;
-    }
+    require!(PRODUCT);
     let sites = Sites::new("https-capture");
     let (london, _tokyo) = (sites.agent(&sites.0.london, &[]), sites.agent(&sites.0.tokyo, &[]));
     let capture = Capture::start(&sites.0.london, "to-client", sites.0.lab.scratch()).unwrap();
@@ -117,9 +114,7 @@ fn a_capture_at_the_workstation_holds_no_secret_even_after_a_failover() {
 
 #[test]
 fn a_changed_key_is_refused_until_the_operator_confirms_it() {
-    if !require(&PRODUCT) {
-        return;
-    }
+    require!(PRODUCT);
     let sites = Sites::new("https-key");
     let london = sites.agent(&sites.0.london, &[]);
     let (operator, root) = (sites.cli(&sites.0.client), sites.cli(&sites.0.london));
@@ -147,9 +142,7 @@ fn a_changed_key_is_refused_until_the_operator_confirms_it() {
 
 #[test]
 fn a_pinned_member_vouches_for_a_host_that_joined_later() {
-    if !require(&PRODUCT) {
-        return;
-    }
+    require!(PRODUCT);
     let sites = Sites::new("https-vouch");
     let (london, _tokyo) = (sites.agent(&sites.0.london, &[]), sites.agent(&sites.0.tokyo, &[]));
     let _stranger = sites.agent(&sites.0.client, &[]);
@@ -166,9 +159,7 @@ fn a_pinned_member_vouches_for_a_host_that_joined_later() {
 
 #[test]
 fn a_server_without_tls_at_a_pinned_address_gets_no_secret_unless_the_operator_allows_it() {
-    if !require(&PRODUCT) {
-        return;
-    }
+    require!(PRODUCT);
     let sites = Sites::new("https-plain");
     let london = sites.agent(&sites.0.london, &[]);
     let operator = sites.cli(&sites.0.client);
@@ -205,9 +196,7 @@ fn a_server_without_tls_at_a_pinned_address_gets_no_secret_unless_the_operator_a
 
 #[test]
 fn the_certificate_outlasts_a_restart_and_a_reload_takes_a_supplied_one_without_breaking_pins() {
-    if !require(&PRODUCT) {
-        return;
-    }
+    require!(PRODUCT);
     let sites = Sites::new("https-cert");
     let (host, operator) = (&sites.0.london, sites.cli(&sites.0.client));
     let first = sites.agent(host, &[]);
@@ -244,9 +233,7 @@ fn the_certificate_outlasts_a_restart_and_a_reload_takes_a_supplied_one_without_
 
 #[test]
 fn restricting_plain_http_satisfies_doctor_and_shuts_out_no_peer() {
-    if !require(&PRODUCT) {
-        return;
-    }
+    require!(PRODUCT);
     let sites = Sites::new("https-from");
     let TwoSites { london, tokyo, .. } = &sites.0;
     london.ip("address add 203.0.113.1/24 dev to-tokyo").unwrap();

@@ -2,7 +2,6 @@
 
 use netns_tests::agent::{Agent, AgentSettings};
 use netns_tests::company::{Company, Site, up};
-use netns_tests::probe::require;
 use netns_tests::world::{DEADLINE, PRODUCT, eventually, wait};
 use serde_json::Value;
 
@@ -15,9 +14,7 @@ fn restart(site: &mut Site, settings: AgentSettings) {
 
 #[test]
 fn a_host_joins_from_its_settings_once_its_network_is_there_although_both_agents_have_restarted() {
-    if !require(&PRODUCT) {
-        return;
-    }
+    require!(PRODUCT);
     let mut company = Company::new("image").unwrap();
     let [mut office, mut branch] = [1, 2].map(|n| company.site(n, n == 2).unwrap());
     company.found(&office).unwrap();
@@ -41,9 +38,7 @@ fn a_host_joins_from_its_settings_once_its_network_is_there_although_both_agents
 
 #[test]
 fn one_of_two_racing_hosts_gets_the_last_use_and_a_revoked_or_expired_invitation_admits_nobody() {
-    if !require(&PRODUCT) {
-        return;
-    }
+    require!(PRODUCT);
     let mut company = Company::new("uses").unwrap();
     let [office, first, second, third] = [1, 2, 3, 4].map(|n| company.site(n, false).unwrap());
     company.found(&office).unwrap();

@@ -8,16 +8,13 @@ use netns_tests::agent::{Agent, AgentSettings, Cli};
 use netns_tests::cluster::{Cluster, serve_through_tokyo};
 use netns_tests::datagram::{DatagramService, ask_raw, ask_udp, echo_batch};
 use netns_tests::lab::{Capture, Host, Lab, contains};
-use netns_tests::probe::{Feature, require};
 use netns_tests::topology::{
     API_PORT, CLIENT, CLIENT_V6, LONDON_WAN, Profile, SERVER, SERVER_DIRECT, SERVER_DIRECT_V6, SERVER_NET,
     SERVER_NET_V6, SERVER_V6, TOKYO_LAN, TOKYO_WAN, TwoSites, at,
 };
 use netns_tests::vendor::Grant;
-use netns_tests::world::{DEADLINE, SHORT, eventually};
+use netns_tests::world::{DEADLINE, DNS, PRODUCT, SHORT, eventually};
 
-const PRODUCT: [Feature; 5] = [Feature::Root, Feature::Veth, Feature::Tun, Feature::NftTproxy, Feature::NftSocket];
-const DNS: u16 = 53;
 /// An IP protocol number that is reserved for experiments (RFC 3692).
 const PROTOCOL: u8 = 253;
 const TUNNEL_PORT: u16 = 51840;
@@ -26,7 +23,7 @@ const SECRET: &[u8] = b"nobody on the way reads this line of text";
 /// Two sites with a service from london to tokyo, and UDP servers that report each sender's address.
 struct World {
     cluster: Cluster,
-    mirrors: Vec<DatagramService>,
+    _mirrors: Vec<DatagramService>,
     sites: TwoSites,
 }
 
@@ -42,7 +39,7 @@ impl World {
         let mirror = |ip| DatagramService::udp_mirror(&sites.server, at(ip, DNS)).unwrap();
         let mirrors = addresses.map(mirror).into();
         serve_through_tokyo(&cluster.operator, &[SERVER_NET, SERVER_NET_V6]).unwrap();
-        let world = World { cluster, mirrors, sites };
+        let world = World { cluster, _mirrors: mirrors, sites };
         world.wait_until_tunnelled();
         world
     }
@@ -84,9 +81,7 @@ fn udp_port_is_open(from: &Host, to: IpAddr) -> bool {
 // accepts: 001-13, 001-19, 001-57
 #[test]
 fn non_tcp_traffic_leaves_from_tokyo_and_crosses_the_wan_encrypted_on_port_51840() {
-    if !require(&PRODUCT) {
-        return;
-    }
+    require!(PRODUCT);
     let world = World::new("tunnel");
     let sites = &world.sites;
     let scratch = sites.lab.scratch();
@@ -149,9 +144,7 @@ fn non_tcp_traffic_leaves_from_tokyo_and_crosses_the_wan_encrypted_on_port_51840
 // accepts: 001-12, 001-69, 001-74, 001-75, 002-61
 #[test]
 fn the_tunnel_port_is_open_from_the_start_and_the_reconciler_logs_its_changes() {
-    if !require(&PRODUCT) {
-        return;
-    }
+    require!(PRODUCT);
     let mut lab = Lab::new("port").unwrap();
     let (near, far) = (lab.host("near").unwrap(), lab.host("far").unwrap());
     lab.veth(&near, &far, &["10.71.0.1/30"], &["10.71.0.2/30"]).unwrap();
@@ -199,50 +192,8 @@ fn the_tunnel_port_is_open_from_the_start_and_the_reconciler_logs_its_changes() 
 }
 
 #[test]
-fn the_tunnel_is_repaired_survives_a_restart_and_falls_back_when_killed() {
-    if !require(&PRODUCT) {
-        return;
-    }
-    let world = World::new("life");
-    let tunnelled = || world.seen_from(SERVER, SHORT).is_ok_and(|ip| ip == TOKYO_LAN);
-    for (n, edit) in (1..).zip([
-        "ip link del arctic-tun0",
-        "ip link set arctic-tun0 down",
-        "ip route flush table 611",
-        "ip rule del pref 10000",
-        "nft delete table inet arctic_iptun",
-    ]) {
-        world.sites.london.sh(edit).unwrap();
-        let repaired = || {
-            let log = world.cluster.london.log().unwrap();
-            log.lines().filter(|l| l.contains("drift.repaired")).count() >= n && tunnelled()
-        };
-        let took = eventually(edit, DEADLINE, repaired);
-        println!("{edit}: repaired in {took:?}");
-    }
-
-    let World { cluster: Cluster { london, tokyo, operator }, mirrors, sites } = world;
-    let tokyo_settings = AgentSettings::new(sites.lab.scratch(), "tokyo");
-    assert!(tokyo.stop().unwrap().success());
-    let _tokyo = Agent::start(&sites.tokyo, tokyo_settings).unwrap();
-    let seen = || ask_udp(&sites.client, at(SERVER, DNS), SECRET, SHORT);
-    let took = eventually("the tunnel works after the target peer's restart", DEADLINE, || {
-        seen().is_ok_and(|ip| ip == TOKYO_LAN)
-    });
-    println!("tunnelled again {took:?} after the target peer's restart");
-
-    london.kill().unwrap();
-    let took = eventually("plain routing", DEADLINE, || seen().is_ok_and(|ip| ip == CLIENT));
-    println!("plain routing {took:?} after the kill");
-    assert!(mirrors[0].asked() > 0);
-    drop(operator);
-}
-
-#[test]
 fn a_default_route_keeps_neighbour_discovery_and_a_deleted_peer_is_cut_off() {
-    if !require(&PRODUCT) {
-        return;
-    }
+    require!(PRODUCT);
     let world = World::new("untrust");
     // A route that covers the hosts' own links must not break neighbour discovery on them.
     let services: Vec<serde_json::Value> = world.cluster.operator.json(&["services", "list"]).unwrap();

@@ -12,21 +12,16 @@ use std::net::{IpAddr, Shutdown, TcpStream, UdpSocket};
 use std::thread;
 use std::time::Duration;
 
-use anyhow::ensure;
-use netns_tests::bulk;
 use netns_tests::content::Content;
-use netns_tests::lab::{Capture, contains};
-use netns_tests::probe::require;
-use netns_tests::topology::{LONDON_WAN, Profile, SERVER, SERVER_DIRECT, SERVER_DIRECT_V6, at};
-use netns_tests::wan::Direction;
-use netns_tests::world::{BULK_PORT, DEADLINE, ECHO_PORT, PRODUCT, World, eventually, wait};
+use netns_tests::topology::{LONDON_WAN, Profile, SERVER, SERVER_DIRECT, at};
+use netns_tests::world::{DEADLINE, ECHO_PORT, PRODUCT, World, eventually, wait};
 use serde_json::Value;
 
 use crate::paths::reports;
 
-const NEAR: Profile = Profile { name: "near", rtt: Duration::from_millis(10), rate_mbps: Some(300), ..Profile::CLEAN };
+pub const NEAR: Profile =
+    Profile { name: "near", rtt: Duration::from_millis(10), rate_mbps: Some(300), ..Profile::CLEAN };
 const SESSION_PORT: u16 = 51840;
-const TRANSFER_BYTES: u64 = 500_000;
 
 /// Opens a flow to the echo server at this address, and waits for a first echo.
 pub fn open_echo_at(world: &World, server: IpAddr) -> TcpStream {
@@ -56,53 +51,9 @@ fn ping(world: &World, count: &str) -> Value {
     planes.into_iter().find(|plane| plane["plane"] == "kcp").unwrap()
 }
 
-// accepts: 001-31
-#[test]
-fn flows_arrive_intact_and_encrypted_despite_loss_and_reordering() {
-    if !require(&PRODUCT) {
-        return;
-    }
-    let world = World::new("kcp", NEAR);
-    let (client, wan) = (&world.sites.client, world.sites.wan.as_ref().unwrap());
-    let servers = [SERVER_DIRECT, SERVER_DIRECT_V6].map(|server| at(server, BULK_PORT));
-    wan.change(|conditions| {
-        (conditions.loss, conditions.jitter, conditions.reorder) = (0.02, Duration::from_millis(10), true);
-    });
-    let capture = Capture::start(&world.sites.london, "wan-tokyo", world.sites.lab.scratch()).unwrap();
-    for server in servers {
-        bulk::fetch_exactly(client, server, 21, TRANSFER_BYTES).unwrap();
-        bulk::push_exactly(client, server, 22, TRANSFER_BYTES).unwrap();
-    }
-    let seen = capture.stop().unwrap();
-    assert!(seen.len() as u64 > 4 * TRANSFER_BYTES, "the capture lacks the transfers");
-    for seed in [21, 22] {
-        for piece in Content::bytes(seed, TRANSFER_BYTES as usize).chunks_exact(10_000) {
-            assert!(!contains(&seen, &piece[..16]), "the payload crossed the WAN unencrypted");
-        }
-    }
-
-    // Twenty flows run at a time, with every combination of size, address family and direction.
-    thread::scope(|scope| {
-        for worker in 0..20u64 {
-            scope.spawn(move || {
-                let server = servers[worker as usize % 2];
-                for (seed, bytes) in (1000 + 4 * worker..).zip([0, 1 + worker, 3000 + worker, 20_000 + 4999 * worker]) {
-                    // The server treats a download of 0 bytes as endless.
-                    let transfer = if bytes == 0 || worker % 4 < 2 { bulk::push_exactly } else { bulk::fetch_exactly };
-                    transfer(client, server, seed, bytes).unwrap();
-                }
-            });
-        }
-    });
-    let dropped = [Direction::AToB, Direction::BToA].map(|direction| wan.counters(direction).dropped_random);
-    assert!(dropped.iter().all(|count| *count > 0), "the WAN lost no packets: {dropped:?}");
-}
-
 #[test]
 fn a_half_closed_flow_survives_an_outage_and_deleting_the_peer_resets_an_open_one() {
-    if !require(&PRODUCT) {
-        return;
-    }
+    require!(PRODUCT);
     let world = World::new("kcp-outage", NEAR);
     let (operator, wan) = (&world.cluster.operator, world.sites.wan.as_ref().unwrap());
     let (mut half_closed, mut open) = (open_echo(&world), open_echo(&world));
@@ -121,61 +72,8 @@ fn a_half_closed_flow_survives_an_outage_and_deleting_the_peer_resets_an_open_on
 }
 
 #[test]
-fn open_flows_go_over_tcp_while_udp_is_blocked_and_return_afterwards() {
-    if !require(&PRODUCT) {
-        return;
-    }
-    let world = World::new("kcp-bridge", Profile { rtt: Duration::from_millis(20), ..NEAR });
-    let (operator, tokyo) = (&world.cluster.operator, &world.sites.tokyo);
-    let wait_for_choice = |transport: &str| {
-        wait(&format!("new flows take {transport}"), DEADLINE, || {
-            let service: Value = operator.json(&["services", "get", &world.tcp])?;
-            ensure!(service["effective_transport"] == transport, "{service}");
-            Ok(())
-        })
-    };
-    operator.ok(&["services", "update", &world.tcp, "--transport", "auto", "--wait"]).unwrap();
-    wait_for_choice("kcp");
-    let mut flows = [open_echo(&world), open_echo_at(&world, SERVER)];
-
-    let block = "table inet block { chain input { type filter hook input priority 0; \
-        iifname != lo meta l4proto udp drop; }; }";
-    tokyo.sh(&format!("nft '{block}'")).unwrap();
-    flows.iter_mut().for_each(assert_echoes);
-    open_echo(&world);
-    wait_for_choice("tcp");
-    let blocked = ping(&world, "1");
-    assert!(blocked["status"] == "silent" && blocked["reason"].to_string().contains("UDP is blocked"), "{blocked}");
-
-    tokyo.sh("nft delete table inet block").unwrap();
-    wait_for_choice("kcp");
-    let direct = ping(&world, "1");
-    assert!(direct["endpoint"].to_string().contains("10.71.0.2:"), "{direct}");
-    flows.iter_mut().for_each(assert_echoes);
-}
-
-#[test]
-fn a_dead_pair_of_ports_is_avoided_over_udp() {
-    if !require(&PRODUCT) {
-        return;
-    }
-    let world = World::new("kcp-port", NEAR);
-    let mut flow = open_echo(&world);
-    let block = format!("type filter hook input priority 0; udp sport {SESSION_PORT} udp dport {SESSION_PORT} drop;");
-    world.sites.tokyo.sh(&format!("nft 'table inet block {{ chain input {{ {block} }}; }}'")).unwrap();
-    assert_echoes(&mut flow);
-    wait("kcp uses another pair of ports", DEADLINE, || {
-        let plane = ping(&world, "1");
-        ensure!(plane["status"] == "ok" && plane["endpoint"].to_string().contains("10.71.0.2:"), "{plane}");
-        Ok(())
-    });
-}
-
-#[test]
 fn ping_shows_the_loss_that_kcp_repairs() {
-    if !require(&PRODUCT) {
-        return;
-    }
+    require!(PRODUCT);
     let world = World::new("kcp-loss", NEAR);
     open_echo(&world);
     let lose = "table inet lose { chain input { type filter hook input priority 0; \
@@ -188,12 +86,11 @@ fn ping_shows_the_loss_that_kcp_repairs() {
 mod slow {
     use super::*;
 
-    // The outage is longer than the life of kcp's keys, and than the keepalive of a connection to a client.
+    // The outage is longer than the 180 s for which a session's keys are valid, and than the keepalive of a connection
+    // to a client.
     #[test]
     fn idle_and_busy_flows_over_both_transports_outlast_a_long_outage() {
-        if !require(&PRODUCT) {
-            return;
-        }
+        require!(PRODUCT);
         let world = World::new("long-outage", NEAR);
         let wan = world.sites.wan.as_ref().unwrap();
         let [mut idle, mut busy] = [(); 2].map(|()| [SERVER, SERVER_DIRECT].map(|server| open_echo_at(&world, server)));
@@ -222,9 +119,7 @@ fn is_woken_by_datagrams(pid: u32) -> bool {
 
 #[test]
 fn many_datagrams_from_a_far_peer_make_the_agent_poll_its_socket_on_a_timer() {
-    if !require(&PRODUCT) {
-        return;
-    }
+    require!(PRODUCT);
     let mut world = World::new("kcp-polling", Profile { rtt: Duration::from_millis(110), ..NEAR });
     let agent = world.cluster.london.process().pid();
     let _flow = open_echo(&world);

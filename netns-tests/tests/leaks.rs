@@ -6,16 +6,15 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener, TcpStream, UdpSocket};
 
 use anyhow::ensure;
 use netns_tests::agent::{Agent, AgentSettings, Cli};
-use netns_tests::cluster::{up_and_join, wait_for_route};
+use netns_tests::cluster::{form, up_and_join, wait_for_route};
 use netns_tests::datagram::{DatagramService, ask_udp};
 use netns_tests::lab::{Host, Lab};
-use netns_tests::probe::require;
 use netns_tests::service::{TcpService, seen_from, seen_from_within};
 use netns_tests::topology::{
     CLIENT, LONDON_LAN, LONDON_WAN, Profile, SERVER, SERVER_DIRECT, SERVER_NET, SERVER_V6, TOKYO_LAN, TOKYO_WAN,
     ThreeSites, TwoSites, at,
 };
-use netns_tests::vendor::{Grant, Vendor};
+use netns_tests::vendor::default_license;
 use netns_tests::world::{
     DEADLINE, DNS, ECHO_PORT, MIRROR_PORT, PRODUCT, SHORT, World, assert_carried, exit_towards, wait,
 };
@@ -75,9 +74,7 @@ fn pass(mut from: &TcpStream, mut to: &TcpStream) -> std::io::Result<()> {
 
 #[test]
 fn traffic_that_dnat_sends_to_a_routed_address_is_carried() {
-    if !require(&PRODUCT) {
-        return;
-    }
+    require!(PRODUCT);
     let translate = format!(
         "ip daddr {{ {LONDON_LAN}, 10.96.0.10 }} th dport {{ {DNS}, {MIRROR_PORT} }} dnat ip to {SERVER}; \
          ip6 daddr fd96::10 dnat ip6 to {SERVER_V6};"
@@ -101,9 +98,7 @@ fn traffic_that_dnat_sends_to_a_routed_address_is_carried() {
 
 #[test]
 fn rules_that_overwrite_the_whole_mark_do_not_divert_routed_traffic() {
-    if !require(&PRODUCT) {
-        return;
-    }
+    require!(PRODUCT);
     let chains = ["mangle", "filter"].map(|priority| {
         format!(
             "chain in_{priority} {{ type filter hook prerouting priority {priority}; iifname to-client meta mark set 2; }}
@@ -119,9 +114,7 @@ fn rules_that_overwrite_the_whole_mark_do_not_divert_routed_traffic() {
 
 #[test]
 fn flows_survive_a_conntrack_flush_whichever_end_sends_next() {
-    if !require(&PRODUCT) {
-        return;
-    }
+    require!(PRODUCT);
     let world = carrying("flush", "");
     let TwoSites { client, london, tokyo, server, .. } = &world.sites;
     let plaintext = PlaintextCounter::watch(tokyo, "to-london");
@@ -158,9 +151,7 @@ fn flows_survive_a_conntrack_flush_whichever_end_sends_next() {
 /// nftables `notrack` rules.
 #[test]
 fn a_connection_first_seen_midstream_is_reset_unless_the_packet_is_a_reply() {
-    if !require(&PRODUCT) {
-        return;
-    }
+    require!(PRODUCT);
     let world = carrying("middle", "");
     let TwoSites { client, london, tokyo, server, .. } = &world.sites;
     let bypass = |what: &str| {
@@ -184,9 +175,7 @@ fn a_connection_first_seen_midstream_is_reset_unless_the_packet_is_a_reply() {
 
 #[test]
 fn a_segment_that_conntrack_marks_invalid_neither_leaks_nor_resets_its_flow() {
-    if !require(&PRODUCT) {
-        return;
-    }
+    require!(PRODUCT);
     let untracked = "table inet bypass { chain raw { type filter hook prerouting priority raw; \
                      tcp dport 7 notrack; tcp sport 7 notrack; }; }";
     let world = carrying("invalid", untracked);
@@ -209,9 +198,7 @@ fn a_segment_that_conntrack_marks_invalid_neither_leaks_nor_resets_its_flow() {
 
 #[test]
 fn a_local_connection_stays_encrypted_when_its_route_is_deleted() {
-    if !require(&PRODUCT) {
-        return;
-    }
+    require!(PRODUCT);
     let world = carrying("deleted", "");
     let session = connect(&world.sites.london, at(SERVER, ECHO_PORT));
     pass(&session, &session).unwrap();
@@ -227,9 +214,7 @@ fn a_local_connection_stays_encrypted_when_its_route_is_deleted() {
 
 #[test]
 fn a_masqueraded_udp_flow_follows_its_route_being_added_and_deleted() {
-    if !require(&PRODUCT) {
-        return;
-    }
+    require!(PRODUCT);
     let World { cluster, sites, tcp, .. } = carrying("phone", MASQUERADE);
     // A real WAN cannot deliver a packet to a private address, but this one can. Such a reply could arrive just after
     // the agent has deleted the flow's conntrack entry, and would then create a new entry without NAT.
@@ -268,9 +253,7 @@ fn a_masqueraded_udp_flow_follows_its_route_being_added_and_deleted() {
 
 #[test]
 fn a_fail_closed_service_drops_its_traffic_while_the_agent_is_gone() {
-    if !require(&PRODUCT) {
-        return;
-    }
+    require!(PRODUCT);
     let mut world = carrying("closed", "");
     let TwoSites { client, london, tokyo, server, .. } = &world.sites;
     world.cluster.operator.ok(&["services", "update", &world.tcp, "--fail-closed", "--wait"]).unwrap();
@@ -306,9 +289,7 @@ fn a_fail_closed_service_drops_its_traffic_while_the_agent_is_gone() {
 
 #[test]
 fn a_hub_forwards_traffic_into_its_own_route_or_warns_that_it_cannot() {
-    if !require(&PRODUCT) {
-        return;
-    }
+    require!(PRODUCT);
     let mut lab = Lab::new("hub").unwrap();
     let server = lab.host("server").unwrap();
     let sites = ThreeSites::build(lab).unwrap();
@@ -318,13 +299,7 @@ fn a_hub_forwards_traffic_into_its_own_route_or_warns_that_it_cannot() {
     sites.exchange.route("10.71.2.0/23", &ThreeSites::TOKYO.to_string()).unwrap();
     let _tcp = TcpService::mirror(&server, at(Ipv4Addr::UNSPECIFIED.into(), MIRROR_PORT)).unwrap();
     let _udp = DatagramService::udp_mirror(&server, at(SERVER, DNS)).unwrap();
-    let scratch = sites.lab.scratch();
-    let license = scratch.join("license.json");
-    Vendor::find().unwrap().issue(&Grant::default(), &license).unwrap();
-    let hosts = [&sites.oslo, &sites.london, &sites.tokyo];
-    let _agents = hosts.map(|host| Agent::start(host, AgentSettings::new(scratch, host.name())).unwrap());
-    let [hub, london, tokyo] = hosts.map(|host| Cli::new(host, &scratch.join(format!("home-{host}"))).unwrap());
-    up_and_join((&hub, "oslo"), &[(&london, "london"), (&tokyo, "tokyo")], &license).unwrap();
+    let (_agents, [hub, london, tokyo]) = form(&sites.lab, [&sites.oslo, &sites.london, &sites.tokyo]);
     let route = |operator: &Cli, net: &str, via: &str| {
         let added = operator.run(&["routes", "add", net, "--via", via, "--wait"]).unwrap();
         assert_eq!(added.exit, 0, "{added:?}");
@@ -367,13 +342,10 @@ fn name_tokyo(query: &[u8], _: IpAddr) -> Option<Vec<u8>> {
 
 #[test]
 fn an_agent_resolves_its_target_although_a_route_covers_its_name_server() {
-    if !require(&PRODUCT) {
-        return;
-    }
+    require!(PRODUCT);
     let sites = TwoSites::build(Lab::new("names").unwrap(), Profile::CLEAN, 1).unwrap();
     let scratch = sites.lab.scratch();
-    let (license, resolver) = (scratch.join("license.json"), scratch.join("resolv.conf"));
-    Vendor::find().unwrap().issue(&Grant::default(), &license).unwrap();
+    let (license, resolver) = (default_license(scratch), scratch.join("resolv.conf"));
     fs::write(&resolver, format!("nameserver {SERVER}\n")).unwrap();
     let name_server = || DatagramService::answering(&sites.server, at(SERVER, DNS), name_tokyo).unwrap();
     let _mirror = TcpService::mirror(&sites.server, at(SERVER, MIRROR_PORT)).unwrap();

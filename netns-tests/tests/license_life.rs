@@ -13,17 +13,14 @@ use netns_tests::agent::{Agent, AgentSettings, Cli, CliOutput, http_get};
 use netns_tests::clock::Stoppable;
 use netns_tests::cluster::{Cluster, serve_through_tokyo, wait_for_route};
 use netns_tests::lab::Lab;
-use netns_tests::probe::{Feature, require};
 use netns_tests::service::{TcpService, seen_from};
 use netns_tests::topology::{
     API_PORT, CLIENT, LONDON_WAN, Profile, SERVER, SERVER_NET, TOKYO_LAN, TOKYO_WAN, TwoSites, at,
 };
 use netns_tests::vendor::{Grant, Vendor};
-use netns_tests::world::{DEADLINE, eventually, wait_until_seen_from};
+use netns_tests::world::{DEADLINE, MIRROR_PORT, PRODUCT, eventually, wait_until_seen_from};
 use serde_json::Value;
 
-const PRODUCT: [Feature; 5] = [Feature::Root, Feature::Veth, Feature::Tun, Feature::NftTproxy, Feature::NftSocket];
-const MIRROR_PORT: u16 = 7000;
 const ECHO_PORT: u16 = 7001;
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 /// How close a test license is to its next state, such as read-only or suspended, when the test stops the agent's fake
@@ -192,9 +189,7 @@ fn assert_forbids_more_nodes(output: &CliOutput) {
 // accepts: 000-34, 000-36, 001-43, 001-49, 003-06, 003-11, 003-13, 003-14, 003-15, 003-16, 003-21, 003-22, 003-23
 #[test]
 fn a_license_goes_from_warning_to_suspension_and_a_renewal_restores_service() {
-    if !require(&PRODUCT) {
-        return;
-    }
+    require!(PRODUCT);
     let mut world = World::licensed_for("license", 10 * DAY);
     shows_a_warning_and_works(&world);
     goes_read_only(&world);

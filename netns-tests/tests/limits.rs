@@ -13,7 +13,6 @@ use std::time::{Duration, Instant};
 
 use netns_tests::bulk;
 use netns_tests::datagram::DatagramService;
-use netns_tests::probe::require;
 use netns_tests::service::TcpService;
 use netns_tests::topology::{Profile, SERVER, SERVER_DIRECT, TOKYO_WAN, at};
 use netns_tests::world::{BULK_PORT, DEADLINE, PRODUCT, World};
@@ -80,9 +79,7 @@ fn assert_limit_holds(world: &World, server: IpAddr) {
 
 #[test]
 fn streams_and_datagrams_together_never_exceed_the_limit_in_either_direction() {
-    if !require(&PRODUCT) {
-        return;
-    }
+    require!(PRODUCT);
     let world = World::new("limits", Profile::CLEAN);
     thread::scope(|scope| {
         for (service, server) in [(&world.tcp, SERVER), (&world.kcp, SERVER_DIRECT)] {
@@ -103,9 +100,7 @@ fn assert_unlimited(what: &str, transfer_large: impl FnOnce()) {
 // accepts: 002-55, 000-44
 #[test]
 fn a_limit_spares_other_traffic_can_be_raised_mid_flow_and_needs_qos() {
-    if !require(&PRODUCT) {
-        return;
-    }
+    require!(PRODUCT);
     let world = World::new("unlimited", Profile::CLEAN);
     let sites = &world.sites;
     set_limit(&world, &world.tcp, 1);
@@ -134,9 +129,7 @@ fn a_limit_spares_other_traffic_can_be_raised_mid_flow_and_needs_qos() {
 
 #[test]
 fn a_limited_kcp_upload_ends_when_the_server_closes() {
-    if !require(&PRODUCT) {
-        return;
-    }
+    require!(PRODUCT);
     let world = World::new("hang-up", Profile::CLEAN);
     set_limit(&world, &world.kcp, LIMIT_MBPS);
     let address = at(SERVER_DIRECT, 5003);

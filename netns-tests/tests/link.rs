@@ -10,10 +10,9 @@ use netns_tests::bulk;
 use netns_tests::cluster::up_and_join;
 use netns_tests::datagram::{DatagramService, ask_udp};
 use netns_tests::lab::{Capture, Host, Lab, contains};
-use netns_tests::probe::require;
 use netns_tests::service::{TcpService, seen_from_within};
 use netns_tests::topology::{API_PORT, at};
-use netns_tests::vendor::{Grant, Vendor};
+use netns_tests::vendor::default_license;
 use netns_tests::world::{ATTEMPT, BULK_PORT, DEADLINE, DNS, ECHO_PORT, MIRROR_PORT, PRODUCT, SHORT, wait};
 use serde_json::Value;
 
@@ -75,8 +74,7 @@ impl Internet {
 
     /// Makes the hosts a cluster, which the first one founds.
     fn cluster<const N: usize>(&self, hosts: [Host; N]) -> [Member; N] {
-        let license = self.lab.scratch().join("license.json");
-        Vendor::find().unwrap().issue(&Grant::default(), &license).unwrap();
+        let license = default_license(self.lab.scratch());
         let members = hosts.map(|host| Member {
             agent: Some(self.start(&host)),
             cli: Cli::new(&host, &self.lab.scratch().join(format!("{}-home", host.name()))).unwrap(),
@@ -126,9 +124,7 @@ fn wait_for_path(from: &Member, peer: &str, is_wanted: impl Fn(&str) -> bool) ->
 
 #[test]
 fn a_capture_between_the_agents_holds_no_secret_name_or_route() {
-    if !require(&PRODUCT) {
-        return;
-    }
+    require!(PRODUCT);
     let mut internet = Internet::new("link-capture");
     let (hub, nats) = (internet.public("frankfurt"), [internet.nat("nat1"), internet.nat("nat2")]);
     let hosts = [hub, internet.attach("reykjavik", &nats[0]), internet.attach("singapore", &nats[1])];
@@ -160,9 +156,7 @@ fn a_capture_between_the_agents_holds_no_secret_name_or_route() {
 
 #[test]
 fn a_target_behind_a_router_that_answers_at_8080_is_reached_again_after_each_restart() {
-    if !require(&PRODUCT) {
-        return;
-    }
+    require!(PRODUCT);
     let mut internet = Internet::new("link-restart");
     let (public, nat) = (internet.public("source"), internet.nat("nat"));
     let _silent = nat.run(|| TcpListener::bind(("0.0.0.0", API_PORT))).unwrap();
@@ -200,9 +194,7 @@ fn a_deleted_peer_relays_nothing_more() {
 
 #[test]
 fn the_old_process_of_a_relay_does_not_wait_for_idle_connections() {
-    if !require(&PRODUCT) {
-        return;
-    }
+    require!(PRODUCT);
     let mut internet = Internet::new("link-reload");
     let nats = [internet.nat("nat1"), internet.nat("nat2")];
     let hosts = [internet.public("hub"), internet.attach("source", &nats[0]), internet.attach("target", &nats[1])];
@@ -220,9 +212,7 @@ fn the_old_process_of_a_relay_does_not_wait_for_idle_connections() {
 
 /// Checks that traffic moves to the other relay after `remove` has taken away the one in use.
 fn replaces_relay(name: &str, remove: fn(&Internet, &Member, &Member)) {
-    if !require(&PRODUCT) {
-        return;
-    }
+    require!(PRODUCT);
     let mut internet = Internet::new(name);
     let nats = [internet.nat("nat1"), internet.nat("nat2")];
     let (source, target) = (internet.attach("source", &nats[0]), internet.attach("target", &nats[1]));
@@ -241,9 +231,7 @@ fn replaces_relay(name: &str, remove: fn(&Internet, &Member, &Member)) {
 
 #[test]
 fn two_hosts_behind_one_nat_need_no_relay() {
-    if !require(&PRODUCT) {
-        return;
-    }
+    require!(PRODUCT);
     let mut internet = Internet::new("link-lan");
     let nat = internet.nat("nat");
     let hosts = [internet.public("hub"), internet.attach("source", &nat), internet.attach("target", &nat)];
@@ -291,9 +279,7 @@ fn drop_at_input(host: &Host, rule: &str) {
 
 #[test]
 fn two_hosts_behind_different_nats_exchange_datagrams_directly_and_outlast_their_relay() {
-    if !require(&PRODUCT) {
-        return;
-    }
+    require!(PRODUCT);
     let mut internet = Internet::new("link-punch");
     let nats = [internet.nat("nat1"), internet.nat("nat2")];
     let hosts = [internet.public("hub"), internet.attach("source", &nats[0]), internet.attach("target", &nats[1])];
@@ -314,9 +300,7 @@ fn two_hosts_behind_different_nats_exchange_datagrams_directly_and_outlast_their
 
 #[test]
 fn peers_without_a_service_call_each_other_in_a_session_while_tcp_is_blocked() {
-    if !require(&PRODUCT) {
-        return;
-    }
+    require!(PRODUCT);
     let mut internet = Internet::new("link-no-tcp");
     let hosts = [internet.public("source"), internet.public("target")];
     let [source, target] = internet.cluster(hosts);
@@ -335,9 +319,7 @@ fn peers_without_a_service_call_each_other_in_a_session_while_tcp_is_blocked() {
 
 #[test]
 fn a_relay_forwards_datagrams_as_datagrams_and_over_tcp_while_udp_is_blocked() {
-    if !require(&PRODUCT) {
-        return;
-    }
+    require!(PRODUCT);
     let mut internet = Internet::new("link-udp-relay");
     let nats = ["nat1", "nat2"].map(|name| internet.nat_with(name, "masquerade fully-random"));
     let hosts = [internet.public("hub"), internet.attach("source", &nats[0]), internet.attach("target", &nats[1])];
@@ -345,6 +327,10 @@ fn a_relay_forwards_datagrams_as_datagrams_and_over_tcp_while_udp_is_blocked() {
     let _servers = serve(&source, &target);
     wait_for_udp_path(&source, "10.71.3.2:");
     let (_echo, mut flow) = open_kcp_flow(&source, &target, "kcp");
+
+    wait_for_path(&source, "target", |path| path == "relay hub");
+    let peer: Value = source.cli.json(&["peers", "get", "target"]).unwrap();
+    assert!(peer["services_at"].to_string().contains("kcp 10.71.3.2:51840"), "{peer}");
 
     drop_at_input(&hub.host, "meta l4proto udp");
     assert_echoes(&mut flow);
@@ -363,9 +349,7 @@ fn a_relay_forwards_datagrams_as_datagrams_and_over_tcp_while_udp_is_blocked() {
 
 #[test]
 fn a_relay_and_both_ends_count_the_datagrams_that_it_forwards() {
-    if !require(&PRODUCT) {
-        return;
-    }
+    require!(PRODUCT);
     const BYTES: u64 = 4_000_000;
     let mut internet = Internet::new("link-relay-bytes");
     let nats = ["nat1", "nat2"].map(|name| internet.nat_with(name, "masquerade fully-random"));
@@ -406,9 +390,7 @@ mod slow {
 
     #[test]
     fn an_idle_branch_with_four_peers_spends_less_than_10_mb_a_day_on_each() {
-        if !require(&PRODUCT) {
-            return;
-        }
+        require!(PRODUCT);
         let mut internet = Internet::new("link-branch");
         let nats = [internet.nat("nat1"), internet.nat("nat2"), internet.nat_with("nat3", "masquerade fully-random")];
         let hosts = [
@@ -445,9 +427,7 @@ mod slow {
 
     #[test]
     fn an_idle_target_behind_nat_stays_reachable_for_less_than_10_mb_a_day_while_it_is_monitored() {
-        if !require(&PRODUCT) {
-            return;
-        }
+        require!(PRODUCT);
         let mut internet = Internet::new("link-idle");
         let (public, nat) = (internet.public("source"), internet.nat("nat"));
         let closed = internet.attach("target", &nat);

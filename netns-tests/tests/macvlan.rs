@@ -10,12 +10,11 @@ use netns_tests::agent::http_get;
 use netns_tests::cluster::Cluster;
 use netns_tests::interfaces::{PRODUCT, World, link, sysctl, wait};
 use netns_tests::lab::Host;
-use netns_tests::probe::require;
 use netns_tests::service::{TcpService, seen_from};
 use netns_tests::topology::{self, SERVER_NET, at};
+use netns_tests::world::MIRROR_PORT;
 use serde_json::Value;
 
-const MIRROR_PORT: u16 = 7000;
 const PARENT_ARP: &str = "net/ipv4/conf/to-client/arp_ignore";
 
 fn mac_of_neighbour(host: &Host, address: &str) -> Option<String> {
@@ -27,9 +26,7 @@ fn mac_of_neighbour(host: &Host, address: &str) -> Option<String> {
 // accepts: 001-23, 001-24, 001-64, 002-59, 002-70
 #[test]
 fn an_interface_is_created_repaired_announced_and_removed_with_its_service() {
-    if !require(&PRODUCT) {
-        return;
-    }
+    require!(PRODUCT);
     let world = World::new("macvlan");
     let (london, client) = (&world.sites.london, &world.sites.client);
     let (id, name) = world.serve(&["--desired-ipv4", "10.71.1.50/24", "--desired-ipv6", "fd71:1::50/64"]);
@@ -90,9 +87,7 @@ fn an_interface_is_created_repaired_announced_and_removed_with_its_service() {
 // accepts: 001-25, 001-26, 001-28, 001-69, 002-24
 #[test]
 fn an_interface_that_cannot_be_created_is_skipped_with_a_reason_until_fixed() {
-    if !require(&PRODUCT) {
-        return;
-    }
+    require!(PRODUCT);
     let world = World::new("obstacles");
     let london = &world.sites.london;
     for family in ["-4", "-6"] {
@@ -140,9 +135,7 @@ fn an_interface_that_cannot_be_created_is_skipped_with_a_reason_until_fixed() {
 
 #[test]
 fn a_neighbours_address_is_not_taken_and_a_single_mac_network_is_reported() {
-    if !require(&PRODUCT) {
-        return;
-    }
+    require!(PRODUCT);
     let world = World::new("conflict");
     let (client, london, tokyo) = (&world.sites.client, &world.sites.london, &world.sites.tokyo);
     let mac_of = |host: &Host, link: &str| {
@@ -182,9 +175,7 @@ fn a_neighbours_address_is_not_taken_and_a_single_mac_network_is_reported() {
 
 #[test]
 fn traffic_entering_a_service_interface_belongs_to_that_service_first() {
-    if !require(&PRODUCT) {
-        return;
-    }
+    require!(PRODUCT);
     let world = World::new("tier1");
     let (london, client) = (&world.sites.london, &world.sites.client);
     let any = SocketAddr::from((Ipv6Addr::UNSPECIFIED, MIRROR_PORT));
@@ -236,9 +227,7 @@ fn traffic_entering_a_service_interface_belongs_to_that_service_first() {
 // accepts: 001-23
 #[test]
 fn a_dhcp_address_is_leased_renewed_recovered_after_a_repair_and_released() {
-    if !require(&PRODUCT) {
-        return;
-    }
+    require!(PRODUCT);
     let world = World::new("dhcp");
     let (london, tokyo) = (&world.sites.london, &world.sites.tokyo);
     let (id, name) = world.serve(&[]);

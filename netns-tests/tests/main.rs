@@ -1,6 +1,15 @@
 //! All tests that need the real kernel. They form one program, so that it is built once and tests that wait run in
 //! parallel. docs/internals/testing.md explains how to run a single file.
 
+/// Ends a test with a message if the machine lacks one of the features. See [`netns_tests::probe::require`].
+macro_rules! require {
+    ($features:expr) => {
+        if !netns_tests::probe::require(&$features) {
+            return;
+        }
+    };
+}
+
 mod acceptance;
 mod admission;
 mod agent_life;
@@ -25,7 +34,6 @@ mod explain_kernel;
 mod failover;
 mod failures;
 mod first_minutes;
-mod first_packet;
 mod flows;
 mod foreign_rules;
 mod forward_rules;

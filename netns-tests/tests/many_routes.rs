@@ -1,5 +1,5 @@
 //! Tests thousands of routes on the real kernel: which flows are captured, what `nft` lists, and that 10,000 routes
-//! load in one transaction. `cargo bench -p netns-tests --bench routes` measures the loading time.
+//! load in one transaction. `scripts/bench --check routes` measures what they cost the traffic.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
@@ -10,10 +10,10 @@ use arctic::model::{Rng, ServiceId, UnixTime};
 use arctic::os::LinuxKernel;
 use arctic_host::kernel::testing::contract;
 use netns_tests::observer::{self, FlowKey, Watched};
-use netns_tests::probe::{Feature, require};
+use netns_tests::probe::Feature;
+use netns_tests::world::PRODUCT;
 use serde_json::{Value, json};
 
-const PRODUCT: [Feature; 5] = [Feature::Root, Feature::Veth, Feature::Tun, Feature::NftTproxy, Feature::NftSocket];
 const SERVICES: u64 = 5;
 const FLOWS: u64 = 120;
 const LOAD_ROUTES: u32 = 10_000;
@@ -70,9 +70,7 @@ fn the_kernel_agrees_with_explain_on_hundreds_of_routes() {
 }
 
 fn compare_with_explain(routes_each: usize) {
-    if !require(&PRODUCT) {
-        return;
-    }
+    require!(PRODUCT);
     let of_client = CLIENTS[..3].iter().copied().map(IpAddr::V4).collect::<Vec<_>>();
     let Watched { sites, cluster: _cluster, mut api, tokyo } = Watched::new("many", &of_client).unwrap();
     let mut rng = Rng::from_seed([9; 32]);
@@ -111,9 +109,7 @@ fn compare_with_explain(routes_each: usize) {
 // accepts: 001-17, 001-18
 #[test]
 fn maps_show_cidrs_literally_and_comments_with_the_route() {
-    if !require(&[Feature::Root, Feature::NftTproxy]) {
-        return;
-    }
+    require!([Feature::Root, Feature::NftTproxy]);
     in_namespace(|| async {
         let kernel = LinuxKernel::open().expect("netlink sockets open");
         let ruleset = contract::sample_rulesets().swap_remove(6);
@@ -149,9 +145,7 @@ mod slow {
 
     #[test]
     fn ten_thousand_routes_load_in_one_transaction() {
-        if !require(&[Feature::Root, Feature::NftTproxy]) {
-            return;
-        }
+        require!([Feature::Root, Feature::NftTproxy]);
         in_namespace(|| async {
             let kernel = LinuxKernel::open().expect("netlink sockets open");
             let mut rng = Rng::from_seed([2; 32]);

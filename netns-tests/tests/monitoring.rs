@@ -9,7 +9,6 @@ use std::process::Stdio;
 use anyhow::{Result, ensure};
 use netns_tests::agent::http_get;
 use netns_tests::lab::Host;
-use netns_tests::probe::require;
 use netns_tests::topology::{API_PORT, SERVER, at};
 use netns_tests::uplinks::{Family, UPLINKS};
 use netns_tests::world::{DEADLINE, PRODUCT, wait};
@@ -59,9 +58,7 @@ fn ask(host: &Host, query: &str) -> Result<()> {
 #[test]
 #[ignore = "needs Prometheus: scripts/monitoring-check"]
 fn every_query_has_data_and_metric_names_pass_promtool() {
-    if !require(&PRODUCT) {
-        return;
-    }
+    require!(PRODUCT);
     // Prometheus runs at tokyo, and cannot connect to london, which is behind NAT.
     let (world, wans) = crate::uplinks::site("monitoring", 2, Family::V4);
     let (london, operator) = (&world.sites.london, &world.cluster.operator);

@@ -10,22 +10,16 @@ use netns_tests::datagram::{DatagramService, ask_udp};
 use netns_tests::dns::{self, NameServer};
 use netns_tests::interfaces::{self, PRODUCT, wait};
 use netns_tests::lab::{Host, Lab};
-use netns_tests::probe::{Feature, require};
+use netns_tests::probe::Feature;
 use netns_tests::service::{TcpService, seen_from, seen_from_within};
 use netns_tests::topology::{
     API_PORT, CLIENT, CLIENT_V6, LONDON_WAN, Profile, SERVER, SERVER_DIRECT, SERVER_DIRECT_V6, SERVER_NET,
     SERVER_NET_V6, SERVER_V6, TOKYO_LAN, TwoSites, at,
 };
 use netns_tests::vendor::Grant;
-use netns_tests::world::{ATTEMPT, DEADLINE, SHORT};
+use netns_tests::world::{ATTEMPT, DEADLINE, DNS, MIRROR_PORT, SHORT};
 
-const DNS: u16 = 53;
-const MIRROR_PORT: u16 = 7000;
 const TOKYO_LAN_V6: IpAddr = IpAddr::V6(Ipv6Addr::new(0xfd71, 2, 0, 0, 0, 0, 0, 1));
-
-fn may_run() -> bool {
-    require(&[&PRODUCT[..], &[Feature::Tun]].concat())
-}
 
 fn any(port: u16) -> SocketAddr {
     (Ipv6Addr::UNSPECIFIED, port).into()
@@ -56,9 +50,7 @@ fn is_seen(from: &Host, server: IpAddr) -> IpAddr {
 // accepts: 001-29
 #[test]
 fn dns_queries_use_the_service_only_if_a_route_covers_the_resolver() {
-    if !may_run() {
-        return;
-    }
+    require!([&PRODUCT[..], &[Feature::Tun]].concat());
     let (_cluster, _service, sites) = serve("names", |_| ());
     let covered = [(SERVER, TOKYO_LAN), (SERVER_V6, TOKYO_LAN_V6)];
     let direct = [(SERVER_DIRECT, CLIENT), (SERVER_DIRECT_V6, CLIENT_V6)];
@@ -91,9 +83,7 @@ fn dns_queries_use_the_service_only_if_a_route_covers_the_resolver() {
 // accepts: 002-12
 #[test]
 fn a_transparent_service_keeps_the_client_address_only_for_tcp() {
-    if !may_run() {
-        return;
-    }
+    require!([&PRODUCT[..], &[Feature::Tun]].concat());
     let world = interfaces::World::new("beside");
     let sites = &world.sites;
     let _tcp = TcpService::mirror(&sites.server, any(MIRROR_PORT)).unwrap();
@@ -149,9 +139,7 @@ fn open(host: &Host) {
 // accepts: 001-14
 #[test]
 fn two_ports_suffice_and_the_tunnel_port_must_be_open_in_both_directions() {
-    if !may_run() {
-        return;
-    }
+    require!([&PRODUCT[..], &[Feature::Tun]].concat());
     let (cluster, of_london, sites) = serve("ports", |sites| {
         guard(&sites.london, "to-tokyo");
         guard(&sites.tokyo, "to-london");
@@ -211,9 +199,7 @@ fn packet_count(host: &Host, counter: &str) -> u64 {
 // accepts: 002-52
 #[test]
 fn an_operators_rules_can_match_the_packets_of_a_service_by_its_fwmark() {
-    if !may_run() {
-        return;
-    }
+    require!([&PRODUCT[..], &[Feature::Tun]].concat());
     let (cluster, service, sites) = serve("marks", |_| ());
     let _tcp = TcpService::mirror(&sites.server, any(MIRROR_PORT)).unwrap();
     let _udp = DatagramService::udp_mirror(&sites.server, at(SERVER, MIRROR_PORT)).unwrap();

@@ -10,13 +10,11 @@ use std::thread;
 use std::time::Duration;
 
 use anyhow::ensure;
-use netns_tests::agent::{Agent, AgentSettings, Cli};
-use netns_tests::cluster::up_and_join;
+use netns_tests::agent::Cli;
+use netns_tests::cluster::form;
 use netns_tests::lab::{Host, Lab};
-use netns_tests::probe::require;
 use netns_tests::service::{TcpService, seen_from, seen_from_within};
 use netns_tests::topology::{Profile, SERVER, SERVER_DIRECT, ThreeSites, at};
-use netns_tests::vendor::{Grant, Vendor};
 use netns_tests::world::{DEADLINE, MIRROR_PORT, PRODUCT, World, exit_towards, wait};
 use rustix::process::Signal;
 
@@ -75,9 +73,7 @@ fn wait_until_down(operator: &Cli) {
 
 #[test]
 fn a_client_is_not_accepted_until_the_target_peer_is_back() {
-    if !require(&PRODUCT) {
-        return;
-    }
+    require!(PRODUCT);
     let world = World::new("outage", Profile::CLEAN);
     let client = &world.sites.client;
     world.wait_until_carried(DEADLINE);
@@ -98,9 +94,7 @@ fn a_client_is_not_accepted_until_the_target_peer_is_back() {
 
 #[test]
 fn clients_are_served_if_only_the_path_probes_are_blocked() {
-    if !require(&PRODUCT) {
-        return;
-    }
+    require!(PRODUCT);
     let world = World::new("probes", Profile::CLEAN);
     world.wait_until_carried(DEADLINE);
     // Probes also travel on the channel that the target dials, so the API ports of both peers are blocked.
@@ -118,17 +112,9 @@ fn clients_are_served_if_only_the_path_probes_are_blocked() {
 
 #[test]
 fn an_opening_connection_fails_over_unless_its_data_has_left() {
-    if !require(&PRODUCT) {
-        return;
-    }
+    require!(PRODUCT);
     let sites = ThreeSites::build(Lab::new("moving").unwrap()).unwrap();
-    let (scratch, hosts) = (sites.lab.scratch(), [&sites.london, &sites.tokyo, &sites.oslo]);
-    let license = scratch.join("license.json");
-    Vendor::find().unwrap().issue(&Grant::default(), &license).unwrap();
-    let _agents = hosts.map(|host| Agent::start(host, AgentSettings::new(scratch, host.name())).unwrap());
-    let [operator, at_tokyo, at_oslo] =
-        hosts.map(|host| Cli::new(host, &scratch.join(format!("operator-{}", host.name()))).unwrap());
-    up_and_join((&operator, "london"), &[(&at_tokyo, "tokyo"), (&at_oslo, "oslo")], &license).unwrap();
+    let (_agents, [operator, ..]) = form(&sites.lab, [&sites.london, &sites.tokyo, &sites.oslo]);
     let (_service, inbox) = inbox(&sites.exchange);
     let servers = [("tcp", "10.71.20.1"), ("kcp", "10.71.21.1"), ("auto", "10.71.22.1")].map(|(transport, server)| {
         sites.exchange.ip(&format!("addr add {server}/32 dev lo")).unwrap();
@@ -178,9 +164,7 @@ fn an_opening_connection_fails_over_unless_its_data_has_left() {
 
 #[test]
 fn a_pause_of_the_agent_delays_new_connections_and_does_not_reset_them() {
-    if !require(&PRODUCT) {
-        return;
-    }
+    require!(PRODUCT);
     let mut world = World::new("paused", Profile::CLEAN);
     world.wait_until_carried(DEADLINE);
     let (_service, inbox) = inbox(&world.sites.server);

@@ -7,15 +7,12 @@ use anyhow::ensure;
 use netns_tests::agent::{Agent, AgentSettings, Cli, CliOutput, http_get};
 use netns_tests::cluster::{Cluster, serve_through_tokyo, wait_for_route};
 use netns_tests::lab::{Host, Lab};
-use netns_tests::probe::{Feature, require};
 use netns_tests::service::{TcpService, seen_from};
 use netns_tests::topology::{self, API_PORT, LONDON_WAN, Profile, SERVER, SERVER_NET, TOKYO_WAN, TwoSites, at};
 use netns_tests::vendor::{Grant, Vendor};
-use netns_tests::world::{DEADLINE, eventually, wait};
+use netns_tests::world::{DEADLINE, MIRROR_PORT, PRODUCT, eventually, wait};
 use serde_json::Value;
 
-const PRODUCT: [Feature; 5] = [Feature::Root, Feature::Veth, Feature::Tun, Feature::NftTproxy, Feature::NftSocket];
-const MIRROR_PORT: u16 = 7000;
 const CLOSED_PORT: u16 = 8081;
 
 fn sites(name: &str) -> TwoSites {
@@ -44,9 +41,7 @@ fn assert_refused(output: &CliOutput, texts: &[&str]) {
 // accepts: 000-32, 000-33, 001-39, 001-41, 001-42
 #[test]
 fn a_failed_peers_add_reports_the_reason() {
-    if !require(&PRODUCT) {
-        return;
-    }
+    require!(PRODUCT);
     let sites = sites("refused");
     let scratch = sites.lab.scratch();
     let start = |host: &Host, name| Agent::start(host, AgentSettings::new(scratch, name)).unwrap();
@@ -78,9 +73,7 @@ fn a_failed_peers_add_reports_the_reason() {
 // accepts: 000-21, 000-22, 000-35, 001-46, 000-53, 001-11, 001-16, 001-17, 001-18, 002-45, 002-46, 002-19, 002-20, 002-44, 002-58, 002-60, 002-66
 #[test]
 fn services_and_routes_from_creation_to_deletion() {
-    if !require(&PRODUCT) {
-        return;
-    }
+    require!(PRODUCT);
     let sites = sites("walk");
     let cluster = Cluster::form(&sites, &Grant::default()).unwrap();
     let mirror = SocketAddr::from((Ipv6Addr::UNSPECIFIED, MIRROR_PORT));
@@ -144,9 +137,7 @@ fn services_and_routes_from_creation_to_deletion() {
 // accepts: 001-01, 001-03, 001-05, 001-08, 001-20, 001-73, 001-78
 #[test]
 fn standard_tools_show_what_the_troubleshooting_contract_promises() {
-    if !require(&PRODUCT) {
-        return;
-    }
+    require!(PRODUCT);
     let sites = sites("contract");
     let main_table = || sites.london.sh("ip -4 route show; ip -6 route show").unwrap();
     // The kernel adds the routes of an interface only when it has a carrier.

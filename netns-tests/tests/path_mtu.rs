@@ -8,7 +8,6 @@ use std::time::Duration;
 use netns_tests::bulk;
 use netns_tests::content::Content;
 use netns_tests::datagram::ask_udp;
-use netns_tests::probe::require;
 use netns_tests::topology::{API_PORT, Profile, SERVER, SERVER_DIRECT, SERVER_DIRECT_V6, SERVER_V6, TOKYO_WAN, at};
 use netns_tests::wan::Direction;
 use netns_tests::world::{BULK_PORT, DEADLINE, DNS, ECHO_PORT, PRODUCT, World, exit_towards};
@@ -32,9 +31,7 @@ fn assert_echoes(mut stream: &TcpStream, seed: u64) {
 
 #[test]
 fn both_transports_the_tunnel_and_the_api_survive_an_mtu_black_hole() {
-    if !require(&PRODUCT) {
-        return;
-    }
+    require!(PRODUCT);
     let world = World::new("path-mtu", PATH);
     let (client, wan) = (&world.sites.client, world.sites.wan.as_ref().unwrap());
     world.wait_until_carried(DEADLINE);

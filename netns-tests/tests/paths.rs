@@ -13,7 +13,6 @@ use anyhow::{Result, ensure};
 use netns_tests::agent::Cli;
 use netns_tests::cluster::{Cluster, serve_through_tokyo};
 use netns_tests::lab::Lab;
-use netns_tests::probe::require;
 use netns_tests::topology::{API_PORT, Profile, SERVER_NET, TwoSites};
 use netns_tests::vendor::Grant;
 use netns_tests::world::{DEADLINE, PRODUCT, wait};
@@ -73,9 +72,8 @@ fn assert_outages_are_reported(name: &str, outage: Duration) {
 
 #[test]
 fn an_outage_is_reported_and_a_new_connection_detects_its_end() {
-    if require(&PRODUCT) {
-        assert_outages_are_reported("outage", Duration::ZERO);
-    }
+    require!(PRODUCT);
+    assert_outages_are_reported("outage", Duration::ZERO);
 }
 
 mod slow {
@@ -83,9 +81,8 @@ mod slow {
 
     #[test]
     fn the_end_of_an_outage_is_reported_after_tcp_has_backed_off() {
-        if require(&PRODUCT) {
-            assert_outages_are_reported("long-outage", Duration::from_secs(12));
-        }
+        require!(PRODUCT);
+        assert_outages_are_reported("long-outage", Duration::from_secs(12));
     }
 
     #[test]

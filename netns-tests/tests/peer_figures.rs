@@ -1,17 +1,17 @@
 //! Tests the RTT, the loss, the rates and the bytes on the wire that an agent reports for a peer.
 
 use std::net::{IpAddr, SocketAddr};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
 use netns_tests::agent::{Agent, http_get};
+use netns_tests::api::Client;
 use netns_tests::bulk::{fetch_exactly, push_exactly};
 use netns_tests::lab::Host;
-use netns_tests::probe::require;
 use netns_tests::service::seen_from;
-use netns_tests::topology::{API_PORT, Profile, SERVER, SERVER_DIRECT, at};
+use netns_tests::topology::{API_PORT, LONDON_WAN, Profile, SERVER, SERVER_DIRECT, at};
 use netns_tests::wan::Direction;
-use netns_tests::world::{BULK_PORT, DEADLINE, MIRROR_PORT, PRODUCT, World, metric, wait};
+use netns_tests::world::{BULK_PORT, DEADLINE, MIRROR_PORT, PRODUCT, World, eventually, metric, wait};
 use serde_json::Value;
 
 /// The emulator's devices have neither link-layer headers nor offloads, so they count whole IP packets.
@@ -19,6 +19,9 @@ const PATH: Profile =
     Profile { name: "figures", rtt: Duration::from_millis(10), loss: 0.0, in_bursts: false, rate_mbps: Some(50) };
 const BULK_BYTES: u64 = 2_000_000;
 const TOLERANCE: f64 = 0.03;
+/// The agents sample their counters every 2 s.
+const SAMPLED_WITHIN: Duration = Duration::from_secs(3);
+const KEEPALIVE_BYTES: u64 = 300;
 
 fn tokyo(world: &World) -> Result<Value> {
     world.cluster.operator.json(&["peers", "get", "tokyo"])
@@ -32,14 +35,20 @@ fn counters(host: &Host, other: &str) -> Result<[[u64; 2]; 2]> {
 }
 
 /// Runs `work`, and checks that both agents count as many bytes for it as their interfaces do.
+#[allow(clippy::disallowed_methods, reason = "the agents sample in real time")]
 fn assert_counted(world: &World, what: &str, work: impl FnOnce()) {
     let ends = [(&world.sites.london, "tokyo"), (&world.sites.tokyo, "london")];
     let read = || ends.map(|(host, other)| counters(host, other).unwrap());
-    // The agents sample their counters, so the last transfer may still be missing from them.
-    wait("the agents are idle", DEADLINE, || {
-        let rates = ends.map(|(host, _)| metric(host, "arctic_peer_wire_bps", &[]));
-        ensure!(rates.iter().all(|bps| *bps < 20_000), "{rates:?}");
-        Ok(())
+    // An agent's count is as old as its last sample. What has passed since, such as the end of pooled connections,
+    // would count as part of `work` for the agent but not for the interface.
+    let (mut before, mut quiet_since) = (read(), Instant::now());
+    eventually("the agents have sampled all earlier traffic", DEADLINE, || {
+        let now = read();
+        let mut pairs = now.iter().flatten().flatten().zip(before.iter().flatten().flatten());
+        if pairs.any(|(now, before)| now - before > KEEPALIVE_BYTES) {
+            (before, quiet_since) = (now, Instant::now());
+        }
+        quiet_since.elapsed() > SAMPLED_WITHIN
     });
     let before = read();
     work();
@@ -95,9 +104,7 @@ fn metrics(world: &World) -> Result<String> {
 
 #[test]
 fn the_bytes_of_every_carrier_together_agree_with_the_interface_on_a_lossy_path() {
-    if !require(&PRODUCT) {
-        return;
-    }
+    require!(PRODUCT);
     let world = carrying("figures-all");
     set_loss(&world, 0.02);
     assert_counted(&world, "everything", || {
@@ -109,9 +116,7 @@ fn the_bytes_of_every_carrier_together_agree_with_the_interface_on_a_lossy_path(
 
 #[test]
 fn the_loss_of_each_carrier_is_measured() {
-    if !require(&PRODUCT) {
-        return;
-    }
+    require!(PRODUCT);
     for (carrier, server) in [("tcp", Some(SERVER)), ("kcp", Some(SERVER_DIRECT)), ("tunnel", None)] {
         let world = carrying(&format!("figures-{carrier}"));
         set_loss(&world, 0.05);
@@ -131,9 +136,7 @@ fn the_loss_of_each_carrier_is_measured() {
 
 #[test]
 fn the_history_of_a_clean_path_survives_a_restart() {
-    if !require(&PRODUCT) {
-        return;
-    }
+    require!(PRODUCT);
     let world = carrying("figures-history");
     push_exactly(&world.sites.client, at(SERVER_DIRECT, BULK_PORT), 1, BULK_BYTES).unwrap();
     wait("the transfer is counted", DEADLINE, || {
@@ -153,9 +156,7 @@ fn the_history_of_a_clean_path_survives_a_restart() {
 
 #[test]
 fn the_first_status_after_an_outage_of_an_idle_service_reports_it() {
-    if !require(&PRODUCT) {
-        return;
-    }
+    require!(PRODUCT);
     let world = World::new("figures-probe", PATH);
     let (wan, operator) = (world.sites.wan.as_ref().unwrap(), &world.cluster.operator);
     let wait_until_ready = || wait("the cluster is ready", DEADLINE, || operator.ok(&["status"]).map(drop));
@@ -172,9 +173,7 @@ fn the_first_status_after_an_outage_of_an_idle_service_reports_it() {
 
 #[test]
 fn reading_the_figures_sends_nothing_to_the_peer() {
-    if !require(&PRODUCT) {
-        return;
-    }
+    require!(PRODUCT);
     const READS: u64 = 100;
     let world = World::new("figures-quiet", PATH);
     let id = tokyo(&world).unwrap()["id"].as_str().unwrap().to_owned();
@@ -184,9 +183,11 @@ fn reading_the_figures_sends_nothing_to_the_peer() {
             line.split_whitespace().nth(9).unwrap().parse::<u64>().unwrap()
         })
     };
+    // The reads must be over before the keepalives add up, so they do not start a process each.
+    let mut api = Client::log_in(&world.sites.london, LONDON_WAN, &world.cluster.operator).unwrap();
     let before = sent().unwrap();
     for path in ["/v1/peers", &format!("/v1/peers/{id}"), &format!("/v1/peers/{id}/history")] {
-        (0..READS).for_each(|_| drop(world.cluster.operator.ok(&["api", "GET", path]).unwrap()));
+        (0..READS).for_each(|_| drop(api.json("GET", path, &Value::Null).unwrap()));
     }
     (0..READS).for_each(|_| drop(metrics(&world).unwrap()));
     let packets = sent().unwrap() - before;
@@ -198,9 +199,7 @@ mod slow {
 
     #[test]
     fn the_bytes_of_each_carrier_agree_with_the_interface() {
-        if !require(&PRODUCT) {
-            return;
-        }
+        require!(PRODUCT);
         let world = carrying("figures-each");
         let (client, operator) = (&world.sites.client, &world.cluster.operator);
         assert_counted(&world, "tcp", || both_ways(&world, SERVER));

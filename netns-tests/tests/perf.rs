@@ -9,7 +9,6 @@
 use std::thread;
 use std::time::{Duration, Instant};
 
-use netns_tests::probe::require;
 use netns_tests::topology::Profile;
 use netns_tests::wan::Direction;
 use netns_tests::world::{DEADLINE, PRODUCT, World, eventually};
@@ -65,9 +64,7 @@ fn assert_compares_every_way(world: &World, direction: Direction) {
 
 #[test]
 fn a_comparison_survives_service_changes_and_blocks_a_second_measurement() {
-    if !require(&PRODUCT) {
-        return;
-    }
+    require!(PRODUCT);
     let world = lossy_world("perf");
     let operator = &world.cluster.operator;
     // kcp is measured even if no service uses it.
@@ -93,9 +90,7 @@ mod slow {
 
     #[test]
     fn a_reverse_comparison_covers_every_transport_and_a_plain_run_prints_a_rate() {
-        if !require(&PRODUCT) {
-            return;
-        }
+        require!(PRODUCT);
         let world = lossy_world("perf-reverse");
         assert_compares_every_way(&world, Direction::AToB);
         let text = perf(&world, Direction::BToA, &[]);

@@ -7,7 +7,6 @@ use std::time::Instant;
 
 use netns_tests::agent::{Cli, CliOutput};
 use netns_tests::bulk;
-use netns_tests::probe::require;
 use netns_tests::topology::{Profile, SERVER, SERVER_DIRECT, at};
 use netns_tests::world::{BULK_PORT, DEADLINE, MIRROR_PORT, PRODUCT, World, wait};
 use serde_json::Value;
@@ -27,9 +26,7 @@ fn by<'a>(planes: &'a [Value], plane: &str) -> &'a Value {
 
 #[test]
 fn ping_measures_every_transport_and_identifies_a_blocked_one() {
-    if !require(&PRODUCT) {
-        return;
-    }
+    require!(PRODUCT);
     let world = World::new("ping", Profile::CONTINENT);
     let (operator, tokyo) = (&world.cluster.operator, &world.sites.tokyo);
     let begun = Instant::now();
@@ -71,9 +68,7 @@ fn ping_measures_every_transport_and_identifies_a_blocked_one() {
 
 #[test]
 fn test_connects_like_a_client_and_reports_who_refused() {
-    if !require(&PRODUCT) {
-        return;
-    }
+    require!(PRODUCT);
     let world = World::new("test", Profile::CLEAN);
     world.wait_until_carried(DEADLINE);
     let operator = &world.cluster.operator;
@@ -106,9 +101,7 @@ fn test_connects_like_a_client_and_reports_who_refused() {
 
 #[test]
 fn kcp_discovers_the_path_mtu_without_fragmentation() {
-    if !require(&PRODUCT) {
-        return;
-    }
+    require!(PRODUCT);
     let world = World::new("kcp-mtu", Profile::CLEAN);
     let sites = &world.sites;
     world.wait_until_carried(DEADLINE);

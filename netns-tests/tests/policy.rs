@@ -8,7 +8,6 @@ use anyhow::ensure;
 use netns_tests::agent::Cli;
 use netns_tests::company::{Company, Site, up};
 use netns_tests::datagram::ask_udp;
-use netns_tests::probe::require;
 use netns_tests::service::seen_from;
 use netns_tests::topology::{Profile, SERVER, SERVER_DIRECT, SERVER_V6, at};
 use netns_tests::world::{DEADLINE, DNS, ECHO_PORT, MIRROR_PORT, PRODUCT, SHORT, World, assert_carried, metric, wait};
@@ -26,9 +25,7 @@ fn root_of_tokyo(world: &World) -> impl Fn(&[&str]) -> netns_tests::agent::CliOu
 
 #[test]
 fn a_policy_applies_to_both_transports_and_the_tunnel_and_ends_open_flows() {
-    if !require(&PRODUCT) {
-        return;
-    }
+    require!(PRODUCT);
     let world = World::new("policy", Profile::CLEAN);
     let (client, operator, root) = (&world.sites.client, &world.cluster.operator, root_of_tokyo(&world));
     root(&["policy", "allow", "--from", "london", "--wait"]).ok().unwrap();
@@ -91,9 +88,7 @@ fn a_policy_applies_to_both_transports_and_the_tunnel_and_ends_open_flows() {
 
 #[test]
 fn only_root_changes_a_policy_and_a_malformed_one_leaves_it_in_force() {
-    if !require(&PRODUCT) {
-        return;
-    }
+    require!(PRODUCT);
     let world = World::new("rules", Profile::CLEAN);
     let (operator, root) = (&world.cluster.operator, root_of_tokyo(&world));
     let file = world.sites.lab.scratch().join("policy.txt");
@@ -135,9 +130,7 @@ fn as_root_of(site: &Site) -> String {
 
 #[test]
 fn a_restricted_member_gets_its_own_credential_and_no_other_at_any_address() {
-    if !require(&PRODUCT) {
-        return;
-    }
+    require!(PRODUCT);
     let mut company = Company::new("secrets").unwrap();
     let [first, branch, second, stranger] = [1, 2, 3, 4].map(|n| company.site(n, false).unwrap());
     company.found(&first).unwrap();
@@ -177,9 +170,7 @@ fn a_restricted_member_gets_its_own_credential_and_no_other_at_any_address() {
 
 #[test]
 fn a_replacement_stays_denied_until_root_decides_and_the_rule_is_marked_everywhere() {
-    if !require(&PRODUCT) {
-        return;
-    }
+    require!(PRODUCT);
     let mut company = Company::new("namesake").unwrap();
     let [office, old, new] = [1, 2, 3].map(|n| company.site(n, false).unwrap());
     company.found(&office).unwrap();

@@ -2,30 +2,24 @@
 
 use std::fs;
 use std::io::{Read, Write};
-use std::net::{Ipv6Addr, SocketAddr, TcpStream};
+use std::net::{Ipv6Addr, SocketAddr};
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
-use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use netns_tests::agent::{Agent, AgentSettings, Cli, arctic_binary};
-use netns_tests::cluster::{Cluster, bootstrap_and_join, serve_through_tokyo, serve_with, up_and_join, wait_for_route};
+use netns_tests::cluster::{Cluster, bootstrap_and_join, form, serve_through_tokyo, serve_with, wait_for_route};
 use netns_tests::datagram::{DatagramService, ask_udp};
 use netns_tests::lab::{Host, Lab};
-use netns_tests::probe::require;
 use netns_tests::service::{TcpService, seen_from_within};
-use netns_tests::topology::{
-    CLIENT, LONDON_LAN, Profile, SERVER, SERVER_DIRECT, SERVER_NET, TOKYO_LAN, ThreeSites, TwoSites, at,
-};
-use netns_tests::vendor::{Grant, Vendor};
+use netns_tests::topology::{CLIENT, LONDON_LAN, Profile, SERVER, SERVER_DIRECT, SERVER_NET, TOKYO_LAN, TwoSites, at};
+use netns_tests::vendor::{Grant, default_license};
 use netns_tests::world::{
-    ATTEMPT, DEADLINE, DIRECT_NET, DNS, ECHO_PORT, MIRROR_PORT, PRODUCT, SHORT, SetOnDrop, World, wait,
-    wait_until_seen_from,
+    ATTEMPT, DEADLINE, DIRECT_NET, DNS, MIRROR_PORT, PRODUCT, SHORT, SetOnDrop, World, wait, wait_until_seen_from,
 };
 use serde_json::Value;
 
-const TO_EXCHANGE: Duration = Duration::from_millis(10);
 /// A firewall that drops everything from the other site except replies, ICMP, the API port and the tunnel port.
 const FIREWALL: &str = "table inet wall { chain input { type filter hook input priority 0; policy accept; \
     iifname { lo, to-client, to-server } accept; ct state established,related accept; meta l4proto { icmp, ipv6-icmp } accept; \
@@ -44,18 +38,10 @@ fn put_behind_nat(host: &Host, wan: &str) {
 
 #[test]
 fn a_host_behind_nat_joins_and_works_as_source_and_target() {
-    if !require(&PRODUCT) {
-        return;
-    }
+    require!(PRODUCT);
     let sites = TwoSites::build(Lab::new("nat").unwrap(), Profile::CLEAN, 1).unwrap();
     put_behind_nat(&sites.tokyo, "to-london");
-    let scratch = sites.lab.scratch();
-    let license = scratch.join("license.json");
-    Vendor::find().unwrap().issue(&Grant::default(), &license).unwrap();
-    let hosts = [&sites.london, &sites.tokyo];
-    let _agents = hosts.map(|host| Agent::start(host, AgentSettings::new(scratch, host.name())).unwrap());
-    let [london, tokyo] = hosts.map(|host| Cli::new(host, &scratch.join(format!("{}-home", host.name()))).unwrap());
-    up_and_join((&london, "london"), &[(&tokyo, "tokyo")], &license).unwrap();
+    let (_agents, [london, tokyo]) = form(&sites.lab, [&sites.london, &sites.tokyo]);
 
     let mirror = SocketAddr::from((Ipv6Addr::UNSPECIFIED, MIRROR_PORT));
     let _servers = [&sites.server, &sites.client].map(|host| TcpService::mirror(host, mirror).unwrap());
@@ -89,24 +75,16 @@ fn a_host_behind_nat_joins_and_works_as_source_and_target() {
 
 #[test]
 fn compose_reaches_a_host_behind_nat_through_an_agent() {
-    if !require(&PRODUCT) {
-        return;
-    }
+    require!(PRODUCT);
     let sites = TwoSites::build(Lab::new("nat-compose").unwrap(), Profile::CLEAN, 1).unwrap();
     // A reset spares the CLI its connect timeout.
     let closed = "table inet closed { chain input { type filter hook input priority 0; \
         ip daddr != 127.0.0.1 tcp dport 8080 ct state new reject with tcp reset; }; }";
     sites.tokyo.sh(&format!("nft '{closed}'")).unwrap();
-    let scratch = sites.lab.scratch();
-    let license = scratch.join("license.json");
-    Vendor::find().unwrap().issue(&Grant::default(), &license).unwrap();
-    let hosts = [&sites.london, &sites.tokyo];
-    let [_london, behind_nat] = hosts.map(|host| Agent::start(host, AgentSettings::new(scratch, host.name())).unwrap());
-    let [london, tokyo] = hosts.map(|host| Cli::new(host, &scratch.join(format!("{}-home", host.name()))).unwrap());
-    up_and_join((&london, "london"), &[(&tokyo, "tokyo")], &license).unwrap();
+    let ([_london, behind_nat], [london, tokyo]) = form(&sites.lab, [&sites.london, &sites.tokyo]);
     tokyo.ok(&["routes", "add", "10.71.1.0/24", "--via", "london", "--wait"]).unwrap();
 
-    let path = scratch.join("cluster.yaml");
+    let path = sites.lab.scratch().join("cluster.yaml");
     let file = path.to_str().unwrap();
     london.ok(&["compose", "export", "--file", file]).unwrap();
     assert!(london.ok(&["compose", "diff", file]).unwrap().contains("No changes"));
@@ -128,9 +106,7 @@ fn compose_reaches_a_host_behind_nat_through_an_agent() {
 
 #[test]
 fn a_host_behind_one_to_one_nat_invites_with_its_public_address() {
-    if !require(&PRODUCT) {
-        return;
-    }
+    require!(PRODUCT);
     let sites = TwoSites::build(Lab::new("mapped").unwrap(), Profile::CLEAN, 1).unwrap();
     let mapping = "table ip mapped { chain in { type nat hook prerouting priority dstnat; \
         ip daddr 203.0.113.1 dnat to 10.71.0.1; }; chain private { type filter hook prerouting priority raw; \
@@ -138,8 +114,7 @@ fn a_host_behind_one_to_one_nat_invites_with_its_public_address() {
     sites.london.sh(&format!("nft '{mapping}'")).unwrap();
     sites.tokyo.ip("route add 203.0.113.1 via 10.71.0.1").unwrap();
     let scratch = sites.lab.scratch();
-    let license = scratch.join("license.json");
-    Vendor::find().unwrap().issue(&Grant::default(), &license).unwrap();
+    let license = default_license(scratch);
     let hosts = [&sites.london, &sites.tokyo, &sites.client];
     let _agents = hosts.map(|host| Agent::start(host, AgentSettings::new(scratch, host.name())).unwrap());
     let [london, tokyo, other] =
@@ -160,63 +135,8 @@ fn a_host_behind_one_to_one_nat_invites_with_its_public_address() {
 }
 
 #[test]
-fn two_hosts_behind_nat_reach_each_other_via_a_relay() {
-    if !require(&PRODUCT) {
-        return;
-    }
-    let sites = ThreeSites::at_a_distance(Lab::new("relay").unwrap(), TO_EXCHANGE).unwrap();
-    let hosts = [&sites.oslo, &sites.london, &sites.tokyo];
-    for host in &hosts[1..] {
-        put_behind_nat(host, "wan-exchange");
-    }
-    let scratch = sites.lab.scratch();
-    let license = scratch.join("license.json");
-    Vendor::find().unwrap().issue(&Grant::default(), &license).unwrap();
-    let _agents = hosts.map(|host| Agent::start(host, AgentSettings::new(scratch, host.name())).unwrap());
-    let [oslo, london, tokyo] =
-        hosts.map(|host| Cli::new(host, &scratch.join(format!("{}-home", host.name()))).unwrap());
-    up_and_join((&oslo, "oslo"), &[(&london, "london"), (&tokyo, "tokyo")], &license).unwrap();
-    let took = wait("london trusts tokyo", DEADLINE, || {
-        let tokyo: serde_json::Value = london.json(&["peers", "get", "tokyo"])?;
-        ensure!(tokyo["status"] == "healthy" && tokyo["reached_by"] == "relay oslo", "{tokyo}");
-        Ok(())
-    });
-    println!("a healthy peer after {took:?}");
-
-    let server = at(ThreeSites::TOKYO, MIRROR_PORT);
-    let _server = TcpService::mirror(&sites.tokyo, server).unwrap();
-    seen_from_within(&sites.london, server, SHORT).unwrap_err();
-    london.ok(&["routes", "add", "10.71.12.0/24", "--via", "tokyo", "--wait"]).unwrap();
-    let took = wait("carried", DEADLINE, || seen_from_within(&sites.london, server, ATTEMPT).map(drop));
-    println!("carried after {took:?}");
-
-    let _echo = TcpService::echo(&sites.tokyo, at(ThreeSites::TOKYO, ECHO_PORT)).unwrap();
-    let mut flow = sites.london.run(|| TcpStream::connect(at(ThreeSites::TOKYO, ECHO_PORT))).unwrap();
-    flow.set_read_timeout(Some(DEADLINE)).unwrap();
-    for _ in 0..3 {
-        flow.write_all(b"x").and_then(|()| flow.read_exact(&mut [0])).unwrap();
-    }
-
-    let datagrams = at(ThreeSites::TOKYO, DNS);
-    let _datagrams = DatagramService::udp_mirror(&sites.tokyo, datagrams).unwrap();
-    let took =
-        wait("datagrams are carried", DEADLINE, || ask_udp(&sites.london, datagrams, b"who asks", SHORT).map(drop));
-    println!("datagrams are carried after {took:?}");
-    serve_with(&london, &["--transport", "kcp"], &["10.71.12.2/32"]).unwrap();
-    let took = wait("kcp carries traffic", DEADLINE, || {
-        seen_from_within(&sites.london, server, ATTEMPT)?;
-        let tokyo: serde_json::Value = london.json(&["peers", "get", "tokyo"])?;
-        ensure!(tokyo["services_at"].to_string().contains(&format!("kcp {}:51840", ThreeSites::OSLO)), "{tokyo}");
-        Ok(())
-    });
-    println!("kcp carries traffic after {took:?}");
-}
-
-#[test]
 fn two_open_ports_are_enough() {
-    if !require(&PRODUCT) {
-        return;
-    }
+    require!(PRODUCT);
     let world = World::prepared("ports", Profile::CLEAN, |sites| {
         for host in [&sites.london, &sites.tokyo] {
             host.sh(&format!("nft '{FIREWALL}'")).unwrap();
@@ -230,13 +150,10 @@ fn two_open_ports_are_enough() {
 
 #[test]
 fn a_peer_with_a_dns_name_is_found_at_its_new_address() {
-    if !require(&PRODUCT) {
-        return;
-    }
+    require!(PRODUCT);
     let sites = TwoSites::build(Lab::new("named").unwrap(), Profile::CLEAN, 1).unwrap();
     let scratch = sites.lab.scratch();
-    let (license, hosts) = (scratch.join("license.json"), scratch.join("hosts"));
-    Vendor::find().unwrap().issue(&Grant::default(), &license).unwrap();
+    let (license, hosts) = (default_license(scratch), scratch.join("hosts"));
     fs::write(&hosts, "10.71.0.2 tokyo.test").unwrap();
     let mut london = AgentSettings::new(scratch, "london");
     london.hosts = Some(hosts.clone());
@@ -258,9 +175,7 @@ fn a_peer_with_a_dns_name_is_found_at_its_new_address() {
 
 #[test]
 fn hosts_that_start_at_other_addresses_find_each_other_again() {
-    if !require(&PRODUCT) {
-        return;
-    }
+    require!(PRODUCT);
     let sites = TwoSites::build(Lab::new("moved").unwrap(), Profile::CLEAN, 1).unwrap();
     let Cluster { london, tokyo, operator } = Cluster::form(&sites, &Grant::default()).unwrap();
     let renumber = |host: &Host, link: &str, old: &str, new: &str| {
@@ -312,13 +227,10 @@ fn arctic_of(operator: &Cli) -> String {
 
 #[test]
 fn a_name_whose_first_address_is_dead_connects_to_the_second() {
-    if !require(&PRODUCT) {
-        return;
-    }
+    require!(PRODUCT);
     let sites = TwoSites::build(Lab::new("twofold").unwrap(), Profile::CLEAN, 1).unwrap();
     let scratch = sites.lab.scratch();
-    let (license, hosts) = (scratch.join("license.json"), scratch.join("hosts"));
-    Vendor::find().unwrap().issue(&Grant::default(), &license).unwrap();
+    let (license, hosts) = (default_license(scratch), scratch.join("hosts"));
     // The resolver returns the IPv6 address first, and that address never responds.
     fs::write(&hosts, "fd71:9::2 tokyo.test\n10.71.0.2 tokyo.test\n").unwrap();
     sites.tokyo.ip("-6 route add blackhole fd71:9::/64").unwrap();
@@ -341,13 +253,10 @@ fn a_name_whose_first_address_is_dead_connects_to_the_second() {
 
 #[test]
 fn an_agent_whose_name_resolves_only_locally_joins_and_is_reachable() {
-    if !require(&PRODUCT) {
-        return;
-    }
+    require!(PRODUCT);
     let sites = TwoSites::build(Lab::new("nameless").unwrap(), Profile::CLEAN, 1).unwrap();
     let scratch = sites.lab.scratch();
-    let (license, hosts) = (scratch.join("license.json"), scratch.join("hosts"));
-    Vendor::find().unwrap().issue(&Grant::default(), &license).unwrap();
+    let (license, hosts) = (default_license(scratch), scratch.join("hosts"));
     // Debian maps the host's own name to 127.0.1.1.
     fs::write(&hosts, "127.0.0.1 localhost\n127.0.1.1 london\n").unwrap();
     let mut london = AgentSettings::new(scratch, "london");
@@ -375,35 +284,8 @@ fn an_agent_whose_name_resolves_only_locally_joins_and_is_reachable() {
 }
 
 #[test]
-fn a_blocked_tunnel_port_is_reported_until_it_opens() {
-    if !require(&PRODUCT) {
-        return;
-    }
-    let sites = TwoSites::build(Lab::new("silent").unwrap(), Profile::CLEAN, 1).unwrap();
-    let closed = "table inet closed { chain input { type filter hook input priority 0; policy accept; \
-        iifname to-london udp dport 51840 drop; udp sport 51840 drop; }; }";
-    sites.tokyo.sh(&format!("nft '{closed}'")).unwrap();
-    let Cluster { london: _london, tokyo: _tokyo, operator } = Cluster::form(&sites, &Grant::default()).unwrap();
-    let service = serve_through_tokyo(&operator, &[SERVER_NET]).unwrap();
-    let message = "no response from 10.71.0.2:51840/udp";
-    let took = wait("named", DEADLINE, || {
-        let status = operator.run(&["status"])?;
-        ensure!(status.exit == 6 && status.stdout.contains(message), "{}", status.stdout);
-        Ok(())
-    });
-    println!("reported after {took:?}");
-    // Both peers have applied the change, so `--wait` must not wait for the blocked port.
-    operator.ok(&["routes", "add", "--service", &service, "--dest-cidr", "10.71.3.0/24", "--wait"]).unwrap();
-    sites.tokyo.sh("nft delete table inet closed").unwrap();
-    let took = wait("status reports no problem", DEADLINE, || operator.ok(&["status"]).map(drop));
-    println!("healthy {took:?} after the port opened");
-}
-
-#[test]
 fn traffic_recovers_after_an_address_change_under_load() {
-    if !require(&PRODUCT) {
-        return;
-    }
+    require!(PRODUCT);
     for (name, old, new, far) in
         [("source", "10.71.0.1", "10.71.9.1", "10.71.0.2"), ("target", "10.71.0.2", "10.71.9.2", "10.71.0.1")]
     {

@@ -5,7 +5,6 @@ use std::os::linux::net::SocketAddrExt;
 use std::os::unix::net::{SocketAddr, UnixListener, UnixStream};
 
 use netns_tests::agent::{Agent, AgentSettings};
-use netns_tests::probe::require;
 use netns_tests::topology::Profile;
 use netns_tests::world::{DEADLINE, PRODUCT, World, assert_carried};
 use rustix::process::Signal;
@@ -51,9 +50,7 @@ impl Reload {
 
 #[test]
 fn a_new_process_that_is_stopped_during_its_checks_leaves_the_old_one_serving() {
-    if !require(&PRODUCT) {
-        return;
-    }
+    require!(PRODUCT);
     let mut world = World::new("stop-checks", Profile::CLEAN);
     let mut reload = Reload::start(&mut world.cluster.london);
     reload.pause_after("state");
@@ -64,9 +61,7 @@ fn a_new_process_that_is_stopped_during_its_checks_leaves_the_old_one_serving() 
 
 #[test]
 fn a_new_process_that_is_stopped_while_it_takes_over_removes_the_kernel_state() {
-    if !require(&PRODUCT) {
-        return;
-    }
+    require!(PRODUCT);
     let mut world = World::new("stop-takeover", Profile::CLEAN);
     let mut reload = Reload::start(&mut world.cluster.london);
     let released = reload.pause_after("retire");

@@ -3,16 +3,13 @@
 use std::io::{BufRead, BufReader, Write};
 use std::net::TcpListener;
 
-use netns_tests::probe::require;
 use netns_tests::topology::Profile;
 use netns_tests::world::{PRODUCT, World};
 use serde_json::Value;
 
 #[test]
 fn a_test_message_arrives_and_the_url_is_never_shown() {
-    if !require(&PRODUCT) {
-        return;
-    }
+    require!(PRODUCT);
     let world = World::new("webhook", Profile::CLEAN);
     let operator = &world.cluster.operator;
     let listener = world.sites.london.run(|| TcpListener::bind("127.0.0.1:9000")).unwrap();

@@ -12,12 +12,10 @@ use std::process::{Command, Stdio};
 use anyhow::ensure;
 use netns_tests::agent::{Agent, AgentSettings, Cli, arctic_binary, http_get};
 use netns_tests::lab::{Host, Lab, Process};
-use netns_tests::probe::{Feature, require};
-use netns_tests::vendor::{Grant, Vendor};
-use netns_tests::world::{DEADLINE, wait};
+use netns_tests::vendor::default_license;
+use netns_tests::world::{DEADLINE, PRODUCT, wait};
 use serde_json::Value;
 
-const PRODUCT: [Feature; 5] = [Feature::Root, Feature::Veth, Feature::Tun, Feature::NftTproxy, Feature::NftSocket];
 /// The test gateway's address that the agent treats as public, because it is outside the private ranges. It exists only
 /// in the test's network namespaces.
 const PUBLIC: &str = "198.18.0.1";
@@ -39,8 +37,7 @@ impl Site {
         let (gateway, workstation) = (lab.host("gateway").unwrap(), lab.host("desk").unwrap());
         lab.veth(&gateway, &workstation, &["198.18.0.1/24", "10.70.0.1/24"], &["198.18.0.2/24", "10.70.0.2/24"])
             .unwrap();
-        let license = lab.scratch().join("license.json");
-        Vendor::find().unwrap().issue(&Grant::default(), &license).unwrap();
+        let license = default_license(lab.scratch());
         Site { gateway, workstation, license: license.display().to_string(), lab }
     }
 
@@ -168,9 +165,7 @@ fn assert_not_replaced(agent: &mut Agent, operator: &Cli, setting: (&str, &str),
 
 #[test]
 fn a_reload_with_settings_that_cannot_work_leaves_the_agent_running() {
-    if !require(&PRODUCT) {
-        return;
-    }
+    require!(PRODUCT);
     let site = Site::new("reload");
     let (mut agent, operator) = site.member(&[]);
     let _taken =
@@ -198,9 +193,7 @@ fn a_reload_with_settings_that_cannot_work_leaves_the_agent_running() {
 
 #[test]
 fn a_build_that_rejects_the_stored_license_does_not_replace_the_agent() {
-    if !require(&PRODUCT) {
-        return;
-    }
+    require!(PRODUCT);
     let site = Site::new("refused");
     let (mut agent, operator) = site.member(&[]);
     // Change the key id, so that the license looks as it would to a build without its vendor's key.
@@ -217,9 +210,7 @@ fn a_build_that_rejects_the_stored_license_does_not_replace_the_agent() {
 
 #[test]
 fn an_agent_restarts_if_its_successor_dies_during_a_reload() {
-    if !require(&PRODUCT) {
-        return;
-    }
+    require!(PRODUCT);
     let site = Site::new("again");
     let (mut agent, operator) = site.member(&[]);
     let pid = agent.process().pid();
@@ -236,9 +227,7 @@ fn an_agent_restarts_if_its_successor_dies_during_a_reload() {
 
 #[test]
 fn agent_check_distinguishes_the_agents_ports_from_those_of_other_programs() {
-    if !require(&PRODUCT) {
-        return;
-    }
+    require!(PRODUCT);
     let site = Site::new("check");
     let (agent, operator) = site.member(&[]);
     let _taken = site.gateway.run(|| TcpListener::bind("0.0.0.0:9090")).unwrap();
@@ -256,9 +245,7 @@ fn agent_check_distinguishes_the_agents_ports_from_those_of_other_programs() {
 
 #[test]
 fn an_ineffective_settings_line_is_reported_and_does_not_stop_the_agent() {
-    if !require(&PRODUCT) {
-        return;
-    }
+    require!(PRODUCT);
     let site = Site::new("lines");
     site.install(b"# Z\xfcrich\nAPI_PROT=9\nexport API_ACCESS=internal\nLOG_LEVEL=in\\\nfo\n");
     let named = |said: &str| {
@@ -292,9 +279,7 @@ fn an_ineffective_settings_line_is_reported_and_does_not_stop_the_agent() {
 
 #[test]
 fn shell_variables_do_not_override_the_settings_of_an_installed_service() {
-    if !require(&PRODUCT) {
-        return;
-    }
+    require!(PRODUCT);
     let site = Site::new("shell");
     site.install(b"DATA_DIR=/opt/arctic\n");
     let prepare = "mkdir /opt/other && DATA_DIR=/opt/other LOG_LEVEL=warning $0 agent prepare";
@@ -304,9 +289,7 @@ fn shell_variables_do_not_override_the_settings_of_an_installed_service() {
 
 #[test]
 fn a_bad_setting_does_not_hide_the_key_from_a_purge() {
-    if !require(&PRODUCT) {
-        return;
-    }
+    require!(PRODUCT);
     let site = Site::new("purge");
     site.install(b"LOG_LEVEL=warning\nDATA_DIR=/opt/arctic\nAPI_PORT=none\n");
     fs::write(site.file("/opt/arctic/peer.key"), "").unwrap();
@@ -316,9 +299,7 @@ fn a_bad_setting_does_not_hide_the_key_from_a_purge() {
 
 #[test]
 fn the_package_installs_over_the_first_release() {
-    if !require(&PRODUCT) {
-        return;
-    }
+    require!(PRODUCT);
     let site = Site::new("over");
     site.install(b"API_PORT=9090\n");
     site.local_program("arctic", "echo 'Error: unrecognized subcommand' >&2; exit 2");
@@ -332,9 +313,7 @@ fn the_package_installs_over_the_first_release() {
 
 #[test]
 fn the_package_does_not_restart_an_agent_whose_reload_failed() {
-    if !require(&PRODUCT) {
-        return;
-    }
+    require!(PRODUCT);
     let site = Site::new("package");
     let (succeeded, said) = site.install_package();
     let calls = fs::read_to_string(site.file("/opt/calls")).unwrap();
@@ -344,9 +323,7 @@ fn the_package_does_not_restart_an_agent_whose_reload_failed() {
 
 #[test]
 fn up_and_login_find_the_agent_of_their_host_whatever_its_settings_are() {
-    if !require(&PRODUCT) {
-        return;
-    }
+    require!(PRODUCT);
     let site = Site::new("host");
     let variables = format!("API_BIND={PUBLIC} API_PORT=9090 RECOVERY_TOKEN_PATH=/opt/token");
     let _agent = site.start(&variables, &format!("{PUBLIC}:9090"));
@@ -359,9 +336,7 @@ fn up_and_login_find_the_agent_of_their_host_whatever_its_settings_are() {
 
 #[test]
 fn up_creates_a_cluster_of_agents_with_internal_api_access() {
-    if !require(&PRODUCT) {
-        return;
-    }
+    require!(PRODUCT);
     let site = Site::new("internal");
     let (_first, operator) = site.member(&[INTERNAL]);
     let invitation = operator.json::<Value>(&["up"]).unwrap()["invitation"].as_str().unwrap().to_owned();
@@ -372,9 +347,7 @@ fn up_creates_a_cluster_of_agents_with_internal_api_access() {
 
 #[test]
 fn a_bootstrap_from_a_public_address_needs_the_recovery_token_or_a_setting() {
-    if !require(&PRODUCT) {
-        return;
-    }
+    require!(PRODUCT);
     let site = Site::new("claim");
     let operator = site.operator(&site.workstation, "desk");
     let bootstrap = |address: &str, more: &[&str]| {
@@ -396,9 +369,7 @@ fn a_bootstrap_from_a_public_address_needs_the_recovery_token_or_a_setting() {
 
 #[test]
 fn an_internal_agent_shows_its_metrics_to_the_listed_addresses_only() {
-    if !require(&PRODUCT) {
-        return;
-    }
+    require!(PRODUCT);
     let site = Site::new("metrics");
     let _agent = site.agent(&site.gateway, "internal", &[INTERNAL, ("METRICS_FROM", "10.70.0.2")]);
     let scrape = |at: &str| http_get(&site.workstation, format!("{at}:8080").parse().unwrap(), "/metrics").unwrap();

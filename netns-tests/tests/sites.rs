@@ -2,7 +2,6 @@
 
 use anyhow::ensure;
 use netns_tests::company::{Company, Site, address, up};
-use netns_tests::probe::require;
 use netns_tests::world::{DEADLINE, PRODUCT, eventually, wait};
 use serde_json::Value;
 
@@ -35,9 +34,7 @@ fn recipe(company: &Company, language: &str, name: &str, edit: impl Fn(&str) -> 
 
 #[test]
 fn five_commands_connect_five_sites_and_the_routes_follow_the_offers() {
-    if !require(&PRODUCT) {
-        return;
-    }
+    require!(PRODUCT);
     let mut company = Company::new("five").unwrap();
     let mut sites: Vec<Site> = (1..=5).map(|n| company.site(n, n >= 4).unwrap()).collect();
     company.found(&sites[0]).unwrap();
@@ -65,9 +62,7 @@ fn five_commands_connect_five_sites_and_the_routes_follow_the_offers() {
 
 #[test]
 fn automatic_routes_yield_to_an_operator_and_doubtful_offers_are_reported() {
-    if !require(&PRODUCT) {
-        return;
-    }
+    require!(PRODUCT);
     let mut company = Company::new("yield").unwrap();
     let sites = [1, 2].map(|n| company.site(n, false).unwrap());
     company.found(&sites[0]).unwrap();
@@ -118,9 +113,7 @@ fn automatic_routes_yield_to_an_operator_and_doubtful_offers_are_reported() {
 
 #[test]
 fn the_guides_mapping_connects_sites_that_use_the_same_addresses() {
-    if !require(&PRODUCT) {
-        return;
-    }
+    require!(PRODUCT);
     let mut company = Company::new("twins").unwrap();
     let sites = [101, 102].map(|n| company.site_with(n, 1, false).unwrap());
     for site in &sites {
@@ -142,9 +135,7 @@ fn the_guides_mapping_connects_sites_that_use_the_same_addresses() {
 
 #[test]
 fn the_guides_gateway_pair_keeps_a_site_connected_in_both_directions() {
-    if !require(&PRODUCT) {
-        return;
-    }
+    require!(PRODUCT);
     let mut company = Company::new("pair").unwrap();
     let (far, mut near) = (company.site(2, false).unwrap(), company.site(1, false).unwrap());
     // The site's host bridges the two gateways, which have the addresses .3 and .4 and share .1.

@@ -7,7 +7,6 @@ use std::process::{Command, Stdio};
 use anyhow::Result;
 use netns_tests::agent::arctic_binary;
 use netns_tests::lab::{Host, Lab, Process};
-use netns_tests::probe::require;
 use netns_tests::world::{DEADLINE, PRODUCT, eventually, wait};
 use rustix::process::Signal;
 
@@ -54,9 +53,7 @@ impl Supervised {
 // accepts: 059-2
 #[test]
 fn a_supervised_agent_takes_new_settings_survives_bad_ones_and_logs_to_a_late_syslog() {
-    if !require(&PRODUCT) {
-        return;
-    }
+    require!(PRODUCT);
     let mut service = Supervised::start();
     assert!(fs::exists(service.path("/run/the data/arctic.db")).unwrap());
     let syslog = UnixDatagram::bind(service.path("/dev/log")).unwrap();
@@ -83,9 +80,7 @@ fn a_supervised_agent_takes_new_settings_survives_bad_ones_and_logs_to_a_late_sy
 
 #[test]
 fn neither_the_agent_nor_its_supervisor_outlives_the_other() {
-    if !require(&PRODUCT) {
-        return;
-    }
+    require!(PRODUCT);
     let mut service = Supervised::start();
     service.host.sh(&format!("kill -KILL $(ps -o pid= --ppid {})", service.process.pid())).unwrap();
     assert_eq!(service.process.wait(DEADLINE).unwrap().unwrap().code(), Some(1));
@@ -180,9 +175,7 @@ fn are_buffers_capped() -> bool {
 // accepts: 059-5
 #[test]
 fn an_unprivileged_container_leaves_tcp_buffers_to_autotuning_and_keeps_the_operators_limit() {
-    if !require(&PRODUCT) {
-        return;
-    }
+    require!(PRODUCT);
     let container = Container::start("container", "4096 12345 1000000000");
     let _peer = container.add_service();
     container.assert_autotuned();
@@ -193,9 +186,7 @@ fn an_unprivileged_container_leaves_tcp_buffers_to_autotuning_and_keeps_the_oper
 #[test]
 fn an_unprivileged_container_raises_the_default_limit_of_send_buffers_while_a_service_exists() {
     const DEFAULT: &str = "4096 12345 4194304";
-    if !require(&PRODUCT) {
-        return;
-    }
+    require!(PRODUCT);
     let container = Container::start("wmem", DEFAULT);
     container.host.sysctl("net/ipv4/tcp_wmem", DEFAULT).unwrap();
     assert_eq!(container.tcp_wmem(), DEFAULT);
@@ -213,9 +204,7 @@ mod slow {
     // accepts: 059-2
     #[test]
     fn the_supervisor_kills_an_agent_that_hangs_and_keeps_one_that_works() {
-        if !require(&PRODUCT) {
-            return;
-        }
+        require!(PRODUCT);
         // The working agent starts first, so its first timeout has passed when the other's has.
         let working = Supervised::start();
         let mut hanging = Supervised::start();

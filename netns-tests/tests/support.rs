@@ -1,6 +1,9 @@
 //! Helpers that run closures and shell commands in network namespaces, each of which has its own thread.
 
+use arctic::env::EngineSetup;
+use arctic::model::{PeerId, SigningKey};
 use rustix::thread::{UnshareFlags, gettid, unshare_unsafe};
+use std::sync::Arc;
 use std::{future::Future, process::Command, sync::mpsc, thread::JoinHandle};
 
 type Job = Box<dyn FnOnce() + Send>;
@@ -79,4 +82,21 @@ pub fn sh(command: &str) -> String {
     let text = String::from_utf8_lossy(&output.stdout).into_owned();
     assert!(output.status.success(), "{command}: {}", String::from_utf8_lossy(&output.stderr));
     text
+}
+
+/// Returns the settings that an agent gives its data plane by default.
+pub fn engine_setup(local: PeerId, key: SigningKey) -> EngineSetup {
+    EngineSetup {
+        local,
+        key,
+        ports: Default::default(),
+        own_mark: 0xfff0_0000,
+        forbidden_ports: vec![8080],
+        findings: Default::default(),
+        detours: Arc::new(()),
+        known_paths: None,
+        parity: true,
+        usage: Arc::default(),
+        retired: Arc::new(Vec::new),
+    }
 }

@@ -6,7 +6,6 @@ use std::net::TcpStream;
 use netns_tests::bulk;
 use netns_tests::interfaces::sysctl;
 use netns_tests::lab::Lab;
-use netns_tests::probe::require;
 use netns_tests::service::TcpService;
 use netns_tests::topology::{Profile, SERVER, SERVER_DIRECT, TwoSites, at};
 use netns_tests::world::{BULK_PORT, DEADLINE, ECHO_PORT, PRODUCT, World, wait};
@@ -17,9 +16,7 @@ const DOWNLOAD_BYTES: u64 = 10_000_000;
 
 #[test]
 fn both_peers_use_bbr_whatever_the_hosts_default_is_also_on_reused_connections() {
-    if !require(&PRODUCT) {
-        return;
-    }
+    require!(PRODUCT);
     let world = World::prepared("bbr", Profile::CLEAN, |sites| {
         for gateway in [&sites.london, &sites.tokyo] {
             gateway.sysctl("net/ipv4/tcp_congestion_control", "reno").unwrap();
@@ -59,25 +56,21 @@ fn assert_only_tcp_flows_end_with_the_address_of(is_source: bool) {
 
 #[test]
 fn flows_are_reset_if_the_source_peer_gets_a_new_address() {
-    if require(&PRODUCT) {
-        assert_only_tcp_flows_end_with_the_address_of(true);
-    }
+    require!(PRODUCT);
+    assert_only_tcp_flows_end_with_the_address_of(true);
 }
 
 #[test]
 fn flows_are_reset_if_the_target_peer_gets_a_new_address() {
-    if require(&PRODUCT) {
-        assert_only_tcp_flows_end_with_the_address_of(false);
-    }
+    require!(PRODUCT);
+    assert_only_tcp_flows_end_with_the_address_of(false);
 }
 
 #[test]
 fn sacks_are_delayed_while_a_service_exists_unless_the_operator_chose_a_delay() {
     const DELAY: &str = "net/ipv4/tcp_comp_sack_delay_ns";
     const PERCENT: &str = "net/ipv4/tcp_comp_sack_rtt_percent";
-    if !require(&PRODUCT) {
-        return;
-    }
+    require!(PRODUCT);
     let world = World::prepared("sacks", Profile::CLEAN, |sites| sites.london.sysctl(DELAY, "500000").unwrap());
     let (sites, operator) = (&world.sites, &world.cluster.operator);
     let wait_for = |wanted: [&str; 2]| {
@@ -110,9 +103,7 @@ fn sacks_are_delayed_while_a_service_exists_unless_the_operator_chose_a_delay() 
 #[test]
 #[allow(deprecated)]
 fn the_librarys_deprecated_repeater_still_sends_small_segments_twice() {
-    if !require(&PRODUCT) {
-        return;
-    }
+    require!(PRODUCT);
     let sites = TwoSites::build(Lab::new("repeater").unwrap(), Profile::CLEAN, 1).unwrap();
     let echo = TcpService::echo(&sites.server, at(SERVER, ECHO_PORT)).unwrap();
     // `dup` exempts its copies from connection tracking, so only the originals are marked and then dropped.

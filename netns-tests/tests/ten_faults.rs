@@ -7,7 +7,6 @@ use anyhow::{Result, ensure};
 use netns_tests::agent::{Agent, AgentSettings, Cli, SmallDisk};
 use netns_tests::cluster::{serve_with, up_and_join};
 use netns_tests::lab::Lab;
-use netns_tests::probe::require;
 use netns_tests::topology::{CLIENT, Profile, SERVER_DIRECT, TwoSites, at};
 use netns_tests::vendor::{Grant, Vendor};
 use netns_tests::world::{BULK_PORT, DEADLINE, DIRECT_NET, PRODUCT, SetOnDrop, wait};
@@ -51,9 +50,7 @@ mod slow {
 
     #[test]
     fn each_of_ten_faults_is_identified_by_one_command() {
-        if !require(&PRODUCT) {
-            return;
-        }
+        require!(PRODUCT);
         let sites = TwoSites::build(Lab::new("faults").unwrap(), Profile::CONTINENT, 1).unwrap();
         let (scratch, wan) = (sites.lab.scratch(), sites.wan.as_ref().unwrap());
         let license = scratch.join("license.json");

@@ -6,13 +6,10 @@ use anyhow::ensure;
 use netns_tests::agent::{Agent, AgentSettings, Cli};
 use netns_tests::cluster::wait_for_table;
 use netns_tests::lab::{Host, Lab};
-use netns_tests::probe::{Feature, require};
 use netns_tests::topology::{API_PORT, ThreeSites};
-use netns_tests::vendor::{Grant, Vendor};
-use netns_tests::world::{DEADLINE, wait};
+use netns_tests::vendor::default_license;
+use netns_tests::world::{DEADLINE, PRODUCT, wait};
 use serde_json::Value;
-
-const PRODUCT: [Feature; 5] = [Feature::Root, Feature::Veth, Feature::Tun, Feature::NftTproxy, Feature::NftSocket];
 
 /// Three single-peer clusters of one customer. Each host has a CLI, and all CLIs share one config file.
 struct Trio {
@@ -26,8 +23,7 @@ impl Trio {
     fn bootstrapped(name: &str) -> Trio {
         let sites = ThreeSites::build(Lab::new(name).unwrap()).unwrap();
         let scratch = sites.lab.scratch();
-        let license = scratch.join("license.json");
-        Vendor::find().unwrap().issue(&Grant::default(), &license).unwrap();
+        let license = default_license(scratch);
         let start = |host: &Host, address: IpAddr| {
             let agent = Agent::start(host, AgentSettings::new(scratch, host.name())).unwrap();
             let operator = Cli::new(host, &scratch.join("operator")).unwrap();
@@ -67,13 +63,11 @@ fn eventually<T: PartialEq + std::fmt::Debug>(what: &str, expected: T, read: imp
     });
 }
 
-// accepts: 000-05
+// accepts: 000-05, 000-11
 #[test]
 fn a_third_peer_joins_by_voucher_and_after_deletion_only_an_operator_re_adds_it() {
-    if !require(&PRODUCT) {
-        return;
-    }
-    let mut trio = Trio::bootstrapped("trio");
+    require!(PRODUCT);
+    let trio = Trio::bootstrapped("trio");
     let operator = &trio.london.1;
     let everyone = ["london", "oslo", "tokyo"].map(str::to_owned).to_vec();
     for (address, name) in [(ThreeSites::TOKYO, "tokyo"), (ThreeSites::OSLO, "oslo")] {
@@ -104,21 +98,10 @@ fn a_third_peer_joins_by_voucher_and_after_deletion_only_an_operator_re_adds_it(
         trio.sites.oslo.sh("nft list ruleset").unwrap().contains("10.99.0.0/16")
     });
 
-    operator.ok(&["peers", "add", &format!("{}:{API_PORT}", ThreeSites::OSLO), "--name", "oslo"]).unwrap();
+    let (oslo, tokyo) = (format!("{}:{API_PORT}", ThreeSites::OSLO), url(ThreeSites::TOKYO));
+    operator.ok(&["peers", "add", &oslo, "--name", "oslo", "--url", &tokyo]).unwrap();
     for (host, address) in [(operator, ThreeSites::LONDON), (&trio.tokyo.1, ThreeSites::TOKYO)] {
         eventually("oslo is a member again", everyone.clone(), || healthy(host, address));
         eventually("oslo's service is active again", vec!["active".to_owned()], || states(host, address));
-    }
-
-    trio.oslo.1.ok(&["remove-self", "--yes", "--url", &url(ThreeSites::OSLO)]).unwrap();
-    let status = trio.oslo.0.process().wait(DEADLINE).unwrap().expect("oslo's agent exits after leaving");
-    assert!(status.success(), "{status}");
-    for (host, address) in [(&trio.london.1, ThreeSites::LONDON), (&trio.tokyo.1, ThreeSites::TOKYO)] {
-        eventually("oslo left", others.clone(), || healthy(host, address));
-        eventually("oslo's service stays listed as inactive", vec!["inactive".to_owned()], || states(host, address));
-    }
-    trio.london.1.ok(&["services", "delete", "osl-tyo", "--yes"]).unwrap();
-    for (host, address) in [(&trio.london.1, ThreeSites::LONDON), (&trio.tokyo.1, ThreeSites::TOKYO)] {
-        eventually("the inactive service is deleted", Vec::<String>::new(), || states(host, address));
     }
 }

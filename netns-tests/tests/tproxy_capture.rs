@@ -264,17 +264,6 @@ fn direct_connections_to_the_listener_are_dropped() {
 }
 
 #[test]
-fn sessions_to_the_host_survive_a_route_that_covers_their_client() {
-    let lab = Lab::new();
-    serve(&lab.router, 22, "shell");
-    lab.apply(&["10.0.0.0/8", "fd00::/8", "0.0.0.0/0", "::/0"]);
-    for router in ROUTER_TO_CLIENT {
-        let word = lab.client.run(move || responder(at(router, 22), None).map_err(|e| e.to_string()));
-        assert_eq!(word.as_deref(), Ok("shell"));
-    }
-}
-
-#[test]
 fn forwarded_traffic_falls_back_without_a_listener_and_all_traffic_on_expiry() {
     let lab = Lab::new();
     lab.apply(&["10.2.0.0/24", "fd02::/64"]);

@@ -7,11 +7,10 @@ use netns_tests::agent::Agent;
 use netns_tests::cluster::{Cluster, wait_for_route};
 use netns_tests::interfaces::{PRODUCT, World, link, sysctl, wait};
 use netns_tests::lab::Host;
-use netns_tests::probe::require;
 use netns_tests::service::{TcpService, seen_from};
 use netns_tests::topology::{self, SERVER_NET, SERVER_NET_V6, TwoSites, at};
+use netns_tests::world::MIRROR_PORT;
 
-const MIRROR_PORT: u16 = 7000;
 const FORWARDING: &str = "net/ipv4/ip_forward";
 const STRICT: &str = "net/ipv4/conf/to-server/rp_filter";
 
@@ -45,9 +44,7 @@ fn serve(world: &World) -> String {
 // accepts: 002-10
 #[test]
 fn the_server_sees_the_client_address_and_the_target_host_is_restored() {
-    if !require(&PRODUCT) {
-        return;
-    }
+    require!(PRODUCT);
     let world = World::prepared("transparent", strict);
     let (client, tokyo) = (&world.sites.client, &world.sites.tokyo);
     let any = SocketAddr::from((Ipv6Addr::UNSPECIFIED, MIRROR_PORT));
@@ -92,7 +89,6 @@ mod sites {
     use netns_tests::company::{Company, Site, address};
     use netns_tests::datagram::{DatagramService, ask_udp};
     use netns_tests::lab::Host;
-    use netns_tests::probe::require;
     use netns_tests::service::{TcpService, seen_from_within};
     use netns_tests::topology::at;
     use netns_tests::world::{ATTEMPT, DEADLINE, DNS, MIRROR_PORT, PRODUCT, SHORT, eventually, wait};
@@ -140,9 +136,7 @@ mod sites {
 
     #[test]
     fn servers_on_and_behind_a_gateway_see_it_or_the_client_in_both_families() {
-        if !require(&PRODUCT) {
-            return;
-        }
+        require!(PRODUCT);
         let (_company, mut office, branch) = two_sites("kept");
         let v6 = |site: u8, host: u8| IpAddr::from([0xfd71, site.into(), 0, 0, 0, 0, 0, host.into()]);
         for Site { n, gateway, host, cli, .. } in [&office, &branch] {
@@ -190,9 +184,7 @@ mod sites {
 
     #[test]
     fn a_router_without_a_return_route_is_named_and_its_smaller_mtu_is_found() {
-        if !require(&PRODUCT) {
-            return;
-        }
+        require!(PRODUCT);
         let (mut company, office, branch) = two_sites("return");
         let (server, router) = (company.lab.host("server").unwrap(), &office.host);
         company.lab.veth(router, &server, &["10.71.9.1/24"], &["10.71.9.2/24"]).unwrap();
@@ -224,9 +216,7 @@ mod sites {
 
     #[test]
     fn a_wireguard_laptop_reaches_another_site_and_resolves_its_names() {
-        if !require(&PRODUCT) {
-            return;
-        }
+        require!(PRODUCT);
         let (mut company, london, tokyo) = two_sites("laptop");
         let laptop = company.lab.host("laptop").unwrap();
         company.connect(&laptop, 9).unwrap();

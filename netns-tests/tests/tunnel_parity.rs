@@ -14,7 +14,6 @@ use std::time::{Duration, Instant};
 
 use netns_tests::agent::{Agent, AgentSettings};
 use netns_tests::datagram::DatagramService;
-use netns_tests::probe::require;
 use netns_tests::topology::{Profile, SERVER, SERVER_DIRECT, TwoSites, at};
 use netns_tests::wan::Direction;
 use netns_tests::world::{DEADLINE, DNS, ECHO_PORT, PRODUCT, SetOnDrop, World, eventually, metric};
@@ -28,9 +27,7 @@ const BATCH: usize = 32;
 
 #[test]
 fn parity_is_sent_only_on_a_lossy_path_and_restores_each_datagram_once() {
-    if !require(&PRODUCT) {
-        return;
-    }
+    require!(PRODUCT);
     let world = World::new("parity", PATH);
     world.wait_until_carried(DEADLINE);
     let sites = &world.sites;
@@ -96,9 +93,7 @@ fn while_streaming(sites: &TwoSites, port: u16, interval: Duration, work: impl F
 
 #[test]
 fn parity_pauses_on_a_full_link() {
-    if !require(&PRODUCT) {
-        return;
-    }
+    require!(PRODUCT);
     let world = World::new("parity-full", Profile { rate_mbps: Some(2), ..PATH });
     world.wait_until_carried(DEADLINE);
     let sites = &world.sites;
@@ -154,9 +149,7 @@ fn parity_of_datagram_exchanges(sites: &TwoSites) -> [u64; 2] {
 fn the_setting_of_one_host_turns_off_all_parity_in_both_directions() {
     // Parity doubles a short message. Headers, acknowledgements and retransmits add much less.
     const COST_WITH_PARITY_MIN: f64 = 1.75;
-    if !require(&PRODUCT) {
-        return;
-    }
+    require!(PRODUCT);
     // On a shorter path, the acknowledgement of a message could arrive before its parity is due.
     let mut world = World::new("parity-off", Profile { rtt: Duration::from_millis(25), ..PATH });
     let set_loss = |sites: &TwoSites, loss| sites.wan.as_ref().unwrap().change(|conditions| conditions.loss = loss);

@@ -1,21 +1,23 @@
-//! Tests how the IP tunnel measures its path and finds another, on the real kernel (dataplane.md §3, §10). The tests of
+//! Tests how the session measures its path and finds another, on the real kernel (dataplane.md §3, §10). The tests of
 //! its state machines bound the times.
 
 use std::net::{IpAddr, SocketAddr, TcpStream};
 use std::time::Duration;
 
+use crate::auto::wait_for_choice;
+use crate::kcp::{assert_echoes, open_echo_at};
 use anyhow::{Result, ensure};
 use netns_tests::agent::{Agent, AgentSettings, Cli};
-use netns_tests::cluster::up_and_join;
+use netns_tests::cluster::form;
 use netns_tests::datagram::{DatagramService, ask_udp};
+use netns_tests::deadline::take_priority;
 use netns_tests::lab::{Host, Lab};
-use netns_tests::probe::require;
 use netns_tests::service::TcpService;
 use netns_tests::topology::{
-    CLIENT, LONDON_LAN, Profile, SERVER, SERVER_NET, SERVER_V6, TOKYO_LAN, ThreeSites, TwoSites, at,
+    CLIENT, LONDON_LAN, Profile, SERVER, SERVER_DIRECT, SERVER_NET, SERVER_V6, TOKYO_LAN, ThreeSites, TwoSites, at,
 };
-use netns_tests::vendor::{Grant, Vendor};
-use netns_tests::world::{DEADLINE, DNS, PRODUCT, SHORT, World, eventually, metric, wait};
+use netns_tests::world::{DEADLINE, DNS, PRODUCT, SHORT, World, metric, wait};
+use rustix::process::Signal;
 use serde_json::Value;
 
 const PATH: Profile = Profile { name: "quick", rtt: Duration::from_millis(10), rate_mbps: Some(200), ..Profile::CLEAN };
@@ -55,22 +57,9 @@ fn filter(host: &Host, hook: &str, rules: &str) {
     host.sh(&format!("nft 'table inet wall {{ {chain}; }}'")).unwrap();
 }
 
-/// Starts an agent on each host. The first one founds the cluster.
-fn form<const N: usize>(lab: &Lab, hosts: [&Host; N]) -> ([Agent; N], [Cli; N]) {
-    let license = lab.scratch().join("license.json");
-    Vendor::find().unwrap().issue(&Grant::default(), &license).unwrap();
-    let agents = hosts.map(|host| Agent::start(host, AgentSettings::new(lab.scratch(), host.name())).unwrap());
-    let operators = hosts.map(|host| Cli::new(host, &lab.scratch().join(format!("{}-home", host.name()))).unwrap());
-    let named: Vec<_> = operators.iter().zip(hosts.map(Host::name)).collect();
-    up_and_join(named[0], &named[1..], &license).unwrap();
-    (agents, operators)
-}
-
 #[test]
 fn an_mtu_black_hole_swallows_no_datagram_and_doctor_names_it_and_a_lossy_path() {
-    if !require(&PRODUCT) {
-        return;
-    }
+    require!(PRODUCT);
     let world = World::new("tunnel-mtu", PATH);
     let (client, wan, operator) = (&world.sites.client, world.sites.wan.as_ref().unwrap(), &world.cluster.operator);
     world.wait_until_carried(DEADLINE);
@@ -103,9 +92,7 @@ fn an_mtu_black_hole_swallows_no_datagram_and_doctor_names_it_and_a_lossy_path()
 
 #[test]
 fn a_congestion_mark_on_the_wan_reaches_the_server() {
-    if !require(&PRODUCT) {
-        return;
-    }
+    require!(PRODUCT);
     let world = World::new("tunnel-ecn", Profile::CLEAN);
     let sites = &world.sites;
     world.wait_until_carried(DEADLINE);
@@ -122,50 +109,61 @@ fn a_congestion_mark_on_the_wan_reaches_the_server() {
     }
 }
 
-#[test]
-fn datagrams_go_over_tcp_while_udp_is_blocked() {
-    if !require(&PRODUCT) {
-        return;
-    }
-    let world = World::new("tunnel-tcp", Profile::CLEAN);
-    let (sites, operator) = (&world.sites, &world.cluster.operator);
-    world.wait_until_carried(DEADLINE);
-    filter(&sites.tokyo, "input", "iifname to-london meta l4proto udp drop");
-    wait_for_datagrams("datagrams go over TCP", &sites.client, SERVER, TOKYO_LAN);
-    wait_for_check(operator, "path.tunnel", Some("10.71.0.2:51840/udp, so datagrams go over TCP"));
-    wait("ping says that UDP is blocked", DEADLINE, || {
-        let plane = tunnel_plane(operator)?;
-        ensure!(plane["status"] == "silent" && plane["reason"].to_string().contains("over TCP"), "{plane}");
+/// Waits until `ping` shows `status` for both `kcp` and the tunnel, each with its `words` in `field`.
+#[track_caller]
+fn wait_for_ping(operator: &Cli, status: &str, field: &str, words: [&str; 2]) {
+    wait(&format!("ping says {words:?}"), DEADLINE, || {
+        let planes: Vec<Value> = serde_json::from_str(&operator.run(&["ping", "tokyo", "--count", "2", "-j"])?.stdout)?;
+        for (name, words) in ["kcp", "tunnel"].into_iter().zip(words) {
+            let plane = planes.iter().find(|plane| plane["plane"] == name).unwrap();
+            ensure!(plane["status"] == status && plane[field].to_string().contains(words), "{plane}");
+        }
         Ok(())
     });
+}
+
+#[test]
+fn datagrams_and_open_flows_go_over_tcp_while_udp_is_blocked_and_return_afterwards() {
+    require!(PRODUCT);
+    let world = World::new("tunnel-tcp", Profile { rtt: Duration::from_millis(20), ..PATH });
+    let (sites, operator) = (&world.sites, &world.cluster.operator);
+    world.wait_until_carried(DEADLINE);
+    operator.ok(&["services", "update", &world.tcp, "--transport", "auto", "--wait"]).unwrap();
+    wait_for_choice(operator, &world.tcp, "kcp", "is high");
+    let mut flows = [SERVER, SERVER_DIRECT].map(|server| open_echo_at(&world, server));
+
+    filter(&sites.tokyo, "input", "iifname wan-london meta l4proto udp drop");
+    wait_for_datagrams("datagrams go over TCP", &sites.client, SERVER, TOKYO_LAN);
+    flows.iter_mut().for_each(assert_echoes);
+    open_echo_at(&world, SERVER_DIRECT);
+    wait_for_choice(operator, &world.tcp, "tcp", "over UDP");
+    wait_for_check(operator, "path.tunnel", Some("10.71.0.2:51840/udp, so datagrams go over TCP"));
+    wait_for_ping(operator, "silent", "reason", ["UDP is blocked", "over TCP"]);
 
     sites.tokyo.sh("nft delete table inet wall").unwrap();
+    wait_for_choice(operator, &world.tcp, "kcp", "is high");
     wait_for_check(operator, "path.tunnel", None);
-    filter(&sites.tokyo, "input", "iifname to-london meta l4proto tcp drop");
+    wait_for_ping(operator, "ok", "endpoint", ["10.71.0.2:"; 2]);
+    filter(&sites.tokyo, "input", "iifname wan-london meta l4proto tcp drop");
     wait_for_datagrams("datagrams go over UDP again", &sites.client, SERVER, TOKYO_LAN);
+    flows.iter_mut().for_each(assert_echoes);
 }
 
 #[test]
 fn a_dead_pair_of_ports_is_avoided_over_udp() {
-    if !require(&PRODUCT) {
-        return;
-    }
+    require!(PRODUCT);
     let world = World::new("tunnel-port", Profile::CLEAN);
     world.wait_until_carried(DEADLINE);
+    let mut flow = open_echo_at(&world, SERVER_DIRECT);
     filter(&world.sites.tokyo, "input", "udp sport 51840 udp dport 51840 drop");
     wait_for_datagrams("datagrams flow again", &world.sites.client, SERVER, TOKYO_LAN);
-    wait("the tunnel uses UDP", DEADLINE, || {
-        let plane = tunnel_plane(&world.cluster.operator)?;
-        ensure!(plane["status"] == "ok" && plane["endpoint"].to_string().contains("10.71.0.2:"), "{plane}");
-        Ok(())
-    });
+    assert_echoes(&mut flow);
+    wait_for_ping(&world.cluster.operator, "ok", "endpoint", ["10.71.0.2:"; 2]);
 }
 
 #[test]
 fn the_tunnel_follows_a_route_to_another_uplink() {
-    if !require(&PRODUCT) {
-        return;
-    }
+    require!(PRODUCT);
     let mut sites = TwoSites::build(Lab::new("uplinks").unwrap(), Profile::CLEAN, 1).unwrap();
     let backup = sites.lab.host("backup").unwrap();
     sites.lab.veth(&sites.london, &backup, &["10.71.8.1/30"], &["10.71.8.2/30"]).unwrap();
@@ -185,9 +183,7 @@ fn the_tunnel_follows_a_route_to_another_uplink() {
 
 #[test]
 fn either_host_can_restart_while_one_is_behind_nat() {
-    if !require(&PRODUCT) {
-        return;
-    }
+    require!(PRODUCT);
     let sites = TwoSites::build(Lab::new("tunnel-nat").unwrap(), Profile::CLEAN, 1).unwrap();
     filter(&sites.tokyo, "input", "iifname to-london meta l4proto { tcp, udp } ct state new drop");
     let nat = "type nat hook postrouting priority srcnat; oifname to-london meta l4proto udp masquerade to :20000-30000 random";
@@ -214,11 +210,11 @@ fn either_host_can_restart_while_one_is_behind_nat() {
 
 #[test]
 fn a_clone_of_the_target_gets_no_datagram() {
-    if !require(&PRODUCT) {
-        return;
-    }
+    require!(PRODUCT);
+    // If the original is 300 ms late with a response, the clone counts as its restart.
+    take_priority();
     let sites = ThreeSites::at_a_distance(Lab::new("tunnel-clone").unwrap(), Duration::from_millis(5)).unwrap();
-    let (_agents, [london, _]) = form(&sites.lab, [&sites.london, &sites.tokyo]);
+    let ([_london, mut tokyo], [london, _]) = form(&sites.lab, [&sites.london, &sites.tokyo]);
     let server: SocketAddr = at(ThreeSites::TOKYO, DNS);
     let _mirror = DatagramService::udp_mirror(&sites.tokyo, server).unwrap();
     london.ok(&["routes", "add", "10.71.12.0/24", "--via", "tokyo", "--wait"]).unwrap();
@@ -229,7 +225,11 @@ fn a_clone_of_the_target_gets_no_datagram() {
     filter(&sites.oslo, "input", "udp sport 51840 @th,88,8 0x80-0x9f counter");
     let scratch = sites.lab.scratch();
     let (copy, original) = (AgentSettings::new(scratch, "copy"), AgentSettings::new(scratch, "tokyo").data_dir());
+    // A running agent could replace a file, or write to its database, in the middle of the copy.
+    tokyo.process().signal(Signal::STOP).unwrap();
     sites.oslo.sh(&format!("mkdir -p {0} && cp -a {1}/. {0}", copy.data_dir().display(), original.display())).unwrap();
+    tokyo.process().signal(Signal::CONT).unwrap();
+    ask(DEADLINE).unwrap();
     let _copy = Agent::start(&sites.oslo, copy).unwrap();
     let clone = Cli::new(&sites.oslo, &scratch.join("tokyo-home")).unwrap();
     wait("the clone knows that it is refused", DEADLINE, || {
@@ -248,9 +248,7 @@ fn a_clone_of_the_target_gets_no_datagram() {
 
 #[test]
 fn relayed_flows_survive_a_reload_of_both_ends_and_of_the_relay() {
-    if !require(&PRODUCT) {
-        return;
-    }
+    require!(PRODUCT);
     let sites = ThreeSites::build(Lab::new("relay-reload").unwrap()).unwrap();
     let (agents, [_, london, _]) = form(&sites.lab, [&sites.oslo, &sites.london, &sites.tokyo]);
     filter(&sites.exchange, "forward", "iifname != to-oslo oifname != to-oslo drop");
@@ -267,14 +265,11 @@ fn relayed_flows_survive_a_reload_of_both_ends_and_of_the_relay() {
         let flow = sites.london.run(|| TcpStream::connect_timeout(&server, DEADLINE)).unwrap();
         flow.set_read_timeout(Some(DEADLINE)).unwrap();
         flows.push(flow);
-        flows.iter_mut().for_each(crate::kcp::assert_echoes);
+        flows.iter_mut().for_each(assert_echoes);
     };
     assert_carried();
-    for mut old in agents {
-        let mut settings = AgentSettings::new(sites.lab.scratch(), old.host().name());
-        settings.replaces = Some(old.process().pid());
-        let new = Agent::start(&old.host().clone(), settings).unwrap();
-        eventually("the old process is draining", DEADLINE, || new.log().unwrap().contains("draining: "));
+    for mut new in agents {
+        let old = new.reload().unwrap();
         assert_carried();
         processes.extend([old, new]);
     }

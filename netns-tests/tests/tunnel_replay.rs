@@ -10,7 +10,6 @@ use netns_tests::agent::{Agent, AgentSettings};
 use netns_tests::cluster::{Cluster, serve_through_tokyo, wait_for_route};
 use netns_tests::datagram::{DatagramService, UdpPacket, packet_sender};
 use netns_tests::lab::{Capture, Host, Lab, ipv4_packets};
-use netns_tests::probe::require;
 use netns_tests::topology::{Profile, SERVER, SERVER_NET, TwoSites, at};
 use netns_tests::vendor::Grant;
 use netns_tests::world::{DEADLINE, DNS, PRODUCT, SHORT, eventually, wait};
@@ -133,9 +132,7 @@ fn datagrams_received(host: &Host) -> u64 {
 // accepts: 001-13
 #[test]
 fn replayed_packets_deliver_nothing_across_a_restart_and_a_peer_can_roam() {
-    if !require(&PRODUCT) {
-        return;
-    }
+    require!(PRODUCT);
     let sites = TwoSites::build(Lab::new("replay").unwrap(), Profile::CLEAN, 1).unwrap();
     let Cluster { london: _london, tokyo, operator } = Cluster::form(&sites, &Grant::default()).unwrap();
     let scratch = sites.lab.scratch();

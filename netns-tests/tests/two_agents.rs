@@ -4,7 +4,6 @@ use anyhow::ensure;
 use netns_tests::agent::{Agent, AgentSettings};
 use netns_tests::cluster::Cluster;
 use netns_tests::lab::{Capture, Lab, contains};
-use netns_tests::probe::require;
 use netns_tests::topology::{Profile, TwoSites};
 use netns_tests::vendor::Grant;
 use netns_tests::world::{DEADLINE, PRODUCT, wait};
@@ -12,9 +11,7 @@ use serde_json::{Value, json};
 
 #[test]
 fn agents_join_over_the_wan_and_no_secret_crosses_it_unencrypted() {
-    if !require(&PRODUCT) {
-        return;
-    }
+    require!(PRODUCT);
     let sites = TwoSites::build(Lab::new("join").unwrap(), Profile::OCEAN, 1).unwrap();
     let capture = Capture::start(&sites.london, "wan-tokyo", sites.lab.scratch()).unwrap();
     let cluster = Cluster::form(&sites, &Grant::default()).unwrap();
@@ -31,9 +28,7 @@ fn agents_join_over_the_wan_and_no_secret_crosses_it_unencrypted() {
 
 #[test]
 fn a_peer_announces_its_shutdown_and_does_not_wait_for_an_unreachable_peer() {
-    if !require(&PRODUCT) {
-        return;
-    }
+    require!(PRODUCT);
     let sites = TwoSites::build(Lab::new("stops").unwrap(), Profile::CLEAN, 1).unwrap();
     let Cluster { london, tokyo, operator } = Cluster::form(&sites, &Grant::default()).unwrap();
     let tokyo_at_london = || {

@@ -5,7 +5,6 @@ use netns_tests::company::{Company, Site, address, up};
 use netns_tests::datagram::{DatagramService, ask_udp};
 use netns_tests::deadline::ATTEMPT;
 use netns_tests::lab::Host;
-use netns_tests::probe::require;
 use netns_tests::service::{TcpService, seen_from_within};
 use netns_tests::topology::at;
 use netns_tests::world::{DEADLINE, DNS, MIRROR_PORT, PRODUCT, SHORT, eventually, wait};
@@ -69,9 +68,7 @@ fn watch_for_leaks(company: &Company) -> impl Fn() + use<> {
 
 #[test]
 fn an_untidy_company_connects_what_it_should_and_nothing_else_and_sends_nothing_in_clear() {
-    if !require(&PRODUCT) {
-        return;
-    }
+    require!(PRODUCT);
     let mut company = Company::new("untidy").unwrap();
     let [mut office, shop, mine] = [1, 2, 3].map(|n| company.site(n, n > 1).unwrap());
     // The office's host is its core switch, with two gateways on one side and the servers on the other.
@@ -139,9 +136,7 @@ fn an_untidy_company_connects_what_it_should_and_nothing_else_and_sends_nothing_
 
 #[test]
 fn a_member_inside_a_site_stays_local_and_its_gateway_stands_in_for_it() {
-    if !require(&PRODUCT) {
-        return;
-    }
+    require!(PRODUCT);
     let mut company = Company::new("inside").unwrap();
     let [far, near] = [1, 2].map(|n| company.site(n, false).unwrap());
     let _second = vlan(&mut company, &near.gateway, 12);
@@ -177,9 +172,7 @@ fn a_member_inside_a_site_stays_local_and_its_gateway_stands_in_for_it() {
 
 #[test]
 fn compose_sets_and_undoes_offers_their_options_and_the_policy_of_the_cluster() {
-    if !require(&PRODUCT) {
-        return;
-    }
+    require!(PRODUCT);
     let mut company = Company::new("undo").unwrap();
     let [office, branch] = [1, 2].map(|n| company.site(n, false).unwrap());
     company.found(&office).unwrap();

@@ -10,10 +10,9 @@ use netns_tests::bulk::fetch_exactly;
 use netns_tests::cluster::{Cluster, up_and_join};
 use netns_tests::datagram::{DatagramService, ask_udp};
 use netns_tests::lab::{Host, Lab};
-use netns_tests::probe::require;
 use netns_tests::topology::{SERVER, SERVER_DIRECT, TwoSites, at};
 use netns_tests::uplinks::{Family, TOKYO_PUBLIC, UPLINKS, build, form_cluster, received_bytes, wait_for_states};
-use netns_tests::vendor::{Grant, Vendor};
+use netns_tests::vendor::default_license;
 use netns_tests::wan::{Direction, Wan};
 use netns_tests::world::{BULK_PORT, DEADLINE, DNS, ECHO_PORT, PRODUCT, SHORT, World, is_carried, metric, wait};
 use serde_json::Value;
@@ -25,8 +24,7 @@ const FILE_BYTES: u64 = 2_000_000;
 pub fn site(name: &str, uplinks: usize, family: Family) -> (World, Vec<Wan>) {
     let links = [40, 60, 20].map(|rtt_ms| Link::constant("uplink", 8.0, rtt_ms));
     let (sites, wans) = build(Lab::new(name).unwrap(), &links[..uplinks], family).unwrap();
-    let license = sites.lab.scratch().join("license.json");
-    Vendor::find().unwrap().issue(&Grant::default(), &license).unwrap();
+    let license = default_license(sites.lab.scratch());
     let cluster = form_cluster(&sites, &license).unwrap();
     (World::of(sites, cluster), wans)
 }
@@ -108,23 +106,19 @@ fn bonds_and_fails_over(name: &str, family: Family) {
 
 #[test]
 fn one_flow_uses_both_uplinks_and_all_traffic_survives_a_silent_cut_of_either() {
-    if require(&PRODUCT) {
-        bonds_and_fails_over("uplinks", Family::V4);
-    }
+    require!(PRODUCT);
+    bonds_and_fails_over("uplinks", Family::V4);
 }
 
 #[test]
 fn uplinks_bond_and_fail_over_with_ipv6_too() {
-    if require(&PRODUCT) {
-        bonds_and_fails_over("uplinks-v6", Family::V6);
-    }
+    require!(PRODUCT);
+    bonds_and_fails_over("uplinks-v6", Family::V6);
 }
 
 #[test]
 fn a_backup_uplink_takes_over_until_its_allowance_is_used_up_and_the_count_survives_a_restart() {
-    if !require(&PRODUCT) {
-        return;
-    }
+    require!(PRODUCT);
     let (mut world, wans) = site("uplinks-backup", 2, Family::V4);
     add(&world, &[SAT]);
     add(&world, &[LTE, "--role", "backup", "--allowance", "1GB"]);
@@ -148,9 +142,7 @@ fn a_backup_uplink_takes_over_until_its_allowance_is_used_up_and_the_count_survi
 
 #[test]
 fn the_head_office_sees_a_dead_uplink_and_raises_a_used_up_allowance_through_the_reserve() {
-    if !require(&PRODUCT) {
-        return;
-    }
+    require!(PRODUCT);
     let (mut world, wans) = site("uplinks-reserve", 2, Family::V4);
     let office = Cli::new(&world.sites.tokyo, &world.sites.lab.scratch().join("tokyo-operator")).unwrap();
     let sees = |command: &[&str], text: &str| {
@@ -193,9 +185,7 @@ fn the_head_office_sees_a_dead_uplink_and_raises_a_used_up_allowance_through_the
 
 #[test]
 fn a_peer_that_ends_during_an_outage_casts_no_doubt_on_the_uplinks() {
-    if !require(&PRODUCT) {
-        return;
-    }
+    require!(PRODUCT);
     let (world, wans) = site("uplinks-unheard", 1, Family::V4);
     add(&world, &[SAT]);
     expect(&world, &["active"]);
@@ -212,9 +202,7 @@ fn a_peer_that_ends_during_an_outage_casts_no_doubt_on_the_uplinks() {
 
 #[test]
 fn an_unusable_uplink_is_explained_and_the_other_one_goes_on() {
-    if !require(&PRODUCT) {
-        return;
-    }
+    require!(PRODUCT);
     let (world, mut wans) = site("uplinks-faults", 2, Family::V4);
     let (operator, london) = (&world.cluster.operator, &world.sites.london);
     let refusal =
@@ -254,9 +242,7 @@ fn an_unusable_uplink_is_explained_and_the_other_one_goes_on() {
 
 #[test]
 fn a_compose_file_names_uplinks_and_keeps_a_service_off_the_metered_one() {
-    if !require(&PRODUCT) {
-        return;
-    }
+    require!(PRODUCT);
     let (world, wans) = site("uplinks-compose", 2, Family::V4);
     let (operator, london) = (&world.cluster.operator, &world.sites.london);
     let path = world.sites.lab.scratch().join("cluster.yaml");
@@ -310,8 +296,7 @@ fn starts_beside_a_portal(name: &str, allows_udp: bool) {
     let links = [20, 40].map(|rtt_ms| Link::constant("uplink", 8.0, rtt_ms));
     let (sites, _wans) = build(Lab::new(name).unwrap(), &links, Family::V4).unwrap();
     let scratch = sites.lab.scratch();
-    let (license, resolver) = (scratch.join("license.json"), scratch.join("resolv.conf"));
-    Vendor::find().unwrap().issue(&Grant::default(), &license).unwrap();
+    let (license, resolver) = (default_license(scratch), scratch.join("resolv.conf"));
     std::fs::write(&resolver, "nameserver 203.0.113.1\n").unwrap();
     let (last_byte, current) = tokio::sync::watch::channel(2);
     let _names = name_server(host(&sites, "exchange"), [203, 0, 113, 1], move || [203, 0, 113, *current.borrow()]);
@@ -357,23 +342,19 @@ fn starts_beside_a_portal(name: &str, allows_udp: bool) {
 
 #[test]
 fn a_site_starts_and_finds_its_peer_by_name_beside_a_captive_portal() {
-    if require(&PRODUCT) {
-        starts_beside_a_portal("uplinks-portal", true);
-    }
+    require!(PRODUCT);
+    starts_beside_a_portal("uplinks-portal", true);
 }
 
 #[test]
 fn an_uplink_without_udp_wins_against_a_captive_portal() {
-    if require(&PRODUCT) {
-        starts_beside_a_portal("uplinks-portal-tcp", false);
-    }
+    require!(PRODUCT);
+    starts_beside_a_portal("uplinks-portal-tcp", false);
 }
 
 #[test]
 fn a_flapping_uplink_is_shown_as_degraded_and_the_backup_relieves_it() {
-    if !require(&PRODUCT) {
-        return;
-    }
+    require!(PRODUCT);
     let (world, wans) = site("uplinks-flap", 2, Family::V4);
     add(&world, &[SAT]);
     add(&world, &[LTE, "--role", "backup"]);
@@ -405,9 +386,7 @@ fn a_flapping_uplink_is_shown_as_degraded_and_the_backup_relieves_it() {
 
 #[test]
 fn an_uplink_follows_a_new_ipv6_prefix_while_the_old_address_remains() {
-    if !require(&PRODUCT) {
-        return;
-    }
+    require!(PRODUCT);
     let (world, _wans) = site("uplinks-prefix", 1, Family::V6);
     add(&world, &[SAT]);
     expect(&world, &["active"]);
@@ -428,9 +407,7 @@ fn an_uplink_follows_a_new_ipv6_prefix_while_the_old_address_remains() {
 
 #[test]
 fn uplinks_heed_second_addresses_nexthop_objects_and_every_route() {
-    if !require(&PRODUCT) {
-        return;
-    }
+    require!(PRODUCT);
     let (world, wans) = site("uplinks-routes", 3, Family::V4);
     let london = &world.sites.london;
     london.sysctl("net/ipv4/nexthop_compat_mode", "0").unwrap();
@@ -454,9 +431,7 @@ fn uplinks_heed_second_addresses_nexthop_objects_and_every_route() {
 
 #[test]
 fn replies_leave_by_the_uplink_on_which_a_connection_arrived() {
-    if !require(&PRODUCT) {
-        return;
-    }
+    require!(PRODUCT);
     for (family, own, router) in [(Family::V4, "192.168.2.2", "198.18.2.2"), (Family::V6, "fd68:2::2", "2001:db8:2::2")]
     {
         let (world, wans) = site("uplinks-replies", 2, family);
@@ -474,9 +449,7 @@ fn replies_leave_by_the_uplink_on_which_a_connection_arrived() {
 
 #[test]
 fn a_peer_that_has_stopped_casts_no_doubt_on_the_uplinks_or_on_udp() {
-    if !require(&PRODUCT) {
-        return;
-    }
+    require!(PRODUCT);
     let (world, _wans) = site("uplinks-stopped", 1, Family::V4);
     add(&world, &[SAT]);
     expect(&world, &["active"]);
@@ -504,9 +477,7 @@ fn both_ends_of_a_flow_from_before_a_reload_learn_that_its_uplink_has_failed() {
 }
 
 fn strands_a_flow(name: &str, reload: fn(&mut Cluster) -> Vec<Agent>) {
-    if !require(&PRODUCT) {
-        return;
-    }
+    require!(PRODUCT);
     let (mut world, wans) = site(name, 2, Family::V4);
     add(&world, &[SAT]);
     add(&world, &[LTE, "--role", "backup"]);

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::thread::JoinHandle;
 
 use arctic::dataplane::Engine;
-use arctic::env::{EngineSetup, RunningEngines, TunnelState};
+use arctic::env::{RunningEngines, TunnelState};
 use arctic::kernel::{Capture, Intercept, Kernel, LIVENESS_REFRESH, PolicyRouting, Ruleset, Tunnel};
 use arctic::model::{
     DataPorts, Endpoint, PeerId, Rng, Route, Service, ServiceBody, ServiceId, SigningKey, Transport, UnixTime,
@@ -17,7 +17,7 @@ use arctic::os::LinuxKernel;
 use arctic::routing::{ForwardedService, Forwarding, PeerPath};
 use netns_tests::datagram::{DatagramService, ask_udp};
 use netns_tests::lab::{Host, Lab, Process};
-use netns_tests::probe::{Feature, require};
+use netns_tests::probe::Feature;
 use netns_tests::topology::at;
 use netns_tests::world::{DEADLINE, wait};
 use tokio::sync::{oneshot, watch};
@@ -30,7 +30,6 @@ const NEAR: [&str; 2] = ["10.87.0.1", "fd87::1"];
 const STOCK: [&str; 2] = ["10.88.0.2", "fd88::2"];
 const NEAR_NETS: [&str; 2] = ["10.87.0.0/24", "fd87::/64"];
 const STOCK_NETS: [&str; 2] = ["10.88.0.0/24", "fd88::/64"];
-const OWN_MARK: u32 = 0xfff0_0000;
 
 type Snapshot = watch::Sender<Arc<Forwarding>>;
 
@@ -97,21 +96,7 @@ impl Near {
             // The runtime has a single thread, because only this thread is in the namespace.
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
             runtime.block_on(async {
-                let (ports, forbidden_ports) = (DataPorts::default(), vec![8080]);
-                let setup = EngineSetup {
-                    local: id,
-                    key,
-                    ports,
-                    own_mark: OWN_MARK,
-                    forbidden_ports,
-                    findings: Default::default(),
-                    detours: Arc::new(()),
-                    known_paths: None,
-                    parity: true,
-                    usage: Arc::default(),
-                    retired: Arc::new(Vec::new),
-                };
-                let engine = Engine::start(setup, forwarding).await.unwrap();
+                let engine = Engine::start(crate::support::engine_setup(id, key), forwarding).await.unwrap();
                 let kernel = LinuxKernel::open().unwrap();
                 let mut tunnel = engine.tunnel();
                 let ready = tunnel.wait_for(|t| matches!(t, TunnelState::Ready { .. })).await.unwrap().clone();
@@ -226,9 +211,7 @@ fn everything_crosses(near: &Host, stock: &Host) {
 // accepts: 001-13
 #[test]
 fn interoperates_with_stock_wireguard_as_initiator_and_as_responder() {
-    if !require(&[Feature::Root, Feature::Veth, Feature::Tun, Feature::NftTproxy, Feature::NftSocket]) {
-        return;
-    }
+    require!([Feature::Root, Feature::Veth, Feature::Tun, Feature::NftTproxy, Feature::NftSocket]);
     let mut lab = Lab::new("interop").unwrap();
     let (near, stock) = (lab.host("near").unwrap(), lab.host("stock").unwrap());
     near.sh("command -v wireguard-go && command -v wg").expect("wireguard-go and wg: run scripts/setup");
