@@ -314,3 +314,86 @@ fn the_library_exports_items_by_name_and_no_whole_module() {
         }
     }
 }
+
+fn read(path: &str) -> String {
+    fs::read_to_string(root().join(path)).unwrap_or_else(|error| panic!("{path}: {error}"))
+}
+
+#[test]
+fn every_listed_namespace_test_exists() {
+    for list in ["netns-tests/quick.txt", "netns-tests/without-compat.txt"] {
+        for entry in read(list).lines().filter(|line| !line.is_empty() && !line.starts_with('#')) {
+            let (file, name) = entry.split_once("::").unwrap_or_else(|| panic!("{list}: {entry} has no `::`"));
+            let test = if name.is_empty() { "\n#[test]\n".to_owned() } else { format!("\n#[test]\nfn {name}()") };
+            assert!(read(&format!("netns-tests/tests/{file}.rs")).contains(&test), "{list}: {entry} is not a test");
+        }
+    }
+}
+
+/// A document may leave out the beginning of a path, and the `.rs` of a module. `a/{b,c}.rs` names two files.
+#[test]
+fn every_source_path_that_a_document_cites_exists() {
+    let mut pages = ["README.md", "CONTRIBUTING.md"].map(|name| root().join(name)).to_vec();
+    let mut code = vec![root().join("build.rs")];
+    for dir in ["docs", "src", "sim", "netns-tests", "tests"] {
+        files(&root().join(dir), "md", &mut pages);
+        files(&root().join(dir), "rs", &mut code);
+    }
+    let exists = |cited: &str| {
+        let is_in =
+            |file: &PathBuf| file.with_extension("").ends_with(cited) || file.ancestors().any(|p| p.ends_with(cited));
+        ["", "src/crates"].iter().any(|base| root().join(base).join(cited).exists()) || code.iter().any(is_in)
+    };
+    let is_path = |word: &&str| {
+        let is_source = ["src/", "sim/", "tests/", "scripts/"].iter().any(|dir| word.contains(dir));
+        (is_source || word.ends_with(".rs")) && !word.starts_with("target/") && !word.contains(['*', '…', ':', '='])
+    };
+    let mut wrong = Vec::new();
+    for page in pages {
+        let text = fs::read_to_string(&page).unwrap();
+        for word in text.split('`').skip(1).step_by(2).filter_map(|span| span.split([' ', '\n']).next()).filter(is_path)
+        {
+            let paths = match word.split(['{', '}']).collect::<Vec<_>>()[..] {
+                [before, names, after] => names.split(',').map(|name| format!("{before}{name}{after}")).collect(),
+                _ => vec![word.to_owned()],
+            };
+            wrong.extend(
+                paths.iter().filter(|path| !exists(path)).map(|path| format!("{} cites {path}", page.display())),
+            );
+        }
+    }
+    assert!(wrong.is_empty(), "{}", wrong.join("\n"));
+}
+
+#[test]
+fn the_figures_of_the_readme_are_those_of_the_benchmarks() {
+    let (readme, benchmarks) = (read("README.md").replace('\n', " "), read("docs/benchmarks.md"));
+    // Returns the n-th number of a cell, rounded, from the first table that has a row for the link.
+    let figure = |link: &str, column: &str, n: usize| {
+        let start = format!("| `{link}` |");
+        let table = benchmarks.split("\n\n").find(|table| table.contains(&start)).unwrap();
+        let row = table.lines().find(|row| row.starts_with(&start)).unwrap();
+        let (_, cell) = table.split('|').zip(row.split('|')).find(|(title, _)| title.trim() == column).unwrap();
+        cell.split(['·', '/']).nth(n).unwrap().trim().parse::<f64>().unwrap().round()
+    };
+    let download = |link| ["direct cubic", "direct bbr", "arctic auto"].map(|column| figure(link, column, 0));
+    let [cubic, bbr, arctic] = download("ocean");
+    let mut claims = vec![
+        format!("**{} ms to a call through Arctic**", figure("dsl", "arctic", 1)),
+        format!(" {} ms without it", figure("dsl", "direct cubic", 1)),
+        format!("**{arctic} Mbit/s through Arctic**"),
+        format!(" {cubic} Mbit/s with CUBIC"),
+        format!(" {bbr} Mbit/s with BBR"),
+    ];
+    for (name, link) in [
+        ("Starlink", "starlink-fixed"),
+        ("Starlink over laser links", "starlink-lagos-calm"),
+        ("LTE", "lte-verizon"),
+        ("LTE in a moving car", "lte-att-driving"),
+    ] {
+        let [cubic, bbr, arctic] = download(link);
+        claims.push(format!("| {name} | {cubic} % | {bbr} % | {arctic} % |"));
+    }
+    claims.retain(|claim| !readme.contains(claim));
+    assert!(claims.is_empty(), "README.md does not say {claims:#?}");
+}
