@@ -210,6 +210,10 @@ impl LowDelay {
         if self.bias(company) < AHEAD_BELOW {
             one_way.fade_idle_noise();
         }
+        // A sender that is this far ahead of a crowd may have taken the overflow of their queue for random loss.
+        if company.is_crowded && self.bias(company) <= 1.0 / BIAS_MAX {
+            loss.doubt_background();
+        }
         match loss.test(reading.queue > reading.tolerance, self.rate * reading.rtt / PACKET_BYTES) {
             Some(passed) => self.on_loss(now, &reading, company, passed, loss),
             None if has_queue => self.on_queue(now, &reading, company, one_way, loss),

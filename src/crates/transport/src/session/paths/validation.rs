@@ -95,7 +95,9 @@ impl Validated {
 impl Paths {
     pub(super) fn challenge(&mut self, cx: &mut Context<'_>, transmit: Transmit, purpose: Purpose) -> Option<u64> {
         let (token, path) = (cx.facts.rng.u64(), transmit.path);
-        let probe = self.probe(token, cx.facts.slot_of(path)?);
+        let mut probe = self.probe(token, cx.facts.slot_of(path)?);
+        // The source of a packet may be forged, so the challenge that it causes is as small as possible.
+        probe.announcement.take_if(|_| purpose == Purpose::Reply);
         while self.challenges.pop_back_if(|oldest| cx.now - oldest.at >= RESPONSE_WITHIN).is_some() {}
         self.challenges.push_front(Challenge { token, path, at: cx.now, purpose });
         self.challenges.truncate(CHALLENGES_MAX);

@@ -10,6 +10,8 @@ const ASSUMED_PACKETS: f64 = 30.0;
 const REMEMBERED_PACKETS: f64 = 2000.0;
 /// The share of the background that remains whenever loss has shown a real bottleneck.
 const FORGETTING: f64 = 0.85;
+/// A background of up to this share is too low to let a sender displace its peers.
+const HARMLESS_LOSS: f64 = 0.05;
 /// Loss counts as far as it exceeds this multiple of the background and this share.
 const SLACK_FACTOR: f64 = 1.3;
 const SLACK: f64 = 0.01;
@@ -111,6 +113,13 @@ impl LossSignal {
     /// Counts the loss in `unproven` as background loss, because the bottleneck has turned out not to be full.
     pub(super) fn on_room(&mut self) {
         self.background.add(std::mem::take(&mut self.unproven));
+    }
+
+    /// Lowers a high background, because it may have come from the bottleneck.
+    pub(super) fn doubt_background(&mut self) {
+        if self.share_of(self.background.events) > HARMLESS_LOSS {
+            self.on_overload();
+        }
     }
 
     /// Records that the loss of the unproven packets may have come from the bottleneck.

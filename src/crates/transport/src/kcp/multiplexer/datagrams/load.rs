@@ -17,6 +17,8 @@ const FULL_SAMPLES: u32 = 2;
 /// time to make room for them, and the queue of another host's download drops less.
 const CALLS_FULL_SAMPLES: u32 = 15;
 const CALLS_LOSS: f64 = 0.06;
+/// The samples with that loss must outnumber the others by this many. A download's slow start drops as much, but in bursts.
+const CALLS_LOSSY_SAMPLES: u32 = 12;
 /// Beside a call, this wait shows a full path, and datagrams then obey the controller for longer.
 const CALL_QUEUE: Duration = Duration::from_millis(10);
 const LIMITED_BESIDE_CALL_FOR: Duration = Duration::from_secs(30);
@@ -57,6 +59,7 @@ pub(super) struct Load {
     usual_loss: f64,
     is_beside_call: bool,
     full_samples: u32,
+    lossy_samples: u32,
     limited_until: Mono,
     calls_limited_until: Mono,
     /// Since when the controller has been holding datagrams back.
@@ -97,7 +100,10 @@ impl Load {
         }
         self.usual_loss += (lost / packets as f64 - self.usual_loss) / 8.0;
         self.is_beside_call = is_beside_call;
-        let has_lasted = self.full_samples == CALLS_FULL_SAMPLES && self.usual_loss > CALLS_LOSS;
+        let step = if lost > CALLS_LOSS * packets as f64 { 1 } else { -1 };
+        self.lossy_samples = self.lossy_samples.saturating_add_signed(step).min(self.full_samples);
+        let keeps_losing = self.usual_loss > CALLS_LOSS && self.lossy_samples >= CALLS_LOSSY_SAMPLES;
+        let has_lasted = self.full_samples == CALLS_FULL_SAMPLES && keeps_losing;
         // A flow that overloads the path from its start is not spared when it turns out to be steady.
         let is_flooded = self.full_samples >= FULL_SAMPLES && lost > POLICED_LOSS * packets as f64 && !is_beside_call;
         if is_flooded || (has_lasted && self.call_majority > 0) {
