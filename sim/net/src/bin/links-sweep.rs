@@ -1,6 +1,7 @@
-//! `scripts/sweep --links` runs `kcp` over many links in virtual time, and lists the links on which it does worst.
+//! `scripts/sweep --links` runs the session over many links in virtual time, and lists those on which it does worst.
+//! `scripts/sweep --sessions` runs it under random faults.
 
-use arctic_links::{CallQuality, Crowd, CrowdOutcome, Link, Office, Outcome, Sender, Transfer};
+use arctic_links::{CallQuality, Crowd, CrowdOutcome, Link, Office, Outcome, Sender, Transfer, mesh};
 use clap::Parser;
 use std::{
     num::NonZero,
@@ -20,7 +21,7 @@ struct Options {
     /// The number of generated links
     #[arg(long, default_value = "1000")]
     generated: u64,
-    /// The seed of the first generated link
+    /// The seed of the first generated link, or the first seed of --sessions
     #[arg(long, default_value = "1")]
     from: u64,
     /// Also run the named links, which have one impairment each
@@ -35,6 +36,12 @@ struct Options {
     /// Run a call beside transfers in generated offices instead, and list the calls that suffer most
     #[arg(long, conflicts_with_all = ["trace", "shared"])]
     office: bool,
+    /// Run the sessions of two sites and two relays under random faults and attacks instead
+    #[arg(long, conflicts_with_all = ["generated", "named", "trace", "shared", "office", "runs", "seconds", "up_to", "worst"])]
+    sessions: bool,
+    /// The number of seeds for --sessions. A single seed prints its history
+    #[arg(long, default_value = "1000", requires = "sessions")]
+    seeds: u64,
     /// The number of runs on each link, each with another seed for loss and jitter
     #[arg(long, default_value = "1")]
     runs: NonZero<u64>,
@@ -64,7 +71,7 @@ impl Runs<'_> {
 
     fn print(&self) {
         let (Runs(link, _), median) = (self, self.median());
-        let [p50, p90] = [50, 90].map(|percentile| median.added_delay(percentile).as_millis());
+        let [p50, p90] = median.added_delay.map(|delay| delay.as_millis());
         let (share, steadiness, sent) = (median.share * 100.0, self.steadiness(), median.sent_per_byte);
         println!("{share:5.1} % {steadiness:5.2} {p50:5} {p90:5} {sent:5.2}  {}: {link}", link.name);
     }
@@ -88,6 +95,9 @@ impl Comparison<'_> {
 
 fn main() -> ExitCode {
     let options = Options::parse();
+    if options.sessions {
+        return report_sessions(&options);
+    }
     if options.office {
         return report_offices(&options);
     }
@@ -136,6 +146,28 @@ fn run_all<'a, C: Sync, R: Send>(cases: &'a [C], run: impl Fn(&'a C) -> R + Sync
         let workers: Vec<_> = (0..threads).map(|_| scope.spawn(work)).collect();
         workers.into_iter().flat_map(|worker| worker.join().expect("every transfer is byte-exact")).collect()
     })
+}
+
+fn report_sessions(&Options { from, seeds, .. }: &Options) -> ExitCode {
+    let results = run_all(&Vec::from_iter((0..seeds).map(|n| from.wrapping_add(n))), |seed| {
+        let mesh::Outcome { history, recoveries, violation, .. } = mesh::run(*seed);
+        if seeds == 1 {
+            println!("{}", history.join("\n"));
+        }
+        if let Some(violation) = &violation {
+            println!("{violation}; replay it with `scripts/sweep --sessions --from {seed} --seeds 1`");
+        }
+        (u64::from(violation.is_some()), recoveries)
+    });
+    let failed: u64 = results.iter().map(|(failed, _)| failed).sum();
+    let mut recoveries = Vec::from_iter(results.into_iter().flat_map(|(_, recoveries)| recoveries));
+    recoveries.sort();
+    if let Some(last) = recoveries.len().checked_sub(1) {
+        let [median, most, all] = [50, 99, 100].map(|percent| recoveries[last * percent / 100]);
+        println!("Traffic flowed again after {median:?} in half of the faults, {most:?} in 99 %, and {all:?} in all.");
+    }
+    println!("{} passed, {failed} failed", seeds - failed);
+    if failed == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
 fn report_offices(options: &Options) -> ExitCode {
@@ -192,7 +224,7 @@ fn report(mut results: Vec<Runs>, worst: usize) -> ExitCode {
     };
     println!("\nThe 1st, 10th, 50th, 90th and 99th percentiles of {} links:", results.len());
     percentiles("share of capacity", &|runs| runs.median().share);
-    percentiles("median added delay in RTTs", &|runs| runs.median().added_delay(50).div_duration_f64(runs.0.rtt()));
+    percentiles("median added delay in RTTs", &|runs| runs.median().added_delay[0].div_duration_f64(runs.0.rtt()));
     percentiles("bytes sent for each byte", &|runs| runs.median().sent_per_byte);
     results.retain(|runs| runs.steadiness() < COLLAPSE);
     if results.is_empty() {

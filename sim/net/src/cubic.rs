@@ -43,12 +43,8 @@ impl Cubic {
         }
     }
 
-    pub fn due_ns(&self) -> Option<u64> {
-        self.in_flight.first_key_value().map(|((at, _), _)| *at)
-    }
-
-    /// Handles the acknowledgements that are due, and fills the window.
-    pub fn run(&mut self, now: u64, path: &mut Path) {
+    /// Handles the acknowledgements that are due, fills the window, and returns when to run again.
+    pub fn run(&mut self, now: u64, path: &mut Path) -> u64 {
         while let Some(entry) = self.in_flight.first_entry().filter(|entry| entry.key().0 <= now) {
             match entry.remove() {
                 (sent_at, true) => self.on_ack(now, sent_at),
@@ -64,6 +60,7 @@ impl Cubic {
             self.sent += 1;
             self.in_flight.insert((known_at, self.sent), (now, matches!(verdict, Verdict::Deliver { .. })));
         }
+        self.in_flight.first_key_value().map_or(u64::MAX, |((at, _), _)| *at)
     }
 
     pub fn on_ack(&mut self, now: u64, sent_at: u64) {

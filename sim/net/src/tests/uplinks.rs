@@ -1,51 +1,27 @@
-//! `kcp` over several uplinks.
+//! A download over several uplinks.
 
-use super::Bond;
-use crate::Link;
-use arctic_core::model::UplinkRole::{self, Backup, Overflow, Primary};
-use std::time::Duration;
+use super::*;
+use crate::line::Condition;
 
-pub(super) fn seconds(seconds: u64) -> Duration {
-    Duration::from_secs(seconds)
-}
-
-pub(super) fn ms(ms: u64) -> Duration {
-    Duration::from_millis(ms)
-}
-
-pub(super) fn link((mbps, rtt_ms): (u32, u64)) -> Link {
-    Link::constant("constant", mbps.into(), rtt_ms)
-}
-
-fn settled(mut bond: Bond) -> Bond {
+fn settled(mut bond: Transfer) -> Transfer {
     bond.run(seconds(4));
     bond
 }
 
 fn rate(links: &[Link]) -> f64 {
-    settled(Bond::new(links, 1)).run(seconds(5)).mbps
+    settled(Transfer::bonded(links, 1)).run(seconds(5)).mbps
 }
 
-pub(super) fn with_second(role: UplinkRole) -> Bond {
-    Bond::between(&[(link((10, 40)), Primary), (link((10, 60)), role)], &[link((1000, 0))], 1)
-}
-
-#[test]
-fn one_flow_gets_the_sum_of_two_constant_links() {
-    for pair in
-        [[(20, 40), (20, 40)], [(30, 20), (8, 60)], [(8, 20), (30, 60)], [(10, 200), (10, 600)], [(3, 200), (3, 200)]]
-    {
-        let links = pair.map(link);
-        let share = rate(&links) / (rate(&links[..1]) + rate(&links[1..]));
-        assert!(share >= 0.95, "{pair:?}: {share:.3}");
-    }
+fn working_paths(bond: &mut Transfer, line: usize) -> u32 {
+    let now = bond.world.now;
+    bond.world.peer(SITE, HUB).report(now).uplinks[line].working
 }
 
 #[test]
 fn a_satellite_link_adds_its_rate_and_does_not_slow_short_messages() {
     let links = [(10, 60), (20, 600)].map(link);
     let echo = |links: &[Link], size| {
-        let mut bond = Bond::new(links, 1);
+        let mut bond = Transfer::bonded(links, 1);
         (bond.has_echo, bond.size) = (true, size);
         bond.run(seconds(8));
         bond.run(seconds(5))
@@ -61,9 +37,9 @@ fn a_file_of_any_size_arrives_no_later_than_on_the_near_link_alone() {
     let links = [(10, 60), (20, 600)].map(link);
     for size in [20_000, 300_000, 1_000_000, 3_000_000] {
         let time = |links: &[Link]| {
-            let mut bond = Bond::new(links, 1);
+            let mut bond = Transfer::bonded(links, 1);
             bond.size = size;
-            (1..).find(|_| bond.run(ms(5)).mbps > 0.0 && bond.read == size).unwrap() * 5
+            (1..).find(|_| bond.run(ms(5)).mbps > 0.0 && bond.download().read[SITE] == size).unwrap() * 5
         };
         let (both, near) = (time(&links), time(&links[..1]));
         assert!(f64::from(both) * 0.95 <= f64::from(near), "{size} bytes: {both} ms, and {near} ms alone");
@@ -71,38 +47,13 @@ fn a_file_of_any_size_arrives_no_later_than_on_the_near_link_alone() {
 }
 
 #[test]
-fn generated_pairs_are_exact_bounded_and_no_slower_than_their_better_link() {
-    let is_quick_to_simulate = |link: &Link| link.capacity_bytes(seconds(20)) < 20e6;
-    let links: Vec<Link> = (1..=60).map(Link::generated).filter(is_quick_to_simulate).collect();
-    for pair in links.chunks_exact(2) {
-        let run = |links: &[Link]| Bond::new(links, 1).run(seconds(20));
-        let (both, better) = (run(pair), run(&pair[..1]).mbps.max(run(&pair[1..]).mbps));
-        assert!(both.mbps >= 0.95 * better, "{} and {}: {:.2} of {better:.2}", pair[0].name, pair[1].name, both.mbps);
-        assert!(both.buffered_max <= 16 << 20, "{} and {}: {both:?}", pair[0].name, pair[1].name);
-    }
-}
-
-#[test]
-fn a_silent_cut_pauses_a_flow_for_at_most_the_longer_rtt_and_200_ms() {
-    for pair in [[(20, 40), (20, 40)], [(30, 20), (8, 60)], [(5, 60), (20, 600)], [(10, 150), (10, 300)]] {
-        for line in 0..2 {
-            let mut bond = settled(Bond::new(&pair.map(link), 1));
-            bond.run(seconds(2));
-            bond.set_cut(line, true);
-            let pause = bond.run(seconds(5)).pause;
-            assert!(pause <= ms(pair[1].1 + 200), "{pair:?} without link {line}: {pause:?}");
-        }
-    }
-}
-
-#[test]
 fn a_link_that_returns_carries_its_share_within_five_seconds() {
     for outage in [ms(100), seconds(1), seconds(10), seconds(200)] {
-        let mut bond = settled(Bond::new(&[(8, 80), (1, 40)].map(link), 1));
+        let mut bond = settled(Transfer::bonded(&[(8, 80), (1, 40)].map(link), 1));
         let before = bond.run(seconds(2)).mbps;
         bond.set_cut(0, true);
         bond.run(outage);
-        assert_eq!(bond.site_uplinks()[0].working, u32::from(outage < seconds(1)), "{outage:?}");
+        assert_eq!(working_paths(&mut bond, 0), u32::from(outage < seconds(1)), "{outage:?}");
         bond.set_cut(0, false);
         bond.run(seconds(4));
         let after = bond.run(seconds(1)).mbps;
@@ -112,10 +63,11 @@ fn a_link_that_returns_carries_its_share_within_five_seconds() {
 
 #[test]
 fn a_flow_outlasts_five_minutes_without_any_link_and_goes_on_at_new_addresses() {
-    let mut bond = settled(Bond::new(&[(5, 40), (5, 80)].map(link), 1));
+    let mut bond = settled(Transfer::bonded(&[(5, 40), (5, 80)].map(link), 1));
     (0..2).for_each(|line| bond.set_cut(line, true));
     bond.run(seconds(300));
-    bond.renumber();
+    bond.world.change_addresses(SITE);
+    bond.world.hosts[SITE].lines.iter_mut().for_each(|line| line.forget_flows(false));
     (0..2).for_each(|line| bond.set_cut(line, false));
     bond.run(seconds(6));
     assert!(bond.run(seconds(2)).mbps >= 8.5);
@@ -124,11 +76,11 @@ fn a_flow_outlasts_five_minutes_without_any_link_and_goes_on_at_new_addresses() 
 #[test]
 fn both_ends_may_have_several_uplinks_and_lose_one_each() {
     let site = [(20, 20), (4, 40)].map(|line| (link(line), Primary));
-    let mut bond = settled(Bond::between(&site, &[(4, 10), (20, 10)].map(link), 1));
+    let mut bond = settled(Transfer::between(&site, &[(4, 10), (20, 10)].map(link), 1));
     let both = bond.run(seconds(5)).mbps;
     assert!(both >= 0.85 * 24.0 * 0.96, "{both:.1}");
     bond.set_cut(1, true);
-    bond.cut_at_hub(0);
+    bond.world.hosts[HUB].lines[0].condition = Condition::Dead;
     bond.run(seconds(2));
     assert!(bond.run(seconds(2)).mbps >= 18.0);
 }
@@ -152,7 +104,7 @@ fn an_idle_backup_link_costs_less_than_2_mb_a_day() {
     bond.size = 0;
     let bytes = bond.run(seconds(24 * 3600)).bytes[1];
     assert!(bytes < 600_000, "{bytes}");
-    assert_eq!(bond.site_uplinks()[1].working, 1);
+    assert_eq!(working_paths(&mut bond, 1), 1);
 }
 
 #[test]
@@ -171,7 +123,8 @@ fn an_overflow_link_joins_only_after_the_primary_has_been_full_for_a_second() {
 #[test]
 fn a_stream_that_avoids_metered_links_waits_while_other_streams_use_them() {
     let mut bond = with_second(Overflow);
-    bond.avoid_metered();
+    let download = bond.download().id.unwrap();
+    bond.world.session(HUB, SITE).avoid_metered(download);
     assert!(bond.run(seconds(4)).bytes[1] < 10_000);
     bond.set_cut(0, true);
     bond.run(seconds(1));
@@ -189,8 +142,8 @@ fn assert_fair(cases: &[(u64, [u64; 2])]) {
         let hub = link((10, 20)).with(|both| both.queue_bytes = Some(bdps * 75_000));
         let run = |rtts: &[u64]| {
             let site: Vec<_> = rtts.iter().map(|rtt| (link((100, *rtt)), Primary)).collect();
-            let mut bond = Bond::between(&site, std::slice::from_ref(&hub), 1);
-            bond.start_cubic(ms(60));
+            let mut bond = Transfer::between(&site, std::slice::from_ref(&hub), 1);
+            bond.start_cubic(HUB, ms(60));
             bond.run(seconds(10));
             bond.run(seconds(20)).mbps
         };
@@ -200,12 +153,62 @@ fn assert_fair(cases: &[(u64, [u64; 2])]) {
 }
 
 #[test]
-fn two_uplinks_that_share_a_bottleneck_take_no_more_than_one() {
-    assert_fair(&[(1, [40, 40]), (4, [40, 40]), (1, [20, 60]), (4, [20, 60])]);
+fn a_bonded_download_replays_exactly() {
+    let run = || format!("{:?}", Transfer::bonded(&[17, 49].map(Link::generated), 5).run(seconds(3)));
+    assert_eq!(run(), run());
 }
 
-#[test]
-fn a_bonded_download_replays_exactly() {
-    let run = || format!("{:?}", Bond::new(&[17, 49].map(Link::generated), 5).run(seconds(3)));
-    assert_eq!(run(), run());
+mod slow {
+    use super::*;
+
+    #[test]
+    fn one_flow_gets_the_sum_of_two_constant_links() {
+        for pair in [
+            [(20, 40), (20, 40)],
+            [(30, 20), (8, 60)],
+            [(8, 20), (30, 60)],
+            [(10, 200), (10, 600)],
+            [(3, 200), (3, 200)],
+        ] {
+            let links = pair.map(link);
+            let share = rate(&links) / (rate(&links[..1]) + rate(&links[1..]));
+            assert!(share >= 0.95, "{pair:?}: {share:.3}");
+        }
+    }
+
+    #[test]
+    fn generated_pairs_are_exact_bounded_and_no_slower_than_their_better_link() {
+        let is_quick_to_simulate = |link: &Link| link.capacity_bytes(seconds(20)) < 20e6;
+        let links: Vec<Link> = (1..=60).map(Link::generated).filter(is_quick_to_simulate).collect();
+        for pair in links.chunks_exact(2) {
+            let run = |links: &[Link]| Transfer::bonded(links, 1).run(seconds(20));
+            let (both, better) = (run(pair), run(&pair[..1]).mbps.max(run(&pair[1..]).mbps));
+            assert!(
+                both.mbps >= 0.95 * better,
+                "{} and {}: {:.2} of {better:.2}",
+                pair[0].name,
+                pair[1].name,
+                both.mbps
+            );
+            assert!(both.buffered_max <= 16 << 20, "{} and {}: {both:?}", pair[0].name, pair[1].name);
+        }
+    }
+
+    #[test]
+    fn a_silent_cut_pauses_a_flow_for_at_most_the_longer_rtt_and_200_ms() {
+        for pair in [[(20, 40), (20, 40)], [(30, 20), (8, 60)], [(5, 60), (20, 600)], [(10, 150), (10, 300)]] {
+            for line in 0..2 {
+                let mut bond = settled(Transfer::bonded(&pair.map(link), 1));
+                bond.run(seconds(2));
+                bond.set_cut(line, true);
+                let pause = bond.run(seconds(5)).pause;
+                assert!(pause <= ms(pair[1].1 + 200), "{pair:?} without link {line}: {pause:?}");
+            }
+        }
+    }
+
+    #[test]
+    fn two_uplinks_that_share_a_bottleneck_take_no_more_than_one() {
+        assert_fair(&[(1, [40, 40]), (4, [40, 40]), (1, [20, 60]), (4, [20, 60])]);
+    }
 }

@@ -1,12 +1,16 @@
 //! Draws a network and its faults from a seed. After each round of faults, traffic must flow again if any path works, and
-//! both sites must report the truth.
+//! both sites must report the truth. An attacker forges, copies and replays datagrams meanwhile.
 
+use super::{HOSTS, Mesh};
 use crate::{
     line::{Condition, Line, Nat},
-    world::{HOSTS, World},
+    world::{Attacker, rng},
 };
 use arctic_core::model::{PathHealth, Rng, UplinkRole};
-use std::time::Duration;
+use std::{
+    panic::{AssertUnwindSafe, catch_unwind},
+    time::Duration,
+};
 
 const ROUNDS: usize = 6;
 /// The time within which streams, calls and datagrams flow again.
@@ -20,11 +24,9 @@ pub struct Outcome {
     pub history: Vec<String>,
     /// How long all traffic took to flow again after each round of faults.
     pub recoveries: Vec<Duration>,
+    /// The number of messages and of handshake responses that the attacker has provoked.
+    pub responses: [usize; 2],
     pub violation: Option<String>,
-}
-
-pub(crate) fn rng(seed: u64) -> Rng {
-    Rng::from_seed(std::array::from_fn(|at| seed.to_be_bytes()[at % 8]))
 }
 
 fn pick<T: Copy>(rng: &mut Rng, choices: &[T]) -> T {
@@ -32,6 +34,11 @@ fn pick<T: Copy>(rng: &mut Rng, choices: &[T]) -> T {
 }
 
 pub fn run(seed: u64) -> Outcome {
+    run_attacked(seed, 0.2, 0.2)
+}
+
+/// `forges` and `copies` are the shares of the datagrams that the attacker forges and copies.
+pub(super) fn run_attacked(seed: u64, forges: f64, copies: f64) -> Outcome {
     let mut plan = rng(seed);
     let sites = [(); 2].map(|()| {
         let lines = (0..pick(&mut plan, &[1, 1, 2, 2, 3])).map(|slot| {
@@ -43,26 +50,32 @@ pub fn run(seed: u64) -> Outcome {
         });
         lines.collect::<Vec<_>>()
     });
-    let (mut world, mut recoveries) = (World::new(plan.fork(), sites), vec![]);
+    let (mut world, mut recoveries) = (Mesh::with_relays(plan.fork(), sites), vec![]);
     for site in 0..2 {
         let lines = world.hosts[site].lines.iter().map(|line| (line.nat, line.role, line.delay, line.loss_percent));
         world.note(format!("site {site} has the lines {:?}", lines.collect::<Vec<_>>()));
     }
     let mut may_reset = false;
-    let violation = (0..ROUNDS).find_map(|_| {
-        world.has_traffic = plan.below(4) > 0;
+    world.attacker.insert(Attacker::new(seed)).forges = forges;
+    let round = |_| {
+        world.attacker.iter_mut().for_each(|attacker| attacker.copies = copies);
+        world.application.is_idle = plan.below(4) == 0;
         for _ in 0..=plan.below(3) {
             may_reset |= inject(&mut world, &mut plan);
-            world.run_for(STEP * (1 + plan.below(if world.has_traffic { 20 } else { 600 }) as u32));
+            world.run_for(STEP * (1 + plan.below(if world.application.is_idle { 600 } else { 20 }) as u32));
         }
-        world.has_traffic = true;
+        world.application.is_idle = false;
+        // A copy that overtakes a challenge takes its response away, so copying is a fault too.
+        world.attacker.iter_mut().for_each(|attacker| attacker.copies = 0.0);
         check(&mut world, &mut recoveries, &mut may_reset).err()
-    });
-    Outcome { history: world.history, recoveries, violation }
+    };
+    let violation = catch_unwind(AssertUnwindSafe(|| (0..ROUNDS).find_map(round)))
+        .unwrap_or_else(|panic| Some(panic.downcast().map_or("the run has panicked".to_owned(), |text| *text)));
+    Outcome { history: world.history, recoveries, responses: world.witness.responses, violation }
 }
 
 /// Causes one fault, and returns whether it may reset streams.
-fn inject(world: &mut World, plan: &mut Rng) -> bool {
+fn inject(world: &mut Mesh, plan: &mut Rng) -> bool {
     use Condition::{BlocksUdp, Dead, Deaf, Good, Portal};
     let host = pick(plan, &[0, 0, 0, 1, 1, 1, 2, 3]);
     let number = plan.below(world.hosts[host].lines.len() as u64) as usize;
@@ -96,7 +109,7 @@ fn inject(world: &mut World, plan: &mut Rng) -> bool {
     false
 }
 
-fn check(world: &mut World, recoveries: &mut Vec<Duration>, may_reset: &mut bool) -> Result<(), String> {
+fn check(world: &mut Mesh, recoveries: &mut Vec<Duration>, may_reset: &mut bool) -> Result<(), String> {
     let since = world.now;
     world.note("the faults have ended");
     if is_connected(world) {
@@ -107,8 +120,8 @@ fn check(world: &mut World, recoveries: &mut Vec<Duration>, may_reset: &mut bool
             world.run_for(STEP);
         }
         recoveries.push(world.now - since);
-        let processes = world.hosts.iter_mut().flat_map(|host| &mut host.processes);
-        let resets: u32 = processes.map(|process| std::mem::take(&mut process.traffic.resets)).sum();
+        let processes = world.application.traffic.iter_mut().flat_map(|site| site.values_mut());
+        let resets: u32 = processes.map(|process| std::mem::take(&mut process.resets)).sum();
         if !std::mem::take(may_reset) && resets > 0 {
             return Err("a stream was reset although neither site has restarted".to_owned());
         }
@@ -122,11 +135,11 @@ fn check(world: &mut World, recoveries: &mut Vec<Duration>, may_reset: &mut bool
     Ok(())
 }
 
-fn is_connected(world: &World) -> bool {
+fn is_connected(world: &Mesh) -> bool {
     world.hosts[..2].iter().all(|host| host.lines.iter().any(Line::carries_tcp))
 }
 
-fn untruth(world: &mut World, site: usize) -> Option<String> {
+fn untruth(world: &mut Mesh, site: usize) -> Option<String> {
     let report = world.report(site);
     let good = |host: usize| world.hosts[host].lines.iter().filter(|line| line.condition == Condition::Good);
     let (has_udp, is_open) = (|host| good(host).next().is_some(), |host| good(host).any(|line| line.nat == Nat::None));

@@ -1,10 +1,11 @@
-use super::{Office, OfficeOutcome};
+//! Calls beside transfers, and senders that share a host's link.
+
+use super::*;
 use crate::{
-    Call, CallQuality, Crowd, Link, Sender,
-    path::Policer,
+    path::Path,
     trace::{Step, Trace},
 };
-use std::time::Duration;
+use arctic_transport::kcp::PathId;
 
 fn shared(mbps: u64, queue_ms: u64) -> Link {
     Link::constant("shared", mbps as f64, 60).with(|both| both.queue_bytes = Some(mbps * 125 * queue_ms))
@@ -53,16 +54,6 @@ fn a_policer_costs_a_voice_call_few_packets() {
     assert!(outcome.shares[1] >= 0.75 && call.loss <= 0.01, "{call:?} {outcome:?}");
 }
 
-// A policer's full bucket makes the first estimate several times too high. The sender must not return to it.
-#[test]
-fn a_policer_beside_a_video_call_is_not_taken_for_random_loss() {
-    // Most of the remaining loss comes from the first round trips, of up to 743 ms.
-    for (seed, loss_max) in [(19, 0.05), (30, 0.12), (83, 0.08), (166, 0.12)] {
-        let outcome = Office::generated(seed).run(1, 30);
-        assert!(outcome.shares[1] >= 0.75 && outcome.call[1].loss <= loss_max, "{seed}: {outcome:?}");
-    }
-}
-
 #[test]
 fn a_transfer_beside_a_call_keeps_a_quarter_of_a_link_that_cubic_fills() {
     for queue_ms in [60, 240] {
@@ -81,21 +72,6 @@ fn many_senders_to_one_host_share_its_link_and_lose_little() {
 }
 
 #[test]
-fn senders_on_busy_hosts_get_equal_shares() {
-    let crowd = Crowd { link: shared(12, 30), senders: 6, stagger: Duration::ZERO, connects_late: false };
-    let outcome = crowd.run(&[Sender::Session, Sender::BusySession, Sender::Session], 2, Duration::from_secs(30));
-    assert!(outcome.share() >= 0.9 && outcome.fairness() >= 0.75, "{outcome:?}");
-}
-
-#[test]
-fn senders_share_a_queue_that_jitter_hides() {
-    let link = shared(12, 15).with(|both| (both.jitter, both.reorder) = (Duration::from_millis(25), true));
-    let crowd = Crowd { link, senders: 20, stagger: Duration::ZERO, connects_late: false };
-    let [own, bbr] = [Sender::Session, Sender::Bbr].map(|kind| crowd.run(&[kind], 1, Duration::from_secs(30)));
-    assert!(own.loss <= 0.6 * bbr.loss && own.share() >= 0.9 && own.fairness() >= 0.5, "{own:?} {bbr:?}");
-}
-
-#[test]
 fn a_crowd_keeps_using_a_link_whose_delay_jumps() {
     let outcome = Crowd::generated(15).run(&[Sender::Session], 1, Duration::from_secs(20));
     assert!(outcome.share() >= 0.5, "{outcome:?}");
@@ -107,11 +83,74 @@ fn an_office_replays_exactly() {
     assert_eq!(office.run(7, 3), office.run(7, 3));
 }
 
+fn without_call(transfers: [usize; 2], peers: usize) -> Office {
+    Office { call: Call { burst: 0, ..Call::VOICE }, transfers, peers, ..Office::on(link((6, 60))) }
+}
+
+#[test]
+fn a_sender_whose_idle_path_was_noisy_gains_nothing() {
+    let office = without_call([0, 2], 2);
+    let mut world = office.start_call(1);
+    *world.down() = Path::new(office.link.clone().with(|both| both.jitter = ms(25)).down, 1);
+    for _ in 0..80 {
+        (0..=PathId::MAX.0).for_each(|path| world.session(HUB, SITE).ping_path(PathId(path)));
+        world.wake(HUB, SITE);
+        world.run_for(ms(100));
+    }
+    *world.down() = Path::new(office.link.down, 1);
+    office.start_transfers(&mut world);
+    let [before, after] = [(); 2].map(|()| {
+        world.run_for(seconds(15));
+        [0, 1].map(|peer| world.application[peer].streams[0].read[SITE] as f64)
+    });
+    let ratio = (after[0] - before[0]) / (after[1] - before[1]);
+    assert!((0.7..1.4).contains(&ratio), "{ratio}");
+}
+
+// The test data of `auto` would take the other peers' shares, and so make UDP look throttled.
+#[test]
+fn both_ends_know_of_a_crowd_in_either_direction() {
+    for (transfers, is_crowded) in [([4, 0], true), ([0, 4], true), ([1, 1], false)] {
+        let office = without_call(transfers, 4);
+        let mut world = office.start_call(1);
+        office.start_transfers(&mut world);
+        world.run_for(seconds(8));
+        for (host, other) in (1..=4).flat_map(|hub| [(SITE, hub), (hub, SITE)]) {
+            assert_eq!(world.session(host, other).keeps_queue_short(), is_crowded, "{transfers:?}");
+        }
+    }
+}
+
 mod slow {
     use super::*;
 
     #[test]
     fn a_call_stays_clear_on_a_cable_line_and_on_a_long_lossy_path() {
         Office::named()[1..].iter().for_each(assert_clear);
+    }
+
+    // A policer's full bucket makes the first estimate several times too high. The sender must not return to it.
+    #[test]
+    fn a_policer_beside_a_video_call_is_not_taken_for_random_loss() {
+        // Most of the remaining loss comes from the first round trips, of up to 743 ms.
+        for (seed, loss_max) in [(19, 0.05), (30, 0.12), (83, 0.08), (166, 0.12)] {
+            let outcome = Office::generated(seed).run(1, 30);
+            assert!(outcome.shares[1] >= 0.75 && outcome.call[1].loss <= loss_max, "{seed}: {outcome:?}");
+        }
+    }
+
+    #[test]
+    fn senders_share_a_queue_that_jitter_hides() {
+        let link = shared(12, 15).with(|both| (both.jitter, both.reorder) = (Duration::from_millis(25), true));
+        let crowd = Crowd { link, senders: 20, stagger: Duration::ZERO, connects_late: false };
+        let [own, bbr] = [Sender::Session, Sender::Bbr].map(|kind| crowd.run(&[kind], 1, Duration::from_secs(30)));
+        assert!(own.loss <= 0.6 * bbr.loss && own.share() >= 0.9 && own.fairness() >= 0.5, "{own:?} {bbr:?}");
+    }
+
+    #[test]
+    fn senders_on_busy_hosts_get_equal_shares() {
+        let crowd = Crowd { link: shared(12, 30), senders: 6, stagger: Duration::ZERO, connects_late: false };
+        let outcome = crowd.run(&[Sender::Session, Sender::BusySession, Sender::Session], 2, Duration::from_secs(30));
+        assert!(outcome.share() >= 0.9 && outcome.fairness() >= 0.75, "{outcome:?}");
     }
 }

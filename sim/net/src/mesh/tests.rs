@@ -1,12 +1,13 @@
+use super::{Mesh, chaos::run_attacked, run, traffic::Traffic};
 use crate::{
-    chaos::{rng, run},
     line::{Condition, Line, Nat},
-    world::{World, id},
+    world::{Attacker, id, rng},
 };
 use arctic_core::model::{
     Degradation, HostUplinks, Mono, Path, PathReport, Uplink,
     UplinkRole::{self, Backup, Primary},
 };
+use arctic_transport::session::Reject;
 use std::time::Duration;
 
 /// Seeds that have once failed.
@@ -25,13 +26,17 @@ fn two(nat: Nat, second: UplinkRole) -> Vec<Line> {
     vec![Line::new(nat, Primary, 15), Line::new(nat, second, 50)]
 }
 
-fn settled(sites: [Vec<Line>; 2]) -> World {
-    let mut world = World::new(rng(1), sites);
+fn settled(sites: [Vec<Line>; 2]) -> Mesh {
+    let mut world = Mesh::with_relays(rng(1), sites);
     world.run_for(secs(5));
     world
 }
 
-impl World {
+impl Mesh {
+    fn newest(&mut self, site: usize) -> &mut Traffic {
+        self.application.traffic[site].values_mut().next_back().unwrap()
+    }
+
     fn preferred(&mut self, site: usize) -> PathReport {
         *self.report(site).preferred().unwrap_or_else(|| panic!("no path works:\n{}", self.history.join("\n")))
     }
@@ -45,7 +50,7 @@ impl World {
             uplinks.uplinks.push((u32::from(slot) + 1, uplink));
         }
         let now = self.now;
-        self.peer(0).set_uplinks(now, &uplinks);
+        self.peer(0, 1).set_uplinks(now, &uplinks);
     }
 
     /// Fails and mends a site's first line, and checks that the traffic of both directions takes it whenever it works.
@@ -62,38 +67,69 @@ impl World {
 
     fn assert_no_gap(&mut self, since: Mono, most_ms: u64) {
         for site in 0..2 {
-            let arrivals = [&self.newest(site).traffic.arrivals.clone()[..], &[self.now]].concat();
+            let arrivals = [&self.newest(site).arrivals.clone()[..], &[self.now]].concat();
             let gap = arrivals.windows(2).filter(|pair| pair[1] > since).map(|pair| pair[1] - pair[0]).max().unwrap();
             assert!(gap <= Duration::from_millis(most_ms), "site {site}: {gap:?}\n{}", self.history.join("\n"));
         }
     }
 }
 
-#[test]
-fn traffic_flows_and_reports_are_true_after_random_faults() {
-    for seed in (1..=8).chain(REGRESSIONS) {
-        assert_eq!(run(seed).violation, None, "seed {seed}");
+fn assert_no_violation(seeds: impl IntoIterator<Item = u64>) {
+    for seed in seeds {
+        let outcome = run(seed);
+        assert_eq!(outcome.violation, None, "seed {seed}");
+        assert!(outcome.responses[0] > 0, "seed {seed}: the attacker has provoked no challenge");
     }
 }
 
 #[test]
-fn a_seed_replays_exactly() {
-    assert_eq!(run(9), run(9));
+fn traffic_flows_and_reports_are_true_after_random_faults() {
+    assert_no_violation(REGRESSIONS);
+}
+
+#[test]
+fn a_restarted_host_responds_to_replayed_handshakes_without_amplifying_them() {
+    let mut world = Mesh::with_relays(rng(1), [two(Nat::None, Primary), two(Nat::None, Primary)]);
+    world.attacker = Some(Attacker::new(1));
+    world.run_for(secs(2));
+    world.start(1, false);
+    world.run_for(secs(5));
+    let (since, changes) = (world.now, world.history.len());
+    world.attacker.iter_mut().for_each(|attacker| attacker.copies = 1.0);
+    world.run_for(secs(2));
+    assert!(world.witness.responses[1] > 0);
+    assert_eq!(world.history[changes..], [""; 0]);
+    world.assert_no_gap(since, 40);
 }
 
 #[test]
 fn handshakes_that_cross_yield_one_session_which_outlasts_its_keys() {
     let mut world = settled([one(Nat::None), one(Nat::None)]);
-    world.has_traffic = false;
+    world.application.is_idle = true;
     world.run_for(secs(1000));
     assert_eq!(world.history.len(), 4, "each site has one session and one path: {:#?}", world.history);
+}
+
+#[test]
+fn keys_are_renewed_and_the_old_ones_are_dropped_within_four_minutes() {
+    let mut world = settled([one(Nat::None), one(Nat::None)]);
+    let earlier = world.witness.sent.clone().unwrap();
+    world.run_for(secs(1));
+    let mut sent = world.witness.sent.iter().flatten().filter(|(datagram, _)| !earlier.contains_key(*datagram));
+    let recorded = sent.find(|(_, (to, accepted))| *to == 1 && !accepted.is_empty()).unwrap().0.clone();
+    world.application.is_idle = true;
+    for (seconds, expected) in [(1, Reject::Replay), (230, Reject::Index)] {
+        world.run_for(secs(seconds));
+        let (now, path) = (world.now, world.preferred(1).path);
+        assert_eq!(world.peer(1, 0).handle_datagram(now, path, &recorded), Err(expected));
+    }
 }
 
 #[test]
 fn a_transfer_finds_its_only_path_soon_after_an_outage() {
     for outage_ms in [4000, 4300, 4600] {
         let mut world = settled([one(Nat::None), one(Nat::None)]);
-        let (since, peer) = (world.now, world.peer(0));
+        let (since, peer) = (world.now, world.peer(0, 1));
         let streams = peer.multiplexer(peer.current().unwrap()).unwrap();
         let id = streams.open(since).unwrap();
         streams.write(id, &vec![0; 64 << 10]);
@@ -126,7 +162,7 @@ fn traffic_follows_a_failover_within_the_longer_rtt_and_200_ms() {
 
 #[test]
 fn a_site_starts_through_its_backup_while_the_primary_is_behind_a_portal() {
-    let mut world = World::new(rng(1), [two(Nat::Random, Backup), one(Nat::None)]);
+    let mut world = Mesh::with_relays(rng(1), [two(Nat::Random, Backup), one(Nat::None)]);
     world.hosts[0].lines[0].condition = Condition::Portal;
     let since = world.now;
     world.run_for(secs(3));
@@ -165,7 +201,7 @@ fn a_backup_relieves_a_lossy_uplink_until_it_recovers() {
 fn a_backup_relieves_an_uplink_that_is_throttled_but_not_one_that_is_merely_full() {
     for (bits_per_second, slot) in [(128_000, 1), (1_000_000, 0)] {
         let mut world = settled([two(Nat::Random, Backup), one(Nat::None)]);
-        world.newest(1).traffic.load = 4;
+        world.newest(1).load = 4;
         world.hosts[0].lines[0].bits_per_second = bits_per_second;
         world.run_for(secs(10));
         assert_eq!(world.preferred(0).slot, Some(slot), "{:#?}", world.history);
@@ -174,7 +210,7 @@ fn a_backup_relieves_an_uplink_that_is_throttled_but_not_one_that_is_merely_full
 
 #[test]
 fn two_nats_are_traversed_again_after_each_fault_and_the_relay_bridges_the_gap() {
-    let faults: [fn(&mut World); 3] = [
+    let faults: [fn(&mut Mesh); 3] = [
         |world| world.hosts[0].lines[0].forget_flows(false),
         |world| world.renumber(1, 0),
         |world| world.start(0, true),
@@ -206,23 +242,13 @@ fn a_relay_may_reload_or_die() {
 
 #[test]
 fn forged_replayed_and_raced_packets_move_no_path() {
-    let mut world = World::new(rng(1), [two(Nat::Random, Primary), one(Nat::None)]);
-    world.tap = Some(vec![]);
+    let mut world = Mesh::with_relays(rng(1), [two(Nat::Random, Primary), one(Nat::None)]);
+    world.attacker = Some(Attacker::new(1));
     world.run_for(secs(3));
     let (since, changes) = (world.now, world.history.len());
-    for _ in 0..600 {
-        // The tap sees a packet before it crosses the receiver's line, so the copy arrives first.
-        for (host, path, datagram) in world.tap.replace(vec![]).unwrap() {
-            let Path::Udp { uplink, local, port, .. } = path else { continue };
-            let remote = ([203, 0, 113, 9], world.rng.u64() as u16).into();
-            let mut forged = datagram.clone();
-            forged[world.rng.below(datagram.len() as u64) as usize] ^= 1;
-            for copy in [&forged, &datagram, &datagram] {
-                world.receive(host, Path::Udp { uplink, local, port, remote }, copy);
-            }
-        }
-        world.run_for(Duration::from_millis(4));
-    }
+    world.attacker.iter_mut().for_each(|attacker| (attacker.forges, attacker.copies) = (1.0, 1.0));
+    world.run_for(secs(3));
+    assert!(world.witness.responses[0] > 100, "the copies are challenged");
     assert_eq!(world.history[changes..], [""; 0]);
     world.assert_no_gap(since, 40);
 }
@@ -234,7 +260,7 @@ fn an_idle_session_costs_little() {
         [(Nat::Random, Nat::None, 1.2), (Nat::KeepsPort, Nat::KeepsPort, 5.0), (Nat::Random, Nat::Random, 6.0)]
     {
         let mut world = settled([one(own), one(other)]);
-        world.has_traffic = false;
+        world.application.is_idle = true;
         world.run_for(secs(900));
         world.hosts[0].lines[0].bytes = 0;
         world.run_for(secs(3600));
@@ -251,25 +277,25 @@ fn slow_and_quick() -> Vec<Line> {
 #[test]
 fn the_first_endpoint_is_used_whenever_it_works_although_a_later_one_is_quicker() {
     for (site, nat) in [(0, Nat::Random), (1, Nat::Random), (0, Nat::None), (1, Nat::None)] {
-        let mut world = World::new(rng(1), [0, 1].map(|n| if n == site { slow_and_quick() } else { one(nat) }));
+        let mut world = Mesh::with_relays(rng(1), [0, 1].map(|n| if n == site { slow_and_quick() } else { one(nat) }));
         let now = world.now;
-        world.peer(site).set_uplinks(now, &HostUplinks::default());
+        world.peer(site, 1 - site).set_uplinks(now, &HostUplinks::default());
         world.assert_first_line_is_preferred(site);
     }
 }
 
 #[test]
 fn a_private_line_is_preferred_to_the_uplinks_whenever_it_works() {
-    let mut world = World::new(rng(1), [two(Nat::Random, Primary), slow_and_quick()]);
+    let mut world = Mesh::with_relays(rng(1), [two(Nat::Random, Primary), slow_and_quick()]);
     let (now, elsewhere) = (world.now, vec![world.hosts[1].lines[0].public.into()]);
-    world.peer(1).set_uplinks(now, &HostUplinks::default());
+    world.peer(1, 0).set_uplinks(now, &HostUplinks::default());
     world.name_uplinks(&[1], HostUplinks { uplinks: vec![], elsewhere });
     world.assert_first_line_is_preferred(0);
 }
 
 #[test]
 fn traffic_that_avoids_metered_uplinks_keeps_one_that_flaps() {
-    let mut world = World::new(rng(1), [two(Nat::Random, Backup), one(Nat::None)]);
+    let mut world = Mesh::with_relays(rng(1), [two(Nat::Random, Backup), one(Nat::None)]);
     world.name_uplinks(&[0, 1], HostUplinks::default());
     for (condition, seconds) in [(Condition::Dead, 1), (Condition::Good, 4)].repeat(3) {
         world.hosts[0].lines[0].condition = condition;
@@ -277,18 +303,40 @@ fn traffic_that_avoids_metered_uplinks_keeps_one_that_flaps() {
     }
     let now = world.now;
     assert_eq!(world.report(0).paths[1].degradation, Some(Degradation::Flapping));
-    assert_eq!(world.peer(0).send_datagram(now, &[0; 100], 9, true), Ok(()));
+    assert_eq!(world.peer(0, 1).send_datagram(now, &[0; 100], 9, true), Ok(()));
 }
 
 #[test]
 fn a_member_cannot_flood_a_peer_through_a_relay() {
     let mut world = settled([one(Nat::None), one(Nat::None)]);
-    (world.has_traffic, world.hosts[1].lines[0].bytes) = (false, 0);
+    (world.application.is_idle, world.hosts[1].lines[0].bytes) = (true, 0);
     for _ in 0..1000 {
         let now = world.now;
-        world.newest(0).peers.get_mut(&2).unwrap().relay(now, id(1), &[0; 1200]);
+        world.peer(0, 2).relay(now, id(1), &[0; 1200]);
         world.run_for(Duration::from_millis(5));
     }
     let bytes = world.hosts[1].lines[0].bytes;
     assert!((10_000..100_000).contains(&bytes), "{bytes}");
+}
+
+mod slow {
+    use super::*;
+
+    #[test]
+    fn further_seeds_violate_no_invariant() {
+        assert_no_violation(1..=8);
+    }
+
+    #[test]
+    fn forged_datagrams_change_nothing() {
+        for seed in REGRESSIONS {
+            let undisturbed = run_attacked(seed, 0.0, 0.0);
+            assert_eq!((&undisturbed.violation, &undisturbed), (&None, &run_attacked(seed, 1.0, 0.0)), "seed {seed}");
+        }
+    }
+
+    #[test]
+    fn a_seed_replays_exactly() {
+        assert_eq!(run(9), run(9));
+    }
 }

@@ -1,11 +1,19 @@
 //! An office: one link that carries a call, transfers in both directions and web pages.
 
-mod run;
-#[cfg(test)]
-mod tests;
-
-use crate::{Call, CallQuality, Link, random::SplitMix, trace::Trace, transfer::TCP_PAYLOAD};
+use crate::{
+    Call, CallQuality, DatagramFlow, Link,
+    cubic::Cubic,
+    load::{HUB, Kind, SITE, Star, Stream, TCP_PAYLOAD},
+    random::SplitMix,
+    trace::Trace,
+    world::{Rival, ns},
+};
+use arctic_core::model::UplinkRole;
 use std::{fmt, sync::Arc, time::Duration};
+
+const SECOND: Duration = Duration::from_secs(1);
+/// The call begins this long before the measurement, and goes on for as long after it.
+const MARGIN: Duration = Duration::from_secs(2);
 
 /// The pairs in this module have the direction from the office first, and the direction towards it second.
 #[derive(Debug, Clone, PartialEq)]
@@ -108,6 +116,65 @@ impl Office {
         let ([up, down], call) = (self.capacity_bytes(time), self.call.bytes_per_second() * time.as_secs_f64());
         [(up, self.link.up), (down - cross_bytes as f64, self.link.down)]
             .map(|(bytes, way)| (bytes - call) * (1.0 - way.mean_loss()) * TCP_PAYLOAD)
+    }
+
+    /// Starts the transfers during a call, in sessions that do not know the link's rate, and measures from then on.
+    ///
+    /// # Panics
+    ///
+    /// Panics if a byte of a stream is wrong, or if a packet of the call arrives twice.
+    pub fn run(&self, seed: u64, seconds: u64) -> OfficeOutcome {
+        let (mut world, time) = (self.start_call(seed), Duration::from_secs(seconds));
+        self.start_transfers(&mut world);
+        let (start, first_object) = (world.now, world.application[self.peers - 1].streams.len());
+        for _ in 0..seconds {
+            let objects = (0..Office::PAGE_CONNECTIONS).filter(|_| self.has_pages);
+            objects.for_each(|_| world.open(self.peers, Stream::new(SITE, Kind::Object)));
+            world.run_for(SECOND);
+        }
+        let usable = self.usable_bytes(time, world.down().counters().cross_bytes);
+        let streams = || world.application.iter().flat_map(|load| &load.streams);
+        let shares = [0, 1].map(|way| streams().map(|stream| stream.read[1 - way] as f64).sum::<f64>() / usable[way]);
+        let cubic_share = world.rival_bytes().sum::<f64>() / usable[1];
+        world.run_for(MARGIN);
+
+        let load = &world.application[self.peers - 1];
+        let call = [SITE, HUB].map(|sender| {
+            let packets = load.flows[sender].sent.iter().skip_while(|(at, _)| *at < ns(start));
+            let delays = packets.map(|(_, delay)| delay.map_or(f64::INFINITY, |ns| ns as f64 / 1e6));
+            self.call.judge(&Vec::from_iter(delays.take(self.call.packets_within(time))))
+        });
+        let pages = (0..).zip(load.streams[first_object..].chunks(Office::PAGE_CONNECTIONS));
+        let mut times = Vec::from_iter(pages.filter_map(|(page, objects)| {
+            let took =
+                |object: &Stream| (object.kind == Kind::Closed).then(|| object.read_at - (start + SECOND * page));
+            objects.iter().map(|object| took(object).unwrap_or(Duration::MAX)).max()
+        }));
+        times.sort();
+        OfficeOutcome { call, shares, cubic_share, page: times.get(times.len() / 2).copied().unwrap_or_default() }
+    }
+
+    pub(crate) fn start_call(&self, seed: u64) -> Star {
+        let mut world = Star::star(&[(self.link.clone(), UplinkRole::Primary)], &[], self.peers, seed);
+        world.connect();
+        world.application[self.peers - 1].flows =
+            [SITE, HUB].map(|sender| DatagramFlow::call(self.call, sender)).into();
+        world.wake(SITE, self.peers);
+        world.wake(self.peers, SITE);
+        world.run_for(MARGIN);
+        world
+    }
+
+    pub(crate) fn start_transfers(&self, world: &mut Star) {
+        for (sender, trace) in [(SITE, &self.up_trace), (HUB, &self.link.trace)] {
+            let path = world.hosts[SITE].lines[0].path(sender == HUB);
+            path.set_trace(ns(world.now), trace.clone());
+            std::mem::take(path.counters_mut());
+            (0..self.transfers[sender]).for_each(|n| world.open(1 + n % self.peers, Stream::endless(SITE, sender)));
+        }
+        if self.has_cubic {
+            world.add_rival(SITE, Rival::Cubic(Cubic::new(self.link.rtt())));
+        }
     }
 }
 

@@ -1,11 +1,7 @@
 //! Datagrams in a session (dataplane.md §3 and §10).
 
-use super::{
-    Bond, BondOutcome, DatagramFlow, FlowOutcome, HUB,
-    tests::{link, ms, seconds, with_second},
-};
-use crate::{Link, host::mono, path::Policer};
-use arctic_core::model::{TrafficClass, UplinkRole};
+use super::*;
+use arctic_core::model::TrafficClass;
 
 const VIDEO_BYTES: usize = 1228;
 /// What the session and the outer headers add to a packet, and what WireGuard adds.
@@ -23,19 +19,29 @@ fn video(mbps: f64) -> DatagramFlow {
     DatagramFlow::constant(VIDEO_BYTES, (mbps * USABLE * 125_000.0) as u64 / VIDEO_BYTES as u64)
 }
 
-fn carrying(links: &[Link], flows: impl Into<Vec<DatagramFlow>>) -> Bond {
-    let mut bond = Bond::new(links, 1);
+fn carrying(links: &[Link], flows: impl Into<Vec<DatagramFlow>>) -> Transfer {
+    let mut bond = Transfer::bonded(links, 1);
     (bond.size, bond.flows) = (0, flows.into());
     bond
 }
 
-fn after(warm_up: u64, time: u64, mut bond: Bond) -> BondOutcome {
+fn after(warm_up: u64, time: u64, mut bond: Transfer) -> Outcome {
     bond.run(seconds(warm_up));
     bond.run(seconds(time))
 }
 
 fn loss(flow: &FlowOutcome) -> f64 {
     flow.lost as f64 / (flow.arrived as f64 + flow.lost as f64)
+}
+
+#[test]
+fn a_flow_that_stops_for_good_counts_as_lost() {
+    let mut bond = carrying(&[link((10, 40))], [call()]);
+    assert_eq!(bond.run(seconds(1)).flows[0].lost, 0);
+    bond.set_cut(0, true);
+    // Of the 100 packets of the first run, the last few may still be on their way.
+    let [first, second] = [(); 2].map(|()| bond.run(seconds(2)).flows[0].lost);
+    assert!((90..100).contains(&first) && first + second == 195, "{first} and {second}");
 }
 
 #[test]
@@ -56,12 +62,13 @@ fn a_flow_that_fits_is_neither_dropped_nor_delayed_from_its_first_packet() {
 
 #[test]
 fn a_flow_beside_another_hosts_download_loses_only_what_the_link_drops() {
-    for queue_bytes in [75_000, 400_000] {
+    // How long the download's slow start overflows the queue depends on the moment at which it begins.
+    for (queue_bytes, start_ms) in [(75_000, 2000), (400_000, 2000), (400_000, 2056), (400_000, 2077)] {
         let hub = link((10, 20)).with(|both| both.queue_bytes = Some(queue_bytes));
-        let mut bond = Bond::between(&[(link((100, 40)), UplinkRole::Primary)], &[hub], 1);
+        let mut bond = Transfer::between(&[(link((100, 40)), Primary)], &[hub], 1);
         (bond.size, bond.flows) = (0, vec![video(2.0), call()]);
-        bond.run(seconds(2));
-        bond.start_cubic(ms(60));
+        bond.run(ms(start_ms));
+        bond.start_cubic(HUB, ms(60));
         let outcome = bond.run(seconds(25));
         assert!(outcome.dropped == 0 && outcome.flows[1].lost <= 5, "{queue_bytes}: {outcome:?}");
     }
@@ -119,7 +126,7 @@ fn a_call_takes_the_quickest_path_and_a_heavy_flow_one_with_room() {
 
 #[test]
 fn heavy_flows_spread_to_an_overflow_link_and_stay_there() {
-    let mut bond = with_second(UplinkRole::Overflow);
+    let mut bond = with_second(Overflow);
     (bond.size, bond.flows) = (0, vec![video(7.0)]);
     assert!(bond.run(seconds(3)).bytes[1] < 500);
     bond.flows.push(video(7.0));
@@ -181,11 +188,11 @@ fn a_falling_mtu_is_found_exactly_and_large_packets_go_on_in_parts() {
         for (mtu, is_rechecked) in [(1500, false), (1431, false), (1280, true), (1500, true)] {
             bond.set_link(0, &link((10, 40)).with(|both| both.mtu_bytes = Some(mtu)));
             if is_rechecked {
-                let now = mono(bond.now);
-                bond.multiplexer(HUB).recheck_mtu(now);
+                let now = bond.world.now;
+                bond.world.session(HUB, SITE).recheck_mtu(now);
             }
             bond.run(seconds(if is_rechecked { 2 } else { 6 }));
-            let (found, outcome) = (bond.multiplexer(HUB).datagram_mtu(), bond.run(seconds(2)));
+            let (found, outcome) = (bond.world.session(HUB, SITE).datagram_mtu(), bond.run(seconds(2)));
             assert_eq!((usize::from(found.inner), found.is_settled), (1420.min(mtu - 60), true), "{per_second}");
             assert_eq!(outcome.flows[0].arrived as u64, 2 * per_second);
         }
@@ -210,7 +217,6 @@ fn a_call_loses_nothing_when_one_of_two_primary_uplinks_is_cut() {
 
 #[test]
 fn copies_respect_the_role_and_the_price_of_an_uplink() {
-    use UplinkRole::{Backup, Overflow};
     for (role, avoids_metered, is_copied) in [(Overflow, false, true), (Overflow, true, false), (Backup, false, false)]
     {
         let mut bond = with_second(role);
@@ -270,11 +276,10 @@ mod slow {
     fn a_sender_with_its_own_congestion_control_is_as_fast_as_without_the_session() {
         for (mbps, rtt, bdps) in [(20, 20, 1), (10, 60, 1), (10, 60, 8), (10, 200, 1), (5, 600, 1)] {
             let hub = [link((mbps, rtt)).with(|both| both.queue_bytes = Some(u64::from(mbps) * 125 * rtt * bdps))];
-            let [mut inside, mut outside] = [(); 2].map(|()| {
-                Bond::between(&[(link((1, 0)).with(|both| both.rate_bps = None), UplinkRole::Primary)], &hub, 1)
-            });
+            let [mut inside, mut outside] = [(); 2]
+                .map(|()| Transfer::between(&[(link((1, 0)).with(|both| both.rate_bps = None), Primary)], &hub, 1));
             (inside.size, outside.size, inside.flows) = (0, 0, vec![DatagramFlow::cubic(1420, ms(rtt))]);
-            outside.start_cubic(ms(rtt));
+            outside.start_cubic(HUB, ms(rtt));
             let (inside, outside) = (inside.run(seconds(15)), outside.run(seconds(15)).cubic_mbps);
             let share = inside.flows[0].mbps * (1420 + WIREGUARD_BYTES) as f64 / 1420.0 / outside;
             assert!(share >= 0.97, "{mbps} {rtt} {bdps}: {share:.3} {inside:?}");
@@ -284,8 +289,7 @@ mod slow {
     #[test]
     fn video_frames_lose_no_more_than_the_link_does() {
         for link in Link::impaired() {
-            let mut bond = carrying(std::slice::from_ref(&link), [video(3.0)]);
-            bond.flows[0].burst = 10;
+            let mut bond = carrying(std::slice::from_ref(&link), [video(3.0).in_bursts(10)]);
             let outcome = bond.run(seconds(15));
             assert!(loss(&outcome.flows[0]) <= link.down.loss / 2.0, "{}: {outcome:?}", link.name);
         }

@@ -1,20 +1,21 @@
 //! What one process sends to the other site: datagrams, a long stream, and calls that each open a stream. The other site
 //! echoes the streams.
 
+use crate::world::{self, Application, ns};
 use arctic_core::model::Mono;
 use arctic_transport::{
     kcp::{
-        Progress,
+        Progress, StreamEvent,
         frame::{End, StreamId},
     },
-    session::{Handle, Peer},
+    session::{Event, Handle, Peer},
 };
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
     time::Duration,
 };
 
-pub const TICK: Duration = Duration::from_millis(20);
+const TICK: Duration = Duration::from_millis(20);
 const TICKS_PER_MESSAGE: u64 = 5;
 const TICKS_PER_CALL: u64 = 25;
 const DATAGRAM_BYTES: usize = 160;
@@ -32,6 +33,7 @@ struct Opened {
 pub struct Traffic {
     opened: BTreeMap<(Handle, StreamId), Opened>,
     ticks: u64,
+    tick_at: Mono,
     seen: BTreeSet<u64>,
     /// When each datagram of the other site arrived.
     pub arrivals: Vec<Mono>,
@@ -44,15 +46,49 @@ pub struct Traffic {
     pub load: usize,
 }
 
+#[derive(Default)]
+pub struct Sites {
+    pub is_idle: bool,
+    /// The traffic of each site's processes, by their numbers.
+    pub traffic: [BTreeMap<usize, Traffic>; 2],
+}
+
+impl Sites {
+    fn at(&mut self, end: world::End) -> Option<&mut Traffic> {
+        self.traffic.get_mut(end.host).filter(|_| end.other < 2)?.get_mut(&end.process)
+    }
+}
+
+impl Application for Sites {
+    fn serve(&mut self, now: Mono, end: world::End, peer: &mut Peer) {
+        let drains = self.traffic.get(end.host).is_some_and(|all| all.keys().any(|newer| *newer > end.process));
+        let (is_idle, Some(traffic)) = (self.is_idle, self.at(end)) else { return };
+        peer.take_datagrams(|packet, _| traffic.on_datagram(now, packet));
+        if !is_idle && traffic.tick_at <= now {
+            traffic.tick(now, peer, drains);
+        }
+    }
+
+    fn on_event(&mut self, now: Mono, end: world::End, peer: &mut Peer, event: &Event) {
+        if let (Some(traffic), Event::Stream(handle, StreamEvent::Readable(id))) = (self.at(end), event) {
+            traffic.on_readable(now, peer, *handle, *id);
+        }
+    }
+
+    fn due_ns(&self, host: usize, other: usize) -> Option<u64> {
+        self.traffic.get(host).filter(|_| other < 2 && !self.is_idle)?.values().map(|own| ns(own.tick_at)).min()
+    }
+}
+
 impl Traffic {
     /// A process that drains only goes on with its streams.
-    pub fn tick(&mut self, now: Mono, peer: &mut Peer, drains: bool) {
+    fn tick(&mut self, now: Mono, peer: &mut Peer, drains: bool) {
         let stamp = (now.since_start().as_millis() as u64).to_be_bytes();
         if !drains {
             let _ = peer.send_datagram(now, &[stamp; DATAGRAM_BYTES / 8].concat(), 1, false);
             (0..self.load).for_each(|_| _ = peer.send_datagram(now, &[0; 1000], 2, false));
         }
-        self.ticks += 1;
+        (self.ticks, self.tick_at) = (self.ticks + 1, now + TICK);
         if !self.ticks.is_multiple_of(TICKS_PER_MESSAGE) {
             return;
         }
@@ -72,7 +108,7 @@ impl Traffic {
         }
     }
 
-    pub fn on_datagram(&mut self, now: Mono, packet: &[u8]) {
+    fn on_datagram(&mut self, now: Mono, packet: &[u8]) {
         if let Some(stamp) = packet.first_chunk().filter(|_| packet.len() == DATAGRAM_BYTES) {
             assert!(packet.chunks(8).all(|chunk| chunk == stamp), "a datagram has changed on its way");
             assert!(self.seen.insert(u64::from_be_bytes(*stamp)), "a datagram has arrived twice");
@@ -81,7 +117,7 @@ impl Traffic {
         }
     }
 
-    pub fn on_readable(&mut self, now: Mono, peer: &mut Peer, handle: Handle, id: StreamId) {
+    fn on_readable(&mut self, now: Mono, peer: &mut Peer, handle: Handle, id: StreamId) {
         let Some(streams) = peer.multiplexer(handle) else { return };
         let mut bytes = vec![];
         let last = std::iter::repeat_with(|| streams.read(now, id, 1 << 16, &mut bytes))

@@ -1,5 +1,9 @@
 //! One Internet connection of a host: its modem's NAT, its queue and its faults.
 
+use crate::{
+    path::{Path, Verdict},
+    world::{mono, ns},
+};
 use arctic_core::model::{Mono, Rng, UplinkRole};
 use std::{
     collections::BTreeMap,
@@ -7,6 +11,8 @@ use std::{
     time::Duration,
 };
 
+/// The size of the IPv4 and UDP headers.
+pub(crate) const HEADERS_BYTES: usize = 28;
 const NAT_TIMEOUT: Duration = Duration::from_secs(30);
 const QUEUE_MAX: Duration = Duration::from_millis(150);
 /// Every modem leases the same address.
@@ -50,6 +56,8 @@ pub struct Line {
     /// The flows from the host whose NAT entry is stale, with the time of their last packet.
     stale: BTreeMap<(u16, SocketAddr), Mono>,
     free_at: [Mono; 2],
+    /// The models of the outbound and the inbound direction, which replace the delay, the rate and the loss above.
+    paths: Option<Box<[Path; 2]>>,
 }
 
 impl Line {
@@ -66,7 +74,17 @@ impl Line {
             flows: BTreeMap::new(),
             stale: BTreeMap::new(),
             free_at: Default::default(),
+            paths: None,
         }
+    }
+
+    /// Returns a line that follows a link model. It carries no TCP, whose model here knows neither rate nor loss.
+    pub(crate) fn over(nat: Nat, role: UplinkRole, paths: [Path; 2]) -> Self {
+        Self { paths: Some(Box::new(paths)), ..Self::new(nat, role, 0) }
+    }
+
+    pub(crate) fn path(&mut self, is_inbound: bool) -> &mut Path {
+        &mut self.paths.as_mut().expect("the line follows a link model")[usize::from(is_inbound)]
     }
 
     /// Returns the address of the host's interface.
@@ -75,7 +93,7 @@ impl Line {
     }
 
     pub fn carries_tcp(&self) -> bool {
-        matches!(self.condition, Condition::Good | Condition::BlocksUdp)
+        self.paths.is_none() && matches!(self.condition, Condition::Good | Condition::BlocksUdp)
     }
 
     /// Empties the NAT's table. With `keeps_entries`, it goes on translating the known flows to an address that is gone.
@@ -86,9 +104,13 @@ impl Line {
 
     /// Returns when a packet has crossed the line in one direction, unless it is lost.
     pub fn cross(&mut self, now: Mono, is_inbound: bool, bytes: usize, rng: &mut Rng) -> Option<Mono> {
-        let bytes = bytes as u64 + 28;
+        let bytes = (bytes + HEADERS_BYTES) as u64;
         let passes = self.condition == Condition::Good || (self.condition == Condition::Deaf && !is_inbound);
         self.bytes += if passes || !is_inbound { bytes } else { 0 };
+        if passes && self.paths.is_some() {
+            let Verdict::Deliver { at_ns } = self.path(is_inbound).offer(ns(now), bytes as usize) else { return None };
+            return Some(mono(at_ns));
+        }
         let free_at = &mut self.free_at[usize::from(is_inbound)];
         if !passes || *free_at - now > QUEUE_MAX || rng.below(100) < self.loss_percent {
             return None;

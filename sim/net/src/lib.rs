@@ -1,0 +1,41 @@
+//! Models of real network links, and a world that runs Arctic's sessions over them in virtual time. The WAN emulator of
+//! `netns-tests` runs the same models on the real kernel.
+//!
+//! | Module | Job |
+//! |---|---|
+//! | `path`, `trace` | Decide the fate of each packet in one direction of a link, whose conditions may vary. |
+//! | `link`, `generator` | Both directions of a link, the links that have names, and random links from a seed. |
+//! | `line` | A host's Internet connection, with its NAT and its faults. |
+//! | `cubic`, `bbr` | Models of the TCP flows that compete with a session. |
+//! | `world` | Hosts that run `session::Peer`, and the event loop of all the scenarios below. |
+//! | `load` | The streams and datagrams between a site and its peers, which the next three measure. |
+//! | `transfer` | A download over one or several uplinks. |
+//! | `crowd` | Several senders at one bottleneck. |
+//! | `office` | A call beside transfers and pages on one link. |
+//! | `mesh` | Two sites and two relays under random faults. |
+
+#![forbid(unsafe_code)]
+
+mod bbr;
+mod crowd;
+mod cubic;
+mod generator;
+pub mod line;
+mod link;
+mod load;
+pub mod mesh;
+mod office;
+pub mod path;
+mod random;
+#[cfg(test)]
+mod tests;
+pub mod trace;
+mod transfer;
+mod world;
+
+pub use arctic_core::model::{Call, CallQuality};
+pub use crowd::{Crowd, CrowdOutcome, Sender};
+pub use link::Link;
+pub use load::{DatagramFlow, FlowOutcome};
+pub use office::{Office, OfficeOutcome};
+pub use transfer::{Outcome, Transfer};
