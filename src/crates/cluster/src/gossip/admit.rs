@@ -2,7 +2,7 @@
 //! record enters the in-memory index.
 
 use super::{
-    Event, Gossip, REJOIN_GRACE,
+    Event, Gossip,
     index::{Entry, Load},
     revocation::{RevocationStatus, is_about_its_id},
     tombstones::floor_of,
@@ -344,6 +344,7 @@ impl Gossip {
             self.revocations.take(&entry.record);
         }
         self.revocations.validate();
+        self.restore_set_aside();
         self.comparisons.reconsider();
         let mut revoked = BTreeSet::new();
         for link in self.links.values() {
@@ -372,6 +373,7 @@ impl Gossip {
             }
         }
         self.check_local_revocation(now);
+        self.await_former_peers(now);
         self.recount_untrusted_load();
         self.index.refresh_digests();
     }
@@ -387,36 +389,9 @@ impl Gossip {
         self.revocations.standing(peer, self.links.get(&peer).map(|link| &link.key))
     }
 
-    /// Drops the records of `owner`, a peer that this agent has stopped trusting, because no other peer would accept
-    /// them from this agent. Revocations and readmissions are kept. Nothing is dropped if `owner` left or was removed,
-    /// or if this agent was removed, because the rules for removals apply instead.
-    pub(super) fn forget_untrusted(&mut self, owner: PeerId) {
-        self.forget_untrusted_except(owner, &[]);
-    }
-
-    fn forget_untrusted_except(&mut self, owner: PeerId, kinds: &[&str]) {
-        let is_removed = self.locally_revoked || self.revocations.standing(owner, None) != RevocationStatus::Clear;
-        if is_removed || self.revocations.left_at(owner).is_some() {
-            return;
-        }
-        let mut keys = self.index.keys_of_owners(&BTreeSet::from([owner]));
-        keys.retain(|key| Registry::of(&key.kind) != Registry::Revocations && !kinds.contains(&key.kind.as_str()));
-        let entries = keys.into_iter().filter_map(|key| self.index.remove(&key));
-        let gone: Vec<_> = entries.map(|entry| (entry.record.key.clone(), entry.head.version)).collect();
-        if !gone.is_empty() {
-            self.events.push_back(Event::Forgotten(gone));
-        }
-        self.index.refresh_digests();
-    }
-
-    /// Drops the records that this agent has kept through its removal, unless it trusts their owners again. It would
-    /// accept no update of them, so they would stay outdated for good.
-    pub(super) fn forget_former_peers(&mut self) {
-        let owners = self.index.owners().map(|(owner, _)| owner);
-        let former: Vec<_> = owners.filter(|id| *id != self.local.peer_id && !self.links.contains_key(id)).collect();
-        // Without the admission mode, this agent would let in any host that has the license.
-        former.into_iter().for_each(|owner| self.forget_untrusted_except(owner, &[kind::ADMISSION]));
-        self.recount_untrusted_load();
+    /// Returns whether this agent would refuse the record only because it does not trust its owner.
+    pub(super) fn needs_trust(&self, record: &Record) -> bool {
+        matches!(self.authority(&record.key, record), Authority::Untrusted)
     }
 
     /// Drops all peers when this agent first learns that it was revoked, which leaves it a cluster of one. A later
@@ -425,9 +400,6 @@ impl Gossip {
         let standing = self.revocations.standing(self.local.peer_id, Some(&self.local.public_key));
         let newly = standing != RevocationStatus::Clear && !self.locally_revoked;
         self.locally_revoked = standing != RevocationStatus::Clear;
-        // This also holds at every later start, so a restart during the wait does not skip the clean-up.
-        let is_readmitted = !self.locally_revoked && self.revocations.keys_of(self.local.peer_id).next().is_some();
-        self.rejoins_until = is_readmitted.then(|| self.rejoins_until.unwrap_or(now + REJOIN_GRACE));
         if newly {
             self.now = now;
             let peers: Vec<_> = self.links.keys().collect();

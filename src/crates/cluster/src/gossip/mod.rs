@@ -18,6 +18,7 @@
 mod admit;
 mod compare;
 mod exchange;
+mod former;
 mod index;
 mod instance;
 mod life;
@@ -79,7 +80,7 @@ pub const PUSH_FANOUT_PEERS: usize = 4;
 /// together with the trust, but may reach gossip slightly later. If the record does not arrive in time, gossip reports
 /// the peer as revoked.
 const TRUST_GRACE: Duration = Duration::from_secs(5);
-/// How long a readmitted agent keeps the records of a former peer while it waits for a new handshake with that peer.
+/// How long an agent keeps the records of a former peer while it waits for a new handshake with that peer.
 const REJOIN_GRACE: Duration = Duration::from_secs(30);
 /// The time, in milliseconds, over which a starting agent randomly spreads its first heartbeats to its peers, so that
 /// they are not all sent at once.
@@ -194,8 +195,10 @@ pub struct Gossip {
     index: Index,
     revocations: Revocations,
     locally_revoked: bool,
-    /// When this readmitted agent drops the records of the former peers that it does not trust again.
-    rejoins_until: Option<Mono>,
+    /// When this agent drops the records of each former peer, unless it trusts that peer again.
+    rejoins_until: BTreeMap<PeerId, Mono>,
+    /// The records of former peers that stay in force, but count in no digest.
+    set_aside: Vec<Entry>,
     links: Links,
     timers: Timers,
     /// The earliest time at which a healthy peer can become unhealthy because it has been silent for too long.
@@ -253,7 +256,8 @@ impl Gossip {
             index: Index::default(),
             revocations: Revocations::default(),
             locally_revoked: false,
-            rejoins_until: None,
+            rejoins_until: BTreeMap::new(),
+            set_aside: Vec::new(),
             links,
             timers: Timers::starting(is_large.then_some(now)),
             silence_at: None,
@@ -421,6 +425,7 @@ impl Gossip {
                 self.withheld.entry(*peer).or_insert((*key, now + TRUST_GRACE));
             }
         }
+        self.await_former_peers(now);
         self.recount_untrusted_load();
         if !new.is_empty() {
             // The new peers' vouchers may have been read while those peers were untrusted, or just before a crash.
@@ -464,9 +469,7 @@ impl Gossip {
 
     pub fn handle_timeout(&mut self, now: Mono) {
         self.now = now;
-        if self.rejoins_until.take_if(|until| *until <= now).is_some() {
-            self.forget_former_peers();
-        }
+        self.forget_former_peers(now);
         self.drive(now);
     }
 
@@ -485,7 +488,7 @@ impl Gossip {
         }
         let withheld = self.withheld.values().map(|(_, until)| (*until, "trust in a revoked peer"));
         let silence = self.silence_at.map(|at| (at, "peer silent"));
-        let rejoining = self.rejoins_until.map(|until| (until, "records of former peers"));
+        let rejoining = self.rejoins_until.values().map(|until| (*until, "records of former peers"));
         withheld.chain(silence).chain(rejoining).chain(self.timers.next()).min()
     }
 
@@ -589,6 +592,7 @@ impl Gossip {
         self.discovered.remove(&peer);
         self.unlink(peer);
         self.links.insert(Link::new(peer, key, Some(now), Some(now)));
+        self.restore_set_aside();
         self.touch(peer);
         let silent_at = now + self.silence_limit();
         self.silence_at = Some(self.silence_at.map_or(silent_at, |known| known.min(silent_at)));

@@ -299,11 +299,50 @@ fn a_readmitted_agent_drops_the_records_of_peers_that_it_does_not_meet_again() {
         assert_eq!(held(&gossip), [true, true, true, false]);
         let forgotten = Event::Forgotten(vec![(services[3].key.clone(), 2)]);
         assert!(std::iter::from_fn(|| gossip.poll_event()).any(|event| event == forgotten));
-        assert!(gossip.record(&mode.key).is_some());
 
         gossip.handle_trust(&keys(&[&c.a, &c.b, &c.stranger]), T + REJOIN_GRACE);
         gossip.handle_request(c.a.id, &push(&gossip, services.to_vec()), T + REJOIN_GRACE).unwrap();
         assert_eq!(held(&gossip), [true; 4]);
+        assert!(gossip.record(&mode.key).is_some());
+    }
+}
+
+#[test]
+fn the_guards_of_a_former_peer_stay_in_force_and_out_of_the_digests() {
+    let c = cast();
+    let former = &c.stranger;
+    let readmitted = [(&c.local, &c.a, RevocationReason::Deleted), (former, former, RevocationReason::Deactivated)];
+    let readmitted = readmitted.map(|(peer, issuer, reason)| {
+        let body = ReadmissionBody {
+            peer_id: peer.id,
+            public_key: peer.key.public(),
+            answers: vec![AnsweredRevocation { issuer: issuer.id, version: 1 }],
+            readmitted_at: UnixTime::from_ms(1),
+        };
+        vec![issuer.revocation(peer, 1, reason), c.a.record(kind::READMISSION, &peer.id.to_string(), 4, json!(body))]
+    });
+    let service = former.service("s", 2);
+    let mode = former.record(kind::ADMISSION, "mode", 3, json!({"mode": "approval"}));
+    let removal = former.revocation(&c.b, 4, RevocationReason::Deleted);
+    let mut without_readmission = machine(&c.local, vec![removal.clone()], &[&c.a, former]);
+    without_readmission.handle_trust(&keys(&[&c.a]), T);
+    without_readmission.handle_timeout(T + REJOIN_GRACE);
+    assert!(without_readmission.record(&removal.key).is_some(), "it still spreads to those who trust its issuer");
+    for shared in readmitted {
+        let kept = [&shared[..], &[service.clone(), mode.clone(), removal.clone()]].concat();
+        let mut gossip = machine(&c.local, kept, &[&c.a]);
+        gossip.handle_timeout(T + REJOIN_GRACE);
+        assert_eq!(gossip.digests(), machine(&c.a, shared, &[&c.local]).digests());
+        let forgotten = std::iter::from_fn(|| gossip.poll_event()).filter(|e| matches!(e, Event::Forgotten(_)));
+        assert_eq!(forgotten.collect::<Vec<_>>(), [Event::Forgotten(vec![(service.key.clone(), 2)])]);
+        gossip.handle_trust(&keys(&[&c.a, &c.b]), T + REJOIN_GRACE);
+        assert!(gossip.peer_view(c.b.id).is_none());
+
+        let removed = push(&gossip, vec![c.a.revocation(former, 5, RevocationReason::Deleted)]);
+        gossip.handle_request(c.a.id, &removed, T + REJOIN_GRACE).unwrap();
+        let voided = Event::Revoked { peer: former.id, void: vec![mode.key.clone()] };
+        assert!(std::iter::from_fn(|| gossip.poll_event()).any(|event| event == voided));
+        assert!(gossip.record(&removal.key).is_some());
     }
 }
 

@@ -1,0 +1,79 @@
+//! Handles the records of former peers: owners that this agent does not trust, although they are not revoked. It would
+//! accept no update of such a record, and a peer in the same position would not accept the record at all.
+
+use super::{Event, Gossip, REJOIN_GRACE, RevocationStatus};
+use arctic_core::{
+    model::{Mono, PeerId},
+    wire::{
+        gossip::Registry,
+        record::{RecordKey, kind},
+    },
+};
+use std::collections::BTreeSet;
+
+impl Gossip {
+    /// A removed agent has no former peers, because it keeps all records until it is readmitted.
+    fn is_former(&self, owner: PeerId) -> bool {
+        !self.locally_revoked
+            && owner != self.local.peer_id
+            && !self.links.contains_key(&owner)
+            && self.revocations.standing(owner, None) == RevocationStatus::Clear
+    }
+
+    /// Gives former peers time for the new handshake that follows a readmission of either side.
+    pub(super) fn await_former_peers(&mut self, now: Mono) {
+        let was_revoked = |id| self.revocations.keys_of(id).next().is_some();
+        let former = self.index.owners().filter(|(owner, owned)| owned.records > 0 && self.is_former(*owner));
+        let awaited = former.filter(|(owner, _)| was_revoked(*owner) || was_revoked(self.local.peer_id));
+        let deadline = |owner| self.rejoins_until.get(&owner).copied().unwrap_or(now + REJOIN_GRACE);
+        self.rejoins_until = awaited.map(|(owner, _)| (owner, deadline(owner))).collect();
+    }
+
+    /// Drops the records of a peer that this agent has just stopped trusting. Its revocations go on spreading to those who
+    /// still trust it. A peer that has left before may be leaving again, and its services then stay.
+    pub(super) fn forget_untrusted(&mut self, owner: PeerId) {
+        if self.is_former(owner) && self.revocations.left_at(owner).is_none() {
+            let keys = self.index.keys_of_owners(&BTreeSet::from([owner]));
+            self.forget(keys.into_iter().filter(|key| Registry::of(&key.kind) != Registry::Revocations).collect());
+        }
+    }
+
+    /// Takes out of the index what needs trust in the former peers whose time is up.
+    pub(super) fn forget_former_peers(&mut self, now: Mono) {
+        let mut owners: BTreeSet<_> =
+            self.rejoins_until.extract_if(.., |_, until| *until <= now).map(|(id, _)| id).collect();
+        owners.retain(|owner| self.is_former(*owner));
+        if owners.is_empty() {
+            return;
+        }
+        let mut keys = self.index.keys_of_owners(&owners);
+        keys.retain(|key| self.record(key).is_some_and(|record| self.needs_trust(record)));
+        // These stay in the store and in force. Without the admission mode, any host with the license could join.
+        let guards =
+            keys.extract_if(.., |key| Registry::of(&key.kind) == Registry::Revocations || key.kind == kind::ADMISSION);
+        self.set_aside.extend(guards.filter_map(|key| self.index.remove(&key)));
+        self.forget(keys);
+        self.recount_untrusted_load();
+    }
+
+    fn forget(&mut self, keys: Vec<RecordKey>) {
+        let entries = keys.into_iter().filter_map(|key| self.index.remove(&key));
+        let gone: Vec<_> = entries.map(|entry| (entry.record.key.clone(), entry.head.version)).collect();
+        if !gone.is_empty() {
+            self.events.push_back(Event::Forgotten(gone));
+        }
+        self.index.refresh_digests();
+    }
+
+    /// Returns to the index what was set aside of owners that have since been trusted or revoked.
+    pub(super) fn restore_set_aside(&mut self) {
+        for entry in std::mem::take(&mut self.set_aside) {
+            if self.is_former(entry.record.key.owner) {
+                self.set_aside.push(entry);
+            } else {
+                self.index.offer(entry);
+            }
+        }
+        self.index.refresh_digests();
+    }
+}
