@@ -1,4 +1,4 @@
-//! Everything that Arctic needs only to work with agents of version 0.2.0 and earlier, which are called released peers.
+//! The data plane that Arctic needs only to work with agents of version 0.2.0 and earlier, which are called released peers.
 //!
 //! This crate is frozen: it gets fixes for harm, and no improvements. The Cargo feature `compat` includes it, and is on
 //! by default. Its README.md describes the seams and the protocols.
@@ -9,18 +9,15 @@
 //! | [`iptun`] | IP packets in WireGuard's format. |
 //! | [`traversal`] | NAT traversal and the UDP relay for both. |
 //! | `engine` | Runs these three, which do no I/O, on sockets. The data plane sees only its type `Released`. |
-//! | [`control`] | The control plane's calls, reverse connections and bridges. |
 
 #![forbid(unsafe_code)]
 
-pub mod control;
 #[cfg(feature = "engines")]
 mod engine;
 mod handshake_filter;
 pub mod iptun;
 pub mod kcp;
 mod liveness;
-mod path_monitor;
 pub mod traversal;
 
 #[cfg(feature = "engines")]
@@ -28,4 +25,3 @@ pub use engine::{
     Bound, DataPlane, Interest, OpenError, Packet, Refused, Released, Retired, Setup, Stream, StreamView, UdpPath,
     greet,
 };
-pub use path_monitor::PathMonitor;

@@ -78,6 +78,8 @@ pub use process::{
 };
 #[cfg(test)]
 pub(crate) use reachability::link::Need;
+#[cfg(feature = "compat")]
+pub use reachability::released::PathMonitor;
 pub use reachability::{
     calls::MAYBE_DONE_HINT,
     peer_client::{CallError, PeerAnswer, PeerCall, SWITCHED_PROTOCOL},

@@ -13,7 +13,7 @@
 //! | `targets` | Publishes which targets the services may use. |
 //! | `path_events` | Records the changes of the sessions' paths. |
 //! | `handshake` | Provides the reverse connection of a handshake. |
-//! | `released` | Reaches agents that have no session, through `arctic-compat`. |
+//! | `released` | Reaches agents that have no session. |
 
 pub mod calls;
 mod channel;

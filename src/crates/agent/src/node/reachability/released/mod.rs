@@ -1,7 +1,21 @@
-//! The seam to `arctic_compat::control`, which reaches the agents of version 0.2.0 and earlier. Without the feature
-//! `compat`, `unsupported.rs` takes the place of this file.
+//! Reaches the agents of version 0.2.0 and earlier. Like `arctic-compat`, this module is frozen. Without the feature
+//! `compat`, `unsupported.rs` takes its place.
+//!
+//! | Module | Job | Needed by |
+//! |---|---|---|
+//! | `calls` | Finds a connection for each signed request in plain HTTP. | 0.1.0 |
+//! | `reverse` | Keeps and holds spare reverse connections. | 0.1.0 |
+//! | `monitor`, `path_monitor` | Watches a target with `GET /livez`. | 0.1.0 |
+//! | `bridges` | Carries datagrams over TCP, by way of a loopback socket. | 0.1.0 and 0.2.0 |
 
-pub use arctic_compat::control::{Control, monitor::Line};
+mod bridges;
+mod calls;
+mod monitor;
+mod path_monitor;
+mod reverse;
+
+pub use monitor::Line;
+pub use path_monitor::PathMonitor;
 
 use super::{
     Reachability,
@@ -11,26 +25,24 @@ use super::{
     switched::Switched,
 };
 use crate::node::state::peers;
-use arctic_cluster::membership::{Detour, Reached};
-use arctic_compat::control::{
-    Agent, bridges,
-    calls::{self, Answered, Unanswered},
-    monitor, reverse,
-};
+use arctic_cluster::membership::Detour;
 use arctic_core::{
-    model::{Code, Endpoint, Mono, PeerId, Refused},
+    model::{Code, Endpoint, PeerId, Refused},
     routing::PathState,
     wire::detour::{DATAGRAMS_PATH, DatagramPort, Datagrams, HEADER_CALL_BACK, READY, REVERSE_PATH},
 };
 use arctic_host::env::BoxStream;
-use std::{
-    io,
-    net::SocketAddr,
-    sync::{Arc, MutexGuard},
-    time::Duration,
-};
+use calls::{Answered, Unanswered};
+use std::{io, net::SocketAddr, sync::Arc, time::Duration};
 use tokio::io::AsyncWriteExt;
 use tokio_util::sync::CancellationToken;
+
+/// The state that an agent keeps for its released peers.
+#[derive(Default)]
+pub struct Control {
+    pub(super) reverse: reverse::Reverse,
+    bridges: bridges::Bridges,
+}
 
 impl Reachability {
     /// Sends a request to a peer that has no link. `changes` says whether it may change something there.
@@ -84,7 +96,7 @@ impl Reachability {
         let this = self.clone();
         tokio::spawn(async move {
             match switched.ready().await {
-                Ok(stream) => this.released.reverse.put(peer, stream, this.now()),
+                Ok(stream) => this.released.reverse.put(peer, stream, this.clock.mono()),
                 Err(e) => tracing::debug!(%peer, error = %e, "cannot accept a reverse connection"),
             }
         });
@@ -126,24 +138,11 @@ impl Reachability {
         });
         Ok(())
     }
-}
 
-impl Agent for Reachability {
-    fn control(&self) -> &Control {
-        &self.released
-    }
-
-    fn now(&self) -> Mono {
-        self.clock.mono()
-    }
-
-    fn reached(&self) -> MutexGuard<'_, Reached> {
-        Self::reached(self)
-    }
-
+    /// Returns the peer's endpoints in the order in which to try them.
     fn endpoints(&self, peer: PeerId) -> Vec<Endpoint> {
         match self.row(peer) {
-            Some(row) => self.reached().in_order(peer, row.all_endpoints(), self.now()),
+            Some(row) => self.reached().in_order(peer, row.all_endpoints(), self.clock.mono()),
             // A peer that was just removed must still be told.
             None => self.reached().endpoint(peer).into_iter().collect(),
         }
@@ -153,23 +152,17 @@ impl Agent for Reachability {
         peers::is_trusted(&self.store, peer)
     }
 
-    fn is_healthy(&self, peer: PeerId) -> bool {
-        self.member.is_healthy(peer)
-    }
-
-    fn has_link(&self, peer: PeerId) -> bool {
-        self.link(peer).is_some()
-    }
-
     async fn dial_endpoint(&self, endpoint: &Endpoint) -> io::Result<BoxStream> {
         Ok(self.client.connect(endpoint).await.map_err(io::Error::other)?.stream)
     }
 
+    /// Connects over a reverse connection or via a relay.
     async fn dial_around(self: &Arc<Self>, peer: PeerId) -> io::Result<(BoxStream, Detour)> {
         let (connection, detour) = self.connect_around(peer, Purpose::Call).await.map_err(io::Error::other)?;
         Ok((connection.stream, detour))
     }
 
+    /// Opens a spare reverse connection, and returns whether the peer used it in time.
     async fn open_reverse(&self, peer: PeerId, within: Duration) -> io::Result<bool> {
         let identity = self.local.identity().ok_or(io::ErrorKind::NotConnected)?;
         let connection = self.connect_to_endpoint(peer, false).await.map_err(io::Error::other)?;
@@ -180,6 +173,7 @@ impl Agent for Reachability {
         self.serve_dialled(stream, within).await.map_err(io::Error::other)
     }
 
+    /// Opens a connection that the peer joins to one of its engines.
     async fn open_datagrams(self: Arc<Self>, peer: PeerId, port: DatagramPort) -> io::Result<BoxStream> {
         let call = PeerCall::post(DATAGRAMS_PATH, serde_json::to_vec(&Datagrams { port })?);
         let opened = async { self.switch(peer, self.open_connection(peer, Purpose::Call).await?, call).await };
@@ -188,6 +182,7 @@ impl Agent for Reachability {
         Ok(stream)
     }
 
+    /// Waits until the peer's link has replaced its channel, without keeping the agent alive.
     async fn channel_replaced(self: Arc<Self>, peer: PeerId) {
         let link = self.link(peer);
         drop(self);

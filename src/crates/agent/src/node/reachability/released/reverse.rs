@@ -1,7 +1,7 @@
 //! Spare reverse connections (cluster.md §12). A host that its peer cannot dial keeps some connections open to that peer,
 //! which uses each for one call or one stream.
 
-use super::Agent;
+use super::Reachability;
 use arctic_core::model::{Mono, PeerId, lock};
 use arctic_host::env::BoxStream;
 use std::{
@@ -95,13 +95,13 @@ fn has_ended(stream: &mut BoxStream) -> bool {
 }
 
 /// Takes a connection that the peer keeps open for this host.
-pub async fn take(agent: &impl Agent, peer: PeerId) -> Option<BoxStream> {
-    let mut added = agent.control().reverse.added.subscribe();
+pub async fn take(agent: &Reachability, peer: PeerId) -> Option<BoxStream> {
+    let mut added = agent.released.reverse.added.subscribe();
     let next = async {
         loop {
-            let now = agent.now();
-            let taken = agent.control().reverse.take(peer, now);
-            if taken.is_some() || !agent.control().reverse.expects(peer, now) {
+            let now = agent.clock.mono();
+            let taken = agent.released.reverse.take(peer, now);
+            if taken.is_some() || !agent.released.reverse.expects(peer, now) {
                 return taken;
             }
             added.changed().await.ok()?;
@@ -111,8 +111,8 @@ pub async fn take(agent: &impl Agent, peer: PeerId) -> Option<BoxStream> {
 }
 
 /// Keeps connections open to the peers that cannot dial this host.
-pub async fn drive(agent: Arc<impl Agent>, stop: CancellationToken) {
-    let mut wished = agent.control().reverse.wished.subscribe();
+pub async fn drive(agent: Arc<Reachability>, stop: CancellationToken) {
+    let mut wished = agent.released.reverse.wished.subscribe();
     let mut keeping: BTreeMap<PeerId, AbortOnDropHandle<()>> = BTreeMap::new();
     loop {
         let now = wished.borrow_and_update().clone();
@@ -131,11 +131,11 @@ pub async fn drive(agent: Arc<impl Agent>, stop: CancellationToken) {
     }
 }
 
-async fn keep_open(agent: Arc<impl Agent>, peer: PeerId) {
+async fn keep_open(agent: Arc<Reachability>, peer: PeerId) {
     let mut opened: JoinSet<io::Result<bool>> = JoinSet::new();
     let (mut used, mut pause) = (VecDeque::new(), None);
     loop {
-        while used.front().is_some_and(|at| agent.now() - *at > LATELY) {
+        while used.front().is_some_and(|at| agent.clock.mono() - *at > LATELY) {
             used.pop_front();
         }
         // After a failure, one connection at a time finds out whether the peer is back.
@@ -148,13 +148,13 @@ async fn keep_open(agent: Arc<impl Agent>, peer: PeerId) {
                 agent.open_reverse(peer, REPLACED_AFTER).await
             });
         }
-        if !agent.is_trusted(peer) || agent.has_link(peer) {
-            agent.control().reverse.set_wished(peer, false);
+        if !agent.is_trusted(peer) || agent.link(peer).is_some() {
+            agent.released.reverse.set_wished(peer, false);
             return;
         }
         match opened.join_next().await {
             Some(Ok(Ok(was_used))) => {
-                used.extend(was_used.then(|| agent.now()));
+                used.extend(was_used.then(|| agent.clock.mono()));
                 pause = None;
             }
             Some(Ok(Err(e))) => {

@@ -1,6 +1,6 @@
 //! Sends signed requests in plain HTTP, each on a connection of its own.
 
-use super::Agent;
+use super::Reachability;
 use arctic_core::model::PeerId;
 use arctic_host::env::BoxStream;
 use std::{sync::Arc, time::Duration};
@@ -20,7 +20,7 @@ pub struct Unanswered {
 
 /// Makes a request over the first path that reaches a peer. `ask` gets a connection and the value of the `Host` header.
 pub async fn call<T, F>(
-    agent: &Arc<impl Agent>,
+    agent: &Arc<Reachability>,
     peer: PeerId,
     ask: impl Fn(BoxStream, String) -> F,
 ) -> Result<T, Unanswered>
@@ -29,11 +29,11 @@ where
 {
     let unsent = |reason| Unanswered { reason, may_have_acted: false };
     let accept = |answered: Answered<T>| {
-        agent.control().reverse.set_wished(peer, answered.wants_reverse);
+        agent.released.reverse.set_wished(peer, answered.wants_reverse);
         Ok(answered.answer)
     };
     let mut failure = unsent("no endpoint is known".to_owned());
-    if !agent.reached().is_called_around(peer, agent.now()) {
+    if !agent.reached().is_called_around(peer, agent.clock.mono()) {
         for endpoint in agent.endpoints(peer) {
             let asked = match agent.dial_endpoint(&endpoint).await {
                 Ok(stream) => ask(stream, endpoint.to_string()).await,
@@ -41,7 +41,7 @@ where
             };
             match asked {
                 Ok(answered) => {
-                    agent.reached().handle_answer(peer, endpoint, answered.round_trip, agent.now());
+                    agent.reached().handle_answer(peer, endpoint, answered.round_trip, agent.clock.mono());
                     return accept(answered);
                 }
                 Err(e) => failure = Unanswered { reason: format!("{endpoint}: {}", e.reason), ..e },
@@ -51,7 +51,7 @@ where
             }
         }
         if !failure.may_have_acted {
-            agent.reached().handle_silence(peer, agent.now());
+            agent.reached().handle_silence(peer, agent.clock.mono());
         }
     }
     if !failure.may_have_acted

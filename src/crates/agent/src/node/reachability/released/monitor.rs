@@ -1,7 +1,7 @@
 //! Probes a target peer twice a second, so that a broken path is noticed within seconds.
 
-use super::Agent;
-use crate::PathMonitor;
+use super::PathMonitor;
+use super::Reachability;
 use arctic_core::{
     model::{Endpoint, PeerId},
     routing::PathState,
@@ -36,12 +36,12 @@ pub struct Line {
 }
 
 /// Monitors the path to a target peer, and gives `publish` its state at least twice a second.
-pub async fn poll_target(agent: &Arc<impl Agent>, peer: PeerId, publish: impl Fn(PathState)) {
-    let mut path = PathMonitor::new(agent.now());
+pub async fn poll_target(agent: &Arc<Reachability>, peer: PeerId, publish: impl Fn(PathState)) {
+    let mut path = PathMonitor::new(agent.clock.mono());
     let (mut idle, mut open) = (Vec::<Line>::new(), JoinSet::new());
     // The number of connections that were begun since the last response. Each goes to the next endpoint.
     let mut begun = 0;
-    let mut ran_at = agent.now();
+    let mut ran_at = agent.clock.mono();
     loop {
         let state = path.state();
         publish(state);
@@ -62,19 +62,19 @@ pub async fn poll_target(agent: &Arc<impl Agent>, peer: PeerId, publish: impl Fn
             tokio::select! {
                 biased;
                 Some(done) = open.join_next() => if let Ok(Ok(Ok((line, round_trip)))) = done {
-                    path.handle_answer(round_trip, agent.now());
+                    path.handle_answer(round_trip, agent.clock.mono());
                     begun = 0;
                     idle.push(line);
                 },
-                () = sleep(due.map_or(INTERVAL, |due| due - agent.now())), if due.is_some() => is_due = true,
+                () = sleep(due.map_or(INTERVAL, |due| due - agent.clock.mono())), if due.is_some() => is_due = true,
                 () = &mut next_question => is_next = true,
             }
-            let now = agent.now();
+            let now = agent.clock.mono();
             if now - std::mem::replace(&mut ran_at, now) >= PAUSE_MIN {
                 path.handle_pause(now);
             }
             if is_due {
-                path.handle_timeout(agent.is_healthy(peer), now);
+                path.handle_timeout(agent.member.is_healthy(peer), now);
             }
             if is_next || path.state() != state {
                 break;
@@ -84,7 +84,7 @@ pub async fn poll_target(agent: &Arc<impl Agent>, peer: PeerId, publish: impl Fn
 }
 
 /// Probes a peer on `line`, or else at the first endpoint that responds. Returns the RTT and where the peer responded.
-pub async fn probe(agent: &Arc<impl Agent>, peer: PeerId, line: &mut Option<Line>) -> io::Result<(Duration, String)> {
+pub async fn probe(agent: &Arc<Reachability>, peer: PeerId, line: &mut Option<Line>) -> io::Result<(Duration, String)> {
     let mut last = io::ErrorKind::AddrNotAvailable.into();
     for endpoint in agent.endpoints(peer) {
         match ask(agent.clone(), peer, line.take(), Some(endpoint)).await {
@@ -96,19 +96,19 @@ pub async fn probe(agent: &Arc<impl Agent>, peer: PeerId, line: &mut Option<Line
 }
 
 /// Returns whether the other end of a new connection responds with the peer's id.
-pub async fn leads_to(agent: Arc<impl Agent>, peer: PeerId, endpoint: &Endpoint, stream: BoxStream) -> bool {
+pub async fn leads_to(agent: Arc<Reachability>, peer: PeerId, endpoint: &Endpoint, stream: BoxStream) -> bool {
     let Ok(line) = Line::open(stream, endpoint.to_string()).await else { return false };
     ask(agent, peer, Some(line), None).await.is_ok()
 }
 
 /// Sends one request on `line`, or on a new connection. Dropping the future closes the connection.
 async fn ask(
-    agent: Arc<impl Agent>,
+    agent: Arc<Reachability>,
     peer: PeerId,
     line: Option<Line>,
     to: Option<Endpoint>,
 ) -> io::Result<(Line, Duration)> {
-    let is_called_around = agent.reached().is_called_around(peer, agent.now());
+    let is_called_around = agent.reached().is_called_around(peer, agent.clock.mono());
     let mut line = match (line, to) {
         (Some(line), _) => line,
         (None, _) if is_called_around => Line::open(agent.dial_around(peer).await?.0, peer.to_string()).await?,
@@ -117,9 +117,9 @@ async fn ask(
     };
     line.requests.ready().await.map_err(io::Error::other)?;
     let question = Request::get(QUESTION).header(HOST, &line.host).body(Full::default());
-    let sent_at = agent.now();
+    let sent_at = agent.clock.mono();
     let answer = line.requests.send_request(question.map_err(io::Error::other)?).await.map_err(io::Error::other)?;
-    let round_trip = agent.now() - sent_at;
+    let round_trip = agent.clock.mono() - sent_at;
     let is_meant = answer.headers().get(HEADER_PEER).is_some_and(|id| id.as_bytes() == peer.to_string().as_bytes());
     Limited::new(answer.into_body(), ANSWER_MAX_BYTES).collect().await.map_err(io::Error::other)?;
     if is_meant { Ok((line, round_trip)) } else { Err(io::Error::other("a different peer responded at the endpoint")) }

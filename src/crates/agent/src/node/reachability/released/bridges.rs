@@ -3,7 +3,7 @@
 //! The engine sends them to a loopback socket, from which a *bridge* copies them into a connection to the peer. The
 //! peer's agent hands them to its own engine in the same way.
 
-use super::Agent;
+use super::Reachability;
 use arctic_core::{
     model::{DataPorts, Mono, PeerId, lock},
     wire::detour::DatagramPort,
@@ -38,9 +38,9 @@ struct Bridge {
 }
 
 /// Returns the local address of the bridge to the peer, and opens the bridge if there is none.
-pub fn open<A: Agent>(agent: &Arc<A>, peer: PeerId, port: DatagramPort) -> Option<SocketAddr> {
-    let now = agent.now();
-    let mut bridges = lock(&agent.control().bridges.0);
+pub fn open(agent: &Arc<Reachability>, peer: PeerId, port: DatagramPort) -> Option<SocketAddr> {
+    let now = agent.clock.mono();
+    let mut bridges = lock(&agent.released.bridges.0);
     bridges.retain(|_, bridge| now - bridge.asked < ASKED_WITHIN && !bridge.work.is_finished());
     if let Some(bridge) = bridges.get_mut(&(peer, port)) {
         bridge.asked = now;
@@ -52,9 +52,9 @@ pub fn open<A: Agent>(agent: &Arc<A>, peer: PeerId, port: DatagramPort) -> Optio
         .ok()?;
     // The bridge owns the task, so a strong reference in the task would form a cycle.
     let weak = Arc::downgrade(agent);
-    let is_wanted = move |this: &Arc<A>| {
-        let asked = lock(&this.control().bridges.0).get(&(peer, port)).map(|bridge| bridge.asked);
-        asked.is_some_and(|at| this.now() - at < ASKED_WITHIN) && this.is_trusted(peer)
+    let is_wanted = move |this: &Arc<Reachability>| {
+        let asked = lock(&this.released.bridges.0).get(&(peer, port)).map(|bridge| bridge.asked);
+        asked.is_some_and(|at| this.clock.mono() - at < ASKED_WITHIN) && this.is_trusted(peer)
     };
     let work = tokio::spawn(async move {
         let unwanted = || async {
