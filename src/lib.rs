@@ -1,7 +1,7 @@
 //! Arctic: an agent that speeds up and encrypts traffic between sites, and its CLI.
 //!
-//! This crate holds the two programs and the license keys of the build. Everything else is in the crates under `src/crates`,
-//! from which it re-exports the items that are listed below. CONTRIBUTING.md says what is promised about those.
+//! This crate holds the two programs, the license keys of the build, and the adapters for released types (`src/released`).
+//! Everything else is in the crates under `src/crates`. CONTRIBUTING.md says what is promised about the items exported below.
 //! docs/internals/architecture.md explains how the crates work together, and docs/glossary.md defines the terms.
 //!
 //! # Crates
@@ -16,12 +16,12 @@
 //! | `arctic-transport` | `session`, `kcp`, `iptun` | The session with a peer, its streams and datagrams, and the gate for IP packets. |
 //! | `arctic-host` | `kernel`, `env`, `log`, `raw_keys` | Traits for everything outside the process, and the nftables rules as data. |
 //! | `arctic-linux` | re-exported as `os` | Netlink, sockets and the TUN device. It has the product's only `unsafe` code. |
-//! | `arctic-compat` | `kcp`, `iptun`, `traversal`, `control` | The frozen protocols of version 0.2.0 and earlier, behind the default feature `compat`. |
+//! | `arctic-compat` | `kcp`, `iptun`, `traversal` | The frozen data plane of version 0.2.0 and earlier, behind the default feature `compat`. |
 //! | `arctic-dataplane` | re-exported as `dataplane` | The TCP proxy, and the tasks that drive the sessions and the TUN device. |
-//! | `arctic-agent` | `store`, `reconcile`, `node`, `api`, `ui` | The control plane. It depends on neither `arctic-linux` nor the data plane. |
+//! | `arctic-agent` | `store`, `reconcile`, `node`, `api`, `ui` | The control plane. It depends only on `arctic-core`, `arctic-cluster` and `arctic-host`. |
 //! | `arctic-cli` | `cli`, `compose`, `daemon` | The commands, and the daemon that joins the agent, the data plane and Linux. |
 //!
-//! `arctic-testing`, `arctic-links`, `arctic-mesh` and `arctic-fuzz` serve only tests. Small differences in the formats of
+//! `arctic-testing`, `arctic-links` (in `sim/net`) and `arctic-fuzz` serve only tests. Small differences in the formats of
 //! earlier releases are handled in modules named `compat`, beside the code that reads those formats.
 //!
 //! # How a change reaches the traffic
@@ -85,6 +85,7 @@
 #![allow(deprecated, reason = "released names stay exported after they are deprecated")]
 
 pub mod license;
+mod released;
 
 /// The HTTP API.
 pub mod api {
@@ -124,21 +125,20 @@ pub mod api {
 
 /// The operator's commands.
 pub mod cli {
-    pub use arctic_cli::cli::{AgentCommand, Cli, Command, command, parse};
-
-    /// Runs a command with the license keys of this build.
-    pub fn run(cli: &Cli) -> std::process::ExitCode {
-        arctic_cli::cli::run(cli, crate::license::TrustRoots::embedded().into())
-    }
+    pub use crate::released::cli::{AgentCommand, Cli, Command, parse, run};
+    pub use arctic_cli::cli::command;
 }
 
 /// Compose files, and the plans that are made from them.
 pub mod compose {
+    pub use crate::released::compose::{
+        Change, ClusterFile, Lane, Live, LivePeer, LiveRoute, LiveService, Peer, Plan, Route, RouteChange, SavedPlan,
+        Service, Step, Work, dot, export, mermaid, plan, read, stages, steps,
+    };
     pub use arctic_cli::compose::{
-        Change, ClusterFile, Contact, Counts, Diagnostic, Document, Export, FALLBACKS, Field, FieldChange, Interface,
-        Lane, Live, LivePeer, LiveRoute, LiveService, Need, Peer, Plan, Route, RouteChange, Rules, SCHEMA_LINE,
-        SavedPlan, Service, Severity, Site, Step, Symbol, Table, TextSpan, Uplink, View, Work, dot, export, format,
-        left_alone, mermaid, parse, peer_ids, plan, read, schema, stages, steps, text_scalar,
+        Contact, Counts, Diagnostic, Document, Export, FALLBACKS, Field, FieldChange, Interface, Need, Rules,
+        SCHEMA_LINE, Severity, Site, Symbol, Table, TextSpan, Uplink, View, format, left_alone, parse, peer_ids,
+        schema, text_scalar,
     };
 }
 
@@ -408,7 +408,7 @@ pub mod reconcile {
 /// The choice of a route for a packet.
 pub mod routing {
     #[cfg(feature = "compat")]
-    pub use arctic_compat::PathMonitor;
+    pub use arctic_agent::node::PathMonitor;
     pub use arctic_core::routing::{
         Bypass, CompiledRoute, Criterion, Declined, Egress, EgressLink, ForwardedService, Forwarding, Mismatch, Offer,
         Onward, PathState, Paths, PeerPath, bypasses, choose, covers_among_others, judge_offers, network_of,

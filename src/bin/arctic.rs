@@ -1,15 +1,10 @@
 //! The `arctic` program: the CLI, and the agent behind `arctic agent run`.
 
-const _: () = assert!(
-    !arctic::model::HAS_STUB_SIGNATURES,
-    "the feature `simulation` weakens signatures for tests: build arctic without it"
-);
-
 use anyhow::Context;
-use arctic::{
+use arctic::{license::TrustRoots, os::log};
+use arctic_cli::{
     cli::{self, AgentCommand, Command},
-    node::daemon,
-    os::log,
+    daemon,
 };
 use std::process::ExitCode;
 
@@ -31,7 +26,7 @@ fn main() -> ExitCode {
                 ExitCode::FAILURE
             }
         },
-        _ => cli::run(&cli),
+        _ => cli::run(&cli, TrustRoots::embedded().into()),
     }
 }
 
@@ -42,7 +37,7 @@ fn run_agent(replaces: Option<u32>) -> anyhow::Result<()> {
     // other flows would wait too long.
     runtime.enable_all().event_interval(3);
     let runtime = runtime.build().context("cannot start the runtime")?;
-    let outcome = runtime.block_on(daemon::run(replaces));
+    let outcome = runtime.block_on(daemon::run(replaces, TrustRoots::embedded().into()));
     drop(runtime);
     log::flush();
     Ok(outcome?)

@@ -1,8 +1,6 @@
 //! Runs every command as a script would, and tests that stdout is exactly one JSON document even if there are warnings.
 
 use crate::fake::{CLUSTER, FakeAgent, LONDON, SECRET, SVC, TOKYO, Workstation};
-use arctic::cli::Cli;
-use clap::CommandFactory;
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
 
@@ -389,27 +387,31 @@ fn a_dry_run_sends_the_dry_run_parameter_with_every_write() {
     }
 }
 
-#[test]
-fn typos_in_commands_and_long_flags_get_a_suggestion() {
-    fn check(command: &mut clap::Command, path: &[String], station: &Workstation) {
-        let names: Vec<String> =
-            command.get_subcommands().filter(|c| !c.is_hide_set()).map(|c| c.get_name().to_owned()).collect();
-        for name in names.iter().filter(|n| n.len() > 4) {
-            let typo = format!("{}x{}", &name[..2], &name[2..]);
-            let words: Vec<&str> = path.iter().map(String::as_str).chain([typo.as_str()]).collect();
-            let ran = station.args(&words);
-            assert_eq!(ran.code, 2, "{words:?}");
-            assert!(ran.err.contains("did you mean "), "{words:?}: {}", ran.err);
-        }
-        for name in names {
-            let inner = command.find_subcommand_mut(&name).unwrap();
-            if inner.has_subcommands() {
-                check(inner, &[path, &[name]].concat(), station);
+mod slow {
+    use super::*;
+
+    #[test]
+    fn typos_in_commands_and_long_flags_get_a_suggestion() {
+        fn check(command: &mut clap::Command, path: &[String], station: &Workstation) {
+            let names: Vec<String> =
+                command.get_subcommands().filter(|c| !c.is_hide_set()).map(|c| c.get_name().to_owned()).collect();
+            for name in names.iter().filter(|n| n.len() > 4) {
+                let typo = format!("{}x{}", &name[..2], &name[2..]);
+                let words: Vec<&str> = path.iter().map(String::as_str).chain([typo.as_str()]).collect();
+                let ran = station.args(&words);
+                assert_eq!(ran.code, 2, "{words:?}");
+                assert!(ran.err.contains("did you mean "), "{words:?}: {}", ran.err);
+            }
+            for name in names {
+                let inner = command.find_subcommand_mut(&name).unwrap();
+                if inner.has_subcommands() {
+                    check(inner, &[path, &[name]].concat(), station);
+                }
             }
         }
+        let station = Workstation::new();
+        check(&mut arctic::cli::command(), &[], &station);
+        let flag = station.run("services create --bandwith-limit 5");
+        assert!(flag.err.contains("did you mean --bandwidth-limit?"), "{}", flag.err);
     }
-    let station = Workstation::new();
-    check(&mut Cli::command(), &[], &station);
-    let flag = station.run("services create --bandwith-limit 5");
-    assert!(flag.err.contains("did you mean --bandwidth-limit?"), "{}", flag.err);
 }

@@ -1,6 +1,5 @@
 //! The definition of the command line (cli.md §1 and §3). Doc comments on commands and arguments are their help texts.
 
-mod added;
 mod admission;
 mod class;
 mod compose;
@@ -16,7 +15,6 @@ mod sites;
 mod switches;
 mod uplinks;
 
-pub use added::{AddedCommand, CaptureCommand, NotificationsCommand};
 pub use admission::{AdmissionArgs, WaitingHostArgument};
 pub use class::ClassArg;
 pub use compose::{ApplyArgs, ComposeCommand, DiffArgs, EnvArg, ReachArgs};
@@ -25,9 +23,9 @@ pub use help::global_options_help;
 pub use host::{AgentCommand, BackupCommand, BackupRestoreArgs, BackupSaveArgs};
 pub use invitations::{InvitationsCommand, InviteArgs};
 pub use more::{
-    ApiArgs, AuditCommand, CacheCommand, CompleteArgs, ConfigCommand, CredentialsCommand, EventsArgs, FlowsArgs,
-    LoginArgs, LogsArgs, PerfArgs, PingArgs, RoutesDeleteArgs, RoutesExplainArgs, Shell, SupportCommand, TestArgs,
-    UpArgs,
+    ApiArgs, AuditCommand, CacheCommand, CaptureCommand, CompleteArgs, ConfigCommand, CredentialsCommand, EventsArgs,
+    FlowsArgs, LoginArgs, LogsArgs, NotificationsCommand, PerfArgs, PingArgs, RoutesDeleteArgs, RoutesExplainArgs,
+    Shell, SupportCommand, TestArgs, UpArgs,
 };
 pub use sites::{PolicyCommand, RuleArgs, SitesCommand};
 pub use switches::*;
@@ -35,7 +33,9 @@ pub use uplinks::{UplinkArgs, UplinksCommand};
 
 use super::values::{parse_priority, parse_rate_mbps};
 use arctic_core::model::{PeerStatus, Ports, PublicKey, Transport, default_priority};
-use clap::{Arg, Args, CommandFactory, Parser, Subcommand, builder::PossibleValuesParser, parser::ValueSource};
+use clap::{
+    Arg, Args, CommandFactory, FromArgMatches, Parser, Subcommand, builder::PossibleValuesParser, parser::ValueSource,
+};
 use std::{ffi::OsString, path::PathBuf};
 
 /// Arctic speeds up and encrypts traffic between sites, with no change to clients or servers.
@@ -61,7 +61,7 @@ impl Cli {
             let respelled = sites::as_cluster_wide(&args).filter(|_| error.use_stderr());
             command.try_get_matches_from_mut(respelled.ok_or(error)?)
         })?;
-        let mut cli = added::read(&matches)?;
+        let mut cli = Cli::from_arg_matches(&matches)?;
         let is_typed = |arg: &&Arg| matches.value_source(arg.get_id().as_str()) == Some(ValueSource::CommandLine);
         let variables = command.get_arguments().filter(is_typed).filter_map(Arg::get_env);
         cli.globals.overridden = variables.map(Into::into).collect();
@@ -71,10 +71,10 @@ impl Cli {
 
 /// Returns the command tree with its examples and the layout of its help.
 pub fn command() -> clap::Command {
-    help::with_layout(examples::with_examples(added::augment(Cli::command())))
+    help::with_layout(examples::with_examples(Cli::command()))
 }
 
-#[derive(Subcommand)]
+#[derive(Subcommand, Clone)]
 pub enum Command {
     /// Create a cluster on this host, or join one with --join
     Up(UpArgs),
@@ -132,7 +132,11 @@ pub enum Command {
     ///
     /// If no agent is running, the checks of the host still run and the exit code is 4. The exit code is 6 if a check
     /// fails.
-    Doctor,
+    Doctor {
+        /// Also show the problems and the uplinks that the other hosts have reported
+        #[arg(long)]
+        all: bool,
+    },
     /// Ping a peer over the API, tcp, kcp and the IP tunnel
     ///
     /// The exit code is 4 if the peer responds over none of them, and 6 if it responds over only some of those that are
@@ -210,9 +214,15 @@ pub enum Command {
     /// Back up or restore the identity and database of this host's agent
     #[command(subcommand)]
     Backup(BackupCommand),
+    /// Post the cluster's problems to a chat service or another webhook
+    #[command(subcommand, visible_alias = "notification")]
+    Notifications(NotificationsCommand),
+    /// Choose which chain of a host's firewall judges captured TCP
+    #[command(subcommand)]
+    Capture(CaptureCommand),
 }
 
-#[derive(Args)]
+#[derive(Args, Clone)]
 pub struct BootstrapArgs {
     /// File to read the license from, or - for stdin
     #[arg(long, value_name = "FILE")]
@@ -225,7 +235,7 @@ pub struct BootstrapArgs {
     pub set_current: bool,
 }
 
-#[derive(Subcommand)]
+#[derive(Subcommand, Clone)]
 pub enum PeersCommand {
     /// List the peers
     ///
@@ -258,14 +268,14 @@ pub enum PeersCommand {
     RemoveSelf,
 }
 
-#[derive(Args)]
+#[derive(Args, Clone)]
 pub struct PeerArgument {
     /// Name, id or id prefix of the peer
     #[arg(id = "peer_argument", value_name = "PEER")]
     pub peer: String,
 }
 
-#[derive(Args)]
+#[derive(Args, Clone)]
 pub struct PeersListArgs {
     /// Omit the agent you are connected to from the list
     #[arg(long, conflicts_with = "local")]
@@ -278,7 +288,7 @@ pub struct PeersListArgs {
     pub status: Option<String>,
 }
 
-#[derive(Args)]
+#[derive(Args, Clone)]
 pub struct PeersAddArgs {
     /// Addresses of the new agent, tried in this order; the default port is 8080
     #[arg(required = true, value_name = "HOST[:PORT]")]
@@ -291,7 +301,7 @@ pub struct PeersAddArgs {
     pub public_key: Option<PublicKey>,
 }
 
-#[derive(Args)]
+#[derive(Args, Clone)]
 pub struct PeersUpdateArgs {
     #[command(flatten)]
     pub argument: PeerArgument,
@@ -302,7 +312,7 @@ pub struct PeersUpdateArgs {
     pub qos: Qos,
 }
 
-#[derive(Subcommand)]
+#[derive(Subcommand, Clone)]
 pub enum ServicesCommand {
     /// List the services
     ///
@@ -325,7 +335,7 @@ pub enum ServicesCommand {
     Delete(ServicesDeleteArgs),
 }
 
-#[derive(Args)]
+#[derive(Args, Clone)]
 pub struct ServicesListArgs {
     /// List only services with this source peer
     #[arg(long, value_name = "PEER")]
@@ -337,7 +347,7 @@ pub struct ServicesListArgs {
     pub requires_interface: RequiresInterface,
 }
 
-#[derive(Args)]
+#[derive(Args, Clone)]
 pub struct ServicesCreateArgs {
     /// Peer that delivers the service's traffic to its destination
     #[arg(long, value_name = "PEER")]
@@ -349,7 +359,7 @@ pub struct ServicesCreateArgs {
     pub fields: ServiceFields,
 }
 
-#[derive(Args)]
+#[derive(Args, Clone)]
 pub struct ServicesUpdateArgs {
     /// Name, id or id prefix of the service
     #[arg(value_name = "SERVICE")]
@@ -359,7 +369,7 @@ pub struct ServicesUpdateArgs {
 }
 
 /// The settings that `services create` and `services update` share.
-#[derive(Args)]
+#[derive(Args, Clone)]
 pub struct ServiceFields {
     /// Unique name of the service [default for a new service: SOURCE-to-TARGET]
     #[arg(long, value_name = "NAME")]
@@ -393,7 +403,7 @@ pub struct ServiceFields {
     pub class: ClassArg,
 }
 
-#[derive(Args)]
+#[derive(Args, Clone)]
 pub struct ServicesDeleteArgs {
     /// Names, ids or id prefixes of the services
     #[arg(value_name = "SERVICE", required_unless_present = "all", conflicts_with = "all")]
@@ -406,7 +416,7 @@ pub struct ServicesDeleteArgs {
     pub target_peer: Option<String>,
 }
 
-#[derive(Subcommand)]
+#[derive(Subcommand, Clone)]
 pub enum RoutesCommand {
     /// List routes in the order in which they are evaluated
     #[command(visible_alias = "ls")]
@@ -426,7 +436,7 @@ pub enum RoutesCommand {
     Delete(RoutesDeleteArgs),
 }
 
-#[derive(Args)]
+#[derive(Args, Clone)]
 pub struct RoutesAddArgs {
     /// Destination network that the route matches; the same as --dest-cidr
     #[arg(value_name = "NETWORK", conflicts_with = "dest_cidr")]
@@ -453,7 +463,7 @@ pub struct RoutesAddArgs {
     pub class: ClassArg,
 }
 
-#[derive(Args)]
+#[derive(Args, Clone)]
 pub struct RoutesUpdateArgs {
     /// Service whose route is changed
     #[arg(long, value_name = "SERVICE")]
@@ -477,7 +487,7 @@ pub struct RoutesUpdateArgs {
     pub class: ClassArg,
 }
 
-#[derive(Subcommand)]
+#[derive(Subcommand, Clone)]
 pub enum ClusterCommand {
     /// Show the agent's peer, cluster and license ids, public key and version; this needs no credential
     Identity,
@@ -499,7 +509,7 @@ pub enum ClusterCommand {
     Lock(LockCommand),
 }
 
-#[derive(Subcommand)]
+#[derive(Subcommand, Clone)]
 pub enum LockCommand {
     /// Show who holds the cluster lock, why, and until when
     #[command(visible_alias = "show")]
@@ -512,7 +522,7 @@ pub enum LockCommand {
     },
 }
 
-#[derive(Subcommand)]
+#[derive(Subcommand, Clone)]
 pub enum LicenseCommand {
     /// Show the license's state, expiry date, limits and usage
     Status,
@@ -531,7 +541,7 @@ pub enum LicenseCommand {
 /// services once such a license has expired.
 pub const LICENSE_DAYS: u32 = 36500;
 
-#[derive(Args)]
+#[derive(Args, Clone)]
 pub struct LicenseCreateArgs {
     /// Name of the licensee, such as your organization
     #[arg(long, value_name = "NAME")]
@@ -558,7 +568,7 @@ pub struct LicenseCreateArgs {
     pub key_file: Option<PathBuf>,
 }
 
-#[derive(Args)]
+#[derive(Args, Clone)]
 pub struct LicenseUpdateArgs {
     /// File to read the new license from, or - for stdin
     #[arg(long, value_name = "FILE")]

@@ -1,6 +1,7 @@
 //! The CLI's HTTP client, which chooses the agent to connect to and authenticates each request (cli.md §5, api.md §2).
 
 use super::{
+    Boxed,
     errors::{CliError, Exit},
     exchange::{Connection, ExchangeError, HttpResponse, PreparedRequest, exchange, trace_request, trace_response},
     log::Log,
@@ -298,21 +299,23 @@ impl Client {
 
     /// Sends a request and returns the response, whatever its status. If the agent rejects a cached token, or a token
     /// that this client fetched has expired, fetches a new token and retries once.
-    pub async fn send(&self, call: &ApiCall) -> Result<HttpResponse, CliError> {
-        let (token, was_cached) = self.token_for(call).await?;
-        let candidates = self.candidates(call);
-        let is_public = call.public && self.target_of(call).is_none();
-        let prepared = self.prepared(call, token.as_deref())?;
-        let mut response = self.reach(&prepared, is_public, call.min_timeout, candidates).await?;
-        let has_expired =
-            || matches!(self.auth, Auth::Credential { .. }) && self.refusal(&response).code == "TOKEN_EXPIRED";
-        if response.status == 401 && (was_cached || has_expired()) {
-            self.log.debug("the access token was rejected; fetching a new one");
-            let token = self.fetch_token(candidates).await?;
-            response = self.reach(&self.prepared(call, Some(&token))?, false, call.min_timeout, candidates).await?;
-        }
-        self.warn_of_failover();
-        Ok(response)
+    pub fn send<'a>(&'a self, call: &'a ApiCall) -> Boxed<'a, HttpResponse> {
+        Box::pin(async move {
+            let (token, was_cached) = self.token_for(call).await?;
+            let candidates = self.candidates(call);
+            let is_public = call.public && self.target_of(call).is_none();
+            let prepared = self.prepared(call, token.as_deref())?;
+            let mut response = self.reach(&prepared, is_public, call.min_timeout, candidates).await?;
+            let has_expired =
+                || matches!(self.auth, Auth::Credential { .. }) && self.refusal(&response).code == "TOKEN_EXPIRED";
+            if response.status == 401 && (was_cached || has_expired()) {
+                self.log.debug("the access token was rejected; fetching a new one");
+                let token = self.fetch_token(candidates).await?;
+                response = self.reach(&self.prepared(call, Some(&token))?, false, call.min_timeout, candidates).await?;
+            }
+            self.warn_of_failover();
+            Ok(response)
+        })
     }
 
     pub fn refusal(&self, response: &HttpResponse) -> CliError {

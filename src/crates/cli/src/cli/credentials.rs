@@ -10,6 +10,7 @@ use super::{
     output::{self, Column, Noun, cell_plain, cell_time, named},
     prompt::{confirm, must_ask},
     session::CliSession,
+    sorting,
 };
 use arctic_agent::api::responses::{Credential, CredentialList, CredentialView, NewCredential, RotatedCredential, key};
 use arctic_core::model::ClientId;
@@ -46,7 +47,7 @@ pub async fn run(globals: &Globals, command: &CredentialsCommand) -> Result<(), 
 
 async fn all(session: &CliSession) -> Result<Vec<Credential>, CliError> {
     let CredentialList { credentials: mut list, .. } = session.call(ApiCall::get("/v1/credentials")).await?;
-    list.sort_by(|a, b| a.client_id.cmp(&b.client_id));
+    sorting::sort_by(&mut list, |a, b| a.client_id.cmp(&b.client_id));
     Ok(list)
 }
 

@@ -5,6 +5,7 @@ use super::{
     errors::CliError,
     output::{age_text, visible},
     session::CliSession,
+    sorting,
 };
 use arctic_agent::api::responses::{Host, HostList, HostUplink, Problem};
 
@@ -36,7 +37,7 @@ pub fn alerts(hosts: &[Host]) -> Vec<(&Host, &Problem)> {
     let mut all: Vec<_> = others
         .flat_map(|host| host.problems.iter().enumerate().map(move |(place, problem)| (place, host, problem)))
         .collect();
-    all.sort_by_key(|(place, _, problem)| (*place, problem.severity != "fail"));
+    sorting::sort_by_key(&mut all, |(place, _, problem)| (*place, problem.severity != "fail"));
     all.into_iter()
         .map(|(_, host, problem)| (host, problem))
         .filter(|(_, problem)| problem.severity != "advice")

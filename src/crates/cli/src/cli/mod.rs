@@ -21,7 +21,7 @@
 
 mod access;
 mod amounts;
-mod args;
+pub mod args;
 mod ask;
 mod backup;
 mod bootstrap;
@@ -70,6 +70,7 @@ mod service_user;
 mod services;
 mod session;
 mod sites;
+mod sorting;
 mod status;
 mod subscription;
 mod support;
@@ -97,8 +98,12 @@ use errors::{CliError, Exit};
 use std::{
     ffi::OsString,
     io::{self, Write},
+    pin::Pin,
     process::ExitCode,
 };
+
+/// A future whose code is compiled once. That of an `async fn` is copied into the functions that await or drop it.
+type Boxed<'a, T> = Pin<Box<dyn Future<Output = Result<T, CliError>> + 'a>>;
 
 /// Parses the command line. After printing help or a usage error, it returns the exit code as the error.
 pub fn parse(args: impl IntoIterator<Item = OsString>) -> Result<Cli, ExitCode> {
@@ -133,66 +138,64 @@ pub fn run(cli: &Cli, trust_roots: TrustRoots) -> ExitCode {
 }
 
 async fn dispatch(globals: &Globals, command: &Command) -> Result<(), CliError> {
-    match &globals.added {
-        Some(args::AddedCommand::Notifications(command)) => return notifications::run(globals, command).await,
-        Some(args::AddedCommand::Capture(command)) => return capture::run(globals, command).await,
-        Some(args::AddedCommand::DoctorAll) => return doctor::run_for_all(globals).await,
-        Some(args::AddedCommand::Supervise { syslog }) => return running::supervise(globals, *syslog).await,
-        None => {}
-    }
-    match command {
-        Command::Up(args) => up::run(globals, args).await,
-        Command::Bootstrap(args) => bootstrap::run(globals, args).await,
-        Command::Login(args) => access::login(globals, args).await,
-        Command::Peers(command) => peers::run(globals, command).await,
-        Command::RemoveSelf => peers::remove_self(globals).await,
-        Command::Services(command) => services::run(globals, command).await,
-        Command::Routes(command) => routes::run(globals, command).await,
-        Command::Sites(command) => sites::run(globals, command).await,
-        Command::Policy(command) => policy::run(globals, command).await,
-        Command::Uplinks(command) => uplinks::run(globals, command).await,
-        Command::Credentials(command) => credentials::run(globals, command).await,
-        Command::Config(command) => config_command::run(globals, command).await,
-        Command::Cache(command) => cache::run(globals, command).await,
-        Command::Status => status::run(globals).await,
-        Command::Dashboard { no_open } => dashboard::run(globals, *no_open).await,
-        Command::Doctor => doctor::run(globals).await,
-        Command::Ping(args) => ask::ping(globals, args).await,
-        Command::Perf(args) if args.call => perf_call::run(globals, args).await,
-        Command::Perf(args) => ask::perf(globals, args).await,
-        Command::Test(args) => ask::test(globals, args).await,
-        Command::Events(args) => events::events(globals, args).await,
-        Command::Logs(args) => logs::run(globals, args).await,
-        Command::Flows(args) => flows::run(globals, args).await,
-        Command::Top => top::run(globals).await,
-        Command::Audit(command) => events::audit(globals, command).await,
-        Command::Explain { field } => fields::run(globals, field),
-        Command::Api(args) => raw_api::run(globals, args).await,
-        Command::Completion { shell } => session::print_text(globals, completion::script(*shell)),
+    let running: Boxed<'_, ()> = match command {
+        Command::Up(args) => Box::pin(up::run(globals, args)),
+        Command::Bootstrap(args) => Box::pin(bootstrap::run(globals, args)),
+        Command::Login(args) => Box::pin(access::login(globals, args)),
+        Command::Peers(command) => Box::pin(peers::run(globals, command)),
+        Command::RemoveSelf => Box::pin(peers::remove_self(globals)),
+        Command::Services(command) => Box::pin(services::run(globals, command)),
+        Command::Routes(command) => Box::pin(routes::run(globals, command)),
+        Command::Sites(command) => Box::pin(sites::run(globals, command)),
+        Command::Policy(command) => Box::pin(policy::run(globals, command)),
+        Command::Uplinks(command) => Box::pin(uplinks::run(globals, command)),
+        Command::Credentials(command) => Box::pin(credentials::run(globals, command)),
+        Command::Config(command) => Box::pin(config_command::run(globals, command)),
+        Command::Cache(command) => Box::pin(cache::run(globals, command)),
+        Command::Status => Box::pin(status::run(globals)),
+        Command::Dashboard { no_open } => Box::pin(dashboard::run(globals, *no_open)),
+        Command::Doctor { all: false } => Box::pin(doctor::run(globals)),
+        Command::Doctor { all: true } => Box::pin(doctor::run_for_all(globals)),
+        Command::Notifications(command) => Box::pin(notifications::run(globals, command)),
+        Command::Capture(command) => Box::pin(capture::run(globals, command)),
+        Command::Ping(args) => Box::pin(ask::ping(globals, args)),
+        Command::Perf(args) if args.call => Box::pin(perf_call::run(globals, args)),
+        Command::Perf(args) => Box::pin(ask::perf(globals, args)),
+        Command::Test(args) => Box::pin(ask::test(globals, args)),
+        Command::Events(args) => Box::pin(events::events(globals, args)),
+        Command::Logs(args) => Box::pin(logs::run(globals, args)),
+        Command::Flows(args) => Box::pin(flows::run(globals, args)),
+        Command::Top => Box::pin(top::run(globals)),
+        Command::Audit(command) => Box::pin(events::audit(globals, command)),
+        Command::Explain { field } => return fields::run(globals, field),
+        Command::Api(args) => Box::pin(raw_api::run(globals, args)),
+        Command::Completion { shell } => return session::print_text(globals, completion::script(*shell)),
         Command::Complete(args) => {
             completion::complete(args);
-            Ok(())
+            return Ok(());
         }
-        Command::Man { dir } => manual::run(globals, dir.as_deref()),
-        Command::Help { topic } => session::print_text(globals, &help_topics::help(topic)?),
-        Command::Compose(command) => compose::run(globals, command).await,
-        Command::Cluster(command) => cluster::run(globals, command).await,
-        Command::License(command) => license::run(globals, command).await,
-        Command::Health { readyz } => health::health(globals, *readyz).await,
-        Command::Version => health::version(globals).await,
-        Command::Support(command) => support::run(globals, command).await,
-        Command::Backup(command) => backup::run(globals, command),
-        Command::Agent(AgentCommand::Check) => check::run(globals).await,
-        Command::Agent(AgentCommand::Install { env }) => install::install(globals, env),
-        Command::Agent(AgentCommand::Upgrade { from }) => install::upgrade(globals, from.as_deref()).await,
-        Command::Agent(AgentCommand::Uninstall { purge }) => install::uninstall(globals, *purge).await,
-        Command::Agent(AgentCommand::Reload) => running::reload(globals).await,
-        Command::Agent(AgentCommand::Prepare) => install::prepare(globals),
-        Command::Agent(AgentCommand::Clear) => install::clear(globals).await,
+        Command::Man { dir } => return manual::run(globals, dir.as_deref()),
+        Command::Help { topic } => return session::print_text(globals, &help_topics::help(topic)?),
+        Command::Compose(command) => Box::pin(compose::run(globals, command)),
+        Command::Cluster(command) => Box::pin(cluster::run(globals, command)),
+        Command::License(command) => Box::pin(license::run(globals, command)),
+        Command::Health { readyz } => Box::pin(health::health(globals, *readyz)),
+        Command::Version => Box::pin(health::version(globals)),
+        Command::Support(command) => Box::pin(support::run(globals, command)),
+        Command::Backup(command) => return backup::run(globals, command),
+        Command::Agent(AgentCommand::Check) => Box::pin(check::run(globals)),
+        Command::Agent(AgentCommand::Install { env }) => return install::install(globals, env),
+        Command::Agent(AgentCommand::Upgrade { from }) => Box::pin(install::upgrade(globals, from.as_deref())),
+        Command::Agent(AgentCommand::Uninstall { purge }) => Box::pin(install::uninstall(globals, *purge)),
+        Command::Agent(AgentCommand::Reload) => Box::pin(running::reload(globals)),
+        Command::Agent(AgentCommand::Supervise { syslog }) => Box::pin(running::supervise(globals, *syslog)),
+        Command::Agent(AgentCommand::Prepare) => return install::prepare(globals),
+        Command::Agent(AgentCommand::Clear) => Box::pin(install::clear(globals)),
         Command::Agent(AgentCommand::Run { .. }) => {
-            Err(CliError::usage("only the arctic program itself can start `agent run`"))
+            return Err(CliError::usage("only the arctic program itself can start `agent run`"));
         }
-    }
+    };
+    running.await
 }
 
 /// Prints a failure on stderr in the style of cli.md §2.

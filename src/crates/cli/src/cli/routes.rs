@@ -9,6 +9,7 @@ use super::{
     prompt::{confirm, must_ask},
     route_choice::RouteChoice,
     session::CliSession,
+    sorting,
     values::{cleared_or, network, parsed},
     via::{self, ViaService},
 };
@@ -103,7 +104,7 @@ fn in_evaluation_order(mut routes: Vec<(Option<CompiledRoute>, Route)>) -> Vec<R
     sort_routes(&mut order);
     let places: BTreeMap<_, usize> = order.iter().enumerate().map(|(place, r)| ((r.service, r.route), place)).collect();
     let place = |rank: &Option<CompiledRoute>| rank.as_ref().map_or(usize::MAX, |r| places[&(r.service, r.route)]);
-    routes.sort_by_key(|(rank, _)| place(rank));
+    sorting::sort_by_key(&mut routes, |(rank, _)| place(rank));
     routes.into_iter().map(|(_, route)| route).collect()
 }
 

@@ -4,6 +4,7 @@
 mod joining;
 
 use super::{
+    Boxed,
     args::{Format, Globals},
     client::{ApiCall, Auth, Client, read},
     compat,
@@ -113,47 +114,49 @@ pub struct CliSession {
 }
 
 impl CliSession {
-    pub async fn open(globals: &Globals) -> Result<CliSession, CliError> {
-        let config_path = config::path_or_default(globals.config.as_ref()).ok();
-        let read = config_path.as_deref().map(Config::read).transpose()?.flatten();
-        if let (None, Some(path)) = (&read, &globals.config) {
-            return Err(CliError::config(format!("config file {} does not exist", path.display())));
-        }
-        let mut session = CliSession::prepare(globals, read.unwrap_or_default(), config_path)?;
-        let wanted = given(&globals.cluster);
-        if let Some(url) = given(&globals.url) {
-            let agent = agent_address(url)?;
-            session.cluster = match wanted {
-                Some(c) => Some(session.config.find_cluster(c)?.to_owned()),
-                None => session
-                    .config
-                    .cluster_at(&agent)
-                    .or_else(|| session.config.choose_cluster(None).ok())
-                    .map(str::to_owned),
-            };
-            session.client.call_at(vec![agent], 1);
-            if let Some(key) = session.cluster.clone() {
-                session.settle_issuer(&key).await;
+    pub fn open(globals: &Globals) -> Boxed<'_, CliSession> {
+        Box::pin(async move {
+            let config_path = config::path_or_default(globals.config.as_ref()).ok();
+            let read = config_path.as_deref().map(Config::read).transpose()?.flatten();
+            if let (None, Some(path)) = (&read, &globals.config) {
+                return Err(CliError::config(format!("config file {} does not exist", path.display())));
             }
-        } else if wanted.is_some() || !session.config.clusters.is_empty() {
-            let key = session.config.choose_cluster(wanted)?.to_owned();
-            session.settle_issuer(&key).await;
-            let entry = &session.config.clusters[&key];
-            entry.check_addresses(session.log)?;
-            session.client.call_at(entry.addresses(), entry.addresses_of_first());
-            session.cluster = Some(key);
-        } else {
-            session.client.call_at(vec![super::this_host::agent().await?], 1);
-            session.guessed = true;
-        }
-        session.client.auth = match operator_auth(globals)? {
-            Some(auth) => auth,
-            None => session.entry().map_or(Auth::Nobody, credential_of),
-        };
-        if let Some(peer) = given(&globals.peer) {
-            session.client.target = Some(session.target_peer(peer).await?);
-        }
-        Ok(session)
+            let mut session = CliSession::prepare(globals, read.unwrap_or_default(), config_path)?;
+            let wanted = given(&globals.cluster);
+            if let Some(url) = given(&globals.url) {
+                let agent = agent_address(url)?;
+                session.cluster = match wanted {
+                    Some(c) => Some(session.config.find_cluster(c)?.to_owned()),
+                    None => session
+                        .config
+                        .cluster_at(&agent)
+                        .or_else(|| session.config.choose_cluster(None).ok())
+                        .map(str::to_owned),
+                };
+                session.client.call_at(vec![agent], 1);
+                if let Some(key) = session.cluster.clone() {
+                    session.settle_issuer(&key).await;
+                }
+            } else if wanted.is_some() || !session.config.clusters.is_empty() {
+                let key = session.config.choose_cluster(wanted)?.to_owned();
+                session.settle_issuer(&key).await;
+                let entry = &session.config.clusters[&key];
+                entry.check_addresses(session.log)?;
+                session.client.call_at(entry.addresses(), entry.addresses_of_first());
+                session.cluster = Some(key);
+            } else {
+                session.client.call_at(vec![super::this_host::agent().await?], 1);
+                session.guessed = true;
+            }
+            session.client.auth = match operator_auth(globals)? {
+                Some(auth) => auth,
+                None => session.entry().map_or(Auth::Nobody, credential_of),
+            };
+            if let Some(peer) = given(&globals.peer) {
+                session.client.target = Some(session.target_peer(peer).await?);
+            }
+            Ok(session)
+        })
     }
 
     /// Creates a session for `bootstrap`, which uses no credential and does not need an existing config file.

@@ -1,11 +1,48 @@
-//! Adapts compose plans to older agents, which run Arctic's first release (commit 963e031) or its second (commit
-//! 867fc11).
+//! Keeps requests and saved plans in the formats of earlier releases.
 
+use super::model::{ClusterFile, SiteKeys};
+use arctic_core::model::ServiceClasses;
+use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
+use std::collections::BTreeMap;
 
 /// Removes `fail_closed` and `avoid_metered` from the request for a new service if they have their default values.
 ///
 /// Needed for 963e031 and 867fc11, which reject an unknown field whatever its value.
 pub fn omit_default_flags(body: &mut Map<String, Value>) {
     body.retain(|key, value| !["fail_closed", "avoid_metered"].contains(&key.as_str()) || *value == true);
+}
+
+/// The settings that a saved plan stores outside its key `file`. Release 0.2.0 would ignore them there and apply the rest,
+/// whereas it rejects a plan with an unknown key at the top.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SavedSettings {
+    /// The id of a route is its index in the file's list.
+    classes: BTreeMap<String, ServiceClasses>,
+    sites: BTreeMap<String, SiteKeys>,
+    cluster_policy: Option<Vec<String>>,
+}
+
+impl SavedSettings {
+    pub(super) fn of(file: &ClusterFile) -> Option<Self> {
+        let mut saved = Self { cluster_policy: file.policy.clone(), ..Self::default() };
+        let with_options = file.peers.iter().filter(|peer| !peer.options.is_empty());
+        saved.sites.extend(with_options.map(|peer| (peer.name.clone(), peer.options.clone())));
+        for service in &file.services {
+            let routes = (0..).zip(&service.routes).filter_map(|(index, route)| Some((index, route.class?))).collect();
+            let classes = ServiceClasses { service: service.class, routes };
+            saved.classes.extend((!classes.is_empty()).then(|| (service.name.clone(), classes)));
+        }
+        (saved != Self::default()).then_some(saved)
+    }
+
+    pub(super) fn restore(&self, file: &mut ClusterFile) {
+        file.policy.clone_from(&self.cluster_policy);
+        file.peers.iter_mut().for_each(|peer| peer.options = self.sites.get(&peer.name).cloned().unwrap_or_default());
+        for service in &mut file.services {
+            let Some(classes) = self.classes.get(&service.name) else { continue };
+            service.class = classes.service;
+            (0..).zip(&mut service.routes).for_each(|(index, route)| route.class = classes.of_route(index));
+        }
+    }
 }

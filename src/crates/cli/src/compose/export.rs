@@ -2,7 +2,6 @@
 
 use super::{
     classes::with_class,
-    extras::LiveExtras,
     layout::format,
     live::{Live, LivePeer, LiveService},
     model::Uplink,
@@ -10,9 +9,7 @@ use super::{
     sites::{normal_rule, rule_warnings},
     yaml::parse,
 };
-use arctic_core::model::{
-    ApiAccess, Endpoint, NAME_MAX_CHARS, PeerId, ServiceClasses, Transport, check_peer_name, name_key,
-};
+use arctic_core::model::{ApiAccess, Endpoint, NAME_MAX_CHARS, PeerId, Transport, check_peer_name, name_key};
 use serde_json::{Value, json};
 use std::{collections::BTreeMap, fmt::Write};
 
@@ -42,11 +39,6 @@ pub fn peer_ids(text: &str) -> BTreeMap<String, PeerId> {
 /// ordinary file cannot have: services without routes or an interface, and the peer ids. The ids are written as
 /// comments, which every version ignores.
 pub fn export(live: &Live, comments: &[String], whole: bool) -> Export {
-    export_with_extras(live, &LiveExtras::default(), comments, whole)
-}
-
-/// Does [`export`] with the further settings of the cluster.
-pub fn export_with_extras(live: &Live, extras: &LiveExtras, comments: &[String], whole: bool) -> Export {
     let mut warnings = Vec::new();
     let names = unique_names(live, &mut warnings);
     let mut text = String::new();
@@ -59,10 +51,7 @@ pub fn export_with_extras(live: &Live, extras: &LiveExtras, comments: &[String],
             false => writeln!(text, "# {id} is {name}"),
         };
     }
-    let mut peers: Vec<Value> = live.peers.iter().map(|peer| peer_of(peer, &names, whole, &mut warnings)).collect();
-    for (value, peer) in peers.iter_mut().zip(&live.peers) {
-        extras.sites.get(&peer.id).into_iter().flatten().for_each(|(key, set)| value[key] = set.clone());
-    }
+    let peers: Vec<Value> = live.peers.iter().map(|peer| peer_of(peer, &names, whole, &mut warnings)).collect();
     let mut services: Vec<Value> = Vec::new();
     let mut taken: Vec<String> = Vec::new();
     for service in &live.services {
@@ -93,12 +82,11 @@ pub fn export_with_extras(live: &Live, extras: &LiveExtras, comments: &[String],
             warnings.push(format!("two services are named {}, so one was exported as {name}", service.name));
         }
         taken.push(name_key(&name));
-        let classes = extras.classes.get(&service.id).cloned().unwrap_or_default();
-        services.push(service_of(service, &classes, [&name, source], &targets));
+        services.push(service_of(service, [&name, source], &targets));
     }
     let mut file = json!({ "version": "v1", "peers": peers });
-    if let Some(rules) = &extras.cluster_policy {
-        let rules = if whole { &extras.rules_with_ids } else { rules };
+    if let Some(rules) = &live.policy {
+        let rules = if whole { &live.rules_with_ids } else { rules };
         file["policy"] = rules.iter().map(|rule| escaped(rule)).collect();
     }
     if !services.is_empty() {
@@ -176,6 +164,7 @@ fn peer_of(peer: &LivePeer, names: &BTreeMap<PeerId, String>, whole: bool, warni
     for (key, set) in json!(site).as_object().into_iter().flatten().filter(|(_, set)| !set.is_null()) {
         value[key] = set.clone();
     }
+    peer.options.iter().for_each(|(key, set)| value[key] = set.clone());
     if !peer.uplinks.is_empty() {
         value["uplinks"] = peer.uplinks.iter().map(Uplink::exported).collect();
     }
@@ -195,12 +184,7 @@ fn peer_of(peer: &LivePeer, names: &BTreeMap<PeerId, String>, whole: bool, warni
     value
 }
 
-fn service_of(
-    service: &LiveService,
-    classes: &ServiceClasses,
-    [name, source]: [&String; 2],
-    targets: &[&String],
-) -> Value {
+fn service_of(service: &LiveService, [name, source]: [&String; 2], targets: &[&String]) -> Value {
     let targets = one_or_all(targets.iter().map(|target| escaped(target)).collect());
     let mut value = json!({ "name": escaped(name), "source_peer": escaped(source), "target_peer": targets });
     if service.transport != Transport::default() {
@@ -230,8 +214,8 @@ fn service_of(
         value["routes"] = service
             .routes
             .iter()
-            .map(|r| with_class(route_body(r.source, r.dest, &r.ports, r.priority), classes.of_route(r.id)))
+            .map(|r| with_class(route_body(r.source, r.dest, &r.ports, r.priority), r.class))
             .collect();
     }
-    with_class(value, classes.service)
+    with_class(value, service.class)
 }

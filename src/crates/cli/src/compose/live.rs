@@ -1,22 +1,33 @@
 //! The live state of a cluster as its agents report it, limited to what compose needs to plan its changes.
+//!
+//! Saved plans hold digests of the JSON of peers and services, so a new key would make those of earlier releases stale.
 
-use super::model::{Route, Site, Uplink};
-use arctic_core::model::{ApiAccess, Endpoint, PeerId, Ports, RouteId, ServiceId, ServiceSettings, Transport};
+use super::{
+    model::{Route, Site, SiteKeys, Uplink},
+    rule_key,
+};
+use arctic_core::model::{
+    ApiAccess, Endpoint, PeerId, Ports, RouteId, ServiceId, ServiceSettings, TrafficClass, Transport,
+};
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 use std::collections::BTreeMap;
 
 /// The peers and services of one cluster, each sorted by name.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Live {
     /// The cluster id, or `None` if no peer in the compose file is bootstrapped yet.
     pub cluster_id: Option<String>,
     pub peers: Vec<LivePeer>,
     pub services: Vec<LiveService>,
+    /// The rules of the cluster, with the agent's warnings as comments.
+    pub policy: Option<Vec<String>>,
+    /// The same rules with the ids of their peers, which stay true when peers are renamed.
+    pub rules_with_ids: Vec<String>,
 }
 
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct LivePeer {
     pub id: PeerId,
     /// The name that the connected agent uses for this peer.
@@ -24,13 +35,16 @@ pub struct LivePeer {
     pub endpoints: Vec<Endpoint>,
     pub qos_enabled: bool,
     pub api_access: Option<ApiAccess>,
-    #[serde(default, skip_serializing_if = "Site::is_unset")]
+    #[serde(skip_serializing_if = "Site::is_unset")]
     pub site: Site,
+    /// The options of the site that do not have their defaults.
+    #[serde(skip)]
+    pub options: SiteKeys,
     /// The name and QoS setting that this peer has in the peer list of each queried peer, keyed by the queried peer's
     /// id. The values can differ, because every peer stores them locally.
     pub views: BTreeMap<PeerId, View>,
     /// The peer's uplinks, if it has been asked for them.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[serde(skip_serializing_if = "Vec::is_empty")]
     pub uplinks: Vec<Uplink>,
 }
 
@@ -40,37 +54,41 @@ pub struct View {
     pub qos_enabled: bool,
 }
 
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct LiveService {
     pub id: ServiceId,
     pub version: u64,
     pub name: String,
     pub source: PeerId,
     pub target: PeerId,
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[serde(skip_serializing_if = "Vec::is_empty")]
     pub fallbacks: Vec<PeerId>,
     pub transport: Transport,
     pub fully_transparent: bool,
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub fail_closed: bool,
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub avoid_metered: bool,
     pub requires_interface: bool,
     pub ipv4: Option<IpNet>,
     pub ipv6: Option<IpNet>,
     pub bandwidth_limit_mbps: u32,
     pub routes: Vec<LiveRoute>,
+    #[serde(skip)]
+    pub class: Option<TrafficClass>,
 }
 
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct LiveRoute {
     pub id: RouteId,
     pub version: u64,
     pub source: Option<IpNet>,
     pub dest: Option<IpNet>,
-    #[serde(default, skip_serializing_if = "Ports::is_any")]
+    #[serde(skip_serializing_if = "Ports::is_any")]
     pub ports: Ports,
     pub priority: u16,
+    #[serde(skip)]
+    pub class: Option<TrafficClass>,
     /// Whether the last `compose apply` on this machine requested this route. If an edit of the compose file replaces
     /// such a route, the next apply deletes it even without `--prune`.
     #[serde(skip)]
@@ -96,16 +114,27 @@ impl Live {
     }
 
     /// Returns a digest of each peer and service from which a compose plan is computed. A saved plan is valid only
-    /// while these digests are unchanged.
+    /// while these digests are unchanged. A class needs none, because it changes the version of its service.
     pub fn digests(&self) -> BTreeMap<String, String> {
         let peers = self.peers.iter().map(|p| (p.id.to_string(), digest(p)));
         let services = self.services.iter().map(|s| (s.id.to_string(), digest(s)));
         let cluster = ("cluster".to_owned(), digest(&self.cluster_id));
-        peers.chain(services).chain([cluster]).collect()
+        let sites = self.peers.iter().filter(|p| !p.options.is_empty());
+        let sites = sites.map(|p| (format!("site of {}", p.id), digest(&p.options)));
+        let policy = self.policy.iter().map(|rules| ("policy of the cluster".to_owned(), digest(rules)));
+        peers.chain(services).chain([cluster]).chain(sites).chain(policy).collect()
+    }
+
+    /// Rewrites each of `rules` that the cluster already has, either with the ids or with the names of its peers.
+    pub(super) fn respelled(&self, rules: &Option<Vec<String>>, with_ids: bool) -> Option<Vec<String>> {
+        let pairs = self.policy.iter().flatten().zip(&self.rules_with_ids);
+        let pairs = pairs.map(|(names, ids)| if with_ids { (rule_key(names), ids) } else { (rule_key(ids), names) });
+        let known = BTreeMap::from_iter(pairs);
+        Some(rules.as_ref()?.iter().map(|rule| known.get(&rule_key(rule)).copied().unwrap_or(rule).clone()).collect())
     }
 }
 
-pub(super) fn digest(record: &impl Serialize) -> String {
+fn digest(record: &impl Serialize) -> String {
     // Serialization cannot fail, because all map keys in these types serialize as JSON strings.
     let text = serde_json::to_vec(record).unwrap_or_default();
     Sha256::digest(text).iter().map(|byte| format!("{byte:02x}")).collect()

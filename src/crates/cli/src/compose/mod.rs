@@ -13,7 +13,6 @@ mod comments;
 mod compat;
 mod diagnostic;
 mod export;
-mod extras;
 mod fields;
 mod graph;
 mod layout;
@@ -32,6 +31,7 @@ mod yaml;
 #[cfg(test)]
 pub(crate) mod tests;
 
+pub use compat::SavedSettings;
 pub use diagnostic::{Diagnostic, Severity, TextSpan};
 pub use export::{Export, SCHEMA_LINE, export, peer_ids};
 pub use fields::{Field, Table};
@@ -39,18 +39,11 @@ pub use graph::{dot, mermaid};
 pub use layout::{format, text_scalar};
 pub use live::{Contact, Live, LivePeer, LiveRoute, LiveService, View};
 pub use model::{ClusterFile, Interface, Peer, Route, Service, Site, Uplink};
+pub(crate) use plan::lasting_differences;
 pub use plan::{Change, Counts, FALLBACKS, FieldChange, Plan, RouteChange, Symbol, left_alone, plan};
 pub use read::{Rules, read};
 pub use saved::SavedPlan;
 pub use schema::schema;
-pub(crate) use sites::rule_key;
+pub(crate) use sites::{changed_options, rule_key};
 pub use steps::{Lane, Need, Step, Work, stages, steps};
 pub use yaml::{Document, parse};
-pub(crate) use {
-    export::export_with_extras,
-    extras::{FileExtras, LiveExtras},
-    plan::lasting_differences,
-    plan::plan_with_extras,
-    read::read_with_extras,
-    steps::Extra,
-};

@@ -1,9 +1,16 @@
 //! The content of a compose file, with all defaults filled in.
+//!
+//! Saved plans hold the JSON of these types. Their format has another place for the skipped fields (`compat`).
 
-use arctic_core::model::{ApiAccess, Endpoint, Ports, ServiceSettings, Transport, UplinkRole, allowance_text};
+use arctic_core::model::{
+    ApiAccess, Endpoint, Ports, ServiceSettings, TrafficClass, Transport, UplinkRole, allowance_text,
+};
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
-use serde_json::{Value, json};
+use serde_json::{Map, Value, json};
+
+/// The options of a site, under the keys that both the file and the API use.
+pub type SiteKeys = Map<String, Value>;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClusterFile {
@@ -11,6 +18,8 @@ pub struct ClusterFile {
     pub license: Option<String>,
     pub peers: Vec<Peer>,
     pub services: Vec<Service>,
+    #[serde(skip)]
+    pub policy: Option<Vec<String>>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -27,6 +36,8 @@ pub struct Peer {
     pub uplinks: Option<Vec<Uplink>>,
     #[serde(default, skip_serializing_if = "Site::is_unset")]
     pub site: Site,
+    #[serde(skip)]
+    pub options: SiteKeys,
 }
 
 /// What a peer offers, accepts and allows (sites.md). A field is `None` if the file leaves it out, or if the peer has its
@@ -64,6 +75,8 @@ pub struct Service {
     /// The bandwidth limit in Mbit/s, or 0 for unlimited.
     pub bandwidth_limit_mbps: u32,
     pub routes: Vec<Route>,
+    #[serde(skip)]
+    pub class: Option<TrafficClass>,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -79,6 +92,8 @@ pub struct Route {
     #[serde(default, skip_serializing_if = "Ports::is_any")]
     pub ports: Ports,
     pub priority: u16,
+    #[serde(skip)]
+    pub class: Option<TrafficClass>,
 }
 
 impl Service {

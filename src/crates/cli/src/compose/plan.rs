@@ -2,8 +2,7 @@
 //! inputs always give the same plan.
 
 use super::{
-    classes::{CLASS, ClassChanges},
-    extras::{FileExtras, LiveExtras},
+    classes::{CLASS, class_changes},
     live::{Contact, Live, LivePeer, LiveRoute, LiveService},
     model::{ClusterFile, Peer, Route, Service, Site, Uplink, ports_words, route_words},
     sites,
@@ -12,7 +11,7 @@ use super::{
     },
 };
 use arctic_core::model::{
-    PeerId, Ports, RouteId, RouteSettings, ServiceId, ServiceSettings, json_words, same_name, shell_word,
+    PeerId, Ports, RouteId, RouteSettings, ServiceId, ServiceSettings, TrafficClass, json_words, same_name, shell_word,
 };
 use ipnet::IpNet;
 use serde::Serialize;
@@ -88,6 +87,9 @@ pub struct RouteChange {
     pub id: Option<RouteId>,
     #[serde(skip)]
     pub version: u64,
+    /// The route's new class, if that changes.
+    #[serde(skip)]
+    pub class: Option<Option<TrafficClass>>,
 }
 
 impl RouteChange {
@@ -136,24 +138,14 @@ impl Plan {
 /// Computes the changes that make the cluster state `live` match the compose file `file`. `contacts` has one entry for
 /// each peer in the file, in the same order.
 pub fn plan(file: &ClusterFile, live: &Live, contacts: &[Contact], prune: bool) -> Plan {
-    plan_with_extras((file, &FileExtras::default()), (live, &LiveExtras::default()), contacts, prune)
-}
-
-/// Does [`plan`], and also compares the further settings.
-pub fn plan_with_extras(
-    (file, file_extras): (&ClusterFile, &FileExtras),
-    (live, live_extras): (&Live, &LiveExtras),
-    contacts: &[Contact],
-    prune: bool,
-) -> Plan {
     let matched: Vec<Option<&LivePeer>> =
         file.peers.iter().zip(contacts).map(|(peer, contact)| find_peer(peer, *contact, live)).collect();
-    let planning = Planning { file, live, file_extras, live_extras, contacts, matched, prune };
+    let planning = Planning { file, live, contacts, matched, prune };
     let mut warnings = Vec::new();
     let mut changes = planning.peers(&mut warnings);
     let policy = planning.policy();
     if policy.is_none() {
-        warnings.extend(sites::comments_on(&live_extras.cluster_policy, "the cluster"));
+        warnings.extend(sites::comments_on(&live.policy, "the cluster"));
     }
     // The policy comes first, so that it is in force when new offers appear.
     changes.extend(policy);
@@ -163,13 +155,8 @@ pub fn plan_with_extras(
 }
 
 /// Returns the differences between the file and the cluster that remain after the plan has been carried out.
-pub fn lasting_differences(
-    file: &ClusterFile,
-    (live, extras): (&Live, &LiveExtras),
-    plan: &Plan,
-    prune: bool,
-) -> Vec<String> {
-    let mut remarks = sites::comments_on(&extras.cluster_policy, "the cluster");
+pub fn lasting_differences(file: &ClusterFile, live: &Live, plan: &Plan, prune: bool) -> Vec<String> {
+    let mut remarks = sites::comments_on(&live.policy, "the cluster");
     remarks.extend(live.peers.iter().flat_map(sites::rule_warnings));
     remarks.extend(file.peers.iter().map(|peer| left_alone(&peer.name)));
     let has_policy = |name: &str| file.peers.iter().any(|peer| peer.name == name && peer.site.policy.is_some());
@@ -200,8 +187,6 @@ fn find_peer<'l>(peer: &Peer, contact: Contact, live: &'l Live) -> Option<&'l Li
 struct Planning<'a> {
     file: &'a ClusterFile,
     live: &'a Live,
-    file_extras: &'a FileExtras,
-    live_extras: &'a LiveExtras,
     contacts: &'a [Contact],
     matched: Vec<Option<&'a LivePeer>>,
     prune: bool,
@@ -361,16 +346,15 @@ impl Planning<'_> {
     }
 
     fn policy(&self) -> Option<Change> {
-        let wanted = Some(&self.file_extras.cluster_policy).filter(|wanted| wanted.is_some() || self.prune)?;
-        let fields =
-            sites::policy_changes(&self.live_extras.respelled(wanted, false), &self.live_extras.cluster_policy);
+        let wanted = Some(&self.file.policy).filter(|wanted| wanted.is_some() || self.prune)?;
+        let fields = sites::policy_changes(&self.live.respelled(wanted, false), &self.live.policy);
         let symbol = if wanted.is_some() { Symbol::Change } else { Symbol::Delete };
         let change = change(
             symbol,
             "policy",
             "cluster",
             "enforced by every peer".to_owned(),
-            policy_steps(self.live_extras.respelled(wanted, true)),
+            policy_steps(self.live.respelled(wanted, true)),
         );
         (!fields.is_empty()).then_some(Change { fields, cuts_flows: wanted.is_some(), ..change })
     }
@@ -381,8 +365,8 @@ impl Planning<'_> {
         let of_peer = |(peer, live): (&Peer, &Option<&LivePeer>)| {
             let is = live.map(|live| live.site.clone()).or(joins(peer).then(Site::default))?;
             let (settings, mut fields) = sites::changes(&peer.site, &is, self.prune);
-            let has = live.and_then(|live| self.live_extras.sites.get(&live.id));
-            let changed = sites::option_changes(self.file_extras.sites.get(&peer.name), has, self.prune);
+            let has = live.map(|live| live.options.clone()).unwrap_or_default();
+            let changed = sites::option_changes(&peer.options, &has, self.prune);
             let options = changed.iter().map(|change| (change.field.clone(), change.new.clone())).collect();
             fields.extend(changed);
             let cuts_flows = settings.accept_routes == Some(false)
@@ -444,10 +428,9 @@ impl Planning<'_> {
     }
 
     fn create(&self, service: &Service) -> Change {
-        let classes = ClassChanges::new(service, &self.file_extras.classes, None);
         let routes = service.routes.iter().map(new_route).collect();
-        let change = change(Symbol::Create, "service", &service.name, about(service), create_steps(service, &classes));
-        Change { fields: classes.fields, routes, peers: ends_of(service), ..change }
+        let change = change(Symbol::Create, "service", &service.name, about(service), create_steps(service));
+        Change { fields: class_changes(service, None), routes, peers: ends_of(service), ..change }
     }
 
     fn update(&self, service: &Service, live: &LiveService) -> Option<Change> {
@@ -463,14 +446,9 @@ impl Planning<'_> {
             fields.push(field(TARGET.to_owned(), self.live_targets(live), targets_of(service)));
             body.insert(FALLBACKS.to_owned(), json!(service.fallback_peers));
         }
-        let classes = ClassChanges::new(
-            service,
-            &self.file_extras.classes,
-            Some(live).zip(self.live_extras.classes.get(&live.id)),
-        );
-        fields.extend_from_slice(&classes.fields);
-        body.extend(classes.service_field());
-        let routes = self.compare_routes(service, live, &classes);
+        fields.extend(class_changes(service, Some(live)));
+        body.extend((live.class != service.class).then(|| (CLASS.to_owned(), json!(service.class))));
+        let routes = self.compare_routes(service, live);
         let touched = routes.iter().any(|r| r.symbol != Symbol::Keep);
         if fields.is_empty() && !touched {
             let kept = routes.len();
@@ -481,7 +459,7 @@ impl Planning<'_> {
         let is_harmless = |field: &str| ["name", "bandwidth_limit_mbps"].contains(&field) || field.starts_with(CLASS);
         let cuts = |f: &FieldChange| if f.field == TARGET { loses_target } else { !is_harmless(&f.field) };
         let cuts_flows = fields.iter().any(cuts) || routes.iter().any(|r| r.symbol == Symbol::Delete);
-        let steps = update_steps(&service.name, live, body, &routes, &classes);
+        let steps = update_steps(&service.name, live, body, &routes);
         let change = change(Symbol::Change, "service", &service.name, about(service), steps);
         Some(Change { fields, routes, peers: ends_of(service), cuts_flows, ..change })
     }
@@ -491,18 +469,18 @@ impl Planning<'_> {
             ("source_peer", json!(self.name_of(live.source)), json!(service.source_peer)),
             (TARGET, self.live_targets(live), targets_of(service)),
         ];
-        let classes = ClassChanges::new(service, &self.file_extras.classes, None);
         let fields = ends.into_iter().filter(|(_, old, new)| old != new);
-        let fields =
-            fields.map(|(name, old, new)| field(name.to_owned(), old, new)).chain(classes.fields.clone()).collect();
+        let fields = fields
+            .map(|(name, old, new)| field(name.to_owned(), old, new))
+            .chain(class_changes(service, None))
+            .collect();
         let mut peers = ends_of(service);
         for old in self.live_ends(live) {
             if !peers.contains(&old) {
                 peers.push(old);
             }
         }
-        let change =
-            change(Symbol::Replace, "service", &service.name, about(service), replace_steps(service, live, &classes));
+        let change = change(Symbol::Replace, "service", &service.name, about(service), replace_steps(service, live));
         Change { fields, routes: service.routes.iter().map(new_route).collect(), peers, cuts_flows: true, ..change }
     }
 
@@ -515,13 +493,14 @@ impl Planning<'_> {
         one_or_all(live.targets().map(|id| self.name_of(id)).collect())
     }
 
-    fn compare_routes(&self, service: &Service, live: &LiveService, classes: &ClassChanges) -> Vec<RouteChange> {
+    fn compare_routes(&self, service: &Service, live: &LiveService) -> Vec<RouteChange> {
         let mut changes = Vec::new();
         for route in &service.routes {
             match live.routes.iter().find(|l| l.is_like(route)) {
                 None => changes.push(new_route(route)),
-                Some(l) if l.priority != route.priority || classes.of_route(&new_route(route)).is_some() => {
-                    changes.push(RouteChange { priority: route.priority, ..old_route(l, Symbol::Change) });
+                Some(l) if l.priority != route.priority || l.class != route.class => {
+                    let class = (l.class != route.class).then_some(route.class);
+                    changes.push(RouteChange { priority: route.priority, class, ..old_route(l, Symbol::Change) });
                 }
                 Some(_) => {}
             }
@@ -605,6 +584,7 @@ pub fn new_route(route: &Route) -> RouteChange {
         priority: route.priority,
         id: None,
         version: 0,
+        class: route.class.map(Some),
     }
 }
 
@@ -618,6 +598,7 @@ fn old_route(live: &LiveRoute, symbol: Symbol) -> RouteChange {
         priority: live.priority,
         id: Some(live.id),
         version: live.version,
+        class: None,
     }
 }
 

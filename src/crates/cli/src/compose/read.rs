@@ -3,7 +3,6 @@
 
 use super::{
     diagnostic::{Diagnostic, TextSpan},
-    extras::FileExtras,
     fields::Table,
     model::{ClusterFile, Interface, Peer, Route, Service},
     types::{At, Row},
@@ -11,9 +10,9 @@ use super::{
 };
 use arctic_core::model::{
     ApiAccess, BANDWIDTH_MAX_MBPS, Contradiction, ENDPOINTS_MAX, Endpoint, NameError, PortsError,
-    ROUTES_PER_SERVICE_MAX, RouteError, RouteId, ServiceClasses, ServiceSettings, TrafficClass, Transport, check_ends,
-    check_peer_name, check_route, check_service_name, default_priority, name_key, nearest, never_captured,
-    parse_host_cidr, parse_route_cidr, same_name,
+    ROUTES_PER_SERVICE_MAX, RouteError, ServiceSettings, Transport, check_ends, check_peer_name, check_route,
+    check_service_name, default_priority, name_key, nearest, never_captured, parse_host_cidr, parse_route_cidr,
+    same_name,
 };
 use ipnet::IpNet;
 use std::collections::BTreeMap;
@@ -46,22 +45,13 @@ pub fn read(
     rules: Rules,
     variable: &dyn Fn(&str) -> Option<String>,
 ) -> Result<(ClusterFile, Vec<Diagnostic>), Vec<Diagnostic>> {
-    read_with_extras(document, rules, variable).map(|(file, _, warnings)| (file, warnings))
-}
-
-/// Does [`read`], and also returns the further settings in the file.
-pub fn read_with_extras(
-    document: &Document,
-    rules: Rules,
-    variable: &dyn Fn(&str) -> Option<String>,
-) -> Result<(ClusterFile, FileExtras, Vec<Diagnostic>), Vec<Diagnostic>> {
     let nodes_left = NODES_MAX.max(document.root.end);
-    let mut reader = Reader { found: Vec::new(), variable, nodes_left, rules, extras: FileExtras::default() };
+    let mut reader = Reader { found: Vec::new(), variable, nodes_left, rules };
     let file = reader.file(&document.root);
     let mut found = reader.found;
     found.sort_by_key(|d| d.place);
     match file {
-        Some(file) if !found.iter().any(Diagnostic::is_error) => Ok((file, reader.extras, found)),
+        Some(file) if !found.iter().any(Diagnostic::is_error) => Ok((file, found)),
         _ => Err(found),
     }
 }
@@ -71,7 +61,6 @@ pub(super) struct Reader<'a> {
     pub(super) variable: &'a dyn Fn(&str) -> Option<String>,
     pub(super) nodes_left: usize,
     pub(super) rules: Rules,
-    extras: FileExtras,
 }
 
 /// A service parsed from the compose file. It keeps the positions of its name and its peers in the file, so that later
@@ -98,7 +87,7 @@ impl Reader<'_> {
             self.found.push(Diagnostic::error(version.place, text).suggest(Some("use `version: v1`")));
         }
         let license = self.text(&row, "license").map(|t| t.value);
-        self.extras.cluster_policy = self.policy(&row);
+        let policy = self.policy(&row);
         let peers = self.items(&row, "peers");
         if peers.is_empty() && row.fields.contains_key("peers") {
             self.error(row.key_place("peers"), "the file must list at least one peer");
@@ -123,7 +112,7 @@ impl Reader<'_> {
         self.warn_of_same_routes(&services, row.key_place("services"));
         self.warn_of_idle_peers(&read_peers, &services);
         self.warn_of_full_sources(&read_peers, &services);
-        Some(ClusterFile { license, peers, services })
+        Some(ClusterFile { license, peers, services, policy })
     }
 
     fn unique(&mut self, names: &mut BTreeMap<String, TextSpan>, what: &str, name: &str, place: TextSpan) {
@@ -164,8 +153,7 @@ impl Reader<'_> {
         let uplinks = self.uplinks(&row);
         let options = self.site_options(&row);
         let name = name?;
-        self.extras.sites.extend((!options.is_empty()).then(|| (name.value.clone(), options)));
-        let peer = Peer { name: name.value, endpoints, qos_enabled, api_access, site, uplinks };
+        let peer = Peer { name: name.value, endpoints, qos_enabled, api_access, site, options, uplinks };
         Some((peer, name.place))
     }
 
@@ -265,8 +253,8 @@ impl Reader<'_> {
         let avoid_metered = self.flag(&row, "avoid_metered").unwrap_or(false);
         let interface = row.fields.get("interface").and_then(|e| self.interface(&e.value));
         let bandwidth_limit_mbps = row.fields.get("qos").and_then(|e| self.limit(&e.value)).unwrap_or(0);
-        let mut classes = ServiceClasses { service: self.class(&row), ..ServiceClasses::default() };
-        let routes = self.routes(&row, &mut classes);
+        let class = self.class(&row);
+        let routes = self.routes(&row);
         let together = ServiceSettings {
             transport_type: Some(transport),
             requires_interface: Some(interface.is_some()),
@@ -286,9 +274,6 @@ impl Reader<'_> {
             self.error(row.place, "a service must have a route or `interface.enabled: true`");
         }
         let (name, source) = (name?, source?);
-        if !classes.is_empty() {
-            self.extras.classes.insert(name.value.clone(), classes);
-        }
         let places = targets.iter().map(|target| target.place).collect();
         let mut targets = targets.into_iter().map(|target| target.value);
         let service = Service {
@@ -303,6 +288,7 @@ impl Reader<'_> {
             interface,
             bandwidth_limit_mbps,
             routes,
+            class,
         };
         Some(ReadService { service, name: name.place, source: source.place, targets: places })
     }
@@ -362,7 +348,7 @@ impl Reader<'_> {
         self.integer(&row, "bandwidth_limit_mbps", BANDWIDTH_MAX_MBPS)
     }
 
-    fn routes(&mut self, row: &Row<'_>, classes: &mut ServiceClasses) -> Vec<Route> {
+    fn routes(&mut self, row: &Row<'_>) -> Vec<Route> {
         let nodes = self.items(row, "routes");
         if nodes.is_empty() && row.fields.contains_key("routes") && self.rules == Rules::Full {
             self.found.push(Diagnostic::warning(row.key_place("routes"), "the service has no routes"));
@@ -374,18 +360,17 @@ impl Reader<'_> {
         }
         let mut routes: Vec<Route> = Vec::with_capacity(nodes.len());
         for node in nodes {
-            let Some((route, class)) = self.route(node) else { continue };
+            let Some(route) = self.route(node) else { continue };
             if routes.iter().any(|r| (r.source, r.dest, &r.ports) == (route.source, route.dest, &route.ports)) {
                 self.error(node.place, format!("route {} is listed twice", route.words()));
             } else {
-                classes.set_route(routes.len() as RouteId, class);
                 routes.push(route);
             }
         }
         routes
     }
 
-    fn route(&mut self, node: &Node) -> Option<(Route, Option<TrafficClass>)> {
+    fn route(&mut self, node: &Node) -> Option<Route> {
         let row = self.row(node, Table::Route)?;
         let (source, dest) = (self.route_cidr(&row, "source_cidr"), self.route_cidr(&row, "dest_cidr"));
         let priority = self.integer(&row, "priority", u16::MAX.into()).and_then(|p| u16::try_from(p).ok());
@@ -399,13 +384,8 @@ impl Reader<'_> {
         let ports = self
             .text(&row, "ports")
             .and_then(|text| text.value.parse().map_err(|e: PortsError| self.error(text.place, e.to_string())).ok());
-        let route = Route {
-            source,
-            dest,
-            ports: ports.unwrap_or_default(),
-            priority: priority.unwrap_or_else(default_priority),
-        };
-        Some((route, self.class(&row)))
+        let priority = priority.unwrap_or_else(default_priority);
+        Some(Route { source, dest, ports: ports.unwrap_or_default(), priority, class: self.class(&row) })
     }
 
     fn route_cidr(&mut self, row: &Row<'_>, field: &'static str) -> Option<IpNet> {

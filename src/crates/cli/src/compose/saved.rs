@@ -2,7 +2,7 @@
 //! computed.
 
 use super::{
-    extras::{FileExtras, LiveExtras},
+    compat::SavedSettings,
     live::{Contact, Live},
     model::ClusterFile,
 };
@@ -14,16 +14,17 @@ const FORMAT: &str = "arctic-plan/v1";
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct SavedPlan {
-    format: String,
+    pub format: String,
     /// The directory against which the compose file's license path is resolved.
     pub directory: String,
     pub file: ClusterFile,
     pub prune: bool,
-    #[serde(default, skip_serializing_if = "FileExtras::is_empty")]
-    pub(crate) extras: FileExtras,
+    /// The stored form of some fields of `file`, from which [`SavedPlan::parse`] restores them.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub extras: Option<SavedSettings>,
     /// The result of contacting each peer in the compose file when the plan was saved, keyed by peer name.
-    contacts: BTreeMap<String, Contact>,
-    digests: BTreeMap<String, String>,
+    pub contacts: BTreeMap<String, Contact>,
+    pub digests: BTreeMap<String, String>,
 }
 
 impl SavedPlan {
@@ -33,15 +34,10 @@ impl SavedPlan {
             directory,
             file: file.clone(),
             prune,
-            extras: FileExtras::default(),
+            extras: SavedSettings::of(file),
             contacts: by_name(file, contacts),
             digests: live.digests(),
         }
-    }
-
-    pub(crate) fn set_extras(&mut self, file: FileExtras, live: &LiveExtras) {
-        self.extras = file;
-        self.digests.extend(live.digests());
     }
 
     /// Returns whether `text` looks like a saved plan rather than a compose file.
@@ -51,7 +47,8 @@ impl SavedPlan {
 
     /// Parses a saved plan, or returns the reason why it is invalid.
     pub fn parse(text: &str) -> Result<Self, String> {
-        let plan: SavedPlan = serde_json::from_str(text).map_err(|e| format!("cannot parse the saved plan: {e}"))?;
+        let mut plan: Self = serde_json::from_str(text).map_err(|e| format!("cannot parse the saved plan: {e}"))?;
+        plan.extras.iter().for_each(|saved| saved.restore(&mut plan.file));
         let unknown = || format!("the plan has the format `{}`, which this version does not support", plan.format);
         if plan.format == FORMAT { Ok(plan) } else { Err(unknown()) }
     }
@@ -59,13 +56,8 @@ impl SavedPlan {
     /// Returns what has changed since the saved compose plan was computed: the ids of changed peers and services, and
     /// the names of peers whose reachability or bootstrap state differs. If the list is not empty, the plan is stale.
     pub fn moved(&self, live: &Live, contacts: &[Contact]) -> Vec<String> {
-        self.moved_with_extras(live, &LiveExtras::default(), contacts)
-    }
-
-    pub(crate) fn moved_with_extras(&self, live: &Live, extras: &LiveExtras, contacts: &[Contact]) -> Vec<String> {
-        let records = live.digests().into_iter().chain(extras.digests()).collect();
         let answers = by_name(&self.file, contacts);
-        let mut moved = differing(&self.digests, &records);
+        let mut moved = differing(&self.digests, &live.digests());
         moved.extend(differing(&self.contacts, &answers));
         moved
     }

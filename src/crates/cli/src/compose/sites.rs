@@ -1,18 +1,17 @@
 //! Reads and plans what the peers of a compose file offer, accept and allow (sites.md).
 
 use super::{
-    extras::{SiteKeys, site_defaults},
     live::LivePeer,
-    model::{Peer, Site},
+    model::{Peer, Site, SiteKeys},
     plan::FieldChange,
     read::{Reader, Rules},
     types::{At, Row},
 };
 use arctic_core::model::{
-    BANDWIDTH_MAX_MBPS, OFFERS_MAX, PeerId, Policy, PolicyError, PolicyPeer, SigningKey, SiteSettings, name_key,
-    parse_offer,
+    BANDWIDTH_MAX_MBPS, OFFERS_MAX, PeerId, Policy, PolicyError, PolicyPeer, SigningKey, SiteOptions, SiteSettings,
+    name_key, parse_offer,
 };
-use serde_json::json;
+use serde_json::{Value, json};
 use std::{cell::RefCell, collections::BTreeSet};
 
 impl Reader<'_> {
@@ -118,11 +117,23 @@ pub(super) fn changes(wanted: &Site, is: &Site, prune: bool) -> (SiteSettings, V
     (SiteSettings { advertise, accept_routes }, fields)
 }
 
+fn site_defaults() -> SiteKeys {
+    let mut defaults = json!(SiteOptions::default()).as_object().cloned().unwrap_or_default();
+    defaults.insert("keep_addresses".to_owned(), json!(false));
+    defaults
+}
+
+/// Returns the options in a site of `GET /v1/sites` that do not have their defaults.
+pub(crate) fn changed_options(site: &Value) -> SiteKeys {
+    let set = |(key, default): (String, Value)| site.get(&key).filter(|is| **is != default).map(|is| (key, is.clone()));
+    site_defaults().into_iter().filter_map(set).collect()
+}
+
 /// Like [`changes`], for the options of a site.
-pub(super) fn option_changes(wanted: Option<&SiteKeys>, is: Option<&SiteKeys>, prune: bool) -> Vec<FieldChange> {
+pub(super) fn option_changes(wanted: &SiteKeys, is: &SiteKeys, prune: bool) -> Vec<FieldChange> {
     let change = |(field, default)| {
-        let old = is.and_then(|is| is.get(&field)).unwrap_or(&default).clone();
-        let new = wanted.and_then(|wanted| wanted.get(&field)).cloned().or(prune.then_some(default))?;
+        let old = is.get(&field).unwrap_or(&default).clone();
+        let new = wanted.get(&field).cloned().or(prune.then_some(default))?;
         (old != new).then_some(FieldChange { field, old, new })
     };
     site_defaults().into_iter().filter_map(change).collect()

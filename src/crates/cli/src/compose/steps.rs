@@ -2,7 +2,7 @@
 //! dependents of a failed step can be skipped.
 
 use super::{
-    classes::{CLASS, ClassChanges, with_class},
+    classes::{CLASS, with_class},
     compat,
     live::LiveService,
     model::{ClusterFile, Service},
@@ -24,16 +24,7 @@ pub struct Step {
     pub makes: Option<Need>,
     /// When this step of a compose plan runs, as (stage, lane). Stages run one after another. A lane holds the steps
     /// for one service, and the lanes of a stage run concurrently.
-    position: (usize, usize),
-    pub(crate) extra: Extra,
-}
-
-/// What a step of [`Work::Site`] writes besides its settings.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Extra {
-    Options(Map<String, Value>),
-    /// The step sets or removes the cluster's policy, and leaves the site alone.
-    ClusterPolicy(Option<Vec<String>>),
+    pub position: (usize, usize),
 }
 
 /// The steps of a compose plan that change one service, which run in order.
@@ -44,7 +35,12 @@ impl Step {
     pub fn is_on_peers(&self) -> bool {
         matches!(
             self.work,
-            Work::Bootstrap { .. } | Work::Join { .. } | Work::Views { .. } | Work::Site { .. } | Work::Uplink { .. }
+            Work::Bootstrap { .. }
+                | Work::Join { .. }
+                | Work::Views { .. }
+                | Work::Site { .. }
+                | Work::Policy(_)
+                | Work::Uplink { .. }
         )
     }
 }
@@ -79,7 +75,10 @@ pub enum Work {
     Site {
         peer: String,
         settings: SiteSettings,
+        options: Map<String, Value>,
     },
+    /// Sets or removes the cluster's policy.
+    Policy(Option<Vec<String>>),
     /// Gives an uplink of a peer the settings in `body`, or deletes it if there are none.
     Uplink {
         peer: String,
@@ -170,7 +169,7 @@ pub fn stages(steps: Vec<Step>) -> Vec<Vec<Lane>> {
 }
 
 fn step(title: String, work: Work) -> Step {
-    Step { title, work, needs: Vec::new(), makes: None, position: (0, 0), extra: Extra::Options(Map::new()) }
+    Step { title, work, needs: Vec::new(), makes: None, position: (0, 0) }
 }
 
 pub fn join_steps(peer: &str, bootstrap: bool) -> Lane {
@@ -196,13 +195,13 @@ fn views_step(viewer: &str) -> Step {
     Step { needs: vec![Need::Peer(viewer.clone())], ..step(title, Work::Views { viewer }) }
 }
 
-pub(super) fn create_steps(service: &Service, classes: &ClassChanges) -> Lane {
+pub(super) fn create_steps(service: &Service) -> Lane {
     let name = &service.name;
     let needs = ends_of(service).into_iter().map(Need::Peer).collect();
     let mut body = fields_of(&service.settings());
     body.retain(|_, value| !value.is_null());
     compat::omit_default_flags(&mut body);
-    body.extend(classes.service_field());
+    body.extend(service.class.map(|class| (CLASS.to_owned(), json!(class))));
     if !service.fallback_peers.is_empty() {
         body.insert(FALLBACKS.to_owned(), json!(service.fallback_peers));
     }
@@ -211,7 +210,7 @@ pub(super) fn create_steps(service: &Service, classes: &ClassChanges) -> Lane {
     let makes = Some(Need::Service(name.clone()));
     let mut steps = vec![Step { needs, makes, ..step(format!("create service {name}"), create) }];
     if !service.routes.is_empty() {
-        let routes = service.routes.iter().map(|r| new_route_body(&new_route(r), classes)).collect();
+        let routes = service.routes.iter().map(|r| new_route_body(&new_route(r))).collect();
         let add = Work::AddRoutes { service: name.clone(), id: None, routes };
         let needs = vec![Need::Service(name.clone())];
         steps.push(Step { needs, ..step(format!("add routes to service {name}"), add) });
@@ -219,11 +218,8 @@ pub(super) fn create_steps(service: &Service, classes: &ClassChanges) -> Lane {
     steps
 }
 
-fn new_route_body(route: &RouteChange, classes: &ClassChanges) -> Value {
-    with_class(
-        route_body(route.source_cidr, route.dest_cidr, &route.ports, route.priority),
-        classes.of_route(route).flatten(),
-    )
+fn new_route_body(route: &RouteChange) -> Value {
+    with_class(route_body(route.source_cidr, route.dest_cidr, &route.ports, route.priority), route.class.flatten())
 }
 
 pub fn delete_step(live: &LiveService) -> Step {
@@ -232,9 +228,9 @@ pub fn delete_step(live: &LiveService) -> Step {
 
 /// Returns the steps that replace a service: delete the old one, then create the new one. The deletion is skipped if a
 /// source or target peer of the new service is unreachable or has not joined.
-pub(super) fn replace_steps(service: &Service, live: &LiveService, classes: &ClassChanges) -> Lane {
+pub(super) fn replace_steps(service: &Service, live: &LiveService) -> Lane {
     let gone = Need::Gone(service.name.clone());
-    let mut steps = create_steps(service, classes);
+    let mut steps = create_steps(service);
     steps[0].needs.insert(0, gone.clone());
     let delete = Step {
         title: format!("delete service {} to replace it", service.name),
@@ -246,13 +242,7 @@ pub(super) fn replace_steps(service: &Service, live: &LiveService, classes: &Cla
     steps
 }
 
-pub(super) fn update_steps(
-    name: &str,
-    live: &LiveService,
-    body: Map<String, Value>,
-    routes: &[RouteChange],
-    classes: &ClassChanges,
-) -> Lane {
+pub(super) fn update_steps(name: &str, live: &LiveService, body: Map<String, Value>, routes: &[RouteChange]) -> Lane {
     let id = live.id;
     let mut steps = Vec::new();
     if !body.is_empty() {
@@ -266,7 +256,7 @@ pub(super) fn update_steps(
         let (verb, work) = match change.symbol {
             Symbol::Change => {
                 let mut body = Map::from_iter([("priority".to_owned(), json!(change.priority))]);
-                body.extend(classes.of_route(change).map(|class| (CLASS.to_owned(), json!(class))));
+                body.extend(change.class.map(|class| (CLASS.to_owned(), json!(class))));
                 ("change", Work::Update { id, route, version, body })
             }
             Symbol::Delete => ("delete", Work::Delete { id, route, version }),
@@ -275,7 +265,7 @@ pub(super) fn update_steps(
         steps.push(step(format!("{verb} route {} of service {name}", change.words()), work));
     }
     let new = routes.iter().filter(|r| r.symbol == Symbol::Create);
-    let new: Vec<Value> = new.map(|r| new_route_body(r, classes)).collect();
+    let new: Vec<Value> = new.map(new_route_body).collect();
     if !new.is_empty() {
         let work = Work::AddRoutes { service: name.to_owned(), id: Some(id), routes: new };
         steps.push(step(format!("add routes to service {name}"), work));
@@ -285,14 +275,9 @@ pub(super) fn update_steps(
 
 pub fn site_steps(peer: &str, settings: SiteSettings, options: Map<String, Value>) -> Lane {
     let (title, peer) = (format!("set the offers of {peer}"), peer.to_owned());
-    vec![Step {
-        needs: vec![Need::Peer(peer.clone())],
-        extra: Extra::Options(options),
-        ..step(title, Work::Site { peer, settings })
-    }]
+    vec![Step { needs: vec![Need::Peer(peer.clone())], ..step(title, Work::Site { peer, settings, options }) }]
 }
 
 pub fn policy_steps(rules: Option<Vec<String>>) -> Lane {
-    let work = Work::Site { peer: String::new(), settings: SiteSettings::default() };
-    vec![Step { extra: Extra::ClusterPolicy(rules), ..step("set the policy of the cluster".to_owned(), work) }]
+    vec![step("set the policy of the cluster".to_owned(), Work::Policy(rules))]
 }

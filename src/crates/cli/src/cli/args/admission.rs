@@ -3,7 +3,7 @@
 use arctic_core::wire::record::AdmissionMode;
 use clap::{Args, builder::PossibleValuesParser};
 
-#[derive(Args)]
+#[derive(Args, Clone)]
 pub struct AdmissionArgs {
     /// Admission mode to set: "license" admits every host that has the license, and "approval" requires an operator's
     /// consent
@@ -11,7 +11,7 @@ pub struct AdmissionArgs {
     pub mode: Option<String>,
 }
 
-#[derive(Args)]
+#[derive(Args, Clone)]
 pub struct WaitingHostArgument {
     /// Id or name of the host that is waiting for approval, as `arctic peers pending` shows it
     #[arg(value_name = "HOST")]

@@ -4,7 +4,7 @@ use arctic_core::model::TrafficClass;
 use clap::Args;
 use serde_json::{Value, json};
 
-#[derive(Args)]
+#[derive(Args, Clone)]
 pub struct ClassArg {
     /// Share of a full link that the traffic gets. A route's class wins over its service's, and that over DSCP. It has no
     /// effect on connections that use the transport tcp

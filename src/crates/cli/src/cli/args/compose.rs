@@ -4,7 +4,7 @@ use crate::cli::values::parse_confirm_within;
 use clap::{Args, Subcommand};
 use std::{path::PathBuf, time::Duration};
 
-#[derive(Subcommand)]
+#[derive(Subcommand, Clone)]
 pub enum ComposeCommand {
     /// Write a commented compose file as a starting point, based on the current cluster if there is one
     Init {
@@ -68,14 +68,14 @@ pub enum ComposeCommand {
     Confirm,
 }
 
-#[derive(Args)]
+#[derive(Args, Clone)]
 pub struct FileArg {
     /// Compose file to read, or - for stdin
     #[arg(value_name = "FILE", default_value = "cluster.yaml")]
     pub path: PathBuf,
 }
 
-#[derive(Args, Default)]
+#[derive(Args, Default, Clone)]
 pub struct EnvArg {
     /// Read the values of ${NAME} in the compose file from this file of NAME=VALUE lines; other values come from the
     /// environment
@@ -84,7 +84,7 @@ pub struct EnvArg {
 }
 
 /// The options that `compose diff` and `compose apply` share.
-#[derive(Args, Default)]
+#[derive(Args, Default, Clone)]
 pub struct ReachArgs {
     /// Delete the services, routes, settings of sites and cluster policy that the compose file does not list;
     /// `compose diff` only shows these deletions
@@ -101,7 +101,7 @@ pub struct ReachArgs {
     pub env: EnvArg,
 }
 
-#[derive(Args)]
+#[derive(Args, Clone)]
 pub struct DiffArgs {
     #[command(flatten)]
     pub file: FileArg,
@@ -115,7 +115,7 @@ pub struct DiffArgs {
     pub out: Option<PathBuf>,
 }
 
-#[derive(Args)]
+#[derive(Args, Clone)]
 pub struct ApplyArgs {
     /// Compose file to apply, or a plan saved by `compose diff --out`, or - for stdin
     #[arg(value_name = "FILE|PLAN", default_value = "cluster.yaml")]

@@ -105,9 +105,6 @@ pub struct Globals {
     /// The environment variables that a flag on the command line overrides.
     #[arg(skip)]
     pub overridden: Vec<OsString>,
-    /// The command to run instead of `Cli::command`.
-    #[arg(skip)]
-    pub added: Option<super::AddedCommand>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, ValueEnum)]

@@ -3,7 +3,7 @@
 use clap::{Args, Subcommand};
 use std::path::PathBuf;
 
-#[derive(Subcommand)]
+#[derive(Subcommand, Clone)]
 pub enum AgentCommand {
     /// Run the agent in the foreground (needs root)
     Run {
@@ -39,9 +39,15 @@ pub enum AgentCommand {
     /// Used by packages: remove a stopped agent's kernel configuration, and print the paths that a purge must delete
     #[command(hide = true)]
     Clear,
+    /// Run the agent for an init system other than systemd, with the settings in /etc/arctic/agent.env
+    Supervise {
+        /// Send the log to syslog instead of stdout
+        #[arg(long)]
+        syslog: bool,
+    },
 }
 
-#[derive(Subcommand)]
+#[derive(Subcommand, Clone)]
 pub enum BackupCommand {
     /// Back up this host's agent to a new file; the agent can keep running
     Save(BackupSaveArgs),
@@ -56,7 +62,7 @@ pub enum BackupCommand {
     Restore(BackupRestoreArgs),
 }
 
-#[derive(Args)]
+#[derive(Args, Clone)]
 pub struct BackupSaveArgs {
     /// Backup file to create, or - for stdout [default: arctic-TIME.backup]
     #[arg(value_name = "FILE")]
@@ -66,7 +72,7 @@ pub struct BackupSaveArgs {
     pub data_dir: Option<PathBuf>,
 }
 
-#[derive(Args)]
+#[derive(Args, Clone)]
 pub struct BackupRestoreArgs {
     /// Backup file to restore from, or - for stdin
     #[arg(value_name = "FILE")]

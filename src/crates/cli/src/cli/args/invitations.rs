@@ -4,7 +4,7 @@ use crate::cli::values::parse_duration;
 use arctic_cluster::handshake::{INVITATION_LIFETIME_MAX, INVITATION_USES_MAX};
 use clap::{Args, Subcommand, value_parser};
 
-#[derive(Args)]
+#[derive(Args, Clone)]
 pub struct InviteArgs {
     /// Admit the host as a restricted member, which manages only itself and its own services; this also sets the
     /// admission mode to approval
@@ -28,7 +28,7 @@ fn parse_lifetime_s(text: &str) -> Result<u64, &'static str> {
     seconds.ok_or("expected a duration with its unit, from 1s to 366d, such as 12h or 30d")
 }
 
-#[derive(Subcommand)]
+#[derive(Subcommand, Clone)]
 pub enum InvitationsCommand {
     /// List the invitations that the connected agent has created
     #[command(visible_alias = "ls")]

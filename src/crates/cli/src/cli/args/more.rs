@@ -1,15 +1,15 @@
-//! The arguments of the commands for credentials, the config file, the cache and diagnostics.
+//! The arguments of the commands for credentials, the config file, the cache, notifications, capture and diagnostics.
 
 use crate::cli::values::{parse_rate_mbps, parse_since};
 use arctic_core::model::Endpoint;
 use arctic_core::{
-    model::{FlowState, UnixTime},
+    model::{FlowState, TcpCapture, UnixTime},
     wire::perf::SECONDS_MAX,
 };
 use clap::{Args, Subcommand, ValueEnum, builder::PossibleValuesParser};
 use std::path::PathBuf;
 
-#[derive(Subcommand)]
+#[derive(Subcommand, Clone)]
 pub enum CredentialsCommand {
     /// List the cluster's credentials, without their secrets
     #[command(visible_alias = "ls")]
@@ -41,7 +41,7 @@ pub enum CredentialsCommand {
     Replace,
 }
 
-#[derive(Args)]
+#[derive(Args, Clone)]
 pub struct UpArgs {
     /// Name to give the agent [default: the host name]
     #[arg(long, value_name = "NAME")]
@@ -69,7 +69,7 @@ pub struct UpArgs {
     pub keep_addresses: super::KeepAddresses,
 }
 
-#[derive(Args)]
+#[derive(Args, Clone)]
 pub struct LoginArgs {
     /// Client id of an existing credential; without it, a new credential is created with the recovery token
     #[arg(long, value_name = "ID", requires = "client_secret_file")]
@@ -79,7 +79,7 @@ pub struct LoginArgs {
     pub client_secret_file: Option<PathBuf>,
 }
 
-#[derive(Subcommand)]
+#[derive(Subcommand, Clone)]
 pub enum ConfigCommand {
     /// Show the CLI's config file, with secrets masked
     View {
@@ -136,7 +136,7 @@ pub enum ConfigCommand {
     },
 }
 
-#[derive(Subcommand)]
+#[derive(Subcommand, Clone)]
 pub enum CacheCommand {
     /// Fetch the peer and service names of every cluster in the config file, for shell completion
     Refresh,
@@ -146,7 +146,7 @@ pub enum CacheCommand {
     Clear,
 }
 
-#[derive(Args)]
+#[derive(Args, Clone)]
 pub struct EventsArgs {
     /// Keep printing new events
     #[arg(short, long)]
@@ -159,7 +159,7 @@ pub struct EventsArgs {
     pub kind: Option<String>,
 }
 
-#[derive(Args)]
+#[derive(Args, Clone)]
 pub struct LogsArgs {
     /// Keep printing new log lines
     #[arg(short, long)]
@@ -172,7 +172,7 @@ pub struct LogsArgs {
     pub level: Option<String>,
 }
 
-#[derive(Subcommand)]
+#[derive(Subcommand, Clone)]
 pub enum SupportCommand {
     /// Save state, events, logs and Arctic's kernel rules to one file, without secrets; nothing is uploaded
     Bundle {
@@ -182,7 +182,7 @@ pub enum SupportCommand {
     },
 }
 
-#[derive(Args)]
+#[derive(Args, Clone)]
 pub struct PingArgs {
     /// Name, id or id prefix of the peer
     #[arg(id = "peer_argument", value_name = "PEER")]
@@ -192,7 +192,7 @@ pub struct PingArgs {
     pub count: u32,
 }
 
-#[derive(Args)]
+#[derive(Args, Clone)]
 pub struct PerfArgs {
     /// Name, id or id prefix of the peer
     #[arg(id = "peer_argument", value_name = "PEER")]
@@ -215,7 +215,7 @@ pub struct PerfArgs {
     pub max_mbps: u32,
 }
 
-#[derive(Args)]
+#[derive(Args, Clone)]
 pub struct TestArgs {
     /// Server to connect to, given by the address that its clients use
     #[arg(value_name = "HOST:PORT")]
@@ -226,7 +226,7 @@ pub struct TestArgs {
     pub src: Option<std::net::IpAddr>,
 }
 
-#[derive(Args)]
+#[derive(Args, Clone)]
 pub struct FlowsArgs {
     /// List only the flows of this service
     #[arg(value_name = "SERVICE")]
@@ -242,7 +242,7 @@ pub struct FlowsArgs {
     pub limit: u32,
 }
 
-#[derive(Subcommand)]
+#[derive(Subcommand, Clone)]
 pub enum AuditCommand {
     /// List the API write requests that the agent has received, with their time, author and result
     #[command(visible_alias = "ls")]
@@ -253,7 +253,7 @@ pub enum AuditCommand {
     },
 }
 
-#[derive(Args)]
+#[derive(Args, Clone)]
 pub struct ApiArgs {
     /// HTTP method: GET, POST, PUT or DELETE
     #[arg(value_name = "METHOD")]
@@ -266,7 +266,7 @@ pub struct ApiArgs {
     pub data: Option<String>,
 }
 
-#[derive(Args)]
+#[derive(Args, Clone)]
 pub struct RoutesExplainArgs {
     /// Source address of the packet to look up
     #[arg(long, value_name = "IP")]
@@ -292,7 +292,7 @@ pub enum Shell {
     Fish,
 }
 
-#[derive(Args)]
+#[derive(Args, Clone)]
 pub struct CompleteArgs {
     /// Bash's command line up to the cursor, which is completed instead of a list of words
     #[arg(long)]
@@ -305,7 +305,7 @@ pub struct CompleteArgs {
     pub words: Vec<String>,
 }
 
-#[derive(Args)]
+#[derive(Args, Clone)]
 pub struct RoutesDeleteArgs {
     /// Select the route with exactly this destination network; the same as --dest-cidr
     #[arg(value_name = "NETWORK", conflicts_with_all = ["dest_cidr", "route"])]
@@ -330,4 +330,47 @@ pub struct RoutesDeleteArgs {
     /// no destination network
     #[arg(long, value_name = "CIDR", conflicts_with = "route")]
     pub dest_cidr: Option<String>,
+}
+
+#[derive(Subcommand, Clone)]
+pub enum CaptureCommand {
+    /// Show the host's capture mode, and the rules that its firewall lacks
+    Get,
+    /// Set the host's capture mode
+    ///
+    /// With forward, the host's forward rules decide which clients may connect, as they do for UDP. With input, those
+    /// rules do not apply to TCP, and the input chain must accept it. Use --dry-run first to see the missing rules.
+    Set {
+        /// Hook at which the firewall judges a client's new connection
+        #[arg(value_name = "MODE", value_parser = PossibleValuesParser::new(TcpCapture::ALL.map(TcpCapture::text)))]
+        mode: String,
+    },
+}
+
+#[derive(Subcommand, Clone)]
+pub enum NotificationsCommand {
+    /// List the webhooks, without the secret part of their URLs
+    #[command(visible_alias = "ls")]
+    List,
+    /// Post to a URL whenever a problem begins or ends on any host
+    ///
+    /// One administrator posts for the whole cluster. The body is JSON with the field `text`.
+    Add {
+        /// URL of the webhook, or - to read it from stdin
+        #[arg(value_name = "URL")]
+        webhook_url: String,
+    },
+    /// Post a test message from the connected agent
+    ///
+    /// The exit code is 6 if a webhook does not accept it.
+    Test {
+        /// Id of the webhook [default: all]
+        id: Option<String>,
+    },
+    /// Stop posting to a webhook
+    #[command(visible_alias = "rm")]
+    Delete {
+        /// Id of the webhook
+        id: String,
+    },
 }

@@ -10,7 +10,7 @@ pub(super) fn parse_network(text: &str) -> Result<IpNet, CidrError> {
     parse_offer(text.trim())
 }
 
-#[derive(Subcommand)]
+#[derive(Subcommand, Clone)]
 pub enum SitesCommand {
     /// List the offered networks, and whether the connected agent has a route for each
     #[command(visible_alias = "ls")]
@@ -50,7 +50,7 @@ pub enum SitesCommand {
     },
 }
 
-#[derive(Args)]
+#[derive(Args, Clone)]
 pub struct SitesUpdateArgs {
     #[command(flatten)]
     pub fail_closed: super::OffersFailClosed,
@@ -68,14 +68,14 @@ pub struct SitesUpdateArgs {
     pub avoid_metered: super::AvoidMetered,
 }
 
-#[derive(Args)]
+#[derive(Args, Clone)]
 pub struct NetworksArgument {
     /// Networks such as 10.71.2.0/24
     #[arg(value_name = "NETWORK", required = true, value_delimiter = ',', value_parser = parse_network)]
     pub networks: Vec<IpNet>,
 }
 
-#[derive(Subcommand)]
+#[derive(Subcommand, Clone)]
 pub enum PolicyCommand {
     /// List the rules, with the number of flows that each has refused
     #[command(visible_aliases = ["ls", "show"])]
@@ -109,7 +109,7 @@ pub enum PolicyCommand {
     Clear(PolicyScope),
 }
 
-#[derive(Args)]
+#[derive(Args, Clone)]
 pub struct PolicyScope {
     /// Use the policy that every host enforces besides its own; --cluster without a cluster's name means the same
     #[arg(long)]
@@ -136,7 +136,7 @@ pub(super) fn as_cluster_wide(args: &[OsString]) -> Option<Vec<OsString>> {
     args[..place].iter().any(|arg| arg == "policy").then_some(args)
 }
 
-#[derive(Args)]
+#[derive(Args, Clone)]
 pub struct RuleArgs {
     /// Peers or networks that send the traffic, separated by commas; if a name has a comma, put each in double quotes [default:
     /// every peer]

@@ -5,7 +5,7 @@ use clap::Args;
 /// Defines a boolean option that accepts `--flag`, `--flag=false` and `--no-flag` (cli.md §1). The last one given wins.
 macro_rules! switch {
     ($name:ident, $field:ident, $no:ident, $help:literal) => {
-        #[derive(Args)]
+        #[derive(Args, Clone)]
         pub struct $name {
             #[doc = $help]
             #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true)]

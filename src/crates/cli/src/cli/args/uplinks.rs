@@ -3,7 +3,7 @@
 use arctic_core::model::{UplinkRole, parse_allowance};
 use clap::{Args, Subcommand, builder::PossibleValuesParser};
 
-#[derive(Subcommand)]
+#[derive(Subcommand, Clone)]
 pub enum UplinksCommand {
     /// List the uplinks with their state, rate, RTT, loss and allowance
     ///
@@ -27,7 +27,7 @@ pub enum UplinksCommand {
     },
 }
 
-#[derive(Args)]
+#[derive(Args, Clone)]
 pub struct UplinkArgs {
     /// Name of the network interface
     #[arg(value_name = "INTERFACE")]

@@ -30,13 +30,12 @@ pub async fn diff(globals: &Globals, args: &DiffArgs) -> Result<(), CliError> {
     let loaded = load(globals, &args.file.path, &args.reach.env, Rules::Full)?;
     load::show_findings(globals, &loaded.name, &loaded.text, &loaded.warnings);
     let survey = survey(globals, &loaded.file, &args.reach).await?;
-    let plan = survey.plan(&loaded.file, &loaded.extras, args.reach.prune);
+    let plan = survey.plan(&loaded.file, args.reach.prune);
     warn(&survey, &plan);
     if let Some(path) = &args.out {
         let directory = std::path::absolute(&loaded.directory).unwrap_or_else(|_| loaded.directory.clone());
         let directory = directory.display().to_string();
-        let mut saved = SavedPlan::new(directory, &loaded.file, &survey.live, &survey.contacts, args.reach.prune);
-        saved.set_extras(loaded.extras, &survey.extras);
+        let saved = SavedPlan::new(directory, &loaded.file, &survey.live, &survey.contacts, args.reach.prune);
         let text = serde_json::to_string_pretty(&saved).map_err(|e| {
             CliError::new(Exit::General, "INTERNAL", format!("cannot write the compose plan as JSON: {e}"))
         })?;
@@ -104,20 +103,19 @@ pub async fn apply(globals: &Globals, args: &ApplyArgs) -> Result<(), CliError> 
     if let Some(saved) = &saved {
         refuse_stale(saved, &survey)?;
     }
-    let plan = survey.plan(&wanted.file, &wanted.extras, reach.prune);
+    let plan = survey.plan(&wanted.file, reach.prune);
     warn(&survey, &plan);
     let license = match needs_license(&plan) {
         true => Some(license_path(args, &wanted).and_then(|path| read_license(&path))?),
         false => None,
     };
-    let lasting = lasting_differences(&wanted.file, (&survey.live, &survey.extras), &plan, reach.prune);
+    let lasting = lasting_differences(&wanted.file, &survey.live, &plan, reach.prune);
     let job = Job {
         purpose: format!("compose apply {}", file_name(&wanted.name)),
         restores: None,
         may_replan: globals.yes && saved.is_none(),
         is_rollback: false,
         file: wanted.file,
-        extras: wanted.extras,
         plan,
         reach,
         license,
@@ -150,8 +148,7 @@ fn wanted(globals: &Globals, args: &ApplyArgs) -> Result<(Loaded, Option<SavedPl
         let saved = SavedPlan::parse(&text)
             .map_err(|e| CliError::new(Exit::General, "FILE_INVALID", format!("{name} is not valid: {e}")))?;
         let (file, directory) = (saved.file.clone(), PathBuf::from(&saved.directory));
-        let extras = saved.extras.clone();
-        return Ok((Loaded { name, text, file, extras, warnings: Vec::new(), directory }, Some(saved)));
+        return Ok((Loaded { name, text, file, warnings: Vec::new(), directory }, Some(saved)));
     }
     let loaded = load_text(globals, &args.path, text, &args.reach.env, Rules::Full)?;
     if args.strict && !loaded.warnings.is_empty() {
@@ -169,7 +166,7 @@ fn file_name(name: &str) -> String {
 }
 
 fn refuse_stale(saved: &SavedPlan, survey: &Survey) -> Result<(), CliError> {
-    let moved = saved.moved_with_extras(&survey.live, &survey.extras, &survey.contacts);
+    let moved = saved.moved(&survey.live, &survey.contacts);
     if moved.is_empty() {
         return Ok(());
     }
@@ -265,12 +262,12 @@ async fn prepare(survey: &mut Survey, job: &mut Job) -> Result<Option<u64>, CliE
         refuse_unconfirmed(&survey.session).await?;
     }
     survey.session.call::<Value>(ApiCall::sync()).await?;
-    (survey.live, survey.extras) = survey::of_session(&survey.session).await?;
+    survey.live = survey::of_session(&survey.session).await?;
     if !job.is_rollback {
         survey.add_listed_views(&job.file, job.reach.ignore_unreachable).await?;
     }
-    let Survey { session, live, extras, contacts, .. } = survey;
-    let plan = job.plan((live, extras), contacts);
+    let Survey { session, live, contacts, .. } = survey;
+    let plan = job.plan(live, contacts);
     if plan.changes != job.plan.changes {
         if !job.may_replan {
             let error = CliError::new(
@@ -289,7 +286,6 @@ async fn prepare(survey: &mut Survey, job: &mut Job) -> Result<Option<u64>, CliE
             session,
             cluster,
             live,
-            extras,
             &format!("{}: {}", job.purpose, job.plan.in_brief()),
             job.restores.as_deref(),
         )?;

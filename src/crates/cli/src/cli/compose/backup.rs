@@ -9,7 +9,7 @@ use crate::{
         output::{Column, Noun, cell_plain, cell_time},
         session::{self, CliSession, print_list},
     },
-    compose::{self, ClusterFile, Live, LiveExtras, Rules, SCHEMA_LINE},
+    compose::{self, ClusterFile, Live, Rules, SCHEMA_LINE},
 };
 use arctic_host::env::{Clock, SystemClock};
 use serde_json::{Value, json};
@@ -34,14 +34,14 @@ const BACKUP: Noun = Noun {
 
 pub async fn export(globals: &Globals, file: Option<&Path>) -> Result<(), CliError> {
     let session = CliSession::open(globals).await?;
-    let (mut live, extras) = survey::of_session(&session).await?;
+    let mut live = survey::of_session(&session).await?;
     survey::all_views(&session, &mut live).await;
     for id in Vec::from_iter(live.peers.iter().filter(|peer| peer.views.contains_key(&peer.id)).map(|peer| peer.id)) {
         if let Err(e) = uplinks::read(&session, &mut live, id).await {
             session.log.debug(&format!("cannot read the uplinks of {id}: {}", e.text));
         }
     }
-    let export = compose::export_with_extras(&live, &extras, &[SCHEMA_LINE.to_owned()], false);
+    let export = compose::export(&live, &[SCHEMA_LINE.to_owned()], false);
     for warning in &export.warnings {
         session.log.warn(warning);
     }
@@ -65,7 +65,6 @@ pub fn save(
     session: &CliSession,
     cluster_id: &str,
     live: &Live,
-    extras: &LiveExtras,
     change: &str,
     in_use: Option<&Path>,
 ) -> Result<PathBuf, CliError> {
@@ -74,9 +73,7 @@ pub fn save(
     let comment = format!("# State of {cluster_id} at {now}, before a change.");
     let path = dir.join(format!("{}.yaml", now.replace([':', '-'], "")));
     let change: String = change.chars().filter(|c| !c.is_control()).collect();
-    let text =
-        compose::export_with_extras(live, extras, &[comment, format!("{BEFORE}{change}"), WITH_SITES.to_owned()], true)
-            .text;
+    let text = compose::export(live, &[comment, format!("{BEFORE}{change}"), WITH_SITES.to_owned()], true).text;
     files::write_private(&path, &text).map_err(|e| {
         cannot_write(&path, &e).with_hint("the cluster was not changed, because this backup must be saved first")
     })?;

@@ -7,7 +7,7 @@ use crate::{
         errors::{CliError, Exit},
         files, wants_error_object,
     },
-    compose::{ClusterFile, Diagnostic, Document, FileExtras, Rules, parse, read_with_extras},
+    compose::{ClusterFile, Diagnostic, Document, Rules, parse, read},
 };
 use arctic_cluster::license::{LicenseDocument, grace_ends_at};
 use arctic_host::env::{Clock, SystemClock};
@@ -25,7 +25,6 @@ pub struct Loaded {
     pub name: String,
     pub text: String,
     pub file: ClusterFile,
-    pub extras: FileExtras,
     pub warnings: Vec<Diagnostic>,
     /// The directory against which a relative license path in the compose file is resolved.
     pub directory: PathBuf,
@@ -59,10 +58,10 @@ pub fn load_text(globals: &Globals, path: &Path, text: String, env: &EnvArg, rul
     let variables = env.env_file.as_deref().map(variables_of).transpose()?.unwrap_or_default();
     let lookup = |name: &str| variables.get(name).cloned().or_else(|| std::env::var(name).ok());
     let document = document(globals, path, &text)?;
-    match read_with_extras(&document, rules, &lookup) {
-        Ok((file, extras, warnings)) => {
+    match read(&document, rules, &lookup) {
+        Ok((file, warnings)) => {
             let directory = path.parent().unwrap_or(Path::new(".")).to_owned();
-            Ok(Loaded { name, text, file, extras, warnings, directory })
+            Ok(Loaded { name, text, file, warnings, directory })
         }
         Err(found) => Err(invalid(globals, &name, &text, &found)),
     }

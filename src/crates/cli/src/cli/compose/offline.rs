@@ -70,12 +70,12 @@ async fn live_text(globals: &Globals) -> Result<Option<String>, CliError> {
         return Ok(None);
     }
     match survey::of_session(&session).await {
-        Ok((live, extras)) => {
+        Ok(live) => {
             let comments = [
                 SCHEMA_LINE.to_owned(),
                 "# This is the current state of the cluster. Applying this file unedited changes nothing.".to_owned(),
             ];
-            Ok(Some(compose::export_with_extras(&live, &extras, &comments, false).text))
+            Ok(Some(compose::export(&live, &comments, false).text))
         }
         Err(e) if e.exit == Exit::Unreachable => {
             session.log.warn(&format!("{}; writing an example file instead", e.text));

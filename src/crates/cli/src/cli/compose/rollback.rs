@@ -23,9 +23,9 @@ use std::collections::BTreeMap;
 pub async fn rollback(globals: &Globals, backup: Option<&str>) -> Result<(), CliError> {
     super::refuse_peer_flag(globals)?;
     let path = choose(globals, backup)?;
-    let Loaded { mut file, extras: mut wanted, text, .. } = load(globals, &path, &EnvArg::default(), Rules::Backup)?;
+    let Loaded { mut file, text, .. } = load(globals, &path, &EnvArg::default(), Rules::Backup)?;
     let mut session = CliSession::open(globals).await?;
-    let (live, extras) = survey::of_session(&session).await?;
+    let live = survey::of_session(&session).await?;
     // Disable failover, because the lock and the writes under it must go to the same agent.
     session.client.pin_agent();
     let then = Members { ids: compose::peer_ids(&text), live: &live };
@@ -37,22 +37,23 @@ pub async fn rollback(globals: &Globals, backup: Option<&str>) -> Result<(), Cli
     let contacts: Vec<Contact> = file.peers.iter().filter_map(|p| then.find(p)).map(Contact::Bootstrapped).collect();
     if !text.lines().any(|line| line == WITH_SITES) {
         // What such a backup does not mention stays as it is.
-        wanted.cluster_policy = wanted.cluster_policy.or(extras.cluster_policy.clone());
+        file.policy = file.policy.or(live.policy.clone());
         for peer in &mut file.peers {
             let Some(now) = then.find(peer).and_then(|id| live.peer(id)) else { continue };
             peer.site.advertise = peer.site.advertise.take().or(now.site.advertise.clone());
             peer.site.accept_routes = peer.site.accept_routes.or(now.site.accept_routes);
-            wanted.sites.entry(peer.name.clone()).or_insert(extras.sites.get(&now.id).cloned().unwrap_or_default());
+            if peer.options.is_empty() {
+                peer.options.clone_from(&now.options);
+            }
         }
     }
-    let plan = without_peers(compose::plan_with_extras((&file, &wanted), (&live, &extras), &contacts, true));
+    let plan = without_peers(compose::plan(&file, &live, &contacts, true));
     let job = Job {
         purpose: "compose rollback".to_owned(),
         restores: Some(path.clone()),
         may_replan: globals.yes,
         is_rollback: true,
         file,
-        extras: wanted,
         plan,
         reach: ReachArgs { prune: true, ..ReachArgs::default() },
         license: None,
@@ -61,7 +62,7 @@ pub async fn rollback(globals: &Globals, backup: Option<&str>) -> Result<(), Cli
     };
     session.log.hint(&format!("Rolling back to the compose backup {}", path.display()));
     let control_peer = survey::connected_peer(&live);
-    let survey = Survey { session, live, extras, contacts, unreached: Vec::new(), control_peer };
+    let survey = Survey { session, live, contacts, unreached: Vec::new(), control_peer };
     carry_out(globals, survey, job).await
 }
 
@@ -116,6 +117,7 @@ mod tests {
             api_access: None,
             views: BTreeMap::new(),
             site: Default::default(),
+            options: Default::default(),
             uplinks: vec![],
         };
         Live { peers: peers.iter().map(peer).collect(), ..Live::default() }

@@ -27,9 +27,7 @@ use crate::{
         together::together,
         trust::is_member,
     },
-    compose::{
-        self, ClusterFile, Contact, Extra, FALLBACKS, Lane, Live, LiveExtras, Need, Peer, Plan, Step, Work, stages,
-    },
+    compose::{self, ClusterFile, Contact, FALLBACKS, Lane, Live, Need, Peer, Plan, Step, Work, stages},
 };
 use arctic_agent::api::responses::{self, Response, Service};
 use arctic_core::model::{PeerId, PeerSettings, RouteId, ServiceId, same_name, shell_word};
@@ -63,7 +61,6 @@ pub struct Job {
     /// respond.
     pub is_rollback: bool,
     pub file: ClusterFile,
-    pub extras: compose::FileExtras,
     pub plan: Plan,
     pub reach: ReachArgs,
     pub license: Option<Box<RawValue>>,
@@ -80,8 +77,8 @@ impl Job {
         }
     }
 
-    pub fn plan(&self, live: (&Live, &LiveExtras), contacts: &[Contact]) -> Plan {
-        let plan = compose::plan_with_extras((&self.file, &self.extras), live, contacts, self.reach.prune);
+    pub fn plan(&self, live: &Live, contacts: &[Contact]) -> Plan {
+        let plan = compose::plan(&self.file, live, contacts, self.reach.prune);
         if self.is_rollback { without_peers(plan) } else { plan }
     }
 }
@@ -189,7 +186,7 @@ impl<'a> Run<'a> {
         self.total = steps.len();
         let (on_peers, on_services): (Vec<Step>, Vec<Step>) = steps.into_iter().partition(Step::is_on_peers);
         let (on_sites, on_peers): (Vec<Step>, Vec<Step>) =
-            on_peers.into_iter().partition(|step| matches!(step.work, Work::Site { .. }));
+            on_peers.into_iter().partition(|step| matches!(step.work, Work::Site { .. } | Work::Policy(_)));
         self.one_by_one(&on_peers).await;
         let mut revert = None;
         if self.job.confirm_within.is_some() && self.total > on_peers.len() && self.may_go_on().await.is_ok() {
@@ -288,19 +285,17 @@ impl<'a> Run<'a> {
             Work::Bootstrap { peer } => self.bootstrap(peer).await,
             Work::Join { peer } => self.join(peer).await,
             Work::Views { viewer } => self.views(viewer).await,
-            Work::Site { peer, settings } => match &step.extra {
-                Extra::ClusterPolicy(rules) => {
-                    let written = self.write(ApiCall::put(policy::CLUSTER_PATH, &json!({ "rules": rules }))).await;
-                    written.and_then(|written| policy::warn_of_rules(self.session, &written))
-                }
-                Extra::Options(options) => {
-                    let mut body = json!(settings);
-                    options.iter().for_each(|(key, value)| body[key] = value.clone());
-                    let call = self.at(ApiCall::put("/v1/site", &body), self.peer_id(peer)?);
-                    self.session.call(call).await.map(|site| sites::warn_of_grant(self.session, &site))
-                }
+            Work::Policy(rules) => {
+                let written = self.write(ApiCall::put(policy::CLUSTER_PATH, &json!({ "rules": rules }))).await;
+                policy::warn_of_rules(self.session, &written.map_err(compat::explain_missing_site_limits)?)
             }
-            .map_err(compat::explain_missing_site_limits),
+            Work::Site { peer, settings, options } => {
+                let mut body = json!(settings);
+                options.iter().for_each(|(key, value)| body[key] = value.clone());
+                let call = self.at(ApiCall::put("/v1/site", &body), self.peer_id(peer)?);
+                let site = self.session.call(call).await.map_err(compat::explain_missing_site_limits);
+                site.map(|site| sites::warn_of_grant(self.session, &site))
+            }
             Work::Uplink { peer, name, body } => {
                 uplinks::write(self.session, self.peer_id(peer)?, name, body.as_ref()).await
             }
@@ -355,12 +350,13 @@ impl<'a> Run<'a> {
                 let is_early = |code: &str| code == "RATE_LIMITED" || (is_new && code == "NOT_FOUND");
                 self.write_once_propagated::<Value>(add, is_early).await.map(drop)
             }
-            Work::Bootstrap { peer }
-            | Work::Join { peer }
-            | Work::Views { viewer: peer }
-            | Work::Site { peer, .. }
-            | Work::Uplink { peer, .. } => {
-                let text = format!("a step on peer {peer} was scheduled among the steps on services");
+            Work::Bootstrap { .. }
+            | Work::Join { .. }
+            | Work::Views { .. }
+            | Work::Site { .. }
+            | Work::Policy(_)
+            | Work::Uplink { .. } => {
+                let text = "a step on peers was scheduled among the steps on services";
                 Err(CliError::new(Exit::General, "INTERNAL", text))
             }
         }

@@ -16,14 +16,13 @@ use crate::{
         values::parsed,
     },
     compose::{
-        ClusterFile, Contact, FileExtras, Live, LiveExtras, LivePeer, LiveRoute, LiveService, Peer, Plan, Site, View,
-        plan_with_extras,
+        ClusterFile, Contact, Live, LivePeer, LiveRoute, LiveService, Peer, Plan, Site, View, changed_options, plan,
     },
 };
 use arctic_agent::api::responses::{
     Class, Identity, Peer as PeerRow, PeerList, Response, Route, Service, SiteList, key,
 };
-use arctic_core::model::{ApiAccess, Endpoint, PeerId, Secret, ServiceClasses, TrafficClass, same_name};
+use arctic_core::model::{ApiAccess, Endpoint, PeerId, Secret, TrafficClass, same_name};
 use serde::Deserialize;
 use std::{collections::BTreeMap, path::Path};
 
@@ -34,7 +33,6 @@ pub const API_ACCESS_INTERNAL: &str = "API_ACCESS_INTERNAL";
 pub struct Survey {
     pub session: CliSession,
     pub live: Live,
-    pub extras: LiveExtras,
     /// The result of contacting each peer of the compose file, in the file's order.
     pub contacts: Vec<Contact>,
     /// The name of each peer in the compose file that did not respond, with the reason.
@@ -51,14 +49,8 @@ pub async fn survey(globals: &Globals, file: &ClusterFile, reach: &ReachArgs) ->
         session.settle_issuer(&key).await;
     }
     let identities = identify_all(&session, &file.peers).await;
-    let mut survey = Survey {
-        session,
-        live: Live::default(),
-        extras: LiveExtras::default(),
-        contacts: Vec::new(),
-        unreached: Vec::new(),
-        control_peer: None,
-    };
+    let mut survey =
+        Survey { session, live: Live::default(), contacts: Vec::new(), unreached: Vec::new(), control_peer: None };
     let mut clusters = Vec::new();
     for (peer, response) in file.peers.iter().zip(identities) {
         let (contact, cluster) = response.unwrap_or_else(|e| {
@@ -92,8 +84,8 @@ pub async fn survey(globals: &Globals, file: &ClusterFile, reach: &ReachArgs) ->
 }
 
 impl Survey {
-    pub fn plan(&self, file: &ClusterFile, extras: &FileExtras, prune: bool) -> Plan {
-        plan_with_extras((file, extras), (&self.live, &self.extras), &self.contacts, prune)
+    pub fn plan(&self, file: &ClusterFile, prune: bool) -> Plan {
+        plan(file, &self.live, &self.contacts, prune)
     }
 
     /// Chooses the agent that compose sends its requests to, and reads the cluster state from it. `clusters` holds the
@@ -109,7 +101,7 @@ impl Survey {
         let control_peers = control_peers(globals, &self.session, file, &self.contacts, clusters, &credentials);
         let is_restricted = |(peer, contact): (&Peer, &Contact)| matches!(contact, Contact::Bootstrapped(id) if is_restricted(peer, *id));
         if control_peers.is_empty() && file.peers.iter().zip(&self.contacts).any(is_restricted) {
-            (self.session, (self.live, self.extras)) = open_usual_agent(globals).await?;
+            (self.session, self.live) = open_usual_agent(globals).await?;
             self.control_peer = connected_peer(&self.live);
         } else if control_peers.is_empty() && !self.unreached.is_empty() {
             self.connect_to_usual_agent(globals, file).await;
@@ -118,7 +110,7 @@ impl Survey {
             |e: &CliError| [API_ACCESS_INTERNAL, AGENT_RESTRICTED, "TLS_UNAVAILABLE"].contains(&e.code.as_str());
         let mut control_peers = control_peers.into_iter().peekable();
         while let Some(control_peer) = control_peers.next() {
-            (self.live, self.extras) = match connect_to(globals, &mut self.session, &control_peer, &credentials).await {
+            self.live = match connect_to(globals, &mut self.session, &control_peer, &credentials).await {
                 Err(e) if is_unusable(&e) && control_peers.peek().is_some() => continue,
                 live => live?,
             };
@@ -132,9 +124,9 @@ impl Survey {
     /// respond directly. All members that the file lists may be behind NAT, this host included.
     async fn connect_to_usual_agent(&mut self, globals: &Globals, file: &ClusterFile) {
         match open_usual_agent(globals).await {
-            Ok((session, (live, extras))) if !hidden_members(file, &self.contacts, &live).is_empty() => {
+            Ok((session, live)) if !hidden_members(file, &self.contacts, &live).is_empty() => {
                 self.control_peer = connected_peer(&live);
-                (self.session, self.live, self.extras) = (session, live, extras);
+                (self.session, self.live) = (session, live);
             }
             Ok(_) => {}
             Err(e) => self.session.log.debug(&format!("cannot look for the peers in the current cluster: {}", e.text)),
@@ -191,7 +183,7 @@ impl Survey {
     }
 }
 
-async fn open_usual_agent(globals: &Globals) -> Result<(CliSession, (Live, LiveExtras)), CliError> {
+async fn open_usual_agent(globals: &Globals) -> Result<(CliSession, Live), CliError> {
     let mut session = CliSession::open(&Globals { peer: None, ..globals.clone() }).await?;
     let live = of_session(&session).await?;
     session.client.pin_agent();
@@ -226,7 +218,7 @@ async fn connect_to(
     session: &mut CliSession,
     control_peer: &ControlPeer<'_>,
     credentials: &BTreeMap<String, GivenCredential>,
-) -> Result<(Live, LiveExtras), CliError> {
+) -> Result<Live, CliError> {
     use_agent_of(globals, session, control_peer)?;
     if let Some(given) =
         credentials.get(&control_peer.peer.name).or_else(|| credentials.get(&control_peer.id.to_string()))
@@ -456,7 +448,7 @@ pub fn view_of(row: &PeerRow) -> View {
 }
 
 /// Reads the cluster state from the connected agent: its view of the peers, and the services with their routes.
-pub async fn of_session(session: &CliSession) -> Result<(Live, LiveExtras), CliError> {
+pub async fn of_session(session: &CliSession) -> Result<Live, CliError> {
     let mut live = Live { cluster_id: Some(session.identity().await?.cluster_id), ..Live::default() };
     let rows = session.peers().await?;
     let own = rows.iter().find(|row| row.is_local);
@@ -467,27 +459,26 @@ pub async fn of_session(session: &CliSession) -> Result<(Live, LiveExtras), CliE
     if let Some(own) = own {
         add_view(&mut live, id_of(&own.id)?, &rows)?;
     }
-    let (cluster_policy, with_ids) = marked_cluster_rules(session).await?.unzip();
-    let mut extras =
-        LiveExtras { cluster_policy, rules_with_ids: with_ids.unwrap_or_default(), ..LiveExtras::default() };
-    add_sites(session, &mut live, &mut extras).await?;
+    if let Some((rules, with_ids)) = marked_cluster_rules(session).await? {
+        (live.policy, live.rules_with_ids) = (Some(rules), with_ids);
+    }
+    add_sites(session, &mut live).await?;
     // Automatic services follow from the offers, so a file never lists them.
     for service in session.services_with_routes().await?.into_iter().filter(|service| service.automatic.is_none()) {
-        extras.classes.insert(id_of(&service.id)?, classes_of(&service));
         live.services.push(service_of(service)?);
     }
     live.services.sort_by(|a, b| (&a.name, a.id).cmp(&(&b.name, b.id)));
     applied::mark(&mut live);
-    Ok((live, extras))
+    Ok(live)
 }
 
 /// Adds what the peers offer, accept and allow. An agent of an earlier release reports nothing.
-async fn add_sites(session: &CliSession, live: &mut Live, extras: &mut LiveExtras) -> Result<(), CliError> {
+async fn add_sites(session: &CliSession, live: &mut Live) -> Result<(), CliError> {
     let listed: Option<SiteList> = session.find("/v1/sites".to_owned()).await?;
     for site in listed.into_iter().flat_map(|listed| listed.sites) {
         let Some(peer) = live.peers.iter_mut().find(|peer| peer.id.to_string() == site.peer_id) else { continue };
         let advertise: Vec<_> = site.advertise.iter().filter_map(|network| network.parse().ok()).collect();
-        extras.add_site(peer.id, &site.json);
+        peer.options = changed_options(&site.json);
         peer.site = Site {
             advertise: Some(advertise).filter(|networks| !networks.is_empty()),
             accept_routes: site.accept_routes.then_some(true),
@@ -513,6 +504,7 @@ fn peer_of(session: &CliSession, row: &PeerRow) -> Result<LivePeer, CliError> {
         qos_enabled,
         api_access,
         site: Site::default(),
+        options: Default::default(),
         views: BTreeMap::new(),
         uplinks: vec![],
     })
@@ -547,13 +539,12 @@ fn service_of(row: Service) -> Result<LiveService, CliError> {
         ipv6: parsed(&row.desired_ipv6_cidr),
         bandwidth_limit_mbps: row.bandwidth_limit_mbps,
         routes: row.routes.iter().flatten().map(route_of).collect(),
+        class: class_in(&row.json),
     })
 }
 
-fn classes_of(service: &Service) -> ServiceClasses {
-    let class = |json: &serde_json::Value| TrafficClass::from_text(json[key!(Class.class)].as_str()?);
-    let routes = service.routes.iter().flatten().filter_map(|route| Some((route.id, class(&route.json)?)));
-    ServiceClasses { service: class(&service.json), routes: routes.collect() }
+fn class_in(json: &serde_json::Value) -> Option<TrafficClass> {
+    TrafficClass::from_text(json[key!(Class.class)].as_str()?)
 }
 
 fn route_of(route: &Route) -> LiveRoute {
@@ -564,6 +555,7 @@ fn route_of(route: &Route) -> LiveRoute {
         dest: parsed(&route.dest_cidr),
         ports: parsed(&route.ports).unwrap_or_default(),
         priority: route.priority,
+        class: class_in(&route.json),
         is_applied: false,
     }
 }

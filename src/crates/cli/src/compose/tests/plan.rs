@@ -70,7 +70,7 @@ proptest! {
 
 fn two_peers() -> Live {
     let peers = vec![live_peer(0, "fra", 2, true), live_peer(1, "syd", 2, true)];
-    Live { cluster_id: Some("clu_1".to_owned()), peers, services: Vec::new() }
+    Live { cluster_id: Some("clu_1".to_owned()), peers, ..Live::default() }
 }
 
 fn file(services: &str) -> ClusterFile {

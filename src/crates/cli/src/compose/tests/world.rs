@@ -1,7 +1,7 @@
 //! An in-memory model of a cluster, which generates random live states and executes steps on them as the API would.
 
 use crate::compose::*;
-use arctic_core::model::{Endpoint, PeerId, Rng, ServiceId, Transport, UnixTime};
+use arctic_core::model::{Endpoint, PeerId, Rng, ServiceId, TrafficClass, Transport, UnixTime};
 use ipnet::IpNet;
 use proptest::prelude::*;
 use serde_json::Value;
@@ -38,6 +38,7 @@ pub fn live_peer(n: u64, name: &str, all: u64, qos_enabled: bool) -> LivePeer {
         views,
         uplinks: vec![],
         site: Default::default(),
+        options: Default::default(),
     }
 }
 
@@ -56,6 +57,7 @@ fn routes(wished: Vec<(Option<u8>, Option<u8>, u16)>) -> Vec<LiveRoute> {
             source,
             dest,
             priority,
+            class: TrafficClass::ALL.get(i + 1).copied(),
             is_applied: false,
             ports: Default::default(),
         };
@@ -78,7 +80,7 @@ pub fn live_state() -> impl Strategy<Value = Live> {
             let peers = (0..count).map(|n| live_peer(n, odd[n as usize], count, qos[n as usize])).collect();
             let services =
                 services.into_iter().enumerate().map(|(n, wished)| service_of(n, wished, count, &word)).collect();
-            Live { cluster_id: Some("clu_1".to_owned()), peers, services }
+            Live { cluster_id: Some("clu_1".to_owned()), peers, services, ..Live::default() }
         },
     )
 }
@@ -92,7 +94,8 @@ fn service_of(n: usize, wished: DrawnService, count: u64, word: &str) -> LiveSer
     let fully_transparent = transparent && requires_interface;
     LiveService {
         id: service_id(n as u64),
-        version: 7,
+        // A change of the class changes the version.
+        version: 7 + u64::from(kcp),
         name: format!("{word}-{n}"),
         source: peer_id(source),
         target: peer_id(target),
@@ -106,6 +109,7 @@ fn service_of(n: usize, wished: DrawnService, count: u64, word: &str) -> LiveSer
         ipv6: (requires_interface && limit > 1).then(|| "fd00::9/64".parse().unwrap()),
         bandwidth_limit_mbps: limit * 500,
         routes,
+        class: kcp.then_some(TrafficClass::Background),
     }
 }
 
@@ -201,6 +205,7 @@ fn service_work(live: &mut Live, file: &ClusterFile, work: &Work) {
                     source,
                     dest,
                     priority,
+                    class: class(&route["class"]),
                     is_applied: false,
                     ports: Default::default(),
                 });
@@ -209,15 +214,18 @@ fn service_work(live: &mut Live, file: &ClusterFile, work: &Work) {
         Work::Update { id, route: Some(route), body, .. } => {
             let priority = body["priority"].as_u64().unwrap().try_into().unwrap();
             let service = live.services.iter_mut().find(|s| s.id == *id).unwrap();
-            service.routes.iter_mut().find(|r| r.id == *route).unwrap().priority = priority;
+            let route = service.routes.iter_mut().find(|r| r.id == *route).unwrap();
+            (route.priority, route.class) = (priority, body.get("class").map_or(route.class, class));
         }
         Work::Delete { id, route: Some(route), .. } => {
             live.services.iter_mut().find(|s| s.id == *id).unwrap().routes.retain(|r| r.id != *route);
         }
-        Work::Bootstrap { .. } | Work::Join { .. } | Work::Views { .. } | Work::Site { .. } | Work::Uplink { .. } => {
-            unreachable!("this step does not change a service")
-        }
+        _ => unreachable!("this step does not change a service"),
     }
+}
+
+fn class(value: &Value) -> Option<TrafficClass> {
+    TrafficClass::from_text(value.as_str()?)
 }
 
 fn write(service: &mut LiveService, body: &serde_json::Map<String, Value>, fallbacks: Option<Vec<PeerId>>) {
@@ -235,6 +243,7 @@ fn write(service: &mut LiveService, body: &serde_json::Map<String, Value>, fallb
             "desired_ipv4_cidr" => service.ipv4 = cidr(),
             "desired_ipv6_cidr" => service.ipv6 = cidr(),
             "bandwidth_limit_mbps" => service.bandwidth_limit_mbps = value.as_u64().unwrap() as u32,
+            "class" => service.class = class(value),
             "fallback_peer_ids" => {}
             other => panic!("{other} is not a field of a service"),
         }

@@ -3,7 +3,7 @@
 use super::{super::PENDING_CONFIRM, Run};
 use crate::{
     cli::{client::ApiCall, errors::CliError},
-    compose::{Extra, Step, Work},
+    compose::{Step, Work},
 };
 use arctic_agent::api::responses::{Confirmed, NewPendingChange};
 use arctic_core::model::PeerId;
@@ -28,10 +28,10 @@ impl Run<'_> {
                 Work::Update { id, .. } | Work::Delete { id, .. } | Work::AddRoutes { id: Some(id), .. } => {
                     (self.owners.get(id).copied(), id.to_string())
                 }
-                Work::Site { peer, .. } if !step.needs.iter().any(|need| self.unmet.contains(need)) => {
-                    let (owner, key) = match step.extra {
-                        Extra::Options(_) => (self.peers.get(peer).copied(), "site"),
-                        Extra::ClusterPolicy(_) => (self.control_peer, "cluster_policy"),
+                Work::Site { .. } | Work::Policy(_) if !step.needs.iter().any(|need| self.unmet.contains(need)) => {
+                    let (owner, key) = match &step.work {
+                        Work::Site { peer, .. } => (self.peers.get(peer).copied(), "site"),
+                        _ => (self.control_peer, "cluster_policy"),
                     };
                     owner.into_iter().for_each(|owner| by_owner.entry(owner).or_default().1[key] = json!(true));
                     continue;

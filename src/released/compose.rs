@@ -1,0 +1,412 @@
+//! The compose model of release 0.2.0. It has no classes, no options of sites and no policy of the cluster.
+
+use arctic_cli::compose::{self as own, *};
+use arctic_core::model::{
+    ApiAccess, Endpoint, PeerId, Ports, RouteId, ServiceId, ServiceSettings, SiteSettings, Transport,
+};
+use ipnet::IpNet;
+use serde::{Deserialize, Serialize};
+use serde_json::{Map, Value};
+use std::collections::BTreeMap;
+
+#[inline]
+pub fn read(
+    document: &Document,
+    rules: Rules,
+    variable: &dyn Fn(&str) -> Option<String>,
+) -> Result<(ClusterFile, Vec<Diagnostic>), Vec<Diagnostic>> {
+    own::read(document, rules, variable).map(|(file, warnings)| (ClusterFile::of(file), warnings))
+}
+
+#[inline]
+pub fn plan(file: &ClusterFile, live: &Live, contacts: &[Contact], prune: bool) -> Plan {
+    Plan::of(own::plan(&file.own(), &live.own(), contacts, prune))
+}
+
+#[inline]
+pub fn steps(file: &ClusterFile, plan: &Plan, spare_services: Option<u64>) -> Vec<Step> {
+    Vec::of(own::steps(&file.own(), &plan.own(), spare_services))
+}
+
+#[inline]
+pub fn stages(steps: Vec<Step>) -> Vec<Vec<Lane>> {
+    Vec::of(own::stages(steps.own()))
+}
+
+#[inline]
+pub fn export(live: &Live, comments: &[String], whole: bool) -> Export {
+    own::export(&live.own(), comments, whole)
+}
+
+#[inline]
+pub fn dot(file: &ClusterFile) -> String {
+    own::dot(&file.own())
+}
+
+#[inline]
+pub fn mermaid(file: &ClusterFile) -> String {
+    own::mermaid(&file.own())
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ClusterFile {
+    pub license: Option<String>,
+    pub peers: Vec<Peer>,
+    pub services: Vec<Service>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Peer {
+    pub name: String,
+    pub endpoints: Vec<Endpoint>,
+    pub qos_enabled: bool,
+    pub api_access: Option<ApiAccess>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub uplinks: Option<Vec<Uplink>>,
+    #[serde(default, skip_serializing_if = "Site::is_unset")]
+    pub site: Site,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Service {
+    pub name: String,
+    pub source_peer: String,
+    pub target_peer: String,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub fallback_peers: Vec<String>,
+    pub transport: Transport,
+    pub fully_transparent: bool,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub fail_closed: bool,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub avoid_metered: bool,
+    pub interface: Option<Interface>,
+    pub bandwidth_limit_mbps: u32,
+    pub routes: Vec<Route>,
+}
+
+impl Service {
+    #[inline]
+    pub fn targets(&self) -> impl Iterator<Item = &String> {
+        std::iter::once(&self.target_peer).chain(&self.fallback_peers)
+    }
+    pub fn retain_targets(&mut self, stays: impl Fn(&String) -> bool) -> bool {
+        let mut own = self.own();
+        own.retain_targets(stays).then(|| *self = Self::of(own)).is_some()
+    }
+    #[inline]
+    pub fn settings(&self) -> ServiceSettings {
+        self.own().settings()
+    }
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Route {
+    pub source: Option<IpNet>,
+    pub dest: Option<IpNet>,
+    #[serde(default, skip_serializing_if = "Ports::is_any")]
+    pub ports: Ports,
+    pub priority: u16,
+}
+
+impl Route {
+    #[inline]
+    pub fn words(&self) -> String {
+        self.own().words()
+    }
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Live {
+    pub cluster_id: Option<String>,
+    pub peers: Vec<LivePeer>,
+    pub services: Vec<LiveService>,
+}
+
+impl Live {
+    #[inline]
+    pub fn peer(&self, id: PeerId) -> Option<&LivePeer> {
+        self.peers.iter().find(|peer| peer.id == id)
+    }
+    #[inline]
+    pub fn peer_name(&self, id: PeerId) -> String {
+        self.peer(id).map_or_else(|| id.to_string(), |peer| peer.name.clone())
+    }
+    #[inline]
+    pub fn digests(&self) -> BTreeMap<String, String> {
+        self.own().digests()
+    }
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LivePeer {
+    pub id: PeerId,
+    pub name: String,
+    pub endpoints: Vec<Endpoint>,
+    pub qos_enabled: bool,
+    pub api_access: Option<ApiAccess>,
+    #[serde(default, skip_serializing_if = "Site::is_unset")]
+    pub site: Site,
+    pub views: BTreeMap<PeerId, View>,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub uplinks: Vec<Uplink>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LiveService {
+    pub id: ServiceId,
+    pub version: u64,
+    pub name: String,
+    pub source: PeerId,
+    pub target: PeerId,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub fallbacks: Vec<PeerId>,
+    pub transport: Transport,
+    pub fully_transparent: bool,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub fail_closed: bool,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub avoid_metered: bool,
+    pub requires_interface: bool,
+    pub ipv4: Option<IpNet>,
+    pub ipv6: Option<IpNet>,
+    pub bandwidth_limit_mbps: u32,
+    pub routes: Vec<LiveRoute>,
+}
+
+impl LiveService {
+    #[inline]
+    pub fn targets(&self) -> impl Iterator<Item = PeerId> + '_ {
+        std::iter::once(self.target).chain(self.fallbacks.iter().copied())
+    }
+    #[inline]
+    pub fn settings(&self) -> ServiceSettings {
+        self.own().settings()
+    }
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LiveRoute {
+    pub id: RouteId,
+    pub version: u64,
+    pub source: Option<IpNet>,
+    pub dest: Option<IpNet>,
+    #[serde(default, skip_serializing_if = "Ports::is_any")]
+    pub ports: Ports,
+    pub priority: u16,
+    #[serde(skip)]
+    pub is_applied: bool,
+}
+
+impl LiveRoute {
+    #[inline]
+    pub fn is_like(&self, route: &Route) -> bool {
+        self.own().is_like(&route.own())
+    }
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub struct Plan {
+    pub changes: Vec<Change>,
+    pub warnings: Vec<String>,
+}
+
+impl Plan {
+    #[inline]
+    pub fn counts(&self) -> Counts {
+        self.own().counts()
+    }
+    #[inline]
+    pub fn is_empty(&self) -> bool {
+        self.own().is_empty()
+    }
+    #[inline]
+    pub fn in_brief(&self) -> String {
+        self.own().in_brief()
+    }
+    #[inline]
+    pub fn summary(&self) -> String {
+        self.own().summary()
+    }
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub struct Change {
+    pub symbol: Symbol,
+    pub kind: &'static str,
+    pub name: String,
+    pub about: String,
+    pub fields: Vec<FieldChange>,
+    pub routes: Vec<RouteChange>,
+    pub peers: Vec<String>,
+    pub cuts_flows: bool,
+    pub command: Option<String>,
+    #[serde(skip)]
+    pub steps: Lane,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub struct RouteChange {
+    pub symbol: Symbol,
+    pub source_cidr: Option<IpNet>,
+    pub dest_cidr: Option<IpNet>,
+    #[serde(skip_serializing_if = "Ports::is_any")]
+    pub ports: Ports,
+    pub old_priority: Option<u16>,
+    pub priority: u16,
+    pub id: Option<RouteId>,
+    #[serde(skip)]
+    pub version: u64,
+}
+
+impl RouteChange {
+    #[inline]
+    pub fn words(&self) -> String {
+        self.own().words()
+    }
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Step {
+    pub title: String,
+    pub work: Work,
+    pub needs: Vec<Need>,
+    pub makes: Option<Need>,
+    position: (usize, usize),
+}
+
+impl Step {
+    #[inline]
+    pub fn is_on_peers(&self) -> bool {
+        self.own().is_on_peers()
+    }
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct SavedPlan {
+    format: String,
+    pub directory: String,
+    pub file: ClusterFile,
+    pub prune: bool,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    extras: Option<SavedSettings>,
+    contacts: BTreeMap<String, Contact>,
+    digests: BTreeMap<String, String>,
+}
+
+impl SavedPlan {
+    #[inline]
+    pub fn new(directory: String, file: &ClusterFile, live: &Live, contacts: &[Contact], prune: bool) -> Self {
+        Self::of(own::SavedPlan::new(directory, &file.own(), &live.own(), contacts, prune))
+    }
+    #[inline]
+    pub fn is_one(text: &str) -> bool {
+        own::SavedPlan::is_one(text)
+    }
+    #[inline]
+    pub fn parse(text: &str) -> Result<Self, String> {
+        own::SavedPlan::parse(text).map(Self::of)
+    }
+    #[inline]
+    pub fn moved(&self, live: &Live, contacts: &[Contact]) -> Vec<String> {
+        self.own().moved(&live.own(), contacts)
+    }
+}
+
+pub type Lane = Vec<Step>;
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Work {
+    Bootstrap { peer: String },
+    Join { peer: String },
+    Views { viewer: String },
+    Site { peer: String, settings: SiteSettings },
+    Uplink { peer: String, name: String, body: Option<Value> },
+    CreateService { name: String, source: String, target: String, body: Map<String, Value> },
+    Update { id: ServiceId, route: Option<RouteId>, version: u64, body: Map<String, Value> },
+    Delete { id: ServiceId, route: Option<RouteId>, version: u64 },
+    AddRoutes { service: String, id: Option<ServiceId>, routes: Vec<Value> },
+}
+
+trait Adapter {
+    type Own;
+    fn of(own: Self::Own) -> Self;
+    fn own(&self) -> Self::Own;
+}
+
+impl<T: Adapter> Adapter for Vec<T> {
+    type Own = Vec<T::Own>;
+    fn of(own: Self::Own) -> Self {
+        own.into_iter().map(T::of).collect()
+    }
+    fn own(&self) -> Self::Own {
+        self.iter().map(T::own).collect()
+    }
+}
+
+/// Converts structs. Each has three lists of fields: those of the same type, those that are adapters themselves, and those
+/// that only the product has.
+macro_rules! structs {
+    ($($name:ident [$($same:ident)*] [$($adapted:ident)*] [$($later:ident)*])*) => {$(
+        impl Adapter for $name {
+            type Own = own::$name;
+            #[inline]
+            fn of(own: Self::Own) -> Self {
+                Self { $($same: own.$same,)* $($adapted: Adapter::of(own.$adapted),)* }
+            }
+            #[inline]
+            fn own(&self) -> Self::Own {
+                own::$name {
+                    $($same: self.$same.clone(),)* $($adapted: self.$adapted.own(),)* $($later: Default::default(),)*
+                }
+            }
+        }
+    )*};
+}
+
+structs! {
+    ClusterFile [license] [peers services] [policy]
+    Peer [name endpoints qos_enabled api_access uplinks site] [] [options]
+    Service [name source_peer target_peer fallback_peers transport fully_transparent fail_closed avoid_metered interface
+        bandwidth_limit_mbps] [routes] [class]
+    Route [source dest ports priority] [] [class]
+    Live [cluster_id] [peers services] [policy rules_with_ids]
+    LivePeer [id name endpoints qos_enabled api_access site views uplinks] [] [options]
+    LiveService [id version name source target fallbacks transport fully_transparent fail_closed avoid_metered
+        requires_interface ipv4 ipv6 bandwidth_limit_mbps] [routes] [class]
+    LiveRoute [id version source dest ports priority is_applied] [] [class]
+    Plan [warnings] [changes] []
+    Change [symbol kind name about fields peers cuts_flows command] [routes steps] []
+    RouteChange [symbol source_cidr dest_cidr ports old_priority priority id version] [] [class]
+    Step [title needs makes position] [work] []
+    SavedPlan [format directory prune extras contacts digests] [file] []
+}
+
+/// Converts the variants of [`Work`]. A field that only the product has follows the semicolon.
+macro_rules! work {
+    ($($name:ident [$($same:ident)* $(; $later:ident)?])*) => {
+        impl Adapter for Work {
+            type Own = own::Work;
+            #[inline]
+            fn of(own: own::Work) -> Self {
+                match own {
+                    $(own::Work::$name { $($same,)* .. } => Self::$name { $($same,)* },)*
+                    own::Work::Policy(_) => unreachable!("neither the released file nor the live state has a policy"),
+                }
+            }
+            #[inline]
+            fn own(&self) -> own::Work {
+                match self.clone() {
+                    $(Self::$name { $($same,)* } => own::Work::$name { $($same,)* $($later: Default::default())? },)*
+                }
+            }
+        }
+    };
+}
+
+work! {
+    Bootstrap [peer] Join [peer] Views [viewer] Site [peer settings; options] Uplink [peer name body]
+    CreateService [name source target body] Update [id route version body] Delete [id route version]
+    AddRoutes [service id routes]
+}
