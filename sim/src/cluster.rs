@@ -1,33 +1,29 @@
 //! A cluster of production nodes on simulated hosts.
 
-use crate::{BlockedAddresses, Names, Operator, SimClock, SimNet, Skew, StreamFaults};
-use arctic_agent::node::{Config, Node};
+use crate::{
+    Operator, SimHost,
+    engines::lan::SERVER_PORT,
+    network::{LinkBytes, LinkState, Network},
+};
 use arctic_cluster::license::{Features, LicenseDocument, Terms, TrustRoots};
 use arctic_core::{
-    model::{CustomerId, LicenseId, Rng, SigningKey, UnixTime, lock},
-    routing::Forwarding,
+    model::{CustomerId, LicenseId, Mono, Rng, SigningKey, UnixTime, lock},
+    wire::ip::TCP,
 };
-use arctic_host::kernel::FakeKernel;
-use arctic_host::kernel::{Arrival, Packet, Verdict};
-use arctic_host::{
-    env::{BoxFuture, EngineSetup, Engines, Env, InterceptPorts, RunningEngines},
-    kernel::HostView,
-};
+use arctic_host::kernel::{Arrival, FakeKernel, HostView, Packet, Verdict};
+use arctic_links::line::{Condition, Nat};
 use serde_json::Value;
 use sha2::{Digest, Sha256};
 use std::{
-    cell::Cell,
     collections::BTreeMap,
     future::Future,
-    io,
-    path::{Path, PathBuf},
-    rc::Rc,
+    net::IpAddr,
+    path::Path,
     sync::{Arc, Mutex},
     time::{Duration, SystemTime},
 };
 use tempfile::TempDir;
 use tokio::sync::watch;
-use tokio_util::sync::CancellationToken;
 
 /// The parameters of a simulation run with complete production nodes (harness B).
 #[derive(Debug, Clone)]
@@ -55,37 +51,10 @@ impl Options {
 
 const YEAR: Duration = Duration::from_secs(365 * 24 * 3600);
 
-/// The state of a simulated host that survives a crash.
-pub struct SimHost {
-    pub kernel: Arc<FakeKernel>,
-    pub skew: Skew,
-    pub streams: Arc<StreamFaults>,
-    pub names: Arc<Names>,
-    blocked: Arc<BlockedAddresses>,
-    sent: Arc<crate::net::SentBytes>,
-    engines: Arc<SimEngines>,
-    dir: TempDir,
-}
-
-impl SimHost {
-    /// Returns what the host's engines were last told to forward.
-    pub fn forwarding(&self) -> Arc<Forwarding> {
-        lock(&self.engines.0).as_ref().map(|forwarding| forwarding.borrow().clone()).unwrap_or_default()
-    }
-
-    /// Returns the bytes that the host has sent to a peer since the last call, with estimated headers.
-    pub fn take_bytes_to(&self, peer: arctic_core::model::PeerId) -> u64 {
-        lock(&self.sent).get(&peer).map_or(0, |sent| sent.swap(0, std::sync::atomic::Ordering::Relaxed))
-    }
-
-    pub fn data_dir(&self) -> &Path {
-        self.dir.path()
-    }
-}
-
 /// A simulated cluster of production nodes named n1, n2 and so on.
 pub struct Cluster {
     sim: turmoil::Sim<'static>,
+    network: Arc<Mutex<Network>>,
     hosts: BTreeMap<String, SimHost>,
     /// The host to which each gateway (a simulated TCP port forwarder) sends its connections, by gateway name.
     gateways: BTreeMap<String, watch::Sender<String>>,
@@ -93,6 +62,7 @@ pub struct Cluster {
     seed: u64,
     operator: Operator,
     acts: usize,
+    _data_dirs: Vec<TempDir>,
 }
 
 impl Cluster {
@@ -108,38 +78,29 @@ impl Cluster {
             .tcp_capacity(4096)
             .build();
         let vendor = SigningKey::from_seed(derive(options.seed, "vendor", 0));
+        let rng = Rng::from_seed(derive(options.seed, "network", 0));
+        let network = Arc::new(Mutex::new(Network::new(rng, options.max_latency)));
         let mut hosts = BTreeMap::new();
-        for n in 1..=options.nodes {
+        let dirs: Vec<_> = (0..options.nodes).map(|_| scratch_directory()).collect();
+        for (n, dir) in (1..).zip(&dirs) {
             let name = format!("n{n}");
-            let host = SimHost {
-                kernel: Arc::new(FakeKernel::new()),
-                skew: Skew::default(),
-                streams: Arc::default(),
-                names: Arc::default(),
-                blocked: Arc::default(),
-                sent: Arc::default(),
-                engines: Arc::default(),
-                dir: scratch_directory(),
-            };
-            let software = HostSoftware {
-                name: name.clone(),
-                seed: options.seed,
-                kernel: host.kernel.clone(),
-                skew: host.skew.clone(),
-                streams: host.streams.clone(),
-                names: host.names.clone(),
-                blocked: host.blocked.clone(),
-                sent: host.sent.clone(),
-                engines: host.engines.clone(),
-                data_dir: host.data_dir().to_owned(),
-                roots: TrustRoots::from_keys([vendor.public()]),
-                starts: Rc::new(Cell::new(0)),
-            };
-            hosts.insert(name.clone(), host);
-            sim.host(name.as_str(), move || software.clone().run());
+            let host = SimHost::new(name.clone(), dir.path(), sim.lookup(name.as_str()), network.clone());
+            let (seed, roots) = (options.seed, TrustRoots::from_keys([vendor.public()]));
+            hosts.insert(name.clone(), host.clone());
+            sim.host(name, move || host.clone().run(seed, roots.clone()));
         }
         let operator = Operator::with_timeout(options.timeout);
-        Self { sim, hosts, gateways: BTreeMap::new(), vendor, seed: options.seed, operator, acts: 0 }
+        Self {
+            sim,
+            network,
+            hosts,
+            gateways: BTreeMap::new(),
+            vendor,
+            seed: options.seed,
+            operator,
+            acts: 0,
+            _data_dirs: dirs,
+        }
     }
 
     /// Issues a license that is valid for a year. Equal values of `customer` give the same customer id, and each value
@@ -263,10 +224,49 @@ impl Cluster {
         });
         loop {
             before_step(self);
-            if self.sim.step().expect("every node runs until it is stopped") {
+            if self.step() {
                 return;
             }
         }
+    }
+
+    /// Lets the nodes run without an operator.
+    pub fn run_for(&mut self, time: Duration) {
+        let end = self.elapsed() + time;
+        while self.elapsed() < end {
+            self.step();
+        }
+    }
+
+    /// Simulates 5 ms, and returns whether all operators have finished.
+    fn step(&mut self) -> bool {
+        let now = Mono::from_duration(self.elapsed());
+        lock(&self.network).step(now);
+        self.hosts.values().for_each(|host| host.lan().step(now));
+        self.sim.step().expect("every node runs until it is stopped")
+    }
+
+    /// Returns what two hosts have sent to each other since the last call. Relayed traffic counts on the relay's links.
+    pub fn take_bytes(&self, one: &str, other: &str) -> LinkBytes {
+        lock(&self.network).take_bytes(self.sim.lookup(one), self.sim.lookup(other))
+    }
+
+    /// Puts a host behind a NAT, through which only the operator can open connections to it.
+    pub fn set_nat(&mut self, host: &str, nat: Nat) {
+        crate::record(format_args!("NAT {host} {nat:?}"));
+        lock(&self.network).line(self.sim.lookup(host)).nat = nat;
+    }
+
+    pub fn block_udp(&mut self, host: &str, is_blocked: bool) {
+        let condition = if is_blocked { Condition::BlocksUdp } else { Condition::Good };
+        crate::record(format_args!("line {host} {condition:?}"));
+        lock(&self.network).line(self.sim.lookup(host)).condition = condition;
+    }
+
+    /// Begins to replace the host's agent process, as `arctic agent reload` does.
+    pub fn reload(&mut self, host: &str) {
+        crate::record(format_args!("reload {host}"));
+        self.host(host).reload.notify_one();
     }
 
     /// Stops the host as a power cut would, without notifying anyone.
@@ -276,113 +276,94 @@ impl Cluster {
     /// are sorted.
     pub fn crash(&mut self, host: &str) {
         crate::record(format_args!("crash {host}"));
-        self.for_others(host, |sim, other| sim.partition(host, other));
+        self.set_links_of(host, LinkState::Cut);
         crate::trace::unordered(|| self.sim.crash(host));
         self.kernel(host).expire_liveness();
     }
 
     pub fn restart(&mut self, host: &str) {
         crate::record(format_args!("restart {host}"));
-        self.for_others(host, |sim, other| sim.repair(host, other));
+        self.set_links_of(host, LinkState::Open);
         crate::trace::unordered(|| self.sim.bounce(host));
     }
 
-    fn for_others(&self, host: &str, f: impl Fn(&turmoil::Sim<'static>, &str)) {
+    fn set_links_of(&self, host: &str, state: LinkState) {
         let operators = (1..=self.acts).map(|n| format!("operator-{n}"));
         let others = self.hosts.keys().cloned().chain(operators).filter(|other| other != host);
-        others.for_each(|other| f(&self.sim, &other));
+        others.for_each(|other| self.set_links(&[host], &[&other], state));
     }
 
     pub fn partition(&mut self, one: &[&str], other: &[&str]) {
         crate::record(format_args!("partition {one:?} | {other:?}"));
-        self.for_pairs(one, other, |sim, a, b| sim.partition(a, b));
+        self.set_links(one, other, LinkState::Cut);
     }
 
     pub fn heal(&mut self, one: &[&str], other: &[&str]) {
         crate::record(format_args!("heal {one:?} | {other:?}"));
-        self.for_pairs(one, other, |sim, a, b| sim.repair(a, b));
+        self.set_links(one, other, LinkState::Open);
     }
 
-    /// Blocks new connections from `from` to `to`. Connections that `to` opens still work.
+    /// Blocks new connections from `from` to `to`. UDP and the connections that `to` opens still work.
     pub fn block_connections(&mut self, from: &str, to: &str) {
         crate::record(format_args!("wall {from} -> {to}"));
-        self.host(from).blocked.add(self.sim.lookup(to));
+        lock(&self.network).link(self.sim.lookup(from), self.sim.lookup(to)).blocks_connections = true;
     }
 
     /// Drops everything that `from` sends to `to`.
     pub fn partition_oneway(&mut self, from: &str, to: &str) {
         crate::record(format_args!("partition {from} -> {to}"));
         self.sim.partition_oneway(from, to);
+        lock(&self.network).set_state(self.sim.lookup(from), self.sim.lookup(to), LinkState::Cut);
     }
 
     /// Holds back all messages between the two hosts. A later call of `release` delivers them all at once.
     pub fn hold(&mut self, one: &str, other: &str) {
         crate::record(format_args!("hold {one} | {other}"));
-        self.sim.hold(one, other);
+        self.set_links(&[one], &[other], LinkState::Held);
     }
 
     pub fn release(&mut self, one: &str, other: &str) {
         crate::record(format_args!("release {one} | {other}"));
         self.sim.release(one, other);
+        self.set_links(&[one], &[other], LinkState::Open);
     }
 
     /// Sets the maximum latency of the link between the two hosts.
     pub fn set_max_latency(&mut self, one: &str, other: &str, latency: Duration) {
         crate::record(format_args!("latency {one} | {other} {latency:?}"));
         self.sim.set_link_max_message_latency(one, other, latency);
+        for (from, to) in [(one, other), (other, one)] {
+            lock(&self.network).link(self.sim.lookup(from), self.sim.lookup(to)).max_latency = Some(latency);
+        }
     }
 
-    fn for_pairs(&mut self, one: &[&str], other: &[&str], f: impl Fn(&turmoil::Sim<'static>, &str, &str)) {
-        for a in one {
-            for b in other {
-                f(&self.sim, a, b);
+    fn set_links(&self, one: &[&str], other: &[&str], state: LinkState) {
+        for a in one.iter().map(|host| self.sim.lookup(*host)) {
+            for b in other.iter().map(|host| self.sim.lookup(*host)) {
+                match state {
+                    LinkState::Open => self.sim.repair(a, b),
+                    LinkState::Cut => self.sim.partition(a, b),
+                    LinkState::Held => self.sim.hold(a, b),
+                }
+                lock(&self.network).set_state(a, b, state);
+                lock(&self.network).set_state(b, a, state);
             }
         }
     }
 }
 
-#[derive(Clone)]
-struct HostSoftware {
-    name: String,
-    seed: u64,
-    kernel: Arc<FakeKernel>,
-    skew: Skew,
-    streams: Arc<StreamFaults>,
-    names: Arc<Names>,
-    blocked: Arc<BlockedAddresses>,
-    sent: Arc<crate::net::SentBytes>,
-    engines: Arc<SimEngines>,
-    data_dir: PathBuf,
-    roots: TrustRoots,
-    starts: Rc<Cell<u64>>,
-}
-
-impl HostSoftware {
-    async fn run(self) -> turmoil::Result {
-        let start = self.starts.get();
-        self.starts.set(start + 1);
-        let env = Env::new(
-            Arc::new(SimNet { faults: self.streams, names: self.names, blocked: self.blocked, sent: self.sent }),
-            self.kernel,
-            Arc::new(SimClock { skew: self.skew }),
-            self.engines,
-            derive(self.seed, &self.name, start),
-        );
-        let config = Config { data_dir: self.data_dir, default_name: self.name, ..Config::default() };
-        let node = Node::start(env, config, self.roots).await?;
-        node.run(None, CancellationToken::new()).await?;
-        Ok(())
-    }
-}
-
 /// Returns what the rules in `kernel` do with a new incoming TCP connection to `dest`.
 pub fn verdict(kernel: &FakeKernel, dest: &str) -> Verdict {
+    verdict_for(kernel, TCP, [192, 0, 2, 1].into(), dest.parse().expect("an address"))
+}
+
+pub(crate) fn verdict_for(kernel: &FakeKernel, protocol: u8, source: IpAddr, dest: IpAddr) -> Verdict {
     let packet = Packet {
         arrival: Arrival::Entered { interface: "eth0".into() },
-        source: "192.0.2.1".parse().expect("an address"),
-        dest: dest.parse().expect("an address"),
-        protocol: 6,
-        dest_port: 443,
+        source,
+        dest,
+        protocol,
+        dest_port: SERVER_PORT,
         mark: 0,
         reply: false,
         opening: true,
@@ -397,47 +378,14 @@ pub fn captures(kernel: &FakeKernel, dest: &str) -> bool {
     matches!(verdict(kernel, dest), Verdict::Captured { .. })
 }
 
+pub(crate) fn derive(seed: u64, label: &str, n: u64) -> [u8; 32] {
+    Sha256::new().chain_update(seed.to_be_bytes()).chain_update(n.to_be_bytes()).chain_update(label).finalize().into()
+}
+
 /// Creates a data directory, in memory if the system allows it. Harness B does not test disk failures, and syncing to a
 /// real disk is slow.
 fn scratch_directory() -> TempDir {
     const MEMORY: &str = "/dev/shm";
     let made = if Path::new(MEMORY).is_dir() { tempfile::tempdir_in(MEMORY) } else { tempfile::tempdir() };
     made.expect("a scratch directory")
-}
-
-pub(crate) fn derive(seed: u64, label: &str, n: u64) -> [u8; 32] {
-    Sha256::new().chain_update(seed.to_be_bytes()).chain_update(n.to_be_bytes()).chain_update(label).finalize().into()
-}
-
-/// Stub engines that accept every configuration and carry no traffic, because packets are not simulated.
-#[derive(Default)]
-struct SimEngines(Mutex<Option<watch::Receiver<Arc<Forwarding>>>>);
-
-impl Engines for SimEngines {
-    fn start(
-        &self,
-        _setup: EngineSetup,
-        forwarding: watch::Receiver<Arc<Forwarding>>,
-    ) -> BoxFuture<'_, io::Result<Box<dyn RunningEngines>>> {
-        *lock(&self.0) = Some(forwarding);
-        Box::pin(async move { Ok(Box::new(Idle) as Box<dyn RunningEngines>) })
-    }
-}
-
-struct Idle;
-
-impl RunningEngines for Idle {
-    fn intercept_ports(&self) -> InterceptPorts {
-        InterceptPorts { v4: 40001, v6: Some(40001) }
-    }
-
-    fn retire(&self) -> BoxFuture<'_, ()> {
-        Box::pin(async {})
-    }
-    fn finished(&self, _reached: bool) -> BoxFuture<'_, ()> {
-        Box::pin(async {})
-    }
-    fn shutdown(self: Box<Self>) -> BoxFuture<'static, ()> {
-        Box::pin(async {})
-    }
 }

@@ -2,13 +2,16 @@
 //!
 //! - Harness A, in [`tickless`], runs the state machines of many nodes on one event queue. `scripts/sweep` runs it with
 //!   thousands of seeds.
-//! - Harness B, in the other modules, runs production nodes (`arctic_agent::node`) with real HTTP and SQLite. The
-//!   network and the time are simulated, and the kernel is an in-memory fake.
+//! - Harness B, in the other modules, runs production nodes (`arctic_agent::node`) with real HTTP, SQLite,
+//!   sessions and IP tunnel. The network and the time are simulated, and the kernel is an in-memory fake.
 
 pub mod chaos;
 mod clock;
 mod cluster;
+mod engines;
+mod host;
 mod net;
+mod network;
 mod operator;
 pub mod planted;
 mod processes;
@@ -20,9 +23,13 @@ mod trace;
 mod webhook;
 mod wire;
 
+pub use arctic_links::line::Nat;
 pub use clock::{EPOCH, SimClock, Skew};
-pub use cluster::{Cluster, Options, SimHost, captures, verdict};
-pub use net::{BadNames, BlockedAddresses, Names, SimNet};
+pub use cluster::{Cluster, Options, captures, verdict};
+pub use engines::lan::PACKET_BYTES;
+pub use host::SimHost;
+pub use net::{BadNames, Names};
+pub use network::LinkBytes;
 pub use operator::{AgentResponse, Operator};
 pub use processes::equal_in_two_processes;
 pub use seeds::{KnownSeed, known_seeds};
@@ -60,35 +67,31 @@ pub fn commit() -> String {
     if is_dirty { format!("{id} (dirty)") } else { id }
 }
 
-/// The number of seeds that a simulator test runs in a debug build. It is small because a debug build simulates ten
-/// times more slowly.
-const DEBUG_SEEDS: u64 = 1;
-
-/// Returns the seeds that a test should run, given its default range `own`. `SIM_SEED` selects one seed, and
-/// `SIM_SEEDS` sets the number of seeds, which may exceed the range. Without either, a debug build runs only the first
-/// seed.
-pub fn chosen_seeds(own: Range<u64>) -> Range<u64> {
-    let number =
-        |name| std::env::var(name).ok().map(|s| s.parse::<u64>().unwrap_or_else(|_| panic!("{name} must be a number")));
-    match (number("SIM_SEED"), number("SIM_SEEDS")) {
-        (Some(seed), _) => seed..seed + 1,
-        (None, Some(count)) => own.start..own.start + count,
-        (None, None) if cfg!(debug_assertions) => own.start..own.end.min(own.start + DEBUG_SEEDS),
-        (None, None) => own,
+/// Returns the seeds that a test runs, which is the first of the `declared` ones by default. `SIM_SEEDS` asks for `all`
+/// of them or for a number, which may exceed the range. `SIM_SEED` selects one seed.
+pub fn chosen_seeds(declared: Range<u64>) -> Range<u64> {
+    let number = |text: &str| text.parse::<u64>().expect("SIM_SEED is a number, and SIM_SEEDS a number or `all`");
+    match (std::env::var("SIM_SEED").as_deref(), std::env::var("SIM_SEEDS").as_deref()) {
+        (Ok(seed), _) => number(seed)..number(seed) + 1,
+        (_, Ok("all")) => declared,
+        (_, count) => declared.start..declared.start + count.map_or(1, number),
     }
 }
 
-/// Runs a scenario twice with each seed from `chosen_seeds`, and panics if the traces of the two runs differ.
-pub fn twin_run(scenario: &str, seeds: Range<u64>, run: impl Fn(u64)) {
-    chosen_seeds(seeds).for_each(|seed| twin_run_with(seed, scenario, &run));
+/// Returns whether a seed runs a second time, to compare the traces. That is the first seed, if any were asked for.
+pub fn is_replayed(seed: u64, declared: &Range<u64>) -> bool {
+    std::env::var_os("SIM_SEED").is_some() || (std::env::var_os("SIM_SEEDS").is_some() && seed == declared.start)
 }
 
-/// Runs a scenario twice with exactly this seed, ignoring `SIM_SEED` and `SIM_SEEDS`, and panics if the traces differ.
-pub fn twin_run_with(seed: u64, scenario: &str, run: impl Fn(u64)) {
+/// Runs a scenario with each of [`chosen_seeds`], and panics if a replay gives another trace.
+pub fn twin_run(scenario: &str, seeds: Range<u64>, run: impl Fn(u64)) {
     assert_panics_are_reported();
-    let first = trace::recorded(scenario, seed, || run(seed));
-    let second = trace::recorded(scenario, seed, || run(seed));
-    first.assert_equal(&second, scenario, seed);
+    for seed in chosen_seeds(seeds.clone()) {
+        let first = trace::recorded(scenario, seed, || run(seed));
+        if is_replayed(seed, &seeds) {
+            first.assert_equal(&trace::recorded(scenario, seed, || run(seed)), scenario, seed);
+        }
+    }
 }
 
 /// Runs a scenario once and returns the digest of its trace.

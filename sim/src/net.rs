@@ -1,45 +1,26 @@
-use crate::{StreamFaults, wire::Counted};
-use arctic_core::model::{Endpoint, PeerId};
-use arctic_host::env::{BoxFuture, BoxListener, BoxStream, Listener, Net, UsageMeter};
+use crate::{
+    SimHost, StreamFaults,
+    engines::inside_tcp::{Accepted, ToEngine},
+    wire::Counted,
+};
+use arctic_core::model::{Endpoint, lock};
+use arctic_host::env::{BoxFuture, BoxListener, BoxStream, Listener, Net};
 use std::{
-    borrow::Cow,
-    collections::{BTreeMap, BTreeSet},
     io,
     net::{IpAddr, Ipv4Addr, SocketAddr},
     sync::{
-        Arc, Mutex, PoisonError,
+        Mutex, PoisonError,
         atomic::{AtomicU64, Ordering},
     },
 };
+use tokio::io::{AsyncBufReadExt, BufReader};
 use turmoil::net::{TcpListener, TcpStream};
 
-/// The bytes that a host has sent to each peer, with estimated headers.
-pub type SentBytes = Mutex<BTreeMap<PeerId, Arc<AtomicU64>>>;
-
-/// The simulated network as one host sees it. `faults` affects the connections that the host opens, and `names` affects
-/// its DNS lookups.
-#[derive(Default)]
-pub struct SimNet {
-    pub faults: Arc<StreamFaults>,
-    pub names: Arc<Names>,
-    pub blocked: Arc<BlockedAddresses>,
-    pub sent: Arc<SentBytes>,
-}
-
-/// The addresses to which a host cannot open connections. Its connection attempts are silently dropped.
-#[derive(Default)]
-pub struct BlockedAddresses(Mutex<BTreeSet<IpAddr>>);
-
-impl BlockedAddresses {
-    pub fn add(&self, address: IpAddr) {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).insert(address);
-    }
-
-    async fn meet(&self, address: IpAddr) {
-        if self.0.lock().unwrap_or_else(PoisonError::into_inner).contains(&address) {
-            std::future::pending().await
-        }
-    }
+/// TCP and DNS as one agent process sees them.
+#[derive(Clone)]
+pub(crate) struct SimNet {
+    pub host: SimHost,
+    pub engine: ToEngine,
 }
 
 /// The wrong response that a host's DNS server gives for every name.
@@ -68,54 +49,73 @@ impl Names {
         self.asked.load(Ordering::Relaxed)
     }
 
-    fn resolve<'a>(&self, host: &'a str) -> io::Result<Cow<'a, str>> {
+    pub(crate) fn look_up(&self, host: &str) -> io::Result<IpAddr> {
+        if let Ok(ip) = host.parse() {
+            return Ok(ip);
+        }
         let bad = self.bad.lock().unwrap_or_else(PoisonError::into_inner).clone();
         if bad.is_some() {
             self.asked.fetch_add(1, Ordering::Relaxed);
         }
         match bad {
-            None => Ok(host.into()),
-            Some(BadNames::LeadTo(other)) => Ok(other.into()),
+            None => Ok(turmoil::lookup(host)),
+            Some(BadNames::LeadTo(other)) => Ok(turmoil::lookup(other)),
             Some(BadNames::Unknown) => Err(io::Error::new(io::ErrorKind::NotFound, format!("no such host: {host}"))),
         }
     }
 }
 
-impl Net for SimNet {
-    fn meter(&self, stream: &mut BoxStream, peer: PeerId, _: &Arc<UsageMeter>) {
-        let sent = self.sent.lock().unwrap_or_else(PoisonError::into_inner).entry(peer).or_default().clone();
-        let inner = std::mem::replace(stream, Box::new(tokio::io::empty()));
-        *stream = Box::new(Counted { inner, sent });
+impl SimNet {
+    fn counted(&self, stream: BoxStream, remote: IpAddr) -> BoxStream {
+        Counted::boxed(stream, lock(&self.host.network).link(self.host.address, remote).tcp_bytes.clone())
     }
 
+    fn accepted(&self, stream: BoxStream) -> Box<Accepted> {
+        Box::new(Accepted { stream: BufReader::new(stream), engine: Some(self.engine.clone()) })
+    }
+}
+
+impl Net for SimNet {
     fn listen(&self, addr: SocketAddr) -> BoxFuture<'_, io::Result<BoxListener>> {
         Box::pin(async move {
             let addr = SocketAddr::new(IpAddr::V4(Ipv4Addr::UNSPECIFIED), addr.port());
-            Ok(Box::new(SimListener(TcpListener::bind(addr).await?)) as BoxListener)
+            Ok(Box::new(SimListener(TcpListener::bind(addr).await?, self.clone())) as BoxListener)
         })
     }
 
     fn resolve<'a>(&'a self, host: &'a str) -> BoxFuture<'a, io::Result<Vec<IpAddr>>> {
-        Box::pin(async move { Ok(vec![turmoil::lookup(&*self.names.resolve(host)?)]) })
+        Box::pin(async move { Ok(vec![self.host.names.look_up(host)?]) })
     }
 
     fn connect<'a>(&'a self, to: &'a Endpoint) -> BoxFuture<'a, io::Result<BoxStream>> {
         Box::pin(async move {
-            let host = if to.ip().is_some() { to.host().into() } else { self.names.resolve(to.host())? };
-            self.blocked.meet(turmoil::lookup(&*host)).await;
-            let stream = TcpStream::connect((&*host, to.port())).await?;
-            Ok(StreamFaults::meet(&self.faults, stream))
+            let remote = self.host.names.look_up(to.host())?;
+            if !lock(&self.host.network).admits_connection(self.host.address, remote) {
+                return std::future::pending().await;
+            }
+            let stream = TcpStream::connect((remote, to.port())).await?;
+            Ok(self.counted(StreamFaults::meet(&self.host.streams, stream), remote))
+        })
+    }
+
+    fn turn_around(&self, stream: BoxStream) -> BoxFuture<'_, io::Result<(BoxStream, SocketAddr)>> {
+        Box::pin(async {
+            let mut accepted = self.accepted(stream);
+            if accepted.stream.fill_buf().await?.is_empty() {
+                return Err(io::ErrorKind::UnexpectedEof.into());
+            }
+            Ok((accepted as BoxStream, (Ipv4Addr::UNSPECIFIED, 0).into()))
         })
     }
 }
 
-struct SimListener(TcpListener);
+struct SimListener(TcpListener, SimNet);
 
 impl Listener for SimListener {
     fn accept(&mut self) -> BoxFuture<'_, io::Result<(BoxStream, SocketAddr)>> {
         Box::pin(async {
             let (stream, from) = self.0.accept().await?;
-            Ok((Box::new(stream) as BoxStream, from))
+            Ok((self.1.accepted(self.1.counted(Box::new(stream), from.ip())) as BoxStream, from))
         })
     }
 }

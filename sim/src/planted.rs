@@ -55,10 +55,13 @@ pub enum Bug {
     WritesPastGrace,
     /// Planted bug: a node starts on a damaged database instead of setting it aside.
     DamageServed,
+    /// Planted bug: a new process numbers its aliases from 1 again while conntrack still has the old ones, so a client
+    /// gets the replies for another. Only harness B runs this code.
+    SwappedClients,
 }
 
 impl Bug {
-    pub const ALL: [Bug; 21] = [
+    pub const ALL: [Bug; 22] = [
         Bug::VersionCheckSkipped,
         Bug::WallClockDecidesOrder,
         Bug::TombstonesForgotten,
@@ -80,6 +83,7 @@ impl Bug {
         Bug::MergeForgetsId,
         Bug::WritesPastGrace,
         Bug::DamageServed,
+        Bug::SwappedClients,
     ];
 
     /// Returns whether this planted bug is enabled on the current thread.
@@ -111,6 +115,7 @@ impl Bug {
             Bug::MergeForgetsId => "merge-forgets-id",
             Bug::WritesPastGrace => "writes-past-grace",
             Bug::DamageServed => "damage-served",
+            Bug::SwappedClients => "swapped-clients",
         }
     }
 }

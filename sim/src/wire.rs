@@ -1,4 +1,4 @@
-//! Estimates what the channels between peers would send on a real network.
+//! Estimates what the TCP connections between hosts would send on a real network.
 
 use arctic_host::env::BoxStream;
 use std::{
@@ -17,8 +17,16 @@ const HEADER_BYTES: usize = 2 * 66;
 const SEGMENT_BYTES: usize = 1400;
 
 pub(crate) struct Counted {
-    pub inner: BoxStream,
-    pub sent: Arc<AtomicU64>,
+    inner: BoxStream,
+    sent: Arc<AtomicU64>,
+}
+
+impl Counted {
+    /// Begins with this end's share of the segments that open and close a connection.
+    pub fn boxed(inner: BoxStream, sent: Arc<AtomicU64>) -> BoxStream {
+        sent.fetch_add(2 * HEADER_BYTES as u64, Ordering::Relaxed);
+        Box::new(Self { inner, sent })
+    }
 }
 
 impl AsyncRead for Counted {

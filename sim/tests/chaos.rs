@@ -1,7 +1,7 @@
 //! Runs production nodes under random faults, and checks that every invariant holds soon after the faults end.
 
-use sim::chaos::{Shape, check, known_seeds};
-use sim::{twin_run, twin_run_with};
+use sim::chaos::{Shape, check};
+use sim::twin_run;
 use std::time::Duration;
 
 const SEEDS: std::ops::Range<u64> = 1..4;
@@ -10,11 +10,4 @@ const SHORT: Shape = Shape { chaos: Duration::from_secs(60), nodes: None, checks
 #[test]
 fn every_invariant_holds_after_random_faults() {
     twin_run("every_invariant_holds_after_random_faults", SEEDS, |seed| check(seed, SHORT));
-}
-
-#[test]
-fn regression_seeds_pass() {
-    for seed in known_seeds().expect("the list of seeds") {
-        twin_run_with(seed, "regression_seeds_pass", |seed| check(seed, Shape::default()));
-    }
 }

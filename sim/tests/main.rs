@@ -12,4 +12,5 @@ mod reports;
 mod restricted;
 mod scenarios;
 mod tickless_scenarios;
+mod traffic;
 mod twins;

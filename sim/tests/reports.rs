@@ -215,8 +215,9 @@ mod slow {
             let ids = ids.take();
             let [_settling, busiest] = [(); 2].map(|()| {
                 pass(&mut cluster, IDLE_S);
-                let sent = |from: usize, to: usize| cluster.host(&names[from]).take_bytes_to(ids[to]);
-                (0..50).flat_map(|a| (0..a).map(move |b| sent(a, b) + sent(b, a))).max().unwrap() * 86_400 / IDLE_S
+                let pairs = (0..50).flat_map(|a| (0..a).map(move |b| (a, b)));
+                let links = pairs.map(|(a, b)| cluster.take_bytes(&names[a], &names[b]));
+                links.map(|bytes| bytes.tcp + bytes.udp).max().unwrap() * 86_400 / IDLE_S
             });
             println!("the busiest idle pair costs {busiest} bytes a day");
 

@@ -68,97 +68,6 @@ async fn id_of(op: &Operator, host: &str) -> String {
     identity(op, host).await["peer_id"].as_str().expect("an id").to_owned()
 }
 
-/// Writes more state than fits into one gossip message, using the largest records that the API creates.
-#[test]
-fn oversize_state_never_wedges_the_queue() {
-    const SERVICES: usize = 24;
-    const ROUTES: usize = 1000;
-    twin_run("oversize_state_never_wedges_the_queue", 1..2, |seed| {
-        let mut cluster = joined(&Options::new(seed, 3));
-        cluster.partition(&["n3"], &["n1", "n2"]);
-        cluster.act(|op| async move {
-            let target = id_of(&op, "n2").await;
-            for n in 0..SERVICES {
-                let service = op.post("n1", "/v1/services", json!({"target_peer_id": target})).await.expect(201);
-                let path = format!("/v1/services/{}/routes", service["id"].as_str().expect("an id"));
-                let route = |r: usize| {
-                    let host = |kind: &str| format!("2001:db8:{kind}:{n:x}:1111:2222:3333:{r:x}/128");
-                    json!({"source_cidr": host("aaaa"), "dest_cidr": host("bbbb")})
-                };
-                let routes: Vec<Value> = (0..ROUTES).map(route).collect();
-                op.post("n1", &path, json!({ "routes": routes })).await.expect(201);
-                let refused = op.post("n1", &path, json!({"routes": [route(ROUTES)]})).await;
-                assert!(
-                    (400..500).contains(&refused.status),
-                    "the oversize record is rejected at its source: {refused:?}"
-                );
-            }
-            let huge = "x".repeat(1000 << 10);
-            op.post("n1", "/v1/services", json!({"target_peer_id": target, "name": huge})).await.expect(400);
-        });
-        cluster.heal(&["n3"], &["n1", "n2"]);
-        cluster.act(|op| async move {
-            let [source, target] = [id_of(&op, "n3").await, id_of(&op, "n2").await];
-            let small = json!({"source_peer_id": source, "target_peer_id": target, "name": "small"});
-            op.post("n3", "/v1/services", small).await.expect(201);
-            for host in ["n1", "n2", "n3"] {
-                let all = |a: &AgentResponse| a.body["services"].as_array().map_or(0, Vec::len) == SERVICES + 1;
-                op.eventually(host, "/v1/services", CONVERGENCE, all).await;
-                op.eventually(host, "/v1/cluster/status", CONVERGENCE, |a| a.body["converged"] == true).await;
-            }
-        });
-    });
-}
-
-#[test]
-fn restart_never_changes_membership() {
-    const RESTARTS: usize = 100;
-    twin_run("restart_never_changes_membership", 1..2, |seed| {
-        let mut cluster = joined(&Options::new(seed, 4));
-        let hosts = cluster.names();
-        let mut rng = arctic_core::model::Rng::from_seed([u8::try_from(seed).unwrap_or(0); 32]);
-        let (told, names) = (std::rc::Rc::new(std::cell::RefCell::new(Vec::new())), hosts.clone());
-        let ids = told.clone();
-        cluster.act(|op| async move {
-            for host in &names {
-                let id = identity(&op, host).await;
-                ids.borrow_mut().push(id);
-            }
-        });
-        let before = told.take();
-        let (mut left, mut down): (usize, Option<(String, Duration)>) = (RESTARTS, None);
-        let mut next = cluster.elapsed();
-        let idle = Duration::from_secs(3) * u32::try_from(RESTARTS).unwrap_or(u32::MAX);
-        cluster.act_while(
-            |_| async move { tokio::time::sleep(idle).await },
-            |cluster| {
-                let now = cluster.elapsed();
-                if now < next {
-                    return;
-                }
-                match down.take() {
-                    Some((host, _)) => cluster.restart(&host),
-                    None if left > 0 => {
-                        left -= 1;
-                        let host = hosts[rng.below(hosts.len() as u64) as usize].clone();
-                        cluster.crash(&host);
-                        down = Some((host, now));
-                    }
-                    None => {}
-                }
-                next = now + Duration::from_millis(100 + rng.below(2_400));
-            },
-        );
-        assert_eq!((left, down), (0, None), "all restarts were made");
-        cluster.act(|op| async move {
-            all_healthy(&op, &hosts).await;
-            for (host, before) in hosts.iter().zip(before) {
-                assert_eq!(identity(&op, host).await, before, "{host} keeps its identity and its cluster");
-            }
-        });
-    });
-}
-
 #[test]
 fn bootstrap_and_join_stampede() {
     const CALLS: usize = 100;
@@ -220,4 +129,99 @@ fn bootstrap_and_join_stampede() {
             assert!(opened.get() > 0, "the flood opened at least one session");
         });
     });
+}
+
+mod slow {
+    use super::*;
+
+    /// Writes more state than fits into one gossip message, using the largest records that the API creates.
+    #[test]
+    fn oversize_state_never_wedges_the_queue() {
+        const SERVICES: usize = 24;
+        const ROUTES: usize = 1000;
+        twin_run("oversize_state_never_wedges_the_queue", 1..2, |seed| {
+            let mut cluster = joined(&Options::new(seed, 3));
+            cluster.partition(&["n3"], &["n1", "n2"]);
+            cluster.act(|op| async move {
+                let target = id_of(&op, "n2").await;
+                for n in 0..SERVICES {
+                    let service = op.post("n1", "/v1/services", json!({"target_peer_id": target})).await.expect(201);
+                    let path = format!("/v1/services/{}/routes", service["id"].as_str().expect("an id"));
+                    let route = |r: usize| {
+                        let host = |kind: &str| format!("2001:db8:{kind}:{n:x}:1111:2222:3333:{r:x}/128");
+                        json!({"source_cidr": host("aaaa"), "dest_cidr": host("bbbb")})
+                    };
+                    let routes: Vec<Value> = (0..ROUTES).map(route).collect();
+                    op.post("n1", &path, json!({ "routes": routes })).await.expect(201);
+                    let refused = op.post("n1", &path, json!({"routes": [route(ROUTES)]})).await;
+                    assert!(
+                        (400..500).contains(&refused.status),
+                        "the oversize record is rejected at its source: {refused:?}"
+                    );
+                }
+                let huge = "x".repeat(1000 << 10);
+                op.post("n1", "/v1/services", json!({"target_peer_id": target, "name": huge})).await.expect(400);
+            });
+            cluster.heal(&["n3"], &["n1", "n2"]);
+            cluster.act(|op| async move {
+                let [source, target] = [id_of(&op, "n3").await, id_of(&op, "n2").await];
+                let small = json!({"source_peer_id": source, "target_peer_id": target, "name": "small"});
+                op.post("n3", "/v1/services", small).await.expect(201);
+                for host in ["n1", "n2", "n3"] {
+                    let all = |a: &AgentResponse| a.body["services"].as_array().map_or(0, Vec::len) == SERVICES + 1;
+                    op.eventually(host, "/v1/services", CONVERGENCE, all).await;
+                    op.eventually(host, "/v1/cluster/status", CONVERGENCE, |a| a.body["converged"] == true).await;
+                }
+            });
+        });
+    }
+
+    #[test]
+    fn restart_never_changes_membership() {
+        const RESTARTS: usize = 100;
+        twin_run("restart_never_changes_membership", 1..2, |seed| {
+            let mut cluster = joined(&Options::new(seed, 4));
+            let hosts = cluster.names();
+            let mut rng = arctic_core::model::Rng::from_seed([u8::try_from(seed).unwrap_or(0); 32]);
+            let (told, names) = (std::rc::Rc::new(std::cell::RefCell::new(Vec::new())), hosts.clone());
+            let ids = told.clone();
+            cluster.act(|op| async move {
+                for host in &names {
+                    let id = identity(&op, host).await;
+                    ids.borrow_mut().push(id);
+                }
+            });
+            let before = told.take();
+            let (mut left, mut down): (usize, Option<(String, Duration)>) = (RESTARTS, None);
+            let mut next = cluster.elapsed();
+            let idle = Duration::from_secs(3) * u32::try_from(RESTARTS).unwrap_or(u32::MAX);
+            cluster.act_while(
+                |_| async move { tokio::time::sleep(idle).await },
+                |cluster| {
+                    let now = cluster.elapsed();
+                    if now < next {
+                        return;
+                    }
+                    match down.take() {
+                        Some((host, _)) => cluster.restart(&host),
+                        None if left > 0 => {
+                            left -= 1;
+                            let host = hosts[rng.below(hosts.len() as u64) as usize].clone();
+                            cluster.crash(&host);
+                            down = Some((host, now));
+                        }
+                        None => {}
+                    }
+                    next = now + Duration::from_millis(100 + rng.below(2_400));
+                },
+            );
+            assert_eq!((left, down), (0, None), "all restarts were made");
+            cluster.act(|op| async move {
+                all_healthy(&op, &hosts).await;
+                for (host, before) in hosts.iter().zip(before) {
+                    assert_eq!(identity(&op, host).await, before, "{host} keeps its identity and its cluster");
+                }
+            });
+        });
+    }
 }

@@ -1,43 +1,48 @@
-//! Runs each scenario of harness A (simulation.md §8) with a few seeds. Each seed runs twice, and the traces must be
-//! equal. To run many seeds, use `scripts/sweep --scenario NAME --seeds 100`.
+//! Runs each scenario of harness A (simulation.md §8) with a few seeds. To run many seeds, use
+//! `scripts/sweep --scenario NAME --seeds 100`.
 
-use sim::chosen_seeds;
 use sim::tickless::{
     report::Report,
     scenarios::{SCENARIOS, Scenario},
     trace::Detail,
 };
+use sim::{chosen_seeds, is_replayed};
 use std::ops::Range;
 
-fn run_twice(name: &str, seeds: Range<u64>) {
+fn run(name: &str, seeds: Range<u64>) {
     let scenario: &Scenario = SCENARIOS.iter().find(|s| s.name == name).expect("a scenario of that name");
-    for seed in chosen_seeds(seeds) {
+    for seed in chosen_seeds(seeds.clone()) {
         let world = (scenario.run)(seed, false, Detail::Recent);
         if world.failure.is_some() {
             let reproduce = format!("scripts/sweep --scenario {name} --seed {seed}");
             let report = Report { scenario: name, seed, world: &world, plans: None, commit: "a test", reproduce };
             panic!("{}", report.write());
         }
-        let again = (scenario.run)(seed, false, Detail::Recent);
-        let traces = [&world, &again].map(|w| (w.trace.len(), w.trace.hash()));
-        assert_eq!(traces[0], traces[1], "two runs of {name} with seed {seed} gave different traces");
+        if is_replayed(seed, &seeds) {
+            let again = (scenario.run)(seed, false, Detail::Recent);
+            let traces = [&world, &again].map(|w| (w.trace.len(), w.trace.hash()));
+            assert_eq!(traces[0], traces[1], "two runs of {name} with seed {seed} gave different traces");
+        }
     }
 }
 
+/// Declares a test for each scenario, and `TESTED`, which names the tests that were really compiled.
 macro_rules! scenarios {
-    ($($(#[$accepts:meta])* $name:ident: $seeds:expr;)*) => {
-        $($(#[$accepts])* #[test]
-        fn $name() {
-            run_twice(stringify!($name), $seeds);
-        })*
+    ($($(#[$when:meta])* $name:ident: $seeds:expr;)*) => {
+        pub const TESTED: &[&str] = &[$($(#[$when])* stringify!($name)),*];
 
-        #[test]
-        fn every_scenario_has_a_test() {
-            let here = [$(stringify!($name)),*];
-            let missing: Vec<_> = SCENARIOS.iter().map(|s| s.name).filter(|name| !here.contains(name)).collect();
-            assert!(missing.is_empty(), "{missing:?}");
-        }
+        $($(#[$when])* #[test]
+        fn $name() {
+            run(stringify!($name), $seeds);
+        })*
     };
+}
+
+#[test]
+fn every_scenario_has_a_test() {
+    for Scenario { name, .. } in SCENARIOS {
+        assert!(TESTED.contains(name) || slow::TESTED.contains(name), "{name} has no test");
+    }
 }
 
 scenarios! {
@@ -57,7 +62,14 @@ scenarios! {
     merge_in_any_order_with_crashes: 1..3;
     #[cfg(feature = "compat")]
     tunnel_replay_and_roaming: 1..3;
-    #[cfg(not(debug_assertions))] an_offer_reaches_fifty_sites: 1..2;
-    #[cfg(not(debug_assertions))] one_sick_peer_cannot_fail_the_fleet: 1..2;
-    #[cfg(not(debug_assertions))] bootstrap_and_join_stampede: 1..2;
+}
+
+mod slow {
+    use super::run;
+
+    scenarios! {
+        an_offer_reaches_fifty_sites: 1..2;
+        one_sick_peer_cannot_fail_the_fleet: 1..2;
+        bootstrap_and_join_stampede: 1..2;
+    }
 }

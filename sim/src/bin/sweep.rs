@@ -1,5 +1,5 @@
-//! The program behind `scripts/sweep`. It runs many seeds of either harness on all cores, replays a single seed, checks
-//! that planted bugs are found, and prints measurements.
+//! The program behind `scripts/sweep`. It runs many seeds of either harness on all cores, replays a single seed, and
+//! checks that planted bugs are found.
 
 use clap::{Parser, ValueEnum};
 use sim::chaos::{self, Shape};
@@ -74,25 +74,12 @@ struct Args {
     /// Number of threads (default: one per core)
     #[arg(long)]
     threads: Option<usize>,
-    /// Plant each named bug in turn (default: all bugs) and check that the simulator finds it
+    /// Plant each named bug in turn (default: all that the tier runs) and check that the simulator finds it
     #[arg(long, num_args = 0.., value_name = "BUG")]
     canaries: Option<Vec<String>>,
     /// Enable the deliberately planted bug with this name
     #[arg(long)]
     plant: Option<String>,
-    /// Measure gossip traffic, convergence time and memory in large simulated clusters (N1-N8 in simulation.md §7)
-    #[arg(long)]
-    scale: bool,
-    /// With --scale, run the long measurements (24 h of health checks, 30 min of churn) to the end, without a real-time
-    /// limit
-    #[arg(long, requires = "scale")]
-    whole: bool,
-    /// Measure the speed and coverage of the simulator itself (S1-S12 in simulation.md §7)
-    #[arg(long)]
-    bench: bool,
-    /// Print the trace hash of each seed, to compare it with another process
-    #[arg(long)]
-    hashes: bool,
     /// Time limit in seconds for reducing a failed run to the faults that cause the failure
     #[arg(long, default_value_t = 120)]
     shrink_seconds: u64,
@@ -122,18 +109,10 @@ fn main() -> ExitCode {
         canaries(&args, names)
     } else if args.tier == Tier::B {
         whole_nodes(&args)
-    } else if args.bench {
-        sim::tickless::scale::print_bench();
-        true
-    } else if args.scale {
-        sim::tickless::scale::print_scale(args.whole);
-        true
     } else if let Some(seed) = args.seed {
         replay(&args, seed)
     } else if args.scenarios {
         all_scenarios(&args)
-    } else if args.hashes {
-        hashes(&args)
     } else {
         sweep(&args)
     };
@@ -362,21 +341,6 @@ fn run_kind_of(args: &Args) -> Option<RunKind> {
     run_kind
 }
 
-fn hashes(args: &Args) -> bool {
-    let Some(run_kind) = run_kind_of(args) else { return false };
-    let seeds: Vec<u64> = chosen(args, SEEDS).collect();
-    let found = Mutex::new(BTreeMap::new());
-    on_threads(args, &seeds, |seed| {
-        let trace = run_kind.run(seed, Detail::Recent).world.trace;
-        found.lock().unwrap_or_else(|p| p.into_inner()).insert(seed, (trace.hash(), trace.len()));
-        true
-    });
-    for (seed, (hash, lines)) in found.into_inner().unwrap_or_else(|p| p.into_inner()) {
-        println!("{} {seed} {hash:016x} {lines}", run_kind.name());
-    }
-    true
-}
-
 /// Runs `work` for the seeds in order, on all threads, and stops as soon as `work` returns false.
 fn on_threads(args: &Args, seeds: &[u64], work: impl Fn(u64) -> bool + Sync) {
     let (next, stop) = (AtomicU64::new(0), AtomicBool::new(false));
@@ -538,12 +502,16 @@ fn canaries(args: &Args, names: &[String]) -> bool {
     let named: Option<Vec<Bug>> = names.iter().map(|name| bug_of(name)).collect();
     let Some(mut bugs) = named else { return false };
     if bugs.is_empty() {
-        bugs = Bug::ALL.to_vec();
+        bugs = Bug::ALL.into_iter().filter(|bug| args.tier == Tier::B || *bug != Bug::SwappedClients).collect();
     }
     let mut all = true;
     for bug in bugs {
         let started = wall();
-        let found = if args.tier == Tier::A { found_by_machines(args, bug) } else { found_by_nodes(args, bug) };
+        let found = match (args.tier, bug) {
+            (Tier::A, _) => found_by_machines(args, bug),
+            (Tier::B, Bug::SwappedClients) => found_by_clients(args, bug),
+            (Tier::B, _) => found_by_nodes(args, bug),
+        };
         let took = started.elapsed().as_secs_f64();
         match found {
             Some((seed, run_kind, invariant)) => {
@@ -625,6 +593,16 @@ fn found_by_nodes(args: &Args, bug: Bug) -> Found {
         !is_green
     });
     found.into_inner().unwrap_or_else(|p| p.into_inner())
+}
+
+/// Searches for a seed of harness B in which the planted bug gives a client the reply for another (invariant P1).
+fn found_by_clients(args: &Args, bug: Bug) -> Found {
+    (args.from..args.from + CANARY_SEEDS).find_map(|seed| {
+        planted::plant(&[bug]);
+        let violated = chaos::run_delivery(seed);
+        planted::plant(&[]);
+        Some((seed, CHAOS, violated.filter(|v| v.starts_with("P1") && chaos::run_delivery(seed).is_none())?))
+    })
 }
 
 fn is_found_before(found: &Mutex<Found>, seed: u64) -> bool {

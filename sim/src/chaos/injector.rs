@@ -4,7 +4,7 @@ use super::{
     faults::{Fault, Planned},
     memory::Memory,
 };
-use crate::{Cluster, clock::drifted_ms};
+use crate::{Cluster, clock::drifted_ms, network::LinkState};
 use arctic_agent::store::Store;
 use arctic_core::wire::record::Record;
 use arctic_host::kernel::{FakeKernel, Fault as KernelFault};
@@ -22,14 +22,6 @@ const DATA_LOSS_DOWN: Duration = Duration::from_secs(2);
 const DATABASE: &str = "arctic.db";
 const LOG: &str = "arctic.db-wal";
 const LOG_INDEX: &str = "arctic.db-shm";
-
-/// Whether the injected faults currently let messages from one host to another pass, drop them, or hold them back.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum LinkState {
-    Open,
-    Cut,
-    Held,
-}
 
 pub(super) struct FaultInjector {
     /// The faults that have not started yet, in reverse order of their start time.

@@ -2,6 +2,7 @@
 //! what was acknowledged. After the faults have ended, every invariant must hold within a time limit.
 
 pub mod containment;
+pub mod delivery;
 mod errands;
 mod faults;
 mod injector;
@@ -13,7 +14,7 @@ mod workload;
 pub use errands::Errand;
 pub use faults::{FAULT_NAMES, Fault, Planned};
 pub use inspection::CONVERGENCE_BOUND;
-pub use sweep::{Summary, idle, shrink, sweep};
+pub use sweep::{Summary, shrink, sweep};
 
 use crate::{Cluster, Options, Trace, cluster::derive, planted::Bug, tickless::panic_text, trace};
 use arctic_core::model::Rng;
@@ -40,6 +41,8 @@ const HISTORY_LINES: usize = 24;
 /// The simulated time during which a run injects faults, unless the caller chooses another duration.
 const CHAOS: Duration = Duration::from_secs(120);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(12);
+/// A client sends about twice a second.
+const STEPS_PER_REQUEST: u64 = 100;
 const JOINING_BOUND: Duration = Duration::from_secs(60);
 
 /// The result of running one seed with random faults in harness B.
@@ -78,7 +81,7 @@ pub struct Shape {
     pub chaos: Duration,
     /// The number of nodes in the simulated cluster. With `None`, a number from 3 to 6 is chosen at random.
     pub nodes: Option<usize>,
-    /// Whether the seed also runs a second cluster, in which a restricted member is stolen.
+    /// Whether the seed also runs the clusters of [`delivery::check`] and [`containment::check`].
     pub checks_containment: bool,
 }
 
@@ -100,6 +103,11 @@ pub fn run_from_joined(seed: u64, joined: impl Fn()) -> ChaosReport {
     run_with(seed, Shape { checks_containment: false, ..Shape::default() }, |_| true, joined)
 }
 
+/// Runs only the cluster of [`delivery::check`], and returns the invariant that it violates.
+pub fn run_delivery(seed: u64) -> Option<String> {
+    catch_unwind(|| delivery::check(seed)).err().map(|panic| panic_text(panic.as_ref()))
+}
+
 /// Simulates one seed, injecting only those of its faults whose list position the predicate `keep` accepts.
 pub fn run_part(seed: u64, shape: Shape, keep: impl Fn(usize) -> bool) -> ChaosReport {
     run_with(seed, shape, keep, || {})
@@ -110,6 +118,7 @@ fn run_with(seed: u64, shape: Shape, keep: impl Fn(usize) -> bool, joined: impl 
     let ended = catch_unwind(AssertUnwindSafe(|| {
         play(&mut outcome, shape, keep, joined);
         if shape.checks_containment && outcome.violated.is_empty() {
+            delivery::check(seed);
             containment::check(seed);
         }
     }));
@@ -243,10 +252,19 @@ fn play(outcome: &mut ChaosReport, shape: Shape, keep: impl Fn(usize) -> bool, j
         data_loss_host: data_loss_host.clone(),
         ends_at: shape.chaos,
     };
-    cluster.act_while(|op| workload(op).run(), |cluster| injector.step(cluster));
+    let mut clients = Rng::from_seed(derive(outcome.seed, "clients", 0));
+    let step = |cluster: &mut Cluster| {
+        injector.step(cluster);
+        if clients.below(STEPS_PER_REQUEST) == 0 {
+            delivery::send_any(cluster, &mut clients);
+        }
+    };
+    cluster.act_while(|op| workload(op).run(), step);
     outcome.fired = injector.stop_faults(&mut cluster);
     outcome.acknowledged = memory.borrow().acknowledged;
 
+    let mut members = peer_ids.clone();
+    members.retain(|host, _| memory.borrow().is_member(host) == Some(true));
     let kernels = hosts.iter().map(|h| (h.clone(), cluster.host(h).kernel.clone())).collect();
     let verdict = Rc::new(RefCell::new(Ok(Duration::ZERO)));
     let collected = verdict.clone();
@@ -260,6 +278,15 @@ fn play(outcome: &mut ChaosReport, shape: Shape, keep: impl Fn(usize) -> bool, j
     match verdict {
         Ok(after) => outcome.converged_after = after,
         Err(failing) => (outcome.violated, outcome.node_lines) = (failing.violated, failing.node_lines),
+    }
+    if outcome.violated.is_empty() {
+        let mut routes = vec![];
+        for host in members.keys() {
+            let mut servers = delivery::servers_of(&cluster, host);
+            servers.retain(|(_, target)| members.values().any(|id| *id == target.to_string()));
+            routes.extend(servers.into_iter().map(|(server, _)| (host.as_str(), server)));
+        }
+        delivery::assert_served(&mut cluster, routes);
     }
     let (violated, after) = (&outcome.violated, outcome.converged_after);
     trace::record(format_args!("outcome {violated:?} {after:?} {} writes", outcome.acknowledged));

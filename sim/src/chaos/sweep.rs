@@ -110,16 +110,6 @@ pub fn shrink(failed: &ChaosReport, shape: Shape) -> Vec<usize> {
     needed
 }
 
-/// Joins `nodes` nodes, lets them idle for `lasts`, and returns the total simulated time. The caller times this call to
-/// measure the speed of the harness (S3).
-pub fn idle(nodes: usize, lasts: Duration) -> Duration {
-    let mut cluster = crate::Cluster::new(&crate::Options::new(1, nodes));
-    let license = cluster.license(1, 100);
-    super::join_all(&mut cluster, &license);
-    cluster.act(|_| async move { tokio::time::sleep(lasts).await });
-    cluster.elapsed()
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -24,7 +24,6 @@ pub mod node;
 mod reconcile;
 pub mod report;
 mod runs;
-pub mod scale;
 pub mod scenarios;
 mod serve;
 pub mod shrink;
@@ -41,10 +40,11 @@ pub(crate) use runs::panic_text;
 pub use runs::{CHAOS_END, Plan, Run, plan, run, run_plan};
 pub use world::{Options, World};
 
-/// Selects the signature scheme of this thread: Ed25519 if `real` is true, and otherwise a faster keyed hash. A build
-/// without the `simulation` feature always uses Ed25519.
+/// Selects the signature scheme of this thread: Ed25519 if `real` is true, and otherwise a faster keyed hash. A release
+/// build always uses Ed25519.
+#[allow(clippy::disallowed_methods, reason = "simulated nodes protect nothing")]
 pub fn use_crypto(real: bool) {
-    #[cfg(feature = "simulation")]
+    #[cfg(debug_assertions)]
     arctic_core::model::stub::switch(!real);
     let _without_stubs_it_is_always_real = real;
 }

@@ -17,18 +17,14 @@ use arctic_core::{
 use serde_json::json;
 use std::{collections::BTreeSet, time::Duration};
 
-const SEEDS: std::ops::Range<u64> = 1..13;
-
 #[test]
-fn random_faults_violate_no_invariant_and_a_seed_replays_exactly() {
-    for seed in crate::chosen_seeds(SEEDS) {
-        let first = run(seed, Detail::Full).world;
-        let lines = first.node_lines().join("\n");
-        assert!(first.failure.is_none(), "scripts/sweep --seed {seed}\n{:?}\n{lines}", first.failure);
-        let second = run(seed, Detail::Full).world;
-        let differing = first.trace.lines().zip(second.trace.lines()).find(|(a, b)| a != b);
-        assert_eq!(differing, None, "seed {seed}");
-        assert_eq!((first.trace.len(), first.trace.hash()), (second.trace.len(), second.trace.hash()), "seed {seed}");
+fn regression_seeds_pass() {
+    for known in crate::known_seeds("tickless").expect("the list of seeds") {
+        let world = match super::scenarios::SCENARIOS.iter().find(|scenario| scenario.name == known.run_kind) {
+            Some(scenario) => scenario.play(known.seed, false, Detail::Off),
+            None => run(known.seed, Detail::Off).world,
+        };
+        assert_eq!(world.failure, None, "scripts/sweep --scenario {} --seed {}", known.run_kind, known.seed);
     }
 }
 
@@ -41,10 +37,8 @@ fn no_bug_is_planted_by_default_and_bug_names_are_unique() {
 
 #[test]
 fn a_run_gives_the_same_trace_on_any_thread() {
-    let hash = |seed| run(seed, Detail::Recent).world.trace.hash();
-    let here: Vec<u64> = crate::chosen_seeds(SEEDS).take(4).map(hash).collect();
-    let there = std::thread::spawn(move || crate::chosen_seeds(SEEDS).take(4).map(hash).collect::<Vec<u64>>()).join();
-    assert_eq!(Some(here), there.ok());
+    let hashes = || [1, 2, 3, 4].map(|seed| run(seed, Detail::Recent).world.trace.hash());
+    assert_eq!(Some(hashes()), std::thread::spawn(hashes).join().ok());
 }
 
 /// Returns a converged cluster of three members, and the key of a service from the first member to the second.

@@ -28,8 +28,7 @@ pub use super::workload::Work;
 pub struct Options {
     pub seed: u64,
     pub nodes: usize,
-    /// Whether to sign with Ed25519 instead of keyed hashes. A build without the `simulation` feature always uses
-    /// Ed25519.
+    /// Whether to sign with Ed25519 instead of keyed hashes. A release build always uses Ed25519.
     pub real_crypto: bool,
     pub encoding: Encoding,
     pub detail: Detail,

@@ -48,11 +48,11 @@ pub(in super::super) struct Seen {
     is_over: bool,
 }
 
-/// Returns the number of signatures that this thread has verified. It is always 0 without the `simulation` feature.
+/// Returns the number of signatures that this thread has verified. It is always 0 in a release build.
 pub(in super::super) fn verifications() -> u64 {
-    #[cfg(feature = "simulation")]
+    #[cfg(debug_assertions)]
     return arctic_core::model::stub::verifications();
-    #[cfg(not(feature = "simulation"))]
+    #[cfg(not(debug_assertions))]
     0
 }
 

@@ -6,7 +6,6 @@ use super::{
         ledger::NoResult,
         message::Encoding,
         network::{Nodes, Rule},
-        scale::grown,
         workload::Work,
         world::{Options, World},
     },
@@ -19,6 +18,8 @@ use arctic_core::{
 };
 use std::time::Duration;
 
+/// The number of nodes that own records in a large cluster.
+const NODES_WITH_RECORDS: usize = 60;
 /// The time that a cluster has to converge after a partition ends (N2 in simulation.md §7).
 const HEALED_WITHIN: Duration = Duration::from_secs(60);
 /// The most gossip that a small idle cluster may send, in bytes per second and node, counting requests and responses.
@@ -62,7 +63,8 @@ pub fn one_sick_peer_cannot_fail_the_fleet(config: RunConfig) -> World {
     const FLEET: usize = 100;
     let RunConfig { seed, real_crypto, detail } = config;
     let options = Options { real_crypto, detail, reconciles: false, ..Options::new(seed, FLEET) };
-    let mut stage = Stage { world: grown(FLEET, options), rng: Rng::from_seed([seed as u8; 32]) };
+    let mut stage = Stage { world: World::new(options), rng: Rng::from_seed([seed as u8; 32]) };
+    stage.world.found_at_once(NODES_WITH_RECORDS);
     stage.world.run_for(Duration::from_secs(60));
     // A node mask can hold only the first 64 nodes.
     let sick = stage.rng.below(64) as usize;

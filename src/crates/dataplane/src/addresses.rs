@@ -1,11 +1,11 @@
 //! Resolves the endpoints of peers to IP addresses, for every transport.
 
+use crate::platform::Platform;
 use arctic_core::{
     model::{Endpoint, PeerId},
     routing::PeerPath,
 };
 use arctic_host::env::EgressWatch;
-use arctic_linux::names::look_up_by;
 use std::{
     collections::BTreeSet,
     net::{IpAddr, SocketAddr},
@@ -26,9 +26,13 @@ pub(crate) type Found = (IpAddr, u16);
 /// Resolves endpoints to addresses, in order. Names that do not resolve are skipped, and a slow name server does not
 /// hold up the other addresses. A late DNS response is used the next time.
 pub(crate) async fn resolve_by(endpoints: &[Endpoint], egress: &EgressWatch) -> Vec<Found> {
+    resolve_on(&Platform::Linux, endpoints, egress).await
+}
+
+async fn resolve_on(platform: &Platform, endpoints: &[Endpoint], egress: &EgressWatch) -> Vec<Found> {
     let look_up = |endpoint: Endpoint| {
-        let egress = egress.clone();
-        async move { look_up_by(endpoint.host(), &egress).await.unwrap_or_default() }
+        let (platform, egress) = (platform.clone(), egress.clone());
+        async move { platform.look_up(endpoint.host(), &egress).await.unwrap_or_default() }
     };
     resolve_with(endpoints, look_up).await
 }
@@ -60,13 +64,14 @@ where
 /// Resolves the endpoints of many peers concurrently. Yields each peer's IP addresses as soon as they are known, so
 /// that one slow DNS lookup does not delay the other peers.
 pub(crate) fn resolve_each<'a>(
+    platform: &Platform,
     paths: impl IntoIterator<Item = (&'a PeerId, &'a PeerPath)>,
     egress: &EgressWatch,
 ) -> JoinSet<(PeerId, PeerPath, Vec<Found>)> {
     let resolved = |(peer, path): (&PeerId, &PeerPath)| {
-        let (peer, path, egress) = (*peer, path.clone(), egress.clone());
+        let (platform, peer, path, egress) = (platform.clone(), *peer, path.clone(), egress.clone());
         async move {
-            let found = resolve_by(&path.endpoints, &egress).await;
+            let found = resolve_on(&platform, &path.endpoints, &egress).await;
             (peer, path, found)
         }
     };
@@ -112,8 +117,11 @@ mod tests {
                 PeerPath { public_key, x25519_key, endpoints: vec![endpoint(host)], data_ports: DataPorts::default() };
             (PeerId::from_bytes([id; 16]), path)
         });
-        let mut resolving =
-            resolve_each(peers.iter().map(|(id, path)| (id, path)), &tokio::sync::watch::Sender::default().subscribe());
+        let mut resolving = resolve_each(
+            &Platform::Linux,
+            peers.iter().map(|(id, path)| (id, path)),
+            &tokio::sync::watch::Sender::default().subscribe(),
+        );
         let (first, ..) = soon("a peer resolves", resolving.join_next()).await.unwrap().unwrap();
         assert_eq!(first, peers[1].0);
     }

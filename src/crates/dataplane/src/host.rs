@@ -1,11 +1,13 @@
 //! What the engine needs to know about its host: the agent's fwmark and ports, the local addresses, and AES support.
 
+use crate::platform::Platform;
 use arctic_core::model::PeerId;
 use arctic_linux::{is_delivered_locally, translated_destination};
 use std::net::{IpAddr, SocketAddr};
 
 pub(crate) struct Host {
     pub id: PeerId,
+    pub platform: Platform,
     /// The fwmark of the agent's own sockets.
     pub own_mark: u32,
     /// The ports on which the agent itself listens.
@@ -16,7 +18,11 @@ impl Host {
     /// Returns whether `dest` is one of the agent's own ports on any address of this host. Peers must not reach these
     /// ports through a service.
     pub fn forbids(&self, dest: SocketAddr) -> bool {
-        self.own_ports.contains(&dest.port()) && is_local(dest.ip())
+        self.own_ports.contains(&dest.port())
+            && match &self.platform {
+                Platform::Linux => is_local(dest.ip()),
+                Platform::Simulated(host) => dest.ip() == host.address(),
+            }
     }
 
     /// Returns whether destination NAT has led a connection to one of the agent's own ports under another address.

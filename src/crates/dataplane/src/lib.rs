@@ -17,6 +17,7 @@
 //! | `stream`, `call` | The byte stream that both transports implement. | `Carrier`, [`Called`] |
 //! | `lifecycle` | Publishes the engine's phase and tracks its tasks. | `Phase`, `Lifecycle` |
 //! | `addresses`, `buffers`, `host`, `permits`, `snapshots`, `timing` | Small tools that several parts share. | |
+//! | `platform` | Gives the sessions and the tunnel the sockets and the device of Linux, or those of the simulator. | `Platform` |
 //!
 //! A captured connection passes through `proxy::synack`, `proxy::intercept`, `proxy::source` and `proxy::hedge`. It
 //! crosses to the target peer over `tcp` or `kcp`, where `proxy::exit` connects to the destination. `proxy::copy` then
@@ -37,6 +38,7 @@ mod engine;
 mod host;
 mod lifecycle;
 mod permits;
+mod platform;
 mod protocols;
 mod proxy;
 mod session;
@@ -56,6 +58,7 @@ pub use call::Called;
 pub use engine::{
     Engine, EngineError,
     linux::{LinuxEngines, examine_answers, examine_buffers},
+    simulated,
 };
 pub use stats::{Counters, Refusal, ServiceCounters};
 #[cfg(feature = "fuzzing")]

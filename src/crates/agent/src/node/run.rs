@@ -5,7 +5,7 @@ use super::{
     Inner, Node,
     events::log::NewEvent,
     process::{
-        handover::{Handover, NewProcess},
+        handover::{Handover, NewProcess, SimulatedHandover},
         lifecycle::{Event, Exit},
         recovery::RecoveryToken,
     },
@@ -43,6 +43,12 @@ struct EndLinks<'a>(&'a Reachability);
 impl Drop for EndLinks<'_> {
     fn drop(&mut self) {
         self.0.forget_all();
+    }
+}
+
+impl SimulatedHandover {
+    pub fn of(node: &Node) -> Self {
+        Self::new(&node.inner.shared)
     }
 }
 

@@ -76,7 +76,7 @@ impl PublicKey {
     pub(super) const OF_NETWORKS: Self = Self(*b"Arctic policy: source network 11");
 
     pub fn from_bytes(bytes: [u8; 32]) -> Result<Self, KeyError> {
-        #[cfg(feature = "simulation")]
+        #[cfg(debug_assertions)]
         if stub::is_on() {
             return Ok(Self(bytes));
         }
@@ -103,9 +103,9 @@ impl PublicKey {
     /// Verifies an Ed25519 signature `(R, S)` strictly: S must be canonical, and neither R nor the key may have small
     /// order (RFC 8032 with the checks of cluster.md §1).
     pub fn verify(&self, message: &[u8], signature: &Signature) -> bool {
-        #[cfg(feature = "simulation")]
+        #[cfg(debug_assertions)]
         stub::count();
-        #[cfg(feature = "simulation")]
+        #[cfg(debug_assertions)]
         if stub::is_on() {
             return stub::signature(&self.0, message) == *signature;
         }
@@ -160,7 +160,7 @@ impl SigningKey {
         PublicKey(self.inner.verifying_key().to_bytes())
     }
     pub fn sign(&self, message: &[u8]) -> Signature {
-        #[cfg(feature = "simulation")]
+        #[cfg(debug_assertions)]
         if stub::is_on() {
             return stub::signature(self.public().as_bytes(), message);
         }
@@ -188,8 +188,8 @@ impl SigningKey {
 }
 
 /// Fast, insecure stand-ins for Ed25519 signatures. They make a simulation ten times as fast, and suit only simulations
-/// that do not test forgery.
-#[cfg(feature = "simulation")]
+/// that do not test forgery. Only development builds have them, and Clippy lets only the simulator switch them on.
+#[cfg(debug_assertions)]
 pub mod stub {
     use super::Signature;
     use sha2::{Digest, Sha256};
@@ -261,8 +261,9 @@ mod tests {
         assert!(!key.public().verify(b"a", &Signature(raised)));
     }
 
-    #[cfg(feature = "simulation")]
+    #[cfg(debug_assertions)]
     #[test]
+    #[allow(clippy::disallowed_methods)]
     fn a_stub_signature_verifies_only_for_its_key_and_message() {
         let (key, other) = (SigningKey::from_seed([3; 32]), SigningKey::from_seed([4; 32]));
         stub::switch(true);

@@ -51,7 +51,7 @@ pub use flow::{FlowCarrier, FlowState};
 pub use id::{ClientId, ClusterId, CustomerId, IdError, LicenseId, PeerId, RequestId, ServiceId, looks_like_id};
 pub use invitation::{Invitation, InvitationError};
 pub(crate) use key::base64_bytes;
-#[cfg(feature = "simulation")]
+#[cfg(debug_assertions)]
 pub use key::stub;
 pub use key::{KeyError, PublicKey, SIGNATURE_BYTES, Signature, SigningKey, X25519Public, fixed_base64};
 pub use name::{NAME_MAX_CHARS, NameError, check_peer_name, check_service_name, name_key, same_name};
@@ -81,9 +81,9 @@ pub use way::Way;
 /// The version of this build, with its leading `v` (spec README: `vMAJOR.MINOR.PATCH`).
 pub const VERSION: &str = concat!("v", env!("CARGO_PKG_VERSION"));
 
-/// Whether this build includes the simulator's fast, insecure stand-ins for Ed25519 signatures. The `arctic` program
-/// refuses to be built with them.
-pub const HAS_STUB_SIGNATURES: bool = cfg!(feature = "simulation");
+/// Whether this library can sign with the simulator's insecure stand-ins for Ed25519. It cannot: their switch is not
+/// exported, and a release build does not contain them.
+pub const HAS_STUB_SIGNATURES: bool = false;
 
 /// Locks a mutex and ignores poisoning. No holder of these locks leaves its data half updated, so the data is still
 /// valid after a panic.

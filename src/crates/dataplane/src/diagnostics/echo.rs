@@ -86,6 +86,9 @@ impl Prober {
     }
 
     async fn connect_tcp(&self, peer: PeerId, path: &PeerPath) -> Result<TlsStream, EchoError> {
+        if !self.protocols.sessions.platform.has_tcp_proxy() {
+            return Err(EchoError::Off("a simulated host has no `tcp` transport"));
+        }
         let target = self
             .pools
             .for_probe(peer, path)

@@ -2,11 +2,13 @@
 
 pub(crate) mod linux;
 mod queries;
+pub mod simulated;
 
 use crate::{
     diagnostics::Prober,
     host::Host,
     lifecycle::{Control, Duty, Phase},
+    platform::{Bound, Platform},
     protocols::Protocols,
     proxy::{
         Admission, Chooser, Copier, Destinations, Exit, Intercept, ListenError, Outages, Reachability, ReturnRoutes,
@@ -131,26 +133,61 @@ impl Engine {
         let listen = move |source| EngineError::ListenKcp { port, source };
         let bind = if predecessors.exist { sockets::wan_datagrams_after } else { sockets::wan_datagrams };
         let (port, socket) = match bind(port, config.own_mark) {
-            Ok(socket) => (socket.local_addr().map_err(listen)?.port(), Some(socket)),
+            Ok(socket) => (socket.local_addr().map_err(listen)?.port(), Some(Bound::Linux(socket))),
             Err(e) if uses_kcp_port => return Err(listen(e)),
             // The IP tunnel tries again and reports the error, while TCP is already carried.
             Err(_) => (port, None),
         };
+        let resources = Resources {
+            platform: Platform::Linux,
+            rng: Rng::from_seed(seed()?),
+            memory_bytes: sockets::memory_bytes().map_err(EngineError::Memory)?,
+            stream_port,
+            port,
+            socket,
+            intercept: intercept.as_ref().map(Intercept::ports),
+        };
+        let mut engine = Self::start_parts(config, forwarding, timing, predecessors, resources)?;
+        let (lifecycle, exit, gate) = (engine.control.lifecycle(), &engine.exit, &engine.gate);
+        let wan = UplinkListener::for_data_plane(wan, config.own_mark, exit.sessions.egress.clone());
+        lifecycle.spawn_service(exit.clone().serve(wan));
+        lifecycle.spawn_background(exit.connections.clone().run());
+        lifecycle.spawn_background(exit.return_routes.clone().expire(exit.forwarding.clone()));
+        if let Some(intercept) = intercept {
+            let answers = synack::listen(config.own_mark, &config.findings);
+            engine.answers_clients = answers.is_some();
+            lifecycle.spawn_service(gate.clone().serve(answers, config.own_mark));
+            intercept.accept(gate, &exit.counters, lifecycle);
+        }
+        Ok(engine)
+    }
+
+    /// Starts everything except the tasks that serve TCP sockets.
+    fn start_parts(
+        config: &EngineSetup,
+        forwarding: Snapshots,
+        timing: Timing,
+        predecessors: Predecessors,
+        resources: Resources,
+    ) -> Result<Engine, EngineError> {
+        let Resources { platform, mut rng, memory_bytes, stream_port, port, socket, intercept: ports } = resources;
+        let uses_kcp_port = ports.is_none();
         let kcp_port = if uses_kcp_port { port } else { config.ports.kcp };
-        let ports = intercept.as_ref().map(Intercept::ports);
         let mut own_ports = config.forbidden_ports.clone();
         own_ports.extend([stream_port, kcp_port, port]);
         own_ports.extend(ports.iter().flat_map(|p| [Some(p.v4), p.v6]).flatten());
-        let host = Arc::new(Host { id: config.local, own_mark: config.own_mark, own_ports });
+        let host =
+            Arc::new(Host { id: config.local, platform: platform.clone(), own_mark: config.own_mark, own_ports });
 
         let control = Control::new();
         let lifecycle = control.lifecycle();
-        let (counters, mut rng) = (Arc::new(Counters::default()), Rng::from_seed(seed()?));
+        let counters = Arc::new(Counters::on(platform.clone()));
         let setup = session::Setup {
+            platform,
             forwarding,
             lifecycle: lifecycle.clone(),
-            counters: counters.clone(),
-            budget: Budget::for_memory(sockets::memory_bytes().map_err(EngineError::Memory)?),
+            counters,
+            budget: Budget::for_memory(memory_bytes),
             instance: Instance(rng.bytes()),
             rng,
             port,
@@ -161,7 +198,10 @@ impl Engine {
         let gate = Arc::new(SynAckGate::new(source.clone(), lifecycle.clone()));
 
         predecessors.sessions.into_iter().for_each(|(instance, stream)| sessions.serve_predecessor(instance, stream));
-        socket.map(|socket| sessions.listen(socket)).transpose().map_err(listen)?;
+        socket
+            .map(|socket| sessions.listen(socket))
+            .transpose()
+            .map_err(|source| EngineError::ListenKcp { port, source })?;
         let tracking = Tracking::new(config, sessions.clone());
         // An unprivileged engine has no TUN device either.
         let packets = ports.map(|_| {
@@ -173,17 +213,7 @@ impl Engine {
             deliver: Box::new(move |peer, batch| _ = packets.upgrade().map(|tunnel| tunnel.deliver(peer, batch))),
             pools: Arc::downgrade(&source.pools),
         });
-        let wan = UplinkListener::for_data_plane(wan, config.own_mark, sessions.egress.clone());
-        lifecycle.spawn_service(exit.clone().serve(wan));
         lifecycle.spawn_service(maintain(source.clone()));
-        lifecycle.spawn_background(exit.connections.clone().run());
-        lifecycle.spawn_background(exit.return_routes.clone().expire(exit.forwarding.clone()));
-        let answers = ports.and_then(|_| synack::listen(config.own_mark, &config.findings));
-        let answers_clients = answers.is_some();
-        if let Some(intercept) = intercept {
-            lifecycle.spawn_service(gate.clone().serve(answers, config.own_mark));
-            intercept.accept(&gate, &counters, lifecycle);
-        }
         Ok(Engine {
             control,
             source,
@@ -193,7 +223,7 @@ impl Engine {
             stream_port,
             kcp_port,
             intercept: ports,
-            answers_clients,
+            answers_clients: false,
             tunnel,
         })
     }
@@ -307,6 +337,18 @@ impl Engine {
     }
 }
 
+/// What an engine has got from its host before its parts start.
+struct Resources {
+    platform: Platform,
+    rng: Rng,
+    memory_bytes: u64,
+    stream_port: u16,
+    /// The main UDP port of the sessions, which has no `socket` while it is taken.
+    port: u16,
+    socket: Option<Bound>,
+    intercept: Option<InterceptPorts>,
+}
+
 struct Parts {
     source: Arc<Source>,
     exit: Arc<Exit>,
@@ -387,7 +429,9 @@ fn seed() -> Result<[u8; 32], EngineError> {
 async fn maintain(source: Arc<Source>) {
     let Source { forwarding, lifecycle, counters, shaper, pools, chooser, targets, outages, .. } = &*source;
     let follow = |snapshot: Arc<Forwarding>| {
-        pools.follow(&snapshot);
+        if source.protocols.sessions.platform.has_tcp_proxy() {
+            pools.follow(&snapshot);
+        }
         outages.follow(Instant::now(), &snapshot);
         chooser.prune(&snapshot);
         targets.prune(&snapshot);

@@ -127,7 +127,7 @@ impl Questions for Queries {
 
     fn dial(&self, client: SocketAddr, dest: SocketAddr) -> BoxFuture<'_, Option<Dialled>> {
         Box::pin(async move {
-            let source = self.source.upgrade()?;
+            let source = self.source.upgrade().filter(|source| source.protocols.sessions.platform.has_tcp_proxy())?;
             let asked_at = Instant::now();
             let refused = source.try_out(client, dest).await?.err();
             let refused = refused.map(|(refusal, detail)| NotOpened {

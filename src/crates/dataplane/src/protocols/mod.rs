@@ -253,7 +253,7 @@ impl Protocols {
 
     pub async fn tunnel_mtu(&self, peer: PeerId) -> Option<TunnelMtu> {
         if_released!(self, peer, |released| return released.tunnel_mtu(peer).await);
-        self.sessions.driver(peer)?.measure_mtu(self.sessions.sockets.mark).await
+        self.sessions.driver(peer)?.measure_mtu(&self.sessions.platform, self.sessions.sockets.mark).await
     }
 
     pub async fn tunnel_loss(&self, peer: PeerId) -> Option<TunnelLoss> {

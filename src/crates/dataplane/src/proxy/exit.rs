@@ -307,7 +307,7 @@ impl Exit {
             return self.refuse(carrier, StreamRefusal::ForbiddenDestination).await;
         }
         if header == path_header() && carrier.as_tcp().is_some() {
-            self.sessions.accept_path(peer, carrier, early);
+            self.sessions.accept_path(peer, Called::new(carrier, None, early));
             return None;
         }
         if header.is_call() {

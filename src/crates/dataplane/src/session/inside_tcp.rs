@@ -2,16 +2,12 @@
 //! is `length:u16 bytes`.
 
 use super::{Sessions, batch::Outbox};
-use crate::{
-    call::Called,
-    snapshots,
-    stream::{self, Carrier},
-    tcp::TlsStream,
-};
+use crate::{call::Called, platform::Platform, snapshots, stream, tcp::TlsStream};
 use arctic_core::{
     model::{Path, PeerId, lock},
     wire::stream::StreamHeader,
 };
+use arctic_host::env::Stream;
 use std::{
     collections::BTreeMap,
     convert::Infallible,
@@ -74,15 +70,17 @@ impl Connections {
 
 impl Sessions {
     /// Takes over a connection on which a peer has sent [`path_header`].
-    pub fn accept_path(self: &Arc<Self>, peer: PeerId, carrier: impl Carrier, arrived: Vec<u8>) {
-        let (number, stream) =
-            (self.connections.next_accepted.fetch_add(2, Relaxed), Called::new(carrier, None, arrived));
+    pub fn accept_path(self: &Arc<Self>, peer: PeerId, stream: impl Stream) {
+        let number = self.connections.next_accepted.fetch_add(2, Relaxed);
         self.carry(peer, number, async { Ok(stream) });
     }
 
     /// Begins to dial a connection, unless its number is that of an accepted one.
     pub(super) fn dial(self: &Arc<Self>, peer: PeerId, number: u64) -> Option<Arc<Connection>> {
         let path = self.forwarding.borrow().peers.get(&peer).filter(|_| number.is_multiple_of(2))?.clone();
+        if let Platform::Simulated(host) = self.platform.clone() {
+            return self.carry(peer, number, async move { host.connect(peer, path).await });
+        }
         let target = self.callees.get()?.pools.upgrade()?.for_probe(peer, &path)?;
         self.carry(peer, number, async move {
             let mut carrier: TlsStream = target.dial_for_flow().await.map_err(io::Error::other)?;
@@ -95,7 +93,7 @@ impl Sessions {
         self: &Arc<Self>,
         peer: PeerId,
         number: u64,
-        connect: impl Future<Output = io::Result<Called>> + Send + 'static,
+        connect: impl Future<Output = io::Result<impl Stream>> + Send + 'static,
     ) -> Option<Arc<Connection>> {
         let driver = self.existing(peer)?;
         let connection = self.connections.add(peer, number)?;

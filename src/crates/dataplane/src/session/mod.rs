@@ -37,6 +37,7 @@ pub(crate) use stream::KcpStream;
 use crate::{
     host::has_aes,
     lifecycle::{Lifecycle, Phase},
+    platform::Platform,
     snapshots::Snapshots,
     stats::Counters,
     tcp::Pools,
@@ -73,6 +74,7 @@ pub(crate) trait OtherProtocols: Send + Sync {
 
 /// What the sessions need besides the [`EngineSetup`].
 pub(crate) struct Setup {
+    pub platform: Platform,
     pub forwarding: Snapshots,
     pub lifecycle: Lifecycle,
     pub counters: Arc<Counters>,
@@ -92,6 +94,7 @@ pub(crate) struct Sessions {
     pub instance: Instance,
     start: Instant,
     uses_kcp_port: bool,
+    pub platform: Platform,
     pub forwarding: Snapshots,
     pub lifecycle: Lifecycle,
     pub counters: Arc<Counters>,
@@ -114,7 +117,7 @@ pub(crate) struct Sessions {
 
 impl Sessions {
     pub fn new(config: &EngineSetup, setup: Setup) -> Arc<Self> {
-        let Setup { forwarding, lifecycle, counters, budget, instance, mut rng, port, uses_kcp_port } = setup;
+        let Setup { platform, forwarding, lifecycle, counters, budget, instance, mut rng, port, uses_kcp_port } = setup;
         let identity =
             Identity::new(config.key.x25519_secret(), has_aes(), config.parity, instance, port, budget.clone());
         Arc::new(Self {
@@ -138,7 +141,8 @@ impl Sessions {
             test_calls: Mutex::new(test_calls::TestCalls::new(rng.fork())),
             peers: RwLock::new(peers::Peers::new(rng)),
             processes: Mutex::default(),
-            saved: remembered::Saved::load(config.known_paths.as_deref()),
+            saved: remembered::Saved::load(config.known_paths.as_deref(), platform.unix()),
+            platform,
             changed: Notify::new(),
         })
     }

@@ -6,7 +6,6 @@ use arctic_core::{
     model::{HostUplinks, Mono, PeerId, Rng, lock},
     routing::{Forwarding, PeerPath},
 };
-use arctic_linux::sockets;
 use arctic_transport::{noise::StaticKey, session::Peer};
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -162,10 +161,11 @@ impl Sessions {
         let endpoints = snapshot.peers.values().flat_map(|path| &path.endpoints);
         lock(&self.responder).set_peer_addresses(endpoints.filter_map(|endpoint| endpoint.host().parse().ok()));
         // A peer may list an address that this host has too, such as that of a container bridge.
-        let local = sockets::local_addresses().unwrap_or_default();
+        let local = self.platform.local_addresses().unwrap_or_default();
         let is_own =
             |at: &SocketAddr| at.port() == self.sockets.port && (at.ip().is_loopback() || local.contains(&at.ip()));
         let mut resolving = addresses::resolve_each(
+            &self.platform,
             snapshot.peers.iter().filter(|(id, _)| self.existing(**id).is_some()),
             &self.egress,
         );

@@ -1,8 +1,8 @@
 //! Measures the path that IP packets take to a peer, for `arctic ping` and `arctic doctor`.
 
 use super::Driver;
+use crate::platform::Platform;
 use arctic_host::env::{TunnelLoss, TunnelMtu};
-use arctic_linux::datagram::path_mtu;
 use arctic_transport::{iptun::INNER_MTU, kcp::DatagramMtu};
 use std::time::Duration;
 use tokio::{
@@ -23,7 +23,7 @@ const NEXT_RESPONSE_TIMEOUT: Duration = Duration::from_millis(300);
 
 impl Driver {
     /// Tests the MTU of a direct path again. `mark` is the fwmark of the agent's sockets.
-    pub async fn measure_mtu(&self, mark: u32) -> Option<TunnelMtu> {
+    pub async fn measure_mtu(&self, platform: &Platform, mark: u32) -> Option<TunnelMtu> {
         let remote = self.report()?.preferred()?.path.remote()?;
         self.with_session(|session| session.recheck_mtu(self.now()));
         self.wake();
@@ -38,7 +38,8 @@ impl Driver {
         let DatagramMtu { inner, udp_payload, .. } = timeout(MTU_TIMEOUT, settled).await.ok()?;
         let outer = udp_payload + if remote.is_ipv4() { 20 + 8 } else { 40 + 8 };
         // The probes may have caused an ICMP error, from which the kernel has learned the MTU.
-        let is_black_hole = inner < INNER_MTU && path_mtu(remote, mark).is_ok_and(|known| known > outer.into());
+        let is_black_hole =
+            inner < INNER_MTU && platform.path_mtu(remote, mark).is_ok_and(|known| known > outer.into());
         Some(TunnelMtu { inner, outer, is_black_hole })
     }
 

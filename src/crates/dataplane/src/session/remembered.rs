@@ -4,7 +4,6 @@
 use super::Sessions;
 use crate::lifecycle::Phase;
 use arctic_core::model::{Mono, UnixTime, X25519Public, lock};
-use arctic_host::env::{Clock, SystemClock};
 use arctic_transport::{
     kcp::{RATE_LIFETIME, SavedRate},
     noise::StaticKey,
@@ -20,7 +19,6 @@ use std::{
 };
 use tokio::{
     sync::Notify,
-    task::spawn_blocking,
     time::{sleep, timeout},
 };
 
@@ -90,10 +88,10 @@ pub(super) struct Saved {
 
 impl Saved {
     /// Loads the file. The first start after an upgrade finds none, and reads the released one.
-    pub fn load(released_file: Option<&Path>) -> Self {
+    pub fn load(released_file: Option<&Path>, now: UnixTime) -> Self {
         let file = released_file.map(|released| released.with_file_name(FILE_NAME));
         let entries = file.as_deref().into_iter().chain(released_file).find_map(read).unwrap_or_default();
-        let loaded_at = Now(Mono::default(), SystemClock::new().unix());
+        let loaded_at = Now(Mono::default(), now);
         Self { file, loaded_at, entries: Mutex::new(entries), learned: Notify::new() }
     }
 
@@ -146,8 +144,8 @@ impl Sessions {
             };
             if has_changed || paths.iter().any(is_new) {
                 written.clone_from(&paths);
-                let (file, now) = (file.clone(), Now(self.now(), SystemClock::new().unix()));
-                if let Ok(Err(e)) = spawn_blocking(move || write(&file, &paths, now)).await {
+                let (file, now) = (file.clone(), Now(self.now(), self.platform.unix()));
+                if let Err(e) = self.platform.blocking(move || write(&file, &paths, now)).await {
                     tracing::debug!("cannot save the addresses and rates of paths: {e}");
                 }
             }
@@ -176,7 +174,7 @@ mod tests {
     }
 
     fn load(directory: &Path, wall_s: u64) -> Vec<Remembered> {
-        Saved { loaded_at: at(0, wall_s), ..Saved::load(Some(&directory.join("paths.json"))) }.take(PEER, 51840)
+        Saved::load(Some(&directory.join("paths.json")), at(0, wall_s).1).take(PEER, 51840)
     }
 
     #[test]

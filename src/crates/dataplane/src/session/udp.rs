@@ -1,11 +1,9 @@
 //! The UDP sockets: the main one on the announced port, and spare ones on random ports while paths need them.
 
 use super::Sessions;
+use crate::platform::{Bound, SimulatedSocket};
 use arctic_core::model::{InterfaceId, LocalPort, Path, Way, lock};
-use arctic_linux::{
-    datagram::{Buffers, Datagrams},
-    sockets,
-};
+use arctic_linux::datagram::{Buffers, Datagrams};
 use arctic_transport::{
     coalescing::{COALESCE_DELAY, Coalescing},
     kcp::BASE_MTU_BYTES,
@@ -15,7 +13,6 @@ use std::{
     cell::RefCell,
     collections::BTreeMap,
     io,
-    net::UdpSocket,
     sync::{Arc, Mutex, PoisonError, RwLock},
     time::Duration,
 };
@@ -48,10 +45,13 @@ pub(crate) struct Sockets {
 }
 
 /// A socket through which many tasks send at once.
-pub(crate) struct Socket {
-    datagrams: Datagrams,
-    /// Whether fragments are allowed. Options apply to the whole socket, so a sender that changes one excludes all others.
-    may_fragment: RwLock<bool>,
+pub(crate) enum Socket {
+    Linux {
+        datagrams: Datagrams,
+        /// Whether fragments are allowed. Options apply to the whole socket, so a sender that changes one excludes all others.
+        may_fragment: RwLock<bool>,
+    },
+    Simulated(Box<dyn SimulatedSocket>),
 }
 
 impl Sockets {
@@ -72,7 +72,9 @@ impl Sockets {
 
     /// Lets the next process bind the main port. This one receives until then, and can still send afterwards.
     pub(super) fn share_port(&self) {
-        if let Some(Err(e)) = self.get(LocalPort::Main).map(|socket| socket.datagrams.share_port()) {
+        if let Some(Socket::Linux { datagrams, .. }) = self.get(LocalPort::Main).as_deref()
+            && let Err(e) = datagrams.share_port()
+        {
             let port = self.port;
             tracing::warn!("cannot share port {port}/udp, so the new agent process lacks it until this one exits: {e}");
         }
@@ -89,7 +91,7 @@ impl Sockets {
 
 impl Socket {
     fn new(datagrams: Datagrams) -> Arc<Self> {
-        Arc::new(Self { datagrams, may_fragment: RwLock::new(true) })
+        Arc::new(Self::Linux { datagrams, may_fragment: RwLock::new(true) })
     }
 
     pub(super) fn send(
@@ -100,6 +102,10 @@ impl Socket {
         datagrams: &[u8],
         size: usize,
     ) -> io::Result<()> {
+        if let Self::Simulated(socket) = self {
+            datagrams.chunks(size).for_each(|datagram| socket.send(way.remote, hop_limit, datagram));
+            return Ok(());
+        }
         // A fragmented MTU probe would wrongly succeed on a path with a smaller MTU. Short datagrams fit regardless.
         let may_fragment = (size > BASE_MTU_BYTES / 2).then_some(may_fragment || size <= BASE_MTU_BYTES);
         self.with_options(may_fragment, hop_limit, |socket| {
@@ -116,31 +122,47 @@ impl Socket {
         hop_limit: Option<u8>,
         send: impl FnOnce(&Datagrams) -> io::Result<()>,
     ) -> io::Result<()> {
-        let current = self.may_fragment.read().unwrap_or_else(PoisonError::into_inner);
+        let Self::Linux { datagrams, may_fragment: option } = self else {
+            return Err(io::ErrorKind::Unsupported.into());
+        };
+        let current = option.read().unwrap_or_else(PoisonError::into_inner);
         if hop_limit.is_none() && may_fragment.is_none_or(|wanted| wanted == *current) {
-            self.datagrams.allow_fragments(*current)?;
-            return send(&self.datagrams);
+            datagrams.allow_fragments(*current)?;
+            return send(datagrams);
         }
         drop(current);
-        let mut current = self.may_fragment.write().unwrap_or_else(PoisonError::into_inner);
+        let mut current = option.write().unwrap_or_else(PoisonError::into_inner);
         *current = may_fragment.unwrap_or(*current);
-        self.datagrams.allow_fragments(*current)?;
+        datagrams.allow_fragments(*current)?;
         if hop_limit.is_none() {
-            return send(&self.datagrams);
+            return send(datagrams);
         }
-        let sent = self.datagrams.set_hop_limit(hop_limit).and_then(|()| send(&self.datagrams));
-        self.datagrams.set_hop_limit(None).and(sent)
+        let sent = datagrams.set_hop_limit(hop_limit).and_then(|()| send(datagrams));
+        datagrams.set_hop_limit(None).and(sent)
     }
 }
 
 impl Sessions {
     /// Begins to use the socket on the main port. Until then, the sessions make do with their other paths.
-    pub fn listen(self: &Arc<Self>, socket: UdpSocket) -> io::Result<()> {
-        let (mut sender, reader) =
-            (Datagrams::new(socket.try_clone()?)?.with_egress(self.egress.clone()), Datagrams::new(socket)?);
-        sender.watch(false)?;
-        self.sockets.main.send_replace(Some(Socket::new(sender)));
-        let (reading, mut is_closed) = (self.clone().read_main(reader), self.sockets.is_closed.subscribe());
+    pub fn listen(self: &Arc<Self>, bound: Bound) -> io::Result<()> {
+        match bound {
+            Bound::Linux(socket) => {
+                let (mut sender, reader) =
+                    (Datagrams::new(socket.try_clone()?)?.with_egress(self.egress.clone()), Datagrams::new(socket)?);
+                sender.watch(false)?;
+                self.use_main(Socket::new(sender), self.clone().read_main(reader));
+            }
+            Bound::Simulated(socket) => {
+                let (sessions, socket) = (self.clone(), Arc::new(Socket::Simulated(socket)));
+                self.use_main(socket.clone(), async move { sessions.read_on_arrival(LocalPort::Main, &socket).await });
+            }
+        }
+        Ok(())
+    }
+
+    fn use_main(&self, socket: Arc<Socket>, reading: impl Future<Output = ()> + Send + 'static) {
+        self.sockets.main.send_replace(Some(socket));
+        let mut is_closed = self.sockets.is_closed.subscribe();
         self.spawn(async move {
             tokio::select! {
                 biased;
@@ -148,7 +170,6 @@ impl Sessions {
                 () = reading => {}
             }
         });
-        Ok(())
     }
 
     async fn read_main(self: Arc<Self>, mut socket: Datagrams) {
@@ -194,27 +215,38 @@ impl Sessions {
     pub(super) fn open_spare(self: &Arc<Self>, port: LocalPort) -> Option<Arc<Socket>> {
         let mut open = lock(&self.sockets.open);
         if port != LocalPort::Main && !open.contains_key(&port) {
-            let bound = sockets::wan_datagrams(0, self.sockets.mark)
-                .and_then(Datagrams::new)
-                .map(|socket| socket.with_egress(self.egress.clone()));
-            let socket = Socket::new(bound.inspect_err(|e| tracing::warn!("cannot open a spare UDP port: {e}")).ok()?);
+            let opened = self.platform.bind(0, self.sockets.mark).and_then(|bound| match bound {
+                Bound::Linux(socket) => Ok(Socket::new(Datagrams::new(socket)?.with_egress(self.egress.clone()))),
+                Bound::Simulated(socket) => Ok(Arc::new(Socket::Simulated(socket))),
+            });
+            let socket = opened.inspect_err(|e| tracing::warn!("cannot open a spare UDP port: {e}")).ok()?;
             open.insert(port, (socket.clone(), Instant::now()));
             self.spawn(self.clone().read_spare(port, socket));
         }
         open.get(&port).map(|(socket, _)| socket.clone())
     }
 
-    async fn read_spare(self: Arc<Self>, port: LocalPort, socket: Arc<Socket>) {
-        let expiry = || lock(&self.sockets.open).get(&port).map(|(_, used_at)| *used_at + SPARE_LIFETIME);
-        while let Some(expiry) = expiry().filter(|expiry| Instant::now() < *expiry) {
-            let reading = async {
-                while socket.datagrams.readable().await.is_ok() {
-                    if SPARE_BUFFERS.with_borrow_mut(|buffers| self.read(&socket.datagrams, port, buffers)).1 {
+    /// Reads a socket without receive coalescing, until it fails.
+    async fn read_on_arrival(self: &Arc<Self>, port: LocalPort, socket: &Socket) {
+        match socket {
+            Socket::Linux { datagrams, .. } => {
+                while datagrams.readable().await.is_ok() {
+                    if SPARE_BUFFERS.with_borrow_mut(|buffers| self.read(datagrams, port, buffers)).1 {
                         yield_now().await;
                     }
                 }
-            };
-            if timeout_at(expiry, reading).await.is_ok() {
+            }
+            Socket::Simulated(socket) => loop {
+                let (Way { remote, local }, datagram) = socket.receive().await;
+                self.receive(Path::Udp { uplink: None, local, port, remote }, 0, None, &datagram);
+            },
+        }
+    }
+
+    async fn read_spare(self: Arc<Self>, port: LocalPort, socket: Arc<Socket>) {
+        let expiry = || lock(&self.sockets.open).get(&port).map(|(_, used_at)| *used_at + SPARE_LIFETIME);
+        while let Some(expiry) = expiry().filter(|expiry| Instant::now() < *expiry) {
+            if timeout_at(expiry, self.read_on_arrival(port, &socket)).await.is_ok() {
                 break;
             }
         }

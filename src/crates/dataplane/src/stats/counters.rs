@@ -6,6 +6,7 @@ use super::{
     refusal::{Refusal, Refusals},
     service::ServiceCounters,
 };
+use crate::platform::Platform;
 use arctic_core::{
     model::{POLICY_RULES_MAX, PeerId, ServiceId, lock},
     routing::{Forwarding, Withheld},
@@ -30,6 +31,10 @@ pub struct Counters {
 }
 
 impl Counters {
+    pub(crate) fn on(platform: Platform) -> Self {
+        Self { flows: Arc::new(FlowTable::on(platform)), ..Self::default() }
+    }
+
     pub fn services(&self) -> Traffic {
         self.lock().iter().map(|(id, counters)| (*id, counters.traffic())).collect()
     }

@@ -1,13 +1,14 @@
 //! The flow table behind `arctic flows`: every open flow, and the most recent flows that ended or were refused.
 
 use super::{meter::Meter, service::ServiceCounters};
-use crate::stream::RoundTrip;
+use crate::{platform::Platform, stream::RoundTrip};
 use arctic_core::model::{FlowState, UnixTime, lock};
-use arctic_host::env::{Carried, Clock, Flow, FlowEnds, FlowFilter, Flows, SystemClock};
+use arctic_host::env::{Carried, Flow, FlowEnds, FlowFilter, Flows};
 use std::{
     borrow::Cow,
     cmp::Reverse,
     collections::{BTreeMap, VecDeque},
+    panic::AssertUnwindSafe,
     sync::{Arc, Mutex, MutexGuard, atomic::Ordering::Relaxed},
 };
 use tokio::time::Instant;
@@ -21,7 +22,8 @@ const CUT: &str = "reset because the service or peer was removed";
 /// The table of flows. It does not limit the number of open flows, so its callers must.
 #[derive(Default)]
 pub(crate) struct FlowTable {
-    clock: SystemClock,
+    /// Only its clock is read. The wrapper keeps the exported `Counters` unwind safe.
+    platform: AssertUnwindSafe<Platform>,
     listed: Mutex<Listed>,
 }
 
@@ -93,6 +95,10 @@ fn busiest<'a>(open: impl Iterator<Item = &'a Arc<Entry>>, limit: usize, now: In
 }
 
 impl FlowTable {
+    pub fn on(platform: Platform) -> Self {
+        Self { platform: AssertUnwindSafe(platform), listed: Mutex::default() }
+    }
+
     /// Lists a flow as open until the returned guard is dropped. If `connection_of` is set, the flow also counts as a
     /// connection of that service.
     pub fn open(
@@ -105,7 +111,7 @@ impl FlowTable {
             service.opened.fetch_add(1, Relaxed);
             service.active.fetch_add(1, Relaxed);
         }
-        let started_at = self.clock.unix();
+        let started_at = self.platform.unix();
         let mut listed = self.lock();
         let flow = listed.begin(ends, started_at);
         let entry = Arc::new(Entry { flow, meter: Meter::default(), round_trip });
@@ -114,7 +120,7 @@ impl FlowTable {
     }
 
     pub fn refuse(&self, ends: FlowEnds, reason: Cow<'static, str>) {
-        let now = self.clock.unix();
+        let now = self.platform.unix();
         let mut listed = self.lock();
         let begun = listed.begin(ends, now);
         let flow = Flow { state: FlowState::Refused, ended_at: Some(now), reason: Some(reason), ..begun };
@@ -197,7 +203,7 @@ impl Drop for OpenFlow {
         if let Some(service) = &self.connection_of {
             service.active.fetch_sub(1, Relaxed);
         }
-        let flow = self.entry.ended(self.table.clock.unix(), self.reason);
+        let flow = self.entry.ended(self.table.platform.unix(), self.reason);
         let mut listed = self.table.lock();
         listed.open.remove(&flow.number);
         let change = listed.change();

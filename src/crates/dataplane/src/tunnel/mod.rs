@@ -13,6 +13,7 @@ mod treatment;
 use crate::{
     host::Host,
     lifecycle::Phase,
+    platform::Device,
     protocols::Protocols,
     session::{Batch, Sessions},
     shaper::Shaper,
@@ -24,9 +25,8 @@ use arctic_core::{
     wire::ip::TCP,
 };
 use arctic_host::env::TunnelState;
-use arctic_linux::{sockets, tun::Tun};
 use arctic_transport::iptun::{
-    INNER_MTU, TunnelRefusal,
+    TunnelRefusal,
     packet::Header,
     train::{FRAME_MAX_BYTES, Pieces, Trains},
 };
@@ -77,7 +77,7 @@ enum TunnelError {
 
 pub(crate) struct Tunnel {
     protocols: Arc<Protocols>,
-    device: Mutex<Option<Arc<Tun>>>,
+    device: Mutex<Option<Arc<Device>>>,
     packets: Mutex<Packets>,
     syns: Arc<SynQueue>,
     state: watch::Sender<TunnelState>,
@@ -116,7 +116,7 @@ impl Tunnel {
     }
 
     /// Runs `work`, and then writes and sends the packets that it has let pass.
-    fn with_output<T>(&self, device: &Tun, work: impl FnOnce(&mut Output<'_>) -> T) -> T {
+    fn with_output<T>(&self, device: &Device, work: impl FnOnce(&mut Output<'_>) -> T) -> T {
         let (result, mut unflushed) = TRAINS.with_borrow_mut(|trains| {
             let (now, joins) = (self.sessions().now(), device.joins_datagrams());
             let mut out = Output { now, trains, joins, unflushed: Default::default(), fitting: None };
@@ -158,8 +158,9 @@ impl Tunnel {
     }
 
     /// Keeps the device until the next process has its tunnel.
-    fn park(&self, device: Arc<Tun>) {
-        let parked = match device.park() {
+    fn park(&self, device: Arc<Device>) {
+        let Device::Linux(tun) = &*device else { return };
+        let parked = match tun.park() {
             Ok(parked) => parked,
             Err(e) => {
                 return tracing::warn!("cannot keep the TUN device, so plain routing applies during the reload: {e}");
@@ -197,7 +198,7 @@ impl Tunnel {
     fn bind(&self) -> Result<(), TunnelError> {
         let (sessions, port) = (self.sessions(), self.sessions().sockets.port);
         if sessions.sockets.get(LocalPort::Main).is_none() {
-            let bound = sockets::wan_datagrams(port, sessions.sockets.mark).and_then(|socket| sessions.listen(socket));
+            let bound = sessions.platform.bind(port, sessions.sockets.mark).and_then(|socket| sessions.listen(socket));
             bound.map_err(|source| TunnelError::Bind { port, source })?;
         }
         Ok(())
@@ -208,7 +209,7 @@ impl Tunnel {
         let sessions = self.sessions();
         // The sessions need the port even without a device. The timer below tries again and reports a failure.
         let _ = self.bind();
-        let device = Arc::new(Tun::create(INNER_MTU).map_err(TunnelError::Device)?);
+        let device = Arc::new(sessions.platform.create_device().map_err(TunnelError::Device)?);
         *lock(&self.device) = Some(device.clone());
         let (mut forwarding, mut check_timer) = (sessions.forwarding.clone(), interval(CHECK_INTERVAL));
         lock(&self.packets).follow(forwarding.borrow_and_update().clone());
@@ -219,10 +220,9 @@ impl Tunnel {
                 biased;
                 Ok(()) = forwarding.changed() => lock(&self.packets).follow(forwarding.borrow_and_update().clone()),
                 _ = check_timer.tick() => {
-                    device.check().map_err(TunnelError::DeviceGone)?;
+                    let (device, index) = device.check().map_err(TunnelError::DeviceGone)?;
                     lock(&self.packets).handle_second();
                     let (silent, over_tcp) = self.protocols.silent();
-                    let (device, index) = (device.name().to_owned(), device.index());
                     self.publish(match self.bind() {
                         Ok(()) => TunnelState::Ready { device, index, silent, over_tcp },
                         Err(failed) => TunnelState::Failed(with_causes(&failed)),
@@ -243,7 +243,13 @@ impl Tunnel {
     }
 
     /// Handles one batch of packets from the device, and returns whether there may be more.
-    fn read_device(&self, device: &Tun, out: &mut Output<'_>, frame: &mut [u8], packet: &mut [u8]) -> io::Result<bool> {
+    fn read_device(
+        &self,
+        device: &Device,
+        out: &mut Output<'_>,
+        frame: &mut [u8],
+        packet: &mut [u8],
+    ) -> io::Result<bool> {
         let mut count = 0;
         while count < BATCH_PACKETS {
             let len = match device.try_read(frame) {

@@ -8,16 +8,16 @@ use super::{
 use crate::session::Sessions;
 use arctic_core::model::{Finding, Findings, PeerId, lock};
 use arctic_host::{
-    env::{Clock, EngineSetup, SystemClock},
+    env::EngineSetup,
     kernel::{KernelError, MarkMask},
 };
-use arctic_linux::conntrack::{self, Entry};
+use arctic_linux::conntrack::Entry;
 use std::{
     path::PathBuf,
     sync::{Arc, Mutex},
     time::Duration,
 };
-use tokio::{task::spawn_blocking, time::sleep};
+use tokio::time::sleep;
 
 /// How often refusals are reported, and how often aliases expire while there are refusals.
 const REPORT_INTERVAL: Duration = Duration::from_secs(5);
@@ -43,7 +43,8 @@ impl Tracking {
     /// Takes over from the previous process. Call this before the gate sees a packet.
     pub(super) async fn restore(&mut self, packets: &Mutex<Packets>) {
         let file = self.file.clone();
-        let saved = blocking(move || file.map_or(Ok(Saved::default()), |file| Saved::take(&file))).await;
+        let saved =
+            self.sessions.platform.blocking(move || file.map_or(Ok(Saved::default()), |file| Saved::take(&file))).await;
         let saved = saved.unwrap_or_else(|e| {
             tracing::warn!("cannot load {FILE_NAME}, so open UDP flows resume only when their clients send: {e}");
             Saved::default()
@@ -51,7 +52,7 @@ impl Tracking {
         let (now, listed) = (self.sessions.now(), self.list().await);
         let (entries, mut packets) = (listed.as_deref().unwrap_or_default(), lock(packets));
         let ([high, low, ..], mut tables) = (self.sessions.instance.0, packets.tables());
-        let flows = saved.flows(entries, SystemClock::new().unix());
+        let flows = saved.flows(entries, self.sessions.platform.unix());
         tables.inherit(&saved.aliases(entries), flows, u16::from_be_bytes([high, low]), now);
         if listed.is_some() {
             tables.handle_conntrack(&entries.iter().filter_map(alias_of).collect(), now);
@@ -86,28 +87,18 @@ impl Tracking {
         let flows = lock(packets).tables().recent_flows(self.sessions.now());
         let Some(file) = self.file.take().filter(|_| !aliases.is_empty() || !flows.is_empty()) else { return };
         let entries = if aliases.is_empty() { None } else { self.list().await };
-        let saved = Saved::new(aliases, &flows, &entries.unwrap_or_default(), SystemClock::new().unix());
-        if let Err(e) = blocking(move || saved.write(&file)).await {
+        let saved = Saved::new(aliases, &flows, &entries.unwrap_or_default(), self.sessions.platform.unix());
+        if let Err(e) = self.sessions.platform.blocking(move || saved.write(&file)).await {
             tracing::warn!("cannot save {FILE_NAME}, so open UDP flows will resume only when their clients send: {e}");
         }
     }
 
     /// Returns the conntrack entries of the tunnel's flows.
     async fn list(&mut self) -> Option<Vec<Entry>> {
-        let mask = self.mask;
         let is_of_tunnel = |entry: &Entry| entry.is_carried || alias_of(entry).is_some();
-        let listed = blocking(move || conntrack::list_datagram_flows(mask, is_of_tunnel)).await;
+        let listed = self.sessions.platform.list_flows(self.mask, is_of_tunnel).await;
         self.failure = listed.as_ref().err().cloned();
         listed.ok()
-    }
-}
-
-async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
-    match spawn_blocking(work).await.map_err(|e| e.try_into_panic()) {
-        Ok(done) => done,
-        Err(Ok(panic)) => std::panic::resume_unwind(panic),
-        // The runtime is shutting down, and is about to drop this task too.
-        Err(Err(_)) => std::future::pending().await,
     }
 }
 

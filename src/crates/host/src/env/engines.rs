@@ -466,7 +466,7 @@ pub trait RunningEngines: Send + Sync + 'static {
     /// is serving. `reached` says whether the new process has connected to the old one. If not, `kcp` flows are ended,
     /// because their datagrams now arrive at the new process, which cannot pass them on.
     fn finished(&self, reached: bool) -> BoxFuture<'_, ()>;
-    /// Returns the interface for querying the data plane, or `None` if there is no real network, as in a simulation.
+    /// Returns the interface for querying the data plane, or `None` if it has none.
     fn questions(&self) -> Option<Arc<dyn Questions>> {
         None
     }

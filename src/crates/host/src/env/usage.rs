@@ -54,7 +54,7 @@ impl UsageMeter {
         used
     }
 
-    /// Waits until there is something to measure, which never happens on a simulated network.
+    /// Waits until there is something to measure.
     pub async fn first_source(&self) {
         let _ = self.has_had_source.subscribe().wait_for(|had| *had).await;
     }

@@ -35,8 +35,7 @@ impl EngineHandle {
         lock(&self.retired).take()
     }
 
-    /// Returns the query interface of the engines. It is absent until the engines have started, and with simulated
-    /// engines.
+    /// Returns the query interface of the engines. It is absent until the engines have started.
     pub fn questions(&self) -> Option<Arc<dyn Questions>> {
         lock(&self.questions).clone()
     }

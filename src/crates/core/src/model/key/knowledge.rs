@@ -32,7 +32,7 @@ impl Signature {
     pub fn prove_knowledge(&self, challenge: &[u8]) -> SignatureProof {
         let half = |start: usize| -> [u8; HALF] { std::array::from_fn(|i| self.0[start + i]) };
         let commitment = Commitment(half(0));
-        #[cfg(feature = "simulation")]
+        #[cfg(debug_assertions)]
         if super::stub::is_on() {
             return SignatureProof { commitment, proof: super::stub::signature(&commitment.0, challenge) };
         }
@@ -59,7 +59,7 @@ impl PublicKey {
     /// Returns the public key against which a proof of knowing an Ed25519 signature is verified. It is `R + H(R, A,
     /// M)·A`, for the signature's first half `R`, the signer's key `A` and the message `M`.
     fn derived_key(&self, message: &[u8], commitment: &[u8; HALF]) -> Option<PublicKey> {
-        #[cfg(feature = "simulation")]
+        #[cfg(debug_assertions)]
         if super::stub::is_on() {
             return super::stub::signature(&self.0, message).0.starts_with(commitment).then_some(Self(*commitment));
         }

@@ -44,6 +44,7 @@ mod client;
 mod messages;
 mod new_process;
 mod old_process;
+mod simulated;
 #[cfg(test)]
 mod tests;
 
@@ -52,6 +53,7 @@ pub use messages::{Running, State};
 pub use new_process::NewProcess;
 pub(in crate::node) use new_process::Predecessors;
 pub use old_process::Abandoned;
+pub use simulated::SimulatedHandover;
 
 use super::{lifecycle, supervisor};
 use crate::node::state::Shared;

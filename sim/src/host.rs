@@ -1,0 +1,109 @@
+//! One host of harness B, and the agent processes that run on it.
+
+use crate::{
+    Names, SimClock, Skew, StreamFaults,
+    cluster::{derive, verdict_for},
+    engines::{SimEngines, lan::Lan},
+    net::SimNet,
+    network::Network,
+};
+use arctic_agent::node::{Config, Node, handover::SimulatedHandover};
+use arctic_cluster::license::TrustRoots;
+use arctic_core::{model::lock, routing::Forwarding, wire::ip::UDP};
+use arctic_host::{
+    env::Env,
+    kernel::{FakeKernel, Verdict},
+};
+use std::{
+    net::IpAddr,
+    path::Path,
+    pin::pin,
+    sync::{
+        Arc, Mutex, MutexGuard,
+        atomic::{AtomicU64, Ordering::Relaxed},
+    },
+};
+use tokio::sync::{Notify, mpsc::unbounded_channel, watch};
+use tokio_util::sync::CancellationToken;
+
+/// The state of a simulated host that survives a crash. A clone is another handle to the same host.
+#[derive(Clone)]
+pub struct SimHost {
+    pub kernel: Arc<FakeKernel>,
+    pub skew: Skew,
+    pub streams: Arc<StreamFaults>,
+    pub names: Arc<Names>,
+    pub(crate) address: IpAddr,
+    pub(crate) network: Arc<Mutex<Network>>,
+    pub(crate) forwarding: Arc<Mutex<Option<watch::Receiver<Arc<Forwarding>>>>>,
+    pub(crate) reload: Arc<Notify>,
+    name: String,
+    lan: Arc<Mutex<Lan>>,
+    starts: Arc<AtomicU64>,
+    dir: Arc<Path>,
+}
+
+impl SimHost {
+    pub(crate) fn new(name: String, dir: &Path, address: IpAddr, network: Arc<Mutex<Network>>) -> Self {
+        let (skew, streams, names, forwarding, reload, starts) = Default::default();
+        let (kernel, dir) = (Arc::new(FakeKernel::new()), dir.into());
+        let lan = Arc::new(Mutex::new(Lan::new(name.clone())));
+        Self { kernel, skew, streams, names, address, network, forwarding, reload, name, lan, starts, dir }
+    }
+
+    /// Returns what the host's engines were last told to forward.
+    pub fn forwarding(&self) -> Arc<Forwarding> {
+        lock(&self.forwarding).as_ref().map(|forwarding| forwarding.borrow().clone()).unwrap_or_default()
+    }
+
+    pub fn data_dir(&self) -> &Path {
+        &self.dir
+    }
+
+    /// Makes the client 192.0.2.`client` send a datagram, and returns the number of that request.
+    pub fn send(&self, client: u8, server: IpAddr) -> usize {
+        let client = [192, 0, 2, client].into();
+        let is_captured = matches!(verdict_for(&self.kernel, UDP, client, server), Verdict::Captured { .. });
+        self.lan().send(client, server, is_captured)
+    }
+
+    /// Returns how many replies a request has got. A server sends two, three seconds apart.
+    pub fn replies(&self, request: usize) -> usize {
+        self.lan().received[request]
+    }
+
+    pub(crate) fn lan(&self) -> MutexGuard<'_, Lan> {
+        lock(&self.lan)
+    }
+
+    /// Runs the agent. After each reload, a new process runs while the old one drains.
+    pub(crate) async fn run(self, seed: u64, roots: TrustRoots) -> turmoil::Result {
+        let mut retired = vec![];
+        loop {
+            let (start, (engine, accepted)) = (self.starts.fetch_add(1, Relaxed), unbounded_channel());
+            let net = Arc::new(SimNet { host: self.clone(), engine });
+            let engines = Arc::new(SimEngines {
+                host: self.clone(),
+                net: net.clone(),
+                seed: derive(seed, &format!("engine of {}", self.name), start),
+                accepted: Arc::new(Mutex::new(accepted)),
+                retired: retired.clone(),
+            });
+            let clock = Arc::new(SimClock { skew: self.skew.clone() });
+            let env = Env::new(net, self.kernel.clone(), clock, engines, derive(seed, &self.name, start));
+            let config =
+                Config { data_dir: self.data_dir().into(), default_name: self.name.clone(), ..Config::default() };
+            let node = Node::start(env, config, roots.clone()).await?;
+            let handover = Arc::new(SimulatedHandover::of(&node));
+            let mut running = pin!(node.run(None, CancellationToken::new()));
+            tokio::select! {
+                biased;
+                ended = &mut running => return Ok(ended?),
+                () = self.reload.notified() => handover.retire(),
+            }
+            running.await?;
+            retired.push(Arc::downgrade(&handover));
+            tokio::spawn(async move { handover.drain().await.expect("a new process takes over") });
+        }
+    }
+}

@@ -1,0 +1,177 @@
+//! What the sessions and the IP tunnel need from their host, which is either Linux or the simulator (simulation.md §1).
+//!
+//! These are enums and not traits, so that the packet path on Linux has no virtual call and no boxed future.
+
+use arctic_core::{
+    model::{PeerId, UnixTime, Way},
+    routing::PeerPath,
+};
+use arctic_host::{
+    env::{BoxFuture, BoxStream, Clock, EgressWatch, SystemClock},
+    kernel::{KernelError, MarkMask},
+};
+use arctic_linux::{
+    conntrack::{self, Entry},
+    datagram::path_mtu,
+    names::look_up_by,
+    sockets,
+    tun::{NAME_START, Tun},
+};
+use arctic_transport::iptun::INNER_MTU;
+use std::{
+    collections::BTreeSet,
+    io,
+    net::{IpAddr, SocketAddr, UdpSocket},
+    sync::Arc,
+};
+use tokio::task::spawn_blocking;
+
+const SIMULATED_DEVICE_INDEX: u32 = 1000;
+
+/// A simulated host, as one engine sees it.
+pub trait Simulator: Send + Sync {
+    fn unix(&self) -> UnixTime;
+    fn address(&self) -> IpAddr;
+    fn look_up(&self, name: &str) -> io::Result<Vec<IpAddr>>;
+    /// Binds a UDP port, or any free one for port 0. The newest socket on a port receives its datagrams.
+    fn bind(&self, port: u16) -> Box<dyn SimulatedSocket>;
+    /// Opens a connection to a peer's engine. It stands for the TLS connection that carries a session without UDP.
+    fn connect(&self, peer: PeerId, path: PeerPath) -> BoxFuture<'_, io::Result<BoxStream>>;
+    fn accept(&self) -> BoxFuture<'_, (PeerId, BoxStream)>;
+    fn device_readable(&self) -> BoxFuture<'_, ()>;
+    fn read_frame(&self) -> Option<Vec<u8>>;
+    fn write_frame(&self, frame: &[u8]);
+    fn conntrack(&self) -> Vec<Entry>;
+}
+
+pub trait SimulatedSocket: Send + Sync {
+    fn send(&self, to: SocketAddr, hop_limit: Option<u8>, datagram: &[u8]);
+    fn receive(&self) -> BoxFuture<'_, (Way, Vec<u8>)>;
+}
+
+#[derive(Clone, Default)]
+pub(crate) enum Platform {
+    #[default]
+    Linux,
+    Simulated(Arc<dyn Simulator>),
+}
+
+/// A UDP socket that nobody reads yet.
+pub(crate) enum Bound {
+    Linux(UdpSocket),
+    Simulated(Box<dyn SimulatedSocket>),
+}
+
+impl Platform {
+    /// The TCP proxy and the `tcp` transport work only with the kernel's sockets.
+    pub fn has_tcp_proxy(&self) -> bool {
+        matches!(self, Self::Linux)
+    }
+
+    pub fn unix(&self) -> UnixTime {
+        match self {
+            Self::Linux => SystemClock::new().unix(),
+            Self::Simulated(host) => host.unix(),
+        }
+    }
+
+    pub fn local_addresses(&self) -> io::Result<BTreeSet<IpAddr>> {
+        match self {
+            Self::Linux => sockets::local_addresses(),
+            Self::Simulated(host) => Ok([host.address()].into()),
+        }
+    }
+
+    pub async fn look_up(&self, name: &str, egress: &EgressWatch) -> io::Result<Vec<IpAddr>> {
+        match self {
+            Self::Linux => look_up_by(name, egress).await,
+            Self::Simulated(host) => host.look_up(name),
+        }
+    }
+
+    pub fn bind(&self, port: u16, mark: u32) -> io::Result<Bound> {
+        match self {
+            Self::Linux => sockets::wan_datagrams(port, mark).map(Bound::Linux),
+            Self::Simulated(host) => Ok(Bound::Simulated(host.bind(port))),
+        }
+    }
+
+    pub fn path_mtu(&self, remote: SocketAddr, mark: u32) -> io::Result<u32> {
+        match self {
+            Self::Linux => path_mtu(remote, mark),
+            Self::Simulated(_) => Err(io::ErrorKind::Unsupported.into()),
+        }
+    }
+
+    pub fn create_device(&self) -> io::Result<Device> {
+        match self {
+            Self::Linux => Tun::create(INNER_MTU).map(Device::Linux),
+            Self::Simulated(host) => Ok(Device::Simulated(host.clone())),
+        }
+    }
+
+    pub async fn list_flows(
+        &self,
+        mask: Option<MarkMask>,
+        is_selected: fn(&Entry) -> bool,
+    ) -> Result<Vec<Entry>, KernelError> {
+        match self {
+            Self::Linux => self.blocking(move || conntrack::list_datagram_flows(mask, is_selected)).await,
+            Self::Simulated(host) => Ok(host.conntrack().into_iter().filter(is_selected).collect()),
+        }
+    }
+
+    /// Runs work that may block. A simulation uses no other thread for it, because it could then not be replayed.
+    pub async fn blocking<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> T {
+        let Self::Linux = self else { return work() };
+        match spawn_blocking(work).await.map_err(|e| e.try_into_panic()) {
+            Ok(done) => done,
+            Err(Ok(panic)) => std::panic::resume_unwind(panic),
+            // The runtime is shutting down, and is about to drop this task too.
+            Err(Err(_)) => std::future::pending().await,
+        }
+    }
+}
+
+/// The TUN device.
+pub(crate) enum Device {
+    Linux(Tun),
+    Simulated(Arc<dyn Simulator>),
+}
+
+impl Device {
+    /// Returns the name and the index of the device, or fails if it has disappeared.
+    pub fn check(&self) -> io::Result<(String, u32)> {
+        match self {
+            Self::Linux(tun) => tun.check().map(|()| (tun.name().to_owned(), tun.index())),
+            Self::Simulated(_) => Ok((format!("{NAME_START}0"), SIMULATED_DEVICE_INDEX)),
+        }
+    }
+
+    pub fn joins_datagrams(&self) -> bool {
+        matches!(self, Self::Linux(tun) if tun.joins_datagrams())
+    }
+
+    pub async fn readable(&self) -> io::Result<()> {
+        match self {
+            Self::Linux(tun) => tun.readable().await?,
+            Self::Simulated(host) => host.device_readable().await,
+        }
+        Ok(())
+    }
+
+    pub fn try_read(&self, mut frame: &mut [u8]) -> io::Result<usize> {
+        match self {
+            Self::Linux(tun) => tun.try_read(frame),
+            Self::Simulated(host) => io::Write::write(&mut frame, &host.read_frame().ok_or(io::ErrorKind::WouldBlock)?),
+        }
+    }
+
+    pub fn write(&self, frame: &[u8]) -> io::Result<()> {
+        match self {
+            Self::Linux(tun) => tun.write(frame)?,
+            Self::Simulated(host) => host.write_frame(frame),
+        }
+        Ok(())
+    }
+}
