@@ -21,23 +21,18 @@ const TRANSPORT_PORT: u16 = 61000;
 pub fn run(world: &World) -> Result<()> {
     let client = world.host("client")?;
     let direct = at(SERVER_DIRECT, BULK_PORT);
-    println!("One TCP download from the server to the client, {} s per row", WINDOW.as_secs());
-    println!(
-        "{:<16} {:<26} {:>8} {:>8} {:>12} {:>8}",
-        "path", "congestion control", "seconds", "Mbit/s", "second half", "speedup"
-    );
+    println!("\nThe client now downloads over one TCP connection, for {} s in each row.\n", WINDOW.as_secs());
+    println!("{:<16} {:<26} {:>8} {:>8}", "Path", "Congestion control", "Mbit/s", "Speedup");
 
     let cubic = bulk::download(client, direct, "cubic", WINDOW).context("measuring the direct cubic download")?;
-    print_row("direct", "cubic", &cubic, &cubic);
+    print_row("without Arctic", "cubic", &cubic, &cubic);
     let bbr = bulk::download(client, direct, "bbr", WINDOW).context("measuring the direct bbr download")?;
-    print_row("direct", "bbr", &bbr, &cubic);
+    print_row("without Arctic", "bbr", &bbr, &cubic);
     let (arctic, on_wan) = through_arctic(world).context("measuring the download through Arctic")?;
     print_row("through Arctic", &format!("cubic, {on_wan} on the WAN"), &arctic, &cubic);
 
     let factor = arctic.mbps / cubic.mbps;
-    println!(
-        "\nArctic is {factor:.1} times as fast as direct cubic. The client and the server use unmodified cubic in both cases."
-    );
+    println!("\nArctic is {factor:.1} times as fast, with no change to the client or the server.");
     ensure!(factor >= GOAL_FACTOR, "the speedup is below the expected factor of {GOAL_FACTOR}");
     Ok(())
 }
@@ -68,11 +63,5 @@ fn congestion_controls(sockets: &str) -> String {
 }
 
 fn print_row(path: &str, congestion: &str, found: &Throughput, base: &Throughput) {
-    println!(
-        "{path:<16} {congestion:<26} {:>8.1} {:>8.1} {:>12.1} {:>7.1}x",
-        found.seconds,
-        found.mbps,
-        found.second_half_mbps,
-        found.mbps / base.mbps
-    );
+    println!("{path:<16} {congestion:<26} {:>8.1} {:>7.1}x", found.mbps, found.mbps / base.mbps);
 }

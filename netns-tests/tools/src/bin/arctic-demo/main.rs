@@ -17,7 +17,7 @@ mod world;
 
 use std::process::ExitCode;
 
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
 use clap::{Parser, Subcommand};
 use netns_tests::probe::Feature;
 use netns_tests::topology::Profile;
@@ -123,18 +123,13 @@ fn up(arguments: &Arguments) -> Result<World> {
 }
 
 fn check_kernel() -> Result<()> {
-    let mut present = Vec::new();
-    for feature in Feature::ALL {
-        match feature.probe() {
-            Ok(()) => present.push(feature.to_string()),
-            Err(reason) => ensure!(feature == Feature::Macvlan, "this kernel lacks {feature}: {reason:#}"),
-        }
+    for feature in Feature::ALL.into_iter().filter(|feature| *feature != Feature::Macvlan) {
+        feature.probe().with_context(|| format!("this kernel lacks {feature}"))?;
     }
-    print_step("kernel check", &present.join(" "));
     Ok(())
 }
 
 /// Prints one line of progress.
 fn print_step(what: &str, text: &str) {
-    println!("{what:<16} {text}");
+    println!("{what:<9} {text}");
 }

@@ -20,15 +20,13 @@ pub const SERVICE: &str = "servers";
 
 pub fn run(world: &World) -> Result<()> {
     let license = world.scratch("license.json");
-    let operator = world.operator("london")?.shown();
+    let operator = world.operator("london")?;
     create_license(&operator, &license)?;
-    cluster::bootstrap_and_join(&operator, &world.operator("tokyo")?.shown(), &license)?;
+    cluster::bootstrap_and_join(&operator, &world.operator("tokyo")?, &license)?;
+    print_step("Cluster", "The agents on london and tokyo have joined under one license.");
     cluster::serve_with(&operator, &["--name", SERVICE, "--transport", "auto"], &[SERVER_NET])?;
-    print_step("service", &format!("london -> tokyo, route {SERVER_NET}"));
-    let table = cluster::wait_for_table(world.host("london")?, SERVER_NET)?;
-    fetch(world)?;
-    println!("\nlondon # nft list table inet arctic\n{table}");
-    Ok(())
+    print_step("Route", &format!("Arctic carries traffic for {SERVER_NET} from london to tokyo."));
+    fetch(world)
 }
 
 pub fn create_license(operator: &Cli, license: &Path) -> Result<()> {
@@ -37,7 +35,6 @@ pub fn create_license(operator: &Cli, license: &Path) -> Result<()> {
         operator.ok(&["license", "create", "--name", "demo", "--out", &out, "--key-file", &key])?;
     } else {
         Vendor::find()?.issue(&Grant::default(), license)?;
-        print_step("license", "signed with the vendor key that this build trusts");
     }
     Ok(())
 }
@@ -48,7 +45,7 @@ fn fetch(world: &World) -> Result<()> {
     let (expected, _) = digest(&Content::bytes(FILE_SEED, FILE_BYTES)[..])?;
     let client = world.host("client")?;
     for (path, server, seen) in [
-        ("direct", topology::SERVER_DIRECT, topology::CLIENT),
+        ("without Arctic", topology::SERVER_DIRECT, topology::CLIENT),
         ("through Arctic", topology::SERVER, topology::TOKYO_LAN),
     ] {
         let (file, head) = (world.scratch("fetched"), world.scratch("head"));
@@ -70,13 +67,7 @@ fn fetch(world: &World) -> Result<()> {
             "{path}: the server should have seen the source address {seen}, but it responded:\n{head}"
         );
         let mib = FILE_BYTES / 1024 / 1024;
-        print_step(
-            "fetch",
-            &format!(
-                "{mib} MiB {path} in {seconds:.2} s, server saw source {seen}, checksum matches ({}…)",
-                &found[..12]
-            ),
-        );
+        print_step("Download", &format!("A file of {mib} MiB arrived intact {path} in {seconds:.1} s."));
     }
     Ok(())
 }

@@ -38,7 +38,6 @@ pub struct World {
 impl World {
     /// Starts the demo's background process (the holder), and waits until the demo is running.
     pub fn make(profile: Profile, seed: u64) -> Result<World> {
-        let start = Instant::now();
         let mut holder = Command::new(std::env::current_exe()?)
             .args(["hold", "--profile", profile.name, "--seed", &seed.to_string()])
             .stdin(Stdio::piped())
@@ -50,12 +49,8 @@ impl World {
             bail!("the demo failed to start ({})", holder.wait()?);
         }
         let world = World::enter(serde_json::from_str(&line)?, Some(holder))?;
-        print_step("namespaces", &world.hosts.keys().map(String::as_str).collect::<Vec<_>>().join(" "));
-        print_step("WAN", &format!("london-tokyo {}", world.description.wan));
-        print_step(
-            "agents",
-            &format!("{} running after {:.1} s", world.description.logs.len(), start.elapsed().as_secs_f64()),
-        );
+        print_step("Hosts", "client --- london ======= WAN ======= tokyo --- server");
+        print_step("WAN", &world.description.wan);
         Ok(world)
     }
 
@@ -112,7 +107,7 @@ impl World {
             self.description.pid
         );
         self.verify_gone()?;
-        print_step("down", "removed the agents, namespaces, WAN and files");
+        println!("The demo has removed its hosts and files. To explore, run `scripts/demo up`.");
         Ok(())
     }
 
