@@ -1,13 +1,19 @@
 # shellcheck shell=bash
 # Sourced by the scripts that test the agent, so that they all share one build.
 
-PATH="$PATH:$HOME/.cargo/bin:/usr/sbin:/sbin"
+PATH="$PWD/.vendor/nextest/bin:$PATH:$HOME/.cargo/bin:/usr/sbin:/sbin"
 
 # The programs under test accept only the licenses of a throwaway vendor. Its key reaches the build through the environment,
 # so that a later `cargo build` or `cargo install` does not embed it.
 VENDOR_KEY=1 BUILD_ONLY=1 scripts/setup
 ARCTIC_LICENSE_KEYS="$(printf '%s:' .vendor/*.pub)"
 export ARCTIC_LICENSE_KEYS
+
+# Clippy compiles the workspace, so that the code is not analysed twice.
+RUSTC_WORKSPACE_WRAPPER="$(rustc --print sysroot)/bin/clippy-driver"
+export RUSTC_WORKSPACE_WRAPPER CLIPPY_ARGS=-Dwarnings
+# The compiler is faster with its memory in large pages.
+export MALLOC_CONF=thp:always,metadata_thp:always
 
 # Cargo chooses the features of libraries by the selected packages. Selecting all of them keeps it from building a library twice.
 cargo_test() {

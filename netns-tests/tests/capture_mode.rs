@@ -1,5 +1,6 @@
 //! Tests how a host gets its capture mode, and what the commands say about the host's firewall.
 
+use rusqlite::OptionalExtension;
 use std::time::Duration;
 
 use anyhow::ensure;

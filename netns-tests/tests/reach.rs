@@ -1,7 +1,6 @@
 //! Tests how peers reach each other through firewalls and NAT, by name, and after an address change.
 
 use std::fs;
-use std::io::{Read, Write};
 use std::net::{Ipv6Addr, SocketAddr};
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
