@@ -13,9 +13,8 @@ pub(super) const MESSAGE: u8 = 0xc0;
 const INITIATION: u8 = 0xc1;
 /// The address that the attacker gives as its source. Nobody responds there.
 pub(super) const UNPROVEN: Ipv4Addr = Ipv4Addr::new(203, 0, 113, 9);
-/// The limit on amplification while an address is being validated. A copied challenge gets a challenge in return, and a
-/// response that may hold the receiver's announcement. That exceeds QUIC's factor of 3 (RFC 9000 §8).
-const VALIDATION_FACTOR: usize = 4;
+/// The limit on amplification while an address is being validated (RFC 9000 §8).
+const VALIDATION_FACTOR: usize = 3;
 
 /// The host for which a datagram was meant, and the processes that have accepted it.
 type Fate = (usize, Vec<usize>);
@@ -104,7 +103,7 @@ mod tests {
             ("T3", MESSAGE, accept, receiver, known, MESSAGE, 99),
             ("T3", MESSAGE, accept, sender, known, MESSAGE, 100),
             ("T4", INITIATION, send, receiver, unproven, INITIATION + 1, 101),
-            ("T4", MESSAGE, send, receiver, unproven, MESSAGE, 401),
+            ("T4", MESSAGE, send, receiver, unproven, MESSAGE, 301),
             ("T4", MESSAGE, send, receiver, unproven, 0x80, 60),
         ] {
             let mut witness = Witness { sent: Some(BTreeMap::new()), ..Witness::default() };

@@ -11,6 +11,11 @@ pub(super) const RELAYS_MAX: usize = 2;
 /// The bytes that a relay's session adds to a datagram: a header, the message's type, a peer's ID and a tag.
 pub(super) const RELAYING_BYTES: usize = 8 + 1 + 16 + 16;
 
+/// The bytes that a packet adds to a message: a header and a tag.
+const SEALING_BYTES: usize = 8 + 16;
+/// The size of a challenge without an announcement.
+const BARE_CHALLENGE_BYTES: usize = 16;
+
 /// What one end tells the other about itself.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Announcement {
@@ -94,6 +99,14 @@ impl<'a> Message<'a> {
                 out.extend_from_slice(datagram);
             }
         }
+    }
+
+    /// Returns whether this response and a challenge in return would exceed three times the datagram that has brought a
+    /// message of `received` bytes (RFC 9000 §8).
+    pub fn amplifies(&self, received: usize) -> bool {
+        let mut encoded = vec![];
+        self.encode(&mut encoded);
+        encoded.len() + BARE_CHALLENGE_BYTES + 2 * SEALING_BYTES > 3 * (received + SEALING_BYTES)
     }
 
     /// Bytes after a message are ignored, so that a later release can add fields.

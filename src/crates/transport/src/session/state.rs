@@ -153,7 +153,9 @@ impl Session {
     fn on_message(&mut self, now: Mono, facts: &mut Facts, arrival: Path) -> Result<(), Reject> {
         let cx = &mut Context { now, facts, multiplexer: &mut self.multiplexer };
         match Message::decode(&self.payload).ok_or(Reject::Malformed)? {
-            Message::Challenge { probe, is_search } => self.paths.on_challenge(cx, arrival, probe, is_search),
+            Message::Challenge { probe, is_search } => {
+                self.paths.on_challenge(cx, arrival, probe, is_search, self.payload.len());
+            }
             Message::Response { probe, observed } => self.paths.on_response(cx, probe, observed),
             Message::Suspect(id) => self.paths.on_suspect(cx, id),
             Message::Close => self.is_over = true,

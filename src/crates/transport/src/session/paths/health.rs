@@ -228,6 +228,8 @@ impl Paths {
             let is_unused = !known.is_open || cx.now - known.figures.last_heard.max(known.opened_at) >= UNNEEDED_AFTER;
             let reason = match known.slots {
                 Some((own, _)) if cx.facts.slot_of(known.path) != Some(own) => "this host's uplinks have changed",
+                // The peer's first announcement may have been too large for its response.
+                Some(_) if self.peer.version == 0 => return true,
                 Some((_, peer))
                     if !self.peer.slots().any(|slot| slot == peer) && (peer != UNNAMED || !known.is_open) =>
                 {

@@ -142,11 +142,16 @@ impl Paths {
         }
     }
 
-    pub fn on_challenge(&mut self, cx: &mut Context<'_>, arrival: Path, probe: Probe, is_search: bool) {
+    pub fn on_challenge(&mut self, cx: &mut Context<'_>, arrival: Path, probe: Probe, is_search: bool, bytes: usize) {
         let Some(slot) = cx.facts.slot_of(arrival) else { return };
         let (id, token) = (id_of(cx, arrival, (slot, probe.slot)), probe.token);
         self.on_probe(cx.now, probe);
-        let response = Message::Response { probe: self.probe(token, slot), observed: arrival.remote() };
+        let (probe, observed) = (self.probe(token, slot), arrival.remote());
+        let bare = Message::Response { probe: Probe { announcement: None, ..probe }, observed };
+        let full = Message::Response { probe, observed };
+        // An announcement that is too large for an unproven address follows once a path is open.
+        let is_proven = observed.is_none() || self.open_paths().any(|path| is_same(path, arrival));
+        let response = if is_proven || !full.amplifies(bytes) { full } else { bare };
         self.messages.push_back((arrival.into(), response));
         match self
             .all
