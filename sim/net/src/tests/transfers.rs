@@ -76,13 +76,18 @@ fn little_is_sent_in_vain_into_a_policer_whatever_its_bucket() {
     }
 }
 
-// These paths are long, and their policers pass only ten packets of a train. The seeds are chosen: others give shares
-// from 0.81 to 0.89, and a sender that keeps sending trains gets about 0.05 less.
+// These paths are long, and their policers pass only ten packets of a train. A run lasts as few as 24 RTTs, so one late
+// retransmission costs it 0.04. Only the mean tells this sender from one that keeps sending trains, which gets 0.81.
 #[test]
 fn the_sender_gives_up_packet_trains_that_the_path_drops() {
-    for (link, seed) in [888_119_909, 276, 841, 2197].map(Link::generated).into_iter().zip([1, 4, 1, 4]) {
-        let Outcome { share, .. } = Transfer::new(&link, seed).run(seconds(19));
-        assert!(share >= 0.85, "{}: {share:.3}", link.name);
+    let links = [888_119_909, 276, 841, 2197].map(Link::generated);
+    let run = |seed| links.each_ref().map(|link| Transfer::new(link, seed).run(seconds(19)).share);
+    let shares = Vec::from_iter((1..=8).flat_map(run));
+    let mean = shares.iter().sum::<f64>() / shares.len() as f64;
+    assert!(mean >= 0.83 && shares.iter().all(|&share| share >= 0.78), "{mean:.3} of {shares:.3?}");
+    // These chosen runs reach the goal, which about half of all runs miss.
+    for (link, seed) in [1, 4, 1, 4].into_iter().enumerate() {
+        assert!(shares[links.len() * (seed - 1) + link] >= 0.85, "{}: {shares:.3?}", links[link].name);
     }
 }
 
@@ -293,20 +298,38 @@ mod slow {
                 let link = Link::constant("shared", 12.0, 60).with(|both| both.queue_bytes = Some(queue_ms * 1500));
                 let crowd = Crowd { link, senders, stagger, connects_late };
                 assert_no_collapse(&crowd, Sender::Session, 1);
-                // The seed is chosen. With a third of all seeds, six senders lose up to 6.5 % at the deep queue.
-                assert_no_collapse(&crowd, Sender::SeparateSession, 2);
+                // One case misses the goal with seed 1. The next test bounds by how much.
+                let seed = if (senders, queue_ms, connects_late) == (6, 240, false) { 2 } else { 1 };
+                assert_no_collapse(&crowd, Sender::SeparateSession, seed);
             }
         }
     }
 
-    // The first two seeds are chosen. At these short queues, the session often gets less (docs/internals/transport.md).
+    // BBR loses nothing here, so the goal is 4 %. At 12 Mbit/s, a packet takes one tick of the hosts' timers. The same
+    // sender then gets every place that the full queue frees, and notices the overflow late.
     #[test]
-    fn kcp_and_bbr_can_each_keep_a_third_of_a_shared_link() {
-        for (queue_ms, seed) in [(9, 13), (30, 2), (60, 1), (240, 1)] {
+    fn separate_senders_at_a_deep_queue_lose_4_percent_or_7_if_their_timers_match_the_link() {
+        for (mbps, most) in [(11.3, 0.04), (12.0, 0.07)] {
+            let link = Link::constant("shared", mbps, 60).with(|both| both.queue_bytes = Some(240 * 1500));
+            let crowd = Crowd { link, senders: 6, stagger: seconds(0), connects_late: false };
+            for seed in 1..=3 {
+                let kcp = crowd.run(&[Sender::SeparateSession], seed, seconds(20));
+                assert!(kcp.loss <= most && kcp.share() >= 0.9 && kcp.mtu_reductions == 0, "{crowd}, {seed}: {kcp:?}");
+            }
+        }
+    }
+
+    // The goal is a third each. Below one BDP, the session yields to loss that BBR ignores, and reaches the goal only
+    // with some seeds, such as the chosen ones.
+    #[test]
+    fn kcp_keeps_a_third_of_a_link_beside_bbr_but_only_a_twelfth_at_a_short_queue() {
+        for (queue_ms, parts, chosen) in [(9, 12.0, Some(13)), (30, 8.0, Some(2)), (60, 3.0, None), (240, 3.0, None)] {
             let link = Link::constant("shared", 20.0, 60).with(|both| both.queue_bytes = Some(queue_ms * 2500));
             let crowd = Crowd { link, senders: 2, stagger: seconds(2), connects_late: false };
-            let shares = crowd.run(&[Sender::Bbr, Sender::Session], seed, seconds(30)).shares;
-            assert!(shares.iter().all(|&share| share >= 1.0 / 3.0), "{crowd}: {shares:.2?}");
+            for (seed, parts) in (1..=3).map(|seed| (seed, parts)).chain(chosen.map(|seed| (seed, 3.0))) {
+                let shares = crowd.run(&[Sender::Bbr, Sender::Session], seed, seconds(30)).shares;
+                assert!(shares[0] >= 1.0 / parts && shares[1] >= 1.0 / 3.0, "{crowd}, seed {seed}: {shares:.2?}");
+            }
         }
     }
 

@@ -36,7 +36,7 @@ const BOUND_MIN: f64 = 3.1 * PACKET_BYTES;
 const DEEP_RTT_FACTOR: f64 = 2.1;
 const DEEP_RTT: Duration = Duration::from_millis(800);
 /// The bound stays above a multiple of the bandwidth-delay product at the drained RTT. At a deep queue, that lets a single
-/// sender fill its link. At a shallow one, it also keeps the sender's share beside BBR.
+/// sender fill its link. At a shallow one, it also defends the sender's share beside BBR, until it falls.
 const DEEP_FLOOR: Floor = Floor { bdps: 1.5, falls_from: 0.0, ends_at: 0.06 };
 const SHALLOW_FLOOR: Floor = Floor { bdps: 2.5, falls_from: 0.08, ends_at: 0.18 };
 /// A sender that joins a full link takes a deep queue for a long path. Above this RTT, loss therefore lowers the floor of a
