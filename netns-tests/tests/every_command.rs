@@ -77,6 +77,7 @@ const EXEMPT: &[(&str, &str)] = &[
     ("ip route add 10.71.2.0/24 via 10.71.1.1", "runs on a client host, which this lab does not have"),
     ("curl http://10.71.2.10/", "needs a client and a server: tests/first_minutes.rs"),
     ("scripts/package *", "makes a release build; scripts/systemd-check installs its package"),
+    ("scripts/bench *", "builds and runs its own lab"),
     ("scripts/demo *", "builds and runs its own lab"),
     ("scripts/test *", "would run this test again"),
     ("source *", "only loads the completion script, which another command prints"),
