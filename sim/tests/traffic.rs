@@ -97,6 +97,21 @@ fn a_reload_keeps_the_replies_of_each_client_apart() {
 }
 
 #[test]
+fn status_notices_within_two_seconds_that_an_idle_target_has_failed() {
+    twin_run("status_notices_within_two_seconds_that_an_idle_target_has_failed", SEEDS, |seed| {
+        let mut cluster = form(seed, [Nat::None; 2], "n3");
+        cluster.run_for(40 * SECOND);
+        cluster.crash("n3");
+        cluster.act_on("n1", |op| async move {
+            let (op, began) = (op.with_headers(vec![("prefer", "probe".into())]), turmoil::elapsed());
+            op.get("n1", "/v1/doctor").await.expect(200);
+            assert!(turmoil::elapsed() - began <= 2 * SECOND, "{:?}", turmoil::elapsed() - began);
+        });
+        assert_eq!(cluster.host("n1").forwarding().unreachable.len(), 1);
+    });
+}
+
+#[test]
 fn traffic_under_random_reloads_and_outages_is_equal_in_two_processes() {
     let test = "traffic::traffic_under_random_reloads_and_outages_is_equal_in_two_processes";
     equal_in_two_processes(test, SEEDS, |seed| trace_digest(test, seed, delivery::check));

@@ -65,6 +65,8 @@ impl Liveness {
         let targets = self.engines.forwarding.subscribe().borrow().targets_of(own.peer_id);
         let mut probes = JoinSet::new();
         for link in targets.into_iter().filter_map(|peer| self.reachability.link(peer)) {
+            // An idle session counts as responding until it is tested, which would delay the link's verdict.
+            self.engines.questions().inspect(|engines| engines.watch_paths(link.peer));
             probes.spawn(async move { (!responds(&link).await).then_some(link.peer) });
         }
         let reflected = async {
