@@ -4,7 +4,7 @@
 use super::{
     Event, Gossip,
     index::{Entry, Load},
-    revocation::{RevocationStatus, is_about_its_id},
+    revocation::{RevocationStatus, Revocations, is_about_its_id},
     tombstones::floor_of,
 };
 use arctic_core::{
@@ -108,9 +108,11 @@ impl Gossip {
     }
 
     fn admit_all(&mut self, from: PeerId, records: &[&Arc<Record>]) -> Vec<RecordKey> {
+        let revocations = records.iter().map(|record| record.as_ref()).filter(|r| r.key.kind == kind::REVOCATION);
+        let mutual = Revocations::mutual(revocations.filter(|record| self.needs_trust(record)));
         let mut merged = Vec::new();
         for record in records {
-            match self.admit(from, record) {
+            match self.admit(from, record, &mutual) {
                 Ok(true) => merged.push(record.as_ref().clone()),
                 Ok(false) => {}
                 Err(refusal) => self.drops.count(refusal, 1),
@@ -128,7 +130,7 @@ impl Gossip {
 
     /// Checks one record, stores it, and returns whether it was new. A record that is not newer than the stored version
     /// is skipped without verifying its signature.
-    fn admit(&mut self, from: PeerId, record: &Arc<Record>) -> Result<bool, Refusal> {
+    fn admit(&mut self, from: PeerId, record: &Arc<Record>, mutual: &Revocations) -> Result<bool, Refusal> {
         if record.version > VERSION_MAX {
             return Err(Refusal::Malformed);
         }
@@ -147,7 +149,12 @@ impl Gossip {
             return Ok(false);
         }
         let owner = record.key.owner;
-        let authority = self.authority(&record.key, record);
+        let authority = match self.authority(&record.key, record) {
+            Authority::Untrusted if record.key.kind == kind::REVOCATION && mutual.keys_of(owner).next().is_some() => {
+                Authority::AnyOf(mutual.keys_of(owner).copied().collect())
+            }
+            authority => authority,
+        };
         // Anybody can invent an owner that is not a member, and let it leave and then revoke others.
         let is_of_stranger = owner != from && !matches!(authority, Authority::Key(_));
         if (from.is_restricted() && is_of_stranger) || !record.is_permitted() {

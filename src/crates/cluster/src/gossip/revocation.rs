@@ -66,6 +66,23 @@ impl Revocations {
         all
     }
 
+    /// Collects the revocations whose issuers have revoked each other, and those that follow from them. A later member
+    /// meets none of these issuers, so it takes their keys from the revocations, as it does for a peer that has left.
+    pub(super) fn mutual<'a>(records: impl Iterator<Item = &'a Record>) -> Self {
+        let mut all = Self::of(records);
+        loop {
+            let revoked: BTreeSet<PeerId> = all.revocations.keys().copied().collect();
+            all.by_key.retain(|(_, subject, issuer)| issuer != subject && revoked.contains(issuer));
+            all.revocations.retain(|subject, by| {
+                by.retain(|issuer, _| issuer != subject && revoked.contains(issuer));
+                !by.is_empty()
+            });
+            if all.revocations.len() == revoked.len() {
+                return all;
+            }
+        }
+    }
+
     /// Adds a revocation or readmission record, and replaces any earlier record of the same kind from the same issuer
     /// about the same peer. Call [`Self::validate`] afterwards.
     pub(super) fn take(&mut self, record: &Record) {

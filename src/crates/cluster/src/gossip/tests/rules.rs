@@ -308,6 +308,18 @@ fn a_readmitted_agent_drops_the_records_of_peers_that_it_does_not_meet_again() {
 }
 
 #[test]
+fn a_later_member_accepts_the_revocations_of_two_peers_that_removed_each_other() {
+    let c = cast();
+    let (one, other) = (&c.b, &c.stranger);
+    for (subject, is_accepted) in [(one, true), (other, false), (&c.a, false)] {
+        let records = [(one, other), (other, subject)].map(|(by, of)| by.revocation(of, 1, RevocationReason::Deleted));
+        let mut gossip = machine(&c.local, vec![], &[&c.a]);
+        give(&mut gossip, &c.a, records.to_vec());
+        assert_eq!(records.map(|record| gossip.record(&record.key).is_some()), [is_accepted; 2]);
+    }
+}
+
+#[test]
 fn the_guards_of_a_former_peer_stay_in_force_and_out_of_the_digests() {
     let c = cast();
     let former = &c.stranger;
