@@ -78,9 +78,10 @@ pub fn chosen_seeds(declared: Range<u64>) -> Range<u64> {
     }
 }
 
-/// Returns whether a seed runs a second time, to compare the traces. That is the first seed, if any were asked for.
+/// Returns whether a seed runs a second time, to compare the traces. That is `SIM_SEED`, or the first of several.
 pub fn is_replayed(seed: u64, declared: &Range<u64>) -> bool {
-    std::env::var_os("SIM_SEED").is_some() || (std::env::var_os("SIM_SEEDS").is_some() && seed == declared.start)
+    std::env::var_os("SIM_SEED").is_some()
+        || (std::env::var("SIM_SEEDS").is_ok_and(|seeds| seeds != "1") && seed == declared.start)
 }
 
 /// Runs a scenario with each of [`chosen_seeds`], and panics if a replay gives another trace.
