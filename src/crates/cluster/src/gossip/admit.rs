@@ -34,6 +34,8 @@ const OWNERS_MAX: usize = 16_384;
 /// The limit on untrusted peers whose announced endpoints gossip remembers having reported, so as not to report them
 /// twice. The endpoints of further peers are reported each time their `peer` record arrives.
 const DISCOVERED_MAX_PEERS: usize = 1024;
+/// The limit on the refused revocations that gossip remembers.
+const ORPHANS_MAX: usize = 64;
 
 /// The reason why a received record was rejected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -97,22 +99,38 @@ impl Gossip {
         // Revocations are merged first, so that the records they invalidate are never accepted as new.
         let (revoking, others): (Vec<_>, Vec<_>) =
             records.list.iter().partition(|r| Registry::of(&r.key.kind) == Registry::Revocations);
-        let mut keys = self.admit_all(from, &revoking);
+        let mut keys = self.admit_all(from, &revoking, &Revocations::default());
+        if !revoking.is_empty() && !from.is_restricted() {
+            keys.extend(self.admit_mutual(from));
+        }
         if !keys.is_empty() {
             self.apply_revocations(&keys, now);
         }
-        keys.extend(self.admit_all(from, &others));
+        keys.extend(self.admit_all(from, &others, &Revocations::default()));
         self.recheck_readmitted_vouchers(&keys);
         self.index.refresh_digests();
         (u32::try_from(self.drops.all_refused() - refused_before).unwrap_or(u32::MAX), keys)
     }
 
-    fn admit_all(&mut self, from: PeerId, records: &[&Arc<Record>]) -> Vec<RecordKey> {
-        let revocations = records.iter().map(|record| record.as_ref()).filter(|r| r.key.kind == kind::REVOCATION);
-        let mutual = Revocations::mutual(revocations.filter(|record| self.needs_trust(record)));
+    /// Accepts those of the refused revocations whose issuers have turned out to revoke each other.
+    fn admit_mutual(&mut self, from: PeerId) -> Vec<RecordKey> {
+        let mutual = Revocations::mutual(self.orphans.iter().map(AsRef::as_ref));
+        let due: Vec<_> = self.orphans.extract_if(.., |r| mutual.keys_of(r.key.owner).next().is_some()).collect();
+        self.admit_all(from, &Vec::from_iter(&due), &mutual)
+    }
+
+    fn keep_orphan(&mut self, record: &Arc<Record>) {
+        if record.key.kind == kind::REVOCATION && self.set_aside.iter().all(|entry| entry.record.key != record.key) {
+            self.orphans.retain(|known| known.key != record.key);
+            self.orphans.insert(0, record.clone());
+            self.orphans.truncate(ORPHANS_MAX);
+        }
+    }
+
+    fn admit_all(&mut self, from: PeerId, records: &[&Arc<Record>], mutual: &Revocations) -> Vec<RecordKey> {
         let mut merged = Vec::new();
         for record in records {
-            match self.admit(from, record, &mutual) {
+            match self.admit(from, record, mutual) {
                 Ok(true) => merged.push(record.as_ref().clone()),
                 Ok(false) => {}
                 Err(refusal) => self.drops.count(refusal, 1),
@@ -150,7 +168,7 @@ impl Gossip {
         }
         let owner = record.key.owner;
         let authority = match self.authority(&record.key, record) {
-            Authority::Untrusted if record.key.kind == kind::REVOCATION && mutual.keys_of(owner).next().is_some() => {
+            Authority::Untrusted if mutual.keys_of(owner).next().is_some() => {
                 Authority::AnyOf(mutual.keys_of(owner).copied().collect())
             }
             authority => authority,
@@ -179,6 +197,7 @@ impl Gossip {
             }
             Authority::Untrusted => {
                 self.comparisons.decline(&record.key, entry.head);
+                self.keep_orphan(record);
                 return self.discover_untrusted(from, &entry).map(|()| false);
             }
         };

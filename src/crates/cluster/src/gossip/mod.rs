@@ -199,6 +199,8 @@ pub struct Gossip {
     rejoins_until: BTreeMap<PeerId, Mono>,
     /// The records of former peers that stay in force, but count in no digest.
     set_aside: Vec<Entry>,
+    /// The latest revocations that were refused because their issuers are unknown. Some may prove to be mutual.
+    orphans: Vec<Arc<Record>>,
     links: Links,
     timers: Timers,
     /// The earliest time at which a healthy peer can become unhealthy because it has been silent for too long.
@@ -258,6 +260,7 @@ impl Gossip {
             locally_revoked: false,
             rejoins_until: BTreeMap::new(),
             set_aside: Vec::new(),
+            orphans: Vec::new(),
             links,
             timers: Timers::starting(is_large.then_some(now)),
             silence_at: None,

@@ -314,7 +314,9 @@ fn a_later_member_accepts_the_revocations_of_two_peers_that_removed_each_other()
     for (subject, is_accepted) in [(one, true), (other, false), (&c.a, false)] {
         let records = [(one, other), (other, subject)].map(|(by, of)| by.revocation(of, 1, RevocationReason::Deleted));
         let mut gossip = machine(&c.local, vec![], &[&c.a]);
-        give(&mut gossip, &c.a, records.to_vec());
+        for record in &records {
+            give(&mut gossip, &c.a, vec![record.clone()]);
+        }
         assert_eq!(records.map(|record| gossip.record(&record.key).is_some()), [is_accepted; 2]);
     }
 }
