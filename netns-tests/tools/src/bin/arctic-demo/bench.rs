@@ -32,7 +32,7 @@ pub fn run(world: &World) -> Result<()> {
     print_row("through Arctic", &format!("cubic, {on_wan} on the WAN"), &arctic, &cubic);
 
     let factor = arctic.mbps / cubic.mbps;
-    println!("\nArctic is {factor:.1} times as fast, with no change to the client or the server.");
+    println!("\nArctic is {factor:.1} times as fast as cubic, the Linux default, with no change to client or server.");
     ensure!(factor >= GOAL_FACTOR, "the speedup is below the expected factor of {GOAL_FACTOR}");
     Ok(())
 }
