@@ -105,6 +105,16 @@ impl World {
             if let Some(of_node) = self.witness.order.updates.get_mut(&n) {
                 of_node.remove(&change.key);
             }
+            // A revocation voids the record, so that it cannot win a conflict after a readmission.
+            if let Some(before) = &change.before
+                && let Some(held) = self.witness.order.conflicts.get_mut(&(change.key.clone(), before.head.version))
+                && self.nodes[n]
+                    .disk
+                    .revocations()
+                    .is_ok_and(|r| !r.standing(change.key.owner, None).keeps(&change.key.kind))
+            {
+                held.remove(&n);
+            }
             return;
         };
         let is_own = change.key.owner == self.nodes[n].id();
