@@ -48,6 +48,10 @@ impl Gossip {
         }
         let mut keys = self.index.keys_of_owners(&owners);
         keys.retain(|key| self.record(key).is_some_and(|record| self.needs_trust(record)));
+        // A withdrawal of trust leaves only revocations. Members that were never readmitted count those, so all must.
+        let others = keys.iter().filter(|key| Registry::of(&key.kind) != Registry::Revocations);
+        let unmet: BTreeSet<PeerId> = others.map(|key| key.owner).collect();
+        keys.retain(|key| unmet.contains(&key.owner));
         // These stay in the store and in force. Without the admission mode, any host with the license could join.
         let guards =
             keys.extract_if(.., |key| Registry::of(&key.kind) == Registry::Revocations || key.kind == kind::ADMISSION);
