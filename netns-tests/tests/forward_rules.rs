@@ -249,6 +249,11 @@ fn a_firewall_may_save_and_restore_the_whole_fwmark() {
     }
     world.sites.london.sh("sysctl -w net.ipv4.tcp_syncookies=2").unwrap();
     assert_carried(&world.sites.client);
+    nft(
+        &world,
+        "table inet fw { chain erase { type filter hook prerouting priority mangle + 1; meta mark set 0x100; ct mark set meta mark; }; }",
+    );
+    assert_carried(&world.sites.client);
 }
 
 #[test]

@@ -201,7 +201,7 @@ fn action(action: program::Action) -> Action {
         Own::HandOver { group } => Action::HandOver { group },
         Own::Vouch(family) => Action::Vouch(family),
         Own::JumpBy { map, key } => Action::JumpBy { map, key },
-        Own::Jump(_) | Own::Return | Own::Untrack | Own::Redirect { .. } => {
+        Own::Jump(_) | Own::Return | Own::Untrack | Own::SetPriority(_) | Own::Redirect { .. } => {
             unreachable!("`TcpEntry::Input` has no such rule")
         }
     }

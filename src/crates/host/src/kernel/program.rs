@@ -226,7 +226,8 @@ pub enum Match {
     NotAlive,
 }
 
-/// The action of an nftables rule. Every action ends the chain, except `MarkConnection`, `Untrack` and the jumps.
+/// The action of an nftables rule. Every action ends the chain, except `MarkConnection`, `Untrack`, `SetPriority` and the
+/// jumps.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Action {
     Accept,
@@ -236,6 +237,7 @@ pub enum Action {
     Return,
     /// Exempts the packet from connection tracking.
     Untrack,
+    SetPriority(u32),
     /// Like `Intercept`, for a packet that has no tracked connection.
     Redirect {
         to: SocketAddr,

@@ -283,7 +283,7 @@ impl Ruleset {
         }
         let is_forwarded = self.device_for_tcp(entry).is_some();
         if is_forwarded {
-            prerouting.extend([forward::take_reinjected(), self.divert_restored()]);
+            prerouting.extend([forward::take_reinjected(), self.restore_erased_mark(), self.divert_restored()]);
         }
         prerouting.extend(self.exclusions());
         output.extend(self.answers());
@@ -352,6 +352,7 @@ impl Ruleset {
         }
         if is_forwarded {
             chains.extend(self.reinjection_chains());
+            chains.push(self.note_captured());
         }
         chains.extend(entering.chains.into_iter().chain(starting.chains));
         let mut sets = self.sets(&[TCP]);

@@ -509,6 +509,13 @@ impl Expressions {
             Action::Return => self.verdict(NFT_RETURN),
             // The kernel dumps this expression without a data attribute.
             Action::Untrack => self.writer.nested(1, |w| w.string(1, "notrack")),
+            Action::SetPriority(priority) => {
+                self.immediate(REG_1, &priority.to_ne_bytes());
+                self.expression("meta", |w| {
+                    w.be32(2, META_PRIORITY);
+                    w.be32(3, REG_1);
+                });
+            }
             Action::Redirect { to, value, mask } => {
                 self.tproxy(*to);
                 self.set_mark(*value, *mask);

@@ -3,8 +3,38 @@
 
 use super::{PRIORITY_SRCNAT, Ruleset, Tunnel, forward::REINJECTED};
 use crate::kernel::{Action, Chain, ChainKind, Hook, Match, Rule};
+use arctic_core::wire::ip::TCP;
+
+/// The packet priority of an arriving segment whose connection was marked as captured before the firewall saw it.
+const WAS_CAPTURED: u32 = 0xa7c9_0000;
+const PRIORITY_AFTER_CONNTRACK: i32 = -199;
 
 impl Ruleset {
+    /// Returns the chain that notes the connection mark in the packet, for [`Self::restore_erased_mark`].
+    pub(super) fn note_captured(&self) -> Chain {
+        let mask = self.mask.bits();
+        let rules =
+            [Match::Captured { mask }, Match::ConnectionMark { value: self.mask.carried(), mask }].map(|marked| {
+                Rule::new(
+                    [marked, Match::Protocol(TCP), Match::NotOpening, Match::EnteredFromOutside],
+                    Action::SetPriority(WAS_CAPTURED),
+                    "remember that the connection is captured, in case another program erases its mark",
+                )
+            });
+        Chain::base("captured", ChainKind::Filter, Hook::Prerouting, PRIORITY_AFTER_CONNTRACK, rules.into())
+    }
+
+    /// Without this rule, a segment that finds no socket would take plain routing. The ACK of a SYN cookie has none, and
+    /// neither has a segment that arrives while the kernel completes the handshake or after the connection has closed.
+    pub(super) fn restore_erased_mark(&self) -> Rule {
+        let mask = self.mask.bits();
+        Rule::new(
+            [Match::Priority(WAS_CAPTURED), Match::ConnectionMark { value: 0, mask }],
+            Action::MarkConnection { value: self.mask.carried(), mask },
+            "mark a connection as captured again after another program has erased its mark",
+        )
+    }
+
     /// Returns the rule for a packet to a client to which the firewall has given the service's fwmark.
     pub(super) fn undo_restored_mark(&self) -> Rule {
         let mask = self.mask.bits();

@@ -129,7 +129,7 @@ fn run_rule(table: &Table, rule: &Rule, packet: &Packet, host: &HostView, route:
         Action::Accept | Action::Masquerade | Action::KeepSource(_) | Action::Vouch(_) => {
             Some(Verdict::Excluded(rule.comment.clone()))
         }
-        Action::MarkConnection { .. } | Action::Untrack | Action::Return => None,
+        Action::MarkConnection { .. } | Action::Untrack | Action::SetPriority(_) | Action::Return => None,
         Action::Jump(name) => run_chain(table, chain(table, name)?, packet, host, route),
         Action::Drop | Action::HandOver { .. } => Some(Verdict::Dropped),
         Action::SetMark { .. } if rule.matches.contains(&Match::TransparentSocket) => Some(Verdict::Diverted),
