@@ -305,3 +305,13 @@ fn the_keys_of_the_build_are_accepted_where_trust_roots_are_asked_for() {
     assert_eq!(borrowed(&TrustRoots::embedded()), TrustRoots::embedded().key_ids());
     assert!(TrustRoots::from_keys([]).is_open());
 }
+
+#[test]
+fn applies_to_follows_the_uplinks_that_were_set() {
+    use arctic::{env::Net, os::egress::applies_to, routing::Egress};
+    let results = || [[192, 0, 2, 1], [10, 0, 0, 1]].map(|remote| applies_to(remote.into()));
+    assert_eq!(results(), [false, false]);
+    let egress = Egress { links: Some(vec![]), elsewhere: vec!["10.0.0.0/8".parse().unwrap()] };
+    arctic::os::net::TokioNet::new(None).set_egress(egress);
+    assert_eq!(results(), [true, false]);
+}

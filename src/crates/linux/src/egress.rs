@@ -4,13 +4,17 @@
 //! information, and a TCP socket is bound to it. Neither needs a policy rule or a routing table.
 
 use super::{ports, sockets};
-use arctic_core::{model::InterfaceId, routing::Egress};
+use arctic_core::{
+    model::{InterfaceId, lock},
+    routing::Egress,
+};
 use socket2::{Domain, SockRef, Socket, Type};
 use std::{
     io,
     net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
     num::NonZeroU32,
     os::fd::AsFd,
+    sync::Mutex,
     time::Duration,
 };
 use tokio::net::TcpStream;
@@ -25,9 +29,12 @@ pub fn no_uplink() -> io::Error {
     )
 }
 
-/// Returns false, because uplinks apply only to the sockets that are given them. See [`Egress::uplinks_to`].
-pub fn applies_to(_remote: IpAddr) -> bool {
-    false
+/// The uplinks that were last set in this process. Only [`applies_to`] reads them, and no socket does.
+pub(crate) static LAST_SET: Mutex<Option<Egress>> = Mutex::new(None);
+
+/// Returns whether the agent's packets to `remote` leave by an uplink. This serves programs written against release 0.2.0.
+pub fn applies_to(remote: IpAddr) -> bool {
+    lock(&LAST_SET).as_ref().is_some_and(|egress| egress.uplinks_to(remote).is_some())
 }
 
 /// Returns the uplink that has the address `local`, or else the preferred one. `None` stands for the routing table.

@@ -181,7 +181,9 @@ impl Net for TokioNet {
     }
 
     fn set_egress(&self, egress: Egress) {
-        self.egress.send_replace(Egress { elsewhere: IpNet::aggregate(&egress.elsewhere), ..egress });
+        let egress = Egress { elsewhere: IpNet::aggregate(&egress.elsewhere), ..egress };
+        *arctic_core::model::lock(&crate::egress::LAST_SET) = Some(egress.clone());
+        self.egress.send_replace(egress);
     }
 
     fn egress(&self) -> EgressWatch {
