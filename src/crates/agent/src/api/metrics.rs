@@ -2,6 +2,7 @@
 
 pub(super) mod cluster;
 mod host;
+mod rows;
 mod uplinks;
 
 use super::{
@@ -15,8 +16,8 @@ use crate::{
 };
 use arctic_cluster::license::{IP_TUNNEL, State};
 use arctic_core::model::{PeerId, PeerStatus, Refused, Service, VERSION};
-use arctic_host::env::ServiceTraffic;
 use hyper::StatusCode;
+use rows::{Row, labels};
 use std::{
     collections::{BTreeMap, BTreeSet},
     fmt::Write,
@@ -191,20 +192,10 @@ fn peers(page: &mut Page, r: &Request) -> Result<(), Refused> {
     Ok(())
 }
 
-/// The data from which one service's metrics are built: its id as a string, the service itself, and its traffic
-/// counters.
-type Row<'a> = (String, &'a Service, ServiceTraffic);
-
-fn labels<'a>((id, service, _): &'a Row) -> Vec<(&'static str, &'a str)> {
-    vec![("service", id), ("name", &service.body.name)]
-}
-
 fn services(page: &mut Page, r: &Request) -> Result<(), Refused> {
     let Some(own) = r.node().identity().map(|i| i.peer_id) else { return Ok(()) };
     let (services, peers) = r.node().store().read::<_, Refused>(|v| Ok((v.services()?, v.peers()?)))?;
-    let mut traffic = r.node().traffic();
-    let ours = services.iter().filter(|s| s.body.has_end(own));
-    let rows: Vec<Row> = ours.map(|s| (s.id.to_string(), s, traffic.remove(&s.id).unwrap_or_default())).collect();
+    let rows = rows::rows(own, &services, r.node().traffic());
     // Builds one sample per service.
     let one =
         |value: &dyn Fn(&Row) -> f64| -> Vec<Sample<'_>> { rows.iter().map(|row| (labels(row), value(row))).collect() };

@@ -30,9 +30,14 @@ pub(in crate::api) async fn targets(r: Request) -> ApiResult {
         address.ok_or_else(|| invalid("the request needs a Host header, which becomes the address of the targets"))?;
     let peers = r.node().store().read(|v| v.trusted_peers())?;
     let names: Vec<String> = peers.iter().map(PeerRow::display_name).collect();
-    let target = |(PeerRow { peer_id: id, .. }, name): (&PeerRow, &String)| {
-        // Two targets with the same labels would write to the same series.
-        let is_ambiguous = names.iter().filter(|other| *other == name).count() > 1 || name.parse::<PeerId>().is_ok();
+    let target = |(PeerRow { peer_id: id, created_at, .. }, name): (&PeerRow, &String)| {
+        // Two targets with the same labels would write to the same series. The first keeps its name, and
+        // an administrator always comes before a restricted member.
+        let precedes = |other: &PeerRow| {
+            (other.peer_id.is_restricted(), other.created_at, other.peer_id) < (id.is_restricted(), *created_at, *id)
+        };
+        let is_ambiguous = peers.iter().zip(&names).any(|(other, its)| its == name && precedes(other))
+            || name.parse::<PeerId>().is_ok();
         let instance = if is_ambiguous { id.to_string() } else { name.clone() };
         json!({"targets": [address], "labels": {"__metrics_path__": format!("/metrics/peers/{id}"), "instance": instance}})
     };
