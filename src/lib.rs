@@ -12,7 +12,7 @@
 //! | Crate | Modules | Job |
 //! |---|---|---|
 //! | `arctic-core` | `model`, `wire`, `routing`, `dhcp` | Shared values, signed messages, route selection and the DHCP client. |
-//! | `arctic-cluster` | `handshake`, `link`, `gossip`, `membership`, `lock`, `license` | The protocols that make hosts a cluster. |
+//! | `arctic-cluster` | `handshake`, `link`, `gossip`, `membership`, `policy`, `lock`, `license` | The protocols that make hosts a cluster. |
 //! | `arctic-transport` | `session`, `kcp`, `iptun` | The session with a peer, its streams and datagrams, and the gate for IP packets. |
 //! | `arctic-host` | `kernel`, `env`, `log`, `raw_keys` | Traits for everything outside the process, and the nftables rules as data. |
 //! | `arctic-linux` | re-exported as `os` | Netlink, sockets and the TUN device. It has the product's only `unsafe` code. |
@@ -53,6 +53,8 @@
 //! | How does the host's firewall judge captured TCP? | `kernel/ruleset/forward.rs` forwards the SYN to the TUN device, and `proxy/synack` reinjects it. |
 //! | How does an offer become a route? | `membership/containment.rs` and `routing/offers.rs` judge it, and `node/cluster/sites.rs` writes the automatic service. |
 //! | Where is a policy enforced? | In `Forwarding::check_delivery`, which both the proxy's exit and the tunnel's gate call. |
+//! | How are simultaneous edits of a policy combined? | In `policy/merge.rs` of `arctic-cluster`, which `store/cluster_policy.rs` calls. |
+//! | What outlasts a lost database, and what undoes a change? | `store/guards.rs`, and `store/undo` with its driver `node/apply/confirm.rs`. |
 //! | What happens when a gossip record arrives? | `gossip/admit.rs` validates it, and `Member::commit` in `membership/member.rs` stores it. |
 //! | Which TCP path leads to a peer? | `link` of `arctic-cluster` chooses it, and `node/reachability` opens it. |
 //! | Which path or uplink does a packet take? | `session/paths` of `arctic-transport` chooses the paths, and `kcp/multiplexer/scheduler.rs` spreads streams over them. |

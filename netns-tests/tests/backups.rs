@@ -191,7 +191,9 @@ fn a_host_that_lost_its_database_guards_its_settings_until_the_last_peer_returns
     london.ok("routes add --service s --dest-cidr 10.3.0.0/24");
     eventually("tokyo has the route, and so the earlier policy", DEADLINE, || tokyo.routes() == 2);
     [&mut oslo, &mut london].into_iter().for_each(Site::stop);
-    fs::remove_file(london.settings().data_dir().join("arctic.db")).unwrap();
+    for file in ["arctic.db", "guards.json"] {
+        fs::remove_file(london.settings().data_dir().join(file)).unwrap();
+    }
     london.start();
     london.ok(&join("london"));
     eventually("the settings return", DEADLINE, || {

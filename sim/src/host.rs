@@ -7,9 +7,13 @@ use crate::{
     net::SimNet,
     network::Network,
 };
-use arctic_agent::node::{Config, Node, handover::SimulatedHandover};
+use arctic_agent::node::{Config, Node, RecoveryToken, handover::SimulatedHandover};
 use arctic_cluster::license::TrustRoots;
-use arctic_core::{model::lock, routing::Forwarding, wire::ip::UDP};
+use arctic_core::{
+    model::{Rng, lock},
+    routing::Forwarding,
+    wire::ip::UDP,
+};
 use arctic_host::{
     env::Env,
     kernel::{FakeKernel, Verdict},
@@ -37,7 +41,7 @@ pub struct SimHost {
     pub(crate) network: Arc<Mutex<Network>>,
     pub(crate) forwarding: Arc<Mutex<Option<watch::Receiver<Arc<Forwarding>>>>>,
     pub(crate) reload: Arc<Notify>,
-    name: String,
+    pub(crate) name: String,
     lan: Arc<Mutex<Lan>>,
     starts: Arc<AtomicU64>,
     dir: Arc<Path>,
@@ -58,6 +62,15 @@ impl SimHost {
 
     pub fn data_dir(&self) -> &Path {
         &self.dir
+    }
+
+    /// Deletes the files in the data directory whose names begin with `prefix`.
+    pub fn lose_files(&self, prefix: &str) {
+        let files = std::fs::read_dir(&self.dir).expect("the data directory").flatten();
+        for file in files.filter(|file| file.path().is_file() && file.file_name().to_string_lossy().starts_with(prefix))
+        {
+            std::fs::remove_file(file.path()).expect("a file of the agent");
+        }
     }
 
     /// Makes the client 192.0.2.`client` send a datagram, and returns the number of that request.
@@ -94,8 +107,10 @@ impl SimHost {
             let config =
                 Config { data_dir: self.data_dir().into(), default_name: self.name.clone(), ..Config::default() };
             let node = Node::start(env, config, roots.clone()).await?;
+            let token = RecoveryToken::renew(&self.dir.join("recovery.token"), &mut Rng::from_seed([0; 32]))
+                .map_err(|e| e.cause)?;
             let handover = Arc::new(SimulatedHandover::of(&node));
-            let mut running = pin!(node.run(None, CancellationToken::new()));
+            let mut running = pin!(node.run(Some(token), CancellationToken::new()));
             tokio::select! {
                 biased;
                 ended = &mut running => return Ok(ended?),

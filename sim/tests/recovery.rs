@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 use sim::{AgentResponse, Cluster, Operator, Options, twin_run};
-use std::{fs, time::Duration};
+use std::time::Duration;
 
 const SEEDS: std::ops::Range<u64> = 11..12;
 const CONVERGENCE: Duration = Duration::from_secs(60);
@@ -64,11 +64,8 @@ fn with_an_old_copy(seed: u64) -> Cluster {
     });
     cluster.crash("n3");
     cluster.crash("n1");
-    for file in fs::read_dir(cluster.host("n1").data_dir()).unwrap().map(Result::unwrap) {
-        if file.file_name().to_string_lossy().starts_with("arctic.db") {
-            fs::remove_file(file.path()).unwrap();
-        }
-    }
+    cluster.host("n1").lose_files("arctic.db");
+    cluster.host("n1").lose_files("guards.json");
     cluster.restart("n1");
     cluster.restart("n2");
     cluster.act(|op| async move {

@@ -371,7 +371,7 @@ structs! {
     Service [name source_peer target_peer fallback_peers transport fully_transparent fail_closed avoid_metered interface
         bandwidth_limit_mbps] [routes] [class]
     Route [source dest ports priority] [] [class]
-    Live [cluster_id] [peers services] [policy rules_with_ids]
+    Live [cluster_id] [peers services] [policy rules_with_ids policy_version]
     LivePeer [id name endpoints qos_enabled api_access site views uplinks] [] [options]
     LiveService [id version name source target fallbacks transport fully_transparent fail_closed avoid_metered
         requires_interface ipv4 ipv6 bandwidth_limit_mbps] [routes] [class]

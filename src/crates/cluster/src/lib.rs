@@ -11,3 +11,4 @@ pub mod license;
 pub mod link;
 pub mod lock;
 pub mod membership;
+pub mod policy;

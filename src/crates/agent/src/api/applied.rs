@@ -6,9 +6,11 @@ use super::{
     request::Request,
     responses::{AppliedView, UnappliedView, sorted},
 };
+use crate::node::overridden;
+use arctic_cluster::policy::{EditId, Intent, PolicyApplied};
 use arctic_core::{
     model::{PeerId, PeerStatus, ServiceId},
-    wire::applied::{AppliedReply, AppliedRequest, PolicyApplied, Unapplied},
+    wire::applied::{AppliedReply, AppliedRequest, Unapplied},
 };
 use serde_json::Value;
 use tokio::task::JoinSet;
@@ -57,22 +59,33 @@ pub(super) async fn wait_until_applied(r: &Request, answer: ApiAnswer, written_s
 /// Delays the API response until this agent has applied a change that affects no other peer, if the client asked to
 /// wait.
 pub(super) async fn wait_until_applied_locally(r: &Request, answer: ApiAnswer) -> ApiResult {
+    wait_for_own_policy(r, answer, None).await
+}
+
+/// Like [`wait_until_applied_locally`], and also checks that this host's policy still meets `intent`.
+pub(super) async fn wait_for_own_policy(r: &Request, answer: ApiAnswer, intent: Option<Intent>) -> ApiResult {
     let Some(within) = r.wait else { return Ok(answer) };
     let own_id = r.identity()?.peer_id;
-    let reply = r.node().applied_all_here(within).await;
+    let mut reply = r.node().applied_all_here(within).await;
+    let policy = r.node().store().read(|v| v.policy(own_id))?;
+    reply
+        .waiting_for
+        .extend(intent.filter(|intent| !r.dry_run && !intent.is_met_by(policy.as_ref())).map(|_| overridden()));
     let row = r.node().store().read(|v| v.peer(own_id))?;
     let name = row.map_or_else(|| own_id.to_string(), |row| row.display_name());
     Ok(answer.with_fields(outcome(shown(own_id, &name, reply).collect())))
 }
 
-/// Delays the API response until every member enforces the cluster's policy, if the client asked to wait.
-pub(super) async fn wait_for_cluster_policy(r: &Request, answer: ApiAnswer) -> ApiResult {
-    let (Some(within), Some(latest)) = (r.wait, r.node().store().read(|v| v.latest_cluster_policy())?) else {
+/// Delays the API response until every member that can enforces an edit of the cluster's policy, if the client asked to wait.
+pub(super) async fn wait_for_cluster_policy(r: &Request, answer: ApiAnswer, edit: (EditId, Intent)) -> ApiResult {
+    let (Some(within), Some((cluster_policy_at, _)), false) =
+        (r.wait, r.node().store().read(|v| v.policy_state())?.stamp(), r.dry_run)
+    else {
         return wait_until_applied_locally(r, answer).await;
     };
-    let query = PolicyApplied { cluster_policy_at: latest.set_at, wait_ms: within.as_millis() as u64 };
-    let mut calls = JoinSet::new();
-    for member in r.node().store().read(|v| v.trusted_peers())? {
+    let query = PolicyApplied { cluster_policy_at, edit: Some(edit), wait_ms: within.as_millis() as u64 };
+    let (mut calls, too_old) = (JoinSet::new(), r.node().store().read(|v| v.members_without_cluster_policy())?);
+    for member in r.node().store().read(|v| v.trusted_peers())?.into_iter().filter(|member| !too_old.contains(member)) {
         let (node, peer, name) = (r.node().clone(), member.peer_id, member.display_name());
         calls.spawn(async move { Vec::from_iter(shown(peer, &name, node.policy_applied(peer, query).await)) });
     }

@@ -50,7 +50,7 @@ fn name_of(node: &Node, id: &str) -> Option<String> {
     found.ok().flatten().filter(|name| !name.is_empty())
 }
 
-fn name_of_caller(node: &Node, caller: &Caller) -> Option<String> {
+pub(super) fn name_of_caller(node: &Node, caller: &Caller) -> Option<String> {
     let name = |id: &dyn ToString| name_of(node, &id.to_string());
     match caller {
         Caller::Client { client_id, .. } => name(client_id),
@@ -76,11 +76,17 @@ pub(super) fn note(api: &Api, endpoint: &Endpoint, audit_context: AuditContext, 
         Err(Refused { code, .. }) => code.text().to_owned(),
     };
     let object = made.map_or_else(|| path.clone(), |id| format!("{path}/{id}"));
+    let source = match caller {
+        Caller::Forwarded { by: peer, .. } | Caller::Peer(peer) if audit_context.source.is_unspecified() => {
+            api.node.address_of(*peer)
+        }
+        _ => None,
+    };
     api.node.audit(AuditEntry {
         time: api.node.env().clock.unix(),
         actor: caller.to_string(),
         actor_name: name_of_caller(&api.node, caller),
-        source: audit_context.source.to_string(),
+        source: source.unwrap_or(audit_context.source).to_string(),
         verb: endpoint.id.to_owned(),
         object_name: name_in(&api.node, &object).or(audit_context.object_name),
         object,

@@ -124,7 +124,7 @@ pub(super) async fn begin(r: Request) -> ApiResult {
     let ids = named.iter().filter_map(|kept| Some(kept.was.as_ref()?.id.to_string()));
     let ids = Vec::from_iter(ids.chain(site.then(|| own_id.to_string())));
     r.node().check_editable(|id| ids.iter().any(|named| named == id)).await?;
-    let now = r.now();
+    let (now, requester) = (r.now(), transaction::requester(&r));
     let id = id.unwrap_or_else(|| format!("cfm_{:032x}", r.api.fork_rng().u128()));
     let deadline = now.plus(Duration::from_secs(within_s));
     let pending = transaction::write(&r, move |tx| {
@@ -139,7 +139,7 @@ pub(super) async fn begin(r: Request) -> ApiResult {
         };
         pending.deadline = deadline;
         pending.add(kept);
-        tx.keep_site(&pending.id, own_id, site, policy)?;
+        tx.keep_for_revert(&pending.id, requester, site.then_some(own_id), policy)?;
         tx.set_pending_confirm(Some(&pending))?;
         Ok(pending)
     });

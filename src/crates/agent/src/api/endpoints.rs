@@ -421,15 +421,15 @@ pub(super) fn rows() -> Vec<(Endpoint, Handler)> {
                 getPolicy "Get the policy that limits what this agent delivers." [200 Json("Policy")] failover: Never;
             // Neither the cluster lock nor the license's state may keep root from closing its host.
             PUT "/v1/policy", License, Scoped(Admin), policy::put;
-                setPolicy "Replace or remove this agent's policy. This needs the recovery token of its host."
-                [200 Json("Policy")] query: WAIT, request: Some("SetPolicy"), needs_root: true,
-                codes: &[IdentityConflict];
+                setPolicy "Change or remove this agent's policy. This needs the recovery token of its host."
+                [200 Json("Policy")] query: WAIT, request: Some("SetPolicy"), needs_root: true, is_versioned: true,
+                codes: &[Conflict, NotFound, IdentityConflict];
             GET "/v1/cluster/policy", Read, Scoped(ServicesRead), policy::get_of_cluster;
                 getClusterPolicy "Get the policy that every agent enforces besides its own." [200 Json("Policy")];
             PUT "/v1/cluster/policy", Administer, Scoped(Admin), policy::put_of_cluster;
-                setClusterPolicy "Replace or remove the policy that every agent enforces besides its own."
-                [200 Json("Policy")] query: WAIT, request: Some("SetPolicy"), codes: &[Conflict, IdentityConflict],
-                is_cluster_wide: true;
+                setClusterPolicy "Change or remove the policy that every agent enforces besides its own."
+                [200 Json("Policy")] query: WAIT, request: Some("SetPolicy"), codes: &[Conflict, NotFound, IdentityConflict],
+                is_cluster_wide: true, is_versioned: true;
         }
         "license" {
             GET "/v1/license", License, Client, license::get;

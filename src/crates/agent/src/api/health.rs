@@ -56,12 +56,16 @@ fn database(node: &Node) -> Result<String, String> {
     node.store().read(|v| v.own_version()).map(|_| state).map_err(|e| Refused::from(e).text)
 }
 
+/// The message of the readiness check `identity`, which the CLI recognises.
+pub const DATABASE_LOST: &str = "not bootstrapped, because the database was lost; fail-closed traffic is still dropped";
+
 fn identity(node: &Node) -> Result<String, String> {
     if node.is_contested() {
         return Err(format!("another running agent uses the same identity: {IDENTITY_CONFLICT_HINT}"));
     }
     match (node.identity(), node.entitlement()) {
         (Some(identity), Some(_)) => Ok(identity.peer_id.to_string()),
+        _ if crate::node::lost_membership(node).is_some() => Err(DATABASE_LOST.into()),
         _ => Err("not bootstrapped".into()),
     }
 }

@@ -83,7 +83,7 @@ mod uplinks;
 pub(crate) mod tests;
 
 pub use failover::may_fail_over;
-pub use health::NO_PASS_YET;
+pub use health::{DATABASE_LOST, NO_PASS_YET};
 pub use responses::{CredentialView, FlowView, PeerView, RouteView, ServiceTrafficView, ServiceView, TrafficView};
 
 use crate::node::{Node, RecoveryToken};

@@ -83,6 +83,9 @@ pub(super) async fn add(r: Request) -> ApiResult {
     if r.dry_run {
         return ApiAnswer::created(&would_be(r.node().examine_peer(&wanted).await?, wanted, r.now()));
     }
+    // Of two hosts that are both alone, only the caller knows which one joins the other.
+    let _joining =
+        (r.prefers("join") && r.caller.scopes().grants(Scope::Admin)).then(|| crate::node::joining(r.node()));
     let Added { peer, warnings } = r.node().add_peer_with(wanted, r.caller.scopes().grants(Scope::Admin)).await?;
     let row = r.node().store().read(|v| v.peer(peer))?;
     let row = row.ok_or_else(|| not_found(format!("peer {peer} was removed while it was being added")))?;

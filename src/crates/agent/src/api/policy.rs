@@ -1,23 +1,26 @@
 //! Reads and writes the policy of this host and that of the cluster (sites.md §2).
 
+mod edit;
+
 use super::{
-    answer::{ApiAnswer, ApiResult, clip, invalid},
-    applied::{wait_for_cluster_policy, wait_until_applied_locally},
-    fields::Fields,
+    answer::{ApiAnswer, ApiResult, invalid},
+    applied::{wait_for_cluster_policy, wait_for_own_policy},
+    audit::name_of_caller,
     request::Request,
-    responses::{PolicyRuleView, PolicyView, RuleNotesView, SiteNotesView, sorted},
+    responses::{PolicyRuleView, PolicyVersionView, PolicyView, RuleNotesView, SiteNotesView, sorted},
     services::with_notices,
     transaction,
 };
 use crate::{
-    node::{RuleContext, publish_policy},
-    store::{StoreError, View},
+    node::{NewEvent, RuleContext, publish_policy},
+    store::{Editor, StoreError, names_of},
 };
 use arctic_cluster::membership::published_policy;
-use arctic_core::model::{Code, Denial, PeerId, PeerStatus, Policy, PolicyPeer, Refused, same_name};
+use arctic_core::model::{Denial, PeerId, PeerStatus, Policy, Refused, relations::version_of};
 use arctic_core::wire::record::{RECORD_MAX_BYTES, RecordError, kind};
+use edit::Edit;
+use hyper::header::{ETAG, HeaderValue};
 use serde_json::{Value, json};
-use std::collections::BTreeMap;
 
 /// The most lines of a policy, including comments and blank lines.
 pub(super) const LINES_MAX: usize = 20_000;
@@ -32,68 +35,62 @@ pub(super) async fn get_of_cluster(r: Request) -> ApiResult {
 }
 
 pub(super) async fn put(r: Request) -> ApiResult {
-    let (lines, author) = (lines_of(&r)?, r.identity()?);
+    let (edit, author) = (Edit::read(&r)?, r.identity()?);
     let own = author.peer_id;
     // Unlike other edits of recovered records, this one never waits, because root must be able to block access.
     let notice = r.node().store().read(|v| v.recovered(own))?.contains(kind::POLICY).then(|| {
         "this host has recovered its policy from its peers, but has not caught up with all of them, so this change \
-         replaces any newer rules that only they have; check `arctic policy list`"
+         may replace any newer rules that only they have; check `arctic policy list`"
             .to_owned()
     });
-    let policy = transaction::write(&r, move |tx| {
-        let policy = parse(tx, lines, tx.policy_in_force(own)?)?;
-        tx.set_policy(policy.as_ref())?;
+    let written = transaction::write(&r, move |tx| {
+        let edited = edit.apply(tx, tx.policy_in_force(own)?)?;
+        tx.set_policy(edited.0.as_ref())?;
         publish_policy(tx, &author).map_err(not_stored)?;
-        Ok(policy)
+        Ok((edited, tx.peer(own)?.map(|row| row.display_name())))
     });
-    let answer = shown(&r, Some(own), policy.await?)?;
-    wait_until_applied_locally(&r, with_notices(answer, notice)).await
+    let ((policy, intent, summary), name) = written.await?;
+    if !r.dry_run {
+        r.node().sites().save_guards();
+        let data = json!({"policy": "host", "change": summary, "actor": actor(&r), "author_peer_id": own, "author_peer_name": name});
+        r.node().events().record([NewEvent::new("policy.changed", data)], r.now());
+    }
+    wait_for_own_policy(&r, with_notices(shown(&r, Some(own), policy)?, notice), Some(intent)).await
 }
 
 pub(super) async fn put_of_cluster(r: Request) -> ApiResult {
-    let (lines, author, now) = (lines_of(&r)?, r.identity()?, r.now());
-    let policy = transaction::write(&r, move |tx| {
+    let (edit, author, requester) = (Edit::read(&r)?, r.identity()?, transaction::requester(&r));
+    let (process, new_writer) = (r.node().start_id().to_owned(), r.api.fork_rng().u64() as u32);
+    let editor = Editor { actor: actor(&r), now: r.now(), process, new_writer };
+    let written = transaction::write(&r, move |tx| {
         tx.check_caught_up()?;
-        let (policy, earlier) = (parse(tx, lines, tx.cluster_policy()?)?, tx.members_without_cluster_policy()?);
-        if policy.is_some() && !earlier.is_empty() {
-            let text =
-                format!("these peers run a release that cannot enforce a cluster's policy: {}", earlier.join(", "));
-            return Err(Refused::new(Code::Conflict, text).with_hint("upgrade Arctic on them, or delete them"));
-        }
-        tx.set_cluster_policy(&author, policy.clone(), now).map_err(not_stored)?;
-        Ok(policy)
+        let old = tx.cluster_policy()?;
+        let (policy, intent, summary) = edit.apply(tx, old.clone())?;
+        let id = tx.edit_cluster_policy(&author, editor, (policy.clone(), intent, summary)).map_err(not_stored)?;
+        tx.keep_changed_policy(&requester, old)?;
+        Ok((policy, (id, intent), tx.trusted_peers()?, tx.members_without_cluster_policy()?))
     });
-    let answer = shown(&r, None, policy.await?)?;
-    let mut absent = r.node().store().read(|v| v.trusted_peers())?;
+    let (policy, edit, mut absent, too_old) = written.await?;
+    r.node().sites().save_guards();
     absent.retain(|peer| {
         matches!(r.node().peer_health(peer.peer_id).status, PeerStatus::Unhealthy | PeerStatus::Unreachable)
     });
-    let names = Vec::from_iter(absent.iter().map(|peer| peer.display_name())).join(", ");
-    let notice = format!("these peers do not respond, and keep the earlier policy until they have caught up: {names}");
-    wait_for_cluster_policy(&r, with_notices(answer, (!absent.is_empty()).then_some(notice))).await
+    let notices = [
+        (absent, "do not respond, and keep the earlier policy until they have caught up"),
+        (
+            if policy.is_some() { too_old } else { vec![] },
+            "ignore the policy for the traffic that they deliver, until they are upgraded",
+        ),
+    ];
+    let notices = notices
+        .into_iter()
+        .filter(|(peers, _)| !peers.is_empty())
+        .map(|(peers, what)| format!("these peers {what}: {}", names_of(&peers)));
+    wait_for_cluster_policy(&r, with_notices(shown(&r, None, policy)?, notices), edit).await
 }
 
-fn lines_of(r: &Request) -> Result<Option<Vec<String>>, Refused> {
-    let fields = Fields::parse(&r.body)?.only(&["rules"])?;
-    if !fields.has("rules") {
-        return Err(fields.missing("rules"));
-    }
-    Ok(fields.texts("rules", LINES_MAX)?.map(|lines| lines.into_iter().map(str::to_owned).collect()))
-}
-
-/// Reads the policy that is to replace `old`.
-fn parse(view: &View<'_>, lines: Option<Vec<String>>, old: Option<Policy>) -> Result<Option<Policy>, Refused> {
-    let Some(lines) = lines else { return Ok(None) };
-    let (mut old, peers) = (old.unwrap_or_default(), view.policy_peers()?);
-    old.peers.retain(|_, entry| entry.network().is_none());
-    let mut policy =
-        Policy::parse(lines.iter().map(String::as_str), &|word| find(word, &old, &peers)).map_err(|e| {
-            invalid(e.to_string())
-                .with_details(json!({ "line": e.line, "column": e.column }))
-                .with_hint("the policy is unchanged")
-        })?;
-    policy.settle_namesakes(&old, &peers);
-    Ok(Some(policy))
+fn actor(r: &Request) -> String {
+    name_of_caller(r.node(), &r.caller).map_or_else(|| r.caller.to_string(), |name| format!("{} ({name})", r.caller))
 }
 
 fn not_stored(error: StoreError) -> Refused {
@@ -103,28 +100,9 @@ fn not_stored(error: StoreError) -> Refused {
         .with_hint("the policy is unchanged; list several networks or peers in one rule, or use shorter prefixes")
 }
 
-/// Finds the peer that a rule names. An id that the old policy names keeps its key, even if the peer has gone, and the
-/// name of such a peer stands for it until a member has that name.
-fn find(word: &str, old: &Policy, peers: &BTreeMap<PeerId, PolicyPeer>) -> Result<(PeerId, PolicyPeer), String> {
-    let id = word.parse::<PeerId>().ok();
-    if let Some((id, known)) = id.and_then(|id| old.peers.get_key_value(&id)) {
-        return Ok((*id, known.clone()));
-    }
-    let is_meant =
-        |(known, peer): &(&PeerId, &PolicyPeer)| id.map_or_else(|| same_name(&peer.name, word), |id| **known == id);
-    let mut found = Vec::from_iter(peers.iter().filter(is_meant));
-    if found.is_empty() {
-        found.extend(old.peers.iter().filter(|(id, _)| !peers.contains_key(id)).find(is_meant));
-    }
-    match found[..] {
-        [(id, peer)] => Ok((*id, peer.clone())),
-        [] => Err(format!("no peer is named `{}`; use a name or an id from `arctic peers list`", clip(word))),
-        _ => Err(format!("several peers are named `{}`; use an id from `arctic peers list`", clip(word))),
-    }
-}
-
 /// Shows the policy of `host`, or that of the cluster. Either way, the refusals are those of this agent.
 fn shown(r: &Request, host: Option<PeerId>, policy: Option<Policy>) -> ApiResult {
+    let version = version_of(policy.as_ref());
     let (enabled, policy, refusals) = (policy.is_some(), policy.unwrap_or_default(), r.node().policy_refusals());
     let rule_of = if host.is_some() { Policy::rule_of } else { Policy::cluster_rule_of };
     let refused = |denial| refusals.get(&rule_of(&policy, denial)).copied().unwrap_or(0);
@@ -140,7 +118,8 @@ fn shown(r: &Request, host: Option<PeerId>, policy: Option<Policy>) -> ApiResult
     for (index, notes) in notes_on(&policy, host, &members).iter().enumerate() {
         extend(&mut body["rules"][index], sorted(notes));
     }
-    ApiAnswer::ok(&body)
+    extend(&mut body, sorted(&PolicyVersionView { version }));
+    Ok(ApiAnswer::ok(&body)?.with(ETAG, HeaderValue::try_from(format!("\"{version}\"")).map_err(Refused::internal)?))
 }
 
 fn notes_on(policy: &Policy, host: Option<PeerId>, members: &RuleContext) -> Vec<RuleNotesView> {

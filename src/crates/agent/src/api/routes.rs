@@ -104,7 +104,7 @@ pub(super) async fn add(r: Request) -> ApiResult {
     r.node().check_editable(|id| id == service.id.to_string()).await?;
     let host = r.node().env().kernel.read_host().await.map_err(Refused::internal)?;
     let mut warnings = warnings(&requests, &host.networks());
-    let added = transaction::write(&r, move |tx| {
+    let added = transaction::configure(&r, move |tx| {
         let mut body = tx.service(service.id)?.ok_or_else(just_deleted)?.body;
         let ids = append(&mut body, &requests, tx.own_version()? + 1, now)?;
         let mut classes = tx.classes_of(&service)?;
@@ -204,7 +204,7 @@ pub(super) async fn update(r: Request) -> ApiResult {
         return to_source(&r, &service).await;
     }
     r.node().check_editable(|id| id == service.id.to_string()).await?;
-    let updated = transaction::write(&r, move |tx| {
+    let updated = transaction::configure(&r, move |tx| {
         let current = tx.service(service.id)?.ok_or_else(just_deleted)?;
         let mut body = current.body.clone();
         let at = position(&body, id)?;
@@ -258,7 +258,7 @@ pub(super) async fn delete(r: Request) -> ApiResult {
         return to_source(&r, &service).await;
     }
     r.node().check_editable(|id| id == service.id.to_string()).await?;
-    let left = transaction::write(&r, move |tx| {
+    let left = transaction::configure(&r, move |tx| {
         let mut body = tx.service(service.id)?.ok_or_else(just_deleted)?.body;
         let at = position(&body, id)?;
         check_version(if_match, body.routes[at].version)?;

@@ -44,7 +44,12 @@ pub(super) async fn update(r: Request) -> ApiResult {
     let requested = ServiceBody::plain("", author.peer_id, author.peer_id, r.now());
     r.entitlement()?.document.check_features_of(&changed(SiteOptions::default(), &options)?.applied_to(requested))?;
     let editable = r.node().check_editable(|id| id == author.peer_id.to_string()).await;
-    let site = transaction::write(&r, move |tx| -> Result<_, Refused> {
+    if options.forget.is_some() {
+        // The network may have lost its route only a moment ago.
+        r.node().sites().follow_offers().await?;
+    }
+    let sets_guard = options.fail_closed == Some(true) && !r.dry_run;
+    let site = transaction::configure(&r, move |tx| -> Result<_, Refused> {
         tx.check_caught_up()?;
         let old = membership::site_record(&**tx, author.peer_id)?;
         let advertise = settings.advertise.unwrap_or_else(|| old.site.advertise.clone());
@@ -70,7 +75,12 @@ pub(super) async fn update(r: Request) -> ApiResult {
         tx.put_site(&author, &new)?;
         Ok(described(tx, &tx.peer(author.peer_id)?.ok_or(StoreError::NotAMember)?, &membership::grants(&**tx)?)?)
     });
-    respond(&r, site.await?)
+    let site = site.await?;
+    // The guard is in the automatic services. If they cannot be written now, their driver reports that and tries again.
+    if sets_guard && r.node().sites().follow_offers().await.is_ok() {
+        r.node().sites().save_guards();
+    }
+    respond(&r, site)
 }
 
 /// Applies a request to the options. Only `kcp` can avoid metered uplinks, so that option chooses it in place of `auto`.

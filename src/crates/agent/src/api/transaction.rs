@@ -1,8 +1,14 @@
 //! Runs a request's write to the store, either for real or as a dry run.
 
-use super::request::Request;
-use crate::store::{StoreError, Tx};
-use arctic_core::model::Refused;
+use super::{
+    caller::Caller,
+    request::{HEADER_LOCK, Request},
+};
+use crate::{
+    node::witnesses,
+    store::{Requester, StoreError, Tx},
+};
+use arctic_core::model::{PeerId, PeerStatus, Refused, relations::short_digest};
 
 /// The reason why an API request's database transaction was rolled back.
 enum Ended<T> {
@@ -32,4 +38,37 @@ where
         Ok(value) | Err(Ended::DryRun(value)) => Ok(value),
         Err(Ended::Refused(refused)) => Err(refused),
     }
+}
+
+/// Like [`write`], for a change of this host's services, site or uplinks, which may have to be undone.
+pub(super) async fn configure<T, F>(r: &Request, f: F) -> Result<T, Refused>
+where
+    T: Send + 'static,
+    F: FnOnce(&Tx<'_>) -> Result<T, Refused> + Send + 'static,
+{
+    let (author, requester) = (r.identity()?, requester(r));
+    let remote_at = is_remote(r, author.peer_id).await?.then(|| r.now());
+    let value = write(r, move |tx| tx.tracked(&author, requester, remote_at, f)).await?;
+    r.node().sites().save_guards();
+    Ok(value)
+}
+
+pub(super) fn requester(r: &Request) -> Requester {
+    let client = r.caller.client_id().map_or_else(|| r.caller.to_string(), |id| id.to_string());
+    Requester { client, lock: r.headers.get(HEADER_LOCK).map(short_digest) }
+}
+
+/// A request that no peer has passed on counts only for uplinks, because no route captures the agent's own connections.
+/// It does not count at a host that is cut off already, where somebody is probably making repairs.
+async fn is_remote(r: &Request, own: PeerId) -> Result<bool, Refused> {
+    if matches!(r.caller, Caller::Forwarded { .. }) {
+        return Ok(true);
+    }
+    let source = r.source.to_canonical();
+    if source.is_loopback() || !r.endpoint.path.starts_with("/v1/uplinks") {
+        return Ok(false);
+    }
+    let is_own = r.node().env().kernel.read_host().await.map_err(Refused::internal)?.addresses().any(|ip| ip == source);
+    let witnesses = r.node().store().read(|v| witnesses(v, own))?;
+    Ok(!is_own && witnesses.into_iter().any(|peer| r.node().peer_health(peer).status == PeerStatus::Healthy))
 }

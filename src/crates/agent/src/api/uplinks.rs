@@ -35,11 +35,23 @@ pub(super) async fn put(r: Request) -> ApiResult {
     let is_new = status.is_none();
     let status = status.get_or_insert_with(|| UplinkStatus::new(NamedUplink::new(&name, 0)));
     status.read_facts((r.node().env().clock.mono(), r.now()), &interfaces);
-    if is_new {
-        check_new(status, &known, &interfaces)?;
+    let mut line = None;
+    if known.is_empty() && role.is_some_and(|role| role != UplinkRole::Primary) {
+        line = working_line(&r, &interfaces).await?.filter(|line| line.named.name != name);
     }
-    let named = transaction::write(&r, move |tx| {
+    if is_new {
+        check_new(status, if line.is_some() { line.as_slice() } else { &known }, &interfaces)?;
+    }
+    let line = line.map(|line| line.named);
+    let notice = line.as_ref().map(|line| {
+        format!(
+            "{} becomes the primary uplink, because this host uses it now and a host uses only its named uplinks",
+            line.name
+        )
+    });
+    let named = transaction::configure(&r, move |tx| {
         let mut all = tx.uplinks()?;
+        all.extend(line.filter(|_| all.is_empty()));
         let at = all.iter().position(|uplink| uplink.name == name).unwrap_or(all.len());
         if at == all.len() {
             let free = (0..UPLINKS_MAX as u8).find(|slot| all.iter().all(|uplink| uplink.slot != *slot));
@@ -59,9 +71,20 @@ pub(super) async fn put(r: Request) -> ApiResult {
     let applied = r.node().uplinks().into_iter().find(|uplink| uplink.named == status.named);
     let status = applied.as_ref().unwrap_or(status);
     let warn = |finding: Finding| format!("{}. {}", finding.cause, Finding::labelled(&finding.fix));
-    let warnings = [status.problem(), status.filter_problem()].into_iter().flatten().map(warn).collect();
+    let warnings = [status.problem(), status.filter_problem()].into_iter().flatten().map(warn).chain(notice).collect();
     let shown = view(status, Some(warnings));
     if is_new { ApiAnswer::created(&shown) } else { ApiAnswer::ok(&shown) }
+}
+
+/// Returns the interface that a host without named uplinks uses.
+async fn working_line(r: &Request, interfaces: &[UplinkFacts]) -> Result<Option<UplinkStatus>, Refused> {
+    let route = r.node().env().kernel.default_route().await.map_err(Refused::internal)?;
+    let Some(facts) = interfaces.iter().find(|facts| route.is_some_and(|route| route.link == facts.index)) else {
+        return Ok(None);
+    };
+    let mut line = UplinkStatus::new(NamedUplink::new(&facts.link.name, 0));
+    line.read_facts((r.node().env().clock.mono(), r.now()), interfaces);
+    Ok(Some(line))
 }
 
 /// Refuses a mistyped name, and an uplink whose addition would cut this host off from its peers.
@@ -85,7 +108,7 @@ fn check_new(new: &UplinkStatus, known: &[UplinkStatus], interfaces: &[UplinkFac
 
 pub(super) async fn delete(r: Request) -> ApiResult {
     let name = r.param("name").to_owned();
-    let deleted = transaction::write(&r, move |tx| {
+    let deleted = transaction::configure(&r, move |tx| {
         let mut all = tx.uplinks()?;
         let at = all.iter().position(|uplink| uplink.name == name);
         all.remove(at.ok_or_else(|| not_found(format!("this host has no uplink `{}`", clip(&name))))?);

@@ -44,7 +44,7 @@ use arctic_core::{
         Transport, UnixTime,
     },
     wire::{
-        applied::{AppliedReply, AppliedRequest, PolicyApplied},
+        applied::{AppliedReply, AppliedRequest},
         detour::DatagramPort,
         gossip::Op,
         handshake::SessionId,
@@ -300,6 +300,10 @@ impl Node {
         self.inner.cluster.sites.offers().await
     }
 
+    pub(crate) fn sites(&self) -> &super::cluster::sites::Sites {
+        &self.inner.cluster.sites
+    }
+
     pub fn policy_refusals(&self) -> std::collections::BTreeMap<String, u64> {
         self.inner.shared.engines.questions().map(|engines| engines.policy_refusals()).unwrap_or_default()
     }
@@ -423,6 +427,15 @@ impl Node {
         self.inner.diagnostics.figures.of(peer)
     }
 
+    /// Returns the address at which a peer has proved its key, for a request that came inside the session or a relay.
+    pub(crate) fn address_of(&self, peer: PeerId) -> Option<IpAddr> {
+        let of_session =
+            || Some(self.inner.shared.engines.questions()?.session(peer)?.preferred()?.path.remote()?.ip());
+        of_session()
+            .or_else(|| self.reachability().proven_addresses().borrow().get(&peer).copied()?)
+            .map(|ip| ip.to_canonical())
+    }
+
     /// Returns the delay that queues add to the RTT of the session with a peer.
     pub(crate) fn queue_delay(&self, peer: PeerId) -> Option<Duration> {
         self.inner.shared.engines.questions()?.session(peer)?.queue_delay()
@@ -502,7 +515,11 @@ impl Node {
         self.inner.apply.progress.applied_all_here(within).await
     }
 
-    pub(crate) async fn policy_applied(&self, peer: PeerId, request: PolicyApplied) -> AppliedReply {
+    pub(crate) async fn policy_applied(
+        &self,
+        peer: PeerId,
+        request: arctic_cluster::policy::PolicyApplied,
+    ) -> AppliedReply {
         self.inner.apply.progress.policy_applied(peer, request).await
     }
 

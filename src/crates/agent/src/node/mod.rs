@@ -34,6 +34,7 @@ mod state;
 mod tests;
 mod uplinks;
 
+pub(crate) use apply::{applied::overridden, confirm::witnesses};
 pub use apply::{
     confirm::{CONFIRM_MAX, CONFIRM_MIN},
     kernel::clear_kernel_state,
@@ -138,10 +139,10 @@ impl Node {
         let predecessors = Arc::default();
         let reachability = Reachability::new(&shared);
         let cluster = Cluster::new(&shared, &reachability);
-        let apply = Apply::new(&shared, &reachability, &predecessors);
         let observer = Observer::new(&shared, &cluster.health, &cluster.cluster_lock);
         let diagnostics = Diagnostics::new(&shared, &reachability, &cluster.health);
         let uplinks = Uplinks::new(&shared, &reachability);
+        let apply = Apply::new(&shared, &reachability, &predecessors, &uplinks);
 
         let reports = Reports::new(&shared, &reachability, &cluster, &diagnostics, &uplinks);
         let notifier = Notifier::new(&shared, &reachability, &reports);
@@ -160,6 +161,17 @@ impl Node {
         };
         Ok(Self { inner: Arc::new(inner) })
     }
+}
+
+/// While the result lives, an agent that is alone takes the policy of the peer that it meets, even if that is alone too.
+pub fn joining(node: &Node) -> impl Send + use<> {
+    node.inner.cluster.handshakes.joins.token()
+}
+
+/// Returns the name and the license that an agent had before it lost its database.
+pub fn lost_membership(node: &Node) -> Option<(Option<String>, serde_json::Value)> {
+    let saved = node.inner.shared.guards.read().filter(|_| node.identity().is_none())?;
+    Some((saved.name, saved.license?))
 }
 
 #[deprecated(since = "0.2.0", note = "renamed to `NewEvent`")]

@@ -5,11 +5,8 @@ use super::{
     report::log,
     status::{Condition, ConditionStatus, Reconciler},
 };
-use crate::store::{PeerRow, Revision, Store, StoreError, has_session};
-use arctic_cluster::{
-    license::{Entitlement, Features, IP_TUNNEL, KCP},
-    membership::held_outside,
-};
+use crate::store::{Guards, PeerRow, Revision, Store, StoreError, has_session};
+use arctic_cluster::license::{Entitlement, Features, IP_TUNNEL, KCP};
 use arctic_core::{
     model::{
         DEFAULT_API_PORT, Destination, PeerId, Policy, Route, Service, ServiceId, TcpCapture, Transport, UnixTime,
@@ -92,6 +89,11 @@ impl Desired {
     /// Builds the desired state of the peer `local` from the stored services and trusted peers.
     pub fn from_rows(local: PeerId, services: Vec<Service>, trusted: Vec<PeerRow>, paths: Paths) -> Self {
         Self { services, paths, ..Self::idle(Some(local)) }.with_peers(trusted)
+    }
+
+    /// A host that is in no cluster has only the services of its lost database.
+    pub(super) fn is_source_of(&self, service: &Service) -> bool {
+        self.local.is_none_or(|local| service.body.source_peer_id == local)
     }
 
     fn with_peers(self, trusted: Vec<PeerRow>) -> Self {
@@ -198,6 +200,7 @@ pub struct StoreSource {
     limits: DeliveryLimits,
     tcp_capture: Option<TcpCapture>,
     capture: Option<Arc<CaptureSetting>>,
+    guards: Option<Guards>,
 }
 
 impl StoreSource {
@@ -225,12 +228,18 @@ impl StoreSource {
             limits: DeliveryLimits::default(),
             tcp_capture: None,
             capture: None,
+            guards: None,
         }
     }
 
     /// Makes the capture mode apply from the moment of its decision, even if it cannot be saved.
     pub(crate) fn with_capture(self, capture: Arc<CaptureSetting>) -> Self {
         Self { capture: Some(capture), ..self }
+    }
+
+    /// Keeps up the guards of a lost database until this host is a member again.
+    pub(crate) fn with_guards(self, guards: Option<Guards>) -> Self {
+        Self { guards, ..self }
     }
 
     /// Makes each service pass over its targets in `cut_off` while it has another that works.
@@ -249,7 +258,10 @@ impl Source for StoreSource {
         let paths = self.paths.borrow_and_update().clone();
         let cut_off = self.cut_off.borrow_and_update().clone();
         let Some(local) = *self.local.borrow_and_update() else {
-            return Ok(Desired { revision, ..Desired::idle(None) });
+            return Ok(Desired {
+                revision,
+                ..self.guards.as_ref().map_or(Desired::idle(None), held::without_database)
+            });
         };
         let (services, rows, contested, policy, own_networks) = self.store.read(|v| {
             let mut services = v.services()?.to_vec();
@@ -258,8 +270,7 @@ impl Source for StoreSource {
             v.yield_to_wider_offers(local, &mut services, &paths)?;
             self.limits = v.delivery_limits(policy.as_ref())?;
             self.tcp_capture = v.tcp_capture()?;
-            let dropped = held_outside(&v.held_networks()?.unwrap_or_default(), &v.exempt_from_hold()?);
-            services.extend(held::service(local, &dropped));
+            services.extend(held::service(local, &v.dropped_networks(local)?));
             Ok::<_, StoreError>((services, v.trusted_peers()?, v.is_contested()?, policy, site.left_out))
         })?;
         let released = rows.iter().filter(|row| row.peer_id != local && row.body.is_some() && !has_session(row));
@@ -481,7 +492,7 @@ pub fn compile(desired: &Desired, mask: MarkMask, intercept: Intercept, marks: &
     let is_down = |target: &PeerId| desired.paths.get(target) == Some(&PathState::Down);
     let targets = desired.local.map(|local| forwarding.targets_of(local)).unwrap_or_default();
     forwarding.unreachable = targets.into_iter().filter(is_down).collect();
-    let guarded = || desired.services.iter().filter(|s| s.body.fail_closed && local(s.body.source_peer_id));
+    let guarded = || desired.services.iter().filter(|s| s.body.fail_closed && desired.is_source_of(s));
     if let Some(local) = desired.local.filter(|_| carried.iter().any(|s| !outgoing.contains(&s.id))) {
         // Include inactive fail-closed services, so that incoming traffic that matches their routes is dropped instead
         // of routed normally.

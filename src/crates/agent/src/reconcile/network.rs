@@ -358,7 +358,7 @@ fn takes_everything(desired: &Desired) -> bool {
 }
 
 fn own_routes(desired: &Desired) -> impl Iterator<Item = &Route> {
-    desired.services.iter().filter(|s| Some(s.body.source_peer_id) == desired.local).flat_map(|s| &s.body.routes)
+    desired.services.iter().filter(|s| desired.is_source_of(s)).flat_map(|s| &s.body.routes)
 }
 
 /// Returns the local networks of this host that must be exempt from a broad service route. For example, a route for

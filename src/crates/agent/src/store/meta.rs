@@ -213,7 +213,7 @@ impl Tx<'_> {
             let classes = ids.map(|id| (id, earlier.get(&id).or(current.get(&id)).cloned().unwrap_or_default()));
             stored["classes"] = serde_json::json!(ClassesByService::from_iter(classes));
         } else {
-            self.forget_kept_site()?;
+            self.forget_kept()?;
         }
         self.set_meta(PENDING_CONFIRM, &stored)
     }

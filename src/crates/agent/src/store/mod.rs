@@ -3,11 +3,13 @@
 //! randomness: times and ids are arguments.
 
 mod backup;
+mod cluster_policy;
 mod compat;
 mod credentials;
 mod disk;
 mod files;
 mod group_commit;
+mod guards;
 mod integrity;
 mod ledger;
 mod log;
@@ -19,12 +21,16 @@ mod recovered;
 mod service_names;
 mod services;
 mod sites;
+mod undo;
 mod webhooks;
 
 pub use backup::{Backup, BackupError, HostFiles, drop_foreign_log, remove_database, stored_license};
+pub(crate) use cluster_policy::Editor;
 pub(crate) use group_commit::allowed_to_block;
-pub(crate) use peers::has_session;
+pub(crate) use guards::{GuardFile, Guards};
+pub(crate) use peers::{has_session, names_of};
 pub(crate) use service_names::{default_service_name, mint_service_id};
+pub(crate) use undo::Requester;
 pub(crate) use webhooks::Webhooks;
 
 pub use arctic_cluster::membership::{Author, ClusterFacts, PeerRow, Put};

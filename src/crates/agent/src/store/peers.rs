@@ -16,6 +16,10 @@ fn version_has_session(version: &str) -> bool {
     version.trim_start_matches('v').split('.').map_while(|number| number.parse::<u64>().ok()).ge([0, 3])
 }
 
+pub(crate) fn names_of(peers: &[PeerRow]) -> String {
+    Vec::from_iter(peers.iter().map(PeerRow::display_name)).join(", ")
+}
+
 impl View<'_> {
     pub(super) fn select_peers(&self, which: &str, parameters: impl Params) -> Result<Vec<PeerRow>, StoreError> {
         let mut statement = self.connection.prepare_cached(&format!("SELECT {COLUMNS} FROM peers {which}"))?;

@@ -5,7 +5,7 @@ import { clock, count, credentialLabel } from "./format.js";
 import { choice, code, command, empty, head, mark, quiet, table } from "./parts.js";
 
 const SHOWN_MAX = 200;
-const BAD = ["peer.unhealthy", "peer.unreachable", "service.failed", "cluster.locked", "problem.began"];
+const BAD = ["peer.unhealthy", "peer.unreachable", "service.failed", "cluster.locked", "problem.began", "policy.conflict", "change.reverted"];
 const GOOD = ["peer.healthy", "service.applied", "problem.ended"];
 
 /** Describes an event in one sentence that starts with the event's subject. */
@@ -20,6 +20,8 @@ export function describeEvent(event, cluster) {
             route: `The routes of ${event.name}`,
             uplink: event.name ? `Uplink ${event.name}` : "The preferred uplink",
             problem: `A problem on ${event.name}`,
+            policy: event.policy === "host" ? "This host's policy" : "The cluster's policy",
+            change: "A change",
             license: "The license",
             credential: `Credential ${event.description ? `“${event.description}”` : credentialLabel(event.client_id ?? "")}`,
             drift: "Arctic's kernel configuration",
@@ -31,6 +33,8 @@ export function describeEvent(event, cluster) {
         "path.changed": `is ${event.state}`,
         "route.changed": `changed (it now has ${count(event.routes ?? 0, "route")})`,
         "license.state": `state changed to ${String(event.state).replaceAll("_", " ")}`,
+        "policy.changed": `was changed on ${event.author_peer_name ?? event.author_peer_id}, where ${event.actor} ${event.change}`,
+        "policy.conflict": `was merged from simultaneous changes${event.left_out?.length ? `, without: ${event.left_out.join("; ")}` : ""}`,
         "problem.began": "began",
         "problem.ended": "ended",
         "service.failed": "failed",

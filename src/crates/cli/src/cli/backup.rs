@@ -141,6 +141,7 @@ fn restore(globals: &Globals, args: &BackupRestoreArgs) -> Result<(), CliError> 
     if let Some(kept) = kept {
         log.hint(&format!("The previous data of this host was moved to {}", shell_word(&kept.display().to_string())));
     }
+    log.hint("Invitations do not come back, and neither do the uplinks and webhooks that only this host got after the backup");
     if is_behind {
         log.hint(
             "The agent rejects changes to its services until it has synced with another peer; see `arctic status`",

@@ -137,6 +137,10 @@ impl ApiCall {
     pub fn whole(self) -> Self {
         Self { preference: Some("return=representation"), ..self }
     }
+    /// Says that the agent joins the cluster of the peer that it adds, and takes that cluster's policy.
+    pub fn joining(self) -> Self {
+        Self { preference: Some("join"), ..self }
+    }
     /// Asks the agent to probe the peers concerned before it responds.
     pub fn probing(self) -> Self {
         Self { preference: Some("probe"), ..self }

@@ -164,7 +164,8 @@ async fn collect_checks(session: &CliSession, globals: &Globals) -> Result<(Vec<
         Err(e) => return Err(e),
     };
     if identity.cluster_id.is_empty() {
-        let mut checks = one("agent.member", "the agent is not a member of a cluster yet", "arctic up --name NAME");
+        let (cause, fix) = super::status::why_no_member(session).await;
+        let mut checks = one("agent.member", cause, fix);
         if let Some(agent) = session.client.agent()
             && is_of_this_host(agent).await
         {

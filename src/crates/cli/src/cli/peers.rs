@@ -103,14 +103,13 @@ async fn add(globals: &Globals, args: &PeersAddArgs) -> Result<(), CliError> {
     let body = new_peer(args)?;
     let session = CliSession::open(globals).await?;
     session.log.debug(&format!("starting the handshake with {}", args.endpoints.join(", ")));
-    let peer = join(&session, &body).await?;
+    let peer = join(&session, ApiCall::post("/v1/peers", &body)).await?;
     session.print_one(&PEER, peer)
 }
 
 /// Adds another agent as a peer of the connected agent, and updates the config file to match.
-pub(super) async fn join(session: &CliSession, body: &Value) -> Result<Peer, CliError> {
-    let call = ApiCall::post("/v1/peers", body).min_timeout(ADD_TIMEOUT);
-    let peer: Peer = session.write(call).await?;
+pub(super) async fn join(session: &CliSession, call: ApiCall) -> Result<Peer, CliError> {
+    let peer: Peer = session.write(call.min_timeout(ADD_TIMEOUT)).await?;
     session.log.warn_all(peer.warnings.iter().flatten());
     if session.writing.dry_run {
         return Ok(peer);

@@ -13,12 +13,12 @@ use super::{
     this_host,
     values::agent_url,
 };
-use crate::compose::rule_key;
+use crate::compose::{Live, allows_nothing, rule_key};
 use arctic_agent::api::responses::{
-    FromJson, Policy, PolicyRule, PolicyRuleView, RuleNotes, Site, SiteList, SiteNotes, key,
+    FromJson, Policy, PolicyRule, PolicyRuleView, PolicyVersion, RuleNotes, Site, SiteList, SiteNotes, key,
 };
 use arctic_core::model::is_source_network;
-use serde_json::json;
+use serde_json::{Value, json};
 
 const PATH: &str = "/v1/policy";
 pub const CLUSTER_PATH: &str = "/v1/cluster/policy";
@@ -48,12 +48,14 @@ pub fn marked_rules(site: &Site) -> Result<Option<Vec<String>>, CliError> {
     Ok(site.policy.as_ref().map(|rules| rules.iter().zip(notes).map(|(rule, notes)| marked(rule, &notes)).collect()))
 }
 
-/// Returns the rules of the cluster's policy as [`marked_rules`] does, and again with ids. An earlier release has none.
-pub async fn marked_cluster_rules(session: &CliSession) -> Result<Option<(Vec<String>, Vec<String>)>, CliError> {
-    let policy = session.find::<Policy>(CLUSTER_PATH.to_owned()).await?.filter(|policy| policy.enabled);
-    let texts =
-        |rule: PolicyRule| (marked(&rule.rule, &RuleNotes::read(&rule.json).unwrap_or_default()), rule.rule_with_ids);
-    Ok(policy.map(|policy| policy.rules.into_iter().map(texts).unzip()))
+/// Adds the cluster's policy to `live`, with its rules as [`marked_rules`] gives them. An earlier release has none.
+pub async fn add_cluster_policy(session: &CliSession, live: &mut Live) -> Result<(), CliError> {
+    let Some(policy) = session.find::<Policy>(CLUSTER_PATH.to_owned()).await? else { return Ok(()) };
+    let text = |rule: &PolicyRule| marked(&rule.rule, &RuleNotes::read(&rule.json).unwrap_or_default());
+    (live.policy, live.policy_version) =
+        (policy.enabled.then(|| policy.rules.iter().map(text).collect()), version_of(&policy));
+    live.rules_with_ids = policy.rules.into_iter().map(|rule| rule.rule_with_ids).collect();
+    Ok(())
 }
 
 /// Returns a warning for each rule of another host that names a peer which is about to be removed.
@@ -89,11 +91,14 @@ pub async fn run(globals: &Globals, command: &PolicyCommand) -> Result<(), CliEr
     let explain = if path == PATH { compat::explain_missing_sites } else { compat::explain_missing_site_limits };
     let old: Policy = session.call(ApiCall::get(path).no_failover()).await.map_err(explain)?;
     let mut rules: Vec<String> = old.rules.iter().map(|rule| rule.rule_with_ids.clone()).collect();
-    match command {
+    let was_closed = old.enabled && allows_nothing(&rules);
+    let edit = match command {
         PolicyCommand::List(_) => return print(&session, path, old).await,
-        PolicyCommand::Allow(rule) => add(&session, &mut rules, line_of(&session, "allow", rule).await?),
-        PolicyCommand::Deny(rule) => add(&session, &mut rules, line_of(&session, "deny", rule).await?),
-        PolicyCommand::Delete { number, .. } if (1..=rules.len()).contains(number) => drop(rules.remove(number - 1)),
+        PolicyCommand::Allow(rule) => Some(add(&session, &mut rules, line_of(&session, "allow", rule).await?)),
+        PolicyCommand::Deny(rule) => Some(add(&session, &mut rules, line_of(&session, "deny", rule).await?)),
+        PolicyCommand::Delete { number, .. } if (1..=rules.len()).contains(number) => {
+            Some(json!({ "delete": rules.remove(number - 1) }))
+        }
         PolicyCommand::Delete { number, .. } => {
             return Err(CliError::not_found(format!("the policy has no rule {number}")).with_hint("arctic policy list"));
         }
@@ -101,23 +106,52 @@ pub async fn run(globals: &Globals, command: &PolicyCommand) -> Result<(), CliEr
             let text =
                 files::read_input(file).map_err(|e| CliError::usage(format!("cannot read {}: {e}", file.display())))?;
             rules = text.lines().map(str::to_owned).collect();
+            None
         }
         PolicyCommand::Clear(_) => {
             if old.enabled && must_ask(globals)? {
                 confirm("Remove the policy, and deliver what it refuses?", &[format!("its {} rules", rules.len())])?;
             }
-            return write(&session, path, None).await;
+            return write(&session, path, replacement(path, &None, version_of(&old))).await;
         }
+    };
+    // A script cannot answer, and earlier releases did not ask.
+    if !was_closed && allows_nothing(&rules) && must_ask(globals).unwrap_or(false) {
+        let question = format!(
+            "A policy refuses whatever no rule allows, and this one would allow nothing.\nMake {} refuse all traffic from other peers?",
+            enforcer(path)
+        );
+        confirm(&question, &[])
+            .map_err(|e| e.with_hint("first allow the traffic that should pass, with `arctic policy allow`"))?;
     }
-    write(&session, path, Some(rules)).await
+    let call = match edit.filter(|_| version_of(&old).is_some()) {
+        Some(edit) => ApiCall::put(path, &edit),
+        None => replacement(path, &Some(rules), version_of(&old)),
+    };
+    write(&session, path, call).await
 }
 
-fn add(session: &CliSession, rules: &mut Vec<String>, line: String) {
-    let key = rule_key(&line);
+/// An agent before release 0.4.0 gives no version. It can only replace the whole policy, without a condition.
+fn version_of(policy: &Policy) -> Option<u64> {
+    policy.json[key!(PolicyVersion.version)].as_u64()
+}
+
+/// Returns a request that replaces the policy only if it still has the version that was read.
+pub fn replacement(path: &str, rules: &Option<Vec<String>>, version: Option<u64>) -> ApiCall {
+    version.into_iter().fold(ApiCall::put(path, &json!({ "rules": rules })), ApiCall::if_match)
+}
+
+fn enforcer(path: &str) -> &'static str {
+    if path == PATH { "this host" } else { "every host" }
+}
+
+fn add(session: &CliSession, rules: &mut Vec<String>, line: String) -> Value {
+    let (key, edit) = (rule_key(&line), json!({ "add": line }));
     match rules.iter().position(|rule| rule_key(rule) == key) {
         Some(index) => session.log.hint(&format!("The policy already has this rule, as number {}.", index + 1)),
         None => rules.push(line),
     }
+    edit
 }
 
 /// Opens a session with this host's agent, or the one at `--url`, that presents the agent's recovery token.
@@ -160,10 +194,10 @@ async fn line_of(session: &CliSession, action: &str, rule: &RuleArgs) -> Result<
     Ok(given.fold(action.to_owned(), |line, (keyword, values)| format!("{line} {keyword} {}", values.join(","))))
 }
 
-async fn write(session: &CliSession, path: &str, rules: Option<Vec<String>>) -> Result<(), CliError> {
-    let policy: Policy = session.write(ApiCall::put(path, &json!({ "rules": rules })).applied()).await?;
+async fn write(session: &CliSession, path: &str, call: ApiCall) -> Result<(), CliError> {
+    let policy: Policy = session.write(call.applied()).await?;
     if policy.enabled && !policy.rules.iter().any(|rule| rule.rule.starts_with("allow")) {
-        let host = if path == PATH { "this host" } else { "every host" };
+        let host = enforcer(path);
         session.log.warn(&format!("the policy has no allow rule, so {host} refuses all traffic from other peers"));
     }
     session.writing.check(&policy.json)?;
@@ -171,7 +205,8 @@ async fn write(session: &CliSession, path: &str, rules: Option<Vec<String>>) -> 
 }
 
 async fn print(session: &CliSession, path: &str, policy: Policy) -> Result<(), CliError> {
-    let has_other = path == PATH && marked_cluster_rules(session).await.is_ok_and(|rules| rules.is_some());
+    let has_other = path == PATH
+        && matches!(session.find::<Policy>(CLUSTER_PATH.to_owned()).await, Ok(Some(other)) if other.enabled);
     if has_other {
         session
             .log

@@ -86,6 +86,11 @@ impl Writing {
         if outcome.applied || !outcome.has(key!(Applied.applied)) {
             return Ok(());
         }
+        if outcome.waiting_for.iter().any(|open| open.reason == "POLICY_CONFLICT") {
+            let text = "the policy is not as you asked, because somebody else has changed it at the same time";
+            return Err(CliError::new(Exit::NotApplied, "NOT_APPLIED", text)
+                .with_hint("see `arctic events` and `arctic policy list`"));
+        }
         let text = format!(
             "the change was saved but not applied within {} s; it will be applied once the cause is fixed",
             wait.as_secs()
@@ -96,7 +101,10 @@ impl Writing {
             let what = [open.reconciler.unwrap_or_default(), open.status, open.reason, open.message];
             error = error.with_fact(&peer, what.into_iter().filter(|w| !w.is_empty()).collect::<Vec<_>>().join(" "));
         }
-        Err(error.with_hint("`arctic services get SERVICE` shows what the service is waiting for"))
+        Err(error.with_hint(match response.get("rules") {
+            Some(_) => "`arctic doctor --all` shows why these peers do not enforce the policy yet",
+            None => "`arctic services get SERVICE` shows what the service is waiting for",
+        }))
     }
 }
 

@@ -114,7 +114,7 @@ pub(super) async fn list(session: &CliSession) -> Result<SiteList, CliError> {
     session.call(ApiCall::get("/v1/sites").no_failover()).await.map_err(compat::explain_missing_sites)
 }
 
-async fn offered(session: &CliSession) -> Result<Vec<IpNet>, CliError> {
+pub(super) async fn offered(session: &CliSession) -> Result<Vec<IpNet>, CliError> {
     let (sites, own) = (list(session).await?.sites, session.own_peer().await?.id);
     let own = sites.into_iter().filter(|site| site.peer_id == own);
     Ok(own.flat_map(|site| site.advertise).filter_map(|network| network.parse().ok()).collect())

@@ -10,7 +10,7 @@ use super::{
     session::CliSession,
 };
 use arctic_agent::api::{
-    NO_PASS_YET,
+    DATABASE_LOST, NO_PASS_YET,
     responses::{
         Check, CheckList, ClusterStatus, Finding, FromJson, Host, Identity, LicenseState, Peer, Readiness,
         ReadinessCheck, Response, Service, key,
@@ -145,8 +145,8 @@ async fn fill_report(session: &CliSession, report: &mut Report) -> Option<CliErr
     }
     if report.identity.insert(identity).cluster_id.is_empty() {
         report.state = UNBOOTSTRAPPED;
-        return not_ready(UNBOOTSTRAPPED, "the agent is not a member of a cluster yet")
-            .map(|e| e.with_hint("arctic up --name NAME"));
+        let (cause, fix) = why_no_member(session).await;
+        return not_ready(UNBOOTSTRAPPED, cause).map(|e| e.with_hint(fix));
     }
     let ready = add_checks(session, report).await;
     let failure = add_cluster(session, report).await.err().filter(|e| e.code != "LICENSE_SUSPENDED");
@@ -158,6 +158,18 @@ async fn fill_report(session: &CliSession, report: &mut Report) -> Option<CliErr
         STARTING => not_ready(state, "the agent is still applying its configuration after starting"),
         _ => not_ready(state, "the agent or its cluster is degraded"),
     })
+}
+
+/// Returns why an agent is in no cluster, and what to do about that.
+pub(super) async fn why_no_member(session: &CliSession) -> (&'static str, &'static str) {
+    let readiness = session.client.send(&ApiCall::get("/readyz").public()).await;
+    match readiness.is_ok_and(|response| String::from_utf8_lossy(&response.body).contains(DATABASE_LOST)) {
+        true => (
+            "this host has lost its database, and drops its fail-closed traffic until it is back in its cluster",
+            "Restore a backup, or run `arctic up --name NAME`. Add `--join INVITATION` unless this is the only administrator.",
+        ),
+        false => ("the agent is not a member of a cluster yet", "arctic up --name NAME"),
+    }
 }
 
 fn state_of(report: &Report, ready: bool) -> &'static str {

@@ -4,7 +4,7 @@ use super::{
     access::{self, IssuedCredential},
     args::{Globals, UpArgs},
     bootstrap::{self, BootstrapRequest, given_recovery_token, read_license},
-    client::Auth,
+    client::{ApiCall, Auth},
     compat, config,
     errors::{CliError, Exit},
     install::command_to_start,
@@ -56,7 +56,12 @@ pub async fn run(globals: &Globals, args: &UpArgs) -> Result<(), CliError> {
         session
     };
     warn_of_unused_addresses(&session, &args.public_address).await?;
-    let advertise = Some(args.advertise.clone()).filter(|networks| !networks.is_empty());
+    let mut advertise = Some(args.advertise.clone()).filter(|networks| !networks.is_empty());
+    if let Some(networks) = advertise.as_mut().filter(|_| is_new) {
+        // A host that has lost its database still has its offers, and withdrawing one would end the guards of other sites.
+        networks
+            .extend(sites::offered(&session).await?.into_iter().filter(|network| !args.advertise.contains(network)));
+    }
     let site = SiteSettings { advertise, accept_routes: args.accept_routes.then_some(true) };
     let options = json!({ "fail_closed": args.fail_closed.given(), "keep_addresses": args.keep_addresses.given() });
     let options = sites::given_options(options);
@@ -216,7 +221,7 @@ async fn join(session: &CliSession, invitation: &Invitation, site: Option<&Site>
         }
         Membership::Alone => {
             let body = json!({ "endpoints": invitation.endpoints, "public_key": invitation.public_key });
-            Some(peers::join(session, &body).await.map_err(with_retry_hint)?)
+            Some(peers::join(session, ApiCall::post("/v1/peers", &body).joining()).await.map_err(with_retry_hint)?)
         }
     };
     let own = session.own_peer().await?;

@@ -45,6 +45,9 @@ pub async fn run(globals: &Globals, command: &UplinksCommand) -> Result<(), CliE
     let session = CliSession::open(globals).await?;
     let uplinks = list(&session).await?;
     let has = |name: &str| uplinks.iter().any(|uplink| uplink.name == name);
+    if session.client.target.is_some() && !session.writing.dry_run && !matches!(command, UplinksCommand::List) {
+        session.log.hint("If this cuts the host off, it undoes the change after a minute (since Arctic 0.4.0).");
+    }
     match command {
         UplinksCommand::List => {
             let reasons: Vec<String> = uplinks.iter().filter_map(|uplink| uplink.reason.clone()).collect();

@@ -25,6 +25,7 @@ pub struct Live {
     pub policy: Option<Vec<String>>,
     /// The same rules with the ids of their peers, which stay true when peers are renamed.
     pub rules_with_ids: Vec<String>,
+    pub policy_version: Option<u64>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]

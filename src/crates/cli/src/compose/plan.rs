@@ -349,13 +349,12 @@ impl Planning<'_> {
         let wanted = Some(&self.file.policy).filter(|wanted| wanted.is_some() || self.prune)?;
         let fields = sites::policy_changes(&self.live.respelled(wanted, false), &self.live.policy);
         let symbol = if wanted.is_some() { Symbol::Change } else { Symbol::Delete };
-        let change = change(
-            symbol,
-            "policy",
-            "cluster",
-            "enforced by every peer".to_owned(),
-            policy_steps(self.live.respelled(wanted, true)),
-        );
+        let about = match wanted.as_deref().is_some_and(super::allows_nothing) {
+            true => "allows nothing, so every peer will refuse all traffic from the others",
+            false => "enforced by every peer",
+        };
+        let change =
+            change(symbol, "policy", "cluster", about.to_owned(), policy_steps(self.live.respelled(wanted, true)));
         (!fields.is_empty()).then_some(Change { fields, cuts_flows: wanted.is_some(), ..change })
     }
 

@@ -112,6 +112,9 @@ impl Reader<'_> {
         self.warn_of_same_routes(&services, row.key_place("services"));
         self.warn_of_idle_peers(&read_peers, &services);
         self.warn_of_full_sources(&read_peers, &services);
+        if let Some(rules) = &policy {
+            self.warn_of_mistyped_names(rules, &peers, row.key_place("policy"));
+        }
         Some(ClusterFile { license, peers, services, policy })
     }
 

@@ -4,15 +4,16 @@ use super::{
     live::LivePeer,
     model::{Peer, Site, SiteKeys},
     plan::FieldChange,
+    policy::parse_offline,
     read::{Reader, Rules},
     types::{At, Row},
 };
 use arctic_core::model::{
-    BANDWIDTH_MAX_MBPS, OFFERS_MAX, PeerId, Policy, PolicyError, PolicyPeer, SigningKey, SiteOptions, SiteSettings,
-    name_key, parse_offer,
+    BANDWIDTH_MAX_MBPS, OFFERS_MAX, POLICY_RULES_MAX, Policy, PolicyError, SiteOptions, SiteSettings, name_key,
+    parse_offer,
 };
 use serde_json::{Value, json};
-use std::{cell::RefCell, collections::BTreeSet};
+use std::collections::BTreeSet;
 
 impl Reader<'_> {
     pub(super) fn site(&mut self, row: &Row<'_>) -> Site {
@@ -58,7 +59,9 @@ impl Reader<'_> {
                 };
                 normal_rule(&text.value).map_err(refused).ok()?
             };
-            texts.iter().filter_map(read).collect()
+            let rules = Vec::from_iter(texts.iter().filter_map(read).take(POLICY_RULES_MAX + 1));
+            self.check_policy_limits(&rules, row.key_place("policy"));
+            rules
         })
     }
 
@@ -68,25 +71,15 @@ impl Reader<'_> {
     }
 }
 
-/// Parses one rule. Any name counts as a peer, because a file need not list all peers.
-fn parse_rule(line: &str) -> Result<Policy, PolicyError> {
-    let (count, public_key) = (RefCell::new(0u128), SigningKey::from_seed([0; 32]).public());
-    Policy::parse([line], &|name| {
-        // With a restricted id, a bare address is read as a network.
-        let id = PeerId::from_bytes(count.replace_with(|count| *count + 1).to_le_bytes()).restricted();
-        Ok((id, PolicyPeer { name: name.to_owned(), public_key }))
-    })
-}
-
 /// Returns a rule as an agent would write it.
 pub(super) fn normal_rule(line: &str) -> Result<Option<String>, PolicyError> {
-    let policy = parse_rule(line)?;
+    let policy = parse_offline([line])?;
     Ok(policy.rules.first().map(|rule| policy.text_of(rule)))
 }
 
 /// Returns the form in which rules are compared. It ignores comments, case and the order within lists.
 pub(crate) fn rule_key(line: &str) -> String {
-    let mut policy = parse_rule(&name_key(line)).unwrap_or_default();
+    let mut policy = parse_offline([name_key(line).as_str()]).unwrap_or_default();
     let Some(mut rule) = policy.rules.pop() else { return line.to_owned() };
     rule.from.sort_by_key(|id| &policy.peers[id].name);
     rule.to.sort();

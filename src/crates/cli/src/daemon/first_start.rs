@@ -1,11 +1,12 @@
 //! Joins a cluster at the agent's first start, from settings, as `arctic up --join` would (operations.md §1).
 
+use super::settings_file::{SettingsFile, is_setting};
 use arctic_agent::{
-    node::{AddPeer, BootstrapRequest, ConfigError, Node},
+    node::{AddPeer, BootstrapRequest, ConfigError, Node, joining, lost_membership},
     store::StoreError,
 };
 use arctic_core::{
-    model::{Code, Finding, Invitation, OFFERS_MAX, Refused, check_peer_name, parse_offer, without_quotes},
+    model::{Code, Finding, Invitation, OFFERS_MAX, Refused, check_peer_name, nearest, parse_offer, without_quotes},
     wire::record::{SiteRecord, kind},
 };
 use sha2::{Digest, Sha256};
@@ -24,6 +25,9 @@ pub const JOIN_SETTINGS: [(&str, &str, &str); 6] = [
 /// The file in the data directory with the digest of the invitation that was used. It outlasts the membership, so that a
 /// host which has left its cluster does not return at its next start.
 const USED_FILE: &str = "joined";
+/// What follows the digest while a host that has lost its database is on its way back.
+const RETURNING: &[u8] = b"returning";
+const CORRECT: &str = "Correct the setting, and restart the agent.";
 const FIRST_PAUSE: Duration = Duration::from_secs(1);
 const PAUSE_MAX: Duration = Duration::from_secs(30);
 
@@ -31,6 +35,8 @@ pub struct FirstStart {
     invitation: Invitation,
     name: Option<String>,
     site: SiteRecord,
+    /// Why the settings may not be what their author meant. They count only once, so that holds up the join.
+    fault: Option<String>,
 }
 
 impl FirstStart {
@@ -58,28 +64,47 @@ impl FirstStart {
         site.options.fail_closed = flag("JOIN_FAIL_CLOSED")?;
         let invitation =
             get("JOIN").map(|text| text.parse::<Invitation>()).transpose().map_err(|e| invalid("JOIN", &e))?;
-        Ok(invitation.map(|invitation| Self { invitation, name, site }))
+        Ok(invitation.map(|invitation| Self { invitation, name, site, fault: None }))
     }
 
     /// Continues from wherever an earlier attempt or process has stopped.
     async fn attempt(&self, node: &Node) -> Result<(), Refused> {
         let (used, digest) =
             (node.config().data_dir.join(USED_FILE), Sha256::digest(self.invitation.reveal().as_bytes()));
-        if fs::read(&used).is_ok_and(|known| known[..] == digest[..]) {
+        let note = |content: &[u8]| {
+            fs::write(&used, content)
+                .map_err(|e| Refused::new(Code::Conflict, format!("cannot write {}: {e}", used.display())))
+        };
+        let is_alone = || node.store().read(|v| v.trusted_peers()).map(|members| members.len() == 1);
+        let (mut known, returning) = (fs::read(&used).unwrap_or_default(), [&digest[..], RETURNING].concat());
+        if let Some((name, license)) = lost_membership(node).filter(|_| known.starts_with(&digest)) {
+            // A member needs no invitation, which may have expired. Its peers refuse it if it was removed.
+            note(&returning)?;
+            known.clone_from(&returning);
+            bootstrap(node, name, license).await?;
+        }
+        if known[..] == digest[..] {
             return Ok(());
         }
-        if node.identity().is_none() {
-            let (license, name) = (node.license_by(&self.invitation).await?, self.name.clone());
-            let description = Some("created at the first start; nobody has its secret".to_owned());
-            node.bootstrap(BootstrapRequest { license, name, description, endpoints: vec![], called_at: None }).await?;
+        if known == returning {
+            if is_alone()? {
+                self.meet_inviter(node).await?;
+            }
+        } else if node.identity().is_none() {
+            self.check()?;
+            bootstrap(node, self.name.clone(), node.license_by(&self.invitation).await?).await?;
             self.meet_inviter(node).await?;
-        } else if node.store().read(|v| v.trusted_peers())?.len() == 1 {
+        } else if is_alone()? {
+            self.check()?;
             // The invitation may have been revoked or replaced since the license was fetched.
             node.present(&self.invitation).await?;
             self.meet_inviter(node).await?;
         }
-        fs::write(&used, digest)
-            .map_err(|e| Refused::new(Code::Conflict, format!("cannot write {}: {e}", used.display())))
+        note(&digest)
+    }
+
+    fn check(&self) -> Result<(), Refused> {
+        self.fault.as_ref().map_or(Ok(()), |fault| Err(Refused::new(Code::InvalidRequest, fault.clone())))
     }
 
     async fn meet_inviter(&self, node: &Node) -> Result<(), Refused> {
@@ -93,10 +118,31 @@ impl FirstStart {
         });
         written.await?;
         let Invitation { endpoints, public_key, .. } = &self.invitation;
+        let _joining = joining(node);
         node.add_peer(AddPeer { endpoints: endpoints.clone(), name: None, public_key: Some(*public_key) }).await?;
         tracing::info!("joined the cluster with the invitation in the setting JOIN");
         Ok(())
     }
+}
+
+async fn bootstrap(node: &Node, name: Option<String>, license: serde_json::Value) -> Result<(), Refused> {
+    let description = Some("created at the first start; nobody has its secret".to_owned());
+    node.bootstrap(BootstrapRequest { license, name, description, endpoints: vec![], called_at: None }).await.map(drop)
+}
+
+/// Looks for a setting that has not reached the agent as it was meant.
+fn find_fault() -> Option<String> {
+    let file =
+        SettingsFile::read().ok().flatten().filter(|file| file.get("JOIN") == std::env::var("JOIN").ok().as_deref());
+    file.and_then(|file| file.problem_for_join()).map(|problem| problem.to_string()).or_else(|| {
+        let mut unknown = std::env::vars_os()
+            .filter_map(|(name, _)| name.into_string().ok())
+            .filter(|name| name.starts_with("JOIN_") && !is_setting(name));
+        unknown.find_map(|name| {
+            let meant = nearest(&name, JOIN_SETTINGS.map(|(known, ..)| known))?;
+            Some(format!("the agent has no setting {name}; did you mean {meant}?"))
+        })
+    })
 }
 
 /// Joins if the environment has an invitation. This never gives up, because nobody may be there to start it again, and
@@ -107,14 +153,17 @@ pub async fn join(node: Node) {
         node.findings().set("first start", vec![Finding::new("config.settings", cause, fix)]);
     };
     let settings = match FirstStart::read(|variable| std::env::var(variable).ok()) {
-        Ok(Some(settings)) => settings,
+        Ok(Some(settings)) => FirstStart { fault: find_fault(), ..settings },
         Err(e) if node.identity().is_none() => {
-            return report(e.to_string(), "Correct the setting, and restart the agent.".to_owned());
+            return report(e.to_string(), CORRECT.to_owned());
         }
         _ => return,
     };
     let mut pause = FIRST_PAUSE;
     while let Err(Refused { text, hint, .. }) = settings.attempt(&node).await {
+        if settings.fault.as_ref() == Some(&text) {
+            return report(text, CORRECT.to_owned());
+        }
         report(format!("{text}; the agent keeps trying"), hint.unwrap_or("Check the setting JOIN.".to_owned()));
         tokio::time::sleep(pause).await;
         pause = PAUSE_MAX.min(2 * pause);

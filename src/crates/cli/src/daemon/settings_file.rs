@@ -11,6 +11,8 @@ use std::{io, ops::Range};
 pub const PATH: &str = "/etc/arctic/agent.env";
 /// The names of the agent settings whose value is a file system path.
 pub const PATH_SETTINGS: [&str; 4] = ["DATA_DIR", "RECOVERY_TOKEN_PATH", "API_TLS_CERT", "API_TLS_KEY"];
+/// The standard variable that names the certificate authorities of webhooks.
+const TRUSTED_CERTIFICATES: &str = "SSL_CERT_FILE";
 const BYTE_ORDER_MARK: char = '\u{feff}';
 
 pub struct SettingsFile {
@@ -155,6 +157,23 @@ impl SettingsFile {
         self.entries.iter().filter_map(problem).collect()
     }
 
+    /// Returns the first problem that would make the agent join with other settings than the file means.
+    pub(super) fn problem_for_join(&self) -> Option<Problem> {
+        let is_about_join = |entry: &&Entry| {
+            let text = String::from_utf8_lossy(&self.bytes[entry.span.clone()]).to_ascii_uppercase();
+            let is_overridden =
+                is_setting(&entry.name) && self.last(&entry.name).is_some_and(|last| last.line > entry.line);
+            let is_close = nearest(&entry.name, JOIN_SETTINGS.map(|(name, ..)| name)).is_some();
+            !is_overridden
+                && (is_close
+                    || text.lines().any(|line| line.split('=').next().is_some_and(|name| name.contains("JOIN"))))
+        };
+        self.entries
+            .iter()
+            .filter(is_about_join)
+            .find_map(|entry| Some(Problem { line: entry.line, reason: self.problem_of(entry)? }))
+    }
+
     /// Returns a problem for each valid setting whose value in the settings file differs from the value that the
     /// running agent uses. This happens after the file is edited and before the agent is reloaded.
     pub fn not_in_effect(&self, environment: impl Fn(&str) -> Option<String>) -> Vec<Problem> {
@@ -189,7 +208,7 @@ impl SettingsFile {
         if value.has_open_quote {
             return Some("a quote is not closed on this line, so the following lines become part of the value".into());
         }
-        if !is_setting(name) {
+        if !is_setting(name) && name != TRUSTED_CERTIFICATES {
             return Some(not_a_setting(name));
         }
         let last = self.last(name)?;
@@ -280,6 +299,26 @@ mod tests {
 
     fn file(bytes: &[u8]) -> SettingsFile {
         SettingsFile::parse(bytes.to_vec())
+    }
+
+    #[test]
+    fn only_a_faulty_line_about_the_join_holds_it_up() {
+        for (text, cause) in [
+            ("JOIN_FAILCLOSED=true", "did you mean JOIN_FAIL_CLOSED"),
+            ("JION_FAIL_CLOSED=true", "did you mean JOIN_FAIL_CLOSED"),
+            ("export JOIN_FAIL_CLOSED=true", "`export`"),
+            ("\u{feff}JOIN_FAIL_CLOSED=true", "byte-order mark"),
+            ("JOIN_FAIL_CLOSED: true", "no equals sign"),
+            ("JOIN_NAME=lima # the shop", "comment"),
+            ("LOG_LEVEL=\"info\nJOIN_FAIL_CLOSED=true\n", "quote"),
+        ] {
+            assert!(
+                file(text.as_bytes()).problem_for_join().is_some_and(|problem| problem.reason.contains(cause)),
+                "{text}"
+            );
+        }
+        assert_eq!(file(b"LOG_LEVL=info\r\nJOIN_NAME=a\r\nJOIN_NAME='shop #4'\r\n").problem_for_join(), None);
+        assert_eq!(file(b"SSL_CERT_FILE=/etc/ssl/cert.pem").problems(), []);
     }
 
     #[test]

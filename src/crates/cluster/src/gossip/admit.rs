@@ -236,7 +236,13 @@ impl Gossip {
     /// The result is true only once per record, because two agents with one identity would otherwise overwrite each
     /// other forever.
     fn should_rewrite(&mut self, back: &Record) -> bool {
-        let is_other = self.record(&back.key).is_some_and(|held| !held.deleted && held.body != back.body);
+        // What this process wrote without knowing of a guard must not end it.
+        let has_guard = |held: &Record| match back.key.kind.as_str() {
+            kind::POLICY => true,
+            _ => back.body["fail_closed"] == true && held.body["fail_closed"] != true,
+        };
+        let is_other =
+            self.record(&back.key).is_some_and(|held| !held.deleted && held.body != back.body && !has_guard(held));
         let was_rewritten = self.written.get_mut(&back.key).filter(|_| is_other);
         was_rewritten.is_some_and(|was_rewritten| !std::mem::replace(was_rewritten, true))
     }

@@ -2,13 +2,11 @@
 //! (cluster.md §3, §4).
 
 use super::{
-    Author, Ledger, Own, PeerRow, cluster,
-    cluster_policy::{enforces_cluster_policy, has_cluster_policy},
-    context::handshake_context,
-    end_approval, has_restricted_members,
+    Author, Ledger, Own, PeerRow, cluster, context::handshake_context, end_approval, has_restricted_members,
     ledger::tunnel_keys,
 };
 use crate::handshake::{self, Accepted, Reason};
+use crate::policy::compat::{enforces_cluster_policy, has_cluster_policy};
 use arctic_core::{
     model::{Code, Endpoint, PeerId, Refused, UnixTime},
     wire::{

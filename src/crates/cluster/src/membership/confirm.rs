@@ -4,7 +4,7 @@
 use super::{Author, Ledger, LedgerView, stored_classes, write_service};
 use crate::gossip::RevocationStatus;
 use arctic_core::{
-    model::{ClassesByService, ClientId, Code, PeerId, Refused, Service, ServiceBody, ServiceId, UnixTime},
+    model::{ClientId, Code, Refused, Service, ServiceBody, ServiceClasses, ServiceId, UnixTime},
     wire::record::kind,
 };
 use serde::{Deserialize, Serialize};
@@ -107,38 +107,48 @@ pub fn restore_services<L: Ledger>(
     pending: &PendingConfirm,
     now: UnixTime,
 ) -> Result<Restored, L::Error> {
-    restore_with_classes(ledger, author, pending, &ClassesByService::new(), now)
+    let mut restored = Restored::default();
+    for was in pending.kept.iter().filter_map(|kept| kept.was.as_ref()) {
+        restored.put_back += usize::from(restore_service(ledger, author, was, None, now)?);
+    }
+    for id in created_services(ledger, author, pending)? {
+        ledger.delete_own(author, kind::SERVICE, &id.to_string())?;
+        restored.deleted += 1;
+    }
+    Ok(restored)
 }
 
-/// Does [`restore_services`], and also restores the saved `classes`. A service without an entry keeps those it has.
-pub fn restore_with_classes<L: Ledger>(
+/// Restores one service as [`restore_services`] does, and returns whether it has written it. Without `classes`, the service
+/// keeps those that it has.
+pub fn restore_service<L: Ledger>(
+    ledger: &L,
+    author: &Author,
+    was: &KeptService,
+    classes: Option<&ServiceClasses>,
+    now: UnixTime,
+) -> Result<bool, L::Error> {
+    let revocations = ledger.revocations()?;
+    let mut removed = was.body.targets().filter(|peer| revocations.standing(*peer, None) == RevocationStatus::Revoked);
+    let Some(body) = removed.try_fold(was.body.clone(), ServiceBody::without_target) else { return Ok(false) };
+    let (current, stored) = (ledger.service(was.id)?, stored_classes(ledger, author.peer_id, was.id)?);
+    let (used, updated_at) = match &current {
+        Some(current) => (current.body.next_route_id, current.body.updated_at),
+        None => (was.body.next_route_id.saturating_add(ROUTE_IDS_SKIPPED), now),
+    };
+    let (body, classes) =
+        (ServiceBody { next_route_id: body.next_route_id.max(used), updated_at, ..body }, classes.unwrap_or(&stored));
+    if current.is_some_and(|current| current.body == body) && *classes == stored {
+        return Ok(false);
+    }
+    write_service(ledger, author, was.id, &ServiceBody { updated_at: now, ..body }, classes).map(|_| true)
+}
+
+/// Returns the services that were created under a name which an unconfirmed change has saved.
+pub fn created_services<L: LedgerView>(
     ledger: &L,
     author: &Author,
     pending: &PendingConfirm,
-    classes: &ClassesByService,
-    now: UnixTime,
-) -> Result<Restored, L::Error> {
-    let mut restored = Restored::default();
-    let revocations = ledger.revocations()?;
-    let is_removed = |peer: &PeerId| revocations.standing(*peer, None) == RevocationStatus::Revoked;
-    for was in pending.kept.iter().filter_map(|kept| kept.was.as_ref()) {
-        let removed: Vec<PeerId> = was.body.targets().filter(is_removed).collect();
-        let left = removed.into_iter().try_fold(was.body.clone(), ServiceBody::without_target);
-        let Some(body) = left else { continue };
-        let current = ledger.service(was.id)?;
-        let stored = stored_classes(ledger, author.peer_id, was.id)?;
-        let classes = classes.get(&was.id).unwrap_or(&stored);
-        if current.as_ref().is_some_and(|current| current.body == body) && *classes == stored {
-            continue;
-        }
-        let used = match current {
-            Some(current) => current.body.next_route_id,
-            None => was.body.next_route_id.saturating_add(ROUTE_IDS_SKIPPED),
-        };
-        let body = ServiceBody { next_route_id: body.next_route_id.max(used), updated_at: now, ..body };
-        write_service(ledger, author, was.id, &body, classes)?;
-        restored.put_back += 1;
-    }
+) -> Result<Vec<ServiceId>, L::Error> {
     let took_a_name = |s: &Service| {
         let has_name = |kept: &Kept| {
             let own_name = kept.was.as_ref().map_or(&kept.named, |was| &was.body.name);
@@ -149,18 +159,14 @@ pub fn restore_with_classes<L: Ledger>(
             && pending.kept.iter().any(has_name)
             && !pending.kept.iter().any(|kept| kept.was.as_ref().is_some_and(|was| was.id == s.id))
     };
-    for service in ledger.services()?.into_iter().filter(took_a_name) {
-        ledger.delete_own(author, kind::SERVICE, &service.id.to_string())?;
-        restored.deleted += 1;
-    }
-    Ok(restored)
+    Ok(ledger.services()?.into_iter().filter(took_a_name).map(|service| service.id).collect())
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::membership::{self, PeerRow, tests::memory::MemoryLedger};
-    use arctic_core::model::{Rng, Route, SigningKey};
+    use arctic_core::model::{PeerId, Rng, Route, SigningKey};
     use proptest::prelude::*;
     use std::collections::BTreeMap;
 

@@ -17,7 +17,6 @@ mod attempts;
 mod bootstrap;
 mod classes;
 mod cluster;
-mod cluster_policy;
 mod confirm;
 mod containment;
 mod context;
@@ -47,8 +46,9 @@ pub use attempts::{Attempts, JOINS_AT_ONCE_MAX, RENEWAL_PAUSE, RENEWAL_PAUSE_MAX
 pub use bootstrap::{BootstrapNames, BootstrapRecords, OwnSettings, publish_settings};
 pub use classes::{read_classes, stored_classes, write_service};
 pub use cluster::{ClusterFacts, merge_records};
-pub use cluster_policy::{ClusterPolicy, enforces_cluster_policy, published_cluster_policies};
-pub use confirm::{Kept, KeptService, PendingConfirm, Restored, keep_services, restore_services, restore_with_classes};
+pub use confirm::{
+    Kept, KeptService, PendingConfirm, Restored, created_services, keep_services, restore_service, restore_services,
+};
 pub use containment::{Barred, HostRouting, barred_offers, offerers, site_map};
 pub use context::{HandshakeContext, Own, handshake_context};
 pub use credentials::{

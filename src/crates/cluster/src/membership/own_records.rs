@@ -61,6 +61,8 @@ pub(super) fn was_deleted_here<L: Ledger>(ledger: &L, author: &Author, record: &
         // Reverting an unconfirmed change restores a deleted service under its old id, which an earlier backup cannot
         // know.
         Some(_) if record.key.kind == kind::SERVICE && ledger.is_behind()? => Ok(false),
+        // A policy that was cleared and set again has the same key.
+        Some(_) if record.key.kind == kind::POLICY => Ok(false),
         Some(held) => Ok(held.deleted),
         None => {
             Ok(own_floor(ledger, author)?.is_some_and(|(floor, is_ours)| is_ours && record.version <= floor.version()))

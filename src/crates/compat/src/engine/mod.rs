@@ -15,7 +15,7 @@ pub use context::{DataPlane, Packet, Refused};
 pub use kcp::{Interest, OpenError, Retired, Stream, StreamView, UdpPath, greet};
 
 use arctic_core::{
-    model::{DataPorts, HostUplinks, PeerId, Rng, SessionReport, Way},
+    model::{DataPorts, HostUplinks, PeerId, SessionReport, Way},
     routing::Forwarding,
 };
 use arctic_host::env::{BoxStream, Echo, EchoError, EngineSetup, TunnelLoss, TunnelMtu};
@@ -74,7 +74,7 @@ impl Bound {
             data_plane: setup.data_plane.clone(),
             lifecycle: Lifecycle::new(),
         });
-        let (traversal, mut rng) = (Traversal::start(context.clone()), Rng::from_seed(setup.seed));
+        let (traversal, mut rng) = (Traversal::start(context.clone()), arctic_host::env::data_plane_rng(setup.seed));
         let kcp = Arc::new(Kcp::new(engine, &setup, rng.fork(), traversal));
         self.retired.into_iter().for_each(|process| kcp.forward(process));
         kcp.start(self.socket);

@@ -61,9 +61,10 @@ pub use path::{
 pub use peer::{ApiAccess, DataPorts, PeerSettings, PeerStatus, SiteSettings};
 pub use policy::{
     Denial, FindPeer, POLICY_RULES_MAX, Policy, PolicyError, PolicyPeer, PolicyRule, Sender, is_source_network,
+    relations,
 };
 pub use ports::{Destination, PORTS_MAX, Ports, PortsError};
-pub use random::Rng;
+pub use random::{Rng, rng_with_secrets_from};
 pub use service::{
     BANDWIDTH_MAX_MBPS, Contradiction, EndsError, ROUTES_PER_SERVICE_MAX, Route, RouteError, RouteId, RouteSettings,
     Service, ServiceBody, ServiceSettings, ServiceState, TARGETS_PER_SERVICE_MAX, Transport, UnknownTransport,

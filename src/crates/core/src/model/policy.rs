@@ -4,6 +4,7 @@
 
 mod coverage;
 mod namesakes;
+pub mod relations;
 mod sources;
 mod warnings;
 

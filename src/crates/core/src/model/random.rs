@@ -10,15 +10,23 @@ pub struct Rng(Source);
 #[allow(clippy::large_enum_variant, reason = "the data planes use the large variant, and must not allocate for it")]
 enum Source {
     /// A random number generator, which is ChaCha20 keyed by a 32-byte seed. It is cryptographically strong if the seed
-    /// is unpredictable.
-    Seeded(ChaCha20Rng),
-    External(fn(&mut [u8])),
+    /// is unpredictable. Its secrets may have a source of their own.
+    Seeded(ChaCha20Rng, Option<Fill>),
+    External(Fill),
+}
+
+type Fill = fn(&mut [u8]);
+
+/// Returns a generator that is fast enough for the packet path, and that calls `fill` for each key, as its forks do. A
+/// process that resumes twice from one snapshot of its memory then repeats no ephemeral key.
+pub fn rng_with_secrets_from(seed: [u8; 32], fill: Fill) -> Rng {
+    Rng(Source::Seeded(ChaCha20Rng::from_seed(seed), Some(fill)))
 }
 
 impl Rng {
     /// Creates a deterministic random number generator: the same seed always gives the same bytes.
     pub fn from_seed(seed: [u8; 32]) -> Self {
-        Self(Source::Seeded(ChaCha20Rng::from_seed(seed)))
+        Self(Source::Seeded(ChaCha20Rng::from_seed(seed), None))
     }
     /// Creates a random number generator that gets every byte from `fill`. It keeps no state from which its output
     /// could be reconstructed.
@@ -28,20 +36,23 @@ impl Rng {
     /// Returns a new random number generator whose output is independent of this generator's later output.
     pub fn fork(&mut self) -> Self {
         match self.0 {
-            Source::Seeded(_) => Self::from_seed(self.bytes()),
+            Source::Seeded(_, secrets) => Self(Source::Seeded(ChaCha20Rng::from_seed(self.bytes()), secrets)),
             Source::External(fill) => Self::from_source(fill),
         }
     }
     /// Returns 32 random bytes for a key, and reseeds the generator so that the key cannot be reconstructed from its
     /// later state.
     pub fn secret(&mut self) -> [u8; 32] {
+        if let Source::Seeded(_, Some(fill)) = self.0 {
+            return Self::from_source(fill).bytes();
+        }
         let secret = self.bytes();
         *self = self.fork();
         secret
     }
     pub fn u64(&mut self) -> u64 {
         match &mut self.0 {
-            Source::Seeded(stream) => stream.next_u64(),
+            Source::Seeded(stream, _) => stream.next_u64(),
             Source::External(_) => u64::from_le_bytes(self.bytes()),
         }
     }
@@ -51,7 +62,7 @@ impl Rng {
     pub fn bytes<const N: usize>(&mut self) -> [u8; N] {
         let mut out = [0; N];
         match &mut self.0 {
-            Source::Seeded(stream) => stream.fill_bytes(&mut out),
+            Source::Seeded(stream, _) => stream.fill_bytes(&mut out),
             Source::External(fill) => fill(&mut out),
         }
         out

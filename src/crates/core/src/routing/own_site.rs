@@ -33,29 +33,30 @@ impl OwnSite {
     }
 
     /// Removes the automatic routes of `host` whose peers are all `down`, where a wider offer can take their traffic. A
-    /// restricted member never stands in for another site. For a route that fails closed, only a peer in `informed` does,
-    /// because any other could send the traffic on in clear.
+    /// restricted member never stands in for another site. For a route that fails closed, only a peer that
+    /// `guards` the network does, because any other could send the traffic on in clear.
     pub fn yield_to_wider_offers(
         &self,
         host: PeerId,
         services: &mut [Service],
         down: &BTreeSet<PeerId>,
-        informed: &BTreeSet<PeerId>,
+        guards: &dyn Fn(PeerId, IpNet) -> bool,
     ) {
         let is_own = |service: &Service| service.body.automatic && service.body.source_peer_id == host;
         let is_down = |service: &Service| service.body.targets().all(|peer| down.contains(&peer));
-        let mut stands_in = BTreeMap::from_iter(self.left_out.iter().map(|local| (*local, false)));
+        let mut stand_ins = BTreeMap::from_iter(self.left_out.iter().map(|local| (*local, None)));
         for Service { body, .. } in services.iter().filter(|service| is_own(service) && !is_down(service)) {
-            let is_fit =
-                body.targets().all(|peer| !peer.is_restricted() && (!body.fail_closed || informed.contains(&peer)));
-            stands_in.extend(body.routes.iter().filter_map(|route| Some((route.dest_cidr?, is_fit))));
+            stand_ins.extend(
+                body.routes.iter().filter_map(|route| Some((route.dest_cidr?, Some(Vec::from_iter(body.targets()))))),
+            );
         }
-        let yields = |network: IpNet| {
-            let wider = successors(network.supernet(), IpNet::supernet).find_map(|wider| stands_in.get(&wider));
-            self.standby.contains(&network) || wider == Some(&true)
-        };
-        for service in services.iter_mut().filter(|service| is_own(service) && is_down(service)) {
-            service.body.routes.retain(|route| !route.dest_cidr.is_some_and(yields));
+        for Service { body, .. } in services.iter_mut().filter(|service| is_own(service) && is_down(service)) {
+            let yields = |network: IpNet| {
+                let wider = successors(network.supernet(), IpNet::supernet).find_map(|wider| stand_ins.get(&wider));
+                let is_fit = |peer: &PeerId| !peer.is_restricted() && (!body.fail_closed || guards(*peer, network));
+                self.standby.contains(&network) || matches!(wider, Some(Some(peers)) if peers.iter().all(is_fit))
+            };
+            body.routes.retain(|route| !route.dest_cidr.is_some_and(yields));
         }
     }
 }

@@ -42,10 +42,3 @@ pub struct Unapplied {
     pub reason: String,
     pub message: String,
 }
-
-/// Asks a peer to respond once it enforces the cluster's policy of this time, or a later one.
-#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
-pub struct PolicyApplied {
-    pub cluster_policy_at: crate::model::UnixTime,
-    pub wait_ms: u64,
-}

@@ -36,6 +36,7 @@ pub mod kind {
     pub const POLICY: &str = "policy";
     pub const GRANT: &str = "grant";
     pub const CLUSTER_POLICY: &str = "cluster_policy";
+    pub const POLICY_STATE: &str = "policy_state";
 }
 
 #[derive(Debug, thiserror::Error)]

@@ -26,7 +26,7 @@ use arctic_core::{
     model::{Finding, Findings, PeerId, Rng},
     routing::Forwarding,
 };
-use arctic_host::env::{EngineSetup, InterceptPorts, TunnelState, system_seed};
+use arctic_host::env::{EngineSetup, InterceptPorts, TunnelState, data_plane_rng, system_seed};
 use arctic_linux::{listener::UplinkListener, sockets};
 use arctic_transport::{Instance, budget::Budget};
 use queries::Queries;
@@ -140,7 +140,7 @@ impl Engine {
         };
         let resources = Resources {
             platform: Platform::Linux,
-            rng: Rng::from_seed(seed()?),
+            rng: data_plane_rng(seed()?),
             memory_bytes: sockets::memory_bytes().map_err(EngineError::Memory)?,
             stream_port,
             port,

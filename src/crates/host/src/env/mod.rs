@@ -52,9 +52,7 @@ impl Randomness {
 
     fn rng(&self, label: &str) -> Rng {
         let Self::Seeded(root_seed) = self else {
-            return Rng::from_source(|bytes| {
-                getrandom::fill(bytes).expect("getrandom does not fail once it has worked")
-            });
+            return Rng::from_source(fill_from_system);
         };
         let mut seed = [0; 32];
         Hkdf::<Sha256>::new(None, root_seed.as_slice())
@@ -95,9 +93,24 @@ pub fn system_seed() -> Result<[u8; 32], getrandom::Error> {
     Ok(seed)
 }
 
+/// Returns the generator of a real data plane, which gets each key from the operating system.
+pub fn data_plane_rng(seed: [u8; 32]) -> Rng {
+    arctic_core::model::rng_with_secrets_from(seed, fill_from_system)
+}
+
+fn fill_from_system(bytes: &mut [u8]) {
+    getrandom::fill(bytes).expect("getrandom does not fail once it has worked");
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn two_copies_of_a_data_plane_draw_different_keys() {
+        let mut rng = data_plane_rng([1; 32]).fork();
+        assert_ne!(rng.clone().secret(), rng.secret());
+    }
 
     #[test]
     fn a_secret_of_a_real_agent_cannot_be_derived_again_from_a_copy_of_its_state() {

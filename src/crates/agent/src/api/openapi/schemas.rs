@@ -174,7 +174,8 @@ fn services() -> Schemas {
 
 fn sites() -> Schemas {
     let rules = json!({"type": "array", "items": text(), "maxItems": crate::api::policy::LINES_MAX});
-    let mut policy = extended::<NoticesView>(extended::<AppliedView>(PolicyView::schema()));
+    let mut policy =
+        extended::<NoticesView>(extended::<AppliedView>(extended::<PolicyVersionView>(PolicyView::schema())));
     policy["properties"]["rules"]["items"] = extended::<RuleNotesView>(PolicyRuleView::schema());
     Vec::from(fields! {
         Site: extended::<SiteLimitsView>(extended::<SiteNotesView>(SiteView::schema())),
@@ -182,7 +183,11 @@ fn sites() -> Schemas {
         UpdateSite: request(&[], arctic_core::model::SiteSettings::properties().into_iter().chain(SiteRequest::properties())),
         SetGrant: request(&["networks"], GrantRequest::properties()),
         Policy: policy,
-        SetPolicy: request(&["rules"], fields! { rules: nullable(rules) }),
+        SetPolicy: json!({"oneOf": [
+            request(&["rules"], fields! { rules: nullable(rules) }),
+            request(&["add"], fields! { add: text() }),
+            request(&["delete"], fields! { delete: text() }),
+        ]}),
     })
 }
 

@@ -88,6 +88,12 @@ view! {
         policy_decisions: Vec<String>,
     }
 
+    /// A further field of a policy.
+    pub struct PolicyVersionView => PolicyVersion {
+        /// Number that identifies these rules, for If-Match
+        version: u64,
+    }
+
     pub struct PolicyView => Policy {
         /// Whether the host has a policy; without one it delivers everywhere
         enabled: bool,

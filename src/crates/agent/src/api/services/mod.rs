@@ -95,7 +95,7 @@ pub(super) async fn create(r: Request) -> ApiResult {
         request.target.parse().ok().into_iter().chain(request.settings.fallback_peer_ids.iter().flatten().copied());
     let notices = r.node().forwarding_notices(targets.collect::<Vec<PeerId>>()).await;
     let mask = r.node().config().fwmark_mask;
-    let made = transaction::write(&r, move |tx| {
+    let made = transaction::configure(&r, move |tx| {
         let body = body_of(tx, &request, author.peer_id, now)?;
         let services = tx.services()?;
         check_name_is_free(services.iter(), &body.name)?;
@@ -140,7 +140,7 @@ pub(super) async fn update(r: Request) -> ApiResult {
         return to_source(&r, &service).await;
     }
     let editable = r.node().check_editable(|id| id == service.id.to_string()).await;
-    let updated = transaction::write(&r, move |tx| {
+    let updated = transaction::configure(&r, move |tx| {
         let current = tx.service(service.id)?.ok_or_else(|| unknown(&service.id.to_string()))?;
         check_version(if_match, current.version)?;
         let mut body = changed(&current.body, &settings)?;
@@ -242,7 +242,7 @@ pub(super) async fn delete(r: Request) -> ApiResult {
     let author = r.identity()?;
     let (id, (source, target)) = (service.id, ends(&r, &service));
     if source == author.peer_id {
-        transaction::write(&r, move |tx| {
+        transaction::configure(&r, move |tx| {
             let current = tx.service(service.id)?.ok_or_else(|| unknown(&service.id.to_string()))?;
             check_version(if_match, current.version)?;
             Ok(tx.delete_service(&author, service.id)?)
@@ -270,7 +270,7 @@ async fn delete_of_departed(r: &Request, wanted: Option<u64>, service: Service) 
     }
     check_version(wanted, service.version)?;
     let author = r.identity()?;
-    let tombstone = transaction::write(r, move |tx| {
+    let tombstone = transaction::configure(r, move |tx| {
         let owner = service.body.source_peer_id;
         let tombstone = membership::delete_service_of_departed(tx, &author, owner, service.id)?;
         tombstone.ok_or_else(|| unknown(&service.id.to_string()))

@@ -8,10 +8,13 @@ use crate::{
     reconcile::{Condition, ConditionStatus, PEER_UNREACHABLE, Reconciler, Status},
     store::{Revision, Store},
 };
-use arctic_cluster::license::IP_TUNNEL;
+use arctic_cluster::{
+    license::IP_TUNNEL,
+    policy::{PolicyApplied, PolicyState},
+};
 use arctic_core::{
     model::{PeerId, Refused, ServiceId},
-    wire::applied::{AppliedReply, AppliedRequest, PATH, PolicyApplied, Unapplied, WAIT_MAX_S},
+    wire::applied::{AppliedReply, AppliedRequest, PATH, Unapplied, WAIT_MAX_S},
 };
 use arctic_host::kernel::{HostSetting, Kernel};
 use serde_json::json;
@@ -123,13 +126,21 @@ impl ApplyProgress {
             return self.ask(peer, json!(request), request.wait_ms).await;
         }
         let within = Duration::from_millis(request.wait_ms).min(Duration::from_secs(WAIT_MAX_S));
-        let set_at = || Some(self.store.read(|v| v.latest_cluster_policy()).ok()??.set_at);
+        let state = || self.store.read(|v| v.policy_state_in_force()).ok();
+        let has_arrived = |state: PolicyState| match request.edit {
+            Some((edit, _)) => state.has_seen(edit),
+            None => state.stamp().is_some_and(|(set_at, _)| set_at >= request.cluster_policy_at),
+        };
         let applied = async {
             let mut revision = self.store.revision();
-            while set_at() < Some(request.cluster_policy_at) {
+            while !state().is_some_and(has_arrived) {
                 revision.changed().await.ok()?;
             }
-            Some(self.applied_all_here(within).await)
+            let (mut reply, policy) = (self.applied_all_here(within).await, state()?.policy());
+            reply
+                .waiting_for
+                .extend(request.edit.filter(|(_, intent)| !intent.is_met_by(policy.as_ref())).map(|_| overridden()));
+            Some(reply)
         };
         let waiting_for = vec![pending(None, "OLD_REVISION", "the policy is not in force yet")];
         timeout(within, applied).await.ok().flatten().unwrap_or(AppliedReply { waiting_for, ..AppliedReply::default() })
@@ -218,6 +229,13 @@ fn unapplied_condition(condition: &Condition, version: u64) -> Option<Unapplied>
         reason: condition.reason.clone(),
         message: condition.message.clone(),
     })
+}
+
+pub(crate) fn overridden() -> Unapplied {
+    Unapplied {
+        status: "failed".to_owned(),
+        ..pending(None, "POLICY_CONFLICT", "another change has overridden this one")
+    }
 }
 
 fn pending(reconciler: Option<Reconciler>, reason: &str, message: &str) -> Unapplied {

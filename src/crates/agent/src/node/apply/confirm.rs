@@ -1,11 +1,20 @@
-//! Reverts a configuration change that the operator did not confirm before its deadline, even if the agent restarts in
-//! between (compose.md §5).
+//! Reverts a change that nobody has confirmed in time, even if the agent restarts in between. The operator confirms one that
+//! was made with `--confirm-within` (compose.md §5), and any administrator's response confirms a remote one.
+
+mod remote;
+
+pub(crate) use remote::witnesses;
 
 use crate::{
-    node::state::{LocalPeer, STORE_RETRY, Shared},
+    node::{
+        events::{Events, log::NewEvent},
+        reachability::Reachability,
+        state::{LocalPeer, STORE_RETRY, Shared},
+        uplinks::Uplinks,
+    },
     store::{Store, StoreError},
 };
-use arctic_cluster::membership::{self, PendingConfirm};
+use arctic_cluster::membership::PendingConfirm;
 use arctic_core::model::Mono;
 use arctic_host::env::Clock;
 use std::{sync::Arc, time::Duration};
@@ -24,17 +33,29 @@ pub struct ConfirmTimer {
     clock: Arc<dyn Clock>,
     store: Store,
     local: Arc<LocalPeer>,
+    events: Arc<Events>,
+    reachability: Arc<Reachability>,
+    uplinks: Arc<Uplinks>,
 }
 
 impl ConfirmTimer {
-    pub fn new(shared: &Shared) -> Arc<Self> {
-        Arc::new(Self { clock: shared.env.clock.clone(), store: shared.store.clone(), local: shared.local.clone() })
+    pub fn new(shared: &Shared, reachability: &Arc<Reachability>, uplinks: &Arc<Uplinks>) -> Arc<Self> {
+        Arc::new(Self {
+            clock: shared.env.clock.clone(),
+            store: shared.store.clone(),
+            local: shared.local.clone(),
+            events: shared.events.clone(),
+            reachability: reachability.clone(),
+            uplinks: uplinks.clone(),
+        })
     }
 
-    /// Runs the background task that reverts a configuration change which the operator has not confirmed by its
-    /// deadline. The deadline is converted to monotonic time when the task first sees it, so setting the wall clock
-    /// does not move it.
     pub async fn drive_confirm(self: Arc<Self>, stop: CancellationToken) {
+        tokio::join!(self.await_operator(&stop), stop.run_until_cancelled(self.await_administrators()));
+    }
+
+    /// The deadline is converted to monotonic time when this task first sees it, so setting the wall clock does not move it.
+    async fn await_operator(&self, stop: &CancellationToken) {
         let mut revision = self.store.revision();
         let mut counted: Option<(PendingConfirm, Mono)> = None;
         loop {
@@ -87,15 +108,19 @@ impl ConfirmTimer {
             let Some(pending) = tx.pending_confirm()?.filter(|p| (&p.id, p.deadline) == (&due.id, due.deadline)) else {
                 return Ok::<_, StoreError>(None);
             };
-            let restored = membership::restore_with_classes(tx, &author, &pending, &tx.kept_classes()?, now)?;
-            tx.restore_site(&pending.id, &author, now)?;
-            tx.set_pending_confirm(None)?;
-            Ok(Some(restored))
+            tx.revert(&author, &pending, now).map(Some)
         });
-        if let Some(restored) = write.await? {
-            let (put_back, deleted) = (restored.put_back, restored.deleted);
-            tracing::warn!(confirm = id, put_back, deleted, "reverted a change because it was not confirmed in time");
+        if let Some(objects) = write.await? {
+            self.report(&id, objects, "it was not confirmed in time");
         }
         Ok(())
+    }
+
+    fn report(&self, change: &str, objects: Vec<String>, reason: &str) {
+        tracing::warn!(change, restored = objects.join(", "), "reverted a change because {reason}");
+        self.events.record([NewEvent::new(
+            "change.reverted",
+            serde_json::json!({"change": change, "restored": objects, "reason": reason}),
+        )]);
     }
 }

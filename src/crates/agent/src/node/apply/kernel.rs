@@ -14,7 +14,7 @@ use crate::{
     reconcile::{
         CaptureSetting, EngineState, Reconcile, Settings, Status, StoreSource, bound_to_tunnel, remove_interfaces,
     },
-    store::Store,
+    store::{GuardFile, Store},
 };
 use arctic_core::{
     model::{Findings, PeerId, with_causes},
@@ -66,6 +66,7 @@ pub struct Applier {
     env: Env,
     config: Arc<Config>,
     store: Store,
+    guards: Arc<GuardFile>,
     capture: Arc<CaptureSetting>,
     findings: Findings,
     lifecycle: Arc<Lifecycle>,
@@ -90,6 +91,7 @@ impl Applier {
             env: shared.env.clone(),
             config: shared.config.clone(),
             store: shared.store.clone(),
+            guards: shared.guards.clone(),
             capture: shared.capture.clone(),
             findings: shared.findings.clone(),
             lifecycle: shared.lifecycle.clone(),
@@ -128,6 +130,7 @@ impl Applier {
         let cut_off = watch::Sender::default();
         let entitlement = self.local.entitlement_watch();
         let source = StoreSource::new(self.store.clone(), member, entitlement, resolved, path_states)
+            .with_guards(self.local.identity().map_or_else(|| self.guards.read(), |_| None))
             .with_cut_off(cut_off.subscribe())
             .with_capture(self.capture.clone());
         let (tunnel, tunnel_state) = watch::channel(TunnelState::Off);

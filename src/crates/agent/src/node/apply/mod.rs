@@ -9,6 +9,7 @@ use super::{
     process::handover::Predecessors,
     reachability::{Reachability, targets::PathWatcher},
     state::Shared,
+    uplinks::Uplinks,
 };
 use applied::ApplyProgress;
 use confirm::ConfirmTimer;
@@ -22,12 +23,17 @@ pub struct Apply {
 }
 
 impl Apply {
-    pub fn new(shared: &Shared, reachability: &Arc<Reachability>, predecessors: &Arc<Predecessors>) -> Self {
+    pub fn new(
+        shared: &Shared,
+        reachability: &Arc<Reachability>,
+        predecessors: &Arc<Predecessors>,
+        uplinks: &Arc<Uplinks>,
+    ) -> Self {
         let paths = PathWatcher::new(shared, reachability);
         Self {
             applier: Applier::new(shared, reachability.detours(), &paths, predecessors),
             progress: ApplyProgress::new(shared, reachability),
-            confirm: ConfirmTimer::new(shared),
+            confirm: ConfirmTimer::new(shared, reachability, uplinks),
         }
     }
 }

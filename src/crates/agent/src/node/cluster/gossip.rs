@@ -383,7 +383,14 @@ impl GossipDriver {
             return self.decisions.follow(steps);
         }
         let decided = event.clone();
-        self.decisions.decide(move |tx, own, now| Member::commit(tx, own, &decided, now)).await?;
+        let committed = self.decisions.decide(move |tx, own, now| {
+            if let Event::Merge(records) = &*decided {
+                tx.take_returned_policy(own.author.peer_id, records)?;
+            }
+            tx.keep_policy_despite(own.author.peer_id, &decided)?;
+            Member::commit(tx, own, &decided, now)
+        });
+        committed.await?;
         if let (Event::Revoked { peer, .. }, Some(identity)) = (&*event, self.local.identity()) {
             let own = RecordKey { kind: kind::REVOCATION.into(), id: peer.to_string(), owner: identity.peer_id };
             if self.store.read(|v| v.record(&own))?.is_none() {

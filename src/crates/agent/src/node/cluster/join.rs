@@ -85,6 +85,8 @@ impl CachedContext {
 
 /// Runs handshakes, as either the initiator or the responder. A handshake makes two agents trust each other.
 pub struct Handshakes {
+    /// The running calls of `up --join`.
+    pub joins: tokio_util::task::TaskTracker,
     clock: Arc<dyn Clock>,
     net: Arc<dyn Net>,
     kernel: Arc<dyn Kernel>,
@@ -113,6 +115,7 @@ impl Handshakes {
         addresses: &Arc<AddressTracker>,
     ) -> Arc<Self> {
         Arc::new(Self {
+            joins: Default::default(),
             clock: shared.env.clock.clone(),
             net: shared.env.net.clone(),
             kernel: shared.env.kernel.clone(),
@@ -491,6 +494,10 @@ impl Handshakes {
         };
         let accepting = self.store.write_as_member(move |tx| -> Result<_, Refused> {
             let is_renewal = tx.peer(peer)?.is_some_and(|row| row.trusted);
+            let (own, members) = (&participant.identity, &accepted.members);
+            if (members.len() > 1 || !this.joins.is_empty()) && !members.contains(&own.peer_id) {
+                tx.withhold_cluster_policy(own)?;
+            }
             Ok((is_renewal, Member::accept(tx, this.local.own(&participant), &Acceptance { accepted, begun, now })?))
         });
         let (is_renewal, steps) = accepting.await?;

@@ -23,7 +23,7 @@ use crate::{
         reachability::Reachability,
         state::{Ids, LocalPeer, Shared, SharedMember},
     },
-    store::{Store, StoreError},
+    store::{GuardFile, Store, StoreError},
 };
 use arctic_host::env::Env;
 use std::sync::Arc;
@@ -33,6 +33,7 @@ pub struct Membership {
     env: Env,
     config: Arc<Config>,
     store: Store,
+    guards: Arc<GuardFile>,
     lifecycle: Arc<Lifecycle>,
     local: Arc<LocalPeer>,
     member: Arc<SharedMember>,
@@ -59,6 +60,7 @@ impl Membership {
             env: shared.env.clone(),
             config: shared.config.clone(),
             store: shared.store.clone(),
+            guards: shared.guards.clone(),
             lifecycle: shared.lifecycle.clone(),
             local: shared.local.clone(),
             member: shared.member.clone(),
@@ -87,6 +89,18 @@ impl Membership {
         let (cluster, license, kept) =
             self.store.read::<_, StoreError>(|v| Ok((v.cluster()?, v.license()?, v.license_clock()?)))?;
         if cluster.is_none() {
+            if let Some(saved) = self.guards.read() {
+                // A host that leaves its cluster keeps its counters.
+                if self.store.read(|v| v.own_version())? == 0
+                    && identity.is_some_and(|own| own.peer_id == saved.peer_id)
+                {
+                    tracing::warn!(
+                        "this host has lost its database, and keeps the policies and fail-closed routes in guards.json"
+                    );
+                } else {
+                    self.guards.remove()?;
+                }
+            }
             return Ok(());
         }
         let identity = Arc::new(identity.ok_or(StartError::IdentityMissing)?);

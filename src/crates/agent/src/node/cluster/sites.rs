@@ -1,6 +1,7 @@
 //! Keeps this host's automatic services in line with the networks that other peers offer, and publishes its policy
 //! (sites.md).
 
+mod guard_checks;
 mod notes;
 mod plan;
 mod policy;
@@ -16,12 +17,12 @@ use crate::{
         reachability::Reachability,
         state::{Ids, LocalPeer, Shared},
     },
-    store::{Author, Store, StoreError, Tx},
+    store::{Author, GuardFile, Store, StoreError, Tx},
 };
 use arctic_cluster::membership::{self, published_policy};
 use arctic_core::{
     model::{Findings, PeerId, Refused},
-    wire::record::kind,
+    wire::record::{Record, kind},
 };
 use arctic_host::env::Env;
 use plan::{Host, Planned, needs_routing, plan};
@@ -38,6 +39,7 @@ const RETRY: Duration = Duration::from_secs(5);
 pub struct Sites {
     env: Env,
     store: Store,
+    guards: Arc<GuardFile>,
     local: Arc<LocalPeer>,
     ids: Arc<Ids>,
     findings: Findings,
@@ -50,6 +52,7 @@ impl Sites {
         Arc::new(Self {
             env: env.clone(),
             store: store.clone(),
+            guards: shared.guards.clone(),
             local: local.clone(),
             ids: ids.clone(),
             findings: findings.clone(),
@@ -66,6 +69,7 @@ impl Sites {
             let kept = kept.inspect_err(|e| tracing::warn!("cannot update the policy: {e}"));
             let followed =
                 self.follow_offers().await.inspect_err(|e| tracing::warn!("cannot update the automatic services: {e}"));
+            self.save_guards();
             tokio::select! {
                 biased;
                 () = stop.cancelled() => return,
@@ -81,7 +85,13 @@ impl Sites {
         }
     }
 
-    async fn follow_offers(&self) -> Result<(), Refused> {
+    pub fn save_guards(&self) {
+        if let Some(own) = self.local.identity() {
+            self.guards.save(&self.store, own.peer_id);
+        }
+    }
+
+    pub async fn follow_offers(&self) -> Result<(), Refused> {
         let Ok(participant) = self.local.participant() else { return Ok(()) };
         let own = participant.identity.peer_id;
         let (has_site, may_write) = self.store.read::<_, StoreError>(|v| {
@@ -135,6 +145,11 @@ pub(crate) fn publish_policy(tx: &Tx<'_>, author: &Author) -> Result<(), StoreEr
     let (own, id) = (author.peer_id, author.peer_id.to_string());
     match tx.policy(own)? {
         policy if policy == published_policy(&**tx, own)? || tx.is_contested()? => Ok(()),
+        // The record would replace a later one that peers are about to return. Signing it only checks its size.
+        policy if tx.is_behind()? => {
+            Ok(Record::sign(&author.key, own, kind::POLICY, &id, 0, serde_json::json!(policy.unwrap_or_default()))
+                .map(drop)?)
+        }
         Some(policy) => tx.put_own(author, kind::POLICY, &id, &policy).map(drop),
         None => tx.delete_own(author, kind::POLICY, &id).map(drop),
     }

@@ -9,7 +9,11 @@ use tokio::sync::watch;
 
 /// Returns all types of event that the agent's event log can contain.
 pub fn event_types() -> Vec<&'static str> {
-    [&EVENT_TYPES[..], &["path.changed", "problem.began", "problem.ended"]].concat()
+    [
+        &EVENT_TYPES[..],
+        &["path.changed", "problem.began", "problem.ended", "policy.changed", "policy.conflict", "change.reverted"],
+    ]
+    .concat()
 }
 
 /// The types of event of version 0.2.0. The length of the array is part of the Rust interface, so it cannot grow.

@@ -4,6 +4,7 @@ pub mod audit;
 pub mod history;
 pub mod log;
 pub mod observe;
+mod policy;
 
 use arctic_host::env::Clock;
 use log::{EventLog, NewEvent};

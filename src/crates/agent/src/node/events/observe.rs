@@ -1,7 +1,7 @@
 //! Generates events by comparing snapshots of the agent's state whenever the state may have changed. It therefore does
 //! not matter whether a change came from the API, gossip, a handshake or a timer.
 
-use super::{Events, log::NewEvent};
+use super::{Events, log::NewEvent, policy};
 use crate::{
     node::{
         cluster::{
@@ -13,7 +13,7 @@ use crate::{
     reconcile::{Condition, ConditionStatus, Reconciler, Status},
     store::{Store, StoreError},
 };
-use arctic_cluster::{gossip::SILENCE_LIMIT, license::State};
+use arctic_cluster::{gossip::SILENCE_LIMIT, license::State, policy::PolicyState};
 use arctic_core::{
     model::{ClientId, ClusterId, Mono, PeerId, PeerStatus, Service, ServiceId, Transport, UnixTime},
     wire::gossip::Digest,
@@ -61,6 +61,7 @@ struct StoreSnapshot {
     own: Option<(PeerId, String)>,
     cluster: Option<ClusterId>,
     aliases: BTreeSet<ClusterId>,
+    policy: PolicyState,
 }
 
 #[derive(Debug, Clone, PartialEq)]
@@ -215,6 +216,7 @@ impl StoreSnapshot {
         }
         let revoked = before.credentials.iter().filter(|(id, _)| !self.credentials.contains_key(id));
         news.extend(revoked.map(|(id, held)| credential("credential.revoked", id, held)));
+        news.extend(policy::events(&before.policy, &self.policy, |peer| self.name_of(peer)));
         news
     }
 
@@ -465,6 +467,7 @@ impl Observer {
                         (body.client_id, CredentialSnapshot { issuer, rotated_at, description })
                     })
                     .collect(),
+                policy: v.policy_state()?,
                 peers: others.into_iter().collect(),
                 own: own.into_iter().next(),
                 cluster: cluster.as_ref().map(|c| c.cluster_id),

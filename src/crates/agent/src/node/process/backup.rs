@@ -10,7 +10,8 @@ use super::{
     identity::{self, Identity, IdentityError},
 };
 use crate::store::{
-    Backup, BackupError, HostFiles, PeerRow, StoreError, View, drop_foreign_log, remove_database, stored_license,
+    Backup, BackupError, GuardFile, HostFiles, PeerRow, StoreError, View, drop_foreign_log, remove_database,
+    stored_license,
 };
 use arctic_cluster::{
     license::{LicenseDocument, TrustRoots},
@@ -180,10 +181,20 @@ pub fn restore_from(
     complete_restore(data_dir)?;
     let newer_license = backup.newer_license(data_dir, roots);
     let is_behind = backup.has_peers() && !allow_changes;
+    let own = backup.identity.peer_id;
+    // A host that is alone, then and now, carries no traffic, and its operator gets exactly what the backup has.
+    let later = GuardFile::new(data_dir, Default::default())
+        .read()
+        .filter(|saved| saved.peer_id == own && (saved.has_peers || backup.has_peers()));
     backup.content.write(|tx| {
+        if backup.has_peers() {
+            tx.await_own_records(own)?;
+        }
+        later.as_ref().map_or(Ok(()), |saved| tx.recover_guards(saved))?;
         // A change that was awaiting confirmation at the time of the backup may have been confirmed since, so it must
         // not be reverted.
         tx.set_pending_confirm(None)?;
+        tx.confirm_remote_changes(None)?;
         // They may have been revoked or used up since.
         tx.set_invitations(&Default::default())?;
         tx.set_restored_from(is_behind.then_some(backup.summary.saved_at))?;

@@ -54,7 +54,7 @@ pub fn check_data_dir(path: &Path) -> Result<(), DataDirError> {
 /// Returns the files that agents have created in `directory`, followed by the directory itself, in an order in which
 /// they can be removed. Other files are not included.
 pub fn made_in(directory: &Path) -> Vec<PathBuf> {
-    const BEGINNINGS: [&str; 16] = [
+    const BEGINNINGS: [&str; 17] = [
         "agent.lock",
         "api.crt",
         "api.key",
@@ -63,6 +63,7 @@ pub fn made_in(directory: &Path) -> Vec<PathBuf> {
         "before-restore-",
         "before-upgrade",
         "events.jsonl",
+        "guards.json",
         "host-settings.",
         "paths.",
         "peer-history.jsonl",

@@ -11,7 +11,7 @@ use super::{
 use crate::node::state::peers;
 use arctic_cluster::{link::ChannelPath, membership::Detour};
 use arctic_core::{
-    model::{Endpoint, PeerId, lock},
+    model::{Endpoint, Path, PeerId, lock},
     wire::{
         channel::{Frame, HEADER_TICKET, Ticket},
         detour::{HEADER_FOR_CALL, RELAY_PATH, Relay},
@@ -134,6 +134,15 @@ impl Reachability {
             }
             _ => self.connect_beside(&link, chosen).await,
         }
+    }
+
+    /// Returns whether this agent would reach a peer again after a restart. An open TCP connection does not show that,
+    /// because it stays on an interface that is no longer an uplink.
+    pub async fn can_reconnect(self: &Arc<Self>, peer: PeerId) -> bool {
+        let path_to = |peer| Some(self.engines.questions()?.session(peer)?.preferred()?.path);
+        let first_hop =
+            path_to(peer).and_then(|path| if let Path::Relayed { relay } = path { path_to(relay) } else { Some(path) });
+        first_hop.and_then(Path::remote).is_some() || self.open_connection(peer, Purpose::Call).await.is_ok()
     }
 
     /// Connects to a peer without a relay.

@@ -15,7 +15,7 @@ use super::{
 };
 use crate::{
     reconcile::{CaptureSetting, Status},
-    store::Store,
+    store::{GuardFile, Store},
 };
 use arctic_cluster::license::TrustRoots;
 use arctic_core::model::Findings;
@@ -32,6 +32,7 @@ pub struct Shared {
     pub env: Env,
     pub config: Arc<Config>,
     pub store: Store,
+    pub guards: Arc<GuardFile>,
     pub capture: Arc<CaptureSetting>,
     pub findings: Findings,
     pub lifecycle: Arc<Lifecycle>,
@@ -55,6 +56,7 @@ impl Shared {
             member: Arc::new(SharedMember::new(env.clock.clone(), local.clone())),
             ids: Arc::new(Ids::new(&env)),
             capture: Arc::new(CaptureSetting::new(store.clone())),
+            guards: Arc::new(GuardFile::new(&config.data_dir, findings.clone())),
             engines: Arc::default(),
             usage: Arc::default(),
             status: Arc::default(),

@@ -30,6 +30,7 @@ pub async fn diff(globals: &Globals, args: &DiffArgs) -> Result<(), CliError> {
     let loaded = load(globals, &args.file.path, &args.reach.env, Rules::Full)?;
     load::show_findings(globals, &loaded.name, &loaded.text, &loaded.warnings);
     let survey = survey(globals, &loaded.file, &args.reach).await?;
+    check_policy(&loaded, &survey)?;
     let plan = survey.plan(&loaded.file, args.reach.prune);
     warn(&survey, &plan);
     if let Some(path) = &args.out {
@@ -58,6 +59,13 @@ pub async fn diff(globals: &Globals, args: &DiffArgs) -> Result<(), CliError> {
         true => Err(CliError::new(Exit::Pending, "CHANGES_PENDING", "changes are pending")),
         false => Ok(()),
     }
+}
+
+fn check_policy(Loaded { name, file, .. }: &Loaded, survey: &Survey) -> Result<(), CliError> {
+    crate::compose::check_policy_names(file, &survey.live).map_err(|cause| {
+        CliError::new(Exit::General, "FILE_INVALID", format!("{name} is not valid: {cause}"))
+            .with_hint("nothing was changed; use a name or an id from `arctic peers list`")
+    })
 }
 
 /// Prints the changes that a compose plan would make, or "No changes" if it is empty.
@@ -103,6 +111,7 @@ pub async fn apply(globals: &Globals, args: &ApplyArgs) -> Result<(), CliError> 
     if let Some(saved) = &saved {
         refuse_stale(saved, &survey)?;
     }
+    check_policy(&wanted, &survey)?;
     let plan = survey.plan(&wanted.file, reach.prune);
     warn(&survey, &plan);
     let license = match needs_license(&plan) {

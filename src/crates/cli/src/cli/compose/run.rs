@@ -1,6 +1,7 @@
 //! Executes the steps of a plan (compose.md §4). Steps on different services run concurrently. If a step fails, the
 //! steps that depend on it are skipped and the others continue.
 
+mod guard;
 mod revert;
 
 use super::{
@@ -21,7 +22,6 @@ use crate::{
         errors::{CliError, Exit},
         output::{self, or_empty},
         peers::{ADD_TIMEOUT, fold_newcomer},
-        policy,
         session::CliSession,
         sites,
         together::together,
@@ -112,6 +112,7 @@ pub struct Run<'a> {
     globals: &'a Globals,
     session: &'a mut CliSession,
     job: &'a Job,
+    policy: guard::PolicyGuard,
     /// The ids of the peers in the compose file, keyed by their names in that file.
     peers: BTreeMap<String, PeerId>,
     /// The ids of the services that this compose run created, keyed by name.
@@ -160,6 +161,7 @@ impl<'a> Run<'a> {
         }
         let owners = live.services.iter().map(|s| (s.id, s.source)).collect();
         Run {
+            policy: guard::PolicyGuard::new(job, live, &peers),
             globals,
             session,
             job,
@@ -185,8 +187,7 @@ impl<'a> Run<'a> {
     pub async fn all(&mut self, steps: Vec<Step>) -> Result<RunSummary, CliError> {
         self.total = steps.len();
         let (on_peers, on_services): (Vec<Step>, Vec<Step>) = steps.into_iter().partition(Step::is_on_peers);
-        let (on_sites, on_peers): (Vec<Step>, Vec<Step>) =
-            on_peers.into_iter().partition(|step| matches!(step.work, Work::Site { .. } | Work::Policy(_)));
+        let (on_peers, on_sites) = self.policy.arrange(on_peers);
         self.one_by_one(&on_peers).await;
         let mut revert = None;
         if self.job.confirm_within.is_some() && self.total > on_peers.len() && self.may_go_on().await.is_ok() {
@@ -227,6 +228,7 @@ impl<'a> Run<'a> {
         let position = self.reached.get() + 1;
         self.reached.set(position);
         self.may_go_on().await?;
+        self.policy.check()?;
         if let Some(need) = step.needs.iter().find(|need| unmet.contains(*need)) {
             return Err(skip_reason(need));
         }
@@ -285,10 +287,7 @@ impl<'a> Run<'a> {
             Work::Bootstrap { peer } => self.bootstrap(peer).await,
             Work::Join { peer } => self.join(peer).await,
             Work::Views { viewer } => self.views(viewer).await,
-            Work::Policy(rules) => {
-                let written = self.write(ApiCall::put(policy::CLUSTER_PATH, &json!({ "rules": rules }))).await;
-                policy::warn_of_rules(self.session, &written.map_err(compat::explain_missing_site_limits)?)
-            }
+            Work::Policy(rules) => self.set_policy(rules).await,
             Work::Site { peer, settings, options } => {
                 let mut body = json!(settings);
                 options.iter().for_each(|(key, value)| body[key] = value.clone());

@@ -8,7 +8,7 @@ use crate::{
         config::{ClusterEntry, Config},
         errors::{CliError, Exit},
         files,
-        policy::{marked_cluster_rules, marked_rules},
+        policy::{add_cluster_policy, marked_rules},
         session::{CliSession, agent_address, given},
         together::together,
         tokens::TokenCache,
@@ -459,9 +459,7 @@ pub async fn of_session(session: &CliSession) -> Result<Live, CliError> {
     if let Some(own) = own {
         add_view(&mut live, id_of(&own.id)?, &rows)?;
     }
-    if let Some((rules, with_ids)) = marked_cluster_rules(session).await? {
-        (live.policy, live.rules_with_ids) = (Some(rules), with_ids);
-    }
+    add_cluster_policy(session, &mut live).await?;
     add_sites(session, &mut live).await?;
     // Automatic services follow from the offers, so a file never lists them.
     for service in session.services_with_routes().await?.into_iter().filter(|service| service.automatic.is_none()) {

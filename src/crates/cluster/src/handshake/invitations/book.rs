@@ -35,7 +35,7 @@ impl Default for InvitationTerms {
 }
 
 impl InvitationTerms {
-    fn is_lasting(&self) -> bool {
+    pub fn is_lasting(&self) -> bool {
         self.uses > 1 || self.valid_for > INVITATION_LIFETIME
     }
 }

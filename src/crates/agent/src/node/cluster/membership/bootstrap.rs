@@ -81,8 +81,13 @@ impl Membership {
         };
         let licensed = Licensed::new(license, clock);
         let (author, document, kept) = (identity.clone(), licensed.document(), licensed.kept());
+        let saved = self.guards.read().filter(|saved| saved.peer_id == identity.peer_id);
         self.store
             .write(move |tx| -> Result<(), StoreError> {
+                if let Some(saved) = saved {
+                    tx.recover_guards(&saved)?;
+                    tx.note_loss(&saved, now)?;
+                }
                 birth.write(tx, &author)?;
                 tx.set_license(document.as_value())?;
                 tx.set_license_clock(&kept)

@@ -63,6 +63,7 @@ impl Membership {
                 let foreign: Vec<RecordKey> = foreign.collect();
                 membership::start_new_cluster(tx, &author, &foreign, id, now)?;
                 // Reverting an unconfirmed change would restore services of the old cluster.
+                tx.confirm_remote_changes(None)?;
                 tx.set_pending_confirm(None)
             })
             .await?;

@@ -59,6 +59,9 @@ impl Membership {
         };
         self.announce(&identity, departure.last_words, digests).await?;
         self.store.write(|tx| tx.clear_membership()).await?;
+        if let Err(e) = self.guards.remove() {
+            tracing::warn!("{e}; the next start deletes it");
+        }
         self.end_membership();
         tracing::info!(peer = %identity.peer_id, "left the cluster; the agent is shutting down");
         let lifecycle = self.lifecycle.clone();

@@ -11,7 +11,7 @@ use arctic_cluster::{
 use arctic_core::{
     model::{PeerId, Refused, Rng, Service, ServiceBody, ServiceClasses, UnixTime},
     routing::{HostNetworks, Offer, OfferFacts, OwnSite, is_default_route, is_part_of, is_single_address, overlap},
-    wire::record::{SiteBody, SiteRecord},
+    wire::record::{SiteBody, SiteRecord, kind},
 };
 use ipnet::IpNet;
 use std::{
@@ -50,6 +50,9 @@ pub(super) struct SiteState {
 struct Stored<'a> {
     /// The record of every member, including those that never wrote one.
     records: BTreeMap<PeerId, SiteRecord>,
+    /// The members without a record. It may only be on its way, so they have withdrawn nothing.
+    silent: BTreeSet<PeerId>,
+    was_downgraded: bool,
     grants: Grants,
     services: &'a [Service],
     /// The number of further services that the license allows.
@@ -80,17 +83,28 @@ pub(super) fn plan(
             || body.targets().any(|peer| peer.is_restricted()) && !body.source_peer_id.is_restricted()
     };
     let services = Vec::from_iter(all.iter().filter(|s| counts(&s.body) && !surplus.contains(&s.id)).cloned());
-    let mut records = BTreeMap::new();
+    let (mut records, mut silent) = (BTreeMap::new(), BTreeSet::new());
     for member in view.trusted_peers()? {
         records.insert(member.peer_id, membership::site_record(view, member.peer_id)?);
+        silent.extend(view.own_record(kind::SITE, member.peer_id)?.is_none().then_some(member.peer_id));
     }
+    // Release 0.2.0 drops the option from the record when it writes that, but it leaves the held networks alone.
+    let was_downgraded = view.own_record(kind::SITE, own)?.is_some_and(|record| record.body["fail_closed"].is_null());
     let state = SiteState {
         record: membership::site_record(view, own)?,
         site: view.own_site()?,
         held: view.held_networks()?,
         exempt: view.exempt_from_hold()?,
     };
-    let stored = Stored { records, grants: membership::grants(view)?, services: &services, spare, state };
+    let stored = Stored {
+        records,
+        silent,
+        was_downgraded,
+        grants: membership::grants(view)?,
+        services: &services,
+        spare,
+        state,
+    };
     let mut planned = stored.plan(own, host, now);
     let AutomaticPlan { update, delete, .. } = &mut planned.services;
     delete.extend(surplus);
@@ -112,8 +126,7 @@ impl Stored<'_> {
     fn plan(&self, own: PeerId, host: &Host, now: UnixTime) -> Planned {
         let (Self { grants, services, state: old, .. }, routing) = (self, &host.routing);
         let mut record = old.record.clone();
-        // Release 0.2.0 drops the option from the record when it writes that, but it leaves the held networks alone.
-        record.options.fail_closed |= old.held.is_some();
+        record.options.fail_closed |= self.was_downgraded && old.held.is_some();
         let (accepts, fail_closed) = (record.site.accept_routes, record.options.fail_closed);
         let offers = Vec::from_iter(record.site.advertise.iter().copied().filter(|offer| !is_default_route(*offer)));
         let HostRouting { routes, default_hops, .. } = routing;
@@ -121,7 +134,7 @@ impl Stored<'_> {
         record.inside = self.members_inside(host, &networks);
         let mut site = networks.survey(&old.site.used);
 
-        let sites = BTreeMap::from_iter(self.records.iter().map(|(peer, record)| (*peer, record.site.clone())));
+        let mut sites = BTreeMap::from_iter(self.records.iter().map(|(peer, record)| (*peer, record.site.clone())));
         let (mut protected, mut barred) = Default::default();
         if accepts && fail_closed {
             protected = membership::protected_offers(own, &old.held.clone().unwrap_or_default(), services);
@@ -154,6 +167,7 @@ impl Stored<'_> {
         site.left_out = offered_here.iter().chain(&behind).chain(uplinks).filter(is_covered).copied().collect();
         site.standby = taken.iter().copied().filter(|offer| !fail_closed && networks.can_stand_in(*offer)).collect();
 
+        sites.retain(|peer, _| !self.silent.contains(peer));
         let verdicts =
             Verdicts { sites: &sites, grants, states: &services.offers, barred: &barred, own: offered_here, routing };
         let held = fail_closed.then(|| verdicts.held(&protected));

@@ -1,7 +1,7 @@
 //! Keeps the policies in line with the members of the cluster, and checks their rules for `arctic doctor`.
 
 use super::{Sites, publish_policy};
-use crate::store::{StoreError, View};
+use crate::store::{StoreError, View, names_of};
 use arctic_cluster::membership::{offerers, published_policy};
 use arctic_core::model::{Check, Finding, PeerId, Policy, PolicyPeer, clip};
 use arctic_core::routing::Offerers;
@@ -49,13 +49,15 @@ impl Sites {
         Ok(())
     }
 
-    /// Stores the cluster's policy, and publishes it if that falls to this host.
+    /// Stores the cluster's policy, and publishes it if this host is an administrator.
     pub(super) async fn keep_cluster_policy(&self) -> Result<(), StoreError> {
         let Some(author) = self.local.identity() else { return Ok(()) };
-        if !self.store.read(|v| v.has_stored_cluster_policy())? {
-            self.store.write_as_member(|tx| tx.store_cluster_policy()).await?;
+        let own = author.peer_id;
+        let (should_store, should_publish) = self.store.read(|v| v.cluster_policy_needs(own))?;
+        if should_store {
+            self.store.write_as_member(move |tx| tx.store_cluster_policy(own)).await?;
         }
-        if self.store.read(|v| v.cluster_policy_to_publish(author.peer_id))?.is_some() {
+        if should_publish {
             self.store.write_as_member(move |tx| tx.publish_cluster_policy(&author)).await?;
         }
         Ok(())
@@ -75,7 +77,7 @@ impl Sites {
             checks.push(Check::passed("policy.rules"));
         }
         if of_cluster.is_some() {
-            let earlier = self.store.read(|v| v.members_without_cluster_policy())?.join(", ");
+            let earlier = names_of(&self.store.read(|v| v.members_without_cluster_policy())?);
             let cause = format!("these peers run a release that ignores the policy of the cluster: {earlier}");
             let finding = Finding::new("policy.cluster", cause, "Upgrade Arctic on them, or delete them.");
             checks.push(if earlier.is_empty() { Check::passed("policy.cluster") } else { finding.into() });

@@ -1,6 +1,6 @@
 //! Describes offers, policies and restricted members for `arctic sites` and `arctic doctor`.
 
-use super::{Planned, Sites, notes, plan, policy::why_open};
+use super::{Planned, Sites, guard_checks, notes, plan, policy::why_open};
 use crate::store::{PeerRow, StoreError};
 use arctic_cluster::membership::{self, Barred, OfferState};
 use arctic_core::{
@@ -56,7 +56,7 @@ impl Sites {
         Ok(seen)
     }
 
-    /// Runs the checks `policy.rules`, `policy.cluster`, `policy.open` and `member.restricted`.
+    /// Runs the checks of the policies and of the members.
     pub async fn checks(&self) -> Result<Vec<Check>, Refused> {
         let Ok(participant) = self.local.participant() else { return Ok(vec![]) };
         let own = participant.identity.peer_id;
@@ -66,6 +66,9 @@ impl Sites {
         let has_restricted = peers.iter().any(|peer| peer.peer_id.is_restricted());
         let offers = sites.get(&own).is_some_and(|site| !site.advertise.is_empty());
         let mut checks = self.rule_checks(own)?;
+        checks.extend(
+            self.store.read(|v| guard_checks::findings(v, own, self.env.clock.unix()))?.into_iter().map(Check::from),
+        );
         let of_cluster = self.store.read(|v| v.cluster_policy())?;
         if let Some(cause) = why_open(of_cluster.as_ref()).and(why_open(policy.as_ref())) {
             if has_restricted || offers || policy.is_some() {

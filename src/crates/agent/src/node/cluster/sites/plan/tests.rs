@@ -37,7 +37,7 @@ proptest! {
         let with_id = |(n, body)| Service { id: ServiceId::from_bytes([n; 16]), version: 1, body };
         let mut services = Vec::from_iter((1..).zip(services.create).map(with_id));
         let ids = down.iter().map(|n| peer(*n)).collect();
-        state.site.yield_to_wider_offers(peer(0), &mut services, &ids, &BTreeSet::new());
+        state.site.yield_to_wider_offers(peer(0), &mut services, &ids, &|_, _| false);
         let mut routes = Vec::from_iter(services.iter().flat_map(CompiledRoute::of));
         if let Some(model) = routes.first().filter(|_| has_default_route) {
             routes.push(CompiledRoute { automatic: false, dest: Some(IpNet::default()), ..model.clone() });
@@ -81,7 +81,8 @@ fn a_route_that_fails_closed_yields_only_to_a_peer_that_knows_where_the_network_
     let services = Vec::from_iter((1..).zip(stored.plan(peer(0), &Host::default(), NOW).services.create).map(with_id));
     for informed in [BTreeSet::new(), [peer(1)].into()] {
         let mut services = services.clone();
-        OwnSite::default().yield_to_wider_offers(peer(0), &mut services, &[peer(2)].into(), &informed);
+        OwnSite::default()
+            .yield_to_wider_offers(peer(0), &mut services, &[peer(2)].into(), &|peer, _| informed.contains(&peer));
         assert_eq!(services[1].body.routes.len(), 1 - informed.len());
     }
     stored.records.remove(&peer(2));

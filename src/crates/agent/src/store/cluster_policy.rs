@@ -1,0 +1,291 @@
+//! This host's copy of the cluster's policy, and the records in which administrators publish theirs (sites.md §2).
+
+use super::{Author, PeerRow, StoreError, Tx, View};
+use arctic_cluster::{
+    gossip::{Event, RevocationStatus},
+    policy::{
+        Change, EditId, Intent, PolicyState,
+        compat::{ClusterPolicy, enforces_cluster_policy, merges_policies, published_cluster_policies},
+    },
+};
+use arctic_core::{
+    model::{PeerId, Policy, UnixTime},
+    wire::record::{RecordKey, kind},
+};
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+use std::{cmp::Reverse, collections::BTreeMap};
+
+const COPY: &str = "policy_state";
+/// The policy as release 0.3.0 reads and writes it.
+const MIRROR: &str = "cluster_policy";
+
+#[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
+pub(super) struct PolicyCopy {
+    state: PolicyState,
+    /// Whether this host had the policy before it joined. It then does not publish it, and takes the cluster's instead.
+    is_foreign: bool,
+    is_restricted: bool,
+    /// The process that has last edited this copy, and its number as a writer.
+    writer: Option<(String, u32)>,
+}
+
+/// Who changes the policy.
+pub(crate) struct Editor {
+    pub actor: String,
+    pub now: UnixTime,
+    pub process: String,
+    /// A random number, in case that this process needs one as a writer.
+    pub new_writer: u32,
+}
+
+/// The stored copy, brought up to date with the records.
+struct Current {
+    copy: PolicyCopy,
+    /// A later policy whose history has not arrived. It is enforced as well, but not merged for good.
+    ahead: Option<ClusterPolicy>,
+    is_unpublished: bool,
+}
+
+impl Current {
+    fn in_force(&self) -> PolicyState {
+        let state = &self.copy.state;
+        self.ahead.as_ref().map_or_else(|| state.clone(), |ahead| state.merged(&ahead.without_history()))
+    }
+
+    fn mirror(&self) -> Option<ClusterPolicy> {
+        self.copy.state.mirror().or_else(|| self.ahead.clone())
+    }
+}
+
+/// The kind and the id of a record, and its new body unless it is deleted.
+type Publication = (&'static str, String, Option<Value>);
+
+impl View<'_> {
+    pub(crate) fn cluster_policy(&self) -> Result<Option<Policy>, StoreError> {
+        Ok(self.current_policy()?.in_force().policy())
+    }
+
+    pub(crate) fn policy_state(&self) -> Result<PolicyState, StoreError> {
+        Ok(self.policy_copy()?.state)
+    }
+
+    pub(crate) fn policy_state_in_force(&self) -> Result<PolicyState, StoreError> {
+        Ok(self.current_policy()?.in_force())
+    }
+
+    /// Returns whether this host enforces other rules than the administrators publish, and cannot tell them.
+    pub(crate) fn has_unpublished_policy(&self) -> Result<bool, StoreError> {
+        Ok(self.current_policy()?.is_unpublished)
+    }
+
+    /// Returns the members that ignore a policy of the cluster.
+    pub(crate) fn members_without_cluster_policy(&self) -> Result<Vec<PeerRow>, StoreError> {
+        let mut members = self.trusted_peers()?;
+        members.retain(|peer| peer.body.as_ref().is_some_and(|body| !enforces_cluster_policy(body)));
+        Ok(members)
+    }
+
+    pub(super) fn policy_copy(&self) -> Result<PolicyCopy, StoreError> {
+        Ok(self.current_policy()?.copy)
+    }
+
+    fn current_policy(&self) -> Result<Current, StoreError> {
+        let mut copy: PolicyCopy = self.meta(COPY)?.unwrap_or_default();
+        let (mut records, mut mirrors) = (self.live_heads(kind::POLICY_STATE)?, published_cluster_policies(self)?);
+        let mut stored_mirror =
+            self.meta::<ClusterPolicy>(MIRROR)?.filter(|old| Some(old.stamp()) != copy.state.stamp());
+        if copy.state.is_unset() && records.is_empty() && mirrors.is_empty() && stored_mirror.is_none() {
+            return Ok(Current { copy, ahead: None, is_unpublished: false });
+        }
+        let members = BTreeMap::from_iter(self.trusted_peers()?.into_iter().map(|row| (row.peer_id, row)));
+        records.retain(|(key, _)| members.contains_key(&key.owner));
+        mirrors.retain(|owner, _| members.contains_key(owner));
+        let records = Vec::from_iter(records.into_iter().map(|(key, _)| key));
+        let published = self.merge_published(&records)?;
+
+        if copy.is_foreign && (!records.is_empty() || !mirrors.is_empty()) {
+            if !copy.state.is_related_to(&published) {
+                (copy.state, copy.writer, stored_mirror) = Default::default();
+            }
+            copy.is_foreign = false;
+        }
+        // A restricted member cannot publish a merge, so it adopts that of the administrators.
+        let adopts = copy.is_restricted
+            && (published.includes(&copy.state) || self.overrules(&published, &copy.state, &records)?);
+        copy.state = if adopts { published.clone() } else { copy.state.merged(&published) };
+
+        let mut old = Vec::from_iter(stored_mirror.iter().chain(mirrors.values()));
+        old.sort_by_key(|old| Reverse(old.stamp()));
+        old.iter().for_each(|old| copy.state.absorb(old, members.get(&old.set_by).map(|row| row.created_at)));
+        let mut ahead = old.first().filter(|old| copy.state.is_behind(old)).map(|old| (*old).clone());
+        if members.values().all(|row| row.body.as_ref().is_some_and(merges_policies)) {
+            copy.state.outrank_true_times();
+        }
+        let names = self.policy_peers()?;
+        copy.state.deny_namesakes(&names);
+        ahead.iter_mut().flat_map(|ahead| &mut ahead.policy).for_each(|policy| policy.deny_namesakes(&names));
+
+        let is_published = published.includes(&copy.state)
+            || published.policy() == copy.state.policy()
+            || mirrors.values().any(|old| Some(old.stamp()) == copy.state.stamp());
+        let is_unpublished = (copy.is_foreign || copy.is_restricted) && members.len() > 1 && !is_published;
+        Ok(Current { copy, ahead, is_unpublished })
+    }
+
+    fn merge_published(&self, records: &[RecordKey]) -> Result<PolicyState, StoreError> {
+        let mut states: Vec<PolicyState> = vec![];
+        for equal in records.chunk_by(|a, b| a.id == b.id) {
+            states.extend(self.record(&equal[0])?.and_then(|record| record.body_as().ok()));
+        }
+        states.sort_by_key(|state| Reverse(state.stamp()));
+        Ok(states.into_iter().reduce(|all, state| all.merged(&state)).unwrap_or_default())
+    }
+
+    /// Returns whether an administrator has just replaced the policy, and lacks only the edits of removed hosts. Those
+    /// will never reach an administrator, so nothing else could end them.
+    fn overrules(&self, published: &PolicyState, own: &PolicyState, records: &[RecordKey]) -> Result<bool, StoreError> {
+        if !published.was_replaced_since(own) {
+            return Ok(false);
+        }
+        let revocations = self.revocations()?;
+        for peer in &own.authors_beyond(published) {
+            let was_removed = !self.records_about(kind::REVOCATION, &peer.to_string())?.is_empty();
+            let is_back_without_it = was_removed && records.iter().any(|key| key.owner == *peer);
+            if revocations.standing(*peer, None) == RevocationStatus::Clear && !is_back_without_it {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+
+    /// Returns whether [`Tx::store_cluster_policy`] and [`Tx::publish_cluster_policy`] have anything to do.
+    pub(crate) fn cluster_policy_needs(&self, own: PeerId) -> Result<(bool, bool), StoreError> {
+        let current = self.current_policy()?;
+        let Some(mirror) = current.mirror() else { return Ok((false, false)) };
+        let is_stored = self.meta(COPY)?.as_ref() == Some(&current.copy) && self.meta(MIRROR)? == Some(mirror);
+        Ok((!is_stored, !self.is_behind()? && !self.publications(own, &current)?.is_empty()))
+    }
+
+    /// A `policy_state` record never changes, and its id is its digest. A host that has lost its latest one therefore
+    /// cannot overwrite it, and merges it when a peer returns it.
+    fn publications(&self, own: PeerId, current: &Current) -> Result<Vec<Publication>, StoreError> {
+        if own.is_restricted() || self.is_contested()? {
+            return Ok(vec![]);
+        }
+        let state = Some(&current.copy.state).filter(|state| !state.is_unset() && !current.copy.is_foreign);
+        let wanted = state.map(|state| format!("{:012x}", state.digest()));
+        let existing = self.live_heads(kind::POLICY_STATE)?.into_iter().filter(|(key, _)| key.owner == own);
+        let (same, outdated): (Vec<_>, Vec<_>) =
+            existing.map(|(key, _)| key.id).partition(|id| Some(id) == wanted.as_ref());
+        let mut all =
+            Vec::from_iter(wanted.filter(|_| same.is_empty()).map(|id| (kind::POLICY_STATE, id, Some(json!(state)))));
+        all.extend(outdated.into_iter().map(|id| (kind::POLICY_STATE, id, None)));
+
+        let mirrors = published_cluster_policies(self)?;
+        let is_awaited = current.ahead.is_some() && state.is_some();
+        let mirror =
+            current.mirror().filter(|mirror| !current.copy.is_foreign && mirror.is_published_by(own, &mirrors));
+        if !is_awaited && mirror.as_ref() != mirrors.get(&own) {
+            all.push((kind::CLUSTER_POLICY, own.to_string(), mirror.map(|mirror| json!(mirror))));
+        }
+        Ok(all)
+    }
+
+    fn was_removed(&self, own: &Author) -> Result<bool, StoreError> {
+        Ok(self.trusted_peers()?.len() == 1 && self.revoked_identities()?.contains(&(own.peer_id, own.key.public())))
+    }
+}
+
+impl Tx<'_> {
+    pub(crate) fn store_cluster_policy(&self, own: PeerId) -> Result<(), StoreError> {
+        self.store_policy(own, &self.current_policy()?)
+    }
+
+    /// Stores the policy before an event takes away a record that this host may only just have received.
+    pub(crate) fn keep_policy_despite(&self, own: PeerId, event: &Event) -> Result<(), StoreError> {
+        let drops_records = match event {
+            Event::Merge(records) => {
+                records.iter().any(|record| record.deleted && record.key.kind == kind::POLICY_STATE)
+            }
+            other => matches!(other, Event::Revoked { .. } | Event::Forgotten(_)),
+        };
+        if drops_records { self.store_cluster_policy(own) } else { Ok(()) }
+    }
+
+    pub(crate) fn publish_cluster_policy(&self, author: &Author) -> Result<(), StoreError> {
+        self.write_policy(author, &self.current_policy()?)
+    }
+
+    fn store_policy(&self, own: PeerId, current: &Current) -> Result<(), StoreError> {
+        let Some(mirror) = current.mirror() else { return Ok(()) };
+        self.set_meta(COPY, &PolicyCopy { is_restricted: own.is_restricted(), ..current.copy.clone() })?;
+        self.set_meta(MIRROR, &mirror)
+    }
+
+    fn write_policy(&self, author: &Author, current: &Current) -> Result<(), StoreError> {
+        self.store_policy(author.peer_id, current)?;
+        self.publications(author.peer_id, current)?.into_iter().try_for_each(|(kind, id, body)| match body {
+            Some(body) => self.put_own(author, kind, &id, &body).map(drop),
+            None => self.delete_own(author, kind, &id).map(drop),
+        })
+    }
+
+    pub(crate) fn edit_cluster_policy(
+        &self,
+        author: &Author,
+        editor: Editor,
+        (policy, intent, summary): (Option<Policy>, Intent, String),
+    ) -> Result<EditId, StoreError> {
+        if self.is_contested()? {
+            return Err(arctic_cluster::membership::IdentityConflict.into());
+        }
+        let (current, is_foreign) = (self.current_policy()?, self.was_removed(author)?);
+        // A removed host starts a history of its own, so that its edits do not count if it is added again.
+        let (old, writer) = if is_foreign { Default::default() } else { (current.in_force(), current.copy.writer) };
+        let writer =
+            writer.filter(|(process, _)| *process == editor.process).unwrap_or((editor.process, editor.new_writer | 1));
+        let id = old.next_edit(writer.1);
+        let state = old.edited(
+            Change { at: editor.now, id, peer: author.peer_id, actor: editor.actor, summary },
+            policy,
+            intent,
+        );
+        let copy = PolicyCopy { state, is_foreign, is_restricted: false, writer: Some(writer) };
+        self.write_policy(author, &Current { copy, ahead: None, is_unpublished: false }).map(|()| id)
+    }
+
+    /// Runs [`PolicyState::reverted`], unless the edit belongs to a history that this host has given up. Returns
+    /// whether the rules have changed.
+    pub(super) fn revert_cluster_policy(
+        &self,
+        change: Change,
+        before: Option<Policy>,
+        after: &PolicyState,
+    ) -> Result<bool, StoreError> {
+        let (own, mut current) = (change.peer, self.current_policy()?);
+        let old = current.copy.state.policy();
+        if current.copy.state.includes(after) && before != after.policy() {
+            current.copy.state = current.copy.state.reverted(change, before, after);
+        }
+        self.store_policy(own, &current).map(|()| current.copy.state.policy() != old)
+    }
+
+    /// Keeps the policy that this host has from the cluster that it is about to join, unless it has other members already.
+    pub(crate) fn withhold_cluster_policy(&self, author: &Author) -> Result<(), StoreError> {
+        if self.trusted_peers()?.len() > 1 {
+            return Ok(());
+        }
+        let mut current = self.current_policy()?;
+        current.copy.is_foreign = true;
+        self.write_policy(author, &current)
+    }
+
+    pub(super) fn recover_policy_copy(&self, own: PeerId, saved: &PolicyCopy) -> Result<(), StoreError> {
+        let state = self.policy_state()?.merged(&saved.state);
+        self.store_policy(
+            own,
+            &Current { copy: PolicyCopy { state, ..saved.clone() }, ahead: None, is_unpublished: false },
+        )
+    }
+}

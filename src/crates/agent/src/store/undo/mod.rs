@@ -1,0 +1,281 @@
+//! What this host needs to undo a change: one that awaits its operator's confirmation (compose.md §5), or a remote one after
+//! which no administrator has been heard yet (operations.md §6). Both are stored in the transaction of the change.
+
+mod parts;
+
+use super::{Author, StoreError, Tx, View};
+use arctic_cluster::{
+    membership::{self, PendingConfirm},
+    policy::{Change, EditId, PolicyState},
+};
+use arctic_core::{
+    model::{PeerId, Policy, Refused, UnixTime, relations::short_digest},
+    wire::record::{SiteRecord, kind},
+};
+use parts::{Difference, Object, Part, Parts, differences};
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
+
+const KEPT: &str = "kept_site";
+const UNDONE: &str = "undone";
+/// Selects the rows of the remote changes. Each has its own, so that a long series does not rewrite the earlier ones.
+const REMOTE: &str = "key GLOB 'remote_change/*'";
+
+/// Who asks for a change. Operators may share a credential, so the cluster lock tells a run of compose from the rest.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub(crate) struct Requester {
+    pub client: String,
+    /// The digest of the lock's token.
+    pub lock: Option<u64>,
+}
+
+impl Requester {
+    /// A script may take the lock only after it has prepared its revert.
+    fn includes(&self, later: &Self) -> bool {
+        self.client == later.client && (self.lock.is_none() || self.lock == later.lock)
+    }
+}
+
+/// What an unconfirmed change stores besides its [`PendingConfirm`].
+#[derive(Default, Serialize, Deserialize)]
+#[serde(default)]
+struct Kept {
+    /// The id of the change.
+    change: String,
+    /// Release 0.3.0 did not note this.
+    requester: Option<Requester>,
+    site: Option<SiteRecord>,
+    restores_policy: bool,
+    policy: Option<Policy>,
+    /// The cluster's policy as the change has left it.
+    written_policy: Option<PolicyState>,
+    changed_by_others: BTreeSet<(Object, Part)>,
+}
+
+#[derive(Serialize, Deserialize)]
+pub(crate) struct RemoteChange {
+    at: UnixTime,
+    requester: Requester,
+    differences: Vec<Difference>,
+}
+
+impl RemoteChange {
+    pub fn at(&self) -> UnixTime {
+        self.at
+    }
+
+    pub fn is_of_uplinks(&self) -> bool {
+        self.differences.iter().any(|difference| difference.object == Object::Uplinks)
+    }
+}
+
+/// The remote changes that this host has undone since an operator last changed its settings.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct Undone {
+    pub at: UnixTime,
+    pub client: String,
+    pub objects: BTreeSet<String>,
+}
+
+impl View<'_> {
+    fn kept(&self) -> Result<Option<Kept>, StoreError> {
+        Ok(self.meta::<Option<Kept>>(KEPT)?.flatten())
+    }
+
+    fn kept_for(&self, change: &str) -> Result<Kept, StoreError> {
+        let kept = self.kept()?.filter(|kept| kept.change == change);
+        Ok(kept.unwrap_or_else(|| Kept { change: change.to_owned(), ..Kept::default() }))
+    }
+
+    /// Returns the remote changes by their keys, oldest first.
+    pub(crate) fn remote_changes(&self) -> Result<BTreeMap<String, RemoteChange>, StoreError> {
+        let mut statement = self.connection.prepare_cached(&format!("SELECT key, value FROM meta WHERE {REMOTE}"))?;
+        let rows = statement.query_map([], |row| Ok((row.get(0)?, row.get::<_, String>(1)?)))?;
+        rows.map(|row| {
+            let (key, text) = row?;
+            Ok((key, serde_json::from_str(&text).map_err(|e| StoreError::corrupt("remote change", e))?))
+        })
+        .collect()
+    }
+
+    pub(crate) fn undone(&self) -> Result<Option<Undone>, StoreError> {
+        Ok(self.meta::<Option<Undone>>(UNDONE)?.flatten())
+    }
+}
+
+impl Tx<'_> {
+    /// Runs an operator's change of this host's services, site or uplinks. `remote_at` is the time of a remote one.
+    pub(crate) fn tracked<T>(
+        &self,
+        author: &Author,
+        requester: Requester,
+        remote_at: Option<UnixTime>,
+        change: impl FnOnce(&Self) -> Result<T, Refused>,
+    ) -> Result<T, Refused> {
+        if self.undone()?.is_some() {
+            self.set_meta(UNDONE, &None::<Undone>)?;
+        }
+        let of_another =
+            self.kept()?.filter(|kept| kept.requester.as_ref().is_some_and(|first| !first.includes(&requester)));
+        if of_another.is_none() && remote_at.is_none() {
+            return change(self);
+        }
+        let (version, services, mut classes) = (self.own_version()?, self.services()?, self.classes()?);
+        let mut before = vec![];
+        for object in [Object::Uplinks, Object::Site] {
+            before.push((object, self.parts_of(author, object)?));
+        }
+        let result = change(self)?;
+        let written =
+            self.records_since(author.peer_id, version)?.into_iter().filter(|record| record.key.kind == kind::SERVICE);
+        for id in written.filter_map(|record| record.key.id.parse().ok()) {
+            let (old, classes) =
+                (services.iter().find(|service| service.id == id), classes.remove(&id).unwrap_or_default());
+            before
+                .push((Object::Service(id), old.map(|old| parts::of_service(&old.body, &classes)).unwrap_or_default()));
+        }
+        let differences = self.differences_from(author, before)?;
+        if let Some(mut kept) = of_another {
+            kept.changed_by_others
+                .extend(differences.iter().map(|difference| (difference.object, difference.part.clone())));
+            self.set_meta(KEPT, &kept)?;
+        }
+        if let Some(at) = remote_at.filter(|_| !differences.is_empty()) {
+            self.add_remote_change(&RemoteChange { at, requester, differences })?;
+        }
+        Ok(result)
+    }
+
+    fn differences_from(&self, author: &Author, before: Vec<(Object, Parts)>) -> Result<Vec<Difference>, StoreError> {
+        let mut all = vec![];
+        for (object, parts) in before {
+            all.extend(differences(object, &parts, &self.parts_of(author, object)?));
+        }
+        Ok(all)
+    }
+
+    fn add_remote_change(&self, change: &RemoteChange) -> Result<(), StoreError> {
+        let last: Option<String> =
+            self.connection.query_row(&format!("SELECT max(key) FROM meta WHERE {REMOTE}"), [], |row| row.get(0))?;
+        let number = last.and_then(|key| key.rsplit('/').next()?.parse::<u64>().ok()).map_or(0, |last| last + 1);
+        let row = [format!("remote_change/{number:012}"), serde_json::json!(change).to_string()];
+        Ok(self.connection.execute("INSERT INTO meta (key, value) VALUES (?1, ?2)", row).map(drop)?)
+    }
+
+    /// Keeps the remote changes for good, up to the one with the key `last` or else all of them.
+    pub(crate) fn confirm_remote_changes(&self, last: Option<&str>) -> Result<(), StoreError> {
+        Ok(self
+            .connection
+            .execute(&format!("DELETE FROM meta WHERE {REMOTE} AND key <= coalesce(?1, key)"), [last])
+            .map(drop)?)
+    }
+
+    /// Undoes the remote change `last` if it still is the latest, with the rest of its run of compose. With `whole_series`,
+    /// that extends to the changes that the same credential made just before.
+    pub(crate) fn undo_remote_change(
+        &self,
+        author: &Author,
+        last: &str,
+        whole_series: bool,
+        now: UnixTime,
+    ) -> Result<Option<Undone>, StoreError> {
+        let changes = self.remote_changes()?;
+        let Some((_, RemoteChange { requester, .. })) = changes.last_key_value().filter(|(key, _)| *key == last) else {
+            return Ok(None);
+        };
+        let count = if whole_series || requester.lock.is_some() { changes.len() } else { 1 };
+        let mut objects = BTreeSet::new();
+        for (key, change) in changes.iter().rev().take(count).take_while(|(_, change)| change.requester == *requester) {
+            objects.extend(self.undo(author, &change.differences, |_| true, now)?);
+            self.connection.execute("DELETE FROM meta WHERE key = ?1", [key])?;
+        }
+        if objects.is_empty() {
+            return Ok(None);
+        }
+        objects.extend(self.undone()?.into_iter().flat_map(|earlier| earlier.objects));
+        let undone = Undone { at: now, client: requester.client.clone(), objects };
+        self.set_meta(UNDONE, &undone).map(|()| Some(undone))
+    }
+
+    /// Prepares the revert of this host's site, of the cluster's policy or of neither. What was saved earlier stays.
+    pub(crate) fn keep_for_revert(
+        &self,
+        change: &str,
+        requester: Requester,
+        site_of: Option<PeerId>,
+        policy: bool,
+    ) -> Result<(), StoreError> {
+        let mut kept = self.kept_for(change)?;
+        kept.requester.get_or_insert(requester);
+        if let Some(own) = site_of.filter(|_| kept.site.is_none()) {
+            kept.site = Some(membership::site_record(&**self, own)?);
+        }
+        if policy && !kept.restores_policy {
+            (kept.restores_policy, kept.policy) = (true, self.cluster_policy()?);
+        }
+        self.set_meta(KEPT, &kept)
+    }
+
+    /// Notes that `requester` has just changed the cluster's policy `old`, in case that this awaits confirmation.
+    pub(crate) fn keep_changed_policy(&self, requester: &Requester, old: Option<Policy>) -> Result<(), StoreError> {
+        let Some(mut kept) = self.kept()?.filter(|kept| {
+            kept.restores_policy && kept.requester.as_ref().is_some_and(|first| first.includes(requester))
+        }) else {
+            return Ok(());
+        };
+        if kept.written_policy.is_none_or(|written| written.policy() != old) {
+            kept.policy = old;
+        }
+        kept.written_policy = Some(self.policy_state()?);
+        self.set_meta(KEPT, &kept)
+    }
+
+    pub(super) fn forget_kept(&self) -> Result<(), StoreError> {
+        self.set_meta(KEPT, &None::<Kept>)
+    }
+
+    /// Reverts an unconfirmed change, and returns the names of what it has restored. That includes the change's own guards,
+    /// because its operator has asked for the revert.
+    pub(crate) fn revert(
+        &self,
+        author: &Author,
+        pending: &PendingConfirm,
+        now: UnixTime,
+    ) -> Result<Vec<String>, StoreError> {
+        let (kept, mut classes) = (self.kept_for(&pending.id)?, self.kept_classes()?);
+        let mut before = Vec::from_iter(kept.site.iter().map(|site| (Object::Site, parts::of_site(site))));
+        for was in pending.kept.iter().filter_map(|kept| kept.was.as_ref()) {
+            let classes =
+                classes.remove(&was.id).map_or_else(|| membership::stored_classes(self, author.peer_id, was.id), Ok)?;
+            before.push((Object::Service(was.id), parts::of_service(&was.body, &classes)));
+        }
+        before.extend(
+            membership::created_services(self, author, pending)?
+                .into_iter()
+                .map(|id| (Object::Service(id), Parts::new())),
+        );
+        let is_of_another = |object, part| kept.changed_by_others.contains(&(object, part));
+        let mut change = self.differences_from(author, before)?;
+        change.retain(|difference| !is_of_another(difference.object, difference.part.clone()));
+        let guards_of_others = kept
+            .changed_by_others
+            .iter()
+            .filter(|(_, part)| matches!(part, Part::Route(_)) || *part == parts::fail_closed());
+        let guarded = BTreeSet::from_iter(guards_of_others.map(|(object, _)| *object));
+        let mut objects = self.undo(author, &change, |object| guarded.contains(&object), now)?;
+
+        let is_of_old_release = kept.restores_policy && kept.requester.is_none();
+        if let Some(after) = if is_of_old_release { Some(self.policy_state()?) } else { kept.written_policy } {
+            let id =
+                EditId(short_digest(format!("{} {} {}", pending.id, author.peer_id, after.digest())) as u32 | 1, 1);
+            let (actor, summary) = (pending.id.clone(), "reverted an unconfirmed change".to_owned());
+            let is_restored = self.revert_cluster_policy(
+                Change { at: now, id, peer: author.peer_id, actor, summary },
+                kept.policy,
+                &after,
+            )?;
+            objects.extend(is_restored.then(|| "the policy of the cluster".to_owned()));
+        }
+        self.set_pending_confirm(None).map(|()| objects)
+    }
+}
