@@ -37,6 +37,7 @@ mod first_minutes;
 mod flows;
 mod foreign_rules;
 mod forward_rules;
+mod guards;
 mod harness;
 mod history;
 mod https;

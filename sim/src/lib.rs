@@ -9,6 +9,7 @@ pub mod chaos;
 mod clock;
 mod cluster;
 mod engines;
+pub mod guards;
 mod host;
 mod net;
 mod network;

@@ -132,6 +132,13 @@ impl Operator {
         self.call(host, Method::POST, path, Some(body), token.map(str::to_owned)).await
     }
 
+    /// Sends a request as root on the host.
+    pub async fn as_root(&self, host: &crate::SimHost, method: Method, path: &str, body: Value) -> AgentResponse {
+        let token = std::fs::read_to_string(host.data_dir().join("recovery.token")).expect("the agent has started");
+        let root = self.with_headers(vec![("x-arctic-recovery", token.trim().to_owned())]);
+        root.call(&host.name, method, path, Some(body).filter(|body| !body.is_null()), None).await
+    }
+
     pub async fn put(&self, host: &str, path: &str, body: Value) -> AgentResponse {
         self.authorized(host, Method::PUT, path, Some(body)).await
     }

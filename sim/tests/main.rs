@@ -4,6 +4,7 @@
 mod chaos;
 mod cluster;
 mod endpoints;
+mod guards;
 mod lock;
 mod membership;
 mod one_way;
@@ -14,3 +15,4 @@ mod scenarios;
 mod tickless_scenarios;
 mod traffic;
 mod twins;
+mod undo;
