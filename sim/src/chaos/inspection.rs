@@ -24,6 +24,7 @@ pub(super) struct Inspection {
     pub op: Operator,
     pub kernels: BTreeMap<String, Arc<FakeKernel>>,
     pub peer_ids: BTreeMap<String, String>,
+    pub event_files: Vec<std::path::PathBuf>,
     pub memory: Rc<RefCell<Memory>>,
     pub license: Value,
     /// The host that may have lost its database. Its service list is therefore no evidence of what was written earlier.
@@ -137,6 +138,9 @@ impl Inspection {
                 self.memory.borrow_mut().seen_at(host, services);
             }
             seen.services.insert(host.clone(), services.unwrap_or_default());
+        }
+        for events in self.event_files.iter().flat_map(std::fs::read_to_string) {
+            self.memory.borrow_mut().note_undone(&events);
         }
         seen
     }

@@ -220,6 +220,19 @@ impl Memory {
         }
     }
 
+    /// Gives up the expectations of each service whose change a host reports in its `events` to have undone.
+    pub fn note_undone(&mut self, events: &str) {
+        let is_named = |name: &str| {
+            events
+                .lines()
+                .any(|line| line.contains("change.reverted") && line.contains(&format!("the service {name}\"")))
+        };
+        for (_, service) in self.services.iter_mut().filter(|(name, _)| is_named(name)) {
+            service.presence = Presence::Maybe;
+            service.routes.values_mut().for_each(|r| r.presence = Presence::Maybe);
+        }
+    }
+
     /// Returns whether the host is a member of the cluster, or `None` if the simulated operator cannot know.
     pub fn is_member(&self, host: &str) -> Option<bool> {
         match &self.removed {

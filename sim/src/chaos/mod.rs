@@ -266,10 +266,11 @@ fn play(outcome: &mut ChaosReport, shape: Shape, keep: impl Fn(usize) -> bool, j
     let mut members = peer_ids.clone();
     members.retain(|host, _| memory.borrow().is_member(host) == Some(true));
     let kernels = hosts.iter().map(|h| (h.clone(), cluster.host(h).kernel.clone())).collect();
+    let event_files = hosts.iter().map(|h| cluster.host(h).data_dir().join("events.jsonl")).collect();
     let verdict = Rc::new(RefCell::new(Ok(Duration::ZERO)));
     let collected = verdict.clone();
     cluster.act(|op| async move {
-        let inspection = Inspection { op, kernels, peer_ids, memory, license, data_loss_host };
+        let inspection = Inspection { op, kernels, peer_ids, event_files, memory, license, data_loss_host };
         let result = inspection.run().await;
         *collected.borrow_mut() = result;
     });

@@ -9,7 +9,7 @@ use arctic_core::model::PeerId;
 use std::time::Duration;
 use tokio::{
     task::JoinSet,
-    time::{Instant, sleep, sleep_until, timeout},
+    time::{Instant, sleep, sleep_until, timeout, timeout_at},
 };
 
 const HEARD_WITHIN: Duration = Duration::from_secs(60);
@@ -19,8 +19,7 @@ const RECONNECT: Duration = Duration::from_secs(20);
 const SETTLE: Duration = Duration::from_secs(1);
 /// Connections take longer to leave an uplink.
 const SETTLE_UPLINKS: Duration = Duration::from_secs(10);
-const PROBE_INTERVAL: Duration = Duration::from_secs(2);
-const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
+const PROBE_INTERVAL: Duration = Duration::from_secs(3);
 /// The first round asks only this many administrators, and later ones ask all.
 const FIRST_PROBES: usize = 4;
 
@@ -81,23 +80,23 @@ impl ConfirmTimer {
     /// Also returns if this host has no peers any more, because it has then been removed and not cut off.
     async fn hear_administrator(&self, own: PeerId, of_uplinks: bool) -> Result<(), StoreError> {
         sleep(if of_uplinks { SETTLE_UPLINKS } else { SETTLE }).await;
-        let mut count = FIRST_PROBES;
+        // A probe outlasts its round, because a congested line can take many seconds.
+        let (mut probes, mut count) = (JoinSet::new(), FIRST_PROBES);
         loop {
-            let (mut probes, next) = (JoinSet::new(), Instant::now() + PROBE_INTERVAL);
-            for peer in
-                self.store.read(|v| witnesses(v, own))?.into_iter().take(std::mem::replace(&mut count, usize::MAX))
-            {
-                let reachability = self.reachability.clone();
-                probes.spawn(timeout(PROBE_TIMEOUT, async move {
-                    reachability.call_peer(peer, &PeerCall::get("/livez"), None).await.is_ok()
-                        && (!of_uplinks || reachability.can_reconnect(peer).await)
-                }));
-            }
-            if probes.is_empty() {
+            let witnesses = self.store.read(|v| witnesses(v, own))?;
+            if witnesses.is_empty() {
                 return Ok(());
             }
-            while let Some(is_heard) = probes.join_next().await {
-                if matches!(is_heard, Ok(Ok(true))) {
+            for peer in witnesses.into_iter().take(std::mem::replace(&mut count, usize::MAX)) {
+                let reachability = self.reachability.clone();
+                probes.spawn(async move {
+                    reachability.call_peer(peer, &PeerCall::get("/livez"), None).await.is_ok()
+                        && (!of_uplinks || reachability.can_reconnect(peer).await)
+                });
+            }
+            let next = Instant::now() + PROBE_INTERVAL;
+            while let Ok(Some(is_heard)) = timeout_at(next, probes.join_next()).await {
+                if matches!(is_heard, Ok(true)) {
                     return Ok(());
                 }
             }
