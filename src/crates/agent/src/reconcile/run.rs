@@ -121,6 +121,9 @@ pub struct Reconcile<S> {
     /// Whether the service routes have changed since the kernel's NAT bindings (conntrack entries) were last checked
     /// against them.
     has_stale_bindings: bool,
+    /// Whether the IP tunnel must stay closed, because this process has started without its rules. Conntrack would take a
+    /// server's datagram for the start of a plain flow, and the client's datagrams would then leave in clear as its replies.
+    awaits_tunnel_rules: bool,
     /// The desired state that the last reconciler pass applied, if that pass succeeded.
     settled: Option<Desired>,
 }
@@ -191,6 +194,7 @@ impl<S: Source> Reconcile<S> {
             failures_in_a_row: 0,
             overwrote_at: None,
             has_stale_bindings: false,
+            awaits_tunnel_rules: false,
             settled: None,
         }
     }
@@ -218,6 +222,7 @@ impl<S: Source> Reconcile<S> {
             self.addresses = network::addresses(&host);
         }
         if self.settings.awaits_engines {
+            self.awaits_tunnel_rules = self.kernel.read_owned().await.is_ok_and(|owned| owned.policy.is_empty());
             // Publish the configuration first, so that the engines trust the right peers as soon as they listen.
             if let Ok((desired, sites)) = self.read_source() {
                 // Use a copy of the fwmark assignment, because no mark may be assigned permanently until the marks of
@@ -227,6 +232,7 @@ impl<S: Source> Reconcile<S> {
                 compiled.forwarding.set_sites(sites);
                 compiled.forwarding.released_peers = self.source.released_peers();
                 compiled.forwarding.classes = self.source.classes();
+                compiled.forwarding.ip_tunnel &= !self.awaits_tunnel_rules;
                 publish(&self.settings.forwarding, &compiled.forwarding);
             }
             tokio::select! {

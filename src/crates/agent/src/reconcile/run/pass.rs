@@ -106,6 +106,7 @@ impl<S: Source> Reconcile<S> {
             });
         }
         let iptun_ms = self.took_ms(tunnel_started);
+        let opens_tunnel = self.awaits_tunnel_rules && std::mem::take(&mut compiled.forwarding.ip_tunnel);
         let update_engines = |this: &Self| {
             let started = this.clock.mono();
             (publish(&this.settings.forwarding, &compiled.forwarding), this.took_ms(started))
@@ -131,6 +132,10 @@ impl<S: Source> Reconcile<S> {
         }
         // Update the engines even if a firewall step failed, so that they stop trusting a revoked peer.
         let (published, tproxy_ms) = published.unwrap_or_else(|| update_engines(self));
+        if self.awaits_tunnel_rules && tunnel_state != TunnelState::Off {
+            (self.awaits_tunnel_rules, compiled.forwarding.ip_tunnel) = (false, opens_tunnel);
+            publish(&self.settings.forwarding, &compiled.forwarding);
+        }
         // Drift that was known before the pass is reported by the caller.
         let trusted = before.as_ref().filter(|_| intact && self.failures_in_a_row == 0);
         if trusted.is_some_and(|before| done.repaired_policy_of(before)) {
